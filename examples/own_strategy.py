@@ -8,11 +8,11 @@ import math
 
 from msgspec import Struct
 
-from p2ptrain.core import keep
-from p2ptrain.core.effects import Adopt, Combine, Evaluate, Finish, Fresh, Note
-from p2ptrain.core.inputs import Adopted, Evaluated, Fetched, FetchFailed, LearnFailed, Published, Trained
-from p2ptrain.core.progress import Progress
-from p2ptrain.core.types import OWN, Slot
+from p2ptrain.protocol.effects import Adopt, Combine, Evaluate, Finish, Fresh, Note
+from p2ptrain.protocol.inputs import Adopted, Evaluated, Fetched, FetchFailed, LearnFailed, Published, Trained
+from p2ptrain.protocol.types import OWN, Slot
+from p2ptrain.strategy import progress
+from p2ptrain.strategy.progress import Progress
 
 MESSAGES = ()  # reports say it all
 
@@ -52,7 +52,9 @@ class Strategy:
                 good = self.own.keep.offer
                 back = Adopt("back", good.blob) if good else Fresh(ctx.rng.getrandbits(32))
                 return [Note("diverged", {"step": self.own.step}), back]
-            case Published(tag=keep.TAG) | LearnFailed(tag=keep.TAG):  # it fails where the disk is full
+            case (
+                Published(tag=progress.TAG) | LearnFailed(tag=progress.TAG)
+            ):  # it fails where the disk is full
                 self.own.keep.on_written(event)
                 return self.tell(ctx)
             case Fetched(blob=blob) if self.theirs == blob:

@@ -6,7 +6,7 @@ from torch.utils.data import TensorDataset
 
 from p2ptrain import Task
 from p2ptrain.cli.main import cli
-from p2ptrain.learn.recipe import Recipe
+from p2ptrain.trainer.recipe import Recipe
 
 
 def model(cfg):

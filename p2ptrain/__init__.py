@@ -3,16 +3,20 @@
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from p2ptrain import compat
+
 if TYPE_CHECKING:
     from p2ptrain.attaching import attach
-    from p2ptrain.learn.task import Task
     from p2ptrain.own_loop import Attached
+    from p2ptrain.trainer.task import Task
 
 __version__ = "0.1.0"
 __all__ = ["Attached", "Task", "__version__", "attach"]
 
+compat.install()
+
 _LAZY = {
-    "Task": "p2ptrain.learn.task",
+    "Task": "p2ptrain.trainer.task",
     "Attached": "p2ptrain.own_loop",
     "attach": "p2ptrain.attaching",
 }

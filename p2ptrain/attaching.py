@@ -7,16 +7,14 @@ from typing import Any, Literal
 
 from torch import nn, optim
 
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.manifest import AUTO
-from p2ptrain.learn import same
-from p2ptrain.learn.data.source import is_map_style
-from p2ptrain.learn.generation import answer
-from p2ptrain.learn.held_out import implied_loss
-from p2ptrain.learn.loop import Evaluate, Loop, Restart, undrawn
-from p2ptrain.learn.process.greeting import START_FOUNDER, START_MINE, START_SEED, Request
-from p2ptrain.learn.weights.vector import Vector
 from p2ptrain.own_loop import Attached
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.manifest import AUTO
+from p2ptrain.trainer.data.loader import is_map_style
+from p2ptrain.trainer.loop import Evaluate, Loop, Restart, first_weights, implied_loss, undrawn
+from p2ptrain.trainer.process.attach import START_FOUNDER, START_MINE, START_SEED, Request
+from p2ptrain.trainer.samples import answer
+from p2ptrain.trainer.weights.vector import Vector
 
 INVITE = "P2PTRAIN_INVITE"
 
@@ -73,7 +71,7 @@ def attach(
         swarm=swarm,
         invite=invite,
         home=str(home),
-        task_config=same.description(vector, start or START_FOUNDER),
+        task_config=first_weights.description(vector, start or START_FOUNDER),
         founding=founding,
         undrawn="" if restart or start != START_SEED else undrawn(plain),
         defaults=({"codec": AUTO} if start in (None, START_FOUNDER) else {}) | (defaults or {}),

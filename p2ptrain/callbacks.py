@@ -10,9 +10,9 @@ import torch
 from torch import nn
 
 from p2ptrain.attaching import attach
-from p2ptrain.core.errors import ConfigError, ControlError
-from p2ptrain.core.types import Seconds
 from p2ptrain.own_loop import Attached
+from p2ptrain.protocol.errors import ConfigError, ControlError
+from p2ptrain.protocol.types import Seconds
 
 logger = logging.getLogger("p2ptrain.attach")
 

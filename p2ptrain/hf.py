@@ -4,9 +4,9 @@ import inspect
 from typing import Any
 
 from p2ptrain.callbacks import Membership, logger
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.learn.libraries import require
-from p2ptrain.learn.randomness import mix
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.trainer.libraries import require
+from p2ptrain.trainer.seeds import mix
 
 transformers = require("transformers")
 TrainerCallback: Any = transformers.TrainerCallback

@@ -11,8 +11,8 @@ from typing import Any
 import torch
 
 from p2ptrain.callbacks import Membership, logger
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.learn.libraries import require
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.trainer.libraries import require
 
 _uses_old_name = "pytorch_lightning" in sys.modules and "lightning.pytorch" not in sys.modules
 Callback: Any = require("pytorch_lightning" if _uses_old_name else "lightning.pytorch").Callback

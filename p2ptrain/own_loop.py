@@ -25,23 +25,22 @@ import torch
 
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
-from p2ptrain.core import effects
-from p2ptrain.core.duties import TEST_TAG
-from p2ptrain.core.errors import ConfigError, ControlError, P2PTrainError, WeightsError
-from p2ptrain.core.inputs import Evaluated, LearnFailed, Trained
-from p2ptrain.core.progress import SNAPSHOT
-from p2ptrain.core.types import OWN, Seconds
-from p2ptrain.learn import loop_result, same, wire
-from p2ptrain.learn.engine import Engine
-from p2ptrain.learn.loop import HOME, Loop, OwnLoop, parts_of_loop
-from p2ptrain.learn.process.greeting import START_FOUNDER, Request
-from p2ptrain.learn.process.line import Gone, Line
-from p2ptrain.learn.randomness import mix
-from p2ptrain.learn.showing import shown
-from p2ptrain.learn.training.scaling import LoopGain
-from p2ptrain.learn.weights.blobs import FolderBlobs
-from p2ptrain.learn.weights.checkpoint import FolderCheckpoints
-from p2ptrain.learn.weights.raw import move
+from p2ptrain.node.lifecycle import TEST_TAG
+from p2ptrain.protocol import effects
+from p2ptrain.protocol.errors import ConfigError, ControlError, P2PTrainError, WeightsError
+from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Trained
+from p2ptrain.protocol.types import OWN, Seconds
+from p2ptrain.strategy.progress import SNAPSHOT
+from p2ptrain.trainer.engine import Engine
+from p2ptrain.trainer.loop import HOME, Loop, OwnLoop, first_weights, parts_of_loop, result
+from p2ptrain.trainer.process import messages
+from p2ptrain.trainer.process.attach import START_FOUNDER, Gone, Line, Request
+from p2ptrain.trainer.samples import shown
+from p2ptrain.trainer.seeds import mix
+from p2ptrain.trainer.training.learning_rate import LoopGain
+from p2ptrain.trainer.weights.blobs import FolderBlobs
+from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
+from p2ptrain.trainer.weights.store import move
 
 logger = logging.getLogger("p2ptrain.attach")
 
@@ -80,7 +79,7 @@ class Attached:
         try:
             line = self._line = Line(request)
             self._setup = line.begun.setup
-            loop = self._loop = same.fitted(loop, self._setup, request.task_config, line.send)
+            loop = self._loop = first_weights.fitted(loop, self._setup, request.task_config, line.send)
             self._steps = OwnLoop(loop, self._setup.seed)
             self._engine = Engine(
                 self._setup,
@@ -88,7 +87,7 @@ class Attached:
                 FolderCheckpoints(Path(self._setup.checkpoint_folder)),
                 build=partial(parts_of_loop, loop, self._steps),
             )
-            loop_result.describe(loop, self._setup)
+            result.describe(loop, self._setup)
         except BaseException:
             self._end()
             raise
@@ -290,32 +289,32 @@ class Attached:
                 self._train(item)
             case effects.Halt():
                 self._report()
-            case wire.Accept(blob=blob):
+            case messages.Accept(blob=blob):
                 try:
                     self._engine.accept(blob)
                 except WeightsError as error:
-                    self._tell(wire.Refused(blob, error.message))
+                    self._tell(messages.Refused(blob, error.message))
                 else:
                     self._has_met = True
-                    self._tell(wire.Accepted(blob))
-            case wire.Export() | wire.Import():
+                    self._tell(messages.Accepted(blob))
+            case messages.Export() | messages.Import():
                 self._tell(move(self._engine, item))
-            case wire.Show(prompt=prompt):
+            case messages.Show(prompt=prompt):
                 self._tell(shown(self._engine.show, prompt))
-            case wire.Share() if not self._closed:
-                self._files.submit(loop_result.write_frozen, self._loop, self._setup)
+            case messages.Share() if not self._closed:
+                self._files.submit(result.write_frozen, self._loop, self._setup)
             case Line():
                 self._welcome(item)
-            case wire.Quit():
+            case messages.Quit():
                 self._finish_writing()
-            case wire.Crashed(reason=reason) | Gone(reason=reason):
+            case messages.Crashed(reason=reason) | Gone(reason=reason):
                 self._on_gone(reason)
-            case _ if isinstance(item, wire.Learning):
+            case _ if isinstance(item, messages.Learning):
                 self._learn(item)
             case _:
                 pass  # what an owner allows a trainer means nothing to a loop
 
-    def _learn(self, effect: wire.Learning) -> None:
+    def _learn(self, effect: messages.Learning) -> None:
         outcome = self._engine.begin(effect)
         if callable(outcome):
             try:
@@ -329,7 +328,7 @@ class Attached:
         if isinstance(outcome, Evaluated) and getattr(effect, "refs", ()) in ((OWN,), (SNAPSHOT,)):
             self._scored_step = self.steps
             with suppress(OSError):  # a full disk stops no training
-                loop_result.write_score(self._setup, self.steps, outcome)
+                result.write_score(self._setup, self.steps, outcome)
 
     def _train(self, effect: effects.Train) -> None:
         try:
@@ -359,11 +358,11 @@ class Attached:
             Trained(self._steps.step, self._steps.samples, float("nan"), seconds, self._gain.signal.take())
         )
 
-    def _tell_result(self, written: Future[wire.Outcome]) -> None:
+    def _tell_result(self, written: Future[messages.Outcome]) -> None:
         if not written.cancelled():
             self._tell(written.result())
 
-    def _tell(self, answer: wire.Answer) -> None:
+    def _tell(self, answer: messages.Answer) -> None:
         if self._line is not None:
             self._line.send(answer)
 

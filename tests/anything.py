@@ -6,7 +6,7 @@ import msgspec
 from hypothesis import strategies as st
 from msgspec import inspect
 
-from p2ptrain.core.messages import Message
+from p2ptrain.protocol.messages import Message
 
 
 def any_of(type_: Any) -> st.SearchStrategy[Any]:

@@ -7,9 +7,9 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from p2ptrain.core import inputs
-from p2ptrain.core.duties import TEST_TAG
-from p2ptrain.core.effects import (
+from p2ptrain.node.lifecycle import TEST_TAG
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol.effects import (
     Effect,
     Evaluate,
     Fetch,
@@ -21,15 +21,15 @@ from p2ptrain.core.effects import (
     Stage,
     Train,
 )
-from p2ptrain.core.errors import Offence
-from p2ptrain.core.inputs import Input
-from p2ptrain.core.messages import Contact, Contacts, Leave, Message, News, Offer, Report
-from p2ptrain.core.strategy import Rules
-from p2ptrain.core.types import BlobId
-from p2ptrain.strategies.allreduce import words
+from p2ptrain.protocol.errors import Offence
+from p2ptrain.protocol.inputs import Input
+from p2ptrain.protocol.messages import Contact, Contacts, Leave, Message, News, Offer, Report
+from p2ptrain.protocol.types import BlobId
+from p2ptrain.strategies.allreduce import messages
 from p2ptrain.strategies.parameter_server.messages import SHARDS_MAX, Piece
-from p2ptrain.strategies.pipeline.lineup import Line, Place
+from p2ptrain.strategies.pipeline.stage_assignment import Line, Place
 from p2ptrain.strategies.polytope import Met
+from p2ptrain.strategy.contract import Rules
 from tests.helpers import Author, blob, peer
 
 ME = 1
@@ -221,13 +221,13 @@ class Chaos:
             "known": lambda: rng.choice((None, Piece(self._blob(), 64))),
             "change": lambda: rng.choice((None, Piece(self._blob(), 64))),
             "numbers": lambda: Piece(self._blob(), rng.choice((1, 64, 2**34))),
-            "outcome": lambda: rng.choice(tuple(words.Outcome)),
+            "outcome": lambda: rng.choice(tuple(messages.Outcome)),
             "silent": lambda: rng.choice((None, peer(rng.randrange(1, 20)))),
             "shown": lambda: self._shown(),
             "avoids": lambda: tuple(peer(rng.randrange(1, 20)) for _ in range(rng.randrange(17))),
             "name": lambda: f"{rng.getrandbits(128):032x}",
             "members": lambda: tuple(
-                words.Place(peer(rng.randrange(1, 20)), rng.choice(NATURALS), self._shown())
+                messages.Place(peer(rng.randrange(1, 20)), rng.choice(NATURALS), self._shown())
                 for _ in range(rng.randint(1, 16))
             ),
             "mass": lambda: rng.choice((0.0, 1e-300, 0.5, 1.0, 1e4)),
@@ -283,8 +283,10 @@ class Chaos:
         ]
         return Line(rng.choice((1, 2, 50, 300, 2**53)), tuple(places[: rng.randint(1, 3)]))
 
-    def _shown(self) -> words.Shown | None:
-        return words.Shown(self._blob(), self.rng.choice((1, 64, 2**34))) if self.rng.random() < 0.5 else None
+    def _shown(self) -> messages.Shown | None:
+        return (
+            messages.Shown(self._blob(), self.rng.choice((1, 64, 2**34))) if self.rng.random() < 0.5 else None
+        )
 
     def _contacts(self) -> Input:
         rng = self.rng

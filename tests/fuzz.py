@@ -15,11 +15,6 @@ from random import Random
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 
-from p2ptrain.core.codec import Codec
-from p2ptrain.core.envelope import Opener, Sealer, Verified
-from p2ptrain.core.errors import InviteError, RemoteProtocolError
-from p2ptrain.core.messages import Contact, Contacts, Leave, Message, News, Report
-from p2ptrain.core.types import PeerId
 from p2ptrain.net.members.invite import (
     PREFIX,
     Door,
@@ -31,7 +26,11 @@ from p2ptrain.net.members.invite import (
     decode_invite,
 )
 from p2ptrain.net.trust.authority import Root
-from p2ptrain.sim.keys import SWARM, SimVerifier
+from p2ptrain.protocol.errors import InviteError, RemoteProtocolError
+from p2ptrain.protocol.messages import Contact, Contacts, Leave, Message, News, Report
+from p2ptrain.protocol.signed_envelope import Codec, Opener, Sealer, Verified
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.sim.host import SWARM, SimVerifier
 from tests.helpers import Author, offer
 from tests.net.fuzz_live import attack_live
 

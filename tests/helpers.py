@@ -8,22 +8,21 @@ from typing import Any
 import pytest
 from msgspec import Struct
 
-from p2ptrain.core import inputs
-from p2ptrain.core.codec import Codec
-from p2ptrain.core.effects import Effect
-from p2ptrain.core.envelope import Opener, Sealer, Verified
-from p2ptrain.core.inputs import Input
-from p2ptrain.core.ledger import Stated
-from p2ptrain.core.manifest import Manifest, Settings
-from p2ptrain.core.membership import Members
-from p2ptrain.core.messages import Contact, Message, News, Offer, Report
-from p2ptrain.core.node import Node, Setup
-from p2ptrain.core.pacing import Pacing
-from p2ptrain.core.spread import SpreadConfig
-from p2ptrain.core.strategy import Context, Event, Rules, Strategy
-from p2ptrain.core.types import BlobId, PeerId, Ref
-from p2ptrain.sim.keys import SWARM, SimSigner, SimVerifier
+from p2ptrain.node.node import Node, Setup
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol.effects import Effect
+from p2ptrain.protocol.inputs import Input
+from p2ptrain.protocol.manifest import Manifest, Settings
+from p2ptrain.protocol.messages import Contact, Message, News, Offer, Report
+from p2ptrain.protocol.signed_envelope import Codec, Opener, Sealer, Verified
+from p2ptrain.protocol.types import BlobId, PeerId, Ref
+from p2ptrain.sim.host import SWARM, SimSigner, SimVerifier
 from p2ptrain.strategies import load, settings
+from p2ptrain.strategy.contract import Context, Event, Rules, Strategy
+from p2ptrain.strategy.pacing import Pacing
+from p2ptrain.swarm.membership import Members
+from p2ptrain.swarm.report_gossip import SpreadConfig
+from p2ptrain.swarm.report_store import Stated
 
 READY = inputs.TrainerReady(step=0, samples=0, parameters=8, blob_bytes=64)
 TRAINED = inputs.Trained(50, 1600, 0.5, 1.0)

@@ -6,8 +6,8 @@ from random import Random
 import pytest
 from PIL import Image
 
-from p2ptrain.learn import swarm_files
-from p2ptrain.learn.data import folders
+from p2ptrain.trainer import swarm_files
+from p2ptrain.trainer.data import folders
 
 
 @pytest.fixture(autouse=True)

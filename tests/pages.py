@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from p2ptrain.cli.pages import page
+from p2ptrain.cli.strategy import page
 from p2ptrain.strategies import load, names
 
 FOLDER = Path(__file__).parents[1] / "docs" / "strategies"

@@ -10,7 +10,7 @@ import click
 from p2ptrain import __version__
 from p2ptrain.cli.main import COMMANDS, cli
 from p2ptrain.cli.output import EXIT_CODES, json_option, paint, say, table, write_json
-from p2ptrain.core.errors import ControlError, NotRunningError
+from p2ptrain.protocol.errors import ControlError, NotRunningError
 
 FIRST = ("demo", "start", "status", "stop", "join", "invite", "doctor")
 """What a person needs on the first day."""

@@ -5,14 +5,14 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2ptrain.cli.here import data_option, device_option, load_torch, look_here, set_option, use_data
+from p2ptrain.cli.context import data_option, device_option, load_torch, look_here, set_option, use_data
+from p2ptrain.cli.options import DURATION, RATE, parse_settings
 from p2ptrain.cli.output import human_bytes, json_option, lasting, percent, say, table, write_json
-from p2ptrain.cli.quantities import DURATION, RATE, parse_settings
-from p2ptrain.learn.task import is_of_files
+from p2ptrain.trainer.task import is_of_files
 
 if TYPE_CHECKING:
-    from p2ptrain.cli.advice import Advice
-    from p2ptrain.learn.expense import Expense
+    from p2ptrain.cli.cost_model import Advice
+    from p2ptrain.trainer.solo import Expense
 
 MEASURE_S = 3.0
 NOTHING_S = 1e-6
@@ -42,9 +42,8 @@ UP, DOWN = 20e6 / 8, 100e6 / 8
 @json_option
 def advise(task: str, json_file: str | None, **options: Any) -> None:
     """Say which strategies fit TASK and some computers like this one, and why."""
-    from p2ptrain.cli.advice import Facts
-    from p2ptrain.cli.advice import advise as judge
-    from p2ptrain.core.costs import Situation
+    from p2ptrain.cli.cost_model import Facts, Situation
+    from p2ptrain.cli.cost_model import advise as judge
 
     look_here(task)
     use_data(options["data"])
@@ -91,8 +90,8 @@ def _sizes(options: dict[str, Any], *, shows: bool) -> object:
 
 def _measure(task: str, options: dict[str, Any]) -> "Expense":
     load_torch()
-    from p2ptrain.learn.expense import measure
-    from p2ptrain.learn.wire import Setup
+    from p2ptrain.trainer.process.messages import Setup
+    from p2ptrain.trainer.solo import measure
 
     setup = Setup(
         task=task,

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from p2ptrain.cli.here import trust_option
+from p2ptrain.cli.context import trust_option
 from p2ptrain.cli.main import home_option
 from p2ptrain.cli.output import say
 
@@ -45,7 +45,7 @@ def bootstrap(
 
     INVITE makes this computer a member first. It needs neither the swarm's task nor a GPU.
     """
-    from p2ptrain.cli.folders import running_in
+    from p2ptrain.cli.context import running_in
     from p2ptrain.daemon.home import find_home
 
     if invite and swarm is not None:
@@ -60,7 +60,7 @@ def bootstrap(
     folder = _folder(place, " ".join(invite), swarm, trusted)
     say(_powers(folder))
     if detach:
-        from p2ptrain.cli.run import detach_as
+        from p2ptrain.cli.start import detach_as
 
         words = ["bootstrap", "--swarm", folder.swarm.hex()[:16]]
         words += ["--listen", listen] if listen else []
@@ -79,8 +79,8 @@ def _folder(place: "Home", invite: str, swarm: str | None, trusted: tuple[str, .
 
     A service is started with the same invite each time, whether or not an issuer is on then.
     """
-    from p2ptrain.cli.folders import find_swarm
-    from p2ptrain.cli.joining import ask_to_join, keep
+    from p2ptrain.cli.context import find_swarm
+    from p2ptrain.cli.join import ask_to_join, keep
     from p2ptrain.daemon.swarms import Swarms, own_identity
     from p2ptrain.net.members.invite import decode_invite
     from p2ptrain.net.trust.certificates import wall_clock
@@ -97,9 +97,9 @@ def _folder(place: "Home", invite: str, swarm: str | None, trusted: tuple[str, .
 
 
 def _powers(folder: "SwarmFolder") -> str:
-    from p2ptrain.core.types import short
     from p2ptrain.net.members.state import read_state
     from p2ptrain.net.trust.certificates import Role
+    from p2ptrain.protocol.types import short
 
     membership = folder.membership()
     member, delegates = membership.member, read_state(membership.root_key, folder.state()).delegates

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from p2ptrain.cli.folders import daemon_of
+from p2ptrain.cli.context import daemon_of
 from p2ptrain.cli.main import home_option
 from p2ptrain.cli.output import json_option, say, table, warn, write_json
-from p2ptrain.cli.waiting import others_speak
-from p2ptrain.core.errors import ConfigError, NotRunningError
+from p2ptrain.cli.progress import others_speak
+from p2ptrain.protocol.errors import ConfigError, NotRunningError
 
 if TYPE_CHECKING:
     from p2ptrain.control.api import Setting, Settings
@@ -82,7 +82,7 @@ def unset(home: str | None, setting: str) -> None:
 @click.pass_obj
 def edit(home: str | None) -> None:
     """Open the file in your editor; what you save is checked, and obeyed."""
-    from p2ptrain.daemon.config_file import read_config, read_file
+    from p2ptrain.daemon.config import read_config, read_file
     from p2ptrain.daemon.settings import HEAD, replace_file
 
     path = _file(home)
@@ -115,8 +115,8 @@ def _edited(text: str) -> str | None:
 @click.pass_obj
 def check(home: str | None) -> None:
     """Say whether the settings can be used."""
-    from p2ptrain.daemon.config_file import load_config
-    from p2ptrain.daemon.doctor.trial import try_settings
+    from p2ptrain.daemon.config import load_config
+    from p2ptrain.daemon.doctor.computer import try_settings
 
     if troubles := try_settings(load_config(_file(home))):
         raise ConfigError("; ".join(troubles), "`p2ptrain config set` changes a setting")
@@ -173,15 +173,15 @@ def _one(found: "Settings", name: str) -> "Setting":
     for one in found.settings:
         if one.name == name:
             return one
-    from p2ptrain.daemon.config_file import find
+    from p2ptrain.daemon.config import find
 
     find(name)
     raise ConfigError(f"the daemon does not know `{name}`", "restart it: it is of another version")
 
 
 def _change(home: str | None, name: str, value: str | None) -> None:
-    from p2ptrain.daemon.config_file import read_config, read_file
-    from p2ptrain.daemon.doctor.trial import try_settings
+    from p2ptrain.daemon.config import read_config, read_file
+    from p2ptrain.daemon.doctor.computer import try_settings
     from p2ptrain.daemon.settings import check, in_toml, write
 
     path = _file(home)

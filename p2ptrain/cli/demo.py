@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec import Struct
 
-from p2ptrain.cli.alone import Reached
-from p2ptrain.cli.fleet import terminated_like_interrupted
+from p2ptrain.cli.demo_baseline import Reached
+from p2ptrain.cli.local_swarm import terminated_like_interrupted
 from p2ptrain.cli.main import home_option
+from p2ptrain.cli.options import NATURAL, POSITIVE, SET_HELP, parse_settings
 from p2ptrain.cli.output import demand_place, human_bytes, json_option, percent, say, table, write_json
-from p2ptrain.cli.quantities import NATURAL, POSITIVE, SET_HELP, parse_settings
-from p2ptrain.cli.waiting import waiting
-from p2ptrain.core.errors import P2PTrainError
-from p2ptrain.core.types import peer_from_text
+from p2ptrain.cli.progress import waiting
+from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.protocol.types import peer_from_text
 
 if TYPE_CHECKING:
-    from p2ptrain.cli.alone import Alone
-    from p2ptrain.cli.fleet import Member
+    from p2ptrain.cli.demo_baseline import Alone
+    from p2ptrain.cli.local_swarm import Member
 
 STEPS = {"fashion": 3000, "digits": 20_000}
 STEPS_OTHERWISE = 1000
@@ -89,7 +89,7 @@ class Result(Struct, frozen=True):
 @home_option
 def demo(picture: str, keep: bool, json_file: str | None, **options: Any) -> None:
     """Start real daemons here, train, kill one, let it return, and compare with each alone."""
-    from p2ptrain.cli.report.comparison import compare
+    from p2ptrain.cli.report.charts import compare
 
     began = time.monotonic()
     parse_settings(options["task_set"])
@@ -124,7 +124,7 @@ def demo(picture: str, keep: bool, json_file: str | None, **options: Any) -> Non
 
 def _found_swarm(folder: Path, stack: contextlib.ExitStack, options: dict[str, Any]) -> "list[Member]":
     """Make a swarm on the first daemon, and let the others join by its invite."""
-    from p2ptrain.cli.fleet import Member
+    from p2ptrain.cli.local_swarm import Member
 
     task, strategy, count = options["task"], options["strategy"], options["peers"]
     members = [Member(folder / f"peer{number}") for number in range(count)]
@@ -206,7 +206,7 @@ def _short(member: "Member", steps: int) -> str:
 
 
 def _train_alone(members: "list[Member]") -> "tuple[Any, list[Alone]]":
-    from p2ptrain.cli.alone import train_all
+    from p2ptrain.cli.demo_baseline import train_all
     from p2ptrain.daemon.home import Home
     from p2ptrain.daemon.swarms import Swarms
 

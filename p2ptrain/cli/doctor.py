@@ -8,8 +8,8 @@ import click
 
 from p2ptrain.cli.main import home_option
 from p2ptrain.cli.output import COLOURS, LINE_CHARS_MAX, Exit, json_option, paint, write_json
-from p2ptrain.cli.waiting import waiting
-from p2ptrain.core.text import clean
+from p2ptrain.cli.progress import waiting
+from p2ptrain.protocol.types import clean
 
 if TYPE_CHECKING:
     from p2ptrain.control.api import Finding
@@ -32,7 +32,7 @@ STATE_CHARS = 7
 @click.pass_obj
 def doctor(home: str | None, json_file: str | None) -> None:
     """Look for what is wrong: this computer, its settings, and with the daemon running the network too."""
-    from p2ptrain.daemon.doctor.examination import diagnose, examine
+    from p2ptrain.daemon.doctor import diagnose, examine
     from p2ptrain.daemon.home import find_home
 
     with waiting("looking at torch, the files and the network, which takes up to 10 s"):

@@ -1,32 +1,74 @@
-"""Runs the daemon in this terminal."""
+"""Runs the daemon in this terminal.
+
+How training is, for whoever runs it in the foreground.
+"""
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import datetime
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.cli.here import look_here, short_name, warn_if_gpu_idles, warn_if_missing
-from p2ptrain.cli.output import is_quiet, warn
+from p2ptrain.cli.context import look_here, short_name, warn_if_gpu_idles, warn_if_missing
+from p2ptrain.cli.output import is_live, is_quiet, number, percent, warn
 from p2ptrain.cli.own_data import check_named
-from p2ptrain.cli.progress import told
-from p2ptrain.cli.run import starter
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.manifest import AUTO, Manifest, Settings
-from p2ptrain.core.quantities import Rate
-from p2ptrain.daemon.config import Config, check_limits, check_network, checked_training
-from p2ptrain.daemon.config_file import load_config
+from p2ptrain.cli.progress import Activity, others_speak, waiting
+from p2ptrain.cli.start import starter
+from p2ptrain.control.client import Client
+from p2ptrain.daemon.config import Config, check_limits, check_network, checked_training, load_config
 from p2ptrain.daemon.daemon import AlreadyRunningError, Daemon, Work, only_one
-from p2ptrain.daemon.doctor.membership import certificate
+from p2ptrain.daemon.doctor.computer import certificate
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.logs import close_log, open_log
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, new_seed, own_identity
-from p2ptrain.learn.task import check_known, is_of_files, refuse_attached
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.errors import ConfigError, ControlError
+from p2ptrain.protocol.manifest import AUTO, Manifest, Settings
+from p2ptrain.protocol.validation import Rate
+from p2ptrain.trainer.task import check_known, is_of_files, refuse_attached
+
+if TYPE_CHECKING:
+    from p2ptrain.control.api import Status
+    from p2ptrain.daemon.home import Home
+
+LOOK_EVERY_S = 2.0
+
+
+@contextmanager
+def told(home: "Home") -> Iterator[None]:
+    """Let the status line say how training is while the daemon runs; in a file its log is enough."""
+    if is_quiet() or not is_live():
+        with others_speak():
+            yield
+        return
+    with waiting("starting") as activity:
+        telling = asyncio.create_task(_tell(home, activity))
+        try:
+            yield
+        finally:
+            telling.cancel()
+
+
+async def _tell(home: "Home", activity: Activity) -> None:
+    while True:
+        await asyncio.sleep(LOOK_EVERY_S)
+        try:
+            activity.what = line(await asyncio.to_thread(lambda: Client(home.control).status()))
+        except ControlError:
+            continue
+
+
+def line(status: "Status") -> str:
+    """`training: step 318, held out: loss 0.842, accuracy 71.80 %; with 2 other peers`."""
+    node = status.node
+    facts = f"step {node.step}, held out: loss {number(node.loss)}, accuracy {percent(node.accuracy)}; "
+    return f"{node.state}: {facts if node.loss is not None else ''}{node.reason}"
+
 
 DEFAULT_TASK = "fashion"
 DEFAULT_SETTINGS: Settings = {"augment": True, "width": 32, "dropout": 0.2, "weight_decay": 5e-4, "lr": 0.01}

@@ -3,14 +3,13 @@
 from msgspec import Struct
 
 from p2ptrain.cli.output import human_bytes, lasting, table
-from p2ptrain.core.limits import GIB
-from p2ptrain.core.types import Seconds
-from p2ptrain.learn.device import choose_all
-from p2ptrain.learn.training.memory import EXAMPLES_MIN
-from p2ptrain.learn.training.threads import seconds_of
+from p2ptrain.protocol.limits import GIB
+from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategies.gossip.config import USUAL_STEPS
-from p2ptrain.tasks.models.llama import SIZES, Llama
+from p2ptrain.tasks.models.gpt import SIZES, Llama
 from p2ptrain.tasks.text import Config
+from p2ptrain.trainer.device import choose_all, seconds_of
+from p2ptrain.trainer.training.micro_batches import EXAMPLES_MIN
 
 CARDS_GB = (4, 8, 12, 16)
 

@@ -6,7 +6,7 @@ import click
 
 from p2ptrain.cli.main import home_option
 from p2ptrain.cli.output import json_option, say, write_json
-from p2ptrain.core.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError
 
 
 @click.group(epilog="\b\nExamples:\n  p2ptrain identity show\n  p2ptrain identity backup p2ptrain.backup")
@@ -20,12 +20,12 @@ def identity() -> None:
 @click.pass_obj
 def show(home: str | None, json_file: str | None) -> None:
     """Show the name and the id by which others know this computer."""
-    from p2ptrain.core.types import peer_text
-    from p2ptrain.daemon.config_file import load_config
+    from p2ptrain.daemon.config import load_config
     from p2ptrain.daemon.home import find_home
+    from p2ptrain.daemon.logs import nickname
     from p2ptrain.daemon.swarms import Swarms
-    from p2ptrain.daemon.words import nickname
     from p2ptrain.net.trust.identity import Identity
+    from p2ptrain.protocol.types import peer_text
 
     place = find_home(home)
     if not place.identity.exists():

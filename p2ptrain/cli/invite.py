@@ -7,16 +7,16 @@ from typing import TYPE_CHECKING
 
 import click
 
-from p2ptrain.cli.folders import find_swarm, running_in, tell_daemon
-from p2ptrain.cli.lazy import WithDefault
+from p2ptrain.cli.context import find_swarm, running_in, tell_daemon
+from p2ptrain.cli.groups import WithDefault
 from p2ptrain.cli.main import home_option
+from p2ptrain.cli.options import DURATION
 from p2ptrain.cli.output import json_option, say, table, write_json
-from p2ptrain.cli.quantities import DURATION
 
 if TYPE_CHECKING:
-    from p2ptrain.core.types import PeerId
     from p2ptrain.daemon.home import Home
     from p2ptrain.daemon.swarms import SwarmFolder
+    from p2ptrain.protocol.types import PeerId
 
 
 @click.group(
@@ -57,9 +57,9 @@ def make(
     json_file: str | None,
 ) -> None:
     """Make an invite for the swarm NAME, or for the one joined last."""
-    from p2ptrain.daemon.addresses import is_only_here
     from p2ptrain.daemon.home import find_home
     from p2ptrain.daemon.invites import Invites
+    from p2ptrain.daemon.reachability import is_only_here
     from p2ptrain.net.trust.certificates import Role
     from p2ptrain.net.trust.identity import Identity
 
@@ -90,9 +90,9 @@ def make(
 
 def _whereabouts(place: "Home", folder: "SwarmFolder") -> "tuple[tuple[str, ...], list[PeerId]]":
     """Return where this computer can be reached and who cannot: the running daemon knows best."""
-    from p2ptrain.core.types import peer_from_text
-    from p2ptrain.daemon.addresses import given_addresses
-    from p2ptrain.daemon.config_file import load_config
+    from p2ptrain.daemon.config import load_config
+    from p2ptrain.daemon.reachability import given_addresses
+    from p2ptrain.protocol.types import peer_from_text
 
     status = running_in(place, folder)
     if status is not None:

@@ -12,16 +12,16 @@ import click
 from click.shell_completion import CompletionItem
 
 from p2ptrain import __version__
-from p2ptrain.cli.lazy import Lazy, quiet_option
+from p2ptrain.cli.groups import Lazy, quiet_option
 from p2ptrain.cli.output import Exit
-from p2ptrain.cli.waiting import no_silence
+from p2ptrain.cli.progress import no_silence
 
 COMMANDS = {
-    "start": ("run", "Train: in a swarm, or alone until others join."),
+    "start": ("start", "Train: in a swarm, or alone until others join."),
     "bootstrap": ("bootstrap", "Help a swarm without training: admit, introduce, relay."),
-    "stop": ("run", "Save and end the daemon."),
-    "pause": ("pause", "Stop the work; the daemon stays."),
-    "resume": ("pause", "Go on with the work."),
+    "stop": ("start", "Save and end the daemon."),
+    "pause": ("start", "Stop the work; the daemon stays."),
+    "resume": ("start", "Go on with the work."),
     "status": ("status", "Show what the daemon is doing, and why."),
     "top": ("top", "Watch it in the terminal: curves, peers, network, settings."),
     "logs": ("logs", "Show what the daemon said."),
@@ -33,7 +33,7 @@ COMMANDS = {
     "evaluate": ("results", "Measure weights on a task's data."),
     "try": ("results", "See what the net can do now."),
     "report": ("report", "Write what became of a swarm as one page."),
-    "history": ("history", "Show how training went on."),
+    "history": ("logs", "Show how training went on."),
     "task": ("task", "List tasks, check your own, train one alone."),
     "strategies": ("strategy", "Say what each way of cooperating does, and what can be set."),
     "strategy": ("strategy", "Look at one strategy, try your own."),
@@ -94,7 +94,7 @@ class Commands(Lazy):
             with no_silence(ctx):
                 return super().invoke(ctx)
         except BrokenPipeError as error:  # click would end with a failure
-            from p2ptrain.cli.trouble import explain
+            from p2ptrain.cli.output import explain
 
             return explain(error)
 
@@ -178,7 +178,7 @@ def main() -> None:
         if sys.stdout is not None:  # Windows has a Python without
             sys.stdout.flush()
     except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - a person waits for a sentence
-        from p2ptrain.cli.trouble import explain
+        from p2ptrain.cli.output import explain
 
         code = explain(error)
     if code in (Exit.USAGE, Exit.REFUSED) and ("--started-by", "launchd") in pairwise(sys.argv):

@@ -10,19 +10,19 @@ from tempfile import TemporaryDirectory
 import click
 from msgspec.structs import replace
 
-from p2ptrain.cli.division import with_steps
-from p2ptrain.cli.here import load_torch, short_name
+from p2ptrain.cli.context import load_torch, short_name
+from p2ptrain.cli.options import with_steps
 from p2ptrain.cli.output import human_bytes, warn
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.text import clean
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.journal import setup_of
 from p2ptrain.daemon.swarms import OwnData, SwarmFolder, Swarms, new_seed
-from p2ptrain.learn import swarm_files
-from p2ptrain.learn.data import folders
-from p2ptrain.learn.task import find, is_of_files
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import clean
+from p2ptrain.trainer import swarm_files
+from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.task import find, is_of_files
 
 
 def existing(data: str | None) -> str:

@@ -1,11 +1,15 @@
-"""Members as this owner sees them: peers, peers ban|unban|alias."""
+"""Members as this owner sees them: peers, peers ban|unban|alias.
+
+Who is let go, and who may let others in: swarm revoke|delegate. They work where the root key is.
+"""
 
 import click
 
-from p2ptrain.cli.folders import daemon_of, find_swarm
-from p2ptrain.cli.lazy import WithDefault
+from p2ptrain.cli.context import daemon_of, find_swarm, tell_daemon
+from p2ptrain.cli.groups import WithDefault
 from p2ptrain.cli.main import home_option
 from p2ptrain.cli.output import (
+    ask,
     human_bytes,
     human_seconds,
     json_option,
@@ -16,7 +20,66 @@ from p2ptrain.cli.output import (
     write_json,
 )
 from p2ptrain.control.api import PeerCommand
-from p2ptrain.core.errors import NotRunningError
+from p2ptrain.protocol.errors import ConfigError, NotRunningError
+
+
+@click.command(
+    epilog="\b\nExamples:\n  p2ptrain swarm revoke k3f7q2xw\n  p2ptrain swarm revoke k3f7q2xw --undo"
+)
+@click.argument("peer")
+@click.option("--swarm", "name", metavar="NAME", help="Of which swarm.  [default: the one joined last]")
+@click.option("--undo", is_flag=True, help="Let it be a member again.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@home_option
+@click.pass_obj
+def revoke(home: str | None, peer: str, name: str | None, undo: bool, yes: bool) -> None:
+    """Turn the member PEER away for good: the beginning of its id is enough.
+
+    No member connects to it any more, and its certificate is not renewed.
+    """
+    from p2ptrain.daemon.home import find_home
+    from p2ptrain.daemon.peer_book import find_member
+    from p2ptrain.net.trust.identity import Identity
+    from p2ptrain.protocol.types import peer_text, short
+
+    place = find_home(home)
+    folder = find_swarm(home, name)
+    folder.need_root("do this on the computer that did")
+    found = find_member(folder, peer)
+    if found == Identity.load(place.identity).peer:
+        raise ConfigError("this computer made the swarm: it cannot be revoked", "`p2ptrain swarm leave`")
+    ask(f"Turn {peer_text(found)} away from {folder.title}?", yes or undo)
+    folder.decide(lambda state: state.readmit(found) if undo else state.revoke(found))
+    say(f"{short(found)} {'is a member again' if undo else 'was revoked'}")
+    tell_daemon(place, folder)
+
+
+@click.command(epilog="\b\nExample:\n  p2ptrain swarm delegate k3f7q2xw")
+@click.argument("peer")
+@click.option("--swarm", "name", metavar="NAME", help="Of which swarm.  [default: the one joined last]")
+@home_option
+@click.pass_obj
+def delegate(home: str | None, peer: str, name: str | None) -> None:
+    """Let the member PEER admit and renew others too: the beginning of its id is enough.
+
+    It can do so for 90 days at a time, while this computer is off. `swarm revoke` ends it.
+    """
+    from p2ptrain.daemon.home import find_home
+    from p2ptrain.daemon.peer_book import find_member
+    from p2ptrain.net.trust.certificates import wall_clock
+    from p2ptrain.net.trust.identity import Identity
+    from p2ptrain.protocol.types import short
+
+    place = find_home(home)
+    folder = find_swarm(home, name)
+    root = folder.need_root("do this on the computer that did")
+    found = find_member(folder, peer)
+    if found == Identity.load(place.identity).peer:
+        raise ConfigError("this computer made the swarm: it may admit others anyway")
+    certificate = root.delegate(found, wall_clock())
+    folder.decide(lambda state: state.delegate(certificate))
+    say(f"{short(found)} may admit and renew members; invites made from now on name it too")
+    tell_daemon(place, folder)
 
 
 @click.group(
@@ -106,8 +169,7 @@ def _decide(home: str | None, command: PeerCommand) -> None:
         done = daemon_of(home).peer(command)
     except NotRunningError:
         from p2ptrain.daemon.home import find_home
-        from p2ptrain.daemon.members import decide
-        from p2ptrain.daemon.peerbook import PeerBook
+        from p2ptrain.daemon.peer_book import PeerBook, decide
         from p2ptrain.net.trust.identity import Identity
 
         place = find_home(home)

@@ -1,14 +1,29 @@
-"""What training led to: evaluate, export, try."""
+"""What training led to: evaluate, export, try.
 
+`try`: a conversation with a language model, and asking the net of somebody's own loop.
+"""
+
+import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from p2ptrain.cli import model_folder, trying
-from p2ptrain.cli.folders import find_swarm
-from p2ptrain.cli.here import data_option, device_option, load_torch, look_here, set_option, use_data
+from p2ptrain.cli import export as model_folder
+from p2ptrain.cli.context import (
+    daemon_of,
+    data_option,
+    device_option,
+    find_swarm,
+    load_torch,
+    look_here,
+    running_in,
+    set_option,
+    use_data,
+)
 from p2ptrain.cli.main import home_option
+from p2ptrain.cli.options import parse_settings
 from p2ptrain.cli.output import (
     json_option,
     lasting,
@@ -18,17 +33,78 @@ from p2ptrain.cli.output import (
     warn,
     write_json,
 )
-from p2ptrain.cli.quantities import parse_settings
-from p2ptrain.cli.waiting import waiting
-from p2ptrain.core.errors import ConfigError, P2PTrainError
-from p2ptrain.learn.data import folders
-from p2ptrain.learn.data.folders import typed_path
+from p2ptrain.cli.progress import waiting
+from p2ptrain.protocol.errors import ConfigError, P2PTrainError
+from p2ptrain.protocol.types import TURN, clean
+from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.data.folders import typed_path
 
 if TYPE_CHECKING:
     from p2ptrain.daemon.swarms import SwarmFolder
-    from p2ptrain.learn.loop_result import LoopResult
-    from p2ptrain.learn.result import Result
-    from p2ptrain.learn.wire import Setup
+    from p2ptrain.trainer.loop.result import LoopResult
+    from p2ptrain.trainer.process.messages import Setup
+    from p2ptrain.trainer.result import Result
+
+LINES_MAX, LINE_CHARS_MAX, TURNS_MAX = 200, 2000, 20
+
+Ask = Callable[[str], str]
+
+
+def show(ask: Ask, prompt: str) -> str:
+    """Ask once, and print the answer."""
+    with waiting("asking the net"):
+        answer = ask(prompt)
+    for line in answer.splitlines()[:LINES_MAX]:
+        click.echo(clean(line, LINE_CHARS_MAX))
+    return answer
+
+
+def converse(ask: Ask) -> None:
+    """Answer each line that is typed or piped; the net sees the turns before it."""
+    is_person, turns, has_asked = sys.stdin.isatty(), list[str](), False
+    if is_person:
+        say("A chat model answers; any other continues your text. /clear starts again, /bye ends.")
+    while True:
+        click.echo(">>> " * is_person, nl=False, err=True)
+        line = sys.stdin.readline()
+        if not line or line.strip() == "/bye":
+            break
+        if line.strip() == "/clear":
+            turns = []
+        elif line.strip():
+            turns, has_asked = [*turns[-TURNS_MAX:], line.strip().replace(TURN, "")], True
+            turns.append(show(ask, TURN + TURN.join(turns)).replace(TURN, ""))
+    if not (has_asked or is_person):
+        show(ask, "")
+
+
+def of_loop(home: str | None, folder: "SwarmFolder", setup: "Setup") -> tuple[Ask, bool]:
+    """Return how to ask an own loop's net, and whether it is a language model.
+
+    Raises:
+        ConfigError: only its script could answer, and that does not run.
+    """
+    from p2ptrain.daemon.home import find_home
+    from p2ptrain.trainer.loop import result as loop_result
+
+    layout = loop_result.read_layout(setup)
+    if layout.shows and running_in(find_home(home), folder):
+        return lambda prompt: daemon_of(home).sample(prompt).text, layout.talks
+    if not layout.talks and layout.form != "timm":
+        raise ConfigError(
+            "this net can be tried only while its script runs",
+            "give `attach` or the callback `sample=function(net, prompt)`, or `tokenizer=` for transformers",
+        )
+    with waiting("building the net"):
+        net, tokenizer = loop_result.LoopResult(setup).rebuild()
+    if layout.talks:
+        from p2ptrain.trainer.samples import answer
+
+        return lambda prompt: answer(net, tokenizer, prompt), True
+    from p2ptrain.tasks.pictures import classify_by_timm
+
+    return lambda prompt: classify_by_timm(net, prompt), False
+
 
 OUT = "model.safetensors"
 SHORT_ID = 8
@@ -127,7 +203,7 @@ def export(
 
     They are those of the last checkpoint: a daemon that runs saves one every 5 s to 5 min.
     """
-    from p2ptrain.cli.card import save_with_card
+    from p2ptrain.cli.export import save_with_card
 
     use_data(data)
     folder = find_swarm(home, swarm)
@@ -188,7 +264,7 @@ def try_(
     swarm, prompt = _split(home, list(words)) if task is None else (None, " ".join(words))
     if (looped := _loop_swarm(home, swarm, task or task_set or weights)) is not None:
         load_torch()
-        ask, talks = trying.of_loop(home, looped, _setup(home, looped, device))
+        ask, talks = of_loop(home, looped, _setup(home, looped, device))
     else:
         result = _net(home, swarm, task, task_set, weights, device)
         talks = result.task.name == "text" and result.task.inspect is not None
@@ -199,9 +275,9 @@ def try_(
             return result.sample(prompt)
 
     if talks and not prompt:
-        trying.converse(ask)
+        converse(ask)
     else:
-        trying.show(ask, prompt)
+        show(ask, prompt)
 
 
 def _loop_swarm(home: str | None, swarm: str | None, other_net: object) -> "SwarmFolder | None":
@@ -212,7 +288,7 @@ def _loop_swarm(home: str | None, swarm: str | None, other_net: object) -> "Swar
 
 def _loop_result(home: str | None, folder: "SwarmFolder") -> "LoopResult":
     load_torch()
-    from p2ptrain.learn.loop_result import LoopResult
+    from p2ptrain.trainer.loop.result import LoopResult
 
     return LoopResult(_setup(home, folder, "cpu"))
 
@@ -241,7 +317,7 @@ def _net(
     device: str,
 ) -> "Result":
     """Build the net that was named, with its weights."""
-    from p2ptrain.learn.wire import Setup
+    from p2ptrain.trainer.process.messages import Setup
 
     if task is not None and swarm is not None:
         raise ConfigError(f"both a swarm, `{swarm}`, and a task were named", "name one of them")
@@ -264,7 +340,7 @@ def _net(
 
 def _build(setup: "Setup") -> "Result":
     load_torch()
-    from p2ptrain.learn.result import build
+    from p2ptrain.trainer.result import build
 
     with waiting("building the net"):
         return build(setup)
@@ -298,10 +374,10 @@ def _setup(home: str | None, folder: "SwarmFolder", device: str) -> "Setup":
     """Tell what the trainer of that swarm is told."""
     from msgspec.structs import replace
 
-    from p2ptrain.daemon.config_file import load_config
+    from p2ptrain.daemon.config import load_config
     from p2ptrain.daemon.home import find_home
     from p2ptrain.daemon.trainer import trainer_setup
-    from p2ptrain.learn import swarm_files
+    from p2ptrain.trainer import swarm_files
 
     manifest = folder.manifest()
     swarm_files.use(folder.files)

@@ -5,15 +5,15 @@ from typing import TYPE_CHECKING
 
 import click
 
-from p2ptrain.cli.folders import running_in
+from p2ptrain.cli.context import running_in
 from p2ptrain.cli.main import home_option
 from p2ptrain.cli.output import Exit, json_option, say, write_json
-from p2ptrain.cli.waiting import waiting
-from p2ptrain.core.errors import P2PTrainError
+from p2ptrain.cli.progress import waiting
+from p2ptrain.protocol.errors import P2PTrainError
 
 if TYPE_CHECKING:
     from p2ptrain.daemon.home import Home
-    from p2ptrain.daemon.service.program import System
+    from p2ptrain.daemon.service import System
 
 START_S = 30.0
 LOOK_EVERY_S = 0.2
@@ -133,7 +133,7 @@ def _await(place: "Home", system: "System") -> None:
 
 def _end(context: click.Context, place: "Home", system: "System") -> None:
     """Let a daemon of the service save first: not every system would wait for that."""
-    from p2ptrain.cli import run
+    from p2ptrain.cli import start as run
 
     running = running_in(place)
     if running is not None and running.started_by == system.name:

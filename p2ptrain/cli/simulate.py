@@ -8,22 +8,24 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2ptrain.cli.division import division, division_options, with_steps
-from p2ptrain.cli.here import completed, data_option, look_here, short_name, trust_option
+from p2ptrain.cli.context import completed, data_option, look_here, short_name, trust_option
 from p2ptrain.cli.main import home_option
-from p2ptrain.cli.output import Exit, human_bytes, json_option, number, percent, say, write_json
-from p2ptrain.cli.quantities import (
+from p2ptrain.cli.options import (
     DURATION,
     NATURAL,
     POSITIVE,
     RATE,
     SET_HELP,
     SHARE,
+    division,
+    division_options,
     make_manifest,
     parse_settings,
     settings_of,
+    with_steps,
 )
-from p2ptrain.cli.waiting import waiting
+from p2ptrain.cli.output import Exit, human_bytes, json_option, number, percent, say, write_json
+from p2ptrain.cli.progress import waiting
 
 if TYPE_CHECKING:
     from p2ptrain.sim.scenario import Scenario, Summary
@@ -180,7 +182,7 @@ def _show(summary: "Summary") -> str:
     if summary.balance is not None:
         lines.append(f"  balance    {summary.balance:.2f} of the classes in a part, 1: as in all data")
     if any(step.event != "result" for step in summary.lineage):
-        from p2ptrain.sim.lineage import in_words
+        from p2ptrain.sim.scenario import in_words
 
         lines.append(f"  lineage    {in_words(summary.lineage, summary.peers)}")
     lines += [

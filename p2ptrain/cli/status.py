@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from p2ptrain.cli.folders import daemon_of
+from p2ptrain.cli.context import daemon_of
 from p2ptrain.cli.main import home_option
 from p2ptrain.cli.output import (
     LINE_CHARS_MAX,
@@ -21,16 +21,15 @@ from p2ptrain.cli.output import (
     percent,
     write_json,
 )
-from p2ptrain.cli.waiting import others_speak, waiting
-from p2ptrain.control import together
-from p2ptrain.control.amounts import clock
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.text import clean
+from p2ptrain.cli.progress import others_speak, waiting
+from p2ptrain.control import formatting
+from p2ptrain.control.formatting import clock
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.types import clean
 
 if TYPE_CHECKING:
-    from p2ptrain.control.api import Status
+    from p2ptrain.control.api import DeviceView, Status
     from p2ptrain.control.client import Client
-    from p2ptrain.control.computer import DeviceView
 
 GLYPHS = {"starting": "◌", "paused": "◌", "recovering": "✖"}
 """With the word beside it; all other states are as they should be."""
@@ -120,11 +119,11 @@ def show_status(status: "Status") -> str:
     if node.state != "serving":
         lines[1:1] = [
             ("now", node.activity),
-            ("together", together.speed(node)),
-            ("", together.limit(node.together)),
+            ("together", formatting.speed(node)),
+            ("", formatting.limit(node.together)),
         ]
         lines += [
-            ("exchanges", together.exchanges(node)),
+            ("exchanges", formatting.exchanges(node)),
             ("you gave", _given(status)),
             ("saved", f"step {node.saved_step}"),
         ]

@@ -1,4 +1,7 @@
-"""Swarms, and how to get into one: swarm create|list|show|set and others, join."""
+"""Swarms, and how to get into one: swarm create|list|show|set and others, join.
+
+Ways out of a swarm, or back to its beginning: swarm leave|forget.
+"""
 
 import secrets
 import sys
@@ -6,26 +9,79 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2ptrain.cli.division import division, division_options
-from p2ptrain.cli.folders import find_swarm, running_in, tell_daemon
-from p2ptrain.cli.here import kept_data_option, look_here, short_name, trust_option
-from p2ptrain.cli.leaving import forget, leave
+from p2ptrain.cli.context import (
+    find_swarm,
+    kept_data_option,
+    look_here,
+    running_in,
+    short_name,
+    tell_daemon,
+    trust_option,
+)
+from p2ptrain.cli.join import NothingNearbyError, admit, join_nearby, requests, visible
 from p2ptrain.cli.main import home_option
-from p2ptrain.cli.members import delegate, revoke
-from p2ptrain.cli.nearby import NothingNearbyError, admit, join_nearby, requests, visible
+from p2ptrain.cli.options import (
+    NATURAL,
+    POSITIVE,
+    SET_HELP,
+    division,
+    division_options,
+    make_manifest,
+    parse_settings,
+    settings_of,
+)
 from p2ptrain.cli.output import (
     LINE_CHARS_MAX,
+    ask,
     json_option,
     say,
     table,
     write_json,
 )
-from p2ptrain.cli.quantities import NATURAL, POSITIVE, SET_HELP, make_manifest, parse_settings, settings_of
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.text import clean
+from p2ptrain.cli.peers import delegate, revoke
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.types import clean
 
 if TYPE_CHECKING:
     from p2ptrain.daemon.swarms import SwarmFolder
+
+
+@click.command("leave", epilog="\b\nExample:\n  p2ptrain swarm leave friends --yes")
+@click.argument("name")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@home_option
+@click.pass_obj
+def leave(home: str | None, name: str, yes: bool) -> None:
+    """Leave a swarm: its keys, weights and checkpoints are deleted here."""
+    from p2ptrain.daemon.daemon import only_one
+    from p2ptrain.daemon.home import find_home
+
+    folder = find_swarm(home, name)
+    called = folder.title
+    with only_one(find_home(home)):
+        if (folder.path / "root").exists():
+            say(f"this computer made `{called}`: without it nobody can be admitted any more")
+        ask(f"Leave `{called}` and delete {folder.path}?", yes)
+        folder.delete()
+    say(f"left `{called}`")
+
+
+@click.command("forget", epilog="\b\nExample:\n  p2ptrain swarm forget friends --yes")
+@click.argument("name")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@home_option
+@click.pass_obj
+def forget(home: str | None, name: str, yes: bool) -> None:
+    """Forget what was learned here in a swarm, and begin anew; this computer stays a member."""
+    from p2ptrain.daemon.daemon import only_one
+    from p2ptrain.daemon.home import find_home
+
+    folder = find_swarm(home, name)
+    with only_one(find_home(home)):
+        ask(f"Delete the weights, checkpoints and curves of `{folder.title}` here?", yes)
+        folder.forget()
+    say(f"forgot what was learned in `{folder.title}`; `p2ptrain start` begins anew")
+
 
 AIM = {"steps", "target_loss"}
 CHANGEABLE = ("name", "steps", "target_loss", "codec")
@@ -68,7 +124,7 @@ def create(home: str | None, /, task: str, strategy: str, name: str | None, **op
     from p2ptrain.cli.own_data import existing, found
     from p2ptrain.daemon.home import find_home
     from p2ptrain.daemon.swarms import OwnData, own_identity
-    from p2ptrain.learn.task import check_known
+    from p2ptrain.trainer.task import check_known
 
     place = find_home(home)
     identity = own_identity(place)
@@ -192,7 +248,7 @@ def join(
 
     Nothing that comes from the network is run as a program.
     """
-    from p2ptrain.cli.joining import agree, ask_to_join, confirm_without_terminal, keep, prompt_for_invite
+    from p2ptrain.cli.join import agree, ask_to_join, confirm_without_terminal, keep, prompt_for_invite
     from p2ptrain.cli.own_data import existing
     from p2ptrain.daemon.home import find_home
     from p2ptrain.daemon.swarms import OwnData, own_identity
@@ -217,7 +273,7 @@ def join(
     if path:
         folder.save_own_data(OwnData(path))
     if start_now or detach:
-        from p2ptrain.cli.run import start
+        from p2ptrain.cli.start import start
 
         ctx.invoke(start, swarm=folder.swarm.hex(), detach=detach)
     else:
@@ -235,8 +291,8 @@ def _swarms(home: str | None) -> "list[SwarmFolder]":
 def _facts(folder: "SwarmFolder") -> dict[str, Any]:
     import msgspec
 
-    from p2ptrain.core.types import peer_text
     from p2ptrain.net.members.state import read_state
+    from p2ptrain.protocol.types import peer_text
 
     manifest, membership = folder.manifest(), folder.membership()
     state = read_state(membership.root_key, folder.state())

@@ -1,27 +1,193 @@
-"""`task`: what can be trained, built in, installed or your own: list, show, new, check, run, compare."""
+"""`task new`: the beginning of a package with a task of one's own.
 
+`task`: what can be trained, built in, installed or your own: list, show, new, check, run, compare.
+
+What is known of tasks: of all of them without importing any, and of one in full.
+"""
+
+import ast
+import dataclasses
+import importlib.util
+import inspect
+import keyword
+import re
 import shutil
 import textwrap
+from importlib.metadata import EntryPoint, entry_points
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from msgspec import Struct
 
-from p2ptrain.cli.here import data_option, device_option, load_torch, look_here, set_option, use_data
-from p2ptrain.cli.lazy import Lazy
+from p2ptrain.cli.context import data_option, device_option, load_torch, look_here, set_option, use_data
+from p2ptrain.cli.groups import Lazy
 from p2ptrain.cli.output import LINE_CHARS_MAX, Exit, human_bytes, json_option, say, table, write_json
-from p2ptrain.cli.waiting import waiting
-from p2ptrain.core.text import clean
+from p2ptrain.cli.progress import waiting
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.types import clean
+from p2ptrain.trainer.task import ENTRY_POINTS, OF_FILES, known
 
 if TYPE_CHECKING:
-    from p2ptrain.learn.check import Checked, Finding
+    from p2ptrain.trainer.check import Checked, Finding
+    from p2ptrain.trainer.task import Package
+
+BUILT_IN = "built in"
+SHIPPED = "shipped"
+OF_ITS_OWN = "its own"
+NOTHING = "none"
+
+_MEANING = re.compile(r"^(\w+(?:, \w+)*): (.*)$")
+
+
+class Entry(Struct, frozen=True):
+    """A task in the list.
+
+    source: `built in`, or the package that brings it.
+    needs: `shipped` with the package; `none`: it is made by chance; `here`; a download and its size; or files
+        that only its owner can get.
+    """
+
+    name: str
+    title: str
+    source: str
+    needs: str
+
+
+class Setting(Struct, frozen=True):
+    """A field of a task's config."""
+
+    name: str
+    type: str
+    default: Any
+    meaning: str
+
+
+class Facts(Struct, frozen=True):
+    """A task in full. `parameters`: with the default settings; 0: they depend on the data."""
+
+    name: str
+    version: str
+    title: str
+    source: str
+    needs: str
+    package: "Package"
+    functions: tuple[str, ...]
+    parameters: int
+    settings: tuple[Setting, ...]
+
+
+def catalogue() -> list[Entry]:
+    """List all tasks that are here; their modules are read, not run."""
+    installed = {entry.name: entry for entry in entry_points(group=ENTRY_POINTS)}
+    return [_entry(name, installed.get(name)) for name in known()]
+
+
+def describe(reference: str) -> Facts:
+    """Load a task and tell all of it.
+
+    Raises:
+        ManifestError: there is none of that name.
+    """
+    from p2ptrain.trainer.task import find, package_of
+
+    task = find(reference)
+    listed = {entry.name: entry for entry in catalogue()}.get(reference)
+    module = inspect.getmodule(task.data)
+    title = listed.title if listed else _first_sentence(inspect.getdoc(module) or "")
+    package = package_of(reference)
+    weights = [] if task.inspect else list(task.model(task.configure({})).parameters())
+    functions = ("optimizer", "evaluate", "sample", "collate", "prepare")
+    return Facts(
+        name=task.name,
+        version=task.version,
+        title=title,
+        source=listed.source if listed else package.name,
+        needs=listed.needs if listed else OF_ITS_OWN,
+        package=package,
+        functions=("model", "data", "loss", *(name for name in functions if getattr(task, name))),
+        parameters=sum(value.numel() for value in weights if value.requires_grad),
+        settings=_settings(task.config),
+    )
+
+
+def _entry(name: str, installed: EntryPoint | None) -> Entry:
+    built_in = importlib.util.find_spec(f"p2ptrain.tasks.{name}")
+    if built_in is not None and built_in.origin and not (installed and name in OF_FILES):
+        tree = ast.parse(Path(built_in.origin).read_text(encoding="utf-8"))
+        return Entry(
+            name,
+            _first_sentence(ast.get_docstring(tree) or ""),
+            BUILT_IN,
+            "file of yours" if name in OF_FILES else _needs(tree),
+        )
+    assert installed is not None
+    brought = installed.dist
+    about = brought.metadata["Summary"] if brought and "Summary" in brought.metadata else ""
+    return Entry(name, about or "", f"{brought.name} {brought.version}" if brought else "", OF_ITS_OWN)
+
+
+def _needs(tree: ast.Module) -> str:
+    """Say where the data of a built-in task comes from, by the data sets that its module names."""
+    from p2ptrain.tasks.loaders.catalogue import SETS
+    from p2ptrain.tasks.loaders.files import choose, folders
+
+    words = {node.value for node in ast.walk(tree) if isinstance(node, ast.Constant)}
+    named = [SETS[name] for name in SETS if name in words]
+    if not named or "p2ptrain.tasks" in words:
+        return SHIPPED if "p2ptrain.tasks" in words else NOTHING
+    dataset, name = named[0], next(name for name in SETS if name in words)
+    try:
+        for folder in folders(name):
+            if any(all(choose(folder, file).is_file() for file in files) for files in dataset.layouts):
+                return "here"
+    except ConfigError:  # of the owner's variable: whoever needs the data says it
+        pass
+    megabytes = sum(download.size for download in dataset.downloads) / 1e6
+    return f"download, {megabytes:.3g} MB" if dataset.downloads and not dataset.terms else "file of yours"
+
+
+def _first_sentence(text: str) -> str:
+    return re.split(r"(?<=\w)[.;](?:\s|$)", " ".join(text.split()), maxsplit=1)[0].removesuffix(".")
+
+
+def _settings(config: type) -> tuple[Setting, ...]:
+    meanings = _meanings(config)
+    return tuple(
+        Setting(
+            field.name,
+            field.type if isinstance(field.type, str) else getattr(field.type, "__name__", str(field.type)),
+            field.default if field.default is not dataclasses.MISSING else "",
+            meanings.get(field.name, ""),
+        )
+        for field in dataclasses.fields(config)
+    )
+
+
+def _meanings(config: type) -> dict[str, str]:
+    """Read `name: meaning` out of the docstrings of a config and of those that it inherits."""
+    found: dict[str, str] = {}
+    for kind in reversed(config.__mro__):
+        current: tuple[str, ...] = ()
+        for line in inspect.cleandoc(kind.__doc__ or "").splitlines():
+            begins = _MEANING.match(line)
+            if begins is not None:
+                current = tuple(begins[1].split(", "))
+                found |= dict.fromkeys(current, begins[2])
+            elif line.startswith(" ") and current:
+                found |= {name: f"{found[name]} {line.strip()}" for name in current}
+            else:
+                current = ()
+    return found
+
 
 COMMANDS = {
     "list": ("task", "list_"),
     "show": ("task", "show"),
-    "new": ("task_new", "new"),
+    "new": ("task", "new"),
     "check": ("task", "check"),
     "run": ("task_run", "run"),
-    "compare": ("compare", "compare"),
+    "compare": ("task_compare", "compare"),
 }
 
 WIDTH_MAX = 120
@@ -39,8 +205,6 @@ def task() -> None:
 @json_option
 def list_(json_file: str | None) -> None:
     """List the tasks that are here: built in, or installed with a package."""
-    from p2ptrain.cli.catalogue import catalogue
-
     entries = catalogue()
     if json_file is not None:
         write_json({"tasks": entries}, json_file)
@@ -56,8 +220,6 @@ def list_(json_file: str | None) -> None:
 @json_option
 def show(name: str, json_file: str | None) -> None:
     """Show a task: its settings, what they mean, and what it needs."""
-    from p2ptrain.cli.catalogue import describe
-
     look_here(name)
     load_torch()
     facts = describe(name)
@@ -94,8 +256,8 @@ def show(name: str, json_file: str | None) -> None:
 def check(name: str, task_set: tuple[str, ...], data: str | None, device: str, json_file: str | None) -> None:
     """Look for what is wrong with a task, one sentence each, and say what it costs."""
     load_torch()
-    from p2ptrain.cli.quantities import parse_settings
-    from p2ptrain.learn.check import check as look
+    from p2ptrain.cli.options import parse_settings
+    from p2ptrain.trainer.check import check as look
 
     look_here(name)
     use_data(data)
@@ -158,3 +320,89 @@ peers must have equal
   package     {figures.package} ({version}), sha256 {figures.package_sha256}
   train data  {figures.train_examples:,} examples, digest of some {figures.train_digest}
   test data   {figures.test_examples:,} examples, digest of some {figures.test_digest}"""
+
+
+PROJECT = """\
+[build-system]
+requires = ["hatchling"]
+build-backend = "hatchling.build"
+
+[project]
+name = "{project}"
+version = "0.1.0"
+description = "Two spirals: in which of them does a point lie?"
+dependencies = ["p2ptrain"]
+
+[project.entry-points."p2ptrain.tasks"]
+{project} = "{module}:task"
+
+[tool.hatch.build.targets.wheel]
+only-include = ["{module}.py"]
+"""
+
+MODULE = '''\
+"""Two spirals: in which of them does a point lie?"""
+
+from dataclasses import dataclass
+import torch
+from torch import nn
+from torch.utils.data import TensorDataset
+from p2ptrain import Task
+
+@dataclass(frozen=True)
+class Config:
+    """width: of the hidden layer."""
+    width: int = 128
+    lr: float = 0.1
+    batch_size: int = 32
+
+def model(cfg):
+    return nn.Sequential(nn.Linear(2, cfg.width), nn.ReLU(), nn.Linear(cfg.width, 2))
+
+def data(cfg, split):  # torch's generator is seeded for this: every peer gets the same
+    spiral, turn = torch.arange(2000) % 2, 1 + 9 * torch.rand(2000)
+    angle = turn + torch.pi * spiral
+    return TensorDataset(torch.stack([angle.cos() * turn, angle.sin() * turn], 1) / 5, spiral)
+
+def loss(net, batch):
+    scores, spiral = net(batch[0]), batch[1]
+    losses = nn.functional.cross_entropy(scores, spiral, reduction="none")
+    return losses, {{"accuracy": scores.argmax(1) == spiral}}
+
+task = Task("{project}", version="1", model=model, data=data, loss=loss, config=Config)
+'''
+
+
+@click.command("new", epilog="\b\nExample:\n  p2ptrain task new ./my-net")
+@click.argument("path")
+def new(path: str) -> None:
+    """Begin a package with a task of your own in a new folder PATH."""
+    folder = Path(path).expanduser()
+    project, module = names(folder.resolve().name)
+    if folder.exists() and (not folder.is_dir() or any(folder.iterdir())):
+        raise ConfigError(f"{folder} exists already, and is not empty", "name a new folder")
+    filled = {"project": project, "module": module}
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        (folder / "pyproject.toml").write_text(PROJECT.format(**filled), encoding="utf-8")
+        (folder / f"{module}.py").write_text(MODULE.format(**filled), encoding="utf-8")
+    except OSError as error:
+        raise ConfigError(f"{folder} cannot be written: {error.strerror}") from None
+    say(f"wrote {folder / 'pyproject.toml'} and {folder / module}.py; next:")
+    click.echo(f"  cd {folder}")
+    click.echo(f"  p2ptrain task check {module}:task            # what is wrong, what it costs")
+    click.echo(f"  p2ptrain task run {module}:task --for 30s    # train it alone")
+    click.echo(f"  p2ptrain start --task {module}:task          # and with others: p2ptrain invite")
+    click.echo(f"  pip install -e .                             # then its name is {project}, in any folder")
+
+
+def names(folder: str) -> tuple[str, str]:
+    """Return the names of project and module that a folder of this name gives.
+
+    Raises:
+        ConfigError: none can be made of it.
+    """
+    module = re.sub(r"[^a-z0-9]+", "_", folder.lower()).strip("_")
+    if not module.isidentifier() or keyword.iskeyword(module):
+        raise ConfigError(f"`{folder}` cannot be the name of a module", "begin with a letter: my-net")
+    return module.replace("_", "-"), module

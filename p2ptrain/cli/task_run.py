@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 import click
 from msgspec import Struct
 
-from p2ptrain.cli.card import save_with_card
-from p2ptrain.cli.here import data_option, device_option, load_torch, look_here, set_option, use_data
+from p2ptrain.cli.context import data_option, device_option, load_torch, look_here, set_option, use_data
+from p2ptrain.cli.export import save_with_card
+from p2ptrain.cli.options import DURATION, NATURAL, POSITIVE, parse_settings
 from p2ptrain.cli.output import (
     demand_place,
     human_seconds,
@@ -23,13 +24,12 @@ from p2ptrain.cli.output import (
     warn,
     write_json,
 )
-from p2ptrain.cli.quantities import DURATION, NATURAL, POSITIVE, parse_settings
-from p2ptrain.cli.waiting import waiting
-from p2ptrain.core.errors import P2PTrainError, WeightsError
+from p2ptrain.cli.progress import waiting
+from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 
 if TYPE_CHECKING:
-    from p2ptrain.learn.alone import Alone, Look
-    from p2ptrain.learn.result import Measured
+    from p2ptrain.trainer.result import Measured
+    from p2ptrain.trainer.solo import Alone, Look
 
 SECONDS = 60.0
 """Unless something else was asked for."""
@@ -87,8 +87,8 @@ def run(
     if save is not None:
         demand_place(Path(save))
     load_torch()
-    from p2ptrain.learn.alone import Alone
-    from p2ptrain.learn.wire import Setup
+    from p2ptrain.trainer.process.messages import Setup
+    from p2ptrain.trainer.solo import Alone
 
     look_here(name)
     use_data(data)

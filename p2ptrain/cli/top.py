@@ -8,11 +8,11 @@ import click
 
 from p2ptrain.cli.main import home_option
 from p2ptrain.cli.output import say
-from p2ptrain.cli.waiting import others_speak
-from p2ptrain.core.errors import ConfigError
+from p2ptrain.cli.progress import others_speak
+from p2ptrain.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from p2ptrain_tui.glyphs import Graph
+    from p2ptrain_tui.theme import Graph
 
     from p2ptrain.daemon.home import Home
 
@@ -53,8 +53,7 @@ def show_top(
     need_terminal()
 
     from p2ptrain_tui.app import Top
-    from p2ptrain_tui.frames import live, play
-    from p2ptrain_tui.node import Node
+    from p2ptrain_tui.connection import Node, live, play
 
     from p2ptrain.control.recording import read_recording
 

@@ -13,12 +13,12 @@ import click
 from msgspec import Struct
 
 import p2ptrain
-from p2ptrain.cli.folders import running_in
+from p2ptrain.cli.context import running_in
 from p2ptrain.cli.main import home_option
 from p2ptrain.cli.output import say
-from p2ptrain.cli.waiting import others_speak
-from p2ptrain.core.errors import P2PTrainError
-from p2ptrain.daemon.processes import command_line
+from p2ptrain.cli.progress import others_speak
+from p2ptrain.daemon.runtime import command_line
+from p2ptrain.protocol.errors import P2PTrainError
 
 
 class Installation(Struct, frozen=True):

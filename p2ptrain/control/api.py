@@ -1,11 +1,101 @@
-"""What front ends see of a daemon: the answers of its control server. Keys are only ever added."""
+"""What `GET /v1/watch` sends, one JSON object a line: the life of a daemon, for curves and logs.
+
+A file of such lines is a recording: `p2ptrain top --recorded FILE` shows it without any daemon.
+
+What front ends see of a daemon: the answers of its control server. Keys are only ever added.
+
+What this computer gives, and what its owner's rules say about it right now.
+"""
 
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from p2ptrain.control.computer import DeviceView, DiskView, LineView, Manners
-from p2ptrain.core.view import NodeView
+from p2ptrain.node.view import NodeView
+
+Reason = Literal[
+    "",
+    "user",
+    "schedule",
+    "battery",
+    "in_use",
+    "gpu_busy",
+    "app_running",
+    "metered",
+    "quota",
+    "thermal",
+    "disk_full",
+    "awake",
+]
+"""Why a node rests or works less, for programs; empty: nothing holds it back."""
+
+
+class RuleView(Struct, frozen=True):
+    """One of the owner's rules.
+
+    verdict: `unknown`: this computer does not say what the rule needs, which never pauses anything.
+    seen: in words, `on mains`, `idle for 41 min`.
+    """
+
+    reason: Reason
+    verdict: Literal["allows", "lowers", "pauses", "unknown"]
+    seen: str
+
+
+class Manners(Struct, frozen=True):
+    """What all rules come to.
+
+    reason: of the strictest verdict; sentence: the same for people.
+    until: UTC, ISO 8601, or empty: nobody knows.
+    next: what the clock will change, in words, `pauses at 07:00`; may be empty.
+    """
+
+    reason: Reason = ""
+    sentence: str = ""
+    until: str = ""
+    next: str = ""
+    rules: tuple[RuleView, ...] = ()
+
+
+class DeviceView(Struct, frozen=True):
+    """A device that computes. None: it cannot be read here, or has no bound.
+
+    name: `RTX 3060`; place: `cuda:0`, `cpu`. busy: share of the last seconds that it worked, for anybody.
+    duty: share of the time that this node may use it. Memory in bytes.
+    own: the part of `busy` that is this node's.
+    """
+
+    name: str
+    place: str
+    busy: float | None = None
+    duty: float = 1.0
+    memory_used: int | None = None
+    memory_total: int | None = None
+    memory_max: int | None = None
+    temperature_c: float | None = None
+    power_w: float | None = None
+    own: float | None = None
+
+
+class LineView(Struct, frozen=True):
+    """The line to the internet: bytes a second over the last seconds, and bytes a day. None: no bound."""
+
+    up: float = 0.0
+    down: float = 0.0
+    up_max: float | None = None
+    down_max: float | None = None
+    today: int = 0
+    today_max: int | None = None
+    month: int = 0
+
+
+class DiskView(Struct, frozen=True):
+    """The disk under the home folder, in bytes. used: by this node. used_max None: no bound."""
+
+    used: int
+    free: int
+    used_max: int | None = None
+
 
 SCHEMA = 1
 
@@ -237,3 +327,93 @@ class Checkup(Struct, frozen=True):
     """What only a running daemon can find out: it asks other members, which takes seconds."""
 
     findings: tuple[Finding, ...]
+
+
+class Point(Struct, frozen=True, kw_only=True):
+    """One moment of training. None: not known.
+
+    time: seconds since 1970, UTC. boot: number of the daemon's start; bytes and seconds count from there.
+    train_loss: mean since the point before. loss, accuracy: on held out data, as last told to peers, of the
+        weights after `measured_step` steps.
+    rounds: weights of others that were mixed in or taken over since the start.
+    compute_s: the trainer trained; exchange_s: it did not, and weights were fetched, measured or mixed; in
+        the rest it waited.
+    speedup: of so many `computers` over this one alone, see `TogetherView`.
+    """
+
+    time: float
+    boot: int
+    state: str
+    step: int
+    samples: int
+    train_loss: float | None = None
+    loss: float | None = None
+    accuracy: float | None = None
+    test_loss: float | None = None
+    test_accuracy: float | None = None
+    bytes_sent: int = 0
+    bytes_received: int = 0
+    peers: int = 0
+    rounds: int = 0
+    compute_s: float = 0.0
+    exchange_s: float = 0.0
+    measured_step: int | None = None
+    computers: int = 1
+    speedup: float | None = None
+
+
+class Turn(Struct, frozen=True, kw_only=True):
+    """The own weights began anew, or became others'.
+
+    event: `restarted`, `adopted`, `caught_up`, `result`; how: more of that, may be empty.
+    parents: peers that they descend from, in short, with commas; may be empty.
+    """
+
+    time: float
+    boot: int
+    step: int
+    event: str
+    how: str = ""
+    parents: str = ""
+    loss: float | None = None
+
+
+class Sighting(Struct, frozen=True, kw_only=True):
+    """Another member as this node saw it when it came, went or got further.
+
+    peer: its id; name: cleaned. samples: that it says it trained on, over its whole life.
+    """
+
+    time: float
+    boot: int
+    peer: str
+    name: str
+    connected: bool
+    samples: int
+
+
+class Event(Struct, frozen=True):
+    """Something happened. number: grows by one; time: seconds since 1970, UTC.
+
+    name: of the note, `peer_up`, or empty for other lines of the log.
+    text: for people, cleaned of peers' tricks.
+    """
+
+    number: int
+    time: float
+    level: Literal["debug", "info", "warning", "error"]
+    name: str
+    text: str
+
+
+class Frame(Struct, frozen=True):
+    """A daemon at one moment, and what is new since the frame before.
+
+    The first frame of a watch brings the last events, and points and turns of the whole history, thinned.
+    """
+
+    time: float
+    status: Status
+    events: tuple[Event, ...] = ()
+    points: tuple[Point, ...] = ()
+    turns: tuple[Turn, ...] = ()

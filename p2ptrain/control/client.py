@@ -15,6 +15,7 @@ from p2ptrain.control.api import (
     Checkup,
     Done,
     Endpoint,
+    Frame,
     InviteCommand,
     Invited,
     PauseCommand,
@@ -30,8 +31,7 @@ from p2ptrain.control.api import (
 )
 from p2ptrain.control.recording import frames_of
 from p2ptrain.control.routes import Route
-from p2ptrain.control.watch import Frame
-from p2ptrain.core.errors import ControlError, NoAnswerError, NotRunningError
+from p2ptrain.protocol.errors import ControlError, NoAnswerError, NotRunningError
 
 TIMEOUT_S = 5.0
 CHECKUP_S = 20.0

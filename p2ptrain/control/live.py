@@ -5,10 +5,9 @@ from collections.abc import AsyncGenerator
 
 import msgspec
 
-from p2ptrain.control.api import Endpoint, Refused
+from p2ptrain.control.api import Endpoint, Frame, Refused
 from p2ptrain.control.client import START, STRANGE, TIMEOUT_S
-from p2ptrain.control.watch import Frame
-from p2ptrain.core.errors import ControlError, NoAnswerError, NotRunningError
+from p2ptrain.protocol.errors import ControlError, NoAnswerError, NotRunningError
 
 LINE_BYTES_MAX = 16 * 2**20
 """The first frame of a swarm of 1,000 peers has 1 MB."""

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import msgspec
 
-from p2ptrain.control.watch import Frame
-from p2ptrain.core.errors import ConfigError, ControlError
+from p2ptrain.control.api import Frame
+from p2ptrain.protocol.errors import ConfigError, ControlError
 
 
 def frames_of(lines: Iterable[bytes]) -> Iterator[Frame]:

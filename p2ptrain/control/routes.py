@@ -8,7 +8,7 @@ from typing import Any, Generic, Literal, TypeVar
 from msgspec import Struct
 
 from p2ptrain.control import api
-from p2ptrain.control.watch import Frame
+from p2ptrain.control.api import Frame
 
 T = TypeVar("T")
 

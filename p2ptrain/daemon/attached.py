@@ -1,6 +1,6 @@
 """The daemon of a person's own loop, `python -m p2ptrain.daemon.attached`: `p2ptrain.attach` starts it.
 
-That process is this one's trainer: it speaks `learn/greeting.py` and then `learn/wire.py` over our stdin
+That process is this one's trainer: it speaks `learn/greeting.py` and then `trainer/process/messages.py` over our stdin
 and stdout. When it is gone, the daemon ends.
 """
 
@@ -16,29 +16,27 @@ from typing import BinaryIO
 
 import msgspec
 
-from p2ptrain.core.envelope import sender_of
-from p2ptrain.core.errors import ConfigError, P2PTrainError
-from p2ptrain.core.inputs import Input
-from p2ptrain.core.manifest import Manifest, decode_manifest
-from p2ptrain.core.misfits import explain
-from p2ptrain.core.text import clean
-from p2ptrain.daemon.config import Config, for_others
-from p2ptrain.daemon.config_file import load_config
+from p2ptrain.daemon.config import Config, for_others, load_config
 from p2ptrain.daemon.daemon import AlreadyRunningError, Daemon, Work, only_one
-from p2ptrain.daemon.home import Home, find_home
+from p2ptrain.daemon.home import Home, find_home, modules_of, unnamed
 from p2ptrain.daemon.journal import setup_of
 from p2ptrain.daemon.logs import close_log, open_log
-from p2ptrain.daemon.modules import modules_of, unnamed
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.daemon.trainer import QUIT_S, Trainer
-from p2ptrain.learn import wire
-from p2ptrain.learn.process.greeting import TASK, Begun, Request, check_drawn, read_request
-from p2ptrain.learn.process.pipes import take_pipes
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.members.invite import decode_invite
 from p2ptrain.net.members.join import join
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.errors import ConfigError, P2PTrainError
+from p2ptrain.protocol.inputs import Input
+from p2ptrain.protocol.manifest import Manifest, decode_manifest
+from p2ptrain.protocol.signed_envelope import sender_of
+from p2ptrain.protocol.types import clean
+from p2ptrain.protocol.validation import explain
+from p2ptrain.trainer.process import messages
+from p2ptrain.trainer.process.attach import TASK, Begun, Request, check_drawn, read_request
+from p2ptrain.trainer.process.messages import take_pipes
 
 PIECE_BYTES = 65536
 
@@ -54,11 +52,11 @@ class Pipes:
 
     def send(self, value: msgspec.Struct) -> None:
         """Send a frame, later: who is stopped in a debugger reads nothing."""
-        self._frames.put(wire.frame(value))
+        self._frames.put(messages.frame(value))
 
     def send_now(self, value: msgspec.Struct) -> None:
         """Send a frame before this process ends."""
-        self._write_one(wire.frame(value))
+        self._write_one(messages.frame(value))
 
     def listen(self) -> asyncio.StreamReader:
         """Return what comes from now on."""
@@ -99,12 +97,12 @@ class LoopTrainer(Trainer):
 
     def __init__(
         self,
-        setup: wire.Setup,
+        setup: messages.Setup,
         feed: Callable[[Input], None],
         say: Callable[[str], None],
         *,
         pipes: Pipes,
-        begun: Callable[[wire.Setup], Begun],
+        begun: Callable[[messages.Setup], Begun],
         gone: Callable[[], None],
     ) -> None:
         super().__init__(setup, feed, say)
@@ -117,16 +115,16 @@ class LoopTrainer(Trainer):
         """The process, as long as it listens."""
         return os.getppid() if self._here else None
 
-    def send(self, command: wire.Command) -> None:
+    def send(self, command: messages.Command) -> None:
         """Hand a command over; what an owner allows a trainer means nothing to a loop."""
-        if self._here and not isinstance(command, wire.Limits):
+        if self._here and not isinstance(command, messages.Limits):
             self._pipes.send(command)
 
     def on_missed(self, blob: str) -> None:
         """Have the frozen weights written when a member first lacks them: mostly none does."""
         if not self._has_shared and blob in str(self._setup.task_config.get("frozen")):
             self._has_shared = True
-            self.send(wire.Share())
+            self.send(messages.Share())
 
     async def run(self) -> None:
         """Say that all is there, and take what it answers, until it is gone."""
@@ -140,7 +138,7 @@ class LoopTrainer(Trainer):
 
     async def quit(self) -> None:
         """Let it finish what it writes."""
-        self.send(wire.Quit())
+        self.send(messages.Quit())
         try:
             async with asyncio.timeout(QUIT_S):
                 await self._ended.wait()
@@ -173,20 +171,20 @@ def main() -> int:
                 close_log()
     except AlreadyRunningError as error:
         hint = f"`p2ptrain stop --home {home.path}` ends it, or give another `home` to attach"
-        pipes.send_now(wire.Crashed(error.message, hint))
+        pipes.send_now(messages.Crashed(error.message, hint))
         return 1
     except P2PTrainError as error:
-        pipes.send_now(wire.Crashed(error.message, error.hint))
+        pipes.send_now(messages.Crashed(error.message, error.hint))
         return 1
     except OSError as error:
         hint = "make room on the disk, or give another `home` to attach"
-        pipes.send_now(wire.Crashed(f"the daemon cannot use its home: {error}", hint))
+        pipes.send_now(messages.Crashed(f"the daemon cannot use its home: {error}", hint))
         return 1
     return 0
 
 
 async def _run(home: Home, folder: SwarmFolder, config: Config, pipes: Pipes) -> None:
-    def begun(setup: wire.Setup) -> Begun:
+    def begun(setup: messages.Setup) -> Begun:
         where = {"control": str(home.control), "home": str(home.path)}
         return Begun(setup=setup, swarm=folder.swarm.hex(), **where)
 

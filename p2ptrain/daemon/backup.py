@@ -9,11 +9,10 @@ from collections.abc import Iterator
 from io import BytesIO
 from pathlib import Path
 
-from p2ptrain.core.errors import ConfigError
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.swarms import Swarms
-from p2ptrain.net.trust.identity import Identity
-from p2ptrain.net.trust.private_files import PRIVATE_BYTES_MAX, read_private, write_private
+from p2ptrain.net.trust.identity import PRIVATE_BYTES_MAX, Identity, read_private, write_private
+from p2ptrain.protocol.errors import ConfigError
 
 IDENTITY = "identity.pem"
 KEPT = (

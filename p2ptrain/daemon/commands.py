@@ -4,12 +4,12 @@ from collections.abc import AsyncGenerator
 from datetime import timedelta
 from typing import Protocol
 
-from p2ptrain.control.amounts import clock
 from p2ptrain.control.api import (
     INVITE_USES_MAX,
     AdmitCommand,
     Checkup,
     Done,
+    Frame,
     InviteCommand,
     Invited,
     PauseCommand,
@@ -22,21 +22,20 @@ from p2ptrain.control.api import (
     Status,
     StopCommand,
 )
-from p2ptrain.control.watch import Frame
-from p2ptrain.core import inputs
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.lifecycle import State
-from p2ptrain.core.text import clean
-from p2ptrain.core.types import Seconds, peer_from_text
+from p2ptrain.control.formatting import clock
 from p2ptrain.daemon import metrics
-from p2ptrain.daemon.clock import now
+from p2ptrain.daemon.components import Parts
+from p2ptrain.daemon.control_server import Watching
 from p2ptrain.daemon.invites import Invites
-from p2ptrain.daemon.members import decide
-from p2ptrain.daemon.parts import Parts
+from p2ptrain.daemon.peer_book import decide
+from p2ptrain.daemon.runtime import now
 from p2ptrain.daemon.settings import Obeyed
 from p2ptrain.daemon.status import Overview
-from p2ptrain.daemon.watching import Watching
 from p2ptrain.net.trust.certificates import wall_clock
+from p2ptrain.node.lifecycle import State
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.types import Seconds, clean, peer_from_text
 
 LINES_MAX, LINE_CHARS_MAX = 200, 2000
 """Of a sample."""

@@ -7,15 +7,14 @@ from contextlib import suppress
 from datetime import datetime
 from itertools import islice
 
-from p2ptrain.core import limits
-from p2ptrain.core.envelope import Opener, Verified
-from p2ptrain.core.errors import RemoteProtocolError
-from p2ptrain.core.messages import Contact, Message
-from p2ptrain.core.text import clean
-from p2ptrain.core.types import PeerId, Seconds
 from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import Clock, wall_clock
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import RemoteProtocolError
+from p2ptrain.protocol.messages import Contact, Message
+from p2ptrain.protocol.signed_envelope import Opener, Verified
+from p2ptrain.protocol.types import PeerId, Seconds, clean
 
 LOOK_EVERY_S: Seconds = 10.0
 """How often a wrong clock is looked at, and then who was away is tried again (guess)."""

@@ -14,47 +14,41 @@ from msgspec.structs import replace
 
 from p2ptrain import __version__
 from p2ptrain.control.api import PauseCommand
-from p2ptrain.core import inputs, limits
-from p2ptrain.core.codec import Codec
-from p2ptrain.core.envelope import Sealer
-from p2ptrain.core.errors import ConfigError, P2PTrainError
-from p2ptrain.core.inputs import Input
-from p2ptrain.core.messages import Contact
-from p2ptrain.core.node import Node
-from p2ptrain.core.strategy import weighs_layers
-from p2ptrain.core.types import BlobId, Ref, Seconds
-from p2ptrain.daemon import clock
-from p2ptrain.daemon.addresses import given_addresses
-from p2ptrain.daemon.chronicle import Chronicle
+from p2ptrain.daemon import runtime
 from p2ptrain.daemon.commands import Commands
+from p2ptrain.daemon.components import Parts
 from p2ptrain.daemon.config import Config, for_others
-from p2ptrain.daemon.control import ControlServer
+from p2ptrain.daemon.control_server import ControlServer, Watching
 from p2ptrain.daemon.driver import Driver
-from p2ptrain.daemon.governor.governor import Governor, Senses
-from p2ptrain.daemon.governor.senses import ThisComputer
-from p2ptrain.daemon.history import History
+from p2ptrain.daemon.effect_handlers import Sharing
+from p2ptrain.daemon.history import History, Presence
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.journal import Header, Journal, setup_of
-from p2ptrain.daemon.logs import log_mistake, logger
-from p2ptrain.daemon.measuring import Meter
+from p2ptrain.daemon.logs import log_mistake, logger, nickname
 from p2ptrain.daemon.network import SwarmNetwork
-from p2ptrain.daemon.notes import Notes
-from p2ptrain.daemon.parts import Parts
-from p2ptrain.daemon.peerbook import PeerBook
-from p2ptrain.daemon.presence import Presence
-from p2ptrain.daemon.rates import Rates
+from p2ptrain.daemon.peer_book import PeerBook
+from p2ptrain.daemon.reachability import given_addresses
+from p2ptrain.daemon.recorder import Chronicle, Meter, Notes
+from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Senses
+from p2ptrain.daemon.resources.sensors import ThisComputer
 from p2ptrain.daemon.settings import Obeyed
-from p2ptrain.daemon.sharing import Sharing
 from p2ptrain.daemon.status import Overview
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, oldest_first
 from p2ptrain.daemon.trainer import NoTrainer, Trainer, trainer_setup
-from p2ptrain.daemon.watching import Watching
-from p2ptrain.daemon.words import nickname
-from p2ptrain.learn.wire import Setup
-from p2ptrain.net.blobs.part import clear_parts
-from p2ptrain.net.channel.background import Background
+from p2ptrain.net.blobs.chunks import clear_parts
+from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.channel.traffic import Rates
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.node.node import Node
+from p2ptrain.protocol import inputs, limits
+from p2ptrain.protocol.errors import ConfigError, P2PTrainError
+from p2ptrain.protocol.inputs import Input
+from p2ptrain.protocol.messages import Contact
+from p2ptrain.protocol.signed_envelope import Codec, Sealer
+from p2ptrain.protocol.types import BlobId, Ref, Seconds
+from p2ptrain.strategy.contract import weighs_layers
+from p2ptrain.trainer.process.messages import Setup
 
 SPREAD_S: Seconds = 1.0
 """A new aim is passed on for so long before the daemon starts again; who missed it hears it then."""
@@ -216,14 +210,14 @@ class Daemon:
             self._trainer.fetch = lambda wanted: self._background.start(self._sharing.fetch(wanted))
             self._trainer.describe_data = self._network.describe_data
         self._rates = Rates(self._network.transport.traffic)
-        self._governor = Governor(
+        self._governor = ResourceEnforcer(
             self._rules(self._config),
             self._home.manners,
             self._senses,
             self._driver.feed,
             self._trainer,
             self._network.transport,
-            lambda: self._driver.node.duties.are_over(clock.now()),
+            lambda: self._driver.node.duties.are_over(runtime.now()),
             self._make_room,
         )
         self._serve_owner()

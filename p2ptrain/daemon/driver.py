@@ -7,9 +7,16 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Protocol
 
-from p2ptrain.control.amounts import human_seconds
-from p2ptrain.core import inputs, limits
-from p2ptrain.core.effects import (
+from p2ptrain.control.formatting import human_seconds
+from p2ptrain.daemon.effect_handlers import Blinder, forget_rings, reduce
+from p2ptrain.daemon.pipeline_stage import Answer, stage
+from p2ptrain.daemon.runtime import now
+from p2ptrain.net.blobs.fetch import Liars, fetch_from_any
+from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.transport import Transport
+from p2ptrain.node.node import Node
+from p2ptrain.protocol import inputs, limits
+from p2ptrain.protocol.effects import (
     Blind,
     Checkpoint,
     Dial,
@@ -26,23 +33,13 @@ from p2ptrain.core.effects import (
     Sign,
     Stage,
 )
-from p2ptrain.core.envelope import VERSION, Opener, Sealer, version_of
-from p2ptrain.core.errors import Offence, P2PTrainError, RemoteProtocolError, WeightsError
-from p2ptrain.core.inputs import Input
-from p2ptrain.core.lifecycle import count
-from p2ptrain.core.messages import Contact
-from p2ptrain.core.node import Node
-from p2ptrain.core.types import BlobId, PeerId, Seconds, short
-from p2ptrain.daemon.blinding import Blinder
-from p2ptrain.daemon.clock import now
-from p2ptrain.daemon.reducing import forget_rings, reduce
-from p2ptrain.daemon.staging import Answer, stage
-from p2ptrain.learn.wire import Command, Export, Import, Name
-from p2ptrain.net.blobs.fetch import fetch_from_any
-from p2ptrain.net.blobs.liars import Liars
-from p2ptrain.net.channel.background import Background
-from p2ptrain.net.channel.rates import Buckets
-from p2ptrain.net.transport import Transport
+from p2ptrain.protocol.errors import Offence, P2PTrainError, RemoteProtocolError, WeightsError
+from p2ptrain.protocol.inputs import Input
+from p2ptrain.protocol.messages import Contact
+from p2ptrain.protocol.rate_limit import Buckets
+from p2ptrain.protocol.signed_envelope import VERSION, Opener, Sealer, version_of
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds, count, short
+from p2ptrain.trainer.process.messages import Command, Export, Import, Name
 
 SILENT_S: Seconds = 300.0
 """After so long without an answer a trainer hangs, or is slower than its owner expects (guess)."""

@@ -3,13 +3,17 @@
 Beside the points stands from whom the own weights descend, and who was there. One thread writes. The file
 stays below a number of points: when there are too many, every second one of the older half goes, so that the
 curve of a month is as long as that of a day.
+
+Who was there, and how much each had done by then: what a history keeps of other members.
+
+From whom the own weights descend, as strategies note it: what `p2ptrain history` shows below the curve.
 """
 
 import contextlib
 import math
 import sqlite3
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from queue import SimpleQueue
 from typing import Generic, TypeVar
@@ -17,10 +21,83 @@ from typing import Generic, TypeVar
 import msgspec
 from msgspec import Struct
 
-from p2ptrain.control.watch import Point, Sighting, Turn
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.daemon.descent import TURNS_MAX
-from p2ptrain.daemon.presence import SIGHTINGS_MAX
+from p2ptrain.control.api import Point, Sighting, Turn
+from p2ptrain.node.view import PeerView
+from p2ptrain.protocol.effects import Note
+from p2ptrain.protocol.errors import ConfigError
+
+EVENTS = ("restarted", "adopted", "caught_up", "result")
+
+TURNS_MAX = 5_000
+"""Older ones are forgotten (guess)."""
+
+
+def turn_of(note: Note, time: float, boot: int, step: int) -> Turn:
+    """Make a turn of a note; `step` where the note says none."""
+    fields = note.fields
+    named = fields.get("from", ())
+    parents = [named] if isinstance(named, str) else list(named)
+    if fields.get("with_own"):
+        parents.insert(0, "own")
+    return Turn(
+        time=time,
+        boot=boot,
+        step=fields.get("step", step),
+        event=note.event,
+        how=str(fields.get("how", "")),
+        parents=", ".join(parents),
+        loss=fields.get("loss"),
+    )
+
+
+FOLLOWED_MAX = 50
+"""Members beyond these are not followed: no picture shows more (guess)."""
+
+GROWTH = 1.02
+"""A member's samples are kept when they have grown so much: as fine as a curve can show, at most 50 rows for
+each e-fold, however long training lasts."""
+
+SIGHTINGS_MAX = 20_000
+"""Older ones are forgotten. 50 members that come and go once a day fill it in half a year (guess)."""
+
+
+class _Last(Struct):
+    connected: bool
+    samples: int
+
+
+class Presence:
+    """Notices members that come, go, or got further."""
+
+    def __init__(self, boot: int) -> None:
+        self._boot = boot
+        self._last: dict[str, _Last] = {}
+
+    def news(self, peers: Sequence[PeerView], time: float) -> list[Sighting]:
+        """Return what is new since the last time this was asked; `time`: seconds since 1970, UTC."""
+        return [
+            Sighting(
+                time=time,
+                boot=self._boot,
+                peer=peer.peer,
+                name=peer.name,
+                connected=peer.connected,
+                samples=peer.samples or 0,
+            )
+            for peer in peers
+            if self._is_new(peer)
+        ]
+
+    def _is_new(self, peer: PeerView) -> bool:
+        samples, last = peer.samples or 0, self._last.get(peer.peer)
+        if last is None:
+            if len(self._last) >= FOLLOWED_MAX or not (peer.connected or samples):
+                return False
+        elif last.connected == peer.connected and samples <= GROWTH * last.samples:
+            return False
+        self._last[peer.peer] = _Last(peer.connected, samples)
+        return True
+
 
 FILE = "history.sqlite"
 DAMAGED = "history.damaged.sqlite"

@@ -14,19 +14,17 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
-from p2ptrain.core import limits
-from p2ptrain.core.codec import Codec
-from p2ptrain.core.envelope import Opener
-from p2ptrain.core.errors import ConfigError, RemoteProtocolError
-from p2ptrain.core.messages import Contact
-from p2ptrain.core.types import PeerId, short
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.addresses import VIA, parse_address
 from p2ptrain.net.members.invite import SEED_BYTES, Door, Invite, create_invite, decode_invite
 from p2ptrain.net.members.state import read_state
-from p2ptrain.net.trust.certificates import Role, wall_clock
-from p2ptrain.net.trust.private_files import read_private, write_private
-from p2ptrain.net.trust.verifier import SwarmVerifier
+from p2ptrain.net.trust.certificates import Role, SwarmVerifier, wall_clock
+from p2ptrain.net.trust.identity import read_private, write_private
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import ConfigError, RemoteProtocolError
+from p2ptrain.protocol.messages import Contact
+from p2ptrain.protocol.signed_envelope import Codec, Opener
+from p2ptrain.protocol.types import PeerId, short
 
 INVITES_MAX = 1024
 """The oldest are forgotten first (guess)."""

@@ -15,21 +15,19 @@ import msgspec
 from msgspec import Struct
 
 from p2ptrain import strategies
-from p2ptrain.core import inputs, limits
-from p2ptrain.core.codec import Codec
-from p2ptrain.core.effects import Effect, digest
-from p2ptrain.core.envelope import Opener
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.inputs import Input
-from p2ptrain.core.manifest import Manifest, decode_manifest, read_settings
-from p2ptrain.core.messages import Contact
-from p2ptrain.core.node import Node, Setup
-from p2ptrain.core.spread import SpreadConfig
-from p2ptrain.core.text import clean
-from p2ptrain.core.types import BlobId, PeerId, Seconds, SwarmId
+from p2ptrain.daemon.home import unnamed
 from p2ptrain.daemon.logs import logger
-from p2ptrain.daemon.modules import unnamed
+from p2ptrain.node.node import Node, Setup
+from p2ptrain.protocol import inputs, limits
+from p2ptrain.protocol.effects import Effect, digest
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.inputs import Input
+from p2ptrain.protocol.manifest import Manifest, decode_manifest, read_settings
+from p2ptrain.protocol.messages import Contact
+from p2ptrain.protocol.signed_envelope import Codec, Opener
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds, SwarmId, clean
 from p2ptrain.strategies import is_place
+from p2ptrain.swarm.report_gossip import SpreadConfig
 
 _LENGTH = struct.Struct(">I")
 DIGEST_BYTES = 8

@@ -7,9 +7,8 @@ Written by hand: a snapshot is all there is to write, and a client library would
 from collections.abc import Iterable, Iterator
 from datetime import datetime
 
-from p2ptrain.control.api import Status
-from p2ptrain.control.watch import Point
-from p2ptrain.core.lifecycle import State
+from p2ptrain.control.api import Point, Status
+from p2ptrain.node.lifecycle import State
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 

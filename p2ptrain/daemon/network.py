@@ -5,32 +5,29 @@ import asyncio
 from msgspec.structs import replace
 
 from p2ptrain.control.api import Checkup, Done, Requests
-from p2ptrain.core.codec import Codec
-from p2ptrain.core.envelope import Opener, Verified
-from p2ptrain.core.errors import Offence
-from p2ptrain.core.messages import Contact, Message
-from p2ptrain.core.types import PeerId, short
-from p2ptrain.daemon.addresses import is_only_here, own_addresses
 from p2ptrain.daemon.config import Limits, Network
 from p2ptrain.daemon.contacts import ContactBook, meet_in_time, too_early
-from p2ptrain.daemon.doctor.checkup import Surroundings, examine
-from p2ptrain.daemon.doctor.verdicts import Signs
-from p2ptrain.daemon.doorkeeper import Doorkeeper
+from p2ptrain.daemon.doctor.network import Surroundings, examine
+from p2ptrain.daemon.doctor.reachability import Signs
 from p2ptrain.daemon.driver import Driver
+from p2ptrain.daemon.lan import Doorkeeper, Nearby
 from p2ptrain.daemon.logs import logger
-from p2ptrain.daemon.nearby import Nearby
-from p2ptrain.daemon.outside import Outside
-from p2ptrain.daemon.peerbook import PeerBook
-from p2ptrain.daemon.standing import Standing
+from p2ptrain.daemon.membership import MembershipManager
+from p2ptrain.daemon.peer_book import PeerBook
+from p2ptrain.daemon.reachability import is_only_here, own_addresses
+from p2ptrain.daemon.relays import Outside
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.addresses import Address, is_dialable, is_link_local
-from p2ptrain.net.channel.background import Background
+from p2ptrain.net.channel.sockets import Background
 from p2ptrain.net.members.join import Reception
 from p2ptrain.net.relay.server import RelayBounds
 from p2ptrain.net.transport import Transport
-from p2ptrain.net.trust.certificates import Membership, wall_clock
+from p2ptrain.net.trust.certificates import Membership, SwarmVerifier, wall_clock
 from p2ptrain.net.trust.identity import Identity
-from p2ptrain.net.trust.verifier import SwarmVerifier
+from p2ptrain.protocol.errors import Offence
+from p2ptrain.protocol.messages import Contact, Message
+from p2ptrain.protocol.signed_envelope import Codec, Opener, Verified
+from p2ptrain.protocol.types import PeerId, short
 
 
 class SwarmNetwork:
@@ -66,7 +63,7 @@ class SwarmNetwork:
         self._identity = identity
         self._contact = contact
         self._book = book
-        self._standing = Standing(
+        self._standing = MembershipManager(
             folder,
             identity,
             lambda: self.contacts.certificates(),

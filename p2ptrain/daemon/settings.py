@@ -14,10 +14,8 @@ from msgspec import Meta
 from tomlkit.exceptions import TOMLKitError
 
 from p2ptrain.control.api import Done, SetCommand, Setting, Settings
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.quantities import Size
-from p2ptrain.daemon.config import Config
-from p2ptrain.daemon.config_file import (
+from p2ptrain.daemon.config import (
+    Config,
     find,
     get,
     load_config,
@@ -29,8 +27,10 @@ from p2ptrain.daemon.config_file import (
     settings,
     variable,
 )
-from p2ptrain.learn.data import folders
-from p2ptrain.net.trust.private_files import write_private
+from p2ptrain.net.trust.identity import write_private
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.validation import Size
+from p2ptrain.trainer.data import folders
 
 HEAD = "# Settings of p2ptrain. `p2ptrain config list` explains them.\n"
 

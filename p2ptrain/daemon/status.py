@@ -6,15 +6,14 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from p2ptrain import __version__
-from p2ptrain.control.api import SCHEMA, PeerTraffic, Status, SwarmView
-from p2ptrain.control.watch import Point
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.lifecycle import State, count
-from p2ptrain.core.types import peer_text
-from p2ptrain.core.view import NodeView, PeerView
-from p2ptrain.daemon.clock import now
+from p2ptrain.control.api import SCHEMA, PeerTraffic, Point, Status, SwarmView
+from p2ptrain.daemon.components import Parts
 from p2ptrain.daemon.history import read
-from p2ptrain.daemon.parts import Parts
+from p2ptrain.daemon.runtime import now
+from p2ptrain.node.lifecycle import State
+from p2ptrain.node.view import NodeView, PeerView
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.types import count, peer_text
 
 
 class Overview:

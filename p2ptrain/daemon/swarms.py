@@ -11,7 +11,7 @@ admissions        whom this node admitted
 claim             the invite that lets this node issue, until the founder has seen it
 visible           there if strangers on the local network may ask to join
 blobs/            weights that peers may fetch
-files/            what all members need alike, see `learn/swarm_files.py`
+files/            what all members need alike, see `trainer/swarm_files.py`
 data              where the owner's data for this swarm are
 checkpoint/       where training goes on
 journal           inputs of the last run, for `p2ptrain replay`
@@ -33,10 +33,6 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from filelock import FileLock
 from msgspec import Struct
 
-from p2ptrain.core.errors import ConfigError, InviteError, P2PTrainError, RemoteProtocolError
-from p2ptrain.core.manifest import Manifest, decode_manifest
-from p2ptrain.core.text import clean
-from p2ptrain.core.types import PeerId, SwarmId
 from p2ptrain.daemon.home import Home
 from p2ptrain.net.members.admission import Admission, AdmissionBook, decode_book
 from p2ptrain.net.members.invite import Invite, decode_invite
@@ -44,8 +40,10 @@ from p2ptrain.net.members.join import Welcome
 from p2ptrain.net.members.state import SwarmState, is_newer, read_state, sign_state
 from p2ptrain.net.trust.authority import Issuer, Root, decode_issuer, decode_root
 from p2ptrain.net.trust.certificates import Clock, Membership, Role, decode_membership, wall_clock
-from p2ptrain.net.trust.identity import Identity
-from p2ptrain.net.trust.private_files import read_private, write_private
+from p2ptrain.net.trust.identity import Identity, read_private, write_private
+from p2ptrain.protocol.errors import ConfigError, InviteError, P2PTrainError, RemoteProtocolError
+from p2ptrain.protocol.manifest import Manifest, decode_manifest
+from p2ptrain.protocol.types import PeerId, SwarmId, clean
 
 T = TypeVar("T")
 

@@ -9,17 +9,17 @@ from typing import Any
 
 import msgspec
 
-from p2ptrain.core.effects import Stage
-from p2ptrain.core.errors import LocalProtocolError, P2PTrainError
-from p2ptrain.core.inputs import Input, LearnFailed, Staged, TrainerLost
-from p2ptrain.core.limits import GIB, MIB
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.types import BlobId, Seconds
 from p2ptrain.daemon.config import Config
-from p2ptrain.daemon.processes import be_nice, kill, start
-from p2ptrain.daemon.staging import Answer
+from p2ptrain.daemon.pipeline_stage import Answer
+from p2ptrain.daemon.runtime import be_nice, kill, start
 from p2ptrain.daemon.swarms import SwarmFolder
-from p2ptrain.learn import wire
+from p2ptrain.protocol.effects import Stage
+from p2ptrain.protocol.errors import LocalProtocolError, P2PTrainError
+from p2ptrain.protocol.inputs import Input, LearnFailed, Staged, TrainerLost
+from p2ptrain.protocol.limits import GIB, MIB
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import BlobId, Seconds
+from p2ptrain.trainer.process import messages
 
 RETRY_FIRST_S: Seconds = 1.0
 RETRY_MAX_S: Seconds = 60.0
@@ -57,11 +57,13 @@ class Trainer:
     fetch: is told which of the swarm's files it lacks.
     """
 
-    def __init__(self, setup: wire.Setup, feed: Callable[[Input], None], say: Callable[[str], None]) -> None:
-        self.devices: tuple[wire.Device, ...] = ()
+    def __init__(
+        self, setup: messages.Setup, feed: Callable[[Input], None], say: Callable[[str], None]
+    ) -> None:
+        self.devices: tuple[messages.Device, ...] = ()
         self.warning = self._gpu = ""
         self.describe_data: Callable[[str], None] = lambda _: None
-        self.fetch: Callable[[wire.Wanted], object] = lambda _: None
+        self.fetch: Callable[[messages.Wanted], object] = lambda _: None
         self._pid = 0
         self._setup = setup
         self._feed = feed
@@ -70,7 +72,7 @@ class Trainer:
         self._accepting: dict[BlobId, asyncio.Future[str]] = {}
         self._moving: dict[str, asyncio.Future[int]] = {}
         self._staging: dict[str, Callable[[Answer | None], None]] = {}
-        self._showing: deque[asyncio.Future[wire.Shown]] = deque()
+        self._showing: deque[asyncio.Future[messages.Shown]] = deque()
         self._last_words: deque[str] = deque(maxlen=LAST_WORDS)
         self._quitting = False
         self._is_ready = False
@@ -85,11 +87,11 @@ class Trainer:
             (self._pid or self._process.pid) if self._process and self._process.returncode is None else None
         )
 
-    def send(self, command: wire.Command) -> None:
+    def send(self, command: messages.Command) -> None:
         """Hand a command over; without a process it is lost, as is everything that it was doing."""
         process = self._process
         if process is not None and process.stdin is not None and not process.stdin.is_closing():
-            process.stdin.write(wire.frame(command))
+            process.stdin.write(messages.frame(command))
 
     def on_missed(self, blob: str) -> None:
         """A member asked for a file that is not here; a task's trainer cannot help."""
@@ -104,10 +106,10 @@ class Trainer:
             raise P2PTrainError("there is no trainer to check them")
         future: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._accepting[blob] = future
-        self.send(wire.Accept(blob))
+        self.send(messages.Accept(blob))
         return await future
 
-    async def move(self, command: wire.Export | wire.Import | wire.Name) -> int:
+    async def move(self, command: messages.Export | messages.Import | messages.Name) -> int:
         """Have numbers written to a file or read from one; return how many.
 
         Raises:
@@ -128,9 +130,9 @@ class Trainer:
         """
         if self.pid is None:
             raise P2PTrainError("there is no trainer now", "`p2ptrain status` says why")
-        future: asyncio.Future[wire.Shown] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[messages.Shown] = asyncio.get_running_loop().create_future()
         self._showing.append(future)
-        self.send(wire.Show(prompt))
+        self.send(messages.Show(prompt))
         shown = await future
         if shown.reason:
             raise P2PTrainError(shown.reason, shown.hint)
@@ -195,7 +197,7 @@ class Trainer:
         if self.is_loading:
             self.kill()
         else:
-            self.send(wire.Quit())
+            self.send(messages.Quit())
 
     async def _end(self, process: asyncio.subprocess.Process) -> int:
         """Wait for its end, but not for ever; return the exit code."""
@@ -214,7 +216,7 @@ class Trainer:
         """Run one process to its end; return why it ended."""
         self._last_words.clear()
         self._is_ready, self._pid = False, 0
-        command = sys.executable, "-m", "p2ptrain.learn.process.worker"
+        command = sys.executable, "-m", "p2ptrain.trainer.process.worker"
         try:
             self._process = process = await start(*command, environment=MEMORY | os.environ)
         except OSError as error:  # no memory for another process, or Python was updated
@@ -222,7 +224,7 @@ class Trainer:
         assert process.stdin is not None
         assert process.stdout is not None
         assert process.stderr is not None
-        process.stdin.write(wire.frame(self._setup))
+        process.stdin.write(messages.frame(self._setup))
         words = asyncio.create_task(self._listen(process.stderr))
         try:
             reason = await self._read(process.stdout)
@@ -241,30 +243,30 @@ class Trainer:
         """Pass answers on until the pipe ends; return the process's own last word, if any."""
         try:
             while True:
-                size = wire.body_bytes(await stream.readexactly(wire.HEAD_BYTES))
-                answer = wire.decode_answer(await stream.readexactly(size))
+                size = messages.body_bytes(await stream.readexactly(messages.HEAD_BYTES))
+                answer = messages.decode_answer(await stream.readexactly(size))
                 match answer:
-                    case wire.Accepted(blob=blob):
+                    case messages.Accepted(blob=blob):
                         self._settle(blob, "")
-                    case wire.Refused(blob=blob, reason=reason):
+                    case messages.Refused(blob=blob, reason=reason):
                         self._settle(blob, reason)
-                    case wire.Moved():
+                    case messages.Moved():
                         self._end_move(answer)
-                    case wire.Goes(tag=tag) if tag in self._staging:
+                    case messages.Goes(tag=tag) if tag in self._staging:
                         self._staging[tag](answer)
                     case Staged(tag=tag) | LearnFailed(tag=tag) if tag in self._staging:
                         self._staging.pop(tag)(answer)
-                    case wire.Goes():
+                    case messages.Goes():
                         pass  # its part is over
-                    case wire.Shown():
+                    case messages.Shown():
                         self._end_show(answer)
-                    case wire.Seated():
+                    case messages.Seated():
                         self._seat(answer)
-                    case wire.Wanted():
+                    case messages.Wanted():
                         self.fetch(answer)
-                    case wire.Notice(text=text):
+                    case messages.Notice(text=text):
                         self._say(text)
-                    case wire.Crashed():
+                    case messages.Crashed():
                         return f"{answer.reason}; {answer.hint}" if answer.hint else answer.reason
                     case _:
                         self._is_ready = True  # its first word is `TrainerReady`
@@ -280,7 +282,7 @@ class Trainer:
             self.kill()
             return f"a mistake in p2ptrain: {error!r}"
 
-    def _seat(self, seated: wire.Seated) -> None:
+    def _seat(self, seated: messages.Seated) -> None:
         self.devices, self._pid, self.warning = seated.devices, seated.pid, seated.warning
         if seated.pid and self._process is not None and seated.pid != self._process.pid:
             be_nice(seated.pid)
@@ -299,7 +301,7 @@ class Trainer:
         if future is not None and not future.done():
             future.set_result(reason)
 
-    def _end_move(self, moved: wire.Moved) -> None:
+    def _end_move(self, moved: messages.Moved) -> None:
         future = self._moving.pop(moved.tag, None)
         if future is None or future.done():
             return
@@ -308,7 +310,7 @@ class Trainer:
         else:
             future.set_result(moved.numbers)
 
-    def _end_show(self, shown: wire.Shown) -> None:
+    def _end_show(self, shown: messages.Shown) -> None:
         future = self._showing.popleft()
         if not future.done():
             future.set_result(shown)
@@ -350,9 +352,9 @@ class NoTrainer:
     pid = None
     warning = ""
     is_loading = False
-    devices: tuple[wire.Device, ...] = ()
+    devices: tuple[messages.Device, ...] = ()
 
-    def send(self, command: wire.Command) -> None:
+    def send(self, command: messages.Command) -> None:
         """Ignore it."""
 
     async def accept(self, blob: BlobId) -> str:
@@ -363,7 +365,7 @@ class NoTrainer:
         """
         raise P2PTrainError("this computer does not train")
 
-    async def move(self, command: wire.Export | wire.Import | wire.Name) -> int:
+    async def move(self, command: messages.Export | messages.Import | messages.Name) -> int:
         """Refuse.
 
         Raises:
@@ -400,9 +402,9 @@ class NoTrainer:
         """There is nothing to end."""
 
 
-def trainer_setup(manifest: Manifest, config: Config, folder: SwarmFolder) -> wire.Setup:
+def trainer_setup(manifest: Manifest, config: Config, folder: SwarmFolder) -> messages.Setup:
     """Gather what a trainer of that swarm is told."""
-    return wire.Setup(
+    return messages.Setup(
         task=manifest.task,
         format=manifest.format,
         task_config=manifest.task_config,

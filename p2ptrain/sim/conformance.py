@@ -13,22 +13,22 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from p2ptrain.core import inputs, limits
-from p2ptrain.core.effects import Checkpoint, Fetch, Train
-from p2ptrain.core.errors import Offence, P2PTrainError
-from p2ptrain.core.lifecycle import State
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.spread import SpreadConfig
-from p2ptrain.core.strategy import Rules
-from p2ptrain.core.types import Seconds
-from p2ptrain.sim.checks import BrokenInvariantError
+from p2ptrain.node.lifecycle import State
+from p2ptrain.protocol import inputs, limits
+from p2ptrain.protocol.effects import Checkpoint, Fetch, Train
+from p2ptrain.protocol.errors import Offence, P2PTrainError
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import Seconds
 from p2ptrain.sim.faults import Faults, draw
 from p2ptrain.sim.host import Host
+from p2ptrain.sim.invariants import BrokenInvariantError
 from p2ptrain.sim.poison import Poison
 from p2ptrain.sim.scenario import alone_score, run
 from p2ptrain.sim.swarm import STEPS, Breaking, Full, Swarm, Variant, scenario
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner
 from p2ptrain.strategies import load
+from p2ptrain.strategy.contract import Rules
+from p2ptrain.swarm.report_gossip import SpreadConfig
 
 GAIN = 0.85
 """Together, a strategy must come below this share of the loss that its peers reach alone."""

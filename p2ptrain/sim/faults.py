@@ -1,11 +1,20 @@
-"""What goes wrong, and how often. Drawn from a seed or given by hand."""
+"""Peers that cheat: they claim the best loss of all, offer poisoned weights (poison.py), and send rubbish.
 
+What goes wrong, and how often. Drawn from a seed or given by hand.
+"""
+
+import math
 from random import Random
+from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.core.types import Seconds
+from p2ptrain.protocol.messages import Report, Signable
+from p2ptrain.protocol.types import PeerId, Seconds
+
+if TYPE_CHECKING:
+    from p2ptrain.sim.host import Host
 
 
 class Faults(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -68,3 +77,21 @@ def draw(seed: int) -> Faults:
         clock_jumps=some(0.002),
         until_s=rng.uniform(40, 120),
     )
+
+
+CLAIM = 1e-6
+RUBBISH_SHARE = 0.02
+
+
+def claim(statement: Signable) -> Signable:
+    """State the best loss of all."""
+    if not isinstance(statement, Report) or statement.offer is None:
+        return statement
+    return replace(statement, loss=CLAIM, offer=replace(statement.offer, loss=CLAIM))
+
+
+def send_rubbish(host: "Host", to: PeerId) -> None:
+    """Send bytes that mean nothing, now and then."""
+    world = host.world
+    if world.rng.random() < RUBBISH_SHARE:
+        world.send(host, to, world.rng.randbytes(math.ceil(world.rng.expovariate(1 / 200))))

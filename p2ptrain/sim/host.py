@@ -1,11 +1,16 @@
-"""One simulated computer: a node, its trainer, and the hands that carry out its effects."""
+"""One simulated computer: a node, its trainer, and the hands that carry out its effects.
 
+Signatures that cost a microsecond: in a simulation nobody has to fear for keys.
+"""
+
+import hashlib
 from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from p2ptrain.core import inputs
-from p2ptrain.core.effects import (
+from p2ptrain.node.node import Node, Setup
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol.effects import (
     Dial,
     Drop,
     Effect,
@@ -20,19 +25,53 @@ from p2ptrain.core.effects import (
     Sign,
     Stage,
 )
-from p2ptrain.core.envelope import Opener, ReplayGuard, Sealer, Verified, remember
-from p2ptrain.core.errors import Offence, RemoteProtocolError
-from p2ptrain.core.inputs import Input
-from p2ptrain.core.membership import Members
-from p2ptrain.core.messages import Message, Report
-from p2ptrain.core.node import Node, Setup
-from p2ptrain.core.types import BlobId, PeerId, Seconds
-from p2ptrain.sim import liar
-from p2ptrain.sim.keys import SWARM, SimSigner, SimVerifier
+from p2ptrain.protocol.errors import Offence, RemoteProtocolError
+from p2ptrain.protocol.inputs import Input
+from p2ptrain.protocol.messages import Message, Report
+from p2ptrain.protocol.signed_envelope import Opener, ReplayGuard, Sealer, Verified, remember
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds, SwarmId
+from p2ptrain.sim import faults
 from p2ptrain.sim.trainer import Learner, SimTrainer
+from p2ptrain.swarm.membership import Members
 
 if TYPE_CHECKING:
     from p2ptrain.sim.world import World
+
+SWARM = SwarmId(bytes(32))
+CERTIFICATE = b"member"
+
+
+def peer_number(number: int) -> PeerId:
+    """Return the id of the n-th simulated peer: spread over the whole range, the same in every run."""
+    return PeerId(hashlib.blake2b(number.to_bytes(8, "big"), digest_size=32).digest())
+
+
+def _tag(peer: PeerId, data: bytes) -> bytes:
+    return hashlib.blake2b(data, digest_size=64, key=peer).digest()
+
+
+class SimSigner:
+    """Signs for one peer."""
+
+    def __init__(self, peer: PeerId) -> None:
+        self.peer = peer
+
+    def sign(self, data: bytes) -> bytes:
+        """Return a tag over the data."""
+        return _tag(self.peer, data)
+
+
+class SimVerifier:
+    """Checks tags; every simulated peer is a member."""
+
+    def verify(self, peer: PeerId, signature: bytes, data: bytes) -> bool:
+        """Say whether the tag is the peer's."""
+        return _tag(peer, data) == signature
+
+    def vouch(self, peer: PeerId, certificate: bytes) -> bool:
+        """Everyone who says so is a member."""
+        return certificate == CERTIFICATE
+
 
 ASK_INTRODUCER_S = 5.0
 
@@ -222,7 +261,7 @@ class Host:
     def _send(self, effect: Send) -> None:
         """Only statements are signed: who hands a message over here cannot lie about its own name."""
         if self.lies:
-            liar.send_rubbish(self, effect.to)
+            faults.send_rubbish(self, effect.to)
         message = effect.message
         body, carried = self.world.codec.encode(message)[1], self._opener.open_carried(message)
         frame = Verified(self.peer, self.boot, self.messages_sent, message, body, carried)
@@ -233,7 +272,7 @@ class Host:
         self.world.after(effect.after_s, self._on_timer, event)
 
     def _sign(self, effect: Sign) -> None:
-        statement = liar.claim(effect.statement) if self.lies else effect.statement
+        statement = faults.claim(effect.statement) if self.lies else effect.statement
         sealed = self._sealer.seal(statement)
         self.world.trace(sealed.raw)
         if isinstance(statement, Report) and not self.lies:

@@ -1,9 +1,16 @@
-"""A simulated run from options to a summary: what `p2ptrain simulate` and the tests call."""
+"""A simulated run from options to a summary: what `p2ptrain simulate` and the tests call.
+
+Who descends from whom: what the notes of a run say of it, and from which starts its results come.
+
+Exact but for one thing: weights taken over count as of their author's latest start, and may be of an
+earlier one that was better.
+"""
 
 import gc
 import math
 import time
-from collections.abc import Callable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from statistics import fmean
 from typing import Any
@@ -11,24 +18,99 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from p2ptrain.core.effects import Split
-from p2ptrain.core.ledger import Ledger, Stated, rank
-from p2ptrain.core.lifecycle import State
-from p2ptrain.core.manifest import Manifest, read_settings
-from p2ptrain.core.messages import Contact
-from p2ptrain.core.node import Setup
-from p2ptrain.core.spread import SpreadConfig
-from p2ptrain.core.strategy import Rules, tested_on
-from p2ptrain.core.types import PeerId, Seconds
-from p2ptrain.sim import lineage as descent
-from p2ptrain.sim.checks import Checks
+from p2ptrain.node.lifecycle import State
+from p2ptrain.node.node import Setup
+from p2ptrain.protocol.effects import Note, Split
+from p2ptrain.protocol.manifest import Manifest, read_settings
+from p2ptrain.protocol.messages import Contact
+from p2ptrain.protocol.types import PeerId, Seconds, short
 from p2ptrain.sim.faults import Faults
-from p2ptrain.sim.host import Host
-from p2ptrain.sim.keys import CERTIFICATE, peer_number
+from p2ptrain.sim.host import CERTIFICATE, Host, peer_number
+from p2ptrain.sim.invariants import Checks
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner
 from p2ptrain.sim.trainer import Learner
 from p2ptrain.sim.world import MakeLearner, Observer, World
 from p2ptrain.strategies import load, settings
+from p2ptrain.strategy.contract import Rules, tested_on
+from p2ptrain.swarm.report_gossip import SpreadConfig
+from p2ptrain.swarm.report_store import ReportStore, Stated, rank
+
+EVENTS = ("restarted", "adopted", "result")
+
+STEPS_MAX = 1000
+"""More are not kept in a summary (guess)."""
+
+Start = tuple[int, int]
+"""A peer's number, and the number of its random start, from 1."""
+
+
+class Step(Struct, frozen=True, omit_defaults=True):
+    """Weights began anew, or became others'.
+
+    event: `restarted`, `adopted`, or at the end `result`.
+    how: `fresh`, `shrunken` or `perturbed`; empty: taken over as they were.
+    parents: numbers of peers; the own one too where a result was mixed with others'.
+    """
+
+    at: Seconds
+    peer: int
+    event: str
+    loss: float
+    how: str = ""
+    parents: tuple[int, ...] = ()
+
+
+def steps(hosts: Sequence[Host]) -> tuple[Step, ...]:
+    """Gather what the peers noted, in the order of time."""
+    numbers = {short(host.peer): host.number for host in hosts}
+    found = [
+        _step(at, host.number, note, numbers)
+        for host in hosts
+        for at, note in host.notes
+        if note.event in EVENTS
+    ]
+    return tuple(sorted(found, key=lambda step: (step.at, step.peer)))
+
+
+def _step(at: Seconds, peer: int, note: Note, numbers: dict[str, int]) -> Step:
+    fields = note.fields
+    named = fields.get("from", ())
+    parents = [numbers[name] for name in ((named,) if isinstance(named, str) else named) if name in numbers]
+    own = [peer] if fields.get("with_own") else []
+    return Step(at, peer, note.event, fields["loss"], fields.get("how", ""), (*own, *parents))
+
+
+def starts_of_results(taken: Iterable[Step], peers: Iterable[int]) -> dict[int, tuple[Start, ...]]:
+    """Return for each peer from which random starts its result comes."""
+    counts = dict.fromkeys(peers, 1)
+    roots = {peer: (peer, 1) for peer in counts}
+    results = {}
+    for step in taken:
+        if step.event == "result":  # what others offer does not change by what they choose at the end
+            results[step.peer] = step.parents
+        elif step.parents:
+            roots[step.peer] = roots[step.parents[0]]
+        elif step.how == "fresh":
+            counts[step.peer] += 1
+            roots[step.peer] = (step.peer, counts[step.peer])
+    return {
+        peer: tuple(dict.fromkeys(roots[parent] for parent in results.get(peer) or (peer,))) for peer in roots
+    }
+
+
+def in_words(taken: Sequence[Step], peers: int) -> str:
+    """Say how many results come from which starts."""
+    of_results = starts_of_results(taken, range(peers))
+    count = peers + sum(step.how == "fresh" for step in taken)
+    shares = Counter(start for roots in of_results.values() for start in roots)
+    told = [f"peer {peer}'s {_ordinal(number)} in {n}" for (peer, number), n in shares.most_common(4)]
+    more = f" and {len(shares) - 4} more" if len(shares) > 4 else ""
+    return f"{peers} results come from {len(shares)} of {count} starts: {', '.join(told)}{more}"
+
+
+def _ordinal(number: int) -> str:
+    return {1: "1st", 2: "2nd", 3: "3rd"}.get(number, f"{number}th")
+
 
 NEWS_AGE_S = 15.0
 """`informed_share` asks who knows what was known anywhere so long ago."""
@@ -101,7 +183,7 @@ class Summary(Struct, frozen=True):
     balance: float | None = None
     notes: dict[str, int] = {}
     rounds: tuple[dict[str, Any], ...] = ()
-    lineage: tuple[descent.Step, ...] = ()
+    lineage: tuple[Step, ...] = ()
 
 
 def build(scenario: Scenario, learner: MakeLearner | None = None, rules: Rules | None = None) -> World:
@@ -236,7 +318,7 @@ def informed_share(world: World, known: Stated | None) -> float:
     return fmean(is_informed(host.node.ledger, known) for host in living) if living and known else 0.0
 
 
-def is_informed(ledger: Ledger, known: Stated) -> bool:
+def is_informed(ledger: ReportStore, known: Stated) -> bool:
     """Say whether a report, or something that replaces it, has arrived."""
     best, entry = ledger.best(), ledger.of(known.sender)
     if best is not None and rank(best) <= rank(known):
@@ -285,7 +367,7 @@ def sum_up(world: World, scenario: Scenario, informed: float, cpu_s: float, tell
         balance=fmean(balances) if balances else None,
         notes=dict(sorted(notes.items())),
         rounds=recorded_rounds(hosts),
-        lineage=descent.steps(hosts)[: descent.STEPS_MAX],
+        lineage=steps(hosts)[:STEPS_MAX],
     )
 
 

@@ -5,20 +5,20 @@ from collections.abc import Callable
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from p2ptrain.core.effects import Adopt, Combine, Effect, Fresh, Publish, Stage, Train
-from p2ptrain.core.envelope import Verified
-from p2ptrain.core.inputs import Input, LearnFailed
-from p2ptrain.core.lifecycle import State
-from p2ptrain.core.manifest import Manifest, Settings
-from p2ptrain.core.messages import Message
-from p2ptrain.core.strategy import Rules
-from p2ptrain.core.types import OWN, PeerId, Seconds
-from p2ptrain.sim.checks import BrokenInvariantError, Checks
+from p2ptrain.node.lifecycle import State
+from p2ptrain.protocol.effects import Adopt, Combine, Effect, Fresh, Publish, Stage, Train
+from p2ptrain.protocol.inputs import Input, LearnFailed
+from p2ptrain.protocol.manifest import Manifest, Settings
+from p2ptrain.protocol.messages import Message
+from p2ptrain.protocol.signed_envelope import Verified
+from p2ptrain.protocol.types import OWN, PeerId, Seconds
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
+from p2ptrain.sim.invariants import BrokenInvariantError, Checks
 from p2ptrain.sim.scenario import Scenario, build, patience
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner, Vector
 from p2ptrain.sim.world import World
+from p2ptrain.strategy.contract import Rules
 
 STEPS = 300
 

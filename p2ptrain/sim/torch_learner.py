@@ -8,22 +8,23 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from p2ptrain.core.effects import Blind, Checkpoint, Drop, Effect, Evaluate, Halt, Publish, Split, Stage
-from p2ptrain.core.errors import WeightsError
-from p2ptrain.core.inputs import Evaluated, Input, Layer, Published, Trained, TrainerReady
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.types import OWN, BlobId, Ranges, Ref, Slot
-from p2ptrain.learn.columns.names import are_names, pack, unpack
-from p2ptrain.learn.engine import Engine
-from p2ptrain.learn.randomness import mix
-from p2ptrain.learn.training.stage import Part
-from p2ptrain.learn.weights import codecs, pieces
-from p2ptrain.learn.weights.blobs import Buffer, MemoryBlobs
-from p2ptrain.learn.weights.checkpoint import MemoryCheckpoints
-from p2ptrain.learn.weights.packing import EXACT, kind_of
-from p2ptrain.learn.wire import Learning, Setup, Side
+from p2ptrain.protocol.effects import Blind, Checkpoint, Drop, Effect, Evaluate, Halt, Publish, Split, Stage
+from p2ptrain.protocol.errors import WeightsError
+from p2ptrain.protocol.inputs import Evaluated, Input, Layer, Published, Trained, TrainerReady
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Slot
 from p2ptrain.sim.poison import ALIE_DEVIATIONS, CHANGES, SEEN_MAX, Poison
 from p2ptrain.sim.trainer import Learner
+from p2ptrain.trainer.data.row_names import are_names, pack, unpack
+from p2ptrain.trainer.engine import Engine
+from p2ptrain.trainer.process.messages import Learning, Setup, Side
+from p2ptrain.trainer.seeds import mix
+from p2ptrain.trainer.training.pipeline_stage import Part
+from p2ptrain.trainer.weights import codecs
+from p2ptrain.trainer.weights import vector as pieces
+from p2ptrain.trainer.weights.blobs import Buffer, MemoryBlobs
+from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
+from p2ptrain.trainer.weights.packing import EXACT, kind_of
 
 SCORE = "score"
 """Tags what the simulator measures, not the node."""

@@ -16,7 +16,7 @@ from math import remainder
 from random import Random
 from statistics import fmean, stdev
 
-from p2ptrain.core.effects import (
+from p2ptrain.protocol.effects import (
     Adopt,
     Blind,
     Checkpoint,
@@ -31,7 +31,7 @@ from p2ptrain.core.effects import (
     Stage,
     Train,
 )
-from p2ptrain.core.inputs import (
+from p2ptrain.protocol.inputs import (
     Adopted,
     Combined,
     Evaluated,
@@ -43,7 +43,7 @@ from p2ptrain.core.inputs import (
     Trained,
     TrainerReady,
 )
-from p2ptrain.core.types import OWN, BlobId, Ranges, Ref, Slot
+from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Slot
 from p2ptrain.sim.poison import ALIE_DEVIATIONS, CHANGES, SEEN_MAX, Poison
 
 SIZE = 8
@@ -117,7 +117,7 @@ ADAPTIVE: dict[str, Callable[..., float]] = {
     "yogi_moment": lambda c, v, d: v - c[1] * d * d * ((v > d * d) - (v < d * d)),
     "adaptive_step": lambda c, g, m, v: c[0] * g + c[1] * m / (math.sqrt(max(v, 0.0)) + c[2]),
 }
-"""Number by number, as in learn/weights/combine.py; other rules are a sum here."""
+"""Number by number, as in trainer/weights/averaging.py; other rules are a sum here."""
 
 
 class ToyLearner:

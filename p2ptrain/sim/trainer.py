@@ -6,9 +6,20 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
-from p2ptrain.core.effects import Combine, Drop, Effect, Evaluate, Guide, Halt, Split, Stage, Train, is_mixing
-from p2ptrain.core.inputs import Evaluated, Input, Layer, Trained, TrainerReady
-from p2ptrain.core.types import OWN, BlobId, Ranges, Ref, Seconds, Slot
+from p2ptrain.protocol.effects import (
+    Combine,
+    Drop,
+    Effect,
+    Evaluate,
+    Guide,
+    Halt,
+    Split,
+    Stage,
+    Train,
+    is_mixing,
+)
+from p2ptrain.protocol.inputs import Evaluated, Input, Layer, Trained, TrainerReady
+from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Seconds, Slot
 from p2ptrain.sim.poison import Poison
 
 

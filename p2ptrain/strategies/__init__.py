@@ -11,15 +11,15 @@ import sys
 from collections.abc import Iterator
 from types import ModuleType
 
-from p2ptrain.core.effects import Split
-from p2ptrain.core.errors import ManifestError
-from p2ptrain.core.manifest import Manifest, read_settings
-from p2ptrain.core.messages import Message
-from p2ptrain.core.strategy import Rules, tested_on
+from p2ptrain.protocol.effects import Split
+from p2ptrain.protocol.errors import ManifestError
+from p2ptrain.protocol.manifest import Manifest, read_settings
+from p2ptrain.protocol.messages import Message
+from p2ptrain.strategy.contract import Rules, tested_on
 
 ENTRY_POINTS = "p2ptrain.strategies"
 PARTS = ("start", "handle", "memory", "activity")
-"""What a `Strategy` does, see `core/strategy.py`."""
+"""What a `Strategy` does, see `strategy/contract.py`."""
 
 
 def names() -> list[str]:

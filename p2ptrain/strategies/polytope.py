@@ -19,8 +19,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from p2ptrain.core import keep, law
-from p2ptrain.core.effects import (
+from p2ptrain.protocol.effects import (
     Adopt,
     Combine,
     Effect,
@@ -31,8 +30,7 @@ from p2ptrain.core.effects import (
     Publish,
     Send,
 )
-from p2ptrain.core.ending import Ending
-from p2ptrain.core.inputs import (
+from p2ptrain.protocol.inputs import (
     Evaluated,
     Fetched,
     FetchFailed,
@@ -41,12 +39,15 @@ from p2ptrain.core.inputs import (
     Trained,
     TrainerReady,
 )
-from p2ptrain.core.ladder import Ladder, Line, slot_at
-from p2ptrain.core.messages import BlobBytes, BlobName, Message, Natural, Number, Offer, PeerName
-from p2ptrain.core.progress import Progress
-from p2ptrain.core.rhythm import Rhythm
-from p2ptrain.core.strategy import Context, Event, Told
-from p2ptrain.core.types import OWN, BlobId, PeerId, Ref, Seconds, Slot, short
+from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, Offer, PeerName
+from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, Slot, short
+from p2ptrain.strategy import progress
+from p2ptrain.strategy.contract import Context, Event, Told
+from p2ptrain.strategy.deadlines import FailureDetector
+from p2ptrain.strategy.finalisation import Finalisation
+from p2ptrain.strategy.line_search import Line, LineSearch, slot_at
+from p2ptrain.strategy.progress import Progress
+from p2ptrain.swarm import report_gossip
 
 BASE = Slot(Ref("base"))
 
@@ -79,7 +80,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     report_s, settle_s, tolerance: as in `gossip` and `restart`.
     """
 
-    ladder: Ladder = Ladder.LINE
+    ladder: LineSearch = LineSearch.LINE
     round_steps: Steps = 50
     hops: Annotated[int, Meta(ge=0, le=1000)] = 0
     worse_than: Annotated[float, Meta(ge=0.0, le=1.0)] | None = None
@@ -155,20 +156,20 @@ class Strategy:
     """One peer of the polytope."""
 
     def __init__(self, config: Config) -> None:
-        simplex = config.ladder is Ladder.SIMPLEX
+        simplex = config.ladder is LineSearch.SIMPLEX
         self._config = config
         self._worse_than = (0.5 if simplex else 0.0) if config.worse_than is None else config.worse_than
         self._newest = (0.0 if simplex else 0.5) if config.newest is None else config.newest
         self._phase = Phase.RUN
         self._own = Progress()
-        self._ending = Ending(config.settle_s, config.tolerance)
+        self._ending = Finalisation(config.settle_s, config.tolerance)
         self._held: list[Visit] = []
         self._visit: Visit | None = None
         self._visits = 0
         self._may_visit = False
         self._seen: dict[tuple[bytes, int], int] = {}
         self._turn = 0
-        self._rhythm = Rhythm()
+        self._rhythm = FailureDetector()
         self._round_began: Seconds = 0.0
 
     def start(self, ctx: Context, ready: TrainerReady) -> list[Effect]:
@@ -197,9 +198,9 @@ class Strategy:
                 self._own.take(event)
                 return self._next_round(ctx)
             case Evaluated(tag="own") if self._phase is Phase.RUN:
-                is_common = self._config.ladder is Ladder.LINE
+                is_common = self._config.ladder is LineSearch.LINE
                 return self._own.on_measured(ctx, event, ctx.manifest.seed if is_common else None)
-            case Published(tag=keep.TAG) | LearnFailed(tag=keep.TAG):
+            case Published(tag=progress.TAG) | LearnFailed(tag=progress.TAG):
                 return self._own.on_kept(event)
             case Told(sender=sender, message=Chain() as chain) if self._phase is Phase.RUN:
                 return self._on_chain(ctx, sender, chain)
@@ -224,7 +225,7 @@ class Strategy:
         """Go to the first point: the common one is where the trainer is already."""
         spread = self._config.lr_spread
         self._own.lr_scale = math.exp(ctx.rng.uniform(-spread, spread))
-        if self._config.ladder is Ladder.SIMPLEX:
+        if self._config.ladder is LineSearch.SIMPLEX:
             return [Fresh(ctx.rng.getrandbits(32), self._own.lr_scale)]
         return [Fresh(ctx.manifest.seed, self._own.lr_scale)] if spread else []
 
@@ -319,7 +320,7 @@ class Strategy:
         """Weights from a common start have good means: who looked at this one before knew that it is none."""
         note = Note("chain_broken", {"from": short(visit.sender), "mean": mean, "loss": own})
         theirs = [met.loss for met in visit.chain.met if met.peer == visit.sender]
-        if self._config.ladder is Ladder.SIMPLEX or not theirs or mean <= self._bearable(theirs[-1]):
+        if self._config.ladder is LineSearch.SIMPLEX or not theirs or mean <= self._bearable(theirs[-1]):
             return [note]
         detail = f"passed a mean of loss {mean:.4g} on, its own being {theirs[-1]:.4g}"
         return [note, *ctx.blame(visit.sender, detail, mean)]
@@ -373,8 +374,8 @@ class Strategy:
         def usable(peer: PeerId) -> bool:
             return ctx.is_trusted_partner(peer)
 
-        to = law.expo(members, ctx.me, self._turn, lambda peer: usable(peer) and peer not in lately)
-        to = to or law.expo(members, ctx.me, self._turn, usable)
+        to = report_gossip.expo(members, ctx.me, self._turn, lambda peer: usable(peer) and peer not in lately)
+        to = to or report_gossip.expo(members, ctx.me, self._turn, usable)
         self._seen[chain.origin, chain.number] = chain.hop
         return [Send(to, chain)] if to else []
 
@@ -400,7 +401,7 @@ class Strategy:
     def _hops(self, ctx: Context) -> int:
         if self._config.hops:
             return self._config.hops
-        simplex = self._config.ladder is Ladder.SIMPLEX
+        simplex = self._config.ladder is LineSearch.SIMPLEX
         return 4 if simplex else max(2, min(16, len(ctx.membership.trainers)))
 
     # -- the end -----------------------------------------------------------------------------------

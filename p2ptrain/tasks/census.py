@@ -5,11 +5,11 @@ from dataclasses import dataclass
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from p2ptrain.learn.losses import classification, smoothed
-from p2ptrain.learn.recipe import Recipe
-from p2ptrain.learn.task import Task
 from p2ptrain.tasks.loaders import census
-from p2ptrain.tasks.models.mlp import perceptron
+from p2ptrain.tasks.models.small import perceptron
+from p2ptrain.trainer.losses import classification, smoothed
+from p2ptrain.trainer.recipe import Recipe
+from p2ptrain.trainer.task import Task
 
 WIDTHS = tuple(len(values.split()) or 1 for values in census.FEATURES.values())
 """Columns of each feature: one if it is measured, else one for each of its values."""

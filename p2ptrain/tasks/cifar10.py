@@ -2,8 +2,7 @@
 
 from torch.utils.data import TensorDataset
 
-from p2ptrain.tasks.loaders import cifar
-from p2ptrain.tasks.shared.pictures import (
+from p2ptrain.tasks.classification import (
     IMAGENET_DEVIATION,
     IMAGENET_MEAN,
     Look,
@@ -11,6 +10,7 @@ from p2ptrain.tasks.shared.pictures import (
     first,
     picture_task,
 )
+from p2ptrain.tasks.loaders import cifar
 
 NAMES = ("airplane", "automobile", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck")
 

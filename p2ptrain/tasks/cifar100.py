@@ -4,8 +4,7 @@ from collections.abc import Sequence
 
 from torch.utils.data import TensorDataset
 
-from p2ptrain.tasks.loaders import cifar
-from p2ptrain.tasks.shared.pictures import (
+from p2ptrain.tasks.classification import (
     IMAGENET_DEVIATION,
     IMAGENET_MEAN,
     Look,
@@ -13,6 +12,7 @@ from p2ptrain.tasks.shared.pictures import (
     first,
     picture_task,
 )
+from p2ptrain.tasks.loaders import cifar
 
 
 def names() -> Sequence[str]:

@@ -5,8 +5,8 @@ from importlib.resources import files
 
 from torch.utils.data import TensorDataset
 
+from p2ptrain.tasks.classification import Look, PictureConfig, picture_task
 from p2ptrain.tasks.loaders.idx import read_pictures
-from p2ptrain.tasks.shared.pictures import Look, PictureConfig, picture_task
 
 LOOK = Look(8, 10, lambda: "0123456789", mean=(0.0,), deviation=(1.0,), flips=False, white=16)
 

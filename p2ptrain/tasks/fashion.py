@@ -5,9 +5,9 @@ from importlib.resources import files
 
 from torch.utils.data import TensorDataset
 
+from p2ptrain.tasks.classification import Look, PictureConfig, picture_task
 from p2ptrain.tasks.loaders.files import find
 from p2ptrain.tasks.loaders.idx import read_pictures
-from p2ptrain.tasks.shared.pictures import Look, PictureConfig, picture_task
 
 NAMES = (
     "T-shirt",

@@ -5,14 +5,8 @@ from dataclasses import dataclass
 import torch
 from torch.utils.data import Dataset, TensorDataset
 
-from p2ptrain.tasks.loaders.synthetic import IMAGENET, Noise
-from p2ptrain.tasks.shared.pictures import (
-    IMAGENET_DEVIATION,
-    IMAGENET_MEAN,
-    Look,
-    PictureConfig,
-    picture_task,
-)
+from p2ptrain.tasks.classification import IMAGENET_DEVIATION, IMAGENET_MEAN, Look, PictureConfig, picture_task
+from p2ptrain.tasks.loaders.pictures import IMAGENET, Noise
 
 TEST_SHARE = 8
 """For so many examples to train on there is one to test on."""

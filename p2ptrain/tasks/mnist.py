@@ -4,9 +4,9 @@ from dataclasses import dataclass, replace
 
 from torch.utils.data import TensorDataset
 
+from p2ptrain.tasks.classification import Look, PictureConfig, first, picture_task
 from p2ptrain.tasks.loaders.files import find
 from p2ptrain.tasks.loaders.idx import read_pictures
-from p2ptrain.tasks.shared.pictures import Look, PictureConfig, first, picture_task
 
 LOOK = Look(28, 10, lambda: "0123456789", mean=(0.0,), deviation=(1.0,), flips=False)
 

@@ -13,14 +13,14 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn.functional import affine_grid, grid_sample
 
-from p2ptrain.core.errors import ConfigError, ManifestError
-from p2ptrain.core.manifest import Settings
-from p2ptrain.learn import formats, losses, swarm_files
-from p2ptrain.learn.data import folders
-from p2ptrain.learn.libraries import check_installed, require
-from p2ptrain.learn.task import Task
-from p2ptrain.tasks.own_files import album, hub, settings
+from p2ptrain.protocol.errors import ConfigError, ManifestError
+from p2ptrain.protocol.manifest import Settings
+from p2ptrain.tasks.own_files import hub, image_folder, settings
 from p2ptrain.tasks.own_files.settings import Pretrained, listed, tell
+from p2ptrain.trainer import export_formats, losses, swarm_files
+from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.libraries import check_installed, require
+from p2ptrain.trainer.task import Task
 
 VALIDATION_MAX, TEST_MAX = 256, 2048
 AREA_MIN = 0.35
@@ -74,10 +74,10 @@ class Schema(Struct, frozen=True):
 
 
 def inspect(cfg: Config) -> Settings:
-    pictures = album.find(folders.own())
+    pictures = image_folder.find(folders.own())
     counts = Counter(name for _, name, _ in pictures)
     if len(counts) < 2:
-        raise ConfigError(f"{folders.own()} has only one class: {listed(counts)}", album.LAYOUT)
+        raise ConfigError(f"{folders.own()} has only one class: {listed(counts)}", image_folder.LAYOUT)
     found: dict[str, Any] = {}
     wanted: dict[str, Any] = {"input_size": [64]}
     if cfg.model:
@@ -93,13 +93,13 @@ def inspect(cfg: Config) -> Settings:
         "classes": settings.joined(names, "classes"),
         "size": size,
         "lr": cfg.lr or ((3e-3 if cfg.freeze else 3e-4) if cfg.model else 0.0),
-        "digest": album.digest(pictures) if cfg.data == "same" else "",
+        "digest": image_folder.digest(pictures) if cfg.data == "same" else "",
     }
 
 
 def compare(cfg: Config) -> None:
     check_installed(*["timm"] * bool(cfg.model))
-    pictures = album.find(folders.own())
+    pictures = image_folder.find(folders.own())
     own, known = (
         {name.casefold(): name for _, name, _ in pictures},
         {one.casefold(): one for one in cfg.names},
@@ -113,7 +113,7 @@ def compare(cfg: Config) -> None:
     if lacking:
         tell(f"the classes differ: there are no pictures here of {lacking}; other members must teach those")
     if cfg.data == "same":
-        settings.check_same(cfg, album.digest(pictures))
+        settings.check_same(cfg, image_folder.digest(pictures))
 
 
 @lru_cache(maxsize=4)
@@ -132,14 +132,16 @@ def _timm_config(cfg: Config) -> dict[str, Any]:
     return config
 
 
-def data(cfg: Config, split: str) -> album.Pictures:
+def data(cfg: Config, split: str) -> image_folder.Pictures:
     if split == "train":
         compare(cfg)
     numbers = {name.casefold(): number for number, name in enumerate(cfg.names)}
-    found = [(file, name.casefold()) for file, name, role in album.find(folders.own()) if role == split]
+    found = [
+        (file, name.casefold()) for file, name, role in image_folder.find(folders.own()) if role == split
+    ]
     examples = [(file, numbers[name]) for file, name in found if name in numbers]
     most = {"validation": VALIDATION_MAX, "test": TEST_MAX}.get(split)
-    return album.Pictures(examples[:: 1 + len(examples) // most] if most else examples, _side(cfg))
+    return image_folder.Pictures(examples[:: 1 + len(examples) // most] if most else examples, _side(cfg))
 
 
 def model(cfg: Config) -> nn.Module:
@@ -199,7 +201,7 @@ def classify_by_timm(net: Any, prompt: str) -> str:
 def _asked(prompt: str, side: int) -> Tensor:
     if not prompt:
         raise ConfigError("there is no picture to look at", "name the file of one")
-    return album.square(folders.typed_path(prompt), side)[None]
+    return image_folder.square(folders.typed_path(prompt), side)[None]
 
 
 def _likeliest(scores: Tensor, names: list[str]) -> str:
@@ -208,8 +210,8 @@ def _likeliest(scores: Tensor, names: list[str]) -> str:
 
 
 def export(net: Any, cfg: Config, form: str, folder: Path) -> str:
-    formats.check_form(form, *["timm"] * bool(cfg.model))
-    formats.write_weights(net.state_dict(), folder)
+    export_formats.check_form(form, *["timm"] * bool(cfg.model))
+    export_formats.write_weights(net.state_dict(), folder)
     schema, shape = _schema(cfg.schema), [3, cfg.size, cfg.size]
     seen = msgspec.to_builtins(schema) | {
         "input_size": shape,
@@ -217,10 +219,10 @@ def export(net: Any, cfg: Config, form: str, folder: Path) -> str:
         "crop_mode": "center",
     }
     if not cfg.model:
-        formats.write_json(seen | {"label_names": cfg.names}, folder / "config.json")
+        export_formats.write_json(seen | {"label_names": cfg.names}, folder / "config.json")
         return f"`config.json` has the classes and the format of the pictures. The net:\n\n```\n{net}\n```"
     net.pretrained_cfg |= seen | {"test_input_size": shape, "test_crop_pct": schema.crop_pct}
-    formats.write_timm_config(net, folder, cfg.names)
+    export_formats.write_timm_config(net, folder, cfg.names)
     return "`label_names` in `config.json` has the classes."
 
 

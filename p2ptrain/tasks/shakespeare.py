@@ -8,13 +8,13 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
-from p2ptrain.learn.losses import smoothed
-from p2ptrain.learn.recipe import Recipe
-from p2ptrain.learn.task import Task
 from p2ptrain.tasks import models
 from p2ptrain.tasks.loaders import text
 from p2ptrain.tasks.loaders.text import Vocabulary
 from p2ptrain.tasks.models.gpt import Gpt, write
+from p2ptrain.trainer.losses import smoothed
+from p2ptrain.trainer.recipe import Recipe
+from p2ptrain.trainer.task import Task
 
 CHARACTERS = "\n !$&',-.3:;?ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 

@@ -13,15 +13,17 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.limits import GIB
-from p2ptrain.core.manifest import Settings
-from p2ptrain.learn import formats, losses, swarm_files
-from p2ptrain.learn.data import folders
-from p2ptrain.learn.task import Task
-from p2ptrain.tasks.own_files import cells, settings, sheet
-from p2ptrain.tasks.own_files.features import CLIP, LOOKED_AT, Column, Schema, Values, widen
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.limits import GIB
+from p2ptrain.protocol.manifest import Settings
+from p2ptrain.tasks.own_files import settings
+from p2ptrain.tasks.own_files import table as cells
+from p2ptrain.tasks.own_files import table as sheet
 from p2ptrain.tasks.own_files.settings import OwnFiles, listed, tell
+from p2ptrain.tasks.own_files.table import CLIP, LOOKED_AT, Column, Schema, Values, widen
+from p2ptrain.trainer import export_formats, losses, swarm_files
+from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.task import Task
 
 ROWS_MIN, VALIDATION_MAX, INPUT_BYTES_MAX = 20, 4096, 4 * GIB
 DECAY_ROWS = 10.0
@@ -252,9 +254,9 @@ def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
 
 
 def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
-    formats.check_form(form)
-    formats.write_weights(net.state_dict(), folder)
-    formats.write_json(_schema(cfg), folder / "columns.json")
+    export_formats.check_form(form)
+    export_formats.write_weights(net.state_dict(), folder)
+    export_formats.write_json(_schema(cfg), folder / "columns.json")
     (folder / "predict.py").write_text(PREDICT, encoding="utf-8")
     return "`predict(frame)` in `predict.py` takes a pandas DataFrame; `columns.json` says how it is encoded."
 

@@ -11,18 +11,25 @@ from tokenizers import Tokenizer
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from p2ptrain.core.errors import ManifestError
-from p2ptrain.core.manifest import Settings
-from p2ptrain.core.text import TURN
-from p2ptrain.learn import formats, generation, swarm_files
-from p2ptrain.learn.data import folders
-from p2ptrain.learn.libraries import check_installed
-from p2ptrain.learn.task import Task
-from p2ptrain.tasks.models.llama import SIZES, Llama
-from p2ptrain.tasks.own_files import causal, hub
-from p2ptrain.tasks.own_files.corpus import Corpus, gather
+from p2ptrain.protocol.errors import ManifestError
+from p2ptrain.protocol.manifest import Settings
+from p2ptrain.protocol.types import TURN
+from p2ptrain.tasks.models.gpt import SIZES, Llama
+from p2ptrain.tasks.own_files import hub, language_model
+from p2ptrain.tasks.own_files.corpus import (
+    END_TOKEN,
+    Corpus,
+    Tokens,
+    Windows,
+    gather,
+    read_tokenizer,
+    train_tokenizer,
+)
 from p2ptrain.tasks.own_files.settings import Pretrained, check_choice, check_range, check_same, tell
-from p2ptrain.tasks.own_files.tokens import END_TOKEN, Tokens, Windows, read_tokenizer, train_tokenizer
+from p2ptrain.trainer import export_formats, samples, swarm_files
+from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.libraries import check_installed
+from p2ptrain.trainer.task import Task
 
 SHORT_BYTES = 5 * 10**6
 VALIDATION_BATCHES, TEST_BATCHES = 4, 16
@@ -81,7 +88,7 @@ def inspect(cfg: Config) -> Settings:
         found: dict[str, Any] = hub.pin(cfg)
         cfg = replace(cfg, **found)
         folder = hub.folder_of(cfg)
-        config, corpus = causal.config_of(folder), _corpus(cfg)
+        config, corpus = language_model.config_of(folder), _corpus(cfg)
         room = config.get("max_position_embeddings") or config.get("n_positions") or 32768
         check_range("context", cfg.context, 0, room)
         found |= {
@@ -117,11 +124,13 @@ def _plain_corpus(cfg: Config) -> Corpus:
 
 
 def _corpus(cfg: Config) -> Corpus:
-    if not cfg.model or "chat_template" not in causal.tokenizer_settings(folder := hub.folder_of(cfg)):
+    if not cfg.model or "chat_template" not in language_model.tokenizer_settings(
+        folder := hub.folder_of(cfg)
+    ):
         return _plain_corpus(cfg)
 
     def chat(turns: list[dict[str, str]]) -> str:
-        return str(causal.tokenizer_of(folder).apply_chat_template(turns, tokenize=False))
+        return str(language_model.tokenizer_of(folder).apply_chat_template(turns, tokenize=False))
 
     return gather(folders.own(), cfg.field, chat, cfg.base)
 
@@ -132,7 +141,7 @@ def _tokenizer_file(cfg: Config) -> Path:
 
 def _special_tokens(cfg: Config) -> dict[str, str]:
     own = dict.fromkeys(("bos_token", "eos_token"), END_TOKEN)
-    return causal.tokenizer_settings(hub.folder_of(cfg)) if cfg.model else own
+    return language_model.tokenizer_settings(hub.folder_of(cfg)) if cfg.model else own
 
 
 @lru_cache(maxsize=2)
@@ -154,7 +163,7 @@ def data(cfg: Config, split: str) -> Windows:
 
 def model(cfg: Config) -> nn.Module:
     if cfg.model:
-        net: nn.Module = causal.load(cfg, cfg.lora)
+        net: nn.Module = language_model.load(cfg, cfg.lora)
         return net
     vocabulary = read_tokenizer(_tokenizer_file(cfg)).get_vocab_size()
     return Llama(SIZES[cfg.size]._replace(vocabulary=vocabulary, context=cfg.context), tied=cfg.tied)
@@ -172,31 +181,31 @@ def loss(net: nn.Module, batch: Tensor) -> tuple[Tensor, dict[str, Tensor]]:
 def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
     """Continue a text, or answer in a conversation; see `generation.answer`."""
     if cfg.model:
-        return generation.answer(net, causal.tokenizer_of(hub.folder_of(cfg)), prompt)
+        return samples.answer(net, language_model.tokenizer_of(hub.folder_of(cfg)), prompt)
     tokenizer: Tokenizer = read_tokenizer(_tokenizer_file(cfg))
     tokens, device = tokenizer.encode(prompt.replace(TURN, "") or "\n").ids, next(net.parameters()).device
     given = len(tokens)
-    while len(tokens) < given + generation.NEW_TOKENS and (len(tokens) < given + 2 or tokens[-1]):
-        best = net(torch.tensor([tokens[-cfg.context :]], device=device))[0, -1].cpu().topk(generation.TOP_K)
-        tokens.append(int(best.indices[(best.values / generation.TEMPERATURE).softmax(0).multinomial(1)]))
+    while len(tokens) < given + samples.NEW_TOKENS and (len(tokens) < given + 2 or tokens[-1]):
+        best = net(torch.tensor([tokens[-cfg.context :]], device=device))[0, -1].cpu().topk(samples.TOP_K)
+        tokens.append(int(best.indices[(best.values / samples.TEMPERATURE).softmax(0).multinomial(1)]))
     return ("" if prompt.startswith(TURN) else prompt) + str(tokenizer.decode(tokens[given:]))
 
 
 def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
     if isinstance(net, Llama):
-        formats.check_form(form, "transformers")
-        formats.write_weights(
+        export_formats.check_form(form, "transformers")
+        export_formats.write_weights(
             dict(net.named_parameters()) if form == "transformers" else net.state_dict(), folder
         )
-        formats.write_json(net.transformers_config(), folder / "config.json")
+        export_formats.write_json(net.transformers_config(), folder / "config.json")
     else:
-        causal.export(net, cfg, form, folder)
+        language_model.export(net, cfg, form, folder)
     shutil.copyfile(_tokenizer_file(cfg), folder / "tokenizer.json")
     usual = {
         "tokenizer_class": "PreTrainedTokenizerFast",
         "model_input_names": ["input_ids", "attention_mask"],
     }
-    formats.write_json(usual | _special_tokens(cfg), folder / "tokenizer_config.json")
+    export_formats.write_json(usual | _special_tokens(cfg), folder / "tokenizer_config.json")
     return ""
 
 

@@ -7,12 +7,8 @@ from typing import Any
 import torch
 from torch import nn
 
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.learn.data.folders import typed_path
-from p2ptrain.tasks.loaders import textures
-from p2ptrain.tasks.loaders.decoding import size_of
-from p2ptrain.tasks.loaders.files import reading
-from p2ptrain.tasks.shared.pictures import (
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.tasks.classification import (
     IMAGENET_DEVIATION,
     IMAGENET_MEAN,
     Look,
@@ -21,6 +17,10 @@ from p2ptrain.tasks.shared.pictures import (
     picture_task,
     shares,
 )
+from p2ptrain.tasks.loaders import textures
+from p2ptrain.tasks.loaders.files import reading
+from p2ptrain.tasks.loaders.images import size_of
+from p2ptrain.trainer.data.folders import typed_path
 
 GREY: tuple[tuple[float, ...], tuple[float, ...]] = (0.45,), (0.23,)
 """Mean and deviation of the brightness, from those of the colours."""

@@ -4,14 +4,8 @@ from collections.abc import Sequence
 
 from torch.utils.data import TensorDataset
 
+from p2ptrain.tasks.classification import IMAGENET_DEVIATION, IMAGENET_MEAN, Look, PictureConfig, picture_task
 from p2ptrain.tasks.loaders import tiny_imagenet
-from p2ptrain.tasks.shared.pictures import (
-    IMAGENET_DEVIATION,
-    IMAGENET_MEAN,
-    Look,
-    PictureConfig,
-    picture_task,
-)
 
 
 def names() -> Sequence[str]:

@@ -5,14 +5,14 @@ import time
 
 import numpy as np
 
-from p2ptrain.core.types import PeerId
-from p2ptrain.daemon.ring import Place, average
+from p2ptrain.cli.bench.transfer import Silent
+from p2ptrain.daemon.ring_allreduce import Place, average
 from p2ptrain.net.addresses import is_dialable
-from p2ptrain.net.benchmark import Silent
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import Issuer, Root
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.types import PeerId
 from tests.beside.pair import ADDRESSES, Pair
 
 PORT = 7000

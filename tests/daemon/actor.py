@@ -6,10 +6,10 @@ import subprocess
 import sys
 from threading import Event
 
-from p2ptrain.core.inputs import TrainerReady
-from p2ptrain.learn import wire
+from p2ptrain.protocol.inputs import TrainerReady
+from p2ptrain.trainer.process import messages
 
-READY = wire.frame(TrainerReady(step=7, samples=70, parameters=8, blob_bytes=64))
+READY = messages.frame(TrainerReady(step=7, samples=70, parameters=8, blob_bytes=64))
 
 
 def say(data: bytes) -> None:
@@ -17,15 +17,15 @@ def say(data: bytes) -> None:
     sys.stdout.buffer.flush()
 
 
-def hear() -> wire.Command | None:
-    body = wire.read_body(sys.stdin.buffer)
-    return wire.decode_command(body) if body else None
+def hear() -> messages.Command | None:
+    body = messages.read_body(sys.stdin.buffer)
+    return messages.decode_command(body) if body else None
 
 
 def main(act: str) -> int:
-    assert wire.decode_setup(wire.read_body(sys.stdin.buffer) or b"")
+    assert messages.decode_setup(messages.read_body(sys.stdin.buffer) or b"")
     if act in ("explains", "explains and hangs"):
-        say(wire.frame(wire.Crashed("out of memory", "use smaller batches")))
+        say(messages.frame(messages.Crashed("out of memory", "use smaller batches")))
         return 1 if act == "explains" else Event().wait(60) or 1
     if act == "cries":
         sys.stderr.write("first line\nValueError: the last line\n\n")
@@ -42,13 +42,17 @@ def main(act: str) -> int:
         Event().wait(60)
     say(READY)
     while (command := hear()) is not None:
-        if isinstance(command, wire.Quit):
+        if isinstance(command, messages.Quit):
             return 0 if act != "clings" else Event().wait(60) or 1
-        if isinstance(command, wire.Accept) and act in ("dies", "leaves a helper"):
+        if isinstance(command, messages.Accept) and act in ("dies", "leaves a helper"):
             os.kill(os.getpid(), signal.SIGKILL)
-        if isinstance(command, wire.Accept):
+        if isinstance(command, messages.Accept):
             good = command.blob.startswith("0")
-            say(wire.frame(wire.Accepted(command.blob) if good else wire.Refused(command.blob, "not finite")))
+            say(
+                messages.frame(
+                    messages.Accepted(command.blob) if good else messages.Refused(command.blob, "not finite")
+                )
+            )
     return 0
 
 

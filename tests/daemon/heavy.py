@@ -6,9 +6,9 @@ from threading import Event
 import torch
 from torch import nn
 
-from p2ptrain.learn.losses import classification
-from p2ptrain.learn.task import Task
 from p2ptrain.tasks import fashion
+from p2ptrain.trainer.losses import classification
+from p2ptrain.trainer.task import Task
 
 
 @dataclass(frozen=True)

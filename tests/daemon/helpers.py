@@ -17,12 +17,12 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 import psutil
 
-from p2ptrain.cli.fleet import Member
+from p2ptrain.cli.local_swarm import Member
 from p2ptrain.cli.main import main
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
-from p2ptrain.core.errors import ControlError
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms
+from p2ptrain.protocol.errors import ControlError
 
 PACED = "paced:task"
 """See `paced.py`: 200 steps a second, and all the rest of the computer for others."""

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
-from p2ptrain.core.errors import ControlError
+from p2ptrain.protocol.errors import ControlError
 from tests.net.nat_lab import Home
 
 PATIENCE_S = 90.0

@@ -8,10 +8,10 @@ from pathlib import Path
 
 import click
 
-from p2ptrain.cli.fleet import CONFIG, Member
-from p2ptrain.control import together
-from p2ptrain.core.inputs import Trained, TrainerReady
+from p2ptrain.cli.local_swarm import CONFIG, Member
+from p2ptrain.control import formatting
 from p2ptrain.daemon.journal import events
+from p2ptrain.protocol.inputs import Trained, TrainerReady
 from p2ptrain.strategies import names
 
 LOOSE = {"ignore_unknown_options": True}
@@ -90,7 +90,7 @@ def pair(steps, words):
             ended = max(
                 at for one in members for at, event in journal(one) if getattr(event, "tag", "") == "own"
             )
-        click.echo(f"{count}: test loss {node.test_loss:.4f} after {ended:.1f} s  {together.speed(node)}")
+        click.echo(f"{count}: test loss {node.test_loss:.4f} after {ended:.1f} s  {formatting.speed(node)}")
 
 
 @main.command()
@@ -121,7 +121,7 @@ def line(task, upload, peers, seconds):
         wait(members, lambda one: True)
         for member in members:
             notes = {name: member.status.notes.get(name, 0) for name in ("averaged", "fetch_failed")}
-            said = together.exchanges(member.status.node)
+            said = formatting.exchanges(member.status.node)
             click.echo(f"{training(member)[1]:.3f} of the time in {member.step} steps; {notes}; {said}")
 
 

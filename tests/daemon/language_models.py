@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import psutil
 
-from p2ptrain.cli.fleet import CONFIG, Member
+from p2ptrain.cli.local_swarm import CONFIG, Member
 from tests.daemon.joining_pays import LOOSE, wait
 
 HOUSE = CONFIG.replace("[limits]", 'map_port = false\n[limits]\nupload = "20Mbit"')

@@ -8,11 +8,11 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from p2ptrain.learn.losses import classification
-from p2ptrain.learn.task import Task
+from p2ptrain.trainer.losses import classification
+from p2ptrain.trainer.task import Task
 
 STEP_S = 0.005
-IN_DAEMON = "p2ptrain.learn.process.worker" in sys.orig_argv
+IN_DAEMON = "p2ptrain.trainer.process.worker" in sys.orig_argv
 """Elsewhere, as in the simulator, time is another."""
 
 

@@ -11,10 +11,9 @@ import pytest
 
 from p2ptrain.cli import about, update
 from p2ptrain.cli.main import COMMANDS
-from p2ptrain.cli.output import EXIT_CODES, Exit
-from p2ptrain.cli.trouble import explain
-from p2ptrain.core.errors import NoAnswerError, NotRunningError, P2PTrainError, UnreachableError
-from p2ptrain.daemon.processes import command_line
+from p2ptrain.cli.output import EXIT_CODES, Exit, explain
+from p2ptrain.daemon.runtime import command_line
+from p2ptrain.protocol.errors import NoAnswerError, NotRunningError, P2PTrainError, UnreachableError
 from tests.daemon.helpers import Home, p2ptrain
 
 PROGRAM = [sys.executable, "-m", "p2ptrain"]

@@ -4,15 +4,15 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.cli.fleet import Member
-from p2ptrain.cli.pace import BATCHES, NETS, TASK, Window, Workload, _pace, _windows
-from p2ptrain.cli.plain import Built, Loop, Stretch, Work
-from p2ptrain.cli.quantities import parse_settings
-from p2ptrain.core import inputs
-from p2ptrain.core.errors import P2PTrainError
-from p2ptrain.core.messages import Contact
+from p2ptrain.cli.bench.plain_loop import Built, Loop, Stretch, Work
+from p2ptrain.cli.bench.training import BATCHES, NETS, TASK, Window, Workload, _pace, _windows
+from p2ptrain.cli.local_swarm import Member
+from p2ptrain.cli.options import parse_settings
 from p2ptrain.daemon.journal import Header, Journal, events
 from p2ptrain.daemon.swarms import Swarms
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.protocol.messages import Contact
 from tests.daemon.helpers import Home
 
 Told = list[tuple[float, inputs.Input]]

@@ -6,15 +6,14 @@ from pathlib import Path
 import psutil
 import pytest
 
-from p2ptrain.core.codec import Codec
-from p2ptrain.core.envelope import Sealer
-from p2ptrain.core.messages import Contact
-from p2ptrain.core.types import PeerId, peer_from_text
 from p2ptrain.daemon.invites import doors
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.members.invite import Door, decode_invite
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.messages import Contact
+from p2ptrain.protocol.signed_envelope import Codec, Sealer
+from p2ptrain.protocol.types import PeerId, peer_from_text
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import PACED, Home, free_port, until
 

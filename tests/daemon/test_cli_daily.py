@@ -10,8 +10,8 @@ import psutil
 import pytest
 
 from p2ptrain.control.api import PeerTraffic, Status, SwarmView
-from p2ptrain.core.view import NodeView
 from p2ptrain.daemon.swarms import Swarms
+from p2ptrain.node.view import NodeView
 from tests.daemon.conftest import homes_in
 from tests.daemon.helpers import Home
 

@@ -6,7 +6,7 @@ from datetime import datetime
 import click
 import pytest
 
-from p2ptrain.cli.pause import seconds_of
+from p2ptrain.cli.start import seconds_of
 
 NOON = datetime(2026, 12, 18, 12, 0, 30)
 

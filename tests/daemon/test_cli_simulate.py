@@ -6,10 +6,9 @@ import click
 import msgspec
 import pytest
 
-from p2ptrain.cli.division import with_steps
-from p2ptrain.cli.quantities import settings_of
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.node import Setup
+from p2ptrain.cli.options import settings_of, with_steps
+from p2ptrain.node.node import Setup
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim import scenario
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Summary

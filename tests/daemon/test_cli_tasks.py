@@ -12,9 +12,9 @@ import msgspec
 import pytest
 from safetensors.torch import load_file
 
-from p2ptrain.cli.here import short_name, warn_if_missing
-from p2ptrain.cli.task_new import names
-from p2ptrain.learn import task as tasks
+from p2ptrain.cli.context import short_name, warn_if_missing
+from p2ptrain.cli.task import names
+from p2ptrain.trainer import task as tasks
 from tests.daemon.helpers import Home, p2ptrain, until
 from tests.daemon.test_cli_imports import loaded
 

@@ -6,12 +6,11 @@ import msgspec
 import pytest
 import tomlkit
 
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.daemon.config import Config
-from p2ptrain.daemon.config_file import load_config, plain, read_config
+from p2ptrain.daemon.config import Config, load_config, plain, read_config
 from p2ptrain.daemon.swarms import Swarms, free_port
 from p2ptrain.daemon.trainer import trainer_setup
-from p2ptrain.learn.wire import HEAD_BYTES, decode_setup, frame
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.trainer.process.messages import HEAD_BYTES, decode_setup, frame
 from tests.daemon.helpers import Home
 
 

@@ -7,12 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.core import limits
-from p2ptrain.core.codec import Codec
-from p2ptrain.core.envelope import Opener
 from p2ptrain.daemon.contacts import SAVE_EVERY_S, ContactBook, meet_in_time
 from p2ptrain.daemon.swarms import SwarmFolder
-from p2ptrain.sim.keys import SWARM, SimVerifier
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.signed_envelope import Codec, Opener
+from p2ptrain.sim.host import SWARM, SimVerifier
 from tests.helpers import peer
 from tests.net.virtual import run
 

@@ -19,15 +19,14 @@ import msgspec
 import psutil
 import pytest
 
-from p2ptrain.control.api import Done, Endpoint, PauseCommand, Status, StopCommand
+from p2ptrain.control.api import Done, Endpoint, Frame, PauseCommand, Status, StopCommand
 from p2ptrain.control.client import Client
 from p2ptrain.control.routes import ROUTES, WATCH, Route
-from p2ptrain.control.watch import Frame
-from p2ptrain.core.errors import ControlError
-from p2ptrain.daemon import control
+from p2ptrain.daemon import control_server
 from p2ptrain.daemon.commands import Commands
-from p2ptrain.daemon.control import BODY_BYTES_MAX, STRANGERS_MAX, ControlServer
+from p2ptrain.daemon.control_server import BODY_BYTES_MAX, STRANGERS_MAX, ControlServer
 from p2ptrain.daemon.home import Home
+from p2ptrain.protocol.errors import ControlError
 
 ANSWER_S = 30.0
 NOBODY = 65534
@@ -287,7 +286,7 @@ async def test_control_10_a_body_that_is_too_large_is_refused(door: Door) -> Non
 async def test_a_body_that_does_not_come_is_not_waited_for(
     door: Door, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(control, "BODY_S", 0.1)
+    monkeypatch.setattr(control_server, "BODY_S", 0.1)
     status, answer = await door.ask("POST /v1/pause", body=b'{"reas', length=100)
     assert status == 400
     assert "0.1 s" in sentence(answer)
@@ -395,7 +394,7 @@ async def test_every_start_has_a_token_of_its_own(door: Door) -> None:
 async def test_a_daemon_whose_home_was_deleted_knows_and_leaves_the_next_one_alone(
     door: Door, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(control, "FOUND_EVERY_S", 0.01)
+    monkeypatch.setattr(control_server, "FOUND_EVERY_S", 0.01)
     lost = asyncio.create_task(door.server.lost())
     await asyncio.sleep(0.05)
     assert not lost.done()

@@ -11,18 +11,18 @@ from pathlib import Path
 import click
 import pytest
 
-from p2ptrain.cli import joining, update
-from p2ptrain.core.errors import P2PTrainError
-from p2ptrain.core.quantities import Rate
+from p2ptrain.cli import join, update
 from p2ptrain.daemon.logs import Brief
 from p2ptrain.net.members.invite import decode_invite
+from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.protocol.validation import Rate
 from tests.daemon.helpers import PACED, p2ptrain
 
 TASK = """
 import os, torch
 from p2ptrain import Task
-from p2ptrain.learn.losses import classification
-from p2ptrain.learn.recipe import Recipe
+from p2ptrain.trainer.losses import classification
+from p2ptrain.trainer.recipe import Recipe
 
 class Examples:
     def __init__(self, cfg, split):
@@ -145,7 +145,7 @@ def test_join_asks_for_the_invite_and_never_joins_unasked(homes, monkeypatch):
     assert (unasked.code, "--yes" in unasked.err) == (2, True)
     monkeypatch.setattr(sys, "stdin", StringIO("n\n"))
     with pytest.raises(click.Abort):
-        joining.confirm_without_terminal(decode_invite(word))
+        join.confirm_without_terminal(decode_invite(word))
     assert friend.call("join", "--trust", PACED, stdin=f"{word[:80]}\n{word[80:]}\ny\n").code == 0
     assert friend.folder.swarm == founder.folder.swarm
 

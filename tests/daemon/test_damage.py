@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 import pytest
 
-from p2ptrain.core.errors import P2PTrainError
+from p2ptrain.protocol.errors import P2PTrainError
 from tests.daemon.helpers import Home
 
 pytestmark = pytest.mark.filterwarnings("ignore::cryptography.utils.CryptographyDeprecationWarning")

@@ -17,18 +17,19 @@ import pytest
 
 from p2ptrain.cli.doctor import GLYPHS, show
 from p2ptrain.control.api import Finding
-from p2ptrain.core.limits import GIB, MIB
-from p2ptrain.core.manifest import Manifest
+from p2ptrain.daemon import doctor
 from p2ptrain.daemon.config import Network
-from p2ptrain.daemon.doctor import computer, examination, files, graphics, lines, membership, probing
-from p2ptrain.daemon.doctor.examination import hide
-from p2ptrain.daemon.doctor.graphics import Cards
-from p2ptrain.daemon.doctor.probing import Probing
+from p2ptrain.daemon.doctor import computer, hide, network
+from p2ptrain.daemon.doctor import gpu as graphics
+from p2ptrain.daemon.doctor import gpu as probing
+from p2ptrain.daemon.doctor.gpu import Cards, Probing
 from p2ptrain.daemon.swarms import SwarmFolder
-from p2ptrain.learn.process.equipment import Equipment, Gpu, Stage, Wanted
 from p2ptrain.net.lan.interfaces import Interface
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.limits import GIB, MIB
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.trainer.process.hardware import Equipment, Gpu, Stage, Wanted
 from tests.daemon.helpers import Home
 from tests.daemon.test_cli_imports import loaded
 
@@ -51,7 +52,7 @@ def without_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     """For what has nothing to do with torch: say at once what it would."""
     said = msgspec.json.encode(WITHOUT).decode()
     monkeypatch.setattr(
-        examination, "Probing", partial(Probing, command=(sys.executable, "-c", f"print({said!r})"))
+        doctor, "Probing", partial(Probing, command=(sys.executable, "-c", f"print({said!r})"))
     )
 
 
@@ -220,8 +221,8 @@ def test_torch_a_task_and_its_data_are_looked_at() -> None:
     found = probe("digits")
     assert (found.stage, found.chosen.startswith("CPU"), found.examples) == (Stage.DATA, True, 1437)
     manifest = Manifest(name="x", task="digits")
-    assert membership.task(manifest, found).state == membership.data(manifest, found).state == "ok"
-    newer = membership.task(Manifest(name="x", task="digits", task_version="2"), found)
+    assert computer.task(manifest, found).state == computer.data(manifest, found).state == "ok"
+    newer = computer.task(Manifest(name="x", task="digits", task_version="2"), found)
     is_bad(newer, "failure", "version 1, the swarm trains version 2", "install the version")
 
 
@@ -229,20 +230,20 @@ def test_a_torch_that_cannot_be_imported_is_a_failure(tmp_path: Path) -> None:
     (tmp_path / "torch.py").write_text("raise ImportError('libcudart.so.12: cannot open shared object file')")
     found = probe("digits", PYTHONPATH=str(tmp_path))
     is_bad(graphics.gpu(Cards(), found), "failure", "libcudart.so.12", "reinstall")
-    assert membership.task(Manifest(name="x", task="digits"), found).state == "skipped"
+    assert computer.task(Manifest(name="x", task="digits"), found).state == "skipped"
 
 
 def test_a_task_that_is_not_here_and_one_without_data_are_failures(tmp_path: Path) -> None:
     manifest = Manifest(name="x", task="x")
-    is_bad(membership.task(manifest, probe("nowhere:task")), "failure", "cannot be loaded", "install")
+    is_bad(computer.task(manifest, probe("nowhere:task")), "failure", "cannot be loaded", "install")
     without = probe("mnist", P2PTRAIN_DATA=str(tmp_path))
-    is_bad(membership.data(manifest, without), "failure", "MNIST is not here", "P2PTRAIN_DATA")
+    is_bad(computer.data(manifest, without), "failure", "MNIST is not here", "P2PTRAIN_DATA")
     (tmp_path / "broken.py").write_text(
         "import p2ptrain.tasks.digits as d, dataclasses\n"
         "task = dataclasses.replace(d.task, data=lambda cfg, split: 1 / 0)\n"
     )
     broken = probe("broken:task", PYTHONPATH=str(tmp_path))
-    is_bad(membership.data(manifest, broken), "failure", "ZeroDivisionError")
+    is_bad(computer.data(manifest, broken), "failure", "ZeroDivisionError")
 
 
 def test_who_hangs_is_given_up_and_what_was_found_before_counts(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -251,8 +252,8 @@ def test_who_hangs_is_given_up_and_what_was_found_before_counts(monkeypatch: pyt
     hanging = f"import time; print({line!r}, flush=True); time.sleep(60)"
     found = Probing(Wanted(), (sys.executable, "-c", hanging)).finish()
     manifest = Manifest(name="x", task="x")
-    assert membership.task(manifest, found).state == "ok"
-    assert membership.data(manifest, found).state == "skipped"
+    assert computer.task(manifest, found).state == "ok"
+    assert computer.data(manifest, found).state == "skipped"
     silent = Probing(Wanted(), (sys.executable, "-c", "import time; time.sleep(60)")).finish()
     assert graphics.gpu(Cards(), silent).state == "skipped"
 
@@ -265,23 +266,23 @@ def test_a_key_that_others_could_read_is_told_and_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = tmp_path / "identity.pem"
-    assert files.identity(path)[0].state == "skipped"
+    assert computer.identity(path)[0].state == "skipped"
     Identity.create().save(path)
-    assert files.identity(path)[0].state == "ok"
+    assert computer.identity(path)[0].state == "ok"
     path.chmod(0o644)
-    is_bad(files.identity(path)[0], "warning", "mode 644", "delete")
+    is_bad(computer.identity(path)[0], "warning", "mode 644", "delete")
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    assert files.identity(path)[0].state == "ok"
+    assert computer.identity(path)[0].state == "ok"
     path.chmod(0o777)
     monkeypatch.setattr("os.fchmod", lambda *_: None)
-    is_bad(files.identity(path)[0], "warning", "knows no permissions", "--home")
+    is_bad(computer.identity(path)[0], "warning", "knows no permissions", "--home")
 
 
 def test_a_damaged_or_unreadable_key_is_a_failure(tmp_path: Path) -> None:
     (tmp_path / "identity.pem").write_text("-----BEGIN PRIVATE KEY-----\nnonsense")
-    is_bad(files.identity(tmp_path / "identity.pem")[0], "failure", "is damaged", "backup")
+    is_bad(computer.identity(tmp_path / "identity.pem")[0], "failure", "is damaged", "backup")
     (tmp_path / "folder").mkdir()
-    is_bad(files.identity(tmp_path / "folder")[0], "failure", "cannot be read")
+    is_bad(computer.identity(tmp_path / "folder")[0], "failure", "cannot be read")
 
 
 @pytest.mark.parametrize(
@@ -296,9 +297,9 @@ def test_wrong_settings_are_a_failure_and_count_as_none(
     text: str, seen: str, repair: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "config.toml"
-    assert files.settings(path)[0].seen == "defaults"
+    assert computer.settings(path)[0].seen == "defaults"
     path.write_text(text)
-    finding, config = files.settings(path)
+    finding, config = computer.settings(path)
     is_bad(finding, "failure", seen, repair)
     assert config.network == Network()
 
@@ -314,7 +315,7 @@ def folder(home: Home) -> SwarmFolder:
 
 def test_a_certificate_is_judged_by_this_computers_clock(folder: SwarmFolder) -> None:
     def after(days: float) -> Finding:
-        return membership.certificate(folder, None, lambda: wall_clock() + timedelta(days=days))
+        return computer.certificate(folder, None, lambda: wall_clock() + timedelta(days=days))
 
     assert after(0).state == "ok"
     is_bad(after(28), "warning", "ends in", "let p2ptrain run")
@@ -324,20 +325,20 @@ def test_a_certificate_is_judged_by_this_computers_clock(folder: SwarmFolder) ->
 
 def test_who_was_revoked_or_brings_anothers_certificate_is_told(folder: SwarmFolder) -> None:
     here = folder.membership().member.peer
-    assert membership.certificate(folder, here).state == "ok"
-    other = membership.certificate(folder, Identity.create().peer)
+    assert computer.certificate(folder, here).state == "ok"
+    other = computer.certificate(folder, Identity.create().peer)
     is_bad(other, "failure", "of another identity", "join again")
     folder.decide(lambda state: state.revoke(here))
-    is_bad(membership.certificate(folder, here), "failure", "was revoked", "ask whoever")
+    is_bad(computer.certificate(folder, here), "failure", "was revoked", "ask whoever")
 
 
 @pytest.mark.usefixtures("without_torch")
 def test_a_damaged_swarm_is_a_failure_and_none_is_not(home: Home) -> None:
-    found = examination.examine(examination.Home(home.home))
+    found = doctor.examine(doctor.Home(home.home))
     assert of(found, "swarm").state == "skipped"
     home.found()
     (home.folder.path / "membership").write_bytes(b"nonsense")
-    is_bad(of(examination.examine(examination.Home(home.home)), "swarm"), "failure", "membership", " ")
+    is_bad(of(doctor.examine(doctor.Home(home.home)), "swarm"), "failure", "membership", " ")
 
 
 # -- lines -----------------------------------------------------------------------------------------
@@ -347,43 +348,46 @@ def test_a_port_in_use_and_an_address_of_somebody_else_are_failures() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         number = taken.getsockname()[1]
         here = Network(listen="127.0.0.1", port=number)
-        is_bad(lines.port(here, 0, ""), "failure", "in use by another program", "[network]")
-        assert lines.port(Network(), 0, f"127.0.0.1:{number}").state == "ok"
-    assert lines.port(here, 0, "").state == "ok"
-    assert lines.port(Network(), 0, "").state == "ok"
-    is_bad(lines.port(Network(), 0, f"127.0.0.1:{number}"), "failure", "does not answer there", "firewall")
+        is_bad(network.port(here, 0, ""), "failure", "in use by another program", "[network]")
+        assert network.port(Network(), 0, f"127.0.0.1:{number}").state == "ok"
+    assert network.port(here, 0, "").state == "ok"
+    assert network.port(Network(), 0, "").state == "ok"
+    is_bad(network.port(Network(), 0, f"127.0.0.1:{number}"), "failure", "does not answer there", "firewall")
     elsewhere = Network(listen="203.0.113.77")
-    is_bad(lines.port(elsewhere, 5000, ""), "failure", "nothing can listen on 203.0.113.77", "`listen`")
+    is_bad(network.port(elsewhere, 5000, ""), "failure", "nothing can listen on 203.0.113.77", "`listen`")
 
 
 def test_a_computer_without_a_way_out_is_told() -> None:
     ways = {socket.AF_INET: "192.168.1.5", socket.AF_INET6: "fd00::5"}
-    assert lines.internet(lambda family: ways[family]).seen == (
+    assert network.internet(lambda family: ways[family]).seen == (
         "IPv4 as 192.168.1.5, IPv6 only in this network, as fd00::5"
     )
-    is_bad(lines.internet(lambda _: ""), "warning", "no way out", "connect it")
+    is_bad(network.internet(lambda _: ""), "warning", "no way out", "connect it")
 
 
 def test_a_vpn_that_takes_everything_is_told_and_one_beside_it_is_not() -> None:
     here = (Interface("eth0", ("192.168.1.5",), ("192.168.1.0/24",)),)
     found = (
-        lines.Line("docker0", ("172.17.0.1",)),
-        lines.Line("eth0", ("192.168.1.5",)),
-        lines.Line("wg0", ("10.8.0.2",)),
+        network.Line("docker0", ("172.17.0.1",)),
+        network.Line("eth0", ("192.168.1.5",)),
+        network.Line("wg0", ("10.8.0.2",)),
     )
-    through = lines.networks(Network(), here, found, out="10.8.0.2")
+    through = network.networks(Network(), here, found, out="10.8.0.2")
     is_bad(through, "warning", "everything leaves through the VPN wg0", "split tunnel")
-    beside = lines.networks(Network(), here, found, out="192.168.1.5")
+    beside = network.networks(Network(), here, found, out="192.168.1.5")
     assert (beside.state, beside.seen) == (
         "ok",
         "eth0 192.168.1.5; not searched, for containers: docker0; VPN beside it: wg0",
     )
-    assert lines.networks(Network(), (), (), out="").seen == "no local network"
+    assert network.networks(Network(), (), (), out="").seen == "no local network"
 
 
 def test_an_address_of_the_providers_own_network_is_seen_and_that_of_a_vpn_is_not() -> None:
-    assert lines.carrier([lines.Line("wwan0", ("fe80::1", "100.70.1.2"))]) == "100.70.1.2"
-    assert lines.carrier([lines.Line("tailscale0", ("100.70.1.2",)), lines.Line("eth0", ("10.0.0.2",))]) == ""
+    assert network.carrier([network.Line("wwan0", ("fe80::1", "100.70.1.2"))]) == "100.70.1.2"
+    assert (
+        network.carrier([network.Line("tailscale0", ("100.70.1.2",)), network.Line("eth0", ("10.0.0.2",))])
+        == ""
+    )
 
 
 # -- the command -----------------------------------------------------------------------------------

@@ -12,19 +12,19 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2ptrain.cli.fleet import CONFIG
+from p2ptrain.cli.local_swarm import CONFIG
 from p2ptrain.control.api import Finding
 from p2ptrain.control.client import Client
-from p2ptrain.core.types import PeerId
-from p2ptrain.daemon.doctor import verdicts
-from p2ptrain.daemon.doctor.checkup import Surroundings, examine
+from p2ptrain.daemon.doctor import reachability
 from p2ptrain.daemon.doctor.findings import skipped
-from p2ptrain.daemon.doctor.verdicts import REPLACED_OFTEN, Signs, near_by, sort_out
+from p2ptrain.daemon.doctor.network import Surroundings, examine
+from p2ptrain.daemon.doctor.reachability import REPLACED_OFTEN, Signs, near_by, sort_out
 from p2ptrain.net.addresses import Address
 from p2ptrain.net.reach.dial_back import Outcome, Seen
 from p2ptrain.net.router.portmap import BEHIND_ANOTHER_HINT, PortState
-from p2ptrain.net.speed import Speed
+from p2ptrain.net.speed_test import Speed
 from p2ptrain.net.trust.certificates import wall_clock
+from p2ptrain.protocol.types import PeerId
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import free_port, until
 from tests.daemon.homes import PATIENCE_S, Daemon
@@ -41,12 +41,12 @@ OPENED = PortState(OURS, "the router opened 5.5.5.9:4001")
 BEHIND = PortState(None, "the router opens ports, but has a private address", BEHIND_ANOTHER_HINT)
 
 
-def tries(*seen: Seen, at: str = FAR) -> verdicts.Tries:
+def tries(*seen: Seen, at: str = FAR) -> reachability.Tries:
     return sort_out(seen, near_by(["192.168.1.0/24"]), lambda _: at)
 
 
 def outside(*seen: Seen, at: str = FAR, router: PortState = CLOSED, relays: int = 0) -> Finding:
-    return verdicts.outside(tries(*seen, at=at), 4001, HOME, router, relays)
+    return reachability.outside(tries(*seen, at=at), 4001, HOME, router, relays)
 
 
 REACHED = Seen(ANNA, Outcome.REACHED, OURS, FAR)
@@ -81,7 +81,7 @@ def test_who_is_not_reached_reads_what_to_do_in_the_router(outcome: Outcome, see
 def test_the_repair_fits_to_what_the_router_says() -> None:
     is_bad(outside(SILENT, router=OPENED), "warning", "nothing answers", "something else stands before")
     is_bad(outside(SILENT, router=BEHIND), "warning", "nothing answers", "see router")
-    public = verdicts.outside(tries(SILENT), 4001, "5.5.5.9", CLOSED, 0)
+    public = reachability.outside(tries(SILENT), 4001, "5.5.5.9", CLOSED, 0)
     is_bad(public, "warning", "nothing answers", "firewall")
 
 
@@ -100,7 +100,7 @@ def test_who_could_not_try_says_nothing(outcome: Outcome) -> None:
 
 def test_clocks_are_compared_and_one_liar_raises_no_alarm() -> None:
     def clock(*offsets: float | None) -> Finding:
-        return verdicts.clock([Seen(ANNA, Outcome.SILENT, offset_s=offset) for offset in offsets])
+        return reachability.clock([Seen(ANNA, Outcome.SILENT, offset_s=offset) for offset in offsets])
 
     assert clock().state == clock(None).state == "skipped"
     assert clock(1.9).state == clock(-1.9).state == clock(3600.0, 0.1).state == "ok"
@@ -109,52 +109,57 @@ def test_clocks_are_compared_and_one_liar_raises_no_alarm() -> None:
 
 
 def test_the_router_is_judged_by_what_it_does_and_by_whether_it_must() -> None:
-    assert verdicts.mapping(OPENED, tries(SILENT)).state == "ok"
-    is_bad(verdicts.mapping(CLOSED, tries(SILENT)), "warning", "opens no port", "UPnP")
-    assert verdicts.mapping(CLOSED, tries(REACHED)).state == "ok"
-    assert verdicts.mapping(PortState(None, "was not asked"), tries()).state == "skipped"
+    assert reachability.mapping(OPENED, tries(SILENT)).state == "ok"
+    is_bad(reachability.mapping(CLOSED, tries(SILENT)), "warning", "opens no port", "UPnP")
+    assert reachability.mapping(CLOSED, tries(REACHED)).state == "ok"
+    assert reachability.mapping(PortState(None, "was not asked"), tries()).state == "skipped"
 
 
 def test_shared_addresses_of_providers_are_recognised_in_three_ways() -> None:
     is_bad(
-        verdicts.provider(CLOSED, "100.64.7.7", tries()), "warning", "100.64.7.7 (CGNAT)", "ask the provider"
+        reachability.provider(CLOSED, "100.64.7.7", tries()),
+        "warning",
+        "100.64.7.7 (CGNAT)",
+        "ask the provider",
     )
-    is_bad(verdicts.provider(BEHIND, "", tries()), "warning", "second router", "ask the provider")
+    is_bad(reachability.provider(BEHIND, "", tries()), "warning", "second router", "ask the provider")
     seen = Seen(ANNA, Outcome.SILENT, WRONG)
-    is_bad(verdicts.provider(OPENED, "", tries(seen)), "warning", "members see 6.6.6.6", "ask the provider")
-    assert verdicts.provider(OPENED, "", tries(SILENT)).state == "ok"
-    assert verdicts.provider(OPENED, "100.64.7.7", tries(REACHED)).state == "ok"
-    assert verdicts.provider(CLOSED, "", tries(SILENT)).state == "skipped"
+    is_bad(
+        reachability.provider(OPENED, "", tries(seen)), "warning", "members see 6.6.6.6", "ask the provider"
+    )
+    assert reachability.provider(OPENED, "", tries(SILENT)).state == "ok"
+    assert reachability.provider(OPENED, "100.64.7.7", tries(REACHED)).state == "ok"
+    assert reachability.provider(CLOSED, "", tries(SILENT)).state == "skipped"
 
 
 def test_relays_are_needed_where_nobody_gets_through() -> None:
-    assert verdicts.relay(["anna"], tries(SILENT)).seen == "others can call this node at anna"
-    assert verdicts.relay([], tries(REACHED)).seen == "none is needed"
-    assert verdicts.relay([], tries()).state == "skipped"
-    is_bad(verdicts.relay([], tries(SILENT)), "warning", "cannot reach this node", "bootstrap")
+    assert reachability.relay(["anna"], tries(SILENT)).seen == "others can call this node at anna"
+    assert reachability.relay([], tries(REACHED)).seen == "none is needed"
+    assert reachability.relay([], tries()).state == "skipped"
+    is_bad(reachability.relay([], tries(SILENT)), "warning", "cannot reach this node", "bootstrap")
 
 
 def test_peers_that_are_missing_or_silent_are_told() -> None:
-    assert verdicts.peers([], 0, 0).state == "skipped"
-    is_bad(verdicts.peers([], 0, 3), "warning", "none of 3", "p2ptrain peers")
+    assert reachability.peers([], 0, 0).state == "skipped"
+    is_bad(reachability.peers([], 0, 3), "warning", "none of 3", "p2ptrain peers")
     rows = [("anna", "direct 7.7.7.7 port 1", 0.0123), ("bert", "relay through x", None)]
-    is_bad(verdicts.peers(rows, 2, 2), "warning", "bert relay through x, no answer", "overloaded")
-    assert "anna direct 7.7.7.7 port 1, 12 ms" in verdicts.peers(rows[:1], 1, 2).seen
+    is_bad(reachability.peers(rows, 2, 2), "warning", "bert relay through x, no answer", "overloaded")
+    assert "anna direct 7.7.7.7 port 1, 12 ms" in reachability.peers(rows[:1], 1, 2).seen
 
 
 def test_a_copy_of_the_key_is_told_by_each_of_its_signs() -> None:
-    assert verdicts.copies(Signs(replaced=REPLACED_OFTEN - 1)).state == "ok"
-    is_bad(verdicts.copies(Signs(replaced=REPLACED_OFTEN)), "warning", "5 times", "identity.pem")
-    is_bad(verdicts.copies(Signs(signed=1)), "failure", "signs with a copy", "two identities")
-    is_bad(verdicts.copies(Signs(twin=OURS)), "failure", "5.5.5.9:4001", "two identities")
+    assert reachability.copies(Signs(replaced=REPLACED_OFTEN - 1)).state == "ok"
+    is_bad(reachability.copies(Signs(replaced=REPLACED_OFTEN)), "warning", "5 times", "identity.pem")
+    is_bad(reachability.copies(Signs(signed=1)), "failure", "signs with a copy", "two identities")
+    is_bad(reachability.copies(Signs(twin=OURS)), "failure", "5.5.5.9:4001", "two identities")
 
 
 def test_the_local_network_and_the_speed() -> None:
-    is_bad(verdicts.lan("UDP port 5353 is taken", False, 0), "warning", "5353", "invite")
-    assert "guest network" in verdicts.lan("announced on eth0", True, 0).seen
-    assert verdicts.lan("announced on eth0", True, 2).seen == "announced on eth0"
-    assert verdicts.speed(None, "", "nobody").state == "skipped"
-    words = verdicts.speed(Speed(125_000, 12_500_000, 2_000_000), "anna", "").seen
+    is_bad(reachability.lan("UDP port 5353 is taken", False, 0), "warning", "5353", "invite")
+    assert "guest network" in reachability.lan("announced on eth0", True, 0).seen
+    assert reachability.lan("announced on eth0", True, 2).seen == "announced on eth0"
+    assert reachability.speed(None, "", "nobody").state == "skipped"
+    words = reachability.speed(Speed(125_000, 12_500_000, 2_000_000), "anna", "").seen
     assert words == "↑ 1.0 Mbit/s  ↓ 100 Mbit/s with anna, beside other traffic; 2.0 MB moved"
 
 
@@ -225,7 +230,7 @@ async def test_members_that_hang_cost_seconds_and_no_more(
     one, other = await swarm.pair()
     assert await one.dial(other)
     for name in ("TRIP_S", "ASKING_S", "SPEED_S"):
-        monkeypatch.setattr(f"p2ptrain.daemon.doctor.checkup.{name}", 0.0)
+        monkeypatch.setattr(f"p2ptrain.daemon.doctor.network.{name}", 0.0)
     found = await checkup(one)
     is_bad(of(found, "peers"), "warning", "no answer", "overloaded")
     assert of(found, "speed").state == of(found, "outside").state == "skipped"

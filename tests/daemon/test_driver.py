@@ -7,18 +7,23 @@ from typing import Any
 
 import pytest
 
-from p2ptrain.core import inputs, limits
-from p2ptrain.core.codec import Codec
-from p2ptrain.core.conduct import REFUSE_S
-from p2ptrain.core.effects import Checkpoint, Dial, Drop, Effect, Fetch, Note, SetTimer, Sign
-from p2ptrain.core.envelope import VERSION, Opener
-from p2ptrain.core.errors import Offence, P2PTrainError, RemoteProtocolError, UnreachableError, WeightsError
-from p2ptrain.core.inputs import Input
-from p2ptrain.core.messages import News
-from p2ptrain.core.types import BlobId, PeerId, Ref
 from p2ptrain.daemon import driver as drivers
 from p2ptrain.daemon.driver import Driver
-from p2ptrain.sim.keys import SWARM, SimVerifier
+from p2ptrain.protocol import inputs, limits
+from p2ptrain.protocol.effects import Checkpoint, Dial, Drop, Effect, Fetch, Note, SetTimer, Sign
+from p2ptrain.protocol.errors import (
+    Offence,
+    P2PTrainError,
+    RemoteProtocolError,
+    UnreachableError,
+    WeightsError,
+)
+from p2ptrain.protocol.inputs import Input
+from p2ptrain.protocol.messages import News
+from p2ptrain.protocol.signed_envelope import VERSION, Codec, Opener
+from p2ptrain.protocol.types import BlobId, PeerId, Ref
+from p2ptrain.sim.host import SWARM, SimVerifier
+from p2ptrain.swarm.reputation import REFUSE_S
 from tests.helpers import Author, Table
 
 SOURCE, LIAR = PeerId(bytes(32)), PeerId(b"x" * 32)

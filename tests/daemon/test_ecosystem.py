@@ -13,17 +13,16 @@ from PIL import Image
 from safetensors.torch import load_file
 
 from p2ptrain import attach
-from p2ptrain.core import effects
 from p2ptrain.daemon.config import Config
 from p2ptrain.daemon.trainer import trainer_setup
-from p2ptrain.learn import formats, held_out, swarm_files
-from p2ptrain.learn.engine import Engine
-from p2ptrain.learn.libraries import require
-from p2ptrain.learn.result import build
-from p2ptrain.learn.weights.blobs import MemoryBlobs
-from p2ptrain.learn.weights.checkpoint import FolderCheckpoints
-from p2ptrain.tasks.own_files.corpus import gather
-from p2ptrain.tasks.own_files.tokens import END_TOKEN, train_tokenizer
+from p2ptrain.protocol import effects
+from p2ptrain.tasks.own_files.corpus import END_TOKEN, gather, train_tokenizer
+from p2ptrain.trainer import export_formats, loop, swarm_files
+from p2ptrain.trainer.engine import Engine
+from p2ptrain.trainer.libraries import require
+from p2ptrain.trainer.result import build
+from p2ptrain.trainer.weights.blobs import MemoryBlobs
+from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
 from tests.daemon.helpers import MARK, until
 from tests.own_files import own_cache, write_pictures, write_story  # noqa: F401
 
@@ -58,8 +57,8 @@ def resnet(tmp_path):
     torch.manual_seed(0)
     net, folder = require("timm").create_model("test_resnet"), tmp_path / "resnet"
     folder.mkdir()
-    formats.write_weights(net.state_dict(), folder)
-    formats.write_timm_config(net, folder)
+    export_formats.write_weights(net.state_dict(), folder)
+    export_formats.write_timm_config(net, folder)
     return folder
 
 
@@ -129,7 +128,7 @@ def test_gpt2_attaches_with_a_dataset_and_no_loss(home, gpt2):
     net, rows = causal(gpt2), [TOKENS[0].tolist(), TOKENS[0, :9].tolist()]
     each = [net(TOKENS[:, :count], labels=TOKENS[:, :count]).loss.item() for count in (16, 9)]
     for batch in ((TOKENS,), (TOKENS[:, :-1], TOKENS[:, 1:]), {"input_ids": TOKENS, "labels": TOKENS}):
-        assert held_out.implied_loss(net, batch).item() == pytest.approx(each[0])
+        assert loop.implied_loss(net, batch).item() == pytest.approx(each[0])
     data = require("datasets").Dataset.from_dict({"input_ids": rows, "text": ["a", "b"]})
     with attach(net, swarm="t", home=home.home, held_out=data) as swarm:
         swarm.step()

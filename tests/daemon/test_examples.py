@@ -50,7 +50,7 @@ ELSEWHERE = {
     "strategy check": "tests/sim/test_own_strategy.py: it simulates for half a minute",
     "swarm admit": "test_nearby.py: needs somebody who asks",
     "task check fashion": "test_cli_tasks.py; the example beside it is run",
-    "task compare": "tests/learn/test_compare.py",
+    "task compare": "tests/trainer/test_compare.py",
     "top": "tests/tui: needs a terminal",
     "update": "test_about.py: it would change this program",
 }

@@ -11,8 +11,8 @@ from safetensors.torch import load_file
 from torch import nn
 
 import p2ptrain
-from p2ptrain.core.errors import ConfigError, ManifestError
-from p2ptrain.learn.training.scaling import LoopGain
+from p2ptrain.protocol.errors import ConfigError, ManifestError
+from p2ptrain.trainer.training.learning_rate import LoopGain
 from tests.daemon.helpers import until
 from tests.own_files import customers, own_cache, write_table  # noqa: F401
 

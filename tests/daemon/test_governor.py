@@ -12,17 +12,17 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.control.api import PauseCommand
-from p2ptrain.core import inputs
-from p2ptrain.core.inputs import Input
-from p2ptrain.daemon.config_file import read_config
-from p2ptrain.daemon.governor import governor as module
-from p2ptrain.daemon.governor.governor import Governor
-from p2ptrain.daemon.governor.readings import Cpu, Gpu, Readings
-from p2ptrain.learn import wire
+from p2ptrain.daemon.config import read_config
+from p2ptrain.daemon.resources import enforcer as module
+from p2ptrain.daemon.resources.enforcer import ResourceEnforcer
+from p2ptrain.daemon.resources.readings import Cpu, Gpu, Readings
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol.inputs import Input
+from p2ptrain.trainer.process import messages
 from tests.net.virtual import run
 
 FREE = Readings(screen_idle_s=3600.0, terminal_idle_s=inf, on_battery=False, charge=1.0, metered=False)
-CARD = wire.Device("cuda:0", "RTX 3060", "GPU-1")
+CARD = messages.Device("cuda:0", "RTX 3060", "GPU-1")
 GPU = Gpu("cuda:0", "RTX 3060", busy=0.9, temperature_c=60.0, other="", other_busy=0.0)
 GB = 10**9
 
@@ -31,7 +31,7 @@ class House:
     """A governor, its clock, and those who obey."""
 
     pid = 7
-    devices: tuple[wire.Device, ...] = ()
+    devices: tuple[messages.Device, ...] = ()
     rests = is_loading = is_done = False
     thinned = 0
 
@@ -39,7 +39,7 @@ class House:
         self.time, self.at = time, 0.0
         self.file, self.settings = folder / "manners.json", settings
         self.inputs: list[Input] = []
-        self.told: list[wire.Command] = []
+        self.told: list[messages.Command] = []
         self.moved = (0, 0)
         self.caps: tuple[float, float, bool] = (0.0, 0.0, False)
         self.start()
@@ -48,7 +48,7 @@ class House:
         """Start the daemon, again perhaps."""
         config, feed = read_config(self.settings.encode(), "here"), self.inputs.append
         done, thin = lambda: self.is_done, self.make_room
-        self.governor = Governor(config, self.file, self, feed, self, self, done, thin)  # type: ignore[arg-type]
+        self.governor = ResourceEnforcer(config, self.file, self, feed, self, self, done, thin)  # type: ignore[arg-type]
         self.governor.rule()
 
     def make_room(self) -> None:
@@ -57,7 +57,7 @@ class House:
     def read(self, *_: object) -> Readings:
         return FREE
 
-    def send(self, command: wire.Command) -> None:
+    def send(self, command: messages.Command) -> None:
         self.told.append(command)
 
     def rest(self) -> None:
@@ -90,7 +90,7 @@ class House:
     @property
     def duty(self) -> float:
         """What the trainer was told last."""
-        return next(told.duty for told in reversed(self.told) if isinstance(told, wire.Limits))
+        return next(told.duty for told in reversed(self.told) if isinstance(told, messages.Limits))
 
 
 Build = Callable[..., House]
@@ -179,7 +179,7 @@ def test_it_works_less_while_somebody_sits_there(house: Build) -> None:
     home.wait(1)
     assert (home.duty, home.caps) == (0.8, (2e6, 0.0, False))
     home.wait(1, replace(FREE, screen_idle_s=3.0))
-    assert home.told[-1] == wire.Limits(duty=0.3, threads=2)
+    assert home.told[-1] == messages.Limits(duty=0.3, threads=2)
     assert home.caps == (5e5, 0.0, False)
     assert (home.works, home.reason) == (True, "in_use")
     home.wait(1, replace(FREE, screen_idle_s=61.0))
@@ -480,12 +480,12 @@ def test_the_line_is_measured(house: Build) -> None:
 def test_a_new_trainer_is_told_too_and_new_settings_count_at_once(house: Build) -> None:
     home = house("[limits]\nduty = 0.5")
     home.wait(3)
-    assert home.told == [wire.Limits(duty=0.5)]
+    assert home.told == [messages.Limits(duty=0.5)]
     home.pid = 8
     home.wait(3)
-    assert home.told == 2 * [wire.Limits(duty=0.5)]
+    assert home.told == 2 * [messages.Limits(duty=0.5)]
     home.governor.configure(read_config(b'[limits]\nduty = 0.9\ngpu_memory = "1GB"', "here"))
-    assert home.told[-1] == wire.Limits(duty=0.9, gpu_memory=GB)
+    assert home.told[-1] == messages.Limits(duty=0.9, gpu_memory=GB)
 
 
 def test_the_strictest_reason_is_given(house: Build) -> None:

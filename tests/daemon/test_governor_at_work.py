@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.cli.fleet import CONFIG
+from p2ptrain.cli.local_swarm import CONFIG
 from p2ptrain.daemon.history import read
 from tests.daemon.helpers import Home
 

@@ -16,18 +16,16 @@ import psutil
 import pytest
 
 from p2ptrain.daemon.config import When
-from p2ptrain.daemon.doctor import manners
-from p2ptrain.daemon.governor.senses import ThisComputer, Wanted
-from p2ptrain.daemon.governor.sources import computer
-from p2ptrain.daemon.governor.sources import linux as module
-from p2ptrain.daemon.governor.sources.linux import Linux
-from p2ptrain.daemon.governor.sources.macos import MacOS
-from p2ptrain.daemon.governor.sources.nvidia import Nvidia
-from p2ptrain.daemon.governor.sources.system import Holder, run, this_system
-from p2ptrain.daemon.governor.sources.wayland import Wayland
-from p2ptrain.daemon.governor.sources.windows import Windows
-from p2ptrain.daemon.governor.sources.x11 import X11
-from p2ptrain.learn.wire import Device
+from p2ptrain.daemon.doctor import computer
+from p2ptrain.daemon.resources import sensors
+from p2ptrain.daemon.resources.readings import Holder, run, this_system
+from p2ptrain.daemon.resources.sensors import ThisComputer, Wanted
+from p2ptrain.daemon.resources.sensors import systems as module
+from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
+from p2ptrain.daemon.resources.sensors.systems import Linux, MacOS, Windows
+from p2ptrain.daemon.resources.sensors.wayland import Wayland
+from p2ptrain.daemon.resources.sensors.x11 import X11
+from p2ptrain.trainer.process.messages import Device
 
 linux_only = pytest.mark.skipif(not Path("/proc").exists(), reason="this is not Linux")
 
@@ -68,7 +66,7 @@ def test_a_program_is_found_by_its_name(tmp_path: Path) -> None:
     game = tmp_path / "A-Game"
     game.write_text("#!/bin/sh\nread answer\n")
     game.chmod(0o700)
-    programs = computer.Programs()
+    programs = sensors.Programs()
     assert programs.running(["a-game.EXE", "other"]) == ()
     with subprocess.Popen([game], stdin=subprocess.PIPE) as playing:
         while not programs.running(["a-game"]):
@@ -350,7 +348,7 @@ class Driver:
         return [SimpleNamespace(pid=pid, smUtil=busy, timeStamp=1000 + pid) for pid, busy in self.samples]
 
 
-OURS = "python", "python -m p2ptrain.learn.process.worker"
+OURS = "python", "python -m p2ptrain.trainer.process.worker"
 PROGRAMS = {7: OURS, 9: OURS, 8: ("game.exe", "game.exe --full")}
 CARD = Device("cuda:0", "RTX 3060", "GPU-1")
 
@@ -406,14 +404,14 @@ def test_a_driver_that_comes_later_is_found() -> None:
 
 
 def test_doctor_says_what_cannot_be_seen() -> None:
-    assert manners.use(When(), 120.0, inf).seen == "keyboard and mouse are seen: used 2 m ago"
-    assert manners.use(When(), None, inf).state == "skipped"
-    blind = manners.use(When(idle=600), None, inf)  # type: ignore[arg-type]
+    assert computer.use(When(), 120.0, inf).seen == "keyboard and mouse are seen: used 2 m ago"
+    assert computer.use(When(), None, inf).state == "skipped"
+    blind = computer.use(When(idle=600), None, inf)  # type: ignore[arg-type]
     assert (blind.state, "not_while" in blind.repair) == ("warning", True)
-    assert [manners.battery(read).state for read in ((None, None), (False, None), (True, 0.5))] == [
+    assert [computer.battery(read).state for read in ((None, None), (False, None), (True, 0.5))] == [
         "skipped",
         "ok",
         "ok",
     ]
-    assert manners.battery((True, 0.5)).seen == "50 %, in use"
-    assert [manners.cost(metered).state for metered in (None, True, False)] == ["skipped", "ok", "ok"]
+    assert computer.battery((True, 0.5)).seen == "50 %, in use"
+    assert [computer.cost(metered).state for metered in (None, True, False)] == ["skipped", "ok", "ok"]

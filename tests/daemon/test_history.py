@@ -9,16 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.cli.history import show, show_turns
-from p2ptrain.control.watch import Point, Sighting, Turn
-from p2ptrain.core import inputs
-from p2ptrain.core.effects import Adopt, Combine, Effect, Evaluate, Fetch, Note, Publish, Train
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.inputs import Input
-from p2ptrain.core.types import OWN, BlobId, PeerId, Ref, Slot
+from p2ptrain.cli.logs import show, show_turns
+from p2ptrain.control.api import Point, Sighting, Turn
 from p2ptrain.daemon import history
 from p2ptrain.daemon.history import DAMAGED, FILE, Entry, History, read, read_sightings, read_turns
-from p2ptrain.daemon.measuring import Meter
+from p2ptrain.daemon.recorder import Meter
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fetch, Note, Publish, Train
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.inputs import Input
+from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Slot
 from tests.daemon.helpers import Home, until
 
 

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2ptrain.control.hours import Hours, is_within, marked, next_change, written
+from p2ptrain.control.schedule import Hours, is_within, marked, next_change, written
 
 MONDAY = datetime(2026, 12, 14)
 

@@ -12,14 +12,14 @@ import pytest
 from click.testing import CliRunner
 
 from p2ptrain import strategies
-from p2ptrain.cli.joining import agree, keep
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.types import peer_from_text
+from p2ptrain.cli.join import agree, keep
 from p2ptrain.daemon.home import find_home
 from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.net.members.invite import Door, create_invite
 from p2ptrain.net.members.join import Welcome
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import peer_from_text
 from tests.daemon.conftest import MakeHome, homes_in
 from tests.daemon.helpers import PACED, Home, Outcome
 

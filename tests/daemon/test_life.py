@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.cli import run
-from p2ptrain.core.types import PeerId
+from p2ptrain.cli import start
 from p2ptrain.daemon import history
 from p2ptrain.daemon.daemon import only_one
 from p2ptrain.daemon.home import Home as Place
-from p2ptrain.learn.weights import checkpoint
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.trainer.weights import checkpoint
 from tests.daemon.helpers import PATIENCE_S, Home, until
 
 DAILY = ("stop", "pause", "resume", "status", "peers")
@@ -66,7 +66,7 @@ def test_ctrl_c_while_one_starts_in_the_background_ends_it(
         begun.append(process)
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(run, "_first_answer", interrupted)
+    monkeypatch.setattr(start, "_first_answer", interrupted)
     assert home.call("start", "-d").code == 130
     assert begun[0].wait(PATIENCE_S) is not None
 

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.core.effects import Note
 from p2ptrain.daemon import logs
 from p2ptrain.daemon.driver import describe
 from p2ptrain.daemon.logs import close_log, logger, open_log, visible
+from p2ptrain.protocol.effects import Note
 
 HOSTILE = [
     "x\n2026-11-20 12:00:00,000 INFO    the owner paused it",

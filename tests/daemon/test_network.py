@@ -5,14 +5,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2ptrain.core.codec import Codec
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.messages import Contact
 from p2ptrain.daemon.config import Limits, Network
 from p2ptrain.daemon.network import SwarmNetwork
-from p2ptrain.daemon.peerbook import PeerBook
+from p2ptrain.daemon.peer_book import PeerBook
 from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.messages import Contact
+from p2ptrain.protocol.signed_envelope import Codec
 from tests.helpers import peer
 
 

@@ -4,13 +4,13 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from p2ptrain.core.messages import Contact
-from p2ptrain.core.types import PeerId
 from p2ptrain.daemon.config import Network
-from p2ptrain.daemon.outside import HELPERS_MAX, Outside
+from p2ptrain.daemon.relays import HELPERS_MAX, Outside
 from p2ptrain.net.addresses import Address
 from p2ptrain.net.reach.dial_back import Outcome, Seen
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.messages import Contact
+from p2ptrain.protocol.types import PeerId
 from tests.helpers import peer
 from tests.net.virtual import run
 

@@ -19,10 +19,9 @@ from torch.utils.data import DataLoader
 import p2ptrain
 from p2ptrain import Attached, own_loop
 from p2ptrain.control.client import Client
-from p2ptrain.core.errors import ConfigError, ManifestError, P2PTrainError
-from p2ptrain.learn.process.greeting import Request
-from p2ptrain.learn.process.line import Line
+from p2ptrain.protocol.errors import ConfigError, ManifestError, P2PTrainError
 from p2ptrain.tasks import digits
+from p2ptrain.trainer.process.attach import Line, Request
 from tests.daemon.helpers import MARK, end_all, processes, until
 from tests.daemon.helpers import p2ptrain as command
 

@@ -8,11 +8,10 @@ import pytest
 
 from p2ptrain.control.api import InviteCommand, PeerCommand, Status
 from p2ptrain.control.client import Client
-from p2ptrain.core.errors import ConfigError, ControlError
-from p2ptrain.core.types import PeerId, peer_text
-from p2ptrain.daemon.peerbook import PeerBook
-from p2ptrain.daemon.rates import SPAN_S, Rates
-from p2ptrain.net.channel.traffic import TrafficBook
+from p2ptrain.daemon.peer_book import PeerBook
+from p2ptrain.net.channel.traffic import SPAN_S, Rates, TrafficBook
+from p2ptrain.protocol.errors import ConfigError, ControlError
+from p2ptrain.protocol.types import PeerId, peer_text
 from tests.daemon.conftest import homes_in
 from tests.daemon.helpers import Home
 

@@ -13,16 +13,17 @@ import psutil
 import pytest
 
 from p2ptrain.cli.main import enable_escape_codes
-from p2ptrain.core.errors import P2PTrainError
-from p2ptrain.daemon.doctor.graphics import reinstall
-from p2ptrain.daemon.governor.senses import ThisComputer, Wanted
-from p2ptrain.daemon.governor.sources import battery, x11_session
-from p2ptrain.daemon.governor.sources.nvidia import Nvidia
-from p2ptrain.daemon.governor.sources.x11 import X11
+from p2ptrain.daemon import service as launchd
+from p2ptrain.daemon import service as program
+from p2ptrain.daemon.doctor.gpu import reinstall
 from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.service import launchd, program, service_of
+from p2ptrain.daemon.resources.sensors import ThisComputer, Wanted, battery, x11
+from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
+from p2ptrain.daemon.resources.sensors.x11 import X11
+from p2ptrain.daemon.service import service_of
 from p2ptrain.daemon.trainer import Trainer
-from p2ptrain.learn import wire
+from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.trainer.process import messages
 from tests.daemon.helpers import PACED
 from tests.daemon.test_governor_sources import CARD, PROGRAMS, Driver
 
@@ -108,16 +109,16 @@ def test_a_gpu_that_is_not_asked_may_sleep(tmp_path):
 
 
 def test_a_gpu_that_is_gone_is_missed_until_it_is_back():
-    trainer, warnings = Trainer(wire.Setup(task="digits"), Mock(), Mock()), []
-    for device in (CARD, wire.Device("cpu", "CPU"), wire.Device("cpu", "CPU"), CARD):
-        trainer._seat(wire.Seated((device,)))
+    trainer, warnings = Trainer(messages.Setup(task="digits"), Mock(), Mock()), []
+    for device in (CARD, messages.Device("cpu", "CPU"), messages.Device("cpu", "CPU"), CARD):
+        trainer._seat(messages.Seated((device,)))
         warnings.append(CARD.name in trainer.warning)
     assert warnings == [False, True, True, False]
 
 
 @pytest.mark.skipif(shutil.which("Xvfb") is None, reason="Xvfb is not installed")
 def test_a_service_finds_the_x_session_of_its_user(tmp_path, monkeypatch):
-    fields = b"", b"", x11_session.COOKIE, bytes(range(16))
+    fields = b"", b"", x11.COOKIE, bytes(range(16))
     (tmp_path / "auth").write_bytes(
         b"\xff\xff" + b"".join(struct.pack(">H", len(one)) + one for one in fields)
     )
@@ -127,7 +128,7 @@ def test_a_service_finds_the_x_session_of_its_user(tmp_path, monkeypatch):
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as server:
         server.stdout.readline()
         try:
-            assert (":77", fields[-1]) in x11_session.sessions()
+            assert (":77", fields[-1]) in x11.sessions()
             assert X11().idle_s() is not None
         finally:
             server.terminate()

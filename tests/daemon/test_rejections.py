@@ -3,9 +3,9 @@
 import aiohttp
 import pytest
 
-from p2ptrain.core.types import PeerId
-from p2ptrain.daemon.rejections import REMEMBERED_MAX, REVOKED, Rejections
-from p2ptrain.net.reach.dialling import explain
+from p2ptrain.daemon.membership import REMEMBERED_MAX, REVOKED, Rejections
+from p2ptrain.net.reach.client import explain
+from p2ptrain.protocol.types import PeerId
 
 ONE, TWO = PeerId(bytes(32)), PeerId(b"x" * 32)
 

@@ -3,13 +3,13 @@
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.daemon.issuing import Issuing
+from p2ptrain.daemon.membership import Issuing
 from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.net.members.state import SwarmState
 from p2ptrain.net.trust.authority import Issuer
 from p2ptrain.net.trust.certificates import Role, check_member, wall_clock
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.manifest import Manifest
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import Home, until
 

@@ -7,15 +7,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2ptrain.cli.alone import Reached
 from p2ptrain.cli.demo import Result, Row
-from p2ptrain.cli.report.card import links
-from p2ptrain.cli.report.comparison import compare, middle
-from p2ptrain.cli.report.figures import Link
-from p2ptrain.cli.report.page import Facts, render
-from p2ptrain.cli.report.story import Spent, Story, tell
-from p2ptrain.control.api import PeerTraffic
-from p2ptrain.control.watch import Point, Sighting
+from p2ptrain.cli.demo_baseline import Reached
+from p2ptrain.cli.report.charts import Link, compare, middle
+from p2ptrain.cli.report.data import Spent, Story, tell
+from p2ptrain.cli.report.page import Facts, links, render
+from p2ptrain.control.api import PeerTraffic, Point, Sighting
 from p2ptrain.daemon.history import History
 from tests.daemon.helpers import Home
 

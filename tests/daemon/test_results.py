@@ -11,13 +11,13 @@ from safetensors.torch import load_file, save_file
 
 from p2ptrain.cli import results
 from p2ptrain.cli.foreground import own_identity
-from p2ptrain.core.manifest import Manifest
 from p2ptrain.daemon.home import find_home
 from p2ptrain.daemon.swarms import Swarms
-from p2ptrain.learn.result import build
-from p2ptrain.learn.task import find
-from p2ptrain.learn.wire import Setup
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.strategies import is_personal
+from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.result import build
+from p2ptrain.trainer.task import find
 from tests.daemon.conftest import homes_in
 from tests.daemon.helpers import Home, p2ptrain
 
@@ -152,8 +152,8 @@ def test_a_net_that_only_a_loop_has_is_not_looked_for_elsewhere(home: Home) -> N
 def test_an_export_without_data_says_so_on_the_card(
     trained: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from p2ptrain.core.errors import ConfigError
-    from p2ptrain.learn.result import Result
+    from p2ptrain.protocol.errors import ConfigError
+    from p2ptrain.trainer.result import Result
 
     def absent(*_: object) -> None:
         raise ConfigError("the data is not here")

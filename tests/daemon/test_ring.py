@@ -9,13 +9,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2ptrain.core.effects import Reduce
-from p2ptrain.core.errors import P2PTrainError
-from p2ptrain.core.inputs import Reduced, ReduceFailed
-from p2ptrain.core.types import OWN, Ref, Slot
-from p2ptrain.daemon import reducing, ring, ring_benchmark
-from p2ptrain.daemon.ring import Place, RingError, average
-from p2ptrain.learn.wire import Export
+from p2ptrain.cli.bench import ring
+from p2ptrain.daemon import effect_handlers, ring_allreduce
+from p2ptrain.daemon.ring_allreduce import Place, RingError, average
+from p2ptrain.protocol.effects import Reduce
+from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.protocol.inputs import Reduced, ReduceFailed
+from p2ptrain.protocol.types import OWN, Ref, Slot
+from p2ptrain.trainer.process.messages import Export
 from tests.net import conftest
 
 swarm = conftest.swarm
@@ -197,7 +198,7 @@ async def test_who_loses_its_reader_waits_for_the_reason(party):
         await after.read(1)
         await after.close()
         await asyncio.sleep(0.3)
-        before.abort(f"{ring.SILENT}{ring.peer_text(party.group[2])}")
+        before.abort(f"{ring_allreduce.SILENT}{ring_allreduce.peer_text(party.group[2])}")
 
     leaving = asyncio.create_task(leave())
     error = await party.take_part(0)
@@ -245,7 +246,7 @@ async def test_who_lives_and_gives_nothing_holds_nobody_up_for_ever(party, monke
     began = time.monotonic()
     errors = await party.all(1)
     writer.abort("over")
-    assert time.monotonic() - began < (ring.STALLS + 1) * SILENCE_S
+    assert time.monotonic() - began < (ring_allreduce.STALLS + 1) * SILENCE_S
     assert all(isinstance(error, RingError) for error in errors)
 
 
@@ -256,7 +257,7 @@ async def test_a_blame_of_strangers_or_of_oneself_is_not_believed(party):
         party.name = os.urandom(16).hex()
         flows = party.nodes[1].transport.flows
         flows.offer(f"ring-{party.name}", party.group[0], PATIENCE_S).abort(
-            f"{ring.SILENT}{ring.peer_text(blamed)}"
+            f"{ring_allreduce.SILENT}{ring_allreduce.peer_text(blamed)}"
         )
         error = await party.take_part(0)
         assert isinstance(error, RingError)
@@ -289,7 +290,7 @@ async def reduce(party, folder: Path, rank: int, **changed):
     home = folder / str(rank)
     home.mkdir(exist_ok=True)
     flows = party.nodes[rank].transport.flows
-    await reducing.reduce(effect, flows, trainer, home, answers.append)
+    await effect_handlers.reduce(effect, flows, trainer, home, answers.append)
     assert list(home.iterdir()) == []
     (answer,) = answers
     return answer, trainer.slots.get(OUT)
@@ -329,13 +330,13 @@ async def test_a_name_that_is_none_touches_no_file(party, tmp_path, name):
 async def test_what_is_left_of_an_earlier_run_is_deleted(tmp_path):
     (tmp_path / "x.ring").touch()
     (tmp_path / "y").touch()
-    reducing.forget_rings(tmp_path)
+    effect_handlers.forget_rings(tmp_path)
     assert [path.name for path in tmp_path.iterdir()] == ["y"]
 
 
 def test_the_benchmark_compares_equal_work():
     """B9 is timed by `p2ptrain bench ring`; here only that all ways come to their end."""
-    figures = ring_benchmark.measure(3, 300_000, 0.0, 1)
+    figures = ring.measure(3, 300_000, 0.0, 1)
     assert figures.identical
     assert figures.bytes_over_least == pytest.approx(1, abs=0.02)
     assert min(figures.ring_s, figures.server_s, figures.streamed_s) > 0

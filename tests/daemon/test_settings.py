@@ -6,10 +6,9 @@ import pytest
 
 from p2ptrain.control.api import SetCommand
 from p2ptrain.control.client import Client
-from p2ptrain.core.errors import ConfigError, ControlError
-from p2ptrain.daemon.config import Config
-from p2ptrain.daemon.config_file import get, load_config, put, settings, variable
+from p2ptrain.daemon.config import Config, get, load_config, put, settings, variable
 from p2ptrain.daemon.settings import Obeyed, show, write
+from p2ptrain.protocol.errors import ConfigError, ControlError
 from tests.daemon.helpers import Home
 
 OWN = """\

@@ -7,11 +7,11 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.core.effects import Stage
-from p2ptrain.core.inputs import LearnFailed, Staged
-from p2ptrain.daemon.staging import stage
-from p2ptrain.learn.wire import Came, Cut, Goes, Side
-from p2ptrain.net.flows import flows
+from p2ptrain.daemon.pipeline_stage import stage
+from p2ptrain.net import streams
+from p2ptrain.protocol.effects import Stage
+from p2ptrain.protocol.inputs import LearnFailed, Staged
+from p2ptrain.trainer.process.messages import Came, Cut, Goes, Side
 from tests.net import conftest
 
 swarm, until = conftest.swarm, conftest.until
@@ -109,7 +109,7 @@ def line(swarm):
 
 async def test_a_part_that_cannot_be_offered_to_both_sides_is_offered_to_none(line, until, monkeypatch):
     """Else places for flows are gone for ever, one by one."""
-    monkeypatch.setattr(flows, "OFFERS_MAX", 1)
+    monkeypatch.setattr(streams, "OFFERS_MAX", 1)
     them = await line(3)
     them.effects[1] = replace(them.effects[1], meet_s=0.1, silence_s=0.1)
     assert "cannot be offered" in (await them.start(1)).reason

@@ -6,9 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.cli.status import show_status
-from p2ptrain.control.amounts import human_bytes, human_seconds, lasting
-from p2ptrain.control.api import Status
-from p2ptrain.control.computer import Manners
+from p2ptrain.control.api import Manners, Status
+from p2ptrain.control.formatting import human_bytes, human_seconds, lasting
 from tests.tui.made import frames
 
 

@@ -9,9 +9,9 @@ import msgspec
 import pytest
 
 from p2ptrain.control.api import Status
-from p2ptrain.core import inputs, limits
 from p2ptrain.daemon import journal
 from p2ptrain.daemon.journal import Header, Journal
+from p2ptrain.protocol import inputs, limits
 from tests.daemon.conftest import MakeHome, homes_in
 from tests.daemon.helpers import Home, end_in_order, p2ptrain
 

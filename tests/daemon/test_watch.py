@@ -13,17 +13,15 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from p2ptrain.control.api import Endpoint, Status
+from p2ptrain.control.api import Endpoint, Frame, Point, Status, Turn
 from p2ptrain.control.client import Client
 from p2ptrain.control.live import watch
 from p2ptrain.control.recording import read_recording
-from p2ptrain.control.watch import Frame, Point, Turn
-from p2ptrain.core.errors import ConfigError, ControlError
-from p2ptrain.daemon import watching
-from p2ptrain.daemon.control import ControlServer
+from p2ptrain.daemon import control_server
+from p2ptrain.daemon.control_server import ControlServer, Watching
 from p2ptrain.daemon.history import History
 from p2ptrain.daemon.logs import close_log, events, logger, open_log
-from p2ptrain.daemon.watching import Watching
+from p2ptrain.protocol.errors import ConfigError, ControlError
 from tests.daemon.helpers import Home
 from tests.tui.made import frames
 
@@ -93,7 +91,7 @@ async def test_the_first_frame_brings_the_past_and_later_ones_news(watched: Watc
 
 
 async def test_a_long_past_is_thinned(watched: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watching, "PAST_MAX", 10)
+    monkeypatch.setattr(control_server, "PAST_MAX", 10)
     for step in range(101):
         watched.watching.add(point(step))
     frame = await anext(watched.watch(1.0))
@@ -109,10 +107,10 @@ async def test_who_reads_slowly_misses_frames_and_nothing_else(watched: Watched)
     for step in range(50):
         watched.watching.add(point(step))
     assert [one.step for one in (await anext(frames)).points] == list(range(50))
-    for step in range(watching.KEPT + 50):
+    for step in range(control_server.KEPT + 50):
         watched.watching.add(point(step))
     late = (await anext(frames)).points
-    assert [one.step for one in late] == list(range(50, watching.KEPT + 50))
+    assert [one.step for one in late] == list(range(50, control_server.KEPT + 50))
 
 
 async def test_lines_of_the_log_are_events(watched: Watched, log: None) -> None:
@@ -129,7 +127,7 @@ async def test_lines_of_the_log_are_events(watched: Watched, log: None) -> None:
     for _ in range(2000):
         logger.debug("again")
     assert len((await anext(frames)).events) == 1000
-    assert len((await anext(watched.watch(0.0))).events) == watching.EVENTS_FIRST
+    assert len((await anext(watched.watch(0.0))).events) == control_server.EVENTS_FIRST
     assert events.count == first.number + 2002
 
 

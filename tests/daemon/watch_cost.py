@@ -11,12 +11,11 @@ import click
 import psutil
 
 from p2ptrain.control.client import Client
-from p2ptrain.core.codec import Codec
-from p2ptrain.core.envelope import Sealer
-from p2ptrain.core.messages import Contact
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import Role
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.messages import Contact
+from p2ptrain.protocol.signed_envelope import Codec, Sealer
 from tests.daemon.helpers import Home
 
 

@@ -5,9 +5,7 @@
 
 from pathlib import Path
 
-from p2ptrain.core.codec import Codec
-from p2ptrain.core.envelope import Sealer
-from p2ptrain.core.messages import (
+from p2ptrain.protocol.messages import (
     Compare,
     Contact,
     Contacts,
@@ -24,18 +22,19 @@ from p2ptrain.core.messages import (
     Tags,
     Want,
 )
-from p2ptrain.core.types import BlobId, PeerId, Ref
-from p2ptrain.sim.keys import SWARM, SimSigner
+from p2ptrain.protocol.signed_envelope import Codec, Sealer
+from p2ptrain.protocol.types import BlobId, PeerId, Ref
+from p2ptrain.sim.host import SWARM, SimSigner
 from p2ptrain.strategies import load, names
-from p2ptrain.strategies.allreduce import words
-from p2ptrain.strategies.federated.rounds import Known, Task, Update
-from p2ptrain.strategies.federated.vertical.words import Columns
+from p2ptrain.strategies.allreduce import messages as words
+from p2ptrain.strategies.federated.messages import Known, Task, Update
+from p2ptrain.strategies.federated.vertical.messages import Columns
 from p2ptrain.strategies.gossip import Answer, Busy, Give, Swap, Took
 from p2ptrain.strategies.layerwise.messages import Assign, Here, Lead, Result
 from p2ptrain.strategies.parameter_server.messages import Grad, Params, Piece, Servers, Silent
-from p2ptrain.strategies.pipeline.foreman import Ready, Round
-from p2ptrain.strategies.pipeline.lineup import Line, Place
-from p2ptrain.strategies.pipeline.post import Elsewhere
+from p2ptrain.strategies.pipeline.coordinator import Ready, Round
+from p2ptrain.strategies.pipeline.leader import Elsewhere
+from p2ptrain.strategies.pipeline.stage_assignment import Line, Place
 from p2ptrain.strategies.polytope import Chain, Met
 
 FOLDER = Path(__file__).parent

@@ -5,9 +5,9 @@ import contextlib
 import ssl
 import tempfile
 
-from p2ptrain.core.types import PeerId
 from p2ptrain.net.trust.certificates import Membership, host_name
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.types import PeerId
 
 REQUESTS = (
     b"GET /v1/ws HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"

@@ -13,8 +13,6 @@ from typing import Any
 
 import pytest
 
-from p2ptrain.core.errors import Offence
-from p2ptrain.core.types import PeerId
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.members import join
 from p2ptrain.net.members.admission import Admission, AdmissionBook
@@ -23,6 +21,8 @@ from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import Membership, Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.errors import Offence
+from p2ptrain.protocol.types import PeerId
 
 LOOPBACK = partial(is_dialable, loopback=True)
 

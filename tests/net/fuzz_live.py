@@ -14,18 +14,16 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-from p2ptrain.core import limits
-from p2ptrain.core.blobid import hash_blob
-from p2ptrain.core.errors import Offence, P2PTrainError
-from p2ptrain.core.types import PeerId
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.blobs.fetch import fetch
-from p2ptrain.net.members.spreading import Spreading
-from p2ptrain.net.members.state import StateKeeper
+from p2ptrain.net.members.state import Spreading, StateKeeper
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import Role, host_name, wall_clock
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import Offence, P2PTrainError
+from p2ptrain.protocol.types import PeerId, hash_blob
 from tests.net import virtual
 from tests.net.attacks import REQUESTS, careless
 

@@ -15,36 +15,34 @@ from pathlib import Path
 
 import psutil
 
-from p2ptrain.core import limits
-from p2ptrain.core.blobid import hash_blob
-from p2ptrain.core.errors import Offence, P2PTrainError
-from p2ptrain.core.types import BlobId, PeerId, Ref
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.blobs import server as blob_server
 from p2ptrain.net.blobs.fetch import fetch
-from p2ptrain.net.channel import gate, handshakes, listener
+from p2ptrain.net.channel import listener, server
 from p2ptrain.net.members import join
 from p2ptrain.net.members.admission import Admission, AdmissionBook
 from p2ptrain.net.members.join import Reception
-from p2ptrain.net.members.spreading import Spreading
-from p2ptrain.net.members.state import StateKeeper
-from p2ptrain.net.reach import ask
+from p2ptrain.net.members.state import Spreading, StateKeeper
+from p2ptrain.net.reach import client
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import decode_issuer
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import Offence, P2PTrainError
+from p2ptrain.protocol.types import BlobId, PeerId, Ref, hash_blob
 
 BLOB_BYTES = 16 * limits.MIB
 
 FETCH_S = 5.0
 
 SHORTER = (
-    (handshakes, "SLOW_S"),
+    (listener, "SLOW_S"),
     (listener, "HANDSHAKE_S"),
     (listener, "STRANGER_S"),
-    (gate, "IDLE_S"),
-    (gate, "ANSWER_S"),
-    (ask, "BODY_S"),
+    (server, "IDLE_S"),
+    (server, "ANSWER_S"),
+    (client, "BODY_S"),
     (join, "REQUEST_S"),
     (blob_server, "STALLED_S"),
 )
@@ -128,7 +126,7 @@ class Victim:
         said = []
         for work in (
             fetch(self.transport, source, BlobId(Ref("0" * 64)), 2**21, self.folder, FETCH_S),
-            ask.ask(self.transport, "GET", source, "/v1/state", bytes_max=2**16),
+            client.ask(self.transport, "GET", source, "/v1/state", bytes_max=2**16),
         ):
             try:
                 said.append(repr(await work))

@@ -10,9 +10,9 @@ import socket
 import sys
 from collections.abc import Sequence
 
-from p2ptrain.core.types import PeerId, SwarmId
 from p2ptrain.net.addresses import Address
-from p2ptrain.net.lan.search import Lan
+from p2ptrain.net.lan.discovery import Lan
+from p2ptrain.protocol.types import PeerId, SwarmId
 
 LOOK_EVERY_S = 0.1
 

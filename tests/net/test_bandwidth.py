@@ -5,12 +5,11 @@ import random
 
 import pytest
 
-from p2ptrain.core import limits
-from p2ptrain.core.blobid import hash_blob
-from p2ptrain.core.types import PeerId
 from p2ptrain.net.blobs.fetch import SOURCES_AT_ONCE, STREAM_BYTES_PER_S, fetch, fetch_from_any
 from p2ptrain.net.blobs.server import WRITE_BYTES
-from p2ptrain.net.channel.bandwidth import BURST_S, Bandwidth, Cap
+from p2ptrain.net.channel.traffic import BURST_S, Bandwidth, Cap
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.types import PeerId, hash_blob
 from tests.net.virtual import Source, Transport, run
 
 MIB = limits.MIB

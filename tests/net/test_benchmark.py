@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from p2ptrain.net.benchmark import measure
+from p2ptrain.cli.bench.transfer import measure
 
 
 def test_every_way_moves_the_whole_blob(tmp_path: Path) -> None:

@@ -2,9 +2,9 @@
 
 import pytest
 
-from p2ptrain.core.errors import P2PTrainError
-from p2ptrain.learn.columns.names import hashed
 from p2ptrain.net.trust.blinding import Blinding
+from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.trainer.data.row_names import hashed
 
 NAMES = [hashed(str(number), 1) for number in range(20)]
 

@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from p2ptrain.core import limits
-from p2ptrain.core.types import BlobId, PeerId, Ref
-from p2ptrain.net.blobs.liars import LIARS_MAX, Liars
+from p2ptrain.net.blobs.fetch import LIARS_MAX, Liars
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.types import BlobId, PeerId, Ref
 from tests.net.kill_fetch import TIMES_MAX, kill_many
 
 BLOB = BlobId(Ref("0" * 64))

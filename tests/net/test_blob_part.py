@@ -9,12 +9,11 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from p2ptrain.core import limits
-from p2ptrain.core.blobid import chunk_digest
-from p2ptrain.core.errors import RemoteProtocolError
-from p2ptrain.core.types import BlobId, Ref
-from p2ptrain.net.blobs import part as blob_part
-from p2ptrain.net.blobs.part import PART_AGE_MAX_S, PARTS_MAX, Partial, clear_parts, part_path, reserved
+from p2ptrain.net.blobs import chunks as blob_part
+from p2ptrain.net.blobs.chunks import PART_AGE_MAX_S, PARTS_MAX, Partial, clear_parts, part_path, reserved
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import RemoteProtocolError
+from p2ptrain.protocol.types import BlobId, Ref, chunk_digest
 
 MIB = limits.MIB
 NOW = datetime(2030, 1, 2, tzinfo=UTC)
@@ -26,7 +25,7 @@ DIGESTS = [chunk_digest(chunk) for chunk in CHUNKS]
 WRITER = """
 import random, sys, time
 from pathlib import Path
-from p2ptrain.core.blobid import chunk_digest
+from p2ptrain.protocol.types import chunk_digest
 from p2ptrain.net.blobs.part import Partial
 data = random.Random(5).randbytes((5 << 20) + 321)
 chunks = [data[at : at + (1 << 20)] for at in range(0, len(data), 1 << 20)]

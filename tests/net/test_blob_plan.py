@@ -1,8 +1,8 @@
 """Who brings which chunks: ranges in order, and a slow source loses what it will not give in time."""
 
-from p2ptrain.core import limits
-from p2ptrain.core.types import PeerId
-from p2ptrain.net.blobs.plan import PATIENCE_S, RANGE_CHUNKS, SILENT_S, Plan, Work
+from p2ptrain.net.blobs.chunks import PATIENCE_S, RANGE_CHUNKS, SILENT_S, Plan, Work
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.types import PeerId
 
 MIB = limits.MIB
 A, B, C = (PeerId(bytes([number]) * 32) for number in range(1, 4))

@@ -7,14 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.core import limits
-from p2ptrain.core.blobid import hash_blob
-from p2ptrain.core.errors import LocalProtocolError, Offence, RemoteProtocolError, UnreachableError
-from p2ptrain.core.types import BlobId, PeerId
-from p2ptrain.net.blobs import plan as blob_plan
+from p2ptrain.net.blobs import chunks as blob_plan
 from p2ptrain.net.blobs import server as blob_server
 from p2ptrain.net.blobs.fetch import SOURCES_AT_ONCE, fetch, fetch_from_any
-from p2ptrain.net.channel.bandwidth import Bandwidth
+from p2ptrain.net.channel.traffic import Bandwidth
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import LocalProtocolError, Offence, RemoteProtocolError, UnreachableError
+from p2ptrain.protocol.types import BlobId, PeerId, hash_blob
 from tests.net.virtual import Source, Transport, run
 
 MIB = limits.MIB

@@ -9,9 +9,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2ptrain.core import limits
-from p2ptrain.core.blobid import blob_id, chunk_count, hash_blob
-from p2ptrain.core.errors import (
+from p2ptrain.net.blobs import chunks as blob_part
+from p2ptrain.net.blobs import chunks as blob_plan
+from p2ptrain.net.blobs import server as blob_server
+from p2ptrain.net.blobs.fetch import fetch, fetch_from_any, forget
+from p2ptrain.net.reach.client import ask
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import (
     LocalProtocolError,
     Offence,
     P2PTrainError,
@@ -20,12 +24,7 @@ from p2ptrain.core.errors import (
     UnreachableError,
     WeightsError,
 )
-from p2ptrain.core.types import BlobId, Ref
-from p2ptrain.net.blobs import part as blob_part
-from p2ptrain.net.blobs import plan as blob_plan
-from p2ptrain.net.blobs import server as blob_server
-from p2ptrain.net.blobs.fetch import fetch, fetch_from_any, forget
-from p2ptrain.net.reach.ask import ask
+from p2ptrain.protocol.types import BlobId, Ref, blob_id, chunk_count, hash_blob
 
 MIB = limits.MIB
 

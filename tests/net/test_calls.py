@@ -10,17 +10,17 @@ import aiohttp
 import msgspec
 import pytest
 
-from p2ptrain.core.types import PeerId, peer_text
-from p2ptrain.net.addresses import Address, is_dialable, parse_address
+from p2ptrain.net.addresses import Address, NoWayError, WayName, is_dialable, parse_address
 from p2ptrain.net.channel import preamble
 from p2ptrain.net.channel.preamble import TLS_HANDSHAKE, Kind, Preamble, make_token
-from p2ptrain.net.reach.ask import ask
-from p2ptrain.net.relay import called as called_side
-from p2ptrain.net.relay import calls, guest, meeting, reservation
+from p2ptrain.net.reach.client import ask
+from p2ptrain.net.relay import client, messages, reservation
+from p2ptrain.net.relay import client as called_side
+from p2ptrain.net.relay import server as guest
 from p2ptrain.net.relay import server as relay
-from p2ptrain.net.relay.calls import PUNCH, RELAY, RELAY_PATH, REVERSE, Ask, Call, Told
-from p2ptrain.net.relay.legs import SESSION_PATH
-from p2ptrain.net.ways import NoWayError, WayName
+from p2ptrain.net.relay.messages import PUNCH, RELAY, RELAY_PATH, REVERSE, Ask, Call, Told
+from p2ptrain.net.relay.tunnel import SESSION_PATH
+from p2ptrain.protocol.types import PeerId, peer_text
 from tests.net.conftest import LOOPBACK
 
 TOKEN = bytes(16)
@@ -175,8 +175,8 @@ async def test_a_relay_cannot_have_words_of_its_own_sent_to_somebody_else(three)
     ],
 )
 def test_a_call_leads_to_no_private_network(text):
-    assert calls.usable([text, "5.5.5.5:4001"], LOOPBACK) == [Address("5.5.5.5", 4001)]
-    assert calls.usable(["127.0.0.1:4001"], is_dialable) == []
+    assert messages.usable([text, "5.5.5.5:4001"], LOOPBACK) == [Address("5.5.5.5", 4001)]
+    assert messages.usable(["127.0.0.1:4001"], is_dialable) == []
 
 
 @pytest.mark.attack
@@ -254,7 +254,7 @@ async def test_who_is_turned_away_calls_nobody_and_is_not_called(three):
         (msgspec.msgpack.encode(["relay", bytes(16), ["x" * 65]]), 400),
         (msgspec.msgpack.encode(["relay", bytes(16), [""] * 9]), 400),
         (msgspec.msgpack.encode(["relay", bytes(16), ["\ud800".encode("utf-8", "surrogatepass")]]), 400),
-        (bytes(calls.CALL_BYTES_MAX + 1), 400),
+        (bytes(messages.CALL_BYTES_MAX + 1), 400),
         (msgspec.msgpack.encode(["a way of the future", bytes(16), [], "more"]), 403),
     ],
 )
@@ -398,7 +398,7 @@ async def test_a_spliced_end_from_anywhere_else_is_no_more_than_a_cut_line(three
 
 
 async def test_the_answer_to_a_caller_names_what_was_said():
-    told = calls.decode(msgspec.msgpack.encode([["1.2.3.4:5678"], "of a newer version"]), Told)
+    told = messages.decode(msgspec.msgpack.encode([["1.2.3.4:5678"], "of a newer version"]), Told)
     assert told.addresses == ("1.2.3.4:5678",)
 
 
@@ -409,9 +409,9 @@ def test_the_page_names_the_bounds():
         f"{relay.SESSIONS_PER_PAIR_MAX} of one pair, and holds {relay.RESERVATIONS_MAX} places.",
         f"after {relay.IDLE_S:.0f} s of silence",
         f"waits at up to {reservation.RELAYS_MAX} relays",
-        f"at most {calls.CALL_BYTES_MAX:,} bytes",
-        f"within {calls.CALL_S:.0f} s",
-        f"for {meeting.MEET_S:.0f} s",
+        f"at most {messages.CALL_BYTES_MAX:,} bytes",
+        f"within {messages.CALL_S:.0f} s",
+        f"for {client.MEET_S:.0f} s",
         f"for {preamble.TOKEN_S:.0f} s",
         f"`{preamble.MAGIC.decode()}`",
         *(f"| {kind.value} {kind.name.lower()} |" for kind in Kind),

@@ -7,15 +7,13 @@ import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from p2ptrain.core import limits
-from p2ptrain.core.errors import ConfigError, Offence, RemoteProtocolError
-from p2ptrain.core.types import PeerId
 from p2ptrain.net.trust import authority
 from p2ptrain.net.trust.authority import Issuer, Root, decode_issuer, decode_root
 from p2ptrain.net.trust.certificates import (
     Chain,
     Membership,
     Role,
+    SwarmVerifier,
     check_member,
     decode_membership,
     manifest_is_signed,
@@ -23,7 +21,9 @@ from p2ptrain.net.trust.certificates import (
     wall_clock,
 )
 from p2ptrain.net.trust.identity import Identity
-from p2ptrain.net.trust.verifier import SwarmVerifier
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import ConfigError, Offence, RemoteProtocolError
+from p2ptrain.protocol.types import PeerId
 
 NOW = wall_clock()
 ROOT = Root.create(NOW)

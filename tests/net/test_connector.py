@@ -9,14 +9,13 @@ from collections.abc import Awaitable, Callable
 import aiohttp
 import pytest
 
-from p2ptrain.core.types import PeerId
-from p2ptrain.net.addresses import Address, AddressBook, parse_address
-from p2ptrain.net.channel import gate
+from p2ptrain.net.addresses import Address, AddressBook, NoWayError, Opened, Path, WayError, parse_address
+from p2ptrain.net.channel import server
 from p2ptrain.net.reach import connector
+from p2ptrain.net.reach.client import explain, open_session
 from p2ptrain.net.reach.connector import LastPaths, PeerConnector, connect
-from p2ptrain.net.reach.dialling import explain, open_session
 from p2ptrain.net.trust.certificates import host_name
-from p2ptrain.net.ways import NoWayError, Opened, Path, WayError
+from p2ptrain.protocol.types import PeerId
 from tests.net.conftest import LOOPBACK
 
 pytestmark = pytest.mark.asyncio(loop_factories=("asyncio", "uvloop"))
@@ -279,7 +278,7 @@ async def test_nothing_is_asked_in_the_moment_in_which_the_other_side_ends_an_un
     swarm, dialler
 ):
     """aiohttp asks again only where that is harmless: a call to a relay would be lost."""
-    assert dialler(await swarm.node())._connector._keepalive_timeout <= gate.IDLE_S - 1.0
+    assert dialler(await swarm.node())._connector._keepalive_timeout <= server.IDLE_S - 1.0
 
 
 async def test_connections_to_a_peer_are_bounded(swarm, dialler, until):

@@ -9,10 +9,9 @@ from datetime import timedelta
 import msgspec
 import pytest
 
-from p2ptrain.core.types import PeerId
-from p2ptrain.net.addresses import Address
+from p2ptrain.net.addresses import Address, Path
 from p2ptrain.net.reach import dial_back as module
-from p2ptrain.net.reach.ask import ask
+from p2ptrain.net.reach.client import ask
 from p2ptrain.net.reach.dial_back import (
     ASKED_MAX,
     DIAL_BACK_PATH,
@@ -28,7 +27,7 @@ from p2ptrain.net.reach.dial_back import (
     reach,
 )
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.net.ways import Path
+from p2ptrain.protocol.types import PeerId
 
 PEERS = [PeerId(bytes([number]) * 32) for number in range(4)]
 HERE, THERE = Address("198.51.100.1", 5000), Address("203.0.113.9", 5000)

@@ -8,13 +8,12 @@ import time
 import pytest
 from aiohttp import web
 
-from p2ptrain.core.errors import LocalProtocolError, RemoteProtocolError
-from p2ptrain.core.limits import KIB, MIB
-from p2ptrain.core.types import PeerId
-from p2ptrain.net import transport
-from p2ptrain.net.channel.bandwidth import Bandwidth
-from p2ptrain.net.flows import flows, frames
-from p2ptrain.net.flows.frames import AbortedError, SilentError
+from p2ptrain.net import streams, transport
+from p2ptrain.net.channel.traffic import Bandwidth
+from p2ptrain.net.streams import AbortedError, SilentError
+from p2ptrain.protocol.errors import LocalProtocolError, RemoteProtocolError
+from p2ptrain.protocol.limits import KIB, MIB
+from p2ptrain.protocol.types import PeerId
 from tests.net import virtual
 
 NAME = "0123456789abcdef" * 2
@@ -135,7 +134,7 @@ def test_who_is_out_of_reach_is_asked_ever_less_often():
     async def read() -> None:
         line.get = get
         with pytest.raises(SilentError, match="no address is known"):
-            await flows.Reader(line, PeerId(bytes(32)), NAME, 30.0).open()
+            await streams.Reader(line, PeerId(bytes(32)), NAME, 30.0).open()
 
     virtual.run(read())
     assert 4 <= len(asked) <= 9
@@ -151,7 +150,7 @@ async def test_a_quiet_writer_is_not_a_silent_one(pair):
         await say(writer, b"b")
 
     saying = asyncio.create_task(slowly())
-    async with pair.read(silence_s=1.5 * frames.BEAT_S) as reader:
+    async with pair.read(silence_s=1.5 * streams.BEAT_S) as reader:
         assert await reader.read(2) == b"ab"
         await reader.expect_end()
     await saying
@@ -171,7 +170,7 @@ async def test_a_slow_reader_slows_the_writer_down(pair):
     async with pair.read() as reader:
         await reader.read(1)
         await asyncio.sleep(0.3)
-        assert frames.BUFFER_BYTES <= given < 16 * MIB
+        assert streams.BUFFER_BYTES <= given < 16 * MIB
         before = given
         await asyncio.sleep(0.1)
         assert given == before
@@ -262,7 +261,7 @@ async def test_a_name_is_offered_once_to_the_same_reader(pair):
 
 
 async def test_what_nobody_reads_does_not_pile_up(pair, monkeypatch):
-    monkeypatch.setattr(flows, "OFFERS_MAX", 2)
+    monkeypatch.setattr(streams, "OFFERS_MAX", 2)
     pair.offer(NAME).abort("over")
     pair.offer(NAME[:-1] + "0")
     with pytest.raises(LocalProtocolError, match="2 are"):
@@ -309,8 +308,8 @@ async def test_names_that_are_none_lead_nowhere(pair, name):
 @pytest.mark.attack
 async def test_guessing_names_holds_few_places(pair, monkeypatch):
     """Who guesses waits, in few places; the others are refused, and other readers are served."""
-    monkeypatch.setattr(flows, "ABSENT_S", 0.3)
-    monkeypatch.setattr(flows, "READERS_PER_PEER_MAX", 2)
+    monkeypatch.setattr(streams, "ABSENT_S", 0.3)
+    monkeypatch.setattr(streams, "READERS_PER_PEER_MAX", 2)
     guesser = await pair.stranger()
     asked = []
 
@@ -345,14 +344,14 @@ def hostile(*said, beat_s=0.05, forever=b""):
 
 
 async def liar(swarm, monkeypatch, *said, **options):
-    monkeypatch.setattr(flows.Flows, "routes", lambda _: hostile(*said, **options))
+    monkeypatch.setattr(streams.Flows, "routes", lambda _: hostile(*said, **options))
     pair = Pair(swarm)
     await pair.start()
     return pair
 
 
 @pytest.mark.attack
-@pytest.mark.parametrize("length", [frames.PIECE_BYTES + 1, 2**31, 0xFFFF_FFFD])
+@pytest.mark.parametrize("length", [streams.PIECE_BYTES + 1, 2**31, 0xFFFF_FFFD])
 async def test_a_piece_that_is_too_long_is_not_waited_for(swarm, monkeypatch, length):
     pair = await liar(swarm, monkeypatch, struct.pack(">I", length), forever=b"x")
     async with pair.read() as reader:
@@ -362,7 +361,7 @@ async def test_a_piece_that_is_too_long_is_not_waited_for(swarm, monkeypatch, le
 
 @pytest.mark.attack
 async def test_a_last_word_has_its_bound(swarm, monkeypatch):
-    pair = await liar(swarm, monkeypatch, struct.pack(">II", frames.ABORT, 10**6), forever=b"x")
+    pair = await liar(swarm, monkeypatch, struct.pack(">II", streams.ABORT, 10**6), forever=b"x")
     async with pair.read() as reader:
         with pytest.raises(RemoteProtocolError, match="a piece of"):
             await reader.some()

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from p2ptrain.net.channel import handshakes, listener
+from p2ptrain.net.channel import listener
 
 pytestmark = [pytest.mark.attack, pytest.mark.asyncio(loop_factories=("asyncio", "uvloop"))]
 
@@ -81,8 +81,8 @@ async def test_who_has_proved_itself_does_not_give_way(swarm, until, idle, monke
 
 
 async def test_slow_handshakes_give_way(swarm, idle, monkeypatch):
-    monkeypatch.setattr(handshakes, "HANDSHAKES_MAX", 2)
-    monkeypatch.setattr(handshakes, "SLOW_S", 0.1)
+    monkeypatch.setattr(listener, "HANDSHAKES_MAX", 2)
+    monkeypatch.setattr(listener, "SLOW_S", 0.1)
     host, member = await swarm.node(), await swarm.node()
     connect(idle, host.transport.port, 6, HELLO)
     await asyncio.sleep(0.1)
@@ -92,15 +92,15 @@ async def test_slow_handshakes_give_way(swarm, idle, monkeypatch):
 
 async def test_many_that_come_at_once_wait_for_their_turn(swarm, monkeypatch):
     most = 0
-    place = handshakes.Handshakes.place
+    place = listener.Handshakes.place
 
     async def watched(self, connection):
         nonlocal most
         await place(self, connection)
         most = max(most, len(self._shaking))
 
-    monkeypatch.setattr(handshakes, "HANDSHAKES_MAX", 3)
-    monkeypatch.setattr(handshakes.Handshakes, "place", watched)
+    monkeypatch.setattr(listener, "HANDSHAKES_MAX", 3)
+    monkeypatch.setattr(listener.Handshakes, "place", watched)
     host, *members = [await swarm.node() for _ in range(13)]
     assert all(await asyncio.gather(*(member.dial(host) for member in members)))
     assert most == 3
@@ -108,13 +108,13 @@ async def test_many_that_come_at_once_wait_for_their_turn(swarm, monkeypatch):
 
 async def test_nothing_is_left_of_those_that_went(swarm, until, idle, monkeypatch):
     made = []
-    create = handshakes.Handshakes.__init__
+    create = listener.Handshakes.__init__
 
     def watched(self) -> None:
         create(self)
         made.append(self)
 
-    monkeypatch.setattr(handshakes.Handshakes, "__init__", watched)
+    monkeypatch.setattr(listener.Handshakes, "__init__", watched)
     host = await swarm.node()
     connect(idle, host.transport.port, 4)
     connect(idle, host.transport.port, 4, HELLO)

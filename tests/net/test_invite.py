@@ -9,8 +9,6 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from p2ptrain.core.errors import InviteError
-from p2ptrain.core.types import PeerId
 from p2ptrain.net.members.invite import (
     PREFIX,
     Door,
@@ -24,6 +22,8 @@ from p2ptrain.net.members.invite import (
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.errors import InviteError
+from p2ptrain.protocol.types import PeerId
 from tests.fuzz import accepted_invites
 
 NOW = wall_clock()

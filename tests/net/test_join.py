@@ -10,8 +10,6 @@ import msgspec
 import pytest
 from aiohttp import web
 
-from p2ptrain.core.errors import RefusedError, UnreachableError
-from p2ptrain.core.types import PeerId
 from p2ptrain.net.channel import listener
 from p2ptrain.net.members import join as joining
 from p2ptrain.net.members.admission import JoinRefusedError, Refusal
@@ -20,6 +18,8 @@ from p2ptrain.net.members.join import join
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import check_member, wall_clock
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.errors import RefusedError, UnreachableError
+from p2ptrain.protocol.types import PeerId
 
 
 def door(host, port: int | None = None) -> Door:

@@ -6,23 +6,32 @@ from typing import Any
 import msgspec
 import pytest
 
-from p2ptrain.core.errors import RefusedError, RemoteProtocolError, UnreachableError
-from p2ptrain.core.types import SwarmId
 from p2ptrain.net.addresses import Address, AddressBook
-from p2ptrain.net.channel.gate import KNOCK_PATH
+from p2ptrain.net.channel.server import KNOCK_PATH
 from p2ptrain.net.lan.interfaces import Interface
-from p2ptrain.net.lan.open_swarm import OpenSwarm, Visible, search
-from p2ptrain.net.members import knock as knock_module
-from p2ptrain.net.members import visitors
+from p2ptrain.net.lan.records import OpenSwarm, Visible, search
+from p2ptrain.net.members import join_request
+from p2ptrain.net.members import join_request as knock_module
 from p2ptrain.net.members.admission import JoinRefusedError, Refusal
 from p2ptrain.net.members.join import Welcome
-from p2ptrain.net.members.knock import Greeting, Hello, Knock, code_of, commit, knock, statement
-from p2ptrain.net.members.visitors import HELLOS_BURST, Visitors
+from p2ptrain.net.members.join_request import (
+    HELLOS_BURST,
+    Greeting,
+    Hello,
+    Knock,
+    Visitors,
+    code_of,
+    commit,
+    knock,
+    statement,
+)
+from p2ptrain.net.reach.client import open_session
 from p2ptrain.net.reach.connector import PeerConnector
-from p2ptrain.net.reach.dialling import open_session
 from p2ptrain.net.trust import tls
 from p2ptrain.net.trust.certificates import Role, host_name
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.errors import RefusedError, RemoteProtocolError, UnreachableError
+from p2ptrain.protocol.types import SwarmId
 
 
 class House:
@@ -188,7 +197,7 @@ async def test_who_goes_away_is_forgotten(house, until, monkeypatch):
     asking = house.knock()
     await until(lambda: house.visitors.waiting)
     asking.cancel()
-    monkeypatch.setattr(visitors, "FORGOTTEN_S", 0.05)
+    monkeypatch.setattr(join_request, "FORGOTTEN_S", 0.05)
     await until(lambda: not house.visitors.waiting)
     assert house.visitors.admit(house.codes[0]) is None
 
@@ -242,8 +251,8 @@ async def test_only_swarms_that_are_shown_can_be_read():
     from zeroconf import ServiceInfo
     from zeroconf.asyncio import AsyncZeroconf
 
-    from p2ptrain.net.lan.open_swarm import SERVICE
-    from p2ptrain.net.lan.search import Lan
+    from p2ptrain.net.lan.discovery import Lan
+    from p2ptrain.net.lan.records import SERVICE
 
     swarm, hidden, peer = (Identity.create().peer for _ in range(3))
     options = {"interfaces": lambda: HERE, "look_every_s": 0.02}

@@ -16,14 +16,14 @@ import pytest
 from zeroconf import RecordUpdate, ServiceInfo
 from zeroconf.asyncio import AsyncZeroconf
 
-from p2ptrain.core import limits
-from p2ptrain.core.types import PeerId, SwarmId, peer_text
 from p2ptrain.net.addresses import NEAR_MAX, Address, AddressBook, is_dialable
-from p2ptrain.net.lan import search as lan_module
+from p2ptrain.net.lan import discovery as lan_module
+from p2ptrain.net.lan.discovery import HINTS_BURST, SERVICE, Lan
 from p2ptrain.net.lan.interfaces import Interface, usable_interfaces
-from p2ptrain.net.lan.record import AGE_MAX_S, TEXT_BYTES_MAX, LanSeal
-from p2ptrain.net.lan.search import HINTS_BURST, SERVICE, Lan
+from p2ptrain.net.lan.records import AGE_MAX_S, TEXT_BYTES_MAX, LanSeal
 from p2ptrain.net.trust.certificates import wall_clock
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.types import PeerId, SwarmId, peer_text
 
 HERE = (Interface("lo", ("127.0.0.1",), ("127.0.0.0/8",)),)
 GROUP = ("224.0.0.251", 5353)

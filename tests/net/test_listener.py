@@ -10,11 +10,11 @@ import sys
 
 import pytest
 
-from p2ptrain.core.errors import P2PTrainError
 from p2ptrain.net import transport
 from p2ptrain.net.channel import listener
 from p2ptrain.net.channel.sockets import cut
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.errors import P2PTrainError
 
 
 @pytest.mark.attack

@@ -6,10 +6,9 @@ from collections.abc import AsyncIterator, Callable
 
 import pytest
 
-from p2ptrain.core.blobid import hash_blob
-from p2ptrain.core.types import peer_text, short
 from p2ptrain.net.blobs.fetch import fetch
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.types import hash_blob, peer_text, short
 from tests.net.conftest import Node, Swarm
 from tests.net.nat_lab import Home, Lab, needs_lab
 

@@ -8,11 +8,10 @@ import socket
 import pytest
 
 from p2ptrain.net.addresses import Address
-from p2ptrain.net.router import mapping, nat_pmp, pcp
-from p2ptrain.net.router.gateway import Gateway
-from p2ptrain.net.router.mapping import Grant, MappingError
-from p2ptrain.net.router.nat_pmp import NatPmp
-from p2ptrain.net.router.pcp import Pcp
+from p2ptrain.net.router import gateway as mapping
+from p2ptrain.net.router import pcp
+from p2ptrain.net.router.gateway import Gateway, Grant, MappingError
+from p2ptrain.net.router.pcp import NatPmp, Pcp
 
 HERE = Gateway("127.0.0.1", "127.0.0.1")
 NONCE = bytes(range(12))
@@ -65,7 +64,7 @@ async def router(monkeypatch, *answers: bytes):
     transport, one = await loop.create_datagram_endpoint(
         lambda: Router(*answers), local_addr=("127.0.0.1", 0)
     )
-    for module in (pcp, nat_pmp):
+    for module in (pcp, pcp):
         monkeypatch.setattr(module, "PORT", transport.get_extra_info("sockname")[1])
     try:
         yield one
@@ -190,7 +189,7 @@ def test_what_does_not_answer_our_pcp_question_is_not_heard(data):
     ids=lambda data: f"{len(data)}-{data[:4].hex()}",
 )
 def test_what_does_not_answer_our_nat_pmp_question_is_not_heard(data):
-    assert nat_pmp.read_map(data, 4001) is None
+    assert pcp.nat_pmp_read_map(data, 4001) is None
 
 
 @pytest.mark.attack
@@ -205,8 +204,8 @@ def test_random_bytes_are_an_answer_or_a_no_or_nothing():
         for read in (
             lambda data: pcp.read_map(data, NONCE, 4001),
             pcp.read_announce,
-            nat_pmp.read_address,
-            lambda data: nat_pmp.read_map(data, 4001),
+            pcp.read_address,
+            lambda data: pcp.nat_pmp_read_map(data, 4001),
         ):
             with contextlib.suppress(MappingError):
                 read(bytes(data))
@@ -232,7 +231,7 @@ async def test_a_silent_router_costs_the_patience_and_no_more(monkeypatch, impat
 async def test_a_router_without_the_protocol_says_so_at_once(monkeypatch):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as closed:
         closed.bind(("127.0.0.1", 0))
-        monkeypatch.setattr(nat_pmp, "PORT", closed.getsockname()[1])
+        monkeypatch.setattr(pcp, "PORT", closed.getsockname()[1])
     with pytest.raises(MappingError, match="refused"):
         await NatPmp(HERE).probe()
 

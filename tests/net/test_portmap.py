@@ -7,8 +7,7 @@ from functools import partial
 import pytest
 
 from p2ptrain.net.addresses import Address
-from p2ptrain.net.router.gateway import Gateway, looks_virtual
-from p2ptrain.net.router.mapping import Grant, MappingError, NoAnswerError
+from p2ptrain.net.router.gateway import Gateway, Grant, MappingError, NoAnswerError, looks_virtual
 from p2ptrain.net.router.portmap import CLOSE_S, PAUSE_S, RENEW_MIN_S, RETRY_S, PortMapper
 from tests.net.virtual import run
 

@@ -6,14 +6,14 @@ import socket
 import pytest
 from aiohttp import web
 
-from p2ptrain.core.errors import UnreachableError
-from p2ptrain.core.types import peer_text
 from p2ptrain.net.addresses import Address
-from p2ptrain.net.reach import punch, reflection
-from p2ptrain.net.reach.ask import ask
-from p2ptrain.net.reach.reflection import WHERE_PATH, Reflection, Where
+from p2ptrain.net.reach import hole_punching, observed_address
+from p2ptrain.net.reach.client import ask
+from p2ptrain.net.reach.observed_address import WHERE_PATH, Reflection, Where
+from p2ptrain.protocol.errors import UnreachableError
+from p2ptrain.protocol.types import peer_text
 
-pytestmark = pytest.mark.skipif(not punch.CAN_SHARE, reason="this system has no SO_REUSEPORT")
+pytestmark = pytest.mark.skipif(not hole_punching.CAN_SHARE, reason="this system has no SO_REUSEPORT")
 
 
 async def seen_by(swarm, *others, **options):
@@ -31,7 +31,7 @@ def symmetric(monkeypatch) -> None:
     def unbound(_: Address, __: Address) -> socket.socket:
         return socket.socket()
 
-    monkeypatch.setattr(reflection, "bound", unbound)
+    monkeypatch.setattr(observed_address, "bound", unbound)
 
 
 async def test_two_say_the_same(swarm):
@@ -111,13 +111,13 @@ async def test_nonsense_is_no_answer(swarm, monkeypatch, answer):
     async def say(*_: object) -> web.Response:
         return web.Response(body=answer)
 
-    monkeypatch.setattr(reflection.Reflector, "_answer", say)
+    monkeypatch.setattr(observed_address.Reflector, "_answer", say)
     _, seen = await seen_by(swarm, await swarm.node())
     assert seen == Reflection(None, None)
 
 
 async def test_the_question_has_a_bound(swarm, monkeypatch):
-    monkeypatch.setattr(reflection, "QUESTIONS_BURST", 2)
+    monkeypatch.setattr(observed_address, "QUESTIONS_BURST", 2)
     one, two = await swarm.pair()
     one.transport.learn(two.peer, two.addresses)
     statuses = [
@@ -137,7 +137,7 @@ async def test_who_comes_through_a_relay_is_not_told_the_address_of_that(swarm, 
     await until(lambda: two.transport.rendezvous.reservations.relays)
     one.transport.learn(two.peer, [f"via:{peer_text(relay.peer)}"])
     answer = await ask(one.transport, "GET", two.peer, WHERE_PATH, bytes_max=128)
-    assert reflection.msgspec.msgpack.decode(answer.body, type=Where) == Where("")
+    assert observed_address.msgspec.msgpack.decode(answer.body, type=Where) == Where("")
 
 
 async def test_a_stranger_is_not_answered(swarm, other_swarm):

@@ -9,16 +9,15 @@ import socket
 import aiohttp
 import pytest
 
-from p2ptrain.core.blobid import hash_blob
-from p2ptrain.core.errors import UnreachableError
-from p2ptrain.core.limits import MESH_PEERS_MAX
-from p2ptrain.core.types import peer_text, short
+from p2ptrain.net.addresses import WayName
 from p2ptrain.net.blobs.fetch import fetch
 from p2ptrain.net.channel import listener
 from p2ptrain.net.reach import client
 from p2ptrain.net.relay import server as relay
 from p2ptrain.net.relay.server import RelayBounds
-from p2ptrain.net.ways import WayName
+from p2ptrain.protocol.errors import UnreachableError
+from p2ptrain.protocol.limits import MESH_PEERS_MAX
+from p2ptrain.protocol.types import hash_blob, peer_text, short
 
 MARKER = b"the loss is 0.25, the secret marker"
 

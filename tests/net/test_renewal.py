@@ -6,7 +6,6 @@ from random import Random
 
 import pytest
 
-from p2ptrain.core.errors import RefusedError, UnreachableError
 from p2ptrain.net.addresses import AddressBook, is_dialable
 from p2ptrain.net.members.admission import Admission, AdmissionBook, JoinRefusedError, Refusal
 from p2ptrain.net.members.renewal import (
@@ -17,12 +16,13 @@ from p2ptrain.net.members.renewal import (
     Renewer,
     ask_for_renewal,
 )
+from p2ptrain.net.reach.client import open_session
 from p2ptrain.net.reach.connector import PeerConnector
-from p2ptrain.net.reach.dialling import open_session
 from p2ptrain.net.trust import tls
 from p2ptrain.net.trust.authority import ISSUER_LIFE, LEAF_LIFE, Root, is_due, renewal_due
 from p2ptrain.net.trust.certificates import Role, check_member, host_name, read_leaf, wall_clock
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.errors import RefusedError, UnreachableError
 
 NOW = wall_clock()
 DAY = timedelta(days=1)

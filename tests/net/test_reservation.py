@@ -11,12 +11,12 @@ import aiohttp
 import msgspec
 import pytest
 
-from p2ptrain.core.errors import UnreachableError
-from p2ptrain.core.types import PeerId
 from p2ptrain.net import transport
 from p2ptrain.net.relay import server as relay
-from p2ptrain.net.relay.calls import CALL_BYTES_MAX, RELAY, RELAY_PATH, Ask, Call, Reply
+from p2ptrain.net.relay.messages import CALL_BYTES_MAX, RELAY, RELAY_PATH, Ask, Call, Reply
 from p2ptrain.net.relay.reservation import RETRY_MAX_S, Reservations
+from p2ptrain.protocol.errors import UnreachableError
+from p2ptrain.protocol.types import PeerId
 from tests.net.virtual import run
 
 PEERS = [PeerId(bytes([number]) * 32) for number in range(1, 5)]

@@ -24,9 +24,9 @@ from typing import Any
 
 import pytest
 
-from p2ptrain.core import limits
 from p2ptrain.net.trust.certificates import host_name
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol import limits
 from tests.net.conftest import Node, Swarm
 
 pytestmark = [

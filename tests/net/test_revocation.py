@@ -8,27 +8,30 @@ from random import Random
 import msgspec
 import pytest
 
-from p2ptrain.core.errors import ConfigError, Offence, RemoteProtocolError, UnreachableError
 from p2ptrain.net.members import state as module
-from p2ptrain.net.members.spreading import COMPARE_EVERY_S, EXCHANGES_BURST, STATE_PATH, Spreading, tag_of
 from p2ptrain.net.members.state import (
+    COMPARE_EVERY_S,
     DELEGATE_BYTES_MAX,
     DELEGATES_MAX,
+    EXCHANGES_BURST,
     REVOKED_INVITES_MAX,
     REVOKED_PEERS_MAX,
     STATE_BYTES_MAX,
     STATE_DOMAIN,
+    STATE_PATH,
+    Spreading,
     StateKeeper,
     SwarmState,
     read_state,
     sign_state,
+    tag_of,
 )
-from p2ptrain.net.reach import ask as asking
-from p2ptrain.net.reach.ask import ask
+from p2ptrain.net.reach import client as asking
+from p2ptrain.net.reach.client import ask
 from p2ptrain.net.trust.authority import Issuer, Root
-from p2ptrain.net.trust.certificates import DELEGATE_PREFIX, Role, check_member, wall_clock
+from p2ptrain.net.trust.certificates import DELEGATE_PREFIX, Role, SwarmVerifier, check_member, wall_clock
 from p2ptrain.net.trust.identity import Identity
-from p2ptrain.net.trust.verifier import SwarmVerifier
+from p2ptrain.protocol.errors import ConfigError, Offence, RemoteProtocolError, UnreachableError
 
 NOW = wall_clock()
 ROOT = Root.create(NOW)

@@ -4,11 +4,10 @@ import asyncio
 
 import pytest
 
-from p2ptrain.core.errors import UnreachableError
-from p2ptrain.net import speed as module
-from p2ptrain.net.channel.bandwidth import Bandwidth
-from p2ptrain.net.reach.ask import ask
-from p2ptrain.net.speed import (
+from p2ptrain.net import speed_test as module
+from p2ptrain.net.channel.traffic import Bandwidth
+from p2ptrain.net.reach.client import ask
+from p2ptrain.net.speed_test import (
     PIECE_BYTES_MAX,
     PIECES_BYTES,
     REQUESTS_BURST,
@@ -17,6 +16,7 @@ from p2ptrain.net.speed import (
     measure,
     round_trip,
 )
+from p2ptrain.protocol.errors import UnreachableError
 
 
 async def pair(swarm, **options):

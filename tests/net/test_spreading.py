@@ -5,10 +5,9 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-from p2ptrain.core.errors import UnreachableError
-from p2ptrain.core.types import PeerId
-from p2ptrain.net.members.spreading import COMPARE_EVERY_S, Spreading
-from p2ptrain.net.members.state import StateKeeper
+from p2ptrain.net.members.state import COMPARE_EVERY_S, Spreading, StateKeeper
+from p2ptrain.protocol.errors import UnreachableError
+from p2ptrain.protocol.types import PeerId
 from tests.net.virtual import run
 
 ANNA, BERT, CARA = (PeerId(bytes([number]) * 32) for number in (1, 2, 3))

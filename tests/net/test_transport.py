@@ -5,15 +5,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from p2ptrain.core import limits
-from p2ptrain.core.errors import LocalProtocolError, Offence
-from p2ptrain.core.types import PeerId
 from p2ptrain.net import transport
 from p2ptrain.net.channel import link as links
-from p2ptrain.net.channel import switchboard
+from p2ptrain.net.channel import pool
 from p2ptrain.net.channel.traffic import TrafficBook
 from p2ptrain.net.trust.authority import LEAF_LIFE
 from p2ptrain.net.trust.certificates import wall_clock
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import LocalProtocolError, Offence
+from p2ptrain.protocol.types import PeerId
 
 
 async def connected(swarm, until, **options):
@@ -57,7 +57,7 @@ async def test_order_is_kept(swarm, until):
 @pytest.mark.parametrize("swapped", [False, True])
 async def test_simultaneous_dials_leave_one_connection(swarm, until, monkeypatch, swapped):
     """Nothing is lost, nothing is told twice, and both ends keep the same connection."""
-    monkeypatch.setattr(switchboard, "RETIRED_S", 0.05)
+    monkeypatch.setattr(pool, "RETIRED_S", 0.05)
     one, two = await swarm.pair()
     if swapped:
         one, two = two, one
@@ -77,7 +77,7 @@ async def test_simultaneous_dials_leave_one_connection(swarm, until, monkeypatch
 
 
 async def test_everybody_dials_everybody(swarm, until, monkeypatch):
-    monkeypatch.setattr(switchboard, "RETIRED_S", 0.05)
+    monkeypatch.setattr(pool, "RETIRED_S", 0.05)
     nodes = [await swarm.node() for _ in range(6)]
     pairs = [(one, two) for one in nodes for two in nodes if one is not two]
     assert all(await asyncio.gather(*(one.dial(two) for one, two in pairs)))
@@ -197,7 +197,7 @@ async def test_goodbyes_are_said_in_the_order_in_which_peers_came() -> None:
             said.append(self.peer[0])
             self.ended.set()
 
-    board = switchboard.Switchboard(Mock(), TrafficBook())
+    board = pool.Switchboard(Mock(), TrafficBook())
     for number in range(40):
         board.begin(Standing(number))
     await asyncio.sleep(0)

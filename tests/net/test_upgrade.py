@@ -5,12 +5,12 @@ import random
 
 import pytest
 
-from p2ptrain.core import limits
-from p2ptrain.core.types import PeerId, peer_text
-from p2ptrain.net.channel import switchboard
-from p2ptrain.net.channel.waiting import FRAMES_MAX, PEERS_MAX, REST_S, Waiting
-from p2ptrain.net.reach import upgrade
-from p2ptrain.net.reach.upgrade import JITTER, UPGRADE_EVERY_S, Upgrades
+from p2ptrain.net.channel import pool
+from p2ptrain.net.channel.pool import FRAMES_MAX, PEERS_MAX, REST_S, Waiting
+from p2ptrain.net.reach import hole_punching
+from p2ptrain.net.reach.hole_punching import JITTER, UPGRADE_EVERY_S, Upgrades
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.types import PeerId, peer_text
 from tests.net.virtual import run
 
 A, B = (PeerId(bytes([number]) * 32) for number in (1, 2))
@@ -40,7 +40,7 @@ def direct(node, other) -> bool:
 @pytest.mark.parametrize("by_caller", [True, False])
 async def test_a_direct_connection_takes_the_place_of_a_relayed_one(swarm, until, monkeypatch, by_caller):
     """No frame is lost or doubled, nobody is told that anything ended, and the relay is used no more."""
-    monkeypatch.setattr(switchboard, "RETIRED_RELAY_S", 0.2)
+    monkeypatch.setattr(pool, "RETIRED_RELAY_S", 0.2)
     one, two, relay = await relayed(swarm, until)
     first, second = (one, two) if by_caller else (two, one)
     first.transport.learn(second.peer, second.addresses)
@@ -59,8 +59,8 @@ async def test_a_direct_connection_takes_the_place_of_a_relayed_one(swarm, until
 
 
 async def test_both_find_a_better_way_at_once(swarm, until, monkeypatch):
-    monkeypatch.setattr(switchboard, "RETIRED_RELAY_S", 0.1)
-    monkeypatch.setattr(switchboard, "RETIRED_S", 0.1)
+    monkeypatch.setattr(pool, "RETIRED_RELAY_S", 0.1)
+    monkeypatch.setattr(pool, "RETIRED_S", 0.1)
     one, two, _ = await relayed(swarm, until)
     for first, second in ((one, two), (two, one)):
         first.transport.learn(second.peer, second.addresses)
@@ -133,7 +133,7 @@ def test_a_change_while_they_are_tried_is_not_forgotten():
 
 
 def test_not_all_are_tried_at_once(monkeypatch):
-    monkeypatch.setattr(upgrade, "AT_ONCE", 2)
+    monkeypatch.setattr(hole_punching, "AT_ONCE", 2)
     now, most = 0, 0
 
     async def attempt(_: PeerId) -> None:

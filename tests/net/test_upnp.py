@@ -7,11 +7,10 @@ import re
 import pytest
 
 from p2ptrain.net.addresses import Address
-from p2ptrain.net.router import ssdp, upnp
-from p2ptrain.net.router.gateway import Gateway
-from p2ptrain.net.router.mapping import Grant, MappingError, NoAnswerError
-from p2ptrain.net.router.small_http import ANSWER_BYTES_MAX, split_url
+from p2ptrain.net.router import upnp, upnp_transport
+from p2ptrain.net.router.gateway import Gateway, Grant, MappingError, NoAnswerError
 from p2ptrain.net.router.upnp import Upnp
+from p2ptrain.net.router.upnp_transport import ANSWER_BYTES_MAX, split_url
 
 HERE = Gateway("127.0.0.1", "127.0.0.1")
 IP = "urn:schemas-upnp-org:service:WANIPConnection:1"
@@ -28,7 +27,7 @@ def description(*services, more=""):
     return f'<?xml version="1.0"?><root>{more}<device>{"".join(listed)}</device></root>'.encode("latin-1")
 
 
-def found(location, kind=ssdp.DEVICES[0]):
+def found(location, kind=upnp_transport.DEVICES[0]):
     return f"HTTP/1.1 200 OK\r\nST: {kind}\r\nLocation: {location}\r\n\r\n".encode()
 
 
@@ -51,7 +50,7 @@ class Router(asyncio.DatagramProtocol):
 
     def __init__(self):
         self.table, self.asked = {}, []
-        self.hears, self.host, self.roots = ssdp.DEVICES[0], "127.0.0.1", ["/root.xml"]
+        self.hears, self.host, self.roots = upnp_transport.DEVICES[0], "127.0.0.1", ["/root.xml"]
         self.description, self.frame, self.closes = description(), http, True
         self.taken, self.leases, self.renewals, self.delay_s = 718, 0, 0, 0.0
         self.lacks = ()
@@ -102,8 +101,8 @@ class Router(asyncio.DatagramProtocol):
 @pytest.fixture
 async def router(monkeypatch):
     ear, one = await asyncio.get_running_loop().create_datagram_endpoint(Router, local_addr=("127.0.0.1", 0))
-    monkeypatch.setattr(ssdp, "PORT", ear.get_extra_info("sockname")[1])
-    monkeypatch.setattr(ssdp, "ROUND_S", 0.1)
+    monkeypatch.setattr(upnp_transport, "PORT", ear.get_extra_info("sockname")[1])
+    monkeypatch.setattr(upnp_transport, "ROUND_S", 0.1)
     async with await asyncio.start_server(one.serve, "127.0.0.1", 0) as server:
         one.port = server.sockets[0].getsockname()[1]
         yield one
@@ -246,6 +245,6 @@ def test_only_plain_urls_are_asked(rest):
 def test_other_answers_to_a_search_are_not_heard():
     url = "http://192.168.1.3:5000/root.xml"
     good = found(url)
-    assert ssdp.read_location(good, from_gateway=False) == url
+    assert upnp_transport.read_location(good, from_gateway=False) == url
     for data in (b"", found(url, "upnp:rootdevice"), good.replace(b"200", b"404"), good + bytes(3000)):
-        assert ssdp.read_location(data, from_gateway=False) == ""
+        assert upnp_transport.read_location(data, from_gateway=False) == ""

@@ -11,13 +11,11 @@ from typing import Any
 
 import aiohttp
 
-from p2ptrain.core import limits
-from p2ptrain.core.blobid import chunk_digest
-from p2ptrain.core.errors import UnreachableError
-from p2ptrain.core.types import PeerId
-from p2ptrain.net.channel.bandwidth import Bandwidth
-from p2ptrain.net.channel.traffic import TrafficBook
+from p2ptrain.net.channel.traffic import Bandwidth, TrafficBook
 from p2ptrain.net.reach.client import GET_TIMEOUT
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import UnreachableError
+from p2ptrain.protocol.types import PeerId, chunk_digest
 
 PIECE_BYTES = 64 * limits.KIB
 

@@ -7,12 +7,12 @@ there, and the oldest go as new ones come.
 
 import msgspec
 
-from p2ptrain.core import limits
-from p2ptrain.core.effects import Drop
-from p2ptrain.core.inputs import Crowded, Published, Started, TrainerReady
-from p2ptrain.core.progress import Memory
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.effects import Drop
+from p2ptrain.protocol.inputs import Crowded, Published, Started, TrainerReady
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.swarm import Swarm, scenario
+from p2ptrain.strategy.progress import Memory
 from tests.helpers import READY, Scripted, Table, blob, offer, only
 
 LEFT = tuple(blob(number) for number in range(limits.HELD_BLOBS_MAX + 1))

@@ -2,9 +2,9 @@
 
 import pytest
 
-from p2ptrain.core.effects import Fetch, Fresh
-from p2ptrain.core.inputs import Evaluated, FetchFailed, LearnFailed, Trained
-from p2ptrain.core.types import BlobId
+from p2ptrain.protocol.effects import Fetch, Fresh
+from p2ptrain.protocol.inputs import Evaluated, FetchFailed, LearnFailed, Trained
+from p2ptrain.protocol.types import BlobId
 from p2ptrain.strategies.polytope import MESSAGES, Chain, Met
 from tests.helpers import READY, Author, Table, blob, only, peer
 

@@ -6,8 +6,8 @@ and was not answered either: both gave up, and began again, until the end of a r
 
 import pytest
 
-from p2ptrain.core.effects import Send
-from p2ptrain.core.inputs import Evaluated, Published, Trained
+from p2ptrain.protocol.effects import Send
+from p2ptrain.protocol.inputs import Evaluated, Published, Trained
 from p2ptrain.strategies.gossip import MESSAGES, Answer, Swap
 from tests.helpers import READY, Author, Table, blob, only
 

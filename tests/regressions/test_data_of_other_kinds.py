@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from p2ptrain.core.inputs import Adopted, Evaluated, Fetched, Published, TimerFired, Trained
+from p2ptrain.protocol.inputs import Adopted, Evaluated, Fetched, Published, TimerFired, Trained
 from tests.helpers import READY, Author, Table, blob, notes, offer, peer
 
 ANNA = 2

@@ -10,8 +10,8 @@ import math
 
 import msgspec
 
-from p2ptrain.core.effects import Effect, Fetch, Publish, Sign
-from p2ptrain.core.inputs import (
+from p2ptrain.protocol.effects import Effect, Fetch, Publish, Sign
+from p2ptrain.protocol.inputs import (
     Adopted,
     Evaluated,
     Fetched,
@@ -22,8 +22,8 @@ from p2ptrain.core.inputs import (
     Trained,
     TrainerReady,
 )
-from p2ptrain.core.messages import Offer
-from p2ptrain.core.progress import Memory
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.strategy.progress import Memory
 from tests.helpers import READY, Author, Table, blob, only
 
 ANNA = 2

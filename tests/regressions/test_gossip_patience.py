@@ -5,8 +5,8 @@ the timer fired too early, found nothing to do and was never set again: the node
 clock that jumped by an hour made one exchange take an hour, so that four hours were thought usual.
 """
 
-from p2ptrain.core.effects import Combine, Effect, Fetch, Send, SetTimer
-from p2ptrain.core.inputs import Evaluated, Fetched, Published, TimerFired, Trained
+from p2ptrain.protocol.effects import Combine, Effect, Fetch, Send, SetTimer
+from p2ptrain.protocol.inputs import Evaluated, Fetched, Published, TimerFired, Trained
 from p2ptrain.strategies.gossip import MESSAGES, Answer, Config, Swap
 from p2ptrain.strategies.gossip.exchange import PATIENCE_MAX
 from tests.helpers import READY, Author, Table, blob, notes, only, peer

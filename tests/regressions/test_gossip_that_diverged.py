@@ -2,8 +2,8 @@
 
 import math
 
-from p2ptrain.core.effects import Adopt, Effect, Fresh, Publish
-from p2ptrain.core.inputs import Evaluated, LearnFailed, Published
+from p2ptrain.protocol.effects import Adopt, Effect, Fresh, Publish
+from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published
 from tests.helpers import READY, Table, blob, only
 
 

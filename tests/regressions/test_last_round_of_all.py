@@ -6,16 +6,16 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.core.effects import Send
-from p2ptrain.core.envelope import Verified
-from p2ptrain.core.lease import ROUNDS_AHEAD_MAX
-from p2ptrain.core.messages import Message
-from p2ptrain.core.types import BlobId
+from p2ptrain.protocol.effects import Send
+from p2ptrain.protocol.messages import Message
+from p2ptrain.protocol.signed_envelope import Verified
+from p2ptrain.protocol.types import BlobId
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.swarm import Swarm, scenario
 from p2ptrain.strategies.layerwise.messages import Assign
-from p2ptrain.strategies.pipeline.foreman import Ready, Round
-from p2ptrain.strategies.pipeline.lineup import Line, Place
+from p2ptrain.strategies.pipeline.coordinator import Ready, Round
+from p2ptrain.strategies.pipeline.stage_assignment import Line, Place
+from p2ptrain.strategy.leader_election import ROUNDS_AHEAD_MAX
 
 pytestmark = pytest.mark.attack
 

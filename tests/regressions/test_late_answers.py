@@ -6,8 +6,9 @@ understood as if nothing had happened: weights were adopted in the wrong phase, 
 
 import math
 
-from p2ptrain.core.effects import Adopt, Effect, Evaluate, Fetch
-from p2ptrain.core.inputs import (
+from p2ptrain.node.lifecycle import State
+from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Fetch
+from p2ptrain.protocol.inputs import (
     Adopted,
     Evaluated,
     Fetched,
@@ -18,7 +19,6 @@ from p2ptrain.core.inputs import (
     TimerFired,
     Trained,
 )
-from p2ptrain.core.lifecycle import State
 from p2ptrain.sim.swarm import changes_weights
 from tests.helpers import READY, Author, Table, blob, offer, only, peer
 

@@ -6,15 +6,15 @@ more of them in a message, one thing was left: an improvement that is passed on 
 the whole news always went to the same half of the addresses.
 """
 
-from p2ptrain.core import spread
-from p2ptrain.core.effects import Effect, Send
-from p2ptrain.core.inputs import TimerFired
-from p2ptrain.core.messages import News
+from p2ptrain.protocol.effects import Effect, Send
+from p2ptrain.protocol.inputs import TimerFired
+from p2ptrain.protocol.messages import News
+from p2ptrain.swarm import report_gossip
 from tests.helpers import Author, Table, only
 
 CARA = 16
 BUSY = range(2, CARA)
-SPEAK = TimerFired(spread.TIMER)
+SPEAK = TimerFired(report_gossip.TIMER)
 
 
 def told(effects: list[Effect]) -> list[News]:

@@ -6,7 +6,7 @@ random weights of the start.
 
 from dataclasses import replace
 
-from p2ptrain.core.manifest import Manifest
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.scenario import Scenario, build, let_time_pass, torch_learners
 from p2ptrain.tasks import digits
 

@@ -7,14 +7,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.core.effects import Combine
-from p2ptrain.core.envelope import Verified
-from p2ptrain.core.mixing import Mixing
-from p2ptrain.core.types import PeerId
+from p2ptrain.protocol.effects import Combine
+from p2ptrain.protocol.signed_envelope import Verified
+from p2ptrain.protocol.types import PeerId
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.swarm import Swarm, scenario
-from p2ptrain.strategies.federated.rounds import Update
+from p2ptrain.strategies.federated.messages import Update
 from p2ptrain.strategies.parameter_server.messages import Grad, Piece
+from p2ptrain.strategy.robust_mixing import Mixing
 
 pytestmark = pytest.mark.attack
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from torch import nn
 
-from p2ptrain.core.manifest import Manifest
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.scenario import Scenario, build, let_time_pass, torch_learners
 from p2ptrain.tasks import digits
 

@@ -2,11 +2,10 @@
 
 import pytest
 
-from p2ptrain.core import inputs, limits
-from p2ptrain.core.effects import Adopt, Fetch, Hangup, Remember, Send, SetTimer
-from p2ptrain.core.envelope import Opener
-from p2ptrain.core.errors import RemoteProtocolError
-from p2ptrain.core.inputs import (
+from p2ptrain.protocol import inputs, limits
+from p2ptrain.protocol.effects import Adopt, Fetch, Hangup, Remember, Send, SetTimer
+from p2ptrain.protocol.errors import RemoteProtocolError
+from p2ptrain.protocol.inputs import (
     Adopted,
     Evaluated,
     Fetched,
@@ -17,10 +16,11 @@ from p2ptrain.core.inputs import (
     Trained,
     TrainerLost,
 )
-from p2ptrain.core.messages import Contact, Contacts, Message, News, Offer, Report
-from p2ptrain.sim.keys import SWARM, SimVerifier
+from p2ptrain.protocol.messages import Contact, Contacts, Message, News, Offer, Report
+from p2ptrain.protocol.signed_envelope import Opener
+from p2ptrain.sim.host import SWARM, SimVerifier
 from p2ptrain.strategies.allreduce import MESSAGES
-from p2ptrain.strategies.allreduce.words import Call, Place, Ready, Ring, Shown
+from p2ptrain.strategies.allreduce.messages import Call, Place, Ready, Ring, Shown
 from tests.helpers import READY, Author, Table, blob, codec, notes, offer, only, peer
 
 pytestmark = pytest.mark.attack

@@ -2,12 +2,12 @@
 
 import pytest
 
-from p2ptrain.core.effects import Adopt, Fetch
-from p2ptrain.core.inputs import Evaluated, Fetched, FetchFailed, Input, Trained, TrainerLost
-from p2ptrain.core.newcomer import Newcomer
-from p2ptrain.core.types import Seconds
+from p2ptrain.protocol.effects import Adopt, Fetch
+from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Input, Trained, TrainerLost
+from p2ptrain.protocol.types import Seconds
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.swarm import Swarm, scenario
+from p2ptrain.strategy.catch_up import CatchUp
 from tests.helpers import READY, Author, Table, offer, only, peer
 
 ANNA, BERT = 2, 3
@@ -56,7 +56,7 @@ def test_a_measurement_that_ends_while_a_ring_is_awaited_counts() -> None:
 
 
 def test_weights_are_not_taken_for_others_that_were_measured_before() -> None:
-    newcomer, losses = Newcomer(), (0.6, 0.4)
+    newcomer, losses = CatchUp(), (0.6, 0.4)
     newcomer.measure(TRUE, 128)
     newcomer.measure(LIE, 128)
     effects = newcomer.decide(Evaluated("join", losses, losses, losses, losses, 128))

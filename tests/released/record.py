@@ -13,7 +13,7 @@ import msgspec
 
 import p2ptrain
 from p2ptrain import strategies
-from p2ptrain.cli.fleet import CONFIG, Member
+from p2ptrain.cli.local_swarm import CONFIG, Member
 from p2ptrain.control.routes import ROUTES
 
 

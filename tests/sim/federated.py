@@ -3,14 +3,14 @@
 from collections.abc import Iterator
 from typing import Any
 
-from p2ptrain.core.effects import Combine, Send, Train
-from p2ptrain.core.manifest import Manifest
+from p2ptrain.protocol.effects import Combine, Send, Train
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.swarm import Swarm
 from p2ptrain.sim.toy import Vector
-from p2ptrain.strategies.federated.rounds import Known, Task
+from p2ptrain.strategies.federated.messages import Known, Task
 
 STEPS, STEP_S = 300, 0.1
 

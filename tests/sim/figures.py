@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from statistics import fmean
 from typing import Any
 
-from p2ptrain.core.manifest import Manifest, Settings
+from p2ptrain.protocol.manifest import Manifest, Settings
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import (
     Scenario,

@@ -12,10 +12,10 @@ from random import Random
 from statistics import median
 from typing import NamedTuple
 
-from p2ptrain.core.effects import Adopt, Effect, Evaluate, Fresh, OptimizerState, Train
-from p2ptrain.core.inputs import Adopted, Evaluated, Input, LearnFailed, Trained
-from p2ptrain.core.manifest import Manifest, Settings
-from p2ptrain.core.types import OWN
+from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Fresh, OptimizerState, Train
+from p2ptrain.protocol.inputs import Adopted, Evaluated, Input, LearnFailed, Trained
+from p2ptrain.protocol.manifest import Manifest, Settings
+from p2ptrain.protocol.types import OWN
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario, own_seed
 from p2ptrain.sim.swarm import Swarm

@@ -9,27 +9,25 @@ import time
 from collections.abc import Iterable
 from statistics import fmean, pstdev
 
-from p2ptrain.core import membership
-from p2ptrain.core.codec import Codec
-from p2ptrain.core.directory import Directory
-from p2ptrain.core.effects import Effect
-from p2ptrain.core.envelope import Sealer, Verified
-from p2ptrain.core.inputs import Input, TimerFired, TrainerReady
-from p2ptrain.core.links import DIALLED, Links
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.membership import Members
-from p2ptrain.core.messages import Contact, Graft, Have, Push
-from p2ptrain.core.node import Setup
-from p2ptrain.core.spread import SpreadConfig
-from p2ptrain.core.strategy import Context, Event, Rules
-from p2ptrain.core.types import BlobId, PeerId, Seconds
+from p2ptrain.node.node import Setup
+from p2ptrain.protocol.effects import Effect
+from p2ptrain.protocol.inputs import Input, TimerFired, TrainerReady
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.messages import Contact, Graft, Have, Push
+from p2ptrain.protocol.signed_envelope import Codec, Sealer, Verified
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds
+from p2ptrain.sim.connections import LinedWorld
 from p2ptrain.sim.faults import Faults
-from p2ptrain.sim.host import Host
-from p2ptrain.sim.keys import CERTIFICATE, SWARM, SimSigner, peer_number
-from p2ptrain.sim.lines import LinedWorld
+from p2ptrain.sim.host import CERTIFICATE, SWARM, Host, SimSigner, peer_number
 from p2ptrain.sim.poison import Poison
 from p2ptrain.sim.scenario import without_collecting
 from p2ptrain.sim.trainer import Learner
+from p2ptrain.strategy.contract import Context, Event, Rules
+from p2ptrain.swarm import membership
+from p2ptrain.swarm.directory import Directory
+from p2ptrain.swarm.membership import Members
+from p2ptrain.swarm.neighbours import DIALLED, Links
+from p2ptrain.swarm.report_gossip import SpreadConfig
 from tests.helpers import NoConfig
 
 LATENCY_S = 0.04

@@ -7,8 +7,8 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from p2ptrain.learn.losses import classification
-from p2ptrain.learn.task import Task
+from p2ptrain.trainer.losses import classification
+from p2ptrain.trainer.task import Task
 
 COPIES = 40
 """Every pattern lies in the training part and in the validation part."""

@@ -8,13 +8,13 @@ from enum import StrEnum
 
 from msgspec import Struct
 
-from p2ptrain.core import law
-from p2ptrain.core.effects import Combine, Effect, Evaluate, Finish, Fresh, Publish, Send
-from p2ptrain.core.inputs import Evaluated, Fetched, Published, Trained, TrainerReady
-from p2ptrain.core.messages import BlobBytes, BlobName, Message, Offer
-from p2ptrain.core.progress import Progress
-from p2ptrain.core.strategy import Context, Event, Told
-from p2ptrain.core.types import OWN, BlobId, PeerId
+from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Finish, Fresh, Publish, Send
+from p2ptrain.protocol.inputs import Evaluated, Fetched, Published, Trained, TrainerReady
+from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Offer
+from p2ptrain.protocol.types import OWN, BlobId, PeerId
+from p2ptrain.strategy.contract import Context, Event, Told
+from p2ptrain.strategy.progress import Progress
+from p2ptrain.swarm import report_gossip
 
 
 class Start(StrEnum):
@@ -92,7 +92,7 @@ class Strategy:
         if self._own.is_done(ctx):
             return [Evaluate("own", (OWN,))]
         self._turn += 1
-        partner = law.expo(ctx.membership.members, ctx.me, self._turn, ctx.is_partner)
+        partner = report_gossip.expo(ctx.membership.members, ctx.me, self._turn, ctx.is_partner)
         train = self._own.train(ctx, self._config.round_steps)
         if partner is None:
             return [train]

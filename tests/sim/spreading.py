@@ -7,19 +7,18 @@ from typing import Any
 
 import msgspec
 
-from p2ptrain.core.effects import Effect, Tell
-from p2ptrain.core.inputs import TrainerReady
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.messages import Offer, Report
-from p2ptrain.core.node import Setup
-from p2ptrain.core.spread import SpreadConfig
-from p2ptrain.core.strategy import Context, Event, Rules
-from p2ptrain.core.types import BlobId, PeerId, Ref, Seconds
+from p2ptrain.node.node import Setup
+from p2ptrain.protocol.effects import Effect, Tell
+from p2ptrain.protocol.inputs import TrainerReady
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.messages import Offer, Report
+from p2ptrain.protocol.types import BlobId, PeerId, Ref, Seconds
 from p2ptrain.sim.faults import Faults
-from p2ptrain.sim.host import Host
-from p2ptrain.sim.keys import peer_number
+from p2ptrain.sim.host import Host, peer_number
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner
 from p2ptrain.sim.world import World
+from p2ptrain.strategy.contract import Context, Event, Rules
+from p2ptrain.swarm.report_gossip import SpreadConfig
 from tests.helpers import NoConfig
 
 

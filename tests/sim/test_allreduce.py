@@ -5,10 +5,10 @@ from statistics import fmean
 
 import pytest
 
-from p2ptrain.core.effects import Adopt, Reduce
-from p2ptrain.core.inputs import ReduceFailed
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.types import PeerId, Seconds, short
+from p2ptrain.protocol.effects import Adopt, Reduce
+from p2ptrain.protocol.inputs import ReduceFailed
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import PeerId, Seconds, short
 from p2ptrain.sim.conformance import lonely_loss
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host

@@ -6,8 +6,8 @@ from functools import cache
 
 import pytest
 
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.types import short
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import short
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.poison import Poison

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from p2ptrain.core.effects import (
+from p2ptrain.protocol.effects import (
     Adopt,
     Combine,
     Effect,
@@ -19,13 +19,13 @@ from p2ptrain.core.effects import (
     Tell,
     Train,
 )
-from p2ptrain.core.inputs import Fetched, Published, Reduced, TimerFired, Trained, TrainerReady
-from p2ptrain.core.messages import Leave, Offer, Report
-from p2ptrain.core.strategy import Context, Event, Learned, Rules
-from p2ptrain.core.types import OWN, Ref, Slot
-from p2ptrain.sim.checks import BrokenInvariantError, Checks
+from p2ptrain.protocol.inputs import Fetched, Published, Reduced, TimerFired, Trained, TrainerReady
+from p2ptrain.protocol.messages import Leave, Offer, Report
+from p2ptrain.protocol.types import OWN, Ref, Slot
+from p2ptrain.sim.invariants import BrokenInvariantError, Checks
 from p2ptrain.sim.scenario import build
 from p2ptrain.sim.swarm import scenario
+from p2ptrain.strategy.contract import Context, Event, Learned, Rules
 from tests.helpers import NoConfig, blob
 
 MEAN, OTHER = Slot(Ref("mean")), Slot(Ref("other"))

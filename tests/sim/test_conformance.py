@@ -4,9 +4,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from p2ptrain.core import inputs
-from p2ptrain.core.envelope import Verified
-from p2ptrain.core.messages import Message
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol.messages import Message
+from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.sim.conformance import REQUIREMENTS, Requirement
 from p2ptrain.sim.scenario import alone_score
 from p2ptrain.sim.swarm import Swarm, scenario

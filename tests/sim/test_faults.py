@@ -5,8 +5,8 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.core.lifecycle import State
-from p2ptrain.core.manifest import Manifest
+from p2ptrain.node.lifecycle import State
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.faults import Faults, draw
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario, run

@@ -8,14 +8,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.core.effects import Train
-from p2ptrain.core.inputs import TrainerReady
-from p2ptrain.core.mixing import Mixing
+from p2ptrain.protocol.effects import Train
+from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.sim import toy
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario, alone_score
 from p2ptrain.sim.swarm import Swarm
 from p2ptrain.sim.toy import ToyLearner
+from p2ptrain.strategy.robust_mixing import Mixing
 from tests.sim.federated import (
     STEP_S,
     STEPS,

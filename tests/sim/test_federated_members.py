@@ -6,15 +6,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.core.lease import ROUNDS_AHEAD_MAX
-from p2ptrain.core.lifecycle import State
-from p2ptrain.core.messages import Offer
-from p2ptrain.core.types import BlobId, Ref
+from p2ptrain.node.lifecycle import State
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.types import BlobId, Ref
 from p2ptrain.sim.faults import Faults, draw
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.poison import Poison
 from p2ptrain.sim.swarm import Swarm
-from p2ptrain.strategies.federated.rounds import Known
+from p2ptrain.strategies.federated.messages import Known
+from p2ptrain.strategy.leader_election import ROUNDS_AHEAD_MAX
 from tests.sim.federated import (
     STEP_S,
     STEPS,

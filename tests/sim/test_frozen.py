@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from p2ptrain import strategies
-from p2ptrain.core.manifest import Manifest
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.scenario import Scenario, build, let_time_pass, torch_learners
 from p2ptrain.tasks import digits
 

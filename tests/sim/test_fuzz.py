@@ -4,9 +4,10 @@ import math
 
 import pytest
 
-from p2ptrain.core import inputs, limits
-from p2ptrain.core.blobs import HOLDERS_MAX
-from p2ptrain.core.effects import (
+from p2ptrain.node.lifecycle import State
+from p2ptrain.node.node import Node, Setup
+from p2ptrain.protocol import inputs, limits
+from p2ptrain.protocol.effects import (
     Adopt,
     Combine,
     Effect,
@@ -20,14 +21,13 @@ from p2ptrain.core.effects import (
     Stage,
     Train,
 )
-from p2ptrain.core.inputs import Input, Published, Trained, TrainerLost, TrainerReady
-from p2ptrain.core.lifecycle import State
-from p2ptrain.core.manifest import Manifest, Settings
-from p2ptrain.core.membership import Members
-from p2ptrain.core.node import Node, Setup
-from p2ptrain.core.strategy import Rules
-from p2ptrain.core.types import OWN, is_blob
+from p2ptrain.protocol.inputs import Input, Published, Trained, TrainerLost, TrainerReady
+from p2ptrain.protocol.manifest import Manifest, Settings
+from p2ptrain.protocol.types import OWN, is_blob
 from p2ptrain.strategies import load, names, settings
+from p2ptrain.strategy.contract import Rules
+from p2ptrain.swarm.blob_index import HOLDERS_MAX
+from p2ptrain.swarm.membership import Members
 from tests.chaos import ME, Chaos
 from tests.helpers import codec, first_of, peer
 

@@ -8,15 +8,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.core.effects import Send, Train
-from p2ptrain.core.errors import ManifestError
-from p2ptrain.core.inputs import Input, TrainerReady
-from p2ptrain.core.lifecycle import State
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.membership import Members
-from p2ptrain.core.mixing import Mixing
-from p2ptrain.core.node import Node, Setup
-from p2ptrain.core.strategy import Rules
+from p2ptrain.node.lifecycle import State
+from p2ptrain.node.node import Node, Setup
+from p2ptrain.protocol.effects import Send, Train
+from p2ptrain.protocol.errors import ManifestError
+from p2ptrain.protocol.inputs import Input, TrainerReady
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.conformance import REQUIREMENTS
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
@@ -25,6 +22,9 @@ from p2ptrain.sim.swarm import Swarm, Variant
 from p2ptrain.sim.toy import SIZE
 from p2ptrain.strategies import load, settings
 from p2ptrain.strategies.gossip.exchange import Swap
+from p2ptrain.strategy.contract import Rules
+from p2ptrain.strategy.robust_mixing import Mixing
+from p2ptrain.swarm.membership import Members
 from tests.chaos import ME
 from tests.helpers import peer
 from tests.sim.test_fuzz import Watched

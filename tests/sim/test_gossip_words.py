@@ -5,12 +5,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.core.effects import Combine, Effect, Evaluate, Fetch, Publish, Send
-from p2ptrain.core.inputs import Evaluated, Fetched, PeerDown, Published, TimerFired, Trained
-from p2ptrain.core.lifecycle import State
-from p2ptrain.core.types import OWN
+from p2ptrain.node.lifecycle import State
+from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Fetch, Publish, Send
+from p2ptrain.protocol.inputs import Evaluated, Fetched, PeerDown, Published, TimerFired, Trained
+from p2ptrain.protocol.types import OWN
 from p2ptrain.strategies.gossip import MESSAGES, Answer, Busy, Give, Swap, Took
-from p2ptrain.strategies.gossip.gifts import RESULT_NUMBERS
+from p2ptrain.strategies.gossip.push_sum import RESULT_NUMBERS
 from tests.helpers import READY, Author, Table, blob, only, peer
 
 ANNA, BERT = 2, 3

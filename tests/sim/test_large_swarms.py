@@ -6,11 +6,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.spread import SpreadConfig
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario, run
 from p2ptrain.sim.world import World
+from p2ptrain.swarm.report_gossip import SpreadConfig
 from tests.sim.spreading import Knowledge, swarm
 
 LOSS = Faults(loss=0.2)

@@ -4,10 +4,10 @@ from collections import defaultdict
 from statistics import fmean
 from typing import Any
 
-from p2ptrain.core.effects import Adopt, Effect, Evaluate, Publish, Send, Train
-from p2ptrain.core.inputs import Layer, TrainerReady
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.types import OWN, PeerId, Seconds
+from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Publish, Send, Train
+from p2ptrain.protocol.inputs import Layer, TrainerReady
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import OWN, PeerId, Seconds
 from p2ptrain.sim.conformance import lonely_loss
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host

@@ -5,14 +5,14 @@ from statistics import fmean, pstdev
 
 import pytest
 
-from p2ptrain.core import lots
-from p2ptrain.core.directory import Introduced
-from p2ptrain.core.effects import Effect, Send
-from p2ptrain.core.links import DIALLED, IDLE_S, LINKS_MAX, Links
-from p2ptrain.core.messages import Link
-from p2ptrain.core.types import PeerId, Seconds
+from p2ptrain.protocol.effects import Effect, Send
+from p2ptrain.protocol.messages import Link
+from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import without_collecting
+from p2ptrain.swarm import neighbours
+from p2ptrain.swarm.directory import Introduced
+from p2ptrain.swarm.neighbours import DIALLED, IDLE_S, LINKS_MAX, Links
 from tests.sim.overlay import (
     MENDED_S,
     NOTICED_S,
@@ -100,7 +100,7 @@ class Greedy(Links):
     def _choose(self, count: int, now: Seconds) -> list[Introduced]:
         own = self._directory.get(self._me)
         assert own is not None
-        return self._usable(lots.nearest(own.contact, self._directory), 1000, now)
+        return self._usable(neighbours.nearest(own.contact, self._directory), 1000, now)
 
     def _answer(self, peer: PeerId, now: Seconds) -> list[Effect]:
         self._accepted[peer] = None

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from p2ptrain import strategies
-from p2ptrain.core.effects import Adopt, Effect, Fetch, Note, Send, Train
-from p2ptrain.core.errors import ManifestError
-from p2ptrain.core.messages import Leave
+from p2ptrain.protocol.effects import Adopt, Effect, Fetch, Note, Send, Train
+from p2ptrain.protocol.errors import ManifestError
+from p2ptrain.protocol.messages import Leave
 from p2ptrain.sim.conformance import REQUIREMENTS, Blaming, NotMetError, examine
 from p2ptrain.strategies import check_known, load
 from tests.daemon.helpers import p2ptrain

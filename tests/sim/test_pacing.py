@@ -5,15 +5,15 @@ from itertools import pairwise
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.control import together
-from p2ptrain.core.effects import Publish, Train
-from p2ptrain.core.inputs import Budgeted, Trained
-from p2ptrain.core.manifest import Manifest
+from p2ptrain.control import formatting
+from p2ptrain.protocol.effects import Publish, Train
+from p2ptrain.protocol.inputs import Budgeted, Trained
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.conformance import ALL, WEATHERS, lonely_loss
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario, own_seed
+from p2ptrain.sim.speedup import Run, best_rate, run, shortest
 from p2ptrain.sim.swarm import Swarm, Variant, scenario
-from p2ptrain.sim.together import Run, best_rate, run, shortest
 from p2ptrain.sim.toy import ToyLearner
 from p2ptrain.strategies import names
 
@@ -73,7 +73,7 @@ def test_beyond_the_critical_batch_size_nobody_helps_and_it_is_said():
     shown = view(them).together
     assert shown.gain < 1.3
     assert shown.speedup < 1.1
-    assert "one computer's batch" in together.limit(shown)
+    assert "one computer's batch" in formatting.limit(shown)
 
 
 def test_slow_members_count_by_their_speed():

@@ -6,9 +6,9 @@ from itertools import pairwise
 import pytest
 import torch
 
-from p2ptrain.core.effects import Stage, Train
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.types import short
+from p2ptrain.protocol.effects import Stage, Train
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import short
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.poison import Poison
@@ -16,7 +16,7 @@ from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.swarm import Swarm
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.sim.toy import toy_loss
-from p2ptrain.strategies.pipeline.foreman import Round
+from p2ptrain.strategies.pipeline.coordinator import Round
 from tests.helpers import peer
 
 STEPS = 100

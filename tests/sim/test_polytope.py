@@ -8,10 +8,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.core.effects import Effect, Evaluate, Send
-from p2ptrain.core.inputs import Evaluated, Input
-from p2ptrain.core.ladder import slot_at
-from p2ptrain.core.manifest import Manifest
+from p2ptrain.protocol.effects import Effect, Evaluate, Send
+from p2ptrain.protocol.inputs import Evaluated, Input
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.conformance import bears_deaths
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
@@ -20,6 +19,7 @@ from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.swarm import Swarm, Variant
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner
 from p2ptrain.strategies.polytope import MET_MAX, Chain
+from p2ptrain.strategy.line_search import slot_at
 
 PEERS = 8
 

@@ -8,15 +8,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.core.effects import Adopt, Combine, Evaluate, Fresh
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.types import is_blob
-from p2ptrain.sim import liar, lineage
+from p2ptrain.protocol.effects import Adopt, Combine, Evaluate, Fresh
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import is_blob
+from p2ptrain.sim import faults as liar
+from p2ptrain.sim import scenario as lineage
 from p2ptrain.sim.conformance import WEATHERS
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.lineage import Step, starts_of_results
-from p2ptrain.sim.scenario import Scenario, alone_score
+from p2ptrain.sim.scenario import Scenario, Step, alone_score, starts_of_results
 from p2ptrain.sim.swarm import Swarm
 from p2ptrain.strategies.restart import OTHER, POINT
 from tests.sim.test_fuzz import Watched

@@ -5,9 +5,9 @@ from collections.abc import Iterator
 
 import pytest
 
-from p2ptrain.core.effects import Reduce
-from p2ptrain.core.inputs import Input, Reduced, ReduceFailed
-from p2ptrain.core.types import OWN, Ranges, Ref, Slot
+from p2ptrain.protocol.effects import Reduce
+from p2ptrain.protocol.inputs import Input, Reduced, ReduceFailed
+from p2ptrain.protocol.types import OWN, Ranges, Ref, Slot
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.poison import Poison

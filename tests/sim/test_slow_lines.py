@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.core.effects import Effect, Note
-from p2ptrain.core.inputs import Input, Published, TrainerReady
+from p2ptrain.protocol.effects import Effect, Note
+from p2ptrain.protocol.inputs import Input, Published, TrainerReady
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.swarm import Swarm, Variant, scenario
 from p2ptrain.sim.toy import SIZE, ToyBlobs, ToyLearner

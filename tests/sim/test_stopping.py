@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.core.lifecycle import State
+from p2ptrain.node.lifecycle import State
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.swarm import Swarm, scenario
 from p2ptrain.strategies import names

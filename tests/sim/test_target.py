@@ -4,14 +4,14 @@ from statistics import fmean
 
 import pytest
 
-from p2ptrain.core.lifecycle import State
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.spread import SpreadConfig
-from p2ptrain.core.types import Seconds
+from p2ptrain.node.lifecycle import State
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import Seconds
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.swarm import Swarm
+from p2ptrain.swarm.report_gossip import SpreadConfig
 
 TARGET = 0.45
 """About ten seconds of search away."""

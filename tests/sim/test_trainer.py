@@ -2,9 +2,9 @@
 
 import pytest
 
-from p2ptrain.core.effects import Adopt, Effect, Evaluate, Guide, Halt, Publish, Sign, Train
-from p2ptrain.core.inputs import Evaluated, Input, Published, Trained
-from p2ptrain.core.types import OWN, Seconds
+from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Guide, Halt, Publish, Sign, Train
+from p2ptrain.protocol.inputs import Evaluated, Input, Published, Trained
+from p2ptrain.protocol.types import OWN, Seconds
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.swarm import Swarm, scenario
 from p2ptrain.sim.toy import ToyLearner

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.core.manifest import Manifest
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim import toy
 from p2ptrain.sim.conformance import REQUIREMENTS, Requirement
 from p2ptrain.sim.faults import Faults

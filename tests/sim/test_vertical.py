@@ -6,8 +6,8 @@ from statistics import fmean
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.core.lifecycle import State
-from p2ptrain.core.manifest import Manifest
+from p2ptrain.node.lifecycle import State
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.conformance import REQUIREMENTS, Requirement, ended
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host

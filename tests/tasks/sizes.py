@@ -10,9 +10,9 @@ from typing import NamedTuple
 import torch
 from torch.nn.functional import cross_entropy
 
-from p2ptrain.learn.weights import packing
-from p2ptrain.learn.weights.vector import Vector
 from p2ptrain.tasks import models
+from p2ptrain.trainer.weights import packing
+from p2ptrain.trainer.weights.vector import Vector
 
 CIFAR = (32, 10)
 TINY = (64, 200)

@@ -9,11 +9,11 @@ import numpy as np
 import pytest
 from PIL import Image, ImageOps
 
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.learn.data.summary import summary
-from p2ptrain.tasks.loaders import decoding, files, textures
-from p2ptrain.tasks.loaders.known import SETS, Known
-from p2ptrain.tasks.shared.seeing import see
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.tasks.classification import see
+from p2ptrain.tasks.loaders import files, images, textures
+from p2ptrain.tasks.loaders.catalogue import SETS, Known
+from p2ptrain.trainer.data.splits import summary
 
 LEVELS = np.arange(240, dtype=np.uint8).reshape(12, 20)
 TEXT = b"To be,\nor not\n"
@@ -33,25 +33,25 @@ def test_a_picture_is_turned_as_a_viewer_turns_it(tmp_path, kind, orientation):
     content = saved(Image.fromarray(LEVELS), kind, exif=exif)
     (tmp_path / "x").write_bytes(content)
     seen = ImageOps.exif_transpose(Image.open(io.BytesIO(content))).convert("L")
-    assert np.array_equal(decoding.decode(content, 1)[..., 0], seen)
-    assert decoding.size_of(tmp_path / "x") == ((12, 20) if orientation > 4 else (20, 12))
+    assert np.array_equal(images.decode(content, 1)[..., 0], seen)
+    assert images.size_of(tmp_path / "x") == ((12, 20) if orientation > 4 else (20, 12))
 
 
 @pytest.mark.parametrize("kind", ["PNG", "TIFF"])
 def test_sixteen_bits_keep_their_levels(kind):
     content = saved(Image.fromarray(LEVELS.astype(np.uint16) * 257), kind)
-    assert np.array_equal(decoding.decode(content)[..., 1], LEVELS)
+    assert np.array_equal(images.decode(content)[..., 1], LEVELS)
 
 
 @pytest.mark.parametrize("mode", ["RGBA", "LA", "P"])
 def test_a_black_drawing_on_nothing_is_black_on_white(mode):
     drawing = Image.new("RGBA", (2, 1))
     drawing.putpixel((0, 0), (0, 0, 0, 255))
-    assert decoding.decode(saved(drawing.convert(mode)), 1).ravel().tolist() == [0, 255]
+    assert images.decode(saved(drawing.convert(mode)), 1).ravel().tolist() == [0, 255]
 
 
 def test_a_huge_photograph_is_seen_and_whole_files_are_not_called_damaged(tmp_path, monkeypatch):
-    monkeypatch.setattr(decoding, "PIXELS_MAX", 100_000)
+    monkeypatch.setattr(images, "PIXELS_MAX", 100_000)
     for name in ("big.jpg", "big.png"):
         Image.new("L", (1200, 900), 90).save(tmp_path / name)
     (tmp_path / "phone.heic").write_bytes(b"\0\0\0\x18ftypheic" + bytes(100))

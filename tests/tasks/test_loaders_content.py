@@ -10,9 +10,10 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.tasks.loaders import census, decoded, download, files, synthetic, text, textures, tiny_imagenet
-from p2ptrain.tasks.loaders.decoding import decode
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.tasks.loaders import census, download, files, pictures, text, textures, tiny_imagenet
+from p2ptrain.tasks.loaders import images as decoded
+from p2ptrain.tasks.loaders.images import decode
 from p2ptrain.tasks.loaders.textures import Cut, Patches, Photograph
 from tests.tasks import small
 
@@ -230,7 +231,7 @@ NOISE = "b5bc38d89d5c0d1e"
 
 
 def test_noise_is_the_same_everywhere_and_costs_nothing():
-    noise = synthetic.Noise(synthetic.IMAGENET["train"], 224, 1000)
+    noise = pictures.Noise(pictures.IMAGENET["train"], 224, 1000)
     assert len(noise) == 1_281_167
     picture, label = noise[1_281_166]
     assert (picture.shape, picture.dtype, label) == ((3, 224, 224), torch.uint8, 166)
@@ -240,10 +241,8 @@ def test_noise_is_the_same_everywhere_and_costs_nothing():
     assert labels.tolist() == noise.labels[[5, 1_281_166, 6]].tolist() == [5, 166, 6]
     with pytest.raises(IndexError):
         noise[len(noise)]
-    assert synthetic.Noise(3, 256)[2][0].shape == (3, 256, 256)
-    assert (
-        hashlib.sha256(synthetic.Noise(2000, 20, 7, 3)[1999][0].numpy().tobytes()).hexdigest()[:16] == NOISE
-    )
+    assert pictures.Noise(3, 256)[2][0].shape == (3, 256, 256)
+    assert hashlib.sha256(pictures.Noise(2000, 20, 7, 3)[1999][0].numpy().tobytes()).hexdigest()[:16] == NOISE
 
 
 def test_text_becomes_numbers_and_back(tmp_path):

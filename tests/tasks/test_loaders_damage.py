@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.tasks.loaders import census, cifar, files, idx, plain_pickle, text, textures, tiny_imagenet
-from p2ptrain.tasks.loaders.decoding import decode
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.tasks.loaders import census, cifar, files, idx, text, textures, tiny_imagenet
+from p2ptrain.tasks.loaders.images import decode
 from tests.tasks import small
 
 PIXELS = bytes(range(256)) * 24
@@ -191,7 +191,7 @@ def test_chance_damage_never_ends_in_another_error(name, tmp_path_factory):
 @settings(max_examples=200, database=None, derandomize=True)
 def test_no_pickle_raises_anything_else(content):
     with suppress(ValueError):
-        plain_pickle.loads(b"\x80\x02" + content)
+        cifar.loads(b"\x80\x02" + content)
 
 
 @pytest.mark.parametrize(
@@ -215,12 +215,12 @@ def test_no_pickle_raises_anything_else(content):
 )
 def test_a_pickle_that_wants_more_is_refused(content, message):
     with pytest.raises(ValueError, match=message):
-        plain_pickle.loads(content)
+        cifar.loads(content)
 
 
 def test_arrays_in_pickles_are_bytes_of_the_stated_shape():
     good = small.cifar_pickle([1, 2], PIXELS)
-    assert plain_pickle.loads(good)[b"data"].shape == (2, 3072)
+    assert cifar.loads(good)[b"data"].shape == (2, 3072)
     kind = good[good.index(b"cnumpy\ndtype") : good.index(b"\x89T")]
     for old, new in (
         (kind, b"N"),
@@ -229,7 +229,7 @@ def test_arrays_in_pickles_are_bytes_of_the_stated_shape():
         (b"M\x00\x0c\x86", b"M\x01\x0c\x86"),
     ):
         with pytest.raises(ValueError, match=r"array|calls|pickle"):
-            plain_pickle.loads(good.replace(old, new, 1))
+            cifar.loads(good.replace(old, new, 1))
 
 
 def test_numbers_that_do_not_fit(tmp_path):

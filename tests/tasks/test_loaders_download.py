@@ -13,10 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.core.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.loaders import download, files
-from p2ptrain.tasks.loaders.known import SETS, Download, Known
-from p2ptrain.tasks.loaders.progress import Progress
+from p2ptrain.tasks.loaders.catalogue import SETS, Download, Known
+from p2ptrain.tasks.loaders.download import Progress
 
 CONTENT = bytes(range(256)) * 4096
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.tasks.loaders import files, unpack
-from p2ptrain.tasks.loaders.known import IDX, SETS, Download, Known
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.tasks.loaders import archives, files
+from p2ptrain.tasks.loaders.catalogue import IDX, SETS, Download, Known
 from tests.tasks import small
 
 
@@ -181,7 +181,7 @@ def test_no_archive_reaches_out_of_its_folder(tmp_path, member):
     folder = tmp_path / "in" / "set"
     archive = tar(tmp_path, (info("good"), b"1"), (member, b""))
     with pytest.raises(ConfigError, match=r"leads out of its folder|link or a device"):
-        unpack.into(folder, archive)
+        archives.into(folder, archive)
     assert not folder.exists()
     assert list((tmp_path / "in").iterdir()) == []
 
@@ -194,33 +194,33 @@ def test_what_a_killed_process_unpacked_does_not_stay(tmp_path):
     )
     subprocess.run([sys.executable, "-c", code, tmp_path / "set", archive], check=False)
     assert len(list(tmp_path.iterdir())) == 2
-    unpack.into(tmp_path / "set", archive)
+    archives.into(tmp_path / "set", archive)
     assert {path.name for path in tmp_path.iterdir()} == {"set", archive.name}
 
 
 def test_zips_are_unpacked_with_the_same_care(tmp_path):
-    folder = unpack.into(tmp_path / "set", zipped(tmp_path, {"a/b": b"1", "c": b"2"}))
+    folder = archives.into(tmp_path / "set", zipped(tmp_path, {"a/b": b"1", "c": b"2"}))
     assert {path.name for path in folder.rglob("*")} == {"a", "b", "c"}
     for name in ("../a", "/a", "a:b"):
         with pytest.raises(ConfigError, match="leads out of its folder"):
-            unpack.into(folder, zipped(tmp_path, {name: b"1"}))
+            archives.into(folder, zipped(tmp_path, {name: b"1"}))
     with pytest.raises(ConfigError, match="link or a device"):
-        unpack.into(folder, zipped(tmp_path, {"a": b"c"}, mode=0o120777))
+        archives.into(folder, zipped(tmp_path, {"a": b"c"}, mode=0o120777))
     assert (folder / "c").read_bytes() == b"2"
 
 
 def test_bombs_are_bounded(tmp_path, monkeypatch):
-    monkeypatch.setattr(unpack, "BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(archives, "BYTES_MAX", 1 << 20)
     for archive in (tar(tmp_path, (info("a"), bytes(2 << 20))), zipped(tmp_path, {"a": bytes(2 << 20)})):
         with pytest.raises(ConfigError, match="unpacks to more than 1048576 bytes"):
-            unpack.into(tmp_path / "set", archive)
-    monkeypatch.setattr(unpack, "ENTRIES_MAX", 3)
+            archives.into(tmp_path / "set", archive)
+    monkeypatch.setattr(archives, "ENTRIES_MAX", 3)
     for archive in (
         tar(tmp_path, *((info(f"{n}"), b"") for n in range(4))),
         zipped(tmp_path, dict.fromkeys("abcd", b"")),
     ):
         with pytest.raises(ConfigError, match="more than 3 files"):
-            unpack.into(tmp_path / "set", archive)
+            archives.into(tmp_path / "set", archive)
 
 
 @pytest.mark.parametrize("name", ["x.tar.gz", "x.zip"])
@@ -236,7 +236,7 @@ def test_damaged_archives_are_told_or_whole(tmp_path, name):
     for content in damaged:
         archive.write_bytes(content)
         try:
-            folder = unpack.into(tmp_path / "set", archive)
+            folder = archives.into(tmp_path / "set", archive)
         except ConfigError as error:
             refused += error.message.startswith(f"{archive} cannot be unpacked: ") and bool(error.hint)
         else:

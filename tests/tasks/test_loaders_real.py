@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 import torch
 
-from p2ptrain.core.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.loaders import census, cifar, files, idx, text, textures, tiny_imagenet
 from tests.tasks.conftest import FASHION
 

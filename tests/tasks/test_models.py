@@ -6,12 +6,12 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from p2ptrain.core.errors import ConfigError, ManifestError
-from p2ptrain.core.limits import BLOB_BYTES_MAX
-from p2ptrain.learn.weights.packing import blob_bytes, header
-from p2ptrain.learn.weights.vector import Vector
+from p2ptrain.protocol.errors import ConfigError, ManifestError
+from p2ptrain.protocol.limits import BLOB_BYTES_MAX
 from p2ptrain.tasks import models
 from p2ptrain.tasks.models.gpt import gpt, write
+from p2ptrain.trainer.weights.packing import blob_bytes, header
+from p2ptrain.trainer.weights.vector import Vector
 from tests.tasks.sizes import CIFAR, imagenet, step
 
 COUNTS = {

@@ -10,15 +10,15 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as some
 
-from p2ptrain.core.blobid import hash_blob
-from p2ptrain.core.errors import ConfigError, ManifestError
-from p2ptrain.learn import swarm_files
-from p2ptrain.learn.data import folders
+from p2ptrain.protocol.errors import ConfigError, ManifestError
+from p2ptrain.protocol.types import hash_blob
 from p2ptrain.tasks import pictures, table, text
-from p2ptrain.tasks.models.llama import SIZES, Llama
-from p2ptrain.tasks.own_files import causal, cells, hub
-from p2ptrain.tasks.own_files.corpus import gather
-from p2ptrain.tasks.own_files.tokens import END_TOKEN, Tokens, Windows, train_tokenizer
+from p2ptrain.tasks.models.gpt import SIZES, Llama
+from p2ptrain.tasks.own_files import hub, language_model
+from p2ptrain.tasks.own_files import table as cells
+from p2ptrain.tasks.own_files.corpus import END_TOKEN, Tokens, Windows, gather, train_tokenizer
+from p2ptrain.trainer import swarm_files
+from p2ptrain.trainer.data import folders
 from tests.daemon.helpers import p2ptrain
 from tests.own_files import customers, own_cache, story, write_pictures, write_story, write_table  # noqa: F401
 
@@ -153,7 +153,7 @@ def test_a_founder_can_name_no_code_and_no_other_files(tmp_path):
     asks = {"auto_map": {}, "_attn_implementation_internal": "a/b", "inner": {"attn_implementation": "a/b"}}
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "gpt2", **asks}))
     (tmp_path / "tokenizer.json").touch()
-    assert causal.config_of(tmp_path) == {"model_type": "gpt2", "inner": {}}
+    assert language_model.config_of(tmp_path) == {"model_type": "gpt2", "inner": {}}
 
 
 def test_texts_that_must_be_equal_are_compared(tmp_path):

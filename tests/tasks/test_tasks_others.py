@@ -7,15 +7,15 @@ import pytest
 import torch
 from torch.nn.functional import cross_entropy
 
-from p2ptrain.core.effects import Evaluate, Split, Train
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.types import OWN
-from p2ptrain.learn.engine import Engine
-from p2ptrain.learn.task import find
-from p2ptrain.learn.weights.blobs import MemoryBlobs
-from p2ptrain.learn.wire import Setup
+from p2ptrain.protocol.effects import Evaluate, Split, Train
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.types import OWN
 from p2ptrain.tasks import census, imagenet_synthetic, shakespeare, textures
 from p2ptrain.tasks.models.gpt import Gpt
+from p2ptrain.trainer.engine import Engine
+from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.task import find
+from p2ptrain.trainer.weights.blobs import MemoryBlobs
 
 SHARED = Path(__file__).parents[3] / "shared" / "data"
 needs_data = pytest.mark.skipif(not SHARED.is_dir(), reason="the data of the project is not here")

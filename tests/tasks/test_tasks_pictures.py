@@ -10,19 +10,18 @@ from PIL import Image
 from torch import nn
 from torch.nn.functional import cross_entropy, pad
 
-from p2ptrain.core.effects import Evaluate, Split, Train
-from p2ptrain.core.errors import ConfigError, ManifestError
-from p2ptrain.core.types import OWN
-from p2ptrain.learn.data.splits import load
-from p2ptrain.learn.engine import Engine
-from p2ptrain.learn.losses import classification, smoothed
-from p2ptrain.learn.weights import foreign
-from p2ptrain.learn.weights.blobs import MemoryBlobs
-from p2ptrain.learn.wire import Setup
+from p2ptrain.protocol.effects import Evaluate, Split, Train
+from p2ptrain.protocol.errors import ConfigError, ManifestError
+from p2ptrain.protocol.types import OWN
 from p2ptrain.tasks import cifar10, cifar100, digits, fashion, models
-from p2ptrain.tasks.shared import pictures
-from p2ptrain.tasks.shared.pictures import Look, PictureConfig
-from p2ptrain.tasks.shared.seeing import see
+from p2ptrain.tasks import classification as pictures
+from p2ptrain.tasks.classification import Look, PictureConfig, see
+from p2ptrain.trainer.data.splits import load
+from p2ptrain.trainer.engine import Engine
+from p2ptrain.trainer.losses import classification, smoothed
+from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.weights import importing
+from p2ptrain.trainer.weights.blobs import MemoryBlobs
 
 SHARED = Path(__file__).parents[3] / "shared" / "data"
 LOOK = Look(16, 5, lambda: "abcde", mean=(0.5, 0.4, 0.3), deviation=(0.25, 0.2, 0.1))
@@ -197,7 +196,7 @@ def test_the_resnet20_that_everybody_has_is_as_good_here(tmp_path, monkeypatch):
     monkeypatch.setenv("P2PTRAIN_DATA", str(tmp_path))
     cfg = cifar10.task.configure({"model": "resnet20"})
     net = cifar10.task.model(cfg)
-    foreign.fit(foreign.read(SHARED / "weights" / "resnet20-12fca82f.th"), net)
+    importing.fit(importing.read(SHARED / "weights" / "resnet20-12fca82f.th"), net)
     net.eval()
     examples = cifar10.task.data(cfg, "test")
     right = 0
@@ -213,7 +212,7 @@ def test_published_weights_fill_all_but_the_last_layer(shared, monkeypatch):
     for task, classes in ((cifar10.task, 10), (cifar100.task, 100)):
         cfg = task.configure({"model": "resnet20", "pretrained": True})
         published = models.build("resnet20", in_channels=3, size=32, classes=10)
-        foreign.fit(foreign.read(shared("weights") / "resnet20-12fca82f.th"), published)
+        importing.fit(importing.read(shared("weights") / "resnet20-12fca82f.th"), published)
         torch.manual_seed(3)
         net = task.model(cfg).state_dict()
         torch.manual_seed(3)

@@ -9,8 +9,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from p2ptrain.control.computer import Manners
-from p2ptrain.control.watch import Frame
+from p2ptrain.control.api import Frame, Manners
 from tests.tui.made import GUEST, HOSTILE, Answers, frames
 from tests.tui.showing import SIZES, opened, press
 

@@ -5,18 +5,26 @@ import random
 from collections.abc import Iterator
 
 from p2ptrain.control.api import (
+    DeviceView,
+    DiskView,
     Done,
+    Event,
+    Frame,
     JoinRequest,
+    LineView,
+    Manners,
     PeerTraffic,
+    Point,
     Requests,
+    RuleView,
     Setting,
     Settings,
     Status,
     SwarmView,
+    Turn,
 )
-from p2ptrain.control.computer import DeviceView, DiskView, LineView, Manners, RuleView
-from p2ptrain.control.watch import Event, Frame, Point, Turn
-from p2ptrain.core.view import NodeView, PeerView, TogetherView
+from p2ptrain.node.view import NodeView, PeerView
+from p2ptrain.strategy.pacing import TogetherView
 
 BEGAN = 1_766_000_000.0
 """17 December 2025, 19:33:20 UTC."""

@@ -10,8 +10,8 @@ import os
 import time
 from pathlib import Path
 
+from p2ptrain.control.api import Frame
 from p2ptrain.control.recording import frames_of
-from p2ptrain.control.watch import Frame
 from tests.tui.showing import opened, press
 
 HERE = Path(__file__).parent

@@ -5,10 +5,10 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from p2ptrain_tui.app import Top
-from p2ptrain_tui.frames import play
+from p2ptrain_tui.connection import play
 from textual.pilot import Pilot
 
-from p2ptrain.control.watch import Frame
+from p2ptrain.control.api import Frame
 
 SIZES = ((120, 36), (80, 24), (60, 20))
 

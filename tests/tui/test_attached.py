@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 from p2ptrain_tui.app import Top
-from p2ptrain_tui.frames import live
-from p2ptrain_tui.node import Node
+from p2ptrain_tui.connection import Node, live
 from textual.pilot import Pilot
 
 from tests.daemon.conftest import homes_in

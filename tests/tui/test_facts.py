@@ -4,17 +4,16 @@ from datetime import datetime, timedelta
 
 import pytest
 from msgspec.structs import replace
-from p2ptrain_tui.facts.drawing import Curve, bar, chart, round_numbers, small_curve, spread
-from p2ptrain_tui.facts.peers import race, rows
-from p2ptrain_tui.facts.progress import ACCURACY, LOSS, series, trend
-from p2ptrain_tui.facts.roster import COLUMNS, arrange, columns_for, head, written
-from p2ptrain_tui.facts.state import headline
-from p2ptrain_tui.facts.words import end, fit
-from p2ptrain_tui.glyphs import Glyphs
-from p2ptrain_tui.story import EVENTS_MAX, POINTS_MAX, Story
+from p2ptrain_tui.model import EVENTS_MAX, POINTS_MAX, Story
+from p2ptrain_tui.theme import Glyphs
+from p2ptrain_tui.views.charts import Curve, bar, chart, round_numbers, small_curve, spread
+from p2ptrain_tui.views.computer import headline
+from p2ptrain_tui.views.peers import COLUMNS, arrange, columns_for, head, race, rows, written
+from p2ptrain_tui.views.text import end, fit
+from p2ptrain_tui.views.training import ACCURACY, LOSS, series, trend
 from rich.text import Text
 
-from p2ptrain.control.watch import Frame, Point
+from p2ptrain.control.api import Frame, Point
 from tests.tui.made import frames
 
 

@@ -6,9 +6,8 @@ from threading import Event
 
 import pytest
 from p2ptrain_tui.app import Top
-from p2ptrain_tui.frames import Silence
-from p2ptrain_tui.widgets.links import PLACES
-from p2ptrain_tui.widgets.roster import Roster
+from p2ptrain_tui.connection import Silence
+from p2ptrain_tui.widgets import PLACES, Roster
 from textual.pilot import Pilot
 
 from tests.tui.made import GUEST, HOSTILE, Answers, frames

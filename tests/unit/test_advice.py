@@ -5,9 +5,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.cli.advice import BUSY_ENOUGH, STEPS_MAX, Advice, Facts, Fit, advise
-from p2ptrain.core.costs import Situation
-from p2ptrain.core.manifest import Manifest
+from p2ptrain.cli.cost_model import BUSY_ENOUGH, STEPS_MAX, Advice, Facts, Fit, Situation, advise
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.strategies import load, names, settings
 
 HOME = Situation(weights_bytes=1.1e6, peers=4, up=2.5e6, down=12.5e6, step_s=0.05)

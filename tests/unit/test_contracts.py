@@ -27,7 +27,7 @@ def test_imports_keep_the_contracts_of_pyproject() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-@pytest.mark.parametrize("modules", ["p2ptrain.core.node, p2ptrain.strategies", "p2ptrain.sim.scenario"])
+@pytest.mark.parametrize("modules", ["p2ptrain.node.node, p2ptrain.strategies", "p2ptrain.sim.scenario"])
 def test_a_node_in_a_fresh_process_loads_nothing_heavy(modules: str) -> None:
     """Proof by running: what import-linter cannot see, such as an import in a library, shows here."""
     load_all = f"from p2ptrain.strategies import load; [load(name) for name in {names()}]"
@@ -47,4 +47,5 @@ def test_a_strategy_knows_the_core_and_itself_only(name: str) -> None:
     imported += [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
     for module in imported:
         if module.startswith("p2ptrain"):
-            assert f"{module}.".startswith(("p2ptrain.core.", f"p2ptrain.strategies.{name}.")), module
+            allowed = ("protocol", "swarm", "strategy", f"strategies.{name}")
+            assert any(f"{module}.".startswith(f"p2ptrain.{one}.") for one in allowed), module

@@ -4,7 +4,7 @@ import re
 
 from msgspec.structs import replace
 
-from p2ptrain.control.computer import DeviceView, DiskView, Manners
+from p2ptrain.control.api import DeviceView, DiskView, Manners
 from p2ptrain.daemon.metrics import write
 from tests.tui.made import frames
 

@@ -1,7 +1,7 @@
 """What a history keeps of other members: all that a picture needs, and no more."""
 
-from p2ptrain.core.view import PeerView
-from p2ptrain.daemon.presence import FOLLOWED_MAX, Presence
+from p2ptrain.daemon.history import FOLLOWED_MAX, Presence
+from p2ptrain.node.view import PeerView
 
 
 def peer(name: str, samples: int | None = None, *, connected: bool = True) -> PeerView:

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.core import limits
-from p2ptrain.core.conduct import CLOSES, DISTRUST_S, DOUBLINGS_MAX, REFUSE_S
-from p2ptrain.core.envelope import Opener, Verified
-from p2ptrain.core.errors import Offence
-from p2ptrain.core.messages import CARRIES, KINDS, STRATEGY_KIND_FIRST, Message, Offer
-from p2ptrain.sim.keys import SWARM, SimVerifier
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import Offence
+from p2ptrain.protocol.messages import CARRIES, KINDS, STRATEGY_KIND_FIRST, Message, Offer
+from p2ptrain.protocol.signed_envelope import Opener, Verified
+from p2ptrain.sim.host import SWARM, SimVerifier
 from p2ptrain.strategies import load, names
+from p2ptrain.swarm.reputation import CLOSES, DISTRUST_S, DOUBLINGS_MAX, REFUSE_S
 from tests.golden.write import AUTHOR, BOOT, FOLDER, STRATEGIES, codec, messages
 
 PAGE = (Path(__file__).parents[2] / "docs" / "PROTOCOL.md").read_text(encoding="utf-8")

@@ -2,8 +2,8 @@
 
 import pytest
 
-from p2ptrain.core.effects import Note
-from p2ptrain.daemon.sentences import SENTENCES, sentence
+from p2ptrain.daemon.logs import SENTENCES, sentence
+from p2ptrain.protocol.effects import Note
 
 NAMES = {"k3f7q2xw": "coral-lynx"}
 

@@ -6,8 +6,7 @@ from typing import Any
 
 import pytest
 
-from p2ptrain.cli.described import describe, fields_of
-from p2ptrain.cli.pages import module_of
+from p2ptrain.cli.strategy import describe, fields_of, module_of
 from p2ptrain.strategies import load, names
 from tests.pages import FOLDER, pages
 

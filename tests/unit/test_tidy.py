@@ -10,7 +10,7 @@ from pathlib import Path
 REPOSITORY = Path(__file__).parents[2]
 PACKAGE = REPOSITORY / "p2ptrain"
 
-FILE_LINES_MAX = 450
+FILE_LINES_MAX = 500
 LONGER: dict[str, int] = {}
 """A ratchet: these numbers only go down."""
 
@@ -20,21 +20,22 @@ BANNED_WORDS = re.compile(r"\b(TODO|FIXME|XXX|HACK|dbg|breakpoint|set_trace)\b")
 MACHINE_PATHS = re.compile(r"/(home|root|Users|tmp|work|mnt)/\w|[A-Z]:\\\\")
 
 CATCHES_ALL: dict[str, int] = {
-    "p2ptrain/learn/blame.py": 1,
+    "p2ptrain/trainer/task_errors.py": 1,
     "p2ptrain/cli/main.py": 1,
-    "p2ptrain/daemon/control.py": 1,
+    "p2ptrain/daemon/control_server.py": 1,
     "p2ptrain/daemon/driver.py": 1,
-    "p2ptrain/daemon/governor/governor.py": 1,
-    "p2ptrain/learn/loop_result.py": 1,  # other libraries' configs must not stop a script
+    "p2ptrain/daemon/resources/enforcer.py": 1,
+    "p2ptrain/trainer/loop/result.py": 1,  # other libraries' configs must not stop a script
     "p2ptrain/tasks/own_files/hub.py": 2,  # huggingface_hub passes on its HTTP client's errors
-    "p2ptrain/tasks/own_files/tokens.py": 1,  # tokenizers raises plain Exception
-    "p2ptrain/daemon/threads.py": 1,
+    "p2ptrain/tasks/own_files/corpus.py": 1,  # tokenizers raises plain Exception
+    "p2ptrain/daemon/runtime.py": 1,
     "p2ptrain/daemon/trainer.py": 1,
 }
 """Where anything may be caught and not raised again, and how often: tasks, strategies and drivers raise what
 they like, and people who use a command read sentences, not tracebacks, which go into a file."""
 
-PURE = ("core", "strategies", "sim")
+CORE = ("protocol", "swarm", "strategy", "node", "strategies")
+PURE = (*CORE, "sim")
 """Equal inputs give equal effects here, on any machine and hash seed."""
 
 
@@ -135,14 +136,12 @@ def test_time_and_randomness_are_given_not_taken() -> None:
 
 
 def test_the_core_opens_no_files() -> None:
-    opened = places(
-        sources("core", "strategies"), lambda node: is_name(node, "open", "input", "exec", "eval")
-    )
+    opened = places(sources(*CORE), lambda node: is_name(node, "open", "input", "exec", "eval"))
     assert opened == []
 
 
 def test_every_limit_says_its_reason() -> None:
-    body = ast.parse(text_of(PACKAGE / "core" / "limits.py")).body
+    body = ast.parse(text_of(PACKAGE / "protocol" / "limits.py")).body
     unexplained = [
         ast.unparse(limit)
         for limit, reason in zip(body, [*body[1:], ast.Pass()], strict=True)

@@ -27,25 +27,25 @@ from unittest.mock import patch
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from p2ptrain.core.effects import Effect, Note, Send
-from p2ptrain.core.inputs import Input, Signed
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.messages import Report
-from p2ptrain.core.node import Node
-from p2ptrain.core.types import PeerId, Seconds, short
 from p2ptrain.daemon.config import Config, Network, Training
 from p2ptrain.daemon.daemon import Daemon, Work
-from p2ptrain.daemon.governor import governor
-from p2ptrain.daemon.governor.readings import Readings
-from p2ptrain.daemon.governor.senses import Wanted
 from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.resources import enforcer
+from p2ptrain.daemon.resources.readings import Readings
+from p2ptrain.daemon.resources.sensors import Wanted
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms
 from p2ptrain.net.addresses import is_dialable
-from p2ptrain.net.blobs import part as blob_part
+from p2ptrain.net.blobs import chunks as blob_part
 from p2ptrain.net.members.invite import Door, create_invite
 from p2ptrain.net.members.join import join
 from p2ptrain.net.trust import certificates
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.node.node import Node
+from p2ptrain.protocol.effects import Effect, Note, Send
+from p2ptrain.protocol.inputs import Input, Signed
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.messages import Report
+from p2ptrain.protocol.types import PeerId, Seconds, short
 from tests.whole import network, seal
 from tests.whole.loop import HERE, Process, VirtualLoop
 from tests.whole.worker import Worker
@@ -319,7 +319,7 @@ def standing(world: World) -> Iterator[World]:
             (x509, "random_serial_number", lambda: _rng(world).getrandbits(150) | 1 << 150),
             (Ed25519PrivateKey, "generate", lambda: _key(_rng(world))),
             (certificates, "datetime", _clock(world, base)),
-            (governor, "LOOK_EVERY_S", 60.0),  # there is nothing to see
+            (enforcer, "LOOK_EVERY_S", 60.0),  # there is nothing to see
             (Node, "handle", _observed(Node.handle)),
         ):
             stack.enter_context(patch.object(module, name, value))

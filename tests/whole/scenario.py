@@ -16,9 +16,9 @@ from typing import Any
 
 from msgspec import Struct
 
-from p2ptrain.core.errors import P2PTrainError
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.types import Seconds
+from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import Seconds
 from tests.whole.computers import Computer, World, standing
 
 HEALED_S: Seconds = 20.0

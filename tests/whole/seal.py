@@ -3,7 +3,7 @@
 Stands in: the bytes of TLS. Both ends show the very certificates of their contexts, in the order, with the
 round trips and with the first byte of TLS 1.3, in the clear; the chain is followed by `check_member` to the
 context's own root, and the pin of `net/trust/tls.py` decides, unchanged. Whoever shows a certificate is
-believed to have its key. Signatures of messages are keyed hashes, as in `sim/keys.py`. What all computers
+believed to have its key. Signatures of messages are keyed hashes, as in `sim/host.py`. What all computers
 would find out from the same bytes of a certificate or of a statement, the first one finds out for all.
 Does not: certificates, the manifest, the swarm's state, invites and knocks are signed with Ed25519.
 
@@ -23,13 +23,13 @@ from unittest.mock import patch
 
 import msgspec
 
-from p2ptrain.core.envelope import Opened, Opener, remember
-from p2ptrain.core.errors import RemoteProtocolError
-from p2ptrain.core.messages import STATEMENTS
-from p2ptrain.core.types import PeerId
-from p2ptrain.net.trust import certificates, tls, verifier
+from p2ptrain.net.trust import certificates, tls
 from p2ptrain.net.trust.certificates import Chain, check_member, wall_clock
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.errors import RemoteProtocolError
+from p2ptrain.protocol.messages import STATEMENTS
+from p2ptrain.protocol.signed_envelope import Opened, Opener, remember
+from p2ptrain.protocol.types import PeerId
 from tests.whole.loop import VirtualLoop
 
 _HEAD = struct.Struct(">BHH")
@@ -244,7 +244,7 @@ def cheap(loop: VirtualLoop) -> Iterator[None]:
     with (
         patch.object(tls, "PeerContext", _Context),
         patch.object(Identity, "sign", _sign),
-        patch.object(verifier, "verify", _verify),
+        patch.object(certificates, "verify", _verify),
         patch.object(tls, "read_leaf", read_leaf),
         patch.object(certificates, "read_leaf", read_leaf),
         patch.object(certificates, "_follow", lru_cache(maxsize=4096)(certificates._follow)),

@@ -1,6 +1,6 @@
 """The trainer process of a simulated computer: the real pipes' bytes, virtual time, eight floats for a model.
 
-The daemon's `Trainer` starts it, speaks `learn/wire.py` to it, and sees it die, unchanged. Weights and
+The daemon's `Trainer` starts it, speaks `trainer/process/messages.py` to it, and sees it die, unchanged. Weights and
 checkpoints are real files; a blob is the eight floats and as many more bytes as a small model would have.
 """
 
@@ -15,13 +15,12 @@ from typing import Any
 
 import msgspec
 
-from p2ptrain.core.blobid import hash_blob
-from p2ptrain.core.effects import Checkpoint, Effect, Publish
-from p2ptrain.core.inputs import Input, LearnFailed, Published, Saved, TrainerReady
-from p2ptrain.core.types import BlobId, Ref, Seconds
-from p2ptrain.learn import wire
+from p2ptrain.protocol.effects import Checkpoint, Effect, Publish
+from p2ptrain.protocol.inputs import Input, LearnFailed, Published, Saved, TrainerReady
+from p2ptrain.protocol.types import BlobId, Ref, Seconds, hash_blob
 from p2ptrain.sim.toy import BATCH, SAVING_S, SIZE, ToyLearner, Vector
 from p2ptrain.sim.trainer import SimTrainer
+from p2ptrain.trainer.process import messages
 from tests.whole.loop import HERE, Process
 
 START_S = 2.0
@@ -63,7 +62,7 @@ class _Learner(ToyLearner):
 
     __slots__ = ("_checkpoint", "_files")
 
-    def __init__(self, setup: wire.Setup) -> None:
+    def __init__(self, setup: messages.Setup) -> None:
         self._files = _Blobs(Path(setup.blob_folder))
         self._checkpoint = Path(setup.checkpoint_folder) / "toy"
         super().__init__(setup.seed, setup.peer_seed, self._files)  # type: ignore[arg-type]
@@ -185,16 +184,16 @@ class Worker(asyncio.SubprocessTransport):
     def hear(self, data: bytes) -> None:
         """Take frames in."""
         self._heard += data
-        while self._code is None and len(self._heard) >= wire.HEAD_BYTES:
-            end = wire.HEAD_BYTES + wire.body_bytes(self._heard[: wire.HEAD_BYTES])
+        while self._code is None and len(self._heard) >= messages.HEAD_BYTES:
+            end = messages.HEAD_BYTES + messages.body_bytes(self._heard[: messages.HEAD_BYTES])
             if len(self._heard) < end:
                 return
-            body, self._heard = self._heard[wire.HEAD_BYTES : end], self._heard[end:]
+            body, self._heard = self._heard[messages.HEAD_BYTES : end], self._heard[end:]
             if self._learner is None:
-                self._learner = _Learner(wire.decode_setup(body))
+                self._learner = _Learner(messages.decode_setup(body))
                 self._loop.call_later(START_S, self._begin)
             else:
-                self._loop.call_soon(self._obey, wire.decode_command(body))
+                self._loop.call_soon(self._obey, messages.decode_command(body))
 
     def _begin(self) -> None:
         if self._code is not None:
@@ -214,10 +213,12 @@ class Worker(asyncio.SubprocessTransport):
             self._early.append(command)
             return
         match command:
-            case wire.Accept():
+            case messages.Accept():
                 reason = self._learner.refusal(command.blob)
-                self._say(wire.Refused(command.blob, reason) if reason else wire.Accepted(command.blob))
-            case wire.Quit():
+                self._say(
+                    messages.Refused(command.blob, reason) if reason else messages.Accepted(command.blob)
+                )
+            case messages.Quit():
                 self.end(0)
             case _:
                 self._trainer.perform(self._loop.time(), command)
@@ -236,4 +237,4 @@ class Worker(asyncio.SubprocessTransport):
         if self._code is None:
             if isinstance(answer, Published):
                 os.utime(self._learner._files.folder / answer.blob, (self._loop.time(),) * 2)  # type: ignore[union-attr]
-            self._protocol.pipe_data_received(1, wire.frame(answer))
+            self._protocol.pipe_data_received(1, messages.frame(answer))

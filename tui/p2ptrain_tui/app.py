@@ -9,31 +9,25 @@ from textual.binding import Binding, BindingType
 from textual.filter import LineFilter
 from textual.screen import Screen
 
-from p2ptrain.control.watch import Frame, Point
-from p2ptrain.core.errors import ControlError
-from p2ptrain_tui.dialogs.absent import LINES, Absent
-from p2ptrain_tui.dialogs.admit import who_asks
-from p2ptrain_tui.dialogs.asking import Confirm
-from p2ptrain_tui.dialogs.dialog import Dialog
-from p2ptrain_tui.dialogs.doctor import Doctor
-from p2ptrain_tui.dialogs.invite import Invite
-from p2ptrain_tui.dialogs.keys import AllKeys
-from p2ptrain_tui.dialogs.pause import pause_menu
-from p2ptrain_tui.facts.words import said
-from p2ptrain_tui.frames import Silence, live
-from p2ptrain_tui.glyphs import Glyphs, Graph
-from p2ptrain_tui.node import Node
-from p2ptrain_tui.orders import Order
+from p2ptrain.control.api import Frame, Point
+from p2ptrain.protocol.errors import ControlError
+from p2ptrain_tui.actions import Order
+from p2ptrain_tui.connection import Node, Silence, live
+from p2ptrain_tui.dialogs import AllKeys, Confirm, Dialog
+from p2ptrain_tui.dialogs.daemon import LINES, Absent, Doctor
+from p2ptrain_tui.dialogs.members import Invite, who_asks
+from p2ptrain_tui.dialogs.schedule import pause_menu
+from p2ptrain_tui.model import Story
+from p2ptrain_tui.screens import Place
 from p2ptrain_tui.screens.logs import Logs
 from p2ptrain_tui.screens.network import Network
 from p2ptrain_tui.screens.overview import Overview
 from p2ptrain_tui.screens.peers import Peers
-from p2ptrain_tui.screens.place import Place
 from p2ptrain_tui.screens.settings import SettingsPlace
 from p2ptrain_tui.screens.training import Training
-from p2ptrain_tui.story import Story
-from p2ptrain_tui.theme import THEME
-from p2ptrain_tui.widgets.links import PLACES, links_of
+from p2ptrain_tui.theme import THEME, Glyphs, Graph
+from p2ptrain_tui.views.text import said
+from p2ptrain_tui.widgets import PLACES, links_of
 
 PACES_S = (0.25, 0.5, 1.0, 2.0, 5.0, 10.0)
 USUAL_PACE = 2

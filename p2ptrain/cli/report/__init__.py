@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from p2ptrain.cli.folders import find_swarm, running_in
+from p2ptrain.cli.context import find_swarm, running_in
 from p2ptrain.cli.main import home_option
+from p2ptrain.cli.options import DURATION
 from p2ptrain.cli.output import json_option, say, write_json
-from p2ptrain.cli.quantities import DURATION
-from p2ptrain.core.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from p2ptrain.cli.demo import Result
@@ -41,9 +41,8 @@ def report(
     json_file: str | None,
 ) -> None:
     """Write what became of SWARM, or of the one joined last, as one HTML file for any browser."""
-    from p2ptrain.cli.report.card import gather
-    from p2ptrain.cli.report.page import render
-    from p2ptrain.cli.report.story import tell
+    from p2ptrain.cli.report.data import tell
+    from p2ptrain.cli.report.page import gather, render
     from p2ptrain.daemon.history import read, read_sightings
     from p2ptrain.daemon.home import find_home
     from p2ptrain.net.trust.certificates import wall_clock
@@ -64,9 +63,9 @@ def report(
         write_json({"swarm": folder.swarm.hex(), "facts": facts, "story": story}, json_file)
         return
     if png:
-        from p2ptrain.cli.report.png import draw
+        from p2ptrain.cli.plots import png_draw
 
-        draw(Path(png), facts.title, story)
+        png_draw(Path(png), facts.title, story)
         say(f"wrote {png}")
     page = render(story, facts, demo, now.astimezone(UTC))
     try:
@@ -93,11 +92,11 @@ def _who(home: str | None, status: "Status | None") -> tuple[str, str]:
     """Return this computer's name and id."""
     if status is not None:
         return status.name, status.peer
-    from p2ptrain.core.types import peer_text
-    from p2ptrain.daemon.config_file import load_config
+    from p2ptrain.daemon.config import load_config
     from p2ptrain.daemon.home import find_home
-    from p2ptrain.daemon.words import nickname
+    from p2ptrain.daemon.logs import nickname
     from p2ptrain.net.trust.identity import Identity
+    from p2ptrain.protocol.types import peer_text
 
     place = find_home(home)
     peer = Identity.load(place.identity).peer

@@ -1,24 +1,33 @@
-"""Puts a report together: what is known as sentences and pictures, what is not with the way to find out."""
+"""What was run, by what, and who is connected how: whatever a report says besides curves.
 
+Puts a report together: what is known as sentences and pictures, what is not with the way to find out.
+"""
+
+import platform
 import re
+from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime
+from hashlib import sha256
+from importlib.metadata import PackageNotFoundError, version
 from typing import TYPE_CHECKING
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
 from msgspec import Struct
 
-from p2ptrain.cli.report import drawing, figures
-from p2ptrain.cli.report.comparison import compare
-from p2ptrain.cli.report.curves import curves
-from p2ptrain.cli.report.drawing import STYLE
-from p2ptrain.cli.report.figures import Link
-from p2ptrain.cli.report.story import Story, known, newest
-from p2ptrain.control.amounts import human_bytes, human_seconds, lasting, number, percent
-from p2ptrain.control.together import times_as_fast
+from p2ptrain import __version__
+from p2ptrain.cli.report import charts, svg
+from p2ptrain.cli.report.charts import Link, compare, curves
+from p2ptrain.cli.report.data import Peer, Story, known, newest
+from p2ptrain.cli.report.svg import STYLE
+from p2ptrain.control.api import PeerTraffic, Status
+from p2ptrain.control.formatting import human_bytes, human_seconds, lasting, number, percent, times_as_fast
+from p2ptrain.strategies import is_personal
 
 if TYPE_CHECKING:
     from p2ptrain.cli.demo import Result
+    from p2ptrain.daemon.swarms import SwarmFolder
+    from p2ptrain.protocol.manifest import Manifest
 
 Figure = tuple[str, Markup]
 
@@ -100,7 +109,7 @@ def _progress(story: Story, facts: Facts) -> Section:
     )
     if facts.is_personal:
         sentence += " The net is for data like this computer's own, and tested on such; others have others."
-    shown = [(chart.title, drawing.draw(chart)) for chart in curves(story.moments)]
+    shown = [(chart.title, svg.draw(chart)) for chart in curves(story.moments)]
     return Section("How it went", [sentence], shown)
 
 
@@ -136,11 +145,11 @@ def _together(story: Story, facts: Facts) -> Section:
     if came:
         sentences.append(f"Others came {_times(came)} and {f'went {_times(went)}' if went else 'stayed'}.")
     shown = [
-        ("Samples, by member", figures.samples(peers)),
-        ("Who was there", figures.presence(peers, story.seconds)),
+        ("Samples, by member", charts.samples(peers)),
+        ("Who was there", charts.presence(peers, story.seconds)),
     ]
     if facts.links:
-        shown.append(("Connections now", figures.topology(own.name, facts.links)))
+        shown.append(("Connections now", charts.topology(own.name, facts.links)))
     elif facts.links is None:
         sentences.append("p2ptrain does not run, so who is connected in which way is not known.")
     else:
@@ -157,9 +166,67 @@ def _time(story: Story) -> Section:
             "From one taking in of others' weights to the next, this computer trained for {}, exchanged "
             "for {} and waited for {} on average.".format(*each)
         )
-    shown = [("This computer", figures.time_spent(spent))] if spent.all else []
+    shown = [("This computer", charts.time_spent(spent))] if spent.all else []
     return Section("Where the time went", sentences, shown)
 
 
 def _times(count: int) -> str:
     return ("", "once", "twice")[count] if count < 3 else f"{count:,} times"
+
+
+DIVISION = ("parts", "formation", "pool", "skew", "balance", "uneven")
+
+
+def gather(folder: "SwarmFolder", status: Status | None, own: Peer) -> Facts:
+    """Look into a swarm's folder, and at its daemon if there is one. `own`: this computer."""
+    manifest = folder.manifest()
+    names = {peer.peer: peer.name for peer in status.node.peers} if status else {}
+    made = {
+        "parameters": f"{status.node.parameters:,}" if status and status.node.parameters else "",
+        "swarm": folder.swarm.hex(),
+        "manifest, SHA-256": sha256(folder.record().manifest).hexdigest(),
+        "this computer": f"{own.name} ({own.peer})",
+        "programs": f"p2ptrain {__version__}, torch {_version('torch')}, Python {platform.python_version()}, "
+        f"{platform.system()} {platform.machine()}",
+    }
+    return Facts(
+        title=manifest.name,
+        task=manifest.task,
+        strategy=manifest.strategy,
+        card=[(name, text) for name, text in (_settings(manifest) | made).items() if text],
+        links=links(status.traffic, names) if status else None,
+        is_personal=is_personal(manifest),
+    )
+
+
+def links(traffic: Iterable[PeerTraffic], names: Mapping[str, str]) -> list[Link]:
+    """Return who is connected; addresses stay out: people pass reports on."""
+    return [
+        Link(names.get(one.peer) or one.peer[:8], one.path.partition(" ")[0], one.rtt_s)
+        for one in traffic
+        if one.path
+    ]
+
+
+def _settings(manifest: "Manifest") -> dict[str, str]:
+    return {
+        "task": f"{manifest.task}, version {manifest.task_version}",
+        "settings of the task": _written(manifest.task_config),
+        "strategy": manifest.strategy,
+        "settings of the strategy": _written(manifest.strategy_config),
+        "steps of each member": f"{manifest.steps:,}" if manifest.steps else "until nothing improves",
+        "training data": _written({name: value for name in DIVISION if (value := getattr(manifest, name))}),
+        "seed": str(manifest.seed),
+        "weights travel as": manifest.codec,
+    }
+
+
+def _written(settings: Mapping[str, object]) -> str:
+    return ", ".join(f"{name}={value}" for name, value in settings.items())
+
+
+def _version(package: str) -> str:
+    try:
+        return version(package)
+    except PackageNotFoundError:
+        return "missing"

@@ -4,7 +4,7 @@ import shutil
 import sys
 
 from p2ptrain.control.api import Finding
-from p2ptrain.core.errors import P2PTrainError
+from p2ptrain.protocol.errors import P2PTrainError
 
 
 def ok(name: str, seen: str) -> Finding:

@@ -1,4 +1,6 @@
-"""Fetches weights from several sources at once: each chunk is checked before it is kept.
+"""Who gave wrong bytes of which blob. They are not asked for it again, whatever ban of theirs has ended.
+
+Fetches weights from several sources at once: each chunk is checked before it is kept.
 
 What arrived stays in a partial blob, whatever happens to a source or to this process (`blob_part`).
 Which source brings what is decided in `blob_plan`.
@@ -6,17 +8,20 @@ Which source brings what is decided in `blob_plan`.
 
 import asyncio
 import re
-from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections import Counter, OrderedDict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import aiohttp
 
-from p2ptrain.core import limits
-from p2ptrain.core.blobid import DIGEST_BYTES, blob_id, chunk_count
-from p2ptrain.core.errors import (
+from p2ptrain.net.blobs.chunks import Partial, Plan, Work, clear_parts, part_path, reserved
+from p2ptrain.net.blobs.server import SIZE_HEADER
+from p2ptrain.net.reach.client import explain
+from p2ptrain.net.transport import Transport
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import (
     LocalProtocolError,
     Offence,
     P2PTrainError,
@@ -25,12 +30,7 @@ from p2ptrain.core.errors import (
     UnreachableError,
     WeightsError,
 )
-from p2ptrain.core.types import BlobId, PeerId, Seconds, short
-from p2ptrain.net.blobs.part import Partial, clear_parts, part_path, reserved
-from p2ptrain.net.blobs.plan import Plan, Work
-from p2ptrain.net.blobs.server import SIZE_HEADER
-from p2ptrain.net.reach.dialling import explain
-from p2ptrain.net.transport import Transport
+from p2ptrain.protocol.types import DIGEST_BYTES, BlobId, PeerId, Seconds, blob_id, chunk_count, short
 
 SOURCES_AT_ONCE = 4
 """More connections fill no home line better (measured, 2026-11)."""
@@ -338,3 +338,29 @@ def _check_answer(answer: aiohttp.ClientResponse, status: int, length: int, sour
         raise RefusedError(f"{short(source)} {why.get(answer.status, 'does not give these weights')}")
     if answer.content_length != length:
         raise RemoteProtocolError(Offence.WRONG_BYTES, "the blob has another size than was said")
+
+
+LIARS_MAX = 64
+"""Of one blob: several times as many as are asked in one fetch (guess). The first are forgotten first."""
+
+
+class Liars:
+    """Remembers for the blobs that were lied about last, as many as there are reports."""
+
+    def __init__(self) -> None:
+        self._liars: OrderedDict[BlobId, OrderedDict[PeerId, None]] = OrderedDict()
+
+    def add(self, blob: BlobId, peer: PeerId) -> None:
+        """A peer gave something else under that name."""
+        liars = self._liars.setdefault(blob, OrderedDict())
+        self._liars.move_to_end(blob)
+        liars[peer] = None
+        if len(liars) > LIARS_MAX:
+            liars.popitem(last=False)
+        if len(self._liars) > limits.REPORTS_MAX:
+            self._liars.popitem(last=False)
+
+    def without(self, blob: BlobId, sources: Iterable[PeerId]) -> tuple[PeerId, ...]:
+        """Return the sources that have not lied about a blob, in their order."""
+        liars = self._liars.get(blob, ())
+        return tuple(source for source in sources if source not in liars)

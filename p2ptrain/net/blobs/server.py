@@ -14,11 +14,10 @@ from typing import BinaryIO
 
 from aiohttp import web
 
-from p2ptrain.core import limits
-from p2ptrain.core.blobid import blob_id, chunk_digest
-from p2ptrain.core.types import BlobId, PeerId, Ref, Seconds
-from p2ptrain.net.channel.bandwidth import Cap
-from p2ptrain.net.channel.gate import peer_of
+from p2ptrain.net.channel.server import peer_of
+from p2ptrain.net.channel.traffic import Cap
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.types import BlobId, PeerId, Ref, Seconds, blob_id, chunk_digest
 
 WRITE_BYTES = 256 * limits.KIB
 """asyncio copies what is left of a larger write again and again (measured, 2026-11)."""

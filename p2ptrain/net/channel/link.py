@@ -10,16 +10,14 @@ from typing import NamedTuple
 import aiohttp
 from aiohttp import WSCloseCode, WSMsgType, web
 
-from p2ptrain.core import limits
-from p2ptrain.core.errors import Offence, RemoteProtocolError
-from p2ptrain.core.text import clean
-from p2ptrain.core.types import PeerId, Seconds
-from p2ptrain.net.channel.background import Background
-from p2ptrain.net.channel.rates import TokenBucket
-from p2ptrain.net.channel.sockets import cut, extra
+from p2ptrain.net.addresses import Path
+from p2ptrain.net.channel.sockets import Background, cut, extra
 from p2ptrain.net.channel.traffic import TrafficBook
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.net.ways import Path
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import Offence, RemoteProtocolError
+from p2ptrain.protocol.rate_limit import TokenBucket
+from p2ptrain.protocol.types import PeerId, Seconds, clean
 
 FRAMES_PER_S = 200
 """Several times what the largest swarm sends to one neighbour; checking them all takes 1.3 % of a core."""

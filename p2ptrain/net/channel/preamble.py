@@ -12,7 +12,7 @@ import socket
 from enum import IntEnum
 from typing import NamedTuple
 
-from p2ptrain.core.types import PeerId, Seconds
+from p2ptrain.protocol.types import PeerId, Seconds
 
 MAGIC = b"P2cn"
 TOKEN_BYTES = 16

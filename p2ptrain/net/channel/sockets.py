@@ -1,4 +1,7 @@
-"""Every socket of this node: how it came about, and that the end waits for the last one."""
+"""Every socket of this node: how it came about, and that the end waits for the last one.
+
+Work that goes on by itself, and that nobody forgets at the end.
+"""
 
 import asyncio
 import contextlib
@@ -6,12 +9,48 @@ import os
 import socket
 import weakref
 from asyncio.trsock import TransportSocket
-from typing import Any, Protocol
+from collections.abc import Coroutine
+from typing import Any, Protocol, TypeVar
 
-from p2ptrain.core import limits
-from p2ptrain.core.types import Seconds
-from p2ptrain.net.addresses import Address, plain_host
-from p2ptrain.net.ways import Path
+from p2ptrain.net.addresses import Address, Path, plain_host
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.types import Seconds
+
+T = TypeVar("T")
+
+
+class Background:
+    """Tasks that belong to one object and end with it.
+
+    Whoever keeps one looks at its end: of the others asyncio tells the log what they did not catch.
+    """
+
+    def __init__(self) -> None:
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+        """Run a coroutine as a task."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
+
+    async def finish(self, timeout_s: float) -> None:
+        """Wait until all are done, but not for ever."""
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=timeout_s)
+
+    def stop(self) -> None:
+        """Begin to end all of them."""
+        for task in self._tasks:
+            task.cancel()
+
+    async def cancel(self) -> None:
+        """End all of them now."""
+        self.stop()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
 
 POLL_S: Seconds = 0.005
 

@@ -9,13 +9,13 @@ from enum import StrEnum
 import msgspec
 from msgspec import Struct
 
-from p2ptrain.core import limits
-from p2ptrain.core.errors import ConfigError, RefusedError
-from p2ptrain.core.types import PeerId, peer_text
 from p2ptrain.net.members.invite import INVITE_DOMAIN, JOIN_DOMAIN, TERMS, VERSION
 from p2ptrain.net.trust.authority import Issuer
 from p2ptrain.net.trust.certificates import Clock, Member, Membership, Role, wall_clock
 from p2ptrain.net.trust.identity import verify
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import ConfigError, RefusedError
+from p2ptrain.protocol.types import PeerId, peer_text
 
 _REQUEST = struct.Struct(f">{TERMS.size}s32s64s32s64s")
 JOIN_REQUEST_BYTES = _REQUEST.size

@@ -24,12 +24,12 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from msgspec import Struct
 
-from p2ptrain.core import limits
-from p2ptrain.core.errors import InviteError
-from p2ptrain.core.types import PeerId, SwarmId, short
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import Role, swarm_id
 from p2ptrain.net.trust.identity import Identity, verify
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import InviteError
+from p2ptrain.protocol.types import PeerId, SwarmId, short
 
 PREFIX = "p2pt1"
 URL_PREFIX = "p2ptrain://join/#"

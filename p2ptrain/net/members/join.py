@@ -18,16 +18,12 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from p2ptrain.core import limits
-from p2ptrain.core.errors import Offence, P2PTrainError, RefusedError, RemoteProtocolError, UnreachableError
-from p2ptrain.core.types import PeerId, Seconds, SwarmId
 from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, parse_address, plain_host
-from p2ptrain.net.channel.gate import JOIN_PATH, is_member, leaf_of
-from p2ptrain.net.channel.rates import Buckets
+from p2ptrain.net.channel.server import JOIN_PATH, is_member, leaf_of
 from p2ptrain.net.members.admission import JOIN_REQUEST_BYTES, Admission, JoinRefusedError, Refusal
 from p2ptrain.net.members.invite import Door, Invite
+from p2ptrain.net.reach.client import explain, open_session
 from p2ptrain.net.reach.connector import PeerConnector, connect
-from p2ptrain.net.reach.dialling import explain, open_session
 from p2ptrain.net.trust import tls
 from p2ptrain.net.trust.certificates import (
     Clock,
@@ -39,6 +35,16 @@ from p2ptrain.net.trust.certificates import (
     wall_clock,
 )
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import (
+    Offence,
+    P2PTrainError,
+    RefusedError,
+    RemoteProtocolError,
+    UnreachableError,
+)
+from p2ptrain.protocol.rate_limit import Buckets
+from p2ptrain.protocol.types import PeerId, Seconds, SwarmId
 
 REQUEST_S: Seconds = 15.0
 """A request of 232 bytes takes one packet."""

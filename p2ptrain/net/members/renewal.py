@@ -11,13 +11,9 @@ from datetime import datetime
 
 from aiohttp import web
 
-from p2ptrain.core import limits
-from p2ptrain.core.errors import ConfigError, Offence, P2PTrainError, RefusedError, RemoteProtocolError
-from p2ptrain.core.types import PeerId, Seconds, short
-from p2ptrain.net.channel.gate import leaf_of, peer_of
-from p2ptrain.net.channel.rates import Buckets
+from p2ptrain.net.channel.server import leaf_of, peer_of
 from p2ptrain.net.members.admission import Admission, JoinRefusedError, Refusal
-from p2ptrain.net.reach.ask import Asker, ask
+from p2ptrain.net.reach.client import Asker, ask
 from p2ptrain.net.trust.authority import renewal_due
 from p2ptrain.net.trust.certificates import (
     Clock,
@@ -27,6 +23,10 @@ from p2ptrain.net.trust.certificates import (
     read_leaf,
     wall_clock,
 )
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import ConfigError, Offence, P2PTrainError, RefusedError, RemoteProtocolError
+from p2ptrain.protocol.rate_limit import Buckets
+from p2ptrain.protocol.types import PeerId, Seconds, short
 
 RENEW_PATH = "/v1/renew"
 MEMBERSHIP_BYTES_MAX = 16 * 1024

@@ -20,17 +20,16 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from p2ptrain.core import limits
-from p2ptrain.core.errors import RemoteProtocolError, UnreachableError
-from p2ptrain.core.types import PeerId, Seconds
-from p2ptrain.net.addresses import Address, AddressFilter, is_peer_port, parse_address
-from p2ptrain.net.channel.gate import peer_of
-from p2ptrain.net.channel.rates import Buckets, TokenBucket
+from p2ptrain.net.addresses import Address, AddressFilter, Path, is_peer_port, parse_address
+from p2ptrain.net.channel.server import peer_of
 from p2ptrain.net.channel.sockets import cut
-from p2ptrain.net.reach.ask import Asker, ask, read_body
+from p2ptrain.net.reach.client import Asker, ask, read_body
 from p2ptrain.net.trust.certificates import Clock, host_name, wall_clock
 from p2ptrain.net.trust.tls import PeerContext
-from p2ptrain.net.ways import Path
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import RemoteProtocolError, UnreachableError
+from p2ptrain.protocol.rate_limit import Buckets, TokenBucket
+from p2ptrain.protocol.types import PeerId, Seconds
 
 DIAL_BACK_PATH = "/v1/dial-back"
 

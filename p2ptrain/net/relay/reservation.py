@@ -11,12 +11,12 @@ import msgspec
 from aiohttp import WSMsgType
 from msgspec import Struct
 
-from p2ptrain.core.errors import P2PTrainError, RemoteProtocolError
-from p2ptrain.core.types import PeerId, Seconds
-from p2ptrain.net.channel.background import Background
-from p2ptrain.net.channel.rates import TokenBucket
-from p2ptrain.net.relay.calls import CALL_BYTES_MAX, RELAY_PATH, Call, Reply, decode
-from p2ptrain.net.relay.legs import Line
+from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.relay.messages import CALL_BYTES_MAX, RELAY_PATH, Call, Reply, decode
+from p2ptrain.net.relay.tunnel import Line
+from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError
+from p2ptrain.protocol.rate_limit import TokenBucket
+from p2ptrain.protocol.types import PeerId, Seconds
 
 RELAYS_MAX = 2
 """One may stop at any time."""

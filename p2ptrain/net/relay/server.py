@@ -5,6 +5,8 @@ POST /v1/relay/{peer}              a call to who holds one
 GET  /v1/relay/session/{token}     one end of a session as a WebSocket; a splice is the other kind
 
 A session carries the same TLS as any connection, so a relay can drop bytes and count them, and that is all.
+
+A peer that wants to be called here, as the relay sees it.
 """
 
 import asyncio
@@ -14,25 +16,81 @@ from collections.abc import Callable
 from functools import partial
 
 import msgspec
-from aiohttp import web
+from aiohttp import WSMsgType, web
 from msgspec import Struct
 
-from p2ptrain.core import limits
-from p2ptrain.core.errors import RemoteProtocolError
-from p2ptrain.core.types import PeerId, Seconds, peer_from_text
-from p2ptrain.net.channel.background import Background
-from p2ptrain.net.channel.bandwidth import Cap
-from p2ptrain.net.channel.gate import peer_of
+from p2ptrain.net.addresses import WayError
 from p2ptrain.net.channel.preamble import TOKEN_S, Arrival, Arrivals, Kind, Preamble
-from p2ptrain.net.channel.rates import Buckets
-from p2ptrain.net.channel.sockets import cut
-from p2ptrain.net.reach.ask import read_body
-from p2ptrain.net.relay.calls import CALL_BYTES_MAX, RELAY, RELAY_PATH, Ask, Told, decode
-from p2ptrain.net.relay.guest import Guest
-from p2ptrain.net.relay.legs import PIECE_BYTES, SESSION_PATH, pair, pump
-from p2ptrain.net.relay.splice import PIECE_BYTES as SPLICE_BYTES
-from p2ptrain.net.relay.splice import splice
-from p2ptrain.net.ways import WayError
+from p2ptrain.net.channel.server import peer_of
+from p2ptrain.net.channel.sockets import Background, cut
+from p2ptrain.net.channel.traffic import Cap
+from p2ptrain.net.reach.client import read_body
+from p2ptrain.net.relay.messages import (
+    CALL_BYTES_MAX,
+    CALL_S,
+    RELAY,
+    RELAY_PATH,
+    Ask,
+    Call,
+    Reply,
+    Told,
+    decode,
+)
+from p2ptrain.net.relay.tunnel import LEGS_PIECE_BYTES, SESSION_PATH, pair, pump, splice
+from p2ptrain.net.relay.tunnel import SPLICE_PIECE_BYTES as SPLICE_BYTES
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import RemoteProtocolError
+from p2ptrain.protocol.rate_limit import Buckets, TokenBucket
+from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text
+
+REPLIES_PER_S = 16.0
+REPLIES_BURST = 64
+"""More than it can be called: many callers each have `relay.CALLS_PER_S` (guess)."""
+
+
+class Guest:
+    """Passes calls on to a peer, as long as its WebSocket lasts."""
+
+    def __init__(self, websocket: web.WebSocketResponse[bool]) -> None:
+        self.websocket = websocket
+        self._number = 0
+        self._calls: dict[int, asyncio.Future[Reply]] = {}
+        self._rate = TokenBucket(REPLIES_PER_S, REPLIES_BURST)
+
+    async def call(self, caller: PeerId, ask: Ask) -> Reply:
+        """Pass a call on, and wait for what is said to it.
+
+        Raises:
+            OSError: nothing is, within `CALL_S`.
+        """
+        number = self._number = self._number + 1
+        reply = self._calls[number] = asyncio.get_running_loop().create_future()
+        try:
+            async with asyncio.timeout(CALL_S):
+                await self.websocket.send_bytes(msgspec.msgpack.encode(Call(number, caller, ask)))
+                said: Reply = await reply
+                return said
+        finally:
+            del self._calls[number]
+
+    async def run(self) -> None:
+        """Take replies until the end, which a broken rule is too."""
+        loop = asyncio.get_running_loop()
+        try:
+            while (message := await self.websocket.receive()).type is WSMsgType.BINARY:
+                if not self._rate.take(loop.time()):
+                    return
+                reply = decode(message.data, Reply)
+                waiting = self._calls.get(reply.number)
+                if waiting and not waiting.done():
+                    waiting.set_result(reply)
+        except RemoteProtocolError:
+            return
+        finally:
+            for waiting in self._calls.values():
+                if not waiting.done():
+                    waiting.set_exception(ConnectionError("it left"))
+
 
 RESERVATIONS_MAX = 128
 """Half of the connections that a node takes; a swarm with more peers of that kind has more relays (guess)."""
@@ -260,7 +318,7 @@ class Relay:
             theirs.close()
             raise web.HTTPNotFound
         try:
-            websocket = _websocket(PIECE_BYTES, None)
+            websocket = _websocket(LEGS_PIECE_BYTES, None)
             await websocket.prepare(request)
             await pump(websocket, ours)
         finally:

@@ -8,21 +8,21 @@ from functools import partial
 
 from msgspec import Struct
 
-from p2ptrain.core.types import Seconds
 from p2ptrain.net.addresses import Address, is_public
-from p2ptrain.net.channel.background import Background
-from p2ptrain.net.router.gateway import Gateway, find_gateway
-from p2ptrain.net.router.mapping import (
+from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.router.gateway import (
     LEASE_S,
     OFFLINE,
+    Gateway,
     Grant,
     MappingError,
     MappingProtocol,
     NoAnswerError,
+    find_gateway,
 )
-from p2ptrain.net.router.nat_pmp import NatPmp
-from p2ptrain.net.router.pcp import Pcp
+from p2ptrain.net.router.pcp import NatPmp, Pcp
 from p2ptrain.net.router.upnp import Upnp, UpnpPinhole
+from p2ptrain.protocol.types import Seconds
 
 RETRY_FIRST_S: Seconds = 15.0
 RETRY_S: Seconds = 600.0

@@ -13,12 +13,11 @@ from urllib.parse import urljoin
 
 from msgspec import Struct
 
-from p2ptrain.core.types import Seconds
 from p2ptrain.net.addresses import Address, is_public, plain_host
-from p2ptrain.net.router import small_http, ssdp
-from p2ptrain.net.router.gateway import Gateway
-from p2ptrain.net.router.mapping import LEASE_S, OFFLINE, Grant, MappingError, NoAnswerError
-from p2ptrain.net.router.small_xml import Element, read_xml
+from p2ptrain.net.router import upnp_transport
+from p2ptrain.net.router.gateway import LEASE_S, OFFLINE, Gateway, Grant, MappingError, NoAnswerError
+from p2ptrain.net.router.upnp_transport import Element, read_xml
+from p2ptrain.protocol.types import Seconds
 
 ANSWER_S: Seconds = 30.0
 """What the UPnP Device Architecture allows; some routers rewrite their firewall before they answer."""
@@ -73,7 +72,10 @@ class _ControlPoint:
     async def probe(self) -> None:
         """Find the service to use, in the first description that has one."""
         failure: MappingError = NoAnswerError()
-        async with _bounded(3 * ANSWER_S), contextlib.aclosing(ssdp.locations(self._gateway)) as found:
+        async with (
+            _bounded(3 * ANSWER_S),
+            contextlib.aclosing(upnp_transport.locations(self._gateway)) as found,
+        ):
             async for location in found:
                 try:
                     self._service = await self._choose(await self._services(location))
@@ -120,7 +122,7 @@ class _ControlPoint:
     async def _request(
         self, method: str, url: str, headers: dict[str, str] | None = None, data: bytes = b""
     ) -> tuple[int, bytes]:
-        return await small_http.request(self._gateway, method, url, headers or {}, data)
+        return await upnp_transport.request(self._gateway, method, url, headers or {}, data)
 
 
 class Upnp(_ControlPoint):

@@ -9,9 +9,6 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from msgspec import Struct
 
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.manifest import DOMAIN as MANIFEST_DOMAIN
-from p2ptrain.core.types import PeerId, SwarmId, peer_text
 from p2ptrain.net.trust.certificates import (
     ROLE_URI,
     SLOT_URI,
@@ -22,6 +19,9 @@ from p2ptrain.net.trust.certificates import (
     swarm_id,
 )
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.manifest import DOMAIN as MANIFEST_DOMAIN
+from p2ptrain.protocol.types import PeerId, SwarmId, peer_text
 
 ROOT_LIFE = timedelta(days=3650)
 ISSUER_LIFE = timedelta(days=90)

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator
 
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X25519PublicKey
 
-from p2ptrain.core.errors import P2PTrainError
+from p2ptrain.protocol.errors import P2PTrainError
 
 
 class Blinding:

@@ -1,4 +1,6 @@
-"""What makes a peer a member: a chain of three certificates, root, issuer, leaf.
+"""Says which signatures and which memberships are good: what `core.envelope` asks for.
+
+What makes a peer a member: a chain of three certificates, root, issuer, leaf.
 
     root     self-signed, names the swarm; its key may be offline
     issuer   signed by the root, may admit members but not make further issuers
@@ -9,6 +11,7 @@ Everything here reads and checks; `authority` makes.
 
 import hashlib
 import re
+from collections import OrderedDict
 from collections.abc import Callable
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -21,11 +24,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID, NameOID
 from msgspec import Struct
 
-from p2ptrain.core import limits
-from p2ptrain.core.errors import ConfigError, Offence, RemoteProtocolError
-from p2ptrain.core.manifest import DOMAIN as MANIFEST_DOMAIN
-from p2ptrain.core.types import PeerId, SwarmId, peer_from_text, peer_text
 from p2ptrain.net.trust.identity import verify
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import ConfigError, Offence, RemoteProtocolError
+from p2ptrain.protocol.manifest import DOMAIN as MANIFEST_DOMAIN
+from p2ptrain.protocol.types import PeerId, SwarmId, peer_from_text, peer_text
 
 SWARM_DOMAIN = b"p2ptrain-swarm-v1\0"
 HOST_SUFFIX = ".peer.invalid"
@@ -315,3 +318,48 @@ def _ed25519(certificate: x509.Certificate) -> bytes:
 
 def _foreign(detail: str) -> RemoteProtocolError:
     return RemoteProtocolError(Offence.FOREIGN, detail)
+
+
+class SwarmVerifier:
+    """Trusts one root.
+
+    Args:
+        root: its certificate, DER.
+        refused: says whether the owner or the swarm turned a peer away.
+        clock: certificates expire by it.
+        distrusted: says whether certificates that a member issued are worth nothing.
+    """
+
+    def __init__(
+        self,
+        root: bytes,
+        refused: Callable[[PeerId], bool],
+        clock: Clock = wall_clock,
+        distrusted: Callable[[PeerId], bool] = lambda _: False,
+    ) -> None:
+        self._root = root
+        self._refused = refused
+        self._clock = clock
+        self._distrusted = distrusted
+        self._vouched: OrderedDict[bytes, Member] = OrderedDict()
+
+    def verify(self, peer: PeerId, signature: bytes, data: bytes) -> bool:
+        """Say whether the peer signed the data."""
+        return verify(peer, signature, data)
+
+    def vouch(self, peer: PeerId, certificate: bytes) -> bool:
+        """Say whether the certificate makes the peer a member of this swarm now."""
+        if self._refused(peer):
+            return False
+        now = self._clock()
+        known = self._vouched.get(certificate)
+        if known is None or now >= known.expires:
+            try:
+                known = check_member(self._root, certificate, now)
+            except RemoteProtocolError:
+                return False
+            self._vouched[certificate] = known
+            if len(self._vouched) > limits.PEERS_MAX:
+                self._vouched.popitem(last=False)
+        self._vouched.move_to_end(certificate)
+        return known.peer == peer and not (known.issuer and self._distrusted(known.issuer))

@@ -14,10 +14,10 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, cast
 
-from p2ptrain.core.errors import P2PTrainError, RemoteProtocolError
-from p2ptrain.core.types import PeerId
 from p2ptrain.net.trust.certificates import Membership, host_name, read_leaf
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError
+from p2ptrain.protocol.types import PeerId
 
 
 class OtherPeerError(ssl.SSLCertVerificationError):

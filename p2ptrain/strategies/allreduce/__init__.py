@@ -8,8 +8,8 @@ missed. Who is silent in a ring is left out of the next, which is formed at once
 
 Nobody is believed: each measures the mean on its own held-out examples, and refuses one that makes things
 worse. Then all show what they gave, the coordinator looks at each, others at some, and liars are accused and
-left out. Coordinators are found by a law (core/lease.py), and one that is silent, distrusted or brings no
-good means is replaced. Within one computer the same is done by torch.distributed: learn/training/parallel.py.
+left out. Coordinators are found by a law (strategy/leader_election.py), and one that is silent, distrusted or brings no
+good means is replaced. Within one computer the same is done by torch.distributed: trainer/training/data_parallel.py.
 
 Source: Patarasuk and Yuan 2009.
 """
@@ -19,21 +19,8 @@ from enum import StrEnum
 
 from msgspec.structs import replace
 
-from p2ptrain.core import keep
-from p2ptrain.core.arrivals import Arrivals
-from p2ptrain.core.effects import (
-    Adopt,
-    Combine,
-    Effect,
-    Evaluate,
-    Note,
-    Publish,
-    Reduce,
-    Send,
-    SetTimer,
-)
-from p2ptrain.core.ending import Ending, claim_limit
-from p2ptrain.core.inputs import (
+from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Note, Publish, Reduce, Send, SetTimer
+from p2ptrain.protocol.inputs import (
     Evaluated,
     Fetched,
     FetchFailed,
@@ -45,15 +32,18 @@ from p2ptrain.core.inputs import (
     Trained,
     TrainerReady,
 )
-from p2ptrain.core.messages import Message, Offer
-from p2ptrain.core.newcomer import AHEAD_ROUNDS, Newcomer
-from p2ptrain.core.outer import Outer, OuterStep
-from p2ptrain.core.progress import Progress
-from p2ptrain.core.strategy import Context, Event, Told
-from p2ptrain.core.types import OWN, PeerId, Ref, Seconds, Slot, short
+from p2ptrain.protocol.messages import Message, Offer
+from p2ptrain.protocol.types import OWN, PeerId, Ref, Seconds, Slot, short
 from p2ptrain.strategies.allreduce.config import USUAL_STEPS, Config
-from p2ptrain.strategies.allreduce.leader import Leader
-from p2ptrain.strategies.allreduce.words import AVOIDS_MAX, COUNT_BITS, Call, Outcome, Ready, Ring, Shown
+from p2ptrain.strategies.allreduce.coordinator import Leader
+from p2ptrain.strategies.allreduce.messages import AVOIDS_MAX, COUNT_BITS, Call, Outcome, Ready, Ring, Shown
+from p2ptrain.strategy import progress
+from p2ptrain.strategy.catch_up import AHEAD_ROUNDS, CatchUp
+from p2ptrain.strategy.contract import Context, Event, Told
+from p2ptrain.strategy.deadlines import AdaptiveDeadline
+from p2ptrain.strategy.finalisation import Finalisation, claim_limit
+from p2ptrain.strategy.outer_step import Outer, OuterStep
+from p2ptrain.strategy.progress import Progress
 
 F32_BYTES = 4
 BASE = Slot(Ref("base"))
@@ -108,12 +98,12 @@ class Strategy:
         self._config = config
         self._phase = Phase.TRAIN
         self._own = Progress()
-        self._ending = Ending(config.settle_s, config.tolerance)
-        self._newcomer = Newcomer()
+        self._ending = Finalisation(config.settle_s, config.tolerance)
+        self._newcomer = CatchUp()
         self._outer = OuterStep(Outer(config.outer), None, config.momentum)
         self._leader = Leader(config.ring_max, config.quorum, config.wait_s, config.examples)
         self._lease = self._leader.lease
-        self._silences = Arrivals(min(SILENCE_LEAST_S, config.silence_s), config.silence_s)
+        self._silences = AdaptiveDeadline(min(SILENCE_LEAST_S, config.silence_s), config.silence_s)
         self._ready = Ready(0, 0, 0)
         self._ring: Ring | None = None
         self._mean_turn = 0
@@ -164,7 +154,7 @@ class Strategy:
                 if not math.isfinite(self._lowest):
                     self._lowest = event.losses[0]
                 return self._own.on_measured(ctx, event, ctx.manifest.seed)
-            case Published(tag=keep.TAG) | LearnFailed(tag=keep.TAG):
+            case Published(tag=progress.TAG) | LearnFailed(tag=progress.TAG):
                 return self._own.on_kept(event)
             case _:
                 return self._take_part(ctx, event)

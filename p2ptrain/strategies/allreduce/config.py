@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from p2ptrain.strategies.allreduce.words import RING_MAX
+from p2ptrain.strategies.allreduce.messages import RING_MAX
 
 USUAL_STEPS = 16
 

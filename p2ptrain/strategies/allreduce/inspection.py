@@ -8,14 +8,14 @@ import math
 from collections.abc import Sequence
 from statistics import median
 
-from p2ptrain.core.effects import Accuse, Effect, Evaluate
-from p2ptrain.core.errors import Offence
-from p2ptrain.core.inputs import Evaluated, Fetched, FetchFailed, LearnFailed
-from p2ptrain.core.intake import Intake
-from p2ptrain.core.messages import Offer
-from p2ptrain.core.strategy import Context, Event
-from p2ptrain.core.types import OWN, BlobId, PeerId
-from p2ptrain.strategies.allreduce.words import RING_MAX, Shown
+from p2ptrain.protocol.effects import Accuse, Effect, Evaluate
+from p2ptrain.protocol.errors import Offence
+from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, LearnFailed
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.types import OWN, BlobId, PeerId
+from p2ptrain.strategies.allreduce.messages import RING_MAX, Shown
+from p2ptrain.strategy.contract import Context, Event
+from p2ptrain.strategy.download_queue import DownloadQueue
 
 FACTOR = 2.0
 
@@ -30,7 +30,7 @@ class Inspection:
 
     def __init__(self, examples: int) -> None:
         self._examples = examples
-        self._intake: Intake[None] = Intake()
+        self._intake: DownloadQueue[None] = DownloadQueue()
         self._measuring: dict[str, PeerId] = {}
         self._losses: dict[PeerId, float] = {}
         self._own, self._noise = math.inf, 0.0

@@ -30,10 +30,8 @@ import math
 import msgspec
 from msgspec import Struct
 
-from p2ptrain.core import strategy
-from p2ptrain.core.blocks import ranges_of
-from p2ptrain.core.effects import Effect, Finish, Send, SetTimer
-from p2ptrain.core.inputs import (
+from p2ptrain.protocol.effects import Effect, Finish, Send, SetTimer
+from p2ptrain.protocol.inputs import (
     Evaluated,
     Fetched,
     FetchFailed,
@@ -44,22 +42,22 @@ from p2ptrain.core.inputs import (
     TimerFired,
     TrainerReady,
 )
-from p2ptrain.core.intake import Intake
-from p2ptrain.core.keep import Keep
-from p2ptrain.core.lease import Lease
-from p2ptrain.core.messages import Message, Offer
-from p2ptrain.core.mixing import Mixing
-from p2ptrain.core.outer import OuterStep
-from p2ptrain.core.strategy import Context, Event, Told
-from p2ptrain.core.types import BlobId, PeerId, short
-from p2ptrain.core.ways import untrained
+from p2ptrain.protocol.messages import Message, Offer
+from p2ptrain.protocol.types import BlobId, PeerId, short
 from p2ptrain.strategies.federated.client import Client
 from p2ptrain.strategies.federated.config import USUAL_STEPS, Config
 from p2ptrain.strategies.federated.coordinator import Coordinator
-from p2ptrain.strategies.federated.jobs import PHASES, Job, Lead, Phase
-from p2ptrain.strategies.federated.rounds import Known, Newest, Task, Update
+from p2ptrain.strategies.federated.messages import PHASES, Job, Known, Lead, Newest, Phase, Task, Update
 from p2ptrain.strategies.federated.vertical import Holder
-from p2ptrain.strategies.federated.vertical.words import Columns
+from p2ptrain.strategies.federated.vertical.messages import Columns
+from p2ptrain.strategy import contract
+from p2ptrain.strategy.contract import Context, Event, Told
+from p2ptrain.strategy.download_queue import DownloadQueue
+from p2ptrain.strategy.layer_blocks import ranges_of
+from p2ptrain.strategy.leader_election import LeaderElection
+from p2ptrain.strategy.outer_step import OuterStep, untrained
+from p2ptrain.strategy.progress import BestCheckpoint
+from p2ptrain.strategy.robust_mixing import Mixing
 
 __all__ = ["MESSAGES", "PHASES", "Config", "Phase", "Strategy"]
 
@@ -75,7 +73,7 @@ RESULT_TRIES = 3
 MESSAGES: tuple[type[Message], ...] = (Task, Update, Known, Columns)
 
 
-def build(config: Config) -> strategy.Strategy:
+def build(config: Config) -> contract.Strategy:
     """Make a member, in the mode that the settings choose."""
     if config.mode == "vertical":
         return Holder(
@@ -107,9 +105,9 @@ class Strategy:
 
     def __init__(self, config: Config) -> None:
         self._config = config
-        self._intake: Intake[object] = Intake()
+        self._intake: DownloadQueue[object] = DownloadQueue()
         self._newest = Newest()
-        self._lease = Lease()
+        self._lease = LeaderElection()
         self._client = client = Client(config, self._intake)
         self._outer = OuterStep(config.outer, config.outer_rate, config.momentum)
         self._office = Coordinator(
@@ -125,7 +123,7 @@ class Strategy:
         own.take(ready)
         if ready.memory:
             memory = msgspec.msgpack.decode(ready.memory, type=Memory)
-            own.lr_scale, own.keep = memory.lr_scale, Keep(ctx.best_kept(memory.keep))
+            own.lr_scale, own.keep = memory.lr_scale, BestCheckpoint(ctx.best_kept(memory.keep))
             self._lease.term, self._office.gather.mixing = memory.term, memory.mixing
             if memory.weights is not None and ctx.holds(memory.weights.blob):
                 self._newest.set(memory.round, memory.weights)

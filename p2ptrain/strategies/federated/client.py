@@ -8,8 +8,8 @@ import math
 
 from msgspec.structs import replace
 
-from p2ptrain.core import limits, ways
-from p2ptrain.core.effects import (
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.effects import (
     Accuse,
     Adopt,
     Combine,
@@ -21,18 +21,19 @@ from p2ptrain.core.effects import (
     OptimizerState,
     SetTimer,
 )
-from p2ptrain.core.errors import Offence
-from p2ptrain.core.feedback import Feedback
-from p2ptrain.core.inputs import Evaluated, LearnFailed, Published, TimerFired, Trained
-from p2ptrain.core.intake import Intake
-from p2ptrain.core.messages import Offer
-from p2ptrain.core.pacing import STEPS_MAX
-from p2ptrain.core.progress import Progress
-from p2ptrain.core.strategy import Context, Event
-from p2ptrain.core.types import OWN, BlobId, Ranges, Ref, Seconds, Slot, short
+from p2ptrain.protocol.errors import Offence
+from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, TimerFired, Trained
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Seconds, Slot, short
+from p2ptrain.strategies.federated.aggregator import MIX
 from p2ptrain.strategies.federated.config import Config
-from p2ptrain.strategies.federated.gather import MIX
-from p2ptrain.strategies.federated.jobs import PHASES, Algorithm, Job, Phase, Way
+from p2ptrain.strategies.federated.messages import PHASES, Algorithm, Job, Phase, Way
+from p2ptrain.strategy import outer_step
+from p2ptrain.strategy.contract import Context, Event
+from p2ptrain.strategy.download_queue import DownloadQueue
+from p2ptrain.strategy.outer_step import Feedback
+from p2ptrain.strategy.pacing import STEPS_MAX
+from p2ptrain.strategy.progress import Progress
 
 WAY = Slot(Ref("way"))
 CONTROL = Slot(Ref("control"))
@@ -63,7 +64,7 @@ class Client:
         way: of the last job.
     """
 
-    def __init__(self, config: Config, intake: Intake[object]) -> None:
+    def __init__(self, config: Config, intake: DownloadQueue[object]) -> None:
         self._config, self._intake = config, intake
         self.round_steps = config.round_steps
         self._feedback = Feedback("way-residual")
@@ -286,7 +287,7 @@ class Client:
             return []
         self._turn("steps taken")
         self._train_loss = event.loss if abs(event.loss) <= limits.ABSOLUTE_NUMBER_MAX else 0.0
-        way = ways.between(self._tag("way"), WAY, self._start, OWN, self.statistics, self.body)
+        way = outer_step.between(self._tag("way"), WAY, self._start, OWN, self.statistics, self.body)
         return [*way, Evaluate(self._tag("local"), (OWN,), examples_max=self._config.examples)]
 
     def _on_stopped(self, ctx: Context) -> list[Effect]:

@@ -4,8 +4,8 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from p2ptrain.core.outer import Outer
-from p2ptrain.strategies.federated.jobs import Algorithm
+from p2ptrain.strategies.federated.messages import Algorithm
+from p2ptrain.strategy.outer_step import Outer
 
 Share = Annotated[float, Meta(gt=0.0, le=1.0)]
 Positive = Annotated[float, Meta(gt=0.0)]

@@ -9,23 +9,20 @@ from statistics import fmean
 
 from msgspec.structs import replace
 
-from p2ptrain.core.effects import Combine, Effect, Evaluate, Note, Publish, Send, SetTimer
-from p2ptrain.core.feedback import Feedback
-from p2ptrain.core.inputs import Evaluated, LearnFailed, Published
-from p2ptrain.core.intake import Intake, Wanted
-from p2ptrain.core.lease import within_reach
-from p2ptrain.core.messages import Offer
-from p2ptrain.core.outer import OuterStep
-from p2ptrain.core.progress import Progress
-from p2ptrain.core.strategy import Context, fetch_s
-from p2ptrain.core.types import OWN, BlobId, PeerId, Ranges, Seconds
+from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Note, Publish, Send, SetTimer
+from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Seconds
+from p2ptrain.strategies.federated.aggregator import MEAN, SPEEDS, Gather, Part
 from p2ptrain.strategies.federated.config import USUAL_STEPS, Config
-from p2ptrain.strategies.federated.gather import MEAN, SPEEDS, Gather, Part
-from p2ptrain.strategies.federated.jobs import Lead
-from p2ptrain.strategies.federated.peers import Peers
-from p2ptrain.strategies.federated.roll import Roll
-from p2ptrain.strategies.federated.rounds import Known, Newest, Task, Update
-from p2ptrain.strategies.federated.sides import Sides
+from p2ptrain.strategies.federated.messages import Known, Lead, Newest, Task, Update
+from p2ptrain.strategies.federated.participants import Peers, Roll
+from p2ptrain.strategies.federated.partitions import Sides
+from p2ptrain.strategy.contract import Context, fetch_s
+from p2ptrain.strategy.download_queue import DownloadQueue, Wanted
+from p2ptrain.strategy.leader_election import within_reach
+from p2ptrain.strategy.outer_step import Feedback, OuterStep
+from p2ptrain.strategy.progress import Progress
 
 RECORD_EXAMPLES = 1000
 """Held-out examples on which the result of a round is recorded (guess)."""
@@ -73,7 +70,7 @@ class Coordinator:
         self,
         config: Config,
         outer: OuterStep,
-        intake: Intake[object],
+        intake: DownloadQueue[object],
         newest: Newest,
         own: Progress,
         bearable: Callable[[float, float], float],

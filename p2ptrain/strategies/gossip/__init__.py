@@ -19,18 +19,11 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from p2ptrain.core import inputs, keep, law
-from p2ptrain.core.effects import Effect, Finish, Note, Send, SetTimer
-from p2ptrain.core.ending import settle_s
-from p2ptrain.core.keep import Keep
-from p2ptrain.core.messages import Message, Offer
-from p2ptrain.core.newcomer import AHEAD_ROUNDS, Newcomer
-from p2ptrain.core.pairing import Circle, Draws, Turns
-from p2ptrain.core.progress import Progress
-from p2ptrain.core.strategy import Context, Event, Told
-from p2ptrain.core.types import PeerId, peer_text, short
-from p2ptrain.strategies.gossip.age import Age
-from p2ptrain.strategies.gossip.averaging import Averaging
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol.effects import Effect, Finish, Note, Send, SetTimer
+from p2ptrain.protocol.messages import Message, Offer
+from p2ptrain.protocol.types import PeerId, peer_text, short
+from p2ptrain.strategies.gossip.averaging import Age, Averaging, SlowWeights
 from p2ptrain.strategies.gossip.config import Config
 from p2ptrain.strategies.gossip.exchange import (
     Answer,
@@ -41,10 +34,15 @@ from p2ptrain.strategies.gossip.exchange import (
     Swap,
     say_swap,
 )
-from p2ptrain.strategies.gossip.gifts import Gifts, Give, Took, say_give
-from p2ptrain.strategies.gossip.noloco import SlowWeights
-from p2ptrain.strategies.gossip.state import PHASES, Memory, Phase
-from p2ptrain.strategies.gossip.timing import Timing
+from p2ptrain.strategies.gossip.push_sum import Gifts, Give, Took, say_give
+from p2ptrain.strategies.gossip.state import PHASES, Memory, Phase, Timing
+from p2ptrain.strategy import progress
+from p2ptrain.strategy.catch_up import AHEAD_ROUNDS, CatchUp
+from p2ptrain.strategy.contract import Context, Event, Told
+from p2ptrain.strategy.finalisation import settle_s
+from p2ptrain.strategy.pairing import Circle, Draws, Turns
+from p2ptrain.strategy.progress import BestCheckpoint, Progress
+from p2ptrain.swarm import report_gossip
 
 FAILURES_MAX = 3
 """After so many failures others are asked, after twice as many the next round is waited for (guess)."""
@@ -63,7 +61,7 @@ class Strategy:
         self._gives = config.mode == "push_sum"
         self._exchange = Exchange(config.ask_again_s, config.timeout_s, say_give if self._gives else say_swap)
         self._gifts = Gifts(config.ask_again_s, config.timeout_s)
-        self._newcomer = Newcomer()
+        self._newcomer = CatchUp()
         self._timing: Timing | None = None
         self._has_averaged = False
         age = Age(AHEAD_ROUNDS * config.round_steps, config.alike_from)
@@ -84,7 +82,7 @@ class Strategy:
             self._turns = Circle()
         if ready.memory:
             memory = msgspec.msgpack.decode(ready.memory, type=Memory)
-            averaging.mixing, self._own.keep = memory.mixing, Keep(ctx.best_kept(memory.keep))
+            averaging.mixing, self._own.keep = memory.mixing, BestCheckpoint(ctx.best_kept(memory.keep))
             self._gifts.mass.now, averaging.age.more = memory.mass, memory.older
             self._own.lr_scale, self._has_averaged = memory.lr_scale, memory.has_averaged
         begun = averaging.start(manifest.seed, ready.numbers, self._turn_at(manifest.steps))
@@ -130,7 +128,7 @@ class Strategy:
 
     def _on_written(self, ctx: Context, event: inputs.Published | inputs.LearnFailed) -> list[Effect]:
         """Weights were written, or something failed."""
-        if event.tag != keep.TAG:
+        if event.tag != progress.TAG:
             return self._heed(ctx, event)
         told = self._own.tell() if self._own.keep.on_written(event) else []
         return [*told, *self._finish()]
@@ -390,7 +388,7 @@ class Strategy:
         self._phase = PHASES[self._phase, "others done, or waited long enough"]
         self._timing = self._timing and Timing()  # partners that have ended rest no more
         partners = len(ctx.partners())
-        due = self._config.consensus * law.turns(partners + 1) if partners else 0
+        due = self._config.consensus * report_gossip.turns(partners + 1) if partners else 0
         if partners == 1 and ctx.manifest.fine_tunes:  # a pair agrees in one exchange, and these are in f32
             due = min(due, 2)
         self._turns.begin(self._turn_at(self._own.step), due)

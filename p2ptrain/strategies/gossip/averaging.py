@@ -2,20 +2,165 @@
 
 Three steps, with time in between: write what the partner is to see, measure what the own weights would
 become, move. The move adds a difference to the weights of now, so what was trained on meanwhile stays.
+
+Outer momentum in pairs (NoLoCo): a second optimiser whose steps are the exchanges.
+
+phi are the slow weights, w the fast ones that some steps led away from them, means are over the pair:
+
+    m   <- a m + b mean(w - phi) + g (mean(phi) - phi)
+    phi <- phi + m;  w <- phi, and the steps since the snapshot
+
+With (a, b, g) = (0, 1, 1) that is the mean of w. One vector a peer is enough for any of them: with
+v = phi + b/g (w - phi), it is m <- a m + g (mean(v) - phi), and v = w if b = g. The last m is kept as the phi
+before it: so all are weights, and the trainer keeps a variance among them from becoming negative.
+Source: arXiv 2506.10911. DiLoCo's outer step needs one point that all start from: that is `outer=nesterov`
+in `federated` and `allreduce`.
+
+Which piece of the weights an exchange moves, where it does not move all of them.
+
+Bytes of an exchange, and the peak on the line, fall to one part of `count`. In each `count` turns every piece
+comes once, shuffled anew: in a fixed order a piece would meet the same few partners for ever, since who meets
+whom has a period too. Source: Streaming DiLoCo (arXiv 2501.18512); the order is a guess.
+
+How much two weights count beside each other: alike, unless one has far fewer steps behind it.
+
+Who comes late, or from a fresh start, would drag the others half of the way back. Weighing by what was
+trained on is Decoupled DiLoCo's (2604.21428); that it begins only where ages differ much is a guess, so that
+equal peers meet in the exact middle.
 """
 
 import math
 from collections import deque
+from random import Random
 
-from p2ptrain.core.effects import Combine, Effect, Evaluate, Publish
-from p2ptrain.core.inputs import Evaluated
-from p2ptrain.core.mixing import Mixing, is_harmless
-from p2ptrain.core.outer import Terms
-from p2ptrain.core.types import OWN, Ranges, Ref, Slot, peer_text
-from p2ptrain.strategies.gossip.age import Age
+from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Publish
+from p2ptrain.protocol.inputs import Evaluated
+from p2ptrain.protocol.types import OWN, Ranges, Ref, Slot, peer_text
 from p2ptrain.strategies.gossip.exchange import Meeting
-from p2ptrain.strategies.gossip.fragments import fragment_of
-from p2ptrain.strategies.gossip.noloco import SHOWN, SlowWeights
+from p2ptrain.strategy.outer_step import Terms, heavy_ball
+from p2ptrain.strategy.robust_mixing import Mixing, is_harmless
+
+RATIO_MAX = 9.0
+"""Nobody moves by less than a tenth of the way, or by more than nine (guess)."""
+
+AGE_MAX = 2**53
+"""What a message can say."""
+
+
+class Age:
+    """Of the own weights, in optimiser steps: a step takes the same number of examples on every peer.
+
+    Args:
+        slack: ages that differ by no more are alike.
+        alike_from: and so are those from this share of the other's on; 0: all are.
+
+    more: how much older they are than the own steps make them.
+    """
+
+    __slots__ = ("_alike_from", "_slack", "more")
+
+    def __init__(self, slack: int, alike_from: float) -> None:
+        self._slack, self._alike_from = slack, alike_from
+        self.more = 0.0
+
+    def at(self, step: int) -> int:
+        """Return the age after so many own steps."""
+        return min(max(0, round(step + self.more)), AGE_MAX)
+
+    def ratio(self, own: int, theirs: int) -> float:
+        """Say how often theirs counts, the own counting once. Both sides come to the same."""
+        young, old = sorted((own, theirs))
+        if old - young <= self._slack or young >= self._alike_from * old:
+            return 1.0
+        return min(max(theirs / max(own, 1), 1 / RATIO_MAX), RATIO_MAX)
+
+    def mix(self, own: int, theirs: int, share: float) -> None:
+        """Weights of that age were mixed in, with that share: of a mixture, the mean. It is a claim."""
+        self.more += share * (self._believed(own, theirs) - own)
+
+    def take_over(self, step: int, theirs: int) -> None:
+        """Others' weights were adopted after so many own steps."""
+        self.more = float(self._believed(step, theirs) - step)
+
+    def _believed(self, own: int, theirs: int) -> float:
+        return min(theirs, RATIO_MAX * max(own, self._slack))
+
+
+def fragment_of(seed: int, turn: int, count: int, numbers: int) -> Ranges:
+    """Return the numbers that move in a turn, the same for all who know seed and turn.
+
+    Args:
+        seed: of the swarm.
+        turn: of who asked.
+        count: of pieces, all equal but for one number.
+        numbers: in the vector of weights; 0: not known, all move.
+    """
+    count = min(count, numbers)
+    if count <= 1:
+        return ()
+    block, place = divmod(turn, count)
+    order = list(range(count))
+    Random(f"fragments {seed} {block}").shuffle(order)
+    piece = order[place]
+    return ((numbers * piece // count, numbers * (piece + 1) // count),)
+
+
+SLOW = Slot(Ref("slow"))
+BEFORE = Slot(Ref("slow-before"))
+SHOWN = Slot(Ref("shown"))
+
+MOMENTUM_MAX = 0.9
+"""From here on it diverges in pairs (measured, 2026-11)."""
+
+
+class SlowWeights:
+    """The slow weights and those before, in slots of the trainer.
+
+    Args:
+        momentum, step, pull: a, b and g, which is above 0.
+    """
+
+    __slots__ = ("_momentum", "_pull", "_step")
+
+    def __init__(self, momentum: float, step: float, pull: float) -> None:
+        self._momentum, self._step, self._pull = momentum, step, pull
+
+    @property
+    def are_plain(self) -> bool:
+        """Whether it all comes to the mean, which needs no slow weights."""
+        return (self._momentum, self._step, self._pull) == (0.0, 1.0, 1.0)
+
+    @property
+    def show_own(self) -> bool:
+        """Whether partners need the fast weights as they are."""
+        return self._step == self._pull
+
+    def begin(self) -> list[Effect]:
+        """Start, or start again, from the own weights, without momentum."""
+        if self.are_plain:
+            return []
+        return [Combine("slow", slot, ((1.0, OWN),)) for slot in (SLOW, BEFORE)]
+
+    def show(self, mine: Ref) -> Combine:
+        """Put what partners need, v, into `SHOWN`."""
+        far = self._step / self._pull
+        return Combine("slow", SHOWN, ((far, mine), (1 - far, SLOW)))
+
+    def target(self, mean: Terms) -> Terms:
+        """Return the next slow weights. `mean`: that of both v."""
+        return heavy_ball(mean, SLOW, BEFORE, self._pull, self._momentum)
+
+    def move(self, share: float, mine: Ref, reached: Ref, ranges: Ranges, *, plainly: bool) -> list[Effect]:
+        """The fast weights went that share of the way from `mine` to `reached`: the slow ones go there too.
+
+        plainly: it was no outer step, so the momentum stays.
+        """
+        if self.are_plain:
+            return []
+        there: Terms = ((1 - share, mine), (share, reached))
+        before: Terms = ((1.0, BEFORE), *there, (-1.0, SLOW)) if plainly else ((1.0, SLOW),)
+        return [Combine("slow", BEFORE, before, ranges=ranges), Combine("slow", SLOW, there, ranges=ranges)]
+
 
 RECENT = 3
 """So many mixtures show what loss is usual (guess)."""

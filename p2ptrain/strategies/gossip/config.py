@@ -4,8 +4,8 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from p2ptrain.core.strategy import Context
-from p2ptrain.strategies.gossip.noloco import MOMENTUM_MAX
+from p2ptrain.strategies.gossip.averaging import MOMENTUM_MAX
+from p2ptrain.strategy.contract import Context
 
 USUAL_STEPS = 50
 

@@ -13,11 +13,11 @@ from typing import Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from p2ptrain.core.effects import Effect, Send, SetTimer
-from p2ptrain.core.inputs import FetchFailed, LearnFailed, PeerDown, Published, TimerFired
-from p2ptrain.core.messages import BlobBytes, BlobName, Message, Natural, Offer
-from p2ptrain.core.strategy import Context, Event, fetch_s
-from p2ptrain.core.types import BlobId, PeerId, Seconds
+from p2ptrain.protocol.effects import Effect, Send, SetTimer
+from p2ptrain.protocol.inputs import FetchFailed, LearnFailed, PeerDown, Published, TimerFired
+from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Offer
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds
+from p2ptrain.strategy.contract import Context, Event, fetch_s
 
 FETCH_TRIES = 3
 

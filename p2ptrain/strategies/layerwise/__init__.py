@@ -8,7 +8,7 @@ lowers a loss of its own through a head of its own, so that nothing behind it ha
 what makes rounds shorter than training whole. In mode `global` it lowers the loss of the whole net, the
 other layers standing still, and a search along the line finds how far to go.
 
-Who coordinates is decided by a law of terms (core/lease.py); a new coordinator asks everybody for the newest
+Who coordinates is decided by a law of terms (strategy/leader_election.py); a new coordinator asks everybody for the newest
 weights and goes on from them, with the layers that are trained already. A peer that is alone trains whole.
 Sources: parallel layers, Zykina and Sharun 2025; losses of their own, Belilovsky 2020 and Nokland 2019.
 """
@@ -19,11 +19,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.core import keep
-from p2ptrain.core.arrivals import Arrivals
-from p2ptrain.core.effects import Effect, Send, SetTimer
-from p2ptrain.core.ending import Ending
-from p2ptrain.core.inputs import (
+from p2ptrain.protocol.effects import Effect, Send, SetTimer
+from p2ptrain.protocol.inputs import (
     Evaluated,
     Layer,
     LearnFailed,
@@ -33,17 +30,20 @@ from p2ptrain.core.inputs import (
     Trained,
     TrainerReady,
 )
-from p2ptrain.core.lease import Lease, within_reach
-from p2ptrain.core.messages import Message, Offer
-from p2ptrain.core.progress import Progress
-from p2ptrain.core.strategy import Context, Event, Told
-from p2ptrain.core.types import PeerId, Seconds
+from p2ptrain.protocol.messages import Message, Offer
+from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.layerwise.config import Config, Mode
-from p2ptrain.strategies.layerwise.coordinating import Coordinator, Plan, is_block
+from p2ptrain.strategies.layerwise.coordinator import Coordinator, Plan, is_block
+from p2ptrain.strategies.layerwise.failover import Newest
 from p2ptrain.strategies.layerwise.messages import Assign, Here, Lead, Result, delivery_of
-from p2ptrain.strategies.layerwise.roster import STEPS_MAX
-from p2ptrain.strategies.layerwise.succession import Newest
+from p2ptrain.strategies.layerwise.rounds import STEPS_MAX
 from p2ptrain.strategies.layerwise.worker import PHASES, Phase, Work, Worker, left_of
+from p2ptrain.strategy import progress
+from p2ptrain.strategy.contract import Context, Event, Told
+from p2ptrain.strategy.deadlines import AdaptiveDeadline
+from p2ptrain.strategy.finalisation import Finalisation
+from p2ptrain.strategy.leader_election import LeaderElection, within_reach
+from p2ptrain.strategy.progress import Progress
 
 ALONE_STEPS = 50
 TURNS = 4
@@ -77,10 +77,10 @@ class Strategy:
     def __init__(self, config: Config) -> None:
         self._config = config
         self._own = Progress()
-        self._ending = Ending(config.settle_s, config.tolerance)
-        self._lease = Lease()
+        self._ending = Finalisation(config.settle_s, config.tolerance)
+        self._lease = LeaderElection()
         self._latest = (0, 0)
-        self._waits = Arrivals(config.ask_again_s, config.deadline_s)
+        self._waits = AdaptiveDeadline(config.ask_again_s, config.deadline_s)
         self._waiting_since = self._ask_at = self._hold_until = self._company = 0.0
         self._asked = 0
         self._steps_max = config.round_steps or STEPS_MAX
@@ -101,7 +101,7 @@ class Strategy:
         if ready.memory:
             memory = msgspec.msgpack.decode(ready.memory, type=Memory)
             self._own.lr_scale, self._lease.term = memory.lr_scale, memory.term
-            self._own.keep = keep.Keep(ctx.best_kept(memory.keep))
+            self._own.keep = progress.BestCheckpoint(ctx.best_kept(memory.keep))
             newest = memory.newest
             worker.newest = newest if newest and ctx.holds(newest.offer.blob) else None
             worker.number = newest.number if newest else 0
@@ -146,7 +146,7 @@ class Strategy:
         match event:
             case Evaluated(tag="own"):
                 effects = self._own.on_measured(ctx, event, ctx.manifest.seed)
-            case Published(tag=keep.TAG) | LearnFailed(tag=keep.TAG):
+            case Published(tag=progress.TAG) | LearnFailed(tag=progress.TAG):
                 effects = self._own.on_kept(event)
             case _:
                 effects = worker.handle(ctx, event)

@@ -1,9 +1,9 @@
 """What coordinator and workers of layers say to each other."""
 
-from p2ptrain.core.joining import Part
-from p2ptrain.core.messages import BlobBytes, BlobName, Message, Natural, Number, Offer
-from p2ptrain.core.types import BlobId, PeerId
-from p2ptrain.strategies.layerwise.coordinating import Delivery
+from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, Offer
+from p2ptrain.protocol.types import BlobId, PeerId
+from p2ptrain.strategies.layerwise.coordinator import Delivery
+from p2ptrain.strategy.layer_blocks import Part
 
 
 class Lead(Message, frozen=True):

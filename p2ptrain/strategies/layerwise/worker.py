@@ -5,17 +5,17 @@ from enum import StrEnum
 
 from msgspec import Struct
 
-from p2ptrain.core.blocks import ranges_of
-from p2ptrain.core.effects import Adopt, Effect, Evaluate, Guide, Note, OptimizerState, Publish, Train
-from p2ptrain.core.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published, Trained
-from p2ptrain.core.messages import Offer
-from p2ptrain.core.progress import Progress
-from p2ptrain.core.strategy import Context, Event
-from p2ptrain.core.types import OWN, PeerId, Seconds
-from p2ptrain.strategies.layerwise.coordinating import LEFT_MAX, Plan
+from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Guide, Note, OptimizerState, Publish, Train
+from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published, Trained
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.types import OWN, PeerId, Seconds
+from p2ptrain.strategies.layerwise.coordinator import LEFT_MAX, Plan
+from p2ptrain.strategies.layerwise.failover import Newest, is_good
 from p2ptrain.strategies.layerwise.messages import Assign, Result
-from p2ptrain.strategies.layerwise.roster import STEPS_MAX
-from p2ptrain.strategies.layerwise.succession import Newest, is_good
+from p2ptrain.strategies.layerwise.rounds import STEPS_MAX
+from p2ptrain.strategy.contract import Context, Event
+from p2ptrain.strategy.layer_blocks import ranges_of
+from p2ptrain.strategy.progress import Progress
 
 FETCH_TRIES = 3
 

@@ -6,6 +6,8 @@ in `sync` it waits until enough others have brought theirs, in `async` it trains
 once, less the staler it is. Servers measure changes before they take them in, workers measure what servers
 give. A coordinator names the servers; of one that is gone another peer takes the shard over, and goes on from
 the newest version that anybody has. Source: Li 2014, with servers that nobody has to trust.
+
+Who still takes steps and is worth waiting for: at the end, the faster ones wait for the slower.
 """
 
 from enum import StrEnum
@@ -15,10 +17,8 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.core import keep, law
-from p2ptrain.core.effects import Combine, Effect, Note, Send, SetTimer
-from p2ptrain.core.ending import Ending, settle_s
-from p2ptrain.core.inputs import (
+from p2ptrain.protocol.effects import Combine, Effect, Note, Send, SetTimer
+from p2ptrain.protocol.inputs import (
     Evaluated,
     Fetched,
     FetchFailed,
@@ -30,20 +30,51 @@ from p2ptrain.core.inputs import (
     Trained,
     TrainerReady,
 )
-from p2ptrain.core.intake import Intake, Wanted
-from p2ptrain.core.messages import Message, Offer
-from p2ptrain.core.mixing import Mixing
-from p2ptrain.core.progress import Progress
-from p2ptrain.core.strategy import Context, Event, Learned, Told, fetch_s
-from p2ptrain.core.types import OWN, PeerId, Ranges, short
-from p2ptrain.strategies.parameter_server import serving
-from p2ptrain.strategies.parameter_server.changes import Brought, Change
+from p2ptrain.protocol.messages import Message, Offer
+from p2ptrain.protocol.types import OWN, PeerId, Ranges, Seconds, short
+from p2ptrain.strategies.parameter_server import server as serving
 from p2ptrain.strategies.parameter_server.config import USUAL_STEPS, Config
 from p2ptrain.strategies.parameter_server.messages import Grad, Params, Piece, Servers, Silent
-from p2ptrain.strategies.parameter_server.posts import Posts
-from p2ptrain.strategies.parameter_server.serving import Rule, Serving
-from p2ptrain.strategies.parameter_server.stragglers import Stragglers
+from p2ptrain.strategies.parameter_server.server import Brought, Change, Rule, Serving
+from p2ptrain.strategies.parameter_server.shard_assignment import Posts
 from p2ptrain.strategies.parameter_server.worker import BASE, GIVE_UP, PATIENCE_S, Answer, Worker, cut
+from p2ptrain.strategy import progress
+from p2ptrain.strategy.contract import Context, Event, Learned, Told, fetch_s
+from p2ptrain.strategy.download_queue import DownloadQueue, Wanted
+from p2ptrain.strategy.finalisation import Finalisation, settle_s
+from p2ptrain.strategy.progress import Progress
+from p2ptrain.strategy.robust_mixing import Mixing
+from p2ptrain.swarm import report_gossip
+
+GAPS = 3.0
+"""Who did nothing for so many times as long as it ever did between two reports has stopped (guess)."""
+
+
+class Stragglers:
+    """How far others are, as their reports say."""
+
+    __slots__ = ("_known",)
+
+    def __init__(self) -> None:
+        self._known: dict[PeerId, tuple[int, Seconds, Seconds]] = {}  # step, since when, longest time for one
+
+    def look(self, ctx: Context) -> None:
+        """Note how far others are now."""
+        known: dict[PeerId, tuple[int, Seconds, Seconds]] = {}
+        for peer in ctx.partners():
+            step = ctx.step_of(peer)
+            before, since, gap = self._known.get(peer, (step, ctx.now, 0.0))
+            known[peer] = (step, ctx.now, max(gap, ctx.now - since)) if step > before else (step, since, gap)
+        self._known = known
+
+    def moving(self, ctx: Context, patience_s: Seconds) -> bool:
+        """Say whether one of them came further lately: within that time, or three of its usual ones."""
+        self.look(ctx)
+        return any(
+            ctx.now - since <= max(patience_s, GAPS * gap) and ctx.is_working(peer)
+            for peer, (_, since, gap) in self._known.items()
+        )
+
 
 LOOK_EVERY_S = 0.5
 
@@ -87,9 +118,9 @@ class Strategy:
         self._waits = config.mode == "sync"
         self._phase = Phase.TRAIN
         self._own = Progress()
-        self._ending = Ending(config.settle_s, config.tolerance)
+        self._ending = Finalisation(config.settle_s, config.tolerance)
         self._stragglers = Stragglers()
-        self._intake: Intake[Any] = Intake()
+        self._intake: DownloadQueue[Any] = DownloadQueue()
         self._build(((),), 0, 0)
         self._began = self._round_began = self._done = 0.0
         self._samples = self._turn = 0
@@ -179,7 +210,9 @@ class Strategy:
         self._turn += 1
         is_due = self._own.is_due_in(ctx, self._config.report_s) or self._own.is_done(ctx)
         look = self._own.look("own") if is_due else []
-        to = law.expo(ctx.membership.trainers, ctx.me, self._turn, lambda peer: self._posts.usable(ctx, peer))
+        to = report_gossip.expo(
+            ctx.membership.trainers, ctx.me, self._turn, lambda peer: self._posts.usable(ctx, peer)
+        )
         told: list[Effect] = [Send(to, self._servers())] if to is not None and self._posts.servers else []
         return [*look, *told, *self._coordinate(ctx)]
 
@@ -336,7 +369,7 @@ class Strategy:
     def _on_learned(self, ctx: Context, event: Evaluated | Published | LearnFailed) -> list[Effect]:
         tag, serving_, worker = event.tag, self._serving, self._worker
         match event:
-            case _ if tag in ("own", "last", keep.TAG):
+            case _ if tag in ("own", "last", progress.TAG):
                 return [] if self._phase is Phase.DONE else self._ending.settle(ctx, event, self._own)
             case Evaluated() if tag.startswith("mine:"):
                 return worker.on_measured_own(ctx, event, self._own)

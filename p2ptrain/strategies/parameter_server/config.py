@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from p2ptrain.core.messages import Natural
+from p2ptrain.protocol.messages import Natural
 from p2ptrain.strategies.parameter_server.messages import SHARDS_MAX
 
 USUAL_STEPS = 50

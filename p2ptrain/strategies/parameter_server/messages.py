@@ -4,7 +4,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from p2ptrain.core.messages import BlobBytes, BlobName, Message, Natural, Offer, PeerName
+from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Offer, PeerName
 
 SHARDS_MAX = 4
 """Of each shard a change and two versions are held: `limits.HELD_BLOBS_MAX` has room for so many."""

@@ -12,26 +12,17 @@ from typing import Any
 
 from msgspec import Struct
 
-from p2ptrain.core.arrivals import Arrivals
-from p2ptrain.core.effects import (
-    Adopt,
-    Combine,
-    Drop,
-    Effect,
-    Evaluate,
-    Note,
-    OptimizerState,
-)
-from p2ptrain.core.feedback import Feedback
-from p2ptrain.core.inputs import Evaluated, Published
-from p2ptrain.core.intake import Intake
-from p2ptrain.core.messages import Offer
-from p2ptrain.core.mixing import WORSE_MAX
-from p2ptrain.core.progress import Progress
-from p2ptrain.core.strategy import Context
-from p2ptrain.core.types import OWN, PeerId, Ranges, Ref, Seconds, Slot
-from p2ptrain.core.ways import between, untrained
-from p2ptrain.strategies.parameter_server.changes import LIE, SERVED, TRIALS, Change, is_worse
+from p2ptrain.protocol.effects import Adopt, Combine, Drop, Effect, Evaluate, Note, OptimizerState
+from p2ptrain.protocol.inputs import Evaluated, Published
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.types import OWN, PeerId, Ranges, Ref, Seconds, Slot
+from p2ptrain.strategies.parameter_server.server import LIE, SERVED, TRIALS, Change, is_worse
+from p2ptrain.strategy.contract import Context
+from p2ptrain.strategy.deadlines import AdaptiveDeadline
+from p2ptrain.strategy.download_queue import DownloadQueue
+from p2ptrain.strategy.outer_step import Feedback, between, untrained
+from p2ptrain.strategy.progress import Progress
+from p2ptrain.strategy.robust_mixing import WORSE_MAX
 
 BASE = Slot(Ref("base"))
 PUSHED = Slot(Ref("pushed"))
@@ -136,7 +127,7 @@ class Worker:
         trained: int,
         examples: int,
         fetch_s: Seconds,
-        intake: Intake[Any],
+        intake: DownloadQueue[Any],
         bring: Bring,
         over: Over,
     ) -> None:
@@ -149,7 +140,7 @@ class Worker:
         self._intake, self._bring, self._over = intake, bring, over
         self._turns = self._diverged = 0
         self._doubted: dict[PeerId, float] = {}
-        self._times = Arrivals(PATIENCE_S[0], LONGEST_S, first_s=max(PATIENCE_S[1], fetch_s))
+        self._times = AdaptiveDeadline(PATIENCE_S[0], LONGEST_S, first_s=max(PATIENCE_S[1], fetch_s))
         self.round_s: Seconds = 0.0
         self._feedback = Feedback("change-residual")
         self.came_back = False

@@ -17,9 +17,8 @@ from enum import StrEnum
 
 from msgspec.structs import replace
 
-from p2ptrain.core import inputs, keep
-from p2ptrain.core.blocks import Block, ranges_of
-from p2ptrain.core.effects import (
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol.effects import (
     Adopt,
     Effect,
     Evaluate,
@@ -30,16 +29,26 @@ from p2ptrain.core.effects import (
     Stage,
     Train,
 )
-from p2ptrain.core.ending import Ending
-from p2ptrain.core.messages import Message, Offer
-from p2ptrain.core.progress import Progress
-from p2ptrain.core.strategy import Context, Event, Told, fetch_s
-from p2ptrain.core.types import OWN, BlobId, Seconds
+from p2ptrain.protocol.messages import Message, Offer
+from p2ptrain.protocol.types import OWN, BlobId, Seconds
 from p2ptrain.strategies.pipeline.config import Config
-from p2ptrain.strategies.pipeline.foreman import DEADLINE_S, Foreman, Part, Ready, Round
-from p2ptrain.strategies.pipeline.judging import BAD, NEW, is_bearable
-from p2ptrain.strategies.pipeline.lineup import pace_of
-from p2ptrain.strategies.pipeline.post import Elsewhere, Post
+from p2ptrain.strategies.pipeline.coordinator import (
+    BAD,
+    DEADLINE_S,
+    NEW,
+    Foreman,
+    Part,
+    Ready,
+    Round,
+    is_bearable,
+)
+from p2ptrain.strategies.pipeline.leader import Elsewhere, Post
+from p2ptrain.strategies.pipeline.stage_assignment import pace_of
+from p2ptrain.strategy import progress
+from p2ptrain.strategy.contract import Context, Event, Told, fetch_s
+from p2ptrain.strategy.finalisation import Finalisation
+from p2ptrain.strategy.layer_blocks import Block, ranges_of
+from p2ptrain.strategy.progress import Progress
 
 SPACED = 5
 """Who was answered asks again after so many times `ask_again_s` (guess)."""
@@ -93,7 +102,7 @@ class Strategy:
         self._config = config
         self._phase = Phase.ASK
         self._own = Progress()
-        self._ending = Ending(config.settle_s, config.tolerance)
+        self._ending = Finalisation(config.settle_s, config.tolerance)
         self._layers: tuple[inputs.Layer, ...] = ()
         self._post = Post(
             lambda now, term: Foreman(
@@ -163,7 +172,7 @@ class Strategy:
             case inputs.Evaluated(tag="own"):
                 own = self._own
                 return (own.propose() or own.tell()) if own.measure(event) else self._diverged()
-            case inputs.Published(tag=keep.TAG) | inputs.LearnFailed(tag=keep.TAG):
+            case inputs.Published(tag=progress.TAG) | inputs.LearnFailed(tag=progress.TAG):
                 return self._own.on_kept(event)
             case _:
                 return self._take_part(ctx, event)

@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from p2ptrain.strategies.pipeline.lineup import STAGES_MAX
+from p2ptrain.strategies.pipeline.stage_assignment import STAGES_MAX
 
 Steps = Annotated[int, Meta(ge=1)]
 Positive = Annotated[float, Meta(gt=0.0)]

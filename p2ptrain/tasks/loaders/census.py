@@ -11,8 +11,8 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.limits import MIB
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.limits import MIB
 from p2ptrain.tasks.loaders import files
 
 FILES = {"train": "adult.data", "test": "adult.test"}

@@ -2,6 +2,8 @@
 
 What broke off goes on where it stopped, in a file with `.part`. Nothing counts before its checksum is right.
 One process gets a set while others wait for it.
+
+Shows on stderr how far something long is: a bar for people, a few lines for a log.
 """
 
 import errno
@@ -17,6 +19,7 @@ from email.message import Message
 from email.utils import parsedate_to_datetime
 from http.client import HTTPException, HTTPResponse
 from pathlib import Path
+from types import TracebackType
 from urllib import request
 from urllib.error import HTTPError, URLError
 from urllib.parse import urlsplit
@@ -24,12 +27,72 @@ from urllib.parse import urlsplit
 import certifi
 from filelock import FileLock, Timeout
 
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.limits import GIB, KIB, MIB
-from p2ptrain.core.text import clean
-from p2ptrain.tasks.loaders import unpack
-from p2ptrain.tasks.loaders.known import Download, Known
-from p2ptrain.tasks.loaders.progress import Progress
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.limits import GIB, KIB, MIB
+from p2ptrain.protocol.types import clean
+from p2ptrain.tasks.loaders import archives
+from p2ptrain.tasks.loaders.catalogue import Download, Known
+
+WIDTH = 30
+REDRAW_S = 0.1
+LINES = 4
+"""So many lines in a log that nobody watches."""
+
+
+class Progress:
+    """Of `total` units, such as bytes; 0: nobody knows how many. Use it in a `with`."""
+
+    def __init__(self, what: str, total: int, unit: str = "") -> None:
+        self._what = what
+        self._total = total
+        self._unit = unit
+        self._begun = time.monotonic()
+        self._first: int | None = None
+        self._shown = -1.0
+        self._live = sys.stderr is not None and sys.stderr.isatty()
+
+    def __enter__(self) -> "Progress":
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        if self._live and self._shown >= 0:
+            self._write("\n")
+
+    def at(self, done: int) -> None:
+        """Say how much is done. What was there at the first call counts as no work."""
+        if self._first is None:
+            self._first = done
+        share = done / self._total if self._total else 0.0
+        if self._live:
+            now = time.monotonic()
+            if now - self._shown >= REDRAW_S or done == self._total:
+                self._shown = now
+                filled = round(WIDTH * min(share, 1.0))
+                bar = "#" * filled + "." * (WIDTH - filled)
+                self._write(f"\r{self._what} [{bar}] {self._amount(done)}{self._remaining(done)}\x1b[K")
+        elif int(share * LINES) > self._shown:
+            self._shown = int(share * LINES)
+            self._write(f"{self._what}: {self._amount(done)}\n")
+
+    def _amount(self, done: int) -> str:
+        if self._unit:
+            return f"{done:,} of {self._total:,} {self._unit}" if self._total else f"{done:,} {self._unit}"
+        return f"{done / 1e6:.1f} of {self._total / 1e6:.1f} MB" if self._total else f"{done / 1e6:.1f} MB"
+
+    def _remaining(self, done: int) -> str:
+        worked = done - (self._first or 0)
+        if not self._total or worked <= 0:
+            return ""
+        return f", {(time.monotonic() - self._begun) * (self._total - done) / worked:.0f} s left"
+
+    @staticmethod
+    def _write(text: str) -> None:
+        if sys.stderr is not None:
+            sys.stderr.write(text)
+            sys.stderr.flush()
+
 
 OFFLINE = "P2PTRAIN_OFFLINE"
 """Where this variable is set, nothing is downloaded."""
@@ -91,7 +154,7 @@ def fetch(known: Known, folder: Path) -> Path:
             if file.is_archive and not _is_complete(known, folder):
                 archive = folder.parent / file.name
                 get(file, archive, known.title)
-                unpack.into(folder, archive)
+                archives.into(folder, archive)
                 archive.unlink(missing_ok=True)
             elif not file.is_archive and not (folder / file.name).is_file():
                 with writing(folder):
@@ -116,7 +179,7 @@ def unpacked(known: Known, file: Path, folder: Path) -> Path:
                     f"{file} is damaged, or another archive: its checksum is wrong",
                     f"get it again from {archive.urls[0]}",
                 )
-            unpack.into(folder, file)
+            archives.into(folder, file)
     return folder
 
 

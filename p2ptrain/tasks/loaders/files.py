@@ -14,12 +14,12 @@ from typing import IO
 
 import platformdirs
 
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.limits import GIB, MIB
-from p2ptrain.learn.data.folders import VARIABLE as VARIABLE
-from p2ptrain.learn.data.folders import named
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.tasks.loaders import download
-from p2ptrain.tasks.loaders.known import SETS, Known
+from p2ptrain.tasks.loaders.catalogue import SETS, Known
+from p2ptrain.trainer.data.folders import VARIABLE as VARIABLE
+from p2ptrain.trainer.data.folders import named
 
 BYTES_MAX = GIB
 """One file in memory: six times the largest known, CIFAR-100's train data."""

@@ -8,7 +8,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from p2ptrain.core.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.loaders import files
 from p2ptrain.tasks.loaders.pictures import Pictures
 

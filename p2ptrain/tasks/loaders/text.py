@@ -7,8 +7,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.limits import MIB
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.limits import MIB
 from p2ptrain.tasks.loaders import files
 
 TEXT_BYTES_MAX = 64 * MIB

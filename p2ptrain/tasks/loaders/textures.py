@@ -22,10 +22,10 @@ import torch
 from torch import Tensor
 from torch.utils.data import Dataset
 
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.limits import MIB
-from p2ptrain.tasks.loaders import decoded, files, listing
-from p2ptrain.tasks.loaders.decoding import decode, size_of
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.limits import MIB
+from p2ptrain.tasks.loaders import files, images
+from p2ptrain.tasks.loaders.images import decode, size_of
 
 FILE_BYTES_MAX = 128 * MIB
 HELD_BYTES_MAX = 512 * MIB
@@ -108,7 +108,7 @@ class Patches(Dataset[tuple[Tensor, int]]):
         self.photographs = photographs
         self.cut = cut
         self._ends = list(accumulate(cut.count(one.width, one.height) for one in photographs))
-        self._held: OrderedDict[int, decoded.Bytes] = OrderedDict()
+        self._held: OrderedDict[int, images.Bytes] = OrderedDict()
         self._held_bytes = 0
         pixels = sum(one.width * one.height for one in photographs)
         self._keeps = pixels * cut.channels > HELD_BYTES_MAX
@@ -146,7 +146,7 @@ class Patches(Dataset[tuple[Tensor, int]]):
         counts = [self.cut.count(one.width, one.height) for one in self.photographs]
         return torch.arange(len(counts)).repeat_interleave(torch.tensor(counts))
 
-    def _photograph(self, number: int) -> decoded.Bytes:
+    def _photograph(self, number: int) -> images.Bytes:
         """Return a decoded photograph of shape (height, width, channels); the last ones used are held."""
         if number in self._held:
             self._held.move_to_end(number)
@@ -159,25 +159,25 @@ class Patches(Dataset[tuple[Tensor, int]]):
             self._held_bytes -= self._held.popitem(last=False)[1].nbytes
         return pixels
 
-    def _kept(self, one: Photograph) -> decoded.Bytes:
+    def _kept(self, one: Photograph) -> images.Bytes:
         """Decode a photograph once for all, where the disk has room: nothing else takes so long."""
         shape = (one.height, one.width, self.cut.channels)
         with files.reading(one.file):
             status = one.file.stat()
-        name = decoded.key(str(one.file.resolve()), status.st_size, status.st_mtime_ns, shape, "as seen")
+        name = images.key(str(one.file.resolve()), status.st_size, status.st_mtime_ns, shape, "as seen")
         file = files.cache() / "textures-decoded" / f"{name}.npy"
-        pixels = decoded.mapped(file, shape)
+        pixels = images.mapped(file, shape)
         if pixels is None:
             pixels = self._decode(one)
             try:
                 file.parent.mkdir(parents=True, exist_ok=True)
-                if decoded.room(file.parent, shape):
-                    decoded.write(file, shape, (pixels,))
+                if images.room(file.parent, shape):
+                    images.write(file, shape, (pixels,))
             except OSError:
                 return pixels
         return pixels
 
-    def _decode(self, one: Photograph) -> decoded.Bytes:
+    def _decode(self, one: Photograph) -> images.Bytes:
         content = files.read(one.file, most=FILE_BYTES_MAX)
         with files.reading(one.file):
             pixels = decode(content, self.cut.channels)
@@ -186,7 +186,7 @@ class Patches(Dataset[tuple[Tensor, int]]):
         return pixels
 
 
-def _equalised(planes: decoded.Bytes) -> decoded.Bytes:
+def _equalised(planes: images.Bytes) -> images.Bytes:
     """Give a patch the mean and the deviation that all have; one without any contrast stays flat."""
     deviation = max(float(planes.std(dtype=np.float64)), 1.0)
     levels = (planes - np.float32(planes.mean())) * np.float32(DEVIATION / deviation) + np.float32(MIDDLE)
@@ -200,7 +200,7 @@ def find() -> Path:
         ConfigError: there is none among the owner's.
     """
     for folder in files.folders("textures"):
-        if len(listing.classes(folder)) >= 2:
+        if len(images.classes(folder)) >= 2:
             return folder
     raise ConfigError(
         "no photographs of textures are here",
@@ -212,7 +212,7 @@ def find() -> Path:
 
 def class_names(folder: Path) -> list[str]:
     """Return the classes in their order."""
-    return [listing.name_of(name) for name in listing.classes(folder)]
+    return [images.name_of(name) for name in images.classes(folder)]
 
 
 def read(folder: Path, split: str, cut: Cut | None = None) -> Patches:
@@ -223,7 +223,7 @@ def read(folder: Path, split: str, cut: Cut | None = None) -> Patches:
     """
     cut = cut or Cut()
     cut.check()
-    classes = listing.classes(folder)
+    classes = images.classes(folder)
     if len(classes) < 2:
         raise ConfigError(
             f"{folder} holds no two folders with photographs",
@@ -231,11 +231,11 @@ def read(folder: Path, split: str, cut: Cut | None = None) -> Patches:
         )
     chosen = []
     for label, name in enumerate(classes):
-        held = listing.pictures(name)
+        held = images.pictures(name)
         tests = max(1, round(TEST_SHARE * len(held))) if len(held) > 1 else 0
         part = held[len(held) - tests :] if split == "test" else held[: len(held) - tests]
         chosen += [_measured(file, label, cut) for file in part]
-    return Patches(chosen, cut, tuple(map(listing.name_of, classes)))
+    return Patches(chosen, cut, tuple(map(images.name_of, classes)))
 
 
 def _measured(file: Path, label: int, cut: Cut) -> Photograph:

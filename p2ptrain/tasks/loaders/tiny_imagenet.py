@@ -13,12 +13,13 @@ from typing import NamedTuple, Protocol
 import numpy as np
 import torch
 
-from p2ptrain.core.errors import ConfigError
-from p2ptrain.core.limits import MIB
-from p2ptrain.tasks.loaders import decoded, download, files, unpack
-from p2ptrain.tasks.loaders.decoding import decode
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.limits import MIB
+from p2ptrain.tasks.loaders import archives, download, files
+from p2ptrain.tasks.loaders import images as decoded
+from p2ptrain.tasks.loaders.download import Progress
+from p2ptrain.tasks.loaders.images import decode
 from p2ptrain.tasks.loaders.pictures import Pictures
-from p2ptrain.tasks.loaders.progress import Progress
 
 SIDE = 64
 CLASSES_MAX = 1000
@@ -86,7 +87,7 @@ class _Zip:
         with files.reading(path):
             try:
                 self._zip = zipfile.ZipFile(path)
-            except unpack.DAMAGES as error:
+            except archives.DAMAGES as error:
                 raise ValueError(f"it is not a whole zip ({error})") from None
         places = [name for name in self._zip.namelist() if name.split("/")[-1] == "wnids.txt"]
         self._top = min(places, key=len, default="wnids.txt").removesuffix("wnids.txt")
@@ -108,7 +109,7 @@ class _Zip:
                     held = content.read(most + 1)
             except KeyError:
                 raise ValueError(f"it lacks {name}") from None
-            except unpack.DAMAGES as error:
+            except archives.DAMAGES as error:
                 raise ValueError(f"{name} in it is damaged ({error})") from None
             if not held or len(held) > most:
                 raise ValueError(f"{name} in it has {len(held)} bytes")

@@ -7,15 +7,10 @@ from typing import Any
 
 from torch import nn
 
-from p2ptrain.core.errors import ManifestError
-from p2ptrain.tasks.models.cnn import cnn2, cnn3
+from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.tasks.models.gpt import gpt
-from p2ptrain.tasks.models.inception import inceptionv4
-from p2ptrain.tasks.models.mlp import mlp
-from p2ptrain.tasks.models.mobilenet import mobilenetv3
-from p2ptrain.tasks.models.resnet import resnet50, resnet152
-from p2ptrain.tasks.models.resnet20 import resnet20
-from p2ptrain.tasks.models.vgg import vgg16, vgg19
+from p2ptrain.tasks.models.small import cnn2, cnn3, mlp, resnet20
+from p2ptrain.tasks.models.zoo import inceptionv4, mobilenetv3, resnet50, resnet152, vgg16, vgg19
 
 MODELS: dict[str, Callable[..., nn.Module]] = {
     "cnn2": cnn2,

@@ -12,12 +12,12 @@ from typing import Any
 
 import msgspec
 
-from p2ptrain.core.errors import ConfigError, ManifestError
-from p2ptrain.learn import swarm_files
-from p2ptrain.learn.data.folders import typed_path
+from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks.loaders import files
 from p2ptrain.tasks.loaders.download import OFFLINE
 from p2ptrain.tasks.own_files.settings import Pretrained, tell
+from p2ptrain.trainer import swarm_files
+from p2ptrain.trainer.data.folders import typed_path
 
 WEIGHTS = re.compile(r"model(-\d+-of-\d+)?\.safetensors")
 INDEX = "model.safetensors.index.json"

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
 
-from p2ptrain.tasks.loaders import files, listing
+from p2ptrain.tasks.loaders import files, images
 
 LEGACY = "p2ptrain-cp1252"
 LOOK_BYTES = 1 << 16
@@ -51,4 +51,4 @@ def walk(folder: Path) -> Iterator[Path]:
             yield path
         elif path.is_dir() and path.resolve() not in seen:
             seen.add(path.resolve())
-            left += reversed(listing.visible(path))
+            left += reversed(images.visible(path))

@@ -4,10 +4,10 @@ import sys
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from p2ptrain.core.errors import ConfigError, ManifestError
-from p2ptrain.core.text import clean
-from p2ptrain.learn.data import folders
-from p2ptrain.learn.recipe import Recipe
+from p2ptrain.protocol.errors import ConfigError, ManifestError
+from p2ptrain.protocol.types import clean
+from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.recipe import Recipe
 
 LISTED = 8
 NAMES_BYTES_MAX = 24_000

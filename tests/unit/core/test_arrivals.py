@@ -2,11 +2,11 @@
 
 import pytest
 
-from p2ptrain.core.arrivals import REMEMBERED, SLACK, Arrivals
+from p2ptrain.strategy.deadlines import REMEMBERED, SLACK, AdaptiveDeadline
 
 
-def after(*times: float) -> Arrivals:
-    arrivals = Arrivals(0.5, 60.0)
+def after(*times: float) -> AdaptiveDeadline:
+    arrivals = AdaptiveDeadline(0.5, 60.0)
     for time in times:
         arrivals.add(time)
     return arrivals

@@ -2,9 +2,8 @@
 
 import pytest
 
-from p2ptrain.core.blobid import blob_id, chunk_count, chunk_digest, hash_blob
-from p2ptrain.core.limits import BLOB_CHUNK_BYTES
-from p2ptrain.core.types import is_blob
+from p2ptrain.protocol.limits import BLOB_CHUNK_BYTES
+from p2ptrain.protocol.types import blob_id, chunk_count, chunk_digest, hash_blob, is_blob
 
 SIZES = [1, BLOB_CHUNK_BYTES - 1, BLOB_CHUNK_BYTES, BLOB_CHUNK_BYTES + 1]
 

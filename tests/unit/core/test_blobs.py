@@ -1,13 +1,13 @@
 """Which weights are here: bounded, and what the own report names is never dropped."""
 
-from p2ptrain.core import limits
-from p2ptrain.core.blobs import HOLDERS_MAX, Blobs
-from p2ptrain.core.effects import Drop, Fetch, Note
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.effects import Drop, Fetch, Note
+from p2ptrain.swarm.blob_index import HOLDERS_MAX, BlobIndex
 from tests.helpers import blob, peer
 
 
 def test_the_least_recently_used_blob_goes_first() -> None:
-    blobs = Blobs()
+    blobs = BlobIndex()
     for number in range(limits.HELD_BLOBS_MAX):
         assert blobs.hold(blob(number)) == []
     assert blobs.hold(blob(0)) == []
@@ -15,7 +15,7 @@ def test_the_least_recently_used_blob_goes_first() -> None:
 
 
 def test_the_pinned_blob_stays_and_does_not_take_anothers_place() -> None:
-    blobs = Blobs()
+    blobs = BlobIndex()
     blobs.hold(blob(0))
     blobs.pin(blob(0))
     for number in range(1, limits.HELD_BLOBS_MAX + 1):
@@ -27,7 +27,7 @@ def test_the_pinned_blob_stays_and_does_not_take_anothers_place() -> None:
 
 
 def test_the_blob_that_was_pinned_before_may_go() -> None:
-    blobs = Blobs()
+    blobs = BlobIndex()
     for number in (0, 1):
         blobs.hold(blob(number))
         blobs.pin(blob(number))
@@ -38,7 +38,7 @@ def test_the_blob_that_was_pinned_before_may_go() -> None:
 
 
 def test_a_pinned_blob_that_is_not_here_yet_takes_no_place() -> None:
-    blobs = Blobs()
+    blobs = BlobIndex()
     blobs.pin(blob(999))
     for number in range(50):
         blobs.hold(blob(number))
@@ -46,7 +46,7 @@ def test_a_pinned_blob_that_is_not_here_yet_takes_no_place() -> None:
 
 
 def test_a_full_disk_keeps_what_was_used_last_and_what_is_pinned() -> None:
-    blobs = Blobs()
+    blobs = BlobIndex()
     for number in range(limits.HELD_BLOBS_MAX):
         blobs.hold(blob(number))
     blobs.pin(blob(0))
@@ -61,7 +61,7 @@ def test_few_fetches_run_at_once() -> None:
     def fetch(number: int) -> Fetch:
         return Fetch(blob(number), 64, (peer(1),), 1.0)
 
-    blobs = Blobs()
+    blobs = BlobIndex()
     for number in range(limits.FETCHES_MAX):
         assert blobs.begin_fetch(fetch(number)) == ""
         assert blobs.is_fetching(blob(number))
@@ -72,11 +72,11 @@ def test_few_fetches_run_at_once() -> None:
 
 
 def test_a_fetch_that_nobody_began_is_not_awaited() -> None:
-    assert not Blobs().end_fetch(blob(0))
+    assert not BlobIndex().end_fetch(blob(0))
 
 
 def test_holders_are_bounded_in_both_directions() -> None:
-    blobs = Blobs()
+    blobs = BlobIndex()
     for number in range(2 * HOLDERS_MAX):
         blobs.add_holder(blob(0), peer(number))
         blobs.add_holder(blob(0), peer(number))
@@ -88,7 +88,7 @@ def test_holders_are_bounded_in_both_directions() -> None:
 
 
 def test_what_is_not_needed_goes_at_once_unless_the_own_report_names_it() -> None:
-    blobs = Blobs()
+    blobs = BlobIndex()
     for number in (0, 1):
         blobs.hold(blob(number))
     blobs.pin(blob(0))

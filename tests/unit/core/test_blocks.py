@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
-from p2ptrain.core.blocks import Block, balanced, ranges_of
-from p2ptrain.core.inputs import Layer
+from p2ptrain.protocol.inputs import Layer
+from p2ptrain.strategy.layer_blocks import Block, balanced, ranges_of
 
 SEEDS = range(60)
 

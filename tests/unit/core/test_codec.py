@@ -10,10 +10,19 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2ptrain.core import limits
-from p2ptrain.core.codec import Codec
-from p2ptrain.core.errors import LocalProtocolError, Offence, RemoteProtocolError
-from p2ptrain.core.messages import KINDS, STRATEGY_KIND_FIRST, Contact, Contacts, Leave, Message, News, Report
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import LocalProtocolError, Offence, RemoteProtocolError
+from p2ptrain.protocol.messages import (
+    KINDS,
+    STRATEGY_KIND_FIRST,
+    Contact,
+    Contacts,
+    Leave,
+    Message,
+    News,
+    Report,
+)
+from p2ptrain.protocol.signed_envelope import Codec
 from p2ptrain.strategies import load, names
 from tests.anything import any_message, plain, with_floats
 from tests.helpers import Author, offer

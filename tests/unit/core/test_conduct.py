@@ -2,10 +2,10 @@
 
 import pytest
 
-from p2ptrain.core import limits
-from p2ptrain.core.conduct import CLOSES, DISTRUST_S, DISTRUSTS, DOUBLINGS_MAX, REFUSE_S, Conduct
-from p2ptrain.core.effects import Hangup, Note
-from p2ptrain.core.errors import Offence
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.effects import Hangup, Note
+from p2ptrain.protocol.errors import Offence
+from p2ptrain.swarm.reputation import CLOSES, DISTRUST_S, DISTRUSTS, DOUBLINGS_MAX, REFUSE_S, Reputation
 from tests.helpers import notes, only, peer
 
 pytestmark = pytest.mark.byzantine
@@ -19,7 +19,7 @@ def test_every_offence_has_its_consequence_written_down() -> None:
 
 @pytest.mark.parametrize("offence", [offence for offence in Offence if CLOSES[offence]])
 def test_a_broken_protocol_ends_the_connection_for_a_while(offence: Offence) -> None:
-    conduct = Conduct()
+    conduct = Reputation()
     effects = conduct.charge(LIAR, offence, "details", now=100.0)
     assert notes(effects) == ["peer_charged"]
     assert only(Hangup, effects) == [Hangup(LIAR, str(offence))]
@@ -29,13 +29,13 @@ def test_a_broken_protocol_ends_the_connection_for_a_while(offence: Offence) -> 
 
 @pytest.mark.parametrize("offence", [offence for offence in Offence if not CLOSES[offence]])
 def test_an_offence_that_may_be_an_accident_does_not_end_the_connection(offence: Offence) -> None:
-    conduct = Conduct()
+    conduct = Reputation()
     assert only(Hangup, conduct.charge(LIAR, offence, "", now=100.0)) == []
     assert conduct.admits(LIAR, now=100.0)
 
 
 def test_whom_the_owner_bans_is_out_until_the_owner_says_otherwise() -> None:
-    conduct = Conduct()
+    conduct = Reputation()
     conduct.ban(LIAR)
     conduct.charge(LIAR, Offence.REPLAYED, "", now=100.0)
     assert not conduct.admits(LIAR, now=1e12)
@@ -46,14 +46,14 @@ def test_whom_the_owner_bans_is_out_until_the_owner_says_otherwise() -> None:
 
 @pytest.mark.parametrize("offence", DISTRUSTS)
 def test_who_offered_bad_weights_is_not_believed_for_a_while(offence: Offence) -> None:
-    conduct = Conduct()
+    conduct = Reputation()
     conduct.charge(LIAR, offence, "", now=100.0)
     assert not conduct.believes(LIAR, now=100.0 + DISTRUST_S - 1)
     assert conduct.believes(LIAR, now=100.0 + DISTRUST_S)
 
 
 def test_a_replayed_message_alone_costs_nothing() -> None:
-    conduct = Conduct()
+    conduct = Reputation()
     for _ in range(100):
         conduct.charge(LIAR, Offence.REPLAYED, "", now=100.0)
     assert conduct.believes(LIAR, now=100.0)
@@ -61,7 +61,7 @@ def test_a_replayed_message_alone_costs_nothing() -> None:
 
 
 def test_each_offence_doubles_the_ban_up_to_a_bound() -> None:
-    conduct, lengths, now = Conduct(), [], 0.0
+    conduct, lengths, now = Reputation(), [], 0.0
     for _ in range(DOUBLINGS_MAX + 4):
         (note,) = only(Note, conduct.charge(LIAR, Offence.FORGED, "", now))
         lengths.append(note.fields["refused_s"] / REFUSE_S)
@@ -71,7 +71,7 @@ def test_each_offence_doubles_the_ban_up_to_a_bound() -> None:
 
 
 def test_a_lesser_offence_does_not_shorten_a_ban() -> None:
-    conduct = Conduct()
+    conduct = Reputation()
     for _ in range(3):
         conduct.charge(LIAR, Offence.FALSE_CLAIM, "", now=0.0)
     banned_until = conduct.of(LIAR).distrusted_until
@@ -80,14 +80,14 @@ def test_a_lesser_offence_does_not_shorten_a_ban() -> None:
 
 
 def test_others_are_not_blamed() -> None:
-    conduct = Conduct()
+    conduct = Reputation()
     conduct.charge(LIAR, Offence.FORGED, "", now=0.0)
     assert conduct.admits(peer(2), now=0.0)
     assert conduct.believes(peer(2), now=0.0)
 
 
 def test_records_are_bounded_and_the_latest_stay() -> None:
-    conduct = Conduct()
+    conduct = Reputation()
     for number in range(limits.PEERS_MAX + 5):
         conduct.charge(peer(number), Offence.FORGED, "", now=0.0)
     assert len(conduct._records) == limits.PEERS_MAX
@@ -95,5 +95,5 @@ def test_records_are_bounded_and_the_latest_stay() -> None:
 
 
 def test_details_from_outside_are_cut() -> None:
-    (note, _) = Conduct().charge(LIAR, Offence.MALFORMED, "x" * 10_000, now=0.0)
+    (note, _) = Reputation().charge(LIAR, Offence.MALFORMED, "x" * 10_000, now=0.0)
     assert len(note.fields["detail"]) == 200  # type: ignore[attr-defined]

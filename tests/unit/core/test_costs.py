@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.core.costs import (
+from p2ptrain.cli.cost_model import (
     Cost,
     Situation,
     central_server,

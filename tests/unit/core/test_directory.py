@@ -9,13 +9,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2ptrain.core import limits, repair
-from p2ptrain.core.directory import AGE_BELIEVED_S, CHANGE_AGAIN_S, CHANGES_MAX, LIFE_S, Directory
-from p2ptrain.core.effects import Send
-from p2ptrain.core.envelope import Verified
-from p2ptrain.core.messages import BUCKETS_MAX, TAG_BYTES, Compare, Contact, Contacts, Tags, Want
-from p2ptrain.core.repair import Repair
-from p2ptrain.core.types import PeerId
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.effects import Send
+from p2ptrain.protocol.messages import BUCKETS_MAX, TAG_BYTES, Compare, Contact, Contacts, Tags, Want
+from p2ptrain.protocol.signed_envelope import Verified
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.swarm import anti_entropy
+from p2ptrain.swarm.anti_entropy import AntiEntropy
+from p2ptrain.swarm.directory import AGE_BELIEVED_S, CHANGE_AGAIN_S, CHANGES_MAX, LIFE_S, Directory
 from tests.helpers import Author, only, peer
 
 ANNA, BERT = 1, 2
@@ -149,7 +150,7 @@ class Pair:
 
     def __init__(self, one: Directory, other: Directory, seed: int = 0) -> None:
         self.directories = (one, other)
-        self.repairs = (Repair(one, Random(seed)), Repair(other, Random(seed + 1)))
+        self.repairs = (AntiEntropy(one, Random(seed)), AntiEntropy(other, Random(seed + 1)))
         self.said: list[Any] = []
 
     def compare(self, now: float) -> None:
@@ -208,10 +209,10 @@ def test_one_difference_among_many_costs_one_bucket() -> None:
 
 def test_a_small_question_does_not_bring_large_answers_again_and_again() -> None:
     people = [scattered(number) for number in range(4000)]
-    asked = Repair(filled(people), Random(0))
+    asked = AntiEntropy(filled(people), Random(0))
     question = Compare(bytes(TAG_BYTES))
     answers = [asked.on_compare(peer(1), question, now / 100)[0] for now in range(100)]
-    assert sum(map(bool, answers)) == repair.QUESTIONS_BURST
+    assert sum(map(bool, answers)) == anti_entropy.QUESTIONS_BURST
     wanted = Want(b"".join(record.tag for record in filled(people[: limits.WANTED_MAX])))
 
     def given_to(number: int) -> int:
@@ -222,12 +223,12 @@ def test_a_small_question_does_not_bring_large_answers_again_and_again() -> None
     assert given_to(2) == 0, "it was told of nothing"
     for number in range(2, 10):
         asked.on_compare(peer(number), question, 1.0)
-    assert sum(map(given_to, range(2, 10))) == repair.ALL_RECORDS_BURST - limits.WANTED_MAX
+    assert sum(map(given_to, range(2, 10))) == anti_entropy.ALL_RECORDS_BURST - limits.WANTED_MAX
 
 
 @pytest.mark.parametrize("hashes", [bytes(12), bytes(24), bytes(TAG_BYTES * 255)])
 def test_hashes_of_no_number_of_buckets_are_a_fault(hashes: bytes) -> None:
-    assert Repair(Directory(), Random(0)).on_compare(peer(1), Compare(hashes), 0.0)[1]
+    assert AntiEntropy(Directory(), Random(0)).on_compare(peer(1), Compare(hashes), 0.0)[1]
 
 
 @pytest.mark.parametrize(
@@ -241,14 +242,14 @@ def test_hashes_of_no_number_of_buckets_are_a_fault(hashes: bytes) -> None:
     ],
 )
 def test_tags_of_buckets_that_there_are_not_are_a_fault(answer: Tags) -> None:
-    asker = Repair(Directory(), Random(0))
+    asker = AntiEntropy(Directory(), Random(0))
     asker.ask(peer(1), 0.0)
     assert asker.on_tags(peer(1), answer, 0.0)[1]
 
 
 def test_tags_that_nobody_asked_for_are_ignored() -> None:
     answer = Tags(1, b"\x00", (bytes(TAG_BYTES),))
-    asker = Repair(filled([contact(ANNA)]), Random(0))
+    asker = AntiEntropy(filled([contact(ANNA)]), Random(0))
     assert asker.on_tags(peer(1), answer, 0.0) == ([], "")
     asker.ask(peer(1), 0.0)
     assert len(asker.on_tags(peer(1), answer, 1.0)[0]) == 2
@@ -256,4 +257,4 @@ def test_tags_that_nobody_asked_for_are_ignored() -> None:
 
 
 def test_a_part_of_a_tag_is_a_fault() -> None:
-    assert Repair(Directory(), Random(0)).on_want(peer(1), Want(bytes(7)), 0.0)[1]
+    assert AntiEntropy(Directory(), Random(0)).on_want(peer(1), Want(bytes(7)), 0.0)[1]

@@ -7,13 +7,21 @@ from random import Random
 import msgspec
 import pytest
 
-from p2ptrain.core import limits
-from p2ptrain.core.codec import Codec
-from p2ptrain.core.envelope import DOMAIN, VERSION, Opened, Opener, ReplayGuard, Sealer, Verified
-from p2ptrain.core.errors import Offence, RemoteProtocolError
-from p2ptrain.core.messages import Contact, Contacts, Leave, News, Report
-from p2ptrain.core.types import SwarmId
-from p2ptrain.sim.keys import SWARM, SimSigner, SimVerifier
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import Offence, RemoteProtocolError
+from p2ptrain.protocol.messages import Contact, Contacts, Leave, News, Report
+from p2ptrain.protocol.signed_envelope import (
+    DOMAIN,
+    VERSION,
+    Codec,
+    Opened,
+    Opener,
+    ReplayGuard,
+    Sealer,
+    Verified,
+)
+from p2ptrain.protocol.types import SwarmId
+from p2ptrain.sim.host import SWARM, SimSigner, SimVerifier
 from tests.fuzz import RealSigner, RealVerifier, accepted_forgeries, honest_envelopes, mutated
 from tests.helpers import Author, peer
 

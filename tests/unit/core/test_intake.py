@@ -2,11 +2,11 @@
 
 from typing import cast
 
-from p2ptrain.core.effects import Effect, Fetch
-from p2ptrain.core.intake import TRIES, WAITING_MAX, Intake
-from p2ptrain.core.messages import Offer
-from p2ptrain.core.strategy import Context
-from p2ptrain.core.types import BlobId, PeerId
+from p2ptrain.protocol.effects import Effect, Fetch
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.types import BlobId, PeerId
+from p2ptrain.strategy.contract import Context
+from p2ptrain.strategy.download_queue import TRIES, WAITING_MAX, DownloadQueue
 from tests.helpers import blob, offer, peer
 
 
@@ -23,9 +23,9 @@ class Place:
         return Fetch(offer.blob, offer.size_bytes, (author,), 1.0)
 
 
-def table() -> tuple[Place, Context, Intake[str]]:
+def table() -> tuple[Place, Context, DownloadQueue[str]]:
     place = Place()
-    return place, cast("Context", place), Intake(at_once=2)
+    return place, cast("Context", place), DownloadQueue(at_once=2)
 
 
 def asked(effects: list[Effect]) -> list[BlobId]:

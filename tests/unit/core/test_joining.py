@@ -4,12 +4,12 @@ import math
 
 import pytest
 
-from p2ptrain.core.effects import Effect, Evaluate
-from p2ptrain.core.inputs import Evaluated, Input, Layer, LearnFailed
-from p2ptrain.core.joining import JOINT, Joining, Part
-from p2ptrain.core.messages import Offer
-from p2ptrain.core.types import BlobId
+from p2ptrain.protocol.effects import Effect, Evaluate
+from p2ptrain.protocol.inputs import Evaluated, Input, Layer, LearnFailed
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.types import BlobId
 from p2ptrain.sim.toy import SIZE, ToyLearner, Vector, blob_of, toy_loss
+from p2ptrain.strategy.layer_blocks import JOINT, Joining, Part
 from tests.helpers import peer
 
 LAYERS = tuple(Layer(((at, at + 2),), 1.0) for at in range(0, SIZE, 2))

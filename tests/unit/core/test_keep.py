@@ -1,14 +1,14 @@
 """The best own weights."""
 
-from p2ptrain.core.effects import Publish
-from p2ptrain.core.inputs import LearnFailed, Published
-from p2ptrain.core.keep import TAG, Keep
-from p2ptrain.core.messages import Offer
+from p2ptrain.protocol.effects import Publish
+from p2ptrain.protocol.inputs import LearnFailed, Published
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.strategy.progress import TAG, BestCheckpoint
 from tests.helpers import blob
 
 
 def test_only_better_weights_are_written() -> None:
-    keep = Keep(Offer(blob(0), 64, 1.0))
+    keep = BestCheckpoint(Offer(blob(0), 64, 1.0))
     assert keep.propose(1.0) == []
     assert keep.propose(0.5) == [Publish(TAG)]
     assert keep.propose(0.7) == []
@@ -16,7 +16,7 @@ def test_only_better_weights_are_written() -> None:
 
 
 def test_each_offer_names_the_loss_measured_on_it() -> None:
-    keep = Keep()
+    keep = BestCheckpoint()
     keep.propose(0.5, 2.0)
     keep.propose(0.4)
     assert keep.is_writing
@@ -28,7 +28,7 @@ def test_each_offer_names_the_loss_measured_on_it() -> None:
 
 
 def test_what_could_not_be_written_is_not_waited_for() -> None:
-    keep = Keep()
+    keep = BestCheckpoint()
     keep.propose(0.5)
     keep.on_written(LearnFailed(TAG, "full"))
     keep.on_written(LearnFailed(TAG, "full"))

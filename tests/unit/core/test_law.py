@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from p2ptrain.core.law import Deck, expo, turns, uniform
-from p2ptrain.core.types import PeerId
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.swarm.report_gossip import Deck, expo, turns, uniform
 from tests.helpers import peer
 
 

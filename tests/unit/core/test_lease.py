@@ -5,10 +5,10 @@ from typing import cast
 
 import pytest
 
-from p2ptrain.core.lease import AHEAD_MAX, Lease
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.strategy import Context
-from p2ptrain.core.types import PeerId
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.strategy.contract import Context
+from p2ptrain.strategy.leader_election import AHEAD_MAX, LeaderElection
 from tests.helpers import Surroundings, peer
 
 PATIENCE_S = 10.0
@@ -38,7 +38,7 @@ def places(count: int) -> list[Context]:
     return [cast("Context", Place(number, range(count))) for number in range(count)]
 
 
-def holder(ctx: Context, lease: Lease) -> PeerId:
+def holder(ctx: Context, lease: LeaderElection) -> PeerId:
     lease.watch(ctx, PATIENCE_S)
     assert lease.holder is not None
     return lease.holder
@@ -47,15 +47,15 @@ def holder(ctx: Context, lease: Lease) -> PeerId:
 @pytest.mark.parametrize("count", [1, 2, 5, 16])
 def test_all_find_the_same_and_one_finds_itself(count: int) -> None:
     them = places(count)
-    assert len({holder(ctx, Lease()) for ctx in them}) == 1
-    assert sum(Lease().watch(ctx, PATIENCE_S) for ctx in them) == 1
+    assert len({holder(ctx, LeaderElection()) for ctx in them}) == 1
+    assert sum(LeaderElection().watch(ctx, PATIENCE_S) for ctx in them) == 1
 
 
 def test_terms_fall_to_different_members() -> None:
     (ctx, *_) = places(8)
     holders = set()
     for term in range(40):
-        lease = Lease()
+        lease = LeaderElection()
         lease.term = term
         holders.add(holder(ctx, lease))
     assert len(holders) == 8
@@ -63,8 +63,8 @@ def test_terms_fall_to_different_members() -> None:
 
 def test_who_is_silent_gone_or_distrusted_is_replaced() -> None:
     for fault in ("silent", "gone", "distrusted"):
-        ctx = next(ctx for ctx in places(5) if holder(ctx, Lease()) != ctx.me)
-        place, lease = cast("Place", ctx), Lease()
+        ctx = next(ctx for ctx in places(5) if holder(ctx, LeaderElection()) != ctx.me)
+        place, lease = cast("Place", ctx), LeaderElection()
         first = holder(ctx, lease)
         place.now = PATIENCE_S
         assert holder(ctx, lease) == first
@@ -79,8 +79,8 @@ def test_who_is_silent_gone_or_distrusted_is_replaced() -> None:
 
 
 def test_who_speaks_is_not_replaced() -> None:
-    ctx = next(ctx for ctx in places(5) if holder(ctx, Lease()) != ctx.me)
-    place, lease = cast("Place", ctx), Lease()
+    ctx = next(ctx for ctx in places(5) if holder(ctx, LeaderElection()) != ctx.me)
+    place, lease = cast("Place", ctx), LeaderElection()
     first = holder(ctx, lease)
     for _ in range(5):
         place.now += PATIENCE_S
@@ -90,7 +90,7 @@ def test_who_speaks_is_not_replaced() -> None:
 
 def test_a_higher_term_counts_and_a_lower_one_does_not() -> None:
     (ctx, *_) = places(5)
-    lease = Lease()
+    lease = LeaderElection()
     holder(ctx, lease)
     assert lease.renew(ctx, peer(4), 7)
     assert (lease.holder, lease.term) == (peer(4), 7)
@@ -100,7 +100,7 @@ def test_a_higher_term_counts_and_a_lower_one_does_not() -> None:
 
 def test_one_message_does_not_use_up_all_terms_but_who_comes_late_to_many_gets_there() -> None:
     (ctx, *_) = places(5)
-    lease = Lease()
+    lease = LeaderElection()
     for count in (1, 2):
         assert not lease.renew(ctx, peer(4), 2 * AHEAD_MAX + 5)
         assert lease.term == count * AHEAD_MAX
@@ -111,7 +111,7 @@ def test_one_message_does_not_use_up_all_terms_but_who_comes_late_to_many_gets_t
 
 def test_terms_do_not_run_away_where_nobody_could_coordinate() -> None:
     (ctx, *_) = places(3)
-    lease = Lease()
+    lease = LeaderElection()
     for _ in range(5):
         lease.watch(ctx, PATIENCE_S, lambda _: False)
     assert lease.term == 0
@@ -123,7 +123,7 @@ def test_of_two_in_one_term_all_choose_the_same() -> None:
     chosen = set()
     for order in ((first, second), (second, first)):
         (ctx, *_) = places(5)
-        lease = Lease()
+        lease = LeaderElection()
         for who in order:
             lease.renew(ctx, who, 3)
         chosen.add(lease.holder)
@@ -131,8 +131,8 @@ def test_of_two_in_one_term_all_choose_the_same() -> None:
 
 
 def test_who_coordinates_yields_to_a_higher_term() -> None:
-    ctx = next(ctx for ctx in places(5) if Lease().watch(ctx, PATIENCE_S))
-    lease = Lease()
+    ctx = next(ctx for ctx in places(5) if LeaderElection().watch(ctx, PATIENCE_S))
+    lease = LeaderElection()
     assert lease.watch(ctx, PATIENCE_S)
     other = next(iter(cast("Place", ctx).living))
     assert lease.renew(ctx, other, 1)

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2ptrain.core import limits
-from p2ptrain.core.envelope import Verified
-from p2ptrain.core.ledger import Ledger, Rank, Stated, rank
-from p2ptrain.core.messages import Report
-from p2ptrain.core.types import PeerId
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.messages import Report
+from p2ptrain.protocol.signed_envelope import Verified
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.swarm.report_store import Rank, ReportStore, Stated, rank
 from tests.helpers import offer, peer
 
 
@@ -22,7 +22,7 @@ def stated(author: int, loss: float | None, *, boot: int = 1, sequence: int = 1,
     return Verified(peer(author), boot, sequence, report, raw)
 
 
-def known(ledger: Ledger) -> dict[PeerId, Stated]:
+def known(ledger: ReportStore) -> dict[PeerId, Stated]:
     return {entry.report.sender: entry.report for entry in ledger.entries()}
 
 
@@ -65,7 +65,7 @@ class Model:
 
 @given(st.lists(ANY_REPORT | FORGET | REFUTE, max_size=40))
 def test_the_best_is_right_after_every_step(steps: list[Stated | int | tuple[float, float]]) -> None:
-    ledger, model = Ledger(), Model()
+    ledger, model = ReportStore(), Model()
     for step in steps:
         if isinstance(step, int):
             ledger.forget(peer(step))
@@ -86,7 +86,7 @@ def test_the_same_reports_in_any_order_and_number_give_the_same_knowledge(
     reports: list[Stated], rng: Random
 ) -> None:
     """The newest counts, also for an author that signs two reports under one number."""
-    one, other = Ledger(), Ledger()
+    one, other = ReportStore(), ReportStore()
     for report in reports:
         one.learn(report, now=0.0)
     mixed = [*reports, *rng.choices(reports, k=5)] if reports else []
@@ -98,7 +98,7 @@ def test_the_same_reports_in_any_order_and_number_give_the_same_knowledge(
 
 
 def test_only_a_newer_report_of_an_author_is_news() -> None:
-    ledger = Ledger()
+    ledger = ReportStore()
     assert ledger.learn(stated(1, 0.5, sequence=2), now=0.0)
     assert not ledger.learn(stated(1, 0.5, sequence=2), now=1.0)
     assert not ledger.learn(stated(1, 0.1, sequence=1), now=1.0)
@@ -107,7 +107,7 @@ def test_only_a_newer_report_of_an_author_is_news() -> None:
 
 
 def test_the_best_is_that_of_the_offered_weights_not_of_the_present_ones() -> None:
-    ledger = Ledger()
+    ledger = ReportStore()
     ledger.learn(stated(1, 0.5), now=0.0)
     ledger.learn(stated(2, None), now=0.0)
     best = ledger.best()
@@ -116,7 +116,7 @@ def test_the_best_is_that_of_the_offered_weights_not_of_the_present_ones() -> No
 
 
 def test_equal_losses_have_one_winner_everywhere() -> None:
-    one, other = Ledger(), Ledger()
+    one, other = ReportStore(), ReportStore()
     reports = [stated(1, 0.5), stated(2, 0.5), stated(3, 0.5)]
     for ledger, order in ((one, reports), (other, reports[::-1])):
         for report in order:
@@ -126,7 +126,7 @@ def test_equal_losses_have_one_winner_everywhere() -> None:
 
 @pytest.mark.parametrize("seed", [2])
 def test_knowledge_is_bounded_and_the_best_and_the_newest_stay(seed: int) -> None:
-    rng, ledger, best = Random(seed), Ledger(), 1e9
+    rng, ledger, best = Random(seed), ReportStore(), 1e9
     fresh: list[PeerId] = []
     for author in range(4 * limits.REPORTS_MAX):
         loss = round(rng.uniform(1, 1000), 6)
@@ -143,7 +143,7 @@ def test_knowledge_is_bounded_and_the_best_and_the_newest_stay(seed: int) -> Non
 
 
 def test_everybodys_report_has_its_turn() -> None:
-    ledger = Ledger()
+    ledger = ReportStore()
     assert ledger.next_in_turn() is None
     reports = [stated(author, author / 8) for author in range(1, 6)]
     for report in reports:
@@ -154,7 +154,7 @@ def test_everybodys_report_has_its_turn() -> None:
 
 
 def test_a_forgotten_author_misses_its_turn() -> None:
-    ledger = Ledger()
+    ledger = ReportStore()
     for author in (1, 2):
         ledger.learn(stated(author, 0.5), now=0.0)
     ledger.next_in_turn()
@@ -164,7 +164,7 @@ def test_a_forgotten_author_misses_its_turn() -> None:
 
 
 def test_old_reports_and_ones_without_weights_are_not_chosen_from() -> None:
-    ledger = Ledger()
+    ledger = ReportStore()
     ledger.learn(stated(1, 0.5), now=0.0)
     ledger.learn(stated(2, 0.25), now=20.0)
     ledger.learn(stated(3, None), now=20.0)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.core.lifecycle import TRANSITIONS, State, Turn, follow
+from p2ptrain.node.lifecycle import TRANSITIONS, State, Turn, follow
 
 
 def reachable(state: State) -> set[State]:

@@ -5,11 +5,13 @@ from random import Random
 import msgspec
 import pytest
 
-from p2ptrain.core import limits, links, lots
-from p2ptrain.core.conduct import Conduct
-from p2ptrain.core.directory import LIFE_S, Directory
-from p2ptrain.core.effects import Dial, Effect, Hangup, Send, SetTimer
-from p2ptrain.core.links import (
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.effects import Dial, Effect, Hangup, Send, SetTimer
+from p2ptrain.protocol.messages import Contact, Link
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.swarm import neighbours
+from p2ptrain.swarm.directory import LIFE_S, Directory
+from p2ptrain.swarm.neighbours import (
     DIALLED,
     IDLE_S,
     LINKS_MAX,
@@ -19,8 +21,7 @@ from p2ptrain.core.links import (
     Links,
     networks_of,
 )
-from p2ptrain.core.messages import Contact, Link
-from p2ptrain.core.types import PeerId
+from p2ptrain.swarm.reputation import Reputation
 from tests.helpers import Author, only, peer
 
 ME = peer(1)
@@ -35,7 +36,7 @@ def directory(count: int, network: str = "10.0") -> Directory:
 
 
 def large(count: int = 20, seed: int = 1, network: str = "10.0") -> Links:
-    return Links(ME, Random(seed), Conduct(), directory(count, network))
+    return Links(ME, Random(seed), Reputation(), directory(count, network))
 
 
 def dialled(effects: list[Effect]) -> list[PeerId]:
@@ -86,7 +87,7 @@ def test_who_refuses_is_replaced_at_once_and_let_go() -> None:
     first = dialled(them.look(0.0))[0]
     them.on_up(first, 0.0)
     assert len(dialled(them.on_link(first, False, 0.0))) == 1
-    assert [each.peer for each in only(Hangup, them.look(links.LINGER_S))] == [first]
+    assert [each.peer for each in only(Hangup, them.look(neighbours.LINGER_S))] == [first]
 
 
 def test_a_link_that_dies_is_replaced_at_once_but_an_unused_connection_is_not_missed() -> None:
@@ -127,8 +128,12 @@ def test_whom_one_may_ask_are_those_who_would_not_refuse() -> None:
     for number in range(1, 50):
         asker = made.get(peer(number))
         assert asker is not None
-        found = set(lots.nearest(asker.contact, made))
-        near = {r.contact.sender for r in made if lots.distance(asker.contact, r.place, 1000) <= lots.REACH}
+        found = set(neighbours.nearest(asker.contact, made))
+        near = {
+            r.contact.sender
+            for r in made
+            if neighbours.distance(asker.contact, r.place, 1000) <= neighbours.REACH
+        }
         assert found == near, number
 
 
@@ -141,7 +146,7 @@ def test_no_more_than_two_links_lead_into_one_public_network() -> None:
     for n in range(2, 21):
         contact = Author(n, boot=2).contact(f"198.41.0.{n}:7070")
         crowd._directory.learn(contact, 0.0)
-    assert len(dialled(crowd.look(0.0))) == links.NETWORK_LINKS_MAX
+    assert len(dialled(crowd.look(0.0))) == neighbours.NETWORK_LINKS_MAX
     assert len(dialled(large(20, network="192.168").look(0.0))) == DIALLED
 
 
@@ -231,7 +236,7 @@ def test_whoever_sees_a_small_swarm_where_others_see_a_larger_one_stays_connecte
 
 
 def test_who_comes_back_and_makes_a_swarm_large_makes_links_necessary() -> None:
-    them = Links(ME, Random(1), Conduct(), directory(limits.MESH_PEERS_MAX))
+    them = Links(ME, Random(1), Reputation(), directory(limits.MESH_PEERS_MAX))
     for n in range(2, limits.MESH_PEERS_MAX + 1):
         them.on_up(peer(n), 0.0)
     them._directory.learn(Author(50).contact("10.0.0.50:7070"), 0.0)
@@ -246,7 +251,7 @@ def test_a_wish_without_an_answer_ends() -> None:
     chosen = dialled(them.look(0.0))
     for other in chosen:
         them.on_up(other, 0.0)
-    again = dialled(them.look(links.ANSWER_S))
+    again = dialled(them.look(neighbours.ANSWER_S))
     assert len(again) == DIALLED
     assert not {*again} & {*chosen}
 

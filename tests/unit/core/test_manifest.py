@@ -7,10 +7,10 @@ import msgspec
 import pytest
 from msgspec import Meta, Struct
 
-from p2ptrain.core.errors import ManifestError
-from p2ptrain.core.manifest import Manifest, Settings, decode_manifest, read_settings
-from p2ptrain.core.spread import SpreadConfig
+from p2ptrain.protocol.errors import ManifestError
+from p2ptrain.protocol.manifest import Manifest, Settings, decode_manifest, read_settings
 from p2ptrain.strategies import load, names
+from p2ptrain.swarm.report_gossip import SpreadConfig
 
 MANIFEST = Manifest(name="t", task="digits", strategy_config={"settle_s": 3.0}, seed=7, target_loss=0.5)
 

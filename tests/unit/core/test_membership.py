@@ -5,24 +5,25 @@ from random import Random
 import msgspec
 import pytest
 
-from p2ptrain.core import limits, links, plumtree, repair
-from p2ptrain.core.conduct import REFUSE_S, Conduct
-from p2ptrain.core.directory import LIFE_S
-from p2ptrain.core.effects import Dial, Effect, Remember, Send, SetTimer
-from p2ptrain.core.envelope import Opener
-from p2ptrain.core.errors import Offence
-from p2ptrain.core.links import BACKOFF_FIRST_S, BACKOFF_MAX_S
-from p2ptrain.core.membership import RENEW_TIMER, Members, Membership
-from p2ptrain.core.messages import TAG_BYTES, Contact, Contacts, Push, Tags
-from p2ptrain.core.types import PeerId
-from p2ptrain.sim.keys import SWARM, SimVerifier
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.effects import Dial, Effect, Remember, Send, SetTimer
+from p2ptrain.protocol.errors import Offence
+from p2ptrain.protocol.messages import TAG_BYTES, Contact, Contacts, Push, Tags
+from p2ptrain.protocol.signed_envelope import Opener
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.sim.host import SWARM, SimVerifier
+from p2ptrain.swarm import anti_entropy, broadcast, neighbours
+from p2ptrain.swarm.directory import LIFE_S
+from p2ptrain.swarm.membership import RENEW_TIMER, Members, Membership
+from p2ptrain.swarm.neighbours import BACKOFF_FIRST_S, BACKOFF_MAX_S
+from p2ptrain.swarm.reputation import REFUSE_S, Reputation
 from tests.helpers import Author, codec, notes, only, peer
 
 ME, ANNA, BERT = 5, 1, 9
 
 
 def member(known: tuple[int, ...] = (), seed: int = 0) -> Membership:
-    return Membership(peer(ME), Random(seed), Conduct(), Members(map(peer, known)))
+    return Membership(peer(ME), Random(seed), Reputation(), Members(map(peer, known)))
 
 
 def introduced(*numbers: int) -> Membership:
@@ -102,7 +103,7 @@ def test_the_owner_reads_once_that_a_peer_is_gone() -> None:
 def test_nor_again_when_it_is_forgotten_and_still_away() -> None:
     them = introduced(ANNA)
     assert notes(them.on_down(peer(ANNA), "gone", now=0.0)) == ["peer_down"]
-    effects = them.on_timer(repair.TIMER, now=LIFE_S + 1)
+    effects = them.on_timer(anti_entropy.TIMER, now=LIFE_S + 1)
     assert notes(effects) == ["members_expired"]
     assert dialled(effects) == [peer(ANNA)], "it may come back"
     assert notes(them.on_down(peer(ANNA), "no answer", now=LIFE_S + 2)) == []
@@ -200,7 +201,7 @@ def test_who_introduces_itself_is_introduced_to_everyone_connected() -> None:
     for number in (ANNA, BERT):
         them.on_up(peer(number), now=0.0)
     effects = them.on_message(peer(ANNA), anna.sends(Contacts((anna.contact().raw,))).message, now=0.0)
-    effects += them.on_timer(plumtree.TIMER, now=plumtree.FLOOD_WITHIN_S)
+    effects += them.on_timer(broadcast.TIMER, now=broadcast.FLOOD_WITHIN_S)
     assert introductions(effects, to=BERT) == [peer(ANNA)]
     assert introductions(effects, to=ANNA) == []
 
@@ -282,7 +283,7 @@ def test_who_cannot_be_dialled_or_is_connected_is_not_dialled() -> None:
     assert dialled(them.start([Author(BERT).contact()], now=0.0)) == []
     them = introduced(BERT)
     them.on_up(peer(BERT), now=1.0)
-    assert them.on_timer(links.TIMER, now=100.0) == []
+    assert them.on_timer(neighbours.TIMER, now=100.0) == []
 
 
 def test_who_is_off_is_dialled_for_hours_and_wakes_nobody_each_second() -> None:
@@ -292,8 +293,8 @@ def test_who_is_off_is_dialled_for_hours_and_wakes_nobody_each_second() -> None:
         if dialled(effects):
             dials += 1
             effects = them.on_down(peer(BERT), "no answer", now)
-        now += next(timer.after_s for timer in only(SetTimer, effects) if timer.key == links.TIMER)
-        effects = them.on_timer(links.TIMER, now)
+        now += next(timer.after_s for timer in only(SetTimer, effects) if timer.key == neighbours.TIMER)
+        effects = them.on_timer(neighbours.TIMER, now)
         looks += 1
     assert dials > 40
     assert looks < 10 * dials
@@ -301,7 +302,7 @@ def test_who_is_off_is_dialled_for_hours_and_wakes_nobody_each_second() -> None:
 
 def test_a_dial_under_way_is_not_repeated() -> None:
     them = introduced(BERT)
-    assert dialled(them.on_timer(links.TIMER, now=1.0)) == []
+    assert dialled(them.on_timer(neighbours.TIMER, now=1.0)) == []
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -311,7 +312,7 @@ def test_the_wait_between_two_dials_grows_and_is_bounded(seed: int) -> None:
     for _ in range(15):
         failed = now
         them.on_down(peer(BERT), "no answer", now)
-        while peer(BERT) not in dialled(them.on_timer(links.TIMER, now)):
+        while peer(BERT) not in dialled(them.on_timer(neighbours.TIMER, now)):
             now += 0.1
         waits.append(now - failed)
     for failures, wait_s in enumerate(waits, start=1):
@@ -325,7 +326,7 @@ def test_a_lost_connection_is_dialled_again_soon() -> None:
         them.on_down(peer(BERT), "no answer", now=0.0)
     them.on_up(peer(BERT), now=100.0)
     them.on_down(peer(BERT), "cable", now=200.0)
-    assert dialled(them.on_timer(links.TIMER, now=200.0 + 2 * BACKOFF_FIRST_S)) == [peer(BERT)]
+    assert dialled(them.on_timer(neighbours.TIMER, now=200.0 + 2 * BACKOFF_FIRST_S)) == [peer(BERT)]
 
 
 def test_a_new_address_is_dialled_at_once() -> None:
@@ -339,11 +340,11 @@ def test_a_new_address_is_dialled_at_once() -> None:
 
 
 def test_who_is_banned_is_not_dialled_before_the_ban_ends() -> None:
-    conduct = Conduct()
+    conduct = Reputation()
     them = Membership(peer(ME), Random(0), conduct, Members([]))
     conduct.charge(peer(BERT), Offence.FORGED, "", now=0.0)
     assert dialled(them.start([Author(BERT).contact("192.0.2.9:1")], now=0.0)) == []
-    assert dialled(them.on_timer(links.TIMER, now=REFUSE_S)) == [peer(BERT)]
+    assert dialled(them.on_timer(neighbours.TIMER, now=REFUSE_S)) == [peer(BERT)]
 
 
 # -- bounds ----------------------------------------------------------------------------------------

@@ -5,24 +5,13 @@ from random import Random
 
 import pytest
 
-from p2ptrain.core import links, plumtree, repair
-from p2ptrain.core.conduct import Conduct
-from p2ptrain.core.effects import Dial, Effect, Hangup, SetTimer, Sign
-from p2ptrain.core.links import LINKS_MAX
-from p2ptrain.core.membership import Members, Membership
-from p2ptrain.core.messages import (
-    Compare,
-    Contacts,
-    Graft,
-    Have,
-    Link,
-    Message,
-    Prune,
-    Push,
-    Tags,
-    Want,
-)
-from p2ptrain.core.types import PeerId
+from p2ptrain.protocol.effects import Dial, Effect, Hangup, SetTimer, Sign
+from p2ptrain.protocol.messages import Compare, Contacts, Graft, Have, Link, Message, Prune, Push, Tags, Want
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.swarm import anti_entropy, broadcast, neighbours
+from p2ptrain.swarm.membership import Members, Membership
+from p2ptrain.swarm.neighbours import LINKS_MAX
+from p2ptrain.swarm.reputation import Reputation
 from tests.helpers import Author, peer
 
 ME = 1
@@ -36,7 +25,7 @@ class Storm:
 
     def __init__(self, seed: int, members: int) -> None:
         self.rng = Random(seed)
-        self.them = Membership(peer(ME), Random(seed), Conduct(), Members([]))
+        self.them = Membership(peer(ME), Random(seed), Reputation(), Members([]))
         self.others = [Author(number) for number in range(ME + 1, ME + 1 + members)]
         self.now = 0.0
         self.up: dict[PeerId, None] = {}
@@ -124,10 +113,10 @@ def test_nothing_that_members_say_ends_or_breaks_it(seed: int, members: int) -> 
         linked = {**now._dialled, **now._accepted}
         assert linked.keys() | now._spare.keys() <= now.connected.keys()
         assert len(directory) == len(list(directory)) == sum(directory._issuers.values())
-        assert repair.TIMER in storm.due
+        assert anti_entropy.TIMER in storm.due
         if tree._missing or tree._queued:
-            assert plumtree.TIMER in storm.due
+            assert broadcast.TIMER in storm.due
         if not now.is_mesh:
-            assert links.TIMER in storm.due
+            assert neighbours.TIMER in storm.due
             assert len(linked) == len(now._dialled) + len(now._accepted) <= LINKS_MAX
             assert not linked.keys() & now._spare.keys()

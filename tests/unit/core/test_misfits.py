@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from msgspec import Meta, Struct
 
-from p2ptrain.core.misfits import explain
+from p2ptrain.protocol.validation import explain
 
 
 class Car(Struct):

@@ -7,7 +7,7 @@ from statistics import quantiles
 import msgspec
 import pytest
 
-from p2ptrain.core.mixing import DISTANCES_MAX, LENGTH_FACTOR, PAST, PEERS_MAX, WORSE_MAX, Mixing
+from p2ptrain.strategy.robust_mixing import DISTANCES_MAX, LENGTH_FACTOR, PAST, PEERS_MAX, WORSE_MAX, Mixing
 
 pytestmark = pytest.mark.byzantine
 

@@ -4,9 +4,10 @@ import math
 
 import pytest
 
-from p2ptrain.core import inputs, limits, plumtree, saving
-from p2ptrain.core.conduct import REFUSE_S
-from p2ptrain.core.effects import (
+from p2ptrain.node import node
+from p2ptrain.node.lifecycle import State
+from p2ptrain.protocol import inputs, limits
+from p2ptrain.protocol.effects import (
     OWN,
     Accuse,
     Checkpoint,
@@ -25,8 +26,8 @@ from p2ptrain.core.effects import (
     Train,
     digest,
 )
-from p2ptrain.core.errors import Offence
-from p2ptrain.core.inputs import (
+from p2ptrain.protocol.errors import Offence
+from p2ptrain.protocol.inputs import (
     Banned,
     Evaluated,
     Fetched,
@@ -45,10 +46,11 @@ from p2ptrain.core.inputs import (
     Trained,
     TrainerLost,
 )
-from p2ptrain.core.lifecycle import State
-from p2ptrain.core.messages import Contact, Contacts, Leave, Message, News, Push, Report
-from p2ptrain.core.strategy import Context, Event, Learned, Told
-from p2ptrain.core.types import PeerId
+from p2ptrain.protocol.messages import Contact, Contacts, Leave, Message, News, Push, Report
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.strategy.contract import Context, Event, Learned, Told
+from p2ptrain.swarm import broadcast
+from p2ptrain.swarm.reputation import REFUSE_S
 from tests.helpers import LOSS, NOW, READY, TRAINED, Author, Scripted, Table, blob, notes, offer, only, peer
 
 ME, ANNA, BERT = 1, 2, 3
@@ -297,7 +299,7 @@ def test_a_bootstrap_passes_on_what_it_hears() -> None:
     assert any(isinstance(e.message, News) and report.raw in e.message.carried for e in only(Send, effects))
     contact = Author(ANNA).contact("192.0.2.2:1")
     table.feed(Author(ANNA).sends(Contacts((contact.raw,))))
-    effects = table.feed(TimerFired(plumtree.TIMER), at=plumtree.FLOOD_WITHIN_S)
+    effects = table.feed(TimerFired(broadcast.TIMER), at=broadcast.FLOOD_WITHIN_S)
     assert Send(peer(BERT), Push((contact.raw,))) in effects
 
 
@@ -370,7 +372,7 @@ AFTERWARDS = [
     NOW,
     TimerFired("spread"),
     TimerFired("dial"),
-    TimerFired(saving.TIMER),
+    TimerFired(node.TIMER),
     Saved(50, 0.1),
     Paused("on battery"),
     Resumed(),

@@ -2,9 +2,10 @@
 
 import pytest
 
-from p2ptrain.core import limits, saving
-from p2ptrain.core.duties import TEST_TAG
-from p2ptrain.core.effects import (
+from p2ptrain.node import node
+from p2ptrain.node.lifecycle import TEST_TAG, State
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.effects import (
     OWN,
     Adopt,
     Checkpoint,
@@ -23,7 +24,7 @@ from p2ptrain.core.effects import (
     Tell,
     Train,
 )
-from p2ptrain.core.inputs import (
+from p2ptrain.protocol.inputs import (
     Evaluated,
     LearnFailed,
     Paused,
@@ -35,10 +36,9 @@ from p2ptrain.core.inputs import (
     TrainerLost,
     TrainerReady,
 )
-from p2ptrain.core.lifecycle import State
-from p2ptrain.core.messages import Message, Report
-from p2ptrain.core.strategy import Context, Event
-from p2ptrain.core.types import PeerId
+from p2ptrain.protocol.messages import Message, Report
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.strategy.contract import Context, Event
 from tests.helpers import LOSS, NOW, READY, TRAINED, Author, Scripted, Table, notes, offer, only, peer
 
 ME, ANNA, BERT = 1, 2, 3
@@ -175,7 +175,7 @@ def test_a_trainer_that_comes_back_after_the_end_touches_nothing() -> None:
         Scripted(start=[Finish("done")], keeps=b"result"), Scripted(start=[Train(50)], answer=trains_on)
     )
     table.feed(READY, TrainerLost("killed", 5.0))
-    effects = table.feed(READY, TRAINED, NOW, TimerFired(saving.TIMER))
+    effects = table.feed(READY, TRAINED, NOW, TimerFired(node.TIMER))
     assert learning(effects) == [Evaluate(TEST_TAG, (OWN,), Split.TEST)], "only the result is measured"
     assert only(Checkpoint, effects) == []
     assert table.node.state is State.FINISHED
@@ -213,24 +213,24 @@ def test_what_the_trainer_could_not_do_is_told_to_the_owner_and_to_the_strategy(
 
 def test_saving_takes_a_bounded_share_of_the_time() -> None:
     table = Table(Scripted(keeps=b"memory"))
-    assert SetTimer(saving.TIMER, saving.EVERY_S) in table.feed(READY)
-    assert table.feed(TimerFired(saving.TIMER)) == [Checkpoint(b"memory")]
-    for took_s, wait_s in ((0.01, saving.EVERY_S), (1.0, 50.0), (60.0, saving.EVERY_MAX_S)):
-        assert SetTimer(saving.TIMER, pytest.approx(wait_s)) in table.feed(Saved(50, took_s))
+    assert SetTimer(node.TIMER, node.EVERY_S) in table.feed(READY)
+    assert table.feed(TimerFired(node.TIMER)) == [Checkpoint(b"memory")]
+    for took_s, wait_s in ((0.01, node.EVERY_S), (1.0, 50.0), (60.0, node.EVERY_MAX_S)):
+        assert SetTimer(node.TIMER, pytest.approx(wait_s)) in table.feed(Saved(50, took_s))
     assert table.node.view(0.0).saved_step == 50
 
 
 def test_a_disk_that_was_full_once_is_tried_again() -> None:
     table = Table(Scripted(keeps=b"memory"))
-    table.feed(READY, TimerFired(saving.TIMER))
+    table.feed(READY, TimerFired(node.TIMER))
     failed = table.feed(LearnFailed("checkpoint", "no space left on device"))
-    assert SetTimer(saving.TIMER, saving.EVERY_MAX_S) in failed
+    assert SetTimer(node.TIMER, node.EVERY_MAX_S) in failed
 
 
 def test_a_memory_that_is_too_large_is_not_kept() -> None:
     table = Table(Scripted(keeps=bytes(limits.MEMORY_BYTES_MAX + 1)))
     table.feed(READY)
-    assert table.feed(TimerFired(saving.TIMER)) == [Checkpoint(b"")]
+    assert table.feed(TimerFired(node.TIMER)) == [Checkpoint(b"")]
 
 
 # -- the end ---------------------------------------------------------------------------------------

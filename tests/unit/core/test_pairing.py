@@ -4,8 +4,8 @@ from random import Random
 
 import pytest
 
-from p2ptrain.core.pairing import AHEAD_MAX, Circle, Draws, Turns, partner_of
-from p2ptrain.core.types import PeerId
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.strategy.pairing import AHEAD_MAX, Circle, Draws, Turns, partner_of
 from tests.helpers import peer
 
 COUNTS = [2, 3, 4, 5, 8, 13, 16, 64, 100]

@@ -4,10 +4,11 @@ from random import Random
 
 import pytest
 
-from p2ptrain.core import limits, plumtree
-from p2ptrain.core.effects import Effect, Send, SetTimer
-from p2ptrain.core.messages import Graft, Have, Prune, Push
-from p2ptrain.core.plumtree import (
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.effects import Effect, Send, SetTimer
+from p2ptrain.protocol.messages import Graft, Have, Prune, Push
+from p2ptrain.swarm import broadcast
+from p2ptrain.swarm.broadcast import (
     ANNOUNCERS_MAX,
     FLOOD_PEERS_MAX,
     FLOOD_WITHIN_S,
@@ -154,4 +155,4 @@ def test_names_are_forgotten_in_time_and_bounded(monkeypatch: pytest.MonkeyPatch
 def test_a_timer_that_comes_a_hair_early_does_not_spin() -> None:
     made = tree()
     made.on_have(LINKS[0], [NEW.name], 0.0)
-    assert said(made.on_timer(GRAFT_AFTER_S - plumtree.EARLY_S / 2), Graft) == [LINKS[0]]
+    assert said(made.on_timer(GRAFT_AFTER_S - broadcast.EARLY_S / 2), Graft) == [LINKS[0]]

@@ -2,8 +2,8 @@
 
 import math
 
-from p2ptrain.core.inputs import Evaluated
-from p2ptrain.core.progress import Progress
+from p2ptrain.protocol.inputs import Evaluated
+from p2ptrain.strategy.progress import Progress
 
 
 def test_the_beginning_of_a_curve_is_seen_however_long_measuring_takes() -> None:

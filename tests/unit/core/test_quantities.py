@@ -4,7 +4,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from p2ptrain.core.quantities import DURATION_MAX_S, Duration, Rate, Share, Size
+from p2ptrain.protocol.validation import DURATION_MAX_S, Duration, Rate, Share, Size
 
 
 @pytest.mark.parametrize(

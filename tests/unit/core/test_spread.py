@@ -6,17 +6,18 @@ from typing import Any
 import msgspec
 import pytest
 
-from p2ptrain.core import law, limits, spread
-from p2ptrain.core.effects import Effect, Send, SetTimer
-from p2ptrain.core.inputs import PeerDown, PeerUp, Published, Started, TimerFired
-from p2ptrain.core.messages import News
-from p2ptrain.core.spread import OTHERS_BY_MEMBERS, SpreadConfig
-from p2ptrain.core.types import PeerId
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.effects import Effect, Send, SetTimer
+from p2ptrain.protocol.inputs import PeerDown, PeerUp, Published, Started, TimerFired
+from p2ptrain.protocol.messages import News
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.swarm import report_gossip
+from p2ptrain.swarm.report_gossip import OTHERS_BY_MEMBERS, SpreadConfig
 from tests.helpers import Author, Table, offer, only, peer
 
 ME, ANNA, BERT, CARA = 1, 2, 3, 4
 OTHERS = range(2, 17)
-SPEAK = TimerFired(spread.TIMER)
+SPEAK = TimerFired(report_gossip.TIMER)
 
 
 def table(*, others: Iterable[int] = OTHERS, **options: Any) -> Table:
@@ -30,7 +31,7 @@ def told(effects: Iterable[Effect]) -> list[Send]:
 
 
 def wait_s(effects: Iterable[Effect]) -> float:
-    (timer,) = [timer for timer in only(SetTimer, effects) if timer.key == spread.TIMER]
+    (timer,) = [timer for timer in only(SetTimer, effects) if timer.key == report_gossip.TIMER]
     return timer.after_s
 
 
@@ -268,8 +269,8 @@ def test_everyone_of_the_law_is_tried_again_not_always_the_same_one(count: int) 
     node = table(others=range(1, count + 1))
     node.feed(Author(ANNA).news(Author(ANNA).reports(0.5)))
     node.feed(*[PeerDown(peer(number), "gone") for number in range(1, count + 1)])
-    tried = addressed(node, turns=law.PROBE_EVERY * law.turns(count))
-    assert len(dict.fromkeys(tried)) == law.turns(count)
+    tried = addressed(node, turns=report_gossip.PROBE_EVERY * report_gossip.turns(count))
+    assert len(dict.fromkeys(tried)) == report_gossip.turns(count)
 
 
 def test_with_the_synchronised_law_everyone_hears_from_one_a_period() -> None:

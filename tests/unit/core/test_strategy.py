@@ -2,13 +2,13 @@
 
 from msgspec.structs import replace
 
-from p2ptrain.core.effects import Effect, Fetch
-from p2ptrain.core.errors import Offence
-from p2ptrain.core.inputs import Offended, PeerDown, TimerFired
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.messages import Offer
-from p2ptrain.core.strategy import Context, Event, weighs_layers
+from p2ptrain.protocol.effects import Effect, Fetch
+from p2ptrain.protocol.errors import Offence
+from p2ptrain.protocol.inputs import Offended, PeerDown, TimerFired
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.messages import Offer
 from p2ptrain.strategies import load, names, settings
+from p2ptrain.strategy.contract import Context, Event, weighs_layers
 from tests.helpers import READY, Author, Scripted, Table, offer, only, peer
 
 ANNA, BERT, CARA = 2, 3, 4

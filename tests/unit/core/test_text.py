@@ -2,8 +2,8 @@
 
 import pytest
 
-from p2ptrain.core.limits import NAME_CHARS_MAX
-from p2ptrain.core.text import clean
+from p2ptrain.protocol.limits import NAME_CHARS_MAX
+from p2ptrain.protocol.types import clean
 
 pytestmark = pytest.mark.attack
 

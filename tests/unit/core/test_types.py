@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.core.types import OWN, PeerId, Ref, is_blob, peer_from_text, peer_text, short
+from p2ptrain.protocol.types import OWN, PeerId, Ref, is_blob, peer_from_text, peer_text, short
 from tests.helpers import blob, peer
 
 

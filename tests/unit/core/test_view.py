@@ -1,11 +1,11 @@
 """What the outside sees of a node: everything that is known, nothing that could harm."""
 
-from p2ptrain.core.effects import Tell
-from p2ptrain.core.errors import Offence
-from p2ptrain.core.inputs import Offended, Paused, PeerDown, PeerUp, Started, Trained, TrainerLost
-from p2ptrain.core.messages import Contacts, Report
-from p2ptrain.core.types import peer_text, short
-from p2ptrain.core.view import PeerView
+from p2ptrain.node.view import PeerView
+from p2ptrain.protocol.effects import Tell
+from p2ptrain.protocol.errors import Offence
+from p2ptrain.protocol.inputs import Offended, Paused, PeerDown, PeerUp, Started, Trained, TrainerLost
+from p2ptrain.protocol.messages import Contacts, Report
+from p2ptrain.protocol.types import peer_text, short
 from tests.helpers import READY, Author, Scripted, Table, offer, peer
 
 ME, ANNA, BERT = 1, 2, 3

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.strategies.gossip.age import AGE_MAX, RATIO_MAX, Age
+from p2ptrain.strategies.gossip.averaging import AGE_MAX, RATIO_MAX, Age
 
 
 def age(alike_from: float = 0.5) -> Age:

@@ -2,15 +2,13 @@
 
 import pytest
 
-from p2ptrain.core.effects import Effect, Train
-from p2ptrain.core.inputs import Evaluated, Published
-from p2ptrain.core.messages import Offer
-from p2ptrain.core.types import BlobId
+from p2ptrain.protocol.effects import Effect, Train
+from p2ptrain.protocol.inputs import Evaluated, Published
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.types import BlobId
 from p2ptrain.sim.toy import SIZE, ToyBlobs, ToyLearner, Vector
-from p2ptrain.strategies.gossip.age import Age
-from p2ptrain.strategies.gossip.averaging import Averaging
+from p2ptrain.strategies.gossip.averaging import Age, Averaging, SlowWeights
 from p2ptrain.strategies.gossip.exchange import Meeting
-from p2ptrain.strategies.gossip.noloco import SlowWeights
 from tests.helpers import peer
 
 ROUNDS = 6

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.strategies.gossip.fragments import fragment_of
+from p2ptrain.strategies.gossip.averaging import fragment_of
 
 
 @pytest.mark.parametrize(("count", "numbers"), [(2, 8), (3, 8), (8, 8), (7, 1000)])

@@ -2,10 +2,10 @@
 
 import pytest
 
-from p2ptrain.core.effects import Combine, Effect
-from p2ptrain.core.inputs import Evaluated
-from p2ptrain.core.types import BlobId
-from p2ptrain.strategies.federated.gather import SAMPLES_FACTOR, Gather, Part
+from p2ptrain.protocol.effects import Combine, Effect
+from p2ptrain.protocol.inputs import Evaluated
+from p2ptrain.protocol.types import BlobId
+from p2ptrain.strategies.federated.aggregator import SAMPLES_FACTOR, Gather, Part
 from tests.helpers import blob, only, peer
 
 

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from p2ptrain.strategies.gossip.gifts import LEAST, REMEMBERED, Mass
+from p2ptrain.strategies.gossip.push_sum import LEAST, REMEMBERED, Mass
 from tests.helpers import peer
 
 

@@ -6,13 +6,13 @@ from typing import cast
 
 import pytest
 
-from p2ptrain.core.lease import ROUNDS_AHEAD_MAX
-from p2ptrain.core.ledger import Ledger
-from p2ptrain.core.manifest import Manifest
-from p2ptrain.core.strategy import Context
-from p2ptrain.core.types import PeerId
-from p2ptrain.strategies.parameter_server.posts import COMPLAINT_S, PASSED_OVER_S, Posts
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.strategies.parameter_server.shard_assignment import COMPLAINT_S, PASSED_OVER_S, Posts
 from p2ptrain.strategies.parameter_server.worker import cut
+from p2ptrain.strategy.contract import Context
+from p2ptrain.strategy.leader_election import ROUNDS_AHEAD_MAX
+from p2ptrain.swarm.report_store import ReportStore
 from tests.helpers import Author, Surroundings, peer
 
 SHARDS = 4
@@ -26,7 +26,7 @@ class Place(Surroundings):
         self.now = 0.0
         self.paused = False
         self.manifest = Manifest(name="t", task="t", seed=3)
-        self.ledger = Ledger()
+        self.ledger = ReportStore()
         self.living = {peer(number) for number in others} - {self.me}
         self.liars: set[PeerId] = set()
 

@@ -5,13 +5,13 @@ from typing import cast
 
 import pytest
 
-from p2ptrain.core.arrivals import Arrivals
-from p2ptrain.core.effects import Send
-from p2ptrain.core.shares import bounded
-from p2ptrain.core.strategy import Context
-from p2ptrain.core.types import PeerId
+from p2ptrain.protocol.effects import Send
+from p2ptrain.protocol.types import PeerId
 from p2ptrain.strategies.allreduce.coordinator import CALL_EVERY_S, LATE_MAX, Coordinator
-from p2ptrain.strategies.allreduce.words import COUNT_BITS, Call, Outcome, Ready, Ring, Shown
+from p2ptrain.strategies.allreduce.messages import COUNT_BITS, Call, Outcome, Ready, Ring, Shown
+from p2ptrain.strategy.contract import Context
+from p2ptrain.strategy.deadlines import AdaptiveDeadline
+from p2ptrain.strategy.robust_mixing import bounded
 from tests.helpers import Surroundings, blob, peer
 
 LEAST_S, WAIT_S = 2.0, 20.0
@@ -42,7 +42,7 @@ class Desk:
         self.world = World()
         self.ctx = cast("Context", self.world)
         self.still = [peer(number) for number in range(count)]
-        self.times = Arrivals(LEAST_S, WAIT_S)
+        self.times = AdaptiveDeadline(LEAST_S, WAIT_S)
         self.coordinator = Coordinator(ring_max, 0.5, LEAST_S, self.times)
         self.numbers = dict.fromkeys(range(count), 0)
 

@@ -4,8 +4,8 @@ import math
 
 import pytest
 
-from p2ptrain.core.types import PeerId
-from p2ptrain.strategies.federated.roll import GRACE, GRACE_S, MOST_S, Roll, drawn
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.strategies.federated.participants import GRACE, GRACE_S, MOST_S, Roll, drawn
 from tests.helpers import peer
 
 PEERS = [peer(number) for number in range(1, 11)]

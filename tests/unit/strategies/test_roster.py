@@ -2,8 +2,8 @@
 
 import pytest
 
-from p2ptrain.core.inputs import Layer
-from p2ptrain.strategies.layerwise.roster import SPACE_S, STEPS_MAX, STEPS_MIN, Roster
+from p2ptrain.protocol.inputs import Layer
+from p2ptrain.strategies.layerwise.rounds import SPACE_S, STEPS_MAX, STEPS_MIN, Roster
 from tests.helpers import peer
 
 LAYERS = tuple(Layer(((at, at + 1),), 1.0) for at in range(6))

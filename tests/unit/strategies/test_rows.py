@@ -4,13 +4,13 @@ from typing import cast
 
 import pytest
 
-from p2ptrain.core.effects import Effect, Fetch
-from p2ptrain.core.intake import Intake
-from p2ptrain.core.messages import Offer
-from p2ptrain.core.strategy import Context
-from p2ptrain.core.types import BlobId, PeerId
-from p2ptrain.strategies.federated.vertical.rows import Rows
-from p2ptrain.strategies.federated.vertical.words import Columns, Other
+from p2ptrain.protocol.effects import Effect, Fetch
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.types import BlobId, PeerId
+from p2ptrain.strategies.federated.vertical.messages import Columns, Other
+from p2ptrain.strategies.federated.vertical.row_matching import Rows
+from p2ptrain.strategy.contract import Context
+from p2ptrain.strategy.download_queue import DownloadQueue
 from tests.helpers import peer
 
 THEIRS, OURS, BOTH = (BlobId(letter * 64) for letter in "abc")
@@ -37,7 +37,7 @@ class Table:
     """One peer has sent its names, and the own ones back."""
 
     def __init__(self) -> None:
-        self.place, self.intake = Place(), Intake[object]()
+        self.place, self.intake = Place(), DownloadQueue[object]()
         self.ctx, self.rows, self.other = cast("Context", self.place), Rows(self.intake), Other(0.0)
         self.other.hear(0.0, Columns(part=1, names=THEIRS, yours=OURS))
         assert self.look() == [THEIRS, OURS]

@@ -5,13 +5,13 @@ from typing import cast
 
 import pytest
 
-from p2ptrain.core.effects import Accuse, Effect, Evaluate, Fetch, Publish
-from p2ptrain.core.errors import Offence
-from p2ptrain.core.inputs import Evaluated, Fetched, FetchFailed, Published
-from p2ptrain.core.messages import Offer
-from p2ptrain.core.strategy import Context, Event
-from p2ptrain.core.types import BlobId, PeerId
-from p2ptrain.strategies.layerwise.succession import Newest, Succession, is_good
+from p2ptrain.protocol.effects import Accuse, Effect, Evaluate, Fetch, Publish
+from p2ptrain.protocol.errors import Offence
+from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Published
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.types import BlobId, PeerId
+from p2ptrain.strategies.layerwise.failover import Newest, Succession, is_good
+from p2ptrain.strategy.contract import Context, Event
 from tests.helpers import Surroundings, blob, only, peer
 
 ANNA, BORIS, OWN_NUMBER = peer(2), peer(3), 5

@@ -6,10 +6,10 @@ from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 from textual.widgets import RichLog
 
-from p2ptrain.control.watch import Event
-from p2ptrain_tui.facts.events import LEVELS, line
-from p2ptrain_tui.screens.place import Filtered
-from p2ptrain_tui.story import EVENTS_MAX, Story
+from p2ptrain.control.api import Event
+from p2ptrain_tui.model import EVENTS_MAX, Story
+from p2ptrain_tui.screens import Filtered
+from p2ptrain_tui.views.text import LEVELS, line
 
 
 class Logs(Filtered):

@@ -8,12 +8,12 @@ from textual.containers import Horizontal
 from textual.widgets import Tree
 from textual.widgets.tree import TreeNode
 
-from p2ptrain_tui.facts.routes import BRANCHES, branches, reach, traffic
-from p2ptrain_tui.facts.words import said
-from p2ptrain_tui.screens.place import Place
-from p2ptrain_tui.story import Story
+from p2ptrain_tui.model import Story
+from p2ptrain_tui.screens import Place
 from p2ptrain_tui.theme import DIM, GOOD
-from p2ptrain_tui.widgets.panel import Panel
+from p2ptrain_tui.views.peers import BRANCHES, branches, reach, traffic
+from p2ptrain_tui.views.text import said
+from p2ptrain_tui.widgets import Panel
 
 
 class Network(Place):

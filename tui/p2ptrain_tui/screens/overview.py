@@ -5,13 +5,13 @@ from functools import partial
 from textual.app import ComposeResult
 from textual.containers import Vertical
 
-from p2ptrain.control.watch import Point
-from p2ptrain_tui.facts.computer import computer, rules
-from p2ptrain_tui.facts.events import newest
-from p2ptrain_tui.facts.peers import race
-from p2ptrain_tui.facts.progress import progress, trend
-from p2ptrain_tui.screens.place import Place
-from p2ptrain_tui.widgets.panel import Panel
+from p2ptrain.control.api import Point
+from p2ptrain_tui.screens import Place
+from p2ptrain_tui.views.computer import computer, rules
+from p2ptrain_tui.views.peers import race
+from p2ptrain_tui.views.text import newest
+from p2ptrain_tui.views.training import progress, trend
+from p2ptrain_tui.widgets import Panel
 
 
 class Overview(Place):

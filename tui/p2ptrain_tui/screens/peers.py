@@ -7,15 +7,13 @@ from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 
 from p2ptrain.control.api import PeerCommand
-from p2ptrain_tui.dialogs.asking import Confirm, Line
-from p2ptrain_tui.facts.peers import Row, details, rows
-from p2ptrain_tui.facts.roster import COLUMNS, arrange
-from p2ptrain_tui.facts.words import lines, said
-from p2ptrain_tui.orders import Order
-from p2ptrain_tui.screens.place import Filtered
-from p2ptrain_tui.story import Story
-from p2ptrain_tui.widgets.panel import Panel
-from p2ptrain_tui.widgets.roster import Roster
+from p2ptrain_tui.actions import Order
+from p2ptrain_tui.dialogs import Confirm, Line
+from p2ptrain_tui.model import Story
+from p2ptrain_tui.screens import Filtered
+from p2ptrain_tui.views.peers import COLUMNS, Row, arrange, details, rows
+from p2ptrain_tui.views.text import lines, said
+from p2ptrain_tui.widgets import Panel, Roster
 
 ROOMY = 32
 

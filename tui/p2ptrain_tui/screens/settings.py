@@ -9,15 +9,15 @@ from textual.binding import Binding, BindingType
 from textual.widgets import DataTable
 
 from p2ptrain.control.api import Done, Setting, Settings
-from p2ptrain_tui.dialogs.asking import Choice, Line
-from p2ptrain_tui.dialogs.week import Week
-from p2ptrain_tui.facts.computer import all_rules
-from p2ptrain_tui.facts.words import lines, said
-from p2ptrain_tui.orders import Order
-from p2ptrain_tui.screens.place import Place
-from p2ptrain_tui.story import Story
+from p2ptrain_tui.actions import Order
+from p2ptrain_tui.dialogs import Choice, Line
+from p2ptrain_tui.dialogs.schedule import Week
+from p2ptrain_tui.model import Story
+from p2ptrain_tui.screens import Place
 from p2ptrain_tui.theme import DIM, GOOD
-from p2ptrain_tui.widgets.panel import Panel
+from p2ptrain_tui.views.computer import all_rules
+from p2ptrain_tui.views.text import lines, said
+from p2ptrain_tui.widgets import Panel
 
 HOURS = "when.hours"
 

@@ -7,14 +7,24 @@ from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 from textual.containers import Vertical
 
-from p2ptrain.control.watch import Point
-from p2ptrain_tui.dialogs.trial import Trial
-from p2ptrain_tui.facts.descent import card, descent, work
-from p2ptrain_tui.facts.progress import METRICS, TRAINING, WINDOWS, Metric, best_metric, progress, trend
-from p2ptrain_tui.screens.place import Place
-from p2ptrain_tui.story import Story
+from p2ptrain.control.api import Point
+from p2ptrain_tui.dialogs.daemon import Trial
+from p2ptrain_tui.model import Story
+from p2ptrain_tui.screens import Place
 from p2ptrain_tui.theme import DIM
-from p2ptrain_tui.widgets.panel import Panel
+from p2ptrain_tui.views.training import (
+    METRICS,
+    TRAINING,
+    WINDOWS,
+    Metric,
+    best_metric,
+    card,
+    descent,
+    progress,
+    trend,
+    work,
+)
+from p2ptrain_tui.widgets import Panel
 
 
 class Training(Place):

@@ -14,7 +14,7 @@ from enum import StrEnum
 import msgspec
 from msgspec import Struct
 
-from p2ptrain.core.effects import (
+from p2ptrain.protocol.effects import (
     Adopt,
     Combine,
     Drop,
@@ -27,7 +27,7 @@ from p2ptrain.core.effects import (
     Send,
     SetTimer,
 )
-from p2ptrain.core.inputs import (
+from p2ptrain.protocol.inputs import (
     Combined,
     Evaluated,
     Fetched,
@@ -39,17 +39,15 @@ from p2ptrain.core.inputs import (
     Trained,
     TrainerReady,
 )
-from p2ptrain.core.intake import Intake
-from p2ptrain.core.messages import Offer
-from p2ptrain.core.mixing import Mixing
-from p2ptrain.core.progress import Progress
-from p2ptrain.core.strategy import Context, Event, Told
-from p2ptrain.core.types import OWN, BlobId, PeerId, Ref, Seconds, Slot, peer_from_text, short
-from p2ptrain.strategies.federated.vertical.answers import HOLDER, Answers
-from p2ptrain.strategies.federated.vertical.rows import FOR, FOUND, NAMES, Rows, Wanted
-from p2ptrain.strategies.federated.vertical.tables import Given, Tables
-from p2ptrain.strategies.federated.vertical.waiting import Waiting
-from p2ptrain.strategies.federated.vertical.words import Columns, Other, checksum
+from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, Slot, peer_from_text, short
+from p2ptrain.strategies.federated.vertical.messages import Columns, Other, checksum
+from p2ptrain.strategies.federated.vertical.partners import HOLDER, Answers, Given, Tables, Waiting
+from p2ptrain.strategies.federated.vertical.row_matching import FOR, FOUND, NAMES, Rows, Wanted
+from p2ptrain.strategy.contract import Context, Event, Told
+from p2ptrain.strategy.download_queue import DownloadQueue
+from p2ptrain.strategy.progress import Progress
+from p2ptrain.strategy.robust_mixing import Mixing
 
 REPEAT = 2.5
 """Others confirm within one `ask_again_s`: a word is repeated after so many times that."""
@@ -96,7 +94,7 @@ class Holder:
         self._phase = Phase.MATCH
         self._own = Progress()
         self._part = self._round = 0
-        self._intake: Intake[object] = Intake()
+        self._intake: DownloadQueue[object] = DownloadQueue()
         self._rows, self._tables = Rows(self._intake), Tables(self._intake, examples)
         self._others: dict[PeerId, Other] = {}
         self._answers = Answers(self._others)

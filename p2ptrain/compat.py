@@ -1,0 +1,65 @@
+"""Keeps the import paths of version 0.1 working. `compat.toml` lists what moved."""
+
+import importlib
+import sys
+from functools import cache
+from importlib.machinery import ModuleSpec
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+
+@cache
+def moved() -> dict[str, Any]:
+    """Return the tables `modules` and `names` of compat.toml."""
+    import tomllib  # only old programs pay for it
+
+    return tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
+
+
+class _Alias(ModuleType):
+    """An old module. Reading or setting an attribute reaches the module that has it now."""
+
+    def _locate(self, name: str) -> tuple[ModuleType, str]:
+        old = self.__name__.removeprefix("p2ptrain.")
+        new = moved()["names"].get(f"{old}.{name}", f"{moved()['modules'][old]}.{name}")
+        module, _, name = f"p2ptrain.{new}".rpartition(".")
+        return importlib.import_module(module), name
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__") and name != "__all__":
+            raise AttributeError(name)  # with the new package's `__path__`, its modules would load twice
+        old = self.__name__.removeprefix("p2ptrain.")
+        if f"{old}.{name}" in moved()["modules"]:
+            return importlib.import_module(f"{self.__name__}.{name}")
+        module, name = self._locate(name)
+        if name == "__all__":
+            renamed = [key.rpartition(".") for key in moved()["names"]]
+            names = [*vars(module), *(one for owner, _, one in renamed if owner == old)]
+            return [one for one in names if not one.startswith("_")]
+        return getattr(module, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name.startswith("__") or isinstance(value, _Alias):
+            super().__setattr__(name, value)
+        else:
+            setattr(*self._locate(name), value)
+
+
+class _Finder:
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        package, _, old = name.partition(".")
+        if package != "p2ptrain" or old not in moved()["modules"]:
+            return None
+        return ModuleSpec(name, self, is_package=True)  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> ModuleType:
+        return _Alias(spec.name)
+
+    def exec_module(self, module: ModuleType) -> None:
+        pass
+
+
+def install() -> None:
+    """Let Python consult the table for modules that it does not find."""
+    sys.meta_path.append(_Finder())

@@ -1,1 +1,0 @@
-"""Streams of bytes between two members, as they come about: `flows.py` offers and reads them."""

@@ -1,0 +1,172 @@
+"""How fast the line to a member is, measured with few bytes when the owner asks.
+
+GET /v1/speed/{bytes}     -> so many bytes that mean nothing, at most `PIECE_BYTES_MAX`
+PUT /v1/speed             up to as many bytes, thrown away -> 204
+
+Owners' bounds on weights hold here too.
+"""
+
+import asyncio
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from aiohttp import web
+from msgspec import Struct
+
+from p2ptrain.net.channel.server import peer_of
+from p2ptrain.net.channel.traffic import Bandwidth, Cap, TrafficBook
+from p2ptrain.net.reach.client import ASK_S, Asker, ask
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import UnreachableError
+from p2ptrain.protocol.rate_limit import Buckets
+from p2ptrain.protocol.types import PeerId, Seconds
+
+SPEED_PATH = "/v1/speed"
+
+PIECE_BYTES_MAX = limits.MIB
+PIECES_BYTES = (64 * limits.KIB, 256 * limits.KIB, PIECE_BYTES_MAX, PIECE_BYTES_MAX)
+"""Each piece is worth sending only if the one before was fast: 1 Mbit/s ends after the first."""
+
+ENOUGH_S: Seconds = 0.4
+ENOUGH_TRIPS = 8
+"""A piece that took so long, and so many round trips, says how fast a line is: TCP begins slowly (guess)."""
+
+PIECE_S: Seconds = 5.0
+"""A piece that is expected to take longer is not sent (guess)."""
+
+ROUND_TRIPS = 3
+"""The fastest counts: the first may have dialled, any may have waited for other traffic."""
+
+REQUESTS_PER_S = 0.2
+REQUESTS_BURST = 32
+"""From one peer: two looks of its owner, at most 9 MiB. A blob is more (guess)."""
+
+WRITE_BYTES = 64 * limits.KIB
+
+REFUSAL_BYTES_MAX = 1024
+"""What aiohttp says besides a status."""
+
+
+class Speed(Struct, frozen=True):
+    """What was measured with one member. Rates in bytes a second; `moved`: bytes in both directions."""
+
+    up: float
+    down: float
+    moved: int
+
+
+class SpeedDesk:
+    """Lets members measure.
+
+    Args:
+        bandwidth: the owner's bounds.
+        traffic: counts.
+    """
+
+    def __init__(self, bandwidth: Bandwidth, traffic: TrafficBook) -> None:
+        self._bandwidth = bandwidth
+        self._traffic = traffic
+        self._busy = False
+        self._rates = Buckets(REQUESTS_PER_S, REQUESTS_BURST, limits.PEERS_MAX)
+
+    def routes(self) -> list[web.RouteDef]:
+        """Return what the HTTP server needs."""
+        return [
+            web.get(f"{SPEED_PATH}/{{bytes:[0-9]{{1,7}}}}", self._give, allow_head=False),
+            web.put(SPEED_PATH, self._take),
+        ]
+
+    async def _give(self, request: web.Request) -> web.StreamResponse:
+        left = min(int(request.match_info["bytes"]), PIECE_BYTES_MAX)
+        with self._turn(request):
+            response = web.StreamResponse()
+            response.content_length = left
+            await response.prepare(request)
+            async with asyncio.timeout(ASK_S):  # after that nobody waits for it
+                while left:
+                    piece = os.urandom(min(left, self._bandwidth.up.piece_bytes(WRITE_BYTES)))
+                    await self._bandwidth.up.pay(len(piece))
+                    await response.write(piece)
+                    self._traffic.add("blobs_up", peer_of(request), len(piece))
+                    left -= len(piece)
+        return response
+
+    async def _take(self, request: web.Request) -> web.StreamResponse:
+        left = PIECE_BYTES_MAX
+        with self._turn(request):
+            async with asyncio.timeout(ASK_S):
+                async for piece in request.content.iter_any():
+                    self._traffic.add("blobs_down", peer_of(request), len(piece))
+                    await self._bandwidth.down.pay(len(piece))
+                    left -= len(piece)
+                    if left < 0:
+                        raise web.HTTPBadRequest
+        return web.Response(status=204)
+
+    @contextmanager
+    def _turn(self, request: web.Request) -> Iterator[None]:
+        """Let one measure at a time: what all move counts for the bounds that weights share."""
+        if self._busy or not self._rates.take(peer_of(request), asyncio.get_running_loop().time()):
+            raise web.HTTPTooManyRequests
+        self._busy = True
+        try:
+            yield
+        except TimeoutError:
+            raise ConnectionError("it took too long") from None
+        finally:
+            self._busy = False
+
+
+async def round_trip(asker: Asker, peer: PeerId) -> Seconds:
+    """Return how long a question and its answer take.
+
+    Raises:
+        UnreachableError: there was no answer.
+        RemoteProtocolError: it was longer than asked for.
+    """
+    return min([await _take_time(asker, "GET", peer, 0, Cap()) for _ in range(ROUND_TRIPS)])
+
+
+async def measure(asker: Asker, peer: PeerId, bandwidth: Bandwidth) -> Speed:
+    """Measure both directions, one after the other.
+
+    Args:
+        asker: reaches members.
+        peer: with whom.
+        bandwidth: the owner's bounds, which hold here too.
+
+    Raises:
+        UnreachableError: there was no answer.
+        RemoteProtocolError: it was longer than asked for.
+        ConnectionError: the owner lets no weights travel now.
+    """
+    trip_s = await round_trip(asker, peer)
+    down, got = await _rate(asker, "GET", peer, trip_s, bandwidth.down)
+    up, given = await _rate(asker, "PUT", peer, trip_s, bandwidth.up)
+    return Speed(up, down, got + given)
+
+
+async def _rate(asker: Asker, method: str, peer: PeerId, trip_s: Seconds, cap: Cap) -> tuple[float, int]:
+    """Move larger and larger pieces; return bytes a second of the last one, and the bytes of all."""
+    moved, rate, took_s = 0, 0.0, 0.0
+    for size in PIECES_BYTES:
+        if took_s >= ENOUGH_S and (took_s >= ENOUGH_TRIPS * trip_s or size > PIECE_S * rate):
+            break
+        took_s = await _take_time(asker, method, peer, size, cap)
+        moved += size
+        rate = size / max(took_s - trip_s, took_s / 2)
+    return rate, moved
+
+
+async def _take_time(asker: Asker, method: str, peer: PeerId, size: int, cap: Cap) -> Seconds:
+    loop = asyncio.get_running_loop()
+    began = loop.time()
+    await cap.pay(size)
+    if method == "GET":
+        answer = await ask(asker, "GET", peer, f"{SPEED_PATH}/{size}", bytes_max=size + REFUSAL_BYTES_MAX)
+    else:
+        answer = await ask(asker, "PUT", peer, SPEED_PATH, data=os.urandom(size), bytes_max=REFUSAL_BYTES_MAX)
+    if answer.status not in (200, 204) or len(answer.body) != (size if method == "GET" else 0):
+        raise UnreachableError("it does not let its line be measured now")
+    return loop.time() - began

@@ -1,0 +1,320 @@
+"""A node: `handle(now, input) -> list[effect]`. It only connects the parts; each decides for itself.
+
+How often a node saves its checkpoint.
+"""
+
+from collections.abc import Callable
+from itertools import compress
+from typing import Any, cast
+
+from p2ptrain.node.lifecycle import TEST_TAG, State, Turn, usual_reason
+from p2ptrain.node.runner import STRATEGY_TIMER, Runner, Setup
+from p2ptrain.node.view import NodeView, view_peers
+from p2ptrain.protocol import inputs, limits
+from p2ptrain.protocol.effects import Effect, Evaluate, Halt, Note, Send, SetTimer, Sign, Split
+from p2ptrain.protocol.inputs import Input
+from p2ptrain.protocol.messages import Contact, Leave, News
+from p2ptrain.protocol.signed_envelope import Verified
+from p2ptrain.protocol.types import OWN, PeerId, Seconds
+from p2ptrain.strategy.contract import Learned, Told
+from p2ptrain.swarm import membership, report_gossip
+from p2ptrain.swarm.directory import Introduced
+from p2ptrain.swarm.membership import Members
+from p2ptrain.swarm.report_gossip import ReportGossip
+from p2ptrain.swarm.report_store import WORST, ReportStore, Stated
+
+TIMER = "checkpoint"
+EVERY_S: Seconds = 5.0
+EVERY_MAX_S: Seconds = 300.0
+SHARE = 0.02
+"""Saving may take that share of the time, between once in 5 s and once in 5 min (guess)."""
+
+
+def next_time(took_s: Seconds = 0.0) -> SetTimer:
+    """Set the time of the next checkpoint; the last one took so long."""
+    return SetTimer(TIMER, min(EVERY_MAX_S, max(EVERY_S, took_s / SHARE)))
+
+
+__all__ = ["Node", "Setup"]
+
+
+class Node(Runner):
+    """One member of one swarm.
+
+    duties: what it needs a trainer for after the end.
+    """
+
+    def __init__(self, setup: Setup, members: Members | None = None) -> None:
+        super().__init__(setup, members)
+        self._spread = ReportGossip(setup.spread, setup.me, self._rng, self._ledger, self._membership)
+
+    def handle(self, now: Seconds, event: Input) -> list[Effect]:
+        """Take one input and return what is to be done, in order. Never awaits, never fails for a peer."""
+        self._context.now = now
+        if self._state is State.LEFT:
+            return []
+        self.duties.see(event)
+        return ROUTES[type(event)](self, event)
+
+    @property
+    def ledger(self) -> ReportStore:
+        """What this node knows of everybody's losses."""
+        return self._ledger
+
+    @property
+    def state(self) -> State:
+        """What this node is doing."""
+        return self._state
+
+    @property
+    def members(self) -> tuple[PeerId, ...]:
+        """All members, sorted, this node among them."""
+        return self._membership.members
+
+    @property
+    def own_contact(self) -> bytes | None:
+        """What this node says of itself, signed; None before that."""
+        return self._membership.own_contact
+
+    def admits(self, peer: PeerId, now: Seconds) -> bool:
+        """Say whether a peer may be connected: who broke a rule may not for a while."""
+        return self._conduct.admits(peer, now)
+
+    def view(self, now: Seconds, *, with_peers: bool = True) -> NodeView:
+        """Show this node to the outside; without its peers, and how many there are, it takes little time."""
+        told, tested, me = self._told, self._tested, self._setup.me
+        rests = self._state is State.PAUSED or self._stopping.has_stopped
+        return NodeView(
+            state=str(self._state),
+            reason=self._reason_now(now) if with_peers else self._reason,
+            until=self._until,
+            activity=self._strategy.activity() if self._strategy and not rests else "",
+            step=self._position[0],
+            samples=self._position[1],
+            steps=self._setup.manifest.steps,
+            loss=told.loss if told else None,
+            accuracy=told.accuracy if told else None,
+            best_loss=told.offer.loss if told and told.offer else None,
+            test_loss=tested.losses[0] if tested else None,
+            test_accuracy=tested.accuracies[0] if tested else None,
+            saved_step=self._saved_step,
+            parameters=self._parameters,
+            peers=view_peers(me, self._membership, self._ledger, self._conduct, now) if with_peers else (),
+            is_personal=self._tested_on is Split.ALIKE,
+            measured_step=told.step if told else None,
+            together=self._context.pacing.view(),
+        )
+
+    # -- network -----------------------------------------------------------------------------------
+
+    def _on_started(self, event: inputs.Started) -> list[Effect]:
+        now = self._context.now
+        self._blobs.held.update(dict.fromkeys(event.held))
+        effects = self._membership.start(event.contacts, now)
+        contact = self._setup.contact
+        if contact is not None:
+            effects.append(Sign(contact))
+            if not contact.trains:
+                self._turn(Turn.SERVE)
+        return [*effects, *self._spread.start(now)]
+
+    def _on_received(self, event: inputs.Received) -> list[Effect]:
+        now, via, message = self._context.now, event.via, event.message
+        if not self._conduct.admits(via, now):
+            return []
+        kind = type(message.message)
+        if kind is Leave:
+            return self._on_leave(via, message)
+        self._membership.on_heard(via)
+        if kind is News:
+            return self._on_news(via, message)
+        if kind in membership.HANDLERS:
+            return self._membership.on_message(via, message, now)
+        self._membership.on_used(via, now)
+        if self._state is State.PAUSED:
+            return []  # the owner wants the computer for other things; peers know, and ask others
+        return self._to_strategy(Told(via, message.message))
+
+    def _on_leave(self, via: PeerId, leave: Verified[Any]) -> list[Effect]:
+        reason = f"left: {leave.message.reason}"
+        gone = self._membership.on_leave(via, reason)
+        return [*gone, *self._to_strategy(inputs.PeerDown(via, reason))]
+
+    def _on_news(self, via: PeerId, news: Verified[Any]) -> list[Effect]:
+        improved, effects = self._spread.on_news(self._context.now, via, news, self._blobs.held)
+        for report in compress(news.carried, news.message.held):
+            if report.sender != via and (offer := report.message.offer) is not None:
+                self._blobs.add_holder(offer.blob, via)  # who offers weights is asked for them anyway
+        return [*effects, *self._to_strategy(Learned(improved))] if improved else effects
+
+    def _on_signed(self, event: inputs.Signed) -> list[Effect]:
+        if isinstance(event.message.message, Contact):
+            return self._membership.on_own_contact(cast("Introduced", event.message), self._context.now)
+        stated = cast("Stated", event.message)
+        before = self._ledger.best_rank
+        self._ledger.learn(stated, self._context.now)
+        turned, self._turned = self._turned, False
+        if turned:
+            return self._announce()
+        improved = WORST > before > self._ledger.best_rank
+        return self._spread.pass_on(self._context.now, self._blobs.held) if improved else []
+
+    def _announce(self) -> list[Effect]:
+        """Tell some peers at once that this node has done its steps, finished, paused or goes on."""
+        partners = self._membership.neighbours or self._membership.partners(self._context.now)
+        some = self._rng.sample(partners, min(len(partners), limits.MESH_PEERS_MAX - 1))
+        return self._spread.announce(self._context.now, some, self._blobs.held)
+
+    def _on_peer_up(self, event: inputs.PeerUp) -> list[Effect]:
+        now = self._context.now
+        news = self._spread.announce(now, [event.peer], self._blobs.held)
+        return [*self._membership.on_up(event.peer, now), *news, *self._to_strategy(event)]
+
+    def _on_peer_down(self, event: inputs.PeerDown) -> list[Effect]:
+        effects = self._membership.on_down(event.peer, event.reason, self._context.now)
+        return [*effects, *self._to_strategy(event)]
+
+    def _on_banned(self, event: inputs.Banned) -> list[Effect]:
+        self._ledger.forget(event.peer)
+        return self._conduct.pardon(event.peer) if event.lifted else self._conduct.ban(event.peer)
+
+    # -- blobs -------------------------------------------------------------------------------------
+
+    def _on_fetched(self, event: inputs.Fetched) -> list[Effect]:
+        awaited = self._blobs.end_fetch(event.blob)
+        return [*self._blobs.hold(event.blob), *self._to_strategy(event)] if awaited else []
+
+    def _on_fetch_failed(self, event: inputs.FetchFailed) -> list[Effect]:
+        note = Note("fetch_failed", {"blob": event.blob[:12], "reason": event.reason[:200]})
+        return [note, *(self._to_strategy(event) if self._blobs.end_fetch(event.blob) else [])]
+
+    # -- learning ----------------------------------------------------------------------------------
+
+    def _on_trainer_ready(self, event: inputs.TrainerReady) -> list[Effect]:
+        self._parameters = event.parameters
+        self._blobs.expect(event, has_names=self._setup.manifest.by_columns)
+        self._position = (event.step, event.samples)
+        self._saved_step = event.step
+        note = Note("trainer_ready", {"step": event.step, "parameters": event.parameters})
+        if self._state is State.FINISHED:
+            # A new strategy would begin again and change the result.
+            return [note, *([Evaluate(TEST_TAG, (OWN,), self._tested_on)] if self._tested is None else [])]
+        self._has_trainer = True
+        self._context.pacing.begin(event)
+        self._strategy = self._setup.rules.build(self._setup.settings)
+        self._turn(Turn.TRAINER_READY)
+        event = self._stopping.resume(event)
+        begun = self._strategy.start(self._context, event)  # also after a stop: it reads its memory
+        wishes = self._stopping.conclude(self._context) if self._stopping.has_stopped else begun
+        return [note, next_time(), *self._carry(wishes)]
+
+    def _on_trainer_lost(self, event: inputs.TrainerLost) -> list[Effect]:
+        self._has_trainer, self._postponed = False, None
+        self._strategy = self._strategy if self._state is State.FINISHED else None  # it answers late comers
+        self._turn(Turn.TRAINER_LOST, event.reason, f"the next try in {event.retry_s:.0f} s")
+        return [Note("trainer_lost", {"reason": event.reason[:500], "retry_s": event.retry_s})]
+
+    def _on_trained(self, event: inputs.Trained | inputs.Staged) -> list[Effect]:
+        self._position = (event.step, event.samples)
+        if isinstance(event, inputs.Trained):
+            self._context.pacing.on_trained(self._context, event)
+        else:
+            self._context.pacing.gauges.step = event.step
+        return self._to_strategy(event)
+
+    def _on_evaluated(self, event: inputs.Evaluated) -> list[Effect]:
+        event = event.believable()
+        if event.tag != TEST_TAG:
+            return self._to_strategy(event)
+        self._tested = event
+        return [Note("tested", {"loss": event.losses[0], "accuracy": event.accuracies[0]})]
+
+    def _on_learn_failed(self, event: inputs.LearnFailed) -> list[Effect]:
+        note = Note("learn_failed", {"what": event.tag, "reason": event.reason[:200]})
+        if event.tag == "checkpoint":
+            return [note, SetTimer(TIMER, EVERY_MAX_S)]
+        return [note, *self._to_strategy(event)]
+
+    def _on_saved(self, event: inputs.Saved) -> list[Effect]:
+        self._saved_step = event.step
+        return [Note("saved", {"step": event.step}), next_time(event.seconds)]
+
+    # -- the node itself ---------------------------------------------------------------------------
+
+    def _on_timer(self, event: inputs.TimerFired) -> list[Effect]:
+        now = self._context.now
+        if event.key == report_gossip.TIMER:
+            return self._spread.on_timer(now, self._blobs.held)
+        if event.key in membership.TIMERS:
+            return self._membership.on_timer(event.key, now)
+        if event.key == TIMER:
+            return self._checkpoint_in_time()
+        return self._to_strategy(inputs.TimerFired(event.key.removeprefix(STRATEGY_TIMER)))
+
+    def _on_paused(self, event: inputs.Paused) -> list[Effect]:
+        was_paused = self._state is State.PAUSED
+        self._turn(Turn.PAUSE, event.reason, event.until)
+        if was_paused or self._state is not State.PAUSED:
+            return []
+        return [Note("paused", {"reason": event.reason}), Halt(), *self._checkpoint(), *self._tell_again()]
+
+    def _on_resumed(self, _: inputs.Resumed) -> list[Effect]:
+        self._turn(Turn.RESUME)
+        if not self._has_trainer or self._state is not State.STARTING:
+            return []
+        self._turn(Turn.TRAINER_READY)
+        postponed, self._postponed = self._postponed, None
+        return [Note("resumed"), *(self._train(postponed) if postponed else []), *self._tell_again()]
+
+    def _on_budgeted(self, event: inputs.Budgeted) -> list[Effect]:
+        budget = self._context.pacing.budget
+        budget.per_day, budget.upload = event.per_day, event.upload
+        return []
+
+    def _on_leaving(self, _: inputs.Leaving) -> list[Effect]:
+        audience = self._membership.audience(self._context.now)[: limits.MESH_PEERS_MAX]
+        goodbyes = [Send(peer, Leave("stopped by its owner")) for peer in audience]
+        effects = [Halt(), *self._checkpoint(), *goodbyes]
+        self._turn(Turn.LEAVE, "stopped")
+        return effects
+
+    def _checkpoint_in_time(self) -> list[Effect]:
+        """Save at intervals, while there is something new."""
+        if self._state is State.TRAINING or self.duties.saves or self._position[0] != self._saved_step:
+            return self._checkpoint()
+        return [next_time()]
+
+    def _reason_now(self, now: Seconds) -> str:
+        if self._reason:
+            return self._reason
+        others = self._membership.others(now)
+        return usual_reason(self._state, len(others), sum(map(self._membership.trains, others)))
+
+
+ROUTES: dict[type[Input], Callable[[Node, Any], list[Effect]]] = {
+    **dict.fromkeys(Input.__subclasses__(), Node._to_strategy),
+    inputs.Started: Node._on_started,
+    inputs.Received: Node._on_received,
+    inputs.Signed: Node._on_signed,
+    inputs.PeerUp: Node._on_peer_up,
+    inputs.PeerDown: Node._on_peer_down,
+    inputs.Offended: Node._on_offended,
+    inputs.Banned: Node._on_banned,
+    inputs.Fetched: Node._on_fetched,
+    inputs.FetchFailed: Node._on_fetch_failed,
+    inputs.TrainerReady: Node._on_trainer_ready,
+    inputs.TrainerLost: Node._on_trainer_lost,
+    inputs.Trained: Node._on_trained,
+    inputs.Evaluated: Node._on_evaluated,
+    inputs.Published: lambda node, event: [*node._blobs.hold(event.blob), *node._to_strategy(event)],
+    inputs.Staged: Node._on_trained,
+    inputs.LearnFailed: Node._on_learn_failed,
+    inputs.Saved: Node._on_saved,
+    inputs.TimerFired: Node._on_timer,
+    inputs.Paused: Node._on_paused,
+    inputs.Resumed: Node._on_resumed,
+    inputs.Crowded: lambda node, _: node._blobs.make_room(now=node._strategy is not None),
+    inputs.Budgeted: Node._on_budgeted,
+    inputs.Leaving: Node._on_leaving,
+}
+"""What has no way of its own is the strategy's alone."""

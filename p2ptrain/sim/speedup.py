@@ -1,0 +1,249 @@
+"""Time to a test loss against the number of computers, in virtual time: `p2ptrain bench together`.
+
+The learning rate falls over a planned number of steps, so a run is only good near its end. Each figure is
+therefore the time of the shortest plan that was found to reach the loss. Nothing is interpolated.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from statistics import fmean, median, median_high
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from p2ptrain.node.lifecycle import State
+from p2ptrain.protocol.effects import Effect, Evaluate
+from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.inputs import Input
+from p2ptrain.protocol.manifest import Settings
+from p2ptrain.protocol.types import Seconds
+from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.scenario import Scenario, Tell, build, patience, silent
+from p2ptrain.sim.torch_learner import SCORE, TorchLearner, use_one_thread
+from p2ptrain.trainer import recipe
+from p2ptrain.trainer.task import find
+
+PRECISION = 1.06
+"""The search ends when a plan shorter by this factor misses the loss."""
+
+LONGEST = 2
+"""A swarm that needs so many times the steps of one computer has not reached the loss."""
+
+RATES_MAX = 7
+"""Learning rates, each twice the one before, are tried until the best has a worse one on both sides."""
+
+LOOK_STEPS = 20
+"""The final averaging is looked at after the time of so many steps, then half as often each time."""
+
+REPORT_EXAMPLES = 256
+"""Members' reports measure so many held-out examples: the same virtual time, and a third of the real one."""
+
+SYNCHRONOUS_WARMUP = 100
+"""Steps; a large batch at a large rate needs some (Goyal 2017)."""
+
+
+class Run(Struct, frozen=True):
+    """One simulated run, as seen by the member that finished its steps first.
+
+    steps: planned for each member. seconds: virtual. loss: on test data; inf if it diverged.
+    shown: the speedup that its `status` shows. busy: share of its time in training.
+    sent_bytes: mean over the members.
+    """
+
+    seed: int
+    steps: int
+    seconds: Seconds
+    loss: float
+    shown: float | None
+    busy: float
+    sent_bytes: float
+
+
+class Row(Struct, frozen=True):
+    """One number of computers: medians over the seeds. None: the loss was not reached, or nobody asked.
+
+    speedups, runs: by seed. synchronous: the speedup with a joint batch at the best rate and no network.
+    """
+
+    peers: int
+    speedup: float | None
+    seconds: Seconds | None
+    shown: float | None
+    speedups: list[float | None]
+    runs: list[Run | None]
+    synchronous: float | None = None
+
+
+class Figures(Struct, frozen=True):
+    """The result. alone, target_losses: by seed; rates: median loss alone by learning rate."""
+
+    scenario: Scenario
+    best_rate: float
+    rates: dict[float, float]
+    target_losses: list[float]
+    alone: list[Run]
+    rows: list[Row]
+
+
+class _Learner(TorchLearner):
+    def perform(self, effect: Effect) -> Input | None:
+        if isinstance(effect, Evaluate) and effect.tag != SCORE and not effect.examples_max:
+            effect = replace(effect, examples_max=REPORT_EXAMPLES)
+        return super().perform(effect)
+
+
+def run(scenario: Scenario, seed: int, steps: int, target: float = -math.inf) -> Run:
+    """Train for a plan. The final averaging counts, with its time, only if the target is missed before."""
+    manifest = replace(scenario.manifest, seed=seed, steps=steps)
+    scenario = replace(scenario, manifest=manifest, seed=seed)
+    use_one_thread()
+    world = build(scenario, lambda number: _Learner(manifest, number))
+    hosts, most_s = [host for host in world.hosts.values() if not host.lies], patience(scenario)
+    world.run_until(lambda: any(host.learner.step >= steps for host in hosts), most_s, scenario.step_s)
+    first = max(hosts, key=lambda host: host.learner.step)
+
+    def has_ended() -> bool:
+        return first.node.state is State.FINISHED or world.now >= most_s
+
+    loss, busy = first.learner.score()[0], first.learner.step * first.step_s / world.now
+    shown = first.node.view(world.now, with_peers=False).together.speedup
+    wait_s = LOOK_STEPS * scenario.step_s
+    while len(hosts) > 1 and not (loss <= target or has_ended()):
+        world.run_until(has_ended, world.now + wait_s, scenario.step_s)
+        loss, wait_s = first.learner.score()[0], 2 * wait_s
+    sent = fmean(host.bytes_sent for host in hosts)
+    return Run(seed, steps, world.now, loss if math.isfinite(loss) else math.inf, shown, busy, sent)
+
+
+def shortest(attempt: Callable[[int], Run], target: float, guess: int, most: int) -> Run | None:
+    """Return the fastest run that reaches the target, of plans up to `most` steps; begin near `guess`."""
+    reached, missed, steps, stride = list[Run](), 0, max(1, min(guess, most)), PRECISION
+    while True:
+        found = attempt(steps)
+        if found.loss <= target:
+            reached.append(found)
+        else:
+            missed = steps
+        if missed >= most or (reached and reached[-1].steps <= missed * PRECISION + 2):
+            return min(reached, key=lambda one: one.seconds, default=None)
+        if reached and missed:
+            steps = round(math.sqrt(missed * reached[-1].steps))
+        else:
+            steps = max(1, int(steps / stride)) if reached else min(math.ceil(steps * stride), most)
+            stride *= stride
+
+
+def best_rate(loss_at: Callable[[float], float], usual: float) -> tuple[float, dict[float, float]]:
+    """Return the learning rate with the lowest loss, and the losses of all that were tried."""
+    losses = {usual: loss_at(usual)}
+    while True:
+        best = min(sorted(losses), key=losses.__getitem__)
+        untried = [rate for rate in (best / 2, best * 2) if rate not in losses]
+        if not untried or len(losses) >= RATES_MAX:
+            return best, dict(sorted(losses.items()))
+        losses[untried[0]] = loss_at(untried[0])
+
+
+class Benchmark:
+    """Measures one computer with all the data at its best rate, then swarms with the task's own settings.
+
+    Args:
+        scenario: its manifest's `steps` are those of one computer, and set the target if there is none.
+        seeds: how many, from 1 on.
+        target: a test loss.
+
+    Raises:
+        ConfigError: one computer does not reach the target.
+    """
+
+    def __init__(self, scenario: Scenario, seeds: int, target: float | None, tell: Tell = silent) -> None:
+        self._scenario, self._tell, self._seeds = scenario, tell, range(1, seeds + 1)
+        task, steps = find(scenario.manifest.task), scenario.manifest.steps
+        self._cfg = task.configure(scenario.manifest.task_config)
+        self._recipe = recipe.of(task, self._cfg)
+        self._runs: dict[float, list[Run]] = {}
+        usual = getattr(self._cfg, "lr", 0.0) or self._recipe.rate
+        if target is not None:  # the best rate depends on the length of the plan
+            near = self._search(self._single({}), [target], steps, 8 * steps)[0]
+            steps = near.steps if near else steps
+        self._rate, self._rates = best_rate(lambda rate: self._loss_alone(rate, steps), usual)
+        found: Sequence[Run | None] = self._runs[self._rate]
+        self._targets = [one.loss if target is None else target for one in self._runs[self._rate]]
+        if target is not None:
+            found = self._search(self._single({"lr": self._rate}), self._targets, steps, 8 * steps)
+        self._alone = [one for one in found if one is not None and math.isfinite(one.loss)]
+        if len(self._alone) < seeds:
+            raise ConfigError(
+                "one computer does not reach the target loss", "raise `--target-loss`, or `--steps`"
+            )
+        self._steps = median_high(one.steps for one in self._alone)
+
+    def measure(self, peers: Sequence[int], *, synchronous: bool = False) -> Figures:
+        """Measure swarms of these sizes, smallest first."""
+        rows, steps, before = list[Row](), self._steps, 1
+        for count in sorted(peers):
+            guess = round(steps * (before / count) ** 0.7)
+            swarm, runs = replace(self._scenario, peers=count), list[Run | None](self._alone)
+            if count > 1:
+                runs = self._search(swarm, self._targets, guess, LONGEST * self._steps)
+            steps, before = median_high([one.steps for one in runs if one] or [steps]), count
+            speedups, shown = self._speedups(runs), [one.shown for one in runs if one and one.shown]
+            seconds = median(one.seconds if one else math.inf for one in runs)
+            row = Row(
+                peers=count,
+                speedup=_median(speedups),
+                seconds=seconds if math.isfinite(seconds) else None,
+                shown=_median(shown),
+                speedups=speedups,
+                runs=runs,
+                synchronous=self._synchronous(count, steps) if synchronous else None,
+            )
+            rows.append(row)
+        return Figures(self._scenario, self._rate, self._rates, self._targets, self._alone, rows)
+
+    def _single(self, settings: Settings) -> Scenario:
+        """One computer with these settings, as far as the task has them."""
+        manifest = self._scenario.manifest
+        known = {name: value for name, value in settings.items() if hasattr(self._cfg, name)}
+        manifest = replace(
+            manifest, task_config=manifest.task_config | known, strategy="gossip", strategy_config={}
+        )
+        return replace(self._scenario, manifest=manifest, peers=1, faults=Faults())
+
+    def _run(self, scenario: Scenario, seed: int, steps: int, target: float = -math.inf) -> Run:
+        self._tell(f"{scenario.peers} together, seed {seed}, {steps} steps")
+        return run(scenario, seed, steps, target)
+
+    def _loss_alone(self, rate: float, steps: int) -> float:
+        self._runs[rate] = [self._run(self._single({"lr": rate}), seed, steps) for seed in self._seeds]
+        return median(one.loss for one in self._runs[rate])
+
+    def _search(self, scenario: Scenario, targets: list[float], guess: int, most: int) -> list[Run | None]:
+        runs = []
+        for seed, target in enumerate(targets, 1):
+            runs.append(
+                found := shortest(partial(self._run, scenario, seed, target=target), target, guess, most)
+            )
+            guess = found.steps if found else guess
+        return runs
+
+    def _speedups(self, runs: list[Run | None]) -> list[float | None]:
+        pairs = zip(self._alone, runs, strict=True)
+        return [alone.seconds / together.seconds if together else None for alone, together in pairs]
+
+    def _synchronous(self, count: int, guess: int) -> float | None:
+        if count == 1 or not hasattr(self._cfg, "batch_size"):
+            return None
+        warmup = self._recipe.warmup or min(SYNCHRONOUS_WARMUP, guess // 4)
+
+        def joint(rate: float) -> Scenario:
+            return self._single({"batch_size": count * self._recipe.batch_size, "warmup": warmup, "lr": rate})
+
+        rate, _ = best_rate(lambda rate: self._run(joint(rate), 1, guess).loss, self._rate * math.sqrt(count))
+        return _median(self._speedups(self._search(joint(rate), self._targets, guess, LONGEST * self._steps)))
+
+
+def _median(values: Sequence[float | None]) -> float | None:
+    """A miss counts as the worst."""
+    return median([value or 0.0 for value in values] or [0.0]) or None

@@ -1,0 +1,203 @@
+"""How many times as fast the swarm is as this computer alone, from measured speeds and gradient noise.
+
+Only the noise in a gradient shrinks with more examples. If a share s of its squared length is signal, a step
+on n batches is worth 1 / (s + (1 - s) / n) steps on one (McCandlish 2018, arXiv 1812.06162).
+`p2ptrain bench together` prints this figure beside the true one.
+
+What a node measures of its own work and of its partners'. `strategy/pacing.py` decides by these figures.
+"""
+
+from collections import deque
+from statistics import median
+
+from p2ptrain.protocol.inputs import Fetched, FetchFailed, Reduced, ReduceFailed, Trained, TrainerReady
+from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.swarm.report_store import Entry
+
+SIGNAL_STEPS = 100
+"""The signal is a mean over so many steps, or over a tenth of all (guess)."""
+
+PAST = 0.9
+"""Weight of earlier exchanges in the means over exchanges (guess)."""
+
+RATE_S = (4.0, 60.0)
+"""A partner's speed is measured between reports at least so far apart, and at most twice so far (guess)."""
+
+SLOW_TRANSFER_S = 2.0
+"""A shorter transfer shows the latency, not the bandwidth (guess)."""
+
+Transferred = Fetched | FetchFailed | Reduced | ReduceFailed
+Position = tuple[int, Seconds]
+
+
+class Gauges:
+    """Measurements of one run of the trainer.
+
+    step: own steps so far. batch: examples a step; 0: not known yet. numbers: in the weights.
+    signal: share of the squared gradient that is not noise; None: the trainer does not measure it.
+    bandwidth: bytes a second of the last transfer if it was slow; else 0.
+    """
+
+    def __init__(self, ready: TrainerReady | None = None) -> None:
+        self.step = self._merged_step = ready.step if ready else 0
+        self.numbers = ready.numbers or ready.parameters if ready else 0
+        self.is_adaptive = ready is not None and ready.is_adaptive
+        self.batch = self._signal_steps = self._last_steps = 0
+        self.signal: float | None = None
+        self.bandwidth = self._correlation = 0.0
+        self._step_times: deque[Seconds] = deque(maxlen=5)
+        self._trains_since: Seconds | None = None
+        self._transfers: dict[str, tuple[Seconds, int]] = {}
+        self._at: Seconds = 0.0
+        self._merges = self._steps = self._cost_s = 0.0
+        self._positions: dict[PeerId, tuple[Position, Position]] = {}
+
+    @property
+    def step_s(self) -> Seconds:
+        """Time of a step without exchanges, the owner's rests included; 0: not known yet."""
+        return median(self._step_times) if self._step_times else 0.0
+
+    @property
+    def critical(self) -> float:
+        """The critical batch size in own batches: there noise and signal are equal (McCandlish 2018)."""
+        signal = max(1.0 if self.signal is None else self.signal, 1e-3)
+        return (1 - signal) / signal
+
+    @property
+    def exchange_cost(self) -> float | None:
+        """Steps that an exchange takes away from training; None before the first."""
+        return self._cost_s / self._merges / self.step_s if self._merges and self.step_s else None
+
+    @property
+    def steps_apart(self) -> float | None:
+        """Own steps from one merge with others to the next; None before the first."""
+        overdue = self.step - self._merged_step - self._last_steps
+        return max(1.0, self._steps / self._merges, overdue) if self._merges else None
+
+    def on_train(self, now: Seconds) -> None:
+        """Steps were asked for."""
+        self._pass_to(now)
+        self._trains_since = now if self._trains_since is None else self._trains_since
+
+    def on_trained(self, now: Seconds, event: Trained) -> int:
+        """Steps were taken; return how many."""
+        self._pass_to(now)
+        steps, self.step = event.step - self.step, event.step
+        since, self._trains_since = self._trains_since, None
+        if steps <= 0 or since is None:
+            return 0
+        self.batch, self._last_steps = event.samples // event.step, steps
+        self._step_times.append(max(event.seconds, now - since - event.mixing_s) / steps)
+        if self._merges:
+            self._steps += steps
+            self._cost_s += event.mixing_s
+        if event.signal is not None:
+            self._signal_steps = min(self._signal_steps + steps, max(SIGNAL_STEPS, self.step // 10, steps))
+            self._correlation += (event.signal - self._correlation) * steps / self._signal_steps
+            self.signal = abs(self._correlation)  # gradients that flip from step to step are no noise either
+        return steps
+
+    def on_merged(self) -> None:
+        """The own weights took in others' work."""
+        self._merges, self._merged_step = PAST * self._merges + 1, self.step
+        self._steps *= PAST
+        self._cost_s *= PAST
+
+    def on_alone(self) -> None:
+        """Nobody else trains: the next partner's exchanges are measured anew."""
+        self._merges = self._steps = self._cost_s = 0.0
+
+    def on_transfer(self, now: Seconds, name: str, size_bytes: int = 0) -> None:
+        """A fetch or a ring began."""
+        self._pass_to(now)
+        self._transfers[name] = now, size_bytes
+
+    def on_transferred(self, now: Seconds, event: Transferred) -> None:
+        """It ended. A failure says nothing about the cost of the next one."""
+        name = event.blob if isinstance(event, Fetched | FetchFailed) else event.tag
+        well = isinstance(event, Fetched | Reduced)
+        if not well:
+            self._at = now
+        self._pass_to(now)
+        began, size_bytes = self._transfers.pop(name, (now, 0))
+        if well and size_bytes:
+            self.bandwidth = size_bytes / (now - began) if now - began > SLOW_TRANSFER_S else 0.0
+
+    def rates(self, entries: list[Entry], least_s: Seconds = RATE_S[0]) -> list[float | None]:
+        """Return the steps a second of these partners, by reports so far apart; None: not known yet."""
+        positions, rates = {}, list[float | None]()
+        for entry in entries:
+            peer, new = entry.report.sender, (entry.report.message.step, entry.seen)
+            old, middle = self._positions.get(peer, (new, new))
+            if new[0] < middle[0]:  # it went back to a checkpoint
+                old = middle = new
+            elif new[1] - middle[1] >= RATE_S[1]:
+                old, middle = middle, new
+            positions[peer], passed_s = (old, middle), new[1] - old[1]
+            rates.append((new[0] - old[0]) / passed_s if passed_s >= least_s else None)
+        self._positions = positions
+        return rates
+
+    def _pass_to(self, now: Seconds) -> None:
+        """Count waiting for the line. Waiting for slower members is no cost: longer rounds save none."""
+        if self._transfers and self._trains_since is None:
+            self._cost_s += now - self._at
+        self._at = now
+
+
+DRIFT, ADAPTIVE_DRIFT = 0.07, 0.24
+"""Share of the noise that averaging does not remove, because members step apart between exchanges. Fitted to
+the true speedups of `mnist` with SGD, and of a small GPT with Muon."""
+
+WINDOW_S = 120.0
+"""The figure is a mean over so long, so that it stands still (guess)."""
+
+STEPS_MIN = 100
+"""It is not shown before so many steps in company (guess)."""
+
+FASTER_MAX = 1000.0
+"""A partner's speed is its own claim; none counts for more than so many times this computer's."""
+
+
+class Speedup:
+    """A running mean over the time in company. computers: that trained when it was last added to."""
+
+    __slots__ = ("_at", "_mean", "_seconds", "_steps", "computers")
+
+    def __init__(self) -> None:
+        self._at: Seconds | None = None
+        self._mean = self._seconds = 0.0
+        self._steps, self.computers = 0, 1
+
+    @property
+    def factor(self) -> float | None:
+        """The figure; None: alone, or not measured yet."""
+        return self._mean if self._steps >= STEPS_MIN else None
+
+    def interrupt(self) -> None:
+        """The time until the next steps is no fault of the swarm."""
+        self._at = None
+
+    def add(self, now: Seconds, steps: int, gauges: Gauges, rates: list[float | None], usable: float) -> None:
+        """Count the own steps since the last call.
+
+        Args:
+            now: monotonic.
+            steps: taken here.
+            gauges: of this node.
+            rates: steps a second of each partner; None: taken to be as here.
+            usable: so many members' batches count at most: the gain that steps are taken with.
+        """
+        before, self._at = self._at, now if rates else None
+        if before is None or now <= before or not rates or gauges.signal is None:
+            return
+        own = steps / (now - before)
+        speeds = [own, *(own if rate is None else min(rate, FASTER_MAX * own) for rate in rates)]
+        # Weighted by work done: one fast member among slow ones sets the pace, and scatter hardly counts.
+        pace = sum(speed * speed for speed in speeds) / sum(speeds)
+        batches = min(sum(speeds) / pace, usable)
+        shared = gauges.signal + (ADAPTIVE_DRIFT if gauges.is_adaptive else DRIFT) * (1 - gauges.signal)
+        factor = pace * gauges.step_s / (shared + (1 - shared) / batches)
+        self._seconds = min(self._seconds, WINDOW_S) + now - before
+        self._mean += (factor - self._mean) * (now - before) / self._seconds
+        self._steps, self.computers = self._steps + steps, len(speeds)

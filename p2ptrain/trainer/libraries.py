@@ -1,0 +1,62 @@
+"""Optional libraries: imported when they are needed, with a sentence if they are missing."""
+
+import importlib
+import importlib.util
+import sys
+from functools import cache
+from typing import Any
+
+from p2ptrain.protocol.errors import ConfigError
+
+EXTRAS = {"lightning": "lightning"}
+"""All others come with `models`."""
+
+
+def check_installed(*names: str) -> None:
+    """Demand libraries without importing them, which takes seconds.
+
+    Raises:
+        ConfigError: one is missing.
+    """
+    for name in names:
+        if importlib.util.find_spec(name) is None:
+            extra = EXTRAS.get(name, "models")
+            raise ConfigError(
+                f"this needs the library {name}, which is not installed",
+                f"install p2ptrain with its extra `{extra}`; in the clone: pipx install --force '.[{extra}]'",
+            )
+
+
+def require(name: str) -> Any:
+    """Import a module.
+
+    Raises:
+        ConfigError: its library is missing.
+    """
+    check_installed(name.partition(".")[0])
+    if not name.startswith("pyarrow"):
+        import_torchvision()
+    return importlib.import_module(name)
+
+
+@cache
+def import_torchvision() -> None:
+    """Import torchvision, if it is installed, even beside another build of torch than its own.
+
+    timm, transformers and lightning all import it. A CUDA build beside a CPU torch fails on two operators for
+    object detection, which nothing here calls; declaring them is enough (torchvision 0.28).
+    """
+    if importlib.util.find_spec("torchvision") is None:
+        return
+    import torch
+
+    try:
+        importlib.import_module("torchvision")
+    except RuntimeError as error:
+        if "torchvision::" not in str(error):
+            raise
+        for name in [name for name in sys.modules if name.partition(".")[0] == "torchvision"]:
+            del sys.modules[name]
+        for name in ("nms", "qnms"):
+            torch.library.define(f"torchvision::{name}", "(Tensor boxes, Tensor scores, float iou) -> Tensor")
+        importlib.import_module("torchvision")

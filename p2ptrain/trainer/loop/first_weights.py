@@ -1,0 +1,137 @@
+"""Makes the net of somebody's own loop the one that its swarm trains: same tensors, same first weights."""
+
+import hashlib
+import logging
+import time
+from collections.abc import Callable, Collection
+from pathlib import Path
+
+from torch import Tensor, nn
+
+from p2ptrain.protocol.errors import ManifestError
+from p2ptrain.protocol.manifest import Settings
+from p2ptrain.protocol.types import Seconds
+from p2ptrain.trainer import swarm_files
+from p2ptrain.trainer.loop import Loop
+from p2ptrain.trainer.process import attach
+from p2ptrain.trainer.process.attach import START_FOUNDER, START_MINE, START_SEED
+from p2ptrain.trainer.process.messages import Setup, Wanted
+from p2ptrain.trainer.seeds import Randomness, mix
+from p2ptrain.trainer.swarm_files import Store
+from p2ptrain.trainer.task import find
+from p2ptrain.trainer.weights import packing
+from p2ptrain.trainer.weights.vector import Vector
+
+logger = logging.getLogger("p2ptrain.attach")
+
+PATIENCE_S: Seconds = 120.0
+"""`attach` gives up when nothing of the swarm's weights has arrived for so long."""
+
+
+def description(vector: Vector, start: str) -> Settings:
+    """Return what members compare, for a swarm that this net founds."""
+    described = attach.describe(_layout(vector), _digest(vector.flat) if start == START_MINE else start)
+    if start == START_FOUNDER:
+        described["weights"] = packing.reference([vector.flat])
+    if vector.frozen:
+        described["frozen"] = packing.reference(vector.frozen.values())
+    return described
+
+
+def fitted(loop: Loop, setup: Setup, here: Settings, ask: Callable[[Wanted], None] | None = None) -> Loop:
+    """Compare the net with the swarm's, and give it the swarm's frozen and first weights.
+
+    ask: has a missing file fetched.
+
+    Raises:
+        ManifestError: they differ.
+        ConfigError: no member sends the weights.
+    """
+    if not setup.task.startswith(attach.TASK):
+        return _fitted_to_task(loop, setup)
+    swarm, store = setup.task_config, Store(Path(setup.file_folder), ask)
+    start = loop.start or attach.start_of(swarm)
+    if start == START_SEED or setup.format == 1:
+        loop = _laid_out(loop, with_frozen=True)
+    if start != attach.start_of(here) or setup.format == 1:
+        here = description(loop.vector, start)
+    attach.check_same(swarm, here)
+    vector = loop.vector
+    if swarm.get("frozen") != here.get("frozen"):
+        # A quantised parameter keeps its scales elsewhere: its bytes alone would be nonsense.
+        if start == START_MINE or any(type(one) is not nn.Parameter for one in vector.frozen.values()):
+            raise ManifestError(
+                "the frozen weights differ from the swarm's", "load the same model as they do"
+            )
+        _replace(store, str(swarm.get("frozen")), "the founder's frozen weights", vector.frozen.values())
+    if swarm.get("weights") != here.get("weights"):
+        _replace(store, str(swarm.get("weights")), "the founder's first weights", [vector.flat])
+    elif start == START_FOUNDER and not store.path(str(swarm["weights"])).exists():
+        store.put(packing.pieces([vector.flat]))
+    return loop._replace(start=start, keeps_start=start != START_SEED)
+
+
+def _fitted_to_task(loop: Loop, setup: Setup) -> Loop:
+    """Begin as the task does."""
+    swarm_files.use(setup.file_folder)
+    task = find(setup.task, setup.format)
+    cfg = task.configure(setup.task_config)
+    loop = _laid_out(loop, with_frozen=setup.format == 1)
+
+    def drawn() -> Vector:
+        return Vector(task.model(cfg), gradients=False, with_frozen=setup.format == 1)
+
+    randomness = Randomness(loop.vector.flat.device)
+    with randomness.borrowed():
+        randomness.reseed(mix("start", setup.seed))
+        first = drawn()
+    attach.check_same(description(first, START_SEED), description(loop.vector, loop.start or START_SEED))
+    for name, tensor in first.frozen.items():
+        loop.vector.frozen[name].data.copy_(tensor)
+    return loop._replace(restart=lambda _: loop.vector.restore(drawn().state()), keeps_start=False)
+
+
+def _laid_out(loop: Loop, *, with_frozen: bool) -> Loop:
+    if all(parameter.requires_grad for parameter in loop.net.parameters()):
+        return loop
+    loop.vector.release(loop.net)
+    return loop._replace(vector=Vector(loop.net, gradients=False, with_frozen=with_frozen))
+
+
+def _replace(store: Store, reference: str, what: str, tensors: Collection[Tensor]) -> None:
+    size = swarm_files.parse(reference)[1]
+    if size != sum(tensor.nbytes for tensor in tensors):
+        raise ManifestError(f"{what} do not fit this net", "build the same net as the founder")
+    if not store.path(reference).exists():
+        logger.warning("p2ptrain: fetching %s (%.3g MB) from members", what, size / 1e6)
+    packing.load(store.get(reference, what, _stall_detector(store)), tensors)
+    logger.warning("p2ptrain: %s replace those that were in this net", what)
+
+
+def _stall_detector(store: Store) -> Callable[[], bool]:
+    written, since = 0.0, time.monotonic()
+
+    def has_stalled() -> bool:
+        nonlocal written, since
+        try:
+            latest = max(file.stat().st_mtime for file in store.folder.iterdir())
+        except (OSError, ValueError):  # nothing has come, or it was renamed just now
+            latest = written
+        if latest != written:
+            written, since = latest, time.monotonic()
+        return time.monotonic() - since > PATIENCE_S
+
+    return has_stalled
+
+
+def _layout(vector: Vector) -> list[str]:
+    spec = vector.spec
+    shared = [
+        f"`{entry.name}` {list(entry.shape)}{' fixed' if entry.offset >= spec.trainable else ''}"
+        for entry in spec.entries
+    ]
+    return shared + [f"`{name}` {list(one.shape)} frozen {one.dtype}" for name, one in vector.frozen.items()]
+
+
+def _digest(flat: Tensor) -> str:
+    return hashlib.sha256(flat.detach().cpu().numpy().data).hexdigest()[:32]

@@ -1,0 +1,82 @@
+"""What a task shows of a net, for people.
+
+Text from a language model, for `p2ptrain try`.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import nn
+
+from p2ptrain.protocol.errors import ConfigError, P2PTrainError
+from p2ptrain.protocol.types import TURN
+from p2ptrain.trainer.process.messages import Shown
+from p2ptrain.trainer.task import Task
+from p2ptrain.trainer.task_errors import own_code
+from p2ptrain.trainer.weights.evaluate import evaluating
+
+NEW_TOKENS = 80
+TEMPERATURE, TOP_K = 0.8, 40
+
+
+def answer(net: Any, tokenizer: Any, prompt: str) -> str:
+    """Ask a causal model of transformers: a chat model answers, any other continues the text.
+
+    prompt: a text, or the turns of a conversation with `TURN` before each; then only the reply is returned.
+    """
+    turns, chats = prompt.removeprefix(TURN).split(TURN), bool(tokenizer.chat_template)
+    text = "".join(turns) or "\n"
+    if chats:
+        messages = [{"role": ("user", "assistant")[at % 2], "content": one} for at, one in enumerate(turns)]
+        text = tokenizer.apply_chat_template(messages, add_generation_prompt=True, tokenize=False)
+    room = min(getattr(net.config, "max_position_embeddings", 1024), 2048)
+    count = min(NEW_TOKENS, room // 2)
+    seen = torch.tensor([tokenizer.encode(text, add_special_tokens=False)[count - room :]], device=net.device)
+    written = net.generate(
+        input_ids=seen,
+        attention_mask=torch.ones_like(seen),
+        max_new_tokens=count,
+        min_new_tokens=2,
+        do_sample=True,
+        temperature=TEMPERATURE,
+        top_k=TOP_K,
+        use_cache=True,
+        pad_token_id=tokenizer.eos_token_id,
+    )
+    reply: str = tokenizer.decode(written[0, seen.shape[1] :], skip_special_tokens=True)
+    return reply if chats or prompt.startswith(TURN) else prompt + reply
+
+
+SHOWN_CHARS_MAX = 100_000
+
+
+def sample(task: Task, cfg: Any, net: nn.Module, prompt: str) -> str:
+    """Return what the net makes of a prompt; an empty one lets the task choose.
+
+    Raises:
+        ConfigError: the task shows nothing.
+        ManifestError: it fails.
+    """
+    if task.sample is None:
+        raise ConfigError(f"the task {task.name} has nothing to show", "give it a function `sample`")
+    with evaluating(net), own_code("`sample` fails"):
+        return str(task.sample(net, cfg, prompt))
+
+
+def show_nothing(_: str) -> tuple[int, str]:
+    """Take the place of a task's `sample` where there is no task.
+
+    Raises:
+        ConfigError: always.
+    """
+    raise ConfigError("this net has nothing to show")
+
+
+def shown(show: Callable[[str], tuple[int, str]], prompt: str) -> Shown:
+    """Answer a daemon's `Show`."""
+    try:
+        step, text = show(prompt)
+    except P2PTrainError as error:
+        return Shown(0, reason=error.message, hint=error.hint)
+    return Shown(step, text[:SHOWN_CHARS_MAX])

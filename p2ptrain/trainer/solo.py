@@ -1,0 +1,334 @@
+"""One task trained alone with certain settings, measured on the way: for comparing settings.
+
+Settings can be chosen by examples held out of the training data. What the test says of the chosen ones is
+true only if nothing was chosen by it.
+
+What training a task costs this computer: time of a step, memory, and what would travel.
+
+A task trained by this computer alone, watched from second to second: the same engine as in a swarm.
+"""
+
+import math
+import time
+from collections.abc import Callable, Iterator
+from itertools import chain
+from math import inf, nan
+
+import psutil
+import torch
+from msgspec import Struct
+from msgspec.structs import replace
+
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol.effects import Checkpoint, Evaluate, Split, Train
+from p2ptrain.protocol.errors import WeightsError
+from p2ptrain.protocol.inputs import Evaluated, Trained
+from p2ptrain.protocol.manifest import Settings
+from p2ptrain.protocol.types import OWN, Seconds
+from p2ptrain.trainer import recipe as recipes
+from p2ptrain.trainer import result
+from p2ptrain.trainer.data.splits import loaded, split
+from p2ptrain.trainer.device import describe
+from p2ptrain.trainer.engine import Engine
+from p2ptrain.trainer.learner import parts_of_task
+from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.result import Result
+from p2ptrain.trainer.seeds import Randomness
+from p2ptrain.trainer.task import find
+from p2ptrain.trainer.task_errors import own_code
+from p2ptrain.trainer.training.micro_batches import free_bytes
+from p2ptrain.trainer.training.trainer import Trainer
+from p2ptrain.trainer.weights import packing
+from p2ptrain.trainer.weights.blobs import MemoryBlobs
+from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints, fingerprint
+
+SLICE_S = 0.25
+"""So long one look takes."""
+
+MEASURE_EXAMPLES = 1000
+MEASURE_SHARE = 0.1
+MEASURE_EVERY_S = 2.0
+"""On so many held out examples accuracy is measured, that often at most, and in that share of the time."""
+
+
+class Look(Struct, frozen=True):
+    """How training goes. `loss`: mean over the last slice. `held_out`: loss and accuracy, None: not yet.
+
+    seconds: of training, without measuring.
+    """
+
+    step: int
+    samples: int
+    seconds: Seconds
+    samples_per_s: float
+    loss: float
+    held_out: tuple[float, float | None] | None = None
+    is_measured: bool = False
+
+
+class Alone:
+    """One run.
+
+    Attributes:
+        device: in words.
+        notices: what the owner should read.
+
+    Raises:
+        ManifestError, ConfigError: the task, its data or the device is not here.
+    """
+
+    def __init__(self, setup: Setup) -> None:
+        self._setup = setup
+        self._checkpoints = MemoryCheckpoints()
+        with own_code("the task cannot be trained"):
+            self._engine = Engine(setup, MemoryBlobs(), self._checkpoints)
+        if setup.threads == 0 and self._engine.device.type == "cpu":
+            with own_code("training fails"):
+                self._engine.choose_threads()
+        self.device = describe(self._engine.device)
+        self.notices = self._engine.notices
+
+    def train(self, seconds: Seconds, enough: Callable[[], bool]) -> Iterator[Look]:
+        """Train for `setup.steps` steps (0: no end), or so long, or until it is enough.
+
+        Raises:
+            WeightsError: training diverged.
+        """
+        spent, measuring, last, slice_steps = 0.0, 0.0, -inf, 1
+        held_out = None
+        step = samples = 0
+        while spent < seconds and (step < self._setup.steps or not self._setup.steps) and not enough():
+            left = self._setup.steps - step if self._setup.steps else slice_steps
+            trained = self._train(min(slice_steps, left))
+            rate = (trained.samples - samples) / trained.seconds if trained.seconds else 0.0
+            slice_s = trained.seconds / max(1, trained.step - step)
+            step, samples, spent = trained.step, trained.samples, spent + trained.seconds
+            slice_steps = max(1, min(2 * slice_steps, round(SLICE_S / slice_s) if slice_s else slice_steps))
+            is_due = spent - last >= MEASURE_EVERY_S and measuring <= MEASURE_SHARE * spent
+            if is_due:
+                held_out, took = self._measure()
+                measuring, last = measuring + took, spent
+            yield Look(step, samples, spent, rate, trained.loss, held_out, is_due)
+
+    def result(self) -> Result:
+        """Return the net as it is now."""
+        self._engine.perform(Checkpoint(b""))
+        made = result.build(self._setup)
+        same = fingerprint(made.task, made.cfg, self._setup.seed, made.vector.spec)
+        state, _ = self._checkpoints.load(same)
+        assert state is not None
+        made.load_state(state)
+        return made
+
+    def _train(self, steps: int) -> inputs.Trained:
+        with own_code("training fails"):
+            trained = self._engine.perform(Train(steps))
+        assert isinstance(trained, inputs.Trained)
+        if not math.isfinite(trained.loss):
+            raise WeightsError(
+                f"training diverged: the loss is {trained.loss} after {trained.step} steps",
+                "lower the learning rate: `--set lr=…`",
+            )
+        return trained
+
+    def _measure(self) -> tuple[tuple[float, float | None], Seconds]:
+        began = time.perf_counter()
+        with own_code("measuring fails"):
+            answer = self._engine.perform(Evaluate("alone", (OWN,), Split.VALIDATION, MEASURE_EXAMPLES))
+        if not isinstance(answer, inputs.Evaluated):
+            raise WeightsError(f"the weights cannot be measured: {getattr(answer, 'reason', answer)}")
+        accuracy = answer.accuracies[0]
+        return (answer.losses[0], None if math.isnan(accuracy) else accuracy), time.perf_counter() - began
+
+
+COPIES = 4
+"""Of the weights, in training: themselves, the gradient, and up to two moments."""
+
+F32_BYTES = 4
+
+
+class Expense(Struct, frozen=True, kw_only=True):
+    """One task on one device.
+
+    step_s: measured.
+    weights_bytes: of one set of weights as it travels.
+    layers: cost of each, in operations; one: the net cannot be cut.
+    activation_bytes: that leave the widest layer but the last for one batch; 0: not known.
+    memory_bytes: that weights, gradient and optimiser take, without activations.
+    fits: whether there is room for that here.
+    """
+
+    device: str
+    step_s: Seconds
+    parameters: int
+    weights_bytes: int
+    layers: tuple[float, ...]
+    activation_bytes: int
+    memory_bytes: int
+    fits: bool
+
+
+def measure(setup: Setup, seconds: Seconds) -> Expense:
+    """Train for so long, the first half of it to warm up.
+
+    Raises:
+        ManifestError, ConfigError: the task, its data or the device is not here.
+        WeightsError: training diverged.
+    """
+    alone = Alone(setup)
+    *_, last = looks = list(alone.train(seconds, lambda: False))
+    warm = next(look for look in looks if look.seconds >= last.seconds / 2)
+    if warm.step == last.step:
+        step_s = last.seconds / last.step
+    else:
+        step_s = (last.seconds - warm.seconds) / (last.step - warm.step)
+    parts = parts_of_task(setup)
+    assert isinstance(parts.trainer, Trainer)
+    chain, spec = parts.trainer.chain, parts.trainer.vector.spec
+    batch_size = last.samples // last.step
+    widest = max((math.prod(shape[1:]) for shape in chain.shapes[:-1]), default=0)
+    memory = COPIES * F32_BYTES * spec.count + sum(one.nbytes for one in parts.trainer.vector.frozen.values())
+    return Expense(
+        device=alone.device,
+        step_s=step_s,
+        parameters=spec.trainable,
+        weights_bytes=packing.blob_bytes(spec, setup.codec),
+        layers=tuple(layer.cost for layer in chain.layers),
+        activation_bytes=F32_BYTES * batch_size * widest,
+        memory_bytes=memory,
+        fits=memory < _room(parts.device),
+    )
+
+
+def _room(device: torch.device) -> float:
+    if device.type == "cuda":
+        return free_bytes(device)
+    return float(psutil.virtual_memory().total)
+
+
+POINTS = 12
+"""Of a curve, besides its start."""
+
+EXAMPLES = 1000
+"""The curve and the result on training examples are measured on so many, the other results on all."""
+
+
+class Point(Struct, frozen=True):
+    """One place of a curve.
+
+    loss: mean over the training since the place before, with what training does by chance; NaN at the start.
+    held_out_loss, held_out_accuracy, test_loss, test_accuracy: on the first `EXAMPLES`; accuracies are NaN
+        where there are none.
+    """
+
+    step: int
+    loss: float
+    held_out_loss: float
+    held_out_accuracy: float
+    test_loss: float
+    test_accuracy: float
+
+
+class StudyResult(Struct, frozen=True, kw_only=True):
+    """What settings lead to. The accuracies are NaN where the task has none.
+
+    lr: the learning rate before schedule and scale; None if the task makes its own optimizer.
+    seconds: of training alone.
+    """
+
+    settings: Settings
+    seed: int
+    lr: float | None
+    steps: int
+    samples: int
+    seconds: Seconds
+    held_out_loss: float
+    held_out_accuracy: float
+    test_loss: float
+    test_accuracy: float
+    train_loss: float
+    train_accuracy: float
+    curve: list[Point]
+
+    @property
+    def samples_per_s(self) -> float:
+        """Examples trained on in a second."""
+        return self.samples / self.seconds if self.seconds else nan
+
+
+def check(task: str, settings: Settings) -> float | None:
+    """Return the learning rate that these settings of a task lead to; None if the task decides.
+
+    Raises:
+        ManifestError: there is no such task, or no such setting of it.
+    """
+    found = find(task)
+    recipe = recipes.of(found, found.configure(settings))
+    return recipe.rate if found.optimizer is None else None
+
+
+def train(setup: Setup, epochs: int) -> StudyResult:
+    """Train for `setup.steps`, or if that is 0 for so many epochs.
+
+    Raises:
+        ManifestError, ConfigError: the task, its data or the device is not here.
+    """
+    if setup.steps == 0:
+        setup = replace(setup, steps=epochs * steps_of_an_epoch(setup))
+    engine = Engine(setup, MemoryBlobs())
+    if setup.threads == 0 and engine.device.type == "cpu":
+        engine.choose_threads()
+    curve = [_point(engine, 0, nan)]
+    seconds, samples = 0.0, 0
+    for number in range(POINTS):
+        steps = setup.steps * (number + 1) // POINTS - setup.steps * number // POINTS
+        if steps:
+            trained = engine.perform(Train(steps))
+            assert isinstance(trained, Trained)
+            seconds, samples = seconds + trained.seconds, trained.samples
+            curve.append(_point(engine, trained.step, trained.loss))
+    held_out, on_test = _measure(engine, Split.VALIDATION, 0), _measure(engine, Split.TEST, 0)
+    on_training = _measure(engine, Split.TRAINING, EXAMPLES)
+    loaded.cache_clear()  # the next settings have data of their own
+    return StudyResult(
+        settings=setup.task_config,
+        seed=setup.seed,
+        lr=check(setup.task, setup.task_config),
+        steps=setup.steps,
+        samples=samples,
+        seconds=seconds,
+        held_out_loss=held_out[0],
+        held_out_accuracy=held_out[1],
+        test_loss=on_test[0],
+        test_accuracy=on_test[1],
+        train_loss=on_training[0],
+        train_accuracy=on_training[1],
+        curve=curve,
+    )
+
+
+def steps_of_an_epoch(setup: Setup) -> int:
+    """Return how many steps go once through a peer's part of the data.
+
+    Raises:
+        ManifestError, ConfigError: the task or its data is not here.
+    """
+    task = find(setup.task)
+    cfg = task.configure(setup.task_config)
+    cpu = torch.device("cpu")
+    with Randomness(cpu).borrowed():
+        count = len(split(task, cfg, cpu, setup).training)
+    return count // min(count, recipes.of(task, cfg).batch_size)
+
+
+def _point(engine: Engine, step: int, loss: float) -> Point:
+    measured = (_measure(engine, split, EXAMPLES) for split in (Split.VALIDATION, Split.TEST))
+    return Point(step, loss, *chain.from_iterable(measured))
+
+
+def _measure(engine: Engine, split: Split, examples: int) -> tuple[float, float]:
+    """Return loss and accuracy of the weights as they are."""
+    answer = engine.perform(Evaluate("study", (OWN,), split, examples))
+    if not isinstance(answer, Evaluated):
+        raise WeightsError(f"the weights cannot be measured: {getattr(answer, 'reason', answer)}")
+    return answer.losses[0], answer.accuracies[0]

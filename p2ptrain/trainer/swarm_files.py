@@ -1,0 +1,158 @@
+"""Files that all members of a swarm need alike: a tokeniser, a base model, the first weights. Free of torch.
+
+A manifest's settings name each by a reference, `blob:<id>:<bytes>`, so the founder's signature covers its
+content. A trainer that lacks one asks its daemon, which fetches it from members (`daemon/effect_handlers.py`).
+"""
+
+import os
+import re
+import shutil
+import time
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TypeVar
+
+import msgspec
+import platformdirs
+
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import ConfigError, ManifestError
+from p2ptrain.protocol.types import BlobId, Ref, blob_id, chunk_digest
+from p2ptrain.trainer.process import messages
+
+T = TypeVar("T")
+Pieces = Iterable[bytes | memoryview]
+
+VARIABLE = "P2PTRAIN_SWARM_FILES"
+"""The folder, for tasks in whatever process they run."""
+
+LOOK_EVERY_S = 0.1
+JSON_BYTES_MAX = 16 * limits.MIB
+
+ask_daemon: Callable[[messages.Wanted], None] | None = None
+"""Set in a daemon's trainer process."""
+
+
+def reference_of(pieces: Pieces) -> str:
+    """Return the reference of the joined pieces, without holding more than a chunk of them."""
+    digests, chunk, size = [], bytearray(), 0
+    for piece in (memoryview(one) for one in pieces):
+        size += len(piece)
+        while piece:
+            room = limits.BLOB_CHUNK_BYTES - len(chunk)
+            chunk += piece[:room]
+            piece = piece[room:]
+            if len(chunk) == limits.BLOB_CHUNK_BYTES:
+                digests.append(chunk_digest(chunk))
+                chunk.clear()
+    return f"blob:{blob_id(size, [*digests, chunk_digest(chunk)] if chunk else digests)}:{size}"
+
+
+def parse(reference: object) -> tuple[BlobId, int]:
+    """Return id and bytes.
+
+    Raises:
+        ManifestError: it is no reference.
+    """
+    found = re.fullmatch(r"blob:([0-9a-f]{64}):([0-9]{1,14})", str(reference))
+    if found is None:
+        raise ManifestError("the swarm's manifest names a file wrongly", "ask its founder for a new swarm")
+    return BlobId(Ref(found[1])), int(found[2])
+
+
+def pieces_of(file: Path) -> Iterator[bytes]:
+    """Read a file chunk by chunk."""
+    with file.open("rb") as stream:
+        while chunk := stream.read(limits.BLOB_CHUNK_BYTES):
+            yield chunk
+
+
+def link(source: Path, target: Path) -> None:
+    """Give a file that never changes a second name; copy it where the disk has no hard links."""
+    target.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        os.link(source.resolve(), target)
+    except FileExistsError:
+        pass
+    except OSError:
+        shutil.copyfile(source, target.with_name(f"{target.name}.{os.getpid()}.new")).replace(target)
+
+
+@dataclass(frozen=True)
+class Store:
+    """A folder of such files, each named by its id. ask: has a missing one fetched."""
+
+    folder: Path
+    ask: Callable[[messages.Wanted], None] | None = None
+
+    def path(self, reference: str) -> Path:
+        """Return where a file is, or will be."""
+        return self.folder / parse(reference)[0]
+
+    def put(self, pieces: Pieces) -> str:
+        """Write a file and return its reference."""
+        self.folder.mkdir(parents=True, exist_ok=True)
+        new = self.folder / f"{os.getpid()}.new"
+        try:
+            with new.open("wb") as stream:
+                stream.writelines(pieces)
+                stream.flush()
+                os.fsync(stream.fileno())
+            reference = reference_of(pieces_of(new))
+            if not self.path(reference).exists():
+                new.replace(self.path(reference))
+        finally:
+            new.unlink(missing_ok=True)
+        return reference
+
+    def put_json(self, value: object) -> str:
+        """Write a value as JSON and return its reference."""
+        return self.put([msgspec.json.encode(value)])
+
+    def get(self, reference: str, what: str, gives_up: Callable[[], bool] = lambda: False) -> Path:
+        """Return a file; wait until a member has sent it, if need be. what: its name, for people.
+
+        Raises:
+            ConfigError: it is not here and does not come.
+        """
+        path, (blob, size) = self.path(reference), parse(reference)
+        if not path.exists() and self.ask is not None:
+            if not 0 < size <= limits.BLOB_BYTES_MAX:
+                raise ConfigError(
+                    f"members cannot send {what}: {size:,} bytes", "load the same model as they"
+                )
+            parent = os.getppid()
+            self.ask(messages.Wanted(blob, size, what))
+            while not path.exists() and not gives_up() and os.getppid() == parent:
+                time.sleep(LOOK_EVERY_S)
+        if not path.exists():
+            raise ConfigError(
+                f"no member has sent {what} yet", "start training while another member is online"
+            )
+        return path
+
+    def get_json(self, reference: str, what: str, kind: type[T]) -> T:
+        """Return what `put_json` wrote.
+
+        Raises:
+            ConfigError: as `get`.
+            ManifestError: it is not of that kind.
+        """
+        if parse(reference)[1] > JSON_BYTES_MAX:
+            raise ManifestError(f"{what} is too large")
+        try:
+            return msgspec.json.decode(self.get(reference, what).read_bytes(), type=kind)
+        except (msgspec.DecodeError, UnicodeError) as error:
+            raise ManifestError(f"{what} cannot be read: {error}", "update p2ptrain") from None
+
+
+def current() -> Store:
+    """Return the store of the swarm that this process works for; without a swarm, one in the cache."""
+    cached = Path(platformdirs.user_cache_dir("p2ptrain", appauthor=False)) / "files"
+    return Store(Path(os.environ.get(VARIABLE) or cached), ask_daemon)
+
+
+def use(folder: str | Path) -> None:
+    """Make that folder the current store; empty: the cache."""
+    os.environ[VARIABLE] = str(folder)

@@ -1,0 +1,232 @@
+"""Weights out of files that others wrote: safetensors, and checkpoints of torch without any code in them."""
+
+import pickle as _pickle  # noqa: TID251 - only the name of its error is used
+import re
+import struct
+import warnings
+import zipfile
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import safetensors
+import torch
+from safetensors.torch import load_file
+from torch import Tensor, nn
+
+from p2ptrain.protocol.errors import WeightsError
+from p2ptrain.protocol.types import clean
+
+WITHIN = ("state_dict", "model_state_dict", "model_state", "model", "module", "net", "weights")
+"""Under these names training scripts keep the weights, beside what else they remember."""
+
+NAMED = 3
+"""So many names are told of those that do not fit."""
+
+DAMAGE = (
+    _pickle.UnpicklingError,
+    struct.error,
+    zipfile.BadZipFile,
+    ArithmeticError,
+    AssertionError,
+    AttributeError,
+    EOFError,
+    LookupError,
+    MemoryError,
+    RuntimeError,
+    TypeError,
+    ValueError,
+)
+"""What torch raises over a file that was cut or overwritten, besides errors of the system."""
+
+_CODE = re.compile(r"GLOBAL ([\w.]+)")
+
+COUNTERS = (torch.int64, torch.int32, torch.uint8, torch.bool)
+
+
+OTHER_KINDS = {
+    b"version https://git-lfs": ("only a Git LFS pointer to the weights", "get the file: `git lfs pull`"),
+    b"<": ("a web page", "download the file itself, not the page that shows it"),
+    b"GGUF": ("a GGUF file", ""),
+    b"\x89HDF": ("an HDF5 file, as Keras writes", ""),
+    b"\x93NUMPY": ("an array of NumPy", ""),
+    b"\x1f\x8b": ("compressed by gzip", "unpack it first"),
+}
+"""By their first bytes."""
+
+PLAIN_DATA = (
+    "argparse.Namespace",
+    "types.SimpleNamespace",
+    "datetime.datetime",
+    "numpy.dtype",
+    "numpy.ndarray",
+    *(f"numpy.{core}.multiarray.{name}" for core in ("core", "_core") for name in ("scalar", "_reconstruct")),
+    *(f"{module}.{kind}Path" for module in ("pathlib", "pathlib._local") for kind in ("Posix", "Windows")),
+)
+"""What scripts save beside the weights: arguments, a best score. They are skipped, not built."""
+
+_SHARD = re.compile(r"(.*)-[0-9]{5}-of-([0-9]{5})(\.\w+)")
+STATE_DICT = "save the weights alone: torch.save(net.state_dict(), …)"
+WANTED = "give a .safetensors file, or a checkpoint of torch"
+
+Say = Callable[[str], None]
+
+
+class _Skipped:
+    def __init__(self, *_: object) -> None: ...
+
+    def __setstate__(self, _: object) -> None: ...
+
+
+def read(path: Path, say: Say = lambda _: None) -> dict[str, Tensor]:
+    """Read all tensors of a file, on the CPU; of a shard, those of all shards. Nothing in it is run.
+
+    Raises:
+        WeightsError: it is not there, damaged, of another kind, or holds code.
+    """
+    shard = _SHARD.fullmatch(path.name)
+    if shard is None or not path.exists():
+        return _read_one(path, say)
+    count = int(shard[2])
+    parts = [path.with_name(f"{shard[1]}-{n:05}-of-{shard[2]}{shard[3]}") for n in range(1, count + 1)]
+    if missing := [part.name for part in parts if not part.exists()]:
+        raise WeightsError(f"{path} is one part of {count}", f"put {_some(missing)} beside it")
+    return {name: value for part in parts for name, value in _read_one(part, say).items()}
+
+
+def _read_one(path: Path, say: Say) -> dict[str, Tensor]:
+    try:
+        with path.open("rb") as file:
+            head = file.read(32)
+        if head[4:9] != b"\0\0\0\0{":  # safetensors begin with a length, so with any byte
+            _refuse_other_kinds(path, head)
+            if head.startswith((b"PK", b"\x80")):
+                return _tensors(_read_torch(path), path, say)
+        return load_file(path)
+    except (OSError, safetensors.SafetensorError) as error:
+        why = getattr(error, "strerror", None) or str(error)
+        raise WeightsError(f"{path} cannot be read as weights: {why}", WANTED) from None
+
+
+def _refuse_other_kinds(path: Path, head: bytes) -> None:
+    for start, (kind, hint) in OTHER_KINDS.items():
+        if head.lstrip().startswith(start):
+            raise WeightsError(f"{path} is {kind}", hint or WANTED)
+    if path.suffix.lower() == ".onnx":
+        raise WeightsError(f"{path} is an ONNX model", STATE_DICT)
+    with suppress(*DAMAGE), zipfile.ZipFile(path) as archive:
+        names = {name.partition("/")[2] for name in archive.namelist()}
+        if names & {"constants.pkl", "archive_format"}:
+            kind = "TorchScript" if "constants.pkl" in names else "of torch.export"
+            raise WeightsError(f"{path} is {kind}: a program, not only weights", STATE_DICT)
+        if "data.pkl" not in names:
+            raise WeightsError(f"{path} is a zip archive, but no checkpoint of torch", WANTED)
+
+
+def fit(found: Mapping[str, Tensor], net: nn.Module) -> None:
+    """Put weights into a net. A prefix that all names have is left out, or added.
+
+    Counters may be missing or too many: they do not change what a net says. A shared tensor needs one name.
+
+    Raises:
+        WeightsError: a name is missing or too many, a shape differs, or a number is not finite.
+    """
+    wanted = {name: value for name, value in net.state_dict().items() if isinstance(value, Tensor)}
+    renamed = _rename({name.replace("_orig_mod.", ""): value for name, value in found.items()}, wanted)
+    renamed = {name: value for name, value in renamed.items() if name in wanted or not _is_counter(value)}
+    filled = {wanted[name].data_ptr() for name in renamed if name in wanted}
+    needed = [name for name, value in wanted.items() if value.dtype not in COUNTERS]
+    missing = [name for name in needed if name not in renamed and wanted[name].data_ptr() not in filled]
+    extra = [name for name in renamed if name not in wanted]
+    if missing or extra:
+        parts = ([f"{_some(missing)} missing"] if missing else []) + (
+            [f"{_some(extra)} too many"] if extra else []
+        )
+        raise WeightsError(
+            f"the weights are of another model: {', and '.join(parts)}",
+            "choose the model that they are of: `--set model=…`",
+        )
+    for name, value in renamed.items():
+        if value.shape != wanted[name].shape:
+            there, here = tuple(value.shape), tuple(wanted[name].shape)
+            raise WeightsError(
+                f"the weights are of another size: `{name}` is {there} there and {here} in the model",
+                "choose the settings that they were made with: `--set width=…` and the like",
+            )
+        if not torch.isfinite(value).all():
+            raise WeightsError(
+                f"the weights are not finite: `{name}`", "they are of a training that diverged"
+            )
+    with torch.no_grad():
+        for name, value in renamed.items():
+            wanted[name].copy_(value)
+
+
+def _is_counter(value: Tensor) -> bool:
+    return value.ndim == 0 and value.dtype in COUNTERS
+
+
+def _read_torch(path: Path) -> Any:
+    skipped = torch.serialization.safe_globals([(_Skipped, name) for name in PLAIN_DATA])
+    try:
+        with warnings.catch_warnings(action="ignore"), skipped:
+            return torch.load(path, map_location="cpu", weights_only=True)  # noqa: TID251 - runs no code
+    except DAMAGE as error:
+        names = _CODE.search(str(error)) if isinstance(error, _pickle.UnpicklingError) else None
+        if names:
+            raise WeightsError(
+                f"{path} holds code, not only weights: it wants `{names[1]}`; it was not run",
+                STATE_DICT,
+            ) from None
+        raise WeightsError(f"{path} is damaged, or is no checkpoint of torch", "get the file again") from None
+
+
+def _tensors(content: Any, path: Path, say: Say) -> dict[str, Tensor]:
+    """Find the weights among what a training script saved."""
+    for _ in range(8):  # a mapping may hold itself
+        if not isinstance(content, Mapping):
+            break
+        tensors = {str(name): value for name, value in content.items() if isinstance(value, Tensor)}
+        sets = [name for name, value in content.items() if _are_weights(value)]
+        usual = [name for name in WITHIN if isinstance(content.get(name), Mapping)]
+        if not usual and (not sets or any(value.ndim > 1 for value in tensors.values())):
+            if tensors:
+                return tensors
+            break
+        chosen = (usual or sets)[0]
+        if others := [clean(str(name)) for name in sets if name != chosen]:
+            taken = clean(str(chosen))
+            say(f"{path} holds {len(others) + 1} sets of weights: took `{taken}`, not {_some(others)}")
+        content = content[chosen]
+    raise WeightsError(
+        f"{path} holds no weights", f"known are a state_dict, and one under {', '.join(WITHIN)}"
+    )
+
+
+def _are_weights(value: Any) -> bool:
+    inside = value.values() if isinstance(value, Mapping) else ()
+    return any(isinstance(one, Tensor) and one.ndim > 1 for one in inside)
+
+
+def _rename(found: Mapping[str, Tensor], wanted: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Take off, or put before all names, what makes the most of them known; at best nothing."""
+    prefixes = {""}
+    for name in wanted:
+        prefixes |= {other[: -len(name)] for other in found if other.endswith(f".{name}")}
+    added = {name[: -len(other)] for other in found for name in wanted if name.endswith(f".{other}")}
+    best, known = dict(found), sum(name in wanted for name in found)
+    for prefix in sorted(prefixes):
+        renamed = {name.removeprefix(prefix): value for name, value in found.items()}
+        if len(renamed) == len(found) and (count := sum(name in wanted for name in renamed)) > known:
+            best, known = renamed, count
+    for prefix in sorted(added):
+        renamed = {prefix + name: value for name, value in found.items()}
+        if (count := sum(name in wanted for name in renamed)) > known:
+            best, known = renamed, count
+    return best
+
+
+def _some(names: list[str]) -> str:
+    shown = ", ".join(f"`{name}`" for name in names[:NAMED])
+    return f"{shown} and {len(names) - NAMED} more" if len(names) > NAMED else shown

@@ -1,0 +1,78 @@
+"""Momentum between peers: what nobody trains, as the variances of batch norm, must stay what it can be."""
+
+from itertools import count
+
+import pytest
+
+from p2ptrain.protocol.effects import Combine, Publish, Train
+from p2ptrain.protocol.types import OWN, Ref, Slot
+from p2ptrain.strategies.federated.aggregator import MEAN
+from p2ptrain.strategies.gossip.averaging import SlowWeights
+from p2ptrain.strategies.parameter_server.server import SERVED, Rule, Serving
+from p2ptrain.strategy.outer_step import Outer, OuterStep
+
+WAY = Slot(Ref("way"))
+
+
+class Federated:
+    """The global weights are published after each round."""
+
+    def __init__(self, kind, rate):
+        self.step, self.known = OuterStep(kind, rate, 0.9), [None]
+
+    def begin(self, do):
+        self.known.append(do(Publish("p")).blob)
+
+    def move(self, do):
+        do(Combine("way", MEAN, ((1.0, OWN),)))
+        do(*self.step.step("s", self.known[-1], self.known[-2], MEAN))
+        self.known.append(do(Publish("p", MEAN)).blob)
+        do(Combine("take", OWN, ((1.0, MEAN),)))
+
+
+class Gossip:
+    """Of a peer that meets itself."""
+
+    def __init__(self):
+        self.slow = SlowWeights(0.8, 0.7, 0.7)
+
+    def begin(self, do):
+        do(*self.slow.begin())
+
+    def move(self, do):
+        do(Combine("mix", WAY, self.slow.target(((1.0, OWN),))))
+        do(*self.slow.move(1.0, OWN, WAY, (), plainly=False), Combine("take", OWN, ((1.0, WAY),)))
+
+
+class Server:
+    """Of one worker."""
+
+    def __init__(self):
+        rule = Rule(sync=True, quorum=1.0, staleness=0, momentum=0.9, examples=1, trained=10**6)
+        self.serving = Serving(rule, None, None, None, 1.0)
+        self.turns = count(1)
+
+    def begin(self, do):
+        do(*self.serving.begin(None, 0, (), OWN, 0, None)[1:])  # without the note
+
+    def move(self, do):
+        do(Combine("way", WAY, ((1.0, OWN), (-1.0, SERVED))))
+        do(*self.serving._apply(self.serving.seats[0], 1.0, WAY), Combine("take", OWN, ((1.0, SERVED),)))
+
+
+@pytest.mark.parametrize(
+    "way",
+    [Federated(Outer.AVERAGE, 1.5), Federated(Outer.MOMENTUM, None), Gossip(), Server()],
+    ids=["beyond the mean", "federated", "gossip", "server"],
+)
+def test_variances_stay_above_zero(engine, way):
+    one = engine("toys:normed")
+
+    def do(*effects):
+        return [one.perform(effect) for effect in effects][-1]
+
+    way.begin(do)
+    for _ in range(3):
+        do(Train(50))
+        way.move(do)
+        assert one._trainer.net[1].running_var.min() > 0

@@ -1,0 +1,66 @@
+"""What is remembered of the frames of one watch, within bounds. Screens show what this knows."""
+
+from collections import deque
+from typing import NamedTuple
+
+from p2ptrain.control.api import Event, Frame, PeerTraffic, Point, Status, Turn
+
+POINTS_MAX = 4_000
+"""More than any curve has columns; the older half is thinned."""
+
+TURNS_MAX = 500
+EVENTS_MAX = 2_000
+RATES_MAX = 240
+"""Seconds of the line's history, for small curves."""
+
+
+class Rate(NamedTuple):
+    """One moment of the line and of the work: bytes and samples a second."""
+
+    up: float
+    down: float
+    samples: float
+
+
+class Story:
+    """Args: first: the frame that a watch begins with."""
+
+    def __init__(self, first: Frame) -> None:
+        self.points: list[Point] = []
+        self.turns: deque[Turn] = deque(maxlen=TURNS_MAX)
+        self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
+        self.rates: deque[Rate] = deque(maxlen=RATES_MAX)
+        self.add(first)
+
+    def add(self, frame: Frame) -> None:
+        """Take the next frame."""
+        self.time = frame.time
+        self.status = frame.status
+        self.points += frame.points
+        if len(self.points) > POINTS_MAX:
+            middle = POINTS_MAX // 2
+            self.points[:middle] = self.points[:middle:2]
+        self.turns.extend(frame.turns)
+        self.events.extend(frame.events)
+        self.names = {peer.short: peer.name for peer in frame.status.node.peers if peer.name}
+        self.traffic: dict[str, PeerTraffic] = {one.peer: one for one in frame.status.traffic}
+        self.rates.append(self._rate(frame.status))
+
+    def _rate(self, status: Status) -> Rate:
+        up = status.line.up or sum(one.up for one in status.traffic)
+        down = status.line.down or sum(one.down for one in status.traffic)
+        return Rate(up, down, samples_a_second(self.points))
+
+
+def samples_a_second(points: list[Point], window_s: float = 10.0) -> float:
+    """Return how fast the trainer went in the last seconds that were measured; 0: it rests."""
+    last = points[-1] if points else None
+    if last is None or last.state != "training":
+        return 0.0
+    first = last
+    for point in reversed(points[-100:]):
+        if point.boot != last.boot or last.time - point.time > window_s:
+            break
+        first = point
+    seconds = last.time - first.time
+    return (last.samples - first.samples) / seconds if seconds > 0 else 0.0
