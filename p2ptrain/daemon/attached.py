@@ -1,7 +1,7 @@
-"""The daemon of a person's own loop, `python -m p2ptrain.daemon.attached`: `p2ptrain.attach` starts it.
+"""The daemon that `p2ptrain.attach` starts for a user's own training loop.
 
-That process is this one's trainer: it speaks `learn/greeting.py` and then `trainer/process/messages.py` over our stdin
-and stdout. When it is gone, the daemon ends.
+The parent process acts as the trainer. It speaks `trainer/process/attach.py` and then
+`trainer/process/messages.py` over this process's stdin and stdout. The daemon stops when the parent exits.
 """
 
 import asyncio
@@ -38,11 +38,11 @@ from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.attach import TASK, Begun, Request, check_drawn, read_request
 from p2ptrain.trainer.process.messages import take_pipes
 
-PIECE_BYTES = 65536
+READ_BYTES = 65536
 
 
 class Pipes:
-    """The two ends that lead to the loop. Threads read and write: not every system can wait for pipes."""
+    """The pipes to the training loop. They use threads, because not every system can poll a pipe."""
 
     def __init__(self, reading: BinaryIO, writing: BinaryIO) -> None:
         self.reading = reading
@@ -51,15 +51,14 @@ class Pipes:
         Thread(target=self._write, daemon=True).start()
 
     def send(self, value: msgspec.Struct) -> None:
-        """Send a frame, later: who is stopped in a debugger reads nothing."""
+        """Queue a frame without blocking: the loop may be stopped in a debugger."""
         self._frames.put(messages.frame(value))
 
     def send_now(self, value: msgspec.Struct) -> None:
-        """Send a frame before this process ends."""
+        """Send a frame synchronously, for use just before exiting."""
         self._write_one(messages.frame(value))
 
     def listen(self) -> asyncio.StreamReader:
-        """Return what comes from now on."""
         loop = asyncio.get_running_loop()
         stream = asyncio.StreamReader()
         Thread(target=self._read, args=(loop, stream), daemon=True).start()
@@ -67,11 +66,11 @@ class Pipes:
 
     def _read(self, loop: asyncio.AbstractEventLoop, stream: asyncio.StreamReader) -> None:
         try:
-            while data := os.read(self.reading.fileno(), PIECE_BYTES):
+            while data := os.read(self.reading.fileno(), READ_BYTES):
                 loop.call_soon_threadsafe(stream.feed_data, data)
             loop.call_soon_threadsafe(stream.feed_eof)
         except RuntimeError:
-            return  # the loop has ended
+            return  # the event loop has closed
 
     def _write(self) -> None:
         while True:
@@ -82,78 +81,74 @@ class Pipes:
             self._writing.write(frame)
             self._writing.flush()
         except OSError:
-            pass  # nobody reads any more: reading will notice
+            pass  # the other end has closed; the reading thread will notice
 
 
 class LoopTrainer(Trainer):
-    """The process that started this one, in place of one that this one starts.
+    """Uses the parent process as the trainer instead of starting a child.
 
     Args:
-        setup, feed, say: see `Trainer`.
-        pipes: lead to it.
-        begun: told to it first, when the daemon listens.
-        gone: called when it has ended.
+        begun: builds the first message, which is sent once the daemon is listening.
+        gone: called when the parent has exited.
     """
 
     def __init__(
         self,
         setup: messages.Setup,
         feed: Callable[[Input], None],
-        say: Callable[[str], None],
+        log: Callable[[str], None],
         *,
         pipes: Pipes,
         begun: Callable[[messages.Setup], Begun],
         gone: Callable[[], None],
     ) -> None:
-        super().__init__(setup, feed, say)
-        self._pipes, self._gone, self._begun = pipes, gone, begun
-        self._here, self._has_shared = True, False
+        super().__init__(setup, feed, log)
+        self._pipes, self._on_exit, self._begun = pipes, gone, begun
+        self._is_alive, self._has_shared = True, False
         self._ended = asyncio.Event()
 
     @property
     def pid(self) -> int | None:
-        """The process, as long as it listens."""
-        return os.getppid() if self._here else None
+        return os.getppid() if self._is_alive else None
 
     def send(self, command: messages.Command) -> None:
-        """Hand a command over; what an owner allows a trainer means nothing to a loop."""
-        if self._here and not isinstance(command, messages.Limits):
+        """Send a command, except for resource limits, which do not apply to a user's loop."""
+        if self._is_alive and not isinstance(command, messages.Limits):
             self._pipes.send(command)
 
     def on_missed(self, blob: str) -> None:
-        """Have the frozen weights written when a member first lacks them: mostly none does."""
+        """Ask for the frozen weights to be written the first time a member needs them, which is rare."""
         if not self._has_shared and blob in str(self._setup.task_config.get("frozen")):
             self._has_shared = True
             self.send(messages.Share())
 
     async def run(self) -> None:
-        """Say that all is there, and take what it answers, until it is gone."""
+        """Announce that the daemon is ready, then handle replies until the loop exits."""
         self._pipes.send(self._begun(self._setup))
         reason = await self._read(self._pipes.listen())
-        self._here = False
-        self._give_up("the loop ended while it did that")
+        self._is_alive = False
+        self._fail_pending("the loop exited before replying")
         self._ended.set()
-        self._say(reason or "the loop has ended")
-        self._gone()
+        self._log(reason or "the loop has ended")
+        self._on_exit()
 
     async def quit(self) -> None:
-        """Let it finish what it writes."""
         self.send(messages.Quit())
         try:
             async with asyncio.timeout(QUIT_S):
                 await self._ended.wait()
         except TimeoutError:
-            self._say("the loop did not answer in time")
+            self._log("the loop did not answer in time")
 
     def kill(self) -> None:
-        """It is not ours to end."""
+        """Do nothing: the process belongs to the user."""
 
-    def rest(self) -> None:
-        """Nor to send to sleep."""
+    def unload(self) -> None:
+        """Do nothing: the user's process cannot be unloaded."""
 
 
 def main() -> int:
-    """Work for the loop at the other end of stdin and stdout; return the exit code."""
+    """Serve the training loop on stdin and stdout, and return the exit code."""
     pipes = Pipes(*take_pipes())
     request = read_request(pipes.reading)
     if request is None:
@@ -163,21 +158,21 @@ def main() -> int:
         home.prepare()
         with only_one(home):
             config = load_config(home.config)
-            folder = _choose(home, request)
+            folder = _choose_swarm(home, request)
             open_log(home.log, console=None)
             try:
                 asyncio.run(_run(home, folder, config, pipes))
             finally:
                 close_log()
     except AlreadyRunningError as error:
-        hint = f"`p2ptrain stop --home {home.path}` ends it, or give another `home` to attach"
+        hint = f"stop it with `p2ptrain stop --home {home.path}`, or pass another `home` to attach"
         pipes.send_now(messages.Crashed(error.message, hint))
         return 1
     except P2PTrainError as error:
         pipes.send_now(messages.Crashed(error.message, error.hint))
         return 1
     except OSError as error:
-        hint = "make room on the disk, or give another `home` to attach"
+        hint = "free up disk space, or pass another `home` to attach"
         pipes.send_now(messages.Crashed(f"the daemon cannot use its home: {error}", hint))
         return 1
     return 0
@@ -196,54 +191,48 @@ async def _run(home: Home, folder: SwarmFolder, config: Config, pipes: Pipes) ->
     await daemon.run()
 
 
-def _choose(home: Home, request: Request) -> SwarmFolder:
-    """Return the swarm that is meant: known here already, joined, or made now.
-
-    Raises:
-        P2PTrainError: it cannot be joined or made.
-    """
+def _choose_swarm(home: Home, request: Request) -> SwarmFolder:
+    """Find, join or create the requested swarm, or raise P2PTrainError."""
     identity, swarms = own_identity(home), Swarms(home.swarms)
     if request.invite:
-        return _agreeing(_join(swarms, identity, request), request)
+        return _check_options(_join(swarms, identity, request), request)
     if any(folder.is_called(request.swarm) for folder in swarms.all()):
-        return _agreeing(swarms.find(request.swarm), request)
-    check_drawn(request.undrawn)  # or a swarm would be made that nobody can take part in
+        return _check_options(swarms.find(request.swarm), request)
+    check_drawn(request.undrawn)  # otherwise no peer could take part in the new swarm
     named = {"name": clean(request.swarm), "task": TASK + clean(request.swarm)}
     given = request.defaults | request.founding
     fields = {**named, "seed": secrets.randbits(32), **given, "task_config": request.task_config}
     try:
         manifest = msgspec.convert(fields, Manifest)
     except msgspec.ValidationError as error:
-        raise ConfigError(f"there can be no such swarm: {explain(error)}") from None
+        raise ConfigError(f"invalid swarm options: {explain(error)}") from None
     manifest.check()
-    _check(manifest)
+    _reject_vertical(manifest)
     setup_of(manifest, identity.peer, 0, None)
     return swarms.create(manifest, identity, new_seed())
 
 
-def _agreeing(folder: SwarmFolder, request: Request) -> SwarmFolder:
-    """Demand that a swarm is as its member would make it: `steps` that mean nothing would never be over."""
-    _check(folder.manifest())
+def _check_options(folder: SwarmFolder, request: Request) -> SwarmFolder:
+    """Require the requested options to match the swarm: a loop with ignored `steps` would never finish."""
+    _reject_vertical(folder.manifest())
     agreed = msgspec.structs.asdict(folder.manifest())
     for name, value in request.founding.items():
         if name not in agreed:
-            raise ConfigError(
-                f"swarms have no `{name}`", "`p2ptrain swarm create --help` says what they have"
-            )
+            raise ConfigError(f"unknown swarm option `{name}`", "see `p2ptrain swarm create --help`")
         if agreed[name] != value:
             raise ConfigError(
-                f"the swarm {folder.title} was made with {name} {agreed[name]}, not {value}",
-                "leave that out, or give another `swarm` to make a new one",
+                f"the swarm {folder.title} was created with {name} {agreed[name]}, not {value}",
+                "omit that option, or pass another `swarm` to create a new one",
             )
     return folder
 
 
-def _check(manifest: Manifest) -> None:
-    """Refuse what needs a task: only that can divide its columns, and find a row among those of others."""
+def _reject_vertical(manifest: Manifest) -> None:
+    """Reject vertical training: only a task can split its columns and match rows with other peers."""
     if manifest.by_columns:
         raise ConfigError(
-            "a loop of your own cannot take part where peers hold different columns",
-            "choose another `mode`, or make a task of your net: `p2ptrain task new`",
+            "your own loop cannot join a swarm whose peers hold different columns",
+            "choose another `mode`, or turn your model into a task: `p2ptrain task new`",
         )
 
 

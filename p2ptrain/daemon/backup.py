@@ -1,6 +1,6 @@
-"""What of a home cannot be made again, as one file: who this node is, its memberships, its swarms' keys.
+"""Backs up what cannot be recreated in a home: the identity, memberships and swarm keys.
 
-Weights are not in it: other members have them, and `p2ptrain export` writes them.
+Weights are not included: other members have them, and `p2ptrain export` saves them.
 """
 
 import re
@@ -26,18 +26,18 @@ KEPT = (
     "admissions",
     "claim",
 )
-"""Of each swarm's folder, see `swarms.py`."""
+"""The files saved from each swarm's folder."""
 
-PLACE = re.compile(
+ALLOWED_PATH = re.compile(
     rf"{re.escape(IDENTITY)}|swarms/[0-9a-f]{{16}}/({'|'.join(map(re.escape, KEPT))}|files/[0-9a-f]{{64}})"
 )
 
 SHARED_BYTES_MAX = PRIVATE_BYTES_MAX // 2
-"""Of the swarms' shared files, the smallest first: without its tokeniser or schema a swarm cannot train."""
+"""Space for shared files, smallest first: a swarm cannot train without its tokeniser or schema."""
 
 
 def back_up(home: Home, file: Path) -> int:
-    """Write the backup, readable by its owner only; return how many swarms are in it.
+    """Write a backup that only the user can read, and return the number of swarms in it.
 
     Raises:
         ConfigError: there is nothing to back up.
@@ -45,8 +45,8 @@ def back_up(home: Home, file: Path) -> int:
     """
     Identity.load(home.identity)
     swarms = Swarms(home.swarms).all()
-    kept = BytesIO()
-    with zipfile.ZipFile(kept, "w", zipfile.ZIP_DEFLATED) as archive:
+    buffer = BytesIO()
+    with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as archive:
         archive.writestr(IDENTITY, read_private(home.identity))
         for folder in swarms:
             for name in KEPT:
@@ -57,33 +57,33 @@ def back_up(home: Home, file: Path) -> int:
         for size, one in sorted((one.stat().st_size, one) for one in shared):
             if (room := room - size) >= 0:
                 archive.writestr(f"swarms/{one.parents[1].name}/files/{one.name}", one.read_bytes())
-    write_private(file, kept.getvalue())
+    write_private(file, buffer.getvalue())
     return len(swarms)
 
 
 def restore(home: Home, file: Path) -> int:
-    """Bring a backup into a home that is nobody yet, or the same; return how many swarms came back.
+    """Restore a backup and return the number of swarms in the home.
 
     Raises:
-        ConfigError: it is no backup, or the home is somebody else.
+        ConfigError: the file is not a backup, or the home is in a swarm under another identity.
     """
     try:
-        parts = dict(_parts(file))
-        identity = parts[IDENTITY]
+        files = dict(_read_archive(file))
+        identity = files[IDENTITY]
     except (zipfile.BadZipFile, KeyError, OSError, ValueError) as error:
         raise ConfigError(
-            f"{file} is no backup of p2ptrain: {error}", "`p2ptrain identity backup` makes one"
+            f"{file} is not a p2ptrain backup: {error}", "`p2ptrain identity backup` creates one"
         ) from None
     home.prepare()
     if home.identity.exists() and read_private(home.identity) != identity and Swarms(home.swarms).all():
         raise ConfigError(
-            f"{home.path} is already somebody else, and in a swarm",
+            f"{home.path} is already in a swarm under another identity",
             "restore into another folder with --home, or leave those swarms first",
         )
-    for name, data in parts.items():
-        place = home.path / name
-        place.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_private(place, data)
+    for name, data in files.items():
+        target = home.path / name
+        target.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        write_private(target, data)
     swarms = Swarms(home.swarms).all()
     for folder in swarms:
         folder.prepare()
@@ -91,13 +91,13 @@ def restore(home: Home, file: Path) -> int:
     return len(swarms)
 
 
-def _parts(file: Path) -> Iterator[tuple[str, bytes]]:
-    """Read the files of a backup; whatever does not belong into one is an error, not a file."""
+def _read_archive(file: Path) -> Iterator[tuple[str, bytes]]:
+    """Yield the files of a backup, and raise ValueError for any that does not belong there."""
     with zipfile.ZipFile(file) as archive:
         entries = archive.infolist()
         if sum(entry.file_size for entry in entries) > PRIVATE_BYTES_MAX:
             raise ValueError("it is too large")
         for entry in entries:
-            if PLACE.fullmatch(entry.filename) is None:
-                raise ValueError(f"it holds `{entry.filename[:80]}`")
+            if ALLOWED_PATH.fullmatch(entry.filename) is None:
+                raise ValueError(f"it contains `{entry.filename[:80]}`")
             yield entry.filename, archive.read(entry)

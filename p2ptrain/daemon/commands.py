@@ -1,4 +1,4 @@
-"""What the daemon does for its owner, apart from what it does by itself."""
+"""The commands that the user can send to a running daemon."""
 
 from collections.abc import AsyncGenerator
 from datetime import timedelta
@@ -25,125 +25,107 @@ from p2ptrain.control.api import (
 from p2ptrain.control.formatting import clock
 from p2ptrain.daemon import metrics
 from p2ptrain.daemon.components import Parts
-from p2ptrain.daemon.control_server import Watching
 from p2ptrain.daemon.invites import Invites
 from p2ptrain.daemon.peer_book import decide
+from p2ptrain.daemon.recorder import Watching
 from p2ptrain.daemon.runtime import now
 from p2ptrain.daemon.settings import Obeyed
 from p2ptrain.daemon.status import Overview
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.node.lifecycle import State
+from p2ptrain.node.lifecycle import State, Turn, follow
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import Seconds, clean, peer_from_text
 
-LINES_MAX, LINE_CHARS_MAX = 200, 2000
-"""Of a sample."""
+SAMPLE_LINES_MAX, LINE_CHARS_MAX = 200, 2000
 
 
-class Ending(Protocol):
-    """Begins to end the daemon. `now`: without waiting for a checkpoint."""
-
+class StopCallback(Protocol):
     def __call__(self, *, now: bool) -> None: ...
 
 
 class Commands:
-    """One method for each route of `control/routes.py`; what cannot be done raises P2PTrainError.
-
-    Args:
-        end: see there.
-    """
+    """One method for each route in `control/routes.py`. Failures raise P2PTrainError."""
 
     def __init__(
-        self, parts: Parts, overview: Overview, watching: Watching, settings: Obeyed, end: Ending
+        self, parts: Parts, reporter: Overview, watch_feed: Watching, settings: Obeyed, stop: StopCallback
     ) -> None:
         self._parts = parts
-        self._driver, self._network, self._governor = parts.driver, parts.network, parts.governor
-        self._overview, self._watching, self._settings, self._end = overview, watching, settings, end
+        self._driver, self._network, self._enforcer = parts.driver, parts.network, parts.enforcer
+        self._reporter, self._watch_feed, self._settings, self._stop = reporter, watch_feed, settings, stop
 
     def status(self) -> Status:
-        """Show everything."""
-        return self._overview.status()
+        return self._reporter.status()
 
     def watch(self, every_s: Seconds) -> AsyncGenerator[Frame, None]:
-        """Show the past, and then what is new, until the daemon ends."""
-        return self._watching.frames(every_s)
+        return self._watch_feed.frames(every_s)
 
     def metrics(self) -> str:
-        """Write the numbers for Prometheus."""
-        return metrics.write(self.status(), self._watching.last)
+        return metrics.write(self.status(), self._watch_feed.last)
 
     def stop(self, command: StopCommand) -> Done:
-        """Begin to end."""
-        self._end(now=command.now)
+        self._stop(now=command.now)
         return Done("stopping")
 
     def pause(self, command: PauseCommand) -> Done:
-        """Stop the work for so long, or until `resume`."""
-        until = self._governor.pause(command)
+        """Pause for the given time, or until `resume`."""
         state = self._driver.node.state
-        if state is not State.PAUSED:
-            self._governor.resume()
+        if follow(state, Turn.PAUSE) is not State.PAUSED:
             return Done(f"there is nothing to pause: {state}")
-        end = f" until {clock(until, wall_clock().astimezone())}" if until else ""
-        return Done(f"paused{end}; `p2ptrain resume` goes on")
+        until = self._enforcer.pause(command)
+        when = f" until {clock(until, wall_clock().astimezone())}" if until else ""
+        return Done(f"paused{when}; run `p2ptrain resume` to continue")
 
     def resume(self) -> Done:
-        """Go on, unless another rule of the owner's forbids it."""
-        was_paused = self._governor.resume()
+        """Lift the user's pause. Other resource rules may still prevent training."""
+        was_paused = self._enforcer.resume()
         state = self._driver.node.state
         if state is State.PAUSED:
-            return Done(f"it still rests: {self._governor.manners.sentence}")
-        return Done("going on" if was_paused else f"it was not paused: {state}")
+            return Done(f"still paused: {self._enforcer.manners.sentence}")
+        return Done("resumed" if was_paused else f"not paused: {state}")
 
     def reload(self) -> Done:
-        """Take what a command or the owner wrote into the home folder."""
-        swarm = self._network.reload()
+        """Apply changes that a command or the user made in the home folder."""
+        swarm = Done(self._network.manager.reload())
         try:
             changed = self._settings.reload()
-        except ConfigError as error:  # no reason to keep the swarm waiting
-            return Done(f"{swarm.message}; the settings stay as they were: {error.message}")
+        except ConfigError as error:  # bad settings must not hold up the swarm's state
+            return Done(f"{swarm.message}; the settings are unchanged: {error.message}")
         return Done(f"the settings changed: {changed}") if changed else swarm
 
     def settings(self) -> Settings:
-        """Explain the settings."""
         return self._settings.show()
 
     def set(self, command: SetCommand) -> Done:
-        """Change a setting."""
         return self._settings.set(command)
 
     def requests(self) -> Requests:
-        """Show who asks to join."""
-        return self._network.requests()
+        return self._network.join_requests.requests()
 
     def admit(self, command: AdmitCommand) -> Done:
-        """Make a member of whoever shows that code."""
-        return self._network.admit(command.code)
+        return self._network.join_requests.admit(command.code)
 
     async def checkup(self) -> Checkup:
-        """Ask members how they see this node."""
         notes = self._parts.notes
         return await self._network.checkup(notes.counts["identity_used_elsewhere"], notes.replaced)
 
     def invite(self, command: InviteCommand) -> Invited:
-        """Make an invite for the swarm that is trained."""
         parts, uses = self._parts, command.uses or INVITE_USES_MAX
         view = self._driver.node.view(now())
         away = [peer_from_text(one.peer) for one in view.peers if one.trouble and not one.connected]
-        life = timedelta(seconds=command.expires_s)
-        made = Invites(parts.folder).make(parts.here, self._network.addresses, away, life, uses)
-        expires = f"{made.expires_at:%Y-%m-%dT%H:%M:%SZ}"
-        return Invited(made.encode(), parts.folder.manifest().name, expires, command.uses)
+        lifetime = timedelta(seconds=command.expires_s)
+        invite = Invites(parts.folder).make(parts.here, self._network.addresses, away, lifetime, uses)
+        expires = f"{invite.expires_at:%Y-%m-%dT%H:%M:%SZ}"
+        return Invited(invite.encode(), parts.folder.manifest().name, expires, command.uses)
 
     def peer(self, command: PeerCommand) -> Done:
-        """Ban a peer or welcome it again, name it."""
         peer, done = decide(self._parts.folder, self._parts.book, self._parts.here, command)
         if command.ban is not None:
             self._driver.feed(inputs.Banned(peer, lifted=not command.ban))
         return done
 
     async def sample(self, command: SampleCommand) -> Sample:
-        """Ask what the net makes of something now."""
         step, text = await self._parts.trainer.sample(command.prompt)
-        return Sample(step, "\n".join(clean(line, LINE_CHARS_MAX) for line in text.splitlines()[:LINES_MAX]))
+        return Sample(
+            step, "\n".join(clean(line, LINE_CHARS_MAX) for line in text.splitlines()[:SAMPLE_LINES_MAX])
+        )

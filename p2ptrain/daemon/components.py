@@ -1,4 +1,4 @@
-"""What `daemon.py` puts together, for those who answer its owner."""
+"""The components of a daemon."""
 
 from dataclasses import dataclass
 
@@ -10,16 +10,19 @@ from p2ptrain.daemon.peer_book import PeerBook
 from p2ptrain.daemon.recorder import Notes
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer
 from p2ptrain.daemon.swarms import SwarmFolder
-from p2ptrain.daemon.trainer import NoTrainer, Trainer
+from p2ptrain.daemon.trainer import Trainer
 from p2ptrain.net.channel.traffic import Rates
 from p2ptrain.protocol.types import PeerId
 
 
 @dataclass(frozen=True)
 class Parts:
-    """A daemon, taken apart.
+    """The components that commands and the status need.
 
-    here: who this node is. started_at: UTC, ISO 8601; started_by: see `Status`.
+    Attributes:
+        here: this node's id.
+        started_at: in UTC, as ISO 8601.
+        started_by: see `Status`.
     """
 
     home: Home
@@ -29,9 +32,9 @@ class Parts:
     started_by: str
     network: SwarmNetwork
     driver: Driver
-    trainer: Trainer | NoTrainer
+    trainer: Trainer
     notes: Notes
     rates: Rates
     book: PeerBook
-    governor: ResourceEnforcer
-    sharing: Sharing
+    enforcer: ResourceEnforcer
+    shared_files: Sharing

@@ -1,8 +1,7 @@
-"""The owner's settings read: all of them from the file and the environment, or one by its name.
+"""The user's settings: their schema, and how they are read from the file and the environment.
 
-The owner's settings: what there is to choose, strict, never shared with anyone.
-
-Every setting says in its `Meta` what it is for; `p2ptrain config` and the settings screen show that.
+Settings are validated strictly and never shared. `p2ptrain config` and the settings screen show the
+description in each setting's `Meta`.
 """
 
 import difflib
@@ -28,15 +27,15 @@ from p2ptrain.strategy.pacing import PER_DAY
 from p2ptrain.trainer.process.hardware import CHOICES, torch_names
 
 RATE_MIN = Rate(limits.UPLOAD_MIN)
-"""Below, transfers are given up as stalled, and weights are out of date when they arrive (guess)."""
+"""Slower transfers are abandoned as stalled, and their weights are stale on arrival (guess)."""
 
 DUTY_MIN = Share(0.01)
-"""Below, nothing gets done; `p2ptrain pause` stops the work."""
+"""A lower duty cycle makes no progress; use `p2ptrain pause` instead."""
 
 TEMPERATURES = range(40, 111)
-"""In °C: a computer at work is never below, and none lives above (guess)."""
+"""Plausible temperatures of a working computer, in °C (guess)."""
 
-BACKSLASH = r"put a Windows path into single quotes: 'D:\photos'"
+BACKSLASH_HINT = r"put a Windows path in single quotes: 'D:\photos'"
 
 Threads = Annotated[int, Meta(ge=0, le=1024)]
 
@@ -44,120 +43,120 @@ Threads = Annotated[int, Meta(ge=0, le=1024)]
 class Network(Struct, frozen=True, forbid_unknown_fields=True):
     """How this node is reached."""
 
-    listen: Annotated[str, Meta(description="IP address of this computer to listen on; empty: all")] = ""
+    listen: Annotated[str, Meta(description="local IP address to listen on; empty: all")] = ""
     port: Annotated[
-        int, Meta(ge=0, le=65535, description="TCP port; 0: a free one, chosen once and kept for each swarm")
+        int, Meta(ge=0, le=65535, description="TCP port; 0: pick a free one for each swarm and keep it")
     ] = 0
     address: Annotated[
         str,
         Meta(
-            description="IP address that others dial, with or without `:port`, where this computer cannot "
-            "know it: rented ones often have a private one, and pass on what comes for a public one"
+            description="IP address for peers to connect to, with optional `:port`; set it if this computer "
+            "cannot see its public address, as on many rented servers"
         ),
     ] = ""
     lan: Annotated[
         bool,
-        Meta(description="find members on the local network, and be found; only members can read that"),
+        Meta(description="discover members on the local network; only members can read the announcements"),
     ] = True
-    map_port: Annotated[
-        bool, Meta(description="ask the home's router to open the port (PCP, NAT-PMP, UPnP)")
-    ] = True
+    map_port: Annotated[bool, Meta(description="ask your router to open the port (PCP, NAT-PMP, UPnP)")] = (
+        True
+    )
     relay: Annotated[
-        bool, Meta(description="pass on, unread, what members say who cannot reach each other")
+        bool, Meta(description="relay encrypted traffic for members that cannot reach each other")
     ] = True
 
 
 class Training(Struct, frozen=True, forbid_unknown_fields=True):
-    """How the trainer computes; what it computes is the manifest's affair."""
+    """How the trainer computes. The swarm's manifest decides what it computes."""
 
     device: Annotated[
         str,
-        Meta(description="`auto`, `cpu`, `cuda:0`, `mps`; GPUs together: `cuda:0,cuda:1`, `cuda:all`"),
+        Meta(description="`auto`, `cpu`, `cuda:0`, `mps`; several GPUs: `cuda:0,cuda:1`, `cuda:all`"),
     ] = "auto"
     precision: Annotated[
         Literal["auto", "f32", "tf32", "bf16"],
-        Meta(description="of products and activations; weights are float32; `auto`: what is fastest here"),
+        Meta(description="precision of matrix products and activations, not weights; `auto`: the fastest"),
     ] = "auto"
     compile: Annotated[
-        bool, Meta(description="have torch compile the net: takes minutes and a C++ compiler")
+        bool, Meta(description="compile the model; takes minutes and needs a C++ compiler")
     ] = False
     data: Annotated[
         str,
-        Meta(description="folders of data sets, separated as in PATH; empty: as P2PTRAIN_DATA says"),
+        Meta(description="data set folders, separated as in PATH; empty: use P2PTRAIN_DATA"),
     ] = ""
 
 
 class InUse(Struct, frozen=True, forbid_unknown_fields=True):
-    """What may be taken while somebody sits at this computer; never more than otherwise."""
+    """Limits while you are using this computer. They can only lower the general limits."""
 
-    duty: Annotated[
-        Share, Meta(description="share of the time that the device works while somebody sits here")
-    ] = Share(0.5)
-    threads: Annotated[Threads, Meta(description="CPU threads meanwhile; 0: as otherwise")] = 0
-    upload: Annotated[Rate, Meta(description="weights that leave meanwhile; 0: as otherwise")] = Rate(0)
-    download: Annotated[Rate, Meta(description="weights that enter meanwhile; 0: as otherwise")] = Rate(0)
+    duty: Annotated[Share, Meta(description="share of time spent training while you use this computer")] = (
+        Share(0.5)
+    )
+    threads: Annotated[Threads, Meta(description="CPU threads while in use; 0: no extra limit")] = 0
+    upload: Annotated[Rate, Meta(description="upload rate while in use; 0: no extra limit")] = Rate(0)
+    download: Annotated[Rate, Meta(description="download rate while in use; 0: no extra limit")] = Rate(0)
 
 
 class Limits(Struct, frozen=True, forbid_unknown_fields=True):
-    """What may be taken of this computer."""
+    """How much of this computer p2ptrain may use."""
 
-    duty: Annotated[
-        Share, Meta(description="share of the time that the device works; 50%: it rests as long as it works")
-    ] = Share(1)
-    threads: Annotated[Threads, Meta(description="CPU threads; 0: as many as make the net faster")] = 0
+    duty: Annotated[Share, Meta(description="share of time spent training; 50%: idle half of the time")] = (
+        Share(1)
+    )
+    threads: Annotated[Threads, Meta(description="CPU threads; 0: as many as speed up training")] = 0
     memory: Annotated[
-        Size, Meta(description="memory of a trainer on the CPU; batches are cut to fit; 0: no bound")
+        Size, Meta(description="memory for training on the CPU; batches are split to fit; 0: no limit")
     ] = Size(0)
-    gpu_memory: Annotated[Size, Meta(description="memory of each GPU; 0: all that is free")] = Size(0)
+    gpu_memory: Annotated[Size, Meta(description="memory per GPU; 0: all free memory")] = Size(0)
     gpu_temperature: Annotated[
-        int, Meta(description="°C; a GPU that gets hotter works less, at last not at all; 0: no bound")
+        int, Meta(description="GPU temperature in °C above which training slows, then pauses; 0: no limit")
     ] = 85
     cpu_temperature: Annotated[
-        int, Meta(description="°C; the same for the CPU, when that trains; 0: no bound")
+        int, Meta(description="the same for the CPU, when training on it; 0: no limit")
     ] = 0
-    disk: Annotated[Size, Meta(description="everything that p2ptrain keeps; 0: no bound")] = Size(0)
-    upload: Annotated[Rate, Meta(description="weights that leave, all together; 0: no bound")] = Rate(0)
-    download: Annotated[Rate, Meta(description="weights that enter, all together; 0: no bound")] = Rate(0)
-    per_day: Annotated[Size, Meta(description="traffic a day, both ways together; 0: no bound")] = Size(0)
+    disk: Annotated[Size, Meta(description="total disk space; 0: no limit")] = Size(0)
+    upload: Annotated[Rate, Meta(description="total upload rate for weights; 0: no limit")] = Rate(0)
+    download: Annotated[Rate, Meta(description="total download rate for weights; 0: no limit")] = Rate(0)
+    per_day: Annotated[Size, Meta(description="daily traffic, upload plus download; 0: no limit")] = Size(0)
     budget: Annotated[
         Size,
-        Meta(description="weights sent a day; exchanges get rarer to fit, training goes on; 0: no bound"),
+        Meta(description="weights sent per day; training continues with fewer exchanges to fit; 0: no limit"),
     ] = Size(PER_DAY)
     relay: Annotated[
-        Rate, Meta(description="what is passed on between others; it comes in and goes out; 0: no bound")
+        Rate, Meta(description="rate of relayed traffic, which is both received and sent; 0: no limit")
     ] = Rate(1_250_000)
-    relay_per_day: Annotated[Size, Meta(description="the same, in a day; 0: no bound")] = Size(10**10)
+    relay_per_day: Annotated[Size, Meta(description="relayed traffic per day; 0: no limit")] = Size(10**10)
     in_use: InUse = InUse()
 
 
 class When(Struct, frozen=True, forbid_unknown_fields=True):
-    """When the trainer may work. All conditions must hold; what this computer cannot tell stops nothing."""
+    """When training is allowed. All conditions must hold; those that cannot be checked are ignored."""
 
     hours: Annotated[
         tuple[Hours, ...],
-        Meta(description='local time, as "23:00-07:00", "sat-sun" or "mon-fri 18:00-23:00"; none: always'),
+        Meta(description='local time, e.g. "23:00-07:00", "sat-sun" or "mon-fri 18:00-23:00"; empty: always'),
     ] = ()
     idle: Annotated[
-        Duration, Meta(description="only when nobody has used the computer for so long; 0s: always")
+        Duration, Meta(description="train only after the computer has been idle this long; 0s: always")
     ] = Duration(0)
-    on_battery: Annotated[bool, Meta(description="also on battery")] = False
-    on_metered: Annotated[bool, Meta(description="also on a network that is paid for by the byte")] = False
-    gpu_shared: Annotated[bool, Meta(description="also while another program works on the GPU")] = False
+    on_battery: Annotated[bool, Meta(description="also train on battery power")] = False
+    on_metered: Annotated[bool, Meta(description="also train on a metered network")] = False
+    gpu_shared: Annotated[bool, Meta(description="also train while another program uses the GPU")] = False
     not_while: Annotated[
         tuple[str, ...],
-        Meta(description='not while one of these programs runs, such as "blender" or "game.exe"'),
+        Meta(description='pause while one of these programs runs, such as "blender" or "game.exe"'),
     ] = ()
     keep_awake: Annotated[
-        bool, Meta(description="keep this computer from falling asleep while it trains on mains")
+        bool, Meta(description="keep this computer awake while it trains on mains power")
     ] = False
 
 
 class Config(Struct, frozen=True, forbid_unknown_fields=True):
-    """Everything that this owner may set."""
+    """All of the user's settings."""
 
     name: Annotated[
         str,
-        Meta(max_length=limits.NAME_CHARS_MAX, description="what others see; empty: made from the identity"),
+        Meta(max_length=limits.NAME_CHARS_MAX, description="the name peers see; empty: a generated nickname"),
     ] = ""
     limits: Limits = Limits()
     when: When = When()
@@ -166,35 +165,25 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def for_others(config: Config) -> Config:
-    """Keep what bounds the line, for a daemon without a trainer of its own."""
+    """Drop the conditions that do not concern the network, for a daemon that starts no trainer."""
     when = When(on_battery=True, gpu_shared=True, on_metered=config.when.on_metered)
     return msgspec.structs.replace(config, when=when)
 
 
 def check_network(network: Network) -> None:
-    """Demand what types cannot say.
-
-    Raises:
-        ValueError: names the setting.
-    """
+    """Raise a ValueError that names any invalid network setting."""
     if network.listen and not _is_address(network.listen):
-        raise ValueError(f"network.listen: `{network.listen}` is no IP address")
+        raise ValueError(f"network.listen: `{network.listen}` is not an IP address")
     if network.address and named_address(network.address, PORT_MIN) is None:
-        raise ValueError(f"network.address: `{network.address}` is no IP address that can be dialled")
+        raise ValueError(f"network.address: `{network.address}` is not an IP address that peers can dial")
     if network.port and not is_peer_port(network.port):
-        raise ValueError(f"network.port: nobody dials a port below {PORT_MIN}, except 80 and 443")
+        raise ValueError(f"network.port: peers do not dial ports below {PORT_MIN}, except 80 and 443")
 
 
 def checked_training(training: Training) -> Training:
-    """Return it with the device as torch calls it.
-
-    Raises:
-        ValueError: names the setting.
-    """
-    if any(sign < " " for sign in training.data):
-        raise ValueError(
-            f"training.data: {training.data!r} holds a line break, a tab or the like; {BACKSLASH}"
-        )
+    """Return the settings with torch's device names, or raise a ValueError that names the invalid one."""
+    if any(char < " " for char in training.data):
+        raise ValueError(f"training.data: {training.data!r} contains a control character; {BACKSLASH_HINT}")
     try:
         return msgspec.structs.replace(training, device=torch_names(training.device))
     except ValueError as error:
@@ -202,7 +191,7 @@ def checked_training(training: Training) -> Training:
 
 
 def named_address(text: str, port: int) -> Address | None:
-    """Read an IP address with or without a port; None: it is none that a peer could have."""
+    """Parse an IP address with an optional port. Return None if no peer could have that address."""
     try:
         found = parse_address(text)
     except ValueError:
@@ -214,22 +203,18 @@ def named_address(text: str, port: int) -> Address | None:
 
 
 def check_limits(given: Limits) -> None:
-    """Demand what types cannot say.
-
-    Raises:
-        ValueError: names the setting.
-    """
+    """Raise a ValueError that names any invalid limit."""
     for table, caps in (("limits", given), ("limits.in_use", given.in_use)):
         if caps.duty < DUTY_MIN:
-            raise ValueError(f"{table}.duty: at least {DUTY_MIN}; `p2ptrain pause` stops the work")
+            raise ValueError(f"{table}.duty: must be at least {DUTY_MIN}; to stop, use `p2ptrain pause`")
         for name in ("upload", "download", *(["relay"] if caps is given else [])):
             if 0 < getattr(caps, name) < RATE_MIN:
-                raise ValueError(f"{table}.{name}: weights need at least {RATE_MIN}; 0 is no bound")
+                raise ValueError(f"{table}.{name}: weights need at least {RATE_MIN}; 0 means no limit")
     for name in ("gpu_temperature", "cpu_temperature"):
         degrees = getattr(given, name)
         if degrees and degrees not in TEMPERATURES:
             lowest, highest = TEMPERATURES[0], TEMPERATURES[-1]
-            raise ValueError(f"limits.{name}: {lowest} to {highest} °C; 0 is no bound")
+            raise ValueError(f"limits.{name}: must be {lowest} to {highest} °C; 0 means no limit")
 
 
 def _is_address(text: str) -> bool:
@@ -241,10 +226,10 @@ def _is_address(text: str) -> bool:
 
 
 def load_config(path: Path, environment: Mapping[str, str] = os.environ) -> Config:
-    """Read the settings; without a file, and without variables such as P2PTRAIN_LIMITS_UPLOAD, the defaults.
+    """Load the settings: the defaults, overridden by the file and then by environment variables.
 
     Raises:
-        ConfigError: names the place, the setting and the nearest known one.
+        ConfigError: a setting is invalid. The error names it, its source and the closest known name.
     """
     config = read_config(read_file(path), str(path))
     given = {name: environment[variable(name)] for name in settings() if variable(name) in environment}
@@ -254,13 +239,9 @@ def load_config(path: Path, environment: Mapping[str, str] = os.environ) -> Conf
 
 
 def read_file(path: Path) -> bytes:
-    """Return the content of the owner's file, nothing if there is none.
-
-    Raises:
-        ConfigError: it cannot be read.
-    """
+    """Return the file as UTF-8 (empty if it is missing), or raise ConfigError."""
     try:
-        data = path.read_bytes().removeprefix(BOM_UTF8)  # PowerShell begins files with it, or writes UTF-16
+        data = path.read_bytes().removeprefix(BOM_UTF8)  # PowerShell writes a BOM, or UTF-16
         is_wide = data.startswith((BOM_UTF16_LE, BOM_UTF16_BE))
         return data.decode("utf-16", "replace").encode() if is_wide else data
     except FileNotFoundError:
@@ -269,26 +250,22 @@ def read_file(path: Path) -> bytes:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
 
 
-def read_config(data: bytes, place: str) -> Config:
-    """Read settings that are, or would be, the content of a file.
-
-    Raises:
-        ConfigError: names the place, the setting and the nearest known one.
-    """
+def read_config(data: bytes, source: str) -> Config:
+    """Parse TOML settings, or raise a ConfigError that names `source` and the invalid setting."""
     try:
         tree = msgspec.toml.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{place} is not valid TOML: {error}", _usual_slip(data, error)) from None
-    _check_names(tree, Config, place, "")
-    return _read_tree(tree, f"a setting in {place}")
+        raise ConfigError(f"{source} is not valid TOML: {error}", _toml_hint(data, error)) from None
+    _check_names(tree, Config, source, "")
+    return _read_tree(tree, f"a setting in {source}")
 
 
-def _usual_slip(data: bytes, error: Exception) -> str:
+def _toml_hint(data: bytes, error: Exception) -> str:
     if isinstance(error, UnicodeDecodeError):
         return "save it as UTF-8"
     if any(quote.encode() in data for quote in "“”„"):
-        return 'use straight quotes, ", not those of a word processor'
-    return BACKSLASH if b"\\" in data else 'put texts and amounts into quotes: upload = "2MB/s"'
+        return 'use straight quotes ("), not curly ones'
+    return BACKSLASH_HINT if b"\\" in data else 'put text and quantities in quotes: upload = "2MB/s"'
 
 
 def _read_tree(tree: dict[str, Any], what: str) -> Config:
@@ -297,103 +274,93 @@ def _read_tree(tree: dict[str, Any], what: str) -> Config:
         check_network(config.network)
         check_limits(config.limits)
         config = msgspec.structs.replace(config, training=checked_training(config.training))
-    except ValueError as error:  # of msgspec too
-        raise ConfigError(f"{what} is wrong: {explain(error).removeprefix(f'{what}: ')}") from None
+    except ValueError as error:  # includes msgspec's errors
+        raise ConfigError(f"{what} is invalid: {explain(error).removeprefix(f'{what}: ')}") from None
     return config
 
 
 @cache
 def settings() -> dict[str, FieldInfo]:
-    """Return all settings by their whole names, `limits.upload`."""
+    """Return all settings by their full names, such as `limits.upload`."""
 
-    def look(type_: type[Struct], table: str) -> Iterator[tuple[str, FieldInfo]]:
+    def walk(type_: type[Struct], table: str) -> Iterator[tuple[str, FieldInfo]]:
         for field in msgspec.structs.fields(type_):
             if isinstance(field.type, type) and issubclass(field.type, Struct):
-                yield from look(field.type, f"{table}{field.name}.")
+                yield from walk(field.type, f"{table}{field.name}.")
             else:
                 yield table + field.name, field
 
-    return dict(look(Config, ""))
+    return dict(walk(Config, ""))
 
 
 def variable(name: str) -> str:
-    """Return the environment variable that stands for a setting: P2PTRAIN_LIMITS_UPLOAD."""
+    """Return a setting's environment variable, such as P2PTRAIN_LIMITS_UPLOAD."""
     return f"P2PTRAIN_{name.replace('.', '_').upper()}"
 
 
 def find(name: str) -> FieldInfo:
-    """Return a setting.
-
-    Raises:
-        ConfigError: there is none of that name.
-    """
+    """Return the named setting, or raise ConfigError."""
     if name in settings():
         return settings()[name]
     near = difflib.get_close_matches(name, settings(), n=1)
-    hint = f"did you mean `{near[0]}`?" if near else "`p2ptrain config list` shows all"
+    hint = f"did you mean `{near[0]}`?" if near else "`p2ptrain config list` lists them all"
     raise ConfigError(f"there is no setting `{name}`", hint)
 
 
-def parse(name: str, text: str, place: str) -> Any:
-    """Return a value as `read_config` reads it, from what people type: quotes may be left out, brackets too.
+def parse(name: str, text: str, source: str) -> Any:
+    """Convert user input to a TOML value. Quotes and brackets are optional.
 
     Raises:
-        ConfigError: there is no such setting, or it cannot have that value; `place` says it.
+        ConfigError: the setting is unknown or the value is invalid.
     """
     field, value = find(name), cast("Any", text.strip())
     try:
         text.encode()  # a name from an old disk may not be Unicode
-        if (
-            name == "training.data" and "\\\\" not in value[2:]
-        ):  # as Windows copies a path, not as TOML has it
+        if name == "training.data" and "\\\\" not in value[2:]:  # a pasted Windows path, not TOML-escaped
             value = value.strip("\"'")
         if value[:1] in ("[", '"', "'"):
             value = msgspec.toml.decode(f"value = {value}")["value"]
         elif isinstance(field.default, tuple):
             value = [one.strip() for one in value.split(",") if one.strip()]
         return plain(msgspec.convert(value, field.type, strict=False, dec_hook=_read_value))
-    except ValueError as error:  # of msgspec too
-        raise ConfigError(f"{place} cannot be `{text}`: {explain(error)}") from None
+    except ValueError as error:  # includes msgspec's errors
+        raise ConfigError(f"{source} cannot be `{text}`: {explain(error)}") from None
 
 
-def put(config: Config, name: str, value: Any, place: str) -> Config:
-    """Return the settings with another value of one, as `parse` returns it.
-
-    Raises:
-        ConfigError: it cannot be that; `place` says it.
-    """
+def put(config: Config, name: str, value: Any, source: str) -> Config:
+    """Return a copy with one setting replaced by a value from `parse`, or raise ConfigError."""
     tree = plain(config)
     *tables, last = name.split(".")
     reduce(getitem, tables, tree)[last] = value
-    return _read_tree(tree, place)
+    return _read_tree(tree, source)
 
 
 def get(config: Config, name: str) -> Any:
-    """Return the value of a setting by its whole name."""
+    """Return the value of a setting by its full name."""
     return reduce(getattr, name.split("."), config)
 
 
 def plain(value: Any) -> Any:
-    """Return settings, or one of them, as `read_config` reads them: texts, numbers, lists and tables."""
+    """Convert settings, or one value, to TOML types."""
     return msgspec.to_builtins(value, enc_hook=str)
 
 
 def _read_value(type_: type[Any], value: Any) -> Any:
-    """Read a quantity; a bare number says nothing without its unit, unless it is 0 or a share."""
+    """Parse a quantity. A number needs a unit unless it is 0 or a share."""
     if isinstance(value, str):
         return type_.read(value)
     if isinstance(value, int | float) and (value == 0 or type_ is Share):
         return type_.read(str(value))
-    raise ValueError(f'write `{value}` as text with its unit, as "{type_.example}"')
+    raise ValueError(f'write `{value}` in quotes with a unit, such as "{type_.example}"')
 
 
-def _check_names(tree: dict[str, Any], type_: type[Struct], place: str, table: str) -> None:
+def _check_names(tree: dict[str, Any], type_: type[Struct], source: str, table: str) -> None:
     known = {field.name: field.type for field in msgspec.structs.fields(type_)}
     for name, value in tree.items():
         if name not in known:
             near = difflib.get_close_matches(name, known, n=1)
-            hint = f"did you mean `{table}{near[0]}`?" if near else f"known here: {', '.join(known)}"
-            raise ConfigError(f"{place} has a setting `{table}{name}` that does not exist", hint)
+            hint = f"did you mean `{table}{near[0]}`?" if near else f"known settings: {', '.join(known)}"
+            raise ConfigError(f"{source} has an unknown setting `{table}{name}`", hint)
         inner = known[name]
         if isinstance(value, dict) and isinstance(inner, type) and issubclass(inner, Struct):
-            _check_names(value, inner, place, f"{table}{name}.")
+            _check_names(value, inner, source, f"{table}{name}.")

@@ -1,4 +1,4 @@
-"""The other members as they introduced themselves: kept for the next start, told to who joins."""
+"""The members' signed contacts, saved for the next start and passed on to new members."""
 
 import asyncio
 import base64
@@ -16,20 +16,15 @@ from p2ptrain.protocol.messages import Contact, Message
 from p2ptrain.protocol.signed_envelope import Opener, Verified
 from p2ptrain.protocol.types import PeerId, Seconds, clean
 
-LOOK_EVERY_S: Seconds = 10.0
-"""How often a wrong clock is looked at, and then who was away is tried again (guess)."""
+CLOCK_CHECK_EVERY_S: Seconds = 10.0
+"""How often to recheck a wrong clock, and then to retry known members (guess)."""
 
 SAVE_EVERY_S: Seconds = 5.0
-"""What was heard since then is heard again after a power cut."""
+"""Contacts lost in a power cut are simply received again."""
 
 
 class ContactBook:
-    """Signed contacts by peer, in memory and in the swarm's folder.
-
-    Args:
-        folder: of the swarm.
-        opener: checks them.
-    """
+    """Signed contacts by peer, in memory and in the swarm's folder."""
 
     def __init__(self, folder: SwarmFolder, opener: Opener) -> None:
         self._folder = folder
@@ -39,18 +34,18 @@ class ContactBook:
         self._failed = False
 
     def load(self) -> tuple[Verified[Message], ...]:
-        """Read the file; what is no longer good is left out."""
+        """Load the saved contacts, skipping those that are no longer valid."""
         contacts = []
         for raw in self._folder.contacts():
             try:
                 contacts.append(self._opener.open_statement(raw))
             except RemoteProtocolError as error:
-                logger.info("a remembered contact is no longer good: %s", error.detail)
+                logger.info("a saved contact is no longer valid: %s", error.detail)
         self._raw = {contact.sender: contact.raw for contact in contacts}
         return tuple(contacts)
 
     def remember(self, peer: PeerId, raw: bytes) -> None:
-        """Keep what a peer says of itself now; of too many, those who said nothing new for longest go."""
+        """Store a peer's contact. If the book is full, evict the least recently updated one."""
         self._raw.pop(peer, None)
         self._raw[peer] = raw
         if len(self._raw) > limits.PEERS_MAX:
@@ -58,59 +53,57 @@ class ContactBook:
         self._changed.set()
 
     def forget(self, peer: PeerId) -> None:
-        """Keep nothing of a peer."""
         if self._raw.pop(peer, None) is not None:
             self._changed.set()
 
     def of(self, peer: PeerId) -> Contact | None:
-        """What a peer says of itself, if it is good now."""
+        """Return a peer's contact if it is currently valid."""
         with suppress(RemoteProtocolError, KeyError):
             contact = self._opener.open_statement(self._raw[peer]).message
             return contact if isinstance(contact, Contact) else None
         return None
 
-    def name(self, letters: str) -> str:
-        """Return what a peer calls itself whose id begins like that; empty: nobody knows."""
+    def name(self, prefix: str) -> str:
+        """Return the name of the peer with this id prefix, or an empty string."""
         try:
-            start = base64.b32decode(letters.upper())
+            start = base64.b32decode(prefix.upper())
         except ValueError:
-            return ""  # a strategy's own word
+            return ""  # a strategy's note may hold something other than an id
         peer = next((one for one in self._raw if one.startswith(start)), None)
         contact = self.of(peer) if peer is not None else None
         return clean(contact.name) if contact else ""
 
     def all(self) -> Iterator[tuple[PeerId, Contact]]:
-        """Those that are good now."""
+        """Yield the contacts that are currently valid."""
         for peer in list(self._raw):
             contact = self.of(peer)
             if contact is not None:
                 yield peer, contact
 
-    def some(self, wanted: Callable[[Contact], bool], most: int) -> list[tuple[PeerId, Contact]]:
-        """Return the first few that are as wanted."""
-        return list(islice(((peer, one) for peer, one in self.all() if wanted(one)), most))
+    def some(self, wanted: Callable[[Contact], bool], limit: int) -> list[tuple[PeerId, Contact]]:
+        """Return up to `limit` matching contacts."""
+        return list(islice(((peer, one) for peer, one in self.all() if wanted(one)), limit))
 
     def certificates(self) -> Iterator[tuple[PeerId, bytes]]:
-        """The members' certificates as their contacts carry them."""
         for peer, contact in self.all():
             yield peer, contact.certificate
 
     def introductions(self, own: bytes | None, members: Collection[PeerId]) -> list[bytes]:
-        """What a new member is told of others: this node first, then who is a member now."""
-        here = set(members)
-        others = sorted(self._raw, key=lambda peer: peer not in here)
+        """Return contacts for a new member: this node first, then current members."""
+        current = set(members)
+        others = sorted(self._raw, key=lambda peer: peer not in current)
         found = [*([own] if own else []), *(self._raw[peer] for peer in others)]
         return found[: limits.CONTACTS_PER_MESSAGE_MAX]
 
     async def run(self) -> None:
-        """Keep the file up to date, for ever."""
+        """Keep the file up to date until cancelled."""
         while True:
             await self._changed.wait()
             await asyncio.sleep(SAVE_EVERY_S)
             await asyncio.to_thread(self.save)  # a disk can take seconds
 
     def save(self) -> None:
-        """Write the file, if anything changed; where the disk is full, that is tried again."""
+        """Save any changes. A failed write is retried later."""
         if not self._changed.is_set():
             return
         self._changed.clear()
@@ -119,33 +112,32 @@ class ContactBook:
         except OSError as error:
             self._changed.set()
             if not self._failed:
-                logger.warning("the other members could not be noted: %s", error.strerror)
+                logger.warning("the contacts could not be saved: %s", error.strerror)
             self._failed = True
         else:
             self._failed = False
 
 
 async def meet_in_time(
-    begins: datetime, meet: Callable[[], Awaitable[bool]], clock: Clock = wall_clock
+    valid_from: datetime, connect: Callable[[], Awaitable[bool]], clock: Clock = wall_clock
 ) -> None:
-    """Meet members once the time of day is right: until then the contacts of all of them look invalid.
+    """If the clock is wrong, connect once it is corrected: until then every contact looks invalid.
 
-    A computer with an empty battery learns the time from the internet, often after this program began.
+    A computer with a flat clock battery often gets the time from the internet after the daemon has started.
 
     Args:
-        begins: when this node's own certificate does.
-        meet: tries whoever is known now; says whether somebody is connected.
-        clock: the time of day.
+        valid_from: the start of this node's certificate.
+        connect: dials known members and returns whether any is connected.
+        clock: the wall clock.
     """
-    if clock() >= begins:
+    if clock() >= valid_from:
         return
-    logger.warning("nobody can be met yet: %s", too_early(clock()))
+    logger.warning("cannot connect to peers yet: %s", too_early(clock()))
     while True:
-        await asyncio.sleep(LOOK_EVERY_S)
-        if clock() >= begins and await meet():
+        await asyncio.sleep(CLOCK_CHECK_EVERY_S)
+        if clock() >= valid_from and await connect():
             return
 
 
 def too_early(now: datetime) -> str:
-    """Say what is wrong with the clock."""
-    return f"this computer's clock says {now:%Y-%m-%d}, and it was no member then; set it right"
+    return f"this computer's clock says {now:%Y-%m-%d}, which is before it joined; correct the clock"

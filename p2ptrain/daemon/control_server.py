@@ -1,11 +1,6 @@
-"""What is new, for front ends that watch: any number of them, each at its own speed.
+"""The control server: HTTP on loopback, for this computer's user only.
 
-Nothing waits for a reader, and nothing is queued for one: who is slow gets fewer frames, each with all that
-is new since the one before.
-
-The control server: HTTP on loopback for this computer's owner, and for nobody else.
-
-Web pages are kept out by Host and Origin, other users by the token in a file that only the owner reads.
+Host and Origin checks keep web pages out. A token in a private file keeps other users out.
 """
 
 import asyncio
@@ -13,111 +8,105 @@ import contextlib
 import hmac
 import os
 import secrets
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from functools import partial
 from inspect import isawaitable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 from aiohttp import web
 
 from p2ptrain import __version__
-from p2ptrain.control.api import TOKEN_BYTES, Endpoint, Frame, Point, Refused, Status, Turn
+from p2ptrain.control.api import TOKEN_BYTES, Endpoint, Refused
 from p2ptrain.control.routes import METRICS, ROUTES, WATCH, Route
 from p2ptrain.daemon import metrics
-from p2ptrain.daemon.history import read, read_turns
-from p2ptrain.daemon.logs import Recent, events, logger
-from p2ptrain.net.trust.certificates import wall_clock
+from p2ptrain.daemon.logs import logger
 from p2ptrain.net.trust.identity import write_private
-from p2ptrain.protocol.errors import ConfigError, P2PTrainError
-from p2ptrain.protocol.types import Seconds
+from p2ptrain.protocol.errors import P2PTrainError
 
 BODY_BYTES_MAX = 64 * 1024
 BODY_S = 5.0
-"""Our own client sends its few bytes at once."""
+"""Timeout for a request body. The client sends its few bytes at once."""
 
-STRANGERS_MAX = 64
-"""Connections that have shown no token: the daemon needs its files for itself (guess)."""
+UNAUTHENTICATED_MAX = 64
+"""Limits connections without a token, so that they cannot use up file descriptors (guess)."""
 
 FOUND_EVERY_S = 60.0
-"""How often a daemon looks whether its owner can still find it."""
+"""How often to check that `control.json` still points to this daemon."""
 
 EVERY_MIN_S, EVERY_MAX_S = 0.1, 60.0
-"""Between two frames of a watch."""
+"""Bounds on the interval between watch frames."""
 
 
 class ControlServer:
     """Listens on a random port of 127.0.0.1 and writes `control.json`.
 
     Args:
-        commands: does what is asked, as `daemon/commands.py`: a method for each route.
-        path: of `control.json`.
-        started_at, started_by: what that says of the start.
+        commands: has a method for each route, see `commands.py`.
+        path: where to write `control.json`.
+        started_at, started_by: recorded in that file.
     """
 
     def __init__(self, commands: Any, path: Path, started_at: str, started_by: str) -> None:
         self._commands = commands
         self._path = path
-        self._token, self._scraper = (secrets.token_urlsafe(TOKEN_BYTES) for _ in range(2))
+        self._token, self._metrics_token = (secrets.token_urlsafe(TOKEN_BYTES) for _ in range(2))
         self._started = started_at, started_by
         self._port = 0
-        self._listening: asyncio.Server | None = None
-        self._strangers: dict[web.RequestHandler, None] = {}
+        self._server: asyncio.Server | None = None
+        self._unauthenticated: dict[web.RequestHandler, None] = {}
         application = web.Application(middlewares=[self._guard], client_max_size=BODY_BYTES_MAX)
         for route in ROUTES:
-            answer = self._watch if route is WATCH else partial(self._answer, route)
-            application.router.add_route(route.method, route.path, answer)
+            handler = self._watch if route is WATCH else partial(self._handle, route)
+            application.router.add_route(route.method, route.path, handler)
         self._runner = web.AppRunner(application, access_log=None, shutdown_timeout=1.0)
 
     async def start(self) -> None:
-        """Listen, and say where."""
         await self._runner.setup()
-        self._listening = await asyncio.get_running_loop().create_server(self._receive, "127.0.0.1", 0)
-        self._port = self._listening.sockets[0].getsockname()[1]
+        self._server = await asyncio.get_running_loop().create_server(self._accept, "127.0.0.1", 0)
+        self._port = self._server.sockets[0].getsockname()[1]
         endpoint = Endpoint(os.getpid(), self._port, self._token, __version__, *self._started)
         write_private(self._path, msgspec.json.encode(endpoint))
-        self._tell_scrapers()
+        self._write_metrics_files()
 
     async def close(self) -> None:
-        """Stop to listen, and take the file away."""
-        if self._is_found:
+        if self._owns_file:
             self._path.unlink(missing_ok=True)
-        if self._listening is not None:
-            self._listening.close()
+        if self._server is not None:
+            self._server.close()
         await self._runner.cleanup()
 
     async def lost(self) -> None:
-        """Wait until its owner cannot find this daemon any more: some delete its home to be rid of it."""
+        """Wait until `control.json` is gone or replaced. Some users delete the home to stop the daemon."""
         while True:
             await asyncio.sleep(FOUND_EVERY_S)
-            if not self._is_found:
+            if not self._owns_file:
                 return
 
     @property
-    def _is_found(self) -> bool:
-        """Whether the file is there, and not another daemon's."""
+    def _owns_file(self) -> bool:
         try:
             return self._token.encode() in self._path.read_bytes()
         except OSError as error:
             return not isinstance(error, FileNotFoundError)
 
-    def _receive(self) -> web.RequestHandler:
-        """Take a connection; of too many that have shown no token the oldest ends."""
+    def _accept(self) -> web.RequestHandler:
+        """Accept a connection. If too many are unauthenticated, close the oldest of them."""
         assert self._runner.server is not None
         connection = self._runner.server()
-        self._strangers[connection] = None
-        if len(self._strangers) > STRANGERS_MAX:
-            oldest = next(iter(self._strangers))
-            del self._strangers[oldest]
-            asyncio.get_running_loop().call_soon(oldest.force_close)  # it may only just begin
+        self._unauthenticated[connection] = None
+        if len(self._unauthenticated) > UNAUTHENTICATED_MAX:
+            oldest = next(iter(self._unauthenticated))
+            del self._unauthenticated[oldest]
+            asyncio.get_running_loop().call_soon(oldest.force_close)  # it may still be opening
         return connection
 
-    def _tell_scrapers(self) -> None:
-        """Write what a Prometheus needs to find the daemon again after each start, see docs/CONTROL.md."""
+    def _write_metrics_files(self) -> None:
+        """Write the files with which Prometheus finds the daemon after each start (docs/CONTROL.md)."""
         folder = self._path.with_name("metrics")
         folder.mkdir(mode=0o700, exist_ok=True)
-        write_private(folder / "token", self._scraper.encode())
+        write_private(folder / "token", self._metrics_token.encode())
         write_private(
             folder / "targets.json", msgspec.json.encode([{"targets": [f"127.0.0.1:{self._port}"]}])
         )
@@ -127,30 +116,30 @@ class ControlServer:
         self, request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
         if request.host not in (f"127.0.0.1:{self._port}", f"localhost:{self._port}"):
-            return _refuse(403, "this address is not the daemon's")
+            return _refuse(403, "the Host header is not the daemon's address")
         if "Origin" in request.headers or request.headers.get("Sec-Fetch-Site", "none") != "none":
             return _refuse(403, "web pages may not talk to the daemon")
-        if not self._knows(request):
+        if not self._is_authorised(request):
             return _refuse(401, "wrong token", "only the owner of this home can control its daemon")
-        self._strangers.pop(request.protocol, None)
+        self._unauthenticated.pop(request.protocol, None)
         return await handler(request)
 
-    def _knows(self, request: web.Request) -> bool:
-        """Say whether a request carries the owner's token, or that for scrapers, which opens one door."""
+    def _is_authorised(self, request: web.Request) -> bool:
+        """Accept the user's token for every route, and the metrics token for metrics only."""
         given = request.headers.get("Authorization", "").encode(errors="replace")
-        good = [self._token, *([self._scraper] if request.path == METRICS.path else [])]
-        return any(hmac.compare_digest(given, f"Bearer {token}".encode()) for token in good)
+        tokens = [self._token, *([self._metrics_token] if request.path == METRICS.path else [])]
+        return any(hmac.compare_digest(given, f"Bearer {token}".encode()) for token in tokens)
 
-    async def _answer(self, route: Route[Any], request: web.Request) -> web.StreamResponse:
-        words = [] if route.takes is None else [await _read(request, route.takes)]
+    async def _handle(self, route: Route[Any], request: web.Request) -> web.StreamResponse:
+        args = [] if route.takes is None else [await _read(request, route.takes)]
         try:
-            done = getattr(self._commands, route.name)(*words)
-            value = await done if isawaitable(done) else done
+            result = getattr(self._commands, route.name)(*args)
+            value = await result if isawaitable(result) else result
         except P2PTrainError as error:
             return _refuse(409, error.message, error.hint)
-        except Exception as error:  # noqa: BLE001 - a full disk or our own mistake: the owner waits for a sentence
+        except Exception as error:  # noqa: BLE001 - a full disk or a bug: the user still needs a reply
             logger.error("%s failed", route.path, exc_info=error)
-            return _refuse(500, f"`{route.name}` failed: {error}", "`p2ptrain logs` says more")
+            return _refuse(500, f"`{route.name}` failed: {error}", "see `p2ptrain logs`")
         if isinstance(value, str):
             return web.Response(text=value, headers={"Content-Type": metrics.CONTENT_TYPE})
         return web.Response(body=msgspec.json.encode(value), content_type="application/json")
@@ -159,7 +148,7 @@ class ControlServer:
         try:
             every_s = min(EVERY_MAX_S, max(EVERY_MIN_S, float(request.query.get("every", "1"))))
         except ValueError:
-            return _refuse(400, "`every` is a number of seconds")
+            return _refuse(400, "`every` must be a number of seconds")
         response = web.StreamResponse(headers={"Content-Type": "application/x-ndjson"})
         with contextlib.suppress(ConnectionError):  # the reader left
             await response.prepare(request)
@@ -175,7 +164,7 @@ async def _read(request: web.Request, type_: type[Any]) -> Any:
             data = await request.read()
         return msgspec.json.decode(data or b"{}", type=type_)
     except TimeoutError:
-        problem = f"it did not come within {BODY_S:g} s"
+        problem = f"it did not arrive within {BODY_S:g} s"
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         problem = str(error)
     refused = Refused(f"the command cannot be read: {problem}")
@@ -185,84 +174,3 @@ async def _read(request: web.Request, type_: type[Any]) -> Any:
 def _refuse(status: int, message: str, hint: str = "") -> web.Response:
     body = msgspec.json.encode(Refused(message, hint))
     return web.Response(status=status, body=body, content_type="application/json")
-
-
-EVENTS_FIRST = 200
-"""They fill a screen and some more."""
-
-PAST_MAX = 1000
-"""Points of the past, and turns: no screen is wider."""
-
-KEPT = 1000
-"""New ones, for readers that sleep: 17 minutes of points."""
-
-T = TypeVar("T", Point, Turn)
-
-
-class Watching:
-    """Makes the frames of `GET /v1/watch`.
-
-    Args:
-        status: shows everything.
-        folder: where the history lies.
-
-    last: the newest point, if there is one.
-    """
-
-    def __init__(self, status: Callable[[], Status], folder: Path) -> None:
-        self._status = status
-        self._folder = folder
-        self._points: Recent[Point] = Recent(KEPT)
-        self._turns: Recent[Turn] = Recent(KEPT)
-        self._closing = asyncio.Event()
-        self.last: Point | None = None
-
-    def add(self, one: Point | Turn) -> None:
-        """Take what was measured."""
-        if isinstance(one, Point):
-            self._points.add(one)
-            self.last = one
-        else:
-            self._turns.add(one)
-
-    def close(self) -> None:
-        """Have all watches end, each with a last frame."""
-        self._closing.set()
-
-    async def frames(self, every_s: Seconds) -> AsyncGenerator[Frame, None]:
-        """Show the past, and then what is new, until the daemon ends."""
-        old_points, old_turns = await asyncio.to_thread(_past, self._folder)
-        told, new_events = events.since(events.count - EVENTS_FIRST)
-        (drawn, points), (turned, turns) = self._points.since(0), self._turns.since(0)
-        points, turns = _thinned(_joined(old_points, points)), _thinned(_joined(old_turns, turns))
-        while True:
-            ends = self._closing.is_set()
-            yield Frame(wall_clock().timestamp(), self._status(), new_events, points, turns)
-            if ends:
-                return
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(every_s):
-                    await self._closing.wait()
-            told, new_events = events.since(told)
-            (drawn, points), (turned, turns) = self._points.since(drawn), self._turns.since(turned)
-
-
-def _past(folder: Path) -> tuple[list[Point], list[Turn]]:
-    """Read the history; whoever trains nothing has none."""
-    try:
-        return read(folder), read_turns(folder)
-    except ConfigError:
-        return [], []
-
-
-def _joined(old: Sequence[T], new: Sequence[T]) -> Sequence[T]:
-    """Put what is new behind what is on disk; part of it is there already."""
-    there = {(one.boot, one.time) for one in new}
-    return [one for one in old if (one.boot, one.time) not in there] + list(new)
-
-
-def _thinned(line: Sequence[T]) -> tuple[T, ...]:
-    """Choose evenly, the first and the last among them."""
-    if len(line) <= PAST_MAX:
-        return tuple(line)
-    return tuple(line[round(at * (len(line) - 1) / (PAST_MAX - 1))] for at in range(PAST_MAX))

@@ -1,4 +1,4 @@
-"""The composition root: builds everything, starts it in order, and ends it in order."""
+"""The composition root: builds the daemon's components, and starts and stops them in order."""
 
 import asyncio
 import contextlib
@@ -18,7 +18,7 @@ from p2ptrain.daemon import runtime
 from p2ptrain.daemon.commands import Commands
 from p2ptrain.daemon.components import Parts
 from p2ptrain.daemon.config import Config, for_others
-from p2ptrain.daemon.control_server import ControlServer, Watching
+from p2ptrain.daemon.control_server import ControlServer
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.effect_handlers import Sharing
 from p2ptrain.daemon.history import History, Presence
@@ -28,7 +28,7 @@ from p2ptrain.daemon.logs import log_mistake, logger, nickname
 from p2ptrain.daemon.network import SwarmNetwork
 from p2ptrain.daemon.peer_book import PeerBook
 from p2ptrain.daemon.reachability import given_addresses
-from p2ptrain.daemon.recorder import Chronicle, Meter, Notes
+from p2ptrain.daemon.recorder import Chronicle, Meter, Notes, Watching
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Senses
 from p2ptrain.daemon.resources.sensors import ThisComputer
 from p2ptrain.daemon.settings import Obeyed
@@ -50,30 +50,26 @@ from p2ptrain.protocol.types import BlobId, Ref, Seconds
 from p2ptrain.strategy.contract import weighs_layers
 from p2ptrain.trainer.process.messages import Setup
 
-SPREAD_S: Seconds = 1.0
-"""A new aim is passed on for so long before the daemon starts again; who missed it hears it then."""
+ANNOUNCE_S: Seconds = 1.0
+"""Time to pass on a new training goal before restarting. Peers that miss it receive it afterwards."""
 
 SAVE_S: Seconds = 10.0
-"""So long the last checkpoint may take."""
+"""Timeout for the final checkpoint."""
 
 
 class AlreadyRunningError(ConfigError):
-    """Another daemon works in this home."""
+    """Another daemon is running in this home."""
 
 
 @contextlib.contextmanager
 def only_one(home: Home) -> Iterator[None]:
-    """Hold the home against a second daemon.
-
-    Raises:
-        AlreadyRunningError: there is one.
-    """
+    """Lock the home against a second daemon, or raise AlreadyRunningError."""
     lock = FileLock(home.lock)
     try:
         lock.acquire(timeout=0)
     except Timeout:
         raise AlreadyRunningError(
-            "p2ptrain is already running in this home", "`p2ptrain stop` ends it"
+            "p2ptrain is already running in this home", "run `p2ptrain stop` first"
         ) from None
     try:
         yield
@@ -82,7 +78,7 @@ def only_one(home: Home) -> Iterator[None]:
 
 
 class Work(Enum):
-    """What a daemon is there for."""
+    """The mode in which a daemon starts."""
 
     TRAIN = auto()
     PAUSED = auto()
@@ -91,16 +87,15 @@ class Work(Enum):
 
 
 class Daemon:
-    """One node of one swarm, at work.
+    """Runs one node of one swarm.
 
     Args:
-        config: the owner's settings.
-        work: what it is there for.
-        started_by: who started it, for `status`.
-        trainer: who holds torch; by default a process that it starts.
-        senses: what the owner's rules look at; by default this computer.
+        started_by: what started the daemon, as shown by `status`.
+        trainer: builds the trainer; by default it is a child process.
+        senses: the sensors for the resource policy; by default they read this computer.
 
-    has_new_aim: it ended so that another one can begin with the swarm's new aim.
+    Attributes:
+        has_new_aim: whether the daemon stopped in order to restart with the swarm's new goal.
     """
 
     def __init__(
@@ -118,60 +113,57 @@ class Daemon:
         self._config = config
         self._work = work
         self._make_trainer = trainer
-        self._senses = senses or ThisComputer(home.path)
+        self._sensors = senses or ThisComputer(home.path)
         self._identity = Identity.load(home.identity)
         self._manifest = folder.manifest()
         self._notes = Notes()
         self._book = PeerBook(home.peers)
         self._background = Background()
         self._stopping = asyncio.Event()
-        self._at_once = self.has_new_aim = False
+        self._skip_checkpoint = self.has_new_aim = False
         self._started_by = started_by
         self.name = self._config.name or nickname(self._identity.peer)
 
-    # -- life --------------------------------------------------------------------------------------
-
     async def run(self) -> None:
-        """Work until stopped."""
+        """Run until stopped."""
         asyncio.get_running_loop().set_exception_handler(log_mistake)
         self._listen_to_signals()
         self._build()
-        has_begun = False
+        has_started = False
         try:
-            await self._open()
+            for peer in self._book.banned:  # before the first connection can arrive
+                self._driver.feed(inputs.Banned(peer))
+            await self._listen()
             await self._control.start()
             logger.info("started as %s in the swarm %s", self.name, self._manifest.name)
             self._driver.feed(inputs.Started(self._network.known(), self._held_blobs()))
-            for peer in self._book.banned:
-                self._driver.feed(inputs.Banned(peer))
             if self._work is Work.PAUSED:
-                self._governor.pause(PauseCommand())
-            self._governor.start()
-            has_begun = True
+                self._enforcer.pause(PauseCommand())
+            self._enforcer.start()
+            has_started = True
             self._background.start(self._trainer.run())
             self._network.start()
-            self._chronicle.start()
-            self._background.start(self._end_when_lost())
-            if (
-                self._make_trainer is Trainer and self._work is not Work.SERVE
-            ):  # a loop is its owner's to start
-                self._background.start(self._end_for_new_aim())
+            self._recorder.start()
+            self._background.start(self._stop_when_lost())
+            # Only the user can restart an attached loop.
+            if self._make_trainer is Trainer and self._work is not Work.SERVE:
+                self._background.start(self._restart_on_new_goal())
             await self._stopping.wait()
         finally:
-            await self._end(has_begun)
+            await self._shut_down(has_started)
 
-    async def _end_for_new_aim(self) -> None:
+    async def _restart_on_new_goal(self) -> None:
         while self._folder.manifest() == self._manifest:
             await self._network.state_changed()
-        logger.info("the swarm has a new aim: starting again")
-        await asyncio.sleep(SPREAD_S)
+        logger.info("the swarm has a new goal: restarting")
+        await asyncio.sleep(ANNOUNCE_S)
         if not self._stopping.is_set():
             self.stop(now=False)
             self.has_new_aim = True
 
-    async def _end_when_lost(self) -> None:
+    async def _stop_when_lost(self) -> None:
         await self._control.lost()
-        logger.warning("%s is gone: nobody could stop this daemon any more", self._home.control)
+        logger.warning("stopping: %s is gone, so this daemon can no longer be controlled", self._home.control)
         self.stop(now=True)
 
     def _build(self) -> None:
@@ -198,47 +190,46 @@ class Daemon:
             self._network.contacts.remember,
             self._notes.take,
         )
-        told = trainer_setup(self._manifest, self._config, folder)
-        told = replace(told, costs=weighs_layers(setup.settings))
-        self._trainer = self._make_trainer(told, self._driver.feed, logger.info) if trains else NoTrainer()
+        options = trainer_setup(self._manifest, self._config, folder)
+        options = replace(options, costs=weighs_layers(setup.settings))
+        self._trainer = (self._make_trainer if trains else NoTrainer)(options, self._driver.feed, logger.info)
         self._driver.trainer = self._trainer
         self._network.attach(self._driver)
-        self._sharing = Sharing(self._network.transport, folder.files, self._driver.offended)
+        self._shared_files = Sharing(self._network.transport, folder.files, self._driver.offended)
         self._network.transport.blobs.lasting = folder.files
-        if isinstance(self._trainer, Trainer):
-            self._network.transport.blobs.missed = self._trainer.on_missed
-            self._trainer.fetch = lambda wanted: self._background.start(self._sharing.fetch(wanted))
-            self._trainer.describe_data = self._network.describe_data
+        self._network.transport.blobs.missed = self._trainer.on_missed
+        self._trainer.fetch = lambda wanted: self._background.start(self._shared_files.fetch(wanted))
+        self._trainer.describe_data = self._network.describe_data
         self._rates = Rates(self._network.transport.traffic)
-        self._governor = ResourceEnforcer(
-            self._rules(self._config),
+        self._enforcer = ResourceEnforcer(
+            self._enforced_config(self._config),
             self._home.manners,
-            self._senses,
+            self._sensors,
             self._driver.feed,
             self._trainer,
             self._network.transport,
             lambda: self._driver.node.duties.are_over(runtime.now()),
             self._make_room,
         )
-        self._serve_owner()
-        self._chronicle = Chronicle(
-            self._overview.node,
+        self._build_control()
+        self._recorder = Chronicle(
+            self._reporter.node,
             self._network.transport,
             meter,
             Presence(record.boots),
             self._rates,
-            self._watching,
+            self._watch_feed,
             History(folder.path, logger.warning) if trains else None,
         )
         clear_parts(folder.blobs)
 
     def _make_room(self) -> None:
-        """Delete what nobody needs, in all swarms of this home."""
+        """Delete dispensable files in every swarm of this home."""
         for folder in Swarms(self._home.swarms).all():
             folder.thin(rests=folder.path != self._folder.path)
         self._driver.feed(inputs.Crowded())
 
-    def _serve_owner(self) -> None:
+    def _build_control(self) -> None:
         parts = Parts(
             home=self._home,
             folder=self._folder,
@@ -251,49 +242,50 @@ class Daemon:
             notes=self._notes,
             rates=self._rates,
             book=self._book,
-            governor=self._governor,
-            sharing=self._sharing,
+            enforcer=self._enforcer,
+            shared_files=self._shared_files,
         )
-        self._notes.called = self._network.called
-        self._overview = Overview(parts)
-        self._watching = Watching(self._overview.status, self._folder.path)
-        settings = Obeyed(self._home.config, self._config, self._obey)
-        owner = Commands(parts, self._overview, self._watching, settings, self.stop)
-        self._control = ControlServer(owner, self._home.control, parts.started_at, self._started_by)
+        self._notes.name_of = self._network.name_of
+        self._reporter = Overview(parts)
+        self._watch_feed = Watching(self._reporter.status, self._folder.path)
+        settings = Obeyed(self._home.config, self._config, self._apply_config)
+        commands = Commands(parts, self._reporter, self._watch_feed, settings, self.stop)
+        self._control = ControlServer(commands, self._home.control, parts.started_at, self._started_by)
 
-    def _obey(self, config: Config) -> None:
-        """Work by other settings from now on."""
+    def _apply_config(self, config: Config) -> None:
         self._network.rename(config.name or nickname(self._identity.peer))
-        self._governor.configure(self._rules(config))
+        self._enforcer.configure(self._enforced_config(config))
 
-    def _rules(self, config: Config) -> Config:
-        """Return what the governor is to watch: who only helps others has rules for the line alone."""
+    def _enforced_config(self, config: Config) -> Config:
+        """Return the settings to enforce. A bootstrap node only has network rules."""
         return for_others(config) if self._work is Work.SERVE else config
 
-    async def _open(self) -> None:
+    async def _listen(self) -> None:
         try:
             await self._network.listen()
-        except P2PTrainError as error:  # no `ConfigError`: services try again, and the network may come yet
+        except (
+            P2PTrainError
+        ) as error:  # not a ConfigError: a service should retry, as the network may come up
             hint = f"set `listen` or `port` under [network] in {self._home.config}"
             raise P2PTrainError(error.message, hint) from None
 
-    async def _end(self, has_begun: bool) -> None:
-        """Stop training, save, say goodbye: in this order."""
+    async def _shut_down(self, has_started: bool) -> None:
+        """Stop training, save, and then disconnect."""
         self._network.stop()
-        await self._governor.close()
-        if has_begun and not self._at_once:
+        await self._enforcer.close()
+        if has_started and not self._skip_checkpoint:
             self._driver.feed(inputs.Leaving())
-            save_s = SAVE_S * (4 if self._manifest.reads_files else 1)  # a large net may be measuring
+            save_s = SAVE_S * (4 if self._manifest.reads_files else 1)  # a large model may be evaluating
             if self._trainer.pid is not None and not await self._driver.saved(save_s):
                 logger.warning("the last checkpoint could not be saved; the one before is kept")
             await self._trainer.quit()
         self._trainer.kill()
         await self._background.cancel()
-        self._chronicle.close()
+        self._recorder.close()
         await self._driver.close()
         await self._network.close()
         self._journal.close()
-        self._watching.close()
+        self._watch_feed.close()
         await self._control.close()
         logger.info("stopped")
 
@@ -303,21 +295,19 @@ class Daemon:
             for number in (signal.SIGINT, signal.SIGTERM):
                 loop.add_signal_handler(number, self._on_signal)
             if hangup and signal.getsignal(hangup) is signal.SIG_DFL:  # `nohup` ignores it
-                loop.add_signal_handler(hangup, partial(self.stop, now=False))  # comes twice
+                loop.add_signal_handler(hangup, partial(self.stop, now=False))  # SIGHUP can arrive twice
 
     def stop(self, *, now: bool) -> None:
-        """Begin to end. `now`: without waiting for a checkpoint."""
-        self._at_once, self.has_new_aim = now, False
+        """Request a shutdown. With `now`, skip the final checkpoint."""
+        self._skip_checkpoint, self.has_new_aim = now, False
         self._stopping.set()
 
     def _on_signal(self) -> None:
         if self._stopping.is_set():
             self._trainer.kill()
             os._exit(130)
-        logger.info("saving, then ending; Ctrl+C again ends at once")
+        logger.info("saving before exit; press Ctrl+C again to quit immediately")
         self._stopping.set()
-
-    # -- parts -------------------------------------------------------------------------------------
 
     def _held_blobs(self) -> tuple[BlobId, ...]:
         return tuple(BlobId(Ref(path.name)) for path in oldest_first(self._folder.blobs))

@@ -1,4 +1,4 @@
-"""The only caller of `Node.handle`: feeds inputs, carries out effects, never awaits between the two."""
+"""The only caller of `Node.handle`: feeds it inputs and executes its effects, with no await in between."""
 
 import asyncio
 from collections import deque
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from p2ptrain.control.formatting import human_seconds
-from p2ptrain.daemon.effect_handlers import Blinder, forget_rings, reduce
+from p2ptrain.daemon.effect_handlers import Blinder, delete_temporary_files, reduce
 from p2ptrain.daemon.pipeline_stage import Answer, stage
 from p2ptrain.daemon.runtime import now
 from p2ptrain.net.blobs.fetch import Liars, fetch_from_any
@@ -42,46 +42,35 @@ from p2ptrain.protocol.types import BlobId, PeerId, Seconds, count, short
 from p2ptrain.trainer.process.messages import Command, Export, Import, Name
 
 SILENT_S: Seconds = 300.0
-"""After so long without an answer a trainer hangs, or is slower than its owner expects (guess)."""
+"""A trainer that is silent this long has hung, or is slower than the user expects (guess)."""
 
 
 class TrainerPort(Protocol):
-    """What the driver needs of a trainer."""
+    """The methods of `Trainer` that the driver uses."""
 
-    def send(self, command: Command) -> None:
-        """Hand a command over."""
-        ...
+    def send(self, command: Command) -> None: ...
 
-    async def accept(self, blob: Any) -> str:
-        """Have fetched weights checked; raises P2PTrainError when nobody can."""
-        ...
+    async def accept(self, blob: Any) -> str: ...
 
-    async def move(self, command: Export | Import | Name) -> int:
-        """Have numbers or names written to a file, or numbers read; raises P2PTrainError if it cannot be."""
-        ...
+    async def move(self, command: Export | Import | Name) -> int: ...
 
-    def begin_stage(self, effect: Stage, put: Callable[[Answer | None], None]) -> bool:
-        """Have a part in a line begin, see `Stager`."""
-        ...
+    def start_stage(self, effect: Stage, put: Callable[[Answer | None], None]) -> bool: ...
 
 
 class Recorder(Protocol):
-    """Writes down what happened."""
-
-    def record(self, at: Seconds, event: Input, effects: list[Effect]) -> None:
-        """Take one input and its effects."""
-        ...
+    def record(self, at: Seconds, event: Input, effects: list[Effect]) -> None: ...
 
 
 class Driver:
-    """Connects a node with the world. It is the `Events` of the transport.
+    """Connects a node to the transport, the trainer and timers. Implements the transport's `Events`.
 
     Args:
-        remember: keeps a peer's signed contact for the next start.
-        note: tells the owner.
+        remember: saves a peer's signed contact for the next start.
+        note: reports an event to the user.
 
-    greet: told of every peer that was connected,
-    parted: and of every connection that ended or could not be made, and why.
+    Attributes:
+        on_connect: called when a peer connects.
+        on_disconnect: called with the reason when a connection closes or a dial fails.
     """
 
     def __init__(
@@ -97,13 +86,13 @@ class Driver:
         self.node = node
         self.transport: Transport
         self.trainer: TrainerPort
-        self.greet: Callable[[PeerId], None] = lambda _: None
-        self.parted: Callable[[PeerId, str], None] = lambda *_: None
+        self.on_connect: Callable[[PeerId], None] = lambda _: None
+        self.on_disconnect: Callable[[PeerId, str], None] = lambda *_: None
         self._sealer = sealer
         self._opener = opener
         self._journal = journal
         self._blobs = blobs
-        forget_rings(blobs)
+        delete_temporary_files(blobs)
         self._blinder = Blinder(blobs)
         self._remember = remember
         self._note = note
@@ -113,14 +102,14 @@ class Driver:
         self._timers: dict[str, asyncio.TimerHandle] = {}
         self._background = Background()
         self._liars = Liars()
-        self._checks = Buckets(limits.SIGNATURES_PER_S, limits.SIGNATURES_BURST, limits.PEERS_MAX)
+        self._signature_budget = Buckets(limits.SIGNATURES_PER_S, limits.SIGNATURES_BURST, limits.PEERS_MAX)
         self._unwanted: set[BlobId] = set()
-        self._foreign: dict[PeerId, int] = {}
+        self._other_versions: dict[PeerId, int] = {}
         self._halts = 0
-        self._mistake: Exception | None = None
+        self._error: Exception | None = None
         self._saving: asyncio.Future[bool] | None = None
         self._saving_since: Seconds = 0.0
-        self._hands: dict[type[Effect], Callable[[Any], None]] = {
+        self._handlers: dict[type[Effect], Callable[[Any], None]] = {
             Send: self._send,
             Sign: self._sign,
             Dial: self._dial,
@@ -131,50 +120,50 @@ class Driver:
             Stage: self._stage,
             Halt: self._halt,
             Drop: self._drop,
-            Remember: self._keep_contact,
+            Remember: self._store_contact,
             SetTimer: self._set_timer,
             Note: self._note,
         }
 
-    # -- inputs ------------------------------------------------------------------------------------
+    # -- inputs --------------------------------------------------------------------------------------
 
     def feed(self, event: Input) -> None:
-        """Hand an input to the node and carry out what it wants; what follows at once queues up.
+        """Pass an input to the node and execute its effects. Inputs that arise meanwhile are queued.
 
-        A mistake costs only what it happened in. It is raised when all else is done.
+        An exception aborts only the input or effect that caused it, and is raised once the queue is empty.
         """
         self._inbox.append(event)
         if self._feeding or self._closed:
             return
         self._feeding = True
-        effects, mistakes = deque[Effect](), list[Exception]()
+        effects, errors = deque[Effect](), list[Exception]()
         while effects or self._inbox:
             try:
                 if effects:
                     effect = effects.popleft()
-                    self._hands.get(type(effect), self._learn)(effect)
+                    self._handlers.get(type(effect), self._to_trainer)(effect)
                 else:
-                    effects.extend(self._ask_node(self._inbox.popleft()))
-            except Exception as mistake:  # noqa: BLE001 - of a strategy, perhaps somebody's own
-                mistakes.append(mistake)
-                self._mistake = mistake
+                    effects.extend(self._handle(self._inbox.popleft()))
+            except Exception as error:  # noqa: BLE001 - may come from a user's strategy
+                errors.append(error)
+                self._error = error
         self._feeding = False
-        if mistakes:
-            raise mistakes[0] if len(mistakes) == 1 else ExceptionGroup("several at once", mistakes)
+        if errors:
+            raise errors[0] if len(errors) == 1 else ExceptionGroup("several errors", errors)
 
-    def _ask_node(self, event: Input) -> list[Effect]:
+    def _handle(self, event: Input) -> list[Effect]:
         if self._saving is not None and _ends_saving(event):
             self._saving.set_result(isinstance(event, inputs.Saved))
             self._saving = None
         if isinstance(event, inputs.TrainerReady | inputs.Trained | inputs.Staged):
-            self._mistake = None  # it goes on all the same
+            self._error = None  # training continues despite the error
         at = now()
         effects = self.node.handle(at, event)
         self._journal.record(at, event, effects)
         return effects
 
     def received(self, peer: PeerId, frame: bytes) -> None:
-        """Open a frame: the one place where a peer's fault is caught."""
+        """Verify and decode a frame. This is the one place that catches a peer's invalid messages."""
         checked = self._opener.checked
         try:
             message = self._opener.receive(frame, peer)
@@ -182,84 +171,74 @@ class Driver:
             self.feed(inputs.Offended(peer, error.offence, error.detail))
             return
         if message is not None:
-            if self._checks.take(peer, now(), self._opener.checked - checked):
+            if self._signature_budget.take(peer, now(), self._opener.checked - checked):
                 self.feed(inputs.Received(peer, message))
             else:
                 self.feed(inputs.Offended(peer, Offence.FLOODING, "too many signatures"))
-        elif (version := version_of(frame)) != VERSION and peer not in self._foreign:
-            self._foreign[peer] = version
+        elif (version := version_of(frame)) != VERSION and peer not in self._other_versions:
+            self._other_versions[peer] = version
             self._note(Note("other_version", {"peer": short(peer), "speaks": version, "here": VERSION}))
 
     def peer_up(self, peer: PeerId) -> None:
-        """A connection stands."""
         self.feed(inputs.PeerUp(peer))
-        self.greet(peer)
+        self.on_connect(peer)
 
     @property
-    def misheard(self) -> str:
-        """Who of those connected speaks another version of the protocol, in words; mostly empty."""
-        newer = sum(version > VERSION for version in self._foreign.values())
+    def version_warning(self) -> str:
+        """A warning about connected peers with another protocol version, or an empty string."""
+        newer = sum(version > VERSION for version in self._other_versions.values())
         if newer:
-            return (
-                f"{count(newer, 'peer')} with a newer p2ptrain, which this one does not understand: update it"
-            )
-        older = len(self._foreign)
-        return f"{count(older, 'peer')} with a p2ptrain too old to be understood" if older else ""
+            return f"{count(newer, 'peer')} with a newer, incompatible p2ptrain: please update"
+        older = len(self._other_versions)
+        return f"{count(older, 'peer')} with an older, incompatible p2ptrain" if older else ""
 
     @property
-    def mistake(self) -> str:
-        """What went wrong since the last steps, in words; mostly empty. It may wait for ever now."""
-        if self._mistake is None:
+    def error_warning(self) -> str:
+        """An internal error since the last training step, which may have stalled the node; usually empty."""
+        if self._error is None:
             return ""
         return (
-            f"a mistake in p2ptrain: {self._mistake!r:.200}; `p2ptrain logs` shows where; `p2ptrain stop` "
-            "and `p2ptrain start` let it go on from the last checkpoint"
+            f"internal error: {self._error!r:.200}; see `p2ptrain logs`; run `p2ptrain stop` "
+            "and `p2ptrain start` to resume from the last checkpoint"
         )
 
     @property
-    def silence(self) -> str:
-        """Whether the trainer hangs, in words; mostly empty. Every few minutes a checkpoint is asked for."""
+    def hang_warning(self) -> str:
+        """A warning if the trainer has not replied to the periodic checkpoint request; usually empty."""
         waited_s = now() - self._saving_since if self._saving else 0.0
         if waited_s < SILENT_S:
             return ""
         return (
-            f"the trainer has not answered for {human_seconds(waited_s)}; if it lasts, restart it by "
+            f"the trainer has not answered for {human_seconds(waited_s)}; if this persists, run "
             "`p2ptrain stop` and `p2ptrain start`"
         )
 
     def peer_down(self, peer: PeerId, reason: str) -> None:
-        """A connection ended, or a dial failed."""
-        self._foreign.pop(peer, None)
+        self._other_versions.pop(peer, None)
         self.feed(inputs.PeerDown(peer, reason))
-        self.parted(peer, reason)
+        self.on_disconnect(peer, reason)
 
     def offended(self, peer: PeerId, offence: Offence, detail: str) -> None:
-        """The transport caught a peer."""
         self.feed(inputs.Offended(peer, offence, detail))
 
     def introduce(self, contact: Contact) -> None:
-        """Say something new of this node: sign it, and tell everyone connected."""
+        """Sign this node's updated contact and send it to all connected peers."""
         self.feed(inputs.Signed(self._sealer.seal(contact)))
 
-    def refuses(self, peer: PeerId) -> bool:
-        """Say whether a peer is turned away now: asked in every handshake."""
-        return not self.node.admits(peer, now())
-
     async def saved(self, timeout_s: Seconds) -> bool:
-        """Wait for the checkpoint that was asked for, if any; say whether it is on the disk."""
+        """Wait for the pending checkpoint, if any, and return whether it was saved."""
         if self._saving is None:
             return True
         done, _ = await asyncio.wait([self._saving], timeout=timeout_s)
         return any(one.result() for one in done)
 
     async def close(self) -> None:
-        """Carry nothing out any more."""
         self._closed = True
         for timer in self._timers.values():
             timer.cancel()
         await self._background.cancel()
 
-    # -- effects -----------------------------------------------------------------------------------
+    # -- effects -------------------------------------------------------------------------------------
 
     def _send(self, effect: Send) -> None:
         self.transport.send(effect.to, self._sealer.seal(effect.message).raw)
@@ -277,10 +256,10 @@ class Driver:
         self.transport.hangup(effect.peer, effect.reason)
 
     def _fetch(self, effect: Fetch) -> None:
-        self._background.start(self._bring(effect))
+        self._background.start(self._download(effect))
 
-    async def _bring(self, effect: Fetch) -> None:
-        """Fetch, have the trainer check, and only then tell the node."""
+    async def _download(self, effect: Fetch) -> None:
+        """Download a blob, and notify the node only after the trainer has validated it."""
         file = self._blobs / effect.blob
         self._unwanted.discard(effect.blob)
 
@@ -303,23 +282,23 @@ class Driver:
             self._refuse(effect, error.message)
             return
         except P2PTrainError as error:
-            self._delete(effect.blob)  # nobody has checked it
+            self._delete(effect.blob)  # it has not been validated
             self.feed(inputs.FetchFailed(effect.blob, error.message))
             return
         if refusal and not file.exists():
-            # An older `Drop` of the same blob reached the trainer late: nobody's fault.
+            # An earlier `Drop` of this blob reached the trainer late, so no peer is at fault.
             self.feed(inputs.FetchFailed(effect.blob, refusal))
         elif refusal:
             self._refuse(effect, refusal)
         else:
             self.feed(inputs.Fetched(effect.blob, source))
 
-    def _refuse(self, effect: Fetch, why: str) -> None:
-        """Charge weights that are no good to their author: whoever passed them on could not know."""
+    def _refuse(self, effect: Fetch, reason: str) -> None:
+        """Blame invalid weights on their author: peers that forwarded them could not have known."""
         author = effect.sources[0]
         self._delete(effect.blob)
-        self.offended(author, Offence.BAD_WEIGHTS, why)
-        self.feed(inputs.FetchFailed(effect.blob, why, author))
+        self.offended(author, Offence.BAD_WEIGHTS, reason)
+        self.feed(inputs.FetchFailed(effect.blob, reason, author))
 
     def _blind(self, effect: Blind) -> None:
         self._background.start(self._blinder.blind(effect, self.trainer, self.feed))
@@ -334,9 +313,9 @@ class Driver:
 
     def _halt(self, effect: Halt) -> None:
         self._halts += 1
-        self._learn(effect)
+        self._to_trainer(effect)
 
-    def _keep_contact(self, effect: Remember) -> None:
+    def _store_contact(self, effect: Remember) -> None:
         contact = self._opener.open_statement(effect.raw).message
         if isinstance(contact, Contact):
             self.transport.learn(effect.peer, contact.addresses)
@@ -347,7 +326,7 @@ class Driver:
         self._delete(effect.blob)
 
     def _delete(self, blob: BlobId) -> None:
-        """Delete weights. Windows keeps a file that is being sent: it goes with one of the next."""
+        """Delete a blob. Windows cannot delete a file that is being sent, so later calls retry."""
         self._unwanted.add(blob)
         for one in tuple(self._unwanted):
             with suppress(OSError):
@@ -365,7 +344,7 @@ class Driver:
         self._timers.pop(key, None)
         self.feed(inputs.TimerFired(key))
 
-    def _learn(self, effect: Any) -> None:
+    def _to_trainer(self, effect: Any) -> None:
         if self._saving is None and isinstance(effect, Checkpoint):
             self._saving, self._saving_since = asyncio.get_running_loop().create_future(), now()
         self.trainer.send(effect)
@@ -374,18 +353,3 @@ class Driver:
 def _ends_saving(event: Input) -> bool:
     failed = isinstance(event, inputs.LearnFailed) and event.tag == "checkpoint"
     return failed or isinstance(event, inputs.Saved | inputs.TrainerLost)
-
-
-def describe(note: Note) -> str:
-    """Write a note as one line of the log."""
-    fields = " ".join(f"{name}={_plain(value)}" for name, value in note.fields.items())
-    return f"{note.event} {fields}".rstrip()
-
-
-def _plain(value: object) -> str:
-    if isinstance(value, float):
-        return f"{value:.6g}"
-    if isinstance(value, bytes):
-        return short(PeerId(value))
-    text = str(value)
-    return repr(text) if " " in text else text

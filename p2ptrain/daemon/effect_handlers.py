@@ -1,9 +1,4 @@
-"""Fetches the swarm's files that the trainer lacks, from whoever is connected (`trainer/swarm_files.py`).
-
-Carries out `Reduce`: the trainer writes numbers to a file, a ring averages it, the trainer reads it.
-
-Carries out `Blind`: names of rows go from the trainer, or from a peer, through this node's secret.
-"""
+"""Background jobs between the trainer and peers: `Blind`, `Reduce`, and fetching shared files."""
 
 import asyncio
 import re
@@ -27,53 +22,59 @@ from p2ptrain.net.trust.blinding import Blinding
 from p2ptrain.protocol.effects import Blind, Reduce
 from p2ptrain.protocol.errors import Offence, P2PTrainError
 from p2ptrain.protocol.inputs import Input, LearnFailed, Published, Reduced, ReduceFailed
+from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 from p2ptrain.trainer.data.row_names import pack, unpack
 from p2ptrain.trainer.process.messages import Export, Import, Name, Wanted
 from p2ptrain.trainer.weights.blobs import FolderBlobs
 
-BLINDING_FILE = ".names"
-"""Ends the name of a file with names that anybody could read: it is there for a moment."""
+NAMES_SUFFIX = ".names"
+"""Marks a short-lived file of unblinded row names."""
+
+RING_NAME = re.compile("[0-9a-f]{32}")
+"""A ring's name becomes part of file and stream names."""
+
+RING_SUFFIX = ".ring"
+"""Marks a file that is being averaged."""
+
+ATTEMPT_S: Seconds = 300.0
+"""After this, a download resumes and includes members that have connected since."""
+
+RETRY_FIRST_S: Seconds = 0.25
+RETRY_MAX_S: Seconds = 5.0
 
 
-class Namer(Protocol):
-    """What is needed of a trainer."""
+class FileMover(Protocol):
+    """See `Trainer.move`."""
 
-    async def move(self, command: Name) -> int:
-        """Write names to a file; raises P2PTrainError when that cannot be."""
-        ...
+    async def move(self, command: Export | Import | Name) -> int: ...
 
 
 class Blinder:
-    """Blinds one list of names after the other: two at once would only share a core, and a file.
-
-    Args:
-        folder: where blobs lie.
-    """
+    """Blinds row names with this node's secret, one list at a time: two would share a core and a file."""
 
     def __init__(self, folder: Path) -> None:
-        forget_names(folder)
         self._folder, self._blobs = folder, FolderBlobs(folder)
-        self._secret, self._turn = Blinding(), asyncio.Lock()
+        self._secret, self._lock = Blinding(), asyncio.Lock()
 
-    async def blind(self, effect: Blind, trainer: Namer, feed: Callable[[Input], None]) -> None:
-        """Carry it out, and feed the answer."""
+    async def blind(self, effect: Blind, trainer: FileMover, feed: Callable[[Input], None]) -> None:
+        """Blind the trainer's or a peer's row names, and feed the result to the node."""
         try:
-            async with self._turn:
+            async with self._lock:
                 names = await self._names(effect, trainer)
                 blob, size_bytes = await asyncio.to_thread(self._write, names)
         except P2PTrainError as error:
             feed(LearnFailed(effect.tag, error.message))
         except OSError as error:
-            feed(LearnFailed(effect.tag, f"names of rows could not be written: {error.strerror}"))
+            feed(LearnFailed(effect.tag, f"row names could not be written: {error.strerror}"))
         else:
             feed(Published(effect.tag, blob, size_bytes))
 
-    async def _names(self, effect: Blind, trainer: Namer) -> list[bytes]:
+    async def _names(self, effect: Blind, trainer: FileMover) -> list[bytes]:
         if effect.names is not None:
             with self._blobs.open(effect.names) as content:
                 return unpack(content)
-        file = self._folder / f"own{BLINDING_FILE}"
+        file = self._folder / f"own{NAMES_SUFFIX}"
         try:
             await trainer.move(Name(effect.tag, str(file)))
             return unpack(file.read_bytes())
@@ -84,34 +85,13 @@ class Blinder:
         return self._blobs.put(pack(list(self._secret.blind(names))))
 
 
-def forget_names(folder: Path) -> None:
-    """Delete what an earlier run of the program left behind."""
-    for leftover in folder.glob(f"*{BLINDING_FILE}"):
-        leftover.unlink(missing_ok=True)
-
-
-NAME = re.compile("[0-9a-f]{32}")
-"""Of a reduction: it names a file and flows."""
-
-REDUCING_FILE = ".ring"
-"""Ends the name of a file that is being averaged."""
-
-
-class Mover(Protocol):
-    """What is needed of a trainer."""
-
-    async def move(self, command: Export | Import) -> int:
-        """Write or read a file; raises P2PTrainError when that cannot be."""
-        ...
-
-
 async def reduce(
-    effect: Reduce, flows: Flows, trainer: Mover, folder: Path, feed: Callable[[Input], None]
+    effect: Reduce, flows: Flows, trainer: FileMover, folder: Path, feed: Callable[[Input], None]
 ) -> None:
-    """Carry it out, and feed the answer."""
-    if not NAME.fullmatch(effect.name):
-        return feed(ReduceFailed(effect.tag, "that is no name of a ring"))
-    began, file = now(), folder / f"{effect.name}{REDUCING_FILE}"
+    """Export values from the trainer to a file, average it over a ring, and import the result."""
+    if not RING_NAME.fullmatch(effect.name):
+        return feed(ReduceFailed(effect.tag, "invalid ring name"))
+    started, file = now(), folder / f"{effect.name}{RING_SUFFIX}"
     try:
         await _reduce(effect, flows, trainer, file)
     except RingError as error:
@@ -119,26 +99,26 @@ async def reduce(
     except P2PTrainError as error:
         feed(ReduceFailed(effect.tag, error.message))
     except OSError as error:
-        feed(ReduceFailed(effect.tag, f"the numbers cannot be read: {error.strerror}"))
+        feed(ReduceFailed(effect.tag, f"the values cannot be read: {error.strerror}"))
     else:
-        feed(Reduced(effect.tag, now() - began))
+        feed(Reduced(effect.tag, now() - started))
     finally:
         with suppress(OSError):
             file.unlink()
 
 
-async def _reduce(effect: Reduce, flows: Flows, trainer: Mover, file: Path) -> None:
+async def _reduce(effect: Reduce, flows: Flows, trainer: FileMover, file: Path) -> None:
     group, me = effect.group, flows.me
-    unlike = len(dict.fromkeys(group)) == len(group)
-    if not unlike or len(group) < 2 or me not in group:
-        raise RingError("that is no ring for this peer")
-    place = Place(group, group.index(me), effect.name, effect.silence_s, effect.ranges)
+    distinct = len(dict.fromkeys(group)) == len(group)
+    if not distinct or len(group) < 2 or me not in group:
+        raise RingError("invalid ring for this peer")
+    position = Place(group, group.index(me), effect.name, effect.silence_s, effect.ranges)
     try:
         await trainer.move(Export(effect.tag, effect.ref, str(file), effect.ranges))
     except P2PTrainError as error:
-        refuse(flows, place, error.message)
+        refuse(flows, position, error.message)
         raise
-    await average(flows, place, _mapped(file), effect.weight)
+    await average(flows, position, _mapped(file), effect.weight)
     await trainer.move(Import(effect.tag, effect.out, str(file), effect.ranges))
 
 
@@ -146,21 +126,14 @@ def _mapped(file: Path) -> Numbers:
     return np.memmap(file, np.float32, "r+") if file.stat().st_size else np.zeros(0, np.float32)
 
 
-def forget_rings(folder: Path) -> None:
-    """Delete what an earlier run of the program left behind."""
-    for leftover in folder.glob(f"*{REDUCING_FILE}"):
+def delete_temporary_files(folder: Path) -> None:
+    """Delete the files that `Blind` and `Reduce` left behind in an earlier run."""
+    for leftover in (*folder.glob(f"*{NAMES_SUFFIX}"), *folder.glob(f"*{RING_SUFFIX}")):
         leftover.unlink(missing_ok=True)
 
 
-ATTEMPT_S: Seconds = 300.0
-"""Then members that came meanwhile are asked too; what has arrived is kept."""
-
-RETRY_FIRST_S: Seconds = 0.25
-RETRY_MAX_S: Seconds = 5.0
-
-
 class Sharing:
-    """Of one swarm. offended: is told of a member that sent something else."""
+    """Fetches shared files that the trainer lacks from connected members (`trainer/swarm_files.py`)."""
 
     def __init__(
         self, transport: Transport, folder: Path, offended: Callable[[PeerId, Offence, str], None]
@@ -170,24 +143,24 @@ class Sharing:
 
     @property
     def waiting(self) -> str:
-        """What training waits for, in words; mostly empty."""
+        """A description of the file that training is waiting for, or an empty string."""
         return next(iter(self._waiting.values()), "")
 
     async def fetch(self, wanted: Wanted) -> None:
-        """Try until the file is here."""
+        """Retry until the file has arrived."""
         if wanted.blob in self._waiting:
             return
         self._folder.mkdir(exist_ok=True)
-        what, retry_s = f"{wanted.what} ({human_bytes(wanted.size_bytes)})", RETRY_FIRST_S
+        what, retries = f"{wanted.what} ({human_bytes(wanted.size_bytes)})", 0
         logger.info("fetching %s from members", what)
-        while trouble := await self._attempt(wanted, what):
-            self._waiting[wanted.blob] = f"waiting for {what}: {trouble}"
-            await asyncio.sleep(retry_s)
-            retry_s = min(RETRY_MAX_S, 1.5 * retry_s)
+        while reason := await self._attempt(wanted, what):
+            self._waiting[wanted.blob] = f"waiting for {what}: {reason}"
+            await asyncio.sleep(backoff(retries, RETRY_FIRST_S, RETRY_MAX_S))
+            retries += 1
         del self._waiting[wanted.blob]
 
     async def _attempt(self, wanted: Wanted, what: str) -> str:
-        """Return why it failed; empty: the file is here."""
+        """Return the reason for failure, or an empty string on success."""
         self._waiting[wanted.blob] = f"fetching {what} from members"
         if (self._folder / wanted.blob).exists():
             return ""
@@ -205,5 +178,5 @@ class Sharing:
             )
         except P2PTrainError as error:
             logger.debug("%s", error.message)
-            return "no member that is online has sent it"
+            return "no online member has sent it"
         return ""

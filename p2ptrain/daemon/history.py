@@ -1,12 +1,7 @@
-"""What a daemon measured, second by second, in one SQLite file: it outlives kills, and curves come from it.
+"""The training history, in an SQLite file that survives crashes.
 
-Beside the points stands from whom the own weights descend, and who was there. One thread writes. The file
-stays below a number of points: when there are too many, every second one of the older half goes, so that the
-curve of a month is as long as that of a day.
-
-Who was there, and how much each had done by then: what a history keeps of other members.
-
-From whom the own weights descend, as strategies note it: what `p2ptrain history` shows below the curve.
+It holds curve points, the lineage of the local weights (turns) and peer presence (sightings). When there are
+too many points, every second one in the older half is dropped, so a month takes no more space than a day.
 """
 
 import contextlib
@@ -29,11 +24,46 @@ from p2ptrain.protocol.errors import ConfigError
 EVENTS = ("restarted", "adopted", "caught_up", "result")
 
 TURNS_MAX = 5_000
-"""Older ones are forgotten (guess)."""
+"""Older turns are deleted (guess)."""
+
+FOLLOWED_MAX = 50
+"""No chart shows more members than this (guess)."""
+
+GROWTH = 1.02
+"""A member's sample count is recorded when it has grown by this factor. That is as fine as a curve can show,
+and takes at most 50 rows per e-fold."""
+
+SIGHTINGS_MAX = 20_000
+"""Older sightings are deleted. 50 members that come and go daily reach this in half a year (guess)."""
+
+FILE = "history.sqlite"
+DAMAGED = "history.damaged.sqlite"
+
+POINTS_MAX = 20_000
+"""Keeps five hours at one point per second (guess), in 1.7 MB (measured)."""
+
+WAITING_MAX = 100
+"""Entries queued for a slow disk; further ones are dropped."""
+
+GATHER_S = 5.0
+"""Writes are batched this long to let the disk idle. A crash loses this much of the curve."""
+
+BUSY_S = 5.0
+"""How long to wait for a locked database."""
+
+CLOSE_S = 10.0
+"""How long shutdown waits for the last write."""
+
+CORRUPTION_CODES = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
+"""The file is damaged or has another schema. Other errors come from the disk or another program."""
+
+T = TypeVar("T", bound=Struct)
+
+Entry = Point | Turn | Sighting
 
 
 def turn_of(note: Note, time: float, boot: int, step: int) -> Turn:
-    """Make a turn of a note; `step` where the note says none."""
+    """Convert a lineage note to a turn. `step` is used if the note has none."""
     fields = note.fields
     named = fields.get("from", ())
     parents = [named] if isinstance(named, str) else list(named)
@@ -50,31 +80,20 @@ def turn_of(note: Note, time: float, boot: int, step: int) -> Turn:
     )
 
 
-FOLLOWED_MAX = 50
-"""Members beyond these are not followed: no picture shows more (guess)."""
-
-GROWTH = 1.02
-"""A member's samples are kept when they have grown so much: as fine as a curve can show, at most 50 rows for
-each e-fold, however long training lasts."""
-
-SIGHTINGS_MAX = 20_000
-"""Older ones are forgotten. 50 members that come and go once a day fill it in half a year (guess)."""
-
-
-class _Last(Struct):
+class _LastSeen(Struct):
     connected: bool
     samples: int
 
 
 class Presence:
-    """Notices members that come, go, or got further."""
+    """Detects members that connect, disconnect or make progress."""
 
     def __init__(self, boot: int) -> None:
         self._boot = boot
-        self._last: dict[str, _Last] = {}
+        self._last: dict[str, _LastSeen] = {}
 
-    def news(self, peers: Sequence[PeerView], time: float) -> list[Sighting]:
-        """Return what is new since the last time this was asked; `time`: seconds since 1970, UTC."""
+    def changes(self, peers: Sequence[PeerView], time: float) -> list[Sighting]:
+        """Return the changes since the last call. `time` is a Unix timestamp."""
         return [
             Sighting(
                 time=time,
@@ -95,36 +114,15 @@ class Presence:
                 return False
         elif last.connected == peer.connected and samples <= GROWTH * last.samples:
             return False
-        self._last[peer.peer] = _Last(peer.connected, samples)
+        self._last[peer.peer] = _LastSeen(peer.connected, samples)
         return True
 
 
-FILE = "history.sqlite"
-DAMAGED = "history.damaged.sqlite"
-
-POINTS_MAX = 20_000
-"""1.7 MB (measured). Five hours of one point a second are kept whole. Guess."""
-
-WAITING_MAX = 100
-"""Points that wait for a slow disk; more are left out."""
-
-GATHER_S = 5.0
-"""So long entries are gathered for one write: disks want to rest. A kill costs that much of a curve."""
-
-BUSY_S = 5.0
-"""Somebody reads: so long a write waits."""
-
-END_S = 10.0
-"""So long the daemon's end waits for the last write."""
-
-SPOILT = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR)
-"""The file is damaged, or its tables are others. All else is the disk's fault, or another program's."""
-
-T = TypeVar("T", bound=Struct)
-
-
 class Table(Generic[T]):
-    """Values of one type as rows, a column a field; a file of an older version may lack the newer ones."""
+    """Stores structs as rows, with a column per field. Older files may lack newer columns.
+
+    Methods raise sqlite3.Error if the table is damaged or has another schema.
+    """
 
     def __init__(self, name: str, type_: type[T]) -> None:
         self._name = name
@@ -132,11 +130,7 @@ class Table(Generic[T]):
         self._fields = msgspec.structs.fields(type_)
 
     def prepare(self, connection: sqlite3.Connection) -> None:
-        """Make the table, or the columns that an older version did not have.
-
-        Raises:
-            sqlite3.Error: it is of something else, or damaged.
-        """
+        """Create the table, or add its missing columns."""
         names = ", ".join(field.name for field in self._fields)
         connection.execute(f"CREATE TABLE IF NOT EXISTS {self._name} (id INTEGER PRIMARY KEY, {names})")
         missing = self._missing(connection)
@@ -146,7 +140,7 @@ class Table(Generic[T]):
             connection.execute(f"ALTER TABLE {self._name} ADD COLUMN {field.name} DEFAULT {default}")
 
     def insert(self, connection: sqlite3.Connection, value: T) -> int:
-        """Add a row; return its number."""
+        """Add a row and return its id."""
         names = ", ".join(field.name for field in self._fields)
         marks = ", ".join("?" * len(self._fields))
         row = [_plain(one) for one in msgspec.structs.astuple(value)]
@@ -154,19 +148,15 @@ class Table(Generic[T]):
         return connection.execute(insert, row).lastrowid or 0
 
     def read(self, connection: sqlite3.Connection) -> list[T]:
-        """Return all rows, the oldest first.
-
-        Raises:
-            sqlite3.Error: it is of something else, or damaged.
-        """
+        """Return all rows, oldest first."""
         rows = self._select(connection, self._missing(connection))
         names = [column[0] for column in rows.description]
         return [self._type(**dict(zip(names, row, strict=True))) for row in rows]
 
     def _missing(self, connection: sqlite3.Connection) -> list[msgspec.structs.FieldInfo]:
-        """Return which fields have no column, of those that can do without."""
-        held = {name for _, name, *_ in connection.execute(f"PRAGMA table_info({self._name})")}
-        return [field for field in self._fields if field.name not in held and not field.required]
+        """Return the optional fields that have no column."""
+        columns = {name for _, name, *_ in connection.execute(f"PRAGMA table_info({self._name})")}
+        return [field for field in self._fields if field.name not in columns and not field.required]
 
     def _select(
         self, connection: sqlite3.Connection, missing: list[msgspec.structs.FieldInfo], order: str = ""
@@ -179,55 +169,49 @@ _POINTS = Table("points", Point)
 _TURNS = Table("turns", Turn)
 _SIGHTINGS = Table("sightings", Sighting)
 
-Entry = Point | Turn | Sighting
-
 
 class History:
-    """Writes points into a folder's file.
+    """Writes the history from a background thread, which also calls `warn`."""
 
-    Args:
-        say: takes what the owner should read, in the thread that writes.
-    """
-
-    def __init__(self, folder: Path, say: Callable[[str], None], points_max: int = POINTS_MAX) -> None:
+    def __init__(self, folder: Path, warn: Callable[[str], None], points_max: int = POINTS_MAX) -> None:
         self._folder = folder
-        self._say = say
+        self._warn = warn
         self._points_max = points_max
-        self._waiting: SimpleQueue[Entry] = SimpleQueue()
-        self._ending = threading.Event()
+        self._queue: SimpleQueue[Entry] = SimpleQueue()
+        self._closing = threading.Event()
         self._connection: sqlite3.Connection | None = None
-        self._spoilt = 0
+        self._corruptions = 0
         self._has_gap = False
         self._thread = threading.Thread(target=self._write, name="history", daemon=True)
         self._thread.start()
 
     def add(self, entry: Entry) -> None:
-        """Keep it, soon; never waits."""
-        if self._waiting.qsize() < WAITING_MAX:
-            self._waiting.put(entry)
+        """Queue an entry without blocking."""
+        if self._queue.qsize() < WAITING_MAX:
+            self._queue.put(entry)
 
     def close(self) -> None:
-        """Write what waits, and end."""
-        self._ending.set()
-        self._thread.join(END_S)
+        """Flush the queue and stop."""
+        self._closing.set()
+        self._thread.join(CLOSE_S)
 
     def _write(self) -> None:
-        """Write until the end; a file that cannot be used is set aside, and if that fails nothing is kept."""
-        ends = False
-        while not ends:
-            ends = self._ending.wait(GATHER_S)
-            entries = [self._waiting.get() for _ in range(self._waiting.qsize())]
-            if entries and not self._keep(entries):
-                self._keep(entries)
+        """Write until closed. A corrupt file is set aside; if the new one fails too, writing stops."""
+        closing = False
+        while not closing:
+            closing = self._closing.wait(GATHER_S)
+            entries = [self._queue.get() for _ in range(self._queue.qsize())]
+            if entries and not self._commit(entries):
+                self._commit(entries)
         if self._connection is not None:
             self._connection.close()
 
-    def _keep(self, entries: list[Entry]) -> bool:
-        """Write entries; say whether there is nothing better to try, as there is once with a new file.
+    def _commit(self, entries: list[Entry]) -> bool:
+        """Write entries. Return False if the file was corrupt and the caller should retry with a new one.
 
-        A full disk harms no file, nor does another program that holds it: what comes meanwhile is left out.
+        A full disk or a locked file does no damage: entries are dropped until it is resolved.
         """
-        if self._spoilt > 1:
+        if self._corruptions > 1:
             return True
         try:
             self._connection = self._connection or _open(self._folder)
@@ -238,12 +222,12 @@ class History:
             if self._connection is not None:
                 self._connection.close()
                 self._connection = None
-            if isinstance(error, sqlite3.Error) and _is_spoilt(error):
-                self._spoilt += 1
+            if isinstance(error, sqlite3.Error) and _is_corrupt(error):
+                self._corruptions += 1
                 self._set_aside(error)
                 return False
             if not self._has_gap:
-                self._say(f"the history has a gap until this is over: {error}")
+                self._warn(f"the history has a gap until this is resolved: {error}")
             self._has_gap = True
             return True
         self._has_gap = False
@@ -275,52 +259,44 @@ class History:
     def _set_aside(self, error: Exception) -> None:
         path = self._folder / FILE
         with contextlib.suppress(OSError):
-            for ending in ("-wal", "-shm"):
-                path.with_name(FILE + ending).unlink(missing_ok=True)
+            for suffix in ("-wal", "-shm"):
+                path.with_name(FILE + suffix).unlink(missing_ok=True)
             path.replace(self._folder / DAMAGED)
-        self._say(
-            f"the history cannot be written: {error}; a new one begins, the old one is kept as {DAMAGED}"
+        self._warn(
+            f"the history cannot be written: {error}; starting a new one and keeping the old one as {DAMAGED}"
         )
 
 
 def read(folder: Path) -> list[Point]:
-    """Return the points of a folder, the oldest first; a daemon may be writing.
+    """Return the points, oldest first. This is safe while a daemon is writing.
 
     Raises:
-        ConfigError: there are none, or the file is damaged.
+        ConfigError: the history is missing or damaged.
     """
     return _read(folder, _POINTS)
 
 
 def read_turns(folder: Path) -> list[Turn]:
-    """Return the turns of a folder, the oldest first.
-
-    Raises:
-        ConfigError: there is no history, or the file is damaged.
-    """
+    """Like `read`, for the lineage of the local weights."""
     return _read(folder, _TURNS)
 
 
 def read_sightings(folder: Path) -> list[Sighting]:
-    """Return the other members as they came and went, the oldest first.
-
-    Raises:
-        ConfigError: there is no history, or the file is damaged.
-    """
+    """Like `read`, for the presence of other members."""
     return _read(folder, _SIGHTINGS)
 
 
 def _read(folder: Path, table: Table[T]) -> list[T]:
     path = folder / FILE
     if not path.exists():
-        raise ConfigError("there is no history yet", "`p2ptrain start` begins one")
+        raise ConfigError("there is no history yet", "`p2ptrain start` creates one")
     try:
         with contextlib.closing(sqlite3.connect(path, timeout=BUSY_S)) as connection:
             return table.read(connection)
     except sqlite3.Error as error:
         if "no such table" in str(error) and table is not _POINTS:
             return []  # an older daemon wrote it
-        hint = "`p2ptrain start` sets it aside and begins another" if _is_spoilt(error) else "try it again"
+        hint = "`p2ptrain start` sets it aside and starts a new one" if _is_corrupt(error) else "try again"
         raise ConfigError(f"{path} cannot be read: {error}", hint) from None
 
 
@@ -340,11 +316,11 @@ def _open(folder: Path) -> sqlite3.Connection:
     return connection
 
 
-def _is_spoilt(error: sqlite3.Error) -> bool:
-    code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT)  # without one, `_open` has found it out
-    return code & 0xFF in SPOILT  # the rest says more of the same
+def _is_corrupt(error: sqlite3.Error) -> bool:
+    code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_CORRUPT)  # the error from `_open` has no code
+    return code & 0xFF in CORRUPTION_CODES  # ignore the extended result code
 
 
 def _plain(value: object) -> object:
-    """NaN and infinity say nothing in a curve."""
+    """Store NaN and infinity as NULL: they cannot be plotted."""
     return None if isinstance(value, float) and not math.isfinite(value) else value

@@ -1,20 +1,14 @@
-"""Modules of this computer that a swarm names, as `my_net:task`. To load one is to run it.
+"""The layout of a home folder, and the local modules that a swarm may load.
 
-A founder may write any name there, and mean a script that was never made for this. So whoever joins must have
-named the module too. What was installed as a task or strategy of p2ptrain has a name of its own, and is asked
-for by that.
-
-Where everything lies on disk.
-
-identity.pem      who this node is
-config.toml       the owner's settings; changed only when the owner says so
-peers.json        what the owner says of other computers: aliases, bans
-manners.json      what the owner's rules remember: a pause, the traffic of the day
-control.json      how to reach the daemon that runs; gone when none does
-metrics/          how a Prometheus finds the daemon, and the token that lets it read numbers
-daemon.lock       held by the daemon that runs
-daemon.log        what it said, and daemon.log.1 ...
-swarms/<id>/      one folder a swarm, see `swarms.py`
+identity.pem      this node's key
+config.toml       the user's settings; changed only at the user's request
+peers.json        the user's aliases and bans
+manners.json      resource state: the user's pause and traffic totals
+control.json      how to reach the daemon; exists only while it runs
+metrics/          target and token for Prometheus
+daemon.lock       held by the running daemon
+daemon.log        the log, rotated to daemon.log.1 and so on
+swarms/<id>/      one folder per swarm, see `swarms.py`
 """
 
 import os
@@ -46,14 +40,10 @@ class Home:
         self.swarms = path / "swarms"
 
     def prepare(self) -> None:
-        """Make the folder, readable by its owner only.
-
-        Raises:
-            ConfigError: it cannot be made.
-        """
+        """Create the folder so that only the user can read it, or raise ConfigError."""
         if str(self.path).encode(errors="ignore").decode() != str(self.path):
             raise ConfigError(
-                f"the path of the home folder, {self.path}, is not UTF-8, as on disks of older systems",
+                f"the path of the home folder, {self.path}, is not valid UTF-8",
                 "rename that folder, or choose another with --home",
             )
         try:
@@ -61,12 +51,13 @@ class Home:
             self.swarms.mkdir(mode=0o700, exist_ok=True)
         except OSError as error:
             raise ConfigError(
-                f"the home folder {self.path} cannot be made: {error.strerror}", "choose another with --home"
+                f"the home folder {self.path} cannot be created: {error.strerror}",
+                "choose another with --home",
             ) from None
 
 
 def find_home(chosen: str | None) -> Home:
-    """Return the home that was chosen, that of the environment, or the usual one of this system."""
+    """Return the chosen home, falling back to P2PTRAIN_HOME and then to the system's default."""
     named = chosen or os.environ.get(VARIABLE)
     if named:
         return Home(Path(named).expanduser().resolve())
@@ -74,12 +65,15 @@ def find_home(chosen: str | None) -> Home:
 
 
 def usual_home() -> Home:
-    """Return the home of whoever chooses none."""
     return Home(Path(platformdirs.user_data_dir("p2ptrain", appauthor=False)))
 
 
 def modules_of(manifest: Manifest) -> dict[str, str]:
-    """Return them by the setting that names them, `task` or `strategy`."""
+    """Return the local modules (`my_net:task`) that a swarm names as its `task` or `strategy`.
+
+    Importing a module runs it, and a founder could name any script, so a joining user must name the module
+    too. Installed tasks and strategies have registered names and need no such consent.
+    """
     found = {}
     if ":" in manifest.task and not manifest.task.startswith(TASK):
         found["task"] = manifest.task
@@ -88,9 +82,9 @@ def modules_of(manifest: Manifest) -> dict[str, str]:
     return found
 
 
-def unnamed(module: str, naming: str) -> ManifestError:
-    """Return the error for a module that the owner has not named. naming: how to do that."""
+def unnamed(module: str, option: str) -> ManifestError:
+    """Return the error for a module that the user has not allowed with `option`."""
     return ManifestError(
-        f"this would run `{clean(module)}`: whatever module is called so on this computer",
-        f"if you know it, and it is meant for this, add `{naming}`",
+        f"this would run the module `{clean(module)}` on this computer",
+        f"if you trust it and it is meant for this swarm, add `{option}`",
     )

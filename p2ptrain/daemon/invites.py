@@ -1,6 +1,6 @@
-"""The invites that were made here: what may be listed and withdrawn; never the secret in them.
+"""Creates, lists and revokes invites.
 
-One file beside the root key. How often one was used is in the book of admissions.
+The list is stored next to the root key, without the invites' secrets. Use counts are in the admission book.
 """
 
 import ipaddress
@@ -30,11 +30,11 @@ INVITES_MAX = 1024
 """The oldest are forgotten first (guess)."""
 
 FORGET_AFTER = timedelta(days=30)
-"""An expired invite is shown that long (guess)."""
+"""How long an expired invite stays listed (guess)."""
 
 
 class Made(Struct, frozen=True):
-    """One invite as it was made. key: its public key; expires: Unix seconds."""
+    """A stored invite: its public key, its expiry as a Unix timestamp, and its allowed uses."""
 
     key: Annotated[bytes, Meta(min_length=32, max_length=32)]
     expires: int
@@ -42,7 +42,7 @@ class Made(Struct, frozen=True):
 
 
 class Listed(Struct, frozen=True):
-    """One invite as its maker sees it. state: `open`, `used up`, `expired` or `revoked`."""
+    """An invite as listed to the user. `state` is `open`, `used up`, `expired` or `revoked`."""
 
     id: str
     state: str
@@ -68,37 +68,39 @@ class Invites:
         uses: int,
         role: Role = Role.MEMBER,
     ) -> Invite:
-        """Make one, and remember it; for the first three arguments see `doors`.
+        """Create and record an invite. See `entry_points` for the first three arguments.
 
         Raises:
             ConfigError: the root key is on another computer.
         """
-        root, now = self._folder.need_root("ask whoever did for an invite"), wall_clock()
-        asked = doors(self._folder, here, addresses, absent)
-        invite = create_invite(root, secrets.token_bytes(SEED_BYTES), now + life, uses, role, asked)
+        root, now = self._folder.need_root("ask the swarm's founder for an invite"), wall_clock()
+        entry_points = doors(self._folder, here, addresses, absent)
+        invite = create_invite(root, secrets.token_bytes(SEED_BYTES), now + life, uses, role, entry_points)
         self.remember(invite, now)
         return invite
 
     def remember(self, invite: Invite, now: datetime) -> None:
-        """Keep a new one; those that expired long ago are forgotten."""
+        """Record an invite, and forget those that expired long ago."""
         since = int((now - FORGET_AFTER).timestamp())
-        kept = [made for made in self._all() if made.expires > since][1 - INVITES_MAX :]
+        kept = [record for record in self._all() if record.expires > since][1 - INVITES_MAX :]
         kept.append(Made(invite.key, invite.expires, invite.uses))
         write_private(self._path, msgspec.msgpack.encode(kept))
 
     def listed(self, now: datetime) -> list[Listed]:
-        """Show all, the newest first."""
+        """Return all invites, newest first."""
         admission = self._folder.admission()
-        used = {made.key: admission.book.uses(made.key) if admission else 0 for made in self._all()}
+        used = {record.key: admission.book.uses(record.key) if admission else 0 for record in self._all()}
         revoked = self._revoked()
-        return [_list(made, used[made.key], made.key in revoked, now) for made in reversed(self._all())]
+        return [
+            _view(record, used[record.key], record.key in revoked, now) for record in reversed(self._all())
+        ]
 
     def revoke(self, text: str) -> str:
-        """Withdraw an invite, by the beginning of its id or by its whole text; return its id.
+        """Revoke an invite, given its id prefix or full text, and return its id.
 
         Raises:
-            ConfigError: there is none, or more than one; or the root key is not here.
-            InviteError: the text is an invite, but a damaged one.
+            ConfigError: there is no unique match, or the root key is on another computer.
+            InviteError: the text is a damaged invite.
         """
         key = self._find(text)
         self._folder.decide(lambda state: state.revoke_invite(key))
@@ -109,9 +111,9 @@ class Invites:
         if len(word) > 52:
             invite = decode_invite(text)
             if invite.swarm != self._folder.swarm:
-                raise ConfigError("that invite is of another swarm", "name its swarm with --swarm")
+                raise ConfigError("that invite is for another swarm", "name its swarm with --swarm")
             return invite.key
-        found = {made.key for made in self._all() if word and short(PeerId(made.key)).startswith(word)}
+        found = {record.key for record in self._all() if word and short(PeerId(record.key)).startswith(word)}
         if len(found) == 1:
             return found.pop()
         problem = "more than one invite's" if found else "no invite's"
@@ -127,31 +129,26 @@ class Invites:
             return msgspec.msgpack.decode(read_private(self._path), type=list[Made])
         except (OSError, msgspec.DecodeError, UnicodeDecodeError):
             raise ConfigError(
-                f"{self._path} is damaged", "delete it: invites stay good, but are not listed"
+                f"{self._path} is damaged", "delete it: invites stay valid but are no longer listed"
             ) from None
 
 
 def doors(
     folder: SwarmFolder, here: PeerId, addresses: Sequence[str], absent: Collection[PeerId] = ()
 ) -> tuple[Door, ...]:
-    """Return where new members can ask: at most eight addresses, of bootstraps first.
+    """Return up to eight addresses at which new members can join, bootstrap nodes first.
 
-    Every issuer gets one before any gets a second, so that the swarm survives the loss of any of them.
-
-    Args:
-        folder: of the swarm.
-        here: this node.
-        addresses: where it can be reached.
-        absent: who is known to be away now: they come last.
+    Every issuer gets one address before any gets a second, so the invite survives the loss of any issuer.
+    `here` and `addresses` describe this node. Issuers in `absent` are known to be offline and come last.
     """
     issuers = sorted(
         [_Issuer(here, tuple(addresses), trains=True, mine=True), *_delegates(folder)],
-        key=lambda one: (one.peer in absent, one.is_called, one.trains, not one.mine),
+        key=lambda one: (one.peer in absent, one.is_relayed, one.trains, not one.mine),
     )
-    found = [_doors_of(issuer) for issuer in issuers]
-    by_turns = [door for turn in zip_longest(*found) for door in turn if door is not None]
-    chosen = by_turns[: limits.ADDRESSES_MAX]
-    return tuple(door for of_one in found for door in of_one if door in chosen)
+    found = [_entry_points_of(issuer) for issuer in issuers]
+    interleaved = [entry for turn in zip_longest(*found) for entry in turn if entry is not None]
+    chosen = interleaved[: limits.ADDRESSES_MAX]
+    return tuple(entry for entries in found for entry in entries if entry in chosen)
 
 
 class _Issuer(Struct, frozen=True):
@@ -161,8 +158,8 @@ class _Issuer(Struct, frozen=True):
     mine: bool = False
 
     @property
-    def is_called(self) -> bool:
-        """Whether members reach it through a relay only: who is none yet cannot."""
+    def is_relayed(self) -> bool:
+        """Whether it is reachable only through a relay, which non-members cannot use."""
         return any(text.startswith(VIA) for text in self.addresses)
 
 
@@ -177,8 +174,8 @@ def _delegates(folder: SwarmFolder) -> Iterator[_Issuer]:
                 yield _Issuer(contact.sender, contact.message.addresses, contact.message.trains)
 
 
-def _doors_of(issuer: _Issuer) -> list[Door]:
-    """Return an issuer's addresses, those that the whole internet can use first."""
+def _entry_points_of(issuer: _Issuer) -> list[Door]:
+    """Return an issuer's addresses, public ones first."""
     found = []
     for text in issuer.addresses:
         with suppress(ValueError):
@@ -187,14 +184,14 @@ def _doors_of(issuer: _Issuer) -> list[Door]:
     return [Door(*address, issuer.peer) for address in found]
 
 
-def _list(made: Made, used: int, revoked: bool, now: datetime) -> Listed:
-    until = datetime.fromtimestamp(made.expires, UTC)
-    left = max(0, made.uses - used)
+def _view(record: Made, used: int, revoked: bool, now: datetime) -> Listed:
+    until = datetime.fromtimestamp(record.expires, UTC)
+    left = max(0, record.uses - used)
     state = "revoked" if revoked else "expired" if now >= until else "open" if left else "used up"
     return Listed(
-        id=short(PeerId(made.key)),
+        id=short(PeerId(record.key)),
         state=state,
-        uses=made.uses,
+        uses=record.uses,
         used=used,
         left=left if state == "open" else 0,
         expires=f"{until:%Y-%m-%dT%H:%M:%SZ}",

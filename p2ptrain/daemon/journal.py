@@ -1,7 +1,7 @@
-"""The inputs of a run, so that it can be lived again: a bug report that replays.
+"""Records a node's inputs so that a run can be replayed for debugging.
 
-A file of frames (u32 length, msgpack): first what the node was made of, then each input with its time
-and a digest of the effects that followed.
+The file consists of frames (u32 length, msgpack): a header, then each input with its time and a digest of the
+resulting effects.
 """
 
 import contextlib
@@ -32,11 +32,11 @@ from p2ptrain.swarm.report_gossip import SpreadConfig
 _LENGTH = struct.Struct(">I")
 DIGEST_BYTES = 8
 _NO_EFFECTS = hashlib.blake2b(digest([]), digest_size=DIGEST_BYTES).digest()
-"""What follows most inputs."""
+"""Precomputed, because most inputs have no effects."""
 
 
 class Header(Struct, frozen=True):
-    """What the node was made of."""
+    """Everything needed to rebuild the node."""
 
     swarm: SwarmId
     me: PeerId
@@ -88,7 +88,7 @@ _Plain = (
 
 
 class Entry(Struct, frozen=True, array_like=True):
-    """One input, and a digest of what the node wanted then."""
+    """One input and a digest of its effects."""
 
     now: Seconds
     event: _Received | _Signed | _Started | _Plain
@@ -96,7 +96,7 @@ class Entry(Struct, frozen=True, array_like=True):
 
 
 class Divergence(Struct, frozen=True):
-    """Where a replay went another way."""
+    """An input whose effects differed in the replay."""
 
     index: int
     now: Seconds
@@ -104,11 +104,7 @@ class Divergence(Struct, frozen=True):
 
 
 def setup_of(manifest: Manifest, me: PeerId, seed: int, contact: Contact | None) -> Setup:
-    """Make the setup of a node from a manifest.
-
-    Raises:
-        ManifestError: strategy or a setting is not known here.
-    """
+    """Build a node's setup. Raise ManifestError if the strategy or a setting is unknown."""
     rules = strategies.load(manifest.strategy)
     return Setup(
         me=me,
@@ -117,12 +113,12 @@ def setup_of(manifest: Manifest, me: PeerId, seed: int, contact: Contact | None)
         settings=strategies.settings(rules, manifest),
         seed=seed,
         contact=contact,
-        spread=read_settings(SpreadConfig, manifest.spread_config, "the spreading of reports"),
+        spread=read_settings(SpreadConfig, manifest.spread_config, "report gossip"),
     )
 
 
 class Journal:
-    """Writes a run down, up to `limits.JOURNAL_BYTES_MAX`."""
+    """Records a run, up to `limits.JOURNAL_BYTES_MAX`."""
 
     def __init__(self, path: Path, header: Header) -> None:
         if path.exists():
@@ -133,13 +129,11 @@ class Journal:
         self._write(header)
 
     def record(self, now: Seconds, event: Input, effects: list[Effect]) -> None:
-        """Write one input down."""
         if self._file is None:
             return
         self._write(Entry(now, _pack(event), effects_digest(effects)))
 
     def close(self) -> None:
-        """End the file."""
         file, self._file = self._file, None
         if file is not None:
             with contextlib.suppress(OSError):
@@ -154,22 +148,21 @@ class Journal:
             return
         try:
             self._file.write(_LENGTH.pack(len(data)) + data)
-        except OSError as error:  # the run matters, not its journal
+        except OSError as error:  # training continues without the journal
             logger.warning("the journal of this run ends here: %s", error.strerror)
             self.close()
 
 
 def effects_digest(effects: list[Effect]) -> bytes:
-    """Eight bytes that tell lists of effects apart."""
     return hashlib.blake2b(digest(effects), digest_size=DIGEST_BYTES).digest() if effects else _NO_EFFECTS
 
 
 def replay(path: Path, trusted: Collection[str] = ()) -> tuple[int, list[Divergence]]:
-    """Live a run again; return the number of inputs and where effects differed.
+    """Replay a run, and return the number of inputs and the divergences.
 
     Raises:
-        ConfigError: the file is no journal.
-        ManifestError: its strategy is not here, or a module that is not `trusted`.
+        ConfigError: the file is not a journal.
+        ManifestError: the strategy is not installed, or is a module that is not `trusted`.
     """
     frames = _frames(path)
     try:
@@ -179,7 +172,7 @@ def replay(path: Path, trusted: Collection[str] = ()) -> tuple[int, list[Diverge
             raise unnamed(manifest.strategy, f"--trust {clean(manifest.strategy)}")
         setup = setup_of(manifest, header.me, header.seed, header.contact)
         node = Node(setup)
-        opener = Opener(_Believer(), header.swarm, Codec(setup.rules.messages))
+        opener = Opener(_TrustingVerifier(), header.swarm, Codec(setup.rules.messages))
         count, divergences = 0, []
         for frame in frames:
             entry = msgspec.msgpack.decode(frame, type=Entry)
@@ -188,16 +181,12 @@ def replay(path: Path, trusted: Collection[str] = ()) -> tuple[int, list[Diverge
                 divergences.append(Divergence(count, entry.now, type(entry.event).__name__.lstrip("_")))
             count += 1
     except (StopIteration, msgspec.DecodeError):
-        raise ConfigError(f"{path} is no journal, or of another version") from None
+        raise ConfigError(f"{path} is not a journal, or is from another version") from None
     return count, divergences
 
 
 def events(path: Path) -> Iterator[tuple[Seconds, Any]]:
-    """Return the inputs of a run with their times, as they were written down.
-
-    Raises:
-        ConfigError: the file is no journal.
-    """
+    """Yield the recorded times and inputs. Raise ConfigError if the file is not a journal."""
     frames = _frames(path)
     next(frames, b"")
     try:
@@ -205,11 +194,11 @@ def events(path: Path) -> Iterator[tuple[Seconds, Any]]:
             entry = msgspec.msgpack.decode(frame, type=Entry)
             yield entry.now, entry.event
     except msgspec.DecodeError:
-        raise ConfigError(f"{path} is no journal, or of another version") from None
+        raise ConfigError(f"{path} is not a journal, or is from another version") from None
 
 
-class _Believer:
-    """Whatever is in a journal was checked when it came."""
+class _TrustingVerifier:
+    """Accepts every signature: messages in a journal were verified on arrival."""
 
     def verify(self, peer: PeerId, signature: bytes, data: bytes) -> bool:
         return True

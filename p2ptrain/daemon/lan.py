@@ -1,7 +1,4 @@
-"""Members on the local network: found without anybody's help, unless the owner says no.
-
-Who asks to join without an invite, and whom the owner lets in.
-"""
+"""Discovery of members on the local network, and requests to join without an invite."""
 
 import asyncio
 import ipaddress
@@ -35,14 +32,11 @@ if TYPE_CHECKING:
 
 
 class Doorkeeper:
-    """Asks the owner about strangers.
+    """Holds join requests until the user approves them.
 
     Args:
-        here: this node.
-        folder: of the swarm.
-        admission: who admits members here now; None: nobody does.
-        refused: says whether a peer was turned away.
-        introductions: the signed contacts that a new member is told, likeliest first.
+        admission: returns None while this node cannot admit members.
+        introductions: returns signed contacts for a new member, most likely to be online first.
     """
 
     def __init__(
@@ -57,46 +51,40 @@ class Doorkeeper:
         self._admission = admission
         self._refused = refused
         self._introductions = introductions
-        self._visitors = Visitors(here, self._welcome, self.is_open, self._asked)
+        self._applicants = Visitors(here, self._welcome, self.is_open, self._log_request)
 
     def routes(self) -> list[web.RouteDef]:
-        """Return what the HTTP server needs."""
-        return self._visitors.routes()
+        return self._applicants.routes()
 
     def is_open(self) -> bool:
-        """Say whether the swarm is shown to strangers, and they can be admitted here."""
+        """Return whether the swarm is visible to non-members and this node can admit them."""
         return self._folder.visible and self._admission() is not None
 
     def requests(self) -> Requests:
-        """Show who asks."""
         now = asyncio.get_running_loop().time()
-        asking = tuple(
+        pending = tuple(
             JoinRequest(one.code, peer_text(one.peer), nickname(one.peer), one.address, now - one.since)
-            for one in self._visitors.waiting
+            for one in self._applicants.waiting
         )
-        return Requests(self.is_open(), asking)
+        return Requests(self.is_open(), pending)
 
     def admit(self, code: str) -> Done:
-        """Make a member of whoever shows that code.
-
-        Raises:
-            ControlError: nobody does.
-        """
-        visitor = self._visitors.admit(code)
-        if visitor is None:
+        """Admit the applicant with this code, or raise ControlError."""
+        applicant = self._applicants.admit(code)
+        if applicant is None:
             raise ControlError(
-                f"nobody who asks shows the code `{code[:20]}`", "`p2ptrain swarm requests` lists who asks"
+                f"no join request has the code `{code[:20]}`", "`p2ptrain swarm requests` lists them"
             )
-        logger.info("admitted %s, who asked from %s", nickname(visitor.peer), visitor.address)
-        return Done(f"admitted {nickname(visitor.peer)}")
+        logger.info("admitted %s from %s", nickname(applicant.peer), applicant.address)
+        return Done(f"admitted {nickname(applicant.peer)}")
 
-    def _asked(self, visitor: Visitor) -> None:
+    def _log_request(self, applicant: Visitor) -> None:
         logger.info(
             "%s asks to join from %s with the code %s: `p2ptrain swarm admit %s`",
-            nickname(visitor.peer),
-            visitor.address,
-            visitor.code,
-            visitor.code,
+            nickname(applicant.peer),
+            applicant.address,
+            applicant.code,
+            applicant.code,
         )
 
     def _welcome(self, peer: PeerId) -> Welcome:
@@ -114,20 +102,16 @@ class Doorkeeper:
 
 
 def interfaces_of(config: Network) -> tuple[Interface, ...]:
-    """Return the interfaces that the owner's settings leave for the local network."""
+    """Return the interfaces that the settings allow for local discovery."""
     return usable_interfaces(str(ipaddress.ip_address(config.listen)) if config.listen else "")
 
 
 class Nearby:
-    """Runs the search on the local network beside a transport, and hands it what was found.
+    """Runs local discovery and passes the members it finds to the transport.
 
     Args:
-        config: where to look, and whether.
-        swarm: whose members are looked for.
-        peer: this node.
-        transport: meets them.
-        title: name and task of the swarm.
-        is_visible: says whether strangers may read the title and ask to join.
+        title: the swarm's name and task.
+        is_visible: returns whether non-members may see the title and ask to join.
     """
 
     def __init__(
@@ -150,10 +134,10 @@ class Nearby:
 
     @property
     def state(self) -> str:
-        """How it goes, in words."""
+        """A description of the discovery state."""
         if not self._config.lan:
             return "not searched: `lan = false` under [network]"
-        if self._is_only_here:
+        if self._is_loopback:
             return "not searched: `listen` under [network] allows this computer only"
         if self._lan is None:
             return "not searched yet"
@@ -161,18 +145,17 @@ class Nearby:
 
     @property
     def twin(self) -> Address | None:
-        """Where somebody with this node's identity was heard; None: nowhere."""
+        """The address of another computer that announces this node's identity, if any."""
         return self._lan.twin if self._lan else None
 
     def finding(self) -> Finding:
-        """Say for `p2ptrain doctor` how it goes."""
         if self._lan is None:
             return skipped("lan", self.state)
         return lan(self.state, self._lan.announced, self._lan.near)
 
     def start(self) -> None:
-        """Begin; the transport listens already."""
-        if not self._config.lan or self._is_only_here:
+        """Start discovery. The transport must already be listening."""
+        if not self._config.lan or self._is_loopback:
             return
         from p2ptrain.net.lan.discovery import Lan  # zeroconf takes 4 MB
 
@@ -183,24 +166,24 @@ class Nearby:
             self._transport.meet,
             partial(logger.info, "local network: %s"),
             interfaces=partial(interfaces_of, self._config),
-            visible=self._shown,
+            visible=self._announcement,
         )
         self._background.start(self._lan.run())
 
     def stop(self) -> None:
-        """Begin to take back what was announced."""
+        """Start withdrawing the announcement."""
         self._background.stop()
 
     async def close(self) -> None:
-        """Wait until nobody is told of this computer any more: 0.3 s."""
+        """Wait until the announcement is withdrawn, which takes 0.3 s."""
         await self._background.cancel()
 
-    def _shown(self) -> "Visible | None":
+    def _announcement(self) -> "Visible | None":
         from p2ptrain.net.lan.records import Visible
 
         return Visible(*self._title) if self._is_visible() else None
 
     @property
-    def _is_only_here(self) -> bool:
+    def _is_loopback(self) -> bool:
         listen = self._config.listen
         return bool(listen) and ipaddress.ip_address(listen).is_loopback

@@ -1,12 +1,7 @@
-"""Names for peers: two words made from the key, so that people can tell them apart.
+"""The log, its recent events for front ends, and readable forms of notes and peer ids.
 
-What the node notes, as a person would say it; the log keeps names and fields, for searching.
-
-The log: one line an event, local time, at most six files of 10 MB; and its last events, for front ends.
-
-Whatever a peer's words are, they cannot begin a line nor speak to the terminal.
-
-The last things of a kind, for readers that come at any time and read at any speed.
+The log has one line per event, in local time, in at most six files of 10 MB. Text from peers is escaped so
+that it cannot forge a line or control the terminal.
 """
 
 import asyncio
@@ -24,31 +19,9 @@ from typing import Any, Generic, Literal, TypeVar
 from p2ptrain.control.api import Event
 from p2ptrain.control.formatting import number, percent
 from p2ptrain.protocol.effects import Note
-from p2ptrain.protocol.types import PeerId
+from p2ptrain.protocol.types import PeerId, short
 
 T = TypeVar("T")
-
-
-class Recent(Generic[T]):
-    """Keeps so many; any thread may add. count: how many there ever were."""
-
-    def __init__(self, kept: int) -> None:
-        self._kept: deque[T] = deque(maxlen=kept)
-        self._lock = Lock()
-        self.count = 0
-
-    def add(self, one: T) -> None:
-        """Add one, and forget the oldest."""
-        with self._lock:
-            self._kept.append(one)
-            self.count += 1
-
-    def since(self, count: int) -> tuple[int, tuple[T, ...]]:
-        """Return how many there are now, and those that came after so many, as far as they are kept."""
-        with self._lock:
-            old = max(0, len(self._kept) - (self.count - count))
-            return self.count, tuple(islice(self._kept, old, None))
-
 
 FORMAT = "%(asctime)s %(levelname)-7s %(message)s"
 FILE_BYTES_MAX = 10_000_000
@@ -59,26 +32,56 @@ EVENT_CHARS_MAX = 500
 logger = logging.getLogger("p2ptrain")
 
 QUIET = ("saved", "averaged", "exchange_failed", "peer_down", "fetch_failed")
-"""What happens all the time: kept for those who ask, not shown in the foreground."""
+"""Routine events, which are logged but not shown in the terminal."""
 
-LIVELY = ("saved", "averaged", "peer_down")
-"""Of these, what front ends show: it tells that there is life."""
+ACTIVITY = ("saved", "averaged", "peer_down")
+"""Routine events that front ends still show, as signs of activity."""
+
+PEER_FIELDS = ("peer", "from", "silent")
+"""Note fields that hold the prefix of a peer id."""
+
+ADJECTIVES = """
+amber azure birch brisk calm cedar clear coral crisp dawn dusk early ember fair fern fleet
+frost gold grand green hazel honey iron ivory jade keen light lilac lunar maple mint misty
+"""
+ANIMALS = """
+badger bear crane crow deer dove eagle egret falcon finch fox gull hare hawk heron ibex
+jay kite koala lark lynx mole moose newt otter owl panda quail raven robin seal swan
+"""
+
+
+class Recent(Generic[T]):
+    """A thread-safe ring buffer for readers at any speed. `count` is the total number of items added."""
+
+    def __init__(self, capacity: int) -> None:
+        self._items: deque[T] = deque(maxlen=capacity)
+        self._lock = Lock()
+        self.count = 0
+
+    def add(self, one: T) -> None:
+        with self._lock:
+            self._items.append(one)
+            self.count += 1
+
+    def since(self, count: int) -> tuple[int, tuple[T, ...]]:
+        """Return the current count, and the items added after `count` that are still buffered."""
+        with self._lock:
+            old = max(0, len(self._items) - (self.count - count))
+            return self.count, tuple(islice(self._items, old, None))
 
 
 class OneLine(logging.Formatter):
-    """Shows what cannot be printed as an escape; only the lines of a traceback stay lines, indented."""
+    """Escapes unprintable characters. Only tracebacks span several lines, which are indented."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
-        """Write the line of an event."""
         return visible(super().formatMessage(record))
 
     def formatException(self, ei: Any) -> str:  # noqa: N802
-        """Write a traceback."""
         return "\n".join("    " + visible(line) for line in super().formatException(ei).split("\n"))
 
 
 def visible(text: str) -> str:
-    """Replace line ends, colours and all else that is not printed by escapes."""
+    """Escape line breaks, colour codes and other unprintable characters."""
     return "".join(
         one if one.isprintable() else one.encode("unicode_escape", "backslashreplace").decode()
         for one in text
@@ -86,14 +89,13 @@ def visible(text: str) -> str:
 
 
 events: Recent[Event] = Recent(EVENTS_KEPT)
-"""Of this process, as the log is."""
+"""Process-wide, like the logger."""
 
 
 class Keeper(logging.Handler):
-    """Makes an event of each line. Whoever logs a note gives its name and a sentence: `event`, `sentence`."""
+    """Adds each record to `events`. Records of notes carry the extras `event` and `sentence`."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Keep a line."""
         try:
             text = getattr(record, "sentence", "") or record.getMessage()
         except (TypeError, ValueError):
@@ -101,15 +103,14 @@ class Keeper(logging.Handler):
         if record.exc_info:
             text = f"{text}: {record.exc_info[1]!r}"
         name, text = getattr(record, "event", ""), visible(text[:EVENT_CHARS_MAX])
-        level = "info" if name in LIVELY else _level(record.levelno)
+        level = "info" if name in ACTIVITY else _level(record.levelno)
         events.add(Event(events.count + 1, record.created, level, name, text))
 
 
 class Brief(OneLine):
-    """For people: what happened, as a sentence, without the traceback that the file has."""
+    """Formats a record as one readable sentence, without its traceback."""
 
     def format(self, record: logging.LogRecord) -> str:
-        """Write one line, whatever an exception holds."""
         brief = logging.makeLogRecord({**record.__dict__, "exc_info": None, "exc_text": None})
         if sentence := getattr(record, "sentence", ""):
             brief.msg, brief.args = sentence, ()
@@ -117,9 +118,9 @@ class Brief(OneLine):
 
 
 def log_mistake(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Take what nobody caught in the event loop: others and the rest of the program go on."""
+    """Log an exception that reached the event loop. The daemon keeps running."""
     error = context.get("exception")
-    text = f"a mistake in p2ptrain: {error!r}" if error else str(context["message"])
+    text = f"internal error: {error!r}" if error else str(context["message"])
     logger.error("%s", text, exc_info=error)
 
 
@@ -132,10 +133,9 @@ def _level(number: int) -> Literal["debug", "info", "warning", "error"]:
 
 
 class Files(RotatingFileHandler):
-    """Begins a new file when one is full; on Windows it grows on as long as somebody reads it."""
+    """Keeps appending if rotation fails, as it does on Windows while the file is being read."""
 
     def doRollover(self) -> None:  # noqa: N802
-        """Begin a new file."""
         try:
             super().doRollover()
             self.maxBytes = FILE_BYTES_MAX
@@ -144,7 +144,7 @@ class Files(RotatingFileHandler):
 
 
 def open_log(path: Path, *, console: int | None) -> None:
-    """Write everything to the file, and to the terminal what has this level; None: nothing."""
+    """Log everything to the file, and from level `console` upwards to the terminal unless that is None."""
     logging.raiseExceptions = False  # a full disk must not fill the terminal
     file = Files(path, "a", FILE_BYTES_MAX, FILES_KEPT, encoding="utf-8", delay=True)
     file.setFormatter(OneLine(FORMAT))
@@ -160,90 +160,89 @@ def open_log(path: Path, *, console: int | None) -> None:
 
 
 def close_log() -> None:
-    """Let go of the files."""
     for handler in list(logger.handlers):
         logger.removeHandler(handler)
         with suppress(OSError):  # the disk is full
             handler.close()
 
 
-WHO = ("peer", "from", "silent")
-"""Fields that name a peer by its first letters."""
-
 SENTENCES: Mapping[str, tuple[str, ...]] = {
     "peer_up": ("{peer} is connected",),
-    "peer_down": ("{peer} is gone: {reason}",),
+    "peer_down": ("{peer} disconnected: {reason}",),
     "peer_charged": ("{peer} broke a rule: {offence}",),
     "banned": ("{peer} is banned",),
-    "pardoned": ("{peer} is welcome again",),
-    "members_expired": ("{count} members were not heard of for long, and are forgotten",),
-    "other_version": ("{peer} speaks version {speaks} of the protocol, this computer {here}",),
-    "identity_used_elsewhere": ("another computer uses the identity of this one",),
+    "pardoned": ("{peer} is no longer banned",),
+    "members_expired": ("forgot {count} members after a long absence",),
+    "other_version": ("{peer} uses protocol version {speaks}; this computer uses {here}",),
+    "identity_used_elsewhere": ("another computer is using this node's identity",),
     "trainer_ready": ("the trainer is ready: {parameters} parameters, step {step}",),
-    "trainer_lost": ("the trainer ended: {reason}",),
+    "trainer_lost": ("the trainer exited: {reason}",),
     "saved": ("saved step {step}",),
     "tested": ("on test data: loss {loss}, accuracy {accuracy}",),
-    "thinned": ("the disk's room is used up: {count} older weights, kept for others, are deleted",),
+    "thinned": ("out of disk space: deleted {count} older sets of weights kept for peers",),
     "paused": ("paused: {reason}",),
-    "resumed": ("going on",),
+    "resumed": ("resumed",),
     "finished": ("finished: {reason}",),
     "diverged": ("training diverged at step {step}",),
     "learn_failed": ("{what} failed: {reason}",),
-    "fetch_failed": ("weights did not come: {reason}",),
+    "fetch_failed": ("could not fetch weights: {reason}",),
     "exchange_failed": ("the exchange with {peer} failed: {reason}",),
-    "averaged": ("averaged with {peer}: loss {loss}", "averaged, {peers} together: loss {loss}"),
-    "refused": ("left out what {peer} offered: loss {mixed}", "left out a mean: loss {loss}, not {before}"),
-    "caught_up": ("took over what the others have: loss {loss}, before {before}",),
-    "restarted": ("began again, {how}, at step {step}",),
-    "adopted": ("took over the weights of {from}: loss {loss}",),
-    "moved": ("moved through the mean of {from}'s chain: loss {loss}, before {before}",),
+    "averaged": ("averaged with {peer}: loss {loss}", "averaged across {peers} peers: loss {loss}"),
+    "refused": ("rejected {peer}'s weights: loss {mixed}", "rejected an average: loss {loss}, was {before}"),
+    "caught_up": ("caught up with the swarm: loss {loss}, was {before}",),
+    "restarted": ("restarted ({how}) at step {step}",),
+    "adopted": ("adopted the weights of {from}: loss {loss}",),
+    "moved": ("moved through the mean of {from}'s chain: loss {loss}, was {before}",),
     "chain_met": ("met the chain of {from}, {hop} hops long",),
     "round": ("round {round} closed: {participants} took part",),
-    "joined": ("round {round} joined from {parts} parts",),
-    "round_empty": ("round {round} brought nothing",),
+    "joined": ("round {round} assembled from {parts} parts",),
+    "round_empty": ("round {round} produced no update",),
     "round_lost": ("round {round} was lost",),
-    "ring_failed": ("no mean came about: {reason}",),
-    "line_ended": ("the line of peers ended: {reason}",),
+    "ring_failed": ("all-reduce failed: {reason}",),
+    "line_ended": ("the pipeline stopped: {reason}",),
 }
-"""By the name of a note; the first one whose fields are all there is taken."""
+"""Templates by event name. The first one whose fields are all present is used."""
 
 
-def sentence(note: Note, called: Callable[[str], str]) -> str:
-    """Say a note; without a sentence of its own, its name and fields.
+def sentence(note: Note, name_of: Callable[[str], str]) -> str:
+    """Format a note for the user, falling back to its name and fields.
 
-    Args:
-        note: may hold peers' words.
-        called: returns a peer's name for its first letters.
+    `name_of` maps an id prefix to a peer's name. The result may contain untrusted text.
     """
-    fields = {name: _word(name, value, called) for name, value in note.fields.items()}
-    for form in SENTENCES.get(note.event, ()):
+    fields = {name: _format_field(name, value, name_of) for name, value in note.fields.items()}
+    for template in SENTENCES.get(note.event, ()):
         try:
-            return form.format_map(fields)
+            return template.format_map(fields)
         except KeyError:
             continue
-    words = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in fields.items())
-    return f"{note.event.replace('_', ' ')}{f': {words}' if words else ''}"
+    details = ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in fields.items())
+    return f"{note.event.replace('_', ' ')}{f': {details}' if details else ''}"
 
 
-def _word(name: str, value: Any, called: Callable[[str], str]) -> str:
-    if name in WHO and isinstance(value, str):
-        return called(value) if value else "nobody"
+def _format_field(name: str, value: Any, name_of: Callable[[str], str]) -> str:
+    if name in PEER_FIELDS and isinstance(value, str):
+        return name_of(value) if value else "no peer"
     if isinstance(value, float):
         return percent(value) if name == "accuracy" else number(value)
     return ", ".join(map(str, value)) if isinstance(value, list | tuple) else str(value)
 
 
-FIRST = """
-amber azure birch brisk calm cedar clear coral crisp dawn dusk early ember fair fern fleet
-frost gold grand green hazel honey iron ivory jade keen light lilac lunar maple mint misty
-"""
-SECOND = """
-badger bear crane crow deer dove eagle egret falcon finch fox gull hare hawk heron ibex
-jay kite koala lark lynx mole moose newt otter owl panda quail raven robin seal swan
-"""
+def describe(note: Note) -> str:
+    """Format a note for the log file, with searchable names and fields."""
+    fields = " ".join(f"{name}={_plain(value)}" for name, value in note.fields.items())
+    return f"{note.event} {fields}".rstrip()
+
+
+def _plain(value: object) -> str:
+    if isinstance(value, float):
+        return f"{value:.6g}"
+    if isinstance(value, bytes):
+        return short(PeerId(value))
+    text = str(value)
+    return repr(text) if " " in text else text
 
 
 def nickname(peer: PeerId) -> str:
-    """Return the same two words for the same key, everywhere."""
-    first, second = FIRST.split(), SECOND.split()
+    """Derive a two-word name from a peer's key. Every computer derives the same one."""
+    first, second = ADJECTIVES.split(), ANIMALS.split()
     return f"{first[peer[0] % len(first)]}-{second[peer[1] % len(second)]}"

@@ -1,9 +1,4 @@
-"""Who belongs to the swarm: own and others' certificates, kept fresh, and whom the root turned away.
-
-Whether the other members still want this node: as the swarm's root says, or as far as they say it.
-
-This node's right to admit and renew members: by a key of its own, or its identity if the root lets it.
-"""
+"""Keeps membership up to date: certificate renewal, the right to admit members, and revocations."""
 
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
@@ -27,20 +22,33 @@ from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError, Offence, P2PTrainError
 from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text, short
 
+REVOKED = "the swarm revoked this membership"
+"""The close reason sent to a revoked peer. Peers match on this text."""
+
+TURNED_AWAY = "turned this computer away"
+"""Part of the reason for a refused handshake."""
+
+REMEMBERED_MAX = 64
+
+CONTACT_HINT = "contact the swarm's founder"
+BY_ROOT = f"revoked: members no longer accept this computer; {CONTACT_HINT}"
+BY_A_MEMBER = f"alone: a member says that {REVOKED}; {CONTACT_HINT}"
+
+CLAIM_EVERY_S: Seconds = 60.0
+"""How often an invited issuer asks the founder to confirm it (guess)."""
+
 
 class Issuing:
-    """Keeps that right up to date. Where the root key is, it renews it, for others too.
+    """Maintains this node's right to admit and renew members, by its own issuer key or by delegation.
+
+    On the computer with the root key, it renews that right for the delegates too.
 
     Args:
-        folder: of the swarm.
-        identity: this node.
-        state: what the root says now.
-        slots: those of the members that are known.
-        refused: says whether a peer was turned away.
-        clock: certificates expire by it.
+        slots: returns the slots of known members.
 
-    admission: None: this node admits nobody, now.
-    decided: told when this node, holding the root key, wrote a new state into the folder.
+    Attributes:
+        admission: None while this node cannot admit members.
+        decided: called after this node has signed and saved a new swarm state.
     """
 
     def __init__(
@@ -65,7 +73,7 @@ class Issuing:
         self.refresh()
 
     def refresh(self) -> None:
-        """Follow what the root says."""
+        """Apply the current swarm state."""
         issuer = self._own or self._delegated()
         if issuer is None:
             self.admission = None
@@ -77,25 +85,25 @@ class Issuing:
             self.admission.issuer = issuer
 
     def keep_fresh(self) -> None:
-        """Renew what is due: only the computer that holds the root key can."""
+        """Renew the issuer certificates that are due. This needs the root key."""
         root = self._folder.root()
         if root is None:
             self._warn()
             return
         now = self._clock()
 
-        def spent(certificate: bytes) -> bool:
+        def needs_renewal(certificate: bytes) -> bool:
             return is_due(certificate, now) or is_ahead(certificate, root, now)
 
-        if self._own is not None and spent(self._own.certificate):
+        if self._own is not None and needs_renewal(self._own.certificate):
             self._own = root.appoint(now)
             self._folder.save_issuer(self._own)
             self.refresh()
             logger.info("the right to admit members was renewed until %s", f"{self._own.expires:%Y-%m-%d}")
-        self._delegate(root, [peer for peer, one in self._state().delegates.items() if spent(one)])
+        self._delegate(root, [peer for peer, one in self._state().delegates.items() if needs_renewal(one)])
 
     def _promote(self, book: AdmissionBook) -> None:
-        """Let those issue whom an invite admitted for that."""
+        """Delegate to members that joined with an issuer invite."""
         root = self._folder.root()
         if root is None:
             return
@@ -128,71 +136,50 @@ class Issuing:
         if admission and not self._warned and is_due(admission.issuer.certificate, self._clock()):
             self._warned = True
             logger.warning(
-                "this computer may admit members until %s only: start p2ptrain where the root key is",
+                "this computer can admit members only until %s: start p2ptrain on the founder's computer",
                 f"{admission.issuer.expires:%Y-%m-%d}",
             )
 
 
-REVOKED = "the swarm revoked this membership"
-"""Told to who is revoked, as the last word."""
-
-TURNED_AWAY = "turned this computer away"
-"""How a refused handshake ends, in `net.dialling`."""
-
-REMEMBERED_MAX = 64
-
-ASK = "ask whoever runs the swarm"
-BY_ROOT = f"revoked: no member talks to this computer; {ASK}"
-BY_A_MEMBER = f"alone: a member says that {REVOKED}; {ASK}"
-
-
 class Rejections:
-    """What was heard from those that did not want to be connected, since somebody last did."""
+    """Tracks the peers that have refused this node since its last successful connection."""
 
     def __init__(self) -> None:
-        self._said: dict[PeerId, bool] = {}
+        self._claims_revoked: dict[PeerId, bool] = {}
 
-    def welcomed(self) -> None:
-        """Somebody is connected."""
-        self._said.clear()
+    def on_connect(self) -> None:
+        self._claims_revoked.clear()
 
-    def parted(self, peer: PeerId, reason: str) -> None:
-        """A connection ended, or a dial failed."""
+    def on_disconnect(self, peer: PeerId, reason: str) -> None:
         if REVOKED in reason:
-            self._said[peer] = True
+            self._claims_revoked[peer] = True
         elif TURNED_AWAY in reason:
-            self._said.setdefault(peer, False)
-        if len(self._said) > REMEMBERED_MAX:
-            del self._said[next(iter(self._said))]
+            self._claims_revoked.setdefault(peer, False)
+        if len(self._claims_revoked) > REMEMBERED_MAX:
+            del self._claims_revoked[next(iter(self._claims_revoked))]
 
     @property
-    def words(self) -> str:
-        """Why this node is alone; empty: nobody turned it away."""
-        if any(self._said.values()):
+    def summary(self) -> str:
+        """Why this node is alone, or an empty string if no peer refused it."""
+        if any(self._claims_revoked.values()):
             return BY_A_MEMBER
-        if not self._said:
+        if not self._claims_revoked:
             return ""
-        count = len(self._said)
+        count = len(self._claims_revoked)
         who = "a member" if count == 1 else f"{count} members"
-        return f"alone: {who} {TURNED_AWAY}; perhaps it was revoked, or its certificate expired; {ASK}"
-
-
-CLAIM_EVERY_S: Seconds = 60.0
-"""How often an issuer that the founder has not appointed yet asks for that (guess)."""
+        return (
+            f"alone: {who} {TURNED_AWAY}; perhaps it was revoked, or its certificate expired; {CONTACT_HINT}"
+        )
 
 
 class MembershipManager:
     """Keeps memberships valid while the daemon runs.
 
     Args:
-        folder: of the swarm.
-        identity: this node.
-        certificates: the other members' certificates as their contacts carry them.
-        renewed: told of this node's new membership, after it was saved.
-        turned_away: told of every peer that the root revokes while this node runs.
-        offended: told which rule a peer broke.
-        refused: says whether a peer was turned away.
-        clock: certificates expire by it.
+        certificates: returns the other members' certificates from their contacts.
+        renewed: called with this node's new membership once it is saved.
+        on_revoked: called for each peer that is revoked while the daemon runs.
+        offended: called when a peer violates the protocol.
     """
 
     def __init__(
@@ -201,7 +188,7 @@ class MembershipManager:
         identity: Identity,
         certificates: Callable[[], Iterable[tuple[PeerId, bytes]]],
         renewed: Callable[[Membership], None],
-        turned_away: Callable[[PeerId], None],
+        on_revoked: Callable[[PeerId], None],
         offended: Callable[[PeerId, Offence, str], None],
         refused: Callable[[PeerId], bool],
         clock: Clock = wall_clock,
@@ -216,98 +203,96 @@ class MembershipManager:
         self._renewed = renewed
         self._clock = clock
         own = folder.membership()
-        self._renewer = Renewer(own, self._issuers, self._ask, self._keep, logger.info, clock)
-        self._turned_away = turned_away
+        self._renewer = Renewer(
+            own, self._issuers, self._request_renewal, self._on_renewal, logger.info, clock
+        )
+        self._on_revoked = on_revoked
         self._keeper = StateKeeper(own.root_key, folder.state(), self._save_state, self._state_changed)
-        self._known = self._keeper.revoked
-        self._spreading = Spreading(self._keeper, offended)
-        self._issuing = Issuing(folder, identity, lambda: self._keeper.state, self._slots, refused, clock)
-        self._issuing.decided = self.reload
+        self._known_revoked = self._keeper.revoked
+        self._state_gossip = Spreading(self._keeper, offended)
+        self._issuer_role = Issuing(folder, identity, lambda: self._keeper.state, self._slots, refused, clock)
+        self._issuer_role.decided = self.reload
         self._desk = RenewalDesk(self.admission)
-        self._news = asyncio.Event()
+        self._wake = asyncio.Event()
         self.changed = asyncio.Event()
         self._rejections = Rejections()
 
     @property
     def admission(self) -> Admission | None:
-        """Who admits members here; None: nobody does."""
-        return self._issuing.admission
+        """None while this node cannot admit members."""
+        return self._issuer_role.admission
 
     def routes(self) -> list[web.RouteDef]:
-        """What members may ask of this node."""
-        return [*self._desk.routes(), *self._spreading.routes()]
+        return [*self._desk.routes(), *self._state_gossip.routes()]
 
     def attach(self, transport: Transport, reception: Reception) -> None:
-        """Say how members are reached, and where strangers ask; before anything else happens."""
-        self._transport = self._spreading.line = transport
-        transport.state_name = lambda: self._spreading.name
+        """Finish construction. Call this before using the network."""
+        self._transport = self._state_gossip.line = transport
+        transport.state_name = lambda: self._state_gossip.name
         self._reception = reception
 
     async def run(self) -> None:
-        """Keep certificates and state fresh, for ever."""
+        """Keep certificates and the swarm state up to date until cancelled."""
         if self._keeper.revokes(self._me):
-            self._lament()
-        await asyncio.gather(self._keep_fresh(), self._spreading.run())
+            self._warn_revoked()
+        await asyncio.gather(self._renew_periodically(), self._state_gossip.run())
 
     async def close(self) -> None:
-        """Ask nobody any more."""
-        await self._spreading.close()
+        await self._state_gossip.close()
 
     # -- the swarm's state ---------------------------------------------------------------------------
 
     def revokes(self, peer: PeerId) -> bool:
-        """Say whether the root turned a peer away."""
         return self._keeper.revokes(peer)
 
-    def greet(self, peer: PeerId) -> None:
-        """Compare what is known with a peer that was just connected."""
-        self._rejections.welcomed()
-        self._spreading.greet(peer)
+    def on_connect(self, peer: PeerId) -> None:
+        """Compare swarm states with a newly connected peer, and renew through it if needed."""
+        self._rejections.on_connect()
+        self._state_gossip.greet(peer)
         if self._claim is not None and peer in self._founders():
-            self._news.set()
+            self._wake.set()
         if is_due(self._renewer.membership.leaf, self._clock()) and peer in self._issuers():
-            self._news.set()  # perhaps it is on for a few minutes only
+            self._wake.set()  # the issuer may be online only briefly
 
-    def parted(self, peer: PeerId, reason: str) -> None:
-        """A connection ended, or a dial failed."""
-        self._rejections.parted(peer, reason)
+    def on_disconnect(self, peer: PeerId, reason: str) -> None:
+        self._rejections.on_disconnect(peer, reason)
 
     @property
-    def trouble(self) -> str:
-        """Why nobody talks to this node, if that is so; empty: it is welcome, as far as is known."""
+    def refusal_warning(self) -> str:
+        """Why members refuse this node, or an empty string if none is known to."""
         if self._keeper.revokes(self._me):
             return BY_ROOT
-        return "" if self._transport.connected else self._rejections.words
+        return "" if self._transport.connected else self._rejections.summary
 
     def reload(self) -> str:
-        """Take what a command of the owner wrote, and tell everyone; return it in words."""
+        """Load and broadcast a swarm state that a command has written, and return its description."""
         if self._keeper.take(self._folder.state()):
-            self._spreading.tell_all()
+            self._state_gossip.tell_all()
         return self._keeper.describe()
 
     def _save_state(self, raw: bytes) -> None:
         try:
             self._folder.save_state(raw)
-        except OSError as error:  # it counts nevertheless, and others will send it again
+        except OSError as error:  # the state still applies, and peers will send it again
             logger.error("the state of the swarm could not be saved: %s", error.strerror)
 
     def _state_changed(self) -> None:
         logger.info("%s", self._keeper.describe())
         revoked = self._keeper.revoked
-        for peer in self._turned_out(revoked - self._known):
+        for peer in self._expelled(revoked - self._known_revoked):
             self._transport.hangup(peer, REVOKED)
-            self._turned_away(peer)
-        if self._me in revoked - self._known:
-            self._lament()
-        self._known = revoked
+            self._on_revoked(peer)
+        if self._me in revoked - self._known_revoked:
+            self._warn_revoked()
+        self._known_revoked = revoked
         self.changed.set()
-        self._issuing.refresh()
+        self._issuer_role.refresh()
         self._desk.admission = self._reception.admission = self.admission
         self._transport.admit_strangers(self.admission is not None)
-        self._news.set()
+        self._wake.set()
 
-    def _turned_out(self, revoked: frozenset[PeerId]) -> Iterator[PeerId]:
-        """Who goes: the revoked, and those whose certificates they issued."""
+    def _expelled(self, revoked: frozenset[PeerId]) -> Iterator[PeerId]:
+        """Yield the revoked peers and those whose certificates they issued."""
         yield from revoked - {self._me}
         for peer, chain in list(self._certificates()):
             if peer not in revoked and read_chain(chain).issuer in revoked:
@@ -317,28 +302,30 @@ class MembershipManager:
         yield self._renewer.membership.member.slot
         yield from (read_chain(chain).slot for _, chain in self._certificates())
 
-    def _lament(self) -> None:
-        logger.warning("this computer was revoked: no member talks to it; ask whoever runs the swarm")
+    def _warn_revoked(self) -> None:
+        logger.warning(
+            "this computer was revoked and members no longer accept it; contact the swarm's founder"
+        )
 
     # -- certificates --------------------------------------------------------------------------------
 
-    async def _keep_fresh(self) -> None:
+    async def _renew_periodically(self) -> None:
         while True:
             try:
-                self._issuing.keep_fresh()
-                await self._show_claim()
+                self._issuer_role.keep_fresh()
+                await self._present_claim()
                 delay_s = await self._renewer.step()
-            except (OSError, P2PTrainError) as error:  # of our own files
+            except (OSError, P2PTrainError) as error:  # from local files
                 logger.error("certificates could not be renewed: %s", error)
                 delay_s = LOOK_EVERY_S
             delay_s = delay_s if self._claim is None else min(delay_s, CLAIM_EVERY_S)
             with suppress(TimeoutError):
                 async with asyncio.timeout(delay_s):
-                    await self._news.wait()
-            self._news.clear()
+                    await self._wake.wait()
+            self._wake.clear()
 
     def _issuers(self) -> Iterator[PeerId]:
-        """Whom to ask: this node if it may, then the issuers that are connected, then the others."""
+        """Yield issuers by preference: this node, connected peers, then the rest."""
         if self.admission is not None:
             yield self._me
         issuers = [peer for peer, chain in self._certificates() if self._may_issue(peer, chain)]
@@ -346,11 +333,11 @@ class MembershipManager:
         yield from sorted(issuers, key=lambda peer: (peer not in up, peer))
 
     def _founders(self) -> list[PeerId]:
-        """Issuers that no state names: the founder is, who makes others issuers by the root key."""
+        """Return the issuers that are not delegates. The founder, who holds the root key, is among them."""
         return [peer for peer in self._issuers() if peer not in self._keeper.state.delegates]
 
-    async def _show_claim(self) -> None:
-        """Show the founder the invite by which this node may admit others: a deputy let it in."""
+    async def _present_claim(self) -> None:
+        """Present this node's issuer invite to the founder, if it was a delegate that admitted this node."""
         if self._claim is None:
             return
         if self.admission is not None:
@@ -368,13 +355,13 @@ class MembershipManager:
         may = read_chain(chain).role is Role.ISSUER or peer in self._keeper.state.delegates
         return may and peer != self._me
 
-    async def _ask(self, issuer: PeerId) -> Membership:
+    async def _request_renewal(self, issuer: PeerId) -> Membership:
         if issuer != self._me:
             return await ask_for_renewal(self._transport, issuer)
         assert self.admission is not None
         return self.admission.renew(self._renewer.membership.member)
 
-    def _keep(self, membership: Membership) -> None:
+    def _on_renewal(self, membership: Membership) -> None:
         self._folder.save_membership(membership)
         self._transport.renew(membership)
         self._renewed(membership)

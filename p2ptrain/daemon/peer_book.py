@@ -1,7 +1,4 @@
-"""Members by the beginning of their ids, as people type them, and what the owner decides of one.
-
-What this owner says of other computers: names for them, and with whom there is to be no contact.
-"""
+"""The user's aliases and bans, and lookup of members by id prefix."""
 
 from pathlib import Path
 
@@ -19,14 +16,14 @@ from p2ptrain.protocol.types import PeerId, clean, peer_from_text, peer_text, sh
 
 
 class Entry(Struct, frozen=True, omit_defaults=True):
-    """One computer. alias: shown in the place of its own name; empty: none."""
+    """The user's settings for one peer. An alias, if set, is shown instead of its name."""
 
     alias: str = ""
     banned: bool = False
 
 
 class PeerBook:
-    """One file in the home folder, for all swarms; a change is on disk before it counts.
+    """The user's aliases and bans for all swarms. A change is saved before it takes effect.
 
     Raises:
         ConfigError: the file is damaged.
@@ -39,32 +36,27 @@ class PeerBook:
             self._entries = {peer_from_text(peer): entry for peer, entry in entries.items()}
         except FileNotFoundError:
             self._entries = {}
-        except (OSError, ValueError) as error:  # of msgspec too
+        except (OSError, ValueError) as error:  # includes msgspec's errors
             raise ConfigError(f"{path} is damaged: {error}", "delete it: bans and aliases are lost") from None
 
     @property
     def banned(self) -> list[PeerId]:
-        """With whom there is to be no contact."""
         return [peer for peer, entry in self._entries.items() if entry.banned]
-
-    def bans(self, peer: PeerId) -> bool:
-        """Say whether there is to be no contact with a peer."""
-        return peer in self._entries and self._entries[peer].banned
 
     @property
     def aliases(self) -> dict[str, str]:
-        """What the owner calls peers, by their ids as text."""
+        """Aliases by peer id, in text form."""
         return {peer_text(peer): entry.alias for peer, entry in self._entries.items() if entry.alias}
 
-    def alias(self, letters: str) -> str:
-        """Return what the owner calls a peer whose id begins like that; empty: nothing."""
-        return next((alias for peer, alias in self.aliases.items() if peer.startswith(letters)), "")
+    def alias(self, prefix: str) -> str:
+        """Return the alias of the peer with this id prefix, or an empty string."""
+        return next((alias for peer, alias in self.aliases.items() if peer.startswith(prefix)), "")
 
     def change(self, peer: PeerId, *, ban: bool | None = None, alias: str | None = None) -> None:
-        """Write something down. None: as before.
+        """Update a peer's entry. None leaves a field unchanged.
 
         Raises:
-            ConfigError: there is no room for more, or the file cannot be written.
+            ConfigError: the book is full or cannot be written.
         """
         old = self._entries.get(peer, Entry())
         named = old.alias if alias is None else clean(alias.strip())
@@ -73,7 +65,7 @@ class PeerBook:
         if new == Entry():
             del entries[peer]
         if len(entries) > limits.PEERS_MAX:
-            raise ConfigError(f"{self._path} holds no more than {limits.PEERS_MAX} peers")
+            raise ConfigError(f"{self._path} cannot hold more than {limits.PEERS_MAX} peers")
         data = msgspec.json.encode({peer_text(one): entry for one, entry in entries.items()})
         try:
             write_private(self._path, msgspec.json.format(data) + b"\n")
@@ -83,11 +75,7 @@ class PeerBook:
 
 
 def find_member(folder: SwarmFolder, text: str) -> PeerId:
-    """Return the peer whose id begins like that, among all that this computer ever heard of.
-
-    Raises:
-        ConfigError: there is none, or more than one.
-    """
+    """Return the known peer with this id prefix. Raise ConfigError if there is no unique match."""
     admission = folder.admission()
     known = set(admission.book.members) if admission else set()
     known |= {peer_text(sender_of(raw)) for raw in folder.contacts()}
@@ -97,28 +85,28 @@ def find_member(folder: SwarmFolder, text: str) -> PeerId:
         return peer_from_text(found[0])
     if found:
         shown = ", ".join(one[:12] for one in found[:8])
-        raise ConfigError(f"more than one member's id begins with `{text}`: {shown}", "give more letters")
+        raise ConfigError(f"more than one member's id begins with `{text}`: {shown}", "use a longer prefix")
     try:
         return peer_from_text(text.lower())
     except ValueError:
         others = ", ".join(sorted(short(peer_from_text(one)) for one in known)[:16])
-        raise ConfigError(f"no member's id begins with `{text}`", f"known are: {others}") from None
+        raise ConfigError(f"no member's id begins with `{text}`", f"known members: {others}") from None
 
 
 def decide(folder: SwarmFolder, book: PeerBook, here: PeerId, command: PeerCommand) -> tuple[PeerId, Done]:
-    """Write down what the owner says of a peer; return which one, and what was done.
+    """Apply a ban or an alias, and return the peer and a confirmation.
 
     Raises:
         ConfigError: there is no such peer, or it is this computer.
     """
     peer = find_member(folder, command.peer)
     if peer == here:
-        raise ConfigError("that is this computer", "`p2ptrain config set name NAME` names it for all")
+        raise ConfigError("that is this computer", "to rename it, run `p2ptrain config set name NAME`")
     book.change(peer, ban=command.ban, alias=command.alias)
     done = []
     if command.ban is not None:
-        done.append("banned: this computer has nothing to do with it" if command.ban else "is welcome again")
+        done.append("is banned from this computer" if command.ban else "is no longer banned")
     if command.alias is not None:
         alias = book.aliases.get(peer_text(peer))
-        done.append(f"is called {alias} here" if alias else "is called as it calls itself")
-    return peer, Done(f"{short(peer)} {', '.join(done) or 'stays as it was'}")
+        done.append(f"is called {alias} here" if alias else "no longer has an alias")
+    return peer, Done(f"{short(peer)} {', '.join(done) or 'is unchanged'}")

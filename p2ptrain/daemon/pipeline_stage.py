@@ -1,7 +1,7 @@
-"""Carries out `Stage`: bytes between the trainer and the neighbours in a line, each one flow there, one back.
+"""Executes `Stage`: forwards bytes between the trainer and its pipeline neighbours, one stream each way.
 
-What they mean is the trainers' affair. All that is looked at here is who is silent: a daemon that lives shows
-it twice a second, however long its trainer computes.
+Only the trainers interpret the bytes. This module detects silent peers: a live daemon sends a heartbeat twice
+a second, however long its trainer computes.
 """
 
 import asyncio
@@ -17,100 +17,91 @@ from p2ptrain.protocol.inputs import Input, LearnFailed, Staged
 from p2ptrain.protocol.types import Seconds, short
 from p2ptrain.trainer.process.messages import Came, Cut, Goes, Side
 
-NAME = re.compile("[0-9a-f]{32}")
-"""Of a line: it names flows."""
+PIPELINE_NAME = re.compile("[0-9a-f]{32}")
+"""A pipeline's name becomes part of its stream names."""
 
-THERE = {Side.BEFORE: "back", Side.AFTER: "on"}
-"""Ends the name of the flow to a neighbour, and is what that one reads."""
+DIRECTIONS = {Side.BEFORE: "back", Side.AFTER: "on"}
+"""The name suffix of the outgoing stream to each neighbour."""
 
 STALLED_S: Seconds = 60.0
-"""A line in which nothing moves for so long, or for ten times the silence that is borne, is over (guess)."""
+"""A pipeline fails after this long without progress, or ten silence timeouts if that is longer (guess)."""
 
 Answer = Goes | Staged | LearnFailed
 
 
 class Stager(Protocol):
-    """What is needed of a trainer."""
+    """The methods of `Trainer` that a stage uses."""
 
-    def begin_stage(self, effect: Stage, put: Callable[[Answer | None], None]) -> bool:
-        """Have a part begin; what comes of it is put, None if the trainer died; say no if there is none."""
-        ...
+    def start_stage(self, effect: Stage, put: Callable[[Answer | None], None]) -> bool: ...
 
-    def send(self, command: Came | Cut) -> None:
-        """Hand a command over."""
-        ...
+    def send(self, command: Came | Cut) -> None: ...
 
 
 async def stage(
     effect: Stage,
-    flows: Flows,
+    streams: Flows,
     trainer: Stager,
     feed: Callable[[Input], None],
     is_halted: Callable[[], bool] = lambda: False,
 ) -> None:
-    """Carry it out, and feed the answer. is_halted: asked before the trainer is."""
-    if not NAME.fullmatch(effect.name):
-        return feed(LearnFailed(effect.tag, "that is no name of a line"))
+    """Run a stage and feed the result to the node. `is_halted` is checked before the trainer starts."""
+    if not PIPELINE_NAME.fullmatch(effect.name):
+        return feed(LearnFailed(effect.tag, "invalid pipeline name"))
     try:
         async with AsyncExitStack() as stack:
-            await _Line(effect, flows, trainer, feed).run(stack, is_halted)
+            await _StageRun(effect, streams, trainer, feed).run(stack, is_halted)
     except P2PTrainError as error:
         feed(LearnFailed(effect.tag, error.message))
 
 
-class _Line:
-    """One part, as its daemon sees it."""
-
-    def __init__(self, effect: Stage, flows: Flows, trainer: Stager, feed: Callable[[Input], None]) -> None:
-        self._effect, self._flows, self._trainer, self._feed = effect, flows, trainer, feed
+class _StageRun:
+    def __init__(self, effect: Stage, streams: Flows, trainer: Stager, feed: Callable[[Input], None]) -> None:
+        self._effect, self._streams, self._trainer, self._feed = effect, streams, trainer, feed
         peers = {Side.BEFORE: effect.before, Side.AFTER: effect.after}
         self._peers = {side: peer for side, peer in peers.items() if peer is not None}
         self._writers: dict[Side, Writer] = {}
-        self._answers: asyncio.Queue[Answer | None] = asyncio.Queue()
+        self._replies: asyncio.Queue[Answer | None] = asyncio.Queue()
 
     async def run(self, stack: AsyncExitStack, is_halted: Callable[[], bool]) -> None:
-        """Meet the neighbours, then carry bytes until the part is over."""
-        readers = await self._meet(stack)
-        reason = "stopped by its owner" if is_halted() else ""
-        if not reason and not self._trainer.begin_stage(self._effect, self._answers.put_nowait):
+        """Connect to the neighbours, then forward bytes until the stage finishes."""
+        readers = await self._connect(stack)
+        reason = "stopped by the user" if is_halted() else ""
+        if not reason and not self._trainer.start_stage(self._effect, self._replies.put_nowait):
             reason = "there is no trainer"
         if reason:
             self._abort(reason)
             raise P2PTrainError(reason)
         listening = [asyncio.create_task(self._listen(side, reader)) for side, reader in readers.items()]
         try:
-            answer = await self._carry()
+            reply = await self._forward()
         except asyncio.CancelledError:
-            self._abort("it stops")
+            self._abort("the peer is stopping")
             raise
         finally:
             for task in listening:
                 task.cancel()
             await asyncio.gather(*listening, return_exceptions=True)
-        if answer is not None:
-            self._feed(answer)
+        if reply is not None:
+            self._feed(reply)
 
-    # -- meeting -----------------------------------------------------------------------------------
-
-    async def _meet(self, stack: AsyncExitStack) -> dict[Side, Reader]:
-        """Wait until all neighbours are there."""
+    async def _connect(self, stack: AsyncExitStack) -> dict[Side, Reader]:
         effect, readers = self._effect, dict[Side, Reader]()
         try:
             for side, peer in self._peers.items():
-                name = f"line-{effect.name}-{THERE[side]}"
-                self._writers[side] = self._flows.offer(name, peer, effect.meet_s + effect.silence_s)
+                name = f"line-{effect.name}-{DIRECTIONS[side]}"
+                self._writers[side] = self._streams.offer(name, peer, effect.meet_s + effect.silence_s)
             for side, peer in self._peers.items():
                 other = Side.AFTER if side is Side.BEFORE else Side.BEFORE
-                name = f"line-{effect.name}-{THERE[other]}"
-                reader = self._flows.read(peer, name, max(effect.meet_s, effect.silence_s))
+                name = f"line-{effect.name}-{DIRECTIONS[other]}"
+                reader = self._streams.read(peer, name, max(effect.meet_s, effect.silence_s))
                 readers[side] = await stack.enter_async_context(reader)
                 await reader.open()
                 reader.silence_s = effect.silence_s
         except P2PTrainError as error:
-            self._abort("the line did not come together")
-            raise P2PTrainError(f"the line did not come together: {error.message}") from None
+            self._abort("the pipeline could not be formed")
+            raise P2PTrainError(f"the pipeline could not be formed: {error.message}") from None
         except asyncio.CancelledError:
-            self._abort("it stops")
+            self._abort("the peer is stopping")
             raise
         return readers
 
@@ -118,45 +109,42 @@ class _Line:
         for writer in self._writers.values():
             writer.abort(reason)
 
-    # -- both ways ---------------------------------------------------------------------------------
-
-    async def _carry(self) -> Staged | LearnFailed | None:
-        """Pass on what the trainer says, until it says that the part is over."""
+    async def _forward(self) -> Staged | LearnFailed | None:
+        """Forward the trainer's output until it reports a result."""
         while True:
-            match await self._answer():
+            match await self._next_reply():
                 case Goes(side=side, data=data):
                     if side in self._writers:
-                        with suppress(P2PTrainError):  # whoever reads it is gone: listening tells
+                        with suppress(P2PTrainError):  # the neighbour is gone, which `_listen` reports
                             await self._writers[side].write(data)
                 case Staged(reason="") as staged:
-                    await self._end()
+                    await self._flush()
                     return staged
-                case Staged() | LearnFailed() as answer:
-                    self._abort("the line ended")
-                    return answer
+                case Staged() | LearnFailed() as reply:
+                    self._abort("the pipeline stopped")
+                    return reply
                 case None:
                     self._abort("its trainer died")
                     return None
 
-    async def _answer(self) -> Answer | None:
-        """Wait for the trainer; a line in which nothing moves, though everybody lives, is over."""
-        most = max(STALLED_S, 10 * self._effect.silence_s)
+    async def _next_reply(self) -> Answer | None:
+        """Wait for the trainer. Give up on a stalled pipeline even if every peer is alive."""
+        timeout_s = max(STALLED_S, 10 * self._effect.silence_s)
         for _ in range(2):
             with suppress(TimeoutError):
-                async with asyncio.timeout(most):
-                    return await self._answers.get()
+                async with asyncio.timeout(timeout_s):
+                    return await self._replies.get()
             for side in Side:
-                self._trainer.send(Cut(self._effect.tag, side, "nothing moves in the line", False))
+                self._trainer.send(Cut(self._effect.tag, side, "the pipeline has stalled", False))
         self._abort("its trainer does not answer")
         raise P2PTrainError("the trainer does not answer")
 
-    async def _end(self) -> None:
-        """Let the neighbours have all that was said."""
+    async def _flush(self) -> None:
         ends = [writer.end() for writer in self._writers.values()]
         await asyncio.gather(*ends, return_exceptions=True)
 
     async def _listen(self, side: Side, reader: Reader) -> None:
-        """Hand over what a neighbour says."""
+        """Pass a neighbour's bytes to the trainer."""
         tag, peer = self._effect.tag, self._peers[side]
         try:
             while data := await reader.some():
@@ -168,7 +156,7 @@ class _Line:
         except ShutError as error:
             reason, is_at_fault = error.message, False
         except RemoteProtocolError as error:
-            reason, is_at_fault = f"{short(peer)} broke the rules: {error.detail}", True
+            reason, is_at_fault = f"{short(peer)} violated the protocol: {error.detail}", True
         except P2PTrainError as error:
             reason, is_at_fault = error.message, True
         self._trainer.send(Cut(tag, side, reason, is_at_fault))

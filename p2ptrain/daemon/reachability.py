@@ -1,7 +1,4 @@
-"""Keeps true what this node says of where others can reach it.
-
-Where others can reach this computer, as far as it can see by itself.
-"""
+"""Keeps the addresses that this node advertises up to date."""
 
 import asyncio
 import ipaddress
@@ -20,15 +17,39 @@ from p2ptrain.net.trust.certificates import Clock, wall_clock
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import PeerId, Seconds, count, peer_text
 
+LOOK_EVERY_S: Seconds = 30.0
+"""Polling detects network changes portably; each system has its own notifications (guess)."""
+
+SLEPT_S: Seconds = 60.0
+"""If the wall clock gains this much on a wait, the computer has slept (guess)."""
+
+SETTLE_S: Seconds = 1.0
+"""Changes are batched, because each one is signed and sent to all members (guess)."""
+
+ASK_AGAIN_S: Seconds = 10.0
+"""Retry delay when no member could be asked, as at startup (guess)."""
+
+DOUBT_S: Seconds = 60.0
+"""Retry delay after a failed dial-back. A second failure in a row is believed (guess)."""
+
+TRUST_S: Seconds = 1800.0
+"""How long a dial-back result stays valid; routers restart at night (guess)."""
+
+OWN_PUBLIC_MAX = 3
+"""With IPv6, systems take new public addresses every day and keep the old ones for a while."""
+
+PROVEN_MAX = 1
+RELAYS_MAX = 2
+"""Together with the mapped addresses, these leave room for at least one LAN address."""
+
+Prove = Callable[[int], Awaitable[tuple[str, ...] | None]]
+"""Asks members to dial a port. Returns the addresses that worked, or None if no member could be asked."""
+
 
 def own_addresses(listen: str, port: int) -> tuple[str, ...]:
-    """Return addresses to give to others, IPv4 first; this computer's own only if there is no other.
+    """Return this computer's addresses, IPv4 first. An empty or unspecified `listen` means all of them.
 
-    Bridges to containers count only if there is nothing else: every computer has the same addresses there.
-
-    Args:
-        listen: the IP address that is listened on; empty, `0.0.0.0` or `::`: all.
-        port: TCP.
+    Container bridges, whose addresses are the same on every computer, and then loopback are last resorts.
     """
     if listen and not ipaddress.ip_address(listen).is_unspecified:
         return (str(Address(listen, port)),)
@@ -39,7 +60,7 @@ def own_addresses(listen: str, port: int) -> tuple[str, ...]:
 
 
 def given_addresses(config: Network, port: int) -> tuple[str, ...]:
-    """Return what to give to others: the address that the owner names, and those of this computer."""
+    """Return the configured address, if any, followed by this computer's own."""
     named = named_address(config.address, port) if config.address else None
     own = own_addresses(config.listen, port)
     return tuple(dict.fromkeys([*([str(named)] if named else []), *own]))[: limits.ADDRESSES_MAX]
@@ -59,67 +80,30 @@ def _hosts(names: list[str]) -> list[str]:
 
 
 def is_only_here(addresses: tuple[str, ...]) -> bool:
-    """Say whether nobody but this computer can use them."""
     return all(address.startswith(("127.", "[::1]")) for address in addresses)
 
 
-LOOK_EVERY_S: Seconds = 30.0
-"""Computers change networks, and systems tell it in three different ways: looking is one (guess)."""
-
-SLEPT_S: Seconds = 60.0
-"""The time of day went on for so much longer than was waited: this computer slept (guess)."""
-
-SETTLE_S: Seconds = 1.0
-"""What changes together is told together: every change is signed, and travels to all members (guess)."""
-
-ASK_AGAIN_S: Seconds = 10.0
-"""When there was nobody to ask, as at the start (guess)."""
-
-DOUBT_S: Seconds = 60.0
-"""After a member did not get through; the second time in a row it is believed (guess)."""
-
-TRUST_S: Seconds = 1800.0
-"""How long it is believed that others get through; routers restart at night (guess)."""
-
-OWN_PUBLIC_MAX = 3
-"""With IPv6, systems take new public addresses every day and keep the old ones for a while."""
-
-PROVEN_MAX = 1
-RELAYS_MAX = 2
-"""These, and what the router opened, leave room for one on the LAN at least."""
-
-Prove = Callable[[int], Awaitable[tuple[str, ...] | None]]
-"""Lets members dial this node at a port; returns where they got through. None: nobody could be asked."""
-
-
 class Mapper(Protocol):
-    """What keeps a port open on the router, see `net/router/portmap.py`."""
+    """Keeps a port open on the router, see `net/router/portmap.py`."""
 
     state: PortState
 
-    def start(self, port: int) -> None:
-        """Begin."""
-        ...
+    def start(self, port: int) -> None: ...
 
-    def look_again(self) -> None:
-        """Ask the router now."""
-        ...
+    def look_again(self) -> None: ...
 
-    async def close(self) -> None:
-        """Give the port back."""
-        ...
+    async def close(self) -> None: ...
 
 
 class Reachability:
-    """Watches everything that says where this node can be reached.
+    """Combines local addresses, port mappings, dial-backs and relays into the addresses to advertise.
 
     Args:
-        own: the addresses that this computer has, as `host:port`.
-        changed: told the addresses to give to others, each time they change; at most `limits.ADDRESSES_MAX`.
-        moved: told that this computer has other addresses than before, slept, or was without a network.
-        mappers: build what asks the router, from who is told of changes; none: the owner does not want it.
-        prove: see `Prove`.
-        clock: the time of day, which goes on while this computer sleeps.
+        own: returns this computer's addresses as `host:port`.
+        changed: called with up to `limits.ADDRESSES_MAX` addresses whenever they change.
+        moved: called after an address change, sleep or a network outage.
+        mappers: build port mappers from a change callback; empty if port mapping is off.
+        clock: the wall clock, which keeps running during sleep.
     """
 
     def __init__(
@@ -137,70 +121,71 @@ class Reachability:
         self._prove = prove
         self._moved = moved
         self._clock = clock
-        self._looked = float("inf"), float("inf")
-        self._is_cut = False
-        self._mappers = [build(self._look_soon) for build in mappers]
-        self._here = own()
+        self._checked_at = float("inf"), float("inf")
+        self._is_offline = False
+        self._mappers = [build(self._check_soon) for build in mappers]
+        self._local = own()
         self._mapped: tuple[Address, ...] = ()
         self._proven: tuple[str, ...] = ()
         self._asked = self._was_reached = False
         self._relays: tuple[PeerId, ...] = ()
         self._port = 0
         self._soon = asyncio.Event()
-        self._doubt = asyncio.Event()
+        self._reverify = asyncio.Event()
         self._background = Background()
         self.addresses = self._ordered()
 
     @property
     def is_reachable(self) -> bool:
-        """Whether a member got through to this node over the internet lately."""
+        """Whether a member recently reached this node over the internet."""
         return bool(self._proven)
 
     @property
     def router(self) -> PortState:
-        """How the router stands to this node, in words; of IPv4 and IPv6 the one that it opened."""
+        """The port mapping's state, preferring the IP version that succeeded."""
         states = [mapper.state for mapper in self._mappers]
         opened = (state for state in states if state.is_open)
-        nobody = PortState(None, "the router was not asked: `map_port = false` under [network]")
-        return next(opened, states[0] if states else nobody)
+        disabled = PortState(None, "the router was not asked: `map_port = false` under [network]")
+        return next(opened, states[0] if states else disabled)
 
     @property
-    def words(self) -> str:
-        """Whether others reach this node, as a sentence."""
+    def summary(self) -> str:
+        """A description of how peers reach this node."""
         if self._proven:
             return f"members reach this node at {self._proven[0]}"
         if not self._asked:
-            return "whether members reach this node over the internet is not known yet"
-        way = f"through {count(len(self._relays), 'relay')}" if self._relays else "where this node dials them"
-        return f"members do not reach this node over the internet, only {way}"
+            return "not yet known whether members can reach this node over the internet"
+        route = (
+            f"through {count(len(self._relays), 'relay')}" if self._relays else "when this node dials them"
+        )
+        return f"members cannot reach this node over the internet, only {route}"
 
-    # -- life ----------------------------------------------------------------------------------------
+    # -- lifecycle -----------------------------------------------------------------------------------
 
     def start(self, port: int) -> None:
-        """Begin; returns at once. port: TCP, that is listened on."""
         self._port = port
         for mapper in self._mappers:
             mapper.start(port)
         self._background.start(self._watch())
-        self._background.start(self._keep_proof())
+        self._background.start(self._verify_periodically())
 
     async def close(self) -> None:
-        """End, and give back what the router opened."""
+        """Stop, and release the port mappings."""
         await self._background.cancel()
         await asyncio.gather(*(mapper.close() for mapper in self._mappers))
 
-    def waits_at(self, relays: tuple[PeerId, ...]) -> None:
-        """Take at which relays this node can be called now."""
+    def set_relays(self, relays: tuple[PeerId, ...]) -> None:
+        """Set the relays through which this node can be reached."""
         self._relays = relays
-        self._look_soon()
+        self._check_soon()
 
-    def doubt(self) -> None:
-        """Let members try again soon: one is there to be asked, or somebody could not reach this node."""
-        self._doubt.set()
+    def verify_soon(self) -> None:
+        """Request a dial-back soon, because a member has connected or failed to reach this node."""
+        self._reverify.set()
 
-    # -- looking -------------------------------------------------------------------------------------
+    # -- address changes -----------------------------------------------------------------------------
 
-    def _look_soon(self) -> None:
+    def _check_soon(self) -> None:
         self._soon.set()
 
     def _ask_router(self) -> None:
@@ -210,75 +195,75 @@ class Reachability:
     async def _watch(self) -> None:
         while True:
             self._look()
-            await _pause(LOOK_EVERY_S, self._soon)
+            await _wait(LOOK_EVERY_S, self._soon)
 
     def _look(self) -> None:
-        here, slept = self._own(), self._has_slept()
-        if is_only_here(here) and not is_only_here(self._here):
-            self._is_cut = True  # there is nobody to be told
+        local, slept = self._own(), self._has_slept()
+        if is_only_here(local) and not is_only_here(self._local):
+            self._is_offline = True  # no peer can be notified
             return
-        is_elsewhere = here != self._here
+        has_moved = local != self._local
         states = (one.state for one in self._mappers)
         mapped = tuple(state.address or Address("", state.port) for state in states if state.is_open)
-        if is_elsewhere:
-            self._here, self._proven, self._was_reached = here, (), False
-        if is_elsewhere or slept or self._is_cut:
-            self._is_cut = False
+        if has_moved:
+            self._local, self._proven, self._was_reached = local, (), False
+        if has_moved or slept or self._is_offline:
+            self._is_offline = False
             self._ask_router()
             self._moved()
-            self._doubt.set()
+            self._reverify.set()
         if mapped != self._mapped:
             self._mapped = mapped
-            self._doubt.set()
+            self._reverify.set()
         addresses = self._ordered()
         if addresses != self.addresses:
             self.addresses = addresses
             self._changed(addresses)
 
     def _has_slept(self) -> bool:
-        """Say whether this computer slept since the last look: routers forget, and connections are gone."""
-        before = self._looked
-        self._looked = self._clock().timestamp(), asyncio.get_running_loop().time()
-        passed, ticked = self._looked[0] - before[0], self._looked[1] - before[1]
-        # On Windows the loop's clock runs on during sleep: there the look comes late.
+        """Return whether the computer slept since the last check, which loses mappings and connections."""
+        before = self._checked_at
+        self._checked_at = self._clock().timestamp(), asyncio.get_running_loop().time()
+        passed, ticked = self._checked_at[0] - before[0], self._checked_at[1] - before[1]
+        # On Windows the loop's clock keeps running during sleep, so the check appears late instead.
         return passed - min(max(ticked, 0.0), LOOK_EVERY_S) > SLEPT_S
 
     def _ordered(self) -> tuple[str, ...]:
-        """Public addresses first, then what the router opened, then the LAN's, then relays."""
-        public = [address for address in self._here if _is_public(address)]
-        lan = [address for address in self._here if address not in public]
+        """Return public addresses first, then mapped ones, LAN addresses and relays."""
+        public = [address for address in self._local if is_public_address(address)]
+        lan = [address for address in self._local if address not in public]
         mapped = [str(address) for address in self._mapped if address.host]
         relays = [f"{VIA}{peer_text(peer)}" for peer in self._relays[:RELAYS_MAX]]
         direct = dict.fromkeys((*public[:OWN_PUBLIC_MAX], *self._proven, *mapped, *lan))
         return (*list(direct)[: limits.ADDRESSES_MAX - len(relays)], *relays)
 
-    # -- proving -------------------------------------------------------------------------------------
+    # -- dial-backs ----------------------------------------------------------------------------------
 
-    async def _keep_proof(self) -> None:
+    async def _verify_periodically(self) -> None:
         while True:
-            await _pause(await self._ask_members(), self._doubt)
+            await _wait(await self._ask_members(), self._reverify)
 
     async def _ask_members(self) -> Seconds:
-        """Let members dial this node; returns how long that answer is good for."""
-        here, mapped = self._here, self._mapped
+        """Ask members to dial this node, and return how long the result is valid."""
+        local, mapped = self._local, self._mapped
         found = await self._prove(mapped[0].port if mapped else self._port)
-        if found is None or (here, mapped) != (self._here, self._mapped):
+        if found is None or (local, mapped) != (self._local, self._mapped):
             return ASK_AGAIN_S
         self._asked = True
-        proven = tuple(filter(_is_public, found))[:PROVEN_MAX]
+        proven = tuple(filter(is_public_address, found))[:PROVEN_MAX]
         if proven or not self._was_reached:
             self._proven = proven
         self._was_reached = bool(proven)
-        self._look_soon()
+        self._check_soon()
         if proven:
             return TRUST_S
         if mapped:
-            self._ask_router()  # routers forget what they promised
+            self._ask_router()  # routers lose mappings
         return DOUBT_S if self._proven else TRUST_S
 
 
-async def _pause(pause_s: Seconds, early: asyncio.Event) -> None:
-    """Wait, or until something happens and has settled."""
+async def _wait(pause_s: Seconds, early: asyncio.Event) -> None:
+    """Wait for the timeout, or until shortly after the event is set."""
     try:
         async with asyncio.timeout(pause_s):
             await early.wait()
@@ -288,5 +273,8 @@ async def _pause(pause_s: Seconds, early: asyncio.Event) -> None:
     early.clear()
 
 
-def _is_public(address: str) -> bool:
-    return is_public(parse_address(address).host)
+def is_public_address(address: str) -> bool:
+    try:
+        return is_public(parse_address(address).host)
+    except ValueError:
+        return False

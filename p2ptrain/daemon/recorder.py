@@ -1,21 +1,17 @@
-"""What the node notes: counted, and told to the log.
-
-How a run goes, kept for who watches and for the history: soon after something happened.
-
-Makes points of a curve out of what a daemon's node hears and wants.
-"""
+"""Records training progress: turns the node's inputs and effects into curve points, watch frames and logs."""
 
 import asyncio
+import contextlib
 import math
 from collections import Counter
-from collections.abc import Callable, Collection
-from typing import Protocol
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from pathlib import Path
+from typing import Protocol, TypeVar
 
-from p2ptrain.control.api import Point, Sighting, Turn
-from p2ptrain.daemon.control_server import Watching
-from p2ptrain.daemon.driver import describe
-from p2ptrain.daemon.history import EVENTS, History, Presence, turn_of
-from p2ptrain.daemon.logs import QUIET, logger, sentence
+from p2ptrain.control.api import Frame, Point, Sighting, Status, Turn
+from p2ptrain.daemon.driver import Recorder
+from p2ptrain.daemon.history import EVENTS, History, Presence, read, read_turns, turn_of
+from p2ptrain.daemon.logs import QUIET, Recent, describe, events, logger, sentence
 from p2ptrain.daemon.runtime import now
 from p2ptrain.net.channel.link import REPLACED
 from p2ptrain.net.channel.traffic import Rates, TrafficBook
@@ -23,6 +19,7 @@ from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.node.view import NodeView
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.effects import Effect, Note
+from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.types import OWN, PeerId, Seconds
 
@@ -31,25 +28,37 @@ _EXCHANGE = frozenset(
     {effects.Fetch, effects.Evaluate, effects.Combine, effects.Adopt, effects.Publish, effects.Reduce}
 )
 
-_HEARD = frozenset({inputs.Received, inputs.TimerFired, inputs.PeerDown})
-_TALK = frozenset({effects.Send, effects.SetTimer, effects.Dial})
-"""Most inputs mean no more than these, and show nowhere: messages, timers, a dial that failed."""
+_ROUTINE_INPUTS = frozenset({inputs.Received, inputs.TimerFired, inputs.PeerDown})
+_ROUTINE_EFFECTS = frozenset({effects.Send, effects.SetTimer, effects.Dial})
+"""Most inputs lead only to these effects, which do not affect the curve."""
 
 _UNSEEN = frozenset({inputs.Received, inputs.TimerFired, inputs.Saved})
 
+SOON_S: Seconds = 1.0
+"""Changes within this time are recorded together."""
 
-class Recorder(Protocol):
-    """Writes down what happened."""
+QUIET_S: Seconds = 60.0
+"""The recording interval while this node is idle, since peers still make progress (guess)."""
 
-    def record(self, at: Seconds, event: Input, effects: list[Effect]) -> None:
-        """Take one input and its effects."""
-        ...
+PEERS_EVERY_S: Seconds = 10.0
+"""Checking presence with 15 peers costs as much as all the rest, so it runs less often."""
+
+EVENTS_FIRST = 200
+"""Events in the first frame: a little more than a screenful."""
+
+PAST_MAX = 1000
+"""Points and turns in the first frame: no screen is wider."""
+
+KEPT = 1000
+"""Entries buffered for slow readers: 17 minutes of points."""
+
+T = TypeVar("T", Point, Turn)
 
 
 class Meter:
-    """Stands between driver and journal, and passes everything on.
+    """Measures progress from the inputs and effects that it passes from the driver to the journal.
 
-    noticed: called when something happened that a point may show.
+    It calls `noticed` when the next point may differ from the last.
     """
 
     def __init__(self, boot: int, journal: Recorder) -> None:
@@ -64,12 +73,11 @@ class Meter:
         self._time = Spending()
 
     def record(self, at: Seconds, event: Input, effects: list[Effect]) -> None:
-        """Take one input and its effects."""
         self._journal.record(at, event, effects)
         kind = type(event)
-        if kind in _HEARD and _TALK.issuperset(map(type, effects)):
+        if kind in _ROUTINE_INPUTS and _ROUTINE_EFFECTS.issuperset(map(type, effects)):
             return
-        self._time.pass_to(at, event, effects)
+        self._time.advance(at, event, effects)
         self._rounds += sum(map(_mixes, effects))
         turns = [one for one in effects if isinstance(one, Note) and one.event in EVENTS]
         self._turns += turns
@@ -79,16 +87,14 @@ class Meter:
             case inputs.TrainerReady(step=step, samples=samples):
                 self._step, self._samples = step, samples
             case inputs.Trained(step=step, samples=samples, loss=loss):
-                if step > self._step:  # else there is no loss either
+                if step > self._step:  # without steps there is no loss
                     self._losses.append((loss, step - self._step))
                 self._step, self._samples = step, samples
-            case _:
-                pass
 
     def point(
         self, node: NodeView, peers: int, bytes_sent: int, bytes_received: int, time: float
     ) -> Point | None:
-        """Return what is new since the last one; None: nothing."""
+        """Return a new point, or None if nothing has changed."""
         point = Point(
             time=time,
             boot=self._boot,
@@ -114,7 +120,7 @@ class Meter:
         return None if last is not None and _same(last, point) else point
 
     def turns(self, time: float) -> list[Turn]:
-        """Return where the own weights went since the last time this was asked."""
+        """Return the lineage changes since the last call."""
         notes, self._turns = self._turns, []
         return [turn_of(note, time, self._boot, self._step) for note in notes]
 
@@ -126,10 +132,10 @@ class Meter:
 
 
 class Spending:
-    """On what the time since the start went: training, or weights that others have a part in.
+    """Splits the time since the start into training and exchanging weights.
 
-    The trainer says how long it trained. Exchange is the time in which weights were on their way, measured
-    or mixed while no step was wanted; what was measured in the middle of training counts too.
+    The trainer reports its training time. Exchange time is spent transferring, evaluating or mixing weights
+    while no step is requested. Evaluation during training counts as exchange too.
     """
 
     def __init__(self) -> None:
@@ -139,8 +145,8 @@ class Spending:
         self._training: set[str] = set()
         self._exchange: set[str] = set()
 
-    def pass_to(self, at: Seconds, event: Input, wishes: list[Effect]) -> None:
-        """Live until an input, and take it and what follows."""
+    def advance(self, at: Seconds, event: Input, requested: list[Effect]) -> None:
+        """Account for the time up to an input, then track the effects it requested."""
         if self._exchange and not self._training:
             self.exchange_s += at - self._at
         self._at = at
@@ -152,20 +158,18 @@ class Spending:
             case inputs.TrainerLost():
                 self._training.clear()
                 self._exchange.clear()
-            case _:
-                pass
-        answered = _name(event)
+        answered = _request_key(event)
         self._training.discard(answered)
         self._exchange.discard(answered)
-        for wish in wishes:
-            if type(wish) in _TRAINING:
-                self._training.add(_name(wish))
-            elif type(wish) in _EXCHANGE:
-                self._exchange.add(_name(wish))
+        for effect in requested:
+            if type(effect) in _TRAINING:
+                self._training.add(_request_key(effect))
+            elif type(effect) in _EXCHANGE:
+                self._exchange.add(_request_key(effect))
 
 
-def _name(one: Effect | Input) -> str:
-    """Return what an effect and its answer have in common; `LearnFailed` calls `Train` so, too."""
+def _request_key(one: Effect | Input) -> str:
+    """Return the key that matches an effect to its reply. `LearnFailed` uses "train" for `Train` too."""
     if isinstance(one, effects.Train | inputs.Trained):
         return "train"
     name: str = getattr(one, "tag", "") or getattr(one, "blob", "")
@@ -173,7 +177,7 @@ def _name(one: Effect | Input) -> str:
 
 
 def _mixes(effect: Effect) -> bool:
-    """Say whether the own weights become others'; going back to own ones is none of that."""
+    """Return whether an effect brings peers' weights into the local ones. A rollback does not."""
     own = ("fresh", "back")
     return (isinstance(effect, effects.Combine) and effect.out == OWN) or (
         isinstance(effect, effects.Adopt) and effect.tag not in own
@@ -181,30 +185,84 @@ def _mixes(effect: Effect) -> bool:
 
 
 def _same(one: Point, other: Point) -> bool:
-    """Say whether nothing happened in between but time."""
-    still = ("state", "step", "loss", "test_loss", "peers", "rounds")
-    return all(getattr(one, name) == getattr(other, name) for name in still)
+    """Return whether the points differ only in time and counters."""
+    fields = ("state", "step", "loss", "test_loss", "peers", "rounds")
+    return all(getattr(one, name) == getattr(other, name) for name in fields)
 
 
-SOON_S: Seconds = 1.0
-"""What happens together is written down together."""
+class Watching:
+    """Produces the frames of `GET /v1/watch` for any number of readers.
 
-QUIET_S: Seconds = 60.0
-"""Others get further while nothing happens here (guess)."""
+    Nothing waits or queues for a reader. A slow reader gets fewer frames, each with everything since its
+    previous one. `folder` holds the history, and `last` is the newest point.
+    """
 
-PEERS_EVERY_S: Seconds = 10.0
-"""So often it is looked who is there: with 15 others that takes as long as all the rest."""
+    def __init__(self, status: Callable[[], Status], folder: Path) -> None:
+        self._status = status
+        self._folder = folder
+        self._points: Recent[Point] = Recent(KEPT)
+        self._turns: Recent[Turn] = Recent(KEPT)
+        self._closing = asyncio.Event()
+        self.last: Point | None = None
+
+    def add(self, one: Point | Turn) -> None:
+        if isinstance(one, Point):
+            self._points.add(one)
+            self.last = one
+        else:
+            self._turns.add(one)
+
+    def close(self) -> None:
+        """End every watch after one more frame."""
+        self._closing.set()
+
+    async def frames(self, every_s: Seconds) -> AsyncGenerator[Frame, None]:
+        """Yield the history and then updates, until the daemon stops."""
+        old_points, old_turns = await asyncio.to_thread(_read_history, self._folder)
+        event_count, new_events = events.since(events.count - EVENTS_FIRST)
+        (point_count, points), (turn_count, turns) = self._points.since(0), self._turns.since(0)
+        points, turns = _downsampled(_joined(old_points, points)), _downsampled(_joined(old_turns, turns))
+        while True:
+            closing = self._closing.is_set()
+            yield Frame(wall_clock().timestamp(), self._status(), new_events, points, turns)
+            if closing:
+                return
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(every_s):
+                    await self._closing.wait()
+            event_count, new_events = events.since(event_count)
+            (point_count, points), (turn_count, turns) = (
+                self._points.since(point_count),
+                self._turns.since(turn_count),
+            )
+
+
+def _read_history(folder: Path) -> tuple[list[Point], list[Turn]]:
+    """Read the history, which a node that does not train lacks."""
+    try:
+        return read(folder), read_turns(folder)
+    except ConfigError:
+        return [], []
+
+
+def _joined(old: Sequence[T], new: Sequence[T]) -> Sequence[T]:
+    """Append new entries to the stored ones, without duplicates."""
+    keys = {(one.boot, one.time) for one in new}
+    return [one for one in old if (one.boot, one.time) not in keys] + list(new)
+
+
+def _downsampled(entries: Sequence[T]) -> tuple[T, ...]:
+    """Sample evenly, keeping the first and last entries."""
+    if len(entries) <= PAST_MAX:
+        return tuple(entries)
+    return tuple(entries[round(at * (len(entries) - 1) / (PAST_MAX - 1))] for at in range(PAST_MAX))
 
 
 class Shows(Protocol):
-    """Shows this node, see `Overview.node`."""
-
     def __call__(self, *, with_peers: bool = True) -> NodeView: ...
 
 
 class Line(Protocol):
-    """The transport."""
-
     @property
     def connected(self) -> Collection[PeerId]: ...
 
@@ -213,40 +271,33 @@ class Line(Protocol):
 
 
 class Chronicle:
-    """Writes down what a meter notices.
-
-    Args:
-        node: shows this node.
-        line: to all others.
-        history: keeps it for good; None: nobody does.
-    """
+    """Sends the meter's measurements to the watch feed and to the history, if there is one."""
 
     def __init__(
         self,
         node: Shows,
-        line: Line,
+        transport: Line,
         meter: Meter,
         presence: Presence,
         rates: Rates,
-        watching: Watching,
+        watch_feed: Watching,
         history: History | None,
     ) -> None:
-        self._node, self._line = node, line
+        self._node, self._transport = node, transport
         self._meter, self._presence, self._rates = meter, presence, rates
-        self._watching, self._history = watching, history
+        self._watch_feed, self._history = watch_feed, history
         self._timer: asyncio.TimerHandle | None = None
         self._is_soon = False
-        self._looked: Seconds = -PEERS_EVERY_S
+        self._peers_checked_at: Seconds = -PEERS_EVERY_S
 
     def start(self) -> None:
-        """Write down how it begins, and go on until `close`."""
         self._meter.noticed = self._write_soon
         self._write()
 
     def close(self) -> None:
-        """Write down how it ended."""
+        """Record the final state and close the history."""
         if self._timer is not None:
-            self._looked = -PEERS_EVERY_S
+            self._peers_checked_at = -PEERS_EVERY_S
             self._write()
             self._timer.cancel()
         if self._history is not None:
@@ -266,38 +317,38 @@ class Chronicle:
         self._is_soon = False
         self._wait(QUIET_S)
         self._rates.look(at)
-        view, total = self._node(with_peers=False), self._line.traffic.total
-        point = self._meter.point(view, len(self._line.connected), total.up, total.down, time)
-        news: list[Point | Turn] = [*self._meter.turns(time), *([point] if point else [])]
-        for one in news:
-            self._watching.add(one)
+        view, total = self._node(with_peers=False), self._transport.traffic.total
+        point = self._meter.point(view, len(self._transport.connected), total.up, total.down, time)
+        entries: list[Point | Turn] = [*self._meter.turns(time), *([point] if point else [])]
+        for one in entries:
+            self._watch_feed.add(one)
         if self._history is not None:
-            for entry in [*news, *self._sightings(at, time)]:
+            for entry in [*entries, *self._sightings(at, time)]:
                 self._history.add(entry)
 
     def _sightings(self, at: Seconds, time: float) -> list[Sighting]:
-        if at - self._looked < PEERS_EVERY_S:
+        if at - self._peers_checked_at < PEERS_EVERY_S:
             return []
-        self._looked = at
-        return self._presence.news(self._node().peers, time)
+        self._peers_checked_at = at
+        return self._presence.changes(self._node().peers, time)
 
 
 class Notes:
-    """Logs what the node notes, and counts it.
+    """Logs and counts the node's notes.
 
-    called: returns a peer's name for its first letters.
-    replaced: connections that the other side ended because it had another one to this identity.
+    Attributes:
+        name_of: maps an id prefix to a peer's name.
+        replaced: the number of connections that a peer closed in favour of another to this identity.
     """
 
     def __init__(self) -> None:
-        self.called: Callable[[str], str] = str
+        self.name_of: Callable[[str], str] = str
         self.counts: Counter[str] = Counter()
         self.replaced = 0
 
     def take(self, note: Note) -> None:
-        """Take a note."""
         self.counts[note.event] += 1
         reason = str(note.fields.get("reason"))
-        self.replaced += reason.endswith(REPLACED) and reason != REPLACED  # the other side says it
+        self.replaced += reason.endswith(REPLACED) and reason != REPLACED  # only when the peer reports it
         level = logger.debug if note.event in QUIET else logger.info
-        level("%s", describe(note), extra={"event": note.event, "sentence": sentence(note, self.called)})
+        level("%s", describe(note), extra={"event": note.event, "sentence": sentence(note, self.name_of)})

@@ -1,13 +1,12 @@
-"""The mean of what several peers have, by a ring: everyone reads from the one before and offers to the next.
+"""Ring all-reduce: each peer reads from its predecessor and writes to its successor.
 
-The numbers are cut into as many chunks as there are peers. A chunk goes once around while everyone adds its
-own to it, and once more while everyone keeps the sum: 2 (n - 1) / n of the numbers leave each peer, which is
-the least there can be (Patarasuk and Yuan 2009). It moves in pieces: while one is
-added, the one before is on the line. Every sum is made in one order and then handed on, so all peers end
-with the same bits.
+The values are split into one chunk per peer. Each chunk circles the ring once to be summed and once more to
+be distributed, so each peer sends 2 (n - 1) / n of the values, which is optimal (Patarasuk and Yuan 2009).
+Chunks move in pieces, so that adding overlaps with transfer. Each sum is computed once and then forwarded, so
+all peers end up with identical bits.
 
-In front of the numbers go heads: how many each peer has, and how much they weigh. At a failure the one who
-saw it says to the next who was silent, so that it goes around and nobody waits for a second time-out.
+Headers with each peer's size and weight precede the values. A peer that detects a failure passes the silent
+peer's id around the ring, so the others need not wait for their own timeouts.
 """
 
 import asyncio
@@ -30,26 +29,23 @@ from p2ptrain.strategy.robust_mixing import bounded
 PIECE_NUMBERS = PIECE_BYTES // 4
 
 GRACE_S: Seconds = 1.0
-"""Who loses its reader waits so long for the reason, which comes around the ring (guess)."""
+"""After losing its successor, a peer waits this long for the reason to come around the ring (guess)."""
 
 STALLS = 3
-"""A peer that lives but gives no whole piece in so many times the silence that is borne holds everyone up."""
+"""A live peer stalls the ring if it sends no whole piece within this many silence timeouts."""
 
 HEAD = struct.Struct(">Qd16s")
 SILENT = "silent "
-"""Goes before the id of who gave nothing, in the last word of a flow."""
+"""Precedes the silent peer's id in a stream's abort message."""
 
 UNABLE = "unable: "
-"""Goes before the reason of who has nothing to give itself."""
+"""Precedes the reason why the sender itself cannot contribute."""
 
 Numbers = NDArray[np.float32]
 
 
 class Place(NamedTuple):
-    """This node's place in a ring, and what all of it must agree about.
-
-    rank: of this node in the group.
-    """
+    """This node's rank in a ring, and the parameters that all its peers must agree on."""
 
     group: tuple[PeerId, ...]
     rank: int
@@ -59,76 +55,72 @@ class Place(NamedTuple):
 
     @property
     def before(self) -> PeerId:
-        """Who is read from."""
         return self.group[self.rank - 1]
 
     @property
     def after(self) -> PeerId:
-        """Who reads."""
         return self.group[(self.rank + 1) % len(self.group)]
 
     @property
     def digest(self) -> bytes:
-        """Differs where peers do not mean the same."""
+        """A hash that reveals disagreement about the group or ranges."""
         return sha256(b"".join(self.group) + repr(self.ranges).encode()).digest()[:16]
 
 
 class RingError(P2PTrainError):
-    """There is no mean. silent: who gave nothing, as far as is known."""
+    """The all-reduce failed. `silent` is the peer that sent nothing, if known."""
 
     def __init__(self, message: str, silent: PeerId | None = None) -> None:
         super().__init__(message)
         self.silent = silent
 
 
-async def average(flows: Flows, place: Place, numbers: Numbers, weight: float) -> None:
-    """Put sum(weight * numbers) / sum(weight) over the group into `numbers`.
+async def average(streams: Flows, position: Place, values: Numbers, weight: float) -> None:
+    """Replace `values` with sum(weight * values) / sum(weight) over the group.
 
     Args:
-        flows: of this node.
-        place: in the ring; two peers at least.
-        numbers: shape (count,), this node's, finite; a good mean or nothing usable afterwards.
-        weight: of this node, 0 or more; somebody's is more than 0. See `bounded`.
+        streams: this node's streams.
+        position: in a ring of at least two peers.
+        values: finite, of shape (count,). They are unusable after a failure.
+        weight: non-negative, and positive for at least one peer. See `bounded`.
 
     Raises:
-        RingError: somebody failed, or has other numbers, or they are not finite.
+        RingError: a peer failed or has another size, or the mean is not finite.
     """
     try:
-        writer = flows.offer(f"ring-{place.name}", place.after, place.silence_s)
+        writer = streams.offer(f"ring-{position.name}", position.after, position.silence_s)
     except P2PTrainError as error:
         raise RingError(error.message) from None
-    ring = _Ring(place, numbers, weight, writer)
+    ring = _Ring(position, values, weight, writer)
     try:
-        async with flows.read(place.before, f"ring-{place.name}", place.silence_s) as reader:
+        async with streams.read(position.before, f"ring-{position.name}", position.silence_s) as reader:
             await ring.run(reader)
     except RingError as error:
         writer.abort(f"{SILENT}{peer_text(error.silent)}" if error.silent else error.message)
         raise
     except asyncio.CancelledError:
-        writer.abort("it stops")
+        writer.abort("the peer is stopping")
         raise
 
 
-def refuse(flows: Flows, place: Place, reason: str) -> None:
-    """Let the others know that this node has nothing to give: else they wait for it."""
+def refuse(streams: Flows, position: Place, reason: str) -> None:
+    """Tell the ring that this node cannot contribute, so that the others do not wait for it."""
     with suppress(P2PTrainError):
-        flows.offer(f"ring-{place.name}", place.after, place.silence_s).abort(f"{UNABLE}{reason}")
+        streams.offer(f"ring-{position.name}", position.after, position.silence_s).abort(f"{UNABLE}{reason}")
 
 
 class _Ring:
-    """One run."""
-
-    def __init__(self, place: Place, numbers: Numbers, weight: float, writer: Writer) -> None:
-        self._place = place
-        self._numbers = numbers
+    def __init__(self, position: Place, values: Numbers, weight: float, writer: Writer) -> None:
+        self._position = position
+        self._values = values
         self._weight = weight
         self._writer = writer
-        count, size = len(place.group), len(numbers)
+        count, size = len(position.group), len(values)
         bounds = [size * at // count for at in range(count + 1)]
         self._chunks = list(pairwise(bounds))
-        self._heads: list[bytes] = []
+        self._headers: list[bytes] = []
         self._received = 0
-        self._more = asyncio.Condition()
+        self._progress = asyncio.Condition()
 
     async def run(self, reader: Reader) -> None:
         """Receive and send until both are done, or one fails."""
@@ -141,11 +133,11 @@ class _Ring:
                 left = [task for task in tasks if not task.done()]
                 await asyncio.wait(left, return_when=asyncio.FIRST_COMPLETED)
                 if receiving.done():
-                    self._check(receiving)  # who cannot hand on what is whole hurts only those after it
+                    self._check(receiving)  # with a complete result, a failed send only affects later peers
                 elif losing.done() or (sending.done() and sending.exception()):
                     await asyncio.wait((receiving,), timeout=GRACE_S)
                     if not receiving.done():
-                        raise RingError(f"{short(self._place.after)} is gone", self._place.after)
+                        raise RingError(f"{short(self._position.after)} is gone", self._position.after)
             self._check(receiving)
         finally:
             for task in tasks:
@@ -153,20 +145,20 @@ class _Ring:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     def _check(self, receiving: "asyncio.Task[None]") -> None:
-        """Say who it was."""
-        before = self._place.before
+        """Convert a receive failure into a RingError that names the responsible peer."""
+        before = self._position.before
         try:
             receiving.result()
         except SilentError as error:
             raise RingError(error.message, before) from None
         except AbortedError as error:
-            silent = self._named(error.message)
-            reason = f"{short(silent)} gives nothing, says {short(before)}" if silent else error.message
+            silent = self._blamed(error.message)
+            reason = f"{short(silent)} is silent, according to {short(before)}" if silent else error.message
             raise RingError(reason, silent) from None
         except RemoteProtocolError as error:
-            raise RingError(f"{short(before)} broke the rules: {error.detail}", before) from None
+            raise RingError(f"{short(before)} violated the protocol: {error.detail}", before) from None
         except TimeoutError:
-            raise RingError("somebody holds the ring up") from None
+            raise RingError("the ring has stalled") from None
         except ShutError as error:
             raise RingError(error.message) from None
         except RingError:
@@ -174,96 +166,100 @@ class _Ring:
         except P2PTrainError as error:
             raise RingError(error.message, before) from None
 
-    def _named(self, words: str) -> PeerId | None:
-        """Read who is said to give nothing: a claim, of somebody else in this ring."""
-        if words.startswith(UNABLE):
-            return self._place.before
+    def _blamed(self, reason: str) -> PeerId | None:
+        """Return the other ring member that an abort message blames. The claim is unverified."""
+        if reason.startswith(UNABLE):
+            return self._position.before
         try:
-            peer = peer_from_text(words.removeprefix(SILENT))
+            peer = peer_from_text(reason.removeprefix(SILENT))
         except ValueError:
             return None
-        return peer if peer in self._place.group and peer != self._place.group[self._place.rank] else None
+        return (
+            peer
+            if peer in self._position.group and peer != self._position.group[self._position.rank]
+            else None
+        )
 
-    # -- what comes --------------------------------------------------------------------------------
+    # -- receiving -----------------------------------------------------------------------------------
 
     async def _receive(self, reader: Reader) -> None:
-        count, rank = len(self._place.group), self._place.rank
+        count, rank = len(self._position.group), self._position.rank
         await reader.open()
         for _ in range(count - 1):
-            async with asyncio.timeout(STALLS * self._place.silence_s):
-                await self._keep_head(await reader.read(HEAD.size))
+            async with asyncio.timeout(STALLS * self._position.silence_s):
+                await self._store_header(await reader.read(HEAD.size))
         await self._scale()
         for turn in range(2 * (count - 1)):
-            begin, end = self._chunks[(rank - 1 - turn) % count]
-            for at in range(begin, end, PIECE_NUMBERS):
+            start, end = self._chunks[(rank - 1 - turn) % count]
+            for at in range(start, end, PIECE_NUMBERS):
                 piece = np.empty(min(PIECE_NUMBERS, end - at), np.float32)
-                async with asyncio.timeout(STALLS * self._place.silence_s):
+                async with asyncio.timeout(STALLS * self._position.silence_s):
                     await reader.read_into(piece.data.cast("B"))
                 await self._take(at, piece, turn - (count - 2))
-        async with asyncio.timeout(STALLS * self._place.silence_s):
+        async with asyncio.timeout(STALLS * self._position.silence_s):
             await reader.expect_end()
 
-    async def _keep_head(self, head: bytes) -> None:
-        async with self._more:
-            self._heads.append(head)
-            self._more.notify_all()
+    async def _store_header(self, header: bytes) -> None:
+        async with self._progress:
+            self._headers.append(header)
+            self._progress.notify_all()
 
     async def _scale(self) -> None:
-        """Everyone is known: give the own numbers their share."""
-        weights = [0.0] * len(self._place.group)
-        weights[self._place.rank] = self._weight
-        for turn, head in enumerate(self._heads):
-            size, weight, digest = HEAD.unpack(head)
-            at = (self._place.rank - 1 - turn) % len(weights)
-            if size != len(self._numbers) or digest != self._place.digest:
-                raise RingError(f"{short(self._place.group[at])} has other numbers, or another ring")
+        """Validate all headers, and scale the local values by this node's share of the weight."""
+        weights = [0.0] * len(self._position.group)
+        weights[self._position.rank] = self._weight
+        for turn, header in enumerate(self._headers):
+            size, weight, digest = HEAD.unpack(header)
+            at = (self._position.rank - 1 - turn) % len(weights)
+            if size != len(self._values) or digest != self._position.digest:
+                raise RingError(f"{short(self._position.group[at])} has a different size or ring")
             if not 0 <= weight < math.inf:
-                raise RingError(f"{short(self._place.group[at])} says that it weighs {weight}")
+                raise RingError(f"{short(self._position.group[at])} has the invalid weight {weight}")
             weights[at] = weight
         weights = bounded(weights)
-        mine, total = weights[self._place.rank], math.fsum(weights)
+        mine, total = weights[self._position.rank], math.fsum(weights)
         if not 0 < total < math.inf:
-            raise RingError("all weigh nothing")
+            raise RingError("the total weight is zero or not finite")
         if mine == 0:
-            self._numbers[:] = 0
+            self._values[:] = 0
         else:
-            self._numbers *= np.float32(mine / total)
-        async with self._more:
+            self._values *= np.float32(mine / total)
+        async with self._progress:
             self._received = 1
-            self._more.notify_all()
+            self._progress.notify_all()
 
     async def _take(self, at: int, piece: Numbers, left: int) -> None:
-        """Add a piece to the own numbers, or from the last turn of the sums on (`left` >= 0) keep it."""
-        place = self._numbers[at : at + len(piece)]
+        """Add a piece (`left` <= 0) or store a finished one. `left` is 0 in the last summing step."""
+        target = self._values[at : at + len(piece)]
         if left <= 0:
-            place += piece
+            target += piece
         else:
-            place[:] = piece
-        if left >= 0 and not np.isfinite(place).all():
+            target[:] = piece
+        if left >= 0 and not np.isfinite(target).all():
             raise RingError("the mean is not finite")
-        async with self._more:
+        async with self._progress:
             self._received += len(piece)
-            self._more.notify_all()
+            self._progress.notify_all()
 
-    # -- what goes ---------------------------------------------------------------------------------
+    # -- sending -------------------------------------------------------------------------------------
 
     async def _send(self) -> None:
-        count, rank, writer = len(self._place.group), self._place.rank, self._writer
-        await writer.write(HEAD.pack(len(self._numbers), self._weight, self._place.digest))
+        count, rank, writer = len(self._position.group), self._position.rank, self._writer
+        await writer.write(HEAD.pack(len(self._values), self._weight, self._position.digest))
         for turn in range(count - 2):
-            await self._until(lambda turn=turn: len(self._heads) > turn)  # type: ignore[misc]
-            await writer.write(self._heads[turn])
-        begin, end = self._chunks[rank]
-        sent = begin - end + 1  # the own chunk waits for the share only
+            await self._until(lambda turn=turn: len(self._headers) > turn)  # type: ignore[misc]
+            await writer.write(self._headers[turn])
+        start, end = self._chunks[rank]
+        sent = start - end + 1  # the local chunk only waits for scaling
         for turn in range(2 * (count - 1)):
-            begin, end = self._chunks[(rank - turn) % count]
-            for at in range(begin, end, PIECE_NUMBERS):
+            start, end = self._chunks[(rank - turn) % count]
+            for at in range(start, end, PIECE_NUMBERS):
                 to = min(at + PIECE_NUMBERS, end)
                 sent += to - at
                 await self._until(lambda sent=sent: self._received >= max(1, sent))  # type: ignore[misc]
-                await writer.write(self._numbers[at:to].data)
+                await writer.write(self._values[at:to].data)
         await writer.end()
 
     async def _until(self, condition: Callable[[], bool]) -> None:
-        async with self._more:
-            await self._more.wait_for(condition)
+        async with self._progress:
+            await self._progress.wait_for(condition)

@@ -1,9 +1,4 @@
-"""Threads for what may hang: a driver, a frozen screen, a disk that is gone.
-
-A process that works for the daemon: it yields to the owner's programs, and its pipes end with it.
-
-The only place of the daemon that reads the monotonic clock.
-"""
+"""The daemon's monotonic clock, low-priority child processes, and threads for calls that may hang."""
 
 import asyncio
 import contextlib
@@ -21,64 +16,58 @@ import psutil
 from p2ptrain.protocol.limits import KIB
 from p2ptrain.protocol.types import Seconds
 
+DRAIN_S: Seconds = 1.0
+"""How long a process's pipes are still read after it exits."""
+
+NICENESS = 5
+"""Training yields to the user's programs and to the daemon, which must answer peers in time."""
+
+OOM_SCORE = 500
+"""Makes Linux kill the trainer first when memory runs out. In thousandths of total memory."""
+
 
 def now() -> Seconds:
-    """Return monotonic seconds, the ones that the event loop's timers count in."""
+    """Return the event loop's time. Nothing else in the daemon reads the monotonic clock for the node."""
     return asyncio.get_running_loop().time()
 
 
-LAST_WORDS_S: Seconds = 1.0
-"""So long after its end its pipes are read."""
-
-NICENESS = 5
-"""Training yields to the owner's programs and to the daemon, which must answer peers in time."""
-
-OOM_SCORE = 500
-"""When memory runs out, Linux ends whoever has most of it, in thousandths; a trainer counts for more."""
-
-
 async def start(*command: str, environment: Mapping[str, str]) -> asyncio.subprocess.Process:
-    """Start a command with three pipes.
-
-    Raises:
-        OSError: the system refuses.
-    """
+    """Start a low-priority process with three pipes, or raise OSError."""
     loop = asyncio.get_running_loop()
-    ends = await loop.subprocess_exec(
-        lambda: _Ends(64 * KIB, loop),  # as asyncio has it
+    pair = await loop.subprocess_exec(
+        lambda: _PipeProtocol(64 * KIB, loop),  # asyncio's default limit
         *command,
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
         env=environment,
     )
-    process = asyncio.subprocess.Process(*ends, loop)
+    process = asyncio.subprocess.Process(*pair, loop)
     be_nice(process.pid)
     return process
 
 
 def kill(process: asyncio.subprocess.Process | None) -> None:
-    """End it at once, if it still runs."""
     if process is not None:
         with contextlib.suppress(ProcessLookupError):
             process.kill()
 
 
 def is_started_by(pid: int, started: int) -> bool:
-    """Say whether a process is the one that was started, or its child: Python in a venv on Windows is."""
+    """Return whether `pid` is `started` or a descendant, as Python in a Windows venv is."""
     try:
         return pid == started or any(parent.pid == started for parent in psutil.Process(pid).parents())
     except psutil.Error:
         return False
 
 
-def command_line(*words: str) -> str:
-    """Write a command for this system's shell."""
-    return subprocess.list2cmdline(words) if sys.platform == "win32" else shlex.join(words)
+def command_line(*args: str) -> str:
+    """Quote a command for this system's shell."""
+    return subprocess.list2cmdline(args) if sys.platform == "win32" else shlex.join(args)
 
 
-class _Ends(asyncio.subprocess.SubprocessStreamProtocol):
-    """The pipes of a process. They end with it, though what it started may live on and hold them."""
+class _PipeProtocol(asyncio.subprocess.SubprocessStreamProtocol):
+    """Closes a process's pipes after it exits, even if its children still hold them open."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -86,11 +75,11 @@ class _Ends(asyncio.subprocess.SubprocessStreamProtocol):
 
     def process_exited(self) -> None:
         super().process_exited()
-        asyncio.get_running_loop().call_later(LAST_WORDS_S, self._close)
+        asyncio.get_running_loop().call_later(DRAIN_S, self._close)
 
 
 def be_nice(pid: int) -> None:
-    """Let a process yield processor and memory."""
+    """Lower a process's CPU priority, and make it the first to be killed for memory."""
     with contextlib.suppress(OSError):  # this is not Linux
         Path(f"/proc/{pid}/oom_score_adj").write_text(f"{OOM_SCORE}")
     with contextlib.suppress(psutil.Error, OSError):
@@ -101,17 +90,16 @@ def be_nice(pid: int) -> None:
 
 
 class Loose(Executor):
-    """Does each thing in a thread of its own, for which nobody waits at the end of the program."""
+    """Runs each call in its own daemon thread, so that a hung driver or disk cannot block exit."""
 
-    def submit(self, work: Callable[..., Any], /, *args: Any, **named: Any) -> Future[Any]:
-        """Begin something."""
-        answer: Future[Any] = Future()
+    def submit(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        future: Future[Any] = Future()
 
         def run() -> None:
             try:
-                answer.set_result(work(*args, **named))
-            except Exception as error:  # noqa: BLE001 - whoever asked gets it
-                answer.set_exception(error)
+                future.set_result(work(*args, **kwargs))
+            except Exception as error:  # noqa: BLE001 - passed on to the caller
+                future.set_exception(error)
 
         Thread(target=run, daemon=True).start()
-        return answer
+        return future

@@ -1,13 +1,4 @@
-"""Lets the operating system start the daemon with the computer: one file a system, one interface.
-
-Windows: a task that starts when its user logs in. A service would not see whether anybody is there.
-
-Linux: a unit of the user's own systemd.
-
-macOS: an agent of launchd. It runs while its user is logged in.
-
-What a service runs, and what every system can do with one.
-"""
+"""Installs the daemon as a user service with systemd, launchd or the Windows Task Scheduler."""
 
 import getpass
 import os
@@ -33,22 +24,29 @@ from p2ptrain.trainer.data import folders
 COMMAND_S = 200.0
 """Stopping waits for a last checkpoint."""
 
+EXIT_S = 180
+SETTLE_S = 10
+"""`bootout` returns before the job is gone, and `bootstrap` fails for some seconds more."""
+
+LINGER_MARKER = "p2ptrain.lingers"
+"""Created next to the units if `install` enabled lingering. systemd ignores it."""
+
+LINGERING = Path("/var/lib/systemd/linger")
+"""Holds a file for each lingering user, whose units systemd starts at boot."""
+
 
 class Program(Struct, frozen=True):
-    """What is to be started.
-
-    name: of the service; each home has its own. environment: settings that the owner's shell has now.
-    """
+    """What a service runs. Each home has its own `name`; `environment` comes from the user's shell."""
 
     name: str
     python: str
-    words: tuple[str, ...]
+    args: tuple[str, ...]
     home: Path
     environment: dict[str, str] = {}
 
 
 class Installed(Struct, frozen=True):
-    """How a service stands. at_boot: before anybody has logged in. file: where it is written down."""
+    """A service's state. `at_boot` means that it starts before login, and `file` is its definition."""
 
     system: str
     name: str
@@ -59,10 +57,7 @@ class Installed(Struct, frozen=True):
 
 
 class System(Protocol):
-    """One operating system's way to start programs for one user, without an administrator.
-
-    All methods raise P2PTrainError when the system refuses.
-    """
+    """Starts a program for one user, without administrator rights. Methods raise P2PTrainError."""
 
     name: str
 
@@ -71,33 +66,27 @@ class System(Protocol):
         ...
 
     def install(self, *, linger: bool, start: bool) -> str:
-        """Have it started from now on; return what the owner should know.
+        """Install the service, optionally start it, and return a message for the user.
 
-        Args:
-            linger: also while nobody is logged in, where the system can do that.
-            start: at once too.
+        With `linger`, it also runs while the user is logged out, if the system supports that.
         """
         ...
 
     def uninstall(self) -> str:
-        """Undo all of that; return what the owner should know."""
+        """Undo `install` and return a message for the user."""
         ...
 
-    def start(self) -> None:
-        """Start it now."""
-        ...
+    def start(self) -> None: ...
 
     def stop(self) -> None:
-        """End it until the next login."""
+        """Stop the service until the next login."""
         ...
 
-    def state(self) -> Installed:
-        """Look how it stands."""
-        ...
+    def state(self) -> Installed: ...
 
 
 def settings_of_environment() -> dict[str, str]:
-    """Return our own variables: the system starts programs without the owner's shell."""
+    """Return the P2PTRAIN_ variables, which a service would not inherit from the user's shell."""
     return {
         name: folders.absolute(value) if name.endswith("_DATA") else value
         for name, value in sorted(os.environ.items())
@@ -105,44 +94,34 @@ def settings_of_environment() -> dict[str, str]:
     }
 
 
-def command(*words: str) -> str:
-    """Have the system do something; return what it printed.
-
-    Raises:
-        P2PTrainError: it refused, or has no such program.
-    """
+def command(*args: str) -> str:
+    """Run a system command and return its output. Raise P2PTrainError if it is missing or fails."""
     try:
         done = subprocess.run(
-            words, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=COMMAND_S, check=False
+            args, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=COMMAND_S, check=False
         )
     except FileNotFoundError:
         raise P2PTrainError(
-            f"this system has no `{words[0]}`", "start it by hand: `p2ptrain start -d`"
+            f"this system has no `{args[0]}`", "start it by hand: `p2ptrain start -d`"
         ) from None
     except subprocess.TimeoutExpired:
-        raise P2PTrainError(f"`{' '.join(words)}` does not end", "look at `p2ptrain logs`") from None
+        raise P2PTrainError(f"`{' '.join(args)}` timed out", "see `p2ptrain logs`") from None
     if done.returncode:
-        said = (done.stderr or done.stdout).strip() or f"exit code {done.returncode}"
-        raise P2PTrainError(f"`{' '.join(words)}` failed: {said}")
+        output = (done.stderr or done.stdout).strip() or f"exit code {done.returncode}"
+        raise P2PTrainError(f"`{' '.join(args)}` failed: {output}")
     return done.stdout
 
 
-def succeeds(*words: str) -> bool:
-    """Ask the system a question whose answer is an exit code."""
+def succeeds(*args: str) -> bool:
     try:
-        command(*words)
+        command(*args)
     except P2PTrainError:
         return False
     return True
 
 
-EXIT_S = 180
-SETTLE_S = 10
-"""`bootout` returns before the job is gone, and `bootstrap` fails for some seconds more."""
-
-
 class Launchd:
-    """See `System`."""
+    """A launchd agent on macOS, which runs while its user is logged in."""
 
     name = "launchd"
 
@@ -161,7 +140,7 @@ class Launchd:
         return plistlib.dumps(
             {
                 "Label": program.name,
-                "ProgramArguments": [program.python, *program.words],
+                "ProgramArguments": [program.python, *program.args],
                 "EnvironmentVariables": program.environment,
                 "RunAtLoad": True,
                 "KeepAlive": {"SuccessfulExit": False},
@@ -177,40 +156,38 @@ class Launchd:
         ).decode()
 
     def install(self, *, linger: bool, start: bool) -> str:
-        """Write the list; launchd reads it at login, or now."""
+        """Write the property list, which launchd loads at login or when started."""
         self._file.parent.mkdir(parents=True, exist_ok=True)
         self._file.write_text(self.text(), encoding="utf-8")
         if start:
-            self.stop()  # what is loaded may be an older list
+            self.stop()  # an older definition may be loaded
             self.start()
         return f"it runs while you are logged in; {LOCAL_NETWORK_HINT}"
 
     def uninstall(self) -> str:
-        """Remove the list."""
         self.stop()
         self._file.unlink(missing_ok=True)
         return ""
 
     def start(self) -> None:
-        """Load it, which starts it; a loaded one that ended is started again."""
+        """Load the agent, which starts it, or restart it if it is already loaded."""
         if self._is_loaded():
             command("launchctl", "kickstart", self._target)
         elif self._file.exists():
-            words = "launchctl", "bootstrap", self._domain, str(self._file)
-            if not _within(SETTLE_S, lambda: succeeds(*words)):
-                command(*words)  # says why
+            args = "launchctl", "bootstrap", self._domain, str(self._file)
+            if not _within(SETTLE_S, lambda: succeeds(*args)):
+                command(*args)  # raises with the reason
         else:
             raise P2PTrainError("the service is not installed", "`p2ptrain service install`")
 
     def stop(self) -> None:
-        """Unload it: the next login loads it again."""
+        """Unload the agent until the next login."""
         if self._is_loaded():
             succeeds("launchctl", "bootout", self._target)  # it fails with "in progress" while the job saves
             if not _within(EXIT_S + SETTLE_S, lambda: not self._is_loaded()):
                 command("launchctl", "bootout", self._target)
 
     def state(self) -> Installed:
-        """Ask launchd."""
         running = self._is_loaded() and "state = running" in command("launchctl", "print", self._target)
         return Installed(self.name, self._program.name, self._file.exists(), running, False, str(self._file))
 
@@ -229,7 +206,7 @@ def _within(seconds: int, holds: Callable[[], bool]) -> bool:
 UNIT = """\
 # Written by `p2ptrain service install`; `p2ptrain service uninstall` removes it.
 [Unit]
-Description=p2ptrain trains a network together with others
+Description=p2ptrain trains a model together with others
 StartLimitIntervalSec=600
 StartLimitBurst=4
 
@@ -237,34 +214,28 @@ StartLimitBurst=4
 ExecStart={command}
 {environment}Restart=on-failure
 RestartSec=10
-# 75: please start me again. 2 and 4: a wrong setting or a refusal, which another start does not cure.
+# 75 requests a restart. 2 and 4 mean a bad setting or a refusal, which a restart cannot fix.
 SuccessExitStatus=75
 RestartForceExitStatus=75
 RestartPreventExitStatus=2 4
-# The daemon ends its trainer itself, after the last checkpoint.
+# The daemon stops its trainer itself, after the last checkpoint.
 KillMode=mixed
 TimeoutStopSec=180
-# Nor does a trainer that the system killed for its memory end the daemon, which starts another one.
+# If the trainer is killed for lack of memory, the daemon survives and starts another.
 OOMPolicy=continue
-# No CPUSchedulingPolicy=idle: on a busy computer the daemon would not even answer (measured, 2026-12-18).
+# No CPUSchedulingPolicy=idle: on a busy computer the daemon would not even answer (measured).
 Nice=10
 IOSchedulingClass=idle
-# No PrivateTmp: it hides whether somebody uses the computer. No MemoryDenyWriteExecute: torch compiles.
+# No PrivateTmp: it hides user activity. No MemoryDenyWriteExecute: torch compiles.
 NoNewPrivileges=true
 
 [Install]
 WantedBy=default.target
 """
 
-LINGERS = "p2ptrain.lingers"
-"""Lies beside the units if `install` switched lingering on; systemd does not look at it."""
-
-LINGERING = Path("/var/lib/systemd/linger")
-"""Has a file for each user who lingers: systemd runs their units from boot on."""
-
 
 class Systemd:
-    """See `System`."""
+    """A systemd user unit on Linux."""
 
     name = "systemd"
 
@@ -276,38 +247,37 @@ class Systemd:
         self._file = self._folder / self._unit
 
     def text(self) -> str:
-        """Return the unit."""
         program = self._program
-        words = [_quote(program.python), *(_quote(word).replace("$", "$$") for word in program.words)]
+        args = [_quote(program.python), *(_quote(word).replace("$", "$$") for word in program.args)]
         lines = [f"Environment={_quote(f'{name}={value}')}\n" for name, value in program.environment.items()]
-        return UNIT.format(command=" ".join(words), environment="".join(lines))
+        return UNIT.format(command=" ".join(args), environment="".join(lines))
 
     def install(self, *, linger: bool, start: bool) -> str:
-        """Write the unit; without lingering it ends when its user logs out."""
-        self._reach()
+        """Write the unit. Without lingering, it stops when the user logs out."""
+        self._require_systemd()
         self._folder.mkdir(parents=True, exist_ok=True)
         self._file.write_text(self.text(), encoding="utf-8")
         command("systemctl", "--user", "daemon-reload")
         command("systemctl", "--user", "enable", *(["--now"] if start else []), self._unit)
         if self._lingers():
-            return "it runs from boot on, also while you are logged out"
+            return "it starts at boot and keeps running while you are logged out"
         if not linger:
             return "it runs while you are logged in"
         try:
             command("loginctl", "--no-ask-password", "enable-linger")
         except P2PTrainError:
-            return "it runs while you are logged in; for longer: `sudo loginctl enable-linger $USER`"
-        (self._folder / LINGERS).touch()
-        return "it runs from boot on, also while you are logged out (lingering is on)"
+            return "it runs while you are logged in; to keep it running: `sudo loginctl enable-linger $USER`"
+        (self._folder / LINGER_MARKER).touch()
+        return "it starts at boot and keeps running while you are logged out (lingering is on)"
 
     def uninstall(self) -> str:
-        """Remove the unit, and lingering if it was off before the first one."""
+        """Remove the unit. After the last one, disable lingering if `install` enabled it."""
         if self._file.exists():
-            self._reach()
+            self._require_systemd()
             command("systemctl", "--user", "disable", "--now", self._unit)
             self._file.unlink()
             command("systemctl", "--user", "daemon-reload")
-        marker = self._folder / LINGERS
+        marker = self._folder / LINGER_MARKER
         if not marker.exists() or any(self._folder.glob("p2ptrain*.service")):
             return ""
         command("loginctl", "--no-ask-password", "disable-linger")
@@ -315,16 +285,14 @@ class Systemd:
         return "lingering is off again"
 
     def start(self) -> None:
-        """Start it now, also after it failed so often that systemd gave it up."""
-        succeeds("systemctl", "--user", "reset-failed", self._unit)  # one that is not loaded cannot be
+        """Start the unit, even if it has hit systemd's restart limit."""
+        succeeds("systemctl", "--user", "reset-failed", self._unit)  # fails if the unit is not loaded
         command("systemctl", "--user", "start", self._unit)
 
     def stop(self) -> None:
-        """End it."""
         command("systemctl", "--user", "stop", self._unit)
 
     def state(self) -> Installed:
-        """Ask systemd."""
         return Installed(
             system=self.name,
             name=self._unit,
@@ -337,19 +305,18 @@ class Systemd:
     def _lingers(self) -> bool:
         return (LINGERING / getpass.getuser()).exists()
 
-    def _reach(self) -> None:
-        """Demand that the user's systemd answers, before anything is written."""
+    def _require_systemd(self) -> None:
         try:
             command("systemctl", "--user", "show", "--property=Version")
         except P2PTrainError as error:
             raise P2PTrainError(
                 f"your systemd does not answer: {error.message}",
-                "log in directly, not by `su`; without systemd, `p2ptrain start -d` runs in the background",
+                "log in directly, not with `su`; without systemd, `p2ptrain start -d` runs in the background",
             ) from None
 
 
 def _quote(word: str) -> str:
-    """Write a word for a unit: quotes, backslashes and percent signs mean something there."""
+    """Escape an argument for a unit file, where quotes, backslashes and percent signs are special."""
     escaped = word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%").replace("\n", "\\n")
     return f'"{escaped}"' if set(escaped) & set(" '\"\\;\t") or not escaped else escaped
 
@@ -358,7 +325,7 @@ TASK = """\
 <?xml version="1.0" encoding="UTF-16"?>
 <Task version="1.2" xmlns="http://schemas.microsoft.com/windows/2004/02/mit/task">
   <RegistrationInfo>
-    <Description>p2ptrain trains a network together with others</Description>
+    <Description>p2ptrain trains a model together with others</Description>
   </RegistrationInfo>
   <Triggers>
     <LogonTrigger><UserId>{user}</UserId></LogonTrigger>
@@ -398,7 +365,10 @@ TASK = """\
 
 
 class TaskScheduler:
-    """See `System`. The owner's variables come from the system's settings, not from a shell."""
+    """A Windows logon task, because a Windows service could not detect user activity.
+
+    Environment variables come from the system settings rather than from a shell.
+    """
 
     name = "task-scheduler"
 
@@ -406,19 +376,18 @@ class TaskScheduler:
         self._program = program
 
     def text(self) -> str:
-        """Return the task, run by the Python that opens no window."""
+        """Return the task's XML. It uses pythonw.exe, which opens no window."""
         python = Path(self._program.python)
-        silent = python.with_name("pythonw.exe")
+        windowless = python.with_name("pythonw.exe")
         domain = os.environ.get("USERDOMAIN")
         user = f"{domain}\\{getpass.getuser()}" if domain else getpass.getuser()
         return TASK.format(
             user=escape(user),
-            python=escape(str(silent if silent.exists() else python)),
-            words=escape(subprocess.list2cmdline(self._program.words)),
+            python=escape(str(windowless if windowless.exists() else python)),
+            words=escape(subprocess.list2cmdline(self._program.args)),
         )
 
     def install(self, *, linger: bool, start: bool) -> str:
-        """Hand the task over."""
         with tempfile.TemporaryDirectory() as folder:
             file = Path(folder) / "task.xml"
             file.write_text(self.text(), encoding="utf-16")
@@ -428,23 +397,21 @@ class TaskScheduler:
         return "it runs while you are logged in"
 
     def uninstall(self) -> str:
-        """Delete the task."""
         if self._exists():
             command("schtasks", "/delete", "/f", "/tn", self._program.name)
         return ""
 
     def start(self) -> None:
-        """Run it now."""
         command("schtasks", "/run", "/tn", self._program.name)
 
     def stop(self) -> None:
-        """End it, without a checkpoint if the daemon has not ended yet."""
+        """Terminate the task. A daemon that is still running saves no checkpoint."""
         command("schtasks", "/end", "/tn", self._program.name)
 
     def state(self) -> Installed:
-        """Ask the scheduler; the words for its states depend on the language, the numbers do not."""
-        ask = f"(Get-ScheduledTask -TaskName '{self._program.name}').State -eq 4"
-        running = self._exists() and "True" in command("powershell", "-NoProfile", "-Command", ask)
+        """Query the state by number, because state names are localised."""
+        query = f"(Get-ScheduledTask -TaskName '{self._program.name}').State -eq 4"
+        running = self._exists() and "True" in command("powershell", "-NoProfile", "-Command", query)
         name = self._program.name
         return Installed(self.name, name, self._exists(), running, False, f"Task Scheduler: {name}")
 
@@ -460,23 +427,19 @@ SYSTEMS: dict[str, type[Systemd] | type[Launchd] | type[TaskScheduler]] = {
 
 
 def service_of(home: Home, platform: str = sys.platform) -> System:
-    """Return the service that starts the daemon of a home.
-
-    Raises:
-        P2PTrainError: no way is known on this system.
-    """
+    """Return the service for a home. Raise P2PTrainError on an unsupported system."""
     if platform not in SYSTEMS:
         raise P2PTrainError(
-            f"p2ptrain knows no services on {platform}", "let your system run `p2ptrain start` at its start"
+            f"services are not supported on {platform}", "have your system run `p2ptrain start` at boot"
         )
     system = SYSTEMS[platform]
     return system(program_of(home, system.name))
 
 
 def program_of(home: Home, started_by: str) -> Program:
-    """Say what a service is to run: the Python that runs now, with the same home."""
-    words = ("-m", "p2ptrain", "--home", str(home.path), "start", "--started-by", started_by)
-    return Program(_name(home), sys.executable, words, home.path, settings_of_environment())
+    """Return the command for a service: the current Python with this home."""
+    args = ("-m", "p2ptrain", "--home", str(home.path), "start", "--started-by", started_by)
+    return Program(_name(home), sys.executable, args, home.path, settings_of_environment())
 
 
 def _name(home: Home) -> str:

@@ -1,6 +1,6 @@
-"""The owner's settings explained and changed, one by one: what front ends and `p2ptrain config` show.
+"""Shows and edits individual settings, for `p2ptrain config` and front ends.
 
-The file belongs to the owner: one value is changed where it stands, and all the rest, comments too, stays.
+Edits change one value in place and preserve the rest of the user's file, including comments.
 """
 
 import os
@@ -34,27 +34,25 @@ from p2ptrain.trainer.data import folders
 
 HEAD = "# Settings of p2ptrain. `p2ptrain config list` explains them.\n"
 
-LATER = ("network.", "training.", "limits.memory", "limits.relay")
-"""Settings that a running daemon does not take over: how their names begin."""
+NEED_RESTART = ("network.", "training.", "limits.memory", "limits.relay")
+"""Name prefixes of the settings that a running daemon cannot apply."""
 
-Given = Mapping[str, Any]
-"""What the command line put in the place of settings, by their names."""
-
-
-NOTHING: Given = {}
+Overrides = Mapping[str, Any]
+"""Command-line overrides by setting name."""
 
 
-def show(path: Path, given: Given = NOTHING, environment: Mapping[str, str] = os.environ) -> Settings:
-    """Explain all settings, and say what they are and why.
+NO_OVERRIDES: Overrides = {}
 
-    Raises:
-        ConfigError: see `load_config`.
-    """
+
+def show(
+    path: Path, overrides: Overrides = NO_OVERRIDES, environment: Mapping[str, str] = os.environ
+) -> Settings:
+    """Return each setting's value, origin and help. Raise ConfigError if any is invalid."""
     config, written = load_config(path, environment), tomlkit.parse(read_file(path)).unwrap()
 
     def explain(name: str) -> Setting:
         origin: Literal["default", "file", "environment", "flag"] = "default"
-        if name in given:
+        if name in overrides:
             origin = "flag"
         elif variable(name) in environment:
             origin = "environment"
@@ -62,16 +60,16 @@ def show(path: Path, given: Given = NOTHING, environment: Mapping[str, str] = os
             origin = "file"
         kind, *notes = get_args(settings()[name].type)
         help_ = " ".join(note.description or "" for note in notes if isinstance(note, Meta)).strip()
-        return Setting(name, in_toml(given.get(name, get(config, name))), origin, help_, _choices(kind))
+        return Setting(name, in_toml(overrides.get(name, get(config, name))), origin, help_, _choices(kind))
 
     return Settings(str(path), tuple(map(explain, settings())))
 
 
 def check(path: Path, name: str, text: str | None) -> Any:
-    """Return a value as it is to be written, from what people type; None: the default.
+    """Validate user input and return the value to write. None stands for the default.
 
     Raises:
-        ConfigError: there is no such setting, or it cannot have that value, or another one is wrong.
+        ConfigError: the setting is unknown, or its value or another setting is invalid.
     """
     find(name)
     try:
@@ -88,16 +86,12 @@ def check(path: Path, name: str, text: str | None) -> Any:
 
 
 def write(path: Path, name: str, text: str | None) -> None:
-    """Put one value into the owner's file; None: take it out, and the default holds.
-
-    Raises:
-        ConfigError: see `check`; the file stays as it is.
-    """
+    """Set a value in the file, or remove it if `text` is None. A ConfigError leaves the file unchanged."""
     replace_file(path, _edited(path, name, check(path, name, text)))
 
 
 def _edited(path: Path, name: str, value: Any) -> bytes:
-    """Return the file with another value; as it is, if it has no place for one."""
+    """Return the file's contents with one value changed, or unchanged if its structure is invalid."""
     data = read_file(path)
     try:
         document = tomlkit.parse(data.decode() or HEAD)
@@ -105,7 +99,7 @@ def _edited(path: Path, name: str, value: Any) -> bytes:
         return data
     *tables, last = name.split(".")
     table: Any = document
-    for one in tables:  # a heading would take what stands below `limits.upload = …` for its own
+    for one in tables:  # a nested table header would capture the lines below `limits.upload = …`
         table = table.setdefault(one, tomlkit.table() if table is document else tomlkit.inline_table())
         if not isinstance(table, dict):
             return data
@@ -117,11 +111,7 @@ def _edited(path: Path, name: str, value: Any) -> bytes:
 
 
 def replace_file(path: Path, data: bytes) -> None:
-    """Write the owner's file at once; where it is a link, what that leads to.
-
-    Raises:
-        ConfigError: it cannot be written.
-    """
+    """Replace the file atomically, following symlinks, or raise ConfigError."""
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_private(path.resolve(), data)
@@ -130,62 +120,51 @@ def replace_file(path: Path, data: bytes) -> None:
 
 
 def in_toml(value: Any) -> str:
-    """Write a value as it would stand in the file."""
     return str(tomlkit.item(plain(value)).as_string())
 
 
 class Obeyed:
-    """The settings that a daemon works by.
+    """The settings of a running daemon.
 
     Args:
-        path: the owner's file.
-        config: how it was started: the file, and in its place what the command line said.
-        obey: has everybody work by others from now on, but for those of `LATER`.
+        config: the settings at startup, including command-line overrides.
+        apply: called with changed settings. Those in NEED_RESTART have no effect yet.
     """
 
-    def __init__(self, path: Path, config: Config, obey: Callable[[Config], None]) -> None:
-        self._path, self._config, self._obey = path, config, obey
+    def __init__(self, path: Path, config: Config, apply: Callable[[Config], None]) -> None:
+        self._path, self._config, self._apply = path, config, apply
         read = load_config(path)
-        self._given = {name: get(config, name) for name in _changed(read, config)}
+        self._overrides = {name: get(config, name) for name in _changed(read, config)}
 
     def show(self) -> Settings:
-        """Explain all settings."""
-        return show(self._path, self._given)
+        return show(self._path, self._overrides)
 
     def set(self, command: SetCommand) -> Done:
-        """Change one in the owner's file, and obey it.
-
-        Raises:
-            ConfigError: see `write`.
-        """
+        """Write and apply one setting, or raise ConfigError."""
         name = command.name
         write(self._path, name, command.value)
         self.reload()
-        if name in self._given:
-            when = "once p2ptrain is started without saying otherwise on the command line"
+        if name in self._overrides:
+            when = "once p2ptrain is started without the command-line option that overrides it"
         elif variable(name) in os.environ:
-            when = f"once {variable(name)} is gone, which says otherwise"
+            when = f"once {variable(name)}, which overrides it, is unset"
         else:
-            when = "after a restart" if name.startswith(LATER) else "from now on"
+            when = "after a restart" if name.startswith(NEED_RESTART) else "from now on"
         written = in_toml(get(read_config(read_file(self._path), str(self._path)), name))
         return Done(f"{name} is {written} {when}")
 
     def reload(self) -> str:
-        """Read the file again, and obey it; return what changed, in words.
-
-        Raises:
-            ConfigError: something in it is wrong; what was obeyed stays.
-        """
+        """Apply the file again and describe any changes. A ConfigError leaves the settings unchanged."""
         config = load_config(self._path)
-        for name, value in self._given.items():
+        for name, value in self._overrides.items():
             config = put(config, name, plain(value), "the command line")
         changed = _changed(self._config, config)
         if not changed:
             return ""
         self._config = config
-        self._obey(config)
-        later = [name for name in changed if name.startswith(LATER)]
-        return f"{', '.join(later)} will count after a restart" if later else "they count from now on"
+        self._apply(config)
+        later = [name for name in changed if name.startswith(NEED_RESTART)]
+        return f"{', '.join(later)} will apply after a restart" if later else "they apply from now on"
 
 
 def _changed(old: Config, new: Config) -> list[str]:
@@ -199,7 +178,7 @@ def _find(tree: Any, name: str) -> Any:
 
 
 def _choices(kind: Any) -> tuple[str, ...]:
-    """Return all that a setting may be, where that is little."""
+    """Return the possible values of a boolean or literal setting."""
     if kind is bool:
         return "true", "false"
     return tuple(map(in_toml, get_args(kind))) if get_origin(kind) is Literal else ()

@@ -1,4 +1,4 @@
-"""Everything about a running daemon, as its owner sees it."""
+"""Builds the status of a running daemon."""
 
 import os
 from pathlib import Path
@@ -17,16 +17,15 @@ from p2ptrain.protocol.types import count, peer_text
 
 
 class Overview:
-    """Gathers a `Status` from the parts of a daemon that begins now."""
+    """Builds a `Status` from a daemon's components. Uptime counts from construction."""
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
-        self._began = now()
+        self._started = now()
         self._manifest = parts.folder.manifest()
-        self._before = _last(parts.folder.path)
+        self._last_point = _read_last_point(parts.folder.path)
 
     def status(self) -> Status:
-        """Show everything."""
         parts, network, total = self._parts, self._parts.network, self._parts.network.transport.traffic.total
         node = self.node()
         return Status(
@@ -38,7 +37,7 @@ class Overview:
             peer=peer_text(parts.here),
             name=network.name,
             started_at=parts.started_at,
-            uptime_s=now() - self._began,
+            uptime_s=now() - self._started,
             addresses=network.addresses,
             swarm=self._swarm(),
             node=node,
@@ -47,15 +46,15 @@ class Overview:
             traffic=self._traffic(),
             notes=dict(parts.notes.counts),
             log=str(parts.home.log),
-            lan=network.lan,
-            outside=network.outside,
-            router=network.router,
+            lan=network.discovery.state,
+            outside=network.nat.summary,
+            router=network.nat.router,
             started_by=parts.started_by,
-            manners=parts.governor.manners,
-            devices=parts.governor.devices,
-            line=parts.governor.line,
-            disk=parts.governor.disk,
-            asking=len(network.requests().requests),
+            manners=parts.enforcer.manners,
+            devices=parts.enforcer.devices,
+            line=parts.enforcer.line,
+            disk=parts.enforcer.disk,
+            asking=len(network.join_requests.requests().requests),
             listens=network.listens,
             warnings=tuple(filter(None, (parts.trainer.warning, self._other_data(node), self._refusals()))),
         )
@@ -66,7 +65,7 @@ class Overview:
             return ""
         return (
             f"{refused} of {refused + averaged} exchanges were refused: the data may differ too much; "
-            "a swarm made with `--set unlike=1` mixes anyway"
+            "a swarm created with `--set unlike=1` mixes anyway"
         )
 
     def _has_other_data(self, peer: PeerView) -> bool:
@@ -90,20 +89,25 @@ class Overview:
             slot=membership.member.slot,
             parts=manifest.parts,
             codec=manifest.codec,
-            issuer=self._parts.network.admits,
+            issuer=self._parts.network.manager.admission is not None,
             certificate_expires=membership.member.expires.isoformat(),
         )
 
     def node(self, *, with_peers: bool = True) -> NodeView:
-        """Show the node; its peers are called as the owner calls them."""
+        """Return the node's view, with the daemon's problems and the user's aliases filled in."""
         driver = self._parts.driver
         node = driver.node.view(now(), with_peers=with_peers)
-        trouble = driver.mistake or driver.silence or self._parts.network.trouble or driver.misheard
-        trouble = trouble or self._parts.sharing.waiting
-        if self._before is not None and not node.step:
-            node = _as_before(node, self._before)
-        if trouble and node.state in (State.STARTING, State.TRAINING, State.SERVING):
-            node = replace(node, reason=trouble)
+        problem = (
+            driver.error_warning
+            or driver.hang_warning
+            or self._parts.network.refusal_warning
+            or driver.version_warning
+        )
+        problem = problem or self._parts.shared_files.waiting
+        if self._last_point is not None and not node.step:
+            node = _with_saved_progress(node, self._last_point)
+        if problem and node.state in (State.STARTING, State.TRAINING, State.SERVING):
+            node = replace(node, reason=problem)
         if node.reason.startswith(("alone: no", "with ")) and self._parts.network.is_offline:
             node = replace(node, reason="alone: this computer has no network; check cable or Wi-Fi")
         elif (
@@ -111,7 +115,7 @@ class Overview:
             and node.peers
             and not any(one.connected for one in node.peers)
         ):
-            node = replace(node, reason="alone: no other member can be reached; `p2ptrain peers` says why")
+            node = replace(node, reason="alone: no other member can be reached; see `p2ptrain peers`")
         return replace(node, peers=tuple(map(self._peer, node.peers)))
 
     def _peer(self, peer: PeerView) -> PeerView:
@@ -131,15 +135,14 @@ class Overview:
         return tuple(shown)
 
 
-def _as_before(node: NodeView, last: Point) -> NodeView:
-    """Show a node as it ended, until its trainer says where it goes on: if it is paused, much later."""
+def _with_saved_progress(node: NodeView, last: Point) -> NodeView:
+    """Show the previous run's progress until the trainer reports, which a pause can delay for long."""
     known = {"step": last.step, "saved_step": last.step, "samples": last.samples}
     measured = {"loss": last.loss, "accuracy": last.accuracy, "measured_step": last.measured_step}
     return replace(node, **known, **measured)
 
 
-def _last(folder: Path) -> Point | None:
-    """Return how far training was when the daemon ended; None: nobody knows."""
+def _read_last_point(folder: Path) -> Point | None:
     try:
         points = read(folder)
     except ConfigError:

@@ -1,21 +1,22 @@
-"""The swarms that this node belongs to, as files.
+"""The files of the swarms that this node belongs to.
 
-swarms/<first 16 digits of the id>/
-swarm.msgpack     manifest, its signature, port, counts of starts
+Each swarm has a folder, swarms/<first 16 digits of its id>/:
+
+swarm.msgpack     the signed manifest, port and boot number
 membership        this node's certificates
-contacts.msgpack  other members as they introduced themselves
-root, issuer      keys, on the computer that made the swarm
-invites           what was invited by, on the same computer
-state             what the root decided since, see `net/members/state.py`
-admissions        whom this node admitted
-claim             the invite that lets this node issue, until the founder has seen it
-visible           there if strangers on the local network may ask to join
+contacts.msgpack  the other members' signed contacts
+root, issuer      keys, on the founder's computer
+invites           issued invites, on the founder's computer
+state             the state signed by the root key, see `net/members/state.py`
+admissions        the members that this node admitted
+claim             this node's issuer invite, until the founder confirms it
+visible           exists if non-members on the local network may ask to join
 blobs/            weights that peers may fetch
-files/            what all members need alike, see `trainer/swarm_files.py`
-data              where the owner's data for this swarm are
-checkpoint/       where training goes on
-journal           inputs of the last run, for `p2ptrain replay`
-history.sqlite    what was measured since the swarm was joined, see `history.py`
+files/            files shared by all members, see `trainer/swarm_files.py`
+data              the location of the user's data
+checkpoint/       where training resumes from
+journal           the last run's inputs, for `p2ptrain replay`
+history.sqlite    the training history, see `history.py`
 """
 
 import contextlib
@@ -48,11 +49,11 @@ from p2ptrain.protocol.types import PeerId, SwarmId, clean
 T = TypeVar("T")
 
 PORT_FIRST = 10_000
-"""Of 16384. From 32768 on systems give them to outgoing connections: some day a browser has the swarm's."""
+"""The first of 16384 ports. Systems use ports from 32768 for outgoing connections, which could collide."""
 
 
 def own_identity(home: Home) -> Identity:
-    """Read who this node is, or decide it now."""
+    """Load this node's identity, creating it if necessary."""
     home.prepare()
     if not home.identity.exists():
         Identity.create().save(home.identity)
@@ -60,15 +61,15 @@ def own_identity(home: Home) -> Identity:
 
 
 def new_seed() -> int:
-    """Draw a seed for randomness that is this node's own."""
     return secrets.randbits(48)
 
 
 class Record(Struct, frozen=True, forbid_unknown_fields=True):
-    """What is kept of a swarm besides keys.
+    """The contents of `swarm.msgpack`.
 
-    boots: number of the last start. It only grows, also after joining again: peers believe what is newer.
-    seed: of this node's randomness that lasts, as its first weights.
+    Attributes:
+        boots: the last boot number. It always grows, even after rejoining, because peers trust the newest.
+        seed: the seed for this node's persistent randomness, such as its initial weights.
     """
 
     manifest: bytes
@@ -80,7 +81,7 @@ class Record(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class OwnData(Struct, frozen=True):
-    """path: what the owner named by `--data`. typed: the `--set` that the swarm was made with, if here."""
+    """The user's `--data` path, and the `--set` options if this computer created the swarm. Never shared."""
 
     path: str = ""
     typed: tuple[str, ...] = ()
@@ -96,14 +97,13 @@ class SwarmFolder:
         self.files = path / "files"
         self.journal = path / "journal"
 
-    # -- reading -----------------------------------------------------------------------------------
+    # -- reading -------------------------------------------------------------------------------------
 
     def record(self) -> Record:
-        """Read what is kept of the swarm."""
         return _decode(self.path / "swarm.msgpack", Record)
 
     def manifest(self) -> Manifest:
-        """Read the swarm's manifest, with its newest aim; its name is somebody's words, made harmless."""
+        """Read the manifest, with the latest training goal and a sanitised name."""
         manifest = decode_manifest(self.record().manifest)
         steps, target = self.aim() or (manifest.steps, manifest.target_loss)
         return msgspec.structs.replace(manifest, name=clean(manifest.name), steps=steps, target_loss=target)
@@ -112,25 +112,23 @@ class SwarmFolder:
         """Read the steps and the target loss that the founder set later; None if there are none."""
         try:
             return read_state(self.membership().root_key, self.state()).aim
-        except ConfigError:  # whoever needs these files says what is wrong with them
+        except ConfigError:  # reported by the callers that need these files
             return None
 
     def own_data(self) -> OwnData:
-        """Read where the owner's data are."""
         return _decode(self.path / "data", OwnData) if (self.path / "data").exists() else OwnData()
 
     def has_others(self) -> bool:
-        """Say whether anybody else is known to be a member."""
+        """Return whether any other member is known."""
         admission = self.admission()
         return bool(self.contacts()) or (admission is not None and len(admission.book.members) > 1)
 
     def membership(self) -> Membership:
-        """Read this node's certificates."""
         return _load(self.path / "membership", decode_membership)
 
     @property
     def title(self) -> str:
-        """Its name and the beginning of its id, for people; a damaged one has no name."""
+        """The name and id prefix, for display."""
         try:
             name = self.manifest().name
         except P2PTrainError:
@@ -138,13 +136,12 @@ class SwarmFolder:
         return f"{name} ({self.path.name[:8]})"
 
     def is_called(self, name: str) -> bool:
-        """Say whether that is its name, its id, or the beginning of its id."""
+        """Return whether `name` is the swarm's name, id or id prefix."""
         id_ = self.path.name
         return bool(name) and (self.title == f"{name} ({id_[:8]})" or id_.startswith(name[: len(id_)]))
 
     @property
     def swarm(self) -> SwarmId:
-        """The swarm's id."""
         return self.membership().swarm
 
     def contacts(self) -> list[bytes]:
@@ -153,19 +150,15 @@ class SwarmFolder:
         return list(_decode(path, dict[bytes, bytes]).values()) if path.exists() else []
 
     def root(self) -> Root | None:
-        """Read the root key, if this computer made the swarm."""
+        """Read the root key, if this computer created the swarm."""
         path = self.path / "root"
         return _load(path, decode_root) if path.exists() else None
 
     def need_root(self, hint: str) -> Root:
-        """Read the root key.
-
-        Raises:
-            ConfigError: another computer made the swarm; `hint` is what to do then.
-        """
+        """Read the root key, or raise ConfigError with `hint` if another computer created the swarm."""
         root = self.root()
         if root is None:
-            raise ConfigError(f"this computer did not make `{self.manifest().name}`", hint)
+            raise ConfigError(f"this computer did not create `{self.manifest().name}`", hint)
         return root
 
     def issuer(self) -> Issuer | None:
@@ -181,9 +174,9 @@ class SwarmFolder:
         issuer: Issuer | None = None,
         saved: Callable[[AdmissionBook], None] = lambda _: None,
     ) -> Admission | None:
-        """Build the admission of new members, see there; None: no issuer is given, nor in a file here.
+        """Build an `Admission`, or return None if no issuer is given or stored.
 
-        `saved` is told of every change of the book, after it is on disk.
+        `saved` is called after each change to the admission book has been written.
         """
         issuer = issuer or self.issuer()
         if issuer is None:
@@ -198,79 +191,74 @@ class SwarmFolder:
         return Admission(issuer, book, save, refused, withdrawn=withdrawn, taken=taken)
 
     def state(self) -> bytes:
-        """Read the swarm's signed state; empty: its root has said nothing yet."""
+        """Read the swarm's signed state, which is empty until the root key signs one."""
         path = self.path / "state"
         raw = _read(path) if path.exists() else b""
         try:
             read_state(self.membership().root_key, raw)
         except RemoteProtocolError as error:
             raise ConfigError(
-                f"{path} is damaged: {error.detail}", "delete it: the other members send it again"
+                f"{path} is damaged: {error.detail}", "delete it: the other members will send it again"
             ) from None
         return raw
 
     def claim(self) -> Invite | None:
-        """Read the invite by which this node may issue, until the founder has seen it."""
+        """Read this node's issuer invite, if the founder has not confirmed it yet."""
         path = self.path / "claim"
         try:
             return decode_invite(_read(path).decode()) if path.exists() else None
         except (InviteError, UnicodeDecodeError):
             return None
 
-    # -- writing -----------------------------------------------------------------------------------
+    # -- writing -------------------------------------------------------------------------------------
 
     def prepare(self) -> None:
-        """Make the folders that are not there."""
         for path in (self.path, self.blobs, self.checkpoint):
             path.mkdir(mode=0o700, parents=True, exist_ok=True)
 
     @property
     def visible(self) -> bool:
-        """Whether strangers on the local network are shown the swarm."""
+        """Whether non-members on the local network can see the swarm."""
         return (self.path / "visible").exists()
 
     def show(self, on: bool) -> None:
-        """Decide that; the daemon looks every few seconds."""
+        """Set `visible`. The daemon checks it every few seconds."""
         if on:
             (self.path / "visible").touch()
         else:
             (self.path / "visible").unlink(missing_ok=True)
 
     def save_own_data(self, data: OwnData) -> None:
-        """Keep where the owner's data are; it never leaves this computer."""
         write_private(self.path / "data", msgspec.msgpack.encode(data))
 
     def save_claim(self, invite: Invite | None) -> None:
-        """Keep it: a secret. None: it has been seen."""
+        """Save the issuer invite, which is secret, or delete it if None."""
         if invite is None:
             (self.path / "claim").unlink(missing_ok=True)
         else:
             write_private(self.path / "claim", invite.encode().encode())
 
     def save_record(self, record: Record) -> None:
-        """Keep a changed record."""
         write_private(self.path / "swarm.msgpack", msgspec.msgpack.encode(record))
 
     def save_membership(self, membership: Membership) -> None:
-        """Keep renewed certificates."""
         write_private(self.path / "membership", membership.encode())
 
     def save_issuer(self, issuer: Issuer) -> None:
-        """Keep the issuer's key: a secret."""
         write_private(self.path / "issuer", issuer.encode())
 
     def save_state(self, raw: bytes) -> None:
-        """Keep a signed state, unless a newer one came to the disk in the meantime."""
+        """Save a signed state, unless a newer one is already on disk."""
         key = self.membership().root_key
         with FileLock(self.path / "state.lock"):
             if is_newer(key, raw, self.state()):
                 write_private(self.path / "state", raw)
 
     def decide(self, change: Callable[[SwarmState], SwarmState], clock: Clock = wall_clock) -> SwarmState:
-        """Sign a new state of the swarm; a change that changes nothing makes none.
+        """Apply a change to the swarm's state, and sign and save the result if it differs.
 
         Raises:
-            ConfigError: this computer does not hold the root key, or there is no room.
+            ConfigError: the root key is on another computer, or the state is full.
         """
         root = self.need_root("do this on the computer that did")
         before = read_state(root.public_key, self.state())
@@ -280,11 +268,10 @@ class SwarmFolder:
         return after
 
     def save_contacts(self, contacts: dict[PeerId, bytes]) -> None:
-        """Keep the other members' contacts."""
         write_private(self.path / "contacts.msgpack", msgspec.msgpack.encode(contacts))
 
     def count_boot(self, clock: Clock = wall_clock) -> Record:
-        """Give this start its number, before anything is signed with it."""
+        """Assign a new boot number. Call this before signing anything."""
         record = self.record()
         boots = max(record.boots + 1, round(1000 * clock().timestamp()))
         record = msgspec.structs.replace(record, boots=boots)
@@ -292,16 +279,12 @@ class SwarmFolder:
         return record
 
     def change(self, manifest: Manifest) -> None:
-        """Change what the swarm trains, as long as nobody else agreed on it.
-
-        Raises:
-            ConfigError: another computer made the swarm, or somebody joined it.
-        """
+        """Replace the manifest. Raise ConfigError unless this node is the founder and only member."""
         root = self.need_root("do this on the computer that did")
         if self.has_others():
             raise ConfigError(
-                f"others have joined `{self.manifest().name}`, and agreed on what it is",
-                "make another swarm: `p2ptrain swarm create`",
+                f"others have joined `{self.manifest().name}`, so it can no longer be changed",
+                "create another swarm: `p2ptrain swarm create`",
             )
         encoded = manifest.encode()
         signed = root.sign_manifest(encoded)
@@ -317,21 +300,21 @@ class SwarmFolder:
         self.prepare()
 
     def thin(self, *, rests: bool) -> int:
-        """Delete what only looks back: files that were set aside, the journal of the run before.
+        """Delete set-aside files and the previous journal, and return the number of files.
 
-        Where nobody trains, the checkpoint before the latest goes too. Returns how many files went.
+        If the swarm is not being trained (`rests`), delete the previous checkpoint too.
         """
         spare = ["checkpoint/checkpoint.refused.*", "journal.1", "history.damaged.*"]
         before = "checkpoint/checkpoint.previous.*"
         found = [path for name in [*spare, *([before] if rests else [])] for path in self.path.glob(name)]
         for path in found:
-            with contextlib.suppress(OSError):  # somebody reads it, on Windows
+            with contextlib.suppress(OSError):  # Windows cannot delete an open file
                 path.unlink()
         return len(found)
 
     def delete(self) -> None:
-        """Forget the swarm: keys, weights and all."""
-        self.forget()  # what takes time and room first, while the swarm can still be named
+        """Delete the swarm, including its keys and weights."""
+        self.forget()  # large files first, so that an interrupted deletion can be repeated
         shutil.rmtree(self.path)
 
 
@@ -342,18 +325,18 @@ class Swarms:
         self._folder = folder
 
     def all(self) -> list[SwarmFolder]:
-        """The swarms, damaged or not, by id."""
+        """Return all swarms, including damaged ones, sorted by id."""
         return [SwarmFolder(path.parent) for path in sorted(self._folder.glob("*/swarm.msgpack"))]
 
     def find(self, name: str | None) -> SwarmFolder:
-        """Return the swarm of that name or beginning of id; without a name the one joined last.
+        """Return the swarm with this name or id prefix, or by default the one joined last.
 
         Raises:
-            ConfigError: there is none, or more than one; or, without a name, one is damaged.
+            ConfigError: there is no unique match, or no name is given and a swarm is damaged.
         """
         swarms = self.all()
         if not swarms:
-            raise ConfigError("this computer is in no swarm", "`p2ptrain start` makes one, or join by invite")
+            raise ConfigError("this computer is not in a swarm", "run `p2ptrain start`, or join by invite")
         if name is None:
             return max(swarms, key=lambda swarm: swarm.record().joined_at)
         found = [swarm for swarm in swarms if swarm.is_called(name)]
@@ -363,12 +346,12 @@ class Swarms:
         near = difflib.get_close_matches(name, [title.rpartition(" ")[0] for title in known], n=1)
         problem = "more than one swarm is called" if found else "there is no swarm called"
         meant = f"did you mean `{near[0]}`? " if near and not found else ""
-        raise ConfigError(f"{problem} `{name}`", f"{meant}known are: {', '.join(known)}")
+        raise ConfigError(f"{problem} `{name}`", f"{meant}known swarms: {', '.join(known)}")
 
     def create(
         self, manifest: Manifest, identity: Identity, seed: int, clock: Clock = wall_clock
     ) -> SwarmFolder:
-        """Found a swarm: root, issuer and the first membership."""
+        """Create a swarm with its root key, issuer and first membership."""
         now = clock()
         root = Root.create(now)
         issuer = root.appoint(now)
@@ -384,7 +367,7 @@ class Swarms:
         return folder
 
     def add(self, welcome: Welcome, seed: int, clock: Clock = wall_clock) -> SwarmFolder:
-        """Keep what an issuer gave; what is damaged is made anew."""
+        """Save a joined swarm, replacing its record if that is damaged."""
         folder = self._make(welcome.membership.swarm)
         folder.save_membership(welcome.membership)
         try:
@@ -401,7 +384,7 @@ class Swarms:
 
 
 def free_port() -> int:
-    """Return a TCP port that nobody uses now, chosen by the system only if many others are taken."""
+    """Return a free TCP port. The system picks one only if many random ones are taken."""
     with socket.socket() as probe:
         for port in (*(PORT_FIRST + secrets.randbits(14) for _ in range(20)), 0):
             with contextlib.suppress(OSError):
@@ -411,7 +394,7 @@ def free_port() -> int:
 
 
 def oldest_first(folder: Path) -> Sequence[Path]:
-    """The whole blobs of a folder, by age."""
+    """Return the complete blobs in a folder, oldest first."""
     blobs = [path for path in folder.iterdir() if len(path.name) == 64]
     return sorted(blobs, key=lambda path: path.stat().st_mtime)
 

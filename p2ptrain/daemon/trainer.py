@@ -1,64 +1,67 @@
-"""The trainer process: started, spoken to, and started again when it dies."""
+"""Supervises the trainer process: starts it, exchanges messages with it and restarts it if it dies."""
 
 import asyncio
 import os
 import sys
 from collections import deque
 from collections.abc import Callable
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 
 from p2ptrain.daemon.config import Config
 from p2ptrain.daemon.pipeline_stage import Answer
-from p2ptrain.daemon.runtime import be_nice, kill, start
+from p2ptrain.daemon.runtime import be_nice, kill, now, start
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.protocol.effects import Stage
 from p2ptrain.protocol.errors import LocalProtocolError, P2PTrainError
 from p2ptrain.protocol.inputs import Input, LearnFailed, Staged, TrainerLost
 from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import BlobId, Seconds
 from p2ptrain.trainer.process import messages
 
 RETRY_FIRST_S: Seconds = 1.0
 RETRY_MAX_S: Seconds = 60.0
 HEALTHY_S: Seconds = 60.0
-"""A trainer that lived that long was no failed start."""
+"""A trainer that ran this long resets the restart backoff."""
 
 QUIT_S: Seconds = 10.0
-"""So long it may take to finish a file; then it is killed."""
+"""Time to finish writing a file before the trainer is killed."""
 
 HANGS_S: Seconds = 120.0
-"""Who was to give its memory back and has not by then is killed: large nets take long to be saved (guess)."""
+"""Time to save and exit when unloading, after which it is killed. Large models save slowly (guess)."""
 
 LINE_BYTES_MAX = 4096
-"""Of a longer line its end is kept."""
+"""Longer lines are cut to their end."""
 
-LAST_WORDS = 20
-"""Lines of its error output that are kept."""
+STDERR_LINES = 20
 
-MEMORY = {"MALLOC_MMAP_THRESHOLD_": str(32 * MIB), "MALLOC_TRIM_THRESHOLD_": str(16 * GIB)}
-"""Have glibc keep what tensors leave behind: else it is given back and fetched again, full of zeros, at every
-step, which takes a tenth of the time of ResNet-20 (measured, LOG.md). All versions take 32 MiB."""
+T = TypeVar("T")
+
+MALLOC_ENVIRONMENT = {"MALLOC_MMAP_THRESHOLD_": str(32 * MIB), "MALLOC_TRIM_THRESHOLD_": str(16 * GIB)}
+"""Makes glibc keep freed tensor memory. Otherwise it is returned and zeroed again at every step, which costs
+ResNet-20 a tenth of its time (measured). Every glibc version accepts 32 MiB."""
 
 
 class Trainer:
-    """Keeps one trainer process alive.
+    """Keeps one trainer process running.
 
     Args:
-        setup: what the process is told.
-        feed: takes the answers that are inputs, and the news that it died.
-        say: takes what the owner should read.
+        setup: the first message to each process.
+        feed: receives the replies meant for the node, and `TrainerLost`.
+        log: receives messages for the user.
 
-    devices: on which the net lives, once it has said so.
-    warning: why a GPU is not used.
-    describe_data: is told what it says of its data.
-    fetch: is told which of the swarm's files it lacks.
+    Attributes:
+        devices: the model's devices, once reported.
+        warning: why a GPU is not being used.
+        describe_data: called with the trainer's description of its data.
+        fetch: called with each shared file that the trainer lacks.
     """
 
     def __init__(
-        self, setup: messages.Setup, feed: Callable[[Input], None], say: Callable[[str], None]
+        self, setup: messages.Setup, feed: Callable[[Input], None], log: Callable[[str], None]
     ) -> None:
         self.devices: tuple[messages.Device, ...] = ()
         self.warning = self._gpu = ""
@@ -67,79 +70,73 @@ class Trainer:
         self._pid = 0
         self._setup = setup
         self._feed = feed
-        self._say = say
+        self._log = log
         self._process: asyncio.subprocess.Process | None = None
         self._accepting: dict[BlobId, asyncio.Future[str]] = {}
-        self._moving: dict[str, asyncio.Future[int]] = {}
+        self._moving: dict[str, asyncio.Future[messages.Moved]] = {}
         self._staging: dict[str, Callable[[Answer | None], None]] = {}
-        self._showing: deque[asyncio.Future[messages.Shown]] = deque()
-        self._last_words: deque[str] = deque(maxlen=LAST_WORDS)
+        self._sampling: deque[asyncio.Future[messages.Shown]] = deque()
+        self._stderr_tail: deque[str] = deque(maxlen=STDERR_LINES)
         self._quitting = False
         self._is_ready = False
-        self._resting = False
+        self._unloading = False
         self._awake = asyncio.Event()
         self._awake.set()
 
     @property
     def pid(self) -> int | None:
-        """The process, if one runs."""
         return (
             (self._pid or self._process.pid) if self._process and self._process.returncode is None else None
         )
 
     def send(self, command: messages.Command) -> None:
-        """Hand a command over; without a process it is lost, as is everything that it was doing."""
+        """Send a command. Without a process it is dropped, like all work in progress."""
         process = self._process
         if process is not None and process.stdin is not None and not process.stdin.is_closing():
             process.stdin.write(messages.frame(command))
 
     def on_missed(self, blob: str) -> None:
-        """A member asked for a file that is not here; a task's trainer cannot help."""
+        """Handle a member's request for a missing file. Only an attached loop can supply one."""
 
     async def accept(self, blob: BlobId) -> str:
-        """Have fetched weights checked; return why they are refused, empty if they are good.
+        """Validate fetched weights. Return the reason for rejecting them, or an empty string.
 
         Raises:
-            P2PTrainError: nobody could check them, which says nothing about them.
+            P2PTrainError: no trainer could check them, so they may still be valid.
         """
         if self.pid is None:
-            raise P2PTrainError("there is no trainer to check them")
+            raise P2PTrainError("there is no trainer to check the weights")
         future: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._accepting[blob] = future
         self.send(messages.Accept(blob))
         return await future
 
     async def move(self, command: messages.Export | messages.Import | messages.Name) -> int:
-        """Have numbers written to a file or read from one; return how many.
-
-        Raises:
-            P2PTrainError: it cannot be done.
-        """
+        """Write values or row names to a file, or read values. Return the count, or raise P2PTrainError."""
         if self.pid is None:
             raise P2PTrainError("there is no trainer")
-        future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[messages.Moved] = asyncio.get_running_loop().create_future()
         self._moving[command.tag] = future
         self.send(command)
-        return await future
+        moved = await future
+        if moved.reason:
+            raise P2PTrainError(moved.reason)
+        return moved.numbers
 
     async def sample(self, prompt: str) -> tuple[int, str]:
-        """Have the task show what the net makes of a prompt; return the step, and that.
-
-        Raises:
-            P2PTrainError: it cannot, or nobody is there.
-        """
+        """Return the current step and the model's output for a prompt, or raise P2PTrainError."""
         if self.pid is None:
-            raise P2PTrainError("there is no trainer now", "`p2ptrain status` says why")
+            raise P2PTrainError("no trainer is running", "see `p2ptrain status`")
         future: asyncio.Future[messages.Shown] = asyncio.get_running_loop().create_future()
-        self._showing.append(future)
+        self._sampling.append(future)
         self.send(messages.Show(prompt))
         shown = await future
         if shown.reason:
             raise P2PTrainError(shown.reason, shown.hint)
         return shown.step, shown.text
 
-    def begin_stage(self, effect: Stage, put: Callable[[Answer | None], None]) -> bool:
-        """Have a part in a line begin; what comes of it is put, None if it died; no: there is none."""
+    def start_stage(self, effect: Stage, put: Callable[[Answer | None], None]) -> bool:
+        """Start a pipeline stage if a trainer is running. `put` gets its replies, or None if it dies."""
         if self.pid is None:
             return False
         self._staging[effect.tag] = put
@@ -147,60 +144,61 @@ class Trainer:
         return True
 
     async def run(self) -> None:
-        """Start the process, and again whenever it ends, until `quit`."""
-        retry_s = RETRY_FIRST_S
+        """Start the process, and restart it whenever it exits, until `quit`."""
+        retries = 0
         while not self._quitting:
             await self._awake.wait()
-            began = asyncio.get_running_loop().time()
-            reason = await self._live()
+            started = now()
+            reason = await self._run_once()
             if self._quitting:
                 return
-            if self._resting:
-                self._resting = False
-                self._feed(TrainerLost("it gave its memory back", 0.0))
+            if self._unloading:
+                self._unloading = False
+                self._feed(TrainerLost("unloaded to free its memory", 0.0))
                 continue
-            healthy = asyncio.get_running_loop().time() - began > HEALTHY_S
-            retry_s = RETRY_FIRST_S if healthy else retry_s
+            if now() - started > HEALTHY_S:
+                retries = 0
+            retry_s = backoff(retries, RETRY_FIRST_S, RETRY_MAX_S)
             self._feed(TrainerLost(reason, retry_s))
             await asyncio.sleep(retry_s)
-            retry_s = min(RETRY_MAX_S, 2 * retry_s)
+            retries += 1
 
     @property
     def is_loading(self) -> bool:
-        """Whether it prepares itself, for which it uses the device, and hears nothing."""
+        """Whether the trainer is starting up, when it uses the device but reads no commands."""
         return self.pid is not None and not self._is_ready
 
-    def rest(self) -> None:
-        """Leave the memory to others: let it finish what it writes, and start none until `wake`."""
+    def unload(self) -> None:
+        """Stop the process gracefully to free its memory, and start none until `wake`."""
         self._awake.clear()
-        if self.pid is None or self._resting:
+        if self.pid is None or self._unloading:
             return
-        self._resting = True
-        self._dismiss()
+        self._unloading = True
+        self._request_exit()
         asyncio.get_running_loop().call_later(HANGS_S, kill, self._process)
 
     def wake(self) -> None:
-        """Have a process again."""
+        """Allow the process to start again."""
         self._awake.set()
 
     async def quit(self) -> None:
-        """Let it finish what it writes, and end it."""
+        """Stop the process for good, once it has finished writing."""
         self._quitting = True
         process = self._process
         if process is None or process.returncode is not None:
             return
-        self._dismiss()
-        await self._end(process)
+        self._request_exit()
+        await self._wait_for_exit(process)
 
-    def _dismiss(self) -> None:
-        """Let it finish what it writes; who still loads writes nothing, and hears nothing."""
+    def _request_exit(self) -> None:
+        """Ask the process to exit. One that is still loading cannot respond and has nothing to save."""
         if self.is_loading:
             self.kill()
         else:
             self.send(messages.Quit())
 
-    async def _end(self, process: asyncio.subprocess.Process) -> int:
-        """Wait for its end, but not for ever; return the exit code."""
+    async def _wait_for_exit(self, process: asyncio.subprocess.Process) -> int:
+        """Return the exit code, killing the process if it takes too long."""
         try:
             async with asyncio.timeout(QUIT_S):
                 await process.wait()
@@ -209,201 +207,138 @@ class Trainer:
         return await process.wait()
 
     def kill(self) -> None:
-        """End it at once."""
         kill(self._process)
 
-    async def _live(self) -> str:
-        """Run one process to its end; return why it ended."""
-        self._last_words.clear()
+    async def _run_once(self) -> str:
+        """Run one process and return why it exited."""
+        self._stderr_tail.clear()
         self._is_ready, self._pid = False, 0
         command = sys.executable, "-m", "p2ptrain.trainer.process.worker"
         try:
-            self._process = process = await start(*command, environment=MEMORY | os.environ)
+            self._process = process = await start(*command, environment=MALLOC_ENVIRONMENT | os.environ)
         except OSError as error:  # no memory for another process, or Python was updated
             return f"the trainer cannot be started: {error.strerror}"
         assert process.stdin is not None
         assert process.stdout is not None
         assert process.stderr is not None
         process.stdin.write(messages.frame(self._setup))
-        words = asyncio.create_task(self._listen(process.stderr))
+        stderr = asyncio.create_task(self._log_stderr(process.stderr))
         try:
             reason = await self._read(process.stdout)
-            code = await self._end(process)
-            await words
+            code = await self._wait_for_exit(process)
+            await stderr
         except asyncio.CancelledError:
             self.kill()
             await process.wait()
             raise
         finally:
-            words.cancel()
-            self._give_up("the trainer died while it did that")
-        return reason or self._explain(code)
+            stderr.cancel()
+            self._fail_pending("the trainer died before replying")
+        return reason or self._describe_exit(code)
 
     async def _read(self, stream: asyncio.StreamReader) -> str:
-        """Pass answers on until the pipe ends; return the process's own last word, if any."""
+        """Dispatch replies until the pipe closes, and return the reason for a crash, if any."""
         try:
             while True:
                 size = messages.body_bytes(await stream.readexactly(messages.HEAD_BYTES))
-                answer = messages.decode_answer(await stream.readexactly(size))
-                match answer:
+                reply = messages.decode_answer(await stream.readexactly(size))
+                match reply:
                     case messages.Accepted(blob=blob):
-                        self._settle(blob, "")
+                        _resolve(self._accepting.pop(blob, None), "")
                     case messages.Refused(blob=blob, reason=reason):
-                        self._settle(blob, reason)
+                        _resolve(self._accepting.pop(blob, None), reason)
                     case messages.Moved():
-                        self._end_move(answer)
+                        _resolve(self._moving.pop(reply.tag, None), reply)
                     case messages.Goes(tag=tag) if tag in self._staging:
-                        self._staging[tag](answer)
+                        self._staging[tag](reply)
                     case Staged(tag=tag) | LearnFailed(tag=tag) if tag in self._staging:
-                        self._staging.pop(tag)(answer)
+                        self._staging.pop(tag)(reply)
                     case messages.Goes():
-                        pass  # its part is over
+                        pass  # its stage has finished
                     case messages.Shown():
-                        self._end_show(answer)
+                        _resolve(self._sampling.popleft(), reply)
                     case messages.Seated():
-                        self._seat(answer)
+                        self._on_devices(reply)
                     case messages.Wanted():
-                        self.fetch(answer)
+                        self.fetch(reply)
                     case messages.Notice(text=text):
-                        self._say(text)
+                        self._log(text)
                     case messages.Crashed():
-                        return f"{answer.reason}; {answer.hint}" if answer.hint else answer.reason
+                        return f"{reply.reason}; {reply.hint}" if reply.hint else reply.reason
                     case _:
-                        self._is_ready = True  # its first word is `TrainerReady`
-                        self._feed(answer)
+                        self._is_ready = True  # the first input is `TrainerReady`
+                        self._feed(reply)
         except asyncio.IncompleteReadError:
             return ""
         except (LocalProtocolError, msgspec.DecodeError) as error:
             self.kill()
             return str(error)
-        except Exception as error:  # noqa: BLE001 - of a strategy, perhaps somebody's own: it begins anew, too
-            told = {"message": "an answer of the trainer could not be handled", "exception": error}
-            asyncio.get_running_loop().call_exception_handler(told)
+        except Exception as error:  # noqa: BLE001 - may come from a user's strategy, which restarts too
+            context = {"message": "a reply from the trainer could not be handled", "exception": error}
+            asyncio.get_running_loop().call_exception_handler(context)
             self.kill()
-            return f"a mistake in p2ptrain: {error!r}"
+            return f"internal error: {error!r}"
 
-    def _seat(self, seated: messages.Seated) -> None:
-        self.devices, self._pid, self.warning = seated.devices, seated.pid, seated.warning
-        if seated.pid and self._process is not None and seated.pid != self._process.pid:
-            be_nice(seated.pid)
-        gpu = next((one.name for one in seated.devices if one.place != "cpu"), "")
+    def _on_devices(self, report: messages.Seated) -> None:
+        self.devices, self._pid, self.warning = report.devices, report.pid, report.warning
+        if report.pid and self._process is not None and report.pid != self._process.pid:
+            be_nice(report.pid)
+        gpu = next((one.name for one in report.devices if one.place != "cpu"), "")
         if self._gpu and not gpu:
             self.warning = (
                 f"training on the CPU: the GPU ({self._gpu}) is gone, as can happen after sleep; "
                 "restarting the computer brings it back"
             )
-            self._say(self.warning)
+            self._log(self.warning)
         self._gpu = gpu or self._gpu
-        self.describe_data(seated.data)
+        self.describe_data(report.data)
 
-    def _settle(self, blob: BlobId, reason: str) -> None:
-        future = self._accepting.pop(blob, None)
-        if future is not None and not future.done():
-            future.set_result(reason)
-
-    def _end_move(self, moved: messages.Moved) -> None:
-        future = self._moving.pop(moved.tag, None)
-        if future is None or future.done():
-            return
-        if moved.reason:
-            future.set_exception(P2PTrainError(moved.reason))
-        else:
-            future.set_result(moved.numbers)
-
-    def _end_show(self, shown: messages.Shown) -> None:
-        future = self._showing.popleft()
-        if not future.done():
-            future.set_result(shown)
-
-    def _give_up(self, reason: str) -> None:
-        """Nobody answers what was asked."""
+    def _fail_pending(self, reason: str) -> None:
         waiting: list[asyncio.Future[Any]] = [*self._accepting.values(), *self._moving.values()]
-        waiting += self._showing
+        waiting += self._sampling
         for future in waiting:
             if not future.done():
                 future.set_exception(P2PTrainError(reason))
         for put in self._staging.values():
             put(None)
-        self._showing.clear()
+        self._sampling.clear()
         self._accepting.clear()
         self._moving.clear()
         self._staging.clear()
 
-    async def _listen(self, stream: asyncio.StreamReader) -> None:
-        """Pass on what it prints, by lines; of a progress bar only where it stood at the end."""
+    async def _log_stderr(self, stream: asyncio.StreamReader) -> None:
+        """Log the process's output line by line, keeping only the final state of a progress bar."""
         rest = b""
         while data := await stream.read(LINE_BYTES_MAX):
             *lines, rest = (rest + data).split(b"\n")
             for line in lines:
                 text = line.rstrip().rpartition(b"\r")[2].decode(errors="replace")
-                self._last_words.append(text)
-                self._say(f"trainer: {text}")
+                self._stderr_tail.append(text)
+                self._log(f"trainer: {text}")
             rest = rest[-LINE_BYTES_MAX:]
 
-    def _explain(self, code: int) -> str:
-        how = f"was killed by signal {-code}" if code < 0 else f"ended with code {code}"
-        last = next((line for line in reversed(self._last_words) if line.strip()), "")
+    def _describe_exit(self, code: int) -> str:
+        how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+        last = next((line for line in reversed(self._stderr_tail) if line.strip()), "")
         return f"the trainer {how}" + (f": {last}" if last else "")
 
 
-class NoTrainer:
-    """In place of a `Trainer` where nothing is trained."""
-
-    pid = None
-    warning = ""
-    is_loading = False
-    devices: tuple[messages.Device, ...] = ()
-
-    def send(self, command: messages.Command) -> None:
-        """Ignore it."""
-
-    async def accept(self, blob: BlobId) -> str:
-        """Refuse to judge.
-
-        Raises:
-            P2PTrainError: always.
-        """
-        raise P2PTrainError("this computer does not train")
-
-    async def move(self, command: messages.Export | messages.Import | messages.Name) -> int:
-        """Refuse.
-
-        Raises:
-            P2PTrainError: always.
-        """
-        raise P2PTrainError("this computer does not train")
-
-    async def sample(self, prompt: str) -> tuple[int, str]:
-        """Refuse.
-
-        Raises:
-            P2PTrainError: always.
-        """
-        raise P2PTrainError("this computer does not train")
-
-    def begin_stage(self, effect: Stage, put: Callable[[Answer | None], None]) -> bool:
-        """Refuse."""
-        return False
-
-    def rest(self) -> None:
-        """There is nothing to give back."""
-
-    def wake(self) -> None:
-        """There is nothing to wake."""
+class NoTrainer(Trainer):
+    """Never starts a process, for a node that does not train."""
 
     async def run(self) -> None:
-        """Do nothing, for ever."""
-        await asyncio.Event().wait()
+        pass
 
-    async def quit(self) -> None:
-        """There is nothing to finish."""
+    async def sample(self, prompt: str) -> tuple[int, str]:
+        raise P2PTrainError("this computer does not train")
 
-    def kill(self) -> None:
-        """There is nothing to end."""
+
+def _resolve(future: asyncio.Future[T] | None, result: T) -> None:
+    if future is not None and not future.done():
+        future.set_result(result)
 
 
 def trainer_setup(manifest: Manifest, config: Config, folder: SwarmFolder) -> messages.Setup:
-    """Gather what a trainer of that swarm is told."""
     return messages.Setup(
         task=manifest.task,
         format=manifest.format,

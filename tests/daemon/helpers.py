@@ -74,7 +74,7 @@ def p2ptrain(*words: object, stdin: str = "") -> Outcome:
         with redirect_stdout(out), redirect_stderr(err):
             main()
     except SystemExit as end:
-        assert "a mistake in p2ptrain" not in err.getvalue(), err.getvalue()
+        assert "internal error" not in err.getvalue(), err.getvalue()
         return Outcome(int(end.code or 0), out.getvalue(), err.getvalue())
     finally:
         sys.argv, sys.stdin = argv, keyboard

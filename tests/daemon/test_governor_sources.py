@@ -18,11 +18,10 @@ import pytest
 from p2ptrain.daemon.config import When
 from p2ptrain.daemon.doctor import computer
 from p2ptrain.daemon.resources import sensors
-from p2ptrain.daemon.resources.readings import Holder, run, this_system
 from p2ptrain.daemon.resources.sensors import ThisComputer, Wanted
 from p2ptrain.daemon.resources.sensors import systems as module
 from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
-from p2ptrain.daemon.resources.sensors.systems import Linux, MacOS, Windows
+from p2ptrain.daemon.resources.sensors.systems import Holder, Linux, MacOS, Windows, run, this_system
 from p2ptrain.daemon.resources.sensors.wayland import Wayland
 from p2ptrain.daemon.resources.sensors.x11 import X11
 from p2ptrain.trainer.process.messages import Device

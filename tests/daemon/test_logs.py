@@ -12,8 +12,7 @@ from pathlib import Path
 import pytest
 
 from p2ptrain.daemon import logs
-from p2ptrain.daemon.driver import describe
-from p2ptrain.daemon.logs import close_log, logger, open_log, visible
+from p2ptrain.daemon.logs import close_log, describe, logger, open_log, visible
 from p2ptrain.protocol.effects import Note
 
 HOSTILE = [

@@ -18,9 +18,10 @@ from p2ptrain.control.client import Client
 from p2ptrain.control.live import watch
 from p2ptrain.control.recording import read_recording
 from p2ptrain.daemon import control_server
-from p2ptrain.daemon.control_server import ControlServer, Watching
+from p2ptrain.daemon.control_server import ControlServer
 from p2ptrain.daemon.history import History
 from p2ptrain.daemon.logs import close_log, events, logger, open_log
+from p2ptrain.daemon.recorder import Watching
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from tests.daemon.helpers import Home
 from tests.tui.made import frames

@@ -1,4 +1,4 @@
-"""All checks, in the order in which people read them: with a daemon, and as far as it goes without one."""
+"""`p2ptrain doctor`: runs all checks in display order, with or without a running daemon."""
 
 import platform
 import re
@@ -29,11 +29,11 @@ _HOST = re.compile(
     r"(?<![\w.])\d{1,3}(?:\.\d{1,3}){3}(?!\w|\.\d)"
     r"|(?<![\w:.])[0-9a-fA-F]*:[0-9a-fA-F:]*:[0-9a-fA-F:]*(?![\w:])"
 )
-"""What may be an IP address."""
+"""Matches anything that looks like an IP address."""
 
 
 class Diagnosis(Struct, frozen=True):
-    """What `p2ptrain doctor --json` writes: no keys, invites or public addresses. Fields are only added."""
+    """The output of `doctor --json`, without keys, invites or public addresses. Fields are only added."""
 
     schema: int
     at: str
@@ -43,13 +43,13 @@ class Diagnosis(Struct, frozen=True):
 
 
 def examine(home: Home) -> tuple[Finding, ...]:
-    """Look at everything; takes up to 10 s, most of it while torch is imported and members are asked."""
+    """Run all checks. This takes up to 10 s, mostly to import torch and to query members."""
     config_found, config = computer.settings(home.config)
     daemon, client, status = _daemon(home)
     identity, here = computer.identity(home.identity)
-    folder, manifest, standing = _swarm(home, status, here)
+    folder, manifest, membership = _swarm(home, status, here)
     serves = status is not None and status.node.state == "serving"
-    probing = None if serves else Probing(_wanted(config, manifest))
+    probe = None if serves else Probing(_probe_request(config, manifest))
     try:
         found = [
             computer.versions(),
@@ -58,27 +58,27 @@ def examine(home: Home) -> tuple[Finding, ...]:
             identity,
             config_found,
             daemon,
-            standing,
+            membership,
             _port(config, folder, status),
             network.internet(),
             network.networks(config.network),
             *computer.rules(config.when),
         ]
-        outside = _outside(client, status)
+        outside = _peer_checks(client, status)
     finally:
-        equipment = probing.finish() if probing else None
-    return (*found[:2], *_learning(config, manifest, equipment), *found[2:], *outside)
+        equipment = probe.finish() if probe else None
+    return (*found[:2], *_training_checks(config, manifest, equipment), *found[2:], *outside)
 
 
 def diagnose(findings: tuple[Finding, ...]) -> Diagnosis:
-    """Make of findings what may be shown to everybody."""
+    """Redact findings so that they can be shared publicly."""
     shown = tuple(Finding(one.name, one.state, hide(one.seen), hide(one.repair)) for one in findings)
     at = wall_clock().isoformat(timespec="seconds")
     return Diagnosis(SCHEMA, at, __version__, platform.platform(), shown)
 
 
 def hide(text: str) -> str:
-    """Shorten public IP addresses, and write the owner's own folder as `~`."""
+    """Mask public IP addresses, and replace the user's home directory with `~`."""
     folder = str(Path.home())
     return _HOST.sub(_shortened, text.replace(folder, "~") if len(folder) > 1 else text)
 
@@ -97,22 +97,22 @@ def _shortened(match: re.Match[str]) -> str:
 
 def _daemon(home: Home) -> tuple[Finding, Client | None, Status | None]:
     if not home.control.exists():
-        return skipped("daemon", "not running; with it also members are asked: `p2ptrain start`"), None, None
+        return skipped("daemon", "not running; run `p2ptrain start` to include the peer checks"), None, None
     try:
         client = Client(home.control)
         status = client.status()
     except ControlError as error:
         return broken("daemon", error), None, None
-    words = f"pid {status.pid}, {status.node.state}: {status.node.reason}"
+    summary = f"pid {status.pid}, {status.node.state}: {status.node.reason}"
     if status.node.state == "recovering":
-        return failure("daemon", words, "`p2ptrain logs` says what happened before"), client, status
-    return ok("daemon", words), client, status
+        return failure("daemon", summary, "see `p2ptrain logs` for the cause"), client, status
+    return ok("daemon", summary), client, status
 
 
 def _swarm(
     home: Home, status: Status | None, here: PeerId | None
 ) -> tuple[SwarmFolder | None, Manifest | None, Finding]:
-    """Return the swarm that is trained, or that would be; and how this node stands in it."""
+    """Return the running or default swarm, and the check of this node's membership."""
     swarms = Swarms(home.swarms)
     try:
         folder = swarms.find(status.swarm.id[:16] if status else None)
@@ -125,31 +125,33 @@ def _swarm(
 
 def _port(config: Config, folder: SwarmFolder | None, status: Status | None) -> Finding:
     try:
-        kept = folder.record().port if folder else 0
+        saved_port = folder.record().port if folder else 0
     except P2PTrainError as error:
         return broken("port", error)
-    return network.port(config.network, kept, status.listens if status else "")
+    return network.port(config.network, saved_port, status.listens if status else "")
 
 
-def _wanted(config: Config, manifest: Manifest | None) -> Wanted:
+def _probe_request(config: Config, manifest: Manifest | None) -> Wanted:
     if manifest is None:
         return Wanted(config.training.device)
     return Wanted(config.training.device, manifest.task, manifest.task_config, config.training.data)
 
 
-def _learning(config: Config, manifest: Manifest | None, found: Equipment | None) -> tuple[Finding, ...]:
+def _training_checks(
+    config: Config, manifest: Manifest | None, found: Equipment | None
+) -> tuple[Finding, ...]:
     if found is None:
-        return (skipped("gpu", "not needed: this node serves, it does not train"),)
+        return (skipped("gpu", "not needed: this node does not train"),)
     gpu = graphics.gpu(graphics.find_cards(), found, config.training.device)
     if manifest is None:
         return (gpu,)
     return gpu, computer.task(manifest, found), computer.data(manifest, found)
 
 
-def _outside(client: Client | None, status: Status | None) -> tuple[Finding, ...]:
+def _peer_checks(client: Client | None, status: Status | None) -> tuple[Finding, ...]:
     if client is None or status is None:
         return ()
     try:
         return client.checkup().findings
     except ControlError as error:
-        return (broken("members", ConfigError(f"they were not asked: {error.message}", error.hint)),)
+        return (broken("members", ConfigError(f"could not be queried: {error.message}", error.hint)),)

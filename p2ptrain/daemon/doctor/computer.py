@@ -1,13 +1,4 @@
-"""Settings that are well-formed, tried on this computer: is the folder there, the device, the address.
-
-Can this node take part: its certificate, the swarm's task and that task's data.
-
-Does this computer say what its owner's rules need to know?
-
-Are the owner's files good: the identity and the settings.
-
-Is this computer fit: versions, memory, disk.
-"""
+"""Local checks: versions, memory, disk, identity, settings, sensors, certificate, task and data."""
 
 import os
 import stat
@@ -30,8 +21,8 @@ from p2ptrain.daemon.doctor import network
 from p2ptrain.daemon.doctor.findings import broken, failure, ok, skipped, warning
 from p2ptrain.daemon.doctor.gpu import Probing
 from p2ptrain.daemon.logs import nickname
-from p2ptrain.daemon.resources.readings import System, this_system
 from p2ptrain.daemon.resources.sensors.battery import battery as read_battery
+from p2ptrain.daemon.resources.sensors.systems import System, this_system
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.members.state import read_state
 from p2ptrain.net.trust.certificates import Clock, wall_clock
@@ -44,68 +35,70 @@ from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.process.hardware import Equipment, Stage, Wanted
 
 PYTHON_MIN = (3, 11, 5)
-"""Before, TLS has a hole (CVE-2023-40217), see `net/trust/tls.py`."""
+"""Older versions have a TLS vulnerability (CVE-2023-40217), see `net/trust/tls.py`."""
 
 MEMORY_MIN = GIB
-"""The daemon and a trainer with a small net take half of it (measured, 2026-11-20)."""
+"""The daemon and a trainer with a small model use half of this (measured)."""
 
 DISK_MIN = 2 * GIB
 DISK_NEEDED = 200 * MIB
-"""Below the first it may not last; below the second checkpoints of small nets fail already (guess)."""
+"""Below DISK_MIN, space may run out; below DISK_NEEDED, even small checkpoints fail (guess)."""
+
+EXPIRY_WARNING = timedelta(days=3)
+"""Renewal starts ten days before expiry, so by now it has been failing for a week."""
+
+JOIN_AGAIN = "join again: ask for an invite, then `p2ptrain join INVITE`"
 
 
 class Usage(Protocol):
-    """Of a disk, in bytes."""
-
     @property
     def free(self) -> int: ...
 
 
 def versions(python: tuple[int, ...] = sys.version_info[:3]) -> Finding:
-    """Look at Python, p2ptrain, and the torch that is installed; whether that runs is another check."""
+    """Check the installed versions. The GPU check tests whether torch runs."""
     try:
         torch = version("torch")
     except PackageNotFoundError:
         torch = "missing"
-    words = ".".join(map(str, python))
-    seen = f"Python {words}, p2ptrain {__version__}, torch {torch}"
+    python_version = ".".join(map(str, python))
+    seen = f"Python {python_version}, p2ptrain {__version__}, torch {torch}"
     if python < PYTHON_MIN:
         return failure(
-            "versions", f"{seen}: this Python has a hole in its TLS", "install Python 3.11.5 or newer"
+            "versions", f"{seen}: this Python has a TLS vulnerability", "install Python 3.11.5 or newer"
         )
     if torch == "missing":
-        return failure("versions", seen, "install p2ptrain again: torch comes with it")
+        return failure("versions", seen, "reinstall p2ptrain, which includes torch")
     return ok("versions", seen)
 
 
 def memory(available: int | None = None) -> Finding:
-    """Look at the memory that programs can have now."""
     total = psutil.virtual_memory().total
     available = psutil.virtual_memory().available if available is None else available
     seen = f"{_gb(available)} of {_gb(total)} available"
     if available < MEMORY_MIN:
-        return warning(
-            "memory", seen, "end other programs: below 1 GB the trainer may be killed by the system"
-        )
+        return warning("memory", seen, "close other programs: below 1 GB the system may kill the trainer")
     return ok("memory", seen)
 
 
 def disk(home: Path, usage: Callable[[Path], Usage] = lambda path: psutil.disk_usage(str(path))) -> Finding:
-    """Look at the room for checkpoints and weights, and whether files can be written at all."""
-    place = next((path for path in (home, *home.parents) if path.exists()), home)
+    """Check that the home is writable and has space for checkpoints and weights."""
+    existing = next((path for path in (home, *home.parents) if path.exists()), home)
     try:
-        free = usage(place).free
+        free = usage(existing).free
         if home.exists():
             with tempfile.TemporaryFile(dir=home) as file:
                 file.write(bytes(64 * 1024))
     except OSError as error:
-        seen = f"nothing can be written in {home}: {error.strerror}"
-        return failure("disk", seen, "make room, check who owns the folder, or choose another with --home")
+        seen = f"cannot write to {home}: {error.strerror}"
+        return failure(
+            "disk", seen, "free up space, check who owns the folder, or choose another with --home"
+        )
     seen = f"{_gb(free)} free for {home}"
     if free < DISK_NEEDED:
-        return failure("disk", seen, "make room: checkpoints cannot be written")
+        return failure("disk", seen, "free up space: checkpoints cannot be written")
     if free < DISK_MIN:
-        return warning("disk", seen, "make room: a dozen sets of weights and a checkpoint must fit")
+        return warning("disk", seen, "free up space: a dozen sets of weights and a checkpoint must fit")
     return ok("disk", seen)
 
 
@@ -114,12 +107,12 @@ def _gb(count: int) -> str:
 
 
 def identity(path: Path) -> tuple[Finding, PeerId | None]:
-    """Look at the key of this node: there, whole, and nobody else's to read."""
+    """Check that this node's key exists, is intact and is private."""
     try:
         mode = stat.S_IMODE(path.stat().st_mode)
         peer = Identity.load(path).peer
     except FileNotFoundError:
-        return skipped("identity", "none yet: `p2ptrain start` or `p2ptrain join` makes one"), None
+        return skipped("identity", "none yet: `p2ptrain start` or `p2ptrain join` creates one"), None
     except P2PTrainError as error:
         return broken("identity", error), None
     except OSError as error:
@@ -127,18 +120,18 @@ def identity(path: Path) -> tuple[Finding, PeerId | None]:
         return broken("identity", problem), None
     seen = f"{short(peer)}, {nickname(peer)}"
     if os.name == "posix" and path.stat().st_mode & 0o077:
-        seen = f"{seen}; whoever uses this computer can read the key: this disk knows no permissions"
-        repair = "if others do, choose another folder with --home, and join again"
+        seen = f"{seen}; every local user can read the key: this disk does not support permissions"
+        repair = "if you share this computer, choose another folder with --home and join again"
         return warning("identity", seen, repair), peer
     if os.name == "posix" and mode & 0o077:
-        repair = f"if others use this computer, make a new one: delete {path}, and join again"
-        seen = f"{seen}; others could read the key (mode {mode:o}), now they cannot"
+        repair = f"if you share this computer, replace the key: delete {path} and join again"
+        seen = f"{seen}; others could read the key (mode {mode:o}); this is now fixed"
         return warning("identity", seen, repair), peer
     return ok("identity", seen), peer
 
 
 def settings(path: Path) -> tuple[Finding, Config]:
-    """Look at the settings; wrong ones count as none for the other checks."""
+    """Check the settings. If they are invalid, return the defaults for the other checks."""
     try:
         config = load_config(path)
     except ConfigError as error:
@@ -147,60 +140,50 @@ def settings(path: Path) -> tuple[Finding, Config]:
 
 
 def rules(when: When, system: System | None = None) -> tuple[Finding, ...]:
-    """Look at what is asked every second while the daemon runs."""
+    """Check the sensors that the resource policy relies on."""
     system = system or this_system()
     found = use(when, system.screen_idle_s(), system.terminal_idle_s()), battery(), cost(system.metered())
     return (*found, sleep(system)) if when.keep_awake else found
 
 
 def use(when: When, screen: Seconds | None, terminal: Seconds | None) -> Finding:
-    """Say whether it is known when keyboard and mouse were used."""
+    """Check that keyboard and mouse activity can be detected."""
     if screen is not None:
-        return ok("use", f"keyboard and mouse are seen: used {human_seconds(screen)} ago")
+        return ok("use", f"keyboard or mouse last used {human_seconds(screen)} ago")
     typed = terminal is not None and isfinite(terminal)
-    seen = (
-        "keyboard and mouse cannot be seen; terminals can" if typed else "use of this computer cannot be seen"
-    )
+    seen = "only terminal activity can be detected" if typed else "user activity cannot be detected"
     if when.idle:
-        repair = "under [when], name programs in `not_while`, or `hours`: `idle` has little or no effect here"
+        repair = "`idle` has little or no effect here; set `not_while` or `hours` under [when] instead"
         return warning("use", seen, repair)
     return skipped("use", f"{seen}: `in_use` under [limits] has no effect")
 
 
 def battery(read: tuple[bool | None, float | None] | None = None) -> Finding:
-    """Say whether it is known what power the computer runs on."""
     on_battery, charge = read or read_battery()
     if on_battery is None:
-        return skipped("battery", "it is not known whether there is one, and used")
+        return skipped("battery", "the power source is unknown")
     if charge is None:
         return ok("battery", "none")
     return ok("battery", f"{100 * charge:.0f} %, {'in use' if on_battery else 'on mains'}")
 
 
 def cost(metered: bool | None) -> Finding:
-    """Say whether it is known that the network is paid for by the byte."""
     if metered is None:
-        return skipped("cost", "it is not known whether this network is paid for by the byte")
-    return ok("cost", "this network is paid for by the byte" if metered else "this network is free to use")
+        return skipped("cost", "cannot tell whether this network is metered")
+    return ok("cost", "this network is metered" if metered else "this network is not metered")
 
 
 def sleep(system: System) -> Finding:
-    """Try to keep this computer awake, for a moment."""
+    """Check that sleep can be inhibited, by doing so briefly."""
     asleep = system.stay_awake()
     system.may_sleep()
     if asleep:
-        return warning("sleep", f"this computer may fall asleep: {asleep}", "change its settings for power")
-    return ok("sleep", "it is kept awake while it trains on mains")
-
-
-SOON = timedelta(days=3)
-"""A member asks for a new certificate ten days before its end: whoever got none for a week needs help."""
-
-JOIN_AGAIN = "join again: ask for an invite, then `p2ptrain join INVITE`"
+        return warning("sleep", f"this computer may fall asleep: {asleep}", "change its power settings")
+    return ok("sleep", "this computer stays awake while it trains on mains power")
 
 
 def certificate(folder: SwarmFolder, here: PeerId | None, clock: Clock = wall_clock) -> Finding:
-    """Look at what makes this node a member, by this computer's clock."""
+    """Check this node's membership certificate against the local clock."""
     try:
         membership, title = folder.membership(), folder.title
         revoked = read_state(membership.root_key, folder.state()).peers
@@ -209,56 +192,55 @@ def certificate(folder: SwarmFolder, here: PeerId | None, clock: Clock = wall_cl
         return broken("swarm", error)
     now, member = clock(), membership.member
     if here not in (None, member.peer):
-        return failure("swarm", f"{title}: its certificate is of another identity", JOIN_AGAIN)
+        return failure("swarm", f"{title}: its certificate belongs to another identity", JOIN_AGAIN)
     if member.peer in revoked:
-        return failure("swarm", f"{title}: this computer was revoked", "ask whoever runs the swarm")
+        return failure("swarm", f"{title}: this computer was revoked", "contact the swarm's founder")
     if now < begins:
-        seen = f"{title}: by this computer's clock its certificate begins {_day(begins - now)} from now"
-        return failure("swarm", seen, "set the clock right")
+        seen = f"{title}: by the local clock, the certificate becomes valid in {_duration(begins - now)}"
+        return failure("swarm", seen, "correct the clock")
     if now >= member.expires:
-        seen = f"{title}: the certificate expired {_day(now - member.expires)} ago"
+        seen = f"{title}: the certificate expired {_duration(now - member.expires)} ago"
         return failure("swarm", seen, f"if the clock is right: {JOIN_AGAIN}")
-    if member.expires - now < SOON:
-        seen = f"{title}: the certificate ends in {_day(member.expires - now)}"
-        return warning("swarm", seen, "let p2ptrain run while the computer that made the swarm is on")
+    if member.expires - now < EXPIRY_WARNING:
+        seen = f"{title}: the certificate expires in {_duration(member.expires - now)}"
+        return warning("swarm", seen, "run p2ptrain while the computer that created the swarm is online")
     return ok("swarm", f"{title}, member until {member.expires:%Y-%m-%d}")
 
 
 def task(manifest: Manifest, found: Equipment) -> Finding:
-    """Say whether the swarm's task is here, in the swarm's version."""
+    """Check that the swarm's task is installed in the right version."""
     if found.task_trouble:
         seen, _, repair = found.task_trouble.partition("\n")
         return failure("task", seen, repair)
     if not found.task_version:
-        return skipped("task", f"{manifest.task}: not looked at, see gpu")
+        return skipped("task", f"{manifest.task}: not checked, see gpu")
     if found.task_version != manifest.task_version:
         wanted = f"the swarm trains version {manifest.task_version}"
-        seen = f"{manifest.task} is here in version {found.task_version}, {wanted}"
-        return failure("task", seen, "install the version of its package that the swarm has")
+        seen = f"{manifest.task} is installed in version {found.task_version}, {wanted}"
+        return failure("task", seen, "install the package version that the swarm uses")
     return ok("task", f"{manifest.task}, version {found.task_version}")
 
 
 def data(manifest: Manifest, found: Equipment) -> Finding:
-    """Say whether the task finds its data."""
     if found.data_trouble:
         seen, _, repair = found.data_trouble.partition("\n")
         return failure("data", seen, repair)
     if found.stage is Stage.DATA:
         return ok("data", f"{found.examples:,} examples to train on")
     if found.task_version:
-        return skipped("data", "not read in time: they may be large, or being downloaded")
-    return skipped("data", "not looked at, see task")
+        return skipped("data", "not loaded in time: the data may be large or still downloading")
+    return skipped("data", "not checked, see task")
 
 
-def _day(span: timedelta) -> str:
+def _duration(span: timedelta) -> str:
     hours = round(span.total_seconds() / 3600)
     return f"{hours // 24} days" if hours >= 48 else f"{hours} hours"
 
 
 def try_settings(config: Config, only: str = "") -> list[str]:
-    """Return what will not work, of all settings or of one. Naming a GPU makes it take seconds."""
-    troubles = {name: trial(config) for name, trial in TRIALS.items() if only in ("", name)}
-    return [f"{name}: {trouble}" for name, trouble in troubles.items() if trouble]
+    """Try all settings, or only one, on this computer and return the errors. A GPU takes seconds."""
+    errors = {name: check(config) for name, check in SETTING_CHECKS.items() if only in ("", name)}
+    return [f"{name}: {error}" for name, error in errors.items() if error]
 
 
 def _data(config: Config) -> str:
@@ -279,14 +261,11 @@ def _device(config: Config) -> str:
 
 def _listen(config: Config) -> str:
     listen = config.network.listen
-    return (
-        f"this computer has no address {listen}"
-        if listen and network.port(Network(listen), 0, "").repair
-        else ""
-    )
+    is_missing = listen and network.port(Network(listen), 0, "").repair
+    return f"this computer has no address {listen}" if is_missing else ""
 
 
-TRIALS: dict[str, Callable[[Config], str]] = {
+SETTING_CHECKS: dict[str, Callable[[Config], str]] = {
     "training.data": _data,
     "training.device": _device,
     "network.listen": _listen,

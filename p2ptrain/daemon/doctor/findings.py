@@ -1,4 +1,4 @@
-"""Makes findings: every check ends with one of these."""
+"""Constructors for the result of a check."""
 
 import shutil
 import sys
@@ -8,32 +8,29 @@ from p2ptrain.protocol.errors import P2PTrainError
 
 
 def ok(name: str, seen: str) -> Finding:
-    """It is as it should be."""
     return Finding(name, "ok", seen)
 
 
 def warning(name: str, seen: str, repair: str) -> Finding:
-    """It works, but worse than it could, or not for long."""
+    """Report something that works, but poorly or not for long."""
     return Finding(name, "warning", seen, repair)
 
 
 def failure(name: str, seen: str, repair: str) -> Finding:
-    """Something does not work."""
     return Finding(name, "failure", seen, repair)
 
 
 def skipped(name: str, why: str) -> Finding:
-    """Nobody can tell, or there is nothing to tell."""
+    """Report a check that could not run or does not apply."""
     return Finding(name, "skipped", why)
 
 
 def broken(name: str, error: P2PTrainError) -> Finding:
-    """An error that says by itself what to do."""
     return failure(name, error.message, error.hint)
 
 
 def open_firewall(port: int) -> str:
-    """Say how to let others in at a port, with the firewall that is here."""
+    """Return instructions for opening a port in this system's firewall."""
     if sys.platform == "win32":
         rule = f"New-NetFirewallRule -DisplayName p2ptrain -Direction Inbound -Protocol TCP -LocalPort {port}"
         return f"allow it in an administrator's PowerShell: `{rule} -Action Allow`"

@@ -1,7 +1,4 @@
-"""Starts the process that looks at torch, and reads what it found before patience ended.
-
-Is the GPU used: what the system has, what the driver can, and what torch makes of it.
-"""
+"""The GPU check: compares the hardware and its driver with what torch reports from a child process."""
 
 import contextlib
 import importlib.util
@@ -25,25 +22,32 @@ from p2ptrain.trainer.process.hardware import Equipment, Stage, Wanted
 
 PCI = Path("/sys/bus/pci/devices")
 KFD = Path("/dev/kfd")
-"""There if the driver of an AMD card can compute."""
+"""Exists if an AMD driver supports compute."""
 
 NVIDIA_SMI_S: Seconds = 3.0
-"""It takes 0.1 s; with a broken driver it can hang."""
+"""It normally takes 0.1 s, but can hang on a broken driver."""
 
 FREE_MIN = GIB
-"""Below, small nets fail already: CUDA itself takes half of it (guess)."""
+"""With less, even small models fail: CUDA itself uses half of this (guess)."""
 
 TURING, MAXWELL = (7, 5), (5, 0)
 """The oldest compute capabilities that torch's builds for CUDA 13 and for CUDA 12.6 have kernels for."""
 
 _WSL = Path("/usr/lib/wsl/lib/nvidia-smi")
 
+PATIENCE_S: Seconds = 8.0
+"""Counted from the probe's start. Importing torch takes 1 to 3 s (measured), longer from a cold disk."""
+
+ERROR_CHARS_MAX = 300
+
 
 class Cards(Struct, frozen=True):
-    """What this computer has, whatever torch knows of it.
+    """The installed graphics cards, regardless of what torch sees.
 
-    nvidia: a card of theirs; amd: one that the system's driver can compute on.
-    driver: NVIDIA's, as it calls itself; empty: none answers. cuda: the newest that it can.
+    Attributes:
+        amd: whether there is an AMD card with a compute driver.
+        driver: the NVIDIA driver's version, or empty if none responds.
+        cuda: the newest CUDA version that the driver supports.
     """
 
     nvidia: bool = False
@@ -53,17 +57,15 @@ class Cards(Struct, frozen=True):
 
 
 def find_cards(pci: Path = PCI, kfd: Path = KFD) -> Cards:
-    """Ask the system and NVIDIA's driver; takes 0.1 s where there is one."""
-    driver, cuda = _ask_driver()
+    """Query the system and the NVIDIA driver, which takes 0.1 s."""
+    driver, cuda = _query_driver()
     return Cards(bool(driver) or "0x10de" in _display_vendors(pci), kfd.exists(), driver, cuda)
 
 
 def is_left_idle(cards: Cards, torch: Path | None = None) -> bool:
-    """Say whether there is an NVIDIA card and a torch that cannot use it, without importing torch.
+    """Return whether there is an NVIDIA card that torch was built without support for.
 
-    Args:
-        cards: of this computer.
-        torch: torch's folder; None: as installed.
+    This does not import torch. `torch` is its folder, by default the installed one.
     """
     if not cards.nvidia:
         return False
@@ -77,27 +79,29 @@ def is_left_idle(cards: Cards, torch: Path | None = None) -> bool:
 
 
 def read_driver(text: str) -> tuple[str, str]:
-    """Read the versions of the driver and of the newest CUDA from what `nvidia-smi` prints."""
+    """Parse the driver and CUDA versions from the output of `nvidia-smi`."""
     driver = re.search(r"Driver Version: *([\d.]+)", text)
     cuda = re.search(r"CUDA[A-Z ]* Version: *([\d.]+)", text)
     return driver[1] if driver else "", cuda[1] if cuda else ""
 
 
 def gpu(cards: Cards, found: Equipment, wanted: str = "auto") -> Finding:
-    """Say whether training uses the best device that is here; `wanted`: as the settings have it."""
+    """Check that training uses the best available device. `wanted` is the device setting."""
     if found.stage < Stage.DEVICES:
-        return _not_looked_at(cards, found)
+        return _probe_failed(cards, found)
     if not found.chosen and not any(one.trouble for one in found.gpus):
-        return failure("gpu", found.trouble, "set `device` under [training] to one that is here, or to auto")
+        return failure(
+            "gpu", found.trouble, "set `device` under [training] to an available device, or to auto"
+        )
     kind = wanted.partition(":")[0]
     if kind == "cpu":
         return ok("gpu", f"not used: `device` is cpu; {found.chosen}")
     for one in found.gpus:
         if one.trouble:
             repair = _repair(None if found.hip else one.capability)
-            return failure("gpu", f"{one.name} does not compute: {one.trouble}", repair)
+            return failure("gpu", f"{one.name} does not work: {one.trouble}", repair)
     if found.gpus:
-        return _free(found)
+        return _check_memory(found)
     return _unused(cards, found)
 
 
@@ -110,32 +114,32 @@ def _repair(capability: tuple[int, int] | None) -> str:
 
 
 def reinstall(python: str = sys.executable, backend: str = "auto") -> str:
-    """Say which command puts the torch for this computer's GPU in place."""
+    """Return instructions for installing the torch build that suits this GPU."""
     uv = "" if shutil.which("uv") else "install uv (docs.astral.sh/uv), then "
     words = "uv", "pip", "install", "--python", python, "--reinstall-package", "torch"
-    return f"{uv}`{command_line(*words, '--torch-backend', backend, 'torch')}` installs the torch for it"
+    return f"{uv}`{command_line(*words, '--torch-backend', backend, 'torch')}` installs the right torch"
 
 
-def _not_looked_at(cards: Cards, found: Equipment) -> Finding:
+def _probe_failed(cards: Cards, found: Equipment) -> Finding:
     if found.trouble:
         return failure("gpu", f"torch does not run: {found.trouble}", reinstall())
     what = "torch" if found.stage is Stage.BEGUN else "the GPU's driver"
     return skipped("gpu", f"{what} did not answer in time; the computer may be busy")
 
 
-def _free(found: Equipment) -> Finding:
+def _check_memory(found: Equipment) -> Finding:
     one = found.gpus[0]
     if not one.total_bytes:
         return ok("gpu", found.chosen)
     best = max(found.gpus, key=lambda gpu: gpu.free_bytes)
     seen = f"{found.chosen}; {best.free_bytes / GIB:.1f} GiB free"
     if best.free_bytes < FREE_MIN:
-        return warning("gpu", seen, "end other programs that use it; `nvidia-smi` or `rocm-smi` lists them")
+        return warning("gpu", seen, "close other programs that use it; `nvidia-smi` or `rocm-smi` lists them")
     return ok("gpu", seen)
 
 
 def _unused(cards: Cards, found: Equipment) -> Finding:
-    """Say why training takes the CPU."""
+    """Explain why training runs on the CPU."""
     seen = f"training on the {found.chosen}"
     if cards.nvidia and not cards.driver:
         return failure(
@@ -144,20 +148,18 @@ def _unused(cards: Cards, found: Equipment) -> Finding:
     if cards.nvidia and not found.cuda:
         return failure("gpu", f"an NVIDIA card, but this torch is for CPUs only; {seen}", reinstall())
     if cards.nvidia and _major(cards.cuda) < _major(found.cuda):
-        old = (
-            f"the NVIDIA driver {cards.driver} knows CUDA {cards.cuda}, this torch needs {found.cuda}; {seen}"
-        )
+        old = f"NVIDIA driver {cards.driver} supports CUDA {cards.cuda}, but torch needs {found.cuda}; {seen}"
         return failure("gpu", old, f"update the driver; or {reinstall()}")
     if cards.nvidia:
         why = found.trouble or "torch sees no card"
         return failure(
             "gpu",
             f"the NVIDIA card cannot be used: {why}; {seen}",
-            "restart the computer, then look at `nvidia-smi`",
+            "restart the computer, then check `nvidia-smi`",
         )
     if cards.amd and not found.hip:
-        repair = f"if ROCm knows this card: {reinstall()}"
-        return warning("gpu", f"an AMD card, but this torch is without ROCm; {seen}", repair)
+        repair = f"if ROCm supports this card: {reinstall()}"
+        return warning("gpu", f"an AMD card, but this torch lacks ROCm; {seen}", repair)
     return ok("gpu", f"none found; {seen}")
 
 
@@ -166,7 +168,7 @@ def _major(version: str) -> int:
     return int(head) if head.isdecimal() else 0
 
 
-def _ask_driver() -> tuple[str, str]:
+def _query_driver() -> tuple[str, str]:
     program = shutil.which("nvidia-smi") or (str(_WSL) if _WSL.exists() else "")
     if not program:
         return "", ""
@@ -180,7 +182,7 @@ def _ask_driver() -> tuple[str, str]:
 
 
 def _display_vendors(pci: Path) -> set[str]:
-    """Return the makers of the display and 3D controllers, where the system lists them as files."""
+    """Return the PCI vendor ids of display and 3D controllers, from sysfs."""
     found = set()
     for device in pci.glob("*"):
         try:
@@ -191,39 +193,28 @@ def _display_vendors(pci: Path) -> set[str]:
     return found
 
 
-PATIENCE_S: Seconds = 8.0
-"""From the start on. Importing torch takes 1 to 3 s (measured, 2026-11-20), a cold disk longer."""
-
-WORDS_CHARS_MAX = 300
-
-
 class Probing:
-    """A look at torch under way.
-
-    Args:
-        wanted: what to look at.
-        command: starts it.
-    """
+    """A running child process that inspects torch, the devices, the task and its data."""
 
     def __init__(
         self,
         wanted: Wanted,
         command: tuple[str, ...] = (sys.executable, "-m", "p2ptrain.trainer.process.probe"),
     ) -> None:
-        self._ends = time.monotonic() + PATIENCE_S
+        self._deadline = time.monotonic() + PATIENCE_S
         self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
         )
         assert self._process.stdin is not None
-        with contextlib.suppress(BrokenPipeError):  # its last words say why
+        with contextlib.suppress(BrokenPipeError):  # its error output gives the reason
             self._process.stdin.write(msgspec.json.encode(wanted))
             self._process.stdin.close()
         self._process.stdin = None
 
     def finish(self) -> Equipment:
-        """Wait for the end, but not for ever; what died or hung left what it found before."""
+        """Wait for the result. If the probe crashes or times out, return what it found so far."""
         try:
-            out, err = self._process.communicate(timeout=max(0.0, self._ends - time.monotonic()))
+            out, err = self._process.communicate(timeout=max(0.0, self._deadline - time.monotonic()))
             late = False
         except subprocess.TimeoutExpired:
             self._process.kill()
@@ -234,20 +225,19 @@ class Probing:
             found = msgspec.json.decode(line, type=Equipment)
         if late or self._process.returncode == 0:
             return found
-        return _with_trouble(found, _last_words(err, self._process.returncode))
+        return _with_error(found, _last_line(err, self._process.returncode))
 
 
-def _with_trouble(found: Equipment, words: str) -> Equipment:
-    """Say of the stage that came next why it failed."""
+def _with_error(found: Equipment, message: str) -> Equipment:
+    """Attribute an error to the first stage that did not finish."""
     if found.stage < Stage.DEVICES:
-        return replace(found, trouble=words)
-    blamed = f"{words}\nthe task's own program failed: ask whoever wrote it"
+        return replace(found, trouble=message)
+    error = f"{message}\nthe task's own code failed: contact its author"
     if found.stage is Stage.DEVICES:
-        return replace(found, task_trouble=blamed)
-    return replace(found, data_trouble=blamed)
+        return replace(found, task_trouble=error)
+    return replace(found, data_trouble=error)
 
 
-def _last_words(err: bytes, code: int) -> str:
-    """Return the error itself: the last line of a traceback."""
+def _last_line(err: bytes, code: int) -> str:
     lines = err.decode(errors="replace").strip().splitlines()
-    return clean(lines[-1], WORDS_CHARS_MAX) if lines else f"it ended with code {code}"
+    return clean(lines[-1], ERROR_CHARS_MAX) if lines else f"exited with code {code}"

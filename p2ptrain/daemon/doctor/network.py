@@ -1,7 +1,4 @@
-"""The daemon's part: asks members what only they see of this node. Takes 7 s, or 17 s if they are far.
-
-How this computer is connected, as far as it can see by itself: port, internet, local networks, VPN.
-"""
+"""Network checks: port, internet, LAN and VPN locally, and from the daemon, how members see this node."""
 
 import asyncio
 import errno
@@ -28,19 +25,27 @@ from p2ptrain.net.transport import Transport
 from p2ptrain.protocol.errors import RemoteProtocolError, UnreachableError
 from p2ptrain.protocol.types import PeerId, Seconds
 
-SOMEWHERE = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
-"""Addresses that nobody has (RFC 5737, RFC 3849): only the way there is asked for, nothing is sent."""
+ROUTE_PROBES = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
+"""Unassigned addresses (RFC 5737, RFC 3849), used only to look up a route. Nothing is sent."""
 
 CONNECT_S: Seconds = 1.0
 
 _LOCAL_V6 = ipaddress.ip_network("fc00::/7")
 _CARRIER = ipaddress.ip_network("100.64.0.0/10")
-"""Of local networks (RFC 4193), and of providers that share addresses (RFC 6598)."""
+"""Unique local addresses (RFC 4193) and carrier-grade NAT (RFC 6598)."""
 
 _TUNNEL = re.compile(r"(tun|tap|utun|wg|ppp|ipsec|tailscale|zt|nordlynx|proton|mullvad|wireguard|vpn)", re.I)
-"""How VPN programs call their interfaces."""
+"""Common names of VPN interfaces."""
 
 _CONTAINERS = re.compile(r"(docker|podman|virbr|lxcbr|lxdbr|cni|vmnet|vboxnet|br-[0-9a-f]{12}$)")
+
+PEERS_MAX = 3
+TRIP_S: Seconds = 2.0
+ASKING_S: Seconds = 4.5
+"""A dial-back takes up to 3 s, and the reply may come over a slow connection."""
+
+SPEED_S: Seconds = 15.0
+"""A speed test takes 1 or 2 s, and up to 13 s at a round-trip time of 300 ms (measured)."""
 
 
 class Line(Struct, frozen=True):
@@ -55,55 +60,54 @@ def all_lines() -> tuple[Line, ...]:
     stats = psutil.net_if_stats()
     found = []
     for name, addresses in sorted(psutil.net_if_addrs().items()):
-        hosts = tuple(one.address.partition("%")[0] for one in addresses if one.family in SOMEWHERE)
+        hosts = tuple(one.address.partition("%")[0] for one in addresses if one.family in ROUTE_PROBES)
         if name in stats and stats[name].isup and hosts:
             found.append(Line(name, hosts))
     return tuple(found)
 
 
 def own_host(family: socket.AddressFamily) -> str:
-    """Return the address that this computer uses towards the internet; empty: there is no way there."""
+    """Return the source address for internet traffic, or an empty string if there is no route."""
     try:
-        with socket.socket(family, socket.SOCK_DGRAM) as asking:
-            asking.connect((SOMEWHERE[family], 9))
-            return str(asking.getsockname()[0])
+        with socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((ROUTE_PROBES[family], 9))
+            return str(probe.getsockname()[0])
     except OSError:
         return ""
 
 
 def is_tunnel(name: str) -> bool:
-    """Say whether that is the name of a VPN's interface."""
     return bool(_TUNNEL.match(name))
 
 
-def port(network: Network, kept: int, listens: str) -> Finding:
-    """Say whether the port is this node's.
+def port(network: Network, saved: int, listens: str) -> Finding:
+    """Check that the port is free, or that the daemon responds on it.
 
     Args:
         network: the settings.
-        kept: the port of the swarm, where the settings name none; 0: none was chosen yet.
-        listens: where the running daemon says that it does; empty: none runs.
+        saved: the swarm's port, used if the settings name none; 0 if none was chosen yet.
+        listens: the running daemon's address, or empty if it is not running.
     """
     if listens:
-        return _answers(parse_address(listens))
-    host, number = network.listen, network.port or kept
+        return _check_listening(parse_address(listens))
+    host, number = network.listen, network.port or saved
     try:
         _bind(host, number)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
-            repair = "end that program, or set another `port` under [network]"
+            repair = "close that program, or set another `port` under [network]"
             return failure("port", f"TCP port {number} is in use by another program", repair)
-        seen = f"nothing can listen on {host or 'any address'} port {number}: {error.strerror}"
+        seen = f"cannot listen on {host or 'any address'} port {number}: {error.strerror}"
         return failure("port", seen, "correct `listen` and `port` under [network]")
-    return ok("port", f"TCP port {number} is free" if number else "any free one, chosen when a swarm is made")
+    return ok("port", f"TCP port {number} is free" if number else "a free one is chosen for each swarm")
 
 
 def internet(find: Callable[[socket.AddressFamily], str] = own_host) -> Finding:
-    """Say how this computer gets out, by IPv4 and by IPv6."""
+    """Check for IPv4 and IPv6 routes to the internet."""
     v4, v6 = find(socket.AF_INET), find(socket.AF_INET6)
     if not v4 and not v6:
         return warning(
-            "internet", "no way out of this computer", "connect it; on a local network alone, ignore this"
+            "internet", "no route to the internet", "go online, unless you only train on a local network"
         )
     local = bool(v6) and ipaddress.ip_address(v6) in _LOCAL_V6
     kinds = [f"IPv4 as {v4}" if v4 else "no IPv4"]
@@ -114,31 +118,31 @@ def internet(find: Callable[[socket.AddressFamily], str] = own_host) -> Finding:
 def networks(
     config: Network,
     usable: Iterable[Interface] | None = None,
-    lines: Iterable[Line] | None = None,
+    adapters: Iterable[Line] | None = None,
     out: str | None = None,
 ) -> Finding:
-    """Say on which interfaces others can be near, and what stands beside or before them."""
+    """List the interfaces used for local discovery, and any VPNs and container networks."""
     here = usable_interfaces(config.listen) if usable is None else tuple(usable)
-    lines = all_lines() if lines is None else tuple(lines)
+    adapters = all_lines() if adapters is None else tuple(adapters)
     out = own_host(socket.AF_INET) if out is None else out
-    tunnels = [one for one in lines if is_tunnel(one.name)]
+    tunnels = [one for one in adapters if is_tunnel(one.name)]
     through = next((one.name for one in tunnels if out and out in one.addresses), "")
-    containers = [one.name for one in lines if _CONTAINERS.match(one.name)]
+    containers = [one.name for one in adapters if _CONTAINERS.match(one.name)]
     parts = [f"{one.name} {one.addresses[0]}" for one in here] or ["no local network"]
     if containers:
-        parts.append(f"not searched, for containers: {', '.join(containers)}")
+        parts.append(f"container networks, not searched: {', '.join(containers)}")
     if tunnels and not through:
-        parts.append(f"VPN beside it: {', '.join(one.name for one in tunnels)}")
+        parts.append(f"also on a VPN: {', '.join(one.name for one in tunnels)}")
     seen = "; ".join(parts)
     if through:
-        repair = "take p2ptrain out of the VPN (split tunnel), or accept that others reach it through members"
-        return warning("networks", f"{seen}; everything leaves through the VPN {through}", repair)
+        repair = "exclude p2ptrain from the VPN (split tunnel), or peers will have to use a relay"
+        return warning("networks", f"{seen}; all traffic goes through the VPN {through}", repair)
     return ok("networks", seen)
 
 
-def carrier(lines: Iterable[Line]) -> str:
-    """Return the address that says that the provider shares one among customers; empty: none does."""
-    for one in lines:
+def carrier(adapters: Iterable[Line]) -> str:
+    """Return this computer's carrier-grade NAT address, or an empty string."""
+    for one in adapters:
         for host in one.addresses:
             ip = ipaddress.ip_address(host)
             if ip.version == 4 and ip in _CARRIER and not is_tunnel(one.name):
@@ -146,19 +150,14 @@ def carrier(lines: Iterable[Line]) -> str:
     return ""
 
 
-def _answers(place: Address) -> Finding:
-    """Connect to the own daemon as others do."""
+def _check_listening(address: Address) -> Finding:
     try:
-        socket.create_connection(place, CONNECT_S).close()
+        socket.create_connection(address, CONNECT_S).close()
     except OSError as error:
         why = error.strerror or error
-        seen = f"the daemon listens on TCP port {place.port}, but does not answer there: {why}"
-        return failure(
-            "port",
-            seen,
-            "let the firewall leave this computer's own connections alone; then restart p2ptrain",
-        )
-    return ok("port", f"TCP port {place.port}, the daemon answers")
+        seen = f"the daemon listens on TCP port {address.port}, but does not answer there: {why}"
+        return failure("port", seen, "allow local connections in the firewall, then restart p2ptrain")
+    return ok("port", f"TCP port {address.port}, the daemon answers")
 
 
 def _bind(host: str, number: int) -> None:
@@ -166,20 +165,8 @@ def _bind(host: str, number: int) -> None:
     socket.create_server((host, number), family=family).close()
 
 
-PEERS_MAX = 3
-TRIP_S: Seconds = 2.0
-ASKING_S: Seconds = 4.5
-"""Dialling back takes 3 s at most, and its answer comes over a line that may be slow."""
-
-SPEED_S: Seconds = 15.0
-"""It takes 1 or 2 s, and up to 13 s where a member is 300 ms away and back (measured, LOG.md)."""
-
-
 class Surroundings(NamedTuple):
-    """What the daemon knows when it is asked.
-
-    known: other members.
-    """
+    """The daemon's input to the peer checks. `known` is the number of other members."""
 
     transport: Transport
     known: int
@@ -190,40 +177,40 @@ class Surroundings(NamedTuple):
 
 
 async def examine(here: Surroundings) -> Checkup:
-    """Look at everything that needs other members."""
+    """Run the checks that need other members. This takes 7 s, or 17 s if they are distant."""
     transport = here.transport
     near = reachability.near_by([network for one in usable_interfaces() for network in one.networks])
-    connected = sorted(transport.connected, key=lambda peer: _is_no_witness(transport, peer, near))
+    connected = sorted(transport.connected, key=lambda peer: _witness_rank(transport, peer, near))
     trips = await _trips(transport, connected[:PEERS_MAX])
     port = here.router.address.port if here.router.address else transport.port
-    seen, fast = await asyncio.gather(_ask(transport, connected, port), _speed(here, trips))
+    seen, speed = await asyncio.gather(_dial_back(transport, connected, port), _speed(here, trips))
     host = own_host(socket.AF_INET)
     relays = transport.rendezvous.reservations.relays
-    tries = reachability.sort_out(seen, near, partial(_host, transport))
+    results = reachability.sort_out(seen, near, partial(_host, transport))
     rows = [(here.name(peer), transport.path(peer), trip) for peer, trip in trips]
     return Checkup(
         (
             reachability.clock(seen),
             reachability.copies(here.signs),
             reachability.peers(rows, len(connected), here.known),
-            fast,
+            speed,
             here.lan,
-            reachability.outside(tries, port, host, here.router, len(relays)),
-            reachability.mapping(here.router, tries),
-            reachability.provider(here.router, carrier(all_lines()), tries),
-            reachability.relay([here.name(peer) for peer in relays], tries),
+            reachability.outside(results, port, host, here.router, len(relays)),
+            reachability.mapping(here.router, results),
+            reachability.provider(here.router, carrier(all_lines()), results),
+            reachability.relay([here.name(peer) for peer in relays], results),
         )
     )
 
 
-def _is_no_witness(transport: Transport, peer: PeerId, near: reachability.Near) -> tuple[bool, bool]:
-    """Sort behind those who see this computer from outside: neighbours, then who is behind a relay."""
+def _witness_rank(transport: Transport, peer: PeerId, near: reachability.Near) -> tuple[bool, bool]:
+    """Sort peers that see this node from outside first, then local ones, then relayed ones."""
     host = _host(transport, peer)
     return not host or near(host), not host
 
 
 def _host(transport: Transport, peer: PeerId) -> str:
-    """Return a member's IP address; empty: a relay is between, or nothing stands."""
+    """Return a member's IP address, or an empty string without a direct connection."""
     path = transport.way(peer)
     return path.address.host if path and path.address and not path.is_relayed else ""
 
@@ -239,7 +226,7 @@ async def _trips(transport: Transport, peers: Sequence[PeerId]) -> list[tuple[Pe
     return list(zip(peers, await asyncio.gather(*map(trip, peers)), strict=True))
 
 
-async def _ask(transport: Transport, peers: Sequence[PeerId], port: int) -> list[Seen]:
+async def _dial_back(transport: Transport, peers: Sequence[PeerId], port: int) -> list[Seen]:
     try:
         async with asyncio.timeout(ASKING_S):
             return await transport.dial_back.ask_some(transport, peers, port)
@@ -248,7 +235,7 @@ async def _ask(transport: Transport, peers: Sequence[PeerId], port: int) -> list
 
 
 async def _speed(here: Surroundings, trips: Sequence[tuple[PeerId, Seconds | None]]) -> Finding:
-    """Measure with the first that answered."""
+    """Measure the bandwidth to the first peer that replied."""
     answered = [peer for peer, trip in trips if trip is not None]
     if not answered:
         return reachability.speed(None, "", f"not measured: {reachability.NOBODY}")
@@ -257,7 +244,7 @@ async def _speed(here: Surroundings, trips: Sequence[tuple[PeerId, Seconds | Non
         async with asyncio.timeout(SPEED_S):
             found = await speed_test.measure(here.transport, answered[0], here.transport.bandwidth)
     except (UnreachableError, RemoteProtocolError, TimeoutError):
-        return reachability.speed(None, name, f"not measured: {name} did not take part in time")
+        return reachability.speed(None, name, f"not measured: {name} did not respond in time")
     except ConnectionError:
-        return reachability.speed(None, name, "not measured: no weights may travel now")
+        return reachability.speed(None, name, "not measured: weight transfers are paused")
     return reachability.speed(found, name, "")

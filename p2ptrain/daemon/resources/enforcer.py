@@ -1,8 +1,6 @@
-"""Has the daemon obey its owner's rules: looks at the computer every second, and says what may be done.
+"""Enforces the resource policy: reads the sensors every second, and throttles or pauses training.
 
-What front ends are shown of the computer and its limits.
-
-What the governor remembers over restarts: the owner's pause, and the traffic of the day and the month.
+The user's pause and the traffic totals are saved across restarts.
 """
 
 import asyncio
@@ -35,16 +33,36 @@ from p2ptrain.strategy.pacing import PER_DAY
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.messages import Device
 
+LOOK_EVERY_S: Seconds = 1.0
+"""Training stops within twice this time, plus one step."""
+
+SAVE_EVERY_S: Seconds = 60.0
+"""A power cut loses at most this much of the traffic count."""
+
+REST_AFTER_S: Seconds = 10.0
+"""An idle trainer frees its memory, say for a game, after this long. Reloading takes as long (guess)."""
+
+LATE_S: Seconds = 30.0
+"""A reading that takes longer has hung: each external tool is limited to 2 s."""
+
+MISSES_MAX = 5
+"""Training pauses after this many failed readings in a row (guess)."""
+
+SENSORS_FAILED = "blind"
+
+RATE_S: Seconds = 5.0
+"""The window over which transfer rates are averaged."""
+
 
 class Traffic(Struct, frozen=True):
-    """Bytes sent and received on that day, and in its month. day: local, `2026-12-18`."""
+    """Bytes sent and received on a day and in its month. `day` is the local date, as YYYY-MM-DD."""
 
     day: str = ""
     today: int = 0
     month: int = 0
 
     def plus(self, count: int, time: datetime) -> "Traffic":
-        """Count bytes that travelled until then."""
+        """Return the totals with `count` bytes added at `time`."""
         day = f"{time:%Y-%m-%d}"
         today = self.today if day == self.day else 0
         month = self.month if day[:7] == self.day[:7] else 0
@@ -52,30 +70,25 @@ class Traffic(Struct, frozen=True):
 
 
 class Kept(Struct, frozen=True):
-    """The content of the file."""
+    """The contents of `manners.json`."""
 
     pause: Pause | None = None
     traffic: Traffic = Traffic()
 
 
 def load(path: Path) -> Kept:
-    """Read it; nothing is remembered if there is none, or none that can be read."""
+    """Load the saved state, or the defaults if the file is missing or unreadable."""
     try:
         return msgspec.json.decode(path.read_bytes(), type=Kept)
     except (OSError, msgspec.DecodeError, UnicodeDecodeError):
         return Kept()
 
 
-def save(path: Path, kept: Kept) -> None:
-    """Write it."""
-    write_private(path, msgspec.json.encode(kept))
-
-
 def devices(
-    seats: tuple[Device, ...], readings: Readings, ruling: Ruling, limits: Limits
+    in_use: tuple[Device, ...], readings: Readings, decision: Ruling, limits: Limits
 ) -> tuple[DeviceView, ...]:
-    """Show what the trainer works on; `seats`: as it says itself."""
-    duty, cpu = float(ruling.duty) if ruling.works else 0.0, readings.cpu
+    """Describe the devices that the trainer reports using."""
+    duty, cpu = float(decision.duty) if decision.may_train else 0.0, readings.cpu
     gpus = tuple(
         DeviceView(
             name=gpu.name,
@@ -92,8 +105,8 @@ def devices(
     )
     return gpus or tuple(
         DeviceView(
-            name=seat.name,
-            place=seat.place,
+            name=device.name,
+            place=device.place,
             busy=cpu.busy,
             duty=duty,
             memory_used=cpu.memory_used,
@@ -102,50 +115,18 @@ def devices(
             temperature_c=cpu.temperature_c,
             own=cpu.own,
         )
-        if not seat.place.startswith("cuda")
-        else DeviceView(seat.name, seat.place, duty=duty)
-        for seat in seats
+        if not device.place.startswith("cuda")
+        else DeviceView(device.name, device.place, duty=duty)
+        for device in in_use
     )
 
 
-def disk(readings: Readings, limits: Limits) -> DiskView | None:
-    """Show the disk under the home folder; None: not looked at yet."""
-    if readings.disk_used is None or readings.disk_free is None:
-        return None
-    return DiskView(readings.disk_used, readings.disk_free, int(limits.disk) or None)
-
-
-LOOK_EVERY_S: Seconds = 1.0
-"""The work stops within twice that (a step of training comes on top)."""
-
-SAVE_EVERY_S: Seconds = 60.0
-"""So much traffic is forgotten at most when the power fails."""
-
-REST_AFTER_S: Seconds = 10.0
-"""After so long without work the trainer gives memory back: a game wants it; loading takes as long. Guess."""
-
-LATE_S: Seconds = 30.0
-"""A look that takes longer hangs; tools are given 2 s each."""
-
-MISSES_MAX = 5
-"""After so many looks in a row that failed, nothing may work (guess)."""
-
-BLIND = "blind"
-
-RATE_S: Seconds = 5.0
-"""Bytes a second are a mean over so long."""
-
-
 class Senses(Protocol):
-    """See `senses.ThisComputer`."""
-
-    def read(self, wanted: Wanted, now: Seconds) -> Readings:
-        """Look at the computer."""
-        ...
+    def read(self, query: Wanted, now: Seconds) -> Readings: ...
 
 
 class Worker(Protocol):
-    """The trainer."""
+    """The parts of `Trainer` that the enforcer uses."""
 
     @property
     def pid(self) -> int | None: ...
@@ -156,100 +137,89 @@ class Worker(Protocol):
     @property
     def devices(self) -> tuple[messages.Device, ...]: ...
 
-    def send(self, command: messages.Command) -> None:
-        """Hand a command over."""
-        ...
+    def send(self, command: messages.Command) -> None: ...
 
-    def rest(self) -> None:
-        """Give memory back until `wake`."""
-        ...
+    def unload(self) -> None: ...
 
-    def wake(self) -> None:
-        """Be ready for work."""
-        ...
+    def wake(self) -> None: ...
 
 
 class Line(Protocol):
-    """The transport."""
+    """The parts of `Transport` that the enforcer uses."""
 
     @property
     def moved(self) -> tuple[int, int]: ...
 
-    def bound(self, up: float, down: float, *, is_shut: bool) -> None:
-        """Bound the weights that travel."""
-        ...
+    def bound(self, up: float, down: float, *, is_shut: bool) -> None: ...
 
 
 class ResourceEnforcer:
-    """The owner's rules, in force.
+    """Applies the user's resource rules to the node, the trainer and the transport.
 
     Args:
-        config: the owner's settings.
-        file: keeps a pause and the traffic over restarts.
-        senses: look at the computer.
-        feed: takes what the node is to know.
-        worker, line: obey.
-        is_done: says whether the trainer is needed no more.
-        make_room: deletes what nobody needs.
+        file: stores the pause and the traffic totals.
+        feed: passes an input to the node.
+        is_done: returns whether the trainer is no longer needed.
+        make_room: deletes dispensable files.
 
-    ruling: what is in force.
+    Attributes:
+        decision: the policy decision in force.
     """
 
     def __init__(
         self,
         config: Config,
         file: Path,
-        senses: Senses,
+        sensors: Senses,
         feed: Callable[[Input], None],
-        worker: Worker,
-        line: Line,
+        trainer: Worker,
+        transport: Line,
         is_done: Callable[[], bool],
         make_room: Callable[[], None],
     ) -> None:
-        self.ruling = Ruling()
-        self._config, self._file, self._senses = config, file, senses
-        self._feed, self._worker, self._line = feed, worker, line
+        self.decision = Ruling()
+        self._config, self._file, self._sensors = config, file, sensors
+        self._feed, self._trainer, self._transport = feed, trainer, transport
         self._is_done, self._make_room = is_done, make_room
-        self._kept = self._written = load(file)
+        self._state = self._written = load(file)
         self._saving = Lock()
-        self._lasting = Lasting()
+        self._trends = Lasting()
         self._readings = Readings()
         self._moved = 0
         self._counts: deque[tuple[Seconds, int, int]] = deque()
-        self._told: tuple[int | None, messages.Limits] | None = None
+        self._sent_limits: tuple[int | None, messages.Limits] | None = None
         self._budget = inputs.Budgeted(PER_DAY, 0.0)
-        self._held = ""
-        self._misses = 0
+        self._pause_key = ""
+        self._failures = 0
         self._used_at: Seconds | None = None
         self._background = Background()
 
-    # -- life ----------------------------------------------------------------------------------------
+    # -- polling -------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Obey what is known already, before a trainer loads anything, and look from now on."""
-        self.rule()
-        if not self.ruling.works:
-            self._worker.rest()
-        self._background.start(self._look())
+        """Apply the policy before the trainer loads anything, then start polling."""
+        self.enforce()
+        if not self.decision.may_train:
+            self._trainer.unload()
+        self._background.start(self._poll())
 
     async def close(self) -> None:
-        """Look no more, and keep what is to be remembered."""
         await self._background.cancel()
         self._add_traffic()
         self._save()
 
-    async def _look(self) -> None:
+    async def _poll(self) -> None:
         saved_at, reading = now(), self._read()
         while True:
             done, _ = await asyncio.wait([reading], timeout=LATE_S)
             try:
                 if not done:
-                    raise TimeoutError("this computer does not say how it is: a driver or the screen hangs")
-                self.see(reading.result(), now())
-            except Exception as error:  # noqa: BLE001 - whatever drivers come up with
-                self._miss(error)
+                    raise TimeoutError("the sensors do not respond: a driver or the display server has hung")
+                self.update(reading.result(), now())
+            except Exception as error:  # noqa: BLE001 - drivers can raise anything
+                self._on_sensor_error(error)
             else:
-                self._misses = 0
+                self._failures = 0
             if now() - saved_at >= SAVE_EVERY_S:
                 await asyncio.to_thread(self._save)  # a disk can take seconds
                 saved_at = now()
@@ -257,113 +227,111 @@ class ResourceEnforcer:
             reading = self._read() if done else reading
 
     def _read(self) -> asyncio.Future[Readings]:
-        wanted = Wanted(
+        query = Wanted(
             programs=self._config.when.not_while,
             gpus=self._gpus(),
-            trainer=self._worker.pid,
+            trainer=self._trainer.pid,
             awake=self.keeps_awake,
-            disk=self._lasting.is_crowded,
+            disk=self._trends.disk_is_full,
         )
-        return asyncio.get_running_loop().run_in_executor(Loose(), self._senses.read, wanted, now())
+        return asyncio.get_running_loop().run_in_executor(Loose(), self._sensors.read, query, now())
 
-    def _miss(self, error: Exception) -> None:
-        """Without eyes no rule can be kept: nothing works until they are back, or the owner resumes it."""
-        self._misses += 1
-        if self._misses == MISSES_MAX:
-            logger.error("the owner's rules cannot be watched", exc_info=error)
-            self._held = BLIND
-            self._feed(inputs.Paused("the rules cannot be watched", "`p2ptrain logs` says why"))
+    def _on_sensor_error(self, error: Exception) -> None:
+        """Pause after repeated failures, until the sensors recover or the user resumes."""
+        self._failures += 1
+        if self._failures == MISSES_MAX:
+            logger.error("the resource rules cannot be checked", exc_info=error)
+            self._pause_key = SENSORS_FAILED
+            self._feed(inputs.Paused("the resource rules cannot be checked", "see `p2ptrain logs`"))
 
-    def see(self, readings: Readings, at: Seconds) -> None:
-        """Take what the computer says, and have it obeyed; `at` is monotonic."""
+    def update(self, readings: Readings, at: Seconds) -> None:
+        """Apply the policy to new readings, taken at the monotonic time `at`."""
         if readings.asleep and readings.asleep != self._readings.asleep:
             logger.warning("this computer may fall asleep: %s", readings.asleep)
         self._readings = readings
-        was_crowded = self._lasting.is_crowded
-        self._lasting.see(readings, self._config.limits, at)
-        if self._lasting.is_crowded and not was_crowded:
+        was_full = self._trends.disk_is_full
+        self._trends.update(readings, self._config.limits, at)
+        if self._trends.disk_is_full and not was_full:
             self._make_room()
         self._count(at)
-        self.rule()
-        may_stay = self.ruling.works or (self._kept.pause is not None and self._kept.pause.stays_loaded)
+        self.enforce()
+        may_stay = self.decision.may_train or (
+            self._state.pause is not None and self._state.pause.stays_loaded
+        )
         stays = may_stay and not self._is_done()
         self._used_at = at if stays or self._used_at is None else self._used_at
-        if not stays and (self._worker.is_loading or at - self._used_at >= REST_AFTER_S):
-            self._worker.rest()
+        if not stays and (self._trainer.is_loading or at - self._used_at >= REST_AFTER_S):
+            self._trainer.unload()
 
-    def rule(self) -> None:
-        """Decide anew, and have it obeyed."""
-        pause, time = self._kept.pause, wall_clock()
+    def enforce(self) -> None:
+        """Evaluate the policy and apply its decision."""
+        pause, time = self._state.pause, wall_clock()
         if pause is not None and pause.until is not None and pause.until <= time:
-            self._keep(None)
+            self._set_pause(None)
         limits, when = self._config.limits, self._config.when
-        self.ruling = judge(
+        self.decision = judge(
             Situation(
                 limits=limits,
                 when=when,
                 readings=self._readings,
                 time=_local(time),
-                pause=self._kept.pause,
-                traffic=self._kept.traffic.today,
-                taken_by=self._lasting.taken_by,
-                heat=self._lasting.heat,
-                stays_crowded=self._lasting.stays_crowded,
+                pause=self._state.pause,
+                traffic=self._state.traffic.today,
+                taken_by=self._trends.taken_by,
+                heat=self._trends.heat,
+                disk_stays_full=self._trends.disk_stays_full,
             )
         )
-        self._obey()
+        self._apply()
 
-    # -- the owner speaks ----------------------------------------------------------------------------
+    # -- commands ------------------------------------------------------------------------------------
 
     def pause(self, command: PauseCommand) -> datetime | None:
-        """Stop the work for so long, or until `resume`, whatever starts anew; return until when, local."""
+        """Pause, even across restarts. Return the local end time, or None if it lasts until `resume`."""
         until = wall_clock() + timedelta(seconds=command.seconds) if command.seconds is not None else None
-        self._keep(Pause(command.reason, until, command.stays_loaded))
-        self.rule()
+        self._set_pause(Pause(command.reason, until, command.stays_loaded))
+        self.enforce()
         return until.astimezone() if until else None
 
     def resume(self) -> bool:
-        """Leave the decision to the other rules again; say whether the owner had paused."""
-        was_paused = self._kept.pause is not None
-        self._keep(None)
-        self.rule()
+        """Lift the user's pause and return whether there was one."""
+        was_paused = self._state.pause is not None
+        self._set_pause(None)
+        self.enforce()
         return was_paused
 
     def configure(self, config: Config) -> None:
-        """Obey other settings from now on."""
         self._config = config
-        if self._held != BLIND:
-            self.rule()
+        if self._pause_key != SENSORS_FAILED:
+            self.enforce()
 
     @property
     def keeps_awake(self) -> bool:
-        """Whether this computer must not fall asleep: it has work, and is on mains."""
-        works = self.ruling.works and not self._is_done()
-        return self._config.when.keep_awake and works and not self._readings.on_battery
+        """Whether to inhibit sleep, which is done only while training on mains power."""
+        may_train = self.decision.may_train and not self._is_done()
+        return self._config.when.keep_awake and may_train and not self._readings.on_battery
 
-    # -- what front ends see -------------------------------------------------------------------------
+    # -- status --------------------------------------------------------------------------------------
 
     @property
     def manners(self) -> Manners:
-        """What the rules say."""
-        return self.ruling.manners
+        return self.decision.manners
 
     @property
     def devices(self) -> tuple[DeviceView, ...]:
-        """What the trainer works on."""
-        return devices(self._worker.devices, self._readings, self.ruling, self._config.limits)
+        return devices(self._trainer.devices, self._readings, self.decision, self._config.limits)
 
     @property
     def line(self) -> LineView:
-        """How the line to the internet is used."""
         nothing = 0.0, 0, 0
         since, up, down = self._counts[0] if self._counts else nothing
         until, up_now, down_now = self._counts[-1] if self._counts else nothing
-        passed, ruling, traffic = max(until - since, LOOK_EVERY_S), self.ruling, self._kept.traffic
+        elapsed, decision, traffic = max(until - since, LOOK_EVERY_S), self.decision, self._state.traffic
         return LineView(
-            up=(up_now - up) / passed,
-            down=(down_now - down) / passed,
-            up_max=float(ruling.upload) or None,
-            down_max=float(ruling.download) or None,
+            up=(up_now - up) / elapsed,
+            down=(down_now - down) / elapsed,
+            up_max=float(decision.upload) or None,
+            down_max=float(decision.download) or None,
             today=traffic.today,
             today_max=int(self._config.limits.per_day) or None,
             month=traffic.month,
@@ -371,67 +339,72 @@ class ResourceEnforcer:
 
     @property
     def disk(self) -> DiskView | None:
-        """The disk under the home folder; None: not looked at yet."""
-        return disk(self._readings, self._config.limits)
+        """Usage of the home folder's disk, or None before the first reading."""
+        used, free = self._readings.disk_used, self._readings.disk_free
+        if used is None or free is None:
+            return None
+        return DiskView(used, free, int(self._config.limits.disk) or None)
 
-    # -- parts ---------------------------------------------------------------------------------------
+    # -- enforcement ---------------------------------------------------------------------------------
 
-    def _obey(self) -> None:
-        ruling, manners = self.ruling, self.ruling.manners
-        limits = messages.Limits(float(ruling.duty), ruling.threads, int(self._config.limits.gpu_memory))
-        if self._worker.pid is not None and self._told != (self._worker.pid, limits):
-            self._told = self._worker.pid, limits
-            self._worker.send(limits)
-        self._line.bound(float(ruling.upload), float(ruling.download), is_shut=not ruling.travels)
-        budget = inputs.Budgeted(int(self._config.limits.budget), float(ruling.upload))
+    def _apply(self) -> None:
+        decision, view = self.decision, self.decision.manners
+        limits = messages.Limits(float(decision.duty), decision.threads, int(self._config.limits.gpu_memory))
+        if self._trainer.pid is not None and self._sent_limits != (self._trainer.pid, limits):
+            self._sent_limits = self._trainer.pid, limits
+            self._trainer.send(limits)
+        self._transport.bound(
+            float(decision.upload), float(decision.download), is_shut=not decision.may_transfer
+        )
+        budget = inputs.Budgeted(int(self._config.limits.budget), float(decision.upload))
         if budget != self._budget:
             self._budget = budget
             self._feed(budget)
-        held = "" if ruling.works else f"{manners.reason} {manners.until}"
-        if held == self._held:
+        pause_key = "" if decision.may_train else f"{view.reason} {view.until}"
+        if pause_key == self._pause_key:
             return
-        self._held = held
-        if not held and not self._is_done():
-            self._worker.wake()
-        until = manners.until or manners.next
-        self._feed(inputs.Paused(manners.sentence, until) if held else inputs.Resumed())
+        self._pause_key = pause_key
+        if not pause_key and not self._is_done():
+            self._trainer.wake()
+        until = view.until or view.next
+        self._feed(inputs.Paused(view.sentence, until) if pause_key else inputs.Resumed())
 
     def _count(self, at: Seconds) -> None:
-        """Add up the traffic, and remember the last seconds of it."""
+        """Update the traffic totals and the window for transfer rates."""
         self._counts.append((at, *self._add_traffic()))
         while len(self._counts) > 2 and at - self._counts[1][0] >= RATE_S:
             self._counts.popleft()
 
     def _add_traffic(self) -> tuple[int, int]:
-        up, down = self._line.moved
+        up, down = self._transport.moved
         fresh, self._moved = up + down - self._moved, up + down
-        self._kept = replace(self._kept, traffic=self._kept.traffic.plus(fresh, _local(wall_clock())))
+        self._state = replace(self._state, traffic=self._state.traffic.plus(fresh, _local(wall_clock())))
         return up, down
 
-    def _keep(self, pause: Pause | None) -> None:
-        if pause != self._kept.pause:
-            self._kept = replace(self._kept, pause=pause)
+    def _set_pause(self, pause: Pause | None) -> None:
+        if pause != self._state.pause:
+            self._state = replace(self._state, pause=pause)
             self._save()
 
     def _save(self) -> None:
         try:
-            with self._saving:  # so that the last one writes what holds now
-                kept = self._kept
-                if kept != self._written:
-                    save(self._file, kept)
-                    self._written = kept
-        except OSError as error:  # a full disk is one of the rules' own reasons
+            with self._saving:  # the last writer must save the latest state
+                state = self._state
+                if state != self._written:
+                    write_private(self._file, msgspec.json.encode(state))
+                    self._written = state
+        except OSError as error:  # the disk rule deals with a full disk
             logger.warning("%s cannot be written: %s", self._file, error.strerror)
 
     def _gpus(self) -> tuple[messages.Device, ...]:
-        """Return those to ask. That keeps a laptop's GPU awake, so only while it works or is waited for."""
+        """Return the GPUs that are in use or awaited. Polling others would keep a laptop's GPU awake."""
         is_unplugged = self._readings.on_battery and not self._config.when.on_battery
-        is_awaited = self.ruling.works or self.manners.reason in ("gpu_busy", "thermal")
-        if self._worker.pid is None and (self._is_done() or is_unplugged or not is_awaited):
+        is_awaited = self.decision.may_train or self.manners.reason in ("gpu_busy", "thermal")
+        if self._trainer.pid is None and (self._is_done() or is_unplugged or not is_awaited):
             return ()
-        return tuple(device for device in self._worker.devices if device.place.partition(":")[0] == "cuda")
+        return tuple(device for device in self._trainer.devices if device.place.partition(":")[0] == "cuda")
 
 
 def _local(time: datetime) -> datetime:
-    """Return what clocks on the wall show."""
+    """Convert to naive local time."""
     return time.astimezone().replace(tzinfo=None)

@@ -1,4 +1,4 @@
-"""What lasts: a program at work is more than a moment of it, and heat comes and goes slowly."""
+"""Smooths sensor readings over time."""
 
 from p2ptrain.daemon.config import Limits
 from p2ptrain.daemon.resources.readings import Readings
@@ -6,37 +6,36 @@ from p2ptrain.protocol.limits import MIB
 from p2ptrain.protocol.types import Seconds
 
 TAKEN_SHARE = 0.3
-"""A program that has the GPU so much of the time is at work there; desktops and films take less. Guess."""
+"""At this utilisation another program has taken the GPU; desktops and videos use less (guess)."""
 
 TAKEN_S: Seconds = 10.0
 FREE_S: Seconds = 120.0
-"""So long it must work, and then rest: games load, and show menus. Guesses."""
+"""How long it must be busy, and then idle: games have loading screens and menus (guess)."""
 
 HEAT_PER_S = 0.005
-"""Of the work, for each °C too much, and back for each °C to spare. On a model of a card that takes 30 or 90
-seconds to warm up, a hand four times as fast begins to swing; a slower one lets it get hotter (LOG.md)."""
+"""Change in duty cycle per second and °C from the limit. For a card that warms up in 30 or 90 s, four times
+this gain oscillates, and a lower one overshoots more (simulated)."""
 
 ROOM_S: Seconds = 15.0
-"""So long after a quota was met the disk is looked at again, several times."""
+"""Grace period after the disk limit is reached, long enough for several more readings."""
 
 DISK_FREE_MIN = 200 * MIB
-"""Below, checkpoints of small nets fail (guess)."""
+"""With less, even small checkpoints fail (guess)."""
 
 DUTY_HOT_MIN = 0.05
 DUTY_COOL = 0.2
-"""A device that is still too hot with so little work rests, until so much of it seems possible. Guesses."""
+"""A hot device pauses below the first duty cycle, and resumes at the second (guess)."""
 
 
 class Latch:
-    """Says yes when something has held for some time, and no when it has not for some other time."""
+    """Turns on once a condition has held for `on_s`, and off once it has been false for `off_s`."""
 
     def __init__(self, on_s: Seconds, off_s: Seconds) -> None:
         self._on_s, self._off_s = on_s, off_s
         self._is_on = False
         self._since: Seconds | None = None
 
-    def see(self, holds: bool, now: Seconds) -> bool:
-        """Look again."""
+    def update(self, holds: bool, now: Seconds) -> bool:
         if holds == self._is_on:
             self._since = None
         elif self._since is None:
@@ -47,57 +46,58 @@ class Latch:
 
 
 class Heat:
-    """How much of the time a device may work to stay at a temperature.
-
-    duty: 0 to 1; 0: it rests to cool down.
-    """
+    """Adjusts `duty` between 0 (paused) and 1 to keep a device at its temperature limit."""
 
     def __init__(self) -> None:
         self.duty = 1.0
         self._share = 1.0
         self._at: Seconds | None = None
 
-    def see(self, temperature: float | None, most: float, now: Seconds) -> None:
-        """Look again. most: °C; 0: no bound."""
-        passed, self._at = now - self._at if self._at is not None else 0.0, now
-        if temperature is None or not most:
+    def update(self, temperature: float | None, limit: float, now: Seconds) -> None:
+        """Update the duty cycle. `limit` is in °C, or 0 for none."""
+        elapsed, self._at = now - self._at if self._at is not None else 0.0, now
+        if temperature is None or not limit:
             self.duty = self._share = 1.0
             return
-        self._share = min(1.0, max(0.0, self._share + (most - temperature) * HEAT_PER_S * passed))
-        rests = self._share < (DUTY_HOT_MIN if self.duty else DUTY_COOL)
-        self.duty = 0.0 if rests else round(self._share, 2)  # the trainer is not told of every breath
+        self._share = min(1.0, max(0.0, self._share + (limit - temperature) * HEAT_PER_S * elapsed))
+        pauses = self._share < (DUTY_HOT_MIN if self.duty else DUTY_COOL)
+        self.duty = (
+            0.0 if pauses else round(self._share, 2)
+        )  # rounding avoids constant updates to the trainer
 
 
 class Lasting:
-    """What was seen over time.
+    """Conditions derived from successive readings.
 
-    taken_by: the program that has the GPU; empty: none. heat: of the device that gets hottest.
-    is_crowded: there is more on the disk than the owner allows, or no room; stays_crowded: for some time.
+    Attributes:
+        taken_by: the program that has taken the GPU, if any.
+        heat: the duty cycle allowed for the hottest device.
+        disk_is_full: whether the disk is full or over the user's limit.
+        disk_stays_full: whether that has lasted for ROOM_S.
     """
 
     def __init__(self) -> None:
         self.taken_by = ""
         self.heat = 1.0
-        self.is_crowded = self.stays_crowded = False
-        self._crowded = Latch(ROOM_S, 0.0)
+        self.disk_is_full = self.disk_stays_full = False
+        self._full = Latch(ROOM_S, 0.0)
         self._taken = Latch(TAKEN_S, FREE_S)
-        self._heats: dict[str, Heat] = {}
+        self._throttles: dict[str, Heat] = {}
 
-    def see(self, readings: Readings, limits: Limits, now: Seconds) -> None:
-        """Look again."""
+    def update(self, readings: Readings, limits: Limits, now: Seconds) -> None:
         used, free = readings.disk_used, readings.disk_free
-        self.is_crowded = 0 < limits.disk < (used or 0) or (free is not None and free < DISK_FREE_MIN)
-        self.stays_crowded = self._crowded.see(self.is_crowded, now) and self.is_crowded
+        self.disk_is_full = 0 < limits.disk < (used or 0) or (free is not None and free < DISK_FREE_MIN)
+        self.disk_stays_full = self._full.update(self.disk_is_full, now) and self.disk_is_full
         busiest = max(readings.gpus, key=lambda gpu: gpu.other_busy or 0.0, default=None)
         is_taken = busiest is not None and (busiest.other_busy or 0.0) >= TAKEN_SHARE
         if busiest is not None and is_taken:
             self.taken_by = busiest.other
-        if not self._taken.see(is_taken, now):
+        if not self._taken.update(is_taken, now):
             self.taken_by = ""
         degrees = {gpu.place: gpu.temperature_c for gpu in readings.gpus}
-        most = limits.gpu_temperature if degrees else limits.cpu_temperature
+        limit = limits.gpu_temperature if degrees else limits.cpu_temperature
         degrees = degrees or {"cpu": readings.cpu.temperature_c}
-        self._heats = {place: self._heats.get(place) or Heat() for place in degrees}
-        for place, heat in self._heats.items():
-            heat.see(degrees[place], most, now)
-        self.heat = min(heat.duty for heat in self._heats.values())
+        self._throttles = {place: self._throttles.get(place) or Heat() for place in degrees}
+        for place, throttle in self._throttles.items():
+            throttle.update(degrees[place], limit, now)
+        self.heat = min(throttle.duty for throttle in self._throttles.values())

@@ -1,7 +1,4 @@
-"""Asks everything that the rules look at, each as often as it is worth.
-
-What `psutil` tells of every system: processor, programs, disk.
-"""
+"""Reads all sensors, each at its own interval. CPU, process and disk readings come from psutil."""
 
 import os
 from collections.abc import Callable, Iterable
@@ -12,24 +9,34 @@ from typing import Any, TypeVar
 import psutil
 from msgspec import Struct
 
-from p2ptrain.daemon.resources.readings import Cpu, Gpu, Readings, System, this_system
+from p2ptrain.daemon.resources.readings import Cpu, Gpu, Readings
 from p2ptrain.daemon.resources.sensors.battery import battery
 from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
+from p2ptrain.daemon.resources.sensors.systems import System, this_system
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer.process.messages import Device
 
 CPU_SENSORS = ("coretemp", "k10temp", "zenpower", "cpu_thermal")
-"""Of Intel, AMD and ARM, as Linux calls them; others are of the board, the disk, the network."""
+"""Linux's names for Intel, AMD and ARM CPU sensors. Others measure the board, disk or network card."""
 
 
 UNREADABLE = (OSError, ValueError, NotImplementedError, psutil.Error)
-"""What reading the files of drivers can come to: some are half there."""
+"""Errors from reading the files of incomplete drivers."""
 
-ASKED_MAX = 5
+NAME_LOOKUPS_MAX = 5
+
+T = TypeVar("T")
+
+SOON_S: Seconds = 1.0
+AWAY_S: Seconds = 60.0
+"""Poll often while the user is away, to notice their return at once, and less often otherwise."""
+
+DISK_S: Seconds = 5.0
+"""How often the home's size is measured while space is short. It is slow, so otherwise once a minute."""
 
 
 def cpu(own: float | None = None) -> Cpu:
-    """Return how busy it was since the last call, and the memory."""
+    """Read the CPU. Utilisation covers the time since the last call."""
     memory = psutil.virtual_memory()
     return Cpu(
         busy=psutil.cpu_percent(None) / 100,
@@ -47,7 +54,7 @@ class OwnLoad:
         self._processes: dict[int, psutil.Process] = {}
 
     def share(self, trainer: int | None) -> float:
-        """Return it for the time since the last call."""
+        """Return the share since the last call."""
         known, self._processes, percent = self._processes, {}, 0.0
         for pid in filter(None, (os.getpid(), trainer)):
             with suppress(psutil.Error):
@@ -57,38 +64,38 @@ class OwnLoad:
 
 
 class Programs:
-    """Finds programs by their names. Whoever was seen some times is not asked again: there are hundreds."""
+    """Finds running programs by name. Names are cached, because there are hundreds of processes."""
 
     def __init__(self) -> None:
         self._names: dict[int, tuple[int, str]] = {}
 
     def running(self, names: Iterable[str]) -> tuple[str, ...]:
-        """Return those that run now, as `.exe` or not, in small letters or not."""
-        wanted = {_plain(name): name for name in names}
+        """Return the names that are running, ignoring case and `.exe`."""
+        wanted = {_normalise(name): name for name in names}
         if not wanted:
             return ()
-        self._names = {pid: self._look(pid) for pid in psutil.pids()}
-        here = {name for _, name in self._names.values()}
-        return tuple(name for plain, name in wanted.items() if plain in here)
+        self._names = {pid: self._look_up(pid) for pid in psutil.pids()}
+        present = {name for _, name in self._names.values()}
+        return tuple(name for plain, name in wanted.items() if plain in present)
 
-    def _look(self, pid: int) -> tuple[int, str]:
-        """Return how often a process was asked, and its name: what starts a game may become the game."""
-        asked, name = self._names.get(pid, (0, ""))
-        if asked >= ASKED_MAX:
-            return asked, name
+    def _look_up(self, pid: int) -> tuple[int, str]:
+        """Return a process's lookup count and name. A launcher may turn into the game, so look repeatedly."""
+        lookups, name = self._names.get(pid, (0, ""))
+        if lookups >= NAME_LOOKUPS_MAX:
+            return lookups, name
         try:
-            return asked + 1, _plain(psutil.Process(pid).name())
+            return lookups + 1, _normalise(psutil.Process(pid).name())
         except psutil.Error:
-            return asked + 1, ""
+            return lookups + 1, ""
 
 
 def used_bytes(folder: Path) -> int:
-    """Return the room that all files of a folder take on the disk."""
+    """Return the disk space allocated to a folder's files."""
     total = 0
-    for place, _, names in os.walk(folder):
+    for directory, _, names in os.walk(folder):
         for name in names:
             try:
-                status = (Path(place) / name).lstat()
+                status = (Path(directory) / name).lstat()
             except OSError:
                 continue  # gone meanwhile
             total += getattr(status, "st_blocks", 0) * 512 or status.st_size
@@ -96,15 +103,16 @@ def used_bytes(folder: Path) -> int:
 
 
 def free_bytes(folder: Path) -> int | None:
-    """Return what is free on the disk of a folder."""
     try:
         return psutil.disk_usage(str(folder)).free
     except OSError:
         return None
 
 
-def _plain(name: str) -> str:
-    return PureWindowsPath(name).name.lower().removesuffix(".exe").removesuffix(".app")  # of either slash
+def _normalise(name: str) -> str:
+    return (
+        PureWindowsPath(name).name.lower().removesuffix(".exe").removesuffix(".app")
+    )  # accepts both slashes
 
 
 def _hottest() -> float | None:
@@ -115,22 +123,13 @@ def _hottest() -> float | None:
     return max((one.current for name in CPU_SENSORS for one in sensors.get(name, ())), default=None)
 
 
-T = TypeVar("T")
-
-
-SOON_S: Seconds = 1.0
-AWAY_S: Seconds = 60.0
-"""Who comes back is noticed at once; who is there is not asked so often."""
-
-
-DISK_S: Seconds = 5.0
-"""Walking through the folder takes a while: otherwise it is done every minute."""
-
-
 class Wanted(Struct, frozen=True):
-    """What is to be looked at. gpus: on which the trainer works; trainer: its process.
+    """What the sensors should read.
 
-    awake: the computer must not fall asleep until this is False. disk: it is too full, and may change.
+    Attributes:
+        trainer: the trainer's pid.
+        awake: whether to inhibit sleep.
+        disk: whether space is short, so that disk usage should be read more often.
     """
 
     programs: tuple[str, ...] = ()
@@ -141,12 +140,7 @@ class Wanted(Struct, frozen=True):
 
 
 class ThisComputer:
-    """Reads this computer, from one thread at a time.
-
-    Args:
-        home: whose room on the disk counts.
-        system, nvidia: replaced in tests.
-    """
+    """Reads this computer's sensors and the disk usage of `home`. Not thread-safe."""
 
     def __init__(self, home: Path, system: System | None = None, nvidia: Nvidia | None = None) -> None:
         self._home = home
@@ -154,27 +148,27 @@ class ThisComputer:
         self._nvidia = nvidia or Nvidia()
         self._programs = Programs()
         self._own = OwnLoad()
-        self._read: dict[str, tuple[Seconds, Any]] = {}
+        self._cache: dict[str, tuple[Seconds, Any]] = {}
 
     def read(self, wanted: Wanted, now: Seconds) -> Readings:
-        """Return what is known; `now` is monotonic. Takes some ms."""
+        """Return the readings at the monotonic time `now`. This takes a few milliseconds."""
         system, home = self._system, self._home
 
-        def every(seconds: Seconds, name: str, ask: Callable[[], T]) -> T:
-            if name not in self._read or now - self._read[name][0] >= seconds:
-                self._read[name] = now, ask()
-            value: T = self._read[name][1]
+        def every(seconds: Seconds, name: str, read: Callable[[], T]) -> T:
+            if name not in self._cache or now - self._cache[name][0] >= seconds:
+                self._cache[name] = now, read()
+            value: T = self._cache[name][1]
             return value
 
-        used = self._read.get("screen", (0.0, None))[1]
-        soon = SOON_S if used is None or used >= AWAY_S else AWAY_S / 10
+        used = self._cache.get("screen", (0.0, None))[1]
+        screen_s = SOON_S if used is None or used >= AWAY_S else AWAY_S / 10
         if not wanted.awake:
             system.may_sleep()
         if not wanted.gpus:
             self._nvidia.release()
         on_battery, charge = every(1.0, "battery", battery)
         return Readings(
-            screen_idle_s=every(soon, "screen", system.screen_idle_s),
+            screen_idle_s=every(screen_s, "screen", system.screen_idle_s),
             terminal_idle_s=every(5.0, "terminal", system.terminal_idle_s),
             on_battery=on_battery,
             charge=charge,
@@ -187,5 +181,5 @@ class ThisComputer:
             disk_free=every(10.0, "free", lambda: free_bytes(home)),
         )
 
-    def _gpus(self, places: Iterable[Device], trainer: int | None, now: Seconds) -> tuple[Gpu, ...]:
-        return tuple(self._nvidia.read(one, trainer, now) for one in places)
+    def _gpus(self, devices: Iterable[Device], trainer: int | None, now: Seconds) -> tuple[Gpu, ...]:
+        return tuple(self._nvidia.read(one, trainer, now) for one in devices)

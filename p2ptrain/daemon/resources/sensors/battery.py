@@ -1,4 +1,4 @@
-"""Whether this computer runs on its own battery. That of a mouse, a gamepad or a pen does not count."""
+"""The battery sensor for `policy.battery_rule`. It ignores the batteries of mice, gamepads and pens."""
 
 import sys
 from pathlib import Path
@@ -8,16 +8,16 @@ import psutil
 SUPPLIES = Path("/sys/class/power_supply")
 
 PERIPHERALS = ("hid", "wacom", "ps-controller", "sony_controller", "nintendo", "gip", "xpad")
-"""How drivers begin such names; not all of them say `scope`."""
+"""Name prefixes of peripherals, since not every driver sets `scope`."""
 
 
 def battery() -> tuple[bool | None, float | None]:
-    """Say whether it does, and how full that is, 0 to 1; a desktop is on mains. None: not known."""
+    """Return whether the computer is on battery, and its charge from 0 to 1. None means unknown."""
     return of_linux(SUPPLIES) if sys.platform == "linux" else of_psutil()
 
 
 def of_psutil() -> tuple[bool | None, float | None]:
-    """Ask macOS or Windows. On Linux, psutil takes any supply with `battery` in its name."""
+    """Read the battery on macOS or Windows. On Linux, psutil would accept any supply named `battery`."""
     try:
         state = psutil.sensors_battery()
     except (AttributeError, OSError, ValueError, NotImplementedError, psutil.Error):

@@ -1,4 +1,4 @@
-"""NVIDIA's GPUs, by its driver's library."""
+"""Reads NVIDIA GPUs through NVML."""
 
 import contextlib
 import re
@@ -15,8 +15,8 @@ from p2ptrain.trainer.process.messages import Device
 RETRY_S: Seconds = 300.0
 """The driver may be loaded later; looking for it costs a few ms."""
 
-OURS = "p2ptrain"
-"""Part of the command line of trainers, also of other daemons on this computer."""
+COMMAND_MARKER = "p2ptrain"
+"""Identifies trainers by their command line, including those of other local daemons."""
 
 
 DESKTOP = re.compile(
@@ -24,18 +24,18 @@ DESKTOP = re.compile(
     r"|^(dwm|explorer|chrome|msedge\w*|firefox|code|discord|steamwebhelper|windowsterminal)\.exe",
     re.I,
 )
-"""Windows lists every program with a window; these are no games."""
+"""Windows lists every program with a window; these are not games."""
 
 QUIET_S: Seconds = 60.0
-"""A program that is there while the GPU has little to do for so long is no game (guess)."""
+"""A program that leaves the GPU mostly idle for this long is not a game (guess)."""
 
 
 class Nvidia:
-    """Asks the driver. Without one, nothing is known.
+    """Queries the NVIDIA driver. Without one, all values are None.
 
     Args:
-        library: `pynvml`, or what answers like it.
-        describe: gives the name and the command line of a process; None: there is none of that number here.
+        library: `pynvml` or a substitute.
+        describe: returns a process's name and command line, or None if the pid does not exist.
     """
 
     def __init__(
@@ -43,34 +43,34 @@ class Nvidia:
     ) -> None:
         self._library = library
         self._describe = describe or _describe
-        self._works: bool | None = None
-        self._asked_at = float("-inf")
+        self._is_ready: bool | None = None
+        self._tried_at = float("-inf")
         self._seen: dict[str, int] = {}
-        self._is_ours = False
+        self._pids_match = False
 
         self._harmless: set[str] = set()
         self._quiet: dict[str, Latch] = {}
 
     def read(self, gpu: Device, trainer: int | None, now: Seconds) -> Gpu:
-        """Return what is known of one GPU; `trainer`: its process; `now`: monotonic."""
-        if not gpu.uuid or not self._begin(now):
+        """Read one GPU. `trainer` is the trainer's pid, and `now` is monotonic."""
+        if not gpu.uuid or not self._initialise(now):
             return Gpu(gpu.place, gpu.name)
         nvml = self._library
         try:
             device = nvml.nvmlDeviceGetHandleByUUID(gpu.uuid)
         except nvml.NVMLError:
             return Gpu(gpu.place, gpu.name)
-        memory = _ask(nvml, lambda: nvml.nvmlDeviceGetMemoryInfo(device))
-        busy = _ask(nvml, lambda: nvml.nvmlDeviceGetUtilizationRates(device).gpu)
-        power = _ask(nvml, lambda: nvml.nvmlDeviceGetPowerUsage(device))
-        other, other_busy = self._others(device, gpu.uuid, trainer, busy, now)
+        memory = _query(nvml, lambda: nvml.nvmlDeviceGetMemoryInfo(device))
+        busy = _query(nvml, lambda: nvml.nvmlDeviceGetUtilizationRates(device).gpu)
+        power = _query(nvml, lambda: nvml.nvmlDeviceGetPowerUsage(device))
+        other, other_busy = self._busiest_other(device, gpu.uuid, trainer, busy, now)
         return Gpu(
             place=gpu.place,
             name=gpu.name,
             busy=None if busy is None else busy / 100,
             memory_used=None if memory is None else int(memory.used),
             memory_total=None if memory is None else int(memory.total),
-            temperature_c=_ask(
+            temperature_c=_query(
                 nvml, lambda: float(nvml.nvmlDeviceGetTemperature(device, nvml.NVML_TEMPERATURE_GPU))
             ),
             power_w=None if power is None else power / 1000,
@@ -80,34 +80,34 @@ class Nvidia:
 
     def release(self) -> None:
         """Let the driver put the GPU to sleep, until it is read again."""
-        if self._works:
-            self._works, self._asked_at = None, float("-inf")
-            _ask(self._library, self._library.nvmlShutdown)
+        if self._is_ready:
+            self._is_ready, self._tried_at = None, float("-inf")
+            _query(self._library, self._library.nvmlShutdown)
 
-    def _begin(self, now: Seconds) -> bool:
+    def _initialise(self, now: Seconds) -> bool:
         """Load the library when it is needed, and again later if the driver does not answer."""
-        if not self._works and now - self._asked_at >= RETRY_S:
-            self._asked_at = now
+        if not self._is_ready and now - self._tried_at >= RETRY_S:
+            self._tried_at = now
             try:
                 if self._library is None:
                     import pynvml  # type: ignore[import-untyped]
 
                     self._library = pynvml
                 self._library.nvmlInit()
-                self._works = True
+                self._is_ready = True
             except ImportError:
-                self._works = False
+                self._is_ready = False
             except self._library.NVMLError:
-                self._works = False
-        return bool(self._works)
+                self._is_ready = False
+        return bool(self._is_ready)
 
-    def _others(
+    def _busiest_other(
         self, device: Any, uuid: str, trainer: int | None, busy: int | None, now: Seconds
     ) -> tuple[str, float | None]:
-        """Return the program of others that uses the GPU most, and how much of the time.
+        """Return the name and utilisation of the busiest other program on the GPU.
 
-        In a container the driver tells the host's numbers of processes: until the trainer was among them,
-        nobody knows whose they are.
+        In a container the driver reports host pids, so pids are trusted only once a trainer has appeared
+        among them.
         """
         nvml = self._library
         try:
@@ -115,41 +115,43 @@ class Nvidia:
         except nvml.NVMLError:
             return "", None
         commands = (one[1] for one in map(self._describe, computing) if one)
-        self._is_ours = self._is_ours or trainer in computing or any(OURS in one for one in commands)
-        if not self._is_ours:
+        self._pids_match = (
+            self._pids_match or trainer in computing or any(COMMAND_MARKER in one for one in commands)
+        )
+        if not self._pids_match:
             return "", None
-        samples = _ask(nvml, lambda: _samples(nvml, device, self._seen.get(uuid, 0)))
+        samples = _query(nvml, lambda: _samples(nvml, device, self._seen.get(uuid, 0)))
         if samples is None:
             return ("", None) if busy is None else self._suspect(uuid, computing, busy / 100, now)
         self._seen[uuid] = max([self._seen.get(uuid, 0), *(one.timeStamp for one in samples)])
-        most, name = 0, ""
+        highest, name = 0, ""
         for one in samples:
-            if one.smUtil <= most:
+            if one.smUtil <= highest:
                 continue
             described = self._describe(one.pid)
-            if described is not None and OURS not in described[1]:
-                most, name = one.smUtil, described[0]
-        return name, most / 100
+            if described is not None and COMMAND_MARKER not in described[1]:
+                highest, name = one.smUtil, described[0]
+        return name, highest / 100
 
     def _suspect(self, uuid: str, pids: set[int], busy: float, now: Seconds) -> tuple[str, float]:
-        """On Windows the driver says who is there, but not who works: a newcomer is charged with all of it.
+        """Attribute all load to an unknown program, because Windows reports no per-process utilisation.
 
-        Training pauses then. If the GPU falls quiet, that program is not suspected again.
+        Training then pauses. If the GPU goes idle, that program is not suspected again.
         """
         described = filter(None, map(self._describe, sorted(pids)))
         names = [
-            name for name, line in described if OURS not in line and not DESKTOP.search(f"{name} {line}")
+            name
+            for name, line in described
+            if COMMAND_MARKER not in line and not DESKTOP.search(f"{name} {line}")
         ]
-        if (
-            self._quiet.setdefault(uuid, Latch(QUIET_S, 0.0)).see(busy < TAKEN_SHARE, now)
-            and busy < TAKEN_SHARE
-        ):
+        is_quiet = busy < TAKEN_SHARE
+        if self._quiet.setdefault(uuid, Latch(QUIET_S, 0.0)).update(is_quiet, now) and is_quiet:
             self._harmless.update(names)
         return next(((name, busy) for name in names if name not in self._harmless), ("", 0.0))
 
 
 def _samples(nvml: Any, device: Any, since: int) -> list[Any]:
-    """Return who used the GPU since that time, in µs; the driver calls it an error if nobody did."""
+    """Return utilisation samples after `since` (µs). The driver reports an empty result as an error."""
     try:
         return list(nvml.nvmlDeviceGetProcessUtilization(device, since))
     except nvml.NVMLError as error:
@@ -158,10 +160,10 @@ def _samples(nvml: Any, device: Any, since: int) -> list[Any]:
         raise
 
 
-def _ask(nvml: Any, question: Callable[[], Any]) -> Any:
-    """Return an answer; None: this GPU does not say that."""
+def _query(nvml: Any, call: Callable[[], Any]) -> Any:
+    """Return the result of an NVML call, or None if this GPU does not support it."""
     with contextlib.suppress(nvml.NVMLError):
-        return question()
+        return call()
     return None
 
 

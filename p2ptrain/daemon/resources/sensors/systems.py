@@ -1,46 +1,135 @@
-"""Windows. Written by Microsoft's documentation and tested with faked answers, not on a real one.
+"""Idle time, metered networks and sleep inhibition on Linux, macOS and Windows.
 
-macOS. Written by Apple's documentation and tested with answers of its tools, not on a Mac.
-
-Linux: every desktop says in its own way when it was used; NetworkManager knows what a network costs.
+The macOS and Windows code follows the vendors' documentation and is tested only against simulated replies.
 """
 
+import contextlib
 import ctypes
 import os
 import re
-from collections.abc import Callable
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
 from ctypes import byref, c_int, c_ubyte, c_uint32
 from math import inf
 from pathlib import Path
 from time import monotonic
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
-from p2ptrain.daemon.resources.readings import Holder, Run, newest_read_s, run
 from p2ptrain.daemon.resources.sensors.wayland import Wayland
 from p2ptrain.daemon.resources.sensors.x11 import X11
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.types import Seconds
 
 SEARCH_EVERY_S: Seconds = 60.0
-"""Somebody may log in later."""
+"""How often to look for a desktop session, since the user may log in later."""
 
 INHIBIT = ("systemd-inhibit", "--what=idle:sleep", "--who=p2ptrain", "--why=training", "cat")
-"""Who closes the lid puts the computer to sleep nevertheless: logind asks others about that."""
+"""Closing the lid still suspends the computer: logind uses a separate lock for that."""
 
 LINUX_METERED = {1: True, 2: False, 3: True, 4: False}
-"""NetworkManager's NMMetered: yes, no, and the same as it concludes from the connection; 0 is unknown."""
+"""NetworkManager's NMMetered: yes, no, guessed yes, guessed no. 0 is unknown."""
+
+
+TOOL_TIMEOUT_S: Seconds = 2.0
+"""Timeout for a system tool, which normally takes a few milliseconds."""
+
+INHIBITOR_START_S: Seconds = 0.2
+"""An inhibitor that does not work exits within this time."""
+
+Run = Callable[[Sequence[str]], str]
+
+TICKS = 1 << 32
+"""The millisecond tick count wraps after 49.7 days."""
+
+FULL_SCREEN = (2, 3, 4)
+"""QUNS_BUSY (a borderless window), _RUNNING_D3D_FULL_SCREEN, _PRESENTATION_MODE: a game, a film or a talk."""
+
+WINDOWS_METERED = {1: False, 2: True, 3: True}
+"""NL_NETWORK_CONNECTIVITY_COST_HINT: unrestricted, fixed, variable; 0 is unknown."""
+
+ES_SYSTEM_REQUIRED = 1
+"""Resets the system's sleep timer. The display may still turn off."""
+
+
+class System(Protocol):
+    """Operating system queries, called from one thread. They return None if unknown, and never raise."""
+
+    def screen_idle_s(self) -> Seconds | None: ...
+
+    def terminal_idle_s(self) -> Seconds | None: ...
+
+    def metered(self) -> bool | None: ...
+
+    def stay_awake(self) -> str:
+        """Inhibit sleep, and return an error message or an empty string. Call this every second."""
+        ...
+
+    def may_sleep(self) -> None: ...
+
+
+def this_system() -> System:
+    if sys.platform == "win32":
+        return Windows()
+    if sys.platform == "darwin":
+        return MacOS()
+    return Linux()
+
+
+def run(command: Sequence[str]) -> str:
+    """Return a tool's output, or an empty string if it is missing or fails."""
+    try:
+        done = subprocess.run(command, capture_output=True, timeout=TOOL_TIMEOUT_S, check=False)
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    return done.stdout.decode(errors="replace") if done.returncode == 0 else ""
+
+
+class Holder:
+    """Runs a tool that inhibits sleep until its stdin closes, so it cannot outlive this process."""
+
+    def __init__(self, *command: str) -> None:
+        self._command = command
+        self._process: subprocess.Popen[bytes] | None = None
+        self._error = ""
+
+    def hold(self) -> str:
+        """Make sure that the tool is running, and return an error message or an empty string."""
+        if self._process is None and not self._error:
+            try:
+                self._process = subprocess.Popen(
+                    self._command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE
+                )
+                self._process.wait(INHIBITOR_START_S)
+            except OSError as error:
+                self._error = f"{self._command[0]}: {error.strerror}"
+            except subprocess.TimeoutExpired:
+                pass
+        if self._process is not None and self._process.poll() is not None:
+            stderr = self._process.communicate()[1].decode(errors="replace").strip()
+            self._process, self._error = None, f"{self._command[0]}: {stderr or 'exited'}"
+        return self._error
+
+    def release(self) -> None:
+        if self._process is not None:
+            self._process.communicate()
+        self._process, self._error = None, ""
+
+
+def newest_read_s(folder: Path, patterns: Sequence[str]) -> Seconds:
+    """Return the time since the last input on any matching terminal, or inf if there is none."""
+    newest = -inf
+    for pattern in patterns:
+        for path in folder.glob(pattern):
+            with contextlib.suppress(OSError):  # closed meanwhile
+                newest = max(newest, path.stat().st_atime)
+    return max(0.0, wall_clock().timestamp() - newest)
 
 
 class Linux:
-    """See `System`.
-
-    Args:
-        run: starts a tool.
-        wayland, x11: ask a compositor and an X server.
-        devices: where terminals are.
-    """
+    """Each desktop reports idle time differently. `devices` is the folder with the terminal devices."""
 
     def __init__(
         self,
@@ -51,59 +140,53 @@ class Linux:
     ) -> None:
         self._run, self._devices = run, devices
         self._wayland, self._x11 = wayland or Wayland(), x11 or X11()
-        self._way: Callable[[], Seconds | None] | None = None
+        self._source: Callable[[], Seconds | None] | None = None
         self._searched: Seconds = -inf
         self._hinted = False
-        self._awake = Holder(*INHIBIT)
+        self._inhibitor = Holder(*INHIBIT)
 
     def screen_idle_s(self) -> Seconds | None:
-        """Ask the desktop that answered last; without one, look for one now and then."""
-        idle = self._way() if self._way else None
+        """Query the source that last worked, or periodically look for one."""
+        idle = self._source() if self._source else None
         if idle is None and monotonic() - self._searched >= SEARCH_EVERY_S:
-            self._searched, self._way = monotonic(), None
-            for way in (self._ask_gnome, self._ask_wayland, self._ask_x11, self._ask_logind):
-                idle = way()
+            self._searched, self._source = monotonic(), None
+            for source in (self._ask_gnome, self._ask_wayland, self._ask_x11, self._ask_logind):
+                idle = source()
                 if idle is not None:
-                    self._way = way
+                    self._source = source
                     break
         return idle
 
     def terminal_idle_s(self) -> Seconds:
-        """Return when somebody typed at the console, in a window or over SSH."""
         return newest_read_s(self._devices, ("pts/[0-9]*", "tty[1-9]*"))
 
     def metered(self) -> bool | None:
-        """Ask NetworkManager."""
         name = "org.freedesktop.NetworkManager"
-        answer = self._ask_bus(
-            "--system", "get-property", name, f"/{name.replace('.', '/')}", name, "Metered"
-        )
-        return LINUX_METERED.get(answer) if isinstance(answer, int) else None
+        reply = self._ask_bus("--system", "get-property", name, f"/{name.replace('.', '/')}", name, "Metered")
+        return LINUX_METERED.get(reply) if isinstance(reply, int) else None
 
     def stay_awake(self) -> str:
-        """Ask logind."""
-        return self._awake.hold()
+        return self._inhibitor.hold()
 
     def may_sleep(self) -> None:
-        """Withdraw that."""
-        self._awake.release()
+        self._inhibitor.release()
 
     # -- desktops ------------------------------------------------------------------------------------
 
     def _ask_gnome(self) -> Seconds | None:
         name, place = "org.gnome.Mutter.IdleMonitor", "/org/gnome/Mutter/IdleMonitor/Core"
-        answer = self._ask_bus("--user", "call", name, place, name, "GetIdletime")
-        return answer[0] / 1000 if isinstance(answer, list) and answer else None
+        reply = self._ask_bus("--user", "call", name, place, name, "GetIdletime")
+        return reply[0] / 1000 if isinstance(reply, list) and reply else None
 
     def _ask_wayland(self) -> Seconds | None:
         return self._wayland.idle_s(monotonic())
 
     def _ask_x11(self) -> Seconds | None:
-        """On a Wayland desktop there is an X server too, which sees its own windows only."""
+        """Query X11, unless it is Xwayland, which sees only its own windows."""
         return None if self._wayland.is_here else self._x11.idle_s()
 
     def _ask_logind(self) -> Seconds | None:
-        """Many desktops never tell it: `not idle` means something only after it was `idle` once."""
+        """Query logind. Many desktops never set its hint, so "not idle" counts only after one "idle"."""
         name, place = "org.freedesktop.login1", "/org/freedesktop/login1/session/auto"
         read = "--system", "get-property", name, place, f"{name}.Session"
         if self._ask_bus(*read, "IdleHint") is not True:
@@ -112,11 +195,11 @@ class Linux:
         self._hinted = True
         return max(0.0, wall_clock().timestamp() - since / 1e6) if isinstance(since, int) else None
 
-    def _ask_bus(self, *words: str) -> Any:
-        """Return what a service says on D-Bus; None: nothing."""
-        if words[0] == "--user" and not os.environ.get("XDG_RUNTIME_DIR"):
+    def _ask_bus(self, *args: str) -> Any:
+        """Return a D-Bus reply, or None."""
+        if args[0] == "--user" and not os.environ.get("XDG_RUNTIME_DIR"):
             return None
-        text = self._run(["busctl", "--json=short", "--auto-start=no", *words])
+        text = self._run(["busctl", "--json=short", "--auto-start=no", *args])
         try:
             return msgspec.json.decode(text)["data"]
         except (msgspec.DecodeError, TypeError, KeyError):
@@ -124,46 +207,29 @@ class Linux:
 
 
 class MacOS:
-    """See `System`."""
-
     def __init__(self, run: Run = run, devices: Path = Path("/dev")) -> None:
         self._run, self._devices = run, devices
-        self._awake = Holder("caffeinate", "-i", "cat")
+        self._inhibitor = Holder("caffeinate", "-i", "cat")
 
     def screen_idle_s(self) -> Seconds | None:
-        """Ask the driver of keyboards and mice, which counts in nanoseconds."""
+        """Query the HID driver, which counts in nanoseconds."""
         found = re.search(r'"HIDIdleTime" = (\d+)', self._run(["ioreg", "-c", "IOHIDSystem", "-d", "4"]))
         return int(found[1]) / 1e9 if found else None
 
     def terminal_idle_s(self) -> Seconds | None:
-        """Windows of terminals count as well: whoever types there is at the keyboard anyway."""
+        """Include terminal windows: typing there is keyboard activity anyway."""
         return newest_read_s(self._devices, ("ttys[0-9]*",)) if self._devices.exists() else inf
 
     def metered(self) -> None:
-        """Only programs made with Apple's tools are told."""
+        """Return None: macOS reveals this only through Apple's frameworks."""
         return
 
     def stay_awake(self) -> str:
-        """Have Apple's tool say that something is going on; the screen may go dark."""
-        return self._awake.hold()
+        """Inhibit system sleep. The display may still turn off."""
+        return self._inhibitor.hold()
 
     def may_sleep(self) -> None:
-        """End it."""
-        self._awake.release()
-
-
-TICKS = 1 << 32
-"""The system's count of milliseconds begins again after 49.7 days."""
-
-FULL_SCREEN = (2, 3, 4)
-"""QUNS_BUSY (a borderless window), _RUNNING_D3D_FULL_SCREEN, _PRESENTATION_MODE: a game, a film or a talk."""
-
-WINDOWS_METERED = {1: False, 2: True, 3: True}
-"""NL_NETWORK_CONNECTIVITY_COST_HINT: unrestricted, fixed, variable; 0 is unknown."""
-
-
-ES_SYSTEM_REQUIRED = 1
-"""Begins the time anew after which the system falls asleep; the screen may go dark."""
+        self._inhibitor.release()
 
 
 class LastInput(ctypes.Structure):
@@ -179,13 +245,13 @@ class Connectivity(ctypes.Structure):
 
 
 class Windows:
-    """See `System`. libraries: gives the system's functions by the name of their library."""
+    """`libraries` defaults to `ctypes.windll`."""
 
     def __init__(self, libraries: Any = None) -> None:
         self._libraries = libraries or ctypes.windll  # type: ignore[attr-defined,unused-ignore]
 
     def screen_idle_s(self) -> Seconds | None:
-        """Compare the time of the last input with now."""
+        """Return the time since the last input. A full-screen program counts as activity."""
         state = c_int()
         failed = self._libraries.shell32.SHQueryUserNotificationState(byref(state))
         if not failed and state.value in FULL_SCREEN:
@@ -197,11 +263,10 @@ class Windows:
         return float((now - last.ticks) % TICKS / 1000)
 
     def terminal_idle_s(self) -> Seconds:
-        """There are none that others use."""
         return inf
 
     def metered(self) -> bool | None:
-        """Ask what the owner set for the network in use; Windows 10 of 2020 and later say it."""
+        """Read the user's setting for the current network. This needs Windows 10 version 2004."""
         hint = Connectivity()
         try:
             failed = self._libraries.iphlpapi.GetNetworkConnectivityHint(byref(hint))
@@ -210,9 +275,8 @@ class Windows:
         return None if failed else WINDOWS_METERED.get(hint.cost)
 
     def stay_awake(self) -> str:
-        """Say that something is going on, for now."""
         done = self._libraries.kernel32.SetThreadExecutionState(ES_SYSTEM_REQUIRED)
-        return "" if done else "Windows refuses"
+        return "" if done else "Windows refused the request"
 
     def may_sleep(self) -> None:
-        """Say no more."""
+        """Do nothing: the request expires by itself."""

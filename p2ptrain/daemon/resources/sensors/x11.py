@@ -1,9 +1,4 @@
-"""How long ago keyboard or mouse were used, by an X server.
-
-Asked through libxcb: Xlib ends the process when the server goes.
-
-Where the owner's X session is. A service starts before it, without DISPLAY and XAUTHORITY.
-"""
+"""Idle time from an X server."""
 
 import ctypes
 import os
@@ -24,31 +19,36 @@ AUTHORITY_BYTES_MAX = 65536
 
 _DISPLAY = re.compile(r":[0-9]+(\.[0-9]+)?")
 
+QUERY_INFO = 1
+"""An opcode of the X extension MIT-SCREEN-SAVER. The reply's fifth word is the idle time."""
+
+CHECKED = 1
+
 
 def sessions() -> list[tuple[str, bytes]]:
-    """Return displays with their cookies, as this user's own processes name them."""
+    """Find X displays and cookies in the user's processes: a service has no DISPLAY or XAUTHORITY."""
     if not any(SOCKETS.glob("X*")):
         return []
     user = psutil.Process().username()
     found: dict[tuple[str, Path], None] = {}
     for process in psutil.process_iter():
         with suppress(psutil.Error, OSError):
-            if process.username() == user and (named := _named_by(process)):
+            if process.username() == user and (named := _session_of(process)):
                 found[named] = None
     return [(display, cookie) for display, file in sorted(found) for cookie in cookies(file, display)]
 
 
-def _named_by(process: psutil.Process) -> tuple[str, Path] | None:
-    """A client has them as variables, a server on its command line."""
-    words, variables = process.cmdline(), process.environ()
+def _session_of(process: psutil.Process) -> tuple[str, Path] | None:
+    """Return the display and authority file from a client's environment or a server's arguments."""
+    args, variables = process.cmdline(), process.environ()
     display, file = variables.get("DISPLAY", ""), variables.get("XAUTHORITY", Path.home() / ".Xauthority")
-    if "-auth" in words[:-1] and Path(words[0]).name.startswith("X"):
-        display, file = next(filter(_DISPLAY.fullmatch, words), ""), words[words.index("-auth") + 1]
+    if "-auth" in args[:-1] and Path(args[0]).name.startswith("X"):
+        display, file = next(filter(_DISPLAY.fullmatch, args), ""), args[args.index("-auth") + 1]
     return (display, Path(process.cwd(), file)) if _DISPLAY.fullmatch(display) else None
 
 
 def cookies(file: Path, display: str) -> list[bytes]:
-    """Read an authority file. An entry: family (u16), then address, number, kind, data, each counted."""
+    """Read an authority file. Entries are a u16 family, then length-prefixed address, number, kind, data."""
     try:
         with file.open("rb") as stream:
             data = stream.read(AUTHORITY_BYTES_MAX)
@@ -67,12 +67,6 @@ def cookies(file: Path, display: str) -> list[bytes]:
     return found
 
 
-QUERY_INFO = 1
-"""Of the extension MIT-SCREEN-SAVER; the answer has the time in its fifth word."""
-
-CHECKED = 1
-
-
 class _Extension(ctypes.Structure):
     _fields_ = (("name", c_char_p), ("id", c_int))
 
@@ -86,7 +80,7 @@ class _Request(ctypes.Structure):
     )
 
 
-class _Part(ctypes.Structure):
+class _IoVec(ctypes.Structure):
     _fields_ = (("bytes", c_void_p), ("size", c_size_t))
 
 
@@ -99,7 +93,7 @@ class _Screens(ctypes.Structure):
 
 
 class X11:
-    """A connection to the X server of this computer, if it has one."""
+    """A client of the local X server. It uses libxcb, because Xlib exits the process if the server dies."""
 
     def __init__(self) -> None:
         self._xcb: Any = None
@@ -108,29 +102,29 @@ class X11:
         self._extension = _Extension(b"MIT-SCREEN-SAVER", 0)
 
     def idle_s(self) -> Seconds | None:
-        """Return it; None: there is no server, or it does not say."""
+        """Return the idle time, or None if it is unavailable."""
         if self._connection is None and not self._connect():
             return None
         body = (c_uint32 * 2)(0, self._root)
-        parts = (_Part * 3)()  # the first two are the library's own
-        parts[2] = _Part(ctypes.cast(body, c_void_p), ctypes.sizeof(body))
+        parts = (_IoVec * 3)()  # libxcb reserves the first two
+        parts[2] = _IoVec(ctypes.cast(body, c_void_p), ctypes.sizeof(body))
         request = _Request(1, ctypes.pointer(self._extension), QUERY_INFO, 0)
         number = self._xcb.xcb_send_request(
-            self._connection, CHECKED, byref(parts, 2 * ctypes.sizeof(_Part)), byref(request)
+            self._connection, CHECKED, byref(parts, 2 * ctypes.sizeof(_IoVec)), byref(request)
         )
-        answer = self._xcb.xcb_wait_for_reply(self._connection, number, None) if number else None
-        if not answer:
+        reply = self._xcb.xcb_wait_for_reply(self._connection, number, None) if number else None
+        if not reply:
             self._close()
             return None
-        milliseconds = ctypes.cast(answer, POINTER(c_uint32))[4]
-        self._free(answer)
+        milliseconds = ctypes.cast(reply, POINTER(c_uint32))[4]
+        self._free(reply)
         return float(milliseconds / 1000)
 
     def _connect(self) -> bool:
         if not self._load():
             return False
         named = os.environ.get("DISPLAY", "")
-        display = named if named.startswith(":") else ":0"  # through SSH it is somebody else's
+        display = named if named.startswith(":") else ":0"  # a display forwarded by SSH is not local
         if named:
             return self._open(display)
         return any(self._open(*session) for session in sessions()) or self._open(display)
