@@ -1,17 +1,20 @@
-"""What `GET /v1/watch` sends, one JSON object a line: the life of a daemon, for curves and logs.
-
-A file of such lines is a recording: `p2ptrain top --recorded FILE` shows it without any daemon.
-
-What front ends see of a daemon: the answers of its control server. Keys are only ever added.
-
-What this computer gives, and what its owner's rules say about it right now.
-"""
+"""The requests and replies of the daemon's control server. Fields are only ever added."""
 
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
 from p2ptrain.node.view import NodeView
+
+SCHEMA = 1
+TOKEN_BYTES = 32
+
+PAUSE_S_MAX = 366 * 86400.0
+"""For a longer pause, give no duration: it then lasts until `resume`."""
+
+INVITE_S_MAX = 10 * 366 * 86400.0
+INVITE_USES_MAX = 65_535
+"""An invite stores its number of uses in two bytes."""
 
 Reason = Literal[
     "",
@@ -27,14 +30,14 @@ Reason = Literal[
     "disk_full",
     "awake",
 ]
-"""Why a node rests or works less, for programs; empty: nothing holds it back."""
+"""Why a node is paused or throttled, in machine-readable form; empty if it is neither."""
 
 
 class RuleView(Struct, frozen=True):
-    """One of the owner's rules.
+    """The state of one rule of the resource policy.
 
-    verdict: `unknown`: this computer does not say what the rule needs, which never pauses anything.
-    seen: in words, `on mains`, `idle for 41 min`.
+    verdict: `unknown` if the reading that the rule needs is unavailable, which never pauses training.
+    seen: the reading as text, such as `on mains` or `idle for 41 min`.
     """
 
     reason: Reason
@@ -43,11 +46,11 @@ class RuleView(Struct, frozen=True):
 
 
 class Manners(Struct, frozen=True):
-    """What all rules come to.
+    """The combined outcome of the resource policy's rules.
 
-    reason: of the strictest verdict; sentence: the same for people.
-    until: UTC, ISO 8601, or empty: nobody knows.
-    next: what the clock will change, in words, `pauses at 07:00`; may be empty.
+    reason, sentence: the rule with the strictest verdict, as a code and as text.
+    until: when the verdict ends (UTC, ISO 8601); empty if unknown.
+    next: the next scheduled change, such as `pauses at 07:00`; may be empty.
     """
 
     reason: Reason = ""
@@ -58,11 +61,12 @@ class Manners(Struct, frozen=True):
 
 
 class DeviceView(Struct, frozen=True):
-    """A device that computes. None: it cannot be read here, or has no bound.
+    """A CPU or GPU. Memory is in bytes. None means unavailable or unlimited.
 
-    name: `RTX 3060`; place: `cuda:0`, `cpu`. busy: share of the last seconds that it worked, for anybody.
-    duty: share of the time that this node may use it. Memory in bytes.
-    own: the part of `busy` that is this node's.
+    name, place: for example `RTX 3060` and `cuda:0`.
+    busy: utilisation by all programs over the last few seconds, from 0 to 1.
+    duty: the fraction of time for which this node may use the device.
+    own: this node's part of `busy`.
     """
 
     name: str
@@ -78,7 +82,7 @@ class DeviceView(Struct, frozen=True):
 
 
 class LineView(Struct, frozen=True):
-    """The line to the internet: bytes a second over the last seconds, and bytes a day. None: no bound."""
+    """Network usage: recent rates in bytes per second, and totals in bytes. None means unlimited."""
 
     up: float = 0.0
     down: float = 0.0
@@ -90,27 +94,15 @@ class LineView(Struct, frozen=True):
 
 
 class DiskView(Struct, frozen=True):
-    """The disk under the home folder, in bytes. used: by this node. used_max None: no bound."""
+    """Space on the home folder's disk, in bytes. `used` counts this node only. None means unlimited."""
 
     used: int
     free: int
     used_max: int | None = None
 
 
-SCHEMA = 1
-
-TOKEN_BYTES = 32
-
-PAUSE_S_MAX = 366 * 86400.0
-"""Whoever wants more means: until `resume`."""
-
-INVITE_S_MAX = 10 * 366 * 86400.0
-INVITE_USES_MAX = 65_535
-"""An invite counts in two bytes."""
-
-
 class Endpoint(Struct, frozen=True):
-    """Where the daemon's control server is: the content of `control.json`."""
+    """The address and token of the control server, as stored in `control.json`."""
 
     pid: int
     port: int
@@ -121,7 +113,7 @@ class Endpoint(Struct, frozen=True):
 
 
 class SwarmView(Struct, frozen=True):
-    """The swarm that is being trained."""
+    """The active swarm."""
 
     id: str
     name: str
@@ -135,9 +127,10 @@ class SwarmView(Struct, frozen=True):
 
 
 class PeerTraffic(Struct, frozen=True):
-    """Bytes of payload to and from one peer, and how it is connected.
+    """The connection to one peer, and the payload bytes exchanged with it.
 
-    up, down: bytes a second over the last seconds. rtt_s: there and back, None: not measured yet.
+    up, down: recent rates in bytes per second.
+    rtt_s: round-trip time; None until it has been measured.
     """
 
     peer: str
@@ -150,14 +143,13 @@ class PeerTraffic(Struct, frozen=True):
 
 
 class Status(Struct, frozen=True):
-    """Everything about a running daemon. Times are UTC, ISO 8601; bytes since the start.
+    """The state of a running daemon. Times are UTC, ISO 8601. Bytes are counted from its start.
 
-    started_by: `terminal`, `program`, or the system that runs the service: `systemd`.
-    lan: how the search on the local network goes, in words.
-    outside: whether others reach this node, in words; router: what the home's router does for that.
-    asking: how many on the local network ask to join; see `Requests`.
-    listens: at which address other programs on this computer find this node, `127.0.0.1:7070`.
-    warnings: what makes training worth less without stopping it: a GPU that is not used, data that differ.
+    started_by: `terminal`, `program`, or a service manager such as `systemd`.
+    lan, outside, router: the state of local discovery, reachability and port mapping, as text.
+    asking: the number of pending join requests; see `Requests`.
+    listens: the address at which local programs reach this node, such as `127.0.0.1:7070`.
+    warnings: problems that do not stop training, such as an unused GPU or mismatched data.
     """
 
     schema: int
@@ -191,28 +183,28 @@ class Status(Struct, frozen=True):
 
 
 class Done(Struct, frozen=True):
-    """A command was carried out, in words."""
+    """The reply to a successful command."""
 
     message: str
 
 
 class Refused(Struct, frozen=True):
-    """A command was not carried out: why, and what to do."""
+    """The reply to a failed command: the error, and a hint on how to fix it."""
 
     message: str
     hint: str = ""
 
 
 class StopCommand(Struct, frozen=True):
-    """End the daemon. `now`: without waiting for a checkpoint."""
+    """Stop the daemon; with `now`, without waiting for a checkpoint."""
 
     now: bool = False
 
 
 class PauseCommand(Struct, frozen=True):
-    """Stop the work for so long, or until `resume`; a restart does not end it.
+    """Pause training for `seconds`, or until `resume`. The pause survives a restart.
 
-    stays_loaded: the trainer keeps its memory, to go on at once; else it gives it back after some seconds.
+    stays_loaded: keep the trainer in memory to resume at once; otherwise it is unloaded within seconds.
     """
 
     reason: str = "paused by its owner"
@@ -221,14 +213,14 @@ class PauseCommand(Struct, frozen=True):
 
 
 class InviteCommand(Struct, frozen=True):
-    """Make an invite. uses: computers that it admits; None: as many as it can count."""
+    """Create an invite that admits `uses` computers; None means the maximum."""
 
     expires_s: Annotated[float, Meta(gt=0, le=INVITE_S_MAX)] = 7 * 86400.0
     uses: Annotated[int, Meta(ge=1, le=INVITE_USES_MAX)] | None = 20
 
 
 class Invited(Struct, frozen=True):
-    """An invite to be passed on. expires: UTC, ISO 8601."""
+    """A new invite. `expires` is in UTC, ISO 8601."""
 
     invite: str
     swarm: str
@@ -237,9 +229,10 @@ class Invited(Struct, frozen=True):
 
 
 class Setting(Struct, frozen=True):
-    """One of the owner's settings, `limits.upload`, as written in TOML.
+    """One setting, such as `limits.upload`, with its value in TOML syntax.
 
-    origin: where the value comes from. help: a sentence. choices: all that it may be, where these are few.
+    origin: where the value comes from.
+    choices: the allowed values, if there are only a few.
     """
 
     name: str
@@ -257,16 +250,16 @@ class Settings(Struct, frozen=True):
 
 
 class SetCommand(Struct, frozen=True):
-    """Write one setting into the owner's file, and obey it at once. value None: the default."""
+    """Write a setting to the settings file and apply it. A value of None restores the default."""
 
     name: str
     value: str | None = None
 
 
 class PeerCommand(Struct, frozen=True):
-    """Say something of one peer, by its id or the beginning of it.
+    """Ban, unban or rename a peer, given by its id or a prefix of it. None leaves a field unchanged.
 
-    ban: have nothing to do with it. alias: show it by this name; empty: by its own. None: as before.
+    alias: the name to display; empty restores the peer's own name.
     """
 
     peer: str
@@ -275,20 +268,20 @@ class PeerCommand(Struct, frozen=True):
 
 
 class SampleCommand(Struct, frozen=True):
-    """Ask what the net makes of something now; an empty prompt lets the task choose."""
+    """Run the current model on a prompt. If it is empty, the task chooses an example."""
 
     prompt: str = ""
 
 
 class Sample(Struct, frozen=True):
-    """What the net made of it, in words or letters that stand for pixels."""
+    """The model's output as text. Images are drawn as ASCII art."""
 
     step: int
     text: str
 
 
 class JoinRequest(Struct, frozen=True):
-    """Somebody on the local network who asks to join. `code`: as on that screen."""
+    """A join request from the local network. The requesting computer displays the same `code`."""
 
     code: str
     peer: str
@@ -298,23 +291,24 @@ class JoinRequest(Struct, frozen=True):
 
 
 class Requests(Struct, frozen=True):
-    """Who asks to join. `visible`: whether anybody can."""
+    """The pending join requests, and whether the swarm is visible on the local network."""
 
     visible: bool
     requests: tuple[JoinRequest, ...] = ()
 
 
 class AdmitCommand(Struct, frozen=True):
-    """Make a member of whoever shows that code."""
+    """Admit the computer that displays this code."""
 
     code: str
 
 
 class Finding(Struct, frozen=True):
-    """One thing that `p2ptrain doctor` looked at.
+    """The result of one check by `p2ptrain doctor`.
 
-    state: `skipped`: it could not be looked at, or there is nothing to look at.
-    seen: in words. repair: a sentence or a command; empty: nothing needs to be done.
+    state: `skipped` if the check could not run or does not apply.
+    seen: what the check found.
+    repair: advice or a command; empty if no action is needed.
     """
 
     name: str
@@ -324,21 +318,22 @@ class Finding(Struct, frozen=True):
 
 
 class Checkup(Struct, frozen=True):
-    """What only a running daemon can find out: it asks other members, which takes seconds."""
+    """The checks that need a running daemon. They query other members and take a few seconds."""
 
     findings: tuple[Finding, ...]
 
 
 class Point(Struct, frozen=True, kw_only=True):
-    """One moment of training. None: not known.
+    """One point of the training history. None means unknown.
 
-    time: seconds since 1970, UTC. boot: number of the daemon's start; bytes and seconds count from there.
-    train_loss: mean since the point before. loss, accuracy: on held out data, as last told to peers, of the
-        weights after `measured_step` steps.
-    rounds: weights of others that were mixed in or taken over since the start.
-    compute_s: the trainer trained; exchange_s: it did not, and weights were fetched, measured or mixed; in
-        the rest it waited.
-    speedup: of so many `computers` over this one alone, see `TogetherView`.
+    time: Unix time in seconds.
+    boot: the daemon's start count. Bytes and seconds are counted from that start.
+    train_loss: the mean since the previous point.
+    loss, accuracy: validation metrics at step `measured_step`, as last reported to peers.
+    rounds: how often peers' weights have been mixed in or adopted since the start.
+    compute_s: time spent training.
+    exchange_s: time spent fetching, evaluating or mixing weights instead. The remainder was spent waiting.
+    speedup: the speed of all `computers` relative to this one alone; see `TogetherView`.
     """
 
     time: float
@@ -363,10 +358,11 @@ class Point(Struct, frozen=True, kw_only=True):
 
 
 class Turn(Struct, frozen=True, kw_only=True):
-    """The own weights began anew, or became others'.
+    """A lineage event: the local weights were reinitialised or replaced by those of peers.
 
-    event: `restarted`, `adopted`, `caught_up`, `result`; how: more of that, may be empty.
-    parents: peers that they descend from, in short, with commas; may be empty.
+    event: `restarted`, `adopted`, `caught_up` or `result`.
+    how: details; may be empty.
+    parents: comma-separated short ids of the peers that the weights came from; may be empty.
     """
 
     time: float
@@ -379,9 +375,10 @@ class Turn(Struct, frozen=True, kw_only=True):
 
 
 class Sighting(Struct, frozen=True, kw_only=True):
-    """Another member as this node saw it when it came, went or got further.
+    """A record of a peer connecting, disconnecting or making progress.
 
-    peer: its id; name: cleaned. samples: that it says it trained on, over its whole life.
+    peer, name: its id and its sanitised name.
+    samples: the total number of samples that it claims to have trained on.
     """
 
     time: float
@@ -393,10 +390,10 @@ class Sighting(Struct, frozen=True, kw_only=True):
 
 
 class Event(Struct, frozen=True):
-    """Something happened. number: grows by one; time: seconds since 1970, UTC.
+    """A log entry. `number` is sequential, and `time` is Unix time in seconds.
 
-    name: of the note, `peer_up`, or empty for other lines of the log.
-    text: for people, cleaned of peers' tricks.
+    name: the event name, such as `peer_up`; empty for other log lines.
+    text: the message, with any text from peers sanitised.
     """
 
     number: int
@@ -407,9 +404,9 @@ class Event(Struct, frozen=True):
 
 
 class Frame(Struct, frozen=True):
-    """A daemon at one moment, and what is new since the frame before.
+    """One line of `GET /v1/watch`: the current status, and what is new since the previous frame.
 
-    The first frame of a watch brings the last events, and points and turns of the whole history, thinned.
+    The first frame carries the recent events and a downsampled history of points and turns.
     """
 
     time: float

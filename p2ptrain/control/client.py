@@ -1,4 +1,4 @@
-"""Talks to the daemon of a home. Free of asyncio: a command line must answer at once; see `live` for that."""
+"""A blocking client for the control server. It avoids asyncio so that commands start fast; see `live`."""
 
 import contextlib
 import http.client
@@ -35,14 +35,15 @@ from p2ptrain.protocol.errors import ControlError, NoAnswerError, NotRunningErro
 
 TIMEOUT_S = 5.0
 CHECKUP_S = 20.0
-"""Members are asked, who may be slow and far."""
+"""A checkup queries other members, which may be slow or distant."""
 
 SAMPLE_S = 60.0
-"""A large text model on a CPU writes some letters a second."""
+"""A large language model on a CPU generates only a few characters per second."""
 
-START = "`p2ptrain start` starts it"
+NOT_RUNNING = "p2ptrain is not running"
+START = "start it with `p2ptrain start`"
 STRANGE = (
-    "the daemon answers in a way that this version does not know",
+    "this version cannot read the daemon's reply",
     "restart it: `p2ptrain stop`, then `p2ptrain start`",
 )
 
@@ -50,7 +51,7 @@ T = TypeVar("T")
 
 
 class Client:
-    """One daemon, found by its `control.json`.
+    """A client for the daemon that a `control.json` describes.
 
     Raises:
         NotRunningError: no daemon runs in this home, or the file cannot be read.
@@ -60,93 +61,83 @@ class Client:
         try:
             self.endpoint = msgspec.json.decode(control.read_bytes(), type=Endpoint)
         except FileNotFoundError:
-            raise NotRunningError("p2ptrain is not running", START) from None
+            raise NotRunningError(NOT_RUNNING, START) from None
         except PermissionError:
-            home = "choose a home of yours: `--home DIR`"
-            raise NotRunningError(f"{control} belongs to somebody else", home) from None
+            hint = "choose your own home folder with `--home DIR`"
+            raise NotRunningError(f"{control} belongs to another user", hint) from None
         except (OSError, msgspec.DecodeError) as error:
             raise NotRunningError(f"{control} cannot be read: {error}", START) from None
 
     def status(self) -> Status:
-        """Ask how things are."""
         return self._call(routes.STATUS)
 
     def stop(self, *, now: bool = False) -> Done:
-        """Ask the daemon to end."""
+        """Stop the daemon; with `now`, without waiting for a checkpoint."""
         return self._call(routes.STOP, StopCommand(now))
 
     def pause(
         self, reason: str = PauseCommand().reason, seconds: float | None = None, *, stays_loaded: bool = False
     ) -> Done:
-        """Ask the daemon to stop the work for so long, or until `resume`; see `PauseCommand`."""
+        """Pause training for `seconds`, or until `resume`; see `PauseCommand`."""
         return self._call(routes.PAUSE, PauseCommand(reason, seconds, stays_loaded))
 
     def resume(self) -> Done:
-        """Ask the daemon to go on."""
         return self._call(routes.RESUME)
 
     def reload(self) -> Done:
-        """Ask the daemon to take what a command wrote into its swarm's folder."""
+        """Make the daemon reread its swarm folder."""
         return self._call(routes.RELOAD)
 
     def requests(self) -> Requests:
-        """Ask who wants to join."""
+        """Return the pending join requests."""
         return self._call(routes.REQUESTS)
 
     def admit(self, code: str) -> Done:
-        """Make a member of whoever shows that code."""
+        """Admit the computer that displays this code."""
         return self._call(routes.ADMIT, AdmitCommand(code))
 
     def checkup(self) -> Checkup:
-        """Ask the daemon to find out how others see it: takes seconds."""
+        """Check how other members see this node. This takes a few seconds."""
         return self._call(routes.CHECKUP, None, CHECKUP_S)
 
     def settings(self) -> Settings:
-        """Ask what the settings are, and why."""
         return self._call(routes.SETTINGS)
 
     def set(self, name: str, value: str | None) -> Done:
-        """Have a setting changed in the owner's file, and obeyed; None: the default."""
+        """Write a setting to the settings file and apply it. None restores the default."""
         return self._call(routes.SET, SetCommand(name, value))
 
     def invite(self, command: InviteCommand) -> Invited:
-        """Have an invite made for the swarm that is trained."""
+        """Create an invite to the active swarm."""
         return self._call(routes.INVITE, command)
 
     def peer(self, command: PeerCommand) -> Done:
-        """Say something of one peer."""
+        """Ban, unban or rename a peer."""
         return self._call(routes.PEER, command)
 
     def sample(self, prompt: str = "") -> Sample:
-        """Ask what the net makes of something now."""
+        """Run the current model on a prompt."""
         return self._call(routes.SAMPLE, SampleCommand(prompt), SAMPLE_S)
 
     def watch(self, every_s: float = 1.0) -> Iterator[Frame]:
-        """Follow the daemon until it ends, a frame every so many seconds; the first one brings the past.
+        """Yield a frame every `every_s` seconds until the daemon stops. The first carries the history.
 
         Raises:
-            ControlError: it does not answer any more, or is of another version.
+            ControlError: the daemon stops responding, or its version is incompatible.
         """
         return frames_of(self.lines(every_s))
 
     def lines(self, every_s: float = 1.0) -> Iterator[bytes]:
-        """Follow the daemon as `watch` does; a file of these lines is a recording."""
-        with self._ask(routes.WATCH, None, every_s + TIMEOUT_S, f"?every={every_s}") as answer:
-            self._check(answer)
-            while line := answer.readline():
-                yield line
+        """Yield the frames of `watch` as JSON lines. Saved to a file, they make a recording."""
+        with self._request(routes.WATCH, None, every_s + TIMEOUT_S, f"?every={every_s}") as response:
+            yield from response
 
     def _call(self, route: Route[T], body: Struct | None = None, timeout_s: float = TIMEOUT_S) -> T:
-        with self._ask(route, body, timeout_s) as answer:
-            self._check(answer)
-            data = answer.read()
-        try:
-            return msgspec.json.decode(data, type=route.gives)
-        except msgspec.DecodeError:
-            raise ControlError(*STRANGE) from None
+        with self._request(route, body, timeout_s) as response:
+            return msgspec.json.decode(response.read(), type=route.gives)
 
     @contextlib.contextmanager
-    def _ask(
+    def _request(
         self, route: Route[T], body: Struct | None, timeout_s: float, query: str = ""
     ) -> Iterator[http.client.HTTPResponse]:
         connection = http.client.HTTPConnection("127.0.0.1", self.endpoint.port, timeout=timeout_s)
@@ -155,19 +146,16 @@ class Client:
             connection.request(
                 route.method, route.path + query, msgspec.json.encode(body) if body else None, headers
             )
-            yield connection.getresponse()
-        except ConnectionRefusedError:
-            raise NotRunningError("p2ptrain is not running (it was killed)", START) from None
-        except (OSError, http.client.HTTPException) as error:
-            raise NoAnswerError(f"the daemon does not answer: {error}", "look at `p2ptrain logs`") from None
-        finally:
-            connection.close()
-
-    def _check(self, answer: http.client.HTTPResponse) -> None:
-        if answer.status == 200:
-            return
-        try:
-            refused = msgspec.json.decode(answer.read(), type=Refused)
+            response = connection.getresponse()
+            if response.status != 200:
+                refused = msgspec.json.decode(response.read(), type=Refused)
+                raise ControlError(refused.message, refused.hint)
+            yield response
         except msgspec.DecodeError:
             raise ControlError(*STRANGE) from None
-        raise ControlError(refused.message, refused.hint)
+        except ConnectionRefusedError:
+            raise NotRunningError(f"{NOT_RUNNING} (it was killed)", START) from None
+        except (OSError, http.client.HTTPException) as error:
+            raise NoAnswerError(f"the daemon is not responding: {error}", "see `p2ptrain logs`") from None
+        finally:
+            connection.close()

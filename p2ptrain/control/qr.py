@@ -1,19 +1,19 @@
-"""QR codes for terminals, alike in every front end."""
+"""QR codes for terminals."""
 
 import segno
 
 BORDER = 4
-"""Modules of white around the code (ISO/IEC 18004)."""
+"""Width of the quiet zone, in modules (ISO/IEC 18004)."""
 
 BLACK_ON_WHITE = "\x1b[38;5;16;48;5;231m"
-"""Fixed colours of the 256: many cameras read no code in a terminal's own colours, light on dark."""
+"""Fixed palette colours, because many cameras cannot read a light code on a dark background."""
 
 PLAIN = "\x1b[0m"
 HALVES = {(0, 0): " ", (1, 0): "▀", (0, 1): "▄", (1, 1): "█"}
 
 
 def draw_qr(text: str) -> str:
-    """Draw a code, two rows of modules a line; capitals and digits make a smaller one."""
+    """Draw a QR code with two rows of modules per line. Upper-case text gives a smaller code."""
     code = segno.make(text, error="l", micro=False)
     rows = [[int(bool(module)) for module in row] for row in code.matrix_iter(border=BORDER)]
     rows += [[0] * len(rows[0])] * (len(rows) % 2)

@@ -1,4 +1,4 @@
-"""A watch as a file, one frame a line: for pictures, for tests, for whoever asks others what went wrong."""
+"""Recordings: files with one frame per line, which `p2ptrain top --recorded FILE` replays."""
 
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -10,10 +10,10 @@ from p2ptrain.protocol.errors import ConfigError, ControlError
 
 
 def frames_of(lines: Iterable[bytes]) -> Iterator[Frame]:
-    """Read frames, a JSON object a line; a last line that broke off is left out.
+    """Decode one frame per line, ignoring a truncated last line.
 
     Raises:
-        ControlError: a line is no frame.
+        ControlError: a line is not a frame.
     """
     decoder = msgspec.json.Decoder(Frame)
     for line in lines:
@@ -22,15 +22,15 @@ def frames_of(lines: Iterable[bytes]) -> Iterator[Frame]:
         except msgspec.DecodeError as error:
             if not line.endswith(b"\n"):
                 return
-            raise ControlError(f"this is no frame of a daemon: {error}", "another version made it") from None
+            raise ControlError(f"invalid frame: {error}", "it may come from another version") from None
 
 
 def read_recording(path: Path) -> Iterator[Frame]:
-    """Read a file of frames, see `Client.lines`.
+    """Read a file of frames; see `Client.lines`.
 
     Raises:
-        ConfigError: there is no such file.
-        ControlError: a line is no frame.
+        ConfigError: the file cannot be read.
+        ControlError: a line is not a frame.
     """
     try:
         with path.open("rb") as file:
