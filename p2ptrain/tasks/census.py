@@ -1,27 +1,27 @@
-"""Adult: who of 32,561 people in the census of 1994 earned more than 50,000 dollars; 16,281 to test on."""
+"""Adult: predict incomes above 50,000 dollars in the 1994 census; 32,561 training and 16,281 test rows."""
 
 from dataclasses import dataclass
 
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from p2ptrain.tasks.loaders import census
+from p2ptrain.tasks.loaders import census, files
 from p2ptrain.tasks.models.small import perceptron
 from p2ptrain.trainer.losses import classification, smoothed
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
 
 WIDTHS = tuple(len(values.split()) or 1 for values in census.FEATURES.values())
-"""Columns of each feature: one if it is measured, else one for each of its values."""
+"""Input columns per feature: one for a number, or one per category."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Config(Recipe):
-    """Settings of the net.
+    """Settings of the model.
 
-    width: of each hidden layer.
-    layers: how many hidden ones there are.
-    dropout: share that is left out after each of them.
+    width: width of each hidden layer.
+    layers: number of hidden layers.
+    dropout: dropout rate after each hidden layer.
     """
 
     width: int = 32
@@ -34,12 +34,11 @@ def model(cfg: Config) -> nn.Module:
 
 
 def data(cfg: Config, split: str) -> TensorDataset:
-    table = census.read(census.find(), split)
+    table = census.read(files.find("census"), split)
     return TensorDataset(table.values, table.labels)
 
 
 def prepare(cfg: Config, batch: tuple[Tensor, Tensor], training: bool) -> tuple[Tensor, Tensor]:
-    """Smooth the labels in training, if the config says so."""
     values, labels = batch
     return values, smoothed(labels, 2, cfg.label_smoothing) if training and cfg.label_smoothing else labels
 

@@ -1,4 +1,4 @@
-"""CIFAR-10: 50,000 photographs of 32x32 pixels in ten classes to train on, 10,000 to test on."""
+"""CIFAR-10: 50,000 training and 10,000 test photographs of 32x32 pixels in ten classes."""
 
 from torch.utils.data import TensorDataset
 
@@ -10,17 +10,17 @@ from p2ptrain.tasks.classification import (
     first,
     picture_task,
 )
-from p2ptrain.tasks.loaders import cifar
+from p2ptrain.tasks.loaders import cifar, files
 
 NAMES = ("airplane", "automobile", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck")
 
-LOOK = Look(32, 10, lambda: NAMES, IMAGENET_MEAN, IMAGENET_DEVIATION)
-"""As the weights that are shared for ResNet-20 want it."""
+SPEC = Look(32, 10, lambda: NAMES, IMAGENET_MEAN, IMAGENET_DEVIATION)
+"""The published ResNet-20 weights expect this normalisation."""
 
 
 def data(cfg: PhotoConfig, split: str) -> TensorDataset:
-    images, labels = cifar.read(cifar.find("cifar10"), split)
+    images, labels = cifar.read(files.find("cifar10"), split)
     return first(cfg.examples if split == "train" else 0, images, labels)
 
 
-task = picture_task("cifar10", lambda cfg: LOOK, data, PhotoConfig)
+task = picture_task("cifar10", lambda cfg: SPEC, data, PhotoConfig)

@@ -1,6 +1,4 @@
-"""CIFAR-100: 50,000 photographs of 32x32 pixels in a hundred classes to train on, 10,000 to test on."""
-
-from collections.abc import Sequence
+"""CIFAR-100: 50,000 training and 10,000 test photographs of 32x32 pixels in a hundred classes."""
 
 from torch.utils.data import TensorDataset
 
@@ -12,19 +10,14 @@ from p2ptrain.tasks.classification import (
     first,
     picture_task,
 )
-from p2ptrain.tasks.loaders import cifar
+from p2ptrain.tasks.loaders import cifar, files
 
-
-def names() -> Sequence[str]:
-    return cifar.class_names(cifar.find("cifar100"))
-
-
-LOOK = Look(32, 100, names, IMAGENET_MEAN, IMAGENET_DEVIATION)
+SPEC = Look(32, 100, lambda: cifar.class_names(files.find("cifar100")), IMAGENET_MEAN, IMAGENET_DEVIATION)
 
 
 def data(cfg: PhotoConfig, split: str) -> TensorDataset:
-    images, labels = cifar.read(cifar.find("cifar100"), split)
+    images, labels = cifar.read(files.find("cifar100"), split)
     return first(cfg.examples if split == "train" else 0, images, labels)
 
 
-task = picture_task("cifar100", lambda cfg: LOOK, data, PhotoConfig)
+task = picture_task("cifar100", lambda cfg: SPEC, data, PhotoConfig)

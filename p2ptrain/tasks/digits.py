@@ -1,4 +1,4 @@
-"""Handwritten digits of 8x8 pixels: 1,437 to train on, 360 to test on; part of the package."""
+"""Handwritten digits of 8x8 pixels: 1,437 training and 360 test images, included in the package."""
 
 from dataclasses import dataclass
 from importlib.resources import files
@@ -8,7 +8,7 @@ from torch.utils.data import TensorDataset
 from p2ptrain.tasks.classification import Look, PictureConfig, picture_task
 from p2ptrain.tasks.loaders.idx import read_pictures
 
-LOOK = Look(8, 10, lambda: "0123456789", mean=(0.0,), deviation=(1.0,), flips=False, white=16)
+SPEC = Look(8, 10, lambda: "0123456789", mean=(0.0,), deviation=(1.0,), flips=False, white=16)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -24,4 +24,4 @@ def data(cfg: Config, split: str) -> TensorDataset:
     return TensorDataset(images.unsqueeze(1), labels)
 
 
-task = picture_task("digits", lambda cfg: LOOK, data, Config)
+task = picture_task("digits", lambda cfg: SPEC, data, Config)

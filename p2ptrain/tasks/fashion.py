@@ -1,4 +1,4 @@
-"""Fashion-MNIST: clothes in ten classes; 4,000 to train on and 1,000 to test on are part of the package."""
+"""Fashion-MNIST: clothes in ten classes; 4,000 training and 1,000 test images are included."""
 
 from dataclasses import dataclass
 from importlib.resources import files
@@ -22,13 +22,13 @@ NAMES = (
     "ankle boot",
 )
 
-LOOK = Look(28, 10, lambda: NAMES, mean=(0.286,), deviation=(0.353,))
-"""Measured on the whole Fashion-MNIST."""
+SPEC = Look(28, 10, lambda: NAMES, mean=(0.286,), deviation=(0.353,))
+"""The statistics were measured on the full data set."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Config(PictureConfig):
-    """full: the whole set of 60,000 and 10,000, which must be here or is downloaded."""
+    """full: use all 60,000 training and 10,000 test images, downloading them if necessary."""
 
     full: bool = False
     model: str = "cnn2"
@@ -43,4 +43,4 @@ def data(cfg: Config, split: str) -> TensorDataset:
     return TensorDataset(images.unsqueeze(1), labels)
 
 
-task = picture_task("fashion", lambda cfg: LOOK, data, Config)
+task = picture_task("fashion", lambda cfg: SPEC, data, Config)

@@ -1,4 +1,4 @@
-"""Pictures by chance, as large as those of ImageNet: nothing to learn, but they show how fast one trains."""
+"""Random images of ImageNet's size, for measuring training speed."""
 
 from dataclasses import dataclass
 
@@ -9,17 +9,17 @@ from p2ptrain.tasks.classification import IMAGENET_DEVIATION, IMAGENET_MEAN, Loo
 from p2ptrain.tasks.loaders.pictures import IMAGENET, Noise
 
 TEST_SHARE = 8
-"""For so many examples to train on there is one to test on."""
+"""Training examples per test example."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Config(PictureConfig):
-    """Settings of the pictures.
+    """Settings of the images.
 
-    size: pixels along a side: 224 or 256 are usual, 299 for Inception.
-    classes: the pictures are given them in turn.
-    examples: to train on, held in memory, 150 kB each at 224 pixels; 0: as many as ImageNet has, made
-        when they are asked for.
+    size: side length in pixels: usually 224 or 256, or 299 for Inception.
+    classes: number of classes, assigned in turn.
+    examples: training examples to hold in memory (150 kB each at 224 pixels); 0 generates as many as
+        ImageNet has, on demand.
     """
 
     model: str = "resnet50"
@@ -28,7 +28,7 @@ class Config(PictureConfig):
     examples: int = 512
 
 
-def look(cfg: Config) -> Look:
+def spec(cfg: Config) -> Look:
     names = [f"class {number}" for number in range(cfg.classes)]
     return Look(cfg.size, cfg.classes, lambda: names, IMAGENET_MEAN, IMAGENET_DEVIATION)
 
@@ -41,4 +41,4 @@ def data(cfg: Config, split: str) -> "Dataset[tuple[torch.Tensor, ...]] | Noise"
     return TensorDataset(*noise.batch_at(torch.arange(count)))
 
 
-task = picture_task("imagenet_synthetic", look, data, Config)
+task = picture_task("imagenet_synthetic", spec, data, Config)

@@ -1,4 +1,4 @@
-"""MNIST: 60,000 digits to train on, 10,000 to test on."""
+"""MNIST: 60,000 training and 10,000 test images of handwritten digits."""
 
 from dataclasses import dataclass, replace
 
@@ -8,12 +8,12 @@ from p2ptrain.tasks.classification import Look, PictureConfig, first, picture_ta
 from p2ptrain.tasks.loaders.files import find
 from p2ptrain.tasks.loaders.idx import read_pictures
 
-LOOK = Look(28, 10, lambda: "0123456789", mean=(0.0,), deviation=(1.0,), flips=False)
+SPEC = Look(28, 10, lambda: "0123456789", mean=(0.0,), deviation=(1.0,), flips=False)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Config(PictureConfig):
-    """examples: so many of the training set; 0: all."""
+    """examples: number of training examples to use; 0 uses all."""
 
     examples: int = 0
     model: str = "mlp"
@@ -25,7 +25,7 @@ def data(cfg: Config, split: str) -> TensorDataset:
     return first(cfg.examples if split == "train" else 0, images.unsqueeze(1), labels)
 
 
-task = picture_task("mnist", lambda cfg: LOOK, data, Config)
+task = picture_task("mnist", lambda cfg: SPEC, data, Config)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,4 +1,4 @@
-"""Your own pictures, one folder a class: a small net from scratch, or a pretrained one of timm."""
+"""Your own images, one folder per class: a small model from scratch, or a pretrained timm model."""
 
 from collections import Counter
 from dataclasses import dataclass, replace
@@ -24,18 +24,18 @@ from p2ptrain.trainer.task import Task
 
 VALIDATION_MAX, TEST_MAX = 256, 2048
 AREA_MIN = 0.35
-"""A crop in training shows at least this share of the picture."""
+"""A random crop covers at least this fraction of the image."""
 
 Colours = tuple[float, float, float]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Config(Pretrained):
-    """Settings of the net.
+    """Settings of the model.
 
-    size: pixels along a side; 0: what the `model` was trained on, or 64 from scratch.
-    freeze: train only the head of the `model`, which is faster and sends far less.
-    classes: found in the founder's folders, a line each.
+    size: side length in pixels; 0 uses the size that `model` was trained on, or 64 from scratch.
+    freeze: train only the head of `model`, which is faster and sends far less data.
+    classes: the class names, one per line; taken from the founder's folders.
     """
 
     size: int = 0
@@ -56,17 +56,17 @@ class Config(Pretrained):
 
     @property
     def evaluated_at_once(self) -> int:
-        """See `Evaluator`."""
+        """The batch size for evaluation."""
         return self.batch_size
 
     @property
     def names(self) -> list[str]:
-        """Of the classes, by number."""
+        """The class names in label order."""
         return self.classes.split("\n")
 
 
 class Schema(Struct, frozen=True):
-    """How the net wants its pictures, in timm's words. crop_pct: the share of a side that it sees."""
+    """The model's preprocessing, with timm's field names. `crop_pct` is the centre crop's relative side."""
 
     mean: Colours = (0.5, 0.5, 0.5)
     std: Colours = (0.25, 0.25, 0.25)
@@ -74,36 +74,34 @@ class Schema(Struct, frozen=True):
 
 
 def inspect(cfg: Config) -> Settings:
-    pictures = image_folder.find(folders.own())
-    counts = Counter(name for _, name, _ in pictures)
+    images = image_folder.find(folders.own())
+    counts = Counter(name for _, name, _ in images)
     if len(counts) < 2:
         raise ConfigError(f"{folders.own()} has only one class: {listed(counts)}", image_folder.LAYOUT)
     found: dict[str, Any] = {}
-    wanted: dict[str, Any] = {"input_size": [64]}
+    preprocessing: dict[str, Any] = {"input_size": [64]}
     if cfg.model:
         check_installed("timm")
         found = hub.pin(cfg)
-        wanted = _timm_config(replace(cfg, **found))["pretrained_cfg"]
-    names, size = sorted(counts), cfg.size or wanted["input_size"][-1]
+        preprocessing = _timm_config(replace(cfg, **found))["pretrained_cfg"]
+    names, size = sorted(counts), cfg.size or preprocessing["input_size"][-1]
     counted = listed(f"{one} ({counts[one]})" for one in names)
-    tell(f"{len(pictures):,} pictures in {len(names)} classes: {counted}")
+    tell(f"{len(images):,} images in {len(names)} classes: {counted}")
     return found | {
-        "schema": swarm_files.current().put_json(msgspec.convert(wanted, Schema)),
+        "schema": swarm_files.current().put_json(msgspec.convert(preprocessing, Schema)),
         "about": f"{len(names)} classes at {size} pixels: {listed(names)}",
         "classes": settings.joined(names, "classes"),
         "size": size,
         "lr": cfg.lr or ((3e-3 if cfg.freeze else 3e-4) if cfg.model else 0.0),
-        "digest": image_folder.digest(pictures) if cfg.data == "same" else "",
+        "digest": image_folder.digest(images) if cfg.data == "same" else "",
     }
 
 
 def compare(cfg: Config) -> None:
     check_installed(*["timm"] * bool(cfg.model))
-    pictures = image_folder.find(folders.own())
-    own, known = (
-        {name.casefold(): name for _, name, _ in pictures},
-        {one.casefold(): one for one in cfg.names},
-    )
+    images = image_folder.find(folders.own())
+    own = {name.casefold(): name for _, name, _ in images}
+    known = {name.casefold(): name for name in cfg.names}
     lacking = listed(known[one] for one in known if one not in own)
     if extra := listed(own[one] for one in own if one not in known):
         raise ConfigError(
@@ -111,14 +109,14 @@ def compare(cfg: Config) -> None:
             "rename those folders, or move them away",
         )
     if lacking:
-        tell(f"the classes differ: there are no pictures here of {lacking}; other members must teach those")
+        tell(f"the classes differ: you have no images of {lacking}, so other members must supply them")
     if cfg.data == "same":
-        settings.check_same(cfg, image_folder.digest(pictures))
+        settings.check_same(cfg, image_folder.digest(images))
 
 
 @lru_cache(maxsize=4)
 def _schema(reference: str) -> Schema:
-    return swarm_files.current().get_json(reference, "the swarm's picture format", Schema)
+    return swarm_files.current().get_json(reference, "the swarm's image format", Schema)
 
 
 def _side(cfg: Config) -> int:
@@ -128,7 +126,7 @@ def _side(cfg: Config) -> int:
 def _timm_config(cfg: Config) -> dict[str, Any]:
     config = hub.read_json(hub.folder_of(cfg) / "config.json")
     if not str(config.get("architecture", "")).isidentifier() or "pretrained_cfg" not in config:
-        raise ConfigError(f"{listed([cfg.model])} is no model of timm", "try timm/resnet18.a1_in1k")
+        raise ConfigError(f"{listed([cfg.model])} is not a timm model", "try timm/resnet18.a1_in1k")
     return config
 
 
@@ -140,8 +138,8 @@ def data(cfg: Config, split: str) -> image_folder.Pictures:
         (file, name.casefold()) for file, name, role in image_folder.find(folders.own()) if role == split
     ]
     examples = [(file, numbers[name]) for file, name in found if name in numbers]
-    most = {"validation": VALIDATION_MAX, "test": TEST_MAX}.get(split)
-    return image_folder.Pictures(examples[:: 1 + len(examples) // most] if most else examples, _side(cfg))
+    limit = {"validation": VALIDATION_MAX, "test": TEST_MAX}.get(split)
+    return image_folder.Pictures(examples[:: 1 + len(examples) // limit] if limit else examples, _side(cfg))
 
 
 def model(cfg: Config) -> nn.Module:
@@ -153,7 +151,7 @@ def model(cfg: Config) -> nn.Module:
     config = _timm_config(cfg)
     net = require("timm").create_model(config["architecture"], num_classes=config.get("num_classes", 1000))
     if net.pretrained_cfg.get("fixed_input_size") and cfg.size != net.pretrained_cfg["input_size"][-1]:
-        raise ManifestError(f"this model cannot take pictures of {cfg.size} pixels", "leave out `size`")
+        raise ManifestError(f"this model does not accept images of {cfg.size} pixels", "leave out `size`")
     net.load_state_dict(load_file(hub.folder_of(cfg) / "model.safetensors"))
     net.requires_grad_(not cfg.freeze)
     net.reset_classifier(len(cfg.names))
@@ -162,7 +160,7 @@ def model(cfg: Config) -> nn.Module:
 
 
 def prepare(cfg: Config, batch: tuple[Tensor, Tensor], training: bool) -> tuple[Tensor, Tensor]:
-    """Crop to `size` and normalise; in training with random crops and flips."""
+    """Crop to `size` and normalise. Training uses random crops and flips."""
     pixels, labels = batch[0].float() / 255, batch[1]
     schema, size = _schema(cfg.schema), cfg.size
     if training and cfg.augment:
@@ -184,27 +182,27 @@ def prepare(cfg: Config, batch: tuple[Tensor, Tensor], training: bool) -> tuple[
 
 
 def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
-    """Name the likeliest classes of a picture's file."""
-    pixels = _asked(prompt, _side(cfg)).to(next(net.parameters()).device)
-    return _likeliest(net(prepare(cfg, (pixels, torch.zeros(1)), False)[0]), cfg.names)
+    """List the most likely classes for an image file."""
+    pixels = _load_prompt(prompt, _side(cfg)).to(next(net.parameters()).device)
+    return _format_predictions(net(prepare(cfg, (pixels, torch.zeros(1)), False)[0]), cfg.names)
 
 
 @torch.no_grad()
 def classify_by_timm(net: Any, prompt: str) -> str:
-    """The same for the model of an own loop, with the picture as its timm config wants it."""
-    wanted = net.pretrained_cfg
-    mean, std = torch.tensor([wanted["mean"], wanted["std"]]).view(2, 3, 1, 1)
-    scores = net((_asked(prompt, wanted["input_size"][-1]) / 255 - mean) / std)
-    return _likeliest(scores, [f"class {number}" for number in range(net.num_classes)])
+    """Classify an image file with the timm model of a custom training loop."""
+    preprocessing = net.pretrained_cfg
+    mean, std = torch.tensor([preprocessing["mean"], preprocessing["std"]]).view(2, 3, 1, 1)
+    scores = net((_load_prompt(prompt, preprocessing["input_size"][-1]) / 255 - mean) / std)
+    return _format_predictions(scores, [f"class {number}" for number in range(net.num_classes)])
 
 
-def _asked(prompt: str, side: int) -> Tensor:
+def _load_prompt(prompt: str, side: int) -> Tensor:
     if not prompt:
-        raise ConfigError("there is no picture to look at", "name the file of one")
+        raise ConfigError("no image was given", "give the path of an image file")
     return image_folder.square(folders.typed_path(prompt), side)[None]
 
 
-def _likeliest(scores: Tensor, names: list[str]) -> str:
+def _format_predictions(scores: Tensor, names: list[str]) -> str:
     best = scores[0].softmax(0).topk(min(3, len(names)))
     return "\n".join(f"{names[at]}: {100 * share:.0f} %" for share, at in zip(*best, strict=True))
 
@@ -213,17 +211,17 @@ def export(net: Any, cfg: Config, form: str, folder: Path) -> str:
     export_formats.check_form(form, *["timm"] * bool(cfg.model))
     export_formats.write_weights(net.state_dict(), folder)
     schema, shape = _schema(cfg.schema), [3, cfg.size, cfg.size]
-    seen = msgspec.to_builtins(schema) | {
+    image_format = msgspec.to_builtins(schema) | {
         "input_size": shape,
         "interpolation": "bicubic",
         "crop_mode": "center",
     }
     if not cfg.model:
-        export_formats.write_json(seen | {"label_names": cfg.names}, folder / "config.json")
-        return f"`config.json` has the classes and the format of the pictures. The net:\n\n```\n{net}\n```"
-    net.pretrained_cfg |= seen | {"test_input_size": shape, "test_crop_pct": schema.crop_pct}
+        export_formats.write_json(image_format | {"label_names": cfg.names}, folder / "config.json")
+        return f"`config.json` lists the classes and the image format. The model:\n\n```\n{net}\n```"
+    net.pretrained_cfg |= image_format | {"test_input_size": shape, "test_crop_pct": schema.crop_pct}
     export_formats.write_timm_config(net, folder, cfg.names)
-    return "`label_names` in `config.json` has the classes."
+    return "`label_names` in `config.json` lists the classes."
 
 
 task = Task(

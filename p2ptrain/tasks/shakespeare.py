@@ -1,4 +1,4 @@
-"""All of Shakespeare's plays in one text of 1.1 million characters: a small GPT learns what comes next."""
+"""Shakespeare's plays, 1.1 million characters: a small GPT learns to predict the next character."""
 
 from dataclasses import dataclass, replace
 from typing import Any, cast
@@ -9,7 +9,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import TensorDataset
 
 from p2ptrain.tasks import models
-from p2ptrain.tasks.loaders import text
+from p2ptrain.tasks.loaders import files, text
 from p2ptrain.tasks.loaders.text import Vocabulary
 from p2ptrain.tasks.models.gpt import Gpt, write
 from p2ptrain.trainer.losses import smoothed
@@ -19,20 +19,19 @@ from p2ptrain.trainer.task import Task
 CHARACTERS = "\n !$&',-.3:;?ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 
 WRITTEN = 400
-"""Characters that a sample adds."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Config(Recipe):
-    """Settings of the net.
+    """Settings of the model.
 
-    context: characters that it sees at once.
-    width: numbers that stand for a character.
-    layers: transformer blocks.
-    heads: of attention in each; they share `width`.
-    dropout: share that is left out of each part's result.
-    tied: characters have the same numbers where they enter and where they are scored; a net that is not
-        tied can be cut into layers, for `layerwise` and `pipeline`.
+    context: context length in characters.
+    width: embedding width.
+    layers: number of transformer blocks.
+    heads: attention heads per block; must divide `width`.
+    dropout: dropout rate after each sublayer.
+    tied: share the input and output embeddings; only an untied model can be split into layers for
+        `layerwise` and `pipeline`.
     """
 
     context: int = 64
@@ -60,44 +59,41 @@ def model(cfg: Config) -> nn.Module:
 
 
 def data(cfg: Config, split: str) -> TensorDataset:
-    tokens, _ = text.read(text.find(), split, "shakespeare")
+    tokens, _ = text.read(files.find("shakespeare"), split, "shakespeare")
     return TensorDataset(*text.windows(tokens, cfg.context))
 
 
 def loss(net: nn.Module, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, Tensor]]:
-    """Cross-entropy in nats a character, and the share of them that is right; one of each an example.
+    """Return each example's cross-entropy, in nats per character, and its accuracy.
 
-    Args:
-        net: a GPT.
-        batch: characters of shape (examples, context), int64; and those that follow each, or the share of
-            each character as floats of shape (examples, context, characters).
+    Inputs and targets are int64 of shape (examples, context). Smoothed targets are probabilities of shape
+    (examples, context, characters).
     """
-    seen, following = batch
-    scores = net(seen)
-    losses = cross_entropy(scores.flatten(0, 1), following.flatten(0, 1), reduction="none")
-    right = scores.argmax(2) == (following if following.ndim == 2 else following.argmax(2))
-    return losses.view(seen.shape).mean(1), {"accuracy": right.float().mean(1)}
+    inputs, targets = batch
+    scores = net(inputs)
+    losses = cross_entropy(scores.flatten(0, 1), targets.flatten(0, 1), reduction="none")
+    correct = scores.argmax(2) == (targets if targets.ndim == 2 else targets.argmax(2))
+    return losses.view(inputs.shape).mean(1), {"accuracy": correct.float().mean(1)}
 
 
 def prepare(cfg: Config, batch: tuple[Tensor, Tensor], training: bool) -> tuple[Tensor, Tensor]:
-    """Smooth what follows in training, if the config says so."""
-    seen, following = batch
+    inputs, targets = batch
     if training and cfg.label_smoothing:
-        following = smoothed(following, len(CHARACTERS), cfg.label_smoothing)
-    return seen, following
+        targets = smoothed(targets, len(CHARACTERS), cfg.label_smoothing)
+    return inputs, targets
 
 
 def sample(net: nn.Module, cfg: Any, prompt: str) -> str:
-    """Go on with a text; characters that Shakespeare lacks are left out."""
+    """Continue a text, ignoring characters outside the vocabulary."""
     vocabulary = Vocabulary(CHARACTERS)
-    begin = vocabulary.encode(prompt)
-    if not len(begin):
-        begin = vocabulary.encode("\n")
+    tokens = vocabulary.encode(prompt)
+    if not len(tokens):
+        tokens = vocabulary.encode("\n")
     was_training = net.training
     net.eval()
-    added = write(cast(Gpt, net), begin.tolist(), WRITTEN)
+    added = write(cast(Gpt, net), tokens.tolist(), WRITTEN)
     net.train(was_training)
-    return vocabulary.decode(torch.cat([begin, torch.tensor(added)]))
+    return vocabulary.decode(torch.cat([tokens, torch.tensor(added)]))
 
 
 task = Task(

@@ -1,4 +1,4 @@
-"""Your own table: a small net predicts one column of a CSV file from the others."""
+"""Your own table: a small model predicts one column of a CSV file from the others."""
 
 import hashlib
 import re
@@ -17,7 +17,6 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.tasks.own_files import settings
-from p2ptrain.tasks.own_files import table as cells
 from p2ptrain.tasks.own_files import table as sheet
 from p2ptrain.tasks.own_files.settings import OwnFiles, listed, tell
 from p2ptrain.tasks.own_files.table import CLIP, LOOKED_AT, Column, Schema, Values, widen
@@ -27,7 +26,7 @@ from p2ptrain.trainer.task import Task
 
 ROWS_MIN, VALIDATION_MAX, INPUT_BYTES_MAX = 20, 4096, 4 * GIB
 DECAY_ROWS = 10.0
-"""Weight decay is this / rows: a small table is soon learnt by heart (measured on parts of UCI Adult)."""
+"""Weight decay is this divided by the row count, as small tables overfit (measured on UCI Adult subsets)."""
 
 PREDICT = f'''"""Predicts with pandas and torch alone: python predict.py table.csv"""
 
@@ -79,14 +78,14 @@ if __name__ == "__main__":
 
 @dataclass(frozen=True, kw_only=True)
 class Config(OwnFiles):
-    """Settings of the table and its net.
+    """Settings of the table and the model.
 
     target: the column to predict.
-    predict: `classes` or `number`; `auto`: a number, unless it is text or has at most 10 whole values.
+    predict: `classes` or `number`; `auto` chooses classes for text or for at most 10 distinct integers.
     ignore: columns to leave out, separated by commas.
-    width: of the two hidden layers.
-    dropout: share that is left out after each.
-    columns, classes: found in the founder's table, a line each.
+    width: width of the two hidden layers.
+    dropout: dropout rate after each hidden layer.
+    columns, classes: one name per line; taken from the founder's table.
     """
 
     target: str | int = ""
@@ -115,25 +114,27 @@ def _read(file: Path, target: str, _changed: int) -> dict[str, Values]:
     columns, separator = sheet.read(file, target)
     if (rows := len(columns[sheet.key(target)].codes)) < ROWS_MIN:
         raise ConfigError(
-            f"{file} has {rows} rows, and training needs at least {ROWS_MIN}", "name a longer table"
+            f"{file} has {rows} rows, but training needs at least {ROWS_MIN}", "use a longer table"
         )
-    some = (cells.plain(text) for one in columns.values() for text in islice(one.texts, LOOKED_AT))
-    point = cells.decimal_mark(some) or ("." if separator == "," else "")
-    return {name: Values(one, point) for name, one in columns.items()}
+    texts = (sheet.plain(text) for one in columns.values() for text in islice(one.texts, LOOKED_AT))
+    decimal = sheet.decimal_mark(texts) or ("." if separator == "," else "")
+    return {name: Values(one, decimal) for name, one in columns.items()}
 
 
 def inspect(cfg: Config) -> Settings:
-    table, aim = _own_table(cfg), sheet.key(str(cfg.target))
+    table, target_key = _own_table(cfg), sheet.key(str(cfg.target))
     ignored = {sheet.key(name) for name in cfg.ignore.split(",")} - {""}
     if unknown := listed(sorted(ignored - table.keys())):
         raise ConfigError(f"the table has no column {unknown}", "correct `ignore`")
-    target = table[aim].describe(predict=cfg.predict)
+    target = table[target_key].describe(predict=cfg.predict)
     if isinstance(target, str):
         raise ConfigError(
             f"the column `{cfg.target}` cannot be predicted: it holds {target}", "choose another"
         )
     found = {
-        one.name: "ignored" if at in ignored else one.describe() for at, one in table.items() if at != aim
+        one.name: "ignored" if at in ignored else one.describe()
+        for at, one in table.items()
+        if at != target_key
     }
     schema = Schema(tuple(one for one in found.values() if isinstance(one, Column)), target)
     left_out = [f"{name} ({why})" for name, why in found.items() if isinstance(why, str)]
@@ -155,29 +156,31 @@ def inspect(cfg: Config) -> Settings:
         "columns": settings.joined((one.name for one in schema.inputs), "columns"),
         "classes": settings.joined(target.categories, "classes"),
         "weight_decay": cfg.weight_decay or min(0.03, DECAY_ROWS / len(rows)),
-        "digest": _digest(table, [one.name for one in schema.inputs], aim) if cfg.data == "same" else "",
+        "digest": _digest(table, [one.name for one in schema.inputs], target_key)
+        if cfg.data == "same"
+        else "",
     }
 
 
 def compare(cfg: Config) -> None:
-    table, aim, names = _own_table(cfg), sheet.key(str(cfg.target)), cfg.columns.split("\n")
+    table, target_key, names = _own_table(cfg), sheet.key(str(cfg.target)), cfg.columns.split("\n")
     if lacking := listed(name for name in names if sheet.key(name) not in table):
         raise ConfigError(f"the columns differ: this table lacks {lacking}", "add or rename them")
     if cfg.classes and (
-        extra := listed(sorted(table[aim].labels() - set(cfg.classes.casefold().split("\n"))))
+        extra := listed(sorted(table[target_key].labels() - set(cfg.classes.casefold().split("\n"))))
     ):
         raise ConfigError(
             f"the labels differ: only here: {extra}; the swarm has {listed(cfg.classes.splitlines())}",
-            f"rename them in the column `{table[aim].name}`, or delete those rows",
+            f"rename them in the column `{table[target_key].name}`, or delete those rows",
         )
     if cfg.data == "same":
-        settings.check_same(cfg, _digest(table, names, aim))
+        settings.check_same(cfg, _digest(table, names, target_key))
 
 
-def _digest(table: dict[str, Values], names: list[str], aim: str) -> str:
-    """Of what the cells mean, so that it survives saving the table in another way."""
+def _digest(table: dict[str, Values], names: list[str], target_key: str) -> str:
+    """Hash the parsed values, so that the digest does not depend on how the table was saved."""
     digest = hashlib.sha256()
-    for values in (table[name] for name in (*map(sheet.key, names), aim)):
+    for values in (table[name] for name in (*map(sheet.key, names), target_key)):
         found = values.describe()
         kind = found.kind if isinstance(found, Column) else "category"
         labels = tuple(sorted(values.labels())) if kind == "category" else ()
@@ -191,7 +194,7 @@ def _schema(cfg: Config) -> Schema:
 
 
 def _rows(table: dict[str, Values], schema: Schema, *, quietly: bool = False) -> Tensor:
-    """Return the rows that have a target, which stands last: float32, shape (rows, columns)."""
+    """Return the rows that have a target: float32 of shape (rows, columns), with the target last."""
     read = (table[sheet.key(one.name)].read(one, quietly=quietly) for one in (*schema.inputs, schema.target))
     rows = torch.stack([torch.from_numpy(one).float() for one in read], 1)
     if 4 * len(rows) * sum(one.width for one in schema.inputs) > INPUT_BYTES_MAX:
@@ -225,7 +228,7 @@ def model(cfg: Config) -> nn.Module:
 
 
 def loss(net: nn.Module, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, Tensor]]:
-    """Cross-entropy, or the squared error as a share of the target's variance; one an example."""
+    """Return each example's cross-entropy, or its squared error relative to the target's variance."""
     inputs, targets = batch
     if targets.is_floating_point() and targets.ndim == 1:
         return (net(inputs)[:, 0].float() - targets) ** 2, {}
@@ -233,19 +236,17 @@ def loss(net: nn.Module, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str
 
 
 def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
-    """Predict for `age=31, plan=basic`; columns that are not named count as empty."""
+    """Predict a row such as `age=31, plan=basic`. Omitted columns count as empty."""
     schema = _schema(cfg)
     pairs = [pair.partition("=") for pair in re.split(r"[,;](?=[^,;=]*=)", prompt)]
     given = {sheet.key(name): value for name, _, value in pairs}
     if not given.keys() <= {sheet.key(one.name) for one in schema.inputs}:
         names = listed((one.name for one in schema.inputs), 30)
         raise ConfigError("a row is written as `name=value, name=value`", f"the columns are: {names}")
-    row = [
-        Values(sheet.Cells(one.name, {given.get(sheet.key(one.name), ""): 0}, array("i", [0])), ".").read(
-            one
-        )[0]
-        for one in schema.inputs
-    ]
+    row = []
+    for column in schema.inputs:
+        cell = sheet.Cells(column.name, {given.get(sheet.key(column.name), ""): 0}, array("i", [0]))
+        row.append(Values(cell, ".").read(column)[0])
     scores, target = net(widen(schema, next(net.parameters()).new_tensor([row])))[0], schema.target
     if not target.categories:
         return f"{target.name} = {float(scores[0]) * target.std + target.mean:.6g}"
@@ -258,7 +259,7 @@ def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
     export_formats.write_weights(net.state_dict(), folder)
     export_formats.write_json(_schema(cfg), folder / "columns.json")
     (folder / "predict.py").write_text(PREDICT, encoding="utf-8")
-    return "`predict(frame)` in `predict.py` takes a pandas DataFrame; `columns.json` says how it is encoded."
+    return "`predict(frame)` in `predict.py` takes a pandas DataFrame; `columns.json` describes the encoding."
 
 
 task = Task(

@@ -33,20 +33,20 @@ from p2ptrain.trainer.task import Task
 
 SHORT_BYTES = 5 * 10**6
 VALIDATION_BATCHES, TEST_BATCHES = 4, 16
-"""Measuring a language model costs as much as a third of training on the same examples."""
+"""These are small because evaluating an example costs a third as much as training on it."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Config(Pretrained):
     """Settings of the language model.
 
-    size: of a GPT from scratch: 1m, 5m, 15m, 40m, 125m or 350m; by default 1m, or 5m for over 5 MB.
-    lora: rank of the adapters that are trained on a frozen `model`; 0: all its weights are trained.
-    context: tokens of an example; 0: what suits the size, or 128 for a `model`.
-    field: where JSON Lines or Parquet have their text; by default `text`, `messages` and other usual names.
-    tied: a GPT from scratch scores tokens by their embeddings; untied, it can be cut for `pipeline`.
+    size: size of a GPT from scratch: 1m, 5m, 15m, 40m, 125m or 350m; by default 1m, or 5m for over 5 MB.
+    lora: rank of the LoRA adapters on a frozen `model`; 0 trains all its weights.
+    context: tokens per example; 0 uses the default for `size`, or 128 for a `model`.
+    field: the text field in JSON Lines or Parquet; by default `text`, `messages` or another common name.
+    tied: share the input and output embeddings of a GPT from scratch; `pipeline` needs them untied.
     optimizer: by default `muon` from scratch, and `adamw` for a `model`.
-    batch_size: examples of a step; 0: 16 from scratch, and 4 for a `model`.
+    batch_size: examples per step; 0 uses 16 from scratch, and 4 for a `model`.
     """
 
     size: str = ""
@@ -68,15 +68,13 @@ class Config(Pretrained):
         check_range("lora", self.lora, 0, 1024)
         check_range("context", self.context, 0, 32768)
         if self.lora and not self.model:
-            raise ManifestError(
-                "`lora` adapts a pretrained model, and none is named", "add `--set model=NAME`"
-            )
+            raise ManifestError("`lora` needs a pretrained model", "add `--set model=NAME`")
         if self.size and self.model:
             raise ManifestError("`size` is for a GPT from scratch", "leave out `size` or `model`")
 
     @property
     def evaluated_at_once(self) -> int:
-        """See `Evaluator`."""
+        """The batch size for evaluation."""
         return self.batch_size
 
 
@@ -89,12 +87,12 @@ def inspect(cfg: Config) -> Settings:
         cfg = replace(cfg, **found)
         folder = hub.folder_of(cfg)
         config, corpus = language_model.config_of(folder), _corpus(cfg)
-        room = config.get("max_position_embeddings") or config.get("n_positions") or 32768
-        check_range("context", cfg.context, 0, room)
+        context_max = config.get("max_position_embeddings") or config.get("n_positions") or 32768
+        check_range("context", cfg.context, 0, context_max)
         found |= {
             "schema": swarm_files.reference_of(swarm_files.pieces_of(folder / "tokenizer.json")),
             "about": f"LoRA of rank {cfg.lora}" if cfg.lora else "all weights of a pretrained language model",
-            "context": cfg.context or min(128, room),
+            "context": cfg.context or min(128, context_max),
             "lr": cfg.lr or (1e-3 if cfg.lora else 5e-5),
         }
     else:
@@ -147,7 +145,7 @@ def _special_tokens(cfg: Config) -> dict[str, str]:
 @lru_cache(maxsize=2)
 def _tokens(corpus: Corpus, file: Path, end: str) -> Tokens:
     tokens = Tokens(corpus, read_tokenizer(file), file.name[:16], end)
-    tokens.fill_beside()
+    tokens.fill_in_background()
     return tokens
 
 
@@ -170,16 +168,16 @@ def model(cfg: Config) -> nn.Module:
 
 
 def loss(net: nn.Module, batch: Tensor) -> tuple[Tensor, dict[str, Tensor]]:
-    """Cross-entropy in nats a token, one an example. batch: int64, shape (examples, context + 1)."""
-    seen, following = batch[:, :-1], batch[:, 1:]
-    scores = net(input_ids=seen, use_cache=False).logits if hasattr(net, "generate") else net(seen)
-    losses = cross_entropy(scores.flatten(0, 1).float(), following.flatten(), reduction="none")
-    right = {} if torch.is_grad_enabled() else {"accuracy": (scores.argmax(2) == following).float().mean(1)}
-    return losses.view(seen.shape).mean(1), right
+    """Return each example's cross-entropy in nats per token. `batch` is int64 (examples, context + 1)."""
+    inputs, targets = batch[:, :-1], batch[:, 1:]
+    scores = net(input_ids=inputs, use_cache=False).logits if hasattr(net, "generate") else net(inputs)
+    losses = cross_entropy(scores.flatten(0, 1).float(), targets.flatten(), reduction="none")
+    correct = {} if torch.is_grad_enabled() else {"accuracy": (scores.argmax(2) == targets).float().mean(1)}
+    return losses.view(inputs.shape).mean(1), correct
 
 
 def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
-    """Continue a text, or answer in a conversation; see `generation.answer`."""
+    """Continue a text, or reply in a conversation; see `trainer.samples`."""
     if cfg.model:
         return samples.answer(net, language_model.tokenizer_of(hub.folder_of(cfg)), prompt)
     tokenizer: Tokenizer = read_tokenizer(_tokenizer_file(cfg))

@@ -1,4 +1,4 @@
-"""Photographs of textures, a folder for each class, cut into patches."""
+"""Photographs of textures, one folder per class, cut into patches."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -23,22 +23,22 @@ from p2ptrain.tasks.loaders.images import size_of
 from p2ptrain.trainer.data.folders import typed_path
 
 GREY: tuple[tuple[float, ...], tuple[float, ...]] = (0.45,), (0.23,)
-"""Mean and deviation of the brightness, from those of the colours."""
+"""The greyscale mean and standard deviation, derived from ImageNet's RGB values."""
 
 PATCHES_MAX = 64
-"""Of a photograph whose class is guessed."""
+"""The most patches used to classify one photograph."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Config(PictureConfig):
     """Settings of the patches.
 
-    classes: so many folders of photographs may there be; 47 as in the Describable Textures Dataset.
-    size: side of a patch, in pixels; the source of this task has 256.
-    overlap: of neighbouring patches, as a share of their side.
-    turns: 1, 2 or 4 directions in which each patch is seen.
-    colours: or grey.
-    contrast: all patches are given the same.
+    classes: maximum number of class folders; the Describable Textures Dataset has 47.
+    size: side of a patch, in pixels; the source of this task uses 256.
+    overlap: overlap of neighbouring patches, as a fraction of their side.
+    turns: rotations of each patch: 1, 2 or 4.
+    colours: use colour instead of greyscale.
+    contrast: normalise the contrast of each patch.
     """
 
     classes: int = 47
@@ -49,7 +49,7 @@ class Config(PictureConfig):
     contrast: bool = True
 
 
-def look(cfg: Config) -> Look:
+def spec(cfg: Config) -> Look:
     mean, deviation = (IMAGENET_MEAN, IMAGENET_DEVIATION) if cfg.colours else GREY
     if cfg.contrast:
         mean = (textures.MIDDLE / 255,) * len(mean)
@@ -61,7 +61,7 @@ def names(cfg: Config) -> Sequence[str]:
     found = textures.class_names(textures.find())
     if len(found) > cfg.classes:
         raise ConfigError(
-            f"there are {len(found)} classes of textures here, more than {cfg.classes}",
+            f"found {len(found)} classes of textures, more than {cfg.classes}",
             f"set `classes` to {len(found)}",
         )
     return found
@@ -69,33 +69,28 @@ def names(cfg: Config) -> Sequence[str]:
 
 def data(cfg: Config, split: str) -> textures.Patches:
     names(cfg)
-    return textures.read(textures.find(), split, cut(cfg))
+    return textures.read(textures.find(), split, _grid(cfg))
 
 
-def cut(cfg: Config) -> textures.Cut:
-    return textures.Cut(
-        cfg.size,
-        cfg.overlap,
-        turns=cfg.turns,
-        channels=3 if cfg.colours else 1,
-        contrast=cfg.contrast,
-    )
+def _grid(cfg: Config) -> textures.Cut:
+    channels = 3 if cfg.colours else 1
+    return textures.Cut(cfg.size, cfg.overlap, turns=cfg.turns, channels=channels, contrast=cfg.contrast)
 
 
 def sample(net: nn.Module, cfg: Any, prompt: str) -> str:
-    """Let all patches of a photograph say what they see."""
+    """Classify a photograph by averaging the predictions for its patches."""
     if not prompt:
-        raise ConfigError("there is no photograph to look at", "name the file of one")
+        raise ConfigError("no photograph was given", "give the path of an image file")
     file = typed_path(prompt)
     with reading(file):
         width, height = size_of(file)
     whole = textures.Patches(
-        [textures.Photograph(file, 0, width, height)], replace(cut(cfg), overlap=0, turns=1)
+        [textures.Photograph(file, 0, width, height)], replace(_grid(cfg), overlap=0, turns=1)
     )
     if not len(whole):
         raise ConfigError(f"{file} is smaller than a patch of {cfg.size} pixels", "choose another photograph")
     patches, _ = whole.batch_at(torch.arange(min(len(whole), PATCHES_MAX)))
-    return answer(shares(net, look(cfg), patches).mean(0), names(cfg))
+    return answer(shares(net, spec(cfg), patches).mean(0), names(cfg))
 
 
-task = replace(picture_task("textures", look, data, Config), sample=sample)
+task = replace(picture_task("textures", spec, data, Config), sample=sample)

@@ -275,7 +275,7 @@ def test_a_file_larger_than_any_is_not_read_whole(tmp_path):
     with pytest.raises(
         ConfigError, match=re.escape(f"{bomb} cannot be read: it holds more than 1048576 bytes")
     ):
-        files.read(bomb, most=1 << 20)
+        files.read(bomb, bytes_max=1 << 20)
 
 
 def test_who_may_not_read_is_told(tmp_path, monkeypatch):

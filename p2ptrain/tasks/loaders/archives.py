@@ -1,4 +1,4 @@
-"""Unpacks archives from strangers: no path out of the folder, no links, bounded sizes."""
+"""Unpacks untrusted archives, rejecting path traversal, links and excessive sizes."""
 
 import errno
 import gzip
@@ -11,16 +11,16 @@ import zipfile
 import zlib
 from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
-from typing import IO, NamedTuple
+from typing import IO
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB, KIB, MIB
 
 BYTES_MAX = 4 * GIB
-"""Of all files of an archive: fifteen times the largest known."""
+"""The limit on the unpacked size: fifteen times that of the largest known archive."""
 
 ENTRIES_MAX = 200_000
-"""Tiny-ImageNet has 120,609 with its folders."""
+"""Tiny-ImageNet has 120,609 entries, including folders."""
 
 BLOCK_BYTES = MIB
 NAME_CHARS_MAX = KIB
@@ -38,56 +38,49 @@ DAMAGES = (
 )
 
 
-class Entry(NamedTuple):
-    """A file of an archive; only one that lies in the archive's folder is ever given."""
-
-    path: PurePosixPath
-    content: IO[bytes]
-
-
 def into(folder: Path, archive: Path) -> Path:
-    """Unpack an archive, so that `folder` is there whole or not at all, and return `folder`.
+    """Unpack an archive into `folder` atomically, and return the folder.
 
-    A folder that holds all of the archive is left out of the paths. A former `folder` is replaced, and so is
-    what somebody left who was killed: nobody else may be at it, see `download.alone`.
+    A single top-level directory is stripped. An existing folder and the leftovers of a killed process are
+    replaced, so the caller must hold `download.locked`.
 
     Raises:
-        ConfigError: the archive is damaged, or does what none of a data set does.
+        ConfigError: the archive is damaged or unsafe.
     """
-    beside = folder.with_name(f".{folder.name}.part")
-    shutil.rmtree(beside, ignore_errors=True)
+    staging = folder.with_name(f".{folder.name}.part")
+    shutil.rmtree(staging, ignore_errors=True)
     try:
-        beside.mkdir(parents=True)
-        left = BYTES_MAX
-        for entry in entries(archive):
-            target = beside.joinpath(*entry.path.parts)
+        staging.mkdir(parents=True)
+        remaining = BYTES_MAX
+        for path, content in entries(archive):
+            target = staging.joinpath(*path.parts)
             target.parent.mkdir(parents=True, exist_ok=True)
             with target.open("xb") as out:
-                while block := entry.content.read(min(BLOCK_BYTES, left + 1)):
-                    left -= len(block)
-                    if left < 0:
+                while block := content.read(min(BLOCK_BYTES, remaining + 1)):
+                    remaining -= len(block)
+                    if remaining < 0:
                         raise ValueError(f"it unpacks to more than {BYTES_MAX} bytes")
                     out.write(block)
-        inner = list(beside.iterdir())
-        whole = inner[0] if len(inner) == 1 and inner[0].is_dir() else beside
+        inner = list(staging.iterdir())
+        whole = inner[0] if len(inner) == 1 and inner[0].is_dir() else staging
         shutil.rmtree(folder, ignore_errors=True)
         os.replace(whole, folder)
     except DAMAGES as error:
         is_full = getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT)
         raise ConfigError(
-            f"{archive} cannot be unpacked: {error or 'it ends too early'}",
-            f"make room in {folder.parent}" if is_full else "get it again",
+            f"{archive} cannot be unpacked: {error or 'it is truncated'}",
+            f"free some space in {folder.parent}" if is_full else "download it again",
         ) from error
     finally:
-        shutil.rmtree(beside, ignore_errors=True)
+        shutil.rmtree(staging, ignore_errors=True)
     return folder
 
 
-def entries(archive: Path) -> Iterator[Entry]:
-    """Give the files of a `.zip`, a `.tar` or a `.tar.gz` one after the other.
+def entries(archive: Path) -> Iterator[tuple[PurePosixPath, IO[bytes]]]:
+    """Yield the path and content of each file in a `.zip`, `.tar` or `.tar.gz`.
 
     Raises:
-        ValueError: one has a path that leads elsewhere, or is no plain file.
+        ValueError: an entry has an unsafe path or is not a regular file.
     """
     if archive.name.endswith(".zip"):
         yield from _zipped(archive)
@@ -105,15 +98,15 @@ def entries(archive: Path) -> Iterator[Entry]:
             content = tar.extractfile(member) if member.isreg() else None
             if content is None:
                 raise ValueError(f"{member.name!r} is a link or a device")
-            yield Entry(path, content)
+            yield path, content
         rest = 0
-        while block := stream.read(BLOCK_BYTES):  # the checksum of gzip comes last
+        while block := stream.read(BLOCK_BYTES):  # gzip's checksum comes last
             rest += len(block)
             if rest > BYTES_MAX:
-                raise ValueError("it has no end")
+                raise ValueError("it has too much trailing data")
 
 
-def _zipped(archive: Path) -> Iterator[Entry]:
+def _zipped(archive: Path) -> Iterator[tuple[PurePosixPath, IO[bytes]]]:
     with zipfile.ZipFile(archive) as packed:
         members = packed.infolist()
         if len(members) > ENTRIES_MAX:
@@ -126,15 +119,11 @@ def _zipped(archive: Path) -> Iterator[Entry]:
             if kind not in (0, stat.S_IFREG):
                 raise ValueError(f"{member.filename!r} is a link or a device")
             with packed.open(member) as content:
-                yield Entry(path, content)
+                yield path, content
 
 
 def inside(name: str) -> PurePosixPath:
-    """Return the path of an entry.
-
-    Raises:
-        ValueError: it leads out of the folder, or means something else on another system.
-    """
+    """Return an entry's path. Raises ValueError if it escapes the folder or is not portable."""
     path = PurePosixPath(name)
     odd = any(sign in name for sign in ("\\", ":", "\0")) or len(name) > NAME_CHARS_MAX
     if odd or path.is_absolute() or ".." in path.parts:

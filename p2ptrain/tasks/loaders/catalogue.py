@@ -1,14 +1,8 @@
-"""The terms of the data of built-in tasks, for whoever passes on what was trained on it.
+"""The known data sets: their files, checksums, sources and licences.
 
-As noted down when the data sets were collected in November 2026, several of them from memory: the publishers'
-pages were not read again for this list.
-
-The data sets that are known by name: their files, their checksums, and where they come from.
-
-Addresses and MD5 are those that public loaders use (torchvision, PyTorch's examples, the publishers' pages),
-looked up on 2026-11-20. SHA-256 are of the files without compression, taken from files whose official MD5
-had been found right. Those of the files of CIFAR-100 have not met a real file here.
-Mirrors are not trusted: what they give has to match the same checksum.
+URLs and MD5 sums are those used by torchvision, PyTorch's examples and the publishers. SHA-256 sums cover the
+uncompressed files, and were computed from copies with the official MD5. The CIFAR-100 file checksums have not
+been checked against real files. Mirrors are untrusted and must match the same checksum.
 """
 
 from collections.abc import Mapping
@@ -17,12 +11,12 @@ from dataclasses import dataclass, field
 
 @dataclass(frozen=True)
 class Download:
-    """A file as its publisher gives it away.
+    """A file as its publisher distributes it.
 
-    name: under which it is kept; an archive ends in `.tar.gz` or `.zip`.
-    urls: where it is, the best first.
-    size: in bytes; 0: not known.
-    digest: MD5 or SHA-256 in hex, of the file as it comes.
+    name: the local file name. Archives end in `.tar.gz` or `.zip`.
+    urls: its sources, in order of preference.
+    size: in bytes; 0 if unknown.
+    digest: the hex MD5 or SHA-256 of the file as downloaded.
     """
 
     name: str
@@ -37,19 +31,17 @@ class Download:
 
 @dataclass(frozen=True)
 class Known:
-    """A data set.
+    """How to find, verify and download a data set.
 
-    title: what people call it.
-    layouts: the files of it, in each of the forms it comes in. `.gz` may be there or not.
-    folders: what the folder with them is called, by its publisher or by other programs; in the first one
-        downloads are kept.
-    digests: MD5 or SHA-256 in hex, of files without compression.
-    mark: a small file of those, which tells this set from others with the same names of files.
-    downloads: what to get where the set is missing.
-    terms: what somebody must agree to first. Such a set is not downloaded: its owner gets it.
-    system: folders where packages of the operating system put it.
-    package: the one that does.
-    also: patterns of other archives of it, as other programs get it or browsers rename it.
+    title: the display name.
+    layouts: the file names in each of its formats. A `.gz` suffix is optional.
+    folders: the folder names used by its publisher and by other programs. Downloads go into the first.
+    digests: the hex MD5 or SHA-256 of each uncompressed file.
+    mark: a small file that distinguishes it from data sets with the same file names.
+    downloads: the files to fetch if it is missing.
+    terms: terms that the user must accept. Such a data set is never downloaded automatically.
+    system, package: where a system package installs it, and that package's name.
+    also: glob patterns for other archives of it, as other programs or browsers name them.
     """
 
     title: str
@@ -65,7 +57,7 @@ class Known:
 
     @property
     def archives(self) -> tuple[str, ...]:
-        """Patterns of all archives that hold it."""
+        """Glob patterns for all archives of this data set."""
         return (*(one.name for one in self.downloads if one.is_archive), *self.also)
 
 
@@ -214,7 +206,7 @@ SETS: dict[str, Known] = {
                 "90528d7ca1a48142e341f4ef8d21d0de",
             ),
         ),
-        terms="it may be used for research that is not commercial (image-net.org)",
+        terms="non-commercial research only (image-net.org)",
     ),
     "shakespeare": Known(
         "tinyshakespeare",
@@ -291,13 +283,14 @@ SETS: dict[str, Known] = {
 LICENCES = {
     "digits": "UCI optical recognition of handwritten digits: CC BY 4.0",
     "fashion": "Fashion-MNIST, Zalando SE: MIT",
-    "mnist": "MNIST, LeCun and Cortes: none stated by them; Keras's documentation says CC BY-SA 3.0",
+    "mnist": "MNIST, LeCun and Cortes: none stated; the Keras documentation gives CC BY-SA 3.0",
     "cifar10": "CIFAR-10: none stated; cite Krizhevsky 2009",
     "cifar100": "CIFAR-100: none stated; cite Krizhevsky 2009",
-    "tiny_imagenet": "Tiny-ImageNet: research that is not commercial (image-net.org)",
-    "textures": "of the photographs that you gave it",
+    "tiny_imagenet": "Tiny-ImageNet: non-commercial research only (image-net.org)",
+    "textures": "that of the photographs you supplied",
     "imagenet_synthetic": "random pixels: none",
     "shakespeare": "public domain",
-    **dict.fromkeys(("text", "pictures", "table"), "of the files that the members gave it"),
+    **dict.fromkeys(("text", "pictures", "table"), "that of the files the members supplied"),
     "census": "UCI Adult: CC BY 4.0",
 }
+"""The data licence of each built-in task. Several are from memory and not checked with the publisher."""

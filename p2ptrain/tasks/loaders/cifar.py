@@ -1,68 +1,65 @@
-"""Reads CIFAR-10 and CIFAR-100 in their binary and their python version.
+"""Reads CIFAR-10 and CIFAR-100 in their binary and Python formats.
 
-Reads the pickles that CIFAR comes in, and nothing else: no code can be reached from their bytes.
-
-A pickle is a program for a machine with a stack. This one knows only the instructions with which Python 2
-wrote dicts, lists, tuples, byte strings, integers and arrays of bytes. Of the four names that a pickle may
-ask for, none is looked up: they are told apart by their text.
+The Python format is a pickle, which a restricted unpickler reads without executing any code. It supports only
+the opcodes with which Python 2 wrote dicts, lists, tuples, byte strings, integers and byte arrays. The four
+allowed globals are matched by name and never imported.
 """
 
 import struct
 from collections.abc import Callable
 from importlib.resources.abc import Traversable
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
-import numpy.typing as npt
 import torch
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.tasks.loaders import files
 from p2ptrain.tasks.loaders.catalogue import PARTS
-from p2ptrain.tasks.loaders.pictures import Pictures
+from p2ptrain.tasks.loaders.images import Bytes, LabelledImages
+
+CHANNELS, SIDE = 3, 32
+PIXELS = CHANNELS * SIDE * SIDE
+
+FILE_BYTES_MAX = 192 * MIB
+"""CIFAR-100's training file is 155 MB."""
 
 ARRAY = "numpy.core.multiarray _reconstruct"
 NAMES = (ARRAY, "numpy._core.multiarray _reconstruct", "numpy ndarray", "numpy dtype")
 
 DEPTH_MAX = 1 << 20
-"""Things on the stack: ten times the most that CIFAR-100 puts there at once."""
+"""The unpickler's stack limit: ten times what CIFAR-100 needs."""
 
 
-class _Name(str):
-    """A name that the pickle asked for."""
+class _Global(str):
+    """A placeholder for a global that the pickle refers to."""
 
     __slots__ = ()
 
 
-class _Kind:
-    """A dtype: bytes, the only one there is here."""
+class _Dtype:
+    """A placeholder for uint8, the only supported dtype."""
 
 
 class _Array:
-    """An array that is not filled yet."""
+    """A placeholder for an array, which the BUILD opcode fills."""
 
-    def __init__(self) -> None:
-        self.content: np.ndarray[Any, np.dtype[np.uint8]] | None = None
+    content: Bytes | None = None
 
 
 _MARK = object()
 
 
-class _RefusedError(ValueError):
-    """What this reader does not read, in words."""
+class _UnpicklingError(ValueError):
+    """The pickle is malformed or uses an unsupported feature."""
 
 
 def loads(content: bytes) -> dict[bytes, Any]:
-    """Return the dict that a pickle holds: of arrays, which are uint8, and lists of integers or bytes.
-
-    Raises:
-        ValueError: it is damaged, or holds anything else.
-    """
+    """Unpickle a dict of uint8 arrays and lists of integers or bytes. Raises ValueError on anything else."""
     try:
-        found = _Machine(content).run()
-    except _RefusedError:
+        found = _Unpickler(content).run()
+    except _UnpicklingError:
         raise
     except (ValueError, LookupError, TypeError, struct.error) as error:
         raise ValueError(f"it is not a pickle of plain arrays ({type(error).__name__})") from None
@@ -72,16 +69,16 @@ def loads(content: bytes) -> dict[bytes, Any]:
 
 
 def _plain(found: Any) -> Any:
-    """Return the content of an array in its place, and refuse what is only a part of one."""
+    """Unwrap an array, and reject any other placeholder."""
     if type(found) is _Array and found.content is not None:
         return found.content
     plain = all(type(item) in (int, bytes) for item in found) if type(found) is list else False
     if plain or type(found) in (int, bytes):
         return found
-    raise _RefusedError("it holds something else than plain arrays, lists and numbers")
+    raise _UnpicklingError("it contains something other than plain arrays, lists and numbers")
 
 
-class _Machine:
+class _Unpickler:
     def __init__(self, content: bytes) -> None:
         self._content = content
         self._at = 0
@@ -89,21 +86,20 @@ class _Machine:
         self._memo: dict[int, Any] = {}
 
     def run(self) -> Any:
-        """Carry out instructions up to the stop."""
         while (code := self._take(1)) != b".":
-            step = _STEPS.get(code)
+            step = _OPCODES.get(code)
             if step is None:
-                raise _RefusedError(f"it is not a pickle of plain arrays (instruction {code!r})")
+                raise _UnpicklingError(f"it is not a pickle of plain arrays (instruction {code!r})")
             step(self)
             if len(self._stack) > DEPTH_MAX:
-                raise _RefusedError("it is not a pickle of plain arrays (too deep)")
+                raise _UnpicklingError("it is not a pickle of plain arrays (too deep)")
         (result,) = self._stack
         return result
 
     def _take(self, count: int) -> bytes:
         taken = self._content[self._at : self._at + count]
         if len(taken) != count:
-            raise _RefusedError("it ends too early")
+            raise _UnpicklingError("it is truncated")
         self._at += count
         return taken
 
@@ -116,14 +112,18 @@ class _Machine:
         return self._take(end + 1 - self._at)[:-1].decode("ascii")
 
     def _since_mark(self) -> list[Any]:
-        place = len(self._stack) - 1
-        while self._stack[place] is not _MARK:
-            place -= 1
-            if place < 0:
-                raise _RefusedError("it has an end without a beginning")
-        items = self._stack[place + 1 :]
-        del self._stack[place:]
+        index = len(self._stack) - 1
+        while self._stack[index] is not _MARK:
+            index -= 1
+            if index < 0:
+                raise _UnpicklingError("it closes a sequence that was never opened")
+        items = self._stack[index + 1 :]
+        del self._stack[index:]
         return items
+
+    def protocol(self) -> None:
+        if self._number("<B") > 2:
+            raise _UnpicklingError("it was not written by Python 2, unlike the official files")
 
     def push(self, value: Any) -> None:
         self._stack.append(value)
@@ -134,10 +134,10 @@ class _Machine:
     def string(self, form: str) -> None:
         size = self._number(form)
         if size < 0:
-            raise _RefusedError("it has a string of negative length")
+            raise _UnpicklingError("it has a string of negative length")
         self.push(self._take(size))
 
-    def keep(self, form: str) -> None:
+    def memoize(self, form: str) -> None:
         self._memo[self._number(form)] = self._stack[-1]
 
     def recall(self, form: str) -> None:
@@ -147,7 +147,7 @@ class _Machine:
         if count:
             items = self._stack[-count:]
             if len(items) != count:
-                raise _RefusedError("it takes more than there is")
+                raise _UnpicklingError("it pops from an empty stack")
             del self._stack[-count:]
         else:
             items = self._since_mark()
@@ -164,7 +164,7 @@ class _Machine:
     @staticmethod
     def _grow(target: Any, items: list[Any]) -> None:
         if type(target) is not list:
-            raise _RefusedError("it appends to what is no list")
+            raise _UnpicklingError("it appends to something other than a list")
         target.extend(items)
 
     def set_item(self) -> None:
@@ -179,167 +179,130 @@ class _Machine:
     def _set(target: Any, items: list[Any]) -> None:
         names = items[::2]
         if type(target) is not dict or len(items) % 2 or any(type(name) is not bytes for name in names):
-            raise _RefusedError("it fills what is no dict")
+            raise _UnpicklingError("it has an invalid dict")
         target.update(zip(names, items[1::2], strict=True))
 
     def name(self) -> None:
-        asked = f"{self._line()} {self._line()}"
-        if asked not in NAMES:
-            raise _RefusedError(f"it asks for {asked[:80]!r}, which no pickle of plain arrays needs")
-        self.push(_Name(asked))
+        name = f"{self._line()} {self._line()}"
+        if name not in NAMES:
+            raise _UnpicklingError(f"it refers to {name[:80]!r}, which plain arrays do not need")
+        self.push(_Global(name))
 
     def call(self) -> None:
         arguments, called = self._stack.pop(), self._stack.pop()
-        if called in NAMES[:2] and arguments[0] == NAMES[2] and type(called) is _Name:
+        if called in NAMES[:2] and arguments[0] == NAMES[2] and type(called) is _Global:
             self.push(_Array())
-        elif called == NAMES[3] and type(called) is _Name and arguments[0] in (b"u1", b"|u1"):
-            self.push(_Kind())
+        elif called == NAMES[3] and type(called) is _Global and arguments[0] in (b"u1", b"|u1"):
+            self.push(_Dtype())
         else:
-            raise _RefusedError("it calls what no pickle of plain arrays needs")
+            raise _UnpicklingError("it calls a function that plain arrays do not need")
 
     def build(self) -> None:
         state, target = self._stack.pop(), self._stack[-1]
         if type(target) is _Array:
             _, shape, kind, by_columns, content = state
-            sound = (
-                type(kind) is _Kind
+            valid = (
+                type(kind) is _Dtype
                 and by_columns is False
                 and type(shape) is tuple
                 and type(content) is bytes
             )
-            if not sound or not all(type(side) is int and side >= 0 for side in shape):
-                raise _RefusedError("it holds an array of something else than bytes")
+            if not valid or not all(type(side) is int and side >= 0 for side in shape):
+                raise _UnpicklingError("it contains an array of something other than bytes")
             target.content = np.frombuffer(content, np.uint8).reshape(shape)
-        elif type(target) is not _Kind:
-            raise _RefusedError("it builds what no pickle of plain arrays needs")
+        elif type(target) is not _Dtype:
+            raise _UnpicklingError("it builds an object that plain arrays do not need")
 
 
-def _protocol(machine: _Machine) -> None:
-    if machine._number("<B") > 2:
-        raise _RefusedError("it was not written by Python 2, as the official files are")
-
-
-_STEPS: dict[bytes, Callable[[_Machine], None]] = {
-    b"\x80": _protocol,
-    b"(": lambda machine: machine.push(_MARK),
-    b"}": lambda machine: machine.push({}),
-    b"]": lambda machine: machine.push([]),
-    b"N": lambda machine: machine.push(None),
-    b"\x88": lambda machine: machine.push(True),
-    b"\x89": lambda machine: machine.push(False),
-    b"K": lambda machine: machine.integer("<B"),
-    b"M": lambda machine: machine.integer("<H"),
-    b"J": lambda machine: machine.integer("<i"),
-    b"U": lambda machine: machine.string("<B"),
-    b"T": lambda machine: machine.string("<i"),
-    b"q": lambda machine: machine.keep("<B"),
-    b"r": lambda machine: machine.keep("<I"),
-    b"h": lambda machine: machine.recall("<B"),
-    b"j": lambda machine: machine.recall("<I"),
-    b"\x85": lambda machine: machine.tuple_of(1),
-    b"\x86": lambda machine: machine.tuple_of(2),
-    b"\x87": lambda machine: machine.tuple_of(3),
-    b"t": lambda machine: machine.tuple_of(0),
-    b"a": _Machine.append,
-    b"e": _Machine.appends,
-    b"s": _Machine.set_item,
-    b"u": _Machine.set_items,
-    b"c": _Machine.name,
-    b"R": _Machine.call,
-    b"b": _Machine.build,
+_OPCODES: dict[bytes, Callable[[_Unpickler], None]] = {
+    b"\x80": _Unpickler.protocol,
+    b"(": lambda unpickler: unpickler.push(_MARK),
+    b"}": lambda unpickler: unpickler.push({}),
+    b"]": lambda unpickler: unpickler.push([]),
+    b"N": lambda unpickler: unpickler.push(None),
+    b"\x88": lambda unpickler: unpickler.push(True),
+    b"\x89": lambda unpickler: unpickler.push(False),
+    b"K": lambda unpickler: unpickler.integer("<B"),
+    b"M": lambda unpickler: unpickler.integer("<H"),
+    b"J": lambda unpickler: unpickler.integer("<i"),
+    b"U": lambda unpickler: unpickler.string("<B"),
+    b"T": lambda unpickler: unpickler.string("<i"),
+    b"q": lambda unpickler: unpickler.memoize("<B"),
+    b"r": lambda unpickler: unpickler.memoize("<I"),
+    b"h": lambda unpickler: unpickler.recall("<B"),
+    b"j": lambda unpickler: unpickler.recall("<I"),
+    b"\x85": lambda unpickler: unpickler.tuple_of(1),
+    b"\x86": lambda unpickler: unpickler.tuple_of(2),
+    b"\x87": lambda unpickler: unpickler.tuple_of(3),
+    b"t": lambda unpickler: unpickler.tuple_of(0),
+    b"a": _Unpickler.append,
+    b"e": _Unpickler.appends,
+    b"s": _Unpickler.set_item,
+    b"u": _Unpickler.set_items,
+    b"c": _Unpickler.name,
+    b"R": _Unpickler.call,
+    b"b": _Unpickler.build,
 }
 
 
-CHANNELS, SIDE = 3, 32
-PIXELS = CHANNELS * SIDE * SIDE
-
-FILE_BYTES_MAX = 192 * MIB
-"""CIFAR-100's train data are 155 MB."""
-
-Bytes = npt.NDArray[np.uint8]
-
-
 class Batch(NamedTuple):
-    """labels: uint8 of shape (count,). pixels: uint8 of shape (count, 3072), planes of red, green, blue."""
+    """Labels of shape (count,), and pixels of shape (count, 3072) as red, green and blue planes."""
 
     labels: Bytes
     pixels: Bytes
 
 
 class Form(NamedTuple):
-    """One of the four ways in which the two sets come."""
+    """The files of one data set in one format."""
 
     dataset: str
     classes: int
     files: dict[str, tuple[str, ...]]
-    read: Callable[[bytes, bool], Batch]
+    read: Callable[[bytes], Batch]
     names: str
 
 
-def find(dataset: str) -> Path:
-    """Return the folder with `cifar10` or `cifar100`; get it if need be.
+def read(folder: Traversable, split: str, *, official: bool = True) -> LabelledImages:
+    """Read `train` or `test` as images of shape (count, 3, 32, 32). `official` verifies the checksums.
 
     Raises:
-        ConfigError: it is not here, and could not be got.
-    """
-    return files.find(dataset)
-
-
-def read(folder: Traversable, split: str, *, coarse: bool = False, official: bool = True) -> Pictures:
-    """Read a split: images of shape (count, 3, 32, 32), classes as in the files.
-
-    Args:
-        folder: holds the files of one version of one of the sets.
-        split: `train` or `test`.
-        coarse: CIFAR-100's 20 kinds in place of its 100 classes.
-        official: only the publisher's bytes will do.
-
-    Raises:
-        ConfigError: a file is missing, damaged or another.
+        ConfigError: a file is missing, damaged or not the official one.
     """
     form = _form(folder)
-    batches = [_read(folder / name, form, coarse, official) for name in form.files[split]]
+    batches = [_read(folder / name, form, official) for name in form.files[split]]
     images = torch.from_numpy(np.concatenate([batch.pixels for batch in batches]))
     labels = torch.from_numpy(np.concatenate([batch.labels for batch in batches]))
-    return Pictures(images.view(-1, CHANNELS, SIDE, SIDE), labels.long())
+    return LabelledImages(images.view(-1, CHANNELS, SIDE, SIDE), labels.long())
 
 
 def class_names(folder: Traversable) -> list[str]:
-    """Return what the classes are called, in their order.
-
-    Raises:
-        ConfigError: the file that says it is missing or damaged.
-    """
+    """Return the class names in order. Raises ConfigError if their file is missing or damaged."""
     form = _form(folder)
     file = folder / form.names
-    content = files.read(file, most=MIB)
+    content = files.read(file, bytes_max=MIB)
     with files.reading(file):
         if file.name.endswith(".txt"):
             names = content.decode("ascii").split()
         else:
-            held = loads(content)
-            listed = held.get(b"label_names") or held.get(b"fine_label_names") or []
+            fields = loads(content)
+            listed = fields.get(b"label_names") or fields.get(b"fine_label_names") or []
             names = [name.decode("ascii") for name in listed if isinstance(name, bytes)]
         if len(names) != form.classes:
-            raise ValueError(f"it names {len(names)} classes in place of {form.classes}")
+            raise ValueError(f"it lists {len(names)} classes instead of {form.classes}")
     return names
 
 
-def _read(file: Traversable, form: Form, coarse: bool, official: bool) -> Batch:
+def _read(file: Traversable, form: Form, official: bool) -> Batch:
     content = files.read(file, form.dataset if official else "", FILE_BYTES_MAX)
     with files.reading(file):
-        batch = form.read(content, coarse)
+        batch = form.read(content)
         if len(batch.labels) == 0 or int(batch.labels.max()) >= form.classes:
-            raise ValueError(f"it has classes that are not among the {form.classes}")
+            raise ValueError(f"it has labels outside the {form.classes} classes")
     return batch
 
 
 def _form(folder: Traversable) -> Form:
-    """Tell by the names of its files what a folder holds.
-
-    Raises:
-        ConfigError: none of the forms is there whole.
-    """
+    """Detect the format from the file names. Raises ConfigError if none is complete."""
 
     def lacking(form: Form) -> list[str]:
         return [name for names in form.files.values() for name in names if not (folder / name).is_file()]
@@ -348,39 +311,34 @@ def _form(folder: Traversable) -> Form:
     if missing := lacking(best):
         raise ConfigError(
             f"{folder} lacks {', '.join(missing)}",
-            "name a folder with all files of CIFAR-10 or CIFAR-100, in the binary or the python version",
+            "use a folder with all the files of CIFAR-10 or CIFAR-100, in the binary or Python format",
         )
     return best
 
 
-def _records(content: bytes, labels: int, place: int) -> Batch:
-    """Cut the binary version: so many labels, of which one is wanted, then the pixels."""
-    size = labels + PIXELS
+def _binary(content: bytes, label_bytes: int = 1) -> Batch:
+    """Split the binary format into records. In CIFAR-100, a coarse label precedes the one that we use."""
+    size = label_bytes + PIXELS
     if len(content) % size:
-        raise ValueError(f"its {len(content)} bytes are no whole number of pictures of {size}")
+        raise ValueError(f"its {len(content)} bytes are not a whole number of {size}-byte records")
     records = np.frombuffer(content, np.uint8).reshape(-1, size)
-    return Batch(records[:, place], records[:, labels:])
+    return Batch(records[:, label_bytes - 1], records[:, label_bytes:])
 
 
-def _binary10(content: bytes, coarse: bool) -> Batch:
-    return _records(content, 1, 0)
+def _binary100(content: bytes) -> Batch:
+    return _binary(content, 2)
 
 
-def _binary100(content: bytes, coarse: bool) -> Batch:
-    return _records(content, 2, 0 if coarse else 1)
-
-
-def _python(content: bytes, coarse: bool) -> Batch:
-    held = loads(content)
-    names = (b"coarse_labels",) if coarse else (b"labels", b"fine_labels")
-    labels = next((held[name] for name in names if name in held), None)
-    pixels = held.get(b"data")
+def _python(content: bytes) -> Batch:
+    fields = loads(content)
+    labels = fields.get(b"labels", fields.get(b"fine_labels"))
+    pixels = fields.get(b"data")
     if not isinstance(labels, list) or not isinstance(pixels, np.ndarray):
         raise ValueError("it holds no labels or no data")
     if pixels.shape != (len(labels), PIXELS):
-        raise ValueError(f"data of shape {pixels.shape} and {len(labels)} labels do not fit together")
+        raise ValueError(f"data of shape {pixels.shape} and {len(labels)} labels do not match")
     if not all(isinstance(label, int) and 0 <= label < 256 for label in labels):
-        raise ValueError("its labels are no small numbers")
+        raise ValueError("its labels are not integers from 0 to 255")
     return Batch(np.array(labels, np.uint8), pixels)
 
 
@@ -389,7 +347,7 @@ FORMS = (
         "cifar10",
         10,
         {"train": tuple(f"{part}.bin" for part in PARTS), "test": ("test_batch.bin",)},
-        _binary10,
+        _binary,
         "batches.meta.txt",
     ),
     Form("cifar10", 10, {"train": PARTS, "test": ("test_batch",)}, _python, "batches.meta"),

@@ -1,10 +1,11 @@
-"""Finds the folder with the files of a data set, and reads files that may be damaged."""
+"""Locates data sets, lists folders, and reads files that may be damaged."""
 
 import codecs
 import glob
 import gzip
 import hashlib
 import struct
+import unicodedata
 import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -22,20 +23,29 @@ from p2ptrain.trainer.data.folders import VARIABLE as VARIABLE
 from p2ptrain.trainer.data.folders import named
 
 BYTES_MAX = GIB
-"""One file in memory: six times the largest known, CIFAR-100's train data."""
+"""The limit for a file in memory: six times the largest known one, CIFAR-100's training data."""
 
 BLOCK_BYTES = MIB
 
 GZIP = b"\x1f\x8b"
-AGAIN = "get the file again"
-READABLE = "give yourself the right to read it"
-
-
+AGAIN = "download or copy the file again"
+READABLE = "check its permissions"
 TEXTS = (".txt", ".data", ".test")
+
+IGNORED_NAMES = (
+    "__macosx",
+    "__pycache__",
+    "@eadir",
+    "#recycle",
+    "$recycle.bin",
+    "system volume information",
+    "lost+found",
+)
+"""Folders left by archivers, Python, file servers and operating systems. Dot files are ignored too."""
 
 
 class UnfitError(ValueError):
-    """A file is whole, but of no use as it is; `hint` says what would help."""
+    """A file is intact but unusable. `hint` suggests a fix."""
 
     def __init__(self, why: str, hint: str) -> None:
         super().__init__(why)
@@ -43,98 +53,112 @@ class UnfitError(ValueError):
 
 
 def cache() -> Path:
-    """Return the folder for data that was downloaded, or made of other data."""
+    """Return the folder for downloaded and derived data."""
     return Path(platformdirs.user_cache_dir("p2ptrain", appauthor=False)) / "datasets"
 
 
 def find(dataset: str, files: Sequence[str] = ()) -> Path:
-    """Return a folder that holds the files of a data set; those that are known are downloaded if need be.
+    """Return the folder that contains a data set, downloading a known one if necessary.
 
-    Looks into the folders of `P2PTRAIN_DATA` and into their subfolders of the usual names, into what the
-    system's packages bring, and into the cache. A file may be there with `.gz` or without.
+    Searches `P2PTRAIN_DATA` and its usual subfolders, system packages and the cache. `.gz` is optional.
 
     Args:
-        dataset: the name of a known set, or of any other.
-        files: what must be there; by default all of a known set, in any of its forms.
+        dataset: the name of the data set, which need not be in the catalogue.
+        files: the required files; by default, those of any format of a known data set.
 
     Raises:
-        ConfigError: the set is not here, and could not be got; the hint says what to put where.
+        ConfigError: the data set is missing and cannot be downloaded. The hint explains where to put it.
     """
-    known = SETS.get(dataset) or Known(dataset, ())
-    layouts = (tuple(files),) if files else known.layouts
+    info = SETS.get(dataset) or Known(dataset, ())
+    layouts = (tuple(files),) if files else info.layouts
     holding = {
-        folder: layout for folder in folders(dataset) for layout in layouts[::-1] if _holds(folder, layout)
+        folder: layout
+        for folder in folders(dataset)
+        for layout in layouts[::-1]
+        if not _missing(folder, layout)
     }
-    others = [folder for folder in holding if known.mark and not _is_marked(folder, known)]
+    others = [folder for folder in holding if info.mark and not _is_marked(folder, info)]
     copies = [folder for folder in holding if folder not in others]
-    archives = [one for folder in folders(dataset) for name in known.archives for one in folder.glob(name)]
-    for folder in copies:  # a single copy is left to its reader, which checks it anyway
+    archives = [one for folder in folders(dataset) for name in info.archives for one in folder.glob(name)]
+    for folder in copies:  # a single copy needs no check here, because its reader verifies it
         if len(copies) + len(archives) == 1 or _is_official(folder, holding[folder], dataset):
             return folder
-    kept, failures = cache() / (known.folders or (dataset,))[0], []
+    cached, failures = cache() / (info.folders or (dataset,))[0], []
     for archive in archives:
         try:
-            return download.unpacked(known, archive, kept)
+            return download.unpacked(info, archive, cached)
         except ConfigError as error:
             failures.append(error)
     if copies:
         return copies[0]
     if failures:
         raise failures[0]
-    if not known.downloads or known.terms:
-        raise _absent(dataset, known, layouts, others)
+    if not info.downloads or info.terms:
+        raise _not_found(dataset, info, layouts, others)
     try:
-        return download.fetch(known, kept)
+        return download.fetch(info, cached)
     except ConfigError as error:
-        absent = _absent(dataset, known, layouts, others)
-        raise ConfigError(f"{absent.message}; {error.message}", error.hint or absent.hint) from None
+        not_found = _not_found(dataset, info, layouts, others)
+        raise ConfigError(f"{not_found.message}; {error.message}", error.hint or not_found.hint) from None
 
 
 def folders(dataset: str) -> Iterator[Path]:
-    """Give the folders where a data set may be, in the order of search; each of them exists.
+    """Yield the existing folders that may contain a data set, in search order.
 
     Raises:
         ConfigError: `P2PTRAIN_DATA` names only folders that do not exist.
     """
-    known = SETS.get(dataset) or Known(dataset, ())
+    info = SETS.get(dataset) or Known(dataset, ())
     given = named()
     roots = [one.parent if one.is_file() else one for one in given if one.exists()]
     if given and not roots:
         raise ConfigError(
-            f"{given[0]}, which {VARIABLE} or --data names, is not a folder", "name the folder of the data"
+            f"{given[0]} (from {VARIABLE} or --data) is not a folder",
+            "give the folder that contains the data",
         )
     for root in roots:
-        for name in (*known.folders, dataset):
+        for name in (*info.folders, dataset):
             any_case = "".join(f"[{c.lower()}{c.upper()}]" if c.isalpha() else glob.escape(c) for c in name)
-            for pattern in (any_case, f"{any_case}/{any_case}"):  # Windows unpacks into a second folder
+            for pattern in (any_case, f"{any_case}/{any_case}"):  # Windows unpacks into a nested folder
                 yield from sorted(one for one in root.glob(pattern) if one.is_dir())
         yield root
-    rest = (*map(Path, known.system), *(cache() / name for name in (*known.folders, dataset)))
+    rest = (*map(Path, info.system), *(cache() / name for name in (*info.folders, dataset)))
     yield from (candidate for candidate in rest if candidate.is_dir())
 
 
 def choose(folder: Traversable, name: str) -> Traversable:
-    """Return the file of that name in a folder, or what unpacking programs made of it."""
+    """Return a file in a folder, allowing for the names that archive tools give it."""
     bare = name.removesuffix(".gz")
     names = name, bare, f"{bare}.gz", bare.replace("-idx", ".idx"), f"{bare}/{bare}", f"{bare}.txt"
     paths = [folder / one for one in names]
-    return max(paths, key=lambda path: (path.is_file(), path.is_dir()))  # the first of the best
+    return max(paths, key=lambda path: (path.is_file(), path.is_dir()))  # the first one wins a tie
+
+
+def portable_name(path: Path) -> str:
+    """Return a file name in NFC (macOS stores NFD), with undecodable bytes replaced."""
+    return unicodedata.normalize("NFC", path.name).encode(errors="replace").decode()
+
+
+def list_folder(folder: Path) -> list[Path]:
+    """Return a folder's visible entries, in the same order on every system. Raises ConfigError."""
+    with reading(folder):
+        paths = [
+            one for one in folder.iterdir() if one.name[0] != "." and one.name.lower() not in IGNORED_NAMES
+        ]
+    return sorted(paths, key=portable_name)
 
 
 def plain_text(content: bytes) -> bytes:
-    """Undo what Windows does to a text: a byte order mark, UTF-16, its line ends."""
+    """Convert Windows text to UTF-8 with Unix line endings and no byte order mark."""
     if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         content = content.decode("utf-16", "replace").encode()
     return content.removeprefix(codecs.BOM_UTF8).replace(b"\r\n", b"\n")
 
 
-def read(file: Traversable, dataset: str = "", most: int = BYTES_MAX) -> bytes:
-    """Return what a file holds, unpacked if it is compressed by gzip; a text as `plain_text` gives it.
+def read(file: Traversable, dataset: str = "", bytes_max: int = BYTES_MAX) -> bytes:
+    """Read a file, decompressing gzip and normalising text with `plain_text`.
 
-    Args:
-        file: what to read.
-        dataset: the known set whose official file it must be; empty: any.
-        most: bytes that it may hold.
+    If `dataset` names a known data set, the content must match its official checksum.
 
     Raises:
         ConfigError: it is missing, unreadable, damaged, too large, or not the official one.
@@ -144,9 +168,9 @@ def read(file: Traversable, dataset: str = "", most: int = BYTES_MAX) -> bytes:
         stored.seek(0)
         if packed:
             with gzip.open(stored) as unpacked:
-                content = _bounded(unpacked, most)
+                content = _bounded(unpacked, bytes_max)
         else:
-            content = _bounded(stored, most)
+            content = _bounded(stored, bytes_max)
         if not content:
             raise ValueError("it is empty")
     if file.name.removesuffix(".gz").endswith(TEXTS):
@@ -156,71 +180,66 @@ def read(file: Traversable, dataset: str = "", most: int = BYTES_MAX) -> bytes:
     return content
 
 
-def _bounded(stored: IO[bytes] | gzip.GzipFile, most: int) -> bytes:
+def _bounded(stored: IO[bytes] | gzip.GzipFile, bytes_max: int) -> bytes:
     blocks, size = [], 0
     while block := stored.read(BLOCK_BYTES):
         blocks.append(block)
         size += len(block)
-        if size > most:
-            raise UnfitError(f"it holds more than {most} bytes", "take a smaller file")
+        if size > bytes_max:
+            raise UnfitError(f"it holds more than {bytes_max} bytes", "use a smaller file")
     return b"".join(blocks)
 
 
 @contextmanager
 def reading(file: Traversable) -> Iterator[None]:
-    """Turn what goes wrong while a file is read into a sentence that names it.
-
-    Raises:
-        ConfigError: in place of an error of the system, of a format or of a value.
-    """
+    """Convert I/O, format and value errors into a ConfigError that names the file."""
     try:
         yield
     except FileNotFoundError:
         raise ConfigError(
-            f"{file} is missing", f"put it there, or name another folder with {VARIABLE} or --data"
+            f"{file} is missing", f"put it there, or choose another folder with {VARIABLE} or --data"
         ) from None
     except IsADirectoryError:
         raise ConfigError(
-            f"{file} is a folder, not a file", "name a file, or put the file in its place"
+            f"{file} is a folder, not a file", "give a file, or replace the folder with one"
         ) from None
     except PermissionError:
-        raise ConfigError(f"{file} may not be read", READABLE) from None
-    except EOFError:
-        raise ConfigError(f"{file} cannot be read: it ends too early", _fix(file)) from None
+        raise ConfigError(f"{file} cannot be read: permission denied", READABLE) from None
+    except (EOFError, struct.error):
+        raise ConfigError(f"{file} cannot be read: it is truncated", _repair_hint(file)) from None
     except (zlib.error, gzip.BadGzipFile):
-        raise ConfigError(f"{file} cannot be read: its compressed bytes are damaged", _fix(file)) from None
-    except struct.error:
-        raise ConfigError(f"{file} cannot be read: it ends within a number", _fix(file)) from None
+        raise ConfigError(
+            f"{file} cannot be read: its compressed data is damaged", _repair_hint(file)
+        ) from None
     except OSError as error:
-        raise ConfigError(f"{file} cannot be read: {error.strerror or error}", _fix(file)) from error
+        raise ConfigError(f"{file} cannot be read: {error.strerror or error}", _repair_hint(file)) from error
     except UnfitError as error:
         raise ConfigError(f"{file} cannot be read: {error}", error.hint) from None
     except ValueError as error:
-        raise ConfigError(f"{file} cannot be read: {error}", _fix(file)) from error
+        raise ConfigError(f"{file} cannot be read: {error}", _repair_hint(file)) from error
 
 
-def _fix(file: Traversable) -> str:
-    """Say what to do about a damaged file."""
+def _repair_hint(file: Traversable) -> str:
     downloaded = isinstance(file, Path) and file.is_relative_to(cache())
-    return "delete it, and it is downloaded again" if downloaded else AGAIN
+    return "delete it, and it will be downloaded again" if downloaded else AGAIN
 
 
 def digest(content: bytes, expected: str) -> str:
-    """Return the MD5 or SHA-256 of bytes in hex, whichever was expected."""
+    """Return the hex MD5 or SHA-256 of `content`, whichever has the length of `expected`."""
     if len(expected) == 32:
         return hashlib.md5(content, usedforsecurity=False).hexdigest()
     return hashlib.sha256(content).hexdigest()
 
 
 def _check(file: Traversable, content: bytes, dataset: str) -> None:
-    known = SETS[dataset]
+    info = SETS[dataset]
     name = file.name.removesuffix(".gz").replace(".idx", "-idx")
-    expected = known.digests.get(name) or known.digests.get(name.removesuffix(".txt"))
+    expected = info.digests.get(name) or info.digests.get(name.removesuffix(".txt"))
     if expected is not None and (found := digest(content, expected)) != expected:
         kind = "MD5" if len(expected) == 32 else "SHA-256"
         raise ConfigError(
-            f"{file} is damaged, or not of {known.title}: its {kind} is {found[:12]}…, not {expected[:12]}…",
-            f"{_fix(file)}; {_source(known)}",
+            f"{file} is damaged or not from {info.title}: its {kind} is {found[:12]}…, not {expected[:12]}…",
+            f"{_repair_hint(file)}; {_source(info)}",
         )
 
 
@@ -234,55 +253,48 @@ def _is_official(folder: Path, layout: Sequence[str], dataset: str) -> bool:
         return False
 
 
-def _holds(folder: Path, layout: Sequence[str]) -> bool:
-    return not _missing(folder, layout)
-
-
 def _missing(folder: Path, layout: Sequence[str]) -> list[str]:
     try:
         return [name for name in layout if not choose(folder, name).is_file()]
     except OSError as error:
-        raise ConfigError(
-            f"{folder} cannot be read: {error.strerror}", "give yourself the right to read it"
-        ) from None
+        raise ConfigError(f"{folder} cannot be read: {error.strerror}", READABLE) from None
 
 
-def _is_marked(folder: Path, known: Known) -> bool:
-    """Tell a set from another with the same names of files. What cannot be read is left to its reader."""
+def _is_marked(folder: Path, info: Known) -> bool:
+    """Return whether the marker file matches. An unreadable one passes, so that the reader reports it."""
     try:
-        content = read(choose(folder, known.mark))
+        content = read(choose(folder, info.mark))
     except ConfigError:
         return True
-    return digest(content, known.digests[known.mark]) == known.digests[known.mark]
+    return digest(content, info.digests[info.mark]) == info.digests[info.mark]
 
 
-def _absent(
-    dataset: str, known: Known, layouts: Sequence[Sequence[str]], others: Sequence[Path]
+def _not_found(
+    dataset: str, info: Known, layouts: Sequence[Sequence[str]], others: Sequence[Path]
 ) -> ConfigError:
-    """Say what is missing, and what to do about it."""
-    begun = [
+    incomplete = [
         (len(lacking), folder, lacking)
         for folder in folders(dataset)
         for layout in layouts
         if 0 < len(lacking := _missing(folder, layout)) < len(layout)
     ]
     if others:
-        why = f"the files in {others[0]} are damaged, or of another set"
-    elif begun:
-        _, folder, lacking = min(begun)
+        why = f"the files in {others[0]} are damaged or belong to another data set"
+    elif incomplete:
+        _, folder, lacking = min(incomplete)
         why = f"{folder} lacks {', '.join(lacking)}"
     else:
-        why = "no folder with its files was found"
+        why = "no folder contains its files"
     wanted = " or ".join(", ".join(layout) for layout in layouts)
-    hint = f"put {wanted} into a folder, and name it with --data or {VARIABLE}"
-    return ConfigError(f"{known.title} is not here: {why}", f"{hint}; {_source(known)}".removesuffix("; "))
+    hint = f"put {wanted} in a folder and pass it with --data or {VARIABLE}"
+    return ConfigError(f"cannot find {info.title}: {why}", f"{hint}; {_source(info)}".removesuffix("; "))
 
 
-def _source(known: Known) -> str:
-    """Say where a set comes from."""
-    parts = [f"it comes from {known.downloads[0].urls[0]}"] if known.downloads else []
-    if known.package:
-        parts.append(f"or with `apt-get install {known.package}`")
-    if known.terms:
-        parts.append(f"mind its terms: {known.terms}")
+def _source(info: Known) -> str:
+    """Describe where to get a data set."""
+    parts = [f"it is available from {info.downloads[0].urls[0]}"] if info.downloads else []
+    if info.package:
+        parts.append(f"or with `apt-get install {info.package}`")
+    if info.terms:
+        parts.append(f"under these terms: {info.terms}")
     return ", ".join(parts)

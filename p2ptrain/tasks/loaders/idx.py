@@ -1,4 +1,4 @@
-"""Reads the idx format of MNIST and its kin: magic, big-endian sizes, then bytes; with gzip or without."""
+"""Reads MNIST's IDX format, gzipped or not: a magic number, big-endian dimensions, then bytes."""
 
 import struct
 from importlib.resources.abc import Traversable
@@ -10,9 +10,7 @@ from torch import Tensor
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.loaders import files
-from p2ptrain.tasks.loaders.pictures import Pictures
-
-__all__ = ["FILES", "Pictures", "read_idx", "read_pictures"]
+from p2ptrain.tasks.loaders.images import LabelledImages
 
 FILES = {
     "train": ("train-images-idx3-ubyte.gz", "train-labels-idx1-ubyte.gz"),
@@ -20,32 +18,23 @@ FILES = {
 }
 
 
-def read_pictures(folder: Traversable, split: str, dataset: str = "") -> Pictures:
-    """Read images, of shape (count, height, width), and labels from their files of the usual names.
-
-    Args:
-        folder: holds them, compressed or not.
-        split: `train` or `test`.
-        dataset: `mnist` or `fashion_mnist`, if these must be the official files; empty: any.
+def read_pictures(folder: Traversable, split: str, dataset: str = "") -> LabelledImages:
+    """Read `train` or `test` as images of shape (count, height, width). For `dataset`, see `files.read`.
 
     Raises:
-        ConfigError: a file is missing, damaged or another, or the two do not fit together.
+        ConfigError: a file is missing, damaged or not the official one, or the two files do not match.
     """
     images, labels = (read_idx(files.choose(folder, name), dataset) for name in FILES[split])
     if images.ndim != 3 or labels.ndim != 1 or len(images) != len(labels):
         raise ConfigError(
-            f"images {tuple(images.shape)} and labels {tuple(labels.shape)} in {folder} do not fit together",
-            "both files must be of the same set",
+            f"images {tuple(images.shape)} and labels {tuple(labels.shape)} in {folder} do not match",
+            "both files must come from the same data set",
         )
-    return Pictures(images, labels.long())
+    return LabelledImages(images, labels.long())
 
 
 def read_idx(file: Traversable, dataset: str = "") -> Tensor:
-    """Read one file of unsigned bytes: uint8, of the shape that it states.
-
-    Raises:
-        ConfigError: the file is missing, damaged, of another kind, or not the official one of `dataset`.
-    """
+    """Read one IDX file as a uint8 tensor. Raises ConfigError."""
     content = files.read(file, dataset)
     with files.reading(file):
         if content[:3] != b"\0\0\x08" or content[3:4] not in (b"\1", b"\2", b"\3", b"\4"):
@@ -53,5 +42,5 @@ def read_idx(file: Traversable, dataset: str = "") -> Tensor:
         begin = 4 + 4 * content[3]
         shape = struct.unpack_from(f">{content[3]}I", content, 4)
         if len(content) - begin != prod(shape):
-            raise ValueError(f"it states {prod(shape)} bytes and holds {len(content) - begin}")
+            raise ValueError(f"it declares {prod(shape)} bytes but holds {len(content) - begin}")
     return torch.from_numpy(np.frombuffer(content, np.uint8, offset=begin).reshape(shape).copy())

@@ -1,12 +1,6 @@
-"""Pictures of nothing, as many and as large as ImageNet's: for measuring how fast a net trains.
-
-A picture is a window into one block of chance bytes, so that having a million costs no more than having one.
-
-What the loaders of pictures return.
-"""
+"""Random images for benchmarks."""
 
 from functools import cached_property
-from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -14,30 +8,19 @@ from torch.utils.data import Dataset
 
 from p2ptrain.protocol.limits import MIB
 
-
-class Pictures(NamedTuple):
-    """images: uint8 of shape (count, height, width) or (count, channels, height, width).
-
-    labels: int64 of shape (count,); -1 where none is known.
-    """
-
-    images: Tensor
-    labels: Tensor
-
-
 IMAGENET = {"train": 1_281_167, "test": 50_000}
-"""Pictures of ImageNet's 1,000 classes, of the challenge of 2012."""
+"""The number of images in the 2012 ImageNet challenge."""
 
 BLOCK_BYTES = 16 * MIB
 
 STEP_BYTES = 4093
-"""From one picture to the next: a prime number, so that no two look alike. 4,000 fit into the block."""
+"""The offset between images: a prime, so that no two look alike. About 4,000 fit in the block."""
 
 
 class Noise(Dataset[tuple[Tensor, int]]):
-    """Chance pixels as a map-style dataset: uint8 of shape (3, size, size); the classes go round.
+    """Random uint8 images of shape (3, size, size) with round-robin labels, identical on every computer.
 
-    Equal arguments give equal data, on every computer.
+    Each image is a view into one block of random bytes, so a million take no more memory than one.
     """
 
     def __init__(self, count: int, size: int = 224, classes: int = 1000, seed: int = 0) -> None:
@@ -55,14 +38,13 @@ class Noise(Dataset[tuple[Tensor, int]]):
 
     def __getitem__(self, index: int) -> tuple[Tensor, int]:
         if not 0 <= index < self._count:
-            raise IndexError(f"there are {self._count} pictures")
+            raise IndexError(f"there are {self._count} images")
         return self._windows[index % len(self._windows)], index % self._classes
 
     def batch_at(self, indices: Tensor) -> tuple[Tensor, Tensor]:
-        """Return pictures as one batch: uint8 (count, 3, size, size), and int64 (count,)."""
+        """Return uint8 images (count, 3, size, size) and int64 labels (count,)."""
         return self._windows[indices % len(self._windows)], indices % self._classes
 
     @cached_property
     def labels(self) -> Tensor:
-        """The class of every picture: int64 of shape (count,)."""
         return torch.arange(self._count) % self._classes

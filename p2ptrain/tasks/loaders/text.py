@@ -1,4 +1,4 @@
-"""Reads a text as characters, for a net that says what comes next."""
+"""Reads text for a character-level language model."""
 
 from importlib.resources.abc import Traversable
 from pathlib import Path
@@ -12,17 +12,17 @@ from p2ptrain.protocol.limits import MIB
 from p2ptrain.tasks.loaders import files
 
 TEXT_BYTES_MAX = 64 * MIB
-"""Windows of 64-bit numbers take eight times that."""
+"""As int64 tokens, a text takes eight times its size in memory."""
 
 TEST_SHARE = 0.1
-"""The end of the text, as nanoGPT has it."""
+"""The test split is the end of the text, as in nanoGPT."""
 
 CHARACTERS_MAX = 4096
-"""Different ones; more is no alphabet, and the net's table grows with them."""
+"""The limit on distinct characters, since the embedding table grows with them."""
 
 
 class Vocabulary:
-    """The characters of a text, by number, in the order of Unicode."""
+    """Maps characters to token ids and back."""
 
     def __init__(self, characters: str) -> None:
         self.characters = characters
@@ -32,41 +32,26 @@ class Vocabulary:
         return len(self.characters)
 
     def encode(self, text: str) -> Tensor:
-        """Return the numbers of characters, int64; those that the vocabulary lacks are left out."""
+        """Return int64 tokens, skipping unknown characters."""
         known = (self._numbers[character] for character in text if character in self._numbers)
         return torch.tensor(list(known), dtype=torch.int64)
 
     def decode(self, tokens: Tensor) -> str:
-        """Return the text of numbers."""
         return "".join(self.characters[token] for token in tokens.tolist())
 
 
 class Text(NamedTuple):
-    """tokens: int64 of shape (characters,). vocabulary: of the whole text, the same for all splits."""
+    """int64 tokens of shape (characters,), and the vocabulary that all splits share."""
 
     tokens: Tensor
     vocabulary: Vocabulary
 
 
-def find() -> Path:
-    """Return the folder with Shakespeare; get it if need be.
-
-    Raises:
-        ConfigError: it is not here, and could not be got.
-    """
-    return files.find("shakespeare")
-
-
 def read(source: Path, split: str, dataset: str = "") -> Text:
-    """Read a split of a text: `train` its beginning, `test` the last tenth.
-
-    Args:
-        source: a file in UTF-8, or the folder with Shakespeare.
-        split: `train` or `test`.
-        dataset: `shakespeare`, if it must be that; empty: any text.
+    """Read `train` or `test` from a UTF-8 file or the Shakespeare folder. For `dataset`, see `files.read`.
 
     Raises:
-        ConfigError: it is missing, damaged, no text, or too short.
+        ConfigError: the file is missing, damaged, not text, or too short.
     """
     file: Traversable = source
     if source.is_dir():
@@ -77,7 +62,7 @@ def read(source: Path, split: str, dataset: str = "") -> Text:
         text = content.decode("utf-8")
     except UnicodeDecodeError as error:
         raise ConfigError(
-            f"{file} is no text in UTF-8: byte {error.start} does not fit", "save it as UTF-8"
+            f"{file} is not UTF-8 text: byte {error.start} is invalid", "save it as UTF-8"
         ) from None
     characters = "".join(sorted(set(text)))
     if not 2 <= len(characters) <= CHARACTERS_MAX:
@@ -88,12 +73,9 @@ def read(source: Path, split: str, dataset: str = "") -> Text:
 
 
 def windows(tokens: Tensor, length: int, step: int = 0) -> tuple[Tensor, Tensor]:
-    """Cut a text into examples: inputs, and the characters that follow each; views, of shape (count, length).
+    """Split tokens into inputs and next-token targets, both views of shape (count, length).
 
-    Args:
-        tokens: of shape (characters,).
-        length: characters of an example.
-        step: from the beginning of one to that of the next; 0: `length`, so that none are shared.
+    Windows start `step` tokens apart. By default they do not overlap.
 
     Raises:
         ConfigError: the text is shorter than one example.

@@ -1,30 +1,24 @@
-"""Reads Tiny-ImageNet in its official layout, from a folder or from the zip that it comes in.
-
-Its JPEGs are decoded once, into a file that is mapped into memory: 1.2 GB for the whole set.
-"""
+"""Reads Tiny-ImageNet in its official layout, from a folder or a zip file."""
 
 import re
 import zipfile
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple, Protocol
 
 import numpy as np
 import torch
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.tasks.loaders import archives, download, files
-from p2ptrain.tasks.loaders import images as decoded
+from p2ptrain.tasks.loaders import archives, download, files, images
 from p2ptrain.tasks.loaders.download import Progress
-from p2ptrain.tasks.loaders.images import decode
-from p2ptrain.tasks.loaders.pictures import Pictures
+from p2ptrain.tasks.loaders.images import LabelledImages, decode
 
 SIDE = 64
 CLASSES_MAX = 1000
 JPEG_BYTES_MAX = MIB
-"""They have 2 kB."""
+"""The official files are about 2 kB."""
 
 TEXT_BYTES_MAX = 64 * MIB
 ZIP = "tiny-imagenet-200.zip"
@@ -32,34 +26,9 @@ WNID = re.compile(r"n\d{8}")
 NUMBER = re.compile(r"(\d+)\.JPEG")
 
 
-class Entry(NamedTuple):
-    """A picture of a split: where it is, and its class; -1: nobody says."""
+class _FolderSource:
+    """The unpacked data set."""
 
-    name: str
-    label: int
-
-
-class Source(Protocol):
-    """The set, wherever it lies."""
-
-    def names(self, folder: str) -> list[str]:
-        """Return what a folder of the set holds, by name."""
-        ...
-
-    def read(self, name: str, most: int) -> bytes:
-        """Return what a file of the set holds.
-
-        Raises:
-            ConfigError: it is missing, damaged or larger than `most`.
-        """
-        ...
-
-    def print_of(self, names: Sequence[str]) -> object:
-        """Return what changes when these files do."""
-        ...
-
-
-class _Folder:
     def __init__(self, path: Path) -> None:
         self.path = path
 
@@ -67,10 +36,11 @@ class _Folder:
         with files.reading(self.path / folder):
             return [entry.name for entry in (self.path / folder).iterdir()]
 
-    def read(self, name: str, most: int) -> bytes:
-        return files.read(self.path / name, most=most)
+    def read(self, name: str, bytes_max: int) -> bytes:
+        return files.read(self.path / name, bytes_max=bytes_max)
 
-    def print_of(self, names: Sequence[str]) -> object:
+    def fingerprint(self, names: Sequence[str]) -> object:
+        """Return a value that changes whenever one of these files does."""
         found = []
         for name in names:
             with files.reading(self.path / name):
@@ -79,8 +49,8 @@ class _Folder:
         return str(self.path.resolve()), found
 
 
-class _Zip:
-    """The paths in it may begin with a folder that holds all."""
+class _ZipSource:
+    """The zipped data set, with the interface of `_FolderSource`. It may have a top-level directory."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -88,7 +58,7 @@ class _Zip:
             try:
                 self._zip = zipfile.ZipFile(path)
             except archives.DAMAGES as error:
-                raise ValueError(f"it is not a whole zip ({error})") from None
+                raise ValueError(f"it is not a complete zip file ({error})") from None
         places = [name for name in self._zip.namelist() if name.split("/")[-1] == "wnids.txt"]
         self._top = min(places, key=len, default="wnids.txt").removesuffix("wnids.txt")
         self._folders: dict[str, list[str]] = {}
@@ -102,67 +72,55 @@ class _Zip:
             raise ConfigError(f"{self.path} lacks {folder}", files.AGAIN)
         return self._folders[folder]
 
-    def read(self, name: str, most: int) -> bytes:
+    def read(self, name: str, bytes_max: int) -> bytes:
         with files.reading(self.path):
             try:
                 with self._zip.open(self._top + name) as content:
-                    held = content.read(most + 1)
+                    raw = content.read(bytes_max + 1)
             except KeyError:
                 raise ValueError(f"it lacks {name}") from None
             except archives.DAMAGES as error:
-                raise ValueError(f"{name} in it is damaged ({error})") from None
-            if not held or len(held) > most:
-                raise ValueError(f"{name} in it has {len(held)} bytes")
-        return held
+                raise ValueError(f"its entry {name} is damaged ({error})") from None
+            if not raw or len(raw) > bytes_max:
+                raise ValueError(f"its entry {name} has {len(raw)} bytes")
+        return raw
 
-    def print_of(self, names: Sequence[str]) -> object:
+    def fingerprint(self, names: Sequence[str]) -> object:
         infos = [self._zip.getinfo(self._top + name) for name in names]
         return [(info.filename, info.file_size, info.CRC) for info in infos]
 
 
-def find() -> Path:
-    """Return the folder with the set, or with its zip.
+Source = _FolderSource | _ZipSource
+
+
+def read(folder: Path, split: str) -> LabelledImages:
+    """Read a split as images of shape (count, 3, 64, 64), with classes in the order of `wnids.txt`.
+
+    The JPEGs are decoded once into a memory-mapped file (1.2 GB in all). `test` is the official `val` split,
+    because the official test images have no labels.
 
     Raises:
-        ConfigError: it is not here.
-    """
-    return files.find("tiny_imagenet")
-
-
-def read(folder: Path, split: str) -> Pictures:
-    """Read a split: images of shape (count, 3, 64, 64), mapped; classes in the order of `wnids.txt`.
-
-    Args:
-        folder: the official one, or one that holds `tiny-imagenet-200.zip`.
-        split: `train`; `test`, which is the set's `val`, for its own test pictures have no labels; or
-            `unlabelled`, which is those.
-
-    Raises:
-        ConfigError: a file is missing or damaged, or there is no room for the decoded pictures.
+        ConfigError: a file is missing or damaged, or the decoded images do not fit on the disk.
     """
     source = _source(folder)
     entries = _entries(source, split)
-    names = [entry.name for entry in entries]
+    names = [name for name, _ in entries]
     shape = (len(entries), 3, SIDE, SIDE)
-    kept = files.cache() / f"tiny_imagenet-{split}-{decoded.key(source.print_of(names), shape)}.npy"
-    images = decoded.mapped(kept, shape)
-    if images is None:
-        with download.alone(kept, "Tiny-ImageNet"):
-            images = decoded.mapped(kept, shape)
-            if images is None:
-                _decode(source, names, kept, f"tiny_imagenet-{split}-*")
-                images = decoded.mapped(kept, shape)
-    assert images is not None
-    labels = torch.tensor([entry.label for entry in entries], dtype=torch.int64)
-    return Pictures(torch.from_numpy(images), labels)
+    cache_file = files.cache() / f"tiny_imagenet-{split}-{images.key(source.fingerprint(names), shape)}.npy"
+    pixels = images.mapped(cache_file, shape)
+    if pixels is None:
+        with download.alone(cache_file, "Tiny-ImageNet"):
+            pixels = images.mapped(cache_file, shape)
+            if pixels is None:
+                _decode(source, names, cache_file, f"tiny_imagenet-{split}-*")
+                pixels = images.mapped(cache_file, shape)
+    assert pixels is not None
+    labels = torch.tensor([label for _, label in entries], dtype=torch.int64)
+    return LabelledImages(torch.from_numpy(pixels), labels)
 
 
 def class_names(folder: Path) -> list[str]:
-    """Return what the classes are called, in their order.
-
-    Raises:
-        ConfigError: a file is missing or damaged.
-    """
+    """Return the class names in order. Raises ConfigError."""
     source = _source(folder)
     words = dict(line.partition("\t")[::2] for line in _text(source, "words.txt").splitlines())
     return [words.get(wnid, wnid) for wnid in wnids(source)]
@@ -170,35 +128,30 @@ def class_names(folder: Path) -> list[str]:
 
 def _source(folder: Path) -> Source:
     packed = (folder / ZIP).is_file() and not (folder / "wnids.txt").is_file()
-    return _Zip(folder / ZIP) if packed else _Folder(folder)
+    return _ZipSource(folder / ZIP) if packed else _FolderSource(folder)
 
 
 def wnids(source: Source) -> list[str]:
-    """Return the names of the classes, as WordNet numbers them, in their order.
-
-    Raises:
-        ConfigError: the file is damaged.
-    """
+    """Return the WordNet ids of the classes in order. Raises ConfigError."""
     found = _text(source, "wnids.txt").split()
     if (
         not 2 <= len(found) <= CLASSES_MAX
         or len(set(found)) < len(found)
         or not all(map(WNID.fullmatch, found))
     ):
-        raise ConfigError("wnids.txt of Tiny-ImageNet is damaged: it is no list of classes", files.AGAIN)
+        raise ConfigError("Tiny-ImageNet's wnids.txt is damaged: it is not a list of classes", files.AGAIN)
     return found
 
 
-def _entries(source: Source, split: str) -> list[Entry]:
+def _entries(source: Source, split: str) -> list[tuple[str, int]]:
+    """Return the path and label of each image."""
     classes = wnids(source)
     if split == "train":
         return [
-            Entry(name, label)
+            (name, label)
             for label, wnid in enumerate(classes)
             for name in _numbered(source, f"train/{wnid}/images")
         ]
-    if split == "unlabelled":
-        return [Entry(name, -1) for name in _numbered(source, "test/images")]
     numbers = {wnid: label for label, wnid in enumerate(classes)}
     entries = []
     present = set(source.names("val/images"))
@@ -208,22 +161,22 @@ def _entries(source: Source, split: str) -> list[Entry]:
         if name not in present or wnid not in numbers:
             raise ConfigError(
                 f"line {number} of val_annotations.txt names {name[:40]!r} and {wnid[:40]!r}: "
-                "no such picture or class",
+                "no such image or class",
                 files.AGAIN,
             )
-        entries.append(Entry(f"val/images/{name}", numbers[wnid]))
-    named = {entry.name for entry in entries}
+        entries.append((f"val/images/{name}", numbers[wnid]))
+    named = {name for name, _ in entries}
     if not named or len(named) < len(entries) or len(named) < len(list(filter(NUMBER.search, present))):
-        raise ConfigError("val_annotations.txt does not name each picture once", files.AGAIN)
+        raise ConfigError("val_annotations.txt does not list each image exactly once", files.AGAIN)
     return entries
 
 
 def _numbered(source: Source, folder: str) -> list[str]:
-    """Return the pictures of a folder in the order of their numbers, the same on every computer."""
+    """Return a folder's images in numeric order, which is the same on every computer."""
     names = (name for name in source.names(folder) if not name.startswith("."))  # a Mac adds `._NAME`
     found = [(int(match[1]), name) for name in names if (match := NUMBER.search(name))]
     if not found:
-        raise ConfigError(f"{folder} of Tiny-ImageNet holds no pictures", files.AGAIN)
+        raise ConfigError(f"Tiny-ImageNet's {folder} contains no images", files.AGAIN)
     return [f"{folder}/{name}" for _, name in sorted(found)]
 
 
@@ -231,29 +184,29 @@ def _text(source: Source, name: str) -> str:
     try:
         return files.plain_text(source.read(name, TEXT_BYTES_MAX)).decode("ascii")
     except UnicodeDecodeError:
-        raise ConfigError(f"{name} of Tiny-ImageNet is damaged: it is no plain text", files.AGAIN) from None
+        raise ConfigError(f"Tiny-ImageNet's {name} is damaged: it is not plain text", files.AGAIN) from None
 
 
-def _decode(source: Source, names: Sequence[str], kept: Path, outdated: str) -> None:
-    """Write all pictures of a split; older versions of it go, and what was left by who was killed."""
+def _decode(source: Source, names: Sequence[str], cache_file: Path, outdated: str) -> None:
+    """Cache a split's pixels, removing outdated versions and the leftovers of killed processes."""
     shape = (len(names), 3, SIDE, SIDE)
-    for old in kept.parent.glob(outdated):
+    for old in cache_file.parent.glob(outdated):
         with suppress(OSError):
             old.unlink()
-    with download.writing(kept):
-        download.demand_room(kept.parent, len(names) * 3 * SIDE * SIDE)
-        with Progress("decoding Tiny-ImageNet", len(names), "pictures") as progress:
-            decoded.write(kept, shape, _planes(source, names, progress))
+    with download.writing(cache_file):
+        download.demand_room(cache_file.parent, len(names) * 3 * SIDE * SIDE)
+        with Progress("decoding Tiny-ImageNet", len(names), "images") as progress:
+            images.write(cache_file, shape, _planes(source, names, progress))
 
 
-def _planes(source: Source, names: Sequence[str], progress: Progress) -> Iterator[decoded.Bytes]:
+def _planes(source: Source, names: Sequence[str], progress: Progress) -> Iterator[images.Bytes]:
     for done, name in enumerate(names, 1):
         content = source.read(name, JPEG_BYTES_MAX)
         try:
-            picture = decode(content)
-            if picture.shape != (SIDE, SIDE, 3):
-                raise ValueError(f"it has {picture.shape[1]} x {picture.shape[0]} pixels")
+            image = decode(content)
+            if image.shape != (SIDE, SIDE, 3):
+                raise ValueError(f"it has {image.shape[1]} x {image.shape[0]} pixels")
         except ValueError as error:
-            raise ConfigError(f"{name} of Tiny-ImageNet cannot be read: {error}", files.AGAIN) from None
-        yield np.ascontiguousarray(picture.transpose(2, 0, 1))
+            raise ConfigError(f"Tiny-ImageNet's {name} cannot be read: {error}", files.AGAIN) from None
+        yield np.ascontiguousarray(image.transpose(2, 0, 1))
         progress.at(done)

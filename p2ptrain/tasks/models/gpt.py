@@ -1,8 +1,7 @@
-"""A GPT with rotary positions, RMS norm, SwiGLU and no biases (Touvron 2023, arXiv 2302.13971).
+"""Two decoder-only transformers.
 
-Its tensors have the names of transformers' Llama, which loads them as they are.
-
-A small GPT: a decoder of transformer blocks, normalised before each part (Radford 2019).
+`Gpt` is a small pre-norm GPT (Radford 2019). `Llama` has rotary positions, RMS norm, SwiGLU and no biases
+(Touvron 2023, arXiv 2302.13971). Its tensor names match the Llama of transformers, which loads them directly.
 """
 
 from math import sqrt
@@ -15,7 +14,9 @@ from torch.nn.functional import scaled_dot_product_attention, silu
 from p2ptrain.protocol.errors import ManifestError
 
 SPREAD = 0.02
-"""Standard deviation of fresh weights (Radford 2019)."""
+"""Standard deviation of the initial weights (Radford 2019)."""
+
+HEAD_WIDTH, THETA, EPSILON = 64, 10_000.0, 1e-5
 
 
 def gpt(
@@ -29,21 +30,12 @@ def gpt(
     dropout: float = 0.0,
     tied: bool = True,
 ) -> nn.Module:
-    """Return a model of the next token.
+    """Build a `Gpt` with a context of `size` tokens and a vocabulary of `classes`.
 
-    Args:
-        in_channels: one.
-        size: longest context, in tokens.
-        classes: how many tokens there are.
-        width: numbers that stand for a token.
-        layers: transformer blocks.
-        heads: of attention in each; they share `width`.
-        dropout: share that is left out of each part's result.
-        tied: tokens have the same numbers where they enter and where they are scored (Press 2017). A net
-            that is not can be cut into layers.
+    `tied` shares the input and output embeddings (Press 2017). Only an untied model can be split into layers.
 
     Raises:
-        ManifestError: the width cannot be shared by that many heads.
+        ManifestError: the width is not a multiple of the number of heads.
     """
     if heads < 1 or width % heads:
         raise ManifestError(f"{heads} heads cannot share a width of {width}", "make it a multiple of `heads`")
@@ -51,11 +43,7 @@ def gpt(
 
 
 class Gpt(nn.Module):
-    """Scores (examples, tokens, classes) of what follows each token of (examples, tokens), int64.
-
-    Attributes:
-        context: longest input, in tokens.
-    """
+    """Maps int64 tokens (examples, at most `context`) to next-token logits (examples, tokens, classes)."""
 
     def __init__(
         self,
@@ -86,14 +74,14 @@ class Gpt(nn.Module):
                 nn.init.normal_(last.weight, std=SPREAD / sqrt(2 * layers))
 
     def forward(self, tokens: Tensor) -> Tensor:
-        places = torch.arange(tokens.shape[1], device=tokens.device)
-        numbers = self.dropout(self.tokens(tokens) + self.places(places))
-        scores: Tensor = self.scores(self.norm(self.blocks(numbers)))
+        positions = torch.arange(tokens.shape[1], device=tokens.device)
+        hidden = self.dropout(self.tokens(tokens) + self.places(positions))
+        scores: Tensor = self.scores(self.norm(self.blocks(hidden)))
         return scores
 
 
 class Block(nn.Module):
-    """Attention, then two layers for each token alone; both are added to what came in."""
+    """Attention and a feed-forward network, each with a residual connection."""
 
     def __init__(self, width: int, heads: int, dropout: float) -> None:
         super().__init__()
@@ -105,14 +93,14 @@ class Block(nn.Module):
         self.shrink = nn.Linear(4 * width, width, bias=False)
         self.dropout = nn.Dropout(dropout)
 
-    def forward(self, numbers: Tensor) -> Tensor:
-        numbers = numbers + self.dropout(self.attention(self.norm1(numbers)))
-        inner = self.shrink(self.gelu(self.widen(self.norm2(numbers))))
-        return numbers + self.dropout(inner)  # type: ignore[no-any-return]
+    def forward(self, hidden: Tensor) -> Tensor:
+        hidden = hidden + self.dropout(self.attention(self.norm1(hidden)))
+        inner = self.shrink(self.gelu(self.widen(self.norm2(hidden))))
+        return hidden + self.dropout(inner)  # type: ignore[no-any-return]
 
 
 class Attention(nn.Module):
-    """Each token looks at itself and those before it."""
+    """Causal multi-head self-attention."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
@@ -120,39 +108,29 @@ class Attention(nn.Module):
         self.asked = nn.Linear(width, 3 * width, bias=False)
         self.joined = nn.Linear(width, width, bias=False)
 
-    def forward(self, numbers: Tensor) -> Tensor:
-        examples, length, width = numbers.shape
-        parts = self.asked(numbers).view(examples, length, 3, self._heads, width // self._heads)
+    def forward(self, hidden: Tensor) -> Tensor:
+        examples, length, width = hidden.shape
+        parts = self.asked(hidden).view(examples, length, 3, self._heads, width // self._heads)
         queries, keys, values = parts.permute(2, 0, 3, 1, 4)
-        seen = scaled_dot_product_attention(queries, keys, values, is_causal=True)
-        joined: Tensor = self.joined(seen.transpose(1, 2).reshape(examples, length, width))
+        attended = scaled_dot_product_attention(queries, keys, values, is_causal=True)
+        joined: Tensor = self.joined(attended.transpose(1, 2).reshape(examples, length, width))
         return joined
 
 
 @torch.no_grad()
 def write(net: Gpt, tokens: list[int], count: int, temperature: float = 0.8) -> list[int]:
-    """Return `count` more tokens after these, drawn from torch's global generator.
-
-    Args:
-        net: in evaluation mode.
-        tokens: at least one.
-        count: how many to add.
-        temperature: 1: as the net believes; towards 0: only the likeliest; 0.8 is a common choice.
-    """
+    """Sample `count` tokens after a non-empty prompt with torch's global generator. Call `eval` first."""
     device = net.tokens.weight.device
     text = list(tokens)
     for _ in range(count):
-        seen = torch.tensor([text[-net.context :]], device=device)
-        shares = (net(seen)[0, -1].float().cpu() / temperature).softmax(0)
-        text.append(int(torch.multinomial(shares, 1)))
+        window = torch.tensor([text[-net.context :]], device=device)
+        probabilities = (net(window)[0, -1].float().cpu() / temperature).softmax(0)
+        text.append(int(torch.multinomial(probabilities, 1)))
     return text[len(tokens) :]
 
 
-HEAD_WIDTH, THETA, EPSILON, DEVIATION = 64, 10_000.0, 1e-5, 0.02
-
-
 class Size(NamedTuple):
-    """A net's shape, and the vocabulary, context and learning rate that go with it."""
+    """The dimensions of a `Llama`, and a suitable learning rate."""
 
     width: int
     layers: int
@@ -162,18 +140,18 @@ class Size(NamedTuple):
 
     @property
     def hidden(self) -> int:
-        """Width of the feed-forward part: 8/3 of the net's, rounded."""
+        """The feed-forward width: 8/3 of the model's width, rounded."""
         return round(self.width / 24) * 64
 
     @property
     def parameters(self) -> int:
-        """With tied embeddings."""
+        """The parameter count with tied embeddings."""
         return self.width * (self.vocabulary + 1 + self.layers * (4 * self.width + 3 * self.hidden + 2))
 
     def memory_bytes(self, sequences: int) -> int:
-        """Estimate a GPU's memory in f32: 7 copies of the weights in a swarm, activations, CUDA itself."""
-        a_token = self.layers * (12 * self.width + 4 * self.hidden) + 3 * self.vocabulary
-        return 4 * (7 * self.parameters + sequences * self.context * a_token) + 500 * 10**6
+        """Estimate GPU memory in float32: 7 copies of the weights in a swarm, activations and CUDA itself."""
+        per_token = self.layers * (12 * self.width + 4 * self.hidden) + 3 * self.vocabulary
+        return 4 * (7 * self.parameters + sequences * self.context * per_token) + 500 * 10**6
 
 
 SIZES = {
@@ -184,11 +162,11 @@ SIZES = {
     "125m": Size(768, 14, 32768, 512, 1e-3),
     "350m": Size(1024, 25, 32768, 512, 1e-3),
 }
-"""The rates of the larger ones are guesses."""
+"""The learning rates of the larger sizes are guesses."""
 
 
 class LlamaBlock(nn.Module):
-    """Attention and feed-forward, each after its norm."""
+    """A pre-norm block of attention and SwiGLU."""
 
     def __init__(self, size: Size) -> None:
         super().__init__()
@@ -202,28 +180,30 @@ class LlamaBlock(nn.Module):
         self.cos = nn.Buffer(angles.cos().repeat(1, 2), persistent=False)
         self.sin = nn.Buffer(torch.cat([-angles.sin(), angles.sin()], 1), persistent=False)
 
-    def forward(self, numbers: Tensor) -> Tensor:
-        """Shape (examples, tokens, width), in and out."""
-        seen = self.input_layernorm(numbers)
+    def forward(self, hidden: Tensor) -> Tensor:
+        """Input and output have shape (examples, tokens, width)."""
+        normed = self.input_layernorm(hidden)
         queries, keys, values = (
-            self.self_attn[f"{name}_proj"](seen).unflatten(2, (-1, HEAD_WIDTH)).transpose(1, 2)
+            self.self_attn[f"{name}_proj"](normed).unflatten(2, (-1, HEAD_WIDTH)).transpose(1, 2)
             for name in "qkv"
         )
         mixed = scaled_dot_product_attention(
-            self._turned(queries), self._turned(keys), values, is_causal=True
+            self._rotate(queries), self._rotate(keys), values, is_causal=True
         )
-        numbers = numbers + self.self_attn["o_proj"](mixed.transpose(1, 2).flatten(2))
-        seen = self.post_attention_layernorm(numbers)
-        added: Tensor = self.mlp["down_proj"](silu(self.mlp["gate_proj"](seen)) * self.mlp["up_proj"](seen))
-        return numbers + added
+        hidden = hidden + self.self_attn["o_proj"](mixed.transpose(1, 2).flatten(2))
+        normed = self.post_attention_layernorm(hidden)
+        added: Tensor = self.mlp["down_proj"](
+            silu(self.mlp["gate_proj"](normed)) * self.mlp["up_proj"](normed)
+        )
+        return hidden + added
 
-    def _turned(self, heads: Tensor) -> Tensor:
+    def _rotate(self, heads: Tensor) -> Tensor:
         length = heads.shape[2]
         return heads * self.cos[:length] + heads.roll(HEAD_WIDTH // 2, 3) * self.sin[:length]
 
 
 class Llama(nn.Module):
-    """Scores of shape (examples, tokens, vocabulary) for the token after each."""
+    """Maps int64 tokens (examples, at most `context`) to next-token logits (examples, tokens, vocabulary)."""
 
     def __init__(self, size: Size, *, tied: bool = True) -> None:
         super().__init__()
@@ -237,16 +217,15 @@ class Llama(nn.Module):
             self.lm_head.weight = self.model.get_parameter("embed_tokens.weight")
         for name, parameter in self.named_parameters():
             if parameter.ndim > 1:
-                is_added = name.endswith(("o_proj.weight", "down_proj.weight"))
-                nn.init.normal_(parameter, std=DEVIATION / (sqrt(2 * size.layers) if is_added else 1))
+                is_residual = name.endswith(("o_proj.weight", "down_proj.weight"))
+                nn.init.normal_(parameter, std=SPREAD / (sqrt(2 * size.layers) if is_residual else 1))
 
     def forward(self, tokens: Tensor) -> Tensor:
-        """tokens: int64, shape (examples, at most `context`)."""
         scores: Tensor = self.lm_head(self.model(tokens))
         return scores
 
     def transformers_config(self) -> dict[str, Any]:
-        """Return its `config.json`; token 0 ends a document."""
+        """Return the model's `config.json`. Token 0 ends a document."""
         size = self.size
         return {
             "architectures": ["LlamaForCausalLM"],

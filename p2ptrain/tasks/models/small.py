@@ -1,26 +1,16 @@
-"""ResNet-20 for small pictures (He 2015, section 4.2): 269,722 parameters for ten classes.
+"""Small models: two CNNs, an MLP and ResNet-20. See `models.build` for the common arguments.
 
-Its tensors have the names and shapes of the weights that are widely shared for it.
-
-Fully connected nets.
-
-Small convolutional nets of own making.
+In the convolutional models, `width` is the channel count of the first stage, and each later stage doubles it.
 """
 
 from torch import Tensor, nn
 from torch.nn.functional import pad, relu
 
+BLOCKS = 3
+
 
 def cnn2(*, in_channels: int, size: int, classes: int, width: int = 16, dropout: float = 0.5) -> nn.Module:
-    """Two convolutions. It halves the picture at once: that doubles its speed on a CPU.
-
-    Args:
-        in_channels: of the pictures.
-        size: pixels a side, at least 3.
-        classes: scores that come out.
-        width: channels of the first convolution; the second has twice as many.
-        dropout: share that is left out before the scores.
-    """
+    """Two convolutions. The first has stride 2, which doubles the speed on a CPU."""
     layers = [
         nn.Conv2d(in_channels, width, 5, stride=2, padding=2),
         nn.MaxPool2d(2),
@@ -28,34 +18,27 @@ def cnn2(*, in_channels: int, size: int, classes: int, width: int = 16, dropout:
         nn.Conv2d(width, 2 * width, 3, padding=1),
         nn.ReLU(),
     ]
-    return _classified(layers, 2 * width, (size + 1) // 4, 8, dropout, classes)
+    return _with_head(layers, 2 * width, (size + 1) // 4, 8, dropout, classes)
 
 
 def cnn3(*, in_channels: int, size: int, classes: int, width: int = 32, dropout: float = 0.5) -> nn.Module:
-    """A net on which optimisers are often compared: three times 3x3 convolution, ReLU and max pooling.
+    """A common optimiser benchmark: three stages of 3x3 convolution, ReLU and max pooling.
 
-    The source does not state the widths: 32, 64 and 128 are ours. Pooling before ReLU gives the same
-    numbers for a quarter of the work.
-
-    Args:
-        in_channels: of the pictures.
-        size: pixels a side, at least 8.
-        classes: scores that come out.
-        width: channels of the first convolution; each further one has twice as many.
-        dropout: share that is left out before the scores.
+    The source gives no widths, so 32, 64 and 128 are our choice. Pooling before the ReLU gives the same
+    result for a quarter of the work.
     """
     layers: list[nn.Module] = []
     channels, wide = in_channels, width
     for _ in range(3):
         layers += [nn.Conv2d(channels, wide, 3, padding=1), nn.MaxPool2d(2), nn.ReLU()]
         channels, wide = wide, 2 * wide
-    return _classified(layers, channels, size // 8, 4, dropout, classes)
+    return _with_head(layers, channels, size // 8, 4, dropout, classes)
 
 
-def _classified(
+def _with_head(
     layers: list[nn.Module], channels: int, side: int, side_max: int, dropout: float, classes: int
 ) -> nn.Module:
-    """End a net whose last map has that many channels and places a side; more places are averaged."""
+    """Append a classifier head. A feature map larger than `side_max` is average-pooled first."""
     if side > side_max:
         layers.append(nn.AdaptiveAvgPool2d(side_max))
         side = side_max
@@ -66,47 +49,31 @@ def _classified(
 def mlp(
     *, in_channels: int, size: int, classes: int, width: int = 64, layers: int = 1, dropout: float = 0.0
 ) -> nn.Module:
-    """Take a picture as one list of numbers.
-
-    Args:
-        in_channels: of the pictures.
-        size: pixels a side.
-        classes: scores that come out.
-        width: of each hidden layer.
-        layers: how many hidden ones there are.
-        dropout: share that is left out after each of them.
-    """
+    """An MLP on the flattened image."""
     return perceptron(in_channels * size * size, classes, width, layers, dropout)
 
 
 def perceptron(inputs: int, classes: int, width: int, layers: int, dropout: float) -> nn.Module:
-    """Return a net for inputs of any shape with that many numbers an example."""
-    found: list[nn.Module] = [nn.Flatten()]
+    """An MLP with `layers` hidden layers, for examples of any shape with `inputs` values."""
+    modules: list[nn.Module] = [nn.Flatten()]
     for _ in range(layers):
-        found += [nn.Linear(inputs, width), nn.ReLU()]
+        modules += [nn.Linear(inputs, width), nn.ReLU()]
         if dropout:
-            found.append(nn.Dropout(dropout))
+            modules.append(nn.Dropout(dropout))
         inputs = width
-    return nn.Sequential(*found, nn.Linear(inputs, classes))
-
-
-BLOCKS = 3
+    return nn.Sequential(*modules, nn.Linear(inputs, classes))
 
 
 def resnet20(*, in_channels: int, size: int, classes: int, width: int = 16) -> nn.Module:
-    """Three stages of three blocks, the picture halved between them; made for 32 pixels a side.
+    """ResNet-20 (He 2015, section 4.2): 269,722 parameters for ten classes.
 
-    Args:
-        in_channels: of the pictures.
-        size: pixels a side, any: the last map is averaged.
-        classes: scores that come out.
-        width: channels of the first stage; each further one has twice as many.
+    It is designed for 32x32 pixels but accepts any size.
     """
     return ResNet20(in_channels, classes, width)
 
 
 class ResNet20(nn.Module):
-    """Scores of shape (examples, classes) for pictures of shape (examples, in_channels, any, any)."""
+    """Three stages of three blocks. Tensor names and shapes match the widely shared pretrained weights."""
 
     def __init__(self, in_channels: int, classes: int, width: int) -> None:
         super().__init__()
@@ -120,15 +87,15 @@ class ResNet20(nn.Module):
             if isinstance(module, nn.Conv2d | nn.Linear):
                 nn.init.kaiming_normal_(module.weight)
 
-    def forward(self, pictures: Tensor) -> Tensor:
-        maps: Tensor = relu(self.bn1(self.conv1(pictures)), inplace=True)
+    def forward(self, images: Tensor) -> Tensor:
+        maps: Tensor = relu(self.bn1(self.conv1(images)), inplace=True)
         maps = self.layer3(self.layer2(self.layer1(maps)))
         scores: Tensor = self.linear(maps.mean((2, 3)))
         return scores
 
 
 class Block(nn.Module):
-    """Two convolutions and a shortcut without parameters: every other pixel, new channels 0 (option A)."""
+    """Two convolutions and a parameter-free shortcut that subsamples and pads with zeros (option A)."""
 
     def __init__(self, in_channels: int, channels: int) -> None:
         super().__init__()

@@ -1,1 +1,1 @@
-"""Readers and models for the tasks that train on their owner's files: `text`, `pictures`, `table`."""
+"""Readers and models for the tasks that train on the user's files: `text`, `pictures` and `table`."""

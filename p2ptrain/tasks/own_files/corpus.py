@@ -1,9 +1,8 @@
-"""A corpus as tokens in a memory-mapped file, and windows of them as examples.
+"""Turns the user's texts into training examples in constant memory.
 
-A thread fills the file block by block. A block that is needed before its turn is tokenised on the spot, so
-training begins at once, sees the whole text, and takes the same steps however far the thread has come.
-
-The owner's texts as one UTF-8 file in the cache, cut into blocks. Memory does not grow with the text.
+The texts are concatenated into one cached UTF-8 file, which a background thread tokenises block by block into
+a memory-mapped file. A block that is needed sooner is tokenised on demand. Training therefore starts at once,
+sees the whole text, and does not depend on the thread's progress.
 """
 
 import atexit
@@ -36,7 +35,7 @@ from p2ptrain.tasks.own_files.settings import listed, tell
 from p2ptrain.trainer.libraries import require
 
 END = "\0"
-"""Follows each document."""
+"""Terminates each document."""
 
 PLAIN, LINES = (".txt", ".text", ".md", ".markdown", ".rst"), (".jsonl", ".ndjson")
 FIELDS = (
@@ -50,20 +49,32 @@ FIELDS = (
     ("instruction", "output"),
     ("body",),
 )
-"""What the text of a record is called, or its parts."""
+"""The usual field names for a record's text, or for its parts."""
 
 BYTES_MIN, RECORD_CHARS_MAX = 2000, 64 * MIB
 BLOCK_BYTES_MIN, BLOCK_BYTES_MAX = 100, 16 * KIB
 SEAM_BYTES = 64
-"""A block ends at the first blank within so many bytes, so that no word is cut."""
+"""A block is extended to the next space within this many bytes, to avoid splitting a word."""
+
+END_TOKEN = "<|endoftext|>"  # noqa: S105 - not a password
+SAMPLE_BYTES = 4 * MIB
+"""The tokeniser is trained on this much text, sampled evenly from the corpus."""
+
+BLOCKS_AT_ONCE = 32
+HELD_BLOCKS_MAX = 256
+EXAMPLES_MAX = 1 << 16
+"""In a longer text, each example is drawn from a longer stretch, so no index grows with the text."""
+
+BYTES_PER_TOKEN = 4
+"""A rough estimate, used only to set the number of examples per epoch."""
 
 Chat = Callable[[list[dict[str, str]]], str]
-"""Writes a conversation as a model expects it."""
+"""Applies a model's chat template to a conversation."""
 
 
 @dataclass(frozen=True)
 class Corpus:
-    """file: the text. size: its bytes. digest: of the text, however its sources were saved."""
+    """The cached text, its size in bytes, and a digest that is independent of the source format."""
 
     file: Path
     size: int
@@ -71,32 +82,32 @@ class Corpus:
 
     @property
     def block_bytes(self) -> int:
-        """Small for a short text, which must still give held-out blocks."""
+        """The block size. A short text gets small blocks, so that some can still be held out."""
         return min(max(self.size // 500, BLOCK_BYTES_MIN), BLOCK_BYTES_MAX)
 
     def __len__(self) -> int:
         return self.size // self.block_bytes
 
     def block(self, number: int) -> str:
-        """Return a block; all of them in order are the text."""
+        """Return one block. Concatenated, the blocks give the exact text."""
         step = self.block_bytes
         with self.file.open("rb") as stream:
             stream.seek(number * step)
             raw = stream.read(2 * step)
         return raw[
-            _seam(raw, 0) if number else 0 : _seam(raw, step) if number < len(self) - 1 else None
+            _boundary(raw, 0) if number else 0 : _boundary(raw, step) if number < len(self) - 1 else None
         ].decode()
 
 
-def _seam(raw: bytes, at: int) -> int:
+def _boundary(raw: bytes, at: int) -> int:
     blank = raw.find(b" ", at, at + SEAM_BYTES)
     return blank if blank >= 0 else next(one for one in range(at, at + 4) if raw[one] & 0xC0 != 0x80)
 
 
 def gather(source: Path, field: str = "", chat: Chat | None = None, chat_name: str = "") -> Corpus:
-    """Read a file or a folder, unless the cache has it as it is now.
+    """Read a file or folder into a corpus, reusing the cached one if nothing has changed.
 
-    field: of records, if it is none of `FIELDS`. chat_name: tells one `chat` from another.
+    `field` overrides `FIELDS`. `chat_name` identifies the chat template in the cache key.
 
     Raises:
         ConfigError: a file cannot be read, or there is too little text.
@@ -113,14 +124,14 @@ def gather(source: Path, field: str = "", chat: Chat | None = None, chat_name: s
             for old in [one for one in home.iterdir() if one.is_dir() and one != folder]:
                 shutil.rmtree(old, ignore_errors=True)
             if others := sorted(set(found) - set(texts)):
-                tell(f"left out, as no text files: {listed(one.name for one in others)}")
+                tell(f"skipped files that are not text: {listed(one.name for one in others)}")
             pieces = (piece for one in texts for piece in _pieces(one, field, chat))
             mark.write_text(_write(file, pieces, sum(stamp[1] for stamp in stamps)), encoding="ascii")
     size = file.stat().st_size
     if size < BYTES_MIN:
         raise ConfigError(
-            f"{source} holds {size:,} bytes of text, and training needs at least {BYTES_MIN:,}",
-            "name a longer text, or a folder of .txt, .md, .jsonl or .parquet files",
+            f"{source} holds {size:,} bytes of text, but training needs at least {BYTES_MIN:,}",
+            "use a longer text, or a folder of .txt, .md, .jsonl or .parquet files",
         )
     return Corpus(file, size, mark.read_text(encoding="ascii"))
 
@@ -144,12 +155,12 @@ def _kind(file: Path) -> str:
 def _pieces(file: Path, field: str, chat: Chat | None) -> Iterator[str]:
     if _kind(file) in (*LINES, ".json", ".parquet"):
         with files.reading(file):
-            for place, record in _rows(file) if _kind(file) == ".parquet" else _lines(file):
-                if text := _text_of(record, place, field, chat).replace(END, "").replace("\r\n", "\n"):
+            for position, record in _rows(file) if _kind(file) == ".parquet" else _lines(file):
+                if text := _text_of(record, position, field, chat).replace(END, "").replace("\r\n", "\n"):
                     yield text + END
         return
     with open_text(file) as stream:
-        blanks, has_text = "", False  # line ends at the end of a file are the editor's
+        blanks, has_text = "", False  # trailing newlines depend on the editor, so drop them
         for piece in iter(partial(stream.read, MIB), ""):
             piece = blanks + piece.replace(END, "")
             yield (text := piece.rstrip("\n"))
@@ -163,11 +174,11 @@ def _lines(file: Path) -> Iterator[tuple[str, Any]]:
             if line.strip() == "[":  # one array, written over many lines
                 line += stream.read(RECORD_CHARS_MAX)
             if len(line) >= RECORD_CHARS_MAX:
-                raise files.UnfitError(f"the record in line {number} has over 64 MB", "write one a line")
+                raise files.UnfitError(f"the record in line {number} is over 64 MB", "write one per line")
             try:
                 found = json.loads(line.lstrip("\ufeff"), strict=False) if line.strip() else []
             except (ValueError, RecursionError):
-                raise files.UnfitError(f"line {number} is not JSON", "write one JSON object a line") from None
+                raise files.UnfitError(f"line {number} is not JSON", "write one object per line") from None
             yield from ((f"line {number}", one) for one in (found if isinstance(found, list) else [found]))
 
 
@@ -177,7 +188,7 @@ def _rows(file: Path) -> Iterator[tuple[str, Any]]:
         yield from ((f"row {number}", row) for number, row in enumerate(rows, 1))
 
 
-def _text_of(record: Any, place: str, field: str, chat: Chat | None) -> str:
+def _text_of(record: Any, position: str, field: str, chat: Chat | None) -> str:
     if isinstance(record, str):
         return record
     values = {name.strip().lower(): one for name, one in record.items()} if isinstance(record, dict) else {}
@@ -185,8 +196,8 @@ def _text_of(record: Any, place: str, field: str, chat: Chat | None) -> str:
     names = next((one for one in ([(field.lower(),)] if field else usual) if values.keys() >= set(one)), None)
     if names is None:
         raise files.UnfitError(
-            f"{place} has no field `{field or 'text'}`, but: {listed(values) or 'none'}",
-            "name the one with the text: `--set field=NAME`",
+            f"{position} has no field `{field or 'text'}`; its fields: {listed(values) or 'none'}",
+            "choose the text field with `--set field=NAME`",
         )
     parts = [values[name] for name in names if values[name] not in (None, "", [])]
     if all(isinstance(part, str | int | float) for part in parts):
@@ -199,26 +210,13 @@ def _text_of(record: Any, place: str, field: str, chat: Chat | None) -> str:
     try:
         turns = [{"role": str(one["role"]), "content": one["content"] + ""} for part in parts for one in part]
     except (TypeError, KeyError):
-        hint = "give a text, or messages with `role` and `content`"
-        raise files.UnfitError(f"`{names[0]}` in {place} is no text", hint) from None
+        hint = "use a string, or messages with `role` and `content`"
+        raise files.UnfitError(f"`{names[0]}` in {position} is not text", hint) from None
     return chat(turns) if chat else "\n".join(f"{one['role']}: {one['content']}" for one in turns)
 
 
-END_TOKEN = "<|endoftext|>"  # noqa: S105 - no password
-SAMPLE_BYTES = 4 * MIB
-"""A tokeniser is trained on so much, from all over the text."""
-
-BLOCKS_AT_ONCE = 32
-HELD_BLOCKS_MAX = 256
-EXAMPLES_MAX = 1 << 16
-"""In a longer text an example stands for a longer stretch, so that no index grows with the text."""
-
-BYTES_PER_TOKEN = 4
-"""Roughly; it decides only how many examples an epoch has."""
-
-
 def train_tokenizer(corpus: Corpus, size: int) -> Tokenizer:
-    """Learn byte pairs, as GPT-2 has them: any member's text can be written with them."""
+    """Train a byte-level BPE tokeniser like GPT-2's, which can encode any member's text."""
     tokenizer = Tokenizer(models.BPE())
     tokenizer.pre_tokenizer = pre_tokenizers.ByteLevel(add_prefix_space=False)
     tokenizer.decoder = decoders.ByteLevel()
@@ -239,7 +237,7 @@ def read_tokenizer(file: Path) -> Tokenizer:
     """Read a `tokenizer.json`. Raises ManifestError."""
     try:
         tokenizer: Tokenizer = Tokenizer.from_file(str(file))
-    except Exception as error:  # the library has no class of its own
+    except Exception as error:  # tokenizers raises plain Exception
         raise ManifestError(f"the tokeniser cannot be read: {error}") from error
     tokenizer.no_truncation()
     tokenizer.no_padding()
@@ -247,30 +245,30 @@ def read_tokenizer(file: Path) -> Tokenizer:
 
 
 class Tokens:
-    """The blocks of a corpus as tokens. name: tells tokenisers apart. end: the token after each document."""
+    """A tokenised corpus. `name` identifies the tokeniser, and `end` is the end-of-document token."""
 
     def __init__(self, corpus: Corpus, tokenizer: Tokenizer, name: str, end: str) -> None:
         self.corpus, self._tokenizer, self._end = corpus, tokenizer, end
         self._dtype = np.dtype("<u2" if tokenizer.get_vocab_size() <= 1 << 16 else "<u4")
         self._file = corpus.file.with_name(f"{name}.tokens")
-        self._ends = self._file.with_suffix(".ends")  # int64 for each block: tokens up to its end
+        self._ends = self._file.with_suffix(".ends")  # the cumulative token count of each block, as int64
         self._stop = Event()
 
     @property
     def done(self) -> int:
-        """Blocks that are in the file."""
+        """The number of cached blocks."""
         return self._ends.stat().st_size // 8 if self._ends.exists() and self._file.exists() else 0
 
     def block(self, number: int) -> npt.NDArray[np.int64]:
-        """Return the tokens of a block. Only it is mapped, so resident memory stays small."""
+        """Return a block's tokens. Mapping only that block keeps resident memory small."""
         if number >= self.done:
             return np.array(self._encode(range(number, number + 1))[0], np.int64)
         begin, end = self._before(number), self._before(number + 1)
         mapped = np.memmap(self._file, self._dtype, "r", begin * self._dtype.itemsize, (end - begin,))
         return np.array(mapped, np.int64)
 
-    def fill_beside(self) -> None:
-        """Have a thread `fill` the file, until the program ends."""
+    def fill_in_background(self) -> None:
+        """Run `fill` in a thread that stops when the program exits."""
         os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")  # the other cores are for training
         thread = Thread(target=self.fill, name="tokens", daemon=True)
         thread.start()
@@ -278,19 +276,19 @@ class Tokens:
         atexit.register(self._stop.set)
 
     def fill(self) -> None:
-        """Tokenise what is left, unless another process is at it."""
+        """Tokenise the remaining blocks, unless another process is already doing so."""
         try:
             with FileLock(self._file.with_suffix(".lock"), timeout=0):
                 self._append(self.done)
         except Timeout:
             return
         except OSError as error:
-            tell(f"tokens are not kept, which slows training: {error}")
+            tell(f"tokens cannot be cached, which slows training: {error}")
 
     def _append(self, done: int) -> None:
         count, corpus = self._before(done), self.corpus
         with self._file.open("ab") as tokens, self._ends.open("ab", 0) as ends:
-            tokens.truncate(count * self._dtype.itemsize)  # what a killed process left
+            tokens.truncate(count * self._dtype.itemsize)  # drop a killed process's partial write
             ends.truncate(8 * done)
             with Progress("tokenising", corpus.size) as progress:
                 while done < len(corpus) and not self._stop.is_set():
@@ -313,19 +311,19 @@ class Tokens:
 
 
 class Windows(Dataset[Tensor]):
-    """Examples of one split: int64, shape (context + 1,). Held-out blocks lie evenly over the text.
+    """The examples of one split: int64 of shape (context + 1,). Held-out blocks are evenly spaced.
 
-    In training a window begins anywhere within its stretch, by torch's generator.
+    A training window starts at a random offset within its stretch, drawn from torch's generator.
     """
 
-    def __init__(self, tokens: Tokens, split: str, context: int, most: int = EXAMPLES_MAX) -> None:
+    def __init__(self, tokens: Tokens, split: str, context: int, examples_max: int = EXAMPLES_MAX) -> None:
         corpus = tokens.corpus
         self._tokens, self._split, self._length = tokens, split, context + 1
         self._held = min(len(corpus) // 20 * 2, HELD_BLOCKS_MAX)
         self._stride = len(corpus) // self._held
         self._blocks = len(corpus) - self._held if split == "train" else self._held // 2
         fitting = self._blocks * corpus.block_bytes // (BYTES_PER_TOKEN * context)
-        self._count = min(max(fitting, 32 if split == "train" else 2), most)
+        self._count = min(max(fitting, 32 if split == "train" else 2), examples_max)
 
     def __len__(self) -> int:
         return self._count
@@ -333,16 +331,16 @@ class Windows(Dataset[Tensor]):
     def __getitem__(self, index: int) -> Tensor:
         if not 0 <= index < self._count:
             raise IndexError(index)
-        chance = float(torch.rand(())) if self._split == "train" else 0.0
-        place, share = divmod((index + chance) * self._blocks / self._count, 1)
-        first = self._block(int(place))
+        jitter = float(torch.rand(())) if self._split == "train" else 0.0
+        position, share = divmod((index + jitter) * self._blocks / self._count, 1)
+        first = self._block(int(position))
         pieces = [first[int(share * len(first)) :]]
         while sum(map(len, pieces)) < self._length:
-            pieces.append(self._block(int(place) + len(pieces)))
+            pieces.append(self._block(int(position) + len(pieces)))
         return torch.from_numpy(np.concatenate(pieces)[: self._length])
 
-    def _block(self, place: int) -> npt.NDArray[np.int64]:
-        place %= self._blocks
+    def _block(self, position: int) -> npt.NDArray[np.int64]:
+        position %= self._blocks
         if self._split == "train":
-            return self._tokens.block(place + min(place // (self._stride - 1), self._held))
-        return self._tokens.block((2 * place + 1 + (self._split == "test")) * self._stride - 1)
+            return self._tokens.block(position + min(position // (self._stride - 1), self._held))
+        return self._tokens.block((2 * position + 1 + (self._split == "test")) * self._stride - 1)

@@ -1,6 +1,6 @@
-"""A pretrained model from Hugging Face or from a folder, as files of a swarm.
+"""Shares a pretrained model from Hugging Face or a local folder as swarm files.
 
-The founder pins each file by its digest. A member gets it from the hub if it can, else from other members.
+The founder pins each file by its digest. Members download it from the hub, or failing that from each other.
 Only JSON, safetensors and a chat template are read.
 """
 
@@ -27,10 +27,10 @@ LICENCE = re.compile(r"^license:\s*(?:- *)?['\"]?([\w.+-]{1,60})", re.M)
 
 
 def pin(cfg: Pretrained) -> dict[str, Any]:
-    """Get the model that the owner named, and return the settings that pin it.
+    """Fetch the configured model, and return the settings that pin it.
 
     Raises:
-        ConfigError: it cannot be had, or has no safetensors.
+        ConfigError: the model is unavailable or has no safetensors.
     """
     store, local = swarm_files.current(), typed_path(cfg.model)
     repository = cfg.model.removeprefix("https://huggingface.co/").strip("/")
@@ -40,13 +40,13 @@ def pin(cfg: Pretrained) -> dict[str, Any]:
     if "config.json" not in names or not any(map(WEIGHTS.fullmatch, names)):
         raise ConfigError(
             f"the model {cfg.model} lacks config.json or model.safetensors",
-            "only safetensors are read: save the model with `save_pretrained`, and name that folder",
+            "only safetensors are supported: save the model with `save_pretrained` and use that folder",
         )
     index = {}
     for name in names:
         pieces = swarm_files.pieces_of(folder / name)
         index[name] = store.put(pieces) if is_local else swarm_files.reference_of(pieces)
-        if not is_local:  # the hub's cache never changes a file; an owner may
+        if not is_local:  # files in the hub's cache never change, unlike the user's
             swarm_files.link(folder / name, store.path(index[name]))
     card = folder / "README.md"
     stated = LICENCE.search(card.read_text("utf-8", "replace")) if card.is_file() else None
@@ -60,17 +60,17 @@ def pin(cfg: Pretrained) -> dict[str, Any]:
 
 
 def folder_of(cfg: Pretrained) -> Path:
-    """Return a folder with the pinned files under their usual names; get those that are missing.
+    """Return a folder with the pinned files under their usual names, fetching any that are missing.
 
     Raises:
-        ManifestError: they are not what the manifest announces.
-        ConfigError: they cannot be had.
+        ManifestError: the files do not match the manifest.
+        ConfigError: the files are unavailable.
     """
     store = swarm_files.current()
     index = store.get_json(cfg.base, "the list of the model's files", dict[str, str])
     is_known = all(name in OTHERS or WEIGHTS.fullmatch(name) for name in index)
     if not is_known or sum(swarm_files.parse(one)[1] for one in index.values()) != cfg.base_bytes:
-        raise ManifestError("the model's files are not those that the swarm's manifest announces")
+        raise ManifestError("the model's files do not match the swarm's manifest")
     folder, asks_hub = store.folder / f"model-{swarm_files.parse(cfg.base)[0][:16]}", bool(cfg.revision)
     for name, reference in index.items():
         if asks_hub and not store.path(reference).exists():
@@ -78,15 +78,15 @@ def folder_of(cfg: Pretrained) -> Path:
         if not (folder / name).exists():
             swarm_files.link(store.get(reference, f"the model's {name}"), folder / name)
     if not all(str(name) in index and WEIGHTS.fullmatch(name) for name in _shards(folder)):
-        raise ManifestError("the model's index names other files than its own safetensors")
+        raise ManifestError("the model's index refers to files other than its own safetensors")
     return folder
 
 
 def read_json(file: Path) -> dict[str, Any]:
-    """Read one of a model's settings files; empty if it has none. Raises ConfigError."""
+    """Read a model's JSON file, or return {} if it does not exist. Raises ConfigError."""
     with files.reading(file):
-        # Python's own reader takes `Infinity`, which transformers writes.
-        found = json.loads(files.read(file, most=swarm_files.JSON_BYTES_MAX)) if file.exists() else {}
+        # Unlike msgspec, json accepts the `Infinity` that transformers writes.
+        found = json.loads(files.read(file, bytes_max=swarm_files.JSON_BYTES_MAX)) if file.exists() else {}
         return msgspec.convert(found, dict[str, Any])
 
 
@@ -98,15 +98,15 @@ def _snapshot(repository: str, revision: str) -> Path:
     from huggingface_hub import snapshot_download
 
     if not REPOSITORY.fullmatch(repository):
-        raise ConfigError(f"there is no folder {repository}", "name a model's folder, or its repository")
-    tell(f"getting {repository} from Hugging Face")
+        raise ConfigError(f"there is no folder {repository}", "give a model folder or a repository name")
+    tell(f"downloading {repository} from Hugging Face")
     wanted = [*OTHERS, "README.md", "model.safetensors", "model-*-of-*.safetensors"]
     try:
         offline = bool(os.environ.get(OFFLINE))
         found = snapshot_download(
             repository, revision=revision or None, allow_patterns=wanted, local_files_only=offline
         )
-    except Exception as error:  # the library raises those of its HTTP client, too
+    except Exception as error:  # huggingface_hub lets its HTTP client's errors through
         raise ConfigError(
             f"the model {repository} cannot be fetched from Hugging Face ({type(error).__name__})",
             "check its name; or put its config.json, model.safetensors and, for text, tokenizer.json into a "
@@ -116,7 +116,7 @@ def _snapshot(repository: str, revision: str) -> Path:
 
 
 def _download(cfg: Pretrained, name: str, reference: str) -> bool:
-    """Try the hub for one file; say whether it had the pinned one."""
+    """Try to download one file from the hub, and return whether it matches the pinned digest."""
     from huggingface_hub import get_hf_file_metadata, hf_hub_download, hf_hub_url
 
     if not (REPOSITORY.fullmatch(cfg.model) and re.fullmatch("[0-9a-f]{40}", cfg.revision)):
@@ -129,8 +129,8 @@ def _download(cfg: Pretrained, name: str, reference: str) -> bool:
         if (stated or 0) > cfg.base_bytes:
             return False
         file = Path(hf_hub_download(cfg.model, name, revision=cfg.revision, local_files_only=offline))
-    except Exception as error:  # noqa: BLE001 - whatever it is, members have the file
-        tell(f"Hugging Face does not give {cfg.model} ({type(error).__name__}); asking members")
+    except Exception as error:  # noqa: BLE001 - on any failure, fall back to other members
+        tell(f"cannot download {cfg.model} from Hugging Face ({type(error).__name__}); asking members")
         return False
     is_pinned = swarm_files.reference_of(swarm_files.pieces_of(file)) == reference
     if is_pinned:

@@ -1,4 +1,4 @@
-"""Pictures in one folder a class. Each is decoded and scaled when it is first needed, and then cached."""
+"""A data set with one folder of images per class. Images are decoded on first use and then cached."""
 
 import hashlib
 from contextlib import suppress
@@ -25,69 +25,69 @@ SPLITS = {
     "validation": "validation",
     "test": "test",
 }
-LAYOUT = "put the pictures of each class into a folder with its name: photos/cats, photos/dogs"
+LAYOUT = "use one folder of images per class, such as photos/cats and photos/dogs"
 PICTURES_MIN = 8
 
 Album = list[tuple[Path, str, str]]
-"""File, class and split of each picture."""
+"""The file, class and split of each image."""
 
 
 def find(root: Path) -> Album:
-    """List a folder of classes, or folders `train`, `val` and `test` of classes.
+    """List the images in class folders, which may be inside `train`, `val` and `test` folders.
 
     Raises:
-        ConfigError: there are too few pictures.
+        ConfigError: there are too few images.
     """
     if not root.is_dir():
         raise ConfigError(f"{root} is a file, not a folder of classes", LAYOUT)
-    pictures = [one for one in walk(root) if one.suffix.lower() in images.ENDINGS]
-    return _sorted_into(root, tuple(pictures))
+    paths = [one for one in walk(root) if one.suffix.lower() in images.ENDINGS]
+    return _build_index(root, tuple(paths))
 
 
 @lru_cache(maxsize=2)
-def _sorted_into(root: Path, pictures: tuple[Path, ...]) -> Album:
-    places = {one: one.relative_to(root).parts[:-1] for one in pictures if one.parent != root}
+def _build_index(root: Path, paths: tuple[Path, ...]) -> Album:
+    parents = {one: one.relative_to(root).parts[:-1] for one in paths if one.parent != root}
     while (
-        places and all(len(at) > 1 for at in places.values()) and len({at[0] for at in places.values()}) == 1
+        parents
+        and all(len(at) > 1 for at in parents.values())
+        and len({at[0] for at in parents.values()}) == 1
     ):
-        places = {one: at[1:] for one, at in places.items()}  # unpacking made a second folder
-    tops = {at[0].lower() for at in places.values()}
+        parents = {one: at[1:] for one, at in parents.items()}  # strip a folder added by unpacking
+    tops = {at[0].lower() for at in parents.values()}
     has_splits = "train" in tops and tops <= SPLITS.keys()
-    places = {one: at for one, at in places.items() if len(at) > has_splits}
-    given = {SPLITS[at[0].lower()] for at in places.values()} if has_splits else set()
-    if len(places) < len(pictures):
-        tell(f"left out {len(pictures) - len(places):,} pictures that lie in no class's folder")
-    album, unreadable, counts, spelt = Album(), list[str](), dict[str, int](), dict[str, str]()
-    for file, at in places.items():
+    parents = {one: at for one, at in parents.items() if len(at) > has_splits}
+    given = {SPLITS[at[0].lower()] for at in parents.values()} if has_splits else set()
+    if len(parents) < len(paths):
+        tell(f"left out {len(paths) - len(parents):,} images that are not in a class folder")
+    index, unreadable, counts, spelt = Album(), list[str](), dict[str, int](), dict[str, str]()
+    for file, at in parents.items():
         try:
             with files.reading(file):
                 images.size_of(file)
         except ConfigError as error:
             unreadable.append(f"{error.message}; {error.hint}")
             continue
-        name = clean(images.name_of(Path(at[has_splits])), 255).strip()
-        name, split = (
-            spelt.setdefault(name.casefold(), name),
-            SPLITS[at[0].lower()] if has_splits else "train",
-        )
+        name = clean(files.portable_name(Path(at[has_splits])), 255).strip()
+        name = spelt.setdefault(name.casefold(), name)
+        split = SPLITS[at[0].lower()] if has_splits else "train"
         if split == "train":
             counts[name] = counts.get(name, -1) + 1
             split = "train" if role_of(counts[name]) in given else role_of(counts[name])
-        album.append((file, name, split))
+        index.append((file, name, split))
     if unreadable:
-        tell(f"left out {len(unreadable):,} pictures; the first: {unreadable[0]}")
-    if len(album) < PICTURES_MIN or len({split for *_, split in album}) < 3:
+        tell(f"left out {len(unreadable):,} images; the first: {unreadable[0]}")
+    if len(index) < PICTURES_MIN or len({split for *_, split in index}) < 3:
         raise ConfigError(
-            f"{root} has {len(album)} pictures in class folders; it takes {PICTURES_MIN}, 3 of one class",
+            f"{root} has {len(index)} images in class folders, but needs {PICTURES_MIN}, with 3 in one class",
             unreadable[0] if unreadable else LAYOUT,
         )
-    return album
+    return index
 
 
-def digest(album: Album) -> str:
-    """Return what equal albums have equal."""
+def digest(index: Album) -> str:
+    """Hash the classes, splits and contents of the images."""
     whole = hashlib.sha256()
-    for file, name, split in album:
+    for file, name, split in index:
         with files.reading(file), file.open("rb") as stream:
             whole.update(
                 f"{name.casefold()}/{split}/".encode() + hashlib.file_digest(stream, "sha256").digest()
@@ -96,15 +96,15 @@ def digest(album: Album) -> str:
 
 
 def square(file: Path, side: int) -> Tensor:
-    """Return the square in a picture's middle, scaled: uint8, shape (3, side, side). Raises ConfigError."""
-    content = files.read(file, most=FILE_BYTES_MAX)
+    """Centre-crop and resize an image to uint8 of shape (3, side, side). Raises ConfigError."""
+    content = files.read(file, bytes_max=FILE_BYTES_MAX)
     with files.reading(file):
-        picture = Image.fromarray(images.decode(content, 3, side))
-    return torch.from_numpy(np.array(ImageOps.fit(picture, (side, side)))).permute(2, 0, 1).contiguous()
+        image = Image.fromarray(images.decode(content, 3, side))
+    return torch.from_numpy(np.array(ImageOps.fit(image, (side, side)))).permute(2, 0, 1).contiguous()
 
 
 class Pictures(Dataset[tuple[Tensor, Tensor]]):
-    """Squares of `side` pixels, and their classes."""
+    """Labelled square images of `side` pixels."""
 
     def __init__(self, examples: list[tuple[Path, int]], side: int) -> None:
         self._files, self._side = [file for file, _ in examples], side
@@ -116,7 +116,7 @@ class Pictures(Dataset[tuple[Tensor, Tensor]]):
         return len(self._files)
 
     def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
-        """The next picture stands in for one that turns out to be damaged."""
+        """Return an example, substituting the next image for a damaged one."""
         for place in range(range(len(self))[index], index + len(self)):
             at = place % len(self)
             try:
@@ -125,18 +125,18 @@ class Pictures(Dataset[tuple[Tensor, Tensor]]):
             except ConfigError as error:
                 self._damaged.add(at)
                 tell(f"left out: {error.message}")
-        raise ConfigError(f"none of these pictures can be read, such as {self._files[index]}")
+        raise ConfigError(f"none of the images can be read, for example {self._files[index]}")
 
     def _pixels(self, file: Path) -> Tensor:
         with files.reading(file):
             stat, shape = file.stat(), (3, self._side, self._side)
-        kept = self._cache / f"{images.key(str(file), stat.st_size, stat.st_mtime_ns, shape)}.npy"
-        if (cached := images.mapped(kept, shape)) is not None:
+        cache_file = self._cache / f"{images.key(str(file), stat.st_size, stat.st_mtime_ns, shape)}.npy"
+        if (cached := images.mapped(cache_file, shape)) is not None:
             return torch.from_numpy(np.array(cached))
         pixels = square(file, self._side)
         with suppress(OSError):
             self._cache.mkdir(parents=True, exist_ok=True)
             # A file that is smaller than its pixels is quick to decode.
             if stat.st_size > pixels.numel() and images.room(self._cache, (10**4, *shape)):
-                images.write(kept, shape, [pixels.numpy()])
+                images.write(cache_file, shape, [pixels.numpy()])
         return pixels

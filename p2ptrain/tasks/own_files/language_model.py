@@ -1,4 +1,4 @@
-"""A pretrained causal language model of transformers, whole or with LoRA adapters of peft."""
+"""Loads and exports a pretrained causal language model, with or without LoRA adapters."""
 
 import warnings
 from functools import lru_cache
@@ -16,46 +16,42 @@ from p2ptrain.trainer import export_formats
 from p2ptrain.trainer.libraries import require
 
 F32_BYTES_MAX = 10**9
-"""A larger base stays in the dtype of its files; a smaller one becomes float32, which is fast on CPUs."""
+"""A larger base model keeps its stored dtype. A smaller one becomes float32, which is fast on CPUs."""
 
 UNSAFE = ("implementation", "auto_map", "kernel", "transformers_weights", "quantization", "custom_")
-"""Settings with such names can make transformers load other code or other files."""
+"""Config keys containing these words can make transformers load other code or files."""
 
 
 def config_of(folder: Path) -> dict[str, Any]:
-    """Read a model's config, without what could load code.
-
-    Raises:
-        ConfigError: the model is of no use here.
-    """
+    """Read a model's config without its unsafe keys. Raises ConfigError if the model is unsupported."""
     config = hub.read_json(folder / "config.json")
     kinds = [str(one) for one in config.get("architectures") or []]
     if "model_type" not in config or not all(one.endswith(("ForCausalLM", "LMHeadModel")) for one in kinds):
         raise ConfigError(
-            f"this is no causal language model: {listed(kinds)}", "try HuggingFaceTB/SmolLM2-135M"
+            f"this is not a causal language model: {listed(kinds)}", "try HuggingFaceTB/SmolLM2-135M"
         )
     if config.get("quantization_config"):
-        raise ConfigError("this model is quantised", "name the one that it was made from")
+        raise ConfigError("this model is quantised", "use the unquantised original")
     if not (folder / "tokenizer.json").exists():
         raise ConfigError("this model has no tokenizer.json", "save its tokeniser with `save_pretrained`")
-    return dict(_harmless(config))
+    return dict(_without_unsafe_keys(config))
 
 
-def _harmless(value: Any) -> Any:
+def _without_unsafe_keys(value: Any) -> Any:
     if not isinstance(value, dict):
         return value
     return {
-        name: _harmless(one)
+        name: _without_unsafe_keys(one)
         for name, one in value.items()
         if not name.startswith("_") and (type(one) is int or not any(word in name for word in UNSAFE))
     }
 
 
 def load(cfg: Pretrained, rank: int) -> Any:
-    """Load the swarm's model; with a rank, frozen and with adapters on all linear layers.
+    """Load the swarm's model. A non-zero `rank` freezes it and adds adapters to all linear layers.
 
     Raises:
-        ConfigError: a library is missing, or transformers has no code for it.
+        ConfigError: a library is missing, or transformers does not support the architecture.
     """
     folder, transformers = hub.folder_of(cfg), require("transformers")
     settings = config_of(folder)
@@ -78,13 +74,13 @@ def load(cfg: Pretrained, rank: int) -> Any:
         return net
     peft = require("peft")
     lora = peft.LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear", task_type="CAUSAL_LM")
-    with warnings.catch_warnings(action="ignore"):  # peft says that it adapts itself to GPT-2's layers
+    with warnings.catch_warnings(action="ignore"):  # peft warns when it adjusts to GPT-2's layers
         return peft.get_peft_model(net, lora, revision=cfg.revision or None)
 
 
 @lru_cache(maxsize=2)
 def tokenizer_settings(folder: Path) -> dict[str, str]:
-    """Return the special tokens, `eos_token` always, and `chat_template` if the model has one."""
+    """Return the special tokens, always including `eos_token`, and the `chat_template` if there is one."""
     given, found = hub.read_json(folder / "tokenizer_config.json"), dict[str, str]()
     if (folder / "chat_template.jinja").exists():
         given["chat_template"] = (folder / "chat_template.jinja").read_text("utf-8", "replace")
@@ -100,7 +96,7 @@ def tokenizer_settings(folder: Path) -> dict[str, str]:
 
 @lru_cache(maxsize=2)
 def tokenizer_of(folder: Path) -> Any:
-    """Return the tokeniser as transformers has it."""
+    """Return the model's tokeniser, wrapped for transformers."""
     inner = read_tokenizer(folder / "tokenizer.json")
     return require("transformers").PreTrainedTokenizerFast(
         tokenizer_object=inner, **tokenizer_settings(folder)
@@ -108,11 +104,11 @@ def tokenizer_of(folder: Path) -> Any:
 
 
 def export(net: Any, cfg: Pretrained, form: str, folder: Path) -> None:
-    """Write adapters, or the whole model; for that, adapters are merged into the net."""
+    """Write the adapters, or the whole model. The latter merges any adapters into `net`."""
     has_adapters = hasattr(net, "merge_and_unload")
     export_formats.check_form(form, "transformers", *(["peft"] if has_adapters else []))
     if form == "peft":
-        if not cfg.revision:  # it came from a folder, so peft finds it only here
+        if not cfg.revision:  # the base model is not on the hub, so point peft to the local copy
             net.active_peft_config.base_model_name_or_path = str(hub.folder_of(cfg))
         net.save_pretrained(folder, save_embedding_layers=False)
         return

@@ -1,4 +1,4 @@
-"""Opens text files in whatever encoding people save them, and walks their folders."""
+"""Opens text files in common encodings, and walks folders."""
 
 import codecs
 import gzip
@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any
 
-from p2ptrain.tasks.loaders import files, images
+from p2ptrain.tasks.loaders import files
 
 LEGACY = "p2ptrain-cp1252"
 LOOK_BYTES = 1 << 16
@@ -24,10 +24,10 @@ codecs.register_error(LEGACY, _as_windows)
 
 @contextmanager
 def open_text(file: Path) -> Iterator[IO[str]]:
-    """Read UTF-8, UTF-16 or Windows-1252, gzipped or not, with any line ends.
+    """Open UTF-8, UTF-16 or Windows-1252 text, gzipped or not, with any line endings.
 
     Raises:
-        ConfigError: it is no text, or cannot be read; also in place of a ValueError inside the context.
+        ConfigError: the file is unreadable or not text, or the body of the `with` raises ValueError.
     """
     with files.reading(file), file.open("rb") as stored:
         stream: Any = gzip.GzipFile(fileobj=stored) if stored.peek(2).startswith(files.GZIP) else stored
@@ -43,7 +43,7 @@ def open_text(file: Path) -> Iterator[IO[str]]:
 
 
 def walk(folder: Path) -> Iterator[Path]:
-    """Give the visible files below a folder, in the same order on every system; links are followed once."""
+    """Yield the visible files under a folder, in the same order on every system. Links are followed once."""
     seen, left = set(), [folder]
     while left:
         path = left.pop()
@@ -51,4 +51,4 @@ def walk(folder: Path) -> Iterator[Path]:
             yield path
         elif path.is_dir() and path.resolve() not in seen:
             seen.add(path.resolve())
-            left += reversed(images.visible(path))
+            left += reversed(files.list_folder(path))

@@ -1,4 +1,4 @@
-"""What the tasks of own files have in common: some settings, and how members' files are compared."""
+"""Settings, checks and messages shared by the tasks that train on the user's files."""
 
 import sys
 from collections.abc import Iterable
@@ -11,15 +11,15 @@ from p2ptrain.trainer.recipe import Recipe
 
 LISTED = 8
 NAMES_BYTES_MAX = 24_000
-"""Of the names of classes or columns: they stand in the manifest, which is small."""
+"""The limit on all class or column names together, because they must fit in the manifest."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class OwnFiles(Recipe):
-    """Settings of a task of own files.
+    """Settings of a task that trains on the user's files.
 
-    data: `own`: each member brings files of its own; `same`: all need equal ones.
-    schema, about, digest: found in the founder's files when the swarm is made.
+    data: `own` if each member brings different files, or `same` if all must have identical ones.
+    schema, about, digest: derived from the founder's files when the swarm is created.
     """
 
     data: str = "own"
@@ -34,11 +34,11 @@ class OwnFiles(Recipe):
 
 @dataclass(frozen=True, kw_only=True)
 class Pretrained(OwnFiles):
-    """Settings of such a task that may begin with a pretrained model.
+    """Settings of a task that can start from a pretrained model.
 
-    model: a repository on Hugging Face, or a folder.
-    revision: of the repository; the manifest names the commit.
-    base, base_bytes, licence: of the model's files, found when the swarm is made.
+    model: a Hugging Face repository or a folder.
+    revision: the repository's revision; the manifest pins the commit.
+    base, base_bytes, licence: derived from the model's files when the swarm is created.
     """
 
     model: str = ""
@@ -49,51 +49,49 @@ class Pretrained(OwnFiles):
 
 
 def check_choice(name: str, value: str, known: Iterable[str]) -> None:
-    """Demand one of some words. Raises ManifestError."""
     if value not in known:
-        raise ManifestError(f"the setting `{name}` is `{clean(value)}`", f"known are: {listed(known)}")
+        raise ManifestError(f"the setting `{name}` is `{clean(value)}`", f"choose from: {listed(known)}")
 
 
-def check_range(name: str, value: float, least: float, most: float) -> None:
-    """Demand a number within bounds. Raises ManifestError."""
-    if not least <= value <= most:
-        raise ManifestError(f"the setting `{name}` is {value}", f"it must be from {least} to {most}")
+def check_range(name: str, value: float, low: float, high: float) -> None:
+    if not low <= value <= high:
+        raise ManifestError(f"the setting `{name}` is {value}", f"it must be from {low} to {high}")
 
 
 def check_same(cfg: OwnFiles, digest: str) -> None:
-    """Compare the owner's files with the founder's, where they must be equal. Raises ConfigError."""
+    """Raise ConfigError if the user's files must match the founder's but do not."""
     if cfg.data == "same" and digest != cfg.digest:
         raise ConfigError(
-            f"all members of this swarm need the same data, and {folders.own()} differs from the founder's",
+            f"all members of this swarm need the same data, but {folders.own()} differs from the founder's",
             "get the founder's files",
         )
 
 
 def joined(names: Iterable[str], what: str) -> str:
-    """Return names as one setting, a line each. Raises ConfigError if they are too many."""
+    """Join names into one setting, one per line. Raises ConfigError if the result is too long."""
     text = "\n".join(names)
     if len(text.encode()) > NAMES_BYTES_MAX:
         raise ConfigError(
-            f"the names of the {what} take over {NAMES_BYTES_MAX:,} bytes", "use fewer or shorter"
+            f"the names of the {what} exceed {NAMES_BYTES_MAX:,} bytes", "use fewer or shorter names"
         )
     return text
 
 
-def listed(names: Iterable[str], most: int = LISTED) -> str:
-    """Return the first few, for people."""
+def listed(names: Iterable[str], limit: int = LISTED) -> str:
+    """Format the first few names for a message."""
     shown = [clean(name) for name in names if name]
-    return ", ".join(shown[:most]) + (f" and {len(shown) - most:,} more" if len(shown) > most else "")
+    return ", ".join(shown[:limit]) + (f" and {len(shown) - limit:,} more" if len(shown) > limit else "")
 
 
 def tell(line: str) -> None:
-    """Say something to the owner; a daemon logs what its trainer says."""
+    """Write a message to stderr. The daemon copies its trainer's stderr to the log."""
     if sys.stderr is not None:
         sys.stderr.write(f"{clean(line, 1000)}\n")
         sys.stderr.flush()
 
 
 def role_of(number: int) -> str:
-    """Return the split of the n-th row or picture: a tenth each is held out, in no fixed period."""
+    """Return the split of the n-th example. Validation and test each get a tenth, with no fixed period."""
     if number < 3:
         return ("train", "validation", "test")[number]
     share = number * 0.6180339887498949 % 1

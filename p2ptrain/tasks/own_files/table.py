@@ -1,8 +1,7 @@
-"""Turns a table's columns into a net's inputs, by a schema that is found in the founder's table.
+"""Reads a CSV file and encodes its columns as model inputs, using the schema of the founder's table.
 
-What the cells of a column mean: numbers and dates as people write them. Nothing ambiguous is guessed.
-
-Reads CSV as spreadsheets write it: any separator and encoding, title rows, empty rows and columns.
+The reader accepts what spreadsheets write: any separator or encoding, title rows, empty rows and columns, and
+localised numbers and dates. Ambiguous values are errors and are never guessed.
 """
 
 import csv
@@ -36,12 +35,36 @@ BYTES_MAX, CELLS_MAX, COLUMNS_MAX = GIB, 10**8, 2000
 SEPARATORS = "\t;,|"
 LOOK_ROWS = 50
 UNIT = re.compile(r"|[-$€£%]|\[.*\]|\(.*\)")
-FEWER = "train on a part of it"
+FEWER = "train on a subset"
+
+MISSING = frozenset(
+    {"", "na", "n/a", "nan", "null", "?", "-", "–", "#n/a", "#div/0!", "#value!", "#ref!", "#num!"}
+)
+DECORATION = re.compile(r"[ '’$€£¥₹]|\b(usd|eur|gbp|chf)\b")
+NUMBER = {
+    decimal: re.compile(
+        rf"[+-]?(([1-9]\d{{0,2}}([{other}]\d\d)*([{other}]\d{{3}})+|\d+)([{decimal}]\d*)?|[{decimal}]\d+)(e[+-]?\d+)?"
+    )
+    for decimal, other in (".,", ",.")
+}
+DATE = re.compile(r"(\d{1,4})([./-]) ?(\d\d?)\2 ?(\d{1,4})(,?[ t]\d\d?:.*)?")
+WORDED = ("%d %b %Y", "%d %B %Y", "%b %d, %Y", "%B %d, %Y", "%d-%b-%Y", "%d-%b-%y")
+CHARS_MAX = 40
+EPOCH = date(1970, 1, 1)
+
+CATEGORIES_MAX, CLASSES_MAX, NUMBERED_CLASSES_MAX = 100, 1000, 10
+SEEN_MIN = 3
+"""Rarer categories cannot be learnt, and could leak a person's name into the schema, which members see."""
+
+MOSTLY = 0.9
+LOOKED_AT = 1000
+CLIP = 10.0
+ID = re.compile(r"(^|[ _-])(?i:id|index|uuid)$|[a-z](ID|Id)$|^(?i:unnamed|customerid|userid|rownumber)")
 
 
 @dataclass
 class Cells:
-    """A column: each different text once, numbered by first appearance, and that number for every row."""
+    """A dictionary-encoded column: `texts` numbers the distinct cells, and `codes` has one number per row."""
 
     name: str
     texts: dict[str, int] = field(default_factory=dict)
@@ -49,27 +72,27 @@ class Cells:
 
 
 def tidy(text: str) -> str:
-    """Return a cell without what nobody sees in it."""
+    """Normalise Unicode and whitespace, and remove invisible characters."""
     return " ".join(unicodedata.normalize("NFKC", text).replace("\u200b", "").replace("\ufeff", "").split())
 
 
 def key(name: str) -> str:
-    """Return what all spellings of a column's name have in common."""
+    """Normalise a column name, ignoring case, spaces, underscores and hyphens."""
     return "".join(tidy(name).casefold().replace("_", " ").replace("-", " ").split())
 
 
 def read(source: Path, target: str) -> tuple[dict[str, Cells], str]:
-    """Return the columns by `key`, and the separator. The header is the row that names the target.
+    """Return the columns by `column_key`, and the separator. The header is the row that names the target.
 
     Raises:
-        ConfigError: no row does, the file is too large, or a row does not fit the header.
+        ConfigError: there is no such row, the file is too large, or a row does not match the header.
     """
     found = [one for one in walk(source) if one == source or one.suffix.lower() in (".csv", ".tsv")]
     if len(found) != 1:
-        raise ConfigError(f"{source} holds {len(found)} CSV files", "name one file")
+        raise ConfigError(f"{source} holds {len(found)} CSV files", "choose one file")
     with open_text(found[0]) as stream:
         if found[0].stat().st_size > BYTES_MAX:
-            raise UnfitError("it has over 1 GiB", FEWER)
+            raise UnfitError("it is over 1 GiB", FEWER)
         separator, before = _find_header(stream.read(MIB), target)
         stream.seek(0)
         reader = csv.reader(stream, delimiter=separator, skipinitialspace=True)
@@ -81,7 +104,7 @@ def read(source: Path, target: str) -> tuple[dict[str, Cells], str]:
 
 
 def _find_header(head: str, target: str) -> tuple[str, int]:
-    """Return the separator, and how many rows stand above the header."""
+    """Return the separator and the number of rows above the header."""
     candidates = []
     for separator in SEPARATORS:
         try:
@@ -97,9 +120,7 @@ def _find_header(head: str, target: str) -> tuple[str, int]:
             candidates.append((has_target, len(names) if has_target else worded, -at, separator, names))
     has_target, _, above, separator, names = max(candidates, default=(False, 0, 0, "", []))
     if not has_target:
-        problem = (
-            f"the table has no column `{target}`" if target else "it is not said which column to predict"
-        )
+        problem = f"the table has no column `{target}`" if target else "no target column was given"
         raise ConfigError(
             problem, f"give `--set target=NAME`; the columns are: {listed(names, 40) or 'none'}"
         )
@@ -114,17 +135,17 @@ def _columns(rows: Iterator[list[str]], target: str) -> dict[str, Cells]:
     twice, times = Counter(key(one.name) for _, one in columns).most_common(1)[0]
     if times > 1:
         raise UnfitError(f"{times} columns are called `{twice}`", "rename one")
-    aim = next(at for at, one in columns if key(one.name) == key(target))
+    target_index = next(at for at, one in columns if key(one.name) == key(target))
     for count, row in enumerate(rows):
         if count * len(columns) > CELLS_MAX:
             raise UnfitError(f"there are over {CELLS_MAX:,} cells", FEWER)
         if "".join(row[len(header) :]).strip():
-            hint = "put cells that hold the separator into quotes"
-            raise UnfitError(f"it has {len(row)} cells, and the header {len(header)}", hint)
+            hint = "put quotes around cells that contain the separator"
+            raise UnfitError(f"it has {len(row)} cells, but the header has {len(header)}", hint)
         if row and row[-1].count("\n") > 1 and len(row) < len(header):
-            raise csv.Error("a cell runs over the rows before it")
+            raise csv.Error("a cell spans several rows")
         row += [""] * (len(header) - len(row))
-        is_remark = aim == 0 and not "".join(row[1:]).strip()
+        is_remark = target_index == 0 and not "".join(row[1:]).strip()
         is_remark |= count == 0 and all(UNIT.fullmatch(one.strip()) for one in row)
         is_sum = row[0].strip(" :").lower() in ("total", "grand total", "sum") and "" in row
         if "".join(row).strip() and row != header and not (is_remark or is_sum):
@@ -133,50 +154,34 @@ def _columns(rows: Iterator[list[str]], target: str) -> dict[str, Cells]:
     return {key(cells.name): cells for _, cells in columns}
 
 
-MISSING = frozenset(
-    {"", "na", "n/a", "nan", "null", "?", "-", "–", "#n/a", "#div/0!", "#value!", "#ref!", "#num!"}
-)
-DECORATION = re.compile(r"[ '’$€£¥₹]|\b(usd|eur|gbp|chf)\b")
-NUMBER = {
-    point: re.compile(
-        rf"[+-]?(([1-9]\d{{0,2}}([{other}]\d\d)*([{other}]\d{{3}})+|\d+)([{point}]\d*)?|[{point}]\d+)(e[+-]?\d+)?"
-    )
-    for point, other in (".,", ",.")
-}
-DATE = re.compile(r"(\d{1,4})([./-]) ?(\d\d?)\2 ?(\d{1,4})(,?[ t]\d\d?:.*)?")
-WORDED = ("%d %b %Y", "%d %B %Y", "%b %d, %Y", "%B %d, %Y", "%d-%b-%Y", "%d-%b-%y")
-CHARS_MAX = 40
-EPOCH = date(1970, 1, 1)
-
-
 def plain(text: str) -> str:
-    """Return a cell as it is compared; empty if it says that there is no value."""
+    """Normalise a cell for comparison. A missing value becomes an empty string."""
     text = tidy(text).casefold()
     return "" if text in MISSING else text
 
 
-def number(text: str, point: str) -> float:
-    """Read a plain cell with that decimal mark; NaN if it is no number. `5 %` is 0.05, `(5)` is -5."""
+def number(text: str, decimal: str) -> float:
+    """Parse a normalised cell with this decimal mark, or return NaN. `5 %` is 0.05, and `(5)` is -5."""
     if len(text) > CHARS_MAX:
         return nan
     text = DECORATION.sub("", text).replace("−", "-")
     text = f"-{text.strip('()-')}" if text.endswith((")", "-")) else text
     digits = text.removesuffix("%")
-    if not NUMBER[point].fullmatch(digits):
+    if not NUMBER[decimal].fullmatch(digits):
         return nan
-    value = float(digits.replace(",."[point == ","], "").replace(",", "."))
+    value = float(digits.replace(",."[decimal == ","], "").replace(",", "."))
     return value / (1 if digits == text else 100) if abs(value) < 1e100 else nan
 
 
 def decimal_mark(texts: Iterable[str]) -> str:
-    """Return the mark that most of the unambiguous cells have; empty if there are none."""
+    """Return the decimal mark that most unambiguous cells use; empty if there is no majority."""
     marked = [text for text in texts if "," in text or "." in text]
     lead = sum(isfinite(number(text, ".")) - isfinite(number(text, ",")) for text in marked)
     return "." if lead > 0 else "," if lead < 0 else ""
 
 
 def days(text: str, *, day_first: bool) -> float:
-    """Read a plain cell as days since 1970, without the time of day; NaN if it is no date."""
+    """Parse a normalised cell as whole days since 1970, or return NaN."""
     if found := DATE.fullmatch(text):
         first, second, last = int(found[1]), int(found[3]), int(found[4])
         year = last if len(found[4]) == 4 else last + (2000 if last < 69 else 1900)
@@ -192,11 +197,7 @@ def days(text: str, *, day_first: bool) -> float:
 
 
 def dates(name: str, texts: list[str]) -> list[float]:
-    """Read a column of dates in the one order of day and month that fits it.
-
-    Raises:
-        ConfigError: both fit, and differ.
-    """
+    """Parse dates in whichever day-month order fits. Raises ConfigError if that is ambiguous."""
     one, other = ([days(text, day_first=order) for text in texts] for order in (True, False))
     lead = sum(map(isfinite, one)) - sum(map(isfinite, other))
     unclear = next((text for text, a, b in zip(texts, one, other, strict=True) if abs(a - b) > 0), None)
@@ -208,18 +209,8 @@ def dates(name: str, texts: list[str]) -> list[float]:
     return one if lead >= 0 else other
 
 
-CATEGORIES_MAX, CLASSES_MAX, NUMBERED_CLASSES_MAX = 100, 1000, 10
-SEEN_MIN = 3
-"""Rarer categories teach nothing, and a schema, which members see, should hold nobody's name."""
-
-MOSTLY = 0.9
-LOOKED_AT = 1000
-CLIP = 10.0
-ID = re.compile(r"(^|[ _-])(?i:id|index|uuid)$|[a-z](ID|Id)$|^(?i:unnamed|customerid|userid|rownumber)")
-
-
 class Column(Struct, frozen=True, omit_defaults=True):
-    """A number or date enters as its standard score and whether it is missing. A category is one-hot."""
+    """A column's encoding: a standard score and a missing flag for numbers and dates, otherwise one-hot."""
 
     name: str
     kind: Literal["number", "date", "category"]
@@ -229,29 +220,29 @@ class Column(Struct, frozen=True, omit_defaults=True):
 
     @property
     def width(self) -> int:
-        """Inputs of the net."""
+        """The number of model inputs."""
         return len(self.categories) if self.kind == "category" else 2
 
 
 class Schema(Struct, frozen=True):
-    """What a swarm's tables consist of."""
+    """The columns that every member's table must have."""
 
     inputs: tuple[Column, ...]
     target: Column
 
 
 class Values:
-    """One column of a file, read. point: the decimal mark of the file, empty if unknown."""
+    """A column's parsed values. `decimal` is the file's decimal mark, or empty if unknown."""
 
-    def __init__(self, column: Cells, point: str) -> None:
+    def __init__(self, column: Cells, decimal: str) -> None:
         self.name, self._codes = column.name, np.array(column.codes, np.int32)
         self.texts = [plain(text) for text in column.texts]
         self._counts = np.bincount(self._codes, minlength=len(self.texts))
         self._spelt = list(column.texts)
-        self._point = decimal_mark(self.texts[:LOOKED_AT]) or point
+        self._point = decimal_mark(self.texts[:LOOKED_AT]) or decimal
 
     def describe(self, *, predict: str | None = None) -> Column | str:
-        """Return what the column is, or why it is of no use. predict: for the target, see its setting."""
+        """Infer the column's encoding, or return why it is unusable. `predict` is given for the target."""
         given = [(text, int(count)) for text, count in zip(self.texts, self._counts, strict=True) if text]
         if len({text for text, _ in given}) < 2:
             return "only one value"
@@ -281,10 +272,10 @@ class Values:
         return Column(self.name, "category", categories=tuple(spelt[one] for one in sorted(kept)))
 
     def read(self, column: Column, *, quietly: bool = False) -> npt.NDArray[np.float64]:
-        """Return for each row its standard score or the number of its category; NaN: missing or unknown.
+        """Return each row's standard score or category index; NaN if it is missing or unknown.
 
         Raises:
-            ConfigError: it holds something else than in the swarm's table, or is ambiguous.
+            ConfigError: the values are ambiguous, or their type does not match the swarm's schema.
         """
         if column.kind == "category":
             known = {name.casefold(): float(at) for at, name in enumerate(column.categories)}
@@ -295,10 +286,10 @@ class Values:
         count, shown = int(self._counts[odd].sum()), listed((self._spelt[at] for at in odd), 3)
         if count > len(self._codes) / 2 and column.kind != "category":
             raise ConfigError(
-                f"`{self.name}` is a {column.kind} in the swarm, and here holds {shown}", "correct it"
+                f"`{self.name}` is a {column.kind} in the swarm, but contains {shown} here", "correct it"
             )
         if count and not quietly:
-            what = "rare or unknown categories" if column.kind == "category" else f"no {column.kind}"
+            what = "rare or unknown categories" if column.kind == "category" else f"not {column.kind}s"
             tell(f"`{self.name}`: {count:,} cells are {what} and count as empty: {shown}")
         return (np.array(found, np.float64)[self._codes] - column.mean) / column.std
 
@@ -315,14 +306,14 @@ class Values:
         return found
 
     def _label(self, text: str) -> str:
-        """`1`, `1.0` and `1,00` are one category."""
+        """Normalise numeric labels, so that `1`, `1.0` and `1,00` are one category."""
         value = number(text, self._point or ".") if text[:1].isdigit() else nan
         return f"{value:.15g}" if isfinite(value) else text
 
 
-def _kind(given: list[tuple[str, int]], point: str) -> Literal["number", "date", "category"]:
+def _kind(given: list[tuple[str, int]], decimal: str) -> Literal["number", "date", "category"]:
     least = MOSTLY * sum(count for _, count in given)
-    if sum(count for text, count in given if isfinite(number(text, point))) >= least:
+    if sum(count for text, count in given if isfinite(number(text, decimal))) >= least:
         return "number"
     orders = (True, False)
     dated = (count for text, count in given if any(isfinite(days(text, day_first=one)) for one in orders))
@@ -330,7 +321,7 @@ def _kind(given: list[tuple[str, int]], point: str) -> Literal["number", "date",
 
 
 def widen(schema: Schema, rows: Tensor) -> Tensor:
-    """Make the net's inputs of rows as `Values.read` gives them: (rows, columns) to (rows, inputs)."""
+    """Expand the output of `ParsedColumn.read` from (rows, columns) to (rows, model inputs)."""
     pieces = []
     for column, values in zip(schema.inputs, rows.split(1, 1), strict=True):  # type: ignore[no-untyped-call]
         if column.kind == "category":
