@@ -4,12 +4,20 @@ from datetime import datetime, timedelta
 
 import pytest
 from msgspec.structs import replace
-from p2ptrain_tui.model import EVENTS_MAX, POINTS_MAX, Story
-from p2ptrain_tui.theme import Glyphs
-from p2ptrain_tui.views.charts import Curve, bar, chart, round_numbers, small_curve, spread
+from p2ptrain_tui.model import EVENTS_MAX, POINTS_MAX, ViewModel
+from p2ptrain_tui.theme import GlyphFilter
+from p2ptrain_tui.views.charts import ChartLine, bar, chart, resample, sparkline, tick_values
 from p2ptrain_tui.views.computer import headline
-from p2ptrain_tui.views.peers import COLUMNS, arrange, columns_for, head, race, rows, written
-from p2ptrain_tui.views.text import end, fit
+from p2ptrain_tui.views.peers import (
+    COLUMNS,
+    columns_for,
+    filter_and_sort,
+    format_header,
+    format_row,
+    leaderboard,
+    rows,
+)
+from p2ptrain_tui.views.text import end_time, fit
 from p2ptrain_tui.views.training import ACCURACY, LOSS, series, trend
 from rich.text import Text
 
@@ -18,9 +26,9 @@ from tests.tui.made import frames
 
 
 @pytest.fixture(scope="module")
-def story() -> Story:
+def model() -> ViewModel:
     made = list(frames(peers=20, seconds=3))
-    told = Story(made[0])
+    told = ViewModel(made[0])
     for frame in made[1:]:
         told.add(frame)
     return told
@@ -28,7 +36,7 @@ def story() -> Story:
 
 def test_a_straight_line_is_drawn_straight() -> None:
     line = [(x, x / 100) for x in range(101)]
-    drawn = chart([Curve("white", line)], 24, 6, lambda y: f"{y:.1f}").plain.splitlines()
+    drawn = chart([ChartLine("white", line)], 24, 6, lambda y: f"{y:.1f}").plain.splitlines()
     assert [len(row) for row in drawn] == [24] * 6
     tops = [next(at for at, row in enumerate(drawn) if row[column] not in " ┈") for column in range(7, 24)]
     assert tops == sorted(tops, reverse=True)
@@ -37,22 +45,22 @@ def test_a_straight_line_is_drawn_straight() -> None:
 @pytest.mark.parametrize("points", [[(5, 2.0), (6, 2.0)], [(5, 2.0), (5, 3.0)], [(0, -1e9), (1, 1e9)]])
 def test_odd_curves_are_drawn_too(points: list[tuple[float, float]]) -> None:
     for width, height in ((12, 3), (75, 20), (3, 1)):
-        chart([Curve("white", points)], width, height, str)
+        chart([ChartLine("white", points)], width, height, str)
 
 
 def test_columns_get_means_and_gaps_are_bridged() -> None:
-    assert spread([(0, 1.0), (0, 3.0), (4, 4.0)], 0, 4, 5) == [2.0, 2.5, 3.0, 3.5, 4.0]
+    assert resample([(0, 1.0), (0, 3.0), (4, 4.0)], 0, 4, 5) == [2.0, 2.5, 3.0, 3.5, 4.0]
 
 
 @pytest.mark.parametrize(("low", "high", "numbers"), [(0, 1, [0, 0.5, 1]), (13, 87, [20, 40, 60, 80])])
 def test_numbers_at_an_axis_are_round(low: float, high: float, numbers: list[float]) -> None:
-    assert round_numbers(low, high, len(numbers)) == pytest.approx(numbers)
+    assert tick_values(low, high, len(numbers)) == pytest.approx(numbers)
 
 
 def test_each_number_at_an_axis_is_another_word() -> None:
     for metric, level in ((ACCURACY, 0.0517), (ACCURACY, 0.91), (LOSS, 2.3218)):
         points = [(float(step), level + 1e-3 * step) for step in range(5)]
-        drawn = chart([Curve("white", points)], 60, 20, metric.write).plain.splitlines()
+        drawn = chart([ChartLine("white", points)], 60, 20, metric.write).plain.splitlines()
         words = [row.partition("┈")[0] for row in drawn if "┈" in row]
         assert len(set(words)) == len(words) > 1
 
@@ -68,10 +76,10 @@ def test_a_curve_lies_where_it_was_measured() -> None:
     assert series([first, repeated, second], LOSS) == [(0.0, 2.3), (450.0, 0.7)]
 
 
-def test_a_result_is_the_one_on_test_data(story: Story) -> None:
+def test_a_result_is_the_one_on_test_data(model: ViewModel) -> None:
     """`status` and `evaluate` say the same; what was held out was for decisions on the way."""
-    ended = replace(story.status.node, state="finished", accuracy=0.9444, test_accuracy=0.9361, test_loss=0.4)
-    told = Story(Frame(story.time, replace(story.status, node=ended)))
+    ended = replace(model.status.node, state="finished", accuracy=0.9444, test_accuracy=0.9361, test_loss=0.4)
+    told = ViewModel(Frame(model.time, replace(model.status, node=ended)))
     assert "test accuracy 93.61 %" in headline(told, 120).plain
     assert "94.44" not in headline(told, 120).plain
 
@@ -79,7 +87,7 @@ def test_a_result_is_the_one_on_test_data(story: Story) -> None:
 def test_bars_and_small_curves_fill_their_room() -> None:
     assert bar(0.5, 10, "white").plain == "━━━━━─────"
     assert len(bar(0.3, 10, "white", mark=0.8).plain) == 10
-    assert len(small_curve([1.0, 2.0], 7, "white").plain) == 7
+    assert len(sparkline([1.0, 2.0], 7, "white").plain) == 7
 
 
 def test_the_least_important_pieces_go_first() -> None:
@@ -88,48 +96,48 @@ def test_the_least_important_pieces_go_first() -> None:
     assert shown == ["state name accuracy", "state accuracy", "state"]
 
 
-def test_the_best_value_stands_beside_the_last(story: Story) -> None:
-    assert trend(story, 60, ACCURACY).plain == "accuracy 87.2 %  best 87.2 %"
-    lowest = min(point.loss for point in story.points if point.loss is not None)
-    assert float(trend(story, 60, LOSS).plain.split("best ")[1]) == pytest.approx(lowest, abs=1e-3)
+def test_the_best_value_stands_beside_the_last(model: ViewModel) -> None:
+    assert trend(model, 60, ACCURACY).plain == "accuracy 87.2 %  best 87.2 %"
+    lowest = min(point.loss for point in model.points if point.loss is not None)
+    assert float(trend(model, 60, LOSS).plain.split("best ")[1]) == pytest.approx(lowest, abs=1e-3)
 
 
-def test_whoever_looks_is_always_in_the_race(story: Story) -> None:
+def test_whoever_looks_is_always_in_the_race(model: ViewModel) -> None:
     for height in (2, 3, 9, 40):
-        assert story.status.name in race(story, 80, height).plain
+        assert model.status.name in leaderboard(model, 80, height).plain
 
 
-def test_rows_are_as_wide_as_their_head(story: Story) -> None:
+def test_rows_are_as_wide_as_their_head(model: ViewModel) -> None:
     for width in (56, 76, 116, 200):
         columns = columns_for(width)
-        assert len(head(columns)) <= width
-        assert {written(row, columns).cell_len for row in rows(story)} == {len(head(columns)) + 2}
+        assert len(format_header(columns)) <= width
+        assert {format_row(row, columns).cell_len for row in rows(model)} == {len(format_header(columns)) + 2}
 
 
 @pytest.mark.parametrize("column", [column.name for column in COLUMNS])
-def test_every_column_sorts(story: Story, column: str) -> None:
-    ascending = arrange(rows(story), column, reverse=False, words="")
+def test_every_column_sorts(model: ViewModel, column: str) -> None:
+    ascending = filter_and_sort(rows(model), column, reverse=False, words="")
     assert len(ascending) == 21
-    descending = arrange(rows(story), column, reverse=True, words="")
+    descending = filter_and_sort(rows(model), column, reverse=True, words="")
     assert {row.peer for row in descending} == {row.peer for row in ascending}
 
 
 def test_a_story_has_bounds() -> None:
     first = next(frames(peers=1, seconds=1))
-    story = Story(first)
+    model = ViewModel(first)
     for _ in range(12):
-        story.add(first)
-    assert len(story.points) <= POINTS_MAX + len(first.points)
-    assert len(story.events) <= EVENTS_MAX
+        model.add(first)
+    assert len(model.points) <= POINTS_MAX + len(first.points)
+    assert len(model.events) <= EVENTS_MAX
 
 
 def test_every_sign_has_one_cell_in_ascii() -> None:
-    table = Glyphs("ascii")._table
+    table = GlyphFilter("ascii")._table
     assert all(len(str(sign)) == 1 and ord(str(sign)) < 128 for sign in table.values())
 
 
 def test_an_end_that_is_days_away_has_its_day() -> None:
     friday = datetime(2026, 12, 18, 21, 30).astimezone()
-    said = [end((friday + timedelta(days=days)).isoformat(), friday.timestamp()) for days in (0, 3, 30)]
+    said = [end_time((friday + timedelta(days=days)).isoformat(), friday.timestamp()) for days in (0, 3, 30)]
     assert said == ["21:30", "21:30 on Monday", "21:30 on 2027-01-17"]
-    assert end("`p2ptrain resume` goes on", friday.timestamp()) == "`p2ptrain resume` goes on"
+    assert end_time("`p2ptrain resume` goes on", friday.timestamp()) == "`p2ptrain resume` goes on"

@@ -6,8 +6,8 @@ from threading import Event
 
 import pytest
 from p2ptrain_tui.app import Top
-from p2ptrain_tui.connection import Silence
-from p2ptrain_tui.widgets import PLACES, Roster
+from p2ptrain_tui.connection import Disconnected
+from p2ptrain_tui.widgets import SCREEN_NAMES, PeerTable
 from textual.pilot import Pilot
 
 from tests.tui.made import GUEST, HOSTILE, Answers, frames
@@ -28,7 +28,7 @@ def framed(shown: str) -> str:
 
 
 async def test_digits_and_clicks_lead_to_screens(pilot: Pilot[None]) -> None:
-    for number, name in enumerate(PLACES, 1):
+    for number, name in enumerate(SCREEN_NAMES, 1):
         await press(pilot, str(number))
         assert pilot.app.current_mode == name
     await pilot.click("Places", offset=(2, 0))
@@ -41,13 +41,13 @@ async def test_peers_are_sorted_reversed_and_filtered(pilot: Pilot[None]) -> Non
     shown = await press(pilot, "s", "r")
     assert "by accuracy ▼" in framed(shown)
     assert "3 of 31" in framed(await press(pilot, "slash", *"lynx", "enter"))
-    assert pilot.app.focused is pilot.app.screen.query_one(Roster)
+    assert pilot.app.focused is pilot.app.screen.query_one(PeerTable)
     assert "31 of 31" in framed(await press(pilot, "escape"))
 
 
 async def test_the_cursor_stays_with_its_peer(pilot: Pilot[None]) -> None:
     await press(pilot, "2", "j", "j", "down", "k")
-    roster = pilot.app.screen.query_one(Roster)
+    roster = pilot.app.screen.query_one(PeerTable)
     assert roster.cursor_row == 2
     chosen = roster.chosen
     assert chosen is not None
@@ -208,8 +208,8 @@ async def test_names_of_peers_are_words_and_nothing_else() -> None:
 
 
 async def test_without_a_daemon_one_key_leaves() -> None:
-    async def silent() -> AsyncIterator[Silence]:
-        yield Silence("p2ptrain is not running", "have patience")
+    async def silent() -> AsyncIterator[Disconnected]:
+        yield Disconnected("p2ptrain is not running", "have patience")
 
     app = Top(silent())
     async with app.run_test(size=(80, 24)) as pilot:

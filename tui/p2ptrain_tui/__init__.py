@@ -1,1 +1,1 @@
-"""The terminal UI: shows what a daemon says of itself, and holds no state of training."""
+"""The terminal UI. It displays what a daemon reports and holds no training state."""

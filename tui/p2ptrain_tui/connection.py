@@ -1,31 +1,30 @@
-"""Where frames come from: the daemon of a home, for as long as anybody looks, or a recording.
-
-This computer's node as the terminal reaches it, running or not.
-"""
+"""The link to the daemon: live or recorded frames come in, and requests go out."""
 
 import asyncio
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
+from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from msgspec import Struct
+from textual.message import Message
 
 from p2ptrain.control.api import Frame
 from p2ptrain.control.client import START, Client
 from p2ptrain.control.live import watch
 from p2ptrain.protocol.errors import ControlError
 
-COMMAND_S = 60.0
+COMMAND_TIMEOUT_S = 60.0
+RECONNECT_S = 0.5
+
+GAP_MAX_S = 5.0
+"""Longer gaps in a recording are shortened to this."""
 
 
 class Node:
-    """A home, and the daemon in it.
-
-    Args:
-        home: the folder of all its files.
-        control: the file that says where its daemon listens.
-    """
+    """A home folder and its daemon, running or not. `control` is the path of `control.json`."""
 
     def __init__(self, home: Path, control: Path) -> None:
         self.home = home
@@ -33,38 +32,33 @@ class Node:
 
     @property
     def client(self) -> Client:
-        """The daemon that runs now.
-
-        Raises:
-            ControlError: none does.
-        """
+        """A client for the running daemon. Raises ControlError if there is none."""
         return Client(self._control)
 
-    def command(self, *words: str) -> str:
-        """Run one command of p2ptrain in this home, and return its answer, or what it told people.
+    def command(self, *args: str) -> str:
+        """Run a p2ptrain command in this home. Return its stdout, or its stderr if that is empty.
 
         Raises:
-            ControlError: it failed; the message is its last words.
+            ControlError: the command failed. The message is the end of its stderr.
         """
-        line = [sys.executable, "-m", "p2ptrain", "--home", str(self.home), *words]
+        argv = [sys.executable, "-m", "p2ptrain", "--home", str(self.home), *args]
         try:
             done = subprocess.run(
-                line,
+                argv,
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 encoding="utf-8",
                 errors="replace",
-                timeout=COMMAND_S,
+                timeout=COMMAND_TIMEOUT_S,
                 check=False,
             )
         except (OSError, subprocess.TimeoutExpired) as error:
-            raise ControlError(f"`p2ptrain {words[0]}` did not run: {error}") from None
+            raise ControlError(f"`p2ptrain {args[0]}` did not run: {error}") from None
         if done.returncode and not done.stdout:
-            raise ControlError(done.stderr.strip()[-500:] or f"`p2ptrain {words[0]}` failed")
+            raise ControlError(done.stderr.strip()[-500:] or f"`p2ptrain {args[0]}` failed")
         return done.stdout or done.stderr
 
-    def log_end(self, lines: int) -> list[str]:
-        """Return the last lines that the daemon wrote, for when it does not answer any more."""
+    def log_tail(self, lines: int) -> list[str]:
         try:
             with (self.home / "daemon.log").open("rb") as file:
                 file.seek(max(0, file.seek(0, 2) - 200 * lines))
@@ -73,34 +67,41 @@ class Node:
             return []
 
 
-AGAIN_S = 0.5
-"""So long after a failure the daemon is looked for again."""
+@dataclass
+class DaemonCall(Message):
+    """A request from a screen or dialog. It bubbles up to the application, which runs it in a thread.
 
-GAP_MAX_S = 5.0
-"""Longer silences of a recording are shortened."""
+    call: makes the request. It may block for seconds and raise ControlError.
+    on_result: receives the result. By default, the result is shown as a notification.
+    on_error: receives an error message and a hint. By default, they are shown as a warning.
+    """
+
+    call: Callable[[Node], Any]
+    on_result: Callable[[Any], None] | None = None
+    on_error: Callable[[str, str], None] | None = None
 
 
-class Silence(Struct, frozen=True):
-    """No frames come: why, and what would help."""
+class Disconnected(Struct, frozen=True):
+    """Takes the place of a frame while the daemon is unreachable."""
 
     message: str
-    repair: str
+    hint: str
 
 
-async def live(node: Node, every_s: float = 1.0) -> AsyncIterator[Frame | Silence]:
-    """Return a frame every so many seconds, and silences while there is no daemon; without end."""
+async def live(node: Node, every_s: float = 1.0) -> AsyncIterator[Frame | Disconnected]:
+    """Yield a frame every `every_s` seconds, reconnecting indefinitely."""
     while True:
         try:
             async for frame in watch(node.client.endpoint, every_s):
                 yield frame
-            yield Silence("the daemon has ended", START)
+            yield Disconnected("the daemon has stopped", START)
         except ControlError as error:
-            yield Silence(error.message, error.hint)
-        await asyncio.sleep(AGAIN_S)
+            yield Disconnected(error.message, error.hint)
+        await asyncio.sleep(RECONNECT_S)
 
 
-async def play(frames: Iterable[Frame], speed: float = 1.0) -> AsyncIterator[Frame | Silence]:
-    """Return the frames of a recording with the pauses between them; the last one stays."""
+async def play(frames: Iterable[Frame], speed: float = 1.0) -> AsyncIterator[Frame | Disconnected]:
+    """Replay a recording with its original timing."""
     before: Frame | None = None
     for frame in frames:
         if before is not None:

@@ -1,4 +1,4 @@
-"""What is remembered of the frames of one watch, within bounds. Screens show what this knows."""
+"""The state that the screens display: the latest status and a bounded history."""
 
 from collections import deque
 from typing import NamedTuple
@@ -6,34 +6,33 @@ from typing import NamedTuple
 from p2ptrain.control.api import Event, Frame, PeerTraffic, Point, Status, Turn
 
 POINTS_MAX = 4_000
-"""More than any curve has columns; the older half is thinned."""
+"""More than any chart has columns. Beyond this, the older half is downsampled."""
 
 TURNS_MAX = 500
 EVENTS_MAX = 2_000
 RATES_MAX = 240
-"""Seconds of the line's history, for small curves."""
+"""Frames of throughput history, for sparklines."""
 
 
-class Rate(NamedTuple):
-    """One moment of the line and of the work: bytes and samples a second."""
+class Throughput(NamedTuple):
+    """Bytes and samples per second."""
 
     up: float
     down: float
     samples: float
 
 
-class Story:
-    """Args: first: the frame that a watch begins with."""
+class ViewModel:
+    """Accumulates the frames of one watch."""
 
     def __init__(self, first: Frame) -> None:
         self.points: list[Point] = []
         self.turns: deque[Turn] = deque(maxlen=TURNS_MAX)
         self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
-        self.rates: deque[Rate] = deque(maxlen=RATES_MAX)
+        self.rates: deque[Throughput] = deque(maxlen=RATES_MAX)
         self.add(first)
 
     def add(self, frame: Frame) -> None:
-        """Take the next frame."""
         self.time = frame.time
         self.status = frame.status
         self.points += frame.points
@@ -46,14 +45,14 @@ class Story:
         self.traffic: dict[str, PeerTraffic] = {one.peer: one for one in frame.status.traffic}
         self.rates.append(self._rate(frame.status))
 
-    def _rate(self, status: Status) -> Rate:
+    def _rate(self, status: Status) -> Throughput:
         up = status.line.up or sum(one.up for one in status.traffic)
         down = status.line.down or sum(one.down for one in status.traffic)
-        return Rate(up, down, samples_a_second(self.points))
+        return Throughput(up, down, samples_per_second(self.points))
 
 
-def samples_a_second(points: list[Point], window_s: float = 10.0) -> float:
-    """Return how fast the trainer went in the last seconds that were measured; 0: it rests."""
+def samples_per_second(points: list[Point], window_s: float = 10.0) -> float:
+    """Return the recent training speed; 0 if the node is not training."""
     last = points[-1] if points else None
     if last is None or last.state != "training":
         return 0.0

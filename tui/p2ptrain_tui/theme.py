@@ -1,10 +1,7 @@
-"""Colours and signs. Every pair of the signal colours stays apart for colour-blind eyes (Okabe and Ito).
+"""Colours, and fallback characters for terminals without braille or Unicode.
 
-A colour never stands alone: a sign and a word say the same.
-
-Other characters for terminals whose font lacks braille, or knows ASCII only.
-
-Screens always draw the same; what they drew is translated on its way to the terminal, cell for cell.
+The signal colours are safe for colour-blind users (Okabe and Ito), and always come with a symbol and a word.
+Screens always draw the same characters, which a filter translates cell by cell on output.
 """
 
 from typing import Literal
@@ -15,13 +12,13 @@ from textual.filter import LineFilter
 from textual.theme import Theme
 
 Graph = Literal["braille", "block", "ascii"]
-"""How curves are drawn. `ascii` replaces every other sign too."""
+"""The character set for charts. `ascii` replaces all other symbols too."""
 
 BRAILLE = 0x2800
-_QUARTERS = " ▘▝▀▖▌▞▛▗▚▐▜▄▙▟█"
-"""By the quarters that are filled: 1 upper left, 2 upper right, 4 lower left, 8 lower right."""
+_QUADRANT_GLYPHS = " ▘▝▀▖▌▞▛▗▚▐▜▄▙▟█"
+"""Indexed by the filled quadrants: 1 upper left, 2 upper right, 4 lower left, 8 lower right."""
 
-_SIGNS = {
+_ASCII_SYMBOLS = {
     "●": "*", "○": "o", "◆": "~", "▲": "^", "▼": "v", "✖": "x", "✔": "+", "‖": "=", "◌": ".", "·": ".",
     "━": "=", "─": "-", "┄": "-", "┈": ".", "│": "|", "┃": "|", "├": "|", "└": "`", "┌": ".", "┐": ".",
     "┘": "'", "╭": ".", "╮": ".", "╰": "`", "╯": "'", "█": "#", "░": ".", "▌": "#", "▐": "#", "▀": "#",
@@ -31,38 +28,37 @@ _SIGNS = {
 }  # fmt: skip
 
 
-def _upper_left(bits: int) -> int:
-    """Return the quarters of a cell in which a braille character has dots."""
+def _quadrants(bits: int) -> int:
+    """Return the quadrants in which a braille character has dots."""
     quarters = (0x03, 0x18, 0x44, 0xA0)
-    return sum(1 << place for place, dots in enumerate(quarters) if bits & dots)
+    return sum(1 << index for index, dots in enumerate(quarters) if bits & dots)
 
 
-def _row(bits: int) -> str:
-    """Return the ASCII character whose ink lies where the dots are."""
+def _ascii_glyph(bits: int) -> str:
+    """Return the ASCII character that best matches the height of the dots."""
     upper, lower = bits & 0x1B, bits & 0xE4
     return ":" if upper and lower else "'" if upper else "." if lower else " "
 
 
-_BLOCK = {BRAILLE + bits: _QUARTERS[_upper_left(bits)] for bits in range(256)}
-_ASCII = {BRAILLE + bits: _row(bits) for bits in range(256)} | str.maketrans(_SIGNS)
+_BLOCK = {BRAILLE + bits: _QUADRANT_GLYPHS[_quadrants(bits)] for bits in range(256)}
+_ASCII = {BRAILLE + bits: _ascii_glyph(bits) for bits in range(256)} | str.maketrans(_ASCII_SYMBOLS)
 
 
-class Glyphs(LineFilter):
-    """Translates what is about to be shown."""
+class GlyphFilter(LineFilter):
+    """Translates output to the chosen character set."""
 
     def __init__(self, graph: Graph) -> None:
         super().__init__(enabled=graph != "braille")
         self._table = _BLOCK if graph == "block" else _ASCII
 
     def apply(self, segments: list[Segment], background: Color) -> list[Segment]:
-        """Return the same cells in other characters."""
         return [
             Segment(segment.text.translate(self._table), segment.style, segment.control)
             for segment in segments
         ]
 
 
-GROUND = "#10151b"
+BACKGROUND = "#10151b"
 GOOD = "#56b4e9"
 WARN = "#f0e442"
 BAD = "#ff7a3d"
@@ -79,7 +75,7 @@ THEME = Theme(
     secondary=OTHER,
     accent=GOOD,
     foreground=TEXT,
-    background=GROUND,
+    background=BACKGROUND,
     surface="#161d25",
     panel="#202a35",
     success=GOOD,
@@ -94,7 +90,7 @@ THEME = Theme(
         "block-cursor-blurred-background": "#1d2c3a",
         "block-cursor-blurred-foreground": TEXT,
         "scrollbar": FAINT,
-        "scrollbar-background": GROUND,
-        "scrollbar-corner-color": GROUND,
+        "scrollbar-background": BACKGROUND,
+        "scrollbar-corner-color": BACKGROUND,
     },
 )

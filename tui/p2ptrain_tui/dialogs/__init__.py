@@ -1,11 +1,4 @@
-"""All keys that work on a screen.
-
-Questions before something happens: yes or no, or a line to type.
-
-A framed box above the screen.
-
-What opens above a screen, and closes again with escape.
-"""
+"""The dialog base class, and generic dialogs for confirmation, text input, choices and key help."""
 
 from collections.abc import Callable, Sequence
 from typing import ClassVar
@@ -18,72 +11,82 @@ from textual.containers import VerticalScroll
 from textual.screen import ModalScreen
 from textual.widgets import Input, OptionList, Static
 
-from p2ptrain_tui.actions import Order
-from p2ptrain_tui.theme import DIM, GOOD
-from p2ptrain_tui.views.text import lines
-from p2ptrain_tui.widgets import Link
+from p2ptrain_tui.connection import DaemonCall
+from p2ptrain_tui.theme import BAD, DIM, GOOD
+from p2ptrain_tui.views.text import lines, safe_text
+from p2ptrain_tui.widgets import Shortcut
+
+MARGIN = 12
+NAVIGATION_KEYS = (
+    ("1 … 6", "screens"),
+    ("tab", "next panel"),
+    ("↑ ↓ j k", "move"),
+    ("ctrl+p", "find a command"),
+)
+
+
+def key_hints(labels: dict[str, str]) -> Static:
+    """Return a line of keys and their labels, with a blank line above it."""
+    hints = (Text.assemble((key, "bold"), (f" {label}", DIM)) for key, label in labels.items())
+    return Static(Text("\n") + Text("   ").join(hints))
 
 
 class Dialog(ModalScreen[None]):
-    """Escape closes it."""
+    """A box above the screen, which Escape closes. Subclasses implement `body`."""
 
     TITLE = ""
     HINT = "esc close"
     BINDINGS: ClassVar[list[BindingType]] = [Binding("escape,q", "close", "Close")]
 
     def compose(self) -> ComposeResult:
-        """Frame what the dialog holds."""
         with VerticalScroll(id="box", can_focus=False) as box:
             box.border_title = self.title or ""
             box.border_subtitle = self.HINT
             yield from self.body()
 
     def body(self) -> ComposeResult:
-        """Return what stands in the box."""
         raise NotImplementedError
 
+    def show(self, text: Text) -> None:
+        """Replace the content of the `#text` widget."""
+        self.query_one("#text", Static).update(text)
+
+    def show_error(self, message: str, hint: str) -> None:
+        rows = [safe_text(row, BAD) for row in message.splitlines()]
+        self.show(Text("\n").join(rows + [safe_text(row, DIM) for row in hint.splitlines()]))
+
     def action_close(self) -> None:
-        """Go back to the screen."""
         self.dismiss()
 
 
-class Confirm(Dialog):
-    """Does something when `y` is pressed.
+class ConfirmDialog(Dialog):
+    """Asks a yes-or-no question, and posts the request on `y`."""
 
-    Args:
-        question: stands in the frame.
-        consequence: what comes of a yes.
-        order: is given then.
-    """
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("y", "yes", "Yes"), Binding("n", "close", "No")]
 
-    BINDINGS: ClassVar[list[BindingType]] = [
-        Binding("y", "yes", "Yes"),
-        Binding("n", "close", "No"),
-    ]
-
-    def __init__(self, question: str, consequence: Text, order: Order) -> None:
+    def __init__(self, question: str, consequence: Text, request: DaemonCall) -> None:
         super().__init__()
         self.title = question
         self._consequence = consequence
-        self._order = order
+        self._request = request
 
     def body(self) -> ComposeResult:
-        """The consequence, and the keys."""
         yield Static(self._consequence)
-        yield Static(Text.assemble(("\ny", "bold"), (" yes   ", DIM), ("n", "bold"), (" no", DIM)))
+        yield key_hints({"y": "yes", "n": "no"})
 
     def action_yes(self) -> None:
-        """Do it."""
-        self.app.post_message(self._order)
+        self.app.post_message(self._request)
         self.dismiss()
 
 
-class Line(Dialog):
-    """Does something with a line that was typed; the order comes from what `make` returns, or a complaint."""
+class InputDialog(Dialog):
+    """Asks for a line of text, which `make` turns into a request or an error message."""
 
     BINDINGS: ClassVar[list[BindingType]] = [Binding("escape", "close", "Close")]
 
-    def __init__(self, question: str, value: str, make: Callable[[str], Order | str], hint: str = "") -> None:
+    def __init__(
+        self, question: str, value: str, make: Callable[[str], DaemonCall | str], hint: str = ""
+    ) -> None:
         super().__init__()
         self.title = question
         self._value = value
@@ -91,85 +94,68 @@ class Line(Dialog):
         self._hint = hint
 
     def body(self) -> ComposeResult:
-        """The line, and a word of help below it."""
         yield Input(self._value, compact=True)
-        yield Static(Text(self._hint, DIM), id="hint")
+        yield Static(Text(self._hint, DIM), id="text")
 
     def on_mount(self) -> None:
-        """Let the keys go into the line."""
         self.query_one(Input).focus()
 
     def on_input_submitted(self, event: Input.Submitted) -> None:
-        """Do it, or say what is wrong with the line."""
-        made = self._make(event.value.strip())
-        if isinstance(made, str):
-            self.query_one("#hint", Static).update(Text(made))
+        result = self._make(event.value.strip())
+        if isinstance(result, str):
+            self.show(Text(result))
             return
-        self.app.post_message(made)
+        self.app.post_message(result)
         self.dismiss()
 
 
-class Choice(Dialog):
-    """Does something with one of a few answers: (what it says, its order or the next dialog)."""
+class ChoiceDialog(Dialog):
+    """A numbered menu. Each option posts a request or opens another dialog."""
 
-    def __init__(self, question: str, answers: Sequence[tuple[str, Order | Dialog]]) -> None:
+    def __init__(self, question: str, options: Sequence[tuple[str, DaemonCall | Dialog]]) -> None:
         super().__init__()
         self.title = question
-        self._answers = answers
+        self._options = options
 
     def body(self) -> ComposeResult:
-        """The answers, each with its number."""
-        rows = [Text.assemble((f"{number} ", DIM), text) for number, (text, _) in enumerate(self._answers, 1)]
+        rows = [Text.assemble((f"{number} ", DIM), text) for number, (text, _) in enumerate(self._options, 1)]
         yield OptionList(*rows, compact=True)
 
     def on_mount(self) -> None:
-        """Let the arrow keys choose."""
         self.query_one(OptionList).focus()
 
     def on_option_list_option_selected(self, event: OptionList.OptionSelected) -> None:
-        """Do it."""
         self._choose(event.option_index)
 
     def on_key(self, event: events.Key) -> None:
-        """Let a digit choose."""
-        if event.key.isdecimal() and 0 < int(event.key) <= len(self._answers):
+        if event.key.isdecimal() and 0 < int(event.key) <= len(self._options):
             event.stop()
             self._choose(int(event.key) - 1)
 
     def _choose(self, number: int) -> None:
-        _, chosen = self._answers[number]
+        _, selected = self._options[number]
         self.dismiss()
-        if isinstance(chosen, Order):
-            self.app.post_message(chosen)
+        if isinstance(selected, DaemonCall):
+            self.app.post_message(selected)
         else:
-            self.app.push_screen(chosen)
+            self.app.push_screen(selected)
 
 
-MARGIN = 12
-"""Columns beside the words."""
-
-ALWAYS = (
-    ("1 … 6", "screens"),
-    ("tab", "the next panel"),
-    ("↑ ↓ j k", "move"),
-    ("ctrl+p", "find a command"),
-)
-
-
-class AllKeys(Dialog):
-    """Args: links: what works on the screen below."""
+class KeysDialog(Dialog):
+    """Lists the shortcuts of the screen below."""
 
     TITLE = "keys"
 
-    def __init__(self, links: list[Link]) -> None:
+    def __init__(self, shortcuts: list[Shortcut]) -> None:
         super().__init__()
-        self._links = links
+        self._shortcuts = shortcuts
 
     def body(self) -> ComposeResult:
-        """A row for each key."""
-        rows = [_row(*link) for link in self._links] + [_row(key, word) for key, word in ALWAYS]
+        rows = [_row(*shortcut) for shortcut in self._shortcuts] + [
+            _row(key, label) for key, label in NAVIGATION_KEYS
+        ]
         yield Static(lines(*rows, width=self.app.size.width - MARGIN))
 
 
-def _row(key: str, word: str, _: str = "", more: str = "") -> Text:
-    return Text.assemble((f"{key:>8}  ", GOOD), f"{word:<{0 if not more else 12}}", (more, DIM))
+def _row(key: str, label: str, _: str = "", more: str = "") -> Text:
+    return Text.assemble((f"{key:>8}  ", GOOD), f"{label:<{0 if not more else 12}}", (more, DIM))

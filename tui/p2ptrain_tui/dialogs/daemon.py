@@ -1,9 +1,4 @@
-"""What the net can do now, shown on one example.
-
-What is wrong, and what to do about it: `p2ptrain doctor` in a box.
-
-No daemon answers: why, its last words, and one key that starts it.
-"""
+"""Dialogs for starting the daemon, running the doctor, and trying the model."""
 
 from typing import ClassVar
 
@@ -15,145 +10,115 @@ from textual.binding import Binding, BindingType
 from textual.widgets import Static
 
 from p2ptrain.control.api import Finding, Sample
-from p2ptrain.control.client import START
-from p2ptrain_tui.actions import Order
-from p2ptrain_tui.connection import Node, Silence
-from p2ptrain_tui.dialogs import Confirm, Dialog, Line
+from p2ptrain.control.client import NOT_RUNNING, START
+from p2ptrain_tui.connection import DaemonCall, Disconnected, Node
+from p2ptrain_tui.dialogs import ConfirmDialog, Dialog, InputDialog, key_hints
 from p2ptrain_tui.theme import BAD, DIM, GOOD, WARN
-from p2ptrain_tui.views.text import said
+from p2ptrain_tui.views.text import safe_text
 
-LINES = 5
+LOG_LINES = 5
+
+SYMBOLS = {"failure": ("✖", BAD), "warning": ("▲", WARN), "ok": ("✔", GOOD), "skipped": ("–", DIM)}
+"""The states of a finding, most severe first."""
 
 
-class Absent(Dialog):
-    """Stands there until frames come again."""
+class NotRunningDialog(Dialog):
+    """Shown while the daemon is unreachable. Offers to start it or to join a swarm."""
 
-    TITLE = "p2ptrain is not running"
+    TITLE = NOT_RUNNING
     HINT = ""
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("enter", "start", "Start"),
         Binding("j", "join", "Join"),
-        Binding("escape,q", "app.quit", "Leave"),
+        Binding("escape,q", "app.quit", "Quit"),
     ]
 
-    def __init__(self, silence: Silence, said_last: list[str]) -> None:
+    def __init__(self, disconnected: Disconnected, log_lines: list[str]) -> None:
         super().__init__()
-        known = silence.message == self.TITLE
-        self._why = "nothing trains on this computer now" if known else silence.message
-        if silence.repair != START:
-            self._why += f"; {silence.repair}"
-        self._last = said_last
+        self._why = (
+            "this computer is not training" if disconnected.message == NOT_RUNNING else disconnected.message
+        )
+        if disconnected.hint != START:
+            self._why += f"; {disconnected.hint}"
+        self._log_lines = log_lines
 
     def body(self) -> ComposeResult:
-        """Why, and the keys."""
-        yield Static(said(self._why), id="why")
-        if self._last:
-            yield Static(Text("\nlast lines of its log", DIM))
-            yield Static(Text("\n").join(said(line, DIM, 160) for line in self._last), id="log")
-        words = {"enter": "start it", "j": "join others by invite", "q": "leave"}
-        keys = [part for key, word in words.items() for part in ((key, "bold"), (f" {word}   ", DIM))]
-        yield Static(Text.assemble("\n", *keys), id="keys")
+        yield Static(safe_text(self._why), id="text")
+        if self._log_lines:
+            yield Static(Text("\nend of the log", DIM))
+            yield Static(Text("\n").join(safe_text(line, DIM, 160) for line in self._log_lines), id="log")
+        yield key_hints({"enter": "start", "j": "join with an invite", "q": "quit"})
 
     def action_start(self) -> None:
-        """Start the daemon in the background."""
-        self._say("starting …")
-        self.app.post_message(Order(start, lambda _: None, self._failed))
+        self.show(Text("starting …", GOOD))
+        self.app.post_message(DaemonCall(start, lambda _: None, self.show_error))
 
     def action_join(self) -> None:
-        """Ask for an invite."""
-        self.app.push_screen(Line("paste an invite", "", self._join, "it begins with p2pt1"))
+        self.app.push_screen(InputDialog("paste an invite", "", self._join, "it starts with p2pt1"))
 
-    def _join(self, invite: str) -> Order:
-        self._say("looking at the invite …")
-        return Order(lambda node: node.command("join", *invite.split()), self._joined, self._failed)
+    def _join(self, invite: str) -> DaemonCall:
+        self.show(Text("checking the invite …", GOOD))
+        return DaemonCall(lambda node: node.command("join", *invite.split()), self._joined, self.show_error)
 
     def _joined(self, description: str) -> None:
-        words = Text("\n").join(said(row) for row in description.splitlines())
-        self.app.push_screen(Confirm("train with them now?", words, Order(start)))
-
-    def _failed(self, message: str, repair: str) -> None:
-        self._say(f"{message}\n{repair}", BAD)
-
-    def _say(self, words: str, tone: str = GOOD) -> None:
-        rows = [said(row, tone) for row in words.strip().splitlines()]
-        self.query_one("#why", Static).update(Text("\n").join(rows))
+        text = Text("\n").join(safe_text(row) for row in description.splitlines())
+        self.app.push_screen(ConfirmDialog("start training with this swarm?", text, DaemonCall(start)))
 
 
 def start(node: Node) -> str:
-    """Start the daemon, in the swarm that was trained or joined last, or in a new one."""
+    """Start the daemon in the most recently used swarm, or in a new one."""
     return node.command("start", "-d")
 
 
-SIGNS = {"failure": ("✖", BAD), "warning": ("▲", WARN), "ok": ("✔", GOOD), "skipped": ("–", DIM)}
-"""In the order of their weight."""
-
-
-class _Diagnosis(Struct):
+class _DoctorOutput(Struct):
     findings: tuple[Finding, ...]
 
 
-class Doctor(Dialog):
-    """Looks at everything, which takes seconds, and shows it, the worst first."""
+class DoctorDialog(Dialog):
+    """Runs `p2ptrain doctor` and lists its findings, most severe first."""
 
     TITLE = "doctor"
 
     def body(self) -> ComposeResult:
-        """The findings."""
-        yield Static(Text("looking at torch, the files and the network; takes up to 10 s …", DIM), id="words")
+        yield Static(Text("checking torch, files and network; this takes up to 10 s …", DIM), id="text")
 
     def on_mount(self) -> None:
-        """Begin."""
-        self.app.post_message(Order(examine, self._found, self._failed))
+        self.app.post_message(DaemonCall(run_doctor, self._show_findings, self.show_error))
 
-    def _found(self, findings: tuple[Finding, ...]) -> None:
-        self.query_one("#words", Static).update(write(findings))
-
-    def _failed(self, message: str, repair: str) -> None:
-        self.query_one("#words", Static).update(said(f"{message} {repair}", BAD))
-
-
-def examine(node: Node) -> tuple[Finding, ...]:
-    """Run the command, which also works without a daemon."""
-    return msgspec.json.decode(node.command("doctor", "--json"), type=_Diagnosis).findings
+    def _show_findings(self, findings: tuple[Finding, ...]) -> None:
+        rows = []
+        for finding in sorted(findings, key=lambda finding: list(SYMBOLS).index(finding.state)):
+            symbol, style = SYMBOLS[finding.state]
+            name = (f"{finding.name:<10} ", "bold" if style in (BAD, WARN) else "")
+            rows.append(Text.assemble((f"{symbol} ", style), name, safe_text(finding.seen)))
+            if finding.repair:
+                rows.append(Text("  ").append_text(safe_text(f"→ {finding.repair}", GOOD)))
+        self.show(Text("\n").join(rows))
 
 
-def write(findings: tuple[Finding, ...]) -> Text:
-    """Write the worst first, each with its repair."""
-    rows = []
-    for one in sorted(findings, key=lambda one: list(SIGNS).index(one.state)):
-        sign, tone = SIGNS[one.state]
-        row = Text.assemble((f"{sign} ", tone), (f"{one.name:<10} ", "bold" if tone in (BAD, WARN) else ""))
-        rows.append(row.append_text(said(one.seen)))
-        if one.repair:
-            rows.append(Text("  ").append_text(said(f"→ {one.repair}", GOOD)))
-    return Text("\n").join(rows)
+def run_doctor(node: Node) -> tuple[Finding, ...]:
+    """Run the doctor as a command, which works even without a daemon."""
+    return msgspec.json.decode(node.command("doctor", "--json"), type=_DoctorOutput).findings
 
 
-class Trial(Dialog):
-    """Asks the daemon for an example and what the net makes of it; `v` asks for another."""
+class SampleDialog(Dialog):
+    """Shows the current model's output for an example."""
 
-    TITLE = "try the net"
+    TITLE = "try the model"
     BINDINGS: ClassVar[list[BindingType]] = [Binding("v", "again", "Another")]
 
     def body(self) -> ComposeResult:
-        """The example and the answer."""
-        yield Static(id="example")
+        yield Static(id="text")
 
     def on_mount(self) -> None:
-        """Ask for the first."""
         self.action_again()
 
     def action_again(self) -> None:
-        """Ask for another one."""
-        self._write(Text("asking the net …", DIM))
-        self.app.post_message(Order(lambda node: node.client.sample(), self._answered, self._refused))
+        self.show(Text("running the model …", DIM))
+        self.app.post_message(
+            DaemonCall(lambda node: node.client.sample(), self._show_sample, self.show_error)
+        )
 
-    def _answered(self, sample: Sample) -> None:
-        rows = [said(row) for row in sample.text.splitlines()]
-        self._write(Text("\n").join([*rows, Text(f"\nat step {sample.step}   v another", DIM)]))
-
-    def _refused(self, message: str, repair: str) -> None:
-        self._write(said(f"{message} {repair}", BAD))
-
-    def _write(self, text: Text) -> None:
-        self.query_one("#example", Static).update(text)
+    def _show_sample(self, sample: Sample) -> None:
+        rows = [safe_text(row) for row in sample.text.splitlines()]
+        self.show(Text("\n").join([*rows, Text(f"\nat step {sample.step}   v another", DIM)]))

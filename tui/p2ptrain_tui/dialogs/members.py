@@ -1,7 +1,4 @@
-"""An invite for others: to paste, or to photograph.
-
-Who asks to join from the local network, and the question whether it is who it says.
-"""
+"""Dialogs for invites and join requests."""
 
 from collections.abc import Callable
 from datetime import datetime
@@ -15,52 +12,56 @@ from textual.widgets import Static
 
 from p2ptrain.control.api import InviteCommand, Invited, JoinRequest, Requests
 from p2ptrain.control.qr import draw_qr
-from p2ptrain_tui.actions import Order
-from p2ptrain_tui.dialogs import Choice, Confirm, Dialog
-from p2ptrain_tui.theme import BAD, DIM, GOOD
-from p2ptrain_tui.views.text import end, said
+from p2ptrain_tui.connection import DaemonCall
+from p2ptrain_tui.dialogs import ChoiceDialog, ConfirmDialog, Dialog
+from p2ptrain_tui.theme import DIM, GOOD
+from p2ptrain_tui.views.text import end_time, safe_text
+
+QR_MARGIN_ROWS, TEXT_COLUMNS = 4, 50
+"""The rows around a QR code and the columns beside it. The code is omitted if it does not fit."""
 
 
-def who_asks(show: Callable[[Dialog], object]) -> Order:
-    """Ask the daemon who wants to join, and show what can be answered."""
+def join_requests(show: Callable[[Dialog], object]) -> DaemonCall:
+    """Fetch the pending join requests, and pass the matching dialog to `show`."""
 
     def answered(requests: Requests) -> None:
-        show(_answers(requests))
+        show(_requests_dialog(requests))
 
-    return Order(lambda node: node.client.requests(), answered)
+    return DaemonCall(lambda node: node.client.requests(), answered)
 
 
-def _answers(found: Requests) -> Dialog:
+def _requests_dialog(found: Requests) -> Dialog:
     if found.requests:
-        asking = [(f"{said(one.name).plain}   {said(one.code).plain}", _admit(one)) for one in found.requests]
-        return Choice("who asks to join?", asking)
+        asking = [
+            (
+                f"{safe_text(asker.name).plain}   {safe_text(asker.code).plain}",
+                _admit(asker),
+            )
+            for asker in found.requests
+        ]
+        return ChoiceDialog("join requests", asking)
     if found.visible:
-        words = "The swarm is shown on the local network. Others run `p2ptrain join`, and appear here."
-        return Confirm("nobody asks: hide the swarm?", said(words), _show("--off"))
-    words = "Everyone there can then read its name and its task, and ask to join. You decide who may."
-    return Confirm("show the swarm on the local network?", said(words), _show())
+        text = "The swarm is visible on the local network. Anyone who runs `p2ptrain join` appears here."
+        return ConfirmDialog("no join requests: hide the swarm?", safe_text(text), _set_visibility("--off"))
+    text = "Anyone on the network can then see its name and task, and ask to join. You decide who gets in."
+    return ConfirmDialog("show the swarm on the local network?", safe_text(text), _set_visibility())
 
 
-def _admit(one: JoinRequest) -> Confirm:
-    words = f"{one.name} at {one.address}. If its screen shows another code, somebody is between you."
-    return Confirm(
-        f"does the other screen show {said(one.code).plain}?",
-        said(words),
-        Order(lambda node: node.client.admit(one.code)),
+def _admit(asker: JoinRequest) -> ConfirmDialog:
+    text = f"{asker.name} at {asker.address}. If the codes differ, someone is intercepting the connection."
+    return ConfirmDialog(
+        f"does the other screen show {safe_text(asker.code).plain}?",
+        safe_text(text),
+        DaemonCall(lambda node: node.client.admit(asker.code)),
     )
 
 
-def _show(*more: str) -> Order:
-    return Order(lambda node: "; ".join(node.command("swarm", "visible", *more).splitlines()))
+def _set_visibility(*more: str) -> DaemonCall:
+    return DaemonCall(lambda node: "; ".join(node.command("swarm", "visible", *more).splitlines()))
 
 
-FRAME = 4
-WORDS = 50
-"""Rows around the picture, and columns beside it. Where there is less room, there are words only."""
-
-
-class Invite(Dialog):
-    """Asks the daemon for an invite, and shows it."""
+class InviteDialog(Dialog):
+    """Creates an invite and shows it as text and as a QR code."""
 
     TITLE = "invite others"
     BINDINGS: ClassVar[list[BindingType]] = [Binding("y", "copy", "Copy")]
@@ -70,37 +71,33 @@ class Invite(Dialog):
         self._invite = ""
 
     def body(self) -> ComposeResult:
-        """The picture, and the words below it."""
         with Horizontal():
             yield Static(id="code")
-            yield Static(Text("asking the daemon …", DIM), id="words")
+            yield Static(Text("creating an invite …", DIM), id="text")
 
     def on_mount(self) -> None:
-        """Ask for an invite."""
-        order = Order(lambda node: node.client.invite(InviteCommand()), self._made, self._refused)
-        self.app.post_message(order)
+        request = DaemonCall(
+            lambda node: node.client.invite(InviteCommand()), self._show_invite, self.show_error
+        )
+        self.app.post_message(request)
 
     def action_copy(self) -> None:
-        """Put the invite into the terminal's clipboard."""
         if self._invite:
             self.app.copy_to_clipboard(self._invite)
             self.notify("copied, if your terminal allows it", markup=False)
 
-    def _made(self, made: Invited) -> None:
-        self._invite = made.invite
-        drawn = Text.from_ansi(draw_qr(made.invite.upper()))
+    def _show_invite(self, invited: Invited) -> None:
+        self._invite = invited.invite
+        drawn = Text.from_ansi(draw_qr(invited.invite.upper()))
         rows = drawn.plain.splitlines()
         width, height = self.app.size
-        if len(rows) + FRAME <= height and len(rows[0]) + WORDS <= width:
+        if len(rows) + QR_MARGIN_ROWS <= height and len(rows[0]) + TEXT_COLUMNS <= width:
             self.query_one("#code", Static).update(drawn)
-        until = end(made.expires, datetime.now().timestamp())
-        uses = "as many as come" if made.uses is None else f"{made.uses} others"
-        words = Text.assemble(
-            ("p2ptrain join ", DIM), (made.invite, GOOD), ("\n\n", ""),
-            (f"lets {uses} into {made.swarm} until {until}   ", DIM),
+        until = end_time(invited.expires, datetime.now().timestamp())
+        uses = "any number of" if invited.uses is None else invited.uses
+        text = Text.assemble(
+            ("p2ptrain join ", DIM), (invited.invite, GOOD), ("\n\n", ""),
+            (f"admits {uses} computers to {invited.swarm} until {until}   ", DIM),
             ("y", "bold"), (" copy", DIM),
         )  # fmt: skip
-        self.query_one("#words", Static).update(words)
-
-    def _refused(self, message: str, repair: str) -> None:
-        self.query_one("#words", Static).update(said(message, BAD).append(f"\n{repair}", DIM))
+        self.show(text)

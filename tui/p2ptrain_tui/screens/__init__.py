@@ -1,7 +1,4 @@
-"""What all screens share: two lines about the node above, keys below, and only what is seen is drawn.
-
-One module a screen.
-"""
+"""Base classes for the screens, each of which has its own module."""
 
 from typing import ClassVar
 
@@ -11,51 +8,47 @@ from textual.containers import Container
 from textual.screen import Screen
 from textual.widgets import Input
 
-from p2ptrain_tui.model import Story
+from p2ptrain_tui.model import ViewModel
 from p2ptrain_tui.views.computer import headline, notice
-from p2ptrain_tui.widgets import Keys, Panel, Places
+from p2ptrain_tui.widgets import KeyBar, Panel, TabBar
 
 
-class Place(Screen[None]):
-    """A screen that shows a story."""
+class BaseScreen(Screen[None]):
+    """A screen with two status lines and tabs at the top, keys at the bottom, and `body` in between."""
 
     NAME: ClassVar[str]
     AUTO_FOCUS = ""
     BINDINGS: ClassVar[list[BindingType]] = [
-        Binding("z", "enlarge", "Enlarge", show=False, tooltip="Let one panel fill the screen"),
+        Binding("z", "enlarge", "Enlarge", show=False, tooltip="Maximise or restore a panel"),
         Binding("escape", "back", "Back", show=False),
     ]
 
     def __init__(self) -> None:
         super().__init__()
-        self.story: Story | None = None
+        self.model: ViewModel | None = None
 
     def compose(self) -> ComposeResult:
-        """Put the parts below each other."""
-        yield Panel(lambda story, width, _: headline(story, width), id="headline")
-        yield Panel(lambda story, width, _: notice(story, width), id="notice")
-        yield Places(self.NAME)
+        yield Panel(lambda model, width, _: headline(model, width), id="headline")
+        yield Panel(lambda model, width, _: notice(model, width), id="notice")
+        yield TabBar(self.NAME)
         with Container(id="body"):
             yield from self.body()
-        yield Keys()
+        yield KeyBar()
 
     def body(self) -> ComposeResult:
-        """Return what this screen is for."""
         raise NotImplementedError
 
-    def show(self, story: Story) -> None:
-        """Take what is known now."""
-        self.story = story
+    def show(self, model: ViewModel) -> None:
+        self.model = model
         for panel in self.query(Panel):
-            panel.show(story)
+            panel.show(model)
 
-    def again(self) -> None:
-        """Show the same story, after somebody asked for it in another way."""
-        if self.story is not None:
-            self.show(self.story)
+    def redraw(self) -> None:
+        if self.model is not None:
+            self.show(self.model)
 
     def action_enlarge(self) -> None:
-        """Let the focused panel fill the screen, or the first; again: as before."""
+        """Maximise the focused panel, or the first if none has the focus; or restore it."""
         if self.maximized is not None:
             self.minimize()
             return
@@ -63,15 +56,14 @@ class Place(Screen[None]):
         self.maximize(self.focused or parts.first(), container=False)
 
     async def action_back(self) -> None:
-        """Undo the last thing that was opened here."""
         if self.maximized is not None:
             self.minimize()
         else:
             self.set_focus(None)
 
 
-class Filtered(Place):
-    """A screen whose rows can be filtered by words."""
+class FilteredScreen(BaseScreen):
+    """A screen whose rows can be filtered by search terms."""
 
     BINDINGS: ClassVar[list[BindingType]] = [
         Binding("slash", "filter", "Filter", key_display="/", tooltip="Show only rows with these words")
@@ -79,29 +71,25 @@ class Filtered(Place):
 
     def __init__(self) -> None:
         super().__init__()
-        self.words = ""
+        self.search = ""
 
     def action_filter(self) -> None:
-        """Open the line to type into."""
         if not self.query(Input):
-            self.query_one("#body").mount(Input(self.words, placeholder="filter", id="filter", compact=True))
+            self.query_one("#body").mount(Input(self.search, placeholder="filter", id="filter", compact=True))
         self.query_one(Input).focus()
 
     def on_input_changed(self, event: Input.Changed) -> None:
-        """Filter while somebody types."""
-        self.words = event.value
-        self.again()
+        self.search = event.value
+        self.redraw()
 
     async def on_input_submitted(self) -> None:
-        """Keep the filter, and go back to the rows."""
         await self._close()
 
     async def action_back(self) -> None:
-        """Show everything again."""
-        if self.words or self.query(Input):
-            self.words = ""
+        if self.search or self.query(Input):
+            self.search = ""
             await self._close()
-            self.again()
+            self.redraw()
         else:
             await super().action_back()
 

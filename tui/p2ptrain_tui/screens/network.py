@@ -1,4 +1,4 @@
-"""Who is reached how, how others reach this node, and what goes over the line."""
+"""The network screen: routes to peers, reachability and traffic."""
 
 from typing import Any
 
@@ -8,55 +8,50 @@ from textual.containers import Horizontal
 from textual.widgets import Tree
 from textual.widgets.tree import TreeNode
 
-from p2ptrain_tui.model import Story
-from p2ptrain_tui.screens import Place
+from p2ptrain_tui.model import ViewModel
+from p2ptrain_tui.screens import BaseScreen
 from p2ptrain_tui.theme import DIM, GOOD
-from p2ptrain_tui.views.peers import BRANCHES, branches, reach, traffic
-from p2ptrain_tui.views.text import said
+from p2ptrain_tui.views.peers import BRANCHES, branches, reachability, traffic
+from p2ptrain_tui.views.text import safe_text
 from p2ptrain_tui.widgets import Panel
 
 
-class Network(Place):
-    """A tree of ways, words below."""
-
+class NetworkScreen(BaseScreen):
     NAME = "network"
 
     def body(self) -> ComposeResult:
-        """The tree takes what is left."""
-        yield Routes("you")
+        yield RouteTree("you")
         with Horizontal(id="lines"):
-            yield Panel(reach, "how others reach you", id="reach")
+            yield Panel(reachability, "how others reach you", id="reach")
             yield Panel(traffic, "traffic", id="traffic")
 
     def on_mount(self) -> None:
-        """Let the arrow keys move in the tree."""
-        self.query_one(Routes).focus()
+        self.query_one(RouteTree).focus()
 
-    def show(self, story: Story) -> None:
-        """Change what is new in the tree."""
-        super().show(story)
-        self.query_one(Routes).show(story)
+    def show(self, model: ViewModel) -> None:
+        super().show(model)
+        self.query_one(RouteTree).show(model)
 
 
-class Routes(Tree[str]):
-    """Members below the way in which they are reached; only labels that changed are written."""
+class RouteTree(Tree[str]):
+    """Members grouped by route. Only labels that have changed are updated."""
 
     def on_mount(self) -> None:
-        """Name the frame."""
-        self.border_title = "who is reached how"
+        self.border_title = "routes to peers"
         self.root.expand()
-        self._ways: dict[str, TreeNode[str]] = {}
+        self._routes: dict[str, TreeNode[str]] = {}
 
-    def show(self, story: Story) -> None:
-        """Take what is known now."""
-        self._label(self.root, said(f"{story.status.name} (you)", f"bold {GOOD}"))
-        ways = branches(story)
-        if list(ways) != list(self._ways):
+    def show(self, model: ViewModel) -> None:
+        self._label(self.root, safe_text(f"{model.status.name} (you)", f"bold {GOOD}"))
+        routes = branches(model)
+        if list(routes) != list(self._routes):
             self.root.remove_children()
-            self._ways = {way: self.root.add(BRANCHES[way].name, way, expand=True) for way in ways}
-        for way, members in ways.items():
-            branch = self._ways[way]
-            self._label(branch, Text.assemble(BRANCHES[way].name, (f"  {len(members)}", DIM)))
+            self._routes = {
+                route: self.root.add(BRANCHES[route].name, route, expand=True) for route in routes
+            }
+        for route, members in routes.items():
+            branch = self._routes[route]
+            self._label(branch, Text.assemble(BRANCHES[route].name, (f"  {len(members)}", DIM)))
             self._write(branch, members)
 
     def _write(self, branch: TreeNode[str], members: list[tuple[str, Text]]) -> None:

@@ -1,4 +1,4 @@
-"""The owner's settings: what each does, where it comes from; enter changes one."""
+"""The settings screen: view and edit settings, and see the state of the resource rules."""
 
 from functools import partial
 from typing import ClassVar
@@ -9,33 +9,29 @@ from textual.binding import Binding, BindingType
 from textual.widgets import DataTable
 
 from p2ptrain.control.api import Done, Setting, Settings
-from p2ptrain_tui.actions import Order
-from p2ptrain_tui.dialogs import Choice, Line
-from p2ptrain_tui.dialogs.schedule import Week
-from p2ptrain_tui.model import Story
-from p2ptrain_tui.screens import Place
+from p2ptrain_tui.connection import DaemonCall
+from p2ptrain_tui.dialogs import ChoiceDialog, InputDialog
+from p2ptrain_tui.dialogs.schedule import ScheduleDialog
+from p2ptrain_tui.model import ViewModel
+from p2ptrain_tui.screens import BaseScreen
 from p2ptrain_tui.theme import DIM, GOOD
 from p2ptrain_tui.views.computer import all_rules
-from p2ptrain_tui.views.text import lines, said
+from p2ptrain_tui.views.text import lines, safe_text
 from p2ptrain_tui.widgets import Panel
 
 HOURS = "when.hours"
 
 
-class Table(DataTable[Text]):
-    """Says what enter does."""
-
+class SettingsTable(DataTable[Text]):
     BINDINGS: ClassVar[list[BindingType]] = [
-        Binding("enter", "select_cursor", "Change", tooltip="Give this setting another value")
+        Binding("enter", "select_cursor", "Change", tooltip="Change this setting")
     ]
 
 
-class SettingsPlace(Place):
-    """All settings as a table, below it what they come to now."""
-
+class SettingsScreen(BaseScreen):
     NAME = "settings"
     BINDINGS: ClassVar[list[BindingType]] = [
-        Binding("backspace", "default", "Default", tooltip="Take this setting out of the file"),
+        Binding("backspace", "default", "Default", tooltip="Restore this setting's default"),
     ]
 
     def __init__(self) -> None:
@@ -43,88 +39,82 @@ class SettingsPlace(Place):
         self._settings: dict[str, Setting] = {}
 
     def body(self) -> ComposeResult:
-        """The table and the words."""
-        yield Table(cursor_type="row")
+        yield SettingsTable(cursor_type="row")
         yield Panel(self._help, "this setting", id="help")
-        yield Panel(all_rules, "what your rules say now", id="rules")
+        yield Panel(all_rules, "your rules", id="rules")
 
     def on_mount(self) -> None:
-        """Make the columns."""
         table = self.query_one(DataTable)
         for name, width in (("setting", 24), ("value", 24), ("from", 12)):
             table.add_column(Text(name), width=width, key=name)
         table.focus()
 
     def on_screen_resume(self) -> None:
-        """Ask for the settings: somebody may have changed the file."""
-        self.post_message(Order(lambda node: node.client.settings(), self._take, lambda *_: None))
+        """Reload the settings, since the file may have changed."""
+        self.post_message(
+            DaemonCall(lambda node: node.client.settings(), self._show_settings, lambda *_: None)
+        )
 
     def _written(self, done: Done) -> None:
         self.notify(done.message, markup=False)
         self.on_screen_resume()
 
-    def _take(self, settings: Settings) -> None:
+    def _show_settings(self, settings: Settings) -> None:
         table = self.query_one(DataTable)
-        table.border_title = said(settings.path)
-        for one in settings.settings:
+        table.border_title = safe_text(settings.path)
+        for setting in settings.settings:
             cells = (
-                said(one.name),
-                said(_bare(one.value), GOOD if one.origin != "default" else ""),
-                said(one.origin, DIM),
+                safe_text(setting.name),
+                safe_text(_unquoted(setting.value), GOOD if setting.origin != "default" else ""),
+                safe_text(setting.origin, DIM),
             )
-            if one.name not in self._settings:
-                table.add_row(*cells, key=one.name)
+            if setting.name not in self._settings:
+                table.add_row(*cells, key=setting.name)
             else:
                 for column, cell in zip(("setting", "value", "from"), cells, strict=True):
-                    table.update_cell(one.name, column, cell)
-            self._settings[one.name] = one
-        self.again()
+                    table.update_cell(setting.name, column, cell)
+            self._settings[setting.name] = setting
+        self.redraw()
 
     def on_data_table_row_highlighted(self) -> None:
-        """Say what the chosen setting does."""
-        if self.story is not None:
-            self.query_one("#help", Panel).show(self.story)
+        if self.model is not None:
+            self.query_one("#help", Panel).show(self.model)
 
     def on_data_table_row_selected(self) -> None:
-        """Change the chosen setting: the table takes the key itself."""
-        self.action_change()
-
-    def action_change(self) -> None:
-        """Ask for another value."""
-        chosen = self._chosen
-        if chosen is None:
+        selected = self._selected
+        if selected is None:
             return
-        if chosen.name == HOURS:
-            self.app.push_screen(Week(chosen.value, partial(self._write, chosen)))
-        elif chosen.choices:
-            answers = [(value, self._write(chosen, value)) for value in chosen.choices]
-            self.app.push_screen(Choice(chosen.name, answers))
+        if selected.name == HOURS:
+            self.app.push_screen(ScheduleDialog(selected.value, partial(self._write, selected)))
+        elif selected.choices:
+            options = [(value, self._write(selected, value)) for value in selected.choices]
+            self.app.push_screen(ChoiceDialog(selected.name, options))
         else:
-            value = _bare(chosen.value)
-            self.app.push_screen(Line(chosen.name, value, partial(self._write, chosen), hint=chosen.help))
+            value = _unquoted(selected.value)
+            self.app.push_screen(
+                InputDialog(selected.name, value, partial(self._write, selected), hint=selected.help)
+            )
 
     def action_default(self) -> None:
-        """Take the setting out of the file."""
-        if self._chosen is not None:
-            self.post_message(self._write(self._chosen, None))
+        if self._selected is not None:
+            self.post_message(self._write(self._selected, None))
 
-    def _write(self, setting: Setting, value: str | None) -> Order:
-        return Order(lambda node: node.client.set(setting.name, value), self._written)
+    def _write(self, setting: Setting, value: str | None) -> DaemonCall:
+        return DaemonCall(lambda node: node.client.set(setting.name, value), self._written)
 
     @property
-    def _chosen(self) -> Setting | None:
+    def _selected(self) -> Setting | None:
         row = self.query_one(DataTable).cursor_row
         return list(self._settings.values())[row] if 0 <= row < len(self._settings) else None
 
-    def _help(self, _: Story, width: int, height: int) -> Text:
-        if self._chosen is None:
-            return Text("the daemon has not told its settings yet", DIM)
-        rows = [said(self._chosen.help)]
-        if self._chosen.choices:
-            rows.append(said(f"one of: {', '.join(self._chosen.choices)}", DIM))
+    def _help(self, _: ViewModel, width: int, height: int) -> Text:
+        if self._selected is None:
+            return Text("waiting for the daemon's settings", DIM)
+        rows = [safe_text(self._selected.help)]
+        if self._selected.choices:
+            rows.append(safe_text(f"one of: {', '.join(self._selected.choices)}", DIM))
         return lines(*rows[:height], width=width)
 
 
-def _bare(value: str) -> str:
-    """Leave out the quotes of a word; people write none."""
+def _unquoted(value: str) -> str:
     return value[1:-1] if value.startswith('"') else value

@@ -1,4 +1,4 @@
-"""What screens say, worked out from a story: pure functions, which know nothing of Textual.
+"""Pure functions that render the view model as Rich text, without Textual.
 
-A function that draws takes the story and the room, in characters, and returns a text of that size.
+A panel's function takes the model, a width and a height in cells, and returns text that fits.
 """

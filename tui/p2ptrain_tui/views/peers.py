@@ -1,9 +1,4 @@
-"""How this node reaches the others: a tree with itself at the root.
-
-The table of peers: its columns, how it is sorted and filtered.
-
-Who takes part: rows of the table of peers, and the few that the overview has room for.
-"""
+"""Views of peers: the leaderboard, the peer table and the route tree."""
 
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -15,29 +10,33 @@ from p2ptrain.control.api import PeerTraffic
 from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent
 from p2ptrain.node.view import PeerView
 from p2ptrain.protocol.types import clean
-from p2ptrain_tui.model import Story
+from p2ptrain_tui.model import ViewModel
 from p2ptrain_tui.theme import BAD, DIM, GOOD, OTHER, WARN
 from p2ptrain_tui.views.charts import bar
 from p2ptrain_tui.views.computer import quota
-from p2ptrain_tui.views.text import count, labelled, lines, paragraph, said
+from p2ptrain_tui.views.text import count, labelled, lines, paragraph, safe_text
 
 QUIET_S = 60.0
-"""No report for so long: a peer is shown as quiet."""
+"""A peer is shown as quiet after this long without a report."""
+
+ORDER = ("you", "training", "relayed", "done", "helping", "quiet", "away", "refused")
+"""Peer states in sort order."""
+
+GAP = "  "
+NAME_WIDTH = 18
+SHOWN_MAX = 50
+"""Members shown per branch of the route tree. The peer table lists them all."""
 
 
-ORDER = ("you", "trains", "relayed", "done", "helps", "quiet", "away", "refused")
-"""Words for what a peer does, as they are sorted."""
-
-
-class Row(NamedTuple):
+class PeerRow(NamedTuple):
     """One member, or this node itself (`you`)."""
 
     peer: str
     name: str
     you: bool
-    sign: str
-    word: str
-    tone: str
+    symbol: str
+    label: str
+    style: str
     accuracy: float | None
     loss: float | None
     step: int | None
@@ -46,80 +45,77 @@ class Row(NamedTuple):
     up: float
     down: float
     age_s: float | None
-    trouble: str
+    error: str
 
     @property
     def order(self) -> tuple[int, str]:
-        """This node first, then who trains, who helps, who is away; each group by name."""
-        return ORDER.index(self.word), self.name
+        return ORDER.index(self.label), self.name
 
 
-def rows(story: Story) -> list[Row]:
-    """Return everybody, this node first."""
-    node = story.status.node
-    own = Row(
-        story.status.peer, story.status.name, True, "●", "you", GOOD, node.accuracy, node.loss, node.step,
-        "", None, story.rates[-1].up, story.rates[-1].down, None, "",
+def rows(model: ViewModel) -> list[PeerRow]:
+    """Return a row for this node, followed by one for each peer."""
+    node = model.status.node
+    own = PeerRow(
+        model.status.peer, model.status.name, True, "●", "you", GOOD, node.accuracy, node.loss, node.step,
+        "", None, model.rates[-1].up, model.rates[-1].down, None, "",
     )  # fmt: skip
-    return [own, *(_row(peer, story.traffic.get(peer.peer)) for peer in node.peers)]
+    return [own, *(_row(peer, model.traffic.get(peer.peer)) for peer in node.peers)]
 
 
-def race(story: Story, width: int, height: int) -> Text:
-    """Draw who is how good, the best first; this node is always among them."""
-    known = sorted(rows(story), key=_quality)
+def leaderboard(model: ViewModel, width: int, height: int) -> Text:
+    """Rank the members, best first. This node is always shown."""
+    known = sorted(rows(model), key=_quality)
     if len(known) == 1:
-        return lines(Text("only you so far", DIM), Text("i invite others", GOOD), width=width)
+        return lines(Text("no peers yet", DIM), Text("i invite others", GOOD), width=width)
     shown = known if len(known) <= height else known[: max(1, height - 1)]
     own = next(row for row in known if row.you)
     if own not in shown:
         shown[-1] = own
-    room = max(4, min(32, width - 36))
-    written = [_runner(row, room, width) for row in shown]
+    bar_width = max(4, min(32, width - 36))
+    written = [_leaderboard_row(row, bar_width, width) for row in shown]
     if len(shown) < len(known):
-        written.append(Text(f"and {len(known) - len(shown)} more: 2 peers", DIM))
+        written.append(Text(f"and {len(known) - len(shown)} more; press 2", DIM))
     return lines(*written, width=width)
 
 
-def details(row: Row, story: Story) -> list[Text]:
-    """Say everything that is known of one peer."""
-    traffic = story.traffic.get(row.peer)
+def details(row: PeerRow, model: ViewModel) -> list[Text]:
+    traffic = model.traffic.get(row.peer)
     exchanged = "—"
     if traffic is not None:
         exchanged = f"↑ {human_bytes(traffic.bytes_sent)}   ↓ {human_bytes(traffic.bytes_received)}"
     found = [
-        labelled("name", said(row.name, "bold")),
-        labelled("id", said(row.peer)),
-        labelled("state", Text(f"{row.sign} {row.word}", row.tone)),
-        labelled("path", said(row.path or "—")),
+        labelled("name", safe_text(row.name, "bold")),
+        labelled("id", safe_text(row.peer)),
+        labelled("state", Text(f"{row.symbol} {row.label}", row.style)),
+        labelled("path", safe_text(row.path or "—")),
         labelled("traffic", exchanged),
         labelled("result", f"accuracy {percent(row.accuracy)}, loss {number(row.loss)}"),
     ]
-    if row.trouble:
-        found.append(labelled("trouble", said(row.trouble, WARN)))
+    if row.error:
+        found.append(labelled("error", safe_text(row.error, WARN)))
     return found
 
 
 def round_trip(seconds: float | None) -> str:
-    """Write how long an answer takes."""
     return "—" if seconds is None else f"{1000 * seconds:.0f} ms"
 
 
 def age(seconds: float | None) -> str:
-    """Write how long ago, in one unit."""
+    """Format an age in its largest unit only."""
     return "—" if seconds is None else " ".join(human_seconds(seconds).split(" ")[:2])
 
 
-def _quality(row: Row) -> tuple[bool, float, float]:
-    """Sort the best first: by accuracy, else by loss; who reports nothing comes last."""
+def _quality(row: PeerRow) -> tuple[bool, float, float]:
+    """Sort by accuracy, then by loss. Peers that report neither come last."""
     unknown = row.accuracy is None and row.loss is None
     return unknown, -(row.accuracy or 0.0), row.loss if row.loss is not None else 0.0
 
 
-def _row(peer: PeerView, traffic: PeerTraffic | None) -> Row:
+def _row(peer: PeerView, traffic: PeerTraffic | None) -> PeerRow:
     path = traffic.path if traffic else ""
-    sign, word, tone = _state(peer, path)
-    return Row(
-        peer.peer, peer.name or peer.short, False, sign, word, tone, peer.accuracy, peer.loss, peer.step,
+    symbol, label, style = _state(peer, path)
+    return PeerRow(
+        peer.peer, peer.name or peer.short, False, symbol, label, style, peer.accuracy, peer.loss, peer.step,
         path, traffic.rtt_s if traffic else None, traffic.up if traffic else 0.0,
         traffic.down if traffic else 0.0, peer.age_s, peer.trouble,
     )  # fmt: skip
@@ -133,85 +129,82 @@ def _state(peer: PeerView, path: str) -> tuple[str, str, str]:
     if peer.finished:
         return "✔", "done", GOOD
     if not peer.trains:
-        return "◆", "helps", OTHER
+        return "◆", "helping", OTHER
     if peer.age_s is not None and peer.age_s > QUIET_S:
         return "▲", "quiet", WARN
-    return ("◆", "relayed", OTHER) if path.startswith("relay") else ("●", "trains", GOOD)
+    return ("◆", "relayed", OTHER) if path.startswith("relay") else ("●", "training", GOOD)
 
 
-def _runner(row: Row, room: int, width: int) -> Text:
-    text = Text().append(f"{row.sign} ", row.tone).append_text(_name(row, 16))
+def _leaderboard_row(row: PeerRow, bar_width: int, width: int) -> Text:
+    text = Text().append(f"{row.symbol} ", row.style).append_text(_name(row, 16))
     if row.accuracy is not None:
-        text.append_text(bar(row.accuracy, room, GOOD if row.you else DIM))
+        text.append_text(bar(row.accuracy, bar_width, GOOD if row.you else DIM))
         text.append(f" {100 * row.accuracy:5.1f} % ")
     elif row.loss is not None:
         text.append(f"loss {number(row.loss):<8}")
     else:
-        text.append(f"{row.word:<8}", DIM)
-    way = row.path.partition(" ")[0] or row.word
-    return text.append(f" {way}", DIM) if width - text.cell_len > len(way) else text
+        text.append(f"{row.label:<8}", DIM)
+    route = row.path.partition(" ")[0] or row.label
+    return text.append(f" {route}", DIM) if width - text.cell_len > len(route) else text
 
 
-def _name(row: Row, width: int) -> Text:
-    text = said(row.name, "bold" if row.you else "")
+def _name(row: PeerRow, width: int) -> Text:
+    text = safe_text(row.name, "bold" if row.you else "")
     text.truncate(width - 1, overflow="ellipsis")
     text.pad_right(width - text.cell_len)
     return text
 
 
-GAP = "  "
+class PeerColumn(NamedTuple):
+    """A column of the peer table.
 
-
-class Column(NamedTuple):
-    """One column.
-
-    rank: where there is little room, low ones stay. write: returns words and their colour.
-    order: what rows are sorted by, the least on top.
+    rank: columns with a higher rank are dropped first when space runs out.
+    format: returns a cell's text and style.
+    order: the sort key.
     """
 
     name: str
     width: int
     rank: int
-    write: Callable[[Row], tuple[str, str]]
-    order: Callable[[Row], Any]
+    format: Callable[[PeerRow], tuple[str, str]]
+    order: Callable[[PeerRow], Any]
     right: bool = True
 
-    def cell(self, words: str) -> str:
-        """Return the words as wide as the column."""
-        return words.rjust(self.width) if self.right else set_cell_size(words, self.width)
+    def cell(self, value: str) -> str:
+        return value.rjust(self.width) if self.right else set_cell_size(value, self.width)
 
 
-def _roster_state(row: Row) -> tuple[str, str]:
-    return f"{row.sign} {row.word}", row.tone
+def _state_cell(row: PeerRow) -> tuple[str, str]:
+    return f"{row.symbol} {row.label}", row.style
 
 
-def _roster_name(row: Row) -> tuple[str, str]:
+def _name_cell(row: PeerRow) -> tuple[str, str]:
     return clean(row.name), f"bold {GOOD}" if row.you else ""
 
 
-def _path(row: Row) -> tuple[str, str]:
-    way, _, end = row.path.partition(" ")
-    relay = end.removeprefix("through ") if way == "relay" else ""
-    return (f"{way} {relay}", DIM) if way else (clean(row.trouble), WARN)
+def _path(row: PeerRow) -> tuple[str, str]:
+    route, _, end = row.path.partition(" ")
+    relay = end.removeprefix("through ") if route == "relay" else ""
+    return (f"{route} {relay}", DIM) if route else (clean(row.error), WARN)
 
 
-def _figure(write: Callable[[Row], str]) -> Callable[[Row], tuple[str, str]]:
-    return lambda row: (word := write(row), DIM if word == "—" else "")
+def _numeric_cell(format: Callable[[PeerRow], str]) -> Callable[[PeerRow], tuple[str, str]]:
+    return lambda row: (label := format(row), DIM if label == "—" else "")
 
 
-def _least(value: float | None) -> tuple[bool, float]:
+def _ascending(value: float | None) -> tuple[bool, float]:
     return value is None, value or 0.0
 
 
-def _most(value: float | None) -> tuple[bool, float]:
+def _descending(value: float | None) -> tuple[bool, float]:
     return value is None, -(value or 0.0)
 
 
-def _percent(row: Row) -> str:
+def _percent(row: PeerRow) -> str:
     return "—" if row.accuracy is None else f"{100 * row.accuracy:.1f} %"
 
 
-def _step(row: Row) -> str:
+def _step(row: PeerRow) -> str:
     return "—" if row.step is None else count(row.step)
 
 
@@ -220,21 +213,23 @@ def _rate(value: float) -> str:
 
 
 COLUMNS = (
-    Column("state", 10, 0, _roster_state, lambda row: row.order, right=False),
-    Column("peer", 16, 0, _roster_name, lambda row: row.name.lower(), right=False),
-    Column("accuracy", 8, 0, _figure(_percent), lambda row: _most(row.accuracy)),
-    Column("loss", 7, 3, _figure(lambda row: number(row.loss)), lambda row: _least(row.loss)),
-    Column("step", 8, 3, _figure(_step), lambda row: _most(row.step)),
-    Column("RTT", 7, 1, _figure(lambda row: round_trip(row.rtt_s)), lambda row: _least(row.rtt_s)),
-    Column("↑ /s", 8, 4, _figure(lambda row: _rate(row.up)), lambda row: -row.up),
-    Column("↓ /s", 8, 4, _figure(lambda row: _rate(row.down)), lambda row: -row.down),
-    Column("heard", 6, 5, _figure(lambda row: age(row.age_s)), lambda row: _least(row.age_s)),
-    Column("path", 12, 2, _path, lambda row: row.path, right=False),
+    PeerColumn("state", 10, 0, _state_cell, lambda row: row.order, right=False),
+    PeerColumn("peer", 16, 0, _name_cell, lambda row: row.name.lower(), right=False),
+    PeerColumn("accuracy", 8, 0, _numeric_cell(_percent), lambda row: _descending(row.accuracy)),
+    PeerColumn("loss", 7, 3, _numeric_cell(lambda row: number(row.loss)), lambda row: _ascending(row.loss)),
+    PeerColumn("step", 8, 3, _numeric_cell(_step), lambda row: _descending(row.step)),
+    PeerColumn(
+        "RTT", 7, 1, _numeric_cell(lambda row: round_trip(row.rtt_s)), lambda row: _ascending(row.rtt_s)
+    ),
+    PeerColumn("↑ /s", 8, 4, _numeric_cell(lambda row: _rate(row.up)), lambda row: -row.up),
+    PeerColumn("↓ /s", 8, 4, _numeric_cell(lambda row: _rate(row.down)), lambda row: -row.down),
+    PeerColumn("heard", 6, 5, _numeric_cell(lambda row: age(row.age_s)), lambda row: _ascending(row.age_s)),
+    PeerColumn("path", 12, 2, _path, lambda row: row.path, right=False),
 )
 
 
-def columns_for(width: int) -> tuple[Column, ...]:
-    """Return the columns that have room, in their order; the last one takes what is left."""
+def columns_for(width: int) -> tuple[PeerColumn, ...]:
+    """Return the columns that fit. A left-aligned last column takes the remaining width."""
     kept = list(COLUMNS)
     while (left := width - sum(column.width + len(GAP) for column in kept)) < 0 and len(kept) > 3:
         kept.remove(max(reversed(kept), key=lambda column: column.rank))
@@ -242,83 +237,74 @@ def columns_for(width: int) -> tuple[Column, ...]:
     return (*kept, last if last.right else last._replace(width=last.width + max(0, left)))
 
 
-def head(columns: tuple[Column, ...]) -> Text:
-    """Write the names of columns."""
+def format_header(columns: tuple[PeerColumn, ...]) -> Text:
     return Text(GAP.join(column.cell(column.name) for column in columns), no_wrap=True)
 
 
-def written(row: Row, columns: tuple[Column, ...]) -> Text:
-    """Write one row."""
+def format_row(row: PeerRow, columns: tuple[PeerColumn, ...]) -> Text:
     text = Text(no_wrap=True)
     for column in columns:
-        words, tone = column.write(row)
-        text.append(column.cell(words), tone).append(GAP)
+        value, style = column.format(row)
+        text.append(column.cell(value), style).append(GAP)
     return text
 
 
-def arrange(rows: list[Row], column: str, *, reverse: bool, words: str) -> list[Row]:
-    """Return the rows in which all the words stand, sorted by a column."""
-    wanted = words.lower().split()
+def filter_and_sort(rows: list[PeerRow], column: str, *, reverse: bool, search: str) -> list[PeerRow]:
+    """Return the rows that contain all search terms, sorted by a column."""
+    wanted = search.lower().split()
     found = [
         row
         for row in rows
-        if all(word in f"{row.name} {row.word} {row.path} {row.peer}".lower() for word in wanted)
+        if all(term in f"{row.name} {row.label} {row.path} {row.peer}".lower() for term in wanted)
     ]
     order = next(one.order for one in COLUMNS if one.name == column)
     return sorted(found, key=order, reverse=reverse)
 
 
-NAME_WIDTH = 18
-SHOWN_MAX = 50
-"""Members of one branch; the table of peers has them all."""
-
-
-class Branch(NamedTuple):
-    """Members that are reached in one way. line: how it is drawn."""
+class RouteBranch(NamedTuple):
+    """A branch of the route tree, and the line style of its members."""
 
     name: str
     line: str
-    tone: str
+    style: str
 
 
 BRANCHES = {
-    "direct": Branch("directly", "━━", GOOD),
-    "reverse": Branch("they dial this computer", "━━", GOOD),
-    "punched": Branch("through both routers", "╍╍", GOOD),
-    "relay": Branch("relayed: slower, and only ciphertext for the relay", "┄┄", OTHER),
-    "": Branch("not connected", "  ", DIM),
+    "direct": RouteBranch("direct", "━━", GOOD),
+    "reverse": RouteBranch("they connect to this computer", "━━", GOOD),
+    "punched": RouteBranch("through both routers", "╍╍", GOOD),
+    "relay": RouteBranch("relayed: slower, but still end-to-end encrypted", "┄┄", OTHER),
+    "": RouteBranch("not connected", "  ", DIM),
 }
 
 
-def branches(story: Story) -> dict[str, list[tuple[str, Text]]]:
-    """Return for each way that leads to somebody its members by name: key and words."""
-    found: dict[str, list[Row]] = {way: [] for way in BRANCHES}
-    for row in rows(story)[1:]:
-        way = row.path.partition(" ")[0]
-        found[way if way in found else ""].append(row)
+def branches(model: ViewModel) -> dict[str, list[tuple[str, Text]]]:
+    """Return the (key, label) leaves of each route in use, sorted by name."""
+    found: dict[str, list[PeerRow]] = {route: [] for route in BRANCHES}
+    for row in rows(model)[1:]:
+        route = row.path.partition(" ")[0]
+        found[route if route in found else ""].append(row)
     shown = {}
-    for way, members in found.items():
+    for route, members in found.items():
         members.sort(key=lambda row: (row.name, row.peer))
-        leaves = [(row.peer, _leaf(row, BRANCHES[way])) for row in members[:SHOWN_MAX]]
+        leaves = [(row.peer, _leaf(row, BRANCHES[route])) for row in members[:SHOWN_MAX]]
         if len(members) > SHOWN_MAX:
-            leaves.append(("more", Text(f"and {len(members) - SHOWN_MAX} more: 2 peers", DIM)))
+            leaves.append(("more", Text(f"and {len(members) - SHOWN_MAX} more; press 2", DIM)))
         if leaves:
-            shown[way] = leaves
+            shown[route] = leaves
     return shown
 
 
-def reach(story: Story, width: int, height: int) -> Text:
-    """Say how others find this node."""
-    status = story.status
-    told = {"internet": status.outside, "router": status.router, "LAN": status.lan}
-    told["addresses"] = "  ".join(status.addresses)
-    rows = [row for label, words in told.items() for row in paragraph(label, words or "unknown", width)]
+def reachability(model: ViewModel, width: int, height: int) -> Text:
+    status = model.status
+    listed = {"internet": status.outside, "router": status.router, "LAN": status.lan}
+    listed["addresses"] = "  ".join(status.addresses)
+    rows = [row for label, value in listed.items() for row in paragraph(label, value or "unknown", width)]
     return lines(*rows[:height], width=width)
 
 
-def traffic(story: Story, width: int, height: int) -> Text:
-    """Draw what went over the line, and what the owner allows."""
-    status = story.status
+def traffic(model: ViewModel, width: int, height: int) -> Text:
+    status = model.status
     rows = [
         labelled("today", quota(status.line, max(4, width - 40))),
         labelled("month", human_bytes(status.line.month)),
@@ -327,13 +313,12 @@ def traffic(story: Story, width: int, height: int) -> Text:
     return lines(*rows[:height], width=width)
 
 
-def _leaf(row: Row, branch: Branch) -> Text:
+def _leaf(row: PeerRow, branch: RouteBranch) -> Text:
     name = set_cell_size(clean(row.name), NAME_WIDTH)
-    text = Text.assemble((f"{branch.line} ", branch.tone), (name, "bold" if row.up else ""))
+    text = Text.assemble((f"{branch.line} ", branch.style), (name, "bold" if row.up else ""))
     if row.path:
         rates = f"   ↑ {human_bytes(row.up):>7}/s  ↓ {human_bytes(row.down):>7}/s"
         text.append(f"{round_trip(row.rtt_s):>7}", GOOD).append(rates, DIM)
-
         detail = row.path.partition(" ")[2]
-        return text.append_text(said(f"   {detail}", DIM))
-    return text.append_text(said(row.trouble, WARN))
+        return text.append_text(safe_text(f"   {detail}", DIM))
+    return text.append_text(safe_text(row.error, WARN))
