@@ -1,16 +1,15 @@
-"""Everything that touches the network. A folder may use those below it, and a test holds that.
+"""Networking. Each layer imports only from the layers below it.
 
-transport    this node's place on the network: all of what follows, put together
-benchmark    how fast that is
-members      how members come and stay: invites, admission, knocking, renewal, what the root decided
-relay        peers that nobody can dial: waiting at a relay, calling, meeting, being passed on
-lan          members and open swarms on the same local network
-router       asking the home's router for an open port
-speed        how fast the line to a member is
-blobs        weights: served, planned, fetched from several sources
-reach        how a connection comes about: ways raced, punching, reflection, dialling back
-channel      connections that stand: accepted within bounds, one to a peer, ended in order
-trust        keys and papers: identity, certificates, who vouches for whom, mutual TLS
-ways         what a way to a peer is, and how people are told
-addresses    where peers are, and which addresses may be dialled
+transport    the entry point, which assembles the rest
+blobs        serving weights and downloading them from several sources
+streams      ordered byte streams between two members
+members      invites, admission, join requests, renewal, revocation
+relay        reaching peers that cannot be dialled
+lan          discovery on the local network
+router       port mapping by PCP, NAT-PMP and UPnP
+speed_test   measuring the bandwidth to a member
+reach        outgoing connections: racing routes, hole punching, dial-back
+channel      incoming and established connections, traffic limits
+trust        identity, certificates, mutual TLS
+addresses    peer addresses, and which of them may be dialled
 """

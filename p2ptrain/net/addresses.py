@@ -1,30 +1,26 @@
-"""Ways to a peer: how a TCP connection to it comes about, before any TLS, and how people are told.
-
-Where peers are: addresses as text, which may be dialled, and the book that dialling looks them up in.
-"""
+"""Peer addresses, the rules for dialling them, and the routes by which a connection can be made."""
 
 import ipaddress
 import socket
-from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from functools import lru_cache
-from typing import Literal, NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol, TypeVar
 
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import PeerId, peer_from_text, short
 
 PORT_MIN = 1024
-"""Below live mail, web and printers of others: no peer may send us there."""
+"""Lower ports belong to mail, web and print services, which a peer must not make this node dial."""
 
 WEB_PORTS = (80, 443)
-"""The exceptions: many networks let nothing else out. What listens there is sent the start of TLS only."""
+"""Allowed because many networks block all other ports. They only ever receive a TLS handshake."""
 
 _CLOUD_SERVICES = tuple(ipaddress.ip_network(f"169.254.{third}.0/24") for third in (0, 169, 170, 255))
-"""Link-local, but no PC's: reserved by RFC 3927, or the metadata services of rented servers."""
+"""Link-local ranges that no PC uses: reserved by RFC 3927, or cloud metadata services."""
 
 
 class Address(NamedTuple):
-    """An IP address, normalised, and a TCP port."""
+    """A normalised IP address and a TCP port."""
 
     host: str
     port: int
@@ -34,25 +30,32 @@ class Address(NamedTuple):
 
 
 VIA = "via:"
-"""Before the id of a relay, in the place of an address."""
+"""Prefix of a relay's id in an address list."""
 
 RELAYS_MAX = 4
-"""A peer keeps two; a contact that is just being renewed may name old and new."""
+"""A peer uses two relays, but a contact may list both old and new ones during a change."""
 
 NEAR_MAX = 64
-"""Members on the same local network that are remembered: two class rooms (guess)."""
+"""Local-network members to remember: two classrooms (guess)."""
 
 AddressFilter = Callable[[Address], bool]
-"""Says whether an address may be dialled."""
+"""Returns whether an address may be dialled."""
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+def store_recent(table: dict[K, V], key: K, value: V, size_max: int) -> None:
+    """Store an entry as the newest, and evict the oldest if the table grows beyond `size_max`."""
+    table.pop(key, None)
+    table[key] = value
+    if len(table) > size_max:
+        del table[next(iter(table))]
 
 
 @lru_cache(maxsize=limits.PEERS_MAX)
 def parse_address(text: str) -> Address:
-    """Read `1.2.3.4:5678` or `[2001:db8::1]:5678`; names are not addresses.
-
-    Raises:
-        ValueError: it is neither.
-    """
+    """Parse `1.2.3.4:5678` or `[2001:db8::1]:5678`. Anything else, even a host name, raises ValueError."""
     host, colon, port = text.rpartition(":")
     if not colon or not port.isascii() or not port.isdigit() or not 0 < int(port) < 65536:
         raise ValueError("not an address with a port")
@@ -61,22 +64,33 @@ def parse_address(text: str) -> Address:
     return Address(str(ipaddress.IPv4Address(host)), int(port))
 
 
+def address_or_none(text: str) -> Address | None:
+    try:
+        return parse_address(text)
+    except ValueError:
+        return None
+
+
+def family_of(host: str) -> socket.AddressFamily:
+    return socket.AF_INET6 if ":" in host else socket.AF_INET
+
+
 def plain_host(host: str) -> str:
-    """Write an IP address in one way: without scope, and IPv4 also where a socket says `::ffff:1.2.3.4`."""
+    """Normalise an IP address: drop the scope, and unwrap IPv4-mapped forms like `::ffff:1.2.3.4`."""
     ip = ipaddress.ip_address(host.partition("%")[0])
     mapped = ip.ipv4_mapped if isinstance(ip, ipaddress.IPv6Address) else None
     return str(mapped or ip)
 
 
 def is_peer_port(port: int) -> bool:
-    """Say whether a peer may listen on a TCP port."""
+    """Return whether a peer may listen on a TCP port."""
     return port >= PORT_MIN or port in WEB_PORTS
 
 
 def is_peer_host(host: str) -> bool:
-    """Say whether another computer can have an IP address.
+    """Return whether an IP address can belong to another computer.
 
-    Two PCs on one cable have link-local ones only. Those of IPv6 mean nothing without their interface.
+    Two PCs joined by a cable have only link-local addresses. IPv6 ones are useless without their interface.
     """
     ip = ipaddress.ip_address(host)
     if ip.is_link_local:
@@ -85,15 +99,12 @@ def is_peer_host(host: str) -> bool:
 
 
 def is_link_local(text: str) -> bool:
-    """Say whether an IPv4 address, with or without a port, is one that a computer gave itself."""
+    """Return whether an IPv4 address, with or without a port, is self-assigned."""
     return text.startswith("169.254.")
 
 
 def is_dialable(address: Address, *, loopback: bool = False) -> bool:
-    """Say whether an address can be a peer's: no group, no system port, and this computer only if allowed.
-
-    Addresses of private networks are: homes are full of them.
-    """
+    """Return whether a peer can have this address. Private ones count; multicast and system ports do not."""
     ip = ipaddress.ip_address(address.host)
     if not is_peer_port(address.port) or (ip.is_link_local and address.port < PORT_MIN):
         return False
@@ -101,7 +112,7 @@ def is_dialable(address: Address, *, loopback: bool = False) -> bool:
 
 
 class Known(NamedTuple):
-    """What one peer says of itself: its addresses, and the relays that pass calls on to it."""
+    """The addresses and relays that a peer announces."""
 
     addresses: tuple[Address, ...] = ()
     relays: tuple[PeerId, ...] = ()
@@ -109,34 +120,27 @@ class Known(NamedTuple):
 
 @lru_cache(maxsize=limits.PEERS_MAX)
 def is_public(host: str) -> bool:
-    """Say whether the whole internet knows this IP address; not so for private ones and those of carriers."""
+    """Return whether an IP address is globally routable, unlike private and carrier NAT addresses."""
     ip = ipaddress.ip_address(host)
     return ip.is_global and not ip.is_multicast
 
 
 class AddressBook:
-    """Knows where peers are, so that every dialled address passed one filter.
+    """Stores peer addresses, so that every dialled address has passed the filter `allow`.
 
-    Args:
-        allow: says which addresses may be dialled.
-        may_add: says whether a peer may name an address that it did not name before; asked once for each.
+    `may_add` is called once for each address a peer has not announced before, and can reject it.
     """
 
     def __init__(self, allow: AddressFilter, may_add: Callable[[PeerId], bool] = lambda _: True) -> None:
         self.allow = allow
         self._may_add = may_add
-        self._known: OrderedDict[PeerId, Known] = OrderedDict()
-        self._near: OrderedDict[PeerId, tuple[Address, ...]] = OrderedDict()
+        self._known: dict[PeerId, Known] = {}
+        self._near: dict[PeerId, tuple[Address, ...]] = {}
 
     def learn(self, peer: PeerId, texts: Iterable[str]) -> tuple[Address, ...]:
-        """Replace what is known of a peer by what can be used of this; nothing of it: keep the old.
+        """Replace a peer's entry, unless none of `texts` is usable, and return its current addresses.
 
-        Args:
-            peer: whom it is about.
-            texts: addresses, and relays as `via:<peer id>`.
-
-        Returns:
-            The addresses that are known now.
+        `texts` holds addresses, and relays in the form `via:<peer id>`.
         """
         old = self._known.get(peer, Known()).addresses
         addresses: dict[Address, None] = {}
@@ -154,18 +158,14 @@ class AddressBook:
             ordered = sorted(addresses, key=_distance)[: limits.ADDRESSES_MAX]
             self._known[peer] = Known(tuple(ordered), tuple(relays)[:RELAYS_MAX])
         if peer in self._known:
-            self._known.move_to_end(peer)
-            if len(self._known) > limits.PEERS_MAX:
-                self._known.popitem(last=False)
+            store_recent(self._known, peer, self._known[peer], limits.PEERS_MAX)
         return self._known.get(peer, Known()).addresses
 
     def hint(self, peer: PeerId, addresses: Iterable[Address]) -> None:
-        """Replace where a peer is said to be nearby, to be tried before what it says itself; none: forget."""
+        """Replace a peer's local-network addresses, which are tried before those it announces."""
         self._near.pop(peer, None)
         if good := tuple(address for address in addresses if self.allow(address))[: limits.ADDRESSES_MAX]:
-            self._near[peer] = good
-        if len(self._near) > NEAR_MAX:
-            self._near.popitem(last=False)
+            store_recent(self._near, peer, good, NEAR_MAX)
 
     def addresses_of(self, peer: PeerId) -> tuple[Address, ...]:
         """Return where to dial a peer: nearby, then public IPv6, public IPv4 and private addresses."""
@@ -173,17 +173,16 @@ class AddressBook:
         return tuple(dict.fromkeys((*self._near.get(peer, ()), *known)))
 
     def relays_of(self, peer: PeerId) -> tuple[PeerId, ...]:
-        """Return the relays at which a peer can be called."""
         return self._known.get(peer, Known()).relays
 
     def knows(self, peer: PeerId) -> bool:
-        """Say whether there is any way to try."""
+        """Return whether any address or relay is known for a peer."""
         return peer in self._near or peer in self._known
 
 
 @lru_cache(maxsize=limits.PEERS_MAX)
 def _distance(address: Address) -> int:
-    """Order addresses: IPv6 has no routers that hide it, and a private address is seldom of this network."""
+    """Rank an address: IPv6 has no NAT, and a private address is rarely on this network."""
     ip = ipaddress.ip_address(address.host)
     if not ip.is_global:
         return 2
@@ -191,15 +190,16 @@ def _distance(address: Address) -> int:
 
 
 WayName = Literal["direct", "reverse", "punched", "relay"]
-"""In the order in which they are tried."""
+"""In order of preference."""
 
 
 class Path(NamedTuple):
-    """How a connection runs.
+    """The path of a connection.
 
-    way: how it came about.
-    address: the other end of the TCP connection, which is the relay's if there is one; None: not known.
-    relay: the member that passes everything on.
+    Attributes:
+        route: how it was established.
+        address: the remote end of the TCP connection (the relay, if there is one), if known.
+        relay: the member that forwards the traffic.
     """
 
     way: WayName
@@ -208,7 +208,6 @@ class Path(NamedTuple):
 
     @property
     def is_relayed(self) -> bool:
-        """Whether bytes take the detour through another member."""
         return self.way == "relay"
 
     def __str__(self) -> str:
@@ -218,37 +217,30 @@ class Path(NamedTuple):
 
 
 class Opened(NamedTuple):
-    """A connected, non-blocking TCP socket, over which this node does TLS as client."""
+    """A connected, non-blocking TCP socket on which this node will be the TLS client."""
 
     socket: socket.socket
     path: Path
 
 
 class WayError(OSError):
-    """A way did not lead to the peer; the text says why, for people."""
+    """A route did not reach the peer. The message is meant for the user."""
 
 
 class NoWayError(WayError):
-    """A way was not tried, which says nothing of the peer: nothing is known that it could begin with."""
+    """A route could not even be tried, which implies nothing about the peer."""
 
 
 class Way(Protocol):
-    """One way to reach peers.
-
-    Whoever opened the socket gives it away with the answer; an `open` that is cancelled or fails leaves
-    none behind.
-    """
+    """A method of connecting to peers."""
 
     @property
-    def name(self) -> WayName:
-        """Which of the ways this is."""
-        ...
+    def name(self) -> WayName: ...
 
     async def open(self, peer: PeerId) -> Opened:
-        """Bring a connection to a peer.
+        """Connect to a peer. The caller owns the socket; failure or cancellation leaves none open.
 
         Raises:
-            OSError: not in this way; `WayError` says more than a number.
-            NoWayError: at once.
+            OSError: the attempt failed. A `RouteError` explains why.
+            NoRouteError: at once, if the route does not apply.
         """
-        ...

@@ -1,9 +1,7 @@
-"""How fast the line to a member is, measured with few bytes when the owner asks.
+"""Measures the bandwidth to a member with little traffic, within both users' bandwidth limits.
 
-GET /v1/speed/{bytes}     -> so many bytes that mean nothing, at most `PIECE_BYTES_MAX`
-PUT /v1/speed             up to as many bytes, thrown away -> 204
-
-Owners' bounds on weights hold here too.
+GET /v1/speed/{bytes}     -> that many random bytes, at most `PIECE_BYTES_MAX`
+PUT /v1/speed             up to `PIECE_BYTES_MAX` bytes, which are discarded -> 204
 """
 
 import asyncio
@@ -15,6 +13,7 @@ from aiohttp import web
 from msgspec import Struct
 
 from p2ptrain.net.channel.server import peer_of
+from p2ptrain.net.channel.sockets import loop_time
 from p2ptrain.net.channel.traffic import Bandwidth, Cap, TrafficBook
 from p2ptrain.net.reach.client import ASK_S, Asker, ask
 from p2ptrain.protocol import limits
@@ -26,30 +25,30 @@ SPEED_PATH = "/v1/speed"
 
 PIECE_BYTES_MAX = limits.MIB
 PIECES_BYTES = (64 * limits.KIB, 256 * limits.KIB, PIECE_BYTES_MAX, PIECE_BYTES_MAX)
-"""Each piece is worth sending only if the one before was fast: 1 Mbit/s ends after the first."""
+"""Each piece is sent only if the previous one was fast. At 1 Mbit/s the test ends after the first."""
 
 ENOUGH_S: Seconds = 0.4
 ENOUGH_TRIPS = 8
-"""A piece that took so long, and so many round trips, says how fast a line is: TCP begins slowly (guess)."""
+"""A piece that takes this long, and this many round trips, outlasts TCP slow start (guess)."""
 
 PIECE_S: Seconds = 5.0
 """A piece that is expected to take longer is not sent (guess)."""
 
 ROUND_TRIPS = 3
-"""The fastest counts: the first may have dialled, any may have waited for other traffic."""
+"""The fastest counts, since the first may include dialling and any may queue behind other traffic."""
 
 REQUESTS_PER_S = 0.2
 REQUESTS_BURST = 32
-"""From one peer: two looks of its owner, at most 9 MiB. A blob is more (guess)."""
+"""Per peer: two tests, at most 9 MiB, which is less than a blob (guess)."""
 
 WRITE_BYTES = 64 * limits.KIB
 
 REFUSAL_BYTES_MAX = 1024
-"""What aiohttp says besides a status."""
+"""Room for the body of an aiohttp error response."""
 
 
 class Speed(Struct, frozen=True):
-    """What was measured with one member. Rates in bytes a second; `moved`: bytes in both directions."""
+    """Rates in bytes per second. `moved` is the test's traffic in bytes, both directions together."""
 
     up: float
     down: float
@@ -57,12 +56,7 @@ class Speed(Struct, frozen=True):
 
 
 class SpeedDesk:
-    """Lets members measure.
-
-    Args:
-        bandwidth: the owner's bounds.
-        traffic: counts.
-    """
+    """Serves members' speed tests."""
 
     def __init__(self, bandwidth: Bandwidth, traffic: TrafficBook) -> None:
         self._bandwidth = bandwidth
@@ -71,7 +65,6 @@ class SpeedDesk:
         self._rates = Buckets(REQUESTS_PER_S, REQUESTS_BURST, limits.PEERS_MAX)
 
     def routes(self) -> list[web.RouteDef]:
-        """Return what the HTTP server needs."""
         return [
             web.get(f"{SPEED_PATH}/{{bytes:[0-9]{{1,7}}}}", self._give, allow_head=False),
             web.put(SPEED_PATH, self._take),
@@ -83,7 +76,7 @@ class SpeedDesk:
             response = web.StreamResponse()
             response.content_length = left
             await response.prepare(request)
-            async with asyncio.timeout(ASK_S):  # after that nobody waits for it
+            async with asyncio.timeout(ASK_S):  # the client has given up by then
                 while left:
                     piece = os.urandom(min(left, self._bandwidth.up.piece_bytes(WRITE_BYTES)))
                     await self._bandwidth.up.pay(len(piece))
@@ -106,8 +99,8 @@ class SpeedDesk:
 
     @contextmanager
     def _turn(self, request: web.Request) -> Iterator[None]:
-        """Let one measure at a time: what all move counts for the bounds that weights share."""
-        if self._busy or not self._rates.take(peer_of(request), asyncio.get_running_loop().time()):
+        """Allow one test at a time, because tests share the bandwidth limits with weights."""
+        if self._busy or not self._rates.take(peer_of(request), loop_time()):
             raise web.HTTPTooManyRequests
         self._busy = True
         try:
@@ -119,27 +112,17 @@ class SpeedDesk:
 
 
 async def round_trip(asker: Asker, peer: PeerId) -> Seconds:
-    """Return how long a question and its answer take.
-
-    Raises:
-        UnreachableError: there was no answer.
-        RemoteProtocolError: it was longer than asked for.
-    """
+    """Return the round-trip time to a member. Raises as `measure` does."""
     return min([await _take_time(asker, "GET", peer, 0, Cap()) for _ in range(ROUND_TRIPS)])
 
 
 async def measure(asker: Asker, peer: PeerId, bandwidth: Bandwidth) -> Speed:
-    """Measure both directions, one after the other.
-
-    Args:
-        asker: reaches members.
-        peer: with whom.
-        bandwidth: the owner's bounds, which hold here too.
+    """Measure download and then upload speed.
 
     Raises:
-        UnreachableError: there was no answer.
-        RemoteProtocolError: it was longer than asked for.
-        ConnectionError: the owner lets no weights travel now.
+        UnreachableError: the peer did not reply.
+        RemoteProtocolError: the reply was longer than requested.
+        ConnectionError: the user's settings block transfers.
     """
     trip_s = await round_trip(asker, peer)
     down, got = await _rate(asker, "GET", peer, trip_s, bandwidth.down)
@@ -148,7 +131,7 @@ async def measure(asker: Asker, peer: PeerId, bandwidth: Bandwidth) -> Speed:
 
 
 async def _rate(asker: Asker, method: str, peer: PeerId, trip_s: Seconds, cap: Cap) -> tuple[float, int]:
-    """Move larger and larger pieces; return bytes a second of the last one, and the bytes of all."""
+    """Transfer growing pieces. Return the last one's bytes per second and the total bytes."""
     moved, rate, took_s = 0, 0.0, 0.0
     for size in PIECES_BYTES:
         if took_s >= ENOUGH_S and (took_s >= ENOUGH_TRIPS * trip_s or size > PIECE_S * rate):
@@ -168,5 +151,5 @@ async def _take_time(asker: Asker, method: str, peer: PeerId, size: int, cap: Ca
     else:
         answer = await ask(asker, "PUT", peer, SPEED_PATH, data=os.urandom(size), bytes_max=REFUSAL_BYTES_MAX)
     if answer.status not in (200, 204) or len(answer.body) != (size if method == "GET" else 0):
-        raise UnreachableError("it does not let its line be measured now")
+        raise UnreachableError("it does not accept a speed test now")
     return loop.time() - began

@@ -1,38 +1,32 @@
-"""Flows: ordered streams of bytes that one peer offers and one other reads, once.
+"""Ordered byte streams that one peer offers and one other peer reads, once.
 
-    writer = transport.flows.offer(name, reader, silence_s)    # there
+    writer = transport.streams.offer(name, reader, silence_s)
     await writer.write(data); await writer.end()               # or writer.abort("why")
-    async with transport.flows.read(peer, name, silence_s) as reader:
+
+    async with transport.streams.read(peer, name, silence_s) as reader:
         await reader.read_into(buffer); await reader.expect_end()
 
-`GET /v1/flow/<name>` over the same mutual TLS as weights, by whatever way the peer is reached. The reader's
-pace is the back pressure; both owners' bounds on weights hold. A name is known to whoever was told it, and
-that is not what protects it: only the peer that is meant gets the bytes, all others are told what they would
-be told of a name that does not exist. Whoever asks before there is an offer waits.
+A stream is a `GET /v1/flow/<name>` over mutual TLS. The reader sets the pace, and both users' bandwidth
+limits apply. A reader that arrives before the offer waits. Names need not be secret: to every peer but the
+intended reader, the stream appears not to exist.
 
-The side of a flow that offers: bytes wait here, a few, until the one peer that may read takes them.
-
-The side of a flow that reads: it asks, waits for whoever is not there yet, and sets the pace.
-
-What a flow looks like on the wire: pieces with their lengths, beats in between, one last word.
-
-u32 big-endian, at most `PIECE_BYTES`: so many bytes follow. 0: a beat, there is nothing yet.
-`END`: all has been said. `ABORT`: it ends here, and a piece follows that says why.
-
-Streams of bytes between two members, as they come about: `flows.py` offers and reads them.
+Each frame starts with a big-endian u32: a payload length of up to `PIECE_BYTES`, 0 for a heartbeat, `END`, or
+`ABORT` followed by a frame with the reason.
 """
 
 import asyncio
+import math
 import struct
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
 import aiohttp
 from aiohttp import web
 
-from p2ptrain.net.channel.server import peer_of
+from p2ptrain.net.channel.server import peer_of, request_slot, write_within
+from p2ptrain.net.channel.sockets import loop_time, wait_for_event
 from p2ptrain.net.channel.traffic import Bandwidth, TrafficBook
 from p2ptrain.net.reach.client import explain
 from p2ptrain.protocol import limits
@@ -43,21 +37,21 @@ from p2ptrain.protocol.errors import (
     RefusedError,
     RemoteProtocolError,
 )
+from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import PeerId, Seconds, clean, short
 
 PATH = "/v1/flow"
 
 PIECE_BYTES = 256 * limits.KIB
-"""As with weights: larger writes cost asyncio copies of what is left of them (measured, 2026-11)."""
+"""asyncio repeatedly copies the remainder of a larger write (measured)."""
 
 BUFFER_BYTES = limits.MIB
-"""So much waits in a writer for its reader: four pieces, enough to keep a line busy (guess)."""
+"""A writer buffers four pieces, enough to keep a link busy (guess)."""
 
 BEAT_S: Seconds = 0.5
-"""A writer that has nothing to say shows that it lives (guess)."""
+"""Heartbeat interval of an idle writer (guess)."""
 
 REASON_BYTES_MAX = 256
-"""Of the last word of a flow that was aborted."""
 
 HEAD = struct.Struct(">I")
 END = 0xFFFF_FFFF
@@ -65,50 +59,35 @@ ABORT = 0xFFFF_FFFE
 
 
 class FlowError(P2PTrainError):
-    """A flow ended before its end."""
+    """A stream ended prematurely."""
 
 
 class SilentError(FlowError):
-    """The other side is gone, or said nothing for too long."""
+    """The peer disconnected or timed out."""
 
 
 class AbortedError(FlowError):
-    """The other side ended it and said why: `message`, its own words."""
+    """The peer aborted the stream. `message` is the reason it gave."""
 
 
 class ShutError(FlowError):
-    """The owner of this node lets nothing travel now."""
-
-
-def abort_frame(reason: str) -> bytes:
-    """Return the last word of a flow that ends before its end."""
-    words = reason.encode()[:REASON_BYTES_MAX]
-    return HEAD.pack(ABORT) + HEAD.pack(len(words)) + words
-
-
-def reason_of(words: bytes) -> str:
-    """Read the last word: somebody's text, made harmless."""
-    return clean(words.decode(errors="replace"), REASON_BYTES_MAX)
+    """The user's settings block transfers at the moment."""
 
 
 def checked_length(head: bytes, most: int) -> int:
-    """Return the length that a head announces, `END` or `ABORT`.
-
-    Raises:
-        RemoteProtocolError: no flow goes on like this.
-    """
+    """Return the length in a frame header, `END` or `ABORT`. Raises RemoteProtocolError if too long."""
     length: int = HEAD.unpack(head)[0]
     if length > most and length not in (END, ABORT):
-        raise RemoteProtocolError(Offence.MALFORMED, f"a piece of {length} bytes in a flow")
+        raise RemoteProtocolError(Offence.MALFORMED, f"a piece of {length} bytes in a stream")
     return length
 
 
 RETRY_S: Seconds = 0.2
-"""Who has nothing to say yet is asked again after this, who is out of reach ever less often (guess)."""
+"""Delay before asking for a stream again. It doubles while the peer is unreachable (guess)."""
 
 
 class Getter(Protocol):
-    """What a transport offers."""
+    """The part of the transport that streams use."""
 
     bandwidth: Bandwidth
     traffic: TrafficBook
@@ -116,24 +95,18 @@ class Getter(Protocol):
     def get(
         self, peer: PeerId, path: str, headers: dict[str, str] | None = None
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-        """Ask a peer over HTTP."""
-        ...
+        """Send a GET request to a peer."""
 
 
 class Reader:
-    """The bytes of one flow, in order, once. `async with` closes it, which its writer notices at once.
+    """Reads one stream. Leaving `async with` closes it, which the writer notices at once.
 
-    Args:
-        getter: this node's transport.
-        peer, name: whose flow, and which.
-        silence_s: a writer that shows no sign of life for so long is given up, also one that is not there.
-
-    Everything here raises:
-        SilentError: the writer is gone, or was silent for too long.
-        AbortedError: it ended the flow before its end, and said why.
-        RemoteProtocolError: it sends something else than a flow.
-        RefusedError: it turned this node away.
-        ShutError: the owner of this node lets nothing travel now.
+    Raises:
+        StreamLostError: the writer disconnected, or was silent or absent for `silence_s`.
+        StreamAbortedError: the writer aborted the stream.
+        RemoteProtocolError: the writer sent malformed data.
+        RefusedError: the writer refused this node.
+        TransfersBlockedError: the user's settings block transfers.
     """
 
     def __init__(self, getter: Getter, peer: PeerId, name: str, silence_s: Seconds) -> None:
@@ -153,59 +126,56 @@ class Reader:
         await self.close()
 
     async def open(self) -> None:
-        """Wait until the flow is there; reading does that too."""
-        reason, pause_s = "it does not offer it", RETRY_S
+        """Wait until the stream is offered. The first read does this implicitly."""
+        reason, failures = "it does not offer it", 0
         try:
             async with asyncio.timeout(self.silence_s):
                 while self._stream is None:
                     answered, why = await self._ask()
-                    reason, pause_s = why or reason, RETRY_S if answered else 2 * pause_s
+                    reason, failures = why or reason, 0 if answered else failures + 1
                     if self._stream is None:
-                        await asyncio.sleep(pause_s)
+                        await asyncio.sleep(backoff(failures, RETRY_S, math.inf))
         except TimeoutError:
-            raise SilentError(f"{short(self.peer)} gives nothing: {reason}") from None
+            raise SilentError(f"no stream from {short(self.peer)}: {reason}") from None
 
     async def read_into(self, buffer: memoryview) -> None:
-        """Fill a buffer of bytes; a flow that ends before that is no good one."""
+        """Fill a byte buffer. It is a protocol error if the stream ends first."""
         at = 0
         while at < len(buffer):
             if not await self._next():
-                raise RemoteProtocolError(Offence.MALFORMED, "a flow ended too early")
+                raise RemoteProtocolError(Offence.MALFORMED, "a stream ended too early")
             piece = await self._some(min(self._left, len(buffer) - at))
             buffer[at : at + len(piece)] = piece
             at += len(piece)
 
     async def read(self, count: int) -> bytes:
-        """Return exactly so many bytes; the caller knows that they are not too many."""
+        """Return exactly `count` bytes. The caller limits `count`."""
         data = bytearray(count)
         await self.read_into(memoryview(data))
         return bytes(data)
 
     async def some(self) -> bytes:
-        """Return what comes next, at most `PIECE_BYTES`; empty at the end."""
+        """Return the next bytes, at most `PIECE_BYTES`, or no bytes at the end."""
         return await self._some(self._left) if await self._next() else b""
 
     async def expect_end(self) -> None:
-        """Wait for the end: more is no good flow."""
+        """Wait for the end of the stream. More data is a protocol error."""
         if await self._next():
-            raise RemoteProtocolError(Offence.OVERSIZED, "a flow goes on after its end")
+            raise RemoteProtocolError(Offence.OVERSIZED, "a stream is longer than expected")
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
         while piece := await self.some():
             yield piece
 
     async def close(self) -> None:
-        """Read no more."""
         asking, self._asking = self._asking, None
         if asking is not None:
             if self._stream is not None and not self._ended:
                 self._response.close()
             await asking.__aexit__(None, None, None)
 
-    # -- parts -------------------------------------------------------------------------------------
-
     async def _ask(self) -> tuple[bool, str]:
-        """Ask once; return whether there was an answer, and why the flow does not come yet, if so."""
+        """Request the stream once. Return whether the peer replied, and the reason for any failure."""
         asking = self._getter.get(self.peer, self._path)
         try:
             response = await asking.__aenter__()
@@ -214,13 +184,13 @@ class Reader:
         if response.status != 200:
             await asking.__aexit__(None, None, None)
             if response.status in (401, 403):
-                raise RefusedError(f"{short(self.peer)} turned this computer away")
+                raise RefusedError(f"{short(self.peer)} refused this computer")
             return True, "it does not offer it" if response.status == 404 else "it is busy"
         self._asking, self._response, self._stream = asking, response, response.content
         return True, ""
 
     async def _next(self) -> bool:
-        """Wait until a piece has bytes left; False: the flow has ended."""
+        """Wait for unread payload. Return False at the end of the stream."""
         if self._stream is None:
             await self.open()
         while not self._left and not self._ended:
@@ -228,7 +198,7 @@ class Reader:
             if length == ABORT:
                 count = checked_length(await self._exactly(HEAD.size), REASON_BYTES_MAX)
                 words = await self._exactly(min(count, REASON_BYTES_MAX))
-                raise AbortedError(reason_of(words))
+                raise AbortedError(clean(words.decode(errors="replace"), REASON_BYTES_MAX))
             self._ended = length == END
             self._left = 0 if self._ended else length
         return not self._ended
@@ -236,7 +206,7 @@ class Reader:
     async def _some(self, most: int) -> bytes:
         data = await self._within(self._content.read(most))
         if not data:
-            raise SilentError(f"{short(self.peer)} broke off")
+            raise SilentError(f"{short(self.peer)} disconnected")
         self._left -= len(data)
         await self._count(len(data))
         return data
@@ -265,18 +235,13 @@ class Reader:
         except TimeoutError:
             raise SilentError(f"{short(self.peer)} was silent for {self.silence_s:g} s") from None
         except (OSError, aiohttp.ClientError, asyncio.IncompleteReadError) as error:
-            raise SilentError(f"{short(self.peer)} broke off: {explain(error)}") from None
-
-
-Buffer = bytes | bytearray | memoryview
+            raise SilentError(f"{short(self.peer)} disconnected: {explain(error)}") from None
 
 
 class Writer:
-    """Bytes for one reader. Whoever made it ends it: with `end`, or with `abort`.
+    """Writes one stream. Finish it with `end` or `abort`.
 
-    Args:
-        name, reader: of the flow.
-        silence_s: a reader that takes nothing for so long is given up.
+    `write` and `end` raise StreamLostError if the reader disconnects or stalls for `silence_s`.
     """
 
     def __init__(self, name: str, reader: PeerId, silence_s: Seconds) -> None:
@@ -296,18 +261,14 @@ class Writer:
 
     @property
     def is_over(self) -> bool:
-        """Whether there is nothing more to be said, or nobody to hear it."""
-        late = 0 < self._until_s < asyncio.get_running_loop().time()
+        """Whether the stream is finished or has lost its reader."""
+        late = 0 < self._until_s < loop_time()
         return self._told or bool(self._gone) or late
 
-    async def write(self, data: Buffer) -> None:
-        """Say something; waits while the reader is behind by `BUFFER_BYTES`. The data are copied.
-
-        Raises:
-            SilentError: the reader is gone, or takes nothing.
-        """
+    async def write(self, data: bytes | bytearray | memoryview) -> None:
+        """Queue a copy of the data. Waits while the reader is more than `BUFFER_BYTES` behind."""
         if self._last:
-            raise LocalProtocolError("a flow that has ended goes on")
+            raise LocalProtocolError("write to a stream that has ended")
         view = memoryview(data).cast("B")
         for at in range(0, len(view), PIECE_BYTES):
             piece = bytes(view[at : at + PIECE_BYTES])
@@ -317,41 +278,35 @@ class Writer:
             await self._until(lambda: self._behind <= BUFFER_BYTES)
 
     async def end(self) -> None:
-        """Say that this was all, and wait until everything is on its way.
-
-        Raises:
-            SilentError: the reader is gone, or takes nothing.
-        """
+        """End the stream and wait until everything has been sent."""
         if not self._last:
             self._last = HEAD.pack(END)
             self._changed.set()
         await self._until(lambda: self._told)
 
     def abort(self, reason: str) -> None:
-        """End it at once, unless it has ended: the reader is told why, what still waited is lost.
+        """Drop queued data and send the reader a reason, unless the stream is already over.
 
-        A reader that has not come yet has `silence_s` to hear it.
+        A reader that has not connected yet has `silence_s` to collect the reason.
         """
         if not self.is_over:
             self._waiting.clear()
-            self._last = abort_frame(reason)
-            self._until_s = asyncio.get_running_loop().time() + self.silence_s
+            encoded = reason.encode()[:REASON_BYTES_MAX]
+            self._last = HEAD.pack(ABORT) + HEAD.pack(len(encoded)) + encoded
+            self._until_s = loop_time() + self.silence_s
             self._changed.set()
 
     async def lost(self) -> None:
-        """Wait until the reader is gone before the end: who has nothing to say would not notice."""
+        """Wait until the reader disconnects early, which an idle writer would otherwise miss."""
         await self._lost.wait()
 
-    # -- for the server ----------------------------------------------------------------------------
+    # The remaining methods are for `Streams`, which sends the frames.
 
     async def take(self, patience_s: Seconds) -> bytes:
-        """Return what is said next, as a frame; empty: nothing so far."""
+        """Return the next frame, or no bytes on timeout."""
         if not self._waiting and not self._last:
             self._changed.clear()
-            try:
-                async with asyncio.timeout(patience_s):
-                    await self._changed.wait()
-            except TimeoutError:
+            if not await wait_for_event(self._changed, patience_s):
                 return b""
         if not self._waiting:
             return self._last
@@ -359,18 +314,18 @@ class Writer:
         return HEAD.pack(len(self._going)) + self._going
 
     def taken(self) -> None:
-        """The reader has what `take` returned last."""
+        """Record that the frame from `take` was sent."""
         self._told = not self._going
         self._behind -= len(self._going)
         self._going = b""
         self._taken.set()
 
     def progressed(self) -> None:
-        """Some of what `take` returned has left."""
+        """Record that part of the frame from `take` was sent."""
         self._taken.set()
 
     def lose(self, why: str) -> None:
-        """The reader is gone."""
+        """Record that the reader is gone."""
         self._gone = self._gone or why
         if not self._told:
             self._lost.set()
@@ -380,42 +335,33 @@ class Writer:
     async def _until(self, condition: Callable[[], bool]) -> None:
         while not condition() and not self._gone:
             self._taken.clear()
-            try:
-                async with asyncio.timeout(self.silence_s):
-                    await self._taken.wait()
-            except TimeoutError:
-                self.lose("it takes nothing")
+            if not await wait_for_event(self._taken, self.silence_s):
+                self.lose("it stalled")
         if not condition():
-            raise SilentError(f"{short(self.reader)} is no reader any more: {self._gone}")
+            raise SilentError(f"{short(self.reader)} stopped reading: {self._gone}")
 
 
 NAME = "[0-9a-z-]{16,80}"
 
 OFFERS_MAX = 64
-"""Flows that this node offers at once: a pipeline of 16 stages has four for each (guess)."""
+"""Concurrent offers: four for each stage of a 16-stage pipeline (guess)."""
 
 READERS_MAX = 64
 READERS_PER_PEER_MAX = 8
-"""Requests at once, those among them that wait for an offer."""
+"""Concurrent requests, including those waiting for an offer."""
 
 ABSENT_S: Seconds = 5.0
-"""So long a reader waits for an offer before it has to ask again: less than proxies and time-outs bear."""
+"""How long a request waits for an offer: below the timeouts of proxies and clients."""
 
 WRITE_BYTES = 64 * limits.KIB
-"""Less than a piece: on a slow line each write shows that it goes on."""
+"""Smaller than a piece, so that progress is visible on a slow link."""
 
 LOOK_S: Seconds = 0.1
-"""How often a quiet flow looks whether its reader is still there."""
+"""How often an idle stream checks that its reader is still connected."""
 
 
 class Flows:
-    """All flows of one node.
-
-    Args:
-        me: this node.
-        getter: its transport; asked when something is read.
-        refused: says whether a peer was turned away; asked again while a flow lasts.
-    """
+    """The streams of one node. `refused` is checked throughout each stream."""
 
     def __init__(self, me: PeerId, getter: Getter, refused: Callable[[PeerId], bool]) -> None:
         self.me = me
@@ -426,61 +372,50 @@ class Flows:
         self._requests: Counter[PeerId] = Counter()
 
     def offer(self, name: str, reader: PeerId, silence_s: Seconds) -> Writer:
-        """Offer a flow to one peer.
+        """Offer a stream to one peer.
 
         Args:
-            name: 16 to 80 digits, small letters and hyphens; of no other flow to that peer.
-            reader: who may read it.
-            silence_s: how long a reader may take nothing, or not come, before writing fails.
+            name: 16 to 80 digits, lower-case letters and hyphens; unique for this reader.
+            reader: the only peer that may read it.
+            silence_s: how long the reader may stall or stay away before writing fails.
 
         Raises:
-            LocalProtocolError: there is one of that name, or there are too many.
+            LocalProtocolError: the name is in use, or there are too many offers.
         """
         self._offers = {key: writer for key, writer in self._offers.items() if not writer.is_over}
         if (reader, name) in self._offers or len(self._offers) >= OFFERS_MAX:
-            raise LocalProtocolError(f"the flow {name} cannot be offered: {len(self._offers)} are")
+            raise LocalProtocolError(f"cannot offer stream {name}: {len(self._offers)} already offered")
         writer = self._offers[reader, name] = Writer(name, reader, silence_s)
         self._offered.set()
         self._offered = asyncio.Event()
         return writer
 
     def read(self, peer: PeerId, name: str, silence_s: Seconds) -> Reader:
-        """Read a flow of a peer; it need not be there yet. See `Reader` for what may go wrong.
-
-        Args:
-            peer: who offers it.
-            name: as there.
-            silence_s: how long the peer may show no sign of life.
-        """
+        """Return a reader for a peer's stream, which need not be offered yet."""
         return Reader(self._getter, peer, name, silence_s)
 
     def routes(self) -> list[web.RouteDef]:
-        """Return what the HTTP server needs."""
         return [web.get(f"{PATH}/{{name:{NAME}}}", self._serve, allow_head=False)]
-
-    # -- serving -----------------------------------------------------------------------------------
 
     async def _serve(self, request: web.Request) -> web.StreamResponse:
         peer, name = peer_of(request), request.match_info["name"]
-        with self._place(peer):
+        with request_slot(self._requests, peer, READERS_MAX, READERS_PER_PEER_MAX):
             writer = await self._wait_for(request, peer, name)
             if writer is None:
                 raise web.HTTPNotFound
             try:
                 return await self._pass_on(request, writer)
             finally:
-                writer.lose("it broke off")
+                writer.lose("it disconnected")
 
     async def _wait_for(self, request: web.Request, peer: PeerId, name: str) -> Writer | None:
-        """Return the flow, which nobody gets a second time; None: there is none so far."""
+        """Claim the offered stream, or return None if none is offered in time."""
         loop = asyncio.get_running_loop()
         until = loop.time() + ABSENT_S
         while (writer := self._offers.pop((peer, name), None)) is None:
             if loop.time() >= until or _is_gone(request):
                 return None
-            with suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_S):
-                    await self._offered.wait()
+            await wait_for_event(self._offered, LOOK_S)
         return None if writer.is_over else writer
 
     async def _pass_on(self, request: web.Request, writer: Writer) -> web.StreamResponse:
@@ -489,7 +424,7 @@ class Flows:
         quiet_s = 0.0
         while not writer.is_over:
             if _is_gone(request) or self._refused(writer.reader):
-                raise ConnectionError("nobody reads any more")
+                raise ConnectionError("the reader is gone")
             frame = await writer.take(LOOK_S)
             if frame:
                 quiet_s = 0.0
@@ -506,26 +441,9 @@ class Flows:
         for at in range(0, len(frame), step):
             piece = frame[at : at + step]
             await cap.pay(len(piece))
-            try:
-                async with asyncio.timeout(writer.silence_s):
-                    await response.write(piece)
-            except TimeoutError:
-                raise ConnectionError("the peer takes nothing") from None
+            await write_within(response, piece, writer.silence_s)
             writer.progressed()
             self._getter.traffic.add("blobs_up", writer.reader, len(piece))
-
-    @contextmanager
-    def _place(self, peer: PeerId) -> Iterator[None]:
-        """Hold a place in line; there is none for a peer that takes too many."""
-        if self._requests.total() >= READERS_MAX or self._requests[peer] >= READERS_PER_PEER_MAX:
-            raise web.HTTPServiceUnavailable
-        self._requests[peer] += 1
-        try:
-            yield
-        finally:
-            self._requests[peer] -= 1
-            if not self._requests[peer]:
-                del self._requests[peer]
 
 
 def _is_gone(request: web.Request) -> bool:

@@ -1,16 +1,15 @@
-"""This node's place on the network: it listens, dials, and keeps one connection to each peer.
+"""The node's network endpoint: it listens, dials, and keeps one message connection per peer.
 
-GET  /v1/ws                   messages, both ways; `?instead`: in the place of a relayed connection
-GET  /v1/blob/{id}            weights, with Range
-GET  /v1/blob/{id}/chunks     the hashes that the id is made of
-GET  /v1/flow/{name}          a stream for one reader, see `flows`
-POST /v1/join                 on issuers; the only one for strangers
-POST /v1/renew                on issuers: a fresh certificate, see `renewal`
-GET, PUT /v1/state            what the root says of members, see `spreading`
-POST, PUT /v1/dial-back       whether this node can be dialled, see `dial_back`
-GET, PUT /v1/speed            how fast the line is, see `speed`
-GET  /v1/where                how others see this node, see `reflection`
-/v1/relay                     calls and what is passed on, see `relay`
+GET  /v1/ws                   messages in both directions; `?instead` replaces a relayed connection
+GET  /v1/blob/{id}[/chunks]   weights and their chunk hashes, see `blobs`
+GET  /v1/flow/{name}          a byte stream, see `streams`
+POST /v1/join, /v1/knock      admission, the only routes open to non-members; see `members`
+POST /v1/renew                certificate renewal, see `members.join`
+GET, PUT /v1/state            the root's signed decisions, see `members.state`
+POST, PUT /v1/dial-back       reachability check, see `reach.dial_back`
+GET, PUT /v1/speed            see `speed_test`
+GET  /v1/where                the caller's observed address, see `reach.hole_punching`
+/v1/relay                     see `relay`
 """
 
 import asyncio
@@ -26,12 +25,12 @@ from aiohttp import web
 
 from p2ptrain.net import addresses as ways
 from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, is_dialable
-from p2ptrain.net.blobs.server import BlobServer
+from p2ptrain.net.blobs.server import BlobServer, ChunkLists
 from p2ptrain.net.channel.link import CLOSE_S, Ending, Link, Patience, WebSocket
 from p2ptrain.net.channel.listener import Listener
 from p2ptrain.net.channel.pool import Events, Switchboard, Waiting
-from p2ptrain.net.channel.server import make_runner, peer_of
-from p2ptrain.net.channel.sockets import Background, Sockets
+from p2ptrain.net.channel.server import accept_websocket, make_runner, peer_of
+from p2ptrain.net.channel.sockets import Background, Sockets, loop_time
 from p2ptrain.net.channel.traffic import Bandwidth, TrafficBook
 from p2ptrain.net.members.join import Reception
 from p2ptrain.net.reach.client import DIAL_S, Client, explain
@@ -52,21 +51,21 @@ from p2ptrain.protocol.types import PeerId, Seconds
 
 WS_PATH = "/v1/ws"
 INSTEAD = "instead"
-"""The query of who dials again because it found a better way: the session goes on."""
+"""Query parameter of a peer that redials over a better route and continues its session."""
 
 PROTOCOL = "p2ptrain"
-"""WebSocket subprotocol; before it a peer offers the same with a name of the swarm's state as it knows it."""
+"""WebSocket subprotocol. A peer first offers it with the tag of its swarm state appended."""
 
 HEARTBEAT_S: Seconds = 5.0
-"""A silent peer is asked after that long, and given up after twenty times that: see `Patience`."""
+"""A silent peer is pinged after this time and dropped after twenty times as long; see `LinkTimeouts`."""
 
 GREETINGS_PER_S = 0.5
 GREETINGS_BURST = 8
-"""How often one peer may connect: a lost line is one, a quarrel with itself is many."""
+"""Connections accepted per peer: enough for reconnecting, but not for a reconnect loop."""
 
 NEW_ADDRESSES_PER_S = 20 / 3600
 NEW_ADDRESSES_BURST = 20
-"""Who names one address after the other may be looking through somebody's network (net 7)."""
+"""A peer that keeps announcing new addresses may be using this node to scan a network."""
 
 
 NO_BOUNDS = RelayBounds()
@@ -76,22 +75,18 @@ class Transport:
     """Connections to members.
 
     Args:
-        identity: this node.
-        membership: its certificates.
-        events: is told what happens.
-        blobs: folder of blobs to serve, each named by its id; None: none.
-        reception: admits strangers; None: this node is no issuer.
-        routes: what members may ask besides.
-        refused: says whether a peer was turned away; asked in every handshake and request.
-        distrusted: says whether certificates that a member issued are worth nothing.
-        allow: says which addresses may be dialled.
-        heartbeat_s: see `HEARTBEAT_S`.
-        bandwidth: bounds on weights in each direction; None: none.
-        relay: bounds on what this node passes on for others; None: nothing.
+        blobs: the folder of blobs to serve, if any.
+        reception: handles join requests on an issuer.
+        routes: additional HTTP routes for members.
+        refused: whether a peer is refused; checked on every handshake and request.
+        distrusted: whether the certificates a member issued are void.
+        allow: which addresses may be dialled.
+        bandwidth: limits on transfers of weights; unlimited by default.
+        relay: limits on relaying for other peers; None disables relaying.
 
-    rendezvous: whoever knows them sets `own` and `candidates` of it.
-    flows: streams that this node offers and reads.
-    state_name: names what this node knows of the swarm's state.
+    Attributes:
+        rendezvous: the daemon sets its `own` and `candidates`.
+        state_name: returns the tag of this node's swarm state.
     """
 
     def __init__(
@@ -111,6 +106,7 @@ class Transport:
         relay: RelayBounds | None = NO_BOUNDS,
     ) -> None:
         self.traffic = TrafficBook()
+        self.chunk_lists = ChunkLists()
         self.bandwidth = bandwidth or Bandwidth()
         self.state_name: Callable[[], str] = lambda: ""
         self._identity = identity
@@ -157,29 +153,26 @@ class Transport:
         routes += [web.get(WS_PATH, self._accept, allow_head=False)]
         if blobs:
             sent = partial(self.traffic.add, "blobs_up")
-            self.blobs = BlobServer(blobs, sent, refused, self.bandwidth.up)
+            self.blobs = BlobServer(blobs, sent, refused, self.bandwidth.up, self.chunk_lists)
             routes += self.blobs.routes()
         if reception:
             routes += reception.routes()
         self._runner = make_runner(routes, refused)
 
-    # -- life ------------------------------------------------------------------------------------------
-
     @property
     def port(self) -> int:
-        """The TCP port that this node listens on."""
         return self._listeners[0].port if self._listeners else 0
 
     async def start(self, host: str = "", port: int = 0, *, second: bool = False) -> None:
-        """Listen, and be ready to dial.
+        """Start listening and get ready to dial.
 
         Args:
-            host: an IP address of this computer; empty for all of them.
-            port: 0 for any free one.
-            second: listen on another free port too: for a relay that others ask how they are seen.
+            host: a local IP address; empty for all.
+            port: 0 for any free port.
+            second: also listen on a second port, so that peers can detect a symmetric NAT.
 
         Raises:
-            P2PTrainError: the address or the port is not to be had.
+            P2PTrainError: the address or port is unavailable.
         """
         await self._runner.setup()
         assert self._runner.server is not None
@@ -194,8 +187,8 @@ class Transport:
         self.rendezvous.start()
         self._background.start(self._upgrades.run())
 
-    async def close(self, reason: str = "this computer leaves") -> None:
-        """Send what waits in the outboxes, end all connections in order, and leave no socket behind."""
+    async def close(self, reason: str = "this computer is leaving") -> None:
+        """Flush the outboxes, close all connections gracefully and release every socket."""
         self._leaving = True
         for listener in self._listeners:
             await listener.close()
@@ -207,53 +200,49 @@ class Transport:
         await self._sockets.closed(CLOSE_S)
 
     def renew(self, membership: Membership) -> None:
-        """Show a new membership from the next handshake on."""
+        """Present new certificates from the next handshake on."""
         tls.show(self._context, self._identity, membership)
         tls.show(self._server, self._identity, membership)
 
     def admit_strangers(self, admits: bool) -> None:
-        """Let strangers ask for admission from now on, or no more."""
+        """Set whether non-members may connect to ask for admission."""
         tls.let_strangers_in(self._server, admits)
-
-    # -- the owner's line ------------------------------------------------------------------------------
 
     @property
     def moved(self) -> tuple[int, int]:
-        """Bytes that left and that came since the start, also those of others that passed through."""
+        """Bytes sent and received since the start, including relayed traffic."""
         total, relay = self.traffic.total, self.rendezvous.relay
         passed = relay.carried_bytes if relay else 0
         return total.up + passed, total.down + passed
 
     def bound(self, up: float, down: float, *, is_shut: bool) -> None:
-        """Bound the weights that travel, in bytes a second, 0: not; `is_shut`: none may."""
+        """Limit transfers of weights in bytes per second (0 is unlimited), or block them entirely."""
         relay = self.rendezvous.relay
         self.bandwidth.up.bytes_per_s, self.bandwidth.down.bytes_per_s = up, down
         for cap in (self.bandwidth.up, self.bandwidth.down, *([relay.cap] if relay else [])):
             cap.is_shut = is_shut
 
-    # -- peers -----------------------------------------------------------------------------------------
-
     @property
     def connected(self) -> Collection[PeerId]:
-        """The peers that a frame can be sent to now."""
+        """The peers with an open message connection."""
         return [link.peer for link in self._switchboard.links()]
 
     def path(self, peer: PeerId) -> str:
-        """Say how a peer is connected, for people; empty: it is not."""
+        """Describe the path to a peer for the user; empty if it is not connected."""
         return str(self.way(peer) or "")
 
     def way(self, peer: PeerId) -> ways.Path | None:
-        """Say how a peer is connected; None: it is not, or no more."""
+        """Return the path to a peer, or None if it is not connected."""
         link = self._switchboard.link(peer)
         return link.path if link else None
 
     def agrees(self, peer: PeerId) -> bool:
-        """Say whether a peer knew the same state of the swarm when it was connected."""
+        """Return whether a peer had the same swarm state when it connected."""
         link = self._switchboard.link(peer)
         return link is not None and link.protocol == self._protocols()[0] != PROTOCOL
 
     def rtt_s(self, peer: PeerId) -> Seconds | None:
-        """Say how long it takes to a peer and back; None: not measured yet."""
+        """Return the round-trip time to a peer, or None if it is not measured yet."""
         link = self._switchboard.link(peer)
         return link.rtt_s if link else None
 
@@ -262,13 +251,13 @@ class Transport:
         self._book.learn(peer, addresses)
 
     def meet(self, peer: PeerId, addresses: Collection[Address]) -> None:
-        """Connect to a peer that is said to be nearby, or no more; the outcome comes as that of `dial`."""
+        """Record a peer's local-network addresses and dial it. No addresses means it has left."""
         self._book.hint(peer, addresses)
         if addresses and not self._is_up(peer) and not self._leaving and not self._refused(peer):
             self._background.start(self.dial(peer))
 
     async def dial(self, peer: PeerId, addresses: Iterable[str] = ()) -> bool:
-        """Connect, if that is not done already; the outcome also comes as `peer_up` or `peer_down`."""
+        """Connect unless already connected. The outcome is also reported as `peer_up` or `peer_down`."""
         self.learn(peer, addresses)
         if self._is_up(peer) or self._leaving:
             return self._is_up(peer)
@@ -277,23 +266,19 @@ class Transport:
         return await asyncio.shield(self._dials[peer])
 
     def send(self, peer: PeerId, frame: bytes) -> None:
-        """Put a frame into a peer's outbox; a known peer without a connection is dialled for it.
-
-        Raises:
-            LocalProtocolError: it is longer than `limits.FRAME_BYTES_MAX`.
-        """
+        """Queue a frame for a peer, dialling it if necessary. Raises LocalProtocolError if too long."""
         if len(frame) > limits.FRAME_BYTES_MAX:
             raise LocalProtocolError(f"a frame of {len(frame)} bytes")
         if link := self._switchboard.link(peer):
             link.send(frame)
         elif not self._leaving and not self._refused(peer) and self._book.knows(peer):
-            if self._waiting.put(peer, frame, asyncio.get_running_loop().time()):
+            if self._waiting.put(peer, frame, loop_time()):
                 self._background.start(self.dial(peer))
             else:
                 self.traffic.add("dropped", peer, 1)
 
     def hangup(self, peer: PeerId, reason: str) -> None:
-        """End the connection to a peer; `reason` is told to it. Who is refused soon has no other either."""
+        """Close the message connection with a reason. A refused peer soon loses its other ones too."""
         if link := self._switchboard.link(peer):
             link.close(reason)
         if self._refused(peer):
@@ -302,7 +287,7 @@ class Transport:
     def get(
         self, peer: PeerId, path: str, headers: dict[str, str] | None = None
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-        """Get something from a peer: see `request`."""
+        """Send a GET request; see `request`."""
         return self.request("GET", peer, path, headers)
 
     def request(
@@ -313,30 +298,28 @@ class Transport:
         headers: Mapping[str, str] | None = None,
         data: bytes | None = None,
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-        """Ask a peer over HTTP, at the addresses given last to `dial` or `learn`.
+        """Send an HTTP request to a peer, at the addresses last given to `dial` or `learn`.
 
         Raises:
-            UnreachableError: this node is about to stop, or the peer was turned away.
+            UnreachableError: this node is stopping, or the peer is refused.
         """
         if self._leaving:
-            raise UnreachableError("this computer leaves")
+            raise UnreachableError("this computer is leaving")
         return self.client.request(method, peer, path, headers, data)
 
     def address_changed(self) -> None:
-        """This computer is on another network: what went through relays may now go without."""
+        """Handle a change of network: relayed peers may now be reachable directly."""
         self.mirror.forget()
         self.rendezvous.reservations.renew()
         self._upgrades.hurry()
-
-    # -- connections -----------------------------------------------------------------------------------
 
     async def _dial(self, peer: PeerId) -> bool:
         try:
             websocket = await self._connect(peer)
         except (OSError, aiohttp.ClientError, P2PTrainError) as error:
-            if self._is_up(peer):  # it came by itself
+            if self._is_up(peer):  # the peer dialled this node meanwhile
                 return True
-            lost = self._waiting.give_up(peer, asyncio.get_running_loop().time())
+            lost = self._waiting.give_up(peer, loop_time())
             self.traffic.add("dropped", peer, lost)
             self._events.peer_down(peer, explain(error))
             return False
@@ -346,13 +329,13 @@ class Transport:
         return True
 
     def _may_name_another(self, peer: PeerId) -> bool:
-        return self._new_addresses.take(peer, asyncio.get_running_loop().time())
+        return self._new_addresses.take(peer, loop_time())
 
     def _here(self) -> Address:
         return Address(self._host, self.port)
 
     def _seers(self) -> list[PeerId]:
-        """Return who may say how this node is seen: relays, then others that were dialled."""
+        """Return the peers to ask for this node's observed address: relays, then dialled peers."""
         dialled = [link.peer for link in self._switchboard.links() if link.dialler == self._identity.peer]
         return [*self.rendezvous.reservations.relays, *self.rendezvous.candidates(), *dialled]
 
@@ -364,7 +347,7 @@ class Transport:
         self._sockets.add(connection, path)
 
     def _cut_off(self, peer: PeerId) -> None:
-        """End what began before a peer was refused, and may last: flows, and places at relays."""
+        """Close a refused peer's long-lived connections, such as streams and relay reservations."""
         if self._refused(peer):
             self.client.cut_off(peer)
             for listener in self._listeners:
@@ -374,12 +357,12 @@ class Transport:
         return [link.peer for link in self._switchboard.links() if link.is_relayed]
 
     async def _redial(self, peer: PeerId) -> None:
-        """Put a new connection in the place of a silent one, if the peer can be reached."""
+        """Try to replace a silent connection."""
         with suppress(OSError, aiohttp.ClientError, P2PTrainError):
             self._begin(peer, await self._connect(peer), self._identity.peer)
 
     async def _upgrade(self, peer: PeerId) -> None:
-        """Put a direct connection in the place of a relayed one, if there is a way now."""
+        """Try to replace a relayed connection with a direct one."""
         try:
             websocket = await self._connect(peer, instead=True)
         except (OSError, aiohttp.ClientError, P2PTrainError):
@@ -401,17 +384,11 @@ class Transport:
 
     async def _accept(self, request: web.Request) -> web.StreamResponse:
         peer = peer_of(request)
-        if not self._greetings.take(peer, asyncio.get_running_loop().time()):
+        if not self._greetings.take(peer, loop_time()):
             raise web.HTTPTooManyRequests
-        websocket = web.WebSocketResponse(
-            timeout=CLOSE_S,
-            protocols=self._protocols(),
-            autoping=False,
-            max_msg_size=limits.FRAME_BYTES_MAX + 1,  # the first size that aiohttp refuses
-            compress=False,
-            decode_text=False,
+        websocket = await accept_websocket(
+            request, limits.FRAME_BYTES_MAX, protocols=self._protocols(), autoping=False
         )
-        await websocket.prepare(request)
         await self._begin(peer, websocket, peer, instead=INSTEAD in request.query)
         return websocket
 
@@ -422,7 +399,7 @@ class Transport:
     def _begin(
         self, peer: PeerId, websocket: WebSocket, dialler: PeerId, *, instead: bool = False
     ) -> asyncio.Task[None]:
-        path, now = self._sockets.path(websocket), asyncio.get_running_loop().time()
+        path, now = self._sockets.path(websocket), loop_time()
         is_watched = path is not None and not path.is_relayed and self._sockets.watch(websocket)
         has_dialled = dialler == self._identity.peer
         patience = Patience.of(self._heartbeat_s, has_dialled=has_dialled, is_watched=is_watched)
@@ -433,7 +410,7 @@ class Transport:
         for frame in self._waiting.take(peer):
             self.send(peer, frame)
         if self._leaving:
-            link.close("this computer leaves", Ending.LEAVING)
+            link.close("this computer is leaving", Ending.LEAVING)
         return running
 
     def _is_up(self, peer: PeerId) -> bool:

@@ -1,1 +1,1 @@
-"""Weights: served, planned, fetched from several sources, bounded."""
+"""Serving and downloading blobs: content-addressed files such as weights."""

@@ -1,9 +1,7 @@
-"""Which source brings which chunks of a blob, and who takes over from a slow one. Pure: time is given.
+"""The chunks of a download: storing them in `<id>.part` and assigning them to sources.
 
-Blobs that are partly here: `<id>.part`, resumed when somebody goes on, cleared away when nobody does.
-
-What a partial blob is worth is found out by hashing it, so no second file can disagree with it, any
-number of sources may have written it, and a process that was killed loses no chunk that it had kept.
+A download resumes by hashing the partial file. There is no index that could disagree with it, any number of
+sources may have contributed, and a killed process loses no chunk it has written.
 """
 
 import errno
@@ -18,36 +16,31 @@ from pathlib import Path
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import LocalProtocolError, Offence, RemoteProtocolError
-from p2ptrain.protocol.types import BlobId, PeerId, Seconds, chunk_digest
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds, blob_id, chunk_count, chunk_digest
 
 PARTS_MAX = 4
-"""Partial blobs that nobody writes: twice as many as are fetched at once (guess)."""
+"""Abandoned partial files to keep: twice the number of concurrent downloads (guess)."""
 
 PARTS_BYTES_MAX = limits.BLOB_BYTES_MAX
-"""All of them together: the largest blob can still be resumed."""
+"""Their total size: enough to resume the largest blob."""
 
 PART_AGE_MAX_S: Seconds = 24 * 3600
-"""Nobody offers weights of yesterday (guess)."""
+"""Peers no longer offer day-old weights (guess)."""
 
 _in_use: set[Path] = set()
-"""What this process writes now; the lock of the home keeps other processes away."""
+"""Files this process is writing. The home's lock keeps other processes out."""
 
 
 def part_path(folder: Path, blob: BlobId) -> Path:
-    """Return where the beginnings of a blob are."""
     return folder / f"{blob}.part"
 
 
 @contextmanager
 def reserved(folder: Path, blob: BlobId) -> Iterator[None]:
-    """Hold a partial blob against `clear_parts` and a second writer.
-
-    Raises:
-        LocalProtocolError: it is being written.
-    """
+    """Protect a partial file from `clear_parts`. Raises LocalProtocolError if it is already reserved."""
     path = part_path(folder, blob)
     if path in _in_use:
-        raise LocalProtocolError(f"blob {blob} is fetched twice at once")
+        raise LocalProtocolError(f"blob {blob} is being fetched twice at once")
     _in_use.add(path)
     try:
         yield
@@ -56,12 +49,7 @@ def reserved(folder: Path, blob: BlobId) -> Iterator[None]:
 
 
 def clear_parts(folder: Path, now: datetime | None = None) -> None:
-    """Delete partial blobs that nobody writes, but for the latest `PARTS_MAX` of a day.
-
-    Args:
-        folder: where they are.
-        now: by the wall clock, as the times of files are.
-    """
+    """Delete abandoned partial files, except the latest `PARTS_MAX` from the last day."""
     seconds = (now or wall_clock()).timestamp()
     found = []
     for path in folder.glob("*.part"):
@@ -76,51 +64,47 @@ def clear_parts(folder: Path, now: datetime | None = None) -> None:
             count += 1
             size += stat.st_size
         else:
-            with suppress(OSError):  # it will be tried again
+            with suppress(OSError):  # retried next time
                 path.unlink()
 
 
 class Partial:
-    """A blob that is being written; its methods may be called from several threads.
+    """A blob being written to `<id>.part`. Thread-safe.
 
-    Args:
-        folder: where `<id>.part` is, and `<id>` will be.
-        blob: the id.
-        size_bytes: of the whole.
-        digests: of its chunks; they lead to the id.
-
-    missing: chunks that were not there when it was opened, in order.
+    Attributes:
+        digests: the verified chunk hashes. May start empty for a single chunk, which the id itself verifies.
+        missing: the chunks that were absent when the file was opened, in order.
 
     Raises:
-        OSError: the file cannot be written, or the disk has no room for what is missing.
+        OSError: the file cannot be written, or the disk has no room for the missing chunks.
     """
 
     def __init__(self, folder: Path, blob: BlobId, size_bytes: int, digests: Sequence[bytes]) -> None:
         self._path = part_path(folder, blob)
         self._whole = folder / blob
         self._size_bytes = size_bytes
-        self._digests = digests
+        self.digests = digests
         self._lock = threading.Lock()
         self._path.touch()
         self._file = self._path.open("r+b", buffering=0)
-        self.missing = [index for index in range(len(digests)) if not self._holds(index)]
+        self.missing = [index for index in range(chunk_count(size_bytes)) if not self._holds(index)]
         if shutil.disk_usage(folder).free < len(self.missing) * limits.BLOB_CHUNK_BYTES:
             self._file.close()
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     def span(self, chunks: range) -> range:
-        """Return the bytes of these chunks."""
+        """Return the byte range of these chunks."""
         step = limits.BLOB_CHUNK_BYTES
         return range(chunks.start * step, min(chunks.stop * step, self._size_bytes))
 
     def write(self, index: int, chunk: bytes | bytearray) -> None:
-        """Keep a chunk: once this returns, it survives the process.
+        """Verify and store a chunk. Once this returns, the chunk survives a crash of the process.
 
         Raises:
-            RemoteProtocolError: it is not the one that the id means.
+            RemoteProtocolError: the chunk does not match its hash.
             OSError: it cannot be written.
         """
-        if chunk_digest(chunk) != self._digests[index]:
+        if not self._verify(index, chunk):
             raise RemoteProtocolError(Offence.WRONG_BYTES, f"chunk {index} does not match its hash")
         rest = memoryview(chunk)
         with self._lock:
@@ -129,7 +113,7 @@ class Partial:
                 rest = rest[self._file.write(rest) :]
 
     def finish(self) -> None:
-        """Give the blob its name: every chunk was kept."""
+        """Rename the complete file to its id."""
         with self._lock:
             self._file.truncate(self._size_bytes)
             os.fsync(self._file.fileno())
@@ -137,38 +121,47 @@ class Partial:
         self._path.replace(self._whole)
 
     def close(self) -> None:
-        """Keep what is there for another time."""
-        with self._lock:  # a number closed under a thread that writes could name another file
+        """Close the file and keep it for a later attempt."""
+        with self._lock:  # otherwise a writing thread could hit a reused file descriptor
             self._file.close()
 
     def _holds(self, index: int) -> bool:
         span = self.span(range(index, index + 1))
         self._file.seek(span.start)
         chunk = self._file.read(len(span))
-        return len(chunk) == len(span) and chunk_digest(chunk) == self._digests[index]
+        return len(chunk) == len(span) and self._verify(index, chunk)
+
+    def _verify(self, index: int, chunk: bytes | bytearray) -> bool:
+        digest = chunk_digest(chunk)
+        if not self.digests and blob_id(self._size_bytes, [digest]) == self._whole.name:
+            self.digests = [digest]
+        return bool(self.digests) and digest == self.digests[index]
 
 
 RANGE_CHUNKS = 16
-"""One request: small enough to come from different sources, large enough not to wait for each."""
+"""Chunks per request: few enough to spread over sources, enough to hide the round trips."""
 
 PATIENCE_S: Seconds = 1.0
-"""A source is not judged sooner, and is left alone if it needs no longer (guess)."""
+"""A source keeps its range if it started less than this ago or will finish within it (guess)."""
 
 SILENT_S: Seconds = 3.0
-"""Who gives nothing for so long loses all of its range, if another source has time (guess)."""
+"""A source that is silent this long loses its range to an idle source (guess)."""
 
 REPLACED_S: Seconds = 15.0
-"""Who gives nothing for so long makes room for a source that was not asked yet (guess)."""
+"""A source that is silent this long is replaced by an untried one (guess)."""
 
 FASTER = 2.0
-"""A chunk that is on its way is fetched again if that takes less than half of the time (guess)."""
+"""A chunk in flight is requested again from a source that would be this much faster (guess)."""
 
 
 class Work:
-    """A run of chunks that one source was asked for.
+    """A range of chunks requested from one source.
 
-    next: the chunk that is on its way. stop: the first one that is not wanted of it; comes nearer when
-    another source takes chunks over. lost: another source has taken everything. abandon: is called then.
+    Attributes:
+        next: the chunk in flight.
+        stop: the end of the range. It shrinks when another source takes chunks over.
+        lost: another source has taken the whole range.
+        abandon: cancels the request.
     """
 
     def __init__(self, source: PeerId, chunks: range, now: Seconds) -> None:
@@ -182,30 +175,29 @@ class Work:
         self._kept = 0
 
     def hear(self, count: int, now: Seconds) -> None:
-        """Bytes came."""
+        """Record that `count` bytes arrived."""
         self._bytes += count
         self._heard = now
 
     def keep(self) -> None:
-        """The chunk that was on its way is here."""
+        """Record that the chunk in flight was stored."""
         self.next += 1
         self._kept += 1
 
     def rate(self, now: Seconds) -> float:
-        """Return the bytes a second since it was asked."""
+        """Return the bytes per second since the request."""
         return self._bytes / max(now - self._begun, 1e-3)
 
     def bytes_left(self) -> int:
-        """Return how many bytes are to come, at most."""
+        """Return an upper bound on the bytes still to come."""
         begun = self._bytes - self._kept * limits.BLOB_CHUNK_BYTES
         return max(0, (self.stop - self.next) * limits.BLOB_CHUNK_BYTES - begun)
 
     def silent_s(self, now: Seconds) -> Seconds:
-        """Return for how long nothing came."""
         return now - self._heard
 
     def seconds_left(self, now: Seconds) -> Seconds:
-        """Return how long the rest will take; infinite for a silent source, 0 when it is too early to say."""
+        """Estimate the remaining time: infinite for a silent source, 0 if it is too early to know."""
         if self.silent_s(now) >= SILENT_S:
             return float("inf")
         if not self._bytes or now - self._begun < PATIENCE_S:
@@ -214,11 +206,7 @@ class Work:
 
 
 class Plan:
-    """The chunks of a blob that are not here yet.
-
-    Args:
-        missing: their numbers, in order.
-    """
+    """Assigns the missing chunks, given in order, to sources. The caller supplies the time."""
 
     def __init__(self, missing: Iterable[int]) -> None:
         self._free = list(missing)
@@ -227,11 +215,10 @@ class Plan:
 
     @property
     def done(self) -> bool:
-        """Whether every chunk is here."""
         return not self._free and not self._works
 
     def take(self, source: PeerId, now: Seconds) -> Work | None:
-        """Give a source something to do: what nobody does, or what another one does too slowly."""
+        """Assign free chunks to a source, or else chunks that another source delivers too slowly."""
         chunks = self._next_free() or self._take_over(source, now)
         if not chunks:
             return None
@@ -240,14 +227,14 @@ class Plan:
         return work
 
     def end(self, work: Work, now: Seconds) -> None:
-        """A source is finished, gave up, or lost its work; whatever is missing becomes free."""
+        """End an assignment and free the chunks it did not deliver."""
         self._rates[work.source] = work.rate(now)
         if work in self._works:
             self._works.remove(work)
             self._free = sorted([*self._free, *range(work.next, work.stop)])
 
     def drop_silent(self, now: Seconds) -> None:
-        """Abandon the work of sources that have been silent for `REPLACED_S`."""
+        """Abandon the assignments that have been silent for `REPLACED_S`."""
         for work in self._works:
             if work.silent_s(now) >= REPLACED_S:
                 work.abandon()

@@ -1,23 +1,21 @@
-"""Who gave wrong bytes of which blob. They are not asked for it again, whatever ban of theirs has ended.
+"""Downloads a blob from several sources at once and verifies each chunk before storing it.
 
-Fetches weights from several sources at once: each chunk is checked before it is kept.
-
-What arrived stays in a partial blob, whatever happens to a source or to this process (`blob_part`).
-Which source brings what is decided in `blob_plan`.
+The first request fetches the chunk hashes, which the id verifies. A blob of one chunk needs no such list and
+takes a single request. An interrupted download resumes from its partial file.
 """
 
 import asyncio
 import re
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
-from typing import Any
 
 import aiohttp
 
 from p2ptrain.net.blobs.chunks import Partial, Plan, Work, clear_parts, part_path, reserved
 from p2ptrain.net.blobs.server import SIZE_HEADER
+from p2ptrain.net.channel.sockets import cancel_all, loop_time
 from p2ptrain.net.reach.client import explain
 from p2ptrain.net.transport import Transport
 from p2ptrain.protocol import limits
@@ -33,16 +31,16 @@ from p2ptrain.protocol.errors import (
 from p2ptrain.protocol.types import DIGEST_BYTES, BlobId, PeerId, Seconds, blob_id, chunk_count, short
 
 SOURCES_AT_ONCE = 4
-"""More connections fill no home line better (measured, 2026-11)."""
+"""More connections do not fill a home link any better (measured)."""
 
 STREAM_BYTES_PER_S = 256 * limits.KIB
-"""Under a bound, fewer sources are asked, so that none takes this node for one that takes nothing (guess)."""
+"""Minimum rate per source under a download limit, so that no source considers this node stalled (guess)."""
 
 NEXT_LIST_S: Seconds = 1.0
-"""The next source is asked for the hashes too when one takes longer (guess)."""
+"""If a source takes longer to reply to the first request, the next one is asked too (guess)."""
 
 TICK_S: Seconds = 0.1
-"""How often a source without work looks for one that is too slow, or has failed (guess)."""
+"""How often an idle source checks for chunks to take over (guess)."""
 
 Lied = Callable[[PeerId, RemoteProtocolError], None]
 
@@ -50,22 +48,14 @@ Lied = Callable[[PeerId, RemoteProtocolError], None]
 async def fetch(
     transport: Transport, source: PeerId, blob: BlobId, size_bytes: int, folder: Path, timeout_s: Seconds
 ) -> None:
-    """Bring a blob from one peer into `folder / blob`; at most one call for the same blob at a time.
-
-    Args:
-        transport: this node's.
-        source: who is asked; `transport` knows its addresses.
-        blob: what is wanted.
-        size_bytes: what the offer said, which the caller found plausible.
-        folder: where it goes.
-        timeout_s: for all of it.
+    """Download a blob from a single peer. See `fetch_from_any` for the arguments.
 
     Raises:
-        RemoteProtocolError: the source gave something else.
-        WeightsError: it has another size than was offered.
-        RefusedError: the source does not give it.
-        UnreachableError: the source did not answer, or stopped.
-        P2PTrainError: it cannot be written here.
+        RemoteProtocolError: the source sent wrong bytes.
+        WeightsError: the blob's size differs from the offer.
+        RefusedError: the source refused.
+        UnreachableError: the source did not reply, or stopped sending.
+        P2PTrainError: the file cannot be written.
     """
     bringing = _Bringing(transport, [source], blob, size_bytes, folder, lambda *_: None)
     if await bringing.run(timeout_s) is None:
@@ -81,44 +71,33 @@ async def fetch_from_any(
     timeout_s: Seconds,
     lied: Lied,
 ) -> PeerId:
-    """Bring a blob from several sources at once, into `folder / blob`.
+    """Download a blob to `folder / blob` and return the source that sent the most.
 
-    Whoever fails is replaced by the next, and asked again only if it gave something before. Whoever is
-    slow loses its chunks to those that have nothing left to do. Whoever gives wrong bytes is out.
-
-    Args:
-        transport: this node's.
-        sources: who is asked, the first ones first.
-        blob: what is wanted.
-        size_bytes: what the offer said, which the caller found plausible.
-        folder: where it goes.
-        timeout_s: for all of it.
-        lied: is told of every source that gave something else.
-
-    Returns:
-        The source that gave most.
+    Sources are tried in order. One that fails is retried only if it made progress, a slow one loses chunks to
+    idle ones, and one that sends wrong bytes is dropped and reported to `lied`. The caller checks that
+    `size_bytes` is plausible and runs one download per blob at a time. `timeout_s` covers the whole download.
 
     Raises:
-        WeightsError: they have another size than was offered.
-        UnreachableError: they did not give all of it; says why of each.
-        P2PTrainError: it cannot be written here.
+        WeightsError: the blob's size differs from the offer.
+        UnreachableError: the download is incomplete. The message gives each source's failure.
+        P2PTrainError: the file cannot be written.
     """
     bringing = _Bringing(transport, sources, blob, size_bytes, folder, lied)
     source = await bringing.run(timeout_s)
     if source is None:
         failures = "; ".join(dict.fromkeys(error.message for error in bringing.failures))
-        raise UnreachableError(f"nobody gave the weights: {failures or 'nobody has them'}")
+        raise UnreachableError(f"could not download the weights: {failures or 'no peer has them'}")
     return source
 
 
 def forget(folder: Path, blob: BlobId) -> None:
-    """Delete a blob and what there is of it."""
+    """Delete a blob and its partial file."""
     (folder / blob).unlink(missing_ok=True)
     part_path(folder, blob).unlink(missing_ok=True)
 
 
 class _Bringing:
-    """One blob on its way. `failures`: what went wrong with which source."""
+    """The download of one blob. `failures` collects the errors of its sources."""
 
     def __init__(
         self,
@@ -130,7 +109,7 @@ class _Bringing:
         lied: Lied,
     ) -> None:
         if not 0 < size_bytes <= limits.BLOB_BYTES_MAX or len(blob) != 64:
-            raise LocalProtocolError(f"no blob is called {blob} and has {size_bytes} bytes")
+            raise LocalProtocolError(f"invalid blob id or size: {blob}, {size_bytes} bytes")
         self.failures: list[P2PTrainError] = []
         self._transport = transport
         self._cap = transport.bandwidth.down
@@ -142,11 +121,13 @@ class _Bringing:
         self._waiting = deque(self._sources)
         self._given: Counter[PeerId] = Counter()
         self._given_lately: Counter[PeerId] = Counter()
+        self._single_chunk = chunk_count(size_bytes) == 1
+        self._unread: dict[PeerId, aiohttp.ClientResponse] = {}
         self._partial: Partial
         self._plan: Plan
 
     async def run(self, timeout_s: Seconds) -> PeerId | None:
-        """Bring it; return who gave most, or None: nobody gives the rest."""
+        """Return the source that sent the most, or None if the download failed."""
         if (self._folder / self._blob).exists():
             return self._sources[0] if self._sources else None
         try:
@@ -154,16 +135,19 @@ class _Bringing:
                 with reserved(self._folder, self._blob):
                     return await self._bring()
         except TimeoutError:
-            who = short(self._sources[0]) if len(self._sources) == 1 else "they"
-            self.failures.append(UnreachableError(f"{who} did not give the weights in time"))
+            sender = short(self._sources[0]) if len(self._sources) == 1 else "the peers"
+            self.failures.append(UnreachableError(f"{sender} did not send the weights in time"))
             return None
         except OSError as error:
             raise P2PTrainError(
                 f"weights cannot be written to {self._folder}: {error.strerror}", "make room on the disk"
             ) from None
+        finally:
+            for response in self._unread.values():
+                response.release()
 
     async def _bring(self) -> PeerId | None:
-        digests = await self._chunk_list()
+        digests = await self._find_source()
         if digests is None:
             return None
         await asyncio.to_thread(clear_parts, self._folder)
@@ -176,20 +160,19 @@ class _Bringing:
             await asyncio.to_thread(self._partial.finish)
         finally:
             self._partial.close()
+        self._transport.chunk_lists.remember(self._blob, self._size_bytes, b"".join(self._partial.digests))
         most = self._given.most_common(1)
         return most[0][0] if most else self._waiting[0]
 
-    # -- the hashes --------------------------------------------------------------------------------
-
-    async def _chunk_list(self) -> list[bytes] | None:
-        """Return the hashes from the first source that gives the right ones; it stays the first."""
+    async def _find_source(self) -> list[bytes] | None:
+        """Move the first source that replies to the front, and return its result from `_first_request`."""
         unasked = deque(self._sources)
         asked: dict[asyncio.Task[list[bytes]], PeerId] = {}
         try:
             while unasked or asked:
                 if unasked:
                     source = unasked.popleft()
-                    asked[asyncio.create_task(self._ask_chunk_list(source))] = source
+                    asked[asyncio.create_task(self._first_request(source))] = source
                 done, _ = await asyncio.wait(
                     asked, timeout=NEXT_LIST_S if unasked else None, return_when=asyncio.FIRST_COMPLETED
                 )
@@ -202,10 +185,34 @@ class _Bringing:
                         return digests
             return None
         finally:
-            await _cancel(asked)
+            await cancel_all(asked)
+
+    async def _first_request(self, source: PeerId) -> list[bytes]:
+        """Return the chunk hashes, or request a single-chunk blob directly and return no hashes.
+
+        Only the headers are awaited, so a slow link does not cause a second download from the next source.
+        """
+        if not self._single_chunk:
+            return await self._ask_chunk_list(source)
+        self._unread[source] = await self._request_range(source, range(self._size_bytes))
+        return []
+
+    async def _request_range(self, source: PeerId, span: range) -> aiohttp.ClientResponse:
+        """Request a byte range and check the headers. The caller releases the response."""
+        wanted = f"{span.start}-{span.stop - 1}"
+        async with AsyncExitStack() as on_error:
+            request = self._transport.get(source, f"/v1/blob/{self._blob}", {"Range": f"bytes={wanted}"})
+            response = await on_error.enter_async_context(request)
+            same_size = response.headers.get("Content-Range") == f"bytes {wanted}/{self._size_bytes}"
+            if self._single_chunk and response.status == 206 and not same_size:
+                # Either the offer or the source is wrong about the size. The chunk list proves which.
+                await self._ask_chunk_list(source)
+            _check_answer(response, 206, len(span), source)
+            on_error.pop_all()
+        return response
 
     async def _ask_chunk_list(self, source: PeerId) -> list[bytes]:
-        """Return the hashes, proved by the id; nothing is read beyond what the size allows."""
+        """Return the chunk hashes, verified against the id. Reads no more than the size allows."""
         async with self._transport.get(source, f"/v1/blob/{self._blob}/chunks") as answer:
             size_bytes = _said_size(answer, self._size_bytes)
             expected = chunk_count(size_bytes) * DIGEST_BYTES
@@ -215,15 +222,13 @@ class _Bringing:
         await self._cap.pay(len(data))
         digests = [data[at : at + DIGEST_BYTES] for at in range(0, expected, DIGEST_BYTES)]
         if blob_id(size_bytes, digests) != self._blob:
-            raise RemoteProtocolError(Offence.WRONG_BYTES, "the chunks do not lead to the blob's id")
+            raise RemoteProtocolError(Offence.WRONG_BYTES, "the chunk hashes do not match the blob's id")
         if size_bytes != self._size_bytes:
-            raise WeightsError("the weights have another size than was offered")
+            raise WeightsError("the size of the weights differs from the offer")
         return digests
 
-    # -- the chunks --------------------------------------------------------------------------------
-
     async def _bring_chunks(self) -> None:
-        """Ask several sources at once, until all is here or all have failed."""
+        """Download from several sources until the blob is complete or all have failed."""
         count = self._cap.streams(min(SOURCES_AT_ONCE, len(self._waiting)), STREAM_BYTES_PER_S)
         lanes = {asyncio.create_task(self._use_sources()) for _ in range(count)}
         pending = lanes
@@ -233,42 +238,35 @@ class _Bringing:
                 for lane in done:
                     lane.result()
                 if self._waiting:
-                    self._plan.drop_silent(_now())
-
+                    self._plan.drop_silent(loop_time())
         finally:
-            await _cancel(lanes)
+            await cancel_all(lanes)
 
     async def _use_sources(self) -> None:
-        """Use one source after the other."""
+        """Download from one source, and move on to the next when it fails."""
         while self._waiting and not self._plan.done:
             source = self._waiting.popleft()
             with self._fault_of(source):
-                await self._use(source)
-                return
-
-    async def _use(self, source: PeerId) -> None:
-        """Have one source bring what it can, until all is here."""
-        while not self._plan.done:
-            work = self._plan.take(source, _now())
-            await (self._do(work) if work else asyncio.sleep(TICK_S))
+                while not self._plan.done:
+                    work = self._plan.take(source, loop_time())
+                    await (self._do(work) if work else asyncio.sleep(TICK_S))
 
     async def _do(self, work: Work) -> None:
-        """Bring a range, unless another source takes it over."""
+        """Download a range, unless another source takes it over."""
         try:
             async with asyncio.timeout(None) as limit:
-                work.abandon = lambda: None if limit.expired() else limit.reschedule(_now())
+                work.abandon = lambda: None if limit.expired() else limit.reschedule(loop_time())
                 await self._ask_chunks(work)
         except TimeoutError:
             if not work.lost:
-                raise UnreachableError(f"{short(work.source)} stopped giving weights: no answer") from None
+                raise UnreachableError(f"{short(work.source)} stopped sending weights: no answer") from None
         finally:
-            self._plan.end(work, _now())
+            self._plan.end(work, loop_time())
 
     async def _ask_chunks(self, work: Work) -> None:
         span = self._partial.span(range(work.next, work.stop))
-        headers = {"Range": f"bytes={span.start}-{span.stop - 1}"}
-        async with self._transport.get(work.source, f"/v1/blob/{self._blob}", headers) as answer:
-            _check_answer(answer, 206, len(span), work.source)
+        answer = self._unread.pop(work.source, None) or await self._request_range(work.source, span)
+        async with answer:
             while work.next < work.stop:
                 chunk = await self._read_chunk(answer, work)
                 await asyncio.to_thread(self._partial.write, work.next, chunk)
@@ -282,17 +280,17 @@ class _Bringing:
         while len(chunk) < length:
             piece = await answer.content.read(length - len(chunk))
             if not piece:
-                raise ConnectionError("the answer ended early")
+                raise ConnectionError("the reply ended early")
             chunk += piece
-            work.hear(len(piece), float("inf"))  # it is not silent while this node waits for its own bound
+            work.hear(len(piece), float("inf"))  # waiting for the local limit is not silence
             self._transport.traffic.add("blobs_down", work.source, len(piece))
             await self._cap.pay(len(piece))
-            work.hear(0, _now())
+            work.hear(0, loop_time())
         return chunk
 
     @contextmanager
     def _fault_of(self, source: PeerId) -> Iterator[None]:
-        """Keep what goes wrong with a source; it gets another chance if it has given something since."""
+        """Record a source's failure. It is queued again if it made progress and did not lie."""
         try:
             yield
         except RemoteProtocolError as error:
@@ -303,7 +301,7 @@ class _Bringing:
         except (RefusedError, UnreachableError) as error:
             self.failures.append(error)
         except (aiohttp.ClientError, ConnectionError, asyncio.IncompleteReadError) as error:
-            reason = f"{short(source)} stopped giving weights: {explain(error)}"
+            reason = f"{short(source)} stopped sending weights: {explain(error)}"
             self.failures.append(UnreachableError(reason))
         else:
             return
@@ -311,18 +309,8 @@ class _Bringing:
             self._waiting.append(source)
 
 
-async def _cancel(tasks: Collection[asyncio.Task[Any]]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
-
-
-def _now() -> Seconds:
-    return asyncio.get_running_loop().time()
-
-
 def _said_size(answer: aiohttp.ClientResponse, offered: int) -> int:
-    """Return the size that a source names, which its hashes must prove; else the one that was offered."""
+    """Return the size the source claims, which its hashes must prove, or else the offered size."""
     said = answer.headers.get(SIZE_HEADER, "")
     return min(int(said), limits.BLOB_BYTES_MAX) if re.fullmatch("[0-9]{1,12}", said) else offered
 
@@ -331,27 +319,26 @@ def _check_answer(answer: aiohttp.ClientResponse, status: int, length: int, sour
     why = {
         404: "no longer has these weights",
         503: "is busy",
-        401: "turned this computer away",
-        403: "turned this computer away",
+        401: "refused this computer",
+        403: "refused this computer",
     }
     if answer.status != status:
-        raise RefusedError(f"{short(source)} {why.get(answer.status, 'does not give these weights')}")
+        raise RefusedError(f"{short(source)} {why.get(answer.status, 'does not serve these weights')}")
     if answer.content_length != length:
-        raise RemoteProtocolError(Offence.WRONG_BYTES, "the blob has another size than was said")
+        raise RemoteProtocolError(Offence.WRONG_BYTES, "the blob's size differs from the announced size")
 
 
 LIARS_MAX = 64
-"""Of one blob: several times as many as are asked in one fetch (guess). The first are forgotten first."""
+"""Per blob: several times the number of sources in one download (guess). The oldest are dropped."""
 
 
 class Liars:
-    """Remembers for the blobs that were lied about last, as many as there are reports."""
+    """Remembers which peers sent wrong bytes for a blob, so they are not asked again after a ban ends."""
 
     def __init__(self) -> None:
         self._liars: OrderedDict[BlobId, OrderedDict[PeerId, None]] = OrderedDict()
 
     def add(self, blob: BlobId, peer: PeerId) -> None:
-        """A peer gave something else under that name."""
         liars = self._liars.setdefault(blob, OrderedDict())
         self._liars.move_to_end(blob)
         liars[peer] = None
@@ -361,6 +348,6 @@ class Liars:
             self._liars.popitem(last=False)
 
     def without(self, blob: BlobId, sources: Iterable[PeerId]) -> tuple[PeerId, ...]:
-        """Return the sources that have not lied about a blob, in their order."""
+        """Return the sources that have not lied about this blob, in order."""
         liars = self._liars.get(blob, ())
         return tuple(source for source in sources if source not in liars)

@@ -1,60 +1,84 @@
-"""Serves weights: `GET /v1/blob/{id}` with Range, and `/chunks`, the hashes that the id is made of.
+"""Serves blobs: `GET /v1/blob/{id}` with Range, and `/chunks` for the hashes behind the id.
 
-A blob is a file named by its id in one folder. Over TLS neither `FileResponse` nor one large body
-will do: both cost the server many times the CPU of writes of 256 KiB.
+A blob is a file named after its id. It is written in pieces of 256 KiB because, over TLS, both `FileResponse`
+and one large body cost many times more CPU.
 """
 
 import asyncio
 import os
-from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections import Counter
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import BinaryIO
 
 from aiohttp import web
 
-from p2ptrain.net.channel.server import peer_of
+from p2ptrain.net.addresses import store_recent
+from p2ptrain.net.channel.server import peer_of, request_slot, write_within
 from p2ptrain.net.channel.traffic import Cap
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.types import BlobId, PeerId, Ref, Seconds, blob_id, chunk_digest
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds, blob_id, chunk_digest
 
 WRITE_BYTES = 256 * limits.KIB
-"""asyncio copies what is left of a larger write again and again (measured, 2026-11)."""
+"""asyncio repeatedly copies the remainder of a larger write (measured)."""
 
 READ_BYTES = limits.MIB
-"""One visit to the disk, in a thread, for four writes: half of it costs 15 % more of a core (measured)."""
+"""One threaded disk read feeds four writes. Half this size costs 15 % more of a core (measured)."""
 
 STALLED_S: Seconds = 100.0
-"""A reader that takes nothing for so long is given up: longer than one with a bound needs to empty the
-buffers of its system (guess)."""
+"""Timeout for a stalled reader: longer than a rate-limited one needs to drain its buffers (guess)."""
 
 TRANSFERS_MAX = 32
 TRANSFERS_PER_PEER_MAX = 4
-"""A home line is full with one or two; more only make each of them slower."""
+"""One or two transfers fill a home link; more only slow each other down."""
 
 STREAM_BYTES_PER_S = 8 * limits.KIB
-"""Under a bound there are fewer, so that each gets a piece every 2 s: readers leave who is silent for 3 s."""
+"""Minimum rate per transfer under a limit: one piece every 2 s, as readers leave after 3 s of silence."""
 
 LISTS_MAX = 64
-"""Chunk lists kept: 3 KiB for a blob of 100 MB."""
+"""Cached chunk lists. Each takes 3 KiB for a blob of 100 MB."""
 
 SIZE_HEADER = "Blob-Size"
-"""Of the chunk list: proves, with the list, that an offer named a wrong size."""
+"""Sent with the chunk list. Together they can prove that an offer gave the wrong size."""
 
 _ID = "[0-9a-f]{64}"
 
 
+class ChunkLists:
+    """Caches the size and the joined chunk hashes of recent blobs, so that each is hashed only once."""
+
+    def __init__(self) -> None:
+        self._lists: dict[str, asyncio.Future[tuple[int, bytes] | None]] = {}
+
+    def remember(self, blob: BlobId, size_bytes: int, digests: bytes) -> None:
+        """Keep the hashes computed while a blob was written, provided they match its id."""
+        if blob_id(size_bytes, [digests]) == blob:
+            store_recent(self._lists, blob, asyncio.get_running_loop().create_future(), LISTS_MAX)
+            self._lists[blob].set_result((size_bytes, digests))
+
+    async def of(self, path: Path) -> tuple[int, bytes] | None:
+        """Return size and hashes, reading the file if necessary. None if it is missing or damaged."""
+        hashing = self._lists.get(path.name) or asyncio.create_task(asyncio.to_thread(_digests, path))
+        store_recent(self._lists, path.name, hashing, LISTS_MAX)
+        known = await asyncio.shield(hashing)
+        if known is None:
+            self._lists.pop(path.name, None)
+        return known
+
+
 class BlobServer:
-    """Serves the blobs of one folder.
+    """Serves the blobs in one folder.
 
     Args:
-        folder: holds blobs, each named by its id, and each whole since its name appeared.
-        sent: is told how many bytes went to whom.
-        refused: asked again while a transfer lasts.
-        cap: bounds all transfers together; None: nothing does.
+        folder: holds complete blobs, each named after its id.
+        sent: called with the number of bytes sent to a peer.
+        refused: checked throughout a transfer.
+        cap: limits all transfers together.
 
-    lasting: a second folder, of files that are never dropped. missed: is told of an id that is in neither.
+    Attributes:
+        lasting: a second folder, for files that are never dropped.
+        missed: called with a requested id that is in neither folder.
     """
 
     def __init__(
@@ -62,40 +86,43 @@ class BlobServer:
         folder: Path,
         sent: Callable[[PeerId, int], None],
         refused: Callable[[PeerId], bool],
-        cap: Cap | None = None,
+        cap: Cap,
+        lists: ChunkLists,
     ) -> None:
         self._folder = folder
         self.lasting = folder
         self.missed: Callable[[str], None] = lambda _: None
         self._sent = sent
         self._refused = refused
-        self._cap = cap or Cap()
-        self._lists: OrderedDict[BlobId, asyncio.Task[tuple[int, bytes] | None]] = OrderedDict()
+        self._cap = cap
+        self._lists = lists
         self._transfers: Counter[PeerId] = Counter()
 
     def routes(self) -> list[web.RouteDef]:
-        """Return what the HTTP server needs."""
         return [
             web.get(f"/v1/blob/{{id:{_ID}}}", self._bytes, allow_head=False),
             web.get(f"/v1/blob/{{id:{_ID}}}/chunks", self._chunks, allow_head=False),
         ]
 
     def _path(self, blob: str) -> Path:
-        return self.lasting / blob if (self.lasting / blob).exists() else self._folder / blob
+        for folder in (self.lasting, self._folder):
+            if (folder / blob).exists():
+                return folder / blob
+        self.missed(blob)
+        raise web.HTTPNotFound
+
+    async def _verified(self, path: Path) -> tuple[int, bytes]:
+        """Return size and hashes. A damaged file counts as missing: serving it would look like a lie."""
+        known = await self._lists.of(path)
+        if known is None:
+            self.missed(path.name)
+            raise web.HTTPNotFound
+        return known
 
     async def _chunks(self, request: web.Request) -> web.StreamResponse:
-        blob, peer = BlobId(Ref(request.match_info["id"])), peer_of(request)
+        peer = peer_of(request)
         with self._transfer(peer):
-            if blob not in self._lists:
-                self._lists[blob] = asyncio.create_task(asyncio.to_thread(_digests, self._path(blob)))
-                if len(self._lists) > LISTS_MAX:
-                    self._lists.popitem(last=False)
-            known = await asyncio.shield(self._lists[blob])
-            if known is None:
-                self._lists.pop(blob, None)
-                self.missed(blob)
-                raise web.HTTPNotFound
-            size, digests = known
+            size, digests = await self._verified(self._path(request.match_info["id"]))
             response = web.StreamResponse(headers={SIZE_HEADER: str(size)})
             response.content_length = len(digests)
             await response.prepare(request)
@@ -103,13 +130,15 @@ class BlobServer:
             return response
 
     async def _bytes(self, request: web.Request) -> web.StreamResponse:
-        peer = peer_of(request)
+        peer, path = peer_of(request), self._path(request.match_info["id"])
         try:
-            file = self._path(request.match_info["id"]).open("rb")
+            file = path.open("rb")
         except OSError:
             raise web.HTTPNotFound from None
         with file, self._transfer(peer):
             size = os.fstat(file.fileno()).st_size
+            if size <= limits.BLOB_CHUNK_BYTES:  # the reader skipped the chunk list
+                await self._verified(path)
             start, stop = _range(request, size)
             partial = "Range" in request.headers
             response = web.StreamResponse(status=206 if partial else 200)
@@ -129,11 +158,11 @@ class BlobServer:
             while start < stop:
                 piece = memoryview(await reading)
                 if not piece or self._refused(peer):
-                    raise ConnectionError("nothing more for this peer")
+                    raise ConnectionError("the file ended early or the peer is refused")
                 start += len(piece)
                 last = max(0, len(piece) - WRITE_BYTES)
                 await self._write(response, piece[:last], peer)
-                reading = _read(file, stop - start)  # while the rest travels: who takes nothing costs no more
+                reading = _read(file, stop - start)  # read ahead late, so a stalled peer costs little
                 await self._write(response, piece[last:], peer)
         finally:
             await asyncio.wait([reading])  # the file must not be closed under the thread
@@ -143,30 +172,12 @@ class BlobServer:
         for at in range(0, len(piece), step):
             part = piece[at : at + step]
             await self._cap.pay(len(part))
-            try:
-                async with asyncio.timeout(STALLED_S):
-                    await response.write(part)
-            except TimeoutError:
-                raise ConnectionError("the peer takes nothing") from None
+            await write_within(response, part, STALLED_S)
             self._sent(peer, len(part))
 
-    @contextmanager
-    def _transfer(self, peer: PeerId) -> Iterator[None]:
-        """Hold a place in line; there is none for a peer that takes too many, or now."""
-        places = self._cap.streams(TRANSFERS_MAX, STREAM_BYTES_PER_S)
-        if (
-            self._cap.is_shut
-            or self._transfers.total() >= places
-            or self._transfers[peer] >= min(TRANSFERS_PER_PEER_MAX, max(2, places // 4))
-        ):
-            raise web.HTTPServiceUnavailable
-        self._transfers[peer] += 1
-        try:
-            yield
-        finally:
-            self._transfers[peer] -= 1
-            if not self._transfers[peer]:
-                del self._transfers[peer]
+    def _transfer(self, peer: PeerId) -> AbstractContextManager[None]:
+        slots = 0 if self._cap.is_shut else self._cap.streams(TRANSFERS_MAX, STREAM_BYTES_PER_S)
+        return request_slot(self._transfers, peer, slots, min(TRANSFERS_PER_PEER_MAX, max(2, slots // 4)))
 
 
 def _read(file: BinaryIO, most: int) -> asyncio.Future[bytes]:
@@ -174,7 +185,7 @@ def _read(file: BinaryIO, most: int) -> asyncio.Future[bytes]:
 
 
 def _range(request: web.Request, size: int) -> tuple[int, int]:
-    """Return the first byte asked for and the one after the last."""
+    """Return the requested bytes as a half-open range."""
     try:
         asked = request.http_range
     except ValueError:
@@ -186,7 +197,7 @@ def _range(request: web.Request, size: int) -> tuple[int, int]:
 
 
 def _digests(path: Path) -> tuple[int, bytes] | None:
-    """Return size and chunk hashes of a blob, or None: it is not there, or is not what its name says."""
+    """Return a blob's size and chunk hashes, or None if it is missing or does not match its name."""
     digests = []
     try:
         with path.open("rb") as file:

@@ -1,1 +1,1 @@
-"""Connections that stand: accepted with bounds, one to each peer, closed in order."""
+"""Incoming and established connections: limits, message links, traffic accounting."""

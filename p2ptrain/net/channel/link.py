@@ -1,4 +1,4 @@
-"""One WebSocket to one peer: a bounded outbox, a reader that starves nobody, and an orderly end."""
+"""The WebSocket to a peer, with a bounded outbox, fair reading and a graceful close."""
 
 import asyncio
 from collections import deque
@@ -20,31 +20,31 @@ from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.types import PeerId, Seconds, clean
 
 FRAMES_PER_S = 200
-"""Several times what the largest swarm sends to one neighbour; checking them all takes 1.3 % of a core."""
+"""Several times what the largest swarm sends to a neighbour. Verifying them takes 1.3 % of a core."""
 
 FRAMES_BURST = 2 * limits.OUTBOX_FRAMES_MAX
 """A peer that was cut off may send its whole outbox at once."""
 
 FRAMES_AT_ONCE = 16
-"""After so many, everybody else gets a turn: about 1 ms of signatures."""
+"""The reader yields to other tasks after this many frames: about 1 ms of signature checks."""
 
 ECHO_EVERY_S: Seconds = 300.0
-"""So often a peer is asked for an echo, which shows how far away it is: 20 bytes each way."""
+"""Interval of the pings that measure the round-trip time: 20 bytes each way."""
 
 CLOSE_S: Seconds = 1.0
-"""How long the other side may take to end in order."""
+"""Timeout for a graceful close."""
 
 SIMULTANEOUS_S: Seconds = 10.0
-"""Two connections that came about within this time, one from each end, were dialled at once."""
+"""Connections from opposite ends within this time count as simultaneous dials."""
 
 REASON_CHARS_MAX = 100
 """A close frame holds 123 bytes."""
 
 EXPIRED = "the certificate of this connection expired"
-"""Told to a member that has a newer one by then, and connects anew; any other is stopped by the handshake."""
+"""Close reason. A member with a renewed certificate reconnects; any other fails the handshake."""
 
 REPLACED = "replaced by a newer connection"
-"""Told to the older of two connections of one peer, if the peer cannot have made both at once."""
+"""Close reason for the older of two connections that were not simultaneous. Peers compare this text."""
 
 _FRAMES = frozenset({WSMsgType.BINARY, WSMsgType.TEXT, WSMsgType.PING, WSMsgType.PONG})
 
@@ -61,7 +61,7 @@ class Ending(IntEnum):
 
 
 class Patience(NamedTuple):
-    """After so much silence a peer is asked for an echo, is dialled anew beside, and is given up."""
+    """How long a peer may be silent before it is pinged, redialled and dropped."""
 
     ask_s: Seconds
     redial_s: Seconds
@@ -69,28 +69,25 @@ class Patience(NamedTuple):
 
     @classmethod
     def of(cls, heartbeat_s: Seconds, *, has_dialled: bool, is_watched: bool) -> "Patience":
-        """Who was dialled asks later: it hears the other end ask. So does one whose system asks for it."""
+        """Ping later on the accepting side, which hears the dialler's pings, and with TCP keepalive."""
         ask_s = heartbeat_s * (1 if has_dialled else 1.25) * (3 if is_watched else 1)
         return cls(ask_s, ask_s + heartbeat_s / 2, 20 * heartbeat_s)
 
 
 class Link:
-    """A connection to a member, as long as it lasts.
+    """A message connection to a member.
 
     Args:
-        peer: the other end.
-        socket: the open WebSocket.
-        dialler: which of the two dialled.
-        path: how it runs; None: it ended already.
-        since: loop time.
-        traffic: counts.
-        patience: with a silent peer.
-        redial: tries to replace this connection; cancelled when the peer is heard again.
+        dialler: which of the two ends dialled.
+        path: None if the connection has already ended.
+        since: when it was established, in loop time.
+        redial: tries to replace a silent connection; cancelled when the peer is heard again.
 
-    protocol: the WebSocket subprotocol that both ends chose.
-    ending: why it is being closed from here; None: it is not.
-    is_silent: an echo is overdue.
-    rtt_s: there and back, as last measured; None: not yet.
+    Attributes:
+        protocol: the negotiated WebSocket subprotocol.
+        ending: the reason, once this side has started to close it.
+        is_silent: a pong is overdue.
+        rtt_s: the latest round-trip time, if any.
     """
 
     def __init__(
@@ -129,11 +126,10 @@ class Link:
 
     @property
     def is_relayed(self) -> bool:
-        """Whether another member passes everything on."""
         return self.path is not None and self.path.is_relayed
 
     def send(self, frame: bytes) -> None:
-        """Put a frame into the outbox; the oldest gives way when it is full."""
+        """Queue a frame. A full outbox drops its oldest frame."""
         if len(self._outbox) >= limits.OUTBOX_FRAMES_MAX:
             self._outbox.popleft()
             self._traffic.add("dropped", self.peer, 1)
@@ -141,12 +137,12 @@ class Link:
         self._awake.set()
 
     def take_over(self, older: "Link") -> None:
-        """Send what another connection to the same peer had not sent yet."""
+        """Adopt the unsent frames of another connection to the same peer."""
         while older._outbox:
             self.send(older._outbox.popleft())
 
     def close(self, reason: str, code: Ending = Ending.DONE) -> None:
-        """Begin to end: what is in the outbox still goes out, and `run` returns soon."""
+        """Start closing. The outbox is still flushed, and `run` returns soon."""
         if self.ending is None:
             self.ending = reason
             self._close_code = code
@@ -155,13 +151,10 @@ class Link:
             asyncio.get_running_loop().call_later(2 * CLOSE_S, self._cut)
 
     async def run(self, received: Callable[[bytes], None]) -> str:
-        """Move frames both ways until the connection ends.
-
-        Returns:
-            Why it ended, for people.
+        """Exchange frames until the connection ends, and return the reason for the user.
 
         Raises:
-            RemoteProtocolError: the peer broke a rule, which ended it.
+            RemoteProtocolError: the peer violated the protocol.
         """
         writer = asyncio.create_task(self._write())
         watch = asyncio.create_task(self._watch())
@@ -214,7 +207,7 @@ class Link:
                 await asyncio.sleep(0)
 
     async def _write(self) -> None:
-        """Empty the outbox, and close the connection when that is asked."""
+        """Drain the outbox, and close the connection when asked to."""
         try:
             while self._outbox or self.ending is None:
                 if not self._outbox:
@@ -230,12 +223,9 @@ class Link:
             self.close("the connection was lost")
 
     async def _watch(self) -> None:
-        """Ask a peer that was silent for long, and now and then any; who does not answer is gone.
-
-        Whose certificate has expired since the handshake has to prove anew that it is a member.
-        """
+        """Ping the peer when due, and close the connection when its certificate expires."""
         loop = asyncio.get_running_loop()
-        with suppress(ConnectionError):  # then reading ends too
+        with suppress(ConnectionError):  # the reader fails too
             while True:
                 if self._expires and wall_clock() >= self._expires:
                     return self.close(EXPIRED)
@@ -246,7 +236,7 @@ class Link:
                 await self._await_echo()
 
     async def _await_echo(self) -> None:
-        """A slow line answers in the end; a router that forgot the connection lets a new one through."""
+        """Wait and redial: a slow link replies eventually, but a lost NAT entry needs a new connection."""
         wait_s, loop = self._patience.redial_s - self._patience.ask_s, asyncio.get_running_loop()
         with suppress(TimeoutError):  # the peer reads nothing
             async with asyncio.timeout(wait_s):
@@ -281,17 +271,17 @@ def _echo(asked: Seconds) -> bytes:
 
 
 def are_simultaneous(new: Link, old: Link) -> bool:
-    """Say whether both ends dialled before they heard of each other; else the old connection is lost."""
+    """Return whether both ends dialled at once. If not, the old connection is dead."""
     return new.dialler != old.dialler and new.since - old.since < SIMULTANEOUS_S and not old.is_silent
 
 
 def is_better(new: Link, old: Link) -> bool:
-    """Decide which of two connections stays, one without a relay if there is one: both ends decide alike."""
+    """Return whether to keep `new`, preferring unrelayed connections. Both ends decide alike."""
     return (new.is_relayed, new.dialler) < (old.is_relayed, old.dialler)
 
 
 def _lost(error: object) -> str:
-    """Tell a rule that aiohttp enforces for us from an accident."""
+    """Describe a connection error, or raise if aiohttp caught a protocol violation."""
     if isinstance(error, aiohttp.WebSocketError):
         if error.code == WSCloseCode.MESSAGE_TOO_BIG:
             raise RemoteProtocolError(Offence.OVERSIZED, f"more than {limits.FRAME_BYTES_MAX} bytes")

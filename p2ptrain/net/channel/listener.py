@@ -1,10 +1,4 @@
-"""Accepts connections: few per address, none that stays silent, and TLS, or who was expected.
-
-Connections that this node made itself for a peer to use, to a relay or to whoever asked to be dialled, are
-greeted in the same way: `adopt`.
-
-Room for connections that have proved nothing yet: the slow give way to those that come.
-"""
+"""Accepts connections within limits and hands them to TLS or to the task that expects them."""
 
 import asyncio
 import contextlib
@@ -16,7 +10,7 @@ from contextlib import contextmanager
 
 from aiohttp import web
 
-from p2ptrain.net.addresses import WEB_PORTS, Path, plain_host
+from p2ptrain.net.addresses import WEB_PORTS, Path, family_of, plain_host
 from p2ptrain.net.channel.preamble import Arrivals, read_preamble
 from p2ptrain.net.channel.sockets import Background, cut, extra, share
 from p2ptrain.net.trust.tls import PeerContext
@@ -24,17 +18,17 @@ from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.types import PeerId, Seconds
 
 HANDSHAKES_MAX = 32
-"""TLS handshakes at once: each takes 0.3 MB (measured), ten times what the connection took before."""
+"""Concurrent TLS handshakes. Each takes 0.3 MB (measured), ten times as much as the bare connection."""
 
 SLOW_S: Seconds = 1.0
-"""Two round trips around the world and the work of a slow computer take less (guess)."""
+"""More than two round trips around the world plus a slow computer's processing (guess)."""
 
 LOOK_S: Seconds = 0.02
-"""How often those who wait look for a place."""
+"""How often a waiting connection checks for a free handshake slot."""
 
 
 class Handshakes:
-    """Connections between their beginning and the end of their TLS handshake."""
+    """Tracks unauthenticated connections. When slots run out, slow ones make room for new ones."""
 
     def __init__(self) -> None:
         self._unproved: dict[socket.socket, None] = {}
@@ -42,7 +36,7 @@ class Handshakes:
 
     @contextmanager
     def watch(self, connection: socket.socket) -> Iterator[None]:
-        """Count a connection as one that has proved nothing, until the end of the block."""
+        """Count a connection as unauthenticated for the duration of the block."""
         self._unproved[connection] = None
         try:
             yield
@@ -51,7 +45,7 @@ class Handshakes:
             self._shaking.pop(connection, None)
 
     async def place(self, connection: socket.socket) -> None:
-        """Wait for a place; whoever has one for long is cut. The caller bounds the time."""
+        """Wait for a handshake slot, cutting slow handshakes. The caller sets the timeout."""
         loop = asyncio.get_running_loop()
         while len(self._shaking) >= HANDSHAKES_MAX:
             oldest, since = next(iter(self._shaking.items()))
@@ -61,7 +55,7 @@ class Handshakes:
         self._shaking[connection] = loop.time()
 
     def make_room(self) -> bool:
-        """Cut the oldest that has proved nothing; False: all have."""
+        """Cut the oldest unauthenticated connection. Return False if there is none."""
         oldest = next(iter(self._unproved), None)
         if oldest is None:
             return False
@@ -71,39 +65,36 @@ class Handshakes:
 
 
 CONNECTIONS_MAX = 256
-"""Sixteen neighbours with five connections each leave room for those who come and go."""
+"""Sixteen neighbours with five connections each, plus room for short-lived ones."""
 
 CONNECTIONS_PER_ADDRESS_MAX = 64
-"""Of those that have proved nothing yet."""
+"""Counts unauthenticated connections only."""
 
 CONNECTIONS_PER_PEER_MAX = 32
-"""The first gives way to the next. More than a member needs, which may have lost its line, and begun anew.
-Strangers, who can only join, are one peer."""
+"""Enough for a member that reconnects; beyond it the oldest is cut. All non-members count as one peer."""
 
 HANDSHAKE_S: Seconds = 25.0
-"""From a connection's beginning to the end of its TLS handshake. When room is short, the slow give way."""
+"""From accepting a connection to the end of its TLS handshake."""
 
 HANDSHAKE_MIN_S: Seconds = 0.1
-"""For whoever began at the last moment: asyncio wants more than 0."""
+"""For a handshake that starts at the deadline: asyncio requires a positive timeout."""
 
 STRANGER_S: Seconds = 20.0
-"""How long a stranger may stay: joining takes one request."""
+"""How long a non-member may stay connected. Joining takes one request."""
 
 EXHAUSTED_S: Seconds = 0.1
-"""How long to wait when the system has no more sockets to give."""
+"""Delay after the system runs out of sockets."""
 
 SHUTDOWN_S: Seconds = 1.0
-"""How long a peer may take to end TLS in order."""
+"""Timeout for ending TLS gracefully, and for running requests when this node stops."""
 
 
 class Listener:
-    """Hands encrypted connections to an HTTP server.
+    """Accepts connections and hands them to an HTTP server after the TLS handshake.
 
     Args:
-        server: makes a protocol a connection.
-        context: whom this node trusts and what it shows.
-        opened: told of every socket, and how it leads to a peer if it did not come to the port.
-        arrivals: takes those that begin with something else.
+        opened: called with every socket, and with its path if it was adopted.
+        arrivals: receives the connections that start with a preamble instead of TLS.
     """
 
     def __init__(
@@ -118,7 +109,7 @@ class Listener:
         self._opened = opened
         self._arrivals = arrivals
         self._socket: socket.socket | None = None
-        # Whom each counts for: an address at first, then a peer, None for strangers.
+        # Whose quota each counts against: first an address, then a peer (None for non-members).
         self._open: dict[socket.socket, str | PeerId | None] = {}
         self._handshakes = Handshakes()
         self._background = Background()
@@ -129,28 +120,20 @@ class Listener:
         return int(self._socket.getsockname()[1]) if self._socket else 0
 
     def start(self, host: str, port: int) -> None:
-        """Listen.
-
-        Args:
-            host: an IP address of this computer; empty for all of them.
-            port: 0 for any free one.
-
-        Raises:
-            P2PTrainError: the address or the port is not to be had.
-        """
+        """Start listening. See `Transport.start` for arguments and errors."""
         self._socket = _listen(host, port)
         share(self._socket)
         self._socket.setblocking(False)
         self._accepting = self._background.start(self._accept(self._socket))
 
     async def close(self) -> None:
-        """Accept no more, and drop those that are still shaking hands."""
+        """Stop accepting, and drop unfinished handshakes."""
         if self._socket:
             with contextlib.suppress(NotImplementedError):  # Windows
                 asyncio.get_running_loop().remove_reader(self._socket)
-            await asyncio.sleep(0)  # whoever was just accepted would be lost if that were cancelled now
+            await asyncio.sleep(0)  # cancelling now would leak a socket that was just accepted
             self._accepting.cancel()
-            await asyncio.sleep(0)  # and closes it only if it began
+            await asyncio.sleep(0)  # its task must have started in order to close it
         await self._background.cancel()
         if self._socket:
             self._socket.close()
@@ -163,12 +146,7 @@ class Listener:
                 cut(connection)
 
     def adopt(self, connection: socket.socket, path: Path) -> None:
-        """Serve whoever is at the other end of a socket that did not come to the port.
-
-        Args:
-            connection: connected and non-blocking; belongs to the listener from now on.
-            path: how the other end is reached.
-        """
+        """Take over a connected, non-blocking socket that this node dialled, and act as its server."""
         if self._admit(connection, str(path.relay or path.address), path):
             self._background.start(self._serve(connection, HANDSHAKE_S))
 
@@ -180,7 +158,7 @@ class Listener:
             except OSError:
                 await asyncio.sleep(EXHAUSTED_S)
                 continue
-            if not where:  # macOS, where the other side left again at once
+            if not where:  # macOS, if the peer disconnected at once
                 connection.close()
             elif self._admit(connection, _home(plain_host(where[0]))):
                 self._background.start(self._watch(connection))
@@ -209,7 +187,7 @@ class Listener:
                 preamble = await read_preamble(connection)
                 if preamble is None:
                     await self._handshakes.place(connection)
-        except OSError:  # a time-out is one
+        except OSError:  # includes TimeoutError
             connection.close()
             return
         except asyncio.CancelledError:
@@ -218,7 +196,7 @@ class Listener:
         if preamble is None:
             await self._serve(connection, deadline - loop.time())
         elif self._arrivals.bring(preamble, connection):
-            self._open.pop(connection, None)  # there are bounds on what may be awaited
+            self._open.pop(connection, None)  # `Arrivals` has its own limit
         else:
             connection.close()
 
@@ -248,7 +226,7 @@ class Listener:
 def _listen(host: str, port: int) -> socket.socket:
     try:
         if host:
-            return socket.create_server((host, port), family=_family(host))
+            return socket.create_server((host, port), family=family_of(host))
         return _listen_everywhere(port)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
@@ -262,7 +240,7 @@ def _listen(host: str, port: int) -> socket.socket:
             ) from None
         raise P2PTrainError(
             f"this computer cannot listen on {host or 'any address'} port {port}: {error.strerror}",
-            "choose an address of this computer and a port from 1024 on",
+            "choose an address of this computer and a port of 1024 or higher",
         ) from None
 
 
@@ -277,9 +255,5 @@ def _listen_everywhere(port: int) -> socket.socket:
 
 
 def _home(host: str) -> str:
-    """Return an address; with IPv6 the network, since each computer there has as many as it likes."""
+    """Return the address, or for IPv6 its /64, in which a computer can use any number of addresses."""
     return host if ":" not in host else str(ipaddress.ip_network((host, 64), strict=False))
-
-
-def _family(host: str) -> socket.AddressFamily:
-    return socket.AF_INET6 if ":" in host else socket.AF_INET

@@ -1,14 +1,12 @@
-"""Frames for members that are not connected: they wait as long as one dial takes.
-
-Which connection to each peer is used: one at a time, the better one where there are two.
-"""
+"""Keeps one link per peer, and queues frames for peers that are being dialled."""
 
 import asyncio
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Iterator
 from functools import partial
 from typing import Protocol
 
+from p2ptrain.net.addresses import store_recent
 from p2ptrain.net.channel.link import REPLACED, Ending, Link, are_simultaneous, is_better
 from p2ptrain.net.channel.sockets import Background
 from p2ptrain.net.channel.traffic import TrafficBook
@@ -17,35 +15,30 @@ from p2ptrain.protocol.errors import Offence, RemoteProtocolError
 from p2ptrain.protocol.types import PeerId, Seconds
 
 RETIRED_S: Seconds = 0.5
-"""A superseded connection is read that long: what was on its way arrives."""
+"""A superseded connection is read for this long, so that frames in flight arrive."""
 
 RETIRED_RELAY_S: Seconds = 5.0
-"""The same for one through a relay, in which more may be on its way (guess)."""
+"""The same for a relayed connection, which may have more in flight (guess)."""
 
 
 class Events(Protocol):
-    """What a transport tells. It calls from its own tasks, never from inside its methods."""
+    """Callbacks of a transport. It calls them from its own tasks, never from within its methods."""
 
     def peer_up(self, peer: PeerId) -> None:
-        """A connection to a member stands."""
+        """A member is connected."""
 
     def peer_down(self, peer: PeerId, reason: str) -> None:
-        """It ended, or a dial failed."""
+        """The connection ended, or a dial failed."""
 
     def received(self, peer: PeerId, frame: bytes) -> None:
-        """A frame came; nothing in it was looked at."""
+        """A frame arrived. Its content is unchecked."""
 
     def offended(self, peer: PeerId, offence: Offence, detail: str) -> None:
-        """The peer broke a rule of the transport; `peer_down` follows."""
+        """The peer violated the transport protocol. `peer_down` follows."""
 
 
 class Switchboard:
-    """The connections that stand.
-
-    Args:
-        events: is told what becomes of them.
-        traffic: counts.
-    """
+    """Keeps one link per peer, the better one if there are two."""
 
     def __init__(self, events: Events, traffic: TrafficBook) -> None:
         self._events = events
@@ -55,23 +48,17 @@ class Switchboard:
         self._background = Background()
 
     def link(self, peer: PeerId) -> Link | None:
-        """Return the connection that a frame to a peer goes out on now."""
+        """Return the open link to a peer, if any."""
         link = self._links.get(peer)
         return link if link and link.ending is None else None
 
     def links(self) -> Iterator[Link]:
-        """Return all of those."""
         return (link for link in self._links.values() if link.ending is None)
 
     def begin(self, link: Link, *, instead: bool = False) -> asyncio.Task[None]:
-        """Use a new connection, unless another one to the same peer is the better.
+        """Use a new link unless the current one is better. Return the task that runs it.
 
-        Args:
-            link: the new one.
-            instead: its dialler knows the other one, and the session goes on; else that one is lost.
-
-        Returns:
-            The task that ends with the connection.
+        With `instead`, the dialler is knowingly replacing the current link and the session continues.
         """
         peer, old = link.peer, self._links.get(link.peer)
         if old and old.ending is None and (instead or are_simultaneous(link, old)):
@@ -90,7 +77,7 @@ class Switchboard:
         return self._background.start(self._run(link))
 
     async def close(self, reason: str, patience_s: Seconds) -> None:
-        """End all connections in order; those that take too long are cut."""
+        """Close all links gracefully, and cut those that take too long."""
         for link in self._running:
             link.close(reason, Ending.LEAVING)
         await self._background.finish(patience_s)
@@ -126,24 +113,24 @@ class Switchboard:
 
 
 PEERS_MAX = 32
-"""Dials that sending may have caused at once: news goes to a few addresses a second (measured, 2026-11)."""
+"""Concurrent dials caused by `send`. Gossip goes to a few addresses per second (measured)."""
 
 FRAMES_MAX = 16
-"""Frames that wait for one of them, of 64 KiB at most: 32 MiB in all."""
+"""Queued frames per dial, of at most 64 KiB each: 32 MiB in total."""
 
 REST_S: Seconds = 30.0
-"""A member that was just dialled in vain is not dialled for a frame again (guess)."""
+"""After a failed dial, `send` does not dial that peer again for this long (guess)."""
 
 
 class Waiting:
-    """Frames by peer, and the peers that were dialled in vain."""
+    """Frames waiting for a dial to finish."""
 
     def __init__(self) -> None:
         self._frames: dict[PeerId, deque[bytes]] = {}
-        self._vain: OrderedDict[PeerId, Seconds] = OrderedDict()
+        self._vain: dict[PeerId, Seconds] = {}
 
     def put(self, peer: PeerId, frame: bytes, now: Seconds) -> bool:
-        """Keep a frame; the oldest gives way. False: it is lost, the peer was just tried or too many are."""
+        """Queue a frame, dropping the oldest. Return False after a failed dial or with too many dials."""
         if now < self._vain.get(peer, now):
             return False
         if peer not in self._frames and len(self._frames) >= PEERS_MAX:
@@ -152,14 +139,11 @@ class Waiting:
         return True
 
     def take(self, peer: PeerId) -> deque[bytes]:
-        """The peer is connected: return what waited, in order."""
+        """Remove and return the frames for a peer that is now connected."""
         self._vain.pop(peer, None)
         return self._frames.pop(peer, deque())
 
     def give_up(self, peer: PeerId, now: Seconds) -> int:
-        """The peer was dialled in vain: return how many frames are lost."""
-        self._vain[peer] = now + REST_S
-        self._vain.move_to_end(peer)
-        if len(self._vain) > limits.PEERS_MAX:
-            self._vain.popitem(last=False)
+        """Record a failed dial and return the number of dropped frames."""
+        store_recent(self._vain, peer, now + REST_S, limits.PEERS_MAX)
         return len(self._frames.pop(peer, ()))

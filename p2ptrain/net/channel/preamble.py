@@ -1,9 +1,8 @@
-"""How a connection begins: with TLS, or with a few bytes by which one that was arranged is known.
+"""The preamble that identifies a prearranged connection. All other connections start with TLS.
 
     magic "P2cn" | kind u8 | token 16 bytes
 
-One port does everything: members dial it, relays are given the two ends of a session there, and peers that
-were asked to dial back say here for whom they come.
+This lets one port serve ordinary dials, both ends of relay sessions, and reverse connections.
 """
 
 import asyncio
@@ -19,20 +18,19 @@ TOKEN_BYTES = 16
 PREAMBLE_BYTES = len(MAGIC) + 1 + TOKEN_BYTES
 
 LINE_END = b"\n"
-"""In no token: it is sent without TLS, perhaps to where somebody else says, and could be a command there."""
+"""Never in a token, which is sent in the clear to an address a peer chose and could act as a command."""
 
 TLS_HANDSHAKE = b"\x16"
 """The first byte of every TLS connection."""
 
 TOKEN_S: Seconds = 10.0
-"""How long a token is good: a TCP handshake around the world takes 0.3 s, and twice 3 s where a packet
-is lost (measured, 2026-11)."""
+"""Token lifetime. A worldwide TCP handshake takes 0.3 s, or twice 3 s with packet loss (measured)."""
 
 AWAITED_MAX = 256
-"""Connections that are awaited at once: two for each session of a relay, and the own calls."""
+"""Connections expected at once: two per relay session, plus this node's calls."""
 
 POLL_S: Seconds = 0.02
-"""Where an event loop cannot say that bytes have come (Windows), they are looked for so often."""
+"""Polling interval for event loops without `add_reader` (Windows)."""
 
 
 def make_token() -> bytes:
@@ -43,19 +41,17 @@ def make_token() -> bytes:
 
 
 class Kind(IntEnum):
-    """What a connection is for. The value travels and never changes."""
+    """The purpose of a connection. The values are part of the wire format."""
 
     SPLICE = 1
-    """One end of a session of a relay."""
+    """One end of a relay session."""
     REVERSE = 2
-    """Asked for by the side that listens, which does TLS as client."""
+    """Requested by the listening side, which is the TLS client."""
     PUNCH = 3
-    """Both sides dialled at the same moment; both send this, and who called does TLS as client."""
+    """Hole punching. Both sides send this, and the caller is the TLS client."""
 
 
 class Preamble(NamedTuple):
-    """What a connection is for, and which one of those it is."""
-
     kind: Kind
     token: bytes
 
@@ -64,34 +60,24 @@ class Preamble(NamedTuple):
 
 
 async def read_preamble(connection: socket.socket) -> Preamble | None:
-    """Read how a connection begins; None: with TLS, of which nothing was taken.
-
-    The caller bounds the time.
-
-    Raises:
-        OSError: it ended, or begins with something else.
-    """
+    """Like `receive_preamble`, but return None and consume nothing if the connection starts with TLS."""
     if await _first_byte(connection) == TLS_HANDSHAKE:
         return None
     return await receive_preamble(connection)
 
 
 async def receive_preamble(connection: socket.socket) -> Preamble:
-    """Read a preamble where nothing else may come.
-
-    Raises:
-        OSError: it ended, or something else came.
-    """
+    """Read a preamble, or raise OSError. The caller sets the timeout."""
     loop, data = asyncio.get_running_loop(), b""
     while len(data) < PREAMBLE_BYTES:
         piece = await loop.sock_recv(connection, PREAMBLE_BYTES - len(data))
         data += piece
         if not piece or not data.startswith(MAGIC[: len(data)]):
-            raise ConnectionError("not the beginning of a connection of p2ptrain")
+            raise ConnectionError("not a p2ptrain preamble")
     try:
         return Preamble(Kind(data[len(MAGIC)]), data[-TOKEN_BYTES:])
     except ValueError:
-        raise ConnectionError("a connection for something unknown") from None
+        raise ConnectionError("unknown kind of preamble") from None
 
 
 async def _first_byte(connection: socket.socket) -> bytes:
@@ -104,29 +90,20 @@ async def _first_byte(connection: socket.socket) -> bytes:
 
 async def _readable(connection: socket.socket) -> None:
     loop = asyncio.get_running_loop()
-    came: asyncio.Future[None] = loop.create_future()
+    came = asyncio.Event()
     try:
-        loop.add_reader(connection, _done, came)
+        loop.add_reader(connection, came.set)
     except NotImplementedError:
         await asyncio.sleep(POLL_S)
         return
     try:
-        await came
+        await came.wait()
     finally:
         loop.remove_reader(connection)
 
 
-def _done(came: asyncio.Future[None]) -> None:
-    if not came.done():
-        came.set_result(None)
-
-
 class Arrival:
-    """One connection that is awaited. Whoever made it closes it.
-
-    token: by which it is known.
-    peer: who alone may bring it where that is known before; None: whoever has the token.
-    """
+    """An expected connection, identified by `token` and optionally by `peer`. Its creator must close it."""
 
     def __init__(self, book: "Arrivals", kind: Kind, token: bytes, peer: PeerId | None) -> None:
         self.token = token
@@ -137,13 +114,13 @@ class Arrival:
         self._taken = False
 
     async def wait(self) -> socket.socket:
-        """Wait for it; from then on it belongs to who waited."""
+        """Wait for the connection, which then belongs to the caller."""
         connection = await asyncio.shield(self._came)
         self._taken = True
         return connection
 
     def close(self) -> None:
-        """Wait no more; what came and was not taken is closed."""
+        """Stop waiting, and close a connection that arrived but was not collected."""
         self._book.forget(self._key)
         if not self._came.done():
             self._came.cancel()
@@ -151,36 +128,25 @@ class Arrival:
             self._came.result().close()
 
     def bring(self, connection: socket.socket) -> None:
-        """Hand over what came."""
         self._came.set_result(connection)
 
 
 class Arrivals:
-    """The connections that are awaited. A token counts once, and says nothing about who brings it."""
+    """The expected connections. A token works once and does not authenticate its bearer."""
 
     def __init__(self) -> None:
         self._awaited: dict[tuple[Kind, bytes], Arrival] = {}
 
     def expect(self, kind: Kind, token: bytes = b"", peer: PeerId | None = None) -> Arrival:
-        """Await a connection from now on; without a token, one is made.
-
-        Raises:
-            OSError: too many are awaited, or one with that token.
-        """
+        """Expect a connection, by default with a new token. Raises OSError if full or the token is taken."""
         token = token or make_token()
         if len(self._awaited) >= AWAITED_MAX or (kind, token) in self._awaited:
-            raise ConnectionError("too many connections are awaited")
+            raise ConnectionError("too many connections are expected")
         arrival = self._awaited[kind, token] = Arrival(self, kind, token, peer)
         return arrival
 
     def bring(self, preamble: Preamble, connection: socket.socket, peer: PeerId | None = None) -> bool:
-        """Hand over a connection; False: it was not awaited, and still belongs to the caller.
-
-        Args:
-            preamble: how it began.
-            connection: what comes after that.
-            peer: who brings it; None: that is not known.
-        """
+        """Hand over a connection, from `peer` if known. On False it was unexpected: the caller keeps it."""
         arrival = self._awaited.get((preamble.kind, preamble.token))
         if arrival is None or (peer is not None and arrival.peer not in (None, peer)):
             return False
@@ -189,5 +155,4 @@ class Arrivals:
         return True
 
     def forget(self, key: tuple[Kind, bytes]) -> None:
-        """A connection is awaited no more."""
         self._awaited.pop(key, None)

@@ -1,31 +1,35 @@
-"""The HTTP server that stands behind TLS: who a request is from, and what that allows."""
+"""The HTTP server behind TLS: authentication, and helpers for request handlers."""
 
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any
 
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 from aiohttp.typedefs import Handler, Middleware
 
-from p2ptrain.net.channel.sockets import extra
+from p2ptrain.net.channel.link import CLOSE_S
+from p2ptrain.net.channel.sockets import extra, loop_time
 from p2ptrain.net.trust.tls import PeerObject
+from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
 
 JOIN_PATH = "/v1/join"
 KNOCK_PATH = "/v1/knock"
 FOR_STRANGERS = (JOIN_PATH, KNOCK_PATH)
-"""The only places for strangers."""
+"""The only paths open to non-members."""
 
 IDLE_S: Seconds = 15.0
-"""An unused or silent connection is kept that long; aiohttp's default is an hour."""
+"""Timeout for idle connections. aiohttp's default is an hour."""
 
 ANSWER_S: Seconds = 15.0
-"""How long a peer may take for an answer, all of which are small; weights are streamed, see `blob_server`."""
+"""How long a peer may take to read a response. All are small except streamed ones, which are exempt."""
 
 SHUTDOWN_S: Seconds = 1.0
-"""How long requests may take to end when this node stops."""
+"""Timeout for ending TLS gracefully, and for running requests when this node stops."""
 
 _PEER = web.RequestKey("peer", bytes)
 
@@ -33,12 +37,7 @@ http_logger = logging.getLogger("p2ptrain.net.http")
 
 
 def make_runner(routes: Iterable[web.RouteDef], refused: Callable[[PeerId], bool]) -> web.AppRunner:
-    """Make an HTTP server that answers members, and strangers at `FOR_STRANGERS` only.
-
-    Args:
-        routes: what it answers.
-        refused: says whether a peer was turned away, perhaps since its connection began.
-    """
+    """Create a server for members, and for others at `FOR_STRANGERS`. Each request checks `refused`."""
     application = web.Application(middlewares=[_read_on, _deliver, _make_gate(refused)])
     application.add_routes(routes)
     return web.AppRunner(
@@ -53,22 +52,61 @@ def make_runner(routes: Iterable[web.RouteDef], refused: Callable[[PeerId], bool
 
 
 def peer_of(request: web.BaseRequest) -> PeerId:
-    """Return the member that a request is from."""
+    """Return the member that sent a request."""
     return PeerId(request[_PEER])
 
 
 def is_member(request: web.BaseRequest) -> bool:
-    """Say whether a request is from a member; strangers may ask for admission."""
     return _PEER in request
 
 
 def leaf_of(request: web.BaseRequest) -> bytes:
-    """Return the certificate, DER, by which TLS knows the member that a request is from."""
+    """Return the TLS certificate (DER) of the member that sent a request."""
     connection = extra(request, "ssl_object")
     certificate = connection.getpeercert(binary_form=True) if connection else None
     if certificate is None:
         raise web.HTTPUnauthorized
     return bytes(certificate)
+
+
+def throttle(rates: Buckets, request: web.BaseRequest) -> None:
+    """Reply with 429 if the member has exceeded its request rate."""
+    if not rates.take(peer_of(request), loop_time()):
+        raise web.HTTPTooManyRequests
+
+
+@contextlib.contextmanager
+def request_slot(active: Counter[PeerId], peer: PeerId, total_max: int, peer_max: int) -> Iterator[None]:
+    """Count a running request in `active`, or reply with 503 if a limit is reached."""
+    if active.total() >= total_max or active[peer] >= peer_max:
+        raise web.HTTPServiceUnavailable
+    active[peer] += 1
+    try:
+        yield
+    finally:
+        active[peer] -= 1
+        if not active[peer]:
+            del active[peer]
+
+
+async def write_within(response: web.StreamResponse, data: bytes | memoryview, timeout_s: Seconds) -> None:
+    """Write to a response. Raises ConnectionError if the peer stalls."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            await response.write(data)
+    except TimeoutError:
+        raise ConnectionError("the peer stopped reading") from None
+
+
+async def accept_websocket(
+    request: web.Request, bytes_max: int, **options: Any
+) -> web.WebSocketResponse[bool]:
+    """Accept a WebSocket for messages of up to `bytes_max` bytes (aiohttp's own limit is exclusive)."""
+    websocket = web.WebSocketResponse(
+        timeout=CLOSE_S, max_msg_size=bytes_max + 1, compress=False, decode_text=False, **options
+    )
+    await websocket.prepare(request)
+    return websocket
 
 
 def _make_gate(refused: Callable[[PeerId], bool]) -> Middleware:
@@ -90,7 +128,7 @@ def _make_gate(refused: Callable[[PeerId], bool]) -> Middleware:
 
 @web.middleware
 async def _read_on(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Notice at the end who left while reading was paused: asyncio would keep that socket for ever."""
+    """Resume reading after the last request, or asyncio never notices a disconnect and leaks the socket."""
     try:
         return await handler(request)
     finally:
@@ -103,7 +141,7 @@ async def _read_on(request: web.Request, handler: Handler) -> web.StreamResponse
 
 @web.middleware
 async def _deliver(request: web.Request, handler: Handler) -> web.StreamResponse:
-    """Send the answer here: aiohttp would wait for ever for a peer that takes none."""
+    """Send the response with a timeout. aiohttp would wait for ever on a stalled peer."""
     try:
         answer = await handler(request)
     except web.HTTPException as refusal:
@@ -115,18 +153,18 @@ async def _deliver(request: web.Request, handler: Handler) -> web.StreamResponse
     except TimeoutError:
         if request.transport:
             request.transport.abort()
-        raise ConnectionError("the peer takes nothing") from None
+        raise ConnectionError("the peer stopped reading") from None
     if isinstance(answer, web.HTTPException):
-        raise answer  # aiohttp wants refusals raised, and sends no second one
+        raise answer  # aiohttp expects it to be raised, and does not send it twice
     return answer
 
 
 OTHERS_FAULTS = (HttpProcessingError, ConnectionError, UnicodeError)
-"""Malformed requests, lost lines, and what is no text in a header that aiohttp repeats in its answer."""
+"""Malformed requests, lost connections, and invalid text in a header that aiohttp echoes."""
 
 
 def _is_own_fault(record: logging.LogRecord) -> bool:
-    """Keep others from filling the log: aiohttp reports malformed requests and lost lines with tracebacks."""
+    """Keep peers from filling the log with aiohttp's tracebacks for their errors."""
     return not (record.exc_info and isinstance(record.exc_info[1], OTHERS_FAULTS))
 
 

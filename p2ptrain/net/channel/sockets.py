@@ -1,7 +1,4 @@
-"""Every socket of this node: how it came about, and that the end waits for the last one.
-
-Work that goes on by itself, and that nobody forgets at the end.
-"""
+"""Lifetimes of sockets and tasks: nothing is left open or running at shutdown."""
 
 import asyncio
 import contextlib
@@ -9,7 +6,7 @@ import os
 import socket
 import weakref
 from asyncio.trsock import TransportSocket
-from collections.abc import Coroutine
+from collections.abc import Collection, Coroutine, Iterator
 from typing import Any, Protocol, TypeVar
 
 from p2ptrain.net.addresses import Address, Path, plain_host
@@ -19,34 +16,59 @@ from p2ptrain.protocol.types import Seconds
 T = TypeVar("T")
 
 
-class Background:
-    """Tasks that belong to one object and end with it.
+def loop_time() -> Seconds:
+    return asyncio.get_running_loop().time()
 
-    Whoever keeps one looks at its end: of the others asyncio tells the log what they did not catch.
-    """
+
+async def wait_for_event(event: asyncio.Event, timeout_s: Seconds) -> bool:
+    """Wait for an event. Return False on timeout."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            return await event.wait()
+    return False
+
+
+async def cancel_all(tasks: Collection[asyncio.Task[Any]]) -> None:
+    """Cancel tasks, wait for them and discard their errors."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+@contextlib.contextmanager
+def close_on_error(connection: socket.socket) -> Iterator[socket.socket]:
+    """Close a socket if the block fails or is cancelled."""
+    try:
+        yield connection
+    except BaseException:
+        connection.close()
+        raise
+
+
+class Background:
+    """Tasks that end with their owner. asyncio logs the exceptions that no caller retrieves."""
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run a coroutine as a task."""
         task = asyncio.get_running_loop().create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return task
 
     async def finish(self, timeout_s: float) -> None:
-        """Wait until all are done, but not for ever."""
+        """Wait for all tasks, up to a timeout."""
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=timeout_s)
 
     def stop(self) -> None:
-        """Begin to end all of them."""
+        """Cancel all tasks without waiting."""
         for task in self._tasks:
             task.cancel()
 
     async def cancel(self) -> None:
-        """End all of them now."""
+        """Cancel all tasks and wait for them."""
         self.stop()
         if self._tasks:
             await asyncio.wait(self._tasks)
@@ -55,39 +77,36 @@ class Background:
 POLL_S: Seconds = 0.005
 
 UNSENT_BYTES = 128 * limits.KIB
-"""What waits in the system beyond what the other side has room for: two writes of TLS (guess)."""
+"""Unsent data the kernel may buffer: two TLS writes (guess)."""
 
 SILENT_S = 5
 GONE_MS = 100_000
-"""TCP asks a silent peer every second after that long, and gives up when nothing came for this long
-(RFC 1122 4.2.3.5): a full uplink at home queues for seconds, and loses packets besides."""
+"""TCP probes a peer every second after `SILENT_S` and gives up after `GONE_MS` (RFC 1122 4.2.3.5). A
+saturated home uplink queues packets for seconds and also drops them."""
 
 CAN_SHARE = hasattr(socket, "SO_REUSEPORT")
-"""Whether a port can be listened on and dialled from."""
+"""Whether this system can dial from a port it listens on."""
 
 
 def share(listening: socket.socket) -> None:
-    """Let connections begin from the port of a listening socket.
-
-    After it is bound, not before: so a second program that wants to listen there is still refused.
-    """
+    """Allow dialling from a listening port. Call it after binding, so a second listener is still refused."""
     if CAN_SHARE:
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
 
 
 class Sockets:
-    """Sockets that asyncio owns and closes at its own pace."""
+    """Tracks the sockets that asyncio owns and closes at its own pace."""
 
     def __init__(self) -> None:
         self._sockets: weakref.WeakKeyDictionary[socket.socket, Path | None] = weakref.WeakKeyDictionary()
 
     def add(self, one: socket.socket, path: Path | None = None) -> None:
-        """Watch a socket; `path`: how it leads to a peer, if that is not just a connection that came in."""
+        """Track a socket. Plain incoming connections need no `path`."""
         _hold_back(one)
         self._sockets[one] = path
 
     def path(self, connection: "HasExtraInfo") -> Path | None:
-        """Say how a connection runs; None: it is closed."""
+        """Return a connection's path, or None if it is closed."""
         number = raw.fileno() if (raw := extra(connection, "socket")) else -1
         if number == -1:
             return None
@@ -96,9 +115,9 @@ class Sockets:
         return known or (Path("direct", Address(plain_host(name[0]), name[1])) if name else None)
 
     def watch(self, connection: "HasExtraInfo") -> bool:
-        """Have the system end a connection whose other end is gone; False: it cannot, or not in time.
+        """Let the kernel detect a dead peer without waking either process. Return False if it cannot.
 
-        Nobody's program is woken for that. Only Linux can tell how long sent bytes may stay unanswered.
+        Only Linux can limit how long sent bytes stay unacknowledged.
         """
         number = raw.fileno() if (raw := extra(connection, "socket")) else -1
         one = next((one for one in self._sockets if one.fileno() == number != -1), None)
@@ -110,13 +129,13 @@ class Sockets:
             one.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
             one.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, GONE_MS)
         except OSError:
-            return False  # no TCP
+            return False  # not a TCP socket
         return True
 
     async def closed(self, patience_s: Seconds) -> None:
-        """Wait until all are closed; what is left after a while is cut, whatever the other side does.
+        """Wait until all sockets are closed, and cut the remaining ones after the timeout.
 
-        What nobody closes after that either, because a task ended before it began, is closed here.
+        Sockets still open after that belong to tasks that never started, and are closed here.
         """
         for end in (cut, socket.socket.close):
             await self._wait(patience_s)
@@ -136,7 +155,7 @@ class Sockets:
 
 
 class HasNumber(Protocol):
-    """A socket, or what stands for one."""
+    """A socket or a wrapper around one."""
 
     def fileno(self) -> int: ...
 
@@ -148,19 +167,18 @@ class HasExtraInfo(Protocol):
 
 
 def extra(connection: HasExtraInfo, name: str) -> Any:
-    """Ask a connection for what asyncio knows about it; None: nothing any more."""
+    """Call `get_extra_info`, returning None for a closed connection."""
     try:
         return connection.get_extra_info(name)
     except AttributeError:
-        # asyncio's TLS transport loses its inside when it is closed twice.
+        # asyncio's TLS transport drops its protocol when it is closed twice.
         return None
 
 
 def _hold_back(one: socket.socket) -> None:
-    """Let the system take no more than it can send: what a killed reader never reads travelled for nothing.
+    """Keep the send buffer short, since data queued for a killed reader is wasted.
 
-    Measured on loopback: half as much travels twice. Windows has no such option, a pair of local sockets
-    does not take it.
+    This halves the data sent twice (measured on loopback). Windows and socket pairs lack the option.
     """
     if option := getattr(socket, "TCP_NOTSENT_LOWAT", None):
         with contextlib.suppress(OSError):
@@ -173,6 +191,6 @@ def cut(one: HasNumber) -> None:
         if isinstance(one, socket.socket | TransportSocket):
             one.shutdown(socket.SHUT_RDWR)
             return
-        # What uvloop shows instead cannot do it; its number is -1 once the socket was closed.
+        # uvloop's socket wrapper has no `shutdown`. Its descriptor is -1 once closed.
         with socket.socket(fileno=os.dup(one.fileno())) as same:
             same.shutdown(socket.SHUT_RDWR)

@@ -1,1 +1,1 @@
-"""Members and open swarms on the same local network."""
+"""Discovery of members and open swarms on the local network."""

@@ -1,20 +1,20 @@
-"""Members on the same local network find each other by multicast DNS. What they hear are hints, no more.
+"""Finds members and open swarms on the local network by multicast DNS.
 
-A record says nothing to strangers but that p2ptrain runs here (see `lan_record`): its names are random and
-new whenever the network changes, and every hour. Who a found address belongs to, mutual TLS decides.
+Records are only hints: mutual TLS decides who is behind an address. Their names are random, and change hourly
+and with the network.
 """
 
 import asyncio
 import errno
 import secrets
-from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
 from msgspec import Struct
 from zeroconf import DNSQuestionType, Error, RecordUpdate, RecordUpdateListener, ServiceInfo, Zeroconf
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncZeroconf
 
-from p2ptrain.net.addresses import NEAR_MAX, Address
+from p2ptrain.net.addresses import NEAR_MAX, Address, store_recent
+from p2ptrain.net.channel.sockets import loop_time
 from p2ptrain.net.lan.interfaces import Interface, usable_interfaces
 from p2ptrain.net.lan.records import LanSeal, Visible, describe, groups
 from p2ptrain.net.trust.certificates import Clock, wall_clock
@@ -25,29 +25,29 @@ SERVICE = "_p2ptrain._tcp.local."
 
 HINTS_PER_S = 1.0
 HINTS_BURST = 32
-"""New hints that are acted upon: each may cost a handshake (guess)."""
+"""Rate limit on new hints, each of which may cost a handshake (guess)."""
 
 LOOK_EVERY_S: Seconds = 5.0
-"""How often the interfaces are looked at; takes 0.3 ms (measured, 2026-11-20)."""
+"""How often the interfaces are polled, which takes 0.3 ms (measured)."""
 
 RENEW_S: Seconds = 3600.0
-"""How long one record is announced; far below `lan_record.AGE_MAX_S`."""
+"""How long a record is announced; far below `AGE_MAX_S`."""
 
 AGAIN_S: Seconds = 60.0
-"""How often a member nearby is handed over again, in case it could not be reached (guess)."""
+"""How often a nearby member is reported again, in case it was unreachable (guess)."""
 
 NAME_BYTES = 8
-"""Of randomness in the names of a record: enough never to meet another."""
+"""Random bytes in a record's names: enough to rule out collisions."""
 
 PORT_UNSAID = 9
-"""In the readable part of a record; the real port is sealed. 9 is `discard`: whoever asks gets nothing."""
+"""The `discard` port, shown in the readable part of a record. The real port is encrypted."""
 
 _FORBIDDEN = "this system does not let p2ptrain use UDP port 5353; allow it, or let others join by invite"
 _REASONS = {
-    errno.EADDRINUSE: "another program keeps UDP port 5353 to itself; end it, or let others join by invite",
+    errno.EADDRINUSE: "another program is blocking UDP port 5353; stop it, or let others join by invite",
     errno.EACCES: _FORBIDDEN,
     errno.EPERM: _FORBIDDEN,
-    errno.ENODEV: "a network just went away",
+    errno.ENODEV: "a network has just disconnected",
 }
 
 
@@ -57,22 +57,20 @@ class _Near(Struct):
 
 
 class Lan(RecordUpdateListener):
-    """Announces this node on the local networks, and tells of other members there.
+    """Announces this node on the local networks and reports the members it finds.
 
     Args:
-        swarm: whose members are looked for.
-        peer: this node.
-        port: TCP, that it listens on.
-        found: told of a member and its addresses on a network that both share; again every `AGAIN_S`; and
-            without addresses when it is gone, or this node is.
-        say: told in words whenever the state changed.
-        interfaces: says where to announce; asked every `look_every_s`.
-        clock: records are dated by it.
-        visible: what strangers may read, if the owner wants to be asked; asked as often.
+        port: the TCP port this node listens on.
+        found: called with a member and its addresses on a shared network, again every `AGAIN_S`, and with no
+            addresses when either side leaves.
+        say: called with `state` when it changes.
+        interfaces: returns where to announce; polled every `look_every_s`.
+        visible: returns the public description if the swarm is open; polled likewise.
 
-    state: how it goes, in words for the owner.
-    announced: whether others can find this node now.
-    twin: where another node with the same identity runs, as members there say; None: none was heard.
+    Attributes:
+        state: a status text for the user.
+        announced: whether peers can find this node now.
+        twin: the announced address of another node with this identity, if any.
     """
 
     def __init__(
@@ -103,16 +101,16 @@ class Lan(RecordUpdateListener):
         self._clock = clock
         self._look_every_s = look_every_s
         self._here: tuple[Interface, ...] = ()
-        self._near: OrderedDict[PeerId, _Near] = OrderedDict()
+        self._near: dict[PeerId, _Near] = {}
         self._hints = TokenBucket(HINTS_PER_S, HINTS_BURST)
 
     @property
     def near(self) -> int:
-        """How many members were found on the networks of this moment."""
+        """The number of members found on the current networks."""
         return len(self._near)
 
     async def run(self) -> None:
-        """Announce and listen until cancelled, whatever becomes of the network."""
+        """Announce and listen until cancelled, surviving network changes."""
         while True:
             self._here = self._interfaces()
             for peer in tuple(self._near):
@@ -127,11 +125,11 @@ class Lan(RecordUpdateListener):
             except OSError as error:
                 self._tell(_REASONS.get(error.errno or 0) or error.strerror or "the network failed")
             except (Error, RuntimeError) as error:  # an interface went away while it was being used
-                self._tell(f"this network does not let itself be searched ({type(error).__name__})")
+                self._tell(f"this network cannot be searched ({type(error).__name__})")
             await asyncio.sleep(self._look_every_s)
 
     async def _announce(self) -> None:
-        """Announce one record, until the interfaces are others or it is old, as others count its age."""
+        """Announce one record until the interfaces change or it is old by the wall clock."""
         loop, made = asyncio.get_running_loop(), self._clock()
         async with AsyncZeroconf(interfaces=groups(self._here)) as network:
             network.zeroconf.async_add_listener(self, None)
@@ -139,7 +137,7 @@ class Lan(RecordUpdateListener):
                 network.zeroconf, SERVICE, handlers=[_ignore], question_type=DNSQuestionType.QM
             )
             try:
-                # Nobody has the same random name, so nobody is asked whether he minds.
+                # The name is random, so there is no need to probe for conflicts.
                 await network.async_register_service(self._record(), cooperating_responders=True)
                 shown = self._visible()
                 if shown is not None:
@@ -175,10 +173,8 @@ class Lan(RecordUpdateListener):
             server=f"{secrets.token_hex(NAME_BYTES)}.local.",
         )
 
-    # -- what is heard -----------------------------------------------------------------------------
-
     def async_update_records(self, zc: Zeroconf, now: float, records: list[RecordUpdate]) -> None:
-        """Look at all that zeroconf hears; telling rubbish from members takes 2 µs (measured, 2026-11-20)."""
+        """Inspect every record zeroconf receives. Rejecting a foreign one takes 2 µs (measured)."""
         for update in records:
             record = update.new
             text = getattr(record, "text", None)
@@ -198,13 +194,10 @@ class Lan(RecordUpdateListener):
             return
         here = tuple(one for one in record.addresses if any(my.reaches(one.host) for my in self._here))
         known = self._near.get(record.peer)
-        now = asyncio.get_running_loop().time()
+        now = loop_time()
         if not here or (known and known.addresses == here) or not self._hints.take(now):
             return
-        self._near[record.peer] = _Near(here, now)
-        self._near.move_to_end(record.peer)
-        if len(self._near) > NEAR_MAX:
-            self._near.popitem(last=False)
+        store_recent(self._near, record.peer, _Near(here, now), NEAR_MAX)
         self._found(record.peer, here)
 
     def _forget(self, peer: PeerId) -> None:
@@ -224,4 +217,4 @@ class Lan(RecordUpdateListener):
 
 
 def _ignore(**_: object) -> None:
-    """Leave the browser to ask: the answers come to the listener, all at once and unresolved."""
+    """Do nothing: the browser only sends queries, and the listener receives the raw replies."""

@@ -1,4 +1,4 @@
-"""Which of this computer's network interfaces lead to other people's computers nearby."""
+"""The network interfaces that lead to other computers nearby."""
 
 import ipaddress
 import re
@@ -10,13 +10,13 @@ from msgspec import Struct
 from p2ptrain.net.addresses import is_peer_host
 
 INTERFACES_MAX = 16
-"""A PC has two or three; who has more runs virtual ones (guess)."""
+"""A PC has two or three; any more are usually virtual (guess)."""
 
 _VIRTUAL = re.compile(r"(docker|podman|virbr|lxcbr|lxdbr|cni|vmnet|vboxnet|flannel|veth)|br-[0-9a-f]{12}$")
 """Bridges to containers and virtual machines: every computer has the same addresses there."""
 
 _AWAY = ("loopback", "pointopoint")
-"""Flags of what has no neighbours: this computer itself, and VPNs and modems."""
+"""Flags of interfaces without neighbours: loopback, VPNs and modems."""
 
 
 class Interface(Struct, frozen=True, order=True):
@@ -31,17 +31,13 @@ class Interface(Struct, frozen=True, order=True):
     networks: tuple[str, ...]
 
     def reaches(self, host: str) -> bool:
-        """Say whether an IP address is in one of its networks."""
+        """Return whether an IP address is in one of its networks."""
         ip = ipaddress.ip_address(host)
         return any(ip in ipaddress.ip_network(network) for network in self.networks)
 
 
 def usable_interfaces(only: str = "") -> tuple[Interface, ...]:
-    """Return the interfaces on which neighbours may be, by name; at most `INTERFACES_MAX`.
-
-    Args:
-        only: an IP address; the interface that has it, with that address alone. Empty: all.
-    """
+    """Return the interfaces that may have neighbours, sorted by name, optionally for one IP address."""
     stats = psutil.net_if_stats()
     found = []
     for name, addresses in sorted(psutil.net_if_addrs().items()):
@@ -60,13 +56,13 @@ def usable_interfaces(only: str = "") -> tuple[Interface, ...]:
 
 
 def _has_neighbours(name: str, flags: str) -> bool:
-    """Go by the name where the system gives no flags, as Windows does not."""
+    """Judge by the name alone if the system reports no flags (Windows)."""
     words = flags.split(",") if flags else ["multicast"]
     return "multicast" in words and not any(flag in words for flag in _AWAY) and not is_virtual(name)
 
 
 def is_virtual(name: str) -> bool:
-    """Say whether an interface leads only to containers and virtual machines of this computer."""
+    """Return whether an interface leads only to containers and virtual machines of this computer."""
     return _VIRTUAL.match(name) is not None
 
 

@@ -1,13 +1,10 @@
-"""What a member announces on a local network: a sealed record that only members can read.
+"""A member's record is encrypted, so outsiders learn only that p2ptrain runs here.
 
     s=<12 nonce> <ChaCha20-Poly1305 of: peer, time, port, IP addresses>
 
-The key comes from the swarm's id, which members and holders of an invite know. The nonce is new in every
-record: nobody else can tell two records of one swarm, or of one computer, from any others. Port and
-addresses are sealed too, since a port that is kept for years is as good as a name, and since a copy with
-another address would show its maker who dials it.
-
-Swarms that their owners show to everyone on the local network, so that people can ask to join.
+The key is derived from the swarm id, which members and invite holders know. A fresh nonce makes records
+unlinkable. Port and addresses are encrypted too: a long-lived port identifies a computer, and a copy with a
+forged address would reveal who dials it. An open swarm adds a readable record, so people can ask to join.
 """
 
 import asyncio
@@ -37,7 +34,7 @@ SERVICE = "_p2ptrain-open._tcp.local."
 NAME_BYTES = 8
 
 SEARCH_S: Seconds = 3.0
-"""Answers come within 0.5 s on a quiet network; wireless ones lose some (guess)."""
+"""Replies take up to 0.5 s on a quiet network, and Wi-Fi loses some (guess)."""
 
 RESOLVE_MS = 1500
 SHOWN_MAX = 32
@@ -45,17 +42,14 @@ SHOWN_MAX = 32
 
 
 class Visible(Struct, frozen=True):
-    """What the owner shows of a swarm."""
+    """The public description of an open swarm."""
 
     name: str
     task: str
 
 
 class OpenSwarm(Struct, frozen=True, order=True):
-    """A swarm nearby, as somebody describes it: a hint, like everything on a network.
-
-    peer: who can admit.
-    """
+    """An unverified announcement of a nearby swarm. `peer` is its issuer."""
 
     name: str
     task: str
@@ -82,16 +76,12 @@ def describe(visible: Visible, swarm: SwarmId, peer: PeerId, port: int, hosts: I
 
 
 def groups(interfaces: Sequence[Interface]) -> list[str]:
-    """Say to zeroconf where to listen: at one address each, since IPv4 carries the records of both."""
+    """Return one address per interface for zeroconf. IPv4 carries the records of both families."""
     return [one.addresses[0] for one in interfaces]
 
 
 async def search(interfaces: Sequence[Interface], seconds: Seconds = SEARCH_S) -> list[OpenSwarm]:
-    """Ask the local networks which swarms are shown there.
-
-    Raises:
-        UnreachableError: there is no network to ask.
-    """
+    """Find the open swarms on the local networks. Raises UnreachableError if they cannot be searched."""
     names: dict[str, None] = {}
 
     def heard(zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
@@ -115,7 +105,7 @@ async def search(interfaces: Sequence[Interface], seconds: Seconds = SEARCH_S) -
 
 
 async def _resolve(network: Zeroconf, name: str) -> AsyncServiceInfo | None:
-    """Ask for what a record lacks; a name that is none is nobody's."""
+    """Resolve a record. Return None if its name is invalid or there is no reply."""
     try:
         info = AsyncServiceInfo(SERVICE, name)
         return info if await info.async_request(network, RESOLVE_MS, DNSQuestionType.QM) else None
@@ -140,7 +130,7 @@ KEY = b"s="
 NONCE_BYTES = 12
 
 TEXT_BYTES_MAX = 256
-"""One string of a TXT record, with its length before it. Eight IPv6 addresses make 225."""
+"""One length-prefixed TXT string. Eight IPv6 addresses take 225 bytes."""
 
 AGE_MAX_S: Seconds = 25 * 3600.0
 """Records are renewed hourly; a dual-boot PC's clock is off by its time zone. Older ones are replays."""
@@ -156,21 +146,21 @@ class _Content(Struct, frozen=True, array_like=True):
 
 
 class Found(Struct, frozen=True):
-    """Where a member says that some member is: a hint, since any member can write it of any other."""
+    """A member's announced addresses. Only a hint, since any member can forge it."""
 
     peer: PeerId
     addresses: tuple[Address, ...]
 
 
 class LanSeal:
-    """Makes and reads the records of one swarm."""
+    """Encrypts and decrypts the records of one swarm."""
 
     def __init__(self, swarm: SwarmId) -> None:
         key = HKDF(algorithm=SHA256(), length=32, salt=None, info=DOMAIN).derive(swarm)
         self._cipher = ChaCha20Poly1305(key)
 
     def seal(self, peer: PeerId, port: int, hosts: Iterable[str], now: datetime) -> bytes:
-        """Return the content of a TXT record; of many IP addresses the first eight."""
+        """Return the content of a TXT record with the first eight addresses."""
         packed = tuple(ipaddress.ip_address(host).packed for host in hosts)[: limits.ADDRESSES_MAX]
         content = msgspec.msgpack.encode(_Content(peer, int(now.timestamp()), port, packed))
         nonce = os.urandom(NONCE_BYTES)
@@ -178,7 +168,7 @@ class LanSeal:
         return bytes([len(text)]) + text
 
     def open(self, text: bytes, now: datetime) -> Found | None:
-        """Read the content of a TXT record; None: it is another swarm's, too old, or rubbish."""
+        """Decrypt a TXT record. Return None if it is foreign, too old or malformed."""
         start = 1 + len(KEY)
         if not start + NONCE_BYTES < len(text) <= TEXT_BYTES_MAX:
             return None
@@ -188,7 +178,7 @@ class LanSeal:
         try:
             content = msgspec.msgpack.decode(self._cipher.decrypt(nonce, sealed, DOMAIN), type=_Content)
             hosts = [str(ipaddress.ip_address(host)) for host in content.hosts]
-        except (InvalidTag, ValueError):  # also of msgspec and ipaddress
+        except (InvalidTag, ValueError):  # msgspec and ipaddress raise ValueError too
             return None
         if abs(now.timestamp() - content.made) > AGE_MAX_S or not is_peer_port(content.port):
             return None

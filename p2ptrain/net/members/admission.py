@@ -1,4 +1,4 @@
-"""How an issuer decides who may join. Pure: bytes in, a membership or a refusal out, and a book to keep."""
+"""An issuer's decisions on join and renewal requests. This module does no I/O."""
 
 import itertools
 import struct
@@ -23,7 +23,7 @@ _ROLES = tuple(Role)
 
 
 class Refusal(StrEnum):
-    """Why a peer was not admitted: the word that travels. Append only."""
+    """Why a peer was not admitted. The values are part of the wire format: append only."""
 
     MALFORMED = "malformed"
     FORGED = "forged"
@@ -40,16 +40,16 @@ _WORDS = {
     Refusal.MALFORMED: ("the issuer did not understand the request", "update p2ptrain on both sides"),
     Refusal.FORGED: ("the issuer does not recognise this invite as its swarm's", _NEW_INVITE),
     Refusal.EXPIRED: ("this invite has expired", _NEW_INVITE),
-    Refusal.USED_UP: ("this invite has been used as often as it may be", _NEW_INVITE),
-    Refusal.REVOKED: ("this invite or this peer was turned away by the swarm", "ask whoever invited you"),
+    Refusal.USED_UP: ("this invite has no uses left", _NEW_INVITE),
+    Refusal.REVOKED: ("the swarm has revoked this invite or this peer", "ask the person who invited you"),
     Refusal.FULL: ("the swarm is full", "try again when a member has left"),
     Refusal.BUSY: ("the issuer is busy", "try again in a minute"),
-    Refusal.CLOSED: ("the issuer's own certificate has expired", "tell whoever runs the swarm"),
+    Refusal.CLOSED: ("the issuer's own certificate has expired", "tell the swarm's founder"),
 }
 
 
 class JoinRefusedError(RefusedError):
-    """An issuer said no; `refusal` is the reason in one word."""
+    """An issuer refused the request, for the reason in `refusal`."""
 
     def __init__(self, refusal: Refusal) -> None:
         super().__init__(*_WORDS[refusal])
@@ -57,7 +57,7 @@ class JoinRefusedError(RefusedError):
 
 
 class Admitted(Struct, frozen=True):
-    """One entry of the book. `invite`: key of the invite, empty for who came without one."""
+    """An admitted member. `invite` is its invite's key, or empty if it joined without one."""
 
     slot: int
     role: Role
@@ -65,7 +65,7 @@ class Admitted(Struct, frozen=True):
 
 
 class AdmissionBook(Struct, frozen=True):
-    """Whom an issuer admitted, by peer text, and which invites it no longer accepts."""
+    """The members an issuer has admitted, keyed by peer text, and the invites it no longer accepts."""
 
     members: dict[str, Admitted] = {}
     revoked: tuple[bytes, ...] = ()
@@ -75,33 +75,26 @@ class AdmissionBook(Struct, frozen=True):
         return sum(entry.invite == invite for entry in self.members.values())
 
     def encode(self) -> bytes:
-        """Return the bytes of the book's file."""
         return msgspec.msgpack.encode(self)
 
 
 def decode_book(data: bytes) -> AdmissionBook:
-    """Read a book's file.
-
-    Raises:
-        ConfigError: it is damaged.
-    """
+    """Decode an admission book. Raises ConfigError if it is damaged."""
     try:
         return msgspec.msgpack.decode(data, type=AdmissionBook)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        raise ConfigError("the book of admitted peers is damaged", "restore it from a backup") from None
+        raise ConfigError("the list of admitted peers is damaged", "restore it from a backup") from None
 
 
 class Admission:
-    """Admits by invite, counts, and gives each new member the lowest free slot.
+    """Admits peers, counts the uses of invites and gives each new member the lowest free slot.
+
+    Its methods raise JoinRefusedError to refuse.
 
     Args:
-        issuer: signs the certificates.
-        book: as it was when the daemon stopped.
-        save: makes a book last on disk; called before any answer.
-        refused: says whether a peer was turned away.
-        clock: invites expire by it.
-        taken: slots of members that other issuers admitted, as far as they are known here.
-        withdrawn: says whether the swarm's root took an invite back, by the invite's key.
+        save: persists the book; called before any reply.
+        withdrawn: whether the root has revoked an invite, given its key.
+        taken: returns the known slots of members admitted by other issuers.
     """
 
     def __init__(
@@ -123,15 +116,12 @@ class Admission:
         self._taken = taken
 
     def admit(self, request: bytes, here: PeerId, known: Member | None = None) -> Membership:
-        """Answer a join request; the same peer again gets a new certificate and costs no use.
+        """Handle a join request. A returning peer gets a new certificate without using up the invite.
 
         Args:
-            request: bytes from a stranger.
-            here: the identity of this node: a request to another issuer is worth nothing.
-            known: what the certificate of who asks says, if it is a member already.
-
-        Raises:
-            JoinRefusedError: the answer is no.
+            request: untrusted bytes.
+            here: this node. A request signed for another issuer is rejected.
+            known: the sender's current certificate, if it is already a member.
         """
         try:
             terms, key, signature, joiner, proof = _REQUEST.unpack(request)
@@ -158,16 +148,9 @@ class Admission:
         return self.enroll(peer, _ROLES[flags >> 4], key, slot)
 
     def enroll(self, peer: PeerId, role: Role, invite: bytes = b"", slot: int | None = None) -> Membership:
-        """Make a peer a member without asking; a known one keeps its slot and role.
+        """Certify a peer, unless the swarm is full or this issuer has expired.
 
-        Args:
-            peer: who.
-            role: what it may do.
-            invite: key of the invite that let it in; empty: none did.
-            slot: None: the lowest that is free.
-
-        Raises:
-            JoinRefusedError: there is no room, or this issuer may no longer sign.
+        A known peer keeps its slot and role. `invite` is the key of the invite it used, if any.
         """
         now = self._clock()
         if now >= self.issuer.expires:
@@ -182,14 +165,7 @@ class Admission:
         return self.issuer.certify(peer, entry.role, entry.slot, now)
 
     def renew(self, member: Member) -> Membership:
-        """Certify a member once more, in its role and slot; another issuer may have admitted it.
-
-        Args:
-            member: what the certificate says by which TLS knows it.
-
-        Raises:
-            JoinRefusedError: it was turned away, or this issuer may no longer sign.
-        """
+        """Renew an authenticated member in its role and slot, even if another issuer admitted it."""
         now = self._clock()
         if self._refused(member.peer):
             raise JoinRefusedError(Refusal.REVOKED)
@@ -200,11 +176,6 @@ class Admission:
             entry = Admitted(member.slot, member.role)
             self._keep(AdmissionBook({**self.book.members, name: entry}, self.book.revoked))
         return self.issuer.certify(member.peer, member.role, member.slot, now)
-
-    def revoke_invite(self, invite: bytes) -> None:
-        """Accept an invite no more, by its key; whom it admitted stays."""
-        if invite not in self.book.revoked:
-            self._keep(AdmissionBook(self.book.members, (*self.book.revoked, invite)))
 
     def _free_slot(self) -> int:
         taken = {entry.slot for entry in self.book.members.values()} | set(self._taken())

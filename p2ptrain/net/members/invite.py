@@ -1,4 +1,4 @@
-"""An invite: a string that lets its holder join.
+"""Invites: strings that let their holder join a swarm.
 
     p2pt1 + base32, lower case, no padding, of
       0   1 version   1   1 flags: bit 0 public, bits 4-7 role   2   4 expires, Unix seconds   6   2 uses
@@ -6,8 +6,8 @@
     120   1 count of addresses, each: kind 4, 6 or 1 (a name, with its length), host, port u16, peer 32
     end   4 SHA-256 of all before, first bytes
 
-The root signs what is before the seed, and a key made from the seed. The seed never travels: the
-joiner signs with that key, for one issuer and for its own identity.
+The root signs the fields before the seed, and a key derived from the seed. The joiner never sends the seed.
+It signs with the derived key, binding its request to one issuer and to its own identity.
 """
 
 import base64
@@ -32,19 +32,18 @@ from p2ptrain.protocol.errors import InviteError
 from p2ptrain.protocol.types import PeerId, SwarmId, short
 
 PREFIX = "p2pt1"
-URL_PREFIX = "p2ptrain://join/#"
 INVITE_DOMAIN = b"p2ptrain-invite-v1\0"
 JOIN_DOMAIN = b"p2ptrain-join-v1\0"
 TERMS = struct.Struct(">BBIH32s")
-"""Version, flags, expiry, uses, root key: what the root signs, with the invite's key after it."""
+"""Version, flags, expiry, uses and root key. The root signs these, followed by the invite's key."""
 
 VERSION = 1
 SEED_BYTES = 16
 INVITE_CHARS_MAX = 4096
-"""Eight addresses of the longest names make 1,400 letters; line breaks and blanks come on top."""
+"""Eight addresses with the longest names take 1,400 characters, plus line breaks and spaces."""
 
 MENTIONS_MAX, WORDS_MAX = 4, 1000
-"""Of a message that holds an invite."""
+"""Limits on searching a pasted message for an invite."""
 
 _SIGNED = struct.Struct(f">{TERMS.size}s{SEED_BYTES}s64s")
 _CHECKSUM_BYTES = 4
@@ -54,7 +53,7 @@ _ROLES = tuple(Role)
 
 
 class Door(Struct, frozen=True):
-    """Where an issuer can be asked: a hint that nobody signed. `host`: an IP address or a DNS name."""
+    """An unsigned hint at an issuer's address. `host` is an IP address or a DNS name."""
 
     host: str
     port: int
@@ -62,11 +61,7 @@ class Door(Struct, frozen=True):
 
 
 class Invite(Struct, frozen=True):
-    """An invite as read, its signature checked.
-
-    expires: Unix seconds.
-    uses: how many peers it may admit.
-    """
+    """A verified invite. It admits up to `uses` peers until `expires` (Unix seconds)."""
 
     root_key: bytes
     role: Role
@@ -79,12 +74,11 @@ class Invite(Struct, frozen=True):
 
     @property
     def swarm(self) -> SwarmId:
-        """The swarm that it leads to."""
         return swarm_id(self.root_key)
 
     @property
     def terms(self) -> bytes:
-        """What the root signed, without the invite's key."""
+        """The signed fields, without the invite's key."""
         flags = int(self.public) | _ROLES.index(self.role) << 4
         return TERMS.pack(VERSION, flags, self.expires, self.uses, self.root_key)
 
@@ -95,43 +89,34 @@ class Invite(Struct, frozen=True):
 
     @property
     def id(self) -> str:
-        """Eight letters by which its maker names it; they tell nothing of the secret in it."""
+        """An eight-character name that reveals nothing about the secret."""
         return short(PeerId(self.key))
 
     @property
     def expires_at(self) -> datetime:
-        """When it stops to admit new peers."""
         return datetime.fromtimestamp(self.expires, UTC)
 
     def check_expiry(self, now: datetime) -> None:
-        """Demand that it still admits new peers; those that it admitted may always renew by it.
-
-        Raises:
-            InviteError: it does not.
-        """
+        """Raise InviteError if it has expired. Peers that it admitted can still renew with it."""
         if now >= self.expires_at:
             raise InviteError(
                 f"this invite expired on {self.expires_at:%Y-%m-%d}, and today is {now:%Y-%m-%d}",
-                "ask for a new one; or set the clock, if that is wrong",
+                "ask for a new one, or correct this computer's clock",
             )
 
     def request(self, identity: Identity, issuer: PeerId) -> bytes:
-        """Return the bytes that ask one issuer to admit one identity."""
+        """Return a join request for one identity and one issuer."""
         bearer = _bearer(self.seed, self.swarm)
         proof = bearer.sign(JOIN_DOMAIN + issuer + identity.peer)
         key = bearer.public_key().public_bytes_raw()
         return self.terms + key + self.signature + identity.peer + proof
 
     def encode(self) -> str:
-        """Return the text that people pass on."""
+        """Return the text to share."""
         data = _SIGNED.pack(self.terms, self.seed, self.signature)
         data += bytes([len(self.doors)]) + b"".join(_encode_door(door) for door in self.doors)
         data += _checksum(data)
         return PREFIX + _base32(data)
-
-    def url(self) -> str:
-        """Return the form that a click opens."""
-        return URL_PREFIX + self.encode()
 
 
 def create_invite(
@@ -147,13 +132,13 @@ def create_invite(
     """Sign a new invite.
 
     Args:
-        root: of the swarm.
+        root: the swarm's root.
         seed: 16 fresh random bytes.
-        expires: with time zone; before the year 2106.
+        expires: timezone-aware, before the year 2106.
         uses: 1 to 65,535.
-        role: of those that it admits.
+        role: the role of the peers it admits.
         doors: at most 8, the likeliest first.
-        public: whoever finds it may use it.
+        public: anyone who finds it may use it.
     """
     assert len(seed) == SEED_BYTES
     assert 1 <= uses < 1 << 16
@@ -164,12 +149,10 @@ def create_invite(
 
 
 def decode_invite(text: str) -> Invite:
-    """Read an invite; capitals, and what links, chats and mails put around or into it, do not matter.
-
-    Whether it expired is another question: `Invite.check_expiry`.
+    """Parse an invite, ignoring case and whatever links, chats and emails add. Expiry is not checked.
 
     Raises:
-        InviteError: it is none, damaged, of a newer version, or forged.
+        InviteError: it is missing, damaged, forged or from a newer version.
     """
     data = _unpack_text(text)
     if data[0] != VERSION:
@@ -181,15 +164,15 @@ def decode_invite(text: str) -> Invite:
     if not verify(invite.root_key, invite.signature, INVITE_DOMAIN + invite.terms + invite.key):
         raise InviteError(
             "forged invite: the swarm that it names did not sign it",
-            "do not use it; ask a person whom you know for another",
+            "do not use it; ask someone you know for another",
         )
     return invite
 
 
 def _unpack_text(text: str) -> bytes:
-    """Return the checked bytes of the invite in a text, without the checksum.
+    """Find the invite in a text and return its bytes without the checksum.
 
-    Lines may be broken and quoted anywhere, and words may follow: the checksum tells where it ends.
+    Lines may be wrapped or quoted anywhere and other words may follow, so the checksum determines the end.
     """
     words = re.findall("[a-z0-9]+", text[: 4 * INVITE_CHARS_MAX].lower())
     letters, ends = "".join(words), list(itertools.accumulate(map(len, words)))
@@ -212,7 +195,7 @@ def _checked(body: str) -> bytes:
     except binascii.Error:
         return b""
     content, checksum = data[:-_CHECKSUM_BYTES], data[-_CHECKSUM_BYTES:]
-    # Equal again only if no letter was changed in the bits that base32 ignores.
+    # Encoding again detects changes in the bits that base32 ignores.
     return content if _checksum(content) == checksum and _base32(data) == body else b""
 
 
@@ -227,7 +210,7 @@ def _decode(data: bytes) -> Invite:
         door, at = _decode_door(data, at)
         doors.append(door)
     if at != len(data) or len(doors) > limits.ADDRESSES_MAX:
-        raise ValueError("not as long as it says")
+        raise ValueError("wrong length")
     role = _ROLES[flags >> 4]
     return Invite(root_key, role, bool(flags & 1), expires, uses, seed, signature, tuple(doors))
 
@@ -276,7 +259,7 @@ def _checksum(data: bytes) -> bytes:
 
 
 def _damaged() -> InviteError:
-    return InviteError("damaged invite: part of it is missing or mistyped", "copy the whole of it once more")
+    return InviteError("damaged invite: part of it is missing or mistyped", "copy the whole invite again")
 
 
 def _newer() -> InviteError:

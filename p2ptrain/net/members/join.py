@@ -1,8 +1,8 @@
-"""Joining: a stranger shows an issuer that it holds an invite, and goes as a member.
+"""Obtaining a certificate from an issuer.
 
-POST /v1/join     232 bytes of request -> an encoded `Welcome`, or 403 and one word of `Refusal`
+POST /v1/join     a 232-byte request -> an encoded `Welcome`, or 403 and a `Refusal`
 
-A member asks too: whom a deputy admitted by an issuer's invite shows that invite to the founder.
+Members use this route too: one that a deputy admitted with an issuer invite presents it to the founder.
 """
 
 import asyncio
@@ -20,9 +20,10 @@ from msgspec import Meta, Struct
 
 from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, parse_address, plain_host
 from p2ptrain.net.channel.server import JOIN_PATH, is_member, leaf_of
+from p2ptrain.net.channel.sockets import cancel_all, loop_time
 from p2ptrain.net.members.admission import JOIN_REQUEST_BYTES, Admission, JoinRefusedError, Refusal
 from p2ptrain.net.members.invite import Door, Invite
-from p2ptrain.net.reach.client import explain, open_session
+from p2ptrain.net.reach.client import explain, open_session, read_limited
 from p2ptrain.net.reach.connector import PeerConnector, connect
 from p2ptrain.net.trust import tls
 from p2ptrain.net.trust.certificates import (
@@ -50,13 +51,13 @@ REQUEST_S: Seconds = 15.0
 """A request of 232 bytes takes one packet."""
 
 ASK_S: Seconds = 45.0
-"""How long one issuer is tried, at all its addresses: an overseas handshake takes about 1 s."""
+"""Timeout for one issuer, across all its addresses. An overseas handshake takes about 1 s."""
 
 KNOCK_S: Seconds = 2.0
-"""Three times around the world; a silent issuer is asked last (guess)."""
+"""Three round trips around the world. An issuer that stays silent is asked last (guess)."""
 
 LOOKUP_S: Seconds = 6.0
-"""How long a name server may take: systems ask the next one after 5 s. The rest of `ASK_S` is to dial."""
+"""DNS timeout. Systems try the next name server after 5 s. The rest of `JOIN_S` is for dialling."""
 
 MANIFEST_BYTES_MAX = 64 * limits.KIB
 WELCOME_BYTES_MAX = 256 * limits.KIB
@@ -64,17 +65,14 @@ WELCOME_BYTES_MAX = 256 * limits.KIB
 
 JOINS_PER_S = 1.0
 JOINS_BURST = 64
-"""A class room behind one router joins at once; a guesser of invites gets nowhere."""
+"""Lets a classroom behind one router join at once, while guessing invites stays hopeless."""
 
 NETWORKS_MAX = 1024
 """Networks whose rates are remembered."""
 
 
 class Welcome(Struct, frozen=True):
-    """What an issuer gives to a new member.
-
-    contacts: signed contacts of members that may be reached.
-    """
+    """An issuer's reply to a new member. `contacts` are signed contacts of other members."""
 
     membership: Membership
     manifest: Annotated[bytes, Meta(max_length=MANIFEST_BYTES_MAX)]
@@ -86,13 +84,12 @@ class Welcome(Struct, frozen=True):
 
 
 class Reception:
-    """Answers join requests on an issuer's listener.
+    """Serves join requests.
 
     Args:
-        admission: decides; None: this node is no issuer, now.
+        admission: None while this node is not an issuer.
         here: this node.
-        manifest: as signed, with the root's signature.
-        contacts: gives the signed contacts that a new member is told, likeliest first.
+        contacts: returns the signed contacts for a new member, the most reachable first.
     """
 
     def __init__(
@@ -116,7 +113,6 @@ class Reception:
         return self.admission is not None
 
     def routes(self) -> list[web.RouteDef]:
-        """Return what the HTTP server needs."""
         return [web.post(JOIN_PATH, self.answer)]
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
@@ -124,7 +120,7 @@ class Reception:
         if self.admission is None:
             raise web.HTTPNotFound
         try:
-            if not self._rates.take(_network(request.remote), asyncio.get_running_loop().time()):
+            if not self._rates.take(_network(request.remote), loop_time()):
                 raise JoinRefusedError(Refusal.BUSY)
             known = read_leaf(leaf_of(request)) if is_member(request) else None
             membership = self.admission.admit(await _read_request(request), self._here, known)
@@ -138,15 +134,14 @@ class Reception:
 async def join(
     invite: Invite, identity: Identity, allow: AddressFilter, clock: Clock = wall_clock
 ) -> Welcome:
-    """Become a member by an invite, or renew a membership by the same one.
+    """Join a swarm with an invite, or renew a membership with the same invite.
 
-    The issuers that the invite names are asked in order, each at all its addresses; those last that no
-    connection can be made to. One at a time: two would give two places in the swarm. An answer counts
-    only if its certificates and its manifest lead to the root key of the invite.
+    The invite's issuers are asked one at a time, since two would assign two slots. A reply is accepted only
+    if its certificates and manifest match the invite's root key.
 
     Raises:
-        RefusedError: an issuer answered, and said no.
-        UnreachableError: no issuer answered.
+        RefusedError: an issuer refused.
+        UnreachableError: no issuer replied.
     """
     refused: RefusedError | None = None
     failures = []
@@ -164,33 +159,30 @@ async def join(
     if refused is not None:
         raise refused
     raise UnreachableError(
-        "nobody who could admit this computer answered: " + "; ".join(failures or ["no address is known"]),
+        "could not reach a member that can admit this computer: "
+        + "; ".join(failures or ["no address is known"]),
         "check the internet connection, or ask for a fresh invite while the inviting computer is on",
     )
 
 
 def check_welcome(answer: bytes, swarm: SwarmId, peer: PeerId, clock: Clock) -> Welcome:
-    """Read an issuer's answer.
-
-    Raises:
-        RemoteProtocolError: it does not make this peer a member of that swarm.
-    """
+    """Decode an issuer's reply. Raises RemoteProtocolError unless it admits this peer to this swarm."""
     try:
         welcome = msgspec.msgpack.decode(answer, type=Welcome)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        raise RemoteProtocolError(Offence.MALFORMED, "its answer cannot be read") from None
+        raise RemoteProtocolError(Offence.MALFORMED, "its reply cannot be read") from None
     membership = welcome.membership
     if check_member(membership.root, membership.chain, clock()).peer != peer:
-        raise RemoteProtocolError(Offence.FOREIGN, "its certificate is for somebody else")
+        raise RemoteProtocolError(Offence.FOREIGN, "its certificate is for another peer")
     if membership.swarm != swarm or not manifest_is_signed(
         membership.root_key, welcome.manifest_signature, welcome.manifest
     ):
-        raise RemoteProtocolError(Offence.FOREIGN, "its answer is not of the swarm that is meant")
+        raise RemoteProtocolError(Offence.FOREIGN, "its reply is for another swarm")
     return welcome
 
 
 async def _in_turn(doors: Sequence[Door], allow: AddressFilter) -> AsyncGenerator[tuple[PeerId, list[Door]]]:
-    """Return issuers and their doors in order, but the silent last: waiting for one takes `ASK_S`."""
+    """Yield issuers and their entry points in order, but silent ones last: each can cost `JOIN_S`."""
     issuers: dict[PeerId, list[Door]] = {}
     for door in doors:
         issuers.setdefault(door.peer, []).append(door)
@@ -210,7 +202,7 @@ async def _in_turn(doors: Sequence[Door], allow: AddressFilter) -> AsyncGenerato
 
 
 async def _is_there(doors: Sequence[Door], allow: AddressFilter) -> bool:
-    """Say whether any door takes a TCP connection within `KNOCK_S`."""
+    """Return whether any entry point accepts a TCP connection within `PROBE_S`."""
 
     async def knock(address: Address) -> None:
         (await connect(address)).close()
@@ -228,9 +220,7 @@ async def _is_there(doors: Sequence[Door], allow: AddressFilter) -> bool:
     except TimeoutError:
         pass
     finally:
-        for one in knocks:
-            one.cancel()
-        await asyncio.gather(*knocks, return_exceptions=True)
+        await cancel_all(knocks)
     return False
 
 
@@ -257,16 +247,12 @@ async def _ask(issuer: PeerId, doors: list[Door], request: bytes, allow: Address
             f"https://{host_name(issuer)}{JOIN_PATH}", data=request, allow_redirects=False
         ) as answer,
     ):
-        data = bytearray()
-        async for piece in answer.content.iter_any():
-            data += piece
-            if len(data) > WELCOME_BYTES_MAX:
-                raise RemoteProtocolError(Offence.OVERSIZED, "it sent more than an answer")
+        data = await read_limited(answer.content, WELCOME_BYTES_MAX)
         if answer.status == 403:
-            raise _refusal(bytes(data))
+            raise _refusal(data)
         if answer.status != 200:
             raise UnreachableError("it does not admit members")
-        return bytes(data)
+        return data
 
 
 def _refusal(word: bytes) -> RefusedError:
@@ -279,18 +265,18 @@ def _refusal(word: bytes) -> RefusedError:
 
 
 async def _numeric(door: Door) -> list[str]:
-    """Return IP addresses: only invites may name a host, and only their reader looks it up."""
+    """Resolve an entry point. Only invites may contain host names, and only the joiner looks them up."""
     try:
         async with asyncio.timeout(LOOKUP_S):
             loop = asyncio.get_running_loop()
             found = await loop.getaddrinfo(door.host, door.port, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):  # the second: of what can be no name
+    except (OSError, UnicodeError):  # an invalid name raises UnicodeError
         return []
     return [str(Address(plain_host(str(where[0])), door.port)) for *_, where in found]
 
 
 def _network(remote: str | None) -> str:
-    """Return the /24 or /64 of an address: what one household or one attacker has."""
+    """Return an address's /24 or /64, the range one household or attacker controls."""
     if not remote:
         return ""
     ip = ipaddress.ip_address(plain_host(remote))

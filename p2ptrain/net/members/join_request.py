@@ -1,12 +1,10 @@
-"""The issuer's side of `knock`: who stands at the door, and whom the owner lets in.
+"""Joining without an invite: the issuer's user approves a request after comparing a code on both screens.
 
-Joining without an invite: a stranger asks, and a person who sees the same code on both screens says yes.
+POST /v1/knock    `JoinHello` -> `JoinChallenge`; then repeatedly `JoinPoll` -> 202, or an encoded `Welcome`
 
-POST /v1/knock    `Hello` -> `Greeting`; then, again and again, `Knock` -> 202, or an encoded `Welcome`
-
-The code has six digits, so nobody may try many. The one who asks is bound to its random number by a hash
-before it sees the other's, and the other has chosen before it sees that number: somebody between the two,
-with a code of his own on each side, has one guess in a million a visit.
+The code has only six digits, so attempts are limited. The applicant commits to its nonce before it sees the
+issuer's, and the issuer chooses before it sees the applicant's. A man in the middle therefore has a chance of
+one in a million per attempt.
 """
 
 import asyncio
@@ -23,8 +21,9 @@ from msgspec import Meta, Struct
 
 from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, plain_host
 from p2ptrain.net.channel.server import KNOCK_PATH
+from p2ptrain.net.channel.sockets import loop_time
 from p2ptrain.net.members.join import WELCOME_BYTES_MAX, Welcome, check_welcome
-from p2ptrain.net.reach.client import explain, open_session, read_body
+from p2ptrain.net.reach.client import explain, open_session, read_body, read_limited
 from p2ptrain.net.reach.connector import PeerConnector
 from p2ptrain.net.trust import tls
 from p2ptrain.net.trust.certificates import Clock, host_name, wall_clock
@@ -38,36 +37,36 @@ NONCE_BYTES = 32
 CODE_DIGITS = 6
 
 POLL_S: Seconds = 2.0
-"""How often the one who asks asks again: whoever admits wants to see it (guess)."""
+"""How often the applicant polls, so that approval takes effect promptly (guess)."""
 
 WAIT_S: Seconds = 600.0
 """How long a person may take to walk to the other computer (guess)."""
 
 ANSWER_S: Seconds = 10.0
-"""One question and its answer."""
+"""Timeout for one request."""
 
 KNOCK_BYTES_MAX = 512
-"""A knock takes 170."""
+"""A request takes 170 bytes."""
 
 _Bytes32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class Hello(Struct, frozen=True, tag=0, array_like=True):
-    """Who asks, and the hash of its random number."""
+    """The applicant and the hash of its nonce."""
 
     peer: _Bytes32
     commitment: _Bytes32
 
 
 class Greeting(Struct, frozen=True, array_like=True):
-    """The other's random number, and the word by which this visit is known."""
+    """The ticket that identifies this attempt, and the issuer's nonce."""
 
     ticket: Annotated[bytes, Meta(min_length=16, max_length=16)]
     nonce: _Bytes32
 
 
 class Knock(Struct, frozen=True, tag=1, array_like=True):
-    """The random number, and the proof of who asks."""
+    """The applicant's nonce and its proof of identity."""
 
     ticket: Annotated[bytes, Meta(min_length=16, max_length=16)]
     nonce: _Bytes32
@@ -78,12 +77,12 @@ Question = Hello | Knock
 
 
 def commit(peer: PeerId, nonce: bytes) -> bytes:
-    """Return the hash that binds somebody to a random number."""
+    """Return the hash that commits a peer to a nonce."""
     return hashlib.sha256(DOMAIN + b"commit" + peer + nonce).digest()
 
 
 def statement(here: PeerId, peer: PeerId, nonce: bytes, their_nonce: bytes) -> bytes:
-    """Return what the one who asks signs: both identities and both random numbers."""
+    """Return the bytes the applicant signs: both identities and both nonces."""
     return DOMAIN + here + peer + nonce + their_nonce
 
 
@@ -102,21 +101,12 @@ async def knock(
     allow: AddressFilter,
     clock: Clock = wall_clock,
 ) -> Welcome:
-    """Ask one issuer to be admitted, and wait for its owner.
-
-    Args:
-        here: the issuer.
-        addresses: where it may be.
-        swarm: that is meant; the answer counts only if its certificates and its manifest lead there.
-        identity: who asks.
-        show: is given the code.
-        allow: says which addresses may be dialled.
-        clock: certificates expire by it.
+    """Ask the issuer `here` for admission to `swarm`, pass the code to `show`, and wait for approval.
 
     Raises:
-        RefusedError: the answer is no, or nobody answered the person who asks within `WAIT_S`.
-        UnreachableError: the issuer is not there, or went away.
-        RemoteProtocolError: it answers with something else.
+        RefusedError: the request was refused, or not approved within `WAIT_S`.
+        UnreachableError: the issuer is unreachable.
+        RemoteProtocolError: its reply is malformed or for another swarm.
     """
     book = AddressBook(allow)
     book.learn(here, map(str, addresses))
@@ -137,58 +127,52 @@ async def knock(
             if status == 200:
                 return check_welcome(body, swarm, identity.peer, clock)
             await asyncio.sleep(POLL_S)
-    raise RefusedError("nobody admitted this computer in time", "ask again when somebody is at the other one")
+    raise RefusedError(
+        "the request was not approved in time", "ask again when someone is at the other computer"
+    )
 
 
 async def _post(session: aiohttp.ClientSession, here: PeerId, question: Question) -> tuple[int, bytes]:
-    """Ask one thing; 200 and 202 are answers."""
+    """Send one request. Any status but 200 and 202 raises."""
     url, data = f"https://{host_name(here)}{KNOCK_PATH}", msgspec.msgpack.encode(question)
-    once = {"Connection": "close"}  # a stranger's ends soon, perhaps at the moment of the next question
+    once = {"Connection": "close"}  # a non-member's connection could be cut during the next request
     try:
         async with (
             asyncio.timeout(ANSWER_S),
             session.post(url, data=data, headers=once, allow_redirects=False) as answer,
         ):
-            body = bytearray()
-            async for piece in answer.content.iter_any():
-                body += piece
-                if len(body) > WELCOME_BYTES_MAX:
-                    raise RemoteProtocolError(Offence.OVERSIZED, "it sent more than an answer")
+            body = await read_limited(answer.content, WELCOME_BYTES_MAX)
     except (OSError, aiohttp.ClientError) as error:
         raise UnreachableError(f"that computer does not answer: {explain(error)}", "try again") from None
     if answer.status == 429:
-        raise RefusedError("too many ask that computer at this moment", "try again in a minute")
+        raise RefusedError("that computer has too many join requests", "try again in a minute")
     if answer.status not in (200, 202):
         raise RefusedError(
-            "that computer does not admit this one: it shows its swarm no more, or forgot who asked",
+            "that computer refused: its swarm is no longer open, or the request has expired",
             "ask again, or ask its owner for an invite",
         )
-    return answer.status, bytes(body)
+    return answer.status, body
 
 
 VISITORS_MAX = 32
-"""A class room joins at once; who comes when it is full is told to come again."""
+"""Enough for a classroom. Further applicants are told to retry."""
 
 FORGOTTEN_S: Seconds = 15.0
-"""Who has not asked for so long is gone: it asks every 2 s."""
+"""An applicant that has not polled for this long is dropped."""
 
 HELLOS_PER_S = 0.2
-"""All together: somebody who needs a certain code has 150 guesses in ten minutes, of a million."""
+"""Across all addresses: an attacker gets 150 guesses out of a million in ten minutes."""
 
 HELLOS_BURST = 4
 HELLOS_PER_ADDRESS_S = 0.03
 ADDRESSES_MAX = 1024
-"""One computer asks once, and again if its owner made a mistake (guess). So many are remembered."""
+"""A computer asks once, and again if its user made a mistake (guess). This many addresses are tracked."""
 
 TICKET_BYTES = 16
 
 
 class Visitor(Struct):
-    """Somebody who asks to be admitted.
-
-    code: as on its screen; empty: it has not proved yet who it is.
-    since, seen: of the loop's clock.
-    """
+    """A pending join request. `code` is empty until its identity is proved. Times are in loop time."""
 
     peer: PeerId
     commitment: bytes
@@ -201,13 +185,13 @@ class Visitor(Struct):
 
 
 class Visitors:
-    """Answers strangers who knock.
+    """Serves join requests without an invite.
 
     Args:
         here: this node.
-        welcome: makes somebody a member; raises RefusedError if that cannot be.
-        is_open: says whether anybody may ask now.
-        asked: told of everyone who asks, for the owner.
+        welcome: makes a peer a member, or raises RefusedError.
+        is_open: whether requests are accepted now.
+        asked: called with each new applicant, to notify the user.
     """
 
     def __init__(
@@ -226,34 +210,33 @@ class Visitors:
         self._each = Buckets(HELLOS_PER_ADDRESS_S, HELLOS_BURST, ADDRESSES_MAX)
 
     def routes(self) -> list[web.RouteDef]:
-        """Return what the HTTP server needs."""
         return [web.post(KNOCK_PATH, self.answer)]
 
     @property
     def waiting(self) -> list[Visitor]:
-        """Who waits to be admitted, longest first."""
-        self._forget(asyncio.get_running_loop().time())
+        """The applicants awaiting approval, oldest first."""
+        self._forget(loop_time())
         return [visitor for visitor in self._visitors.values() if visitor.code and not visitor.admitted]
 
     def admit(self, code: str) -> Visitor | None:
-        """Let in whoever shows that code; None: nobody does. It hears of it when it asks again."""
+        """Approve and return the applicant with this code, if any. It finds out at its next poll."""
         meant = [
             visitor for visitor in self.waiting if visitor.code.replace(" ", "") == code.replace(" ", "")
         ]
-        if len(meant) != 1:  # of two with one code, at most one is who it says
+        if len(meant) != 1:  # if two share a code, one may be an impostor
             return None
         meant[0].admitted = True
         return meant[0]
 
     async def answer(self, request: web.Request) -> web.StreamResponse:
-        """Greet a stranger, or say to a known one whether it was admitted."""
+        """Challenge a new applicant, or report a known one's status."""
         if not self._is_open():
             raise web.HTTPNotFound
         try:
             question = msgspec.msgpack.decode(await read_body(request, KNOCK_BYTES_MAX), type=Question)
         except (RemoteProtocolError, msgspec.DecodeError, UnicodeDecodeError):
             raise web.HTTPBadRequest from None
-        now = asyncio.get_running_loop().time()
+        now = loop_time()
         self._forget(now)
         if isinstance(question, Hello):
             return self._greet(question, plain_host(request.remote or "::"), now)

@@ -1,14 +1,13 @@
-"""How the swarm's state reaches every member: whoever meets compares, whoever learns tells.
+"""The swarm state, which holds the root's decisions, and the gossip that spreads it.
 
-GET /v1/state     -> the signed state, empty for none; 304 if `If-None-Match` names it
-PUT /v1/state     the signed state -> 204, or 400 for one that the root did not sign
+     0  64 the root's signature over `STATE_DOMAIN` and the rest
+    64   … a `SwarmState` as msgpack
 
-The swarm's state: what its root decided since it was founded, the same everywhere, and only ever newer.
+Any member can forward a state, but only the root can sign one. Peers compare states when they connect and
+push a newer one to their neighbours.
 
-     0  64 signature by the root of `STATE_DOMAIN` and the rest
-    64   … msgpack of a `SwarmState`
-
-Whoever holds these bytes can pass them on; nobody but the root can make them. Pure: no sockets, no files.
+GET /v1/state     -> the signed state, empty if there is none; 304 if `If-None-Match` matches
+PUT /v1/state     the signed state -> 204, or 400 if the root did not sign it
 """
 
 import asyncio
@@ -22,7 +21,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from p2ptrain.net.channel.server import peer_of
+from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.channel.sockets import Background
 from p2ptrain.net.reach.client import Asker, ask, read_body
 from p2ptrain.net.trust.authority import Root
@@ -40,13 +39,13 @@ REVOKED_PEERS_MAX = 1024
 """A tenth of the largest swarm (guess)."""
 
 REVOKED_INVITES_MAX = 512
-"""Those that have not expired yet (guess)."""
+"""Enough for all that have not expired yet (guess)."""
 
 STATE_BYTES_MAX = 64 * 1024
-"""All lists full take 62 KiB."""
+"""A state with all lists full takes 62 KiB."""
 
 DELEGATES_MAX = 16
-"""More issuers than a swarm needs to have one on at any time (guess)."""
+"""More than a swarm needs to always have an issuer online (guess)."""
 
 DELEGATE_BYTES_MAX = 640
 """A certificate that lets a member issue takes about 420 bytes."""
@@ -57,13 +56,14 @@ Key = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class SwarmState(Struct, frozen=True, array_like=True):
-    """What the root says. Fields are only ever appended.
+    """The root's decisions. Fields may only be appended.
 
-    version: the highest counts; 0: the root has said nothing yet.
-    peers: members that are members no more, for ever or until they are taken off the list.
-    invites: keys of invites that admit nobody any more.
-    issuers: certificates, DER, by which members may issue with their own keys.
-    aim: steps and target loss in the place of the manifest's; None: those hold.
+    Attributes:
+        version: the highest wins; 0 before the first decision.
+        peers: revoked members.
+        invites: the keys of revoked invites.
+        issuers: certificates (DER) that let members issue with their own keys.
+        aim: steps and target loss that override the manifest's, if any.
     """
 
     version: Annotated[int, Meta(ge=0, le=1 << 53)] = 0
@@ -76,60 +76,44 @@ class SwarmState(Struct, frozen=True, array_like=True):
 
     @property
     def revoked(self) -> frozenset[PeerId]:
-        """The members that are none any more."""
         return frozenset(PeerId(peer) for peer in self.peers)
 
     def revoke(self, peer: PeerId) -> "SwarmState":
-        """Turn a member away.
-
-        Raises:
-            ConfigError: the list is full.
-        """
+        """Revoke a member. Raises ConfigError if the list is full."""
         if len(self.peers) >= REVOKED_PEERS_MAX and peer not in self.peers:
             raise ConfigError(
                 f"this swarm has revoked {REVOKED_PEERS_MAX} members: no more fit",
-                "make a new swarm and invite those who are to stay",
+                "create a new swarm and invite the remaining members",
             )
         issuers = tuple(one for one in self.issuers if read_delegate(one) != peer)
         return msgspec.structs.replace(self, peers=_with(self.peers, peer), issuers=issuers)
 
     def readmit(self, peer: PeerId) -> "SwarmState":
-        """Let a member be one again."""
+        """Undo a revocation."""
         return msgspec.structs.replace(self, peers=tuple(one for one in self.peers if one != peer))
 
     @property
     def delegates(self) -> dict[PeerId, bytes]:
-        """The members that may issue, and by which certificates."""
+        """The members that may issue, with their certificates."""
         return {read_delegate(certificate): certificate for certificate in self.issuers}
 
     def delegate(self, certificate: bytes) -> "SwarmState":
-        """Let a member issue, or go on to.
-
-        Raises:
-            ConfigError: the list is full, or it was revoked.
-        """
+        """Add or renew a delegation. Raises ConfigError if the list is full or the member is revoked."""
         peer = read_delegate(certificate)
         others = tuple(one for one in self.issuers if read_delegate(one) != peer)
         if peer in self.revoked:
-            raise ConfigError(f"{short(peer)} was revoked", "take that back first: `swarm revoke … --undo`")
+            raise ConfigError(f"{short(peer)} was revoked", "undo that first: `swarm revoke … --undo`")
         if len(others) >= DELEGATES_MAX:
             raise ConfigError(f"{DELEGATES_MAX} members may issue: no more fit", "revoke one of them first")
         return msgspec.structs.replace(self, issuers=(*others, certificate))
 
     def revoke_invite(self, key: bytes) -> "SwarmState":
-        """Let an invite admit nobody any more, by its key; the oldest of too many has expired long ago."""
+        """Revoke an invite by its key. A full list drops its oldest entry, which has long expired."""
         return msgspec.structs.replace(self, invites=_with(self.invites, key)[-REVOKED_INVITES_MAX:])
 
 
 def sign_state(root: Root, state: SwarmState, before: SwarmState, now: datetime) -> bytes:
-    """Sign a new state.
-
-    Args:
-        root: of the swarm.
-        state: its version does not matter.
-        before: the state that it replaces.
-        now: the version grows with the time of day too, should `before` be lost.
-    """
+    """Sign `state` as the successor of `before`. The version also follows `now`, in case `before` is lost."""
     version = max(before.version + 1, int(now.timestamp()))
     data = msgspec.msgpack.encode(msgspec.structs.replace(state, version=version))
     raw = root.sign(STATE_DOMAIN + data) + data
@@ -138,10 +122,10 @@ def sign_state(root: Root, state: SwarmState, before: SwarmState, now: datetime)
 
 
 def read_state(root_key: bytes, raw: bytes) -> SwarmState:
-    """Open a signed state; no bytes at all are the state of a swarm whose root has said nothing yet.
+    """Verify and decode a signed state. Empty bytes stand for the initial state.
 
     Raises:
-        RemoteProtocolError: it is too long, not signed by the root, or cannot be read.
+        RemoteProtocolError: it is too long, forged or malformed.
     """
     if not raw:
         return SwarmState()
@@ -160,28 +144,15 @@ def read_state(root_key: bytes, raw: bytes) -> SwarmState:
 
 
 def is_newer(root_key: bytes, raw: bytes, than: bytes) -> bool:
-    """Say whether a signed state replaces another.
+    """Return whether a signed state supersedes another. Raises as `read_state` does.
 
-    Equal versions are ordered by their bytes: a root key that was copied must not split the swarm.
-
-    Raises:
-        RemoteProtocolError: one of them is none, see `read_state`.
+    Equal versions are ordered by their bytes, so that a copied root key cannot split the swarm.
     """
     return (read_state(root_key, raw).version, raw) > (read_state(root_key, than).version, than)
 
 
 class StateKeeper:
-    """Holds the newest state that was seen.
-
-    Args:
-        root_key: of the swarm, 32 bytes.
-        raw: as it was when the daemon stopped; empty: none.
-        save: makes it last on disk.
-        changed: told after a newer one was taken.
-
-    raw: the signed bytes, to be passed on as they came.
-    revoked: the members that are none any more.
-    """
+    """Holds the newest known state and its signed bytes, `raw`. An update calls `save`, then `changed`."""
 
     def __init__(
         self,
@@ -198,15 +169,13 @@ class StateKeeper:
         self.revoked = self.state.revoked
 
     def take(self, raw: bytes) -> bool:
-        """Take a state if it is newer; say whether it was.
+        """Adopt a state if it is newer, and return whether it was.
 
         Raises:
-            RemoteProtocolError: it is not of this swarm's root.
-            OSError: it counts from now on, but could not be saved.
+            RemoteProtocolError: this swarm's root did not sign it.
+            OSError: it is in effect but could not be saved.
         """
-        if raw == self.raw:
-            return False
-        if not is_newer(self._root_key, raw, self.raw):
+        if raw == self.raw or not is_newer(self._root_key, raw, self.raw):
             return False
         self.raw, self.state = raw, read_state(self._root_key, raw)
         self.revoked = self.state.revoked
@@ -217,14 +186,13 @@ class StateKeeper:
         return True
 
     def revokes(self, peer: PeerId) -> bool:
-        """Say whether the root turned a peer away."""
         return peer in self.revoked
 
     def describe(self) -> str:
-        """Say what the state says, for the owner."""
+        """Summarise the state for the user."""
         names = ", ".join(short(PeerId(peer)) for peer in self.state.peers[:8])
         more = ", …" if len(self.state.peers) > 8 else ""
-        return f"state {self.state.version} of the swarm: revoked are {names or 'nobody'}{more}"
+        return f"swarm state {self.state.version}, revoked members: {names or 'none'}{more}"
 
 
 def _with(keys: tuple[bytes, ...], key: bytes) -> tuple[bytes, ...]:
@@ -234,35 +202,26 @@ def _with(keys: tuple[bytes, ...], key: bytes) -> tuple[bytes, ...]:
 STATE_PATH = "/v1/state"
 
 COMPARE_EVERY_S: Seconds = 60.0
-"""A member that nobody can dial learns by asking one of the others (guess): an answer of "the same" is 100
-bytes, but a question may cost a handshake."""
+"""Lets undiallable members catch up (guess). "Unchanged" takes 100 bytes, and possibly a handshake."""
 
 EXCHANGES_PER_S = 0.5
 EXCHANGES_BURST = 16
-"""Each connection asks once, each change tells once (guess)."""
+"""One request per new connection and one per change (guess)."""
 
 
 class Line(Asker, Protocol):
-    """What spreading needs of a transport."""
+    """The part of the transport that state gossip uses."""
 
     @property
     def connected(self) -> Collection[PeerId]:
         """The peers that are connected now."""
-        ...
 
     def agrees(self, peer: PeerId) -> bool:
-        """Say whether a peer knew the same state when it was connected."""
-        ...
+        """Return whether a peer had the same state when it connected."""
 
 
 class Spreading:
-    """Passes the state on.
-
-    Args:
-        keeper: holds it.
-        line: to the members; set before anything else is called.
-        offended: told which rule a peer broke.
-    """
+    """Spreads the swarm state. Set `line` to the transport first. `offended` reports protocol violations."""
 
     def __init__(self, keeper: StateKeeper, offended: Callable[[PeerId, Offence, str], None]) -> None:
         self.line: Line
@@ -271,21 +230,18 @@ class Spreading:
         self._rates = Buckets(EXCHANGES_PER_S, EXCHANGES_BURST, limits.PEERS_MAX)
         self._background = Background()
 
-    # -- being asked ---------------------------------------------------------------------------------
-
     def routes(self) -> list[web.RouteDef]:
-        """Return what the HTTP server needs."""
         return [web.get(STATE_PATH, self._show, allow_head=False), web.put(STATE_PATH, self._hear)]
 
     async def _show(self, request: web.Request) -> web.StreamResponse:
-        self._count(request)
+        throttle(self._rates, request)
         tag = tag_of(self._keeper.raw)
         if request.headers.get("If-None-Match") == tag:
             return web.Response(status=304, headers={"ETag": tag})
         return web.Response(body=self._keeper.raw, headers={"ETag": tag})
 
     async def _hear(self, request: web.Request) -> web.StreamResponse:
-        self._count(request)
+        throttle(self._rates, request)
         peer = peer_of(request)
         try:
             self._take(await read_body(request, STATE_BYTES_MAX), peer)
@@ -294,30 +250,24 @@ class Spreading:
             raise web.HTTPBadRequest from None
         return web.Response(status=204)
 
-    def _count(self, request: web.Request) -> None:
-        if not self._rates.take(peer_of(request), asyncio.get_running_loop().time()):
-            raise web.HTTPTooManyRequests
-
-    # -- asking --------------------------------------------------------------------------------------
-
     def greet(self, peer: PeerId) -> None:
-        """Compare with a peer that was just connected, unless that told already that both know the same."""
+        """Compare states with a new peer, unless the handshake showed that they match."""
         if not self.line.agrees(peer):
             self._background.start(self.compare(peer))
 
     @property
     def name(self) -> str:
-        """What tells the state known here from others."""
+        """The tag of this node's state."""
         return tag_of(self._keeper.raw).strip('"')
 
     def tell_all(self, source: PeerId | None = None) -> None:
-        """Tell everyone connected, but for who told this node."""
+        """Push the state to all connected peers except its source."""
         for peer in self.line.connected:
             if peer != source:
                 self._background.start(self._tell(peer))
 
     async def run(self) -> None:
-        """Compare with one after the other of those connected, for ever."""
+        """Compare with the connected peers in turn, until cancelled."""
         turns: deque[PeerId] = deque()
         while True:
             await asyncio.sleep(COMPARE_EVERY_S)
@@ -327,11 +277,10 @@ class Spreading:
                 await self.compare(turns.popleft())
 
     async def close(self) -> None:
-        """Ask nothing more."""
         await self._background.cancel()
 
     async def compare(self, peer: PeerId) -> None:
-        """Take a peer's state if it is newer, and give it this node's if that is."""
+        """Exchange states with a peer, so that both have the newer one."""
         headers = {"If-None-Match": tag_of(self._keeper.raw)}
         try:
             answer = await ask(self.line, "GET", peer, STATE_PATH, headers=headers, bytes_max=STATE_BYTES_MAX)
@@ -340,7 +289,7 @@ class Spreading:
         except RemoteProtocolError as error:
             self._offended(peer, error.offence, error.detail)
         except UnreachableError:
-            pass  # it may be able to ask here, or it will be asked again
+            pass  # one side will try again
 
     async def _tell(self, peer: PeerId) -> None:
         try:
@@ -348,7 +297,7 @@ class Spreading:
         except RemoteProtocolError as error:
             self._offended(peer, error.offence, error.detail)
         except UnreachableError:
-            pass  # it will ask
+            pass  # the peer will poll
 
     def _take(self, raw: bytes, source: PeerId) -> bool:
         newer = self._keeper.take(raw)

@@ -1,9 +1,4 @@
-"""What this node asks of others over HTTPS, by whatever way they are reached.
-
-Small questions to members over HTTPS, with answers that cannot grow.
-
-How this node dials: sessions that can reach peers and nothing else, and words for what went wrong.
-"""
+"""The HTTPS client for peers: sessions, size-limited requests and readable connection errors."""
 
 import asyncio
 import contextlib
@@ -27,12 +22,12 @@ from p2ptrain.protocol.errors import Offence, P2PTrainError, RemoteProtocolError
 from p2ptrain.protocol.types import PeerId, Seconds
 
 LOCAL_NETWORK_HINT = (
-    "macOS 15 and later deny the local network to services: `p2ptrain start -d` in Terminal may use it"
+    "macOS 15 and later block services from the local network: run `p2ptrain start -d` in Terminal"
 )
 
 
 def open_session(connector: PeerConnector) -> aiohttp.ClientSession:
-    """Make a session that keeps nothing, decompresses nothing, and reaches peers only."""
+    """Create a session that reaches only peers, without cookies or decompression."""
     return aiohttp.ClientSession(
         connector=connector,
         cookie_jar=aiohttp.DummyCookieJar(),
@@ -43,7 +38,7 @@ def open_session(connector: PeerConnector) -> aiohttp.ClientSession:
 
 
 def explain(error: BaseException) -> str:
-    """Say why a connection failed, in words for the owner."""
+    """Describe a connection failure for the user."""
     match error:
         case RemoteProtocolError():
             return error.detail
@@ -52,19 +47,20 @@ def explain(error: BaseException) -> str:
         case aiohttp.ClientConnectorError(os_error=WayError() as cause):
             return str(cause)
         case aiohttp.ClientConnectorCertificateError(certificate_error=cause):
-            return f"who answers there is not the peer that is meant ({_verdict(cause)})"
+            return f"the computer at that address is not the expected peer ({_verdict(cause)})"
         case aiohttp.ClientConnectorSSLError():
-            return "who answers there does not speak p2ptrain"
+            return "the program at that address does not speak p2ptrain"
         case TimeoutError() | aiohttp.ClientConnectorError(errno=None):
             return "no answer"
         case aiohttp.WSServerHandshakeError(status=401 | 403):
-            return "the peer turned this computer away"
+            return "the peer refused this computer"
         case aiohttp.WSServerHandshakeError(status=429):
-            return "the peer wants to be called less often"
+            return "the peer reports too many connection attempts"
         case (
             aiohttp.ServerDisconnectedError() | aiohttp.ClientConnectionResetError() | aiohttp.ClientOSError()
-        ) if _was_connected(error):
-            return "the peer hung up at once: a certificate expired, or it turned this computer away"
+        ) if not isinstance(error, aiohttp.ClientConnectorError):
+            # In TLS 1.3, a rejected client sees a successful handshake followed by a disconnect.
+            return "the peer hung up at once: a certificate expired, or it refused this computer"
         case aiohttp.ClientPayloadError():
             return "the connection was lost"
         case OSError(errno=errno.EHOSTUNREACH) if sys.platform == "darwin":
@@ -74,21 +70,16 @@ def explain(error: BaseException) -> str:
         case OSError():
             return str(error)
         case _:
-            return "it does not answer as a peer would"
+            return "its reply is not from a p2ptrain peer"
 
 
 async def _peers_only(
     request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
 ) -> aiohttp.ClientResponse:
-    """Refuse to be redirected elsewhere: an IP address in a link would bypass the book and the pin."""
+    """Reject redirects to other hosts, which would bypass the address book and the pin."""
     if request.url.scheme not in ("https", "wss") or not (request.url.host or "").endswith(HOST_SUFFIX):
         raise aiohttp.ClientError("redirected")
     return await handler(request)
-
-
-def _was_connected(error: BaseException) -> bool:
-    """In TLS 1.3 a refused client sees its handshake succeed, and then an end."""
-    return not isinstance(error, aiohttp.ClientConnectorError)
 
 
 def _verdict(cause: Exception) -> str:
@@ -97,14 +88,14 @@ def _verdict(cause: Exception) -> str:
 
 
 ASK_S: Seconds = 10.0
-"""One question and its answer, all addresses of the peer together (guess)."""
+"""Timeout for a small request, across all of the peer's addresses (guess)."""
 
 BODY_S: Seconds = 5.0
-"""How long a question may take to arrive: all are small (guess)."""
+"""Timeout for receiving a small request body (guess)."""
 
 
 class Asker(Protocol):
-    """What a transport offers."""
+    """The part of the transport that sends requests."""
 
     def request(
         self,
@@ -114,13 +105,10 @@ class Asker(Protocol):
         headers: Mapping[str, str] | None = None,
         data: bytes | None = None,
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-        """Ask a peer over HTTP."""
-        ...
+        """Send an HTTP request to a peer."""
 
 
 class Answer(NamedTuple):
-    """What a member said: an HTTP status and the whole body."""
-
     status: int
     body: bytes
 
@@ -135,59 +123,48 @@ async def ask(
     data: bytes | None = None,
     bytes_max: int,
 ) -> Answer:
-    """Ask a member one thing.
+    """Send a small request to a member and read the whole reply.
 
     Raises:
-        UnreachableError: there was no answer.
-        RemoteProtocolError: it answered with more than `bytes_max` bytes.
+        UnreachableError: the peer did not reply.
+        RemoteProtocolError: the reply exceeds `bytes_max`.
     """
     try:
         async with asyncio.timeout(ASK_S), asker.request(method, peer, path, headers, data) as response:
-            body = bytearray()
-            async for piece in response.content.iter_any():
-                body += piece
-                if len(body) > bytes_max:
-                    raise RemoteProtocolError(Offence.OVERSIZED, f"more than {bytes_max} bytes of answer")
-            return Answer(response.status, bytes(body))
+            return Answer(response.status, await read_limited(response.content, bytes_max))
     except (OSError, aiohttp.ClientError) as error:
         raise UnreachableError(explain(error)) from None
 
 
 async def read_body(request: web.Request, bytes_max: int) -> bytes:
-    """Read what a member sends.
-
-    Raises:
-        RemoteProtocolError: it is longer than `bytes_max`.
-        HTTPRequestTimeout: it takes longer than `BODY_S`, which may be the line's fault.
-    """
-    body = bytearray()
+    """Read a request body like `read_limited`. A slow one gets a 408, since the link may be at fault."""
     try:
         async with asyncio.timeout(BODY_S):
-            async for piece in request.content.iter_any():
-                body += piece
-                if len(body) > bytes_max:
-                    raise RemoteProtocolError(Offence.OVERSIZED, f"more than {bytes_max} bytes")
+            return await read_limited(request.content, bytes_max)
     except TimeoutError:
         raise web.HTTPRequestTimeout from None
+
+
+async def read_limited(content: aiohttp.StreamReader, bytes_max: int) -> bytes:
+    """Read a whole body. Raises RemoteProtocolError as soon as it exceeds `bytes_max`."""
+    body = bytearray()
+    async for piece in content.iter_any():
+        body += piece
+        if len(body) > bytes_max:
+            raise RemoteProtocolError(Offence.OVERSIZED, f"it sent more than {bytes_max} bytes")
     return bytes(body)
 
 
 DIAL_S: Seconds = 45.0
-"""Connection, TLS and the first answer, each through the queue of a full uplink."""
+"""Time for TCP, TLS and the first reply, each queued behind a saturated uplink."""
 
 GET_TIMEOUT = aiohttp.ClientTimeout(total=None, connect=DIAL_S, sock_read=60.0)
 
 
 class Client:
-    """Connections to peers that others opened, for a request or a WebSocket.
+    """Opens requests and WebSockets to peers.
 
-    Args:
-        book: where they are.
-        context: whom this node trusts and what it shows.
-        refused: says whether a peer was turned away.
-        opened: told of every socket.
-
-    ways: how peers are reached besides being dialled, in the order in which they are tried.
+    `opened` is called with every socket. `fallbacks` lists the routes to try after direct dialling, in order.
     """
 
     def __init__(
@@ -207,7 +184,7 @@ class Client:
         self._last = LastPaths()
 
     def open(self) -> None:
-        """Be ready; an event loop runs."""
+        """Create the sessions. Needs a running event loop."""
         for relayed in (True, False):
             connector = PeerConnector(
                 self._book,
@@ -221,19 +198,18 @@ class Client:
             self._sessions[relayed] = open_session(connector)
 
     async def close(self) -> None:
-        """End all connections."""
         sessions = list(self._sessions.values())
         self._sessions.clear()
         for session in sessions:
             await session.close()
 
     def where(self, peer: PeerId) -> Address | None:
-        """Return the address at which a peer was dialled last, and proved who it is."""
+        """Return the address at which a peer was last dialled and authenticated."""
         path = self._last.of(peer)
         return path.address if path and path.way == "direct" else None
 
     def begin_anew(self, peer: PeerId) -> None:
-        """Use no connection again that was made before: nobody would say for long that it is dead."""
+        """Drop a peer's idle connections, which may have died unnoticed."""
         for connector in self._connectors:
             connector.drop_unused(peer)
 
@@ -243,7 +219,7 @@ class Client:
             connector.cut_off(peer)
 
     def leave_relays(self, peer: PeerId) -> None:
-        """Use no relay to a peer any more, once what runs there has ended: there is a better way."""
+        """Close a peer's relayed connections once their current requests finish."""
         for connector in self._connectors:
             connector.leave_relays(peer)
 
@@ -255,11 +231,7 @@ class Client:
         headers: Mapping[str, str] | None = None,
         data: bytes | None = None,
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-        """Ask a peer over HTTP.
-
-        Raises:
-            UnreachableError: this node is about to stop, or the peer was turned away.
-        """
+        """Send an HTTP request. Raises UnreachableError if this node is stopping or refuses the peer."""
         url = f"https://{host_name(peer)}{path}"
         return self._session(peer).request(
             method, url, headers=headers, data=data, allow_redirects=False, timeout=GET_TIMEOUT
@@ -276,20 +248,13 @@ class Client:
         autoping: bool = True,
         relayed: bool = True,
     ) -> aiohttp.ClientWebSocketResponse[bool]:
-        """Open a WebSocket to a peer; whoever asked for it closes it, and bounds the time.
+        """Open a WebSocket for messages up to `bytes_max`. The caller sets the timeout and closes it.
 
-        Args:
-            peer: the other end.
-            path: on its HTTP server.
-            bytes_max: the largest message.
-            heartbeat_s: a silent peer is asked after that long; None: never.
-            protocols: subprotocols that this node speaks, the best first.
-            autoping: answer pings out of sight.
-            relayed: whether a relay will do.
+        `relayed` allows a relayed connection. The other options are aiohttp's.
 
         Raises:
             OSError, aiohttp.ClientError: see `explain`.
-            UnreachableError: as `request`.
+            UnreachableError: see `request`.
         """
         return await self._session(peer, relayed).ws_connect(
             f"https://{host_name(peer)}{path}",
@@ -297,7 +262,7 @@ class Client:
             heartbeat=heartbeat_s,
             protocols=protocols,
             autoping=autoping,
-            max_msg_size=bytes_max + 1,  # aiohttp's is the first size that it refuses
+            max_msg_size=bytes_max + 1,  # aiohttp's limit is exclusive
             decode_text=False,
         )
 
@@ -305,7 +270,7 @@ class Client:
     async def websocket(
         self, peer: PeerId, path: str, bytes_max: int, heartbeat_s: Seconds | None = None
     ) -> AsyncIterator[aiohttp.ClientWebSocketResponse[bool]]:
-        """The same for as long as a block lasts."""
+        """Keep a WebSocket open for the duration of a block."""
         async with asyncio.timeout(DIAL_S):
             websocket = await self.connect(peer, path, bytes_max, heartbeat_s=heartbeat_s)
         try:
@@ -315,7 +280,7 @@ class Client:
 
     def _session(self, peer: PeerId, relayed: bool = True) -> aiohttp.ClientSession:
         if not self._sessions:
-            raise UnreachableError("this computer leaves")
-        if self._refused(peer):  # a connection may stand since before that
+            raise UnreachableError("this computer is leaving")
+        if self._refused(peer):  # a pooled connection may predate the refusal
             raise UnreachableError("this peer is refused here")
         return self._sessions[relayed]

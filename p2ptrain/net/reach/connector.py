@@ -1,7 +1,4 @@
-"""How aiohttp gets a connection to a peer: all ways are raced, and the first finished handshake wins.
-
-Attempts at one thing, each with a head start on the next: the first success ends all others.
-"""
+"""An aiohttp connector that races all routes to a peer. The first completed handshake wins."""
 
 import asyncio
 import socket
@@ -15,8 +12,8 @@ from weakref import WeakKeyDictionary
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
 
-from p2ptrain.net.addresses import Address, AddressBook, NoWayError, Opened, Path, Way, WayError
-from p2ptrain.net.channel.sockets import cut
+from p2ptrain.net.addresses import Address, AddressBook, NoWayError, Opened, Path, Way, WayError, family_of
+from p2ptrain.net.channel.sockets import close_on_error, cut, loop_time
 from p2ptrain.net.trust.certificates import HOST_SUFFIX, host_name
 from p2ptrain.net.trust.tls import OtherPeerError, PeerContext
 from p2ptrain.protocol import limits
@@ -35,16 +32,10 @@ async def race(
     failed: Callable[[OSError], None],
     discard: Callable[[T], None],
 ) -> T | None:
-    """Return the first success; None: all failed. When it returns or is cancelled, nothing goes on.
+    """Return the first successful result, or None if all attempts fail. No attempt outlives the call.
 
-    Args:
-        attempts: started in this order, each `stagger_s` after the one before, or when one fails.
-        stagger_s: the head start.
-        failed: told of every attempt that failed.
-        discard: given every success but the first.
-
-    Raises:
-        Exception: what an attempt raised that is no OSError.
+    Each attempt starts `stagger_s` after the previous one, or as soon as one fails. An OSError goes to
+    `failed`; other exceptions propagate. Surplus results go to `discard`.
     """
     waiting = list(attempts)
     running: list[asyncio.Task[T]] = []
@@ -70,50 +61,48 @@ async def race(
 
 
 def _discard(discard: Callable[[T], None], task: asyncio.Task[T]) -> None:
-    """A loser may have succeeded in the moment in which it lost."""
+    """Dispose of the result of a loser that succeeded just as it was cancelled."""
     if not task.cancelled() and task.exception() is None:
         discard(task.result())
 
 
 CONNECTIONS_MAX = 256
 CONNECTIONS_PER_PEER_MAX = 24
-"""One for messages, four for blobs, three for flows; and to a relay, where only HTTPS gets through, one for
-each of twelve sessions, and for calls."""
+"""One for messages, four for blobs, three for streams. An HTTPS-only relay needs one more for each of twelve
+sessions, and for calls."""
 
 UNUSED_S: Seconds = 10.0
-"""An unused connection is kept that long: less than the other side does (`gate.IDLE_S`), or a question may
-meet its end."""
+"""Idle timeout. It is below the server's `IDLE_S`, so that a request never races the server's close."""
 
 STAGGER_S: Seconds = 0.3
-"""The head start of a better way, and of a better address: one round trip around the world (guess)."""
+"""Head start of a preferred route or address: one round trip around the world (guess)."""
 
 RELAY_FIRST_S: Seconds = 300.0
-"""Who was reached through a relay is tried without a head start for it again after that long (guess)."""
+"""How long the relay route keeps its head start after it has won (guess)."""
 
 CONNECT_S: Seconds = 9.5
-"""Until a way is open. Only then somebody is known to be there, and TLS gets its own time."""
+"""Timeout for opening a route. TLS gets its own timeout once the other end has responded."""
 
 HANDSHAKE_S: Seconds = 25.0
-"""The inner TLS; as long as a listener waits."""
+"""TLS handshake timeout, the same as the listener's."""
 
 
 class LastPaths:
-    """How each peer was reached last, for the peers reached last."""
+    """The latest successful path to each recent peer."""
 
     def __init__(self) -> None:
         self._paths: OrderedDict[PeerId, tuple[Path, Seconds]] = OrderedDict()
 
     def of(self, peer: PeerId) -> Path | None:
-        """Return how a peer was reached last; None also after `RELAY_FIRST_S` through relays."""
+        """Return the latest path to a peer. A relayed one expires after `RELAY_FIRST_S`."""
         path, since = self._paths.get(peer, (None, 0.0))
-        is_old = path is not None and path.is_relayed and _now() - since > RELAY_FIRST_S
+        is_old = path is not None and path.is_relayed and loop_time() - since > RELAY_FIRST_S
         return None if is_old else path
 
     def remember(self, peer: PeerId, path: Path) -> None:
-        """A peer was reached."""
         before = self.of(peer)
         if before is None or not (before.is_relayed and path.is_relayed):
-            self._paths[peer] = path, _now()
+            self._paths[peer] = path, loop_time()
         self._paths.move_to_end(peer)
         if len(self._paths) > limits.PEERS_MAX:
             self._paths.popitem(last=False)
@@ -125,18 +114,16 @@ class _Joined(NamedTuple):
 
 
 class PeerConnector(aiohttp.BaseConnector):
-    """Connects to peers only, by every way there is.
+    """Connects to peers, and only to peers, over every available route.
 
     Args:
-        book: where peers are.
-        context: whom this node trusts and what it shows.
-        ways: besides the addresses of the book, in the order in which they are tried.
-        opened: told of every socket over which TLS begins.
-        last: how peers were reached last, which is tried first; shared by connectors.
-        relayed: whether a relay will do.
+        fallbacks: the routes to try after the addresses in `book`, in order.
+        opened: called with every socket before TLS starts.
+        last: the latest paths, which are tried first; shared between connectors.
+        relayed: whether relayed connections are allowed.
     """
 
-    # aiohttp's own attributes begin with one underscore: two keep ours apart.
+    # Double underscores avoid clashes with aiohttp's private attributes.
 
     def __init__(
         self,
@@ -164,7 +151,7 @@ class PeerConnector(aiohttp.BaseConnector):
         return super().close(abort_ssl=abort_ssl)
 
     def drop_unused(self, peer: PeerId) -> None:
-        """End the connections to a peer that wait for another request."""
+        """Close the idle connections to a peer."""
         for key, waiting in self._conns.items():
             for protocol, _ in waiting if key.host == host_name(peer) else ():
                 protocol.abort()
@@ -173,10 +160,10 @@ class PeerConnector(aiohttp.BaseConnector):
         """End all connections to a peer."""
         for protocol, (far, _) in self.__made.items():
             if far == peer and protocol.transport:
-                protocol.transport.abort()  # `protocol.abort` would tell nobody who reads there
+                protocol.transport.abort()  # `protocol.abort` would not wake its readers
 
     def leave_relays(self, peer: PeerId) -> None:
-        """End each relayed connection to a peer after its present request: there is a better way now."""
+        """Close a peer's relayed connections once their current requests finish."""
         for protocol, (far, path) in self.__made.items():
             if far == peer and path.is_relayed:
                 protocol.force_close()
@@ -187,7 +174,7 @@ class PeerConnector(aiohttp.BaseConnector):
         traces: "list[Trace]",
         timeout: aiohttp.ClientTimeout,  # noqa: ASYNC109
     ) -> ResponseHandler:
-        """Do what aiohttp asks of every connector; its errors are those of aiohttp's own."""
+        """Implement aiohttp's connector hook, raising aiohttp's usual errors."""
         host = req.url.raw_host or ""
         try:
             peer = peer_from_text(host.removesuffix(HOST_SUFFIX))
@@ -207,7 +194,7 @@ class PeerConnector(aiohttp.BaseConnector):
         return joined.protocol
 
     def __attempts(self, peer: PeerId, host: str, errors: list[OSError]) -> list[Attempt[_Joined]]:
-        """Return every way, the one that led there last time first."""
+        """Return one attempt per route, starting with the last successful one."""
         last = self.__last.of(peer)
         joins: dict[str, Attempt[_Joined]] = {"direct": partial(self.__direct, peer, host, errors)}
         for way in self.__ways:
@@ -218,7 +205,7 @@ class PeerConnector(aiohttp.BaseConnector):
         return [first, *joins.values()] if first else list(joins.values())
 
     async def __direct(self, peer: PeerId, host: str, errors: list[OSError]) -> _Joined:
-        """Race a peer's addresses, the one that it was reached at last first."""
+        """Race a peer's addresses, starting with the last successful one."""
         last = self.__last.of(peer)
         addresses = sorted(
             self.__book.addresses_of(peer), key=lambda address: last is None or address != last.address
@@ -232,7 +219,7 @@ class PeerConnector(aiohttp.BaseConnector):
         return joined
 
     async def __join(self, open_way: Callable[[], Awaitable[Opened]], host: str) -> _Joined:
-        """Take one way, and see by TLS who is at its end."""
+        """Open one route and authenticate the peer with TLS."""
         async with asyncio.timeout(CONNECT_S):
             made, path = await open_way()
         self.__opened(made, path)
@@ -251,19 +238,10 @@ class PeerConnector(aiohttp.BaseConnector):
 
 
 async def connect(address: Address, bound: socket.socket | None = None) -> socket.socket:
-    """Connect a socket, `bound` or a new one; it is closed if that fails.
-
-    Raises:
-        OSError: no connection.
-    """
-    family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    made = bound or socket.socket(family, socket.SOCK_STREAM)
-    try:
+    """Connect `bound` or a new socket. On failure, close it and raise OSError."""
+    with close_on_error(bound or socket.socket(family_of(address.host), socket.SOCK_STREAM)) as made:
         made.setblocking(False)
         await asyncio.get_running_loop().sock_connect(made, (address.host, address.port))
-    except BaseException:
-        made.close()
-        raise
     return made
 
 
@@ -271,16 +249,12 @@ async def _open(address: Address) -> Opened:
     return Opened(await connect(address), Path("direct", address))
 
 
-def _now() -> Seconds:
-    return asyncio.get_running_loop().time()
-
-
 def _drop(joined: _Joined) -> None:
     joined.protocol.abort()
 
 
 def _tells(error: OSError) -> int:
-    """Rank how much a failure tells of the peer itself; somebody else at an old address tells little."""
+    """Rank an error by how much it reveals about the peer. Another host at a stale address reveals little."""
     match error:
         case ssl.SSLCertVerificationError() if not isinstance(error, OtherPeerError):
             return 5

@@ -1,11 +1,11 @@
-"""Can others dial this node? Members try it, and the proof comes in by the front door.
+"""Checks whether this node is reachable by asking members to dial it.
 
-POST /v1/dial-back     an array [port, token] -> an array [outcome, address, clock], see `Told`
-PUT  /v1/dial-back     the token, on the connection that was dialled back -> 204
+POST /v1/dial-back     [port, token] -> [outcome, address, clock]
+PUT  /v1/dial-back     the token, over the new connection -> 204
 
-Only the address that a question came from is dialled: nobody can send a member to somebody else. And
-"reached" is believed only when the token came in over the connection that was dialled, so a liar can
-do no more than keep silent about a success; that is why more than one is asked.
+A member dials only the address the request came from, so it cannot be aimed at a third party. Success counts
+only if the token arrives over the new connection. A liar can therefore only hide a success, which is why two
+members are asked.
 """
 
 import asyncio
@@ -20,9 +20,16 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from p2ptrain.net.addresses import Address, AddressFilter, Path, is_peer_port, parse_address
+from p2ptrain.net.addresses import (
+    Address,
+    AddressFilter,
+    Path,
+    address_or_none,
+    family_of,
+    is_peer_port,
+)
 from p2ptrain.net.channel.server import peer_of
-from p2ptrain.net.channel.sockets import cut
+from p2ptrain.net.channel.sockets import cut, loop_time
 from p2ptrain.net.reach.client import Asker, ask, read_body
 from p2ptrain.net.trust.certificates import Clock, host_name, wall_clock
 from p2ptrain.net.trust.tls import PeerContext
@@ -34,59 +41,58 @@ from p2ptrain.protocol.types import PeerId, Seconds
 DIAL_BACK_PATH = "/v1/dial-back"
 
 TRY_S: Seconds = 3.0
-"""Dialling, handshake and token together: once around the world takes 0.3 s (guess)."""
+"""For dial, handshake and token together. A round trip around the world takes 0.3 s (guess)."""
 
 ASKED_MAX = 2
-"""One of two is honest more often than one of one; more would only cost others connections."""
+"""A second member guards against a liar; more would only cost connections."""
 
 TRIES_PER_S = 0.1
 TRIES_BURST = 4
-"""From one peer: a start, a change of address and an owner who looks twice (guess)."""
+"""Per peer: a start, an address change and two checks by the user (guess)."""
 
 TRIES_ALL_PER_S = 2.0
 TRIES_ALL_BURST = 16
-"""From all: a handshake costs 1 ms of CPU and 3 kB (measured, 2026-11)."""
+"""For all peers together. A handshake costs 1 ms of CPU and 3 kB (measured)."""
 
 TRIES_AT_ONCE = 8
-"""Sockets that wait for silence to end."""
 
 QUESTIONS_MAX = 16
-"""Own tokens on their way: two questions by each part of the daemon that may ask."""
+"""Outstanding tokens: two for each part of the daemon that may ask."""
 
 TOKEN_BYTES = 16
 ASK_BYTES_MAX = 64
 TOLD_BYTES_MAX = 256
 STATUS_BYTES_MAX = 256
-"""Both arrays and the first line of an answer, with room for fields of newer versions."""
+"""Limits for request, reply and status line, with room for future fields."""
 
 
 class Outcome(StrEnum):
-    """What came of dialling back. The value travels and never changes."""
+    """The result of a dial-back. The values are part of the wire format."""
 
     REACHED = "reached"
     SILENT = "silent"
-    """Nothing answered: a router or a firewall drops what comes in."""
+    """No response: a router or firewall drops incoming connections."""
     REFUSED = "refused"
-    """A computer is there, but nothing listens on that port."""
+    """The host is up, but nothing listens on the port."""
     NO_ROUTE = "no route"
     NOT_TLS = "not tls"
-    """Something listens there that does not speak p2ptrain."""
+    """Another program listens on the port."""
     STRANGER = "stranger"
-    """Another p2ptrain answers there, or one of another swarm."""
+    """A different p2ptrain node answered, possibly of another swarm."""
     TURNED_AWAY = "turned away"
-    """The right one answers, and hung up or did not take the token."""
+    """The right peer answered but hung up or rejected the token."""
     UNSEEN = "unseen"
-    """The question came through a relay: its sender's address is not known."""
+    """The request was relayed, so the sender's address is unknown."""
     FORBIDDEN = "forbidden"
     """That address and port may not be dialled."""
     BUSY = "busy"
-    """Asked too often."""
+    """Too many requests."""
     NO_ANSWER = "no answer"
-    """The member that was asked did not answer, or in no way that this version knows."""
+    """The member did not reply, or this version does not understand the reply."""
 
 
 class Question(Struct, frozen=True, array_like=True):
-    """Dial my address, at that port, and bring me the token."""
+    """Asks a member to dial the sender's address at `port` and deliver `token`."""
 
     port: Annotated[int, Meta(ge=1, le=65535)]
     token: Annotated[bytes, Meta(min_length=TOKEN_BYTES, max_length=TOKEN_BYTES)]
@@ -97,10 +103,11 @@ class Question(Struct, frozen=True, array_like=True):
 
 
 class Told(Struct, frozen=True, array_like=True):
-    """What a member says it saw.
+    """A member's report.
 
-    address: where the question came from, with the port that was dialled; empty: it does not know.
-    clock_ms: its wall clock, milliseconds since 1970.
+    Attributes:
+        address: the request's source address with the dialled port; empty if unknown.
+        clock_ms: the member's wall clock, in Unix milliseconds.
     """
 
     outcome: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)]
@@ -109,13 +116,12 @@ class Told(Struct, frozen=True, array_like=True):
 
 
 class Seen(NamedTuple):
-    """What one member found.
+    """The result of asking one member. Only REACHED and `via` are proven; the rest is its claim.
 
-    outcome: REACHED is proven; everything else is that member's word.
-    address: from which it saw this node come, None: it does not say. Its word: use it for others only
-        when two say the same, see `agreed`.
-    via: the IP address from which the token came in; empty: none came. Proven too.
-    offset_s: its clock less this one, less the way of its answer; its word. None: it does not say.
+    Attributes:
+        address: this node's address as the member sees it. Filter it with `agreed` before publishing it.
+        via: the IP address the token came from; empty if it did not arrive.
+        offset_s: the member's clock minus this node's, minus the reply's travel time.
     """
 
     peer: PeerId
@@ -126,7 +132,7 @@ class Seen(NamedTuple):
 
 
 def agreed(seen: Iterable[Seen]) -> tuple[Address, ...]:
-    """Return the addresses that two members named, or the only one of its family that anyone did."""
+    """Return the addresses that two members reported, or that are the only report for their IP version."""
     named = [one.address for one in seen if one.address is not None]
     families = [":" in address.host for address in named]
     return tuple(
@@ -145,22 +151,14 @@ def proven(seen: Collection[Seen]) -> tuple[Address, ...]:
 
 
 class _Awaited(Struct):
-    """A token on its way: who must bring it, and from where it came."""
+    """An outstanding token: the peer that must deliver it, and the address it came from."""
 
     peer: PeerId
     via: str = ""
 
 
 class DialBack:
-    """Dials members back when they ask, and asks them to.
-
-    Args:
-        context: whom this node trusts and what it shows when it dials.
-        allow: says which addresses may be dialled.
-        path: says how the connection of a request runs; None: it does no more.
-        opened: told of every socket.
-        clock: told to who asks.
-    """
+    """Both sides of dial-back. `path` returns a request's path; `opened` is called with every socket."""
 
     def __init__(
         self,
@@ -182,10 +180,7 @@ class DialBack:
         self._awaited: dict[bytes, _Awaited] = {}
 
     def routes(self) -> list[web.RouteDef]:
-        """Return what the HTTP server needs."""
         return [web.post(DIAL_BACK_PATH, self._try), web.put(DIAL_BACK_PATH, self._take)]
-
-    # -- being asked ---------------------------------------------------------------------------------
 
     async def _try(self, request: web.Request) -> web.StreamResponse:
         try:
@@ -195,7 +190,7 @@ class DialBack:
         peer, path = peer_of(request), self._path(request)
         seen = path.address if path and not path.is_relayed else None
         address = Address(seen.host, question.port) if seen else None
-        now = asyncio.get_running_loop().time()
+        now = loop_time()
         if address is None:
             outcome = Outcome.UNSEEN
         elif not self._allow(address):
@@ -211,21 +206,13 @@ class DialBack:
         told = Told(outcome, str(address or ""), round(1000 * self._clock().timestamp()))
         return web.Response(body=msgspec.msgpack.encode(told))
 
-    # -- asking --------------------------------------------------------------------------------------
-
     async def ask_some(self, asker: Asker, peers: Iterable[PeerId], port: int) -> list[Seen]:
-        """Ask up to `ASKED_MAX` of the peers, the first ones, at the same time."""
+        """Ask the first `ASKED_MAX` peers concurrently."""
         asked = list(dict.fromkeys(peers))[:ASKED_MAX]
         return list(await asyncio.gather(*(self.ask(asker, peer, port) for peer in asked)))
 
     async def ask(self, asker: Asker, peer: PeerId, port: int) -> Seen:
-        """Ask one member to dial this node's address, as it sees it, at a port.
-
-        Args:
-            asker: reaches members.
-            peer: whom to ask.
-            port: where others would dial: the one that is listened on, or that a router maps to it.
-        """
+        """Ask one member to dial this node at `port`: the listening port, or the one mapped to it."""
         if len(self._awaited) >= QUESTIONS_MAX:
             return Seen(peer, Outcome.BUSY)
         token, awaited = secrets.token_bytes(TOKEN_BYTES), _Awaited(peer)
@@ -240,10 +227,10 @@ class DialBack:
             del self._awaited[token]
         outcome = Outcome.REACHED if awaited.via else _word(told.outcome)
         offset_s = told.clock_ms / 1000 - self._clock().timestamp() if told.clock_ms else None
-        return Seen(peer, outcome, _address(told.address), awaited.via, offset_s)
+        return Seen(peer, outcome, address_or_none(told.address), awaited.via, offset_s)
 
     async def _take(self, request: web.Request) -> web.StreamResponse:
-        """Take a token from whom it was given to, if it came straight from outside."""
+        """Accept a token, but only from the expected peer and over a direct connection."""
         try:
             token = await read_body(request, TOKEN_BYTES)
         except RemoteProtocolError:
@@ -263,8 +250,8 @@ async def reach(
     context: PeerContext,
     opened: Callable[[socket.socket], None] = lambda _: None,
 ) -> Outcome:
-    """Dial a peer at one address and bring it a token; takes at most `TRY_S`."""
-    made = socket.socket(socket.AF_INET6 if ":" in address.host else socket.AF_INET)
+    """Dial a peer at one address and deliver a token, within `TRY_S`."""
+    made = socket.socket(family_of(address.host))
     made.setblocking(False)
     opened(made)
     step = Outcome.SILENT
@@ -287,7 +274,9 @@ async def reach(
     except ssl.SSLCertVerificationError:
         return Outcome.STRANGER
     except (OSError, ValueError) as error:
-        return step if step is not Outcome.SILENT else _failure(error)
+        if step is not Outcome.SILENT:
+            return step
+        return Outcome.REFUSED if isinstance(error, ConnectionRefusedError) else Outcome.NO_ROUTE
     finally:
         if made.fileno() != -1:
             cut(made)
@@ -299,22 +288,10 @@ def _request(peer: PeerId, token: bytes) -> bytes:
     return f"{head}Content-Length: {len(token)}\r\n\r\n".encode() + token
 
 
-def _failure(error: OSError | ValueError) -> Outcome:
-    """Say in which way a TCP connection was not to be had."""
-    return Outcome.REFUSED if isinstance(error, ConnectionRefusedError) else Outcome.NO_ROUTE
-
-
 def _word(text: str) -> Outcome:
-    """Read what a member says; that it got through is not a matter of words."""
+    """Parse a member's claimed outcome. A claim of success without the token does not count."""
     try:
         outcome = Outcome(text)
     except ValueError:
         return Outcome.NO_ANSWER
     return Outcome.NO_ANSWER if outcome is Outcome.REACHED else outcome
-
-
-def _address(text: str) -> Address | None:
-    try:
-        return parse_address(text)
-    except ValueError:
-        return None

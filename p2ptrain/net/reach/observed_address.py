@@ -1,9 +1,9 @@
-"""From where others see this node's port, and whether all see the same.
+"""A node learns its external address by asking members from its listening port.
 
-GET /v1/where -> an array [address, port], see `Where`
+GET /v1/where -> [address, second port]
 
-A router that gives every destination another port is called symmetric: nobody can dial what one peer saw
-(measured, 2026-11). The question goes out from the port that is listened on, to two places.
+It asks at two addresses to detect a symmetric NAT, which uses a different port for each destination and so
+defeats hole punching (measured).
 """
 
 import asyncio
@@ -19,9 +19,16 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
-from p2ptrain.net.addresses import Address, AddressBook, Opened, Path, parse_address, plain_host
-from p2ptrain.net.channel.server import peer_of
-from p2ptrain.net.channel.sockets import extra
+from p2ptrain.net.addresses import (
+    Address,
+    AddressBook,
+    Opened,
+    Path,
+    address_or_none,
+    plain_host,
+)
+from p2ptrain.net.channel.server import throttle
+from p2ptrain.net.channel.sockets import extra, loop_time
 from p2ptrain.net.reach.client import ask, open_session
 from p2ptrain.net.reach.connector import PeerConnector, connect
 from p2ptrain.net.reach.hole_punching import bound
@@ -36,36 +43,33 @@ WHERE_PATH = "/v1/where"
 WHERE_BYTES_MAX = 128
 
 PLACES_MAX = 3
-"""Members that are asked: one may be gone."""
+"""Members to ask, allowing for one to be offline."""
 
 QUESTIONS_PER_S = 0.1
 QUESTIONS_BURST = 8
-"""From one peer: two at a start, and at each change of address (guess)."""
+"""Per peer: two requests at the start and at each address change (guess)."""
 
 
 SEEN_S: Seconds = 600.0
-"""What was seen counts so long: routers keep their kind, and a new network is noticed otherwise (guess)."""
+"""Cache lifetime. A NAT keeps its type, and network changes are detected separately (guess)."""
 
 SEEN_AGAIN_S: Seconds = 20.0
-"""The same where nobody answered."""
+"""Cache lifetime if no member replied."""
 
 
 class Where(Struct, frozen=True, array_like=True):
-    """From where a question came, as the one who was asked saw it.
-
-    address: empty: it came through a relay.
-    second: another port at which the same can be asked; 0: none.
-    """
+    """A request's source `address` (empty if relayed), and a `second` port to ask at (0 if none)."""
 
     address: Annotated[str, Meta(max_length=limits.ADDRESS_CHARS_MAX)]
     second: Annotated[int, Meta(ge=0, le=65535)] = 0
 
 
 class Reflection(NamedTuple):
-    """This node, seen from outside. What others say of it: a reason to try, and never proof.
+    """This node's external address according to its peers: a hint, never proof.
 
-    outer: where its port is seen; None: nobody could say.
-    symmetric: whether each destination sees another port; None: less than two could say.
+    Attributes:
+        outer: None if no member replied.
+        symmetric: whether each destination sees a different port; None with fewer than two replies.
     """
 
     outer: Address | None = None
@@ -73,23 +77,17 @@ class Reflection(NamedTuple):
 
 
 class Reflector:
-    """Tells members from where they come.
-
-    Args:
-        ports: says on which TCP ports this node listens, the usual one first.
-    """
+    """Reports members' source addresses. `ports` returns the listening ports, the main one first."""
 
     def __init__(self, ports: Callable[[], Collection[int]]) -> None:
         self._ports = ports
         self._rates = Buckets(QUESTIONS_PER_S, QUESTIONS_BURST, limits.PEERS_MAX)
 
     def routes(self) -> list[web.RouteDef]:
-        """Return what the HTTP server needs."""
         return [web.get(WHERE_PATH, self._answer, allow_head=False)]
 
     async def _answer(self, request: web.Request) -> web.StreamResponse:
-        if not self._rates.take(peer_of(request), asyncio.get_running_loop().time()):
-            raise web.HTTPTooManyRequests
+        throttle(self._rates, request)
         name, own = extra(request, "peername"), extra(request, "sockname")
         address, (_, *more) = "", self._ports()
         # The other end of a connection that this node opened may be a relay.
@@ -99,7 +97,7 @@ class Reflector:
 
 
 class _FromPort:
-    """The way to one address, from the port that is listened on."""
+    """A route from the listening port to one address."""
 
     name: Literal["direct"] = "direct"
 
@@ -108,20 +106,18 @@ class _FromPort:
 
     async def open(self, peer: PeerId) -> Opened:
         made = bound(self._here, self._there)
-        # Ends with a reset: the next question to the same place need not wait for this port for a minute.
+        # Close with a reset, so that the next request need not wait a minute for TIME_WAIT.
         made.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         return Opened(await connect(self._there, made), Path("direct", self._there))
 
 
 class Mirror:
-    """Asks members where this node is seen, and remembers it for a while.
+    """Asks members for this node's external address and caches the result.
 
     Args:
-        book: where they are.
-        context: whom this node trusts and what it shows.
-        opened: told of every socket.
-        here: says what this node listens on.
-        peers: says which members can be dialled, the best first.
+        opened: called with every socket.
+        here: returns the listening address.
+        peers: returns the diallable members, best first.
     """
 
     def __init__(
@@ -142,22 +138,22 @@ class Mirror:
         self._looking = asyncio.Lock()
 
     def forget(self) -> None:
-        """This computer is on another network."""
+        """Clear the cache after a change of network."""
         self._until = float("-inf")
 
     async def observed(self) -> tuple[Address, ...]:
-        """Return where others can expect this node's port; none: not known, or nowhere for long."""
+        """Return the external address, unless it is unknown or the NAT is symmetric."""
         async with self._looking:
-            while (now := asyncio.get_running_loop().time()) >= self._until:
+            while (now := loop_time()) >= self._until:
                 self._until = now
                 self._seen = await self.look()
-                if self._until == now:  # else this computer moved meanwhile
+                if self._until == now:  # otherwise the network changed meanwhile
                     self._until += SEEN_S if self._seen.outer else SEEN_AGAIN_S
         outer, symmetric = self._seen
         return (outer,) if outer and not symmetric else ()
 
     async def look(self) -> Reflection:
-        """Ask up to `PLACES_MAX` members; only IPv4 has routers that hide ports."""
+        """Ask up to `OBSERVERS_MAX` members over IPv4. IPv6 has no NAT."""
         here = self._here()
         places = [
             (peer, address)
@@ -172,7 +168,7 @@ class Mirror:
             second = Address(address.host, seen[0].second)
             if self._book.allow(second) and (answer := await self._ask(here, peer, second)):
                 seen.append(answer)
-        named = [where for one in seen if (where := _parse(one.address))]
+        named = [where for one in seen if (where := address_or_none(one.address))]
         if not named:
             return Reflection()
         return Reflection(named[0], len(set(named)) > 1 if len(named) > 1 else None)
@@ -192,7 +188,7 @@ class Mirror:
 
 
 class _Once:
-    """Asks over a session of its own."""
+    """A `Requester` on a dedicated session."""
 
     def __init__(self, session: aiohttp.ClientSession) -> None:
         self._session = session
@@ -207,10 +203,3 @@ class _Once:
     ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
         url = f"https://{host_name(peer)}{path}"
         return self._session.request(method, url, headers=headers, data=data, allow_redirects=False)
-
-
-def _parse(text: str) -> Address | None:
-    try:
-        return parse_address(text)
-    except ValueError:
-        return None

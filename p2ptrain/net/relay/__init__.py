@@ -1,60 +1,44 @@
-"""How peers meet that cannot dial each other: the parts on every side of a call, put together.
+"""Reaching peers that cannot be dialled.
 
-What a relay does for peers that cannot reach each other.
+Such a peer holds reservations at relays. A caller sends it a call through one of them, and the two then
+connect in reverse, by hole punching, or through the relay.
 """
 
 import socket
 from collections.abc import Awaitable, Callable, Sequence
 from random import Random
-from typing import Protocol
 
 from aiohttp import web
 
-from p2ptrain.net.addresses import Address, AddressBook, Path, Way
+from p2ptrain.net.addresses import AddressBook, Path, Way
 from p2ptrain.net.channel.preamble import Arrivals
 from p2ptrain.net.channel.sockets import Background
-from p2ptrain.net.reach.client import Asker
+from p2ptrain.net.reach.client import Client
 from p2ptrain.net.relay.client import Called, Caller, Observed, Punch, PunchWay, RelayWay, ReverseWay
 from p2ptrain.net.relay.reservation import RelaysChanged, Reservations
 from p2ptrain.net.relay.server import Relay, RelayBounds
-from p2ptrain.net.relay.tunnel import Legs, Line
+from p2ptrain.net.relay.tunnel import Legs
 from p2ptrain.protocol.types import PeerId
 
 
-class Lines(Asker, Line, Protocol):
-    """What meeting needs of a transport."""
-
-    def where(self, peer: PeerId) -> Address | None:
-        """Return the address at which a peer was dialled last, and proved who it is."""
-        ...
-
-
 class Rendezvous:
-    """Calls peers, is called, and passes calls on.
+    """Assembles the three roles: caller, callee and relay.
 
     Args:
-        me: this node.
-        lines: reaches relays.
-        book: says where peers are and at which relays they wait.
-        refused: says whether a peer was turned away.
-        opened: told of every socket.
-        adopt: serves whoever is at the other end of a socket.
-        punch: see `meeting`.
-        observed: see `meeting`.
-        bounds: what this node gives to others as a relay; None: it is none.
-        rng: see `Reservations`.
+        opened: called with every socket.
+        adopt: serves the peer at the other end of a socket.
+        bounds: limits on relaying for other peers; None disables relaying.
 
-    arrivals: where a listener hands over what begins with a preamble.
-    relay: None: this node is none.
-    own: says where this node can be dialled, for peers that are asked to; set by who knows.
-    candidates: see `Reservations`; set by who knows.
-    changed: told at which relays this node waits; set by who tells others.
+    Attributes:
+        arrivals: receives the listener's connections that start with a preamble.
+        own: set by the daemon; returns this node's addresses for reverse connections.
+        candidates, changed: set by the daemon; see `Reservations`.
     """
 
     def __init__(
         self,
         me: PeerId,
-        lines: Lines,
+        lines: Client,
         book: AddressBook,
         *,
         refused: Callable[[PeerId], bool],
@@ -98,18 +82,17 @@ class Rendezvous:
         self._background = Background()
 
     def routes(self) -> list[web.RouteDef]:
-        """Return what the HTTP server needs."""
         return self.relay.routes() if self.relay else []
 
     def start(self) -> None:
-        """Wait at relays from now on, while there are candidates."""
+        """Start holding reservations whenever there are candidates."""
         self._background.start(self.reservations.run())
 
     def _guest(self, peer: PeerId) -> Awaitable[socket.socket] | None:
         return self.relay.call_in(self._me, peer) if self.relay and peer in self.relay.guests else None
 
     async def close(self) -> None:
-        """Call nobody, leave the relays, and end what this one carries."""
+        """Stop answering calls, release the reservations and end all relayed sessions."""
         await self._background.cancel()
         await self.reservations.close()
         await self._called.close()

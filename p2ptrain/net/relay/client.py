@@ -1,13 +1,4 @@
-"""Ways to a peer that cannot be dialled: a relay at which it waits passes on that it is wanted.
-
-What this node does when it is called: it goes to meet the caller, and then serves it like anybody.
-
-Two peers that meet at one moment: both dial each other, and whichever way it comes about, it is one.
-
-Between routers that open for what goes out, both attempts become one connection (TCP simultaneous open).
-Where only one router lets the other's attempt in, it comes to a listening port instead. So each side says
-first for which meeting it comes, and waits to hear the same.
-"""
+"""Placing and answering calls through a relay, and the three routes that a call can arrange."""
 
 import asyncio
 import socket
@@ -20,7 +11,7 @@ import msgspec
 
 from p2ptrain.net.addresses import Address, AddressFilter, NoWayError, Opened, Path, WayError
 from p2ptrain.net.channel.preamble import LINE_END, TOKEN_S, Arrival, Arrivals, Kind, Preamble, make_token
-from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.channel.sockets import Background, close_on_error, loop_time
 from p2ptrain.net.reach.client import Asker, ask
 from p2ptrain.net.reach.connector import race
 from p2ptrain.net.relay.messages import (
@@ -43,26 +34,20 @@ from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds, peer_text, short
 
 MEET_S: Seconds = 3.0
-"""97 % of those that succeed do so at the first try (arXiv 2510.27500)."""
+"""97 % of successes come on the first attempt (arXiv 2510.27500)."""
 
 Punch = Callable[[Sequence[Address]], Awaitable[Opened]]
-"""Dials addresses from the listening port, again and again; raises OSError when it gives up."""
+"""Repeatedly dials addresses from the listening port; raises OSError when it gives up."""
 
 Observed = Callable[[], Awaitable[Sequence[Address]]]
-"""Says from which addresses others see this node's listening port come; none: not known, or not always the
-same."""
+"""Returns the listening port's external addresses, or none if they are unknown or unstable."""
 
 
 async def meet(arrival: Arrival, punch: Punch, targets: Sequence[Address]) -> socket.socket:
-    """Dial, and be dialled; return the first connection that is the one meant.
+    """Punch a hole and return the connection, or raise OSError within `MEET_S`.
 
-    Args:
-        arrival: what comes to the listening port.
-        punch: see `Punch`.
-        targets: where the other side is.
-
-    Raises:
-        OSError: neither within `MEET_S`.
+    Usually the two dials merge into one connection (TCP simultaneous open). If only one router lets a dial
+    through, it reaches the listening port as `arrival` instead. Both sides therefore exchange the preamble.
     """
     preamble = Preamble(Kind.PUNCH, arrival.token)
     errors: list[OSError] = []
@@ -74,7 +59,7 @@ async def meet(arrival: Arrival, punch: Punch, targets: Sequence[Address]) -> so
             socket.socket.close,
         )
     if met is None:
-        raise WayError(f"both sides dialled, and neither came through ({errors[0]})")
+        raise WayError(f"hole punching failed ({errors[0]})")
     return met
 
 
@@ -88,46 +73,32 @@ async def _inward(arrival: Arrival, preamble: Preamble) -> socket.socket:
 
 
 async def _say(connection: socket.socket, preamble: Preamble) -> socket.socket:
-    try:
+    with close_on_error(connection):
         await asyncio.get_running_loop().sock_sendall(connection, bytes(preamble))
-    except BaseException:
-        connection.close()
-        raise
     return connection
 
 
 CALLS_PER_S = 0.2
 CALLS_BURST = 12
-"""By one caller at one relay: three ways for each of four connections, then 12 a minute (guess)."""
+"""Per caller and relay: three routes for each of four connections, then 12 a minute (guess)."""
 
 CALLERS_MAX = 1024
-"""Callers whose calls are counted: of those that a relay lets through."""
+"""Callers whose rates are tracked."""
 
 MEETINGS_MAX = 16
-"""Calls of one relay that are being answered: each may dial some addresses for some seconds."""
+"""Concurrent calls per relay. Each may dial several addresses for a few seconds."""
 
 ADDRESSES_MAX = 4
-"""Addresses of one caller that are dialled."""
+"""Addresses dialled per call."""
 
 DIAL_S: Seconds = 5.0
-"""For all of them; less than a token is good for."""
+"""Timeout for all of those addresses; shorter than a token's lifetime."""
 
 CALLED_STAGGER_S: Seconds = 0.3
 
 
 class Called:
-    """Answers calls.
-
-    Args:
-        arrivals: where a caller may come in while it is met.
-        legs: opens ends of relayed connections.
-        adopt: serves whoever is at the other end of a socket.
-        allow: says which addresses may be dialled.
-        refused: says whether a peer was turned away.
-        punch: see `meeting`.
-        observed: see `meeting`.
-        opened: told of every socket.
-    """
+    """Answers calls: connects to the caller and passes the socket to `adopt`. See `Rendezvous`."""
 
     def __init__(
         self,
@@ -154,12 +125,12 @@ class Called:
         self._background = Background()
 
     async def answer(self, relay: PeerId, call: Call) -> Reply:
-        """Say whether this node comes, and then go: `adopt` is called if they meet."""
+        """Accept or decline a call. An accepted call connects in the background."""
         caller, no = PeerId(call.caller), Reply(call.number, agreed=False)
         if LINE_END in call.ask.token or self._refused(caller) or self._meetings.count(relay) >= MEETINGS_MAX:
             return no
-        # Who calls is the relay's word: one that invents callers drowns only its own.
-        if not self._rates.take((relay, caller), asyncio.get_running_loop().time()):
+        # The relay could invent callers, so it may only exhaust its own buckets.
+        if not self._rates.take((relay, caller), loop_time()):
             return no
         targets = usable(call.ask.addresses, self._allow)[:ADDRESSES_MAX]
         match call.ask.way:
@@ -175,11 +146,10 @@ class Called:
                 return no
 
     async def close(self) -> None:
-        """Go nowhere any more."""
         await self._background.cancel()
 
     async def _agree(self, relay: PeerId, call: Call, targets: Sequence[Address]) -> Reply | None:
-        """Begin to dial and to be dialled, if this node knows where others see it."""
+        """Start hole punching if this node knows its external address."""
         if not (here := await self._observed()):
             return None
         try:
@@ -218,29 +188,24 @@ class Called:
 
 
 CALL_S: Seconds = 5.0
-"""For a relay to answer, with the call that it passes on."""
+"""Timeout for a relay's reply, including the forwarded call."""
 
 CALLING_STAGGER_S: Seconds = 1.0
-"""The head start of one relay on the next: a call counts at the relay and at who is called (guess)."""
+"""Head start of one relay over the next, as each call counts against two rate limits (guess)."""
 
 RELAYS_MAX = 2
 
 _ANSWERS = {
-    403: "it does not come",
-    404: "it waits for no calls there",
-    429: "the relay wants to be asked less often",
-    503: "the relay has enough to do",
+    403: "it declined the call",
+    404: "it has no reservation there",
+    429: "the relay reports too many calls",
+    503: "the relay is full",
     504: "it does not answer the relay",
 }
 
 
 class Caller:
-    """Calls peers at their relays.
-
-    Args:
-        asker: reaches the relays.
-        relays_of: says at which relays a peer waits.
-    """
+    """Calls peers through the relays that `relays_of` returns."""
 
     def __init__(self, asker: Asker, relays_of: Callable[[PeerId], Sequence[PeerId]]) -> None:
         self._asker = asker
@@ -248,26 +213,15 @@ class Caller:
         self._asked: Counter[PeerId] = Counter()
 
     def relays(self, peer: PeerId) -> Sequence[PeerId]:
-        """Return where a peer can be called.
-
-        Raises:
-            NoWayError: nowhere.
-        """
-        # Whoever is asked as a relay just now must be reached directly: calls for calls would never end.
+        """Return a peer's relays. Raises NoRouteError if there are none."""
+        # A peer in use as a relay must be reached directly, or calls would recurse.
         relays = [] if self._asked[peer] else self._relays_of(peer)[:RELAYS_MAX]
         if not relays:
-            raise NoWayError("it waits at no relay that is known")
+            raise NoWayError("it has no known relay")
         return relays
 
     async def call(self, peer: PeerId, wanted: Ask) -> tuple[PeerId, Told]:
-        """Call a peer.
-
-        Returns:
-            The relay that passed it on, and what the peer said: it comes.
-
-        Raises:
-            WayError: it does not.
-        """
+        """Call a peer and return the relay used and the peer's acceptance, or raise RouteError."""
         errors: list[OSError] = []
         calls = [partial(self._call, relay, peer, wanted) for relay in self.relays(peer)]
         answer = await race(calls, CALLING_STAGGER_S, errors.append, lambda _: None)
@@ -282,7 +236,7 @@ class Caller:
             async with asyncio.timeout(CALL_S):
                 answer = await ask(self._asker, "POST", relay, path, data=data, bytes_max=CALL_BYTES_MAX)
             if answer.status != 200:
-                word = _ANSWERS.get(answer.status, "the relay does not pass calls on")
+                word = _ANSWERS.get(answer.status, "the relay does not forward calls")
                 raise WayError(f"called at {short(relay)}: {word}")
             return relay, decode(answer.body, Told)
         except TimeoutError:
@@ -290,7 +244,7 @@ class Caller:
         except UnreachableError as error:
             raise WayError(f"its relay {short(relay)}: {error.message}") from None
         except RemoteProtocolError:
-            raise WayError(f"its relay {short(relay)} answers nonsense") from None
+            raise WayError(f"its relay {short(relay)} sent a malformed reply") from None
         finally:
             self._asked[relay] -= 1
             if not self._asked[relay]:
@@ -298,13 +252,11 @@ class Caller:
 
 
 class ReverseWay:
-    """Asks the peer to dial this node, and does TLS as client on what comes.
+    """Asks the peer to dial this node, which still acts as the TLS client.
 
     Args:
-        caller: calls it.
-        arrivals: where it comes in.
-        own: says where this node can be dialled; none: nowhere.
-        guest: asks a peer that waits at this node itself; None: it does not.
+        own: returns this node's diallable addresses.
+        guest: calls a peer that holds a reservation at this node; returns None for other peers.
     """
 
     name: Literal["reverse"] = "reverse"
@@ -322,7 +274,6 @@ class ReverseWay:
         self._guest = guest
 
     async def open(self, peer: PeerId) -> Opened:
-        """See `Way`."""
         connection = await (self._guest(peer) or self._call(peer))
         return Opened(connection, Path("reverse", far_end(connection)))
 
@@ -336,21 +287,13 @@ class ReverseWay:
             async with asyncio.timeout(TOKEN_S):
                 return await arrival.wait()
         except TimeoutError:
-            raise WayError("it was called, and did not get through to this computer") from None
+            raise WayError("it accepted the call but could not reach this computer") from None
         finally:
             arrival.close()
 
 
 class PunchWay:
-    """Dials the peer while the peer dials this node.
-
-    Args:
-        caller: arranges it.
-        arrivals: where its connection may come in instead.
-        allow: says which addresses may be dialled.
-        punch: see `meeting`.
-        observed: see `meeting`.
-    """
+    """Dials the peer while the peer dials this node."""
 
     name: Literal["punched"] = "punched"
 
@@ -364,17 +307,16 @@ class PunchWay:
         self._observed = observed
 
     async def open(self, peer: PeerId) -> Opened:
-        """See `Way`."""
-        self._caller.relays(peer)  # else other members are asked for nothing how they see this node
+        self._caller.relays(peer)  # fail before asking members for the external address
         here = tuple(map(str, await self._observed()))[: limits.ADDRESSES_MAX]
         if not here:
-            raise NoWayError("how others see this computer is not known, or changes")
+            raise NoWayError("this computer's public address is unknown or unstable")
         arrival = self._arrivals.expect(Kind.PUNCH)
         try:
             _, told = await self._caller.call(peer, Ask(PUNCH, arrival.token, here))
             targets = usable(told.addresses, self._allow)
             if not targets:
-                raise WayError("the addresses that it named may not be dialled")
+                raise WayError("its addresses may not be dialled")
             connection = await meet(arrival, self._punch, targets)
         finally:
             arrival.close()
@@ -382,12 +324,7 @@ class PunchWay:
 
 
 class RelayWay:
-    """Meets the peer at a relay, which passes on everything from then on.
-
-    Args:
-        caller: arranges it.
-        legs: opens this node's end.
-    """
+    """Connects through a relay, which then forwards all traffic."""
 
     name: Literal["relay"] = "relay"
 
@@ -396,7 +333,6 @@ class RelayWay:
         self._legs = legs
 
     async def open(self, peer: PeerId) -> Opened:
-        """See `Way`."""
         token = make_token()
         relay, _ = await self._caller.call(peer, Ask(RELAY, token))
         connection = await self._legs.open(relay, token)

@@ -1,9 +1,7 @@
-"""What peers say through a relay to meet: who calls, in which way, and where it can be found.
+"""The messages of a call: msgpack arrays whose fields may only be appended.
 
-GET  /v1/relay           WebSocket of a peer that wants to be called: `Call` comes, `Reply` goes back
-POST /v1/relay/{peer}    an `Ask` -> `Told`; 404: not here, 403: it does not want to, 503: full, 504: silent
-
-All are msgpack arrays; fields are only ever appended.
+GET  /v1/relay           a reservation: a WebSocket that receives `IncomingCall` and returns `CallReply`
+POST /v1/relay/{peer}    `CallRequest` -> `CallAccepted`; 403 declined, 404 unknown, 503 full, 504 timeout
 """
 
 import contextlib
@@ -23,16 +21,12 @@ from p2ptrain.protocol.types import Seconds
 RELAY_PATH = "/v1/relay"
 
 REVERSE: Final = "reverse"
-"""Come to one of my addresses."""
-
 PUNCH: Final = "punch"
-"""Dial me while I dial you."""
-
 RELAY: Final = "relay"
-"""Meet me at this relay."""
+"""The routes a caller can request."""
 
 CALL_S: Seconds = 3.0
-"""From a call to the reply, which comes before anything is dialled (guess)."""
+"""Timeout for the callee's reply, which it sends before dialling (guess)."""
 
 CALL_BYTES_MAX = 1024
 """Eight addresses are 520 bytes; the rest is for fields of newer versions."""
@@ -46,11 +40,12 @@ Addresses = Annotated[
 
 
 class Ask(Struct, frozen=True, array_like=True):
-    """What a caller wants.
+    """A caller's request.
 
-    way: one of the words above; others may come from newer versions.
-    token: by which the connection will be known; of a relay, the one of the reader's end.
-    addresses: where the caller can be dialled, or punched.
+    Attributes:
+        way: the route. Newer versions may send unknown ones.
+        token: identifies the connection; for a relay session, the recipient's end of it.
+        addresses: the caller's addresses, for dialling or hole punching.
     """
 
     way: Text
@@ -59,7 +54,7 @@ class Ask(Struct, frozen=True, array_like=True):
 
 
 class Call(Struct, frozen=True, array_like=True):
-    """An `Ask`, passed on. number: counts the calls of one reservation."""
+    """A forwarded request. `number` counts the calls of one reservation."""
 
     number: Annotated[int, Meta(ge=0, le=1 << 53)]
     caller: Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -67,7 +62,7 @@ class Call(Struct, frozen=True, array_like=True):
 
 
 class Reply(Struct, frozen=True, array_like=True):
-    """What who was called says to it. addresses: where it can be punched."""
+    """The callee's reply, with its addresses for hole punching."""
 
     number: Annotated[int, Meta(ge=0, le=1 << 53)]
     agreed: bool
@@ -75,7 +70,7 @@ class Reply(Struct, frozen=True, array_like=True):
 
 
 class Told(Struct, frozen=True, array_like=True):
-    """What the caller hears of an agreement."""
+    """The acceptance as forwarded to the caller."""
 
     addresses: Addresses = ()
 
@@ -84,22 +79,18 @@ T = TypeVar("T", Ask, Call, Reply, Told)
 
 
 def decode(data: bytes, type_: type[T]) -> T:
-    """Read one of these.
-
-    Raises:
-        RemoteProtocolError: it is none.
-    """
+    """Decode a message. Raises RemoteProtocolError if it is malformed."""
     try:
         return msgspec.msgpack.decode(data, type=type_)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        raise RemoteProtocolError(Offence.MALFORMED, f"not a {type_.__name__}") from None
+        raise RemoteProtocolError(Offence.MALFORMED, f"malformed {type_.__name__}") from None
 
 
 def usable(texts: Iterable[str], allow: AddressFilter) -> list[Address]:
-    """Return the addresses among these that a peer may send this node to.
+    """Return the addresses that a call may make this node dial.
 
-    Private ones are not: whoever is on the same network needs no call, and anybody else would reach the
-    printers and cameras of this one. This computer's own pass if `allow` says so.
+    Private addresses are excluded: a local peer needs no call, and a remote one could reach this network's
+    printers and cameras. Loopback addresses pass if `allow` permits them.
     """
     found: dict[Address, None] = {}
     for text in texts:

@@ -1,4 +1,4 @@
-"""Waits at relays to be called, for as long as this node may be out of reach."""
+"""Holds reservations at relays while this node may be unreachable."""
 
 import asyncio
 import contextlib
@@ -11,53 +11,52 @@ import msgspec
 from aiohttp import WSMsgType
 from msgspec import Struct
 
-from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.channel.sockets import Background, loop_time, wait_for_event
 from p2ptrain.net.relay.messages import CALL_BYTES_MAX, RELAY_PATH, Call, Reply, decode
 from p2ptrain.net.relay.tunnel import Line
-from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError
-from p2ptrain.protocol.rate_limit import TokenBucket
+from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.protocol.rate_limit import TokenBucket, backoff
 from p2ptrain.protocol.types import PeerId, Seconds
 
 RELAYS_MAX = 2
-"""One may stop at any time."""
+"""Two, because either may stop at any time."""
 
 LOOK_EVERY_S: Seconds = 5.0
-"""For relays that became known, and for whether any is needed (guess)."""
+"""How often to check for new relays and whether any is needed (guess)."""
 
 RETRY_S: Seconds = 5.0
 RETRY_MAX_S: Seconds = 300.0
-"""After a failure; doubled after each further one, each time up to a quarter more or less (guess)."""
+"""Backoff after a failure, with 25 % jitter (guess)."""
 
 SILENT_S: Seconds = 3600.0
-"""A relay from which no call came for that long may pass none on: another one gets its place, if there is
-one. Two such relays would make a node unreachable for ever (guess)."""
+"""A relay that forwards no call for this long is replaced if possible. It may be dropping calls, and two such
+relays would leave a node unreachable for ever (guess)."""
 
 HEARTBEAT_S: Seconds = 25.0
-"""As often as the relay: each side notices for itself that the other is gone."""
+"""The same as the relay's, so that each side detects a dead connection itself."""
 
 CALLS_PER_S = 8.0
 CALLS_BURST = 64
-"""From one relay; each caller has bounds of its own, see `called`."""
+"""Per relay. `Callee` also limits each caller."""
 
 RelaysChanged = Callable[[tuple[PeerId, ...]], None]
 
 
 class _Trouble(Struct):
-    """A relay that failed. until: not asked before that; delay_s: how long that was."""
+    """When a failed relay may be tried again, and how often it has been retried."""
 
     until: Seconds
-    delay_s: Seconds
+    retries: int
 
 
 class Reservations:
-    """Keeps this node's places at relays.
+    """Maintains this node's reservations.
 
     Args:
-        line: reaches relays.
-        answer: says what this node does about a call that a relay passed on.
-        candidates: members that may be relays, the best first; none: this node needs no relay.
-        changed: told at which relays this node waits, each time that changes.
-        rng: spreads the retries of many nodes.
+        answer: handles a call that a relay forwarded.
+        candidates: returns possible relays, best first, or none if no relay is needed.
+        changed: called with the current relays whenever they change.
+        rng: the source of retry jitter.
     """
 
     def __init__(
@@ -75,42 +74,37 @@ class Reservations:
         self._rng = rng
         self._tasks: dict[PeerId, asyncio.Task[None]] = {}
         self._held: dict[PeerId, Seconds] = {}
-        self._called: dict[PeerId, Seconds] = {}  # when last; at first, when the place was taken
+        self._called: dict[PeerId, Seconds] = {}  # time of the latest call, or of the reservation
         self._troubles: dict[PeerId, _Trouble] = {}
         self._awake = asyncio.Event()
         self._background = Background()
 
     @property
     def relays(self) -> tuple[PeerId, ...]:
-        """Where this node waits now."""
+        """The relays that currently hold a reservation."""
         return tuple(self._held)
 
     def look(self) -> None:
-        """Look for relays now: more are known, or none is needed any more."""
+        """Check the candidates now."""
         self._awake.set()
 
     def renew(self) -> None:
-        """Take all places anew: on another network, or after a sleep, the old ones are lost."""
+        """Replace all reservations, which do not survive a change of network or a sleep."""
         for task in self._tasks.values():
             task.cancel()
 
     async def run(self) -> None:
-        """Keep the places, for ever."""
         while True:
             self._seek()
             self._awake.clear()
-            try:
-                async with asyncio.timeout(LOOK_EVERY_S):
-                    await self._awake.wait()
-            except TimeoutError:
-                continue
+            await wait_for_event(self._awake, LOOK_EVERY_S)
 
     async def close(self) -> None:
         """Leave all relays."""
         await self._background.cancel()
 
     def _seek(self) -> None:
-        now, candidates = asyncio.get_running_loop().time(), self._candidates()
+        now, candidates = loop_time(), self._candidates()
         self._troubles = {peer: one for peer, one in self._troubles.items() if peer in candidates}
         if not candidates:
             self.renew()
@@ -128,35 +122,36 @@ class Reservations:
         answers = Background()
         try:
             async with line as websocket:
-                self._held[relay] = self._called[relay] = asyncio.get_running_loop().time()
+                self._held[relay] = self._called[relay] = loop_time()
                 if len(self._held) > RELAYS_MAX:
                     self._leave_silent(self._held[relay])
                 self._changed(self.relays)
                 await self._serve(relay, websocket, answers)
         except (OSError, aiohttp.ClientError, P2PTrainError):
-            pass  # the relay is gone, is full or breaks rules: another one, or this one later
+            pass  # the relay is gone, full or misbehaving; `_left` schedules a retry
         finally:
             await answers.cancel()
 
     def _leave_silent(self, now: Seconds) -> None:
-        """Leave the relay that was silent for longest; only one an hour, so that others keep up."""
+        """Drop the longest-silent relay. At most one goes per hour, so that peers can keep up."""
         silent = min(self._called, key=self._called.__getitem__)
         self._tasks[silent].cancel()
-        self._troubles[silent] = _Trouble(now + SILENT_S, RETRY_S)
+        self._troubles[silent] = _Trouble(now + SILENT_S, 0)
         del self._held[silent]
         self._called = dict.fromkeys(self._held, now)
 
     def _left(self, relay: PeerId, task: asyncio.Task[None]) -> None:
         del self._tasks[relay]
         self._called.pop(relay, None)
-        now = since = asyncio.get_running_loop().time()
+        now = since = loop_time()
         if relay in self._held:
             since = self._held.pop(relay)
             self._changed(self.relays)
         if not task.cancelled():
             before = self._troubles.get(relay) if now - since < RETRY_MAX_S else None
-            delay_s = min(2 * before.delay_s, RETRY_MAX_S) if before else RETRY_S
-            self._troubles[relay] = _Trouble(now + delay_s * self._rng.uniform(0.75, 1.25), delay_s)
+            retries = before.retries + 1 if before else 0
+            delay_s = backoff(retries, RETRY_S, RETRY_MAX_S) * self._rng.uniform(0.75, 1.25)
+            self._troubles[relay] = _Trouble(now + delay_s, retries)
         self.look()
 
     async def _serve(
@@ -172,9 +167,6 @@ class Reservations:
         while (message := await websocket.receive()).type is WSMsgType.BINARY:
             if not rate.take(loop.time()):
                 return
-            try:
-                call = decode(message.data, Call)
-            except RemoteProtocolError:
-                return
+            call = decode(message.data, Call)
             self._called[relay] = loop.time()
             answers.start(answer(call))

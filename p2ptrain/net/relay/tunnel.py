@@ -1,9 +1,7 @@
-"""Passes bytes on between two sockets, without looking at them.
+"""The data path of a relayed connection.
 
-The two ends of a relayed connection: a plain socket that the relay splices, or else a WebSocket.
-
-Both come out as a socket, on which the inner TLS runs. The plain one costs half the CPU; the WebSocket
-works wherever HTTPS to the relay does (measured, 2026-11).
+Each peer connects to the relay with a plain socket or, failing that, a WebSocket. Either way it gets a socket
+for the end-to-end TLS. The plain one takes half the CPU (measured); the WebSocket works wherever HTTPS does.
 """
 
 import asyncio
@@ -14,11 +12,12 @@ from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
 import aiohttp
-from aiohttp import WSMsgType, web
+from aiohttp import WSMsgType
 
 from p2ptrain.net.addresses import Address, plain_host
+from p2ptrain.net.channel.link import WebSocket
 from p2ptrain.net.channel.preamble import TOKEN_S, Kind, Preamble, receive_preamble
-from p2ptrain.net.channel.sockets import Background, cut
+from p2ptrain.net.channel.sockets import Background, close_on_error, cut
 from p2ptrain.net.reach.client import explain
 from p2ptrain.net.reach.connector import connect
 from p2ptrain.protocol import limits
@@ -28,36 +27,28 @@ from p2ptrain.protocol.types import PeerId, Seconds
 SESSION_PATH = "/v1/relay/session/"
 
 LEGS_PIECE_BYTES = 64 * limits.KIB
-"""One WebSocket message: larger ones gain nothing (measured, 2026-11)."""
+"""One WebSocket message: larger ones gain nothing (measured)."""
 
 SPLICE_S: Seconds = 2.0
-"""How long splicing may take to begin; there is the WebSocket yet (guess)."""
-
-WebSocket = web.WebSocketResponse[bool] | aiohttp.ClientWebSocketResponse[bool]
+"""Timeout for the plain socket, before falling back to the WebSocket (guess)."""
 
 
 class Line(Protocol):
-    """What legs need of a transport."""
+    """The part of the client that opens WebSockets."""
 
     def websocket(
         self, peer: PeerId, path: str, bytes_max: int, heartbeat_s: Seconds | None = None
     ) -> AbstractAsyncContextManager[aiohttp.ClientWebSocketResponse[bool]]:
-        """Open a WebSocket to a member, for messages of at most so many bytes.
-
-        Raises:
-            UnreachableError: this node is about to stop, or the peer was turned away.
-        """
-        ...
+        """See `PeerClient.websocket`."""
 
 
 class Legs:
-    """Opens ends of relayed connections.
+    """Opens this node's end of relayed connections.
 
     Args:
-        line: reaches relays over HTTPS.
-        where: says at which address TLS proved a relay; None: nowhere. A session begins without TLS, and by a
-            token that the relay chose: where it only says that it is, that may be a command to others.
-        opened: told of every socket.
+        where: returns the address at which TLS authenticated a relay, if any. A session starts in the clear
+            with a token the relay chose, which could act as a command at an unverified address.
+        opened: called with every socket.
     """
 
     def __init__(
@@ -72,11 +63,7 @@ class Legs:
         self._pumps = Background()
 
     async def open(self, relay: PeerId, token: bytes) -> socket.socket:
-        """Open the end that a token stands for.
-
-        Raises:
-            OSError: the relay cannot be reached, or does not know the token.
-        """
+        """Open a session. Raises OSError if the relay is unreachable or does not know the token."""
         preamble = Preamble(Kind.SPLICE, token)
         if address := self._where(relay):
             with contextlib.suppress(OSError):
@@ -86,7 +73,7 @@ class Legs:
             return await known(await self._open_websocket(relay, token), preamble)
 
     async def close(self) -> None:
-        """End all that go by WebSocket."""
+        """Close all WebSocket tunnels."""
         await self._pumps.cancel()
 
     async def _open_websocket(self, relay: PeerId, token: bytes) -> socket.socket:
@@ -108,39 +95,25 @@ class Legs:
 async def dial(
     address: Address, preamble: Preamble, opened: Callable[[socket.socket], None]
 ) -> socket.socket:
-    """Connect, and say for what.
-
-    Raises:
-        OSError: nobody is there. The caller bounds the time.
-    """
+    """Connect and send a preamble, or raise OSError. The caller sets the timeout."""
     made = await connect(address)
     opened(made)
-    try:
+    with close_on_error(made):
         made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         await asyncio.get_running_loop().sock_sendall(made, bytes(preamble))
-    except BaseException:
-        made.close()
-        raise
     return made
 
 
 async def known(connection: socket.socket, preamble: Preamble) -> socket.socket:
-    """Return a connection once the other side has answered with the same preamble; else close it.
-
-    Raises:
-        OSError: it ended, or something else came. The caller bounds the time.
-    """
-    try:
+    """Wait for the same preamble in return, or close and raise OSError. The caller sets the timeout."""
+    with close_on_error(connection):
         if await receive_preamble(connection) != preamble:
-            raise ConnectionError("not the connection that was arranged")
-    except BaseException:
-        connection.close()
-        raise
+            raise ConnectionError("unexpected preamble")
     return connection
 
 
 def far_end(connection: socket.socket) -> Address | None:
-    """Return the address at the other end; None: this one leads through a WebSocket, or is gone."""
+    """Return the remote address, or None for a WebSocket tunnel or a closed socket."""
     with contextlib.suppress(OSError):
         name = connection.getpeername()
         if isinstance(name, tuple):
@@ -149,7 +122,7 @@ def far_end(connection: socket.socket) -> Address | None:
 
 
 def pair(opened: Callable[[socket.socket], None]) -> tuple[socket.socket, socket.socket]:
-    """Make two sockets that are connected with each other."""
+    """Create a non-blocking socket pair."""
     both = socket.socketpair()
     for one in both:
         one.setblocking(False)
@@ -158,14 +131,14 @@ def pair(opened: Callable[[socket.socket], None]) -> tuple[socket.socket, socket
 
 
 async def pump(websocket: WebSocket, inner: socket.socket) -> None:
-    """Pass bytes on between a WebSocket and a socket until either ends; then both have."""
-    ways = {asyncio.create_task(_drain(websocket, inner)), asyncio.create_task(_fill(websocket, inner))}
+    """Copy bytes between a WebSocket and a socket until either ends, then close both."""
+    copies = {asyncio.create_task(_drain(websocket, inner)), asyncio.create_task(_fill(websocket, inner))}
     try:
-        await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(copies, return_when=asyncio.FIRST_COMPLETED)
     finally:
-        for way in ways:
-            way.cancel()
-        await asyncio.wait(ways)
+        for task in copies:
+            task.cancel()
+        await asyncio.wait(copies)
         cut(inner)
         inner.close()
         with contextlib.suppress(OSError):
@@ -187,28 +160,21 @@ async def _fill(websocket: WebSocket, inner: socket.socket) -> None:
 
 
 SPLICE_PIECE_BYTES = 256 * limits.KIB
-"""Twice this is what a session costs a relay in memory, besides the system's own buffers."""
+"""A session costs the relay twice this in memory, plus kernel buffers."""
 
 Pay = Callable[[int], Awaitable[None]]
-"""Is told how many bytes came, before they are passed on: it may wait, or raise OSError to end it all."""
+"""Called with the size of each piece before it is forwarded. It may wait, or raise OSError to stop."""
 
 
 async def splice(
     one: socket.socket, two: socket.socket, pay: Pay, idle_s: Seconds, piece_bytes: int = SPLICE_PIECE_BYTES
 ) -> None:
-    """Pass on what comes, both ways, until both sides have ended; a side may end before the other.
+    """Copy bytes between two non-blocking sockets until both directions have ended.
 
-    The sockets stay open; at a failure both are cut, so that both ends notice.
-
-    Args:
-        one: connected and non-blocking.
-        two: the same.
-        pay: told of every piece.
-        idle_s: ends it when nothing came from either side for so long.
-        piece_bytes: the largest piece.
+    Both sockets are then shut down, also on failure, but the caller closes them.
 
     Raises:
-        OSError: a side broke off, `pay` refused, or nothing came for long (TimeoutError).
+        OSError: a side disconnected, `pay` refused, or both were silent for `idle_s` (TimeoutError).
     """
     loop = asyncio.get_running_loop()
 

@@ -1,1 +1,1 @@
-"""Asking the home's router to open a port."""
+"""Port mapping on the home router."""

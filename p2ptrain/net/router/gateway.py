@@ -1,7 +1,4 @@
-"""What the three ways to ask a router for an open port have in common.
-
-The router that leads from this computer to the internet.
-"""
+"""The default gateway: finding it, and the interface that the port mapping protocols share."""
 
 import asyncio
 import ipaddress
@@ -18,42 +15,43 @@ from typing import Any, Protocol, TypeVar
 import psutil
 from msgspec import Struct
 
-from p2ptrain.net.addresses import Address
+from p2ptrain.net.addresses import Address, family_of
 from p2ptrain.protocol import limits
+from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import Seconds
 
 ROUTE_BYTES_MAX = 256 * limits.KIB
-"""A routing table of a PC has ten lines of 100 bytes; container hosts have hundreds (guess)."""
+"""A PC's routing table has ten lines of 100 bytes; a container host's has hundreds (guess)."""
 
 COMMAND_S = 5.0
-"""`route` prints a table; without `-n` it would ask name servers."""
+"""Timeout for `route`, which only prints a table (`-n` avoids DNS lookups)."""
 
 _RTF_GATEWAY = 0x2
 
 _SOMEWHERE = "2001:db8::1"
-"""Kept for documentation. Nothing is sent there: the system is asked which of its addresses it would use."""
+"""A documentation address. Nothing is sent to it; it only makes the system choose a source address."""
 
 
 class Gateway(Struct, frozen=True):
     """The default gateway.
 
     host: its IP address; with `%interface` where it is link-local.
-    own: this computer's address that the gateway, and with IPv6 the internet, sees.
-    is_virtual: it looks like the host of a virtual machine, not like the home's router.
+    own: this computer's address as seen by the gateway and, with IPv6, by the internet.
+    is_virtual: it looks like a virtual machine's host rather than a home router.
     """
-
-    @property
-    def version(self) -> int:
-        """4 or 6, of IP."""
-        return 6 if ":" in self.host else 4
 
     host: str
     own: str
     is_virtual: bool = False
 
+    @property
+    def version(self) -> int:
+        """The IP version, 4 or 6."""
+        return 6 if ":" in self.host else 4
+
 
 def find_gateway(version: int = 4) -> Gateway | None:
-    """Look up the gateway for IPv4 or IPv6; None: there is none, or the system does not say. May take 5 s."""
+    """Return the default gateway for an IP version, or None if none is found. May block for 5 s."""
     try:
         host = _ask_system(version)
         if not host:
@@ -66,20 +64,20 @@ def find_gateway(version: int = 4) -> Gateway | None:
 
 
 def looks_virtual(host: str, netmask: str | None, kernel: str) -> bool:
-    """Say whether a gateway looks like Windows before WSL2 or Hyper-V: a /20, mostly of 172.16/12."""
+    """Return whether a gateway looks like a WSL2 or Hyper-V host: a /20, usually within 172.16/12."""
     is_usual = ipaddress.ip_address(host) in ipaddress.ip_network("172.16.0.0/12")
     return netmask == "255.255.240.0" and (is_usual or "microsoft" in kernel.lower())
 
 
 def _own_address(host: str) -> str:
-    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_DGRAM) as one:
+    with socket.socket(family_of(host), socket.SOCK_DGRAM) as one:
         one.connect((host, 9))  # sends nothing
         return str(one.getsockname()[0])
 
 
 def _ask_system(version: int) -> str:
     if sys.platform == "linux":
-        # Of the thread: in tests, threads live in networks of their own.
+        # Per thread, because tests put threads in their own network namespaces.
         name = "route" if version == 4 else "ipv6_route"
         with Path(f"/proc/thread-self/net/{name}").open(encoding="ascii") as table:
             text = table.read(ROUTE_BYTES_MAX)
@@ -101,11 +99,7 @@ def _print(*command: str) -> str:
 
 
 def read_linux(table: str) -> str:
-    """Read `/proc/net/route`: the default route of the lowest metric; empty: none.
-
-    Raises:
-        ValueError: it is no such table.
-    """
+    """Return the best default gateway in `/proc/net/route`, or "". Raises ValueError if malformed."""
     found = []
     for line in table.splitlines()[1:]:
         words = line.split()
@@ -118,23 +112,13 @@ def read_linux(table: str) -> str:
 
 
 def read_linux6(table: str) -> str:
-    """Read `/proc/net/ipv6_route` in the same way.
-
-    Raises:
-        ValueError: it is no such table.
-    """
+    """Like `read_linux`, for `/proc/net/ipv6_route`."""
     found = []
     for line in table.splitlines():
         words = line.split()
         if len(words) != 10:
             raise ValueError("not a routing table")
-        destination, prefix, gateway, metric, flags, interface = (
-            *words[:2],
-            words[4],
-            words[5],
-            words[8],
-            words[9],
-        )
+        destination, prefix, _, _, gateway, metric, _, _, flags, interface = words
         if int(destination, 16) == int(prefix, 16) == 0 and int(flags, 16) & _RTF_GATEWAY:
             host = ipaddress.IPv6Address(bytes.fromhex(gateway))
             scope = f"%{interface}" if host.is_link_local else ""
@@ -143,16 +127,16 @@ def read_linux6(table: str) -> str:
 
 
 def read_macos(text: str, version: int = 4) -> str:
-    """Read what `route -n get default` prints; empty: no gateway, or a tunnel."""
+    """Return the gateway from `route -n get default`, or "" if there is none or it is a tunnel."""
     match = re.search(r"^\s*gateway: (\S+)$", text, re.MULTILINE)
     return match[1] if match and _is_ip(match[1], version) else ""
 
 
 def read_windows(text: str, version: int = 4) -> str:
-    """Read what `route print` prints, in any language; the lowest metric; empty: none.
+    """Return the lowest-metric default gateway from `route print` in any language, or "".
 
-    Columns: destination, mask, gateway, interface, metric; IPv6: interface, metric, destination, gateway,
-    the last one on a line of its own where it is long.
+    The IPv4 columns are destination, mask, gateway, interface and metric. The IPv6 columns are interface,
+    metric, destination and gateway; a long gateway wraps to its own line.
     """
     number = r"([0-9]+)"
     if version == 4:
@@ -177,60 +161,53 @@ def _is_ip(text: str, version: int) -> bool:
 T = TypeVar("T")
 
 LEASE_S = 7200
-"""A router forgets a port this long after it was last asked for (RFC 6886 3.3)."""
+"""Requested lifetime of a mapping (RFC 6886 3.3)."""
 
 PATIENCE_S: Seconds = 3.0
-"""For each question by UDP. A router answers in 24 to 90 ms (measured, 2026-11)."""
+"""Timeout for a UDP request. Routers reply in 24 to 90 ms (measured)."""
 
 SECOND_TRY_S: Seconds = 0.25
-"""A lost datagram is sent again after this, then after twice as much, and so on (RFC 6886 3.1)."""
+"""First retransmission delay, which then doubles (RFC 6886 3.1)."""
 
 
 OFFLINE = "the router has no connection to the internet"
 
 
 class MappingError(Exception):
-    """The router opened no port. The text says why and continues a sentence: `UPnP: no answer`."""
+    """The router opened no port. The message follows the protocol's name, as in `UPnP: no answer`."""
 
 
 class NoAnswerError(MappingError):
-    """The router said nothing. What it opened before may still be open."""
+    """The router did not reply. An earlier mapping may still exist."""
 
     def __init__(self) -> None:
         super().__init__("no answer")
 
 
 class Grant(Struct, frozen=True):
-    """A port that the router opened.
-
-    address: where the internet finds this node, as far as the router knows; an empty host: it does not say.
-    lease_s: so long, if it is not asked again.
-    """
+    """A mapped port: the external `address` (its host is empty if unknown) and its lifetime."""
 
     address: Address
     lease_s: int
 
 
 class MappingProtocol(Protocol):
-    """One way to ask. All methods raise MappingError."""
+    """A port mapping protocol. All methods raise MappingError."""
 
     name: str
 
     async def probe(self) -> None:
-        """Find out whether the router speaks this, and change nothing."""
-        ...
+        """Check that the router supports this protocol, without changing anything."""
 
     async def open(self, port: int, wanted: int) -> Grant:
-        """Open this computer's TCP port, or keep it open; `wanted`: the port outside, if it is free."""
-        ...
+        """Create or renew a mapping for a local TCP port, preferably on the external port `wanted`."""
 
     async def close(self, port: int, outside: int) -> None:
-        """Close the port again."""
-        ...
+        """Delete the mapping."""
 
 
 class _Ear(asyncio.DatagramProtocol):
-    """Waits for the one datagram that is an answer."""
+    """Waits for the datagram that answers a request."""
 
     def __init__(self, read: Callable[[bytes], Any]) -> None:
         self._read = read
@@ -253,16 +230,12 @@ class _Ear(asyncio.DatagramProtocol):
 
 
 async def ask(gateway: Gateway, port: int, question: bytes, read: Callable[[bytes], T | None]) -> T:
-    """Ask the gateway by UDP, again where nothing comes back; the system drops what others send.
+    """Send a UDP request to the gateway, with retries. The kernel drops datagrams from other hosts.
 
-    Args:
-        gateway: who is asked.
-        port: UDP.
-        question: one datagram.
-        read: reads an answer; None: it is not the answer to this question.
+    `read` parses a reply, and returns None for a datagram that does not answer this request.
 
     Raises:
-        MappingError: no answer, or what `read` raised.
+        MappingError: there was no reply, or `read` raised it.
     """
     loop = asyncio.get_running_loop()
     try:
@@ -271,13 +244,13 @@ async def ask(gateway: Gateway, port: int, question: bytes, read: Callable[[byte
         )
     except OSError as error:
         raise MappingError(f"not sent: {error.strerror or error}") from None
-    pause = SECOND_TRY_S
+    retries = 0
     try:
         async with asyncio.timeout(PATIENCE_S):
             while not ear.answer.done():
                 transport.sendto(question)
-                await asyncio.wait([ear.answer], timeout=pause)
-                pause *= 2
+                await asyncio.wait([ear.answer], timeout=backoff(retries, SECOND_TRY_S, PATIENCE_S))
+                retries += 1
             return await ear.answer  # type: ignore[no-any-return]
     except TimeoutError:
         raise NoAnswerError from None

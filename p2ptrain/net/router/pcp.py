@@ -1,14 +1,11 @@
-"""PCP, the Port Control Protocol (RFC 6887): the newest way to ask a router for an open port.
-
-NAT-PMP, the NAT Port Mapping Protocol (RFC 6886): PCP's forerunner, of Apple's and many other routers.
-"""
+"""PCP (RFC 6887) and its predecessor NAT-PMP (RFC 6886), which Apple's and many other routers use."""
 
 import hashlib
 import ipaddress
 import struct
 
 from p2ptrain.net.addresses import Address, plain_host
-from p2ptrain.net.router.gateway import LEASE_S, Gateway, Grant, MappingError, ask
+from p2ptrain.net.router.gateway import LEASE_S, OFFLINE, Gateway, Grant, MappingError, ask
 
 PORT = 5351
 NAT_PMP_VERSION = 0
@@ -20,16 +17,16 @@ _ADDRESS_ANSWER = struct.Struct("!BBHI4s")
 _MAP_ANSWER = struct.Struct("!BBHIHHI")
 
 _NAT_PMP_RESULTS = {
-    1: "another version",
+    1: "unsupported version",
     2: "not allowed",
-    3: "the router has no connection to the internet",
-    4: "the router has no room",
+    3: OFFLINE,
+    4: "the router is out of resources",
     5: "it cannot open ports",
 }
 
 
 class NatPmp:
-    """One computer's conversation with its router."""
+    """The `MappingProtocol` for NAT-PMP."""
 
     name = "NAT-PMP"
 
@@ -37,17 +34,14 @@ class NatPmp:
         self._gateway = gateway
 
     async def probe(self) -> None:
-        """Ask for the router's own address."""
         await self._outside()
 
     async def open(self, port: int, wanted: int) -> Grant:
-        """Open or renew."""
         host = await self._outside()
         outside, lease_s = await self._map(port, wanted, LEASE_S)
         return Grant(Address(host, outside), lease_s)
 
     async def close(self, port: int, outside: int) -> None:
-        """Close."""
         await self._map(port, 0, 0)
 
     async def _outside(self) -> str:
@@ -59,22 +53,14 @@ class NatPmp:
 
 
 def read_address(data: bytes) -> str | None:
-    """Read the router's own IP address; None: it is no answer to that.
-
-    Raises:
-        MappingError: it has none, or speaks no NAT-PMP.
-    """
+    """Parse the external IP address. Returns None for unrelated data; a refusal raises MappingError."""
     if not _is_answer(data, ADDRESS, _ADDRESS_ANSWER.size):
         return None
     return str(ipaddress.IPv4Address(_ADDRESS_ANSWER.unpack(data)[4]))
 
 
 def nat_pmp_read_map(data: bytes, port: int) -> tuple[int, int] | None:
-    """Read the port outside and the lease in seconds; None: it is not the answer to ours.
-
-    Raises:
-        MappingError: the router says no.
-    """
+    """Parse the external port and the lease in seconds, like `read_address`."""
     if not _is_answer(data, MAP_TCP, _MAP_ANSWER.size):
         return None
     *_, its_port, outside, lease_s = _MAP_ANSWER.unpack(data)
@@ -82,10 +68,10 @@ def nat_pmp_read_map(data: bytes, port: int) -> tuple[int, int] | None:
 
 
 def _is_answer(data: bytes, opcode: int, size: int) -> bool:
-    """Tell the answer from noise; an error may be shorter than a good answer."""
+    """Return whether this is the expected reply. An error reply may be shorter than `size`."""
     if len(data) < 4 or not data[1] & ANSWER:
         return False
-    if data[0] != NAT_PMP_VERSION:  # PCP alone answers in its own form (RFC 6887 9)
+    if data[0] != NAT_PMP_VERSION:  # a PCP-only router replies in its own format (RFC 6887 9)
         raise MappingError(_NAT_PMP_RESULTS[1])
     if data[1] != ANSWER | opcode:
         return False
@@ -103,7 +89,7 @@ ANNOUNCE, MAP = 0, 1
 TCP = 6
 NONCE_BYTES = 12
 NOWHERE = {4: "::ffff:0:0", 6: "::"}
-"""Suggests no address (RFC 6887 11.1)."""
+"""Means that any external address will do (RFC 6887 11.1)."""
 
 ANSWER_BYTES_MAX = 1100
 """RFC 6887 7."""
@@ -114,28 +100,26 @@ _MAP = struct.Struct("!12sB3xHH16s")
 
 _UNSUPPORTED_VERSION, _UNSUPPORTED_OPCODE = 1, 4
 _RESULTS = {
-    1: "another version",
+    1: "unsupported version",
     2: "not allowed",
     3: "malformed request",
     4: "it cannot open ports",
     5: "unsupported option",
     6: "malformed option",
-    7: "the router has no connection to the internet",
-    8: "the router has no room",
+    7: OFFLINE,
+    8: "the router is out of resources",
     9: "unsupported protocol",
     10: "this computer has too many ports open",
     11: "the port is taken",
-    12: "another router is between",
+    12: "another router is in between",
     13: "too many peers",
 }
 
 
 class Pcp:
-    """One computer's conversation with its router.
+    """The `MappingProtocol` for PCP.
 
-    Args:
-        secret: the same after a crash and a restart: only who shows the same nonce again gets its port back
-            before the lease ends (RFC 6887 11.3).
+    `secret` must survive restarts: only the same nonce can reclaim a port during its lease (RFC 6887 11.3).
     """
 
     name = "PCP"
@@ -145,15 +129,12 @@ class Pcp:
         self._nonce = hashlib.sha256(DOMAIN + secret).digest()[:NONCE_BYTES]
 
     async def probe(self) -> None:
-        """Ask whether it speaks PCP."""
         await ask(self._gateway, PORT, self._head(ANNOUNCE, 0), read_announce)
 
     async def open(self, port: int, wanted: int) -> Grant:
-        """Open or renew."""
         return await self._map(port, wanted, LEASE_S)
 
     async def close(self, port: int, outside: int) -> None:
-        """Close."""
         await self._map(port, 0, 0)
 
     async def _map(self, port: int, wanted: int, lease_s: int) -> Grant:
@@ -166,32 +147,24 @@ class Pcp:
 
 
 def _sixteen(host: str) -> bytes:
-    """Write any IP address in 16 bytes (RFC 6887 5)."""
+    """Encode an IP address in 16 bytes (RFC 6887 5)."""
     return ipaddress.IPv6Address(host if ":" in host else f"::ffff:{host}").packed
 
 
 def read_announce(data: bytes) -> bool | None:
-    """Read the answer to a probe; None: it is none.
-
-    Raises:
-        MappingError: the router speaks no PCP, or not to us.
-    """
+    """Parse the reply to a probe. Returns None for unrelated data; a refusal raises MappingError."""
     lease_s = _read_head(data, ANNOUNCE, (0, _UNSUPPORTED_OPCODE))
     return None if lease_s is None else True
 
 
 def read_map(data: bytes, nonce: bytes, port: int) -> Grant | None:
-    """Read the answer to a request for a TCP port; None: it is not the answer to ours.
-
-    Raises:
-        MappingError: the router says no.
-    """
+    """Parse the reply to a mapping request, like `read_announce`."""
     if len(data) >= _ANSWER.size + _MAP.size:
         its_nonce, protocol, its_port, outside, host = _MAP.unpack_from(data, _ANSWER.size)
         if (its_nonce, protocol, its_port) != (nonce, TCP, port):
             return None
     elif len(data) >= 4 and data[3] == 0:
-        return None  # says yes, and not to what
+        return None  # a success that names no mapping
     lease_s = _read_head(data, MAP, (0,))
     if lease_s is None:
         return None
@@ -199,10 +172,10 @@ def read_map(data: bytes, nonce: bytes, port: int) -> Grant | None:
 
 
 def _read_head(data: bytes, opcode: int, good: tuple[int, ...]) -> int | None:
-    """Return the lease; None: this is no answer to that."""
+    """Return the lease, or None for unrelated data."""
     if len(data) > ANSWER_BYTES_MAX or len(data) < 4 or not data[1] & ANSWER:
         return None
-    if data[0] != VERSION:  # NAT-PMP alone answers in its own form (RFC 6887 9)
+    if data[0] != VERSION:  # a NAT-PMP-only router replies in its own format (RFC 6887 9)
         raise MappingError(_RESULTS[_UNSUPPORTED_VERSION])
     if len(data) < _ANSWER.size:
         return None

@@ -1,6 +1,7 @@
-"""UPnP (Internet Gateway Device 1 and 2): how most home routers open ports, where their owner lets them.
+"""UPnP Internet Gateway Device 1 and 2, the port mapping protocol of most home routers.
 
-A search finds where the router describes itself; the description says where it takes commands.
+An SSDP search finds the router's description, which lists the URLs that accept commands. Decision 0028
+compares this client with `async-upnp-client`.
 """
 
 import asyncio
@@ -23,13 +24,13 @@ ANSWER_S: Seconds = 30.0
 """What the UPnP Device Architecture allows; some routers rewrite their firewall before they answer."""
 
 LOOKUP_S: Seconds = 5.0
-"""For a question that need not be answered (guess)."""
+"""Timeout for optional queries (guess)."""
 
 SERVICES_MAX = 8
 """A DSL router has one for each virtual circuit: internet, telephone, TV (guess)."""
 
 PORT_TRIES = 4
-"""Routers say that a port is taken by many codes (501, 606, 718, 729), so every refusal leads to another."""
+"""Routers report a taken port with many codes (501, 606, 718, 729), so any refusal tries another port."""
 
 CONFLICT = 718
 TAKEN = (CONFLICT, 729)
@@ -45,14 +46,14 @@ _ENVELOPE = (
 
 
 class Service(Struct, frozen=True):
-    """Where the router takes commands, and of what kind."""
+    """A service type and its control URL."""
 
     kind: str
     url: str
 
 
 class UpnpError(MappingError):
-    """The router said no, with a number of its standard; 0: without one."""
+    """The router refused with a UPnP error code, or 0 if it gave none."""
 
     def __init__(self, code: int) -> None:
         super().__init__(f"error {code}, {MEANINGS[code]}" if code in MEANINGS else f"error {code}")
@@ -60,7 +61,7 @@ class UpnpError(MappingError):
 
 
 class _ControlPoint:
-    """Finds a router's services of some kinds, and gives them commands."""
+    """Finds a router's services that match `kinds` and invokes their actions."""
 
     name = "UPnP"
     kinds: ClassVar[re.Pattern[str]]
@@ -88,11 +89,11 @@ class _ControlPoint:
         return services[0]
 
     async def _services(self, location: str) -> list[Service]:
-        """Return at least one, the newest version first."""
+        """Return the matching services (at least one), newest version first."""
         async with _bounded():
             status, body = await self._request("GET", location)
             if status != 200:
-                raise MappingError(f"it describes itself with status {status}")
+                raise MappingError(f"its description returned status {status}")
             top = read_xml(body)
             base = top.first("URLBase") or location
             services = [
@@ -101,11 +102,11 @@ class _ControlPoint:
                 if self.kinds.fullmatch(one.first("serviceType"))
             ]
         if not services:
-            raise MappingError("the router offers no ports")
+            raise MappingError("the router offers no port mapping")
         return sorted(services, key=lambda one: one.kind[-1], reverse=True)[:SERVICES_MAX]
 
     async def _ask(self, service: Service, action: str, **arguments: object) -> Element:
-        """Give a command; the arguments are ours and need no escapes."""
+        """Invoke an action. The arguments come from this module and need no escaping."""
         inside = "".join(f"<{name}>{value}</{name}>" for name, value in arguments.items())
         text = _ENVELOPE.format(action=action, service=service.kind, arguments=inside)
         headers = {"Content-Type": 'text/xml; charset="utf-8"', "SOAPAction": f'"{service.kind}#{action}"'}
@@ -113,7 +114,7 @@ class _ControlPoint:
             return read_answer(*await self._request("POST", service.url, headers, text.encode()))
 
     async def _look_up(self, service: Service, action: str, **arguments: object) -> Element:
-        """Ask what not every router answers; then the answer is empty."""
+        """Invoke an optional query. Return an empty element if it fails."""
         with contextlib.suppress(MappingError):
             async with _bounded(LOOKUP_S):
                 return await self._ask(service, action, **arguments)
@@ -126,13 +127,13 @@ class _ControlPoint:
 
 
 class Upnp(_ControlPoint):
-    """A port on the router's IPv4 address."""
+    """The `MappingProtocol` for a port on the router's IPv4 address."""
 
     kinds = re.compile(r"urn:(schemas-upnp|dslforum)-org:service:WAN(IP|PPP)Connection:[12]", re.I | re.A)
     _opened = 0
 
     async def open(self, port: int, wanted: int) -> Grant:
-        """Open or renew; another port outside where the wanted one is refused."""
+        """Create or renew the mapping, on a random external port if `wanted` is refused."""
         host = await self._outside(self._service)
         refusals = []
         for _ in range(PORT_TRIES):
@@ -147,11 +148,10 @@ class Upnp(_ControlPoint):
         raise refusals[0]
 
     async def close(self, port: int, outside: int) -> None:
-        """Close."""
         await self._ask(self._service, "DeletePortMapping", **_entry(outside))
 
     async def _choose(self, services: list[Service]) -> Service:
-        """Return the one that is connected, with a public address if any has one."""
+        """Return a connected service, preferably one with a public address."""
         hosts, failures = {}, []
         for service in services:
             try:
@@ -166,7 +166,7 @@ class Upnp(_ControlPoint):
         return min(hosts, key=lambda one: bool(hosts[one]))  # an unknown address may be public
 
     async def _outside(self, service: Service) -> str:
-        """Return the router's address; empty: it does not say, but is not known to be offline."""
+        """Return the external address, or "" if the router reports none but is not known to be offline."""
         with contextlib.suppress(UpnpError, ValueError):
             answer = await self._ask(service, "GetExternalIPAddress")
             host = plain_host(answer.first("NewExternalIPAddress"))
@@ -178,7 +178,7 @@ class Upnp(_ControlPoint):
         return ""
 
     async def _add_or_replace(self, port: int, outside: int) -> None:
-        """Some routers call the renewal of an entry a conflict (lontivero/Open.NAT#14)."""
+        """Add a mapping. Some routers treat a renewal as a conflict (lontivero/Open.NAT#14)."""
         try:
             await self._add(port, outside)
         except UpnpError as error:
@@ -205,18 +205,17 @@ class Upnp(_ControlPoint):
         except UpnpError as error:
             if error.code in TAKEN:
                 raise
-            # A router without leases should say 725; some say 402 (tailscale/tailscale#15223) or nothing.
+            # A router without leases should send 725; some send 402 (tailscale/tailscale#15223) or no code.
             await self._ask(self._service, "AddPortMapping", **arguments, NewLeaseDuration=0)
 
 
 class UpnpPinhole(_ControlPoint):
-    """A hole in the router's IPv6 firewall."""
+    """The `MappingProtocol` for a pinhole in the router's IPv6 firewall."""
 
     kinds = re.compile("urn:schemas-upnp-org:service:WANIPv6FirewallControl:1")
     _pinhole: int | None = None
 
     async def open(self, port: int, wanted: int) -> Grant:
-        """Open or renew."""
         grant = Grant(Address(self._gateway.own, port), LEASE_S)
         if self._pinhole is not None:
             with contextlib.suppress(UpnpError):  # the router forgot it
@@ -236,7 +235,6 @@ class UpnpPinhole(_ControlPoint):
         return grant
 
     async def close(self, port: int, outside: int) -> None:
-        """Close."""
         if self._pinhole is not None:
             await self._ask(self._service, "DeletePinhole", UniqueID=self._pinhole)
 
@@ -251,22 +249,22 @@ def _number(text: str) -> int | None:
 
 @contextlib.asynccontextmanager
 async def _bounded(seconds: Seconds | None = None) -> AsyncIterator[None]:
-    """Bound the time, by default to `ANSWER_S`, and say everything that goes wrong in words."""
+    """Apply a timeout, by default `REPLY_S`, and convert failures to MappingError."""
     try:
         async with asyncio.timeout(seconds or ANSWER_S):
             yield
-    except OSError:  # a time-out is one
+    except OSError:  # includes TimeoutError
         raise NoAnswerError from None
     except ValueError as error:
-        raise MappingError(f"no good answer: {str(error)[:100]}") from None
+        raise MappingError(f"invalid reply: {str(error)[:100]}") from None
 
 
 def read_answer(status: int, body: bytes) -> Element:
-    """Read the answer to a command. Routers send faults with any status, and with or without XML.
+    """Parse the reply to an action. Routers send faults with any status, with or without XML.
 
     Raises:
-        MappingError: the router says no.
-        ValueError: this is no answer.
+        MappingError: the router refused.
+        ValueError: the reply is malformed.
     """
     if fault := re.search(rb"errorCode>\s*([0-9]*)", body):
         raise UpnpError(_number(fault[1].decode()) or 0)

@@ -1,11 +1,8 @@
-"""SSDP: the search by UDP for the URLs at which a router describes its UPnP services.
+"""Lenient, size-limited XML, HTTP and SSDP for UPnP.
 
-HTTP as routers speak it. Strict clients refuse their wrong lengths and broken header lines.
-
-Every request goes to the default gateway, whatever host a URL names: routers name themselves by other
-addresses and by names, and no answer may send this computer elsewhere.
-
-XML from routers, read with bounds: no document types, so no entities that could grow or reach out.
+Routers send wrong lengths, broken headers and invalid XML, which strict clients reject. Document types are
+refused, which rules out entity attacks. Every HTTP request goes to the default gateway whatever host its URL
+names: routers refer to themselves by other addresses and names, and no reply may redirect this computer.
 """
 
 import asyncio
@@ -17,13 +14,13 @@ from xml.parsers import expat
 
 from msgspec import Struct
 
-from p2ptrain.net.addresses import Address, plain_host
+from p2ptrain.net.addresses import Address, family_of, plain_host
 from p2ptrain.net.router.gateway import Gateway
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import Seconds
 
 XML_BYTES_MAX = 128 * limits.KIB
-"""miniupnpd describes its router in 4 KiB; some routers name ten services more (guess)."""
+"""miniupnpd's description takes 4 KiB; some routers list ten more services (guess)."""
 
 ELEMENTS_MAX = 2000
 DEPTH_MAX = 32
@@ -31,21 +28,21 @@ DEPTH_MAX = 32
 
 
 class Element(Struct):
-    """One element. tag: without its name space. text: all of it, without the children's."""
+    """An XML element. `tag` has no namespace, and `text` excludes the children's text."""
 
     tag: str
     text: str
     children: list["Element"]
 
     def all(self, tag: str) -> Iterator["Element"]:
-        """Find elements within this one, in order."""
+        """Yield the descendants with this tag, in document order."""
         for child in self.children:
             if child.tag == tag:
                 yield child
             yield from child.all(tag)
 
     def first(self, tag: str) -> str:
-        """Return the text of the first such element within this one; empty: none, or nothing in it."""
+        """Return the text of the first descendant with this tag, or an empty string."""
         return next((one.text.strip() for one in self.all(tag)), "")
 
 
@@ -78,11 +75,7 @@ class _Reader:
 
 
 def read_xml(data: bytes) -> Element:
-    """Read a document; what is returned holds its root.
-
-    Raises:
-        ValueError: it is none, or larger than a router's.
-    """
+    """Parse a document into an element that holds its root. Raises ValueError if invalid or too large."""
     if len(data) > XML_BYTES_MAX:
         raise ValueError("too much XML")
     reader = _Reader()
@@ -95,13 +88,13 @@ def read_xml(data: bytes) -> Element:
     try:
         parser.Parse(_repaired(data), True)
     except expat.ExpatError as error:
-        if not reader.is_done:  # what follows the document is left of the router's buffer
-            raise ValueError(f"no XML: {error}") from None
+        if not reader.is_done:  # ignore buffer garbage after the document
+            raise ValueError(f"invalid XML: {error}") from None
     return reader.top
 
 
 def _repaired(data: bytes) -> bytes:
-    """Mend what routers write: blank lines first, names in Latin-1 or with a bare `&`, control codes."""
+    """Repair common faults: leading blank lines, Latin-1 names, a bare `&`, control codes."""
     text = re.sub(r"[\x00-\x08\x0b\x0c\x0e-\x1f]", "", data.decode("utf-8-sig", "replace")).lstrip()
     return re.sub(r"&(?!(?:amp|lt|gt|quot|apos|#[0-9]+|#x[0-9a-fA-F]+);)", "&amp;", text).encode()
 
@@ -117,14 +110,14 @@ _CHUNK = re.compile(rb"(?:\r?\n)?([0-9a-fA-F]{1,8})[^\n]{0,100}\n")
 
 
 def split_url(url: str) -> tuple[int, str] | None:
-    """Return port and path; None: it is no plain HTTP URL."""
+    """Return port and path, or None if this is not a plain HTTP URL."""
     match = _URL.fullmatch(url) if len(url) <= URL_CHARS_MAX else None
     port = int(match[1] or 80) if match else 0
     return (port, match[2] or "/") if match and 0 < port < 65536 else None
 
 
 def read_response(data: bytes) -> tuple[int, dict[str, str], bytes]:
-    """Return status (0: none), headers by lower-case name, and as much of the body as is there."""
+    """Return the status (0 if missing), the headers by lower-case name, and the body so far."""
     head, *rest = _END_OF_HEAD.split(data, maxsplit=1)
     status, body = _STATUS.match(head), b"".join(rest)
     lines = (line.partition(":") for line in head.decode("latin-1").split("\n")[1:])
@@ -137,15 +130,15 @@ def read_response(data: bytes) -> tuple[int, dict[str, str], bytes]:
 async def request(
     gateway: Gateway, method: str, url: str, headers: Mapping[str, str], data: bytes
 ) -> tuple[int, bytes]:
-    """Return status and body. The caller bounds the time.
+    """Send a request and return status and body. The caller sets the timeout.
 
     Raises:
-        OSError: no connection, or no answer before its end.
-        ValueError: a bad URL, or too long an answer.
+        OSError: the connection failed or closed without a reply.
+        ValueError: the URL is invalid or the reply too long.
     """
     place = split_url(url)
     if place is None:
-        raise ValueError("it names no plain HTTP address")
+        raise ValueError("not a plain HTTP address")
     port, path = place
     fields = {"Host": Address(plain_host(gateway.host), port), "Connection": "close", **headers}
     lines = [f"{method} {path} HTTP/1.1", *(f"{name}: {value}" for name, value in fields.items())]
@@ -157,7 +150,7 @@ async def request(
         while not _is_whole(answer) and (piece := await reader.read(ANSWER_BYTES_MAX)):
             answer += piece
             if len(answer) > ANSWER_BYTES_MAX:
-                raise ValueError("it says too much")
+                raise ValueError("the reply is too long")
     finally:
         writer.close()
     if not answer:
@@ -167,7 +160,7 @@ async def request(
 
 
 def _is_whole(answer: bytes) -> bool:
-    """Some routers keep the connection open, and their Content-Length is wrong: the document tells."""
+    """Detect the end from the XML: some routers send a wrong Content-Length and never close."""
     status, headers, body = read_response(answer)
     if status not in (0, 200, 500) or headers.get("content-length") == "0":
         return True
@@ -195,17 +188,17 @@ WIDER = (
     "upnp:rootdevice",
     "ssdp:all",
 )
-"""Some routers answer only to one of these; so does every TV set."""
+"""Some routers respond only to one of these, but so does every TV."""
 
 ROUNDS = (DEVICES, (*DEVICES, *WIDER), DEVICES)
 ROUND_S: Seconds = 1.0
-"""Datagrams get lost on Wi-Fi, and a device may take so long (`MX`)."""
+"""Wi-Fi loses datagrams, and a device may take this long to reply (`MX`)."""
 
 FOUND_BYTES_MAX = 2 * limits.KIB
-"""An answer has ten lines (guess)."""
+"""A reply has ten lines (guess)."""
 
 LOCATIONS_MAX = 8
-"""From the gateway's address, and as many from all others. A router has one for each root device (guess)."""
+"""Applies to the gateway, and to all other hosts together. A router has one per root device (guess)."""
 
 
 class _Listener(asyncio.DatagramProtocol):
@@ -222,11 +215,11 @@ class _Listener(asyncio.DatagramProtocol):
             self.found.put_nowait(location)
 
     def error_received(self, exc: Exception) -> None:
-        """One of several ways to ask is closed."""
+        """Ignore the error: another target may still reply."""
 
 
 def read_location(data: bytes, *, from_gateway: bool) -> str:
-    """Return the URL in an answer; empty: none. From another address only a router's answer counts."""
+    """Return the URL in an SSDP reply, or "". A host other than the gateway must claim to be a router."""
     if len(data) > FOUND_BYTES_MAX:
         return ""
     status, headers, _ = read_response(data)
@@ -236,13 +229,9 @@ def read_location(data: bytes, *, from_gateway: bool) -> str:
 
 
 async def locations(gateway: Gateway) -> AsyncGenerator[str, None]:
-    """Yield each URL as it is found.
-
-    Raises:
-        OSError: this computer cannot search.
-    """
+    """Search by SSDP and yield each description URL. Raises OSError if searching is impossible."""
     loop, group = asyncio.get_running_loop(), GROUPS[gateway.version]
-    with socket.socket(socket.AF_INET if gateway.version == 4 else socket.AF_INET6, socket.SOCK_DGRAM) as one:
+    with socket.socket(family_of(gateway.host), socket.SOCK_DGRAM) as one:
         targets = _prepare(one, gateway)
         transport, listener = await loop.create_datagram_endpoint(lambda: _Listener(gateway), sock=one)
         try:

@@ -1,1 +1,1 @@
-"""Keys and papers: who a peer is, what makes it a member, and how a connection proves both."""
+"""Identities, membership certificates, and the mutual TLS that proves both."""

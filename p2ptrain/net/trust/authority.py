@@ -1,4 +1,4 @@
-"""Makes what `certificates` checks: the root of a new swarm, its issuers, and the members' leaves."""
+"""Issues certificates: a swarm's root, its issuers and the members' leaves."""
 
 from datetime import datetime, timedelta
 
@@ -16,6 +16,7 @@ from p2ptrain.net.trust.certificates import (
     Role,
     delegate_name,
     host_name,
+    public_key_of,
     swarm_id,
 )
 from p2ptrain.net.trust.identity import Identity
@@ -26,17 +27,17 @@ from p2ptrain.protocol.types import PeerId, SwarmId, peer_text
 ROOT_LIFE = timedelta(days=3650)
 ISSUER_LIFE = timedelta(days=90)
 LEAF_LIFE = timedelta(days=30)
-"""How long a peer that left or was revoked may still meet somebody who has not heard of it."""
+"""Limits how long a departed or revoked member is accepted by peers that missed the news."""
 
 RENEW_SHARE = 1 / 3
-"""A certificate with less of its life left is replaced: ten days of a leaf's thirty (measured, 2026-11)."""
+"""A certificate is renewed when this share of its life is left: 10 of a leaf's 30 days (measured)."""
 
 BACKDATED = timedelta(hours=24)
-"""Home computers' clocks are wrong by time zones and empty batteries."""
+"""Home computers' clocks can be off because of time zones and flat batteries."""
 
 
 class _Secret(Struct, frozen=True, forbid_unknown_fields=True):
-    """What a root file or an issuer file holds; `root` is empty in a root file."""
+    """The content of a root or issuer file. `root` is empty in a root file."""
 
     key: bytes
     certificate: bytes
@@ -44,7 +45,7 @@ class _Secret(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Root:
-    """The key that a swarm is named after. It may be kept offline: only invites and issuers need it."""
+    """The key that identifies a swarm. It may be kept offline: only invites and issuers need it."""
 
     def __init__(self, key: Ed25519PrivateKey, certificate: bytes) -> None:
         self._key = key
@@ -59,24 +60,22 @@ class Root:
 
     @property
     def public_key(self) -> bytes:
-        """32 bytes: what invites carry."""
+        """The 32 bytes that invites carry."""
         return self._key.public_key().public_bytes_raw()
 
     @property
     def swarm(self) -> SwarmId:
-        """The swarm of this root."""
         return swarm_id(self.public_key)
 
     def sign(self, data: bytes) -> bytes:
-        """Return a 64-byte signature; `data` begins with the domain of its purpose."""
+        """Return a 64-byte signature. `data` must start with a domain separator."""
         return self._key.sign(data)
 
     def sign_manifest(self, manifest: bytes) -> bytes:
-        """Return the signature that makes these bytes the swarm's manifest."""
         return self.sign(MANIFEST_DOMAIN + manifest)
 
     def appoint(self, now: datetime) -> "Issuer":
-        """Make an issuer with a key of its own."""
+        """Create an issuer with a new key."""
         key = Ed25519PrivateKey.generate()
         root = x509.load_der_x509_certificate(self.certificate)
         life = (now, min(now + ISSUER_LIFE, root.not_valid_after_utc))
@@ -85,19 +84,19 @@ class Root:
         return Issuer(key, certificate, self.certificate)
 
     def delegate(self, peer: PeerId, now: datetime) -> bytes:
-        """Return a certificate, DER, that lets a member issue by its own key: nothing secret travels."""
+        """Return a certificate (DER) that lets a member issue with its own key, so no secret is sent."""
         key = Ed25519PublicKey.from_public_bytes(peer)
         root = x509.load_der_x509_certificate(self.certificate)
         life = (now, min(now + ISSUER_LIFE, root.not_valid_after_utc))
         return _authority(delegate_name(peer), key, root.subject, self._key, life, path_length=0)
 
     def encode(self) -> bytes:
-        """Return the bytes of the root file: a secret."""
+        """Return the content of the root file, which is secret."""
         return msgspec.msgpack.encode(_Secret(self._key.private_bytes_raw(), self.certificate))
 
 
 class Issuer:
-    """Admits members in the root's name."""
+    """Certifies members on behalf of the root."""
 
     def __init__(self, key: Ed25519PrivateKey, certificate: bytes, root: bytes) -> None:
         self._key = key
@@ -106,7 +105,7 @@ class Issuer:
 
     @classmethod
     def delegated(cls, identity: Identity, certificate: bytes, root: bytes) -> "Issuer":
-        """Make the issuer of a member whom `Root.delegate` lets issue."""
+        """Create an issuer from a member's key and its certificate from `Root.delegate`."""
         key = serialization.load_pem_private_key(identity.private_pem(), password=None)
         assert isinstance(key, Ed25519PrivateKey)
         return cls(key, certificate, root)
@@ -114,15 +113,14 @@ class Issuer:
     @property
     def root_key(self) -> bytes:
         """The root's public key, 32 bytes."""
-        return _raw_key(self.root)
+        return public_key_of(self.root)
 
     @property
     def expires(self) -> datetime:
-        """When the root has to appoint a new one."""
         return x509.load_der_x509_certificate(self.certificate).not_valid_after_utc
 
     def certify(self, peer: PeerId, role: Role, slot: int, now: datetime) -> Membership:
-        """Make a peer a member."""
+        """Issue a membership certificate."""
         issuer = x509.load_der_x509_certificate(self.certificate)
         key = Ed25519PublicKey.from_public_bytes(peer)
         name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, peer_text(peer))])
@@ -150,24 +148,23 @@ class Issuer:
         return Membership(_der(leaf), self.certificate, self.root)
 
     def encode(self) -> bytes:
-        """Return the bytes of the issuer file: a secret."""
+        """Return the content of the issuer file, which is secret."""
         return msgspec.msgpack.encode(_Secret(self._key.private_bytes_raw(), self.certificate, self.root))
 
 
 def renewal_due(certificate: bytes) -> datetime:
-    """Return when a certificate, DER, is to be replaced: when a third of its life is left."""
+    """Return when a certificate (DER) should be renewed."""
     read = x509.load_der_x509_certificate(certificate)
     life = read.not_valid_after_utc - read.not_valid_before_utc - BACKDATED
     return read.not_valid_after_utc - max(life, timedelta()) * RENEW_SHARE
 
 
 def is_due(certificate: bytes, now: datetime) -> bool:
-    """Say whether a certificate, DER, is to be replaced now."""
     return now >= renewal_due(certificate)
 
 
 def is_ahead(certificate: bytes, root: Root, now: datetime) -> bool:
-    """Say whether a certificate was made by a clock that was ahead: it is no good yet, though its root is."""
+    """Return whether a certificate was issued by a fast clock: its root is valid, but it is not yet."""
     founded, begins = (
         x509.load_der_x509_certificate(one).not_valid_before_utc for one in (root.certificate, certificate)
     )
@@ -175,21 +172,13 @@ def is_ahead(certificate: bytes, root: Root, now: datetime) -> bool:
 
 
 def decode_root(data: bytes) -> Root:
-    """Read a root file.
-
-    Raises:
-        ConfigError: it is damaged.
-    """
+    """Decode a root file. Raises ConfigError if it is damaged."""
     key, secret = _decode(data, "root")
     return Root(key, secret.certificate)
 
 
 def decode_issuer(data: bytes) -> Issuer:
-    """Read an issuer file.
-
-    Raises:
-        ConfigError: it is damaged.
-    """
+    """Decode an issuer file. Raises ConfigError if it is damaged."""
     key, secret = _decode(data, "issuer")
     return Issuer(key, secret.certificate, secret.root)
 
@@ -198,9 +187,9 @@ def _decode(data: bytes, kind: str) -> tuple[Ed25519PrivateKey, _Secret]:
     try:
         secret = msgspec.msgpack.decode(data, type=_Secret)
         key = Ed25519PrivateKey.from_private_bytes(secret.key)
-        intact = _raw_key(secret.certificate) == key.public_key().public_bytes_raw()
+        intact = public_key_of(secret.certificate) == key.public_key().public_bytes_raw()
         if kind == "issuer":
-            _raw_key(secret.root)
+            public_key_of(secret.root)
     except (msgspec.DecodeError, ValueError):
         intact = False
     if not intact:
@@ -263,13 +252,6 @@ def _name(kind: str, key: Ed25519PublicKey) -> x509.Name:
     """Name an authority after its key: certificate chains are matched by these names."""
     label = f"p2ptrain {kind} {key.public_bytes_raw()[:8].hex()}"
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, label)])
-
-
-def _raw_key(der: bytes) -> bytes:
-    key = x509.load_der_x509_certificate(der).public_key()
-    if not isinstance(key, Ed25519PublicKey):
-        raise ValueError("not an Ed25519 key")
-    return key.public_bytes_raw()
 
 
 def _der(certificate: x509.Certificate) -> bytes:

@@ -1,7 +1,7 @@
-"""A secret that names are multiplied by, so that two peers can compare what they hold and read nothing else.
+"""Commutative blinding, which lets two peers find their common row names without revealing the rest.
 
-A name is a point of Curve25519, by one coordinate; multiplied by two secrets, in either order, it is the same
-point: X25519, RFC 7748. What a product still tells is one bit: on which of two curves its point lies.
+A name is one coordinate of a Curve25519 point. Multiplying it by two secrets gives the same point in either
+order (X25519, RFC 7748). A blinded name leaks one bit: whether it is on the curve or its twist.
 """
 
 from collections.abc import Iterable, Iterator
@@ -12,7 +12,7 @@ from p2ptrain.protocol.errors import P2PTrainError
 
 
 class Blinding:
-    """One secret, which is never written down: who starts anew blinds anew."""
+    """A blinding secret. It is never stored, so names must be blinded again after a restart."""
 
     __slots__ = ("_secret",)
 
@@ -20,13 +20,13 @@ class Blinding:
         self._secret = X25519PrivateKey.generate()
 
     def blind(self, names: Iterable[bytes]) -> Iterator[bytes]:
-        """Multiply names of 32 bytes, about 25,000 a second.
+        """Blind 32-byte names, about 25,000 per second.
 
         Raises:
-            P2PTrainError: one is no name: it would give the same for every secret.
+            P2PTrainError: a name is invalid: it would give the same result for every secret.
         """
         for name in names:
             try:
                 yield self._secret.exchange(X25519PublicKey.from_public_bytes(name))
             except ValueError:
-                raise P2PTrainError("names of rows that cannot be blinded") from None
+                raise P2PTrainError("some row names cannot be blinded") from None

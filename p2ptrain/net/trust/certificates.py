@@ -1,12 +1,10 @@
-"""Says which signatures and which memberships are good: what `core.envelope` asks for.
+"""Reads and verifies membership certificates. `authority` issues them.
 
-What makes a peer a member: a chain of three certificates, root, issuer, leaf.
+A member holds a chain of three:
 
-    root     self-signed, names the swarm; its key may be offline
-    issuer   signed by the root, may admit members but not make further issuers
+    root     self-signed, identifies the swarm; its key may be offline
+    issuer   signed by the root; may admit members but not appoint issuers
     leaf     signed by an issuer; its key is the member's identity
-
-Everything here reads and checks; `authority` makes.
 """
 
 import hashlib
@@ -35,7 +33,7 @@ HOST_SUFFIX = ".peer.invalid"
 ROLE_URI = "p2ptrain:role:"
 SLOT_URI = "p2ptrain:slot:"
 DELEGATE_PREFIX = "p2ptrain by "
-"""With the 52 letters of a peer id that is 64: as much as a common name may have."""
+"""With a 52-character peer id, this fills the 64 characters allowed in a common name."""
 
 _SLOT = re.compile(r"0|[1-9][0-9]{0,6}")
 
@@ -49,7 +47,7 @@ _UNREADABLE = (
     x509.ExtensionNotFound,
     x509.UnsupportedGeneralNameType,
 )
-"""Whatever `cryptography` raises for a certificate that somebody invented."""
+"""Everything `cryptography` raises for a malformed certificate."""
 
 _UNDERSTOOD = frozenset(
     {
@@ -63,16 +61,16 @@ _UNDERSTOOD = frozenset(
 )
 
 Clock = Callable[[], datetime]
-"""Tells the wall-clock time, with time zone."""
+"""Returns the timezone-aware wall-clock time."""
 
 
 def wall_clock() -> datetime:
-    """Return the time of day, by which others judge what is dated: durations go by the event loop's clock."""
+    """Return the time for dates that peers check. Durations use the event loop's clock instead."""
     return datetime.now(UTC)
 
 
 class Role(StrEnum):
-    """What a member may do. The order is that of the invite's four bits."""
+    """A member's permissions. Invites encode a role by its position here, in four bits."""
 
     MEMBER = "member"
     OBSERVER = "observer"
@@ -80,10 +78,11 @@ class Role(StrEnum):
 
 
 class Member(Struct, frozen=True):
-    """What a leaf certificate says.
+    """The content of a leaf certificate.
 
-    slot: numbers the members from 0, for dividing data.
-    issuer: the member that admitted or renewed it, if the root lets that member issue by its own key.
+    Attributes:
+        slot: numbers the members from 0, for sharding data.
+        issuer: the member that signed it, if that member issues with its own key.
     """
 
     peer: PeerId
@@ -94,14 +93,14 @@ class Member(Struct, frozen=True):
 
 
 class Chain(Struct, frozen=True, array_like=True):
-    """A member's certificates as contacts carry them, DER."""
+    """A member's certificates (DER), as carried in contacts."""
 
     leaf: bytes
     issuer: bytes
 
 
 class Membership(Struct, frozen=True, forbid_unknown_fields=True):
-    """This node's own certificates, DER: what it shows to others, and the root it trusts."""
+    """This node's certificates (DER): the two it presents and the root it trusts."""
 
     leaf: bytes
     issuer: bytes
@@ -109,40 +108,34 @@ class Membership(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def chain(self) -> bytes:
-        """The certificates as contacts carry them; at most `limits.CERTIFICATE_BYTES_MAX`."""
+        """The encoded `CertificateChain`, at most `limits.CERTIFICATE_BYTES_MAX` bytes."""
         return msgspec.msgpack.encode(Chain(self.leaf, self.issuer))
 
     @property
     def member(self) -> Member:
-        """What the own leaf says; whether it still holds is not asked."""
+        """The content of the leaf, which may have expired."""
         return read_leaf(self.leaf)
 
     @property
     def begins(self) -> datetime:
-        """When the own leaf begins to count."""
+        """When the leaf becomes valid."""
         return x509.load_der_x509_certificate(self.leaf).not_valid_before_utc
 
     @property
     def root_key(self) -> bytes:
         """The root's public key, 32 bytes."""
-        return _ed25519(x509.load_der_x509_certificate(self.root))
+        return public_key_of(self.root)
 
     @property
     def swarm(self) -> SwarmId:
-        """The swarm that this is a membership of."""
         return swarm_id(self.root_key)
 
     def encode(self) -> bytes:
-        """Return the bytes of the membership file."""
         return msgspec.msgpack.encode(self)
 
 
 def decode_membership(data: bytes) -> Membership:
-    """Read a membership file.
-
-    Raises:
-        ConfigError: it is damaged.
-    """
+    """Decode a membership file. Raises ConfigError if it is damaged."""
     try:
         membership = msgspec.msgpack.decode(data, type=Membership)
         _follow(membership.root, membership.issuer, membership.leaf)
@@ -152,31 +145,30 @@ def decode_membership(data: bytes) -> Membership:
     return membership
 
 
+def public_key_of(der: bytes) -> bytes:
+    """Return a certificate's raw Ed25519 key, or raise ValueError."""
+    return _ed25519(x509.load_der_x509_certificate(der))
+
+
 def swarm_id(root_key: bytes) -> SwarmId:
-    """Return the id of the swarm of that root key."""
     return SwarmId(hashlib.sha256(SWARM_DOMAIN + root_key).digest())
 
 
 def host_name(peer: PeerId) -> str:
-    """Return the name by which TLS knows a peer; no name server ever hears it."""
+    """Return a peer's TLS host name. It is never sent to a name server."""
     return peer_text(peer) + HOST_SUFFIX
 
 
 def manifest_is_signed(root_key: bytes, signature: bytes, manifest: bytes) -> bool:
-    """Say whether the root signed these bytes as the swarm's manifest."""
+    """Return whether the root signed these bytes as the swarm's manifest."""
     return verify(root_key, signature, MANIFEST_DOMAIN + manifest)
 
 
 def check_member(root: bytes, chain: bytes, now: datetime) -> Member:
-    """Follow a chain to the root and return what its leaf says.
-
-    Args:
-        root: certificate of the swarm's root, DER, trusted.
-        chain: an encoded `Chain`, from anybody.
-        now: with time zone.
+    """Verify an untrusted, encoded chain against the root certificate (DER) and return its leaf.
 
     Raises:
-        RemoteProtocolError: it is not a valid chain of this swarm now.
+        RemoteProtocolError: the chain is not valid for this swarm at `now`.
     """
     if len(chain) > limits.CERTIFICATE_BYTES_MAX:
         raise _foreign(f"{len(chain)} bytes of certificates")
@@ -191,11 +183,7 @@ def check_member(root: bytes, chain: bytes, now: datetime) -> Member:
 
 @lru_cache(maxsize=1024)
 def read_chain(chain: bytes) -> Member:
-    """Return what the leaf of an encoded `Chain` says; nothing is checked.
-
-    Raises:
-        RemoteProtocolError: it cannot be read.
-    """
+    """Return the leaf of an encoded chain without verifying it. Raises RemoteProtocolError if malformed."""
     try:
         return read_leaf(msgspec.msgpack.decode(chain, type=Chain).leaf)
     except msgspec.DecodeError:
@@ -203,10 +191,10 @@ def read_chain(chain: bytes) -> Member:
 
 
 def read_leaf(der: bytes) -> Member:
-    """Read a leaf whose key, name and host name all say the same peer. Its signature is not checked here.
+    """Parse a leaf and check that its key, name and host name agree. The signature is not verified.
 
     Raises:
-        RemoteProtocolError: it is not a leaf of p2ptrain.
+        RemoteProtocolError: it is not a p2ptrain leaf.
     """
     try:
         leaf = x509.load_der_x509_certificate(der)
@@ -215,7 +203,7 @@ def read_leaf(der: bytes) -> Member:
         alternative = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         hosts = alternative.get_values_for_type(x509.DNSName)
         if [name.value for name in names] != [peer_text(peer)] or hosts != [host_name(peer)]:
-            raise _foreign("the certificate names another peer than its key")
+            raise _foreign("the certificate's name does not match its key")
         _check_leaf_use(leaf)
         role, slot = _role_and_slot(alternative.get_values_for_type(x509.UniformResourceIdentifier))
         return Member(peer, role, slot, leaf.not_valid_after_utc, _delegate(leaf.issuer))
@@ -224,7 +212,7 @@ def read_leaf(der: bytes) -> Member:
 
 
 def _follow(root_der: bytes, issuer_der: bytes, leaf_der: bytes) -> tuple[x509.Certificate, ...]:
-    """Return the certificates, each signed by the one before; time is another question."""
+    """Verify the chain's signatures, but not its dates, and return the certificates."""
     root, issuer = _authorities(root_der, issuer_der)
     leaf = x509.load_der_x509_certificate(leaf_der)
     leaf.verify_directly_issued_by(issuer)
@@ -233,7 +221,7 @@ def _follow(root_der: bytes, issuer_der: bytes, leaf_der: bytes) -> tuple[x509.C
 
 @lru_cache(maxsize=64)
 def _authorities(root_der: bytes, issuer_der: bytes) -> tuple[x509.Certificate, x509.Certificate]:
-    """Demand that the root made this issuer; only success is remembered."""
+    """Verify that the root signed this issuer. Only successes are cached."""
     root = x509.load_der_x509_certificate(root_der)
     issuer = x509.load_der_x509_certificate(issuer_der)
     root.verify_directly_issued_by(root)
@@ -282,15 +270,15 @@ def _role_and_slot(uris: list[str]) -> tuple[Role, int]:
 
 
 def delegate_name(peer: PeerId) -> x509.Name:
-    """Name an issuer whose key is a member's own; chains are followed by names, so a leaf tells it."""
+    """Return the issuer name of a member that issues with its own key. Each leaf it signs repeats it."""
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, DELEGATE_PREFIX + peer_text(peer))])
 
 
 def read_delegate(der: bytes) -> PeerId:
-    """Return the member that a certificate lets issue; its signature is not checked here.
+    """Return the member that a delegation certificate names. The signature is not verified.
 
     Raises:
-        RemoteProtocolError: it is not a certificate of that kind.
+        RemoteProtocolError: it is not a delegation certificate.
     """
     try:
         certificate = x509.load_der_x509_certificate(der)
@@ -321,13 +309,12 @@ def _foreign(detail: str) -> RemoteProtocolError:
 
 
 class SwarmVerifier:
-    """Trusts one root.
+    """Verifies signatures and memberships for `protocol.envelope`.
 
     Args:
-        root: its certificate, DER.
-        refused: says whether the owner or the swarm turned a peer away.
-        clock: certificates expire by it.
-        distrusted: says whether certificates that a member issued are worth nothing.
+        root: the trusted root certificate (DER).
+        refused: whether the user or the swarm has refused a peer.
+        distrusted: whether the certificates a member issued are void.
     """
 
     def __init__(
@@ -344,11 +331,11 @@ class SwarmVerifier:
         self._vouched: OrderedDict[bytes, Member] = OrderedDict()
 
     def verify(self, peer: PeerId, signature: bytes, data: bytes) -> bool:
-        """Say whether the peer signed the data."""
+        """Return whether the peer signed the data."""
         return verify(peer, signature, data)
 
     def vouch(self, peer: PeerId, certificate: bytes) -> bool:
-        """Say whether the certificate makes the peer a member of this swarm now."""
+        """Return whether the certificate makes the peer a member of this swarm now."""
         if self._refused(peer):
             return False
         now = self._clock()

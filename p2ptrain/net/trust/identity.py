@@ -1,7 +1,4 @@
-"""Who this node is: one Ed25519 key that names it, signs its messages and proves it in TLS.
-
-Files that only their owner may read: keys, issuers, memberships, invites.
-"""
+"""This node's Ed25519 key, which names it and signs for it, and the private files that hold secrets."""
 
 import contextlib
 import os
@@ -20,7 +17,7 @@ PRIVATE_BYTES_MAX = 1 << 24
 
 
 def write_private(path: Path, data: bytes) -> None:
-    """Write a file of mode 0600 at once: after a crash it holds the old bytes or the new, never a mixture."""
+    """Write a file atomically, with mode 0600."""
     handle, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     temporary = Path(name)
     try:
@@ -36,11 +33,7 @@ def write_private(path: Path, data: bytes) -> None:
 
 
 def read_private(path: Path) -> bytes:
-    """Read such a file; if others could read it, from now on they cannot, where the disk knows permissions.
-
-    Raises:
-        OSError: it is not there or cannot be read.
-    """
+    """Read a private file and, where possible, reset loose permissions to 0600. May raise OSError."""
     with path.open("rb") as file:
         if os.name == "posix" and os.fstat(file.fileno()).st_mode & 0o077:
             with contextlib.suppress(OSError):
@@ -49,7 +42,7 @@ def read_private(path: Path) -> bytes:
 
 
 def _sync_folder(folder: Path) -> None:
-    """Make the new name last; systems that cannot open folders do it by themselves."""
+    """Make a rename durable. Systems that cannot open folders do so on their own."""
     with contextlib.suppress(OSError):
         handle = os.open(folder, os.O_RDONLY)
         try:
@@ -59,10 +52,7 @@ def _sync_folder(folder: Path) -> None:
 
 
 class Identity:
-    """The key of this node.
-
-    peer: its public half, by which others know this node.
-    """
+    """This node's key pair. `peer`, the public key, is its id."""
 
     def __init__(self, key: Ed25519PrivateKey) -> None:
         self.peer = PeerId(key.public_key().public_bytes_raw())
@@ -70,16 +60,11 @@ class Identity:
 
     @classmethod
     def create(cls) -> "Identity":
-        """Make a new identity from the system's randomness."""
         return cls(Ed25519PrivateKey.generate())
 
     @classmethod
     def load(cls, path: Path) -> "Identity":
-        """Read an identity file.
-
-        Raises:
-            ConfigError: it is missing, unreadable or damaged.
-        """
+        """Read an identity file. Raises ConfigError if it is missing, unreadable or damaged."""
         try:
             key = serialization.load_pem_private_key(read_private(path), password=None)
         except OSError as error:
@@ -97,11 +82,7 @@ class Identity:
         return cls(key)
 
     def save(self, path: Path) -> None:
-        """Write the identity file, readable by its owner only.
-
-        Raises:
-            OSError: the disk is full or the folder cannot be written.
-        """
+        """Write the identity file with mode 0600. May raise OSError."""
         write_private(path, self.private_pem())
 
     def sign(self, data: bytes) -> bytes:
@@ -116,7 +97,7 @@ class Identity:
 
 
 def verify(public_key: bytes, signature: bytes, data: bytes) -> bool:
-    """Say whether an Ed25519 signature is right; any garbage is simply wrong."""
+    """Return whether an Ed25519 signature is valid. Malformed input counts as invalid."""
     try:
         Ed25519PublicKey.from_public_bytes(public_key).verify(signature, data)
     except (InvalidSignature, ValueError):

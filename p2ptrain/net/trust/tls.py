@@ -1,8 +1,8 @@
-"""Mutual TLS 1.3, and one rule more: the key that was proved must be the peer that is meant.
+"""Mutual TLS 1.3 with key pinning.
 
-OpenSSL follows the chain to the swarm's root. The pin here compares the proved key with the peer that was
-dialled, inside the handshake, before any application byte in either direction. OpenSSL is never told that
-peer's name: it would send it in the clear (RFC 6066 3).
+OpenSSL verifies the chain up to the swarm's root. The pin then compares the authenticated key with the
+dialled peer, during the handshake and before any application data. OpenSSL never sees the peer's name,
+because it would send it in the clear (RFC 6066 3).
 """
 
 import socket
@@ -21,21 +21,17 @@ from p2ptrain.protocol.types import PeerId
 
 
 class OtherPeerError(ssl.SSLCertVerificationError):
-    """A good certificate, but of another member."""
+    """The certificate is valid but belongs to another member."""
 
 
 class PeerContext(ssl.SSLContext):
-    """A TLS context that pins peers.
-
-    refused: asked in every handshake about who proved its key,
-    distrusted: and about the member that issued its certificate.
-    """
+    """A TLS context that pins peers. A handshake fails for a `refused` peer or a `distrusted` issuer."""
 
     refused: Callable[[PeerId], bool]
     distrusted: Callable[[PeerId], bool]
 
     def wrap_bio(self, *args: Any, server_hostname: str | None = None, **more: Any) -> "PeerObject":  # type: ignore[override]
-        """As ever, but the name stays here."""
+        """Wrap as usual, but keep the host name from OpenSSL."""
         made = cast("PeerObject", super().wrap_bio(*args, **more))
         made.dialled = server_hostname
         return made
@@ -43,7 +39,7 @@ class PeerContext(ssl.SSLContext):
     def wrap_socket(  # type: ignore[override]
         self, sock: socket.socket, *, server_side: bool = False, server_hostname: str | None = None
     ) -> "PeerSocket":
-        """Shake hands over a connected socket; the name stays here."""
+        """Perform the handshake on a connected socket, keeping the host name from OpenSSL."""
         made = cast("PeerSocket", super().wrap_socket(sock, server_side, do_handshake_on_connect=False))
         made.dialled = server_hostname
         try:
@@ -55,14 +51,14 @@ class PeerContext(ssl.SSLContext):
 
 
 class PeerObject(ssl.SSLObject):
-    """A TLS connection of asyncio; `peer` is who is at the other end, None: nobody proved anything."""
+    """An asyncio TLS connection. `peer` is the authenticated member, if any."""
 
     peer: PeerId | None = None
     dialled: str | None = None
 
     @property
     def expires(self) -> datetime | None:
-        """When the certificate of the other side does; None: it showed none."""
+        """When the peer's certificate expires, or None if it presented none."""
         certificate = self.getpeercert(binary_form=True)
         return read_leaf(certificate).expires if certificate else None
 
@@ -73,7 +69,7 @@ class PeerObject(ssl.SSLObject):
 
 
 class PeerSocket(ssl.SSLSocket):
-    """The same for blocking sockets: a context that skipped the pin here would be a trap."""
+    """A blocking TLS connection, so that no use of the context can bypass the pin."""
 
     peer: PeerId | None = None
     dialled: str | None = None
@@ -94,7 +90,7 @@ def client_context(
     refused: Callable[[PeerId], bool],
     distrusted: Callable[[PeerId], bool] = lambda _: False,
 ) -> PeerContext:
-    """Make the context for dialling members."""
+    """Create the context for dialling members."""
     context = _context(ssl.PROTOCOL_TLS_CLIENT, refused, distrusted)
     context.verify_mode = ssl.CERT_REQUIRED
     _trust(context, membership.root)
@@ -110,7 +106,7 @@ def server_context(
     *,
     admits: bool,
 ) -> PeerContext:
-    """Make the context for being dialled; `admits`: strangers get through too, to ask for admission."""
+    """Create the context for accepting connections. With `admits`, non-members may connect too."""
     context = _context(ssl.PROTOCOL_TLS_SERVER, refused, distrusted)
     let_strangers_in(context, admits)
     context.num_tickets = 0
@@ -120,14 +116,14 @@ def server_context(
 
 
 def joining_context() -> PeerContext:
-    """Make the context for asking an issuer for admission: no root is known yet, the pin is all."""
+    """Create the context for joining. No root is known yet, so it relies on the pin alone."""
     context = _context(ssl.PROTOCOL_TLS_CLIENT, lambda _: False, lambda _: False)
     context.verify_mode = ssl.CERT_NONE
     return context
 
 
 def show(context: PeerContext, identity: Identity, membership: Membership) -> None:
-    """Prove this identity in handshakes from now on; called again when the membership was renewed."""
+    """Present these certificates in future handshakes."""
     chain = "".join(ssl.DER_cert_to_PEM_cert(der) for der in (membership.leaf, membership.issuer))
     # OpenSSL reads keys from files only; mkstemp makes them 0600.
     handle, name = tempfile.mkstemp(prefix="p2ptrain-")
@@ -140,7 +136,7 @@ def show(context: PeerContext, identity: Identity, membership: Membership) -> No
 
 
 def let_strangers_in(context: PeerContext, admits: bool) -> None:
-    """Decide for the handshakes to come whether a client needs a certificate."""
+    """Set whether future clients may connect without a certificate."""
     context.verify_mode = ssl.CERT_OPTIONAL if admits else ssl.CERT_REQUIRED
 
 
@@ -149,7 +145,7 @@ def _context(
 ) -> PeerContext:
     if sys.version_info[:3] < (3, 11, 5):
         raise P2PTrainError(
-            f"Python {sys.version.split()[0]} has a hole in its TLS (CVE-2023-40217)",
+            f"Python {sys.version.split()[0]} has a TLS vulnerability (CVE-2023-40217)",
             "install Python 3.11.5 or newer",
         )
     context = PeerContext(protocol)
@@ -167,7 +163,7 @@ def _trust(context: PeerContext, root: bytes) -> None:
 
 
 def _proved_peer(connection: PeerObject | PeerSocket) -> PeerId | None:
-    """Return whose key the other side proved to hold, after all that OpenSSL demands."""
+    """Check the pin after OpenSSL's own checks, and return the authenticated peer."""
     context = connection.context
     assert isinstance(context, PeerContext)
     certificate = connection.getpeercert(binary_form=True)
@@ -185,5 +181,5 @@ def _proved_peer(connection: PeerObject | PeerSocket) -> PeerId | None:
     if context.refused(peer):
         raise ssl.SSLCertVerificationError("this peer is refused here")
     if member.issuer is not None and context.distrusted(member.issuer):
-        raise ssl.SSLCertVerificationError("who issued its certificate was revoked")
+        raise ssl.SSLCertVerificationError("the issuer of its certificate was revoked")
     return peer
