@@ -111,7 +111,7 @@ def is_dialable(address: Address, *, loopback: bool = False) -> bool:
     return loopback if ip.is_loopback else is_peer_host(address.host)
 
 
-class Known(NamedTuple):
+class Announced(NamedTuple):
     """The addresses and relays that a peer announces."""
 
     addresses: tuple[Address, ...] = ()
@@ -134,7 +134,7 @@ class AddressBook:
     def __init__(self, allow: AddressFilter, may_add: Callable[[PeerId], bool] = lambda _: True) -> None:
         self.allow = allow
         self._may_add = may_add
-        self._known: dict[PeerId, Known] = {}
+        self._known: dict[PeerId, Announced] = {}
         self._near: dict[PeerId, tuple[Address, ...]] = {}
 
     def learn(self, peer: PeerId, texts: Iterable[str]) -> tuple[Address, ...]:
@@ -142,7 +142,7 @@ class AddressBook:
 
         `texts` holds addresses, and relays in the form `via:<peer id>`.
         """
-        old = self._known.get(peer, Known()).addresses
+        old = self._known.get(peer, Announced()).addresses
         addresses: dict[Address, None] = {}
         relays: dict[PeerId, None] = {}
         for text in texts:
@@ -155,25 +155,25 @@ class AddressBook:
                 continue
         relays.pop(peer, None)
         if addresses or relays:
-            ordered = sorted(addresses, key=_distance)[: limits.ADDRESSES_MAX]
-            self._known[peer] = Known(tuple(ordered), tuple(relays)[:RELAYS_MAX])
+            ordered = sorted(addresses, key=_rank)[: limits.ADDRESSES_MAX]
+            self._known[peer] = Announced(tuple(ordered), tuple(relays)[:RELAYS_MAX])
         if peer in self._known:
             store_recent(self._known, peer, self._known[peer], limits.PEERS_MAX)
-        return self._known.get(peer, Known()).addresses
+        return self._known.get(peer, Announced()).addresses
 
     def hint(self, peer: PeerId, addresses: Iterable[Address]) -> None:
         """Replace a peer's local-network addresses, which are tried before those it announces."""
         self._near.pop(peer, None)
-        if good := tuple(address for address in addresses if self.allow(address))[: limits.ADDRESSES_MAX]:
-            store_recent(self._near, peer, good, NEAR_MAX)
+        if allowed := tuple(address for address in addresses if self.allow(address))[: limits.ADDRESSES_MAX]:
+            store_recent(self._near, peer, allowed, NEAR_MAX)
 
     def addresses_of(self, peer: PeerId) -> tuple[Address, ...]:
         """Return where to dial a peer: nearby, then public IPv6, public IPv4 and private addresses."""
-        known = self._known.get(peer, Known()).addresses
+        known = self._known.get(peer, Announced()).addresses
         return tuple(dict.fromkeys((*self._near.get(peer, ()), *known)))
 
     def relays_of(self, peer: PeerId) -> tuple[PeerId, ...]:
-        return self._known.get(peer, Known()).relays
+        return self._known.get(peer, Announced()).relays
 
     def knows(self, peer: PeerId) -> bool:
         """Return whether any address or relay is known for a peer."""
@@ -181,7 +181,7 @@ class AddressBook:
 
 
 @lru_cache(maxsize=limits.PEERS_MAX)
-def _distance(address: Address) -> int:
+def _rank(address: Address) -> int:
     """Rank an address: IPv6 has no NAT, and a private address is rarely on this network."""
     ip = ipaddress.ip_address(address.host)
     if not ip.is_global:
@@ -189,11 +189,11 @@ def _distance(address: Address) -> int:
     return 0 if ip.version == 6 else 1
 
 
-WayName = Literal["direct", "reverse", "punched", "relay"]
+RouteName = Literal["direct", "reverse", "punched", "relay"]
 """In order of preference."""
 
 
-class Path(NamedTuple):
+class ConnectionPath(NamedTuple):
     """The path of a connection.
 
     Attributes:
@@ -202,42 +202,42 @@ class Path(NamedTuple):
         relay: the member that forwards the traffic.
     """
 
-    way: WayName
+    route: RouteName
     address: Address | None = None
     relay: PeerId | None = None
 
     @property
     def is_relayed(self) -> bool:
-        return self.way == "relay"
+        return self.route == "relay"
 
     def __str__(self) -> str:
         if self.relay:
             return f"relay through {short(self.relay)}"
-        return f"{self.way} {self.address.host} port {self.address.port}" if self.address else self.way
+        return f"{self.route} {self.address.host} port {self.address.port}" if self.address else self.route
 
 
-class Opened(NamedTuple):
+class OpenSocket(NamedTuple):
     """A connected, non-blocking TCP socket on which this node will be the TLS client."""
 
     socket: socket.socket
-    path: Path
+    path: ConnectionPath
 
 
-class WayError(OSError):
+class RouteError(OSError):
     """A route did not reach the peer. The message is meant for the user."""
 
 
-class NoWayError(WayError):
+class NoRouteError(RouteError):
     """A route could not even be tried, which implies nothing about the peer."""
 
 
-class Way(Protocol):
+class PeerRoute(Protocol):
     """A method of connecting to peers."""
 
     @property
-    def name(self) -> WayName: ...
+    def name(self) -> RouteName: ...
 
-    async def open(self, peer: PeerId) -> Opened:
+    async def open(self, peer: PeerId) -> OpenSocket:
         """Connect to a peer. The caller owns the socket; failure or cancellation leaves none open.
 
         Raises:

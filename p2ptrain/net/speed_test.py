@@ -14,8 +14,8 @@ from msgspec import Struct
 
 from p2ptrain.net.channel.server import peer_of
 from p2ptrain.net.channel.sockets import loop_time
-from p2ptrain.net.channel.traffic import Bandwidth, Cap, TrafficBook
-from p2ptrain.net.reach.client import ASK_S, Asker, ask
+from p2ptrain.net.channel.traffic import Bandwidth, BandwidthCap, TrafficBook
+from p2ptrain.net.reach.client import REQUEST_S, Requester, ask
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.rate_limit import Buckets
@@ -55,7 +55,7 @@ class Speed(Struct, frozen=True):
     moved: int
 
 
-class SpeedDesk:
+class SpeedTestServer:
     """Serves members' speed tests."""
 
     def __init__(self, bandwidth: Bandwidth, traffic: TrafficBook) -> None:
@@ -66,17 +66,17 @@ class SpeedDesk:
 
     def routes(self) -> list[web.RouteDef]:
         return [
-            web.get(f"{SPEED_PATH}/{{bytes:[0-9]{{1,7}}}}", self._give, allow_head=False),
-            web.put(SPEED_PATH, self._take),
+            web.get(f"{SPEED_PATH}/{{bytes:[0-9]{{1,7}}}}", self._send, allow_head=False),
+            web.put(SPEED_PATH, self._receive),
         ]
 
-    async def _give(self, request: web.Request) -> web.StreamResponse:
+    async def _send(self, request: web.Request) -> web.StreamResponse:
         left = min(int(request.match_info["bytes"]), PIECE_BYTES_MAX)
-        with self._turn(request):
+        with self._exclusive(request):
             response = web.StreamResponse()
             response.content_length = left
             await response.prepare(request)
-            async with asyncio.timeout(ASK_S):  # the client has given up by then
+            async with asyncio.timeout(REQUEST_S):  # the client has given up by then
                 while left:
                     piece = os.urandom(min(left, self._bandwidth.up.piece_bytes(WRITE_BYTES)))
                     await self._bandwidth.up.pay(len(piece))
@@ -85,10 +85,10 @@ class SpeedDesk:
                     left -= len(piece)
         return response
 
-    async def _take(self, request: web.Request) -> web.StreamResponse:
+    async def _receive(self, request: web.Request) -> web.StreamResponse:
         left = PIECE_BYTES_MAX
-        with self._turn(request):
-            async with asyncio.timeout(ASK_S):
+        with self._exclusive(request):
+            async with asyncio.timeout(REQUEST_S):
                 async for piece in request.content.iter_any():
                     self._traffic.add("blobs_down", peer_of(request), len(piece))
                     await self._bandwidth.down.pay(len(piece))
@@ -98,7 +98,7 @@ class SpeedDesk:
         return web.Response(status=204)
 
     @contextmanager
-    def _turn(self, request: web.Request) -> Iterator[None]:
+    def _exclusive(self, request: web.Request) -> Iterator[None]:
         """Allow one test at a time, because tests share the bandwidth limits with weights."""
         if self._busy or not self._rates.take(peer_of(request), loop_time()):
             raise web.HTTPTooManyRequests
@@ -111,12 +111,12 @@ class SpeedDesk:
             self._busy = False
 
 
-async def round_trip(asker: Asker, peer: PeerId) -> Seconds:
+async def round_trip(requester: Requester, peer: PeerId) -> Seconds:
     """Return the round-trip time to a member. Raises as `measure` does."""
-    return min([await _take_time(asker, "GET", peer, 0, Cap()) for _ in range(ROUND_TRIPS)])
+    return min([await _take_time(requester, "GET", peer, 0, BandwidthCap()) for _ in range(ROUND_TRIPS)])
 
 
-async def measure(asker: Asker, peer: PeerId, bandwidth: Bandwidth) -> Speed:
+async def measure(requester: Requester, peer: PeerId, bandwidth: Bandwidth) -> Speed:
     """Measure download and then upload speed.
 
     Raises:
@@ -124,32 +124,38 @@ async def measure(asker: Asker, peer: PeerId, bandwidth: Bandwidth) -> Speed:
         RemoteProtocolError: the reply was longer than requested.
         ConnectionError: the user's settings block transfers.
     """
-    trip_s = await round_trip(asker, peer)
-    down, got = await _rate(asker, "GET", peer, trip_s, bandwidth.down)
-    up, given = await _rate(asker, "PUT", peer, trip_s, bandwidth.up)
-    return Speed(up, down, got + given)
+    trip_s = await round_trip(requester, peer)
+    down, received = await _rate(requester, "GET", peer, trip_s, bandwidth.down)
+    up, sent = await _rate(requester, "PUT", peer, trip_s, bandwidth.up)
+    return Speed(up, down, received + sent)
 
 
-async def _rate(asker: Asker, method: str, peer: PeerId, trip_s: Seconds, cap: Cap) -> tuple[float, int]:
+async def _rate(
+    requester: Requester, method: str, peer: PeerId, trip_s: Seconds, cap: BandwidthCap
+) -> tuple[float, int]:
     """Transfer growing pieces. Return the last one's bytes per second and the total bytes."""
     moved, rate, took_s = 0, 0.0, 0.0
     for size in PIECES_BYTES:
         if took_s >= ENOUGH_S and (took_s >= ENOUGH_TRIPS * trip_s or size > PIECE_S * rate):
             break
-        took_s = await _take_time(asker, method, peer, size, cap)
+        took_s = await _take_time(requester, method, peer, size, cap)
         moved += size
         rate = size / max(took_s - trip_s, took_s / 2)
     return rate, moved
 
 
-async def _take_time(asker: Asker, method: str, peer: PeerId, size: int, cap: Cap) -> Seconds:
+async def _take_time(
+    requester: Requester, method: str, peer: PeerId, size: int, cap: BandwidthCap
+) -> Seconds:
     loop = asyncio.get_running_loop()
-    began = loop.time()
+    started = loop.time()
     await cap.pay(size)
     if method == "GET":
-        answer = await ask(asker, "GET", peer, f"{SPEED_PATH}/{size}", bytes_max=size + REFUSAL_BYTES_MAX)
+        reply = await ask(requester, "GET", peer, f"{SPEED_PATH}/{size}", bytes_max=size + REFUSAL_BYTES_MAX)
     else:
-        answer = await ask(asker, "PUT", peer, SPEED_PATH, data=os.urandom(size), bytes_max=REFUSAL_BYTES_MAX)
-    if answer.status not in (200, 204) or len(answer.body) != (size if method == "GET" else 0):
+        reply = await ask(
+            requester, "PUT", peer, SPEED_PATH, data=os.urandom(size), bytes_max=REFUSAL_BYTES_MAX
+        )
+    if reply.status not in (200, 204) or len(reply.body) != (size if method == "GET" else 0):
         raise UnreachableError("it does not accept a speed test now")
-    return loop.time() - began
+    return loop.time() - started

@@ -48,7 +48,7 @@ PIECE_BYTES = 256 * limits.KIB
 BUFFER_BYTES = limits.MIB
 """A writer buffers four pieces, enough to keep a link busy (guess)."""
 
-BEAT_S: Seconds = 0.5
+HEARTBEAT_S: Seconds = 0.5
 """Heartbeat interval of an idle writer (guess)."""
 
 REASON_BYTES_MAX = 256
@@ -58,19 +58,19 @@ END = 0xFFFF_FFFF
 ABORT = 0xFFFF_FFFE
 
 
-class FlowError(P2PTrainError):
+class StreamError(P2PTrainError):
     """A stream ended prematurely."""
 
 
-class SilentError(FlowError):
+class SilentError(StreamError):
     """The peer disconnected or timed out."""
 
 
-class AbortedError(FlowError):
+class AbortedError(StreamError):
     """The peer aborted the stream. `message` is the reason it gave."""
 
 
-class ShutError(FlowError):
+class ShutError(StreamError):
     """The user's settings block transfers at the moment."""
 
 
@@ -86,7 +86,7 @@ RETRY_S: Seconds = 0.2
 """Delay before asking for a stream again. It doubles while the peer is unreachable (guess)."""
 
 
-class Getter(Protocol):
+class StreamTransport(Protocol):
     """The part of the transport that streams use."""
 
     bandwidth: Bandwidth
@@ -109,12 +109,12 @@ class Reader:
         TransfersBlockedError: the user's settings block transfers.
     """
 
-    def __init__(self, getter: Getter, peer: PeerId, name: str, silence_s: Seconds) -> None:
+    def __init__(self, transport: StreamTransport, peer: PeerId, name: str, silence_s: Seconds) -> None:
         self.peer = peer
-        self._getter = getter
+        self._transport = transport
         self._path = f"{PATH}/{name}"
         self.silence_s = silence_s
-        self._asking: AbstractAsyncContextManager[aiohttp.ClientResponse] | None = None
+        self._request: AbstractAsyncContextManager[aiohttp.ClientResponse] | None = None
         self._stream: aiohttp.StreamReader | None = None
         self._left = 0
         self._ended = False
@@ -131,7 +131,7 @@ class Reader:
         try:
             async with asyncio.timeout(self.silence_s):
                 while self._stream is None:
-                    answered, why = await self._ask()
+                    answered, why = await self._try_open()
                     reason, failures = why or reason, 0 if answered else failures + 1
                     if self._stream is None:
                         await asyncio.sleep(backoff(failures, RETRY_S, math.inf))
@@ -168,25 +168,25 @@ class Reader:
             yield piece
 
     async def close(self) -> None:
-        asking, self._asking = self._asking, None
-        if asking is not None:
+        pending, self._request = self._request, None
+        if pending is not None:
             if self._stream is not None and not self._ended:
                 self._response.close()
-            await asking.__aexit__(None, None, None)
+            await pending.__aexit__(None, None, None)
 
-    async def _ask(self) -> tuple[bool, str]:
+    async def _try_open(self) -> tuple[bool, str]:
         """Request the stream once. Return whether the peer replied, and the reason for any failure."""
-        asking = self._getter.get(self.peer, self._path)
+        pending = self._transport.get(self.peer, self._path)
         try:
-            response = await asking.__aenter__()
+            response = await pending.__aenter__()
         except (OSError, aiohttp.ClientError, P2PTrainError) as error:
             return False, explain(error)
         if response.status != 200:
-            await asking.__aexit__(None, None, None)
+            await pending.__aexit__(None, None, None)
             if response.status in (401, 403):
                 raise RefusedError(f"{short(self.peer)} refused this computer")
             return True, "it does not offer it" if response.status == 404 else "it is busy"
-        self._asking, self._response, self._stream = asking, response, response.content
+        self._request, self._response, self._stream = pending, response, response.content
         return True, ""
 
     async def _next(self) -> bool:
@@ -197,14 +197,14 @@ class Reader:
             length = checked_length(await self._exactly(HEAD.size), PIECE_BYTES)
             if length == ABORT:
                 count = checked_length(await self._exactly(HEAD.size), REASON_BYTES_MAX)
-                words = await self._exactly(min(count, REASON_BYTES_MAX))
-                raise AbortedError(clean(words.decode(errors="replace"), REASON_BYTES_MAX))
+                reason = await self._exactly(min(count, REASON_BYTES_MAX))
+                raise AbortedError(clean(reason.decode(errors="replace"), REASON_BYTES_MAX))
             self._ended = length == END
             self._left = 0 if self._ended else length
         return not self._ended
 
     async def _some(self, most: int) -> bytes:
-        data = await self._within(self._content.read(most))
+        data = await self._with_timeout(self._content.read(most))
         if not data:
             raise SilentError(f"{short(self.peer)} disconnected")
         self._left -= len(data)
@@ -212,7 +212,7 @@ class Reader:
         return data
 
     async def _exactly(self, count: int) -> bytes:
-        data = await self._within(self._content.readexactly(count))
+        data = await self._with_timeout(self._content.readexactly(count))
         await self._count(count)
         return data
 
@@ -222,13 +222,13 @@ class Reader:
         return self._stream
 
     async def _count(self, count: int) -> None:
-        self._getter.traffic.add("blobs_down", self.peer, count)
+        self._transport.traffic.add("blobs_down", self.peer, count)
         try:
-            await self._getter.bandwidth.down.pay(count)
+            await self._transport.bandwidth.down.pay(count)
         except ConnectionError as error:
             raise ShutError(str(error)) from None
 
-    async def _within(self, reading: Awaitable[bytes]) -> bytes:
+    async def _with_timeout(self, reading: Awaitable[bytes]) -> bytes:
         try:
             async with asyncio.timeout(self.silence_s):
                 return await reading
@@ -248,13 +248,13 @@ class Writer:
         self.name = name
         self.reader = reader
         self.silence_s = silence_s
-        self._waiting: deque[bytes] = deque()
-        self._going = b""
-        self._behind = 0
-        self._last = b""
-        self._told = False
-        self._gone = ""
-        self._until_s: Seconds = 0.0
+        self._queue: deque[bytes] = deque()
+        self._in_flight = b""
+        self._queued_bytes = 0
+        self._final_frame = b""
+        self._finished = False
+        self._lost_reason = ""
+        self._deadline: Seconds = 0.0
         self._lost = asyncio.Event()
         self._changed = asyncio.Event()
         self._taken = asyncio.Event()
@@ -262,27 +262,27 @@ class Writer:
     @property
     def is_over(self) -> bool:
         """Whether the stream is finished or has lost its reader."""
-        late = 0 < self._until_s < loop_time()
-        return self._told or bool(self._gone) or late
+        late = 0 < self._deadline < loop_time()
+        return self._finished or bool(self._lost_reason) or late
 
     async def write(self, data: bytes | bytearray | memoryview) -> None:
         """Queue a copy of the data. Waits while the reader is more than `BUFFER_BYTES` behind."""
-        if self._last:
+        if self._final_frame:
             raise LocalProtocolError("write to a stream that has ended")
         view = memoryview(data).cast("B")
         for at in range(0, len(view), PIECE_BYTES):
             piece = bytes(view[at : at + PIECE_BYTES])
-            self._waiting.append(piece)
-            self._behind += len(piece)
+            self._queue.append(piece)
+            self._queued_bytes += len(piece)
             self._changed.set()
-            await self._until(lambda: self._behind <= BUFFER_BYTES)
+            await self._until(lambda: self._queued_bytes <= BUFFER_BYTES)
 
     async def end(self) -> None:
         """End the stream and wait until everything has been sent."""
-        if not self._last:
-            self._last = HEAD.pack(END)
+        if not self._final_frame:
+            self._final_frame = HEAD.pack(END)
             self._changed.set()
-        await self._until(lambda: self._told)
+        await self._until(lambda: self._finished)
 
     def abort(self, reason: str) -> None:
         """Drop queued data and send the reader a reason, unless the stream is already over.
@@ -290,10 +290,10 @@ class Writer:
         A reader that has not connected yet has `silence_s` to collect the reason.
         """
         if not self.is_over:
-            self._waiting.clear()
+            self._queue.clear()
             encoded = reason.encode()[:REASON_BYTES_MAX]
-            self._last = HEAD.pack(ABORT) + HEAD.pack(len(encoded)) + encoded
-            self._until_s = loop_time() + self.silence_s
+            self._final_frame = HEAD.pack(ABORT) + HEAD.pack(len(encoded)) + encoded
+            self._deadline = loop_time() + self.silence_s
             self._changed.set()
 
     async def lost(self) -> None:
@@ -302,22 +302,22 @@ class Writer:
 
     # The remaining methods are for `Streams`, which sends the frames.
 
-    async def take(self, patience_s: Seconds) -> bytes:
+    async def take(self, timeout_s: Seconds) -> bytes:
         """Return the next frame, or no bytes on timeout."""
-        if not self._waiting and not self._last:
+        if not self._queue and not self._final_frame:
             self._changed.clear()
-            if not await wait_for_event(self._changed, patience_s):
+            if not await wait_for_event(self._changed, timeout_s):
                 return b""
-        if not self._waiting:
-            return self._last
-        self._going = self._waiting.popleft()
-        return HEAD.pack(len(self._going)) + self._going
+        if not self._queue:
+            return self._final_frame
+        self._in_flight = self._queue.popleft()
+        return HEAD.pack(len(self._in_flight)) + self._in_flight
 
     def taken(self) -> None:
         """Record that the frame from `take` was sent."""
-        self._told = not self._going
-        self._behind -= len(self._going)
-        self._going = b""
+        self._finished = not self._in_flight
+        self._queued_bytes -= len(self._in_flight)
+        self._in_flight = b""
         self._taken.set()
 
     def progressed(self) -> None:
@@ -326,19 +326,19 @@ class Writer:
 
     def lose(self, why: str) -> None:
         """Record that the reader is gone."""
-        self._gone = self._gone or why
-        if not self._told:
+        self._lost_reason = self._lost_reason or why
+        if not self._finished:
             self._lost.set()
-        self._waiting.clear()
+        self._queue.clear()
         self._taken.set()
 
     async def _until(self, condition: Callable[[], bool]) -> None:
-        while not condition() and not self._gone:
+        while not condition() and not self._lost_reason:
             self._taken.clear()
             if not await wait_for_event(self._taken, self.silence_s):
                 self.lose("it stalled")
         if not condition():
-            raise SilentError(f"{short(self.reader)} stopped reading: {self._gone}")
+            raise SilentError(f"{short(self.reader)} stopped reading: {self._lost_reason}")
 
 
 NAME = "[0-9a-z-]{16,80}"
@@ -356,16 +356,16 @@ ABSENT_S: Seconds = 5.0
 WRITE_BYTES = 64 * limits.KIB
 """Smaller than a piece, so that progress is visible on a slow link."""
 
-LOOK_S: Seconds = 0.1
+POLL_S: Seconds = 0.1
 """How often an idle stream checks that its reader is still connected."""
 
 
 class Flows:
     """The streams of one node. `refused` is checked throughout each stream."""
 
-    def __init__(self, me: PeerId, getter: Getter, refused: Callable[[PeerId], bool]) -> None:
+    def __init__(self, me: PeerId, transport: StreamTransport, refused: Callable[[PeerId], bool]) -> None:
         self.me = me
-        self._getter = getter
+        self._transport = transport
         self._refused = refused
         self._offers: dict[tuple[PeerId, str], Writer] = {}
         self._offered = asyncio.Event()
@@ -392,7 +392,7 @@ class Flows:
 
     def read(self, peer: PeerId, name: str, silence_s: Seconds) -> Reader:
         """Return a reader for a peer's stream, which need not be offered yet."""
-        return Reader(self._getter, peer, name, silence_s)
+        return Reader(self._transport, peer, name, silence_s)
 
     def routes(self) -> list[web.RouteDef]:
         return [web.get(f"{PATH}/{{name:{NAME}}}", self._serve, allow_head=False)]
@@ -404,7 +404,7 @@ class Flows:
             if writer is None:
                 raise web.HTTPNotFound
             try:
-                return await self._pass_on(request, writer)
+                return await self._send(request, writer)
             finally:
                 writer.lose("it disconnected")
 
@@ -415,35 +415,35 @@ class Flows:
         while (writer := self._offers.pop((peer, name), None)) is None:
             if loop.time() >= until or _is_gone(request):
                 return None
-            await wait_for_event(self._offered, LOOK_S)
+            await wait_for_event(self._offered, POLL_S)
         return None if writer.is_over else writer
 
-    async def _pass_on(self, request: web.Request, writer: Writer) -> web.StreamResponse:
+    async def _send(self, request: web.Request, writer: Writer) -> web.StreamResponse:
         response = web.StreamResponse()
         await response.prepare(request)
         quiet_s = 0.0
         while not writer.is_over:
             if _is_gone(request) or self._refused(writer.reader):
                 raise ConnectionError("the reader is gone")
-            frame = await writer.take(LOOK_S)
+            frame = await writer.take(POLL_S)
             if frame:
                 quiet_s = 0.0
                 await self._write(response, frame, writer)
                 writer.taken()
-            elif (quiet_s := quiet_s + LOOK_S) >= BEAT_S:
+            elif (quiet_s := quiet_s + POLL_S) >= HEARTBEAT_S:
                 quiet_s = 0.0
                 await self._write(response, HEAD.pack(0), writer)
         return response
 
     async def _write(self, response: web.StreamResponse, frame: bytes, writer: Writer) -> None:
-        cap = self._getter.bandwidth.up
+        cap = self._transport.bandwidth.up
         step = cap.piece_bytes(WRITE_BYTES)
         for at in range(0, len(frame), step):
             piece = frame[at : at + step]
             await cap.pay(len(piece))
             await write_within(response, piece, writer.silence_s)
             writer.progressed()
-            self._getter.traffic.add("blobs_up", writer.reader, len(piece))
+            self._transport.traffic.add("blobs_up", writer.reader, len(piece))
 
 
 def _is_gone(request: web.Request) -> bool:

@@ -23,23 +23,22 @@ from pathlib import Path
 import aiohttp
 from aiohttp import web
 
-from p2ptrain.net import addresses as ways
-from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, is_dialable
+from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, ConnectionPath, is_dialable
 from p2ptrain.net.blobs.server import BlobServer, ChunkLists
-from p2ptrain.net.channel.link import CLOSE_S, Ending, Link, Patience, WebSocket
+from p2ptrain.net.channel.link import CLOSE_S, CloseCode, LinkTimeouts, PeerLink, WebSocket
 from p2ptrain.net.channel.listener import Listener
-from p2ptrain.net.channel.pool import Events, Switchboard, Waiting
+from p2ptrain.net.channel.pool import LinkPool, PendingFrames, TransportEvents
 from p2ptrain.net.channel.server import accept_websocket, make_runner, peer_of
 from p2ptrain.net.channel.sockets import Background, Sockets, loop_time
 from p2ptrain.net.channel.traffic import Bandwidth, TrafficBook
 from p2ptrain.net.members.join import Reception
-from p2ptrain.net.reach.client import DIAL_S, Client, explain
+from p2ptrain.net.reach.client import DIAL_S, PeerClient, explain
 from p2ptrain.net.reach.dial_back import DialBack
-from p2ptrain.net.reach.hole_punching import SOON_S, Upgrades, punch
-from p2ptrain.net.reach.observed_address import Mirror, Reflector
+from p2ptrain.net.reach.hole_punching import FIRST_UPGRADE_S, RelayUpgrader, punch
+from p2ptrain.net.reach.observed_address import AddressObserver, AddressReflector
 from p2ptrain.net.relay import Rendezvous
 from p2ptrain.net.relay.server import RelayBounds
-from p2ptrain.net.speed_test import SpeedDesk
+from p2ptrain.net.speed_test import SpeedTestServer
 from p2ptrain.net.streams import Flows
 from p2ptrain.net.trust import tls
 from p2ptrain.net.trust.certificates import Membership
@@ -59,8 +58,8 @@ PROTOCOL = "p2ptrain"
 HEARTBEAT_S: Seconds = 5.0
 """A silent peer is pinged after this time and dropped after twenty times as long; see `LinkTimeouts`."""
 
-GREETINGS_PER_S = 0.5
-GREETINGS_BURST = 8
+ACCEPTS_PER_S = 0.5
+ACCEPTS_BURST = 8
 """Connections accepted per peer: enough for reconnecting, but not for a reconnect loop."""
 
 NEW_ADDRESSES_PER_S = 20 / 3600
@@ -68,7 +67,7 @@ NEW_ADDRESSES_BURST = 20
 """A peer that keeps announcing new addresses may be using this node to scan a network."""
 
 
-NO_BOUNDS = RelayBounds()
+UNLIMITED = RelayBounds()
 
 
 class Transport:
@@ -93,7 +92,7 @@ class Transport:
         self,
         identity: Identity,
         membership: Membership,
-        events: Events,
+        events: TransportEvents,
         *,
         blobs: Path | None = None,
         reception: Reception | None = None,
@@ -103,7 +102,7 @@ class Transport:
         allow: AddressFilter = is_dialable,
         heartbeat_s: Seconds = HEARTBEAT_S,
         bandwidth: Bandwidth | None = None,
-        relay: RelayBounds | None = NO_BOUNDS,
+        relay: RelayBounds | None = UNLIMITED,
     ) -> None:
         self.traffic = TrafficBook()
         self.chunk_lists = ChunkLists()
@@ -114,17 +113,19 @@ class Transport:
         self._refused = refused
         self._heartbeat_s = heartbeat_s
         self._new_addresses = Buckets(NEW_ADDRESSES_PER_S, NEW_ADDRESSES_BURST, limits.PEERS_MAX)
-        self._book = AddressBook(allow, self._may_name_another)
+        self._book = AddressBook(allow, self._may_add_address)
         self._sockets = Sockets()
         self._context = tls.client_context(identity, membership, refused, distrusted)
-        self.client = Client(self._book, self._context, refused, self._sockets.add)
+        self.client = PeerClient(self._book, self._context, refused, self._sockets.add)
         admits = reception is not None and reception.admits
         self._server = tls.server_context(identity, membership, refused, distrusted, admits=admits)
-        self._switchboard = Switchboard(events, self.traffic)
-        self._waiting = Waiting()
+        self._pool = LinkPool(events, self.traffic)
+        self._pending = PendingFrames()
         rng = random.Random(identity.peer)
-        self._upgrades = Upgrades(self._relayed, self._upgrade, rng)
-        self.mirror = Mirror(self._book, self._context, self._sockets.add, self._here, self._seers)
+        self._upgrades = RelayUpgrader(self._relayed, self._upgrade, rng)
+        self.observer = AddressObserver(
+            self._book, self._context, self._sockets.add, self._listen_address, self._observers
+        )
         self.rendezvous = Rendezvous(
             identity.peer,
             self.client,
@@ -132,21 +133,21 @@ class Transport:
             refused=refused,
             opened=self._sockets.add,
             adopt=self._adopt,
-            punch=lambda targets: punch(self._here(), targets, allow),
-            observed=self.mirror.observed,
+            punch=lambda targets: punch(self._listen_address(), targets, allow),
+            observed=self.observer.observed,
             bounds=relay,
             rng=rng,
         )
-        self.client.ways += self.rendezvous.ways
+        self.client.fallbacks += self.rendezvous.fallbacks
         self._dials: dict[PeerId, asyncio.Task[bool]] = {}
-        self._greetings = Buckets(GREETINGS_PER_S, GREETINGS_BURST, limits.PEERS_MAX)
+        self._accept_rates = Buckets(ACCEPTS_PER_S, ACCEPTS_BURST, limits.PEERS_MAX)
         self._background = Background()
         self._listeners: list[Listener] = []
         self._host = ""
         self._leaving = False
         self.dial_back = DialBack(self._context, allow, self._sockets.path, opened=self._sockets.add)
-        routes = [*routes, *self.dial_back.routes(), *SpeedDesk(self.bandwidth, self.traffic).routes()]
-        routes += Reflector(lambda: [one.port for one in self._listeners]).routes()
+        routes = [*routes, *self.dial_back.routes(), *SpeedTestServer(self.bandwidth, self.traffic).routes()]
+        routes += AddressReflector(lambda: [one.port for one in self._listeners]).routes()
         routes += self.rendezvous.routes()
         self.flows = Flows(identity.peer, self, refused)
         routes += self.flows.routes()
@@ -193,7 +194,7 @@ class Transport:
         for listener in self._listeners:
             await listener.close()
         await self._background.cancel()
-        await self._switchboard.close(reason, 2 * CLOSE_S)
+        await self._pool.close(reason, 2 * CLOSE_S)
         await self.rendezvous.close()
         await self.client.close()
         await self._runner.cleanup()
@@ -201,12 +202,12 @@ class Transport:
 
     def renew(self, membership: Membership) -> None:
         """Present new certificates from the next handshake on."""
-        tls.show(self._context, self._identity, membership)
-        tls.show(self._server, self._identity, membership)
+        tls.present(self._context, self._identity, membership)
+        tls.present(self._server, self._identity, membership)
 
     def admit_strangers(self, admits: bool) -> None:
         """Set whether non-members may connect to ask for admission."""
-        tls.let_strangers_in(self._server, admits)
+        tls.allow_non_members(self._server, admits)
 
     @property
     def moved(self) -> tuple[int, int]:
@@ -225,25 +226,27 @@ class Transport:
     @property
     def connected(self) -> Collection[PeerId]:
         """The peers with an open message connection."""
-        return [link.peer for link in self._switchboard.links()]
+        return [link.peer for link in self._pool.links()]
 
     def path(self, peer: PeerId) -> str:
         """Describe the path to a peer for the user; empty if it is not connected."""
-        return str(self.way(peer) or "")
+        return str(self.path_to(peer) or "")
 
-    def way(self, peer: PeerId) -> ways.Path | None:
+    def path_to(self, peer: PeerId) -> ConnectionPath | None:
         """Return the path to a peer, or None if it is not connected."""
-        link = self._switchboard.link(peer)
+        link = self._pool.link(peer)
         return link.path if link else None
+
+    way = path_to
 
     def agrees(self, peer: PeerId) -> bool:
         """Return whether a peer had the same swarm state when it connected."""
-        link = self._switchboard.link(peer)
+        link = self._pool.link(peer)
         return link is not None and link.protocol == self._protocols()[0] != PROTOCOL
 
     def rtt_s(self, peer: PeerId) -> Seconds | None:
         """Return the round-trip time to a peer, or None if it is not measured yet."""
-        link = self._switchboard.link(peer)
+        link = self._pool.link(peer)
         return link.rtt_s if link else None
 
     def learn(self, peer: PeerId, addresses: Iterable[str]) -> None:
@@ -269,17 +272,17 @@ class Transport:
         """Queue a frame for a peer, dialling it if necessary. Raises LocalProtocolError if too long."""
         if len(frame) > limits.FRAME_BYTES_MAX:
             raise LocalProtocolError(f"a frame of {len(frame)} bytes")
-        if link := self._switchboard.link(peer):
+        if link := self._pool.link(peer):
             link.send(frame)
         elif not self._leaving and not self._refused(peer) and self._book.knows(peer):
-            if self._waiting.put(peer, frame, loop_time()):
+            if self._pending.put(peer, frame, loop_time()):
                 self._background.start(self.dial(peer))
             else:
                 self.traffic.add("dropped", peer, 1)
 
     def hangup(self, peer: PeerId, reason: str) -> None:
         """Close the message connection with a reason. A refused peer soon loses its other ones too."""
-        if link := self._switchboard.link(peer):
+        if link := self._pool.link(peer):
             link.close(reason)
         if self._refused(peer):
             asyncio.get_running_loop().call_later(2 * CLOSE_S, self._cut_off, peer)
@@ -309,9 +312,9 @@ class Transport:
 
     def address_changed(self) -> None:
         """Handle a change of network: relayed peers may now be reachable directly."""
-        self.mirror.forget()
+        self.observer.forget()
         self.rendezvous.reservations.renew()
-        self._upgrades.hurry()
+        self._upgrades.try_now()
 
     async def _dial(self, peer: PeerId) -> bool:
         try:
@@ -319,27 +322,27 @@ class Transport:
         except (OSError, aiohttp.ClientError, P2PTrainError) as error:
             if self._is_up(peer):  # the peer dialled this node meanwhile
                 return True
-            lost = self._waiting.give_up(peer, loop_time())
+            lost = self._pending.give_up(peer, loop_time())
             self.traffic.add("dropped", peer, lost)
             self._events.peer_down(peer, explain(error))
             return False
         finally:
             del self._dials[peer]
-        self._begin(peer, websocket, self._identity.peer)
+        self._start_link(peer, websocket, self._identity.peer)
         return True
 
-    def _may_name_another(self, peer: PeerId) -> bool:
+    def _may_add_address(self, peer: PeerId) -> bool:
         return self._new_addresses.take(peer, loop_time())
 
-    def _here(self) -> Address:
+    def _listen_address(self) -> Address:
         return Address(self._host, self.port)
 
-    def _seers(self) -> list[PeerId]:
+    def _observers(self) -> list[PeerId]:
         """Return the peers to ask for this node's observed address: relays, then dialled peers."""
-        dialled = [link.peer for link in self._switchboard.links() if link.dialler == self._identity.peer]
+        dialled = [link.peer for link in self._pool.links() if link.dialler == self._identity.peer]
         return [*self.rendezvous.reservations.relays, *self.rendezvous.candidates(), *dialled]
 
-    def _adopt(self, connection: socket.socket, path: ways.Path) -> None:
+    def _adopt(self, connection: socket.socket, path: ConnectionPath) -> None:
         if not self._listeners or self._leaving:
             connection.close()
             return
@@ -354,12 +357,12 @@ class Transport:
                 listener.cut_off(peer)
 
     def _relayed(self) -> list[PeerId]:
-        return [link.peer for link in self._switchboard.links() if link.is_relayed]
+        return [link.peer for link in self._pool.links() if link.is_relayed]
 
     async def _redial(self, peer: PeerId) -> None:
         """Try to replace a silent connection."""
         with suppress(OSError, aiohttp.ClientError, P2PTrainError):
-            self._begin(peer, await self._connect(peer), self._identity.peer)
+            self._start_link(peer, await self._connect(peer), self._identity.peer)
 
     async def _upgrade(self, peer: PeerId) -> None:
         """Try to replace a relayed connection with a direct one."""
@@ -367,11 +370,11 @@ class Transport:
             websocket = await self._connect(peer, instead=True)
         except (OSError, aiohttp.ClientError, P2PTrainError):
             return
-        self._begin(peer, websocket, self._identity.peer, instead=True)
+        self._start_link(peer, websocket, self._identity.peer, instead=True)
         self.client.leave_relays(peer)
 
     async def _connect(self, peer: PeerId, *, instead: bool = False) -> aiohttp.ClientWebSocketResponse[bool]:
-        self.client.begin_anew(peer)
+        self.client.drop_idle(peer)
         async with asyncio.timeout(DIAL_S):
             return await self.client.connect(
                 peer,
@@ -384,34 +387,36 @@ class Transport:
 
     async def _accept(self, request: web.Request) -> web.StreamResponse:
         peer = peer_of(request)
-        if not self._greetings.take(peer, loop_time()):
+        if not self._accept_rates.take(peer, loop_time()):
             raise web.HTTPTooManyRequests
         websocket = await accept_websocket(
             request, limits.FRAME_BYTES_MAX, protocols=self._protocols(), autoping=False
         )
-        await self._begin(peer, websocket, peer, instead=INSTEAD in request.query)
+        await self._start_link(peer, websocket, peer, instead=INSTEAD in request.query)
         return websocket
 
     def _protocols(self) -> tuple[str, ...]:
         name = self.state_name()
         return (f"{PROTOCOL}.{name}", PROTOCOL) if name else (PROTOCOL,)
 
-    def _begin(
+    def _start_link(
         self, peer: PeerId, websocket: WebSocket, dialler: PeerId, *, instead: bool = False
     ) -> asyncio.Task[None]:
         path, now = self._sockets.path(websocket), loop_time()
         is_watched = path is not None and not path.is_relayed and self._sockets.watch(websocket)
         has_dialled = dialler == self._identity.peer
-        patience = Patience.of(self._heartbeat_s, has_dialled=has_dialled, is_watched=is_watched)
-        link = Link(peer, websocket, dialler, path, now, self.traffic, patience, partial(self._redial, peer))
-        running = self._switchboard.begin(link, instead=instead)
+        timeouts = LinkTimeouts.of(self._heartbeat_s, has_dialled=has_dialled, is_watched=is_watched)
+        link = PeerLink(
+            peer, websocket, dialler, path, now, self.traffic, timeouts, partial(self._redial, peer)
+        )
+        running = self._pool.begin(link, instead=instead)
         if link.is_relayed:
-            asyncio.get_running_loop().call_later(SOON_S, self._upgrades.hurry)
-        for frame in self._waiting.take(peer):
+            asyncio.get_running_loop().call_later(FIRST_UPGRADE_S, self._upgrades.try_now)
+        for frame in self._pending.take(peer):
             self.send(peer, frame)
         if self._leaving:
-            link.close("this computer is leaving", Ending.LEAVING)
+            link.close("this computer is leaving", CloseCode.LEAVING)
         return running
 
     def _is_up(self, peer: PeerId) -> bool:
-        return self._switchboard.link(peer) is not None
+        return self._pool.link(peer) is not None

@@ -274,11 +274,11 @@ def lie_about_chunks(seed: int, folder: Path, wrong: list[str]) -> None:
     into = folder / f"into-{seed}"
     into.mkdir(exist_ok=True)
 
-    async def bring() -> None:
+    async def deliver() -> None:
         with contextlib.suppress(P2PTrainError):
             await fetch(virtual.Transport(source), peer, blob, len(data), into, 60.0)  # type: ignore[arg-type]
 
-    virtual.run(bring())
+    virtual.run(deliver())
     if (into / blob).exists() and (into / blob).read_bytes() != data:
         wrong.append(f"seed {seed}: other bytes than the name says")
     for path in into.iterdir():

@@ -7,7 +7,7 @@ import pytest
 
 from p2ptrain.net.blobs.fetch import SOURCES_AT_ONCE, STREAM_BYTES_PER_S, fetch, fetch_from_any
 from p2ptrain.net.blobs.server import WRITE_BYTES
-from p2ptrain.net.channel.traffic import BURST_S, Bandwidth, Cap
+from p2ptrain.net.channel.traffic import BURST_S, Bandwidth, BandwidthCap
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import PeerId, hash_blob
 from tests.net.virtual import Source, Transport, run
@@ -35,7 +35,7 @@ class Clock:
 
 
 def test_the_rate_holds_in_the_long_run():
-    cap, now, moved, dice = Cap(1e6), 0.0, 0, random.Random(4)
+    cap, now, moved, dice = BandwidthCap(1e6), 0.0, 0, random.Random(4)
     for _ in range(1000):
         count = dice.randrange(1, 300_000)
         moved += count
@@ -44,14 +44,14 @@ def test_the_rate_holds_in_the_long_run():
 
 
 def test_a_pause_is_made_up_for_only_a_little():
-    cap = Cap(1e6)
+    cap = BandwidthCap(1e6)
     cap.owe(1, 0.0)
     assert cap.owe(int(1e6 * BURST_S), 1000.0) == 0.0
     assert cap.owe(50_000, 1000.0) == pytest.approx(0.05)
 
 
 def test_those_who_wait_are_served_in_order():
-    cap = Cap(1000.0)
+    cap = BandwidthCap(1000.0)
     assert [cap.owe(500, 0.0) for _ in range(4)] == pytest.approx([0.4, 0.9, 1.4, 1.9])
 
 
@@ -59,7 +59,7 @@ def test_without_a_bound_nobody_waits():
     async def never(_: float) -> None:
         pytest.fail("it waited")
 
-    cap = Cap(0.0, lambda: pytest.fail("it looked at the clock"), never)
+    cap = BandwidthCap(0.0, lambda: pytest.fail("it looked at the clock"), never)
     asyncio.run(cap.pay(1 << 40))
     assert cap.owe(1 << 40, 0.0) == 0.0
     assert cap.piece_bytes(WRITE_BYTES) == WRITE_BYTES
@@ -130,7 +130,7 @@ async def test_all_readers_share_the_bound_on_what_goes_out(swarm, tmp_path):
     blob = hash_blob(data)
     (tmp_path / blob).write_bytes(data)
     clock, bandwidth = Clock(), Bandwidth()
-    bandwidth.up = Cap(10e6, clock.read, clock.sleep)
+    bandwidth.up = BandwidthCap(10e6, clock.read, clock.sleep)
     source = await swarm.node(blobs=tmp_path, bandwidth=bandwidth)
     work = []
     for name in ("first", "second"):

@@ -10,7 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from p2ptrain.net.blobs import chunks as blob_part
-from p2ptrain.net.blobs.chunks import PART_AGE_MAX_S, PARTS_MAX, Partial, clear_parts, part_path, reserved
+from p2ptrain.net.blobs.chunks import PART_AGE_MAX_S, PARTS_MAX, PartialBlob, clear_parts, part_path, reserved
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import RemoteProtocolError
 from p2ptrain.protocol.types import BlobId, Ref, chunk_digest
@@ -38,7 +38,7 @@ time.sleep(60)
 
 
 def partial_in(folder):
-    return Partial(folder, BLOB, len(DATA), DIGESTS)
+    return PartialBlob(folder, BLOB, len(DATA), DIGESTS)
 
 
 def test_a_killed_process_loses_nothing_that_it_kept(tmp_path):

@@ -129,7 +129,7 @@ async def test_an_owner_shuts_the_line_and_opens_it_again(swarm, tmp_path):
     reader, source = [await swarm.node(blobs=given) for _ in range(2)]
     reader.transport.learn(source.peer, source.addresses)
 
-    async def bring():
+    async def deliver():
         def accuse(*_):
             pytest.fail("nobody lied")
 
@@ -137,19 +137,19 @@ async def test_an_owner_shuts_the_line_and_opens_it_again(swarm, tmp_path):
 
     source.transport.bound(0.0, 0.0, is_shut=True)
     with pytest.raises(UnreachableError, match="is busy"):
-        await bring()
+        await deliver()
     source.transport.bound(0.0, 0.0, is_shut=False)
     reader.transport.bound(0.0, 0.0, is_shut=True)
     with pytest.raises(UnreachableError, match="lets no weights travel now"):
-        await bring()
+        await deliver()
     reader.transport.bound(0.0, 0.0, is_shut=False)
-    await bring()
+    await deliver()
     assert (tmp_path / blob).read_bytes() == data
 
 
 async def test_a_slow_line_is_left_in_the_middle(swarm, tmp_path, monkeypatch):
     """Alone, it would need 25 s."""
-    monkeypatch.setattr(blob_plan, "PATIENCE_S", 0.1)
+    monkeypatch.setattr(blob_plan, "GRACE_S", 0.1)
     data = DATA[: 3 * MIB]
     blob = hash_blob(data)
     given = tmp_path / "given"

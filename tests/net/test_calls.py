@@ -10,15 +10,23 @@ import aiohttp
 import msgspec
 import pytest
 
-from p2ptrain.net.addresses import Address, NoWayError, WayName, is_dialable, parse_address
+from p2ptrain.net.addresses import Address, NoRouteError, RouteName, is_dialable, parse_address
 from p2ptrain.net.channel import preamble
-from p2ptrain.net.channel.preamble import TLS_HANDSHAKE, Kind, Preamble, make_token
+from p2ptrain.net.channel.preamble import TLS_HANDSHAKE, Preamble, PreambleKind, make_token
 from p2ptrain.net.reach.client import ask
 from p2ptrain.net.relay import client, messages, reservation
 from p2ptrain.net.relay import client as called_side
 from p2ptrain.net.relay import server as guest
 from p2ptrain.net.relay import server as relay
-from p2ptrain.net.relay.messages import PUNCH, RELAY, RELAY_PATH, REVERSE, Ask, Call, Told
+from p2ptrain.net.relay.messages import (
+    PUNCH,
+    RELAY,
+    RELAY_PATH,
+    REVERSE,
+    CallAccepted,
+    CallRequest,
+    IncomingCall,
+)
 from p2ptrain.net.relay.tunnel import SESSION_PATH
 from p2ptrain.protocol.types import PeerId, peer_text
 from tests.net.conftest import LOOPBACK
@@ -30,11 +38,11 @@ def via(*relays) -> list[str]:
     return [f"via:{peer_text(one.peer)}" for one in relays]
 
 
-def way(node, name: WayName):
+def way(node, name: RouteName):
     return next(one for one in node.transport.rendezvous.ways if one.name == name)
 
 
-def only(node, *names: WayName) -> None:
+def only(node, *names: RouteName) -> None:
     node.transport.client.ways[:] = [way(node, name) for name in names]
 
 
@@ -51,7 +59,7 @@ async def three(swarm, until):
     return caller, middle, called
 
 
-async def asked(node, middle, peer, wanted: Ask | bytes) -> tuple[int, bytes]:
+async def asked(node, middle, peer, wanted: CallRequest | bytes) -> tuple[int, bytes]:
     data = wanted if isinstance(wanted, bytes) else msgspec.msgpack.encode(wanted)
     path = f"{RELAY_PATH}/{peer_text(peer)}"
     return await ask(node.transport, "POST", middle.peer, path, data=data, bytes_max=1024)
@@ -104,7 +112,7 @@ async def test_both_dial_each_other(three, until):
 )
 async def test_what_cannot_be_tried_is_not(three, name, why):
     caller, middle, called = three
-    with pytest.raises(NoWayError, match=why):
+    with pytest.raises(NoRouteError, match=why):
         await way(caller, name).open(called.peer)
     assert middle.transport.rendezvous.relay._rates._buckets.keys() == {called.peer}
 
@@ -114,7 +122,7 @@ async def test_who_waits_nowhere_cannot_be_called(three, swarm):
     other = await swarm.node()
     caller.transport.rendezvous.own = lambda: caller.addresses
     for name in ("reverse", "punched", "relay"):
-        with pytest.raises(NoWayError, match="no relay that is known"):
+        with pytest.raises(NoRouteError, match="no relay that is known"):
             await way(caller, name).open(other.peer)
 
 
@@ -136,7 +144,9 @@ async def test_nobody_is_sent_where_no_peer_can_be(three, wanted):
     caller, middle, called = three
     called.transport.rendezvous._called._allow = is_dialable
     with victim() as (_, address):
-        status, _ = await asked(caller, middle, called.peer, Ask(wanted, TOKEN, (address, "224.0.0.1:5000")))
+        status, _ = await asked(
+            caller, middle, called.peer, CallRequest(wanted, TOKEN, (address, "224.0.0.1:5000"))
+        )
         await asyncio.sleep(0.05)
     assert status == 403
 
@@ -153,7 +163,7 @@ async def test_a_relay_cannot_have_words_of_its_own_sent_to_somebody_else(three)
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as service:
         called.transport.learn(middle.peer, [f"127.0.0.1:{service.sockets[0].getsockname()[1]}"])
-        call = Call(1, caller.peer, Ask(RELAY, b"words of its own"))
+        call = IncomingCall(1, caller.peer, CallRequest(RELAY, b"words of its own"))
         assert (await called.transport.rendezvous._called.answer(middle.peer, call)).agreed
         async with asyncio.timeout(3.0):
             assert (await heard.get()).startswith(TLS_HANDSHAKE)
@@ -185,7 +195,7 @@ async def test_nobody_is_sent_anywhere_with_a_command(three, wanted):
     """A token goes out without TLS: services that read lines must never see the end of one."""
     caller, middle, called = three
     called.transport.rendezvous._called._observed = lambda: asyncio.sleep(0, [Address("127.0.0.1", 5000)])
-    ask_it = Ask(wanted, b"\nFLUSHALL\nQUIT!\n", ("127.0.0.1:1025",))
+    ask_it = CallRequest(wanted, b"\nFLUSHALL\nQUIT!\n", ("127.0.0.1:1025",))
     assert (await asked(caller, middle, called.peer, ask_it))[0] == 403
     assert not any(b"\n" in make_token() for _ in range(1000))
 
@@ -194,7 +204,7 @@ async def test_nobody_is_sent_anywhere_with_a_command(three, wanted):
 async def test_who_calls_too_often_is_heard_no_more(three, monkeypatch):
     monkeypatch.setattr(called_side, "DIAL_S", 0.05)
     caller, middle, called = three
-    wanted = Ask(REVERSE, TOKEN, ("127.0.0.1:1024",))
+    wanted = CallRequest(REVERSE, TOKEN, ("127.0.0.1:1024",))
     statuses = [(await asked(caller, middle, called.peer, wanted))[0] for _ in range(relay.CALLS_BURST + 3)]
     assert statuses == [200] * relay.CALLS_BURST + [429] * 3
 
@@ -204,17 +214,17 @@ async def test_who_is_called_has_its_own_bounds(three, monkeypatch):
     """A relay may let everything through."""
     caller, middle, called = three
     monkeypatch.setattr(middle.transport.rendezvous.relay, "_count", lambda _: None)
-    wanted = Ask(REVERSE, TOKEN, ("127.0.0.1:1024",))
+    wanted = CallRequest(REVERSE, TOKEN, ("127.0.0.1:1024",))
     statuses = [(await asked(caller, middle, called.peer, wanted))[0] for _ in range(20)]
     assert statuses == [200] * called_side.CALLS_BURST + [403] * (20 - called_side.CALLS_BURST)
 
 
 @pytest.mark.attack
 async def test_who_is_called_by_many_at_once_goes_to_some(three, monkeypatch):
-    monkeypatch.setattr(called_side, "MEETINGS_MAX", 3)
+    monkeypatch.setattr(called_side, "ACTIVE_CALLS_MAX", 3)
     caller, middle, called = three
     monkeypatch.setattr(called.transport.rendezvous._legs, "open", sit)
-    wanted = [Ask(RELAY, make_token()) for _ in range(4)]
+    wanted = [CallRequest(RELAY, make_token()) for _ in range(4)]
     assert [(await asked(caller, middle, called.peer, one))[0] for one in wanted] == [200] * 3 + [403]
 
 
@@ -227,7 +237,7 @@ async def test_a_relay_that_invents_calls_does_not_drown_those_of_others(swarm, 
     liar, honest, caller = (PeerId(bytes([number]) * 32) for number in range(3))
 
     async def agrees(relay: PeerId, caller: PeerId) -> bool:
-        return (await called.answer(relay, Call(1, caller, Ask(RELAY, TOKEN)))).agreed
+        return (await called.answer(relay, IncomingCall(1, caller, CallRequest(RELAY, TOKEN)))).agreed
 
     names = [caller if callers == "one and the same" else PeerId(os.urandom(32)) for _ in range(64)]
     assert not all([await agrees(liar, name) for name in names])
@@ -239,9 +249,9 @@ async def test_who_is_turned_away_calls_nobody_and_is_not_called(three):
     """Each side knows for itself whom it turned away."""
     caller, middle, called = three
     called.transport.rendezvous._called._refused = {caller.peer}.__contains__
-    assert (await asked(caller, middle, called.peer, Ask(RELAY, TOKEN)))[0] == 403
+    assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 403
     middle.transport.rendezvous.relay._refused = {called.peer}.__contains__
-    assert (await asked(caller, middle, called.peer, Ask(RELAY, TOKEN)))[0] == 404
+    assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 404
 
 
 @pytest.mark.attack
@@ -265,7 +275,7 @@ async def test_what_is_no_call_is_refused(three, body, status):
 
 async def test_who_does_not_wait_there_is_not_found(three, swarm):
     caller, middle, _ = three
-    assert (await asked(caller, middle, caller.peer, Ask(RELAY, TOKEN)))[0] == 404
+    assert (await asked(caller, middle, caller.peer, CallRequest(RELAY, TOKEN)))[0] == 404
 
 
 async def test_who_does_not_answer_a_call_is_given_up(three, monkeypatch, until):
@@ -276,7 +286,7 @@ async def test_who_does_not_answer_a_call_is_given_up(three, monkeypatch, until)
         await asyncio.sleep(60)
 
     monkeypatch.setattr(called.transport.rendezvous.reservations, "_answer", sleep)
-    assert (await asked(caller, middle, called.peer, Ask(RELAY, TOKEN)))[0] == 504
+    assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 504
     await until(lambda: middle.transport.rendezvous.relay.sessions == 0)
 
 
@@ -290,7 +300,7 @@ async def test_who_leaves_while_it_is_called_is_given_up_at_once(three, monkeypa
 
     monkeypatch.setattr(called.transport.rendezvous.reservations, "_answer", leave)
     async with asyncio.timeout(1.0):
-        assert (await asked(caller, middle, called.peer, Ask(RELAY, TOKEN)))[0] == 504
+        assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 504
 
 
 # -- sessions --------------------------------------------------------------------------------------
@@ -308,7 +318,7 @@ async def test_sessions_are_bounded_and_end_when_nobody_comes(three, monkeypatch
     monkeypatch.setattr(relay, "SESSIONS_PER_PEER_MAX", 4)
     caller, middle, called = three
     monkeypatch.setattr(called.transport.rendezvous._legs, "open", sit)
-    wanted = [Ask(RELAY, make_token()) for _ in range(6)]
+    wanted = [CallRequest(RELAY, make_token()) for _ in range(6)]
     statuses = [(await asked(caller, middle, called.peer, one))[0] for one in wanted]
     assert statuses == [200] * 4 + [503] * 2
     await until(lambda: middle.transport.rendezvous.relay.sessions == 0)
@@ -322,7 +332,7 @@ async def test_one_caller_does_not_take_all_sessions_of_who_it_calls(three, swar
     other.transport.learn(middle.peer, middle.addresses)
     monkeypatch.setattr(called.transport.rendezvous._legs, "open", sit)
     for node in [caller] * relay.CALLS_BURST + [other]:
-        status, _ = await asked(node, middle, called.peer, Ask(RELAY, make_token()))
+        status, _ = await asked(node, middle, called.peer, CallRequest(RELAY, make_token()))
     assert status == 200
 
 
@@ -331,7 +341,7 @@ async def test_all_sessions_together_are_bounded(three, monkeypatch):
     monkeypatch.setattr(relay, "SESSIONS_MAX", 2)
     caller, middle, called = three
     monkeypatch.setattr(called.transport.rendezvous._legs, "open", sit)
-    wanted = [Ask(RELAY, make_token()) for _ in range(3)]
+    wanted = [CallRequest(RELAY, make_token()) for _ in range(3)]
     assert [(await asked(caller, middle, called.peer, one))[0] for one in wanted] == [200, 200, 503]
 
 
@@ -339,8 +349,8 @@ async def test_all_sessions_together_are_bounded(three, monkeypatch):
 async def test_a_token_that_is_used_already_is_refused(three, monkeypatch):
     caller, middle, called = three
     monkeypatch.setattr(called.transport.rendezvous._legs, "open", sit)
-    assert (await asked(caller, middle, called.peer, Ask(RELAY, TOKEN)))[0] == 200
-    assert (await asked(caller, middle, called.peer, Ask(RELAY, TOKEN)))[0] == 503
+    assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 200
+    assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 503
     assert middle.transport.rendezvous.relay.sessions == 1
 
 
@@ -358,7 +368,7 @@ async def test_a_websocket_to_a_session_is_for_its_peers_only(three, swarm, monk
     thief = await swarm.node()
     thief.transport.learn(middle.peer, middle.addresses)
     monkeypatch.setattr(called.transport.rendezvous._legs, "open", sit)
-    assert (await asked(caller, middle, called.peer, Ask(RELAY, TOKEN)))[0] == 200
+    assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 200
     assert await websocket_status(thief, middle, TOKEN) == 404
     assert await websocket_status(caller, middle, make_token()) == 404
     assert await websocket_status(caller, middle, TOKEN) == 101
@@ -385,9 +395,9 @@ async def test_who_is_turned_away_is_cut_off_from_its_session(swarm, three, unti
 async def test_a_spliced_end_from_anywhere_else_is_no_more_than_a_cut_line(three, until):
     """Who learned a token takes somebody's place at the relay, and fails at the inner TLS."""
     caller, middle, called = three
-    assert (await asked(caller, middle, called.peer, Ask(RELAY, TOKEN)))[0] == 200
+    assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 200
     reader, writer = await asyncio.open_connection("127.0.0.1", middle.transport.port)
-    said = bytes(Preamble(Kind.SPLICE, TOKEN))
+    said = bytes(Preamble(PreambleKind.SPLICE, TOKEN))
     writer.write(said)
     assert await reader.readexactly(len(said)) == said
     writer.write(b"GET / HTTP/1.1\r\n\r\n")
@@ -398,7 +408,7 @@ async def test_a_spliced_end_from_anywhere_else_is_no_more_than_a_cut_line(three
 
 
 async def test_the_answer_to_a_caller_names_what_was_said():
-    told = messages.decode(msgspec.msgpack.encode([["1.2.3.4:5678"], "of a newer version"]), Told)
+    told = messages.decode(msgspec.msgpack.encode([["1.2.3.4:5678"], "of a newer version"]), CallAccepted)
     assert told.addresses == ("1.2.3.4:5678",)
 
 
@@ -414,7 +424,7 @@ def test_the_page_names_the_bounds():
         f"for {client.MEET_S:.0f} s",
         f"for {preamble.TOKEN_S:.0f} s",
         f"`{preamble.MAGIC.decode()}`",
-        *(f"| {kind.value} {kind.name.lower()} |" for kind in Kind),
+        *(f"| {kind.value} {kind.name.lower()} |" for kind in PreambleKind),
         *(f"| `{way}` |" for way in (REVERSE, PUNCH, RELAY)),
     ):
         assert figure in page, figure

@@ -9,7 +9,15 @@ from collections.abc import Awaitable, Callable
 import aiohttp
 import pytest
 
-from p2ptrain.net.addresses import Address, AddressBook, NoWayError, Opened, Path, WayError, parse_address
+from p2ptrain.net.addresses import (
+    Address,
+    AddressBook,
+    ConnectionPath,
+    NoRouteError,
+    OpenSocket,
+    RouteError,
+    parse_address,
+)
 from p2ptrain.net.channel import server
 from p2ptrain.net.reach import connector
 from p2ptrain.net.reach.client import explain, open_session
@@ -31,10 +39,10 @@ class MadeWay:
         self.tried = 0
         self._open = open_it
 
-    async def open(self, peer: PeerId) -> Opened:
+    async def open(self, peer: PeerId) -> OpenSocket:
         self.tried += 1
         relay = RELAY if self.name == "relay" else None
-        return Opened(await self._open(), Path(self.name, None, relay))
+        return OpenSocket(await self._open(), ConnectionPath(self.name, None, relay))
 
 
 def leads_to(address: str) -> Callable[[], Awaitable[socket.socket]]:
@@ -58,7 +66,7 @@ class Dialler:
 
     def __init__(self, node, addresses=(), ways=(), **options) -> None:
         self.book = AddressBook(LOOPBACK)
-        self.opened: list[tuple[socket.socket, Path]] = []
+        self.opened: list[tuple[socket.socket, ConnectionPath]] = []
         self._connector = PeerConnector(
             self.book,
             node.transport._context,
@@ -149,7 +157,7 @@ async def test_a_deaf_address_holds_nothing_up_hears_only_tls_and_is_closed(
 
 async def test_every_way_is_tried_in_order(swarm, dialler):
     one, two = await swarm.pair()
-    broken = WayError("no")
+    broken = RouteError("no")
     ways = [
         MadeWay("reverse", fails(broken)),
         MadeWay("punched", fails(broken)),
@@ -172,7 +180,7 @@ async def test_the_last_good_way_is_first(swarm, dialler, monkeypatch):
     one, two = await swarm.pair()
     last = LastPaths()
     punched = MadeWay("punched", leads_to(two.addresses[0]))
-    ways = [MadeWay("reverse", fails(WayError("no"))), punched]
+    ways = [MadeWay("reverse", fails(RouteError("no"))), punched]
     assert await dialler(one, (), ways, last=last).get(two.peer) == "punched"
     monkeypatch.setattr(connector, "STAGGER_S", 9.0)
     again = dialler(one, ["127.0.0.1:1025"], ways, last=last)
@@ -229,13 +237,13 @@ async def test_relays_are_left_after_the_request_that_runs(swarm, dialler):
 WORDS = [
     ([], [], "no address is known"),
     (["127.0.0.1:1025"], [], "Connection refused"),
-    (["127.0.0.1:1025"], [NoWayError("it waits at no relay that is known")], "Connection refused"),
-    (["127.0.0.1:1025"], [WayError("its relay does not answer")], "its relay does not answer"),
-    ([], [TimeoutError(), NoWayError("nothing")], "no answer"),
-    ([], [NoWayError("nothing")], "no address is known"),
+    (["127.0.0.1:1025"], [NoRouteError("it waits at no relay that is known")], "Connection refused"),
+    (["127.0.0.1:1025"], [RouteError("its relay does not answer")], "its relay does not answer"),
+    ([], [TimeoutError(), NoRouteError("nothing")], "no answer"),
+    ([], [NoRouteError("nothing")], "no address is known"),
     (["127.0.0.1:1025"], [TimeoutError()], "Connection refused"),
     ([], [ssl.SSLError("x"), TimeoutError()], "who answers there does not speak p2ptrain"),
-    ([], [ssl.SSLError("x"), WayError("y")], "y"),
+    ([], [ssl.SSLError("x"), RouteError("y")], "y"),
 ]
 
 
@@ -318,5 +326,5 @@ async def test_last_paths_are_bounded(monkeypatch):
     monkeypatch.setattr(connector.limits, "PEERS_MAX", 3)
     last = LastPaths()
     for number in range(9):
-        last.remember(PeerId(bytes([number]) * 32), Path("direct", Address("10.0.0.1", 5000)))
+        last.remember(PeerId(bytes([number]) * 32), ConnectionPath("direct", Address("10.0.0.1", 5000)))
     assert len(last._paths) == 3

@@ -9,19 +9,19 @@ from datetime import timedelta
 import msgspec
 import pytest
 
-from p2ptrain.net.addresses import Address, Path
+from p2ptrain.net.addresses import Address, ConnectionPath
 from p2ptrain.net.reach import dial_back as module
 from p2ptrain.net.reach.client import ask
 from p2ptrain.net.reach.dial_back import (
     ASKED_MAX,
     DIAL_BACK_PATH,
-    QUESTIONS_MAX,
+    PENDING_MAX,
     TRIES_BURST,
     DialBack,
+    DialBackReply,
+    DialBackRequest,
     Outcome,
-    Question,
     Seen,
-    Told,
     agreed,
     proven,
     reach,
@@ -230,14 +230,14 @@ async def test_a_token_counts_only_from_whom_it_was_given_to(swarm):
 async def test_a_relay_is_never_dialled_back_and_only_what_came_in_at_the_port_proves_it(swarm, monkeypatch):
     monkeypatch.setattr(module, "TRIES_BURST", 100)
     one, other = await swarm.pair()
-    relayed = Path("relay", HERE, PEERS[0])
+    relayed = ConnectionPath("relay", HERE, PEERS[0])
     other.transport.dial_back._path = lambda _: relayed
     seen = await asked(one, other)
     assert (seen.outcome, seen.address) == (Outcome.UNSEEN, None)
     other.transport.dial_back._path = lambda _: None
     assert (await asked(one, other)).outcome is Outcome.UNSEEN
     other.transport.dial_back._path = other.transport._sockets.path
-    for path in (relayed, Path("punched", HERE), Path("reverse", HERE), None):
+    for path in (relayed, ConnectionPath("punched", HERE), ConnectionPath("reverse", HERE), None):
         one.transport.dial_back._path = lambda _, path=path: path
         assert (await asked(one, other)).outcome is Outcome.TURNED_AWAY
 
@@ -291,7 +291,7 @@ async def test_many_who_ask_at_once_share_few_sockets(swarm, monkeypatch):
 async def test_a_stranger_is_not_answered(swarm, reception, attacks):
     issuer = await reception.start()
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT)
-    body = msgspec.msgpack.encode(Question(5000, bytes(16)))
+    body = msgspec.msgpack.encode(DialBackRequest(5000, bytes(16)))
     head = f"POST {DIAL_BACK_PATH} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n\r\n"
     answer = await attacks.knock(issuer.transport.port, context, issuer.peer, head.encode() + body)
     assert answer.startswith(b"HTTP/1.1 401")
@@ -301,7 +301,7 @@ async def test_own_questions_are_bounded_and_forgotten(swarm):
     one, other = await swarm.pair()
     await asked(one, other)
     assert not one.transport.dial_back._awaited
-    for number in range(QUESTIONS_MAX):
+    for number in range(PENDING_MAX):
         one.transport.dial_back._awaited[bytes([number])] = module._Awaited(other.peer)
     assert (await asked(one, other)).outcome is Outcome.BUSY
 
@@ -322,7 +322,9 @@ async def test_no_socket_is_left(swarm):
 
 
 def test_the_bytes_are_as_documented_and_later_fields_are_skipped():
-    assert msgspec.msgpack.encode(Question(5000, bytes(16))) == bytes.fromhex("92cd1388c410") + bytes(16)
+    assert msgspec.msgpack.encode(DialBackRequest(5000, bytes(16))) == bytes.fromhex("92cd1388c410") + bytes(
+        16
+    )
     later = msgspec.msgpack.encode(["silent", "198.51.100.1:5000", 1000, "a later field"])
-    assert msgspec.msgpack.decode(later, type=Told) == Told("silent", str(HERE), 1000)
+    assert msgspec.msgpack.decode(later, type=DialBackReply) == DialBackReply("silent", str(HERE), 1000)
     assert len(max(Outcome, key=len)) < 40

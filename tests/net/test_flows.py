@@ -150,7 +150,7 @@ async def test_a_quiet_writer_is_not_a_silent_one(pair):
         await say(writer, b"b")
 
     saying = asyncio.create_task(slowly())
-    async with pair.read(silence_s=1.5 * streams.BEAT_S) as reader:
+    async with pair.read(silence_s=1.5 * streams.HEARTBEAT_S) as reader:
         assert await reader.read(2) == b"ab"
         await reader.expect_end()
     await saying

@@ -148,7 +148,7 @@ async def test_who_is_silent_is_asked_last(reception, monkeypatch):
 
     monkeypatch.setattr(joining, "connect", connect)
     monkeypatch.setattr(joining, "_ask", ask_one)
-    monkeypatch.setattr(joining, "KNOCK_S", 0.5)
+    monkeypatch.setattr(joining, "PROBE_S", 0.5)
     silent = Door("192.0.2.1", 5000, Identity.create().peer)
     welcome = await ask(reception.invite(silent, door(host)))
     assert welcome.membership.member.slot == 1
@@ -164,7 +164,7 @@ async def test_a_name_server_that_is_silent_costs_only_the_names(reception, monk
 
     monkeypatch.setattr(socket, "getaddrinfo", wait_for_names)
     monkeypatch.setattr(joining, "LOOKUP_S", 0.1, raising=False)
-    monkeypatch.setattr(joining, "KNOCK_S", 0.2)
+    monkeypatch.setattr(joining, "PROBE_S", 0.2)
     host = await reception.start()
     try:
         await ask(reception.invite(Door("home.invalid", 5000, host.peer), door(host)))

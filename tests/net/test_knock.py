@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from p2ptrain.net.addresses import Address, AddressBook
-from p2ptrain.net.channel.server import KNOCK_PATH
+from p2ptrain.net.channel.server import JOIN_REQUEST_PATH
 from p2ptrain.net.lan.interfaces import Interface
 from p2ptrain.net.lan.records import OpenSwarm, Visible, search
 from p2ptrain.net.members import join_request
@@ -16,9 +16,9 @@ from p2ptrain.net.members.admission import JoinRefusedError, Refusal
 from p2ptrain.net.members.join import Welcome
 from p2ptrain.net.members.join_request import (
     HELLOS_BURST,
-    Greeting,
-    Hello,
-    Knock,
+    JoinChallenge,
+    JoinHello,
+    JoinPoll,
     Visitors,
     code_of,
     commit,
@@ -76,18 +76,18 @@ class House:
         data = question if isinstance(question, bytes) else msgspec.msgpack.encode(question)
         async with (
             open_session(PeerConnector(book, tls.joining_context())) as session,
-            session.post(f"https://{host_name(self.here)}{KNOCK_PATH}", data=data) as answer,
+            session.post(f"https://{host_name(self.here)}{JOIN_REQUEST_PATH}", data=data) as answer,
         ):
             return answer.status, await answer.read()
 
-    async def greet(self, nonce: bytes) -> Greeting:
-        status, body = await self.post(Hello(self.guest.peer, commit(self.guest.peer, nonce)))
+    async def greet(self, nonce: bytes) -> JoinChallenge:
+        status, body = await self.post(JoinHello(self.guest.peer, commit(self.guest.peer, nonce)))
         assert status == 200
-        return msgspec.msgpack.decode(body, type=Greeting)
+        return msgspec.msgpack.decode(body, type=JoinChallenge)
 
-    def signed(self, greeting: Greeting, nonce: bytes) -> Knock:
+    def signed(self, greeting: JoinChallenge, nonce: bytes) -> JoinPoll:
         stated = statement(self.here, self.guest.peer, nonce, greeting.nonce)
-        return Knock(greeting.ticket, nonce, self.guest.sign(stated))
+        return JoinPoll(greeting.ticket, nonce, self.guest.sign(stated))
 
 
 def knock_reception(reception: Any) -> Any:
@@ -214,8 +214,8 @@ async def test_only_the_owner_of_a_key_can_ask_for_it(house):
     nonce = bytes(32)
     greeting = await house.greet(nonce)
     stated = statement(house.here, house.guest.peer, nonce, greeting.nonce)
-    assert (await house.post(Knock(greeting.ticket, nonce, Identity.create().sign(stated))))[0] == 403
-    assert (await house.post(Knock(bytes(16), nonce, house.guest.sign(stated))))[0] == 403
+    assert (await house.post(JoinPoll(greeting.ticket, nonce, Identity.create().sign(stated))))[0] == 403
+    assert (await house.post(JoinPoll(bytes(16), nonce, house.guest.sign(stated))))[0] == 403
     assert house.visitors.waiting == []
 
 
@@ -252,7 +252,7 @@ async def test_only_swarms_that_are_shown_can_be_read():
     from zeroconf.asyncio import AsyncZeroconf
 
     from p2ptrain.net.lan.discovery import Lan
-    from p2ptrain.net.lan.records import SERVICE
+    from p2ptrain.net.lan.records import OPEN_SERVICE
 
     swarm, hidden, peer = (Identity.create().peer for _ in range(3))
     options = {"interfaces": lambda: HERE, "look_every_s": 0.02}
@@ -266,8 +266,8 @@ async def test_only_swarms_that_are_shown_can_be_read():
         rubbish: list[Any] = [{}, {"k": b"short", "s": swarm}, {"k": peer, "s": b"\xff"}, b"\xff\0rubbish"]
         for number, properties in enumerate(rubbish):
             info = ServiceInfo(
-                SERVICE,
-                f"{number}.{SERVICE}",
+                OPEN_SERVICE,
+                f"{number}.{OPEN_SERVICE}",
                 port=5003,
                 properties=properties,
                 server=f"x{number}.local.",

@@ -20,7 +20,7 @@ from p2ptrain.net.addresses import NEAR_MAX, Address, AddressBook, is_dialable
 from p2ptrain.net.lan import discovery as lan_module
 from p2ptrain.net.lan.discovery import HINTS_BURST, SERVICE, Lan
 from p2ptrain.net.lan.interfaces import Interface, usable_interfaces
-from p2ptrain.net.lan.records import AGE_MAX_S, TEXT_BYTES_MAX, LanSeal
+from p2ptrain.net.lan.records import AGE_MAX_S, TEXT_BYTES_MAX, RecordCipher
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import PeerId, SwarmId, peer_text
@@ -66,7 +66,7 @@ async def running(*lans: Lan) -> AsyncIterator[None]:
 
 @pytest.mark.parametrize("hosts", [[], ["192.168.1.7"], ["10.0.0.1", "fd00::7"], ["2001:db8::1"] * 8])
 def test_members_read_what_a_member_sealed(hosts):
-    seal = LanSeal(fresh_swarm())
+    seal = RecordCipher(fresh_swarm())
     text = seal.seal(ME, 47777, hosts, NOW)
     assert len(text) <= TEXT_BYTES_MAX
     found = seal.open(text, NOW)
@@ -76,7 +76,7 @@ def test_members_read_what_a_member_sealed(hosts):
 
 
 def test_a_record_names_a_bounded_number_of_addresses():
-    seal = LanSeal(fresh_swarm())
+    seal = RecordCipher(fresh_swarm())
     found = seal.open(seal.seal(ME, 5000, [f"10.0.0.{last}" for last in range(50)], NOW), NOW)
     assert found is not None
     assert len(found.addresses) == limits.ADDRESSES_MAX
@@ -84,15 +84,15 @@ def test_a_record_names_a_bounded_number_of_addresses():
 
 def test_strangers_can_neither_read_nor_tell_records_apart():
     swarm = fresh_swarm()
-    first, second = (LanSeal(swarm).seal(ME, 47777, ["10.0.0.1"], NOW) for _ in range(2))
-    assert LanSeal(fresh_swarm()).open(first, NOW) is None
+    first, second = (RecordCipher(swarm).seal(ME, 47777, ["10.0.0.1"], NOW) for _ in range(2))
+    assert RecordCipher(fresh_swarm()).open(first, NOW) is None
     assert len(first) == len(second)
     same = sum(a == b for a, b in zip(first, second, strict=True))
     assert same <= len(b"\0s=") + 10  # equal bytes of 80 random ones: 11 or more once in 10^14
 
 
 def test_a_record_is_good_for_hours_only():
-    seal = LanSeal(fresh_swarm())
+    seal = RecordCipher(fresh_swarm())
     text = seal.seal(ME, 5000, ["10.0.0.1"], NOW)
     for age_s, good in (
         (-AGE_MAX_S - 2, False),
@@ -105,7 +105,7 @@ def test_a_record_is_good_for_hours_only():
 
 @pytest.mark.attack
 def test_whatever_is_changed_in_a_record_makes_it_rubbish():
-    seal, random = LanSeal(fresh_swarm()), Random(0)
+    seal, random = RecordCipher(fresh_swarm()), Random(0)
     text = seal.seal(ME, 5000, ["10.0.0.1", "fd00::1"], NOW)
     for at in range(len(text)):
         changed = bytearray(text)
@@ -119,7 +119,7 @@ def test_whatever_is_changed_in_a_record_makes_it_rubbish():
 
 def test_a_members_rubbish_is_rubbish_too(monkeypatch):
     """Its seal is good, but what is inside is not."""
-    seal = LanSeal(fresh_swarm())
+    seal = RecordCipher(fresh_swarm())
     short_peer, low_port, no_host = [ME[1:], 0, 5000, []], [ME, 0, 25, []], [ME, 0, 5000, [b"12345"]]
     for content in (b"", b"\x90", short_peer, low_port, no_host, ["x"]):
         monkeypatch.setattr("msgspec.msgpack.encode", lambda _, sealed=content: sealed_bytes(sealed))
@@ -159,7 +159,7 @@ def update(text: bytes, name: str = f"x.{SERVICE}", ttl: int = 4500) -> RecordUp
 
 async def test_however_many_members_announce_a_bounded_number_is_tried():
     swarm = fresh_swarm()
-    member, seal = Member(swarm), LanSeal(swarm)
+    member, seal = Member(swarm), RecordCipher(swarm)
     member.lan._here = HERE
     texts = [seal.seal(PeerId(n.to_bytes(32)), 5000, ["127.0.0.1"], NOW) for n in range(1000)]
     member.lan.async_update_records(None, 0.0, [update(text) for text in texts])  # type: ignore[arg-type]
@@ -170,7 +170,7 @@ async def test_however_many_members_announce_a_bounded_number_is_tried():
 async def test_only_addresses_of_a_shared_network_count():
     """Others' containers and VPNs have addresses that mean something else here, or lead out."""
     swarm = fresh_swarm()
-    member, seal = Member(swarm), LanSeal(swarm)
+    member, seal = Member(swarm), RecordCipher(swarm)
     member.lan._here = (Interface("eth0", ("192.168.1.2",), ("192.168.1.0/24", "fd00::/64")),)
     hosts = ["172.17.0.1", "203.0.113.9", "192.168.2.9", "192.168.1.9", "fd00::9", "fd00:0:0:1::9"]
     text = seal.seal(OTHER, 5000, hosts, NOW)
@@ -181,7 +181,7 @@ async def test_only_addresses_of_a_shared_network_count():
 
 async def test_who_leaves_is_forgotten():
     swarm = fresh_swarm()
-    member, seal = Member(swarm), LanSeal(swarm)
+    member, seal = Member(swarm), RecordCipher(swarm)
     member.lan._here = HERE
     text = seal.seal(OTHER, 5000, ["127.0.0.1"], NOW)
     now = asyncio.get_running_loop().time() * 1000
@@ -194,7 +194,7 @@ async def test_who_leaves_is_forgotten():
 
 async def test_who_has_a_copy_of_the_own_key_is_noticed_and_an_own_record_of_earlier_is_not():
     swarm = fresh_swarm()
-    member, seal = Member(swarm), LanSeal(swarm)
+    member, seal = Member(swarm), RecordCipher(swarm)
     for host in ("192.168.1.2", "192.168.1.3"):  # it moved
         member.lan._here = (Interface("eth0", (host,), ("192.168.1.0/24",)),)
         member.lan._record()
@@ -264,8 +264,15 @@ async def test_a_record_that_names_a_peer_at_anothers_port_is_refused(swarm, unt
 @pytest.mark.attack
 async def test_rubbish_and_strangers_disturb_nobody(until):
     swarm, random = fresh_swarm(), Random(1)
-    good = LanSeal(swarm).seal(THIRD, 5003, ["127.0.0.1"], NOW)
-    texts = [b"", b"\0", b"\x05s=abc", good[:-1], good[1:], LanSeal(fresh_swarm()).seal(ME, 5000, [], NOW)]
+    good = RecordCipher(swarm).seal(THIRD, 5003, ["127.0.0.1"], NOW)
+    texts = [
+        b"",
+        b"\0",
+        b"\x05s=abc",
+        good[:-1],
+        good[1:],
+        RecordCipher(fresh_swarm()).seal(ME, 5000, [], NOW),
+    ]
     texts += [random.randbytes(random.randrange(300)) for _ in range(20)]
     one, two = Member(swarm, ME, 5001), Member(swarm, OTHER, 5002)
     async with running(one.lan), AsyncZeroconf(interfaces=["127.0.0.1"]) as stranger:
@@ -316,7 +323,7 @@ async def test_nothing_can_be_read_in_what_is_sent(until):
 
 def ours(packets: list[bytes], swarm: SwarmId) -> list[bytes]:
     """The packets with a record of this swarm: other tests are on the same network."""
-    seal = LanSeal(swarm)
+    seal = RecordCipher(swarm)
     found = []
     for packet in packets:
         at = packet.find(b"s=")

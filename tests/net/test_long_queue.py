@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from p2ptrain.net.channel.link import Patience
+from p2ptrain.net.channel.link import LinkTimeouts
 from p2ptrain.net.channel.sockets import Sockets
 from p2ptrain.net.reach import connector
 from p2ptrain.net.transport import HEARTBEAT_S
@@ -18,7 +18,7 @@ def system(request, monkeypatch):
 
 
 async def test_a_connection_outlasts_a_stall_and_loses_nothing(swarm, attacks, until):
-    assert Patience.of(HEARTBEAT_S, has_dialled=True, is_watched=False).gone_s >= 100, "RFC 1122"
+    assert LinkTimeouts.of(HEARTBEAT_S, has_dialled=True, is_watched=False).gone_s >= 100, "RFC 1122"
     one, two = await swarm.pair(heartbeat_s=0.2)
     async with attacks.Wire(two.transport.port) as wire:
         assert await one.transport.dial(two.peer, [wire.address])

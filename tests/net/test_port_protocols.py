@@ -10,7 +10,7 @@ import pytest
 from p2ptrain.net.addresses import Address
 from p2ptrain.net.router import gateway as mapping
 from p2ptrain.net.router import pcp
-from p2ptrain.net.router.gateway import Gateway, Grant, MappingError
+from p2ptrain.net.router.gateway import Gateway, MappingError, PortMapping
 from p2ptrain.net.router.pcp import NatPmp, Pcp
 
 HERE = Gateway("127.0.0.1", "127.0.0.1")
@@ -74,7 +74,7 @@ async def router(monkeypatch, *answers: bytes):
 
 @pytest.fixture
 def impatient(monkeypatch):
-    monkeypatch.setattr(mapping, "PATIENCE_S", 0.2)
+    monkeypatch.setattr(mapping, "TIMEOUT_S", 0.2)
     monkeypatch.setattr(mapping, "SECOND_TRY_S", 0.04)
 
 
@@ -85,7 +85,7 @@ async def test_the_bytes_that_pcp_sends(monkeypatch):
         one.answers = [bytes((2, 0x80, 0, 0)) + bytes(20)]
         await asking.probe()
         one.answers = [pcp_answer(nonce=nonce)]
-        assert await asking.open(4001, 5001) == Grant(Address("5.5.5.5", 5001), 7200)
+        assert await asking.open(4001, 5001) == PortMapping(Address("5.5.5.5", 5001), 7200)
         await asking.close(4001, 5001)
     own = FOUR_IN_SIX + bytes((127, 0, 0, 1))
     inside = nonce + bytes((6, 0, 0, 0)) + (4001).to_bytes(2, "big")
@@ -105,14 +105,14 @@ async def test_the_bytes_that_pcp_sends(monkeypatch):
 async def test_with_ipv6_pcp_asks_for_a_hole_for_the_own_address(monkeypatch):
     heard = []
 
-    async def ask(gateway: Gateway, port: int, question: bytes, read) -> Grant:
+    async def ask(gateway: Gateway, port: int, question: bytes, read) -> PortMapping:
         heard.append(question)
         return read(pcp_answer(nonce=question[24:36])[:44] + own)
 
     monkeypatch.setattr(pcp, "ask", ask)
     own = bytes.fromhex("2a001450") + bytes(11) + b"\x02"
     asking = Pcp(Gateway("fe80::1%eth0", "2a00:1450::2"), b"secret")
-    assert await asking.open(4001, 5001) == Grant(Address("2a00:1450::2", 5001), 7200)
+    assert await asking.open(4001, 5001) == PortMapping(Address("2a00:1450::2", 5001), 7200)
     assert (heard[0][8:24], heard[0][44:]) == (own, bytes(16))
 
 
@@ -124,7 +124,7 @@ async def test_the_bytes_that_nat_pmp_sends(monkeypatch):
     async with router(monkeypatch, PMP_ADDRESS, PMP_MAP) as one:
         asking = NatPmp(HERE)
         await asking.probe()
-        assert await asking.open(4001, 5001) == Grant(Address("5.5.5.5", 5001), 7200)
+        assert await asking.open(4001, 5001) == PortMapping(Address("5.5.5.5", 5001), 7200)
         await asking.close(4001, 5001)
     inside = bytes((0, 2, 0, 0)) + (4001).to_bytes(2, "big")
     assert one.heard == [

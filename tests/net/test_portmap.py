@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from p2ptrain.net.addresses import Address
-from p2ptrain.net.router.gateway import Gateway, Grant, MappingError, NoAnswerError, looks_virtual
+from p2ptrain.net.router.gateway import Gateway, MappingError, PortMapping, RouterTimeoutError, looks_virtual
 from p2ptrain.net.router.portmap import CLOSE_S, PAUSE_S, RENEW_MIN_S, RETRY_S, PortMapper
 from tests.net.virtual import run
 
@@ -32,7 +32,7 @@ class Asking:
     def _do(self, what: str) -> None:
         self.did.append((round(asyncio.get_running_loop().time(), 3), what))
         if self.failure:
-            raise NoAnswerError if self.failure == "silence" else MappingError(self.failure)
+            raise RouterTimeoutError if self.failure == "silence" else MappingError(self.failure)
 
     async def probe(self) -> None:
         if self.probes_s is None:
@@ -41,10 +41,10 @@ class Asking:
         await asyncio.sleep(self.probes_s)
         self._do("probe")
 
-    async def open(self, port: int, wanted: int) -> Grant:
+    async def open(self, port: int, wanted: int) -> PortMapping:
         await asyncio.sleep(self.opens_s)
         self._do(f"open {port} {wanted}")
-        return Grant(Address(self.host, self.outside or wanted), self.lease_s)
+        return PortMapping(Address(self.host, self.outside or wanted), self.lease_s)
 
     async def close(self, port: int, outside: int) -> None:
         await asyncio.sleep(self.closes_s)

@@ -8,7 +8,7 @@ import socket
 import pytest
 
 from p2ptrain.net.channel import listener, preamble
-from p2ptrain.net.channel.preamble import MAGIC, TOKEN_BYTES, Arrivals, Kind, Preamble, read_preamble
+from p2ptrain.net.channel.preamble import MAGIC, TOKEN_BYTES, Arrivals, Preamble, PreambleKind, read_preamble
 
 TOKEN = bytes(range(TOKEN_BYTES))
 
@@ -39,15 +39,18 @@ async def ended(reader: asyncio.StreamReader) -> bytes:
 @pytest.mark.parametrize(
     "pieces",
     [
-        [bytes(Preamble(Kind.REVERSE, TOKEN))],
-        [bytes([one]) for one in bytes(Preamble(Kind.REVERSE, TOKEN))],
-        [bytes(Preamble(Kind.REVERSE, TOKEN))[:7], bytes(Preamble(Kind.REVERSE, TOKEN))[7:] + b"more"],
+        [bytes(Preamble(PreambleKind.REVERSE, TOKEN))],
+        [bytes([one]) for one in bytes(Preamble(PreambleKind.REVERSE, TOKEN))],
+        [
+            bytes(Preamble(PreambleKind.REVERSE, TOKEN))[:7],
+            bytes(Preamble(PreambleKind.REVERSE, TOKEN))[7:] + b"more",
+        ],
     ],
     ids=["whole", "byte by byte", "with what follows"],
 )
 async def test_who_is_awaited_is_handed_over_with_all_that_follows(swarm, pieces):
     node = await swarm.node()
-    arrival = node.transport.rendezvous.arrivals.expect(Kind.REVERSE, TOKEN)
+    arrival = node.transport.rendezvous.arrivals.expect(PreambleKind.REVERSE, TOKEN)
     async with dialled(node.transport.port, *pieces) as (_, writer):
         connection = await arrival.wait()
         writer.write(b"end")
@@ -63,8 +66,8 @@ async def test_who_is_awaited_is_handed_over_with_all_that_follows(swarm, pieces
 @pytest.mark.parametrize(
     "said",
     [
-        bytes(Preamble(Kind.REVERSE, os.urandom(TOKEN_BYTES))),
-        bytes(Preamble(Kind.SPLICE, TOKEN)),
+        bytes(Preamble(PreambleKind.REVERSE, os.urandom(TOKEN_BYTES))),
+        bytes(Preamble(PreambleKind.SPLICE, TOKEN)),
         MAGIC + b"\x09" + TOKEN,
         MAGIC[:2] + b"xx\x01" + TOKEN,
         b"GET / HTTP/1.1\r\n\r\n",
@@ -74,7 +77,7 @@ async def test_who_is_awaited_is_handed_over_with_all_that_follows(swarm, pieces
 )
 async def test_who_is_not_awaited_hears_nothing(swarm, said):
     node = await swarm.node()
-    arrival = node.transport.rendezvous.arrivals.expect(Kind.REVERSE, TOKEN)
+    arrival = node.transport.rendezvous.arrivals.expect(PreambleKind.REVERSE, TOKEN)
     async with dialled(node.transport.port, said) as (reader, _):
         assert await ended(reader) == b""
     arrival.close()
@@ -83,8 +86,8 @@ async def test_who_is_not_awaited_hears_nothing(swarm, said):
 @pytest.mark.attack
 async def test_a_token_counts_once(swarm):
     node = await swarm.node()
-    arrival = node.transport.rendezvous.arrivals.expect(Kind.REVERSE, TOKEN)
-    said = bytes(Preamble(Kind.REVERSE, TOKEN))
+    arrival = node.transport.rendezvous.arrivals.expect(PreambleKind.REVERSE, TOKEN)
+    said = bytes(Preamble(PreambleKind.REVERSE, TOKEN))
     async with dialled(node.transport.port, said), dialled(node.transport.port, said) as (reader, _):
         assert await ended(reader) == b""
         (await arrival.wait()).close()
@@ -92,7 +95,7 @@ async def test_a_token_counts_once(swarm):
 
 
 @pytest.mark.attack
-@pytest.mark.parametrize("said", [b"", MAGIC, bytes(Preamble(Kind.SPLICE, TOKEN))[:-1], b"\x16\x03"])
+@pytest.mark.parametrize("said", [b"", MAGIC, bytes(Preamble(PreambleKind.SPLICE, TOKEN))[:-1], b"\x16\x03"])
 async def test_who_stops_in_the_middle_is_given_up(swarm, monkeypatch, said):
     monkeypatch.setattr(listener, "HANDSHAKE_S", 0.2)
     node = await swarm.node()
@@ -104,11 +107,11 @@ async def test_who_stops_in_the_middle_is_given_up(swarm, monkeypatch, said):
 async def test_preambles_count_like_all_connections(swarm, monkeypatch, until):
     monkeypatch.setattr(listener, "CONNECTIONS_PER_ADDRESS_MAX", 3)
     node = await swarm.node()
-    arrival = node.transport.rendezvous.arrivals.expect(Kind.REVERSE, TOKEN)
+    arrival = node.transport.rendezvous.arrivals.expect(PreambleKind.REVERSE, TOKEN)
     async with contextlib.AsyncExitStack() as stack:
         for _ in range(2):
             await stack.enter_async_context(dialled(node.transport.port, MAGIC))
-        said = bytes(Preamble(Kind.REVERSE, TOKEN))
+        said = bytes(Preamble(PreambleKind.REVERSE, TOKEN))
         await stack.enter_async_context(dialled(node.transport.port, said))
         connection = await arrival.wait()
         reader, _ = await stack.enter_async_context(dialled(node.transport.port, MAGIC))
@@ -122,26 +125,26 @@ async def test_preambles_count_like_all_connections(swarm, monkeypatch, until):
 
 async def test_what_came_and_was_not_taken_is_closed():
     arrivals = Arrivals()
-    arrival = arrivals.expect(Kind.SPLICE, peer=b"somebody")
+    arrival = arrivals.expect(PreambleKind.SPLICE, peer=b"somebody")
     ours, theirs = socket.socketpair()
-    assert not arrivals.bring(Preamble(Kind.SPLICE, arrival.token), ours, b"somebody else")
-    assert arrivals.bring(Preamble(Kind.SPLICE, arrival.token), ours, b"somebody")
-    assert not arrivals.bring(Preamble(Kind.SPLICE, arrival.token), theirs)
+    assert not arrivals.deliver(Preamble(PreambleKind.SPLICE, arrival.token), ours, b"somebody else")
+    assert arrivals.deliver(Preamble(PreambleKind.SPLICE, arrival.token), ours, b"somebody")
+    assert not arrivals.deliver(Preamble(PreambleKind.SPLICE, arrival.token), theirs)
     arrival.close()
     assert ours.fileno() == -1
     theirs.close()
 
 
 async def test_what_is_awaited_is_bounded(monkeypatch):
-    monkeypatch.setattr(preamble, "AWAITED_MAX", 2)
+    monkeypatch.setattr(preamble, "EXPECTED_MAX", 2)
     arrivals = Arrivals()
-    first, _ = arrivals.expect(Kind.SPLICE, TOKEN), arrivals.expect(Kind.PUNCH, TOKEN)
+    first, _ = arrivals.expect(PreambleKind.SPLICE, TOKEN), arrivals.expect(PreambleKind.PUNCH, TOKEN)
     with pytest.raises(OSError, match="too many"):
-        arrivals.expect(Kind.REVERSE)
+        arrivals.expect(PreambleKind.REVERSE)
     first.close()
-    arrivals.expect(Kind.REVERSE, TOKEN)
+    arrivals.expect(PreambleKind.REVERSE, TOKEN)
     with pytest.raises(OSError, match="too many"):
-        arrivals.expect(Kind.REVERSE, TOKEN)
+        arrivals.expect(PreambleKind.REVERSE, TOKEN)
 
 
 async def test_where_the_loop_cannot_tell_that_bytes_came_they_are_looked_for(monkeypatch):

@@ -5,7 +5,7 @@ import socket
 
 import pytest
 
-from p2ptrain.net.addresses import Address, NoWayError, WayError
+from p2ptrain.net.addresses import Address, NoRouteError, RouteError
 from p2ptrain.net.channel import listener
 from p2ptrain.net.channel.sockets import share
 from p2ptrain.net.reach import hole_punching as punching
@@ -81,7 +81,7 @@ async def test_it_gives_up_and_leaves_nothing_open(here, monkeypatch):
         return made[-1]
 
     monkeypatch.setattr(punching, "bound", watched)
-    with pytest.raises(WayError, match="let neither in"):
+    with pytest.raises(RouteError, match="let neither in"):
         await punch(here, [Address(HOST, 1025), Address(HOST, 1026)], LOOPBACK, 0.2)
     assert len(made) > 2
     assert {one.fileno() for one in made} == {-1}
@@ -89,13 +89,13 @@ async def test_it_gives_up_and_leaves_nothing_open(here, monkeypatch):
 
 async def test_what_may_not_be_dialled_is_not(here, there):
     targets = [Address(HOST, 25), Address("224.0.0.1", 5000), where(there)]
-    with pytest.raises(NoWayError):
+    with pytest.raises(NoRouteError):
         await punch(here, targets, lambda one: LOOPBACK(one) and one != where(there))
 
 
 async def test_a_system_that_cannot(here, there, monkeypatch):
     monkeypatch.setattr(punching, "CAN_SHARE", False)
-    with pytest.raises(NoWayError, match="cannot dial from the port"):
+    with pytest.raises(NoRouteError, match="cannot dial from the port"):
         await punch(here, [where(there)], LOOPBACK)
 
 

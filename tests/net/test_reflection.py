@@ -9,7 +9,7 @@ from aiohttp import web
 from p2ptrain.net.addresses import Address
 from p2ptrain.net.reach import hole_punching, observed_address
 from p2ptrain.net.reach.client import ask
-from p2ptrain.net.reach.observed_address import WHERE_PATH, Reflection, Where
+from p2ptrain.net.reach.observed_address import WHERE_PATH, ObservedAddress, WhereReply
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.types import peer_text
 
@@ -21,8 +21,8 @@ async def seen_by(swarm, *others, **options):
     node = await swarm.node(**options)
     for other in others:
         node.transport.learn(other.peer, other.addresses)
-    node.transport.mirror._peers = lambda: [other.peer for other in others]
-    return node, await node.transport.mirror.look()
+    node.transport.observer._peers = lambda: [other.peer for other in others]
+    return node, await node.transport.observer.look()
 
 
 def symmetric(monkeypatch) -> None:
@@ -37,33 +37,33 @@ def symmetric(monkeypatch) -> None:
 async def test_two_say_the_same(swarm):
     others = [await swarm.node(), await swarm.node()]
     node, seen = await seen_by(swarm, *others)
-    assert seen == Reflection(Address("127.0.0.1", node.transport.port), symmetric=False)
-    assert await node.transport.mirror.look() == seen
+    assert seen == ObservedAddress(Address("127.0.0.1", node.transport.port), symmetric=False)
+    assert await node.transport.observer.look() == seen
 
 
 async def test_one_says_something(swarm):
     node, seen = await seen_by(swarm, await swarm.node())
-    assert seen == Reflection(Address("127.0.0.1", node.transport.port), symmetric=None)
-    assert await node.transport.mirror.observed() == (seen.outer,)
+    assert seen == ObservedAddress(Address("127.0.0.1", node.transport.port), symmetric=None)
+    assert await node.transport.observer.observed() == (seen.outer,)
 
 
 async def test_one_with_two_ports_is_two(swarm):
     other = await swarm.node(second=True)
     node, seen = await seen_by(swarm, other)
-    assert seen == Reflection(Address("127.0.0.1", node.transport.port), symmetric=False)
+    assert seen == ObservedAddress(Address("127.0.0.1", node.transport.port), symmetric=False)
 
 
 async def test_a_symmetric_router_is_noticed_and_nothing_is_promised(swarm, monkeypatch):
     symmetric(monkeypatch)
     node, seen = await seen_by(swarm, await swarm.node(second=True))
     assert seen.symmetric
-    assert await node.transport.mirror.observed() == ()
+    assert await node.transport.observer.observed() == ()
 
 
 async def test_nobody_answers(swarm):
     node, seen = await seen_by(swarm)
-    assert seen == Reflection(None, None)
-    assert await node.transport.mirror.observed() == ()
+    assert seen == ObservedAddress(None, None)
+    assert await node.transport.observer.observed() == ()
 
 
 async def test_one_of_three_is_gone(swarm):
@@ -75,32 +75,32 @@ async def test_one_of_three_is_gone(swarm):
 
 async def test_it_is_remembered_until_the_address_changes(swarm, monkeypatch):
     node, seen = await seen_by(swarm, await swarm.node())
-    mirror, looks = node.transport.mirror, []
+    observer, looks = node.transport.observer, []
 
-    async def look() -> Reflection:
+    async def look() -> ObservedAddress:
         looks.append(1)
         await asyncio.sleep(0)
         return seen
 
-    monkeypatch.setattr(mirror, "look", look)
-    await asyncio.gather(*(mirror.observed() for _ in range(5)))
+    monkeypatch.setattr(observer, "look", look)
+    await asyncio.gather(*(observer.observed() for _ in range(5)))
     assert len(looks) == 1
     node.transport.address_changed()
-    await mirror.observed()
+    await observer.observed()
     assert len(looks) == 2
 
 
 async def test_what_was_asked_on_the_old_network_does_not_count_on_the_new_one(swarm, monkeypatch):
-    mirror, looks = (await swarm.node()).transport.mirror, []
+    observer, looks = (await swarm.node()).transport.observer, []
 
-    async def look() -> Reflection:
+    async def look() -> ObservedAddress:
         looks.append(1)
         if len(looks) == 1:
-            mirror.forget()
-        return Reflection(Address("5.5.5.5", 4000 + len(looks)))
+            observer.forget()
+        return ObservedAddress(Address("5.5.5.5", 4000 + len(looks)))
 
-    monkeypatch.setattr(mirror, "look", look)
-    assert await mirror.observed() == await mirror.observed() == (Address("5.5.5.5", 4002),)
+    monkeypatch.setattr(observer, "look", look)
+    assert await observer.observed() == await observer.observed() == (Address("5.5.5.5", 4002),)
 
 
 @pytest.mark.parametrize(
@@ -111,13 +111,13 @@ async def test_nonsense_is_no_answer(swarm, monkeypatch, answer):
     async def say(*_: object) -> web.Response:
         return web.Response(body=answer)
 
-    monkeypatch.setattr(observed_address.Reflector, "_answer", say)
+    monkeypatch.setattr(observed_address.AddressReflector, "_answer", say)
     _, seen = await seen_by(swarm, await swarm.node())
-    assert seen == Reflection(None, None)
+    assert seen == ObservedAddress(None, None)
 
 
 async def test_the_question_has_a_bound(swarm, monkeypatch):
-    monkeypatch.setattr(observed_address, "QUESTIONS_BURST", 2)
+    monkeypatch.setattr(observed_address, "REQUESTS_BURST", 2)
     one, two = await swarm.pair()
     one.transport.learn(two.peer, two.addresses)
     statuses = [
@@ -137,7 +137,7 @@ async def test_who_comes_through_a_relay_is_not_told_the_address_of_that(swarm, 
     await until(lambda: two.transport.rendezvous.reservations.relays)
     one.transport.learn(two.peer, [f"via:{peer_text(relay.peer)}"])
     answer = await ask(one.transport, "GET", two.peer, WHERE_PATH, bytes_max=128)
-    assert observed_address.msgspec.msgpack.decode(answer.body, type=Where) == Where("")
+    assert observed_address.msgspec.msgpack.decode(answer.body, type=WhereReply) == WhereReply("")
 
 
 async def test_a_stranger_is_not_answered(swarm, other_swarm):

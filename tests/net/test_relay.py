@@ -9,7 +9,7 @@ import socket
 import aiohttp
 import pytest
 
-from p2ptrain.net.addresses import WayName
+from p2ptrain.net.addresses import RouteName
 from p2ptrain.net.blobs.fetch import fetch
 from p2ptrain.net.channel import listener
 from p2ptrain.net.reach import client
@@ -26,7 +26,7 @@ def via(*relays) -> list[str]:
     return [f"via:{peer_text(one.peer)}" for one in relays]
 
 
-def only(node, *names: WayName) -> None:
+def only(node, *names: RouteName) -> None:
     """Leave a node these ways only."""
     ways = node.transport.client.ways
     ways[:] = [way for way in ways if way.name in names]

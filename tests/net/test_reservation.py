@@ -13,7 +13,14 @@ import pytest
 
 from p2ptrain.net import transport
 from p2ptrain.net.relay import server as relay
-from p2ptrain.net.relay.messages import CALL_BYTES_MAX, RELAY, RELAY_PATH, Ask, Call, Reply
+from p2ptrain.net.relay.messages import (
+    CALL_BYTES_MAX,
+    RELAY,
+    RELAY_PATH,
+    CallReply,
+    CallRequest,
+    IncomingCall,
+)
 from p2ptrain.net.relay.reservation import RETRY_MAX_S, Reservations
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.types import PeerId
@@ -55,8 +62,8 @@ class Lines:
         self.open[peer].put_nowait(aiohttp.WSMessage(aiohttp.WSMsgType.CLOSED, None, None))
 
 
-async def agree(relay: PeerId, call: Call) -> Reply:
-    return Reply(call.number, agreed=True)
+async def agree(relay: PeerId, call: IncomingCall) -> CallReply:
+    return CallReply(call.number, agreed=True)
 
 
 @contextlib.asynccontextmanager
@@ -99,7 +106,7 @@ def test_a_lost_relay_is_replaced_at_once_and_not_asked_again_soon():
 
 def test_a_relay_that_passes_no_calls_on_gives_way_to_another():
     async def story():
-        lines, call = Lines(), msgspec.msgpack.encode(Call(1, D, Ask(RELAY, bytes(16))))
+        lines, call = Lines(), msgspec.msgpack.encode(IncomingCall(1, D, CallRequest(RELAY, bytes(16))))
         async with waiting(lines, [A, B, C]) as (_, told):
             for _ in range(10):
                 await asyncio.sleep(600.0)
@@ -164,7 +171,7 @@ def test_who_needs_no_relay_leaves_them():
 @pytest.mark.attack
 @pytest.mark.parametrize(
     "said",
-    [[b"\xc1"], [b""], [msgspec.msgpack.encode(Call(1, A, Ask(RELAY, bytes(16))))] * 100],
+    [[b"\xc1"], [b""], [msgspec.msgpack.encode(IncomingCall(1, A, CallRequest(RELAY, bytes(16))))] * 100],
     ids=["nonsense", "nothing", "a flood"],
 )
 def test_a_relay_that_breaks_rules_is_left(said):
@@ -182,19 +189,19 @@ def test_a_relay_that_breaks_rules_is_left(said):
 
 
 def test_a_slow_answer_holds_up_no_other():
-    async def answer(relay: PeerId, call: Call) -> Reply:
+    async def answer(relay: PeerId, call: IncomingCall) -> CallReply:
         await asyncio.sleep(100.0 if call.number == 1 else 0.1)
-        return Reply(call.number, agreed=False)
+        return CallReply(call.number, agreed=False)
 
     async def story():
         lines = Lines()
         async with waiting(lines, [A], answer):
             await asyncio.sleep(1.0)
             for number in (1, 2):
-                data = msgspec.msgpack.encode(Call(number, B, Ask(RELAY, bytes(16))))
+                data = msgspec.msgpack.encode(IncomingCall(number, B, CallRequest(RELAY, bytes(16))))
                 lines.say(A, data)
             await asyncio.sleep(1.0)
-            assert [msgspec.msgpack.decode(one, type=Reply).number for one in lines.said] == [2]
+            assert [msgspec.msgpack.decode(one, type=CallReply).number for one in lines.said] == [2]
 
     run(story())
 
@@ -261,7 +268,7 @@ async def test_places_are_bounded_and_a_new_connection_takes_the_old_ones_place(
         bytes(range(64)),
         bytes(CALL_BYTES_MAX + 1),
         "text",
-        [msgspec.msgpack.encode(Reply(7, agreed=True))] * 100,
+        [msgspec.msgpack.encode(CallReply(7, agreed=True))] * 100,
     ],
     ids=["noise", "too long", "text", "a flood"],
 )

@@ -197,7 +197,7 @@ async def test_goodbyes_are_said_in_the_order_in_which_peers_came() -> None:
             said.append(self.peer[0])
             self.ended.set()
 
-    board = pool.Switchboard(Mock(), TrafficBook())
+    board = pool.LinkPool(Mock(), TrafficBook())
     for number in range(40):
         board.begin(Standing(number))
     await asyncio.sleep(0)
@@ -334,7 +334,7 @@ async def test_the_outbox_is_bounded(swarm, until):
 
 
 async def test_connecting_again_and_again_is_limited(swarm, until, monkeypatch):
-    monkeypatch.setattr(transport, "GREETINGS_BURST", 3)
+    monkeypatch.setattr(transport, "ACCEPTS_BURST", 3)
     one, two = await swarm.pair()
     outcomes = []
     for _ in range(4):

@@ -6,9 +6,9 @@ import random
 import pytest
 
 from p2ptrain.net.channel import pool
-from p2ptrain.net.channel.pool import FRAMES_MAX, PEERS_MAX, REST_S, Waiting
+from p2ptrain.net.channel.pool import PENDING_DIALS_MAX, PENDING_FRAMES_MAX, REDIAL_AFTER_S, PendingFrames
 from p2ptrain.net.reach import hole_punching
-from p2ptrain.net.reach.hole_punching import JITTER, UPGRADE_EVERY_S, Upgrades
+from p2ptrain.net.reach.hole_punching import JITTER, UPGRADE_EVERY_S, RelayUpgrader
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import PeerId, peer_text
 from tests.net.virtual import run
@@ -99,13 +99,13 @@ def test_it_is_tried_now_and_then_and_when_the_address_changed(seed):
         tried.append((asyncio.get_running_loop().time(), peer))
 
     async def watch() -> None:
-        upgrades = Upgrades(lambda: [A, B], attempt, random.Random(seed))
+        upgrades = RelayUpgrader(lambda: [A, B], attempt, random.Random(seed))
         task = asyncio.create_task(upgrades.run())
         await asyncio.sleep((1 + JITTER) * UPGRADE_EVERY_S + 1)
         assert [peer for _, peer in tried] == [A, B]
         assert abs(tried[0][0] - UPGRADE_EVERY_S) <= JITTER * UPGRADE_EVERY_S
         before = asyncio.get_running_loop().time()
-        upgrades.hurry()
+        upgrades.try_now()
         await asyncio.sleep(1)
         assert tried[2:] == [(before, A), (before, B)]
         task.cancel()
@@ -121,10 +121,10 @@ def test_a_change_while_they_are_tried_is_not_forgotten():
         await asyncio.sleep(8)
 
     async def watch() -> None:
-        upgrades = Upgrades(lambda: [A], attempt, random.Random(1))
+        upgrades = RelayUpgrader(lambda: [A], attempt, random.Random(1))
         task = asyncio.create_task(upgrades.run())
         for _ in range(2):
-            upgrades.hurry()
+            upgrades.try_now()
             await asyncio.sleep(5)
         task.cancel()
 
@@ -133,7 +133,7 @@ def test_a_change_while_they_are_tried_is_not_forgotten():
 
 
 def test_not_all_are_tried_at_once(monkeypatch):
-    monkeypatch.setattr(hole_punching, "AT_ONCE", 2)
+    monkeypatch.setattr(hole_punching, "UPGRADES_AT_ONCE", 2)
     now, most = 0, 0
 
     async def attempt(_: PeerId) -> None:
@@ -144,7 +144,7 @@ def test_not_all_are_tried_at_once(monkeypatch):
         now -= 1
 
     async def watch() -> None:
-        await Upgrades(
+        await RelayUpgrader(
             lambda: [PeerId(bytes([n]) * 32) for n in range(9)], attempt, random.Random(1)
         )._try_all()
 
@@ -193,22 +193,24 @@ async def test_a_peer_that_was_just_dialled_in_vain_is_let_rest(swarm, until):
 
 
 def test_what_waits_is_bounded():
-    frames = Waiting()
-    for index in range(2 * FRAMES_MAX):
+    frames = PendingFrames()
+    for index in range(2 * PENDING_FRAMES_MAX):
         assert frames.put(A, b"%d" % index, 0.0)
-    assert list(frames.take(A)) == [b"%d" % index for index in range(FRAMES_MAX, 2 * FRAMES_MAX)]
+    assert list(frames.take(A)) == [
+        b"%d" % index for index in range(PENDING_FRAMES_MAX, 2 * PENDING_FRAMES_MAX)
+    ]
     assert not frames.take(A)
-    for number in range(2 * PEERS_MAX):
-        assert frames.put(PeerId(number.to_bytes(32)), b"x", 0.0) == (number < PEERS_MAX)
+    for number in range(2 * PENDING_DIALS_MAX):
+        assert frames.put(PeerId(number.to_bytes(32)), b"x", 0.0) == (number < PENDING_DIALS_MAX)
 
 
 def test_who_was_dialled_in_vain_rests(monkeypatch):
     monkeypatch.setattr(limits, "PEERS_MAX", 5)
-    frames = Waiting()
+    frames = PendingFrames()
     assert frames.put(A, b"x", 10.0)
     assert frames.give_up(A, 10.0) == 1
-    assert not frames.put(A, b"x", 10.0 + REST_S - 1)
-    assert frames.put(A, b"x", 10.0 + REST_S)
+    assert not frames.put(A, b"x", 10.0 + REDIAL_AFTER_S - 1)
+    assert frames.put(A, b"x", 10.0 + REDIAL_AFTER_S)
     frames.give_up(A, 50.0)
     frames.take(A)
     assert frames.put(A, b"x", 50.0)

@@ -8,14 +8,14 @@ import pytest
 
 from p2ptrain.net.addresses import Address
 from p2ptrain.net.router import upnp, upnp_transport
-from p2ptrain.net.router.gateway import Gateway, Grant, MappingError, NoAnswerError
+from p2ptrain.net.router.gateway import Gateway, MappingError, PortMapping, RouterTimeoutError
 from p2ptrain.net.router.upnp import Upnp
-from p2ptrain.net.router.upnp_transport import ANSWER_BYTES_MAX, split_url
+from p2ptrain.net.router.upnp_transport import REPLY_BYTES_MAX, split_url
 
 HERE = Gateway("127.0.0.1", "127.0.0.1")
 IP = "urn:schemas-upnp-org:service:WANIPConnection:1"
 PPP = "urn:schemas-upnp-org:service:WANPPPConnection:1"
-GRANT = Grant(Address("5.5.5.5", 5001), 7200)
+GRANT = PortMapping(Address("5.5.5.5", 5001), 7200)
 OURS, THEIRS = "127.0.0.1", "192.168.1.9"
 
 
@@ -187,7 +187,7 @@ async def test_a_router_that_does_not_name_its_address_opens_the_port(router):
     ("answer", "words"),
     [
         (b"HTTP/1.1 302 X\r\nLocation: /other.xml\r\n\r\n", "status 302"),
-        (http(200, b"x" * ANSWER_BYTES_MAX), "it says too much"),
+        (http(200, b"x" * REPLY_BYTES_MAX), "it says too much"),
         (http(200, b"no xml"), "no good answer"),
         (http(200, b'<!DOCTYPE a [<!ENTITY b "c">]><a>&b;</a>'), "document type"),
         (http(200, gzip.compress(description(), mtime=0)), "no XML"),
@@ -217,7 +217,7 @@ async def test_a_router_that_is_offline_is_said(router):
 )
 def test_a_hostile_answer_to_a_command_is_refused(status, body, words):
     with pytest.raises(MappingError, match=words):
-        upnp.read_answer(status, body)
+        upnp.read_reply(status, body)
 
 
 @pytest.mark.attack
@@ -229,9 +229,9 @@ async def test_commands_go_to_the_gateway_whatever_host_is_named(router):
 
 @pytest.mark.attack
 async def test_who_never_ends_an_answer_is_left(router, monkeypatch):
-    monkeypatch.setattr(upnp, "ANSWER_S", 0.3)
+    monkeypatch.setattr(upnp, "REPLY_S", 0.3)
     router.frame, router.closes = lambda *_: b"HTTP/1.1 200 OK\r\n\r\n<root>", False
-    with pytest.raises(NoAnswerError):
+    with pytest.raises(RouterTimeoutError):
         await probed()
 
 

@@ -68,7 +68,7 @@ def clear_parts(folder: Path, now: datetime | None = None) -> None:
                 path.unlink()
 
 
-class Partial:
+class PartialBlob:
     """A blob being written to `<id>.part`. Thread-safe.
 
     Attributes:
@@ -81,7 +81,7 @@ class Partial:
 
     def __init__(self, folder: Path, blob: BlobId, size_bytes: int, digests: Sequence[bytes]) -> None:
         self._path = part_path(folder, blob)
-        self._whole = folder / blob
+        self._target = folder / blob
         self._size_bytes = size_bytes
         self.digests = digests
         self._lock = threading.Lock()
@@ -118,7 +118,7 @@ class Partial:
             self._file.truncate(self._size_bytes)
             os.fsync(self._file.fileno())
             self._file.close()
-        self._path.replace(self._whole)
+        self._path.replace(self._target)
 
     def close(self) -> None:
         """Close the file and keep it for a later attempt."""
@@ -133,7 +133,7 @@ class Partial:
 
     def _verify(self, index: int, chunk: bytes | bytearray) -> bool:
         digest = chunk_digest(chunk)
-        if not self.digests and blob_id(self._size_bytes, [digest]) == self._whole.name:
+        if not self.digests and blob_id(self._size_bytes, [digest]) == self._target.name:
             self.digests = [digest]
         return bool(self.digests) and digest == self.digests[index]
 
@@ -141,7 +141,7 @@ class Partial:
 RANGE_CHUNKS = 16
 """Chunks per request: few enough to spread over sources, enough to hide the round trips."""
 
-PATIENCE_S: Seconds = 1.0
+GRACE_S: Seconds = 1.0
 """A source keeps its range if it started less than this ago or will finish within it (guess)."""
 
 SILENT_S: Seconds = 3.0
@@ -154,7 +154,7 @@ FASTER = 2.0
 """A chunk in flight is requested again from a source that would be this much faster (guess)."""
 
 
-class Work:
+class ChunkAssignment:
     """A range of chunks requested from one source.
 
     Attributes:
@@ -170,9 +170,9 @@ class Work:
         self.stop = chunks.stop
         self.lost = False
         self.abandon: Callable[[], None] = lambda: None
-        self._begun = self._heard = now
+        self._started = self._heard = now
         self._bytes = 0
-        self._kept = 0
+        self._stored = 0
 
     def hear(self, count: int, now: Seconds) -> None:
         """Record that `count` bytes arrived."""
@@ -182,16 +182,16 @@ class Work:
     def keep(self) -> None:
         """Record that the chunk in flight was stored."""
         self.next += 1
-        self._kept += 1
+        self._stored += 1
 
     def rate(self, now: Seconds) -> float:
         """Return the bytes per second since the request."""
-        return self._bytes / max(now - self._begun, 1e-3)
+        return self._bytes / max(now - self._started, 1e-3)
 
     def bytes_left(self) -> int:
         """Return an upper bound on the bytes still to come."""
-        begun = self._bytes - self._kept * limits.BLOB_CHUNK_BYTES
-        return max(0, (self.stop - self.next) * limits.BLOB_CHUNK_BYTES - begun)
+        in_flight = self._bytes - self._stored * limits.BLOB_CHUNK_BYTES
+        return max(0, (self.stop - self.next) * limits.BLOB_CHUNK_BYTES - in_flight)
 
     def silent_s(self, now: Seconds) -> Seconds:
         return now - self._heard
@@ -200,44 +200,44 @@ class Work:
         """Estimate the remaining time: infinite for a silent source, 0 if it is too early to know."""
         if self.silent_s(now) >= SILENT_S:
             return float("inf")
-        if not self._bytes or now - self._begun < PATIENCE_S:
+        if not self._bytes or now - self._started < GRACE_S:
             return 0.0
         return self.bytes_left() / self.rate(now)
 
 
-class Plan:
+class ChunkScheduler:
     """Assigns the missing chunks, given in order, to sources. The caller supplies the time."""
 
     def __init__(self, missing: Iterable[int]) -> None:
         self._free = list(missing)
-        self._works: list[Work] = []
+        self._assignments: list[ChunkAssignment] = []
         self._rates: dict[PeerId, float] = {}
 
     @property
     def done(self) -> bool:
-        return not self._free and not self._works
+        return not self._free and not self._assignments
 
-    def take(self, source: PeerId, now: Seconds) -> Work | None:
+    def take(self, source: PeerId, now: Seconds) -> ChunkAssignment | None:
         """Assign free chunks to a source, or else chunks that another source delivers too slowly."""
         chunks = self._next_free() or self._take_over(source, now)
         if not chunks:
             return None
-        work = Work(source, chunks, now)
-        self._works.append(work)
-        return work
+        assignment = ChunkAssignment(source, chunks, now)
+        self._assignments.append(assignment)
+        return assignment
 
-    def end(self, work: Work, now: Seconds) -> None:
+    def end(self, assignment: ChunkAssignment, now: Seconds) -> None:
         """End an assignment and free the chunks it did not deliver."""
-        self._rates[work.source] = work.rate(now)
-        if work in self._works:
-            self._works.remove(work)
-            self._free = sorted([*self._free, *range(work.next, work.stop)])
+        self._rates[assignment.source] = assignment.rate(now)
+        if assignment in self._assignments:
+            self._assignments.remove(assignment)
+            self._free = sorted([*self._free, *range(assignment.next, assignment.stop)])
 
     def drop_silent(self, now: Seconds) -> None:
         """Abandon the assignments that have been silent for `REPLACED_S`."""
-        for work in self._works:
-            if work.silent_s(now) >= REPLACED_S:
-                work.abandon()
+        for assignment in self._assignments:
+            if assignment.silent_s(now) >= REPLACED_S:
+                assignment.abandon()
 
     def _next_free(self) -> range:
         free = self._free
@@ -251,11 +251,11 @@ class Plan:
         return chunks
 
     def _take_over(self, source: PeerId, now: Seconds) -> range:
-        if not self._works:
+        if not self._assignments:
             return range(0)
-        slowest = max(self._works, key=lambda work: work.seconds_left(now))
+        slowest = max(self._assignments, key=lambda assignment: assignment.seconds_left(now))
         left_s = slowest.seconds_left(now)
-        if left_s < PATIENCE_S:
+        if left_s < GRACE_S:
             return range(0)
         if left_s == float("inf"):
             return self._take_all(slowest)
@@ -270,8 +270,8 @@ class Plan:
             return self._take_all(slowest)
         return range(0)
 
-    def _take_all(self, work: Work) -> range:
-        self._works.remove(work)
-        work.lost = True
-        work.abandon()
-        return range(work.next, work.stop)
+    def _take_all(self, assignment: ChunkAssignment) -> range:
+        self._assignments.remove(assignment)
+        assignment.lost = True
+        assignment.abandon()
+        return range(assignment.next, assignment.stop)

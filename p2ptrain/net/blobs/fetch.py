@@ -13,7 +13,14 @@ from pathlib import Path
 
 import aiohttp
 
-from p2ptrain.net.blobs.chunks import Partial, Plan, Work, clear_parts, part_path, reserved
+from p2ptrain.net.blobs.chunks import (
+    ChunkAssignment,
+    ChunkScheduler,
+    PartialBlob,
+    clear_parts,
+    part_path,
+    reserved,
+)
 from p2ptrain.net.blobs.server import SIZE_HEADER
 from p2ptrain.net.channel.sockets import cancel_all, loop_time
 from p2ptrain.net.reach.client import explain
@@ -36,7 +43,7 @@ SOURCES_AT_ONCE = 4
 STREAM_BYTES_PER_S = 256 * limits.KIB
 """Minimum rate per source under a download limit, so that no source considers this node stalled (guess)."""
 
-NEXT_LIST_S: Seconds = 1.0
+NEXT_SOURCE_S: Seconds = 1.0
 """If a source takes longer to reply to the first request, the next one is asked too (guess)."""
 
 TICK_S: Seconds = 0.1
@@ -57,9 +64,9 @@ async def fetch(
         UnreachableError: the source did not reply, or stopped sending.
         P2PTrainError: the file cannot be written.
     """
-    bringing = _Bringing(transport, [source], blob, size_bytes, folder, lambda *_: None)
-    if await bringing.run(timeout_s) is None:
-        raise bringing.failures[-1]
+    download = _BlobDownload(transport, [source], blob, size_bytes, folder, lambda *_: None)
+    if await download.run(timeout_s) is None:
+        raise download.failures[-1]
 
 
 async def fetch_from_any(
@@ -82,10 +89,10 @@ async def fetch_from_any(
         UnreachableError: the download is incomplete. The message gives each source's failure.
         P2PTrainError: the file cannot be written.
     """
-    bringing = _Bringing(transport, sources, blob, size_bytes, folder, lied)
-    source = await bringing.run(timeout_s)
+    download = _BlobDownload(transport, sources, blob, size_bytes, folder, lied)
+    source = await download.run(timeout_s)
     if source is None:
-        failures = "; ".join(dict.fromkeys(error.message for error in bringing.failures))
+        failures = "; ".join(dict.fromkeys(error.message for error in download.failures))
         raise UnreachableError(f"could not download the weights: {failures or 'no peer has them'}")
     return source
 
@@ -96,7 +103,7 @@ def forget(folder: Path, blob: BlobId) -> None:
     part_path(folder, blob).unlink(missing_ok=True)
 
 
-class _Bringing:
+class _BlobDownload:
     """The download of one blob. `failures` collects the errors of its sources."""
 
     def __init__(
@@ -119,12 +126,12 @@ class _Bringing:
         self._folder = folder
         self._lied = lied
         self._waiting = deque(self._sources)
-        self._given: Counter[PeerId] = Counter()
-        self._given_lately: Counter[PeerId] = Counter()
+        self._delivered: Counter[PeerId] = Counter()
+        self._delivered_since_failure: Counter[PeerId] = Counter()
         self._single_chunk = chunk_count(size_bytes) == 1
         self._unread: dict[PeerId, aiohttp.ClientResponse] = {}
-        self._partial: Partial
-        self._plan: Plan
+        self._partial: PartialBlob
+        self._plan: ChunkScheduler
 
     async def run(self, timeout_s: Seconds) -> PeerId | None:
         """Return the source that sent the most, or None if the download failed."""
@@ -133,7 +140,7 @@ class _Bringing:
         try:
             async with asyncio.timeout(timeout_s):
                 with reserved(self._folder, self._blob):
-                    return await self._bring()
+                    return await self._download()
         except TimeoutError:
             sender = short(self._sources[0]) if len(self._sources) == 1 else "the peers"
             self.failures.append(UnreachableError(f"{sender} did not send the weights in time"))
@@ -146,22 +153,24 @@ class _Bringing:
             for response in self._unread.values():
                 response.release()
 
-    async def _bring(self) -> PeerId | None:
+    async def _download(self) -> PeerId | None:
         digests = await self._find_source()
         if digests is None:
             return None
         await asyncio.to_thread(clear_parts, self._folder)
-        self._partial = await asyncio.to_thread(Partial, self._folder, self._blob, self._size_bytes, digests)
+        self._partial = await asyncio.to_thread(
+            PartialBlob, self._folder, self._blob, self._size_bytes, digests
+        )
         try:
-            self._plan = Plan(self._partial.missing)
-            await self._bring_chunks()
+            self._plan = ChunkScheduler(self._partial.missing)
+            await self._download_chunks()
             if not self._plan.done:
                 return None
             await asyncio.to_thread(self._partial.finish)
         finally:
             self._partial.close()
         self._transport.chunk_lists.remember(self._blob, self._size_bytes, b"".join(self._partial.digests))
-        most = self._given.most_common(1)
+        most = self._delivered.most_common(1)
         return most[0][0] if most else self._waiting[0]
 
     async def _find_source(self) -> list[bytes] | None:
@@ -174,12 +183,12 @@ class _Bringing:
                     source = unasked.popleft()
                     asked[asyncio.create_task(self._first_request(source))] = source
                 done, _ = await asyncio.wait(
-                    asked, timeout=NEXT_LIST_S if unasked else None, return_when=asyncio.FIRST_COMPLETED
+                    asked, timeout=NEXT_SOURCE_S if unasked else None, return_when=asyncio.FIRST_COMPLETED
                 )
                 for task in done:
                     source = asked.pop(task)
                     self._waiting.remove(source)
-                    with self._fault_of(source):
+                    with self._recording_failure(source):
                         digests = task.result()
                         self._waiting.appendleft(source)
                         return digests
@@ -193,7 +202,7 @@ class _Bringing:
         Only the headers are awaited, so a slow link does not cause a second download from the next source.
         """
         if not self._single_chunk:
-            return await self._ask_chunk_list(source)
+            return await self._request_chunk_list(source)
         self._unread[source] = await self._request_range(source, range(self._size_bytes))
         return []
 
@@ -206,18 +215,18 @@ class _Bringing:
             same_size = response.headers.get("Content-Range") == f"bytes {wanted}/{self._size_bytes}"
             if self._single_chunk and response.status == 206 and not same_size:
                 # Either the offer or the source is wrong about the size. The chunk list proves which.
-                await self._ask_chunk_list(source)
-            _check_answer(response, 206, len(span), source)
+                await self._request_chunk_list(source)
+            _check_response(response, 206, len(span), source)
             on_error.pop_all()
         return response
 
-    async def _ask_chunk_list(self, source: PeerId) -> list[bytes]:
+    async def _request_chunk_list(self, source: PeerId) -> list[bytes]:
         """Return the chunk hashes, verified against the id. Reads no more than the size allows."""
-        async with self._transport.get(source, f"/v1/blob/{self._blob}/chunks") as answer:
-            size_bytes = _said_size(answer, self._size_bytes)
+        async with self._transport.get(source, f"/v1/blob/{self._blob}/chunks") as response:
+            size_bytes = _claimed_size(response, self._size_bytes)
             expected = chunk_count(size_bytes) * DIGEST_BYTES
-            _check_answer(answer, 200, expected, source)
-            data = await answer.content.readexactly(expected)
+            _check_response(response, 200, expected, source)
+            data = await response.content.readexactly(expected)
         self._transport.traffic.add("blobs_down", source, len(data))
         await self._cap.pay(len(data))
         digests = [data[at : at + DIGEST_BYTES] for at in range(0, expected, DIGEST_BYTES)]
@@ -227,75 +236,79 @@ class _Bringing:
             raise WeightsError("the size of the weights differs from the offer")
         return digests
 
-    async def _bring_chunks(self) -> None:
+    async def _download_chunks(self) -> None:
         """Download from several sources until the blob is complete or all have failed."""
         count = self._cap.streams(min(SOURCES_AT_ONCE, len(self._waiting)), STREAM_BYTES_PER_S)
-        lanes = {asyncio.create_task(self._use_sources()) for _ in range(count)}
-        pending = lanes
+        workers = {asyncio.create_task(self._use_sources()) for _ in range(count)}
+        pending = workers
         try:
             while pending and not self._plan.done:
                 done, pending = await asyncio.wait(pending, timeout=1.0, return_when=asyncio.FIRST_COMPLETED)
-                for lane in done:
-                    lane.result()
+                for worker in done:
+                    worker.result()
                 if self._waiting:
                     self._plan.drop_silent(loop_time())
         finally:
-            await cancel_all(lanes)
+            await cancel_all(workers)
 
     async def _use_sources(self) -> None:
         """Download from one source, and move on to the next when it fails."""
         while self._waiting and not self._plan.done:
             source = self._waiting.popleft()
-            with self._fault_of(source):
+            with self._recording_failure(source):
                 while not self._plan.done:
-                    work = self._plan.take(source, loop_time())
-                    await (self._do(work) if work else asyncio.sleep(TICK_S))
+                    assignment = self._plan.take(source, loop_time())
+                    await (self._run_assignment(assignment) if assignment else asyncio.sleep(TICK_S))
 
-    async def _do(self, work: Work) -> None:
+    async def _run_assignment(self, assignment: ChunkAssignment) -> None:
         """Download a range, unless another source takes it over."""
         try:
             async with asyncio.timeout(None) as limit:
-                work.abandon = lambda: None if limit.expired() else limit.reschedule(loop_time())
-                await self._ask_chunks(work)
+                assignment.abandon = lambda: None if limit.expired() else limit.reschedule(loop_time())
+                await self._download_range(assignment)
         except TimeoutError:
-            if not work.lost:
-                raise UnreachableError(f"{short(work.source)} stopped sending weights: no answer") from None
+            if not assignment.lost:
+                raise UnreachableError(
+                    f"{short(assignment.source)} stopped sending weights: no answer"
+                ) from None
         finally:
-            self._plan.end(work, loop_time())
+            self._plan.end(assignment, loop_time())
 
-    async def _ask_chunks(self, work: Work) -> None:
-        span = self._partial.span(range(work.next, work.stop))
-        answer = self._unread.pop(work.source, None) or await self._request_range(work.source, span)
-        async with answer:
-            while work.next < work.stop:
-                chunk = await self._read_chunk(answer, work)
-                await asyncio.to_thread(self._partial.write, work.next, chunk)
-                work.keep()
-                self._given[work.source] += 1
-                self._given_lately[work.source] += 1
+    async def _download_range(self, assignment: ChunkAssignment) -> None:
+        span = self._partial.span(range(assignment.next, assignment.stop))
+        response = self._unread.pop(assignment.source, None) or await self._request_range(
+            assignment.source, span
+        )
+        async with response:
+            while assignment.next < assignment.stop:
+                chunk = await self._read_chunk(response, assignment)
+                await asyncio.to_thread(self._partial.write, assignment.next, chunk)
+                assignment.keep()
+                self._delivered[assignment.source] += 1
+                self._delivered_since_failure[assignment.source] += 1
 
-    async def _read_chunk(self, answer: aiohttp.ClientResponse, work: Work) -> bytearray:
-        length = len(self._partial.span(range(work.next, work.next + 1)))
+    async def _read_chunk(self, response: aiohttp.ClientResponse, assignment: ChunkAssignment) -> bytearray:
+        length = len(self._partial.span(range(assignment.next, assignment.next + 1)))
         chunk = bytearray()
         while len(chunk) < length:
-            piece = await answer.content.read(length - len(chunk))
+            piece = await response.content.read(length - len(chunk))
             if not piece:
                 raise ConnectionError("the reply ended early")
             chunk += piece
-            work.hear(len(piece), float("inf"))  # waiting for the local limit is not silence
-            self._transport.traffic.add("blobs_down", work.source, len(piece))
+            assignment.hear(len(piece), float("inf"))  # waiting for the local limit is not silence
+            self._transport.traffic.add("blobs_down", assignment.source, len(piece))
             await self._cap.pay(len(piece))
-            work.hear(0, loop_time())
+            assignment.hear(0, loop_time())
         return chunk
 
     @contextmanager
-    def _fault_of(self, source: PeerId) -> Iterator[None]:
+    def _recording_failure(self, source: PeerId) -> Iterator[None]:
         """Record a source's failure. It is queued again if it made progress and did not lie."""
         try:
             yield
         except RemoteProtocolError as error:
             self.failures.append(error)
-            del self._given[source]
+            del self._delivered[source]
             self._lied(source, error)
             return
         except (RefusedError, UnreachableError) as error:
@@ -305,26 +318,26 @@ class _Bringing:
             self.failures.append(UnreachableError(reason))
         else:
             return
-        if self._given_lately.pop(source, 0):
+        if self._delivered_since_failure.pop(source, 0):
             self._waiting.append(source)
 
 
-def _said_size(answer: aiohttp.ClientResponse, offered: int) -> int:
+def _claimed_size(response: aiohttp.ClientResponse, offered: int) -> int:
     """Return the size the source claims, which its hashes must prove, or else the offered size."""
-    said = answer.headers.get(SIZE_HEADER, "")
-    return min(int(said), limits.BLOB_BYTES_MAX) if re.fullmatch("[0-9]{1,12}", said) else offered
+    claimed = response.headers.get(SIZE_HEADER, "")
+    return min(int(claimed), limits.BLOB_BYTES_MAX) if re.fullmatch("[0-9]{1,12}", claimed) else offered
 
 
-def _check_answer(answer: aiohttp.ClientResponse, status: int, length: int, source: PeerId) -> None:
+def _check_response(response: aiohttp.ClientResponse, status: int, length: int, source: PeerId) -> None:
     why = {
         404: "no longer has these weights",
         503: "is busy",
         401: "refused this computer",
         403: "refused this computer",
     }
-    if answer.status != status:
-        raise RefusedError(f"{short(source)} {why.get(answer.status, 'does not serve these weights')}")
-    if answer.content_length != length:
+    if response.status != status:
+        raise RefusedError(f"{short(source)} {why.get(response.status, 'does not serve these weights')}")
+    if response.content_length != length:
         raise RemoteProtocolError(Offence.WRONG_BYTES, "the blob's size differs from the announced size")
 
 

@@ -16,7 +16,7 @@ from aiohttp import web
 
 from p2ptrain.net.addresses import store_recent
 from p2ptrain.net.channel.server import peer_of, request_slot, write_within
-from p2ptrain.net.channel.traffic import Cap
+from p2ptrain.net.channel.traffic import BandwidthCap
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, blob_id, chunk_digest
 
@@ -86,7 +86,7 @@ class BlobServer:
         folder: Path,
         sent: Callable[[PeerId, int], None],
         refused: Callable[[PeerId], bool],
-        cap: Cap,
+        cap: BandwidthCap,
         lists: ChunkLists,
     ) -> None:
         self._folder = folder
@@ -100,8 +100,8 @@ class BlobServer:
 
     def routes(self) -> list[web.RouteDef]:
         return [
-            web.get(f"/v1/blob/{{id:{_ID}}}", self._bytes, allow_head=False),
-            web.get(f"/v1/blob/{{id:{_ID}}}/chunks", self._chunks, allow_head=False),
+            web.get(f"/v1/blob/{{id:{_ID}}}", self._serve_bytes, allow_head=False),
+            web.get(f"/v1/blob/{{id:{_ID}}}/chunks", self._serve_chunk_list, allow_head=False),
         ]
 
     def _path(self, blob: str) -> Path:
@@ -119,7 +119,7 @@ class BlobServer:
             raise web.HTTPNotFound
         return known
 
-    async def _chunks(self, request: web.Request) -> web.StreamResponse:
+    async def _serve_chunk_list(self, request: web.Request) -> web.StreamResponse:
         peer = peer_of(request)
         with self._transfer(peer):
             size, digests = await self._verified(self._path(request.match_info["id"]))
@@ -129,7 +129,7 @@ class BlobServer:
             await self._write(response, memoryview(digests), peer)
             return response
 
-    async def _bytes(self, request: web.Request) -> web.StreamResponse:
+    async def _serve_bytes(self, request: web.Request) -> web.StreamResponse:
         peer, path = peer_of(request), self._path(request.match_info["id"])
         try:
             file = path.open("rb")

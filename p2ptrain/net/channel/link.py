@@ -10,7 +10,7 @@ from typing import NamedTuple
 import aiohttp
 from aiohttp import WSCloseCode, WSMsgType, web
 
-from p2ptrain.net.addresses import Path
+from p2ptrain.net.addresses import ConnectionPath
 from p2ptrain.net.channel.sockets import Background, cut, extra
 from p2ptrain.net.channel.traffic import TrafficBook
 from p2ptrain.net.trust.certificates import wall_clock
@@ -28,7 +28,7 @@ FRAMES_BURST = 2 * limits.OUTBOX_FRAMES_MAX
 FRAMES_AT_ONCE = 16
 """The reader yields to other tasks after this many frames: about 1 ms of signature checks."""
 
-ECHO_EVERY_S: Seconds = 300.0
+PING_EVERY_S: Seconds = 300.0
 """Interval of the pings that measure the round-trip time: 20 bytes each way."""
 
 CLOSE_S: Seconds = 1.0
@@ -51,7 +51,7 @@ _FRAMES = frozenset({WSMsgType.BINARY, WSMsgType.TEXT, WSMsgType.PING, WSMsgType
 WebSocket = web.WebSocketResponse[bool] | aiohttp.ClientWebSocketResponse[bool]
 
 
-class Ending(IntEnum):
+class CloseCode(IntEnum):
     """WebSocket close codes that p2ptrain uses."""
 
     DONE = WSCloseCode.OK
@@ -60,21 +60,21 @@ class Ending(IntEnum):
     SUPERSEDED = 4000
 
 
-class Patience(NamedTuple):
+class LinkTimeouts(NamedTuple):
     """How long a peer may be silent before it is pinged, redialled and dropped."""
 
-    ask_s: Seconds
+    ping_s: Seconds
     redial_s: Seconds
-    gone_s: Seconds
+    drop_s: Seconds
 
     @classmethod
-    def of(cls, heartbeat_s: Seconds, *, has_dialled: bool, is_watched: bool) -> "Patience":
+    def of(cls, heartbeat_s: Seconds, *, has_dialled: bool, is_watched: bool) -> "LinkTimeouts":
         """Ping later on the accepting side, which hears the dialler's pings, and with TCP keepalive."""
-        ask_s = heartbeat_s * (1 if has_dialled else 1.25) * (3 if is_watched else 1)
-        return cls(ask_s, ask_s + heartbeat_s / 2, 20 * heartbeat_s)
+        ping_s = heartbeat_s * (1 if has_dialled else 1.25) * (3 if is_watched else 1)
+        return cls(ping_s, ping_s + heartbeat_s / 2, 20 * heartbeat_s)
 
 
-class Link:
+class PeerLink:
     """A message connection to a member.
 
     Args:
@@ -85,7 +85,7 @@ class Link:
 
     Attributes:
         protocol: the negotiated WebSocket subprotocol.
-        ending: the reason, once this side has started to close it.
+        close_reason: the reason, once this side has started to close it.
         is_silent: a pong is overdue.
         rtt_s: the latest round-trip time, if any.
     """
@@ -95,10 +95,10 @@ class Link:
         peer: PeerId,
         socket: WebSocket,
         dialler: PeerId,
-        path: Path | None,
+        path: ConnectionPath | None,
         since: Seconds,
         traffic: TrafficBook,
-        patience: Patience,
+        timeouts: LinkTimeouts,
         redial: Callable[[], Coroutine[None, None, None]],
     ) -> None:
         self.peer = peer
@@ -106,22 +106,22 @@ class Link:
         self.path = path
         self.since = since
         self.protocol = socket.ws_protocol if isinstance(socket, web.WebSocketResponse) else socket.protocol
-        self.ending: str | None = None
+        self.close_reason: str | None = None
         self.rtt_s: Seconds | None = None
-        self._asked = since - ECHO_EVERY_S
-        self._heard = since
-        self._patience = patience
+        self._pinged_at = since - PING_EVERY_S
+        self._heard_at = since
+        self._timeouts = timeouts
         self._redial = redial
         self._redialling = Background()
         self.is_silent = False
         self._socket = socket
         self._raw = extra(socket, "socket")
-        proved = extra(socket, "ssl_object")
-        self._expires = proved.expires if proved else None
+        tls = extra(socket, "ssl_object")
+        self._expires = tls.expires if tls else None
         self._traffic = traffic
         self._outbox: deque[bytes] = deque()
         self._awake = asyncio.Event()
-        self._close_code = Ending.DONE
+        self._close_code = CloseCode.DONE
         self._rate = TokenBucket(FRAMES_PER_S, FRAMES_BURST)
 
     @property
@@ -136,15 +136,15 @@ class Link:
         self._outbox.append(frame)
         self._awake.set()
 
-    def take_over(self, older: "Link") -> None:
+    def take_over(self, older: "PeerLink") -> None:
         """Adopt the unsent frames of another connection to the same peer."""
         while older._outbox:
             self.send(older._outbox.popleft())
 
-    def close(self, reason: str, code: Ending = Ending.DONE) -> None:
+    def close(self, reason: str, code: CloseCode = CloseCode.DONE) -> None:
         """Start closing. The outbox is still flushed, and `run` returns soon."""
-        if self.ending is None:
-            self.ending = reason
+        if self.close_reason is None:
+            self.close_reason = reason
             self._close_code = code
             self._awake.set()
             # A peer that reads nothing must not keep it open.
@@ -161,7 +161,7 @@ class Link:
         try:
             return await self._read(received)
         except RemoteProtocolError as error:
-            self.close(error.offence, Ending.OFFENCE)
+            self.close(error.offence, CloseCode.OFFENCE)
             raise
         finally:
             watch.cancel()
@@ -177,11 +177,11 @@ class Link:
         count = 0
         while True:
             message = await self._socket.receive()
-            self._heard = loop.time()
+            self._heard_at = loop.time()
             if self.is_silent:
                 self.is_silent = False
                 self._redialling.stop()
-            if message.type in _FRAMES and not self._rate.take(self._heard):
+            if message.type in _FRAMES and not self._rate.take(self._heard_at):
                 raise RemoteProtocolError(Offence.FLOODING, f"more than {FRAMES_PER_S} frames a second")
             match message.type:
                 case WSMsgType.BINARY:
@@ -189,17 +189,17 @@ class Link:
                 case WSMsgType.PING:
                     await self._pong(message.data)
                 case WSMsgType.PONG:
-                    if message.data == _echo(self._asked):
-                        self.rtt_s = self._heard - self._asked
+                    if message.data == _ping_payload(self._pinged_at):
+                        self.rtt_s = self._heard_at - self._pinged_at
                 case WSMsgType.CLOSE:
                     return (
-                        self.ending
+                        self.close_reason
                         or f"the peer closed the connection: {clean(message.extra or '', REASON_CHARS_MAX)}"
                     )
                 case WSMsgType.CLOSING | WSMsgType.CLOSED:
-                    return self.ending or "the connection was lost"
+                    return self.close_reason or "the connection was lost"
                 case WSMsgType.ERROR:
-                    return self.ending or _lost(message.data)
+                    return self.close_reason or _lost(message.data)
                 case _:
                     raise RemoteProtocolError(Offence.MALFORMED, "text instead of bytes")
             count += 1
@@ -209,7 +209,7 @@ class Link:
     async def _write(self) -> None:
         """Drain the outbox, and close the connection when asked to."""
         try:
-            while self._outbox or self.ending is None:
+            while self._outbox or self.close_reason is None:
                 if not self._outbox:
                     self._awake.clear()
                     await self._awake.wait()
@@ -217,7 +217,7 @@ class Link:
                 frame = self._outbox.popleft()
                 await self._socket.send_bytes(frame)
                 self._traffic.add("messages_up", self.peer, len(frame))
-            reason = (self.ending or "").encode("ascii", "replace")[:REASON_CHARS_MAX]
+            reason = (self.close_reason or "").encode("ascii", "replace")[:REASON_CHARS_MAX]
             await self._socket.close(code=self._close_code, message=reason)
         except ConnectionError:
             self.close("the connection was lost")
@@ -232,20 +232,20 @@ class Link:
                 if (wait_s := self._due() - loop.time()) > 0:
                     await asyncio.sleep(wait_s)
                     continue
-                self._asked = loop.time()
-                await self._await_echo()
+                self._pinged_at = loop.time()
+                await self._await_pong()
 
-    async def _await_echo(self) -> None:
+    async def _await_pong(self) -> None:
         """Wait and redial: a slow link replies eventually, but a lost NAT entry needs a new connection."""
-        wait_s, loop = self._patience.redial_s - self._patience.ask_s, asyncio.get_running_loop()
+        wait_s, loop = self._timeouts.redial_s - self._timeouts.ping_s, asyncio.get_running_loop()
         with suppress(TimeoutError):  # the peer reads nothing
             async with asyncio.timeout(wait_s):
-                await self._socket.ping(_echo(self._asked))
+                await self._socket.ping(_ping_payload(self._pinged_at))
         await asyncio.sleep(wait_s)
         attempt = None
-        while self._heard < self._asked:
+        while self._heard_at < self._pinged_at:
             self.is_silent = True
-            if loop.time() - self._heard >= self._patience.gone_s:
+            if loop.time() - self._heard_at >= self._timeouts.drop_s:
                 self.close("the peer stopped answering")
                 self._cut()
             elif attempt is None or attempt.done():
@@ -253,7 +253,7 @@ class Link:
             await asyncio.sleep(wait_s)
 
     def _due(self) -> Seconds:
-        return min(self._heard + self._patience.ask_s, self._asked + ECHO_EVERY_S)
+        return min(self._heard_at + self._timeouts.ping_s, self._pinged_at + PING_EVERY_S)
 
     def _cut(self) -> None:
         if self._raw:
@@ -266,16 +266,16 @@ class Link:
             self.close("the connection was lost")
 
 
-def _echo(asked: Seconds) -> bytes:
-    return str(asked).encode()
+def _ping_payload(pinged_at: Seconds) -> bytes:
+    return str(pinged_at).encode()
 
 
-def are_simultaneous(new: Link, old: Link) -> bool:
+def are_simultaneous(new: PeerLink, old: PeerLink) -> bool:
     """Return whether both ends dialled at once. If not, the old connection is dead."""
     return new.dialler != old.dialler and new.since - old.since < SIMULTANEOUS_S and not old.is_silent
 
 
-def is_better(new: Link, old: Link) -> bool:
+def is_better(new: PeerLink, old: PeerLink) -> bool:
     """Return whether to keep `new`, preferring unrelayed connections. Both ends decide alike."""
     return (new.is_relayed, new.dialler) < (old.is_relayed, old.dialler)
 

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 
 from aiohttp import web
 
-from p2ptrain.net.addresses import WEB_PORTS, Path, family_of, plain_host
+from p2ptrain.net.addresses import WEB_PORTS, ConnectionPath, family_of, plain_host
 from p2ptrain.net.channel.preamble import Arrivals, read_preamble
 from p2ptrain.net.channel.sockets import Background, cut, extra, share
 from p2ptrain.net.trust.tls import PeerContext
@@ -23,7 +23,7 @@ HANDSHAKES_MAX = 32
 SLOW_S: Seconds = 1.0
 """More than two round trips around the world plus a slow computer's processing (guess)."""
 
-LOOK_S: Seconds = 0.02
+SLOT_POLL_S: Seconds = 0.02
 """How often a waiting connection checks for a free handshake slot."""
 
 
@@ -31,35 +31,35 @@ class Handshakes:
     """Tracks unauthenticated connections. When slots run out, slow ones make room for new ones."""
 
     def __init__(self) -> None:
-        self._unproved: dict[socket.socket, None] = {}
-        self._shaking: dict[socket.socket, Seconds] = {}
+        self._unauthenticated: dict[socket.socket, None] = {}
+        self._handshaking: dict[socket.socket, Seconds] = {}
 
     @contextmanager
     def watch(self, connection: socket.socket) -> Iterator[None]:
         """Count a connection as unauthenticated for the duration of the block."""
-        self._unproved[connection] = None
+        self._unauthenticated[connection] = None
         try:
             yield
         finally:
-            self._unproved.pop(connection, None)
-            self._shaking.pop(connection, None)
+            self._unauthenticated.pop(connection, None)
+            self._handshaking.pop(connection, None)
 
     async def place(self, connection: socket.socket) -> None:
         """Wait for a handshake slot, cutting slow handshakes. The caller sets the timeout."""
         loop = asyncio.get_running_loop()
-        while len(self._shaking) >= HANDSHAKES_MAX:
-            oldest, since = next(iter(self._shaking.items()))
+        while len(self._handshaking) >= HANDSHAKES_MAX:
+            oldest, since = next(iter(self._handshaking.items()))
             if loop.time() - since > SLOW_S:
                 cut(oldest)
-            await asyncio.sleep(LOOK_S)
-        self._shaking[connection] = loop.time()
+            await asyncio.sleep(SLOT_POLL_S)
+        self._handshaking[connection] = loop.time()
 
     def make_room(self) -> bool:
         """Cut the oldest unauthenticated connection. Return False if there is none."""
-        oldest = next(iter(self._unproved), None)
+        oldest = next(iter(self._unauthenticated), None)
         if oldest is None:
             return False
-        del self._unproved[oldest]
+        del self._unauthenticated[oldest]
         cut(oldest)
         return True
 
@@ -101,7 +101,7 @@ class Listener:
         self,
         server: web.Server,
         context: PeerContext,
-        opened: Callable[[socket.socket, Path | None], None],
+        opened: Callable[[socket.socket, ConnectionPath | None], None],
         arrivals: Arrivals,
     ) -> None:
         self._server = server
@@ -145,7 +145,7 @@ class Listener:
             if other == peer:
                 cut(connection)
 
-    def adopt(self, connection: socket.socket, path: Path) -> None:
+    def adopt(self, connection: socket.socket, path: ConnectionPath) -> None:
         """Take over a connected, non-blocking socket that this node dialled, and act as its server."""
         if self._admit(connection, str(path.relay or path.address), path):
             self._background.start(self._serve(connection, HANDSHAKE_S))
@@ -160,14 +160,14 @@ class Listener:
                 continue
             if not where:  # macOS, if the peer disconnected at once
                 connection.close()
-            elif self._admit(connection, _home(plain_host(where[0]))):
+            elif self._admit(connection, _quota_key(plain_host(where[0]))):
                 self._background.start(self._watch(connection))
 
     async def _watch(self, connection: socket.socket) -> None:
         with self._handshakes.watch(connection):
-            await self._greet(connection)
+            await self._dispatch(connection)
 
-    def _admit(self, connection: socket.socket, host: str, path: Path | None = None) -> bool:
+    def _admit(self, connection: socket.socket, host: str, path: ConnectionPath | None = None) -> bool:
         """Count a connection, or close it if there are too many."""
         self._open = {one: name for one, name in self._open.items() if one.fileno() != -1}
         if sum(name == host for name in self._open.values()) >= CONNECTIONS_PER_ADDRESS_MAX or (
@@ -179,7 +179,7 @@ class Listener:
         self._opened(connection, path)
         return True
 
-    async def _greet(self, connection: socket.socket) -> None:
+    async def _dispatch(self, connection: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + HANDSHAKE_S
         try:
@@ -195,7 +195,7 @@ class Listener:
             raise
         if preamble is None:
             await self._serve(connection, deadline - loop.time())
-        elif self._arrivals.bring(preamble, connection):
+        elif self._arrivals.deliver(preamble, connection):
             self._open.pop(connection, None)  # `Arrivals` has its own limit
         else:
             connection.close()
@@ -212,15 +212,15 @@ class Listener:
             )
         except OSError:
             return
-        proved = extra(transport, "ssl_object")
-        if proved is None:
+        tls = extra(transport, "ssl_object")
+        if tls is None:
             return
-        if proved.peer is None:
+        if tls.peer is None:
             loop.call_later(STRANGER_S, transport.abort)
-        same = [one for one, peer in self._open.items() if peer == proved.peer and one.fileno() != -1]
+        same = [one for one, peer in self._open.items() if peer == tls.peer and one.fileno() != -1]
         if len(same) >= CONNECTIONS_PER_PEER_MAX:
             cut(same[0])
-        self._open[connection] = proved.peer
+        self._open[connection] = tls.peer
 
 
 def _listen(host: str, port: int) -> socket.socket:
@@ -254,6 +254,6 @@ def _listen_everywhere(port: int) -> socket.socket:
     return socket.create_server(("", port))
 
 
-def _home(host: str) -> str:
+def _quota_key(host: str) -> str:
     """Return the address, or for IPv6 its /64, in which a computer can use any number of addresses."""
     return host if ":" not in host else str(ipaddress.ip_network((host, 64), strict=False))

@@ -26,7 +26,7 @@ TLS_HANDSHAKE = b"\x16"
 TOKEN_S: Seconds = 10.0
 """Token lifetime. A worldwide TCP handshake takes 0.3 s, or twice 3 s with packet loss (measured)."""
 
-AWAITED_MAX = 256
+EXPECTED_MAX = 256
 """Connections expected at once: two per relay session, plus this node's calls."""
 
 POLL_S: Seconds = 0.02
@@ -40,7 +40,7 @@ def make_token() -> bytes:
     return token
 
 
-class Kind(IntEnum):
+class PreambleKind(IntEnum):
     """The purpose of a connection. The values are part of the wire format."""
 
     SPLICE = 1
@@ -52,7 +52,7 @@ class Kind(IntEnum):
 
 
 class Preamble(NamedTuple):
-    kind: Kind
+    kind: PreambleKind
     token: bytes
 
     def __bytes__(self) -> bytes:
@@ -75,7 +75,7 @@ async def receive_preamble(connection: socket.socket) -> Preamble:
         if not piece or not data.startswith(MAGIC[: len(data)]):
             raise ConnectionError("not a p2ptrain preamble")
     try:
-        return Preamble(Kind(data[len(MAGIC)]), data[-TOKEN_BYTES:])
+        return Preamble(PreambleKind(data[len(MAGIC)]), data[-TOKEN_BYTES:])
     except ValueError:
         raise ConnectionError("unknown kind of preamble") from None
 
@@ -90,14 +90,14 @@ async def _first_byte(connection: socket.socket) -> bytes:
 
 async def _readable(connection: socket.socket) -> None:
     loop = asyncio.get_running_loop()
-    came = asyncio.Event()
+    readable = asyncio.Event()
     try:
-        loop.add_reader(connection, came.set)
+        loop.add_reader(connection, readable.set)
     except NotImplementedError:
         await asyncio.sleep(POLL_S)
         return
     try:
-        await came.wait()
+        await readable.wait()
     finally:
         loop.remove_reader(connection)
 
@@ -105,54 +105,54 @@ async def _readable(connection: socket.socket) -> None:
 class Arrival:
     """An expected connection, identified by `token` and optionally by `peer`. Its creator must close it."""
 
-    def __init__(self, book: "Arrivals", kind: Kind, token: bytes, peer: PeerId | None) -> None:
+    def __init__(self, arrivals: "Arrivals", kind: PreambleKind, token: bytes, peer: PeerId | None) -> None:
         self.token = token
         self.peer = peer
         self._key = kind, token
-        self._book = book
-        self._came: asyncio.Future[socket.socket] = asyncio.get_running_loop().create_future()
+        self._arrivals = arrivals
+        self._arrived: asyncio.Future[socket.socket] = asyncio.get_running_loop().create_future()
         self._taken = False
 
     async def wait(self) -> socket.socket:
         """Wait for the connection, which then belongs to the caller."""
-        connection = await asyncio.shield(self._came)
+        connection = await asyncio.shield(self._arrived)
         self._taken = True
         return connection
 
     def close(self) -> None:
         """Stop waiting, and close a connection that arrived but was not collected."""
-        self._book.forget(self._key)
-        if not self._came.done():
-            self._came.cancel()
-        elif not self._taken and not self._came.cancelled():
-            self._came.result().close()
+        self._arrivals.forget(self._key)
+        if not self._arrived.done():
+            self._arrived.cancel()
+        elif not self._taken and not self._arrived.cancelled():
+            self._arrived.result().close()
 
-    def bring(self, connection: socket.socket) -> None:
-        self._came.set_result(connection)
+    def deliver(self, connection: socket.socket) -> None:
+        self._arrived.set_result(connection)
 
 
 class Arrivals:
     """The expected connections. A token works once and does not authenticate its bearer."""
 
     def __init__(self) -> None:
-        self._awaited: dict[tuple[Kind, bytes], Arrival] = {}
+        self._expected: dict[tuple[PreambleKind, bytes], Arrival] = {}
 
-    def expect(self, kind: Kind, token: bytes = b"", peer: PeerId | None = None) -> Arrival:
+    def expect(self, kind: PreambleKind, token: bytes = b"", peer: PeerId | None = None) -> Arrival:
         """Expect a connection, by default with a new token. Raises OSError if full or the token is taken."""
         token = token or make_token()
-        if len(self._awaited) >= AWAITED_MAX or (kind, token) in self._awaited:
+        if len(self._expected) >= EXPECTED_MAX or (kind, token) in self._expected:
             raise ConnectionError("too many connections are expected")
-        arrival = self._awaited[kind, token] = Arrival(self, kind, token, peer)
+        arrival = self._expected[kind, token] = Arrival(self, kind, token, peer)
         return arrival
 
-    def bring(self, preamble: Preamble, connection: socket.socket, peer: PeerId | None = None) -> bool:
+    def deliver(self, preamble: Preamble, connection: socket.socket, peer: PeerId | None = None) -> bool:
         """Hand over a connection, from `peer` if known. On False it was unexpected: the caller keeps it."""
-        arrival = self._awaited.get((preamble.kind, preamble.token))
+        arrival = self._expected.get((preamble.kind, preamble.token))
         if arrival is None or (peer is not None and arrival.peer not in (None, peer)):
             return False
         self.forget((preamble.kind, preamble.token))
-        arrival.bring(connection)
+        arrival.deliver(connection)
         return True
 
-    def forget(self, key: tuple[Kind, bytes]) -> None:
-        self._awaited.pop(key, None)
+    def forget(self, key: tuple[PreambleKind, bytes]) -> None:
+        self._expected.pop(key, None)

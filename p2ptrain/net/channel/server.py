@@ -18,14 +18,14 @@ from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
 
 JOIN_PATH = "/v1/join"
-KNOCK_PATH = "/v1/knock"
-FOR_STRANGERS = (JOIN_PATH, KNOCK_PATH)
+JOIN_REQUEST_PATH = "/v1/knock"
+PUBLIC_PATHS = (JOIN_PATH, JOIN_REQUEST_PATH)
 """The only paths open to non-members."""
 
 IDLE_S: Seconds = 15.0
 """Timeout for idle connections. aiohttp's default is an hour."""
 
-ANSWER_S: Seconds = 15.0
+RESPONSE_S: Seconds = 15.0
 """How long a peer may take to read a response. All are small except streamed ones, which are exempt."""
 
 SHUTDOWN_S: Seconds = 1.0
@@ -37,8 +37,8 @@ http_logger = logging.getLogger("p2ptrain.net.http")
 
 
 def make_runner(routes: Iterable[web.RouteDef], refused: Callable[[PeerId], bool]) -> web.AppRunner:
-    """Create a server for members, and for others at `FOR_STRANGERS`. Each request checks `refused`."""
-    application = web.Application(middlewares=[_read_on, _deliver, _make_gate(refused)])
+    """Create a server for members, and for others at `PUBLIC_PATHS`. Each request checks `refused`."""
+    application = web.Application(middlewares=[_resume_reading, _deliver, _authentication(refused)])
     application.add_routes(routes)
     return web.AppRunner(
         application,
@@ -109,13 +109,13 @@ async def accept_websocket(
     return websocket
 
 
-def _make_gate(refused: Callable[[PeerId], bool]) -> Middleware:
+def _authentication(refused: Callable[[PeerId], bool]) -> Middleware:
     @web.middleware
-    async def gate(request: web.Request, handler: Handler) -> web.StreamResponse:
+    async def authenticate(request: web.Request, handler: Handler) -> web.StreamResponse:
         connection = extra(request, "ssl_object")
         peer = connection.peer if isinstance(connection, PeerObject) else None
         if peer is None:
-            if request.path not in FOR_STRANGERS:
+            if request.path not in PUBLIC_PATHS:
                 raise web.HTTPUnauthorized
         elif refused(peer):
             raise web.HTTPForbidden
@@ -123,11 +123,11 @@ def _make_gate(refused: Callable[[PeerId], bool]) -> Middleware:
             request[_PEER] = peer
         return await handler(request)
 
-    return gate
+    return authenticate
 
 
 @web.middleware
-async def _read_on(request: web.Request, handler: Handler) -> web.StreamResponse:
+async def _resume_reading(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Resume reading after the last request, or asyncio never notices a disconnect and leaks the socket."""
     try:
         return await handler(request)
@@ -143,29 +143,29 @@ async def _read_on(request: web.Request, handler: Handler) -> web.StreamResponse
 async def _deliver(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Send the response with a timeout. aiohttp would wait for ever on a stalled peer."""
     try:
-        answer = await handler(request)
+        response = await handler(request)
     except web.HTTPException as refusal:
-        answer = refusal
+        response = refusal
     try:
-        async with asyncio.timeout(None if answer.prepared else ANSWER_S):
-            await answer.prepare(request)
-            await answer.write_eof()
+        async with asyncio.timeout(None if response.prepared else RESPONSE_S):
+            await response.prepare(request)
+            await response.write_eof()
     except TimeoutError:
         if request.transport:
             request.transport.abort()
         raise ConnectionError("the peer stopped reading") from None
-    if isinstance(answer, web.HTTPException):
-        raise answer  # aiohttp expects it to be raised, and does not send it twice
-    return answer
+    if isinstance(response, web.HTTPException):
+        raise response  # aiohttp expects it to be raised, and does not send it twice
+    return response
 
 
-OTHERS_FAULTS = (HttpProcessingError, ConnectionError, UnicodeError)
+PEER_ERRORS = (HttpProcessingError, ConnectionError, UnicodeError)
 """Malformed requests, lost connections, and invalid text in a header that aiohttp echoes."""
 
 
-def _is_own_fault(record: logging.LogRecord) -> bool:
+def _is_local_error(record: logging.LogRecord) -> bool:
     """Keep peers from filling the log with aiohttp's tracebacks for their errors."""
-    return not (record.exc_info and isinstance(record.exc_info[1], OTHERS_FAULTS))
+    return not (record.exc_info and isinstance(record.exc_info[1], PEER_ERRORS))
 
 
-http_logger.addFilter(_is_own_fault)
+http_logger.addFilter(_is_local_error)

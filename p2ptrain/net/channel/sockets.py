@@ -9,7 +9,7 @@ from asyncio.trsock import TransportSocket
 from collections.abc import Collection, Coroutine, Iterator
 from typing import Any, Protocol, TypeVar
 
-from p2ptrain.net.addresses import Address, Path, plain_host
+from p2ptrain.net.addresses import Address, ConnectionPath, plain_host
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import Seconds
 
@@ -98,63 +98,65 @@ class Sockets:
     """Tracks the sockets that asyncio owns and closes at its own pace."""
 
     def __init__(self) -> None:
-        self._sockets: weakref.WeakKeyDictionary[socket.socket, Path | None] = weakref.WeakKeyDictionary()
+        self._sockets: weakref.WeakKeyDictionary[socket.socket, ConnectionPath | None] = (
+            weakref.WeakKeyDictionary()
+        )
 
-    def add(self, one: socket.socket, path: Path | None = None) -> None:
+    def add(self, sock: socket.socket, path: ConnectionPath | None = None) -> None:
         """Track a socket. Plain incoming connections need no `path`."""
-        _hold_back(one)
-        self._sockets[one] = path
+        _limit_unsent(sock)
+        self._sockets[sock] = path
 
-    def path(self, connection: "HasExtraInfo") -> Path | None:
+    def path(self, connection: "HasExtraInfo") -> ConnectionPath | None:
         """Return a connection's path, or None if it is closed."""
-        number = raw.fileno() if (raw := extra(connection, "socket")) else -1
-        if number == -1:
+        descriptor = raw.fileno() if (raw := extra(connection, "socket")) else -1
+        if descriptor == -1:
             return None
-        known = next((path for one, path in self._sockets.items() if one.fileno() == number), None)
+        known = next((path for sock, path in self._sockets.items() if sock.fileno() == descriptor), None)
         name = extra(connection, "peername")
-        return known or (Path("direct", Address(plain_host(name[0]), name[1])) if name else None)
+        return known or (ConnectionPath("direct", Address(plain_host(name[0]), name[1])) if name else None)
 
     def watch(self, connection: "HasExtraInfo") -> bool:
         """Let the kernel detect a dead peer without waking either process. Return False if it cannot.
 
         Only Linux can limit how long sent bytes stay unacknowledged.
         """
-        number = raw.fileno() if (raw := extra(connection, "socket")) else -1
-        one = next((one for one in self._sockets if one.fileno() == number != -1), None)
-        if one is None or not hasattr(socket, "TCP_USER_TIMEOUT"):
+        descriptor = raw.fileno() if (raw := extra(connection, "socket")) else -1
+        sock = next((sock for sock in self._sockets if sock.fileno() == descriptor != -1), None)
+        if sock is None or not hasattr(socket, "TCP_USER_TIMEOUT"):
             return False
         try:
-            one.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            one.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENT_S)
-            one.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
-            one.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, GONE_MS)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, SILENT_S)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, GONE_MS)
         except OSError:
             return False  # not a TCP socket
         return True
 
-    async def closed(self, patience_s: Seconds) -> None:
+    async def closed(self, timeout_s: Seconds) -> None:
         """Wait until all sockets are closed, and cut the remaining ones after the timeout.
 
         Sockets still open after that belong to tasks that never started, and are closed here.
         """
         for end in (cut, socket.socket.close):
-            await self._wait(patience_s)
-            for one in self._open():
-                end(one)
+            await self._wait(timeout_s)
+            for sock in self._open():
+                end(sock)
 
-    async def _wait(self, patience_s: Seconds) -> None:
+    async def _wait(self, timeout_s: Seconds) -> None:
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + patience_s
+        deadline = loop.time() + timeout_s
         while self._open():
             if loop.time() >= deadline:
                 return
             await asyncio.sleep(POLL_S)
 
     def _open(self) -> list[socket.socket]:
-        return [one for one in self._sockets if one.fileno() != -1]
+        return [sock for sock in self._sockets if sock.fileno() != -1]
 
 
-class HasNumber(Protocol):
+class HasFileno(Protocol):
     """A socket or a wrapper around one."""
 
     def fileno(self) -> int: ...
@@ -175,22 +177,22 @@ def extra(connection: HasExtraInfo, name: str) -> Any:
         return None
 
 
-def _hold_back(one: socket.socket) -> None:
+def _limit_unsent(sock: socket.socket) -> None:
     """Keep the send buffer short, since data queued for a killed reader is wasted.
 
     This halves the data sent twice (measured on loopback). Windows and socket pairs lack the option.
     """
     if option := getattr(socket, "TCP_NOTSENT_LOWAT", None):
         with contextlib.suppress(OSError):
-            one.setsockopt(socket.IPPROTO_TCP, option, UNSENT_BYTES)
+            sock.setsockopt(socket.IPPROTO_TCP, option, UNSENT_BYTES)
 
 
-def cut(one: HasNumber) -> None:
+def cut(sock: HasFileno) -> None:
     """End a connection in both directions; its owner notices and closes the socket."""
     with contextlib.suppress(OSError):
-        if isinstance(one, socket.socket | TransportSocket):
-            one.shutdown(socket.SHUT_RDWR)
+        if isinstance(sock, socket.socket | TransportSocket):
+            sock.shutdown(socket.SHUT_RDWR)
             return
         # uvloop's socket wrapper has no `shutdown`. Its descriptor is -1 once closed.
-        with socket.socket(fileno=os.dup(one.fileno())) as same:
+        with socket.socket(fileno=os.dup(sock.fileno())) as same:
             same.shutdown(socket.SHUT_RDWR)

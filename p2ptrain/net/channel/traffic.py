@@ -24,7 +24,7 @@ PIECE_BYTES_MIN = 16 * limits.KIB
 """One TLS record."""
 
 
-class Cap:
+class BandwidthCap:
     """A limit in bytes per second (0 is unlimited), shared by all transfers in one direction.
 
     A transfer borrows from a token bucket and waits until the debt is paid. A piece may therefore exceed the
@@ -75,14 +75,14 @@ class Bandwidth:
     """
 
     def __init__(self, up_mbit: float = 0.0, down_mbit: float = 0.0) -> None:
-        self.up = Cap(up_mbit * BYTES_PER_MBIT)
-        self.down = Cap(down_mbit * BYTES_PER_MBIT)
+        self.up = BandwidthCap(up_mbit * BYTES_PER_MBIT)
+        self.down = BandwidthCap(down_mbit * BYTES_PER_MBIT)
 
 
 Kind = Literal["messages_up", "messages_down", "blobs_up", "blobs_down", "dropped"]
 
 
-class Traffic(Struct):
+class TrafficCounts(Struct):
     """Bytes of payload since the start, without the 2 % that HTTP, TLS and TCP add.
 
     `dropped` counts frames that were discarded because the peer was slow or unreachable.
@@ -107,20 +107,20 @@ class TrafficBook:
     """Counts traffic in total and for each recent peer."""
 
     def __init__(self) -> None:
-        self.total = Traffic()
-        self._peers: OrderedDict[PeerId, Traffic] = OrderedDict()
+        self.total = TrafficCounts()
+        self._peers: OrderedDict[PeerId, TrafficCounts] = OrderedDict()
 
-    def of(self, peer: PeerId) -> Traffic:
-        return self._peers.get(peer, Traffic())
+    def of(self, peer: PeerId) -> TrafficCounts:
+        return self._peers.get(peer, TrafficCounts())
 
-    def peers(self) -> Iterable[tuple[PeerId, Traffic]]:
+    def peers(self) -> Iterable[tuple[PeerId, TrafficCounts]]:
         return self._peers.items()
 
     def add(self, kind: Kind, peer: PeerId, count: int) -> None:
         """Count bytes, or frames that were dropped."""
         one, total = self._peers.get(peer), self.total
         if one is None:
-            one = self._peers[peer] = Traffic()
+            one = self._peers[peer] = TrafficCounts()
             if len(self._peers) > limits.PEERS_MAX:
                 self._peers.popitem(last=False)
         else:
@@ -143,21 +143,21 @@ class Rates:
 
     def __init__(self, book: TrafficBook) -> None:
         self._book = book
-        self._looks: deque[tuple[Seconds, dict[PeerId, tuple[int, int]]]] = deque()
+        self._samples: deque[tuple[Seconds, dict[PeerId, tuple[int, int]]]] = deque()
 
     def look(self, at: Seconds) -> None:
         """Take a sample."""
-        if self._looks and at - self._looks[-1][0] < APART_S:
+        if self._samples and at - self._samples[-1][0] < APART_S:
             return
-        self._looks.append((at, {peer: (one.up, one.down) for peer, one in self._book.peers()}))
-        while len(self._looks) > 2 and self._looks[1][0] <= at - SPAN_S:
-            self._looks.popleft()
+        self._samples.append((at, {peer: (one.up, one.down) for peer, one in self._book.peers()}))
+        while len(self._samples) > 2 and self._samples[1][0] <= at - SPAN_S:
+            self._samples.popleft()
 
     def of(self, peer: PeerId) -> tuple[float, float]:
         """Return bytes per second, up and down. Both are 0 until there are two samples."""
-        if not self._looks:
+        if not self._samples:
             return 0.0, 0.0
-        (since, first), (until, last) = self._looks[0], self._looks[-1]
+        (since, first), (until, last) = self._samples[0], self._samples[-1]
         if until == since:
             return 0.0, 0.0
         (old_up, old_down), (up, down) = first.get(peer, NOTHING), last.get(peer, NOTHING)

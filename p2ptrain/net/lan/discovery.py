@@ -16,7 +16,7 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncZeroconf
 from p2ptrain.net.addresses import NEAR_MAX, Address, store_recent
 from p2ptrain.net.channel.sockets import loop_time
 from p2ptrain.net.lan.interfaces import Interface, usable_interfaces
-from p2ptrain.net.lan.records import LanSeal, Visible, describe, groups
+from p2ptrain.net.lan.records import RecordCipher, Visible, describe, groups
 from p2ptrain.net.trust.certificates import Clock, wall_clock
 from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.types import PeerId, Seconds, SwarmId
@@ -27,7 +27,7 @@ HINTS_PER_S = 1.0
 HINTS_BURST = 32
 """Rate limit on new hints, each of which may cost a handshake (guess)."""
 
-LOOK_EVERY_S: Seconds = 5.0
+POLL_S: Seconds = 5.0
 """How often the interfaces are polled, which takes 0.3 ms (measured)."""
 
 RENEW_S: Seconds = 3600.0
@@ -39,7 +39,7 @@ AGAIN_S: Seconds = 60.0
 NAME_BYTES = 8
 """Random bytes in a record's names: enough to rule out collisions."""
 
-PORT_UNSAID = 9
+DUMMY_PORT = 9
 """The `discard` port, shown in the readable part of a record. The real port is encrypted."""
 
 _FORBIDDEN = "this system does not let p2ptrain use UDP port 5353; allow it, or let others join by invite"
@@ -53,7 +53,7 @@ _REASONS = {
 
 class _Near(Struct):
     addresses: tuple[Address, ...]
-    told: Seconds
+    reported_at: Seconds
 
 
 class Lan(RecordUpdateListener):
@@ -63,7 +63,7 @@ class Lan(RecordUpdateListener):
         port: the TCP port this node listens on.
         found: called with a member and its addresses on a shared network, again every `AGAIN_S`, and with no
             addresses when either side leaves.
-        say: called with `state` when it changes.
+        on_state: called with `state` when it changes.
         interfaces: returns where to announce; polled every `look_every_s`.
         visible: returns the public description if the swarm is open; polled likewise.
 
@@ -79,11 +79,11 @@ class Lan(RecordUpdateListener):
         peer: PeerId,
         port: int,
         found: Callable[[PeerId, Sequence[Address]], None],
-        say: Callable[[str], None],
+        on_state: Callable[[str], None],
         *,
         interfaces: Callable[[], tuple[Interface, ...]] = usable_interfaces,
         clock: Clock = wall_clock,
-        look_every_s: Seconds = LOOK_EVERY_S,
+        look_every_s: Seconds = POLL_S,
         visible: Callable[[], Visible | None] = lambda: None,
     ) -> None:
         self.state = "starting"
@@ -92,15 +92,15 @@ class Lan(RecordUpdateListener):
         self._own: set[Address] = set()
         self._swarm = swarm
         self._visible = visible
-        self._seal = LanSeal(swarm)
+        self._seal = RecordCipher(swarm)
         self._peer = peer
         self._port = port
         self._found = found
-        self._say = say
+        self._on_state = on_state
         self._interfaces = interfaces
         self._clock = clock
         self._look_every_s = look_every_s
-        self._here: tuple[Interface, ...] = ()
+        self._current: tuple[Interface, ...] = ()
         self._near: dict[PeerId, _Near] = {}
         self._hints = TokenBucket(HINTS_PER_S, HINTS_BURST)
 
@@ -112,26 +112,26 @@ class Lan(RecordUpdateListener):
     async def run(self) -> None:
         """Announce and listen until cancelled, surviving network changes."""
         while True:
-            self._here = self._interfaces()
+            self._current = self._interfaces()
             for peer in tuple(self._near):
                 self._forget(peer)
-            if not self._here:
-                self._tell("no local network")
+            if not self._current:
+                self._set_state("no local network")
                 await asyncio.sleep(self._look_every_s)
                 continue
             try:
                 await self._announce()
                 continue
             except OSError as error:
-                self._tell(_REASONS.get(error.errno or 0) or error.strerror or "the network failed")
+                self._set_state(_REASONS.get(error.errno or 0) or error.strerror or "the network failed")
             except (Error, RuntimeError) as error:  # an interface went away while it was being used
-                self._tell(f"this network cannot be searched ({type(error).__name__})")
+                self._set_state(f"this network cannot be searched ({type(error).__name__})")
             await asyncio.sleep(self._look_every_s)
 
     async def _announce(self) -> None:
         """Announce one record until the interfaces change or it is old by the wall clock."""
-        loop, made = asyncio.get_running_loop(), self._clock()
-        async with AsyncZeroconf(interfaces=groups(self._here)) as network:
+        loop, created = asyncio.get_running_loop(), self._clock()
+        async with AsyncZeroconf(interfaces=groups(self._current)) as network:
             network.zeroconf.async_add_listener(self, None)
             browser = AsyncServiceBrowser(
                 network.zeroconf, SERVICE, handlers=[_ignore], question_type=DNSQuestionType.QM
@@ -144,31 +144,31 @@ class Lan(RecordUpdateListener):
                     await network.async_register_service(
                         self._open_record(shown), cooperating_responders=True
                     )
-                names = ", ".join(one.name for one in self._here)
+                names = ", ".join(one.name for one in self._current)
                 self.announced = True
-                self._tell(f"{'shown to everyone' if shown else 'announced'} on {names}")
-                whole = len(network.zeroconf.engine.senders) == len(self._here)
+                self._set_state(f"{'shown to everyone' if shown else 'announced'} on {names}")
+                whole = len(network.zeroconf.engine.senders) == len(self._current)
                 lasts_s = RENEW_S if whole else AGAIN_S  # an IPv6 address may be too new
                 same = True
-                while same and 0 <= (self._clock() - made).total_seconds() < lasts_s:
+                while same and 0 <= (self._clock() - created).total_seconds() < lasts_s:
                     await asyncio.sleep(self._look_every_s)
-                    self._tell_again(loop.time())
-                    same = self._interfaces() == self._here and self._visible() == shown
+                    self._report_again(loop.time())
+                    same = self._interfaces() == self._current and self._visible() == shown
             finally:
                 self.announced = False
                 await browser.async_cancel()
 
     def _open_record(self, shown: Visible) -> ServiceInfo:
-        hosts = [host for one in self._here for host in one.addresses]
+        hosts = [host for one in self._current for host in one.addresses]
         return describe(shown, self._swarm, self._peer, self._port, hosts)
 
     def _record(self) -> ServiceInfo:
-        hosts = [host for one in self._here for host in one.addresses]
+        hosts = [host for one in self._current for host in one.addresses]
         self._own |= {Address(host, self._port) for host in hosts}  # an old record may be heard late
         return ServiceInfo(
             SERVICE,
             f"{secrets.token_hex(NAME_BYTES)}.{SERVICE}",
-            port=PORT_UNSAID,
+            port=DUMMY_PORT,
             properties=self._seal.seal(self._peer, self._port, hosts, self._clock()),
             server=f"{secrets.token_hex(NAME_BYTES)}.local.",
         )
@@ -179,9 +179,9 @@ class Lan(RecordUpdateListener):
             record = update.new
             text = getattr(record, "text", None)
             if isinstance(text, bytes) and record.name.endswith(SERVICE):
-                self._hear(text, gone=record.is_expired(now))
+                self._on_record(text, gone=record.is_expired(now))
 
-    def _hear(self, text: bytes, *, gone: bool) -> None:
+    def _on_record(self, text: bytes, *, gone: bool) -> None:
         record = self._seal.open(text, self._clock())
         if record is None:
             return
@@ -192,7 +192,7 @@ class Lan(RecordUpdateListener):
         if gone:
             self._forget(record.peer)
             return
-        here = tuple(one for one in record.addresses if any(my.reaches(one.host) for my in self._here))
+        here = tuple(one for one in record.addresses if any(my.reaches(one.host) for my in self._current))
         known = self._near.get(record.peer)
         now = loop_time()
         if not here or (known and known.addresses == here) or not self._hints.take(now):
@@ -204,16 +204,16 @@ class Lan(RecordUpdateListener):
         if self._near.pop(peer, None):
             self._found(peer, ())
 
-    def _tell_again(self, now: Seconds) -> None:
+    def _report_again(self, now: Seconds) -> None:
         for peer, near in self._near.items():
-            if now >= near.told + AGAIN_S:
-                near.told = now
+            if now >= near.reported_at + AGAIN_S:
+                near.reported_at = now
                 self._found(peer, near.addresses)
 
-    def _tell(self, state: str) -> None:
+    def _set_state(self, state: str) -> None:
         if state != self.state:
             self.state = state
-            self._say(state)
+            self._on_state(state)
 
 
 def _ignore(**_: object) -> None:

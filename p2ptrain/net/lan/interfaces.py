@@ -15,7 +15,7 @@ INTERFACES_MAX = 16
 _VIRTUAL = re.compile(r"(docker|podman|virbr|lxcbr|lxdbr|cni|vmnet|vboxnet|flannel|veth)|br-[0-9a-f]{12}$")
 """Bridges to containers and virtual machines: every computer has the same addresses there."""
 
-_AWAY = ("loopback", "pointopoint")
+_NO_NEIGHBOURS = ("loopback", "pointopoint")
 """Flags of interfaces without neighbours: loopback, VPNs and modems."""
 
 
@@ -44,13 +44,16 @@ def usable_interfaces(only: str = "") -> tuple[Interface, ...]:
         status = stats.get(name)
         if status is None or not status.isup or not _has_neighbours(name, status.flags):
             continue
-        homes = [_home(one.address, one.netmask) for one in addresses if one.netmask and _is_ip(one.family)]
+        assigned = [
+            _with_netmask(one.address, one.netmask) for one in addresses if one.netmask and _is_ip(one.family)
+        ]
         good = sorted(
-            {home for home in homes if is_peer_host(str(home.ip)) and only in ("", str(home.ip))}, key=_order
+            {entry for entry in assigned if is_peer_host(str(entry.ip)) and only in ("", str(entry.ip))},
+            key=_order,
         )
         if good:
-            hosts = tuple(str(home.ip) for home in good)
-            networks = tuple(str(home.network) for home in good)
+            hosts = tuple(str(entry.ip) for entry in good)
+            networks = tuple(str(entry.network) for entry in good)
             found.append(Interface(name, hosts, networks))
     return tuple(found[:INTERFACES_MAX])
 
@@ -58,7 +61,7 @@ def usable_interfaces(only: str = "") -> tuple[Interface, ...]:
 def _has_neighbours(name: str, flags: str) -> bool:
     """Judge by the name alone if the system reports no flags (Windows)."""
     words = flags.split(",") if flags else ["multicast"]
-    return "multicast" in words and not any(flag in words for flag in _AWAY) and not is_virtual(name)
+    return "multicast" in words and not any(flag in words for flag in _NO_NEIGHBOURS) and not is_virtual(name)
 
 
 def is_virtual(name: str) -> bool:
@@ -66,10 +69,10 @@ def is_virtual(name: str) -> bool:
     return _VIRTUAL.match(name) is not None
 
 
-_Home = ipaddress.IPv4Interface | ipaddress.IPv6Interface
+_IpInterface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
 
-def _home(address: str, netmask: str) -> _Home:
+def _with_netmask(address: str, netmask: str) -> _IpInterface:
     """Join an address and its mask; IPv6 masks are written as addresses."""
     ip = ipaddress.ip_address(address.partition("%")[0])
     if ip.version == 6 and ":" in netmask:
@@ -82,5 +85,5 @@ def _is_ip(family: int) -> bool:
     return family in (socket.AF_INET, socket.AF_INET6)
 
 
-def _order(home: _Home) -> tuple[int, bool, int]:
-    return home.version, home.ip.is_link_local, int(home.ip)
+def _order(entry: _IpInterface) -> tuple[int, bool, int]:
+    return entry.version, entry.ip.is_link_local, int(entry.ip)

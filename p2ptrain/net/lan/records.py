@@ -30,7 +30,7 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.types import PeerId, Seconds, SwarmId, clean
 
-SERVICE = "_p2ptrain-open._tcp.local."
+OPEN_SERVICE = "_p2ptrain-open._tcp.local."
 NAME_BYTES = 8
 
 SEARCH_S: Seconds = 3.0
@@ -61,8 +61,8 @@ class OpenSwarm(Struct, frozen=True, order=True):
 def describe(visible: Visible, swarm: SwarmId, peer: PeerId, port: int, hosts: Iterable[str]) -> ServiceInfo:
     """Return the readable record of a swarm."""
     return ServiceInfo(
-        SERVICE,
-        f"{secrets.token_hex(NAME_BYTES)}.{SERVICE}",
+        OPEN_SERVICE,
+        f"{secrets.token_hex(NAME_BYTES)}.{OPEN_SERVICE}",
         port=port,
         properties={
             "n": visible.name.encode()[:200],
@@ -91,7 +91,7 @@ async def search(interfaces: Sequence[Interface], seconds: Seconds = SEARCH_S) -
     try:
         async with AsyncZeroconf(interfaces=groups(interfaces)) as network:
             browser = AsyncServiceBrowser(
-                network.zeroconf, SERVICE, handlers=[heard], question_type=DNSQuestionType.QM
+                network.zeroconf, OPEN_SERVICE, handlers=[heard], question_type=DNSQuestionType.QM
             )
             await asyncio.sleep(seconds)
             await browser.async_cancel()
@@ -107,21 +107,21 @@ async def search(interfaces: Sequence[Interface], seconds: Seconds = SEARCH_S) -
 async def _resolve(network: Zeroconf, name: str) -> AsyncServiceInfo | None:
     """Resolve a record. Return None if its name is invalid or there is no reply."""
     try:
-        info = AsyncServiceInfo(SERVICE, name)
+        info = AsyncServiceInfo(OPEN_SERVICE, name)
         return info if await info.async_request(network, RESOLVE_MS, DNSQuestionType.QM) else None
     except Error:
         return None
 
 
 def _read(info: ServiceInfo, interfaces: Sequence[Interface]) -> OpenSwarm | None:
-    said = info.properties
-    peer, swarm = said.get(b"k") or b"", said.get(b"s") or b""
+    properties = info.properties
+    peer, swarm = properties.get(b"k") or b"", properties.get(b"s") or b""
     port = info.port or 0
     hosts = [host.partition("%")[0] for host in info.parsed_addresses()][: limits.ADDRESSES_MAX]
     here = tuple(Address(host, port) for host in hosts if any(one.reaches(host) for one in interfaces))
     if len(peer) != 32 or len(swarm) != 32 or not is_peer_port(port) or not here:
         return None
-    name, task = ((said.get(key) or b"").decode(errors="replace") for key in (b"n", b"t"))
+    name, task = ((properties.get(key) or b"").decode(errors="replace") for key in (b"n", b"t"))
     return OpenSwarm(clean(name) or "without a name", clean(task), SwarmId(swarm), PeerId(peer), here)
 
 
@@ -138,21 +138,21 @@ AGE_MAX_S: Seconds = 25 * 3600.0
 _Host = Annotated[bytes, Meta(min_length=4, max_length=16)]
 
 
-class _Content(Struct, frozen=True, array_like=True):
+class _RecordContent(Struct, frozen=True, array_like=True):
     peer: Annotated[bytes, Meta(min_length=32, max_length=32)]
     made: int
     port: Annotated[int, Meta(ge=1, le=65535)]
     hosts: Annotated[tuple[_Host, ...], Meta(max_length=limits.ADDRESSES_MAX)]
 
 
-class Found(Struct, frozen=True):
+class MemberRecord(Struct, frozen=True):
     """A member's announced addresses. Only a hint, since any member can forge it."""
 
     peer: PeerId
     addresses: tuple[Address, ...]
 
 
-class LanSeal:
+class RecordCipher:
     """Encrypts and decrypts the records of one swarm."""
 
     def __init__(self, swarm: SwarmId) -> None:
@@ -162,12 +162,12 @@ class LanSeal:
     def seal(self, peer: PeerId, port: int, hosts: Iterable[str], now: datetime) -> bytes:
         """Return the content of a TXT record with the first eight addresses."""
         packed = tuple(ipaddress.ip_address(host).packed for host in hosts)[: limits.ADDRESSES_MAX]
-        content = msgspec.msgpack.encode(_Content(peer, int(now.timestamp()), port, packed))
+        content = msgspec.msgpack.encode(_RecordContent(peer, int(now.timestamp()), port, packed))
         nonce = os.urandom(NONCE_BYTES)
         text = KEY + nonce + self._cipher.encrypt(nonce, content, DOMAIN)
         return bytes([len(text)]) + text
 
-    def open(self, text: bytes, now: datetime) -> Found | None:
+    def open(self, text: bytes, now: datetime) -> MemberRecord | None:
         """Decrypt a TXT record. Return None if it is foreign, too old or malformed."""
         start = 1 + len(KEY)
         if not start + NONCE_BYTES < len(text) <= TEXT_BYTES_MAX:
@@ -176,10 +176,10 @@ class LanSeal:
             return None
         nonce, sealed = text[start : start + NONCE_BYTES], text[start + NONCE_BYTES :]
         try:
-            content = msgspec.msgpack.decode(self._cipher.decrypt(nonce, sealed, DOMAIN), type=_Content)
+            content = msgspec.msgpack.decode(self._cipher.decrypt(nonce, sealed, DOMAIN), type=_RecordContent)
             hosts = [str(ipaddress.ip_address(host)) for host in content.hosts]
         except (InvalidTag, ValueError):  # msgspec and ipaddress raise ValueError too
             return None
         if abs(now.timestamp() - content.made) > AGE_MAX_S or not is_peer_port(content.port):
             return None
-        return Found(PeerId(content.peer), tuple(Address(host, content.port) for host in hosts))
+        return MemberRecord(PeerId(content.peer), tuple(Address(host, content.port) for host in hosts))

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from p2ptrain.net.members.invite import INVITE_DOMAIN, JOIN_DOMAIN, TERMS, VERSION
 from p2ptrain.net.trust.authority import Issuer
-from p2ptrain.net.trust.certificates import Clock, Member, Membership, Role, wall_clock
+from p2ptrain.net.trust.certificates import Clock, MemberCertificate, Membership, Role, wall_clock
 from p2ptrain.net.trust.identity import verify
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, RefusedError
@@ -36,7 +36,7 @@ class Refusal(StrEnum):
 
 
 _NEW_INVITE = "ask for a new invite"
-_WORDS = {
+_MESSAGES = {
     Refusal.MALFORMED: ("the issuer did not understand the request", "update p2ptrain on both sides"),
     Refusal.FORGED: ("the issuer does not recognise this invite as its swarm's", _NEW_INVITE),
     Refusal.EXPIRED: ("this invite has expired", _NEW_INVITE),
@@ -52,7 +52,7 @@ class JoinRefusedError(RefusedError):
     """An issuer refused the request, for the reason in `refusal`."""
 
     def __init__(self, refusal: Refusal) -> None:
-        super().__init__(*_WORDS[refusal])
+        super().__init__(*_MESSAGES[refusal])
         self.refusal = refusal
 
 
@@ -115,7 +115,7 @@ class Admission:
         self._withdrawn = withdrawn
         self._taken = taken
 
-    def admit(self, request: bytes, here: PeerId, known: Member | None = None) -> Membership:
+    def admit(self, request: bytes, here: PeerId, known: MemberCertificate | None = None) -> Membership:
         """Handle a join request. A returning peer gets a new certificate without using up the invite.
 
         Args:
@@ -161,10 +161,10 @@ class Admission:
             if len(self.book.members) >= limits.PEERS_MAX:
                 raise JoinRefusedError(Refusal.FULL)
             entry = Admitted(self._free_slot() if slot is None else slot, role, invite)
-            self._keep(AdmissionBook({**self.book.members, name: entry}, self.book.revoked))
+            self._store(AdmissionBook({**self.book.members, name: entry}, self.book.revoked))
         return self.issuer.certify(peer, entry.role, entry.slot, now)
 
-    def renew(self, member: Member) -> Membership:
+    def renew(self, member: MemberCertificate) -> Membership:
         """Renew an authenticated member in its role and slot, even if another issuer admitted it."""
         now = self._clock()
         if self._refused(member.peer):
@@ -174,13 +174,13 @@ class Admission:
         name = peer_text(member.peer)
         if name not in self.book.members and len(self.book.members) < limits.PEERS_MAX:
             entry = Admitted(member.slot, member.role)
-            self._keep(AdmissionBook({**self.book.members, name: entry}, self.book.revoked))
+            self._store(AdmissionBook({**self.book.members, name: entry}, self.book.revoked))
         return self.issuer.certify(member.peer, member.role, member.slot, now)
 
     def _free_slot(self) -> int:
         taken = {entry.slot for entry in self.book.members.values()} | set(self._taken())
         return next(slot for slot in itertools.count() if slot not in taken)
 
-    def _keep(self, book: AdmissionBook) -> None:
+    def _store(self, book: AdmissionBook) -> None:
         self._save(book)
         self.book = book

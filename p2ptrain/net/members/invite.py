@@ -85,7 +85,7 @@ class Invite(Struct, frozen=True):
     @property
     def key(self) -> bytes:
         """The public key by which issuers count and revoke this invite."""
-        return _bearer(self.seed, self.swarm).public_key().public_bytes_raw()
+        return _bearer_key(self.seed, self.swarm).public_key().public_bytes_raw()
 
     @property
     def id(self) -> str:
@@ -106,7 +106,7 @@ class Invite(Struct, frozen=True):
 
     def request(self, identity: Identity, issuer: PeerId) -> bytes:
         """Return a join request for one identity and one issuer."""
-        bearer = _bearer(self.seed, self.swarm)
+        bearer = _bearer_key(self.seed, self.swarm)
         proof = bearer.sign(JOIN_DOMAIN + issuer + identity.peer)
         key = bearer.public_key().public_bytes_raw()
         return self.terms + key + self.signature + identity.peer + proof
@@ -114,7 +114,7 @@ class Invite(Struct, frozen=True):
     def encode(self) -> str:
         """Return the text to share."""
         data = _SIGNED.pack(self.terms, self.seed, self.signature)
-        data += bytes([len(self.doors)]) + b"".join(_encode_door(door) for door in self.doors)
+        data += bytes([len(self.doors)]) + b"".join(_encode_entry_point(entry) for entry in self.doors)
         data += _checksum(data)
         return PREFIX + _base32(data)
 
@@ -207,25 +207,25 @@ def _decode(data: bytes) -> Invite:
     at = _SIGNED.size + 1
     doors = []
     for _ in range(data[at - 1]):
-        door, at = _decode_door(data, at)
-        doors.append(door)
+        entry, at = _decode_entry_point(data, at)
+        doors.append(entry)
     if at != len(data) or len(doors) > limits.ADDRESSES_MAX:
         raise ValueError("wrong length")
     role = _ROLES[flags >> 4]
     return Invite(root_key, role, bool(flags & 1), expires, uses, seed, signature, tuple(doors))
 
 
-def _encode_door(door: Door) -> bytes:
+def _encode_entry_point(entry: Door) -> bytes:
     try:
-        ip = ipaddress.ip_address(door.host)
+        ip = ipaddress.ip_address(entry.host)
         host = bytes([ip.version]) + ip.packed
     except ValueError:
-        assert len(door.host) <= limits.ADDRESS_CHARS_MAX
-        host = bytes([_NAME_KIND, len(door.host)]) + door.host.encode("ascii")
-    return host + struct.pack(">H32s", door.port, door.peer)
+        assert len(entry.host) <= limits.ADDRESS_CHARS_MAX
+        host = bytes([_NAME_KIND, len(entry.host)]) + entry.host.encode("ascii")
+    return host + struct.pack(">H32s", entry.port, entry.peer)
 
 
-def _decode_door(data: bytes, at: int) -> tuple[Door, int]:
+def _decode_entry_point(data: bytes, at: int) -> tuple[Door, int]:
     kind = data[at]
     if kind == _NAME_KIND:
         start = at + 2
@@ -245,7 +245,7 @@ def _decode_door(data: bytes, at: int) -> tuple[Door, int]:
     return Door(host, port, PeerId(peer)), end + 34
 
 
-def _bearer(seed: bytes, swarm: SwarmId) -> Ed25519PrivateKey:
+def _bearer_key(seed: bytes, swarm: SwarmId) -> Ed25519PrivateKey:
     kdf = HKDF(algorithm=SHA256(), length=32, salt=swarm, info=b"p2ptrain-invite-v1")
     return Ed25519PrivateKey.from_private_bytes(kdf.derive(seed))
 

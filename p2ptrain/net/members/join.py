@@ -50,10 +50,10 @@ from p2ptrain.protocol.types import PeerId, Seconds, SwarmId
 REQUEST_S: Seconds = 15.0
 """A request of 232 bytes takes one packet."""
 
-ASK_S: Seconds = 45.0
+JOIN_S: Seconds = 45.0
 """Timeout for one issuer, across all its addresses. An overseas handshake takes about 1 s."""
 
-KNOCK_S: Seconds = 2.0
+PROBE_S: Seconds = 2.0
 """Three round trips around the world. An issuer that stays silent is asked last (guess)."""
 
 LOOKUP_S: Seconds = 6.0
@@ -113,9 +113,9 @@ class Reception:
         return self.admission is not None
 
     def routes(self) -> list[web.RouteDef]:
-        return [web.post(JOIN_PATH, self.answer)]
+        return [web.post(JOIN_PATH, self.reply)]
 
-    async def answer(self, request: web.Request) -> web.StreamResponse:
+    async def reply(self, request: web.Request) -> web.StreamResponse:
         """Read a request of exactly the right size, and admit or refuse."""
         if self.admission is None:
             raise web.HTTPNotFound
@@ -145,16 +145,16 @@ async def join(
     """
     refused: RefusedError | None = None
     failures = []
-    async with aclosing(_in_turn(invite.doors, allow)) as turns:
+    async with aclosing(_reachable_first(invite.doors, allow)) as turns:
         async for issuer, doors in turns:
             try:
-                async with asyncio.timeout(ASK_S):
-                    answer = await _ask(issuer, doors, invite.request(identity, issuer), allow)
-                return check_welcome(answer, invite.swarm, identity.peer, clock)
+                async with asyncio.timeout(JOIN_S):
+                    reply = await _ask(issuer, doors, invite.request(identity, issuer), allow)
+                return check_welcome(reply, invite.swarm, identity.peer, clock)
             except RefusedError as error:
                 refused = refused or error
             except (OSError, aiohttp.ClientError, P2PTrainError) as error:
-                where = ", ".join(f"{door.host} port {door.port}" for door in doors)
+                where = ", ".join(f"{entry.host} port {entry.port}" for entry in doors)
                 failures.append(f"{where}: {explain(error)}")
     if refused is not None:
         raise refused
@@ -165,10 +165,10 @@ async def join(
     )
 
 
-def check_welcome(answer: bytes, swarm: SwarmId, peer: PeerId, clock: Clock) -> Welcome:
+def check_welcome(reply: bytes, swarm: SwarmId, peer: PeerId, clock: Clock) -> Welcome:
     """Decode an issuer's reply. Raises RemoteProtocolError unless it admits this peer to this swarm."""
     try:
-        welcome = msgspec.msgpack.decode(answer, type=Welcome)
+        welcome = msgspec.msgpack.decode(reply, type=Welcome)
     except (msgspec.DecodeError, UnicodeDecodeError):
         raise RemoteProtocolError(Offence.MALFORMED, "its reply cannot be read") from None
     membership = welcome.membership
@@ -181,12 +181,14 @@ def check_welcome(answer: bytes, swarm: SwarmId, peer: PeerId, clock: Clock) -> 
     return welcome
 
 
-async def _in_turn(doors: Sequence[Door], allow: AddressFilter) -> AsyncGenerator[tuple[PeerId, list[Door]]]:
+async def _reachable_first(
+    doors: Sequence[Door], allow: AddressFilter
+) -> AsyncGenerator[tuple[PeerId, list[Door]]]:
     """Yield issuers and their entry points in order, but silent ones last: each can cost `JOIN_S`."""
     issuers: dict[PeerId, list[Door]] = {}
-    for door in doors:
-        issuers.setdefault(door.peer, []).append(door)
-    probes = {issuer: asyncio.create_task(_is_there(those, allow)) for issuer, those in issuers.items()}
+    for entry in doors:
+        issuers.setdefault(entry.peer, []).append(entry)
+    probes = {issuer: asyncio.create_task(_is_reachable(those, allow)) for issuer, those in issuers.items()}
     try:
         silent = []
         for issuer, probe in probes.items():
@@ -201,26 +203,26 @@ async def _in_turn(doors: Sequence[Door], allow: AddressFilter) -> AsyncGenerato
             probe.cancel()
 
 
-async def _is_there(doors: Sequence[Door], allow: AddressFilter) -> bool:
+async def _is_reachable(doors: Sequence[Door], allow: AddressFilter) -> bool:
     """Return whether any entry point accepts a TCP connection within `PROBE_S`."""
 
-    async def knock(address: Address) -> None:
+    async def probe(address: Address) -> None:
         (await connect(address)).close()
 
-    knocks: list[asyncio.Task[None]] = []
+    probes: list[asyncio.Task[None]] = []
     try:
-        async with asyncio.timeout(KNOCK_S):
-            found = await asyncio.gather(*(_numeric(door) for door in doors))
+        async with asyncio.timeout(PROBE_S):
+            found = await asyncio.gather(*(_resolve(entry) for entry in doors))
             addresses = [one for one in map(parse_address, itertools.chain(*found)) if allow(one)]
-            knocks += [asyncio.create_task(knock(one)) for one in addresses[: limits.ADDRESSES_MAX]]
-            for done in asyncio.as_completed(knocks):
+            probes += [asyncio.create_task(probe(one)) for one in addresses[: limits.ADDRESSES_MAX]]
+            for done in asyncio.as_completed(probes):
                 with suppress(OSError):
                     await done
                     return True
     except TimeoutError:
         pass
     finally:
-        await cancel_all(knocks)
+        await cancel_all(probes)
     return False
 
 
@@ -238,19 +240,17 @@ async def _read_request(request: web.Request) -> bytes:
 
 async def _ask(issuer: PeerId, doors: list[Door], request: bytes, allow: AddressFilter) -> bytes:
     book = AddressBook(allow)
-    found = await asyncio.gather(*(_numeric(door) for door in doors))
+    found = await asyncio.gather(*(_resolve(entry) for entry in doors))
     if not book.learn(issuer, itertools.chain(*found)):
         raise UnreachableError("no address that can be dialled")
     async with (
         open_session(PeerConnector(book, tls.joining_context())) as session,
-        session.post(
-            f"https://{host_name(issuer)}{JOIN_PATH}", data=request, allow_redirects=False
-        ) as answer,
+        session.post(f"https://{host_name(issuer)}{JOIN_PATH}", data=request, allow_redirects=False) as reply,
     ):
-        data = await read_limited(answer.content, WELCOME_BYTES_MAX)
-        if answer.status == 403:
+        data = await read_limited(reply.content, WELCOME_BYTES_MAX)
+        if reply.status == 403:
             raise _refusal(data)
-        if answer.status != 200:
+        if reply.status != 200:
             raise UnreachableError("it does not admit members")
         return data
 
@@ -264,15 +264,15 @@ def _refusal(word: bytes) -> RefusedError:
         )
 
 
-async def _numeric(door: Door) -> list[str]:
+async def _resolve(entry: Door) -> list[str]:
     """Resolve an entry point. Only invites may contain host names, and only the joiner looks them up."""
     try:
         async with asyncio.timeout(LOOKUP_S):
             loop = asyncio.get_running_loop()
-            found = await loop.getaddrinfo(door.host, door.port, type=socket.SOCK_STREAM)
+            found = await loop.getaddrinfo(entry.host, entry.port, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):  # an invalid name raises UnicodeError
         return []
-    return [str(Address(plain_host(str(where[0])), door.port)) for *_, where in found]
+    return [str(Address(plain_host(str(where[0])), entry.port)) for *_, where in found]
 
 
 def _network(remote: str | None) -> str:

@@ -20,7 +20,7 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, plain_host
-from p2ptrain.net.channel.server import KNOCK_PATH
+from p2ptrain.net.channel.server import JOIN_REQUEST_PATH
 from p2ptrain.net.channel.sockets import loop_time
 from p2ptrain.net.members.join import WELCOME_BYTES_MAX, Welcome, check_welcome
 from p2ptrain.net.reach.client import explain, open_session, read_body, read_limited
@@ -42,30 +42,30 @@ POLL_S: Seconds = 2.0
 WAIT_S: Seconds = 600.0
 """How long a person may take to walk to the other computer (guess)."""
 
-ANSWER_S: Seconds = 10.0
+REQUEST_S: Seconds = 10.0
 """Timeout for one request."""
 
-KNOCK_BYTES_MAX = 512
+REQUEST_BYTES_MAX = 512
 """A request takes 170 bytes."""
 
 _Bytes32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
-class Hello(Struct, frozen=True, tag=0, array_like=True):
+class JoinHello(Struct, frozen=True, tag=0, array_like=True):
     """The applicant and the hash of its nonce."""
 
     peer: _Bytes32
     commitment: _Bytes32
 
 
-class Greeting(Struct, frozen=True, array_like=True):
+class JoinChallenge(Struct, frozen=True, array_like=True):
     """The ticket that identifies this attempt, and the issuer's nonce."""
 
     ticket: Annotated[bytes, Meta(min_length=16, max_length=16)]
     nonce: _Bytes32
 
 
-class Knock(Struct, frozen=True, tag=1, array_like=True):
+class JoinPoll(Struct, frozen=True, tag=1, array_like=True):
     """The applicant's nonce and its proof of identity."""
 
     ticket: Annotated[bytes, Meta(min_length=16, max_length=16)]
@@ -73,7 +73,7 @@ class Knock(Struct, frozen=True, tag=1, array_like=True):
     signature: Annotated[bytes, Meta(min_length=64, max_length=64)]
 
 
-Question = Hello | Knock
+JoinMessage = JoinHello | JoinPoll
 
 
 def commit(peer: PeerId, nonce: bytes) -> bytes:
@@ -86,9 +86,9 @@ def statement(here: PeerId, peer: PeerId, nonce: bytes, their_nonce: bytes) -> b
     return DOMAIN + here + peer + nonce + their_nonce
 
 
-def code_of(stated: bytes) -> str:
+def code_of(transcript: bytes) -> str:
     """Return the code that both screens show, as `123 456`."""
-    number = int.from_bytes(hashlib.sha256(stated).digest()[:8]) % 10**CODE_DIGITS
+    number = int.from_bytes(hashlib.sha256(transcript).digest()[:8]) % 10**CODE_DIGITS
     return f"{number // 1000:03d} {number % 1000:03d}"
 
 
@@ -112,18 +112,18 @@ async def knock(
     book.learn(here, map(str, addresses))
     nonce = os.urandom(NONCE_BYTES)
     async with open_session(PeerConnector(book, tls.joining_context())) as session:
-        _, body = await _post(session, here, Hello(identity.peer, commit(identity.peer, nonce)))
+        _, body = await _post(session, here, JoinHello(identity.peer, commit(identity.peer, nonce)))
         try:
-            greeting = msgspec.msgpack.decode(body, type=Greeting)
+            challenge = msgspec.msgpack.decode(body, type=JoinChallenge)
         except (msgspec.DecodeError, UnicodeDecodeError):
             raise RemoteProtocolError(Offence.MALFORMED, "its greeting cannot be read") from None
-        stated = statement(here, identity.peer, nonce, greeting.nonce)
-        show(code_of(stated))
-        question = Knock(greeting.ticket, nonce, identity.sign(stated))
+        transcript = statement(here, identity.peer, nonce, challenge.nonce)
+        show(code_of(transcript))
+        message = JoinPoll(challenge.ticket, nonce, identity.sign(transcript))
         loop = asyncio.get_running_loop()
         ends = loop.time() + WAIT_S
         while loop.time() < ends:
-            status, body = await _post(session, here, question)
+            status, body = await _post(session, here, message)
             if status == 200:
                 return check_welcome(body, swarm, identity.peer, clock)
             await asyncio.sleep(POLL_S)
@@ -132,29 +132,29 @@ async def knock(
     )
 
 
-async def _post(session: aiohttp.ClientSession, here: PeerId, question: Question) -> tuple[int, bytes]:
+async def _post(session: aiohttp.ClientSession, here: PeerId, message: JoinMessage) -> tuple[int, bytes]:
     """Send one request. Any status but 200 and 202 raises."""
-    url, data = f"https://{host_name(here)}{KNOCK_PATH}", msgspec.msgpack.encode(question)
+    url, data = f"https://{host_name(here)}{JOIN_REQUEST_PATH}", msgspec.msgpack.encode(message)
     once = {"Connection": "close"}  # a non-member's connection could be cut during the next request
     try:
         async with (
-            asyncio.timeout(ANSWER_S),
-            session.post(url, data=data, headers=once, allow_redirects=False) as answer,
+            asyncio.timeout(REQUEST_S),
+            session.post(url, data=data, headers=once, allow_redirects=False) as reply,
         ):
-            body = await read_limited(answer.content, WELCOME_BYTES_MAX)
+            body = await read_limited(reply.content, WELCOME_BYTES_MAX)
     except (OSError, aiohttp.ClientError) as error:
         raise UnreachableError(f"that computer does not answer: {explain(error)}", "try again") from None
-    if answer.status == 429:
+    if reply.status == 429:
         raise RefusedError("that computer has too many join requests", "try again in a minute")
-    if answer.status not in (200, 202):
+    if reply.status not in (200, 202):
         raise RefusedError(
             "that computer refused: its swarm is no longer open, or the request has expired",
             "ask again, or ask its owner for an invite",
         )
-    return answer.status, body
+    return reply.status, body
 
 
-VISITORS_MAX = 32
+APPLICANTS_MAX = 32
 """Enough for a classroom. Further applicants are told to retry."""
 
 FORGOTTEN_S: Seconds = 15.0
@@ -205,71 +205,79 @@ class Visitors:
         self._welcome = welcome
         self._is_open = is_open
         self._asked = asked
-        self._visitors: dict[bytes, Visitor] = {}
-        self._all = TokenBucket(HELLOS_PER_S, VISITORS_MAX)
+        self._applicants: dict[bytes, Visitor] = {}
+        self._all = TokenBucket(HELLOS_PER_S, APPLICANTS_MAX)
         self._each = Buckets(HELLOS_PER_ADDRESS_S, HELLOS_BURST, ADDRESSES_MAX)
 
     def routes(self) -> list[web.RouteDef]:
-        return [web.post(KNOCK_PATH, self.answer)]
+        return [web.post(JOIN_REQUEST_PATH, self.reply)]
 
     @property
     def waiting(self) -> list[Visitor]:
         """The applicants awaiting approval, oldest first."""
         self._forget(loop_time())
-        return [visitor for visitor in self._visitors.values() if visitor.code and not visitor.admitted]
+        return [
+            applicant for applicant in self._applicants.values() if applicant.code and not applicant.admitted
+        ]
 
     def admit(self, code: str) -> Visitor | None:
         """Approve and return the applicant with this code, if any. It finds out at its next poll."""
-        meant = [
-            visitor for visitor in self.waiting if visitor.code.replace(" ", "") == code.replace(" ", "")
+        matches = [
+            applicant
+            for applicant in self.waiting
+            if applicant.code.replace(" ", "") == code.replace(" ", "")
         ]
-        if len(meant) != 1:  # if two share a code, one may be an impostor
+        if len(matches) != 1:  # if two share a code, one may be an impostor
             return None
-        meant[0].admitted = True
-        return meant[0]
+        matches[0].admitted = True
+        return matches[0]
 
-    async def answer(self, request: web.Request) -> web.StreamResponse:
+    async def reply(self, request: web.Request) -> web.StreamResponse:
         """Challenge a new applicant, or report a known one's status."""
         if not self._is_open():
             raise web.HTTPNotFound
         try:
-            question = msgspec.msgpack.decode(await read_body(request, KNOCK_BYTES_MAX), type=Question)
+            message = msgspec.msgpack.decode(await read_body(request, REQUEST_BYTES_MAX), type=JoinMessage)
         except (RemoteProtocolError, msgspec.DecodeError, UnicodeDecodeError):
             raise web.HTTPBadRequest from None
         now = loop_time()
         self._forget(now)
-        if isinstance(question, Hello):
-            return self._greet(question, plain_host(request.remote or "::"), now)
-        return self._hear(question, now)
+        if isinstance(message, JoinHello):
+            return self._challenge(message, plain_host(request.remote or "::"), now)
+        return self._poll(message, now)
 
-    def _greet(self, hello: Hello, address: str, now: Seconds) -> web.Response:
-        full = len(self._visitors) >= VISITORS_MAX
+    def _challenge(self, hello: JoinHello, address: str, now: Seconds) -> web.Response:
+        full = len(self._applicants) >= APPLICANTS_MAX
         if full or not self._each.take(address, now) or not self._all.take(now):
             raise web.HTTPTooManyRequests
-        greeting = Greeting(os.urandom(TICKET_BYTES), os.urandom(NONCE_BYTES))
+        challenge = JoinChallenge(os.urandom(TICKET_BYTES), os.urandom(NONCE_BYTES))
         peer = PeerId(hello.peer)
-        self._visitors[greeting.ticket] = Visitor(peer, hello.commitment, greeting.nonce, address, now, now)
-        return web.Response(body=msgspec.msgpack.encode(greeting))
+        self._applicants[challenge.ticket] = Visitor(
+            peer, hello.commitment, challenge.nonce, address, now, now
+        )
+        return web.Response(body=msgspec.msgpack.encode(challenge))
 
-    def _hear(self, knock: Knock, now: Seconds) -> web.Response:
-        visitor = self._visitors.get(knock.ticket)
-        if visitor is None or not hmac.compare_digest(visitor.commitment, commit(visitor.peer, knock.nonce)):
+    def _poll(self, knock: JoinPoll, now: Seconds) -> web.Response:
+        applicant = self._applicants.get(knock.ticket)
+        if applicant is None or not hmac.compare_digest(
+            applicant.commitment, commit(applicant.peer, knock.nonce)
+        ):
             raise web.HTTPForbidden
-        stated = statement(self._here, visitor.peer, knock.nonce, visitor.nonce)
-        if not verify(visitor.peer, knock.signature, stated):
+        transcript = statement(self._here, applicant.peer, knock.nonce, applicant.nonce)
+        if not verify(applicant.peer, knock.signature, transcript):
             raise web.HTTPForbidden
-        visitor.seen = now
-        if not visitor.code:
-            visitor.code = code_of(stated)
-            self._asked(visitor)
-        if not visitor.admitted:
+        applicant.seen = now
+        if not applicant.code:
+            applicant.code = code_of(transcript)
+            self._asked(applicant)
+        if not applicant.admitted:
             return web.Response(status=202)
         try:
-            return web.Response(body=msgspec.msgpack.encode(self._welcome(visitor.peer)))
+            return web.Response(body=msgspec.msgpack.encode(self._welcome(applicant.peer)))
         except RefusedError:
             raise web.HTTPForbidden from None
 
     def _forget(self, now: Seconds) -> None:
-        gone = [ticket for ticket, one in self._visitors.items() if now - one.seen > FORGOTTEN_S]
+        gone = [ticket for ticket, one in self._applicants.items() if now - one.seen > FORGOTTEN_S]
         for ticket in gone:
-            del self._visitors[ticket]
+            del self._applicants[ticket]

@@ -13,7 +13,7 @@ from aiohttp import web
 from p2ptrain.net.channel.server import leaf_of, peer_of
 from p2ptrain.net.channel.sockets import loop_time
 from p2ptrain.net.members.admission import Admission, JoinRefusedError, Refusal
-from p2ptrain.net.reach.client import Asker, ask
+from p2ptrain.net.reach.client import Requester, ask
 from p2ptrain.net.trust.authority import renewal_due
 from p2ptrain.net.trust.certificates import (
     Clock,
@@ -52,9 +52,9 @@ class RenewalDesk:
         self._rates = Buckets(RENEWALS_PER_S, RENEWALS_BURST, limits.PEERS_MAX)
 
     def routes(self) -> list[web.RouteDef]:
-        return [web.post(RENEW_PATH, self.answer)]
+        return [web.post(RENEW_PATH, self.reply)]
 
-    async def answer(self, request: web.Request) -> web.StreamResponse:
+    async def reply(self, request: web.Request) -> web.StreamResponse:
         if self.admission is None:
             raise web.HTTPNotFound
         try:
@@ -66,7 +66,7 @@ class RenewalDesk:
         return web.Response(body=membership.encode())
 
 
-async def ask_for_renewal(asker: Asker, issuer: PeerId) -> Membership:
+async def ask_for_renewal(requester: Requester, issuer: PeerId) -> Membership:
     """Request a new certificate from one issuer. The caller verifies it.
 
     Raises:
@@ -74,14 +74,14 @@ async def ask_for_renewal(asker: Asker, issuer: PeerId) -> Membership:
         UnreachableError: it did not reply.
         RemoteProtocolError: its reply is malformed.
     """
-    status, body = await ask(asker, "POST", issuer, RENEW_PATH, bytes_max=MEMBERSHIP_BYTES_MAX)
+    status, body = await ask(requester, "POST", issuer, RENEW_PATH, bytes_max=MEMBERSHIP_BYTES_MAX)
     if status == 200:
         try:
             return decode_membership(body)
         except ConfigError:
             raise RemoteProtocolError(Offence.MALFORMED, "its reply cannot be read") from None
     if status == 403:
-        raise RefusedError(f"it refused: {_word(body)}")
+        raise RefusedError(f"it refused: {_refusal_reason(body)}")
     raise RefusedError("it does not renew certificates")
 
 
@@ -132,7 +132,7 @@ class Renewer:
             self._tell(f"the certificate was renewed: it is valid until {fresh.member.expires:%Y-%m-%d}")
             return LOOK_EVERY_S
         self._failures += 1
-        self._tell(_complaint(self.membership.member.expires, now, failures))
+        self._tell(_failure_message(self.membership.member.expires, now, failures))
         return backoff(self._failures - 1, RETRY_FIRST_S, RETRY_MAX_S)
 
     def _check(self, fresh: Membership) -> None:
@@ -145,14 +145,14 @@ class Renewer:
             raise RemoteProtocolError(Offence.FOREIGN, "its certificate would not last longer")
 
 
-def _complaint(expires: datetime, now: datetime, failures: list[str]) -> str:
+def _failure_message(expires: datetime, now: datetime, failures: list[str]) -> str:
     why = "; ".join(failures) or "no issuer is known to be online"
     if now >= expires:
         return f"the certificate expired on {expires:%Y-%m-%d}: join again with an invite ({why})"
     return f"the certificate expires on {expires:%Y-%m-%d %H:%M} UTC and could not be renewed yet ({why})"
 
 
-def _word(body: bytes) -> str:
+def _refusal_reason(body: bytes) -> str:
     """Return a known refusal reason. A peer's own text is never shown."""
     try:
         return Refusal(body.decode()).value

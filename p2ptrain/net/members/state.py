@@ -23,7 +23,7 @@ from msgspec import Meta, Struct
 
 from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.channel.sockets import Background
-from p2ptrain.net.reach.client import Asker, ask, read_body
+from p2ptrain.net.reach.client import Requester, ask, read_body
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import read_delegate
 from p2ptrain.net.trust.identity import verify
@@ -209,7 +209,7 @@ EXCHANGES_BURST = 16
 """One request per new connection and one per change (guess)."""
 
 
-class Line(Asker, Protocol):
+class GossipTransport(Requester, Protocol):
     """The part of the transport that state gossip uses."""
 
     @property
@@ -224,23 +224,23 @@ class Spreading:
     """Spreads the swarm state. Set `line` to the transport first. `offended` reports protocol violations."""
 
     def __init__(self, keeper: StateKeeper, offended: Callable[[PeerId, Offence, str], None]) -> None:
-        self.line: Line
+        self.line: GossipTransport
         self._keeper = keeper
         self._offended = offended
         self._rates = Buckets(EXCHANGES_PER_S, EXCHANGES_BURST, limits.PEERS_MAX)
         self._background = Background()
 
     def routes(self) -> list[web.RouteDef]:
-        return [web.get(STATE_PATH, self._show, allow_head=False), web.put(STATE_PATH, self._hear)]
+        return [web.get(STATE_PATH, self._serve_get, allow_head=False), web.put(STATE_PATH, self._serve_put)]
 
-    async def _show(self, request: web.Request) -> web.StreamResponse:
+    async def _serve_get(self, request: web.Request) -> web.StreamResponse:
         throttle(self._rates, request)
         tag = tag_of(self._keeper.raw)
         if request.headers.get("If-None-Match") == tag:
             return web.Response(status=304, headers={"ETag": tag})
         return web.Response(body=self._keeper.raw, headers={"ETag": tag})
 
-    async def _hear(self, request: web.Request) -> web.StreamResponse:
+    async def _serve_put(self, request: web.Request) -> web.StreamResponse:
         throttle(self._rates, request)
         peer = peer_of(request)
         try:
@@ -264,7 +264,7 @@ class Spreading:
         """Push the state to all connected peers except its source."""
         for peer in self.line.connected:
             if peer != source:
-                self._background.start(self._tell(peer))
+                self._background.start(self._push(peer))
 
     async def run(self) -> None:
         """Compare with the connected peers in turn, until cancelled."""
@@ -283,15 +283,15 @@ class Spreading:
         """Exchange states with a peer, so that both have the newer one."""
         headers = {"If-None-Match": tag_of(self._keeper.raw)}
         try:
-            answer = await ask(self.line, "GET", peer, STATE_PATH, headers=headers, bytes_max=STATE_BYTES_MAX)
-            if answer.status == 200 and not self._take(answer.body, peer) and answer.body != self._keeper.raw:
-                await self._tell(peer)
+            reply = await ask(self.line, "GET", peer, STATE_PATH, headers=headers, bytes_max=STATE_BYTES_MAX)
+            if reply.status == 200 and not self._take(reply.body, peer) and reply.body != self._keeper.raw:
+                await self._push(peer)
         except RemoteProtocolError as error:
             self._offended(peer, error.offence, error.detail)
         except UnreachableError:
             pass  # one side will try again
 
-    async def _tell(self, peer: PeerId) -> None:
+    async def _push(self, peer: PeerId) -> None:
         try:
             await ask(self.line, "PUT", peer, STATE_PATH, data=self._keeper.raw, bytes_max=STATE_BYTES_MAX)
         except RemoteProtocolError as error:

@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol
 import aiohttp
 from aiohttp import web
 
-from p2ptrain.net.addresses import Address, AddressBook, Path, Way, WayError
+from p2ptrain.net.addresses import Address, AddressBook, ConnectionPath, PeerRoute, RouteError
 from p2ptrain.net.channel.link import CLOSE_S
 from p2ptrain.net.reach.connector import LastPaths, PeerConnector
 from p2ptrain.net.trust.certificates import HOST_SUFFIX, host_name
@@ -44,10 +44,10 @@ def explain(error: BaseException) -> str:
             return error.detail
         case P2PTrainError():
             return error.message
-        case aiohttp.ClientConnectorError(os_error=WayError() as cause):
+        case aiohttp.ClientConnectorError(os_error=RouteError() as cause):
             return str(cause)
         case aiohttp.ClientConnectorCertificateError(certificate_error=cause):
-            return f"the computer at that address is not the expected peer ({_verdict(cause)})"
+            return f"the computer at that address is not the expected peer ({_verify_message(cause)})"
         case aiohttp.ClientConnectorSSLError():
             return "the program at that address does not speak p2ptrain"
         case TimeoutError() | aiohttp.ClientConnectorError(errno=None):
@@ -82,19 +82,19 @@ async def _peers_only(
     return await handler(request)
 
 
-def _verdict(cause: Exception) -> str:
+def _verify_message(cause: Exception) -> str:
     """Return OpenSSL's reason, or that of the pin."""
     return str(getattr(cause, "verify_message", "") or cause.args[-1])
 
 
-ASK_S: Seconds = 10.0
+REQUEST_S: Seconds = 10.0
 """Timeout for a small request, across all of the peer's addresses (guess)."""
 
 BODY_S: Seconds = 5.0
 """Timeout for receiving a small request body (guess)."""
 
 
-class Asker(Protocol):
+class Requester(Protocol):
     """The part of the transport that sends requests."""
 
     def request(
@@ -108,13 +108,13 @@ class Asker(Protocol):
         """Send an HTTP request to a peer."""
 
 
-class Answer(NamedTuple):
+class HttpReply(NamedTuple):
     status: int
     body: bytes
 
 
 async def ask(
-    asker: Asker,
+    requester: Requester,
     method: str,
     peer: PeerId,
     path: str,
@@ -122,7 +122,7 @@ async def ask(
     headers: Mapping[str, str] | None = None,
     data: bytes | None = None,
     bytes_max: int,
-) -> Answer:
+) -> HttpReply:
     """Send a small request to a member and read the whole reply.
 
     Raises:
@@ -130,8 +130,11 @@ async def ask(
         RemoteProtocolError: the reply exceeds `bytes_max`.
     """
     try:
-        async with asyncio.timeout(ASK_S), asker.request(method, peer, path, headers, data) as response:
-            return Answer(response.status, await read_limited(response.content, bytes_max))
+        async with (
+            asyncio.timeout(REQUEST_S),
+            requester.request(method, peer, path, headers, data) as response,
+        ):
+            return HttpReply(response.status, await read_limited(response.content, bytes_max))
     except (OSError, aiohttp.ClientError) as error:
         raise UnreachableError(explain(error)) from None
 
@@ -161,7 +164,7 @@ DIAL_S: Seconds = 45.0
 GET_TIMEOUT = aiohttp.ClientTimeout(total=None, connect=DIAL_S, sock_read=60.0)
 
 
-class Client:
+class PeerClient:
     """Opens requests and WebSockets to peers.
 
     `opened` is called with every socket. `fallbacks` lists the routes to try after direct dialling, in order.
@@ -172,9 +175,9 @@ class Client:
         book: AddressBook,
         context: PeerContext,
         refused: Callable[[PeerId], bool],
-        opened: Callable[[socket.socket, Path], None],
+        opened: Callable[[socket.socket, ConnectionPath], None],
     ) -> None:
-        self.ways: list[Way] = []
+        self.fallbacks: list[PeerRoute] = []
         self._book = book
         self._context = context
         self._refused = refused
@@ -189,7 +192,7 @@ class Client:
             connector = PeerConnector(
                 self._book,
                 self._context,
-                ways=self.ways,
+                fallbacks=self.fallbacks,
                 opened=self._opened,
                 last=self._last,
                 relayed=relayed,
@@ -206,12 +209,12 @@ class Client:
     def where(self, peer: PeerId) -> Address | None:
         """Return the address at which a peer was last dialled and authenticated."""
         path = self._last.of(peer)
-        return path.address if path and path.way == "direct" else None
+        return path.address if path and path.route == "direct" else None
 
-    def begin_anew(self, peer: PeerId) -> None:
+    def drop_idle(self, peer: PeerId) -> None:
         """Drop a peer's idle connections, which may have died unnoticed."""
         for connector in self._connectors:
-            connector.drop_unused(peer)
+            connector.drop_idle(peer)
 
     def cut_off(self, peer: PeerId) -> None:
         """End all connections to a peer."""

@@ -12,7 +12,16 @@ from weakref import WeakKeyDictionary
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
 
-from p2ptrain.net.addresses import Address, AddressBook, NoWayError, Opened, Path, Way, WayError, family_of
+from p2ptrain.net.addresses import (
+    Address,
+    AddressBook,
+    ConnectionPath,
+    NoRouteError,
+    OpenSocket,
+    PeerRoute,
+    RouteError,
+    family_of,
+)
 from p2ptrain.net.channel.sockets import close_on_error, cut, loop_time
 from p2ptrain.net.trust.certificates import HOST_SUFFIX, host_name
 from p2ptrain.net.trust.tls import OtherPeerError, PeerContext
@@ -91,15 +100,15 @@ class LastPaths:
     """The latest successful path to each recent peer."""
 
     def __init__(self) -> None:
-        self._paths: OrderedDict[PeerId, tuple[Path, Seconds]] = OrderedDict()
+        self._paths: OrderedDict[PeerId, tuple[ConnectionPath, Seconds]] = OrderedDict()
 
-    def of(self, peer: PeerId) -> Path | None:
+    def of(self, peer: PeerId) -> ConnectionPath | None:
         """Return the latest path to a peer. A relayed one expires after `RELAY_FIRST_S`."""
         path, since = self._paths.get(peer, (None, 0.0))
         is_old = path is not None and path.is_relayed and loop_time() - since > RELAY_FIRST_S
         return None if is_old else path
 
-    def remember(self, peer: PeerId, path: Path) -> None:
+    def remember(self, peer: PeerId, path: ConnectionPath) -> None:
         before = self.of(peer)
         if before is None or not (before.is_relayed and path.is_relayed):
             self._paths[peer] = path, loop_time()
@@ -108,9 +117,9 @@ class LastPaths:
             self._paths.popitem(last=False)
 
 
-class _Joined(NamedTuple):
+class _Connection(NamedTuple):
     protocol: ResponseHandler
-    path: Path
+    path: ConnectionPath
 
 
 class PeerConnector(aiohttp.BaseConnector):
@@ -130,8 +139,8 @@ class PeerConnector(aiohttp.BaseConnector):
         book: AddressBook,
         context: PeerContext,
         *,
-        ways: Iterable[Way] = (),
-        opened: Callable[[socket.socket, Path], None] = lambda *_: None,
+        fallbacks: Iterable[PeerRoute] = (),
+        opened: Callable[[socket.socket, ConnectionPath], None] = lambda *_: None,
         last: LastPaths | None = None,
         relayed: bool = True,
     ) -> None:
@@ -140,17 +149,17 @@ class PeerConnector(aiohttp.BaseConnector):
         )
         self.__context = context
         self.__book = book
-        self.__ways = ways
+        self.__fallbacks = fallbacks
         self.__opened = opened
         self.__last = last or LastPaths()
         self.__relayed = relayed
-        self.__made: WeakKeyDictionary[ResponseHandler, tuple[PeerId, Path]] = WeakKeyDictionary()
+        self.__paths: WeakKeyDictionary[ResponseHandler, tuple[PeerId, ConnectionPath]] = WeakKeyDictionary()
 
     def close(self, *, abort_ssl: bool = True) -> Awaitable[None]:
         """Close all connections, without waiting for their other ends."""
         return super().close(abort_ssl=abort_ssl)
 
-    def drop_unused(self, peer: PeerId) -> None:
+    def drop_idle(self, peer: PeerId) -> None:
         """Close the idle connections to a peer."""
         for key, waiting in self._conns.items():
             for protocol, _ in waiting if key.host == host_name(peer) else ():
@@ -158,14 +167,14 @@ class PeerConnector(aiohttp.BaseConnector):
 
     def cut_off(self, peer: PeerId) -> None:
         """End all connections to a peer."""
-        for protocol, (far, _) in self.__made.items():
-            if far == peer and protocol.transport:
+        for protocol, (other, _) in self.__paths.items():
+            if other == peer and protocol.transport:
                 protocol.transport.abort()  # `protocol.abort` would not wake its readers
 
     def leave_relays(self, peer: PeerId) -> None:
         """Close a peer's relayed connections once their current requests finish."""
-        for protocol, (far, path) in self.__made.items():
-            if far == peer and path.is_relayed:
+        for protocol, (other, path) in self.__paths.items():
+            if other == peer and path.is_relayed:
                 protocol.force_close()
 
     async def _create_connection(
@@ -183,84 +192,84 @@ class PeerConnector(aiohttp.BaseConnector):
         errors: list[OSError] = []
         try:
             async with asyncio.timeout(CONNECT_S + HANDSHAKE_S):
-                joined = await race(self.__attempts(peer, host, errors), STAGGER_S, errors.append, _drop)
+                connection = await race(self.__attempts(peer, host, errors), STAGGER_S, errors.append, _drop)
         except TimeoutError as error:
-            joined = None
+            connection = None
             errors.append(error)
-        if joined is None:
-            _raise(max(errors, key=_tells), req)
-        self.__last.remember(peer, joined.path)
-        self.__made[joined.protocol] = peer, joined.path
-        return joined.protocol
+        if connection is None:
+            _raise(max(errors, key=_relevance), req)
+        self.__last.remember(peer, connection.path)
+        self.__paths[connection.protocol] = peer, connection.path
+        return connection.protocol
 
-    def __attempts(self, peer: PeerId, host: str, errors: list[OSError]) -> list[Attempt[_Joined]]:
+    def __attempts(self, peer: PeerId, host: str, errors: list[OSError]) -> list[Attempt[_Connection]]:
         """Return one attempt per route, starting with the last successful one."""
         last = self.__last.of(peer)
-        joins: dict[str, Attempt[_Joined]] = {"direct": partial(self.__direct, peer, host, errors)}
-        for way in self.__ways:
-            joins[way.name] = partial(self.__join, partial(way.open, peer), host)
+        attempts: dict[str, Attempt[_Connection]] = {"direct": partial(self.__direct, peer, host, errors)}
+        for route in self.__fallbacks:
+            attempts[route.name] = partial(self.__connect, partial(route.open, peer), host)
         if not self.__relayed:
-            joins.pop("relay", None)
-        first = joins.pop(last.way, None) if last else None
-        return [first, *joins.values()] if first else list(joins.values())
+            attempts.pop("relay", None)
+        first = attempts.pop(last.route, None) if last else None
+        return [first, *attempts.values()] if first else list(attempts.values())
 
-    async def __direct(self, peer: PeerId, host: str, errors: list[OSError]) -> _Joined:
+    async def __direct(self, peer: PeerId, host: str, errors: list[OSError]) -> _Connection:
         """Race a peer's addresses, starting with the last successful one."""
         last = self.__last.of(peer)
         addresses = sorted(
             self.__book.addresses_of(peer), key=lambda address: last is None or address != last.address
         )
         if not addresses:
-            raise NoWayError("no address is known")
-        joins = [partial(self.__join, partial(_open, address), host) for address in addresses]
-        joined = await race(joins, STAGGER_S, errors.append, _drop)
-        if joined is None:
-            raise max(errors, key=_tells)
-        return joined
+            raise NoRouteError("no address is known")
+        attempts = [partial(self.__connect, partial(_open, address), host) for address in addresses]
+        connection = await race(attempts, STAGGER_S, errors.append, _drop)
+        if connection is None:
+            raise max(errors, key=_relevance)
+        return connection
 
-    async def __join(self, open_way: Callable[[], Awaitable[Opened]], host: str) -> _Joined:
+    async def __connect(self, open_route: Callable[[], Awaitable[OpenSocket]], host: str) -> _Connection:
         """Open one route and authenticate the peer with TLS."""
         async with asyncio.timeout(CONNECT_S):
-            made, path = await open_way()
-        self.__opened(made, path)
+            sock, path = await open_route()
+        self.__opened(sock, path)
         try:
             _, protocol = await self._loop.create_connection(
                 self._factory,
-                sock=made,
+                sock=sock,
                 ssl=self.__context,
                 server_hostname=host,
                 ssl_handshake_timeout=HANDSHAKE_S,
             )
         except BaseException:
-            cut(made)  # uvloop forgets a handshake that is cancelled before it began
+            cut(sock)  # uvloop forgets a handshake that is cancelled before it began
             raise
-        return _Joined(protocol, path)
+        return _Connection(protocol, path)
 
 
 async def connect(address: Address, bound: socket.socket | None = None) -> socket.socket:
     """Connect `bound` or a new socket. On failure, close it and raise OSError."""
-    with close_on_error(bound or socket.socket(family_of(address.host), socket.SOCK_STREAM)) as made:
-        made.setblocking(False)
-        await asyncio.get_running_loop().sock_connect(made, (address.host, address.port))
-    return made
+    with close_on_error(bound or socket.socket(family_of(address.host), socket.SOCK_STREAM)) as sock:
+        sock.setblocking(False)
+        await asyncio.get_running_loop().sock_connect(sock, (address.host, address.port))
+    return sock
 
 
-async def _open(address: Address) -> Opened:
-    return Opened(await connect(address), Path("direct", address))
+async def _open(address: Address) -> OpenSocket:
+    return OpenSocket(await connect(address), ConnectionPath("direct", address))
 
 
-def _drop(joined: _Joined) -> None:
-    joined.protocol.abort()
+def _drop(connection: _Connection) -> None:
+    connection.protocol.abort()
 
 
-def _tells(error: OSError) -> int:
+def _relevance(error: OSError) -> int:
     """Rank an error by how much it reveals about the peer. Another host at a stale address reveals little."""
     match error:
         case ssl.SSLCertVerificationError() if not isinstance(error, OtherPeerError):
             return 5
-        case NoWayError():
+        case NoRouteError():
             return 0
-        case WayError():
+        case RouteError():
             return 4
         case ssl.SSLError():
             return 3

@@ -23,14 +23,14 @@ from msgspec import Meta, Struct
 from p2ptrain.net.addresses import (
     Address,
     AddressFilter,
-    Path,
+    ConnectionPath,
     address_or_none,
     family_of,
     is_peer_port,
 )
 from p2ptrain.net.channel.server import peer_of
 from p2ptrain.net.channel.sockets import cut, loop_time
-from p2ptrain.net.reach.client import Asker, ask, read_body
+from p2ptrain.net.reach.client import Requester, ask, read_body
 from p2ptrain.net.trust.certificates import Clock, host_name, wall_clock
 from p2ptrain.net.trust.tls import PeerContext
 from p2ptrain.protocol import limits
@@ -56,12 +56,12 @@ TRIES_ALL_BURST = 16
 
 TRIES_AT_ONCE = 8
 
-QUESTIONS_MAX = 16
+PENDING_MAX = 16
 """Outstanding tokens: two for each part of the daemon that may ask."""
 
 TOKEN_BYTES = 16
-ASK_BYTES_MAX = 64
-TOLD_BYTES_MAX = 256
+REQUEST_BYTES_MAX = 64
+REPLY_BYTES_MAX = 256
 STATUS_BYTES_MAX = 256
 """Limits for request, reply and status line, with room for future fields."""
 
@@ -91,7 +91,7 @@ class Outcome(StrEnum):
     """The member did not reply, or this version does not understand the reply."""
 
 
-class Question(Struct, frozen=True, array_like=True):
+class DialBackRequest(Struct, frozen=True, array_like=True):
     """Asks a member to dial the sender's address at `port` and deliver `token`."""
 
     port: Annotated[int, Meta(ge=1, le=65535)]
@@ -102,7 +102,7 @@ class Question(Struct, frozen=True, array_like=True):
             raise ValueError("no peer listens on that port")
 
 
-class Told(Struct, frozen=True, array_like=True):
+class DialBackReply(Struct, frozen=True, array_like=True):
     """A member's report.
 
     Attributes:
@@ -164,7 +164,7 @@ class DialBack:
         self,
         context: PeerContext,
         allow: AddressFilter,
-        path: Callable[[web.Request], Path | None],
+        path: Callable[[web.Request], ConnectionPath | None],
         *,
         opened: Callable[[socket.socket], None] = lambda _: None,
         clock: Clock = wall_clock,
@@ -180,16 +180,18 @@ class DialBack:
         self._awaited: dict[bytes, _Awaited] = {}
 
     def routes(self) -> list[web.RouteDef]:
-        return [web.post(DIAL_BACK_PATH, self._try), web.put(DIAL_BACK_PATH, self._take)]
+        return [web.post(DIAL_BACK_PATH, self._serve_request), web.put(DIAL_BACK_PATH, self._serve_token)]
 
-    async def _try(self, request: web.Request) -> web.StreamResponse:
+    async def _serve_request(self, request: web.Request) -> web.StreamResponse:
         try:
-            question = msgspec.msgpack.decode(await read_body(request, ASK_BYTES_MAX), type=Question)
+            message = msgspec.msgpack.decode(
+                await read_body(request, REQUEST_BYTES_MAX), type=DialBackRequest
+            )
         except (RemoteProtocolError, msgspec.DecodeError):
             raise web.HTTPBadRequest from None
         peer, path = peer_of(request), self._path(request)
         seen = path.address if path and not path.is_relayed else None
-        address = Address(seen.host, question.port) if seen else None
+        address = Address(seen.host, message.port) if seen else None
         now = loop_time()
         if address is None:
             outcome = Outcome.UNSEEN
@@ -200,43 +202,47 @@ class DialBack:
         else:
             self._trying += 1
             try:
-                outcome = await reach(peer, address, question.token, self._context, self._opened)
+                outcome = await reach(peer, address, message.token, self._context, self._opened)
             finally:
                 self._trying -= 1
-        told = Told(outcome, str(address or ""), round(1000 * self._clock().timestamp()))
-        return web.Response(body=msgspec.msgpack.encode(told))
+        report = DialBackReply(outcome, str(address or ""), round(1000 * self._clock().timestamp()))
+        return web.Response(body=msgspec.msgpack.encode(report))
 
-    async def ask_some(self, asker: Asker, peers: Iterable[PeerId], port: int) -> list[Seen]:
+    async def ask_some(self, requester: Requester, peers: Iterable[PeerId], port: int) -> list[Seen]:
         """Ask the first `ASKED_MAX` peers concurrently."""
         asked = list(dict.fromkeys(peers))[:ASKED_MAX]
-        return list(await asyncio.gather(*(self.ask(asker, peer, port) for peer in asked)))
+        return list(await asyncio.gather(*(self.ask(requester, peer, port) for peer in asked)))
 
-    async def ask(self, asker: Asker, peer: PeerId, port: int) -> Seen:
+    async def ask(self, requester: Requester, peer: PeerId, port: int) -> Seen:
         """Ask one member to dial this node at `port`: the listening port, or the one mapped to it."""
-        if len(self._awaited) >= QUESTIONS_MAX:
+        if len(self._awaited) >= PENDING_MAX:
             return Seen(peer, Outcome.BUSY)
         token, awaited = secrets.token_bytes(TOKEN_BYTES), _Awaited(peer)
         self._awaited[token] = awaited
         try:
-            data = msgspec.msgpack.encode(Question(port, token))
-            answer = await ask(asker, "POST", peer, DIAL_BACK_PATH, data=data, bytes_max=TOLD_BYTES_MAX)
-            told = msgspec.msgpack.decode(answer.body, type=Told) if answer.status == 200 else Told("")
+            data = msgspec.msgpack.encode(DialBackRequest(port, token))
+            reply = await ask(requester, "POST", peer, DIAL_BACK_PATH, data=data, bytes_max=REPLY_BYTES_MAX)
+            report = (
+                msgspec.msgpack.decode(reply.body, type=DialBackReply)
+                if reply.status == 200
+                else DialBackReply("")
+            )
         except (UnreachableError, RemoteProtocolError, msgspec.DecodeError, UnicodeDecodeError):
-            told = Told("")
+            report = DialBackReply("")
         finally:
             del self._awaited[token]
-        outcome = Outcome.REACHED if awaited.via else _word(told.outcome)
-        offset_s = told.clock_ms / 1000 - self._clock().timestamp() if told.clock_ms else None
-        return Seen(peer, outcome, address_or_none(told.address), awaited.via, offset_s)
+        outcome = Outcome.REACHED if awaited.via else _claimed_outcome(report.outcome)
+        offset_s = report.clock_ms / 1000 - self._clock().timestamp() if report.clock_ms else None
+        return Seen(peer, outcome, address_or_none(report.address), awaited.via, offset_s)
 
-    async def _take(self, request: web.Request) -> web.StreamResponse:
+    async def _serve_token(self, request: web.Request) -> web.StreamResponse:
         """Accept a token, but only from the expected peer and over a direct connection."""
         try:
             token = await read_body(request, TOKEN_BYTES)
         except RemoteProtocolError:
             raise web.HTTPBadRequest from None
         awaited, path = self._awaited.get(token), self._path(request)
-        came_in = path.address if path and path.way == "direct" else None
+        came_in = path.address if path and path.route == "direct" else None
         if awaited is None or awaited.peer != peer_of(request) or came_in is None:
             raise web.HTTPNotFound
         awaited.via = came_in.host
@@ -251,16 +257,16 @@ async def reach(
     opened: Callable[[socket.socket], None] = lambda _: None,
 ) -> Outcome:
     """Dial a peer at one address and deliver a token, within `TRY_S`."""
-    made = socket.socket(family_of(address.host))
-    made.setblocking(False)
-    opened(made)
+    sock = socket.socket(family_of(address.host))
+    sock.setblocking(False)
+    opened(sock)
     step = Outcome.SILENT
     try:
         async with asyncio.timeout(TRY_S):
-            await asyncio.get_running_loop().sock_connect(made, (address.host, address.port))
+            await asyncio.get_running_loop().sock_connect(sock, (address.host, address.port))
             step = Outcome.NOT_TLS
             reader, writer = await asyncio.open_connection(
-                sock=made, ssl=context, server_hostname=host_name(peer), limit=STATUS_BYTES_MAX
+                sock=sock, ssl=context, server_hostname=host_name(peer), limit=STATUS_BYTES_MAX
             )
             step = Outcome.TURNED_AWAY
             try:
@@ -278,9 +284,9 @@ async def reach(
             return step
         return Outcome.REFUSED if isinstance(error, ConnectionRefusedError) else Outcome.NO_ROUTE
     finally:
-        if made.fileno() != -1:
-            cut(made)
-            made.close()
+        if sock.fileno() != -1:
+            cut(sock)
+            sock.close()
 
 
 def _request(peer: PeerId, token: bytes) -> bytes:
@@ -288,7 +294,7 @@ def _request(peer: PeerId, token: bytes) -> bytes:
     return f"{head}Content-Length: {len(token)}\r\n\r\n".encode() + token
 
 
-def _word(text: str) -> Outcome:
+def _claimed_outcome(text: str) -> Outcome:
     """Parse a member's claimed outcome. A claim of success without the token does not count."""
     try:
         outcome = Outcome(text)

@@ -14,7 +14,15 @@ import socket
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 
-from p2ptrain.net.addresses import Address, AddressFilter, NoWayError, Opened, Path, WayError, family_of
+from p2ptrain.net.addresses import (
+    Address,
+    AddressFilter,
+    ConnectionPath,
+    NoRouteError,
+    OpenSocket,
+    RouteError,
+    family_of,
+)
 from p2ptrain.net.channel.sockets import CAN_SHARE, close_on_error, wait_for_event
 from p2ptrain.net.reach.connector import connect, race
 from p2ptrain.protocol.types import PeerId, Seconds
@@ -32,19 +40,19 @@ TARGETS_MAX = 4
 def bound(here: Address, there: Address) -> socket.socket:
     """Return a socket bound to the listening address `here`, for dialling `there`. May raise OSError."""
     if not CAN_SHARE:
-        raise NoWayError("this system cannot dial from the port that it listens on")
+        raise NoRouteError("this system cannot dial from the port that it listens on")
     everywhere = not here.host or ipaddress.ip_address(here.host).is_unspecified
-    with close_on_error(socket.socket(family_of(there.host), socket.SOCK_STREAM)) as made:
-        made.setblocking(False)
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        made.bind(("" if everywhere else here.host, here.port))
-    return made
+    with close_on_error(socket.socket(family_of(there.host), socket.SOCK_STREAM)) as sock:
+        sock.setblocking(False)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+        sock.bind(("" if everywhere else here.host, here.port))
+    return sock
 
 
 async def punch(
     here: Address, targets: Iterable[Address], allow: AddressFilter, lasts_s: Seconds = PUNCH_S
-) -> Opened:
+) -> OpenSocket:
     """Dial a peer's observed addresses from `here` while it does the same. TLS must then authenticate it.
 
     Raises:
@@ -53,40 +61,40 @@ async def punch(
     """
     good = [target for target in dict.fromkeys(targets) if allow(target)][:TARGETS_MAX]
     if not good:
-        raise NoWayError("the peer's public address is not known")
+        raise NoRouteError("the peer's public address is not known")
     reasons: list[OSError] = []
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(lasts_s):
-            attempts = [partial(_knock, here, target) for target in good]
+            attempts = [partial(_keep_dialling, here, target) for target in good]
             opened = await race(attempts, 0.0, reasons.append, lambda opened: opened.socket.close())
             if opened is not None:
                 return opened
-    raise reasons[0] if reasons else WayError("a router blocked hole punching")
+    raise reasons[0] if reasons else RouteError("a router blocked hole punching")
 
 
-async def _knock(here: Address, target: Address) -> Opened:
+async def _keep_dialling(here: Address, target: Address) -> OpenSocket:
     """Dial repeatedly, giving up only if the socket cannot be bound."""
     while True:
-        made = bound(here, target)
+        sock = bound(here, target)
         with contextlib.suppress(OSError):
-            return Opened(await connect(target, made), Path("punched", target))
+            return OpenSocket(await connect(target, sock), ConnectionPath("punched", target))
         await asyncio.sleep(AGAIN_S)
 
 
 UPGRADE_EVERY_S: Seconds = 300.0
 """An attempt costs each side a few packets and the relay two calls (guess)."""
 
-SOON_S: Seconds = 15.0
+FIRST_UPGRADE_S: Seconds = 15.0
 """Delay before the first upgrade, since the relay may have won the race only narrowly (guess)."""
 
 JITTER = 0.2
 """Relative jitter in both directions, so that the two ends do not retry together."""
 
-AT_ONCE = 4
+UPGRADES_AT_ONCE = 4
 """Concurrent upgrades. After an address change, all neighbours are tried."""
 
 
-class Upgrades:
+class RelayUpgrader:
     """Periodically tries to connect directly to the `relayed` peers. `attempt` must not raise."""
 
     def __init__(
@@ -100,7 +108,7 @@ class Upgrades:
         self._rng = rng
         self._changed = asyncio.Event()
 
-    def hurry(self) -> None:
+    def try_now(self) -> None:
         """Try all relayed peers now."""
         self._changed.set()
 
@@ -112,7 +120,7 @@ class Upgrades:
             await self._try_all()
 
     async def _try_all(self) -> None:
-        free = asyncio.Semaphore(AT_ONCE)
+        free = asyncio.Semaphore(UPGRADES_AT_ONCE)
 
         async def attempt(peer: PeerId) -> None:
             async with free:

@@ -22,8 +22,8 @@ from msgspec import Meta, Struct
 from p2ptrain.net.addresses import (
     Address,
     AddressBook,
-    Opened,
-    Path,
+    ConnectionPath,
+    OpenSocket,
     address_or_none,
     plain_host,
 )
@@ -42,29 +42,29 @@ from p2ptrain.protocol.types import PeerId, Seconds
 WHERE_PATH = "/v1/where"
 WHERE_BYTES_MAX = 128
 
-PLACES_MAX = 3
+OBSERVERS_MAX = 3
 """Members to ask, allowing for one to be offline."""
 
-QUESTIONS_PER_S = 0.1
-QUESTIONS_BURST = 8
+REQUESTS_PER_S = 0.1
+REQUESTS_BURST = 8
 """Per peer: two requests at the start and at each address change (guess)."""
 
 
-SEEN_S: Seconds = 600.0
+CACHE_S: Seconds = 600.0
 """Cache lifetime. A NAT keeps its type, and network changes are detected separately (guess)."""
 
-SEEN_AGAIN_S: Seconds = 20.0
+CACHE_FAILURE_S: Seconds = 20.0
 """Cache lifetime if no member replied."""
 
 
-class Where(Struct, frozen=True, array_like=True):
+class WhereReply(Struct, frozen=True, array_like=True):
     """A request's source `address` (empty if relayed), and a `second` port to ask at (0 if none)."""
 
     address: Annotated[str, Meta(max_length=limits.ADDRESS_CHARS_MAX)]
     second: Annotated[int, Meta(ge=0, le=65535)] = 0
 
 
-class Reflection(NamedTuple):
+class ObservedAddress(NamedTuple):
     """This node's external address according to its peers: a hint, never proof.
 
     Attributes:
@@ -76,24 +76,24 @@ class Reflection(NamedTuple):
     symmetric: bool | None = None
 
 
-class Reflector:
+class AddressReflector:
     """Reports members' source addresses. `ports` returns the listening ports, the main one first."""
 
     def __init__(self, ports: Callable[[], Collection[int]]) -> None:
         self._ports = ports
-        self._rates = Buckets(QUESTIONS_PER_S, QUESTIONS_BURST, limits.PEERS_MAX)
+        self._rates = Buckets(REQUESTS_PER_S, REQUESTS_BURST, limits.PEERS_MAX)
 
     def routes(self) -> list[web.RouteDef]:
-        return [web.get(WHERE_PATH, self._answer, allow_head=False)]
+        return [web.get(WHERE_PATH, self._serve, allow_head=False)]
 
-    async def _answer(self, request: web.Request) -> web.StreamResponse:
+    async def _serve(self, request: web.Request) -> web.StreamResponse:
         throttle(self._rates, request)
         name, own = extra(request, "peername"), extra(request, "sockname")
         address, (_, *more) = "", self._ports()
         # The other end of a connection that this node opened may be a relay.
         if isinstance(name, tuple) and isinstance(own, tuple) and own[1] in self._ports():
             address = str(Address(plain_host(name[0]), name[1]))
-        return web.Response(body=msgspec.msgpack.encode(Where(address, more[0] if more else 0)))
+        return web.Response(body=msgspec.msgpack.encode(WhereReply(address, more[0] if more else 0)))
 
 
 class _FromPort:
@@ -104,14 +104,14 @@ class _FromPort:
     def __init__(self, here: Address, there: Address) -> None:
         self._here, self._there = here, there
 
-    async def open(self, peer: PeerId) -> Opened:
-        made = bound(self._here, self._there)
+    async def open(self, peer: PeerId) -> OpenSocket:
+        sock = bound(self._here, self._there)
         # Close with a reset, so that the next request need not wait a minute for TIME_WAIT.
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        return Opened(await connect(self._there, made), Path("direct", self._there))
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        return OpenSocket(await connect(self._there, sock), ConnectionPath("direct", self._there))
 
 
-class Mirror:
+class AddressObserver:
     """Asks members for this node's external address and caches the result.
 
     Args:
@@ -124,7 +124,7 @@ class Mirror:
         self,
         book: AddressBook,
         context: PeerContext,
-        opened: Callable[[socket.socket, Path], None],
+        opened: Callable[[socket.socket, ConnectionPath], None],
         here: Callable[[], Address],
         peers: Callable[[], Iterable[PeerId]],
     ) -> None:
@@ -133,9 +133,9 @@ class Mirror:
         self._opened = opened
         self._here = here
         self._peers = peers
-        self._seen = Reflection()
+        self._seen = ObservedAddress()
         self._until: Seconds = float("-inf")
-        self._looking = asyncio.Lock()
+        self._lock = asyncio.Lock()
 
     def forget(self) -> None:
         """Clear the cache after a change of network."""
@@ -143,51 +143,56 @@ class Mirror:
 
     async def observed(self) -> tuple[Address, ...]:
         """Return the external address, unless it is unknown or the NAT is symmetric."""
-        async with self._looking:
+        async with self._lock:
             while (now := loop_time()) >= self._until:
                 self._until = now
                 self._seen = await self.look()
                 if self._until == now:  # otherwise the network changed meanwhile
-                    self._until += SEEN_S if self._seen.outer else SEEN_AGAIN_S
+                    self._until += CACHE_S if self._seen.outer else CACHE_FAILURE_S
         outer, symmetric = self._seen
         return (outer,) if outer and not symmetric else ()
 
-    async def look(self) -> Reflection:
+    async def look(self) -> ObservedAddress:
         """Ask up to `OBSERVERS_MAX` members over IPv4. IPv6 has no NAT."""
         here = self._here()
-        places = [
+        observers = [
             (peer, address)
             for peer in dict.fromkeys(self._peers())
             for address in self._book.addresses_of(peer)[:1]
             if ":" not in address.host
-        ][:PLACES_MAX]
-        answers = await asyncio.gather(*(self._ask(here, *place) for place in places))
-        seen = [answer for answer in answers if answer and answer.address]
+        ][:OBSERVERS_MAX]
+        replies = await asyncio.gather(*(self._ask(here, *observer) for observer in observers))
+        seen = [reply for reply in replies if reply and reply.address]
         if len(seen) == 1 and seen[0].second:
-            peer, address = places[answers.index(seen[0])]
+            peer, address = observers[replies.index(seen[0])]
             second = Address(address.host, seen[0].second)
-            if self._book.allow(second) and (answer := await self._ask(here, peer, second)):
-                seen.append(answer)
+            if self._book.allow(second) and (reply := await self._ask(here, peer, second)):
+                seen.append(reply)
         named = [where for one in seen if (where := address_or_none(one.address))]
         if not named:
-            return Reflection()
-        return Reflection(named[0], len(set(named)) > 1 if len(named) > 1 else None)
+            return ObservedAddress()
+        return ObservedAddress(named[0], len(set(named)) > 1 if len(named) > 1 else None)
 
-    async def _ask(self, here: Address, peer: PeerId, there: Address) -> Where | None:
+    async def _ask(self, here: Address, peer: PeerId, there: Address) -> WhereReply | None:
         connector = PeerConnector(
-            AddressBook(self._book.allow), self._context, ways=[_FromPort(here, there)], opened=self._opened
+            AddressBook(self._book.allow),
+            self._context,
+            fallbacks=[_FromPort(here, there)],
+            opened=self._opened,
         )
         async with open_session(connector) as session:
             with contextlib.suppress(
                 UnreachableError, RemoteProtocolError, msgspec.DecodeError, UnicodeDecodeError
             ):
-                answer = await ask(_Once(session), "GET", peer, WHERE_PATH, bytes_max=WHERE_BYTES_MAX)
-                if answer.status == 200:
-                    return msgspec.msgpack.decode(answer.body, type=Where)
+                reply = await ask(
+                    _SessionRequester(session), "GET", peer, WHERE_PATH, bytes_max=WHERE_BYTES_MAX
+                )
+                if reply.status == 200:
+                    return msgspec.msgpack.decode(reply.body, type=WhereReply)
         return None
 
 
-class _Once:
+class _SessionRequester:
     """A `Requester` on a dedicated session."""
 
     def __init__(self, session: aiohttp.ClientSession) -> None:

@@ -10,14 +10,14 @@ from random import Random
 
 from aiohttp import web
 
-from p2ptrain.net.addresses import AddressBook, Path, Way
+from p2ptrain.net.addresses import AddressBook, ConnectionPath, PeerRoute
 from p2ptrain.net.channel.preamble import Arrivals
 from p2ptrain.net.channel.sockets import Background
-from p2ptrain.net.reach.client import Client
-from p2ptrain.net.relay.client import Called, Caller, Observed, Punch, PunchWay, RelayWay, ReverseWay
+from p2ptrain.net.reach.client import PeerClient
+from p2ptrain.net.relay.client import Callee, Caller, Observed, Punch, PunchRoute, RelayRoute, ReverseRoute
 from p2ptrain.net.relay.reservation import RelaysChanged, Reservations
 from p2ptrain.net.relay.server import Relay, RelayBounds
-from p2ptrain.net.relay.tunnel import Legs
+from p2ptrain.net.relay.tunnel import Tunnels
 from p2ptrain.protocol.types import PeerId
 
 
@@ -38,12 +38,12 @@ class Rendezvous:
     def __init__(
         self,
         me: PeerId,
-        lines: Client,
+        client: PeerClient,
         book: AddressBook,
         *,
         refused: Callable[[PeerId], bool],
         opened: Callable[[socket.socket], None],
-        adopt: Callable[[socket.socket, Path], None],
+        adopt: Callable[[socket.socket, ConnectionPath], None],
         punch: Punch,
         observed: Observed,
         bounds: RelayBounds | None,
@@ -55,10 +55,10 @@ class Rendezvous:
         self.changed: RelaysChanged = lambda _: None
         self.arrivals = Arrivals()
         self.relay = None if bounds is None else Relay(self.arrivals, refused, bounds, opened)
-        self._legs = Legs(lines, lines.where, opened)
-        self._called = Called(
+        self._tunnels = Tunnels(client, client.where, opened)
+        self._callee = Callee(
             self.arrivals,
-            self._legs,
+            self._tunnels,
             adopt,
             allow=book.allow,
             refused=refused,
@@ -67,17 +67,17 @@ class Rendezvous:
             opened=opened,
         )
         self.reservations = Reservations(
-            lines,
-            self._called.answer,
+            client,
+            self._callee.answer,
             lambda: self.candidates(),
             lambda relays: self.changed(relays),
             rng,
         )
-        caller = Caller(lines, lambda peer: [relay for relay in book.relays_of(peer) if relay != me])
-        self.ways: tuple[Way, ...] = (
-            ReverseWay(caller, self.arrivals, lambda: self.own(), self._guest),
-            PunchWay(caller, self.arrivals, book.allow, punch, observed),
-            RelayWay(caller, self._legs),
+        caller = Caller(client, lambda peer: [relay for relay in book.relays_of(peer) if relay != me])
+        self.fallbacks: tuple[PeerRoute, ...] = (
+            ReverseRoute(caller, self.arrivals, lambda: self.own(), self._guest),
+            PunchRoute(caller, self.arrivals, book.allow, punch, observed),
+            RelayRoute(caller, self._tunnels),
         )
         self._background = Background()
 
@@ -95,7 +95,7 @@ class Rendezvous:
         """Stop answering calls, release the reservations and end all relayed sessions."""
         await self._background.cancel()
         await self.reservations.close()
-        await self._called.close()
+        await self._callee.close()
         if self.relay:
             await self.relay.close()
-        await self._legs.close()
+        await self._tunnels.close()

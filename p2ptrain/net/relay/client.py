@@ -9,10 +9,25 @@ from typing import Any, Literal
 
 import msgspec
 
-from p2ptrain.net.addresses import Address, AddressFilter, NoWayError, Opened, Path, WayError
-from p2ptrain.net.channel.preamble import LINE_END, TOKEN_S, Arrival, Arrivals, Kind, Preamble, make_token
+from p2ptrain.net.addresses import (
+    Address,
+    AddressFilter,
+    ConnectionPath,
+    NoRouteError,
+    OpenSocket,
+    RouteError,
+)
+from p2ptrain.net.channel.preamble import (
+    LINE_END,
+    TOKEN_S,
+    Arrival,
+    Arrivals,
+    Preamble,
+    PreambleKind,
+    make_token,
+)
 from p2ptrain.net.channel.sockets import Background, close_on_error, loop_time
-from p2ptrain.net.reach.client import Asker, ask
+from p2ptrain.net.reach.client import Requester, ask
 from p2ptrain.net.reach.connector import race
 from p2ptrain.net.relay.messages import (
     CALL_BYTES_MAX,
@@ -20,14 +35,14 @@ from p2ptrain.net.relay.messages import (
     RELAY,
     RELAY_PATH,
     REVERSE,
-    Ask,
-    Call,
-    Reply,
-    Told,
+    CallAccepted,
+    CallReply,
+    CallRequest,
+    IncomingCall,
     decode,
     usable,
 )
-from p2ptrain.net.relay.tunnel import Legs, dial, far_end, known
+from p2ptrain.net.relay.tunnel import Tunnels, confirm, dial, remote_address
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import RemoteProtocolError, UnreachableError
 from p2ptrain.protocol.rate_limit import Buckets
@@ -36,7 +51,7 @@ from p2ptrain.protocol.types import PeerId, Seconds, peer_text, short
 MEET_S: Seconds = 3.0
 """97 % of successes come on the first attempt (arXiv 2510.27500)."""
 
-Punch = Callable[[Sequence[Address]], Awaitable[Opened]]
+Punch = Callable[[Sequence[Address]], Awaitable[OpenSocket]]
 """Repeatedly dials addresses from the listening port; raises OSError when it gives up."""
 
 Observed = Callable[[], Awaitable[Sequence[Address]]]
@@ -49,7 +64,7 @@ async def meet(arrival: Arrival, punch: Punch, targets: Sequence[Address]) -> so
     Usually the two dials merge into one connection (TCP simultaneous open). If only one router lets a dial
     through, it reaches the listening port as `arrival` instead. Both sides therefore exchange the preamble.
     """
-    preamble = Preamble(Kind.PUNCH, arrival.token)
+    preamble = Preamble(PreambleKind.PUNCH, arrival.token)
     errors: list[OSError] = []
     async with asyncio.timeout(MEET_S):
         met = await race(
@@ -59,20 +74,20 @@ async def meet(arrival: Arrival, punch: Punch, targets: Sequence[Address]) -> so
             socket.socket.close,
         )
     if met is None:
-        raise WayError(f"hole punching failed ({errors[0]})")
+        raise RouteError(f"hole punching failed ({errors[0]})")
     return met
 
 
 async def _outward(punch: Punch, targets: Sequence[Address], preamble: Preamble) -> socket.socket:
     connection, _ = await punch(targets)
-    return await known(await _say(connection, preamble), preamble)
+    return await confirm(await _send_preamble(connection, preamble), preamble)
 
 
 async def _inward(arrival: Arrival, preamble: Preamble) -> socket.socket:
-    return await _say(await arrival.wait(), preamble)
+    return await _send_preamble(await arrival.wait(), preamble)
 
 
-async def _say(connection: socket.socket, preamble: Preamble) -> socket.socket:
+async def _send_preamble(connection: socket.socket, preamble: Preamble) -> socket.socket:
     with close_on_error(connection):
         await asyncio.get_running_loop().sock_sendall(connection, bytes(preamble))
     return connection
@@ -85,7 +100,7 @@ CALLS_BURST = 12
 CALLERS_MAX = 1024
 """Callers whose rates are tracked."""
 
-MEETINGS_MAX = 16
+ACTIVE_CALLS_MAX = 16
 """Concurrent calls per relay. Each may dial several addresses for a few seconds."""
 
 ADDRESSES_MAX = 4
@@ -94,17 +109,17 @@ ADDRESSES_MAX = 4
 DIAL_S: Seconds = 5.0
 """Timeout for all of those addresses; shorter than a token's lifetime."""
 
-CALLED_STAGGER_S: Seconds = 0.3
+ADDRESS_STAGGER_S: Seconds = 0.3
 
 
-class Called:
+class Callee:
     """Answers calls: connects to the caller and passes the socket to `adopt`. See `Rendezvous`."""
 
     def __init__(
         self,
         arrivals: Arrivals,
-        legs: Legs,
-        adopt: Callable[[socket.socket, Path], None],
+        tunnels: Tunnels,
+        adopt: Callable[[socket.socket, ConnectionPath], None],
         *,
         allow: AddressFilter,
         refused: Callable[[PeerId], bool],
@@ -113,7 +128,7 @@ class Called:
         opened: Callable[[socket.socket], None],
     ) -> None:
         self._arrivals = arrivals
-        self._legs = legs
+        self._tunnels = tunnels
         self._adopt = adopt
         self._allow = allow
         self._refused = refused
@@ -121,81 +136,90 @@ class Called:
         self._observed = observed
         self._opened = opened
         self._rates = Buckets(CALLS_PER_S, CALLS_BURST, CALLERS_MAX)
-        self._meetings: list[PeerId] = []
+        self._active: list[PeerId] = []
         self._background = Background()
 
-    async def answer(self, relay: PeerId, call: Call) -> Reply:
+    async def answer(self, relay: PeerId, call: IncomingCall) -> CallReply:
         """Accept or decline a call. An accepted call connects in the background."""
-        caller, no = PeerId(call.caller), Reply(call.number, agreed=False)
-        if LINE_END in call.ask.token or self._refused(caller) or self._meetings.count(relay) >= MEETINGS_MAX:
-            return no
+        caller, declined = PeerId(call.caller), CallReply(call.number, agreed=False)
+        if (
+            LINE_END in call.ask.token
+            or self._refused(caller)
+            or self._active.count(relay) >= ACTIVE_CALLS_MAX
+        ):
+            return declined
         # The relay could invent callers, so it may only exhaust its own buckets.
         if not self._rates.take((relay, caller), loop_time()):
-            return no
+            return declined
         targets = usable(call.ask.addresses, self._allow)[:ADDRESSES_MAX]
         match call.ask.way:
             case "relay":
-                self._go(relay, self._join(relay, caller, call.ask.token))
-                return Reply(call.number, agreed=True)
+                self._start(relay, self._join(relay, caller, call.ask.token))
+                return CallReply(call.number, agreed=True)
             case "reverse" if targets:
-                self._go(relay, self._dial(targets, Preamble(Kind.REVERSE, call.ask.token)))
-                return Reply(call.number, agreed=True)
+                self._start(relay, self._dial(targets, Preamble(PreambleKind.REVERSE, call.ask.token)))
+                return CallReply(call.number, agreed=True)
             case "punch" if targets:
-                return await self._agree(relay, call, targets) or no
+                return await self._start_punching(relay, call, targets) or declined
             case _:
-                return no
+                return declined
 
     async def close(self) -> None:
         await self._background.cancel()
 
-    async def _agree(self, relay: PeerId, call: Call, targets: Sequence[Address]) -> Reply | None:
+    async def _start_punching(
+        self, relay: PeerId, call: IncomingCall, targets: Sequence[Address]
+    ) -> CallReply | None:
         """Start hole punching if this node knows its external address."""
         if not (here := await self._observed()):
             return None
         try:
-            arrival = self._arrivals.expect(Kind.PUNCH, call.ask.token)
+            arrival = self._arrivals.expect(PreambleKind.PUNCH, call.ask.token)
         except OSError:
             return None
-        self._go(relay, self._meet(arrival, targets)).add_done_callback(lambda _: arrival.close())
-        return Reply(call.number, agreed=True, addresses=tuple(map(str, here))[: limits.ADDRESSES_MAX])
+        self._start(relay, self._meet(arrival, targets)).add_done_callback(lambda _: arrival.close())
+        return CallReply(call.number, agreed=True, addresses=tuple(map(str, here))[: limits.ADDRESSES_MAX])
 
-    def _go(self, relay: PeerId, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        self._meetings.append(relay)
+    def _start(self, relay: PeerId, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        self._active.append(relay)
         task = self._background.start(work)
-        task.add_done_callback(partial(self._gone, relay))
+        task.add_done_callback(partial(self._finished, relay))
         return task
 
-    def _gone(self, relay: PeerId, task: asyncio.Task[None]) -> None:
-        self._meetings.remove(relay)
+    def _finished(self, relay: PeerId, task: asyncio.Task[None]) -> None:
+        self._active.remove(relay)
         if not task.cancelled() and (error := task.exception()) and not isinstance(error, OSError):
             raise error
 
     async def _join(self, relay: PeerId, caller: PeerId, token: bytes) -> None:
-        connection = await self._legs.open(relay, token)
-        there = far_end(connection)
-        self._adopt(connection, Path("reverse", there) if caller == relay else Path("relay", there, relay))
+        connection = await self._tunnels.open(relay, token)
+        there = remote_address(connection)
+        self._adopt(
+            connection,
+            ConnectionPath("reverse", there) if caller == relay else ConnectionPath("relay", there, relay),
+        )
 
     async def _dial(self, targets: Sequence[Address], preamble: Preamble) -> None:
         async with asyncio.timeout(DIAL_S):
             dials = [partial(dial, target, preamble, self._opened) for target in targets]
-            connection = await race(dials, CALLED_STAGGER_S, lambda _: None, socket.socket.close)
+            connection = await race(dials, ADDRESS_STAGGER_S, lambda _: None, socket.socket.close)
         if connection:
-            self._adopt(connection, Path("reverse", far_end(connection)))
+            self._adopt(connection, ConnectionPath("reverse", remote_address(connection)))
 
     async def _meet(self, arrival: Arrival, targets: Sequence[Address]) -> None:
         connection = await meet(arrival, self._punch, targets)
-        self._adopt(connection, Path("punched", far_end(connection)))
+        self._adopt(connection, ConnectionPath("punched", remote_address(connection)))
 
 
 CALL_S: Seconds = 5.0
 """Timeout for a relay's reply, including the forwarded call."""
 
-CALLING_STAGGER_S: Seconds = 1.0
+RELAY_STAGGER_S: Seconds = 1.0
 """Head start of one relay over the next, as each call counts against two rate limits (guess)."""
 
 RELAYS_MAX = 2
 
-_ANSWERS = {
+_REFUSALS = {
     403: "it declined the call",
     404: "it has no reservation there",
     429: "the relay reports too many calls",
@@ -207,8 +231,8 @@ _ANSWERS = {
 class Caller:
     """Calls peers through the relays that `relays_of` returns."""
 
-    def __init__(self, asker: Asker, relays_of: Callable[[PeerId], Sequence[PeerId]]) -> None:
-        self._asker = asker
+    def __init__(self, requester: Requester, relays_of: Callable[[PeerId], Sequence[PeerId]]) -> None:
+        self._requester = requester
         self._relays_of = relays_of
         self._asked: Counter[PeerId] = Counter()
 
@@ -217,41 +241,41 @@ class Caller:
         # A peer in use as a relay must be reached directly, or calls would recurse.
         relays = [] if self._asked[peer] else self._relays_of(peer)[:RELAYS_MAX]
         if not relays:
-            raise NoWayError("it has no known relay")
+            raise NoRouteError("it has no known relay")
         return relays
 
-    async def call(self, peer: PeerId, wanted: Ask) -> tuple[PeerId, Told]:
+    async def call(self, peer: PeerId, request: CallRequest) -> tuple[PeerId, CallAccepted]:
         """Call a peer and return the relay used and the peer's acceptance, or raise RouteError."""
         errors: list[OSError] = []
-        calls = [partial(self._call, relay, peer, wanted) for relay in self.relays(peer)]
-        answer = await race(calls, CALLING_STAGGER_S, errors.append, lambda _: None)
+        calls = [partial(self._call, relay, peer, request) for relay in self.relays(peer)]
+        answer = await race(calls, RELAY_STAGGER_S, errors.append, lambda _: None)
         if answer is None:
             raise errors[0]
         return answer
 
-    async def _call(self, relay: PeerId, peer: PeerId, wanted: Ask) -> tuple[PeerId, Told]:
+    async def _call(self, relay: PeerId, peer: PeerId, request: CallRequest) -> tuple[PeerId, CallAccepted]:
         self._asked[relay] += 1
-        path, data = f"{RELAY_PATH}/{peer_text(peer)}", msgspec.msgpack.encode(wanted)
+        path, data = f"{RELAY_PATH}/{peer_text(peer)}", msgspec.msgpack.encode(request)
         try:
             async with asyncio.timeout(CALL_S):
-                answer = await ask(self._asker, "POST", relay, path, data=data, bytes_max=CALL_BYTES_MAX)
+                answer = await ask(self._requester, "POST", relay, path, data=data, bytes_max=CALL_BYTES_MAX)
             if answer.status != 200:
-                word = _ANSWERS.get(answer.status, "the relay does not forward calls")
-                raise WayError(f"called at {short(relay)}: {word}")
-            return relay, decode(answer.body, Told)
+                reason = _REFUSALS.get(answer.status, "the relay does not forward calls")
+                raise RouteError(f"called at {short(relay)}: {reason}")
+            return relay, decode(answer.body, CallAccepted)
         except TimeoutError:
-            raise WayError(f"its relay {short(relay)} does not answer") from None
+            raise RouteError(f"its relay {short(relay)} does not answer") from None
         except UnreachableError as error:
-            raise WayError(f"its relay {short(relay)}: {error.message}") from None
+            raise RouteError(f"its relay {short(relay)}: {error.message}") from None
         except RemoteProtocolError:
-            raise WayError(f"its relay {short(relay)} sent a malformed reply") from None
+            raise RouteError(f"its relay {short(relay)} sent a malformed reply") from None
         finally:
             self._asked[relay] -= 1
             if not self._asked[relay]:
                 del self._asked[relay]
 
 
-class ReverseWay:
+class ReverseRoute:
     """Asks the peer to dial this node, which still acts as the TLS client.
 
     Args:
@@ -273,26 +297,26 @@ class ReverseWay:
         self._own = own
         self._guest = guest
 
-    async def open(self, peer: PeerId) -> Opened:
+    async def open(self, peer: PeerId) -> OpenSocket:
         connection = await (self._guest(peer) or self._call(peer))
-        return Opened(connection, Path("reverse", far_end(connection)))
+        return OpenSocket(connection, ConnectionPath("reverse", remote_address(connection)))
 
     async def _call(self, peer: PeerId) -> socket.socket:
         own = tuple(self._own())[: limits.ADDRESSES_MAX]
         if not own:
-            raise NoWayError("this computer cannot be dialled either")
-        arrival = self._arrivals.expect(Kind.REVERSE)
+            raise NoRouteError("this computer cannot be dialled either")
+        arrival = self._arrivals.expect(PreambleKind.REVERSE)
         try:
-            await self._caller.call(peer, Ask(REVERSE, arrival.token, own))
+            await self._caller.call(peer, CallRequest(REVERSE, arrival.token, own))
             async with asyncio.timeout(TOKEN_S):
                 return await arrival.wait()
         except TimeoutError:
-            raise WayError("it accepted the call but could not reach this computer") from None
+            raise RouteError("it accepted the call but could not reach this computer") from None
         finally:
             arrival.close()
 
 
-class PunchWay:
+class PunchRoute:
     """Dials the peer while the peer dials this node."""
 
     name: Literal["punched"] = "punched"
@@ -306,34 +330,34 @@ class PunchWay:
         self._punch = punch
         self._observed = observed
 
-    async def open(self, peer: PeerId) -> Opened:
+    async def open(self, peer: PeerId) -> OpenSocket:
         self._caller.relays(peer)  # fail before asking members for the external address
         here = tuple(map(str, await self._observed()))[: limits.ADDRESSES_MAX]
         if not here:
-            raise NoWayError("this computer's public address is unknown or unstable")
-        arrival = self._arrivals.expect(Kind.PUNCH)
+            raise NoRouteError("this computer's public address is unknown or unstable")
+        arrival = self._arrivals.expect(PreambleKind.PUNCH)
         try:
-            _, told = await self._caller.call(peer, Ask(PUNCH, arrival.token, here))
-            targets = usable(told.addresses, self._allow)
+            _, accepted = await self._caller.call(peer, CallRequest(PUNCH, arrival.token, here))
+            targets = usable(accepted.addresses, self._allow)
             if not targets:
-                raise WayError("its addresses may not be dialled")
+                raise RouteError("its addresses may not be dialled")
             connection = await meet(arrival, self._punch, targets)
         finally:
             arrival.close()
-        return Opened(connection, Path("punched", far_end(connection)))
+        return OpenSocket(connection, ConnectionPath("punched", remote_address(connection)))
 
 
-class RelayWay:
+class RelayRoute:
     """Connects through a relay, which then forwards all traffic."""
 
     name: Literal["relay"] = "relay"
 
-    def __init__(self, caller: Caller, legs: Legs) -> None:
+    def __init__(self, caller: Caller, tunnels: Tunnels) -> None:
         self._caller = caller
-        self._legs = legs
+        self._tunnels = tunnels
 
-    async def open(self, peer: PeerId) -> Opened:
+    async def open(self, peer: PeerId) -> OpenSocket:
         token = make_token()
-        relay, _ = await self._caller.call(peer, Ask(RELAY, token))
-        connection = await self._legs.open(relay, token)
-        return Opened(connection, Path("relay", far_end(connection), relay))
+        relay, _ = await self._caller.call(peer, CallRequest(RELAY, token))
+        connection = await self._tunnels.open(relay, token)
+        return OpenSocket(connection, ConnectionPath("relay", remote_address(connection), relay))

@@ -39,7 +39,7 @@ Addresses = Annotated[
 ]
 
 
-class Ask(Struct, frozen=True, array_like=True):
+class CallRequest(Struct, frozen=True, array_like=True):
     """A caller's request.
 
     Attributes:
@@ -53,15 +53,15 @@ class Ask(Struct, frozen=True, array_like=True):
     addresses: Addresses = ()
 
 
-class Call(Struct, frozen=True, array_like=True):
+class IncomingCall(Struct, frozen=True, array_like=True):
     """A forwarded request. `number` counts the calls of one reservation."""
 
     number: Annotated[int, Meta(ge=0, le=1 << 53)]
     caller: Annotated[bytes, Meta(min_length=32, max_length=32)]
-    ask: Ask
+    ask: CallRequest
 
 
-class Reply(Struct, frozen=True, array_like=True):
+class CallReply(Struct, frozen=True, array_like=True):
     """The callee's reply, with its addresses for hole punching."""
 
     number: Annotated[int, Meta(ge=0, le=1 << 53)]
@@ -69,13 +69,13 @@ class Reply(Struct, frozen=True, array_like=True):
     addresses: Addresses = ()
 
 
-class Told(Struct, frozen=True, array_like=True):
+class CallAccepted(Struct, frozen=True, array_like=True):
     """The acceptance as forwarded to the caller."""
 
     addresses: Addresses = ()
 
 
-T = TypeVar("T", Ask, Call, Reply, Told)
+T = TypeVar("T", CallRequest, IncomingCall, CallReply, CallAccepted)
 
 
 def decode(data: bytes, type_: type[T]) -> T:

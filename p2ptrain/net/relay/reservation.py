@@ -12,8 +12,8 @@ from aiohttp import WSMsgType
 from msgspec import Struct
 
 from p2ptrain.net.channel.sockets import Background, loop_time, wait_for_event
-from p2ptrain.net.relay.messages import CALL_BYTES_MAX, RELAY_PATH, Call, Reply, decode
-from p2ptrain.net.relay.tunnel import Line
+from p2ptrain.net.relay.messages import CALL_BYTES_MAX, RELAY_PATH, CallReply, IncomingCall, decode
+from p2ptrain.net.relay.tunnel import WebSocketOpener
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.rate_limit import TokenBucket, backoff
 from p2ptrain.protocol.types import PeerId, Seconds
@@ -21,7 +21,7 @@ from p2ptrain.protocol.types import PeerId, Seconds
 RELAYS_MAX = 2
 """Two, because either may stop at any time."""
 
-LOOK_EVERY_S: Seconds = 5.0
+POLL_S: Seconds = 5.0
 """How often to check for new relays and whether any is needed (guess)."""
 
 RETRY_S: Seconds = 5.0
@@ -42,7 +42,7 @@ CALLS_BURST = 64
 RelaysChanged = Callable[[tuple[PeerId, ...]], None]
 
 
-class _Trouble(Struct):
+class _RelayRetry(Struct):
     """When a failed relay may be tried again, and how often it has been retried."""
 
     until: Seconds
@@ -61,13 +61,13 @@ class Reservations:
 
     def __init__(
         self,
-        line: Line,
-        answer: Callable[[PeerId, Call], Awaitable[Reply]],
+        client: WebSocketOpener,
+        answer: Callable[[PeerId, IncomingCall], Awaitable[CallReply]],
         candidates: Callable[[], Sequence[PeerId]],
         changed: RelaysChanged,
         rng: Random,
     ) -> None:
-        self._line = line
+        self._client = client
         self._answer = answer
         self._candidates = candidates
         self._changed = changed
@@ -75,7 +75,7 @@ class Reservations:
         self._tasks: dict[PeerId, asyncio.Task[None]] = {}
         self._held: dict[PeerId, Seconds] = {}
         self._called: dict[PeerId, Seconds] = {}  # time of the latest call, or of the reservation
-        self._troubles: dict[PeerId, _Trouble] = {}
+        self._retries: dict[PeerId, _RelayRetry] = {}
         self._awake = asyncio.Event()
         self._background = Background()
 
@@ -95,33 +95,32 @@ class Reservations:
 
     async def run(self) -> None:
         while True:
-            self._seek()
+            self._fill()
             self._awake.clear()
-            await wait_for_event(self._awake, LOOK_EVERY_S)
+            await wait_for_event(self._awake, POLL_S)
 
     async def close(self) -> None:
         """Leave all relays."""
         await self._background.cancel()
 
-    def _seek(self) -> None:
+    def _fill(self) -> None:
         now, candidates = loop_time(), self._candidates()
-        self._troubles = {peer: one for peer, one in self._troubles.items() if peer in candidates}
+        self._retries = {peer: one for peer, one in self._retries.items() if peer in candidates}
         if not candidates:
             self.renew()
         is_silent = len(self._held) == RELAYS_MAX and now - min(self._called.values()) >= SILENT_S
         for relay in candidates:
-            trouble = self._troubles.get(relay)
+            retry = self._retries.get(relay)
             if len(self._tasks) >= RELAYS_MAX + is_silent:
                 return
-            if relay not in self._tasks and (trouble is None or trouble.until <= now):
-                task = self._tasks[relay] = self._background.start(self._wait_at(relay))
+            if relay not in self._tasks and (retry is None or retry.until <= now):
+                task = self._tasks[relay] = self._background.start(self._hold(relay))
                 task.add_done_callback(partial(self._left, relay))
 
-    async def _wait_at(self, relay: PeerId) -> None:
-        line = self._line.websocket(relay, RELAY_PATH, CALL_BYTES_MAX, HEARTBEAT_S)
+    async def _hold(self, relay: PeerId) -> None:
         answers = Background()
         try:
-            async with line as websocket:
+            async with self._client.websocket(relay, RELAY_PATH, CALL_BYTES_MAX, HEARTBEAT_S) as websocket:
                 self._held[relay] = self._called[relay] = loop_time()
                 if len(self._held) > RELAYS_MAX:
                     self._leave_silent(self._held[relay])
@@ -136,7 +135,7 @@ class Reservations:
         """Drop the longest-silent relay. At most one goes per hour, so that peers can keep up."""
         silent = min(self._called, key=self._called.__getitem__)
         self._tasks[silent].cancel()
-        self._troubles[silent] = _Trouble(now + SILENT_S, 0)
+        self._retries[silent] = _RelayRetry(now + SILENT_S, 0)
         del self._held[silent]
         self._called = dict.fromkeys(self._held, now)
 
@@ -148,10 +147,10 @@ class Reservations:
             since = self._held.pop(relay)
             self._changed(self.relays)
         if not task.cancelled():
-            before = self._troubles.get(relay) if now - since < RETRY_MAX_S else None
+            before = self._retries.get(relay) if now - since < RETRY_MAX_S else None
             retries = before.retries + 1 if before else 0
             delay_s = backoff(retries, RETRY_S, RETRY_MAX_S) * self._rng.uniform(0.75, 1.25)
-            self._troubles[relay] = _Trouble(now + delay_s, retries)
+            self._retries[relay] = _RelayRetry(now + delay_s, retries)
         self.look()
 
     async def _serve(
@@ -159,7 +158,7 @@ class Reservations:
     ) -> None:
         rate, loop = TokenBucket(CALLS_PER_S, CALLS_BURST), asyncio.get_running_loop()
 
-        async def answer(call: Call) -> None:
+        async def answer(call: IncomingCall) -> None:
             reply = await self._answer(relay, call)
             with contextlib.suppress(OSError):  # the relay is gone
                 await websocket.send_bytes(msgspec.msgpack.encode(reply))
@@ -167,6 +166,6 @@ class Reservations:
         while (message := await websocket.receive()).type is WSMsgType.BINARY:
             if not rate.take(loop.time()):
                 return
-            call = decode(message.data, Call)
+            call = decode(message.data, IncomingCall)
             self._called[relay] = loop.time()
             answers.start(answer(call))

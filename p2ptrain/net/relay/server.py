@@ -17,24 +17,31 @@ import msgspec
 from aiohttp import WSMsgType, web
 from msgspec import Struct
 
-from p2ptrain.net.addresses import WayError
-from p2ptrain.net.channel.preamble import TOKEN_S, Arrival, Arrivals, Kind, Preamble
+from p2ptrain.net.addresses import RouteError
+from p2ptrain.net.channel.preamble import TOKEN_S, Arrival, Arrivals, Preamble, PreambleKind
 from p2ptrain.net.channel.server import accept_websocket, peer_of, throttle
 from p2ptrain.net.channel.sockets import Background, cut, loop_time
-from p2ptrain.net.channel.traffic import Cap
+from p2ptrain.net.channel.traffic import BandwidthCap
 from p2ptrain.net.reach.client import read_body
 from p2ptrain.net.relay.messages import (
     CALL_BYTES_MAX,
     CALL_S,
     RELAY,
     RELAY_PATH,
-    Ask,
-    Call,
-    Reply,
-    Told,
+    CallAccepted,
+    CallReply,
+    CallRequest,
+    IncomingCall,
     decode,
 )
-from p2ptrain.net.relay.tunnel import LEGS_PIECE_BYTES, SESSION_PATH, SPLICE_PIECE_BYTES, pair, pump, splice
+from p2ptrain.net.relay.tunnel import (
+    SESSION_PATH,
+    SPLICE_PIECE_BYTES,
+    WEBSOCKET_PIECE_BYTES,
+    pair,
+    pump,
+    splice,
+)
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import RemoteProtocolError
 from p2ptrain.protocol.rate_limit import Buckets, TokenBucket
@@ -51,18 +58,18 @@ class Guest:
     def __init__(self, websocket: web.WebSocketResponse[bool]) -> None:
         self.websocket = websocket
         self._number = 0
-        self._calls: dict[int, asyncio.Future[Reply]] = {}
+        self._calls: dict[int, asyncio.Future[CallReply]] = {}
         self._rate = TokenBucket(REPLIES_PER_S, REPLIES_BURST)
 
-    async def call(self, caller: PeerId, ask: Ask) -> Reply:
+    async def call(self, caller: PeerId, ask: CallRequest) -> CallReply:
         """Forward a call and return the reply. Raises OSError if none arrives within `CALL_S`."""
         number = self._number = self._number + 1
         reply = self._calls[number] = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(CALL_S):
-                await self.websocket.send_bytes(msgspec.msgpack.encode(Call(number, caller, ask)))
-                said: Reply = await reply
-                return said
+                await self.websocket.send_bytes(msgspec.msgpack.encode(IncomingCall(number, caller, ask)))
+                result: CallReply = await reply
+                return result
         finally:
             del self._calls[number]
 
@@ -73,7 +80,7 @@ class Guest:
             while (message := await self.websocket.receive()).type is WSMsgType.BINARY:
                 if not self._rate.take(loop.time()):
                     return
-                reply = decode(message.data, Reply)
+                reply = decode(message.data, CallReply)
                 waiting = self._calls.get(reply.number)
                 if waiting and not waiting.done():
                     waiting.set_result(reply)
@@ -143,8 +150,8 @@ class Relay:
         self._arrivals = arrivals
         self._refused = refused
         self._opened = opened
-        self.cap = Cap(bounds.bytes_per_s)
-        self._allowance = Allowance(bounds.bytes_a_day)
+        self.cap = BandwidthCap(bounds.bytes_per_s)
+        self._quota = DailyQuota(bounds.bytes_a_day)
         self._guests: dict[PeerId, Guest] = {}
         self._sessions: set[_Session] = set()
         self._rates = Buckets(CALLS_PER_S, CALLS_BURST, limits.PEERS_MAX)
@@ -154,7 +161,7 @@ class Relay:
         return [
             web.get(RELAY_PATH, self._reserve, allow_head=False),
             web.post(f"{RELAY_PATH}/{{peer:[a-z2-7]{{52}}}}", self._call),
-            web.get(f"{SESSION_PATH}{{token:[0-9a-f]{{32}}}}", self._end, allow_head=False),
+            web.get(f"{SESSION_PATH}{{token:[0-9a-f]{{32}}}}", self._serve_tunnel, allow_head=False),
         ]
 
     @property
@@ -191,12 +198,12 @@ class Relay:
 
     async def call_in(self, me: PeerId, peer: PeerId) -> socket.socket:
         """Have a guest connect to this node itself, which will be the TLS client. May raise OSError."""
-        with contextlib.closing(self._arrivals.expect(Kind.SPLICE, peer=peer)) as arrival:
-            if not (await self._guests[peer].call(me, Ask(RELAY, arrival.token))).agreed:
-                raise WayError("it declined the call")
+        with contextlib.closing(self._arrivals.expect(PreambleKind.SPLICE, peer=peer)) as arrival:
+            if not (await self._guests[peer].call(me, CallRequest(RELAY, arrival.token))).agreed:
+                raise RouteError("it declined the call")
             with contextlib.ExitStack() as undo:
                 async with asyncio.timeout(TOKEN_S):
-                    connection = await _come(arrival, undo)
+                    connection = await _accept_end(arrival, undo)
                 undo.pop_all()
                 return connection
 
@@ -204,18 +211,18 @@ class Relay:
         caller, callee = peer_of(request), peer_from_text(request.match_info["peer"])
         throttle(self._rates, request)
         try:
-            ask = decode(await read_body(request, CALL_BYTES_MAX), Ask)
+            ask = decode(await read_body(request, CALL_BYTES_MAX), CallRequest)
         except RemoteProtocolError:
             raise web.HTTPBadRequest from None
         guest = self._guests.get(callee)
         if guest is None or self._refused(callee):
             raise web.HTTPNotFound
-        meeting = None
+        forwarding = None
         if ask.way == RELAY:
             session = self._open(caller, callee, ask.token)
-            ask = Ask(RELAY, session.second.token)
-            meeting = self._background.start(self._carry(session))
-            meeting.add_done_callback(lambda _: self._forget(session))
+            ask = CallRequest(RELAY, session.second.token)
+            forwarding = self._background.start(self._carry(session))
+            forwarding.add_done_callback(lambda _: self._forget(session))
         agreed = False
         try:
             reply = await guest.call(caller, ask)
@@ -223,11 +230,11 @@ class Relay:
         except OSError:
             raise web.HTTPGatewayTimeout from None
         finally:
-            if meeting and not agreed:
-                meeting.cancel()
+            if forwarding and not agreed:
+                forwarding.cancel()
         if not agreed:
             raise web.HTTPForbidden
-        return web.Response(body=msgspec.msgpack.encode(Told(reply.addresses)))
+        return web.Response(body=msgspec.msgpack.encode(CallAccepted(reply.addresses)))
 
     def _open(self, caller: PeerId, callee: PeerId, token: bytes) -> _Session:
         pairs = [{one.caller, one.callee} for one in self._sessions]
@@ -236,14 +243,14 @@ class Relay:
             or any(sum(peer in pair for pair in pairs) >= SESSIONS_PER_PEER_MAX for peer in (caller, callee))
             or pairs.count({caller, callee}) >= SESSIONS_PER_PAIR_MAX
             or self.cap.is_shut
-            or not self._allowance.is_left(loop_time())
+            or not self._quota.is_left(loop_time())
         ):
             raise web.HTTPServiceUnavailable
         try:
-            second = self._arrivals.expect(Kind.SPLICE, peer=callee)
+            second = self._arrivals.expect(PreambleKind.SPLICE, peer=callee)
             with contextlib.ExitStack() as undo:
                 undo.callback(second.close)
-                first = self._arrivals.expect(Kind.SPLICE, token, caller)
+                first = self._arrivals.expect(PreambleKind.SPLICE, token, caller)
                 undo.pop_all()
         except OSError:
             raise web.HTTPServiceUnavailable from None
@@ -255,8 +262,8 @@ class Relay:
         try:
             with contextlib.ExitStack() as ends:
                 async with asyncio.timeout(TOKEN_S), asyncio.TaskGroup() as both:
-                    first = both.create_task(_come(session.first, ends))
-                    second = both.create_task(_come(session.second, ends))
+                    first = both.create_task(_accept_end(session.first, ends))
+                    second = both.create_task(_accept_end(session.second, ends))
                 size = self.cap.piece_bytes(SPLICE_PIECE_BYTES)
                 await splice(first.result(), second.result(), partial(self._pay, session), IDLE_S, size)
         except* OSError:
@@ -265,7 +272,7 @@ class Relay:
     async def _pay(self, session: _Session, count: int) -> None:
         if self._refused(session.caller) or self._refused(session.callee):
             raise ConnectionError("one of the peers is refused")
-        if not self._allowance.take(count, loop_time()):
+        if not self._quota.take(count, loop_time()):
             raise ConnectionError("the daily relay quota is used up")
         self.carried_bytes += count
         await self.cap.pay(count)
@@ -275,16 +282,16 @@ class Relay:
         session.first.close()
         session.second.close()
 
-    async def _end(self, request: web.Request) -> web.StreamResponse:
+    async def _serve_tunnel(self, request: web.Request) -> web.StreamResponse:
         """Accept one end of a session as a WebSocket."""
-        preamble = Preamble(Kind.SPLICE, bytes.fromhex(request.match_info["token"]))
+        preamble = Preamble(PreambleKind.SPLICE, bytes.fromhex(request.match_info["token"]))
         ours, theirs = pair(self._opened)
-        if not self._arrivals.bring(preamble, theirs, peer_of(request)):
+        if not self._arrivals.deliver(preamble, theirs, peer_of(request)):
             ours.close()
             theirs.close()
             raise web.HTTPNotFound
         try:
-            websocket = await accept_websocket(request, LEGS_PIECE_BYTES)
+            websocket = await accept_websocket(request, WEBSOCKET_PIECE_BYTES)
             await pump(websocket, ours)
         finally:
             cut(ours)
@@ -292,7 +299,7 @@ class Relay:
         return websocket
 
 
-class Allowance:
+class DailyQuota:
     """A daily byte quota (0 is unlimited). A new day starts with the first use after the previous one."""
 
     def __init__(self, bytes_a_day: float) -> None:
@@ -312,12 +319,12 @@ class Allowance:
         return left
 
 
-async def _come(arrival: Arrival, ends: contextlib.ExitStack) -> socket.socket:
+async def _accept_end(arrival: Arrival, ends: contextlib.ExitStack) -> socket.socket:
     """Wait for one end of a session and confirm it by echoing the preamble."""
     connection = await arrival.wait()
     ends.callback(connection.close)
     with contextlib.suppress(OSError):  # a WebSocket's socket pair is not TCP
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    answer = bytes(Preamble(Kind.SPLICE, arrival.token))
+    answer = bytes(Preamble(PreambleKind.SPLICE, arrival.token))
     await asyncio.get_running_loop().sock_sendall(connection, answer)
     return connection

@@ -16,7 +16,7 @@ from aiohttp import WSMsgType
 
 from p2ptrain.net.addresses import Address, plain_host
 from p2ptrain.net.channel.link import WebSocket
-from p2ptrain.net.channel.preamble import TOKEN_S, Kind, Preamble, receive_preamble
+from p2ptrain.net.channel.preamble import TOKEN_S, Preamble, PreambleKind, receive_preamble
 from p2ptrain.net.channel.sockets import Background, close_on_error, cut
 from p2ptrain.net.reach.client import explain
 from p2ptrain.net.reach.connector import connect
@@ -26,14 +26,14 @@ from p2ptrain.protocol.types import PeerId, Seconds
 
 SESSION_PATH = "/v1/relay/session/"
 
-LEGS_PIECE_BYTES = 64 * limits.KIB
+WEBSOCKET_PIECE_BYTES = 64 * limits.KIB
 """One WebSocket message: larger ones gain nothing (measured)."""
 
 SPLICE_S: Seconds = 2.0
 """Timeout for the plain socket, before falling back to the WebSocket (guess)."""
 
 
-class Line(Protocol):
+class WebSocketOpener(Protocol):
     """The part of the client that opens WebSockets."""
 
     def websocket(
@@ -42,7 +42,7 @@ class Line(Protocol):
         """See `PeerClient.websocket`."""
 
 
-class Legs:
+class Tunnels:
     """Opens this node's end of relayed connections.
 
     Args:
@@ -53,24 +53,24 @@ class Legs:
 
     def __init__(
         self,
-        line: Line,
+        client: WebSocketOpener,
         where: Callable[[PeerId], Address | None],
         opened: Callable[[socket.socket], None],
     ) -> None:
-        self._line = line
+        self._client = client
         self._where = where
         self._opened = opened
         self._pumps = Background()
 
     async def open(self, relay: PeerId, token: bytes) -> socket.socket:
         """Open a session. Raises OSError if the relay is unreachable or does not know the token."""
-        preamble = Preamble(Kind.SPLICE, token)
+        preamble = Preamble(PreambleKind.SPLICE, token)
         if address := self._where(relay):
             with contextlib.suppress(OSError):
                 async with asyncio.timeout(SPLICE_S):
-                    return await known(await dial(address, preamble, self._opened), preamble)
+                    return await confirm(await dial(address, preamble, self._opened), preamble)
         async with asyncio.timeout(TOKEN_S):
-            return await known(await self._open_websocket(relay, token), preamble)
+            return await confirm(await self._open_websocket(relay, token), preamble)
 
     async def close(self) -> None:
         """Close all WebSocket tunnels."""
@@ -79,7 +79,9 @@ class Legs:
     async def _open_websocket(self, relay: PeerId, token: bytes) -> socket.socket:
         stack, path = contextlib.AsyncExitStack(), SESSION_PATH + token.hex()
         try:
-            websocket = await stack.enter_async_context(self._line.websocket(relay, path, LEGS_PIECE_BYTES))
+            websocket = await stack.enter_async_context(
+                self._client.websocket(relay, path, WEBSOCKET_PIECE_BYTES)
+            )
         except (aiohttp.ClientError, P2PTrainError) as error:
             raise ConnectionError(f"the relay: {explain(error)}") from None
         ours, theirs = pair(self._opened)
@@ -96,15 +98,15 @@ async def dial(
     address: Address, preamble: Preamble, opened: Callable[[socket.socket], None]
 ) -> socket.socket:
     """Connect and send a preamble, or raise OSError. The caller sets the timeout."""
-    made = await connect(address)
-    opened(made)
-    with close_on_error(made):
-        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        await asyncio.get_running_loop().sock_sendall(made, bytes(preamble))
-    return made
+    sock = await connect(address)
+    opened(sock)
+    with close_on_error(sock):
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        await asyncio.get_running_loop().sock_sendall(sock, bytes(preamble))
+    return sock
 
 
-async def known(connection: socket.socket, preamble: Preamble) -> socket.socket:
+async def confirm(connection: socket.socket, preamble: Preamble) -> socket.socket:
     """Wait for the same preamble in return, or close and raise OSError. The caller sets the timeout."""
     with close_on_error(connection):
         if await receive_preamble(connection) != preamble:
@@ -112,7 +114,7 @@ async def known(connection: socket.socket, preamble: Preamble) -> socket.socket:
     return connection
 
 
-def far_end(connection: socket.socket) -> Address | None:
+def remote_address(connection: socket.socket) -> Address | None:
     """Return the remote address, or None for a WebSocket tunnel or a closed socket."""
     with contextlib.suppress(OSError):
         name = connection.getpeername()
@@ -146,7 +148,7 @@ async def pump(websocket: WebSocket, inner: socket.socket) -> None:
 
 
 async def _drain(websocket: WebSocket, inner: socket.socket) -> None:
-    loop, buffer = asyncio.get_running_loop(), bytearray(LEGS_PIECE_BYTES)
+    loop, buffer = asyncio.get_running_loop(), bytearray(WEBSOCKET_PIECE_BYTES)
     with contextlib.suppress(OSError, aiohttp.ClientError):
         while count := await loop.sock_recv_into(inner, buffer):
             await websocket.send_bytes(bytes(memoryview(buffer)[:count]))
@@ -178,20 +180,20 @@ async def splice(
     """
     loop = asyncio.get_running_loop()
 
-    async def pour(source: socket.socket, sink: socket.socket) -> None:
+    async def copy(source: socket.socket, sink: socket.socket) -> None:
         buffer = memoryview(bytearray(piece_bytes))
         while count := await loop.sock_recv_into(source, buffer):
-            if not patience.expired():
-                patience.reschedule(loop.time() + idle_s)
+            if not timeout.expired():
+                timeout.reschedule(loop.time() + idle_s)
             await pay(count)
             await loop.sock_sendall(sink, buffer[:count])
         with contextlib.suppress(OSError):
             sink.shutdown(socket.SHUT_WR)
 
     try:
-        async with asyncio.timeout(idle_s) as patience, asyncio.TaskGroup() as both:
-            both.create_task(pour(one, two))
-            both.create_task(pour(two, one))
+        async with asyncio.timeout(idle_s) as timeout, asyncio.TaskGroup() as both:
+            both.create_task(copy(one, two))
+            both.create_task(copy(two, one))
     except ExceptionGroup as errors:
         raise ConnectionError(str(errors.exceptions[0])) from None
     finally:

@@ -84,14 +84,14 @@ def _ask_system(version: int) -> str:
         return read_linux(text) if version == 4 else read_linux6(text)
     if sys.platform == "darwin":
         return read_macos(
-            _print("route", "-n", "get", "-inet" if version == 4 else "-inet6", "default"), version
+            _output_of("route", "-n", "get", "-inet" if version == 4 else "-inet6", "default"), version
         )
     if sys.platform == "win32":
-        return read_windows(_print("route", "print", f"-{version}"), version)
+        return read_windows(_output_of("route", "print", f"-{version}"), version)
     return ""
 
 
-def _print(*command: str) -> str:
+def _output_of(*command: str) -> str:
     done = subprocess.run(
         command, capture_output=True, timeout=COMMAND_S, check=False, stdin=subprocess.DEVNULL
     )
@@ -102,10 +102,10 @@ def read_linux(table: str) -> str:
     """Return the best default gateway in `/proc/net/route`, or "". Raises ValueError if malformed."""
     found = []
     for line in table.splitlines()[1:]:
-        words = line.split()
-        if len(words) < 8:
+        fields = line.split()
+        if len(fields) < 8:
             raise ValueError("not a routing table")
-        destination, gateway, flags, metric, mask = words[1], words[2], words[3], words[6], words[7]
+        destination, gateway, flags, metric, mask = fields[1], fields[2], fields[3], fields[6], fields[7]
         if int(destination, 16) == int(mask, 16) == 0 and int(flags, 16) & _RTF_GATEWAY:
             found.append((int(metric), socket.inet_ntoa(struct.pack("=I", int(gateway, 16)))))
     return min(found, default=(0, ""))[1]
@@ -115,10 +115,10 @@ def read_linux6(table: str) -> str:
     """Like `read_linux`, for `/proc/net/ipv6_route`."""
     found = []
     for line in table.splitlines():
-        words = line.split()
-        if len(words) != 10:
+        fields = line.split()
+        if len(fields) != 10:
             raise ValueError("not a routing table")
-        destination, prefix, _, _, gateway, metric, _, _, flags, interface = words
+        destination, prefix, _, _, gateway, metric, _, _, flags, interface = fields
         if int(destination, 16) == int(prefix, 16) == 0 and int(flags, 16) & _RTF_GATEWAY:
             host = ipaddress.IPv6Address(bytes.fromhex(gateway))
             scope = f"%{interface}" if host.is_link_local else ""
@@ -163,7 +163,7 @@ T = TypeVar("T")
 LEASE_S = 7200
 """Requested lifetime of a mapping (RFC 6886 3.3)."""
 
-PATIENCE_S: Seconds = 3.0
+TIMEOUT_S: Seconds = 3.0
 """Timeout for a UDP request. Routers reply in 24 to 90 ms (measured)."""
 
 SECOND_TRY_S: Seconds = 0.25
@@ -177,14 +177,14 @@ class MappingError(Exception):
     """The router opened no port. The message follows the protocol's name, as in `UPnP: no answer`."""
 
 
-class NoAnswerError(MappingError):
+class RouterTimeoutError(MappingError):
     """The router did not reply. An earlier mapping may still exist."""
 
     def __init__(self) -> None:
         super().__init__("no answer")
 
 
-class Grant(Struct, frozen=True):
+class PortMapping(Struct, frozen=True):
     """A mapped port: the external `address` (its host is empty if unknown) and its lifetime."""
 
     address: Address
@@ -199,37 +199,37 @@ class MappingProtocol(Protocol):
     async def probe(self) -> None:
         """Check that the router supports this protocol, without changing anything."""
 
-    async def open(self, port: int, wanted: int) -> Grant:
+    async def open(self, port: int, wanted: int) -> PortMapping:
         """Create or renew a mapping for a local TCP port, preferably on the external port `wanted`."""
 
-    async def close(self, port: int, outside: int) -> None:
+    async def close(self, port: int, external: int) -> None:
         """Delete the mapping."""
 
 
-class _Ear(asyncio.DatagramProtocol):
+class _ReplyListener(asyncio.DatagramProtocol):
     """Waits for the datagram that answers a request."""
 
     def __init__(self, read: Callable[[bytes], Any]) -> None:
         self._read = read
-        self.answer: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+        self.reply: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
-        if self.answer.done():
+        if self.reply.done():
             return
         try:
-            answer = self._read(data)
+            reply = self._read(data)
         except MappingError as error:
-            self.answer.set_exception(error)
+            self.reply.set_exception(error)
             return
-        if answer is not None:
-            self.answer.set_result(answer)
+        if reply is not None:
+            self.reply.set_result(reply)
 
     def error_received(self, exc: Exception) -> None:
-        if not self.answer.done():
-            self.answer.set_exception(MappingError("refused"))
+        if not self.reply.done():
+            self.reply.set_exception(MappingError("refused"))
 
 
-async def ask(gateway: Gateway, port: int, question: bytes, read: Callable[[bytes], T | None]) -> T:
+async def ask(gateway: Gateway, port: int, request: bytes, read: Callable[[bytes], T | None]) -> T:
     """Send a UDP request to the gateway, with retries. The kernel drops datagrams from other hosts.
 
     `read` parses a reply, and returns None for a datagram that does not answer this request.
@@ -239,21 +239,21 @@ async def ask(gateway: Gateway, port: int, question: bytes, read: Callable[[byte
     """
     loop = asyncio.get_running_loop()
     try:
-        transport, ear = await loop.create_datagram_endpoint(
-            lambda: _Ear(read), local_addr=(gateway.own, 0), remote_addr=(gateway.host, port)
+        transport, listener = await loop.create_datagram_endpoint(
+            lambda: _ReplyListener(read), local_addr=(gateway.own, 0), remote_addr=(gateway.host, port)
         )
     except OSError as error:
         raise MappingError(f"not sent: {error.strerror or error}") from None
     retries = 0
     try:
-        async with asyncio.timeout(PATIENCE_S):
-            while not ear.answer.done():
-                transport.sendto(question)
-                await asyncio.wait([ear.answer], timeout=backoff(retries, SECOND_TRY_S, PATIENCE_S))
+        async with asyncio.timeout(TIMEOUT_S):
+            while not listener.reply.done():
+                transport.sendto(request)
+                await asyncio.wait([listener.reply], timeout=backoff(retries, SECOND_TRY_S, TIMEOUT_S))
                 retries += 1
-            return await ear.answer  # type: ignore[no-any-return]
+            return await listener.reply  # type: ignore[no-any-return]
     except TimeoutError:
-        raise NoAnswerError from None
+        raise RouterTimeoutError from None
     finally:
         transport.close()
-        ear.answer.cancel()
+        listener.reply.cancel()

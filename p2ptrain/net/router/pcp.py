@@ -5,16 +5,16 @@ import ipaddress
 import struct
 
 from p2ptrain.net.addresses import Address, plain_host
-from p2ptrain.net.router.gateway import LEASE_S, OFFLINE, Gateway, Grant, MappingError, ask
+from p2ptrain.net.router.gateway import LEASE_S, OFFLINE, Gateway, MappingError, PortMapping, ask
 
 PORT = 5351
 NAT_PMP_VERSION = 0
-ANSWER = 0x80
+REPLY_BIT = 0x80
 ADDRESS, MAP_TCP = 0, 2
 
-_NAT_PMP_QUESTION = struct.Struct("!BBHHHI")
-_ADDRESS_ANSWER = struct.Struct("!BBHI4s")
-_MAP_ANSWER = struct.Struct("!BBHIHHI")
+_NAT_PMP_REQUEST = struct.Struct("!BBHHHI")
+_ADDRESS_REPLY = struct.Struct("!BBHI4s")
+_MAP_REPLY = struct.Struct("!BBHIHHI")
 
 _NAT_PMP_RESULTS = {
     1: "unsupported version",
@@ -34,46 +34,46 @@ class NatPmp:
         self._gateway = gateway
 
     async def probe(self) -> None:
-        await self._outside()
+        await self._external_address()
 
-    async def open(self, port: int, wanted: int) -> Grant:
-        host = await self._outside()
-        outside, lease_s = await self._map(port, wanted, LEASE_S)
-        return Grant(Address(host, outside), lease_s)
+    async def open(self, port: int, wanted: int) -> PortMapping:
+        host = await self._external_address()
+        external, lease_s = await self._map(port, wanted, LEASE_S)
+        return PortMapping(Address(host, external), lease_s)
 
-    async def close(self, port: int, outside: int) -> None:
+    async def close(self, port: int, external: int) -> None:
         await self._map(port, 0, 0)
 
-    async def _outside(self) -> str:
+    async def _external_address(self) -> str:
         return await ask(self._gateway, PORT, bytes((NAT_PMP_VERSION, ADDRESS)), read_address)
 
     async def _map(self, port: int, wanted: int, lease_s: int) -> tuple[int, int]:
-        question = _NAT_PMP_QUESTION.pack(NAT_PMP_VERSION, MAP_TCP, 0, port, wanted, lease_s)
-        return await ask(self._gateway, PORT, question, lambda data: nat_pmp_read_map(data, port))
+        request = _NAT_PMP_REQUEST.pack(NAT_PMP_VERSION, MAP_TCP, 0, port, wanted, lease_s)
+        return await ask(self._gateway, PORT, request, lambda data: nat_pmp_read_map(data, port))
 
 
 def read_address(data: bytes) -> str | None:
     """Parse the external IP address. Returns None for unrelated data; a refusal raises MappingError."""
-    if not _is_answer(data, ADDRESS, _ADDRESS_ANSWER.size):
+    if not _is_reply(data, ADDRESS, _ADDRESS_REPLY.size):
         return None
-    return str(ipaddress.IPv4Address(_ADDRESS_ANSWER.unpack(data)[4]))
+    return str(ipaddress.IPv4Address(_ADDRESS_REPLY.unpack(data)[4]))
 
 
 def nat_pmp_read_map(data: bytes, port: int) -> tuple[int, int] | None:
     """Parse the external port and the lease in seconds, like `read_address`."""
-    if not _is_answer(data, MAP_TCP, _MAP_ANSWER.size):
+    if not _is_reply(data, MAP_TCP, _MAP_REPLY.size):
         return None
-    *_, its_port, outside, lease_s = _MAP_ANSWER.unpack(data)
-    return (outside, lease_s) if its_port == port else None
+    *_, its_port, external, lease_s = _MAP_REPLY.unpack(data)
+    return (external, lease_s) if its_port == port else None
 
 
-def _is_answer(data: bytes, opcode: int, size: int) -> bool:
+def _is_reply(data: bytes, opcode: int, size: int) -> bool:
     """Return whether this is the expected reply. An error reply may be shorter than `size`."""
-    if len(data) < 4 or not data[1] & ANSWER:
+    if len(data) < 4 or not data[1] & REPLY_BIT:
         return False
     if data[0] != NAT_PMP_VERSION:  # a PCP-only router replies in its own format (RFC 6887 9)
         raise MappingError(_NAT_PMP_RESULTS[1])
-    if data[1] != ANSWER | opcode:
+    if data[1] != REPLY_BIT | opcode:
         return False
     result = int.from_bytes(data[2:4], "big")
     if result:
@@ -88,14 +88,14 @@ VERSION = 2
 ANNOUNCE, MAP = 0, 1
 TCP = 6
 NONCE_BYTES = 12
-NOWHERE = {4: "::ffff:0:0", 6: "::"}
+ANY_ADDRESS = {4: "::ffff:0:0", 6: "::"}
 """Means that any external address will do (RFC 6887 11.1)."""
 
-ANSWER_BYTES_MAX = 1100
+REPLY_BYTES_MAX = 1100
 """RFC 6887 7."""
 
-_QUESTION = struct.Struct("!BBHI16s")
-_ANSWER = struct.Struct("!BBBBII12x")
+_REQUEST = struct.Struct("!BBHI16s")
+_REPLY = struct.Struct("!BBBBII12x")
 _MAP = struct.Struct("!12sB3xHH16s")
 
 _UNSUPPORTED_VERSION, _UNSUPPORTED_OPCODE = 1, 4
@@ -131,22 +131,22 @@ class Pcp:
     async def probe(self) -> None:
         await ask(self._gateway, PORT, self._head(ANNOUNCE, 0), read_announce)
 
-    async def open(self, port: int, wanted: int) -> Grant:
+    async def open(self, port: int, wanted: int) -> PortMapping:
         return await self._map(port, wanted, LEASE_S)
 
-    async def close(self, port: int, outside: int) -> None:
+    async def close(self, port: int, external: int) -> None:
         await self._map(port, 0, 0)
 
-    async def _map(self, port: int, wanted: int, lease_s: int) -> Grant:
-        body = _MAP.pack(self._nonce, TCP, port, wanted, _sixteen(NOWHERE[self._gateway.version]))
-        question = self._head(MAP, lease_s) + body
-        return await ask(self._gateway, PORT, question, lambda data: read_map(data, self._nonce, port))
+    async def _map(self, port: int, wanted: int, lease_s: int) -> PortMapping:
+        body = _MAP.pack(self._nonce, TCP, port, wanted, _packed(ANY_ADDRESS[self._gateway.version]))
+        request = self._head(MAP, lease_s) + body
+        return await ask(self._gateway, PORT, request, lambda data: read_map(data, self._nonce, port))
 
     def _head(self, opcode: int, lease_s: int) -> bytes:
-        return _QUESTION.pack(VERSION, opcode, 0, lease_s, _sixteen(self._gateway.own))
+        return _REQUEST.pack(VERSION, opcode, 0, lease_s, _packed(self._gateway.own))
 
 
-def _sixteen(host: str) -> bytes:
+def _packed(host: str) -> bytes:
     """Encode an IP address in 16 bytes (RFC 6887 5)."""
     return ipaddress.IPv6Address(host if ":" in host else f"::ffff:{host}").packed
 
@@ -157,10 +157,10 @@ def read_announce(data: bytes) -> bool | None:
     return None if lease_s is None else True
 
 
-def read_map(data: bytes, nonce: bytes, port: int) -> Grant | None:
+def read_map(data: bytes, nonce: bytes, port: int) -> PortMapping | None:
     """Parse the reply to a mapping request, like `read_announce`."""
-    if len(data) >= _ANSWER.size + _MAP.size:
-        its_nonce, protocol, its_port, outside, host = _MAP.unpack_from(data, _ANSWER.size)
+    if len(data) >= _REPLY.size + _MAP.size:
+        its_nonce, protocol, its_port, external, host = _MAP.unpack_from(data, _REPLY.size)
         if (its_nonce, protocol, its_port) != (nonce, TCP, port):
             return None
     elif len(data) >= 4 and data[3] == 0:
@@ -168,19 +168,19 @@ def read_map(data: bytes, nonce: bytes, port: int) -> Grant | None:
     lease_s = _read_head(data, MAP, (0,))
     if lease_s is None:
         return None
-    return Grant(Address(plain_host(str(ipaddress.IPv6Address(host))), outside), lease_s)
+    return PortMapping(Address(plain_host(str(ipaddress.IPv6Address(host))), external), lease_s)
 
 
 def _read_head(data: bytes, opcode: int, good: tuple[int, ...]) -> int | None:
     """Return the lease, or None for unrelated data."""
-    if len(data) > ANSWER_BYTES_MAX or len(data) < 4 or not data[1] & ANSWER:
+    if len(data) > REPLY_BYTES_MAX or len(data) < 4 or not data[1] & REPLY_BIT:
         return None
     if data[0] != VERSION:  # a NAT-PMP-only router replies in its own format (RFC 6887 9)
         raise MappingError(_RESULTS[_UNSUPPORTED_VERSION])
-    if len(data) < _ANSWER.size:
+    if len(data) < _REPLY.size:
         return None
-    _, its_opcode, _, result, lease_s, _ = _ANSWER.unpack_from(data)
-    if its_opcode != ANSWER | opcode:
+    _, its_opcode, _, result, lease_s, _ = _REPLY.unpack_from(data)
+    if its_opcode != REPLY_BIT | opcode:
         return None
     if result not in good:
         raise MappingError(_RESULTS.get(result, f"error {result}"))

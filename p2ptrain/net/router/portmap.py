@@ -14,10 +14,10 @@ from p2ptrain.net.router.gateway import (
     LEASE_S,
     OFFLINE,
     Gateway,
-    Grant,
     MappingError,
     MappingProtocol,
-    NoAnswerError,
+    PortMapping,
+    RouterTimeoutError,
     find_gateway,
 )
 from p2ptrain.net.router.pcp import NatPmp, Pcp
@@ -79,12 +79,12 @@ class PortState(Struct, frozen=True):
         return self.address is not None or self.port != 0
 
 
-class _Held(Struct, frozen=True):
+class _Lease(Struct, frozen=True):
     """A current mapping, valid until `ends` in loop time."""
 
     gateway: Gateway
     protocol: MappingProtocol
-    grant: Grant
+    grant: PortMapping
     ends: Seconds
 
     def state(self, remark: str = "") -> PortState:
@@ -96,7 +96,7 @@ class _Held(Struct, frozen=True):
         return PortState(None, f"{words}; members will report its public address", port=address.port)
 
 
-class _BehindAnotherError(MappingError):
+class _DoubleNatError(MappingError):
     """The router opened a port, but the internet cannot reach the router."""
 
 
@@ -127,7 +127,7 @@ class PortMapper:
         self._changed = changed
         self._find = find or partial(find_gateway, version)
         self._protocols = protocols or partial(_all_protocols, secret)
-        self._held: _Held | None = None
+        self._held: _Lease | None = None
         self._asked: tuple[MappingProtocol, int] | None = None
         self._again = asyncio.Event()
         self._background = Background()
@@ -147,11 +147,11 @@ class PortMapper:
         """Delete the mapping, within `CLOSE_S`."""
         await self._background.cancel()
         if self._asked is not None:
-            protocol, outside = self._asked
+            protocol, external = self._asked
             self._asked = None
             with contextlib.suppress(MappingError, TimeoutError):
                 async with asyncio.timeout(CLOSE_S):
-                    await protocol.close(self._port, outside)
+                    await protocol.close(self._port, external)
 
     async def _run(self) -> None:
         while True:
@@ -183,16 +183,16 @@ class PortMapper:
             return PortState(None, reason)
         return await (self._ask_all(gateway, self._port) if held is None else self._renew(held))
 
-    async def _renew(self, held: _Held) -> PortState:
+    async def _renew(self, held: _Lease) -> PortState:
         """Renew a mapping. It lasts until its lease ends even if the router is silent (RFC 6887 11.2.1)."""
-        outside = held.grant.address.port
+        external = held.grant.address.port
         try:
-            return await self._open(held.gateway, held.protocol, outside)
+            return await self._open(held.gateway, held.protocol, external)
         except MappingError as error:
-            is_silent = isinstance(error, NoAnswerError)
-        state = await self._ask_all(held.gateway, outside)  # a restarted router may use another port
+            is_silent = isinstance(error, RouterTimeoutError)
+        state = await self._ask_all(held.gateway, external)  # a restarted router may use another port
         if self._held is None and is_silent and loop_time() < held.ends:
-            self._held, self._asked = held, (held.protocol, outside)
+            self._held, self._asked = held, (held.protocol, external)
             return held.state("; it has not answered the renewal yet")
         return state
 
@@ -209,15 +209,15 @@ class PortMapper:
         """Probe all protocols concurrently, and map the port with the best one that replies."""
         protocols = self._protocols(gateway)
         probes = {asyncio.create_task(one.probe()): one for one in protocols}
-        failures, speaks = {}, ""
+        failures, supported = {}, ""
         try:
-            async for probe in _by_merit(probes):
+            async for probe in _by_preference(probes):
                 protocol = probes[probe]
                 try:
                     probe.result()
-                    speaks = protocol.name
+                    supported = protocol.name
                     return await self._open(gateway, protocol, wanted)
-                except _BehindAnotherError as error:
+                except _DoubleNatError as error:
                     words = f"the router {gateway.host} opens ports, but {error}"
                     return PortState(None, words, BEHIND_ANOTHER_HINT)
                 except MappingError as error:
@@ -225,21 +225,21 @@ class PortMapper:
         finally:
             await cancel_all(probes)
         reasons = "; ".join(failures[one] for one in protocols)
-        if gateway.is_virtual and not speaks:
+        if gateway.is_virtual and not supported:
             return PortState(None, f"the gateway {gateway.host} opened no port ({reasons})", VIRTUAL_HINT)
         is_offline = OFFLINE in reasons
         hint = (
-            "check the router's connection to the provider" if is_offline else self._repair(gateway, speaks)
+            "check the router's connection to the provider" if is_offline else self._hint(gateway, supported)
         )
         return PortState(None, f"the router {gateway.host} opened no port ({reasons})", hint)
 
-    def _repair(self, gateway: Gateway, speaks: str) -> str:
+    def _hint(self, gateway: Gateway, supported: str) -> str:
         if self._version == 6:
             where = f"let TCP port {self._port} to {gateway.own} through the router's firewall"
         else:
             advice = "switch on UPnP, NAT-PMP or PCP in the router"
-            if speaks:
-                advice = f"{speaks} is on: allow this computer to open ports in the router's settings"
+            if supported:
+                advice = f"{supported} is on: allow this computer to open ports in the router's settings"
             where = f"{advice}, or forward TCP port {self._port} to {gateway.own}"
         return f"{where}; until then peers reach this node through members"
 
@@ -250,7 +250,7 @@ class PortMapper:
             grant = await protocol.open(self._port, wanted)
             self._asked = protocol, grant.address.port
             _check(grant)
-        except NoAnswerError:
+        except RouterTimeoutError:
             raise  # the mapping may exist anyway, so `close` still deletes it
         except MappingError:
             if grant is not None:
@@ -258,7 +258,7 @@ class PortMapper:
                     await protocol.close(self._port, grant.address.port)
             self._asked = None
             raise
-        self._held = _Held(gateway, protocol, grant, loop_time() + grant.lease_s)
+        self._held = _Lease(gateway, protocol, grant, loop_time() + grant.lease_s)
         self._failures = 0
         return self._held.state()
 
@@ -269,7 +269,7 @@ def _all_protocols(secret: bytes, gateway: Gateway) -> Sequence[MappingProtocol]
     return Pcp(gateway, secret), NatPmp(gateway), Upnp(gateway)
 
 
-async def _by_merit(probes: Iterable[asyncio.Task[None]]) -> AsyncIterator[asyncio.Task[None]]:
+async def _by_preference(probes: Iterable[asyncio.Task[None]]) -> AsyncIterator[asyncio.Task[None]]:
     """Yield finished probes in order of preference, and after `HEAD_START_S` as they finish."""
     loop, left = asyncio.get_running_loop(), list(probes)
     deadline = loop.time() + HEAD_START_S
@@ -285,7 +285,7 @@ async def _by_merit(probes: Iterable[asyncio.Task[None]]) -> AsyncIterator[async
             yield probe
 
 
-def _check(grant: Grant) -> None:
+def _check(grant: PortMapping) -> None:
     """Reject a mapping that the internet cannot reach."""
     if not grant.address.port or grant.lease_s < 1:
         raise MappingError("it opened nothing")
@@ -295,10 +295,10 @@ def _check(grant: Grant) -> None:
     if ip.is_unspecified:
         raise MappingError(OFFLINE)
     if ip.version == 4 and ip in CARRIER:
-        raise _BehindAnotherError(
+        raise _DoubleNatError(
             f"it has only the address {ip}, which the provider shares among customers (carrier NAT)"
         )
     if not is_public(str(ip)):
-        raise _BehindAnotherError(
+        raise _DoubleNatError(
             f"it has only the private address {ip}: another router is in front (double NAT)"
         )

@@ -16,11 +16,18 @@ from msgspec import Struct
 
 from p2ptrain.net.addresses import Address, is_public, plain_host
 from p2ptrain.net.router import upnp_transport
-from p2ptrain.net.router.gateway import LEASE_S, OFFLINE, Gateway, Grant, MappingError, NoAnswerError
+from p2ptrain.net.router.gateway import (
+    LEASE_S,
+    OFFLINE,
+    Gateway,
+    MappingError,
+    PortMapping,
+    RouterTimeoutError,
+)
 from p2ptrain.net.router.upnp_transport import Element, read_xml
 from p2ptrain.protocol.types import Seconds
 
-ANSWER_S: Seconds = 30.0
+REPLY_S: Seconds = 30.0
 """What the UPnP Device Architecture allows; some routers rewrite their firewall before they answer."""
 
 LOOKUP_S: Seconds = 5.0
@@ -45,7 +52,7 @@ _ENVELOPE = (
 )
 
 
-class Service(Struct, frozen=True):
+class UpnpService(Struct, frozen=True):
     """A service type and its control URL."""
 
     kind: str
@@ -68,13 +75,13 @@ class _ControlPoint:
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
-        self._service = Service("", "")
+        self._service = UpnpService("", "")
 
     async def probe(self) -> None:
         """Find the service to use, in the first description that has one."""
-        failure: MappingError = NoAnswerError()
+        failure: MappingError = RouterTimeoutError()
         async with (
-            _bounded(3 * ANSWER_S),
+            _bounded(3 * REPLY_S),
             contextlib.aclosing(upnp_transport.locations(self._gateway)) as found,
         ):
             async for location in found:
@@ -85,10 +92,10 @@ class _ControlPoint:
                     failure = error
         raise failure
 
-    async def _choose(self, services: list[Service]) -> Service:
+    async def _choose(self, services: list[UpnpService]) -> UpnpService:
         return services[0]
 
-    async def _services(self, location: str) -> list[Service]:
+    async def _services(self, location: str) -> list[UpnpService]:
         """Return the matching services (at least one), newest version first."""
         async with _bounded():
             status, body = await self._request("GET", location)
@@ -97,7 +104,7 @@ class _ControlPoint:
             top = read_xml(body)
             base = top.first("URLBase") or location
             services = [
-                Service(one.first("serviceType"), urljoin(base, one.first("controlURL")))
+                UpnpService(one.first("serviceType"), urljoin(base, one.first("controlURL")))
                 for one in top.all("service")
                 if self.kinds.fullmatch(one.first("serviceType"))
             ]
@@ -105,19 +112,19 @@ class _ControlPoint:
             raise MappingError("the router offers no port mapping")
         return sorted(services, key=lambda one: one.kind[-1], reverse=True)[:SERVICES_MAX]
 
-    async def _ask(self, service: Service, action: str, **arguments: object) -> Element:
+    async def _invoke(self, service: UpnpService, action: str, **arguments: object) -> Element:
         """Invoke an action. The arguments come from this module and need no escaping."""
         inside = "".join(f"<{name}>{value}</{name}>" for name, value in arguments.items())
         text = _ENVELOPE.format(action=action, service=service.kind, arguments=inside)
         headers = {"Content-Type": 'text/xml; charset="utf-8"', "SOAPAction": f'"{service.kind}#{action}"'}
         async with _bounded():
-            return read_answer(*await self._request("POST", service.url, headers, text.encode()))
+            return read_reply(*await self._request("POST", service.url, headers, text.encode()))
 
-    async def _look_up(self, service: Service, action: str, **arguments: object) -> Element:
+    async def _look_up(self, service: UpnpService, action: str, **arguments: object) -> Element:
         """Invoke an optional query. Return an empty element if it fails."""
         with contextlib.suppress(MappingError):
             async with _bounded(LOOKUP_S):
-                return await self._ask(service, action, **arguments)
+                return await self._invoke(service, action, **arguments)
         return Element("", "", [])
 
     async def _request(
@@ -132,9 +139,9 @@ class Upnp(_ControlPoint):
     kinds = re.compile(r"urn:(schemas-upnp|dslforum)-org:service:WAN(IP|PPP)Connection:[12]", re.I | re.A)
     _opened = 0
 
-    async def open(self, port: int, wanted: int) -> Grant:
+    async def open(self, port: int, wanted: int) -> PortMapping:
         """Create or renew the mapping, on a random external port if `wanted` is refused."""
-        host = await self._outside(self._service)
+        host = await self._external_address(self._service)
         refusals = []
         for _ in range(PORT_TRIES):
             try:
@@ -144,18 +151,18 @@ class Upnp(_ControlPoint):
                 wanted = 49152 + secrets.randbelow(16384)
             else:
                 self._opened = wanted
-                return Grant(Address(host, wanted), LEASE_S)
+                return PortMapping(Address(host, wanted), LEASE_S)
         raise refusals[0]
 
-    async def close(self, port: int, outside: int) -> None:
-        await self._ask(self._service, "DeletePortMapping", **_entry(outside))
+    async def close(self, port: int, external: int) -> None:
+        await self._invoke(self._service, "DeletePortMapping", **_entry(external))
 
-    async def _choose(self, services: list[Service]) -> Service:
+    async def _choose(self, services: list[UpnpService]) -> UpnpService:
         """Return a connected service, preferably one with a public address."""
         hosts, failures = {}, []
         for service in services:
             try:
-                host = hosts[service] = await self._outside(service)
+                host = hosts[service] = await self._external_address(service)
             except MappingError as error:
                 failures.append(error)
                 continue
@@ -165,11 +172,11 @@ class Upnp(_ControlPoint):
             raise failures[0]
         return min(hosts, key=lambda one: bool(hosts[one]))  # an unknown address may be public
 
-    async def _outside(self, service: Service) -> str:
+    async def _external_address(self, service: UpnpService) -> str:
         """Return the external address, or "" if the router reports none but is not known to be offline."""
         with contextlib.suppress(UpnpError, ValueError):
-            answer = await self._ask(service, "GetExternalIPAddress")
-            host = plain_host(answer.first("NewExternalIPAddress"))
+            reply = await self._invoke(service, "GetExternalIPAddress")
+            host = plain_host(reply.first("NewExternalIPAddress"))
             if not host.startswith("0."):
                 return host
         status = (await self._look_up(service, "GetStatusInfo")).first("NewConnectionStatus")
@@ -177,36 +184,36 @@ class Upnp(_ControlPoint):
             raise MappingError(OFFLINE)
         return ""
 
-    async def _add_or_replace(self, port: int, outside: int) -> None:
+    async def _add_or_replace(self, port: int, external: int) -> None:
         """Add a mapping. Some routers treat a renewal as a conflict (lontivero/Open.NAT#14)."""
         try:
-            await self._add(port, outside)
+            await self._add(port, external)
         except UpnpError as error:
-            may_be_ours = error.code == CONFLICT or outside == self._opened
-            if not may_be_ours or not await self._is_ours(port, outside):
+            may_be_ours = error.code == CONFLICT or external == self._opened
+            if not may_be_ours or not await self._is_ours(port, external):
                 raise
-            await self.close(port, outside)
-            await self._add(port, outside)
+            await self.close(port, external)
+            await self._add(port, external)
 
-    async def _is_ours(self, port: int, outside: int) -> bool:
-        entry = await self._look_up(self._service, "GetSpecificPortMappingEntry", **_entry(outside))
+    async def _is_ours(self, port: int, external: int) -> bool:
+        entry = await self._look_up(self._service, "GetSpecificPortMappingEntry", **_entry(external))
         owner = entry.first("NewInternalClient"), entry.first("NewInternalPort")
-        return owner == (self._gateway.own, str(port)) if owner[0] else outside == self._opened
+        return owner == (self._gateway.own, str(port)) if owner[0] else external == self._opened
 
-    async def _add(self, port: int, outside: int) -> None:
-        arguments = _entry(outside) | {
+    async def _add(self, port: int, external: int) -> None:
+        arguments = _entry(external) | {
             "NewInternalPort": port,
             "NewInternalClient": self._gateway.own,
             "NewEnabled": 1,
             "NewPortMappingDescription": "p2ptrain",
         }
         try:
-            await self._ask(self._service, "AddPortMapping", **arguments, NewLeaseDuration=LEASE_S)
+            await self._invoke(self._service, "AddPortMapping", **arguments, NewLeaseDuration=LEASE_S)
         except UpnpError as error:
             if error.code in TAKEN:
                 raise
             # A router without leases should send 725; some send 402 (tailscale/tailscale#15223) or no code.
-            await self._ask(self._service, "AddPortMapping", **arguments, NewLeaseDuration=0)
+            await self._invoke(self._service, "AddPortMapping", **arguments, NewLeaseDuration=0)
 
 
 class UpnpPinhole(_ControlPoint):
@@ -215,13 +222,15 @@ class UpnpPinhole(_ControlPoint):
     kinds = re.compile("urn:schemas-upnp-org:service:WANIPv6FirewallControl:1")
     _pinhole: int | None = None
 
-    async def open(self, port: int, wanted: int) -> Grant:
-        grant = Grant(Address(self._gateway.own, port), LEASE_S)
+    async def open(self, port: int, wanted: int) -> PortMapping:
+        grant = PortMapping(Address(self._gateway.own, port), LEASE_S)
         if self._pinhole is not None:
             with contextlib.suppress(UpnpError):  # the router forgot it
-                await self._ask(self._service, "UpdatePinhole", UniqueID=self._pinhole, NewLeaseTime=LEASE_S)
+                await self._invoke(
+                    self._service, "UpdatePinhole", UniqueID=self._pinhole, NewLeaseTime=LEASE_S
+                )
                 return grant
-        answer = await self._ask(
+        reply = await self._invoke(
             self._service,
             "AddPinhole",
             RemoteHost="",
@@ -231,16 +240,16 @@ class UpnpPinhole(_ControlPoint):
             Protocol=6,  # TCP
             LeaseTime=LEASE_S,
         )
-        self._pinhole = _number(answer.first("UniqueID"))
+        self._pinhole = _number(reply.first("UniqueID"))
         return grant
 
-    async def close(self, port: int, outside: int) -> None:
+    async def close(self, port: int, external: int) -> None:
         if self._pinhole is not None:
-            await self._ask(self._service, "DeletePinhole", UniqueID=self._pinhole)
+            await self._invoke(self._service, "DeletePinhole", UniqueID=self._pinhole)
 
 
-def _entry(outside: int) -> dict[str, object]:
-    return {"NewRemoteHost": "", "NewExternalPort": outside, "NewProtocol": "TCP"}
+def _entry(external: int) -> dict[str, object]:
+    return {"NewRemoteHost": "", "NewExternalPort": external, "NewProtocol": "TCP"}
 
 
 def _number(text: str) -> int | None:
@@ -251,15 +260,15 @@ def _number(text: str) -> int | None:
 async def _bounded(seconds: Seconds | None = None) -> AsyncIterator[None]:
     """Apply a timeout, by default `REPLY_S`, and convert failures to MappingError."""
     try:
-        async with asyncio.timeout(seconds or ANSWER_S):
+        async with asyncio.timeout(seconds or REPLY_S):
             yield
     except OSError:  # includes TimeoutError
-        raise NoAnswerError from None
+        raise RouterTimeoutError from None
     except ValueError as error:
         raise MappingError(f"invalid reply: {str(error)[:100]}") from None
 
 
-def read_answer(status: int, body: bytes) -> Element:
+def read_reply(status: int, body: bytes) -> Element:
     """Parse the reply to an action. Routers send faults with any status, with or without XML.
 
     Raises:

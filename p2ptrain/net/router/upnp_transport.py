@@ -46,7 +46,7 @@ class Element(Struct):
         return next((one.text.strip() for one in self.all(tag)), "")
 
 
-class _Reader:
+class _XmlBuilder:
     def __init__(self) -> None:
         self.top = Element("", "", [])
         self._open = [self.top]
@@ -78,7 +78,7 @@ def read_xml(data: bytes) -> Element:
     """Parse a document into an element that holds its root. Raises ValueError if invalid or too large."""
     if len(data) > XML_BYTES_MAX:
         raise ValueError("too much XML")
-    reader = _Reader()
+    reader = _XmlBuilder()
     parser = expat.ParserCreate("utf-8")
     parser.buffer_text = True
     parser.StartElementHandler = reader.start
@@ -100,7 +100,7 @@ def _repaired(data: bytes) -> bytes:
 
 
 URL_CHARS_MAX = 512
-ANSWER_BYTES_MAX = XML_BYTES_MAX + 8 * limits.KIB
+REPLY_BYTES_MAX = XML_BYTES_MAX + 8 * limits.KIB
 
 _URL = re.compile(r"(?i:http)://(?:[\w.-]+|\[[\w:%.]+\])(?::([0-9]{1,5}))?(/[!-~]*)?", re.ASCII)
 _STATUS = re.compile(rb"\s*HTTP/1\.[01] +([0-9]{3})", re.IGNORECASE)
@@ -146,22 +146,22 @@ async def request(
     reader, writer = await asyncio.open_connection(gateway.host, port, local_addr=(gateway.own, 0))
     try:
         writer.write("\r\n".join((*lines, "", "")).encode() + data)  # some routers read only once
-        answer = b""
-        while not _is_whole(answer) and (piece := await reader.read(ANSWER_BYTES_MAX)):
-            answer += piece
-            if len(answer) > ANSWER_BYTES_MAX:
+        reply = b""
+        while not _is_complete(reply) and (piece := await reader.read(REPLY_BYTES_MAX)):
+            reply += piece
+            if len(reply) > REPLY_BYTES_MAX:
                 raise ValueError("the reply is too long")
     finally:
         writer.close()
-    if not answer:
+    if not reply:
         raise ConnectionError("it hung up")
-    status, _, body = read_response(answer)
+    status, _, body = read_response(reply)
     return status, body
 
 
-def _is_whole(answer: bytes) -> bool:
+def _is_complete(reply: bytes) -> bool:
     """Detect the end from the XML: some routers send a wrong Content-Length and never close."""
-    status, headers, body = read_response(answer)
+    status, headers, body = read_response(reply)
     if status not in (0, 200, 500) or headers.get("content-length") == "0":
         return True
     return _END_OF_XML.search(body[-100:]) is not None
@@ -201,7 +201,7 @@ LOCATIONS_MAX = 8
 """Applies to the gateway, and to all other hosts together. A router has one per root device (guess)."""
 
 
-class _Listener(asyncio.DatagramProtocol):
+class _SsdpListener(asyncio.DatagramProtocol):
     def __init__(self, gateway: Gateway) -> None:
         self.found: asyncio.Queue[str] = asyncio.Queue()
         self._gateway = plain_host(gateway.host)
@@ -233,12 +233,12 @@ async def locations(gateway: Gateway) -> AsyncGenerator[str, None]:
     loop, group = asyncio.get_running_loop(), GROUPS[gateway.version]
     with socket.socket(family_of(gateway.host), socket.SOCK_DGRAM) as one:
         targets = _prepare(one, gateway)
-        transport, listener = await loop.create_datagram_endpoint(lambda: _Listener(gateway), sock=one)
+        transport, listener = await loop.create_datagram_endpoint(lambda: _SsdpListener(gateway), sock=one)
         try:
             for kinds in ROUNDS:
                 for target in targets:
                     for kind in kinds:
-                        transport.sendto(_question(group, kind), target)
+                        transport.sendto(_search_request(group, kind), target)
                 while location := await _next(listener.found):
                     yield location
         finally:
@@ -267,6 +267,6 @@ async def _next(found: asyncio.Queue[str]) -> str:
         return ""
 
 
-def _question(group: str, kind: str) -> bytes:
+def _search_request(group: str, kind: str) -> bytes:
     lines = "M-SEARCH * HTTP/1.1", f"HOST: {Address(group, PORT)}", 'MAN: "ssdp:discover"', "MX: 1"
     return "\r\n".join((*lines, f"ST: {kind}", "", "")).encode()

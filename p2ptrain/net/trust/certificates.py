@@ -77,7 +77,7 @@ class Role(StrEnum):
     ISSUER = "issuer"
 
 
-class Member(Struct, frozen=True):
+class MemberCertificate(Struct, frozen=True):
     """The content of a leaf certificate.
 
     Attributes:
@@ -112,7 +112,7 @@ class Membership(Struct, frozen=True, forbid_unknown_fields=True):
         return msgspec.msgpack.encode(Chain(self.leaf, self.issuer))
 
     @property
-    def member(self) -> Member:
+    def member(self) -> MemberCertificate:
         """The content of the leaf, which may have expired."""
         return read_leaf(self.leaf)
 
@@ -138,7 +138,7 @@ def decode_membership(data: bytes) -> Membership:
     """Decode a membership file. Raises ConfigError if it is damaged."""
     try:
         membership = msgspec.msgpack.decode(data, type=Membership)
-        _follow(membership.root, membership.issuer, membership.leaf)
+        _verify_chain(membership.root, membership.issuer, membership.leaf)
         read_leaf(membership.leaf)
     except (msgspec.DecodeError, RemoteProtocolError, *_UNREADABLE):
         raise ConfigError("the membership file is damaged", "join again with the same invite") from None
@@ -164,7 +164,7 @@ def manifest_is_signed(root_key: bytes, signature: bytes, manifest: bytes) -> bo
     return verify(root_key, signature, MANIFEST_DOMAIN + manifest)
 
 
-def check_member(root: bytes, chain: bytes, now: datetime) -> Member:
+def check_member(root: bytes, chain: bytes, now: datetime) -> MemberCertificate:
     """Verify an untrusted, encoded chain against the root certificate (DER) and return its leaf.
 
     Raises:
@@ -174,7 +174,7 @@ def check_member(root: bytes, chain: bytes, now: datetime) -> Member:
         raise _foreign(f"{len(chain)} bytes of certificates")
     try:
         carried = msgspec.msgpack.decode(chain, type=Chain)
-        for certificate in _follow(root, carried.issuer, carried.leaf):
+        for certificate in _verify_chain(root, carried.issuer, carried.leaf):
             _check_validity(certificate, now)
     except (msgspec.DecodeError, *_UNREADABLE):
         raise _foreign("the certificates do not lead to the root of this swarm") from None
@@ -182,7 +182,7 @@ def check_member(root: bytes, chain: bytes, now: datetime) -> Member:
 
 
 @lru_cache(maxsize=1024)
-def read_chain(chain: bytes) -> Member:
+def read_chain(chain: bytes) -> MemberCertificate:
     """Return the leaf of an encoded chain without verifying it. Raises RemoteProtocolError if malformed."""
     try:
         return read_leaf(msgspec.msgpack.decode(chain, type=Chain).leaf)
@@ -190,7 +190,7 @@ def read_chain(chain: bytes) -> Member:
         raise _foreign("the certificates cannot be read") from None
 
 
-def read_leaf(der: bytes) -> Member:
+def read_leaf(der: bytes) -> MemberCertificate:
     """Parse a leaf and check that its key, name and host name agree. The signature is not verified.
 
     Raises:
@@ -206,12 +206,12 @@ def read_leaf(der: bytes) -> Member:
             raise _foreign("the certificate's name does not match its key")
         _check_leaf_use(leaf)
         role, slot = _role_and_slot(alternative.get_values_for_type(x509.UniformResourceIdentifier))
-        return Member(peer, role, slot, leaf.not_valid_after_utc, _delegate(leaf.issuer))
+        return MemberCertificate(peer, role, slot, leaf.not_valid_after_utc, _delegate(leaf.issuer))
     except _UNREADABLE:
         raise _foreign("the certificate cannot be read") from None
 
 
-def _follow(root_der: bytes, issuer_der: bytes, leaf_der: bytes) -> tuple[x509.Certificate, ...]:
+def _verify_chain(root_der: bytes, issuer_der: bytes, leaf_der: bytes) -> tuple[x509.Certificate, ...]:
     """Verify the chain's signatures, but not its dates, and return the certificates."""
     root, issuer = _authorities(root_der, issuer_der)
     leaf = x509.load_der_x509_certificate(leaf_der)
@@ -328,7 +328,7 @@ class SwarmVerifier:
         self._refused = refused
         self._clock = clock
         self._distrusted = distrusted
-        self._vouched: OrderedDict[bytes, Member] = OrderedDict()
+        self._vouched: OrderedDict[bytes, MemberCertificate] = OrderedDict()
 
     def verify(self, peer: PeerId, signature: bytes, data: bytes) -> bool:
         """Return whether the peer signed the data."""

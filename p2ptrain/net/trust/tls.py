@@ -32,22 +32,22 @@ class PeerContext(ssl.SSLContext):
 
     def wrap_bio(self, *args: Any, server_hostname: str | None = None, **more: Any) -> "PeerObject":  # type: ignore[override]
         """Wrap as usual, but keep the host name from OpenSSL."""
-        made = cast("PeerObject", super().wrap_bio(*args, **more))
-        made.dialled = server_hostname
-        return made
+        wrapped = cast("PeerObject", super().wrap_bio(*args, **more))
+        wrapped.dialled = server_hostname
+        return wrapped
 
     def wrap_socket(  # type: ignore[override]
         self, sock: socket.socket, *, server_side: bool = False, server_hostname: str | None = None
     ) -> "PeerSocket":
         """Perform the handshake on a connected socket, keeping the host name from OpenSSL."""
-        made = cast("PeerSocket", super().wrap_socket(sock, server_side, do_handshake_on_connect=False))
-        made.dialled = server_hostname
+        wrapped = cast("PeerSocket", super().wrap_socket(sock, server_side, do_handshake_on_connect=False))
+        wrapped.dialled = server_hostname
         try:
-            made.do_handshake()
+            wrapped.do_handshake()
         except OSError:
-            made.close()
+            wrapped.close()
             raise
-        return made
+        return wrapped
 
 
 class PeerObject(ssl.SSLObject):
@@ -94,7 +94,7 @@ def client_context(
     context = _context(ssl.PROTOCOL_TLS_CLIENT, refused, distrusted)
     context.verify_mode = ssl.CERT_REQUIRED
     _trust(context, membership.root)
-    show(context, identity, membership)
+    present(context, identity, membership)
     return context
 
 
@@ -108,10 +108,10 @@ def server_context(
 ) -> PeerContext:
     """Create the context for accepting connections. With `admits`, non-members may connect too."""
     context = _context(ssl.PROTOCOL_TLS_SERVER, refused, distrusted)
-    let_strangers_in(context, admits)
+    allow_non_members(context, admits)
     context.num_tickets = 0
     _trust(context, membership.root)
-    show(context, identity, membership)
+    present(context, identity, membership)
     return context
 
 
@@ -122,7 +122,7 @@ def joining_context() -> PeerContext:
     return context
 
 
-def show(context: PeerContext, identity: Identity, membership: Membership) -> None:
+def present(context: PeerContext, identity: Identity, membership: Membership) -> None:
     """Present these certificates in future handshakes."""
     chain = "".join(ssl.DER_cert_to_PEM_cert(der) for der in (membership.leaf, membership.issuer))
     # OpenSSL reads keys from files only; mkstemp makes them 0600.
@@ -135,7 +135,7 @@ def show(context: PeerContext, identity: Identity, membership: Membership) -> No
         Path(name).unlink()
 
 
-def let_strangers_in(context: PeerContext, admits: bool) -> None:
+def allow_non_members(context: PeerContext, admits: bool) -> None:
     """Set whether future clients may connect without a certificate."""
     context.verify_mode = ssl.CERT_OPTIONAL if admits else ssl.CERT_REQUIRED
 
