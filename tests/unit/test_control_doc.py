@@ -1,6 +1,6 @@
-"""docs/CONTROL.md says of requests and types what the code says: from `## Requests` on it is made of that.
+"""docs/CONTROL.md is generated from the code, starting at `## Requests`.
 
-`python -m tests.unit.test_control_doc` writes it anew.
+Regenerate it with `python -m tests.unit.test_control_doc`.
 """
 
 import inspect
@@ -20,8 +20,8 @@ from p2ptrain.control.client import Client
 from p2ptrain.control.routes import METRICS, ROUTES, WATCH
 
 PAGE = Path(__file__).parents[2] / "docs" / "CONTROL.md"
-BEGINS = "## Requests\n"
-PLAIN = {str: "text", int: "integer", float: "number", bool: "true or false"}
+HEADING = "## Requests\n"
+PLAIN = {str: "string", int: "integer", float: "number", bool: "boolean"}
 
 
 def reference() -> str:
@@ -29,12 +29,12 @@ def reference() -> str:
         f"| `{route.method} {route.path}` | {_link(route.takes)} | {_link(route.gives)} | {route.does} |"
         for route in ROUTES
     ]
-    table = ["| | takes | gives | |", "|---|---|---|---|", *rows]
-    return "\n".join([BEGINS, *table, "\n## Types\n", *map(section, found())]) + "\n"
+    table = ["| route | request | response | purpose |", "|---|---|---|---|", *rows]
+    return "\n".join([HEADING, *table, "\n## Types\n", *map(section, api_types())]) + "\n"
 
 
-def found() -> list[type[Struct]]:
-    """All types that travel, in the order in which a reader meets them."""
+def api_types() -> list[type[Struct]]:
+    """Return every type in the API, in order of first use."""
     seen: dict[type[Struct], None] = {}
 
     def look(type_: Any) -> None:
@@ -51,7 +51,7 @@ def found() -> list[type[Struct]]:
 
 
 def section(type_: type[Struct]) -> str:
-    """Its docstring and its fields."""
+    """Render a type's docstring and fields."""
     words = re.sub(r"^(?=\w[\w, ]*: )", "- ", inspect.cleandoc(type_.__doc__ or ""), flags=re.MULTILINE)
     hints = get_type_hints(type_, include_extras=True)
     fields = [f"    {line}" for field in msgspec.structs.fields(type_) for line in _field(field, hints)]
@@ -70,7 +70,7 @@ def _value(value: Any) -> str:
 
 
 def _spell(type_: Any) -> str:
-    """Write a type for readers of JSON."""
+    """Describe a type in JSON terms."""
     origin, inner = get_origin(type_), get_args(type_)
     if origin is Annotated:
         return _spell(inner[0])
@@ -91,18 +91,18 @@ def _link(type_: Any) -> str:
     return "text" if type_ is str else f"[{type_.__name__}](#{type_.__name__.lower()})"
 
 
-def test_the_page_is_what_the_code_says() -> None:
+def test_the_page_is_up_to_date() -> None:
     written = PAGE.read_text(encoding="utf-8")
-    assert BEGINS + written.partition(BEGINS)[2] == reference(), "python -m tests.unit.test_control_doc"
+    assert HEADING + written.partition(HEADING)[2] == reference(), "python -m tests.unit.test_control_doc"
 
 
-@pytest.mark.parametrize("type_", found(), ids=lambda type_: type_.__name__)
-def test_every_type_says_what_it_is(type_: type[Struct]) -> None:
+@pytest.mark.parametrize("type_", api_types(), ids=lambda type_: type_.__name__)
+def test_every_type_is_documented(type_: type[Struct]) -> None:
     assert type_.__doc__
     assert type_.__doc__[0].isupper()
 
 
-def test_the_client_can_ask_for_everything() -> None:
+def test_the_client_covers_every_route() -> None:
     for route in ROUTES:
         assert hasattr(Client, route.name) or route is METRICS
     assert hasattr(recording, "read_recording")
@@ -110,5 +110,5 @@ def test_the_client_can_ask_for_everything() -> None:
 
 
 if __name__ == "__main__":
-    head = PAGE.read_text(encoding="utf-8").partition(BEGINS)[0]
+    head = PAGE.read_text(encoding="utf-8").partition(HEADING)[0]
     PAGE.write_text(head + reference(), encoding="utf-8")

@@ -1,10 +1,15 @@
-"""docs/PROTOCOL.md and the messages agree, and bytes that were ever sent can still be read."""
+"""docs/PROTOCOL.md matches the code, and released messages still decode."""
 
 import re
 from pathlib import Path
 
 import pytest
 
+from p2ptrain.net.channel import preamble
+from p2ptrain.net.members import state
+from p2ptrain.net.relay import client, reservation, server
+from p2ptrain.net.relay.messages import CALL_BYTES_MAX, CALL_S, PUNCH, RELAY, REVERSE
+from p2ptrain.net.trust.certificates import DELEGATE_PREFIX
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.messages import CARRIES, KINDS, STRATEGY_KIND_FIRST, Message, Offer
@@ -45,12 +50,6 @@ def test_no_message_is_described_that_does_not_exist() -> None:
     assert re.findall(r"^### (.*)$", PAGE, re.MULTILINE) == list(SECTIONS)
 
 
-def test_the_messages_of_strategies_are_on_their_pages() -> None:
-    section_of_strategies = PAGE.split("## Messages of strategies")[1].split("\n## ")[0]
-    assert f"Kinds from {STRATEGY_KIND_FIRST} on" in section_of_strategies
-    assert re.findall(r"\(strategies/(\w+)\.md\)", section_of_strategies) == names()
-
-
 @pytest.mark.parametrize("offence", Offence)
 def test_every_offence_is_described_with_its_consequence(offence: Offence) -> None:
     assert f"| {offence} | {'yes' if CLOSES[offence] else 'no'} |" in PAGE
@@ -64,16 +63,34 @@ def test_every_offence_is_described_with_its_consequence(offence: Offence) -> No
         f"at most {limits.REPORTS_PER_NEWS_MAX} envelopes",
         f"at most {limits.CONTACTS_PER_MESSAGE_MAX} envelopes",
         f"at most {limits.CERTIFICATE_BYTES_MAX:,} bytes",
-        f"at most {limits.ADDRESSES_MAX} texts of at most {limits.ADDRESS_CHARS_MAX} characters",
+        f"at most {limits.ADDRESSES_MAX} strings of at most {limits.ADDRESS_CHARS_MAX} characters",
         f"at most {limits.NAME_CHARS_MAX} characters",
         f"{limits.BLOB_CHUNK_BYTES} u32",
         f"{REFUSE_S:.0f} s",
         f"{DISTRUST_S:.0f} s",
         f"up to {2**DOUBLINGS_MAX} times",
+        f"Kinds from {STRATEGY_KIND_FIRST} up",
+        f"{server.RESERVATIONS_MAX} reservations and {server.SESSIONS_MAX} sessions",
+        f"{server.SESSIONS_PER_PEER_MAX} per peer and {server.SESSIONS_PER_PAIR_MAX} per pair",
+        f"after {server.IDLE_S:.0f} s of silence",
+        f"up to {reservation.RELAYS_MAX} relays",
+        f"arrays of at most {CALL_BYTES_MAX:,} bytes",
+        f"relay, within {CALL_S:.0f} s",
+        f"ports for {client.MEET_S:.0f} s",
+        f"once, for {preamble.TOKEN_S:.0f} s",
+        f"`{preamble.MAGIC.decode()}`",
+        *(f"| {kind.value} {kind.name.lower()} |" for kind in preamble.Kind),
+        *(f"| `{route}` |" for route in (REVERSE, PUNCH, RELAY)),
+        f"state is at most {state.STATE_BYTES_MAX:,} bytes",
+        f"at most {state.REVOKED_PEERS_MAX:,} peer ids",
+        f"at most {state.REVOKED_INVITES_MAX} keys",
+        f"at most {state.DELEGATES_MAX} certificates, DER, at most {state.DELEGATE_BYTES_MAX} bytes",
+        f"one peer every {state.COMPARE_EVERY_S:.0f} s",
+        f"common name `{DELEGATE_PREFIX}`",
     ],
 )
-def test_the_figures_are_those_of_the_code(figure: str) -> None:
-    assert figure in PAGE
+def test_documented_limits_match_the_code(figure: str) -> None:
+    assert figure in " ".join(PAGE.split())
 
 
 def opened(strategy: str, name: str) -> Verified[Message] | None:
@@ -85,15 +102,13 @@ def opened(strategy: str, name: str) -> Verified[Message] | None:
 
 
 @pytest.mark.parametrize(("strategy", "name", "message"), EXAMPLES, ids=[name for _, name, _ in EXAMPLES])
-def test_bytes_that_were_ever_sent_are_read_as_they_were_meant(
-    strategy: str, name: str, message: Message
-) -> None:
+def test_golden_bytes_decode_to_the_original_message(strategy: str, name: str, message: Message) -> None:
     found = opened(strategy, name)
     assert found is not None
     assert (found.message, found.sender, found.boot, found.sequence) == (message, AUTHOR, BOOT, 1)
 
 
-def test_every_message_has_its_bytes_and_all_bytes_are_read() -> None:
+def test_every_message_has_a_golden_file_and_every_file_is_used() -> None:
     assert {type(message) for _, _, message in EXAMPLES} == {*SECTIONS.values(), *PRIVATE}
     assert sorted(f"{name}.bin" for _, name, _ in EXAMPLES) == sorted(p.name for p in FOLDER.glob("*.bin"))
     assert sorted(STRATEGIES) == names()

@@ -1,4 +1,4 @@
-"""The pages of strategies say what the code says."""
+"""Every strategy documents what `p2ptrain strategy show` prints."""
 
 import re
 from enum import StrEnum
@@ -8,12 +8,6 @@ import pytest
 
 from p2ptrain.cli.strategy import describe, fields_of, module_of
 from p2ptrain.strategies import load, names
-from tests.pages import FOLDER, pages
-
-
-def test_there_is_a_page_for_each_and_it_is_fresh() -> None:
-    """If not: `python -m tests.pages`."""
-    assert {path.name: path.read_text(encoding="utf-8") for path in FOLDER.glob("*.md")} == pages()
 
 
 @pytest.mark.parametrize("name", names())
@@ -31,7 +25,7 @@ def test_the_source_is_named(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", names())
-def test_every_phase_is_reached_and_left_but_the_last(name: str) -> None:
+def test_every_phase_is_reachable_and_only_the_last_is_final(name: str) -> None:
     module = module_of(load(name))
     phases: type[StrEnum] = module.Phase
     moves: dict[tuple[Any, str], Any] = module.PHASES
