@@ -1,4 +1,4 @@
-"""p2ptrain about itself: help, version, completion, and what it says when no command is given."""
+"""`help`, `version` and `completion`."""
 
 import platform
 import sys
@@ -8,15 +8,10 @@ from importlib.metadata import version as installed
 import click
 
 from p2ptrain import __version__
-from p2ptrain.cli.main import COMMANDS, cli
-from p2ptrain.cli.output import EXIT_CODES, json_option, paint, say, table, write_json
-from p2ptrain.protocol.errors import ControlError, NotRunningError
-
-FIRST = ("demo", "start", "status", "stop", "join", "invite", "doctor")
-"""What a person needs on the first day."""
+from p2ptrain.cli.output import EXIT_CODES, json_option, say, table, write_json
 
 PACKAGES = ("torch", "numpy", "aiohttp", "cryptography", "textual")
-"""A mistake often depends on them."""
+"""The dependencies that matter most in a bug report."""
 
 COMPLETION = {
     "bash": 'eval "$(p2ptrain completion bash)" in ~/.bashrc',
@@ -26,26 +21,6 @@ COMPLETION = {
 }
 
 
-def greet(home: str | None) -> None:
-    """Say in one line how things are, and what can be done first."""
-    click.echo(f"{_state(home)}\n")
-    click.echo("\n".join(f"  p2ptrain {name:<8} {COMMANDS[name][1]}" for name in FIRST))
-    say("\n`p2ptrain --help` lists all commands")
-
-
-def _state(home: str | None) -> str:
-    from p2ptrain.cli.status import headline
-    from p2ptrain.control.client import Client
-    from p2ptrain.daemon.home import find_home
-
-    try:
-        return headline(Client(find_home(home).control).status())
-    except NotRunningError:
-        return f"{paint('○', 'warning')} not running: `p2ptrain start`"
-    except ControlError as error:
-        return f"{paint('✖', 'failure')} {error.message}: {error.hint}"
-
-
 @click.command(
     "help",
     epilog="\b\nExamples:\n  p2ptrain help start\n  p2ptrain help swarm create\n  p2ptrain help exit-codes",
@@ -53,18 +28,17 @@ def _state(home: str | None) -> str:
 @click.argument("words", nargs=-1, metavar="[COMMAND]...")
 @click.pass_context
 def help_(ctx: click.Context, words: tuple[str, ...]) -> None:
-    """Explain a command, or the exit codes."""
+    """Show help for a command, or list the exit codes."""
     if words == ("exit-codes",):
         click.echo(
             table([["CODE", "MEANING"], *([str(int(code)), text] for code, text in EXIT_CODES.items())])
         )
         return
-    assert ctx.parent is not None
-    command: click.Command = cli
-    context = ctx.parent
+    context = ctx.find_root()
+    command = context.command
     for word in words:
         if not isinstance(command, click.Group):
-            raise click.UsageError(f"`{context.command_path}` has no commands below it.")
+            raise click.UsageError(f"`{context.command_path}` has no subcommands.")
         _, found, _ = command.resolve_command(context, [word])
         assert found is not None
         command, context = found, click.Context(found, context, word)
@@ -74,15 +48,15 @@ def help_(ctx: click.Context, words: tuple[str, ...]) -> None:
 @click.command("version", epilog="\b\nExamples:\n  p2ptrain version\n  p2ptrain version --json")
 @json_option
 def version(json_file: str | None) -> None:
-    """Show the versions of all that matters, and how p2ptrain was installed."""
+    """Show the versions of p2ptrain and its dependencies, and how it was installed."""
     from p2ptrain.cli.update import installation
 
     facts = {
         "p2ptrain": __version__,
         "python": platform.python_version(),
-        **{name: _version(name) for name in PACKAGES},
+        **{name: package_version(name) for name in PACKAGES},
         "system": platform.platform(),
-        "installed": installation().way,
+        "installed": installation().method,
         "executable": sys.executable,
     }
     if json_file is not None:
@@ -92,7 +66,7 @@ def version(json_file: str | None) -> None:
         click.echo(f"{name:<13} {value or 'missing'}")
 
 
-def _version(package: str) -> str:
+def package_version(package: str) -> str:
     try:
         return installed(package)
     except PackageNotFoundError:
@@ -102,11 +76,12 @@ def _version(package: str) -> str:
 @click.command("completion", epilog="\b\nExamples:\n  p2ptrain completion bash\n  p2ptrain completion fish")
 @click.argument("shell", type=click.Choice(list(COMPLETION)))
 def completion(shell: str) -> None:
-    """Write what SHELL must be told so that the Tab key completes commands and options."""
+    """Print the script that sets up tab completion in your shell."""
     from click.shell_completion import get_completion_class
 
-    kind = get_completion_class(shell)
-    if kind is None:
-        raise click.UsageError(f"this version of click cannot complete for {shell}.")
-    click.echo(kind(cli, {}, "p2ptrain", "_P2PTRAIN_COMPLETE").source())
-    say(f"to have it in every new window, write: {COMPLETION[shell]}")
+    completer = get_completion_class(shell)
+    if completer is None:
+        raise click.UsageError(f"this version of click has no completion for {shell}.")
+    root = click.get_current_context().find_root().command
+    click.echo(completer(root, {}, "p2ptrain", "_P2PTRAIN_COMPLETE").source())
+    say(f"to enable it in every new shell, put {COMPLETION[shell]}")

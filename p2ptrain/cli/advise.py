@@ -1,25 +1,49 @@
-"""`advise`: which strategy fits, from what training costs here and what the lines carry."""
+"""`advise`: recommend a strategy, given the task's measured cost and the available bandwidth."""
 
 import math
 from typing import TYPE_CHECKING, Any
 
 import click
+from msgspec import Struct
+from msgspec.structs import asdict
 
-from p2ptrain.cli.context import data_option, device_option, load_torch, look_here, set_option, use_data
-from p2ptrain.cli.options import DURATION, RATE, parse_settings
-from p2ptrain.cli.output import human_bytes, json_option, lasting, percent, say, table, write_json
+from p2ptrain.cli import cost_model
+from p2ptrain.cli.context import allow_local_import, load_torch, use_data
+from p2ptrain.cli.cost_model import Advice, Facts, Situation
+from p2ptrain.cli.options import DURATION, RATE, data_option, device_option, parse_settings, set_option
+from p2ptrain.cli.output import json_option, say, table, write_json
+from p2ptrain.control.formatting import human_bytes, lasting, percent
+from p2ptrain.protocol.limits import GIB
+from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer.task import is_of_files
 
 if TYPE_CHECKING:
-    from p2ptrain.cli.cost_model import Advice
     from p2ptrain.trainer.solo import Expense
 
 MEASURE_S = 3.0
-NOTHING_S = 1e-6
-"""Long enough for one step."""
+ONE_STEP_S = 1e-6
+"""A time limit so short that only one step is taken."""
 
 UP, DOWN = 20e6 / 8, 100e6 / 8
-"""Of a usual home line (guess)."""
+"""Bytes per second of a typical home connection (guess)."""
+
+CARDS_GB = (4, 8, 12, 16)
+
+
+class GptEstimate(Struct, frozen=True):
+    """The cost of one GPT size.
+
+    card_gb: memory of the smallest GPU that fits it.
+    train_s: time for a round's steps on this device.
+    send_s: time to send its weights as int8.
+    """
+
+    size: str
+    parameters: int
+    memory_bytes: int
+    card_gb: int
+    train_s: Seconds
+    send_s: Seconds
 
 
 @click.command(
@@ -28,34 +52,35 @@ UP, DOWN = 20e6 / 8, 100e6 / 8
 )
 @click.argument("task")
 @set_option
-@click.option("--peers", type=click.IntRange(2, 10_000), default=4, show_default=True, help="Who take part.")
-@click.option("--up", type=RATE, default=UP, help="Of each line.  [default: 20Mbit]")
-@click.option("--down", type=RATE, default=DOWN, help="Of each line.  [default: 100Mbit]")
-@click.option("--latency", type=DURATION, default=0.03, help="One way.  [default: 30ms]")
-@click.option("--session", type=DURATION, help="So long a member stays.  [default: for ever]")
-@click.option("--uneven", is_flag=True, help="The members' data differ in kind.")
-@click.option("--unsure", is_flag=True, help="Nobody knows a good learning rate, or bad minima are feared.")
-@click.option("--codec", type=click.Choice(["f32", "bf16", "int8"]), default="f32", show_default=True)
-@click.option("--step-time", type=DURATION, help="Of one optimiser step.  [default: measured here]")
+@click.option("--peers", type=click.IntRange(2, 10_000), default=4, show_default=True, help="Swarm size.")
+@click.option("--up", type=RATE, default=UP, help="Each peer's upload speed.  [default: 20Mbit]")
+@click.option("--down", type=RATE, default=DOWN, help="Each peer's download speed.  [default: 100Mbit]")
+@click.option("--latency", type=DURATION, default=0.03, help="One-way latency.  [default: 30ms]")
+@click.option("--session", type=DURATION, help="How long a member stays online.  [default: forever]")
+@click.option("--uneven", is_flag=True, help="Members have different kinds of data (non-IID).")
+@click.option("--unsure", is_flag=True, help="No good learning rate is known, or bad minima are likely.")
+@click.option(
+    "--codec", type=click.Choice(["f32", "bf16", "int8"]), default="f32", show_default=True, help="Encoding."
+)
+@click.option("--step-time", type=DURATION, help="Time per optimiser step.  [default: measured]")
 @data_option
 @device_option
 @json_option
 def advise(task: str, json_file: str | None, **options: Any) -> None:
-    """Say which strategies fit TASK and some computers like this one, and why."""
-    from p2ptrain.cli.cost_model import Facts, Situation
-    from p2ptrain.cli.cost_model import advise as judge
-
-    look_here(task)
+    """Recommend strategies for training TASK on computers like this one, and explain why."""
+    allow_local_import(task)
     use_data(options["data"])
-    more: dict[str, Any] = {}
+    extra: dict[str, Any] = {}
     if task == "text" and is_of_files(task) and "model" not in parse_settings(options["task_set"]):
-        more["sizes"] = _sizes(options, shows=json_file != "-")
+        extra["sizes"] = _estimate_gpt_sizes(options["device"], min(options["up"], options["down"]))
+        if json_file != "-":
+            click.echo(_format_gpt_sizes(extra["sizes"]) + "\n")
         if not options["data"]:
-            return None if json_file is None else write_json(more, json_file)
-    expense = _measure(task, options)
-    step_s = options["step_time"] or expense.step_s
-    now = Situation(
-        weights_bytes=expense.weights_bytes,
+            return None if json_file is None else write_json(extra, json_file)
+    profile = _measure(task, options)
+    step_s = options["step_time"] or profile.step_s
+    network = Situation(
+        weights_bytes=profile.weights_bytes,
         peers=options["peers"],
         up=options["up"],
         down=options["down"],
@@ -63,29 +88,20 @@ def advise(task: str, json_file: str | None, **options: Any) -> None:
         step_s=step_s,
     )
     facts = Facts(
-        now=now,
-        layers=expense.layers,
-        activation_bytes=expense.activation_bytes,
-        fits=expense.fits,
+        swarm=network,
+        layers=profile.layers,
+        activation_bytes=profile.activation_bytes,
+        fits=profile.fits,
         uneven=options["uneven"],
         unsure=options["unsure"],
         session_s=options["session"] or math.inf,
     )
-    found = judge(facts)
+    found = cost_model.advise(facts)
     if json_file is not None:
-        write_json({"measured": expense, "advice": [_plain(one) for one in found], **more}, json_file)
+        plain = [{**asdict(advice), "fit": advice.fit.name.lower()} for advice in found]
+        write_json({"measured": profile, "advice": plain, **extra}, json_file)
     if json_file != "-":
-        click.echo(_show(task, expense, step_s, found, options))
-
-
-def _sizes(options: dict[str, Any], *, shows: bool) -> object:
-    load_torch()
-    from p2ptrain.cli import gpt_sizes
-
-    estimates = gpt_sizes.estimate(options["device"], min(options["up"], options["down"]))
-    if shows:
-        click.echo(gpt_sizes.show(estimates) + "\n")
-    return estimates
+        click.echo(_format_advice(task, profile, step_s, found))
 
 
 def _measure(task: str, options: dict[str, Any]) -> "Expense":
@@ -101,41 +117,79 @@ def _measure(task: str, options: dict[str, Any]) -> "Expense":
     )
     if options["step_time"] is None:
         say(f"training {task} here for {MEASURE_S:.0f} s")
-    return measure(setup, MEASURE_S if options["step_time"] is None else NOTHING_S)
+    return measure(setup, MEASURE_S if options["step_time"] is None else ONE_STEP_S)
 
 
-def _show(
-    task: str, expense: "Expense", step_s: float, found: "list[Advice]", options: dict[str, Any]
-) -> str:
+def _format_advice(task: str, profile: "Expense", step_s: float, found: list[Advice]) -> str:
     rows = [
         [
-            one.strategy,
-            one.fit.name.lower(),
-            f"{one.speed:.1f}",
-            percent(one.busy),
-            lasting(one.round_s),
-            human_bytes(one.sent_per_hour),
+            advice.strategy,
+            advice.fit.name.lower(),
+            f"{advice.speed:.1f}",
+            percent(advice.busy),
+            lasting(advice.round_s),
+            human_bytes(advice.sent_per_hour),
         ]
-        for one in found
+        for advice in found
     ]
     best = found[0]
-    words = [f"--strategy-set {name}={value}" for name, value in best.settings.items()]
+    flags = [f"--strategy-set {name}={value}" for name, value in best.settings.items()]
     return "\n".join(
         [
-            f"{task}: {expense.parameters:,} parameters in {len(expense.layers)} layers, "
-            f"{human_bytes(expense.weights_bytes)} of weights, {lasting(step_s)} a step on {expense.device}",
+            f"{task}: {profile.parameters:,} parameters in {len(profile.layers)} layers, "
+            f"{human_bytes(profile.weights_bytes)} of weights, {lasting(step_s)}/step on {profile.device}",
             "",
             table([["STRATEGY", "FITS", "SPEED", "BUSY", "ROUND", "SENT/H"], *rows], right="  rrrr"),
             "",
-            *(f"{one.strategy}: {one.why}" for one in found),
+            *(f"{advice.strategy}: {advice.why}" for advice in found),
             "",
-            "SPEED: steps of all, as a multiple of one computer. From a model of lines: real ones differ.",
-            "begin: " + " ".join(["p2ptrain swarm create --task", task, "--strategy", best.strategy, *words]),
+            "SPEED is the swarm's step rate relative to one computer, estimated from a network model.",
+            "next: " + " ".join(["p2ptrain swarm create --task", task, "--strategy", best.strategy, *flags]),
         ]
     )
 
 
-def _plain(one: "Advice") -> dict[str, Any]:
-    import msgspec
+def _estimate_gpt_sizes(device: str, bandwidth: float) -> list[GptEstimate]:
+    """Time one size on this device and scale the result to the rest. `bandwidth` is in bytes per second."""
+    load_torch()
+    import torch
 
-    return {**msgspec.structs.asdict(one), "fit": one.fit.name.lower()}
+    from p2ptrain.strategies.gossip.config import USUAL_STEPS
+    from p2ptrain.tasks.models.gpt import SIZES, Llama
+    from p2ptrain.tasks.text import Config
+    from p2ptrain.trainer.device import choose_all, seconds_of
+    from p2ptrain.trainer.training.micro_batches import EXAMPLES_MIN
+
+    target, batch = choose_all(device)[0], Config().batch_size
+    timed = SIZES["5m" if target.type == "cpu" else "40m"]
+    net, tokens = Llama(timed).to(target), torch.zeros(4, timed.context, dtype=torch.int64, device=target)
+    unit_s = seconds_of(lambda: net(tokens).mean().backward()) / (tokens.numel() * timed.parameters)
+    found = []
+    for name, size in SIZES.items():
+        memory = size.memory_bytes(EXAMPLES_MIN)
+        card = next(gb for gb in CARDS_GB if memory <= gb * GIB)
+        train_s = USUAL_STEPS * batch * size.context * size.parameters * unit_s
+        found.append(GptEstimate(name, size.parameters, memory, card, train_s, size.parameters / bandwidth))
+    return found
+
+
+def _format_gpt_sizes(estimates: list[GptEstimate]) -> str:
+    from p2ptrain.strategies.gossip.config import USUAL_STEPS
+
+    rows = [
+        [
+            row.size,
+            f"{row.parameters:,}",
+            human_bytes(row.memory_bytes),
+            *("yes" if row.card_gb <= card else "no" for card in CARDS_GB[:3]),
+            lasting(row.send_s),
+            lasting(max(row.train_s, row.send_s)),
+        ]
+        for row in estimates
+    ]
+    head = ["SIZE", "PARAMETERS", "MEMORY", "4 GB", "8 GB", "12 GB", "SENDING", "ROUND"]
+    return (
+        f"{table([head, *rows], right=' rrrrrrr')}\n\n"
+        f"These are estimates. A round is {USUAL_STEPS} steps on this device; sending overlaps with it.\n"
+        "next: p2ptrain start --task text --data FILE --set size=SIZE"
+    )

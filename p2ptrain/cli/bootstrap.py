@@ -1,38 +1,39 @@
-"""A node that helps others to find and reach each other, and does not train: bootstrap."""
+"""`bootstrap`: run a node that helps peers find and reach each other, but does not train."""
 
 import sys
 from typing import TYPE_CHECKING
 
 import click
 
-from p2ptrain.cli.context import trust_option
-from p2ptrain.cli.main import home_option
+from p2ptrain.cli.context import daemon_status, find_swarm, pass_home
+from p2ptrain.cli.options import trust_option
 from p2ptrain.cli.output import say
+from p2ptrain.cli.start import start_detached
+from p2ptrain.daemon.home import Home
+from p2ptrain.protocol.types import short
 
 if TYPE_CHECKING:
-    from p2ptrain.daemon.home import Home
     from p2ptrain.daemon.swarms import SwarmFolder
 
 
 @click.command(
     epilog="\b\nExamples:\n  p2ptrain bootstrap p2pt1aaaa… --port 7070 -d\n  p2ptrain bootstrap\n\n"
-    "An invite made with `p2ptrain invite --role issuer` lets it admit new members too."
+    "With an invite from `p2ptrain invite --role issuer`, this node can also admit new members."
 )
 @click.argument("invite", nargs=-1)
-@click.option("--swarm", metavar="NAME", help="Which swarm, without INVITE.  [default: the one joined last]")
-@click.option("--listen", metavar="ADDRESS", help="An IP address of this computer.  [default: all]")
+@click.option("--swarm", metavar="NAME", help="Swarm to serve, without INVITE.  [default: last joined]")
+@click.option("--listen", metavar="ADDRESS", help="Local IP address to listen on.  [default: all]")
 @click.option(
     "--port",
     type=click.IntRange(80, 65535),
-    help="TCP: 443, 80, or from 1024.  [default: one chosen once and kept]",
+    help="TCP port: 80, 443, or 1024 and above.  [default: chosen once, then kept]",
 )
-@click.option("--address", metavar="ADDRESS", help="That others dial, if this computer does not know it.")
-@click.option("-d", "--detach", is_flag=True, help="Go on in the background.")
+@click.option("--address", metavar="ADDRESS", help="Public address, if it cannot be detected.")
+@click.option("-d", "--detach", is_flag=True, help="Run in the background.")
 @trust_option
-@home_option
-@click.pass_obj
+@pass_home
 def bootstrap(
-    home: str | None,
+    home: Home,
     invite: tuple[str, ...],
     swarm: str | None,
     listen: str | None,
@@ -41,71 +42,61 @@ def bootstrap(
     detach: bool,
     trusted: tuple[str, ...],
 ) -> None:
-    """Help a swarm without training: admit, introduce and relay, on a computer that is always on.
+    """Admit, introduce and relay for a swarm, without training.
 
-    INVITE makes this computer a member first. It needs neither the swarm's task nor a GPU.
+    Run this on a computer that is always on. It needs neither the swarm's task nor a GPU. With INVITE, it
+    joins the swarm first.
     """
-    from p2ptrain.cli.context import running_in
-    from p2ptrain.daemon.home import find_home
-
     if invite and swarm is not None:
-        raise click.UsageError("INVITE says which swarm; leave --swarm out.")
-    place = find_home(home)
-    place.prepare()
-    running = running_in(place)
+        raise click.UsageError("INVITE already identifies the swarm; leave out --swarm.")
+    home.prepare()
+    running = daemon_status(home)
     if running is not None:
-        again = "" if running.node.state == "serving" else "; `p2ptrain stop` ends it first"
-        say(f"already running (pid {running.pid}, {running.node.state}){again}")
+        hint = "" if running.node.state == "serving" else "; run `p2ptrain stop` first"
+        say(f"already running (pid {running.pid}, {running.node.state}){hint}")
         return
-    folder = _folder(place, " ".join(invite), swarm, trusted)
-    say(_powers(folder))
+    folder = _find_or_join(home, " ".join(invite), swarm, trusted)
+    say(_describe_role(folder))
+    network = {"listen": listen, "port": port, "address": address}
     if detach:
-        from p2ptrain.cli.start import detach_as
-
-        words = ["bootstrap", "--swarm", folder.swarm.hex()[:16]]
-        words += ["--listen", listen] if listen else []
-        words += ["--port", str(port)] if port else []
-        words += ["--address", address] if address else []
-        detach_as(place, words)
+        flags = [f"--{name}={value}" for name, value in network.items() if value]
+        start_detached(home, ["bootstrap", "--swarm", folder.swarm.hex()[:16], *flags])
         return
-    from p2ptrain.cli.foreground import serve_here
+    from p2ptrain.cli.foreground import run_bootstrap_node
 
-    given = {"listen": listen, "port": port, "address": address}
-    serve_here(place, folder, {name: value for name, value in given.items() if value is not None})
+    run_bootstrap_node(home, folder, {name: value for name, value in network.items() if value is not None})
 
 
-def _folder(place: "Home", invite: str, swarm: str | None, trusted: tuple[str, ...]) -> "SwarmFolder":
-    """Return the swarm that is meant; join it by the invite, unless that was done before.
+def _find_or_join(home: Home, invite: str, swarm: str | None, trusted: tuple[str, ...]) -> "SwarmFolder":
+    """Return the swarm to serve, redeeming the invite only if this node is not a member yet.
 
-    A service is started with the same invite each time, whether or not an issuer is on then.
+    A service passes the same invite at every start, whether or not an issuer is online.
     """
-    from p2ptrain.cli.context import find_swarm
-    from p2ptrain.cli.join import ask_to_join, keep
+    from p2ptrain.cli.join import redeem_invite, save_membership
     from p2ptrain.daemon.swarms import Swarms, own_identity
     from p2ptrain.net.members.invite import decode_invite
     from p2ptrain.net.trust.certificates import wall_clock
 
-    identity = own_identity(place)
+    identity = own_identity(home)
     if not invite:
-        return find_swarm(str(place.path), swarm)
+        return find_swarm(home, swarm)
     parsed = decode_invite(invite)
-    for folder in Swarms(place.swarms).all():
-        is_meant = folder.path.name == parsed.swarm.hex()[:16]
-        if is_meant and folder.membership().member.expires > wall_clock():
+    for folder in Swarms(home.swarms).all():
+        matches = folder.path.name == parsed.swarm.hex()[:16]
+        if matches and folder.membership().member.expires > wall_clock():
             return folder
-    return keep(place, ask_to_join(parsed, identity), parsed, trusted, ask=sys.stdin.isatty())
+    return save_membership(home, redeem_invite(parsed, identity), parsed, trusted, ask=sys.stdin.isatty())
 
 
-def _powers(folder: "SwarmFolder") -> str:
+def _describe_role(folder: "SwarmFolder") -> str:
     from p2ptrain.net.members.state import read_state
     from p2ptrain.net.trust.certificates import Role
-    from p2ptrain.protocol.types import short
 
     membership = folder.membership()
     member, delegates = membership.member, read_state(membership.root_key, folder.state()).delegates
     if member.role is Role.ISSUER or member.peer in delegates:
         return f"this computer admits, introduces and relays for `{folder.manifest().name}`"
     return (
-        f"this computer introduces and relays for `{folder.manifest().name}`; it admits nobody: "
-        f"`p2ptrain swarm delegate {short(member.peer)}` lets it, on the computer that made the swarm"
+        f"this computer introduces and relays for `{folder.manifest().name}`; to let it admit members, "
+        f"run `p2ptrain swarm delegate {short(member.peer)}` on the computer that created the swarm"
     )

@@ -1,55 +1,52 @@
-"""The owner's settings: config list|get|set|unset|edit|check|path. All work with and without a daemon."""
+"""`config`: show and change settings, with or without a running daemon."""
 
 from contextlib import suppress
-from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
+import msgspec
 
-from p2ptrain.cli.context import daemon_of
-from p2ptrain.cli.main import home_option
+from p2ptrain.cli.context import connect, pass_home
 from p2ptrain.cli.output import json_option, say, table, warn, write_json
-from p2ptrain.cli.progress import others_speak
+from p2ptrain.cli.progress import status_line_hidden
+from p2ptrain.control.api import Setting, Settings
+from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import ConfigError, NotRunningError
-
-if TYPE_CHECKING:
-    from p2ptrain.control.api import Setting, Settings
 
 ORIGINS = {"default": "", "file": "file", "environment": "variable", "flag": "command line"}
 
 
 @click.group()
 def config() -> None:
-    """Show and change the settings.
+    """Show and change settings.
 
-    What counts, from most to least: the command line, variables such as P2PTRAIN_LIMITS_UPLOAD, the file
-    config.toml, the default.
+    The command line takes precedence, then environment variables such as P2PTRAIN_LIMITS_UPLOAD, then
+    config.toml, then the defaults.
     """
 
 
 @config.command("list", epilog="\b\nExamples:\n  p2ptrain config list\n  p2ptrain config list --origin")
-@click.option("--origin", is_flag=True, help="Show where each value comes from, not what it is for.")
+@click.option("--origin", is_flag=True, help="Show where each value comes from instead of its description.")
 @json_option
-@home_option
-@click.pass_obj
-def list_(home: str | None, origin: bool, json_file: str | None) -> None:
-    """List all settings, and what each is for."""
+@pass_home
+def list_(home: Home, origin: bool, json_file: str | None) -> None:
+    """List all settings with their values and descriptions."""
     found = _settings(home)
     if json_file is not None:
         write_json(found, json_file)
         return
-    last = [ORIGINS[one.origin] if origin else one.help for one in found.settings]
-    rows = [[one.name, _as_typed(one), more] for one, more in zip(found.settings, last, strict=True)]
-    click.echo(table([["SETTING", "VALUE", "FROM" if origin else "FOR"], *rows]))
+    rows = [
+        [entry.name, _display_value(entry), ORIGINS[entry.origin] if origin else entry.help]
+        for entry in found.settings
+    ]
+    click.echo(table([["SETTING", "VALUE", "FROM" if origin else "DESCRIPTION"], *rows]))
 
 
 @config.command(epilog="\b\nExample:\n  p2ptrain config get limits.upload")
 @click.argument("setting")
-@home_option
-@click.pass_obj
-def get(home: str | None, setting: str) -> None:
-    """Show one SETTING."""
-    click.echo(_as_typed(_one(_settings(home), setting)))
+@pass_home
+def get(home: Home, setting: str) -> None:
+    """Print the value of SETTING."""
+    click.echo(_display_value(_find_setting(_settings(home), setting)))
 
 
 @config.command(
@@ -59,35 +56,30 @@ def get(home: str | None, setting: str) -> None:
 )
 @click.argument("setting")
 @click.argument("values", nargs=-1, required=True, metavar="VALUE...")
-@home_option
-@click.pass_obj
-def set_(home: str | None, setting: str, values: tuple[str, ...]) -> None:
-    """Write a SETTING into the file, and have the daemon obey it. Comments in the file stay."""
-    import msgspec
-
+@pass_home
+def set_(home: Home, setting: str, values: tuple[str, ...]) -> None:
+    """Save SETTING and apply it to the running daemon. Comments in the config file are kept."""
     _change(home, setting, values[0] if len(values) == 1 else msgspec.json.encode(values).decode())
 
 
 @config.command(epilog="\b\nExample:\n  p2ptrain config unset limits.upload")
 @click.argument("setting")
-@home_option
-@click.pass_obj
-def unset(home: str | None, setting: str) -> None:
-    """Take a SETTING out of the file: the default holds again."""
+@pass_home
+def unset(home: Home, setting: str) -> None:
+    """Reset SETTING to its default."""
     _change(home, setting, None)
 
 
 @config.command(epilog="\b\nExample:\n  p2ptrain config edit")
-@home_option
-@click.pass_obj
-def edit(home: str | None) -> None:
-    """Open the file in your editor; what you save is checked, and obeyed."""
+@pass_home
+def edit(home: Home) -> None:
+    """Open the config file in your editor. Changes are checked and applied when you close it."""
     from p2ptrain.daemon.config import read_config, read_file
     from p2ptrain.daemon.settings import HEAD, replace_file
 
-    path = _file(home)
+    path = home.config
     text = read_file(path).decode(errors="replace") or HEAD
-    while (edited := _edited(text)) is not None:
+    while (edited := _open_editor(text)) is not None:
         try:
             read_config(edited.encode(), str(path))
         except ConfigError as error:
@@ -98,52 +90,48 @@ def edit(home: str | None) -> None:
             continue
         replace_file(path, edited.encode())
         try:
-            say(daemon_of(home).reload().message)
+            say(connect(home).reload().message)
         except NotRunningError:
-            say("it counts when p2ptrain starts")
+            say("saved; the changes take effect when p2ptrain starts")
         return
     say("nothing was changed")
 
 
-def _edited(text: str) -> str | None:
-    with others_speak():
+def _open_editor(text: str) -> str | None:
+    with status_line_hidden():
         return click.edit(text, extension=".toml")
 
 
 @config.command(epilog="\b\nExample:\n  p2ptrain config check")
-@home_option
-@click.pass_obj
-def check(home: str | None) -> None:
-    """Say whether the settings can be used."""
+@pass_home
+def check(home: Home) -> None:
+    """Check that the settings are valid."""
     from p2ptrain.daemon.config import load_config
     from p2ptrain.daemon.doctor.computer import try_settings
 
-    if troubles := try_settings(load_config(_file(home))):
-        raise ConfigError("; ".join(troubles), "`p2ptrain config set` changes a setting")
-    say("the settings are good")
+    if problems := try_settings(load_config(home.config)):
+        raise ConfigError("; ".join(problems), "change settings with `p2ptrain config set`")
+    say("the settings are valid")
 
 
 @config.command(epilog="\b\nExample:\n  p2ptrain config path")
 @json_option
-@home_option
-@click.pass_obj
-def path(home: str | None, json_file: str | None) -> None:
-    """Show where everything lies."""
-    from p2ptrain.daemon.home import find_home
+@pass_home
+def path(home: Home, json_file: str | None) -> None:
+    """Show where p2ptrain keeps its files."""
     from p2ptrain.tasks.loaders.files import cache
 
-    place = find_home(home)
-    places = {"home": place.path, "settings": place.config, "log": place.log, "swarms": place.swarms}
-    places["data"] = cache()
+    paths = {"home": home.path, "settings": home.config, "log": home.log, "swarms": home.swarms}
+    paths["data"] = cache()
     if json_file is not None:
-        write_json({name: str(one) for name, one in places.items()}, json_file)
+        write_json({name: str(entry) for name, entry in paths.items()}, json_file)
         return
-    for name, one in places.items():
-        click.echo(f"{name:<10}{one}")
+    for name, entry in paths.items():
+        click.echo(f"{name:<10}{entry}")
 
 
-def _as_typed(setting: "Setting") -> str:
-    """Return a text without the quotes and escapes of TOML, unless it cannot be printed then."""
+def _display_value(setting: Setting) -> str:
+    """Return a value without TOML's quotes and escapes, unless that would make it unprintable."""
     import tomllib
 
     with suppress(tomllib.TOMLDecodeError):
@@ -153,44 +141,38 @@ def _as_typed(setting: "Setting") -> str:
     return setting.value
 
 
-def _file(home: str | None) -> Path:
-    from p2ptrain.daemon.home import find_home
-
-    return find_home(home).config
-
-
-def _settings(home: str | None) -> "Settings":
-    """Ask the daemon, which knows what it was started with; without one, read the file."""
+def _settings(home: Home) -> Settings:
+    """Ask the daemon, which also knows its command-line options. Read the file if it is not running."""
     try:
-        return daemon_of(home).settings()
+        return connect(home).settings()
     except NotRunningError:
         from p2ptrain.daemon.settings import show
 
-        return show(_file(home))
+        return show(home.config)
 
 
-def _one(found: "Settings", name: str) -> "Setting":
-    for one in found.settings:
-        if one.name == name:
-            return one
+def _find_setting(found: Settings, name: str) -> Setting:
+    for entry in found.settings:
+        if entry.name == name:
+            return entry
     from p2ptrain.daemon.config import find
 
     find(name)
-    raise ConfigError(f"the daemon does not know `{name}`", "restart it: it is of another version")
+    raise ConfigError(f"the daemon does not know `{name}`", "restart it: it is running a different version")
 
 
-def _change(home: str | None, name: str, value: str | None) -> None:
+def _change(home: Home, name: str, value: str | None) -> None:
     from p2ptrain.daemon.config import read_config, read_file
     from p2ptrain.daemon.doctor.computer import try_settings
     from p2ptrain.daemon.settings import check, in_toml, write
 
-    path = _file(home)
-    read = check(path, name, value)
-    value = None if read is None else in_toml(read)  # a path is meant from here, not from the daemon's folder
+    path = home.config
+    parsed = check(path, name, value)
+    value = None if parsed is None else in_toml(parsed)  # resolve paths here, not in the daemon
     try:
-        say(daemon_of(home).set(name, value).message)
+        say(connect(home).set(name, value).message)
     except NotRunningError:
         write(path, name, value)
-        say(f"{name}: written{f' as {value}' if value else ''}; it counts when p2ptrain starts")
-    for trouble in try_settings(read_config(read_file(path), str(path)), name):
-        warn(f"warning: {trouble}")
+        say(f"{name}: saved{f' as {value}' if value else ''}; takes effect when p2ptrain starts")
+    for problem in try_settings(read_config(read_file(path), str(path)), name):
+        warn(f"warning: {problem}")

@@ -1,56 +1,55 @@
-"""What commands need that run somebody's task on this computer: where its code and its data lie.
-
-What several commands need: the swarm that is meant, and the daemon that works in it.
-"""
+"""Helpers that find what a command works on: the home, swarm, daemon, task code and data."""
 
 import importlib.util
 import os
 import sys
+from collections.abc import Callable
 from contextlib import suppress
+from functools import wraps
 from typing import TYPE_CHECKING, Any
 
 import click
 
+from p2ptrain.cli.options import home_option, make_manifest, split_settings
 from p2ptrain.cli.output import say, warn
 from p2ptrain.cli.progress import waiting
+from p2ptrain.control.api import Status
+from p2ptrain.control.client import Client
+from p2ptrain.daemon.home import Home, find_home
 from p2ptrain.protocol.errors import ConfigError, ControlError
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import peer_text
 from p2ptrain.trainer.data import folders
 
 if TYPE_CHECKING:
-    from p2ptrain.control.api import Status
-    from p2ptrain.control.client import Client
-    from p2ptrain.daemon.home import Home
     from p2ptrain.daemon.swarms import SwarmFolder
+POLL_INTERVAL_S = 0.1
 
 
-def find_swarm(home: str | None, name: str | None) -> "SwarmFolder":
-    """Return the swarm of that name; without a name the one joined last.
+def pass_home(command: Callable[..., None]) -> Callable[..., None]:
+    """Add `--home` to a command, and pass the `Home` as its first argument."""
 
-    Raises:
-        ConfigError: see `Swarms.find`.
-    """
-    from p2ptrain.daemon.home import find_home
+    @wraps(command)
+    def with_home(**options: Any) -> None:
+        command(find_home(click.get_current_context().obj), **options)
+
+    return home_option(with_home)
+
+
+def find_swarm(home: Home, name: str | None) -> "SwarmFolder":
+    """Return the named swarm, or the one joined last. Raise ConfigError if there is no unique match."""
     from p2ptrain.daemon.swarms import Swarms
 
-    return Swarms(find_home(home).swarms).find(name)
+    return Swarms(home.swarms).find(name)
 
 
-def daemon_of(home: str | None) -> "Client":
-    """Return what speaks with the daemon of this home.
-
-    Raises:
-        NotRunningError: there is none.
-    """
-    from p2ptrain.control.client import Client
-    from p2ptrain.daemon.home import find_home
-
-    return Client(find_home(home).control)
+def connect(home: Home) -> Client:
+    """Return a client for this home's daemon. Raise NotRunningError if there is none."""
+    return Client(home.control)
 
 
-def running_in(home: "Home", folder: "SwarmFolder | None" = None) -> "Status | None":
-    """Return how the daemon of this home is; None: none answers, or it works in another swarm than this."""
-    from p2ptrain.control.client import Client
-
+def daemon_status(home: Home, folder: "SwarmFolder | None" = None) -> Status | None:
+    """Return the daemon's status, or None if it does not reply or runs a swarm other than `folder`."""
     try:
         status = Client(home.control).status()
     except ControlError:
@@ -58,46 +57,55 @@ def running_in(home: "Home", folder: "SwarmFolder | None" = None) -> "Status | N
     return status if folder is None or status.swarm.id == folder.swarm.hex() else None
 
 
-def tell_daemon(home: "Home", folder: "SwarmFolder") -> None:
-    """Let the daemon pass on what was just decided; without one others hear of it later.
-
-    Raises:
-        ControlError: it runs, but is of an older version or stuck.
-    """
-    from p2ptrain.control.client import Client
-
-    if running_in(home, folder) is None:
-        say(f"the others hear of it when it runs here: `p2ptrain start {folder.path.name[:8]}`")
+def notify_daemon(home: Home, folder: "SwarmFolder") -> None:
+    """Have the daemon announce a change to the swarm. Raise ControlError if it is outdated or stuck."""
+    if daemon_status(home, folder) is None:
+        say(f"members will be notified when you run `p2ptrain start {folder.path.name[:8]}`")
         return
     Client(home.control).reload()
-    say("the members that are on hear of it now, the others when they come back")
+    say("online members are being notified; the rest will be when they reconnect")
 
 
-def look_here(reference: str) -> None:
-    """Let `package.module:attribute` be found from the folder where the command runs, as `python -m` does."""
+def starter() -> str:
+    """Return the default for `Status.started_by`."""
+    return "terminal" if sys.stdin is not None and sys.stdin.isatty() else "program"
+
+
+def node_identity(home: Home) -> tuple[str, str]:
+    """Read this node's name and id from disk."""
+    from p2ptrain.daemon.config import load_config
+    from p2ptrain.daemon.logs import nickname
+    from p2ptrain.net.trust.identity import Identity
+
+    peer = Identity.load(home.identity).peer
+    return load_config(home.config).name or nickname(peer), peer_text(peer)
+
+
+def allow_local_import(reference: str) -> None:
+    """Make `package.module:attribute` importable from the working directory, as `python -m` does."""
     if ":" in reference and os.getcwd() not in sys.path:
         sys.path.insert(0, os.getcwd())
 
 
 def short_name(reference: str) -> str:
-    """Return what people call a task: of `package.module:task` the module."""
+    """Return a task's display name: `module` for `package.module:task`."""
     module, _, attribute = reference.rpartition(":")
     return module.rpartition(".")[2] if module and attribute == "task" else attribute
 
 
 def load_torch() -> None:
-    """Import torch, which takes seconds, before a command that needs it: then that is said."""
+    """Import torch with a progress message, since that takes seconds."""
     with waiting("loading torch", at_once=True):
         importlib.import_module("torch")
 
 
 def warn_if_missing(reference: str) -> None:
-    """Say before a trainer starts that it will not find its task."""
+    """Warn early if the trainer will not find the task's module."""
     from p2ptrain.trainer.process.attach import TASK
 
     if ":" not in reference or reference.startswith(TASK):
         return
-    look_here(reference)
+    allow_local_import(reference)
     top = reference.partition(":")[0].partition(".")[0]
     try:
         found = importlib.util.find_spec(top) is not None
@@ -105,84 +113,47 @@ def warn_if_missing(reference: str) -> None:
         found = False
     if not found:
         warn(f"the module `{top}` of the task `{reference}` is neither installed nor in {os.getcwd()}")
-        warn("  fix: install the package that brings it, or start where it lies")
+        warn("  fix: install its package, or run p2ptrain from the folder that contains it")
 
 
 def warn_if_gpu_idles() -> None:
-    """Say that a GPU is here which torch cannot use: `pip install` chooses such a torch without a word."""
+    """Warn if torch cannot use this computer's GPU: `pip install` may silently pick a CPU build."""
     from p2ptrain.daemon.doctor.gpu import find_cards, is_left_idle, reinstall
 
     if is_left_idle(find_cards()):
-        warn("this computer has an NVIDIA card, but its torch is for CPUs only: training will be slow")
+        warn("this computer has an NVIDIA GPU, but torch is a CPU-only build: training will be slow")
         warn(f"  fix: {reinstall()}")
 
 
 def use_data(folder: str | None) -> None:
-    """Let tasks look for their data in this folder, then where the variable and the settings say.
-
-    Raises:
-        ConfigError: there is no such folder.
-    """
+    """Make tasks look for data in `folder`, then in P2PTRAIN_DATA, then in the configured folders."""
     from p2ptrain.daemon.config import load_config
-    from p2ptrain.daemon.home import find_home
 
     if folder is not None and not folders.typed_path(folder).exists():
-        raise ConfigError(f"there is no folder {folder}", "--data names the folder that holds the data")
-    context, kept = click.get_current_context(silent=True), ""
-    with suppress(ConfigError):  # these commands need no settings
-        kept = load_config(find_home(context.obj if context else None).config).training.data
-    there = (str(one) for one in folders.split(kept) if one.exists())
+        raise ConfigError(f"there is no folder {folder}", "check the path given to --data")
+    context, configured = click.get_current_context(silent=True), ""
+    with suppress(ConfigError):  # these commands work even with a broken config file
+        configured = load_config(find_home(context.obj if context else None).config).training.data
+    present = (str(path) for path in folders.split(configured) if path.exists())
     folders.use_own(folder or "")
-    folders.use(folder or "", os.environ.get(folders.VARIABLE, ""), *there)
+    folders.use(folder or "", os.environ.get(folders.VARIABLE, ""), *present)
 
 
-def completed(task: str, settings: dict[str, Any], data: str | None) -> dict[str, Any]:
-    """Use `--data` for a simulated swarm; return the settings with what the task finds in it."""
+def simulation_manifest(task: str, options: dict[str, Any], **fields: Any) -> Manifest:
+    """Build a simulated swarm's manifest, including the settings that the task derives from `--data`."""
     from p2ptrain.trainer.task import find, is_of_files
 
-    if data or is_of_files(task):
-        use_data(data)
-    return find(task).completed(settings) if is_of_files(task) else settings
-
-
-def data_option(command: Any) -> Any:
-    """Add `--data DIR`."""
-    return click.option("--data", metavar="DIR", help="Folder or file with the data (also: P2PTRAIN_DATA).")(
-        command
+    strategy = options["strategy"]
+    allow_local_import(task)
+    allow_local_import(strategy)
+    config, strategy_config = split_settings(task, options["task_set"], strategy, options["strategy_set"])
+    if options["data"] or is_of_files(task):
+        use_data(options["data"])
+    return make_manifest(
+        name=short_name(task)[:40],
+        task=task,
+        task_config=find(task).completed(config) if is_of_files(task) else config,
+        strategy=strategy,
+        strategy_config=strategy_config,
+        **fields,
     )
-
-
-def kept_data_option(command: Any) -> Any:
-    """Add `--data PATH`, which is remembered for a swarm."""
-    return click.option("--data", metavar="PATH", help="Your file or folder to train on; it is remembered.")(
-        command
-    )
-
-
-def set_option(command: Any) -> Any:
-    """Add `--set NAME=VALUE`."""
-    return click.option(
-        "--set", "task_set", multiple=True, metavar="NAME=VALUE", help="A setting of the task."
-    )(command)
-
-
-def device_option(command: Any) -> Any:
-    """Add `--device NAME`."""
-    return click.option(
-        "--device",
-        default="auto",
-        show_default=True,
-        metavar="NAME",
-        help="auto, cpu, mps, cuda or cuda:<number>.",
-    )(command)
-
-
-def trust_option(command: Any) -> Any:
-    """Add `--trust MODULE:NAME`."""
-    return click.option(
-        "--trust",
-        "trusted",
-        multiple=True,
-        metavar="MODULE:NAME",
-        help="A module of this computer that the swarm may run.",
-    )(command)

@@ -1,9 +1,7 @@
-"""Which strategy fits a task, some computers and their lines: times of rounds, and a reason for each.
+"""Estimates each strategy's round time from a network model, and ranks the strategies for `advise`.
 
-How long a round of each strategy takes: what advice rests on. A model of links, no measurement.
-
-All peers are alike, lines are full duplex, and what goes through one line at the same time shares it.
-A step takes as long as computing and sending together.
+The model assumes identical peers and full-duplex links, each shared by its concurrent transfers. Unless a
+strategy overlaps them, computation and communication times add up.
 """
 
 import math
@@ -14,22 +12,39 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.cli.output import human_bytes, lasting, percent
+from p2ptrain.control.formatting import human_bytes, lasting, percent
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategy.layer_blocks import balanced
-from p2ptrain.swarm import report_gossip
 from p2ptrain.swarm.report_gossip import turns
+
+BUSY_ENOUGH = 0.8
+"""The share of time spent computing above which waiting hardly matters (guess)."""
+
+STEPS_MAX = 500
+"""The most steps between exchanges found in the literature (DiLoCo, arXiv 2311.08105)."""
+
+NEAR_BEST = 0.6
+"""A strategy with this share of the best speed is still a good choice (guess)."""
+
+LEAD = 1 / 3
+"""The forward pass's share of a layer's step time (measured)."""
+
+MICRO = 4
+"""Micro-batches per batch in a pipeline (guess)."""
+
+SEARCHES = ("restart", "polytope")
+TOO_LARGE = "the model does not fit on one computer"
 
 
 class Situation(Struct, frozen=True, kw_only=True):
-    """What decides on the time of a round.
+    """The inputs that determine the duration of a round.
 
-    weights_bytes: of one set of weights as it travels.
-    peers: that take part, at least 1.
-    up, down: bytes per second of each peer's line.
-    latency_s: one way.
-    step_s: one optimiser step on one peer, with the whole net.
-    round_steps: steps between two exchanges.
+    weights_bytes: encoded size of one set of weights.
+    peers: number of participants, at least 1.
+    up, down: each peer's bandwidth in bytes per second.
+    latency_s: one-way latency.
+    step_s: time for one optimiser step on the whole model.
+    round_steps: steps between exchanges.
     """
 
     weights_bytes: float
@@ -42,22 +57,22 @@ class Situation(Struct, frozen=True, kw_only=True):
 
     @property
     def train_s(self) -> Seconds:
-        """Time of the steps of a round."""
+        """The computation time of a round."""
         return self.step_s * self.round_steps
 
     @property
     def slower(self) -> float:
-        """Bytes per second where as much is sent as received."""
+        """The effective bandwidth when a peer sends as much as it receives."""
         return min(self.up, self.down)
 
 
 class Cost(Struct, frozen=True):
-    """A round of one strategy, for one peer.
+    """What one round costs a peer.
 
-    train_s: it computes.
-    exchange_s: weights, or activations, travel.
-    sent_bytes: by whom sends the most.
-    overlaps: whether training goes on meanwhile.
+    train_s: computation time.
+    exchange_s: time to transfer weights or activations.
+    sent_bytes: upload of the peer that sends the most.
+    overlaps: whether training continues during the transfer.
     """
 
     train_s: Seconds
@@ -67,120 +82,96 @@ class Cost(Struct, frozen=True):
 
     @property
     def round_s(self) -> Seconds:
-        """All of the round."""
         longer = max(self.train_s, self.exchange_s)
         return longer if self.overlaps else self.train_s + self.exchange_s
 
     @property
     def busy(self) -> float:
-        """Share of the time in which a peer computes; 1 where nothing takes time."""
+        """The share of a round spent computing, or 1 if the round takes no time."""
         return self.train_s / self.round_s if self.round_s else 1.0
 
 
-def central_server(now: Situation) -> Cost:
-    """One server that only serves: `2 N M / B`, everything in and everything out."""
-    through = now.peers * now.weights_bytes
-    return Cost(now.train_s, through / now.down + through / now.up + 4 * now.latency_s, through)
+def central_server(swarm: Situation) -> Cost:
+    """Model a dedicated server that receives and returns all weights: `2 N M / B`."""
+    through = swarm.peers * swarm.weights_bytes
+    return Cost(swarm.train_s, through / swarm.down + through / swarm.up + 4 * swarm.latency_s, through)
 
 
-def parameter_server(now: Situation, shards: int = 4, *, waits: bool = True) -> Cost:
-    """Workers of which some serve a shard each as well.
+def parameter_server(swarm: Situation, shards: int = 4, *, waits: bool = True) -> Cost:
+    """Model workers of which up to `shards` also serve one shard each.
 
-    Changes of a shard go to its server from all others, then the new numbers go back the same way; a server
-    sends its own changes of the other shards too. Two questions and two answers of latency.
-
-    Args:
-        now: the situation.
-        shards: servers, if there are so many peers.
-        waits: synchronous; else training goes on meanwhile.
+    Workers push each shard's update to its server and pull the new parameters, which takes two round trips.
+    A server also pushes its own updates to the other shards. `waits` selects synchronous training.
     """
-    served = min(shards, now.peers)
-    to_server = (now.peers - 1) / served * now.weights_bytes
-    of_worker = (1.0 if now.peers > served else (served - 1) / served) * now.weights_bytes
-    changes_s = max(to_server / now.down, of_worker / now.up)
-    numbers_s = max(to_server / now.up, of_worker / now.down)
-    sent = max(to_server + (served - 1) / served * now.weights_bytes, of_worker)
-    return Cost(now.train_s, changes_s + numbers_s + _answers(now, 4), sent, not waits)
+    served = min(shards, swarm.peers)
+    to_server = (swarm.peers - 1) / served * swarm.weights_bytes
+    from_worker = (1.0 if swarm.peers > served else (served - 1) / served) * swarm.weights_bytes
+    push_s = max(to_server / swarm.down, from_worker / swarm.up)
+    pull_s = max(to_server / swarm.up, from_worker / swarm.down)
+    sent = max(to_server + (served - 1) / served * swarm.weights_bytes, from_worker)
+    return Cost(swarm.train_s, push_s + pull_s + _latency(swarm, 4), sent, not waits)
 
 
-def ring(now: Situation) -> Cost:
-    """All-reduce: `2 (N - 1) / N M / B + 2 (N - 1) latency` (Patarasuk and Yuan 2009)."""
-    sent = 2 * (now.peers - 1) / now.peers * now.weights_bytes
-    return Cost(now.train_s, sent / now.slower + _answers(now, 2 * (now.peers - 1)), sent)
+def ring(swarm: Situation) -> Cost:
+    """Model ring all-reduce: `2 (N - 1) / N M / B + 2 (N - 1) latency` (Patarasuk and Yuan 2009)."""
+    sent = 2 * (swarm.peers - 1) / swarm.peers * swarm.weights_bytes
+    return Cost(swarm.train_s, sent / swarm.slower + _latency(swarm, 2 * (swarm.peers - 1)), sent)
 
 
-def gossip(now: Situation, exchanges: int = 1) -> Cost:
-    """Pairs that swap their weights, while training goes on."""
-    sent = exchanges * now.weights_bytes if now.peers > 1 else 0.0
-    return Cost(now.train_s, sent / now.slower + _answers(now, 4 * exchanges), sent, overlaps=True)
+def gossip(swarm: Situation, exchanges: int = 1) -> Cost:
+    """Model pairs that swap weights while training continues."""
+    sent = exchanges * swarm.weights_bytes if swarm.peers > 1 else 0.0
+    return Cost(swarm.train_s, sent / swarm.slower + _latency(swarm, 4 * exchanges), sent, overlaps=True)
 
 
-def federated(now: Situation) -> Cost:
-    """A coordinator gets everybody's weights; the new ones spread from all who have parts of them already.
+def federated(swarm: Situation) -> Cost:
+    """Model a coordinator that collects all weights, followed by a peer-assisted broadcast.
 
-    Spreading takes what no schedule can beat: the source sends all of it once, everyone receives all of it,
-    and all lines together send it to everyone (Kumar and Ross 2006, peer-assisted file distribution).
+    The broadcast takes the lower bound: the source sends everything once, every peer receives everything,
+    and all links share the total upload (Kumar and Ross 2006, peer-assisted file distribution).
     """
-    others, weights = now.peers - 1, now.weights_bytes
+    others, weights = swarm.peers - 1, swarm.weights_bytes
     if not others:
-        return Cost(now.train_s, 0.0, 0.0)
-    gather_s = max(others * weights / now.down, weights / now.up)
-    spread_s = max(weights / now.up, weights / now.down, others * weights / (now.peers * now.up))
-    latency_s = (4 + 2 * turns(now.peers)) * now.latency_s
-    return Cost(now.train_s, gather_s + spread_s + latency_s, 2 * weights)
+        return Cost(swarm.train_s, 0.0, 0.0)
+    gather_s = max(others * weights / swarm.down, weights / swarm.up)
+    broadcast_s = max(weights / swarm.up, weights / swarm.down, others * weights / (swarm.peers * swarm.up))
+    latency_s = (4 + 2 * turns(swarm.peers)) * swarm.latency_s
+    return Cost(swarm.train_s, gather_s + broadcast_s + latency_s, 2 * weights)
 
 
-def layerwise(now: Situation, share: float) -> Cost:
-    """Groups of layers trained apart and joined: everyone sends its group to all, and gets all the others.
+def layerwise(swarm: Situation, share: float) -> Cost:
+    """Model peers that each train one group of layers, send it to the others and receive the rest.
+
+    `share` is the slowest group's measured share of the time for a whole step.
+    """
+    sent = (swarm.peers - 1) / swarm.peers * swarm.weights_bytes
+    return Cost(share * swarm.train_s, sent / swarm.slower + _latency(swarm, 4), sent)
+
+
+def pipeline(swarm: Situation, activation_bytes: float, micro: int, share: float) -> Cost:
+    """Model a pipeline with one stage per peer, where activations flow forwards and gradients back.
+
+    A time slot is the longer of computing and sending a micro-batch. The pipeline fills and drains once per
+    batch, which takes `micro + stages - 1` slots plus the latency in both directions (GPipe 2019).
 
     Args:
-        now: the situation; as many groups as peers.
-        share: of the time of a whole step that the slowest group's step takes, from measured costs.
+        swarm: the peers and their links.
+        activation_bytes: one batch's activations at the widest cut.
+        micro: micro-batches per batch.
+        share: the slowest stage's share of the time for a whole step.
     """
-    sent = (now.peers - 1) / now.peers * now.weights_bytes
-    return Cost(share * now.train_s, sent / now.slower + _answers(now, 4), sent)
+    compute_s = share * swarm.step_s / micro
+    travel_s = activation_bytes / micro / swarm.slower if swarm.peers > 1 else 0.0
+    slot_s = max(compute_s, travel_s)
+    step_s = (micro + swarm.peers - 1) * slot_s + _latency(swarm, 2 * (swarm.peers - 1))
+    train_s = micro * compute_s * swarm.round_steps
+    sent = 2 * activation_bytes * swarm.round_steps if swarm.peers > 1 else 0.0
+    return Cost(train_s, step_s * swarm.round_steps - train_s, sent)
 
 
-def pipeline(now: Situation, activation_bytes: float, micro: int, share: float) -> Cost:
-    """A net cut into as many stages as peers; of each batch, activations go on and gradients come back.
-
-    A batch passes in `micro` pieces. The slower of computing and sending a piece sets the beat; the line is
-    filled and emptied once a batch: `(micro + stages - 1)` beats, and latency along it and back (GPipe 2019).
-
-    Args:
-        now: the situation.
-        activation_bytes: that cross the widest cut for one batch, one way.
-        micro: pieces of a batch.
-        share: of the time of a whole step that the slowest stage takes.
-    """
-    compute_s = share * now.step_s / micro
-    travel_s = activation_bytes / micro / now.slower if now.peers > 1 else 0.0
-    beat_s = max(compute_s, travel_s)
-    step_s = (micro + now.peers - 1) * beat_s + _answers(now, 2 * (now.peers - 1))
-    train_s = micro * compute_s * now.round_steps
-    sent = 2 * activation_bytes * now.round_steps if now.peers > 1 else 0.0
-    return Cost(train_s, step_s * now.round_steps - train_s, sent)
-
-
-def _answers(now: Situation, ways: int) -> Seconds:
-    """Time of so many messages one after the other."""
-    return ways * now.latency_s if now.peers > 1 else 0.0
-
-
-BUSY_ENOUGH = 0.8
-"""Who computes that much of the time waits little (guess)."""
-
-STEPS_MAX = 500
-"""Steps apart between two exchanges: the longest that is in the literature (DiLoCo, arXiv 2311.08105)."""
-
-NEAR_BEST = 0.6
-"""Of the speed of the fastest: still a good choice (guess)."""
-
-LEAD = 1 / 3
-"""Of a step with a layer, computing it forward only takes so much (measured, 2026-11)."""
-
-MICRO = 4
-"""Pieces of a batch in a pipeline (guess)."""
+def _latency(swarm: Situation, hops: int) -> Seconds:
+    """Return the latency of `hops` consecutive messages."""
+    return hops * swarm.latency_s if swarm.peers > 1 else 0.0
 
 
 class Fit(IntEnum):
@@ -192,18 +183,18 @@ class Fit(IntEnum):
 
 
 class Facts(Struct, frozen=True, kw_only=True):
-    """What is known of a task, and of those who would train it.
+    """What is known about a task and the swarm that would train it.
 
-    now: with `round_steps` 1.
-    layers: costs of the net's layers; one: it cannot be cut.
-    activation_bytes: that leave the widest layer but the last for one batch; 0: not known.
-    fits: whether one computer can train the whole net.
-    uneven: whether the members' data differ in kind.
-    unsure: whether nobody knows a good learning rate, or bad minima are feared.
-    session_s: a member stays so long; infinite: for ever.
+    swarm: the peers and their links, with `round_steps` set to 1.
+    layers: the cost of each layer. A model with one layer cannot be split.
+    activation_bytes: one batch's output of the widest layer before the last, or 0 if unknown.
+    fits: whether one computer can train the whole model.
+    uneven: whether the members' data is non-IID.
+    unsure: whether no good learning rate is known, or bad minima are likely.
+    session_s: how long a member stays online.
     """
 
-    now: Situation
+    swarm: Situation
     layers: tuple[float, ...] = (1.0,)
     activation_bytes: float = 0.0
     fits: bool = True
@@ -213,11 +204,11 @@ class Facts(Struct, frozen=True, kw_only=True):
 
 
 class Advice(Struct, frozen=True, kw_only=True):
-    """What is said of one strategy.
+    """The assessment of one strategy.
 
-    speed: optimiser steps in all, as a multiple of one computer alone.
-    busy: share of the time in which a member computes.
-    settings: that this rests on, other than the defaults.
+    speed: the swarm's optimiser steps per second, relative to one computer.
+    busy: the share of time that a member spends computing.
+    settings: the non-default settings that the estimate assumes.
     """
 
     strategy: str
@@ -230,158 +221,156 @@ class Advice(Struct, frozen=True, kw_only=True):
     settings: dict[str, Any] = {}
 
 
-def advise(facts: Facts) -> list[Advice]:
-    """Look at every strategy; the best first."""
-    found = [consider(facts) for consider in STRATEGIES]
-    best = max((one.speed for one in found if one.fit is not Fit.POOR), default=1.0)
-    judged = [_beside(one, best) for one in found]
-    return sorted(judged, key=lambda one: (one.fit, -one.speed))
+def advise(inputs: Facts) -> list[Advice]:
+    """Assess every strategy, best first."""
+    found = [consider(inputs) for consider in STRATEGIES]
+    best = max((advice.speed for advice in found if advice.fit is not Fit.POOR), default=1.0)
+    judged = [_demote_if_slow(advice, best) for advice in found]
+    return sorted(judged, key=lambda advice: (advice.fit, -advice.speed))
 
 
-def _beside(one: Advice, best: float) -> Advice:
-    """What is much slower than the best is possible, and no more."""
-    slow = one.fit is Fit.GOOD and one.speed < NEAR_BEST * best and one.strategy not in SEARCHES
-    return replace(one, fit=Fit.POSSIBLE) if slow else one
+def _demote_if_slow(advice: Advice, best: float) -> Advice:
+    slow = advice.fit is Fit.GOOD and advice.speed < NEAR_BEST * best and advice.strategy not in SEARCHES
+    return replace(advice, fit=Fit.POSSIBLE) if slow else advice
 
 
-# -- all train the whole net -----------------------------------------------------------------------
+# -- data parallelism ------------------------------------------------------------------------------
 
 
-def _gossip(facts: Facts) -> Advice:
-    exchanges = report_gossip.turns(facts.now.peers) if facts.uneven else 1
-    steps, cost = _paced(facts, 50, lambda now: gossip(now, exchanges))
+def _gossip(inputs: Facts) -> Advice:
+    exchanges = turns(inputs.swarm.peers) if inputs.uneven else 1
+    steps, cost = _choose_steps(inputs, 50, lambda swarm: gossip(swarm, exchanges))
     settings = _changed("exchange_steps", steps, 50) | _changed("exchanges", exchanges, 1)
-    why = "weights travel while training goes on, in pairs; who leaves or comes disturbs nobody"
-    if facts.uneven:
-        why += "; for uneven data several exchanges a round"
-    return _shared(facts, "gossip", cost, why, settings)
+    why = "pairs of peers exchange weights while they train; peers can join and leave freely"
+    if inputs.uneven:
+        why += "; uneven data needs several exchanges per round"
+    return _data_parallel(inputs, "gossip", cost, why, settings)
 
 
-def _federated(facts: Facts) -> Advice:
-    steps, cost = _paced(facts, 50, federated)
-    why = "one of the members, chosen by all, gathers a round's weights and gives out their mean"
+def _federated(inputs: Facts) -> Advice:
+    steps, cost = _choose_steps(inputs, 50, federated)
+    why = "an elected coordinator collects each round's weights and distributes their mean"
     settings = _changed("round_steps", steps, 50)
-    if facts.uneven:
-        why += "; SCAFFOLD holds members with uneven data together"
+    if inputs.uneven:
+        why += "; SCAFFOLD keeps members with uneven data from drifting apart"
         settings |= {"algorithm": "scaffold"}
-    return _shared(facts, "federated", cost, why, settings)
+    return _data_parallel(inputs, "federated", cost, why, settings)
 
 
-def _allreduce(facts: Facts) -> Advice:
-    steps, cost = _paced(facts, 16, ring)
-    why = "all go on from exactly the same mean, each sends no more than it must; all wait for the slowest"
-    return _shared(facts, "allreduce", cost, why, _changed("round_steps", steps, 16), waits=True)
+def _allreduce(inputs: Facts) -> Advice:
+    steps, cost = _choose_steps(inputs, 16, ring)
+    why = "all peers continue from exactly the same mean with minimal traffic, but wait for the slowest"
+    return _data_parallel(inputs, "allreduce", cost, why, _changed("round_steps", steps, 16), waits=True)
 
 
-def _parameter_server(facts: Facts) -> Advice:
-    steps, cost = _paced(facts, 8, parameter_server)
-    why = "some members add up everybody's changes; their lines carry all of it"
-    return _shared(facts, "parameter_server", cost, why, _changed("round_steps", steps, 8), waits=True)
+def _parameter_server(inputs: Facts) -> Advice:
+    steps, cost = _choose_steps(inputs, 8, parameter_server)
+    why = "a few members aggregate all updates, so their connections carry all the traffic"
+    return _data_parallel(
+        inputs, "parameter_server", cost, why, _changed("round_steps", steps, 8), waits=True
+    )
 
 
-def _shared(
-    facts: Facts, name: str, cost: Cost, why: str, settings: dict[str, Any], *, waits: bool = False
+def _data_parallel(
+    inputs: Facts, name: str, cost: Cost, why: str, settings: dict[str, Any], *, waits: bool = False
 ) -> Advice:
-    """Everybody trains the whole net on an own part of the data."""
-    now = facts.now
-    lost = 1 - math.exp(-now.peers * cost.round_s / facts.session_s) if waits else 0.0
-    speed = now.peers * cost.busy * (1 - lost / 2)
+    """Assess a strategy in which every peer trains the whole model on its own part of the data."""
+    swarm = inputs.swarm
+    lost = 1 - math.exp(-swarm.peers * cost.round_s / inputs.session_s) if waits else 0.0
+    speed = swarm.peers * cost.busy * (1 - lost / 2)
     if lost > 0.05:
-        why += f"; in {percent(lost)} of the rounds somebody leaves, and it is made anew"
-    if not facts.fits:
-        fit, why = Fit.POOR, "the net does not fit into one computer"
+        why += f"; {percent(lost)} of rounds are repeated because a peer leaves"
+    if not inputs.fits:
+        fit, why = Fit.POOR, TOO_LARGE
     elif speed <= 1:
         fit, why = Fit.POOR, f"no faster than one computer: {_slow(cost)}"
-    elif facts.unsure:
-        fit, why = Fit.POSSIBLE, f"{why}; a wrong learning rate is wrong for all"
+    elif inputs.unsure:
+        fit, why = Fit.POSSIBLE, f"{why}; a bad learning rate affects all peers"
     else:
         fit = Fit.GOOD
     return _advice(name, fit, speed, cost, why, settings)
 
 
-def _paced(facts: Facts, usual: int, cost_of: Callable[[Situation], Cost]) -> tuple[int, Cost]:
-    """Return the steps between two exchanges that keep members busy, and what a round costs then."""
-    steps = usual
+def _choose_steps(inputs: Facts, default: int, cost_of: Callable[[Situation], Cost]) -> tuple[int, Cost]:
+    """Return the number of steps between exchanges that keeps peers busy, and the resulting cost."""
+    steps = default
     while True:
-        cost = cost_of(replace(facts.now, round_steps=steps))
+        cost = cost_of(replace(inputs.swarm, round_steps=steps))
         if cost.busy >= BUSY_ENOUGH or steps >= STEPS_MAX:
             return steps, cost
         steps = min(STEPS_MAX, 2 * steps)
 
 
-# -- everybody searches apart ----------------------------------------------------------------------
+# -- independent search ----------------------------------------------------------------------------
 
 
-def _restart(facts: Facts) -> Advice:
-    """A quarter of the members looks for better weights every 12 s (its defaults)."""
-    now = facts.now
-    sent = now.weights_bytes / 4 if now.peers > 1 else 0.0
-    cost = Cost(12.0, sent / now.slower, sent, overlaps=True)
-    why = "everybody searches from an own start, with an own learning rate; losers go on from the best"
-    return _search(facts, "restart", cost, why)
+def _restart(inputs: Facts) -> Advice:
+    """Assume the defaults: every 12 s, a quarter of the peers look for better weights."""
+    swarm = inputs.swarm
+    sent = swarm.weights_bytes / 4 if swarm.peers > 1 else 0.0
+    cost = Cost(12.0, sent / swarm.slower, sent, overlaps=True)
+    why = "each peer has its own initial weights and learning rate; those behind restart from the best"
+    return _search(inputs, "restart", cost, why)
 
 
-def _polytope(facts: Facts) -> Advice:
-    cost = gossip(replace(facts.now, round_steps=50))
-    why = "members with worse results move along a line through the mean of others; bad rates are left behind"
-    return _search(facts, "polytope", cost, why)
+def _polytope(inputs: Facts) -> Advice:
+    cost = gossip(replace(inputs.swarm, round_steps=50))
+    why = "peers with worse results move along a line through the others' mean, which weeds out bad rates"
+    return _search(inputs, "polytope", cost, why)
 
 
-def _search(facts: Facts, name: str, cost: Cost, why: str) -> Advice:
-    settings: dict[str, Any] = {"lr_spread": 2.0} if facts.unsure else {}
-    if not facts.fits:
-        return _advice(name, Fit.POOR, 1.0, cost, "the net does not fit into one computer", settings)
-    if not facts.unsure:
-        why += "; it pays where runs differ, hardly where all are healthy"
-    return _advice(name, Fit.GOOD if facts.unsure else Fit.POSSIBLE, cost.busy, cost, why, settings)
+def _search(inputs: Facts, name: str, cost: Cost, why: str) -> Advice:
+    settings: dict[str, Any] = {"lr_spread": 2.0} if inputs.unsure else {}
+    if not inputs.fits:
+        return _advice(name, Fit.POOR, 1.0, cost, TOO_LARGE, settings)
+    if not inputs.unsure:
+        why += "; this helps when runs vary a lot, and hardly at all otherwise"
+    return _advice(name, Fit.GOOD if inputs.unsure else Fit.POSSIBLE, cost.busy, cost, why, settings)
 
 
-# -- the net is cut --------------------------------------------------------------------------------
+# -- model parallelism -----------------------------------------------------------------------------
 
 
-def _layerwise(facts: Facts) -> Advice:
-    blocks = balanced(facts.layers, facts.now.peers, LEAD)
-    share = max(_with_lead(facts.layers, block) for block in blocks) / sum(facts.layers)
-    steps, cost = _paced(facts, 16, lambda now: layerwise(now, share))
+def _layerwise(inputs: Facts) -> Advice:
+    blocks = balanced(inputs.layers, inputs.swarm.peers, LEAD)
+    share = max(_with_lead(inputs.layers, block) for block in blocks) / sum(inputs.layers)
+    steps, cost = _choose_steps(inputs, 16, lambda swarm: layerwise(swarm, share))
     speed = cost.busy / share
     if len(blocks) < 2:
-        return _uncut(facts, "layerwise", cost)
-    fit = Fit.GOOD if speed > 1 and facts.fits else Fit.POOR
-    why = f"{len(blocks)} groups of layers are trained at once, each for a loss of its own"
+        return _unsplittable(inputs, "layerwise", cost)
+    fit = Fit.GOOD if speed > 1 and inputs.fits else Fit.POOR
+    why = f"{len(blocks)} groups of layers train in parallel, each with its own loss"
     if speed <= 1:
         why = f"no faster than one computer: {_slow(cost)}"
     return _advice("layerwise", fit, speed, cost, why, _changed("round_steps", steps, 16))
 
 
-def _pipeline(facts: Facts) -> Advice:
-    blocks = balanced(facts.layers, facts.now.peers)
-    share = max(sum(facts.layers[first:last]) for first, last in blocks) / sum(facts.layers)
-    now = replace(facts.now, peers=len(blocks))
-    cost = pipeline(now, facts.activation_bytes, MICRO, share)
-    speed = facts.now.step_s / cost.round_s if cost.round_s else 1.0
+def _pipeline(inputs: Facts) -> Advice:
+    blocks = balanced(inputs.layers, inputs.swarm.peers)
+    share = max(sum(inputs.layers[first:last]) for first, last in blocks) / sum(inputs.layers)
+    swarm = replace(inputs.swarm, peers=len(blocks))
+    cost = pipeline(swarm, inputs.activation_bytes, MICRO, share)
+    speed = inputs.swarm.step_s / cost.round_s if cost.round_s else 1.0
     if len(blocks) < 2:
-        return _uncut(facts, "pipeline", cost)
-    sent = human_bytes(2 * facts.activation_bytes)
-    if not facts.fits:
-        fit, why = Fit.GOOD, f"the net fits only in pieces: {len(blocks)} members hold a part each"
+        return _unsplittable(inputs, "pipeline", cost)
+    sent = human_bytes(2 * inputs.activation_bytes)
+    if not inputs.fits:
+        fit, why = Fit.GOOD, f"the model fits only when split: {len(blocks)} members hold one stage each"
     elif speed <= 1:
-        fit, why = Fit.POOR, f"no faster than one computer: {sent} of activations travel in each step"
+        fit, why = Fit.POOR, f"no faster than one computer: each step sends {sent} of activations"
     else:
-        fit, why = Fit.POSSIBLE, f"{len(blocks)} stages, {sent} of activations in each step: for fast lines"
+        fit, why = Fit.POSSIBLE, f"{len(blocks)} stages, {sent} of activations per step: needs fast links"
     return _advice("pipeline", fit, speed, cost, why, {})
 
 
-def _uncut(facts: Facts, name: str, cost: Cost) -> Advice:
-    why = "the net cannot be cut into layers" if facts.now.peers > 1 else "there is nobody to share it with"
+def _unsplittable(inputs: Facts, name: str, cost: Cost) -> Advice:
+    why = "the model cannot be split into layers" if inputs.swarm.peers > 1 else "there are no other peers"
     return _advice(name, Fit.POOR, 1.0, cost, why, {})
 
 
 def _with_lead(layers: tuple[float, ...], block: tuple[int, int]) -> float:
     first, last = block
     return LEAD * sum(layers[:first]) + sum(layers[first:last])
-
-
-# -- words -----------------------------------------------------------------------------------------
 
 
 def _advice(name: str, fit: Fit, speed: float, cost: Cost, why: str, settings: dict[str, Any]) -> Advice:
@@ -400,14 +389,12 @@ def _advice(name: str, fit: Fit, speed: float, cost: Cost, why: str, settings: d
 
 def _slow(cost: Cost) -> str:
     took, trained = lasting(cost.exchange_s), lasting(cost.train_s)
-    return f"{human_bytes(cost.sent_bytes)} travel {took} for {trained} of training"
+    return f"sending {human_bytes(cost.sent_bytes)} takes {took} for every {trained} of training"
 
 
-def _changed(name: str, value: int, usual: int) -> dict[str, Any]:
-    return {} if value == usual else {name: value}
+def _changed(name: str, value: int, default: int) -> dict[str, Any]:
+    return {} if value == default else {name: value}
 
-
-SEARCHES = ("restart", "polytope")
 
 STRATEGIES: tuple[Callable[[Facts], Advice], ...] = (
     _gossip,
@@ -419,4 +406,4 @@ STRATEGIES: tuple[Callable[[Facts], Advice], ...] = (
     _layerwise,
     _pipeline,
 )
-"""In the order of preference where they are equally fast."""
+"""In order of preference, which breaks ties."""

@@ -1,38 +1,53 @@
-"""Several real daemons train one network on this computer, one dies and comes back, and it is compared."""
+"""`demo`: train with several local daemons, kill and restart one, and compare with training alone.
+
+Run as a module, this file trains one baseline: it reads a `BaselineJob` and writes a `Baseline`.
+"""
 
 import contextlib
 import shutil
+import subprocess
+import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from itertools import groupby, pairwise
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from statistics import mean
+from typing import Any
 
 import click
+import msgspec
+from markupsafe import Markup
 from msgspec import Struct
 
-from p2ptrain.cli.demo_baseline import Reached
-from p2ptrain.cli.local_swarm import terminated_like_interrupted
-from p2ptrain.cli.main import home_option
-from p2ptrain.cli.options import NATURAL, POSITIVE, SET_HELP, parse_settings
-from p2ptrain.cli.output import demand_place, human_bytes, json_option, percent, say, table, write_json
+from p2ptrain.cli.local_swarm import AccuracyPoint, Member, sigterm_as_interrupt
+from p2ptrain.cli.options import (
+    NATURAL,
+    POSITIVE,
+    any_set_option,
+    home_option,
+    parse_settings,
+    strategy_option,
+)
+from p2ptrain.cli.output import check_writable, json_option, say, table, write_json
 from p2ptrain.cli.progress import waiting
+from p2ptrain.cli.report.svg import SHARE, TIMES, XY, Chart, ChartCurve, choose_scale, draw
+from p2ptrain.control.formatting import human_bytes, percent
+from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import P2PTrainError
-from p2ptrain.protocol.types import peer_from_text
-
-if TYPE_CHECKING:
-    from p2ptrain.cli.demo_baseline import Alone
-    from p2ptrain.cli.local_swarm import Member
+from p2ptrain.protocol.manifest import Manifest, decode_manifest
+from p2ptrain.protocol.types import PeerId, peer_from_text
 
 STEPS = {"fashion": 3000, "digits": 20_000}
-STEPS_OTHERWISE = 1000
+DEFAULT_STEPS = 1000
 KILL_AT = 0.4
-AWAY_S = 3.0
-LOOK_EVERY_S = 0.5
-PATIENCE_S = 600.0
+DOWNTIME_S = 3.0
+POLL_INTERVAL_S = 0.5
+TIMEOUT_S = 600.0
+PARALLEL_BASELINES = 2
 
 SETTINGS: dict[str, tuple[str, ...]] = {"restart": ("explore=0", "compare_s=2", "lr_spread=1")}
-"""For half a minute. `restart` shows what it is for: every peer tries a learning rate of its own."""
+"""Strategy settings for a half-minute run. With `restart`, each peer tries its own learning rate."""
 
 EPILOG = """\b
 Examples:
@@ -41,8 +56,8 @@ Examples:
 """
 
 
-class Row(Struct, frozen=True):
-    """One peer of the result, and its accuracy on held out data on the way."""
+class DemoPeer(Struct, frozen=True):
+    """One peer's results and validation curves, alone and in the swarm."""
 
     name: str
     alone_accuracy: float | None
@@ -53,20 +68,17 @@ class Row(Struct, frozen=True):
     bytes_sent: int
     bytes_received: int
     seconds: float
-    alone_curve: tuple[Reached, ...] = ()
-    swarm_curve: tuple[Reached, ...] = ()
+    alone_curve: tuple[AccuracyPoint, ...] = ()
+    swarm_curve: tuple[AccuracyPoint, ...] = ()
 
 
-class Result(Struct, frozen=True):
-    """What a demo found. Accuracy on test data that nobody trained on; `alone`: same steps, no exchange.
-
-    killed: empty if the run was over before there was a checkpoint to come back to.
-    """
+class DemoResult(Struct, frozen=True):
+    """The result of a demo, on test data. `killed` is empty if the run ended before the first checkpoint."""
 
     task: str
     strategy: str
     steps: int
-    peers: list[Row]
+    peers: list[DemoPeer]
     seconds: float
     killed: str
     killed_at_step: int
@@ -75,157 +87,234 @@ class Result(Struct, frozen=True):
     picture: str
 
 
+class BaselineJob(Struct, frozen=True):
+    """The peer to train alone, with the same node, steps and data as in the swarm."""
+
+    manifest: bytes
+    peer: PeerId
+    slot: int
+
+
+class Baseline(Struct, frozen=True):
+    """The test result and validation curve of a peer trained alone."""
+
+    loss: float
+    accuracy: float | None
+    curve: tuple[AccuracyPoint, ...]
+
+
 @click.command(epilog=EPILOG)
-@click.option("--peers", type=click.IntRange(2, 16), default=3, show_default=True)
-@click.option("--strategy", default="gossip", show_default=True, help="How to cooperate.")
+@click.option("--peers", type=click.IntRange(2, 16), default=3, show_default=True, help="Number of daemons.")
+@strategy_option
 @click.option("--task", default="fashion", show_default=True, help="What to train.")
-@click.option("--steps", type=POSITIVE, help="Optimiser steps of each peer.  [default: half a minute]")
-@click.option("--seed", type=NATURAL, default=0, show_default=True, help="Of the common start and the data.")
-@click.option("--set", "task_set", multiple=True, metavar="NAME=VALUE", help=SET_HELP)
-@click.option("--pool", type=NATURAL, default=0, help="Examples held out for all: smoother curves.")
-@click.option("--picture", default="p2ptrain-demo.svg", show_default=True, help="Where the curves go.")
-@click.option("--keep", is_flag=True, help="Keep the daemons' homes for a look at their logs.")
+@click.option("--steps", type=POSITIVE, help="Optimiser steps per peer.  [default: about 30 s worth]")
+@click.option("--seed", type=NATURAL, default=0, show_default=True, help="Seed for the weights and the data.")
+@any_set_option
+@click.option("--pool", type=NATURAL, default=0, help="Size of a shared validation set, for smoother curves.")
+@click.option("--picture", default="p2ptrain-demo.svg", show_default=True, help="File for the chart.")
+@click.option("--keep", is_flag=True, help="Keep the daemons' home folders and logs.")
 @json_option
 @home_option
 def demo(picture: str, keep: bool, json_file: str | None, **options: Any) -> None:
-    """Start real daemons here, train, kill one, let it return, and compare with each alone."""
-    from p2ptrain.cli.report.charts import compare
-
-    began = time.monotonic()
+    """Train with several local daemons, kill and restart one, and compare with training alone."""
+    started = time.monotonic()
     parse_settings(options["task_set"])
-    demand_place(Path(picture))
-    with terminated_like_interrupted(), _homes(keep) as folder, contextlib.ExitStack() as stack:
-        members = _found_swarm(folder, stack, options)
+    check_writable(Path(picture))
+    with sigterm_as_interrupt(), _homes(keep) as folder, contextlib.ExitStack() as stack:
+        members = _start_swarm(folder, stack, options)
         killed = members[-1]
         killed_at, resumed_from = _watch(members, killed)
         manifest, alone = _train_alone(members)
-        rows = [_row(member, one) for member, one in zip(members, alone, strict=True)]
-    result = Result(
+        rows = [_row(member, item) for member, item in zip(members, alone, strict=True)]
+    result = DemoResult(
         task=manifest.task,
         strategy=manifest.strategy,
         steps=manifest.steps,
         peers=rows,
-        seconds=time.monotonic() - began,
+        seconds=time.monotonic() - started,
         killed=killed.name if killed_at else "",
         killed_at_step=killed_at,
         returned=bool(killed_at) and killed.finished,
         resumed_from_step=resumed_from,
         picture=picture,
     )
-    Path(picture).write_text(compare(result, standalone=True)[0], encoding="utf-8")
+    Path(picture).write_text(comparison_chart(result, standalone=True)[0], encoding="utf-8")
     if json_file is not None:
         write_json(result, json_file)
     if json_file != "-":
-        click.echo(show(result))
+        click.echo(format_result(result))
 
 
 # -- the swarm -------------------------------------------------------------------------------------
 
 
-def _found_swarm(folder: Path, stack: contextlib.ExitStack, options: dict[str, Any]) -> "list[Member]":
-    """Make a swarm on the first daemon, and let the others join by its invite."""
-    from p2ptrain.cli.local_swarm import Member
+@contextlib.contextmanager
+def _homes(keep: bool) -> Iterator[Path]:
+    folder = Path(tempfile.mkdtemp(prefix="p2ptrain-demo-"))
+    try:
+        yield folder
+    finally:
+        if keep:
+            say(f"kept {folder}")
+        else:
+            shutil.rmtree(folder, ignore_errors=True)
 
+
+def _start_swarm(folder: Path, stack: contextlib.ExitStack, options: dict[str, Any]) -> list[Member]:
+    """Create a swarm on the first daemon, and have the others join by invite."""
     task, strategy, count = options["task"], options["strategy"], options["peers"]
     members = [Member(folder / f"peer{number}") for number in range(count)]
     for member in members:
         stack.callback(member.stop)
-    words = ["--task", task, "--strategy", strategy, "--parts", str(count), "--seed", str(options["seed"])]
-    words += ["--steps", str(options["steps"] or STEPS.get(task, STEPS_OTHERWISE)), "--name", "demo"]
-    words += [word for pair in options["task_set"] for word in ("--set", pair)]
-    words += ["--pool", str(options["pool"]), "--spread-set", "period_s=0.5"]
-    words += [word for pair in SETTINGS.get(strategy, ()) for word in ("--strategy-set", pair)]
+    args = ["--task", task, "--strategy", strategy, "--parts", str(count), "--seed", str(options["seed"])]
+    args += ["--steps", str(options["steps"] or STEPS.get(task, DEFAULT_STEPS)), "--name", "demo"]
+    args += [word for pair in options["task_set"] for word in ("--set", pair)]
+    args += ["--pool", str(options["pool"]), "--spread-set", "period_s=0.5"]
+    args += [word for pair in SETTINGS.get(strategy, ()) for word in ("--strategy-set", pair)]
     first = members[0]
     with waiting("starting a daemon"):
-        first.command("swarm", "create", *words)
+        first.command("swarm", "create", *args)
         first.start()
         invite = first.invite()
-    say(f"{first.name} made a swarm that trains `{task}` by {strategy}")
+    say(f"{first.name} created a swarm that trains `{task}` with {strategy}")
     for member in members[1:]:
-        with waiting("starting another, which joins"):
+        with waiting("starting another daemon"):
             member.command("join", invite, "--yes", "--trust", task, "--trust", strategy)
             member.start()
         say(f"{member.name} joined by invite {invite[:24]}…")
     return members
 
 
-def _watch(members: "list[Member]", killed: "Member") -> tuple[int, int]:
-    """Show progress until all have finished; kill one on the way and let it come back."""
+def _watch(members: list[Member], killed: Member) -> tuple[int, int]:
+    """Show progress until all finish. Kill and restart one daemon, and return its steps at both points."""
     steps = members[0].status.node.steps if members[0].status else 0
     killed_at = resumed_from = 0
     returns_at: float | None = None
-    ends = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     with waiting("training") as activity:
         while not all(member.finished for member in members):
             now = time.monotonic()
-            if now > ends:
-                raise P2PTrainError("the demo did not finish in time", "run it with --keep; look at the logs")
+            if now > deadline:
+                raise P2PTrainError("the demo did not finish in time", "rerun with --keep and read the logs")
             for member in members:
                 member.look()
             activity.what = _progress(members, steps)
             saved = killed.status.node.saved_step if killed.status else 0
             if not killed_at and killed.step >= KILL_AT * steps and saved:
                 killed_at = killed.kill()
-                returns_at = now + AWAY_S
-                say(f"killed {killed.name} after step {killed_at}: the others go on")
+                returns_at = now + DOWNTIME_S
+                say(f"killed {killed.name} after step {killed_at}; the others keep training")
             if returns_at is not None and now >= returns_at:
                 returns_at = None
-                with waiting(f"{killed.name} starts again, and loads its checkpoint"):
+                with waiting(f"restarting {killed.name} from its checkpoint"):
                     killed.start()
                     resumed_from = _resumed_step(killed)
-                say(f"{killed.name} is back and goes on from step {resumed_from}")
-            time.sleep(LOOK_EVERY_S)
+                say(f"{killed.name} is back and resumes from step {resumed_from}")
+            time.sleep(POLL_INTERVAL_S)
     say(_progress(members, steps))
     return killed_at, resumed_from
 
 
-def _resumed_step(member: "Member") -> int:
-    """Wait until its trainer is back, and return the step that it goes on from."""
-    ends = time.monotonic() + PATIENCE_S
-    while time.monotonic() < ends:
+def _resumed_step(member: Member) -> int:
+    """Wait for the trainer to restart, and return the step that it resumes from."""
+    deadline = time.monotonic() + TIMEOUT_S
+    while time.monotonic() < deadline:
         if member.look() and member.status is not None and member.status.node.parameters:
             return member.status.node.saved_step
-        time.sleep(LOOK_EVERY_S / 5)
+        time.sleep(POLL_INTERVAL_S / 5)
     raise P2PTrainError(f"{member.name} did not come back")
 
 
-def _progress(members: "list[Member]", steps: int) -> str:
-    return "   ".join(_short(member, steps) for member in members)
+def _progress(members: list[Member], steps: int) -> str:
+    return "   ".join(_member_progress(member, steps) for member in members)
 
 
-def _short(member: "Member", steps: int) -> str:
-    """`gold-lark: 40 % done, 81 % right`, that is of held-out data."""
+def _member_progress(member: Member, steps: int) -> str:
     if member.status is None:
         return f"{member.name}: off"
     node = member.status.node
-    right = "" if node.accuracy is None else f", {100 * node.accuracy:.0f} % right"
-    return f"{member.name}: {100 * node.step // max(steps, 1)} % done{right}"
+    accuracy = "" if node.accuracy is None else f", {100 * node.accuracy:.0f} % correct"
+    return f"{member.name}: {100 * node.step // max(steps, 1)} % done{accuracy}"
 
 
 # -- the comparison --------------------------------------------------------------------------------
 
 
-def _train_alone(members: "list[Member]") -> "tuple[Any, list[Alone]]":
-    from p2ptrain.cli.demo_baseline import train_all
-    from p2ptrain.daemon.home import Home
+def _train_alone(members: list[Member]) -> tuple[Manifest, list[Baseline]]:
     from p2ptrain.daemon.swarms import Swarms
 
     statuses = [member.status for member in members if member.status is not None]
-    with waiting("saving, and ending the daemons"):
+    with waiting("stopping the daemons"):
         for member in members:
             member.stop()
-    say("now each of them alone: same steps, same data, no exchange")
+    say("now training each peer alone: same steps, same data, no exchange")
     manifest = Swarms(Home(members[0].home).swarms).find(None).manifest()
-    who = [(peer_from_text(status.peer), status.swarm.slot) for status in statuses]
+    jobs = [BaselineJob(manifest.encode(), peer_from_text(s.peer), s.swarm.slot) for s in statuses]
+    baselines = []
     with waiting("training alone"):
-        return manifest, train_all(manifest, who)
+        for first in range(0, len(jobs), PARALLEL_BASELINES):
+            baselines += _run_baselines(jobs[first : first + PARALLEL_BASELINES])
+    return manifest, baselines
 
 
-def _row(member: "Member", alone: "Alone") -> Row:
+def _run_baselines(jobs: list[BaselineJob]) -> list[Baseline]:
+    """Run the jobs in parallel, in subprocesses that never outlive this call."""
+    running: list[subprocess.Popen[bytes]] = []
+    try:
+        for item in jobs:
+            process = subprocess.Popen(
+                [sys.executable, "-m", "p2ptrain.cli.demo"],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                start_new_session=True,  # the demo handles Ctrl+C and stops them
+            )
+            running.append(process)
+            assert process.stdin is not None
+            process.stdin.write(msgspec.msgpack.encode(item))
+            process.stdin.close()
+        return [_read_baseline(process) for process in running]
+    finally:
+        for process in running:
+            with process:
+                process.kill()
+
+
+def _read_baseline(process: subprocess.Popen[bytes]) -> Baseline:
+    assert process.stdout is not None
+    try:
+        return msgspec.msgpack.decode(process.stdout.read(), type=Baseline)
+    except msgspec.DecodeError:
+        raise P2PTrainError("training alone failed, so there is nothing to compare with") from None
+
+
+def _train_baseline(job: BaselineJob) -> Baseline:
+    from p2ptrain.sim.host import Host
+    from p2ptrain.sim.scenario import live_alone, make_setup
+    from p2ptrain.sim.torch_learner import TorchLearner, use_one_thread
+    from p2ptrain.strategies import load
+    from p2ptrain.strategy.contract import tested_on
+
+    use_one_thread()
+    manifest = decode_manifest(job.manifest).alone()
+    curve: list[AccuracyPoint] = []
+
+    def watch(host: Host, _: float) -> None:
+        view = host.node.view(0.0)
+        if view.accuracy is not None and (not curve or view.step > curve[-1].step):
+            curve.append(AccuracyPoint(view.step, time.process_time() - started, view.accuracy))
+
+    setup = make_setup(manifest, load(manifest.strategy), job.peer, seed=0)
+    learner = TorchLearner(manifest, job.slot)
+    started = time.process_time()
+    live_alone(setup, learner, manifest.steps, watch)
+    return Baseline(*learner.score(tested_on(setup.settings)), tuple(curve))
+
+
+def _row(member: Member, alone: Baseline) -> DemoPeer:
     assert member.status is not None
     node = member.status.node
     sent, received = member.bytes
-    return Row(
+    return DemoPeer(
         name=member.name,
         alone_accuracy=alone.accuracy,
         swarm_accuracy=node.test_accuracy,
@@ -240,8 +329,7 @@ def _row(member: "Member", alone: "Alone") -> Row:
     )
 
 
-def show(result: Result) -> str:
-    """Write a result for people."""
+def format_result(result: DemoResult) -> str:
     head = ["PEER", "ALONE", "SWARM", "LOSS ALONE", "LOSS SWARM", "SAMPLES", "SENT", "RECEIVED", "TIME"]
     rows = [
         [
@@ -260,35 +348,74 @@ def show(result: Result) -> str:
     better = sum(map(_gained, result.peers))
     lines = [
         "",
-        f"{result.task} by {result.strategy}, {result.steps} steps each; accuracy on unseen data:",
+        f"{result.task} with {result.strategy}, {result.steps} steps each; accuracy on unseen data:",
         table([head, *rows], right=" rrrrrrrr"),
-        f"{better} of {len(rows)} peers got further together than alone with the same steps.",
-        f"{result.killed} was killed after step {result.killed_at_step}, and went on from its checkpoint of "
+        f"{better} of {len(rows)} peers did better together than alone, in the same number of steps.",
+        f"{result.killed} was killed after step {result.killed_at_step} and resumed from its checkpoint at "
         f"step {result.resumed_from_step}."
         if result.killed
-        else "nobody was killed: the run was too short for a first checkpoint.",
-        f"curves: {result.picture}   all in all {result.seconds:.0f} s",
+        else "No peer was killed: the run ended before the first checkpoint.",
+        f"chart: {result.picture}   total time: {result.seconds:.0f} s",
     ]
     return "\n".join(lines)
 
 
-def _gained(row: Row) -> bool:
-    """Whether somebody got further together: by accuracy, or by loss where the task has no accuracy."""
+def _gained(row: DemoPeer) -> bool:
+    """Return whether a peer did better in the swarm: by accuracy if there is one, otherwise by loss."""
     if row.swarm_accuracy is not None and row.alone_accuracy is not None:
         return row.swarm_accuracy > row.alone_accuracy
     return row.swarm_loss is not None and row.swarm_loss < row.alone_loss
 
 
-# -- order -----------------------------------------------------------------------------------------
+def comparison_chart(demo: DemoResult, *, standalone: bool = False) -> tuple[Markup, str]:
+    """Plot accuracy against CPU time, alone and together. Return the chart and a one-sentence summary."""
+    count = len(demo.peers)
+    alone = [row.alone_accuracy for row in demo.peers if row.alone_accuracy is not None]
+    together = [row.swarm_accuracy for row in demo.peers if row.swarm_accuracy is not None]
+    lines = []
+    for kind, style, name in (("alone", "b", "alone"), ("swarm", "a", f"{count} together")):
+        curves = [_evaluations(getattr(row, f"{kind}_curve")) for row in demo.peers]
+        lines += [ChartCurve(curve, f"{style} thin") for curve in curves]
+        lines.append(ChartCurve(mean_curve(curves), style, name))
+    highest = max((at for line in lines for at, _ in line.points), default=0.0)
+    x = choose_scale(TIMES, highest, "of CPU time per computer")
+    title = f"{demo.task} using {demo.strategy}: {count} computers, alone and together"
+    sentence = (
+        f"In a demo with {demo.steps:,} steps each on their own part of the data, {count} computers "
+        f"got {_mean_percent(together)} of the test data right together, against "
+        f"{_mean_percent(alone)} on average alone."
+    )
+    note = "Accuracy on held-out data at each evaluation. Thin lines: each computer. Thick lines: the mean."
+    return draw(Chart(title, lines, x, SHARE, note), standalone=standalone), sentence
 
 
-@contextlib.contextmanager
-def _homes(keep: bool) -> Iterator[Path]:
-    folder = Path(tempfile.mkdtemp(prefix="p2ptrain-demo-"))
-    try:
-        yield folder
-    finally:
-        if keep:
-            say(f"kept {folder}")
-        else:
-            shutil.rmtree(folder, ignore_errors=True)
+def _evaluations(curve: Sequence[AccuracyPoint]) -> list[XY]:
+    """Return the points where the accuracy changed, skipping the untrained model's."""
+    known = [next(same) for _, same in groupby(curve, lambda item: item.accuracy)][1:]
+    return [(item.cpu_s, item.accuracy) for item in [*known, *curve[-1:]]]
+
+
+def mean_curve(curves: list[list[XY]]) -> list[XY]:
+    """Average curves over their common range, with linear interpolation."""
+    curves = [curve for curve in curves if len(curve) > 1]
+    if not curves:
+        return []
+    first, last = max(curve[0][0] for curve in curves), min(curve[-1][0] for curve in curves)
+    times = sorted({at for curve in curves for at, _ in curve if first <= at <= last})
+    return [(at, mean(_interpolate(curve, at) for curve in curves)) for at in times]
+
+
+def _interpolate(curve: list[XY], at: float) -> float:
+    for (before, low), (after, high) in pairwise(curve):
+        if before <= at <= after:
+            return low + (high - low) * (at - before) / ((after - before) or 1)
+    return curve[-1][1]
+
+
+def _mean_percent(accuracies: list[float]) -> str:
+    return f"{100 * mean(accuracies):.1f} %" if accuracies else "an unknown share"
+
+
+if __name__ == "__main__" and (request := sys.stdin.buffer.read()):  # empty if the demo has exited
+    baseline = _train_baseline(msgspec.msgpack.decode(request, type=BaselineJob))
+    sys.stdout.buffer.write(msgspec.msgpack.encode(baseline))

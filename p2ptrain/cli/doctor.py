@@ -1,23 +1,16 @@
-"""`doctor`: what can be wrong here, and what to do about each of it."""
+"""`doctor`: diagnose problems and suggest fixes."""
 
 import shutil
-import textwrap
-from typing import TYPE_CHECKING
 
 import click
 
-from p2ptrain.cli.main import home_option
-from p2ptrain.cli.output import COLOURS, LINE_CHARS_MAX, Exit, json_option, paint, write_json
+from p2ptrain.cli.context import pass_home
+from p2ptrain.cli.output import COLOURS, WRAP_WIDTH_MAX, Exit, json_option, paint, plural, wrap, write_json
 from p2ptrain.cli.progress import waiting
-from p2ptrain.protocol.types import clean
-
-if TYPE_CHECKING:
-    from p2ptrain.control.api import Finding
+from p2ptrain.control.api import Finding
+from p2ptrain.daemon.home import Home
 
 GLYPHS = {"ok": "✔", "warning": "▲", "failure": "✖", "skipped": "–"}
-
-WIDTH_MAX = 120
-"""Longer lines are not read."""
 
 NAME_CHARS = 9
 STATE_CHARS = 7
@@ -25,56 +18,41 @@ STATE_CHARS = 7
 
 @click.command(
     epilog="\b\nExamples:\n  p2ptrain doctor\n  p2ptrain doctor --json bug.json\n\n"
-    "bug.json holds no keys, no invites and no public addresses: it may be shown to others."
+    "The JSON file is safe to share: it contains no keys, invites or public addresses."
 )
 @json_option
-@home_option
-@click.pass_obj
-def doctor(home: str | None, json_file: str | None) -> None:
-    """Look for what is wrong: this computer, its settings, and with the daemon running the network too."""
+@pass_home
+def doctor(home: Home, json_file: str | None) -> None:
+    """Check this computer and its settings for problems, and the network too if the daemon is running."""
     from p2ptrain.daemon.doctor import diagnose, examine
-    from p2ptrain.daemon.home import find_home
 
-    with waiting("looking at torch, the files and the network, which takes up to 10 s"):
-        findings = examine(find_home(home))
+    with waiting("checking torch, files and the network (up to 10 s)"):
+        findings = examine(home)
     if json_file is not None:
         write_json(diagnose(findings), json_file)
     else:
-        width = min(shutil.get_terminal_size().columns, WIDTH_MAX)
-        click.echo("\n".join(line for one in findings for line in show(one, width)))
+        width = min(shutil.get_terminal_size().columns, WRAP_WIDTH_MAX)
+        click.echo("\n".join(line for finding in findings for line in show(finding, width)))
         click.echo(summary(findings))
-    if any(one.state == "failure" for one in findings):
+    if any(finding.state == "failure" for finding in findings):
         raise click.exceptions.Exit(Exit.FAILED)
 
 
-def show(finding: "Finding", width: int) -> list[str]:
-    """Write a finding: what was seen, and below it the repair; commands are not cut."""
+def show(finding: Finding, width: int) -> list[str]:
+    """Format a finding, with its fix below it."""
     head = f"{GLYPHS[finding.state]} {finding.state:<{STATE_CHARS}}  {finding.name:<{NAME_CHARS}} "
-    indent = " " * len(head)
-    lines = _wrap(finding.seen, head, indent, width)
-    if finding.repair:
-        lines += _wrap(finding.repair, f"{indent}fix: ", f"{indent}     ", width)
+    fix = f"{' ' * len(head)}fix: "
+    lines = wrap(finding.seen, head, max(width, len(head) + 20))
+    lines += wrap(finding.repair, fix, max(width, len(fix) + 20))
     glyph = GLYPHS[finding.state]
     colour = paint(glyph, finding.state) if finding.state in COLOURS else glyph
     return [lines[0].replace(glyph, colour, 1), *lines[1:]]
 
 
-def summary(findings: "tuple[Finding, ...]") -> str:
-    """Count, in one line."""
-    count = {state: sum(one.state == state for one in findings) for state in GLYPHS}
+def summary(findings: tuple[Finding, ...]) -> str:
+    count = {state: sum(finding.state == state for finding in findings) for state in GLYPHS}
     verdict = "something is broken" if count["failure"] else "nothing is broken"
     return (
-        f"{verdict}: {count['ok']} ok, {count['warning']} to look at, {count['failure']} failed, "
-        f"{count['skipped']} not looked at"
-    )
-
-
-def _wrap(text: str, head: str, indent: str, width: int) -> list[str]:
-    return textwrap.wrap(
-        clean(text, LINE_CHARS_MAX),
-        max(width, len(indent) + 20),
-        initial_indent=head,
-        subsequent_indent=indent,
-        break_long_words=False,
-        break_on_hyphens=False,
+        f"{verdict}: {count['ok']} ok, {plural(count['warning'], 'warning')}, {count['failure']} failed, "
+        f"{count['skipped']} skipped"
     )

@@ -1,7 +1,4 @@
-"""`export --as`: a folder that other libraries load, with a model card.
-
-Weights as a file for others, with a card beside it that says what they are.
-"""
+"""`export`: write weights with a model card, as one file or as a folder that another library can load."""
 
 import json
 import re
@@ -9,32 +6,110 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any
 
+import click
+
 from p2ptrain import __version__
-from p2ptrain.cli.output import number, percent
-from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.cli.context import find_swarm, pass_home, use_data
+from p2ptrain.cli.options import data_option, device_option
+from p2ptrain.cli.output import say
+from p2ptrain.cli.progress import waiting
+from p2ptrain.cli.results import attached_result, personal_suffix, trained_result
+from p2ptrain.control.formatting import number, percent
+from p2ptrain.daemon.home import Home
+from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import clean
+from p2ptrain.trainer.data.folders import typed_path
 
 if TYPE_CHECKING:
+    from p2ptrain.daemon.swarms import SwarmFolder
     from p2ptrain.trainer.loop.result import LoopResult
     from p2ptrain.trainer.result import Measured, Result
 
-OWN_DATA = "of the task's own package: ask who made it"
+DEFAULT_OUTPUT = "model.safetensors"
+UNKNOWN_LICENCE = "unknown: ask the author of the task's package"
+
+MARK = "Trained with p2ptrain"
+EXPORTED_FILES = re.compile(r"(adapter_|generation_)?(config\.json|model.*\.safetensors(\.index\.json)?)")
+"""Left over from an earlier export, these files would be loaded instead of the new ones."""
+
+LOADING = {
+    "transformers": "transformers.AutoModelForCausalLM.from_pretrained(folder)  # see config.json",
+    "peft": "peft.PeftModel.from_pretrained(base_model, folder)",
+    "timm": 'timm.create_model(f"local-dir:{folder}", pretrained=True)',
+    "state_dict": 'safetensors.torch.load_file(f"{folder}/model.safetensors")',
+}
 
 
-def save_with_card(result: "Result", path: Path, measured: "Measured | None", **more: Any) -> str:
-    """Write both; return a sentence.
+@click.command(
+    epilog="\b\nExamples:\n  p2ptrain export\n  p2ptrain export friends -o friends.safetensors\n"
+    "  p2ptrain export --as transformers -o my-model"
+)
+@click.argument("swarm", required=False)
+@click.option(
+    "-o", "out", metavar="FILE", default=DEFAULT_OUTPUT, show_default=True, help="Output file or folder."
+)
+@click.option("--as", "form", type=click.Choice(list(LOADING)), help="Write a folder for this library.")
+@data_option
+@device_option
+@pass_home
+def export(home: Home, swarm: str | None, out: str, form: str | None, data: str | None, device: str) -> None:
+    """Export SWARM's local weights as safetensors, with a JSON model card.
 
-    Args:
-        result: the net.
-        path: of the weights; the card has the ending `.json`.
-        measured: on test data.
-        more: other fields of the card.
+    The weights come from the last checkpoint. A running daemon saves one every 5 s to 5 min.
+    """
+    use_data(data)
+    folder = find_swarm(home, swarm)
+    manifest = folder.manifest()
+    if form == "state_dict" and out != DEFAULT_OUTPUT and out.endswith(".safetensors"):
+        form = None
+    path = typed_path("model" if form and out == DEFAULT_OUTPUT else out)
+    if form:
+        _check_folder(path)
+    if manifest.is_attached:
+        attached = attached_result(home, folder)
+        note = _write_folder(attached, manifest, form, path, None) if form else attached.save(path)
+        return click.echo(f"{path}: step {attached.step:,}. {note}".strip())
+    result = trained_result(home, folder, device)
+    measured, reason = None, ""
+    try:
+        with waiting("evaluating on the test data"):
+            measured = result.measure()
+    except P2PTrainError as error:
+        reason = error.message
+        say(f"the weights could not be evaluated: {reason}")
+    extra = {"swarm": manifest.name, "strategy": manifest.strategy, "members": 1 + len(folder.contacts())}
+    samples = _samples(folder, result.step or 0)
+    if form:
+        _write_folder(result, manifest, form, path, measured)
+    else:
+        say(save_with_card(result, path, measured, **extra, samples=samples, unmeasured=reason))
+    accuracy = percent(measured.accuracy) if measured else "not measured"
+    accuracy += personal_suffix(result.is_personal)
+    click.echo(f"{path if form else out}: step {result.step:,}, test accuracy {accuracy}")
+
+
+def _samples(folder: "SwarmFolder", step: int) -> int | None:
+    """Return how many samples this node had trained on at a step, or None without a history."""
+    from p2ptrain.daemon.history import read
+
+    try:
+        last = max(read(folder.path), key=lambda point: point.step)
+    except (ConfigError, ValueError):
+        return None
+    return round(last.samples * step / last.step) if last.step else None
+
+
+def save_with_card(result: "Result", path: Path, measured: "Measured | None", **extra: Any) -> str:
+    """Write the weights to `path` and a `.json` card next to them. Return a message for the user.
+
+    `measured` is the result on test data, and `extra` holds further fields of the card.
 
     Raises:
         ConfigError: a file cannot be written.
     """
     from p2ptrain.net.trust.certificates import wall_clock
+    from p2ptrain.tasks.loaders.catalogue import LICENCES
     from p2ptrain.trainer.result import Card, write_card
 
     digest = result.save(path)
@@ -48,64 +123,45 @@ def save_with_card(result: "Result", path: Path, measured: "Measured | None", **
         task_version=result.task.version,
         settings=setup.task_config,
         parameters=result.parameters,
-        **({"steps": result.step} | more),
+        **({"steps": result.step} | extra),
         loss=measured.loss if measured else None,
         error=measured.error if measured else None,
         accuracy=measured.accuracy if measured else None,
         examples=measured.examples if measured else None,
         is_personal=result.is_personal,
-        data_licence=licence(setup.task),
+        data_licence=LICENCES.get(setup.task, UNKNOWN_LICENCE),
     )
-    beside = path.with_suffix(".json" if path.suffix != ".json" else ".json.json")
-    write_card(card, beside)
-    return f"wrote {path} ({path.stat().st_size / 1e6:.3g} MB) and {beside}"
+    card_path = path.with_suffix(".json" if path.suffix != ".json" else ".json.json")
+    write_card(card, card_path)
+    return f"wrote {path} ({path.stat().st_size / 1e6:.3g} MB) and {card_path}"
 
 
-def licence(task: str) -> str:
-    """Return the terms of a built-in task's data."""
-    from p2ptrain.tasks.loaders.catalogue import LICENCES
-
-    return LICENCES.get(task, OWN_DATA)
-
-
-MARK = "Trained with p2ptrain"
-OURS = re.compile(r"(adapter_|generation_)?(config\.json|model.*\.safetensors(\.index\.json)?)")
-"""Of an earlier export, these would be loaded in place of the new files."""
-
-LOADING = {
-    "transformers": "transformers.AutoModelForCausalLM.from_pretrained(folder)  # see config.json",
-    "peft": "peft.PeftModel.from_pretrained(base_model, folder)",
-    "timm": 'timm.create_model(f"local-dir:{folder}", pretrained=True)',
-    "state_dict": 'safetensors.torch.load_file(f"{folder}/model.safetensors")',
-}
-
-
-def check_place(out: Path) -> None:
-    """Demand a folder that is new, empty, or an earlier export.
-
-    Raises:
-        ConfigError: it holds something else.
-    """
+def _check_folder(out: Path) -> None:
+    """Raise ConfigError unless the folder is new, empty or an earlier export."""
     card = out / "README.md"
     is_ours = card.is_file() and MARK.encode() in card.read_bytes()
-    if out.exists() and not is_ours and (out.is_file() or any(one.name[0] != "." for one in out.iterdir())):
-        raise ConfigError(f"{out} is there already, and is no earlier export", "choose another place with -o")
+    if (
+        out.exists()
+        and not is_ours
+        and (out.is_file() or any(entry.name[0] != "." for entry in out.iterdir()))
+    ):
+        raise ConfigError(f"{out} already exists and is not an earlier export", "choose another path with -o")
 
 
-def write(
+def _write_folder(
     result: "Result | LoopResult", manifest: Manifest, form: str, out: Path, measured: "Measured | None"
 ) -> str:
-    """Write the folder; an earlier export stays whole if that fails. Return what its user must know."""
+    """Write the folder and return a note on using it. If exporting fails, an earlier export stays intact."""
     out = out.resolve()
     out.parent.mkdir(parents=True, exist_ok=True)
     with TemporaryDirectory(prefix=".p2ptrain-", dir=out if out.exists() else out.parent) as new:
         note, card = result.export(form, Path(new)), Path(new, "README.md")
         card.write_text(_card(result, manifest, form, measured, note), encoding="utf-8")
-        mode = card.stat().st_mode  # as the umask has it; safetensors writes for the owner alone
+        mode = card.stat().st_mode  # follow the umask; safetensors makes its files private
         out.mkdir(exist_ok=True)
-        for old in [one for one in out.iterdir() if OURS.fullmatch(one.name)]:
+        for old in [entry for entry in out.iterdir() if EXPORTED_FILES.fullmatch(entry.name)]:
             old.unlink()
-        for file in [one for one in Path(new).iterdir() if one.is_file()]:
+        for file in [entry for entry in Path(new).iterdir() if entry.is_file()]:
             if file.stat().st_mode != mode:
                 file.chmod(mode)
             file.replace(out / file.name)
@@ -116,10 +172,10 @@ def _card(
     result: "Result | LoopResult", manifest: Manifest, form: str, measured: "Measured | None", note: str
 ) -> str:
     settings = manifest.task_config
-    head = {"library_name": "pytorch" if form == "state_dict" else form, "tags": ["p2ptrain"]}
-    facts = {"task": manifest.task, "net": settings.get("about"), "strategy": manifest.strategy}
+    metadata = {"library_name": "pytorch" if form == "state_dict" else form, "tags": ["p2ptrain"]}
+    facts = {"task": manifest.task, "model": settings.get("about"), "strategy": manifest.strategy}
     if manifest.reads_files and settings.get("model"):
-        head |= {"base_model": str(settings["model"])} if settings.get("revision") else {}
+        metadata |= {"base_model": str(settings["model"])} if settings.get("revision") else {}
         facts["base model"] = f"{settings['model']} {settings.get('revision', '')}".strip()
         facts["licence of the base model"] = settings.get("licence")
     facts |= {"trained parameters": f"{result.parameters:,}", "steps of this member": f"{result.step:,}"}
@@ -129,7 +185,7 @@ def _card(
     return "\n".join(
         [
             "---",
-            *(f"{name}: {json.dumps(value)}" for name, value in head.items()),
+            *(f"{name}: {json.dumps(value)}" for name, value in metadata.items()),
             f"---\n\n# {_literal(manifest.name)}\n\n{MARK} {__version__}.\n",
             *(f"- {name}: {_literal(value)}" for name, value in facts.items() if value),
             f"\n```python\n{LOADING[form]}\n```\n\n{note}".rstrip() + "\n",
@@ -138,5 +194,5 @@ def _card(
 
 
 def _literal(value: object) -> str:
-    """The founder's words stay text in Markdown."""
+    """Quote text that the founder controls, so that Markdown shows it literally."""
     return f"`{clean(str(value), 300).replace('`', '')}`"

@@ -1,7 +1,4 @@
-"""Joining on the local network without an invite: join, swarm visible|requests|admit.
-
-Becoming a member by invite, as `join` and `bootstrap` do.
-"""
+"""`join`: become a member by invite, or by request on the local network."""
 
 import asyncio
 import sys
@@ -14,17 +11,19 @@ import click
 
 from p2ptrain import strategies
 from p2ptrain.cli import own_data
-from p2ptrain.cli.context import find_swarm, warn_if_missing
-from p2ptrain.cli.main import home_option
-from p2ptrain.cli.output import LINE_CHARS_MAX, human_seconds, json_option, say, table, warn, write_json
+from p2ptrain.cli.context import pass_home, warn_if_missing
+from p2ptrain.cli.options import remembered_data_option, trust_option, yes_option
+from p2ptrain.cli.output import LINE_CHARS_MAX, plural, say, table, warn
 from p2ptrain.cli.progress import waiting
-from p2ptrain.cli.task import catalogue
+from p2ptrain.cli.start import start
+from p2ptrain.cli.task import catalogue, data_label
 from p2ptrain.daemon.home import Home, modules_of, unnamed
 from p2ptrain.daemon.logs import nickname
-from p2ptrain.daemon.swarms import SwarmFolder, Swarms, new_seed
+from p2ptrain.daemon.swarms import OwnData, SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.net.addresses import Address, is_dialable
 from p2ptrain.net.members.invite import PREFIX, Invite, decode_invite
-from p2ptrain.net.members.join import Welcome, join
+from p2ptrain.net.members.join import Welcome
+from p2ptrain.net.members.join import join as join_by_invite
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError, InviteError, UnreachableError
@@ -34,81 +33,126 @@ from p2ptrain.protocol.types import clean
 from p2ptrain.trainer.task import check_known
 
 if TYPE_CHECKING:
-    from p2ptrain.daemon.home import Home
     from p2ptrain.net.lan.records import OpenSwarm
-    from p2ptrain.net.members.join import Welcome
-    from p2ptrain.net.trust.identity import Identity
+
+
+INVITE_HINT = "ask the swarm's founder to run `p2ptrain invite` and send you the invite"
+
+
+class NothingNearbyError(UnreachableError):
+    """No swarm is visible on the local network."""
+
+
+@click.command(epilog="\b\nExamples:\n  p2ptrain join p2pt1aaaa… --start\n  p2ptrain join")
+@click.argument("invite", nargs=-1)
+@yes_option
+@click.option("--start", "start_now", is_flag=True, help="Start training right away, in this terminal.")
+@click.option("-d", "--detach", is_flag=True, help="Start training right away, in the background.")
+@remembered_data_option
+@trust_option
+@pass_home
+def join(
+    home: Home,
+    invite: tuple[str, ...],
+    yes: bool,
+    start_now: bool,
+    detach: bool,
+    data: str | None,
+    trusted: tuple[str, ...],
+) -> None:
+    """Join a swarm with INVITE.
+
+    Without INVITE, this searches the local network, and prompts for an invite if it finds no swarm.
+    Nothing received from the network is ever run as code.
+    """
+    path = own_data.resolve_data_path(data)
+    parsed = decode_invite(" ".join(invite)) if invite else None
+    ask = not yes and sys.stdin.isatty()
+    if parsed is not None and not (yes or ask):
+        confirm_without_terminal(parsed)
+    identity = own_identity(home)
+    try:
+        welcome = redeem_invite(parsed, identity) if parsed else join_nearby(home, identity, ask=ask)
+    except NothingNearbyError as error:
+        if not ask:
+            raise
+        say(error.message)
+        parsed = prompt_for_invite()
+        welcome = redeem_invite(parsed, identity)
+    path = confirm_membership(welcome, identity, ask=ask and parsed is not None, data=path)
+    folder = save_membership(home, welcome, parsed, trusted, ask=ask)
+    if path:
+        folder.save_own_data(OwnData(path))
+    if start_now or detach:
+        click.get_current_context().invoke(start, swarm=folder.swarm.hex(), detach=detach)
+    else:
+        lacks_data = folder.manifest().reads_files and not folder.own_data().path
+        say(f"next: `p2ptrain start{' --data FILE_OR_FOLDER' * lacks_data}`")
 
 
 def prompt_for_invite() -> Invite:
-    """Let a person paste an invite, of one line or several.
-
-    Raises:
-        InviteError: it is none.
-    """
+    """Prompt for an invite, which may span several lines. Raise InviteError if it is invalid."""
     text = line = click.prompt("Paste the invite", err=True)
     while line.strip() and PREFIX in text.lower():
         with suppress(InviteError):
             return decode_invite(text)
-        line = click.prompt("The rest of it, or Enter", default="", show_default=False, err=True)
+        line = click.prompt("Paste the rest, or press Enter", default="", show_default=False, err=True)
         text += f"\n{line}"
     return decode_invite(text)
 
 
 def confirm_without_terminal(invite: Invite) -> None:
-    """Take an answer from a pipe, before anybody learns of this computer.
+    """Read a confirmation from a pipe, before contacting any peer.
 
     Raises:
-        InviteError: it has expired.
-        ConfigError: there is no answer.
-        click.Abort: it is no.
+        InviteError: the invite has expired.
+        ConfigError: stdin is empty.
+        click.Abort: the user declined.
     """
     invite.check_expiry(wall_clock())
     warn("Members will see your IP address and training results. Join? [y/N]")
     answer = sys.stdin.readline()
     if not answer:
-        raise ConfigError("there is no terminal to ask in", "add --yes to join without being asked")
+        raise ConfigError("cannot ask for confirmation without a terminal", "add --yes to join")
     if answer.strip().lower() not in ("y", "yes"):
         raise click.Abort
 
 
-def ask_to_join(invite: Invite, identity: Identity) -> Welcome:
-    """Say what an invite means, and ask the issuers that it names; this computer may be among them.
+def redeem_invite(invite: Invite, identity: Identity) -> Welcome:
+    """Describe an invite and present it to its issuers, which may run on this computer.
 
     Raises:
-        P2PTrainError: it expired, nobody answered, or the answer was no.
+        P2PTrainError: the invite has expired, no issuer replied, or the request was refused.
     """
     invite.check_expiry(wall_clock())
-    where = ", ".join(dict.fromkeys(str(Address(door.host, door.port)) for door in invite.doors))
-    say(f"  asks         {where}")
-    say(f"  valid until  {invite.expires_at:%Y-%m-%d %H:%M} UTC, for {invite.uses} computer(s)")
-    with waiting("asking whoever may let this computer in"):
-        return asyncio.run(join(invite, identity, partial(is_dialable, loopback=True)))
+    where = ", ".join(dict.fromkeys(str(Address(entry.host, entry.port)) for entry in invite.doors))
+    say(f"  contacting   {where}")
+    say(f"  valid until  {invite.expires_at:%Y-%m-%d %H:%M} UTC, for {plural(invite.uses, 'computer')}")
+    with waiting("asking to join"):
+        return asyncio.run(join_by_invite(invite, identity, partial(is_dialable, loopback=True)))
 
 
-def agree(welcome: Welcome, identity: Identity, *, ask: bool, data: str = "") -> str:
-    """Say what membership means, and let the person decide; nothing is kept before that.
-
-    Returns the path of the data: the one given, or one that was asked for.
+def confirm_membership(welcome: Welcome, identity: Identity, *, ask: bool, data: str = "") -> str:
+    """Explain what joining means and let the user decide. Return the data path, prompting for it if needed.
 
     Raises:
-        ManifestError: the task or the strategy is not here.
-        click.Abort: the answer was no.
+        ManifestError: the task or the strategy is not installed.
+        click.Abort: the user declined.
     """
     manifest = decode_manifest(welcome.manifest)
     task, strategy = clean(manifest.task, LINE_CHARS_MAX), clean(manifest.strategy)
     check_known(manifest.task)
     strategies.check_known(manifest.strategy)
-    listed = next((one for one in catalogue() if one.name == manifest.task), None)
-    about = f": {listed.title}; data: {listed.needs}" if listed else ", a module that must be installed here"
-    tell = warn if ask else say  # nobody agrees to what `-q` left out
-    tell(f"  swarm        {clean(manifest.name)} ({welcome.membership.swarm.hex()[:8]})")
-    tell(f"  trains       {task}{about}")
-    for line in own_data.described(manifest):
-        tell(line)
-    tell(f"  together by  {strategy}: `p2ptrain strategy show {strategy}`")
-    tell("  you give     time of this computer, by rules of your own: `p2ptrain config list`")
-    tell(
+    listed = next((entry for entry in catalogue() if entry.name == manifest.task), None)
+    about = f": {listed.title}; data: {data_label(listed.needs)}" if listed else ", a module you must install"
+    show = warn if ask else say  # users must see what they agree to, even with `-q`
+    show(f"  swarm        {clean(manifest.name)} ({welcome.membership.swarm.hex()[:8]})")
+    show(f"  trains       {task}{about}")
+    for line in own_data.describe(manifest):
+        show(line)
+    show(f"  strategy     {strategy}: see `p2ptrain strategy show {strategy}`")
+    show("  you give     computing time, within your own limits: see `p2ptrain config list`")
+    show(
         f"  others see   your IP address, the name {nickname(identity.peer)}, your training results; "
         "never files or programs"
     )
@@ -116,160 +160,83 @@ def agree(welcome: Welcome, identity: Identity, *, ask: bool, data: str = "") ->
     if ask:
         click.confirm("Join?", default=True, abort=True, err=True)
     if ask and manifest.reads_files and not data:
-        data = own_data.existing(click.prompt("File or folder to train on", "", show_default=False, err=True))
-    own_data.compare(manifest, data)
+        data = own_data.resolve_data_path(
+            click.prompt("File or folder to train on", "", show_default=False, err=True)
+        )
+    own_data.check_compatible(manifest, data)
     return data
 
 
-def keep(
+def save_membership(
     home: Home, welcome: Welcome, invite: Invite | None, trusted: Collection[str], *, ask: bool
 ) -> SwarmFolder:
-    """Write down what an issuer gave, and the invite if the founder must see it.
+    """Save a membership, along with an issuer's invite, which the founder must see.
 
-    The swarm may run the modules that are `trusted` and no others, see `modules_of`; or the person is asked.
+    The user must approve every local module that the swarm runs, through `trusted` or at a prompt.
 
     Raises:
-        ManifestError: it would run another one, and nobody can be asked.
-        click.Abort: the answer was no.
+        ManifestError: a module is not trusted and `ask` is false.
+        click.Abort: the user declined.
     """
     for module in modules_of(decode_manifest(welcome.manifest)).values():
         if module not in trusted:
             if not ask:
                 raise unnamed(module, f"--trust {clean(module)}")
-            warn(f"  runs here    `{clean(module)}`: whatever module is called so on this computer")
-            click.confirm("Do you know it, and is it meant for this?", default=False, abort=True, err=True)
+            warn(f"  runs here    `{clean(module)}`: whichever module has that name on this computer")
+            click.confirm("Do you know this module and want to run it?", default=False, abort=True, err=True)
     folder = Swarms(home.swarms).add(welcome, new_seed())
     if invite is not None and invite.role is Role.ISSUER:
         folder.save_claim(invite)
     folder.save_contacts({sender_of(raw): raw for raw in welcome.contacts})
     manifest = folder.manifest()
-    say(f"joined `{manifest.name}`: {manifest.task} by {manifest.strategy}")
+    say(f"joined `{manifest.name}`: task {manifest.task}, strategy {manifest.strategy}")
     return folder
 
 
-BY_INVITE = "ask for an invite: `p2ptrain invite` makes one on the computer that made the swarm"
-
-
-class NothingNearbyError(UnreachableError):
-    """No swarm is shown on the local network."""
-
-
-@click.command(epilog="\b\nExamples:\n  p2ptrain swarm visible\n  p2ptrain swarm visible friends --off")
-@click.argument("name", required=False)
-@click.option("--off", is_flag=True, help="Show it no more.")
-@home_option
-@click.pass_obj
-def visible(home: str | None, name: str | None, off: bool) -> None:
-    """Show the swarm NAME to everyone on the local network, so that they can ask to join.
-
-    Strangers there then read its name and task. Without this only members find each other.
-    """
-    from p2ptrain.daemon.config import load_config
-    from p2ptrain.daemon.home import find_home
-
-    folder = find_swarm(home, name)
-    if folder.issuer() is None:
-        raise ConfigError(
-            f"this computer admits nobody to `{folder.manifest().name}`", "do this on the one that made it"
-        )
-    place = find_home(home)
-    folder.show(not off)
-    if not off and not load_config(place.config).network.lan:
-        say(f"it stays hidden as long as {place.config} says `lan = false` under [network]")
-    if off:
-        say(f"`{folder.manifest().name}` is shown no more")
-    else:
-        say(f"`{folder.manifest().name}` is shown while p2ptrain runs here; others run: p2ptrain join")
-        say("who asks appears in `p2ptrain swarm requests`")
-
-
-@click.command(epilog="\b\nExample:\n  p2ptrain swarm requests")
-@json_option
-@home_option
-@click.pass_obj
-def requests(home: str | None, json_file: str | None) -> None:
-    """List who asks to join now, with the code that each of them sees."""
-    from p2ptrain.control.client import Client
-    from p2ptrain.daemon.home import find_home
-
-    answer = Client(find_home(home).control).requests()
-    if json_file is not None:
-        write_json(answer, json_file)
-    elif answer.requests:
-        rows = [[one.code, one.name, one.address, human_seconds(one.waiting_s)] for one in answer.requests]
-        click.echo(table([["CODE", "NAME", "ADDRESS", "WAITS"], *rows]))
-        say("compare the code with the other screen; then: p2ptrain swarm admit CODE")
-    else:
-        say("nobody asks" if answer.visible else "nobody can ask: `p2ptrain swarm visible` shows the swarm")
-
-
-@click.command(epilog="\b\nExample:\n  p2ptrain swarm admit 123 456")
-@click.argument("code", nargs=-1, required=True)
-@home_option
-@click.pass_obj
-def admit(home: str | None, code: tuple[str, ...]) -> None:
-    """Make a member of whoever shows CODE on its screen."""
-    from p2ptrain.control.client import Client
-    from p2ptrain.daemon.home import find_home
-
-    say(Client(find_home(home).control).admit(" ".join(code)).message)
-
-
-def join_nearby(home: "Home", identity: "Identity", *, ask: bool) -> "Welcome":
-    """Find swarms on the local network, let the person choose one, and ask to be admitted.
-
-    Args:
-        home: whose settings say where to look.
-        identity: who asks.
-        ask: let the person choose; without, there must be exactly one.
+def join_nearby(home: Home, identity: Identity, *, ask: bool) -> Welcome:
+    """Find a swarm on the local network and ask to join it. Without `ask`, there must be exactly one.
 
     Raises:
-        P2PTrainError: nothing was found, or the answer was no.
+        P2PTrainError: no swarm was found, or the request was refused.
     """
     from p2ptrain.daemon.config import load_config
     from p2ptrain.daemon.lan import interfaces_of
-    from p2ptrain.net.addresses import is_dialable
     from p2ptrain.net.lan.records import search
     from p2ptrain.net.members.join_request import knock
 
-    here = interfaces_of(load_config(home.config).network)
-    if not here:
-        raise NothingNearbyError("this computer is in no local network", BY_INVITE)
+    interfaces = interfaces_of(load_config(home.config).network)
+    if not interfaces:
+        raise NothingNearbyError("this computer is not on a local network", INVITE_HINT)
     with waiting("looking for swarms on the local network"):
-        found = [one for one in asyncio.run(search(here)) if one.peer != identity.peer]
+        found = [swarm for swarm in asyncio.run(search(interfaces)) if swarm.peer != identity.peer]
     if not found:
         raise NothingNearbyError(
-            "no swarm is shown on the local network",
-            "`p2ptrain swarm visible` shows it, where it was made and p2ptrain runs; or join by invite",
+            "no swarm is visible on the local network",
+            "ask the founder to start p2ptrain and run `p2ptrain swarm visible`, or join by invite",
         )
     chosen = _choose(found, ask)
-    say(f"asking to join `{chosen.name}`; others see your IP address, a nickname, your training results")
+    say(f"asking to join `{chosen.name}`; members will see your IP address, nickname and training results")
     allow = partial(is_dialable, loopback=False)
     welcome = knock(chosen.peer, chosen.addresses, chosen.swarm, identity, _show_code, allow)
-    with waiting("waiting to be admitted; Ctrl+C gives up"):
+    with waiting("waiting to be admitted; press Ctrl+C to cancel"):
         return asyncio.run(welcome)
 
 
 def _choose(found: "list[OpenSwarm]", ask: bool) -> "OpenSwarm":
-    from p2ptrain.daemon.logs import nickname
-
     rows = [
-        [str(number), one.name, one.task, nickname(one.peer), one.addresses[0].host]
-        for number, one in enumerate(found, 1)
+        [str(number), swarm.name, swarm.task, nickname(swarm.peer), swarm.addresses[0].host]
+        for number, swarm in enumerate(found, 1)
     ]
     click.echo(table([["", "SWARM", "TASK", "ADMITTED BY", "ADDRESS"], *rows]), err=True)
     if ask:
-        number = click.prompt("Which", type=click.IntRange(1, len(found)), default=1, err=True)
-    elif len(found) > 1:
-        raise ConfigError(
-            "more than one swarm is shown", "run it without --yes, and choose; or join by invite"
-        )
-    else:
-        number = 1
-    return found[number - 1]
+        number: int = click.prompt("Which swarm", type=click.IntRange(1, len(found)), default=1, err=True)
+        return found[number - 1]
+    if len(found) > 1:
+        raise ConfigError("more than one swarm is visible", "leave out --yes to choose, or join by invite")
+    return found[0]
 
 
 def _show_code(code: str) -> None:
     say(f"\n  your code is  {code}\n")
-    say("on the other computer the same code must appear: p2ptrain swarm requests")
-    say(f"its owner then runs: p2ptrain swarm admit {code}")
+    say("the other computer must show the same code in: p2ptrain swarm requests")
+    say(f"its user then runs: p2ptrain swarm admit {code}")

@@ -1,4 +1,4 @@
-"""Several real daemons on this computer: own homes, own processes, loopback sockets."""
+"""Real daemons on this computer, each with its own home, process and loopback socket."""
 
 import contextlib
 import os
@@ -11,8 +11,8 @@ from pathlib import Path
 
 import msgspec
 import psutil
+from msgspec import Struct
 
-from p2ptrain.cli.demo_baseline import Reached
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.runtime import is_started_by
@@ -20,10 +20,10 @@ from p2ptrain.protocol.errors import ControlError, P2PTrainError
 
 COMMAND_S = 120.0
 START_S = 120.0
-"""Both take a second; on a computer with ten times more to do than it can, half a minute (measured)."""
+"""Both normally take a second, but half a minute on a computer overloaded tenfold (measured)."""
 
 STOP_S = 15.0
-LOOK_EVERY_S = 0.1
+POLL_INTERVAL_S = 0.1
 
 CONFIG = """\
 [network]
@@ -39,19 +39,27 @@ gpu_shared = true
 [training]
 device = "cpu"
 """
-"""Somebody waits for what these daemons do: they work whatever else is going on."""
+"""The user is waiting for these daemons, so they train whatever else the computer is doing."""
+
+
+class AccuracyPoint(Struct, frozen=True):
+    """A validation accuracy. `cpu_s` is the node's own CPU time in training, as nodes share a computer."""
+
+    step: int
+    cpu_s: float
+    accuracy: float
 
 
 class Member:
-    """One daemon and its home. `config`: the owner's settings, as TOML."""
+    """A daemon and its home folder. `config` is the text of its config.toml."""
 
     def __init__(self, home: Path, config: str = CONFIG) -> None:
         self.home = home
         self.name = home.name
         self.status: Status | None = None
-        self.began = time.monotonic()
+        self.started = time.monotonic()
         self.seconds: float | None = None
-        self.curve: list[Reached] = []
+        self.curve: list[AccuracyPoint] = []
         self.lost_bytes = (0, 0)
         self._cpu_s: dict[int, float] = {}
         self._cpu_before: float | None = None
@@ -59,48 +67,41 @@ class Member:
         home.mkdir()
         (home / "config.toml").write_text(config)
 
-    # -- commands ----------------------------------------------------------------------------------
-
-    def command(self, *words: str) -> str:
-        """Run one command line in this home.
-
-        Raises:
-            P2PTrainError: it failed.
-        """
-        line = [sys.executable, "-m", "p2ptrain", "--home", str(self.home), *words]
-        done = subprocess.run(line, capture_output=True, encoding="utf-8", timeout=COMMAND_S, check=False)
+    def command(self, *args: str) -> str:
+        """Run a command in this home and return its output. Raise P2PTrainError if it fails."""
+        argv = [sys.executable, "-m", "p2ptrain", "--home", str(self.home), *args]
+        done = subprocess.run(argv, capture_output=True, encoding="utf-8", timeout=COMMAND_S, check=False)
         if done.returncode:
-            raise P2PTrainError(f"`p2ptrain {' '.join(words)[:60]}` failed: {done.stderr.strip()}")
+            raise P2PTrainError(f"`p2ptrain {' '.join(args)[:60]}` failed: {done.stderr.strip()}")
         return done.stdout
 
-    def start(self, *words: str) -> None:
-        """Start the daemon, by another command than `start` if one is given, and wait until it answers."""
+    def start(self, *args: str) -> None:
+        """Start the daemon with the given command (default: `start`), and wait until it replies."""
         with (self.home / "start.log").open("ab") as log:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "p2ptrain", "--home", str(self.home), *(words or ("start",))],
+                [sys.executable, "-m", "p2ptrain", "--home", str(self.home), *(args or ("start",))],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
             )
-        ends = time.monotonic() + START_S
-        while time.monotonic() < ends:
+        deadline = time.monotonic() + START_S
+        while time.monotonic() < deadline:
             if self._process.poll() is not None:
                 break
             if self.look() and self.status is not None and is_started_by(self.status.pid, self._process.pid):
                 self.name = self.status.name
                 return
-            time.sleep(LOOK_EVERY_S)
-        said = (self.home / "start.log").read_text(encoding="utf-8", errors="replace").strip()
-        raise P2PTrainError(f"the daemon in {self.home} did not start: {said[-500:]}")
+            time.sleep(POLL_INTERVAL_S)
+        output = (self.home / "start.log").read_text(encoding="utf-8", errors="replace").strip()
+        raise P2PTrainError(f"the daemon in {self.home} did not start: {output[-500:]}")
 
     def invite(self) -> str:
-        """Make an invite."""
-        made: dict[str, object] = msgspec.json.decode(self.command("invite", "--json"))
-        return str(made["invite"])
+        created: dict[str, object] = msgspec.json.decode(self.command("invite", "--json"))
+        return str(created["invite"])
 
     def kill(self) -> int:
-        """Pull the plug: SIGKILL, no goodbye. Return the last step that is known."""
+        """Kill the daemon with SIGKILL, and return its last known step."""
         assert self._process is not None
         self.look()
         step = self.step
@@ -112,7 +113,7 @@ class Member:
         return step
 
     def stop(self) -> None:
-        """End the daemon whatever state it is in, and all that it started."""
+        """Stop the daemon and its child processes, by force if necessary."""
         process = self._process
         if process is None or process.poll() is not None:
             return
@@ -124,10 +125,8 @@ class Member:
                 os.killpg(process.pid, signal.SIGKILL) if os.name == "posix" else process.kill()
             process.wait()
 
-    # -- looking -----------------------------------------------------------------------------------
-
     def look(self) -> bool:
-        """Ask how things are; say whether there was an answer."""
+        """Refresh `status` and the curve. Return whether the daemon replied."""
         try:
             self.status = Client(self.home / "control.json").status()
         except ControlError:
@@ -140,39 +139,39 @@ class Member:
         if self._cpu_before is None and node.parameters:
             self._cpu_before = spent
         if node.accuracy is not None and (not self.curve or node.step > self.curve[-1].step):
-            self.curve.append(Reached(node.step, spent - (self._cpu_before or 0.0), node.accuracy))
+            self.curve.append(AccuracyPoint(node.step, spent - (self._cpu_before or 0.0), node.accuracy))
         if self.finished and self.seconds is None:
-            self.seconds = time.monotonic() - self.began
+            self.seconds = time.monotonic() - self.started
         return True
 
     @property
     def step(self) -> int:
-        """Steps taken so far; a checkpoint may know of some that were not reported yet."""
+        """The steps taken so far. A checkpoint may be ahead of the last report."""
         return max(self.status.node.step, self.status.node.saved_step) if self.status else 0
 
     @property
     def finished(self) -> bool:
-        """Whether the result is measured."""
+        """Whether training has finished and the result has been evaluated."""
         node = self.status.node if self.status else None
         return node is not None and node.state == "finished" and node.test_loss is not None
 
     @property
     def bytes(self) -> tuple[int, int]:
-        """Bytes sent and received over all lives of the daemon."""
+        """The bytes sent and received, across restarts."""
         status = self.status
         sent, received = (status.bytes_sent, status.bytes_received) if status else (0, 0)
         return self.lost_bytes[0] + sent, self.lost_bytes[1] + received
 
 
 @contextlib.contextmanager
-def terminated_like_interrupted() -> Iterator[None]:
-    """Clean up after SIGTERM too."""
+def sigterm_as_interrupt() -> Iterator[None]:
+    """Raise KeyboardInterrupt on SIGTERM, so that clean-up code runs."""
 
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
-    before = signal.signal(signal.SIGTERM, interrupt)
+    previous = signal.signal(signal.SIGTERM, interrupt)
     try:
         yield
     finally:
-        signal.signal(signal.SIGTERM, before)
+        signal.signal(signal.SIGTERM, previous)

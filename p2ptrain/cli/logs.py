@@ -1,7 +1,4 @@
-"""`logs`: what the daemon said, for people and for programs.
-
-`history`: what a daemon measured over time, for people, for tables and for programs.
-"""
+"""`logs` and `history`: the daemon's log and its recorded training metrics."""
 
 import contextlib
 import csv
@@ -11,35 +8,89 @@ import time
 from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 import msgspec
 
-from p2ptrain.cli.context import find_swarm
-from p2ptrain.cli.main import home_option
+from p2ptrain.cli.context import find_swarm, pass_home
 from p2ptrain.cli.options import NATURAL
-from p2ptrain.cli.output import human_bytes, json_option, number, percent, say, table, write_json
-from p2ptrain.cli.progress import others_speak
-from p2ptrain.control.api import SCHEMA
+from p2ptrain.cli.output import json_option, say, table, write_json
+from p2ptrain.cli.progress import POLL_INTERVAL_S, status_line_hidden
+from p2ptrain.control.api import SCHEMA, Point, Turn
+from p2ptrain.control.formatting import human_bytes, number, percent
+from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import P2PTrainError
 
-if TYPE_CHECKING:
-    from p2ptrain.control.api import Point, Turn
+HISTORY_ROWS = 20
+LEVELS = ("debug", "info", "warning", "error")
+LOG_LINE = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3}) (\w+) +(.*)", re.DOTALL)
+"""See `FORMAT` in `daemon/logs.py`."""
 
-ROWS = 20
-"""People see that many moments, evenly chosen."""
+
+@click.command(
+    epilog="\b\nExamples:\n  p2ptrain logs -n 50\n  p2ptrain logs --level warning\n  p2ptrain logs -f"
+)
+@click.option("-f", "--follow", is_flag=True, help="Keep printing new lines.")
+@click.option("-n", "count", type=NATURAL, default=200, show_default=True, help="Number of lines to show.")
+@click.option("--level", type=click.Choice(LEVELS), default="debug", help="Lowest level to show.")
+@click.option("--json", "as_json", is_flag=True, help="Write one JSON object per line.")
+@pass_home
+def logs(home: Home, follow: bool, count: int, level: str, as_json: bool) -> None:
+    """Show the daemon's log."""
+    path = home.log
+    if not path.exists():
+        raise P2PTrainError(f"there is no log at {path} yet", "run `p2ptrain start` first")
+    write = _json if as_json else str
+    entries = list(_entries(path.read_text(encoding="utf-8", errors="replace").splitlines(), level))
+    for line in entries[max(0, len(entries) - count) :]:
+        click.echo(write(line))
+    if follow:
+        with status_line_hidden(), contextlib.suppress(KeyboardInterrupt):
+            for line in _entries(_follow(path), level):
+                click.echo(write(line))
+
+
+def _entries(lines: Iterable[str], level: str) -> Iterator[str]:
+    """Yield the lines at or above a level. A traceback stays with its log entry."""
+    minimum, keep = LEVELS.index(level), True
+    for line in lines:
+        if head := LOG_LINE.match(line):
+            name = head[2].lower()
+            keep = name not in LEVELS or LEVELS.index(name) >= minimum
+        if keep:
+            yield line
+
+
+def _follow(path: Path) -> Iterator[str]:
+    """Yield new lines as they are written, across log rotations."""
+    end = path.stat().st_size
+    while True:
+        with path.open(encoding="utf-8", errors="replace") as file:
+            file.seek(end)
+            while path.exists() and path.stat().st_size >= file.tell():
+                if line := file.readline():
+                    yield line.rstrip("\n")
+                else:
+                    time.sleep(POLL_INTERVAL_S)
+        end = 0
+
+
+def _json(line: str) -> str:
+    head = LOG_LINE.match(line)
+    if head is None:
+        return msgspec.json.encode({"schema": SCHEMA, "time": None, "level": "", "text": line}).decode()
+    at = datetime.strptime(head[1], "%Y-%m-%d %H:%M:%S,%f").astimezone(UTC)
+    entry = {"schema": SCHEMA, "time": at.isoformat(), "level": head[2].lower(), "text": head[3]}
+    return msgspec.json.encode(entry).decode()
 
 
 @click.command(epilog="\b\nExamples:\n  p2ptrain history\n  p2ptrain history --csv | head")
 @click.argument("swarm", required=False)
 @click.option("--csv", "as_csv", is_flag=True, help="Write all points as comma-separated values.")
 @json_option
-@home_option
-@click.pass_obj
-def history(home: str | None, swarm: str | None, as_csv: bool, json_file: str | None) -> None:
-    """Show how training in SWARM, or in the one joined last, went on: losses, bytes, peers, descent."""
-    from p2ptrain.control.api import Point
+@pass_home
+def history(home: Home, swarm: str | None, as_csv: bool, json_file: str | None) -> None:
+    """Show the training history of SWARM (default: the one joined last): loss, traffic, peers, lineage."""
     from p2ptrain.daemon.history import read, read_turns
 
     folder = find_swarm(home, swarm)
@@ -57,23 +108,25 @@ def history(home: str | None, swarm: str | None, as_csv: bool, json_file: str | 
         if points and points[-1].test_loss is not None:
             last = points[-1]
             click.echo(f"result: loss {number(last.test_loss)}, {percent(last.test_accuracy)} on test data")
-        say("LOSS and ACCURACY: on held-out data, where measured anew; ↑, ↓ and ROUNDS: since each start")
+        say("LOSS and ACCURACY are on held-out data, shown when new; ↑, ↓ and ROUNDS reset at each start")
         if turns:
-            click.echo(f"\nwhere the own weights come from\n{show_turns(turns[-ROWS:])}")
+            click.echo(f"\nlineage of the local weights\n{show_turns(turns[-HISTORY_ROWS:])}")
 
 
-def show(points: "list[Point]") -> str:
-    """Write some of the points for people; the last one is always among them.
+def show(points: list[Point]) -> str:
+    """Format evenly spaced points as a table, always including the last.
 
-    A loss that was measured before the row above is left out: it is not of these weights.
+    An evaluation is shown only once, because later rows have different weights.
     """
     last = len(points) - 1
-    places = sorted({round(last * at / max(1, ROWS - 1)) for at in range(ROWS)}) if points else []
+    indices = (
+        sorted({round(last * at / max(1, HISTORY_ROWS - 1)) for at in range(HISTORY_ROWS)}) if points else []
+    )
     rows = [["TIME (UTC)", "STATE", "STEP", "TRAINING", "LOSS", "ACCURACY", "↑", "↓", "PEERS", "ROUNDS"]]
-    before: int | None = None
-    for point in (points[place] for place in places):
-        is_new = point.measured_step is None or point.measured_step != before
-        before = point.measured_step
+    previous: int | None = None
+    for point in (points[index] for index in indices):
+        is_new = point.measured_step is None or point.measured_step != previous
+        previous = point.measured_step
         rows.append(
             [
                 f"{datetime.fromtimestamp(point.time, UTC):%Y-%m-%d %H:%M:%S}",
@@ -91,8 +144,8 @@ def show(points: "list[Point]") -> str:
     return table(rows, right="  rrrrrrrr")
 
 
-def show_turns(turns: "list[Turn]") -> str:
-    """Write from whom the own weights descend."""
+def show_turns(turns: list[Turn]) -> str:
+    """Format the lineage of the local weights as a table."""
     rows = [
         [
             f"{datetime.fromtimestamp(turn.time, UTC):%Y-%m-%d %H:%M:%S}",
@@ -103,70 +156,4 @@ def show_turns(turns: "list[Turn]") -> str:
         ]
         for turn in turns
     ]
-    return table([["TIME (UTC)", "STEP", "WHAT", "FROM", "LOSS"], *rows], right=" r  r")
-
-
-LOOK_EVERY_S = 0.1
-LEVELS = ("debug", "info", "warning", "error")
-HEAD = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d,\d{3}) (\w+) +(.*)", re.DOTALL)
-"""See `FORMAT` in `daemon/logs.py`."""
-
-
-@click.command(
-    epilog="\b\nExamples:\n  p2ptrain logs -n 50\n  p2ptrain logs --level warning\n  p2ptrain logs -f"
-)
-@click.option("-f", "--follow", is_flag=True, help="Go on as it grows.")
-@click.option("-n", "count", type=NATURAL, default=200, show_default=True, help="Lines from the end.")
-@click.option("--level", type=click.Choice(LEVELS), default="debug", help="Only what matters so much.")
-@click.option("--json", "as_json", is_flag=True, help="Write one JSON object a line.")
-@home_option
-@click.pass_obj
-def logs(home: str | None, follow: bool, count: int, level: str, as_json: bool) -> None:
-    """Show what the daemon said."""
-    from p2ptrain.daemon.home import find_home
-
-    path = find_home(home).log
-    if not path.exists():
-        raise P2PTrainError(f"there is no log at {path} yet", "`p2ptrain start` begins one")
-    write = _json if as_json else str
-    entries = list(_entries(path.read_text(encoding="utf-8", errors="replace").splitlines(), level))
-    for line in entries[max(0, len(entries) - count) :]:
-        click.echo(write(line))
-    if follow:
-        with others_speak(), contextlib.suppress(KeyboardInterrupt):
-            for line in _entries(_grown(path), level):
-                click.echo(write(line))
-
-
-def _entries(lines: Iterable[str], level: str) -> Iterator[str]:
-    """Keep the lines of this level and above; those of a traceback follow the line that they belong to."""
-    wanted, keep = LEVELS.index(level), True
-    for line in lines:
-        if head := HEAD.match(line):
-            said = head[2].lower()
-            keep = said not in LEVELS or LEVELS.index(said) >= wanted
-        if keep:
-            yield line
-
-
-def _grown(path: Path) -> Iterator[str]:
-    """Wait for new lines, also when the daemon begins a new file."""
-    end = path.stat().st_size
-    while True:
-        with path.open(encoding="utf-8", errors="replace") as file:
-            file.seek(end)
-            while path.exists() and path.stat().st_size >= file.tell():
-                if line := file.readline():
-                    yield line.rstrip("\n")
-                else:
-                    time.sleep(LOOK_EVERY_S)
-        end = 0
-
-
-def _json(line: str) -> str:
-    head = HEAD.match(line)
-    if head is None:
-        return msgspec.json.encode({"schema": SCHEMA, "time": None, "level": "", "text": line}).decode()
-    at = datetime.strptime(head[1], "%Y-%m-%d %H:%M:%S,%f").astimezone(UTC)
-    entry = {"schema": SCHEMA, "time": at.isoformat(), "level": head[2].lower(), "text": head[3]}
-    return msgspec.json.encode(entry).decode()
+    return table([["TIME (UTC)", "STEP", "EVENT", "FROM", "LOSS"], *rows], right=" r  r")

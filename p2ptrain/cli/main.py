@@ -1,10 +1,14 @@
-"""The command line. Commands are imported when they are called: `status` must answer at once."""
+"""The entry point and the command groups. Commands are imported on use, so that `status` starts quickly."""
 
 import builtins
+import difflib
+import importlib
 import io
 import keyword
 import os
+import re
 import sys
+from collections.abc import Iterator
 from itertools import pairwise
 from typing import Any
 
@@ -12,91 +16,192 @@ import click
 from click.shell_completion import CompletionItem
 
 from p2ptrain import __version__
-from p2ptrain.cli.groups import Lazy, quiet_option
-from p2ptrain.cli.output import Exit
-from p2ptrain.cli.progress import no_silence
+from p2ptrain.cli.options import HOME_HELP
+from p2ptrain.cli.output import QUIET, Exit, paint, report_error, say
+from p2ptrain.cli.progress import status_line
+from p2ptrain.protocol.errors import ConfigError, ControlError, NotRunningError
 
 COMMANDS = {
-    "start": ("start", "Train: in a swarm, or alone until others join."),
-    "bootstrap": ("bootstrap", "Help a swarm without training: admit, introduce, relay."),
-    "stop": ("start", "Save and end the daemon."),
-    "pause": ("start", "Stop the work; the daemon stays."),
-    "resume": ("start", "Go on with the work."),
+    "start": ("start", "Train in a swarm, or alone until others join."),
+    "bootstrap": ("bootstrap", "Admit, introduce and relay for a swarm, without training."),
+    "stop": ("start", "Save a checkpoint and stop the daemon."),
+    "pause": ("start", "Pause training; the daemon keeps running."),
+    "resume": ("start", "Resume training."),
     "status": ("status", "Show what the daemon is doing, and why."),
-    "top": ("top", "Watch it in the terminal: curves, peers, network, settings."),
-    "logs": ("logs", "Show what the daemon said."),
-    "join": ("swarm", "Join a swarm by invite, or ask one nearby."),
-    "invite": ("invite", "Make an invite for others."),
-    "peers": ("peers", "List the members; ban one, or name one yourself."),
-    "swarm": ("swarm", "Make, list, show or leave swarms; let members go."),
-    "export": ("results", "Write the trained weights as a file, with a card."),
-    "evaluate": ("results", "Measure weights on a task's data."),
-    "try": ("results", "See what the net can do now."),
-    "report": ("report", "Write what became of a swarm as one page."),
-    "history": ("logs", "Show how training went on."),
-    "task": ("task", "List tasks, check your own, train one alone."),
-    "strategies": ("strategy", "Say what each way of cooperating does, and what can be set."),
-    "strategy": ("strategy", "Look at one strategy, try your own."),
-    "advise": ("advise", "Say which strategy fits a task, computers and lines, and why."),
-    "demo": ("demo", "Watch several real daemons train one network on this computer."),
-    "simulate": ("simulate", "Run a whole swarm in virtual time, with faults."),
-    "service": ("service", "Let p2ptrain start with this computer."),
-    "doctor": ("doctor", "Look for what is wrong, and say what to do about it."),
-    "bench": ("bench", "Measure this computer."),
-    "config": ("config", "Show and change the settings."),
-    "replay": ("simulate", "Live the journal of a run again and compare."),
-    "identity": ("identity", "Show, back up or restore who this computer is to others."),
-    "help": ("about", "Explain a command, or the exit codes."),
-    "version": ("about", "Show the versions of all that matters."),
-    "update": ("update", "Find a newer p2ptrain, in the way it was installed."),
-    "completion": ("about", "Let the shell complete commands."),
+    "top": ("top", "Open the dashboard: curves, peers, network and settings."),
+    "logs": ("logs", "Show the daemon's log."),
+    "join": ("join", "Join a swarm by invite or on the local network."),
+    "invite": ("invite", "Invite others to your swarm."),
+    "peers": ("peers", "List, ban or rename peers."),
+    "swarm": ("swarm", "Manage swarms and their members."),
+    "export": ("export", "Export the trained weights with a model card."),
+    "evaluate": ("results", "Evaluate weights on a task's data."),
+    "try": ("results", "Try the model on an image or a prompt."),
+    "report": ("report", "Write an HTML report on a swarm."),
+    "history": ("logs", "Show the training history."),
+    "task": ("task", "List, create, check and run tasks."),
+    "strategies": ("strategy", "Describe the built-in strategies and their settings."),
+    "strategy": ("strategy", "Inspect a strategy, or check your own."),
+    "advise": ("advise", "Recommend a strategy for your task and network."),
+    "demo": ("demo", "Watch several daemons train one model on this computer."),
+    "simulate": ("simulate", "Simulate a swarm in virtual time, with faults."),
+    "service": ("service", "Start p2ptrain automatically with this computer."),
+    "doctor": ("doctor", "Diagnose problems and suggest fixes."),
+    "bench": ("bench", "Run benchmarks."),
+    "config": ("config", "Show and change settings."),
+    "replay": ("simulate", "Replay a run's journal and report any differences."),
+    "identity": ("identity", "Show, back up or restore this computer's identity."),
+    "help": ("about", "Show help for a command, or list the exit codes."),
+    "version": ("about", "Show the versions of p2ptrain and its dependencies."),
+    "update": ("update", "Update p2ptrain."),
+    "completion": ("about", "Set up tab completion for your shell."),
 }
+"""The module and summary of each command, in the order of `--help`."""
 
 SECTIONS = {
-    "start": "Every day",
+    "start": "Everyday commands",
     "join": "Swarms and members",
     "export": "Results",
     "task": "Tasks and strategies",
     "service": "This computer",
-    "help": "p2ptrain itself",
+    "help": "About p2ptrain",
 }
-"""The first command of each section of the list."""
+"""Section titles in `--help`, keyed by each section's first command."""
+
+FIRST_COMMANDS = ("demo", "start", "status", "stop", "join", "invite", "doctor")
+"""Shown when no command is given."""
 
 EPILOG = """\b
 Examples:
-  p2ptrain demo                     three daemons train together, right here
-  p2ptrain start                    train; `p2ptrain invite` lets others in
-  p2ptrain join p2pt1… --start      help a swarm that you were invited to
+  p2ptrain demo                     watch three local daemons train together
+  p2ptrain start                    train; `p2ptrain invite` lets others join
+  p2ptrain join p2pt1… --start      join a swarm that you were invited to
 
-\b
-`p2ptrain help start` explains a command, `p2ptrain help exit-codes` what scripts may rely on.
+Run `p2ptrain help COMMAND` for details, or `p2ptrain help exit-codes`.
 """
 
+SUMMARY_CHARS = 62
+"""The space left in 80 columns next to the longest command name."""
 
-def _function(name: str) -> str:
-    """Return what Python calls a command: some names are its own."""
+HELP = ("-h", "--help")
+
+TYPO_SIMILARITY = 0.75
+"""A word this similar to a command is taken for a typo rather than a swarm name (guess)."""
+
+
+def _remember_quiet(ctx: click.Context, _: click.Parameter, value: bool) -> None:
+    ctx.meta[QUIET] = value or ctx.meta.get(QUIET, False)
+
+
+quiet_option = click.option(
+    "-q",
+    "--quiet",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_remember_quiet,
+    help="Print only results and errors.",
+)
+
+
+def summary(text: str) -> str:
+    """Return the first sentence of a help text, shortened to fit a command list."""
+    sentence = " ".join(text.partition("\n\n")[0].split()).partition(". ")[0].removesuffix(".")
+    if len(sentence) > SUMMARY_CHARS:
+        sentence = re.split(r"[;:,](?= )", sentence)[0]
+    return f"{sentence}."
+
+
+def _leaves(command: click.Command) -> Iterator[click.Command]:
+    if isinstance(command, click.Group):
+        for inner in command.commands.values():
+            yield from _leaves(inner)
+    else:
+        yield command
+
+
+class LazyGroup(click.Group):
+    """A group that imports its commands on use.
+
+    Args:
+        locations: each command's module in this package and its attribute there, in display order.
+    """
+
+    def __init__(self, *args: Any, locations: dict[str, tuple[str, str]], **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._locations = locations
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return list(self._locations)
+
+    def get_command(self, ctx: click.Context, name: str) -> click.Command | None:
+        """Import a command and add `--quiet` to it."""
+        if name not in self._locations:
+            return None
+        module, attribute = self._locations[name]
+        command: click.Command = getattr(importlib.import_module(f"p2ptrain.cli.{module}"), attribute)
+        for leaf in _leaves(command):
+            if not any(option.name == "quiet" for option in leaf.params):
+                quiet_option(leaf)
+                leaf.short_help = summary(leaf.help or "")
+        return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find a command, or suggest the closest match."""
+        if args and args[0] not in self._locations and not args[0].startswith("-"):
+            near = difflib.get_close_matches(args[0], self._locations, n=1)
+            hint = f"did you mean `{near[0]}`?" if near else f"`{ctx.command_path} --help` lists the commands"
+            raise ConfigError(f"there is no command `{args[0]}`", hint)
+        return super().resolve_command(ctx, args)
+
+
+class DefaultGroup(click.Group):
+    """A group with a default command: `p2ptrain invite friends` means `p2ptrain invite make friends`."""
+
+    def __init__(self, *args: Any, default: str, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._default = default
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        """Move the command name to the front, or insert the default. Raise ConfigError for a likely typo."""
+        if not args or (args[0] not in self.commands and args[0] not in HELP):
+            named = next((index for index, word in enumerate(args) if word in self.commands), None)
+            near = difflib.get_close_matches(args[0], self.commands, 1, TYPO_SIMILARITY) if args else []
+            if near:
+                raise ConfigError(
+                    f"there is no command `{ctx.command_path} {args[0]}`", f"did you mean `{near[0]}`?"
+                )
+            if named is None:
+                args = [self._default, *args]
+            else:
+                args = [args[named], *args[:named], *args[named + 1 :]]
+        return super().parse_args(ctx, args)
+
+
+def _function_name(name: str) -> str:
+    """Return the name of a command's function, avoiding Python's keywords and built-ins."""
     return f"{name}_" if keyword.iskeyword(name) or hasattr(builtins, name) else name
 
 
-class Commands(Lazy):
-    """All that people type after `p2ptrain`."""
+class RootGroup(LazyGroup):
+    """The top-level `p2ptrain` group."""
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
-        """Complete commands from the table: a person waits at the Tab key."""
+        """Complete command names without importing the commands."""
         found = [CompletionItem(name, help=text) for name, (_, text) in COMMANDS.items()]
-        return [one for one in found if one.value.startswith(incomplete)] or super().shell_complete(
+        return [item for item in found if item.value.startswith(incomplete)] or super().shell_complete(
             ctx, incomplete
         )
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Run a command, which is never silent for long."""
+        """Run a command with a status line."""
         try:
-            with no_silence(ctx):
+            with status_line(ctx):
                 return super().invoke(ctx)
-        except BrokenPipeError as error:  # click would end with a failure
-            from p2ptrain.cli.output import explain
-
-            return explain(error)
+        except BrokenPipeError as error:  # click would treat this as a failure
+            return report_error(error)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List the commands without importing any."""
@@ -111,52 +216,48 @@ class Commands(Lazy):
 
 
 @click.group(
-    cls=Commands,
-    places={name: (module, _function(name)) for name, (module, _) in COMMANDS.items()},
+    cls=RootGroup,
+    locations={name: (module, _function_name(name)) for name, (module, _) in COMMANDS.items()},
     epilog=EPILOG,
     context_settings={"help_option_names": ["-h", "--help"]},
     invoke_without_command=True,
 )
-@click.option("--home", metavar="DIR", help="Folder for everything (also: P2PTRAIN_HOME).")
+@click.option("--home", metavar="DIR", help=HOME_HELP)
 @quiet_option
 @click.version_option(__version__, prog_name="p2ptrain")
 @click.pass_context
 def cli(ctx: click.Context, home: str | None) -> None:
-    """Train one PyTorch network together with other people's computers."""
+    """Train one PyTorch model together with other people's computers."""
     ctx.obj = home
     ctx.color = False if os.environ.get("NO_COLOR") else None
     if ctx.invoked_subcommand is None:
-        from p2ptrain.cli.about import greet
-
-        greet(home)
-
-
-def home_option(command: Any) -> Any:
-    """Let `--home` stand after the command too."""
-
-    def remember(ctx: click.Context, _: click.Parameter, value: str | None) -> None:
-        if value is not None:
-            ctx.obj = value
-
-    return click.option(
-        "--home",
-        metavar="DIR",
-        expose_value=False,
-        is_eager=True,
-        callback=remember,
-        help="Folder for everything (also: P2PTRAIN_HOME).",
-    )(command)
+        click.echo(f"{_daemon_state(home)}\n")
+        click.echo("\n".join(f"  p2ptrain {name:<8} {COMMANDS[name][1]}" for name in FIRST_COMMANDS))
+        say("\n`p2ptrain --help` lists all commands")
 
 
-def speak_unicode() -> None:
-    """Write UTF-8 into files and pipes; a terminal that lacks a letter shows another one."""
+def _daemon_state(home: str | None) -> str:
+    from p2ptrain.cli.status import headline
+    from p2ptrain.control.client import Client
+    from p2ptrain.daemon.home import find_home
+
+    try:
+        return headline(Client(find_home(home).control).status())
+    except NotRunningError:
+        return f"{paint('○', 'warning')} not running: `p2ptrain start`"
+    except ControlError as error:
+        return f"{paint('✖', 'failure')} {error.message}: {error.hint}"
+
+
+def use_utf8() -> None:
+    """Write UTF-8 to files and pipes, and replace characters that a terminal cannot show."""
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(encoding=None if stream.isatty() else "utf-8", errors="replace")
 
 
 def enable_escape_codes() -> None:
-    """The old console of Windows prints them as letters until it is told otherwise."""
+    """Enable ANSI escape codes, which the legacy Windows console otherwise prints literally."""
     if sys.platform == "win32":
         import ctypes
 
@@ -169,18 +270,16 @@ def enable_escape_codes() -> None:
 
 
 def main() -> None:
-    """Run a command; errors become a sentence and an exit code."""
-    speak_unicode()
+    """Run a command, turning any error into a message and an exit code."""
+    use_utf8()
     enable_escape_codes()
     try:
-        # What a command ends with by `click.exceptions.Exit` comes back as a number.
+        # click returns the code of a `click.exceptions.Exit`.
         code: int = cli.main(prog_name="p2ptrain", standalone_mode=False) or Exit.OK
-        if sys.stdout is not None:  # Windows has a Python without
+        if sys.stdout is not None:  # None under pythonw on Windows
             sys.stdout.flush()
-    except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - a person waits for a sentence
-        from p2ptrain.cli.output import explain
-
-        code = explain(error)
+    except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - users never see a traceback
+        code = report_error(error)
     if code in (Exit.USAGE, Exit.REFUSED) and ("--started-by", "launchd") in pairwise(sys.argv):
-        code = Exit.OK  # launchd restarts after every other code, and these need the owner
+        code = Exit.OK  # launchd restarts on any other code, but only the user can fix these errors
     sys.exit(code)

@@ -1,32 +1,34 @@
-"""Options that say how the training data are divided among peers.
-
-Durations, shares, rates and settings as people write them on a command line.
-"""
+"""Options shared by several commands, and the settings and manifests built from them."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from functools import partial
+from typing import Any, TypeVar
 
 import click
+import msgspec
 from msgspec.structs import replace
 
+from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import CLASSES, KEEP, Manifest
-from p2ptrain.protocol.validation import Duration, Quantity, Rate, Share
+from p2ptrain.protocol.validation import Duration, Quantity, Rate, Share, explain
 
-if TYPE_CHECKING:
-    from p2ptrain.protocol.manifest import Manifest
+HOME_HELP = "Folder for p2ptrain's files (env: P2PTRAIN_HOME)."
 
-SET_HELP = "A setting of the task, or of the strategy."
+_F = TypeVar("_F", bound=Callable[..., Any])
+
+FORMATIONS = ["static", "dynamic", "stochastic", "hybrid"]
+PARTITION_FIELDS = ("pool", "skew", "balance", "classes", "uneven", "formation", "keep", "disjoint")
 
 
 class QuantityType(click.ParamType[float]):
-    """An option that is read as `protocol/validation.py` says."""
+    """A value with a unit, such as `15m` or `2MB/s`; see `protocol/validation.py`."""
 
     def __init__(self, type_: type[Quantity]) -> None:
         self.name = type_.__name__.lower()
         self._type = type_
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
-        """Return the number in plain units."""
+        """Return the value in base units."""
         if isinstance(value, int | float):
             return float(value)
         try:
@@ -42,14 +44,48 @@ NATURAL = click.IntRange(0)
 POSITIVE = click.IntRange(1)
 
 
+def _remember_home(ctx: click.Context, _: click.Parameter, value: str | None) -> None:
+    if value is not None:
+        ctx.obj = value
+
+
+home_option = click.option(
+    "--home", metavar="DIR", expose_value=False, is_eager=True, callback=_remember_home, help=HOME_HELP
+)
+yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+swarm_option = click.option("--swarm", "name", metavar="NAME", help="Swarm to use.  [default: last joined]")
+data_option = click.option("--data", metavar="DIR", help="Data file or folder (env: P2PTRAIN_DATA).")
+remembered_data_option = click.option(
+    "--data", metavar="PATH", help="File or folder to train on; remembered for this swarm."
+)
+device_option = click.option(
+    "--device",
+    default="auto",
+    show_default=True,
+    metavar="NAME",
+    help="auto, cpu, mps, cuda or cuda:<number>.",
+)
+trust_option = click.option(
+    "--trust", "trusted", multiple=True, metavar="MODULE:NAME", help="Let the swarm run this local module."
+)
+strategy_option = click.option("--strategy", default="gossip", show_default=True, help="How peers cooperate.")
+codec_option = click.option(
+    "--codec",
+    type=click.Choice(["auto", "f32", "bf16", "int8"]),
+    default="auto",
+    show_default=True,
+    help="Encoding of the weights sent to peers.",
+)
+
+_setting_option = partial(click.option, multiple=True, metavar="NAME=VALUE")
+set_option = _setting_option("--set", "task_set", help="Change a task setting.")
+any_set_option = _setting_option("--set", "task_set", help="Change a task or strategy setting.")
+strategy_set_option = _setting_option("--strategy-set", help="Change a strategy setting.")
+spread_set_option = _setting_option("--spread-set", help="Change a report gossip setting.")
+
+
 def parse_settings(pairs: tuple[str, ...]) -> dict[str, Any]:
-    """Read `name=value` pairs; values are JSON where they can be, words otherwise.
-
-    Raises:
-        BadParameter: a pair without `=`.
-    """
-    import msgspec
-
+    """Parse `name=value` pairs. A value is a JSON scalar if possible, and a string otherwise."""
     settings: dict[str, Any] = {}
     for pair in pairs:
         name, equals, text = pair.partition("=")
@@ -63,103 +99,92 @@ def parse_settings(pairs: tuple[str, ...]) -> dict[str, Any]:
     return settings
 
 
-def settings_of(
+def split_settings(
     task: str, task_set: tuple[str, ...], strategy: str, strategy_set: tuple[str, ...]
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Read the settings of a task and of a strategy; one that only the strategy knows may stand with either.
+    """Return the task's and the strategy's settings. `--set` also accepts names only the strategy has.
 
     Raises:
-        BadParameter: a pair without `=`.
-        ManifestError: there is no such strategy, or no such task.
+        BadParameter: a pair has no `=`.
+        ManifestError: the task or strategy does not exist.
     """
-    of_task, of_strategy = parse_settings(task_set), parse_settings(strategy_set)
-    if not of_task:
-        return of_task, of_strategy
+    task_config, strategy_config = parse_settings(task_set), parse_settings(strategy_set)
+    if not task_config:
+        return task_config, strategy_config
     from p2ptrain.sim.scenario import TOY
     from p2ptrain.strategies import load
     from p2ptrain.trainer.task import find
 
-    names = of_task.keys() & _names(load(strategy).config)
-    if names and task != TOY:  # only torch itself can tell: that takes a second
-        names -= _names(find(task).config)
-    moved = {name: of_task.pop(name) for name in sorted(names)}
-    return of_task, moved | of_strategy
+    names = task_config.keys() & _field_names(load(strategy).config)
+    if names and task != TOY:  # only if needed: finding the task imports torch
+        names -= _field_names(find(task).config)
+    moved = {name: task_config.pop(name) for name in sorted(names)}
+    return task_config, moved | strategy_config
 
 
-def _names(config: Any) -> set[str]:
-    import msgspec
+def _field_names(config: Any) -> set[str]:
 
     return {field.name for field in msgspec.inspect.type_info(config).fields}  # type: ignore[attr-defined]
 
 
-def make_manifest(**values: Any) -> "Manifest":
+def make_manifest(**values: Any) -> Manifest:
     """Build a manifest that every member will be able to read.
 
     Raises:
-        ConfigError: a value is outside its bounds.
+        ConfigError: a value is out of range.
         ManifestError: two values contradict each other.
     """
-    import msgspec
-
-    from p2ptrain.protocol.errors import ConfigError
-    from p2ptrain.protocol.manifest import Manifest
-    from p2ptrain.protocol.validation import explain
-
     try:
         manifest = msgspec.convert(values, Manifest)
         manifest.encode()
     except (msgspec.ValidationError, OverflowError) as error:
-        raise ConfigError(f"there can be no such swarm: {explain(error)}") from None
+        raise ConfigError(f"invalid swarm settings: {explain(error)}") from None
     manifest.check()
     return manifest
 
 
-_F = TypeVar("_F", bound=Callable[..., Any])
+def manifest_fields(options: dict[str, Any]) -> dict[str, Any]:
+    """Return the manifest fields that `swarm create` and `simulate` take directly from their options."""
+    fields = {name: options[name] for name in (*PARTITION_FIELDS, "target_loss", "codec")}
+    return fields | {"spread_config": parse_settings(options["spread_set"])}
 
-FORMATIONS = ["static", "dynamic", "stochastic", "hybrid"]
-NAMES = ("pool", "skew", "balance", "classes", "uneven", "formation", "keep", "disjoint")
 
-_OPTIONS = (
-    click.option("--epochs", type=POSITIVE, help="In place of steps: times through a part of the data."),
-    click.option("--pool", type=NATURAL, default=0, help="Examples that nobody trains on, to decide on."),
-    click.option("--skew", type=float, default=0.0, help="Divide classes by Dirichlet(SKEW); 0: evenly."),
+_PARTITION_OPTIONS = (
+    click.option("--epochs", type=POSITIVE, help="Passes over each peer's data, instead of --steps."),
+    click.option("--pool", type=NATURAL, default=0, help="Size of a validation set shared by all peers."),
+    click.option("--skew", type=float, default=0.0, help="Split classes by Dirichlet(SKEW); 0: evenly."),
+    click.option("--balance", type=SHARE, help="Class-balanced share of each part.  [default: 100%]"),
     click.option(
-        "--balance", type=SHARE, help="Share of each part that has all classes.  [default: all of it]"
+        "--classes", type=POSITIVE, default=CLASSES, help="Classes in the rest of a part.  [default: 2]"
     ),
-    click.option(
-        "--classes", type=POSITIVE, default=CLASSES, help="With --balance: classes of the rest.  [default: 2]"
-    ),
-    click.option("--uneven", type=float, default=0.0, help="Parts of log-normal size; 0: equal ones."),
+    click.option("--uneven", type=float, default=0.0, help="Log-normal spread of part sizes; 0: equal."),
     click.option(
         "--formation",
         type=click.Choice(FORMATIONS),
         default="static",
         show_default=True,
-        help="Whether parts stay, are divided anew each round, drawn anew, or in part.",
+        help="Whether parts are fixed, or are re-split, resampled or partly replaced each round.",
     ),
-    click.option("--keep", type=SHARE, default=KEEP, help="Share that hybrid parts keep.  [default: 50%]"),
-    click.option("--disjoint", is_flag=True, help="Parts that are drawn have nothing in common."),
+    click.option(
+        "--keep", type=SHARE, default=KEEP, help="Share of a hybrid part that is kept.  [default: 50%]"
+    ),
+    click.option("--disjoint", is_flag=True, help="Keep resampled parts from overlapping."),
 )
 
 
-def division_options(command: _F) -> _F:
-    """Add the options; `division` reads them."""
-    for option in reversed(_OPTIONS):
+def partition_options(command: _F) -> _F:
+    """Add the options that control how the training data is split among peers."""
+    for option in reversed(_PARTITION_OPTIONS):
         command = option(command)
     return command
 
 
-def division(options: dict[str, Any]) -> dict[str, Any]:
-    """Return the fields of a manifest that these options fill."""
-    return {name: options[name] for name in NAMES}
-
-
 def with_steps(manifest: Manifest, epochs: int | None) -> Manifest:
-    """Put the steps into a manifest that go so often through a part of the data, of the usual size.
+    """Convert epochs over a part of average size into the manifest's steps.
 
     Raises:
-        BadParameter: the steps are there already, or the task has no data.
-        ManifestError, ConfigError: the task or its data is not here.
+        BadParameter: steps were given too, or the task has no data.
+        ManifestError, ConfigError: the task or its data is missing.
     """
     if epochs is None:
         return manifest
@@ -168,9 +193,9 @@ def with_steps(manifest: Manifest, epochs: int | None) -> Manifest:
     from p2ptrain.trainer.solo import steps_of_an_epoch
 
     if manifest.steps:
-        raise click.BadParameter("give steps or epochs, not both", param_hint="--epochs")
+        raise click.BadParameter("give --steps or --epochs, not both", param_hint="--epochs")
     if manifest.task == TOY:
-        raise click.BadParameter("the toy has no data to go through", param_hint="--epochs")
+        raise click.BadParameter("the toy task has no data", param_hint="--epochs")
     names = ("task", "task_config", "seed", "parts", "pool")
     setup = Setup(**{name: getattr(manifest, name) for name in names})
     return replace(manifest, steps=epochs * steps_of_an_epoch(setup))

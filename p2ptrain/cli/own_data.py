@@ -1,4 +1,4 @@
-"""`--data` and `--set` of `start` and `join`: which swarm they mean, and whether the files fit it."""
+"""Swarms that train on the user's files: choosing or creating one, and checking that the files fit it."""
 
 import os
 import subprocess
@@ -12,7 +12,8 @@ from msgspec.structs import replace
 
 from p2ptrain.cli.context import load_torch, short_name
 from p2ptrain.cli.options import with_steps
-from p2ptrain.cli.output import human_bytes, warn
+from p2ptrain.cli.output import warn
+from p2ptrain.control.formatting import human_bytes
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.journal import setup_of
 from p2ptrain.daemon.swarms import OwnData, SwarmFolder, Swarms, new_seed
@@ -25,89 +26,89 @@ from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.task import find, is_of_files
 
 
-def existing(data: str | None) -> str:
-    """Return what `--data` names, from any working folder; empty if nothing.
-
-    Raises:
-        ConfigError: it is not there.
-    """
+def resolve_data_path(data: str | None) -> str:
+    """Return the absolute path of `--data`, or an empty string. Raise ConfigError if it does not exist."""
     if data and not folders.typed_path(data).exists():
-        raise ConfigError(f"there is no file or folder {data}", "--data names the data to train on")
+        raise ConfigError(f"there is no file or folder {data}", "check the path given to --data")
     return os.path.abspath(folders.typed_path(data)) if data else ""
 
 
 def swarm_for(
-    home: Home, swarm: str | None, task: str | None, typed: tuple[str, ...], data: str | None
+    home: Home, swarm: str | None, task: str | None, settings: tuple[str, ...], data: str | None
 ) -> str:
-    """Return the id of the swarm that `start` means. The same words go on with it; other ones make another.
+    """Return the id of the swarm to start. The same options resume a swarm; different ones create a new one.
 
     Raises:
         ConfigError: the settings or the data do not fit the swarm.
     """
-    swarms, path = Swarms(home.swarms), existing(data)
+    swarms, path = Swarms(home.swarms), resolve_data_path(data)
     if swarm is None and task is not None:
-        alike = [one for one in swarms.all() if one.manifest().task == task and _is_meant(one, path, typed)]
+        matches = [
+            other
+            for other in swarms.all()
+            if other.manifest().task == task and _matches(other, path, settings)
+        ]
         folder = (
-            max(alike, key=lambda one: one.record().joined_at) if alike else _create(home, task, typed, path)
+            max(matches, key=lambda other: other.record().joined_at)
+            if matches
+            else _create(home, task, settings, path)
         )
     elif swarm is None and not swarms.all():
-        raise ConfigError(
-            "it is not said what to train", "add `--task text`, `--task pictures` or `--task table`"
-        )
+        raise ConfigError("no task was given", "add `--task text`, `--task pictures` or `--task table`")
     else:
         folder = swarms.find(swarm)
-        if typed and sorted(typed) != sorted(folder.own_data().typed):
+        if settings and sorted(settings) != sorted(folder.own_data().typed):
             raise ConfigError(
-                "the settings of a swarm cannot be changed", "`--task` without SWARM makes another"
+                "a swarm's settings cannot be changed", "use `--task` without SWARM to create a new swarm"
             )
     if path and path != folder.own_data().path:
-        compare(folder.manifest(), path)
+        check_compatible(folder.manifest(), path)
         folder.save_own_data(replace(folder.own_data(), path=path))
-        warn(f"the swarm `{folder.manifest().name}` trains on {path} from now on")
+        warn(f"the swarm `{folder.manifest().name}` now trains on {path}")
     return folder.swarm.hex()
 
 
-def _is_meant(folder: SwarmFolder, path: str, typed: tuple[str, ...]) -> bool:
-    """Files go into somebody else's swarm only where that has none yet, or these."""
+def _matches(folder: SwarmFolder, path: str, settings: tuple[str, ...]) -> bool:
+    """Return whether the options refer to this swarm. One that already uses other files never matches."""
     own = folder.own_data()
     has_path = not path or own.path in ("", path)
     if folder.root() is not None:
-        return has_path and sorted(own.typed) == sorted(typed)
+        return has_path and sorted(own.typed) == sorted(settings)
     agreed = {f"{name}={value}".lower() for name, value in folder.manifest().task_config.items()}
-    return has_path and {pair.lower() for pair in typed} <= agreed
+    return has_path and {pair.lower() for pair in settings} <= agreed
 
 
-def _create(home: Home, task: str, typed: tuple[str, ...], path: str) -> SwarmFolder:
-    """Found it in another process: this one may become the daemon, which holds no torch."""
+def _create(home: Home, task: str, settings: tuple[str, ...], path: str) -> SwarmFolder:
+    """Create a swarm in a subprocess: this process may become the daemon, which must not load torch."""
     swarms = Swarms(home.swarms)
     names = (f"my-{short_name(task)}"[:36] + (f"-{number}" if number > 1 else "") for number in count(1))
-    name = next(one for one in names if not any(folder.is_called(one) for folder in swarms.all()))
-    words = ["swarm", "create", "--quiet", f"--task={task}", f"--name={name}", f"--data={path}"]
-    command = [sys.executable, "-m", "p2ptrain", "--home", str(home.path), *words]
+    name = next(name for name in names if not any(folder.is_called(name) for folder in swarms.all()))
+    args = ["swarm", "create", "--quiet", f"--task={task}", f"--name={name}", f"--data={path}"]
+    command = [sys.executable, "-m", "p2ptrain", "--home", str(home.path), *args]
     piped = None if sys.stderr is sys.__stderr__ else subprocess.PIPE
-    done = subprocess.run([*command, *(f"--set={one}" for one in typed)], stderr=piped, check=False)
+    done = subprocess.run([*command, *(f"--set={pair}" for pair in settings)], stderr=piped, check=False)
     sys.stderr.write((done.stderr or b"").decode(errors="replace"))
     if done.returncode:
         raise click.exceptions.Exit(done.returncode)
-    warn(f"made the swarm `{name}`; `p2ptrain invite` makes an invite for others")
+    warn(f"created the swarm `{name}`; run `p2ptrain invite` to let others join")
     return swarms.find(name)
 
 
-def found(
+def create_swarm(
     home: Home, identity: Identity, manifest: Manifest, own: OwnData, epochs: int | None
 ) -> SwarmFolder:
-    """Make a swarm, with what its task finds in the owner's files.
+    """Create a swarm, with the settings that its task derives from the user's files.
 
     Raises:
-        P2PTrainError: a setting or a file is wrong; nothing is left behind.
+        P2PTrainError: a setting or a file is invalid. Nothing is left on disk.
     """
     folders.use_own(own.path)
     if own.path and epochs:
         folders.use(own.path)
-    with TemporaryDirectory(prefix="founding-", dir=home.path) as place:
-        swarm_files.use(files := Path(place, "files"))
+    with TemporaryDirectory(prefix="founding-", dir=home.path) as staging:
+        swarm_files.use(files := Path(staging, "files"))
         try:
-            manifest = with_steps(_completed(manifest, own), epochs)
+            manifest = with_steps(_with_derived_settings(manifest, own), epochs)
         finally:
             swarm_files.use("")
         setup_of(manifest, identity.peer, 0, None)
@@ -119,11 +120,11 @@ def found(
     return folder
 
 
-def _completed(manifest: Manifest, own: OwnData) -> Manifest:
+def _with_derived_settings(manifest: Manifest, own: OwnData) -> Manifest:
     settings = manifest.task_config
     if not (settings or own.path or ":" in manifest.task or is_of_files(manifest.task)):
-        return manifest  # only torch itself could tell more: that takes a second
-    if is_of_files(manifest.task) and (manifest.parts > 1 or manifest.pool):  # only equal data can be divided
+        return manifest  # nothing to derive or check, so avoid importing torch
+    if is_of_files(manifest.task) and (manifest.parts > 1 or manifest.pool):  # splitting needs equal data
         settings = {"data": "same", **settings}
     task = find(manifest.task)
     settings = task.completed(settings)
@@ -131,13 +132,9 @@ def _completed(manifest: Manifest, own: OwnData) -> Manifest:
     return replace(manifest, task_config=settings)
 
 
-def compare(manifest: Manifest, path: str) -> None:
-    """Demand files that fit the swarm; nothing is fetched for that.
-
-    Raises:
-        ConfigError: says what differs.
-    """
-    if manifest.reads_files and path and ":" not in manifest.task:  # a module runs only once it is trusted
+def check_compatible(manifest: Manifest, path: str) -> None:
+    """Raise ConfigError if the files do not fit the swarm. Nothing is downloaded."""
+    if manifest.reads_files and path and ":" not in manifest.task:  # never run an untrusted module
         load_torch()
         folders.use_own(path)
         task = find(manifest.task, manifest.format)
@@ -145,33 +142,28 @@ def compare(manifest: Manifest, path: str) -> None:
             task.compare(task.configure(manifest.task_config))
 
 
-def check_named(manifest: Manifest, own: OwnData) -> None:
-    """Demand data before a daemon starts.
-
-    Raises:
-        ConfigError: none are named, or they are gone.
-    """
+def require_data(manifest: Manifest, own: OwnData) -> None:
+    """Raise ConfigError if the swarm needs the user's files and they are missing."""
     if manifest.reads_files and not os.path.exists(own.path):
-        problem = f"{own.path} is gone" if own.path else "none are named"
+        problem = f"{own.path} no longer exists" if own.path else "none were given"
         raise ConfigError(
-            f"`{manifest.name}` trains on each member's files, and {problem}",
+            f"`{manifest.name}` trains on each member's files, but {problem}",
             "`p2ptrain start --data FILE_OR_FOLDER`",
         )
 
 
-def described(manifest: Manifest) -> list[str]:
-    """Return what a joiner should know of such a swarm before anything is fetched."""
+def describe(manifest: Manifest) -> list[str]:
+    """Return the lines that inform a joining user about the model, downloads and data."""
     if not manifest.reads_files:
         return []
-    told = {name: clean(str(value), 300) for name, value in manifest.task_config.items()}
-    lines = [f"  net          {told.get('about', '')}"]
+    config = {name: clean(str(value), 300) for name, value in manifest.task_config.items()}
+    lines = [f"  model        {config.get('about', '')}"]
     if isinstance(size := manifest.task_config.get("base_bytes"), int):
-        where = f"at revision {told['revision'][:12]}" if told.get("revision") else "from members"
-        lines.append(
-            f"  downloads    {told.get('model')} {where}: {human_bytes(size)}, licence {told.get('licence')}"
-        )
+        where = f"at revision {config['revision'][:12]}" if config.get("revision") else "from members"
+        licence = config.get("licence")
+        lines.append(f"  downloads    {config.get('model')} {where}: {human_bytes(size)}, licence {licence}")
     which = "your own" if manifest.has_own_data else "the same as the founder's"
     return [
         *lines,
-        f"  data         {which}, by --data; the files stay here, but weights can reveal what is in them",
+        f"  data         {which} (--data); files stay here, but weights can reveal their contents",
     ]

@@ -1,8 +1,7 @@
-"""What a command says while it works: people take silence for a fault.
+"""The status line, which shows that a slow command is still working.
 
-On a terminal that is one line below everything else, which counts the seconds and is gone when something else
-is written; elsewhere it is a line now and then. Commands need not ask for it: `waiting` only has better words
-than their names.
+In a terminal it sits below the other output, counts seconds, and is erased before anything else is written.
+Elsewhere it is printed periodically. Every command has one; `waiting` gives it a more specific text.
 """
 
 import os
@@ -21,44 +20,43 @@ from p2ptrain.control.formatting import human_seconds
 from p2ptrain.protocol.types import clean
 
 SILENCE_S = 1.0
-"""After 2 s without a word people begin to doubt, and Python takes some time to start."""
+"""Users suspect a hang after 2 s of silence, and Python's start-up takes part of that."""
 
-LINE_EVERY_S = 10.0
-"""Where nobody looks, such as in a file."""
+LOG_INTERVAL_S = 10.0
+"""The time between status lines in a file or pipe."""
 
-LOOK_EVERY_S = 0.25
+POLL_INTERVAL_S = 0.25
 
 STATUS_LINE = "p2ptrain.status_line"
-"""Kept where click keeps what all parts of a command line share."""
+"""The key of the `StatusLine` in click's `Context.meta`."""
 
 ERASE = "\r\x1b[2K"
-CUT, UNCUT = "\x1b[?7l", "\x1b[?7h"
-"""The terminal itself ends a line at its edge, if letters are wider than others."""
+WRAP_OFF, WRAP_ON = "\x1b[?7l", "\x1b[?7h"
+"""With wrapping off, the terminal truncates a line that wide characters make too long."""
 
-COLUMNS = 80
-"""Of a terminal that does not say."""
+DEFAULT_COLUMNS = 80
 
 DUMB = ("dumb", "unknown")
-"""What TERM says where a line cannot be erased."""
+"""TERM values of terminals that cannot erase a line."""
 
 
 class Activity(Struct):
-    """Something that takes time. what: may change meanwhile; empty: it speaks for itself."""
+    """A slow operation. Its description `what` may change; an empty one hides the status line."""
 
     what: str
     since: float = 0.0
 
 
 class StatusLine:
-    """Speaks when nobody else does.
+    """Shows the current activity when there is no other output.
 
     Args:
-        stream: where people read.
-        is_quiet: whether they want to hear nothing.
-        what: goes on if nobody says more.
-        clock: gives seconds.
+        stream: where to write.
+        is_quiet: returns whether to stay hidden.
+        what: returns the text to show when there is no activity.
+        clock: returns the time in seconds.
 
-    changed: set when something begins or ends.
+    The event `changed` is set when an activity starts or ends.
     """
 
     def __init__(
@@ -72,106 +70,103 @@ class StatusLine:
         self._stream, self._is_quiet, self._what, self._clock = stream, is_quiet, what, clock
         self.changed = Event()
         self._lock = RLock()
-        self._began = self._heard = clock()
-        self._doing: list[Activity] = []
+        self._started = self._last_output = clock()
+        self._activities: list[Activity] = []
         self._shown = ""
-        self._is_open = False
+        self._is_mid_line = False
 
     @property
-    def rests(self) -> bool:
-        """Whether there is nothing to say until something begins or ends: a daemon runs for months."""
+    def is_idle(self) -> bool:
+        """Whether polling can stop until the next change, which matters in a long-running daemon."""
         with self._lock:
-            return self._is_quiet() or bool(self._doing and not self._doing[-1].what)
+            return self._is_quiet() or bool(self._activities and not self._activities[-1].what)
 
-    def look(self) -> None:
-        """Say what goes on, if it is time to."""
+    def tick(self) -> None:
+        """Draw the line if there has been no output for long enough."""
         with self._lock:
-            silent_s = self._clock() - self._heard
-            if silent_s >= (SILENCE_S if self.is_live else LINE_EVERY_S):
-                self.speak()
+            silent_s = self._clock() - self._last_output
+            if silent_s >= (SILENCE_S if self.is_live else LOG_INTERVAL_S):
+                self.draw()
 
-    def speak(self) -> None:
-        """Say what goes on, unless somebody is in the middle of a line."""
+    def draw(self) -> None:
+        """Draw the line, unless other output is in the middle of one."""
         with self._lock:
             now = self._clock()
-            doing = self._doing[-1] if self._doing else Activity(self._what(), self._began)
-            if self._is_open or not doing.what or self._is_quiet():
+            activity = self._activities[-1] if self._activities else Activity(self._what(), self._started)
+            if self._is_mid_line or not activity.what or self._is_quiet():
                 return
-            what, passed = clean(doing.what, LINE_CHARS_MAX), f" … {human_seconds(now - doing.since)}"
+            what, elapsed = clean(activity.what, LINE_CHARS_MAX), f" … {human_seconds(now - activity.since)}"
             if not self.is_live:
-                self._heard = now
-                self._write(f"{what}{passed}\n")
+                self._last_output = now
+                self._write(f"{what}{elapsed}\n")
                 return
-            text = what[: self._columns - len(passed) - len("^C ")] + passed  # terminals write that
+            text = what[: self._columns - len(elapsed) - len("^C ")] + elapsed  # terminals echo ^C
             if text != self._shown:
                 self._shown = text
-                self._write(f"{ERASE}{CUT}{text}{UNCUT}")
+                self._write(f"{ERASE}{WRAP_OFF}{text}{WRAP_ON}")
 
     def erase(self) -> None:
-        """Leave the place to others."""
         with self._lock:
             if self._shown:
                 self._shown = ""
                 self._write(ERASE)
 
-    def pass_on(self, stream: TextIO, text: str) -> int:
-        """Let somebody else speak."""
+    def write_through(self, stream: TextIO, text: str) -> int:
+        """Erase the status line and write other output."""
         with self._lock:
             self.erase()
             if text:
-                self._heard, self._is_open = self._clock(), not text.endswith("\n")
+                self._last_output, self._is_mid_line = self._clock(), not text.endswith("\n")
             return stream.write(text)
 
-    def begin(self, what: str) -> Activity:
-        """Say this from now on."""
+    def push(self, what: str) -> Activity:
+        """Show a new activity until it is popped."""
         with self._lock:
-            self._doing.append(Activity(what, self._clock()))
+            self._activities.append(Activity(what, self._clock()))
             self.changed.set()
             if not what:
                 self.erase()
-            return self._doing[-1]
+            return self._activities[-1]
 
-    def end(self, activity: Activity) -> None:
-        """Say what was said before."""
+    def pop(self, activity: Activity) -> None:
         with self._lock:
-            self._doing.remove(activity)
+            self._activities.remove(activity)
             self.changed.set()
             if not activity.what:
-                self._heard = self._clock()
+                self._last_output = self._clock()
 
     @property
     def _columns(self) -> int:
         try:
-            return os.get_terminal_size(self._stream.fileno()).columns or COLUMNS
+            return os.get_terminal_size(self._stream.fileno()).columns or DEFAULT_COLUMNS
         except (OSError, ValueError):
-            return COLUMNS
+            return DEFAULT_COLUMNS
 
     def _write(self, text: str) -> None:
         self._stream.write(text)
         self._stream.flush()
 
 
-class Heard:
-    """A stream as it was, but that the status line makes way for what is written."""
+class StatusAwareStream:
+    """Wraps a stream so that the status line is erased before each write."""
 
     def __init__(self, stream: TextIO, line: StatusLine) -> None:
         self._stream, self._line = stream, line
 
     def write(self, text: str) -> int:
-        """Write."""
-        return self._line.pass_on(self._stream, text)
+        return self._line.write_through(self._stream, text)
 
     def __getattr__(self, name: str) -> Any:
-        if name == "buffer" and sys.platform == "win32":  # click would write into it
+        if name == "buffer" and sys.platform == "win32":  # click would use it to bypass `write`
             raise AttributeError(name)
         return getattr(self._stream, name)
 
 
 @contextmanager
-def no_silence(context: click.Context) -> Iterator[None]:
-    """Speak up whenever the command of this context has said nothing for long."""
-    out, err, over = sys.stdout, sys.stderr, Event()
-    if err is None:  # Windows has a Python without
+def status_line(context: click.Context) -> Iterator[None]:
+    """Show a status line whenever this context's command has been silent for a while."""
+    out, err, done = sys.stdout, sys.stderr, Event()
+    if err is None:  # pythonw on Windows
         yield
         return
 
@@ -181,24 +176,24 @@ def no_silence(context: click.Context) -> Iterator[None]:
     line = StatusLine(err, lambda: bool(context.meta.get(QUIET)), what)
 
     def watch() -> None:
-        with suppress(OSError, ValueError):  # nobody reads it any more
-            while not over.is_set():
-                line.look()
-                line.changed.wait(None if line.rests else LOOK_EVERY_S)
+        with suppress(OSError, ValueError):  # the stream was closed
+            while not done.is_set():
+                line.tick()
+                line.changed.wait(None if line.is_idle else POLL_INTERVAL_S)
                 line.changed.clear()
 
     watcher = Thread(target=watch, daemon=True)
     context.meta[STATUS_LINE] = line
-    sys.stderr = cast("TextIO", Heard(err, line))
-    if out is not None:  # also in a pipe: what reads it may write to the same terminal
-        sys.stdout = cast("TextIO", Heard(out, line))
+    sys.stderr = cast("TextIO", StatusAwareStream(err, line))
+    if out is not None:  # even for a pipe, whose reader may write to the same terminal
+        sys.stdout = cast("TextIO", StatusAwareStream(out, line))
     watcher.start()
     try:
         yield
     finally:
         sys.stdout, sys.stderr = out, err
         del context.meta[STATUS_LINE]
-        over.set()
+        done.set()
         line.changed.set()
         watcher.join()
         line.erase()
@@ -206,24 +201,24 @@ def no_silence(context: click.Context) -> Iterator[None]:
 
 @contextmanager
 def waiting(what: str, *, at_once: bool = False) -> Iterator[Activity]:
-    """Say what takes so long, if it does.
+    """Describe a slow operation in the status line.
 
-    at_once: it keeps the interpreter to itself, so that nothing can be said later.
+    Use `at_once` if the operation holds the GIL, which would keep the line from being drawn later.
     """
     context = click.get_current_context(silent=True)
     line: StatusLine | None = context.meta.get(STATUS_LINE) if context else None
     if line is None:
         yield Activity(what)
         return
-    activity = line.begin(what)
+    activity = line.push(what)
     if at_once and line.is_live:
-        line.speak()
+        line.draw()
     try:
         yield activity
     finally:
-        line.end(activity)
+        line.pop(activity)
 
 
-def others_speak() -> AbstractContextManager[Activity]:
-    """Leave the terminal to another program, or to a screen of its own."""
+def status_line_hidden() -> AbstractContextManager[Activity]:
+    """Leave the terminal to another program or a full-screen UI."""
     return waiting("")

@@ -1,7 +1,4 @@
-"""The daemon's life: start and stop.
-
-`pause` and `resume`: the owner's word, which counts more than any rule.
-"""
+"""`start`, `stop`, `pause` and `resume`."""
 
 import shutil
 import subprocess
@@ -12,80 +9,33 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2ptrain.cli.context import daemon_of, find_swarm, kept_data_option, running_in, set_option
-from p2ptrain.cli.main import home_option
-from p2ptrain.cli.options import DURATION, RATE
+from p2ptrain.cli.context import connect, daemon_status, find_swarm, pass_home, starter
+from p2ptrain.cli.options import DURATION, RATE, remembered_data_option, set_option
 from p2ptrain.cli.output import say, warn
-from p2ptrain.cli.progress import waiting
+from p2ptrain.cli.progress import POLL_INTERVAL_S, waiting
+from p2ptrain.cli.top import require_terminal, show_top
+from p2ptrain.control.api import Status
 from p2ptrain.control.formatting import seconds_until
+from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import NoAnswerError, P2PTrainError
 from p2ptrain.protocol.validation import Duration
 
 if TYPE_CHECKING:
-    from p2ptrain.control.api import Status
-    from p2ptrain.daemon.home import Home
     from p2ptrain.daemon.swarms import SwarmFolder
 
-EXAMPLES = "write 15m, 3h, until 22:00 or until resumed"
+START_TIMEOUT_S = 60.0
+"""Most of this allows for importing packages from a slow disk."""
 
-
-@click.command(
-    epilog="\b\nExamples:\n  p2ptrain pause\n  p2ptrain pause 15m\n  p2ptrain pause until 22:00\n\n"
-    "A restart does not end a pause. After a timed one, the rules under [when] decide again."
-)
-@click.argument("time", nargs=-1)
-@home_option
-@click.pass_obj
-def pause(home: str | None, time: tuple[str, ...]) -> None:
-    """Stop the work for TIME, or until `p2ptrain resume`; peers still get what they ask for."""
-    seconds = seconds_of(" ".join(time), datetime.now())
-    say(daemon_of(home).pause(seconds=seconds).message)
-
-
-@click.command(epilog="\b\nExample:\n  p2ptrain resume")
-@home_option
-@click.pass_obj
-def resume(home: str | None) -> None:
-    """Go on with the work, as far as the rules under [when] allow."""
-    say(daemon_of(home).resume().message)
-
-
-def seconds_of(text: str, now: datetime) -> float | None:
-    """Read how long a pause lasts; None: until `resume`.
-
-    Args:
-        text: `15m`, `until 22:00`, `until resumed`, or nothing.
-        now: local.
-
-    Raises:
-        UsageError: it says none of that.
-    """
-    text = text.strip().lower()
-    if text in ("", "until resumed", "until resume"):
-        return None
-    time = text.removeprefix("until ")
-    try:
-        seconds = float(Duration.read(text)) if time == text else seconds_until(time, now)
-    except ValueError:
-        seconds = 0.0
-    if seconds <= 0:
-        raise click.UsageError(f"`{text}` says no time; {EXAMPLES}.")
-    return seconds
-
-
-DETACH_S = 60.0
-"""Reading Python's packages from a slow disk takes most of it."""
-
-OUTLIVES: dict[str, Any] = {"start_new_session": True}
+DETACHED: dict[str, Any] = {"start_new_session": True}
 if sys.platform == "win32":
-    OUTLIVES = {"creationflags": subprocess.CREATE_NO_WINDOW | subprocess.CREATE_NEW_PROCESS_GROUP}
-"""Neither a terminal that is closed nor Ctrl+C in it ends such a process."""
+    DETACHED = {"creationflags": subprocess.CREATE_NO_WINDOW | subprocess.CREATE_NEW_PROCESS_GROUP}
+"""Popen arguments for a process that survives Ctrl+C and the closing of its terminal."""
 
-ROOM_BYTES = 256 * 1024
-"""For the files that a daemon writes before it answers (guess)."""
+STARTUP_DISK_BYTES = 256 * 1024
+"""Space for the files that a daemon writes before it first replies (guess)."""
 
-STOP_S = 60.0
-LOOK_EVERY_S = 0.1
+STOP_TIMEOUT_S = 60.0
+PAUSE_HINT = "try 15m, 3h, until 22:00 or until resumed"
 
 
 @click.command(
@@ -94,21 +44,20 @@ LOOK_EVERY_S = 0.1
     "  p2ptrain start --for 8h --upload 2MB/s"
 )
 @click.argument("swarm", required=False)
-@click.option("-d", "--detach", is_flag=True, help="Go on in the background.")
-@click.option("--top", is_flag=True, help="The same, and open `p2ptrain top` to watch.")
-@click.option("--paused", is_flag=True, help="Begin without training.")
-@click.option("--task", metavar="TASK", help="Task of the swarm that is made if there is none yet.")
-@kept_data_option
+@click.option("-d", "--detach", is_flag=True, help="Run in the background.")
+@click.option("--top", is_flag=True, help="Run in the background and open `p2ptrain top`.")
+@click.option("--paused", is_flag=True, help="Start with training paused.")
+@click.option("--task", metavar="TASK", help="Task for the new swarm, if you have none yet.")
+@remembered_data_option
 @set_option
-@click.option("--for", "for_s", type=DURATION, help="Save and end after so long.")
-@click.option("--device", metavar="NAME", help="auto, cpu, mps, cuda or cuda:<number>; this time only.")
-@click.option("--upload", type=RATE, help="Weights leave at most so fast; this time only.")
-@click.option("-v", "--verbose", is_flag=True, help="Say everything that goes into the log.")
-@click.option("--started-by", default="", hidden=True, help="Said by services, for `status`.")
-@home_option
-@click.pass_obj
+@click.option("--for", "for_s", type=DURATION, help="Save and stop after this time.")
+@click.option("--device", metavar="NAME", help="auto, cpu, mps, cuda or cuda:<number>, for this run only.")
+@click.option("--upload", type=RATE, help="Upload limit for weights, for this run only.")
+@click.option("-v", "--verbose", is_flag=True, help="Print every log message.")
+@click.option("--started-by", default="", hidden=True, help="Service manager to show in `status`.")
+@pass_home
 def start(
-    home: str | None,
+    home: Home,
     swarm: str | None,
     detach: bool,
     top: bool,
@@ -122,160 +71,155 @@ def start(
     verbose: bool,
     started_by: str,
 ) -> None:
-    """Train in SWARM, or in the one joined last. Without any, make a personal one and train alone."""
-    from p2ptrain.daemon.home import find_home
+    """Train in SWARM (default: the one joined last).
 
+    If you have no swarm yet, this creates a personal one and trains alone until others join.
+    """
     if top:
-        from p2ptrain.cli.top import need_terminal
-
-        need_terminal()
-    place = find_home(home)
-    place.prepare()
-    running = running_in(place)
+        require_terminal()
+    home.prepare()
+    running = daemon_status(home)
     if running is not None and running.node.state == "left":
-        with waiting("the daemon that ends now saves first"):
-            wait_for_end(running.pid, STOP_S)
+        with waiting("waiting for the previous daemon to save and stop"):
+            _wait_for_exit(running.pid, STOP_TIMEOUT_S)
         running = None
     if data or task_set:
         from p2ptrain.cli.own_data import swarm_for
 
         before = running and find_swarm(home, running.swarm.id).own_data()
-        swarm = swarm_for(place, swarm, task, task_set, data)
+        swarm = swarm_for(home, swarm, task, task_set, data)
         if running and before != find_swarm(home, running.swarm.id).own_data():
-            warn("these data are used from the next start: `p2ptrain stop`, then `p2ptrain start`")
+            warn("restart to use the new data: `p2ptrain stop`, then `p2ptrain start`")
     if running is not None:
-        _tell_running(running, find_swarm(home, swarm), is_demanded=swarm is not None)
+        _report_running(running, find_swarm(home, swarm), is_explicit=swarm is not None)
     elif detach or top:
-        given = {"--task": task, "--device": device, "--started-by": started_by or starter()}
-        given["--for"] = None if for_s is None else f"{for_s:g}s"
-        given["--upload"] = None if upload is None else f"{upload:.0f}"
-        words = ["start", *([swarm] if swarm else []), *(["--paused"] if paused else [])]
-        detach_as(place, words + [word for name, value in given.items() if value for word in (name, value)])
+        flags = {"--task": task, "--device": device, "--started-by": started_by or starter()}
+        flags["--for"] = None if for_s is None else f"{for_s:g}s"
+        flags["--upload"] = None if upload is None else f"{upload:.0f}"
+        args = ["start", *([swarm] if swarm else []), *(["--paused"] if paused else [])]
+        start_detached(
+            home, args + [word for name, value in flags.items() if value for word in (name, value)]
+        )
     else:
-        from p2ptrain.cli.foreground import Given, run_here
+        from p2ptrain.cli.foreground import StartOptions, run_trainer_node
 
         if not started_by:
-            say("this runs until Ctrl+C or until this terminal closes; with -d it runs in the background")
-        run_here(place, swarm, Given(paused, task, for_s, device, upload, verbose, started_by))
+            say("running until you press Ctrl+C or close this terminal; use -d to run in the background")
+        run_trainer_node(home, swarm, StartOptions(paused, task, for_s, device, upload, verbose, started_by))
     if top:
-        from p2ptrain.cli.top import show_top
-
-        show_top(place)
+        show_top(home)
 
 
-def _tell_running(running: "Status", wanted: "SwarmFolder", *, is_demanded: bool) -> None:
-    """Say that a daemon runs already, and how another swarm gets its turn.
-
-    Raises:
-        P2PTrainError: that other one was demanded.
-    """
-    how = f"pid {running.pid}, {running.node.state}, started by {running.started_by}"
-    said = f"already running ({how}) in the swarm `{running.swarm.name}`"
+def _report_running(running: Status, wanted: "SwarmFolder", *, is_explicit: bool) -> None:
+    """Report the running daemon and how to switch swarms. Fail if the user named a different swarm."""
+    details = f"pid {running.pid}, {running.node.state}, started by {running.started_by}"
+    message = f"already running ({details}) in the swarm `{running.swarm.name}`"
     if wanted.swarm.hex() == running.swarm.id:
-        say(f"{said}; nothing to do")
+        say(f"{message}; nothing to do")
         return
     change = f"`p2ptrain stop`, then `p2ptrain start {wanted.path.name[:8]}`"
-    if is_demanded:
-        raise P2PTrainError(f"{said}: one at a time", f"{change}, for `{wanted.manifest().name}`")
-    say(f"{said}; for `{wanted.manifest().name}`: {change}")
+    if is_explicit:
+        raise P2PTrainError(
+            f"{message}; swarms run one at a time", f"to switch to `{wanted.manifest().name}`: {change}"
+        )
+    say(f"{message}; to switch to `{wanted.manifest().name}`: {change}")
 
 
-def starter() -> str:
-    """Say whether a person starts this, or a program."""
-    return "terminal" if sys.stdin is not None and sys.stdin.isatty() else "program"
-
-
-def detach_as(home: "Home", words: list[str]) -> None:
-    """Start a command in a session of its own, and wait until its daemon answers."""
+def start_detached(home: Home, args: list[str]) -> None:
+    """Run a command in the background and wait until its daemon replies."""
     from p2ptrain.daemon.resources.state import DISK_FREE_MIN
 
-    command = [sys.executable, "-m", "p2ptrain", "--home", str(home.path), *words, "--quiet"]
+    command = [sys.executable, "-m", "p2ptrain", "--home", str(home.path), *args, "--quiet"]
     output = home.path / "start.log"
-    try:  # on a full disk the daemon could not even say so
-        output.write_bytes(bytes(ROOM_BYTES))
+    try:  # check for a full disk here, because the daemon could not log that error
+        output.write_bytes(bytes(STARTUP_DISK_BYTES))
     except OSError as error:
         output.unlink(missing_ok=True)
         raise OSError(error.errno, error.strerror, str(home.path)) from None
     with output.open("wb") as log:
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, **OUTLIVES)
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, **DETACHED)
     with waiting("starting"):
         try:
             status = _first_answer(home, process)
         except KeyboardInterrupt:
             process.terminate()
             raise
-    said = output.read_text(encoding="utf-8", errors="replace")
-    sys.stderr.write(said)
-    if process.returncode and not said:
-        raise P2PTrainError(f"the daemon ended with code {process.returncode}", "`p2ptrain start` shows why")
+    message = output.read_text(encoding="utf-8", errors="replace")
+    sys.stderr.write(message)
+    if process.returncode and not message:
+        raise P2PTrainError(f"the daemon exited with code {process.returncode}", "`p2ptrain start` shows why")
     if process.returncode is not None:
         raise click.exceptions.Exit(process.returncode)
     if status is None:
-        raise P2PTrainError("the daemon did not answer in time", f"look into {output}")
-    say(f"started, pid {status.pid}, in the swarm `{status.swarm.name}` that trains {status.swarm.task}")
+        raise P2PTrainError("the daemon did not respond in time", f"see {output}")
+    say(f"started, pid {status.pid}, in the swarm `{status.swarm.name}` (task: {status.swarm.task})")
     if shutil.disk_usage(home.path).free < DISK_FREE_MIN:
-        warn(f"the disk of {home.path} is nearly full: training waits until there is room")
-    say("`p2ptrain status` to look, `p2ptrain stop` to stop")
+        warn(f"the disk holding {home.path} is nearly full: training will wait until you free some space")
+    say("check progress with `p2ptrain status`; stop with `p2ptrain stop`")
 
 
-def _first_answer(home: "Home", process: "subprocess.Popen[bytes]") -> "Status | None":
-    """Wait for the first answer of a daemon; None: it ended, or takes too long."""
+def _first_answer(home: Home, process: "subprocess.Popen[bytes]") -> Status | None:
+    """Wait for the daemon's first status. Return None if it exits or times out."""
     from p2ptrain.daemon.runtime import is_started_by
 
-    ends = time.monotonic() + DETACH_S
-    while process.poll() is None and time.monotonic() < ends:
-        status = running_in(home)
+    deadline = time.monotonic() + START_TIMEOUT_S
+    while process.poll() is None and time.monotonic() < deadline:
+        status = daemon_status(home)
         if status is not None and is_started_by(status.pid, process.pid):
             return status
-        time.sleep(LOOK_EVERY_S)
+        time.sleep(POLL_INTERVAL_S)
     return None
 
 
 @click.command(epilog="\b\nExamples:\n  p2ptrain stop\n  p2ptrain stop --now")
-@click.option("--now", is_flag=True, help="Do not wait for a checkpoint; if it does not answer, kill it.")
+@click.option("--now", is_flag=True, help="Skip the checkpoint, and kill the daemon if it does not respond.")
 @click.option(
-    "--timeout", "timeout_s", type=DURATION, default=f"{STOP_S:.0f}s", show_default=True, help="Wait so long."
+    "--timeout",
+    "timeout_s",
+    type=DURATION,
+    default=f"{STOP_TIMEOUT_S:.0f}s",
+    show_default=True,
+    help="How long to wait.",
 )
-@home_option
-@click.pass_obj
-def stop(home: str | None, now: bool, timeout_s: float) -> None:
-    """Save, tell the peers, and end the daemon."""
-    client = daemon_of(home)
+@pass_home
+def stop(home: Home, now: bool, timeout_s: float) -> None:
+    """Save a checkpoint, notify the peers and stop the daemon."""
+    client = connect(home)
     pid = client.endpoint.pid
     try:
         client.stop(now=now)
     except NoAnswerError:
         if not now:
-            raise P2PTrainError("the daemon does not answer", "`p2ptrain stop --now` kills it") from None
+            raise P2PTrainError("the daemon is not responding", "`p2ptrain stop --now` kills it") from None
         timeout_s = 0.0
-    with waiting("saving, and telling the peers"):
-        ended = wait_for_end(pid, timeout_s)
+    with waiting("saving and notifying peers"):
+        ended = _wait_for_exit(pid, timeout_s)
     if not ended and not now:
-        raise P2PTrainError(f"the daemon (pid {pid}) did not end in time", "`p2ptrain stop --now` kills it")
+        raise P2PTrainError(f"the daemon (pid {pid}) did not stop in time", "`p2ptrain stop --now` kills it")
     if not ended:
         _kill(pid)
-        say("it did not answer, and was killed; the last checkpoint is kept")
+        say("the daemon did not respond and was killed; the last checkpoint is kept")
     say("stopped")
 
 
-def wait_for_end(pid: int, timeout_s: float) -> bool:
-    """Wait until a process has ended, and say whether it has."""
+def _wait_for_exit(pid: int, timeout_s: float) -> bool:
+    """Return whether the process exited within the timeout."""
     import psutil
 
-    ends = time.monotonic() + timeout_s
+    deadline = time.monotonic() + timeout_s
     while True:
         try:
             if psutil.Process(pid).status() == psutil.STATUS_ZOMBIE:
                 return True
         except psutil.NoSuchProcess:
             return True
-        if time.monotonic() >= ends:
+        if time.monotonic() >= deadline:
             return False
-        time.sleep(LOOK_EVERY_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
 def _kill(pid: int) -> None:
-    """Kill the daemon and its trainer, unless the number belongs to somebody else by now."""
+    """Kill the daemon and its trainer, unless another program has reused the pid."""
     import psutil
 
     try:
@@ -286,3 +230,37 @@ def _kill(pid: int) -> None:
             daemon.wait()
     except psutil.NoSuchProcess:
         pass
+
+
+@click.command(
+    epilog="\b\nExamples:\n  p2ptrain pause\n  p2ptrain pause 15m\n  p2ptrain pause until 22:00\n\n"
+    "A pause survives a restart. When a timed pause ends, the [when] settings apply again."
+)
+@click.argument("time", nargs=-1)
+@pass_home
+def pause(home: Home, time: tuple[str, ...]) -> None:
+    """Pause training for TIME, or until `p2ptrain resume`. The daemon still serves its peers."""
+    seconds = parse_pause(" ".join(time), datetime.now())
+    say(connect(home).pause(seconds=seconds).message)
+
+
+@click.command(epilog="\b\nExample:\n  p2ptrain resume")
+@pass_home
+def resume(home: Home) -> None:
+    """Resume training, as far as the [when] settings allow."""
+    say(connect(home).resume().message)
+
+
+def parse_pause(text: str, now: datetime) -> float | None:
+    """Return the seconds that `15m` or `until 22:00` means at local time `now`, or None for no limit."""
+    text = text.strip().lower()
+    if text in ("", "until resumed", "until resume"):
+        return None
+    time = text.removeprefix("until ")
+    try:
+        seconds = float(Duration.read(text)) if time == text else seconds_until(time, now)
+    except ValueError:
+        seconds = 0.0
+    if seconds <= 0:
+        raise click.UsageError(f"`{text}` is not a valid time; {PAUSE_HINT}.")
+    return seconds

@@ -4,92 +4,73 @@ import contextlib
 import sys
 import time
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 import click
 
-from p2ptrain.cli.context import daemon_of
-from p2ptrain.cli.main import home_option
-from p2ptrain.cli.output import (
-    LINE_CHARS_MAX,
-    Exit,
-    human_bytes,
-    human_seconds,
-    json_option,
-    number,
-    paint,
-    percent,
-    write_json,
-)
-from p2ptrain.cli.progress import others_speak, waiting
+from p2ptrain.cli.context import connect, pass_home
+from p2ptrain.cli.output import LINE_CHARS_MAX, Exit, json_option, paint, write_json, writing
+from p2ptrain.cli.progress import status_line_hidden, waiting
 from p2ptrain.control import formatting
-from p2ptrain.control.formatting import clock
-from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.control.api import DeviceView, Status
+from p2ptrain.control.client import Client
+from p2ptrain.control.formatting import clock, human_bytes, human_seconds, number, percent
+from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.types import clean
 
-if TYPE_CHECKING:
-    from p2ptrain.control.api import DeviceView, Status
-    from p2ptrain.control.client import Client
-
 GLYPHS = {"starting": "◌", "paused": "◌", "recovering": "✖"}
-"""With the word beside it; all other states are as they should be."""
+"""All other states are healthy."""
 
 COLOURS = {"starting": "warning", "paused": "warning", "recovering": "failure"}
-TROUBLE = ("disk_full",)
-"""Reasons that need the owner."""
+UNHEALTHY_REASONS = ("disk_full",)
+"""Pause reasons that need the user's attention."""
 
 WATCH_EVERY_S = 1.0
-TO_THE_TOP = "\x1b[H\x1b[J"
+CLEAR_SCREEN = "\x1b[H\x1b[J"
 
 
 @click.command(
     epilog="\b\nExamples:\n  p2ptrain status\n  p2ptrain status --watch\n"
     "  p2ptrain status --json | jq .node.state\n  p2ptrain status --watch --json day.jsonl"
 )
-@click.option("--watch", is_flag=True, help="Show it again every second; with --json, a line of JSON each.")
+@click.option("--watch", is_flag=True, help="Refresh every second; with --json, write JSON lines.")
 @json_option
-@home_option
-@click.pass_obj
-def status(home: str | None, watch: bool, json_file: str | None) -> None:
+@pass_home
+def status(home: Home, watch: bool, json_file: str | None) -> None:
     """Show what the daemon is doing, why, and until when."""
-    client = daemon_of(home)
+    client = connect(home)
     if watch:
         if json_file is not None:
             return _record(client, json_file)
         with contextlib.suppress(KeyboardInterrupt):
             while True:
-                shown = show_status(client.status())
-                click.echo(f"{TO_THE_TOP if sys.stdout.isatty() else ''}{shown}\n")
+                shown = format_status(client.status())
+                click.echo(f"{CLEAR_SCREEN if sys.stdout.isatty() else ''}{shown}\n")
                 time.sleep(WATCH_EVERY_S)
         return
-    answer = client.status()
+    current = client.status()
     if json_file is not None:
-        write_json(answer, json_file)
+        write_json(current, json_file)
     else:
-        click.echo(show_status(answer))
-    if answer.node.state == "recovering" or answer.manners.reason in TROUBLE:
+        click.echo(format_status(current))
+    if current.node.state == "recovering" or current.manners.reason in UNHEALTHY_REASONS:
         raise click.exceptions.Exit(Exit.UNHEALTHY)
 
 
-def _record(client: "Client", json_file: str) -> None:
-    """Write what happens until the daemon ends or Ctrl+C, for `read_recording` and for `top --recorded`."""
-    try:
-        with (
-            waiting("recording; Ctrl+C ends it") if json_file != "-" else others_speak(),
-            contextlib.suppress(KeyboardInterrupt),
-            open(1 if json_file == "-" else json_file, "wb", closefd=json_file != "-") as file,
-        ):
-            for line in client.lines():
-                file.write(line)
-                file.flush()
-    except BrokenPipeError:
-        raise
-    except OSError as error:
-        raise ConfigError(f"{json_file} cannot be written: {error.strerror}") from None
+def _record(client: Client, json_file: str) -> None:
+    """Record until the daemon stops or Ctrl+C, in the format of `read_recording` and `top --recorded`."""
+    with (
+        writing(json_file),
+        waiting("recording; press Ctrl+C to stop") if json_file != "-" else status_line_hidden(),
+        contextlib.suppress(KeyboardInterrupt),
+        open(1 if json_file == "-" else json_file, "wb", closefd=json_file != "-") as file,
+    ):
+        for line in client.lines():
+            file.write(line)
+            file.flush()
 
 
-def headline(status: "Status") -> str:
-    """Write the state and how far training is, in one line."""
+def headline(status: Status) -> str:
+    """Return the state and the training progress in one line."""
     node = status.node
     glyph = paint(GLYPHS.get(node.state, "●"), COLOURS.get(node.state, "ok"))
     state = f"{node.state} ".ljust(10)
@@ -103,13 +84,12 @@ def headline(status: "Status") -> str:
     )
 
 
-def show_status(status: "Status") -> str:
-    """Write a status for people."""
+def format_status(status: Status) -> str:
     node = status.node
     admits = "admits, " if node.state == "serving" and status.swarm.issuer else ""
     lines = [
         ("why", f"{admits}{node.reason}{_until(node.until)}"),
-        *(("warning", one) for one in status.warnings),
+        *(("warning", entry) for entry in status.warnings),
         ("this PC", "   ".join([status.name, *map(_device, status.devices)])),
         ("rules", _rules(status)),
         ("network", _network(status)),
@@ -119,30 +99,30 @@ def show_status(status: "Status") -> str:
     if node.state != "serving":
         lines[1:1] = [
             ("now", node.activity),
-            ("together", formatting.speed(node)),
+            ("speed", formatting.speed(node)),
             ("", formatting.limit(node.together)),
         ]
         lines += [
             ("exchanges", formatting.exchanges(node)),
-            ("you gave", _given(status)),
+            ("contributed", _contribution(status)),
             ("saved", f"step {node.saved_step}"),
         ]
     if node.test_accuracy is not None or node.test_loss is not None:
-        like = " like its own" if node.is_personal else ""
+        like = " like this node's" if node.is_personal else ""
         measured = f"loss {number(node.test_loss)}, {percent(node.test_accuracy)} on test data{like}"
         lines.append(("result", measured))
     rest = [f"  {name:<11} {clean(text, LINE_CHARS_MAX)}" for name, text in lines if text]
     return "\n".join([headline(status), *rest])
 
 
-def _device(device: "DeviceView") -> str:
-    """`RTX 3060 74 % (at most 80 %), 5.1 GB of 12 GB, 61 °C`."""
+def _device(device: DeviceView) -> str:
+    """Format a device, as in `RTX 3060 74 % (at most 80 %), 5.1 GB of 12 GB, 61 °C`."""
     busy = "" if device.busy is None else f" {100 * device.busy:.0f} %"
     if device.own is not None:
-        busy = f": p2ptrain takes {100 * device.own:.0f} % of all cores"
+        busy = f": p2ptrain uses {100 * device.own:.0f} % of all cores"
     duty = "" if device.duty >= 1 else f" (at most {100 * device.duty:.0f} %)"
     if device.own is not None and duty:
-        duty = f" (works {100 * device.duty:.0f} % of the time)" if device.duty else ""
+        duty = f" (active {100 * device.duty:.0f} % of the time)" if device.duty else ""
     facts = [f"{device.name}{busy}{duty}"]
     if device.own is not None and device.busy is not None:
         facts.append(f"all programs {100 * max(device.busy, device.own):.0f} %")
@@ -153,40 +133,40 @@ def _device(device: "DeviceView") -> str:
     return ", ".join(facts)
 
 
-def _rules(status: "Status") -> str:
-    """What the owner's rules see, unless it is why nothing is done: that stands above already."""
-    manners = status.manners
-    if manners.sentence and manners.sentence in status.node.reason:
+def _rules(status: Status) -> str:
+    """Describe the resource policy's state, unless the `why` line already does."""
+    policy = status.manners
+    if policy.sentence and policy.sentence in status.node.reason:
         return ""
-    seen = ", ".join(rule.seen for rule in manners.rules if rule.verdict != "unknown")
-    held = f"{manners.sentence}{_until(manners.until)}" if manners.reason else ""
-    return "; ".join(filter(None, [held or seen, manners.next]))
+    seen = ", ".join(rule.seen for rule in policy.rules if rule.verdict != "unknown")
+    restriction = f"{policy.sentence}{_until(policy.until)}" if policy.reason else ""
+    return "; ".join(filter(None, [restriction or seen, policy.next]))
 
 
-def _network(status: "Status") -> str:
+def _network(status: Status) -> str:
     peers, line = status.node.peers, status.line
     connected = sum(peer.connected for peer in peers)
-    relayed = sum(one.path.startswith("relay") for one in status.traffic)
+    relayed = sum(entry.path.startswith("relay") for entry in status.traffic)
     through = f", {relayed} through a relay" if relayed else ""
     now = f"now ↑ {human_bytes(line.up)}/s  ↓ {human_bytes(line.down)}/s   " if line.up or line.down else ""
     quota = f"   today {human_bytes(line.today)} of {human_bytes(line.today_max)}" if line.today_max else ""
     return (
         f"{connected} of {len(peers)} peers connected{through}   {now}"
-        f"since the start ↑ {human_bytes(status.bytes_sent)}  ↓ {human_bytes(status.bytes_received)}{quota}"
+        f"since start ↑ {human_bytes(status.bytes_sent)}  ↓ {human_bytes(status.bytes_received)}{quota}"
     )
 
 
-def _given(status: "Status") -> str:
-    """Samples that this computer trained on, and their share of all that members report."""
+def _contribution(status: Status) -> str:
+    """Describe this node's samples and their share of the total that members report."""
     node = status.node
-    everyone = node.samples + sum(peer.samples or 0 for peer in node.peers)
-    share = f", {100 * node.samples / everyone:.1f} % of the swarm's" if node.samples < everyone else ""
+    total = node.samples + sum(peer.samples or 0 for peer in node.peers)
+    share = f", {100 * node.samples / total:.1f} % of the total" if node.samples < total else ""
     by = f", started by {status.started_by}" if status.started_by else ""
     return f"{node.samples:,} samples{share}   up {human_seconds(status.uptime_s)}{by}"
 
 
 def _until(when: str) -> str:
-    """Write a moment in local time, and how far it is; whatever is no time stays as it is."""
+    """Format an ISO time as local time plus the time remaining. Other text is shown unchanged."""
     if not when:
         return ""
     try:

@@ -1,192 +1,138 @@
-"""Swarms, and how to get into one: swarm create|list|show|set and others, join.
-
-Ways out of a swarm, or back to its beginning: swarm leave|forget.
-"""
+"""`swarm`: manage swarms and their members."""
 
 import secrets
-import sys
 from typing import TYPE_CHECKING, Any
 
 import click
+from msgspec.structs import asdict, replace
 
 from p2ptrain.cli.context import (
+    allow_local_import,
+    connect,
+    daemon_status,
     find_swarm,
-    kept_data_option,
-    look_here,
-    running_in,
+    notify_daemon,
+    pass_home,
     short_name,
-    tell_daemon,
-    trust_option,
 )
-from p2ptrain.cli.join import NothingNearbyError, admit, join_nearby, requests, visible
-from p2ptrain.cli.main import home_option
 from p2ptrain.cli.options import (
     NATURAL,
     POSITIVE,
-    SET_HELP,
-    division,
-    division_options,
+    any_set_option,
+    codec_option,
     make_manifest,
+    manifest_fields,
     parse_settings,
-    settings_of,
+    partition_options,
+    remembered_data_option,
+    split_settings,
+    spread_set_option,
+    strategy_option,
+    strategy_set_option,
+    swarm_option,
+    yes_option,
 )
-from p2ptrain.cli.output import (
-    LINE_CHARS_MAX,
-    ask,
-    json_option,
-    say,
-    table,
-    write_json,
-)
-from p2ptrain.cli.peers import delegate, revoke
+from p2ptrain.cli.output import LINE_CHARS_MAX, confirm, json_option, say, table, write_json
+from p2ptrain.control.formatting import human_seconds
+from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.types import clean
+from p2ptrain.protocol.types import clean, peer_text, short
 
 if TYPE_CHECKING:
     from p2ptrain.daemon.swarms import SwarmFolder
 
 
-@click.command("leave", epilog="\b\nExample:\n  p2ptrain swarm leave friends --yes")
-@click.argument("name")
-@click.option("--yes", is_flag=True, help="Do not ask.")
-@home_option
-@click.pass_obj
-def leave(home: str | None, name: str, yes: bool) -> None:
-    """Leave a swarm: its keys, weights and checkpoints are deleted here."""
-    from p2ptrain.daemon.daemon import only_one
-    from p2ptrain.daemon.home import find_home
-
-    folder = find_swarm(home, name)
-    called = folder.title
-    with only_one(find_home(home)):
-        if (folder.path / "root").exists():
-            say(f"this computer made `{called}`: without it nobody can be admitted any more")
-        ask(f"Leave `{called}` and delete {folder.path}?", yes)
-        folder.delete()
-    say(f"left `{called}`")
-
-
-@click.command("forget", epilog="\b\nExample:\n  p2ptrain swarm forget friends --yes")
-@click.argument("name")
-@click.option("--yes", is_flag=True, help="Do not ask.")
-@home_option
-@click.pass_obj
-def forget(home: str | None, name: str, yes: bool) -> None:
-    """Forget what was learned here in a swarm, and begin anew; this computer stays a member."""
-    from p2ptrain.daemon.daemon import only_one
-    from p2ptrain.daemon.home import find_home
-
-    folder = find_swarm(home, name)
-    with only_one(find_home(home)):
-        ask(f"Delete the weights, checkpoints and curves of `{folder.title}` here?", yes)
-        folder.forget()
-    say(f"forgot what was learned in `{folder.title}`; `p2ptrain start` begins anew")
-
-
-AIM = {"steps", "target_loss"}
+GOAL_FIELDS = {"steps", "target_loss"}
 CHANGEABLE = ("name", "steps", "target_loss", "codec")
-"""Training goes on from the same weights after these."""
+"""Fields that can change without invalidating the weights."""
+
+FOUNDER_HINT = "run this on the computer that created the swarm"
 
 
 @click.group()
 def swarm() -> None:
-    """Make, list, show or leave swarms; let members go."""
+    """Manage swarms and their members."""
 
 
-for command in (delegate, revoke, visible, requests, admit, leave, forget):
-    swarm.add_command(command)
-
-
-@swarm.command(
-    "create",
-    epilog="\b\nExample:\n  p2ptrain swarm create --task digits --strategy restart --name friends",
-)
+@swarm.command(epilog="\b\nExample:\n  p2ptrain swarm create --task digits --strategy restart --name friends")
 @click.option("--task", default="fashion", show_default=True, help="What to train.")
-@click.option("--strategy", default="gossip", show_default=True, help="How to cooperate.")
-@click.option("--name", help="What people call it.  [default: the task]")
-@click.option("--set", "task_set", multiple=True, metavar="NAME=VALUE", help=SET_HELP)
-@kept_data_option
-@click.option("--strategy-set", multiple=True, metavar="NAME=VALUE", help="A setting of the strategy.")
-@click.option("--spread-set", multiple=True, metavar="NAME=VALUE", help="A setting of how reports travel.")
-@click.option("--steps", type=NATURAL, default=0, help="Steps of each peer; 0: until nothing improves.")
-@click.option("--target-loss", type=float, help="Stop when someone reaches it.")
-@click.option("--parts", type=POSITIVE, default=1, help="Parts of the training data, one a peer.")
-@division_options
-@click.option(
-    "--codec", type=click.Choice(["auto", "f32", "bf16", "int8"]), default="auto", show_default=True
-)
-@click.option("--seed", type=NATURAL, help="Of the common start.  [default: random]")
-@click.option("--visible", is_flag=True, help="Strangers on the local network see it and may ask to join.")
-@home_option
-@click.pass_obj
-def create(home: str | None, /, task: str, strategy: str, name: str | None, **options: Any) -> None:
-    """Found a swarm; this computer admits its members."""
-    from p2ptrain.cli.own_data import existing, found
-    from p2ptrain.daemon.home import find_home
+@strategy_option
+@click.option("--name", help="Name of the swarm.  [default: the task's name]")
+@any_set_option
+@remembered_data_option
+@strategy_set_option
+@spread_set_option
+@click.option("--steps", type=NATURAL, default=0, help="Steps per peer; 0: until the loss stops falling.")
+@click.option("--target-loss", type=float, help="Stop when a peer reaches this loss.")
+@click.option("--parts", type=POSITIVE, default=1, help="Parts to split the data into, one per peer.")
+@partition_options
+@codec_option
+@click.option("--seed", type=NATURAL, help="Seed for the initial weights.  [default: random]")
+@click.option("--visible", is_flag=True, help="Let anyone on the local network see it and ask to join.")
+@pass_home
+def create(home: Home, /, task: str, strategy: str, name: str | None, **options: Any) -> None:
+    """Create a swarm. This computer admits its members."""
+    from p2ptrain.cli.own_data import create_swarm, resolve_data_path
     from p2ptrain.daemon.swarms import OwnData, own_identity
     from p2ptrain.trainer.task import check_known
 
-    place = find_home(home)
-    identity = own_identity(place)
-    look_here(task)
+    identity = own_identity(home)
+    allow_local_import(task)
     check_known(task)
-    look_here(strategy)
-    task_config, strategy_config = settings_of(task, options["task_set"], strategy, options["strategy_set"])
+    allow_local_import(strategy)
+    config, strategy_config = split_settings(task, options["task_set"], strategy, options["strategy_set"])
     manifest = make_manifest(
         name=clean(name or short_name(task)),
         task=task,
-        task_config=task_config,
+        task_config=config,
         strategy=strategy,
         strategy_config=strategy_config,
-        spread_config=parse_settings(options["spread_set"]),
         seed=options["seed"] if options["seed"] is not None else secrets.randbits(32),
         parts=options["parts"],
-        **division(options),
         steps=options["steps"],
-        target_loss=options["target_loss"],
-        codec=options["codec"],
+        **manifest_fields(options),
     )
-    own = OwnData(existing(options["data"]), options["task_set"])
-    folder = found(place, identity, manifest, own, options["epochs"])
+    own = OwnData(resolve_data_path(options["data"]), options["task_set"])
+    folder = create_swarm(home, identity, manifest, own, options["epochs"])
     folder.show(options["visible"])
-    say(f"made the swarm `{manifest.name}` ({folder.swarm.hex()[:8]}): {task} by {strategy}")
-    say("next: `p2ptrain start`, and `p2ptrain invite` for others")
+    say(f"created the swarm `{manifest.name}` ({folder.swarm.hex()[:8]}): task {task}, strategy {strategy}")
+    say("next: `p2ptrain start`, then `p2ptrain invite` to let others join")
 
 
 @swarm.command("list", epilog="\b\nExample:\n  p2ptrain swarm list")
 @json_option
-@home_option
-@click.pass_obj
-def list_(home: str | None, json_file: str | None) -> None:
-    """List the swarms of this computer."""
-    facts = []
-    for folder in _swarms(home):
+@pass_home
+def list_(home: Home, json_file: str | None) -> None:
+    """List this computer's swarms."""
+    from p2ptrain.daemon.swarms import Swarms
+
+    details = []
+    for folder in Swarms(home.swarms).all():
         try:
-            facts.append(_facts(folder))
+            details.append(_details(folder))
         except ConfigError as error:
             say(f"error: {error.message}\n  fix: {error.hint}")
     if json_file is not None:
-        write_json({"swarms": facts}, json_file)
-    elif not facts:
-        say("none; `p2ptrain start` makes one, or join by invite")
+        write_json({"swarms": details}, json_file)
+    elif not details:
+        say("no swarms yet; create one with `p2ptrain start`, or join one with `p2ptrain join`")
     else:
         head = ["NAME", "ID", "TASK", "STRATEGY", "ROLE"]
-        rows = [[f["name"], f["id"][:8], f["task"], f["strategy"], f["role"]] for f in facts]
+        rows = [[f["name"], f["id"][:8], f["task"], f["strategy"], f["role"]] for f in details]
         click.echo(table([head, *rows]))
 
 
 @swarm.command("show", epilog="\b\nExample:\n  p2ptrain swarm show friends")
 @click.argument("name", required=False)
 @json_option
-@home_option
-@click.pass_obj
-def show(home: str | None, name: str | None, json_file: str | None) -> None:
-    """Show one swarm: what all members agreed on."""
-    facts = _facts(find_swarm(home, name))
+@pass_home
+def show(home: Home, name: str | None, json_file: str | None) -> None:
+    """Show a swarm's settings and your membership."""
+    details = _details(find_swarm(home, name))
     if json_file is not None:
-        write_json(facts, json_file)
+        write_json(details, json_file)
         return
-    for key, value in facts.items():
+    for key, value in details.items():
         click.echo(f"{key:<16} {clean(str(value), LINE_CHARS_MAX)}")
 
 
@@ -195,110 +141,174 @@ def show(home: str | None, name: str | None, json_file: str | None) -> None:
     epilog="\b\nExamples:\n  p2ptrain swarm set steps=50000\n  p2ptrain swarm set --swarm friends codec=bf16",
 )
 @click.argument("settings", nargs=-1, required=True, metavar="NAME=VALUE...")
-@click.option("--swarm", "name", metavar="NAME", help="Of which swarm.  [default: the one joined last]")
-@home_option
-@click.pass_obj
-def set_(home: str | None, settings: tuple[str, ...], name: str | None) -> None:
-    """Give a swarm a new aim, `steps` or `target_loss`: its members train on from where they are.
+@swarm_option
+@pass_home
+def set_(home: Home, settings: tuple[str, ...], name: str | None) -> None:
+    """Change a swarm's goal: `steps` or `target_loss`. Members continue from their current weights.
 
-    Until somebody has joined, `name` and `codec` can be changed too.
+    Until another computer has joined, you can also change `name` and `codec`.
     """
-    from msgspec.structs import asdict, replace
-
     from p2ptrain.daemon.daemon import only_one
-    from p2ptrain.daemon.home import find_home
 
     folder = find_swarm(home, name)
-    given = parse_settings(settings)
-    wrong = next((one for one in given if one not in CHANGEABLE), None)
-    if wrong is not None:
+    changes = parse_settings(settings)
+    fixed = next((key for key in changes if key not in CHANGEABLE), None)
+    if fixed is not None:
         raise ConfigError(
-            f"`{wrong}` of a swarm cannot be changed, only {', '.join(CHANGEABLE)}",
-            "make another swarm: `p2ptrain swarm create`",
+            f"a swarm's `{fixed}` cannot be changed, only {', '.join(CHANGEABLE)}",
+            "create a new swarm with `p2ptrain swarm create`",
         )
-    place, manifest = find_home(home), make_manifest(**{**asdict(folder.manifest()), **given})
-    if given.keys() <= AIM and (folder.has_others() or running_in(place, folder)):
+    manifest = make_manifest(**{**asdict(folder.manifest()), **changes})
+    if changes.keys() <= GOAL_FIELDS and (folder.has_others() or daemon_status(home, folder)):
         folder.decide(lambda state: replace(state, aim=(manifest.steps, manifest.target_loss)))
-        say(f"`{folder.title}` has a new aim")
-        return tell_daemon(place, folder)
-    with only_one(place):
+        say(f"`{folder.title}` has a new goal")
+        return notify_daemon(home, folder)
+    with only_one(home):
         folder.change(manifest)
     say(f"changed `{folder.title}`; next: `p2ptrain start`")
 
 
-@click.command(epilog="\b\nExamples:\n  p2ptrain join p2pt1aaaa… --start\n  p2ptrain join")
-@click.argument("invite", nargs=-1)
-@click.option("--yes", is_flag=True, help="Do not ask.")
-@click.option("--start", "start_now", is_flag=True, help="Begin to train at once, in this terminal.")
-@click.option("-d", "--detach", is_flag=True, help="Begin to train at once, in the background.")
-@kept_data_option
-@trust_option
-@home_option
-@click.pass_context
-def join(
-    ctx: click.Context,
-    invite: tuple[str, ...],
-    yes: bool,
-    start_now: bool,
-    detach: bool,
-    data: str | None,
-    trusted: tuple[str, ...],
-) -> None:
-    """Join a swarm by INVITE. Without one, look on the local network, else ask for it.
+@swarm.command(epilog="\b\nExample:\n  p2ptrain swarm leave friends --yes")
+@click.argument("name")
+@yes_option
+@pass_home
+def leave(home: Home, name: str, yes: bool) -> None:
+    """Leave a swarm. This deletes its keys, weights and checkpoints from this computer."""
+    from p2ptrain.daemon.daemon import only_one
 
-    Nothing that comes from the network is run as a program.
+    folder = find_swarm(home, name)
+    title = folder.title
+    with only_one(home):
+        if (folder.path / "root").exists():
+            say(f"this computer created `{title}`: if it leaves, no new members can be admitted")
+        confirm(f"Leave `{title}` and delete {folder.path}?", yes)
+        folder.delete()
+    say(f"left `{title}`")
+
+
+@swarm.command(epilog="\b\nExample:\n  p2ptrain swarm forget friends --yes")
+@click.argument("name")
+@yes_option
+@pass_home
+def forget(home: Home, name: str, yes: bool) -> None:
+    """Discard local training progress, but remain a member."""
+    from p2ptrain.daemon.daemon import only_one
+
+    folder = find_swarm(home, name)
+    with only_one(home):
+        confirm(f"Delete this computer's weights, checkpoints and history for `{folder.title}`?", yes)
+        folder.forget()
+    say(f"discarded the progress in `{folder.title}`; `p2ptrain start` starts from scratch")
+
+
+@swarm.command(epilog="\b\nExamples:\n  p2ptrain swarm visible\n  p2ptrain swarm visible friends --off")
+@click.argument("name", required=False)
+@click.option("--off", is_flag=True, help="Hide the swarm again.")
+@pass_home
+def visible(home: Home, name: str | None, off: bool) -> None:
+    """Let anyone on the local network see a swarm and ask to join.
+
+    This reveals the swarm's name and task. Otherwise only members can find each other.
     """
-    from p2ptrain.cli.join import agree, ask_to_join, confirm_without_terminal, keep, prompt_for_invite
-    from p2ptrain.cli.own_data import existing
-    from p2ptrain.daemon.home import find_home
-    from p2ptrain.daemon.swarms import OwnData, own_identity
-    from p2ptrain.net.members.invite import decode_invite
+    from p2ptrain.daemon.config import load_config
 
-    place, path = find_home(ctx.obj), existing(data)
-    parsed = decode_invite(" ".join(invite)) if invite else None
-    ask = not yes and sys.stdin.isatty()
-    if parsed is not None and not (yes or ask):
-        confirm_without_terminal(parsed)
-    identity = own_identity(place)
-    try:
-        welcome = ask_to_join(parsed, identity) if parsed else join_nearby(place, identity, ask=ask)
-    except NothingNearbyError as error:
-        if not ask:
-            raise
-        say(error.message)
-        parsed = prompt_for_invite()
-        welcome = ask_to_join(parsed, identity)
-    path = agree(welcome, identity, ask=ask and parsed is not None, data=path)
-    folder = keep(place, welcome, parsed, trusted, ask=ask)
-    if path:
-        folder.save_own_data(OwnData(path))
-    if start_now or detach:
-        from p2ptrain.cli.start import start
-
-        ctx.invoke(start, swarm=folder.swarm.hex(), detach=detach)
+    folder = find_swarm(home, name)
+    if folder.issuer() is None:
+        raise ConfigError(f"this computer cannot admit members to `{folder.manifest().name}`", FOUNDER_HINT)
+    folder.show(not off)
+    if not off and not load_config(home.config).network.lan:
+        say(f"the swarm stays hidden while {home.config} has `lan = false` under [network]")
+    if off:
+        say(f"`{folder.manifest().name}` is now hidden")
     else:
-        lacks_data = folder.manifest().reads_files and not folder.own_data().path
-        say(f"next: `p2ptrain start{' --data FILE_OR_FOLDER' * lacks_data}`")
+        say(f"`{folder.manifest().name}` is visible while p2ptrain is running; others run: p2ptrain join")
+        say("see who wants to join with `p2ptrain swarm requests`")
 
 
-def _swarms(home: str | None) -> "list[SwarmFolder]":
-    from p2ptrain.daemon.home import find_home
-    from p2ptrain.daemon.swarms import Swarms
+@swarm.command(epilog="\b\nExample:\n  p2ptrain swarm requests")
+@json_option
+@pass_home
+def requests(home: Home, json_file: str | None) -> None:
+    """List pending join requests and their codes."""
+    reply = connect(home).requests()
+    if json_file is not None:
+        write_json(reply, json_file)
+    elif reply.requests:
+        rows = [[r.code, r.name, r.address, human_seconds(r.waiting_s)] for r in reply.requests]
+        click.echo(table([["CODE", "NAME", "ADDRESS", "WAITING"], *rows]))
+        say("check that the other screen shows the same code, then run: p2ptrain swarm admit CODE")
+    else:
+        say("no join requests" if reply.visible else "the swarm is hidden: run `p2ptrain swarm visible`")
 
-    return Swarms(find_home(home).swarms).all()
+
+@swarm.command(epilog="\b\nExample:\n  p2ptrain swarm admit 123 456")
+@click.argument("code", nargs=-1, required=True)
+@pass_home
+def admit(home: Home, code: tuple[str, ...]) -> None:
+    """Admit the computer that shows CODE on its screen."""
+    say(connect(home).admit(" ".join(code)).message)
 
 
-def _facts(folder: "SwarmFolder") -> dict[str, Any]:
-    import msgspec
+@swarm.command(
+    epilog="\b\nExamples:\n  p2ptrain swarm revoke k3f7q2xw\n  p2ptrain swarm revoke k3f7q2xw --undo"
+)
+@click.argument("peer")
+@swarm_option
+@click.option("--undo", is_flag=True, help="Restore the membership.")
+@yes_option
+@pass_home
+def revoke(home: Home, peer: str, name: str | None, undo: bool, yes: bool) -> None:
+    """Remove PEER from the swarm. A prefix of its id is enough.
+
+    Members stop connecting to it, and its certificate is not renewed.
+    """
+    from p2ptrain.daemon.peer_book import find_member
+    from p2ptrain.net.trust.identity import Identity
+
+    folder = find_swarm(home, name)
+    folder.need_root(FOUNDER_HINT)
+    member = find_member(folder, peer)
+    if member == Identity.load(home.identity).peer:
+        raise ConfigError("this computer created the swarm and cannot be revoked", "`p2ptrain swarm leave`")
+    confirm(f"Remove {peer_text(member)} from {folder.title}?", yes or undo)
+    folder.decide(lambda state: state.readmit(member) if undo else state.revoke(member))
+    say(f"{short(member)} {'is a member again' if undo else 'was revoked'}")
+    notify_daemon(home, folder)
+
+
+@swarm.command(epilog="\b\nExample:\n  p2ptrain swarm delegate k3f7q2xw")
+@click.argument("peer")
+@swarm_option
+@pass_home
+def delegate(home: Home, peer: str, name: str | None) -> None:
+    """Let PEER admit members and renew their certificates. A prefix of its id is enough.
+
+    It can do so for up to 90 days while this computer is off. `swarm revoke` ends the delegation.
+    """
+    from p2ptrain.daemon.peer_book import find_member
+    from p2ptrain.net.trust.certificates import wall_clock
+    from p2ptrain.net.trust.identity import Identity
+
+    folder = find_swarm(home, name)
+    root = folder.need_root(FOUNDER_HINT)
+    member = find_member(folder, peer)
+    if member == Identity.load(home.identity).peer:
+        raise ConfigError("this computer created the swarm and can already admit members")
+    certificate = root.delegate(member, wall_clock())
+    folder.decide(lambda state: state.delegate(certificate))
+    say(f"{short(member)} can now admit and renew members; new invites will include it")
+    notify_daemon(home, folder)
+
+
+def _details(folder: "SwarmFolder") -> dict[str, Any]:
 
     from p2ptrain.net.members.state import read_state
-    from p2ptrain.protocol.types import peer_text
 
     manifest, membership = folder.manifest(), folder.membership()
     state = read_state(membership.root_key, folder.state())
     return {
         "id": membership.swarm.hex(),
-        **msgspec.structs.asdict(manifest),
+        **asdict(manifest),
         "role": str(membership.member.role),
         "slot": membership.member.slot,
         "certificate_expires": f"{membership.member.expires:%Y-%m-%d}",

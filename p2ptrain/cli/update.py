@@ -1,4 +1,4 @@
-"""`update`: a newer p2ptrain, in the way in which this one was installed. Never by itself."""
+"""`update`: update p2ptrain with the tool that installed it. Updates are never automatic."""
 
 import json
 import subprocess
@@ -13,25 +13,29 @@ import click
 from msgspec import Struct
 
 import p2ptrain
-from p2ptrain.cli.context import running_in
-from p2ptrain.cli.main import home_option
+from p2ptrain.cli.context import daemon_status, pass_home
+from p2ptrain.cli.options import yes_option
 from p2ptrain.cli.output import say
-from p2ptrain.cli.progress import others_speak
+from p2ptrain.cli.progress import status_line_hidden
+from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.runtime import command_line
 from p2ptrain.protocol.errors import P2PTrainError
 
 
 class Installation(Struct, frozen=True):
-    """How this p2ptrain came here. look: shows whether there is a newer one; first, update: get it."""
+    """How p2ptrain was installed, and the commands that check for an update and apply it.
 
-    way: str
-    look: tuple[str, ...]
+    first: an optional command to run before `update`.
+    """
+
+    method: str
+    check: tuple[str, ...]
     update: tuple[str, ...]
     first: tuple[str, ...] = ()
 
 
 def origin() -> dict[str, Any]:
-    """Return what the installer noted of where p2ptrain came from (PEP 610); empty: nothing."""
+    """Return the installer's record of where p2ptrain came from (PEP 610), or an empty dict."""
     try:
         return dict(json.loads(distribution("p2ptrain").read_text("direct_url.json") or "{}"))
     except (PackageNotFoundError, ValueError):
@@ -41,87 +45,78 @@ def origin() -> dict[str, Any]:
 def installation(
     environment: Path = Path(sys.prefix), package: Path = Path(p2ptrain.__file__).parent
 ) -> Installation:
-    """Find out how p2ptrain was installed: uv and pipx leave a file, a clone has its history.
+    """Detect how p2ptrain was installed: uv and pipx leave a marker file, and a clone has `.git`.
 
-    It is updated from where it came, never by name: on PyPI that name is not this project's.
-
-    Args:
-        environment: the virtual environment that it runs in.
-        package: its own folder.
+    Updates always come from the original source, because the name on PyPI does not belong to this project.
 
     Raises:
-        P2PTrainError: where it came from is not known, or gone.
+        P2PTrainError: the source is unknown or no longer exists.
     """
     python, name = sys.executable, "p2ptrain"
     clone = package.parent
     if (clone / ".git").exists() and (clone / "pyproject.toml").exists():
         git = ("git", "-C", str(clone))
         return Installation(f"clone in {clone}", (*git, "fetch", "--dry-run"), (*git, "pull", "--ff-only"))
-    way, install = "pip", [python, "-m", "pip", "install"]
+    method, install = "pip", [python, "-m", "pip", "install"]
     if (environment / "uv-receipt.toml").exists():
-        way, install = "uv tool", ["uv", "pip", "install", "--python", python, "--reinstall-package", name]
+        method, install = "uv tool", ["uv", "pip", "install", "--python", python, "--reinstall-package", name]
     elif (environment / "pipx_metadata.json").exists():
-        way, install = "pipx", ["pipx", "runpip", name, "install"]
-    noted = origin()
-    url, vcs = str(noted.get("url", "")), noted.get("vcs_info", {})
+        method, install = "pipx", ["pipx", "runpip", name, "install"]
+    source = origin()
+    url, vcs = str(source.get("url", "")), source.get("vcs_info", {})
     if vcs.get("vcs") == "git":
         revision = vcs.get("requested_revision", "HEAD")
-        again = (*install, "--force-reinstall", "--no-deps", f"git+{url}@{revision}")
-        return Installation(f"{way}, at {vcs['commit_id'][:7]}", ("git", "ls-remote", url, revision), again)
+        reinstall = (*install, "--force-reinstall", "--no-deps", f"git+{url}@{revision}")
+        return Installation(
+            f"{method}, at {vcs['commit_id'][:7]}", ("git", "ls-remote", url, revision), reinstall
+        )
     clone = Path(url2pathname(urlsplit(url).path))
-    if "dir_info" not in noted or not (clone / ".git").exists():
+    if "dir_info" not in source or not (clone / ".git").exists():
         raise P2PTrainError(
-            f"p2ptrain was installed by {way}, but not from a clone that is still here",
-            f"get a newer one where you got this one, then: {command_line(*install, 'FOLDER')}",
+            f"p2ptrain was installed by {method}, but not from a clone that still exists",
+            f"get a newer version from the same source, then run: {command_line(*install, 'FOLDER')}",
         )
     git = ("git", "-C", str(clone))
     return Installation(
-        way, (*git, "fetch", "--dry-run"), (*install, str(clone)), (*git, "pull", "--ff-only")
+        method, (*git, "fetch", "--dry-run"), (*install, str(clone)), (*git, "pull", "--ff-only")
     )
 
 
 @click.command(epilog="\b\nExamples:\n  p2ptrain update --check\n  p2ptrain update --yes")
-@click.option("--check", is_flag=True, help="Only look whether there is a newer one.")
-@click.option("--yes", is_flag=True, help="Do not ask.")
-@home_option
-@click.pass_obj
-def update(home: str | None, check: bool, yes: bool) -> None:
-    """Find a newer p2ptrain, in the way it was installed. Without --yes nothing is changed unasked."""
-    from p2ptrain.daemon.home import find_home
-
+@click.option("--check", is_flag=True, help="Only check for a newer version.")
+@yes_option
+@pass_home
+def update(home: Home, check: bool, yes: bool) -> None:
+    """Update p2ptrain with the tool that installed it. Asks first, unless you pass --yes."""
     found = installation()
-    say(f"p2ptrain {p2ptrain.__version__}, installed by: {found.way}")
+    say(f"p2ptrain {p2ptrain.__version__}, installed by: {found.method}")
     if check:
-        _run(found.look)
+        _run(found.check)
         return
     steps = [step for step in (found.first, found.update) if step]
     lines = [command_line(*step) for step in steps]
     if sys.platform == "win32" or not (yes or sys.stdin.isatty()):
-        say("this gets a newer one, with p2ptrain stopped:")
+        say("to update, stop p2ptrain and run:")
         click.echo("\n".join(lines))
         return
     if not yes:
         click.confirm(f"Run `{'`, then `'.join(lines)}`?", abort=True, err=True)
     for step in steps:
         _run(step)
-    if running_in(find_home(home)) is not None:
-        say("the daemon still is the old one: `p2ptrain stop`, then `p2ptrain start`")
+    if daemon_status(home) is not None:
+        say("the daemon is still running the old version: `p2ptrain stop`, then `p2ptrain start`")
 
 
 def _run(command: tuple[str, ...]) -> None:
-    """Let a command speak for itself.
-
-    Raises:
-        P2PTrainError: it is not there, or failed.
-    """
+    """Run a command with its output visible."""
     line = command_line(*command)
     say(f"$ {line}")
     try:
-        with others_speak():
+        with status_line_hidden():
             code = subprocess.run(command, check=False).returncode
     except OSError as error:
         raise P2PTrainError(
             f"{command[0]} cannot be run: {error.strerror}", f"run `{line}` yourself"
         ) from None
     if code:
-        raise P2PTrainError(f"`{line}` failed, see above", "p2ptrain is as it was")
+        raise P2PTrainError(f"`{line}` failed, see above", "p2ptrain was not changed")

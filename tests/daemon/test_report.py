@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from p2ptrain.cli.demo import Result, Row
-from p2ptrain.cli.demo_baseline import Reached
+from p2ptrain.cli.local_swarm import Reached
 from p2ptrain.cli.report.charts import Link, compare, middle
 from p2ptrain.cli.report.data import Spent, Story, tell
 from p2ptrain.cli.report.page import Facts, links, render

@@ -1,7 +1,7 @@
-"""A plain PyTorch loop, as a good engineer writes it: what training with p2ptrain is compared with.
+"""A well-written plain PyTorch loop: the baseline for `bench train`.
 
-`python -m p2ptrain.cli.bench.plain_loop` reads `Work` and answers `Built`; then it trains for each number of seconds
-that it reads, and answers `Stretch`. One value a line, as JSON.
+Run as a module, it reads a `LoopJob` and replies with a `LoopProfile`. It then trains for each duration in
+seconds that it reads, and replies with a `LoopTurn`. Every message is one line of JSON.
 """
 
 import sys
@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+import psutil
 from msgspec import Struct
 
 from p2ptrain.protocol.manifest import Settings
@@ -23,13 +24,13 @@ if TYPE_CHECKING:
 LR, MOMENTUM = 0.01, 0.9
 TRIAL_STEPS = 3
 PEAK_SIZE = {"cpu": 1024, "cuda": 8192}
-"""Square matrices of that size are multiplied as fast as a device can (measured)."""
+"""Multiplying square matrices of this size reaches a device's peak speed (measured)."""
 
 PEAK_S: Seconds = 1.0
 
 
-class Work(Struct, frozen=True, kw_only=True):
-    """What to train. part: of `parts`, of the training data. precision: `f32` or `bf16`."""
+class LoopJob(Struct, frozen=True, kw_only=True):
+    """What to train: `part` of `parts` of the data, in the precision `f32` or `bf16`."""
 
     task: str
     task_config: Settings
@@ -41,13 +42,12 @@ class Work(Struct, frozen=True, kw_only=True):
     parts: int
 
 
-class Built(Struct, frozen=True):
-    """What stands ready.
+class LoopProfile(Struct, frozen=True):
+    """What the loop measured while starting.
 
-    layout: of pictures in memory: what was faster.
-    flops: floating-point operations that one example takes forwards and backwards, a multiply-add counts 2.
-    peak: operations a second of multiplying matrices here, in this precision.
-    step_s: of a step.
+    layout: the faster memory layout for images.
+    flops: operations per example, forwards and backwards. A multiply-add counts as two.
+    peak: operations per second of a matrix multiplication in this precision.
     """
 
     device: str
@@ -58,52 +58,52 @@ class Built(Struct, frozen=True):
     step_s: Seconds
 
 
-class Stretch(Struct, frozen=True):
-    """What was done, in seconds of the clock and of processors."""
+class LoopTurn(Struct, frozen=True):
+    """The samples, wall-clock time and CPU time of one turn."""
 
     samples: int
     seconds: Seconds
     cpu: Seconds
 
 
-class Loop:
-    """A net, its data on the device, and steps."""
+class PlainLoop:
+    """Trains a model on data that is held on the device."""
 
-    def __init__(self, work: Work) -> None:
+    def __init__(self, job: LoopJob) -> None:
         import torch
 
         from p2ptrain.trainer import device
         from p2ptrain.trainer.task import find
 
-        torch.set_num_threads(work.threads)
+        torch.set_num_threads(job.threads)
         torch.backends.cudnn.benchmark = True
         torch.backends.cuda.matmul.allow_tf32 = torch.backends.cudnn.allow_tf32 = True
-        torch.manual_seed(work.part)
-        self._task = find(work.task)
-        self._cfg = self._task.configure(work.task_config)
-        self.device = device.choose(work.device)
+        torch.manual_seed(job.part)
+        self._task = find(job.task)
+        self._cfg = self._task.configure(job.task_config)
+        self.device = device.choose(job.device)
         self.net: nn.Module = self._task.model(self._cfg).to(self.device)
         self._optimizer = torch.optim.SGD(self.net.parameters(), lr=LR, momentum=MOMENTUM)
         self._autocast: Callable[[], AbstractContextManager[Any]] = lambda: torch.autocast(
-            self.device.type, torch.bfloat16, enabled=work.precision == "bf16"
+            self.device.type, torch.bfloat16, enabled=job.precision == "bf16"
         )
-        self.dtype = torch.bfloat16 if work.precision == "bf16" else torch.float32
+        self.dtype = torch.bfloat16 if job.precision == "bf16" else torch.float32
         tensors: list[Tensor] = list(self._task.data(self._cfg, "train").tensors)  # type: ignore[attr-defined]
-        self._tensors = [tensor[work.part :: work.parts].to(self.device) for tensor in tensors]
+        self._tensors = [tensor[job.part :: job.parts].to(self.device) for tensor in tensors]
         self.batch_size: int = self._cfg.batch_size
         self._batches = self._order()
         self._format = torch.contiguous_format
 
     def step(self) -> None:
         """Train on one batch."""
-        places = next(self._batches)
-        batch = tuple(tensor[places] for tensor in self._tensors)
-        inputs, truth = self._task.prepared(self._cfg, batch, True)
+        indices = next(self._batches)
+        batch = tuple(tensor[indices] for tensor in self._tensors)
+        inputs, labels = self._task.prepared(self._cfg, batch, True)
         if inputs.ndim == 4:
             inputs = inputs.contiguous(memory_format=self._format)
         self._optimizer.zero_grad()
         with self._autocast():
-            loss = self._task.loss(self.net, (inputs, truth))
+            loss = self._task.loss(self.net, (inputs, labels))
         loss = loss[0] if isinstance(loss, tuple) else loss
         loss.mean().backward()  # type: ignore[no-untyped-call]
         self._optimizer.step()
@@ -113,55 +113,49 @@ class Loop:
 
         while True:
             order = torch.randperm(len(self._tensors[0]), device=self.device)
-            for begin in range(0, len(order) - self.batch_size + 1, self.batch_size):
-                yield order[begin : begin + self.batch_size]
+            for start in range(0, len(order) - self.batch_size + 1, self.batch_size):
+                yield order[start : start + self.batch_size]
 
-    def run(self, seconds: Seconds) -> Stretch:
-        """Train for so long, to the end of a step."""
-        began, cpu, steps = time.perf_counter(), time.process_time(), 0
-        while steps == 0 or time.perf_counter() - began < seconds:
+    def run(self, seconds: Seconds) -> LoopTurn:
+        """Train for a duration, finishing the last step."""
+        started, cpu, steps = time.perf_counter(), time.process_time(), 0
+        while steps == 0 or time.perf_counter() - started < seconds:
             self.step()
             steps += 1
         self.wait()
-        took = time.perf_counter() - began
-        return Stretch(steps * self.batch_size, took, time.process_time() - cpu)
+        took = time.perf_counter() - started
+        return LoopTurn(steps * self.batch_size, took, time.process_time() - cpu)
 
     def wait(self) -> None:
-        """Wait until the device has done what it was given."""
+        """Wait until the device has finished its queued work."""
         import torch
 
         if self.device.type == "cuda":
             torch.cuda.synchronize(self.device)
 
     def choose_layout(self) -> tuple[Seconds, str]:
-        """Take the layout of pictures that is faster; return the time of a step and its name."""
+        """Switch to the faster memory layout. Return its step time and name."""
         import torch
 
         layouts = {"NCHW": torch.contiguous_format, "NHWC": torch.channels_last}
         times = []
         for name, layout in layouts.items():
-            self._lay_out(layout)
+            self._set_layout(layout)
             self.step()
             self.wait()
-            times.append((min(self._seconds() for _ in range(TRIAL_STEPS)), name))
-        self._lay_out(layouts[min(times)[1]])
+            times.append((min(self.run(0.0).seconds for _ in range(TRIAL_STEPS)), name))
+        self._set_layout(layouts[min(times)[1]])
         return min(times)
 
-    def _lay_out(self, layout: "torch.memory_format") -> None:
+    def _set_layout(self, layout: "torch.memory_format") -> None:
         self._format = layout
         for parameter in self.net.parameters():
             if parameter.ndim == 4:
                 parameter.data = parameter.data.contiguous(memory_format=layout)
                 parameter.grad = None
 
-    def _seconds(self) -> Seconds:
-        began = time.perf_counter()
-        self.step()
-        self.wait()
-        return time.perf_counter() - began
-
     def flops(self) -> float:
-        """Count the operations of one example."""
+        """Count the floating-point operations per example."""
         from torch.utils.flop_counter import FlopCounterMode
 
         with FlopCounterMode(display=False) as counter:
@@ -169,41 +163,34 @@ class Loop:
         return float(counter.get_total_flops()) / self.batch_size
 
     def peak(self) -> float:
-        """Measure how many operations a second this device does at its best."""
+        """Measure the device's peak operations per second."""
         import torch
 
         size = PEAK_SIZE.get(self.device.type, PEAK_SIZE["cpu"])
         matrix = torch.randn(size, size, device=self.device, dtype=self.dtype)
-        shortest, ends = float("inf"), time.perf_counter() + PEAK_S
-        while time.perf_counter() < ends:
-            began = time.perf_counter()
+        shortest, deadline = float("inf"), time.perf_counter() + PEAK_S
+        while time.perf_counter() < deadline:
+            started = time.perf_counter()
             matrix @ matrix
             self.wait()
-            shortest = min(shortest, time.perf_counter() - began)
+            shortest = min(shortest, time.perf_counter() - started)
         return float(2 * size**3 / shortest)
 
 
 def main() -> None:
-    """Obey until the pipe ends."""
-    work = msgspec.json.decode(sys.stdin.buffer.readline(), type=Work)
-    _be_nice(work.niceness)
-    loop = Loop(work)
+    """Serve requests until stdin closes."""
+    job = msgspec.json.decode(sys.stdin.buffer.readline(), type=LoopJob)
+    if sys.platform != "win32":
+        psutil.Process().nice(job.niceness)  # the same priority as a trainer
+    loop = PlainLoop(job)
     step_s, layout = loop.choose_layout()
     count = sum(parameter.numel() for parameter in loop.net.parameters())
-    _tell(Built(str(loop.device), layout, count, loop.flops(), loop.peak(), step_s))
+    _reply(LoopProfile(str(loop.device), layout, count, loop.flops(), loop.peak(), step_s))
     for line in sys.stdin.buffer:
-        _tell(loop.run(float(line)))
+        _reply(loop.run(float(line)))
 
 
-def _be_nice(niceness: int) -> None:
-    """Yield to other programs exactly as a trainer does."""
-    import psutil
-
-    if sys.platform != "win32":
-        psutil.Process().nice(niceness)
-
-
-def _tell(value: Struct) -> None:
+def _reply(value: Struct) -> None:
     sys.stdout.buffer.write(msgspec.json.encode(value) + b"\n")
     sys.stdout.buffer.flush()
 

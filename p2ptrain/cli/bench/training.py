@@ -1,8 +1,7 @@
-"""How fast training with p2ptrain is, beside plain PyTorch loops: real daemons that exchange weights.
+"""Compares the training speed of real daemons with that of plain PyTorch loops.
 
-Two daemons with a trainer each, and two plain loops, on the same cores or the same GPU, in turns: while the
-ones work, the others are paused. All that daemons and strategy do is counted against them: exchanges,
-evaluations, checkpoints, and the time from `resume` to the last answer after `pause`.
+Two daemons and two loops take turns on the same cores or GPU. All overhead counts against the daemons:
+exchanges, evaluations, checkpoints, and the time from `resume` to the trainer's last reply after `pause`.
 """
 
 import contextlib
@@ -20,8 +19,8 @@ import psutil
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.cli.bench.plain_loop import Built, Stretch, Work
-from p2ptrain.cli.local_swarm import CONFIG, Member, terminated_like_interrupted
+from p2ptrain.cli.bench.plain_loop import LoopJob, LoopProfile, LoopTurn
+from p2ptrain.cli.local_swarm import CONFIG, Member, sigterm_as_interrupt
 from p2ptrain.cli.options import parse_settings
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.journal import events
@@ -32,35 +31,35 @@ from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.types import Seconds
 
 MEMBERS = 2
-PATIENCE_S: Seconds = 900.0
-LOOK_EVERY_S: Seconds = 0.5
+TIMEOUT_S: Seconds = 900.0
+POLL_INTERVAL_S: Seconds = 0.5
 ROUNDS_MIN = 3
-"""A turn lasts at least as long as so many rounds of training: what happens once a round counts in full."""
+"""A turn lasts at least this many training rounds, so that per-round overhead counts in full."""
 
 TURN_MAX_S: Seconds = 90.0
 SETTLE_S: Seconds = 1.0
-"""After a pause, checkpoints and messages under way end before the loops begin."""
+"""The time for checkpoints and messages to complete after a pause, before the loops start."""
 
 STEPS = 50
-"""Between two exchanges, as is usual for gossip."""
+"""Steps between exchanges, typical for gossip."""
 
 TASK = "imagenet_synthetic"
-NETS = {
+MODELS = {
     "cnn": ("model=cnn3", "size=32", "classes=10", "examples=10000"),
     "resnet20": ("model=resnet20", "size=32", "classes=10", "examples=10000"),
     "resnet50": ("model=resnet50", "size=224", "examples=4096"),
 }
-"""Pictures by chance in the sizes of CIFAR and ImageNet."""
+"""Task settings for random images of CIFAR and ImageNet size."""
 
-USUAL = {False: ("cnn", "resnet20"), True: ("resnet50",)}
+DEFAULT_MODELS = {False: ("cnn", "resnet20"), True: ("resnet50",)}
 BATCHES = {False: 128, True: 256}
-"""On a CPU what the papers of CIFAR use; on a GPU what fills it."""
+"""Keyed by whether a GPU is used: the batch size of CIFAR papers on a CPU, and one that fills a GPU."""
 
 T = TypeVar("T")
 
 
 class Workload(Struct, frozen=True, kw_only=True):
-    """What is trained. settings: of the task. steps: between two exchanges. precision: `f32`, `bf16`."""
+    """What to train. `settings` are the task's, and `steps` is the number between exchanges."""
 
     name: str
     settings: tuple[str, ...]
@@ -71,17 +70,16 @@ class Workload(Struct, frozen=True, kw_only=True):
     rounds: int
 
 
-class Pace(Struct, frozen=True, kw_only=True):
-    """Medians over turns; both members together.
+class TrainingSpeed(Struct, frozen=True, kw_only=True):
+    """Medians over turns, for both members together.
 
-    over_plain_loop: samples a second of the trainers over those of the loops; median of `ratios`, one a turn.
-    cpu_over_plain_loop: the same for a second of the processors' time, daemons' included: what other programs
-        take does not show in it.
-    training_share, measuring_share: of the turns, in which trainers took steps, and measured losses.
-    daemon_cpu: processor seconds of a daemon in a second of its turns.
-    exchanges: averagings done in all turns, of `rounds_trained` rounds of training, both members together.
-    utilisation, plain_utilisation: share of `peak_flops` that the nets' own operations take; the peak is
-        of multiplying matrices, measured in the same processes.
+    over_plain_loop: the trainers' throughput relative to the loops'; the median of the per-turn `ratios`.
+    cpu_over_plain_loop: the same per CPU second, daemons included. Other programs do not affect it.
+    training_share, measuring_share: the share of the turns spent on steps and on evaluation.
+    daemon_cpu: a daemon's CPU seconds per second of its turns.
+    exchanges: the total number of averagings, in `rounds_trained` rounds.
+    utilisation, plain_utilisation: the model's operations as a share of `peak_flops`, which is the speed of
+        matrix multiplication in the loops' processes.
     """
 
     over_plain_loop: float
@@ -109,14 +107,14 @@ class Pace(Struct, frozen=True, kw_only=True):
     plain_utilisation: float
 
 
-class Figures(Struct, frozen=True):
-    """over_plain_loop: the worst of all."""
+class TrainingBenchmark(Struct, frozen=True):
+    """The result for each model, and the worst `over_plain_loop` among them."""
 
     over_plain_loop: float
-    models: dict[str, Pace]
+    models: dict[str, TrainingSpeed]
 
 
-class Window(Struct):
+class DaemonTurn(Struct):
     """What one member did between `resume` and the end of the following `pause`."""
 
     began: Seconds
@@ -130,11 +128,7 @@ class Window(Struct):
 def workloads(
     names: tuple[str, ...], seconds: Seconds, rounds: int, device: str, precision: str | None
 ) -> list[Workload]:
-    """Return what the owner wants measured, or what suits this computer.
-
-    Raises:
-        ConfigError: the device is not here.
-    """
+    """Return the named workloads, or the device's defaults. Raise ConfigError if the device is missing."""
     from p2ptrain.trainer.device import choose
 
     chosen = choose(device)
@@ -142,33 +136,29 @@ def workloads(
     return [
         Workload(
             name=name,
-            settings=(*NETS[name], f"batch_size={BATCHES[on_gpu]}"),
+            settings=(*MODELS[name], f"batch_size={BATCHES[on_gpu]}"),
             steps=STEPS,
             device=str(chosen),
             precision=precision or ("bf16" if on_gpu else "f32"),
             seconds=seconds,
             rounds=rounds,
         )
-        for name in names or USUAL[on_gpu]
+        for name in names or DEFAULT_MODELS[on_gpu]
     ]
 
 
-def measure(folder: Path, workload: Workload) -> Pace:
-    """Let daemons and loops train in turns.
-
-    Raises:
-        P2PTrainError: one of them failed.
-    """
+def measure(folder: Path, workload: Workload) -> TrainingSpeed:
+    """Train the daemons and the loops in turns. Raise P2PTrainError if either fails."""
     threads = max(1, (os.cpu_count() or 1) // MEMBERS)
-    with terminated_like_interrupted(), contextlib.ExitStack() as stack:
+    with sigterm_as_interrupt(), contextlib.ExitStack() as stack:
         members = [Member(folder / f"peer{slot}", _config(workload, threads)) for slot in range(MEMBERS)]
         for member in members:
             stack.callback(member.stop)
-        _found(members, workload)
+        _start_swarm(members, workload)
         _pause(members)
         loops = [stack.enter_context(_loop(workload, threads, part)) for part in range(MEMBERS)]
-        built = [_read(loop, Built) for loop in loops]
-        rounds_s = ROUNDS_MIN * workload.steps * max(one.step_s for one in built)
+        profiles = [_read(loop, LoopProfile) for loop in loops]
+        rounds_s = ROUNDS_MIN * workload.steps * max(item.step_s for item in profiles)
         turn_s = max(workload.seconds, min(TURN_MAX_S, rounds_s))
         before, plain, cpu = _counts(members), [], []
         for turn in range(workload.rounds):
@@ -180,10 +170,10 @@ def measure(folder: Path, workload: Workload) -> Pace:
         after = _counts(members)
         for member in members:
             member.stop()
-    windows = [_windows(member) for member in members]
+    turns = [read_turns(member) for member in members]
     workload = replace(workload, seconds=turn_s)
-    done = [a - b for a, b in zip(after, before, strict=True)]
-    return _pace(workload, threads, built, plain, list(zip(*windows, strict=True)), cpu, done)
+    counts = [a - b for a, b in zip(after, before, strict=True)]
+    return summarise(workload, threads, profiles, plain, list(zip(*turns, strict=True)), cpu, counts)
 
 
 def _config(workload: Workload, threads: int) -> str:
@@ -191,24 +181,24 @@ def _config(workload: Workload, threads: int) -> str:
     return f'{others}[training]\ndevice = "{workload.device}"\nprecision = "{workload.precision}"\n'
 
 
-def _found(members: list[Member], workload: Workload) -> None:
-    """Make a swarm, and wait until all of it trains and has exchanged weights."""
-    words = ["--task", TASK, "--strategy", "gossip", "--parts", str(len(members)), "--seed", "1"]
-    words += [word for pair in workload.settings for word in ("--set", pair)]
-    words += ["--strategy-set", f"exchange_steps={workload.steps}", "--name", "bench"]
-    words += ["--steps", str(2**40), "--codec", "f32"]  # random pictures never improve, which would end it
+def _start_swarm(members: list[Member], workload: Workload) -> None:
+    """Create a swarm, and wait until every member has exchanged weights."""
+    args = ["--task", TASK, "--strategy", "gossip", "--parts", str(len(members)), "--seed", "1"]
+    args += [word for pair in workload.settings for word in ("--set", pair)]
+    args += ["--strategy-set", f"exchange_steps={workload.steps}", "--name", "bench"]
+    args += ["--steps", str(2**40), "--codec", "f32"]  # or the flat loss would end training
     first = members[0]
-    first.command("swarm", "create", *words)
+    first.command("swarm", "create", *args)
     first.start()
     invite = first.invite()
     for member in members[1:]:
         member.command("join", invite, "--yes")
         member.start()
-    ends = time.monotonic() + PATIENCE_S
+    deadline = time.monotonic() + TIMEOUT_S
     while not all(member.look() and _exchanges(member) for member in members):
-        if time.monotonic() > ends:
+        if time.monotonic() > deadline:
             raise P2PTrainError("the daemons did not exchange weights in time")
-        time.sleep(LOOK_EVERY_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
 def _exchanges(member: Member) -> int:
@@ -216,7 +206,7 @@ def _exchanges(member: Member) -> int:
 
 
 def _counts(members: list[Member]) -> tuple[int, int, int]:
-    """Exchanges so far, bytes sent and bytes received."""
+    """Return the total exchanges, bytes sent and bytes received."""
     for member in members:
         member.look()
     sent, received = zip(*(member.bytes for member in members), strict=True)
@@ -224,7 +214,7 @@ def _counts(members: list[Member]) -> tuple[int, int, int]:
 
 
 def _train(members: list[Member], seconds: Seconds) -> tuple[Seconds, Seconds]:
-    """Let the members train; return the processors' time of their daemons and of their trainers."""
+    """Let the members train. Return the CPU time of the daemons and of the trainers."""
     before = _cpu(members)
     for member in members:
         Client(member.home / "control.json").resume()
@@ -235,7 +225,7 @@ def _train(members: list[Member], seconds: Seconds) -> tuple[Seconds, Seconds]:
 
 
 def _cpu(members: list[Member]) -> tuple[Seconds, Seconds]:
-    """The processors' time that daemons and trainers have used."""
+    """Return the CPU time that the daemons and the trainers have used so far."""
     used = [0.0, 0.0]
     for member in members:
         assert member.status is not None
@@ -251,39 +241,39 @@ def _pause(members: list[Member]) -> None:
     time.sleep(SETTLE_S)
 
 
-def _windows(member: Member) -> list[Window]:
-    """Read what a member did, from the journal that it wrote; call it after its end."""
+def read_turns(member: Member) -> list[DaemonTurn]:
+    """Read a stopped member's turns from its journal."""
     journal = Swarms(member.home / "swarms").find(None).journal
-    windows: list[Window] = []
-    position, window, stopping = (0, 0), None, False
+    turns: list[DaemonTurn] = []
+    position, current, stopping = (0, 0), None, False
     for now, event in events(journal):
         match event:
             case inputs.Resumed():
-                window, stopping = Window(now), False
+                current, stopping = DaemonTurn(now), False
             case inputs.Paused():
                 stopping = True
             case inputs.TrainerLost():
                 raise P2PTrainError(f"a trainer was lost: {event.reason}")
-            case inputs.Evaluated() if window is not None:
-                window.measuring += event.seconds
+            case inputs.Evaluated() if current is not None:
+                current.measuring += event.seconds
             case inputs.TrainerReady() | inputs.Trained():
                 before, position = position, (event.step, event.samples)
-                if window is None or isinstance(event, inputs.TrainerReady):
+                if current is None or isinstance(event, inputs.TrainerReady):
                     continue
-                window.steps += position[0] - before[0]
-                window.samples += position[1] - before[1]
-                window.training += event.seconds
+                current.steps += position[0] - before[0]
+                current.samples += position[1] - before[1]
+                current.training += event.seconds
                 if stopping:
-                    window.seconds = now - window.began
-                    windows.append(window)
-                    window = None
-    return windows
+                    current.seconds = now - current.began
+                    turns.append(current)
+                    current = None
+    return turns
 
 
 @contextlib.contextmanager
 def _loop(workload: Workload, threads: int, part: int) -> "Iterator[subprocess.Popen[bytes]]":
-    """Start a plain loop in a process of its own."""
-    work = Work(
+    """Start a plain loop in a subprocess."""
+    job = LoopJob(
         task=TASK,
         task_config=parse_settings(workload.settings),
         device=workload.device,
@@ -296,7 +286,7 @@ def _loop(workload: Workload, threads: int, part: int) -> "Iterator[subprocess.P
     line = [sys.executable, "-m", "p2ptrain.cli.bench.plain_loop"]
     with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         try:
-            _write(process, msgspec.json.encode(work))
+            _write(process, msgspec.json.encode(job))
             yield process
         finally:
             process.kill()
@@ -316,55 +306,57 @@ def _read(process: "subprocess.Popen[bytes]", type_: type[T]) -> T:
         raise P2PTrainError("a plain loop failed, so there is nothing to compare with") from None
 
 
-def _loops(loops: "list[subprocess.Popen[bytes]]", seconds: Seconds) -> list[Stretch]:
-    """Let the loops train at the same time."""
+def _loops(loops: "list[subprocess.Popen[bytes]]", seconds: Seconds) -> list[LoopTurn]:
+    """Run the loops in parallel for one turn."""
     for loop in loops:
         _write(loop, str(seconds).encode())
-    return [_read(loop, Stretch) for loop in loops]
+    return [_read(loop, LoopTurn) for loop in loops]
 
 
-def _pace(
+def summarise(
     workload: Workload,
     threads: int,
-    built: list[Built],
-    plain: list[list[Stretch]],
-    turns: list[tuple[Window, ...]],
+    profiles: list[LoopProfile],
+    plain: list[list[LoopTurn]],
+    turns: list[tuple[DaemonTurn, ...]],
     cpu: list[tuple[Seconds, Seconds]],
-    done: list[int],
-) -> Pace:
+    counts: list[int],
+) -> TrainingSpeed:
     if len(turns) != len(plain):
-        raise P2PTrainError("the daemons did not train in every turn", "give them more --seconds")
-    trained = [sum(window.samples / window.seconds for window in turn) for turn in turns]
-    looped = [sum(one.samples / one.seconds for one in turn) for turn in plain]
+        raise P2PTrainError("the daemons did not train in every turn", "increase --seconds")
+    trained = [sum(item.samples / item.seconds for item in turn) for turn in turns]
+    looped = [sum(item.samples / item.seconds for item in turn) for turn in plain]
     ratios = [ours / theirs for ours, theirs in zip(trained, looped, strict=True)]
-    every = [window for turn in turns for window in turn]
-    ours_s = sum(window.seconds for window in every)
-    ours_cpu = sum(window.samples for window in every) / sum(map(sum, cpu))
-    stretches = [one for turn in plain for one in turn]
-    loops_cpu = sum(one.samples for one in stretches) / sum(one.cpu for one in stretches)
+    daemon_turns = [item for turn in turns for item in turn]
+    ours_s = sum(item.seconds for item in daemon_turns)
+    ours_cpu = sum(item.samples for item in daemon_turns) / sum(map(sum, cpu))
+    loop_turns = [item for turn in plain for item in turn]
+    loops_cpu = sum(item.samples for item in loop_turns) / sum(item.cpu for item in loop_turns)
     on_cpu = workload.device == "cpu"
-    peak = sum(one.peak for one in built) if on_cpu else max(one.peak for one in built)  # a GPU is shared
-    flops = built[0].flops
-    return Pace(
+    peak = (
+        sum(item.peak for item in profiles) if on_cpu else max(item.peak for item in profiles)
+    )  # a GPU is shared
+    flops = profiles[0].flops
+    return TrainingSpeed(
         over_plain_loop=median(ratios),
         ratios=ratios,
         cpu_over_plain_loop=ours_cpu / loops_cpu,
         samples_per_s=median(trained),
         plain_samples_per_s=median(looped),
-        device=built[0].device,
+        device=profiles[0].device,
         precision=workload.precision,
-        layout=built[0].layout,
+        layout=profiles[0].layout,
         threads=threads,
-        parameters=built[0].parameters,
+        parameters=profiles[0].parameters,
         turns=len(turns),
         turn_s=workload.seconds,
-        training_share=sum(window.training for window in every) / ours_s,
-        measuring_share=sum(window.measuring for window in every) / ours_s,
+        training_share=sum(item.training for item in daemon_turns) / ours_s,
+        measuring_share=sum(item.measuring for item in daemon_turns) / ours_s,
         daemon_cpu=sum(daemons for daemons, _ in cpu) / ours_s,
-        rounds_trained=sum(window.steps for window in every) / workload.steps,
-        exchanges=done[0],
-        bytes_sent=done[1],
-        bytes_received=done[2],
+        rounds_trained=sum(item.steps for item in daemon_turns) / workload.steps,
+        exchanges=counts[0],
+        bytes_sent=counts[1],
+        bytes_received=counts[2],
         flops_per_sample=flops,
         peak_flops=peak,
         utilisation=median(trained) * flops / peak,

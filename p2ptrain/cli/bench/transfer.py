@@ -1,6 +1,6 @@
-"""How fast weights travel between processes of this computer, beside a plain TLS 1.3 socket.
+"""Compares weight transfers between local processes with a plain TLS 1.3 socket.
 
-All ways use the same certificates and ciphers, and take turns: what else the computer does falls on all.
+All methods use the same certificates and ciphers. They take turns, so that other load affects them equally.
 """
 
 import asyncio
@@ -9,7 +9,7 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from functools import partial
 from multiprocessing.connection import Connection
@@ -31,16 +31,18 @@ from p2ptrain.protocol.types import BlobId, PeerId, Seconds, hash_blob, peer_tex
 
 HOST = "127.0.0.1"
 PIECE_BYTES = 1 << 20
-PATIENCE_S: Seconds = 120.0
+TIMEOUT_S: Seconds = 120.0
 LOOPBACK = partial(is_dialable, loopback=True)
 
 
-class Figures(Struct, frozen=True):
-    """Medians over rounds. Rates in MB/s.
+class TransferBenchmark(Struct, frozen=True):
+    """Medians over rounds, with rates in MB/s.
 
-    get: `GET` between two transports, the bytes thrown away. fetch: the same checked chunk by chunk, on the
-    disk and flushed. relay: a `GET` through a relay that splices, in a third process. blocking_tls: a plain
-    socket, thrown away. cpu_s_per_gb: of a `GET`, both processes.
+    get: a `GET` between two transports, with the data discarded.
+    fetch: the same, verified chunk by chunk and flushed to disk.
+    relay: a `GET` through a splicing relay in a third process.
+    blocking_tls: a plain socket, with the data discarded.
+    cpu_s_per_gb: both processes' CPU time for a `GET`.
     """
 
     rounds: int
@@ -54,8 +56,8 @@ class Figures(Struct, frozen=True):
     relay_splice_over_blocking_tls: float
 
 
-class Round(Struct, frozen=True):
-    """Seconds that one transfer of each way took, and the CPU time of the `GET`."""
+class TransferTimes(Struct, frozen=True):
+    """The duration of one transfer with each method, and the CPU time of the `GET`."""
 
     get: Seconds
     cpu: Seconds
@@ -64,75 +66,64 @@ class Round(Struct, frozen=True):
     plain: Seconds
 
 
-class Party(Struct, frozen=True):
-    """What a process needs to be a peer, on disk at `home`."""
+class BenchPeer(Struct, frozen=True):
+    """A peer whose identity and blobs are stored in `home`."""
 
     home: Path
     membership: Membership
 
     def transport(self) -> Transport:
-        """Make the transport of this peer; its blobs are in its home."""
         return Transport(self.identity(), self.membership, Silent(), blobs=self.home, allow=LOOPBACK)
 
     def identity(self) -> Identity:
-        """Read the identity."""
         return Identity.load(self.home / "identity.pem")
 
     @property
     def peer(self) -> PeerId:
-        """Whom others see."""
         return self.membership.member.peer
 
 
+PeerMain = Callable[[Connection, BenchPeer], Coroutine[None, None, None]]
+
+
 class Silent:
-    """Wants to know nothing of a transport."""
+    """A transport listener that ignores all events."""
 
-    def peer_up(self, peer: PeerId) -> None:
-        """Nothing."""
-
-    def peer_down(self, peer: PeerId, reason: str) -> None:
-        """Nothing."""
-
-    def received(self, peer: PeerId, frame: bytes) -> None:
-        """Nothing."""
-
-    def offended(self, peer: PeerId, offence: Offence, detail: str) -> None:
-        """Nothing."""
+    def peer_up(self, peer: PeerId) -> None: ...
+    def peer_down(self, peer: PeerId, reason: str) -> None: ...
+    def received(self, peer: PeerId, frame: bytes) -> None: ...
+    def offended(self, peer: PeerId, offence: Offence, detail: str) -> None: ...
 
 
-def measure(folder: Path, size_bytes: int, rounds: int) -> Figures:
-    """Move random bytes both ways, once for each round after one that is not counted.
-
-    Args:
-        folder: an empty one, for both peers' files.
-        size_bytes: of the blob.
-        rounds: at least one.
-    """
-    reader, source, relay = _parties(folder)
+def measure(folder: Path, size_bytes: int, rounds: int) -> TransferBenchmark:
+    """Transfer a random blob with each method once per round, after a warm-up. `folder` must be empty."""
+    reader, source, relay = _create_peers(folder)
     blob = _write_blob(source.home, size_bytes)
-    with _process(pass_on, relay) as relays, _process(serve, source) as pipe:
+    with _process(_run_relay, relay) as relays, _process(_serve, source) as pipe:
         relay_at = f"{HOST}:{relays.recv()}"
         pipe.send((blob, relay.peer, relay_at))
         get_port, plain_port = pipe.recv()
-        ways = Ways(reader, source, blob, size_bytes, plain_port)
-        done = asyncio.run(_rounds(ways, f"{HOST}:{get_port}", relay.peer, relay_at, pipe, rounds))
+        methods = TransferMethods(reader, source, blob, size_bytes, plain_port)
+        done = asyncio.run(_rounds(methods, f"{HOST}:{get_port}", relay.peer, relay_at, pipe, rounds))
     get, fetched, relayed, plain = (
-        size_bytes / 1e6 / median(getattr(one, way) for one in done)
-        for way in ("get", "fetch", "relay", "plain")
+        size_bytes / 1e6 / median(getattr(times, method) for times in done)
+        for method in ("get", "fetch", "relay", "plain")
     )
-    cpu = median(one.cpu for one in done) / size_bytes * 1e9
-    return Figures(rounds, size_bytes, get, fetched, plain, get / plain, cpu, relayed, relayed / plain)
+    cpu = median(times.cpu for times in done) / size_bytes * 1e9
+    return TransferBenchmark(
+        rounds, size_bytes, get, fetched, plain, get / plain, cpu, relayed, relayed / plain
+    )
 
 
-def _parties(folder: Path) -> list[Party]:
+def _create_peers(folder: Path) -> list[BenchPeer]:
     issuer = Root.create(wall_clock()).appoint(wall_clock())
-    parties = []
+    peers = []
     for slot, name in enumerate(("reader", "source", "relay")):
         identity = Identity.create()
         (folder / name).mkdir(parents=True)
         identity.save(folder / name / "identity.pem")
-        parties.append(Party(folder / name, issuer.certify(identity.peer, Role.MEMBER, slot, wall_clock())))
-    return parties
+        peers.append(BenchPeer(folder / name, issuer.certify(identity.peer, Role.MEMBER, slot, wall_clock())))
+    return peers
 
 
 def _write_blob(folder: Path, size_bytes: int) -> BlobId:
@@ -143,12 +134,12 @@ def _write_blob(folder: Path, size_bytes: int) -> BlobId:
 
 
 @contextmanager
-def _process(work: Callable[[Connection, str, bytes], None], party: Party) -> Iterator[Connection]:
-    """Let a party work in a process of its own, at the other end of a pipe."""
+def _process(main: PeerMain, peer: BenchPeer) -> Iterator[Connection]:
+    """Run a peer in a subprocess, and yield a pipe to it."""
     context = multiprocessing.get_context("spawn")
     ours, theirs = context.Pipe()
-    arguments = (theirs, os.fspath(party.home), msgspec.msgpack.encode(party.membership))
-    process = context.Process(target=work, args=arguments, daemon=True)
+    arguments = (main, theirs, peer.home, msgspec.msgpack.encode(peer.membership))
+    process = context.Process(target=_run_peer, args=arguments, daemon=True)
     process.start()
     try:
         yield ours
@@ -157,45 +148,36 @@ def _process(work: Callable[[Connection, str, bytes], None], party: Party) -> It
         process.join()
 
 
-def _party(home: str, membership: bytes) -> Party:
-    return Party(Path(home), msgspec.msgpack.decode(membership, type=Membership))
+def _run_peer(main: PeerMain, pipe: Connection, home: Path, membership: bytes) -> None:
+    asyncio.run(main(pipe, BenchPeer(home, msgspec.msgpack.decode(membership, type=Membership))))
 
 
-def pass_on(pipe: Connection, home: str, membership: bytes) -> None:
-    """Be the relay: tell the port."""
-    asyncio.run(_pass_on(pipe, _party(home, membership)))
-
-
-async def _pass_on(pipe: Connection, relay: Party) -> None:
+async def _run_relay(pipe: Connection, relay: BenchPeer) -> None:
     transport = relay.transport()
     await transport.start(HOST)
     pipe.send(transport.port)
     await asyncio.Event().wait()
 
 
-def serve(pipe: Connection, home: str, membership: bytes) -> None:
-    """Be the source: hear of the blob and the relay, tell both ports, then the CPU time whenever asked."""
-    asyncio.run(_serve(pipe, _party(home, membership)))
-
-
-async def _serve(pipe: Connection, source: Party) -> None:
+async def _serve(pipe: Connection, source: BenchPeer) -> None:
+    """Run the source: receive the blob id and relay, send both ports, then send the CPU time on request."""
     blob, relay, relay_at = await asyncio.to_thread(pipe.recv)
-    transport, waits = source.transport(), asyncio.Event()
+    transport, reserved = source.transport(), asyncio.Event()
     transport.learn(relay, [relay_at])
     transport.rendezvous.candidates = lambda: [relay]
-    transport.rendezvous.changed = lambda _: waits.set()
+    transport.rendezvous.changed = lambda _: reserved.set()
     await transport.start(HOST)
-    await asyncio.wait_for(waits.wait(), PATIENCE_S)
+    await asyncio.wait_for(reserved.wait(), TIMEOUT_S)
     listening = socket.create_server((HOST, 0))
     data = (source.home / blob).read_bytes()
-    threading.Thread(target=_serve_plainly, args=(listening, source, data), daemon=True).start()
+    threading.Thread(target=_serve_plain, args=(listening, source, data), daemon=True).start()
     pipe.send((transport.port, listening.getsockname()[1]))
     while True:
         await asyncio.to_thread(pipe.recv)
         pipe.send(time.process_time())
 
 
-def _serve_plainly(listening: socket.socket, source: Party, data: bytes) -> None:
+def _serve_plain(listening: socket.socket, source: BenchPeer, data: bytes) -> None:
     context = tls.server_context(source.identity(), source.membership, lambda _: False, admits=False)
     view = memoryview(data)
     while True:
@@ -205,75 +187,77 @@ def _serve_plainly(listening: socket.socket, source: Party, data: bytes) -> None
                 connection.sendall(view[at : at + PIECE_BYTES])
 
 
-class Ways(Struct, frozen=True):
-    """How the reader may bring the blob here."""
+class TransferMethods(Struct, frozen=True):
+    """The timed methods of downloading the blob."""
 
-    reader: Party
-    source: Party
+    reader: BenchPeer
+    source: BenchPeer
     blob: BlobId
     size_bytes: int
     plain_port: int
 
     async def get(self, transport: Transport) -> Seconds:
-        """Ask for it and throw it away."""
-        began, left = time.perf_counter(), self.size_bytes
-        async with transport.get(self.source.peer, f"/v1/blob/{self.blob}") as answer:
-            while piece := await answer.content.readany():
+        """Request the blob and discard it."""
+        started, left = time.perf_counter(), self.size_bytes
+        async with transport.get(self.source.peer, f"/v1/blob/{self.blob}") as reply:
+            while piece := await reply.content.readany():
                 left -= len(piece)
-        return _done(began, left)
+        return _elapsed(started, left)
 
     async def fetch(self, transport: Transport) -> Seconds:
-        """Bring it as a daemon does."""
+        """Fetch the blob as a daemon does."""
         peer, home = self.source.peer, self.reader.home
-        began = time.perf_counter()
-        await fetch(transport, peer, self.blob, self.size_bytes, home, PATIENCE_S)
-        took = time.perf_counter() - began
+        started = time.perf_counter()
+        await fetch(transport, peer, self.blob, self.size_bytes, home, TIMEOUT_S)
+        took = time.perf_counter() - started
         forget(home, self.blob)
         return took
 
     def plain(self) -> Seconds:
-        """Read it from a blocking socket and throw it away."""
+        """Read the blob from a blocking socket and discard it."""
         context = tls.client_context(self.reader.identity(), self.reader.membership, lambda _: False)
         name = host_name(self.source.peer)
         buffer, left = bytearray(PIECE_BYTES), self.size_bytes
-        began = time.perf_counter()
+        started = time.perf_counter()
         with (
             socket.create_connection((HOST, self.plain_port)) as raw,
             context.wrap_socket(raw, server_hostname=name) as connection,
         ):
             while count := connection.recv_into(buffer):
                 left -= count
-        return _done(began, left)
+        return _elapsed(started, left)
 
 
-def _done(began: Seconds, left: int) -> Seconds:
+def _elapsed(started: Seconds, left: int) -> Seconds:
     if left:
         raise UnreachableError("the transfer ended early")
-    return time.perf_counter() - began
+    return time.perf_counter() - started
 
 
 async def _rounds(
-    ways: Ways, source_at: str, relay: PeerId, relay_at: str, pipe: Connection, rounds: int
-) -> list[Round]:
-    straight, around = ways.reader.transport(), ways.reader.transport()
-    for transport in (straight, around):
+    methods: TransferMethods, source_at: str, relay: PeerId, relay_at: str, pipe: Connection, rounds: int
+) -> list[TransferTimes]:
+    direct, relayed = methods.reader.transport(), methods.reader.transport()
+    for transport in (direct, relayed):
         await transport.start(HOST)
-    straight.learn(ways.source.peer, [source_at])
-    around.learn(relay, [relay_at])
-    around.learn(ways.source.peer, [f"{VIA}{peer_text(relay)}"])
+    direct.learn(methods.source.peer, [source_at])
+    relayed.learn(relay, [relay_at])
+    relayed.learn(methods.source.peer, [f"{VIA}{peer_text(relay)}"])
     done = []
     for _ in range(rounds + 1):
         before = _cpu(pipe)
-        got = await ways.get(straight)
+        got = await methods.get(direct)
         used = _cpu(pipe) - before
-        done.append(Round(got, used, await ways.fetch(straight), await ways.get(around), ways.plain()))
-    for transport in (straight, around):
+        done.append(
+            TransferTimes(got, used, await methods.fetch(direct), await methods.get(relayed), methods.plain())
+        )
+    for transport in (direct, relayed):
         await transport.close()
     return done[1:]  # the first one opens connections and fills caches
 
 
 def _cpu(pipe: Connection) -> Seconds:
-    """CPU time of both processes."""
+    """Return the CPU time of both processes."""
     pipe.send("cpu")
     theirs: Seconds = pipe.recv()
     return theirs + time.process_time()

@@ -1,20 +1,20 @@
-"""`report`: what became of a swarm, as one page to keep, to print or to pass on."""
+"""`report`: summarise a swarm's training in one HTML page."""
 
 from datetime import UTC, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+import msgspec
 
-from p2ptrain.cli.context import find_swarm, running_in
-from p2ptrain.cli.main import home_option
+from p2ptrain.cli.context import daemon_status, find_swarm, node_identity, pass_home
 from p2ptrain.cli.options import DURATION
-from p2ptrain.cli.output import json_option, say, write_json
+from p2ptrain.cli.output import json_option, say, write_json, writing
+from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
-    from p2ptrain.cli.demo import Result
-    from p2ptrain.control.api import Status
+    from p2ptrain.cli.demo import DemoResult
 
 
 @click.command(
@@ -22,17 +22,14 @@ if TYPE_CHECKING:
     "  p2ptrain report --demo demo.json --png curves.png"
 )
 @click.argument("swarm", required=False)
-@click.option("-o", "--output", default="report.html", show_default=True, metavar="FILE", help="The page.")
-@click.option("--png", metavar="FILE", help="The curves as a picture too; needs the extra `report`.")
-@click.option("--since", type=DURATION, help="Only what happened in the last 24h, 3d …")
-@click.option(
-    "--demo", "demo_file", metavar="FILE", help="A result of `p2ptrain demo --json`, to compare with."
-)
+@click.option("-o", "--output", default="report.html", show_default=True, metavar="FILE", help="Output file.")
+@click.option("--png", metavar="FILE", help="Also plot the curves to an image; needs the `report` extra.")
+@click.option("--since", type=DURATION, help="Cover only this recent period, such as 24h or 3d.")
+@click.option("--demo", "demo_file", metavar="FILE", help="Include the result of `p2ptrain demo --json`.")
 @json_option
-@home_option
-@click.pass_obj
+@pass_home
 def report(
-    home: str | None,
+    home: Home,
     swarm: str | None,
     output: str,
     png: str | None,
@@ -40,64 +37,45 @@ def report(
     demo_file: str | None,
     json_file: str | None,
 ) -> None:
-    """Write what became of SWARM, or of the one joined last, as one HTML file for any browser."""
-    from p2ptrain.cli.report.data import tell
-    from p2ptrain.cli.report.page import gather, render
+    """Write a self-contained HTML report on SWARM (default: the one joined last)."""
+    from p2ptrain.cli.report.data import build_report_data
+    from p2ptrain.cli.report.page import collect_metadata, render
     from p2ptrain.daemon.history import read, read_sightings
-    from p2ptrain.daemon.home import find_home
     from p2ptrain.net.trust.certificates import wall_clock
 
     now = wall_clock()
     folder = find_swarm(home, swarm)
     demo = _read_demo(demo_file) if demo_file else None
-    status = running_in(find_home(home), folder)
+    status = daemon_status(home, folder)
     after = (now - timedelta(seconds=since)).timestamp() if since else 0.0
     points = [point for point in read(folder.path) if point.time >= after]
     if not points:
-        raise ConfigError("nothing was measured in that time", "leave out --since, or choose a longer one")
-    name, peer = _who(home, status)
-    sightings = [one for one in read_sightings(folder.path) if one.time >= after]
-    story = tell(points, sightings, name, peer)
-    facts = gather(folder, status, story.peers[0])
+        raise ConfigError("nothing was recorded in that period", "leave out --since, or use a longer period")
+    name, peer = (status.name, status.peer) if status else node_identity(home)
+    sightings = [item for item in read_sightings(folder.path) if item.time >= after]
+    data = build_report_data(points, sightings, name, peer)
+    metadata = collect_metadata(folder, status, data.peers[0])
     if json_file is not None:
-        write_json({"swarm": folder.swarm.hex(), "facts": facts, "story": story}, json_file)
+        write_json({"swarm": folder.swarm.hex(), "facts": metadata, "story": data}, json_file)
         return
     if png:
-        from p2ptrain.cli.plots import png_draw
+        from p2ptrain.cli.plots import draw_report
 
-        png_draw(Path(png), facts.title, story)
+        draw_report(Path(png), metadata.title, data)
         say(f"wrote {png}")
-    page = render(story, facts, demo, now.astimezone(UTC))
-    try:
+    page = render(data, metadata, demo, now.astimezone(UTC))
+    with writing(output):
         Path(output).write_text(page, encoding="utf-8")
-    except OSError as error:
-        raise ConfigError(f"{output} cannot be written: {error.strerror}") from None
     say(f"wrote {output} ({len(page.encode()) / 1000:.0f} kB)")
 
 
-def _read_demo(file: str) -> "Result":
-    import msgspec
+def _read_demo(file: str) -> "DemoResult":
 
-    from p2ptrain.cli.demo import Result
+    from p2ptrain.cli.demo import DemoResult
 
     try:
-        return msgspec.json.decode(Path(file).read_bytes(), type=Result)
+        return msgspec.json.decode(Path(file).read_bytes(), type=DemoResult)
     except (OSError, msgspec.DecodeError) as error:
         raise ConfigError(
-            f"{file} is no result of a demo: {error}", "`p2ptrain demo --json demo.json`"
+            f"{file} is not a demo result: {error}", "`p2ptrain demo --json demo.json`"
         ) from None
-
-
-def _who(home: str | None, status: "Status | None") -> tuple[str, str]:
-    """Return this computer's name and id."""
-    if status is not None:
-        return status.name, status.peer
-    from p2ptrain.daemon.config import load_config
-    from p2ptrain.daemon.home import find_home
-    from p2ptrain.daemon.logs import nickname
-    from p2ptrain.net.trust.identity import Identity
-    from p2ptrain.protocol.types import peer_text
-
-    place = find_home(home)
-    peer = Identity.load(place.identity).peer
-    return load_config(place.config).name or nickname(peer), peer_text(peer)

@@ -1,4 +1,4 @@
-"""What happened in a swarm, as this computer lived it: everything that a report shows, as numbers."""
+"""Turns this node's history into the figures that a report shows."""
 
 import math
 from collections.abc import Sequence
@@ -8,14 +8,14 @@ from msgspec import Struct
 
 from p2ptrain.control.api import Point, Sighting
 
-OWN = "this computer"
 
+class ReportPoint(Struct, frozen=True):
+    """A point of the curves. Unknown values are None.
 
-class Moment(Struct, frozen=True):
-    """One point of the curves. None: not known.
-
-    seconds: since the first, also while the daemon was off. samples, bytes: since the first, over all starts.
-    test_loss, test_accuracy: of the result. gap: the daemon was started anew just before.
+    seconds: time since the first point, including downtime.
+    samples, bytes: totals since the first point, across restarts.
+    test_loss, test_accuracy: the final result.
+    gap: whether the daemon restarted just before this point.
     """
 
     seconds: float
@@ -29,8 +29,8 @@ class Moment(Struct, frozen=True):
     gap: bool
 
 
-class Spent(Struct, frozen=True):
-    """Where the seconds went in which the daemon ran."""
+class TimeSpent(Struct, frozen=True):
+    """A breakdown of the daemon's running time, in seconds."""
 
     training: float
     exchange: float
@@ -38,15 +38,16 @@ class Spent(Struct, frozen=True):
     paused: float
 
     @property
-    def all(self) -> float:
-        """Seconds in all."""
+    def total(self) -> float:
         return self.training + self.exchange + self.waiting + self.paused
 
 
-class Peer(Struct, frozen=True):
-    """A member. samples: trained on in its whole life, as it says.
+class PeerActivity(Struct, frozen=True):
+    """A member's contribution and presence.
 
-    there: (from, to) in seconds as above. came, went: how often, while this computer was there to see it.
+    samples: its self-reported lifetime total.
+    there: (start, end) of each online period, in seconds since the first point.
+    came, went: how often this node saw it connect and disconnect.
     """
 
     peer: str
@@ -57,50 +58,53 @@ class Peer(Struct, frozen=True):
     went: int = 0
 
 
-class Story(Struct, frozen=True):
-    """All of it. rounds: how often others' weights were mixed in or taken over.
+class ReportData(Struct, frozen=True):
+    """All the figures of a report.
 
-    speed: computers and their speedup over this one, as measured last.
+    rounds: how often weights from peers were merged or adopted.
+    speed: the latest number of computers, and their speedup over this one.
     """
 
     began: float
-    moments: list[Moment]
-    spent: Spent
+    moments: list[ReportPoint]
+    spent: TimeSpent
     rounds: int
-    peers: list[Peer]
+    peers: list[PeerActivity]
     speed: tuple[int, float] | None = None
 
     @property
     def seconds(self) -> float:
-        """From the first point to the last."""
+        """The time from the first point to the last."""
         return self.moments[-1].seconds
 
 
-def tell(points: Sequence[Point], sightings: Sequence[Sighting], own_name: str, own_peer: str) -> Story:
-    """Put together what a history holds, one point at least; this computer comes first among the peers."""
+def build_report_data(
+    points: Sequence[Point], sightings: Sequence[Sighting], own_name: str, own_peer: str
+) -> ReportData:
+    """Summarise a history of at least one point. This node comes first in `peers`."""
     began = points[0].time
     runs = [list(run) for _, run in groupby(points, lambda point: point.boot)]
-    lives = [(run[0].time - began, run[-1].time - began) for run in runs]
-    own = Peer(own_peer, own_name, points[-1].samples, lives)
+    sessions = [(run[0].time - began, run[-1].time - began) for run in runs]
+    own = PeerActivity(own_peer, own_name, points[-1].samples, sessions)
     ends = {run[0].boot: run[-1].time - began for run in runs}
-    return Story(
+    return ReportData(
         began=began,
         moments=_moments(runs, began),
         spent=_spent(runs),
-        rounds=round(sum(_grown(run, "rounds") for run in runs)),
+        rounds=round(sum(_increase(run, "rounds") for run in runs)),
         peers=[own, *_others(sightings, ends, began)],
-        speed=next(((one.computers, one.speedup) for one in reversed(points) if one.speedup), None),
+        speed=next(((item.computers, item.speedup) for item in reversed(points) if item.speedup), None),
     )
 
 
-def _moments(runs: list[list[Point]], began: float) -> list[Moment]:
-    moments: list[Moment] = []
+def _moments(runs: list[list[Point]], began: float) -> list[ReportPoint]:
+    moments: list[ReportPoint] = []
     first = runs[0][0]
     before = -first.bytes_sent - first.bytes_received
     for run in runs:
-        for place, point in enumerate(run):
+        for index, point in enumerate(run):
             moments.append(
-                Moment(
+                ReportPoint(
                     seconds=point.time - began,
                     samples=point.samples - first.samples,
                     bytes=before + point.bytes_sent + point.bytes_received,
@@ -109,14 +113,14 @@ def _moments(runs: list[list[Point]], began: float) -> list[Moment]:
                     accuracy=point.accuracy,
                     test_loss=point.test_loss,
                     test_accuracy=point.test_accuracy,
-                    gap=place == 0 and len(moments) > 0,
+                    gap=index == 0 and len(moments) > 0,
                 )
             )
         before = moments[-1].bytes
     return moments
 
 
-def _spent(runs: list[list[Point]]) -> Spent:
+def _spent(runs: list[list[Point]]) -> TimeSpent:
     paused = sum(
         later.time - earlier.time
         for run in runs
@@ -124,50 +128,49 @@ def _spent(runs: list[list[Point]]) -> Spent:
         if earlier.state == "paused"
     )
     ran = sum(run[-1].time - run[0].time for run in runs)
-    training = sum(_grown(run, "compute_s") for run in runs)
-    exchange = sum(_grown(run, "exchange_s") for run in runs)
-    return Spent(training, exchange, max(0.0, ran - paused - training - exchange), paused)
+    training = sum(_increase(run, "compute_s") for run in runs)
+    exchange = sum(_increase(run, "exchange_s") for run in runs)
+    return TimeSpent(training, exchange, max(0.0, ran - paused - training - exchange), paused)
 
 
-def _grown(run: list[Point], name: str) -> float:
-    """Return how much a count grew; it begins at nothing with each start, but a part may be asked for."""
+def _increase(run: list[Point], name: str) -> float:
+    """Return how much a counter grew. It starts at zero, but `--since` may cut off the start of a run."""
     return float(getattr(run[-1], name) - getattr(run[0], name))
 
 
-def _others(sightings: Sequence[Sighting], ends: dict[int, float], began: float) -> list[Peer]:
+def _others(sightings: Sequence[Sighting], ends: dict[int, float], began: float) -> list[PeerActivity]:
     peers: dict[str, list[Sighting]] = {}
-    for one in sightings:
-        peers.setdefault(one.peer, []).append(one)
-    told = [_life(seen, ends, began) for seen in peers.values()]
-    return sorted(told, key=lambda peer: -peer.samples)
+    for item in sightings:
+        peers.setdefault(item.peer, []).append(item)
+    activities = [_activity(seen, ends, began) for seen in peers.values()]
+    return sorted(activities, key=lambda peer: -peer.samples)
 
 
-def _life(seen: list[Sighting], ends: dict[int, float], began: float) -> Peer:
-    """Make stays of sightings. While this computer is off nobody is seen, but nobody has gone for that."""
+def _activity(seen: list[Sighting], ends: dict[int, float], began: float) -> PeerActivity:
+    """Turn sightings into online periods. This node's downtime does not count as the peer leaving."""
     there: list[tuple[float, float]] = []
     came = went = 0
-    since, is_here = None, False
-    for one, following in zip(seen, [*seen[1:], None], strict=True):
-        at = one.time - began
-        if one.connected:
+    since, is_online = None, False
+    for item, following in zip(seen, [*seen[1:], None], strict=True):
+        at = item.time - began
+        if item.connected:
             since = at if since is None else since
-            came += not is_here
-            is_here = True
+            came += not is_online
+            is_online = True
         elif since is not None:
             there.append((since, at))
             went += 1
-            since, is_here = None, False
-        if since is not None and (following is None or following.boot != one.boot):
-            there.append((since, max(since, ends.get(one.boot, at))))
+            since, is_online = None, False
+        if since is not None and (following is None or following.boot != item.boot):
+            there.append((since, max(since, ends.get(item.boot, at))))
             since = None
-    return Peer(seen[-1].peer, seen[-1].name, max(one.samples for one in seen), there, came, went)
+    return PeerActivity(seen[-1].peer, seen[-1].name, max(item.samples for item in seen), there, came, went)
 
 
-def known(values: Sequence[float | None]) -> float | None:
-    """Return the last value that is known."""
+def last_known(values: Sequence[float | None]) -> float | None:
     return next((value for value in reversed(values) if value is not None and math.isfinite(value)), None)
 
 
-def newest(moments: Sequence[Moment]) -> list[Moment]:
-    """Return the moments since the last training: what was measured before is of other weights."""
-    return [one for one in moments if one.samples == moments[-1].samples]
+def since_last_step(moments: Sequence[ReportPoint]) -> list[ReportPoint]:
+    """Return the points that describe the current weights."""
+    return [item for item in moments if item.samples == moments[-1].samples]

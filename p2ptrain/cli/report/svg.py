@@ -1,6 +1,6 @@
-"""Charts as SVG: few lines, each named at its end, readable on a phone, by day and by night.
+"""Draws SVG line charts that stay readable on a phone, in light and dark mode.
 
-Texts are escaped: `Markup.format` does it with whatever is put in.
+`Markup.format` escapes all text.
 """
 
 import math
@@ -12,16 +12,16 @@ from msgspec import Struct
 
 WIDTH, HEIGHT = 360, 230
 RIGHT, TOP, BOTTOM = 80, 14, 40
-LETTER = 6.2
-"""Width of one, at 12 px."""
+CHAR_WIDTH = 6.2
+"""The average width of a character at 12 px."""
 
 POINTS_MAX = 240
-"""More cannot be told apart on 250 px."""
+"""More points cannot be distinguished across 250 px."""
 
-BEGINNING = 0.08
-"""Of the length: what happens there may leave the picture, as the first losses of a new net do. Guess."""
+WARMUP_SHARE = 0.08
+"""Values in this first share of the x-axis, such as a new model's losses, may be clipped (guess)."""
 
-Point = tuple[float, float]
+XY = tuple[float, float]
 
 STYLE = """
 svg { font: 12px system-ui, sans-serif; color: #6b7280; }
@@ -38,54 +38,53 @@ svg .thin { stroke-width: 1; opacity: .45; } svg .dashed { stroke-dasharray: 5 4
   svg rect.paper { fill: #14171d; } svg line { stroke: #2f3542; }
 }
 """
-"""Blue, orange and green of Okabe and Ito, made darker or lighter: told apart by colour-blind people too.
-No CSS variables: many viewers of pictures know none, and show all in black (librsvg, Inkscape)."""
+"""Okabe and Ito's blue, orange and green, adjusted in brightness, which are safe for colour blindness.
+
+CSS variables are avoided because many image viewers (librsvg, Inkscape) render them as black.
+"""
 
 
-class Scale(Struct, frozen=True):
-    """What stands along an axis: numbers are divided by `by` before they are written."""
+class AxisScale(Struct, frozen=True):
+    """The unit of an axis. Labels show the value divided by `by`, followed by `ending`."""
 
     title: str
     by: float = 1.0
     ending: str = ""
 
 
-TIMES = (Scale("seconds"), Scale("minutes", 60), Scale("hours", 3600), Scale("days", 86400))
-SAMPLES = (Scale("samples"), Scale("thousand samples", 1e3), Scale("million samples", 1e6))
-BYTES = (Scale("kB", 1e3), Scale("MB", 1e6), Scale("GB", 1e9))
-SHARE = Scale("", 0.01, " %")
-PLAIN = Scale("")
+TIMES = (AxisScale("seconds"), AxisScale("minutes", 60), AxisScale("hours", 3600), AxisScale("days", 86400))
+SAMPLES = (AxisScale("samples"), AxisScale("thousand samples", 1e3), AxisScale("million samples", 1e6))
+BYTES = (AxisScale("kB", 1e3), AxisScale("MB", 1e6), AxisScale("GB", 1e9))
+SHARE = AxisScale("", 0.01, " %")
+PLAIN = AxisScale("")
 
 
-class Line(Struct, frozen=True):
-    """One line, or one dot. A point whose value is NaN is a gap. style: classes of `STYLE`."""
+class ChartCurve(Struct, frozen=True):
+    """A line or a single dot. A NaN value marks a gap, and `style` holds classes from `STYLE`."""
 
-    points: Sequence[Point]
+    points: Sequence[XY]
     style: str = "a"
     name: str = ""
 
 
 class Chart(Struct, frozen=True):
-    """Lines over a common axis, which begins at 0; later ones lie above. x: unit along the bottom.
-
-    note: below the title of a standalone picture.
-    """
+    """Curves on an x-axis that starts at 0, later ones on top. `note` is a standalone chart's subtitle."""
 
     title: str
-    lines: Sequence[Line]
-    x: Scale
-    y: Scale
+    lines: Sequence[ChartCurve]
+    x: AxisScale
+    y: AxisScale
     note: str = ""
 
 
-def fitting(scales: Sequence[Scale], highest: float, more: str = "") -> Scale:
-    """Choose the unit in which there are a few of them, and say what they measure."""
-    one = next((scale for scale in reversed(scales) if highest >= 2.5 * scale.by), scales[0])
-    return Scale(f"{one.title} {more}".strip(), one.by, one.ending)
+def choose_scale(scales: Sequence[AxisScale], highest: float, suffix: str = "") -> AxisScale:
+    """Choose the largest unit that fits into `highest` a few times, and append `suffix` to its title."""
+    item = next((scale for scale in reversed(scales) if highest >= 2.5 * scale.by), scales[0])
+    return AxisScale(f"{item.title} {suffix}".strip(), item.by, item.ending)
 
 
 def ticks(low: float, high: float, count: int = 4) -> list[float]:
-    """Return round numbers between two others, about so many."""
+    """Return about `count` round numbers between `low` and `high`."""
     rough = (high - low) / count or 1.0
     power = 10.0 ** math.floor(math.log10(rough))
     step = next(power * factor for factor in (1, 2, 2.5, 5, 10) if power * factor >= rough * 0.999)
@@ -94,7 +93,7 @@ def ticks(low: float, high: float, count: int = 4) -> list[float]:
 
 
 def tag(name: str, text: object = "", **attributes: object) -> Markup:
-    """Write an element; everything in it is escaped. `class_` is `class`, `text_anchor` is `text-anchor`."""
+    """Build an escaped element. `class_` becomes `class`, and `text_anchor` becomes `text-anchor`."""
     named = [(key.rstrip("_").replace("_", "-"), value) for key, value in attributes.items()]
     written = [
         Markup(' {}="{}"').format(key, f"{value:.5g}" if isinstance(value, float) else value)
@@ -104,7 +103,7 @@ def tag(name: str, text: object = "", **attributes: object) -> Markup:
 
 
 def svg(width: float, height: float, parts: Iterable[Markup], *, standalone: bool = False) -> Markup:
-    """Put parts into a picture."""
+    """Wrap elements in an `<svg>`."""
     inside = Markup("\n").join(parts)
     if standalone:
         paper = tag("rect", class_="paper", width="100%", height="100%")
@@ -113,79 +112,80 @@ def svg(width: float, height: float, parts: Iterable[Markup], *, standalone: boo
 
 
 def draw(chart: Chart, *, standalone: bool = False) -> Markup:
-    """Draw a chart; a standalone one is a file of its own, larger, with its title and style."""
+    """Draw a chart. A standalone chart is larger and includes its title and style sheet."""
     if all(len(line.points) < 2 for line in chart.lines):
-        return tag("p", "Not enough was measured yet.", class_="none")
+        return tag("p", "Not enough data yet.", class_="none")
     width, height, top = (2 * WIDTH, 2 * HEIGHT, 60) if standalone else (WIDTH, HEIGHT, TOP)
-    right = width - max(RIGHT, *(16 + LETTER * len(line.name) for line in chart.lines))
+    right = width - max(RIGHT, *(16 + CHAR_WIDTH * len(line.name) for line in chart.lines))
     (last, low, high), x, y = bounds(chart), chart.x, chart.y
     levels = {value: f"{_short(value)}{y.ending}" for value in ticks(low / y.by, high / y.by, height // 55)}
     left = 10 + 7 * max(map(len, levels.values()))  # digits are wider than letters
 
-    def place(at: float, value: float) -> Point:
-        up = (height - top - BOTTOM) * (value - low) / (high - low)
-        return round(left + (right - left) * at / last, 1), round(height - BOTTOM - up, 1)
+    def to_pixels(at: float, value: float) -> XY:
+        py = (height - top - BOTTOM) * (value - low) / (high - low)
+        return round(left + (right - left) * at / last, 1), round(height - BOTTOM - py, 1)
 
     parts = [tag("title", chart.title)]
     if standalone:
         parts.append(tag("text", chart.title, class_="name", x=left, y=22, font_size=17))
         parts.append(tag("text", chart.note, x=left, y=42))
     for value, label in levels.items():
-        across, up = place(0.0, value * y.by)
-        parts.append(tag("line", x1=across, y1=up, x2=right, y2=up))
-        parts.append(tag("text", label, x=across - 6, y=up + 4, text_anchor="end"))
+        px, py = to_pixels(0.0, value * y.by)
+        parts.append(tag("line", x1=px, y1=py, x2=right, y2=py))
+        parts.append(tag("text", label, x=px - 6, y=py + 4, text_anchor="end"))
     for value in ticks(0.0, last / x.by, width // 90):
-        across, up = place(value * x.by, low)
-        parts.append(tag("text", _short(value), x=across, y=up + 16, text_anchor="middle"))
+        px, py = to_pixels(value * x.by, low)
+        parts.append(tag("text", _short(value), x=px, y=py + 16, text_anchor="middle"))
     parts.append(tag("text", x.title, x=(left + right) / 2, y=height - 6, text_anchor="middle"))
     frame = {"x": left, "y": top, "width": right - left, "height": height - top - BOTTOM}
     view = " ".join(map(str, frame.values()))
-    lines = [shape for line in chart.lines if len(line.points) > 1 for shape in _drawn(line, place)]
-    parts.append(tag("svg", Markup("").join(lines), viewBox=view, **frame))  # cuts what lies outside
-    dots = [(line.style, place(*line.points[0])) for line in chart.lines if len(line.points) == 1]
-    parts += [tag("circle", class_=style, cx=across, cy=up, r=4) for style, (across, up) in dots]
-    ends = [(place(*runs(line.points)[-1][-1]), line) for line in chart.lines if line.name and line.points]
-    return svg(width, height, [*parts, *_names(ends)], standalone=standalone)
+    lines = [shape for line in chart.lines if len(line.points) > 1 for shape in _polylines(line, to_pixels)]
+    parts.append(tag("svg", Markup("").join(lines), viewBox=view, **frame))  # clips the curves
+    dots = [(line.style, to_pixels(*line.points[0])) for line in chart.lines if len(line.points) == 1]
+    parts += [tag("circle", class_=style, cx=px, cy=py, r=4) for style, (px, py) in dots]
+    ends = [
+        (to_pixels(*runs(line.points)[-1][-1]), line) for line in chart.lines if line.name and line.points
+    ]
+    return svg(width, height, [*parts, *_end_labels(ends)], standalone=standalone)
 
 
 def bounds(chart: Chart) -> tuple[float, float, float]:
-    """Return the end of the axis, and the lowest and highest value that must be seen."""
+    """Return the end of the x-axis, and the lowest and highest value to show."""
     known = [point for line in chart.lines for point in line.points if not math.isnan(point[1])]
     first, last = min(at for at, _ in known), max(at for at, _ in known)
-    values = [value for at, value in known if at >= first + BEGINNING * (last - first)]
+    values = [value for at, value in known if at >= first + WARMUP_SHARE * (last - first)]
     low, high = min(values), max(values)
     margin = 0.04 * (high - low) or abs(high) * 0.1 or 1.0
     return last or 1.0, max(0.0, low - margin) if low >= 0 else low - margin, high + margin
 
 
-def runs(points: Sequence[Point]) -> list[list[Point]]:
-    """Cut at the gaps."""
+def runs(points: Sequence[XY]) -> list[list[XY]]:
+    """Split a curve at its gaps."""
     grouped = groupby(points, lambda point: math.isnan(point[1]))
     return [list(run) for gap, run in grouped if not gap]
 
 
-def shortened(text: str, letters: int) -> str:
-    """Cut a name that is too long for its place."""
-    return text if len(text) <= letters else f"{text[: letters - 1]}…"
+def truncate(text: str, length: int) -> str:
+    return text if len(text) <= length else f"{text[: length - 1]}…"
 
 
-def _drawn(line: Line, place: Callable[[float, float], Point]) -> Iterator[Markup]:
+def _polylines(line: ChartCurve, to_pixels: Callable[[float, float], XY]) -> Iterator[Markup]:
     for run in runs(line.points):
-        path = " ".join("{},{}".format(*place(*point)) for point in _thinned(run))
+        path = " ".join("{},{}".format(*to_pixels(*point)) for point in _downsample(run))
         yield tag("polyline", class_=line.style, points=path)
 
 
-def _names(ends: list[tuple[Point, Line]]) -> list[Markup]:
-    """Write names beside the ends of lines, at least a line of text apart."""
+def _end_labels(ends: list[tuple[XY, ChartCurve]]) -> list[Markup]:
+    """Label the ends of the curves, at least one line of text apart."""
     parts, lowest = [], -math.inf
-    for (across, up), line in sorted(ends, key=lambda end: end[0][1]):
-        lowest = max(up + 4, lowest + 14)
-        parts.append(tag("text", line.name, class_=line.style.partition(" ")[0], x=across + 6, y=lowest))
+    for (px, py), line in sorted(ends, key=lambda end: end[0][1]):
+        lowest = max(py + 4, lowest + 14)
+        parts.append(tag("text", line.name, class_=line.style.partition(" ")[0], x=px + 6, y=lowest))
     return parts
 
 
-def _thinned(run: Sequence[Point]) -> list[Point]:
-    """Replace neighbours by their mean, where there are too many; the last one stays."""
+def _downsample(run: Sequence[XY]) -> list[XY]:
+    """Average neighbouring points if there are too many, keeping the last one."""
     size = -(-len(run) // POINTS_MAX)
     if size <= 1:
         return list(run)
