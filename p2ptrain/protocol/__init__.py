@@ -1,0 +1,1 @@
+"""The shared vocabulary: wire messages, signatures, the manifest, limits, effects and inputs."""

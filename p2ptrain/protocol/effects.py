@@ -1,6 +1,6 @@
-"""What a node may ask of the world. Names are imperatives; answers are inputs of the same family.
+"""Effects: the actions that a node requests. Their names are imperatives, and their replies are inputs.
 
-Weights never enter the core: it names them by `Ref` and reasons about numbers.
+A node never holds weights. It names them by `Ref` and sees only scalars such as losses.
 """
 
 from enum import StrEnum
@@ -15,20 +15,20 @@ from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Ref, Seconds, S
 
 
 class Split(StrEnum):
-    """Which examples a loss is measured on."""
+    """The examples on which a loss is evaluated."""
 
     VALIDATION = "validation"
-    """Held out from the own training part: what decisions rest on."""
+    """Held out from this node's training data. Decisions are based on it."""
     TEST = "test"
-    """Seen by nobody's training: what results are reported on, never decided on."""
+    """Not trained on by any peer. Used to report results, never to decide."""
     ALIKE = "alike"
-    """Of the test, classes as frequent as in the own part: for a result that is for this peer alone."""
+    """Test data with the class frequencies of this node's part, for personalised results."""
     TRAINING = "training"
-    """Trained on by this peer: how far its result on other examples stays behind."""
+    """This node's training data, to measure the generalisation gap."""
 
 
 class OptimizerState(StrEnum):
-    """What becomes of momentum and the like when weights are replaced."""
+    """What happens to momentum and other optimiser state when the weights are replaced."""
 
     KEEP = "keep"
     RESET = "reset"
@@ -42,37 +42,39 @@ class Effect(Struct, frozen=True, tag=True, gc=False):
 
 
 class Send(Effect, frozen=True):
-    """Sign and send a message to one peer; it may be lost, late or doubled."""
+    """Sign a message and send it to one peer. It may be lost, delayed or duplicated."""
 
     to: PeerId
     message: Message
 
 
 class Sign(Effect, frozen=True):
-    """Sign a statement that others will pass on; answered at once by `Signed`."""
+    """Sign a statement for peers to forward. Reply: `Signed`, immediately."""
 
     statement: Signable
 
 
 class Dial(Effect, frozen=True):
-    """Try once to connect; answered by `PeerUp` or `PeerDown`."""
+    """Try once to connect. Reply: `PeerUp` or `PeerDown`."""
 
     peer: PeerId
     addresses: tuple[str, ...]
 
 
 class Hangup(Effect, frozen=True):
-    """Close the connection to a peer. Whether it may come back, `Node.admits` says."""
+    """Close the connection to a peer. `Node.admits` decides whether it may reconnect."""
 
     peer: PeerId
     reason: str
 
 
 class Fetch(Effect, frozen=True):
-    """Bring a blob here, from several sources at once; answered by `Fetched` or `FetchFailed`.
+    """Download a blob from several sources at once. Reply: `Fetched` or `FetchFailed`.
 
-    sources: who offered it first, then others that hold it. timeout_s: for all of it.
-    Whoever carries it out checks hash, size, shapes and finiteness before it answers `Fetched`.
+    Its hash, size, shapes and finiteness are checked before `Fetched` is delivered.
+
+    sources: the peer that offered the blob, followed by other peers that hold it.
+    timeout_s: for the whole download.
     """
 
     blob: BlobId
@@ -82,44 +84,44 @@ class Fetch(Effect, frozen=True):
 
 
 class Drop(Effect, frozen=True):
-    """Forget a blob: nobody needs it any more."""
+    """Delete a blob that is no longer needed."""
 
     blob: BlobId
 
 
 class Remember(Effect, frozen=True):
-    """Keep a peer's signed contact for the next start."""
+    """Store a peer's signed contact for the next start."""
 
     peer: PeerId
     raw: bytes
 
 
-# -- learning --------------------------------------------------------------------------------------
+# -- training ----------------------------------------------------------------------------------------
 
 
 class Fresh(Effect, frozen=True, omit_defaults=True):
-    """Start from a random point. `lr_scale` multiplies the task's learning rate. Answered by `Adopted`.
+    """Restart from random weights. Reply: `Adopted`.
 
-    out: into another slot only random weights are drawn, and nothing else changes; answered by `Combined`.
+    lr_scale: multiplies the task's learning rate.
+    out: any slot but `OWN` just receives random weights, and the reply is `Combined`.
     """
 
     seed: int
-    lr_scale: float = field(default_factory=lambda: 1.0)  # not left out: older journals have it
+    lr_scale: float = field(default_factory=lambda: 1.0)  # a factory, so that journals never omit it
     out: Slot = OWN
 
 
 class Guide(Struct, frozen=True, omit_defaults=True):
-    """What decides on a step besides the gradient of the task's loss.
+    """Modifications to a plain gradient step.
 
-    layers: only those from the first to before the second are trained, as `TrainerReady` counts them;
-        all other numbers stay as they are.
-    local: these layers lower a loss of their own, through a head that is no part of the weights; what
-        comes after them is not computed.
-    towards, pull: `pull * (own - towards)` is added to the gradient (FedProx).
-    shift: is added to the weights after each step (SCAFFOLD, with control variates that are counted in
-        way per step: so they hold for any optimiser and rate, and are combinations of weights).
-    others: peers hold different columns, and so many others train at the same time towards the same answers:
-        each step reckons with what they will change (CoCoA+, 1502.03508).
+    layers: train only this half-open range of `TrainerReady.layers`, and freeze the rest.
+    local: train these layers on a local loss, through an auxiliary head that is not part of the weights.
+        Later layers are not computed.
+    towards, pull: add `pull * (local weights - towards)` to the gradient (FedProx).
+    shift: added to the weights after each step (SCAFFOLD). Control variates are expressed as an update per
+        step, so they suit any optimiser and learning rate, and are linear combinations of weights.
+    others: in vertical training, the number of other peers that fit the same labels concurrently. Each step
+        allows for their updates (CoCoA+, 1502.03508).
     """
 
     layers: tuple[int, int] | None = None
@@ -131,44 +133,46 @@ class Guide(Struct, frozen=True, omit_defaults=True):
 
 
 class Train(Effect, frozen=True, omit_defaults=True):
-    """Take that many more optimiser steps; answered by `Trained`. Other effects may run in between.
+    """Take `steps` more optimiser steps; other effects may run in between. Reply: `Trained`.
 
-    While steps are being taken, it adds to them; one answer counts for all.
+    If training is under way, the steps are added to it and a single reply covers them all. `round` and
+    `guide` then apply to the pending steps too.
+
+    round: selects the examples if the data is divided anew in each round.
+    gain: step as if the batch were this many times larger, and measure gradient noise. None steps as a single
+        computer would. See `Pacing`.
     """
 
     steps: int
     round: int = 0
-    """Decides on what these steps are trained, and those still left, where parts of the data change."""
     guide: Guide | None = None
-    """Of these steps, and of those still left."""
     gain: float | None = None
-    """Step as for so many times the batch, and measure gradient noise; None: as alone. See `Pacing`."""
 
 
 class Halt(Effect, frozen=True):
-    """Stop training now; an unfinished `Train` is answered by `Trained` with the steps taken."""
+    """Stop training now. A pending `Train` gets a `Trained` reply with the steps taken so far."""
 
 
 class Evaluate(Effect, frozen=True, omit_defaults=True):
-    """Measure weights on the same examples; answered by `Evaluated` with the same tag.
+    """Evaluate several sets of weights on the same examples. Reply: `Evaluated` with the same tag.
 
-    examples_max: 0: all of the split.
-    ranges: only these numbers are those of `refs`; all others are the own ones, as they are now.
-    origin: distances are measured from these weights, which are not evaluated; None: from the first ref.
+    examples_max: 0 uses the whole split.
+    ranges: take only these values from `refs`, and the rest from the current local weights.
+    origin: measure distances from these weights, without evaluating them. Defaults to the first ref.
     """
 
     tag: str
     refs: tuple[Ref, ...]
-    split: Split = field(default_factory=lambda: Split.VALIDATION)  # not left out: older journals have it
-    examples_max: int = field(default_factory=lambda: 0)  # as before
+    split: Split = field(default_factory=lambda: Split.VALIDATION)  # see `Fresh.lr_scale`
+    examples_max: int = field(default_factory=lambda: 0)
     ranges: Ranges = ()
     origin: Ref | None = None
 
 
 class Combine(Effect, frozen=True, omit_defaults=True):
-    """Put sum(coefficient * weights) into a slot, `OWN` too; answered by `Combined`.
+    """Write sum(coefficient * weights) to a slot, which may be `OWN`. Reply: `Combined`.
 
-    ranges: only these numbers of the slot change; a slot that is new has zeros elsewhere.
+    ranges: change only these values. A new slot is zero elsewhere.
     """
 
     tag: str
@@ -179,40 +183,40 @@ class Combine(Effect, frozen=True, omit_defaults=True):
 
 
 class Adopt(Effect, frozen=True, omit_defaults=True):
-    """Go on training from these weights; answered by `Adopted`.
+    """Continue training from these weights. Reply: `Adopted`.
 
-    lr_scale: None: unchanged.
-    ranges: only these numbers change.
+    lr_scale: None keeps the current scale.
+    ranges: change only these values.
     """
 
     tag: str
     ref: Ref
-    optimizer: OptimizerState = field(default_factory=lambda: OptimizerState.KEEP)  # not left out, as above
+    optimizer: OptimizerState = field(default_factory=lambda: OptimizerState.KEEP)  # see `Fresh.lr_scale`
     lr_scale: float | None = field(default_factory=lambda: None)
     ranges: Ranges = ()
 
 
 class Publish(Effect, frozen=True, omit_defaults=True):
-    """Write weights as a blob that peers can fetch; answered by `Published`.
+    """Write weights to a blob that peers can fetch. Reply: `Published`.
 
-    base: whole weights that are here and at the receivers: the blob is a delta from them. It is used like
-        any weights, and stands for base + difference. What the codec leaves out is `ref` - blob.
-    codec: how numbers are written; None: as the manifest says. Whole weights are as the manifest says,
-        or f32; `topk` and its kind are for deltas. A manifest that says `auto` allows any for anything.
-    ranges: only these numbers are written; the blob is used like weights that are zero elsewhere.
+    base: write a delta from these full weights, which this node and the receivers must hold. The blob then
+        stands for base + delta and is used like any weights. The codec's error is `ref` - blob.
+    codec: defaults to the manifest's. Full weights must use that or f32; sparse codecs such as `topk` are for
+        deltas. If the manifest's codec is `auto`, any codec is allowed.
+    ranges: write only these values. The blob then stands for weights that are zero elsewhere.
     """
 
     tag: str
-    ref: Ref = field(default_factory=lambda: OWN)  # not left out: older journals have it
+    ref: Ref = field(default_factory=lambda: OWN)  # see `Fresh.lr_scale`
     base: BlobId | None = None
     codec: str | None = None
     ranges: Ranges = ()
 
 
 class Blind(Effect, frozen=True):
-    """Multiply names of rows by this node's secret, so that they say nothing; answered by `Published`.
+    """Blind row names by multiplying them by this node's secret. Reply: `Published`.
 
-    names: a blob of a peer's names, blinded by that peer; None: those of the own rows.
+    names: a blob of a peer's names, already blinded by that peer. None blinds the local row names.
     """
 
     tag: str
@@ -220,10 +224,10 @@ class Blind(Effect, frozen=True):
 
 
 class Match(Effect, frozen=True):
-    """Find the own rows among another peer's, where peers hold different columns; answered by `Combined`.
+    """Align the local rows with a peer's, for vertical training. Reply: `Combined`.
 
-    part: the other's, as `TrainerReady` counts them.
-    own, other: blobs of both peers' names, each blinded by both of them, in the order of the rows.
+    part: the peer's `TrainerReady.part`.
+    own, other: blobs of each side's row names, in row order and blinded by both sides.
     """
 
     tag: str
@@ -233,21 +237,21 @@ class Match(Effect, frozen=True):
 
 
 Question = Adopt | Combine | Evaluate | Match | Publish
-"""A trainer answers these by their tag."""
+"""Effects whose reply from the trainer carries the same tag."""
 
 
 class Reduce(Effect, frozen=True, omit_defaults=True):
-    """Put the mean of everyone's weights into a slot, by a ring; answered by `Reduced` or `ReduceFailed`.
+    """Average a group's weights by ring all-reduce. Reply: `Reduced` or `ReduceFailed`.
 
-    It begins when the neighbours in the ring ask for the same: the same name, group and ranges. All get
-    the same numbers, bit by bit.
+    The reduction starts once the neighbours in the ring request the same name, group and ranges. All
+    participants get a bit-identical result.
 
-    out: mean = sum(weight * weights) / sum(weight); no weight counts more than 4 times the middle one.
-    ref: the own contribution, as it is now.
-    group: the ring, this node among them; everyone gets from the one before.
-    name: 32 hex digits, the same for the whole group and for no other reduction.
-    silence_s: who gives nothing for so long is given up.
-    ranges: only these numbers travel and change.
+    out: receives sum(weight * weights) / sum(weight). Each `weight` is capped at 4 times the median.
+    ref: this node's contribution, read immediately.
+    group: the ring, including this node. Each participant receives from its predecessor.
+    name: 32 hex digits, shared by the group and unique to this reduction.
+    silence_s: give up on a peer that sends nothing for this long.
+    ranges: send and change only these values.
     """
 
     tag: str
@@ -261,22 +265,21 @@ class Reduce(Effect, frozen=True, omit_defaults=True):
 
 
 class Stage(Effect, frozen=True, omit_defaults=True):
-    """Take that many optimiser steps as a part of a line of peers, each with some of the layers.
+    """Take `steps` optimiser steps as one stage of a pipeline. Reply: `Staged`.
 
-    Answered by `Staged`. It begins when all of the line ask for the same: the same name, steps and cuts. The
-    first of the line gives the examples. Each batch is cut into micro-batches; what a layer gives goes to
-    `after`, gradients come back, and after each batch everyone takes a step with its own layers: the same
-    as one peer would take with all of them, up to rounding. All other numbers stay as they are. `Halt` ends
-    it early; and so does a peer of the line that is gone.
+    The pipeline starts once all stages request the same name and steps, with adjoining layers. The first
+    stage supplies the examples. Each batch is split into micro-batches: activations go to `after` and
+    gradients come back. After each batch, every stage updates only its own layers. Up to rounding, this
+    equals one step on a single computer. `Halt` or the loss of a peer stops the pipeline early.
 
-    name: 32 hex digits, the same for the whole line and for no other.
-    round: decides on the examples, where parts of the data change.
-    layers: this peer's, from the first to before the second, as `TrainerReady` counts them.
-    before, after: the neighbours in the line; None at its ends.
-    micro: micro-batches of a batch.
-    codec: how activations and gradients are written: f32, bf16 or int8.
-    meet_s: so long all of the line are waited for.
-    silence_s: a neighbour that gives nothing for so long, once it has begun, is given up.
+    name: 32 hex digits, shared by all stages and unique to this pipeline.
+    round: selects the examples if the data is divided anew in each round.
+    layers: this stage's half-open range of `TrainerReady.layers`.
+    before, after: the neighbouring stages; None at either end.
+    micro: micro-batches per batch.
+    codec: the encoding of activations and gradients: f32, bf16 or int8.
+    meet_s: how long to wait for all stages to join.
+    silence_s: once started, give up on a neighbour that sends nothing for this long.
     """
 
     tag: str
@@ -293,7 +296,7 @@ class Stage(Effect, frozen=True, omit_defaults=True):
 
 
 class Checkpoint(Effect, frozen=True):
-    """Save weights, optimiser, randomness, data position and `memory`; answered by `Saved`."""
+    """Save the weights, optimiser, random state, data position and `memory`. Reply: `Saved`."""
 
     memory: bytes
 
@@ -302,20 +305,20 @@ class Checkpoint(Effect, frozen=True):
 
 
 class SetTimer(Effect, frozen=True):
-    """Answer by `TimerFired(key)` after that long; replaces a timer of the same key."""
+    """Deliver `TimerFired(key)` after a delay. Replaces any timer with the same key."""
 
     key: str
     after_s: Seconds
 
 
 class Tell(Effect, frozen=True):
-    """A strategy states its loss: the node signs it and spreads it."""
+    """Have the node sign a report and gossip it to the swarm."""
 
     report: Report
 
 
 class Accuse(Effect, frozen=True):
-    """A strategy found a peer at fault: the node charges it."""
+    """Have the node record an offence against a peer."""
 
     peer: PeerId
     offence: Offence
@@ -323,23 +326,23 @@ class Accuse(Effect, frozen=True):
 
 
 class Finish(Effect, frozen=True):
-    """A strategy is done: nothing is trained any more, the result stays on offer."""
+    """Stop training for good. Peers can still fetch the result."""
 
     reason: str
 
 
 class Note(Effect, frozen=True):
-    """Something that a person or a test may want to know."""
+    """Log an event."""
 
     event: str
     fields: dict[str, Any] = {}
 
 
 def is_mixing(effect: Effect) -> bool:
-    """Say whether a trainer's time for an effect counts as a cost of exchanges: that of reports does not."""
+    """Return whether an effect's trainer time counts as exchange overhead. Time for reports does not."""
     return effect.examples_max > 0 if isinstance(effect, Evaluate) else isinstance(effect, Question)
 
 
 def digest(effects: list[Effect]) -> bytes:
-    """Bytes that are equal exactly for equal effects: what traces and replays compare."""
+    """Encode effects so that traces and replays can compare them byte for byte."""
     return msgspec.msgpack.encode(effects)

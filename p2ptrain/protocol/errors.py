@@ -1,13 +1,10 @@
-"""Everything that can go wrong, as types.
-
-A message is a sentence for the owner; `hint` says what to do about it.
-"""
+"""The exception hierarchy, and the offences that a peer can commit."""
 
 from enum import StrEnum
 
 
 class P2PTrainError(Exception):
-    """An error that a person may read: what is wrong, and `hint`: how to repair it."""
+    """An error for the user: `message` states the problem and `hint` how to fix it."""
 
     def __init__(self, message: str, hint: str = "") -> None:
         super().__init__(message)
@@ -19,7 +16,7 @@ class P2PTrainError(Exception):
 
 
 class Offence(StrEnum):
-    """What a peer did wrong. The value is shown to people and never changes."""
+    """A protocol violation by a peer. The values are shown to users and must not change."""
 
     MALFORMED = "malformed message"
     OVERSIZED = "oversized message"
@@ -34,15 +31,15 @@ class Offence(StrEnum):
 
 
 class ProtocolError(P2PTrainError):
-    """A rule of the protocol was broken: see the two subclasses for by whom."""
+    """This node or a peer violated the protocol."""
 
 
 class LocalProtocolError(ProtocolError):
-    """Our own code broke a rule: a bug."""
+    """This node violated the protocol, which is a bug."""
 
 
 class RemoteProtocolError(ProtocolError):
-    """A peer broke a rule; its bytes are dropped and `offence` is charged to it."""
+    """A peer violated the protocol. Its message is dropped and `offence` is recorded against it."""
 
     def __init__(self, offence: Offence, detail: str) -> None:
         super().__init__(f"{offence}: {detail}")
@@ -51,36 +48,36 @@ class RemoteProtocolError(ProtocolError):
 
 
 class ManifestError(P2PTrainError):
-    """This swarm needs another version, strategy or task than is here."""
+    """The swarm needs a version, strategy or task that is not installed."""
 
 
 class InviteError(P2PTrainError):
-    """The invite is mistyped, expired, forged, used up or of another version."""
+    """The invite is mistyped, expired, forged, used up or from another version."""
 
 
 class RefusedError(P2PTrainError):
-    """The other side answered, and said no."""
+    """The other side refused the request."""
 
 
 class UnreachableError(P2PTrainError):
-    """Nobody answered."""
+    """No peer responded."""
 
 
 class WeightsError(P2PTrainError):
-    """Weights do not fit the model, are not finite, or not what was offered."""
+    """Weights do not fit the model, are not finite, or differ from what was offered."""
 
 
 class ConfigError(P2PTrainError):
-    """A setting is wrong: the message names the place and the nearest known word."""
+    """A setting is invalid. The message gives its location and the closest known name."""
 
 
 class ControlError(P2PTrainError):
-    """The daemon refused a command, or did not get it: see the two subclasses."""
+    """The daemon refused a command or did not receive it."""
 
 
 class NotRunningError(ControlError):
-    """No daemon runs in this home."""
+    """No daemon is running in this home folder."""
 
 
 class NoAnswerError(ControlError):
-    """The daemon runs, and does not answer."""
+    """The daemon is running but does not respond."""

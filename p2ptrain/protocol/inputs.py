@@ -1,4 +1,4 @@
-"""What can happen to a node. Names are in the past tense."""
+"""Inputs: the events that a node handles. Their names are in the past tense."""
 
 from math import inf, nan
 
@@ -20,20 +20,20 @@ class Input(Struct, frozen=True, tag=True, gc=False):
 
 
 class Received(Input, frozen=True):
-    """A message that passed the border; `via` is the neighbour that handed it over."""
+    """A verified message arrived from the peer `via`."""
 
     via: PeerId
     message: Verified[Message]
 
 
 class Signed(Input, frozen=True):
-    """The own statement, ready to be passed on."""
+    """This node's statement is signed and ready to send."""
 
     message: Verified[Message]
 
 
 class PeerUp(Input, frozen=True):
-    """A connection to a member stands."""
+    """A connection to a member was established."""
 
     peer: PeerId
 
@@ -46,7 +46,7 @@ class PeerDown(Input, frozen=True):
 
 
 class Offended(Input, frozen=True):
-    """The border caught a peer."""
+    """A peer sent data that failed verification."""
 
     peer: PeerId
     offence: Offence
@@ -54,35 +54,35 @@ class Offended(Input, frozen=True):
 
 
 class Banned(Input, frozen=True):
-    """The owner wants nothing to do with a peer; `lifted`: does again."""
+    """The user banned a peer or, if `lifted`, lifted the ban."""
 
     peer: PeerId
     lifted: bool = False
 
 
 class Fetched(Input, frozen=True):
-    """A blob is here, whole, fitting and finite."""
+    """A blob was downloaded. It is complete, fits the model and is finite."""
 
     blob: BlobId
     source: PeerId
 
 
 class FetchFailed(Input, frozen=True):
-    """No source gave the blob; `liar` is the one that gave something else, if any."""
+    """No source delivered the blob. `liar` is the source that sent bad data, if any."""
 
     blob: BlobId
     reason: str
     liar: PeerId | None = None
 
 
-# -- learning --------------------------------------------------------------------------------------
+# -- training ----------------------------------------------------------------------------------------
 
 
 class Layer(Struct, frozen=True):
-    """A piece of a net that one tensor enters and one leaves.
+    """A section of a model with one input tensor and one output tensor.
 
-    ranges: its numbers in the vector of weights.
-    cost: of a step of training, in a unit that is the same for all layers of a net.
+    ranges: its positions in the weight vector.
+    cost: the cost of a training step, relative to the model's other layers.
     """
 
     ranges: Ranges
@@ -90,15 +90,16 @@ class Layer(Struct, frozen=True):
 
 
 class TrainerReady(Input, frozen=True, omit_defaults=True):
-    """The trainer runs. `step` > 0: it resumed, and `memory` is what the strategy kept.
+    """The trainer has started. If `step` > 0 it resumed, and `memory` is the strategy's saved state.
 
-    numbers: in the vector of weights, statistics of normalisation among them.
-    layers: of the net, in order; every number is in exactly one. A net that cannot be cut is one layer.
-        Where peers hold different columns: what each of them says of its rows.
-    epoch_steps: that go once through the own part of the data; 0: not known.
-    part: which of the columns are this peer's, where peers hold different ones.
-    has_answers: else it only knows where another peer wants its weights, and measures how far that is.
-    is_adaptive: the optimiser normalises its steps, as all but SGD do.
+    numbers: the length of the weight vector, including normalisation statistics.
+    layers: the model's layers in order, which partition the weight vector. A model that cannot be split is
+        one layer. In vertical training, each layer holds one peer's outputs for its rows.
+    epoch_steps: steps per pass over the local data; 0 if unknown.
+    part: in vertical training, the index of this node's set of columns.
+    has_answers: whether this node has labels. Without them, its loss is the distance to the target weights
+        that another peer supplies.
+    is_adaptive: whether the optimiser normalises its steps, as all but SGD do.
     """
 
     step: int
@@ -115,14 +116,14 @@ class TrainerReady(Input, frozen=True, omit_defaults=True):
 
 
 class TrainerLost(Input, frozen=True):
-    """The trainer died or refused; the daemon starts it again after `retry_s`."""
+    """The trainer died or refused to run. The daemon restarts it after `retry_s`."""
 
     reason: str
     retry_s: Seconds
 
 
 class Trained(Input, frozen=True):
-    """Steps were taken. `step` and `samples` count from the beginning of this peer's work."""
+    """Steps were taken. `step` and `samples` are this node's running totals."""
 
     step: int
     samples: int
@@ -130,21 +131,21 @@ class Trained(Input, frozen=True):
     """Mean training loss over these steps; NaN if none was taken or training diverged."""
     seconds: Seconds
     signal: float | None = None
-    """Correlation of each step's gradient with the one before; None: not measured."""
+    """Correlation between consecutive gradients; None if not measured."""
     mixing_s: Seconds = 0.0
-    """The trainer's time for exchanges since the last `Trained`."""
+    """Trainer time spent on exchanges since the last `Trained`."""
 
 
 class Evaluated(Input, frozen=True):
-    """One entry a ref, in the order asked.
+    """The result of `Evaluate`. Each tuple has one entry per ref, in the order requested.
 
-    losses: mean over the examples; NaN or inf is possible and means useless weights.
-    errors: standard error of each loss, or a guess; finite where the loss is.
-    accuracies: share of right answers, NaN where the task has none.
-    distances: Euclidean distance of each to the first ref.
-    differences: standard error of the mean of the differences of its losses, example by example, to those of
-        the first ref; NaN where losses are not known by example; none: not known at all.
-    seconds: that measuring took, in which nothing was trained.
+    losses: the mean over the examples. NaN or inf means that the weights are unusable.
+    errors: the standard error of each loss, or an estimate. Finite whenever the loss is.
+    accuracies: the fraction of correct predictions; NaN if the task has no accuracy.
+    distances: the Euclidean distance from the first ref.
+    differences: the standard error of the mean per-example loss difference from the first ref. NaN if
+        per-example losses are unavailable, and empty if not computed.
+    seconds: how long the evaluation interrupted training.
     """
 
     tag: str
@@ -157,7 +158,7 @@ class Evaluated(Input, frozen=True):
     differences: tuple[float, ...] = ()
 
     def believable(self) -> "Evaluated":
-        """Make numbers that no peer would believe say what they mean: useless weights, no accuracy."""
+        """Replace values that peers would reject: losses with inf, and accuracies with NaN."""
         losses = [loss if abs(loss) <= limits.ABSOLUTE_NUMBER_MAX else inf for loss in self.losses]
         accuracies = [share if 0 <= share <= 1 else nan for share in self.accuracies]
         return replace(self, losses=tuple(losses), accuracies=tuple(accuracies))
@@ -170,7 +171,7 @@ class Combined(Input, frozen=True):
 
 
 class Adopted(Input, frozen=True):
-    """Training goes on from the new weights."""
+    """Training continues from the new weights."""
 
     tag: str
 
@@ -198,7 +199,7 @@ class Reduced(Input, frozen=True):
 
 
 class ReduceFailed(Input, frozen=True):
-    """There is no mean; `silent` is who gave nothing, if it was a peer. The own contribution is as it was."""
+    """The reduction failed; the local contribution is intact. `silent` is the unresponsive peer, if any."""
 
     tag: str
     reason: str
@@ -206,13 +207,13 @@ class ReduceFailed(Input, frozen=True):
 
 
 class Staged(Input, frozen=True, omit_defaults=True):
-    """A part in a line of peers is over. `step` and `samples` count from the beginning of this peer's work.
+    """A pipeline stage has ended. `step` and `samples` are this node's running totals.
 
-    taken: optimiser steps of it; the others of the line may have taken one more or less.
+    taken: optimiser steps in this stage. Other stages may have taken one more or one fewer.
     loss: mean training loss over these steps; NaN if none was taken or training diverged.
-    seconds: this peer computed, without waiting for others.
-    reason: why it ended early; empty if it did not.
-    silent: the neighbour that gave nothing, or what could not be used, if that was it.
+    seconds: compute time, excluding waits for other stages.
+    reason: why the stage ended early; empty if it completed.
+    silent: the neighbour that sent nothing or sent unusable data, if any.
     """
 
     tag: str
@@ -226,7 +227,7 @@ class Staged(Input, frozen=True, omit_defaults=True):
 
 
 class LearnFailed(Input, frozen=True):
-    """An effect of learning could not be carried out, for instance because its weights are gone."""
+    """The trainer could not perform an effect, for example because the weights are gone."""
 
     tag: str
     reason: str
@@ -236,10 +237,10 @@ class LearnFailed(Input, frozen=True):
 
 
 class Started(Input, frozen=True):
-    """The first input: what is left of the time before the last stop.
+    """The first input, with the state that survived the last shutdown.
 
-    contacts: members as they introduced themselves.
-    held: blobs that lie here, the oldest first.
+    contacts: the signed contacts of known members.
+    held: the blobs on disk, oldest first.
     """
 
     contacts: tuple[Verified[Message], ...] = ()
@@ -247,31 +248,31 @@ class Started(Input, frozen=True):
 
 
 class TimerFired(Input, frozen=True):
-    """May be late, early or repeated."""
+    """A timer expired. It may fire late, early or more than once."""
 
     key: str
 
 
 class Paused(Input, frozen=True):
-    """The owner, or a rule of the owner's, stops the work. `until`: words for people, may be empty."""
+    """The user or a resource rule paused training. `until` is display text and may be empty."""
 
     reason: str
     until: str = ""
 
 
 class Resumed(Input, frozen=True):
-    """The work may go on."""
+    """Training may resume."""
 
 
 class Budgeted(Input, frozen=True):
-    """What the owner allows exchanges from now on: bytes a day and bytes a second; 0: no bound."""
+    """The user set the traffic budget for exchanges, in bytes per day and per second. 0 is unlimited."""
 
     per_day: int
     upload: float
 
 
 class Crowded(Input, frozen=True):
-    """The owner's room on the disk is used up."""
+    """The disk quota is used up."""
 
 
 class Leaving(Input, frozen=True):

@@ -1,4 +1,4 @@
-"""What a swarm trains and how: the same for every member, signed by the swarm's root."""
+"""The manifest defines what a swarm trains and how. The swarm's root key signs it for all members."""
 
 from typing import Annotated, Any, Literal
 
@@ -17,34 +17,34 @@ Formation = Literal["static", "dynamic", "stochastic", "hybrid"]
 AUTO = "auto"
 
 ATTACHED = "attached:"
-"""Begins the task of a swarm whose members train in loops of their own."""
+"""The task prefix for a swarm whose members run their own training loops."""
 
 KEEP = 0.5
 CLASSES = 2
-"""Both are guesses."""
+"""Defaults of `Manifest.keep` and `Manifest.classes` (guess)."""
 
 
 class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The signed description of what a swarm trains.
 
-    task: name of a built-in or installed task, or `package.module:attribute`; code never travels.
-    task_config, strategy_config, spread_config: differences from the defaults of the task, of the strategy
-        and of how reports travel.
-    seed: of the common start, of the split of the data and of everything else that must be equal.
-    parts: the training data is cut into that many equal disjoint parts, one a member; 1: all for everyone.
-    pool: so many examples are kept out of all training, for everyone to decide on; 0: each holds some out.
-    skew: 0: parts are alike; else classes are divided by Dirichlet(skew), the smaller the more unevenly.
-    balance: None: parts are alike; else this share of each is like the whole, and the rest from few classes.
-    classes: that rest is from so many, or more if the parts together would leave a class out otherwise.
-    uneven: 0: parts are equal; else their sizes are log-normal with this deviation.
-    formation: what a part is made of in each round. `static`: the same for ever; `dynamic`: all data are
-        divided anew; `stochastic`: every member draws on its own; `hybrid`: it keeps some and draws the rest.
-    keep: the share that `hybrid` keeps.
-    disjoint: whether `stochastic` and `hybrid` parts have nothing in common in a round, as the others.
-    steps: optimiser steps that each member contributes; 0: until the loss stops improving.
-    target_loss: the swarm stops when someone reaches it.
-    codec: number format of weights on the wire; `auto`: few bits in training, f32 for results.
-    format: says which defaults `task_config` differs from; 1 if the bytes have no such field.
+    task: the name of a built-in or installed task, or `package.module:attribute`. Code is never sent.
+    task_config, strategy_config, spread_config: overrides for the task, the strategy and report gossip.
+    seed: seeds the initial weights, the data split and everything else that members must agree on.
+    parts: split the training data into this many equal, disjoint parts, one per member. With 1, every member
+        has all the data.
+    pool: the size of a validation set shared by all members. With 0, each member holds out its own.
+    skew: if not 0, distribute classes by Dirichlet(skew). Smaller values are more uneven.
+    balance: if set, this fraction of each part is drawn from all classes and the rest from only a few.
+    classes: the number of those few classes. It is raised if a class would otherwise be in no part.
+    uneven: if not 0, part sizes are log-normal with this standard deviation.
+    formation: how parts change between rounds. `static` never changes them, `dynamic` divides all data anew,
+        `stochastic` has each member draw its own, and `hybrid` keeps some examples and draws the rest.
+    keep: the fraction that `hybrid` keeps.
+    disjoint: whether `stochastic` and `hybrid` parts are disjoint within a round, as the others are.
+    steps: optimiser steps per member. With 0, training runs until the loss stops improving.
+    target_loss: the swarm stops when any member reaches it.
+    codec: the wire encoding of weights. `auto` uses few bits during training and f32 for results.
+    format: the version of the defaults that `task_config` overrides; 1 if the field is absent.
     """
 
     name: Annotated[str, Meta(min_length=1, max_length=limits.NAME_CHARS_MAX)]
@@ -71,17 +71,17 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def by_columns(self) -> bool:
-        """Whether parts are columns of the same rows: so it is where a strategy's `mode` is `vertical`."""
+        """Whether training is vertical: members hold different columns of the same rows."""
         return self.strategy_config.get("mode") == "vertical"
 
     @property
     def is_attached(self) -> bool:
-        """Whether members train in loops of their own."""
+        """Whether members run their own training loops."""
         return self.task.startswith(ATTACHED)
 
     @property
     def reads_files(self) -> bool:
-        """Whether members train on files that they name, by a schema made of the founder's."""
+        """Whether members train on their own files, using a schema derived from the founder's."""
         return str(self.task_config.get("schema")).startswith("blob:")
 
     @property
@@ -101,21 +101,21 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def has_alike_parts(self) -> bool:
-        """Whether every peer's examples are of the same kinds."""
+        """Whether all parts have the same class distribution."""
         return self.skew == 0 and self.balance in (None, 1.0)
 
     @property
     def has_common_measure(self) -> bool:
-        """Whether a loss means the same wherever it was measured: else only who has all kinds could tell."""
+        """Whether losses evaluated by different members are comparable."""
         return (self.has_alike_parts or self.pool > 0) and not self.has_own_data
 
     @property
     def answers(self) -> Literal["one", "all"]:
-        """Who knows the answers where parts are columns: a strategy's setting of that name says it."""
+        """Which members have the labels in vertical training."""
         return "all" if self.strategy_config.get("answers") == "all" else "one"
 
     def alone(self) -> "Manifest":
-        """Return the same for who trains alone, to compare with: it has the answers."""
+        """Return the manifest for a single-computer baseline, which needs the labels."""
         if not self.by_columns:
             return self
         return msgspec.structs.replace(self, strategy_config={**self.strategy_config, "answers": "all"})
@@ -125,48 +125,37 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         return msgspec.msgpack.encode(self)
 
     def check(self) -> None:
-        """Demand that the settings go together.
-
-        Raises:
-            ManifestError: two of them contradict each other.
-        """
+        """Raise ManifestError if the settings contradict each other."""
         if sum((self.skew > 0, self.balance is not None, self.uneven > 0)) > 1:
-            raise ManifestError(
-                "parts can differ by `skew`, by `balance` or by `uneven`, not by several of these",
-                "choose one",
-            )
+            raise ManifestError("`skew`, `balance` and `uneven` cannot be combined", "choose one")
         differs = self.skew or self.uneven or self.balance is not None
         if self.by_columns and (differs or self.pool or self.formation != "static"):
             raise ManifestError(
-                "the data are divided by columns, so nothing can be said of how rows are divided",
-                "leave out everything on parts but their number",
+                "the data are divided by columns, so settings that divide rows do not apply",
+                "remove all partition settings except `parts`",
             )
         if self.by_columns and self.parts == 1:
             raise ManifestError(
-                "the columns are to be divided, and it is not said among how many",
+                "dividing the data by columns needs more than one part",
                 "set `parts` to the number of members that you expect",
             )
         if self.classes != CLASSES and self.balance is None:
             raise ManifestError(
-                "`classes` says nothing without `balance`", "set `balance`, 0 for these classes only"
+                "`classes` has no effect without `balance`", "set `balance`; 0 uses these classes only"
             )
         if self.parts == 1 and (differs or self.formation != "static"):
             raise ManifestError(
-                "there is one part with all of the data, which cannot differ or change",
+                "with only one part, parts cannot differ or change",
                 "set `parts` to the number of members that you expect",
             )
         if self.keep != KEEP and self.formation != "hybrid":
             raise ManifestError(
-                f"{self.formation} parts keep nothing by choice", "leave out `keep`, or choose `hybrid`"
+                f"`keep` has no effect on {self.formation} parts", "leave out `keep`, or choose `hybrid`"
             )
 
 
 def decode_manifest(data: bytes) -> Manifest:
-    """Read a manifest.
-
-    Raises:
-        ManifestError: it is of another version, or damaged, or makes no sense.
-    """
+    """Decode a manifest. Raises ManifestError if it is damaged, inconsistent or from another version."""
     try:
         manifest = msgspec.msgpack.decode(data, type=Manifest)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -180,10 +169,10 @@ def decode_manifest(data: bytes) -> Manifest:
 
 
 def read_settings(type_: Any, settings: Settings, where: str) -> Any:
-    """Build a strict settings Struct or dataclass from a manifest's differences.
+    """Build a settings Struct or dataclass from a manifest's overrides.
 
     Raises:
-        ManifestError: an unknown name or a value of the wrong type; names the nearest known one.
+        ManifestError: a value is invalid, or a name is unknown. The hint suggests the closest name.
     """
     import difflib
 
@@ -191,9 +180,9 @@ def read_settings(type_: Any, settings: Settings, where: str) -> Any:
     for name in settings:
         if name not in known:
             near = difflib.get_close_matches(name, known, n=1)
-            meant = f"did you mean `{near[0]}`?" if near else f"known are: {', '.join(known) or 'none'}"
-            raise ManifestError(f"{where} has no setting `{name}`", meant)
+            hint = f"did you mean `{near[0]}`?" if near else f"known settings: {', '.join(known) or 'none'}"
+            raise ManifestError(f"{where} has no setting `{name}`", hint)
     try:
         return msgspec.convert(settings, type_)
     except msgspec.ValidationError as error:
-        raise ManifestError(f"a setting of {where} is wrong: {explain(error)}") from None
+        raise ManifestError(f"invalid setting for {where}: {explain(error)}") from None

@@ -1,6 +1,6 @@
-"""What peers say to each other. PROTOCOL.md describes every message; kinds and fields are only ever appended.
+"""Wire messages, as specified in PROTOCOL.md. Kinds and fields may only be appended.
 
-Strategies add private messages of their own from kind `STRATEGY_KIND_FIRST` on.
+A strategy's own messages are numbered from `STRATEGY_KIND_FIRST`.
 """
 
 from typing import Annotated
@@ -14,17 +14,17 @@ Natural = Annotated[int, Meta(ge=0, le=2**53)]
 Number = Annotated[float, Meta(ge=-limits.ABSOLUTE_NUMBER_MAX, le=limits.ABSOLUTE_NUMBER_MAX)]
 Share = Annotated[float, Meta(ge=0.0, le=1.0)]
 Scale = Annotated[float, Meta(gt=0.0, le=1e6)]
-BlobName = Annotated[BlobId, Meta(pattern=r"^[0-9a-f]{64}\Z")]  # `$` lets a line break through
+BlobName = Annotated[BlobId, Meta(pattern=r"^[0-9a-f]{64}\Z")]  # `$` would allow a trailing newline
 PeerName = Annotated[PeerId, Meta(min_length=32, max_length=32)]
 BlobBytes = Annotated[int, Meta(ge=1, le=limits.BLOB_BYTES_MAX)]
 Address = Annotated[str, Meta(max_length=limits.ADDRESS_CHARS_MAX)]
 SignedBytes = Annotated[bytes, Meta(max_length=limits.FRAME_BYTES_MAX)]
 
 TAG_BYTES = 8
-"""Tells a record from others of its bucket: nobody gains from two that look alike but their author."""
+"""Identifies a record within its bucket. Only the record's author could gain from a collision."""
 
 ID_BYTES = 16
-"""Tells a signed contact from all others."""
+"""Identifies a signed contact globally."""
 
 BUCKETS_MAX = 256
 """One for each first byte of a peer id."""
@@ -39,7 +39,7 @@ class Message(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Offer(Struct, frozen=True, array_like=True, gc=False):
-    """Weights that the speaker lets others fetch, with the loss it measured on them."""
+    """Weights that a peer offers for download, with the loss that it claims for them."""
 
     blob: BlobName
     size_bytes: BlobBytes
@@ -48,11 +48,11 @@ class Offer(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Report(Message, frozen=True):
-    """A peer's statement of its own loss; passed on unchanged by others.
+    """A peer's statement of its progress. Other peers forward it unchanged.
 
-    loss: on the speaker's held-out data, of the weights it trains now.
-    offer: the best of its weights so far; a hint until fetched and measured by the reader.
-    finished, paused: it does not train any more, or not now; its offer stands.
+    loss: the loss of the author's current weights on its validation data.
+    offer: its best weights so far. The loss is only a claim until the receiver has evaluated them.
+    finished, paused: the author has stopped training, for good or for now. Its offer remains valid.
     """
 
     step: Natural
@@ -65,12 +65,12 @@ class Report(Message, frozen=True):
 
 
 class News(Message, frozen=True):
-    """Reports of the speaker and of others, each in its author's envelope.
+    """A batch of reports from the sender and other peers.
 
-    carried: signed reports.
-    held: for each of them, whether the speaker holds the offered weights too.
-    reply: sent in answer to news that were worse; never answered again.
-    hops: how often this improvement may still be passed on at once.
+    carried: the reports, each in its author's signed envelope.
+    held: for each report, whether the sender also holds the offered weights.
+    reply: whether this responds to news with a worse loss. A reply never triggers another.
+    hops: how many more times an improvement may be forwarded immediately.
     """
 
     carried: Annotated[tuple[SignedBytes, ...], Meta(max_length=limits.REPORTS_PER_NEWS_MAX)]
@@ -80,10 +80,10 @@ class News(Message, frozen=True):
 
 
 class Contact(Message, frozen=True):
-    """Where a member can be reached, in its own words, with the certificate that makes it a member.
+    """A member's statement of its addresses, with its membership certificate.
 
-    trains: false on a bootstrap, which introduces and relays only.
-    data: a digest and a few words about its training data; empty: not known yet.
+    trains: false for a bootstrap node, which only introduces and relays.
+    data: a digest and a short description of its training data; empty if not known yet.
     """
 
     certificate: Annotated[bytes, Meta(max_length=limits.CERTIFICATE_BYTES_MAX)]
@@ -95,9 +95,9 @@ class Contact(Message, frozen=True):
 
 
 class Contacts(Message, frozen=True):
-    """Contacts that the speaker knows, each in its subject's envelope.
+    """Contacts that the sender knows, each in its author's signed envelope.
 
-    ages: for each of them, how many seconds the speaker has known it.
+    ages: how long the sender has known each contact, in seconds.
     """
 
     carried: Annotated[tuple[SignedBytes, ...], Meta(max_length=limits.CONTACTS_PER_MESSAGE_MAX)]
@@ -105,26 +105,26 @@ class Contacts(Message, frozen=True):
 
 
 class Leave(Message, frozen=True):
-    """The speaker goes; it may come back."""
+    """The sender is leaving. It may return later."""
 
     reason: Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)] = ""
 
 
 class Compare(Message, frozen=True):
-    """The speaker's directory in short: whoever has another one says what is in it.
+    """A summary of the sender's directory. A receiver whose directory differs replies with `Tags`.
 
-    hashes: 8 bytes a bucket, of 1, 2, 4 and so on up to 256 buckets.
+    hashes: 8 bytes per bucket. The number of buckets is a power of two, up to 256.
     """
 
     hashes: Annotated[bytes, Meta(min_length=TAG_BYTES, max_length=BUCKETS_MAX * TAG_BYTES)]
 
 
 class Tags(Message, frozen=True):
-    """What lies in the buckets that differ.
+    """The contents of the buckets that differ.
 
-    count: of buckets in all.
-    numbers: which ones these are, a byte each.
-    tags: for each of them its records, 8 bytes each.
+    count: the total number of buckets.
+    numbers: the indices of the buckets listed, one byte each.
+    tags: for each of those buckets, the 8-byte tags of its records.
     """
 
     count: Annotated[int, Meta(ge=1, le=BUCKETS_MAX)]
@@ -133,37 +133,37 @@ class Tags(Message, frozen=True):
 
 
 class Want(Message, frozen=True):
-    """Records that the speaker lacks, 8 bytes each."""
+    """A request for missing records, by their 8-byte tags."""
 
     tags: Annotated[bytes, Meta(max_length=limits.WANTED_MAX * TAG_BYTES)]
 
 
 class Link(Message, frozen=True):
-    """Whether the speaker wants this connection as one of its links."""
+    """Whether the sender wants this connection as one of its overlay links."""
 
     wanted: bool
 
 
 class Push(Message, frozen=True):
-    """Contacts that changed just now, each in its subject's envelope, for everybody."""
+    """A broadcast of contacts that just changed, each in its author's signed envelope."""
 
     carried: Annotated[tuple[SignedBytes, ...], Meta(max_length=limits.CONTACTS_PER_MESSAGE_MAX)]
 
 
 class Have(Message, frozen=True):
-    """What the speaker would push, 16 bytes each."""
+    """An announcement of new contacts, by their 16-byte ids."""
 
     ids: Annotated[bytes, Meta(max_length=limits.IDS_PER_MESSAGE_MAX * ID_BYTES)]
 
 
 class Graft(Message, frozen=True):
-    """What the speaker lacks of that, 16 bytes each; from now on it is to be pushed to it again."""
+    """A request for announced contacts, by their 16-byte ids, and for future contacts to be pushed."""
 
     ids: Annotated[bytes, Meta(max_length=limits.IDS_PER_MESSAGE_MAX * ID_BYTES)]
 
 
 class Prune(Message, frozen=True):
-    """What came was known: from now on it is enough to say what there is."""
+    """A request to announce future contacts instead of pushing them, sent after a redundant `Push`."""
 
 
 Signable = Report | Contact
@@ -183,10 +183,10 @@ KINDS: dict[int, type[Message]] = {
     12: Graft,
     13: Prune,
 }
-"""Append only: a kind is never used again for something else."""
+"""Append only: a kind is never reused."""
 
 CARRIES: dict[type[Message], type[Message]] = {News: Report, Contacts: Contact, Push: Contact}
-"""Messages with statements for third parties inside, and of which kind."""
+"""The type of signed statement that each container message carries."""
 
 STATEMENTS = dict.fromkeys(CARRIES.values())
-"""They never arrive alone."""
+"""Types that are only valid inside a container message."""

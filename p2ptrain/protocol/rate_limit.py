@@ -50,10 +50,14 @@ class Buckets:
         self._keys_max = keys_max
         self._buckets: OrderedDict[Hashable, TokenBucket] = OrderedDict()
 
-    def take(self, key: Hashable, now: Seconds, count: int = 1) -> bool:
-        """Take `count` tokens from this key's bucket if there are enough."""
+    def of(self, key: Hashable) -> TokenBucket:
+        """Return this key's bucket, which is full if the key is new."""
         bucket = self._buckets.setdefault(key, TokenBucket(self._per_s, self._burst))
         self._buckets.move_to_end(key)
         if len(self._buckets) > self._keys_max:
             self._buckets.popitem(last=False)
-        return bucket.take(now, count)
+        return bucket
+
+    def take(self, key: Hashable, now: Seconds, count: int = 1) -> bool:
+        """Take `count` tokens from this key's bucket if there are enough."""
+        return self.of(key).take(now, count)

@@ -1,12 +1,10 @@
-"""The border: signed bytes outside, verified messages inside.
+"""Signed envelopes: where outgoing messages are signed, and incoming ones are verified and decoded.
 
     P2 | version | kind | sender 32 | signature 64 | boot u64 | sequence u64 | message
 
-The signature covers a domain string, the swarm, version, kind, sender and everything after it: the
-bytes as they came, never a re-encoding. `boot` grows with each start of the sender, `sequence` with
-each message.
-
-Bytes to messages and back. Whatever leaves here has the right shape and finite numbers in range.
+The signature covers a domain string, the swarm id, version, kind, sender and everything after the signature.
+It is checked against the bytes as received, never a re-encoding. `boot` increases each time the sender
+starts, and `sequence` with each message.
 """
 
 import math
@@ -24,13 +22,24 @@ from p2ptrain.protocol.errors import LocalProtocolError, Offence, RemoteProtocol
 from p2ptrain.protocol.messages import CARRIES, KINDS, STATEMENTS, STRATEGY_KIND_FIRST, Contact, Message
 from p2ptrain.protocol.types import PeerId, SwarmId
 
+VERSION = 1
+DOMAIN = b"p2ptrain-msg-v1\0"
+_HEAD = struct.Struct(">2sBB32s")
+_SIGNATURE_BYTES = 64
+_ORDER = struct.Struct(">QQ")
+_BODY_AT = _HEAD.size + _SIGNATURE_BYTES
+ENVELOPE_BYTES = _BODY_AT + _ORDER.size
+"""The size of everything that precedes the message."""
+
+M = TypeVar("M", bound=Message, covariant=True)
+
+_WINDOW_MASK = (1 << limits.REPLAY_WINDOW) - 1
+
+WITHOUT_FLOATS = dict.fromkeys((int, str, bytes, bool, type(None)))
+
 
 class Codec:
-    """Knows the messages of the core and of one strategy.
-
-    Args:
-        private: the strategy's messages, in the order of their kinds.
-    """
+    """Encodes and decodes the core messages, and a strategy's `private` messages in the order given."""
 
     def __init__(self, private: Iterable[type[Message]] = ()) -> None:
         types = dict(KINDS)
@@ -41,23 +50,19 @@ class Codec:
         self._encoder = msgspec.msgpack.Encoder()
 
     def encode(self, message: Message) -> tuple[int, bytes]:
-        """Return kind and bytes.
-
-        Raises:
-            LocalProtocolError: the message is not of this codec, or holds a number that is not finite.
-        """
+        """Return kind and bytes. Raises LocalProtocolError for an unknown type or a non-finite value."""
         kind = self._kinds.get(type(message))
         if kind is None:
-            raise LocalProtocolError(f"{type(message).__name__} is no message of this swarm")
+            raise LocalProtocolError(f"{type(message).__name__} is not a message type of this swarm")
         if self._numeric[type(message)] and not all_finite(message):
             raise LocalProtocolError(f"{type(message).__name__} holds a number that is not finite")
         return kind, self._encoder.encode(message)
 
     def decode(self, kind: int, data: bytes | memoryview) -> Message | None:
-        """Return the message, or None for a kind that a newer peer may know.
+        """Return the message, or None for an unknown kind, which may come from a newer version.
 
         Raises:
-            RemoteProtocolError: wrong shape, or a number that is not finite or out of range.
+            RemoteProtocolError: the message is malformed, or a value is out of range or not finite.
         """
         decoder = self._decoders.get(kind)
         if decoder is None:
@@ -78,11 +83,8 @@ def _is_numeric(type_: type[Message]) -> bool:
     return holds_floats(msgspec.inspect.type_info(type_))
 
 
-WITHOUT_FLOATS = dict.fromkeys((int, str, bytes, bool, type(None)))
-
-
 def holds_floats(type_: Any) -> bool:
-    """Say whether values of a type, as msgspec describes it, can hold a float anywhere."""
+    """Return whether a type, as described by `msgspec.inspect`, can contain a float."""
     if isinstance(type_, msgspec.inspect.FloatType | msgspec.inspect.AnyType):
         return True
     parts = [getattr(type_, name, None) for name in ("item_type", "key_type", "value_type")]
@@ -92,7 +94,7 @@ def holds_floats(type_: Any) -> bool:
 
 
 def all_finite(value: Any) -> bool:
-    """Say whether every float in a message is a finite number: msgspec lets NaN through."""
+    """Return whether every float in a message is finite. msgspec itself accepts NaN."""
     if isinstance(value, msgspec.Struct):
         value = msgspec.structs.astuple(value)
     elif isinstance(value, dict):
@@ -107,23 +109,11 @@ def all_finite(value: Any) -> bool:
     return True
 
 
-VERSION = 1
-DOMAIN = b"p2ptrain-msg-v1\0"
-_HEAD = struct.Struct(">2sBB32s")
-_SIGNATURE_BYTES = 64
-_ORDER = struct.Struct(">QQ")
-_BODY_AT = _HEAD.size + _SIGNATURE_BYTES
-ENVELOPE_BYTES = _BODY_AT + _ORDER.size
-"""Before the message itself."""
-
-M = TypeVar("M", bound=Message, covariant=True)
-
-
 class Verified(Struct, Generic[M], frozen=True, gc=False):
-    """A message whose author, form and numbers were checked.
+    """A message whose signature, structure and values have been checked.
 
-    raw: the envelope as it came, for passing on.
-    carried: the statements of others inside, verified too.
+    raw: the envelope as received, for forwarding.
+    carried: the statements that it contains, also verified.
     """
 
     sender: PeerId
@@ -135,7 +125,7 @@ class Verified(Struct, Generic[M], frozen=True, gc=False):
 
 
 Opened = OrderedDict[bytes, Verified[Message]]
-"""Statements by their bytes."""
+"""A cache of verified statements, keyed by their bytes."""
 
 
 class Signer(Protocol):
@@ -145,25 +135,20 @@ class Signer(Protocol):
 
     def sign(self, data: bytes) -> bytes:
         """Return a 64-byte signature."""
-        ...
 
 
 class Verifier(Protocol):
-    """Knows what makes a signature and a membership good."""
+    """Checks signatures and membership certificates."""
 
     def verify(self, peer: PeerId, signature: bytes, data: bytes) -> bool:
-        """Say whether the peer signed the data."""
-        ...
+        """Return whether the peer signed the data."""
 
     def vouch(self, peer: PeerId, certificate: bytes) -> bool:
-        """Say whether the certificate makes the peer a member of this swarm now."""
-        ...
+        """Return whether the certificate currently proves the peer's membership of this swarm."""
 
 
 class Sealer:
-    """Puts own messages into envelopes."""
-
-    __slots__ = ("_boot", "_codec", "_domain", "_sequence", "_signer", "peer")
+    """Signs this node's messages."""
 
     def __init__(self, signer: Signer, swarm: SwarmId, codec: Codec, boot: int) -> None:
         self.peer = signer.peer
@@ -184,17 +169,15 @@ class Sealer:
 
 
 class Opener:
-    """Takes envelopes apart. Whatever passes may enter the core.
+    """Verifies incoming envelopes. Every message passes through here before it reaches the node.
 
-    `opened` may be shared by the nodes of a simulation: what a statement means depends on its bytes only.
+    Simulated nodes may share the `opened` cache, since a statement's meaning depends only on its bytes.
 
-    checked: signatures so far; each takes about 0.1 ms.
+    checked: the number of signatures verified so far. Each takes about 0.1 ms.
     """
 
-    __slots__ = ("_codec", "_domain", "_opened", "_replays", "_verifier", "checked")
-
     def __init__(
-        self, verifier: Verifier, swarm: SwarmId, codec: Codec, opened: "Opened | None" = None
+        self, verifier: Verifier, swarm: SwarmId, codec: Codec, opened: Opened | None = None
     ) -> None:
         self._verifier = verifier
         self._domain = DOMAIN + swarm
@@ -204,10 +187,10 @@ class Opener:
         self._opened: Opened = OrderedDict() if opened is None else opened
 
     def receive(self, raw: bytes, via: PeerId) -> Verified[Message] | None:
-        """Open what a neighbour sent, or return None for a message that only newer versions know.
+        """Verify a message from a connected peer. Return None if only a newer version could read it.
 
         Raises:
-            RemoteProtocolError: anything is wrong with it; the neighbour is to be charged.
+            RemoteProtocolError: the message is invalid, which counts against that peer.
         """
         verified = self._open(raw)
         if verified is None:
@@ -216,17 +199,13 @@ class Opener:
         if verified.sender != via:
             raise RemoteProtocolError(Offence.FORGED, "sent in another peer's name")
         if type(message) in STATEMENTS:
-            raise RemoteProtocolError(Offence.MALFORMED, "a statement outside of any message")
+            raise RemoteProtocolError(Offence.MALFORMED, "a statement outside a container message")
         if not self._replays.fresh(via, boot, sequence):
             raise RemoteProtocolError(Offence.REPLAYED, f"{boot}/{sequence}")
         return Verified(via, boot, sequence, message, raw, self.open_carried(message))
 
     def open_carried(self, message: Message) -> tuple[Verified[Any], ...]:
-        """Open the statements of others inside a message.
-
-        Raises:
-            RemoteProtocolError: one of them is no statement of the kind that belongs there.
-        """
+        """Verify a message's statements. Raises RemoteProtocolError if one is invalid or misplaced."""
         kind = CARRIES.get(type(message))
         if kind is None:
             return ()
@@ -237,17 +216,17 @@ class Opener:
             carried = tuple(filter(None, opened))
         for statement in carried:
             if type(statement.message) is not kind:
-                raise RemoteProtocolError(Offence.MALFORMED, "carries a statement of another kind")
+                raise RemoteProtocolError(Offence.MALFORMED, "carries a statement of the wrong kind")
         return carried
 
     def open_statement(self, raw: bytes) -> Verified[Message]:
-        """Open a statement that somebody passed on. Repeats are recognised without checking again."""
+        """Verify a forwarded statement, unless it is already cached."""
         known = self._opened.get(raw)
         if known is not None:
             return known
         verified = self._open(raw)
         if verified is None or type(verified.message) not in STATEMENTS:
-            raise RemoteProtocolError(Offence.MALFORMED, "carries something that is no statement")
+            raise RemoteProtocolError(Offence.MALFORMED, "carries something that is not a statement")
         if isinstance(verified.message, Contact) and not self._verifier.vouch(
             verified.sender, verified.message.certificate
         ):
@@ -256,9 +235,9 @@ class Opener:
         return verified
 
     def _open_carried(self, raw: bytes) -> Verified[Message] | None:
-        """Open a statement that a message carries; None for a contact that does not count here.
+        """Verify a carried statement. Return None for a contact whose certificate is not accepted.
 
-        It may have expired, or be of somebody refused here: that is no fault of who passes it on.
+        It may have expired or belong to a peer that this node refuses. Neither is the forwarder's fault.
         """
         try:
             return self.open_statement(raw)
@@ -290,32 +269,30 @@ class Opener:
 
 
 def remember(opened: Opened, verified: Verified[Message]) -> None:
-    """Keep an opened statement, so that the same bytes need not be checked again; the oldest goes first."""
+    """Cache a verified statement, evicting the oldest if the cache is full."""
     opened[verified.raw] = verified
     if len(opened) > limits.OPENED_MAX:
         opened.popitem(last=False)
 
 
 def version_of(raw: bytes) -> int:
-    """Return the version of the protocol that an envelope is written in."""
+    """Return an envelope's protocol version."""
     return int(_HEAD.unpack_from(raw)[1])
 
 
 def sender_of(raw: bytes) -> PeerId:
-    """Return who claims to have written an envelope; nothing is checked."""
+    """Return an envelope's claimed sender, without verifying it."""
     return PeerId(_HEAD.unpack_from(raw)[3])
 
 
 class ReplayGuard:
-    """Lets each message of a peer through once: a sliding window per sender."""
-
-    __slots__ = ("_windows",)
+    """Rejects replayed messages, using a sliding window for each sender."""
 
     def __init__(self) -> None:
         self._windows: dict[PeerId, tuple[int, int, int]] = {}
 
     def fresh(self, peer: PeerId, boot: int, sequence: int) -> bool:
-        """Say whether this message is new, and remember it."""
+        """Record a message and return whether it is new."""
         known_boot, top, seen = self._windows.get(peer, (-1, 0, 0))
         if boot < known_boot:
             return False
@@ -334,6 +311,3 @@ class ReplayGuard:
         if known_boot < 0 and len(self._windows) > limits.SENDERS_MAX:
             del self._windows[next(iter(self._windows))]
         return True
-
-
-_WINDOW_MASK = (1 << limits.REPLAY_WINDOW) - 1

@@ -1,9 +1,4 @@
-"""The name of a blob: a hash over the hashes of its chunks, so that a wrong chunk is found as it arrives.
-
-The few names that every part of the program shares.
-
-Peers' words, made harmless before anyone reads them.
-"""
+"""Identifiers for peers, swarms and weights, and helpers for displaying text."""
 
 import base64
 import hashlib
@@ -15,81 +10,71 @@ from typing import NewType
 
 from p2ptrain.protocol import limits
 
-TURN = "\x1e"
-"""Stands before each turn of a conversation, in a prompt for a language model."""
-
-
-@lru_cache(maxsize=4096)
-def clean(text: str, chars_max: int = limits.NAME_CHARS_MAX) -> str:
-    """Replace whatever is not a printable character: escapes, bidi marks, zero-width and private ones."""
-    normal = unicodedata.normalize("NFC", text[: 4 * chars_max])[:chars_max]
-    return "".join(c if c.isprintable() else "·" for c in normal)
-
-
 PeerId = NewType("PeerId", bytes)
-"""A peer: its Ed25519 public key, 32 bytes. As text: 52 lower-case base32 letters."""
+"""A peer's 32-byte Ed25519 public key."""
 
 SwarmId = NewType("SwarmId", bytes)
-"""A swarm: SHA-256 over its root key, 32 bytes."""
+"""The 32-byte SHA-256 hash of a swarm's root key."""
 
 Ref = NewType("Ref", str)
-"""Any weights that the trainer can name: a blob or a slot."""
+"""A reference to weights: a blob id or a slot."""
 
 BlobId = NewType("BlobId", Ref)
-"""Weights by content, 64 hex digits: the same on every peer."""
+"""The content hash of weights, as 64 hex digits. It is the same on every peer."""
 
 Slot = NewType("Slot", Ref)
-"""Weights by place, a short word: only this trainer knows it."""
+"""A short name for weights, local to one trainer."""
 
 OWN = Slot(Ref("own"))
-"""The weights that the trainer is training now."""
+"""The local weights, which are being trained."""
 
 Ranges = tuple[tuple[int, int], ...]
-"""Numbers of the vector of weights, each range from its first to before its second; none: all of them."""
+"""Half-open index ranges in the weight vector. An empty tuple selects everything."""
 
 Seconds = float
 """Monotonic seconds. Peers' clocks are never compared."""
 
+BLOB_DOMAIN = b"p2ptrain-blob-v1\0"
+DIGEST_BYTES = hashlib.sha256().digest_size
+
+TURN = "\x1e"
+"""Precedes each turn of a conversation in a language model's prompt."""
+
 
 @lru_cache(maxsize=16_384)
 def peer_text(peer: PeerId) -> str:
-    """Write a peer id as people and host names carry it: 52 letters."""
+    """Format a peer id as 52 lower-case base32 characters, for display and host names."""
     return base64.b32encode(peer).decode().rstrip("=").lower()
 
 
 def peer_from_text(text: str) -> PeerId:
-    """Read 52 base32 letters; raises ValueError for anything else."""
+    """Parse the output of `peer_text`. Raises ValueError for anything else."""
     if len(text) != 52:
         raise ValueError(f"a peer id has 52 letters, not {len(text)}")
     return PeerId(base64.b32decode(text.upper() + "===="))
 
 
 def short(peer: PeerId) -> str:
-    """Eight letters: enough to tell peers apart on a screen, never used as a key."""
+    """Abbreviate a peer id for display. Never use the result as a key."""
     return peer_text(peer)[:8]
 
 
 def is_blob(ref: Ref) -> bool:
-    """Tell content from place: slots are short words."""
+    """Return whether a reference is a blob id rather than a slot."""
     return len(ref) == 64
 
 
-BLOB_DOMAIN = b"p2ptrain-blob-v1\0"
-DIGEST_BYTES = hashlib.sha256().digest_size
-
-
 def chunk_count(size_bytes: int) -> int:
-    """Return how many chunks a blob of that size has; the last one may be shorter."""
+    """Return the number of chunks in a blob. The last one may be short."""
     return -(-size_bytes // limits.BLOB_CHUNK_BYTES)
 
 
 def chunk_digest(chunk: bytes | bytearray | memoryview) -> bytes:
-    """Return the SHA-256 of one chunk, 32 bytes."""
     return hashlib.sha256(chunk).digest()
 
 
 def blob_id(size_bytes: int, chunk_digests: Iterable[bytes]) -> BlobId:
-    """Return the id of a blob of that size with those chunks."""
+    """Hash a blob's chunk digests into its id. This lets each chunk be verified as it arrives."""
     digest = hashlib.sha256(BLOB_DOMAIN)
     digest.update(struct.pack(">QI", size_bytes, limits.BLOB_CHUNK_BYTES))
     for chunk in chunk_digests:
@@ -104,6 +89,13 @@ def hash_blob(data: bytes | bytearray | memoryview) -> BlobId:
     return blob_id(len(octets), (chunk_digest(octets[at : at + step]) for at in range(0, len(octets), step)))
 
 
+@lru_cache(maxsize=4096)
+def clean(text: str, chars_max: int = limits.NAME_CHARS_MAX) -> str:
+    """Sanitise untrusted text: replace escapes, bidi marks, zero-width and other unprintable characters."""
+    normal = unicodedata.normalize("NFC", text[: 4 * chars_max])[:chars_max]
+    return "".join(c if c.isprintable() else "·" for c in normal)
+
+
 def count(number: int, noun: str) -> str:
-    """Write a number of things."""
+    """Format a number with a singular or plural noun."""
     return f"{number} {noun}{'' if number == 1 else 's'}"
