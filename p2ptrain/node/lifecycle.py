@@ -1,56 +1,37 @@
-"""The states of a node, as a table. A missing entry means: nothing changes.
-
-What a trainer is still needed for after the last step; then it may give its memory back.
-"""
+"""A node's state machine, and the rule for when its trainer can be shut down."""
 
 from enum import StrEnum
 
-from p2ptrain.protocol.inputs import Evaluated, Input, LearnFailed, Saved, TrainerLost
 from p2ptrain.protocol.types import Seconds, count
 
 TEST_TAG = "node:test"
-RESTS = "the trainer rests: this node has finished"
+RESTS = "the trainer has stopped because this node has finished"
 
 QUIET_S: Seconds = 60.0
-"""Who comes late asks for something within that time (guess)."""
+"""How long the trainer stays up for requests from late peers (guess)."""
 
 
 class TrainerLifetime:
-    """The result is to be measured and saved, and others may have questions that take a trainer.
+    """Keeps the trainer up after the last step, to test and save the result and to serve late peers.
 
-    saves: whether a checkpoint of the end is still to be written.
+    must_test, must_save: whether the final evaluation and the final checkpoint are still pending.
     """
 
-    __slots__ = ("_asked_at", "_began", "_measures", "saves")
-
     def __init__(self) -> None:
-        self._began = self._measures = self.saves = False
-        self._asked_at: Seconds = 0.0
+        self._finished = self.must_test = self.must_save = False
+        self.used_at: Seconds = 0.0
 
-    def begin(self, now: Seconds) -> None:
-        """The last step was taken."""
-        self._began = self._measures = self.saves = True
-        self._asked_at = now
-
-    def ask(self, now: Seconds) -> None:
-        """Something is asked of the trainer."""
-        self._asked_at = now
-
-    def see(self, event: Input) -> None:
-        """Take what the trainer answers; what cannot be done any more is no duty."""
-        match event:
-            case Evaluated(tag=tag) | LearnFailed(tag=tag) if tag == TEST_TAG:
-                self._measures = False
-            case Saved() | TrainerLost():
-                self.saves = False
+    def on_finished(self, now: Seconds) -> None:
+        self._finished = self.must_test = self.must_save = True
+        self.used_at = now
 
     def are_over(self, now: Seconds) -> bool:
-        """Say whether no trainer is needed any more."""
-        return self._began and not (self._measures or self.saves) and now - self._asked_at >= QUIET_S
+        """Return whether the trainer can be shut down to free its memory."""
+        return self._finished and not (self.must_test or self.must_save) and now - self.used_at >= QUIET_S
 
 
 class State(StrEnum):
-    """What a node is doing, in one word that people read."""
+    """What a node is doing. The values are shown to users."""
 
     STARTING = "starting"
     TRAINING = "training"
@@ -62,7 +43,7 @@ class State(StrEnum):
 
 
 class Turn(StrEnum):
-    """What moves a node from state to state."""
+    """An event that can change the state."""
 
     TRAINER_READY = "trainer ready"
     TRAINER_LOST = "trainer lost"
@@ -97,36 +78,26 @@ TRANSITIONS: dict[State, dict[Turn, State]] = {
         Turn.PAUSE: State.PAUSED,
         Turn.LEAVE: State.LEFT,
     },
-    State.SERVING: {
-        Turn.LEAVE: State.LEFT,
-    },
-    State.FINISHED: {
-        Turn.LEAVE: State.LEFT,
-    },
+    State.SERVING: {Turn.LEAVE: State.LEFT},
+    State.FINISHED: {Turn.LEAVE: State.LEFT},
     State.LEFT: {},
 }
-"""A bootstrap serves until it leaves.
-A finished node has nothing left to pause, and stays finished whether its trainer rests or dies."""
+"""A bootstrap node serves until it leaves. A finished node cannot pause, and stays finished if its trainer
+stops or dies."""
 
 
-def follow(state: State, turn: Turn) -> State:
-    """Return the state after a turn."""
-    return TRANSITIONS[state].get(turn, state)
+def follow(state: State, trigger: Turn) -> State:
+    """Return the next state. A trigger that is not in the table changes nothing."""
+    return TRANSITIONS[state].get(trigger, state)
 
 
 def usual_reason(state: State, others: int, partners: int) -> str:
-    """Say why a node is in a state that nothing special led to.
-
-    Args:
-        state: now.
-        others: members that can be reached.
-        partners: those of them that train.
-    """
+    """Describe a state that has no specific cause. Of `others` reachable peers, `partners` train."""
     if state is State.STARTING:
         return "loading the task and the last checkpoint"
     if state is State.SERVING:
-        return f"introduces and relays for {count(others, 'peer')}"
+        return f"introducing and relaying for {count(others, 'peer')}"
     if partners:
         return f"with {count(partners, 'other peer')}"
-    alone = "nobody else trains now" if others else "no other peer is connected"
-    return f"alone: {alone}; `p2ptrain invite` lets others in"
+    alone = "no other peer is training" if others else "no other peer is connected"
+    return f"alone: {alone}; add peers with `p2ptrain invite`"

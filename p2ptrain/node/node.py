@@ -1,7 +1,4 @@
-"""A node: `handle(now, input) -> list[effect]`. It only connects the parts; each decides for itself.
-
-How often a node saves its checkpoint.
-"""
+"""The node: `handle(now, input) -> list[effect]` routes each input to the component responsible."""
 
 from collections.abc import Callable
 from itertools import compress
@@ -9,13 +6,13 @@ from typing import Any, cast
 
 from p2ptrain.node.lifecycle import TEST_TAG, State, Turn, usual_reason
 from p2ptrain.node.runner import STRATEGY_TIMER, Runner, Setup
-from p2ptrain.node.view import NodeView, view_peers
+from p2ptrain.node.view import NodeView, PeerView
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Effect, Evaluate, Halt, Note, Send, SetTimer, Sign, Split
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Contact, Leave, News
 from p2ptrain.protocol.signed_envelope import Verified
-from p2ptrain.protocol.types import OWN, PeerId, Seconds
+from p2ptrain.protocol.types import OWN, PeerId, Seconds, clean, peer_text, short
 from p2ptrain.strategy.contract import Learned, Told
 from p2ptrain.swarm import membership, report_gossip
 from p2ptrain.swarm.directory import Introduced
@@ -23,86 +20,108 @@ from p2ptrain.swarm.membership import Members
 from p2ptrain.swarm.report_gossip import ReportGossip
 from p2ptrain.swarm.report_store import WORST, ReportStore, Stated
 
+__all__ = ["Node", "Setup"]
+
 TIMER = "checkpoint"
 EVERY_S: Seconds = 5.0
 EVERY_MAX_S: Seconds = 300.0
 SHARE = 0.02
-"""Saving may take that share of the time, between once in 5 s and once in 5 min (guess)."""
+"""The fraction of time to spend on checkpoints, within the two intervals above (guess)."""
 
 
 def next_time(took_s: Seconds = 0.0) -> SetTimer:
-    """Set the time of the next checkpoint; the last one took so long."""
+    """Schedule the next checkpoint, given how long the last one took."""
     return SetTimer(TIMER, min(EVERY_MAX_S, max(EVERY_S, took_s / SHARE)))
 
 
-__all__ = ["Node", "Setup"]
-
-
 class Node(Runner):
-    """One member of one swarm.
-
-    duties: what it needs a trainer for after the end.
-    """
+    """One member of one swarm."""
 
     def __init__(self, setup: Setup, members: Members | None = None) -> None:
         super().__init__(setup, members)
-        self._spread = ReportGossip(setup.spread, setup.me, self._rng, self._ledger, self._membership)
+        self._gossip = ReportGossip(setup.spread, setup.me, self._rng, self._reports, self._membership)
 
     def handle(self, now: Seconds, event: Input) -> list[Effect]:
-        """Take one input and return what is to be done, in order. Never awaits, never fails for a peer."""
+        """Return the effects of one input, in order. Never blocks, and never raises because of a peer."""
         self._context.now = now
-        if self._state is State.LEFT:
+        if self.state is State.LEFT:
             return []
-        self.duties.see(event)
         return ROUTES[type(event)](self, event)
 
     @property
     def ledger(self) -> ReportStore:
-        """What this node knows of everybody's losses."""
-        return self._ledger
-
-    @property
-    def state(self) -> State:
-        """What this node is doing."""
-        return self._state
+        """The newest known report of each member."""
+        return self._reports
 
     @property
     def members(self) -> tuple[PeerId, ...]:
-        """All members, sorted, this node among them."""
+        """All members, including this node, sorted."""
         return self._membership.members
 
     @property
     def own_contact(self) -> bytes | None:
-        """What this node says of itself, signed; None before that."""
+        """This node's signed contact, or None until it is signed."""
         return self._membership.own_contact
 
     def admits(self, peer: PeerId, now: Seconds) -> bool:
-        """Say whether a peer may be connected: who broke a rule may not for a while."""
-        return self._conduct.admits(peer, now)
+        """Return whether a peer may connect: it is neither banned nor serving a penalty."""
+        return self._reputation.admits(peer, now)
+
+    def trusts(self, peer: PeerId, now: Seconds) -> bool:
+        """Return whether a peer's reports are trusted."""
+        return self._reputation.believes(peer, now)
 
     def view(self, now: Seconds, *, with_peers: bool = True) -> NodeView:
-        """Show this node to the outside; without its peers, and how many there are, it takes little time."""
-        told, tested, me = self._told, self._tested, self._setup.me
-        rests = self._state is State.PAUSED or self._stopping.has_stopped
+        """Return a status snapshot. `with_peers=False` skips listing and counting peers, which is slow."""
+        last, tested, me = self._last_report, self._tested, self._setup.me
+        others = (peer for peer in self.members if peer != me) if with_peers else ()
+        is_idle = self.state is State.PAUSED or self._stopping.has_stopped
         return NodeView(
-            state=str(self._state),
+            state=str(self.state),
             reason=self._reason_now(now) if with_peers else self._reason,
             until=self._until,
-            activity=self._strategy.activity() if self._strategy and not rests else "",
+            activity=self._strategy.activity() if self._strategy and not is_idle else "",
             step=self._position[0],
             samples=self._position[1],
             steps=self._setup.manifest.steps,
-            loss=told.loss if told else None,
-            accuracy=told.accuracy if told else None,
-            best_loss=told.offer.loss if told and told.offer else None,
+            loss=last.loss if last else None,
+            accuracy=last.accuracy if last else None,
+            best_loss=last.offer.loss if last and last.offer else None,
             test_loss=tested.losses[0] if tested else None,
             test_accuracy=tested.accuracies[0] if tested else None,
             saved_step=self._saved_step,
             parameters=self._parameters,
-            peers=view_peers(me, self._membership, self._ledger, self._conduct, now) if with_peers else (),
+            peers=tuple(self._view_peer(peer, now) for peer in others),
             is_personal=self._tested_on is Split.ALIKE,
-            measured_step=told.step if told else None,
+            measured_step=last.step if last else None,
             together=self._context.pacing.view(),
+        )
+
+    def _view_peer(self, peer: PeerId, now: Seconds) -> PeerView:
+        contact, entry, record = (
+            self._membership.contact(peer),
+            self._reports.of(peer),
+            self._reputation.of(peer),
+        )
+        error = "" if record.is_banned else self._membership.trouble(peer)
+        report = entry.report.message if entry else None
+        return PeerView(
+            peer=peer_text(peer),
+            short=short(peer),
+            name=clean(contact.name) if contact else "",
+            connected=self._membership.connected(peer),
+            trouble=clean(error or (record.last if record.strikes else ""), 200),
+            step=report.step if report else None,
+            samples=report.samples if report else None,
+            loss=report.loss if report else None,
+            accuracy=report.accuracy if report else None,
+            best_loss=report.offer.loss if report and report.offer else None,
+            finished=report is not None and report.finished,
+            age_s=max(0.0, now - entry.seen) if entry else None,
+            strikes=record.strikes,
+            trains=self._membership.trains(peer),
+            banned=record.is_banned,
+            data=clean(contact.data, limits.SUMMARY_CHARS_MAX) if contact else "",
         )
 
     # -- network -----------------------------------------------------------------------------------
@@ -115,12 +134,12 @@ class Node(Runner):
         if contact is not None:
             effects.append(Sign(contact))
             if not contact.trains:
-                self._turn(Turn.SERVE)
-        return [*effects, *self._spread.start(now)]
+                self._transition(Turn.SERVE)
+        return [*effects, *self._gossip.start(now)]
 
     def _on_received(self, event: inputs.Received) -> list[Effect]:
         now, via, message = self._context.now, event.via, event.message
-        if not self._conduct.admits(via, now):
+        if not self._reputation.admits(via, now):
             return []
         kind = type(message.message)
         if kind is Leave:
@@ -128,11 +147,11 @@ class Node(Runner):
         self._membership.on_heard(via)
         if kind is News:
             return self._on_news(via, message)
-        if kind in membership.HANDLERS:
+        if kind in membership.MESSAGES:
             return self._membership.on_message(via, message, now)
         self._membership.on_used(via, now)
-        if self._state is State.PAUSED:
-            return []  # the owner wants the computer for other things; peers know, and ask others
+        if self.state is State.PAUSED:
+            return []  # the user needs the computer; peers know about the pause and ask elsewhere
         return self._to_strategy(Told(via, message.message))
 
     def _on_leave(self, via: PeerId, leave: Verified[Any]) -> list[Effect]:
@@ -141,33 +160,33 @@ class Node(Runner):
         return [*gone, *self._to_strategy(inputs.PeerDown(via, reason))]
 
     def _on_news(self, via: PeerId, news: Verified[Any]) -> list[Effect]:
-        improved, effects = self._spread.on_news(self._context.now, via, news, self._blobs.held)
+        improved, effects = self._gossip.on_news(self._context.now, via, news, self._blobs.held)
         for report in compress(news.carried, news.message.held):
             if report.sender != via and (offer := report.message.offer) is not None:
-                self._blobs.add_holder(offer.blob, via)  # who offers weights is asked for them anyway
+                self._blobs.add_holder(offer.blob, via)  # the author is always tried, so it needs no entry
         return [*effects, *self._to_strategy(Learned(improved))] if improved else effects
 
     def _on_signed(self, event: inputs.Signed) -> list[Effect]:
         if isinstance(event.message.message, Contact):
             return self._membership.on_own_contact(cast("Introduced", event.message), self._context.now)
         stated = cast("Stated", event.message)
-        before = self._ledger.best_rank
-        self._ledger.learn(stated, self._context.now)
-        turned, self._turned = self._turned, False
-        if turned:
+        before = self._reports.best_rank
+        self._reports.learn(stated, self._context.now)
+        must_announce, self._must_announce = self._must_announce, False
+        if must_announce:
             return self._announce()
-        improved = WORST > before > self._ledger.best_rank
-        return self._spread.pass_on(self._context.now, self._blobs.held) if improved else []
+        improved = WORST > before > self._reports.best_rank
+        return self._gossip.pass_on(self._context.now, self._blobs.held) if improved else []
 
     def _announce(self) -> list[Effect]:
-        """Tell some peers at once that this node has done its steps, finished, paused or goes on."""
+        """Notify some peers immediately that this node ran out of steps, finished, paused or resumed."""
         partners = self._membership.neighbours or self._membership.partners(self._context.now)
         some = self._rng.sample(partners, min(len(partners), limits.MESH_PEERS_MAX - 1))
-        return self._spread.announce(self._context.now, some, self._blobs.held)
+        return self._gossip.announce(self._context.now, some, self._blobs.held)
 
     def _on_peer_up(self, event: inputs.PeerUp) -> list[Effect]:
         now = self._context.now
-        news = self._spread.announce(now, [event.peer], self._blobs.held)
+        news = self._gossip.announce(now, [event.peer], self._blobs.held)
         return [*self._membership.on_up(event.peer, now), *news, *self._to_strategy(event)]
 
     def _on_peer_down(self, event: inputs.PeerDown) -> list[Effect]:
@@ -175,8 +194,8 @@ class Node(Runner):
         return [*effects, *self._to_strategy(event)]
 
     def _on_banned(self, event: inputs.Banned) -> list[Effect]:
-        self._ledger.forget(event.peer)
-        return self._conduct.pardon(event.peer) if event.lifted else self._conduct.ban(event.peer)
+        self._reports.forget(event.peer)
+        return self._reputation.pardon(event.peer) if event.lifted else self._reputation.ban(event.peer)
 
     # -- blobs -------------------------------------------------------------------------------------
 
@@ -188,7 +207,7 @@ class Node(Runner):
         note = Note("fetch_failed", {"blob": event.blob[:12], "reason": event.reason[:200]})
         return [note, *(self._to_strategy(event) if self._blobs.end_fetch(event.blob) else [])]
 
-    # -- learning ----------------------------------------------------------------------------------
+    # -- training ------------------------------------------------------------------------------------
 
     def _on_trainer_ready(self, event: inputs.TrainerReady) -> list[Effect]:
         self._parameters = event.parameters
@@ -196,22 +215,23 @@ class Node(Runner):
         self._position = (event.step, event.samples)
         self._saved_step = event.step
         note = Note("trainer_ready", {"step": event.step, "parameters": event.parameters})
-        if self._state is State.FINISHED:
-            # A new strategy would begin again and change the result.
+        if self.state is State.FINISHED:
+            # A new strategy would restart training and change the result.
             return [note, *([Evaluate(TEST_TAG, (OWN,), self._tested_on)] if self._tested is None else [])]
         self._has_trainer = True
         self._context.pacing.begin(event)
         self._strategy = self._setup.rules.build(self._setup.settings)
-        self._turn(Turn.TRAINER_READY)
+        self._transition(Turn.TRAINER_READY)
         event = self._stopping.resume(event)
-        begun = self._strategy.start(self._context, event)  # also after a stop: it reads its memory
-        wishes = self._stopping.conclude(self._context) if self._stopping.has_stopped else begun
-        return [note, next_time(), *self._carry(wishes)]
+        initial = self._strategy.start(self._context, event)  # even after a stop, to load its memory
+        requested = self._stopping.conclude(self._context) if self._stopping.has_stopped else initial
+        return [note, next_time(), *self._grant(requested)]
 
     def _on_trainer_lost(self, event: inputs.TrainerLost) -> list[Effect]:
         self._has_trainer, self._postponed = False, None
-        self._strategy = self._strategy if self._state is State.FINISHED else None  # it answers late comers
-        self._turn(Turn.TRAINER_LOST, event.reason, f"the next try in {event.retry_s:.0f} s")
+        self.duties.must_save = False
+        self._strategy = self._strategy if self.state is State.FINISHED else None  # to serve late peers
+        self._transition(Turn.TRAINER_LOST, event.reason, f"the next attempt in {event.retry_s:.0f} s")
         return [Note("trainer_lost", {"reason": event.reason[:500], "retry_s": event.retry_s})]
 
     def _on_trained(self, event: inputs.Trained | inputs.Staged) -> list[Effect]:
@@ -226,17 +246,19 @@ class Node(Runner):
         event = event.believable()
         if event.tag != TEST_TAG:
             return self._to_strategy(event)
-        self._tested = event
+        self._tested, self.duties.must_test = event, False
         return [Note("tested", {"loss": event.losses[0], "accuracy": event.accuracies[0]})]
 
     def _on_learn_failed(self, event: inputs.LearnFailed) -> list[Effect]:
         note = Note("learn_failed", {"what": event.tag, "reason": event.reason[:200]})
+        if event.tag == TEST_TAG:
+            self.duties.must_test = False
         if event.tag == "checkpoint":
             return [note, SetTimer(TIMER, EVERY_MAX_S)]
         return [note, *self._to_strategy(event)]
 
     def _on_saved(self, event: inputs.Saved) -> list[Effect]:
-        self._saved_step = event.step
+        self._saved_step, self.duties.must_save = event.step, False
         return [Note("saved", {"step": event.step}), next_time(event.seconds)]
 
     # -- the node itself ---------------------------------------------------------------------------
@@ -244,27 +266,27 @@ class Node(Runner):
     def _on_timer(self, event: inputs.TimerFired) -> list[Effect]:
         now = self._context.now
         if event.key == report_gossip.TIMER:
-            return self._spread.on_timer(now, self._blobs.held)
+            return self._gossip.on_timer(now, self._blobs.held)
         if event.key in membership.TIMERS:
             return self._membership.on_timer(event.key, now)
         if event.key == TIMER:
-            return self._checkpoint_in_time()
+            return self._on_checkpoint_timer()
         return self._to_strategy(inputs.TimerFired(event.key.removeprefix(STRATEGY_TIMER)))
 
     def _on_paused(self, event: inputs.Paused) -> list[Effect]:
-        was_paused = self._state is State.PAUSED
-        self._turn(Turn.PAUSE, event.reason, event.until)
-        if was_paused or self._state is not State.PAUSED:
+        was_paused = self.state is State.PAUSED
+        self._transition(Turn.PAUSE, event.reason, event.until)
+        if was_paused or self.state is not State.PAUSED:
             return []
-        return [Note("paused", {"reason": event.reason}), Halt(), *self._checkpoint(), *self._tell_again()]
+        return [Note("paused", {"reason": event.reason}), Halt(), *self._checkpoint(), *self._repeat_report()]
 
     def _on_resumed(self, _: inputs.Resumed) -> list[Effect]:
-        self._turn(Turn.RESUME)
-        if not self._has_trainer or self._state is not State.STARTING:
+        self._transition(Turn.RESUME)
+        if not self._has_trainer or self.state is not State.STARTING:
             return []
-        self._turn(Turn.TRAINER_READY)
+        self._transition(Turn.TRAINER_READY)
         postponed, self._postponed = self._postponed, None
-        return [Note("resumed"), *(self._train(postponed) if postponed else []), *self._tell_again()]
+        return [Note("resumed"), *(self._train(postponed) if postponed else []), *self._repeat_report()]
 
     def _on_budgeted(self, event: inputs.Budgeted) -> list[Effect]:
         budget = self._context.pacing.budget
@@ -275,12 +297,12 @@ class Node(Runner):
         audience = self._membership.audience(self._context.now)[: limits.MESH_PEERS_MAX]
         goodbyes = [Send(peer, Leave("stopped by its owner")) for peer in audience]
         effects = [Halt(), *self._checkpoint(), *goodbyes]
-        self._turn(Turn.LEAVE, "stopped")
+        self._transition(Turn.LEAVE, "stopped")
         return effects
 
-    def _checkpoint_in_time(self) -> list[Effect]:
-        """Save at intervals, while there is something new."""
-        if self._state is State.TRAINING or self.duties.saves or self._position[0] != self._saved_step:
+    def _on_checkpoint_timer(self) -> list[Effect]:
+        """Save a checkpoint if anything may have changed."""
+        if self.state is State.TRAINING or self.duties.must_save or self._position[0] != self._saved_step:
             return self._checkpoint()
         return [next_time()]
 
@@ -288,7 +310,7 @@ class Node(Runner):
         if self._reason:
             return self._reason
         others = self._membership.others(now)
-        return usual_reason(self._state, len(others), sum(map(self._membership.trains, others)))
+        return usual_reason(self.state, len(others), sum(map(self._membership.trains, others)))
 
 
 ROUTES: dict[type[Input], Callable[[Node, Any], list[Effect]]] = {
@@ -317,4 +339,4 @@ ROUTES: dict[type[Input], Callable[[Node, Any], list[Effect]]] = {
     inputs.Budgeted: Node._on_budgeted,
     inputs.Leaving: Node._on_leaving,
 }
-"""What has no way of its own is the strategy's alone."""
+"""Inputs without a handler of their own go straight to the strategy."""

@@ -1,4 +1,4 @@
-"""The half of a node that faces its strategy: events go in, requested effects are granted or held back."""
+"""The half of a node that runs its strategy: it delivers events and filters the requested effects."""
 
 from collections.abc import Callable
 from random import Random
@@ -46,41 +46,47 @@ TRANSFERRED = dict.fromkeys(get_args(Transferred))
 
 
 class Setup(Struct, frozen=True):
-    """What a node is made of. Equal setups, seeds and inputs give equal effects."""
+    """A node's configuration. The same setup and inputs always produce the same effects."""
 
     me: PeerId
     manifest: Manifest
     rules: Rules
     settings: Any
-    """The strategy's settings: the manifest's differences applied to its defaults."""
+    """The strategy's defaults, with the manifest's overrides applied."""
     seed: int
     contact: Contact | None = None
-    """What this node says of itself; None where nobody has to be dialled (simulation)."""
+    """This node's contact, or None in simulations that need no dialling."""
     spread: SpreadConfig = SpreadConfig()
 
 
 class Runner:
-    """The state of a node, and its strategy. `Node` routes inputs to it."""
+    """Holds a node's state and strategy. The subclass `Node` routes inputs to it."""
 
     def __init__(self, setup: Setup, members: Members | None = None) -> None:
         self._setup = setup
         self._rng = Random(setup.seed)
-        self._conduct = Reputation()
-        self._membership = Membership(setup.me, self._rng, self._conduct, members or Members([setup.me]))
-        self._ledger = ReportStore()
+        self._reputation = Reputation()
+        self._membership = Membership(setup.me, self._rng, self._reputation, members or Members([setup.me]))
+        self._reports = ReportStore()
         self._blobs = BlobIndex()
         self._context = Context(
-            setup.me, setup.manifest, self._rng, self._ledger, self._membership, self._conduct, self._blobs
+            setup.me,
+            setup.manifest,
+            self._rng,
+            self._reports,
+            self._membership,
+            self._reputation,
+            self._blobs,
         )
         self._strategy: Strategy | None = None
         self.duties = TrainerLifetime()
         self._has_trainer, self._parameters = False, 0
-        self._state = State.STARTING
+        self.state = State.STARTING
         self._reason = ""
         self._until = ""
         self._postponed: Train | None = None
-        self._told: Report | None = None
-        self._turned = False
+        self._last_report: Report | None = None
+        self._must_announce = False
         self._position = (0, 0)
         self._tested: inputs.Evaluated | None = None
         self._tested_on = tested_on(setup.settings)
@@ -89,8 +95,8 @@ class Runner:
 
     def _on_offended(self, event: inputs.Offended) -> list[Effect]:
         if event.offence in DISTRUSTS:
-            self._ledger.forget(event.peer)
-        return self._conduct.charge(event.peer, event.offence, event.detail, self._context.now)
+            self._reports.forget(event.peer)
+        return self._reputation.charge(event.peer, event.offence, event.detail, self._context.now)
 
     def _checkpoint(self) -> list[Effect]:
         if self._strategy is None or not self._has_trainer:
@@ -98,12 +104,11 @@ class Runner:
         memory = self._stopping.memory(self._strategy.memory())
         return [Checkpoint(memory if len(memory) <= limits.MEMORY_BYTES_MAX else b"")]
 
-    def _turn(self, turn: Turn, reason: str = "", until: str = "") -> None:
-        after = follow(self._state, turn)
-        if after is not self._state or (turn is Turn.PAUSE and after is State.PAUSED):
-            self._state, self._reason, self._until = after, reason, until
+    def _transition(self, trigger: Turn, reason: str = "", until: str = "") -> None:
+        after = follow(self.state, trigger)
+        if after is not self.state or (trigger is Turn.PAUSE and after is State.PAUSED):
+            self.state, self._reason, self._until = after, reason, until
             self._context.paused = after is State.PAUSED
-
             self._context.pacing.speedup.interrupt()
 
     # -- the strategy ------------------------------------------------------------------------------
@@ -114,89 +119,89 @@ class Runner:
             context.pacing.gauges.on_transferred(context.now, cast("Transferred", event))
         if self._strategy is None or stopping.has_stopped:
             return []
-        effects = self._carry(self._strategy.handle(context, event))
-        if self._state is not State.FINISHED and (wishes := stopping.handle(context, event)):
-            effects += self._carry(wishes)
+        effects = self._grant(self._strategy.handle(context, event))
+        if self.state is not State.FINISHED and (requested := stopping.handle(context, event)):
+            effects += self._grant(requested)
         return effects
 
-    def _carry(self, wishes: list[Effect]) -> list[Effect]:
-        """Turn a strategy's wishes into effects: some need the node's word first."""
+    def _grant(self, requested: list[Effect]) -> list[Effect]:
+        """Turn the strategy's requested effects into actual ones; see `GRANTS`."""
         effects: list[Effect] = []
         had_stopped = self._stopping.has_stopped
-        for wish in wishes:
+        for effect in requested:
             if self._stopping.has_stopped and not had_stopped:
                 break  # the rest would change the result
-            grant = GRANTS.get(type(wish))
-            effects += [wish] if grant is None else grant(self, wish)
+            grant = GRANTS.get(type(effect))
+            effects += [effect] if grant is None else grant(self, effect)
         return effects
 
-    def _train(self, wish: Train) -> list[Effect]:
-        if self._state is State.PAUSED:
-            self._postponed = wish
+    def _train(self, effect: Train) -> list[Effect]:
+        if self.state is State.PAUSED:
+            self._postponed = effect
             return []
         self._context.pacing.gauges.on_train(self._context.now)
-        return [wish] if self._state is State.TRAINING else []
+        return [effect] if self.state is State.TRAINING else []
 
-    def _take_stage(self, wish: Stage) -> list[Effect]:
-        is_now = self._state is State.TRAINING
-        return [wish] if is_now else self._to_strategy(inputs.LearnFailed(wish.tag, self._state))
+    def _take_stage(self, effect: Stage) -> list[Effect]:
+        is_now = self.state is State.TRAINING
+        return [effect] if is_now else self._to_strategy(inputs.LearnFailed(effect.tag, self.state))
 
-    def _ask_trainer(self, wish: Question) -> list[Effect]:
+    def _ask_trainer(self, effect: Question) -> list[Effect]:
         if not self._has_trainer:
-            return self._to_strategy(inputs.LearnFailed(wish.tag, RESTS))
-        self.duties.ask(self._context.now)
-        if isinstance(wish, Evaluate):
-            self._blobs.use(wish.refs)
-        return [wish]
+            return self._to_strategy(inputs.LearnFailed(effect.tag, RESTS))
+        self.duties.used_at = self._context.now
+        if isinstance(effect, Evaluate):
+            self._blobs.use(effect.refs)
+        return [effect]
 
-    def _fetch(self, wish: Fetch) -> list[Effect]:
-        if wish.blob in self._blobs.held:
-            return self._to_strategy(inputs.Fetched(wish.blob, self._setup.me))
-        if self._blobs.is_fetching(wish.blob):
+    def _fetch(self, effect: Fetch) -> list[Effect]:
+        if effect.blob in self._blobs.held:
+            return self._to_strategy(inputs.Fetched(effect.blob, self._setup.me))
+        if self._blobs.is_fetching(effect.blob):
             return []
-        if refusal := self._blobs.begin_fetch(wish) if self._has_trainer else RESTS:
-            lie = [Accuse(wish.sources[0], Offence.BAD_WEIGHTS, refusal)] if refusal is TOO_LARGE else []
-            charged = self._carry(cast("list[Effect]", lie))
-            return [*charged, *self._to_strategy(inputs.FetchFailed(wish.blob, refusal))]
-        self._context.pacing.gauges.on_transfer(self._context.now, wish.blob, wish.size_bytes)
-        return [wish]
+        if refusal := self._blobs.begin_fetch(effect) if self._has_trainer else RESTS:
+            lie = [Accuse(effect.sources[0], Offence.BAD_WEIGHTS, refusal)] if refusal is TOO_LARGE else []
+            charged = self._grant(cast("list[Effect]", lie))
+            return [*charged, *self._to_strategy(inputs.FetchFailed(effect.blob, refusal))]
+        self._context.pacing.gauges.on_transfer(self._context.now, effect.blob, effect.size_bytes)
+        return [effect]
 
-    def _reduce(self, wish: Reduce) -> list[Effect]:
-        self._context.pacing.gauges.on_transfer(self._context.now, wish.tag)
-        return [wish]
+    def _reduce(self, effect: Reduce) -> list[Effect]:
+        self._context.pacing.gauges.on_transfer(self._context.now, effect.tag)
+        return [effect]
 
-    def _report(self, wish: Tell) -> list[Effect]:
-        told = self._tell(wish.report)
-        if self._state is State.FINISHED or self._stopping.has_stopped:
-            return told
-        return [*told, *self._carry(self._stopping.on_report(self._context, wish.report))]
+    def _report(self, effect: Tell) -> list[Effect]:
+        last = self._sign_report(effect.report)
+        if self.state is State.FINISHED or self._stopping.has_stopped:
+            return last
+        return [*last, *self._grant(self._stopping.on_report(self._context, effect.report))]
 
-    def _tell(self, report: Report) -> list[Effect]:
-        state = self._state
-        is_deaf = state is State.PAUSED or self._stopping.has_stopped  # peers are to ask others
-        report = replace(report, finished=state is State.FINISHED, paused=is_deaf)
-        if self._told is not None:
-            self._turned |= self._stage(report) != self._stage(self._told)
-        self._told = report
+    def _sign_report(self, report: Report) -> list[Effect]:
+        state = self.state
+        is_idle = state is State.PAUSED or self._stopping.has_stopped  # peers should ask elsewhere
+        report = replace(report, finished=state is State.FINISHED, paused=is_idle)
+        if self._last_report is not None:
+            self._must_announce |= self._flags(report) != self._flags(self._last_report)
+        self._last_report = report
         if report.offer is not None:
             self._blobs.pin(report.offer.blob)
         return [Sign(report)]
 
-    def _stage(self, report: Report) -> tuple[bool, bool, bool]:
-        """What others wait for: they are to hear at once when it changes."""
+    def _flags(self, report: Report) -> tuple[bool, bool, bool]:
+        """Return the flags that peers wait on. Changes to them are announced immediately."""
         return report.finished, report.paused, 0 < self._setup.manifest.steps <= report.step
 
-    def _finish(self, wish: Finish) -> list[Effect]:
-        if follow(self._state, Turn.FINISH) is self._state:
+    def _finish(self, effect: Finish) -> list[Effect]:
+        if follow(self.state, Turn.FINISH) is self.state:
             return []
-        self._turn(Turn.FINISH, wish.reason)
-        self.duties.begin(self._context.now)
-        effects = [Note("finished", {"reason": wish.reason}), Halt(), *self._tell_again()]
+        self._transition(Turn.FINISH, effect.reason)
+        self.duties.on_finished(self._context.now)
+        effects = [Note("finished", {"reason": effect.reason}), Halt(), *self._repeat_report()]
         return [*effects, *self._checkpoint(), Evaluate(TEST_TAG, (OWN,), self._tested_on)]
 
-    def _tell_again(self) -> list[Effect]:
-        """State the same loss in a new state."""
-        return self._tell(self._told) if self._told is not None else []
+    def _repeat_report(self) -> list[Effect]:
+        """Repeat the last report with the current state."""
+        return self._sign_report(self._last_report) if self._last_report is not None else []
 
 
 GRANTS: dict[type[Effect], Callable[[Runner, Any], list[Effect]]] = {
@@ -204,11 +209,11 @@ GRANTS: dict[type[Effect], Callable[[Runner, Any], list[Effect]]] = {
     Stage: Runner._take_stage,
     **dict.fromkeys(get_args(Question), Runner._ask_trainer),
     Fetch: Runner._fetch,
-    Drop: lambda node, wish: node._blobs.drop(wish.blob),
+    Drop: lambda node, effect: node._blobs.drop(effect.blob),
     Reduce: Runner._reduce,
     Tell: Runner._report,
     Accuse: lambda node, it: node._on_offended(inputs.Offended(it.peer, it.offence, it.detail)),
     Finish: Runner._finish,
-    SetTimer: lambda _, wish: [SetTimer(STRATEGY_TIMER + wish.key, wish.after_s)],
+    SetTimer: lambda _, effect: [SetTimer(STRATEGY_TIMER + effect.key, effect.after_s)],
 }
-"""Wishes that the node has a say in."""
+"""Handlers for requested effects that the node checks, rewrites or performs itself."""

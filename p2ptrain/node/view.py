@@ -1,21 +1,12 @@
-"""What the outside may see of a node: frozen, without secrets, cleaned of peers' tricks."""
-
-from typing import TYPE_CHECKING
+"""Immutable status snapshots for front ends. They hold no secrets, and text from peers is sanitised."""
 
 from msgspec import Struct
 
-from p2ptrain.protocol import limits
-from p2ptrain.protocol.types import PeerId, Seconds, clean, peer_text, short
 from p2ptrain.strategy.pacing import TogetherView
-
-if TYPE_CHECKING:  # front ends read views, and must begin at once
-    from p2ptrain.swarm.membership import Membership
-    from p2ptrain.swarm.report_store import ReportStore
-    from p2ptrain.swarm.reputation import Reputation
 
 
 class PeerView(Struct, frozen=True):
-    """One member, as this node knows it. `age_s`: since its last report came. `data`: see `Contact`."""
+    """What this node knows about a member. `age_s` is the age of its report; for `data`, see `Contact`."""
 
     peer: str
     short: str
@@ -36,10 +27,10 @@ class PeerView(Struct, frozen=True):
 
 
 class NodeView(Struct, frozen=True):
-    """This node. `state` is one word, `reason` a sentence, `until` when that ends or empty.
+    """This node's status. `state` is one word, `reason` explains it, and `until` is its end, if known.
 
-    loss, accuracy: on held-out data, after `measured_step` steps.
-    is_personal: the result is for data like the own part, and was tested on such.
+    loss, accuracy: on validation data, after `measured_step` steps.
+    is_personal: whether the result is meant for, and tested on, data like this node's part.
     """
 
     state: str
@@ -60,39 +51,3 @@ class NodeView(Struct, frozen=True):
     is_personal: bool = False
     measured_step: int | None = None
     together: TogetherView = TogetherView()
-
-
-def view_peers(
-    me: PeerId, membership: "Membership", ledger: "ReportStore", conduct: "Reputation", now: Seconds
-) -> tuple[PeerView, ...]:
-    """Gather what is known of all other members."""
-    others = (peer for peer in membership.members if peer != me)
-    return tuple(_view_peer(peer, membership, ledger, conduct, now) for peer in others)
-
-
-def _view_peer(
-    peer: PeerId, membership: "Membership", ledger: "ReportStore", conduct: "Reputation", now: Seconds
-) -> PeerView:
-    contact = membership.contact(peer)
-    entry = ledger.of(peer)
-    record = conduct.of(peer)
-    trouble = "" if record.is_banned else membership.trouble(peer)
-    report = entry.report.message if entry else None
-    return PeerView(
-        peer=peer_text(peer),
-        short=short(peer),
-        name=clean(contact.name) if contact else "",
-        connected=membership.connected(peer),
-        trouble=clean(trouble or (record.last if record.strikes else ""), 200),
-        step=report.step if report else None,
-        samples=report.samples if report else None,
-        loss=report.loss if report else None,
-        accuracy=report.accuracy if report else None,
-        best_loss=report.offer.loss if report and report.offer else None,
-        finished=report is not None and report.finished,
-        age_s=max(0.0, now - entry.seen) if entry else None,
-        strikes=record.strikes,
-        trains=membership.trains(peer),
-        banned=record.is_banned,
-        data=clean(contact.data, limits.SUMMARY_CHARS_MAX) if contact else "",
-    )

@@ -1,4 +1,4 @@
-"""Which weights are here, who else has which, and which are on their way. Never the bytes."""
+"""Tracks which blobs this node holds, which peers hold others, and which are being downloaded."""
 
 from collections.abc import Iterable
 
@@ -8,55 +8,54 @@ from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.protocol.types import BlobId, PeerId, Ref
 
 HOLDERS_MAX = 8
-"""More sources for one blob are not remembered: two at a time are asked."""
+"""Sources remembered per blob. Only two are used at a time."""
 
 WIDEST = 4
-"""Others' weights may be so many times as large as here: f32 where a swarm writes int8."""
+"""A peer's blob may be this many times the local size: f32 in a swarm that uses int8."""
 
 NAME_BYTES = 32
-"""Of a row, where peers hold different columns. There are no more rows than numbers."""
+"""The size of a row name in vertical training. There are never more rows than values in the weights."""
 
 TOO_LARGE = "it is larger than anything that this swarm needs"
 
 
 class BlobIndex:
-    """Weights by id: held here, held by others, being fetched."""
-
-    __slots__ = ("_bytes_max", "_fetching", "_holders", "_owes_room", "_pinned", "held")
+    """Blob ids only; the bytes are stored elsewhere. `held` is ordered from least to most recently used."""
 
     def __init__(self) -> None:
         self.held: dict[BlobId, None] = {}
         self._bytes_max = limits.BLOB_BYTES_MAX
         self._pinned: BlobId | None = None
-        self._owes_room = False
+        self._eviction_deferred = False
         self._holders: dict[BlobId, list[PeerId]] = {}
         self._fetching: dict[BlobId, None] = {}
 
     def hold(self, blob: BlobId) -> list[Effect]:
-        """A blob is here. The least recently used one goes if there are too many."""
+        """Add a blob, evicting the least recently used if there are too many."""
         self.held.pop(blob, None)
         self.held[blob] = None
-        return self.make_room() if self._owes_room else self._keep(limits.HELD_BLOBS_MAX)
+        return self.make_room() if self._eviction_deferred else self._evict_to(limits.HELD_BLOBS_MAX)
 
     def use(self, refs: Iterable[Ref]) -> None:
-        """These are needed still, if they are here."""
+        """Mark blobs as recently used."""
         for ref in refs:
             if ref in self.held:
                 del self.held[BlobId(ref)]
                 self.held[BlobId(ref)] = None
 
     def make_room(self, *, now: bool = True) -> list[Effect]:
-        """Keep only what was used last, and what is pinned; or when the next blob comes.
+        """Evict all but the pinned and most recently used blobs.
 
-        Before the strategy has begun nobody knows which are the best own weights.
+        `now=False` defers this until the next blob arrives. Use it before the strategy has started, when the
+        best local weights are not pinned yet.
         """
-        self._owes_room = not now
-        if self._owes_room:
+        self._eviction_deferred = not now
+        if self._eviction_deferred:
             return []
-        dropped = self._keep(limits.CROWDED_BLOBS_MAX)
+        dropped = self._evict_to(limits.CROWDED_BLOBS_MAX)
         return [Note("thinned", {"count": len(dropped)}), *dropped] if dropped else []
 
-    def _keep(self, most: int) -> list[Effect]:
+    def _evict_to(self, most: int) -> list[Effect]:
         effects: list[Effect] = []
         while len(self.held) > most + (self._pinned in self.held):
             oldest = next(old for old in self.held if old != self._pinned)
@@ -65,18 +64,17 @@ class BlobIndex:
         return effects
 
     def pin(self, blob: BlobId) -> None:
-        """Keep a blob whatever comes: the own report names it."""
+        """Protect the blob that this node's report offers from eviction."""
         self._pinned = blob
 
     def drop(self, blob: BlobId) -> list[Effect]:
-        """A strategy does not need a blob any more; what the own report names stays."""
+        """Delete a blob unless it is pinned."""
         if blob == self._pinned or blob not in self.held:
             return []
         del self.held[blob]
         return [Drop(blob)]
 
     def add_holder(self, blob: BlobId, peer: PeerId) -> None:
-        """Somebody else has a blob."""
         holders = self._holders.get(blob)
         if holders is None:
             self._holders[blob] = [peer]
@@ -86,22 +84,21 @@ class BlobIndex:
             holders.append(peer)
 
     def holders(self, blob: BlobId) -> list[PeerId]:
-        """Others that said they have a blob."""
+        """Return the peers that claim to hold a blob."""
         return self._holders.get(blob, [])
 
     def is_fetching(self, blob: BlobId) -> bool:
-        """Say whether a blob is on its way."""
         return blob in self._fetching
 
     def expect(self, ready: TrainerReady, *, has_names: bool) -> None:
-        """It is known how large weights are: an offer of 16 GiB would keep the line busy for days."""
+        """Limit downloads by the model's size, since a bogus 16 GiB offer could take days to fetch."""
         names_bytes = NAME_BYTES * (ready.numbers or ready.parameters) if has_names else 0
         self._bytes_max = limits.BLOB_HEADER_BYTES_MAX + WIDEST * ready.blob_bytes + names_bytes
 
     def begin_fetch(self, fetch: Fetch) -> str:
-        """Count a fetch, or say why it cannot begin."""
+        """Register a download. Return why it is refused, or an empty string."""
         if not fetch.sources:
-            return "nobody offers it"
+            return "no peer offers it"
         if fetch.size_bytes > self._bytes_max:
             return TOO_LARGE
         if len(self._fetching) >= limits.FETCHES_MAX:
@@ -110,7 +107,7 @@ class BlobIndex:
         return ""
 
     def end_fetch(self, blob: BlobId) -> bool:
-        """A fetch is over, well or not; say whether it was awaited."""
+        """Unregister a finished or failed download, and return whether it was registered."""
         if blob not in self._fetching:
             return False
         del self._fetching[blob]

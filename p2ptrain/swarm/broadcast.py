@@ -1,10 +1,10 @@
-"""Broadcast: what is new goes along a tree, and along all other links only its name, so that nothing is lost.
+"""Plumtree broadcast (Leitao 2007): contacts are pushed along a tree and announced on all other links.
 
-A link is lazy until the name of something that does not come was announced over it; then it is eager, until
-something known comes over it. The tree grows by itself, and mends itself when members die. Among few members
-everything goes over every link, but for those over which it came meanwhile. Source: Leitao 2007 (Plumtree),
-where links begin eager: so everything came over every link at first, 6.6 times to each (measured, LOG.md).
-Times from net 4.3.
+A lazy link becomes eager when a contact announced on it fails to arrive. An eager link becomes lazy when it
+delivers a duplicate. The tree thus builds itself, and heals when members die. Small swarms flood instead,
+skipping the links on which the contact has arrived in the meantime.
+
+Unlike in the paper, links start lazy. Starting eager delivers 6.6 copies to each member at first (measured).
 """
 
 from collections.abc import Iterable
@@ -16,15 +16,16 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Effect, Send, SetTimer
 from p2ptrain.protocol.messages import Graft, Have, Prune, Push
 from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.swarm.directory import Record
 
 TIMER = "broadcast"
 
 FLOOD_PEERS_MAX = 32
-"""Up to so many members everything goes over every link (net 4.3)."""
+"""Swarms up to this size flood every link."""
 
 FLOOD_WITHIN_S: Seconds = 1.0
-"""Among these, what came over one link goes on within that time, at random: everybody has it after half a
-second, and 16 members by 65 messages in place of 105 (simulated, LOG.md)."""
+"""The longest random delay before flooding. A contact reaches 16 members in half a second, with 65
+messages instead of 105 (simulated)."""
 
 HAVE_AFTER_S: Seconds = 0.1
 GRAFT_AFTER_S: Seconds = 0.5
@@ -32,31 +33,21 @@ GRAFT_AGAIN_S: Seconds = 0.25
 SEEN_S: Seconds = 600.0
 
 EARLY_S: Seconds = 0.001
-"""What is due so soon is done now: a timer may come early by a rounding."""
+"""Tolerance for timers that fire early because of rounding."""
 
 ANNOUNCERS_MAX = 8
-"""As many as there are links."""
-
-
-class Fresh(Struct, frozen=True):
-    """Something to be passed on: a signed contact, its name and its subject."""
-
-    name: bytes
-    raw: bytes
-    subject: PeerId
+"""One per link."""
 
 
 class Missing(Struct):
-    """Something announced that did not come. `due`: when the next announcer is asked."""
+    """An announced contact that has not arrived. `due` is when to ask the next announcer."""
 
     announcers: list[PeerId]
     due: Seconds
 
 
 class Plumtree:
-    """One node's part of the trees."""
-
-    __slots__ = ("_eager", "_flood", "_have_at", "_lazy", "_missing", "_queued", "_rng", "_seen", "_wake")
+    """One node's state in the broadcast tree."""
 
     def __init__(self, rng: Random) -> None:
         self._rng = rng
@@ -66,12 +57,12 @@ class Plumtree:
         self._seen: dict[bytes, tuple[PeerId, Seconds]] = {}
         self._missing: dict[bytes, Missing] = {}
         self._queued: dict[PeerId, dict[bytes, bytes]] = {}
-        """For each neighbour what it is to hear of soon, by name."""
+        """The contacts waiting to be sent or announced to each neighbour, by id."""
         self._have_at: Seconds = 0.0
         self._wake: Seconds | None = None
 
-    def use(self, neighbours: Iterable[PeerId], members: int) -> None:
-        """Take the links as they are now; new ones are lazy."""
+    def set_links(self, neighbours: Iterable[PeerId], members: int) -> None:
+        """Update the set of links. New links start lazy."""
         now_linked = dict.fromkeys(neighbours)
         self._flood = members <= FLOOD_PEERS_MAX
         self._eager = {peer: None for peer in self._eager if peer in now_linked}
@@ -79,18 +70,17 @@ class Plumtree:
         self._queued = {peer: queue for peer, queue in self._queued.items() if peer in now_linked}
 
     def has_seen(self, name: bytes) -> bool:
-        """Say whether something came already."""
         return name in self._seen
 
-    def see(self, name: bytes, subject: PeerId, now: Seconds) -> None:
-        """Something came, from wherever: it is not awaited any more."""
+    def mark_seen(self, name: bytes, subject: PeerId, now: Seconds) -> None:
+        """Record that a contact has arrived, and stop waiting for it."""
         self._missing.pop(name, None)
         self._seen[name] = (subject, now)
         while len(self._seen) > limits.IDS_MAX or now - next(iter(self._seen.values()))[1] > SEEN_S:
             del self._seen[next(iter(self._seen))]
 
-    def pass_on(self, fresh: list[Fresh], via: PeerId | None, now: Seconds) -> list[Effect]:
-        """Something new came over a link, or is of this node: everybody else is to have it."""
+    def broadcast(self, fresh: list[Record], via: PeerId | None, now: Seconds) -> list[Effect]:
+        """Broadcast new contacts. `via` is the link they arrived on, or None for this node's contact."""
         if via is not None:
             self._make_eager(via)
         first, later = [*self._eager], [*self._lazy]
@@ -98,37 +88,38 @@ class Plumtree:
             first, later = first + later, []
         elif self._flood:
             first, later = [], first + later
-        push = Push(tuple(one.raw for one in fresh))
+        push = Push(tuple(record.contact.raw for record in fresh))
         effects: list[Effect] = [Send(peer, push) for peer in first if peer != via]
         if not self._queued:
             self._have_at = now + (FLOOD_WITHIN_S * self._rng.random() if self._flood else HAVE_AFTER_S)
         for peer in later:
             if peer != via:
                 queue = self._queued.setdefault(peer, {})
-                queue.update((one.name, one.raw) for one in fresh[: limits.IDS_PER_MESSAGE_MAX - len(queue)])
+                room = limits.IDS_PER_MESSAGE_MAX - len(queue)
+                queue.update((record.name, record.contact.raw) for record in fresh[:room])
         return [*effects, *self._arm(now)]
 
-    def has(self, peer: PeerId, name: bytes) -> None:
-        """A neighbour has something: it need not hear of it."""
+    def mark_known_to(self, peer: PeerId, name: bytes) -> None:
+        """Skip sending a contact that the neighbour already has."""
         if (queue := self._queued.get(peer)) is not None:
             queue.pop(name, None)
 
-    def on_known(self, via: PeerId) -> list[Effect]:
-        """All that came over a link was known: its name would have been enough."""
+    def on_duplicate(self, via: PeerId) -> list[Effect]:
+        """Prune a link that delivered only duplicates."""
         if self._flood or via not in self._eager:
             return []
         self._make_lazy(via)
         return [Send(via, Prune())]
 
     def on_prune(self, via: PeerId) -> None:
-        """The other end has another way."""
+        """Stop pushing to a neighbour that has another route."""
         if via in self._eager:
             self._make_lazy(via)
 
     def on_have(self, via: PeerId, ids: list[bytes], now: Seconds) -> list[Effect]:
-        """Names of what may not have come yet."""
+        """Start waiting for any announced contacts that have not arrived."""
         for name in ids:
-            self.has(via, name)
+            self.mark_known_to(via, name)
             missing = self._missing.get(name)
             if name in self._seen:
                 continue
@@ -139,12 +130,12 @@ class Plumtree:
         return self._arm(now)
 
     def on_graft(self, via: PeerId, ids: list[bytes]) -> list[PeerId]:
-        """The other end lacks something: push to it again. Return whose contacts it lacks."""
+        """Resume pushing to a neighbour, and return the members whose contacts it requests."""
         self._make_eager(via)
         return list(dict.fromkeys(self._seen[name][0] for name in ids if name in self._seen))
 
     def on_timer(self, now: Seconds) -> list[Effect]:
-        """Name what was queued, and ask for what did not come."""
+        """Flush the queues and request overdue contacts."""
         self._wake = None
         effects: list[Effect] = []
         due = now + EARLY_S
@@ -172,7 +163,7 @@ class Plumtree:
         return [*effects, *self._arm(now)]
 
     def _arm(self, now: Seconds) -> list[Effect]:
-        """Set the timer to what is due first, unless it is set to that or earlier."""
+        """Set the timer for the earliest deadline, unless it will already fire by then."""
         due = [missing.due for missing in self._missing.values()]
         if self._queued:
             due.append(self._have_at)

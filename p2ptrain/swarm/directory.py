@@ -1,11 +1,10 @@
-"""Who belongs, as one value that many nodes of a simulation share.
+"""The directory of members' signed contacts. They may arrive in any order, and expire unless renewed.
 
-Every member's contact, as it signed it: learned in any order, forgotten when it is not renewed.
+Peers' clocks are never used (decision 0004). A record ages by this node's clock from when its (boot,
+sequence) was first seen. A forwarder may state an initial age, which is capped at `AGE_BELIEVED_S`. An
+expired member returns only by signing a newer contact or by connecting directly.
 
-Nobody's clock is asked (decision 0004). A record ages here by this node's own time since its (boot, sequence)
-was first seen; whoever passes it on may say how old it is already, and is believed up to `AGE_BELIEVED_S`.
-A record that expired does not come back to life: only a newer one of its subject does, or the subject itself.
-Records lie in buckets that are never changed but replaced, so that many nodes of a simulation may share them.
+Buckets and member lists are immutable, so that simulated nodes can share them.
 """
 
 from collections.abc import Collection, Iterable, Iterator
@@ -20,28 +19,28 @@ from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import PeerId, Seconds
 
 RENEW_S: Seconds = 300.0
-"""Every member signs its contact again after that long, a fifth more or less (net 4.3)."""
+"""The interval at which members sign their contacts again, before 20 % jitter."""
 
 LIFE_S: Seconds = 600.0
-"""A record that nobody renewed for so long is of a member that is gone (net 4.3)."""
+"""A member that has not renewed its record for this long is considered gone."""
 
 AGE_BELIEVED_S: Seconds = LIFE_S - 1.2 * RENEW_S
-"""Who passes records on cannot make them look older: what is left is enough for the next renewal."""
+"""Leaves enough time for the next renewal, so that a forwarder cannot make a live record expire."""
 
 CHANGES_MAX = 4.0
 CHANGE_AGAIN_S: Seconds = 60.0
-"""A member's changes that are passed on at once, and the time until one more is: each costs everybody."""
+"""The burst size and refill time for broadcasting one member's changes, which cost the whole swarm."""
 
 Introduced = Verified[Contact]
 
 
 def name_of(raw: bytes) -> bytes:
-    """Return the 16 bytes that name a signed contact among neighbours."""
+    """Return the 16-byte id of a signed contact."""
     return blake2b(raw, digest_size=ID_BYTES).digest()
 
 
 def issuer_of(certificate: bytes) -> bytes:
-    """Return what tells issuers apart; the border has checked the chain, here only its second part counts."""
+    """Return a hash of the issuer, which is the second element of an already verified chain."""
     try:
         authority = msgspec.msgpack.decode(certificate, type=tuple[bytes, bytes])[1]
     except msgspec.MsgspecError:
@@ -50,13 +49,13 @@ def issuer_of(certificate: bytes) -> bytes:
 
 
 class Record(Struct, frozen=True):
-    """One member's newest contact.
+    """A member's newest contact.
 
-    name: of the signed bytes; its first 8 bytes are the record's tag.
-    seen: since when it is known here, less the age that it came with.
-    urgent: whether it is passed on at once.
-    credit: more changes of this member that would be.
-    place: where the member is found by those who may ask it for a link, see `links`.
+    name: the id of the signed bytes.
+    seen: when it arrived, minus its stated age.
+    urgent: whether to broadcast it immediately.
+    credit: how many more changes by this member may be broadcast immediately.
+    place: the member's position on the ring used for neighbour selection; see `neighbours`.
     """
 
     contact: Introduced
@@ -69,39 +68,39 @@ class Record(Struct, frozen=True):
 
     @property
     def tag(self) -> bytes:
-        """Tell this record from others of the same bucket."""
+        """A short id that is unique within the bucket."""
         return self.name[:TAG_BYTES]
 
 
 def place_of(contact: Introduced) -> int:
-    """Return a member's place: nobody can choose it, because an issuer signed what it follows from."""
+    """Return a member's ring position. It derives from the certificate, so the member cannot choose it."""
     data = contact.message.certificate + contact.sender
     return int.from_bytes(blake2b(data, digest_size=8, person=b"place").digest(), "big")
 
 
 class Bucket:
-    """Records whose subjects' ids begin with the same byte; never changed."""
+    """An immutable set of records whose peer ids share their first byte."""
 
     __slots__ = ("_hash", "oldest", "records")
 
     def __init__(self, records: dict[PeerId, Record], oldest: Seconds) -> None:
         self.records = records
         self.oldest = oldest
-        """No record was seen before that."""
+        """A lower bound on `Record.seen`."""
         self._hash: bytes | None = None
 
     def plus(self, peer: PeerId, record: Record) -> "Bucket":
-        """The same with a record replaced or added."""
+        """Return a copy with one record added or replaced."""
         return Bucket({**self.records, peer: record}, min(self.oldest, record.seen))
 
     def minus(self, gone: Collection[PeerId]) -> "Bucket":
-        """The same without some."""
+        """Return a copy without these members."""
         records = {peer: record for peer, record in self.records.items() if peer not in gone}
         return Bucket(records, min((record.seen for record in records.values()), default=float("inf")))
 
     @property
     def hash(self) -> bytes:
-        """Eight bytes, equal for equal records in whatever order they came."""
+        """An 8-byte hash of the records, independent of their order."""
         if self._hash is None:
             tags = b"".join(sorted(record.tag for record in self.records.values()))
             self._hash = blake2b(tags, digest_size=TAG_BYTES).digest() if tags else bytes(TAG_BYTES)
@@ -112,24 +111,18 @@ EMPTY = Bucket({}, float("inf"))
 
 
 class Directory:
-    """The records that this node has.
-
-    Args:
-        start: a directory to begin with; its records are shared, its changes are not.
-    """
-
-    __slots__ = ("_buckets", "_count", "_former", "_hashes", "_issuers", "_places")
+    """This node's records, optionally initialised as a copy of `start`."""
 
     def __init__(self, start: "Directory | None" = None) -> None:
         self._buckets: list[Bucket] = list(start._buckets) if start else [EMPTY] * BUCKETS_MAX
         self._hashes: dict[int, list[bytes]] = {}
-        """As they were asked for since the last change."""
+        """Caches `hashes` until the next change."""
         self._count: int = start._count if start else 0
         self._issuers: dict[bytes, int] = dict(start._issuers) if start else {}
         self._former: dict[PeerId, Introduced] = {}
         self._places = start.places if start else None
 
-    # -- questions ---------------------------------------------------------------------------------
+    # -- queries -------------------------------------------------------------------------------------
 
     def __len__(self) -> int:
         return self._count
@@ -140,28 +133,27 @@ class Directory:
                 yield from bucket.records.values()
 
     def get(self, peer: PeerId) -> Record | None:
-        """One member's record."""
         return self._buckets[peer[0]].records.get(peer)
 
     @property
     def former(self) -> Iterable[Introduced]:
-        """Contacts of members that are gone, the last one last: the last resort of who is alone."""
+        """Expired contacts, oldest first. An isolated node dials them as a last resort."""
         return self._former.values()
 
     @property
     def places(self) -> list[tuple[int, PeerId]]:
-        """All members by their places; not to be changed."""
+        """All members, sorted by ring position. Do not modify the list."""
         if self._places is None:
             self._places = sorted((record.place, record.contact.sender) for record in self)
         return self._places
 
     def group(self, count: int, number: int) -> list[Bucket]:
-        """The buckets that are one where there are only `count`, a power of 2."""
+        """Return the buckets in one of `count` equal groups. `count` is a power of two."""
         width = BUCKETS_MAX // count
         return self._buckets[number * width : (number + 1) * width]
 
     def hashes(self, count: int) -> list[bytes]:
-        """What to compare two directories by: eight bytes for each of `count` groups, a power of 2."""
+        """Return an 8-byte hash for each of `count` groups, for comparing directories."""
         if count == BUCKETS_MAX:
             return [bucket.hash for bucket in self._buckets]
         if count not in self._hashes:
@@ -169,13 +161,13 @@ class Directory:
             self._hashes[count] = [blake2b(group, digest_size=TAG_BYTES).digest() for group in groups]
         return self._hashes[count]
 
-    def knows_better(self, contact: Introduced) -> bool:
-        """Say whether a contact is old: known here, replaced by a newer one, or expired."""
+    def is_stale(self, contact: Introduced) -> bool:
+        """Return whether a contact is already known, superseded or expired."""
         known = self.get(contact.sender)
         old = known.contact if known else self._former.get(contact.sender)
         if old is None:
             return False
-        # An author may sign two under one number: everyone must keep the same one.
+        # An author could sign two contacts with one sequence number. All nodes must keep the same one.
         return (contact.boot, contact.sequence, contact.raw) <= (old.boot, old.sequence, old.raw)
 
     # -- changes -----------------------------------------------------------------------------------
@@ -189,17 +181,14 @@ class Directory:
         *,
         own: bool = False,
     ) -> Record | None:
-        """Take a contact in, if it is new; return its record.
+        """Store a contact and return its record, or None if it is stale or there is no room.
 
-        Args:
-            contact: from anybody.
-            now: see `Node.handle`.
-            age: how long its bearer has known it.
-            kept: who must not give way when the directory is full.
-            own: it is this node's, for which there is always room.
+        age: how long the forwarder has known it.
+        kept: members that must not be evicted if the directory is full.
+        own: whether this is the node's own contact, which always fits.
         """
         peer = contact.sender
-        if self.knows_better(contact):
+        if self.is_stale(contact):
             return None
         known, issuer = self.get(peer), issuer_of(contact.message.certificate)
         full = known is None and not own and self._count >= limits.PEERS_MAX
@@ -212,7 +201,7 @@ class Directory:
             name=name_of(contact.raw),
             seen=now - age,
             urgent=credit >= 1,
-            credit=credit - (credit >= 1) - age / CHANGE_AGAIN_S,  # it grows from `seen` on
+            credit=credit - (credit >= 1) - age / CHANGE_AGAIN_S,  # credit accrues from `seen`
             place=place_of(contact),
             issuer=issuer,
         )
@@ -228,13 +217,13 @@ class Directory:
         return record
 
     def revive(self, peer: PeerId, now: Seconds) -> None:
-        """The subject itself is here: what it signed last holds, however old."""
+        """Restore the expired contact of a member that has just connected."""
         contact = self._former.pop(peer, None)
         if contact is not None:
             self.learn(contact, now)
 
     def expire(self, now: Seconds, living: Collection[PeerId]) -> list[PeerId]:
-        """Forget who did not renew its record; `living` are known to be there and begin anew."""
+        """Remove expired records and return their members. Records of `living` members are refreshed."""
         gone: list[PeerId] = []
         for number, bucket in enumerate(self._buckets):
             if now - bucket.oldest <= LIFE_S:
@@ -243,16 +232,14 @@ class Directory:
             fresh = {p: msgspec.structs.replace(r, seen=now) for p, r in old.items() if p in living}
             dead = [peer for peer in old if peer not in fresh]
             for peer in dead:
-                self._bury(old[peer])
+                self._retire(old[peer])
             renewed = Bucket({**bucket.records, **fresh}, now)
             self._buckets[number] = renewed.minus(dict.fromkeys(dead))
             self._hashes.clear()
             gone += dead
         return gone
 
-    # -- steps -------------------------------------------------------------------------------------
-
-    def _bury(self, record: Record) -> None:
+    def _retire(self, record: Record) -> None:
         self._uncount(record)
         self._places = None
         self._former[record.contact.sender] = record.contact
@@ -266,7 +253,7 @@ class Directory:
             del self._issuers[record.issuer]
 
     def _make_room(self, issuer: bytes, kept: Collection[PeerId]) -> bool:
-        """Let the oldest of the issuer with the most members give way, if that is fairer."""
+        """Evict the oldest record of the largest issuer, if that evens out the issuers' shares."""
         most = max(self._issuers, key=lambda each: self._issuers[each])
         if self._issuers.get(issuer, 0) + 1 >= self._issuers[most]:
             return False
@@ -275,7 +262,7 @@ class Directory:
             return False
         oldest = min(old, key=lambda record: record.seen)
         peer = oldest.contact.sender
-        self._bury(oldest)
+        self._retire(oldest)
         self._buckets[peer[0]] = self._buckets[peer[0]].minus((peer,))
         self._hashes.clear()
         return True
@@ -288,13 +275,9 @@ def _credit(known: Record | None, now: Seconds) -> float:
 
 
 class Members:
-    """An unchangeable sorted list of peers that many nodes of a simulation may share.
+    """An immutable set of peers, with the contacts known at the start in `directory`.
 
-    Args:
-        peers: who belongs.
-        directory: their contacts, as far as they are known from the beginning.
-
-    order: sorted; index: for looking one up.
+    `order` is sorted, and `index` is for membership tests.
     """
 
     def __init__(self, peers: Iterable[PeerId], directory: Directory | None = None) -> None:
@@ -309,10 +292,8 @@ class Members:
         return len(self.order)
 
     def plus(self, *peers: PeerId) -> "Members":
-        """The same list with more."""
         more = [peer for peer in peers if peer not in self.index]
         return Members((*self.order, *more)) if more else self
 
     def minus(self, peers: Collection[PeerId]) -> "Members":
-        """The same list with fewer."""
         return Members(peer for peer in self.order if peer not in peers) if peers else self

@@ -1,15 +1,13 @@
-"""How reports travel: steps 2 to 4 of the distributed restart method, the same under every strategy.
+"""Report gossip and peer sampling: steps 2 to 4 of the distributed restart method, used by every strategy.
 
-At intervals a node sends the best report that it knows, its own, and others in turn, in a large swarm one,
-to the next address of the law. Who knows better answers. An improvement is passed on at once. Who hears
-nothing speaks more often. How fast that is: docs/LOG.md.
+A node periodically sends one peer the best report that it knows, its own, and a rotating selection of others.
+A peer that knows a better report replies. Improvements are forwarded immediately, and a node that receives
+nothing sends more often.
 
-Whom to address next, so that information reaches all members as evenly as possible.
-
-The law `expo`: with members sorted and i the own place among n, the k-th address is
-members[i + 2^(k mod L)], L = ceil(log2 n). For a fixed k this is a permutation: everyone receives
-exactly one. Over L turns everyone hears from L different members. News reach all in 70 % of the time that a
-random choice takes (measured, 2026-11). Source: the one-peer exponential graph, Ying 2021.
+Peers are sampled from the one-peer exponential graph (`expo`; Ying 2021). With n sorted members and L =
+ceil(log2 n), member i sends its k-th message to member i + 2^(k mod L). For each k this is a permutation, so
+every member receives one message per turn, from L different members over L turns. News reaches the whole
+swarm in 70 % of the time that uniform sampling takes (measured).
 """
 
 from bisect import bisect_left
@@ -21,31 +19,35 @@ from msgspec import Meta, Struct
 
 from p2ptrain.protocol.effects import Effect, Send, SetTimer
 from p2ptrain.protocol.messages import News
+from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 from p2ptrain.swarm.membership import Membership
 from p2ptrain.swarm.report_store import ReportStore, Stated
 
+TIMER = "spread"
+
+OTHERS_BY_MEMBERS = 256
+"""Divided by the swarm size, this gives the number of extra reports per message (at least one). Up to 16
+members, all reports are sent, and each spreads in 15 s, compared with 40 s for 6 and 5 min for one
+(measured)."""
+
 PROBE_EVERY = 17
-"""Every so many turns an unreachable peer is tried again (guess). A prime larger than `turns` of any
-swarm: a number that both divide would meet the same few addresses for ever."""
+"""Unreachable peers are retried once in this many turns (guess). It is a prime above any swarm's `turns`,
+because a common factor would probe the same few peers for ever."""
 
 Usable = Callable[[PeerId], bool]
 
 
 def turns(count: int) -> int:
-    """Number of turns after which the law repeats: ceil(log2 n), at least 1."""
+    """Return the period of `expo` for `count` members: ceil(log2 count), and at least 1."""
     return (count - 1).bit_length() or 1
 
 
 def expo(members: Sequence[PeerId], me: PeerId, turn: int, usable: Usable) -> PeerId | None:
-    """Return the address of this turn, or the next usable one after it.
+    """Return this turn's peer in the exponential graph, or the next usable one after it.
 
-    Args:
-        members: sorted, with or without `me`.
-        me: the own id.
-        turn: grows by one with each address asked.
-        usable: says whether a member can be addressed now.
+    `members` must be sorted, and need not include `me`. Increase `turn` by one for each call.
     """
     count = len(members)
     if count == 0:
@@ -59,15 +61,13 @@ def expo(members: Sequence[PeerId], me: PeerId, turn: int, usable: Usable) -> Pe
 
 
 class Deck:
-    """A shuffled round robin: all members in an order by lot, then in another one."""
-
-    __slots__ = ("_left",)
+    """A round robin that is reshuffled after each round."""
 
     def __init__(self) -> None:
         self._left: list[PeerId] = []
 
     def draw(self, members: Sequence[PeerId], me: PeerId, rng: Random, usable: Usable) -> PeerId | None:
-        """Return the next usable member that had no turn in this round."""
+        """Return the next usable member in this round."""
         for _ in range(2):
             while self._left:
                 peer = self._left.pop()
@@ -79,31 +79,23 @@ class Deck:
 
 
 def uniform(members: Sequence[PeerId], me: PeerId, rng: Random, usable: Usable) -> PeerId | None:
-    """Return any usable member with equal chance: the law to compare others with."""
+    """Return a uniformly random usable member. This is the baseline for the other samplers."""
     candidates = [peer for peer in members if peer != me and usable(peer)]
     return rng.choice(candidates) if candidates else None
 
 
-TIMER = "spread"
-
-OTHERS_BY_MEMBERS = 256
-"""Others in a message, besides the best and the own, times members. Up to 16 members everything is told each
-time: so everybody's news is everywhere in 15 s, and not in 40 s as with 6, or in 5 min as with one (measured,
-LOG.md). From 256 on there is one."""
-
-
 class SpreadConfig(Struct, frozen=True, forbid_unknown_fields=True):
-    """How often and to whom.
+    """Settings for report gossip.
 
-    period_s: time between two sendings while others are heard, 250 to 500 bytes each in a
-        large swarm, up to 4 KB in one of 16 (measured, LOG.md).
-    silence_periods: so long without news counts as silence (measured, LOG.md).
-    rate_max: a node sends at most that often in a period, however silent or new (measured, 2026-11).
-    forward_hops: an improvement is passed on at once, so often (measured, LOG.md).
-    law: whom a node addresses next: `expo`, see swarm/report_gossip.py; for comparison `expo_sync` (everyone at the
-        same turn), `shuffle` (a round robin in an order by lot) and `uniform` (by chance).
-    reply: whether who knows better answers.
-    adaptive: whether who hears nothing speaks more often.
+    period_s: the normal interval between messages. Each is 250 to 500 bytes in a large swarm, and up to 4 KB
+        with 16 members (measured).
+    silence_periods: the number of periods without news that counts as silence (measured).
+    rate_max: the most messages per period, even during silence or rapid improvement (measured).
+    forward_hops: how many times an improvement is forwarded immediately (measured).
+    law: the peer sampler. The alternatives to `expo` are for comparison: `expo_sync` (all members use the
+        same turn), `shuffle` (a shuffled round robin) and `uniform`.
+    reply: whether a peer that knows a better report replies.
+    adaptive: whether a node sends more often during silence.
     """
 
     period_s: Annotated[float, Meta(ge=0.01)] = 1.75
@@ -116,104 +108,78 @@ class SpreadConfig(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class ReportGossip:
-    """Sends and takes in news."""
-
-    __slots__ = (
-        "_burst",
-        "_config",
-        "_deck",
-        "_gain",
-        "_heard",
-        "_ledger",
-        "_me",
-        "_membership",
-        "_refilled",
-        "_rng",
-        "_tokens",
-        "_turn",
-    )
+    """Sends and receives `News`."""
 
     def __init__(
-        self, config: SpreadConfig, me: PeerId, rng: Random, ledger: ReportStore, membership: Membership
+        self, config: SpreadConfig, me: PeerId, rng: Random, reports: ReportStore, membership: Membership
     ) -> None:
         self._config = config
         self._me = me
         self._rng = rng
-        self._ledger = ledger
+        self._reports = reports
         self._membership = membership
         self._turn = rng.randrange(1 << 16)
         self._deck = Deck()
-        self._heard = 0.0
-        self._burst = self._tokens = float(config.rate_max)
-        self._gain = config.rate_max / config.period_s
-        self._refilled = 0.0
+        self._received_at = 0.0
+        self._limit = TokenBucket(config.rate_max / config.period_s, float(config.rate_max))
 
     def start(self, now: Seconds) -> list[Effect]:
-        """Begin, at a random moment so that nodes started together do not speak together."""
-        self._heard = self._refilled = now
+        """Start after a random delay, so that nodes started together do not send together."""
+        self._received_at = now
         return [SetTimer(TIMER, self._rng.random() * self._config.period_s)]
 
     def on_timer(self, now: Seconds, held: dict[BlobId, None]) -> list[Effect]:
-        """Speak, and set the time of the next word by how long nothing was heard."""
+        """Send news and schedule the next message, sooner after a long silence."""
         jitter = 0.9 + 0.2 * self._rng.random() if self._config.law != "expo_sync" else 1.0
         wait_s = self._config.period_s / self._rate(now) * jitter
-        return [*self._speak(now, held, self._config.forward_hops), SetTimer(TIMER, wait_s)]
+        return [*self._send(now, held, self._config.forward_hops), SetTimer(TIMER, wait_s)]
 
     def on_news(
         self, now: Seconds, via: PeerId, news: Verified[News], held: dict[BlobId, None]
     ) -> tuple[Stated | None, list[Effect]]:
-        """Take news in; return the best report if it improved, and an answer or a forwarding."""
-        self._heard = now
-        ledger, message = self._ledger, news.message
-        before = ledger.best_rank
-        ledger.take_in(news.carried, now, self._membership.trusts)
-        best = ledger.best()
+        """Store received reports. Return the best report if it improved, and any reply or forward."""
+        self._received_at = now
+        reports, message = self._reports, news.message
+        before = reports.best_rank
+        reports.take_in(news.carried, now, self._membership.trusts)
+        best = reports.best()
         if best is None:
             return None, []
-        if ledger.best_rank < before:
-            passes_on = message.hops > 0 and best.sender != self._me
-            return best, self._speak(now, held, message.hops - 1) if passes_on else []
+        if reports.best_rank < before:
+            forwards = message.hops > 0 and best.sender != self._me
+            return best, self._send(now, held, message.hops - 1) if forwards else []
         if best.raw in message.carried or message.reply or not self._config.reply:
             return None, []
         return None, [Send(via, self._news(held, 0, reply=True))]
 
     def pass_on(self, now: Seconds, held: dict[BlobId, None]) -> list[Effect]:
-        """The own report became the best of all that are known: tell it at once."""
-        return self._speak(now, held, self._config.forward_hops)
+        """Send news immediately because this node's report has become the best."""
+        return self._send(now, held, self._config.forward_hops)
 
     def announce(self, now: Seconds, peers: list[PeerId], held: dict[BlobId, None]) -> list[Effect]:
-        """Tell several peers at once, for something that cannot wait."""
+        """Send urgent news to several peers, bypassing the rate limit."""
         news = self._news(held, self._config.forward_hops, reply=True)
         return [Send(peer, news) for peer in peers] if news.carried else []
 
     def _rate(self, now: Seconds) -> float:
-        silent = (now - self._heard) / (self._config.silence_periods * self._config.period_s)
-        if silent <= 1 or not self._config.adaptive or not self._has_talk():
+        silent = (now - self._received_at) / (self._config.silence_periods * self._config.period_s)
+        if silent <= 1 or not self._config.adaptive or not self._can_gossip():
             return 1.0
         return float(min(self._config.rate_max, 2 ** min(int(silent), 16)))
 
-    def _has_talk(self) -> bool:
-        """Say whether there is something to tell, and somebody to tell it to."""
-        return len(self._membership.members) > 1 and next(self._ledger.entries(), None) is not None
+    def _can_gossip(self) -> bool:
+        """Return whether there is both a report to send and a peer to send it to."""
+        return len(self._membership.members) > 1 and next(self._reports.entries(), None) is not None
 
-    def _speak(self, now: Seconds, held: dict[BlobId, None], hops: int) -> list[Effect]:
-        if not self._may_speak(now) or (peer := self._next_address(now)) is None:
+    def _send(self, now: Seconds, held: dict[BlobId, None], hops: int) -> list[Effect]:
+        if not self._limit.take(now) or (peer := self._next_peer(now)) is None:
             return []
         news = self._news(held, hops)
         return [Send(peer, news)] if news.carried else []
 
-    def _may_speak(self, now: Seconds) -> bool:
-        """A token bucket: at most `rate_max` words a period, whatever happens."""
-        tokens = self._tokens + (now - self._refilled) * self._gain
-        if tokens > self._burst:
-            tokens = self._burst
-        speaks = tokens >= 1
-        self._tokens, self._refilled = tokens - speaks, now
-        return speaks
-
-    def _next_address(self, now: Seconds) -> PeerId | None:
-        how, membership = self._config.law, self._membership
-        turn = self._turn = int(now / self._config.period_s) if how == "expo_sync" else self._turn + 1
+    def _next_peer(self, now: Seconds) -> PeerId | None:
+        sampler, membership = self._config.law, self._membership
+        turn = self._turn = int(now / self._config.period_s) if sampler == "expo_sync" else self._turn + 1
         neighbours = membership.neighbours
         if neighbours is not None:
             return neighbours[turn % len(neighbours)] if neighbours else None
@@ -222,16 +188,16 @@ class ReportGossip:
         def usable(peer: PeerId) -> bool:
             return is_usable(peer, now)
 
-        if how == "shuffle":
+        if sampler == "shuffle":
             return self._deck.draw(membership.members, self._me, self._rng, usable)
-        if how == "uniform":
+        if sampler == "uniform":
             return uniform(membership.members, self._me, self._rng, usable)
         return expo(membership.members, self._me, turn, usable)
 
     def _news(self, held: dict[BlobId, None], hops: int, *, reply: bool = False) -> News:
         others = OTHERS_BY_MEMBERS // len(self._membership.members) or 1
         carried, here = [], []
-        for report in self._ledger.telling(self._me, others):
+        for report in self._reports.telling(self._me, others):
             offer = report.message.offer
             carried.append(report.raw)
             here.append(offer is not None and offer.blob in held)

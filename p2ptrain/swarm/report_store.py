@@ -1,6 +1,6 @@
-"""What a node knows of everybody's losses: one report a peer, the newest. Merging is order-free.
+"""Stores each peer's newest report. The result does not depend on the order in which reports arrive.
 
-Reports are claims. The ledger orders them; whoever acts on one measures it first.
+Reports are only claims. The store ranks them, but callers must evaluate weights before using them.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -14,19 +14,17 @@ from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 
 Stated = Verified[Report]
-
-
-class Entry(Struct, frozen=True, gc=False):
-    """A peer's newest report, when it came to be known here, and its place among others."""
-
-    report: Stated
-    seen: Seconds
-    rank: "Rank"
-
-
 BY_RANK, BY_AGE = attrgetter("rank"), attrgetter("seen")
 Rank = tuple[float, str, bytes]
 WORST: Rank = (float("inf"), "", b"")
+
+
+class Entry(Struct, frozen=True, gc=False):
+    """A peer's newest report, with its arrival time and sort key."""
+
+    report: Stated
+    seen: Seconds
+    rank: Rank
 
 
 def rank(report: Stated) -> Rank:
@@ -38,12 +36,10 @@ def rank(report: Stated) -> Rank:
 
 
 class ReportStore:
-    """Reports by author, and the best of them: by what they claim, or by what was found here instead.
+    """Reports by author, ranked by their claimed loss or, once refuted, by the locally evaluated loss.
 
-    best_rank: of the best one; worse than any if nobody offers weights.
+    best_rank: the rank of the best report, or `WORST` if no peer offers weights.
     """
-
-    __slots__ = ("_best", "_entries", "_forgotten", "_found", "_turn", "best_rank")
 
     def __init__(self) -> None:
         self.best_rank = WORST
@@ -51,12 +47,12 @@ class ReportStore:
         self._best: Stated | None = None
         self._turn: dict[PeerId, None] = {}
         self._forgotten: dict[PeerId, Stated] = {}
-        self._found: dict[str, float] = {}
+        self._refuted: dict[str, float] = {}
 
     def take_in(
         self, reports: Iterable[Stated], now: Seconds, trusts: Callable[[PeerId, Seconds], bool]
     ) -> None:
-        """Learn what is not known yet of authors that are trusted: most of what is told was told before."""
+        """Store new reports from trusted authors. Most are duplicates, so those are skipped first."""
         entries = self._entries
         for report in reports:
             known = entries.get(report.sender)
@@ -64,11 +60,11 @@ class ReportStore:
                 self.learn(report, now)
 
     def learn(self, report: Stated, now: Seconds) -> bool:
-        """Take a report in; say whether it is newer than what was known of its author."""
+        """Store a report if it is its author's newest, and return whether it was."""
         author, entries = report.sender, self._entries
         known = entries.get(author)
         old = known.report if known is not None else self._forgotten.get(author)
-        # An author may sign two reports under one number: everyone must keep the same one.
+        # An author could sign two reports with one sequence number. All nodes must keep the same one.
         if old and (report.boot, report.sequence, report.raw) <= (old.boot, old.sequence, old.raw):
             return False
         self._turn.pop(author, None)
@@ -84,7 +80,7 @@ class ReportStore:
         return True
 
     def forget(self, peer: PeerId) -> None:
-        """Drop a peer's report, for instance because it was false; only a newer one counts again."""
+        """Drop a peer's report, for example because it was false. Only a newer one is accepted again."""
         entry = self._entries.pop(peer, None)
         self._turn.pop(peer, None)
         if entry is None:
@@ -97,37 +93,36 @@ class ReportStore:
             self._find_best()
 
     def refute(self, blob: BlobId, loss: float) -> None:
-        """Let weights count with no lower loss than this, whoever signs a claim about them, however often."""
-        self._found.pop(blob, None)
-        self._found[blob] = loss
-        if len(self._found) > limits.REPORTS_MAX:
-            del self._found[next(iter(self._found))]
+        """Rank these weights no better than `loss`, whatever any present or future report claims."""
+        self._refuted.pop(blob, None)
+        self._refuted[blob] = loss
+        if len(self._refuted) > limits.REPORTS_MAX:
+            del self._refuted[next(iter(self._refuted))]
         for author, entry in self._entries.items():
             if (offer := entry.report.message.offer) is not None and offer.blob == blob:
                 self._entries[author] = Entry(entry.report, entry.seen, self._rank(entry.report))
         self._find_best()
 
     def best(self) -> Stated | None:
-        """The report that offers the weights of the lowest loss."""
+        """Return the report that offers the lowest loss."""
         return self._best
 
     def of(self, peer: PeerId) -> Entry | None:
-        """What is known of one peer."""
         return self._entries.get(peer)
 
     def entries(self) -> Iterator[Entry]:
-        """All that is known, the longest known author first."""
+        """Iterate over the entries in the order in which their authors were first seen."""
         return iter(self._entries.values())
 
     def next_in_turn(self) -> Stated | None:
-        """One report after the other, the newest first: so everybody's comes to be known everywhere."""
+        """Cycle through the reports, newest first, so that all of them are eventually gossiped."""
         if not self._turn:
             self._turn = dict.fromkeys(self._entries)
         entry = self._entries.get(self._turn.popitem()[0]) if self._turn else None
         return entry.report if entry is not None else None
 
     def telling(self, author: PeerId, others: int) -> list[Stated]:
-        """What to tell: all if there are few, else the best report, an author's own, and others in turn."""
+        """Select reports to send: all if they fit, or else the best, the author's and `others` more."""
         if len(self._entries) <= others and len(self._entries) <= limits.REPORTS_PER_NEWS_MAX:
             return [entry.report for entry in self._entries.values()]
         best, own = self._best, self._entries.get(author)
@@ -142,7 +137,7 @@ class ReportStore:
         return list(found.values())
 
     def ranked(self, now: Seconds, fresh_s: Seconds, without: PeerId) -> list[tuple[Stated, Offer]]:
-        """Reports not older than `fresh_s` that offer weights, best first, without one author."""
+        """Return the offers received in the last `fresh_s` seconds, best first, excluding one author."""
         oldest = now - fresh_s
         fresh = [entry for entry in self._entries.values() if entry.seen >= oldest]
         return [
@@ -153,7 +148,7 @@ class ReportStore:
 
     def _rank(self, report: Stated) -> Rank:
         claimed = rank(report)
-        found = self._found.get(claimed[1]) if self._found else None
+        found = self._refuted.get(claimed[1]) if self._refuted else None
         return claimed if found is None else max(claimed, (found, *claimed[1:]))
 
     def _find_best(self) -> None:
@@ -162,7 +157,7 @@ class ReportStore:
         self._best, self.best_rank = (best.report, best.rank) if best is not None else (None, WORST)
 
     def _shrink(self) -> None:
-        """Keep the freshest quarter and the best half: dropping one at a time would sort at each report."""
+        """Keep the newest quarter and the best half. Evicting singly would need a sort for each report."""
         others = sorted(self._entries.values(), key=BY_AGE)[: -limits.REPORTS_MAX // 4]
         for entry in sorted(others, key=BY_RANK)[limits.REPORTS_MAX // 2 :]:
             del self._entries[entry.report.sender]
