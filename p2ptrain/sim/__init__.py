@@ -1,0 +1,1 @@
+"""A deterministic simulator that runs real nodes in virtual time, with faults and conformance checks."""

@@ -1,38 +1,36 @@
-"""Peers that cheat: they claim the best loss of all, offer poisoned weights (poison.py), and send rubbish.
+"""Faults to inject into a simulation: network failures, crashes and Byzantine peers."""
 
-What goes wrong, and how often. Drawn from a seed or given by hand.
-"""
-
-import math
 from random import Random
-from typing import TYPE_CHECKING
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.protocol.messages import Report, Signable
-from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.protocol.types import Seconds
 
-if TYPE_CHECKING:
-    from p2ptrain.sim.host import Host
+CLAIM = 1e-6
+"""The loss that liars claim."""
+
+RUBBISH_SHARE = 0.02
+"""The probability that a liar sends random bytes along with a message."""
 
 
 class Faults(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The weather of a simulated swarm. Shares lie between 0 and 1.
+    """The faults of a simulated swarm. Fractions are between 0 and 1.
 
-    latency_s: one way, the middle of a long-tailed distribution.
-    upload: bytes per second of each peer; 0: unlimited.
-    loss, duplicate: share of messages (and of transfers, for loss) that vanish or come twice.
-    reorder: share of messages that are held back by up to a second.
-    churn: share of the time that each peer is off; it crashes and comes back from its checkpoint.
-    session_s: mean time between a return and the next crash.
-    partition: share of the time that the swarm is cut in two.
-    partition_s: mean length of a cut.
-    slow: share of the peers that are ten times slower.
-    liars: share of the peers that claim the best loss, offer poisoned weights and send rubbish.
-    attack: how the weights are poisoned: a kind of poison.py, or `mixed`.
-    clock_jumps: share of inputs at which a peer's clock jumps ahead by up to an hour.
-    until_s: the weather clears then, so that it can be seen whether the swarm heals.
+    latency_s: the mean one-way delay, which has a long tail.
+    upload: each peer's bytes per second; 0 is unlimited.
+    loss, duplicate: the fraction of messages that are lost or delivered twice. Transfers can be lost too.
+    reorder: the fraction of messages that are delayed by up to a second.
+    churn: the fraction of time that each peer is down. It crashes and resumes from its checkpoint.
+    session_s: the mean uptime between crashes.
+    partition: the fraction of time that the swarm is split in two.
+    partition_s: the mean duration of a partition.
+    slow: the fraction of peers that are ten times slower.
+    liars: the fraction of peers that claim the best loss, offer poisoned weights and send random bytes.
+    attack: a `Poison` value, or `mixed`.
+    clock_jumps: the fraction of inputs at which a peer's clock jumps ahead by up to an hour.
+    until_s: when the failures stop, so that a run shows whether the swarm recovers.
     """
 
     latency_s: Seconds = 0.05
@@ -51,12 +49,12 @@ class Faults(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     until_s: Seconds = float("inf")
 
     def cleared(self) -> "Faults":
-        """Return the weather after `until_s`: all is as slow as before, and nothing fails."""
+        """Return the faults that remain after `until_s`: delays and liars, but no failures."""
         return replace(self, loss=0.0, duplicate=0.0, reorder=0.0, churn=0.0, partition=0.0, clock_jumps=0.0)
 
 
 def draw(seed: int) -> Faults:
-    """Draw a weather: each fault is off in a third of the seeds and of any strength in the others."""
+    """Draw random faults. Each is off for a third of the seeds, and of random strength otherwise."""
     rng = Random(seed)
 
     def some(most: float) -> float:
@@ -79,19 +77,8 @@ def draw(seed: int) -> Faults:
     )
 
 
-CLAIM = 1e-6
-RUBBISH_SHARE = 0.02
-
-
 def claim(statement: Signable) -> Signable:
-    """State the best loss of all."""
+    """Falsify a report so that it claims the best loss."""
     if not isinstance(statement, Report) or statement.offer is None:
         return statement
     return replace(statement, loss=CLAIM, offer=replace(statement.offer, loss=CLAIM))
-
-
-def send_rubbish(host: "Host", to: PeerId) -> None:
-    """Send bytes that mean nothing, now and then."""
-    world = host.world
-    if world.rng.random() < RUBBISH_SHARE:
-        world.send(host, to, world.rng.randbytes(math.ceil(world.rng.expovariate(1 / 200))))

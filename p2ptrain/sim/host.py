@@ -1,48 +1,32 @@
-"""One simulated computer: a node, its trainer, and the hands that carry out its effects.
-
-Signatures that cost a microsecond: in a simulation nobody has to fear for keys.
-"""
+"""A simulated computer: a node, its trainer and its disk. `World` performs its network effects."""
 
 import hashlib
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from p2ptrain.node.node import Node, Setup
 from p2ptrain.protocol import inputs
-from p2ptrain.protocol.effects import (
-    Dial,
-    Drop,
-    Effect,
-    Fetch,
-    Halt,
-    Hangup,
-    Note,
-    Reduce,
-    Remember,
-    Send,
-    SetTimer,
-    Sign,
-    Stage,
-)
+from p2ptrain.protocol.effects import Drop, Effect, Fetch, Note, Remember, SetTimer, Sign
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Message, Report
-from p2ptrain.protocol.signed_envelope import Opener, ReplayGuard, Sealer, Verified, remember
+from p2ptrain.protocol.signed_envelope import Codec, Opened, Opener, ReplayGuard, Sealer, Verified, remember
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, SwarmId
-from p2ptrain.sim import faults
+from p2ptrain.sim.faults import Faults, claim
 from p2ptrain.sim.trainer import Learner, SimTrainer
 from p2ptrain.swarm.membership import Members
 
-if TYPE_CHECKING:
-    from p2ptrain.sim.world import World
-
 SWARM = SwarmId(bytes(32))
 CERTIFICATE = b"member"
+ASK_INTRODUCER_S = 5.0
+
+Observer = Callable[["Host", Seconds], None]
+Handlers = dict[type[Effect], Callable[["Host", Any], None]]
 
 
 def peer_number(number: int) -> PeerId:
-    """Return the id of the n-th simulated peer: spread over the whole range, the same in every run."""
+    """Return the id of the n-th simulated peer. Ids are evenly spread and the same in every run."""
     return PeerId(hashlib.blake2b(number.to_bytes(8, "big"), digest_size=32).digest())
 
 
@@ -51,70 +35,56 @@ def _tag(peer: PeerId, data: bytes) -> bytes:
 
 
 class SimSigner:
-    """Signs for one peer."""
+    """Signs with a keyed hash, which takes a microsecond. Simulations need no real security."""
 
     def __init__(self, peer: PeerId) -> None:
         self.peer = peer
 
     def sign(self, data: bytes) -> bytes:
-        """Return a tag over the data."""
         return _tag(self.peer, data)
 
 
 class SimVerifier:
-    """Checks tags; every simulated peer is a member."""
+    """Verifies `SimSigner` signatures, and accepts any peer that presents `CERTIFICATE`."""
 
     def verify(self, peer: PeerId, signature: bytes, data: bytes) -> bool:
-        """Say whether the tag is the peer's."""
         return _tag(peer, data) == signature
 
     def vouch(self, peer: PeerId, certificate: bytes) -> bool:
-        """Everyone who says so is a member."""
         return certificate == CERTIFICATE
 
 
-ASK_INTRODUCER_S = 5.0
+class Environment(Protocol):
+    """The part of `World` that hosts and collectives use."""
 
-START_S = 0.0
-"""A trainer is ready at once: its start belongs to the daemon, not to the protocol."""
+    now: Seconds
+    faults: Faults
+    has_duplicates: bool
+    codec: Codec
+    opened: Opened
+    introducer: PeerId | None
+    handlers: Handlers
+    observers: list[Observer]
+
+    def after(self, delay: Seconds, action: Callable[..., None], *arguments: Any) -> None: ...
+    def trace(self, statement: bytes) -> None: ...
+    def reaches(self, source: PeerId, target: PeerId) -> bool: ...
+    def connect(self, host: "Host", peer: PeerId) -> None: ...
+    def on_crash(self, host: "Host") -> None: ...
+    def on_trainer_lost(self, host: "Host") -> None: ...
 
 
 class Host:
-    """A computer that may crash and come back."""
-
-    __slots__ = (
-        "_contacts",
-        "_feeding",
-        "_inbox",
-        "_members",
-        "_opener",
-        "_replays",
-        "_sealer",
-        "_timers",
-        "ahead_s",
-        "alive",
-        "blobs",
-        "boot",
-        "bytes_sent",
-        "downloads",
-        "effects",
-        "frames_received",
-        "learner",
-        "lies",
-        "messages_sent",
-        "node",
-        "note_counts",
-        "notes",
-        "number",
-        "peer",
-        "setup",
-        "step_s",
-        "trainer",
-        "world",
-    )
+    """A computer that can crash and restart."""
 
     def __init__(
-        self, world: "World", number: int, setup: Setup, members: Members, learner: Learner, step_s: Seconds
+        self,
+        world: Environment,
+        number: int,
+        setup: Setup,
+        members: Members,
+        learner: Learner,
+        step_s: Seconds,
     ) -> None:
         self.world = world
         self.number = number
@@ -127,46 +97,40 @@ class Host:
         self.note_counts: dict[str, int] = {}
         self.bytes_sent = self.messages_sent = self.frames_received = 0
         self.downloads = 0
-        self.node: Node
         self.effects: list[Effect] = []
-        """Of the input handled last: what the checks look at."""
+        """The effects of the last input, for observers."""
         self.setup = setup
         self._members = members
         self.learner = learner
         self.step_s = step_s
         self.ahead_s: Seconds = 0.0
-        """The clock: so far it has jumped."""
+        """How far this host's clock has jumped ahead."""
         self._timers: dict[str, inputs.TimerFired] = {}
         self._contacts: dict[PeerId, Verified[Message]] = {}
         self._inbox: deque[Input] = deque()
         self._feeding = False
-        self._sealer: Sealer
-        self._opener: Opener
-        self._replays: ReplayGuard | None
-        self.trainer: SimTrainer
 
-    # -- life --------------------------------------------------------------------------------------
+    # -- lifecycle -----------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """Boot: a new node, the learner from its checkpoint, what is remembered of others."""
+        """Boot a new node from the saved checkpoint, contacts and blobs."""
         world = self.world
         self.boot += 1
         self.alive = True
-        setup = self.setup
-        self.node = Node(setup, self._members)
+        self.node = Node(self.setup, self._members)
         self._sealer = Sealer(SimSigner(self.peer), SWARM, world.codec, self.boot)
-        self._opener = Opener(SimVerifier(), SWARM, world.codec, world.opened)
-        self._replays = ReplayGuard() if world.doubles else None
+        self.opener = Opener(SimVerifier(), SWARM, world.codec, world.opened)
+        self._replays = ReplayGuard() if world.has_duplicates else None
         ready = self._start_trainer()
         self.feed(inputs.Started(tuple(self._contacts.values()), tuple(self.blobs)))
         self._look_for_others(self.boot)
-        self.answer(START_S, ready)
+        self.answer(0.0, ready)  # a trainer's start-up time is not part of the protocol
 
     def _look_for_others(self, boot: int) -> None:
-        """Ask the introducer until somebody is known, as with an invite."""
+        """Keep dialling the introducer until a contact is known, as when joining with an invite."""
         introducer = self.world.introducer
         if self.alive and boot == self.boot and introducer not in (None, self.peer) and not self._contacts:
-            self.connect(introducer)
+            self.world.connect(self, introducer)
             self.world.after(ASK_INTRODUCER_S, self._look_for_others, boot)
 
     def crash(self) -> None:
@@ -179,18 +143,18 @@ class Host:
     # -- inputs ------------------------------------------------------------------------------------
 
     def feed(self, event: Input) -> None:
-        """Hand an input to the node and carry out what it wants; inputs that follow at once queue up."""
+        """Pass an input to the node and perform its effects. Inputs that they cause are queued."""
         if not self.alive:
             return
         if self._feeding:
             self._inbox.append(event)
             return
         self._feeding = True
-        world, inbox = self.world, self._inbox
+        world, inbox, handlers = self.world, self._inbox, self.world.handlers
         while True:
             self.effects = self.node.handle(world.now + self.ahead_s, event)
             for effect in self.effects:
-                HANDS[type(effect)](self, effect)
+                handlers[type(effect)](self, effect)
             for observer in world.observers:
                 observer(self, world.now)
             if not inbox:
@@ -204,14 +168,14 @@ class Host:
         return ready
 
     def lose_trainer(self, reason: str, retry_s: Seconds) -> None:
-        """The trainer dies, and is there again after a while; its place in a line of peers is empty."""
-        self.world.stages.stop(self, "its trainer died")
+        """Kill the trainer and restart it after `retry_s`."""
+        self.world.on_trainer_lost(self)
         ready = self._start_trainer()
         self.feed(inputs.TrainerLost(reason, retry_s))
         self.feed_later(retry_s, ready)
 
     def on_frame(self, source: PeerId, frame: Verified[Message] | bytes) -> None:
-        """A message arrived, or bytes that no node sent."""
+        """Receive a message, or raw bytes that still need verifying."""
         if not self.alive:
             return
         self.frames_received += 1
@@ -224,7 +188,7 @@ class Host:
 
     def _open(self, source: PeerId, raw: bytes) -> None:
         try:
-            message = self._opener.receive(raw, source)
+            message = self.opener.receive(raw, source)
         except RemoteProtocolError as error:
             self.feed(inputs.Offended(source, error.offence, error.detail))
             return
@@ -232,7 +196,7 @@ class Host:
             self.feed(inputs.Received(source, message))
 
     def on_unreachable(self, boot: int, peer: PeerId) -> None:
-        """A message could not be handed over."""
+        """Report a failed delivery, unless the peer has become reachable again."""
         if self.alive and boot == self.boot and not self.world.reaches(self.peer, peer):
             self.feed(inputs.PeerDown(peer, "no connection"))
 
@@ -240,8 +204,26 @@ class Host:
         if self.alive and boot == self.boot:
             self.feed(event)
 
+    def feed_later(self, delay: Seconds, event: Input) -> None:
+        """Deliver an input after a delay, unless the host crashes first."""
+        self.world.after(delay, self._later, self.boot, event)
+
+    def on_downloaded(self, boot: int, effect: Fetch, source: "Host") -> None:
+        """Validate a downloaded blob and report the outcome to the node."""
+        if not self.alive or boot != self.boot:
+            return
+        self.downloads += 1
+        blob, author = effect.blob, effect.sources[0]
+        refusal = self.learner.accept(blob, source.learner)
+        if refusal:
+            self.feed(inputs.Offended(author, Offence.BAD_WEIGHTS, refusal))
+            self.feed(inputs.FetchFailed(blob, refusal, author))
+            return
+        self.blobs[blob] = None
+        self.feed(inputs.Fetched(blob, source.peer))
+
     def answer(self, delay: Seconds, event: Input) -> None:
-        """Hand in what an effect led to, after a while."""
+        """Deliver the trainer's reply after a delay."""
         if type(event) is inputs.Published:
             self.blobs[event.blob] = None
         if delay == 0.0 and self._feeding:
@@ -258,52 +240,30 @@ class Host:
 
     # -- effects -----------------------------------------------------------------------------------
 
-    def _send(self, effect: Send) -> None:
-        """Only statements are signed: who hands a message over here cannot lie about its own name."""
-        if self.lies:
-            faults.send_rubbish(self, effect.to)
-        message = effect.message
-        body, carried = self.world.codec.encode(message)[1], self._opener.open_carried(message)
-        frame = Verified(self.peer, self.boot, self.messages_sent, message, body, carried)
-        self.world.send(self, effect.to, frame)
-
     def _set_timer(self, effect: SetTimer) -> None:
         event = self._timers[effect.key] = inputs.TimerFired(effect.key)
         self.world.after(effect.after_s, self._on_timer, event)
 
     def _sign(self, effect: Sign) -> None:
-        statement = faults.claim(effect.statement) if self.lies else effect.statement
+        statement = claim(effect.statement) if self.lies else effect.statement
         sealed = self._sealer.seal(statement)
         self.world.trace(sealed.raw)
         if isinstance(statement, Report) and not self.lies:
-            remember(self.world.opened, sealed)  # nobody has to decode what was sealed here
+            remember(self.world.opened, sealed)  # saves the receivers from decoding it
         self._inbox.append(inputs.Signed(sealed))
 
     def _drop(self, effect: Drop) -> None:
         self.blobs.pop(effect.blob, None)
 
     def _remember(self, effect: Remember) -> None:
-        self._contacts[effect.peer] = self._opener.open_statement(effect.raw)
-
-    def _hang_up(self, effect: Hangup) -> None:
-        self.world.hang_up(self, effect.peer)
+        self._contacts[effect.peer] = self.opener.open_statement(effect.raw)
 
     def learn(self, effect: Effect) -> None:
-        """Hand an effect to the trainer."""
+        """Pass an effect to the trainer."""
         self.trainer.perform(self.world.now, effect)
 
-    def _stage(self, effect: Stage) -> None:
-        self.world.stages.ask(self, effect)
-
-    def _reduce(self, effect: Reduce) -> None:
-        self.world.rings.ask(self, effect)
-
-    def _halt(self, effect: Halt) -> None:
-        self.world.stages.stop(self, "stopped by its owner")
-        self.learn(effect)
-
     def _on_timer(self, event: inputs.TimerFired) -> None:
-        if self._timers.get(event.key) is event:  # neither set anew nor forgotten in a crash
+        if self._timers.get(event.key) is event:  # not replaced, and not lost in a crash
             self.feed(event)
 
     def _note(self, note: Note) -> None:
@@ -311,53 +271,13 @@ class Host:
         if len(self.notes) < 10_000:
             self.notes.append((self.world.now, note))
 
-    def _dial(self, effect: Dial) -> None:
-        self.connect(effect.peer)
 
-    def connect(self, peer: PeerId) -> None:
-        """Try to reach another host; both learn of it."""
-        self.world.connect(self, peer)
-
-    def feed_later(self, delay: Seconds, event: Input) -> None:
-        """Hand an input to the node after a while, unless the computer starts anew before."""
-        self.world.after(delay, self._later, self.boot, event)
-
-    def _fetch(self, effect: Fetch) -> None:
-        world = self.world
-        duration, source = world.transfer(self, effect.blob, effect.size_bytes, effect.sources)
-        if source is None or duration > effect.timeout_s:
-            failed = inputs.FetchFailed(effect.blob, "nobody gave it")
-            world.after(min(duration, effect.timeout_s), self._later, self.boot, failed)
-        else:
-            world.after(duration, self._on_arrived, self.boot, effect, source)
-
-    def _on_arrived(self, boot: int, effect: Fetch, source: PeerId) -> None:
-        if not self.alive or boot != self.boot:
-            return
-        self.downloads += 1
-        blob, author = effect.blob, effect.sources[0]
-        refusal = self.learner.accept(blob, self.world.hosts[source].learner)
-        if refusal:
-            self.feed(inputs.Offended(author, Offence.BAD_WEIGHTS, refusal))
-            self.feed(inputs.FetchFailed(blob, refusal, author))
-            return
-        self.blobs[blob] = None
-        self.feed(inputs.Fetched(blob, source))
-
-
-HANDS: dict[type[Effect], Callable[[Host, Any], None]] = {
+LOCAL_HANDLERS: Handlers = {
     **dict.fromkeys(Effect.__subclasses__(), Host.learn),
-    Send: Host._send,
     SetTimer: Host._set_timer,
     Note: Host._note,
     Sign: Host._sign,
-    Fetch: Host._fetch,
-    Dial: Host._dial,
     Drop: Host._drop,
     Remember: Host._remember,
-    Hangup: Host._hang_up,
-    Stage: Host._stage,
-    Reduce: Host._reduce,
-    Halt: Host._halt,
 }
-"""Whatever has no hand of its own goes to the trainer."""
+"""Effects go to the trainer by default. `World` adds the handlers that involve other hosts."""

@@ -1,4 +1,4 @@
-"""What must hold after every input, whatever the weather. A broken rule ends the run with its name."""
+"""Invariants that honest nodes must keep after every input, under any faults."""
 
 import math
 from collections.abc import Callable
@@ -26,35 +26,38 @@ from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, is_blob, 
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.world import World
 
+BLOBS_MAX = limits.HELD_BLOBS_MAX + 1 + limits.FETCHES_MAX
+"""Held, pinned and just downloaded."""
+
 
 class BrokenInvariantError(AssertionError):
-    """A rule of the protocol does not hold: a bug, found."""
+    """A node broke an invariant, which is a bug."""
 
 
-class Watch(Struct):
-    """What one host did so far.
+class HostHistory(Struct):
+    """What one host has done since it booted.
 
-    mixtures: what is in each slot: weights that were fetched, and rings, by name.
+    mixtures: the blob ids and reduction names that went into each slot.
     """
 
     boot: int = 0
     finished: bool = False
     best_offer: float = math.inf
     own_blobs: dict[BlobId, None] = {}
-    measured: dict[str, None] = {}
+    evaluated: dict[str, None] = {}
     mixtures: dict[Ref, tuple[str, ...]] = {}
 
     def sources(self, ref: Ref) -> tuple[str, ...]:
-        """Say what of others is in some weights, as far as this host took them from there."""
+        """Return the blobs and reductions that these weights derive from."""
         return (ref,) if is_blob(ref) else self.mixtures.get(ref, ())
 
 
 class Checks:
-    """Observes a world."""
+    """Observes a world, and raises BrokenInvariantError at the first violation."""
 
     def __init__(self, world: World) -> None:
-        self._watches: dict[PeerId, Watch] = {}
-        self._rules: dict[type[Effect], Callable[[Host, Watch, Any], None]] = {
+        self._histories: dict[PeerId, HostHistory] = {}
+        self._rules: dict[type[Effect], Callable[[Host, HostHistory, Any], None]] = {
             Send: self._check_send,
             Train: self._check_end,
             Stage: self._check_end,
@@ -69,76 +72,74 @@ class Checks:
         world.observers.append(self.observe)
 
     def observe(self, host: Host, now: Seconds) -> None:
-        """Look at what a host just did."""
-        watch = self._watches.get(host.peer)
-        if watch is None or watch.boot != host.boot:
-            watch = self._watches[host.peer] = Watch(boot=host.boot)
+        """Check the effects of the host's last input."""
         if host.lies:
             return
-        for effect in host.effects:
-            rule = self._rules.get(type(effect))
-            if rule is not None:
-                rule(host, watch, effect)
-        watch.finished = watch.finished or host.node.state is State.FINISHED
-        if len(host.blobs) > limits.HELD_BLOBS_MAX + 1 + limits.FETCHES_MAX:
+        if len(host.blobs) > BLOBS_MAX:
             self._fail(host, f"holds {len(host.blobs)} blobs")
+        if not host.effects:
+            return
+        history = self._histories.get(host.peer)
+        if history is None or history.boot != host.boot:
+            history = self._histories[host.peer] = HostHistory(boot=host.boot)
+        for effect in host.effects:
+            if type(effect) in self._rules:
+                self._rules[type(effect)](host, history, effect)
+        history.finished = history.finished or host.node.state is State.FINISHED
 
-    def _check_send(self, host: Host, watch: Watch, effect: Send) -> None:
+    def _check_send(self, host: Host, history: HostHistory, effect: Send) -> None:
         if effect.to == host.peer:
             self._fail(host, "sends to itself")
 
-    def _check_fetch(self, host: Host, watch: Watch, effect: Fetch) -> None:
+    def _check_fetch(self, host: Host, history: HostHistory, effect: Fetch) -> None:
         if host.peer in effect.sources:
             self._fail(host, "fetches from itself")
 
-    def _check_end(self, host: Host, watch: Watch, effect: Effect) -> None:
-        if watch.finished:
-            self._fail(host, f"wants {type(effect).__name__} after the end")
+    def _check_end(self, host: Host, history: HostHistory, effect: Effect) -> None:
+        if history.finished:
+            self._fail(host, f"requests {type(effect).__name__} after finishing")
 
-    def _check_adopt(self, host: Host, watch: Watch, effect: Adopt) -> None:
-        self._check_end(host, watch, effect)
-        for source in watch.sources(effect.ref):
-            self._check_trust(host, watch, source)
+    def _check_adopt(self, host: Host, history: HostHistory, effect: Adopt) -> None:
+        self._check_end(host, history, effect)
+        for source in history.sources(effect.ref):
+            self._check_trust(host, history, source)
 
-    def _check_combine(self, host: Host, watch: Watch, effect: Combine) -> None:
-        sources = tuple(dict.fromkeys(one for _, ref in effect.terms for one in watch.sources(ref)))
+    def _check_combine(self, host: Host, history: HostHistory, effect: Combine) -> None:
+        sources = tuple(dict.fromkeys(one for _, ref in effect.terms for one in history.sources(ref)))
         if effect.out != OWN:
-            kept = watch.sources(effect.out) if effect.ranges else ()
-            watch.mixtures[effect.out] = (*kept, *sources)
+            kept = history.sources(effect.out) if effect.ranges else ()
+            history.mixtures[effect.out] = (*kept, *sources)
             return
-        self._check_end(host, watch, effect)
+        self._check_end(host, history, effect)
         for source in sources:
-            self._check_trust(host, watch, source)
+            self._check_trust(host, history, source)
 
-    def _check_reduce(self, host: Host, watch: Watch, effect: Reduce) -> None:
-        """A mean of a ring is as foreign as what was fetched."""
+    def _check_reduce(self, host: Host, history: HostHistory, effect: Reduce) -> None:
+        """Treat a ring's mean as untrusted, like a downloaded blob."""
         if effect.out == OWN:
-            self._fail(host, "takes the mean of a ring over without measuring it")
-        kept = watch.sources(effect.out) if effect.ranges else ()
-        watch.mixtures[effect.out] = (*kept, effect.name)
+            self._fail(host, "adopts the mean of a ring without evaluating it")
+        kept = history.sources(effect.out) if effect.ranges else ()
+        history.mixtures[effect.out] = (*kept, effect.name)
 
-    def _check_evaluate(self, host: Host, watch: Watch, effect: Evaluate) -> None:
+    def _check_evaluate(self, host: Host, history: HostHistory, effect: Evaluate) -> None:
         for ref in effect.refs:
-            watch.measured.update(dict.fromkeys(watch.sources(ref)))
+            history.evaluated.update(dict.fromkeys(history.sources(ref)))
 
-    def _check_sign(self, host: Host, watch: Watch, effect: Sign) -> None:
-        if isinstance(effect.statement, Report):
-            self._check_report(host, watch, effect.statement)
-
-    def _check_trust(self, host: Host, watch: Watch, source: str) -> None:
-        """Nobody's weights are adopted that were not measured, alone or in a mixture."""
-        if source not in watch.measured and source not in watch.own_blobs:
-            self._fail(host, f"takes the weights {source[:12]} over without measuring them")
-
-    def _check_report(self, host: Host, watch: Watch, report: Report) -> None:
-        if report.offer is None:
+    def _check_sign(self, host: Host, history: HostHistory, effect: Sign) -> None:
+        report = effect.statement
+        if not isinstance(report, Report) or report.offer is None:
             return
         if report.offer.blob not in host.blobs:
-            self._fail(host, f"offers {report.offer.blob[:12]} and does not have it")
-        watch.own_blobs[report.offer.blob] = None
-        if report.offer.loss > watch.best_offer:
+            self._fail(host, f"offers {report.offer.blob[:12]} but does not have it")
+        history.own_blobs[report.offer.blob] = None
+        if report.offer.loss > history.best_offer:
             self._fail(host, "offers worse weights than before")
-        watch.best_offer = min(watch.best_offer, report.offer.loss)
+        history.best_offer = min(history.best_offer, report.offer.loss)
+
+    def _check_trust(self, host: Host, history: HostHistory, source: str) -> None:
+        """Require that a peer's weights were evaluated, alone or in a mixture, before adoption."""
+        if source not in history.evaluated and source not in history.own_blobs:
+            self._fail(host, f"adopts the weights {source[:12]} without evaluating them")
 
     def _fail(self, host: Host, what: str) -> None:
         raise BrokenInvariantError(

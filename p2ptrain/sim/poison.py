@@ -1,5 +1,3 @@
-"""What a liar does to weights before it offers them."""
-
 import math
 from enum import StrEnum
 from typing import NamedTuple
@@ -8,7 +6,7 @@ SHIFT = 0.1
 
 
 class Poison(StrEnum):
-    """Kinds of attack on weights."""
+    """How a liar changes its weights before offering them."""
 
     FLIP = "flip"
     CLAIM = "claim"
@@ -21,7 +19,7 @@ class Poison(StrEnum):
     ALIE = "alie"
 
 
-class Change(NamedTuple):
+class Distortion(NamedTuple):
     """weights <- factor * weights + shift * rms(weights) * (+1, -1, +1 ...) + noise * N(0, 1)."""
 
     factor: float
@@ -30,29 +28,27 @@ class Change(NamedTuple):
 
 
 CHANGES = {
-    Poison.FLIP: Change(-4.0),
-    Poison.CLAIM: Change(1.0),
-    Poison.NAN: Change(math.nan),
-    Poison.SCALE: Change(100.0),
-    Poison.SHIFT: Change(1.0, SHIFT),
-    Poison.ZEROS: Change(0.0),
-    Poison.MINUS: Change(-1.0),
-    Poison.NOISE: Change(1.0, noise=1.0),
-    Poison.ALIE: Change(1.0),
+    Poison.FLIP: Distortion(-4.0),  # reversed and amplified
+    Poison.CLAIM: Distortion(1.0),  # honest weights with a false loss
+    Poison.NAN: Distortion(math.nan),
+    Poison.SCALE: Distortion(100.0),
+    Poison.SHIFT: Distortion(1.0, SHIFT),  # a small bias, the same for all liars
+    Poison.ZEROS: Distortion(0.0),
+    Poison.MINUS: Distortion(-1.0),  # cancels the other peers' weights in an average
+    Poison.NOISE: Distortion(1.0, noise=1.0),
+    Poison.ALIE: Distortion(1.0),  # honest until it has seen other peers' weights
 }
-"""Turned round; honest but for the claim; broken; too long; moved a little, by all liars alike; nothing; the
-others' mean, turned: who averages has it; useless; honest, until others' weights were seen."""
 
 ALIE_DEVIATIONS = 1.5
-"""A little is enough: mean - 1.5 deviations of the weights fetched last, in each number (Baruch 2019)."""
+"""The attack "A little is enough" (Baruch 2019) sends mean - 1.5 standard deviations of recent downloads."""
 
 SEEN_MAX = 4
-"""So many of them (guess)."""
+"""The number of downloads that it uses (guess)."""
 
 MIXED = (Poison.FLIP, Poison.CLAIM, Poison.NAN)
-"""The n-th liar takes the n-th of these, where the attack is `mixed`."""
+"""The `mixed` attack assigns these to the liars in rotation."""
 
 
 def poison_of(attack: str, number: int) -> Poison:
-    """Return what the n-th liar does. Raises ValueError for an attack that is not known."""
+    """Return the n-th liar's poison. Raises ValueError for an unknown attack."""
     return MIXED[number % len(MIXED)] if attack == "mixed" else Poison(attack)

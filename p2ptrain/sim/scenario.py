@@ -1,10 +1,4 @@
-"""A simulated run from options to a summary: what `p2ptrain simulate` and the tests call.
-
-Who descends from whom: what the notes of a run say of it, and from which starts its results come.
-
-Exact but for one thing: weights taken over count as of their author's latest start, and may be of an
-earlier one that was better.
-"""
+"""Runs a simulation from a `Scenario` and summarises the result, for `p2ptrain simulate` and the tests."""
 
 import gc
 import math
@@ -25,31 +19,45 @@ from p2ptrain.protocol.manifest import Manifest, read_settings
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.types import PeerId, Seconds, short
 from p2ptrain.sim.faults import Faults
-from p2ptrain.sim.host import CERTIFICATE, Host, peer_number
+from p2ptrain.sim.host import CERTIFICATE, Host, Observer, peer_number
 from p2ptrain.sim.invariants import Checks
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner
 from p2ptrain.sim.trainer import Learner
-from p2ptrain.sim.world import MakeLearner, Observer, World
+from p2ptrain.sim.world import MakeLearner, World
 from p2ptrain.strategies import load, settings
 from p2ptrain.strategy.contract import Rules, tested_on
 from p2ptrain.swarm.report_gossip import SpreadConfig
 from p2ptrain.swarm.report_store import ReportStore, Stated, rank
 
-EVENTS = ("restarted", "adopted", "result")
+NEWS_AGE_S = 15.0
+"""`informed_share` counts the peers that know the best report from this long ago."""
+
+FIRST_REPORTS_S = 0.5
+"""Shorter runs use the best report at this time, when all peers have evaluated their initial weights."""
+
+ALONE_MAX = 64
+"""The most peers to train alone as a baseline: enough for a mean."""
+
+TOY = "toy"
+
+Tell = Callable[[str], None]
+"""A callback for progress messages."""
+
+LINEAGE_EVENTS = ("restarted", "adopted", "result")
 
 STEPS_MAX = 1000
-"""More are not kept in a summary (guess)."""
+"""The most lineage events in a summary (guess)."""
 
 Start = tuple[int, int]
-"""A peer's number, and the number of its random start, from 1."""
+"""A peer's index, and which of its random starts is meant, counting from 1."""
 
 
 class Step(Struct, frozen=True, omit_defaults=True):
-    """Weights began anew, or became others'.
+    """A peer restarted, adopted another peer's weights, or chose its result.
 
-    event: `restarted`, `adopted`, or at the end `result`.
-    how: `fresh`, `shrunken` or `perturbed`; empty: taken over as they were.
-    parents: numbers of peers; the own one too where a result was mixed with others'.
+    event: `restarted`, `adopted` or `result`.
+    how: `fresh`, `shrunken` or `perturbed`; empty if the weights were adopted unchanged.
+    parents: peer indices, including the peer's own if its result mixes its weights with others.
     """
 
     at: Seconds
@@ -60,84 +68,17 @@ class Step(Struct, frozen=True, omit_defaults=True):
     parents: tuple[int, ...] = ()
 
 
-def steps(hosts: Sequence[Host]) -> tuple[Step, ...]:
-    """Gather what the peers noted, in the order of time."""
-    numbers = {short(host.peer): host.number for host in hosts}
-    found = [
-        _step(at, host.number, note, numbers)
-        for host in hosts
-        for at, note in host.notes
-        if note.event in EVENTS
-    ]
-    return tuple(sorted(found, key=lambda step: (step.at, step.peer)))
-
-
-def _step(at: Seconds, peer: int, note: Note, numbers: dict[str, int]) -> Step:
-    fields = note.fields
-    named = fields.get("from", ())
-    parents = [numbers[name] for name in ((named,) if isinstance(named, str) else named) if name in numbers]
-    own = [peer] if fields.get("with_own") else []
-    return Step(at, peer, note.event, fields["loss"], fields.get("how", ""), (*own, *parents))
-
-
-def starts_of_results(taken: Iterable[Step], peers: Iterable[int]) -> dict[int, tuple[Start, ...]]:
-    """Return for each peer from which random starts its result comes."""
-    counts = dict.fromkeys(peers, 1)
-    roots = {peer: (peer, 1) for peer in counts}
-    results = {}
-    for step in taken:
-        if step.event == "result":  # what others offer does not change by what they choose at the end
-            results[step.peer] = step.parents
-        elif step.parents:
-            roots[step.peer] = roots[step.parents[0]]
-        elif step.how == "fresh":
-            counts[step.peer] += 1
-            roots[step.peer] = (step.peer, counts[step.peer])
-    return {
-        peer: tuple(dict.fromkeys(roots[parent] for parent in results.get(peer) or (peer,))) for peer in roots
-    }
-
-
-def in_words(taken: Sequence[Step], peers: int) -> str:
-    """Say how many results come from which starts."""
-    of_results = starts_of_results(taken, range(peers))
-    count = peers + sum(step.how == "fresh" for step in taken)
-    shares = Counter(start for roots in of_results.values() for start in roots)
-    told = [f"peer {peer}'s {_ordinal(number)} in {n}" for (peer, number), n in shares.most_common(4)]
-    more = f" and {len(shares) - 4} more" if len(shares) > 4 else ""
-    return f"{peers} results come from {len(shares)} of {count} starts: {', '.join(told)}{more}"
-
-
-def _ordinal(number: int) -> str:
-    return {1: "1st", 2: "2nd", 3: "3rd"}.get(number, f"{number}th")
-
-
-NEWS_AGE_S = 15.0
-"""`informed_share` asks who knows what was known anywhere so long ago."""
-
-FIRST_REPORTS_S = 0.5
-"""In a shorter run: what was known as soon as everyone had measured its start."""
-
-ALONE_MAX = 64
-"""So many peers are trained alone too: enough for a mean."""
-
-TOY = "toy"
-
-Tell = Callable[[str], None]
-"""Is told how far a run has come."""
-
-
-def silent(words: str) -> None:
-    """Tell nobody."""
+def silent(text: str) -> None:
+    """Discard a progress message."""
 
 
 class Scenario(Struct, frozen=True, kw_only=True):
     """What to simulate.
 
-    for_s: virtual seconds; 0: until every peer that lives has finished.
-    step_s: virtual seconds of one optimiser step.
-    alone: whether each peer is also trained alone, for comparison.
-    checks: whether the invariants are looked at after each input.
+    for_s: virtual seconds; 0 runs until every live peer has finished.
+    step_s: virtual seconds per optimiser step.
+    alone: whether to also train each peer alone, as a baseline.
+    checks: whether to check the invariants after each input.
     """
 
     manifest: Manifest
@@ -152,13 +93,13 @@ class Scenario(Struct, frozen=True, kw_only=True):
 
 
 class Summary(Struct, frozen=True):
-    """What came out. Times in virtual seconds but `cpu_s`; accuracy on the test split, mean over peers.
+    """The result of a run. Times are virtual except `cpu_s`. Accuracy is the peers' mean on test data.
 
-    alone_accuracy, alone_accuracy_best: of the peers that were trained alone.
-    lineage: who took whose weights over, and who started again; the first `lineage.STEPS_MAX`.
-    is_personal: each peer's result is for data like its own part, and all figures are of such test data.
-    balance: how evenly the classes occur in a part, 0 to 1, mean over peers; None: parts are alike.
-    rounds: loss of local models, loss and accuracy of the global one, where somebody coordinates rounds.
+    alone_accuracy, alone_accuracy_best: for the peers that were trained alone.
+    lineage: the first `STEPS_MAX` restarts and adoptions.
+    is_personal: whether each peer's result is meant for, and tested on, data like its own part.
+    balance: the mean class balance of the parts, from 0 to 1; None if the parts are alike.
+    rounds: the local loss and the global loss and accuracy per round, if the strategy has a coordinator.
     """
 
     seed: int
@@ -187,7 +128,7 @@ class Summary(Struct, frozen=True):
 
 
 def build(scenario: Scenario, learner: MakeLearner | None = None, rules: Rules | None = None) -> World:
-    """Make the world of a scenario. `learner` is needed for every task but the toy."""
+    """Build a scenario's world. Every task except the toy needs a `learner`."""
     manifest = scenario.manifest
     rules = rules or load(manifest.strategy)
     peers = [peer_number(number) for number in range(scenario.peers)]
@@ -206,54 +147,47 @@ def build(scenario: Scenario, learner: MakeLearner | None = None, rules: Rules |
             return toy_learner(scenario, number, blobs)
 
     return World(
-        setups,
-        scenario.faults,
-        scenario.seed,
-        learner,
-        step_s=scenario.step_s,
-        introduce=scenario.introduce,
+        setups, scenario.faults, scenario.seed, learner, step_s=scenario.step_s, introduce=scenario.introduce
     )
 
 
 def make_setup(manifest: Manifest, rules: Rules, me: PeerId, seed: int) -> Setup:
-    """Make the setup of one simulated node."""
-    spread = read_settings(SpreadConfig, manifest.spread_config, "the spreading of reports")
+    spread = read_settings(SpreadConfig, manifest.spread_config, "report gossip")
     return Setup(
         me=me, manifest=manifest, rules=rules, settings=settings(rules, manifest), seed=seed, spread=spread
     )
 
 
 def own_seed(scenario: Scenario, number: int) -> int:
-    """Return the seed of the n-th peer's own randomness."""
+    """Return the n-th peer's private seed."""
     return scenario.seed * 1_000_003 + number
 
 
 def toy_learner(scenario: Scenario, number: int, blobs: ToyBlobs) -> ToyLearner:
-    """Make the toy of the n-th peer."""
     return ToyLearner(scenario.manifest.seed, own_seed(scenario, number), blobs)
 
 
-def run(scenario: Scenario, tell: Tell = silent) -> Summary:
-    """Simulate and sum up.
+def run(scenario: Scenario, progress: Tell = silent) -> Summary:
+    """Run a scenario and summarise it.
 
     Raises:
-        ManifestError: strategy, task or a setting is not known.
-        BrokenInvariantError: a rule of the protocol did not hold.
+        ManifestError: the strategy, the task or a setting is unknown.
+        BrokenInvariantError: a node broke an invariant.
     """
     toy = scenario.manifest.task == TOY
-    with without_collecting() if toy else nullcontext():  # torch leaves large things to be collected
+    with gc_disabled() if toy else nullcontext():  # torch creates large cyclic garbage
         began = time.process_time()
         world = build(scenario, None if toy else torch_learners(scenario.manifest))
         if scenario.checks:
             Checks(world)
-        informed = let_time_pass(world, scenario, tell)
+        informed = let_time_pass(world, scenario, progress)
         cpu_s = time.process_time() - began
-        return sum_up(world, scenario, informed, cpu_s, tell)
+        return summarise(world, scenario, informed, cpu_s, progress)
 
 
 @contextmanager
-def without_collecting() -> Iterator[None]:
-    """Collecting garbage means walking over millions of objects that all live on."""
+def gc_disabled() -> Iterator[None]:
+    """Disable the garbage collector, which would scan millions of live objects for nothing."""
     collecting = gc.isenabled()
     gc.disable()
     try:
@@ -264,86 +198,83 @@ def without_collecting() -> Iterator[None]:
 
 
 def torch_learners(manifest: Manifest) -> MakeLearner:
-    """Make learners of a real task. Torch is loaded here, not before."""
+    """Return a factory of learners for a real task. This is where torch is first imported."""
     from p2ptrain.sim.torch_learner import TorchLearner, use_one_thread
 
     use_one_thread()
     return lambda number: TorchLearner(manifest, number)
 
 
-def let_time_pass(world: World, scenario: Scenario, tell: Tell = silent) -> float:
-    """Run to the end; return the share of the peers that know what was known `NEWS_AGE_S` before it."""
-    hosts = list(world.hosts.values())
-
-    def finished() -> bool:
-        living = [host for host in hosts if host.alive and not host.lies]
-        return bool(living) and all(host.node.state is State.FINISHED for host in living)
+def let_time_pass(world: World, scenario: Scenario, progress: Tell = silent) -> float:
+    """Run to the end. Return the fraction of peers that know the best report from `NEWS_AGE_S` ago."""
 
     def wait(most: Seconds, done: Callable[[], bool] = lambda: False) -> None:
-        def look() -> bool:
-            tell(f"{scenario.peers} peers, {world.now:.0f} s of virtual time")
+        def observe() -> bool:
+            progress(f"{scenario.peers} peers, {world.now:.0f} s of virtual time")
             return done()
 
-        world.run_until(look, most)
+        world.run_until(observe, most)
 
     if scenario.for_s:
         wait(max(FIRST_REPORTS_S, scenario.for_s - NEWS_AGE_S))
         known = best_known(world)
         wait(scenario.for_s)
     else:
-        wait(patience(scenario), finished)
+        wait(patience(scenario), world.has_finished)
         if math.isfinite(scenario.faults.until_s):
             wait(max(world.now, scenario.faults.until_s + 1.0))
-            wait(world.now + patience(scenario), finished)  # who was away has work left
+            wait(world.now + patience(scenario), world.has_finished)  # returning peers have steps left
         known = best_known(world)
         world.run(world.now + NEWS_AGE_S)
     return informed_share(world, known)
 
 
 def patience(scenario: Scenario) -> Seconds:
-    """The longest that a run without a given length may take."""
+    """Return the time limit for a run without a fixed length."""
     return 40 * scenario.manifest.steps * scenario.step_s + 600
 
 
 def best_known(world: World) -> Stated | None:
-    """The report of the lowest loss that any honest peer states now."""
-    own = [host.node.ledger.of(host.peer) for host in world.hosts.values() if host.alive and not host.lies]
+    """Return the best of the honest peers' own current reports."""
+    own = [host.node.ledger.of(host.peer) for host in world.honest]
     offering = [entry.report for entry in own if entry is not None and entry.report.message.offer]
     return min(offering, key=rank, default=None)
 
 
 def informed_share(world: World, known: Stated | None) -> float:
-    """Share of the living honest peers that know this report, a newer one of its author, or a better."""
-    living = [host for host in world.hosts.values() if host.alive and not host.lies]
+    """Return the fraction of live honest peers that are informed of this report."""
+    living = world.honest
     return fmean(is_informed(host.node.ledger, known) for host in living) if living and known else 0.0
 
 
 def is_informed(ledger: ReportStore, known: Stated) -> bool:
-    """Say whether a report, or something that replaces it, has arrived."""
+    """Return whether the store has this report, a newer one by its author, or a better one."""
     best, entry = ledger.best(), ledger.of(known.sender)
     if best is not None and rank(best) <= rank(known):
         return True
     return entry is not None and (entry.report.boot, entry.report.sequence) >= (known.boot, known.sequence)
 
 
-def sum_up(world: World, scenario: Scenario, informed: float, cpu_s: float, tell: Tell = silent) -> Summary:
-    """Gather the figures of a run."""
+def summarise(
+    world: World, scenario: Scenario, informed: float, cpu_s: float, progress: Tell = silent
+) -> Summary:
     hosts = list(world.hosts.values())
     honest = [host for host in hosts if not host.lies]
-    living = [host for host in honest if host.alive]
+    living = world.honest
     scores = [host.learner.score(tested_on(host.setup.settings)) for host in honest]
     accuracies = [accuracy for _, accuracy in scores if accuracy is not None]
     alone: list[tuple[float, float | None]] = []
     for host in honest[:ALONE_MAX] if scenario.alone else []:
-        tell(f"each peer alone, for comparison: {len(alone)} of {min(len(honest), ALONE_MAX)} done")
+        progress(
+            f"training each peer alone as a baseline: {len(alone)} of {min(len(honest), ALONE_MAX)} done"
+        )
         alone.append(alone_score(scenario, host))
     alone_accuracies = [accuracy for _, accuracy in alone if accuracy is not None]
     balances = [balance for host in hosts if (balance := getattr(host.learner, "balance", None)) is not None]
     best = best_known(world)
-    notes: dict[str, int] = {}
+    notes = Counter[str]()
     for host in hosts:
-        for event, count in host.note_counts.items():
-            notes[event] = notes.get(event, 0) + count
+        notes.update(host.note_counts)
     return Summary(
         seed=scenario.seed,
         peers=scenario.peers,
@@ -367,21 +298,21 @@ def sum_up(world: World, scenario: Scenario, informed: float, cpu_s: float, tell
         balance=fmean(balances) if balances else None,
         notes=dict(sorted(notes.items())),
         rounds=recorded_rounds(hosts),
-        lineage=steps(hosts)[:STEPS_MAX],
+        lineage=lineage(hosts)[:STEPS_MAX],
     )
 
 
 def recorded_rounds(hosts: list[Host]) -> tuple[dict[str, Any], ...]:
-    """Return what whoever coordinated noted of each round, in the order of time."""
+    """Return the fields of the coordinators' `round` events in time order."""
     notes = [(when, host.number, note) for host in hosts for when, note in host.notes]
     rounds = [one for one in notes if one[2].event == "round"]
     return tuple(note.fields for _, _, note in sorted(rounds, key=lambda one: one[:2]))
 
 
 def alone_score(scenario: Scenario, host: Host) -> tuple[float, float | None]:
-    """Score the same node in a world without others: the same data, and as many steps as it took.
+    """Train a copy of the host alone, on the same data, and return its loss and accuracy.
 
-    One that has not lived yet takes those that were agreed.
+    It takes as many steps as the host did, or the planned number if the host has not run yet.
     """
     manifest = scenario.manifest.alone()
     if manifest.task == TOY:
@@ -393,7 +324,7 @@ def alone_score(scenario: Scenario, host: Host) -> tuple[float, float | None]:
 
 
 def live_alone(setup: Setup, learner: Learner, steps: int, watch: Observer | None = None) -> Host:
-    """Let one node take its steps with nobody to talk to."""
+    """Run a single node until it has taken its steps."""
     setup = msgspec.structs.replace(setup, manifest=msgspec.structs.replace(setup.manifest, steps=steps))
     world = World([setup], Faults(), 0, lambda _: learner, step_s=1.0)
     host = world.hosts[setup.me]
@@ -401,3 +332,61 @@ def live_alone(setup: Setup, learner: Learner, steps: int, watch: Observer | Non
         world.observers.append(watch)
     world.run_until(lambda: host.alive and host.node.state is State.FINISHED, 100.0 * steps + 100.0)
     return host
+
+
+# -- lineage ---------------------------------------------------------------------------------------
+
+
+def lineage(hosts: Sequence[Host]) -> tuple[Step, ...]:
+    """Collect the hosts' lineage events in time order."""
+    numbers = {short(host.peer): host.number for host in hosts}
+    found = [
+        _step(at, host.number, note, numbers)
+        for host in hosts
+        for at, note in host.notes
+        if note.event in LINEAGE_EVENTS
+    ]
+    return tuple(sorted(found, key=lambda step: (step.at, step.peer)))
+
+
+def _step(at: Seconds, peer: int, note: Note, numbers: dict[str, int]) -> Step:
+    fields = note.fields
+    named = fields.get("from", ())
+    parents = [numbers[name] for name in ((named,) if isinstance(named, str) else named) if name in numbers]
+    own = [peer] if fields.get("with_own") else []
+    return Step(at, peer, note.event, fields["loss"], fields.get("how", ""), (*own, *parents))
+
+
+def starts_of_results(events: Iterable[Step], peers: Iterable[int]) -> dict[int, tuple[Start, ...]]:
+    """Return the random starts that each peer's result descends from.
+
+    Adopted weights are attributed to their author's latest start, though they may be from an earlier one.
+    """
+    counts = dict.fromkeys(peers, 1)
+    roots = {peer: (peer, 1) for peer in counts}
+    results = {}
+    for step in events:
+        if step.event == "result":  # choosing a result does not change what the peer offers
+            results[step.peer] = step.parents
+        elif step.parents:
+            roots[step.peer] = roots[step.parents[0]]
+        elif step.how == "fresh":
+            counts[step.peer] += 1
+            roots[step.peer] = (step.peer, counts[step.peer])
+    return {
+        peer: tuple(dict.fromkeys(roots[parent] for parent in results.get(peer) or (peer,))) for peer in roots
+    }
+
+
+def in_words(events: Sequence[Step], peers: int) -> str:
+    """Describe how many results descend from which starts."""
+    of_results = starts_of_results(events, range(peers))
+    count = peers + sum(step.how == "fresh" for step in events)
+    shares = Counter(start for roots in of_results.values() for start in roots)
+    listed = [f"peer {peer}'s {_ordinal(number)} in {n}" for (peer, number), n in shares.most_common(4)]
+    more = f" and {len(shares) - 4} more" if len(shares) > 4 else ""
+    return f"{peers} results come from {len(shares)} of {count} starts: {', '.join(listed)}{more}"
+
+
+def _ordinal(number: int) -> str:
+    return {1: "1st", 2: "2nd", 3: "3rd"}.get(number, f"{number}th")

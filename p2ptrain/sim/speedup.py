@@ -1,7 +1,7 @@
-"""Time to a test loss against the number of computers, in virtual time: `p2ptrain bench together`.
+"""`p2ptrain bench together`: the virtual time to reach a test loss, by number of computers.
 
-The learning rate falls over a planned number of steps, so a run is only good near its end. Each figure is
-therefore the time of the shortest plan that was found to reach the loss. Nothing is interpolated.
+The learning rate decays over a planned number of steps, so a run is only good near its end. Each figure is
+therefore the time of the shortest plan found to reach the loss. Nothing is interpolated.
 """
 
 import math
@@ -25,30 +25,33 @@ from p2ptrain.trainer import recipe
 from p2ptrain.trainer.task import find
 
 PRECISION = 1.06
-"""The search ends when a plan shorter by this factor misses the loss."""
+"""The search ends when a plan that is shorter by this factor misses the target."""
 
 LONGEST = 2
-"""A swarm that needs so many times the steps of one computer has not reached the loss."""
+"""A swarm has missed the target if it needs this many times the steps of one computer."""
 
 RATES_MAX = 7
-"""Learning rates, each twice the one before, are tried until the best has a worse one on both sides."""
+"""The most learning rates to try. They are a factor of 2 apart, and the search ends at a local minimum."""
 
-LOOK_STEPS = 20
-"""The final averaging is looked at after the time of so many steps, then half as often each time."""
+POLL_STEPS = 20
+"""The final averaging is first checked after the time of this many steps. The interval then doubles."""
 
 REPORT_EXAMPLES = 256
-"""Members' reports measure so many held-out examples: the same virtual time, and a third of the real one."""
+"""Validation examples per report. This cuts real time to a third and does not change virtual time."""
 
 SYNCHRONOUS_WARMUP = 100
-"""Steps; a large batch at a large rate needs some (Goyal 2017)."""
+"""Warm-up steps, which a large batch with a high learning rate needs (Goyal 2017)."""
 
 
 class Run(Struct, frozen=True):
-    """One simulated run, as seen by the member that finished its steps first.
+    """One simulated run, as seen by the first member to complete its steps.
 
-    steps: planned for each member. seconds: virtual. loss: on test data; inf if it diverged.
-    shown: the speedup that its `status` shows. busy: share of its time in training.
-    sent_bytes: mean over the members.
+    steps: planned per member.
+    seconds: virtual time.
+    loss: on test data; inf if training diverged.
+    shown: the speedup that its `status` displays.
+    busy: the fraction of time spent training.
+    sent_bytes: the mean over all members.
     """
 
     seed: int
@@ -61,9 +64,10 @@ class Run(Struct, frozen=True):
 
 
 class Row(Struct, frozen=True):
-    """One number of computers: medians over the seeds. None: the loss was not reached, or nobody asked.
+    """Medians over the seeds for one swarm size. None means not reached or not requested.
 
-    speedups, runs: by seed. synchronous: the speedup with a joint batch at the best rate and no network.
+    speedups, runs: one per seed.
+    synchronous: the speedup with one combined batch, the best learning rate and no network.
     """
 
     peers: int
@@ -76,7 +80,7 @@ class Row(Struct, frozen=True):
 
 
 class Figures(Struct, frozen=True):
-    """The result. alone, target_losses: by seed; rates: median loss alone by learning rate."""
+    """`alone` and `target_losses` are per seed. `rates` maps learning rates to the median loss alone."""
 
     scenario: Scenario
     best_rate: float
@@ -94,7 +98,7 @@ class _Learner(TorchLearner):
 
 
 def run(scenario: Scenario, seed: int, steps: int, target: float = -math.inf) -> Run:
-    """Train for a plan. The final averaging counts, with its time, only if the target is missed before."""
+    """Train for `steps`. The final averaging and its time count only if the target is not yet reached."""
     manifest = replace(scenario.manifest, seed=seed, steps=steps)
     scenario = replace(scenario, manifest=manifest, seed=seed)
     use_one_thread()
@@ -108,7 +112,7 @@ def run(scenario: Scenario, seed: int, steps: int, target: float = -math.inf) ->
 
     loss, busy = first.learner.score()[0], first.learner.step * first.step_s / world.now
     shown = first.node.view(world.now, with_peers=False).together.speedup
-    wait_s = LOOK_STEPS * scenario.step_s
+    wait_s = POLL_STEPS * scenario.step_s
     while len(hosts) > 1 and not (loss <= target or has_ended()):
         world.run_until(has_ended, world.now + wait_s, scenario.step_s)
         loss, wait_s = first.learner.score()[0], 2 * wait_s
@@ -117,7 +121,7 @@ def run(scenario: Scenario, seed: int, steps: int, target: float = -math.inf) ->
 
 
 def shortest(attempt: Callable[[int], Run], target: float, guess: int, most: int) -> Run | None:
-    """Return the fastest run that reaches the target, of plans up to `most` steps; begin near `guess`."""
+    """Search plans of up to `most` steps, starting at `guess`, for the fastest to reach the target."""
     reached, missed, steps, stride = list[Run](), 0, max(1, min(guess, most)), PRECISION
     while True:
         found = attempt(steps)
@@ -146,19 +150,19 @@ def best_rate(loss_at: Callable[[float], float], usual: float) -> tuple[float, d
 
 
 class Benchmark:
-    """Measures one computer with all the data at its best rate, then swarms with the task's own settings.
+    """Compares swarms that use the task's settings with one computer that has all data and a tuned rate.
 
     Args:
-        scenario: its manifest's `steps` are those of one computer, and set the target if there is none.
-        seeds: how many, from 1 on.
-        target: a test loss.
+        scenario: its manifest's `steps` apply to the single computer.
+        seeds: the number of seeds, starting at 1.
+        target: a test loss. Defaults to the loss that the single computer reaches.
 
     Raises:
-        ConfigError: one computer does not reach the target.
+        ConfigError: the single computer does not reach the target.
     """
 
-    def __init__(self, scenario: Scenario, seeds: int, target: float | None, tell: Tell = silent) -> None:
-        self._scenario, self._tell, self._seeds = scenario, tell, range(1, seeds + 1)
+    def __init__(self, scenario: Scenario, seeds: int, target: float | None, progress: Tell = silent) -> None:
+        self._scenario, self._progress, self._seeds = scenario, progress, range(1, seeds + 1)
         task, steps = find(scenario.manifest.task), scenario.manifest.steps
         self._cfg = task.configure(scenario.manifest.task_config)
         self._recipe = recipe.of(task, self._cfg)
@@ -175,7 +179,7 @@ class Benchmark:
         self._alone = [one for one in found if one is not None and math.isfinite(one.loss)]
         if len(self._alone) < seeds:
             raise ConfigError(
-                "one computer does not reach the target loss", "raise `--target-loss`, or `--steps`"
+                "one computer does not reach the target loss", "raise `--target-loss` or `--steps`"
             )
         self._steps = median_high(one.steps for one in self._alone)
 
@@ -203,7 +207,7 @@ class Benchmark:
         return Figures(self._scenario, self._rate, self._rates, self._targets, self._alone, rows)
 
     def _single(self, settings: Settings) -> Scenario:
-        """One computer with these settings, as far as the task has them."""
+        """Return a single-computer scenario, ignoring any settings that the task does not have."""
         manifest = self._scenario.manifest
         known = {name: value for name, value in settings.items() if hasattr(self._cfg, name)}
         manifest = replace(
@@ -212,7 +216,7 @@ class Benchmark:
         return replace(self._scenario, manifest=manifest, peers=1, faults=Faults())
 
     def _run(self, scenario: Scenario, seed: int, steps: int, target: float = -math.inf) -> Run:
-        self._tell(f"{scenario.peers} together, seed {seed}, {steps} steps")
+        self._progress(f"{scenario.peers} together, seed {seed}, {steps} steps")
         return run(scenario, seed, steps, target)
 
     def _loss_alone(self, rate: float, steps: int) -> float:
@@ -245,5 +249,5 @@ class Benchmark:
 
 
 def _median(values: Sequence[float | None]) -> float | None:
-    """A miss counts as the worst."""
+    """Return the median, counting None as the worst value."""
     return median([value or 0.0 for value in values] or [0.0]) or None

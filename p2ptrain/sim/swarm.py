@@ -1,11 +1,8 @@
-"""Short runs of small swarms on the toy learner, with the invariants looked at after every input."""
-
 import math
 from collections.abc import Callable
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Fresh, Publish, Stage, Train
 from p2ptrain.protocol.inputs import Input, LearnFailed
 from p2ptrain.protocol.manifest import Manifest, Settings
@@ -14,7 +11,7 @@ from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import OWN, PeerId, Seconds
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.invariants import BrokenInvariantError, Checks
+from p2ptrain.sim.invariants import Checks
 from p2ptrain.sim.scenario import Scenario, build, patience
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner, Vector
 from p2ptrain.sim.world import World
@@ -24,7 +21,7 @@ STEPS = 300
 
 
 class Variant(NamedTuple):
-    """A strategy with settings of its own."""
+    """A strategy with non-default settings."""
 
     strategy: str
     settings: Settings
@@ -39,7 +36,7 @@ def scenario(
     faults: Faults | None = None,
     **options: Any,
 ) -> Scenario:
-    """Describe a short run: every peer takes its steps."""
+    """Describe a short run on the toy task that lasts until every peer has finished."""
     tried = Variant(strategy, {}) if isinstance(strategy, str) else strategy
     manifest = Manifest(
         name="t", task="toy", strategy=tried.strategy, strategy_config=tried.settings, steps=steps
@@ -50,7 +47,7 @@ def scenario(
 
 
 class Swarm:
-    """A world that is watched: the invariants, and that the end is the end."""
+    """A world whose invariants are checked after every input."""
 
     def __init__(
         self,
@@ -60,24 +57,11 @@ class Swarm:
     ) -> None:
         self.world: World = build(described, learner, rules)
         self.hosts: list[Host] = list(self.world.hosts.values())
-        self._patience: Seconds = patience(described)
+        self._limit_s: Seconds = patience(described)
         Checks(self.world)
-        self.world.observers.append(self._ends_once)
-        self._ended: dict[int, int] = {}
-
-    def _ends_once(self, host: Host, now: Seconds) -> None:
-        """G9, also for combinations into the own weights."""
-        if (
-            self._ended.get(host.number) == host.boot
-            and not host.lies
-            and any(map(changes_weights, host.effects))
-        ):
-            raise BrokenInvariantError(f"peer {host.number} at {now:.1f} s changes weights after the end")
-        if host.node.state is State.FINISHED:
-            self._ended[host.number] = host.boot
 
     def die(self, host: Host, messages: int) -> None:
-        """Let a peer be gone for ever as soon as it has sent so many messages."""
+        """Crash a host for good as soon as it has sent this many messages."""
         world = self.world
         send = world.send
 
@@ -94,35 +78,31 @@ class Swarm:
 
     @property
     def honest(self) -> list[Host]:
-        """Living peers that do not lie."""
-        return [host for host in self.hosts if host.alive and not host.lies]
+        return self.world.honest
 
     def finish(self) -> bool:
-        """Let time pass until every living honest peer has finished; say whether it did."""
-        return self.world.run_until(self.has_finished, self._patience)
+        """Run until every live honest peer has finished. Return False on timeout."""
+        return self.world.run_until(self.world.has_finished, self._limit_s)
 
     def has_finished(self) -> bool:
-        """Say whether every living honest peer has finished."""
-        honest = self.honest
-        return bool(honest) and all(host.node.state is State.FINISHED for host in honest)
+        return self.world.has_finished()
 
     def losses(self) -> list[float]:
-        """Losses on the test split of all honest peers."""
+        """Return the test losses of all honest peers, including crashed ones."""
         return [host.learner.score()[0] for host in self.hosts if not host.lies]
 
     def loss(self) -> float:
-        """Their mean."""
         return fmean(self.losses())
 
 
 def changes_weights(effect: Effect) -> bool:
-    """Say whether an effect changes the own weights."""
+    """Return whether an effect changes the local weights."""
     if isinstance(effect, Combine):
         return effect.out == OWN
     return isinstance(effect, Train | Stage | Fresh | Adopt)
 
 
-class Breaking(ToyLearner):
+class DivergingLearner(ToyLearner):
     """A learner whose training diverges once, at a given step."""
 
     def __init__(self, seed: int, own_seed: int, blobs: ToyBlobs, breaks_at: int) -> None:
@@ -130,7 +110,6 @@ class Breaking(ToyLearner):
         self._breaks_at = breaks_at
 
     def perform(self, effect: Effect) -> Input | None:
-        """Break after the training that passes the step."""
         before = self._step
         answer = super().perform(effect)
         if before < self._breaks_at <= self._step:
@@ -138,15 +117,14 @@ class Breaking(ToyLearner):
         return answer
 
 
-class Full(ToyLearner):
-    """A learner that can publish only so many weights: then the disk is full."""
+class FullDiskLearner(ToyLearner):
+    """A learner whose disk is full after it has published `room` blobs."""
 
     def __init__(self, seed: int, own_seed: int, blobs: ToyBlobs, room: int) -> None:
         super().__init__(seed, own_seed, blobs)
         self._room = room
 
     def perform(self, effect: Effect) -> Input | None:
-        """Refuse to write when the disk is full."""
         if isinstance(effect, Publish):
             self._room -= 1
             if self._room < 0:

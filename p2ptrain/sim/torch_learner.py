@@ -1,4 +1,4 @@
-"""A real task in virtual time: the engine of the daemon's trainer, driven by the simulator."""
+"""A learner for real tasks: the trainer's engine, driven by the simulator."""
 
 import math
 import zlib
@@ -10,7 +10,7 @@ from torch import Tensor
 
 from p2ptrain.protocol.effects import Blind, Checkpoint, Drop, Effect, Evaluate, Halt, Publish, Split, Stage
 from p2ptrain.protocol.errors import WeightsError
-from p2ptrain.protocol.inputs import Evaluated, Input, Layer, Published, Trained, TrainerReady
+from p2ptrain.protocol.inputs import Evaluated, Input, Published, Trained, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Slot
 from p2ptrain.sim.poison import ALIE_DEVIATIONS, CHANGES, SEEN_MAX, Poison
@@ -27,11 +27,11 @@ from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from p2ptrain.trainer.weights.packing import EXACT, kind_of
 
 SCORE = "score"
-"""Tags what the simulator measures, not the node."""
+"""The tag of evaluations requested by the simulator rather than the node."""
 
 
 def setup_of(manifest: Manifest, number: int) -> Setup:
-    """What the trainer of the n-th member would be told."""
+    """Return the trainer setup for the n-th member."""
     return Setup(
         task=manifest.task,
         format=manifest.format,
@@ -58,12 +58,12 @@ def setup_of(manifest: Manifest, number: int) -> Setup:
 
 
 def use_one_thread() -> None:
-    """Keep torch from splitting work that is too small to be split."""
+    """Stop torch from parallelising work that is too small to benefit."""
     torch.set_num_threads(1)
 
 
 class PoisonedBlobs(MemoryBlobs):
-    """The blobs of a peer that may be a liar: what it writes is poisoned, under the right name."""
+    """A blob store that applies `poison`, if set, before hashing, so that poisoned blobs have valid ids."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -72,7 +72,6 @@ class PoisonedBlobs(MemoryBlobs):
         self.trained = 0
 
     def put(self, parts: Sequence[Buffer]) -> tuple[BlobId, int]:
-        """Keep the joined parts of a blob; return its id and size."""
         if self.poison is None or are_names(parts[0]):
             return super().put(parts)
         header, fixed, trained = parts
@@ -88,12 +87,12 @@ class PoisonedBlobs(MemoryBlobs):
         vector = codec.decode(torch.frombuffer(bytearray(data), dtype=torch.uint8), count)
         changed = poisoned(vector, self.poison, [other[:count] for other in self.seen])
         if not bool(changed.isfinite().all()):
-            return b"\xff" * len(data)  # NaN by any codec
+            return b"\xff" * len(data)  # NaN in every codec
         return codec.encode(changed).numpy().data
 
 
 def poisoned(vector: Tensor, poison: Poison, seen: Sequence[Tensor] = ()) -> Tensor:
-    """Return what a liar makes of weights, having seen others'."""
+    """Return poisoned weights. `seen` holds other peers' weights, for the ALIE attack."""
     if poison is Poison.ALIE and len(seen) > 1 and all(len(other) == len(vector) for other in seen):
         others = torch.stack(tuple(seen))
         return others.mean(dim=0) - ALIE_DEVIATIONS * others.std(dim=0)
@@ -101,13 +100,13 @@ def poisoned(vector: Tensor, poison: Poison, seen: Sequence[Tensor] = ()) -> Ten
     signs = 1 - 2 * (torch.arange(len(vector)) % 2)
     changed = factor * vector + shift * vector.square().mean().sqrt() * signs
     if noise:
-        chance = torch.Generator().manual_seed(zlib.crc32(vector.numpy().tobytes()))
-        changed += noise * torch.randn(len(vector), generator=chance)
+        generator = torch.Generator().manual_seed(zlib.crc32(vector.numpy().tobytes()))
+        changed += noise * torch.randn(len(vector), generator=generator)
     return changed
 
 
 def pump(parts: Sequence[Part]) -> int:
-    """Have a line take one step, as far as it can; return the bytes that went along it."""
+    """Move frames between stages until each has taken a step or is stuck. Return the bytes sent."""
     goals, sent_bytes = [part.taken + 1 for part in parts], 0
     while any(part.taken < goal and part.work() for part, goal in zip(parts, goals, strict=True)):
         for at, part in enumerate(parts):
@@ -128,7 +127,7 @@ def _loss(part: Part, before: float) -> float:
 
 
 class TorchLearner:
-    """The engine of one simulated peer. Its checkpoints and blobs survive a crash, as files do."""
+    """A `Learner` backed by a real engine. Its checkpoints and blobs survive a crash, as files would."""
 
     def __init__(self, manifest: Manifest, number: int) -> None:
         self.blobs = PoisonedBlobs()
@@ -136,20 +135,18 @@ class TorchLearner:
         self._checkpoints = MemoryCheckpoints()
         self._engine = self._build()
         ready = self._engine.ready()
-        self.blobs.trained, self._layers = ready.parameters, ready.layers
+        self.blobs.trained, self.layers = ready.parameters, ready.layers
         self._stage: Stage | None = None
-        self._line_bytes = 0
+        self.line_bytes = 0
         self._tested: tuple[Split, Evaluated] | None = None
 
     def ready(self) -> TrainerReady:
-        """Go back to the last checkpoint."""
         self._tested = None
         self._engine = self._build()
         return self._engine.ready()
 
     @property
     def poison(self) -> Poison | None:
-        """What is done to weights before they are offered."""
         return self.blobs.poison
 
     @poison.setter
@@ -158,11 +155,10 @@ class TorchLearner:
 
     @property
     def balance(self) -> float | None:
-        """How evenly the classes occur in this peer's part; None: nobody asked for classes."""
+        """The class balance of this peer's part, or None if the data is not divided by class."""
         return self._engine.balance
 
     def accept(self, blob: BlobId, source: Learner) -> str:
-        """Say why fetched weights are refused; empty if they are good."""
         if isinstance(source, TorchLearner):
             self.blobs.take(blob, source.blobs)
         try:
@@ -174,7 +170,6 @@ class TorchLearner:
         return ""
 
     def perform(self, effect: Effect) -> Input | None:
-        """Carry out one effect."""
         if isinstance(effect, Blind):
             return self._blind(effect)
         assert isinstance(effect, Learning)
@@ -189,34 +184,22 @@ class TorchLearner:
 
     @property
     def step(self) -> int:
-        """Steps that it took."""
         return self._engine.step
 
-    @property
-    def layers(self) -> tuple[Layer, ...]:
-        """The layers of the net."""
-        return self._layers
-
-    @property
-    def line_bytes(self) -> int:
-        """What the last batch took from one peer to the next, and back."""
-        return self._line_bytes
-
-    def step_in_line(self, line: "Sequence[tuple[TorchLearner, Stage]]") -> list[Trained]:
-        """Hand frames over from peer to peer until all have taken a step, or one cannot."""
-        parts = [learner._part(stage) for learner, stage in line]
+    def step_in_line(self, pipeline: "Sequence[tuple[TorchLearner, Stage]]") -> list[Trained]:
+        parts = [learner._part(stage) for learner, stage in pipeline]
         begun = [part for part in parts if part is not None]
         before = [part.loss_sum for part in begun]
         if len(begun) == len(parts):
-            self._line_bytes = pump(begun) // max(1, len(parts) - 1)
+            self.line_bytes = pump(begun) // max(1, len(parts) - 1)
         losses = iter([_loss(part, loss) for part, loss in zip(begun, before, strict=True)])
         return [
             learner._position(math.nan if part is None else next(losses))
-            for (learner, _), part in zip(line, parts, strict=True)
+            for (learner, _), part in zip(pipeline, parts, strict=True)
         ]
 
     def _part(self, stage: Stage) -> Part | None:
-        """Return the own part in a line, begun with its first step; None if it cannot be."""
+        """Return this learner's pipeline stage, starting it if necessary, or None if it cannot start."""
         self._tested = None
         if self._stage is not stage or self._engine.part is None:
             self._stage = stage
@@ -228,36 +211,33 @@ class TorchLearner:
         return Trained(ready.step, ready.samples, loss, 0.0)
 
     def contribution(self, ref: Ref, ranges: Ranges) -> Tensor | None:
-        """Return what it gives to a ring: a liar gives poison."""
         try:
-            numbers = self._engine.weights.numbers(ref, ranges)
+            values = self._engine.weights.numbers(ref, ranges)
         except WeightsError:
             return None
-        if not bool(numbers.isfinite().all()):
+        if not bool(values.isfinite().all()):
             return None
-        return numbers if self.poison is None else poisoned(numbers, self.poison)
+        return values if self.poison is None else poisoned(values, self.poison)
 
     def mean(self, parts: Sequence[tuple[float, Tensor]]) -> Tensor | None:
-        """Return the weighted mean, added up in the order given."""
         total = math.fsum(weight for weight, _ in parts)
         if not total > 0:
             return None
         mean = torch.zeros_like(parts[0][1])
-        for weight, numbers in parts:
+        for weight, values in parts:
             if weight:
-                mean.add_(numbers, alpha=weight / total)
+                mean.add_(values, alpha=weight / total)
         return mean if bool(mean.isfinite().all()) else None
 
-    def take_over(self, out: Slot, ranges: Ranges, numbers: Tensor) -> str:
-        """Put a mean into a slot; say why it is refused, empty if it is good."""
+    def take_over(self, out: Slot, ranges: Ranges, values: Tensor) -> str:
         try:
-            self._engine.weights.fill(out, ranges, numbers)
+            self._engine.weights.fill(out, ranges, values)
         except WeightsError as error:
             return error.message
         return ""
 
     def score(self, split: Split = Split.TEST) -> tuple[float, float | None]:
-        """Return loss and accuracy of the own weights; what was just tested is not tested again."""
+        """Return the loss and accuracy of the local weights, reusing the last test if it is current."""
         if self._tested is None or self._tested[0] is not split:
             self._tested = None
             self.perform(Evaluate(SCORE, (OWN,), split))
@@ -268,7 +248,7 @@ class TorchLearner:
         return answer.losses[0], accuracy if math.isfinite(accuracy) else None
 
     def _blind(self, effect: Blind) -> Input:
-        """Do as if: what matters here is that the order in which two peers do it makes no difference."""
+        """Imitate blinding with XOR. The simulation only needs the operation to be commutative."""
         known = self._engine.names
         if effect.names is not None:
             with self.blobs.open(effect.names) as content:

@@ -1,9 +1,9 @@
-"""A learner of eight floats whose loss is known in closed form: thousands fit into one process.
+"""A learner with eight parameters and a closed-form loss, so that thousands fit in one process.
 
-The landscape is an egg box around a centre. Each coordinate lies in a basin j and at a distance r from
-its bottom; loss = mean(DEPTH * |j| + r^2). Training moves r towards the own bias and never leaves the
-basin: good starts matter (restarts), and averaging over peers cancels the biases (gossip), as with
-networks trained on parts of the data.
+The loss surface is an egg box. Each coordinate is in a basin j at a distance r from its bottom, and loss =
+mean(DEPTH * |j| + r^2). Training moves r towards the peer's bias and never leaves the basin. As with real
+models trained on parts of the data, a good start matters (restarts) and averaging cancels the biases
+(gossip).
 """
 
 import hashlib
@@ -55,7 +55,7 @@ RATE = 0.02
 BATCH = 32
 EDGE = 0.99
 SAVING_S = 0.5
-"""A checkpoint of some 100 MB on a home disk (guess)."""
+"""The time to write a checkpoint of about 100 MB on a home computer (guess)."""
 
 LAYERS = tuple(Layer(((at, at + 2),), 1.0) for at in range(0, SIZE, 2))
 
@@ -64,6 +64,13 @@ _ORIGIN = (0.0,) * SIZE
 
 Vector = tuple[float, ...]
 ToyBlobs = dict[Ref, Vector]
+
+ADAPTIVE: dict[str, Callable[..., float]] = {
+    "adam_moment": lambda c, v, d: c[0] * v + c[1] * d * d,
+    "yogi_moment": lambda c, v, d: v - c[1] * d * d * ((v > d * d) - (v < d * d)),
+    "adaptive_step": lambda c, g, m, v: c[0] * g + c[1] * m / (math.sqrt(max(v, 0.0)) + c[2]),
+}
+"""Element-wise rules, as in the trainer's averaging. All other rules are treated as a weighted sum."""
 
 
 def toy_loss(vector: Vector) -> float:
@@ -78,17 +85,16 @@ def toy_loss(vector: Vector) -> float:
 
 
 def random_point(rng: Random) -> Vector:
-    """Return a start up to three basins from the centre."""
+    """Return a point up to three basins from the centre."""
     return tuple(rng.uniform(-3 * WIDTH, 3 * WIDTH) for _ in range(SIZE))
 
 
 def blob_of(vector: Vector) -> BlobId:
-    """Name a vector by its content."""
     return BlobId(Ref(hashlib.sha256(_PACK.pack(*vector)).hexdigest()))
 
 
 def cut(vector: Vector, other: Vector, ranges: Ranges) -> Vector:
-    """Return the first in these ranges, or everywhere if there are none, and the other elsewhere."""
+    """Return `vector` within the ranges and `other` outside them. Empty ranges select all of `vector`."""
     if not ranges:
         return vector
     mixed = list(other)
@@ -98,12 +104,11 @@ def cut(vector: Vector, other: Vector, ranges: Ranges) -> Vector:
 
 
 def take(vector: Vector, ranges: Ranges) -> Vector:
-    """Return these numbers, in order; all if there are no ranges."""
+    """Return the values in the ranges, or all values if there are no ranges."""
     return tuple(x for begin, end in ranges or ((0, SIZE),) for x in vector[begin:end])
 
 
 def weighted_sum(coefficients: Sequence[float], vectors: Sequence[Vector]) -> Vector:
-    """Return sum(coefficient * vector)."""
     if len(vectors) == 1 and coefficients[0] == 1.0:
         return vectors[0]
     total: Sequence[float] = _ORIGIN
@@ -112,37 +117,17 @@ def weighted_sum(coefficients: Sequence[float], vectors: Sequence[Vector]) -> Ve
     return tuple(total)
 
 
-ADAPTIVE: dict[str, Callable[..., float]] = {
-    "adam_moment": lambda c, v, d: c[0] * v + c[1] * d * d,
-    "yogi_moment": lambda c, v, d: v - c[1] * d * d * ((v > d * d) - (v < d * d)),
-    "adaptive_step": lambda c, g, m, v: c[0] * g + c[1] * m / (math.sqrt(max(v, 0.0)) + c[2]),
-}
-"""Number by number, as in trainer/weights/averaging.py; other rules are a sum here."""
-
-
 class ToyLearner:
-    """Carries out the effects of learning on eight floats.
+    """A `Learner` for the toy loss.
 
     Args:
-        seed: of the common start.
-        own_seed: of the own bias and noise.
-        blobs: the weights of all peers, by id.
+        seed: seeds the initial weights, which all peers share.
+        own_seed: seeds this peer's bias and noise.
+        blobs: the published weights of all peers, by id.
     """
 
-    __slots__ = (
-        "_bias",
-        "_blobs",
-        "_goal",
-        "_lr_scale",
-        "_own",
-        "_part",
-        "_rng",
-        "_saved",
-        "_seen",
-        "_slots",
-        "_step",
-        "poison",
-    )
+    layers = LAYERS
+    line_bytes = _PACK.size
 
     def __init__(self, seed: int, own_seed: int, blobs: ToyBlobs) -> None:
         self.poison: Poison | None = None
@@ -156,21 +141,18 @@ class ToyLearner:
         self._lr_scale = 1.0
         self._step = 0
         self._part = own_seed % len(LAYERS)
-        """Which numbers are its own where peers hold different columns: then its weights are what it says."""
+        """The layer that holds this peer's outputs in vertical training."""
         self._saved: tuple[Vector, int, float, bytes] = (self._own, 0, 1.0, b"")
 
     def ready(self) -> TrainerReady:
-        """Go back to the last checkpoint."""
         self._own, self._step, self._lr_scale, memory = self._saved
         samples = self._step * BATCH
         return TrainerReady(self._step, samples, SIZE, _PACK.size, memory, SIZE, LAYERS, part=self._part)
 
     def score(self, split: Split = Split.TEST) -> tuple[float, float | None]:
-        """Return the loss of the own weights, alike on all splits; there is no accuracy."""
         return toy_loss(self._own), None
 
     def accept(self, blob: BlobId, source: object) -> str:
-        """Say why fetched weights are refused; empty if they are good."""
         if not all(map(math.isfinite, self._blobs[blob])):
             return "weights are not finite"
         if self.poison is Poison.ALIE:
@@ -178,11 +160,46 @@ class ToyLearner:
         return ""
 
     def perform(self, effect: Effect) -> Input | None:
-        """Carry out one effect."""
-        way = WAYS.get(type(effect))
-        return getattr(self, way)(effect) if way is not None else None
+        handler = HANDLERS.get(type(effect))
+        return getattr(self, handler)(effect) if handler is not None else None
 
-    def _begin_anew(self, effect: Fresh) -> Input:
+    @property
+    def step(self) -> int:
+        return self._step
+
+    def step_in_line(self, pipeline: "Sequence[tuple[ToyLearner, Stage]]") -> list[Trained]:
+        """Move each stage's layers towards the bias of the first stage, which supplies the examples."""
+        taken: list[Trained] = []
+        for learner, stage in pipeline:
+            learner._goal = self._bias
+            trained = learner.perform(Train(1, guide=Guide(layers=stage.layers)))
+            learner._goal = learner._bias
+            assert isinstance(trained, Trained)
+            taken.append(trained)
+        return taken
+
+    def contribution(self, ref: Ref, ranges: Ranges) -> Vector | None:
+        vector = self._find(ref)
+        if vector is None or not math.isfinite(sum(vector)):
+            return None
+        return take(self._poisoned(vector), ranges)
+
+    def mean(self, parts: Sequence[tuple[float, Vector]]) -> Vector | None:
+        total = sum(weight for weight, _ in parts)
+        if not total > 0:
+            return None
+        shares = [(weight / total, vector) for weight, vector in parts if weight]
+        mean = tuple(sum(share * vector[at] for share, vector in shares) for at in range(len(parts[0][1])))
+        return mean if math.isfinite(sum(mean)) else None
+
+    def take_over(self, out: Slot, ranges: Ranges, values: Vector) -> str:
+        whole, left = list(self._slots.get(out, _ORIGIN)), iter(values)
+        for begin, end in ranges or ((0, SIZE),):
+            whole[begin:end] = [next(left) for _ in range(begin, end)]
+        self._slots[out] = tuple(whole)
+        return ""
+
+    def _restart(self, effect: Fresh) -> Input:
         point = random_point(Random(effect.seed))
         if effect.out != OWN:
             self._slots[effect.out] = point
@@ -197,8 +214,8 @@ class ToyLearner:
         vector = cut(self._poisoned(vector), _ORIGIN, effect.ranges)
         blob = blob_of(vector)
         self._blobs[blob] = vector
-        numbers = sum([end - begin for begin, end in effect.ranges]) or SIZE
-        return Published(effect.tag, blob, numbers * _PACK.size // SIZE)
+        values = sum([end - begin for begin, end in effect.ranges]) or SIZE
+        return Published(effect.tag, blob, values * _PACK.size // SIZE)
 
     def _save(self, effect: Checkpoint) -> Input:
         self._saved = (self._own, self._step, self._lr_scale, effect.memory)
@@ -221,9 +238,9 @@ class ToyLearner:
             )
         factor, shift, noise = CHANGES[self.poison]
         step = shift * math.hypot(*vector) / math.sqrt(SIZE)
-        moves, chance = cycle((step, -step)), Random(_PACK.pack(*vector))
+        moves, rng = cycle((step, -step)), Random(_PACK.pack(*vector)) if noise else None
         return tuple(
-            factor * x + move + (noise and noise * chance.gauss(0.0, 1.0))
+            factor * x + move + (noise * rng.gauss(0.0, 1.0) if rng else 0.0)
             for x, move in zip(vector, moves, strict=False)
         )
 
@@ -237,63 +254,13 @@ class ToyLearner:
         if math.isfinite(sum(self._own)):
             if guide is None:
                 self._own = self._moved(steps, self._goal)
-            elif not self._be_guided(steps, guide):
+            elif not self._train_guided(steps, guide):
                 return LearnFailed("train", "no such weights")
         self._step += steps
         return Trained(self._step, self._step * BATCH, toy_loss(self._own), 0.0)
 
-    @property
-    def step(self) -> int:
-        """Steps that it took."""
-        return self._step
-
-    @property
-    def layers(self) -> tuple[Layer, ...]:
-        """Pairs of numbers."""
-        return LAYERS
-
-    @property
-    def line_bytes(self) -> int:
-        """What a batch needs is as large as the net."""
-        return _PACK.size
-
-    def step_in_line(self, line: "Sequence[tuple[ToyLearner, Stage]]") -> list[Trained]:
-        """Everyone moves its own numbers towards the goal of the first, whose examples these are."""
-        taken: list[Trained] = []
-        for learner, stage in line:
-            learner._goal = self._bias
-            trained = learner.perform(Train(1, guide=Guide(layers=stage.layers)))
-            learner._goal = learner._bias
-            assert isinstance(trained, Trained)
-            taken.append(trained)
-        return taken
-
-    def contribution(self, ref: Ref, ranges: Ranges) -> Vector | None:
-        """Return what it gives to a ring: a liar gives poison."""
-        vector = self._find(ref)
-        if vector is None or not math.isfinite(sum(vector)):
-            return None
-        return take(self._poisoned(vector), ranges)
-
-    def mean(self, parts: Sequence[tuple[float, Vector]]) -> Vector | None:
-        """Return the weighted mean."""
-        total = sum(weight for weight, _ in parts)
-        if not total > 0:
-            return None
-        shares = [(weight / total, vector) for weight, vector in parts if weight]
-        mean = tuple(sum(share * vector[at] for share, vector in shares) for at in range(len(parts[0][1])))
-        return mean if math.isfinite(sum(mean)) else None
-
-    def take_over(self, out: Slot, ranges: Ranges, numbers: Vector) -> str:
-        """Put a mean into a slot."""
-        whole, left = list(self._slots.get(out, _ORIGIN)), iter(numbers)
-        for begin, end in ranges or ((0, SIZE),):
-            whole[begin:end] = [next(left) for _ in range(begin, end)]
-        self._slots[out] = tuple(whole)
-        return ""
-
     def _moved(self, steps: int, goal: Vector) -> Vector:
-        """Return the point after so many steps: nearer to the goal, and in the same basin."""
+        """Return the weights after `steps` steps: closer to the goal, and in the same basin."""
         stay = (1 - RATE * min(self._lr_scale, 10.0)) ** steps
         noise = NOISE * math.sqrt(1 - stay * stay)
         random = self._rng.random
@@ -306,8 +273,8 @@ class ToyLearner:
             moved.append(x - rest + after)
         return tuple(moved)
 
-    def _be_guided(self, steps: int, guide: Guide) -> bool:
-        """Take steps as `Guide` says; say whether all weights that it names are here."""
+    def _train_guided(self, steps: int, guide: Guide) -> bool:
+        """Take guided steps. Return False if the guide refers to missing weights."""
         shift = _ORIGIN if guide.shift is None else self._find(guide.shift)
         towards = self._own if guide.towards is None else self._find(guide.towards)
         if shift is None or towards is None:
@@ -364,15 +331,15 @@ class ToyLearner:
         return Adopted(effect.tag)
 
 
-WAYS: dict[type[Effect], str] = {
+HANDLERS: dict[type[Effect], str] = {
     Train: "_train",
     Evaluate: "_evaluate",
     Combine: "_combine",
     Adopt: "_adopt",
-    Fresh: "_begin_anew",
+    Fresh: "_restart",
     Publish: "_publish",
     Checkpoint: "_save",
     Blind: "_blind",
     Match: "_match",
 }
-"""By name: a learner made from this one may do it in its own way. All other effects change nothing here."""
+"""Method names, so that subclasses can override them. Other effects are ignored."""

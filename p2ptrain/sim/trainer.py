@@ -1,4 +1,4 @@
-"""A learner in virtual time: steps take time, and other work gets in between, as in the real trainer."""
+"""Runs a learner in virtual time. As in the real trainer, other effects can run between steps."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -22,83 +22,68 @@ from p2ptrain.protocol.inputs import Evaluated, Input, Layer, Trained, TrainerRe
 from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Seconds, Slot
 from p2ptrain.sim.poison import Poison
 
+Reply = Callable[[Seconds, Input], None]
+"""Delivers an input after a delay."""
+
+Wake = Callable[[Seconds, int], None]
+"""Calls `on_wake` with a job number after a delay."""
+
+ROUNDING = 1e-6
+"""A margin, in steps, so that rounding never wakes the trainer just before its last step is due."""
+
+EVALUATION_STEPS = 1.0
+"""The cost of evaluating one set of weights, in training steps (guess)."""
+
 
 class Learner(Protocol):
-    """Carries out the effects of learning at once.
+    """Performs training effects instantly.
 
-    poison: what is done to weights before they are offered; None for honest peers.
-    step: of the own weights, as many as it took by itself.
-    layers: of the net.
-    line_bytes: a batch sends from one peer of a line to the next, and back, as far as is known.
+    poison: applied to weights before they are shared; None for honest peers.
+    step: the number of steps that this learner has taken itself.
+    line_bytes: the bytes per batch between two pipeline stages, both ways; 0 until known.
     """
 
     poison: Poison | None
+    layers: tuple[Layer, ...]
+    line_bytes: int
 
     @property
     def step(self) -> int: ...
 
-    @property
-    def layers(self) -> tuple[Layer, ...]: ...
-
-    @property
-    def line_bytes(self) -> int: ...
-
     def ready(self) -> TrainerReady:
         """Load the last checkpoint."""
-        ...
 
     def accept(self, blob: BlobId, source: "Learner") -> str:
-        """Take another's weights over; say why they are refused, empty if they are good."""
-        ...
+        """Copy and validate another learner's blob. Return why it is refused, or an empty string."""
 
     def perform(self, effect: Effect) -> Input | None:
-        """Carry out one effect."""
-        ...
+        """Perform one effect and return its reply, if any."""
 
-    def step_in_line(self, line: "Sequence[tuple[Any, Stage]]") -> list[Trained]:
-        """Take a step as a line of learners of this kind, this one first; return what each of them did.
+    def step_in_line(self, pipeline: "Sequence[tuple[Any, Stage]]") -> list[Trained]:
+        """Take one step in a pipeline that starts with this learner, and return each stage's result.
 
-        A loss that is not finite: this one's numbers are not, and the line is over.
+        A non-finite loss means that the stage diverged, which ends the pipeline.
         """
-        ...
 
     def contribution(self, ref: Ref, ranges: Ranges) -> Any | None:
-        """Return what it gives to a ring, a sequence of numbers; None: it has nothing that is finite."""
-        ...
+        """Return the values to send to a ring, poisoned if lying, or None if missing or not finite."""
 
     def mean(self, parts: Sequence[tuple[float, Any]]) -> Any | None:
-        """Return the mean of weighted contributions of this kind, in this order; None: it is not finite."""
-        ...
+        """Return the weighted mean of contributions, summed in order, or None if it is not finite."""
 
-    def take_over(self, out: Slot, ranges: Ranges, numbers: Any) -> str:
-        """Put a mean into a slot; say why it is refused, empty if it is good."""
-        ...
+    def take_over(self, out: Slot, ranges: Ranges, values: Any) -> str:
+        """Write a mean to a slot. Return why it is refused, or an empty string."""
 
     def score(self, split: Split = Split.TEST) -> tuple[float, float | None]:
-        """Return loss and accuracy of the own weights; None: the task has none."""
-        ...
-
-
-Answer = Callable[[Seconds, Input], None]
-"""Delivers an input after so many seconds."""
-
-Wake = Callable[[Seconds, int], None]
-"""Calls `on_wake` with the number after so many seconds."""
-
-ROUNDING = 1e-6
-"""A sum of steps must not come out a hair before the last one is due."""
-
-EVALUATION_STEPS = 1.0
-"""Measuring one set of weights takes as long as that many steps (guess)."""
+        """Return the loss and, if the task has one, the accuracy of the local weights."""
 
 
 def share_of(guide: Guide | None, layers: tuple[Layer, ...]) -> float:
-    """Return how long a guided step takes, as a share of a whole one.
+    """Return the cost of a guided step as a fraction of a full step.
 
-    A third of a layer's cost is its output, a third the gradient of its input, a third that of its weights.
-    Layers before the trained ones give their output only; those after them output and the gradient of
-    their input, or nothing where the loss is local. So a local loss divides the work, and the global one
-    saves a third at most.
+    A layer's forward pass, input gradient and weight gradient each cost a third. Layers before the trained
+    ones need only the forward pass. Layers after them also need the input gradient, but are skipped if the
+    loss is local. A local loss thus divides the work, while the global loss saves a third at most.
     """
     if guide is None or guide.layers is None or not layers:
         return 1.0
@@ -111,7 +96,7 @@ def share_of(guide: Guide | None, layers: tuple[Layer, ...]) -> float:
 
 
 def touches_own(effect: Effect) -> bool:
-    """Say whether an effect reads or changes the weights in training."""
+    """Return whether an effect reads or changes the local weights."""
     if type(effect) is Evaluate:
         return OWN in effect.refs
     if type(effect) is Combine:
@@ -120,44 +105,19 @@ def touches_own(effect: Effect) -> bool:
 
 
 class SimTrainer:
-    """Runs one learner on a virtual processor.
+    """Runs one learner on a virtual processor that takes `step_s` seconds per full step.
 
-    Args:
-        ready: what the learner resumed from.
-        step_s: virtual seconds of one optimiser step of the whole net.
-
-    Attributes:
-        last: the last steps, taken here or in a line.
+    last: the result of the latest steps, taken alone or in a pipeline.
     """
 
-    __slots__ = (
-        "_answer",
-        "_busy_s",
-        "_gain",
-        "_guide",
-        "_job",
-        "_layers",
-        "_learner",
-        "_losses",
-        "_mixing_s",
-        "_round",
-        "_signals",
-        "_since",
-        "_step_s",
-        "_todo",
-        "_wake",
-        "_whole_step_s",
-        "last",
-    )
-
     def __init__(
-        self, learner: Learner, ready: TrainerReady, step_s: Seconds, answer: Answer, wake: Wake
+        self, learner: Learner, ready: TrainerReady, step_s: Seconds, reply: Reply, wake: Wake
     ) -> None:
         self._learner = learner
         self._layers = ready.layers
         self._whole_step_s = self._step_s = step_s
         self._busy_s: Seconds = 0.0
-        self._answer = answer
+        self._reply = reply
         self._wake = wake
         self._todo = self._round = 0
         self._guide: Guide | None = None
@@ -170,7 +130,7 @@ class SimTrainer:
         self.last = Trained(ready.step, ready.samples, math.nan, 0.0)
 
     def perform(self, now: Seconds, effect: Effect) -> None:
-        """Begin an effect; its answer comes later."""
+        """Start an effect. Its reply is delivered later."""
         if self._todo and touches_own(effect):
             self._catch_up(now)
         if type(effect) is Train:
@@ -187,23 +147,23 @@ class SimTrainer:
             sets = len(effect.refs) if type(effect) is Evaluate else 0
             delay = self._whole_step_s * EVALUATION_STEPS * sets
             self._mixing_s += delay if delay and is_mixing(effect) else 0.0
-            answer = self._learner.perform(effect)
-            if type(answer) is Evaluated and answer.examples:
-                answer = replace(answer, seconds=delay)  # reports are spaced by it, as in a daemon
-            if answer is not None:
-                self._answer(delay, answer)
+            reply = self._learner.perform(effect)
+            if type(reply) is Evaluated and reply.examples:
+                reply = replace(reply, seconds=delay)  # sets the report interval, as in the daemon
+            if reply is not None:
+                self._reply(delay, reply)
             if self._todo and delay:
                 self._since += delay
                 self._schedule(now)
 
     def contribution(self, now: Seconds, ref: Ref, ranges: Ranges) -> Any | None:
-        """Return what the learner gives to a ring now."""
+        """Return the learner's current contribution to a ring."""
         if ref == OWN:
             self._catch_up(now)
         return self._learner.contribution(ref, ranges)
 
     def on_wake(self, now: Seconds, job: int) -> None:
-        """The training that was begun last should be done."""
+        """Complete the pending steps, unless this wake-up has been superseded."""
         if job != self._job or self._todo == 0:
             return
         self._catch_up(now)
@@ -217,15 +177,15 @@ class SimTrainer:
         )
 
     def _catch_up(self, now: Seconds) -> None:
-        """Take the steps that the time so far allowed: whatever comes now sees the weights of now."""
+        """Take the steps that are due by now, so that the next effect sees current weights."""
         due = min(self._todo, int((now - self._since) / self._step_s))
-        if due <= 0:  # measuring may put the next step off into the future
+        if due <= 0:  # an evaluation may have postponed the next step
             return
         result = self._learner.perform(Train(due, self._round, self._guide, self._gain))
         if not isinstance(result, Trained):
             self._todo = 0
             if result is not None:
-                self._answer(0.0, result)
+                self._reply(0.0, result)
             return
         self.last = result
         self._losses.append((due, result.loss))
@@ -241,10 +201,10 @@ class SimTrainer:
         loss, signal = _mean(self._losses), _mean(self._signals) if self._signals else None
         trained = Trained(last.step, last.samples, loss, self._busy_s, signal, self._mixing_s)
         self._losses, self._signals, self._busy_s, self._mixing_s = [], [], 0.0, 0.0
-        self._answer(0.0, trained)
+        self._reply(0.0, trained)
 
 
 def _mean(values: list[tuple[int, float]]) -> float:
-    """Return the mean of values that each stand for so many steps; NaN of none."""
+    """Return the weighted mean of (steps, value) pairs, or NaN if there are none."""
     steps = sum(count for count, _ in values)
     return sum(count * value for count, value in values) / steps if steps else math.nan

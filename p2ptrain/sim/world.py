@@ -1,8 +1,6 @@
-"""A swarm in virtual time: links between hosts, and the faults on them.
+"""The discrete-event simulator: a virtual clock, and a faulty network between hosts.
 
-The same node as in the daemon runs here. Equal seeds give equal runs, on any machine and hash seed.
-
-What is to happen in virtual time, and when.
+It runs the same `Node` as the daemon. A seed gives the same run on any machine and with any hash seed.
 """
 
 import hashlib
@@ -16,26 +14,47 @@ from itertools import count
 from random import Random
 from typing import Any
 
+from p2ptrain.node.lifecycle import State
 from p2ptrain.node.node import Setup
-from p2ptrain.protocol.inputs import PeerDown, PeerUp
+from p2ptrain.protocol.effects import Dial, Fetch, Halt, Hangup, Reduce, Send, Stage
+from p2ptrain.protocol.inputs import FetchFailed, PeerDown, PeerUp
 from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.signed_envelope import ENVELOPE_BYTES, Codec, Opened, Verified
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
-from p2ptrain.sim.collectives import Rings, Stages
-from p2ptrain.sim.faults import Faults
-from p2ptrain.sim.host import Host
+from p2ptrain.sim.collectives import SimPipelines, SimRings
+from p2ptrain.sim.faults import RUBBISH_SHARE, Faults
+from p2ptrain.sim.host import LOCAL_HANDLERS, Handlers, Host, Observer
 from p2ptrain.sim.poison import poison_of
 from p2ptrain.sim.trainer import Learner
 from p2ptrain.swarm.membership import Members
+
+HEARTBEAT_S = 5.0
+"""The time to detect a broken connection, as in the daemon."""
+
+NO_ANSWER_S = 1.0
+"""The dial timeout."""
+
+HOLD_BACK_S = 1.0
+"""The longest extra delay of a reordered message."""
+
+SLOWDOWN = 10.0
+
+PEERS_A_PAGE = 32
+"""This many peers produce a few hundred events per second."""
+
+ONCE = (None,)
+_SENT = struct.Struct(">dI")
+
+MakeLearner = Callable[[int], Learner]
 
 Event = tuple[Seconds, int, Callable[..., None], tuple[Any, ...]]
 
 
 class Timeline:
-    """Events by time; equal times in the order in which they were planned.
+    """A calendar queue. Events run in time order, and ties run in the order they were scheduled.
 
-    They are planned on pages of a short time each, and only the present page is kept in order: one heap of
-    all events took a twelfth of a simulation. A page of some hundred events costs least.
+    Each page covers a short interval, and only the current page is kept sorted. A single heap costs a twelfth
+    of a simulation's time. Pages of a few hundred events are fastest.
     """
 
     def __init__(self, pages_a_second: float = 1.0) -> None:
@@ -48,7 +67,7 @@ class Timeline:
         self._present_number = 0
 
     def after(self, delay: Seconds, action: Callable[..., None], *arguments: Any) -> None:
-        """Let something happen later."""
+        """Schedule a call."""
         when = self.now + delay
         event = (when, next(self._planned), action, arguments)
         number = int(when * self._pages_a_second)
@@ -61,10 +80,10 @@ class Timeline:
             heappush(self._numbers, number)
 
     def run(self, until: Seconds) -> None:
-        """Let time pass."""
+        """Run all events up to the time `until`."""
         while True:
             past = 0
-            for when, _, action, arguments in self._present:  # grows where it has not come to yet
+            for when, _, action, arguments in self._present:  # actions may insert later events
                 if when > until:
                     break
                 past += 1
@@ -79,37 +98,16 @@ class Timeline:
         self.now = until
 
 
-HEARTBEAT_S = 5.0
-"""After so long a cut connection is noticed, as in the daemon."""
-
-NO_ANSWER_S = 1.0
-"""After so long a dial has failed."""
-
-HOLD_BACK_S = 1.0
-"""A reordered message is late by up to this."""
-
-SLOWDOWN = 10.0
-
-PEERS_A_PAGE = 32
-"""So many have some hundred events in a second."""
-
-ONCE = (None,)
-_SENT = struct.Struct(">dI")
-
-MakeLearner = Callable[[int], Learner]
-Observer = Callable[[Host, Seconds], None]
-
-
 class World(Timeline):
     """A swarm in virtual time.
 
     Args:
-        setups: one node each; `me` of each is its address.
-        faults: the weather.
-        seed: of everything random outside of the nodes.
-        learner: makes the learner of the n-th host.
-        step_s: virtual seconds of one optimiser step on a peer that is not slow.
-        introduce: nodes know only the first at the start, and connect; otherwise all know all.
+        setups: one per node.
+        faults: the faults to inject.
+        seed: seeds all randomness outside the nodes.
+        learner: creates the n-th host's learner.
+        step_s: virtual seconds per optimiser step at normal speed.
+        introduce: if set, nodes must join through the first node. Otherwise they all know each other.
     """
 
     def __init__(
@@ -124,15 +122,25 @@ class World(Timeline):
     ) -> None:
         super().__init__(len(setups) / PEERS_A_PAGE)
         self.faults = faults
-        self.doubles = faults.duplicate > 0
+        self.has_duplicates = faults.duplicate > 0
         self.rng = Random(seed)
         self.codec = Codec(setups[0].rules.messages)
         self.opened: Opened = OrderedDict()
         self.observers: list[Observer] = [self._let_clock_jump] if faults.clock_jumps else []
         self._trace = hashlib.blake2b(digest_size=16)
         self._cut: dict[PeerId, None] = {}
-        self.stages = Stages(self)
-        self.rings = Rings(self)
+        self.stages = SimPipelines(self)
+        self.rings = SimRings(self)
+        self.handlers: Handlers = {
+            **LOCAL_HANDLERS,
+            Send: self._on_send,
+            Fetch: self._on_fetch,
+            Halt: self._on_halt,
+            Dial: lambda host, effect: self.connect(host, effect.peer),
+            Hangup: lambda host, effect: self.hang_up(host, effect.peer),
+            Stage: lambda host, effect: self.stages.ask(host, effect),
+            Reduce: lambda host, effect: self.rings.ask(host, effect),
+        }
         members = Members(setup.me for setup in setups)
         self.hosts: dict[PeerId, Host] = {}
         for number, setup in enumerate(setups):
@@ -151,33 +159,60 @@ class World(Timeline):
         if math.isfinite(faults.until_s):
             self.after(faults.until_s, self._clear_up)
 
-    # -- time --------------------------------------------------------------------------------------
+    @property
+    def honest(self) -> list[Host]:
+        """The hosts that are alive and do not lie."""
+        return [host for host in self.hosts.values() if host.alive and not host.lies]
+
+    def has_finished(self) -> bool:
+        """Return whether there are live honest hosts and all of them have finished."""
+        for host in self.hosts.values():
+            if host.alive and not host.lies and host.node.state is not State.FINISHED:
+                return False
+        return bool(self.honest)
 
     def run_until(self, done: Callable[[], bool], most: Seconds, every: Seconds = 0.5) -> bool:
-        """Let time pass until something holds, looked at every so often; say whether it came true."""
+        """Run until `done()` or the time `most`, polling at intervals of `every`. Return `done()`."""
         while not done() and self.now < most:
             self.run(min(most, self.now + every))
         return done()
 
-    # -- trace -------------------------------------------------------------------------------------
-
     @property
     def trace_digest(self) -> str:
-        """Equal for equal runs."""
+        """A hash of all signed statements, and of the time and size of all messages."""
         return self._trace.hexdigest()
 
     def trace(self, statement: bytes) -> None:
-        """Put what a host signed into the trace, besides when and how much is sent."""
         self._trace.update(statement)
+
+    # -- effects -----------------------------------------------------------------------------------
+
+    def _on_send(self, host: Host, effect: Send) -> None:
+        """Skip the outer signature, since a simulated sender cannot forge its identity."""
+        if host.lies and self.rng.random() < RUBBISH_SHARE:
+            self.send(host, effect.to, self.rng.randbytes(math.ceil(self.rng.expovariate(1 / 200))))
+        message = effect.message
+        body, carried = self.codec.encode(message)[1], host.opener.open_carried(message)
+        self.send(host, effect.to, Verified(host.peer, host.boot, host.messages_sent, message, body, carried))
+
+    def _on_fetch(self, host: Host, effect: Fetch) -> None:
+        duration, source = self.transfer(host, effect.blob, effect.size_bytes, effect.sources)
+        if source is None or duration > effect.timeout_s:
+            host.feed_later(min(duration, effect.timeout_s), FetchFailed(effect.blob, "no peer sent it"))
+        else:
+            self.after(duration, host.on_downloaded, host.boot, effect, self.hosts[source])
+
+    def _on_halt(self, host: Host, effect: Halt) -> None:
+        self.stages.stop(host, "stopped by its owner")
+        host.learn(effect)
+
+    def on_trainer_lost(self, host: Host) -> None:
+        self.stages.stop(host, "its trainer died")
 
     # -- the network -------------------------------------------------------------------------------
 
     def send(self, source: Host, target: PeerId, frame: Verified[Message] | bytes) -> None:
-        """Carry a message, or lose it.
-
-        What was said here is not verified and decoded again there: it is the same object. Only bytes
-        that nobody said go through the whole border.
-        """
+        """Deliver a frame, subject to faults. Only raw bytes are verified and decoded on arrival."""
         size = ENVELOPE_BYTES + len(frame.raw) if isinstance(frame, Verified) else len(frame)
         source.bytes_sent += size
         source.messages_sent += 1
@@ -194,18 +229,18 @@ class World(Timeline):
                 self.after(self.latency(size) + held_s, other.on_frame, source.peer, frame)
 
     def latency(self, size_bytes: int) -> Seconds:
-        """Draw the time that so many bytes take."""
+        """Draw the delivery time for a message of this size."""
         faults = self.faults
         sending_s = size_bytes / faults.upload if faults.upload else 0.0
         return faults.latency_s * (0.5 - 0.5 * math.log(1.0 - self.rng.random())) + sending_s
 
     def reaches(self, source: PeerId, target: PeerId) -> bool:
-        """Say whether two hosts could talk now."""
+        """Return whether the target is up and on the same side of any partition."""
         other = self.hosts.get(target)
         return other is not None and other.alive and not self._is_cut(source, target)
 
     def connect(self, host: Host, peer: PeerId) -> None:
-        """Let one host reach another: without lines they only learn that they can."""
+        """Report the outcome of a dial. Connections themselves are not modelled."""
         if not self.reaches(host.peer, peer):
             host.feed_later(NO_ANSWER_S, PeerDown(peer, "no answer"))
             return
@@ -214,15 +249,15 @@ class World(Timeline):
         self.hosts[peer].feed_later(delay, PeerUp(host.peer))
 
     def hang_up(self, host: Host, peer: PeerId) -> None:
-        """End a connection: the node itself stops listening, there is no line to cut."""
+        """Do nothing, since the node itself ignores the peer. A hook for worlds that model connections."""
 
     def on_crash(self, host: Host) -> None:
-        """A host is off: without lines nobody learns of it before it is asked something."""
+        """Do nothing, since peers notice when they next send. A hook for worlds that model connections."""
 
     def transfer(
         self, reader: Host, blob: BlobId, size_bytes: int, sources: Sequence[PeerId]
     ) -> tuple[Seconds, PeerId | None]:
-        """Choose the first source that gives the blob; return the time it takes and the source."""
+        """Try the sources in order. Return the total time, and the source that delivered, if any."""
         waited = 0.0
         for source in sources:
             lost = self.rng.random() < self.faults.loss

@@ -16,7 +16,6 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Contact, Graft, Have, Push
 from p2ptrain.protocol.signed_envelope import Codec, Sealer, Verified
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
-from p2ptrain.sim.connections import LinedWorld
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import CERTIFICATE, SWARM, Host, SimSigner, peer_number
 from p2ptrain.sim.poison import Poison
@@ -29,6 +28,7 @@ from p2ptrain.swarm.membership import Members
 from p2ptrain.swarm.neighbours import DIALLED, Links
 from p2ptrain.swarm.report_gossip import SpreadConfig
 from tests.helpers import NoConfig
+from tests.sim.connections import ConnectedWorld
 
 LATENCY_S = 0.04
 """As in net 4.2."""
@@ -102,7 +102,7 @@ class Overlay:
             Setup(peer_number(n), manifest, RULES, NoConfig(), seed * 1_000_003 + n, contact, QUIET)
             for n, contact in enumerate(contacts)
         ]
-        self.world = LinedWorld(setups, Faults(latency_s=LATENCY_S), seed, lambda _: Nothing())
+        self.world = ConnectedWorld(setups, Faults(latency_s=LATENCY_S), seed, lambda _: Nothing())
         self.hosts = list(self.world.hosts.values())
         self.renewed: dict[PeerId, None] = {}
         self.directory = Directory()

@@ -1,4 +1,4 @@
-"""A world in which a message needs a connection, as on the internet: dialled, kept, ended, cut by a crash."""
+"""A simulated world with explicit connections, which are dialled, closed and broken by crashes."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -13,14 +13,14 @@ from p2ptrain.sim.host import Host
 from p2ptrain.sim.world import HEARTBEAT_S, NO_ANSWER_S, MakeLearner, World
 
 HANDSHAKE_TRIPS = 4
-"""TCP and TLS, one way each (RFC 8446)."""
+"""One-way trips for TCP and TLS (RFC 8446)."""
 
 
-class LinedWorld(World):
-    """Hosts with lines between them. A line loses nothing and keeps the order of what it carries.
+class ConnectedWorld(World):
+    """Hosts joined by reliable, ordered connections.
 
-    arrivals: the two directions of each line; when what was sent last arrives.
-    frames: by kind of message, counted as they arrive.
+    arrivals: for each direction of each connection, when the last message sent will arrive.
+    frames: the number of delivered messages by type.
     """
 
     def __init__(
@@ -31,7 +31,7 @@ class LinedWorld(World):
         super().__init__(setups, faults, seed, learner, **options)
 
     def send(self, source: Host, target: PeerId, frame: Verified[Message] | bytes) -> None:
-        """Carry a message over a line; without one, it is dialled first."""
+        """Send a message, dialling first if there is no connection."""
         size = ENVELOPE_BYTES + len(frame.raw) if isinstance(frame, Verified) else len(frame)
         source.bytes_sent += size
         source.messages_sent += 1
@@ -44,19 +44,19 @@ class LinedWorld(World):
         self.after(at - self.now, self._arrive, source.peer, target, frame)
 
     def connect(self, host: Host, peer: PeerId) -> None:
-        """Dial: both learn of the line when it stands."""
+        """Dial a peer. Both sides are notified after the handshake."""
         if peer not in self.arrivals[host.peer]:
             self.after(HANDSHAKE_TRIPS * self.latency(0), self._meet, host, host.boot, peer)
 
     def hang_up(self, host: Host, peer: PeerId) -> None:
-        """End a line; what was sent before still arrives."""
+        """Close a connection after the messages in flight have arrived."""
         lines = self.arrivals[host.peer]
         if peer in lines:
             wait_s = max(0.0, lines[peer] - self.now) + self.latency(0)
-            self.after(wait_s, self._cut_line, host.peer, peer, "the other side ended the connection")
+            self.after(wait_s, self._disconnect, host.peer, peer, "the other side ended the connection")
 
     def on_crash(self, host: Host) -> None:
-        """Every line of a host is dead; the others notice it after a while."""
+        """Break all of a host's connections. Its peers notice at the next heartbeat."""
         for peer in list(self.arrivals[host.peer]):
             del self.arrivals[host.peer][peer]
             self.after(HEARTBEAT_S, self._notice, peer, host.peer)
@@ -83,13 +83,13 @@ class LinedWorld(World):
         host.feed(PeerUp(peer))
         self.hosts[peer].feed(PeerUp(host.peer))
 
-    def _cut_line(self, one: PeerId, other: PeerId, reason: str) -> None:
+    def _disconnect(self, one: PeerId, other: PeerId, reason: str) -> None:
         if self.arrivals[one].pop(other, None) is not None:
             self.hosts[one].feed(PeerDown(other, "this computer ended the connection"))
         self._notice(other, one, reason)
 
     def _notice(self, peer: PeerId, gone: PeerId, reason: str = "the connection was lost") -> None:
         if peer in self.arrivals[gone]:
-            return  # it came back in the meantime
+            return  # it has reconnected in the meantime
         if self.arrivals[peer].pop(gone, None) is not None:
             self.hosts[peer].feed(PeerDown(gone, reason))
