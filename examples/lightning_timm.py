@@ -1,6 +1,6 @@
-"""A timm model in Lightning, on one folder of pictures a class: python lightning_timm.py photos/
+"""A timm model in Lightning, with one image folder per class: python lightning_timm.py photos/
 
-A friend runs it on pictures of the same classes, with the invite in the variable P2PTRAIN_INVITE.
+A friend runs it on images of the same classes, with the invite in P2PTRAIN_INVITE.
 """
 
 import argparse
@@ -18,7 +18,7 @@ parser.add_argument("pictures")
 parser.add_argument("--model", default="hf-hub:timm/resnet18.a1_in1k")
 parser.add_argument("--steps", type=int, default=300)
 parser.add_argument("--size", type=int, default=224)
-parser.add_argument("--wait-for", type=int, default=0, help="friends, before the first step")
+parser.add_argument("--wait-for", type=int, default=0, help="number of peers to wait for before training")
 args = parser.parse_args()
 
 

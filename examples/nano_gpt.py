@@ -15,7 +15,7 @@ parser = argparse.ArgumentParser(description=__doc__)
 parser.add_argument("text", type=Path)
 parser.add_argument("--steps", type=int, default=3000)
 parser.add_argument("--width", type=int, default=128)
-parser.add_argument("--wait-for", type=int, default=0, help="friends, before the first step")
+parser.add_argument("--wait-for", type=int, default=0, help="number of peers to wait for before training")
 args = parser.parse_args()
 CONTEXT, BATCH, DEVICE = 64, 16, "cuda" if torch.cuda.is_available() else "cpu"
 
@@ -33,11 +33,11 @@ class GPT(nn.Module):
         nn.init.normal_(self.tokens.weight, std=0.02)
 
     def forward(self, tokens, targets):
-        numbers = self.tokens(tokens) + self.positions
+        hidden = self.tokens(tokens) + self.positions
         mask = nn.Transformer.generate_square_subsequent_mask(CONTEXT, DEVICE)
         for block in self.blocks:
-            numbers = block(numbers, mask, is_causal=True)
-        logits = self.norm(numbers) @ self.tokens.weight.T
+            hidden = block(hidden, mask, is_causal=True)
+        logits = self.norm(hidden) @ self.tokens.weight.T
         return logits, nn.functional.cross_entropy(logits.flatten(0, 1), targets.flatten())
 
 

@@ -1,6 +1,6 @@
-"""A training loop of your own in a swarm: `python examples/own_loop.py` runs it twice, as two PCs would.
+"""Your own training loop in a swarm. `python examples/own_loop.py` runs two members on this computer.
 
-On another computer: `python own_loop.py p2pt1…` with the invite that the first one prints.
+To join from another computer, pass an invite: `python own_loop.py p2pt1…`.
 """
 
 import subprocess
@@ -15,7 +15,7 @@ import p2ptrain
 from p2ptrain.tasks.digits import data
 
 STEPS = 400
-HELD_OUT = 200  # nobody trains on these: by them members judge each other's weights
+HELD_OUT = 200  # validation examples, on which members evaluate each other's weights
 
 
 def digits(split):
@@ -41,7 +41,7 @@ def main(invite="", home=""):
         if not invite:
             friend = subprocess.Popen([sys.executable, __file__, swarm.invite()])
         swarm.wait_for(1)
-        mine = torch.arange(HELD_OUT + swarm.slot % 2, len(images), 2)  # each of two members has a half
+        mine = torch.arange(HELD_OUT + swarm.slot % 2, len(images), 2)  # each member takes one half
         while not swarm.done:
             batch = mine[torch.randint(len(mine), (32,))]
             optimizer.zero_grad()
@@ -53,7 +53,7 @@ def main(invite="", home=""):
     images, classes = digits("test")
     accuracy = (net(images).argmax(1) == classes).float().mean()
     if not invite:
-        friend.wait()  # its line comes first, and not into the middle of ours
+        friend.wait()  # so that the two lines of output do not interleave
     print(f"member {swarm.slot}: agreed {agreed}, accuracy {accuracy:.3f} on test data, {reason}")
 
 

@@ -1,7 +1,7 @@
-"""A strategy of your own: after each round, average with somebody, if that helps here.
+"""A custom strategy: after each round, average with a random peer if that lowers the validation loss.
 
-`cd examples; p2ptrain simulate toy --strategy own_strategy:Strategy --peers 16` lets a swarm use it;
-`p2ptrain strategy check own_strategy:Strategy` tries it in all weathers.
+Simulate it with `cd examples; p2ptrain simulate toy --strategy own_strategy:Strategy --peers 16`.
+Test it under faults with `p2ptrain strategy check own_strategy:Strategy`.
 """
 
 import math
@@ -14,13 +14,13 @@ from p2ptrain.protocol.types import OWN, Slot
 from p2ptrain.strategy import progress
 from p2ptrain.strategy.progress import Progress
 
-MESSAGES = ()  # reports say it all
+MESSAGES = ()  # gossiped reports are all it needs
 
 
 class Config(Struct, frozen=True, forbid_unknown_fields=True):
-    """Settings, equal for the swarm.
+    """Settings shared by the swarm.
 
-    round_steps: optimiser steps between two looks at others.
+    round_steps: optimiser steps between exchanges.
     """
 
     round_steps: int = 20
@@ -38,7 +38,7 @@ class Strategy:
         return self.own.memory()
 
     def activity(self):
-        return "looking at somebody's weights" if self.theirs else "training"
+        return "evaluating a peer's weights" if self.theirs else "training"
 
     def handle(self, ctx, event):
         match event:
@@ -48,13 +48,11 @@ class Strategy:
                 return [Evaluate("own", (OWN,))]
             case Evaluated(tag="own") if self.own.measure(event):
                 return self.own.keep.propose(self.own.loss) or self.tell(ctx)
-            case Evaluated(tag="own"):  # go back to the last weights that were good
+            case Evaluated(tag="own"):  # roll back to the last good weights
                 good = self.own.keep.offer
                 back = Adopt("back", good.blob) if good else Fresh(ctx.rng.getrandbits(32))
                 return [Note("diverged", {"step": self.own.step}), back]
-            case (
-                Published(tag=progress.TAG) | LearnFailed(tag=progress.TAG)
-            ):  # it fails where the disk is full
+            case Published(tag=progress.TAG) | LearnFailed(tag=progress.TAG):  # fails on a full disk
                 self.own.keep.on_written(event)
                 return self.tell(ctx)
             case Fetched(blob=blob) if self.theirs == blob:
@@ -72,9 +70,9 @@ class Strategy:
         known = [one for one in ctx.ledger.ranked(ctx.now, math.inf, ctx.me) if ctx.trusts(one[0].sender)]
         if not known:
             return [*self.own.tell(), *self.train(ctx)]
-        stated, offer = ctx.rng.choice(known)
+        report, offer = ctx.rng.choice(known)
         self.theirs = offer.blob
-        return [*self.own.tell(), ctx.fetch(stated.sender, offer)]
+        return [*self.own.tell(), ctx.fetch(report.sender, offer)]
 
     def train(self, ctx):
         self.theirs = None

@@ -1,4 +1,4 @@
-"""A task of your own: on which of two spirals is a point? `python examples/own_task.py` trains it here."""
+"""A custom task: classify points on two spirals. Train it with `python examples/own_task.py`."""
 
 import torch
 from torch import nn
@@ -13,7 +13,7 @@ def model(cfg):
     return nn.Sequential(nn.Linear(2, 64), nn.ReLU(), nn.Linear(64, 2))
 
 
-def data(cfg, split):  # torch's generator is seeded for this: every peer gets the same
+def data(cfg, split):  # torch is seeded first, so every peer gets the same data
     arm, turn = torch.arange(2000) % 2, 1 + 9 * torch.rand(2000)
     angle = turn + torch.pi * arm
     return TensorDataset(torch.stack([angle.cos() * turn, angle.sin() * turn], 1) / 5, arm)

@@ -18,7 +18,7 @@ parser.add_argument("--model", default="distilbert/distilgpt2")
 parser.add_argument("--steps", type=int, default=500)
 parser.add_argument("--context", type=int, default=64)
 parser.add_argument("--report-to", default="none")
-parser.add_argument("--wait-for", type=int, default=0, help="friends, before the first step")
+parser.add_argument("--wait-for", type=int, default=0, help="number of peers to wait for before training")
 args = parser.parse_args()
 
 tokenizer = AutoTokenizer.from_pretrained(args.model)

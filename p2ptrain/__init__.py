@@ -1,4 +1,4 @@
-"""Train one PyTorch network together on home PCs, with no central server."""
+"""Train one PyTorch model together on home PCs, with no central server."""
 
 import importlib
 from typing import TYPE_CHECKING, Any
@@ -23,7 +23,7 @@ _LAZY = {
 
 
 def __getattr__(name: str) -> Any:
-    """Import a public name when it is first asked for: most commands never need it."""
+    """Import public names lazily: most commands never need them."""
     if name in ("hf", "lightning"):
         return importlib.import_module(f"{__name__}.{name}")
     if name not in _LAZY:

@@ -1,4 +1,4 @@
-"""`p2ptrain.attach`: its arguments become a loop, and a request to a daemon."""
+"""`p2ptrain.attach`, the entry point for custom training loops."""
 
 import os
 from collections.abc import Callable
@@ -36,36 +36,37 @@ def attach(
     defaults: dict[str, Any] | None = None,
     **founding: Any,
 ) -> Attached:
-    """Take part in a swarm with a net that an own loop trains. Call `step` after each optimizer step.
+    """Join a swarm with a model that your own loop trains. Call `step` after each optimiser step.
 
     Args:
-        net: on the device where it stays. What is trained is float32, and becomes views into one tensor
-            until `close`. Frozen parameters have any dtype, and are not exchanged.
-        swarm: name or id of a swarm of this computer; if there is none of that name, it is made.
-        invite: of a swarm to join, by default that in the variable P2PTRAIN_INVITE.
-        evaluate: `evaluate(net)` gives the loss on examples that nobody trains on: a number or better
-            one an example, or (loss, {"accuracy": ...}). It is called in evaluation mode, without gradients.
-        held_out: such examples, in place of `evaluate`: a tuple or a dict of tensors, or a dataset.
-        loss: of a batch of those, as a task's; by default the net's own, or cross-entropy.
-        optimizer: forgets its momentum where the strategy says so, and is saved; else it is left alone.
-        start: by default as the swarm has it, and "founder" in a new one: members get the founder's weights.
-            "seed": all weights are drawn anew from the swarm's seed; "mine": everybody brings the same.
-        restart: `restart(net)` draws all weights anew; by default each module's `reset_parameters`.
-        home: folder of this node; two loops on one computer need two.
-        sample: `sample(net, prompt)` is what `p2ptrain try` shows while the loop runs.
-        tokenizer: of a transformers model, for `p2ptrain try` and `export`.
-        defaults: like `founding`, but a swarm that exists may differ.
-        founding: of a swarm that is made: `strategy`, `strategy_config`, `spread_config`, `steps`,
-            `target_loss`, `codec`, `seed`, as in a manifest. One that there is must have the same.
+        net: the model, on its final device. Trainable parameters must be float32; until `close` they are
+            views into one tensor. Frozen parameters may have any dtype and are not exchanged.
+        swarm: name or id of a swarm on this computer. It is created if it does not exist.
+        invite: an invite to a swarm. Defaults to the variable P2PTRAIN_INVITE.
+        evaluate: `evaluate(net)` returns the validation loss, as a scalar or preferably per example, or
+            (loss, {"accuracy": ...}). It is called in evaluation mode, without gradients.
+        held_out: validation data, instead of `evaluate`: a tuple or dict of tensors, or a dataset.
+        loss: `loss(net, batch)` for `held_out`. Defaults to the model's own loss, or cross-entropy.
+        optimizer: its state is saved in checkpoints, and reset when the strategy asks for it.
+        start: the initial weights. "founder": members receive the founder's. "seed": they are reinitialised
+            from the swarm's seed. "mine": every member brings the same ones. Defaults to the swarm's choice,
+            or "founder" for a new swarm.
+        restart: `restart(net)` reinitialises all weights. Defaults to each module's `reset_parameters`.
+        home: this node's folder. Two loops on one computer each need their own.
+        sample: `sample(net, prompt)` returns what `p2ptrain try` shows while the loop runs.
+        tokenizer: the tokeniser of a transformers model, for `p2ptrain try` and `export`.
+        defaults: like `founding`, but an existing swarm may differ.
+        founding: manifest fields for a new swarm: `strategy`, `strategy_config`, `spread_config`, `steps`,
+            `target_loss`, `codec`, `seed`. An existing swarm must match them.
 
     Raises:
-        ConfigError: an argument is missing or wrong, or a daemon runs in this home.
-        ManifestError: the net is not the swarm's, or the strategy is not here.
+        ConfigError: an argument is missing or invalid, or a daemon is running in this home.
+        ManifestError: the model differs from the swarm's, or the strategy is not installed.
         P2PTrainError: the swarm cannot be joined.
     """
     invite = invite or os.environ.get(INVITE, "").strip()
     _check(net, swarm or invite, evaluate, held_out, start)
-    plain = getattr(net, "_orig_mod", net)  # `torch.compile` wraps
+    plain = getattr(net, "_orig_mod", net)  # unwrap `torch.compile`
     vector = Vector(plain, gradients=False, with_frozen=start == START_SEED)
     request = Request(
         swarm=swarm,
@@ -84,19 +85,19 @@ def attach(
 
 def _check(net: Any, where: str, evaluate: Any, held_out: Any, start: str | None) -> None:
     if start not in (None, START_FOUNDER, START_SEED, START_MINE):
-        raise ConfigError(f"there is no start `{start}`", 'choose "founder", "seed" or "mine"')
+        raise ConfigError(f"unknown start `{start}`", 'choose "founder", "seed" or "mine"')
     if not isinstance(net, nn.Module):
         raise ConfigError(f"`attach` takes a torch.nn.Module, not a {type(net).__name__}")
     if not where:
         raise ConfigError(
-            "it is not said which swarm",
-            'give `swarm="name"` to make one or go on with it, or `invite="p2pt1…"` to join one',
+            "no swarm was given",
+            'pass `swarm="name"` to create or resume one, or `invite="p2pt1…"` to join one',
         )
     if (evaluate is None) == (held_out is None):
         raise ConfigError(
-            "without a loss on examples that nobody trains on, nobody's weights could be judged",
-            "give either `held_out=(inputs, classes)` or `evaluate=function`",
+            "`attach` needs exactly one way to compute a validation loss",
+            "pass either `held_out=(inputs, classes)` or `evaluate=function`",
         )
     examples = held_out[0] if isinstance(held_out, tuple) else held_out
     if held_out is not None and not is_map_style(examples):
-        raise ConfigError("`held_out` cannot be indexed", "give tensors, or a map-style dataset")
+        raise ConfigError("`held_out` cannot be indexed", "pass tensors or a map-style dataset")

@@ -1,4 +1,4 @@
-"""What the callbacks for transformers and for Lightning have in common."""
+"""The base class of the transformers and Lightning callbacks."""
 
 import logging
 import time
@@ -17,18 +17,18 @@ from p2ptrain.protocol.types import Seconds
 logger = logging.getLogger("p2ptrain.attach")
 
 BATCHES_MIN, EXAMPLES_MIN = 4, 32
-"""Of the evaluation set, for judging other members' weights: the error shows in how batches differ."""
+"""Minimum validation sample. The standard error is estimated from the spread between batches."""
 
 WAIT_S: Seconds = 600.0
 
 
 class Membership:
-    """A framework's training run as a member of a swarm.
+    """Makes a framework's training run a member of a swarm.
 
     Args:
-        swarm: its name; one is made if there is none, and no invite either.
-        wait_for: other members to wait for before the first step, for at most ten minutes.
-        options: of `p2ptrain.attach`, such as `invite`, `home` or `strategy`.
+        swarm: the swarm's name. It is created if it does not exist and there is no invite.
+        wait_for: number of peers to wait for before the first step, for at most ten minutes.
+        options: passed to `p2ptrain.attach`, such as `invite`, `home` or `strategy`.
 
     Attributes:
         attached: the handle, while the run lasts.
@@ -38,35 +38,37 @@ class Membership:
     def __init__(self, swarm: str = "", *, wait_for: int = 0, **options: Any) -> None:
         self._options, self._wait_for = {"swarm": swarm, **options}, wait_for
         self.attached: Attached | None = None
-        self.agreed, self._began = False, 0.0
+        self.agreed, self._started = False, 0.0
 
     def _join(
-        self, net: nn.Module, processes: int, loader: Any, loss_of: Callable[[Any], Any], **found: Any
+        self, net: nn.Module, processes: int, loader: Any, loss_of: Callable[[Any], Any], **detected: Any
     ) -> Attached:
-        """Attach, with some batches of the evaluation `loader`; the owner's options win over `found`."""
+        """Attach, validating on a few batches of `loader`. The user's options override `found`."""
         if processes > 1:
             raise ConfigError(
-                "a member trains in one process", "run the script once a GPU, each with a `home`"
+                "a member trains in one process", "run the script once per GPU, each with its own `home`"
             )
         if self._options.keys().isdisjoint({"evaluate", "held_out"}):
             if loader is None:
                 raise ConfigError(
-                    "the trainer has no evaluation data, on which other members' weights could be judged",
-                    "give it some, or give the callback `held_out=`",
+                    "the trainer has no evaluation data to validate peers' weights on",
+                    "add some, or pass `held_out=` to the callback",
                 )
             batches = _spread(loader)
-            found["evaluate"] = lambda _: torch.stack([loss_of(one).float().mean().cpu() for one in batches])
+            detected["evaluate"] = lambda _: torch.stack(
+                [loss_of(one).float().mean().cpu() for one in batches]
+            )
         self._close()
-        attached = self.attached = attach(net, **(found | self._options))
+        attached = self.attached = attach(net, **(detected | self._options))
         if attached.slot == 0 and not attached.done:
-            logger.warning("p2ptrain: `p2ptrain invite` makes an invite; friends set it as P2PTRAIN_INVITE")
+            logger.warning("p2ptrain: `p2ptrain invite` creates an invite; friends set it as P2PTRAIN_INVITE")
         if self._wait_for and not attached.done and not attached.wait_for(self._wait_for, WAIT_S):
-            logger.warning("p2ptrain: the other members have not come; training begins without them")
-        self._began = time.monotonic()
+            logger.warning("p2ptrain: the other members have not joined; training starts without them")
+        self._started = time.monotonic()
         return attached
 
     def _catch_up(self, schedules: Iterable[Any], step: int) -> None:
-        """Bring schedules from the framework's step to the one that this member goes on from."""
+        """Advance the schedulers from the framework's step to the step this member resumes from."""
         assert self.attached is not None
         with warnings.catch_warnings(action="ignore"):  # torch expects an optimiser step between them
             for schedule in schedules:
@@ -74,7 +76,7 @@ class Membership:
                     schedule.step()
 
     def _step(self, samples: int) -> bool:
-        """Count a step; say whether the swarm's planned steps are taken."""
+        """Count a step and return whether all planned steps are done."""
         assert self.attached is not None
         if not self.attached.done:
             self.attached.step(samples)
@@ -95,9 +97,9 @@ class Membership:
 
     def _finish(self) -> None:
         assert self.attached is not None
-        self.agreed = self.attached.finish(max(WAIT_S, time.monotonic() - self._began))
+        self.agreed = self.attached.finish(max(WAIT_S, time.monotonic() - self._started))
         if not self.attached.done:
-            logger.warning("p2ptrain: this run ends before the swarm's; it keeps its latest weights")
+            logger.warning("p2ptrain: this run ends before the swarm does; it keeps its latest weights")
         self._close()
 
     def _close(self) -> None:
@@ -107,7 +109,7 @@ class Membership:
 
 
 def _spread(loader: Any) -> list[Any]:
-    """Return a few batches, from all over the data where that is possible: it may be sorted by class."""
+    """Return a few batches, sampled at random if possible, since the data may be sorted by class."""
     is_plain = isinstance(getattr(loader, "sampler", None), torch.utils.data.SequentialSampler)
     size = getattr(loader, "batch_size", None) or getattr(
         getattr(loader, "batch_sampler", None), "batch_size", 0
@@ -116,4 +118,4 @@ def _spread(loader: Any) -> list[Any]:
         return [batch for _, batch in zip(range(2 * BATCHES_MIN), loader, strict=False)]
     order = torch.randperm(len(loader.dataset), generator=torch.Generator().manual_seed(0))
     chosen = torch.split(order[: max(BATCHES_MIN * size, EXAMPLES_MIN)], size)
-    return [loader.collate_fn([loader.dataset[at] for at in some.tolist()]) for some in chosen]
+    return [loader.collate_fn([loader.dataset[at] for at in indices.tolist()]) for indices in chosen]

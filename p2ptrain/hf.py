@@ -1,4 +1,4 @@
-"""`Trainer(..., callbacks=[p2ptrain.hf.Swarm("name")])`: a transformers script takes part in a swarm."""
+"""The transformers callback: `Trainer(..., callbacks=[p2ptrain.hf.Swarm("name")])`."""
 
 import inspect
 from typing import Any
@@ -13,16 +13,15 @@ TrainerCallback: Any = transformers.TrainerCallback
 
 
 class Swarm(Membership, TrainerCallback):  # type: ignore[misc]  # the library is optional
-    """Judges weights on the trainer's evaluation set, logs `swarm/…`, saves the result in `output_dir`.
+    """Validates on the trainer's evaluation set, logs `swarm/…` and saves the result in `output_dir`.
 
-    Arguments: see `Membership`.
+    See `SwarmCallback` for the arguments.
     """
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **given: Any) -> None:
-        """Join."""
         trainer = self._trainer = _calling_trainer()
         handler = trainer.callback_handler
-        # First in line, so that TensorBoard, W&B and the others see what `on_log` adds.
+        # Run first, so that TensorBoard, W&B and others see what `on_log` adds.
         handler.callbacks = [self, *(one for one in handler.callbacks if one is not self)]
         data, loader = trainer.eval_dataset, None
         if data is not None:
@@ -39,24 +38,22 @@ class Swarm(Membership, TrainerCallback):  # type: ignore[misc]  # the library i
         self._catch_up([trainer.lr_scheduler], state.global_step)
         sampler = getattr(given["train_dataloader"], "get_sampler", lambda: None)()
         ahead = attached.steps - state.global_step
-        if hasattr(sampler, "initial_seed") and (attached.slot or ahead):  # or all would see the same batches
+        if hasattr(sampler, "initial_seed") and (attached.slot or ahead):  # each member needs its own order
             sampler.initial_seed = mix("data", args.seed, attached.slot, ahead) % 2**32  # type: ignore[union-attr]
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Let the swarm in; agree on the result before the trainer's last evaluation and checkpoint."""
+        """Serve the swarm, and agree on the result before the last evaluation and checkpoint."""
         if self.attached is not None and self._step(args.train_batch_size * args.gradient_accumulation_steps):
             control.should_training_stop = True
             self.on_train_end(args, state, control)
 
     def on_log(self, args: Any, state: Any, control: Any, logs: dict[str, float], **_: Any) -> None:
-        """Add the swarm's figures."""
         if "loss" in logs:
             metrics = self._metrics()
             logs.update(metrics)
             state.log_history[-1].update(metrics)
 
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        """Leave, and save."""
         if self.attached is not None:
             self._finish()
             self._trainer.save_model(_internal_call=True)  # without it, `push_to_hub` would upload here
@@ -65,10 +62,10 @@ class Swarm(Membership, TrainerCallback):  # type: ignore[misc]  # the library i
 
 
 def _calling_trainer() -> Any:
-    """Find the trainer on the stack: a callback is given neither it nor, at the start, its evaluation set."""
+    """Find the trainer on the stack: callbacks receive neither it nor, at first, its evaluation set."""
     frame = inspect.currentframe()
     while frame is not None:
         if isinstance(frame.f_locals.get("self"), transformers.Trainer):
             return frame.f_locals["self"]
         frame = frame.f_back
-    raise ConfigError("p2ptrain.hf.Swarm works in a transformers.Trainer only", "use `p2ptrain.attach`")
+    raise ConfigError("p2ptrain.hf.Swarm only works in a transformers.Trainer", "use `p2ptrain.attach`")

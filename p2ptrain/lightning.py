@@ -1,4 +1,4 @@
-"""`L.Trainer(callbacks=[p2ptrain.lightning.Swarm("name")])`: a Lightning script takes part in a swarm."""
+"""The Lightning callback: `L.Trainer(callbacks=[p2ptrain.lightning.Swarm("name")])`."""
 
 import math
 import sys
@@ -19,17 +19,16 @@ Callback: Any = require("pytorch_lightning" if _uses_old_name else "lightning.py
 
 
 class Swarm(Membership, Callback):  # type: ignore[misc]  # the library is optional
-    """Judges weights by `validation_step`, logs `swarm/…`, saves `swarm.ckpt` among the checkpoints.
+    """Validates with `validation_step`, logs `swarm/…` and saves `swarm.ckpt` with the checkpoints.
 
-    Arguments: see `Membership`.
+    See `SwarmCallback` for the arguments.
     """
 
     def on_fit_start(self, trainer: Any, module: Any) -> None:
-        """Shuffle in an order of this member's own, even after `seed_everything`."""
+        """Give this member its own shuffle order, even after `seed_everything`."""
         torch.seed()
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
-        """Join."""
         loaders, steps = trainer.val_dataloaders, trainer.estimated_stepping_batches
         loaders = list(loaders.values()) if isinstance(loaders, Mapping) else loaders
         self._join(
@@ -45,7 +44,7 @@ class Swarm(Membership, Callback):  # type: ignore[misc]  # the library is optio
         self._catch_up([one.scheduler for one in schedules if one.interval == "step"], self._seen)
 
     def on_train_batch_end(self, trainer: Any, module: Any, *_: Any) -> None:
-        """Let the swarm in; agree on the result before the trainer's last validation and checkpoint."""
+        """Serve the swarm, and agree on the result before the last validation and checkpoint."""
         if self.attached is None or trainer.global_step == self._seen:  # gradients are being accumulated
             return
         self._seen = trainer.global_step
@@ -58,7 +57,6 @@ class Swarm(Membership, Callback):  # type: ignore[misc]  # the library is optio
             self.on_train_end(trainer, module)
 
     def on_train_end(self, trainer: Any, module: Any) -> None:
-        """Leave, and save."""
         if self.attached is not None:
             self._finish()
             folder = getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir
@@ -67,12 +65,11 @@ class Swarm(Membership, Callback):  # type: ignore[misc]  # the library is optio
             logger.warning("p2ptrain: saved %s in %s", whose, file)
 
     def on_exception(self, *_: Any) -> None:
-        """Save this member's work, and leave."""
         self._close()
 
 
 def _validation_loss(trainer: Any, module: Any, batch: Any) -> Any:
-    """Return what `validation_step` logs under a name with `loss` in it, or else returns."""
+    """Return the loss that `validation_step` logs or, failing that, returns."""
     batch = module.on_before_batch_transfer(trainer.precision_plugin.convert_input(batch), 0)
     batch = module.on_after_batch_transfer(trainer.strategy.batch_to_device(batch), 0)
     indices = [0] * min(2, len(signature(module.validation_step).parameters) - 1)
@@ -82,12 +79,12 @@ def _validation_loss(trainer: Any, module: Any, batch: Any) -> Any:
     for name in sorted(logged, key=lambda name: name not in ("val_loss", "val/loss", "loss")):
         if "loss" in name.lower() and isinstance(logged[name], torch.Tensor | float):
             return torch.as_tensor(logged[name])
-    raise ConfigError("`validation_step` gives no loss", 'return it, or call `self.log("val_loss", loss)`')
+    raise ConfigError("`validation_step` produces no loss", 'return it, or call `self.log("val_loss", loss)`')
 
 
 @contextmanager
 def _unnoticed(module: Any) -> Iterator[dict[str, Any]]:
-    """Catch what a module logs, and keep other members' weights out of its metrics and lists of outputs."""
+    """Capture what a module logs, keeping peers' weights out of its metrics and output lists."""
     logged: dict[str, Any] = {}
     unused = [one for one in module.modules() if getattr(one, "update_count", None) == 0]
     lists = [(one, len(one)) for one in vars(module).values() if isinstance(one, list)]

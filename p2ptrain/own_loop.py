@@ -1,7 +1,7 @@
-"""What `p2ptrain.attach` returns: a training loop of one's own as a member of a swarm.
+"""`Attached`, the handle that makes a custom training loop a member of a swarm.
 
-The loop keeps the net, the optimiser, the data and the loss. A daemon in a process of its own speaks with
-the peers; between two steps the loop lets it read, measure and mix the weights.
+The loop owns the model, optimiser, data and loss. A daemon in a separate process talks to the peers. Between
+steps, the loop lets it read, evaluate and mix the weights.
 """
 
 import atexit
@@ -17,7 +17,6 @@ from functools import partial
 from pathlib import Path
 from queue import Empty, SimpleQueue
 from threading import Thread
-from types import TracebackType
 from typing import Any, Self
 
 import msgspec
@@ -29,6 +28,7 @@ from p2ptrain.node.lifecycle import TEST_TAG
 from p2ptrain.protocol import effects
 from p2ptrain.protocol.errors import ConfigError, ControlError, P2PTrainError, WeightsError
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Trained
+from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import OWN, Seconds
 from p2ptrain.strategy.progress import SNAPSHOT
 from p2ptrain.trainer.engine import Engine
@@ -48,48 +48,48 @@ RETRY_FIRST_S: Seconds = 1.0
 RETRY_MAX_S: Seconds = 60.0
 
 END_S: Seconds = 20.0
-"""So long a daemon may take to save and to say goodbye; then it is killed."""
+"""Time the daemon gets to save and leave the swarm before it is killed."""
 
 LOOK_EVERY_S: Seconds = 0.2
 
 STOPPED = "p2ptrain was stopped"
-ENDED = "p2ptrain's daemon has ended"
+ENDED = "p2ptrain's daemon has exited"
 
 SKIPPED_AT_THE_END = (effects.Evaluate, effects.Publish)
-"""Nobody waits for their answers any more."""
+"""Nothing waits for their results during shutdown."""
 
 
 class Attached:
-    """A net in a swarm. It ends with `close`, the `with` that it stands in, or the program.
+    """A model attached to a swarm until `close`, the end of a `with` block, or program exit.
 
     Attributes:
-        slot: this member's number, from 0: choose another part of the data by it.
-        lost: why no daemon is there, empty if one is.
+        slot: this member's index, from 0. Use it to pick a part of the data.
+        lost: why the daemon is gone; empty while it runs.
     """
 
     def __init__(self, loop: Loop, request: Request) -> None:
         self._loop, self._request = loop, request
         self._items: SimpleQueue[Any] = SimpleQueue()
         self._files = ThreadPoolExecutor(1, "p2ptrain-files")
-        self._left, self._since = 0, 0.0
-        self._retry_s, self._retry_at = RETRY_FIRST_S, 0.0
+        self._steps_left, self._since = 0, 0.0
+        self._retries, self._retry_at = 0, 0.0
         self._closed, self._pid = False, os.getpid()
         self.lost, self._scored_step = "", 0
-        self._line: Line | None = None
+        self._daemon: Line | None = None
         try:
-            line = self._line = Line(request)
-            self._setup = line.begun.setup
-            loop = self._loop = first_weights.fitted(loop, self._setup, request.task_config, line.send)
-            self._steps = OwnLoop(loop, self._setup.seed)
+            daemon = self._daemon = Line(request)
+            self._setup = daemon.info.setup
+            loop = self._loop = first_weights.fitted(loop, self._setup, request.task_config, daemon.send)
+            self._trainer = OwnLoop(loop, self._setup.seed)
             self._engine = Engine(
                 self._setup,
                 FolderBlobs(Path(self._setup.blob_folder)),
                 FolderCheckpoints(Path(self._setup.checkpoint_folder)),
-                build=partial(parts_of_loop, loop, self._steps),
+                build=partial(parts_of_loop, loop, self._trainer),
             )
             result.describe(loop, self._setup)
         except BaseException:
-            self._end()
+            self._shut_down()
             raise
         for notice in self._engine.notices:
             logger.warning("%s", notice)
@@ -100,96 +100,94 @@ class Attached:
         self._result = loop.vector.state(HOME) if self.done else None
         self._result_step = self.steps
         if self.steps:
-            how = "has finished" if self.done else "goes on"
+            how = "has finished" if self.done else "resumes"
             logger.warning("p2ptrain: this member %s at step %d, with the weights it saved", how, self.steps)
         elif not loop.keeps_start:
-            logger.warning(
-                "p2ptrain: weights drawn from the swarm's seed replace those that were in this net"
-            )
+            logger.warning("p2ptrain: this model's weights were reinitialised from the swarm's seed")
         atexit.register(self.close)
-        self._welcome(line)
+        self._serve(daemon)
 
-    # -- for the loop ------------------------------------------------------------------------------
+    # -- public API ----------------------------------------------------------------------------------
 
     def step(self, samples: int = 1) -> None:
-        """One step was taken, on so many examples: let the swarm in, if it waits for something.
+        """Count one step on `samples` examples and handle the daemon's pending requests.
 
-        Whatever happens to the swarm, training goes on.
+        Training continues whatever happens to the swarm.
 
         Raises:
-            ConfigError: an earlier run took all planned steps; the net has its result again.
+            ConfigError: an earlier run took all planned steps. Its result is restored to the model.
         """
         if self._was_done:
-            self._return_to_result()
+            self._restore_result()
             raise ConfigError(
                 f"this swarm has finished: an earlier run took all {self._setup.steps:,} steps",
                 "`p2ptrain export` writes the result; to train again, give `swarm` another name",
             )
-        self._steps.step += 1
-        self._steps.samples += samples
-        if self._left:
-            self._steps.shift()
-            self._left -= 1
+        self._trainer.step += 1
+        self._trainer.samples += samples
+        if self._steps_left:
+            self._trainer.shift()
+            self._steps_left -= 1
             self._report_if_due()
         if not self._items.empty():
-            self._attend()
+            self._drain()
         elif self._retry_at and time.monotonic() >= self._retry_at:
             self._retry_at = 0.0
             Thread(target=self._connect, daemon=True).start()
 
     def remaining(self, samples: int = 1) -> Iterator[int]:
-        """Give the numbers of the steps that are left; calls `step` after each, and `finish` at the end.
+        """Yield the remaining step numbers, calling `step` after each and `finish` at the end.
 
-        Torch is seeded for this member first, so that copies of one script draw different batches.
+        Torch is first seeded for this member, so that copies of one script draw different batches.
         """
-        began = time.monotonic()
+        started = time.monotonic()
         if self.slot or self.steps:
             torch.manual_seed(mix("data", torch.initial_seed(), self.slot, self.steps))
         while not self.done:
             yield self.steps
             self.step(samples)
-        self.finish(60.0 + time.monotonic() - began)
+        self.finish(60.0 + time.monotonic() - started)
 
     @property
     def steps(self) -> int:
-        """Steps taken since this member's beginning, those before a break among them."""
-        return self._steps.step
+        """Steps this member has taken, including earlier runs."""
+        return self._trainer.step
 
     @property
     def samples(self) -> int:
-        """Examples trained on since this member's beginning."""
-        return self._steps.samples
+        """Examples this member has trained on, including earlier runs."""
+        return self._trainer.samples
 
     @property
     def lr_scale(self) -> float:
-        """What the rates in `optimizer` were multiplied by; a schedule that sets them itself needs it."""
-        return self._steps.lr_scale
+        """The factor applied to the optimiser's learning rates. Use it if you set them by hand."""
+        return self._trainer.lr_scale
 
     @property
     def done(self) -> bool:
-        """Whether the steps that were planned for each member are taken; never without a plan."""
-        return 0 < self._setup.steps <= self._steps.step
+        """Whether this member has taken all planned steps. Always false if none are planned."""
+        return 0 < self._setup.steps <= self._trainer.step
 
     def finish(self, timeout_s: Seconds = 60.0) -> bool:
-        """Wait, without training, until the swarm has agreed on the result; say whether it has.
+        """Wait, without training, for the swarm to agree on the result, and return whether it did.
 
-        That takes a planned number of steps, all of them taken, and at least one other member in this run.
+        Agreement needs a planned number of steps, all of them taken, and at least one peer in this run.
         """
         if self._was_done:
-            self._return_to_result()
+            self._restore_result()
         if not self.done or not self._until(self._is_finished, timeout_s):
             return False
-        self._return_to_result()
+        self._restore_result()
         if not (self._has_met or self._was_done):
             logger.warning("p2ptrain: no other member took part; the result is this computer's alone")
         return self._has_met
 
     def _is_finished(self, status: Status) -> bool:
         self._has_met |= any(peer.trains and peer.loss is not None for peer in status.node.peers)
-        self._has_met &= not status.node.reason.endswith("trained alone")  # it refused them all
+        self._has_met &= not status.node.reason.endswith("trained alone")  # it refused every peer
         return status.node.state == "finished"
 
-    def _return_to_result(self) -> None:
+    def _restore_result(self) -> None:
         if self._result is not None:
             if self.steps > self._result_step:
                 logger.warning("p2ptrain: the swarm's result replaces the steps that were taken after it")
@@ -197,23 +195,23 @@ class Attached:
             self._result_step = self.steps
 
     def wait_for(self, others: int = 1, timeout_s: Seconds = 60.0) -> bool:
-        """Wait, without training, for so many members that train too; say whether they came."""
+        """Wait, without training, for `others` training peers, and return whether they connected."""
         return self._until(
             lambda status: sum(peer.connected and peer.trains for peer in status.node.peers) >= others,
             timeout_s,
         )
 
     def invite(self, *options: str) -> str:
-        """Make an invite for others. options: of `p2ptrain invite make`, as `"--uses", "5"`.
+        """Create an invite. `options` go to `p2ptrain invite make`, for example `"--uses", "5"`.
 
         Raises:
-            ConfigError: another computer made the swarm.
+            ConfigError: the swarm was created on another computer.
         """
-        assert self._line is not None
-        begun = self._line.begun
-        words = ["--home", begun.home, "invite", "make", begun.swarm[:16], "--json", *options]
+        assert self._daemon is not None
+        info = self._daemon.info
+        arguments = ["--home", info.home, "invite", "make", info.swarm[:16], "--json", *options]
         done = subprocess.run(
-            [sys.executable, "-m", "p2ptrain", *words], capture_output=True, encoding="utf-8", check=False
+            [sys.executable, "-m", "p2ptrain", *arguments], capture_output=True, encoding="utf-8", check=False
         )
         if done.returncode != 0:
             problem, _, fix = done.stderr.strip().partition("\n  fix: ")
@@ -221,66 +219,59 @@ class Attached:
         return str(msgspec.json.decode(done.stdout)["invite"])
 
     def status(self) -> Status:
-        """Return what `p2ptrain status` shows.
-
-        Raises:
-            ControlError: the daemon does not answer.
-        """
-        assert self._line is not None
-        return Client(Path(self._line.begun.control)).status()
+        """Return what `p2ptrain status` shows. Raises ControlError if the daemon does not reply."""
+        assert self._daemon is not None
+        return Client(Path(self._daemon.info.control)).status()
 
     def close(self) -> None:
-        """Save, say goodbye to the peers, and end the daemon. The net keeps its weights."""
-        if self._closed or os.getpid() != self._pid:  # a copy by `fork` ends nothing
+        """Save, leave the swarm and stop the daemon. The model keeps its weights."""
+        if self._closed or os.getpid() != self._pid:  # a forked child must not stop the daemon
             return
         self._closed = True
         atexit.unregister(self.close)
         try:
-            if not self.lost and self._line is not None:
-                self._say_goodbye(self._line)
+            if not self.lost and self._daemon is not None:
+                self._stop_daemon(self._daemon)
                 if self.steps != self._scored_step:
                     with suppress(Exception):  # at the script's end, what `evaluate` needs may be gone
-                        self._learn(effects.Evaluate("closing", (OWN,)))
+                        self._run_effect(effects.Evaluate("closing", (OWN,)))
         finally:
             self._gain.remove()
-            self._steps.lr_scale = 1.0  # the next `attach` multiplies the rates again
-            self._end()
+            self._trainer.lr_scale = 1.0  # the next `attach` multiplies the rates again
+            self._shut_down()
 
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _until(self, question: Callable[[Status], bool], timeout_s: Seconds) -> bool:
-        ends = time.monotonic() + timeout_s
-        while not self.lost and time.monotonic() < ends:
+    def _until(self, condition: Callable[[Status], bool], timeout_s: Seconds) -> bool:
+        deadline = time.monotonic() + timeout_s
+        while not self.lost and time.monotonic() < deadline:
             self._wait(LOOK_EVERY_S)
             try:
-                if question(self.status()):
-                    self._attend()
+                if condition(self.status()):
+                    self._drain()
                     return True
             except ControlError:
-                continue  # it starts, or it just ended: then the pipe says so
+                continue  # it is starting, or has just exited, which the pipe will report
         return False
 
-    # -- what the daemon wants ---------------------------------------------------------------------
+    # -- commands from the daemon --------------------------------------------------------------------
 
-    def _attend(self) -> None:
-        """Carry out all that came."""
+    def _drain(self) -> None:
         while not self._items.empty():
             self._handle(self._items.get())
 
     def _wait(self, seconds: Seconds) -> None:
-        """Carry out what comes, at most one thing after so long."""
+        """Wait up to `seconds` for a command, then handle all pending ones."""
         try:
             item = self._items.get(timeout=seconds)
         except Empty:
             return
         self._handle(item)
-        self._attend()
+        self._drain()
 
     def _handle(self, item: Any) -> None:
         self._loop.vector.settle()
@@ -293,130 +284,133 @@ class Attached:
                 try:
                     self._engine.accept(blob)
                 except WeightsError as error:
-                    self._tell(messages.Refused(blob, error.message))
+                    self._send(messages.Refused(blob, error.message))
                 else:
                     self._has_met = True
-                    self._tell(messages.Accepted(blob))
+                    self._send(messages.Accepted(blob))
             case messages.Export() | messages.Import():
-                self._tell(move(self._engine, item))
+                self._send(move(self._engine, item))
             case messages.Show(prompt=prompt):
-                self._tell(shown(self._engine.show, prompt))
+                self._send(shown(self._engine.show, prompt))
             case messages.Share() if not self._closed:
                 self._files.submit(result.write_frozen, self._loop, self._setup)
             case Line():
-                self._welcome(item)
+                self._serve(item)
             case messages.Quit():
                 self._finish_writing()
             case messages.Crashed(reason=reason) | Gone(reason=reason):
-                self._on_gone(reason)
+                self._on_exit(reason)
             case _ if isinstance(item, messages.Learning):
-                self._learn(item)
+                self._run_effect(item)
             case _:
-                pass  # what an owner allows a trainer means nothing to a loop
+                pass  # resource limits do not apply to a custom loop
 
-    def _learn(self, effect: messages.Learning) -> None:
+    def _run_effect(self, effect: messages.Learning) -> None:
         outcome = self._engine.begin(effect)
         if callable(outcome):
             try:
-                self._files.submit(outcome).add_done_callback(self._tell_result)
-            except RuntimeError:  # Python ends its thread pools before it calls `atexit`
-                self._tell(outcome())
+                self._files.submit(outcome).add_done_callback(self._send_result)
+            except RuntimeError:  # Python shuts its thread pools down before `atexit`
+                self._send(outcome())
         elif outcome is not None:
-            self._tell(outcome)
+            self._send(outcome)
         if isinstance(effect, effects.Evaluate) and effect.tag == TEST_TAG and self.done:
             self._result, self._result_step = self._loop.vector.state(HOME), self.steps
         if isinstance(outcome, Evaluated) and getattr(effect, "refs", ()) in ((OWN,), (SNAPSHOT,)):
             self._scored_step = self.steps
-            with suppress(OSError):  # a full disk stops no training
+            with suppress(OSError):  # a full disk must not stop training
                 result.write_score(self._setup, self.steps, outcome)
 
     def _train(self, effect: effects.Train) -> None:
         try:
             self._engine.guide(effect.guide)
         except WeightsError as error:
-            self._left, self._since = 0, 0.0
-            return self._tell(LearnFailed("train", error.message))
-        self._steps.check_frozen()
+            self._steps_left, self._since = 0, 0.0
+            return self._send(LearnFailed("train", error.message))
+        self._trainer.check_frozen()
         self._gain.gain = effect.gain
         if (effect.gain or 1) > 1 and not self._has_gained:
             self._has_gained = True
-            logger.warning("p2ptrain: the learning rate grows with the members, unless `scale_lr` is off")
-        self._since = self._since if self._left else time.monotonic()
-        self._left += effect.steps
+            logger.warning(
+                "p2ptrain: the learning rate scales with the swarm's size, unless `scale_lr` is off"
+            )
+        self._since = self._since if self._steps_left else time.monotonic()
+        self._steps_left += effect.steps
         self._report_if_due()
 
     def _report_if_due(self) -> None:
-        if self._left <= 0 or self.done:
+        if self._steps_left <= 0 or self.done:
             self._report()
 
     def _report(self) -> None:
-        """Answer a `Train` that is under way, whether or not all its steps were taken."""
+        """Reply to the current `Train`, if any, even if it has steps left."""
         if self._since == 0.0:
             return
-        seconds, self._left, self._since = time.monotonic() - self._since, 0, 0.0
-        self._tell(
-            Trained(self._steps.step, self._steps.samples, float("nan"), seconds, self._gain.signal.take())
+        seconds, self._steps_left, self._since = time.monotonic() - self._since, 0, 0.0
+        self._send(
+            Trained(
+                self._trainer.step, self._trainer.samples, float("nan"), seconds, self._gain.signal.take()
+            )
         )
 
-    def _tell_result(self, written: Future[messages.Outcome]) -> None:
+    def _send_result(self, written: Future[messages.Outcome]) -> None:
         if not written.cancelled():
-            self._tell(written.result())
+            self._send(written.result())
 
-    def _tell(self, answer: messages.Answer) -> None:
-        if self._line is not None:
-            self._line.send(answer)
+    def _send(self, reply: messages.Answer) -> None:
+        if self._daemon is not None:
+            self._daemon.send(reply)
 
-    # -- the daemon comes and goes -----------------------------------------------------------------
+    # -- daemon lifecycle ----------------------------------------------------------------------------
 
-    def _welcome(self, line: Line) -> None:
-        """Begin to work for a daemon."""
+    def _serve(self, daemon: Line) -> None:
         if self.lost:
             logger.warning("the swarm is back")
-        self._line, self.lost, self._left, self._since = line, "", 0, 0.0
+        self._daemon, self.lost, self._steps_left, self._since = daemon, "", 0, 0.0
         self._retry_at = 0.0
-        self._tell(self._engine.ready())
-        line.listen(self._items.put)
+        self._send(self._engine.ready())
+        daemon.listen(self._items.put)
 
     def _connect(self) -> None:
         try:
-            line = Line(self._request)
+            daemon = Line(self._request)
         except P2PTrainError as error:
             self._items.put(Gone(error.message))
             return
         if self._closed:
-            line.end(0.0)
-        self._items.put(line)
+            daemon.stop(0.0)
+        self._items.put(daemon)
 
-    def _on_gone(self, reason: str) -> None:
+    def _on_exit(self, reason: str) -> None:
         if self.lost == STOPPED or self._retry_at:
             return
         if not self.lost and not self._closed:
-            logger.warning("%s; training goes on alone", reason or ENDED)
-            self._retry_s = RETRY_FIRST_S
-        if self._line is not None:
-            self._line.end(0.0)
+            logger.warning("%s; training continues alone", reason or ENDED)
+            self._retries = 0
+        if self._daemon is not None:
+            self._daemon.stop(0.0)
         self.lost = reason or ENDED
-        self._left, self._since = 0, 0.0
-        self._retry_at = time.monotonic() + self._retry_s
-        self._retry_s = min(RETRY_MAX_S, 2 * self._retry_s)
+        self._steps_left, self._since = 0, 0.0
+        self._retry_at = time.monotonic() + backoff(self._retries, RETRY_FIRST_S, RETRY_MAX_S)
+        self._retries += 1
 
     def _finish_writing(self) -> None:
-        """The daemon was told to end: let files become whole, say so, and hang up."""
+        """Complete and report pending writes, then close the pipe to the stopping daemon."""
         self._files.shutdown()
         self._files = ThreadPoolExecutor(1, "p2ptrain-files")
         self.lost, self._retry_at = STOPPED, 0.0
-        if self._line is not None:
-            self._line.hang_up()
+        if self._daemon is not None:
+            self._daemon.close_pipe()
         if not self._closed:
-            logger.warning("%s; training goes on alone until `attach` is called again", STOPPED)
+            logger.warning("%s; training continues alone until `attach` is called again", STOPPED)
 
-    def _say_goodbye(self, line: Line) -> None:
-        ends = time.monotonic() + END_S
+    def _stop_daemon(self, daemon: Line) -> None:
+        deadline = time.monotonic() + END_S
         try:
-            Client(Path(line.begun.control)).stop()
+            Client(Path(daemon.info.control)).stop()
         except ControlError:
             return
-        while not self.lost and (left_s := ends - time.monotonic()) > 0:
+        while not self.lost and (left_s := deadline - time.monotonic()) > 0:
             try:
                 item = self._items.get(timeout=left_s)
             except Empty:
@@ -424,8 +418,8 @@ class Attached:
             if not isinstance(item, SKIPPED_AT_THE_END):
                 self._handle(item)
 
-    def _end(self) -> None:
+    def _shut_down(self) -> None:
         self._files.shutdown(wait=False, cancel_futures=True)
-        if self._line is not None:
-            self._line.end(END_S if self.lost == STOPPED else 0.0)
-        self._loop.vector.release(self._loop.net)
+        if self._daemon is not None:
+            self._daemon.stop(END_S if self.lost == STOPPED else 0.0)
+        self._loop.vector.release()

@@ -1,0 +1,1 @@
+"""Everything that touches tensors: models, data, optimisers and weights. Start with `engine.py`."""

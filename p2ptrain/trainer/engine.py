@@ -1,6 +1,6 @@
-"""Carries out the effects of learning for one peer. It has no thread of its own: its owner drives it.
+"""Executes one node's training effects.
 
-The worker process drives one in real time, the simulator many in virtual time.
+An engine has no thread. The worker process drives one in real time, the simulator many in virtual time.
 """
 
 import math
@@ -30,7 +30,7 @@ from p2ptrain.trainer.training.pipeline_stage import Part, begun
 from p2ptrain.trainer.training.step_rules import found
 from p2ptrain.trainer.training.trainer import Trainer
 from p2ptrain.trainer.weights import packing
-from p2ptrain.trainer.weights import vector as pieces
+from p2ptrain.trainer.weights import vector as vector_ops
 from p2ptrain.trainer.weights.averaging import combine
 from p2ptrain.trainer.weights.blobs import Blobs
 from p2ptrain.trainer.weights.checkpoint import Checkpoints, Facts, MemoryCheckpoints, State
@@ -41,12 +41,12 @@ _T = TypeVar("_T")
 _SLOT = "slot/"
 
 Job = Callable[[], Outcome]
-"""The slow rest of an effect: it touches nothing of the engine, so any thread may do it."""
+"""The slow remainder of an effect. It does not touch the engine, so any thread may run it."""
 
 
 @dataclass
 class Run:
-    """A `Train` under way."""
+    """A `Train` in progress."""
 
     left: int
     loss_sum: Tensor
@@ -55,29 +55,25 @@ class Run:
 
 
 class Engine:
-    """The net of one peer, and all weights that its strategy names.
+    """One node's model and all the weights its strategy refers to.
 
-    Training is the same, bit by bit on a CPU, for the same setup and effects: however it is cut into
-    slices, and whatever other engines do in between.
+    On a CPU, the same setup and effects give bit-identical results, however training is sliced and whatever
+    other engines do in between.
 
     Args:
-        setup: its folders are the owner's affair.
-        blobs: where published and fetched weights lie.
-        checkpoints: where to go on from, if something is there.
-        clock: seconds, for `Trained.seconds` and slices.
-        build: makes what it drives; by default the net and the data of the setup's task.
+        setup: its folders are ignored; the caller passes `blobs` and `checkpoints` instead.
+        clock: returns seconds, for `Trained.seconds` and time slices.
+        build: builds the model and data, by default from the setup's task.
 
     Attributes:
-        device: where the net lives.
-        weights: all that can be named.
-        part: in a line of peers, if there is one; its owner has it work, and forgets it after its answer.
-        balance: of the classes in the own part, see `partition.balance_of`; None: not looked at.
-        notices: what the owner should read; whoever shows it takes it out.
-        show, data: see `Parts`.
+        part: the active pipeline stage. The caller drives it and clears it when it has finished.
+        balance: see `partition.balance_of`; None if classes are ignored.
+        notices: messages for the user. The caller removes those it has shown.
+        show, data: see `LearnerParts`.
 
     Raises:
-        ManifestError: the task is not here, or cannot be trained like this.
-        ConfigError: the device is not here.
+        ManifestError: the task is not installed or cannot be trained with this setup.
+        ConfigError: the device is unavailable.
     """
 
     def __init__(
@@ -100,10 +96,10 @@ class Engine:
         self._run: Run | None = None
         self._mixing_s: Seconds = 0.0
         self.part: Part | None = None
-        self._aside = Aside(self.device)
+        self._side_stream = Aside(self.device)
         vector = self._trainer.vector
         home = parts.home or home_of(self.device, vector.flat)
-        self.weights = NamedWeights(vector, blobs, setup.codec, home, self._aside)
+        self.weights = NamedWeights(vector, blobs, setup.codec, home, self._side_stream)
         if self._columns is not None:
             self.weights.usual_norm = self._columns.usual_norm
         self._memory = b""
@@ -111,10 +107,8 @@ class Engine:
         self.show, self.data = parts.show, parts.data
         self.notices += self._resume()
 
-    # -- for the owner -----------------------------------------------------------------------------
-
     def ready(self) -> inputs.TrainerReady:
-        """Return the first input: what was built, and where it goes on."""
+        """Describe the model and the point from which training resumes."""
         spec = self._trainer.vector.spec
         size_bytes = packing.blob_bytes(spec, self._codec)
         with self._randomness.borrowed():
@@ -125,89 +119,79 @@ class Engine:
         ready = inputs.TrainerReady(
             step, samples, spec.trainable, size_bytes, self._memory, spec.count, layers, epoch, part
         )
-        is_pupil = self._columns is not None and not self._columns.has_answers
+        lacks_labels = self._columns is not None and not self._columns.has_answers
         is_adaptive = isinstance(self._trainer, Trainer) and self._trainer.is_adaptive
-        return msgspec.structs.replace(ready, has_answers=not is_pupil, is_adaptive=is_adaptive)
+        return msgspec.structs.replace(ready, has_answers=not lacks_labels, is_adaptive=is_adaptive)
 
     def perform(self, effect: Learning) -> Outcome | None:
-        """Carry out an effect at once, a `Train` to its end; None for what is not answered."""
+        """Run an effect to completion. Return None if it has no reply."""
         outcome = self.begin(effect)
         if isinstance(effect, effects.Train) and outcome is None:
             return self.advance()
         return outcome() if callable(outcome) else outcome
 
     def begin(self, effect: Learning) -> Outcome | Job | None:
-        """Carry out what must be done in order; return the rest as a job, or the answer.
+        """Run the part of an effect that must happen in order, and return its reply or a job.
 
-        A `Train` is only noted, for `advance`; a second one adds its steps to one under way, and ends it
-        where it fails itself. What cannot be done is answered by `LearnFailed`, with the effect's tag or
-        else its name.
+        A `Train` is only queued for `advance`. A second one adds its steps to the first, or cancels it if it
+        fails. Failures become a `LearnFailed` with the effect's tag, or else its name.
         """
-        began = self._clock()
+        started = self._clock()
         outcome = _or_failed(effect, lambda: self._begin(effect))
-        self._mixing_s += self._clock() - began if effects.is_mixing(effect) else 0.0
+        self._mixing_s += self._clock() - started if effects.is_mixing(effect) else 0.0
         return outcome
 
     def advance(self, steps: int | None = None, seconds: Seconds = math.inf) -> inputs.Trained | None:
-        """Go on with the `Train` under way, if any, for so many steps or so long; answer when it is done."""
+        """Continue the current `Train` for up to `steps` or `seconds`. Return its reply once it is done."""
         run = self._run
         if run is None:
             return None
-        began = self._clock()
+        started = self._clock()
         with self._randomness.borrowed():
             for _ in range(run.left if steps is None else min(run.left, steps)):
                 run.loss_sum += self._trainer.take_step()
                 run.taken += 1
                 run.left -= 1
-                if self._clock() - began >= seconds:
+                if self._clock() - started >= seconds:
                     break
-        run.seconds += self._clock() - began
+        run.seconds += self._clock() - started
         return None if run.left else self._finish()
 
     def guide(self, guide: effects.Guide | None) -> None:
-        """Have the steps from now on taken like this.
-
-        Raises:
-            WeightsError: that cannot be done here, or weights that it names are gone.
-        """
+        """Set the step rule. Raises WeightsError if it is unsupported or its weights are gone."""
         if self._columns is not None:
-            return self._columns.reckon_with((guide.others or 0) if guide else 0)
+            return self._columns.anticipate((guide.others or 0) if guide else 0)
         with self._randomness.borrowed():
             self._trainer.guide(None if guide is None else found(guide, self.weights.kept))
 
     def choose_threads(self) -> None:
-        """Set torch to the number of CPU threads that this net trains fastest on; leaves no other trace."""
-        self._try(lambda: set_fastest(self._trainer.take_step, torch.get_num_threads()))
+        """Set the fastest number of CPU threads, leaving the training state unchanged."""
+        self._dry_run(lambda: set_fastest(self._trainer.take_step, torch.get_num_threads()))
 
     def tune(self, setup: Setup) -> None:
-        """Find out how this net trains fastest here, within what the owner wants; leaves no other trace.
-
-        Raises:
-            ConfigError: the owner allows less memory than is needed.
-        """
+        """Autotune, leaving the training state unchanged. Raises ConfigError if memory is too limited."""
         trainer = self._trainer
         if isinstance(trainer, Trainer):
-            self._try(lambda: self.notices.extend(tune(trainer, setup)))
+            self._dry_run(lambda: self.notices.extend(tune(trainer, setup)))
 
     @property
     def step(self) -> int:
-        """Steps that were taken."""
         return self._trainer.step
 
     @property
     def manner(self) -> str:
-        """How the net computes, for people: the end of a sentence, empty if as usual."""
+        """A suffix such as ", in bf16" for the device's description."""
         return str(self._trainer.manner) if isinstance(self._trainer, Trainer) else ""
 
     def wait(self) -> None:
-        """Wait until the device has done what it was asked for."""
+        """Wait for the device to finish its queued work."""
         if self.device.type == "cuda":
             torch.cuda.synchronize(self.device)
         elif self.device.type == "mps":
             torch.mps.synchronize()
 
-    def _try(self, act: Callable[[], None]) -> None:
-        """Take steps that do not count."""
+    def _dry_run(self, act: Callable[[], None]) -> None:
+        """Run trial steps, then restore the training state."""
         trainer = self._trainer
         state, step = trainer.state(), trainer.step
         with self._randomness.borrowed():
@@ -221,24 +205,20 @@ class Engine:
         return self._run is not None
 
     def accept(self, blob: BlobId) -> None:
-        """Check what was fetched; a delta may come before its base.
+        """Validate a fetched blob. A delta may arrive before its base.
 
         Raises:
-            WeightsError: it is not of this model, not finite, or absurdly large.
+            WeightsError: it belongs to another model, is not finite, or is absurdly large.
         """
         if not self._are_names(blob):
             self.weights.accept(blob)
 
     def begin_accept(self, blob: BlobId) -> Callable[[], None]:
-        """Begin to check what was fetched, as `accept` does; any thread may do the rest.
-
-        Raises:
-            WeightsError: as `accept`; what is returned raises it too.
-        """
+        """Like `accept`, but return the slow part for any thread to run. Both may raise WeightsError."""
         return (lambda: None) if self._are_names(blob) else self.weights.begin_accept(blob)
 
     def _are_names(self, blob: BlobId) -> bool:
-        """Say whether a blob holds names of rows, and check them."""
+        """Return whether a blob holds row names, and validate them if so."""
         if self._columns is None:
             return False
         with self._blobs.open(blob) as content:
@@ -246,7 +226,7 @@ class Engine:
 
     @property
     def names(self) -> list[bytes]:
-        """Hashed names of the own rows, where peers hold different columns; else there are none."""
+        """The hashed names of the local rows in vertical training; otherwise empty."""
         return [] if self._columns is None else self._columns.names
 
     # -- effects -----------------------------------------------------------------------------------
@@ -305,14 +285,14 @@ class Engine:
         self._run.left += effect.steps
         if isinstance(self._trainer, Trainer):
             self._trainer.gain = effect.gain
-        self._splits.training.turn_to(effect.round)
+        self._splits.training.set_round(effect.round)
 
     def _finish(self) -> inputs.Trained:
         run, self._run = self._run, None
         assert run is not None
-        began = self._clock()
-        loss = float(run.loss_sum) / run.taken if run.taken else math.nan  # here a GPU is waited for
-        run.seconds += self._clock() - began
+        started = self._clock()
+        loss = float(run.loss_sum) / run.taken if run.taken else math.nan  # synchronises with the GPU
+        run.seconds += self._clock() - started
         if self._columns is not None:
             with self._randomness.borrowed():
                 self._columns.refresh()
@@ -328,9 +308,9 @@ class Engine:
         return inputs.Combined(effect.tag)
 
     def _evaluate(self, effect: effects.Evaluate) -> Outcome:
-        began = self._clock()
+        started = self._clock()
         own, refs = self.weights.own(), self.weights.refs
-        pieces.check(effect.ranges, len(own))
+        vector_ops.check(effect.ranges, len(own))
         examples: Selection = getattr(self._splits, effect.split.value)
         examples = examples.first(effect.examples_max)
         scores, distances = [], []
@@ -338,7 +318,7 @@ class Engine:
         with self._randomness.borrowed():
             try:
                 for ref in effect.refs:
-                    vector = own if ref == OWN else pieces.joined(own, effect.ranges, refs.get(ref))
+                    vector = own if ref == OWN else vector_ops.joined(own, effect.ranges, refs.get(ref))
                     self._trainer.vector.load(vector)
                     self._randomness.reseed(mix("evaluate", self._seed))
                     scores.append(self._evaluator.score(examples))
@@ -349,7 +329,7 @@ class Engine:
         losses, _, accuracies, *_ = zip(*scores, strict=True) if scores else ((), (), ())
         errors = tuple(score.noise for score in scores)
         differences = tuple(difference_error(scores[0], score) for score in scores)
-        seconds = self._clock() - began
+        seconds = self._clock() - started
         return inputs.Evaluated(
             effect.tag, losses, errors, accuracies, tuple(distances), len(examples), seconds, differences
         )
@@ -358,24 +338,24 @@ class Engine:
         if len(effect.terms) > limits.TERMS_MAX:
             raise WeightsError(f"{len(effect.terms)} terms in one combination, more than {limits.TERMS_MAX}")
         spec = self._trainer.vector.spec
-        pieces.check(effect.ranges, spec.count)
+        vector_ops.check(effect.ranges, spec.count)
         ranges = effect.ranges or ((0, spec.count),)
         coefficients = [coefficient for coefficient, _ in effect.terms]
-        vectors = [pieces.take(self.weights.read(ref), ranges) for _, ref in effect.terms]
-        trained = pieces.size(pieces.part(ranges, 0, spec.trainable))
+        vectors = [vector_ops.take(self.weights.read(ref), ranges) for _, ref in effect.terms]
+        trained = vector_ops.size(vector_ops.part(ranges, 0, spec.trainable))
         combined = combine(effect.rule, coefficients, vectors, trained)
         if effect.out == OWN:
-            pieces.put(self._trainer.vector.flat, ranges, combined)
+            vector_ops.put(self._trainer.vector.flat, ranges, combined)
         else:
             self.weights.refs.change(effect.out, ranges, combined, spec.count)
         return inputs.Combined(effect.tag)
 
     def _adopt(self, effect: effects.Adopt) -> Outcome:
         flat = self._trainer.vector.flat
-        pieces.check(effect.ranges, len(flat))
-        self._trainer.vector.load(pieces.joined(flat, effect.ranges, self.weights.read(effect.ref)))
+        vector_ops.check(effect.ranges, len(flat))
+        self._trainer.vector.load(vector_ops.joined(flat, effect.ranges, self.weights.read(effect.ref)))
         if effect.optimizer is OptimizerState.RESET:
-            self._trainer.forget_momentum()
+            self._trainer.reset_optimizer()
         if effect.lr_scale is not None:
             self._trainer.lr_scale = effect.lr_scale
         return inputs.Adopted(effect.tag)
@@ -384,10 +364,10 @@ class Engine:
         vector = self.weights.own() if effect.ref == OWN else self.weights.refs.get(effect.ref)
         spec, codec = self._trainer.vector.spec, effect.codec or self._codec
         base = None if effect.base is None else packing.Base(effect.base, self.weights.base(effect.base))
-        moment = self._aside.now()  # last: the base may just have been decoded on the device
+        event = self._side_stream.now()  # last: the base may just have been decoded on the device
 
         def write() -> Outcome:
-            with self._aside.after(moment):
+            with self._side_stream.after(event):
                 parts = packing.encode(vector, spec, codec, base, effect.ranges, sparse=self._codec == AUTO)
             blob, size_bytes = self._blobs.put(parts)
             return inputs.Published(effect.tag, blob, size_bytes)
@@ -395,14 +375,14 @@ class Engine:
         return lambda: _or_failed(effect, write)
 
     def _checkpoint(self, effect: effects.Checkpoint) -> Job:
-        began, self._memory = self._clock(), effect.memory
-        facts, tensors, moment = *self._state(effect.memory), self._aside.now()
+        started, self._memory = self._clock(), effect.memory
+        facts, tensors, event = *self._state(effect.memory), self._side_stream.now()
 
         def save() -> Outcome:
-            with self._aside.after(moment):
+            with self._side_stream.after(event):
                 state = State(facts, {name: tensor.cpu() for name, tensor in tensors.items()})
             self._checkpoints.save(state)
-            return inputs.Saved(facts.step, self._clock() - began)
+            return inputs.Saved(facts.step, self._clock() - started)
 
         return lambda: _or_failed(effect, save)
 
@@ -435,7 +415,7 @@ class Engine:
 
 
 def _or_failed(effect: Learning, act: Callable[[], _T]) -> _T | inputs.LearnFailed:
-    """Act; what cannot be done is an answer, not an accident."""
+    """Call `act`, turning an expected error into a `LearnFailed` reply."""
     try:
         return act()
     except P2PTrainError as error:

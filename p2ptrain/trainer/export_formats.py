@@ -1,4 +1,4 @@
-"""Models as transformers, peft and timm store them: a folder with a config and safetensors."""
+"""Writes models as transformers, peft and timm store them: a folder with a config and safetensors."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -15,28 +15,28 @@ STATE_DICT = "state_dict"
 
 
 def check_form(form: str, *possible: str) -> None:
-    """Demand one of the forms that a net has; `state_dict` is always one.
-
-    Raises:
-        ConfigError: it is another.
-    """
+    """Raise ConfigError unless `form` is `state_dict` or one of `possible`."""
     if form not in (*possible, STATE_DICT):
         choices = " or ".join(f"`--as {one}`" for one in dict.fromkeys((*possible, STATE_DICT)))
-        raise ConfigError(f"this net cannot be exported as {form}", f"choose {choices}")
+        raise ConfigError(f"this model cannot be exported as {form}", f"choose {choices}")
+
+
+def cpu_copies(state: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Return a state dict's tensors as safetensors needs them: contiguous and without shared storage."""
+    return {
+        name: value.detach().cpu().clone(memory_format=torch.contiguous_format)
+        for name, value in state.items()
+        if isinstance(value, Tensor)
+    }
 
 
 def write_weights(tensors: Mapping[str, Any], folder: Path, form: str = STATE_DICT) -> None:
-    """Write tensors under the file name that the library looks for."""
-    own = {
-        name: value.detach().cpu().clone(memory_format=torch.contiguous_format)
-        for name, value in tensors.items()
-        if isinstance(value, Tensor)
-    }
-    save_file(own, folder / f"{'adapter_' * (form == 'peft')}model.safetensors", {"format": "pt"})
+    """Write tensors under the file name that the library expects."""
+    name = "adapter_model.safetensors" if form == "peft" else "model.safetensors"
+    save_file(cpu_copies(tensors), folder / name, {"format": "pt"})
 
 
 def write_json(value: object, file: Path) -> None:
-    """Write JSON that people can read."""
     file.write_bytes(msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n")
 
 

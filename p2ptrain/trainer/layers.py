@@ -1,14 +1,8 @@
-"""What a task's loss is given in place of its net, so that a part of it is trained by the task's own loss.
+"""Splits a model into a chain of layers, each with one input tensor and one output tensor.
 
-A net as a chain of layers: pieces that one tensor enters and one leaves.
-
-A layer begins where something is multiplied by weights: normalisation, activation, pooling and the like
-belong to what comes before them.
-
-What a net does with the tensor that enters it, step by step, and where it can be cut.
-
-torch.fx follows a tensor through the net's own code. What cannot be followed, as an `if` about numbers,
-stays one step, together with the module that it stands in.
+The model is traced with torch.fx. A module that cannot be traced, for example because it branches on data,
+stays a single node. A layer starts at a multiplication by weights; normalisation, activation and pooling
+belong to the layer before them.
 """
 
 import operator
@@ -34,29 +28,29 @@ from p2ptrain.trainer.weights.vector import Entry, Spec
 
 _IN_PLACE = (operator.iadd, operator.isub, operator.imul, operator.itruediv, operator.setitem, setattr)
 
+MATRIX = 2
+"""Weights with fewer dimensions are scales and biases, which do not start a layer."""
+
 
 class Followed:
-    """The steps of a net, in the mode that it is in now: that is what its code sees as `self.training`.
-
-    Args:
-        closed: why the net must stay one step; empty if it may be followed.
+    """A model's graph, traced in its current mode. Pass a reason as `opaque` to keep it a single node.
 
     Attributes:
-        ends: after how many steps exactly one value is still needed; all of them are the last entry.
-        notice: what could not be followed, and why; may be empty.
+        ends: the node counts after which exactly one value is live. The last entry is the total.
+        notice: what could not be traced and why; may be empty.
     """
 
-    def __init__(self, net: nn.Module, closed: str = "") -> None:
+    def __init__(self, net: nn.Module, opaque: str = "") -> None:
         self._root = _Root(net)
         with plainly(net):
-            graph, self.notice = _follow(self._root, closed)
+            graph, self.notice = _follow(self._root, opaque)
         self._entry, *nodes = graph.nodes
         self._result: Argument = nodes.pop().args[0]
         self._nodes = nodes
         self.ends = self._find_ends()
 
     def tensors(self, begin: int, end: int) -> list[Tensor]:
-        """Return the parameters and buffers that these steps use."""
+        """Return the parameters and buffers that these nodes use."""
         found: list[Tensor] = []
         for node in self._nodes[begin:end]:
             if node.op == "call_module":
@@ -68,10 +62,7 @@ class Followed:
         return found
 
     def piece(self, begin: int, end: int) -> nn.Module:
-        """Return a module that takes what is needed after `begin` steps, and returns what is after `end`.
-
-        It calls the net's own modules.
-        """
+        """Return a module that runs the nodes from `begin` to `end`, using the model's own submodules."""
         graph = fx.Graph()
         copies = {self._needed[begin]: graph.placeholder("numbers")}
 
@@ -81,7 +72,7 @@ class Followed:
             return copies[node]
 
         for node in self._nodes[begin:end]:
-            if node.op != "get_attr":  # these are wherever they are used
+            if node.op != "get_attr":  # these are copied on use
                 copy(node)
         result = self._result if end == len(self._nodes) else self._needed[end]
         graph.output(map_arg(result, copy))
@@ -89,20 +80,20 @@ class Followed:
 
     def _find_ends(self) -> list[int]:
         last_use: dict[fx.Node, int] = {}
-        for place, node in enumerate(self._nodes):
-            last_use |= dict.fromkeys(node.all_input_nodes, place)
+        for index, node in enumerate(self._nodes):
+            last_use |= dict.fromkeys(node.all_input_nodes, index)
         map_arg(self._result, lambda node: last_use.update({node: len(self._nodes)}))
         self._needed, needed, ends = {0: self._entry}, [self._entry], list[int]()
-        for place, node in enumerate(self._nodes):
+        for index, node in enumerate(self._nodes):
             needed += [node] if node.op != "get_attr" else []
-            needed = [one for one in needed if last_use.get(one, -1) > place]
+            needed = [one for one in needed if last_use.get(one, -1) > index]
             if len(needed) == 1 and not any(map(self._is_in_place, needed[0].users)):
-                self._needed[place + 1] = needed[0]
-                ends.append(place + 1)
+                self._needed[index + 1] = needed[0]
+                ends.append(index + 1)
         return ends if ends and ends[-1] == len(self._nodes) else [*ends, len(self._nodes)]
 
     def _is_in_place(self, node: fx.Node) -> bool:
-        """Say whether a step may write into what enters it: it belongs to the step before, then."""
+        """Return whether a node may modify its input, in which case it stays with the node before."""
         if node.op == "call_module":
             return bool(getattr(self._root.get_submodule(str(node.target)), "inplace", False))
         name = str(getattr(node.target, "__name__", node.target))
@@ -111,7 +102,7 @@ class Followed:
 
 
 class Memory:
-    """What the modules of a net have as attributes, so that following it leaves nothing there."""
+    """A snapshot of every module's attributes, for undoing the side effects of tracing."""
 
     def __init__(self, net: nn.Module) -> None:
         self._kept = [
@@ -120,7 +111,7 @@ class Memory:
         ]
 
     def changed(self) -> nn.Module | None:
-        """Return a module that has other attributes now."""
+        """Return a module whose attributes have changed."""
         for module, attributes, contents in self._kept:
             if not _are_same(vars(module), attributes):
                 return module
@@ -129,14 +120,13 @@ class Memory:
         return None
 
     def restore(self) -> None:
-        """Give all modules back what they had."""
         for module, attributes, contents in self._kept:
             vars(module).clear()
             vars(module).update(attributes)
             for name, content in contents.items():
-                holder: Any = attributes[name]
-                holder.clear()
-                (holder.extend if isinstance(holder, list) else holder.update)(content)
+                container: Any = attributes[name]
+                container.clear()
+                (container.extend if isinstance(container, list) else container.update)(content)
 
 
 def _holders(module: nn.Module) -> list[tuple[str, Any]]:
@@ -144,7 +134,7 @@ def _holders(module: nn.Module) -> list[tuple[str, Any]]:
 
 
 def _are_same(now: Any, before: Any) -> bool:
-    """Say whether two collections hold the same objects."""
+    """Return whether two collections hold the same objects."""
     if isinstance(now, dict):
         return now.keys() == before.keys() and all(now[name] is before[name] for name in now)
     return len(now) == len(before) and all(map(operator.is_, now, before))
@@ -152,7 +142,7 @@ def _are_same(now: Any, before: Any) -> bool:
 
 @contextmanager
 def plainly(net: nn.Module) -> Iterator[None]:
-    """Have a net computed by its own code, even if it was compiled."""
+    """Run a model eagerly even if it was compiled."""
     compiled, net._compiled_call_impl = net._compiled_call_impl, None
     try:
         yield
@@ -161,27 +151,27 @@ def plainly(net: nn.Module) -> Iterator[None]:
 
 
 class _Root(nn.Module):
-    """Has one tensor enter a net: other arguments are as its code says."""
+    """Calls a model with one tensor, so that its other arguments keep their defaults."""
 
     def __init__(self, net: nn.Module) -> None:
         super().__init__()
         self.net = net
         self.training = net.training
 
-    def forward(self, numbers: Any) -> Any:
-        return self.net(numbers)
+    def forward(self, x: Any) -> Any:
+        return self.net(x)
 
 
 class _Follower(fx.Tracer):
-    """Takes modules of these kinds as one step; remembers the innermost one that could not be followed."""
+    """Treats `opaque` module types as leaves, and records the innermost module that fails."""
 
-    def __init__(self, closed: set[type[nn.Module]]) -> None:
+    def __init__(self, opaque: set[type[nn.Module]]) -> None:
         super().__init__()
-        self._closed = closed
-        self.stuck: nn.Module | None = None
+        self._opaque = opaque
+        self.failed: nn.Module | None = None
 
     def is_leaf_module(self, module: nn.Module, qualified_name: str) -> bool:
-        return type(module) in self._closed or super().is_leaf_module(module, qualified_name)
+        return type(module) in self._opaque or super().is_leaf_module(module, qualified_name)
 
     def call_module(
         self, module: nn.Module, forward: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -189,86 +179,79 @@ class _Follower(fx.Tracer):
         try:
             return super().call_module(module, forward, args, kwargs)
         except Exception:
-            self.stuck = self.stuck or module
+            self.failed = self.failed or module
             raise
 
 
 def _follow(root: _Root, notice: str) -> tuple[fx.Graph, str]:
-    """Return the graph, and what could not be followed."""
-    closed = {type(root.net)} if notice else set[type[nn.Module]]()
+    """Return the graph and a notice about anything that could not be traced."""
+    opaque = {type(root.net)} if notice else set[type[nn.Module]]()
     while True:
-        follower, drawn, remembered = _Follower(closed), torch.default_generator.get_state(), Memory(root.net)
+        tracer, rng_state, saved = _Follower(opaque), torch.default_generator.get_state(), Memory(root.net)
         try:
-            with own_code("the net cannot be followed"):
-                graph = follower.trace(root)
-            if not torch.equal(drawn, torch.default_generator.get_state()):
-                follower.stuck, reason = root.net, "its code draws random numbers itself"
-            elif (changed := remembered.changed()) is not None:
-                follower.stuck, reason = changed, "it remembers something from step to step"
+            with own_code("the model cannot be traced"):
+                graph = tracer.trace(root)
+            if not torch.equal(rng_state, torch.default_generator.get_state()):
+                tracer.failed, reason = root.net, "it draws its own random numbers"
+            elif (changed := saved.changed()) is not None:
+                tracer.failed, reason = changed, "it keeps state between steps"
             else:
                 return graph, notice
         except P2PTrainError as error:
             reason = blame(error.__cause__ or error)
-        torch.default_generator.set_state(drawn)
-        remembered.restore()
-        kind = type(follower.stuck or root.net)
-        notice = f"the inside of {kind.__name__} cannot be followed: {reason}"
-        closed.add(kind)
-
-
-MATRIX = 2
-"""Weights of fewer dimensions are scales and shifts: they do not begin a layer."""
+        torch.default_generator.set_state(rng_state)
+        saved.restore()
+        kind = type(tracer.failed or root.net)
+        notice = f"{kind.__name__} cannot be traced: {reason}"
+        opaque.add(kind)
 
 
 class Part(Struct):
-    """Steps of a net up to `end`, and the names of the vector's tensors that they use."""
+    """The nodes up to `end`, and the names of the vector's tensors that they use."""
 
     end: int
     names: set[str]
 
 
 class Chain:
-    """The layers of a net, and the pieces that compute them.
+    """A model's layers and the modules that compute them, for training mode only.
 
-    All pieces in order give what the net gives, bit by bit, and draw the same random numbers: they call its
-    own modules, with its own weights, whose gradients and statistics change as if the net had been called.
-    They are for training: what code does in the other mode is not in them.
+    Running all layers is bit-identical to calling the model, including random draws, gradients and
+    statistics, because they share its modules and weights.
 
     Args:
-        net: in training mode; its tensors are those of the vector.
-        spec: of the vector.
-        example: what enters the net, for a few examples.
-        closed: why the net must stay one layer; empty if it may be cut.
+        net: in training mode, with its tensors in the vector that `spec` describes.
+        example: the model's input for a few examples.
+        opaque: why the model must stay one layer; empty if it may be split.
 
     Attributes:
-        counted: where their numbers are, and how many, as their cost.
-        notice: why there are fewer layers than one might expect; empty if there is nothing to say.
+        counted: the layers, with their number of values as the cost.
+        notice: why there are fewer layers than expected; may be empty.
     """
 
-    def __init__(self, net: nn.Module, spec: Spec, example: Tensor | None = None, closed: str = "") -> None:
-        self._steps = Followed(net, closed)
-        self.notice = self._steps.notice
-        self._parts = self._group(_entries_by_id(net, spec), _matrices(spec))
-        self._parts[-1].names |= {entry.name for entry in spec.entries} - _all_names(self._parts)
+    def __init__(self, net: nn.Module, spec: Spec, example: Tensor | None = None, opaque: str = "") -> None:
+        self._traced = Followed(net, opaque)
+        self.notice = self._traced.notice
+        self._segments = self._group(_entries_by_id(net, spec), _matrices(spec))
+        self._segments[-1].names |= {entry.name for entry in spec.entries} - _all_names(self._segments)
         self._net, self._example = net, example
-        ranges = [_ranges(spec, part.names) for part in self._parts]
+        ranges = [_ranges(spec, segment.names) for segment in self._segments]
         self.counted = tuple(Layer(some, float(sum(end - begin for begin, end in some))) for some in ranges)
 
     def __len__(self) -> int:
-        return len(self._parts)
+        return len(self._segments)
 
     @cached_property
     def pieces(self) -> list[nn.Module]:
-        """One a layer: it takes what leaves the layer before, and returns what leaves its own."""
-        ends = [0, *(part.end for part in self._parts)]
-        return [self._steps.piece(begin, end) for begin, end in pairwise(ends)]
+        """One module per layer."""
+        ends = [0, *(segment.end for segment in self._segments)]
+        return [self._traced.piece(begin, end) for begin, end in pairwise(ends)]
 
     @cached_property
     def layers(self) -> tuple[Layer, ...]:
-        """The layers with what they cost: products of numbers, forward and backward, for the examples.
+        """The layers, with their forward and backward FLOPs as the cost; `counted` without an example.
 
-        It follows from shapes alone, so all peers find the same. Without examples, costs are as `counted`.
-        To find out takes seconds: torch loads its compiler.
+        FLOPs depend only on shapes, so all peers agree. Counting takes seconds: torch loads its compiler.
         """
         costs = self._measured[0] or [0] * len(self)
         return tuple(
@@ -277,71 +260,69 @@ class Chain:
 
     @property
     def shapes(self) -> list[torch.Size]:
-        """Of what leaves each layer, for the examples; empty if unknown."""
+        """Each layer's output shape for the example; empty if unknown."""
         return self._measured[1]
 
-    def run(self, numbers: Tensor, first: int = 0, last: int | None = None) -> Tensor:
-        """Compute the layers from the first to before the last, of what enters the first."""
+    def run(self, x: Tensor, first: int = 0, last: int | None = None) -> Tensor:
+        """Run the layers `first:last`."""
         for piece in self.pieces[first:last]:
-            numbers = piece(numbers)
-        return numbers
+            x = piece(x)
+        return x
 
     def ranges(self, first: int, last: int) -> Ranges:
-        """Return the numbers of the layers from the first to before the last."""
+        """Return the vector ranges of the layers `first:last`."""
         return _joined(one for layer in self.counted[first:last] for one in layer.ranges)
 
-    # -- how it is cut -----------------------------------------------------------------------------
-
     def _group(self, entries: dict[int, Entry], matrices: set[str]) -> list[Part]:
-        """Begin a layer with each part that has a matrix, unless it shares something with one before."""
-        parts: list[Part] = []
-        for begin, end in pairwise([0, *self._steps.ends]):
-            used = [entries.get(id(tensor)) for tensor in self._steps.tensors(begin, end)]
+        """Start a layer at each segment that has a matrix, unless it shares a tensor with an earlier one."""
+        segments: list[Part] = []
+        for begin, end in pairwise([0, *self._traced.ends]):
+            used = [entries.get(id(tensor)) for tensor in self._traced.tensors(begin, end)]
             names = {entry.name for entry in used if entry is not None}
-            if parts and not (names & matrices and parts[-1].names & matrices):
-                names |= parts.pop().names
-            parts.append(Part(end, names))
-            self._join_sharing(parts)
-        return parts
+            if segments and not (names & matrices and segments[-1].names & matrices):
+                names |= segments.pop().names
+            segments.append(Part(end, names))
+            self._merge_tied(segments)
+        return segments
 
-    def _join_sharing(self, parts: list[Part]) -> None:
-        """Join the last part with the first that has a tensor of it, and with all between them."""
-        for at, part in enumerate(parts[:-1]):
-            if shared := part.names & parts[-1].names:
-                self.notice = self.notice or f"a part near the end shares `{min(shared)}` with layer {at + 1}"
-                joined = Part(parts[-1].end, _all_names(parts[at:]))
-                parts[at:] = [joined]
+    def _merge_tied(self, segments: list[Part]) -> None:
+        """Merge all segments from the first that shares a tensor with the last."""
+        for at, segment in enumerate(segments[:-1]):
+            if shared := segment.names & segments[-1].names:
+                self.notice = self.notice or f"a later layer shares `{min(shared)}` with layer {at + 1}"
+                joined = Part(segments[-1].end, _all_names(segments[at:]))
+                segments[at:] = [joined]
                 return
 
     @cached_property
     def _measured(self) -> tuple[list[int], list[torch.Size]]:
-        """The products of each layer and the shape of what leaves it; nothing if that cannot be found out."""
+        """Each layer's FLOPs and output shape; empty if they cannot be determined."""
         if self._example is None:
             return [], []
-        numbers, costs, shapes = self._example.to("meta"), [], []
-        remembered = Memory(self._net)
+        x, costs, shapes = self._example.to("meta"), [], []
+        saved = Memory(self._net)
         try:
-            with plainly(self._net), own_code("the net cannot be computed without numbers"):
+            with plainly(self._net), own_code("the model cannot run on the meta device"):
                 for at, piece in enumerate(self.pieces):
-                    numbers, cost = _products(piece, numbers, at > 0)
+                    x, cost = _products(piece, x, at > 0)
                     costs.append(cost)
-                    shapes.append(numbers.shape)
+                    shapes.append(x.shape)
         except P2PTrainError:
             return [], []
         finally:
-            remembered.restore()
+            saved.restore()
         return costs, shapes
 
 
-def _products(piece: nn.Module, numbers: Tensor, needs_gradient: bool) -> tuple[Tensor, int]:
-    """Return what leaves a piece, and the products of numbers that it takes to compute and to train."""
+def _products(piece: nn.Module, x: Tensor, needs_gradient: bool) -> tuple[Tensor, int]:
+    """Return a module's output and its forward and backward FLOPs."""
     tensors = [*piece.named_parameters(), *piece.named_buffers()]
     own = {name: torch.empty_like(one, device="meta") for name, one in tensors}
     for name, one in tensors:
         own[name].requires_grad_(one.requires_grad)
-    numbers = numbers.detach().requires_grad_(needs_gradient and numbers.is_floating_point())
+    x = x.detach().requires_grad_(needs_gradient and x.is_floating_point())
     with FlopCounterMode(display=False) as counter:
-        result: Tensor = functional_call(piece, own, (numbers,))
+        result: Tensor = functional_call(piece, own, (x,))
         if result.requires_grad:
             result.backward(torch.empty_like(result))  # type: ignore[no-untyped-call]
     return result.detach(), counter.get_total_flops()
@@ -353,14 +334,14 @@ def _entries_by_id(net: nn.Module, spec: Spec) -> dict[int, Entry]:
 
 
 def _matrices(spec: Spec) -> set[str]:
-    """Return the names of what begins a layer; in a net of scales and shifts, of all that is trained."""
+    """Return the tensors that start a layer: the matrices or, if there are none, all trainable ones."""
     trained = [entry for entry in spec.entries if entry.offset < spec.trainable]
     matrices = {entry.name for entry in trained if len(entry.shape) >= MATRIX}
     return matrices or {entry.name for entry in trained}
 
 
-def _all_names(parts: Iterable[Part]) -> set[str]:
-    return set[str]().union(*(part.names for part in parts))
+def _all_names(segments: Iterable[Part]) -> set[str]:
+    return set[str]().union(*(segment.names for segment in segments))
 
 
 def _ranges(spec: Spec, names: set[str]) -> Ranges:
@@ -368,7 +349,7 @@ def _ranges(spec: Spec, names: set[str]) -> Ranges:
 
 
 def _joined(ranges: Iterable[tuple[int, int]]) -> Ranges:
-    """Return ranges in order; those that touch become one."""
+    """Sort ranges and merge adjacent ones."""
     joined: list[tuple[int, int]] = []
     for begin, end in sorted(ranges):
         touches = bool(joined) and joined[-1][1] == begin
@@ -377,11 +358,7 @@ def _joined(ranges: Iterable[tuple[int, int]]) -> Ranges:
 
 
 class Standin(nn.Module):
-    """Computes something else when it is called, and has all else from the net.
-
-    Args:
-        compute: takes what the loss gives to the net.
-    """
+    """Stands in for a model in a task's loss: calls go to `compute`, other attributes to the model."""
 
     def __init__(self, net: nn.Module, compute: Callable[..., Any]) -> None:
         super().__init__()
@@ -400,9 +377,9 @@ class Standin(nn.Module):
 
 
 def entering(loss: Callable[[nn.Module, Any], Any], net: nn.Module, batch: Any) -> Tensor | None:
-    """Return the tensor that a loss gives to the net; None if it gives anything else, or nothing.
+    """Return the tensor that a loss passes to the model, or None unless it passes exactly one.
 
-    A loss that fails shows it where it is taken for training.
+    Errors in the loss are ignored here; they surface in training.
     """
 
     def stop(*args: Any, **kwargs: Any) -> Any:
@@ -420,4 +397,4 @@ def entering(loss: Callable[[nn.Module, Any], Any], net: nn.Module, batch: Any) 
 
 
 class _Entered(BaseException):
-    """The net was called: nothing went wrong."""
+    """Aborts the loss once it has called the model."""

@@ -1,4 +1,4 @@
-"""Optional libraries: imported when they are needed, with a sentence if they are missing."""
+"""Imports optional libraries on demand, with a helpful error if they are missing."""
 
 import importlib
 import importlib.util
@@ -9,15 +9,11 @@ from typing import Any
 from p2ptrain.protocol.errors import ConfigError
 
 EXTRAS = {"lightning": "lightning"}
-"""All others come with `models`."""
+"""The extra that installs a library, if it is not `models`."""
 
 
 def check_installed(*names: str) -> None:
-    """Demand libraries without importing them, which takes seconds.
-
-    Raises:
-        ConfigError: one is missing.
-    """
+    """Raise ConfigError if a library is missing. Avoids importing it, which takes seconds."""
     for name in names:
         if importlib.util.find_spec(name) is None:
             extra = EXTRAS.get(name, "models")
@@ -28,11 +24,7 @@ def check_installed(*names: str) -> None:
 
 
 def require(name: str) -> Any:
-    """Import a module.
-
-    Raises:
-        ConfigError: its library is missing.
-    """
+    """Import a module. Raises ConfigError if its library is missing."""
     check_installed(name.partition(".")[0])
     if not name.startswith("pyarrow"):
         import_torchvision()
@@ -41,10 +33,10 @@ def require(name: str) -> Any:
 
 @cache
 def import_torchvision() -> None:
-    """Import torchvision, if it is installed, even beside another build of torch than its own.
+    """Import torchvision, if installed, even if it was built for a different build of torch.
 
-    timm, transformers and lightning all import it. A CUDA build beside a CPU torch fails on two operators for
-    object detection, which nothing here calls; declaring them is enough (torchvision 0.28).
+    timm, transformers and lightning all import it. With a CPU torch, a CUDA build fails on two object
+    detection operators that are never called here. Declaring them is enough (torchvision 0.28).
     """
     if importlib.util.find_spec("torchvision") is None:
         return

@@ -5,12 +5,11 @@ from torch.nn.functional import cross_entropy, one_hot
 
 
 def classification(net: nn.Module, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, Tensor]]:
-    """Cross-entropy in nats, and whether the answer is right; one of each an example.
+    """Return the cross-entropy in nats and whether the prediction is correct, both per example.
 
     Args:
-        net: gives scores of shape (examples, classes).
-        batch: inputs, and classes as int64 of shape (examples,), or the share of each class as floats of
-            shape (examples, classes).
+        net: returns logits of shape (examples, classes).
+        batch: inputs, and int64 labels of shape (examples,) or probabilities of shape (examples, classes).
     """
     inputs, classes = batch
     scores = net(inputs)
@@ -20,11 +19,8 @@ def classification(net: nn.Module, batch: tuple[Tensor, Tensor]) -> tuple[Tensor
 
 
 def smoothed(labels: Tensor, classes: int, share: float) -> Tensor:
-    """Return how much of the truth each class has: `share` of it goes to all alike (Szegedy 2015).
+    """Apply label smoothing (Szegedy 2015): `share`, from 0 to 1, is spread evenly over all classes.
 
-    Args:
-        labels: int64 of any shape.
-        classes: how many there are; the result has one more dimension of that size.
-        share: from 0 to 1.
+    `labels` is int64 of any shape. The result has an extra dimension of size `classes`.
     """
     return one_hot(labels, classes) * (1 - share) + share / classes

@@ -1,4 +1,4 @@
-"""How a net is trained, as settings of a manifest: what every built-in task knows."""
+"""The training settings that every built-in task shares."""
 
 import difflib
 from collections.abc import Iterable
@@ -22,35 +22,34 @@ RATES = {
     "adamw": 1e-3,
     "muon": 4e-3,
 }
-"""The optimizers, and the learning rate that suits each (measured, 2026-11; `adamw`: as `adam`)."""
+"""Each optimiser's default learning rate (measured; `adamw` uses that of `adam`)."""
 
 SCHEDULES = ("constant", "linear", "cosine", "step")
 
 OWN_OPTIMIZERS = ("optimizer", "lr", "momentum", "weight_decay")
-"""Settings that are nobody else's business where a task makes its own optimizer."""
+"""Settings left to the task if it builds its own optimiser."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Recipe:
-    """Settings of training. A task's config inherits them, and may choose other defaults.
+    """Training settings. A task's config inherits them and may change their defaults.
 
-    optimizer: `sgd`, `momentum`, `nesterov`, `rmsprop`, `adam`, `adagrad`, `nadam`, `adamw`; `muon`: Muon
-        for hidden matrices, AdamW for the rest.
-    lr: learning rate; 0: what suits this optimizer.
-    momentum: what `momentum` and `nesterov` keep of the last step.
-    weight_decay: added to the gradient as this share of the weights; `adamw` and `muon` take it off the
-        weights instead, and 0 means their usual 0.01.
-    batch_size: examples of one step of the optimizer.
-    accumulate: the batch goes through the net in so many pieces, whose gradients are added.
-    clip: longest gradient, Euclidean; 0: any.
-    schedule: of the learning rate: `constant`, `linear`, `cosine`, `step`; needs a planned number of steps.
-    warmup: the rate rises from zero over so many steps.
-    lr_final: share of the rate that is left at the end.
-    label_smoothing: so much of the truth is given to all classes alike, in training.
-    augment: chance changes of pictures in training.
+    optimizer: `sgd`, `momentum`, `nesterov`, `rmsprop`, `adam`, `adagrad`, `nadam`, `adamw`, or `muon` (Muon
+        for hidden matrices, AdamW for the rest).
+    lr: learning rate; 0 uses the optimiser's default.
+    momentum: momentum factor for `momentum` and `nesterov`.
+    weight_decay: L2 penalty. For `adamw` and `muon` it is decoupled, and 0 means their usual 0.01.
+    batch_size: examples per optimiser step.
+    accumulate: micro-batches per batch, whose gradients are summed.
+    clip: maximum L2 norm of the gradient; 0 for no limit.
+    schedule: learning rate decay: `constant`, `linear`, `cosine`, `step`; needs a planned number of steps.
+    warmup: steps over which the learning rate rises from zero.
+    lr_final: final learning rate, as a fraction of `lr`.
+    label_smoothing: probability mass spread evenly over all classes in training.
+    augment: apply random image augmentation in training.
 
     Raises:
-        ManifestError: an unknown name, or a number out of its range.
+        ManifestError: a name is unknown or a value is out of range.
     """
 
     optimizer: str = "momentum"
@@ -70,7 +69,7 @@ class Recipe:
         _check_word("optimizer", self.optimizer, RATES)
         _check_word("schedule", self.schedule, SCHEDULES)
         if self.batch_size < 1:
-            raise ManifestError(f"the task has batches of {self.batch_size}", "set `batch_size` to 1 or more")
+            raise ManifestError(f"the batch size is {self.batch_size}", "set `batch_size` to 1 or more")
         for name in ("lr", "weight_decay", "clip", "warmup"):
             value = getattr(self, name)
             _check(name, value, 0 <= value < float("inf"), "0 or more")
@@ -90,11 +89,7 @@ class Recipe:
 
 
 def of(task: "Task", cfg: Any) -> Recipe:
-    """Return how a task's config wants it trained; what the config does not know has its default.
-
-    Raises:
-        ManifestError: a setting has a wrong type or is out of its range.
-    """
+    """Extract the recipe from a config, with defaults for the rest. Raises ManifestError if invalid."""
     theirs = OWN_OPTIMIZERS if task.optimizer is not None else ()
     names = [field.name for field in fields(Recipe) if field.name not in theirs]
     settings = {name: getattr(cfg, name) for name in names if hasattr(cfg, name)}
@@ -105,7 +100,7 @@ def of(task: "Task", cfg: Any) -> Recipe:
 def _check_word(name: str, value: str, known: Iterable[str]) -> None:
     if value not in known:
         near = difflib.get_close_matches(value, known, n=1)
-        meant = f"did you mean `{near[0]}`?" if near else f"known are: {', '.join(known)}"
+        meant = f"did you mean `{near[0]}`?" if near else f"choose from: {', '.join(known)}"
         raise ManifestError(f"there is no {name} `{value}`", meant)
 
 

@@ -1,4 +1,4 @@
-"""What training led to: a net with its weights, measured, shown, and written as files for others."""
+"""A trained model: evaluating it, sampling from it and exporting it."""
 
 import hashlib
 import math
@@ -8,13 +8,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-import msgspec
 import safetensors
 import torch
 from msgspec import Struct
 from msgspec.structs import replace
 from safetensors.torch import save_file
-from torch import Tensor, nn
+from torch import nn
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Settings
@@ -39,9 +38,9 @@ CARD_VERSION = 1
 
 
 class Measured(Struct, frozen=True):
-    """loss: mean over the examples. accuracy: None where the task has none. Each with its standard error.
+    """Mean loss and accuracy with their standard errors. Accuracy is None if the task has none.
 
-    seconds: of the measurement alone. is_personal: on test data like those that this computer trained on.
+    seconds: evaluation time. is_personal: the test data was matched to the local class frequencies.
     """
 
     loss: float
@@ -54,11 +53,10 @@ class Measured(Struct, frozen=True):
 
 
 class Card(Struct, frozen=True, kw_only=True):
-    """What must be known of a file of weights. Keys are only ever added. None: not known.
+    """The model card of a weights file. Keys are only ever added. None means unknown.
 
-    settings: differences from the task's defaults. loss, error, accuracy: on test data.
-    is_personal: as in `Measured`. data_licence: terms of the data, for whoever passes the weights on.
-    sha256: of the file.
+    settings: overrides of the task's defaults. loss, error, accuracy: on the test data.
+    is_personal: see `Evaluation`. data_licence: the data's terms, which matter when sharing the weights.
     """
 
     card: int = CARD_VERSION
@@ -86,9 +84,9 @@ class Card(Struct, frozen=True, kw_only=True):
 
 @dataclass
 class Result:
-    """A net of a task. Its weights are those of the common start until others are loaded.
+    """A task's model, with the swarm's initial weights until others are loaded.
 
-    is_personal: they are for data like those that this computer trained on, and are tested on such.
+    is_personal: the weights are personalised, so they are tested on data like the local training data.
     """
 
     task: Task
@@ -102,43 +100,34 @@ class Result:
 
     @property
     def parameters(self) -> int:
-        """How many numbers training changes."""
+        """The number of trainable parameters."""
         return self.vector.spec.trainable
 
-    def load_file(self, path: Path, say: importing.Say = lambda _: None) -> None:
-        """Take weights from a file, our own or another's; see `foreign`."""
-        importing.fit(importing.read(path, say), self.net)
+    def load_file(self, path: Path, notify: importing.Say = lambda _: None) -> None:
+        """Load a weights file; see `weights/importing.py`."""
+        importing.fit(importing.read(path, notify), self.net)
 
     def load_checkpoint(self, folder: Path) -> None:
-        """Take the weights that a trainer saved last; it may be at work.
-
-        Raises:
-            WeightsError: there are none, or none of this task.
-        """
-        same = fingerprint(self.task, self.cfg, self.setup.seed, self.vector.spec)
-        self.load_state(peek(folder, same))
+        """Load the latest checkpoint, even during training. Raises WeightsError if there is no usable one."""
+        digest = fingerprint(self.task, self.cfg, self.setup.seed, self.vector.spec)
+        self.load_state(peek(folder, digest))
 
     def load_state(self, state: State) -> None:
-        """Take the weights of a checkpoint."""
         self.vector.restore(state.tensors)
         self.step = state.facts.step
 
     def measure(self, split: Literal["test", "validation"] = "test") -> Measured:
-        """Measure on all examples of a split.
-
-        Raises:
-            ConfigError, ManifestError: the data is not here.
-        """
+        """Evaluate on a whole split. Raises ConfigError or ManifestError if the data is missing."""
         randomness = Randomness(self.device)
-        with randomness.borrowed(), own_code("measuring fails"):
+        with randomness.borrowed(), own_code("evaluation fails"):
             examples = self._examples(split)
-            began = time.perf_counter()
+            started = time.perf_counter()
             exact = manner_of(self.device, self.net, "f32")
             evaluator = Evaluator(self.net, self.task, self.cfg, examples.take(slice(2)), exact)
             randomness.reseed(mix("evaluate", self.setup.seed))
             score = evaluator.score(examples)
         accuracy, error = score.accuracy, score.accuracy_error
-        seconds, is_personal = time.perf_counter() - began, self.is_personal and split == "test"
+        seconds, is_personal = time.perf_counter() - started, self.is_personal and split == "test"
         measured = Measured(score.loss, score.error, accuracy, error, len(examples), seconds, is_personal)
         return replace(measured, accuracy=None, accuracy_error=None) if math.isnan(accuracy) else measured
 
@@ -150,11 +139,10 @@ class Result:
         return Selection(source, torch.arange(len(source)))
 
     def sample(self, prompt: str) -> str:
-        """Return what the task shows of the net, see `showing.sample`."""
         return sample(self.task, self.cfg, self.net, prompt)
 
     def export(self, form: str, folder: Path) -> str:
-        """Write the net into an empty folder, see `Task.export`."""
+        """Write the model to an empty folder; see `Task.export`."""
         if self.task.export is not None:
             return self.task.export(self.net, self.cfg, form, folder)
         export_formats.check_form(form)
@@ -162,54 +150,36 @@ class Result:
         return ""
 
     def save(self, path: Path) -> str:
-        """Write the weights under the net's own names; return the file's SHA-256.
-
-        Raises:
-            ConfigError: the file cannot be written.
-        """
-        state = self.net.state_dict()
-        tensors = {
-            name: value.cpu().clone(memory_format=torch.contiguous_format)
-            for name, value in state.items()
-            if isinstance(value, Tensor)
-        }
+        """Write the state dict and return the file's SHA-256. Raises ConfigError on failure."""
+        tensors = export_formats.cpu_copies(self.net.state_dict())
         part = path.with_name(f"{path.name}.part")
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             part.touch()
-            mode = part.stat().st_mode  # as the umask has it; safetensors writes for the owner alone
+            mode = part.stat().st_mode  # follow the umask; safetensors makes files private
             save_file(tensors, part, {"format": "pt", "task": self.task.name, "version": self.task.version})
-            with suppress(OSError):  # a disk without permissions
+            with suppress(OSError):  # the file system may not support permissions
                 part.chmod(mode)
             with part.open("rb") as file:
                 digest = hashlib.file_digest(file, "sha256").hexdigest()
             part.replace(path)
         except (OSError, safetensors.SafetensorError) as error:
-            raise ConfigError(f"{path} cannot be written: {error}", "choose another place with -o") from None
+            raise ConfigError(f"{path} cannot be written: {error}", "choose another path with -o") from None
         return digest
 
 
 def write_card(card: Card, path: Path) -> None:
-    """Write it as JSON.
-
-    Raises:
-        ConfigError: the file cannot be written.
-    """
+    """Write a model card as JSON. Raises ConfigError on failure."""
     try:
-        path.write_bytes(msgspec.json.format(msgspec.json.encode(card), indent=2) + b"\n")
+        export_formats.write_json(card, path)
     except OSError as error:
         raise ConfigError(
-            f"{path} cannot be written: {error.strerror}", "choose another place with -o"
+            f"{path} cannot be written: {error.strerror}", "choose another path with -o"
         ) from None
 
 
 def build(setup: Setup) -> Result:
-    """Build the net of a setup's task at its common start.
-
-    Raises:
-        ManifestError: the task is not here, or cannot be built with these settings.
-        ConfigError: the device is not here.
-    """
+    """Build a task's model with the swarm's initial weights. See `Engine` for the errors."""
     task = find(setup.task, setup.format)
     cfg = task.configure(setup.task_config)
     device = choose_all(setup.device)[0]

@@ -1,8 +1,3 @@
-"""What a task shows of a net, for people.
-
-Text from a language model, for `p2ptrain try`.
-"""
-
 from collections.abc import Callable
 from typing import Any
 
@@ -19,11 +14,13 @@ from p2ptrain.trainer.weights.evaluate import evaluating
 NEW_TOKENS = 80
 TEMPERATURE, TOP_K = 0.8, 40
 
+SHOWN_CHARS_MAX = 100_000
+
 
 def answer(net: Any, tokenizer: Any, prompt: str) -> str:
-    """Ask a causal model of transformers: a chat model answers, any other continues the text.
+    """Generate text with a transformers causal model. Chat models reply; others continue the prompt.
 
-    prompt: a text, or the turns of a conversation with `TURN` before each; then only the reply is returned.
+    The prompt may be a conversation with `TURN` before each turn, in which case only the reply is returned.
     """
     turns, chats = prompt.removeprefix(TURN).split(TURN), bool(tokenizer.chat_template)
     text = "".join(turns) or "\n"
@@ -48,33 +45,21 @@ def answer(net: Any, tokenizer: Any, prompt: str) -> str:
     return reply if chats or prompt.startswith(TURN) else prompt + reply
 
 
-SHOWN_CHARS_MAX = 100_000
-
-
 def sample(task: Task, cfg: Any, net: nn.Module, prompt: str) -> str:
-    """Return what the net makes of a prompt; an empty one lets the task choose.
+    """Return the model's output for a prompt. An empty prompt lets the task choose.
 
     Raises:
-        ConfigError: the task shows nothing.
-        ManifestError: it fails.
+        ConfigError: the task has no `sample`.
+        ManifestError: `sample` fails.
     """
     if task.sample is None:
-        raise ConfigError(f"the task {task.name} has nothing to show", "give it a function `sample`")
+        raise ConfigError(f"the task {task.name} has nothing to show", "give it a `sample` function")
     with evaluating(net), own_code("`sample` fails"):
         return str(task.sample(net, cfg, prompt))
 
 
-def show_nothing(_: str) -> tuple[int, str]:
-    """Take the place of a task's `sample` where there is no task.
-
-    Raises:
-        ConfigError: always.
-    """
-    raise ConfigError("this net has nothing to show")
-
-
 def shown(show: Callable[[str], tuple[int, str]], prompt: str) -> Shown:
-    """Answer a daemon's `Show`."""
+    """Reply to a `SampleRequest`."""
     try:
         step, text = show(prompt)
     except P2PTrainError as error:

@@ -1,4 +1,4 @@
-"""Chance that can be repeated: every use has a seed of its own, made from what it is for."""
+"""Reproducible randomness. Each use derives its seed from a label, so labels must never change."""
 
 import hashlib
 from collections.abc import Iterator
@@ -10,27 +10,27 @@ import torch
 
 
 def mix(purpose: str, *numbers: int) -> int:
-    """Return a seed below 2^63 that depends on all of these."""
+    """Derive a seed below 2^63 from a label and integers."""
     text = ",".join([purpose, *map(str, numbers)])
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "big") >> 1
 
 
 def permutation(count: int, purpose: str, *numbers: int) -> torch.Tensor:
-    """Return the numbers below `count`, shuffled: int64, shape (count,).
+    """Return a random permutation: int64, shape (count,).
 
-    NumPy froze the stream of this generator for good, so peers with other versions cut the data alike.
+    NumPy guarantees this generator's stream, so peers with different versions partition the data alike.
     """
     shuffled = _stream(purpose, *numbers).permutation(count)
     return torch.from_numpy(shuffled.astype(np.int64, copy=False))
 
 
 def shares(count: int, concentration: float, *numbers: int) -> torch.Tensor:
-    """Return `count` shares of one from a Dirichlet distribution: float64, the same everywhere."""
+    """Draw `count` float64 shares from a Dirichlet distribution, identically on every peer."""
     return torch.from_numpy(_stream("shares", *numbers).dirichlet([concentration] * count))
 
 
 def normals(count: int, purpose: str, *numbers: int) -> torch.Tensor:
-    """Return `count` standard normal numbers: float64, the same everywhere."""
+    """Draw `count` float64 standard normal values, identically on every peer."""
     return torch.from_numpy(_stream(purpose, *numbers).standard_normal(count))
 
 
@@ -40,19 +40,19 @@ def _stream(purpose: str, *numbers: int) -> np.random.RandomState:
 
 
 class Randomness:
-    """Torch's global generators, borrowed: reseeded inside, found outside as they were."""
+    """Borrows torch's global generators and restores them afterwards."""
 
     def __init__(self, device: torch.device) -> None:
         self._generators: list[Any] = [torch.default_generator]
         if device.type == "cuda":
-            torch.cuda.init()  # type: ignore[no-untyped-call]  # before that there are none
+            torch.cuda.init()  # type: ignore[no-untyped-call]  # creates the generators
             self._generators.append(torch.cuda.default_generators[device.index or 0])
         if device.type == "mps":
             self._generators.append(torch.mps._get_default_mps_generator())
 
     @contextmanager
     def borrowed(self) -> Iterator[None]:
-        """Give the generators back as they were, so that several engines do not influence each other."""
+        """Restore the generators on exit, so that engines do not influence each other."""
         states = [generator.get_state() for generator in self._generators]
         try:
             yield
@@ -61,6 +61,6 @@ class Randomness:
                 generator.set_state(state)
 
     def reseed(self, seed: int) -> None:
-        """Start a new stream; only while borrowed."""
+        """Seed all generators. Call this only while they are borrowed."""
         for generator in self._generators:
             generator.manual_seed(seed)

@@ -1,11 +1,6 @@
-"""One task trained alone with certain settings, measured on the way: for comparing settings.
+"""Trains a task on this computer alone: to watch it, to measure its cost, or to compare settings.
 
-Settings can be chosen by examples held out of the training data. What the test says of the chosen ones is
-true only if nothing was chosen by it.
-
-What training a task costs this computer: time of a step, memory, and what would travel.
-
-A task trained by this computer alone, watched from second to second: the same engine as in a swarm.
+Choose settings by their validation results. Test results are unbiased only if they guided no choice.
 """
 
 import math
@@ -19,7 +14,6 @@ import torch
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Checkpoint, Evaluate, Split, Train
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Evaluated, Trained
@@ -43,18 +37,30 @@ from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints, fingerprint
 
 SLICE_S = 0.25
-"""So long one look takes."""
+"""Training time between progress reports."""
 
 MEASURE_EXAMPLES = 1000
 MEASURE_SHARE = 0.1
 MEASURE_EVERY_S = 2.0
-"""On so many held out examples accuracy is measured, that often at most, and in that share of the time."""
+"""Validation: the number of examples, the maximum share of the time, and the minimum interval."""
+
+COPIES = 4
+"""Training holds the weights, the gradient and up to two moments."""
+
+F32_BYTES = 4
+
+POINTS = 12
+"""Points per learning curve, not counting its start."""
+
+EXAMPLES = 1000
+"""Examples used for the curve and the final training loss. Other results use the whole split."""
 
 
 class Look(Struct, frozen=True):
-    """How training goes. `loss`: mean over the last slice. `held_out`: loss and accuracy, None: not yet.
+    """A progress report.
 
-    seconds: of training, without measuring.
+    seconds: training time, excluding evaluation. loss: the mean over the last slice.
+    held_out: the latest validation loss and accuracy, if any.
     """
 
     step: int
@@ -67,14 +73,10 @@ class Look(Struct, frozen=True):
 
 
 class Alone:
-    """One run.
-
-    Attributes:
-        device: in words.
-        notices: what the owner should read.
+    """A training run with progress reports. `device` and `notices` are texts for the user.
 
     Raises:
-        ManifestError, ConfigError: the task, its data or the device is not here.
+        ManifestError, ConfigError: the task, its data or the device is unavailable.
     """
 
     def __init__(self, setup: Setup) -> None:
@@ -89,12 +91,8 @@ class Alone:
         self.notices = self._engine.notices
 
     def train(self, seconds: Seconds, enough: Callable[[], bool]) -> Iterator[Look]:
-        """Train for `setup.steps` steps (0: no end), or so long, or until it is enough.
-
-        Raises:
-            WeightsError: training diverged.
-        """
-        spent, measuring, last, slice_steps = 0.0, 0.0, -inf, 1
+        """Train until `setup.steps` (if set), `seconds` or `enough()`. Raises WeightsError on divergence."""
+        spent, evaluating_s, last, slice_steps = 0.0, 0.0, -inf, 1
         held_out = None
         step = samples = 0
         while spent < seconds and (step < self._setup.steps or not self._setup.steps) and not enough():
@@ -104,26 +102,26 @@ class Alone:
             slice_s = trained.seconds / max(1, trained.step - step)
             step, samples, spent = trained.step, trained.samples, spent + trained.seconds
             slice_steps = max(1, min(2 * slice_steps, round(SLICE_S / slice_s) if slice_s else slice_steps))
-            is_due = spent - last >= MEASURE_EVERY_S and measuring <= MEASURE_SHARE * spent
+            is_due = spent - last >= MEASURE_EVERY_S and evaluating_s <= MEASURE_SHARE * spent
             if is_due:
                 held_out, took = self._measure()
-                measuring, last = measuring + took, spent
+                evaluating_s, last = evaluating_s + took, spent
             yield Look(step, samples, spent, rate, trained.loss, held_out, is_due)
 
     def result(self) -> Result:
-        """Return the net as it is now."""
+        """Return the model with its current weights."""
         self._engine.perform(Checkpoint(b""))
         made = result.build(self._setup)
-        same = fingerprint(made.task, made.cfg, self._setup.seed, made.vector.spec)
-        state, _ = self._checkpoints.load(same)
+        digest = fingerprint(made.task, made.cfg, self._setup.seed, made.vector.spec)
+        state, _ = self._checkpoints.load(digest)
         assert state is not None
         made.load_state(state)
         return made
 
-    def _train(self, steps: int) -> inputs.Trained:
+    def _train(self, steps: int) -> Trained:
         with own_code("training fails"):
             trained = self._engine.perform(Train(steps))
-        assert isinstance(trained, inputs.Trained)
+        assert isinstance(trained, Trained)
         if not math.isfinite(trained.loss):
             raise WeightsError(
                 f"training diverged: the loss is {trained.loss} after {trained.step} steps",
@@ -132,30 +130,20 @@ class Alone:
         return trained
 
     def _measure(self) -> tuple[tuple[float, float | None], Seconds]:
-        began = time.perf_counter()
-        with own_code("measuring fails"):
-            answer = self._engine.perform(Evaluate("alone", (OWN,), Split.VALIDATION, MEASURE_EXAMPLES))
-        if not isinstance(answer, inputs.Evaluated):
-            raise WeightsError(f"the weights cannot be measured: {getattr(answer, 'reason', answer)}")
-        accuracy = answer.accuracies[0]
-        return (answer.losses[0], None if math.isnan(accuracy) else accuracy), time.perf_counter() - began
-
-
-COPIES = 4
-"""Of the weights, in training: themselves, the gradient, and up to two moments."""
-
-F32_BYTES = 4
+        started = time.perf_counter()
+        with own_code("evaluation fails"):
+            loss, accuracy = _measure(self._engine, Split.VALIDATION, MEASURE_EXAMPLES)
+        return (loss, None if math.isnan(accuracy) else accuracy), time.perf_counter() - started
 
 
 class Expense(Struct, frozen=True, kw_only=True):
-    """One task on one device.
+    """The measured cost of a task on a device.
 
-    step_s: measured.
-    weights_bytes: of one set of weights as it travels.
-    layers: cost of each, in operations; one: the net cannot be cut.
-    activation_bytes: that leave the widest layer but the last for one batch; 0: not known.
-    memory_bytes: that weights, gradient and optimiser take, without activations.
-    fits: whether there is room for that here.
+    weights_bytes: the encoded size of one set of weights.
+    layers: FLOPs per layer. A single entry means that the model cannot be split.
+    activation_bytes: the largest hidden layer output for one batch; 0 if unknown.
+    memory_bytes: weights, gradient and optimiser state, without activations.
+    fits: whether the device has that much memory.
     """
 
     device: str
@@ -169,15 +157,10 @@ class Expense(Struct, frozen=True, kw_only=True):
 
 
 def measure(setup: Setup, seconds: Seconds) -> Expense:
-    """Train for so long, the first half of it to warm up.
-
-    Raises:
-        ManifestError, ConfigError: the task, its data or the device is not here.
-        WeightsError: training diverged.
-    """
-    alone = Alone(setup)
-    *_, last = looks = list(alone.train(seconds, lambda: False))
-    warm = next(look for look in looks if look.seconds >= last.seconds / 2)
+    """Train for `seconds` and time the second half. Raises the same errors as `SoloRun`."""
+    run = Alone(setup)
+    *_, last = reports = list(run.train(seconds, lambda: False))
+    warm = next(report for report in reports if report.seconds >= last.seconds / 2)
     if warm.step == last.step:
         step_s = last.seconds / last.step
     else:
@@ -189,7 +172,7 @@ def measure(setup: Setup, seconds: Seconds) -> Expense:
     widest = max((math.prod(shape[1:]) for shape in chain.shapes[:-1]), default=0)
     memory = COPIES * F32_BYTES * spec.count + sum(one.nbytes for one in parts.trainer.vector.frozen.values())
     return Expense(
-        device=alone.device,
+        device=run.device,
         step_s=step_s,
         parameters=spec.trainable,
         weights_bytes=packing.blob_bytes(spec, setup.codec),
@@ -206,19 +189,10 @@ def _room(device: torch.device) -> float:
     return float(psutil.virtual_memory().total)
 
 
-POINTS = 12
-"""Of a curve, besides its start."""
-
-EXAMPLES = 1000
-"""The curve and the result on training examples are measured on so many, the other results on all."""
-
-
 class Point(Struct, frozen=True):
-    """One place of a curve.
+    """A point on a learning curve. Accuracies are NaN if the task has none.
 
-    loss: mean over the training since the place before, with what training does by chance; NaN at the start.
-    held_out_loss, held_out_accuracy, test_loss, test_accuracy: on the first `EXAMPLES`; accuracies are NaN
-        where there are none.
+    loss: the mean training loss since the previous point, with dropout and augmentation; NaN at first.
     """
 
     step: int
@@ -230,10 +204,10 @@ class Point(Struct, frozen=True):
 
 
 class StudyResult(Struct, frozen=True, kw_only=True):
-    """What settings lead to. The accuracies are NaN where the task has none.
+    """The result of training with given settings. Accuracies are NaN if the task has none.
 
-    lr: the learning rate before schedule and scale; None if the task makes its own optimizer.
-    seconds: of training alone.
+    lr: the base learning rate; None if the task builds its own optimiser.
+    seconds: training time, excluding evaluation.
     """
 
     settings: Settings
@@ -252,27 +226,18 @@ class StudyResult(Struct, frozen=True, kw_only=True):
 
     @property
     def samples_per_s(self) -> float:
-        """Examples trained on in a second."""
         return self.samples / self.seconds if self.seconds else nan
 
 
 def check(task: str, settings: Settings) -> float | None:
-    """Return the learning rate that these settings of a task lead to; None if the task decides.
-
-    Raises:
-        ManifestError: there is no such task, or no such setting of it.
-    """
+    """Return the learning rate, or None if the task sets it. Raises ManifestError for bad settings."""
     found = find(task)
     recipe = recipes.of(found, found.configure(settings))
     return recipe.rate if found.optimizer is None else None
 
 
 def train(setup: Setup, epochs: int) -> StudyResult:
-    """Train for `setup.steps`, or if that is 0 for so many epochs.
-
-    Raises:
-        ManifestError, ConfigError: the task, its data or the device is not here.
-    """
+    """Train for `setup.steps`, or for `epochs` if that is 0. See `Engine` for the errors."""
     if setup.steps == 0:
         setup = replace(setup, steps=epochs * steps_of_an_epoch(setup))
     engine = Engine(setup, MemoryBlobs())
@@ -289,7 +254,7 @@ def train(setup: Setup, epochs: int) -> StudyResult:
             curve.append(_point(engine, trained.step, trained.loss))
     held_out, on_test = _measure(engine, Split.VALIDATION, 0), _measure(engine, Split.TEST, 0)
     on_training = _measure(engine, Split.TRAINING, EXAMPLES)
-    loaded.cache_clear()  # the next settings have data of their own
+    loaded.cache_clear()  # the next settings load their own data
     return StudyResult(
         settings=setup.task_config,
         seed=setup.seed,
@@ -308,11 +273,7 @@ def train(setup: Setup, epochs: int) -> StudyResult:
 
 
 def steps_of_an_epoch(setup: Setup) -> int:
-    """Return how many steps go once through a peer's part of the data.
-
-    Raises:
-        ManifestError, ConfigError: the task or its data is not here.
-    """
+    """Return the steps per epoch on a peer's part of the data. See `Engine` for the errors."""
     task = find(setup.task)
     cfg = task.configure(setup.task_config)
     cpu = torch.device("cpu")
@@ -327,8 +288,8 @@ def _point(engine: Engine, step: int, loss: float) -> Point:
 
 
 def _measure(engine: Engine, split: Split, examples: int) -> tuple[float, float]:
-    """Return loss and accuracy of the weights as they are."""
-    answer = engine.perform(Evaluate("study", (OWN,), split, examples))
-    if not isinstance(answer, Evaluated):
-        raise WeightsError(f"the weights cannot be measured: {getattr(answer, 'reason', answer)}")
-    return answer.losses[0], answer.accuracies[0]
+    """Return the current loss and accuracy."""
+    reply = engine.perform(Evaluate("study", (OWN,), split, examples))
+    if not isinstance(reply, Evaluated):
+        raise WeightsError(f"the weights cannot be evaluated: {getattr(reply, 'reason', reply)}")
+    return reply.losses[0], reply.accuracies[0]

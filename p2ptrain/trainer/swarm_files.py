@@ -1,7 +1,7 @@
-"""Files that all members of a swarm need alike: a tokeniser, a base model, the first weights. Free of torch.
+"""Files that all members need: a tokeniser, a base model, initial weights. Does not import torch.
 
-A manifest's settings name each by a reference, `blob:<id>:<bytes>`, so the founder's signature covers its
-content. A trainer that lacks one asks its daemon, which fetches it from members (`daemon/effect_handlers.py`).
+The manifest's settings refer to each as `blob:<id>:<bytes>`, so the founder's signature covers its content. A
+trainer that lacks a file asks its daemon to fetch it from other members.
 """
 
 import os
@@ -25,7 +25,7 @@ T = TypeVar("T")
 Pieces = Iterable[bytes | memoryview]
 
 VARIABLE = "P2PTRAIN_SWARM_FILES"
-"""The folder, for tasks in whatever process they run."""
+"""Passes the folder to tasks in whichever process they run."""
 
 LOOK_EVERY_S = 0.1
 JSON_BYTES_MAX = 16 * limits.MIB
@@ -35,7 +35,7 @@ ask_daemon: Callable[[messages.Wanted], None] | None = None
 
 
 def reference_of(pieces: Pieces) -> str:
-    """Return the reference of the joined pieces, without holding more than a chunk of them."""
+    """Return the reference of the concatenated pieces, holding at most one chunk in memory."""
     digests, chunk, size = [], bytearray(), 0
     for piece in (memoryview(one) for one in pieces):
         size += len(piece)
@@ -50,14 +50,12 @@ def reference_of(pieces: Pieces) -> str:
 
 
 def parse(reference: object) -> tuple[BlobId, int]:
-    """Return id and bytes.
-
-    Raises:
-        ManifestError: it is no reference.
-    """
+    """Return a reference's blob id and size. Raises ManifestError if it is malformed."""
     found = re.fullmatch(r"blob:([0-9a-f]{64}):([0-9]{1,14})", str(reference))
     if found is None:
-        raise ManifestError("the swarm's manifest names a file wrongly", "ask its founder for a new swarm")
+        raise ManifestError(
+            "the swarm's manifest has a bad file reference", "ask its founder for a new swarm"
+        )
     return BlobId(Ref(found[1])), int(found[2])
 
 
@@ -69,7 +67,7 @@ def pieces_of(file: Path) -> Iterator[bytes]:
 
 
 def link(source: Path, target: Path) -> None:
-    """Give a file that never changes a second name; copy it where the disk has no hard links."""
+    """Hard-link an immutable file, or copy it if links are unsupported."""
     target.parent.mkdir(parents=True, exist_ok=True)
     try:
         os.link(source.resolve(), target)
@@ -81,13 +79,12 @@ def link(source: Path, target: Path) -> None:
 
 @dataclass(frozen=True)
 class Store:
-    """A folder of such files, each named by its id. ask: has a missing one fetched."""
+    """A folder of swarm files named by their ids. `ask` requests a missing file."""
 
     folder: Path
     ask: Callable[[messages.Wanted], None] | None = None
 
     def path(self, reference: str) -> Path:
-        """Return where a file is, or will be."""
         return self.folder / parse(reference)[0]
 
     def put(self, pieces: Pieces) -> str:
@@ -111,16 +108,16 @@ class Store:
         return self.put([msgspec.json.encode(value)])
 
     def get(self, reference: str, what: str, gives_up: Callable[[], bool] = lambda: False) -> Path:
-        """Return a file; wait until a member has sent it, if need be. what: its name, for people.
+        """Return a file's path, waiting for a member to send it. `what` describes it for the user.
 
         Raises:
-            ConfigError: it is not here and does not come.
+            ConfigError: the file does not arrive.
         """
         path, (blob, size) = self.path(reference), parse(reference)
         if not path.exists() and self.ask is not None:
             if not 0 < size <= limits.BLOB_BYTES_MAX:
                 raise ConfigError(
-                    f"members cannot send {what}: {size:,} bytes", "load the same model as they"
+                    f"members cannot send {what}: {size:,} bytes", "load the same model as they do"
                 )
             parent = os.getppid()
             self.ask(messages.Wanted(blob, size, what))
@@ -133,12 +130,7 @@ class Store:
         return path
 
     def get_json(self, reference: str, what: str, kind: type[T]) -> T:
-        """Return what `put_json` wrote.
-
-        Raises:
-            ConfigError: as `get`.
-            ManifestError: it is not of that kind.
-        """
+        """Like `get`, but decode the file. Raises ManifestError if it is not a valid `kind`."""
         if parse(reference)[1] > JSON_BYTES_MAX:
             raise ManifestError(f"{what} is too large")
         try:
@@ -148,11 +140,11 @@ class Store:
 
 
 def current() -> Store:
-    """Return the store of the swarm that this process works for; without a swarm, one in the cache."""
+    """Return the store of this process's swarm, or one in the cache if there is no swarm."""
     cached = Path(platformdirs.user_cache_dir("p2ptrain", appauthor=False)) / "files"
     return Store(Path(os.environ.get(VARIABLE) or cached), ask_daemon)
 
 
 def use(folder: str | Path) -> None:
-    """Make that folder the current store; empty: the cache."""
+    """Set the current store's folder. An empty string selects the cache."""
     os.environ[VARIABLE] = str(folder)

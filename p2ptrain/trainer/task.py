@@ -1,7 +1,4 @@
-"""The package that brings a task: what peers must have equal, since code never travels.
-
-What a task is, and how one is found by name. Free of torch until a task is loaded.
-"""
+"""Defines tasks, finds them by name and reports errors in their code. Does not import torch."""
 
 import contextlib
 import difflib
@@ -33,46 +30,44 @@ if TYPE_CHECKING:
 
 ENTRY_POINTS = "p2ptrain.tasks"
 
-
 OF_FILES = ("text", "pictures", "table")
-"""Built-in tasks that train on the owner's files. An installed task of such a name goes first."""
+"""Built-in tasks that train on the user's files. An installed task of the same name takes precedence."""
 
 
 @dataclass(frozen=True)
 class Task:
     """A model, its data and its loss.
 
-    Randomness in any of these comes from torch's global generator: it is seeded for each step, so
-    that a run can be repeated and resumed exactly.
+    All randomness must come from torch's global generator. It is seeded for each step, so that a run can be
+    repeated and resumed exactly.
 
     Attributes:
-        name: what manifests call it.
-        version: peers with another version do not train together.
-        model: `model(cfg)` builds the net. Parameters and persistent float buffers are float32.
-        data: `data(cfg, split)` with split "train" or "test" gives a map-style dataset. The train
-            data must be the same on every peer: each takes a part of it, and holds some of that out. What a
-            dataset may have besides, for speed and for uneven parts: `Examples` in `trainer/data/loader.py`.
-        loss: `loss(net, batch)` gives a loss, or (loss, metrics). The loss is one number for the
-            batch, or better one an example: then its standard error is exact. The metric
-            "accuracy", of either form too, is shown to people.
-        config: a frozen dataclass of bool, int, float and str; its values travel in the manifest.
-            Known to the trainer: the settings of `trainer/recipe.py`, which it may inherit.
-        optimizer: `optimizer(net, cfg)`; by default the one that the config names, with its `lr`,
-            `momentum` and `weight_decay`; else SGD with momentum.
-        evaluate: like `loss`, used in its place where weights are only measured.
-        sample: `sample(net, cfg, prompt)` shows people what the net can do.
-        collate: makes a batch from a list of examples; by default torch's `default_collate`.
-        features: `features(cfg)` returns how many columns each feature has, in the last dimension of what
-            enters the net: peers that divide a table by columns hold whole features. By default each column
-            is one.
-        prepare: `prepare(cfg, batch, training)` makes of a batch on the device what `loss` takes: bytes
-            to numbers, and in training chance changes of pictures or smooth labels.
-        validation: `validation(cfg)` gives the held-out examples; then all train data are trained on.
-        inspect: `inspect(cfg)` looks at the owner's files once, when a swarm is made, and returns settings
-            for its manifest. Among them is `schema`, a reference as in `trainer/swarm_files.py`.
-        compare: `compare(cfg)` raises if a member's files do not fit those settings.
-        export: `export(net, cfg, form, folder)` writes the net for another library, see `trainer/export_formats.py`;
-            it returns Markdown for the model card.
+        name: the task's name in manifests.
+        version: peers train together only if their versions match.
+        model: `model(cfg)` builds the model. Parameters and persistent float buffers are float32.
+        data: `data(cfg, split)` returns a map-style dataset for "train" or "test". The training data must be
+            the same on every peer; each takes a part and holds some of it out. `Examples` in
+            `trainer/data/loader.py` lists optional extras.
+        loss: `loss(net, batch)` returns a loss or (loss, metrics). The loss is a scalar or, preferably, one
+            value per example, which makes its standard error exact. The metric "accuracy", in either form, is
+            shown to the user.
+        config: a frozen dataclass of bool, int, float and str, whose values go into the manifest. It may
+            inherit the training settings from `Recipe`.
+        optimizer: `optimizer(net, cfg)` builds the optimiser. Defaults to the one that the config names, with
+            its `lr`, `momentum` and `weight_decay`, or else to SGD with momentum.
+        evaluate: replaces `loss` during evaluation.
+        sample: `sample(net, cfg, prompt)` returns example output for the user.
+        collate: builds a batch from a list of examples. Defaults to torch's `default_collate`.
+        features: `features(cfg)` returns each feature's width in the input's last dimension, so that vertical
+            training keeps features whole. Defaults to one column per feature.
+        prepare: `prepare(cfg, batch, training)` transforms a batch on the device before `loss`, for example
+            to normalise bytes, augment images or smooth labels.
+        validation: `validation(cfg)` returns validation data. No training data is then held out.
+        inspect: `inspect(cfg)` reads the user's files when a swarm is created and returns settings for the
+            manifest, including `schema`, a file reference (see `trainer/swarm_files.py`).
+        compare: `compare(cfg)` raises if a member's files do not match those settings.
+        export: `export(net, cfg, form, folder)` writes the model for another library (see
+            `trainer/export_formats.py`) and returns Markdown for the model card.
     """
 
     name: str
@@ -93,26 +88,25 @@ class Task:
     export: "Callable[[nn.Module, Any, str, Path], str] | None" = None
 
     def completed(self, settings: Settings) -> Settings:
-        """Return the settings with what `inspect` finds, unless they have it."""
+        """Add the results of `inspect` to the settings, unless they already have a schema."""
         if self.inspect is None or settings.get("schema"):
             return settings
-        if swarm_files.ask_daemon is not None:  # a member downloads nothing that it was not shown
+        if swarm_files.ask_daemon is not None:  # a member downloads only what the manifest lists
             raise ManifestError("the swarm's manifest has no schema", "ask its founder for a new swarm")
         cfg, own = read_settings(self.config, settings, f"the task {self.name}"), folders.own()
         return settings | _inspected(self.inspect, cfg, own, own.stat().st_mtime_ns, swarm_files.current())
 
     def prepared(self, cfg: Any, batch: Any, training: bool) -> Any:
-        """Return what `loss` and `evaluate` take."""
+        """Apply `prepare`, if the task has one."""
         return batch if self.prepare is None else self.prepare(cfg, batch, training)
 
     def configure(self, settings: Settings) -> Any:
-        """Build the config from a manifest's differences.
+        """Build the config from a manifest's overrides.
 
-        The task's learning rate is for the task's optimizer: another one that is named without a rate
-        has the one that suits it.
+        Choosing another optimiser without a learning rate selects that optimiser's default rate.
 
         Raises:
-            ManifestError: an unknown setting or one of the wrong type.
+            ManifestError: a setting is unknown or has the wrong type.
         """
         settings = self.completed(settings)
         cfg = read_settings(self.config, settings, f"the task {self.name}")
@@ -122,7 +116,7 @@ class Task:
             cfg = replace(cfg, lr=0.0)
         if type(cfg).__hash__ is None:
             raise ManifestError(
-                f"the config of the task {self.name} can change", "declare it with @dataclass(frozen=True)"
+                f"the config of the task {self.name} is mutable", "declare it with @dataclass(frozen=True)"
             )
         return cfg
 
@@ -133,31 +127,27 @@ def _inspected(inspect: Callable[[Any], Settings], cfg: Any, *_depends_on: objec
 
 
 def known() -> list[str]:
-    """Return the names of the tasks that are here, built in or installed, without importing them."""
+    """Return the names of all built-in and installed tasks without importing them."""
     return sorted({*_built_in(), *_installed()})
 
 
 def is_of_files(reference: str) -> bool:
-    """Say whether a name means one of `OF_FILES`."""
+    """Return whether a name resolves to one of `FILE_TASKS`."""
     return reference in OF_FILES and reference not in _installed()
 
 
 def check_known(reference: str) -> None:
-    """Demand that a task of this name is here; a reference is believed until it is loaded.
-
-    Raises:
-        ManifestError: there is none.
-    """
+    """Raise ManifestError for an unknown task name. Import paths are not checked until they are loaded."""
     refuse_attached(reference)
     if ":" not in reference and reference not in known():
         raise ManifestError(f"there is no task `{reference}` here", _suggest(reference))
 
 
 def find(reference: str, manifest_format: int = 2) -> Task:
-    """Return a task by its name, or by `package.module:attribute`; with the defaults of that format.
+    """Load a task by name or as `package.module:attribute`, with the defaults of `manifest_format`.
 
     Raises:
-        ManifestError: there is no such task here, or it cannot be imported.
+        ManifestError: it does not exist or cannot be imported.
     """
     refuse_attached(reference)
     try:
@@ -173,7 +163,7 @@ def find(reference: str, manifest_format: int = 2) -> Task:
     except (ImportError, AttributeError, ValueError) as error:
         raise ManifestError(
             f"the task `{reference}` cannot be loaded: {error}",
-            "install the package that brings it, or run this where its module lies",
+            "install its package, or run this in the folder that contains its module",
         ) from error
     if not isinstance(found, Task):
         raise ManifestError(f"`{reference}` is a {type(found).__name__}, not a task")
@@ -181,15 +171,11 @@ def find(reference: str, manifest_format: int = 2) -> Task:
 
 
 def refuse_attached(reference: str) -> None:
-    """Demand a task: some swarms have none, see docs/OWN.md.
-
-    Raises:
-        ManifestError: it is the name of such a swarm.
-    """
+    """Raise ManifestError if the name belongs to a swarm of custom loops, which has no task."""
     if reference.startswith(ATTACHED):
         raise ManifestError(
-            f"the members of the swarm `{reference.removeprefix(ATTACHED)}` train in scripts of their own",
-            "take part from yours: `p2ptrain.attach(net, invite=…)`, see docs/OWN.md",
+            f"the members of the swarm `{reference.removeprefix(ATTACHED)}` train in their own scripts",
+            "join from your script with `p2ptrain.attach(net, invite=…)`; see docs/OWN.md",
         )
 
 
@@ -206,14 +192,14 @@ def _suggest(reference: str) -> str:
     near = difflib.get_close_matches(reference, known(), n=1)
     if near:
         return f"did you mean `{near[0]}`?"
-    return f"known are: {', '.join(known())}; others come with a package that you install"
+    return f"choose from: {', '.join(known())}; or install a package that provides it"
 
 
 class Package(Struct, frozen=True):
-    """Whence a task comes.
+    """The package that provides a task. Code is never sent, so peers must install the same one.
 
-    name: of the top package or module. version: of the distribution that installed it; empty: none did.
-    sha256: over the names and contents of its Python files: equal for equal code, however it was installed.
+    name: the top-level package or module. version: its distribution's version, if it has one.
+    sha256: a digest of its Python files' names and contents, independent of how it was installed.
     """
 
     name: str
@@ -222,7 +208,7 @@ class Package(Struct, frozen=True):
 
 
 def package_of(reference: str) -> Package:
-    """Find the package that a task is in; it must have been loaded."""
+    """Find the package of a task that has already been loaded."""
     entry = next((entry for entry in entry_points(group=ENTRY_POINTS) if entry.name == reference), None)
     name = reference if ":" in reference else entry.value if entry else "p2ptrain"
     top = name.partition(":")[0].partition(".")[0]

@@ -1,51 +1,41 @@
-"""What somebody's task did wrong, in one line, with the place in that somebody's file."""
-
+import sys
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import torch
-
-import p2ptrain.trainer
 from p2ptrain.protocol.errors import ManifestError, P2PTrainError
 
 LINE_CHARS_MAX = 300
 
-CHECK = "`p2ptrain task check` looks for the cause"
-
-_OURS = (Path(torch.__file__).parent, Path(p2ptrain.trainer.__file__).parent)
-"""Here faults show that were made elsewhere."""
+CHECK = "run `p2ptrain task check` to find the cause"
 
 
 def blame(error: BaseException) -> str:
-    """Return the kind of an error, the first line of what it says, and where the task's own code was."""
+    """Summarise an error in one line, with its location in the task's code."""
     if isinstance(error, SyntaxError):
         return f"SyntaxError: {error.msg} ({Path(error.filename or '?').name}, line {error.lineno})"
     lines = str(error).strip().splitlines()
-    said = f"{type(error).__name__}: {lines[0]}" if lines else type(error).__name__
-    place = _place(error)
-    return f"{said[:LINE_CHARS_MAX]} ({place})" if place else said[:LINE_CHARS_MAX]
+    summary = f"{type(error).__name__}: {lines[0]}" if lines else type(error).__name__
+    location = _place(error)
+    return f"{summary[:LINE_CHARS_MAX]} ({location})" if location else summary[:LINE_CHARS_MAX]
 
 
 def _place(error: BaseException) -> str:
+    """Return the innermost frame outside torch and the trainer, where errors merely surface."""
+    skipped = [Path(__file__).parent, *getattr(sys.modules.get("torch"), "__path__", ())]
     for frame in reversed(traceback.extract_tb(error.__traceback__)):
         path = Path(frame.filename)
-        if path.is_file() and not any(path.is_relative_to(folder) for folder in _OURS):
+        if path.is_file() and not any(path.is_relative_to(folder) for folder in skipped):
             return f"{path.name}, line {frame.lineno}"
     return ""
 
 
 @contextmanager
 def own_code(what: str | Callable[[], str], fix: str = CHECK) -> Iterator[None]:
-    """Run code of a task: what goes wrong in it is a sentence.
+    """Run a task's code, turning unexpected exceptions into a one-line ManifestError.
 
-    Args:
-        what: what could not be done; asked afterwards if it is a function.
-        fix: what to do about it.
-
-    Raises:
-        ManifestError: in place of whatever the task raised.
+    `what` describes the failure; a function is called after the error. `fix` is the hint.
     """
     try:
         yield

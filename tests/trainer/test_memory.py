@@ -79,7 +79,7 @@ def test_what_never_fits_and_other_errors_are_not_hidden(narrow):
         narrow(0, FULL[0])
     engine = narrow(2, FULL[0])
     with pytest.raises(RuntimeError, match="shapes"):
-        engine._trainer.pieces.fitting(lambda _: (_ for _ in ()).throw(RuntimeError("shapes")))
+        engine._trainer.pieces.run_with_retry(lambda _: (_ for _ in ()).throw(RuntimeError("shapes")))
 
 
 def test_batch_norm_sees_two_examples_where_there_are_two(engine):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.trainer.training.trainer import SLICE_S, TICK_S, Pace
+from p2ptrain.trainer.process.worker import SLICE_S, TICK_S, Pace
 
 
 def live(pace: Pace, step_s: float, seconds: float) -> tuple[float, float]:

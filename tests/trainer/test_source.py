@@ -62,7 +62,7 @@ def trained(engine, monkeypatch, chance: float, *, comes: bool):
 
 
 @pytest.mark.parametrize("chance", [0.0, 0.5])
-def test_what_comes_ahead_is_what_would_have_come(engine, monkeypatch, chance):
+def test_what_prefetches_is_what_would_have_come(engine, monkeypatch, chance):
     losses, weights, threads = trained(engine, monkeypatch, chance, comes=True)
     others, alone, main_only = trained(engine, monkeypatch, chance, comes=False)
     assert losses == others
@@ -80,12 +80,12 @@ def test_what_is_not_wanted_any_more_is_dropped():
     batches = [torch.arange(start, start + 5) for start in range(0, 100, 5)]
     one.take(batches[0])
     for batch in batches[1:6]:
-        one.expect(batch)
+        one.prefetch(batch)
     assert one.take(batches[4])[1].tolist() == [index % 3 for index in range(20, 25)]
     assert len(one._ahead._coming) == 1
     for _ in range(3):
         for batch in batches:
-            one.expect(batch)
+            one.prefetch(batch)
     assert len(one._ahead._coming) <= loader.EXPECTED_MAX
     assert one.take(torch.tensor([99]))[1].tolist() == [0]
 
@@ -93,15 +93,15 @@ def test_what_is_not_wanted_any_more_is_dropped():
 def test_an_error_in_the_data_is_not_lost():
     one = Source(Recorded(10), CPU)
     one.take(torch.tensor([1]))
-    one.expect(torch.tensor([10]))
+    one.prefetch(torch.tensor([10]))
     with pytest.raises(ManifestError, match="example 10 "):
         one.take(torch.tensor([10]))
 
 
 def test_tensors_on_the_device_need_nobody_ahead():
     one = Source(TensorDataset(torch.arange(10.0)), CPU)
-    assert not one.comes_ahead
-    one.expect(torch.tensor([1]))
+    assert not one.prefetches
+    one.prefetch(torch.tensor([1]))
     assert not one._ahead._coming
 
 

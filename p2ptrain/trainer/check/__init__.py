@@ -1,4 +1,4 @@
-"""`task check`: what is wrong with a task, one sentence each, and what it costs where it is right."""
+"""`task check`: finds what is wrong with a task and measures what it costs."""
 
 from collections.abc import Callable
 from typing import NamedTuple
@@ -15,12 +15,15 @@ from p2ptrain.trainer.task import package_of
 
 __all__ = ["Checked", "Figures", "Finding", "check"]
 
+UNUSABLE = ("broken", "skipped")
+"""Checks that depend on a check in one of these states are skipped."""
+
 
 class Part(NamedTuple):
-    """One check. `needs`: names of those without which it makes no sense."""
+    """One check. `needs` names the checks that must pass first."""
 
     name: str
-    act: Callable[[Bench], str]
+    run: Callable[[Bench], str]
     needs: tuple[str, ...] = ()
 
 
@@ -45,16 +48,13 @@ PARTS = (
     Part("speed", reproducibility.check_speed, ("seed",)),
 )
 
-UNUSABLE = ("broken", "skipped")
-"""What needs a check in one of these states is not looked at."""
-
 
 class Figures(Struct, frozen=True, kw_only=True):
-    """What a task costs here, and what peers must have equal.
+    """What a task costs on this computer, and the values that must match between peers.
 
-    megabytes: that each codec sends a round (10^6 bytes).
-    memory_bytes: of this process; of the card where one is used.
-    train_digest, test_digest: digests of some examples of either split.
+    megabytes: sent per round by each codec (10^6 bytes).
+    memory_bytes: used by this process, or on the GPU if there is one.
+    train_digest, test_digest: digests of a sample of each split.
     """
 
     device: str
@@ -76,15 +76,12 @@ class Figures(Struct, frozen=True, kw_only=True):
 
 
 class Checked(Struct, frozen=True):
-    """All that was found."""
-
     reference: str
     findings: tuple[Finding, ...]
     figures: Figures
 
     @property
     def broken(self) -> bool:
-        """Whether something must be repaired."""
         return any(finding.state == "broken" for finding in self.findings)
 
 
@@ -92,51 +89,48 @@ def check(
     reference: str,
     settings: Settings | None = None,
     device: str = "auto",
-    tell: Callable[[Finding], None] = lambda _: None,
+    on_finding: Callable[[Finding], None] = lambda _: None,
 ) -> Checked:
-    """Look at a task from all sides; takes some seconds. What is broken keeps later checks from running.
+    """Run all checks on a task, which takes a few seconds.
 
     Args:
-        reference: name of the task, or `package.module:attribute`.
-        settings: differences from the defaults of its config.
-        device: as in the owner's settings.
-        tell: hears of each finding at once.
-
-    Raises:
-        ConfigError: the device is not here.
+        reference: the task's name, or `package.module:attribute`.
+        settings: overrides of its config.
+        device: as in the user's settings. Raises ConfigError if it is unavailable.
+        on_finding: called with each finding as soon as it is made.
     """
-    bench = Bench(reference, settings or {}, choose(device))
+    ctx = Bench(reference, settings or {}, choose(device))
     findings: list[Finding] = []
-    with bench.randomness.borrowed():
-        for part in PARTS:
-            for finding in _look(part, bench, {one.name for one in findings if one.state in UNUSABLE}):
+    with ctx.randomness.borrowed():
+        for step in PARTS:
+            for finding in _look(step, ctx, {one.name for one in findings if one.state in UNUSABLE}):
                 findings.append(finding)
-                tell(finding)
-    return Checked(reference, tuple(findings), _figures(bench))
+                on_finding(finding)
+    return Checked(reference, tuple(findings), _figures(ctx))
 
 
-def _look(part: Part, bench: Bench, unusable: set[str]) -> list[Finding]:
-    missing = [need for need in part.needs if need in unusable]
+def _look(step: Part, ctx: Bench, unusable: set[str]) -> list[Finding]:
+    missing = [need for need in step.needs if need in unusable]
     if missing:
-        return [Finding(part.name, "skipped", f"not looked at: `{missing[0]}` comes first")]
-    bench.notes.clear()
+        return [Finding(step.name, "skipped", f"skipped: `{missing[0]}` must pass first")]
+    ctx.notes.clear()
     try:
-        found = Finding(part.name, "ok", part.act(bench))
+        found = Finding(step.name, "ok", step.run(ctx))
     except P2PTrainError as error:
-        return [Finding(part.name, "broken", error.message, error.hint)]
-    return [found, *(Finding(part.name, "note", said, fix) for said, fix in bench.notes)]
+        return [Finding(step.name, "broken", error.message, error.hint)]
+    return [found, *(Finding(step.name, "note", message, fix) for message, fix in ctx.notes)]
 
 
-def _figures(bench: Bench) -> Figures:
-    known = bench.figures
+def _figures(ctx: Bench) -> Figures:
+    known = ctx.figures
     shown = {name: known[name] for name in Figures.__struct_fields__ if name in known}
-    if hasattr(bench, "task"):
-        package = package_of(bench.reference)
+    if hasattr(ctx, "task"):
+        package = package_of(ctx.reference)
         shown |= {
-            "task": bench.task.name,
-            "version": bench.task.version,
+            "task": ctx.task.name,
+            "version": ctx.task.version,
             "package": package.name,
             "package_version": package.version,
             "package_sha256": package.sha256,
         }
-    return Figures(device=describe(bench.device), **shown)
+    return Figures(device=describe(ctx.device), **shown)

@@ -1,4 +1,4 @@
-"""The workbench of a check: a task, what was made of it so far, and what is said about it."""
+"""State and helpers shared by the task checks."""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -14,18 +14,18 @@ from p2ptrain.protocol.manifest import Settings
 from p2ptrain.trainer import task_errors
 from p2ptrain.trainer.data.splits import Splits
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.seeds import Randomness
+from p2ptrain.trainer.seeds import Randomness, mix
 from p2ptrain.trainer.task import Task
 
 BATCH_SIZE = 32
-"""Where the config names none."""
+"""Used if the config has no batch size."""
 
 
 class Finding(Struct, frozen=True):
-    """One thing that was looked at.
+    """The outcome of one check.
 
-    state: `note`: it works, and could be better. `skipped`: something before it is broken.
-    said: a sentence. fix: what to do about it.
+    state: `note` means that it works but could be better, `skipped` that a prerequisite is broken.
+    said: the message. fix: a hint.
     """
 
     name: str
@@ -35,18 +35,12 @@ class Finding(Struct, frozen=True):
 
 
 class TaskError(P2PTrainError):
-    """Something is wrong with a task."""
+    """A task failed a check."""
 
 
 @dataclass
 class Bench:
-    """Each check finds here what those before it made.
-
-    Attributes:
-        reference: name of the task, or `package.module:attribute`.
-        settings: differences from the defaults of its config.
-        notes: what works and could be better; with what to do about it.
-    """
+    """What the earlier checks have built. `notes` holds the current check's (message, hint) pairs."""
 
     reference: str
     settings: Settings
@@ -63,32 +57,33 @@ class Bench:
 
     @property
     def batch_size(self) -> int:
-        """Examples of one step."""
         size: int = getattr(self.cfg, "batch_size", BATCH_SIZE)
         return min(size, len(self.splits.training))
 
     def setup(self, **changes: Any) -> Setup:
-        """Tell a trainer about this task, on this device."""
-        told = {"task": self.reference, "task_config": self.settings, "device": str(self.device)}
-        return Setup(**(told | changes))
+        defaults = {"task": self.reference, "task_config": self.settings, "device": str(self.device)}
+        return Setup(**(defaults | changes))
 
     def build(self, seed: int) -> nn.Module:
-        """Build the net from the random point of that seed."""
+        """Build the model, initialised from `seed`."""
         self.randomness.reseed(seed)
         with own_code("the model cannot be built"):
             return self.task.model(self.cfg)
 
+    def fresh_model(self) -> nn.Module:
+        """Return a new model on the device, in training mode."""
+        return self.build(mix("start", 0)).to(self.device).train()
+
     def batch(self, number: int = 0, training: bool = True) -> Any:
-        """Return a batch of training data as `loss` takes it."""
+        """Return a prepared batch of training data."""
         begin = number * self.batch_size % max(1, len(self.splits.training) - self.batch_size + 1)
         self.randomness.reseed(number)
-        with own_code("a batch of the train data cannot be made"):
+        with own_code("a batch of the train data cannot be built"):
             raw = self.splits.training.take(slice(begin, begin + self.batch_size))
         with own_code("`prepare` fails"):
             return self.task.prepared(self.cfg, raw, training)
 
     def mean_loss(self, net: nn.Module, batch: Any) -> Tensor:
-        """Return the loss as the trainer takes it."""
         result = self.task.loss(net, batch)
         loss = result[0] if isinstance(result, tuple) else result
         return loss.mean()
@@ -96,7 +91,7 @@ class Bench:
 
 @contextmanager
 def own_code(what: str | Callable[[], str], fix: str = "") -> Iterator[None]:
-    """Run code of the task: whatever it raises is one sentence."""
+    """Run the task's code, turning any exception into a one-line `TaskError`."""
     try:
         with task_errors.own_code(what, fix):
             yield
@@ -106,7 +101,7 @@ def own_code(what: str | Callable[[], str], fix: str = "") -> Iterator[None]:
 
 @contextmanager
 def layers(net: nn.Module) -> Iterator[Callable[[], str]]:
-    """Watch which layer is at work; what is given says it, also after an error, empty: none."""
+    """Yield a function that names the running layer, if any. It still works after an exception."""
     inside: list[nn.Module] = []
     names = {module: name for name, module in net.named_modules()}
     hooks = []
@@ -118,7 +113,7 @@ def layers(net: nn.Module) -> Iterator[Callable[[], str]]:
         if not inside:
             return ""
         kind, name = type(inside[-1]).__name__, names[inside[-1]]
-        return f"the layer `{name}` ({kind})" if name else f"the net ({kind})"
+        return f"the layer `{name}` ({kind})" if name else f"the model ({kind})"
 
     try:
         yield where
@@ -132,17 +127,10 @@ def _leave(inside: list[nn.Module]) -> None:
 
 
 def shapes(batch: Any) -> str:
-    """Write the shapes of a batch."""
     if isinstance(batch, Tensor):
-        return "x".join(map(str, batch.shape)) or "one number"
+        return "x".join(map(str, batch.shape)) or "a scalar"
     if isinstance(batch, Mapping):
         return ", ".join(f"{name}: {shapes(item)}" for name, item in batch.items())
     if isinstance(batch, tuple | list):
         return " and ".join(shapes(item) for item in batch)
     return type(batch).__name__
-
-
-def some(names: list[str]) -> str:
-    """Name the first few."""
-    shown = ", ".join(f"`{name}`" for name in names[:3])
-    return f"{shown} and {len(names) - 3} more" if len(names) > 3 else shown

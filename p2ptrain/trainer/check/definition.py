@@ -1,4 +1,4 @@
-"""Is it a task, and can all be made that it promises: config, net, data."""
+"""Checks of a task's definition: its config, model and data."""
 
 import dataclasses
 import hashlib
@@ -13,60 +13,61 @@ from torch import Tensor, nn
 
 from p2ptrain.protocol.errors import ManifestError, P2PTrainError
 from p2ptrain.protocol.validation import explain
-from p2ptrain.trainer.check.context import BATCH_SIZE, Bench, TaskError, own_code, some
+from p2ptrain.trainer.check.context import BATCH_SIZE, Bench, TaskError, own_code
 from p2ptrain.trainer.data.loader import Examples, tensors_of
 from p2ptrain.trainer.data.splits import load, loaded, split
 from p2ptrain.trainer.seeds import mix
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.codecs import CODECS
-from p2ptrain.trainer.weights.vector import Spec, Vector
+from p2ptrain.trainer.weights.importing import abbreviate
+from p2ptrain.trainer.weights.vector import Spec, Vector, raw_bytes
 
 SAMPLED = 16
-"""So many examples of each split are looked at."""
+"""Examples inspected per split."""
 
 READ_S = 10.0
-"""For so long all the others are read: one broken file ends a training that has run for hours."""
+"""Time spent reading the remaining examples: one broken file can end a run after hours."""
 
 FUNCTIONS = {"model": True, "data": True, "loss": True} | dict.fromkeys(
     ("optimizer", "evaluate", "sample", "collate", "prepare"), False
 )
-"""What a task consists of, and whether it must be there."""
+"""A task's functions, and whether each is required."""
 
 
-def check_task(bench: Bench) -> str:
-    """Find it."""
-    with own_code(f"`{bench.reference}` cannot be imported", "repair the module that it is in"):
-        task = find(bench.reference)
+def check_task(ctx: Bench) -> str:
+    with own_code(f"`{ctx.reference}` cannot be imported", "fix its module"):
+        task = find(ctx.reference)
     if not isinstance(task.name, str) or not task.name or not isinstance(task.version, str):
         raise TaskError(
-            f"name and version of `{bench.reference}` are no words", 'write Task("name", version="1", …'
+            f"the name and version of `{ctx.reference}` must be strings",
+            'write Task("name", version="1", …',
         )
     for name, needed in FUNCTIONS.items():
         value = getattr(task, name)
         if not callable(value) and (needed or value is not None):
             raise TaskError(f"`{name}` of the task is a {type(value).__name__}, not a function")
-    bench.task = task
+    ctx.task = task
     return f"{task.name}, version {task.version}"
 
 
-def check_config(bench: Bench) -> str:
-    """Read settings into its config, and look whether they can travel."""
-    kind = bench.task.config
+def check_config(ctx: Bench) -> str:
+    """Build the config and check that a manifest can hold its values."""
+    kind = ctx.task.config
     if not (isinstance(kind, type) and dataclasses.is_dataclass(kind)):
         shown = getattr(kind, "__name__", type(kind).__name__)
-        raise TaskError(f"the config `{shown}` is no dataclass", "declare it with @dataclass(frozen=True)")
+        raise TaskError(f"the config `{shown}` is not a dataclass", "declare it with @dataclass(frozen=True)")
     for field in dataclasses.fields(kind):
         if field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
             raise TaskError(f"the setting `{field.name}` has no default", f"write `{field.name}: … = value`")
-    with own_code("the config cannot be made"):
+    with own_code("the config cannot be built"):
         _check_types(kind())
-        bench.cfg = bench.task.configure(bench.settings)
+        ctx.cfg = ctx.task.configure(ctx.settings)
     if not kind.__dataclass_params__.frozen:  # type: ignore[attr-defined]
-        raise TaskError("the config can change while it is used", "declare it with @dataclass(frozen=True)")
-    size = getattr(bench.cfg, "batch_size", BATCH_SIZE)
+        raise TaskError("the config is mutable", "declare it with @dataclass(frozen=True)")
+    size = getattr(ctx.cfg, "batch_size", BATCH_SIZE)
     if not isinstance(size, int) or size < 1:
-        raise TaskError(f"batches of {size} examples", "set `batch_size` to 1 or more")
+        raise TaskError(f"the batch size is {size}", "set `batch_size` to 1 or more")
     return f"{len(dataclasses.fields(kind))} settings"
 
 
@@ -76,28 +77,28 @@ def _check_types(cfg: Any) -> None:
         value = getattr(cfg, field.name)
         if not isinstance(value, bool | int | float | str | None):
             raise TaskError(
-                f"the setting `{field.name}` is a {type(value).__name__}: it cannot travel in a manifest",
+                f"the setting `{field.name}` is a {type(value).__name__}, which a manifest cannot hold",
                 "use bool, int, float or str",
             )
         try:
             msgspec.convert({field.name: value}, kind)
         except msgspec.ValidationError as error:
             raise TaskError(
-                f"the default of a setting has another type than it declares: {explain(error)}"
+                f"a setting's default does not match its declared type: {explain(error)}"
             ) from None
 
 
-def check_model(bench: Bench) -> str:
-    """Build the net twice: peers must get the same."""
-    nets = [bench.build(mix("start", 0)) for _ in range(2)]
+def check_model(ctx: Bench) -> str:
+    """Build the model twice: peers must get identical models."""
+    nets = [ctx.build(mix("start", 0)) for _ in range(2)]
     for net in nets:
         if not isinstance(net, nn.Module):
-            raise TaskError(f"`model` gives a {type(net).__name__}, not a torch.nn.Module")
-    first, second = (_flat(bench, net) for net in nets)
+            raise TaskError(f"`model` returns a {type(net).__name__}, not a torch.nn.Module")
+    first, second = (_flat(ctx, net) for net in nets)
     if first.spec != second.spec:
         raise TaskError(
             f"the model is built differently each time: {_difference(first.spec, second.spec)}",
-            "let names and shapes follow from the config alone",
+            "derive names and shapes from the config alone",
         )
     unequal = [
         entry.name
@@ -106,19 +107,19 @@ def check_model(bench: Bench) -> str:
     ]
     if unequal:
         raise TaskError(
-            f"the model starts from other weights each time, in spite of the same seed: {some(unequal)}",
-            "draw random numbers from torch's own generator only: it is seeded for each start",
+            f"the initial weights differ despite the same seed: {abbreviate(unequal)}",
+            "use only torch's global random generator: it is seeded for each start",
         )
-    bench.net = nets[0]
+    ctx.net = nets[0]
     spec = first.spec
-    bench.figures |= {"parameters": spec.trainable, "numbers": spec.count}
+    ctx.figures |= {"parameters": spec.trainable, "numbers": spec.count}
     frozen = spec.count - spec.trainable + sum(one.numel() for one in first.frozen.values())
     return f"{spec.trainable:,} parameters" + (f", and {frozen:,} frozen ones and buffers" if frozen else "")
 
 
-def _flat(bench: Bench, net: nn.Module) -> Vector:
+def _flat(ctx: Bench, net: nn.Module) -> Vector:
     try:
-        return Vector(net.to(bench.device))
+        return Vector(net.to(ctx.device))
     except ManifestError as error:
         fix = error.hint or "the parameters must be in net.parameters() with requires_grad on"
         raise TaskError(error.message, fix) from None
@@ -135,93 +136,79 @@ def _difference(first: Spec, second: Spec) -> str:
     return f"{len(first.entries)} tensors, then {len(second.entries)}"
 
 
-def check_travel(bench: Bench) -> str:
-    """Say how much a round sends."""
-    spec = Vector(bench.net).spec
+def check_travel(ctx: Bench) -> str:
+    spec = Vector(ctx.net).spec
     try:
         sizes = {codec: packing.blob_bytes(spec, codec) for codec in CODECS}
     except P2PTrainError as error:
         raise TaskError(error.message, "make the model smaller") from None
-    bench.figures["megabytes"] = {codec: size / 1e6 for codec, size in sizes.items()}
+    ctx.figures["megabytes"] = {codec: size / 1e6 for codec, size in sizes.items()}
     return f"a round sends {sizes['f32'] / 1e3:,.4g} kB as f32, {min(sizes.values()) / 1e3:,.3g} kB at least"
 
 
-def check_train_data(bench: Bench) -> str:
-    """Load it, and load it again: each peer takes its part of the same."""
-    count, digest = _check_split(bench, "train")
-    bench.figures |= {"train_examples": count, "train_digest": digest}
-    return f"{count:,} examples, the same twice{_read_all(bench, 'train')}"
+def check_train_data(ctx: Bench) -> str:
+    return _check_split(ctx, "train")
 
 
-def check_test_data(bench: Bench) -> str:
-    """The same of what results are measured on."""
-    count, digest = _check_split(bench, "test")
-    bench.figures |= {"test_examples": count, "test_digest": digest}
-    return f"{count:,} examples, the same twice{_read_all(bench, 'test')}"
+def check_test_data(ctx: Bench) -> str:
+    return _check_split(ctx, "test")
 
 
-def check_division(bench: Bench) -> str:
-    """Take a peer's part."""
-    with own_code("the data cannot be divided"):
-        bench.splits = split(bench.task, bench.cfg, bench.device, bench.setup())
-    training, validation = bench.splits.training, bench.splits.validation
-    return f"alone, a peer trains on {len(training):,} and decides on {len(validation):,}"
+def check_division(ctx: Bench) -> str:
+    with own_code("the data cannot be partitioned"):
+        ctx.splits = split(ctx.task, ctx.cfg, ctx.device, ctx.setup())
+    training, validation = ctx.splits.training, ctx.splits.validation
+    return f"alone, a peer trains on {len(training):,} and validates on {len(validation):,}"
 
 
-def _check_split(bench: Bench, split: str) -> tuple[int, str]:
-    """Return the number of examples, and a digest of some."""
+def _check_split(ctx: Bench, split: str) -> str:
+    """Load a split twice: peers partition it, so it must be deterministic."""
     with own_code(f"the {split} data cannot be loaded"):
-        examples = load(bench.task, bench.cfg, split)
+        examples = load(ctx.task, ctx.cfg, split)
     with own_code(f"the {split} data cannot be loaded a second time"):
-        again = loaded.__wrapped__(bench.task, bench.cfg, split)
+        again = loaded.__wrapped__(ctx.task, ctx.cfg, split)
     if len(examples) != len(again):
         raise TaskError(
             f"the {split} data has {len(examples)} examples, then {len(again)}: peers would differ",
-            "let it follow from the config alone",
+            "derive it from the config alone",
         )
-    places = sorted({round(at * (len(examples) - 1) / SAMPLED) for at in range(SAMPLED + 1)})
-    first, second = (_digest(bench, loaded, split, places) for loaded in (examples, again))
+    indices = sorted({round(at * (len(examples) - 1) / SAMPLED) for at in range(SAMPLED + 1)})
+    first, second = (_digest(ctx, loaded, split, indices) for loaded in (examples, again))
     if first != second:
         raise TaskError(
-            f"the {split} data is not the same twice: peers would have other examples",
-            "sort names of files, and draw from torch's own generator only: it is seeded before",
+            f"the {split} data is not the same twice: peers would get different examples",
+            "sort file names, and use only torch's global random generator, which is seeded",
         )
-    return len(examples), first
+    ctx.figures |= {f"{split}_examples": len(examples), f"{split}_digest": first}
+    return f"{len(examples):,} examples, the same twice{_read_all(ctx, split)}"
 
 
-def _read_all(bench: Bench, split: str) -> str:
-    """Read examples one by one, where training does; say how many, if not all."""
-    examples, ends = load(bench.task, bench.cfg, split), time.monotonic() + READ_S
+def _read_all(ctx: Bench, split: str) -> str:
+    """Read the examples one by one if training does. Return a remark if time ran out."""
+    examples, ends = load(ctx.task, ctx.cfg, split), time.monotonic() + READ_S
     if tensors_of(examples) or hasattr(examples, "batch_at"):
         return ""
-    for place in range(len(examples)):
+    for index in range(len(examples)):
         if time.monotonic() > ends:
-            return f"; only the first {place:,} were read"
-        with own_code(f"example {place} of the {split} data cannot be read"):
-            examples[place]
+            return f"; only the first {index:,} were read"
+        with own_code(f"example {index} of the {split} data cannot be read"):
+            examples[index]
     return ""
 
 
-def _digest(bench: Bench, examples: Examples, split: str, places: list[int]) -> str:
-    found = []
-    for place in places:
-        bench.randomness.reseed(place)
-        with own_code(f"example {place} of the {split} data cannot be read"):
-            example = examples[place]
-        numbers = [leaf for leaf in _leaves(example) if isinstance(leaf, Tensor)]
-        if not all(torch.isfinite(tensor).all() for tensor in numbers if tensor.is_floating_point()):
-            raise TaskError(
-                f"example {place} of the {split} data holds NaN or infinity", "leave it out, or fill the gaps"
-            )
-        found += [_plain(leaf) for leaf in _leaves(example)]
-    return _joined(found)
-
-
-def _joined(leaves: list[bytes]) -> str:
-    """Return eight bytes, in hexadecimal, that tell data apart."""
+def _digest(ctx: Bench, examples: Examples, split: str, indices: list[int]) -> str:
     digest = hashlib.blake2b(digest_size=8)
-    for leaf in leaves:
-        digest.update(len(leaf).to_bytes(8, "big") + leaf)
+    for index in indices:
+        ctx.randomness.reseed(index)
+        with own_code(f"example {index} of the {split} data cannot be read"):
+            example = examples[index]
+        tensors = [leaf for leaf in _leaves(example) if isinstance(leaf, Tensor)]
+        if not all(torch.isfinite(tensor).all() for tensor in tensors if tensor.is_floating_point()):
+            raise TaskError(
+                f"example {index} of the {split} data has NaN or infinity", "remove it, or fill the gaps"
+            )
+        for leaf in map(_plain, _leaves(example)):
+            digest.update(len(leaf).to_bytes(8, "big") + leaf)
     return digest.hexdigest()
 
 
@@ -235,7 +222,7 @@ def _leaves(example: Any) -> list[Any]:
 
 def _plain(leaf: Any) -> bytes:
     if isinstance(leaf, Tensor):
-        return leaf.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().tobytes()
-    if hasattr(leaf, "__array_interface__"):  # arrays, and pictures of Pillow
+        return bytes(raw_bytes(leaf))
+    if hasattr(leaf, "__array_interface__"):  # arrays and Pillow images
         return np.asarray(leaf).tobytes()
     return repr(leaf).encode()

@@ -1,1 +1,1 @@
-"""Which examples a peer trains and measures on, and how they come to the device."""
+"""Partitioning datasets between peers and loading batches onto the device."""

@@ -1,4 +1,8 @@
-"""Examples of a dataset as batches on the device: kept there where they fit, else brought ahead of use."""
+"""Loads a task's datasets and serves a peer's splits as batches on the device.
+
+Splits depend only on the manifest's seed and the peer's slot, and batches also on the step number, so a run
+can resume exactly without saving any loader state.
+"""
 
 from collections import deque
 from collections.abc import Callable
@@ -18,22 +22,20 @@ from p2ptrain.trainer.training.micro_batches import free_bytes
 from p2ptrain.trainer.training.precision import over_tensors
 
 ROOM_SHARE = 0.25
-"""Data that takes up to this share of a GPU's free memory is kept there: batches cost nothing then. Guess:
-activations need the rest."""
+"""Data is kept on the GPU if it needs at most this share of the free memory (guess)."""
 
 ON_DEVICE_BYTES_MAX = GIB
-"""The same where free memory is not known. Guess."""
+"""The limit if free memory is unknown (guess)."""
 
 EXPECTED_MAX = 64
-"""So many batches, or pieces of batches, are brought ahead at most."""
+"""The most batches or micro-batches prefetched at a time."""
 
 
 class Examples(Protocol):
-    """A map-style dataset.
+    """A map-style dataset. Any randomness must come from torch's global generator.
 
-    It may have more: `batch_at(indices)` gives a batch at once; `labels` are the classes of all examples,
-    int64 of shape (count,); `groups` has a number or a name for each: those with the same one belong
-    together, see `groups.py`. Chance in it comes from torch's global generator, if there is any.
+    Optional extras: `batch_at(indices)` returns a whole batch; `labels` holds every example's class (int64,
+    shape (count,)); `groups` holds a group number or name per example (see `GroupedPartition`).
     """
 
     def __len__(self) -> int: ...
@@ -42,28 +44,27 @@ class Examples(Protocol):
 
 
 def is_map_style(examples: object) -> bool:
-    """Say whether a dataset can be asked for any example."""
     has_all = hasattr(examples, "__getitem__") and hasattr(examples, "__len__")
-    return has_all and not isinstance(examples, IterableDataset)  # which have the first, and refuse
+    return has_all and not isinstance(examples, IterableDataset)  # whose `__getitem__` only raises
 
 
 def tensors_of(examples: object) -> tuple[Tensor, ...] | None:
-    """Return the tensors that hold all examples, where nothing else is done to these."""
+    """Return the tensors of a plain `TensorDataset`, or None for any other dataset."""
     if isinstance(examples, TensorDataset) and type(examples).__getitem__ is TensorDataset.__getitem__:
         return examples.tensors
     return None
 
 
 class Source:
-    """Gives any examples of a dataset as one batch on the device.
+    """Loads examples as batches on the device. The data stays there if it fits, or else is prefetched.
 
     Attributes:
-        place: where indices are looked up: indices that are there already cost no waiting.
-        comes_ahead: whether it helps to say what is taken soon.
-        groups: which examples belong together: int64, shape (count,); None: each stands alone.
+        index_device: keeping indices on this device avoids a synchronisation.
+        prefetches: whether `prefetch` has any effect.
+        groups: each example's group (int64, shape (count,)), or None.
 
     Raises:
-        ManifestError: the dataset does not say that of each example.
+        ManifestError: the dataset's `groups` has the wrong length.
     """
 
     def __init__(
@@ -77,100 +78,95 @@ class Source:
         self._tensors = tensors_of(examples) if collate is None else None
         if self._tensors and sum(tensor.nbytes for tensor in self._tensors) <= _room_bytes(device):
             self._tensors = tuple(tensor.to(device) for tensor in self._tensors)
-        self.place = torch.device("cpu") if self._tensors is None else self._tensors[0].device
-        self._ahead = _Ahead(self._fetch)
-        self.comes_ahead = self._tensors is None or self.place != device
+        self.index_device = torch.device("cpu") if self._tensors is None else self._tensors[0].device
+        self._prefetcher = _Ahead(self._fetch)
+        self.prefetches = self._tensors is None or self.index_device != device
 
     def __len__(self) -> int:
         return len(self._examples)
 
     def labels(self) -> Tensor:
-        """Return the class of each example: int64, shape (count,).
-
-        Raises:
-            ManifestError: the dataset does not show them.
-        """
+        """Return each example's class (int64, shape (count,)). Raises ManifestError if unknown."""
         given = getattr(self._examples, "labels", None)
         last = self._tensors[-1].cpu() if self._tensors is not None else given
         if not isinstance(last, Tensor) or last.dim() != 1 or last.is_floating_point():
             raise ManifestError(
-                "the classes of this data are not known, so it cannot be divided unevenly",
-                "make the swarm without skew, or let the task return a TensorDataset with labels last",
+                "the classes of this data are not known, so it cannot be partitioned by class",
+                "create the swarm without skew, or have the task return a TensorDataset with labels last",
             )
         return last.long()
 
-    def expect(self, indices: Tensor) -> None:
-        """Begin to bring the examples that are taken soon, unless that is quick or chance plays a part."""
-        if self.comes_ahead:
-            self._ahead.expect(indices)
+    def prefetch(self, indices: Tensor) -> None:
+        """Start loading these examples, unless loading is instant or uses randomness."""
+        if self.prefetches:
+            self._prefetcher.prefetch(indices)
 
     def take(self, indices: Tensor) -> Any:
-        """Return the examples at these indices; whole tensors are indexed at once."""
-        if not self.comes_ahead:
+        """Return the examples at these indices as one batch."""
+        if not self.prefetches:
             return self._fetch(indices)
-        batch = self._ahead.take(indices)
+        batch = self._prefetcher.take(indices)
         on_gpu = self._device.type == "cuda"
         return over_tensors(batch, lambda tensor: tensor.to(self._device, non_blocking=on_gpu))
 
     def _fetch(self, indices: Tensor) -> Any:
-        """Return a batch where the data is, in memory that a GPU can read while training goes on."""
+        """Build a batch where the data is stored, in pinned memory if it is bound for a GPU."""
         if self._tensors is not None:
-            places = indices.to(self.place)
-            batch: Any = tuple(tensor.index_select(0, places) for tensor in self._tensors)
+            positions = indices.to(self.index_device)
+            batch: Any = tuple(tensor.index_select(0, positions) for tensor in self._tensors)
         elif self._batch_at is not None:
             batch = self._batch_at(indices)
         else:
             batch = self._collate([self._example(index) for index in indices.tolist()])
-        if self.comes_ahead and self._device.type == "cuda":
+        if self.prefetches and self._device.type == "cuda":
             batch = over_tensors(batch, lambda tensor: tensor.pin_memory())
         return batch
 
     def _example(self, index: int) -> Any:
-        with own_code(f"example {index} of the data cannot be read", "repair it, or leave it out"):
+        with own_code(f"example {index} of the data cannot be read", "fix or remove it"):
             return self._examples[index]
 
 
 class _Ahead:
-    """Brings batches in a second thread, one at a time: datasets are rarely made for more.
+    """Loads batches in a background thread, one at a time, since datasets are rarely thread-safe.
 
-    Where making a batch draws from torch's generator, nothing is brought ahead: it would draw at
-    another time in every run.
+    Nothing is prefetched if loading uses torch's generator: the draws would depend on timing.
     """
 
     def __init__(self, fetch: Callable[[Tensor], Any]) -> None:
         self._fetch = fetch
-        self._draws: bool | None = None
+        self._is_random: bool | None = None
         self._lock = Lock()
         self._thread: ThreadPoolExecutor | None = None
-        self._coming: deque[tuple[Tensor, Future[Any]]] = deque()
+        self._pending: deque[tuple[Tensor, Future[Any]]] = deque()
 
-    def expect(self, indices: Tensor) -> None:
-        """Bring a batch, unless it is on its way already; who expects too much has given up the oldest."""
-        if self._draws is not False or self._place_of(indices) is not None:
+    def prefetch(self, indices: Tensor) -> None:
+        """Queue a batch unless it is already queued. A full queue drops its oldest."""
+        if self._is_random is not False or self._position_of(indices) is not None:
             return
-        while len(self._coming) >= EXPECTED_MAX:
-            self._coming.popleft()[1].cancel()
+        while len(self._pending) >= EXPECTED_MAX:
+            self._pending.popleft()[1].cancel()
         if self._thread is None:
             self._thread = ThreadPoolExecutor(1, "examples")
-        self._coming.append((indices, self._thread.submit(self._guarded, indices)))
+        self._pending.append((indices, self._thread.submit(self._guarded, indices)))
 
     def take(self, indices: Tensor) -> Any:
-        """Return a batch that is on its way, or else one brought now."""
-        place = self._place_of(indices)
-        if place is not None:
-            for _ in range(place):  # expected before it, and not wanted any more
-                self._coming.popleft()[1].cancel()
-            return self._coming.popleft()[1].result()
-        if self._draws is not None:
+        """Return a prefetched batch, or load it now."""
+        position = self._position_of(indices)
+        if position is not None:
+            for _ in range(position):  # queued earlier and no longer needed
+                self._pending.popleft()[1].cancel()
+            return self._pending.popleft()[1].result()
+        if self._is_random is not None:
             return self._guarded(indices)
         before = torch.default_generator.get_state()
         batch = self._guarded(indices)
-        self._draws = not torch.equal(before, torch.default_generator.get_state())
+        self._is_random = not torch.equal(before, torch.default_generator.get_state())
         return batch
 
-    def _place_of(self, indices: Tensor) -> int | None:
-        places = (place for place, (other, _) in enumerate(self._coming) if torch.equal(indices, other))
-        return next(places, None)
+    def _position_of(self, indices: Tensor) -> int | None:
+        positions = (at for at, (other, _) in enumerate(self._pending) if torch.equal(indices, other))
+        return next(positions, None)
 
     def _guarded(self, indices: Tensor) -> Any:
         with self._lock:
@@ -178,7 +174,6 @@ class _Ahead:
 
 
 def _groups(examples: Examples) -> Tensor | None:
-    """Return the groups of a dataset as numbers, whatever they are called there."""
     given = getattr(examples, "groups", None)
     if given is None:
         return None
@@ -188,13 +183,12 @@ def _groups(examples: Examples) -> Tensor | None:
     if groups.shape != (len(examples),):
         raise ManifestError(
             f"`groups` of the data has {groups.numel()} entries for {len(examples)} examples",
-            "let it say for each example which ones it belongs to, or call it something else",
+            "provide one group per example, or rename the attribute",
         )
     return groups
 
 
 def _room_bytes(device: torch.device) -> float:
-    """Return how much data a device may keep."""
     if device.type == "cpu":
         return float("inf")
     return ROOM_SHARE * free_bytes(device) if device.type == "cuda" else ON_DEVICE_BYTES_MAX

@@ -1,21 +1,15 @@
-"""Examples that belong together, as patches of one photograph do: they are trained on or held out together.
+"""Decides which examples each peer trains and validates on in each round.
 
-Else a net would be measured on what it has nearly seen.
+The partition is a pure function of the manifest, the peer's slot and the round, so no indices are sent.
+`balance`, `skew` and `uneven` fix how many examples of each class a part has. The formation picks the
+examples, round by round. Validation examples are the same in every formation and round, and no peer trains on
+them.
 
-Which examples each peer trains on, and which ones it measures on, in every round.
-
-A pure function of the manifest, a peer's slot and the round: nobody sends indices. Two questions are kept
-apart. How parts differ (`balance`, `skew`, `uneven`, or not at all) decides once how many examples of each
-class a part has; the formation (`formation.py`) decides which ones, round by round. What is held out for
-measuring is the same in every formation and round, and nobody ever trains on it.
-
-What the parts of the data hold in each round, where they change.
-
-A part is a row of places, each for an example of some class. Places take turns: in every round some are dealt
-anew, and those of one turn always at once, from a pool of their own. So what a place holds follows from the
-round in which it was dealt last, and every round costs the same, one sort: who comes at round 5,000 replays
-nothing. The price: what a part keeps is not chosen by chance in each round, it is what came last. With keep =
-1/2 two random halves take turns.
+A part that changes is a row of positions, each for an example of a given class. Positions are grouped into
+turns. Each round redeals some turns, each from its own pool. A position's content thus depends only on the
+round in which it was last dealt, and any round costs one sort: a peer that joins at round 5,000 replays
+nothing. In return, a part keeps its newest examples rather than a random subset; with keep = 1/2, two random
+halves alternate.
 """
 
 import math
@@ -33,17 +27,26 @@ from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.trainer.seeds import normals, permutation, shares
 
 NEVER = 0
-"""The turn of places that keep what they had in round 0."""
+"""The turn of positions that are dealt only in round 0."""
 
 ALWAYS = 1
-"""The turn of places that are dealt anew every round."""
+"""The turn of positions that are redealt every round."""
 
 FIRST = 2
-"""The first of the turns that go round."""
+"""The first of the rotating turns."""
+
+VALIDATION_SHARE = 0.15
+"""The share of a peer's part that is held out (measured)."""
+
+PART_MIN = 20
+DRAWS_MAX = 100
+"""A partition with a part below `PART_MIN` examples is redrawn, up to `DRAWS_MAX` times (guess)."""
+
+NOBODYS = -1
 
 
 def ranks(values: Tensor) -> Tensor:
-    """Return how many equal values stand before each one: int64, shape (count,)."""
+    """Return how many equal values precede each value: int64, shape (count,)."""
     order = values.argsort(stable=True)
     row, numbers = values[order], torch.arange(len(values))
     begins = torch.where(row == row.roll(1), 0, numbers)
@@ -53,78 +56,78 @@ def ranks(values: Tensor) -> Tensor:
 
 
 def turns(rank: Tensor, size: Tensor, keep: float) -> Tensor:
-    """Return the turns of places, so that each part keeps exactly floor(keep * size) of them a round.
+    """Assign turns to positions so that each part keeps exactly floor(keep * size) per round.
 
-    With r = ceil(keep / (1 - keep)) there are r + 1 turns that go round, of which r are kept. What does not
-    divide by r, fewer than r places, is never dealt again.
+    With r = ceil(keep / (1 - keep)) there are r + 1 rotating turns, of which r are kept. The remainder, fewer
+    than r positions, is never redealt.
 
     Args:
-        rank: which place of its part each one is.
-        size: how many places that part has.
-        keep: below 1.
+        rank: each position's index within its part.
+        size: the number of positions in that part.
+        keep: less than 1.
     """
     others = max(1, math.ceil(keep / (1 - keep) - 1e-9))
     kept = (keep * size.double() + 1e-9).floor().long()
     width = torch.minimum(kept // others, size - kept)
     rank = rank - (kept - others * width)
-    going_round = FIRST + rank // width.clamp(min=1)
-    turn = torch.where(rank < (others + 1) * width, going_round, ALWAYS)
+    rotating = FIRST + rank // width.clamp(min=1)
+    turn = torch.where(rank < (others + 1) * width, rotating, ALWAYS)
     return torch.where(rank < 0, NEVER, turn)
 
 
 class Places:
-    """Places to be filled from a universe of examples.
+    """Deals examples into positions, round by round.
 
     Args:
-        key: of the randomness: who draws together has the same.
-        kinds: class of each place, shape (places,).
-        turns: turn of each place.
-        is_shown: the places that are asked for.
-        universe: class of each example, shape (examples,); of each class at least as many as places.
+        key: the random seed, shared by peers that draw together.
+        kinds: each position's class, shape (positions,).
+        turns: each position's turn.
+        is_requested: a mask of the positions to return.
+        universe: each example's class, shape (examples,). No class has fewer examples than positions.
     """
 
     def __init__(
-        self, key: tuple[int, ...], kinds: Tensor, turns: Tensor, is_shown: Tensor, universe: Tensor
+        self, key: tuple[int, ...], kinds: Tensor, turns: Tensor, is_requested: Tensor, universe: Tensor
     ) -> None:
-        self._key, self._universe, self._is_shown = key, universe, is_shown
-        self._going_round = max(0, int(turns.max()) + 1 - FIRST)
+        self._key, self._universe, self._is_requested = key, universe, is_requested
+        self._rotating = max(0, int(turns.max()) + 1 - FIRST)
         pools = _allot(key, universe, kinds, turns)
         self._decks: dict[int, tuple[Tensor, Tensor, Tensor]] = {}
         for turn in turns.bincount().nonzero().flatten().tolist():
-            places = (turns == turn).nonzero().squeeze(1)
-            places = places[kinds[places].argsort(stable=True)]
-            wanted = kinds[places].bincount(minlength=int(universe.max()) + 1)
-            self._decks[turn] = (pools == turn).nonzero().squeeze(1), places, wanted
+            positions = (turns == turn).nonzero().squeeze(1)
+            positions = positions[kinds[positions].argsort(stable=True)]
+            wanted = kinds[positions].bincount(minlength=int(universe.max()) + 1)
+            self._decks[turn] = (pools == turn).nonzero().squeeze(1), positions, wanted
         self._round = -1
         self._filled = torch.empty(0)
 
     def filled(self, round_: int) -> Tensor:
-        """Return the examples in the places that are asked for, in a round: int64, all different."""
+        """Return the distinct examples (int64) in the requested positions for a round."""
         if round_ != self._round:
-            held = torch.empty(len(self._is_shown), dtype=torch.int64)
-            for turn, (pool, places, wanted) in self._decks.items():
+            held = torch.empty(len(self._is_requested), dtype=torch.int64)
+            for turn, (pool, positions, wanted) in self._decks.items():
                 dealt = pool[permutation(len(pool), "deal", *self._key, turn, self._dealt(turn, round_))]
                 kinds = self._universe[dealt]
                 dealt = dealt[ranks(kinds) < wanted[kinds]]
-                held[places] = dealt[self._universe[dealt].argsort(stable=True)]
-            self._round, self._filled = round_, held[self._is_shown]
+                held[positions] = dealt[self._universe[dealt].argsort(stable=True)]
+            self._round, self._filled = round_, held[self._is_requested]
         return self._filled
 
     def _dealt(self, turn: int, round_: int) -> int:
-        """Return the last round in which places of this turn were dealt anew."""
+        """Return the last round in which this turn was dealt."""
         if turn in (NEVER, ALWAYS):
             return round_ if turn == ALWAYS else 0
-        return max(0, round_ - (round_ - (turn - FIRST)) % self._going_round)
+        return max(0, round_ - (round_ - (turn - FIRST)) % self._rotating)
 
 
 def _allot(key: tuple[int, ...], universe: Tensor, kinds: Tensor, turns: Tensor) -> Tensor:
-    """Return the turn whose pool each example belongs to: of each class in proportion to the places."""
+    """Assign each example to a turn's pool, in proportion to the turn's positions of its class."""
     count = int(turns.max()) + 1
     of_kind = universe.bincount()
     wanted = torch.zeros(len(of_kind), count, dtype=torch.int64)
     wanted.view(-1).index_add_(0, kinds * count + turns, torch.ones_like(kinds))
-    places = wanted.sum(1, keepdim=True)
-    ends = wanted.cumsum(1) * of_kind[:, None] // places.clamp(min=1)
+    positions = wanted.sum(1, keepdim=True)
+    ends = wanted.cumsum(1) * of_kind[:, None] // positions.clamp(min=1)
     ends[:, -1] = of_kind
     begins = of_kind.cumsum(0) - of_kind
     shuffled = permutation(len(universe), "pools", *key)
@@ -135,20 +138,10 @@ def _allot(key: tuple[int, ...], universe: Tensor, kinds: Tensor, turns: Tensor)
     return pools
 
 
-VALIDATION_SHARE = 0.15
-"""Of the own part (measured, 2026-11)."""
-
-PART_MIN = 20
-DRAWS_MAX = 100
-"""A part of fewer examples than that trains nothing; so often another division is tried (guess)."""
-
-NOBODYS = -1
-
-
 class Plan(Struct, frozen=True, kw_only=True):
-    """What the manifest says of the division of data; its words are explained there.
+    """The manifest's partition settings, which are documented there.
 
-    holds_out: whether some of each part is kept for measuring; else the task has such examples elsewhere.
+    holds_out: whether to hold out some of each part. False if the task has its own validation data.
     """
 
     seed: int = 0
@@ -170,19 +163,16 @@ class Plan(Struct, frozen=True, kw_only=True):
 
 
 class Division:
-    """One peer's data. Peers with equal `slot % parts` have the same, unless they draw on their own.
+    """One peer's share of `count` examples. Peers with equal `slot % parts` have the same static part.
 
-    Args:
-        count: examples in all.
-        slot: the peer's.
-        labels: the class of each example, int64, shape (count,); needed if `plan.by_class`.
+    `labels` (int64, shape (count,)) is required if `plan.by_class`.
 
     Attributes:
-        validation: what it decides on, int64: the pool, or the end of its static part.
-        balance: of what it trains on, see `balance_of`, equal in all rounds; None if classes do not matter.
+        validation: int64 indices of the shared pool, or of the end of the peer's static part.
+        balance: see `balance_of`. The same in every round; None if classes are ignored.
 
     Raises:
-        ManifestError: there are too few examples for that many parts.
+        ManifestError: there are too few examples for the number of parts.
     """
 
     def __init__(self, count: int, plan: Plan, slot: int, labels: Tensor | None = None) -> None:
@@ -192,7 +182,7 @@ class Division:
         if len(self._rest) // plan.parts < 2:
             raise ManifestError(
                 f"{count} examples are too few for {plan.parts} parts",
-                "make the swarm with fewer parts of the data",
+                "create the swarm with fewer parts",
             )
         labels = torch.zeros_like(order) if labels is None else labels
         labels = labels[self._rest]
@@ -208,14 +198,14 @@ class Division:
         self.balance = balance_of(self._kinds, taken, plan) if plan.by_class else None
 
     def training(self, round_: int = 0) -> Tensor:
-        """Return what the peer trains on: int64; as many in every round, and as many of each class."""
+        """Return the training indices (int64). The count per class is the same in every round."""
         if self._plan.formation == "static":
             return self._rest[self._is_own & self._is_free]
-        return self._rest[self._is_free][self._places.filled(round_)]
+        return self._rest[self._is_free][self._dealer.filled(round_)]
 
     @cached_property
-    def _places(self) -> Places:
-        """A place for each example that a peer trains on, of all parts if these are to be disjoint."""
+    def _dealer(self) -> Places:
+        """One position per training example of this part, or of all parts if they must be disjoint."""
         plan = self._plan
         together = plan.disjoint or plan.formation == "dynamic"
         key = (plan.seed, 0 if together else 1 + self._slot)
@@ -228,16 +218,16 @@ class Division:
             key=key,
             kinds=self._kinds[placed],
             turns=turns(ranks(part), self._trained[part], keep),
-            is_shown=self._is_own[placed],
+            is_requested=self._is_own[placed],
             universe=self._kinds[self._is_free],
         )
 
 
 def balance_of(labels: Tensor, own: Tensor, plan: Plan) -> float:
-    """Return how evenly the classes occur among `own` examples (which, or a mask), from 0 to 1 (as in all).
+    """Return the class balance of the `own` examples (indices or a mask), from 0 to 1 (like all data).
 
-    It is about `plan.balance` in parts made by it, whatever the number of classes: one minus the total
-    variation between both distributions, as a share of that of a part that has main classes only.
+    It is one minus the total variation distance between the two distributions, relative to that of a part
+    with main classes only. So it is close to `plan.balance` for any number of classes.
     """
     kinds = _numbered(labels)
     classes = int(kinds.max()) + 1
@@ -250,14 +240,10 @@ def balance_of(labels: Tensor, own: Tensor, plan: Plan) -> float:
 
 
 def as_frequent(labels: Tensor, wanted: Tensor) -> Tensor:
-    """Return which of these examples to take for classes as frequent as among the wanted: the most there are.
+    """Return a mask of the largest subset of `labels` with the class frequencies of `wanted`.
 
-    Args:
-        labels: classes of the examples, int64; the first of each class are taken.
-        wanted: classes of others. Those that no example has are left out.
-
-    Returns:
-        A mask, or all examples if they have none of the wanted classes.
+    The first examples of each class are taken. Wanted classes that do not occur are ignored; if none occurs,
+    all examples are taken.
     """
     size = int(max(labels.max(), wanted.max())) + 1
     there, shares = labels.bincount(minlength=size), wanted.bincount(minlength=size).double()
@@ -269,10 +255,10 @@ def as_frequent(labels: Tensor, wanted: Tensor) -> Tensor:
 
 
 def first_parts(labels: Tensor, plan: Plan) -> Tensor:
-    """Return the part of each shuffled example of these classes: int64; of equal parts some are `NOBODYS`.
+    """Return each shuffled example's part (int64). Equal parts may leave some `UNASSIGNED`.
 
     Raises:
-        ManifestError: no division gives every part enough.
+        ManifestError: no partition gives every part enough examples.
     """
     if plan.skew:
         return _large_enough(_by_shares_of_classes(labels, plan), plan, f"a skew of {plan.skew}")
@@ -285,17 +271,17 @@ def first_parts(labels: Tensor, plan: Plan) -> Tensor:
 
 
 def _numbered(labels: Tensor) -> Tensor:
-    """Return labels counted from 0 without gaps."""
+    """Renumber labels from 0 without gaps."""
     return torch.from_numpy(np.unique(labels.numpy(), return_inverse=True)[1]).long()
 
 
-def _large_enough(draws: Iterator[Tensor], plan: Plan, wish: str) -> Tensor:
+def _large_enough(draws: Iterator[Tensor], plan: Plan, setting: str) -> Tensor:
     for part in draws:
         if part.bincount(minlength=plan.parts).min() >= PART_MIN:
             return part
     raise ManifestError(
-        f"no division of the data with {wish} gives each of {plan.parts} parts enough",
-        "make the swarm with fewer parts, or with " + ("a larger skew" if plan.skew else "more equal ones"),
+        f"no partition with {setting} gives each of {plan.parts} parts enough examples",
+        "create the swarm with fewer parts, or with " + ("a larger skew" if plan.skew else "more equal ones"),
     )
 
 
@@ -304,43 +290,40 @@ def _by_shares_of_classes(labels: Tensor, plan: Plan) -> Iterator[Tensor]:
     for draw in range(DRAWS_MAX):
         part = torch.zeros(len(labels), dtype=torch.int64)
         for label in sorted(set(labels.tolist())):
-            places = (labels == label).nonzero().squeeze(1)
-            parted = shares(plan.parts, plan.skew, plan.seed, draw, label)
-            mixed = permutation(
-                len(places), "mixed", plan.seed, draw, label
-            )  # held out are all classes alike
-            part[places] = _cut(len(places), parted)[mixed]
+            positions = (labels == label).nonzero().squeeze(1)
+            fractions = shares(plan.parts, plan.skew, plan.seed, draw, label)
+            # Shuffle, so that all classes are held out equally.
+            mixed = permutation(len(positions), "mixed", plan.seed, draw, label)
+            part[positions] = _cut(len(positions), fractions)[mixed]
         yield part
 
 
 def _by_sizes(count: int, plan: Plan) -> Iterator[Tensor]:
-    """Cut pieces whose sizes are log-normal; `uneven` is the standard deviation of the logarithm."""
+    """Draw log-normal part sizes; `uneven` is the standard deviation of the logarithm."""
     for draw in range(DRAWS_MAX):
         sizes = (plan.uneven * normals(plan.parts, "sizes", plan.seed, draw)).exp()
         yield _cut(count, sizes / sizes.sum())
 
 
-def _cut(count: int, parted: Tensor) -> Tensor:
+def _cut(count: int, fractions: Tensor) -> Tensor:
     """Return the part of each of `count` examples, for shares that add up to one."""
-    ends = (parted.cumsum(0) * count).round().long()
+    ends = (fractions.cumsum(0) * count).round().long()
     return torch.searchsorted(ends[:-1], torch.arange(count), right=True)
 
 
 def _by_main_classes(kinds: Tensor, plan: Plan, balance: float) -> Tensor:
-    """Give each part a share `balance` that is like the whole, and the rest from few classes.
+    """Give each part an IID share of size `balance`, and fill the rest from a few classes.
 
-    What is left of the data is sorted by class and cut into `classes` equal pieces a part (the pathological
-    division of McMahan 2017, which `balance` = 0 is). So parts are equal, whatever the sizes of the classes;
-    where there are fewer such pieces than classes, a piece spans several.
+    The remaining data is sorted by class and cut into `classes` equal shards per part (`balance` = 0 is the
+    pathological partition of McMahan 2017). Parts have equal sizes whatever the class sizes. If there are
+    fewer shards than classes, a shard spans several.
     """
     size = len(kinds) // plan.parts
     alike = round(balance * size)
-    shuffled = permutation(
-        len(kinds), "balance", plan.seed
-    )  # the end of a part, held out, must be like the part
+    shuffled = permutation(len(kinds), "balance", plan.seed)  # a part's held-out end must resemble the rest
     own = kinds[shuffled]
     share_before = (ranks(own) + 0.5).double() / own.bincount()[own]
-    order = shuffled[share_before.argsort(stable=True)]  # any stretch of it is like the whole
+    order = shuffled[share_before.argsort(stable=True)]  # any contiguous slice is stratified
     numbers = torch.arange(plan.parts)
     part = torch.full((len(kinds),), NOBODYS)
     part[order[: plan.parts * alike]] = numbers.repeat_interleave(alike)
@@ -355,12 +338,11 @@ def _by_main_classes(kinds: Tensor, plan: Plan, balance: float) -> Tensor:
 
 
 class Grouped:
-    """A `Division` of groups in place of examples, with what that says of itself.
+    """A `Partition` that keeps related examples, such as patches of one photograph, together.
 
-    Args:
-        groups: which group each example belongs to: int64, shape (count,).
-        plan: `pool` counts examples; whole groups are held out, at least so many examples if all are alike.
-        slot, labels: as there; a group's class is that of its first example.
+    Otherwise the model would be validated on near-duplicates of its training data. `groups` is int64 of shape
+    (count,). A group's class is that of its first example. `plan.pool` counts examples and is rounded up to
+    whole groups of average size.
     """
 
     def __init__(self, groups: Tensor, plan: Plan, slot: int, labels: Tensor | None = None) -> None:
@@ -371,19 +353,19 @@ class Grouped:
         count = len(self._sizes)
         plan = replace(plan, pool=ceil(plan.pool * count / len(groups)))
         kinds = None if labels is None else labels[self._order[self._begins]]
-        self._division = Division(count, plan, slot, kinds)
-        self.balance = self._division.balance
-        self.validation = self._members(self._division.validation)
-        self._count = len(self._members(self._division.training()))
+        self._partition = Division(count, plan, slot, kinds)
+        self.balance = self._partition.balance
+        self.validation = self._members(self._partition.validation)
+        self._count = len(self._members(self._partition.training()))
 
     def training(self, round_: int = 0) -> Tensor:
-        """Return what the peer trains on: int64; as many in every round: some of uneven groups come twice."""
-        members = self._members(self._division.training(round_))
+        """Return the training indices. Some repeat if groups are uneven, to keep the count constant."""
+        members = self._members(self._partition.training(round_))
         return members.repeat(ceil(self._count / len(members)))[: self._count]
 
     def _members(self, groups: Tensor) -> Tensor:
-        """Return the examples of these groups, mixed: the first few are of many groups."""
+        """Return the examples of these groups, shuffled so that any prefix covers many groups."""
         sizes = self._sizes[groups]
         before = sizes.cumsum(0) - sizes
-        places = torch.arange(int(sizes.sum())) + (self._begins[groups] - before).repeat_interleave(sizes)
-        return self._order[places][permutation(len(places), "members", self._seed)]
+        positions = torch.arange(int(sizes.sum())) + (self._begins[groups] - before).repeat_interleave(sizes)
+        return self._order[positions][permutation(len(positions), "members", self._seed)]

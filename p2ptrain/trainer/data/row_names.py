@@ -1,7 +1,7 @@
-"""Names of rows as blobs: hashes that peers blind and compare, to find rows that both hold. Free of torch.
+"""Blobs of hashed row names, which peers blind and compare to find common rows. Does not import torch.
 
-Diffie-Hellman private set intersection, as in PyVertical (2104.00489): a name that two peers have multiplied
-by their secrets is the same in whatever order they did, and tells nobody anything else.
+This is Diffie-Hellman private set intersection, as in PyVertical (2104.00489). A name multiplied by two
+peers' secrets is the same in either order, and reveals nothing else.
 """
 
 import hashlib
@@ -10,14 +10,14 @@ from collections.abc import Sequence
 from p2ptrain.protocol.errors import WeightsError
 
 MARK = b"p2ptrain names 1"
-"""Begins a blob of names."""
+"""The prefix of a blob of names."""
 
 NAME_BYTES = 32
 ABSENT = -1
 
 
 def hashed(identifier: str, seed: int) -> bytes:
-    """Return the name of a row: other swarms have other names for the same."""
+    """Return a row's name, which differs between swarms."""
     return hashlib.blake2b(f"{seed} {identifier}".encode(), digest_size=NAME_BYTES).digest()
 
 
@@ -27,16 +27,12 @@ def pack(names: Sequence[bytes]) -> tuple[bytes, bytes]:
 
 
 def are_names(data: bytes | memoryview) -> bool:
-    """Say whether a blob holds names, not weights."""
+    """Return whether a blob holds names rather than weights."""
     return bytes(data[: len(MARK)]) == MARK
 
 
 def unpack(data: bytes | memoryview, count: int | None = None) -> list[bytes]:
-    """Read a blob of names; count: so many must be in it.
-
-    Raises:
-        WeightsError: it holds something else.
-    """
+    """Parse a blob of names. Raises WeightsError if it is malformed or does not have `count` names."""
     found, rest = divmod(len(data) - len(MARK), NAME_BYTES)
     if not are_names(data) or rest or found != (found if count is None else count):
         raise WeightsError(f"{len(data)} bytes that are not the names of {count or 'some'} rows")
@@ -44,6 +40,6 @@ def unpack(data: bytes | memoryview, count: int | None = None) -> list[bytes]:
 
 
 def places(own: Sequence[bytes], other: Sequence[bytes]) -> list[int]:
-    """Return where each own row is among the other's; `ABSENT`: nowhere."""
-    where = {name: place for place, name in enumerate(other)}
+    """Return each local row's index in `other`, or `ABSENT`."""
+    where = {name: index for index, name in enumerate(other)}
     return [where.get(name, ABSENT) for name in own]

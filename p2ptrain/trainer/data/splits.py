@@ -1,11 +1,3 @@
-"""One line about a data set, by which members notice that theirs differ.
-
-Which examples a peer trains on, in which order, and which ones it measures on.
-
-Every split is a function of the manifest's seed and this peer's slot, and every batch of the number
-of its step as well: nothing needs to be remembered to go on exactly where a run stopped.
-"""
-
 import hashlib
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -17,83 +9,72 @@ from torch import Tensor
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.trainer.data import folders
-from p2ptrain.trainer.data.loader import Examples, is_map_style, tensors_of
-from p2ptrain.trainer.data.loader import Source as Source
+from p2ptrain.trainer.data.loader import Examples, Source, is_map_style, tensors_of
 from p2ptrain.trainer.data.partition import Division, Grouped, Plan, as_frequent
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.seeds import mix, permutation
 from p2ptrain.trainer.task import Task
 
+SAMPLED = 64
+"""Examples included in the digest."""
+
 
 class Selection:
-    """Some examples of a dataset, in a fixed order.
+    """A subset of a dataset, in a fixed order.
 
     Attributes:
-        balance: how evenly classes occur, see `partition.balance_of`; None: they are not looked at.
-        round: whose examples these are.
+        balance: see `partition.balance_of`; None if classes are ignored.
+        round: the round that the examples belong to.
+        index_device, prefetches: see `BatchLoader`.
     """
 
     balance: float | None = None
     round = 0
 
-    def __init__(self, source: "Source", indices: Tensor) -> None:
+    def __init__(self, source: Source, indices: Tensor) -> None:
         self._source = source
-        self._indices = indices.to(source.place)
-
-    @property
-    def place(self) -> torch.device:
-        """Where places are looked up: those that are there already cost no waiting."""
-        return self._source.place
+        self._indices = indices.to(source.index_device)
+        self.index_device, self.prefetches = source.index_device, source.prefetches
 
     def __len__(self) -> int:
         return len(self._indices)
 
-    def take(self, places: Tensor | slice) -> Any:
-        """Return the examples at these places of the order, as one batch on the device."""
-        return self._source.take(self._indices[places])
+    def take(self, positions: Tensor | slice) -> Any:
+        """Return the examples at these positions as one batch on the device."""
+        return self._source.take(self._indices[positions])
 
-    @property
-    def comes_ahead(self) -> bool:
-        """Whether it helps to say what is taken soon."""
-        return self._source.comes_ahead
-
-    def expect(self, places: Tensor) -> None:
-        """Say that these are taken soon."""
-        self._source.expect(self._indices[places])
+    def prefetch(self, positions: Tensor) -> None:
+        self._source.prefetch(self._indices[positions])
 
     @property
     def groups(self) -> Tensor | None:
-        """Which of them belong together, see `Source`."""
+        """Each example's group, if the dataset has groups."""
         groups = self._source.groups
         return None if groups is None else groups[self._indices.cpu()]
 
     def first(self, count: int) -> "Selection":
-        """Return the beginning of this selection; 0: all of it."""
+        """Return the first `count` examples, or all if it is 0."""
         return Selection(self._source, self._indices[:count]) if count else self
 
-    def turn_to(self, round_: int) -> None:
-        """Take the examples of that round; most selections are the same in all of them."""
+    def set_round(self, round_: int) -> None:
+        """Switch to a round's examples. Most selections never change."""
 
 
 class Training(Selection):
-    """What a peer trains on: in every round as many examples, other ones where the swarm wants it so."""
+    """A peer's training examples. They may change between rounds, but their number does not."""
 
-    def __init__(self, source: "Source", division: Division | Grouped) -> None:
-        super().__init__(source, division.training(0))
-        self._division = division
-        self.balance = division.balance
+    def __init__(self, source: Source, partition: Division | Grouped) -> None:
+        super().__init__(source, partition.training(0))
+        self._partition = partition
+        self.balance = partition.balance
 
-    def turn_to(self, round_: int) -> None:
-        """Take the examples of that round."""
+    def set_round(self, round_: int) -> None:
         if round_ != self.round:
-            self.round, self._indices = round_, self._division.training(round_).to(self.place)
+            self.round, self._indices = round_, self._partition.training(round_).to(self.index_device)
 
 
 class Splits(NamedTuple):
-    """What one peer trains on, decides on, and reports on; disjoint.
-
-    alike: those of the test that are like the own part.
-    """
+    """A peer's disjoint splits. `alike` is the subset of `test` with the local class frequencies."""
 
     training: Selection
     validation: Selection
@@ -102,46 +83,36 @@ class Splits(NamedTuple):
 
 
 def split(task: Task, cfg: Any, device: torch.device, setup: Setup) -> Splits:
-    """Return a peer's selections of the task's data.
-
-    Raises:
-        ManifestError: there is too little of it, or it cannot be indexed.
-    """
+    """Return a peer's splits. Raises ManifestError if the data is too small or cannot be indexed."""
     train = Source(load(task, cfg, "train"), device, task.collate)
     test = Source(load(task, cfg, "test"), device, task.collate)
     plan = replace(plan_of(setup), holds_out=task.validation is None)
     labels = train.labels() if plan.by_class else None
     groups = train.groups
-    division = (
+    partition = (
         Division(len(train), plan, setup.slot, labels)
         if groups is None
         else Grouped(groups, plan, setup.slot, labels)
     )
     everything = alike = permutation(len(test), "test", setup.seed)
     if labels is not None:
-        alike = everything[as_frequent(test.labels()[everything], labels[division.training()])]
-    validation = Selection(train, division.validation)
+        alike = everything[as_frequent(test.labels()[everything], labels[partition.training()])]
+    validation = Selection(train, partition.validation)
     if task.validation is not None:
         held = Source(load(task, cfg, "validation"), device, task.collate)
         validation = Selection(held, permutation(len(held), "validation", setup.seed))
-    return Splits(
-        Training(train, division),
-        validation,
-        Selection(test, everything),
-        Selection(test, alike),
-    )
+    return Splits(Training(train, partition), validation, Selection(test, everything), Selection(test, alike))
 
 
 def plan_of(setup: Setup) -> Plan:
-    """Return how the manifest wants the data divided."""
     return Plan(**{name: getattr(setup, name) for name in Plan.__struct_fields__ if name != "holds_out"})
 
 
 def load(task: Task, cfg: Any, split: str) -> Examples:
-    """Return a task's dataset; engines in one process share it. Call it with the generators borrowed.
+    """Return a task's dataset, shared by all engines in the process. Borrow the generators first.
 
     Raises:
-        ManifestError: it is empty, or not a map-style dataset.
+        ManifestError: it is empty or not map-style.
     """
     return loaded(task, cfg, split, folders.own() if task.inspect else None)
 
@@ -163,15 +134,15 @@ def loaded(task: Task, cfg: Any, split: str, _own_files: object = None) -> Examp
 
 
 class Order:
-    """The order of training: each epoch is a shuffle of its own; a last, smaller batch is left out.
+    """Reshuffles the examples every epoch and drops a final partial batch.
 
-    place: of the tensors that it gives. The last two epochs are at hand, for a look across the border.
+    Two epochs are cached so that prefetching can cross their boundary.
     """
 
     def __init__(
-        self, count: int, batch_size: int, seed: int, slot: int, place: torch.device | None = None
+        self, count: int, batch_size: int, seed: int, slot: int, index_device: torch.device | None = None
     ) -> None:
-        self._place = place
+        self._device = index_device
         self.batch_size = min(batch_size, count)
         self._count = count
         self._key = (seed, slot)
@@ -179,32 +150,27 @@ class Order:
 
     @property
     def epoch_steps(self) -> int:
-        """Steps of an epoch."""
         return self._count // self.batch_size
 
-    def places(self, step: int) -> Tensor:
-        """Return which of the training examples one step uses."""
+    def positions(self, step: int) -> Tensor:
+        """Return the positions of a step's examples."""
         epoch, batch = divmod(step, self.epoch_steps)
         if epoch not in self._epochs:
             self._epochs = dict(list(self._epochs.items())[-1:])
-            self._epochs[epoch] = permutation(self._count, "epoch", *self._key, epoch).to(self._place)
+            self._epochs[epoch] = permutation(self._count, "epoch", *self._key, epoch).to(self._device)
         return self._epochs[epoch][batch * self.batch_size : (batch + 1) * self.batch_size]
 
 
-SAMPLED = 64
-"""So many examples go into the digest."""
-
-
 def summary(examples: Examples, frozen: str = "") -> str:
-    """Return `#1f0c2a9e: 1,200 examples in 3 classes: bark, brick, sand`.
+    """Return a line for members to compare: `#1f0c2a9e: 1,200 examples in 3 classes: bark, brick, sand`.
 
-    Only whole numbers count: equal files give other floats on another CPU.
-    frozen: a digest of the frozen weights, if there are any.
+    Only integer tensors are hashed, since the same files give different floats on different CPUs. `frozen` is
+    a digest of the frozen weights, if any.
     """
     given = getattr(examples, "classes", None)
     names = [str(name) for name in given] if isinstance(given, list | tuple) else []
-    words = f"{len(examples):,} examples" + (f" in {len(names)} classes: {', '.join(names)}" if names else "")
-    line = (f"frozen weights {frozen}, {words}" if frozen else words).encode(errors="replace")
+    text = f"{len(examples):,} examples" + (f" in {len(names)} classes: {', '.join(names)}" if names else "")
+    line = (f"frozen weights {frozen}, {text}" if frozen else text).encode(errors="replace")
     digest = hashlib.sha256(line)
     for tensor in tensors_of(examples) or ():
         if isinstance(tensor, Tensor) and not (tensor.is_floating_point() or tensor.is_complex()):

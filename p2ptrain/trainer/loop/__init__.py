@@ -1,7 +1,4 @@
-"""A net that its owner trains in a loop of their own: what an engine needs of it.
-
-Held-out examples of an own loop in the forms that people have them, and the loss that such nets imply.
-"""
+"""Adapts a custom training loop's model, optimiser and validation data to the engine."""
 
 import copy
 import hashlib
@@ -22,7 +19,8 @@ from torch.utils.data import StackDataset, TensorDataset
 from p2ptrain.protocol.errors import ConfigError, ManifestError, WeightsError
 from p2ptrain.protocol.inputs import Layer
 from p2ptrain.trainer import losses
-from p2ptrain.trainer.data.splits import Selection, Source, Splits
+from p2ptrain.trainer.data.loader import Source
+from p2ptrain.trainer.data.splits import Selection, Splits
 from p2ptrain.trainer.learner import Measures, Parts
 from p2ptrain.trainer.process import attach
 from p2ptrain.trainer.process.messages import Setup
@@ -30,36 +28,47 @@ from p2ptrain.trainer.seeds import Randomness, mix
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.task_errors import own_code
 from p2ptrain.trainer.training import optimizer as optimizers
-from p2ptrain.trainer.training.optimizer import Number
+from p2ptrain.trainer.training.optimizer import Number, TrainingState
 from p2ptrain.trainer.training.step_rules import Guidance, below
 from p2ptrain.trainer.weights.evaluate import Evaluator, Score, accuracy_of, evaluating, score_of
 from p2ptrain.trainer.weights.vector import Spec, Vector
 
 IGNORED = -100
-"""A label that counts for nothing, in torch and in transformers."""
+"""The label that torch and transformers ignore."""
 
 LABELS = ("labels", "label", "targets", "target", "y")
 TOKENS_AT_ONCE, SHORT = 1024, 16
-"""The scores of so many tokens take 200 MB with GPT-2's vocabulary."""
+"""Tokens per evaluation batch (200 MB of GPT-2 logits), and the length from which rows count as text."""
+
+logger = logging.getLogger("p2ptrain.attach")
+
+Evaluate = Callable[[nn.Module], Any]
+"""Evaluates the model's current weights. Returns a loss or (loss, metrics), like a task's `loss`."""
+
+HOME = torch.device("cpu")
+"""Copies of weights stay on the CPU, since the loop's GPU memory needs are unknown."""
+
+Restart = Callable[[nn.Module], None]
+"""Reinitialises all of a model's weights from torch's global generator."""
 
 
 def dataset_of(held_out: Any) -> Any:
-    """Return tensors, or a mapping of columns, as a map-style dataset; anything else as it is."""
+    """Wrap tensors or a mapping of columns in a map-style dataset. Return anything else unchanged."""
     if isinstance(held_out, Tensor):
         return TensorDataset(held_out)
     if isinstance(held_out, tuple):
         return TensorDataset(*held_out)
     if isinstance(held_out, Mapping) and 0 not in held_out:
         if any(hasattr(column, "column_names") for column in held_out.values()):
-            raise ConfigError("`held_out` has several splits", f"give one of them: {', '.join(held_out)}")
+            raise ConfigError("`held_out` has several splits", f"pass one of them: {', '.join(held_out)}")
         if len({len(column) for column in held_out.values()}) != 1:
-            raise ConfigError("the columns of `held_out` differ in length", "give one row for each example")
+            raise ConfigError("the columns of `held_out` differ in length", "provide one row per example")
         return StackDataset(**held_out)
     return held_out
 
 
 def collate_rows(rows: list[Mapping[str, Any]]) -> dict[str, Any]:
-    """Make tensors of columns of numbers, padded on the right where lengths differ; others stay lists."""
+    """Stack numeric columns, padding on the right if needed. Other columns stay lists."""
     batch: dict[str, Any] = {}
     for name in rows[0]:
         batch[name] = [row[name] for row in rows]
@@ -77,7 +86,7 @@ def collate_rows(rows: list[Mapping[str, Any]]) -> dict[str, Any]:
 
 
 def evaluated_at_once(batch: Any) -> int:
-    """Return how many examples like these to measure at once; 0: as usual, for they are no long texts."""
+    """Return the evaluation batch size for long texts, or 0 for the default."""
     first: Any = batch.get("input_ids") if isinstance(batch, Mapping) else batch
     first = first[0] if isinstance(first, tuple | list) else first
     is_text = isinstance(first, Tensor) and first.ndim == 2 and first.dtype == torch.int64
@@ -85,8 +94,8 @@ def evaluated_at_once(batch: Any) -> int:
 
 
 def implied_loss(net: nn.Module, batch: Any) -> Any:
-    """Return the net's own loss if it computes one, as transformers and nanoGPT do; else cross-entropy."""
-    inner = getattr(net, "get_base_model", lambda: net)()  # peft wraps
+    """Return the model's own loss if it has one, as in transformers and nanoGPT, or else cross-entropy."""
+    inner = getattr(net, "get_base_model", lambda: net)()  # unwrap peft
     takes = (
         [] if isinstance(inner, torch.jit.ScriptModule) else list(inspect.signature(inner.forward).parameters)
     )
@@ -96,8 +105,8 @@ def implied_loss(net: nn.Module, batch: Any) -> Any:
         named = {name: value for name, value in given.items() if name in takes}
         if not named and len(given) != 1:
             raise ConfigError(
-                f"`held_out` has {', '.join(batch)}, and the net takes {', '.join(takes[:3])}",
-                "tokenise it as the training data, or give `loss=function(net, batch)`",
+                f"`held_out` has {', '.join(batch)}, but the model takes {', '.join(takes[:3])}",
+                "tokenise it like the training data, or pass `loss=function(net, batch)`",
             )
         inputs = [] if named else list(given.values())
     else:
@@ -111,7 +120,7 @@ def implied_loss(net: nn.Module, batch: Any) -> Any:
             return net(*inputs, **named, labels=labels).loss
     if labels is None:
         raise ConfigError(
-            "`held_out` has no labels", "add a column `labels`, or give `loss=function(net, batch)`"
+            "`held_out` has no labels", "add a column `labels`, or pass `loss=function(net, batch)`"
         )
     output = net(*inputs, **named, **({"targets": labels} if "targets" in takes and labels.ndim > 1 else {}))
     scores = output[0] if isinstance(output, tuple) else getattr(output, "logits", output)
@@ -128,25 +137,8 @@ def _are_shifted(tokens: Tensor | None, labels: Tensor | None) -> bool:
     return torch.equal(tokens[:, 1:], labels[:, :-1])
 
 
-logger = logging.getLogger("p2ptrain.attach")
-
-Evaluate = Callable[[nn.Module], Any]
-"""Measures the weights that are in the net now: a loss, or (loss, metrics), as a task's `loss` gives them."""
-
-HOME = torch.device("cpu")
-"""Where copies of weights are kept: how much of a GPU's memory the loop itself will need, nobody knows."""
-
-Restart = Callable[[nn.Module], None]
-"""Draws all weights of a net anew, from torch's global generator."""
-
-
 class Loop(NamedTuple):
-    """What an owner brings.
-
-    evaluate, or held_out and loss: how weights are measured.
-    restart: makes the weights random; None: `draw_anew`.
-    start, sample, tokenizer: see `attach`.
-    """
+    """The user's model and functions; see `attach`."""
 
     net: nn.Module
     vector: Vector
@@ -162,17 +154,13 @@ class Loop(NamedTuple):
 
 
 class OwnLoop:
-    """The `Steps` of a loop that is elsewhere: it counts them, and knows net and optimiser.
+    """The `TrainerLike` of a custom loop, which takes the steps itself.
 
-    Those of its methods that use torch's generators need `randomness` borrowed.
-
-    Attributes:
-        samples: examples that were trained on.
-        lr_scale: the optimiser's rates, and those that a schedule began with, are multiplied by its changes.
+    Borrow `randomness` before calling methods that use torch's generators.
     """
 
     epoch_steps = 0
-    """Nobody knows the data of somebody's own loop."""
+    """Unknown, since the loop owns its data."""
 
     def __init__(self, loop: Loop, seed: int = 0) -> None:
         self.vector = loop.vector
@@ -192,7 +180,7 @@ class OwnLoop:
 
     @property
     def lr_scale(self) -> float:
-        """What the swarm multiplies the learning rate by."""
+        """The swarm's learning rate factor. Setting it rescales the optimiser's `lr` and `initial_lr`."""
         return self._lr_scale
 
     @lr_scale.setter
@@ -205,49 +193,45 @@ class OwnLoop:
 
     @property
     def layers(self) -> tuple[Layer, ...]:
-        """One: nobody looks into the net of somebody's own loop."""
+        """A single layer: a custom loop's model is not traced."""
         count = self.vector.spec.count
         return (Layer(((0, count),), float(count)),)
 
     def guide(self, guidance: Guidance | None) -> None:
-        """Shift the weights like this after each step from now on.
-
-        Raises:
-            WeightsError: it is about the gradient, which is the loop's own affair.
-        """
+        """Set the shift applied after each step. Raises WeightsError for rules that need the gradient."""
         if guidance is not None and (guidance.layers is not None or guidance.pull):
-            raise WeightsError("a training loop of somebody's own finds its gradients itself")
+            raise WeightsError("a custom training loop computes its own gradients")
         self._shift = None if guidance is None else guidance.shift
 
     def shift(self) -> None:
-        """Change the weights after a step, as the guide says."""
+        """Apply the step rule's shift."""
         if self._shift is not None:
             self.vector.settle()
             trained = self.vector.spec.trainable
             self.vector.flat[:trained].add_(self._shift[:trained])
 
     def take_step(self) -> Tensor:
-        """Count one; it was taken elsewhere."""
+        """Count a step that the loop has taken."""
         self.step += 1
         return torch.tensor(math.nan)
 
     def restart(self, seed: int) -> None:
-        """Go to the random point of that seed."""
-        if self._go_to(seed) and self._warns:
+        """Reinitialise the model from `seed`."""
+        if self._initialise(seed) and self._warns:
             self._warns = False
-            logger.warning("p2ptrain: the swarm's strategy replaces the weights by a random start")
-        self.forget_momentum()
+            logger.warning("p2ptrain: the swarm's strategy replaces the weights with a random start")
+        self.reset_optimizer()
 
     def draw(self, seed: int) -> Tensor:
-        """Return the random point of that seed, and stay where the net is."""
+        """Return the initial weights for `seed` without changing the model."""
         own = self.vector.state(HOME)
-        self._go_to(seed)
+        self._initialise(seed)
         drawn = self.vector.flat.clone()
         self.vector.restore(own)
         return drawn
 
-    def _go_to(self, seed: int) -> bool:
-        """Say whether weights were drawn. Adapters return to their start: random ones would ruin the base."""
+    def _initialise(self, seed: int) -> bool:
+        """Return whether the new weights are random. Random adapters would ruin their base model."""
         if self._first is not None and (seed == self._seed or self.vector.frozen or undrawn(self._net)):
             self.vector.restore(self._first)
             return False
@@ -255,13 +239,13 @@ class OwnLoop:
         kept = [(one, one.detach().to(HOME, copy=True)) for one in self.vector.frozen.values()]
         with torch.no_grad():
             self._restart(self._net)
-            for parameter, numbers in kept:
-                parameter.copy_(numbers)
+            for parameter, values in kept:
+                parameter.copy_(values)
         self.vector.settle()
         return True
 
     def check_frozen(self) -> None:
-        """Warn once if the loop has begun to train what is not exchanged."""
+        """Warn once if the loop has unfrozen a parameter that is not exchanged."""
         thawed = next((name for name, one in self._still_frozen.items() if one.requires_grad), None)
         if thawed is not None:
             self._still_frozen = {}
@@ -271,40 +255,39 @@ class OwnLoop:
                 thawed,
             )
 
-    def forget_momentum(self) -> None:
-        """Give the optimiser the state back that it was made with."""
+    def reset_optimizer(self) -> None:
+        """Reset the optimiser to its initial state."""
         if self._optimizer is not None:
             self._optimizer.state.clear()
             self._optimizer.state.update({key: copy.deepcopy(value) for key, value in self._blank.items()})
 
-    def state(self) -> tuple[dict[str, Tensor], dict[str, Number]]:
-        """Return copies of all that the next steps depend on and that is known here."""
+    def state(self) -> TrainingState:
+        """Return a copy of the known training state."""
         tensors = {"samples": torch.tensor(self.samples), **self.vector.state(HOME)}
         if self._optimizer is None:
             return tensors, {}
         try:
-            remembered, numbers = optimizers.state(self._optimizer, HOME)
+            saved, values = optimizers.state(self._optimizer, HOME)
         except ManifestError:
-            return tensors, {}  # such a one begins anew after a break; weights are more
-        tensors |= {f"optimizer/{name}": tensor for name, tensor in remembered.items()}
-        return tensors, numbers
+            return tensors, {}  # save the weights at least; the optimiser starts afresh on resume
+        tensors |= {f"optimizer/{name}": tensor for name, tensor in saved.items()}
+        return tensors, values
 
-    def restore(self, tensors: dict[str, Tensor], numbers: dict[str, Number]) -> None:
-        """Take over what `state` returned; an optimiser of another kind begins anew."""
+    def restore(self, tensors: dict[str, Tensor], values: dict[str, Number]) -> None:
+        """Load what `state` returned. An optimiser of a different type starts afresh."""
         self.vector.restore(tensors)
         self.samples = int(tensors["samples"])
-        if self._optimizer is not None and numbers:
-            optimizers.restore(self._optimizer, below("optimizer/", tensors), numbers)
+        if self._optimizer is not None and values:
+            optimizers.restore(self._optimizer, below("optimizer/", tensors), values)
 
 
 class Asked:
-    """Measures by the owner's own function."""
+    """Evaluates with the user's `evaluate` function, which chooses its own examples."""
 
     def __init__(self, net: nn.Module, evaluate: Evaluate) -> None:
         self._net, self._evaluate = net, evaluate
 
     def score(self, examples: Selection) -> Score:
-        """Ask; which examples it takes is the owner's affair."""
         with evaluating(self._net):
             result = self._evaluate(self._net)
         loss, metrics = result if isinstance(result, tuple) else (result, {})
@@ -313,11 +296,7 @@ class Asked:
 
 
 def parts_of_loop(loop: Loop, steps: OwnLoop, setup: Setup) -> Parts:
-    """Bring the net to the swarm's start, and gather what an engine drives.
-
-    Raises:
-        ManifestError: the weights cannot be measured or drawn like this.
-    """
+    """Initialise the model and assemble the parts. Raises ManifestError if that or evaluation fails."""
     device = loop.vector.flat.device
     with steps.randomness.borrowed():
         if not loop.keeps_start:
@@ -327,17 +306,16 @@ def parts_of_loop(loop: Loop, steps: OwnLoop, setup: Setup) -> Parts:
     def show(prompt: str) -> tuple[int, str]:
         if loop.sample is None:
             raise ConfigError(
-                "the script has nothing to show", "give `attach` `sample=function(net, prompt)`"
+                "the script has nothing to show", "pass `sample=function(net, prompt)` to `attach`"
             )
         with steps.randomness.borrowed(), evaluating(loop.net), own_code("`sample` fails", ""):
             return steps.step, str(loop.sample(loop.net, prompt))
 
-    same, splits = fingerprint_of(setup, loop.vector.spec), Splits(*[examples] * 4)
-    return Parts(device, steps.randomness, splits, steps, evaluator, same, show=show, home=HOME)
+    digest, splits = fingerprint_of(setup, loop.vector.spec), Splits(*[examples] * 4)
+    return Parts(device, steps.randomness, splits, steps, evaluator, digest, show=show, home=HOME)
 
 
 def fingerprint_of(setup: Setup, spec: Spec) -> str:
-    """Return what the checkpoints of a loop are known by."""
     return hashlib.sha256(msgspec.json.encode((setup.task, setup.seed, spec))).hexdigest()
 
 
@@ -354,17 +332,13 @@ def _measure(loop: Loop, device: torch.device) -> tuple[Selection, Measures]:
     probe = examples.take(slice(2))
     cfg = SimpleNamespace(evaluated_at_once=evaluated_at_once(probe))
     with own_code(
-        "the net cannot be measured on `held_out`", "give `loss=function(net, batch)` that suits it"
+        "the model cannot be evaluated on `held_out`", "pass a suitable `loss=function(net, batch)`"
     ):
         return examples, Evaluator(loop.net, own, cfg, probe)
 
 
 def draw_anew(net: nn.Module) -> None:
-    """Have every module draw its parameters anew, as PyTorch's own do.
-
-    Raises:
-        ManifestError: some are not drawn by any module's `reset_parameters`.
-    """
+    """Call every module's `reset_parameters`. Raises ManifestError if that would miss a parameter."""
     attach.check_drawn(undrawn(net))
     for module in net.modules():
         if (draw := _draws(module)) is not None:
@@ -372,7 +346,7 @@ def draw_anew(net: nn.Module) -> None:
 
 
 def undrawn(net: nn.Module) -> str:
-    """Return the name of a parameter that `draw_anew` would leave as it is; empty: there is none."""
+    """Return the name of a parameter that `reset_parameters` would miss, if any."""
     drawn = {id(one) for module in net.modules() if _draws(module) for one in module.parameters()}
     return next((name for name, parameter in net.named_parameters() if id(parameter) not in drawn), "")
 
@@ -385,6 +359,6 @@ def _unused(*_: Any) -> Any:
     raise AssertionError
 
 
-def _has_stepped(remembered: dict[str, Any]) -> bool:
-    """Say whether the state of one parameter is more than what the optimiser was made with."""
-    return "step" not in remembered or float(remembered["step"]) > 0
+def _has_stepped(saved: dict[str, Any]) -> bool:
+    """Return whether a parameter's optimiser state has changed since construction."""
+    return "step" not in saved or float(saved["step"]) > 0

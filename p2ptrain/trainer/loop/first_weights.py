@@ -1,4 +1,4 @@
-"""Makes the net of somebody's own loop the one that its swarm trains: same tensors, same first weights."""
+"""Checks a custom loop's model against the swarm's and gives it the same initial weights."""
 
 import hashlib
 import logging
@@ -25,11 +25,11 @@ from p2ptrain.trainer.weights.vector import Vector
 logger = logging.getLogger("p2ptrain.attach")
 
 PATIENCE_S: Seconds = 120.0
-"""`attach` gives up when nothing of the swarm's weights has arrived for so long."""
+"""`attach` gives up if the download of the swarm's weights stalls for this long."""
 
 
 def description(vector: Vector, start: str) -> Settings:
-    """Return what members compare, for a swarm that this net founds."""
+    """Return the description of the model that goes into a new swarm's manifest."""
     described = attach.describe(_layout(vector), _digest(vector.flat) if start == START_MINE else start)
     if start == START_FOUNDER:
         described["weights"] = packing.reference([vector.flat])
@@ -38,13 +38,11 @@ def description(vector: Vector, start: str) -> Settings:
     return described
 
 
-def fitted(loop: Loop, setup: Setup, here: Settings, ask: Callable[[Wanted], None] | None = None) -> Loop:
-    """Compare the net with the swarm's, and give it the swarm's frozen and first weights.
-
-    ask: has a missing file fetched.
+def fitted(loop: Loop, setup: Setup, local: Settings, ask: Callable[[Wanted], None] | None = None) -> Loop:
+    """Check the model and load the swarm's frozen and initial weights. `ask` requests a missing file.
 
     Raises:
-        ManifestError: they differ.
+        ManifestError: the model differs from the swarm's.
         ConfigError: no member sends the weights.
     """
     if not setup.task.startswith(attach.TASK):
@@ -53,18 +51,18 @@ def fitted(loop: Loop, setup: Setup, here: Settings, ask: Callable[[Wanted], Non
     start = loop.start or attach.start_of(swarm)
     if start == START_SEED or setup.format == 1:
         loop = _laid_out(loop, with_frozen=True)
-    if start != attach.start_of(here) or setup.format == 1:
-        here = description(loop.vector, start)
-    attach.check_same(swarm, here)
+    if start != attach.start_of(local) or setup.format == 1:
+        local = description(loop.vector, start)
+    attach.check_same(swarm, local)
     vector = loop.vector
-    if swarm.get("frozen") != here.get("frozen"):
+    if swarm.get("frozen") != local.get("frozen"):
         # A quantised parameter keeps its scales elsewhere: its bytes alone would be nonsense.
         if start == START_MINE or any(type(one) is not nn.Parameter for one in vector.frozen.values()):
             raise ManifestError(
-                "the frozen weights differ from the swarm's", "load the same model as they do"
+                "the frozen weights differ from the swarm's", "load the same model as the other members"
             )
         _replace(store, str(swarm.get("frozen")), "the founder's frozen weights", vector.frozen.values())
-    if swarm.get("weights") != here.get("weights"):
+    if swarm.get("weights") != local.get("weights"):
         _replace(store, str(swarm.get("weights")), "the founder's first weights", [vector.flat])
     elif start == START_FOUNDER and not store.path(str(swarm["weights"])).exists():
         store.put(packing.pieces([vector.flat]))
@@ -72,7 +70,7 @@ def fitted(loop: Loop, setup: Setup, here: Settings, ask: Callable[[Wanted], Non
 
 
 def _fitted_to_task(loop: Loop, setup: Setup) -> Loop:
-    """Begin as the task does."""
+    """Initialise the model as the swarm's task does."""
     swarm_files.use(setup.file_folder)
     task = find(setup.task, setup.format)
     cfg = task.configure(setup.task_config)
@@ -94,18 +92,18 @@ def _fitted_to_task(loop: Loop, setup: Setup) -> Loop:
 def _laid_out(loop: Loop, *, with_frozen: bool) -> Loop:
     if all(parameter.requires_grad for parameter in loop.net.parameters()):
         return loop
-    loop.vector.release(loop.net)
+    loop.vector.release()
     return loop._replace(vector=Vector(loop.net, gradients=False, with_frozen=with_frozen))
 
 
 def _replace(store: Store, reference: str, what: str, tensors: Collection[Tensor]) -> None:
     size = swarm_files.parse(reference)[1]
     if size != sum(tensor.nbytes for tensor in tensors):
-        raise ManifestError(f"{what} do not fit this net", "build the same net as the founder")
+        raise ManifestError(f"{what} do not fit this model", "build the same model as the founder")
     if not store.path(reference).exists():
         logger.warning("p2ptrain: fetching %s (%.3g MB) from members", what, size / 1e6)
     packing.load(store.get(reference, what, _stall_detector(store)), tensors)
-    logger.warning("p2ptrain: %s replace those that were in this net", what)
+    logger.warning("p2ptrain: %s replace those in this model", what)
 
 
 def _stall_detector(store: Store) -> Callable[[], bool]:
@@ -115,7 +113,7 @@ def _stall_detector(store: Store) -> Callable[[], bool]:
         nonlocal written, since
         try:
             latest = max(file.stat().st_mtime for file in store.folder.iterdir())
-        except (OSError, ValueError):  # nothing has come, or it was renamed just now
+        except (OSError, ValueError):  # nothing has arrived, or a file was just renamed
             latest = written
         if latest != written:
             written, since = latest, time.monotonic()

@@ -1,4 +1,4 @@
-"""What an own loop leaves beside its checkpoint, so that `export`, `evaluate` and `try` work without it."""
+"""Files saved with a custom loop's checkpoint so that `export`, `evaluate` and `try` work without it."""
 
 import copy
 import math
@@ -31,16 +31,16 @@ from p2ptrain.trainer.weights.vector import Spec
 LAYOUT, SCORE, CONFIGS = "layout.json", "score.json", "configs"
 
 KEPT_BYTES_MAX = 4 * MIB
-"""So few frozen weights are kept on disk: they may be random, and differ in the script's next run."""
+"""Frozen weights up to this size are saved, since they may be random and differ in the next run."""
 
 
 class Layout(Struct, frozen=True):
-    """How a checkpoint's numbers become named tensors.
+    """Maps a checkpoint's values to named tensors.
 
-    frozen: dtype and shape of each frozen parameter, in the order of their file.
-    form: the library whose model is in the net, or `state_dict`.
-    names: for `state_dict` and for that form, the vector's name of each tensor that the form stores.
-    shows: the running loop can show what the net does. talks: it is a language model with its tokeniser.
+    frozen: the dtype and shape of each frozen parameter, in file order.
+    form: the model's library, or `state_dict`.
+    names: for `form` and `state_dict`, maps each exported tensor's name to its name in the vector.
+    shows: the loop has a `sample` function. talks: it is a language model with a tokeniser.
     """
 
     spec: Spec
@@ -52,19 +52,19 @@ class Layout(Struct, frozen=True):
 
 
 def read_layout(setup: Setup) -> Layout:
-    """Read what `describe` wrote. Raises ConfigError if it has not."""
+    """Read what `describe` wrote. Raises ConfigError if it is missing."""
     try:
         return msgspec.json.decode(Path(setup.checkpoint_folder, LAYOUT).read_bytes(), type=Layout)
     except (OSError, msgspec.DecodeError):
         name = clean(setup.task.partition(":")[2])
         raise ConfigError(
-            f"`{name}` is trained by a loop of your own, and only that has its net",
-            "run the script once: it leaves a description of the net here",
+            f"`{name}` is trained by your own loop, and only that script defines the model",
+            "run the script once: it saves a description of the model",
         ) from None
 
 
 def describe(loop: Loop, setup: Setup) -> None:
-    """Write the net's layout, and the configs of the library model in it, if there is one."""
+    """Write the model's layout and, for a library model, its configs."""
     folder, vector = Path(setup.checkpoint_folder), loop.vector
     configs = folder / CONFIGS
     shutil.rmtree(configs, ignore_errors=True)
@@ -73,11 +73,11 @@ def describe(loop: Loop, setup: Setup) -> None:
         form, stored = _library_model(loop.net, configs)
         if hasattr(loop.tokenizer, "save_pretrained"):
             loop.tokenizer.save_pretrained(configs)
-    except Exception as error:  # noqa: BLE001 - of another library, and no reason not to train
-        logger.warning("p2ptrain: this net can be exported as a state dict only: %s", blame(error))
+    except Exception as error:  # noqa: BLE001 - another library's error must not stop training
+        logger.warning("p2ptrain: this model can only be exported as a state dict: %s", blame(error))
         form, stored = export_formats.STATE_DICT, {}
     if {id(one) for one in loop.net.parameters() if one.requires_grad} - set(map(id, stored.values())):
-        form = export_formats.STATE_DICT  # the library's own form would lose some of what is trained
+        form = export_formats.STATE_DICT  # the library's format would lose trained parameters
     called = {id(one): name for name, one in [*loop.net.named_parameters(), *loop.net.named_buffers()]}
     names = {
         kind: {key: called[id(one)] for key, one in state.items() if id(one) in called}
@@ -96,14 +96,14 @@ def describe(loop: Loop, setup: Setup) -> None:
 
 
 def write_frozen(loop: Loop, setup: Setup) -> None:
-    """Put the frozen weights among the swarm's files, unless they are there."""
+    """Add the frozen weights to the swarm's files if they are missing."""
     store = Store(Path(setup.file_folder))
     if not store.path(str(setup.task_config["frozen"])).exists():
         store.put(packing.pieces(loop.vector.frozen.values()))
 
 
 def write_score(setup: Setup, step: int, event: Evaluated) -> None:
-    """Keep the latest measurement of the own weights."""
+    """Save the latest evaluation of the local weights."""
     loss, error, accuracy = event.losses[0], event.errors[0], event.accuracies[0]
     if math.isfinite(loss + error):
         known = None if math.isnan(accuracy) else accuracy
@@ -118,7 +118,7 @@ def _write(file: Path, value: object) -> None:
 
 
 def _library_model(net: nn.Module, configs: Path) -> tuple[str, dict[str, Any]]:
-    """Find the outermost library model that has all that is trained; write its config, return its tensors."""
+    """Find the outermost library model with all trained parameters; save its config, return its tensors."""
     module: Any
     for module in net.modules():
         libraries = {kind.__module__.partition(".")[0] for kind in type(module).__mro__}
@@ -148,11 +148,11 @@ def _trained(module: nn.Module) -> int:
 
 
 class LoopResult:
-    """The last checkpoint of an own loop.
+    """The latest checkpoint of a custom loop.
 
     Raises:
-        ConfigError: the loop has not described its net.
-        WeightsError: it has saved nothing yet.
+        ConfigError: the loop has not described its model.
+        WeightsError: it has not saved a checkpoint yet.
     """
 
     def __init__(self, setup: Setup) -> None:
@@ -162,14 +162,14 @@ class LoopResult:
         self.step, self.parameters = self._state.facts.step, self.layout.spec.trainable
 
     def score(self) -> tuple[int, Measured]:
-        """Return the step of the loop's latest measurement on its held-out data, and that."""
+        """Return the step and result of the loop's latest validation."""
         try:
             return msgspec.json.decode((self._folder / SCORE).read_bytes(), type=tuple[int, Measured])
         except (OSError, msgspec.DecodeError):
-            raise ConfigError("the script has not measured its weights yet", "let it train on") from None
+            raise ConfigError("the script has not evaluated its weights yet", "let it train longer") from None
 
     def save(self, file: Path) -> str:
-        """Write the state dict as one file; return what `export` does."""
+        """Write the state dict to one file, and return the note from `export`."""
         file.parent.mkdir(parents=True, exist_ok=True)
         with TemporaryDirectory() as folder:
             note = self.export(export_formats.STATE_DICT, Path(folder))
@@ -177,7 +177,7 @@ class LoopResult:
         return note
 
     def export(self, form: str, folder: Path) -> str:
-        """Write the net into an empty folder; return what its user must know, mostly nothing."""
+        """Write the model to an empty folder. Return a note for the user, which is usually empty."""
         own = self.layout.form
         export_formats.check_form(form, own, *(["transformers"] if own == "peft" else []))
         if form != export_formats.STATE_DICT:
@@ -193,21 +193,19 @@ class LoopResult:
         return partly if len(found) < len(names) else ""
 
     def rebuild(self) -> tuple[Any, Any]:
-        """Return the library's model and its tokeniser, if any; adapters need a base with a name."""
+        """Return the library model and its tokeniser, if any. Adapters need a named base model."""
         form, configs = self.layout.form, self._folder / CONFIGS
         library, tokenizer = require(form), None
         fix = "`p2ptrain export` writes the weights, for the script to load"
         with (
             TemporaryDirectory(ignore_cleanup_errors=True) as folder,
-            own_code("the net cannot be rebuilt", fix),
+            own_code("the model cannot be rebuilt", fix),
         ):
             self.export(form, Path(folder))
             if form == "timm":
                 return library.create_model(f"local-dir:{folder}", pretrained=True).eval(), None
-            transformers, safe = (
-                require("transformers"),
-                {"trust_remote_code": False, "use_safetensors": True},
-            )
+            transformers = require("transformers")
+            safe = {"trust_remote_code": False, "use_safetensors": True}
             if (configs / "tokenizer_config.json").exists():
                 tokenizer = transformers.AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
             if form == "transformers":
@@ -224,10 +222,7 @@ class LoopResult:
     def _tensors(self) -> dict[str, Tensor]:
         saved, layout = self._state.tensors, self.layout
         tensors = {name[len("counter/") :]: one for name, one in saved.items() if name.startswith("counter/")}
-        for entry in layout.spec.entries:
-            tensors[entry.name] = saved["weights"][entry.offset : entry.offset + entry.count].view(
-                entry.shape
-            )
+        tensors |= {entry.name: entry.view(saved["weights"]) for entry in layout.spec.entries}
         reference = self.setup.task_config.get("frozen")
         if reference and (file := Store(Path(self.setup.file_folder)).path(str(reference))).exists():
             for name, (dtype, shape) in layout.frozen.items():

@@ -1,1 +1,1 @@
-"""The trainer as a process of its own, and what it says to the daemon."""
+"""The trainer process and its pipe protocol with the daemon."""

@@ -1,9 +1,7 @@
-"""The daemon of a person's own loop: a process that the loop starts, and the pipes to it. Free of torch.
+"""Starts the daemon for a custom training loop and talks to it over pipes. Does not import torch.
 
-What a person's own loop and the daemon that it starts say first. Free of torch.
-
-The loop sends `Request`; the daemon answers `Begun` or `wire.Crashed`. From then on they speak as a daemon
-and its trainer do, see `wire.py`.
+The loop sends `AttachRequest` and the daemon replies with `AttachReply` or `Crashed`. After that, they use
+the normal protocol in `messages.py`.
 """
 
 import contextlib
@@ -25,24 +23,25 @@ from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer.process import messages
 
 TASK = ATTACHED
-"""Begins the name of a task that is no task: every member brings it in a loop of its own."""
+"""The task name prefix of swarms whose members bring their own loops."""
 
 LAYOUT_CHARS_MAX = 8192
-"""Of a longer layout only the hash travels: a manifest is small."""
+"""Longer layouts are represented by their hash alone, to keep the manifest small."""
 
 START_SEED, START_FOUNDER, START_MINE = "seed", "founder", "mine"
 
+_incoming: msgspec.msgpack.Decoder[messages.Command | messages.Crashed]
+_incoming = msgspec.msgpack.Decoder(messages.Command | messages.Crashed)
+
 
 class Request(Struct, frozen=True, tag=True, kw_only=True, forbid_unknown_fields=True):
-    """What the owner asked for.
+    """The user's arguments to `attach`.
 
-    swarm: name or beginning of the id of a swarm; one of that name is made if there is none.
-    invite: of a swarm to join, may be empty.
-    home: folder of the node; empty: the usual one.
-    task_config: of the manifest, see `describe`.
-    founding: other fields of the manifest, as they are given by the owner.
-    undrawn: see `check_drawn`.
-    defaults: like `founding`, but only for a swarm that is made.
+    swarm: a name or id prefix. The swarm is created if it does not exist.
+    invite, home: may be empty.
+    task_config: see `describe`.
+    founding: other manifest fields. defaults: the same, but applied only to a new swarm.
+    undrawn: see `check_resettable`.
     """
 
     swarm: str
@@ -55,11 +54,9 @@ class Request(Struct, frozen=True, tag=True, kw_only=True, forbid_unknown_fields
 
 
 class Begun(Struct, frozen=True, tag=True, kw_only=True):
-    """This node is a member, and its daemon waits for a trainer.
+    """This node is a member and its daemon is waiting for a trainer.
 
-    swarm: its id, in hex digits.
-    control: the file by which the daemon is spoken to.
-    home: of this node.
+    swarm: its id in hex. control: the path of the daemon's control file.
     """
 
     setup: messages.Setup
@@ -73,20 +70,16 @@ _request = msgspec.msgpack.Decoder(Request)
 
 
 def read_request(stream: BinaryIO) -> Request | None:
-    """Wait for the owner's wish; None: whoever had it is gone."""
+    """Wait for the request. Return None if the loop has exited."""
     body = messages.read_body(stream)
     return None if body is None else _request.decode(body)
 
 
 def read_begun(stream: BinaryIO) -> Begun:
-    """Wait for the daemon's first word.
-
-    Raises:
-        P2PTrainError: it cannot do what was asked for, and says why.
-    """
+    """Wait for the daemon's reply. Raises P2PTrainError if it failed."""
     body = messages.read_body(stream)
     if body is None:
-        raise P2PTrainError("the daemon ended before it began", "its last words are above")
+        raise P2PTrainError("the daemon exited during startup", "see its output above")
     first = _begun.decode(body)
     if isinstance(first, messages.Crashed):
         raise P2PTrainError(first.reason, first.hint)
@@ -94,11 +87,11 @@ def read_begun(stream: BinaryIO) -> Begun:
 
 
 def describe(layout: list[str], start: str) -> Settings:
-    """Return what members compare: the net's tensors, in order, and the first weights.
+    """Return what members compare: the model's tensors and initial weights.
 
     Args:
-        layout: a name and a shape each.
-        start: `START_SEED`, `START_FOUNDER`, or a hash of the weights that everybody brings.
+        layout: each tensor's name and shape, in order.
+        start: `START_SEED`, `START_FOUNDER`, or a hash of the weights that every member brings.
     """
     text = "; ".join(layout)
     digest = hashlib.sha256(text.encode()).hexdigest()[:32]
@@ -113,72 +106,51 @@ def start_of(described: Settings) -> str:
 
 
 def check_drawn(undrawn: str) -> None:
-    """Demand a net that can begin at the random weights of a seed.
-
-    Args:
-        undrawn: a parameter that none of its modules can draw; empty: there is none.
-
-    Raises:
-        ManifestError: there is one.
-    """
+    """Raise ManifestError if `undrawn` names a parameter, which no module can reinitialise."""
     if undrawn:
         raise ManifestError(
-            f"no module of the net knows how to draw `{undrawn}` anew",
-            'give `restart=function` that draws all weights of a net, or have all members say `start="mine"`',
+            f"no module of the model can reinitialise `{undrawn}`",
+            'pass a `restart=function` that reinitialises the model, or have all members pass `start="mine"`',
         )
 
 
-def check_same(swarm: Settings, here: Settings) -> None:
-    """Demand that the net here is the swarm's.
-
-    Raises:
-        ManifestError: names the first tensor that differs.
-    """
-    if swarm.get("digest") != here["digest"]:
+def check_same(swarm: Settings, local: Settings) -> None:
+    """Raise ManifestError, naming the first difference, unless the local model matches the swarm's."""
+    if swarm.get("digest") != local["digest"]:
         raise ManifestError(
-            f"this net is not the swarm's: {_difference(swarm, here)}",
-            "build the same net, or make a swarm of another name for this one",
+            f"this model differs from the swarm's: {_difference(swarm, local)}",
+            "build the same model, or create a swarm with another name",
         )
-    if swarm.get("start") == here["start"]:
+    if swarm.get("start") == local["start"]:
         return
-    if (usual := start_of(swarm)) != start_of(here):
+    if (usual := start_of(swarm)) != start_of(local):
         raise ManifestError(
-            "the members of this swarm begin with other weights", f'give `start="{usual}"` as they do'
+            "the members of this swarm start from different weights", f'pass `start="{usual}"` as they do'
         )
     raise ManifestError(
-        "this net has other weights than the members of this swarm began with",
+        "this model's weights differ from the swarm's initial weights",
         "load the same file as they do, or use their seed; a swarm without `start` sends them",
     )
 
 
-def _difference(swarm: Settings, here: Settings) -> str:
-    theirs, ours = str(swarm.get("layout", "")).split("; "), str(here["layout"]).split("; ")
+def _difference(swarm: Settings, local: Settings) -> str:
+    theirs, ours = str(swarm.get("layout", "")).split("; "), str(local["layout"]).split("; ")
     if not theirs[0] or not ours[0]:
-        return f"it has {here['tensors']} tensors, and the swarm's {swarm.get('tensors')} or others"
+        return f"it has {local['tensors']} tensors, which do not match the swarm's {swarm.get('tensors')}"
     for their, our in zip(theirs, ours, strict=False):
         if their != our:
-            return f"it has {our}, and the swarm's {their}"
-    return f"it has {len(ours)} tensors, and the swarm's {len(theirs)}"
+            return f"it has {our} where the swarm's has {their}"
+    return f"it has {len(ours)} tensors where the swarm's has {len(theirs)}"
 
 
 class Gone(Struct, frozen=True):
-    """The daemon has ended. reason: its last word, may be empty."""
+    """The daemon has exited. `reason` may be empty."""
 
     reason: str = ""
 
 
-_incoming: msgspec.msgpack.Decoder[messages.Command | messages.Crashed]
-_incoming = msgspec.msgpack.Decoder(messages.Command | messages.Crashed)
-
-
 class Line:
-    """One daemon, from its start to its end.
-
-    begun: its first word.
-
-    Raises:
-        P2PTrainError: it cannot do what was asked for, and says why.
-    """
+    """A child daemon and the pipes to it. Raises P2PTrainError if it rejects the request."""
 
     def __init__(self, request: Request) -> None:
         paths = [path for path in sys.path if path]
@@ -187,8 +159,11 @@ class Line:
                 [sys.executable, "-m", "p2ptrain.daemon.attached"],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},  # own strategies lie beside scripts
-                start_new_session=True,  # Ctrl-C is for the loop, which ends it in order
+                env={
+                    **os.environ,
+                    "PYTHONPATH": os.pathsep.join(paths),
+                },  # finds strategies next to the script
+                start_new_session=True,  # Ctrl+C goes to the loop, which stops the daemon cleanly
             )
         except OSError as error:
             raise P2PTrainError(f"a daemon cannot be started: {error}") from None
@@ -199,38 +174,37 @@ class Line:
         _open.add(self)
         try:
             self.send(request)
-            self.begun = read_begun(self._reading)
+            self.info = read_begun(self._reading)
         except BaseException:
-            self.end(0.0)
+            self.stop(0.0)
             raise
 
     def listen(self, put: Callable[[Struct], None]) -> None:
-        """Hand over what comes from now on, from another thread; `Gone` is the last."""
+        """Pass incoming messages to `put` from another thread, ending with `DaemonExited`."""
         self._listener = Thread(target=self._read, args=(put,), daemon=True)
         self._listener.start()
 
     def send(self, value: Struct) -> None:
-        """Send a frame, from any thread; if the daemon is gone, reading will notice."""
+        """Send a frame from any thread. If the daemon is gone, the reader will notice."""
         with self._lock, contextlib.suppress(OSError, ValueError):
             self._writing.write(messages.frame(value))
             self._writing.flush()
 
-    def hang_up(self) -> None:
-        """Let the daemon know that nothing comes any more."""
+    def close_pipe(self) -> None:
         with contextlib.suppress(OSError):
             self._writing.close()
 
-    def let_go(self) -> None:
-        """Hold the pipes no longer; for a copy of this process."""
-        nothing = os.open(os.devnull, os.O_RDWR)
+    def release_pipes(self) -> None:
+        """Release the pipes in a forked child."""
+        devnull = os.open(os.devnull, os.O_RDWR)
         for stream in (self._writing, self._reading):
             if not stream.closed:
-                os.dup2(nothing, stream.fileno())
-        os.close(nothing)
+                os.dup2(devnull, stream.fileno())
+        os.close(devnull)
 
-    def end(self, wait_s: Seconds) -> None:
-        """Wait for the process, and kill it after that long."""
-        self.hang_up()
+    def stop(self, wait_s: Seconds) -> None:
+        """Close the pipe, and kill the process unless it exits within `wait_s`."""
+        self.close_pipe()
         try:
             self._process.wait(wait_s)
         except subprocess.TimeoutExpired:
@@ -239,7 +213,7 @@ class Line:
         if self._listener is None:
             self._reading.close()
         else:
-            self._listener.join()  # it has read the end by now
+            self._listener.join()  # it has reached EOF by now
 
     def _read(self, put: Callable[[Struct], None]) -> None:
         reason = ""
@@ -256,9 +230,9 @@ _open: WeakSet[Line] = WeakSet()
 
 
 def _let_go() -> None:
-    """Who loads data for a loop may outlive `close`, and the daemon waits until nobody has its pipes."""
-    for line in _open:
-        line.let_go()
+    """Forked data loaders may outlive `close`, and the daemon waits until no process holds its pipes."""
+    for daemon in _open:
+        daemon.release_pipes()
 
 
 if hasattr(os, "register_at_fork"):

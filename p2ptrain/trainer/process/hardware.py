@@ -1,7 +1,4 @@
-"""What torch finds on this computer, as values told by `probe`. Free of torch.
-
-What people call devices, and what torch does. Free of torch.
-"""
+"""Device names, and the request and result types of `probe.py`. Does not import torch."""
 
 import re
 from enum import IntEnum
@@ -16,11 +13,7 @@ _KINDS = {"cpu": "cpu", "mps": "mps", "metal": "mps"} | dict.fromkeys(
 
 
 def torch_names(text: str) -> str:
-    """Return one name, or several with commas: `GPU 1` is `cuda:1`; a bare `GPU` is the best one, `auto`.
-
-    Raises:
-        ValueError: one is no device.
-    """
+    """Normalise comma-separated device names: `GPU 1` is `cuda:1`, `GPU` is `auto`. Raises ValueError."""
     names = [name.strip().lower() for name in text.split(",")]
     if names in (["auto"], ["gpu"], [""]):
         return "auto"
@@ -36,7 +29,7 @@ def torch_names(text: str) -> str:
 
 
 class Stage(IntEnum):
-    """How far the look got: some tasks load gigabytes, some drivers hang."""
+    """How far the probe got. Some tasks load gigabytes and some drivers hang."""
 
     BEGUN = 0
     TORCH = 1
@@ -46,7 +39,7 @@ class Stage(IntEnum):
 
 
 class Gpu(Struct, frozen=True):
-    """One device that torch sees. `trouble`: why it does not compute; empty: it does."""
+    """A GPU that torch sees. `trouble` is its error message, or empty if it works."""
 
     name: str
     total_bytes: int = 0
@@ -56,16 +49,14 @@ class Gpu(Struct, frozen=True):
 
 
 class Equipment(Struct, frozen=True):
-    """What was found so far.
+    """What the probe has found so far.
 
-    torch: version; empty: it could not be imported.
-    cuda, hip: the platform that this torch was built for; empty: without.
-    gpus: CUDA, ROCm or Apple's.
-    chosen: the device that training takes, in words.
-    trouble: why torch does not run, or what it said while it looked for devices, or why the chosen one
-        is not there.
-    task_version: of the task that is here. task_trouble: why it cannot be loaded.
-    examples: in the training data. data_trouble: why it cannot be read.
+    torch: its version; empty if it could not be imported.
+    cuda, hip: the platform versions that torch was built for, if any.
+    chosen: a description of the training device.
+    trouble: an error or warning from importing torch, listing devices or choosing one.
+    task_error, data_error: why the task or its data cannot be loaded.
+    examples: the size of the training data.
     """
 
     stage: Stage = Stage.BEGUN
@@ -82,7 +73,7 @@ class Equipment(Struct, frozen=True):
 
 
 class Wanted(Struct, frozen=True):
-    """What to look at: the device of the owner's settings, and the swarm's task; none: empty."""
+    """The device and the task, if any, to probe."""
 
     device: str = "auto"
     task: str = ""

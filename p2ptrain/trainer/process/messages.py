@@ -1,14 +1,13 @@
-"""What the daemon and its trainer process say to each other, over a pair of pipes. Free of torch.
+"""The pipe protocol between the daemon and its trainer process. Does not import torch.
 
-A frame is a length (u32, big-endian) and a msgpack body. The daemon sends `Setup`, then commands; the
-trainer sends answers.
-
-How a process that was started by another one listens to that alone. Free of torch.
+A frame is a length (u32, big-endian) and a msgpack body. The daemon sends `Setup` and then commands; the
+trainer sends replies.
 """
 
 import os
 import signal
 import struct
+from collections.abc import Callable
 from enum import StrEnum
 from typing import Annotated, BinaryIO, Literal
 
@@ -45,57 +44,40 @@ from p2ptrain.protocol.manifest import Formation, Settings
 from p2ptrain.protocol.messages import Natural
 from p2ptrain.protocol.types import BlobId, Ranges, Ref, Slot
 
-
-def take_pipes() -> tuple[BinaryIO, BinaryIO]:
-    """Return stdin and stdout, to be read and written by us alone.
-
-    What anything else prints from now on goes to stderr, and it reads nothing.
-    """
-    reading, writing = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
-    nothing = os.open(os.devnull, os.O_RDONLY)
-    os.dup2(nothing, 0)
-    os.close(nothing)
-    os.dup2(2, 1)
-    return reading, writing
-
-
-def ignore_signals() -> None:
-    """Leave Ctrl+C and a closed terminal, of which the whole group is told, to the daemon."""
-    for name in ("SIGINT", "SIGTERM", "SIGHUP"):
-        if number := getattr(signal, name, None):  # Windows has not all
-            signal.signal(number, signal.SIG_IGN)
-
-
 HEAD_BYTES = 4
 FRAME_BYTES_MAX = limits.MIB
-"""Several times what a strategy may keep: weights move through files, never through the pipe."""
+"""Several times the limit on a strategy's memory. Weights go through files, never through the pipe."""
 
 FLOW_BYTES = 512 * limits.KIB
-"""So much of what flows along a line goes through the pipe at once: others get in between."""
-
+"""Pipeline streams are sent in chunks of this size, so that other frames can interleave."""
 
 Duty = Annotated[float, Meta(gt=0, le=1)]
 
+Learning = Fresh | Train | Stage | Halt | Evaluate | Combine | Adopt | Publish | Match | Checkpoint | Drop
+Outcome = TrainerReady | Trained | Staged | Evaluated | Combined | Adopted | Published | Saved | LearnFailed
+"""The node inputs that an engine produces."""
+
+_encoder = msgspec.msgpack.Encoder()
+
 
 class Setup(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """All that a trainer is told at its start.
+    """The trainer's startup parameters.
 
     task, task_config, seed, steps, codec, format: as in the manifest.
     parts, pool, skew, balance, classes, uneven, formation, keep, disjoint: as in the manifest.
-    columns: the data are divided into `parts` by columns, not by rows.
-    answers: then: `one`: only who has the first columns knows them; or `all`.
-    costs: say what each layer costs to train, which takes seconds to find out; else, how many numbers it has.
-    slot: this peer's place in the swarm; it decides on its part of the data and on the order in it.
-    peer_seed: of the randomness that differs between peers.
-    device: `auto`, or what torch calls it.
-    threads: CPU threads of the whole process; 0: the worker tries what is fastest for this net.
-    precision: `f32`, `tf32`, `bf16`, or `auto`: the worker tries what is faster.
-    compile: have torch compile the net.
-    memory: bytes that the process may have on a CPU; gpu_memory: of each GPU; 0: no bound.
-    duty: share of the time that the device works, above 0.
-    data: folders of data sets, see `tasks/loaders/files.py`; empty: as the environment says.
-    blob_folder, checkpoint_folder: where weights lie as files.
-    file_folder: see `swarm_files.py`. own_data: the file or folder that the owner named for this swarm.
+    columns: partition the data by columns instead of rows.
+    answers: with `columns`, whether `all` peers have the labels or only the first `one`.
+    costs: report each layer's FLOPs, which takes seconds, instead of its size.
+    slot: this node's index in the swarm. It determines its part of the data and the batch order.
+    peer_seed: seeds the randomness that differs between peers.
+    device: `auto` or a torch device name.
+    threads: CPU threads for the process; 0 picks the fastest.
+    precision: `auto` picks the fastest.
+    memory, gpu_memory: limits in bytes for CPU training and for each GPU; 0 for none.
+    duty: the fraction of time that the device works.
+    data: dataset folders (see `data/folders.py`); empty to use the environment.
+    file_folder: see `swarm_files.py`.
+    own_data: the user's file or folder for this swarm.
     """
 
     task: str
@@ -136,13 +118,13 @@ class Setup(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
 
 class Accept(Struct, frozen=True, tag=True):
-    """A blob was brought into the folder: check it. Answered by `Accepted` or `Refused`."""
+    """Validate a blob in the blob folder. The reply is `BlobAccepted` or `BlobRefused`."""
 
     blob: BlobId
 
 
 class Export(Struct, frozen=True, tag=True):
-    """Write the numbers of these ranges, or all, to a file as plain f32. Answered by `Moved`."""
+    """Write these ranges, or all values, to a file as raw f32. The reply is `Transferred`."""
 
     tag: str
     ref: Ref
@@ -151,7 +133,7 @@ class Export(Struct, frozen=True, tag=True):
 
 
 class Import(Struct, frozen=True, tag=True):
-    """Put the f32 of a file into these ranges of a slot, if they are usable weights. Answered by `Moved`."""
+    """Validate a file of raw f32 and load it into these ranges of a slot. The reply is `Transferred`."""
 
     tag: str
     out: Slot
@@ -160,21 +142,21 @@ class Import(Struct, frozen=True, tag=True):
 
 
 class Name(Struct, frozen=True, tag=True):
-    """Write the hashed names of the own rows to a file, as a blob of names has them. Answered by `Moved`."""
+    """Write the hashed local row names to a file as a blob. The reply is `Transferred`."""
 
     tag: str
     path: str
 
 
 class Side(StrEnum):
-    """A neighbour in a line of peers, see `core.effects.Stage`."""
+    """A neighbour in a pipeline; see `effects.Stage`."""
 
     BEFORE = "before"
     AFTER = "after"
 
 
 class Came(Struct, frozen=True, tag=True):
-    """These bytes came from a neighbour; it is not answered. tag: of the `Stage`."""
+    """Bytes from a neighbour for the `Stage` with this tag. There is no reply."""
 
     tag: str
     side: Side
@@ -182,7 +164,7 @@ class Came(Struct, frozen=True, tag=True):
 
 
 class Cut(Struct, frozen=True, tag=True):
-    """Nothing more comes from a neighbour, whose fault it may be: the part is over; answered by `Staged`."""
+    """A neighbour's stream has closed, which ends the stage. The reply is `Staged`."""
 
     tag: str
     side: Side
@@ -191,7 +173,7 @@ class Cut(Struct, frozen=True, tag=True):
 
 
 class Limits(Struct, frozen=True, tag=True):
-    """What the owner allows from now on, see `Setup`; it is not answered. threads 0: as at the start."""
+    """Change the resource limits; see `Setup`. 0 threads restores the initial count. There is no reply."""
 
     duty: Duty = 1.0
     threads: Natural = 0
@@ -199,36 +181,29 @@ class Limits(Struct, frozen=True, tag=True):
 
 
 class Show(Struct, frozen=True, tag=True):
-    """Have the task show what the net can do now. Answered by `Shown`."""
+    """Run the task's `sample` on the current weights."""
 
     prompt: str
 
 
 class Share(Struct, frozen=True, tag=True):
-    """A member lacks the frozen weights: write them among the swarm's files. It is not answered."""
+    """Add the frozen weights to the swarm's files for a member that lacks them. There is no reply."""
 
 
 class Quit(Struct, frozen=True, tag=True):
-    """Finish what is being written, and end."""
+    """Finish pending writes and exit."""
 
-
-Learning = Fresh | Train | Stage | Halt | Evaluate | Combine | Adopt | Publish | Match | Checkpoint | Drop
-"""The effects that an engine carries out."""
 
 Moving = Accept | Export | Import | Name
-"""Files that come and go."""
-
 Flowing = Came | Cut
-"""What comes along a line of peers."""
-
 Command = Learning | Moving | Flowing | Limits | Show | Share | Quit
 
 
-# -- answers ---------------------------------------------------------------------------------------
+# -- replies -----------------------------------------------------------------------------------------
 
 
 class Accepted(Struct, frozen=True, tag=True):
-    """The blob fits this model, and all its numbers are finite."""
+    """The blob fits this model and all its values are finite."""
 
     blob: BlobId
 
@@ -241,7 +216,7 @@ class Refused(Struct, frozen=True, tag=True):
 
 
 class Moved(Struct, frozen=True, tag=True):
-    """So many numbers were written or taken over. `reason`: why none were."""
+    """The count of values or names written or read, or the `reason` for a failure."""
 
     tag: str
     numbers: int
@@ -249,7 +224,7 @@ class Moved(Struct, frozen=True, tag=True):
 
 
 class Goes(Struct, frozen=True, tag=True):
-    """These bytes are for a neighbour in a line. tag: of the `Stage`."""
+    """Bytes for a neighbour from the `Stage` with this tag."""
 
     tag: str
     side: Side
@@ -257,7 +232,7 @@ class Goes(Struct, frozen=True, tag=True):
 
 
 class Shown(Struct, frozen=True, tag=True):
-    """What the net made of a prompt after so many steps. `reason`, `hint`: why nothing."""
+    """The model's output at `step`, or the `reason` and `hint` for a failure."""
 
     step: int
     text: str = ""
@@ -266,7 +241,7 @@ class Shown(Struct, frozen=True, tag=True):
 
 
 class Device(Struct, frozen=True):
-    """What the trainer works on. place: `cuda:0`; uuid: for its driver, `GPU-…`, or empty."""
+    """A training device. place: such as `cuda:0`. uuid: the driver's `GPU-…`, or empty."""
 
     place: str
     name: str
@@ -274,10 +249,10 @@ class Device(Struct, frozen=True):
 
 
 class Seated(Struct, frozen=True, tag=True):
-    """The net lives there now. It comes before `TrainerReady`.
+    """Where the trainer runs. Sent before `TrainerReady`.
 
-    pid: of the process that computes; on Windows not the one that was started.
-    warning: why a GPU is not used. data: see `data/summary.py`.
+    pid: the process that computes, which on Windows is not the one that was started.
+    warning: why a GPU is unused. data: the dataset's `summary`.
     """
 
     devices: tuple[Device, ...]
@@ -287,7 +262,7 @@ class Seated(Struct, frozen=True, tag=True):
 
 
 class Wanted(Struct, frozen=True, tag=True):
-    """The trainer waits for one of the swarm's files. what: its name, for people."""
+    """The trainer is waiting for one of the swarm's files. `what` describes it for the user."""
 
     blob: BlobId
     size_bytes: int
@@ -295,38 +270,31 @@ class Wanted(Struct, frozen=True, tag=True):
 
 
 class Notice(Struct, frozen=True, tag=True):
-    """Something that the owner should read."""
+    """A message for the user."""
 
     text: str
 
 
 class Crashed(Struct, frozen=True, tag=True):
-    """The trainer's last word: it ends with an error. `hint`: what the owner can do, may be empty."""
+    """The trainer is exiting with an error. `hint` may be empty."""
 
     reason: str
     hint: str = ""
 
 
-Outcome = TrainerReady | Trained | Staged | Evaluated | Combined | Adopted | Published | Saved | LearnFailed
-"""The inputs that an engine gives back."""
-
 Answer = Outcome | Accepted | Refused | Moved | Goes | Shown | Seated | Wanted | Notice | Crashed
 
 
-# -- bytes -----------------------------------------------------------------------------------------
+# -- framing -----------------------------------------------------------------------------------------
 
-_encoder = msgspec.msgpack.Encoder()
-_setup = msgspec.msgpack.Decoder(Setup)
-_command: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)
-_answer: msgspec.msgpack.Decoder[Answer] = msgspec.msgpack.Decoder(Answer)
+
+decode_setup = msgspec.msgpack.Decoder(Setup).decode
+decode_command: Callable[[bytes], Command] = msgspec.msgpack.Decoder(Command).decode
+decode_answer: Callable[[bytes], Answer] = msgspec.msgpack.Decoder(Answer).decode
 
 
 def frame(value: Struct) -> bytes:
-    """Return length and body.
-
-    Raises:
-        LocalProtocolError: the body is larger than `FRAME_BYTES_MAX`.
-    """
+    """Encode a frame. Raises LocalProtocolError if it is too large."""
     body = _encoder.encode(value)
     if len(body) > FRAME_BYTES_MAX:
         raise LocalProtocolError(f"a {type(value).__name__} of {len(body)} bytes does not fit in a frame")
@@ -334,14 +302,10 @@ def frame(value: Struct) -> bytes:
 
 
 def body_bytes(head: bytes) -> int:
-    """Return the length of the body that follows these `HEAD_BYTES`.
-
-    Raises:
-        LocalProtocolError: no frame begins like this.
-    """
+    """Return the body length from a frame header. Raises LocalProtocolError if it is too large."""
     size: int = struct.unpack(">I", head)[0]
     if size > FRAME_BYTES_MAX:
-        raise LocalProtocolError("the pipe between daemon and trainer carries something else than frames")
+        raise LocalProtocolError("invalid frame on the pipe between daemon and trainer")
     return size
 
 
@@ -355,16 +319,18 @@ def read_body(stream: BinaryIO) -> bytes | None:
     return body if len(body) == size else None
 
 
-def decode_setup(body: bytes) -> Setup:
-    """Read the first frame."""
-    return _setup.decode(body)
+def take_pipes() -> tuple[BinaryIO, BinaryIO]:
+    """Take exclusive use of stdin and stdout. Other code then prints to stderr and reads nothing."""
+    reading, writing = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
+    nothing = os.open(os.devnull, os.O_RDONLY)
+    os.dup2(nothing, 0)
+    os.close(nothing)
+    os.dup2(2, 1)
+    return reading, writing
 
 
-def decode_command(body: bytes) -> Command:
-    """Read a later frame."""
-    return _command.decode(body)
-
-
-def decode_answer(body: bytes) -> Answer:
-    """Read a frame of the trainer's."""
-    return _answer.decode(body)
+def ignore_signals() -> None:
+    """Leave Ctrl+C and hangups, which reach the whole process group, to the daemon."""
+    for name in ("SIGINT", "SIGTERM", "SIGHUP"):
+        if number := getattr(signal, name, None):  # Windows lacks some
+            signal.signal(number, signal.SIG_IGN)

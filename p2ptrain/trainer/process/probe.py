@@ -1,7 +1,7 @@
-"""Says what is there of torch, its devices, a task and its data: `python -m p2ptrain.trainer.process.probe`.
+"""A subprocess that probes torch, its devices, a task and its data.
 
-Reads one `Wanted` as JSON from stdin; writes one `Equipment` a line after each stage, so that whoever loses
-patience knows how far it got.
+It reads a JSON `ProbeRequest` from stdin and writes a `ProbeResult` line after each stage, so a caller that
+times out knows how far it got.
 """
 
 import contextlib
@@ -22,14 +22,10 @@ if TYPE_CHECKING:
     import torch
 
 
-def look(wanted: Wanted, tell: Callable[[Equipment], None]) -> None:
-    """Tell after each stage what was found up to there.
-
-    Raises:
-        Exception: of any kind, from a broken installation or from somebody's task; what was told stays true.
-    """
+def look(request: Wanted, report: Callable[[Equipment], None]) -> None:
+    """Report after each stage. A broken installation or task may raise any exception in between."""
     found = Equipment()
-    tell(found)
+    report(found)
     import torch
 
     found = replace(
@@ -39,24 +35,24 @@ def look(wanted: Wanted, tell: Callable[[Equipment], None]) -> None:
         cuda=torch.version.cuda or "",
         hip=getattr(torch.version, "hip", None) or "",
     )
-    tell(found)
-    found = _devices(found, wanted.device)
-    tell(found)
-    if wanted.task:
-        _task(found, wanted, tell)
+    report(found)
+    found = _devices(found, request.device)
+    report(found)
+    if request.task:
+        _task(found, request, report)
 
 
-def _devices(found: Equipment, wanted: str) -> Equipment:
+def _devices(found: Equipment, request: str) -> Equipment:
     from p2ptrain.trainer.device import TROUBLE_CHARS_MAX, choose_all, describe, gpus
 
-    with warnings.catch_warnings(record=True) as said:
+    with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        cards = () if wanted == "cpu" else tuple(map(_gpu, gpus()))
+        cards = () if request == "cpu" else tuple(map(_gpu, gpus()))
         try:
-            chosen, trouble = describe(choose_all(wanted)[0]), ""
+            chosen, trouble = describe(choose_all(request)[0]), ""
         except P2PTrainError as error:
             chosen, trouble = "", error.message
-    trouble = trouble or "; ".join(str(one.message) for one in said)[:TROUBLE_CHARS_MAX]
+    trouble = trouble or "; ".join(str(one.message) for one in caught)[:TROUBLE_CHARS_MAX]
     return replace(found, stage=Stage.DEVICES, gpus=cards, chosen=chosen, trouble=trouble)
 
 
@@ -72,32 +68,32 @@ def _gpu(device: "torch.device") -> Gpu:
     return Gpu(torch.cuda.get_device_name(device), total, free, why, torch.cuda.get_device_capability(device))
 
 
-def _task(found: Equipment, wanted: Wanted, tell: Callable[[Equipment], None]) -> None:
+def _task(found: Equipment, request: Wanted, report: Callable[[Equipment], None]) -> None:
     from p2ptrain.trainer.data.splits import load
     from p2ptrain.trainer.task import find
 
-    folders.use(wanted.data)
+    folders.use(request.data)
     try:
-        task = find(wanted.task)
-        config = task.configure(wanted.task_config)
+        task = find(request.task)
+        config = task.configure(request.task_config)
     except P2PTrainError as error:
-        tell(replace(found, stage=Stage.TASK, task_trouble=str(error)))
+        report(replace(found, stage=Stage.TASK, task_trouble=str(error)))
         return
     found = replace(found, stage=Stage.TASK, task_version=task.version)
-    tell(found)
+    report(found)
     try:
         found = replace(found, examples=len(load(task, config, "train")))
     except P2PTrainError as error:
         found = replace(found, data_trouble=str(error))
-    tell(replace(found, stage=Stage.DATA))
+    report(replace(found, stage=Stage.DATA))
 
 
 def main() -> None:
-    """Answer on the real stdout; whatever tasks print goes to stderr."""
-    wanted = msgspec.json.decode(sys.stdin.buffer.read(), type=Wanted)
+    """Reply on the real stdout. Anything that tasks print goes to stderr."""
+    request = msgspec.json.decode(sys.stdin.buffer.read(), type=Wanted)
     with os.fdopen(os.dup(1), "wb") as out, contextlib.redirect_stdout(sys.stderr):
         os.dup2(2, 1)
-        look(wanted, lambda found: _tell(out, found))
+        look(request, lambda found: _tell(out, found))
 
 
 def _tell(out: BinaryIO, found: Equipment) -> None:

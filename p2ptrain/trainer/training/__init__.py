@@ -1,1 +1,1 @@
-"""One net in training, as fast as its device allows."""
+"""The training step and what makes it fast: optimisers, precision, micro-batches and parallelism."""

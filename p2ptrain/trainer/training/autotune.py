@@ -1,4 +1,4 @@
-"""How a net trains fastest on this computer: tried on steps of training, before the first one counts."""
+"""Finds the fastest way to train a model on this computer by timing trial steps."""
 
 import time
 from collections.abc import Callable
@@ -15,19 +15,16 @@ from p2ptrain.trainer.training.trainer import Trainer
 
 TURNS = 4
 TRIAL_MAX_S = 5.0
-"""Two ways are tried so often, unless that takes too long. Guess: one try each of ResNet-20 on a PC at work
-chose the slower layout for one of two peers, which cost it a fifth of its speed (measured, LOG.md)."""
+"""Repeats per comparison, and their time limit (guess). With one trial on a busy PC, one of two peers chose
+the slower layout for ResNet-20 and lost a fifth of its speed (measured)."""
 
 REASON_CHARS_MAX = 200
 
 
 def tune(trainer: Trainer, setup: Setup) -> list[str]:
-    """Set threads, layout, precision and pieces of batches as the owner wants them; return what went wrong.
+    """Choose threads, memory layout, precision and micro-batches, and return notices for the user.
 
-    Takes steps: the caller puts everything back.
-
-    Raises:
-        ConfigError: the owner allows less memory than is needed.
+    This takes training steps, which the caller must undo. Raises ConfigError if the memory limit is too low.
     """
     manner = trainer.manner
     if manner.device.type == "cpu":
@@ -50,13 +47,10 @@ def tune(trainer: Trainer, setup: Setup) -> list[str]:
 
 
 def _is_faster(trainer: Trainer, name: str, gain: float) -> bool:
-    """Say whether a step with this takes less than that share of the time without; both in turns.
-
-    Whatever else the computer does meanwhile, it does to both.
-    """
+    """Return whether an option cuts the step time to `gain` times. Trials alternate to even out load."""
     seconds = {False: inf, True: inf}
-    began, turns = time.perf_counter(), -1  # the first turn only warms up
-    while turns < 1 or _goes_on(turns, time.perf_counter() - began):
+    started, turns = time.perf_counter(), -1  # the first turn only warms up
+    while turns < 1 or _goes_on(turns, time.perf_counter() - started):
         for with_it in seconds:
             setattr(trainer.manner, name, with_it)
             step_s = seconds_of_one(trainer.take_step)
@@ -70,17 +64,17 @@ def _goes_on(turns: int, took: Seconds) -> bool:
 
 
 def _compile(trainer: Trainer) -> list[str]:
-    """Have the net compiled; return why it is not."""
+    """Compile the model. Return a notice if that fails."""
     trainer.net.compile()
     reason = _failure(trainer.take_step)
     if not reason:
         return []
     trainer.net._compiled_call_impl = None
-    return [f"the net is not compiled: {reason}"]
+    return [f"the model is not compiled: {reason}"]
 
 
 def _capture(trainer: Trainer) -> list[str]:
-    """Find gradients by a CUDA graph where that is faster; return why it is not possible."""
+    """Use a CUDA graph if it is faster. Return a notice if capture fails."""
     without = seconds_of(trainer.take_step)
     if trainer.pieces.count > 1:  # a whole batch turned out not to fit
         return []
@@ -92,10 +86,10 @@ def _capture(trainer: Trainer) -> list[str]:
 
 
 def _failure(step: Callable[[], object]) -> str:
-    """Take a step; return in a line why that failed."""
+    """Take a step and return the first line of its error, if any."""
     try:
         step()
-    except RuntimeError as error:  # of which all of the compiler's are
+    except RuntimeError as error:  # includes all compiler errors
         lines = [line.strip() for line in str(error).splitlines() if line.strip()]
         return (lines[0] if lines else type(error).__name__)[:REASON_CHARS_MAX]
     return ""

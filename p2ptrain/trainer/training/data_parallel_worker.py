@@ -1,7 +1,6 @@
-"""A process that trains along on one more device: `python -m p2ptrain.trainer.training.data_parallel_worker`.
+"""The helper process that trains on an additional device; see `data_parallel.py`.
 
-It does what the trainer process says through its standard input, and ends when that is closed: whatever
-happens to the trainer, no helper stays behind.
+It takes commands on stdin and exits when that closes, so it never outlives the trainer.
 """
 
 import os
@@ -26,73 +25,65 @@ from p2ptrain.trainer.training.data_parallel import (
     decode_order,
     decode_place,
 )
-from p2ptrain.trainer.training.micro_batches import bound
 from p2ptrain.trainer.training.trainer import Trainer
 
 
 class Helper:
-    """One more device.
+    """Trains a replica. Writes a byte to `ready` once the data is loaded."""
 
-    Args:
-        orders: where the trainer process speaks.
-        ready: told when the data are loaded.
-    """
-
-    def __init__(self, place: Place, orders: BinaryIO, ready: BinaryIO) -> None:
-        self._orders, self._queue = orders, SimpleQueue[Order]()
+    def __init__(self, replica: Place, commands: BinaryIO, ready: BinaryIO) -> None:
+        self._commands, self._queue = commands, SimpleQueue[Order]()
         threading.Thread(target=self._read, daemon=True).start()
-        parts = parts_of_task(replace(place.setup, device=place.device))
+        parts = parts_of_task(replace(replica.setup, device=replica.device))
         assert isinstance(parts.trainer, Trainer)
         self._trainer, self._examples = parts.trainer, parts.splits.training
         self._randomness = parts.randomness
-        bound(parts.device, place.setup.gpu_memory)
-        if place.setup.compile:
+        if replica.setup.compile:
             self._trainer.net.compile()
         ready.write(b"+")
         ready.flush()
-        self._member = Member(place.rank, place.size, parts.device, place.backend, place.meeting)
-        self._trainer.group = self._member
+        self._group = Member(replica.rank, replica.size, parts.device, replica.backend, replica.rendezvous)
+        self._trainer.group = self._group
 
     def run(self) -> None:
-        """Work until the process ends."""
         with self._randomness.borrowed():
             while True:
-                order = self._queue.get()
-                if isinstance(order, Sync):
-                    self._sync(order)
+                command = self._queue.get()
+                if isinstance(command, Sync):
+                    self._sync(command)
                 else:
-                    self._step(order)
+                    self._step(command)
 
     def _read(self) -> None:
-        """Hand orders on; whoever waits for others who are gone is ended by this."""
-        while (body := messages.read_body(self._orders)) is not None:
+        """Queue commands. At EOF, exit even if the main thread is stuck in a collective."""
+        while (body := messages.read_body(self._commands)) is not None:
             self._queue.put(decode_order(body))
         os._exit(0)
 
-    def _sync(self, order: Sync) -> None:
+    def _sync(self, command: Sync) -> None:
         tensors = {
-            name: self._member.spread(torch.empty(shape, dtype=getattr(torch, kind)))
-            for name, kind, shape in order.tensors
+            name: self._group.broadcast(torch.empty(shape, dtype=getattr(torch, kind)))
+            for name, kind, shape in command.tensors
         }
-        self._trainer.restore(tensors, order.numbers)
+        self._trainer.restore(tensors, command.numbers)
 
-    def _step(self, order: Step) -> None:
+    def _step(self, command: Step) -> None:
         trainer = self._trainer
-        trainer.step, trainer.lr_scale, trainer.gain = order.step, order.lr_scale, order.gain
-        trainer.manner.bf16, trainer.manner.channels_last = order.bf16, order.channels_last
-        self._examples.turn_to(order.round)
+        trainer.step, trainer.lr_scale, trainer.gain = command.step, command.lr_scale, command.gain
+        trainer.manner.bf16, trainer.manner.channels_last = command.bf16, command.channels_last
+        self._examples.set_round(command.round)
         trainer.take_step()
 
 
 def main() -> int:
-    """Help the process at the other end of stdin; return the exit code if it cannot be done."""
+    """Serve the trainer process. Returns an exit code only if the helper cannot run."""
     ignore_signals()
-    orders, ready = take_pipes()
-    body = messages.read_body(orders)
+    commands, ready = take_pipes()
+    body = messages.read_body(commands)
     if body is None:
         return 0
     try:
-        Helper(decode_place(body), orders, ready).run()
+        Helper(decode_place(body), commands, ready).run()
     except P2PTrainError as error:
         sys.stderr.write(f"helper: {error.message}\n")
     return 1

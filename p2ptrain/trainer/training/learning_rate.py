@@ -1,10 +1,8 @@
-"""How large a step is: the share of the learning rate that a step takes, and how long a gradient may be.
+"""Decides the step size: learning rate schedules, gradient clipping and scaling for the swarm's size.
 
-Steps for a net that is averaged with others: how an optimiser uses a gain, and how noisy gradients are.
-
-The gain says how many members' batches stand behind a step (`strategy/pacing.py` decides it). Multiplying the
-learning rate by it would blow a member up between two exchanges. So part of it lengthens the momentum: that
-is as fast in the long run, and leaves time for the others' noise to cancel this member's.
+The gain is the number of members' batches behind a step (`strategy/pacing.py` decides it). Multiplying the
+learning rate by it would make a member diverge between exchanges. So part of it goes into longer momentum,
+which is as fast in the long run and gives the members' noise time to cancel.
 """
 
 from math import cos, isfinite, pi
@@ -18,7 +16,7 @@ from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.training.optimizer import Muon
 
 MOMENTUM_POWER = 0.6
-"""Momentum remembers gain ** this times as many steps; in SGD the learning rate takes the rest (measured)."""
+"""Momentum's horizon grows by gain ** this. In SGD, the rest goes into the learning rate (measured)."""
 
 RATE_POWER = 0.5
 """Other optimisers multiply their learning rate by gain ** this (Malladi 2022, arXiv 2205.10287)."""
@@ -27,15 +25,21 @@ MUON_POWERS = (0.15, 0.85)
 """The same for the two parts of `muon`, AdamW and Muon: a mean of orthogonal updates is short (measured)."""
 
 TUNING_GAIN_MAX = 4.0
-"""Adapters take the whole gain into their learning rate, up to this. Each member's Adam divides by its own
-noise, so the mean of n members at n times the rate drifts and jitters as n steps of one do."""
+"""For adapters the whole gain, up to this, goes into the learning rate. Each member's Adam divides by its own
+noise, so the mean of n members at n times the rate has the drift and noise of n single steps."""
 
 LEAD_MAX = 4.0
-"""Long momentum oscillates. Counting the newest gradient up to so many times more damps it, as in
-quasi-hyperbolic momentum (Ma 2019, arXiv 1810.06801; the number is measured)."""
+"""Long momentum oscillates. Extra weight on the newest gradient, up to this, damps it, as in quasi-hyperbolic
+momentum (Ma 2019, arXiv 1810.06801; the value is measured)."""
 
 SAMPLE = 1 << 13
-"""Noise is measured on about so many numbers of the gradient, whatever the size of the net."""
+"""Roughly how many gradient values are sampled to estimate noise, whatever the model's size."""
+
+STAGES = (0.5, 0.75)
+"""Where the schedule `step` lowers the rate (He 2016, ResNets on CIFAR-10)."""
+
+EPSILON = 1e-6
+"""Avoids division by zero when clipping, as in torch."""
 
 
 def take_step(optimizer: optim.Optimizer, rates: list[float | None], rate: float, gain: float) -> None:
@@ -58,10 +62,10 @@ def take_step(optimizer: optim.Optimizer, rates: list[float | None], rate: float
 
 
 class Signal:
-    """Measures the share of a gradient's squared length that is not noise.
+    """Estimates the share of a gradient's squared norm that is not noise.
 
-    Two batches in a row share the true gradient and nothing else, so their correlation is that share. It
-    costs no extra pass (the differenced estimator of Pollux, Qiao 2021, arXiv 2008.12260).
+    Consecutive batches share only the true gradient, so their correlation is that share. It needs no extra
+    pass (the differenced estimator of Pollux, Qiao 2021, arXiv 2008.12260).
     """
 
     def __init__(self) -> None:
@@ -69,7 +73,7 @@ class Signal:
         self._sums: Tensor | None = None
 
     def see(self, gradient: Tensor) -> None:
-        """Take a step's gradient, shape (numbers,); nothing waits for the device."""
+        """Record a step's flat gradient without synchronising with the device."""
         sample = gradient[:: len(gradient) // SAMPLE | 1].clone()  # an odd stride crosses a matrix's columns
         if self._last is not None and self._last.shape == sample.shape:
             products = torch.stack([sample @ self._last, sample @ sample])
@@ -84,9 +88,9 @@ class Signal:
 
 
 class LoopGain:
-    """Lengthens the steps of the optimiser of somebody's own loop, by hooks; its schedule sees nothing of it.
+    """Scales a custom loop's learning rate through optimiser hooks, invisibly to its scheduler.
 
-    gain: see `Train`. signal: measured while there is a gain.
+    gain: see `Train`. signal: measured while a gain is set.
     """
 
     def __init__(self, optimizer: optim.Optimizer | None) -> None:
@@ -99,7 +103,7 @@ class LoopGain:
             self._hooks.append(optimizer.register_step_post_hook(self._after))
 
     def remove(self) -> None:
-        """Leave the optimiser as it was."""
+        """Restore the learning rates and remove the hooks."""
         self._restore()
         for hook in self._hooks:
             hook.remove()
@@ -123,20 +127,11 @@ class LoopGain:
             group["lr"] = rate
 
 
-STAGES = (0.5, 0.75)
-"""Where the schedule `step` lowers the rate (He 2016, ResNets on CIFAR-10)."""
-
-EPSILON = 1e-6
-"""Keeps a gradient of zeros from being divided by zero; as in torch."""
-
-
 def share(recipe: Recipe, step: int, steps: int) -> float:
-    """Return which share of the learning rate a step takes, from 0 to 1.
+    """Return the learning rate factor, from 0 to 1, after `step` of `steps` steps.
 
-    Args:
-        recipe: its `schedule` leads from 1 to `lr_final`, and `warmup` multiplies that.
-        step: steps before this one.
-        steps: how many are planned; 0: no end is known, so the rate does not fall.
+    The schedule decays from 1 to `lr_final` and is multiplied by the warm-up. It does not decay if `steps` is
+    0.
     """
     return _warmed(step, recipe.warmup) * _left(recipe, min(1.0, step / steps) if steps else 0.0)
 
@@ -146,7 +141,7 @@ def _warmed(step: int, warmup: int) -> float:
 
 
 def _left(recipe: Recipe, progress: float) -> float:
-    """Return what the schedule leaves at a point of the way, from 0 to 1."""
+    """Return the schedule's factor at `progress`, which runs from 0 to 1."""
     final = recipe.lr_final
     match recipe.schedule:
         case "linear":
@@ -160,10 +155,7 @@ def _left(recipe: Recipe, progress: float) -> float:
             return 1.0
 
 
-def clip(gradient: Tensor, longest: float) -> None:
-    """Shorten a gradient in place to this Euclidean length; nothing waits for the device.
-
-    Source: Pascanu 2013, as `torch.nn.utils.clip_grad_norm_` does it.
-    """
+def clip(gradient: Tensor, max_norm: float) -> None:
+    """Clip a gradient's L2 norm in place, like `clip_grad_norm_` (Pascanu 2013), without synchronising."""
     length = torch.linalg.vector_norm(gradient)
-    gradient.mul_((longest / (length + EPSILON)).clamp(max=1.0))
+    gradient.mul_((max_norm / (length + EPSILON)).clamp(max=1.0))

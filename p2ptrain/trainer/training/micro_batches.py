@@ -1,4 +1,4 @@
-"""How much of a batch goes through the net at once, so that it fits into the memory at hand."""
+"""Limits memory use and splits batches into micro-batches that fit."""
 
 import platform
 import sys
@@ -19,10 +19,10 @@ from p2ptrain.protocol.validation import Size
 T = TypeVar("T")
 
 EXAMPLES_MIN = 2
-"""Batch norm needs two examples to see how they differ."""
+"""Batch norm needs two examples to compute a variance."""
 
 UNPAGED = 0.95
-"""Of the free memory of a GPU that would page; libraries take some beside torch's allocator (guess)."""
+"""Usable share of free memory on a GPU that pages. Libraries allocate outside torch too (guess)."""
 
 EXHAUSTED = (
     "out of memory",
@@ -31,31 +31,30 @@ EXHAUSTED = (
     "CUBLAS_STATUS_ALLOC_FAILED",
     "CUDNN_STATUS_ALLOC_FAILED",
 )
-"""What torch says of full memory: on GPUs, on a CPU, on a CPU under Windows, and where a library found it."""
+"""Out-of-memory messages from GPUs, CPUs, CPUs on Windows, and CUDA libraries."""
 
 
 def is_exhausted(error: Exception) -> bool:
-    """Say whether an error means that memory is full: torch has a type of its own for GPUs only."""
+    """Return whether an error means out of memory. Torch has a dedicated type only for GPUs."""
     text = str(error)
     return isinstance(error, torch.OutOfMemoryError | MemoryError) or any(
-        words in text for words in EXHAUSTED
+        message in text for message in EXHAUSTED
     )
 
 
 def full(device: torch.device) -> str:
-    """Say what is full, for people."""
     if device.type != "cuda":
         return "memory is full" if device.type == "cpu" else "the GPU's memory is full"
     return f"the GPU's {torch.cuda.get_device_properties(device).total_memory / GIB:.0f} GiB are full"
 
 
 def pages_gpu_memory() -> bool:
-    """Say whether a full GPU gets many times slower in place of failing: Windows pages it out to RAM."""
+    """Return whether a full GPU slows down instead of failing, because Windows pages it to RAM."""
     return sys.platform == "win32" or "microsoft" in platform.release().lower()
 
 
 def bound(device: torch.device, most: int) -> None:
-    """Let torch take no more than so many bytes of a GPU's memory; 0: all. See `fit` for CPUs."""
+    """Limit torch to `most` bytes of GPU memory; 0 for no limit. For CPUs, see `fit_to_memory`."""
     if device.type == "cuda":
         total = torch.cuda.get_device_properties(device).total_memory
         share = min(1.0, most / total) if most else 1.0
@@ -69,7 +68,7 @@ def bound(device: torch.device, most: int) -> None:
 
 
 def free_bytes(device: torch.device) -> float:
-    """Return how much of a GPU's memory may still be taken: what is free, and within the bound."""
+    """Return the GPU memory that is both free and within the limit."""
     free, total = torch.cuda.mem_get_info(device)
     allowed = torch.cuda.get_per_process_memory_fraction(device) * total
     return min(float(free), allowed - torch.cuda.memory_reserved(device))
@@ -77,90 +76,78 @@ def free_bytes(device: torch.device) -> float:
 
 @contextmanager
 def enough_examples() -> Iterator[None]:
-    """Compute a net in training.
-
-    Raises:
-        ManifestError: it has batch norm, and was given a single example.
-    """
+    """Turn batch norm's error about a single example into a ManifestError."""
     try:
         yield
     except ValueError as error:
         if "more than 1 value per channel" not in str(error):
             raise
         raise ManifestError(
-            "batch norm cannot train on a single example, and this step has no more",
-            "make the swarm with fewer parts of the data, and `batch_size` 2 or more",
+            "batch norm cannot train on a single example, and this step has only one",
+            "create the swarm with fewer parts and a `batch_size` of 2 or more",
         ) from error
 
 
-def cut(places: Tensor, count: int) -> tuple[Tensor, ...]:
-    """Return a batch in at most so many pieces, as equal as can be: batch norm fails on a last one of one."""
-    return places.tensor_split(max(1, min(count, len(places))))
+def cut(positions: Tensor, count: int) -> tuple[Tensor, ...]:
+    """Split a batch evenly into at most `count` parts. A leftover of one would break batch norm."""
+    return positions.tensor_split(max(1, min(count, len(positions))))
 
 
 class Pieces:
-    """Cuts batches into pieces: as many as the manifest says, and twice as many whenever memory is full.
+    """Tracks the number of micro-batches, doubling it whenever memory runs out.
 
-    The gradient stays that of the batch, up to rounding: each piece counts by its size. Only batch norm
-    sees the pieces, and not the batch.
-
-    Args:
-        count: to begin with.
-        batch_size: where memory is full, there are never more pieces than pairs of examples.
-        say: takes what the owner should read.
-
-    release: called when memory is full; lets go of what is held for whole batches.
+    Micro-batches are weighted by size, so the gradient is unchanged except for rounding and batch norm.
+    `release` is called when memory runs out, to free anything held for whole batches.
     """
 
     def __init__(
-        self, count: int, batch_size: int, net: nn.Module, device: torch.device, say: Callable[[str], None]
+        self, count: int, batch_size: int, net: nn.Module, device: torch.device, notify: Callable[[str], None]
     ) -> None:
         self._batch_size = batch_size
         self._device = device
-        self._say = say
+        self._notify = notify
         self.release: Callable[[], None] = lambda: None
         self._normalises = any(isinstance(module, _BatchNorm) for module in net.modules())
         self.count = self.at_most(count)
 
     @property
     def count_max(self) -> int:
-        """Smaller pieces are not tried."""
         return max(1, self._batch_size // EXAMPLES_MIN)
 
     def at_most(self, count: int) -> int:
-        """Return that number of pieces, or a smaller one that leaves batch norm two examples in each."""
+        """Cap `count` so that batch norm gets two examples per micro-batch."""
         return min(count, self.count_max) if self._normalises else count
 
-    def fitting(self, work: Callable[[int], T]) -> T:
-        """Do some work on a batch in so many pieces as fit; it may begin more than once."""
+    def run_with_retry(self, work: Callable[[int], T]) -> T:
+        """Call `work(count)`, retrying with more micro-batches until it fits in memory."""
         while True:
             try:
                 return work(self.count)
             except (RuntimeError, MemoryError) as error:
                 if not is_exhausted(error) or self.count >= self.count_max:
                     raise
-            # The error is forgotten here, and with it the tensors that its frames held.
+            # Outside the handler, the traceback and the tensors it held have been freed.
             self.cut(2 * self.count, full(self._device))
             self.release()
             if self._device.type == "cuda":
                 torch.cuda.empty_cache()
 
     def cut(self, count: int, reason: str) -> None:
-        """Take so many pieces from now on, and tell the owner why."""
+        """Set the number of micro-batches and tell the user why."""
         self.count = min(count, self.count_max)
         size = -(-self._batch_size // self.count)
         seen = f"; batch norm sees {size} examples at once" if self._normalises else ""
-        self._say(f"batches of {self._batch_size} in {self.count} pieces: {reason}{seen}")
+        self._notify(f"batches of {self._batch_size} in {self.count} micro-batches: {reason}{seen}")
 
 
 def fit(pieces: Pieces, step: Callable[[], object], most: int) -> None:
-    """Make pieces small enough for the process to stay below so many bytes, on a CPU.
+    """Shrink the micro-batches so that CPU training stays below `most` bytes.
 
-    What is too much is not tried: steps on small pieces show how memory grows with their size. A hard bound
-    of the system would end the process instead, and counts what is only mapped.
+    Memory use is extrapolated from small micro-batches, so the limit is never tested. An OS limit would kill
+    the process instead, and would count memory that is only mapped.
 
     Raises:
-        ConfigError: even the smallest piece takes more.
+        ConfigError: even the smallest micro-batch needs more.
     """
     least = pieces.count
     count = pieces.count = pieces.count_max
@@ -184,13 +171,12 @@ def fit(pieces: Pieces, step: Callable[[], object], most: int) -> None:
 
 
 def _forget_peak() -> None:
-    """Let the peak be what is in memory now, where the system can do that: loading may have taken more."""
+    """Reset the peak memory counter, if the OS allows it: loading may have used more than training."""
     with suppress(OSError):
         Path("/proc/self/clear_refs").write_bytes(b"5")
 
 
 def _peak_bytes() -> int:
-    """The most that this process had in memory."""
     if sys.platform == "win32":
         return int(psutil.Process().memory_info().peak_wset)
     import resource

@@ -1,6 +1,6 @@
-"""In which precision a net computes, and how pictures lie in memory. What it computes stays the same.
+"""Mixed precision and memory layout.
 
-Weights, gradients and losses are float32 in any case, and a flat vector's order never changes.
+Weights, gradients and losses always stay float32, and the order of the flat vector never changes.
 """
 
 from collections.abc import Callable, MutableMapping
@@ -15,16 +15,12 @@ from torch.nn.modules.conv import _ConvNd
 T = TypeVar("T")
 
 BF16_CAPABILITY = 8
-"""NVIDIA GPUs compute in bf16 since this generation; earlier ones imitate it slowly."""
+"""The first NVIDIA compute capability with native bf16. Older GPUs emulate it slowly."""
 
 
 @dataclass
 class Manner:
-    """How a net computes on its device.
-
-    bf16: products and activations in bfloat16 where torch's autocast thinks it safe, losses not.
-    channels_last: pictures lie in memory point by point, with all channels of one together.
-    """
+    """Whether a model runs under bf16 autocast, and whether images are stored channels-last."""
 
     device: torch.device
     bf16: bool = False
@@ -40,18 +36,15 @@ class Manner:
             return function(net, batch)
 
     def __str__(self) -> str:
-        """Say what is not as usual: the end of a sentence."""
+        """Return a suffix for the device's description."""
         return ", in bf16" if self.bf16 else ""
 
 
 def manner_of(device: torch.device, net: nn.Module, precision: str) -> Manner:
-    """Return how to compute: on a CPU what is always right, for `tuning` to find what is faster.
+    """Return the initial compute mode. On a CPU this is the safe one, which `autotune` may improve.
 
-    Args:
-        device: where the net lives.
-        net: pictures lie in memory as suits its layers.
-        precision: `f32`, `tf32`, `bf16` or `auto`. `f32` is exact; `tf32` has NVIDIA's tensor cores multiply
-            with 11 instead of 24 bits of each number, and `bf16` leaves that to all that stays float32.
+    `precision` is `auto`, `f32` (exact), `tf32` (tensor cores multiply with 11 bits instead of 24) or `bf16`
+    (autocast, with tf32 for whatever stays float32).
     """
     on_cuda = device.type == "cuda"
     if on_cuda:
@@ -63,17 +56,17 @@ def manner_of(device: torch.device, net: nn.Module, precision: str) -> Manner:
 
 
 def convolves(net: nn.Module) -> bool:
-    """Say whether a net has convolutions of pictures: the layout matters to them only."""
+    """Return whether a model has 2D convolutions, the only layers that the layout affects."""
     return any(isinstance(module, _ConvNd) and len(module.kernel_size) == 2 for module in net.modules())
 
 
 def cpu_has_bf16() -> bool:
-    """Say whether this CPU multiplies in bf16 itself; else it is imitated."""
-    return any(there for name, there in torch.cpu.get_capabilities().items() if "bf16" in name)
+    """Return whether this CPU has native bf16 instructions."""
+    return any(present for name, present in torch.cpu.get_capabilities().items() if "bf16" in name)
 
 
 def over_tensors(batch: Any, change: Callable[[Tensor], Tensor]) -> Any:
-    """Return a batch with each tensor changed: in tuples, lists and mappings of any kind."""
+    """Apply `change` to every tensor in nested tuples, lists and mappings."""
     if isinstance(batch, Tensor):
         return change(batch)
     if isinstance(batch, MutableMapping):
@@ -86,6 +79,15 @@ def over_tensors(batch: Any, change: Callable[[Tensor], Tensor]) -> Any:
     return batch
 
 
+def tensors_in(batch: Any) -> list[Tensor]:
+    """Return a batch's tensors in the order that `map_tensors` visits them."""
+    if isinstance(batch, MutableMapping):
+        batch = list(batch.values())
+    if isinstance(batch, tuple | list):
+        return [tensor for item in batch for tensor in tensors_in(item)]
+    return [batch] if isinstance(batch, Tensor) else []
+
+
 def _channels_last(tensor: Tensor) -> Tensor:
-    is_pictures = tensor.ndim == 4 and tensor.is_floating_point()
-    return tensor.contiguous(memory_format=torch.channels_last) if is_pictures else tensor
+    is_images = tensor.ndim == 4 and tensor.is_floating_point()
+    return tensor.contiguous(memory_format=torch.channels_last) if is_images else tensor

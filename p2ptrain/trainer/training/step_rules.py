@@ -1,11 +1,8 @@
-"""Ways to take steps: by the gradient of the task's loss, and as `core.effects.Guide` says.
-
-What training some layers at a time remembers: the optimiser's state of each layer, and heads.
-"""
+"""Step rules (see `effects.Guide`): a proximal pull, a shift, or training only some layers."""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import NamedTuple, TypeVar
 
 import torch
 from torch import Size, Tensor, nn, optim
@@ -15,50 +12,47 @@ from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.types import Ranges, Ref
 from p2ptrain.trainer.layers import Chain, Standin, plainly
 from p2ptrain.trainer.training import optimizer as optimizers
-from p2ptrain.trainer.training.optimizer import Number
-from p2ptrain.trainer.weights import vector as pieces
-
-if TYPE_CHECKING:
-    from p2ptrain.trainer.training.trainer import Trainer
+from p2ptrain.trainer.training.optimizer import Number, TrainingState
+from p2ptrain.trainer.weights import vector as vector_ops
+from p2ptrain.trainer.weights.vector import Vector
 
 T = TypeVar("T")
 
 HEADS_MAX = 16
-"""Heads remembered: of more groups than one swarm tries. The one used longest ago is forgotten."""
+"""Size of the LRU cache of heads, which is more layer groups than a swarm tries."""
 
 SIDE = 3
-"""Pictures are averaged to so many places a side before a head judges them (guess)."""
+"""Feature maps are pooled to this side length before a head (guess)."""
 
 PREFIX = "blocks/"
-"""Begins the names of all that is saved from here."""
+"""The checkpoint key prefix of `LayerwiseState`."""
 
 _OPTIMIZER, _HEAD = f"{PREFIX}optimizer/", f"{PREFIX}head/"
 
 Span = tuple[int, int]
-"""Layers from the first to before the second."""
+"""A half-open range of layers."""
 
 
 class Head:
-    """Judges what leaves a layer in the middle of a net, as its last layer would; no part of the weights."""
+    """An auxiliary output layer that gives hidden layers a local loss. It is not part of the weights."""
 
     def __init__(self, module: nn.Module, optimizer: optim.Optimizer, rates: list[float | None]) -> None:
         self.module, self.optimizer, self._rates = module, optimizer, rates
 
     def step(self, rate: float, clip: float) -> None:
-        """Take a step. rate: multiplies the learning rate; clip: longest gradient, 0: any."""
+        """Take a step. `rate` scales the learning rate; `clip` limits the gradient norm unless it is 0."""
         if clip:
             nn.utils.clip_grad_norm_(self.module.parameters(), clip)
         optimizers.take_step(self.optimizer, self._rates, rate)
 
 
 class Blocks:
-    """The optimiser by layer, and the heads of groups of layers.
+    """The per-layer optimiser and the auxiliary heads used when training only some layers.
 
     Args:
-        chain: finds the layers when they are needed first.
-        build: makes the task's optimiser with a fresh state, whose stretches end at these places.
-        device: of the net.
-        reseed: begins a stream of chance for a head, which the span decides on.
+        chain: returns the layers, which are traced lazily.
+        build: builds the task's optimiser, with its slices split at the given offsets.
+        reseed: seeds the initialisation of a span's head.
     """
 
     def __init__(
@@ -74,31 +68,27 @@ class Blocks:
         self._heads: dict[Span, Head] = {}
 
     def step(self, trained: Ranges, rate: float) -> None:
-        """Have the optimiser change these numbers, of whole layers; the others and their state stay."""
+        """Update the whole layers in `trained`. Other layers and their optimiser state are untouched."""
         optimizer = self._ready()
-        resting = [
+        inactive = [
             (parameter, parameter.grad)
             for group in optimizer.param_groups
             for parameter in group["params"]
-            if not pieces.part(trained, (at := int(parameter.storage_offset())), at + 1)
+            if not vector_ops.part(trained, (at := int(parameter.storage_offset())), at + 1)
         ]
-        for parameter, _ in resting:
+        for parameter, _ in inactive:
             parameter.grad = None
         optimizers.take_step(optimizer, self._rates, rate)
-        for parameter, gradient in resting:
+        for parameter, gradient in inactive:
             parameter.grad = gradient
 
     def head(self, span: Span) -> Head | None:
-        """Return the head of these layers; None for those whose result is the net's own.
-
-        Raises:
-            WeightsError: nothing is known that could judge them.
-        """
+        """Return a span's head, or None if it ends the model. Raises WeightsError if none can be built."""
         shapes = self._chain().shapes
         if span[1] == len(self._chain()):
             return None
         if not shapes:
-            raise WeightsError("layers of this net cannot have losses of their own: its shapes are unknown")
+            raise WeightsError("this model's layers cannot have local losses: their shapes are unknown")
         if span not in self._heads:
             self._reseed(span)
             module = _head(shapes[span[1] - 1], shapes[-1]).to(self._device)
@@ -110,23 +100,21 @@ class Blocks:
             del self._heads[next(iter(self._heads))]
         return head
 
-    def forget_momentum(self) -> None:
-        """Begin with fresh optimisers; heads stay."""
+    def reset_optimizer(self) -> None:
+        """Reset the optimisers but keep the heads."""
         self._optimizer = None
         for head in self._heads.values():
             head.optimizer = optimizers.alike(self._ready(), head.module, self._rates[0])
 
     def forget(self) -> None:
-        """Begin with nothing."""
         self._optimizer, self._heads = None, {}
 
-    def state(self) -> tuple[dict[str, Tensor], dict[str, Number]]:
-        """Return copies of all that the next steps depend on."""
+    def state(self) -> TrainingState:
         tensors: dict[str, Tensor] = {}
         numbers: dict[str, Number] = {}
         for prefix, optimizer in self._optimizers():
-            remembered, plain = optimizers.state(optimizer)
-            tensors |= {prefix + name: tensor for name, tensor in remembered.items()}
+            saved, plain = optimizers.state(optimizer)
+            tensors |= {prefix + name: tensor for name, tensor in saved.items()}
             numbers |= {prefix + name: number for name, number in plain.items()}
         for span, head in self._heads.items():
             state = head.module.state_dict()
@@ -134,7 +122,7 @@ class Blocks:
         return tensors, numbers
 
     def restore(self, tensors: Mapping[str, Tensor], numbers: Mapping[str, Number]) -> None:
-        """Take over what `state` returned, among other things."""
+        """Load what `state` returned, ignoring other keys."""
         self.forget()
         names = [*tensors, *numbers]
         spans = dict.fromkeys(_span(name) for name in names if name.startswith(_HEAD))
@@ -150,44 +138,43 @@ class Blocks:
         if self._optimizer is None:
             layers = self._chain().counted
             self._optimizer = self._build(
-                {place for layer in layers for one in layer.ranges for place in one}
+                {offset for layer in layers for one in layer.ranges for offset in one}
             )
             self._rates = optimizers.rates(self._optimizer)
         return self._optimizer
 
     def _optimizers(self) -> list[tuple[str, optim.Optimizer]]:
-        """Return all optimisers by the beginning of the names of what they remember."""
+        """Return every optimiser with its checkpoint key prefix."""
         own = [] if self._optimizer is None else [(_OPTIMIZER, self._optimizer)]
         return own + [(f"{_prefix(span)}optimizer/", head.optimizer) for span, head in self._heads.items()]
 
 
 def below(prefix: str, values: Mapping[str, T]) -> dict[str, T]:
-    """Return what has names with this beginning, by the rest of the names."""
+    """Return the entries whose keys have this prefix, with the prefix removed."""
     return {name.removeprefix(prefix): value for name, value in values.items() if name.startswith(prefix)}
 
 
 class _Mean(nn.Module):
-    """The mean over the places of a sequence."""
+    """Averages over a sequence's positions."""
 
     def forward(self, numbers: Tensor) -> Tensor:
         return numbers.mean(1)
 
 
-def _head(entering: Size, leaving: Size) -> nn.Module:
-    """Make a head: pool and linear for pictures, linear for lists and for each place of a sequence."""
-    classes = leaving[-1]
-    match len(entering), len(leaving):
+def _head(input_shape: Size, output_shape: Size) -> nn.Module:
+    """Build a linear head, with pooling if the model's output has fewer dimensions than the input."""
+    classes = output_shape[-1]
+    match len(input_shape), len(output_shape):
         case (2, 2) | (3, 3):
-            return nn.Linear(entering[-1], classes)
+            return nn.Linear(input_shape[-1], classes)
         case (4, 2):
-            places = nn.AdaptiveAvgPool2d(SIDE)
-            return nn.Sequential(places, nn.Flatten(), nn.Linear(entering[1] * SIDE**2, classes))
+            pool = nn.AdaptiveAvgPool2d(SIDE)
+            return nn.Sequential(pool, nn.Flatten(), nn.Linear(input_shape[1] * SIDE**2, classes))
         case (3, 2):
-            return nn.Sequential(_Mean(), nn.Linear(entering[-1], classes))
+            return nn.Sequential(_Mean(), nn.Linear(input_shape[-1], classes))
         case _:
             raise WeightsError(
-                f"layers that give {tuple(entering)} cannot have a loss of their own in a net that gives "
-                f"{tuple(leaving)}"
+                f"no local loss can map the shape {tuple(input_shape)} to {tuple(output_shape)}"
             )
 
 
@@ -201,7 +188,7 @@ def _span(name: str) -> Span:
 
 
 class Guidance(NamedTuple):
-    """A guide whose weights were found: vectors on the device that nobody changes."""
+    """A `Guide` with its references resolved to read-only vectors on the device."""
 
     layers: tuple[int, int] | None = None
     local: bool = False
@@ -210,156 +197,111 @@ class Guidance(NamedTuple):
     shift: Tensor | None = None
 
 
-class Way:
-    """The usual way."""
+class StepRule:
+    """Trains all parameters, with an optional pull towards other weights and shift after each step.
 
-    def __init__(self, trainer: "Trainer") -> None:
-        self._trainer = trainer
+    Attributes:
+        net: what the task's loss is called with, or None for the unmodified model.
+    """
+
+    net: nn.Module | None = None
+
+    def __init__(self, vector: Vector, guidance: Guidance | None = None) -> None:
+        self._vector, self._guidance = vector, guidance or Guidance()
+        self._trained: Ranges = ((0, vector.spec.trainable),)
 
     @contextmanager
-    def entered(self) -> Iterator[None]:
-        """Make the net ready for finding a gradient, and leave it as it was."""
+    def applied(self) -> Iterator[None]:
+        """Prepare the model for computing a gradient, and restore it afterwards."""
         yield
 
-    def begin(self) -> None:
-        """Forget the gradient of the last step, where it lies outside of the vector's."""
+    def zero_grad(self) -> None:
+        """Clear any gradients that are kept outside the vector."""
 
-    def find_gradient(self, batch: Any) -> Tensor:
-        """Add the gradient of a whole prepared batch; return its mean loss, shape ()."""
-        return self._trainer.find_gradient(batch)
-
-    def add_gradient(self, batch: Any, weight: float) -> Tensor:
-        """Add the gradient of a prepared batch, which counts so much; return its loss as it counts."""
-        return self._trainer.add_gradient(batch, weight)
-
-    def bend(self) -> None:
-        """Change the gradient that was found."""
-
-    def step(self, rate: float) -> None:
-        """Have an optimiser change the weights; `rate` multiplies its learning rate."""
-        self._trainer.use_optimizer(rate)
-
-    def end(self) -> None:
-        """Change the weights after the optimiser did."""
-
-
-class Guided(Way):
-    """All numbers are trained, with a pull towards other weights, or a shift after each step."""
-
-    def __init__(self, trainer: "Trainer", guidance: Guidance) -> None:
-        super().__init__(trainer)
-        self._guidance = guidance
-        self._trained: Ranges = ((0, trainer.vector.spec.trainable),)
-
-    def bend(self) -> None:
-        towards, pull, vector = self._guidance.towards, self._guidance.pull, self._trainer.vector
+    def add_pull(self) -> None:
+        """Add the proximal term to the gradient."""
+        towards, pull, vector = self._guidance.towards, self._guidance.pull, self._vector
         if towards is None or not pull:
             return
         for begin, end in self._trained:
             away = vector.flat[begin:end] - towards[begin:end]
             vector.gradient[begin:end].add_(away, alpha=pull)
 
-    def end(self) -> None:
-        shift, flat = self._guidance.shift, self._trainer.vector.flat
-        if shift is not None:
+    def add_shift(self) -> None:
+        """Shift the weights after the optimiser's step."""
+        if (shift := self._guidance.shift) is not None:
             for begin, end in self._trained:
-                flat[begin:end].add_(shift[begin:end])
+                self._vector.flat[begin:end].add_(shift[begin:end])
 
 
-class Partial(Guided):
-    """Some layers are trained. Gradients of the others' weights are not even computed.
-
-    Statistics of the others' batch norms move in each forward pass, and are put back.
+class LayerRule(StepRule):
+    """Trains only `guidance.layers`. Other layers get no gradients and keep their batch norm statistics.
 
     Raises:
-        WeightsError: there are no such layers, or they cannot have a loss of their own.
+        WeightsError: the layers do not exist or cannot have a local loss.
     """
 
-    def __init__(self, trainer: "Trainer", guidance: Guidance, span: tuple[int, int]) -> None:
-        super().__init__(trainer, guidance)
-        first, last = self._span = span
-        chain, spec = trainer.chain, trainer.vector.spec
+    def __init__(
+        self, vector: Vector, guidance: Guidance, net: nn.Module, chain: Chain, blocks: Blocks, clip: float
+    ) -> None:
+        super().__init__(vector, guidance)
+        assert guidance.layers is not None
+        self._model, self._chain, self._blocks, self._clip = net, chain, blocks, clip
+        first, last = self._span = guidance.layers
+        spec = vector.spec
         if not 0 <= first < last <= len(chain):
             raise WeightsError(
-                f"there are no layers {first} to {last}: the net has {len(chain)}", chain.notice
+                f"there are no layers {first} to {last}: the model has {len(chain)}", chain.notice
             )
         ranges = chain.ranges(first, last)
-        self._trained = pieces.part(ranges, 0, spec.trainable)
+        self._trained = vector_ops.part(ranges, 0, spec.trainable)
         offsets = {entry.name: entry.offset for entry in spec.entries}
         self._frozen = [
             parameter
-            for name, parameter in trainer.net.named_parameters()
-            if parameter.requires_grad and not pieces.part(ranges, offsets[name], offsets[name] + 1)
+            for name, parameter in net.named_parameters()
+            if parameter.requires_grad and not vector_ops.part(ranges, offsets[name], offsets[name] + 1)
         ]
-        buffers = dict(trainer.net.named_buffers())
-        self._still: Ranges = tuple(
+        buffers = dict(net.named_buffers())
+        self._frozen_buffers: Ranges = tuple(
             (one.offset, one.offset + one.count)
             for one in spec.entries
-            if one.name in buffers and one.count and not pieces.part(ranges, one.offset, one.offset + 1)
+            if one.name in buffers and one.count and not vector_ops.part(ranges, one.offset, one.offset + 1)
         )
-        self._head = trainer.blocks.head(span) if guidance.local else None
-        self._net = Standin(trainer.net, self._compute) if guidance.local else trainer.net
+        self._head = blocks.head(self._span) if guidance.local else None
+        self.net = Standin(net, self._compute) if guidance.local else net
 
     @contextmanager
-    def entered(self) -> Iterator[None]:
-        vector = self._trainer.vector
-        kept = pieces.take(vector.flat, self._still).clone()
+    def applied(self) -> Iterator[None]:
+        vector = self._vector
+        kept = vector_ops.take(vector.flat, self._frozen_buffers).clone()
         for parameter in self._frozen:
             parameter.requires_grad_(False)
         try:
-            with plainly(self._trainer.net):  # it was compiled for all weights
+            with plainly(self._model):  # it was compiled for all weights
                 yield
         finally:
             for parameter in self._frozen:
                 parameter.requires_grad_(True)
             vector.settle()
-            pieces.put(vector.flat, self._still, kept)
+            vector_ops.put(vector.flat, self._frozen_buffers, kept)
 
-    def begin(self) -> None:
+    def zero_grad(self) -> None:
         if self._head is not None:
             self._head.optimizer.zero_grad()
 
-    def find_gradient(self, batch: Any) -> Tensor:
-        return self._trainer.add_gradient(batch, 1.0, self._net)
-
-    def add_gradient(self, batch: Any, weight: float) -> Tensor:
-        return self._trainer.add_gradient(batch, weight, self._net)
-
     def step(self, rate: float) -> None:
-        self._trainer.blocks.step(self._trained, rate)
+        self._blocks.step(self._trained, rate)
         if self._head is not None:
-            self._head.step(rate, self._trainer.clip)
+            self._head.step(rate, self._clip)
 
     def _compute(self, numbers: Tensor) -> Tensor:
-        """Judge what leaves the last of the layers; torch remembers nothing of those below, which rest."""
-        numbers = self._trainer.chain.run(numbers, 0, self._span[1])
+        """Run up to the span's end, then its head. Autograd records nothing for the frozen layers below."""
+        numbers = self._chain.run(numbers, 0, self._span[1])
         return numbers if self._head is None else self._head.module(numbers)
 
 
 def found(guide: Guide, find: Callable[[Ref], Tensor]) -> Guidance:
-    """Find the weights of a guide.
-
-    Raises:
-        WeightsError: some are gone.
-    """
+    """Resolve a guide's references. Raises WeightsError if any weights are gone."""
     towards = find(guide.towards) if guide.towards is not None and guide.pull else None
     shift = None if guide.shift is None else find(guide.shift)
     return Guidance(guide.layers, guide.local, towards, guide.pull, shift)
-
-
-def way_of(trainer: "Trainer", guidance: Guidance | None) -> Way:
-    """Return the way to take steps.
-
-    Raises:
-        WeightsError: it cannot be taken here.
-    """
-    if guidance is None:
-        return Way(trainer)
-    if not trainer.group.is_alone:
-        raise WeightsError(
-            "several devices together take only steps by the task's own loss",
-            "name one device as `device` under [training]",
-        )
-    if guidance.layers is None:
-        return Guided(trainer, guidance)
-    return Partial(trainer, guidance, guidance.layers)

@@ -1,7 +1,4 @@
-"""One net in training. A step follows from the weights, the optimiser's state and the step's number.
-
-How much of the time the device works, so that the owner can use it too.
-"""
+"""The training step, which depends only on the weights, the optimiser's state and the step number."""
 
 from collections.abc import Callable
 from functools import cached_property
@@ -10,8 +7,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Layer
-from p2ptrain.protocol.types import Ranges, Seconds
+from p2ptrain.protocol.types import Ranges
 from p2ptrain.trainer import recipe as recipes
 from p2ptrain.trainer.data.splits import Order, Selection
 from p2ptrain.trainer.layers import Chain, entering
@@ -21,92 +19,35 @@ from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.training import learning_rate
 from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.training.cuda import CapturedGradient, FindGradient
-from p2ptrain.trainer.training.data_parallel import Group
+from p2ptrain.trainer.training.data_parallel import Group, Step
 from p2ptrain.trainer.training.micro_batches import EXAMPLES_MIN, Pieces, cut, enough_examples
-from p2ptrain.trainer.training.optimizer import Number
+from p2ptrain.trainer.training.optimizer import Number, TrainingState
 from p2ptrain.trainer.training.precision import manner_of
-from p2ptrain.trainer.training.step_rules import PREFIX, Blocks, Guidance, Way, below, way_of
+from p2ptrain.trainer.training.step_rules import PREFIX, Blocks, Guidance, LayerRule, StepRule, below
 from p2ptrain.trainer.weights.vector import Vector
 
-SLICE_S: Seconds = 0.03
-"""Commands wait for training at most this long and a step. Guess: shorter than people notice."""
-
-TICK_S: Seconds = 0.1
-"""Work and rest alternate about so fast: a screen that stutters this briefly can be used. Guess."""
-
-
-class Pace:
-    """Says how long to work and how long to rest.
-
-    Args:
-        duty: share of the time that is worked, above 0.
-    """
-
-    def __init__(self, duty: float) -> None:
-        self._duty = duty
-        self._owed: Seconds = 0.0
-
-    @property
-    def rests(self) -> bool:
-        """Whether the device rests at all."""
-        return self._duty < 1
-
-    @property
-    def slice_s(self) -> Seconds:
-        """Work so long at a time."""
-        return min(SLICE_S, TICK_S * self._duty) if self.rests else SLICE_S
-
-    @property
-    def owed(self) -> Seconds:
-        """Rest so long before the next work."""
-        return self._owed if self._owed >= TICK_S * (1 - self._duty) else 0.0
-
-    def change(self, duty: float) -> None:
-        """Work another share of the time from now on."""
-        self._duty, self._owed = duty, 0.0
-
-    def worked(self, seconds: Seconds) -> None:
-        """Note some work: rest is owed for it, however long a step took."""
-        self._owed += seconds * (1 / self._duty - 1)
-
-    def rested(self, seconds: Seconds) -> None:
-        """Note some rest."""
-        self._owed = max(0.0, self._owed - seconds)
-
-
 AHEAD_STEPS = 2
-"""Batches that are brought ahead: one that comes late is made up for by the next. Guess."""
-
+"""Batches to prefetch, so that the next can make up for a slow one (guess)."""
 
 LARGE = 10**7
-"""Parameters. Guess."""
+"""The parameter count from which a model benefits from every CPU thread (guess)."""
 
 CLOSE = 0.02
-"""A gradient found another way may differ by this share of its length: bf16 rounds that much. Guess."""
+"""Relative tolerance for a captured gradient, which allows for bf16 rounding (guess)."""
 
 
 class Trainer:
-    """Holds the net, its optimiser and its place in the data.
+    """Holds the model, its optimiser and its position in the data.
 
-    Everything here may use torch's generators: call it with `randomness` borrowed.
-
-    Args:
-        examples: what this peer trains on.
-        say: takes what the owner should read.
+    Any method may use torch's generators, so borrow `randomness` first.
 
     Attributes:
-        net: in training mode between uses.
-        vector: its weights.
-        find_gradient: adds that of a prepared batch.
-        blocks: what training some layers at a time remembers.
-        manner: how the net computes.
-        pieces: how batches are cut.
-        randomness: what everything here borrows.
-        group: who else trains this net on this computer, if anybody.
-        step: optimiser steps since the beginning of this peer's work.
+        net: the model, left in training mode.
+        find_gradient: accumulates a prepared batch's gradient, possibly through a CUDA graph.
+        step: optimiser steps this node has taken in total.
         lr_scale: multiplies the task's learning rate.
         gain: see `Train`.
-        signal: of the gradients, measured while there is a gain.
+        signal: the gradients' signal share, measured while a gain is set.
     """
 
     def __init__(
@@ -117,20 +58,21 @@ class Trainer:
         device: torch.device,
         randomness: Randomness,
         examples: Selection,
-        say: Callable[[str], None] = lambda _: None,
+        notify: Callable[[str], None] = lambda _: None,
     ) -> None:
         self._task, self._cfg, self._setup = task, cfg, setup
         self.randomness = randomness
         self._examples = examples
         self._recipe = recipes.of(task, cfg)
         size = self._recipe.batch_size
-        self._order = Order(len(examples), size, setup.seed, setup.slot, examples.place)
+        self._order = Order(len(examples), size, setup.seed, setup.slot, examples.index_device)
+        self.batch_size, self.epoch_steps = self._order.batch_size, self._order.epoch_steps
         randomness.reseed(mix("start", setup.seed))
         self.net = task.model(cfg).to(device)
         self.net.train()
         self.vector = Vector(self.net, with_frozen=setup.format == 1)
         self.manner = manner_of(device, self.net, setup.precision)
-        self.pieces = Pieces(self._recipe.accumulate, self._order.batch_size, self.net, device, say)
+        self.pieces = Pieces(self._recipe.accumulate, self._order.batch_size, self.net, device, notify)
         self.find_gradient: FindGradient = self.add_gradient
         self.pieces.release = self.drop_graph
         self.group = Group()
@@ -145,33 +87,17 @@ class Trainer:
             device,
             lambda span: randomness.reseed(mix("head", setup.seed, *span)),
         )
-        self._way = Way(self)
-        self.forget_momentum()
+        self._rule = StepRule(self.vector)
+        self.reset_optimizer()
 
     @cached_property
     def chain(self) -> Chain:
-        """The layers of the net."""
-        enters = self.example()
-        closed = "" if enters is not None else "its loss gives it something else than one tensor"
-        return Chain(self.net, self.vector.spec, enters, closed)
-
-    def example(self, count: int = EXAMPLES_MIN) -> Tensor | None:
-        """Return what enters the net of so many examples; None if it is not one tensor."""
-        return self.entering(self.prepared(count))
-
-    @property
-    def batch_size(self) -> int:
-        """Examples of one step."""
-        return self._order.batch_size
-
-    @property
-    def epoch_steps(self) -> int:
-        """Steps that go once through the examples."""
-        return self._order.epoch_steps
+        net_input = self.entering(self.prepared(EXAMPLES_MIN))
+        closed = "" if net_input is not None else "its loss does not call it with a single tensor"
+        return Chain(self.net, self.vector.spec, net_input, closed)
 
     @property
     def layers(self) -> tuple[Layer, ...]:
-        """The layers of the net, for others."""
         return self.chain.layers if self._setup.costs else self.chain.counted
 
     @property
@@ -181,147 +107,138 @@ class Trainer:
 
     @property
     def is_large(self) -> bool:
-        """Whether the net surely gains by every CPU thread."""
         return sum(one.numel() for one in self.net.parameters()) >= LARGE
 
     @property
-    def clip(self) -> float:
-        """Longest gradient; 0: any."""
-        return self._recipe.clip
-
-    @property
     def samples(self) -> int:
-        """Examples trained on since the beginning of this peer's work."""
         return self.step * self._order.batch_size
 
-    @property
-    def round(self) -> int:
-        """The round whose examples are trained on."""
-        return self._examples.round
-
-    @property
-    def is_touched(self) -> bool:
-        """Whether the weights were written since the last step."""
-        return self.vector.flat._version != self._version
-
     def guide(self, guidance: Guidance | None) -> None:
-        """Take steps like this from now on; None: by the gradient of the task's loss.
-
-        Raises:
-            WeightsError: that cannot be done here; nothing changes.
-        """
-        self._way = way_of(self, guidance)
+        """Set the step rule. Raises WeightsError, changing nothing, if it is unsupported."""
+        if guidance is not None and self.group.size > 1:
+            raise WeightsError(
+                "training on several devices supports only plain gradient steps",
+                "name one device as `device` under [training]",
+            )
+        if guidance is None or guidance.layers is None:
+            self._rule = StepRule(self.vector, guidance)
+        else:
+            self._rule = LayerRule(
+                self.vector, guidance, self.net, self.chain, self.blocks, self._recipe.clip
+            )
 
     def take_step(self) -> Tensor:
-        """Train on one batch; return its mean loss, shape (), on the device."""
-        way = self._way
-        self.group.begin(self)
-        with way.entered():
-            loss = self.pieces.fitting(self._find_gradient)
+        """Train on one batch and return its mean loss as a scalar on the device."""
+        rule = self._rule
+        if self.group.size > 1:
+            self._start_replicas()
+        with rule.applied():
+            loss = self.pieces.run_with_retry(self._find_gradient)
             while not self.group.reduce(self.vector.gradient, loss):
-                loss = self.pieces.fitting(self._find_gradient)
+                loss = self.pieces.run_with_retry(self._find_gradient)
         self.vector.settle()
-        way.bend()
-        self._use_gradient(way.step)
-        way.end()
+        rule.add_pull()
+        self._use_gradient(rule.step if isinstance(rule, LayerRule) else self.use_optimizer)
+        rule.add_shift()
         self._version = self.vector.flat._version
         return loss
 
+    def _start_replicas(self) -> None:
+        mode, has_changed = self.manner, self.vector.flat._version != self._version
+        step = Step(self.step, self.lr_scale, self.gain, self._examples.round, mode.bf16, mode.channels_last)
+        self.group.begin(step, self.state if has_changed else None)
+
     def _use_gradient(self, step: Callable[[float], None]) -> None:
-        """Have a step taken by the gradient that was found."""
+        """Clip the gradient and call `step` with the learning rate factor."""
         if self.gain is not None:
             self.signal.see(self.vector.gradient)
-        if self.clip:
-            learning_rate.clip(self.vector.gradient, self.clip)
+        if self._recipe.clip:
+            learning_rate.clip(self.vector.gradient, self._recipe.clip)
         step(self.lr_scale * learning_rate.share(self._recipe, self.step, self._setup.steps))
         self.step += 1
-        self._look_ahead()
+        self._prefetch()
 
-    # -- a step that others take a part in, see `stage.py` -----------------------------------------
+    # -- steps driven by a pipeline stage ------------------------------------------------------------
 
     def begin_step(self) -> None:
-        """Forget the last gradient."""
         self.randomness.reseed(mix("step", self._setup.peer_seed, self.step))
         self.vector.gradient.zero_()
 
-    def pieces_of_batch(self, count: int) -> list[tuple[Any, float]]:
-        """Return this step's batch, prepared, in at most so many pieces, and how much each counts."""
-        places = self._order.places(self.step)
+    def micro_batches(self, count: int) -> list[tuple[Any, float]]:
+        """Return this step's batch as at most `count` prepared micro-batches with their weights."""
+        positions = self._order.positions(self.step)
         return [
-            (self._prepared(piece), len(piece) / len(places))
-            for piece in cut(places, self.pieces.at_most(count))
+            (self._prepared(piece), len(piece) / len(positions))
+            for piece in cut(positions, self.pieces.at_most(count))
         ]
 
     def prepared(self, count: int) -> Any:
-        """Return some examples as a batch, prepared."""
+        """Return the first `count` examples as a prepared batch."""
         return self._prepared(slice(count))
 
     def entering(self, batch: Any) -> Tensor | None:
-        """Return what enters the net of a prepared batch; None if it is not one tensor."""
+        """Return the model's input for a prepared batch, or None if it is not a single tensor."""
         return entering(self._task.loss, self.net, batch)
 
     def end_step(self, trained: Ranges) -> None:
-        """Take a step with these numbers, of whole layers; clipping looks at their gradient alone."""
+        """Update the whole layers in `trained`. Clipping sees only their gradient."""
         self.vector.settle()
         self._use_gradient(lambda rate: self.blocks.step(trained, rate))
         self._version = self.vector.flat._version
 
-    def _prepared(self, places: Any) -> Any:
-        return self._task.prepared(self._cfg, self._examples.take(places), True)
+    def _prepared(self, positions: Any) -> Any:
+        return self._task.prepared(self._cfg, self._examples.take(positions), True)
+
+    # -- state and gradients -----------------------------------------------------------------------
 
     def restart(self, seed: int) -> None:
-        """Go to the random point of that seed, which is the same on every peer up to rounding."""
+        """Reinitialise the model from `seed`. All peers get the same weights, up to rounding."""
         self.vector.restore(self._drawn(seed).state())
-        self.forget_momentum()
+        self.reset_optimizer()
         self.blocks.forget()
 
     def draw(self, seed: int) -> Tensor:
-        """Return the random point of that seed, and stay where the net is."""
+        """Return the initial weights for `seed` without changing the model."""
         return self._drawn(seed).flat
 
     def _drawn(self, seed: int) -> Vector:
         self.randomness.reseed(mix("start", seed))
         return Vector(self._task.model(self._cfg), gradients=False, with_frozen=self._setup.format == 1)
 
-    def forget_momentum(self) -> None:
-        """Give the optimiser a fresh state."""
+    def reset_optimizer(self) -> None:
         self._optimizer = optimizers.build(self._task, self._cfg, self.net, self.vector)
         self._rates = optimizers.rates(self._optimizer)
-        self.blocks.forget_momentum()
+        self.blocks.reset_optimizer()
 
     def use_optimizer(self, rate: float) -> None:
-        """Have the optimiser change all weights; `rate` multiplies its learning rate."""
+        """Update all weights. `rate` scales the learning rate."""
         gain = self.gain or 1.0
         if self.vector.is_mostly_frozen:
             rate, gain = rate * min(gain, learning_rate.TUNING_GAIN_MAX), 1.0
         learning_rate.take_step(self._optimizer, self._rates, rate, gain)
 
-    def state(self) -> tuple[dict[str, Tensor], dict[str, Number]]:
-        """Return copies, on the device, of all tensors and plain numbers that the next steps depend on."""
-        remembered, numbers = optimizers.state(self._optimizer)
+    def state(self) -> TrainingState:
+        """Return a copy of the training state, on the device."""
+        saved, scalars = optimizers.state(self._optimizer)
         tensors, plain = self.blocks.state()
         tensors |= self.vector.state()
-        tensors |= {f"optimizer/{name}": tensor for name, tensor in remembered.items()}
-        return tensors, numbers | plain
+        tensors |= {f"optimizer/{name}": tensor for name, tensor in saved.items()}
+        return tensors, scalars | plain
 
-    def restore(self, tensors: dict[str, Tensor], numbers: dict[str, Number]) -> None:
-        """Take over what `state` returned; `step` and `lr_scale` are set by the caller."""
+    def restore(self, tensors: dict[str, Tensor], scalars: dict[str, Number]) -> None:
+        """Load what `state` returned. The caller sets `step` and `lr_scale`."""
         self.vector.restore(tensors)
-        own = {name: number for name, number in numbers.items() if not name.startswith(PREFIX)}
+        own = {name: number for name, number in scalars.items() if not name.startswith(PREFIX)}
         optimizers.restore(self._optimizer, below("optimizer/", tensors), own)
-        self.blocks.restore(tensors, numbers)
+        self.blocks.restore(tensors, scalars)
 
     def capture(self) -> None:
-        """Find gradients by a CUDA graph from now on.
-
-        Raises:
-            RuntimeError: that does not work, or would be wrong.
-        """
+        """Switch to a CUDA graph. Raises RuntimeError if capture fails or would give wrong results."""
         eager = self.find_gradient = self.add_gradient
         expected = self._find_gradient(1).clone(), self.vector.gradient.clone()
         if self.vector.settle():
-            raise RuntimeError("the net replaces tensors of its own")
-        batch = self._prepared(self._order.places(self.step + 1))
+            raise RuntimeError("the model replaces its own tensors")
+        batch = self._prepared(self._order.positions(self.step + 1))
         drawn = torch.default_generator.get_state()
         eager(batch)
         if not torch.equal(drawn, torch.default_generator.get_state()):
@@ -330,52 +247,46 @@ class Trainer:
         loss = self._find_gradient(1)
         if not _close(loss, expected[0]) or not _close(self.vector.gradient, expected[1]):
             self.find_gradient = eager
-            raise RuntimeError("it gives other numbers")
+            raise RuntimeError("the graph gives different results")
 
     def drop_graph(self) -> None:
-        """Launch kernels one by one again. A graph holds its memory as long as it lives."""
+        """Return to eager execution and free the graph's memory."""
         self.find_gradient = self.add_gradient
 
-    def _look_ahead(self) -> None:
-        """Have the next batches brought while the device is at work on this one."""
-        if not self._examples.comes_ahead:
+    def _prefetch(self) -> None:
+        """Prefetch the next batches while the device works on this one."""
+        if not self._examples.prefetches:
             return
         for step in range(self.step, self.step + AHEAD_STEPS):
-            for piece in cut(self.group.share(self._order.places(step)), self.pieces.count):
-                self._examples.expect(piece)
+            for piece in cut(self.group.share(self._order.positions(step)), self.pieces.count):
+                self._examples.prefetch(piece)
 
     def _find_gradient(self, pieces: int) -> Tensor:
-        """Find the gradient of this step's batch, taken in so many pieces; return its mean loss, shape ()."""
+        """Compute this step's gradient in `pieces` micro-batches and return the mean loss."""
         self.randomness.reseed(mix("step", self._setup.peer_seed, self.step, *self.group.salt))
         self.vector.gradient.zero_()
-        self._way.begin()
-        places = self._order.places(self.step)
-        share = self.group.share(places)
+        self._rule.zero_grad()
+        positions = self._order.positions(self.step)
+        share = self.group.share(positions)
         if len(share) == 0:
             return self.vector.flat.new_zeros(())
         losses = []
         for piece in cut(share, pieces):
             batch = self._prepared(piece)
-            if len(piece) == len(places):
-                return self._way.find_gradient(batch)
-            losses.append(self._way.add_gradient(batch, len(piece) / len(places)))
+            if len(piece) == len(positions) and self._rule.net is None:
+                return self.find_gradient(batch)
+            losses.append(self.add_gradient(batch, len(piece) / len(positions), self._rule.net))
         return torch.stack(losses).sum()
 
     def add_gradient(self, batch: Any, weight: float = 1.0, net: nn.Module | None = None) -> Tensor:
-        """Add the gradient of a prepared batch, which counts so much; return its loss as it counts.
-
-        Args:
-            batch: prepared.
-            weight: multiplies the mean loss.
-            net: what the task's loss is given in place of the net.
-        """
-        loss = self.judge(batch, self.net if net is None else net)
+        """Backpropagate a prepared batch's weighted loss and return it. `net` replaces the model."""
+        loss = self.mean_loss(batch, self.net if net is None else net)
         loss = loss if weight == 1.0 else loss * weight
         loss.backward()  # type: ignore[no-untyped-call]
         return loss.detach()
 
-    def judge(self, batch: Any, net: nn.Module) -> Tensor:
-        """Return the mean loss of a prepared batch, shape (); `net` is what the task's loss is given."""
+    def mean_loss(self, batch: Any, net: nn.Module) -> Tensor:
+        """Return the task's mean loss for `net` on a prepared batch."""
         with enough_examples():
             result = self.manner.apply(self._task.loss, net, batch)
         loss: Tensor = result[0] if isinstance(result, tuple) else result
@@ -383,6 +294,6 @@ class Trainer:
 
 
 def _close(ours: Tensor, theirs: Tensor) -> bool:
-    """Say whether two results differ by rounding only, in whatever precision."""
+    """Return whether two results differ only by rounding, in any precision."""
     distance = torch.linalg.vector_norm(ours - theirs)
     return float(distance) <= CLOSE * max(float(torch.linalg.vector_norm(theirs)), 1e-12)

@@ -1,1 +1,1 @@
-"""A net's numbers: as one vector, as bytes, mixed, checked, kept and measured."""
+"""Model weights: flattening, encoding, averaging, storage and evaluation."""

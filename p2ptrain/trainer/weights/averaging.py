@@ -1,4 +1,4 @@
-"""Rules that make one vector out of several. A new rule is a new function and a line in the table."""
+"""Rules that combine several vectors into one. To add a rule, write a function and list it in `RULES`."""
 
 import math
 from collections.abc import Callable, Sequence
@@ -10,19 +10,19 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import WeightsError
 
 TRIM = 0.25
-"""Share that is cut at either end (guess)."""
+"""The share trimmed at each end (guess)."""
 
 SORTED_NUMBERS = 1 << 24
-"""So many numbers are sorted at once: 64 MiB."""
+"""Values sorted at a time (64 MiB)."""
 
 EQUAL_VOICES = ("median", "trimmed_mean", "centered_clip", "krum")
-"""Rules that count vectors, and so cannot weigh them."""
+"""Rules that cannot weight their vectors."""
 
 TERMS = {"adam_moment": 2, "yogi_moment": 2, "adaptive_step": 3}
-"""Rules whose terms have places, and how many there are; see each for what its coefficients mean."""
+"""The number of terms of rules whose terms are positional."""
 
 Rule = Callable[[Sequence[float], Sequence[Tensor]], Tensor]
-"""Coefficients and as many vectors of one shape; returns a new vector, changes none."""
+"""Takes one coefficient per vector and returns a new vector, leaving its inputs unchanged."""
 
 
 def weighted_sum(coefficients: Sequence[float], vectors: Sequence[Tensor]) -> Tensor:
@@ -34,9 +34,9 @@ def weighted_sum(coefficients: Sequence[float], vectors: Sequence[Tensor]) -> Te
 
 
 def median(coefficients: Sequence[float], vectors: Sequence[Tensor]) -> Tensor:
-    """Return the middle of each coordinate, the mean of the two middle ones if their number is even.
+    """Return the coordinate-wise median, averaging the middle two for an even count.
 
-    Robust against less than half of the vectors, not against a small shift by many.
+    It resists a minority of outliers, but not a small shift by many vectors.
     """
     return _mean_of_middle(vectors, (len(vectors) - 1) // 2)
 
@@ -47,25 +47,25 @@ def trimmed_mean(coefficients: Sequence[float], vectors: Sequence[Tensor]) -> Te
 
 
 def centered_clip(coefficients: Sequence[float], vectors: Sequence[Tensor]) -> Tensor:
-    """Move the first vector towards the others, none of them counting from further than the median distance.
+    """Move the first vector towards the others, clipping each difference to the median distance r.
 
-    x = w + sum(clip(v - w, r)) / (others + 1): no lie moves it by more than r / (others + 1).
-    Source: Karimireddy 2021, with the own weights in the middle: 2202.01545.
+    x = w + sum(clip(v - w, r)) / (others + 1), so a Byzantine peer moves it by at most r / (others + 1). See
+    Karimireddy 2021, and 2202.01545 for centring on the local weights.
     """
     own, others = vectors[0], vectors[1:]
     if not others:
         return own.clone()
-    moves = [other - own for other in others]
-    distances = torch.stack([torch.linalg.vector_norm(move) for move in moves])
+    deltas = [other - own for other in others]
+    distances = torch.stack([torch.linalg.vector_norm(delta) for delta in deltas])
     radius = torch.quantile(distances, 0.5)
     shares = torch.where(distances > radius, radius / distances, torch.ones_like(distances))
-    return weighted_sum([1.0, *(shares / len(vectors)).tolist()], [own, *moves])
+    return weighted_sum([1.0, *(shares / len(vectors)).tolist()], [own, *deltas])
 
 
 def krum(coefficients: Sequence[float], vectors: Sequence[Tensor]) -> Tensor:
-    """Return the vector with the least sum of squared distances to its nearest ones.
+    """Return the vector with the smallest sum of squared distances to its nearest neighbours.
 
-    Of n vectors f = (n - 3) // 2 may be lies; n - f - 2 neighbours count, at least one (Blanchard 2017).
+    Of n vectors, f = (n - 3) // 2 may be Byzantine, and max(1, n - f - 2) neighbours count (Blanchard 2017).
     """
     count = len(vectors)
     if count == 1:
@@ -77,44 +77,34 @@ def krum(coefficients: Sequence[float], vectors: Sequence[Tensor]) -> Tensor:
 
 
 def adam_moment(coefficients: Sequence[float], vectors: Sequence[Tensor]) -> Tensor:
-    """Return c0 * v + c1 * d^2: how far numbers move usually, squared (Kingma 2015, FedAdam of Reddi 2021).
+    """Update the second moment v with a delta d: c0 * v + c1 * d^2 (Kingma 2015; FedAdam, Reddi 2021).
 
-    Args:
-        coefficients: c0 and c1, usually 0.99 and 0.01.
-        vectors: v, what it was so far, zeros at first; d, a move.
+    The vectors are (v, d), with v initially zero. The coefficients are usually (0.99, 0.01).
     """
-    (keep, share), (so_far, move) = coefficients, vectors
-    return so_far.mul(keep).addcmul_(move, move, value=share)
+    (keep, share), (moment, delta) = coefficients, vectors
+    return moment.mul(keep).addcmul_(delta, delta, value=share)
 
 
 def yogi_moment(coefficients: Sequence[float], vectors: Sequence[Tensor]) -> Tensor:
-    """Return v - c1 * d^2 * sign(v - d^2): as `adam_moment`, and forgets slowly (FedYogi of Reddi 2021).
-
-    Args:
-        coefficients: the first one is not used.
-        vectors: v, what it was so far; d, a move.
-    """
-    so_far, square = vectors[0], vectors[1].square()
-    signs = torch.sign(so_far - square)
-    return so_far.addcmul(square, signs, value=-coefficients[1])
+    """Like `adam_moment`, but slower to forget: v - c1 * d^2 * sign(v - d^2) (FedYogi, Reddi 2021)."""
+    moment, square = vectors[0], vectors[1].square()
+    signs = torch.sign(moment - square)
+    return moment.addcmul(square, signs, value=-coefficients[1])
 
 
 def adaptive_step(coefficients: Sequence[float], vectors: Sequence[Tensor]) -> Tensor:
-    """Return G + eta * m / (sqrt(v) + tau): what moves little usually, moves far now (Reddi 2021).
+    """Return G + eta * m / (sqrt(v) + tau) (Reddi 2021).
 
-    Statistics, which nobody trains, stay those of G: average them by a combination of their own.
-
-    Args:
-        coefficients: 1, eta and tau, which is above 0.
-        vectors: G, weights; m, the mean of recent moves; v, a moment as the two rules above give it.
+    The vectors are the weights G and the moments m and v. The coefficients are (1, eta, tau), with tau > 0.
+    Buffers keep their values from G, so average them separately.
     """
     scale, rate, least = coefficients
-    weights, move, moment = vectors
-    return weights.mul(scale).addcdiv_(move, moment.clamp(min=0).sqrt_().add_(least), value=rate)
+    weights, delta, moment = vectors
+    return weights.mul(scale).addcdiv_(delta, moment.clamp(min=0).sqrt_().add_(least), value=rate)
 
 
 def _mean_of_middle(vectors: Sequence[Tensor], cut: int) -> Tensor:
-    """Return the mean of each coordinate without the `cut` lowest and highest; sorting takes room."""
+    """Average each coordinate without its `cut` lowest and highest values, in chunks to save memory."""
     count, width = len(vectors), max(1, SORTED_NUMBERS // len(vectors))
     pieces = [
         torch.stack([vector[begin : begin + width] for vector in vectors]).sort(dim=0).values
@@ -138,32 +128,26 @@ RULES: dict[str, Rule] = {
 def combine(
     rule: str, coefficients: Sequence[float], vectors: Sequence[Tensor], trained: int | None = None
 ) -> Tensor:
-    """Apply a rule by name.
+    """Apply one of `RULES` to vectors of the same shape.
 
-    Args:
-        rule: one of `RULES`.
-        coefficients: one a vector.
-        vectors: of one shape.
-        trained: so many numbers in front are what training changes; the rest are statistics, and stay
-            within the range of those that are combined where weights are extrapolated.
+    The first `trained` values are parameters. The rest are statistics, which are clamped to the range of the
+    inputs when extrapolating.
 
     Raises:
-        WeightsError: no such rule, nothing to combine, or a coefficient that is no usable number.
+        WeightsError: the rule is unknown, or its vectors or coefficients are invalid.
     """
     if rule not in RULES:
-        raise WeightsError(f"there is no rule `{rule}`", f"known are: {', '.join(RULES)}")
+        raise WeightsError(f"there is no rule `{rule}`", f"choose from: {', '.join(RULES)}")
     if not vectors:
         raise WeightsError("there is nothing to combine")
     if not all(abs(coefficient) <= limits.ABSOLUTE_NUMBER_MAX for coefficient in coefficients):
         raise WeightsError(f"weights cannot be multiplied by {max(coefficients, key=abs)}")
     if rule in EQUAL_VOICES and len(set(coefficients)) > 1:
-        raise WeightsError(f"`{rule}` gives every vector one voice", "give all of them the same coefficient")
+        raise WeightsError(f"`{rule}` weights all vectors equally", "give all of them the same coefficient")
     if len(vectors) != TERMS.get(rule, len(vectors)):
         raise WeightsError(f"`{rule}` takes {TERMS[rule]} terms, not {len(vectors)}")
     if rule == "adaptive_step" and not coefficients[2] > 0:
-        raise WeightsError(
-            f"`{rule}` divides by numbers that may be zero", "let the last coefficient be above 0"
-        )
+        raise WeightsError(f"`{rule}` could divide by zero", "make the last coefficient positive")
     combined = RULES[rule](coefficients, vectors)
     if trained is not None and rule == "adaptive_step":
         combined[trained:] = vectors[0][trained:]
@@ -174,8 +158,8 @@ def combine(
 
 
 def _extrapolates(coefficients: Sequence[float]) -> bool:
-    """Say whether weights result that lie outside of those combined: a variance may become negative there.
+    """Return whether weights are extrapolated, which could make a variance negative.
 
-    Coefficients of weights add up to one. Those of a difference do not, and any statistics may be in it.
+    Coefficients that do not sum to one produce a delta, whose statistics may take any value.
     """
     return min(coefficients) < 0 and math.isclose(sum(coefficients), 1, abs_tol=1e-6)

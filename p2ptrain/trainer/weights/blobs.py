@@ -1,4 +1,4 @@
-"""Where blobs lie: in a folder that daemon and trainer share, or in memory for the simulator."""
+"""Blob storage: a folder shared by the daemon and the trainer, or memory for the simulator."""
 
 import mmap
 import os
@@ -15,62 +15,54 @@ Buffer = bytes | memoryview
 
 _BLOB = re.compile("[0-9a-f]{64}")
 _PART = ".trainer-part"
-"""Ends the name of a file that the trainer is still writing."""
+"""The suffix of a file that the trainer is still writing."""
 
 
 class GoneError(WeightsError):
-    """Weights are not here, or not any more."""
+    """The weights are not stored on this node."""
 
 
 class Blobs(Protocol):
-    """Keeps bytes under the id that follows from them."""
+    """A content-addressed store."""
 
     def put(self, pieces: Sequence[Buffer]) -> tuple[BlobId, int]:
-        """Keep the joined pieces; return their id and size."""
-        ...
+        """Store the concatenated pieces and return their id and size. Raises WeightsError on failure."""
 
     def open(self, blob: BlobId) -> AbstractContextManager[memoryview]:
-        """Show a blob's bytes, valid inside the context. Raises GoneError if it is not here."""
-        ...
+        """Expose a blob's bytes within a context. Raises `GoneError` if it is missing."""
 
     def drop(self, blob: BlobId) -> None:
-        """Forget a blob; none of that name is fine too."""
-        ...
+        """Delete a blob if it exists."""
 
 
 class MemoryBlobs:
-    """The blobs of one engine. `take` brings one over from another peer, without a copy."""
-
     def __init__(self) -> None:
         self._held: dict[BlobId, bytes] = {}
 
     def put(self, pieces: Sequence[Buffer]) -> tuple[BlobId, int]:
-        """Keep the joined pieces; return their id and size."""
         data = b"".join(pieces)
         blob = hash_blob(data)
         self._held[blob] = data
         return blob, len(data)
 
     def take(self, blob: BlobId, source: "MemoryBlobs") -> bool:
-        """Hold what another holds; say whether it did."""
+        """Share another store's blob without copying, and return whether it had the blob."""
         if blob in source._held:
             self._held[blob] = source._held[blob]
         return blob in source._held
 
     @contextmanager
     def open(self, blob: BlobId) -> Iterator[memoryview]:
-        """Show a blob's bytes."""
         if blob not in self._held:
             raise _gone(blob)
         yield memoryview(self._held[blob])
 
     def drop(self, blob: BlobId) -> None:
-        """Forget a blob."""
         self._held.pop(blob, None)
 
 
 class FolderBlobs:
-    """One file a blob, named by its id: a file of that name is always whole."""
+    """Stores each blob atomically in a file named by its id."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -79,12 +71,10 @@ class FolderBlobs:
             leftover.unlink(missing_ok=True)
 
     def put(self, pieces: Sequence[Buffer]) -> tuple[BlobId, int]:
-        """Write the joined pieces; return their id and size. Raises WeightsError if the disk refuses."""
         part = self._folder / f"{os.getpid()}{_PART}"
         try:
             with part.open("wb+") as file:
-                for piece in pieces:
-                    file.write(piece)
+                file.writelines(pieces)
                 file.flush()
                 os.fsync(file.fileno())
                 with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as mapped:
@@ -92,7 +82,7 @@ class FolderBlobs:
             part.replace(self._path(blob))
         except OSError as error:
             with suppress(OSError):
-                part.unlink(missing_ok=True)  # a full disk needs the room
+                part.unlink(missing_ok=True)  # free the space on a full disk
             raise WeightsError(
                 f"the weights could not be written: {error}", "free some disk space"
             ) from error
@@ -100,7 +90,6 @@ class FolderBlobs:
 
     @contextmanager
     def open(self, blob: BlobId) -> Iterator[memoryview]:
-        """Map a blob's file into memory."""
         try:
             with self._path(blob).open("rb") as file:
                 mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
@@ -110,8 +99,7 @@ class FolderBlobs:
             yield view
 
     def drop(self, blob: BlobId) -> None:
-        """Delete a blob's file."""
-        with suppress(FileNotFoundError, PermissionError):  # Windows keeps a file that is being sent
+        with suppress(FileNotFoundError, PermissionError):  # Windows cannot delete a file that is being sent
             self._path(blob).unlink()
 
     def _path(self, blob: BlobId) -> Path:

@@ -1,7 +1,7 @@
-"""All that a trainer needs to go on exactly where it stopped, in one file that survives a kill at any moment.
+"""Crash-safe checkpoints from which training resumes exactly.
 
-A checkpoint is a safetensors file: the tensors, and in the metadata a JSON of `Facts` and a SHA-256
-over both. The one before is kept, and used when the latest cannot be read.
+A checkpoint is a safetensors file whose metadata holds `CheckpointInfo` as JSON and a SHA-256 of that and the
+tensors. The previous checkpoint is kept in case the latest is unreadable.
 """
 
 import hashlib
@@ -13,7 +13,6 @@ from typing import Any, Protocol
 
 import msgspec
 import safetensors
-import torch
 from msgspec import Struct
 from safetensors.torch import save_file
 from torch import Tensor
@@ -21,7 +20,7 @@ from torch import Tensor
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.training.optimizer import Number
-from p2ptrain.trainer.weights.vector import Spec
+from p2ptrain.trainer.weights.vector import Spec, raw_bytes
 
 LATEST = "checkpoint.safetensors"
 PREVIOUS = "checkpoint.previous.safetensors"
@@ -29,16 +28,11 @@ REFUSED = "checkpoint.refused.safetensors"
 REFUSED_PREVIOUS = "checkpoint.refused.previous.safetensors"
 PART = "checkpoint.part"
 UNFINISHED = ".tmp*"
-"""What safetensors writes before it has that name: as large as a checkpoint, and left by who is killed."""
+"""Temporary files of safetensors, as large as a checkpoint, which a killed process leaves behind."""
 
 
 class Facts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What a checkpoint holds besides tensors.
-
-    fingerprint: of the swarm's task; only the same one goes on from here.
-    memory: the strategy's own.
-    numbers: what the optimiser remembers besides tensors.
-    """
+    """A checkpoint's metadata. memory: the strategy's state. numbers: the optimiser's scalar state."""
 
     fingerprint: str
     step: int
@@ -49,49 +43,41 @@ class Facts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 @dataclass(frozen=True)
 class State:
-    """A checkpoint in memory; nobody changes its tensors."""
+    """A checkpoint in memory. Its tensors are read-only."""
 
     facts: Facts
     tensors: dict[str, Tensor]
 
 
 def fingerprint(task: Task, cfg: Any, seed: int, spec: Spec) -> str:
-    """Return what two runs must have equal so that one can go on from the other's checkpoint."""
+    """Return a digest of everything that must match for a run to resume from a checkpoint."""
     parts = (task.name, task.version, msgspec.to_builtins(cfg), seed, spec)
     return hashlib.sha256(msgspec.json.encode(parts)).hexdigest()
 
 
 class Checkpoints(Protocol):
-    """Keeps the latest state."""
-
     def save(self, state: State) -> None:
-        """Keep a state in place of the one before. Raises WeightsError if that cannot be done."""
-        ...
+        """Replace the latest state. Raises WeightsError on failure."""
 
     def load(self, fingerprint: str) -> tuple[State | None, list[str]]:
-        """Return the latest usable state, and sentences about those that are not usable."""
-        ...
+        """Return the latest usable state, and notices about unusable ones."""
 
 
 class MemoryCheckpoints:
-    """The checkpoints of a simulated peer: they outlive its engine."""
+    """A simulated peer's checkpoints, which outlive its engine."""
 
     def __init__(self) -> None:
         self._state: State | None = None
 
     def save(self, state: State) -> None:
-        """Keep a state."""
         self._state = state
 
     def load(self, fingerprint: str) -> tuple[State | None, list[str]]:
-        """Return the state, if it is of the same task."""
         fits = self._state is not None and self._state.facts.fingerprint == fingerprint
         return (self._state if fits else None), []
 
 
 class FolderCheckpoints:
-    """The checkpoints of a peer in a folder of its own."""
-
     def __init__(self, folder: Path) -> None:
         self._folder = folder
         folder.mkdir(parents=True, exist_ok=True)
@@ -100,7 +86,7 @@ class FolderCheckpoints:
                 leftover.unlink(missing_ok=True)
 
     def save(self, state: State) -> None:
-        """Write beside the latest, and take its place when all is on the disk."""
+        """Write to a temporary file, and rename it once it is on disk."""
         part, latest = self._folder / PART, self._folder / LATEST
         text = msgspec.json.encode(state.facts)
         metadata = {"facts": text.decode(), "sha256": _digest(text, state.tensors)}
@@ -114,13 +100,13 @@ class FolderCheckpoints:
             _flush_folder(self._folder)
         except (OSError, safetensors.SafetensorError) as error:
             with suppress(OSError):
-                part.unlink(missing_ok=True)  # a full disk needs the room
+                part.unlink(missing_ok=True)  # free the space on a full disk
             raise WeightsError(
                 f"the checkpoint could not be written: {error}", "free some disk space"
             ) from error
 
     def load(self, fingerprint: str) -> tuple[State | None, list[str]]:
-        """Read the latest, else the one before. A file that cannot be used is set aside, not deleted."""
+        """Read the latest checkpoint, or else the previous one. Unusable files are renamed, not deleted."""
         notices: list[str] = []
         for name, aside in ((LATEST, REFUSED), (PREVIOUS, REFUSED_PREVIOUS)):
             path = self._folder / name
@@ -135,18 +121,14 @@ class FolderCheckpoints:
 
 
 def peek(folder: Path, fingerprint: str) -> State:
-    """Read the latest usable state and leave all files as they are; a trainer may be writing.
-
-    Raises:
-        WeightsError: there is none of this task.
-    """
-    trouble = WeightsError("nothing was trained and saved yet", "`p2ptrain start` trains")
+    """Read the latest usable state without changing files, even during a save. Raises WeightsError."""
+    failure = WeightsError("no checkpoint has been saved yet", "run `p2ptrain start` to train")
     for path in (folder / LATEST, folder / PREVIOUS, folder / LATEST):
         try:
             return _read(path, fingerprint)
         except WeightsError as error:
-            trouble = error if path.exists() else trouble
-    raise trouble
+            failure = error if path.exists() else failure
+    raise failure
 
 
 def _read(path: Path, fingerprint: str) -> State:
@@ -161,17 +143,17 @@ def _read(path: Path, fingerprint: str) -> State:
     if metadata.get("sha256") != _digest(text, tensors):
         raise WeightsError(f"the checkpoint {path.name} is damaged")
     if facts.fingerprint != fingerprint:
-        raise WeightsError(f"the checkpoint {path.name} is of another task or another version of it")
+        raise WeightsError(f"the checkpoint {path.name} belongs to another task or task version")
     return State(facts, tensors)
 
 
 def _digest(text: bytes, tensors: dict[str, Tensor]) -> str:
-    """Hash what a checkpoint says, so that a disk that forgets is noticed."""
+    """Hash a checkpoint's contents to detect disk corruption."""
     digest = hashlib.sha256(text)
     for name in sorted(tensors):
         tensor = tensors[name]
         digest.update(f"\0{name}\0{tensor.dtype}\0{tuple(tensor.shape)}\0".encode())
-        digest.update(tensor.contiguous().reshape(-1).view(torch.uint8).numpy().data)
+        digest.update(raw_bytes(tensor))
     return digest.hexdigest()
 
 
@@ -181,7 +163,7 @@ def _flush(path: Path) -> None:
 
 
 def _flush_folder(folder: Path) -> None:
-    """Make the renames last. Windows cannot open folders, and orders renames itself."""
+    """Make the renames durable. Windows cannot open folders, and orders renames itself."""
     if os.name == "nt":
         return
     handle = os.open(folder, os.O_RDONLY)

@@ -1,24 +1,7 @@
-"""Trained numbers as few bytes, and back. A new codec is a new file and a line in the table.
+"""Codecs that compress float32 vectors. To add one, write a class and list it in `CODECS`.
 
-Both ways are pure functions of tensors, on any device. The size of the bytes follows from the count of
-numbers alone. Whatever the bytes are, what comes back is finite, or they are refused.
-
-The largest few of each chunk, by place, sign and one of two sizes; all others count as zero.
-
-14 bits for each number that is kept, and 8 bytes for each chunk. What is left out must not be lost: see
-`strategy/outer_step.py`. Source: SparseLoCo (2508.15706), which sends 2 bits a value as well.
-
-Whole steps from -127 to 127, of a size that each block of numbers has for itself: 1.004 bytes a number.
-
-As the numbers are: 4 bytes each, exact.
-
-Rounded to 8 bits of precision: 2 bytes a number.
-
-Whether numbers are finite, told by the least and the greatest: 50 times faster than one by one.
-
-What a codec is.
-
-Places of 12 bits and values of 2 bits, packed into bytes; what fills up the last bytes is not read.
+Encoding and decoding are pure functions on any device. The encoded size depends only on the number of values.
+Decoding either returns finite values or raises, whatever the input.
 """
 
 from collections.abc import Iterator
@@ -33,48 +16,42 @@ from torch.nn.functional import pad
 from p2ptrain.protocol.errors import ManifestError, WeightsError
 from p2ptrain.protocol.manifest import AUTO
 
+PRECISION = 2.0**-8
+"""The largest relative error of a normal bf16 value."""
 
-def places_bytes(count: int) -> int:
-    """Return how many bytes so many places take."""
-    return -(-count // 2) * 3
+TINIEST = 2.0**-133
+"""The smallest positive bf16 value."""
 
+BLOCK = 1024
+"""Values that share an int8 scale. This confines the damage of an outlier, for 0.4 % more bytes."""
 
-def pack_places(places: Tensor) -> Tensor:
-    """Write numbers from 0 to 4095, two in three bytes, the low bits first."""
-    first, second = pad(places, (0, len(places) % 2)).view(-1, 2).unbind(1)
-    packed = torch.stack([first & 255, first >> 8 | (second & 15) << 4, second >> 4], 1)
-    return packed.to(torch.uint8).view(-1)
+STEPS = 127
+SCALE_MIN = torch.finfo(torch.float32).tiny
+SCALE_MAX = 2.0**120
+"""Scales must be safe to divide by, and finite when multiplied by 128."""
 
+AT_ONCE = 31 << 10
+"""Values processed at a time. They fit in the CPU cache and are just too few for torch to use several
+threads, which would synchronise after each operation, taking 20 ms on a busy computer (measured)."""
 
-def unpack_places(data: Tensor, count: int) -> Tensor:
-    """Read so many places: int64."""
-    low, middle, high = data.long().view(-1, 3).unbind(1)
-    return torch.stack([low | (middle & 15) << 8, middle >> 4 | high << 4], 1).view(-1)[:count]
+ROUNDING = 1.5 * 2.0**23
+"""Adding and subtracting this rounds to an integer. `round` would use several threads."""
 
+SLACK = 1e-4
+"""Floating-point error adds at most this fraction of a step to the quantisation error."""
 
-def values_bytes(count: int) -> int:
-    """Return how many bytes so many values take."""
-    return -(-count // 4)
+CHUNK = 4096
+"""Top-k selects within chunks of this size, so an index takes 12 bits."""
 
+TINY = torch.finfo(torch.float32).tiny
+"""Division by anything smaller is inexact."""
 
-def pack_values(values: Tensor) -> Tensor:
-    """Write numbers from 0 to 3, four in a byte, the low bits first."""
-    first, second, third, fourth = pad(values, (0, -len(values) % 4)).view(-1, 4).unbind(1)
-    return (first | second << 2 | third << 4 | fourth << 6).to(torch.uint8)
-
-
-def unpack_values(data: Tensor, count: int) -> Tensor:
-    """Read so many values: int64."""
-    numbers = data.long()
-    return torch.stack([numbers >> shift & 3 for shift in (0, 2, 4, 6)], 1).view(-1)[:count]
+NEGATIVE, LARGE = 2, 1
+"""The two bits of a top-k value."""
 
 
 class Part(Struct, frozen=True):
-    """A stretch of a codec's bytes that is no tensor of the net, as safetensors describes it.
-
-    name: begins with a dot: no tensor of a net does.
-    tag: its number format.
-    """
+    """An auxiliary tensor of a codec. Its name starts with a dot; `tag` is its safetensors dtype."""
 
     name: str
     tag: str
@@ -83,13 +60,12 @@ class Part(Struct, frozen=True):
 
 
 class Codec(Protocol):
-    """One way to write `count` float32 numbers: first the parts, then `width` bytes for each number.
+    """An encoding of float32 values: the auxiliary `parts`, then `width` bytes per value.
 
     Attributes:
         name: as in manifests and headers.
-        whole: fit for weights; otherwise for differences only.
-        tag: what safetensors calls the format of a number; empty if numbers are not written one by one.
-        width: bytes of a number.
+        whole: whether it suits full weights rather than only deltas.
+        tag: the safetensors dtype of a value; empty for sparse codecs.
     """
 
     name: str
@@ -98,70 +74,44 @@ class Codec(Protocol):
     width: int
 
     def parts(self, count: int) -> tuple[Part, ...]:
-        """Return what comes before the numbers."""
-        ...
+        """Return the sections that precede the values."""
 
     def encode(self, vector: Tensor) -> Tensor:
-        """Return bytes, uint8, where the numbers are; they may share memory with the numbers.
-
-        Args:
-            vector: shape (count,), float32, contiguous, count > 0.
+        """Encode a non-empty, contiguous float32 vector as uint8 on its device, possibly as a view.
 
         Raises:
-            WeightsError: a number is not finite, or leaves the codec's range.
+            WeightsError: a value is not finite or is outside the codec's range.
         """
-        ...
 
     def decode(self, data: Tensor, count: int) -> Tensor:
-        """Return numbers, shape (count,), float32, where the bytes are; they may share memory with the bytes.
-
-        Args:
-            data: shape (size(count),), uint8, contiguous, at a multiple of 4 bytes.
-            count: of numbers.
+        """Decode contiguous, 4-byte aligned uint8 of the right size on its device, possibly as a view.
 
         Raises:
-            WeightsError: no numbers are written like that.
+            WeightsError: the data is invalid.
         """
-        ...
 
     def bound(self, vector: Tensor) -> Tensor:
-        """Return how far each number may be off after both ways: shape (count,)."""
-        ...
+        """Return each value's maximum round-trip error."""
 
 
 def size(codec: Codec, count: int) -> int:
-    """Return how many bytes `count` numbers take."""
+    """Return the encoded size of `count` values in bytes."""
     return sum(part.size_bytes for part in codec.parts(count)) + count * codec.width
 
 
 def check_finite(vector: Tensor) -> None:
-    """Demand that every number is finite.
-
-    Raises:
-        WeightsError: one is not.
-    """
-    check(torch.isfinite(torch.stack(torch.aminmax(vector))))  # NaN goes through
+    """Raise WeightsError unless all values are finite. Testing only the extremes is 50 times faster."""
+    check(torch.isfinite(torch.stack(torch.aminmax(vector))))  # NaN propagates
 
 
 def check(fits: Tensor) -> None:
-    """Demand that all of it is true. Only here a codec waits for the device.
-
-    Raises:
-        WeightsError: it is not.
-    """
+    """Raise WeightsError unless all of `fits` is true. This is a codec's only synchronisation."""
     if not bool(fits.all()):
         raise WeightsError("weights that are not finite, or out of range")
 
 
-PRECISION = 2.0**-8
-"""Largest relative error of a number that is not tiny."""
-
-TINIEST = 2.0**-133
-"""The smallest number of this format above zero."""
-
-
 class BF16:
-    """Range of float32, up to 3.39e38."""
+    """2 bytes per value, with 8 bits of precision and a range up to 3.39e38."""
 
     name = "bf16"
     whole = True
@@ -186,7 +136,7 @@ class BF16:
 
 
 class F32:
-    """Neither way copies anything."""
+    """4 bytes per value, exact and zero-copy."""
 
     name = "f32"
     whole = True
@@ -209,27 +159,8 @@ class F32:
         return torch.zeros_like(vector)
 
 
-BLOCK = 1024
-"""Numbers that share a step. One outlier costs only so many others their precision, for 0.4 % more bytes."""
-
-STEPS = 127
-SCALE_MIN = torch.finfo(torch.float32).tiny
-SCALE_MAX = 2.0**120
-"""A step of 0 divides badly; 128 of the largest one are finite."""
-
-AT_ONCE = 31 << 10
-"""So many numbers stay in a processor's cache, and are just too few for torch to use several threads: these
-would wait for each other after each operation, 20 ms at a time on a busy computer (measured)."""
-
-ROUNDING = 1.5 * 2.0**23
-"""Added and taken away again, it rounds to whole numbers; for `round` torch does use several threads."""
-
-SLACK = 1e-4
-"""Multiplying and rounding put a number that much of a step further off than half of it, at most."""
-
-
 class Int8:
-    """Numbers up to 1.6e38."""
+    """Integers from -127 to 127 with a scale per block: 1.004 bytes per value, up to 1.6e38."""
 
     name = "int8"
     whole = True
@@ -250,7 +181,7 @@ class Int8:
             scales[blocks] = scale
             torch.mul(group, scale.reciprocal_().unsqueeze(1), out=sizes)
             steps[numbers].copy_(sizes.add_(ROUNDING).sub_(ROUNDING).view(-1))
-        check(scales <= SCALE_MAX)  # NaN is not
+        check(scales <= SCALE_MAX)  # also fails for NaN
         return data
 
     def decode(self, data: Tensor, count: int) -> Tensor:
@@ -272,13 +203,13 @@ class Int8:
 
 
 def _cut(data: Tensor, count: int) -> tuple[Tensor, Tensor]:
-    """Return the scales and the steps that bytes hold."""
+    """Split encoded data into scales and quantised values."""
     head = len(data) - count
     return data[:head].view(torch.float32), data[head:].view(torch.int8)
 
 
 def _groups(count: int, device: torch.device) -> Iterator[tuple[slice, slice, int]]:
-    """Cut numbers into what is worked on at once: which numbers, which blocks, and how long those are."""
+    """Yield the value slice, block slice and block width of each unit of work."""
     even = count // BLOCK * BLOCK
     at_once = AT_ONCE if device.type == "cpu" else max(even, BLOCK)
     for begin in range(0, even, at_once):
@@ -288,22 +219,11 @@ def _groups(count: int, device: torch.device) -> Iterator[tuple[slice, slice, in
         yield slice(even, count), slice(even // BLOCK, even // BLOCK + 1), count - even
 
 
-CHUNK = 4096
-"""Numbers that compete with each other; a place among them takes 12 bits."""
-
-
-TINY = torch.finfo(torch.float32).tiny
-"""Dividing by less is not exact."""
-
-NEGATIVE, LARGE = 2, 1
-"""What the two bits of a value say."""
-
-
 class TopK:
-    """Any finite numbers.
+    """Keeps the largest `percent` of each chunk, rounded up, as an index, a sign and one of two magnitudes.
 
-    Args:
-        percent: of a chunk that is kept, rounded up.
+    That takes 14 bits per kept value and 8 bytes per chunk, as in SparseLoCo (2508.15706). The dropped values
+    need error feedback; see `strategy/outer_step.py`.
     """
 
     whole = False
@@ -317,10 +237,10 @@ class TopK:
     def parts(self, count: int) -> tuple[Part, ...]:
         scales = 2 * -(-count // CHUNK)
         kept = count // CHUNK * self._kept(CHUNK) + self._kept(count % CHUNK)
-        places, values = places_bytes(kept), values_bytes(kept)
+        indices, values = places_bytes(kept), values_bytes(kept)
         return (
             Part(".scales", "F32", scales, 4 * scales),
-            Part(".places", "U8", places, places),
+            Part(".places", "U8", indices, indices),
             Part(".values", "U8", values, values),
         )
 
@@ -330,9 +250,9 @@ class TopK:
             for chunks in _chunks(vector)
             for some in torch.split(chunks, AT_ONCE // self._kept(chunks.shape[1]))
         ]
-        scales, places, values = (torch.cat(same) for same in zip(*sketches, strict=True))
+        scales, indices, values = (torch.cat(same) for same in zip(*sketches, strict=True))
         check(torch.isfinite(scales))
-        return torch.cat([scales.view(torch.uint8), pack_places(places), pack_values(values)])
+        return torch.cat([scales.view(torch.uint8), pack_places(indices), pack_values(values)])
 
     def decode(self, data: Tensor, count: int) -> Tensor:
         head, middle, tail = torch.split(data, [part.size_bytes for part in self.parts(count)])
@@ -341,9 +261,9 @@ class TopK:
         rows = [len(some) for some in chunks]
         kept = [len(some) * self._kept(some.shape[1]) for some in chunks]
         scales = torch.split(head.view(torch.float32).view(-1, 2), rows)
-        places = torch.split(unpack_places(middle, sum(kept)), kept)
+        indices = torch.split(unpack_places(middle, sum(kept)), kept)
         values = torch.split(unpack_values(tail, sum(kept)), kept)
-        for sketch in zip(chunks, scales, places, values, strict=True):
+        for sketch in zip(chunks, scales, indices, values, strict=True):
             _draw(*sketch)
         return vector
 
@@ -357,35 +277,35 @@ class TopK:
 
 
 def _chunks(vector: Tensor) -> list[Tensor]:
-    """Return whole chunks as rows, and the rest as a row, each if there is any."""
+    """Return the full chunks as a matrix and the remainder as a row, omitting either if empty."""
     even = len(vector) // CHUNK * CHUNK
     whole, rest = vector[:even].view(-1, CHUNK), vector[even:].view(1, -1)
     return [some for some in (whole, rest) if some.numel()]
 
 
 def _sketch(chunks: Tensor, kept: int) -> tuple[Tensor, Tensor, Tensor]:
-    """Return the two sizes of each chunk, and the places and values of what is kept, flat."""
+    """Return each chunk's two magnitudes and the kept indices and values, all flattened."""
     at_once = AT_ONCE // CHUNK if chunks.device.type == "cpu" else len(chunks)
-    places = torch.cat([_largest(some.abs(), kept) for some in torch.split(chunks, at_once)]).sort(1).values
-    numbers = chunks.gather(1, places)
+    indices = torch.cat([_largest(some.abs(), kept) for some in torch.split(chunks, at_once)]).sort(1).values
+    numbers = chunks.gather(1, indices)
     peak = numbers.abs().amax(1, keepdim=True).clamp_min_(TINY)
     sizes = numbers.abs() / peak
-    border = sizes.mean(1, keepdim=True)
-    for _ in range(2):  # the second time it moves by little
-        large = sizes > border
+    threshold = sizes.mean(1, keepdim=True)
+    for _ in range(2):  # the threshold barely moves in the second pass
+        large = sizes > threshold
         counts = large.sum(1, keepdim=True)
         upper = (sizes * large).sum(1, keepdim=True) / counts.clamp_min(1)
         lower = (sizes * ~large).sum(1, keepdim=True) / (kept - counts).clamp_min(1)
-        border = (upper + lower) / 2
+        threshold = (upper + lower) / 2
     values = (numbers < 0) * NEGATIVE + large * LARGE
-    return torch.cat([lower, upper], 1).mul_(peak).view(-1), places.view(-1), values.view(-1)
+    return torch.cat([lower, upper], 1).mul_(peak).view(-1), indices.view(-1), values.view(-1)
 
 
 def _largest(sizes: Tensor, kept: int) -> Tensor:
-    """Return the places of the largest in each row: (rows, kept).
+    """Return the indices of each row's largest values, shape (rows, kept).
 
-    They lie in those columns of a row whose largest number is among the largest of all columns. So only
-    heads and chosen columns are searched: 2.5 times faster than whole rows (1 %, measured).
+    With a row folded into columns, they are in the columns with the largest maxima. Searching only those is
+    2.5 times faster than searching whole rows (measured at 1 %).
     """
     rows, width = sizes.shape
     columns = 1 << ceil(log2(CHUNK * kept) / 2)
@@ -400,35 +320,58 @@ def _largest(sizes: Tensor, kept: int) -> Tensor:
     return candidates.gather(1, best)
 
 
-def _draw(chunks: Tensor, scales: Tensor, places: Tensor, values: Tensor) -> None:
-    """Put what was kept into chunks of zeros.
-
-    Raises:
-        WeightsError: a size is no size, or places are not within the chunk and in order.
-    """
+def _draw(chunks: Tensor, scales: Tensor, indices: Tensor, values: Tensor) -> None:
+    """Scatter kept values into zeroed chunks. Raises WeightsError for invalid magnitudes or indices."""
     rows, width = chunks.shape
-    places, values = places.view(rows, -1), values.view(rows, -1)
-    in_order = (places[:, 1:] > places[:, :-1]).all() & (places[:, -1] < width).all()
+    indices, values = indices.view(rows, -1), values.view(rows, -1)
+    in_order = (indices[:, 1:] > indices[:, :-1]).all() & (indices[:, -1] < width).all()
     check(in_order & (torch.isfinite(scales) & (scales >= 0)).all())
     sizes = scales.gather(1, values & LARGE)
-    chunks.scatter_(1, places, torch.where(values >= NEGATIVE, -sizes, sizes))
+    chunks.scatter_(1, indices, torch.where(values >= NEGATIVE, -sizes, sizes))
 
 
-__all__ = ["CODECS", "Codec", "Part", "find"]
+def places_bytes(count: int) -> int:
+    return -(-count // 2) * 3
+
+
+def pack_places(indices: Tensor) -> Tensor:
+    """Pack 12-bit indices, two per three bytes, low bits first."""
+    first, second = pad(indices, (0, len(indices) % 2)).view(-1, 2).unbind(1)
+    packed = torch.stack([first & 255, first >> 8 | (second & 15) << 4, second >> 4], 1)
+    return packed.to(torch.uint8).view(-1)
+
+
+def unpack_places(data: Tensor, count: int) -> Tensor:
+    """Unpack `count` indices as int64, ignoring the padding."""
+    low, middle, high = data.long().view(-1, 3).unbind(1)
+    return torch.stack([low | (middle & 15) << 8, middle >> 4 | high << 4], 1).view(-1)[:count]
+
+
+def values_bytes(count: int) -> int:
+    return -(-count // 4)
+
+
+def pack_values(values: Tensor) -> Tensor:
+    """Pack 2-bit values, four per byte, low bits first."""
+    first, second, third, fourth = pad(values, (0, -len(values) % 4)).view(-1, 4).unbind(1)
+    return (first | second << 2 | third << 4 | fourth << 6).to(torch.uint8)
+
+
+def unpack_values(data: Tensor, count: int) -> Tensor:
+    """Unpack `count` values as int64, ignoring the padding."""
+    numbers = data.long()
+    return torch.stack([numbers >> shift & 3 for shift in (0, 2, 4, 6)], 1).view(-1)[:count]
+
 
 TOP = (TopK("topk", 1), TopK("topk3", 3), TopK("topk10", 10))
-"""1 % reaches the accuracy of f32 where parts are alike; 3 and 10 % are for skewed ones."""
+"""1 % matches the accuracy of f32 on IID data; 3 and 10 % are for skewed data."""
 
 CODECS: dict[str, Codec] = {codec.name: codec for codec in (F32(), BF16(), Int8(), *TOP)}
 
 
 def find(name: str) -> Codec:
-    """Return a codec by its name. Under `auto`, what names no codec of its own is exact.
-
-    Raises:
-        ManifestError: there is none.
-    """
+    """Return a codec by name, with f32 for `auto`. Raises ManifestError if it is unknown."""
     name = "f32" if name == AUTO else name
     if name not in CODECS:
-        raise ManifestError(f"there is no codec `{name}`", f"known are: {', '.join(CODECS)}")
+        raise ManifestError(f"there is no codec `{name}`", f"choose from: {', '.join(CODECS)}")
     return CODECS[name]

@@ -1,4 +1,4 @@
-"""Weights out of files that others wrote: safetensors, and checkpoints of torch without any code in them."""
+"""Imports weights from safetensors files and torch checkpoints without running any code in them."""
 
 import pickle as _pickle  # noqa: TID251 - only the name of its error is used
 import re
@@ -19,10 +19,10 @@ from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.types import clean
 
 WITHIN = ("state_dict", "model_state_dict", "model_state", "model", "module", "net", "weights")
-"""Under these names training scripts keep the weights, beside what else they remember."""
+"""Keys under which training scripts usually save the weights."""
 
 NAMED = 3
-"""So many names are told of those that do not fit."""
+"""How many names an error message lists."""
 
 DAMAGE = (
     _pickle.UnpicklingError,
@@ -38,22 +38,21 @@ DAMAGE = (
     TypeError,
     ValueError,
 )
-"""What torch raises over a file that was cut or overwritten, besides errors of the system."""
+"""What torch raises for a truncated or corrupt file, apart from OSError."""
 
 _CODE = re.compile(r"GLOBAL ([\w.]+)")
 
 COUNTERS = (torch.int64, torch.int32, torch.uint8, torch.bool)
 
-
 OTHER_KINDS = {
-    b"version https://git-lfs": ("only a Git LFS pointer to the weights", "get the file: `git lfs pull`"),
+    b"version https://git-lfs": ("only a Git LFS pointer to the weights", "fetch the file: `git lfs pull`"),
     b"<": ("a web page", "download the file itself, not the page that shows it"),
     b"GGUF": ("a GGUF file", ""),
-    b"\x89HDF": ("an HDF5 file, as Keras writes", ""),
-    b"\x93NUMPY": ("an array of NumPy", ""),
-    b"\x1f\x8b": ("compressed by gzip", "unpack it first"),
+    b"\x89HDF": ("an HDF5 (Keras) file", ""),
+    b"\x93NUMPY": ("a NumPy array", ""),
+    b"\x1f\x8b": ("compressed with gzip", "unpack it first"),
 }
-"""By their first bytes."""
+"""A description and a hint for other file types, by magic bytes."""
 
 PLAIN_DATA = (
     "argparse.Namespace",
@@ -64,11 +63,11 @@ PLAIN_DATA = (
     *(f"numpy.{core}.multiarray.{name}" for core in ("core", "_core") for name in ("scalar", "_reconstruct")),
     *(f"{module}.{kind}Path" for module in ("pathlib", "pathlib._local") for kind in ("Posix", "Windows")),
 )
-"""What scripts save beside the weights: arguments, a best score. They are skipped, not built."""
+"""Types that scripts save next to the weights, such as arguments. They are skipped, not constructed."""
 
 _SHARD = re.compile(r"(.*)-[0-9]{5}-of-([0-9]{5})(\.\w+)")
 STATE_DICT = "save the weights alone: torch.save(net.state_dict(), …)"
-WANTED = "give a .safetensors file, or a checkpoint of torch"
+WANTED = "use a .safetensors file or a torch checkpoint"
 
 Say = Callable[[str], None]
 
@@ -79,30 +78,30 @@ class _Skipped:
     def __setstate__(self, _: object) -> None: ...
 
 
-def read(path: Path, say: Say = lambda _: None) -> dict[str, Tensor]:
-    """Read all tensors of a file, on the CPU; of a shard, those of all shards. Nothing in it is run.
+def read(path: Path, notify: Say = lambda _: None) -> dict[str, Tensor]:
+    """Read a file's tensors onto the CPU. Given one shard, read all shards.
 
     Raises:
-        WeightsError: it is not there, damaged, of another kind, or holds code.
+        WeightsError: the file is missing, damaged, of another type, or contains code.
     """
     shard = _SHARD.fullmatch(path.name)
     if shard is None or not path.exists():
-        return _read_one(path, say)
+        return _read_one(path, notify)
     count = int(shard[2])
     parts = [path.with_name(f"{shard[1]}-{n:05}-of-{shard[2]}{shard[3]}") for n in range(1, count + 1)]
     if missing := [part.name for part in parts if not part.exists()]:
-        raise WeightsError(f"{path} is one part of {count}", f"put {_some(missing)} beside it")
-    return {name: value for part in parts for name, value in _read_one(part, say).items()}
+        raise WeightsError(f"{path} is one part of {count}", f"put {abbreviate(missing)} beside it")
+    return {name: value for part in parts for name, value in _read_one(part, notify).items()}
 
 
-def _read_one(path: Path, say: Say) -> dict[str, Tensor]:
+def _read_one(path: Path, notify: Say) -> dict[str, Tensor]:
     try:
         with path.open("rb") as file:
             head = file.read(32)
-        if head[4:9] != b"\0\0\0\0{":  # safetensors begin with a length, so with any byte
+        if head[4:9] != b"\0\0\0\0{":  # safetensors starts with a length, so its first byte can be anything
             _refuse_other_kinds(path, head)
             if head.startswith((b"PK", b"\x80")):
-                return _tensors(_read_torch(path), path, say)
+                return _tensors(_read_torch(path), path, notify)
         return load_file(path)
     except (OSError, safetensors.SafetensorError) as error:
         why = getattr(error, "strerror", None) or str(error)
@@ -118,19 +117,19 @@ def _refuse_other_kinds(path: Path, head: bytes) -> None:
     with suppress(*DAMAGE), zipfile.ZipFile(path) as archive:
         names = {name.partition("/")[2] for name in archive.namelist()}
         if names & {"constants.pkl", "archive_format"}:
-            kind = "TorchScript" if "constants.pkl" in names else "of torch.export"
+            kind = "TorchScript" if "constants.pkl" in names else "a torch.export archive"
             raise WeightsError(f"{path} is {kind}: a program, not only weights", STATE_DICT)
         if "data.pkl" not in names:
-            raise WeightsError(f"{path} is a zip archive, but no checkpoint of torch", WANTED)
+            raise WeightsError(f"{path} is a zip archive, but not a torch checkpoint", WANTED)
 
 
 def fit(found: Mapping[str, Tensor], net: nn.Module) -> None:
-    """Put weights into a net. A prefix that all names have is left out, or added.
+    """Load weights into a model, adding or removing a common name prefix.
 
-    Counters may be missing or too many: they do not change what a net says. A shared tensor needs one name.
+    Missing or extra counters are ignored, as they do not affect the output. Tied tensors need only one name.
 
     Raises:
-        WeightsError: a name is missing or too many, a shape differs, or a number is not finite.
+        WeightsError: a name is missing or unexpected, a shape differs, or a value is not finite.
     """
     wanted = {name: value for name, value in net.state_dict().items() if isinstance(value, Tensor)}
     renamed = _rename({name.replace("_orig_mod.", ""): value for name, value in found.items()}, wanted)
@@ -140,24 +139,21 @@ def fit(found: Mapping[str, Tensor], net: nn.Module) -> None:
     missing = [name for name in needed if name not in renamed and wanted[name].data_ptr() not in filled]
     extra = [name for name in renamed if name not in wanted]
     if missing or extra:
-        parts = ([f"{_some(missing)} missing"] if missing else []) + (
-            [f"{_some(extra)} too many"] if extra else []
-        )
+        problems = {"missing": missing, "unexpected": extra}
+        parts = [f"{abbreviate(names)} {problem}" for problem, names in problems.items() if names]
         raise WeightsError(
-            f"the weights are of another model: {', and '.join(parts)}",
-            "choose the model that they are of: `--set model=…`",
+            f"the weights belong to another model: {', and '.join(parts)}",
+            "choose the matching model: `--set model=…`",
         )
     for name, value in renamed.items():
         if value.shape != wanted[name].shape:
             there, here = tuple(value.shape), tuple(wanted[name].shape)
             raise WeightsError(
-                f"the weights are of another size: `{name}` is {there} there and {here} in the model",
-                "choose the settings that they were made with: `--set width=…` and the like",
+                f"the shapes differ: `{name}` is {there} in the file and {here} in the model",
+                "use the settings they were trained with, such as `--set width=…`",
             )
         if not torch.isfinite(value).all():
-            raise WeightsError(
-                f"the weights are not finite: `{name}`", "they are of a training that diverged"
-            )
+            raise WeightsError(f"the weights are not finite: `{name}`", "their training run diverged")
     with torch.no_grad():
         for name, value in renamed.items():
             wanted[name].copy_(value)
@@ -176,15 +172,15 @@ def _read_torch(path: Path) -> Any:
         names = _CODE.search(str(error)) if isinstance(error, _pickle.UnpicklingError) else None
         if names:
             raise WeightsError(
-                f"{path} holds code, not only weights: it wants `{names[1]}`; it was not run",
+                f"{path} contains code, not only weights: it refers to `{names[1]}`, which was not run",
                 STATE_DICT,
             ) from None
-        raise WeightsError(f"{path} is damaged, or is no checkpoint of torch", "get the file again") from None
+        raise WeightsError(f"{path} is damaged or is not a torch checkpoint", "get the file again") from None
 
 
-def _tensors(content: Any, path: Path, say: Say) -> dict[str, Tensor]:
+def _tensors(content: Any, path: Path, notify: Say) -> dict[str, Tensor]:
     """Find the weights among what a training script saved."""
-    for _ in range(8):  # a mapping may hold itself
+    for _ in range(8):  # a mapping may contain itself
         if not isinstance(content, Mapping):
             break
         tensors = {str(name): value for name, value in content.items() if isinstance(value, Tensor)}
@@ -197,10 +193,12 @@ def _tensors(content: Any, path: Path, say: Say) -> dict[str, Tensor]:
         chosen = (usual or sets)[0]
         if others := [clean(str(name)) for name in sets if name != chosen]:
             taken = clean(str(chosen))
-            say(f"{path} holds {len(others) + 1} sets of weights: took `{taken}`, not {_some(others)}")
+            notify(
+                f"{path} holds {len(others) + 1} sets of weights: took `{taken}`, not {abbreviate(others)}"
+            )
         content = content[chosen]
     raise WeightsError(
-        f"{path} holds no weights", f"known are a state_dict, and one under {', '.join(WITHIN)}"
+        f"{path} holds no weights", f"expected a state_dict, possibly under {', '.join(WITHIN)}"
     )
 
 
@@ -210,7 +208,7 @@ def _are_weights(value: Any) -> bool:
 
 
 def _rename(found: Mapping[str, Tensor], wanted: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Take off, or put before all names, what makes the most of them known; at best nothing."""
+    """Add or remove the prefix that makes the most names match, preferring no change."""
     prefixes = {""}
     for name in wanted:
         prefixes |= {other[: -len(name)] for other in found if other.endswith(f".{name}")}
@@ -227,6 +225,6 @@ def _rename(found: Mapping[str, Tensor], wanted: Mapping[str, Tensor]) -> dict[s
     return best
 
 
-def _some(names: list[str]) -> str:
+def abbreviate(names: list[str]) -> str:
     shown = ", ".join(f"`{name}`" for name in names[:NAMED])
     return f"{shown} and {len(names) - NAMED} more" if len(names) > NAMED else shown

@@ -1,17 +1,16 @@
-"""Weights as bytes: safetensors with one allowed header for a given model, codec, base and ranges.
+"""Serialises weights as safetensors, with exactly one valid header per model, codec, base and ranges.
 
-Layout: u64 little-endian header length, JSON header padded with spaces to 8 bytes, the numbers that are
-not trained as float32, then the trained ones by the codec, each in the order of the spec. Header and size
-follow from spec, codec, base and ranges alone, so a receiver compares them with its own and parses nothing
-that a stranger wrote but the name of a base and the ranges.
+The layout is a little-endian u64 header length, the JSON header padded with spaces to 8 bytes, the untrained
+values as float32, and the encoded trained values, each in spec order. A receiver computes the header and size
+itself and compares them, so it parses only the codec, base and ranges from a peer.
 
-A **delta** names its base, the blob of other weights: its trained numbers are differences from those. The
-others are not: a variance that is a sum may be rounded to zero.
+A **delta** names a base blob, and its trained values are differences from that base. Untrained values are
+absolute, since a variance rebuilt from a difference could round to zero.
 
-**Pieces** name ranges: only these numbers are written. Elsewhere they are zero, or as in the base of a
-delta, which may be pieces itself.
+A **partial** blob holds only the values in its ranges. The rest are zero or, in a delta, come from the base,
+which may itself be partial.
 
-Tensors as plain bytes, one after the other: how weights travel once, whatever their dtype.
+Frozen and initial weights are sent only once, as concatenated raw bytes of any dtype.
 """
 
 import math
@@ -30,70 +29,56 @@ from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.protocol.types import BlobId, Ranges, Ref
 from p2ptrain.trainer.swarm_files import reference_of
 from p2ptrain.trainer.weights import codecs
-from p2ptrain.trainer.weights import vector as weights_vector
 from p2ptrain.trainer.weights.blobs import Buffer, GoneError
-from p2ptrain.trainer.weights.codecs import CODECS, Codec, size
-from p2ptrain.trainer.weights.vector import Entry, Spec
-
-
-def pieces(tensors: Iterable[Tensor]) -> Iterator[memoryview]:
-    """Give their bytes; only one tensor at a time leaves its device."""
-    for tensor in tensors:
-        yield tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data
-
-
-def reference(tensors: Iterable[Tensor]) -> str:
-    """Return the digest by which members compare them, and ask for them."""
-    return reference_of(pieces(tensors))
-
-
-def load(file: Path, tensors: Iterable[Tensor]) -> None:
-    """Fill tensors from a file of `pieces`.
-
-    Raises:
-        WeightsError: it has another size; nothing is changed.
-    """
-    filled = [tensor for tensor in tensors if tensor.numel()]
-    if file.stat().st_size != sum(tensor.nbytes for tensor in filled):
-        raise WeightsError("the swarm's weights do not fit this net", "build the same net as its founder")
-    with file.open("rb") as stream:
-        for tensor in filled:
-            numbers = torch.frombuffer(bytearray(stream.read(tensor.nbytes)), dtype=tensor.dtype)
-            tensor.data.copy_(numbers.view(tensor.shape))
-
+from p2ptrain.trainer.weights.codecs import CODECS, Codec
+from p2ptrain.trainer.weights.vector import (
+    TEXT_BYTES_MAX,
+    Spec,
+    check,
+    part,
+    put,
+    raw_bytes,
+    read,
+    size,
+    take,
+    write,
+)
 
 FORMAT = "p2ptrain-weights-1"
 
 NORM_FACTOR = 100.0
-"""Weights longer than this times the own ones (plus one) are refused: training never moves that far,
-and a huge vector would rule any average it enters. Guess."""
+"""Weights whose norm exceeds this times (1 + the local norm) are refused. Training never moves that far, and
+a huge vector would dominate any average (guess)."""
 
 AT_ONCE = 31 << 10
-"""So many numbers are squared at once: 10 times faster than the whole (measured)."""
+"""Values squared at a time, which is 10 times faster than all at once (measured)."""
 
 EXACT = "f32"
-"""Whole weights may always travel like this, whatever the manifest says."""
+"""Full weights may always use this codec, whatever the manifest says."""
 
 _METADATA = re.compile(
     rb'\{"__metadata__":\{"format":"%b","codec":"([a-z0-9]{1,16})"'
     rb'(?:,"base":"([0-9a-f]{64})")?(?:,"ranges":"([0-9,-]+)")?\}' % FORMAT.encode()
 )
-_METADATA_BYTES_MAX = 256 + weights_vector.TEXT_BYTES_MAX
+_METADATA_BYTES_MAX = 256 + TEXT_BYTES_MAX
+
+_Line = tuple[str, str, tuple[int, ...], int]
+"""A tensor's name, dtype, shape and size in bytes."""
 
 
 class BaseGoneError(WeightsError):
-    """A delta cannot be used before its base is here."""
+    """A delta's base has not arrived yet."""
 
 
 class Base(NamedTuple):
-    """What a delta is a difference from: the name and the numbers."""
+    """The weights that a delta is relative to."""
 
     blob: BlobId
     vector: Tensor
 
 
 class Kind(NamedTuple):
-    """What a blob says that it is. ranges: none for all numbers."""
+    """The metadata in a blob's header. Empty `ranges` means all values."""
 
     codec: str
     base: BlobId | None = None
@@ -101,31 +86,31 @@ class Kind(NamedTuple):
 
 
 def header(spec: Spec, codec: str, base: BlobId | None = None, ranges: Ranges = ()) -> bytes:
-    """Return the bytes that every blob of this model begins with.
+    """Return the header that every such blob starts with.
 
     Raises:
-        ManifestError: the model is too large to travel, or there is no such codec.
-        WeightsError: it has no such ranges.
+        ManifestError: the model is too large to send, or the codec is unknown.
+        WeightsError: the ranges are invalid.
     """
-    weights_vector.check(ranges, spec.count)
-    how = codecs.find(codec)
+    check(ranges, spec.count)
+    encoding = codecs.find(codec)
     fields: dict[str, object] = {}
     end = 0
-    for name, tag, shape, size_bytes in _some(spec, how, ranges) if ranges else _tensors(spec, how):
+    for name, tag, shape, size_bytes in _some(spec, encoding, ranges) if ranges else _tensors(spec, encoding):
         begin, end = end, end + size_bytes
         fields[name] = {"dtype": tag, "shape": shape, "data_offsets": (begin, end)}
-    text = _metadata(how.name, base, ranges) + b"," + msgspec.json.encode(fields)[1:]
+    text = _metadata(encoding.name, base, ranges) + b"," + msgspec.json.encode(fields)[1:]
     text += b" " * (-len(text) % 8)
     if len(text) > limits.BLOB_HEADER_BYTES_MAX:
-        raise ManifestError(f"the names and shapes of the model take {len(text)} bytes: too many")
+        raise ManifestError(f"the model's tensor names and shapes take {len(text)} bytes: too many")
     if 8 + len(text) + end > limits.BLOB_BYTES_MAX:
-        raise ManifestError(f"the model has {spec.count} numbers: too many to be sent")
+        raise ManifestError(f"the model has {spec.count} values: too many to send")
     return len(text).to_bytes(8, "little") + text
 
 
 def blob_bytes(spec: Spec, codec: str, base: BlobId | None = None, ranges: Ranges = ()) -> int:
     """Return the size of every blob of this model."""
-    trained, fixed = map(weights_vector.size, _split(spec, ranges))
+    trained, fixed = map(size, _split(spec, ranges))
     return len(header(spec, codec, base, ranges)) + 4 * fixed + _trained_bytes(codecs.find(codec), trained)
 
 
@@ -138,52 +123,43 @@ def encode(
     *,
     sparse: bool = False,
 ) -> tuple[Buffer, ...]:
-    """Return the parts of a blob: header, numbers that are not trained, trained numbers.
+    """Return a blob's header, untrained values and trained values.
 
-    Args:
-        vector: shape (spec.count,), float32, on any device; stays unchanged while the parts are used.
-        spec: of the model.
-        codec: by its name.
-        base: makes a delta.
-        ranges: makes pieces.
-        sparse: the vector may be a difference itself, so a codec for differences needs no base.
+    `vector` is float32 of shape (spec.count,) on any device, and must not change while the result is in use.
+    `base` makes a delta and `ranges` a partial blob. With `sparse`, the vector may already be a difference,
+    so a delta-only codec needs no base.
 
     Raises:
-        WeightsError: a number is not finite, or leaves the codec's range, or the codec is for deltas only,
-            or the model has no such ranges.
+        WeightsError: a value is not finite or out of range, a base is missing, or the ranges are invalid.
     """
-    how = codecs.find(codec)
-    if base is None and not (how.whole or sparse):
-        raise WeightsError(f"`{codec}` is for differences from other weights", "name the base of the delta")
+    encoding = codecs.find(codec)
+    if base is None and not (encoding.whole or sparse):
+        raise WeightsError(f"`{codec}` can only encode deltas", "name the base of the delta")
     begin = header(spec, codec, None if base is None else base.blob, ranges)
-    places, fixed_places = _split(spec, ranges)
-    trained, fixed = weights_vector.take(vector, places), weights_vector.take(vector, fixed_places)
+    trained_ranges, fixed_ranges = _split(spec, ranges)
+    trained, fixed = take(vector, trained_ranges), take(vector, fixed_ranges)
     if base is not None:
-        trained = trained - weights_vector.take(base.vector, places).to(trained.device)
+        trained = trained - take(base.vector, trained_ranges).to(trained.device)
     if not math.isfinite(norm(fixed)):
         raise _diverged()
     try:
-        data = how.encode(trained.contiguous()) if len(trained) else trained
+        data = encoding.encode(trained.contiguous()) if len(trained) else trained
     except WeightsError:
         raise _diverged() from None
     return begin, _bytes(fixed.contiguous().view(torch.uint8)), _bytes(data)
 
 
 def kind_of(data: Buffer) -> Kind | None:
-    """Return what a blob says that it is; None for rubbish.
-
-    Raises:
-        WeightsError: it names ranges that nobody would.
-    """
+    """Parse a blob's metadata; None if it is unrecognised. Raises WeightsError for invalid ranges."""
     found = _METADATA.match(bytes(data[8 : 8 + _METADATA_BYTES_MAX]))
     if found is None or (codec := found[1].decode()) not in CODECS:
         return None
     base = None if found[2] is None else BlobId(Ref(found[2].decode()))
-    return Kind(codec, base, () if found[3] is None else weights_vector.read(found[3]))
+    return Kind(codec, base, () if found[3] is None else read(found[3]))
 
 
 def base_of(data: Buffer) -> BlobId | None:
-    """Return the name of the weights that a blob is a delta from; None for whole weights, and for rubbish."""
+    """Return a delta's base, or None for any other blob."""
     kind = kind_of(data)
     return None if kind is None else kind.base
 
@@ -195,49 +171,43 @@ def decode(
     norm_max: float = math.inf,
     find: Callable[[BlobId], Tensor] | None = None,
 ) -> Tensor:
-    """Read weights that came from elsewhere: shape (spec.count,), float32, in memory of their own.
+    """Validate and decode a blob into a new float32 vector of shape (spec.count,).
 
-    Args:
-        data: a blob.
-        spec: of the model.
-        codec: of whole weights; f32 is taken too. Deltas have any, pieces any that is fit for weights.
-            `auto`: any.
-        norm_max: longest weights; a delta is at most twice as long.
-        find: returns the weights that a delta builds on; without it, deltas are refused.
+    Full weights must use `codec` or f32, unless `codec` is `auto`. Deltas may use any codec, and partial
+    blobs any that suits full weights. `norm_max` limits the result's norm; a delta's may be twice that.
+    `find` returns a delta's base; without it, deltas are refused.
 
     Raises:
-        BaseGoneError: it is a good delta, but its base is not here.
-        WeightsError: they are not of this model, not finite, or longer than `norm_max`.
+        BaseMissingError: the delta is valid but its base is missing.
+        WeightsError: the weights belong to another model, are not finite, or exceed `norm_max`.
     """
     kind = kind_of(data)
     if kind is None:
         raise WeightsError("weights in another format")
-    how, base = codecs.find(kind.codec), kind.base
-    expects = codec == AUTO or (how.whole if kind.ranges else kind.codec in (codec, EXACT))
+    encoding, base = codecs.find(kind.codec), kind.base
+    expects = codec == AUTO or (encoding.whole if kind.ranges else kind.codec in (codec, EXACT))
     if (find is None and base is not None) or (base is None and not expects):
-        raise WeightsError(
-            f"weights by the codec `{kind.codec}`{' from a base' if base else ''}: not expected"
-        )
+        raise WeightsError(f"unexpected {'delta' if base else 'weights'} with the codec `{kind.codec}`")
     expected = header(spec, *kind)
     size_bytes = blob_bytes(spec, *kind)
     if len(data) != size_bytes:
         raise WeightsError(f"weights of {len(data)} bytes instead of {size_bytes}")
     if bytes(data[: len(expected)]) != expected:
         raise WeightsError("weights of another model, or in another format")
-    places, fixed_places = _split(spec, kind.ranges)
-    at = len(expected) + 4 * weights_vector.size(fixed_places)
+    trained_ranges, fixed_ranges = _split(spec, kind.ranges)
+    at = len(expected) + 4 * size(fixed_ranges)
     fixed = _tensor(data[len(expected) : at]).view(torch.float32)
-    count = weights_vector.size(places)
-    trained = how.decode(_tensor(data[at:]), count) if count else torch.empty(0)
+    count = size(trained_ranges)
+    trained = encoding.decode(_tensor(data[at:]), count) if count else torch.empty(0)
     whole = None
     if base is not None and find is not None:
         _check_length(trained, 2 * norm_max)
         whole = _base(find, base)
-        trained += weights_vector.take(whole, places).to(trained.device)
+        trained += take(whole, trained_ranges).to(trained.device)
     if kind.ranges:
         vector = torch.zeros(spec.count) if whole is None else whole.to("cpu", copy=True)
-        weights_vector.put(vector, places, trained)
-        weights_vector.put(vector, fixed_places, fixed)
+        put(vector, trained_ranges, trained)
+        put(vector, fixed_ranges, fixed)
     else:
         vector = torch.cat([trained, fixed]) if len(fixed) else trained
     _check_length(vector, norm_max)
@@ -245,7 +215,7 @@ def decode(
 
 
 def norm(vector: Tensor) -> float:
-    """Return the Euclidean length, in doubles: finite exactly if every number is."""
+    """Return the L2 norm in double precision. It is finite exactly when every value is."""
     if vector.device.type == "cuda":
         return float(torch.linalg.vector_norm(vector, dtype=torch.float64))
     pieces = (piece.double() for piece in torch.split(vector.cpu(), AT_ONCE))
@@ -253,7 +223,7 @@ def norm(vector: Tensor) -> float:
 
 
 def norm_limit(own: float) -> float:
-    """Return the length above which foreign weights are refused; `own`: length of the own ones."""
+    """Return the largest norm accepted from peers, given the norm of the local weights."""
     return NORM_FACTOR * (1.0 + own)
 
 
@@ -262,7 +232,7 @@ def _check_length(vector: Tensor, norm_max: float) -> None:
     if not math.isfinite(length):
         raise WeightsError("weights that are not finite")
     if length > norm_max:
-        raise WeightsError(f"weights of length {length:.3g}, more than {norm_max:.3g}")
+        raise WeightsError(f"weights with norm {length:.3g}, more than {norm_max:.3g}")
 
 
 def _base(find: Callable[[BlobId], Tensor], blob: BlobId) -> Tensor:
@@ -273,52 +243,43 @@ def _base(find: Callable[[BlobId], Tensor], blob: BlobId) -> Tensor:
 
 
 def _metadata(codec: str, base: BlobId | None, ranges: Ranges) -> bytes:
-    """Return how the JSON of a header begins, up to the closing brace of the metadata."""
-    facts = {"format": FORMAT, "codec": codec} | ({} if base is None else {"base": base})
-    facts |= {"ranges": weights_vector.write(ranges)} if ranges else {}
-    return msgspec.json.encode({"__metadata__": facts})[:-1]
+    """Return the header's JSON up to the end of the metadata."""
+    metadata = {"format": FORMAT, "codec": codec} | ({} if base is None else {"base": base})
+    metadata |= {"ranges": write(ranges)} if ranges else {}
+    return msgspec.json.encode({"__metadata__": metadata})[:-1]
 
 
 def _split(spec: Spec, ranges: Ranges) -> tuple[Ranges, Ranges]:
-    """Return which of the numbers in these ranges are trained, and which are not; no ranges: of all."""
+    """Split ranges, or the whole vector if there are none, into trained and untrained ranges."""
     ranges = ranges or ((0, spec.count),)
-    return weights_vector.part(ranges, 0, spec.trainable), weights_vector.part(
-        ranges, spec.trainable, spec.count
-    )
+    return part(ranges, 0, spec.trainable), part(ranges, spec.trainable, spec.count)
 
 
 def _trained_bytes(codec: Codec, count: int) -> int:
-    return size(codec, count) if count else 0
-
-
-_Line = tuple[str, str, tuple[int, ...], int]
-"""Name, format, shape and bytes of a tensor of a blob."""
+    return codecs.size(codec, count) if count else 0
 
 
 def _tensors(spec: Spec, codec: Codec) -> Iterator[_Line]:
-    """Return all tensors of a blob with all numbers, in its order."""
-    for entry in _fixed(spec):
-        yield entry.name, "F32", entry.shape, 4 * entry.count
-    for part in codec.parts(spec.trainable):
-        yield part.name, part.tag, (part.count,), part.size_bytes
+    """Yield the tensors of a full blob, in order."""
+    for entry in spec.entries:
+        if entry.offset >= spec.trainable:
+            yield entry.name, "F32", entry.shape, 4 * entry.count
+    for section in codec.parts(spec.trainable):
+        yield section.name, section.tag, (section.count,), section.size_bytes
     for entry in spec.entries if codec.tag else ():
         if entry.offset < spec.trainable:
             yield entry.name, codec.tag, entry.shape, codec.width * entry.count
 
 
 def _some(spec: Spec, codec: Codec, ranges: Ranges) -> Iterator[_Line]:
-    """Return all tensors of pieces: ranges need not end where the net's tensors do."""
-    trained, fixed = map(weights_vector.size, _split(spec, ranges))
+    """Yield the tensors of a partial blob, whose ranges need not align with the model's tensors."""
+    trained, fixed = map(size, _split(spec, ranges))
     if fixed:
         yield ".fixed", "F32", (fixed,), 4 * fixed
-    for part in codec.parts(trained) if trained else ():
-        yield part.name, part.tag, (part.count,), part.size_bytes
+    for section in codec.parts(trained) if trained else ():
+        yield section.name, section.tag, (section.count,), section.size_bytes
     if trained and codec.tag:
         yield ".numbers", codec.tag, (trained,), codec.width * trained
-
-
-def _fixed(spec: Spec) -> list[Entry]:
-    return [entry for entry in spec.entries if entry.offset >= spec.trainable]
 
 
 def _bytes(tensor: Tensor) -> memoryview:
@@ -326,7 +287,7 @@ def _bytes(tensor: Tensor) -> memoryview:
 
 
 def _tensor(data: Buffer) -> Tensor:
-    """Return a copy of bytes, uint8."""
+    """Copy bytes into a uint8 tensor."""
     tensor = torch.empty(len(data), dtype=torch.uint8)
     tensor.numpy().data[:] = memoryview(data)
     return tensor
@@ -334,3 +295,24 @@ def _tensor(data: Buffer) -> Tensor:
 
 def _diverged() -> WeightsError:
     return WeightsError("the weights are not finite: training diverged", "lower the learning rate")
+
+
+def pieces(tensors: Iterable[Tensor]) -> Iterator[memoryview]:
+    """Yield the tensors' raw bytes, copying one at a time from its device."""
+    return map(raw_bytes, tensors)
+
+
+def reference(tensors: Iterable[Tensor]) -> str:
+    """Return the swarm file reference of these tensors."""
+    return reference_of(pieces(tensors))
+
+
+def load(file: Path, tensors: Iterable[Tensor]) -> None:
+    """Fill tensors from a raw file. Raises WeightsError, changing nothing, if its size is wrong."""
+    filled = [tensor for tensor in tensors if tensor.numel()]
+    if file.stat().st_size != sum(tensor.nbytes for tensor in filled):
+        raise WeightsError("the swarm's weights do not fit this model", "build the same model as its founder")
+    with file.open("rb") as stream:
+        for tensor in filled:
+            values = torch.frombuffer(bytearray(stream.read(tensor.nbytes)), dtype=tensor.dtype)
+            tensor.data.copy_(values.view(tensor.shape))

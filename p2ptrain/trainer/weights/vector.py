@@ -1,7 +1,4 @@
-"""A net's parameters and buffers as one flat tensor, so that mixing weights is arithmetic on vectors.
-
-Some of the numbers of a flat vector, named by ranges: written, checked, taken out, put back.
-"""
+"""A model's parameters and buffers as one flat vector, and operations on ranges of it."""
 
 import re
 from collections.abc import Iterator, Mapping
@@ -18,98 +15,15 @@ from p2ptrain.protocol.errors import ManifestError, WeightsError
 from p2ptrain.protocol.types import Ranges
 
 DIGITS_MAX = 12
-"""More than any vector has, and few enough to be read without care."""
+"""Enough digits for any vector, and few enough to parse safely."""
 
 TEXT_BYTES_MAX = limits.RANGES_MAX * (2 * DIGITS_MAX + 2)
 
 _RANGE = re.compile(rb"([0-9]{1,%d})-([0-9]{1,%d})" % (DIGITS_MAX, DIGITS_MAX))
 
 
-def write(ranges: Ranges) -> str:
-    """Write ranges as headers carry them: `0-5,9-12`."""
-    return ",".join(f"{begin}-{end}" for begin, end in ranges)
-
-
-def read(text: bytes) -> Ranges:
-    """Read what a stranger wrote.
-
-    Raises:
-        WeightsError: these are no ranges, or too many.
-    """
-    words = text.split(b",", limits.RANGES_MAX)
-    if len(words) > limits.RANGES_MAX:
-        raise _too_many()
-    found = [_RANGE.fullmatch(word) for word in words]
-    ranges = tuple((int(one[1]), int(one[2])) for one in found if one is not None)
-    if len(ranges) < len(words):
-        raise WeightsError("pieces of weights without good ranges")
-    return ranges
-
-
-def check(ranges: Ranges, count: int) -> None:
-    """Demand ranges that are sorted, disjoint, not empty and inside a vector of `count` numbers.
-
-    Raises:
-        WeightsError: they are not.
-    """
-    if len(ranges) > limits.RANGES_MAX:
-        raise _too_many()
-    last = 0
-    for begin, end in ranges:
-        if not last <= begin < end <= count:
-            raise WeightsError(f"the numbers {begin} to {end} of {count} cannot be named after {last}")
-        last = end
-
-
-def size(ranges: Ranges) -> int:
-    """Return how many numbers there are in ranges."""
-    return sum(end - begin for begin, end in ranges)
-
-
-def part(ranges: Ranges, begin: int, end: int) -> Ranges:
-    """Return what of these ranges lies between two places."""
-    inside = ((max(begin, first), min(end, last)) for first, last in ranges)
-    return tuple((first, last) for first, last in inside if first < last)
-
-
-def take(vector: Tensor, ranges: Ranges) -> Tensor:
-    """Return these numbers in order: a view of the vector where they are one range or none."""
-    if len(ranges) <= 1:
-        begin, end = ranges[0] if ranges else (0, 0)
-        return vector[begin:end]
-    return torch.cat([vector[begin:end] for begin, end in ranges])
-
-
-def put(vector: Tensor, ranges: Ranges, numbers: Tensor) -> None:
-    """Put numbers into these places of a vector, in order."""
-    for place, piece in pair(vector, ranges, numbers):
-        place.copy_(piece)
-
-
-def joined(vector: Tensor, ranges: Ranges, other: Tensor) -> Tensor:
-    """Return a vector with these numbers from another one; without ranges all are from there."""
-    if not ranges:
-        return other
-    whole = vector.clone()
-    for begin, end in ranges:
-        whole[begin:end] = other[begin:end]
-    return whole
-
-
-def pair(vector: Tensor, ranges: Ranges, numbers: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-    """Return each range of a vector as a view, and those of the numbers that are for it."""
-    at = 0
-    for begin, end in ranges:
-        yield vector[begin:end], numbers[at : at + end - begin]
-        at += end - begin
-
-
-def _too_many() -> WeightsError:
-    return WeightsError(f"more than {limits.RANGES_MAX} ranges of weights")
-
-
 class Entry(Struct, frozen=True):
-    """One tensor of a net, and where it begins in the vector."""
+    """One of a model's tensors and its offset in the vector."""
 
     name: str
     shape: tuple[int, ...]
@@ -117,16 +31,14 @@ class Entry(Struct, frozen=True):
 
     @property
     def count(self) -> int:
-        """How many numbers it has."""
         return prod(self.shape)
+
+    def view(self, flat: Tensor) -> Tensor:
+        return flat[self.offset : self.offset + self.count].view(self.shape)
 
 
 class Spec(Struct, frozen=True):
-    """What a net's vector consists of: trained parameters first, then frozen ones, then buffers.
-
-    trainable: how many of the numbers training changes.
-    count: how many there are. All are float32.
-    """
+    """The layout of `count` float32 values: `trainable` parameters first, then frozen ones, then buffers."""
 
     entries: tuple[Entry, ...]
     trainable: int
@@ -134,20 +46,19 @@ class Spec(Struct, frozen=True):
 
 
 class Vector:
-    """The flat tensor, and a net whose parameters and persistent float buffers are views into it.
+    """Turns a model's parameters and persistent float buffers into views of one flat tensor.
 
-    Integer buffers are counters of this peer: they stay outside and are never averaged.
+    Integer buffers are local counters. They stay outside and are never averaged.
 
     Args:
-        net: its tensors move into the vector.
-        gradients: whether their gradients move into one vector too.
-        with_frozen: whether frozen parameters are in the vector, and so in every exchange and checkpoint.
+        gradients: whether to flatten the gradients too.
+        with_frozen: whether to include frozen parameters, and so to exchange and save them.
 
     Attributes:
-        flat: shape (spec.count,), float32, on the net's device.
-        gradient: shape (spec.trainable,); autograd adds into it. Empty without `gradients`.
-        counters: persistent buffers that are not float32, by name.
-        frozen: the parameters that stay outside, of any dtype, by name.
+        flat: float32 of shape (spec.count,), on the model's device.
+        gradient: shape (spec.trainable,); autograd accumulates into it. Empty without `gradients`.
+        counters: the persistent buffers that are not float32.
+        frozen: the excluded parameters, of any dtype.
     """
 
     def __init__(self, net: nn.Module, *, gradients: bool = True, with_frozen: bool = False) -> None:
@@ -171,8 +82,7 @@ class Vector:
                 tensor.data = view
                 self._parameters.append((tensor, view, view.data_ptr()))
                 if tensor.requires_grad and gradients:
-                    end = entry.offset + entry.count
-                    tensor.grad = self.gradient[entry.offset : end].view(entry.shape)
+                    tensor.grad = entry.view(self.gradient)
         self._buffers = [
             (module, name, homes[id(buffer)])
             for module in net.modules()
@@ -183,16 +93,15 @@ class Vector:
 
     @cached_property
     def is_mostly_frozen(self) -> bool:
-        """Whether it holds only adapters, or a head."""
+        """Whether only adapters or a head are trained."""
         return sum(one.numel() for one in self.frozen.values()) > self.spec.trainable
 
     def views(self, flat: Tensor) -> Iterator[tuple[Entry, Tensor]]:
-        """Cut a vector of this spec into the net's tensors."""
-        for entry in self.spec.entries:
-            yield entry, flat[entry.offset : entry.offset + entry.count].view(entry.shape)
+        """Split a vector of this spec into the model's tensors."""
+        return ((entry, entry.view(flat)) for entry in self.spec.entries)
 
-    def release(self, net: nn.Module) -> None:
-        """Give the net tensors of its own again, with the same numbers; the vector is theirs no more."""
+    def release(self) -> None:
+        """Detach the model from the vector by giving it copies of its tensors."""
         self.settle()
         for parameter, _, _ in self._parameters:
             parameter.data = parameter.data.clone()
@@ -200,33 +109,32 @@ class Vector:
             module._buffers[name] = home.clone()
         self._parameters, self._buffers = [], []
 
-    def load(self, numbers: Tensor) -> None:
-        """Make these the net's: shape (spec.count,), on any device."""
+    def load(self, values: Tensor) -> None:
+        """Load values of shape (spec.count,) from any device."""
         self.settle()
-        self.flat.copy_(numbers)
+        self.flat.copy_(values)
 
-    def state(self, place: torch.device | None = None) -> dict[str, Tensor]:
-        """Return copies of all that the net consists of, counters too: there, or where it is."""
+    def state(self, device: torch.device | None = None) -> dict[str, Tensor]:
+        """Copy the weights and counters, to `device` if given."""
         self.settle()
         tensors = {"weights": self.flat} | {f"counter/{name}": one for name, one in self.counters.items()}
-        return {name: one.to(place or one.device, copy=True) for name, one in tensors.items()}
+        return {name: one.to(device or one.device, copy=True) for name, one in tensors.items()}
 
     def restore(self, tensors: Mapping[str, Tensor]) -> None:
-        """Take over what `state` returned, among other things."""
+        """Load what `state` returned, ignoring other keys."""
         self.load(tensors["weights"])
         for name, counter in self.counters.items():
             counter.copy_(tensors[f"counter/{name}"])
 
     def settle(self) -> bool:
-        """Take in what the net replaced by new tensors instead of writing into it; say whether there was any.
+        """Copy in any tensors that the model has replaced, and return whether there were any.
 
-        Nets do that whose code says `weight.data = …` or `self.count = self.count + 1`, and on a GPU those
-        that have an LSTM's weights put in a row. Whoever had the net compute calls this before the vector is
-        used.
+        This happens with `weight.data = …`, `self.count = self.count + 1`, or an LSTM that flattens its
+        weights on a GPU. Call this between running the model and using the vector.
         """
         replaced = False
-        for parameter, view, place in self._parameters:
-            if parameter.data_ptr() != place:
+        for parameter, view, address in self._parameters:
+            if parameter.data_ptr() != address:
                 view.copy_(parameter.data)
                 parameter.data = view
                 replaced = True
@@ -241,7 +149,7 @@ class Vector:
 
 
 def _named_state(net: nn.Module, frozen: Mapping[str, Tensor]) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
-    """Return floats in the order of the vector, and counters; a tensor with two names has its first."""
+    """Return the float tensors in vector order, and the counters. Tied tensors use their first name."""
     persistent = net.state_dict(keep_vars=True)
     parameters = sorted(net.named_parameters(), key=lambda named: not named[1].requires_grad)
     buffers = [(name, buffer) for name, buffer in net.named_buffers() if name in persistent]
@@ -255,12 +163,12 @@ def _named_state(net: nn.Module, frozen: Mapping[str, Tensor]) -> tuple[dict[str
     for name, tensor in floats.items():
         if is_lazy(tensor):
             raise ManifestError(
-                f"`{name}` of the model has no shape yet", "put an example through the net where it is built"
+                f"`{name}` of the model has no shape yet", "run an example through the model when building it"
             )
         if tensor.dtype != torch.float32:
             raise ManifestError(
                 f"`{name}` of the model is {tensor.dtype}",
-                "build the model in float32: that is what peers share; only frozen parameters may differ",
+                "build the model in float32, which peers exchange; only frozen parameters may differ",
             )
     return floats, counters
 
@@ -277,3 +185,76 @@ def _lay_out(floats: dict[str, Tensor]) -> Spec:
 
 def _is_fractional(tensor: Tensor) -> bool:
     return tensor.is_floating_point() or tensor.is_complex()
+
+
+def write(ranges: Ranges) -> str:
+    """Format ranges for a header: `0-5,9-12`."""
+    return ",".join(f"{begin}-{end}" for begin, end in ranges)
+
+
+def read(text: bytes) -> Ranges:
+    """Parse untrusted ranges. Raises WeightsError if they are malformed or too many."""
+    words = text.split(b",", limits.RANGES_MAX)
+    if len(words) > limits.RANGES_MAX:
+        raise _too_many()
+    found = [_RANGE.fullmatch(word) for word in words]
+    ranges = tuple((int(one[1]), int(one[2])) for one in found if one is not None)
+    if len(ranges) < len(words):
+        raise WeightsError("partial weights with malformed ranges")
+    return ranges
+
+
+def check(ranges: Ranges, count: int) -> None:
+    """Raise WeightsError unless the ranges are sorted, disjoint, non-empty and within `count`."""
+    if len(ranges) > limits.RANGES_MAX:
+        raise _too_many()
+    last = 0
+    for begin, end in ranges:
+        if not last <= begin < end <= count:
+            raise WeightsError(f"invalid range {begin} to {end} of {count}, after one ending at {last}")
+        last = end
+
+
+def size(ranges: Ranges) -> int:
+    return sum(end - begin for begin, end in ranges)
+
+
+def part(ranges: Ranges, begin: int, end: int) -> Ranges:
+    """Intersect ranges with `begin:end`."""
+    inside = ((max(begin, first), min(end, last)) for first, last in ranges)
+    return tuple((first, last) for first, last in inside if first < last)
+
+
+def take(vector: Tensor, ranges: Ranges) -> Tensor:
+    """Concatenate the values in these ranges. At most one range gives a view."""
+    if len(ranges) <= 1:
+        begin, end = ranges[0] if ranges else (0, 0)
+        return vector[begin:end]
+    return torch.cat([vector[begin:end] for begin, end in ranges])
+
+
+def put(vector: Tensor, ranges: Ranges, values: Tensor) -> None:
+    """Write consecutive values into these ranges."""
+    at = 0
+    for begin, end in ranges:
+        vector[begin:end].copy_(values[at : at + end - begin])
+        at += end - begin
+
+
+def joined(vector: Tensor, ranges: Ranges, other: Tensor) -> Tensor:
+    """Return `vector` with these ranges taken from `other`, or `other` itself if there are no ranges."""
+    if not ranges:
+        return other
+    whole = vector.clone()
+    for begin, end in ranges:
+        whole[begin:end] = other[begin:end]
+    return whole
+
+
+def raw_bytes(tensor: Tensor) -> memoryview:
+    """Return a tensor's bytes in row-major order, copying only if necessary."""
+    return tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy().data
+
+
+def _too_many() -> WeightsError:
+    return WeightsError(f"more than {limits.RANGES_MAX} ranges of weights")
