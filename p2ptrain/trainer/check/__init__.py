@@ -9,11 +9,10 @@ from p2ptrain import __version__
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.trainer.check import definition, learning, reproducibility
-from p2ptrain.trainer.check.context import Bench, Finding
+from p2ptrain.trainer.check.context import Bench
+from p2ptrain.trainer.check.context import Finding as Finding
 from p2ptrain.trainer.device import choose, describe
 from p2ptrain.trainer.task import package_of
-
-__all__ = ["Checked", "Figures", "Finding", "check"]
 
 UNUSABLE = ("broken", "skipped")
 """Checks that depend on a check in one of these states are skipped."""

@@ -173,7 +173,7 @@ def _check_split(ctx: Bench, split: str) -> str:
             "derive it from the config alone",
         )
     indices = sorted({round(at * (len(examples) - 1) / SAMPLED) for at in range(SAMPLED + 1)})
-    first, second = (_digest(ctx, loaded, split, indices) for loaded in (examples, again))
+    first, second = (_digest(ctx, one, split, indices) for one in (examples, again))
     if first != second:
         raise TaskError(
             f"the {split} data is not the same twice: peers would get different examples",
