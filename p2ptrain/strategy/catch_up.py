@@ -1,32 +1,78 @@
-"""Taking another's weights over whole, if they are better here: coming late, or lost.
+"""Tracks the newest global weights, and lets a node that is behind adopt a peer's weights.
 
-A newcomer looks at the weights of the peer who is furthest, and at a few others' if these do not come or are
-no better: how far one is, is a claim. Who cannot mix with a partner looks at
-the partner's: after a lie was let in early, nobody's weights mix with the own any more.
+A newcomer tries the weights of the peer with the most steps. Step counts are only claims, so it tries a few
+other peers if those weights do not arrive or are no better. A node that cannot mix with a partner tries the
+partner's weights too: after accepting bad weights early on, it could never mix with any peer again.
 """
+
+from msgspec import Struct
 
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Note, OptimizerState
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, LearnFailed
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId
+from p2ptrain.strategy.bookkeeping import remember
 from p2ptrain.strategy.contract import Context, Event
 
 TAG = "join"
 
 AHEAD_ROUNDS = 4
-"""A newcomer takes the weights of a peer that is so many rounds ahead (guess)."""
+"""A newcomer adopts the weights of a peer that is this many rounds ahead (guess)."""
 
 TRIES = 3
-"""A guess."""
+"""Offers that a newcomer tries (guess)."""
+
+HISTORY_MAX = 64
+"""Earlier global weights that are still recognised (guess)."""
+
+ROUND_MAX = 2**53
+"""The largest integer that a message can hold."""
+
+
+class RoundWeights(Struct, frozen=True):
+    """Global weights, and the number of the round that starts from them."""
+
+    number: int
+    offer: Offer
+
+
+class NewestWeights:
+    """The newest global weights that this node has accepted.
+
+    round: the round that starts from `weights`.
+    before: the previous global weights.
+    """
+
+    def __init__(self) -> None:
+        self.round = 0
+        self.weights: Offer | None = None
+        self.before: BlobId | None = None
+        self._seen: dict[BlobId, None] = {}
+
+    def snapshot(self) -> RoundWeights | None:
+        return RoundWeights(self.round, self.weights) if self.weights else None
+
+    def set(self, round_: int, weights: Offer) -> None:
+        """Record newer weights, or the same weights in a later round."""
+        if self.weights is not None and self.weights.blob != weights.blob:
+            self.before = self.weights.blob
+        self.round, self.weights = min(round_, ROUND_MAX), weights
+        self.mark_seen(weights.blob)
+
+    def mark_seen(self, blob: BlobId) -> None:
+        if self.is_new(blob):
+            remember(self._seen, blob, None, HISTORY_MAX)
+
+    def is_new(self, blob: BlobId) -> bool:
+        return blob not in self._seen
 
 
 class CatchUp:
-    """Whether this peer may still take another's weights over, and which it is looking at.
+    """Adopts a peer's weights if they beat the local ones on validation data.
 
-    age: steps behind those, as their author says.
+    may_join: whether this node still looks for peers that are ahead.
+    age: the steps behind the candidate weights, as claimed by their author.
     """
-
-    __slots__ = ("_offer", "_tried", "age", "may_join")
 
     def __init__(self) -> None:
         self.may_join = False
@@ -35,7 +81,7 @@ class CatchUp:
         self._tried: dict[BlobId, PeerId] = {}
 
     def look(self, ctx: Context, ahead_step: int) -> list[Effect]:
-        """Fetch the weights of who is furthest, if anybody is beyond that step; of another one each time."""
+        """Fetch the weights of the furthest peer at or past `ahead_step`, preferring an untried peer."""
         if not self.may_join or self._offer is not None or len(self._tried) == TRIES:
             return []
         authors = self._tried.values()
@@ -55,7 +101,7 @@ class CatchUp:
         return [ctx.fetch(author, self._offer)]
 
     def handle(self, event: Event, examples_max: int, *, may_adopt: bool) -> list[Effect] | None:
-        """Answer what belongs to catching up; None for all else."""
+        """Handle a catch-up event; return None for any other event."""
         offer = self._offer
         match event:
             case Fetched(blob=blob) if offer is not None and offer.blob == blob:
@@ -71,14 +117,14 @@ class CatchUp:
         return []
 
     def measure(self, offer: Offer, examples_max: int, age: int = 0) -> list[Effect]:
-        """They are here: compare them with the own, unless others are looked at: answers name nobody."""
+        """Compare fetched weights with the local ones, one offer at a time: replies share a tag."""
         if self._offer not in (None, offer):
             return []
         self._offer, self.age = offer, age
         return [Evaluate(TAG, (OWN, offer.blob), examples_max=examples_max)]
 
     def decide(self, event: Evaluated) -> list[Effect]:
-        """Take them over if they are better here."""
+        """Adopt the candidate if it is better."""
         offer, self._offer = self._offer, None
         if offer is None or not event.losses[1] < event.losses[0]:
             return []

@@ -1,8 +1,8 @@
-"""What a strategy is: the contract between the node and one file in `strategies/`.
+"""The contract between a node and its strategy.
 
-A strategy sees events and returns effects. It owns its own state and nothing else: no clock, no
-randomness but the given one, no weights. Its messages are Structs listed in the file's `MESSAGES`,
-its settings a Struct called `Config`, its class is called `Strategy`.
+A strategy receives events and returns requested effects. It owns only its state: it has no clock, no weights
+and no randomness except `ctx.rng`. Its module defines the class `Strategy`, the settings Struct `Config` and
+the tuple of message types `MESSAGES`.
 """
 
 import math
@@ -35,6 +35,7 @@ from p2ptrain.protocol.inputs import (
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
+from p2ptrain.strategy.bookkeeping import describe_claim
 from p2ptrain.strategy.pacing import Pacing
 from p2ptrain.swarm.blob_index import BlobIndex
 from p2ptrain.swarm.membership import Membership
@@ -43,14 +44,14 @@ from p2ptrain.swarm.reputation import Reputation
 
 
 class Told(Struct, frozen=True, gc=False):
-    """A message of this strategy came from a peer."""
+    """A peer sent one of this strategy's messages."""
 
     sender: PeerId
     message: Message
 
 
 class Learned(Struct, frozen=True, gc=False):
-    """A report came to be known that offers better weights than any before."""
+    """A report offers better weights than any seen before."""
 
     report: Stated
 
@@ -76,20 +77,7 @@ Event = (
 
 
 class Context:
-    """What a strategy may look at while it handles an event."""
-
-    __slots__ = (
-        "_blobs",
-        "_conduct",
-        "ledger",
-        "manifest",
-        "me",
-        "membership",
-        "now",
-        "pacing",
-        "paused",
-        "rng",
-    )
+    """A strategy's view of the node and the swarm."""
 
     def __init__(
         self,
@@ -102,51 +90,56 @@ class Context:
         blobs: BlobIndex,
     ) -> None:
         self.now: Seconds = 0.0
-        self.paused = False  # then nothing that peers say comes to the strategy
+        self.paused = False  # the strategy receives no messages while paused
         self.me = me
         self.manifest = manifest
         self.rng = rng
         self.ledger = ledger
         self.membership = membership
         self.pacing = Pacing(manifest)
-        self._conduct = conduct
+        self._reputation = conduct
         self._blobs = blobs
 
     def partners(self) -> list[PeerId]:
-        """Members that train, can be reached now and are not paused, without this node, sorted."""
+        """Return the other training members that are reachable and not paused, sorted."""
         return [peer for peer in self.membership.partners(self.now) if not self._is_paused(peer)]
 
     def is_partner(self, peer: PeerId) -> bool:
-        """Say whether a peer is another member that trains, can be reached now and is not paused."""
+        """Return whether a peer is one of `partners`."""
         trains = peer != self.me and self.membership.trains(peer)
         return trains and self.membership.reachable(peer, self.now) and not self._is_paused(peer)
 
     def trusted_partners(self) -> list[PeerId]:
-        """Partners whose statements count, sorted."""
         return list(filter(self.trusts, self.partners()))
 
     def is_trusted_partner(self, peer: PeerId) -> bool:
-        """Say whether a peer is a partner whose statements count."""
         return self.is_partner(peer) and self.trusts(peer)
 
+    def available_peers(self) -> list[PeerId]:
+        """Return this node and its trusted partners, sorted."""
+        return sorted([self.me, *self.trusted_partners()])
+
+    def is_available(self, peer: PeerId) -> bool:
+        """Return whether a peer is this node or a trusted partner."""
+        return peer == self.me or self.is_trusted_partner(peer)
+
     def can_take_part(self, peer: PeerId) -> bool:
-        """Say whether this node, or a trusted partner, could have a part in a round: it has not finished."""
-        return (peer == self.me or self.is_trusted_partner(peer)) and not self.has_finished(peer)
+        """Return whether a peer is available for a round and has not finished."""
+        return self.is_available(peer) and not self.has_finished(peer)
 
     def is_working(self, peer: PeerId) -> bool:
-        """Say whether a peer is a trusted partner with steps left."""
+        """Return whether a peer is a trusted partner with steps left."""
         return self.is_trusted_partner(peer) and self.still_trains(peer)
 
     def is_alone(self) -> bool:
-        """Say whether there is no trusted partner."""
+        """Return whether this node has no trusted partner."""
         return not any(map(self.is_trusted_partner, self.membership.trainers))
 
     def expects_others(self) -> bool:
-        """Say whether another member that trains is known, here now or not."""
+        """Return whether another training member is known, online or not."""
         return len(self.membership.trainers) > 1
 
     def has_finished(self, peer: PeerId) -> bool:
-        """Say whether a peer reported its end."""
         entry = self.ledger.of(peer)
         return entry is not None and entry.report.message.finished
 
@@ -156,7 +149,7 @@ class Context:
         return entry.report.message.step if entry is not None else 0
 
     def still_trains(self, peer: PeerId) -> bool:
-        """Say whether a peer has steps left, as far as is known: who has said nothing may have."""
+        """Return whether a peer has steps left. A peer that has not reported is assumed to."""
         entry = self.ledger.of(peer)
         report = entry.report.message if entry is not None else None
         return report is None or not (report.finished or 0 < self.manifest.steps <= report.step)
@@ -166,35 +159,40 @@ class Context:
         return entry is not None and entry.report.message.paused
 
     def trusts(self, peer: PeerId) -> bool:
-        """Say whether a peer's statements count now."""
-        return self._conduct.believes(peer, self.now)
+        """Return whether a peer's reputation is currently good enough to use its messages."""
+        return self._reputation.believes(peer, self.now)
 
     def blame(self, peer: PeerId, detail: str, loss: float) -> list[Effect]:
-        """Charge a peer with weights that have this loss here, worse than it claims.
+        """Accuse a peer whose weights have a higher `loss` here than it claimed.
 
-        Where peers hold examples of other kinds out, honest weights look like that: only useless ones count.
+        Honest weights can look like that if peers have different validation data. In such a swarm only a
+        non-finite loss counts.
         """
         is_sure = self.manifest.has_common_measure or not math.isfinite(loss)
         return [Accuse(peer, Offence.FALSE_CLAIM, detail)] if is_sure and peer != self.me else []
 
     def refute(self, author: PeerId, offer: Offer, loss: float) -> list[Effect]:
-        """Charge the author of an offer whose weights have this loss here; it counts as the best no more."""
-        charged = self.blame(author, f"claimed {offer.loss:.4g}, measured {loss:.4g}", loss)
+        """Blame the author of an offer that evaluated to `loss`, and correct the offer's ranking."""
+        charged = self.blame(author, describe_claim(offer.loss, loss), loss)
         if charged:
             self.ledger.refute(offer.blob, loss)
         return charged
 
     def holds(self, blob: BlobId) -> bool:
-        """Say whether weights are here."""
+        """Return whether a blob is stored locally."""
         return blob in self._blobs.held
 
-    def best_kept(self, saved: Offer | None) -> Offer | None:
-        """Return the best own offer whose weights are still here, and keep them here.
+    def held(self, offer: Offer | None) -> Offer | None:
+        """Return the offer if its blob is stored locally."""
+        return offer if offer is not None and self.holds(offer.blob) else None
 
-        It is the saved one or the one last told: a checkpoint may be older.
+    def best_kept(self, saved: Offer | None) -> Offer | None:
+        """Return and pin this node's best offer that is still stored.
+
+        The last reported offer competes with `saved`, because the checkpoint may be older.
         """
-        told = self.ledger.of(self.me)
-        offers = (saved, told.report.message.offer if told else None)
+        entry = self.ledger.of(self.me)
+        offers = (saved, entry.report.message.offer if entry else None)
         held = [offer for offer in offers if offer is not None and self.holds(offer.blob)]
         best = min(held, key=lambda offer: offer.loss, default=None)
         if best is not None:
@@ -202,7 +200,7 @@ class Context:
         return best
 
     def fetch(self, author: PeerId, offer: Offer) -> Fetch:
-        """Build the effect that brings offered weights here, from the author or any other holder."""
+        """Return the effect that downloads an offer from its author or any other holder."""
         known = self._blobs.holders(offer.blob)
         holders = [peer for peer in known if self.membership.reachable(peer, self.now) and self.trusts(peer)]
         self.rng.shuffle(holders)
@@ -211,36 +209,36 @@ class Context:
 
 
 def fetch_s(size_bytes: int) -> Seconds:
-    """Return how long a fetch may take: on the slowest line, which all fetches share."""
+    """Return the timeout of a download, assuming that all downloads share the slowest link."""
     return max(10.0, limits.FETCHES_MAX * size_bytes / limits.UPLOAD_MIN)
 
 
 class Strategy(Protocol):
-    """One way of cooperating. Built anew at each start of the trainer."""
+    """A way of training together. A new instance is built whenever the trainer starts."""
 
     def start(self, ctx: Context, ready: TrainerReady) -> list[Effect]:
-        """Begin, or go on where `ready.memory` left off."""
+        """Start, or resume from `ready.memory`."""
         ...
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        """Answer an event. Never raises for anything a peer did."""
+        """Handle an event. Nothing that a peer does may make this raise."""
         ...
 
     def memory(self) -> bytes:
-        """What to keep across a restart, at most `limits.MEMORY_BYTES_MAX`."""
+        """Return the state to keep across a restart, at most `limits.MEMORY_BYTES_MAX` bytes."""
         ...
 
     def activity(self) -> str:
-        """What goes on, in words for the owner."""
+        """Describe the current activity for the user."""
         ...
 
 
 class Rules(Struct, frozen=True):
-    """A strategy's file, loaded.
+    """A loaded strategy module.
 
     config: the type of its settings.
-    messages: its private messages; a message's place is its kind, so the list is append only.
-    build: makes a strategy from settings.
+    messages: its message types. The index is the kind on the wire, so only append.
+    build: creates a strategy from settings.
     """
 
     name: str
@@ -250,16 +248,10 @@ class Rules(Struct, frozen=True):
 
 
 def weighs_layers(settings: object) -> bool:
-    """Say whether it matters what each layer of the net costs to train.
-
-    A `Config` whose `weighs_layers` is true says so.
-    """
+    """Return whether the strategy needs each layer's training cost (`Config.weighs_layers`)."""
     return bool(getattr(settings, "weighs_layers", False))
 
 
 def tested_on(settings: object) -> Split:
-    """Return the examples that results are reported on.
-
-    A `Config` whose `is_personal` is true says that every peer's result is for data like its own part.
-    """
+    """Return the split that results are reported on: data like the local part if `Config.is_personal`."""
     return Split.ALIKE if getattr(settings, "is_personal", False) else Split.TEST

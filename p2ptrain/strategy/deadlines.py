@@ -1,9 +1,4 @@
-"""How often something usually comes, and whether it has been silent for long.
-
-How long answers usually take, and so how long to wait for the next: deadlines that adapt.
-
-Fixed ones are wrong in both directions, on a fast line as on a slow one.
-"""
+"""Timeouts that adapt to observed response times, so that they suit both fast and slow links."""
 
 from collections import deque
 from statistics import median
@@ -12,22 +7,23 @@ from p2ptrain.protocol.types import Seconds
 
 REMEMBERED = 32
 DEVIATIONS = 3.0
-"""Both are guesses."""
+"""The number of samples kept, and the median deviations tolerated (both guesses)."""
 
 SLACK = 1.25
-"""Where all take the same time, one that takes a little longer is not late yet (guess)."""
+"""Tolerance for when all replies take the same time (guess)."""
+
+PAST = 0.7
+"""Decay of the failure detector's mean interval (guess)."""
 
 
 class AdaptiveDeadline:
-    """Times that answers took.
+    """A deadline derived from recent response times.
 
     Args:
-        least_s, most_s: no deadline is outside of these.
-        first_s: before the first answer it is this; by default `most_s`.
-        unlike: answers take unlike times by right: only who takes longer than all so far is late.
+        least_s, most_s: the bounds of the deadline.
+        first_s: the deadline before the first reply; defaults to `most_s`.
+        unlike: response times legitimately vary, so only a reply slower than all recent ones is late.
     """
-
-    __slots__ = ("_first_s", "_least_s", "_most_s", "_times", "_unlike")
 
     def __init__(
         self, least_s: Seconds, most_s: Seconds, *, first_s: Seconds | None = None, unlike: bool = False
@@ -38,21 +34,20 @@ class AdaptiveDeadline:
         self._times: deque[Seconds] = deque(maxlen=REMEMBERED)
 
     def add(self, seconds: Seconds) -> None:
-        """An answer took so long."""
         self._times.append(seconds)
 
     def scale(self, factor: float) -> None:
-        """The work behind an answer takes so many times as long from now on."""
+        """Rescale the samples after the amount of work per reply has changed."""
         self._times = deque((factor * time for time in self._times), maxlen=REMEMBERED)
 
     @property
     def usual_s(self) -> Seconds | None:
-        """The middle of the last answers; None before the first."""
+        """The median response time; None before the first reply."""
         return median(self._times) if self._times else None
 
     @property
     def deadline_s(self) -> Seconds:
-        """Who takes longer than this is late: median + 3 median deviations, and a little slack."""
+        """The median plus three median deviations and some slack."""
         usual = self.usual_s
         if usual is None:
             return self._first_s
@@ -61,24 +56,17 @@ class AdaptiveDeadline:
         return min(max(self._least_s, late), self._most_s)
 
 
-PAST = 0.7
-"""Weight of the past in the usual interval (guess)."""
-
-
 class FailureDetector:
-    """Of one kind of event. heard: when it came last, or when waiting for it began."""
-
-    __slots__ = ("_usual", "heard")
+    """Notices when a recurring event stops. `heard` is its last time, or when waiting started."""
 
     def __init__(self) -> None:
         self.heard: Seconds = 0.0
         self._usual: Seconds = 0.0
 
     def hear(self, now: Seconds) -> None:
-        """It came."""
         gap, self.heard = now - self.heard, now
         self._usual = PAST * self._usual + (1 - PAST) * gap if self._usual else gap
 
     def is_silent(self, now: Seconds, times: float, least_s: Seconds) -> bool:
-        """Say whether it has not come for so many times the usual interval, which is at least so long."""
+        """Return whether the silence exceeds `times` the mean interval, taken to be at least `least_s`."""
         return now - self.heard > times * max(self._usual, least_s)

@@ -1,7 +1,4 @@
-"""Offers that could not be used: which are left alone, and for how long.
-
-Weights that others sent the names of, fetched a few at a time, each tried again before it is given up.
-"""
+"""Downloads offered weights a few at a time, with retries and backoff."""
 
 import math
 from typing import Generic, TypeVar
@@ -11,21 +8,30 @@ from msgspec import Struct
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.messages import Offer
+from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
+from p2ptrain.strategy.bookkeeping import remember
 from p2ptrain.strategy.contract import Context
 
 TRIES = 3
 WAITING_MAX = 256
-"""Names that wait; more are forgotten, the oldest first (guess)."""
+"""Queue length; beyond it the oldest entries are dropped (guess)."""
 
 OF_ONE_MAX = 16
-"""Of them so many of one author: else one peer could have those of all others forgotten (guess)."""
+"""Queue entries per author, so that one peer cannot crowd out the others (guess)."""
 
 T = TypeVar("T")
 
+RETRY_FIRST_S = 0.5
+RETRY_DOUBLINGS_MAX = 4
+"""A failed download is retried after 0.5, 1, 2 ... 8 s (guess)."""
+
+TRIED_MAX = 64
+"""Failed offers that are remembered."""
+
 
 class Wanted(Struct, Generic[T]):
-    """Weights to be fetched: from whom, and what for."""
+    """A queued download. `what` is the caller's note of its purpose."""
 
     author: PeerId
     offer: Offer
@@ -34,89 +40,73 @@ class Wanted(Struct, Generic[T]):
 
 
 class DownloadQueue(Generic[T]):
-    """A queue of one strategy; `what` tells its owner what a blob is for.
+    """A strategy's pending downloads.
 
     Args:
-        at_once: fetches under way at the same time; the node allows `limits.FETCHES_MAX` in all.
+        at_once: concurrent downloads. The node allows `limits.FETCHES_MAX` in total.
     """
-
-    __slots__ = ("_at_once", "_coming", "_waiting")
 
     def __init__(self, at_once: int = limits.FETCHES_MAX) -> None:
         self._at_once = at_once
         self._waiting: list[Wanted[T]] = []
-        self._coming: dict[BlobId, Wanted[T]] = {}
+        self._active: dict[BlobId, Wanted[T]] = {}
 
     @property
     def is_empty(self) -> bool:
-        """Whether nothing is awaited."""
-        return not self._waiting and not self._coming
+        return not self._waiting and not self._active
 
     def wants(self, blob: BlobId) -> bool:
-        """Say whether these weights are still awaited: those of who lost its trust are not."""
-        return blob in self._coming or any(wanted.offer.blob == blob for wanted in self._waiting)
+        """Return whether a blob is queued or downloading."""
+        return blob in self._active or any(download.offer.blob == blob for download in self._waiting)
 
     def add(self, ctx: Context, author: PeerId, offer: Offer, what: T) -> list[Effect]:
-        """Want some weights; the same ones are wanted once."""
-        if offer.blob in self._coming or any(wanted.offer.blob == offer.blob for wanted in self._waiting):
+        """Queue a download, unless it is already pending."""
+        if self.wants(offer.blob):
             return []
-        of_one = [wanted for wanted in self._waiting if wanted.author == author]
-        if len(of_one) >= OF_ONE_MAX:
-            self._waiting.remove(of_one[0])
+        by_author = [download for download in self._waiting if download.author == author]
+        if len(by_author) >= OF_ONE_MAX:
+            self._waiting.remove(by_author[0])
         self._waiting = [*self._waiting[1 - WAITING_MAX :], Wanted(author, offer, what)]
         return self.go_on(ctx)
 
     def go_on(self, ctx: Context) -> list[Effect]:
-        """Fetch what is next, if there is room: from others before a second one of an author.
-
-        What comes from who is not trusted any more is forgotten.
-        """
+        """Start downloads while slots are free. Idle authors go first; distrusted ones are dropped."""
         effects: list[Effect] = []
-        while self._waiting and len(self._coming) < self._at_once:
-            busy = [wanted.author for wanted in self._coming.values()]
-            free = (at for at, wanted in enumerate(self._waiting) if wanted.author not in busy)
-            wanted = self._waiting.pop(next(free, 0))
-            if ctx.trusts(wanted.author):
-                self._coming[wanted.offer.blob] = wanted
-                effects.append(ctx.fetch(wanted.author, wanted.offer))
+        while self._waiting and len(self._active) < self._at_once:
+            busy = [download.author for download in self._active.values()]
+            free = (at for at, download in enumerate(self._waiting) if download.author not in busy)
+            download = self._waiting.pop(next(free, 0))
+            if ctx.trusts(download.author):
+                self._active[download.offer.blob] = download
+                effects.append(ctx.fetch(download.author, download.offer))
         return effects
 
     def take(self, blob: BlobId) -> Wanted[T] | None:
-        """They are here: return what they are for; None if nobody here asked. Then `go_on`."""
-        return self._coming.pop(blob, None)
+        """Complete a download; return None if this queue did not request it. Call `go_on` next."""
+        return self._active.pop(blob, None)
 
     def fail(self, ctx: Context, blob: BlobId) -> Wanted[T] | None:
-        """They did not come: return them if they are given up, else they wait for a later `go_on`.
+        """Requeue a failed download, or return it if it is abandoned.
 
-        Call that from a timer, not at once: if there was no room to fetch, there is none yet.
+        Retry with `go_on` from a timer: if the node had no free slot, it still has none.
         """
-        wanted = self._coming.pop(blob, None)
-        if wanted is None:
+        download = self._active.pop(blob, None)
+        if download is None:
             return None
-        wanted.failures += 1
-        if wanted.failures >= TRIES or not ctx.trusts(wanted.author):
-            return wanted
-        self._waiting.append(wanted)
+        download.failures += 1
+        if download.failures >= TRIES or not ctx.trusts(download.author):
+            return download
+        self._waiting.append(download)
         return None
 
     def clear(self) -> None:
-        """Want nothing any more; what is on its way means nothing when it comes."""
+        """Forget all downloads, including those in progress."""
         self._waiting.clear()
-        self._coming.clear()
-
-
-RETRY_FIRST_S = 0.5
-RETRY_DOUBLINGS_MAX = 4
-"""Weights that could not be fetched are tried again after 0.5, 1, 2 ... 8 s (guess)."""
-
-TRIED_MAX = 64
-"""Offers that failed are remembered up to that number, the oldest forgotten first."""
+        self._active.clear()
 
 
 class OfferBackoff:
-    """What one node tried in vain."""
-
-    __slots__ = ("_tries",)
+    """Tracks failed offers and when each may be tried again."""
 
     def __init__(self) -> None:
         self._tries: dict[BlobId, tuple[int, Seconds]] = {}
@@ -125,21 +115,19 @@ class OfferBackoff:
         return len(self._tries)
 
     def may_try(self, blob: BlobId, now: Seconds) -> bool:
-        """Say whether an offer is not to be left alone now."""
         return now >= self._tries.get(blob, (0, 0.0))[1]
 
     def on_lost(self, blob: BlobId, now: Seconds) -> Seconds:
-        """It did not come: leave it alone for twice as long as the last time; return how long."""
-        wait_s = RETRY_FIRST_S * 2.0 ** min(self._tries.get(blob, (0, 0.0))[0], RETRY_DOUBLINGS_MAX)
-        self._leave(blob, now + wait_s)
+        """Back off after a failed download, and return the delay."""
+        retries, _ = self._tries.get(blob, (0, 0.0))
+        wait_s = backoff(retries, RETRY_FIRST_S, RETRY_FIRST_S * 2**RETRY_DOUBLINGS_MAX)
+        self._defer(blob, now + wait_s)
         return wait_s
 
     def on_lie(self, blob: BlobId) -> None:
-        """It is not what was claimed: leave it alone for ever."""
-        self._leave(blob, math.inf)
+        """Never retry an offer whose claim was false."""
+        self._defer(blob, math.inf)
 
-    def _leave(self, blob: BlobId, until: Seconds) -> None:
-        tries = self._tries.pop(blob, (0, 0.0))[0]
-        self._tries[blob] = (tries + 1, until)
-        if len(self._tries) > TRIED_MAX:
-            del self._tries[next(iter(self._tries))]
+    def _defer(self, blob: BlobId, until: Seconds) -> None:
+        retries, _ = self._tries.get(blob, (0, 0.0))
+        remember(self._tries, blob, (retries + 1, until), TRIED_MAX)

@@ -1,11 +1,8 @@
-"""How a search ends: the slower ones are waited for, then everybody keeps the best of all results.
+"""Ends a run: waits for stragglers, then keeps the best of all results.
 
-Results of others are claims: they are fetched and measured here, and averaged in where that is better still.
-
-Greedy soup: one result after the other is averaged in, as long as the loss does not rise.
-
-Never worse than the best single one on the examples it is measured on. It helps where results descend
-from each other, and is refused by the measurement where they do not. Source: Wortsman 2022.
+Peers' results are only claims, so each is downloaded and evaluated. They form a greedy model soup (Wortsman
+2022): a result is averaged in only if that lowers the validation loss. The soup is therefore never worse than
+the best single result on that data. It helps when the results share a lineage.
 """
 
 import math
@@ -13,51 +10,61 @@ import math
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Finish, Note, Publish, SetTimer
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, LearnFailed, Published, TimerFired
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.protocol.types import OWN, BlobId, Ref, Seconds, Slot, short
+from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, Slot, short
 from p2ptrain.strategy import progress
+from p2ptrain.strategy.bookkeeping import finite_or_inf
 from p2ptrain.strategy.contract import Context, Event
 from p2ptrain.strategy.progress import Progress
 from p2ptrain.swarm.report_store import Stated
 
 POTS = (Slot(Ref("soup-a")), Slot(Ref("soup-b")))
-"""The next mixture is made in the pot that the last good one is not in."""
+"""The next mixture is written to the slot that does not hold the current one."""
+
+TRIES = 4
+"""Peers' results to evaluate, since some may be lies (guess)."""
+
+LOOK_EVERY_S = 0.5
+
+GAPS = 3.0
+"""A peer has stalled after this many times its longest gap between reports (guess)."""
 
 
 class ModelSoup:
     """The best result so far.
 
     ref: its weights.
-    loss: as measured last; inf before that.
-    why: what it is, in words.
-    others: whose results are in it, besides the own; `is_own` says whether that is.
+    loss: its last evaluated loss; inf before the first evaluation.
+    why: a description for the user.
+    is_own: whether it includes the local result.
+    others: the peers whose results it includes.
     """
 
     def __init__(self, first: Ref) -> None:
         self.ref = first
         self.loss = math.inf
-        self.why = "the own result is the best known"
+        self.why = "this computer's result is the best known"
         self.is_own = True
         self.others: tuple[str, ...] = ()
         self._parts = 1
 
     @property
     def is_mixed(self) -> bool:
-        """Whether it is of several results."""
+        """Whether the soup averages several results."""
         return self.ref in POTS
 
     def taste(self, tag: str, other: BlobId) -> list[Effect]:
-        """Measure the soup, another result, and both together, on the same examples."""
-        pot = self._pot()
+        """Evaluate the soup, another result and their mixture on the same examples."""
+        slot = self._spare_slot()
         share = 1 / (self._parts + 1)
-        mix = Combine(tag, pot, ((1 - share, self.ref), (share, other)))
-        return [mix, Evaluate(tag, (self.ref, other, pot))]
+        mix = Combine(tag, slot, ((1 - share, self.ref), (share, other)))
+        return [mix, Evaluate(tag, (self.ref, other, slot))]
 
     def judge(self, other: BlobId, name: str, losses: tuple[float, ...]) -> None:
-        """Keep what did best; ties change nothing."""
-        own, alone, mixed = (loss if math.isfinite(loss) else math.inf for loss in losses)
+        """Keep the best of the three. A tie changes nothing."""
+        own, alone, mixed = finite_or_inf(losses)
         self.loss = own
         if mixed < min(own, alone):
-            self.ref, self.loss, self._parts = self._pot(), mixed, self._parts + 1
+            self.ref, self.loss, self._parts = self._spare_slot(), mixed, self._parts + 1
             self.why = f"the mean of {self._parts} results is better than each"
             self.others = (*self.others, name)
         elif alone < own:
@@ -65,41 +72,70 @@ class ModelSoup:
             self.why = f"the result of {name} is the best"
             self.is_own, self.others = False, (name,)
 
-    def _pot(self) -> Slot:
+    def _spare_slot(self) -> Slot:
         return POTS[1] if self.ref == POTS[0] else POTS[0]
 
 
-TRIES = 4
-"""So many results of others are measured: some may be lies (guess)."""
-
-LOOK_EVERY_S = 0.5
-
-
 def settle_s(least_s: Seconds, worked_s: Seconds) -> Seconds:
-    """Return how long a member that is done waits for slower ones: a quarter of its own time (guess)."""
+    """Return how long a finished node waits for stragglers: a quarter of its running time (guess)."""
     return max(least_s, worked_s / 4)
 
 
 def claim_limit(claimed: float, tolerance: float, error: float) -> float:
-    """Return the largest loss that an honest claim may show here.
+    """Return the highest local loss that is consistent with an honest claim.
 
     Args:
-        claimed: the loss that its author states.
-        tolerance: a claim may be wrong by this share.
-        error: standard error of the measurement here.
+        claimed: the loss that the author reported.
+        tolerance: the relative error allowed.
+        error: the standard error of the local evaluation.
     """
     return claimed + tolerance * abs(claimed) + 3 * error + 1e-3
 
 
+def is_acceptable(loss: float, error: float, claimed: float, known: float, tolerance: float) -> bool:
+    """Return whether weights are as good as claimed, or no worse than a `known` loss."""
+    limits = (claim_limit(one, tolerance, error) for one in (claimed, known) if math.isfinite(one))
+    return math.isfinite(loss) and loss <= max(limits, default=-math.inf)
+
+
+def awaits_stragglers(ctx: Context, until: Seconds) -> bool:
+    """Return whether a partner has steps left and the deadline has not passed."""
+    return ctx.now < until and any(map(ctx.still_trains, ctx.partners()))
+
+
+class Stragglers:
+    """Tracks which peers are still making progress, according to their reports."""
+
+    def __init__(self) -> None:
+        self._known: dict[PeerId, tuple[int, Seconds, Seconds]] = {}  # step, reached at, longest gap
+
+    def look(self, ctx: Context) -> None:
+        """Record the current step of each partner."""
+        known: dict[PeerId, tuple[int, Seconds, Seconds]] = {}
+        for peer in ctx.partners():
+            step = ctx.step_of(peer)
+            before, since, gap = self._known.get(peer, (step, ctx.now, 0.0))
+            known[peer] = (step, ctx.now, max(gap, ctx.now - since)) if step > before else (step, since, gap)
+        self._known = known
+
+    def moving(self, ctx: Context, patience_s: Seconds) -> bool:
+        """Return whether a peer has advanced within `patience_s` or `GAPS` times its longest gap."""
+        self.look(ctx)
+        return any(
+            ctx.now - since <= max(patience_s, GAPS * gap) and ctx.is_working(peer)
+            for peer, (_, since, gap) in self._known.items()
+        )
+
+
 class Finalisation:
-    """The last part of one peer's run, once its own steps are done.
+    """The last phase of a run, after the local steps are done.
 
     Args:
-        settle_s: so long at most is waited for the others.
-        tolerance: of `claim_limit`.
+        settle_s: the longest wait for stragglers.
+        tolerance: see `claim_limit`.
 
     Attributes:
-        is_over: nothing changes any more.
+        is_over: whether the result is final.
     """
 
     def __init__(self, settle_s: Seconds, tolerance: float) -> None:
@@ -108,28 +144,28 @@ class Finalisation:
         self._soup = ModelSoup(OWN)
         self._until: Seconds = 0.0
         self._claim: tuple[Stated, Offer] | None = None
-        self._tasted: dict[BlobId, None] = {}
+        self._evaluated: dict[BlobId, None] = {}
 
     def settle(self, ctx: Context, event: Event, own: Progress) -> list[Effect]:
-        """Answer every event after `own.look("last")`: keep and report the result, then `begin`."""
+        """Handle every event after `own.look("last")`: save and report the result, then `begin`."""
         match event:
             case Evaluated(tag="own" | "last"):
                 self._is_measured |= event.tag == "last"
-                told = (own.propose() or own.tell()) if own.measure(event) else []
+                report = (own.propose() or own.tell()) if own.measure(event) else []
             case Published(tag=progress.TAG) | LearnFailed(tag=progress.TAG):
-                told = own.on_kept(event)
+                report = own.on_kept(event)
             case _:
                 return self.handle(ctx, event, own)
-        return [*told, *self.begin(ctx, own)] if self._is_measured and not own.keep.is_writing else told
+        return [*report, *self.begin(ctx, own)] if self._is_measured and not own.keep.is_writing else report
 
     def begin(self, ctx: Context, own: Progress) -> list[Effect]:
-        """The own steps are done, and the best own weights are written."""
+        """Start waiting for stragglers. The best local weights must already be published."""
         self._soup = ModelSoup(own.keep.offer.blob if own.keep.offer else OWN)
         self._until = ctx.now + self._settle_s
         return [SetTimer("settle", 0.0)]
 
     def handle(self, ctx: Context, event: Event, own: Progress) -> list[Effect]:
-        """Answer an event; a mixture that is better than each result becomes the own offer."""
+        """Handle an event. A soup that beats every single result becomes this node's offer."""
         match event:
             case TimerFired(key="settle") if self._claim is None:
                 return self._wait(ctx)
@@ -138,7 +174,7 @@ class Finalisation:
             case FetchFailed(blob=blob) if self._awaits(blob):
                 return self._next(ctx)
             case Evaluated() if event.tag == self._tag() and self._claim is not None:
-                return self._on_tasted(ctx, self._claim, event)
+                return self._on_evaluated(ctx, self._claim, event)
             case LearnFailed() if event.tag == self._tag() and self._claim is not None:
                 return self._next(ctx)
             case Published(tag="final") if self._soup.is_mixed:
@@ -153,25 +189,25 @@ class Finalisation:
         return self._claim is not None and self._claim[1].blob == blob
 
     def _tag(self) -> str:
-        return f"taste:{len(self._tasted)}"
+        return f"taste:{len(self._evaluated)}"
 
     def _wait(self, ctx: Context) -> list[Effect]:
-        """Let slower peers finish, so that everyone chooses from the same offers."""
-        if ctx.now < self._until and any(map(ctx.still_trains, ctx.partners())):
+        """Let slower peers finish, so that all choose from the same offers."""
+        if awaits_stragglers(ctx, self._until):
             return [SetTimer("settle", LOOK_EVERY_S)]
         return self._next(ctx)
 
     def _next(self, ctx: Context) -> list[Effect]:
-        """Taste one result after the other, the best first; then keep what tasted best."""
+        """Try the next best result, or adopt the soup if none is left."""
         self._claim = None
         left = [
             (stated, offer)
             for stated, offer in ctx.ledger.ranked(ctx.now, math.inf, ctx.me)
-            if ctx.trusts(stated.sender) and offer.blob not in self._tasted
+            if ctx.trusts(stated.sender) and offer.blob not in self._evaluated
         ]
-        if left and len(self._tasted) < TRIES:
+        if left and len(self._evaluated) < TRIES:
             stated, offer = self._claim = left[0]
-            self._tasted[offer.blob] = None
+            self._evaluated[offer.blob] = None
             return [ctx.fetch(stated.sender, offer)]
         soup, adopt = self._soup, Adopt("final", self._soup.ref)
         if not soup.others:
@@ -179,12 +215,12 @@ class Finalisation:
         note = Note("result", {"from": soup.others, "with_own": soup.is_own, "loss": soup.loss})
         return [note, adopt, Publish("final", soup.ref)] if soup.is_mixed else [note, adopt, *self._end()]
 
-    def _on_tasted(self, ctx: Context, claim: tuple[Stated, Offer], event: Evaluated) -> list[Effect]:
+    def _on_evaluated(self, ctx: Context, claim: tuple[Stated, Offer], event: Evaluated) -> list[Effect]:
         stated, offer = claim
         measured = event.losses[1]
         is_true = measured <= claim_limit(offer.loss, self._tolerance, event.errors[1])
         charged = [] if is_true else ctx.refute(stated.sender, offer, measured)
-        # Good weights are good, whoever lied about them: they may be somebody else's.
+        # Use good weights even if the claim was false: another peer may have trained them.
         self._soup.judge(offer.blob, short(stated.sender), event.losses)
         return [*charged, *self._next(ctx)]
 

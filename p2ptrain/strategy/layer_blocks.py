@@ -1,13 +1,9 @@
-"""Layers that several peers trained from the same weights, put together, and judged before they count.
+"""Splits a model into blocks of layers, and merges the blocks that different peers trained.
 
-Each number becomes the mean over those that trained it, weighted by their steps; what nobody trained stays.
-The whole is compared with the weights before, and if it is worse, so is each part on its own: bad ones are
-left out, and who claimed another loss is named. How far to go towards the result is a search along a line.
-Each part is tried alone, not each left out: one of several bad ones is found like this, too.
-
-A net's layers in contiguous groups of about equal cost: what one peer trains, or holds.
-
-A dynamic programme finds the groups whose largest is smallest.
+Each parameter becomes the mean over the peers that trained it, weighted by their steps; the rest stay as they
+are. If the merged model is worse than the base, each update is evaluated alone, which finds bad updates even
+when there are several. Those are dropped and false claims are reported. A line search then decides how far to
+move from the base towards the merged weights.
 """
 
 import math
@@ -19,22 +15,30 @@ from msgspec import Struct
 from p2ptrain.protocol.effects import Combine, Effect, Evaluate
 from p2ptrain.protocol.inputs import Evaluated, Layer, LearnFailed
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Ref, Slot
+from p2ptrain.protocol.types import PeerId, Ranges, Ref, Slot
+from p2ptrain.strategy.bookkeeping import copy_to, describe_claim
 from p2ptrain.strategy.finalisation import claim_limit
 
 Block = tuple[int, int]
-"""Layers, from the first to before the second."""
+"""A half-open range of layer indices."""
+
+BASE = Slot(Ref("base"))
+JOINT = Slot(Ref("joint"))
+LINE = {1.0: JOINT, 0.5: Slot(Ref("half")), 0.25: Slot(Ref("quarter"))}
+"""The slot for each step size from the base towards the merged weights."""
+
+ALONE = LINE[0.5]
+"""The slot for evaluating single updates. The line search never runs at the same time."""
 
 
 @lru_cache(maxsize=64)
 def balanced(costs: tuple[float, ...], count: int, lead: float = 0.0) -> tuple[Block, ...]:
-    """Cut layers into groups, as many as asked for or as there are layers, so that the dearest is cheapest.
+    """Split layers into contiguous blocks, minimising the highest cost by dynamic programming.
 
     Args:
-        costs: of each layer, not below 0; at least one.
-        count: groups, at least one.
-        lead: of the cost of each layer before a group, this share counts for the group too: where their
-            output has to be computed first.
+        costs: the non-negative cost of each layer; not empty.
+        count: the number of blocks, at least one. It is capped at the number of layers.
+        lead: the share of all earlier layers' cost that a block also pays, to compute its input.
     """
     ends = tuple(accumulate(costs, initial=0.0))
     most = len(costs)
@@ -43,7 +47,7 @@ def balanced(costs: tuple[float, ...], count: int, lead: float = 0.0) -> tuple[B
     def cost(first: int, last: int) -> float:
         return lead * ends[first] + ends[last] - ends[first]
 
-    # best[last]: the dearest group, and the cut before it, of the layers before `last` in so many groups.
+    # best[last] is the highest cost and the final cut when the layers before `last` form `groups` blocks.
     best = [(0.0, 0), *((cost(0, last), 0) for last in range(1, most + 1))]
     cuts: list[list[int]] = []
     for groups in range(2, count + 1):
@@ -62,8 +66,13 @@ def balanced(costs: tuple[float, ...], count: int, lead: float = 0.0) -> tuple[B
     return ((0, last), *reversed(blocks))
 
 
+def is_block(block: Block, layers: tuple[Layer, ...]) -> bool:
+    """Return whether a range that a peer sent is a valid block of this model."""
+    return 0 <= block[0] < block[1] <= len(layers)
+
+
 def ranges_of(layers: tuple[Layer, ...], block: Block) -> Ranges:
-    """Return the numbers of a block in the vector of weights."""
+    """Return a block's ranges in the weight vector."""
     first, last = block
     found: list[tuple[int, int]] = []
     for begin, end in sorted(piece for layer in layers[first:last] for piece in layer.ranges):
@@ -73,17 +82,8 @@ def ranges_of(layers: tuple[Layer, ...], block: Block) -> Ranges:
     return tuple(found)
 
 
-BASE = Slot(Ref("base"))
-JOINT = Slot(Ref("joint"))
-LINE = {1.0: JOINT, 0.5: Slot(Ref("half")), 0.25: Slot(Ref("quarter"))}
-"""Shares of the way from the weights before to the joint ones, and where they are tried."""
-
-ALONE = LINE[0.5]
-"""Where parts are tried alone: not at the same time."""
-
-
 class Part(Struct, frozen=True):
-    """Layers that one peer trained, in so many steps; the loss is its own measurement, a claim."""
+    """A block that one peer trained. The offer's loss is that peer's claim."""
 
     author: PeerId
     block: Block
@@ -92,11 +92,11 @@ class Part(Struct, frozen=True):
 
 
 class Verdict(Struct, frozen=True):
-    """What the joint weights are worth.
+    """The outcome of a merge.
 
-    share: of the way that is gone; 0: the weights stay as they are.
-    loss: there, as measured.
-    false: who claimed another loss than was measured, the two in words, and what was measured.
+    share: the step size towards the merged weights; 0 keeps the base.
+    loss: the loss at that point.
+    false: the author, a description and the evaluated loss of each false claim.
     """
 
     share: float
@@ -105,20 +105,19 @@ class Verdict(Struct, frozen=True):
 
 
 class Joining:
-    """One round's parts.
+    """Merges and validates the block updates of one round.
 
     Args:
-        name: begins the tags of what is asked, and no other's.
-        layers: of the net.
-        base: where all parts began. Its loss: as measured here on the same examples; inf: not yet.
-        search: whether points of the line are compared in any case, or only if the joint weights are worse.
-        examples: held-out examples to measure on.
-        tolerance: so much worse, as a share, may the joint weights be, and a claim be wrong.
+        name: a unique prefix for the tags of trainer requests.
+        base: the weights that all updates started from, with their local loss; inf if not evaluated yet.
+        search: always run the line search, not only when the merged weights are worse.
+        examples: the number of validation examples.
+        tolerance: the relative rise in loss, and the relative error of a claim, that is allowed.
 
     Attributes:
-        parts: joined so far.
-        verdict: None before it is known.
-        is_lost: the weights are gone: nothing can be known any more.
+        parts: the updates merged so far.
+        verdict: None until decided.
+        is_lost: the weights are gone, so no verdict will follow.
     """
 
     def __init__(
@@ -138,33 +137,33 @@ class Joining:
         self._search, self._examples, self._tolerance = search, examples, tolerance
         self._before = base.loss
         self._weights = [0] * len(layers)
-        self._asked: tuple[float, ...] = ()
+        self._shares: tuple[float, ...] = ()
         self._alone: dict[int, float] = {}
-        self._false: list[tuple[PeerId, str, float]] = []
+        self._false_claims: list[tuple[PeerId, str, float]] = []
         self._tried_alone = False
 
     @property
     def covered(self) -> float:
-        """The share of the layers that somebody trained."""
+        """The share of layers that at least one peer trained."""
         return sum(weight > 0 for weight in self._weights) / len(self._weights)
 
     def begin(self) -> list[Effect]:
-        """Keep the weights before at hand; the joint ones begin there."""
+        """Copy the base weights into the working slots."""
         blob = self._base.blob
         return [self._copy(BASE, blob), self._copy(JOINT, blob)]
 
     def add(self, part: Part) -> list[Effect]:
-        """Join a part whose weights are here; they are not needed any more, unless the whole is bad."""
+        """Merge a downloaded update. Its blob is needed again only if the merged model is bad."""
         self.parts.append(part)
-        return self._join(part)
+        return self._merge(part)
 
     def judge(self) -> list[Effect]:
-        """Measure the whole; `parts` are complete."""
+        """Evaluate the merged model once all updates are in."""
         self.is_judging = True
-        return self._look(tuple(LINE) if self._search else (1.0,))
+        return self._evaluate(tuple(LINE) if self._search else (1.0,))
 
     def answer(self, event: Evaluated | LearnFailed) -> list[Effect]:
-        """Take in what was asked for; nothing means that the verdict is known, or more is to come."""
+        """Handle a reply from the trainer. Check `verdict` afterwards."""
         if self.verdict is not None or not self.is_judging:
             return []
         stage, _, number = event.tag.removeprefix(f"{self._name}:").partition(":")
@@ -177,13 +176,13 @@ class Joining:
             return []
         return self._on_line(event)
 
-    # -- the line ----------------------------------------------------------------------------------
+    # -- line search -------------------------------------------------------------------------------
 
     def _stage(self) -> str:
-        return f"{len(self._asked)}{'b' if self._tried_alone else 'a'}"
+        return f"{len(self._shares)}{'b' if self._tried_alone else 'a'}"
 
-    def _look(self, shares: tuple[float, ...]) -> list[Effect]:
-        self._asked = shares
+    def _evaluate(self, shares: tuple[float, ...]) -> list[Effect]:
+        self._shares = shares
         tag = f"{self._name}:line:{self._stage()}"
         between = [
             Combine(tag, LINE[share], ((1 - share, BASE), (share, JOINT))) for share in shares if share < 1
@@ -194,38 +193,38 @@ class Joining:
 
     def _on_line(self, event: Evaluated) -> list[Effect]:
         found = list(zip(event.losses, event.errors, strict=True))
-        if len(found) == len(self._asked) + 1:
+        if len(found) == len(self._shares) + 1:
             self._before, _ = found.pop(0)
-        if len(found) != len(self._asked):
+        if len(found) != len(self._shares):
             return []
-        tried = [(loss, share) for (loss, _), share in zip(found, self._asked, strict=True)]
+        tried = [(loss, share) for (loss, _), share in zip(found, self._shares, strict=True)]
         loss, share = min((one for one in tried if math.isfinite(one[0])), default=(math.inf, 0.0))
-        hopeless = not math.isfinite(self._before) and loss < math.inf
-        if loss <= self._limit(found[0][1]) or hopeless:
+        base_is_broken = not math.isfinite(self._before) and loss < math.inf
+        if loss <= self._limit(found[0][1]) or base_is_broken:
             return self._decide(share, loss)
         if not self._tried_alone:
             self._tried_alone = True
             return self._try_alone()
-        if len(self._asked) < len(LINE):
-            return self._look(tuple(LINE))
+        if len(self._shares) < len(LINE):
+            return self._evaluate(tuple(LINE))
         return self._decide(0.0, self._before)
 
     def _limit(self, error: float) -> float:
         return claim_limit(self._before, self._tolerance, error if math.isfinite(error) else 0.0)
 
     def _decide(self, share: float, loss: float) -> list[Effect]:
-        self.verdict = Verdict(share, loss, tuple(self._false))
+        self.verdict = Verdict(share, loss, tuple(self._false_claims))
         return [self._copy(JOINT, LINE[share])] if 0 < share < 1 else []
 
-    # -- each part alone ---------------------------------------------------------------------------
+    # -- evaluating single updates -----------------------------------------------------------------
 
     def _try_alone(self) -> list[Effect]:
         effects: list[Effect] = []
         for number, part in enumerate(self.parts):
             tag = f"{self._name}:alone:{number}"
             effects += [
-                self._copy(ALONE, BASE, tag),
-                Combine(tag, ALONE, ((1.0, part.offer.blob),), ranges=ranges_of(self._layers, part.block)),
+                copy_to(tag, ALONE, BASE),
+                copy_to(tag, ALONE, part.offer.blob, ranges_of(self._layers, part.block)),
                 Evaluate(tag, (ALONE,), examples_max=self._examples),
             ]
         return effects or self._decide(0.0, self._before)
@@ -243,24 +242,23 @@ class Joining:
             if measured <= self._limit(error):
                 self._alone[number] = measured
             elif not measured <= claim_limit(part.offer.loss, self._tolerance, error):
-                detail = f"claimed {part.offer.loss:.4g}, measured {measured:.4g}"
-                self._false.append((part.author, detail, measured))
-        return self._join_good() if len(self._alone) == len(self.parts) else []
+                self._false_claims.append((part.author, describe_claim(part.offer.loss, measured), measured))
+        return self._merge_good() if len(self._alone) == len(self.parts) else []
 
-    def _join_good(self) -> list[Effect]:
+    def _merge_good(self) -> list[Effect]:
         good = [part for number, part in enumerate(self.parts) if self._alone[number] < math.inf]
         if not good:
             return self._decide(0.0, self._before)
         self._weights = [0] * len(self._layers)
         effects: list[Effect] = [self._copy(JOINT, BASE)]
         for part in good:
-            effects += self._join(part)
-        return [*effects, *self._look(tuple(LINE))]
+            effects += self._merge(part)
+        return [*effects, *self._evaluate(tuple(LINE))]
 
-    # -- weights -----------------------------------------------------------------------------------
+    # -- merging -----------------------------------------------------------------------------------
 
-    def _join(self, part: Part) -> list[Effect]:
-        """Move the mean of each layer towards the part, by its weight."""
+    def _merge(self, part: Part) -> list[Effect]:
+        """Add an update to each layer's weighted running mean."""
         effects: list[Effect] = []
         for before, layers in groupby(range(*part.block), key=self._weights.__getitem__):
             block = list(layers)
@@ -274,5 +272,5 @@ class Joining:
             self._weights[layer] += part.steps
         return effects
 
-    def _copy(self, to: Slot, what: Ref | BlobId, tag: str = "") -> Combine:
-        return Combine(tag or f"{self._name}:copy", to, ((1.0, what),))
+    def _copy(self, to: Slot, source: Ref) -> Combine:
+        return copy_to(f"{self._name}:copy", to, source)

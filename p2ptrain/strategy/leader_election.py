@@ -1,47 +1,44 @@
-"""Who coordinates: of each term one member, whom everybody finds by the same law; the next, when it is gone.
+"""Elects one coordinator per term by a rule that every member computes locally.
 
-The coordinator of a term is the living member with the smallest hash of (seed, term, id).
-Whoever does not hear of it for long goes to the next term. What a coordinator says carries its term: a
-higher one always counts, and of two in one term the one with the smaller hash, so that after a partition
-one of them is left.
+The coordinator is the live member with the smallest hash of (seed, term, id). A member that does not hear
+from it for too long moves to the next term. A coordinator's messages carry its term. The higher term wins,
+and within a term the smaller hash wins, so one coordinator remains after a partition heals.
 """
 
 from collections.abc import Callable
 from functools import lru_cache
 from hashlib import sha256
 
+from p2ptrain.protocol.effects import Effect, Send
+from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategy.contract import Context
 
 AHEAD_MAX = 1000
-"""One message leads no further, or it would use up all terms. Who comes late to many gets there by several
-(guess)."""
+"""The most terms that one message can skip, so that a liar cannot use them all up (guess)."""
 
 ROUNDS_AHEAD_MAX = 2**32
-"""The same for rounds. Who comes back after a month has missed many, but not so many."""
+"""The same limit for rounds. It is far more than a node misses in a month offline."""
 
 Fit = Callable[[PeerId], bool]
 
 
 def within_reach(number: int, known: int) -> int:
-    """Return the number of a round that somebody names, or how far it leads who knows of another one."""
+    """Cap a round number from a peer at `ROUNDS_AHEAD_MAX` beyond the known one."""
     return min(number, known + ROUNDS_AHEAD_MAX)
 
 
 def anybody(_: PeerId) -> bool:
-    """Every member may coordinate."""
     return True
 
 
 class LeaderElection:
-    """What one node knows of it.
+    """One node's view of the election.
 
-    term: counts coordinators, from 0.
-    holder: who coordinates, as far as is known here; None before `renew` or `watch`.
-    heard: when the holder last spoke, or the term began here.
+    term: starts at 0.
+    holder: the coordinator; None before `renew` or `watch`.
+    heard: when the coordinator was last heard, or when the term started here.
     """
-
-    __slots__ = ("heard", "holder", "term")
 
     def __init__(self) -> None:
         self.term = 0
@@ -49,54 +46,66 @@ class LeaderElection:
         self.heard: Seconds = 0.0
 
     def renew(self, ctx: Context, sender: PeerId, term: int) -> bool:
-        """A trusted peer speaks as the coordinator of a term: say whether it is one."""
+        """Accept a trusted peer as the coordinator of a term, unless it is outranked."""
         if not self.term <= term <= self.term + AHEAD_MAX:
             self.follow(term)
             return False
         older = self.holder if term == self.term else None
-        if older is not None and older != sender and _place(ctx, term, older) < _place(ctx, term, sender):
+        if older is not None and older != sender and _rank(ctx, term, older) < _rank(ctx, term, sender):
             return False
         self.term, self.holder, self.heard = term, sender, ctx.now
         return True
 
+    def accept(self, ctx: Context, sender: PeerId, term: int) -> bool:
+        """Like `renew`, but ignore a distrusted sender."""
+        return ctx.trusts(sender) and self.renew(ctx, sender, term)
+
+    def redirect(self, ctx: Context, holder: PeerId | None, term: int) -> bool:
+        """Like `renew`, for a coordinator named by a third peer. It must be reachable and trusted."""
+        return holder is not None and ctx.is_trusted_partner(holder) and self.renew(ctx, holder, term)
+
+    def nominate_self(self, ctx: Context, term: int) -> bool:
+        """Take over if a peer addresses this node as the coordinator of a later term."""
+        return term > self.term and self.renew(ctx, ctx.me, term)
+
+    def reset_timeout(self, now: Seconds) -> None:
+        """Count the coordinator's silence from now: until now it had no reason to send anything."""
+        self.heard = max(self.heard, now)
+
+    def send(self, ctx: Context, message: Message) -> list[Effect]:
+        """Send a message to the coordinator, if that is another peer."""
+        return [] if self.holder is None or self.holder == ctx.me else [Send(self.holder, message)]
+
     def follow(self, term: int) -> None:
-        """A trusted peer knows of a later term: `watch` finds out who coordinates it."""
+        """Move to a later term that a trusted peer knows of. `watch` then finds its coordinator."""
         if term > self.term:
             self.term, self.holder = min(term, self.term + AHEAD_MAX), None
 
     def watch(self, ctx: Context, patience_s: Seconds, fit: Fit = anybody) -> bool:
-        """Go to the next term if the holder is gone, or silent for so long; say if it is this node now.
+        """Replace a coordinator that is gone or timed out, and return whether this node coordinates.
 
-        fit: says whether a peer could coordinate; if nobody could, all do.
+        `fit` selects the eligible peers. If it selects none, all are eligible.
         """
         holder = self.holder
         if holder is None:
-            self._pass_to(ctx, self.term, fit)
+            self._elect(ctx, self.term, fit)
         elif (
-            not _is_candidate(ctx, holder)
+            not ctx.is_available(holder)
             or (holder != ctx.me and ctx.now - self.heard > patience_s)
-            or (not fit(holder) and any(map(fit, _candidates(ctx))))
+            or (not fit(holder) and any(map(fit, ctx.available_peers())))
         ):
-            self._pass_to(ctx, self.term + 1, fit)
+            self._elect(ctx, self.term + 1, fit)
         return self.holder == ctx.me
 
-    def _pass_to(self, ctx: Context, term: int, fit: Fit) -> None:
-        candidates = _candidates(ctx)
+    def _elect(self, ctx: Context, term: int, fit: Fit) -> None:
+        candidates = ctx.available_peers()
         self.term, self.heard = term, ctx.now
         self.holder = min(
-            list(filter(fit, candidates)) or candidates, key=lambda peer: _place(ctx, term, peer)
+            list(filter(fit, candidates)) or candidates, key=lambda peer: _rank(ctx, term, peer)
         )
 
 
-def _candidates(ctx: Context) -> list[PeerId]:
-    return [ctx.me, *ctx.trusted_partners()]
-
-
-def _is_candidate(ctx: Context, peer: PeerId) -> bool:
-    return peer == ctx.me or ctx.is_trusted_partner(peer)
-
-
-def _place(ctx: Context, term: int, peer: PeerId) -> bytes:
+def _rank(ctx: Context, term: int, peer: PeerId) -> bytes:
     return _hash(ctx.manifest.seed, term, peer)
 
 

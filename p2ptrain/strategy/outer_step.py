@@ -1,27 +1,32 @@
-"""A way: how weights changed from some to others, for adding to weights that have moved on meanwhile.
+"""Weight deltas, error feedback, and the outer step from the members' mean to the next global weights.
 
-Statistics, as those of batch norm, are in it as they are at its end: the change of a variance, added to a
-newer one, could make it negative.
-
-The outer step: what becomes of the common weights once the members' mean is known.
+A delta carries statistics, such as those of batch norm, as final values and not as differences: adding an old
+difference to a newer variance could make it negative.
 
 Sources: FedAvg (McMahan 2017), FedAvgM (Hsu 2019), Nesterov as in DiLoCo (Douillard 2023), FedAdam and
-FedYogi (Reddi 2021). The plain mean is the default: with the gain of `strategy/pacing.py` it was faster
-than Nesterov on `mnist`.
-
-Error feedback: what a codec leaves out of one message is added to the next (Seide 2014).
+FedYogi (Reddi 2021). The plain mean is the default: with the gain of `strategy/pacing.py` it is faster than
+Nesterov on `mnist` (measured).
 """
 
 from enum import StrEnum
 
 from p2ptrain.protocol.effects import Combine, Effect, Publish
 from p2ptrain.protocol.types import BlobId, Ranges, Ref, Slot
+from p2ptrain.strategy.bookkeeping import copy_to
+
+FIRST = Slot(Ref("moment-1"))
+SECOND = Slot(Ref("moment-2"))
+SCRATCH = Slot(Ref("mix"))
+BETA_1, BETA_2, TAU = 0.9, 0.99, 1e-3
+"""For Adam and Yogi (Reddi 2021)."""
+
+Terms = tuple[tuple[float, Ref], ...]
+
+CAME = Slot(Ref("came"))
 
 
 class Feedback:
-    """For one stream of messages, or one for each range of the weights; `name` is that of its slot."""
-
-    __slots__ = ("_owed", "_residual", "_writing")
+    """Adds what a codec drops from one message to the next, per range of weights (Seide 2014)."""
 
     def __init__(self, name: str) -> None:
         self._residual = Slot(Ref(name))
@@ -29,7 +34,7 @@ class Feedback:
         self._writing: dict[Ranges, None] = {}
 
     def publish(self, tag: str, ref: Ref, codec: str | None, ranges: Ranges = ()) -> list[Effect]:
-        """Write numbers together with what is owed. Without a codec of their own they go as they are."""
+        """Publish values plus the residual. Without a codec, publish them unchanged."""
         owed = ((1.0, self._residual),) if ranges in self._owed else ()
         self._owed.pop(ranges, None)
         if codec is None:
@@ -40,34 +45,25 @@ class Feedback:
         return [total, Publish(tag, self._residual, codec=codec, ranges=ranges)]
 
     def on_published(self, blob: BlobId, ranges: Ranges = ()) -> list[Effect]:
-        """Keep what the blob does not say."""
+        """Keep the compression error as the new residual."""
         if ranges not in self._writing:
             return []
         self._owed[ranges] = self._writing.pop(ranges)
         return [Combine("feedback", self._residual, ((1.0, self._residual), (-1.0, blob)), ranges=ranges)]
 
 
-FIRST = Slot(Ref("moment-1"))
-SECOND = Slot(Ref("moment-2"))
-SCRATCH = Slot(Ref("mix"))
-BETA_1, BETA_2, TAU = 0.9, 0.99, 1e-3
-"""Of the adaptive ones (Reddi 2021)."""
-
-Terms = tuple[tuple[float, Ref], ...]
-
-
 class Outer(StrEnum):
-    """How the common weights move."""
+    """How the global weights move."""
 
     AVERAGE = "average"
     """To the mean: FedAvg."""
     MOMENTUM = "momentum"
-    """Beyond it, by a share of the last move."""
+    """Past the mean, by a share of the last move."""
     NESTEROV = "nesterov"
-    """Beyond it, by a share of the way from the last mean to this one."""
+    """Past the mean, by a share of its change since the last round."""
     ADAM = "adam"
     YOGI = "yogi"
-    """Every number by its own rate."""
+    """Adam and Yogi adapt the rate of each parameter."""
 
 
 def heavy_ball(mean: Terms, base: Ref, before: Ref, rate: float, momentum: float) -> Terms:
@@ -80,18 +76,15 @@ def heavy_ball(mean: Terms, base: Ref, before: Ref, rate: float, momentum: float
 
 
 class OuterStep:
-    """Makes the next common weights.
+    """Computes the next global weights.
 
     Args:
-        kind: the rule.
-        rate: of the step; None: 1, or .01 for the adaptive ones.
-        momentum: of `momentum` and `nesterov`.
+        rate: the outer learning rate; defaults to 1, or to 0.01 for Adam and Yogi.
+        momentum: for `momentum` and `nesterov`.
 
     Attributes:
-        statistics: numbers that nobody trains.
+        statistics: the ranges of values that are not trained.
     """
-
-    __slots__ = ("_begun", "_kind", "_momentum", "_rate", "statistics")
 
     def __init__(self, kind: Outer, rate: float | None, momentum: float) -> None:
         self._kind, self._momentum = kind, 0.0 if kind is Outer.AVERAGE else momentum
@@ -105,22 +98,22 @@ class OuterStep:
 
     @property
     def is_plain(self) -> bool:
-        """Whether the mean is the result. Other steps lengthen the way themselves, and take no gain."""
+        """Whether the mean is the result. The other rules lengthen the step themselves and use no gain."""
         return not self._is_adaptive and (self._rate, self._momentum) == (1.0, 0.0)
 
     def forget(self, ranges: Ranges = ()) -> None:
-        """Begin without momentum."""
+        """Reset the momentum."""
         self._begun.pop(ranges, None)
 
     def step(self, tag: str, base: Ref, before: Ref | None, mean: Slot, ranges: Ranges = ()) -> list[Effect]:
-        """Replace the members' mean by the next common weights.
+        """Replace the members' mean with the next global weights.
 
         Args:
-            tag: of the combinations.
-            base: the common weights.
-            before: those before, if they are here: so momentum survives a change of the coordinator.
-            mean: of the weights that members reached from `base`.
-            ranges: only these numbers; not for the adaptive rules.
+            tag: for the `Combine` effects.
+            base: the current global weights.
+            before: the previous ones, if stored. They let momentum survive a change of coordinator.
+            mean: the mean of the weights that members reached from `base`.
+            ranges: restricts the step to these values. Adam and Yogi do not support it.
         """
         if self.is_plain:
             return []
@@ -138,9 +131,9 @@ class OuterStep:
         return [Combine(tag, slot, terms, ranges=ranges) for slot, terms in steps]
 
     def _adaptive(self, tag: str, base: Ref, mean: Slot, *, has_begun: bool) -> list[Effect]:
-        """Statistics of normalisation, which come after the numbers that are trained, stay at their mean."""
+        """Take an Adam or Yogi step. Normalisation statistics keep their plain mean."""
         zero = [] if has_begun else [Combine(tag, moment, ((0.0, mean),)) for moment in (FIRST, SECOND)]
-        kept = [Combine(tag, SCRATCH, ((1.0, mean),), ranges=self.statistics)] if self.statistics else []
+        kept = [copy_to(tag, SCRATCH, mean, self.statistics)] if self.statistics else []
         return [
             *zero,
             Combine(tag, SCRATCH, ((1.0, mean), (-1.0, base))),
@@ -148,29 +141,26 @@ class OuterStep:
             Combine(tag, SECOND, ((BETA_2, SECOND), (1 - BETA_2, SCRATCH)), f"{self._kind}_moment"),
             Combine(tag, SCRATCH, ((1.0, base), (self._rate, FIRST), (TAU, SECOND)), "adaptive_step"),
             *kept,
-            Combine(tag, mean, ((1.0, SCRATCH),)),
+            copy_to(tag, mean, SCRATCH),
         ]
 
 
-CAME = Slot(Ref("came"))
-
-
 def untrained(ranges: Ranges, trained: int) -> Ranges:
-    """Return the statistics among these numbers: they lie behind so many that are trained."""
+    """Return the statistics within `ranges`. They follow the first `trained` values."""
     return tuple((max(begin, trained), end) for begin, end in ranges if end > trained)
 
 
 def between(
     tag: str, out: Slot, start: Ref, end: Ref, statistics: Ranges, ranges: Ranges = ()
 ) -> list[Effect]:
-    """Put the way from `start` to `end` into a slot; `ranges`: of these numbers alone."""
+    """Write the delta from `start` to `end` into a slot, optionally only for `ranges`."""
     way: list[Effect] = [Combine(tag, out, ((1.0, end), (-1.0, start)), ranges=ranges)]
-    return [*way, Combine(tag, out, ((1.0, end),), ranges=statistics)] if statistics else way
+    return [*way, copy_to(tag, out, end, statistics)] if statistics else way
 
 
 def from_here(tag: str, way: Ref, here: Ref, statistics: Ranges) -> tuple[Ref, list[Effect]]:
-    """Return a way that came as a change of the weights here, statistics too, and what makes it that."""
+    """Make a received delta's statistics relative to `here`; return the result and its effects."""
     if not statistics:
         return way, []
     change = (1.0, way), (-1.0, here)
-    return CAME, [Combine(tag, CAME, ((1.0, way),)), Combine(tag, CAME, change, ranges=statistics)]
+    return CAME, [copy_to(tag, CAME, way), Combine(tag, CAME, change, ranges=statistics)]

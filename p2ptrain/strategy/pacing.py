@@ -1,14 +1,12 @@
-"""How several members' work becomes one faster step: the gain, the time between exchanges, the codec.
+"""Turns several members' work into faster training: chooses the gain, exchange interval and codec.
 
 Averaging only removes noise. It saves time when each member also takes longer steps, as a larger batch would
-allow. `gossip`, `federated`, `allreduce` and `parameter_server` all ask here; docs/SPEED.md explains it.
-What an optimiser makes of the gain: `trainer/training/learning_rate.py`. The outer step: `strategy/outer_step.py`.
-
-The owner's budget for exchanges. It spaces them out, and never stops the training.
+allow. `gossip`, `federated`, `allreduce` and `parameter_server` all use this module; see docs/SPEED.md.
+`trainer/training/learning_rate.py` applies the gain, and `strategy/outer_step.py` takes the outer step.
 """
 
 import math
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from msgspec import Struct
 
@@ -16,65 +14,23 @@ from p2ptrain.protocol.inputs import Trained, TrainerReady
 from p2ptrain.protocol.manifest import AUTO, Manifest
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategy.speedup import Gauges, Speedup
-
-if TYPE_CHECKING:
-    from p2ptrain.strategy.contract import Context
+from p2ptrain.swarm.report_store import ReportStore
 
 DAY_S = 86_400.0
 PER_DAY = 5 * 10**9
-"""Bytes of weights that a member sends in a day, unless its owner says otherwise (guess)."""
+"""The default daily budget for sending weights, in bytes (guess)."""
 
 BURST = 0.25
-"""This share of a day's budget may go at once: exchanges help most early in a run."""
+"""The share of the daily budget that may be spent at once: exchanges help most early in a run."""
 
 LINE_SHARE = 0.8
-"""Of an upload limit; the rest is for newcomers and results (guess)."""
-
-
-class Budget:
-    """A token bucket that holds a burst and the rest of a day's bytes within any 24 hours.
-
-    per_day: bytes; upload: bytes a second; 0: no bound.
-    """
-
-    __slots__ = ("_at", "_last_bytes", "_served", "_spent", "per_day", "upload")
-
-    def __init__(self) -> None:
-        self.per_day, self.upload = PER_DAY, 0.0
-        self._served = self._spent = self._last_bytes = self._at = 0.0
-
-    def add(self, size_bytes: float) -> None:
-        """So much was served to others; it counts towards the exchange under way."""
-        self._served += size_bytes
-
-    def spend(self, now: Seconds, size_bytes: float) -> None:
-        """An exchange sent so much."""
-        size_bytes, self._served = size_bytes + self._served, 0.0
-        self._spent = min(self._spent_at(now) + size_bytes, BURST * self.per_day + size_bytes)
-        self._at, self._last_bytes = now, size_bytes
-
-    def is_tight(self) -> bool:
-        """Say whether the burst was used up at the last exchange."""
-        return bool(self.per_day) and self._spent + self._last_bytes > BURST * self.per_day
-
-    def interval_s(self) -> Seconds:
-        """Return the least time from the last exchange to the next one of its size."""
-        by_line = self._last_bytes / (LINE_SHARE * self.upload) if self.upload else 0.0
-        return max(by_line, self._last_bytes / self._refill if self.is_tight() else 0.0)
-
-    @property
-    def _refill(self) -> float:
-        return (1 - BURST) * self.per_day / DAY_S
-
-    def _spent_at(self, now: Seconds) -> float:
-        return max(0.0, self._spent - self._refill * (now - self._at))
-
+"""The share of an upload limit for exchanges. The rest serves newcomers and results (guess)."""
 
 RISE_STEPS, FALL_STEPS = 300, 20
-"""The gain rises to its aim in so many steps, and halves in so many. A faster rise ends worse (measured)."""
+"""Steps for the gain to reach its target, and to halve. A faster rise ends worse (measured)."""
 
 TUNING_RISE_STEPS, TUNING_APART = 10, 30
-"""On a frozen base runs are short and stable: the gain rises at once, and exchanges are so far apart."""
+"""The rise and the exchange interval on a frozen base, where runs are short and stable."""
 
 DRIFT = 32.0
 """Members drift apart between exchanges: the gain stays below this / sqrt(steps between them) (measured)."""
@@ -83,11 +39,11 @@ CRITICAL = 2.0
 """The gain stays below about this many times the critical batch size, counted in members (measured)."""
 
 UNLIKE, WEIGHT_MAX = 3.0, 9.0
-"""Partners over 3 times as fast or as slow count by their speed, up to 9 times; reports are too rough for
-smaller differences (guess)."""
+"""Partners over 3 times as fast or slow are weighted by speed, up to a factor of 9. Reports are too coarse
+for smaller differences (guess)."""
 
 SURE_S = 18.0
-"""That takes reports so far apart: each may have been seconds on its way."""
+"""Speed weighting needs reports this far apart, because each may be delayed by seconds."""
 
 FADE = 0.1
 """In this last share of a planned run the gain returns to 1, so that members end close together."""
@@ -103,31 +59,78 @@ INTERVAL_MIN_S = 0.4
 """Every exchange also costs the daemon some CPU time and a write to the disk (guess)."""
 
 OWN_DATA_S = 2.0
-"""The same where members' data differ, and a fixed number of steps would pass in no time (guess)."""
+"""The minimum interval when members bring their own data and steps are very fast (guess)."""
 
 STALLED = 8
-"""Exchanges become up to so many times rarer while the loss does not improve (guess)."""
+"""The interval grows by up to this factor while the loss does not improve (guess)."""
 
 ALONE_S = 2.0
-"""A lone member's round lasts at least so long; a newcomer waits for its end (guess)."""
+"""The minimum duration of a lone member's round. A newcomer waits for it to end (guess)."""
 
 STEPS_MAX = 100_000
-"""Of a round, whatever a coordinator says."""
+"""The longest round that a coordinator can request."""
 
 SLOW_LINE_STEPS = 50
-"""A line is slow if a difference in int8 travels for more steps than this (guess)."""
+"""A link is slow if sending an int8 delta takes longer than this many steps (guess)."""
+
+
+class PacingContext(Protocol):
+    """The part of `Context` that pacing reads."""
+
+    now: Seconds
+    ledger: ReportStore
+
+    def is_alone(self) -> bool: ...
+    def is_working(self, peer: PeerId) -> bool: ...
+
+
+class Budget:
+    """The user's traffic budget for any 24 hours. It spaces exchanges out and never stops training.
+
+    `per_day` is in bytes and `upload` in bytes a second; 0 means unlimited.
+    """
+
+    def __init__(self) -> None:
+        self.per_day, self.upload = PER_DAY, 0.0
+        self._served = self._spent = self._last_bytes = self._at = 0.0
+
+    def add(self, size_bytes: float) -> None:
+        """Count bytes served to peers towards the current exchange."""
+        self._served += size_bytes
+
+    def spend(self, now: Seconds, size_bytes: float) -> None:
+        """Record a completed exchange."""
+        size_bytes, self._served = size_bytes + self._served, 0.0
+        self._spent = min(self._spent_at(now) + size_bytes, BURST * self.per_day + size_bytes)
+        self._at, self._last_bytes = now, size_bytes
+
+    def is_tight(self) -> bool:
+        """Return whether the last exchange used up the burst."""
+        return bool(self.per_day) and self._spent + self._last_bytes > BURST * self.per_day
+
+    def interval_s(self) -> Seconds:
+        """Return the minimum time between the last exchange and another of the same size."""
+        by_line = self._last_bytes / (LINE_SHARE * self.upload) if self.upload else 0.0
+        return max(by_line, self._last_bytes / self._refill if self.is_tight() else 0.0)
+
+    @property
+    def _refill(self) -> float:
+        return (1 - BURST) * self.per_day / DAY_S
+
+    def _spent_at(self, now: Seconds) -> float:
+        return max(0.0, self._spent - self._refill * (now - self._at))
 
 
 class TogetherView(Struct, frozen=True):
-    """What training with others brings and costs. None: not measured.
+    """The benefit and cost of training together. None means not measured.
 
-    computers: that `speedup` is of, this one included.
-    speedup: of the swarm over this computer alone, from measured speeds and gradient noise.
-    critical: so many computers make the critical batch size; more add little.
-    gain: this computer steps as for so many times its batch.
-    interval_s: between two exchanges.
-    budget: bytes a day that exchanges may send; 0: none, or this node does not choose the interval.
-    is_rationed: it makes them rarer now.
+    computers: the number that `speedup` refers to, including this one.
+    speedup: the swarm's speed relative to this computer alone, from measured speeds and gradient noise.
+    critical: the number of computers that reach the critical batch size; more add little.
+    gain: this computer steps as if its batch were this many times as large.
+    interval_s: the time between exchanges.
+    budget: bytes a day for exchanges; 0 if unlimited or if this node does not choose the interval.
+    is_rationed: whether the budget currently delays exchanges.
     """
 
     computers: int = 1
@@ -140,10 +143,10 @@ class TogetherView(Struct, frozen=True):
 
 
 class Pacing:
-    """One node's decisions.
+    """One node's pacing decisions.
 
-    gain: how many members' batches stand behind a step now, at least 1; None: no partner averages with it.
-    members: that train now, this one included.
+    gain: the number of members' batches behind a step, at least 1; None without a partner to average with.
+    members: the number of members training now, including this one.
     """
 
     def __init__(self, manifest: Manifest) -> None:
@@ -155,11 +158,10 @@ class Pacing:
         self._unlike: dict[PeerId, float] = {}
 
     def begin(self, ready: TrainerReady) -> None:
-        """The trainer started, perhaps on another device."""
+        """Reset the measurements: the trainer may have restarted on another device."""
         self.gauges, self.gain = Gauges(ready), None
 
     def view(self) -> TogetherView:
-        """Show the figures to the owner."""
         gauges, budget = self.gauges, self.budget
         apart = gauges.steps_apart
         return TogetherView(
@@ -174,8 +176,8 @@ class Pacing:
 
     # -- the gain ----------------------------------------------------------------------------------
 
-    def on_trained(self, ctx: "Context", event: Trained) -> None:
-        """Move the gain towards what the members of now can carry."""
+    def on_trained(self, ctx: PacingContext, event: Trained) -> None:
+        """Move the gain towards what the current members can support."""
         gauges = self.gauges
         steps = gauges.on_trained(ctx.now, event)
         if steps and not math.isfinite(event.loss):
@@ -208,7 +210,7 @@ class Pacing:
         most = self.gain + (min(self.members, 16) - 1) * steps / rise
         self.gain = min(max(aim, self.gain * 0.5 ** (steps / FALL_STEPS)), most)
 
-    def gain_in(self, ctx: "Context", *, scales: bool) -> float | None:
+    def gain_in(self, ctx: PacingContext, *, scales: bool) -> float | None:
         """Return the gain of the next steps, for a strategy that averages weights; 1 unless it `scales`."""
         # Where parts differ in kind, members pull apart by more than noise, and longer steps make it worse.
         self._scales = scales and self._manifest.has_alike_parts
@@ -219,11 +221,11 @@ class Pacing:
         return self.gain
 
     def weight_of(self, peer: PeerId) -> float:
-        """Return how much a partner's weights count beside the own: a far slower one would hold them back."""
+        """Return a partner's mixing weight relative to this node. A much slower one would hold it back."""
         return min(max(self._unlike.get(peer, 1.0), 1 / WEIGHT_MAX), WEIGHT_MAX)
 
     def on_stall(self, stall: float) -> None:
-        """The run has come so far towards giving up, from 0 to 1: halve the gain at each quarter."""
+        """Halve the gain at each quarter of `stall`, the progress towards early stopping from 0 to 1."""
         if int(4 * stall) > int(4 * self._stall):
             self._lower_gain()
         self._stall = stall
@@ -234,7 +236,7 @@ class Pacing:
             self.gain, self._caution = max(1.0, self.gain / 2), 2 * self._caution
 
     def on_merged(self, now: Seconds, sent_bytes: float) -> None:
-        """The own weights took in others' work, for which this node sent so many bytes."""
+        """Record a merge with peers' work and the bytes sent for it."""
         self.gauges.on_merged()
         self.budget.spend(now, sent_bytes)
 
@@ -247,8 +249,8 @@ class Pacing:
         into exchanges as is lost by drifting apart.
 
         Args:
-            usual: the strategy's own interval, for when noise is not measured or rounds choose the data.
-            overlaps: training goes on while weights travel.
+            usual: the strategy's default, used when noise is not measured or rounds select the data.
+            overlaps: whether training continues during the transfer.
         """
         gauges = self.gauges
         if not gauges.step_s or self._manifest.formation != "static":
@@ -261,7 +263,7 @@ class Pacing:
             if self._manifest.reads_files and self._manifest.has_own_data
             else least_s
         )
-        # Members that hold out data of other kinds refuse each other more after short rounds (measured).
+        # Members with different validation data reject each other more after short rounds (measured).
         if gauges.signal is not None and self._manifest.has_common_measure:
             cost, members = max(1.0, gauges.exchange_cost or 0.0), min(max(2, self.members), 16)
             affordable = cost / (COST_SHARE * math.log2(members)) if overlaps else 2 * cost
@@ -269,15 +271,15 @@ class Pacing:
             steps = max(best, affordable, INTERVAL_MIN_S / gauges.step_s) * STALLED**self._stall
         return min(round(max(steps, least_s / gauges.step_s)), STEPS_MAX)
 
-    def follow(self, ctx: "Context", named: int, usual: int) -> int:
-        """Return the steps of a round for which a coordinator named so many; 0: it has not."""
+    def follow(self, ctx: PacingContext, named: int, usual: int) -> int:
+        """Return the steps of a round for which the coordinator requested `named`, or 0 if it has not."""
         step_s, self._is_asked = self.gauges.step_s, True
         if ctx.is_alone() or not step_s:
             return self.round_steps(ctx, named or usual)
         return min(max(named or usual, round(self.budget.interval_s() / step_s)), STEPS_MAX)
 
-    def round_steps(self, ctx: "Context", usual: int) -> int:
-        """Lengthen a round while nobody else is here: what comes between rounds is then wasted."""
+    def round_steps(self, ctx: PacingContext, usual: int) -> int:
+        """Lengthen the rounds of a lone node, for which the work between rounds is wasted."""
         step_s = self.gauges.step_s
         if not step_s or usual * step_s >= ALONE_S or self._manifest.formation != "static":
             return usual
@@ -287,12 +289,12 @@ class Pacing:
 
     @property
     def weights_codec(self) -> str | None:
-        """For weights that are exchanged in training; None: as the manifest says. Results stay exact."""
+        """The codec for weights during training; None uses the manifest's. Final results stay exact."""
         return "int8" if self._manifest.codec == AUTO and self.gain is not None else None
 
     @property
     def difference_codec(self) -> str | None:
-        """For differences of weights, which `strategy/outer_step.py` sends; None: as the manifest says."""
+        """The codec for weight deltas; None uses the manifest's."""
         gauges = self.gauges
         line = min(self.budget.upload or math.inf, gauges.bandwidth or math.inf)
         is_slow = gauges.numbers / line > max(SLOW_LINE_STEPS * gauges.step_s, 1.0)

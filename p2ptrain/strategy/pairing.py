@@ -1,10 +1,8 @@
-"""Who meets whom: one partner a turn, and everyone is the partner of their partner.
+"""Pairs members up for gossip: one partner per turn, chosen so that both pick each other.
 
-With n members and L = ceil(log2 n), i meets members[i XOR 2^(turn mod L)] if n is a power of two: L turns
-of averaging reach the exact mean. Otherwise i meets members[(2^(turn mod L) - i) mod n]:
-2 L turns leave .004 to .08 of the width, random numbers in place of powers .007 to .17 (measured 2026-11-20,
-n from 3 to 100). `Circle` is the law of messages that go one
-way, `Draws` is chance, to compare with.
+With n members and L = ceil(log2 n), i meets members[i XOR 2^(turn mod L)] if n is a power of two, and L turns
+of averaging reach the exact mean. Otherwise i meets members[(2^(turn mod L) - i) mod n]. Then 2 L turns leave
+0.004 to 0.08 of the spread, against 0.007 to 0.17 with random offsets (measured, n from 3 to 100).
 """
 
 from bisect import bisect_left
@@ -15,17 +13,11 @@ from p2ptrain.protocol.types import PeerId
 from p2ptrain.swarm import report_gossip
 
 AHEAD_MAX = 64
-"""Meetings with faster peers are remembered for so many turns."""
+"""Exchanges with faster peers are remembered this many turns ahead."""
 
 
 def partner_of(members: Sequence[PeerId], me: PeerId, turn: int) -> PeerId | None:
-    """Return the partner of this turn; None if `me` is left over or no member.
-
-    Args:
-        members: sorted.
-        me: the own id.
-        turn: the same for all who are to meet.
-    """
+    """Return this turn's partner among the sorted `members`; None if `me` is unpaired or not a member."""
     count = len(members)
     own = bisect_left(members, me)
     if own == count or members[own] != me:
@@ -36,18 +28,11 @@ def partner_of(members: Sequence[PeerId], me: PeerId, turn: int) -> PeerId | Non
 
 
 class Turns:
-    """Counts turns, and replaces partners who cannot.
+    """Counts turns and replaces unavailable partners.
 
-    now: the number of this turn.
-    due: so many turns are to come, this one included.
+    now: the current turn.
+    due: the turns remaining, including this one.
     """
-
-    __slots__ = (
-        "_failures",
-        "_met",
-        "due",
-        "now",
-    )
 
     def __init__(self) -> None:
         self.now = self.due = 0
@@ -55,49 +40,49 @@ class Turns:
         self._met: dict[int, None] = {}
 
     def begin(self, turn: int, due: int) -> None:
-        """Let so many turns be due, the first of them with this number."""
+        """Schedule `due` turns, starting at `turn`."""
         self.due = due
         self._go_to(turn)
 
     def end(self) -> None:
-        """This turn's meeting took place."""
+        """Complete the current turn."""
         self.due -= 1
         self._go_to(self.now + 1)
 
     def fail(self) -> int:
-        """This turn's meeting failed; return how often by now."""
+        """Record a failed exchange, and return the number of failures in this turn."""
         self._failures += 1
         return self._failures
 
     def meet(self, members: Sequence[PeerId], me: PeerId, peer: PeerId, turn: int) -> None:
-        """A peer came first and was met in its turn: when this node comes to that turn, it is done."""
+        """Record an exchange that a faster partner started, so that this node can skip that turn."""
         if self.now <= turn < self.now + AHEAD_MAX and partner_of(members, me, turn) == peer:
             self._met[turn] = None
 
     def forget(self) -> None:
-        """Much happened since others came first: meet them again."""
+        """Forget the exchanges that partners started, because they are out of date."""
         self._met.clear()
 
     @property
     def is_met(self) -> bool:
-        """Whether the partner of this turn came first."""
+        """Whether this turn's partner has already completed the exchange."""
         return self.now in self._met
 
     def is_free(self, members: Sequence[PeerId], me: PeerId) -> bool:
-        """Say whether this node is the one left over in this turn."""
+        """Return whether this node is unpaired in this turn."""
         return partner_of(members, me, self.now) is None
 
     def reaches(self, turn: int) -> bool:
-        """Say whether that turn comes soon: who is there already may wait.
+        """Return whether `turn` is coming up, so that a peer already there may wait.
 
-        Only those ahead wait for those behind, so that nobody waits in a circle.
+        Peers only wait for those behind them, which rules out deadlock.
         """
         return self.now < turn < self.now + self.due
 
     def partner(
         self, members: Sequence[PeerId], me: PeerId, usable: Callable[[PeerId], bool], patience: int
     ) -> PeerId | None:
-        """Return the partner of this turn, or after `patience` failures another one."""
+        """Return this turn's partner, or a substitute after `patience` failures."""
         partner = partner_of(members, me, self.now)
         if partner is not None and self._failures <= patience and usable(partner):
             return partner
@@ -113,32 +98,23 @@ class Turns:
 
 
 class Circle(Turns):
-    """For one-way messages: in each turn everybody addresses one, and is addressed by one other (`law.expo`).
+    """A schedule for one-way messages: in each turn every member sends to one peer and receives from one.
 
-    Nobody is left over, whatever their number: at the end 5 and 12 peers are half as far apart as with
-    pairs, 8 and 16 as far (measured 2026-11-20).
+    No member is left out. Swarms of 5 and 12 end half as far apart as with pairs, and swarms of 8 and 16
+    equally far (measured).
     """
 
-    __slots__ = ()
-
     def is_free(self, members: Sequence[PeerId], me: PeerId) -> bool:
-        """Nobody is left over."""
         return False
 
     def partner(
         self, members: Sequence[PeerId], me: PeerId, usable: Callable[[PeerId], bool], patience: int
     ) -> PeerId | None:
-        """Return the address of this turn, after a failure the next one."""
         return report_gossip.expo(members, me, self.now + self._failures, usable)
 
 
 class Draws(Turns):
-    """Any partner, with equal chance. Turns are counted, but nobody is expected in one.
-
-    Who was asked has met somebody too: that counts for what is due next.
-    """
-
-    __slots__ = ("_ahead", "_rng")
+    """Uniformly random partners, as a baseline. An incoming exchange counts as a turn."""
 
     def __init__(self, rng: Random) -> None:
         super().__init__()
@@ -146,31 +122,25 @@ class Draws(Turns):
         self._ahead = 0
 
     def begin(self, turn: int, due: int) -> None:
-        """Let so many turns be due, less those that others brought about."""
         super().begin(turn, max(0, due - self._ahead))
         self._ahead = 0
 
     def forget(self) -> None:
-        """Count none that others brought about."""
         self._ahead = 0
 
     def meet(self, members: Sequence[PeerId], me: PeerId, peer: PeerId, turn: int) -> None:
-        """A peer came first."""
         if self.due > 0:
             self.due -= 1
         else:
             self._ahead += 1
 
     def is_free(self, members: Sequence[PeerId], me: PeerId) -> bool:
-        """Nobody is left over."""
         return False
 
     def reaches(self, turn: int) -> bool:
-        """Nobody waits for a turn."""
         return False
 
     def partner(
         self, members: Sequence[PeerId], me: PeerId, usable: Callable[[PeerId], bool], patience: int
     ) -> PeerId | None:
-        """Draw one."""
         return report_gossip.uniform(members, me, self._rng, usable)

@@ -1,7 +1,4 @@
-"""How far this peer is and how good its weights are: what its reports say.
-
-The best own weights: what is on offer, and what is being written to take its place.
-"""
+"""Tracks and reports this node's steps, loss and best checkpoint."""
 
 import math
 
@@ -10,7 +7,6 @@ from msgspec import Struct
 
 from p2ptrain.protocol.effects import (
     Adopt,
-    Combine,
     Effect,
     Evaluate,
     Fresh,
@@ -23,21 +19,25 @@ from p2ptrain.protocol.effects import (
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, Staged, Trained, TrainerReady
 from p2ptrain.protocol.messages import Offer, Report
 from p2ptrain.protocol.types import OWN, Ref, Seconds, Slot
+from p2ptrain.strategy.bookkeeping import copy_to
 from p2ptrain.strategy.contract import Context
 
 TAG = "keep"
 
+MEASURING_SHARE = 0.005
+"""The share of time spent on evaluation for reports (guess)."""
+
+TARGET_SHARE = 0.03
+"""The same share when a target loss must be noticed promptly (guess)."""
+
+SNAPSHOT = Slot(Ref("snapshot"))
+
+LR_SCALE_MIN = 1 / 64
+"""The lowest learning rate factor, whether reached by halving or adopted from a peer (guess)."""
+
 
 class BestCheckpoint:
-    """Grows better only.
-
-    offer: the best so far; None before the first.
-    """
-
-    __slots__ = (
-        "_writing",
-        "offer",
-    )
+    """The best local weights so far. `offer` is None until the first are published."""
 
     def __init__(self, offer: Offer | None = None) -> None:
         self.offer = offer
@@ -45,11 +45,10 @@ class BestCheckpoint:
 
     @property
     def is_writing(self) -> bool:
-        """Whether better weights are being written."""
         return bool(self._writing)
 
     def propose(self, loss: float, lr_scale: float = 1.0, ref: Ref = OWN) -> list[Effect]:
-        """Write weights, whose loss was just measured, if they are the best so far."""
+        """Publish freshly evaluated weights if they are the best so far."""
         known = [known for known, _ in self._writing] + ([self.offer.loss] if self.offer else [])
         if loss >= min(known, default=math.inf):
             return []
@@ -57,57 +56,33 @@ class BestCheckpoint:
         return [Publish(TAG, ref)]
 
     def on_written(self, event: Published | LearnFailed) -> Offer | None:
-        """What was proposed first is offered, with the loss measured then, or could not be written."""
+        """Complete the oldest proposal. Return the best offer, or None if publishing failed."""
         if not self._writing:
             return None
         measured = self._writing.pop(0)
         if isinstance(event, LearnFailed):
             return None
-        if self.offer is None or measured[0] <= self.offer.loss:  # better ones may have come in between
+        if self.offer is None or measured[0] <= self.offer.loss:  # better ones may have arrived meanwhile
             self.offer = Offer(event.blob, event.size_bytes, *measured)
         return self.offer
 
 
-MEASURING_SHARE = 0.005
-"""Of the time, for reports (guess)."""
-
-TARGET_SHARE = 0.03
-"""The same where a target is to be noticed soon after it is reached (guess)."""
-
-SNAPSHOT = Slot(Ref("snapshot"))
-
-LR_SCALE_MIN = 1 / 64
-"""No rate is halved more often than six times, or adopted from so careful a peer (guess)."""
-
-
 class Memory(Struct, frozen=True):
-    """What survives a restart of the program."""
+    """State that survives a restart."""
 
     keep: Offer | None
     lr_scale: float
 
 
 class Progress:
-    """The own part of a strategy's state.
+    """The local training state that every strategy needs.
 
-    step, samples: taken since the beginning of this peer's work.
-    loss: of the own weights, as measured last; inf before that.
-    accuracy: measured with it; None where the task has none.
+    step, samples: this node's totals.
+    loss: the last validation loss of the local weights; inf before the first evaluation.
+    accuracy: evaluated with the loss; None if the task has none.
     lr_scale: multiplies the task's learning rate.
-    keep: the best own weights.
+    keep: the best local weights.
     """
-
-    __slots__ = (
-        "_began",
-        "_measuring_s",
-        "_reported",
-        "accuracy",
-        "keep",
-        "loss",
-        "lr_scale",
-        "samples",
-        "step",
-    )
 
     def __init__(self) -> None:
         self.step = self.samples = 0
@@ -120,13 +95,13 @@ class Progress:
         self._measuring_s: Seconds = 0.0
 
     def take(self, event: Trained | Staged | TrainerReady) -> None:
-        """Steps were taken."""
+        """Record the trainer's position."""
         self.step, self.samples = event.step, event.samples
 
     def is_due(self, now: Seconds, every_s: Seconds, share: float = MEASURING_SHARE) -> bool:
-        """Say whether the own weights are to be measured again: so often, if it takes little of the time.
+        """Return whether to evaluate again: every `every_s`, as long as that takes under `share` of the time.
 
-        Who looks on wants to see the beginning too: it never takes longer than all of the time before.
+        The cost never delays a report by more than the time run so far, so users see the start of the curve.
         """
         if self._reported is None:
             self._began = self._reported = now
@@ -138,66 +113,67 @@ class Progress:
         return True
 
     def is_due_in(self, ctx: Context, every_s: Seconds) -> bool:
-        """Like `is_due`, with the share of the time that the swarm's aim calls for."""
+        """Like `is_due`, with a larger share if the swarm has a target loss."""
         share = MEASURING_SHARE if ctx.manifest.target_loss is None else TARGET_SHARE
         return self.is_due(ctx.now, every_s, share)
 
     def look_if_due(self, ctx: Context, every_s: Seconds) -> list[Effect]:
-        """Measure the own weights under the tag `own`, if it is time for a report."""
+        """Evaluate the local weights under the tag `own` if a report is due."""
         return self.look("own") if self.is_due_in(ctx, every_s) else []
 
     def look(self, tag: str) -> list[Effect]:
-        """Measure the weights of now; training may go on meanwhile."""
-        return [Combine(tag, SNAPSHOT, ((1.0, OWN),)), Evaluate(tag, (SNAPSHOT,))]
+        """Evaluate a snapshot of the local weights while training continues."""
+        return [copy_to(tag, SNAPSHOT, OWN), Evaluate(tag, (SNAPSHOT,))]
 
     def memory(self) -> bytes:
         """Return the best offer and the learning rate, for `resume`."""
         return msgspec.msgpack.encode(Memory(self.keep.offer, self.lr_scale))
 
     def resume(self, ctx: Context, ready: TrainerReady) -> None:
-        """Go on where the trainer stands, with what `memory` kept."""
+        """Resume from the trainer's position and the state that `memory` saved."""
         self.take(ready)
         if ready.memory:
             memory = msgspec.msgpack.decode(ready.memory, type=Memory)
-            self.lr_scale, self.keep = memory.lr_scale, BestCheckpoint(ctx.best_kept(memory.keep))
+            self.restore(ctx, memory.keep, memory.lr_scale)
+
+    def restore(self, ctx: Context, best: Offer | None, lr_scale: float) -> None:
+        """Restore the state from a strategy's own memory format."""
+        self.lr_scale, self.keep = lr_scale, BestCheckpoint(ctx.best_kept(best))
 
     def measure(self, event: Evaluated) -> bool:
-        """Note what the own weights are worth; say whether they are finite."""
+        """Record an evaluation of the local weights, and return whether the loss is finite."""
         self.loss, self._measuring_s = event.losses[0], event.seconds
         self.accuracy = event.accuracies[0] if math.isfinite(event.accuracies[0]) else None
         return math.isfinite(self.loss)
 
     def propose(self) -> list[Effect]:
-        """Write the weights that `look` measured, if they are the best so far."""
+        """Publish the snapshot that `look` evaluated if it is the best so far."""
         return self.keep.propose(self.loss, self.lr_scale, SNAPSHOT)
 
     def on_measured(self, ctx: Context, event: Evaluated, seed: int | None) -> list[Effect]:
-        """Answer `look`: keep and report the weights, or `recover` if they are useless."""
+        """Handle the reply to `look`: save and report the weights, or `recover` if they diverged."""
         return (self.propose() or self.tell()) if self.measure(event) else self.recover(ctx, seed)
 
     def on_kept(self, event: Published | LearnFailed) -> list[Effect]:
-        """Answer `propose`: report."""
+        """Handle the reply to `propose` by reporting."""
         self.keep.on_written(event)
         return self.tell()
 
     def tell(self) -> list[Effect]:
-        """Report; nothing before the first measurement."""
+        """Send a report, provided that the loss is known and finite."""
         if not math.isfinite(self.loss):
             return []
         return [Tell(Report(self.step, self.samples, self.loss, self.accuracy, self.keep.offer))]
 
     def diverge(self) -> Note:
-        """Training diverged: halve the learning rate, and say so."""
+        """Halve the learning rate after divergence, and return the event to log."""
         self.lr_scale = max(LR_SCALE_MIN, 0.5 * self.lr_scale)
         return Note("diverged", {"step": self.step, "lr_scale": self.lr_scale})
 
     def recover(self, ctx: Context, seed: int | None = None, *, is_good: bool = True) -> list[Effect]:
-        """Training diverged: go back to the best own weights, or begin anew; and more carefully.
+        """Roll back to the best checkpoint, or reinitialise, at half the learning rate.
 
-        Args:
-            ctx: of now.
-            seed: of a new beginning; None: by chance.
-            is_good: False: from the best weights it diverged again.
+        `seed` is for reinitialising; None draws one. Pass `is_good=False` if the checkpoint diverged too.
         """
         note, best = self.diverge(), self.keep.offer
         if best is None or not is_good:
@@ -205,14 +181,18 @@ class Progress:
         return [note, Adopt("back", best.blob, OptimizerState.RESET, self.lr_scale)]
 
     def is_done(self, ctx: Context) -> bool:
-        """Say whether all steps that were agreed are taken."""
+        """Return whether this node has taken all planned steps."""
         return 0 < ctx.manifest.steps <= self.step
 
+    def steps_left(self, ctx: Context, default: int) -> int:
+        """Return the remaining steps, or `default` if the run has no planned length."""
+        return max(0, ctx.manifest.steps - self.step) if ctx.manifest.steps else default
+
     def train(self, ctx: Context, steps: int) -> Train:
-        """Take a round of so many steps, or what is left."""
+        """Train for a round of `steps`, or for the steps that remain."""
         left = ctx.manifest.steps - self.step if ctx.manifest.steps else steps
         return Train(min(steps, left), self.step // steps)
 
     def train_together(self, ctx: Context, steps: int, *, scales: bool = True) -> Train:
-        """Like `train`, for weights that are averaged with others': the steps are as long as that allows."""
+        """Like `train`, with the gain that averaging with peers allows."""
         return msgspec.structs.replace(self.train(ctx, steps), gain=ctx.pacing.gain_in(ctx, scales=scales))

@@ -1,9 +1,7 @@
-"""How much each member of a ring counts: what it says, within bounds.
+"""Robust mixing: decides which peers' weights to accept and how far they may move the local ones.
 
-Robust mixing: whose weights are let in, and how far they may move ours.
-
-A single test of a mixture misses a fifth of the attacks; a running average of its effect finds nearly
-all and costs honest peers almost nothing. What is left out and why: docs/decisions/0007.
+A single test of a mixture misses a fifth of the attacks. A running average of its effect finds nearly all and
+costs honest peers almost nothing. See docs/decisions/0007 for the alternatives.
 """
 
 import math
@@ -12,27 +10,31 @@ from statistics import median_low, quantiles
 
 from msgspec import Struct
 
+from p2ptrain.strategy.bookkeeping import remember
+
 PEERS_MAX = 256
 """Peers whose effect is remembered."""
 
 DISTANCES_MAX = 16
-"""So many moves are remembered to know what is usual (guess)."""
+"""Recent moves that define the typical length (guess)."""
 
 PAST = 0.6
-"""Weight of the past in the running averages."""
+"""Decay of the running averages."""
 
 WORSE_MAX = 0.05
 """A peer is refused when mixing with it raises the loss by more than this share, on average."""
 
 WORST = 1.0
-"""No measurement counts for more: who diverged once would be refused for dozens of rounds (guess)."""
+"""Caps a single effect, or a peer that diverged once would be refused for dozens of rounds (guess)."""
 
 LENGTH_FACTOR = 2.0
-"""No move is longer than this many times the upper quartile of the recent ones (guess).
+"""Moves are clipped to this multiple of the upper quartile of recent moves (guess).
 
-2.7 takes the median over the peers of one round. Here the first exchange of a round is far and the next are
-near: the median over time would cut the one that matters.
+The first exchange of a round moves far and the rest little, so the median would clip the one that matters.
 """
+
+FACTOR = 4.0
+"""A ring member's claimed weight is capped at this multiple of the median (guess)."""
 
 
 def _effect(before: float, after: float) -> float:
@@ -40,57 +42,51 @@ def _effect(before: float, after: float) -> float:
 
 
 def is_harmless(before: float, after: float) -> bool:
-    """Say whether a loss rose by no more than a partner may cause; NaN is not harmless."""
+    """Return whether a rise in loss is within what a partner may cause. NaN is not."""
     return _effect(before, after) <= WORSE_MAX
 
 
 class Mixing(Struct):
-    """What mixing with each peer does to the loss, on average, and the recent distances.
+    """The average effect of mixing with each peer, and the lengths of recent moves.
 
-    effects: relative change of the loss, by peer; survives restarts and reconnects.
+    effects: the relative change in loss by peer. It survives restarts and reconnects.
     """
 
     effects: dict[str, float] = {}
     distances: list[float] = []
 
     def accepts(self, peer: str, own: float, mixed: float) -> bool:
-        """Take one measurement in and say whether the peer's weights may be mixed in.
+        """Record an evaluation, and return whether to mix in the peer's weights.
 
         Args:
-            peer: its name for ever.
-            own: loss of the own weights on held-out examples.
-            mixed: loss of the mixture on the same examples.
+            peer: its permanent id.
+            own: the validation loss of the local weights.
+            mixed: the loss of the mixture on the same examples.
         """
         if not (math.isfinite(own) and math.isfinite(mixed)):
             return False
         effect = min(_effect(own, mixed), WORST)
-        past = self.effects.pop(peer, effect)
-        effect = self.effects[peer] = PAST * past + (1 - PAST) * effect
-        if len(self.effects) > PEERS_MAX:
-            del self.effects[next(iter(self.effects))]
+        effect = PAST * self.effects.get(peer, effect) + (1 - PAST) * effect
+        remember(self.effects, peer, effect, PEERS_MAX)
         return effect <= WORSE_MAX
 
     def welcomes(self, peer: str) -> bool:
-        """Say whether nothing known speaks against the peer's weights."""
+        """Return whether the peer's record is acceptable or empty."""
         return self.effects.get(peer, 0.0) <= WORSE_MAX
 
     def has_helped(self, peer: str) -> bool:
-        """Say whether mixing with the peer was measured, and lowered the loss on average."""
+        """Return whether mixing with the peer has lowered the loss on average."""
         return self.effects.get(peer, math.inf) <= 0
 
     def share(self, distance: float) -> float:
-        """Return the share of the way to go, so that no move is much longer than usual."""
+        """Return the factor that clips a move to about the typical length."""
         usual = quantiles(self.distances, n=4)[2] if len(self.distances) >= 3 else distance
         self.distances = [*self.distances[1 - DISTANCES_MAX :], distance]
         return min(1.0, LENGTH_FACTOR * usual / distance) if distance > 0 else 1.0
 
 
-FACTOR = 4.0
-"""Nobody counts more than so many times the middle one: a weight is a claim (guess)."""
-
-
 def bounded(weights: Sequence[float]) -> list[float]:
-    """Return what weights come to; those of 0 stay, and do not count for the middle."""
+    """Cap claimed averaging weights. Zeros stay zero and do not count towards the median."""
     counting = [weight for weight in weights if weight > 0]
     most = FACTOR * median_low(counting) if counting else 0.0
     return [min(weight, most) for weight in weights]

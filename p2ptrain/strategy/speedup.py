@@ -1,10 +1,8 @@
-"""How many times as fast the swarm is as this computer alone, from measured speeds and gradient noise.
+"""Measures step times, exchange costs and gradient noise, and estimates the swarm's speedup from them.
 
 Only the noise in a gradient shrinks with more examples. If a share s of its squared length is signal, a step
 on n batches is worth 1 / (s + (1 - s) / n) steps on one (McCandlish 2018, arXiv 1812.06162).
-`p2ptrain bench together` prints this figure beside the true one.
-
-What a node measures of its own work and of its partners'. `strategy/pacing.py` decides by these figures.
+`p2ptrain bench together` prints this estimate beside the true speedup.
 """
 
 from collections import deque
@@ -15,13 +13,13 @@ from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.swarm.report_store import Entry
 
 SIGNAL_STEPS = 100
-"""The signal is a mean over so many steps, or over a tenth of all (guess)."""
+"""The signal is averaged over this many steps, or over a tenth of the run if that is more (guess)."""
 
 PAST = 0.9
-"""Weight of earlier exchanges in the means over exchanges (guess)."""
+"""Decay of the running means over exchanges (guess)."""
 
 RATE_S = (4.0, 60.0)
-"""A partner's speed is measured between reports at least so far apart, and at most twice so far (guess)."""
+"""A partner's speed is measured over at least the first span and at most twice the second (guess)."""
 
 SLOW_TRANSFER_S = 2.0
 """A shorter transfer shows the latency, not the bandwidth (guess)."""
@@ -29,13 +27,28 @@ SLOW_TRANSFER_S = 2.0
 Transferred = Fetched | FetchFailed | Reduced | ReduceFailed
 Position = tuple[int, Seconds]
 
+DRIFT, ADAPTIVE_DRIFT = 0.07, 0.24
+"""Share of the noise that averaging does not remove, because members step apart between exchanges. Fitted to
+the true speedups of `mnist` with SGD, and of a small GPT with Muon."""
+
+WINDOW_S = 120.0
+"""The estimate is averaged over this window to keep it steady (guess)."""
+
+STEPS_MIN = 100
+"""Steps with partners before the estimate is shown (guess)."""
+
+FASTER_MAX = 1000.0
+"""A partner's claimed speed is capped at this multiple of the local speed."""
+
 
 class Gauges:
     """Measurements of one run of the trainer.
 
-    step: own steps so far. batch: examples a step; 0: not known yet. numbers: in the weights.
-    signal: share of the squared gradient that is not noise; None: the trainer does not measure it.
-    bandwidth: bytes a second of the last transfer if it was slow; else 0.
+    step: local steps so far.
+    batch: examples per step; 0 until known.
+    numbers: the length of the weight vector.
+    signal: the share of the squared gradient that is not noise; None if the trainer does not measure it.
+    bandwidth: bytes a second of the last transfer if it was slow, otherwise 0.
     """
 
     def __init__(self, ready: TrainerReady | None = None) -> None:
@@ -54,12 +67,12 @@ class Gauges:
 
     @property
     def step_s(self) -> Seconds:
-        """Time of a step without exchanges, the owner's rests included; 0: not known yet."""
+        """The time per step, including throttling but not exchanges; 0 until known."""
         return median(self._step_times) if self._step_times else 0.0
 
     @property
     def critical(self) -> float:
-        """The critical batch size in own batches: there noise and signal are equal (McCandlish 2018)."""
+        """The batch size, in local batches, at which noise equals signal (McCandlish 2018)."""
         signal = max(1.0 if self.signal is None else self.signal, 1e-3)
         return (1 - signal) / signal
 
@@ -70,17 +83,16 @@ class Gauges:
 
     @property
     def steps_apart(self) -> float | None:
-        """Own steps from one merge with others to the next; None before the first."""
+        """Local steps between merges; None before the first."""
         overdue = self.step - self._merged_step - self._last_steps
         return max(1.0, self._steps / self._merges, overdue) if self._merges else None
 
     def on_train(self, now: Seconds) -> None:
-        """Steps were asked for."""
         self._pass_to(now)
         self._trains_since = now if self._trains_since is None else self._trains_since
 
     def on_trained(self, now: Seconds, event: Trained) -> int:
-        """Steps were taken; return how many."""
+        """Record completed steps and return their number."""
         self._pass_to(now)
         steps, self.step = event.step - self.step, event.step
         since, self._trains_since = self._trains_since, None
@@ -94,26 +106,25 @@ class Gauges:
         if event.signal is not None:
             self._signal_steps = min(self._signal_steps + steps, max(SIGNAL_STEPS, self.step // 10, steps))
             self._correlation += (event.signal - self._correlation) * steps / self._signal_steps
-            self.signal = abs(self._correlation)  # gradients that flip from step to step are no noise either
+            self.signal = abs(self._correlation)  # gradients that flip sign each step are not noise either
         return steps
 
     def on_merged(self) -> None:
-        """The own weights took in others' work."""
         self._merges, self._merged_step = PAST * self._merges + 1, self.step
         self._steps *= PAST
         self._cost_s *= PAST
 
     def on_alone(self) -> None:
-        """Nobody else trains: the next partner's exchanges are measured anew."""
+        """Reset the exchange statistics for the next partner."""
         self._merges = self._steps = self._cost_s = 0.0
 
     def on_transfer(self, now: Seconds, name: str, size_bytes: int = 0) -> None:
-        """A fetch or a ring began."""
+        """Record the start of a download or ring."""
         self._pass_to(now)
         self._transfers[name] = now, size_bytes
 
     def on_transferred(self, now: Seconds, event: Transferred) -> None:
-        """It ended. A failure says nothing about the cost of the next one."""
+        """Record the end of a transfer. Failed transfers do not count as a cost."""
         name = event.blob if isinstance(event, Fetched | FetchFailed) else event.tag
         well = isinstance(event, Fetched | Reduced)
         if not well:
@@ -124,7 +135,7 @@ class Gauges:
             self.bandwidth = size_bytes / (now - began) if now - began > SLOW_TRANSFER_S else 0.0
 
     def rates(self, entries: list[Entry], least_s: Seconds = RATE_S[0]) -> list[float | None]:
-        """Return the steps a second of these partners, by reports so far apart; None: not known yet."""
+        """Return each partner's steps a second; None until its reports span `least_s`."""
         positions, rates = {}, list[float | None]()
         for entry in entries:
             peer, new = entry.report.sender, (entry.report.message.step, entry.seen)
@@ -139,30 +150,14 @@ class Gauges:
         return rates
 
     def _pass_to(self, now: Seconds) -> None:
-        """Count waiting for the line. Waiting for slower members is no cost: longer rounds save none."""
+        """Count time blocked on transfers, but not on slower members, which longer rounds cannot save."""
         if self._transfers and self._trains_since is None:
             self._cost_s += now - self._at
         self._at = now
 
 
-DRIFT, ADAPTIVE_DRIFT = 0.07, 0.24
-"""Share of the noise that averaging does not remove, because members step apart between exchanges. Fitted to
-the true speedups of `mnist` with SGD, and of a small GPT with Muon."""
-
-WINDOW_S = 120.0
-"""The figure is a mean over so long, so that it stands still (guess)."""
-
-STEPS_MIN = 100
-"""It is not shown before so many steps in company (guess)."""
-
-FASTER_MAX = 1000.0
-"""A partner's speed is its own claim; none counts for more than so many times this computer's."""
-
-
 class Speedup:
-    """A running mean over the time in company. computers: that trained when it was last added to."""
-
-    __slots__ = ("_at", "_mean", "_seconds", "_steps", "computers")
+    """A running mean of the speedup while partners train. `computers` is their latest count, plus one."""
 
     def __init__(self) -> None:
         self._at: Seconds | None = None
@@ -171,22 +166,18 @@ class Speedup:
 
     @property
     def factor(self) -> float | None:
-        """The figure; None: alone, or not measured yet."""
+        """The speedup; None if alone or not measured yet."""
         return self._mean if self._steps >= STEPS_MIN else None
 
     def interrupt(self) -> None:
-        """The time until the next steps is no fault of the swarm."""
+        """Exclude the time until the next steps, which the swarm did not cause."""
         self._at = None
 
     def add(self, now: Seconds, steps: int, gauges: Gauges, rates: list[float | None], usable: float) -> None:
-        """Count the own steps since the last call.
+        """Record the local steps since the last call.
 
-        Args:
-            now: monotonic.
-            steps: taken here.
-            gauges: of this node.
-            rates: steps a second of each partner; None: taken to be as here.
-            usable: so many members' batches count at most: the gain that steps are taken with.
+        `rates` holds each partner's steps a second, where None assumes the local speed. At most `usable`
+        members' batches count: the gain that the steps were taken with.
         """
         before, self._at = self._at, now if rates else None
         if before is None or now <= before or not rates or gauges.signal is None:
