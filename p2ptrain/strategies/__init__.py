@@ -1,7 +1,7 @@
-"""One way of cooperating a file, or a folder. A new one here is a new strategy: nothing else has to know it.
+"""Finds and loads strategies. Every module or package in this folder is one; nothing needs registering.
 
-Others come with packages that people install, and are named as tasks are: by an entry point of the group
-`p2ptrain.strategies`, or by `package.module`, or `module:Strategy`. Code never travels.
+Third-party strategies are named like tasks: by an entry point in the group `p2ptrain.strategies`, as
+`package.module` or as `module:Strategy`. Code is never sent between peers.
 """
 
 import difflib
@@ -18,47 +18,43 @@ from p2ptrain.protocol.messages import Message
 from p2ptrain.strategy.contract import Rules, tested_on
 
 ENTRY_POINTS = "p2ptrain.strategies"
-PARTS = ("start", "handle", "memory", "activity")
-"""What a `Strategy` does, see `strategy/contract.py`."""
+METHODS = ("start", "handle", "memory", "activity")
+"""The methods that `strategy/contract.py` requires."""
 
 
 def names() -> list[str]:
-    """The strategies that are built in."""
+    """Return the names of the built-in strategies."""
     return sorted(module.name for module in pkgutil.iter_modules(__path__))
 
 
 def installed() -> dict[str, str]:
-    """The names of strategies that other packages bring, and where they lie; nothing is imported."""
-    from importlib.metadata import entry_points  # it takes sockets along: a node needs none
+    """Return the import path of each third-party strategy by name, without importing it."""
+    from importlib.metadata import entry_points  # imports `socket`, which a node does not need
 
     return {entry.name: entry.value for entry in entry_points(group=ENTRY_POINTS)}
 
 
 def known() -> list[str]:
-    """The names of all strategies that are here."""
+    """Return the names of all available strategies."""
     return sorted(dict.fromkeys([*names(), *installed()]))
 
 
 def check_known(reference: str) -> None:
-    """Demand that a strategy of this name is here; a reference is believed until it is loaded.
-
-    Raises:
-        ManifestError: there is none.
-    """
+    """Raise `ManifestError` for an unknown name. An import path is not checked until it is loaded."""
     if reference in names() or is_place(reference) or reference in installed():
         return
     near = difflib.get_close_matches(reference, known(), n=1)
-    others = f"known are: {', '.join(known())}; others come with a package that you install"
+    others = f"available: {', '.join(known())}; install a package to add others"
     raise ManifestError(
         f"there is no strategy `{reference}` here", f"did you mean `{near[0]}`?" if near else others
     )
 
 
 def load(reference: str) -> Rules:
-    """Return a strategy by the name of its file, by its entry point, or by where it lies.
+    """Load a strategy by built-in name, entry point or import path.
 
     Raises:
-        ManifestError: it is not here, cannot be imported, or is no strategy.
+        ManifestError: it is unknown, cannot be imported, or is not a strategy.
     """
     check_known(reference)
     if reference in names():
@@ -74,16 +70,16 @@ def load(reference: str) -> Rules:
 
 
 def settings(rules: Rules, manifest: Manifest) -> object:
-    """Apply the manifest's differences to a strategy's defaults.
+    """Apply the manifest's overrides to a strategy's defaults.
 
     Raises:
-        ManifestError: an unknown setting or a wrong value.
+        ManifestError: a setting is unknown or invalid.
     """
     return read_settings(rules.config, manifest.strategy_config, f"the strategy `{rules.name}`")
 
 
 def is_personal(manifest: Manifest) -> bool:
-    """Say whether every result is for data like the member's own, if the strategy is here to say it."""
+    """Return whether each member's result is specific to its data; False if the strategy cannot load."""
     try:
         return tested_on(settings(load(manifest.strategy), manifest)) is Split.ALIKE
     except ManifestError:
@@ -91,18 +87,18 @@ def is_personal(manifest: Manifest) -> bool:
 
 
 def is_place(reference: str) -> bool:
-    """Say whether this names a module, and not a strategy that has a name of its own."""
+    """Return whether a reference is an import path rather than a name."""
     return ":" in reference or "." in reference
 
 
-def _import(reference: str, place: str) -> ModuleType:
+def _import(reference: str, path: str) -> ModuleType:
     try:
-        found = pkgutil.resolve_name(place)
+        found = pkgutil.resolve_name(path)
     except (ImportError, AttributeError, ValueError, SyntaxError) as error:
         raise ManifestError(
-            f"the strategy `{reference}` cannot be loaded: {error}", "install the package that brings it"
+            f"the strategy `{reference}` cannot be loaded: {error}", "install the package that provides it"
         ) from error
-    # Of a class, the file that it is from is meant: config and messages are there.
+    # A class stands for its module, which also holds the settings and messages.
     module = found if isinstance(found, ModuleType) else sys.modules.get(getattr(found, "__module__", ""))
     if module is None:
         raise ManifestError(f"`{reference}` is a {type(found).__name__}, not a strategy")
@@ -110,17 +106,17 @@ def _import(reference: str, place: str) -> ModuleType:
 
 
 def _faults(module: ModuleType) -> Iterator[str]:
-    """Say what a file lacks to be a strategy."""
+    """Yield the ways in which a module breaks the strategy contract."""
     for name in ("Config", "MESSAGES", "Strategy"):
         if not hasattr(module, name):
             yield f"has no `{name}`"
     if not isinstance(getattr(module, "Config", type), type):
-        yield "has a `Config` that is no class"
+        yield "has a `Config` that is not a class"
     messages = getattr(module, "MESSAGES", ())
     if not isinstance(messages, tuple) or not all(
         isinstance(one, type) and issubclass(one, Message) for one in messages
     ):
-        yield "has `MESSAGES` that are no tuple of kinds of `Message`"
-    for name in PARTS:
+        yield "has `MESSAGES` that are not a tuple of `Message` subclasses"
+    for name in METHODS:
         if not callable(getattr(getattr(module, "Strategy", None), name, None)):
             yield f"has a `Strategy` without `{name}`"

@@ -1,13 +1,14 @@
-"""Distributed Nelder-Mead polytope: chains pass from peer to peer with a mean of weights and the losses met.
+"""Distributed Nelder-Mead polytope: chains carry a mean of weights and a list of losses from peer to peer.
 
-Whom a chain reaches, and whose loss is worse than those of others that it met, looks along the line from
-its own weights through the mean for a better point, on its own held-out data:
+A peer whose loss is worse than those in the chain searches the line from its weights through the mean for a
+better point, using its own validation data:
 
     w(t) = own + t (mean - own)     t = 2 reflects, 3 expands, 1.5 and 0.5 contract, 1 is the mean itself
 
-It takes a better one over, adds its weights to the mean, mean <- mean + (w - mean) / n, and sends the chain
-on. A chain ends after so many hops; who hears of none for long begins one. Taken over unmeasured, reflected
-weights left 8 peers at .19 on 10,000 MNIST digits, where each alone reaches .88 (measured, 2026-11).
+It adopts a better point, adds its weights to the mean, mean <- mean + (w - mean) / n, and forwards the chain.
+A chain ends after a fixed number of hops, and a peer that sees none for a while starts one. The evaluation is
+essential: without it, reflection leaves 8 peers at 0.19 accuracy on 10,000 MNIST digits, where each alone
+reaches 0.88 (measured).
 
 Source: Nelder and Mead 1965.
 """
@@ -19,6 +20,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import (
     Adopt,
     Combine,
@@ -30,86 +32,75 @@ from p2ptrain.protocol.effects import (
     Publish,
     Send,
 )
-from p2ptrain.protocol.inputs import (
-    Evaluated,
-    Fetched,
-    FetchFailed,
-    LearnFailed,
-    Published,
-    Trained,
-    TrainerReady,
-)
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, Offer, PeerName
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, Slot, short
 from p2ptrain.strategy import progress
+from p2ptrain.strategy.base import RESULT_CHOSEN, BaseStrategy, NonNegative, Positive, PositiveInt, Share
+from p2ptrain.strategy.bookkeeping import Tags, copy_to, finite_or_inf, remember
 from p2ptrain.strategy.contract import Context, Event, Told
 from p2ptrain.strategy.deadlines import FailureDetector
-from p2ptrain.strategy.finalisation import Finalisation
 from p2ptrain.strategy.line_search import Line, LineSearch, slot_at
-from p2ptrain.strategy.progress import Progress
 from p2ptrain.swarm import report_gossip
 
 BASE = Slot(Ref("base"))
 
 MET_MAX = 32
-"""So many losses a chain remembers, the last ones (guess)."""
+"""The most recent losses that a chain carries (guess)."""
 
 SEEN_MAX = 256
-"""Chains that are recognised, the latest (guess)."""
+"""Recent chains that a node recognises (guess)."""
 
 COUNT_MAX = 1000
 
-Positive = Annotated[float, Meta(gt=0.0)]
-Steps = Annotated[int, Meta(ge=1)]
-
 
 class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Settings, equal for the swarm. Defaults: measured on small nets, 2026-11, unless said otherwise.
+    """Settings shared by the whole swarm. Defaults were measured on small models unless noted.
 
-    ladder: `line` for a common start, `simplex` where everyone starts elsewhere.
-    round_steps: optimiser steps between two hops of chains here.
-    hops: after so many a chain ends; 0: the number of members, at most 16; with `simplex` 4.
-    worse_than: a move is tried if this share of those met has a lower loss; by default 0 (`line`) or .5.
-    newest: the last weights count so much in the mean, or its share; by default .5 (`line`) or 0.
-    examples: held-out examples on which points are compared.
-    broken: a mean whose loss is above this many times the own, plus one, ends the chain.
-    gain: so much lower must the loss be, and by half a standard error of the difference.
-    held: so many chains wait here at most; the older ones end.
-    silence: who hears of no chain for so many times the usual interval begins one.
+    ladder: the line search: `line` for a common start, `simplex` if each peer starts elsewhere.
+    round_steps: optimiser steps between two chain visits.
+    hops: the length of a chain; 0 means the number of members, at most 16, or 4 with `simplex`.
+    worse_than: try a move if this share of the chain's peers has a lower loss; default 0 (`line`) or 0.5.
+    newest: the minimum share of the latest weights in the mean; default 0.5 (`line`) or 0.
+    examples: validation examples for comparing points.
+    broken: a chain ends if its mean's loss exceeds this multiple of the local loss, plus one.
+    gain: a move must lower the loss by this much, and by half a standard error of the difference.
+    held: the most chains queued at a peer; older ones are dropped.
+    silence: a peer starts a chain after seeing none for this many typical intervals.
     lr_spread: peers draw their learning rate factor from exp(U(-lr_spread, lr_spread)).
     report_s, settle_s, tolerance: as in `gossip` and `restart`.
     """
 
     ladder: LineSearch = LineSearch.LINE
-    round_steps: Steps = 50
+    round_steps: PositiveInt = 50
     hops: Annotated[int, Meta(ge=0, le=1000)] = 0
-    worse_than: Annotated[float, Meta(ge=0.0, le=1.0)] | None = None
-    newest: Annotated[float, Meta(ge=0.0, le=1.0)] | None = None
-    examples: Steps = 128
+    worse_than: Share | None = None
+    newest: Share | None = None
+    examples: PositiveInt = 128
     broken: Positive = 3.0
     gain: Positive = 1e-4
     held: Annotated[int, Meta(ge=1, le=16)] = 2
     silence: Positive = 3.0
     lr_spread: Annotated[float, Meta(ge=0.0, le=10.0)] = 0.0
     report_s: Positive = 2.0
-    settle_s: Annotated[float, Meta(ge=0.0)] = 20.0
-    tolerance: Annotated[float, Meta(ge=0.0)] = 0.10
+    settle_s: NonNegative = 20.0
+    tolerance: NonNegative = 0.10
 
 
 class Met(Struct, frozen=True, array_like=True):
-    """A peer that the chain passed, and its loss there."""
+    """A peer that the chain visited, and its loss."""
 
     peer: PeerName
     loss: Number
 
 
 class Chain(Message, frozen=True):
-    """A mean of weights, on its way.
+    """A running mean of weights that passes from peer to peer.
 
-    origin, number: who began it, and its name there.
-    hop: so many peers passed it on. count: so many weights are in the mean.
-    mean, size_bytes: to be fetched from the sender.
-    met: the last peers, the latest at the end.
+    origin, number: the peer that started the chain, and its id there.
+    hop: the number of times it was forwarded.
+    count: the number of weights in the mean.
+    mean, size_bytes: the mean, to be downloaded from the sender.
+    met: the most recently visited peers, oldest first.
     """
 
     origin: PeerName
@@ -125,24 +116,22 @@ MESSAGES: tuple[type[Message], ...] = (Chain,)
 
 
 class Phase(StrEnum):
-    """Where a run stands."""
-
     RUN = "training, and moving through the means of chains"
     SETTLE = "own steps done, waiting for the others"
     DONE = "done"
 
 
 PHASES: dict[tuple[Phase, str], Phase] = {
-    (Phase.RUN, "own steps done"): Phase.SETTLE,
-    (Phase.SETTLE, "best result chosen"): Phase.DONE,
+    (Phase.RUN, "local steps done"): Phase.SETTLE,
+    (Phase.SETTLE, RESULT_CHOSEN): Phase.DONE,
 }
 
 
 class Visit(Struct):
-    """The chain that is looked at here.
+    """A chain at this node.
 
-    line: from the own weights, t = 0, through the mean, t = 1.
-    taken: the t that is gone to; 0: none.
+    line: runs from the local weights, t = 0, through the mean, t = 1.
+    taken: the t that this node moved to; 0 if it stayed.
     """
 
     chain: Chain
@@ -152,77 +141,72 @@ class Visit(Struct):
     taken: float = 0.0
 
 
-class Strategy:
+class Strategy(BaseStrategy[Phase]):
     """One peer of the polytope."""
 
     def __init__(self, config: Config) -> None:
+        super().__init__(PHASES, Phase.RUN, config.settle_s, config.tolerance)
         simplex = config.ladder is LineSearch.SIMPLEX
         self._config = config
         self._worse_than = (0.5 if simplex else 0.0) if config.worse_than is None else config.worse_than
         self._newest = (0.0 if simplex else 0.5) if config.newest is None else config.newest
-        self._phase = Phase.RUN
-        self._own = Progress()
-        self._ending = Finalisation(config.settle_s, config.tolerance)
         self._held: list[Visit] = []
         self._visit: Visit | None = None
-        self._visits = 0
+        self._tag = Tags()
         self._may_visit = False
         self._seen: dict[tuple[bytes, int], int] = {}
         self._turn = 0
-        self._rhythm = FailureDetector()
+        self._detector = FailureDetector()
         self._round_began: Seconds = 0.0
 
-    def start(self, ctx: Context, ready: TrainerReady) -> list[Effect]:
-        """Train from the common start or an own one, or go on from the checkpoint."""
+    def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         self._own.resume(ctx, ready)
-        self._rhythm.heard = self._round_began = ctx.now
+        self._detector.heard = self._round_began = ctx.now
         self._turn = ctx.rng.randrange(64)
         return [*(self._begin(ctx) if ready.step == 0 else []), *self._next_round(ctx)]
 
-    def memory(self) -> bytes:
-        """Keep the best offer and the learning rate."""
-        return self._own.memory()
-
     def activity(self) -> str:
-        """Say what goes on."""
         if self._visit is not None:
-            return f"looking at a chain from {short(self._visit.sender)}"
+            return f"evaluating a chain from {short(self._visit.sender)}"
         return str(self._phase)
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        """Answer an event."""
-        if self._phase is Phase.SETTLE and not isinstance(event, Trained):
+        if self._phase is Phase.SETTLE and not isinstance(event, inputs.Trained):
             return self._settle(ctx, event)
         match event:
-            case Trained() if self._phase is Phase.RUN:
+            case inputs.Trained() if self._phase is Phase.RUN:
                 self._own.take(event)
                 return self._next_round(ctx)
-            case Evaluated(tag="own") if self._phase is Phase.RUN:
+            case inputs.Evaluated(tag="own") if self._phase is Phase.RUN:
                 is_common = self._config.ladder is LineSearch.LINE
                 return self._own.on_measured(ctx, event, ctx.manifest.seed if is_common else None)
-            case Published(tag=progress.TAG) | LearnFailed(tag=progress.TAG):
+            case inputs.Published(tag=progress.TAG) | inputs.LearnFailed(tag=progress.TAG):
                 return self._own.on_kept(event)
             case Told(sender=sender, message=Chain() as chain) if self._phase is Phase.RUN:
                 return self._on_chain(ctx, sender, chain)
-            case Fetched(blob=blob) if self._awaits(blob):
-                return self._look((0.0, 1.0), first=True)
-            case FetchFailed(blob=blob) if self._awaits(blob):
+            case inputs.Fetched(blob=blob) if self._awaits(blob):
+                return self._evaluate((0.0, 1.0), first=True)
+            case inputs.FetchFailed(blob=blob) if self._awaits(blob):
                 return self._end_visit(ctx)
-            case Evaluated() if event.tag == self._tag("look") and self._visit is not None:
-                return self._on_looked(ctx, self._visit, event)
-            case LearnFailed() if event.tag in (self._tag("look"), self._tag("move"), self._tag("mean")):
+            case inputs.Evaluated() if event.tag == self._tag("look") and self._visit is not None:
+                return self._on_evaluated(ctx, self._visit, event)
+            case inputs.LearnFailed() if event.tag in (
+                self._tag("look"),
+                self._tag("move"),
+                self._tag("mean"),
+            ):
                 return self._end_visit(ctx)
-            case Published() if event.tag == self._tag("mean") and self._visit is not None:
-                return self._pass_on(ctx, self._visit, event)
-            case Published() if event.tag.startswith("chain:"):
+            case inputs.Published() if event.tag == self._tag("mean") and self._visit is not None:
+                return self._forward(ctx, self._visit, event)
+            case inputs.Published() if event.tag.startswith("chain:"):
                 return self._send_new(ctx, event)
             case _:
                 return []
 
-    # -- the own training --------------------------------------------------------------------------
+    # -- local training ----------------------------------------------------------------------------
 
     def _begin(self, ctx: Context) -> list[Effect]:
-        """Go to the first point: the common one is where the trainer is already."""
+        """Choose the starting point. The trainer already holds the common one."""
         spread = self._config.lr_spread
         self._own.lr_scale = math.exp(ctx.rng.uniform(-spread, spread))
         if self._config.ladder is LineSearch.SIMPLEX:
@@ -230,42 +214,40 @@ class Strategy:
         return [Fresh(ctx.manifest.seed, self._own.lr_scale)] if spread else []
 
     def _next_round(self, ctx: Context) -> list[Effect]:
-        """Look at a chain that waits, or begin one; then train on."""
+        """Visit a queued chain or start one, then keep training."""
         if self._own.is_done(ctx):
-            self._phase, self._visit = PHASES[self._phase, "own steps done"], None
+            self._advance("local steps done")
+            self._visit = None
             return self._own.look("last")
         round_s, self._round_began = ctx.now - self._round_began, ctx.now
         self._may_visit = True
         effects = self._own.look_if_due(ctx, self._config.report_s)
         effects += self._visit_next(ctx)
-        if self._rhythm.is_silent(ctx.now, self._config.silence, round_s) and self._own.step:
+        if self._detector.is_silent(ctx.now, self._config.silence, round_s) and self._own.step:
             effects += self._begin_chain(ctx)
         return [*effects, self._own.train(ctx, ctx.pacing.round_steps(ctx, self._config.round_steps))]
 
-    # -- a chain comes -----------------------------------------------------------------------------
+    # -- receiving a chain -------------------------------------------------------------------------
 
     def _on_chain(self, ctx: Context, sender: PeerId, chain: Chain) -> list[Effect]:
         name = (chain.origin, chain.number)
         is_new = self._seen.get(name, -1) < chain.hop < self._hops(ctx)
         if not (is_new and ctx.trusts(sender) and chain.count <= chain.hop + 1):
             return []
-        self._seen.pop(name, None)
-        self._seen[name] = chain.hop
-        if len(self._seen) > SEEN_MAX:
-            del self._seen[next(iter(self._seen))]
-        self._rhythm.hear(ctx.now)
+        remember(self._seen, name, chain.hop, SEEN_MAX)
+        self._detector.hear(ctx.now)
         visit = Visit(chain, sender, Line(self._config.ladder, self._config.gain))
-        if len(self._held) == self._config.held:  # who sends many has no more than others do
+        if len(self._held) == self._config.held:  # a flooding sender displaces its own chains first
             self._held.remove(next((held for held in self._held if held.sender == sender), self._held[0]))
         self._held.append(visit)
         return self._visit_next(ctx)
 
     def _visit_next(self, ctx: Context) -> list[Effect]:
-        """Fetch the mean of the chain that waits longest: one a round, so that training comes in between."""
+        """Download the oldest queued chain's mean. One visit per round leaves time for training."""
         if self._visit is not None or not self._may_visit or not self._held or not self._own.step:
             return []
         self._may_visit = False
-        self._visits += 1
+        self._tag.advance()
         self._visit = self._held.pop(0)
         chain = self._visit.chain
         return [ctx.fetch(self._visit.sender, Offer(chain.mean, chain.size_bytes, 0.0))]
@@ -273,18 +255,14 @@ class Strategy:
     def _awaits(self, blob: BlobId) -> bool:
         return self._visit is not None and self._visit.chain.mean == blob and not self._visit.asked
 
-    def _tag(self, what: str) -> str:
-        """Name what is asked on this visit: answers to an earlier one mean nothing."""
-        return f"{what}:{self._visits}"
+    # -- line search -------------------------------------------------------------------------------
 
-    # -- along the line ----------------------------------------------------------------------------
-
-    def _look(self, ts: tuple[float, ...], *, first: bool = False) -> list[Effect]:
-        """Measure points of the line from the weights of the beginning of this visit."""
+    def _evaluate(self, ts: tuple[float, ...], *, first: bool = False) -> list[Effect]:
+        """Evaluate points on the line from the snapshot taken at the start of this visit."""
         visit = self._visit
         assert visit is not None
         visit.asked, mean, tag = ts, visit.chain.mean, self._tag("look")
-        effects: list[Effect] = [Combine(tag, BASE, ((1.0, OWN),))] if first else []
+        effects: list[Effect] = [copy_to(tag, BASE, OWN)] if first else []
         effects += [Combine(tag, slot_at(t), ((1 - t, BASE), (t, mean))) for t in ts if t not in (0.0, 1.0)]
         refs = (BASE, *(self._at(t) for t in ts if t))
         return [*effects, Evaluate(tag, refs, examples_max=self._config.examples)]
@@ -293,40 +271,40 @@ class Strategy:
         assert self._visit is not None
         return {0.0: BASE, 1.0: self._visit.chain.mean}.get(t, slot_at(t))
 
-    def _on_looked(self, ctx: Context, visit: Visit, event: Evaluated) -> list[Effect]:
+    def _on_evaluated(self, ctx: Context, visit: Visit, event: inputs.Evaluated) -> list[Effect]:
         asked = [t for t in visit.asked if t]
         if len(event.losses) != 1 + len(asked):
-            return []  # an answer to what was asked before, once more
-        losses = [loss if math.isfinite(loss) else math.inf for loss in event.losses]
+            return []  # a duplicate of an earlier reply
+        losses = finite_or_inf(event.losses)
         visit.line.losses |= dict(zip((0.0, *asked), losses, strict=True))
         visit.line.errors |= dict(zip((0.0, *asked), event.differences, strict=False))
         own, mean = visit.line.losses[0.0], visit.line.losses[1.0]
         if own == math.inf:
             return self._end_visit(ctx)
-        if mean > self._bearable(own):
+        if mean > self._loss_limit(own):
             return [*self._break(ctx, visit, own, mean), *self._end_visit(ctx), *self._begin_chain(ctx)]
         others = {met.peer: met.loss for met in visit.chain.met if met.peer != ctx.me}
         better = sum([loss < own for loss in others.values()])
         if better < math.ceil(self._worse_than * len(others)):
             return self._extend(visit)
         if more := visit.line.next(min(others.values(), default=math.inf)):
-            return self._look(more)
+            return self._evaluate(more)
         return [*self._move(visit), *self._extend(visit)]
 
-    def _bearable(self, loss: float) -> float:
+    def _loss_limit(self, loss: float) -> float:
         return self._config.broken * abs(loss) + 1
 
     def _break(self, ctx: Context, visit: Visit, own: float, mean: float) -> list[Effect]:
-        """Weights from a common start have good means: who looked at this one before knew that it is none."""
+        """Drop a chain with a bad mean. With a common start, the sender must have known and is blamed."""
         note = Note("chain_broken", {"from": short(visit.sender), "mean": mean, "loss": own})
         theirs = [met.loss for met in visit.chain.met if met.peer == visit.sender]
-        if self._config.ladder is LineSearch.SIMPLEX or not theirs or mean <= self._bearable(theirs[-1]):
+        if self._config.ladder is LineSearch.SIMPLEX or not theirs or mean <= self._loss_limit(theirs[-1]):
             return [note]
-        detail = f"passed a mean of loss {mean:.4g} on, its own being {theirs[-1]:.4g}"
+        detail = f"forwarded a mean with loss {mean:.4g} although its own loss is {theirs[-1]:.4g}"
         return [note, *ctx.blame(visit.sender, detail, mean)]
 
     def _move(self, visit: Visit) -> list[Effect]:
-        """Take a better point over; what training did meanwhile is kept."""
+        """Move to a better point, preserving any training since the snapshot."""
         t, losses = visit.line.best(), visit.line.losses
         if not t:
             return []
@@ -340,16 +318,16 @@ class Strategy:
         adopt = Adopt(self._tag("move"), there, OptimizerState.RESET)
         return [note, Combine(self._tag("move"), there, step), adopt]
 
-    # -- the chain goes on -------------------------------------------------------------------------
+    # -- forwarding a chain ------------------------------------------------------------------------
 
     def _extend(self, visit: Visit) -> list[Effect]:
-        """Add the own weights to the mean; the base is not needed any more."""
+        """Add the local weights to the mean, reusing the snapshot's slot."""
         chain = visit.chain
         share = max(1 / (chain.count + 1), self._newest)
         mean = Combine(self._tag("mean"), BASE, ((1 - share, chain.mean), (share, self._at(visit.taken))))
         return [mean, Publish(self._tag("mean"), BASE)]
 
-    def _pass_on(self, ctx: Context, visit: Visit, event: Published) -> list[Effect]:
+    def _forward(self, ctx: Context, visit: Visit, event: inputs.Published) -> list[Effect]:
         chain = visit.chain
         met = [*chain.met, Met(ctx.me, visit.line.losses[visit.taken])][-MET_MAX:]
         longer = replace(
@@ -366,27 +344,24 @@ class Strategy:
         return [note, *self._send(ctx, longer), *self._end_visit(ctx)]
 
     def _send(self, ctx: Context, chain: Chain) -> list[Effect]:
-        """Send it to the next address that it did not meet lately."""
+        """Forward a chain, preferably to a peer that it has not visited recently."""
         members = ctx.membership.trainers
         lately = dict.fromkeys(met.peer for met in chain.met[-(len(members) // 2) :])
         self._turn += 1
-
-        def usable(peer: PeerId) -> bool:
-            return ctx.is_trusted_partner(peer)
-
+        usable = ctx.is_trusted_partner
         to = report_gossip.expo(members, ctx.me, self._turn, lambda peer: usable(peer) and peer not in lately)
         to = to or report_gossip.expo(members, ctx.me, self._turn, usable)
         self._seen[chain.origin, chain.number] = chain.hop
         return [Send(to, chain)] if to else []
 
     def _begin_chain(self, ctx: Context) -> list[Effect]:
-        """Begin one from the own weights, if there is anybody to send it to."""
-        self._rhythm.heard = ctx.now
+        """Start a chain from the local weights if there is a peer to send it to."""
+        self._detector.heard = ctx.now
         if not math.isfinite(self._own.loss) or not ctx.partners():
             return []
         return [Publish(f"chain:{ctx.rng.getrandbits(48)}")]
 
-    def _send_new(self, ctx: Context, event: Published) -> list[Effect]:
+    def _send_new(self, ctx: Context, event: inputs.Published) -> list[Effect]:
         if self._phase is not Phase.RUN or not math.isfinite(self._own.loss):
             return []
         number = int(event.tag.removeprefix("chain:"))
@@ -403,11 +378,3 @@ class Strategy:
             return self._config.hops
         simplex = self._config.ladder is LineSearch.SIMPLEX
         return 4 if simplex else max(2, min(16, len(ctx.membership.trainers)))
-
-    # -- the end -----------------------------------------------------------------------------------
-
-    def _settle(self, ctx: Context, event: Event) -> list[Effect]:
-        effects = self._ending.settle(ctx, event, self._own)
-        if self._ending.is_over:
-            self._phase = PHASES[self._phase, "best result chosen"]
-        return effects

@@ -1,49 +1,47 @@
-"""What a swarm may decide on about its rings."""
+"""Settings of `allreduce`."""
 
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
 from p2ptrain.strategies.allreduce.messages import RING_MAX
+from p2ptrain.strategy.base import NonNegative, Positive, PositiveInt, PositiveShare
 
 USUAL_STEPS = 16
 
-Steps = Annotated[int, Meta(ge=1)]
-Positive = Annotated[float, Meta(gt=0.0)]
-
 
 class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Settings, equal for the swarm. Defaults are guesses unless said otherwise.
+    """Settings shared by the whole swarm. Defaults are guesses unless noted.
 
-    round_steps: optimiser steps between two means; 1 for synchronous training; 0: the coordinator
-        chooses, by what a ring costs.
-    ring_max: more members form several rings, others each round: a ring takes 2 (n - 1) times the latency,
-        and one member that fails costs all of it their time.
-    quorum: when the usual time is over, this share of those that are waited for is enough.
-    wait_s: the usual time, before any is known.
-    patience_s: a coordinator that is silent for so long is replaced.
-    ask_again_s: a question without answer is repeated after this: messages get lost.
-    silence_s: a member of a ring that gives nothing for so long is given up; less when rings were fast.
-    examples: held-out examples on which a mean is measured.
-    worse: a mean may be worse by this share than the own weights, or than the best mean so far: on data of
-        one kind the own weights are always better.
-    scale_lr: members take longer steps, the more of them there are; false: the task's optimiser as it is.
-    outer, momentum: `average` goes on from the mean; `momentum` and `nesterov` go beyond it by this share.
+    round_steps: optimiser steps between two means; 1 for synchronous training; 0 lets the coordinator
+        choose from the cost of a ring.
+    ring_max: larger swarms form several rings, reshuffled each round. A ring takes 2 (n - 1) latencies,
+        and one failing member delays all of it.
+    quorum: the share of expected members that is enough once the deadline has passed.
+    wait_s: the deadline until round times have been measured.
+    patience_s: a coordinator that is silent for this long is replaced.
+    ask_again_s: an unanswered request is repeated after this time.
+    silence_s: the timeout for a silent ring member; shorter if earlier rings were fast.
+    examples: validation examples for evaluating a mean.
+    worse: the share by which a mean may be worse than the local weights or the best mean so far. On
+        one-sided data the local weights always look better.
+    scale_lr: take longer steps as more members join; false leaves the task's optimiser unchanged.
+    outer, momentum: `average` continues from the mean; `momentum` and `nesterov` overshoot it by this share.
     report_s, settle_s, tolerance: as in `gossip` and `restart`.
     """
 
     round_steps: Annotated[int, Meta(ge=0)] = 0
     ring_max: Annotated[int, Meta(ge=2, le=RING_MAX)] = 16
-    quorum: Annotated[float, Meta(gt=0.0, le=1.0)] = 0.5
+    quorum: PositiveShare = 0.5
     wait_s: Positive = 10.0
     patience_s: Positive = 5.0
     ask_again_s: Positive = 1.0
     silence_s: Positive = 10.0
-    examples: Steps = 128
-    worse: Annotated[float, Meta(ge=0.0)] = 0.1
+    examples: PositiveInt = 128
+    worse: NonNegative = 0.1
     report_s: Positive = 2.0
-    settle_s: Annotated[float, Meta(ge=0.0)] = 20.0
-    tolerance: Annotated[float, Meta(ge=0.0)] = 0.10
+    settle_s: NonNegative = 20.0
+    tolerance: NonNegative = 0.10
     scale_lr: bool = True
     outer: Literal["average", "momentum", "nesterov"] = "average"
     momentum: Annotated[float, Meta(ge=0.0, lt=1.0)] = 0.3

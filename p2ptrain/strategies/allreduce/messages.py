@@ -1,4 +1,4 @@
-"""What members of rings and their coordinator say to each other."""
+"""Messages between ring members and their coordinator."""
 
 from enum import IntEnum
 from typing import Annotated
@@ -9,43 +9,43 @@ from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Pe
 from p2ptrain.protocol.types import PeerId
 
 RING_MAX = 64
-"""Members that a message can name; settings allow fewer."""
+"""The most members that a message can list."""
 
 AVOIDS_MAX = 16
-"""Members that one may avoid: whoever avoids more is better alone (guess)."""
+"""A member that avoids more peers than this is better off alone (guess)."""
 
 COUNT_BITS = 20
-"""Contributions of one run of the program; the digits before them are drawn when it starts."""
+"""The low bits of a contribution number count up. The high bits are drawn at each start."""
 
 RingName = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 
 
 class Outcome(IntEnum):
-    """What came of a member's last ring."""
+    """The outcome of a member's last ring."""
 
     WELL = 0
     FAILED = 1
     REFUSED = 2
-    """There is a mean, and it is worse than what this member has."""
+    """The ring completed, but its mean was worse than the member's weights."""
 
 
 class Shown(Struct, frozen=True, array_like=True):
-    """A contribution that others may look at."""
+    """A contribution published for inspection."""
 
     blob: BlobName
     size_bytes: BlobBytes
 
 
 class Ready(Message, frozen=True):
-    """I took my steps and wait for a ring.
+    """The sender has finished its steps and is waiting for a ring.
 
-    term: of the coordinator that I turn to.
-    number: of my contribution: the same when this is said again.
-    turn: of the last ring that I took part in.
-    outcome: what came of it.
-    silent: who gave nothing in it.
-    shown: my contribution; only after a ring that went wrong. All of that ring hear it too, of term 0.
-    avoids: whom I do not trust: in a ring with them I get no good mean.
+    term: the term of the coordinator addressed.
+    number: identifies the contribution; unchanged when the message is repeated.
+    turn: the turn of the sender's last ring.
+    outcome: how that ring ended.
+    silent: the member that fell silent in it.
+    shown: the contribution, only after a bad ring. That ring's members receive it too, with term 0.
+    avoids: peers that the sender distrusts and does not want in its ring.
     """
 
     term: Natural
@@ -58,7 +58,7 @@ class Ready(Message, frozen=True):
 
 
 class Place(Struct, frozen=True, array_like=True):
-    """A member of a ring, and what it gives."""
+    """A ring member and its contribution."""
 
     peer: PeerName
     number: Natural
@@ -66,13 +66,13 @@ class Place(Struct, frozen=True, array_like=True):
 
 
 class Ring(Message, frozen=True):
-    """Average now. Alone in a ring is who should go on alone.
+    """Tells members to average now. The only member of a ring continues alone.
 
-    term: of the coordinator that says this.
+    term: the coordinator's term.
     turn: counts rings.
-    name: of the reduction.
-    members: in the order of the ring.
-    steps: of the next round, unless the settings fix them; 0: not said.
+    name: identifies the reduction.
+    members: in ring order.
+    steps: the length of the next round, unless the settings fix it; 0 if unspecified.
     """
 
     term: Natural
@@ -83,11 +83,13 @@ class Ring(Message, frozen=True):
 
     @property
     def group(self) -> tuple[PeerId, ...]:
-        """Who is in it, in order."""
         return tuple(PeerId(place.peer) for place in self.members)
+
+    def member(self, peer: PeerId) -> Place | None:
+        return next((member for member in self.members if member.peer == peer), None)
 
 
 class Call(Message, frozen=True):
-    """I coordinate in that term, and wait for others."""
+    """The sender coordinates this term and is waiting for members."""
 
     term: Natural

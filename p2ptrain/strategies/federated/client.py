@@ -1,11 +1,9 @@
-"""One client's part of a round: from the global weights to the own way.
-
-The weights are fetched, measured against those before, and adopted if they are no worse than they may be;
-after some steps from them the way is measured and written. Where nothing came of it, that is said too.
-"""
+"""A client's part of a round: download and check the global weights, train, and publish the delta."""
 
 import math
+from enum import StrEnum
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.protocol import limits
@@ -24,18 +22,19 @@ from p2ptrain.protocol.effects import (
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, TimerFired, Trained
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Seconds, Slot, short
+from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Ref, Seconds, Slot, short
 from p2ptrain.strategies.federated.aggregator import MIX
-from p2ptrain.strategies.federated.config import Config
-from p2ptrain.strategies.federated.messages import PHASES, Algorithm, Job, Phase, Way
+from p2ptrain.strategies.federated.config import Algorithm, Config
+from p2ptrain.strategies.federated.messages import Update
 from p2ptrain.strategy import outer_step
+from p2ptrain.strategy.bookkeeping import Tags, copy_to
 from p2ptrain.strategy.contract import Context, Event
 from p2ptrain.strategy.download_queue import DownloadQueue
 from p2ptrain.strategy.outer_step import Feedback
 from p2ptrain.strategy.pacing import STEPS_MAX
 from p2ptrain.strategy.progress import Progress
 
-WAY = Slot(Ref("way"))
+DELTA = Slot(Ref("way"))
 CONTROL = Slot(Ref("control"))
 FRESH = Slot(Ref("fresh"))
 SHIFT = Slot(Ref("shift"))
@@ -45,27 +44,86 @@ LIMIT_ALIKE = 1.5
 LIMIT_APART = 3.0
 SLACK_ALIKE = 0.05
 SLACK_APART = 1.0
-"""New global weights may have so many times the loss of those before, and a little more: with data of one
-kind, and where parts differ and a round may lose what the next one finds again (guess)."""
+"""New global weights may have LIMIT times the previous loss plus SLACK. The bound is looser for non-IID
+data, where one round may lose what the next recovers (guess)."""
 
 
-class Client:
-    """One after the other.
+class Phase(StrEnum):
+    WAIT = "waiting for the coordinator"
+    FETCH = "fetching the global weights"
+    CHECK = "measuring the global weights"
+    TRAIN = "training"
+    HALT = "stopping for a newer round"
+    HAND_IN = "measuring and writing what was learned"
+    ALONE = "training alone"
+    END = "measuring the result"
+    DONE = "done"
 
-    Args:
-        intake: what others have is fetched through it; who owns it says what came.
 
-    Attributes:
-        alike: all have data of one kind.
-        body: the numbers that all have in common; empty: all of them.
-        statistics: those among them that nobody trains.
-        round_steps: that it takes from the global weights.
-        adopted: the last global weights that were found good here.
-        way: of the last job.
+PHASES: dict[tuple[Phase, str], Phase] = {
+    (Phase.WAIT, "task received"): Phase.FETCH,
+    (Phase.FETCH, "task received"): Phase.FETCH,
+    (Phase.CHECK, "task received"): Phase.FETCH,
+    (Phase.HAND_IN, "task received"): Phase.FETCH,
+    (Phase.TRAIN, "task received"): Phase.HALT,
+    (Phase.ALONE, "task received"): Phase.HALT,
+    (Phase.HALT, "stopped"): Phase.FETCH,
+    (Phase.FETCH, "weights downloaded"): Phase.CHECK,
+    (Phase.FETCH, "download failed"): Phase.WAIT,
+    (Phase.CHECK, "weights accepted"): Phase.TRAIN,
+    (Phase.CHECK, "final weights accepted"): Phase.END,
+    (Phase.CHECK, "weights rejected"): Phase.WAIT,
+    (Phase.CHECK, "no steps are left"): Phase.WAIT,
+    (Phase.TRAIN, "steps taken"): Phase.HAND_IN,
+    (Phase.TRAIN, "failed"): Phase.WAIT,
+    (Phase.HAND_IN, "delta published"): Phase.WAIT,
+    (Phase.HAND_IN, "failed"): Phase.WAIT,
+    (Phase.WAIT, "no coordinator available"): Phase.ALONE,
+    (Phase.ALONE, "steps taken"): Phase.END,
+    (Phase.WAIT, "no final weights"): Phase.END,
+    (Phase.END, "evaluated"): Phase.DONE,
+}
+
+
+class ClientJob(Struct, frozen=True):
+    """A client's work for one round. See `Task` for the other fields.
+
+    author: the coordinator, which holds the weights and is accountable for them.
+    is_last: the weights are the final result and are not trained further.
     """
 
-    def __init__(self, config: Config, intake: DownloadQueue[object]) -> None:
-        self._config, self._intake = config, intake
+    author: PeerId
+    number: int
+    offer: Offer
+    control: Offer | None = None
+    counted: int = 0
+    deadline_s: Seconds = 0.0
+    is_last: bool = False
+    steps: int = 0
+
+
+class Submission(Struct, frozen=True):
+    """The outcome of a job that started from `base`. The update's term and step are set when it is sent."""
+
+    base: BlobId
+    update: Update
+
+    def is_for(self, job: ClientJob) -> bool:
+        return (self.update.round, self.base) == (job.number, job.offer.blob)
+
+
+class FederatedClient:
+    """Runs one job at a time. The strategy owns the download queue and forwards its results.
+
+    alike: whether the data are IID.
+    body: the shared ranges; empty means all.
+    statistics: the shared ranges that are not trained.
+    adopted: the last global weights that passed the check.
+    submission: the outcome of the last job.
+    """
+
+    def __init__(self, config: Config, downloads: DownloadQueue[object]) -> None:
+        self._config, self._downloads = config, downloads
         self.round_steps = config.round_steps
         self._feedback = Feedback("way-residual")
         self.alike = True
@@ -73,11 +131,11 @@ class Client:
         self.statistics: Ranges = ()
         self.phase = Phase.WAIT
         self.own = Progress()
-        self.job: Job | None = None
-        self.way: Way | None = None
-        self._kept: Way | None = None
+        self.job: ClientJob | None = None
+        self.submission: Submission | None = None
+        self._kept: Submission | None = None
         self.adopted: BlobId | None = None
-        self._count = 0
+        self._tag = Tags()
         self._since = (0, 0)
         self._began: Seconds = 0.0
         self._start: Ref = OWN
@@ -86,67 +144,62 @@ class Client:
         self._has_shift = False
         self._counted = self._fresh = 0
 
-    def _turn(self, cause: str) -> None:
+    def _advance(self, cause: str) -> None:
         self.phase = PHASES[self.phase, cause]
 
-    def _tag(self, what: str) -> str:
-        """Name what is asked in this job: answers to an earlier one mean nothing."""
-        return f"{what}:{self._count}"
+    # -- starting a job ----------------------------------------------------------------------------
 
-    # -- a job comes -------------------------------------------------------------------------------
-
-    def take(self, ctx: Context, job: Job) -> list[Effect]:
-        """Go from these weights; what is under way from the same ones goes on."""
+    def take(self, ctx: Context, job: ClientJob) -> list[Effect]:
+        """Start a job. Work already running from the same weights continues."""
         before, busy = self.job, self.phase not in (Phase.WAIT, Phase.ALONE)
         if busy and before is not None and before.author == job.author and before.number > job.number:
-            return []  # that word came late
+            return []  # a delayed message
         self.job = job
         busy = busy and self.phase is not Phase.HALT
         if busy and before is not None and before.offer.blob == job.offer.blob and not job.is_last:
-            return self._hurry(ctx, job)
+            return self._apply_deadline(ctx, job)
         if self.phase in (Phase.TRAIN, Phase.ALONE):
-            self._turn("a task came")
+            self._advance("task received")
             return [Halt()]
         if self.phase is Phase.HALT:
             return []
-        self._turn("a task came")
+        self._advance("task received")
         return self._begin(ctx, job)
 
-    def _hurry(self, ctx: Context, job: Job) -> list[Effect]:
-        """Somebody waits: how long this may take was perhaps not known when it began."""
+    def _apply_deadline(self, ctx: Context, job: ClientJob) -> list[Effect]:
+        """Apply a deadline that may have been unknown when training started."""
         if self.phase is not Phase.TRAIN or not job.deadline_s:
             return []
         return [SetTimer("deadline", max(0.0, self._began + job.deadline_s - ctx.now))]
 
-    def _begin(self, ctx: Context, job: Job) -> list[Effect]:
-        self._count += 1
+    def _begin(self, ctx: Context, job: ClientJob) -> list[Effect]:
+        self._tag.advance()
         control = job.control if self._config.has_control else None
         self._control = control.blob if control else None
-        effects = self._intake.add(ctx, job.author, job.offer, job)
-        return effects + (self._intake.add(ctx, job.author, control, job) if control else [])
+        effects = self._downloads.add(ctx, job.author, job.offer, job)
+        return effects + (self._downloads.add(ctx, job.author, control, job) if control else [])
 
     def on_fetched(self, ctx: Context) -> list[Effect]:
-        """Something came that may be what is waited for."""
         job = self.job
         if self.phase is not Phase.FETCH or job is None or not ctx.holds(job.offer.blob):
             return []
         if self._control is not None and not ctx.holds(self._control):
             return []
-        self._turn("weights came")
+        self._advance("weights downloaded")
         return self._check(ctx, job)
 
     def review(self, ctx: Context) -> list[Effect]:
-        """See whether what is waited for is still being fetched."""
+        """Check that the blobs that the job needs are still being downloaded."""
         job = self.job
         if self.phase is not Phase.FETCH or job is None:
             return []
         for blob in filter(None, (self._control, job.offer.blob)):
-            if not (ctx.holds(blob) or self._intake.wants(blob)):
+            if not (ctx.holds(blob) or self._downloads.wants(blob)):
                 return self.on_lost(ctx, blob)
         return self.on_fetched(ctx)
 
     def on_lost(self, ctx: Context, blob: BlobId) -> list[Effect]:
-        """Something did not come, although it was asked for again."""
+        """Handle a download that failed despite retries."""
         job = self.job
         if self.phase is not Phase.FETCH or job is None:
             return []
@@ -155,91 +208,88 @@ class Client:
             return self.on_fetched(ctx)
         if blob != job.offer.blob:
             return []
-        self._turn("weights did not come")
-        return self._nothing(ctx)
+        self._advance("download failed")
+        return self._abandon(ctx)
 
-    def _check(self, ctx: Context, job: Job) -> list[Effect]:
-        """Measure them beside those before; and where the mean way of all leads, if it is to be followed."""
+    def _check(self, ctx: Context, job: ClientJob) -> list[Effect]:
+        """Evaluate the new and previous global weights, and the effect of the control variate if any."""
         tag, new = self._tag("check"), job.offer.blob
         before = self.adopted if self.adopted is not None and ctx.holds(self.adopted) else OWN
+        evaluate = Evaluate(tag, (before, new), examples_max=self._config.examples, ranges=self.body)
         if self._control is None:
-            return [Evaluate(tag, (before, new), examples_max=self._config.examples, ranges=self.body)]
+            return [evaluate]
         ahead = Combine(tag, MIX, ((1.0, new), (float(self.round_steps), self._control)))
-        return [
-            ahead,
-            Evaluate(tag, (before, new, MIX), examples_max=self._config.examples, ranges=self.body),
-        ]
+        return [ahead, replace(evaluate, refs=(before, new, MIX))]
 
-    def _on_checked(self, ctx: Context, job: Job, event: Evaluated) -> list[Effect]:
+    def _on_checked(self, ctx: Context, job: ClientJob, event: Evaluated) -> list[Effect]:
         before, new, *ahead = event.losses
-        is_own = job.author == ctx.me and math.isfinite(new)  # it was measured when it was made
-        if not (is_own or new <= self.bearable(before, event.errors[1])):
-            self._turn("they are useless")
-            self.way = None
+        is_own = job.author == ctx.me and math.isfinite(new)  # already checked as coordinator
+        if not (is_own or new <= self.loss_limit(before, event.errors[1])):
+            self._advance("weights rejected")
+            self.submission = None
             note = Note("refused", {"peer": short(job.author), "loss": before, "global": new})
             detail = f"global weights of loss {new:.4g}, before {before:.4g}"
             return [note, Accuse(job.author, Offence.FALSE_CLAIM, detail)] if job.author != ctx.me else [note]
         if not (ahead and ahead[0] <= LIMIT_APART * abs(new) + SLACK_APART):
             self._control = None
         self.adopted = job.offer.blob
-        state = (
-            OptimizerState.KEEP if (ctx.pacing.gain or 1) > 1 else OptimizerState.RESET
-        )  # a gain needs momentum
+        needs_momentum = (ctx.pacing.gain or 1) > 1
+        state = OptimizerState.KEEP if needs_momentum else OptimizerState.RESET
         adopt = Adopt(self._tag("adopt"), self.adopted, state, ranges=self.body)
         if job.is_last:
-            self._turn("they are the result")
+            self._advance("final weights accepted")
             return [adopt, *self._measure_result(self.adopted)]
         if self.own.is_done(ctx):
-            self._turn("no steps are left")
-            return self._nothing(ctx)
-        self._turn("they are good")
+            self._advance("no steps are left")
+            return self._abandon(ctx)
+        self._advance("weights accepted")
         due = self.own.is_due_in(ctx, self._config.report_s)
         look: list[Effect] = self._measure_result(self.adopted) if due else []
         return [adopt, *look, *self._train(ctx, job)]
 
-    def bearable(self, before: float, error: float) -> float:
-        """Return the largest loss that new global weights may have.
-
-        Args:
-            before: loss of those before.
-            error: standard error of the new one.
-        """
+    def loss_limit(self, before: float, error: float) -> float:
+        """Return the highest acceptable loss of new global weights, whose standard error is `error`."""
         if not math.isfinite(before):
             return math.inf if math.isnan(before) else before
         if self.alike:
-            limit = LIMIT_ALIKE if self.own.step else 1.0  # nothing good is worse than what nobody trained
+            limit = LIMIT_ALIKE if self.own.step else 1.0  # good weights are no worse than untrained ones
             return limit * abs(before) + 3 * error + SLACK_ALIKE
         return LIMIT_APART * abs(before) + SLACK_APART
 
-    def has_way(self, ctx: Context, job: Job) -> bool:
-        """Say whether it was gone from these weights in this round already: then it is `way` again."""
+    def has_submission(self, ctx: Context, job: ClientJob) -> bool:
+        """Return whether this job's delta is still stored, and make it the current submission again."""
         kept = self._kept
-        if kept is None or (kept.number, kept.base) != (job.number, job.offer.blob):
+        if kept is None or not kept.is_for(job):
             return False
-        self.way = kept
-        return kept.offer is not None and ctx.holds(kept.offer.blob)
+        self.submission = kept
+        return kept.update.blob is not None and ctx.holds(kept.update.blob)
 
-    def pass_by(self, ctx: Context, job: Job) -> None:
-        """Nothing comes of a job; if that was said, it is the same again."""
-        known = self.way
-        if known is None or known.offer is not None or (known.number, known.base) != _goal(job):
-            self.way = Way(*_goal(job), ctx.rng.getrandbits(48) + 1)
+    def skip(self, ctx: Context, job: ClientJob) -> None:
+        """Submit an empty update for a job. A repeated one keeps its number."""
+        if (
+            self.submission is None
+            or self.submission.update.blob is not None
+            or not self.submission.is_for(job)
+        ):
+            self.submission = Submission(
+                job.offer.blob, Update(0, job.number, ctx.rng.getrandbits(48) + 1, 0)
+            )
 
     # -- training ----------------------------------------------------------------------------------
 
-    def _train(self, ctx: Context, job: Job) -> list[Effect]:
+    def _train(self, ctx: Context, job: ClientJob) -> list[Effect]:
         self._since = self.own.step, self.own.samples
         self._began = ctx.now
         effects: list[Effect] = []
         guide, self._start = None, job.offer.blob
         if self.body:
             self._start = START
-            effects.append(Combine(self._tag("begin"), START, ((1.0, OWN),)))
+            effects.append(copy_to(self._tag("begin"), START, OWN))
         if self._config.algorithm is Algorithm.FEDPROX:
             guide = Guide(towards=self._start, pull=self._config.pull)
         self._has_shift = self._control is not None
         if self._control is not None:
-            effects += self._recall(job.counted)
+            effects += self._sync_control(job.counted)
             terms: tuple[tuple[float, Ref], ...] = ((1.0, self._control), (-1.0, CONTROL))
             terms = terms if self._counted else terms[:1]
             effects.append(Combine(self._tag("shift"), SHIFT, terms))
@@ -251,7 +301,6 @@ class Client:
         return [*effects, replace(train, round=job.number, guide=guide)]
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        """Answer what the trainer did."""
         job = self.job
         match event:
             case Trained():
@@ -281,103 +330,97 @@ class Client:
         if self.phase is Phase.HALT:
             return self._on_stopped(ctx)
         if self.phase is Phase.ALONE:
-            self._turn("steps taken")
+            self._advance("steps taken")
             return self._measure_result(OWN)
         if self.phase is not Phase.TRAIN or job is None:
             return []
-        self._turn("steps taken")
+        self._advance("steps taken")
         self._train_loss = event.loss if abs(event.loss) <= limits.ABSOLUTE_NUMBER_MAX else 0.0
-        way = outer_step.between(self._tag("way"), WAY, self._start, OWN, self.statistics, self.body)
-        return [*way, Evaluate(self._tag("local"), (OWN,), examples_max=self._config.examples)]
+        delta = outer_step.between(self._tag("way"), DELTA, self._start, OWN, self.statistics, self.body)
+        return [*delta, Evaluate(self._tag("local"), (OWN,), examples_max=self._config.examples)]
 
     def _on_stopped(self, ctx: Context) -> list[Effect]:
         if self.phase is Phase.TRAIN:
-            self._turn("it failed")
-            return self._nothing(ctx)
-        self._turn("stopped")
+            self._advance("failed")
+            return self._abandon(ctx)
+        self._advance("stopped")
         assert self.job is not None
         return self._begin(ctx, self.job)
 
-    def _on_local(self, ctx: Context, job: Job, event: Evaluated) -> list[Effect]:
+    def _on_local(self, ctx: Context, job: ClientJob, event: Evaluated) -> list[Effect]:
         steps = self.own.step - self._since[0]
         loss = event.losses[0]
         if steps <= 0 or not math.isfinite(loss):
-            self._turn("it failed")
-            return [*(self._recover(job) if steps > 0 else []), *self._nothing(ctx)]
-        self.way = Way(
-            job.number,
-            job.offer.blob,
-            ctx.rng.getrandbits(48) + 1,
-            Offer(job.offer.blob, 1, loss),
-            steps,
-            max(1, self.own.samples - self._since[1]),
-            self._train_loss,
-        )
-        written = self._feedback.publish(self._tag("way"), WAY, ctx.pacing.difference_codec, self.body)
+            self._advance("failed")
+            return [*(self._recover(job) if steps > 0 else []), *self._abandon(ctx)]
+        number, samples = ctx.rng.getrandbits(48) + 1, max(1, self.own.samples - self._since[1])
+        # The base stands in for the delta's blob until that is published.
+        update = Update(0, job.number, number, 0, job.offer.blob, 1, steps, samples, loss, self._train_loss)
+        self.submission = Submission(job.offer.blob, update)
+        written = self._feedback.publish(self._tag("way"), DELTA, ctx.pacing.difference_codec, self.body)
         return [*self._note_control(steps), *written]
 
     def _note_control(self, steps: int) -> list[Effect]:
-        """The own way per step, without what was added to it."""
-        if not self._config.has_control or self.way is None:
+        """Compute the local control variate: the delta per step, minus the correction applied."""
+        if not self._config.has_control or self.submission is None:
             return []
-        self._fresh = self.way.name
-        terms = ((1 / steps, WAY), (-1.0, SHIFT)) if self._has_shift else ((1 / steps, WAY),)
+        self._fresh = self.submission.update.number
+        terms = ((1 / steps, DELTA), (-1.0, SHIFT)) if self._has_shift else ((1 / steps, DELTA),)
         return [Combine(self._tag("control"), FRESH, terms)]
 
-    def _recall(self, counted: int) -> list[Effect]:
-        """Take for the own way per step what is in the mean of all: a later one may have been refused."""
+    def _sync_control(self, counted: int) -> list[Effect]:
+        """Use the control variate that the coordinator counted, since it may have rejected a later one."""
         if counted == self._counted:
             return []
         self._counted = counted if counted == self._fresh else 0
-        return [Combine(self._tag("control"), CONTROL, ((1.0, FRESH),))] if self._counted else []
+        return [copy_to(self._tag("control"), CONTROL, FRESH)] if self._counted else []
 
     def _on_written(self, event: Published) -> list[Effect]:
-        self._turn("written")
-        if self.way is not None and self.way.offer is not None:
-            offer = Offer(event.blob, event.size_bytes, self.way.offer.loss)
-            self.way = self._kept = replace(self.way, offer=offer)
+        self._advance("delta published")
+        if self.submission is not None and self.submission.update.blob is not None:
+            update = replace(self.submission.update, blob=event.blob, size_bytes=event.size_bytes)
+            self.submission = self._kept = replace(self.submission, update=update)
         return self._feedback.on_published(event.blob, self.body)
 
-    def _recover(self, job: Job) -> list[Effect]:
-        """Training diverged: the global weights are good still; from now on more carefully."""
+    def _recover(self, job: ClientJob) -> list[Effect]:
+        """Roll back to the global weights after divergence, at half the learning rate."""
         note = self.own.diverge()
         if self.adopted != job.offer.blob:
             return [note]
         return [note, Adopt(self._tag("back"), self._start, OptimizerState.RESET, self.own.lr_scale)]
 
-    def _nothing(self, ctx: Context) -> list[Effect]:
-        """Nothing came of this job; whoever waits for it is to know."""
+    def _abandon(self, ctx: Context) -> list[Effect]:
+        """End the job with an empty update, so that the coordinator stops waiting."""
         if self.job is not None:
-            self.pass_by(ctx, self.job)
+            self.skip(ctx, self.job)
         return []
 
     def _on_failed(self, ctx: Context, tag: str) -> list[Effect]:
         if self.phase is Phase.CHECK and tag == self._tag("check"):
-            self._turn("they are useless")
-            return self._nothing(ctx)
+            self._advance("weights rejected")
+            return self._abandon(ctx)
         if self.phase is Phase.HAND_IN and tag in (self._tag("way"), self._tag("local")):
-            self._turn("it failed")
-            return self._nothing(ctx)
+            self._advance("failed")
+            return self._abandon(ctx)
         if self.phase is Phase.END and tag == self._tag("own"):
-            self._turn("measured")
+            self._advance("evaluated")
         return []
 
-    # -- the end -----------------------------------------------------------------------------------
+    # -- finishing ---------------------------------------------------------------------------------
 
     def train_alone(self, ctx: Context) -> list[Effect]:
-        """Nobody is there to hand anything in to, and nothing can be written: take all steps."""
-        self._turn("nobody to hand in to")
-        self._count += 1
-        left = ctx.manifest.steps - self.own.step if ctx.manifest.steps else self.round_steps
-        return [self.own.train(ctx, max(1, left))]
+        """Take all remaining steps, because no peer can coordinate and this node cannot publish."""
+        self._advance("no coordinator available")
+        self._tag.advance()
+        return [self.own.train(ctx, max(1, self.own.steps_left(ctx, self.round_steps)))]
 
     def conclude(self, ctx: Context) -> list[Effect]:
-        """No result comes any more: the last good global weights are it, or the own.
+        """Finish with the last good global weights, or else with the local ones.
 
-        Where heads are the own, so is the result: the head was trained last with the own body.
+        A personal head always keeps the local body, with which it was trained last.
         """
-        self._turn("no result came")
-        self._count += 1
+        self._advance("no final weights")
+        self._tag.advance()
         if self.body or self.adopted is None or not ctx.holds(self.adopted):
             return self._measure_result(OWN)
         return [Adopt(self._tag("adopt"), self.adopted), *self._measure_result(self.adopted)]
@@ -386,16 +429,12 @@ class Client:
         return [Evaluate(self._tag("own"), (ref,), ranges=self.body)]
 
     def _on_measured(self, ctx: Context, event: Evaluated) -> list[Effect]:
-        """What global weights are worth here is what this peer reports; the best of them is on offer."""
+        """Report the local loss of the global weights, and offer the best of them."""
         best, job = self.own.keep.offer, self.job
         good = self.own.measure(event) and (best is None or self.own.loss < best.loss)
         if good and job is not None and job.offer.blob == self.adopted and ctx.holds(self.adopted):
             offer = Offer(self.adopted, job.offer.size_bytes, self.own.loss, self.own.lr_scale)
             self.own.keep.offer = offer
         if self.phase is Phase.END:
-            self._turn("measured")
+            self._advance("evaluated")
         return self.own.tell()
-
-
-def _goal(job: Job) -> tuple[int, BlobId]:
-    return job.number, job.offer.blob

@@ -1,10 +1,11 @@
-"""Whoever coordinates rounds: asks, gathers, moves the global weights, and asks again.
+"""Runs the rounds: sends tasks, aggregates the deltas and moves the global weights.
 
-It says to itself what it says to others, so that it is a client like all of them.
+The coordinator also sends its messages to itself, so its node is a client like any other.
 """
 
 import math
 from collections.abc import Callable
+from enum import StrEnum
 from statistics import fmean
 
 from msgspec.structs import replace
@@ -13,11 +14,13 @@ from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Note, Publish, 
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Seconds
-from p2ptrain.strategies.federated.aggregator import MEAN, SPEEDS, Gather, Part
+from p2ptrain.strategies.federated.aggregator import MEAN, SPEEDS, Aggregator, Contribution
 from p2ptrain.strategies.federated.config import USUAL_STEPS, Config
-from p2ptrain.strategies.federated.messages import Known, Lead, Newest, Task, Update
-from p2ptrain.strategies.federated.participants import Peers, Roll
-from p2ptrain.strategies.federated.partitions import Sides
+from p2ptrain.strategies.federated.messages import Known, Task, Update
+from p2ptrain.strategies.federated.participants import Participants, RoundTracker
+from p2ptrain.strategies.federated.partitions import PartitionMerge
+from p2ptrain.strategy.bookkeeping import Tags, offer_of
+from p2ptrain.strategy.catch_up import NewestWeights
 from p2ptrain.strategy.contract import Context, fetch_s
 from p2ptrain.strategy.download_queue import DownloadQueue, Wanted
 from p2ptrain.strategy.leader_election import within_reach
@@ -25,63 +28,65 @@ from p2ptrain.strategy.outer_step import Feedback, OuterStep
 from p2ptrain.strategy.progress import Progress
 
 RECORD_EXAMPLES = 1000
-"""Held-out examples on which the result of a round is recorded (guess)."""
+"""Validation examples for evaluating the result of a round (guess)."""
 
 STALE_MAX = 10
-"""Where nobody is waited for, older ways are not used (FedBuff, Nguyen 2022; guess)."""
+"""FedBuff discards deltas that are more rounds old than this (Nguyen 2022; guess)."""
 
 BUFFER_SHARE = 0.3
 BUFFER_MIN = 2
-"""So many ways make a step there, as a share of the clients (guess)."""
+"""FedBuff's default buffer size, as a share of the clients and as a minimum (guess)."""
 
 MISSES_MAX = 2
 MISSES_BUFFERED_MAX = 16
-"""So many deadlines may pass before a silent client is not awaited any more (guess)."""
+"""Deadlines that a silent client may miss before it is no longer awaited (guess)."""
 
 EARLY_MAX = 64
-"""Ways that come while the global weights move are looked at afterwards (guess)."""
+"""Deltas that can be queued while the global weights move (guess)."""
 
 COLLAPSE = 1.1
-"""Where the last weights have so many times the loss of the best, the best are the result (guess)."""
+"""The best weights become the result if the last ones have this multiple of their loss (guess)."""
 
 GRACE_S = 2.0
-"""Before the end, for whoever knows better (guess)."""
+"""The time that peers get to offer better weights before the run ends (guess)."""
 
 
-class Coordinator:
-    """What one member needs when it is its turn.
+class CoordinatorState(StrEnum):
+    NO = "somebody else coordinates"
+    OPEN = "ways come in"
+    MOVE = "the global weights move"
+    CONCLUDE = "nobody has steps left"
+
+
+class FederatedCoordinator:
+    """A member's coordinator role. It shares `downloads`, `newest` and `own` with the client.
 
     Args:
-        intake: what others have is fetched through it; who owns it says what came.
-        newest: shared with the client, as is `own`.
-        bearable: from the loss before and a standard error to the largest loss that new weights may have.
+        loss_limit: maps the previous loss and a standard error to the highest acceptable loss.
 
     Attributes:
-        lead: what it is doing.
-        gather: the ways that are in.
-        can_compare: the data held out here are like everybody's, and say which weights are the best.
-        control: the mean way per step of all, if it is asked for.
-        term: of this coordinator.
-        awaited: who is waited for, as seen last.
-        is_fit: False once it could not write global weights: then somebody else coordinates.
+        can_compare: whether the local validation data are representative enough to pick the best weights.
+        control: the global control variate, for SCAFFOLD.
+        awaited: the clients that were missing at the last check.
+        is_fit: False once publishing has failed, so that another member takes over.
     """
 
     def __init__(
         self,
         config: Config,
         outer: OuterStep,
-        intake: DownloadQueue[object],
-        newest: Newest,
+        downloads: DownloadQueue[object],
+        newest: NewestWeights,
         own: Progress,
-        bearable: Callable[[float, float], float],
+        loss_limit: Callable[[float, float], float],
     ) -> None:
-        self._config, self._outer, self._intake, self._newest = config, outer, intake, newest
-        self._peers, self._bearable = Peers(own, config.settle_s), bearable
+        self._config, self._outer, self._downloads, self._newest = config, outer, downloads, newest
+        self._peers, self._loss_limit = Participants(own, config.settle_s), loss_limit
         misses_max = MISSES_BUFFERED_MAX if config.is_buffered else MISSES_MAX
-        self._roll = Roll(config.quorum, misses_max, uneven=config.epochs > 0)
-        self.gather = Gather(config.examples, speeds=config.has_control)
+        self._round = RoundTracker(config.quorum, misses_max, uneven=config.epochs > 0)
+        self.aggregator = Aggregator(config.examples, speeds=config.has_control)
         self._own, self._feedback = own, Feedback("global-residual")
-        self.lead = Lead.NO
+        self.state = CoordinatorState.NO
         self.is_fit = True
         self.awaited: list[PeerId] = []
         self.can_compare = True
@@ -90,116 +95,110 @@ class Coordinator:
         self._last_loss = -math.inf
         self.term = 0
         self._end_by: Seconds = math.inf
-        self._moves = 0
+        self._tag = Tags()
         self._next: Offer | None = None
-        self._sides = Sides(RECORD_EXAMPLES)
+        self._merge = PartitionMerge(RECORD_EXAMPLES)
         self._side: Known | None = None
         self._early: list[tuple[PeerId, Update]] = []
-        self._brought: dict[PeerId | BlobId, int] = {}
+        self._received: dict[PeerId | BlobId, int] = {}
         self._train_losses: list[float] = []
         self._idle = 0
         self._released: list[PeerId] = []
         self._body: Ranges = ()
 
     def share(self, body: Ranges) -> None:
-        """Only these numbers are global: everybody has others of its own."""
-        self._body = self.gather.body = self._sides.body = body
+        """Restrict the global weights to these ranges."""
+        self._body = self.aggregator.body = self._merge.body = body
 
-    # -- who coordinates ---------------------------------------------------------------------------
+    # -- taking over -------------------------------------------------------------------------------
 
     def take_over(self, ctx: Context, term: int, deadline_s: Seconds) -> list[Effect]:
-        """It is this node's turn: go on from the newest global weights, or begin with the own ones.
+        """Resume from the newest global weights, or start from the local ones.
 
-        deadline_s: of the coordinator before; 0: not known.
+        `deadline_s` is the previous coordinator's deadline, or 0 if unknown.
         """
         self.term = term
-        self._roll.expect(deadline_s)
+        self._round.expect(deadline_s)
         self._peers.begin(ctx.now)
-        self._brought.clear()
-        self.control = None  # nobody knows any more whose ways it was made of
-        self.gather.counted.clear()
+        self._received.clear()
+        self.control = None  # it is no longer known which deltas it contains
+        self.aggregator.counted.clear()
         self._outer.forget()
         self._best, self._last_loss = (math.inf, None), -math.inf
-        self.lead = Lead.OPEN
-        if self._newest.held(ctx) is not None:
+        self.state = CoordinatorState.OPEN
+        if ctx.held(self._newest.weights) is not None:
             return self._open(ctx, max(1, self._newest.round))
-        self._moves += 1
+        self._tag.advance()
         return [Publish(self._tag("start"), OWN, ranges=self._body)]
 
     def step_down(self) -> None:
-        """Somebody else coordinates."""
-        self.lead = Lead.NO
+        self.state = CoordinatorState.NO
         self._side = None
-        self._sides.clear()
+        self._merge.clear()
         self._early.clear()
-        self.gather.close()
+        self.aggregator.close()
 
-    def _tag(self, what: str) -> str:
-        """Name what is asked for the next global weights: answers to an earlier question mean nothing."""
-        return f"{what}:{self._moves}"
-
-    # -- a round begins ----------------------------------------------------------------------------
+    # -- opening a round ---------------------------------------------------------------------------
 
     def _open(self, ctx: Context, number: int, *, is_announced: bool = True) -> list[Effect]:
         weights = self._newest.weights
         assert weights is not None
         self._newest.set(number, weights)
-        self.lead = Lead.OPEN
-        everybody = self._peers.everybody(ctx)
-        working = [peer for peer in everybody if self._peers.has_steps(ctx, peer)]
-        self._idle = len(everybody) - len(working)
+        self.state = CoordinatorState.OPEN
+        available = ctx.available_peers()
+        working = [peer for peer in available if self._peers.has_steps(ctx, peer)]
+        self._idle = len(available) - len(working)
         self._released = self._peers.released(ctx, working)
-        if self.is_over(number) or all(map(self._roll.is_absent, working)):
+        if self.is_over(number) or all(map(self._round.is_absent, working)):
             return self._conclude(ctx, number)
         asked = self._peers.draw(ctx, self._config, number, working)
         if self._config.is_plain and not self._config.round_steps:
-            self._roll.plan(ctx.pacing.round_steps(ctx, ctx.pacing.interval(USUAL_STEPS)))
-        self._roll.open(number, ctx.now, asked)
+            self._round.plan(ctx.pacing.round_steps(ctx, ctx.pacing.interval(USUAL_STEPS)))
+        self._round.open(number, ctx.now, asked)
         self._end_by = math.inf
-        for peer in self._peers.stuck(ctx):  # its line may be better now
-            self._roll.ask(ctx.now, peer)
-        recent = {one: at for one, at in self._brought.items() if at >= number - STALE_MAX}
-        self._brought = recent if self._config.is_buffered else {}
-        self.gather.open(weights.blob, len(asked))
+        for peer in self._peers.stuck(ctx):  # its connection may have recovered
+            self._round.ask(ctx.now, peer)
+        recent = {one: at for one, at in self._received.items() if at >= number - STALE_MAX}
+        self._received = recent if self._config.is_buffered else {}
+        self.aggregator.open(weights.blob, len(asked))
         self._train_losses.clear()
         self.awaited = self.missing(ctx)
         effects: list[Effect] = [SetTimer("close", self._wait_s(ctx))]
-        effects += self._tell_all(ctx) if is_announced else []
+        effects += self._broadcast(ctx) if is_announced else []
         early, self._early = self._early, []
         for peer, update in early:
-            effects += self._bring(ctx, peer, update)
+            effects += self._download_delta(ctx, peer, update)
         side, self._side = self._side, None
         return effects + (self._compare(ctx, side) if side is not None else self._take_side(ctx))
 
     def is_over(self, number: int) -> bool:
-        """Say whether there is no round of this number."""
+        """Return whether a round number is past the planned rounds."""
         return 0 < self._config.rounds < number
 
     def _conclude(self, ctx: Context, number: int) -> list[Effect]:
-        """It is over, or nobody has steps left: say so, and wait a little for who knows better."""
-        self.lead = Lead.CONCLUDE
+        """Announce the final weights, and wait briefly in case a peer has better ones."""
+        self.state = CoordinatorState.CONCLUDE
         loss, best = self._best
         if best is not None and COLLAPSE * loss < self._last_loss and ctx.holds(best.blob):
             self._newest.set(number, best)
         size = self._newest.weights.size_bytes if self._newest.weights is not None else 0
         self._end_by = min(self._end_by, ctx.now + fetch_s(size))
-        self._roll.open(number, ctx.now, ())
-        return [*self._tell_all(ctx, without=ctx.me), SetTimer("end", GRACE_S)]
+        self._round.open(number, ctx.now, ())
+        return [*self._broadcast(ctx, without=ctx.me), SetTimer("end", GRACE_S)]
 
     def on_end(self, ctx: Context) -> list[Effect]:
-        """Nobody knew better; what others know may still be on its way, or looked at."""
-        if self.lead is not Lead.CONCLUDE:
+        """Finish, unless a peer's weights are still being downloaded or compared."""
+        if self.state is not CoordinatorState.CONCLUDE:
             return []
-        is_calm = self._intake.is_empty and self._sides.other is None
-        if is_calm or ctx.now >= self._end_by:
+        is_idle = self._downloads.is_empty and self._merge.other is None
+        if is_idle or ctx.now >= self._end_by:
             return [Send(ctx.me, self.task_for(ctx.me))]
         return [SetTimer("end", GRACE_S)]
 
-    def _tell_all(self, ctx: Context, without: PeerId | None = None) -> list[Effect]:
+    def _broadcast(self, ctx: Context, without: PeerId | None = None) -> list[Effect]:
         return [Send(peer, self.task_for(peer)) for peer in self._peers.audience(ctx) if peer != without]
 
     def task_for(self, peer: PeerId) -> Task:
-        """What a client is told."""
         weights, control = self._newest.weights, self.control
         assert weights is not None
         return Task(
@@ -207,125 +206,136 @@ class Coordinator:
             round=self._newest.round,
             blob=weights.blob,
             size_bytes=weights.size_bytes,
-            asked=self._roll.is_asked(peer),
-            last=self.lead is Lead.CONCLUDE or peer in self._released,
+            asked=self._round.is_asked(peer),
+            last=self.state is CoordinatorState.CONCLUDE or peer in self._released,
             got=self._peers.taken_of(peer),
-            deadline_s=0.0 if self._config.is_buffered else self._roll.deadline_s,
+            deadline_s=0.0 if self._config.is_buffered else self._round.deadline_s,
             control=control.blob if control else None,
             control_bytes=control.size_bytes if control else 1,
-            counted=self.gather.counted.get(peer, 0) if control else 0,
-            steps=self._roll.steps,
+            counted=self.aggregator.counted.get(peer, 0) if control else 0,
+            steps=self._round.steps,
         )
 
-    def welcome(self, ctx: Context, peer: PeerId) -> list[Effect]:
-        """Somebody comes, asks, or thinks that it coordinates: say what is going on."""
-        if self.lead is Lead.NO or self._newest.weights is None:
+    def send_task(self, ctx: Context, peer: PeerId) -> list[Effect]:
+        """Send the current task to a peer that joined, polled or believes that it coordinates."""
+        if self.state is CoordinatorState.NO or self._newest.weights is None:
             return []
-        everybody = self._config.participation == 1 or self._config.is_buffered
-        is_open = everybody and self.lead is not Lead.CONCLUDE and not self._roll.is_asked(peer)
+        takes_all = self._config.participation == 1 or self._config.is_buffered
+        is_open = takes_all and self.state is not CoordinatorState.CONCLUDE and not self._round.is_asked(peer)
         if is_open and self._peers.has_steps(ctx, peer):
-            self._roll.ask(ctx.now, peer)
+            self._round.ask(ctx.now, peer)
         return [Send(peer, self.task_for(peer))]
 
-    # -- ways come in ------------------------------------------------------------------------------
+    # -- collecting deltas -------------------------------------------------------------------------
 
     def on_update(self, ctx: Context, peer: PeerId, update: Update) -> list[Effect]:
-        """Somebody handed something in, or asks what is going on."""
         is_new = self._peers.hear(peer, update.number, update.step)
         number = self._newest.round
-        works = self._peers.has_steps(ctx, peer) and not self._roll.is_absent(peer)
-        if self.lead is Lead.CONCLUDE and works and not self.is_over(number):
+        works = self._peers.has_steps(ctx, peer) and not self._round.is_absent(peer)
+        if self.state is CoordinatorState.CONCLUDE and works and not self.is_over(number):
             return self._open(ctx, number)
         stale = number - update.round
         in_time = 0 <= stale <= (STALE_MAX if self._config.is_buffered else 0)
         if is_new:
-            self._roll.answer(ctx.now, peer, in_time=in_time and self.lead is Lead.OPEN)
-        effects = self._bring(ctx, peer, update) if is_new and in_time and update.blob is not None else []
-        late = self._config.is_buffered or not in_time or not self._roll.is_asked(peer)
-        answer = self.welcome(ctx, peer) if late or not is_new else []
+            self._round.answer(ctx.now, peer, in_time=in_time and self.state is CoordinatorState.OPEN)
+        effects = (
+            self._download_delta(ctx, peer, update) if is_new and in_time and update.blob is not None else []
+        )
+        late = self._config.is_buffered or not in_time or not self._round.is_asked(peer)
+        answer = self.send_task(ctx, peer) if late or not is_new else []
         return [*effects, *answer, *self.try_close(ctx)]
 
-    def _bring(self, ctx: Context, peer: PeerId, update: Update) -> list[Effect]:
-        if self.lead is Lead.MOVE and self._config.is_buffered:
+    def _download_delta(self, ctx: Context, peer: PeerId, update: Update) -> list[Effect]:
+        if self.state is CoordinatorState.MOVE and self._config.is_buffered:
             self._early = [*self._early[1 - EARLY_MAX :], (peer, update)]
-        if self.lead is not Lead.OPEN or update.blob is None or not (update.samples and update.steps):
+        if (
+            self.state is not CoordinatorState.OPEN
+            or update.blob is None
+            or not (update.samples and update.steps)
+        ):
             return []
         once = update.blob if self._config.is_buffered else peer
-        if once in self._brought:
-            return []  # said again, or more than its share
-        self._brought[once] = self._newest.round
+        if once in self._received:
+            return []  # a duplicate, or a second delta in one round
+        self._received[once] = self._newest.round
         stale = max(0, self._newest.round - update.round)
         scale = 1 / math.sqrt(1 + stale)
-        part = Part(
+        part = Contribution(
             peer, update.samples, update.steps, update.loss, scale, peer == ctx.me, number=update.number
         )
-        self.gather.announce(update.blob)
+        self.aggregator.announce(update.blob)
         self._train_losses.append(update.train_loss)
-        return self._intake.add(ctx, peer, Offer(update.blob, update.size_bytes, update.loss), part)
+        return self._downloads.add(ctx, peer, Offer(update.blob, update.size_bytes, update.loss), part)
 
-    def on_fetched(self, ctx: Context, wanted: Wanted[object]) -> list[Effect]:
-        """Something came that this coordinator wanted."""
-        blob = wanted.offer.blob
-        if isinstance(wanted.what, Part):
-            return [*self.gather.bring(wanted.what, blob), *self.try_close(ctx)]
-        return self._compare(ctx, wanted.what) if isinstance(wanted.what, Known) else []
+    def on_fetched(self, ctx: Context, download: Wanted[object]) -> list[Effect]:
+        blob = download.offer.blob
+        if isinstance(download.what, Contribution):
+            return [*self.aggregator.add_delta(download.what, blob), *self.try_close(ctx)]
+        return self._compare(ctx, download.what) if isinstance(download.what, Known) else []
 
-    def on_lost(self, ctx: Context, wanted: Wanted[object]) -> list[Effect]:
-        """It did not come, although it was asked for again."""
-        if isinstance(wanted.what, Part):
-            self.gather.lose(wanted.offer.blob)
+    def on_lost(self, ctx: Context, download: Wanted[object]) -> list[Effect]:
+        """Handle a download that failed despite retries."""
+        if isinstance(download.what, Contribution):
+            self.aggregator.lose(download.offer.blob)
             return self.try_close(ctx)
-        if isinstance(wanted.what, Known) and self._sides.other is None:
-            self._sides.give_up(wanted.what)
+        if isinstance(download.what, Known) and self._merge.other is None:
+            self._merge.give_up(download.what)
         return self._take_side(ctx)
 
     def missing(self, ctx: Context) -> list[PeerId]:
-        """Return who is waited for."""
-        return self._roll.missing(ctx.can_take_part) if self.lead is Lead.OPEN else []
+        return self._round.missing(ctx.can_take_part) if self.state is CoordinatorState.OPEN else []
 
     def try_close(self, ctx: Context) -> list[Effect]:
-        """Move the global weights if all are in, or enough and the others late."""
-        self.gather.review(self._intake.wants)
-        if self.lead is not Lead.OPEN or self._newest.weights is None or not self.gather.is_idle:
+        """Close the round if all deltas are in, or if a quorum is and the deadline has passed."""
+        self.aggregator.review(self._downloads.wants)
+        if (
+            self.state is not CoordinatorState.OPEN
+            or self._newest.weights is None
+            or not self.aggregator.is_idle
+        ):
             return []
         if self._config.is_buffered:
             working = sum(
-                self._peers.has_steps(ctx, peer) and not self._roll.is_absent(peer)
-                for peer in self._peers.everybody(ctx)
+                self._peers.has_steps(ctx, peer) and not self._round.is_absent(peer)
+                for peer in ctx.available_peers()
             )
             size = self._config.buffer or max(BUFFER_MIN, math.ceil(BUFFER_SHARE * working))
-            full = self.gather.count >= max(1, min(size, working))
+            full = self.aggregator.count >= max(1, min(size, working))
             return self._close(ctx) if full or not working else []
         missing = self.awaited = self.missing(ctx)
-        late = ctx.now >= self._roll.until and self._roll.is_quorum(ctx.can_take_part)
+        late = ctx.now >= self._round.until and self._round.is_quorum(ctx.can_take_part)
         if not missing or late:
             return self._close(ctx)
         return [SetTimer("close", self._wait_s(ctx))]
 
     def _wait_s(self, ctx: Context) -> Seconds:
-        return max(0.0, self._roll.until - ctx.now)
+        return max(0.0, self._round.until - ctx.now)
 
     def on_deadline(self, ctx: Context) -> list[Effect]:
-        """Close without who is late; if there are too few, ask them again."""
-        if self.lead is not Lead.OPEN or self._newest.weights is None or ctx.now < self._roll.until:
+        """Close without the late clients, or ask them again if there is no quorum."""
+        if (
+            self.state is not CoordinatorState.OPEN
+            or self._newest.weights is None
+            or ctx.now < self._round.until
+        ):
             return self.try_close(ctx)
         effects = self.try_close(ctx)
-        if self.lead is not Lead.OPEN or not self.gather.is_idle or not self.missing(ctx):
+        if self.state is not CoordinatorState.OPEN or not self.aggregator.is_idle or not self.missing(ctx):
             return effects
-        missing = self._roll.expire(ctx.now, lambda peer: peer != ctx.me and ctx.can_take_part(peer))
+        missing = self._round.expire(ctx.now, lambda peer: peer != ctx.me and ctx.can_take_part(peer))
         again: list[Effect] = [Send(peer, self.task_for(peer)) for peer in (*missing, ctx.me)]
         return [*again, *self.try_close(ctx)]
 
-    # -- the global weights move -------------------------------------------------------------------
+    # -- moving the global weights -----------------------------------------------------------------
 
     def _close(self, ctx: Context) -> list[Effect]:
-        if not self.gather.count:
+        if not self.aggregator.count:
             return self._open(ctx, self._newest.round + 1)
-        self.lead = Lead.MOVE
-        self._moves += 1
+        self.state = CoordinatorState.MOVE
+        self._tag.advance()
         if not self._config.has_control:
             return self._move(ctx)
-        share = self.gather.share_of(self._peers.everybody(ctx))
+        share = self.aggregator.share_of(ctx.available_peers())
         old = self.control.blob if self.control is not None and ctx.holds(self.control.blob) else None
         terms = ((share, SPEEDS),) if old is None else ((1 - share, old), (share, SPEEDS))
         publish = Publish(self._tag("control"), SPEEDS, ranges=self._body)
@@ -337,52 +347,59 @@ class Coordinator:
         before = before if before is not None and ctx.holds(before) else None
         step = self._outer.step(self._tag("step"), weights.blob, before, MEAN)
         mean = Combine(self._tag("step"), MEAN, ((1.0, weights.blob), (1.0, MEAN)))
-        codec = (
-            None
-            if self._own.is_done(ctx) or self.is_over(self._newest.round + 1)
-            else ctx.pacing.weights_codec
-        )
+        is_last = self._own.is_done(ctx) or self.is_over(self._newest.round + 1)
+        codec = None if is_last else ctx.pacing.weights_codec
         return [mean, *step, *self._feedback.publish(self._tag("global"), MEAN, codec, self._body)]
 
     def on_published(self, ctx: Context, event: Published) -> list[Effect]:
-        """Something that this coordinator asked for is written."""
-        offer = Offer(event.blob, event.size_bytes, 0.0)
-        if event.tag == self._tag("start") and self.lead is Lead.OPEN and self._newest.held(ctx) is None:
+        offer = offer_of(event)
+        if (
+            event.tag == self._tag("start")
+            and self.state is CoordinatorState.OPEN
+            and ctx.held(self._newest.weights) is None
+        ):
             self._newest.set(max(1, self._newest.round), offer)
             return self._open(ctx, self._newest.round)
-        if event.tag == self._tag("control") and self.lead is Lead.MOVE:
+        if event.tag == self._tag("control") and self.state is CoordinatorState.MOVE:
             self.control = offer
             return self._move(ctx)
-        if event.tag == self._tag("global") and self.lead is Lead.MOVE and self._newest.weights is not None:
+        if (
+            event.tag == self._tag("global")
+            and self.state is CoordinatorState.MOVE
+            and self._newest.weights is not None
+        ):
             self._next = offer
             refs = (self._newest.weights.blob, offer.blob)
             look = Evaluate(self._tag("record"), refs, examples_max=RECORD_EXAMPLES, ranges=self._body)
-            ctx.pacing.budget.add((self.gather.count - 1) * event.size_bytes)
+            ctx.pacing.budget.add((self.aggregator.count - 1) * event.size_bytes)
             return [*self._feedback.on_published(event.blob, self._body), look]
-        return [*self._sides.handle(event), *self._take_side(ctx)]
+        return [*self._merge.handle(event), *self._take_side(ctx)]
 
     def on_evaluated(self, ctx: Context, event: Evaluated) -> list[Effect]:
-        """Something that this coordinator asked for is measured."""
-        if event.tag == self._tag("record") and self.lead is Lead.MOVE and self._next is not None:
+        if (
+            event.tag == self._tag("record")
+            and self.state is CoordinatorState.MOVE
+            and self._next is not None
+        ):
             return self._record(ctx, self._next, event)
-        effects = self.gather.handle(event)
+        effects = self.aggregator.handle(event)
         if effects:
             return [*effects, *self.try_close(ctx)]
-        return [*self._sides.handle(event), *self._take_side(ctx)]
+        return [*self._merge.handle(event), *self._take_side(ctx)]
 
     def _record(self, ctx: Context, new: Offer, event: Evaluated) -> list[Effect]:
         (before, loss), accuracy, number = event.losses, event.accuracies[1], self._newest.round
-        # Clients compare with what they have, and that may be the best there was.
-        limit = self._bearable(min(before, self._best[0]), event.errors[1])
-        if self.can_compare and self.gather.count <= self._idle:
-            # A few who are late do not spoil what more have made: it must be better, and not by chance.
+        # Clients compare with the weights they hold, which may be the best so far.
+        limit = self._loss_limit(min(before, self._best[0]), event.errors[1])
+        if self.can_compare and self.aggregator.count <= self._idle:
+            # A few stragglers must not spoil the majority's result, so require a significant improvement.
             chance = event.differences[1] if event.differences else 0.0
             limit = min(limit, before - (chance if math.isfinite(chance) else 0.0))
         good = loss <= limit
         fields = {
             "round": number,
-            "participants": self.gather.count,
-            "local_loss": fmean(self.gather.losses) if self.gather.losses else math.nan,
+            "participants": self.aggregator.count,
+            "local_loss": fmean(self.aggregator.losses) if self.aggregator.losses else math.nan,
             "train_loss": fmean(self._train_losses) if self._train_losses else math.nan,
             "loss": loss,
             "accuracy": accuracy if math.isfinite(accuracy) else None,
@@ -397,47 +414,48 @@ class Coordinator:
         return [note, *self._open(ctx, number + 1, is_announced=not self._config.is_buffered)]
 
     def on_failed(self, ctx: Context, event: LearnFailed) -> list[Effect]:
-        """Something that this coordinator asked for could not be done."""
-        if self.lead is not Lead.NO and event.tag in map(self._tag, ("start", "control", "global")):
+        if self.state is not CoordinatorState.NO and event.tag in map(
+            self._tag, ("start", "control", "global")
+        ):
             self.is_fit = False
             return [Note("resigned", {"reason": event.reason[:200]})]
-        if self.lead is Lead.MOVE and event.tag in map(self._tag, ("speeds", "step", "record")):
+        if self.state is CoordinatorState.MOVE and event.tag in map(self._tag, ("speeds", "step", "record")):
             self._outer.forget()
             return self._open(ctx, self._newest.round + 1)
-        effects = [*self.gather.handle(event), *self.try_close(ctx)]
-        return [*effects, *self._sides.handle(event), *self._take_side(ctx)]
+        effects = [*self.aggregator.handle(event), *self.try_close(ctx)]
+        return [*effects, *self._merge.handle(event), *self._take_side(ctx)]
 
-    # -- other global weights ----------------------------------------------------------------------
+    # -- merging partitions ------------------------------------------------------------------------
 
     def on_known(self, ctx: Context, peer: PeerId, known: Known) -> list[Effect]:
-        """Somebody has global weights that are not known here: of a later round, or of another history."""
-        if self.lead is Lead.NO or self._newest.weights is None or known.blob is None:
+        """Fetch a peer's global weights if they are from a later round or another lineage."""
+        if self.state is CoordinatorState.NO or self._newest.weights is None or known.blob is None:
             return []
         number = within_reach(known.round, self._newest.round)
         if number <= self._newest.round and not self._newest.is_new(known.blob):
             return []
-        self._newest.note(known.blob)
+        self._newest.mark_seen(known.blob)
         offer = Offer(known.blob, known.size_bytes, 0.0)
-        return self._intake.add(ctx, peer, offer, replace(known, round=number))
+        return self._downloads.add(ctx, peer, offer, replace(known, round=number))
 
     def _compare(self, ctx: Context, side: Known) -> list[Effect]:
-        """Compare them when the own ones stand still."""
-        weights = self._newest.held(ctx)
-        if self.lead is Lead.MOVE or self._sides.other is not None:
+        """Compare the other side's weights as soon as the global weights are not moving."""
+        weights = ctx.held(self._newest.weights)
+        if self.state is CoordinatorState.MOVE or self._merge.other is not None:
             self._side = side
             return []
-        return self._sides.begin(weights.blob if weights is not None else OWN, side)
+        return self._merge.begin(weights.blob if weights is not None else OWN, side)
 
     def _take_side(self, ctx: Context) -> list[Effect]:
-        """Go on from what was chosen, in a round that is later than those of both."""
-        sides, side = self._sides, self._sides.other
-        if not sides.is_decided or side is None or self.lead is Lead.MOVE:
+        """Continue from the chosen weights, in a round later than either side's."""
+        merge, side = self._merge, self._merge.other
+        if not merge.is_decided or side is None or self.state is CoordinatorState.MOVE:
             return []
-        number, chosen = self._newest.round, sides.chosen
-        sides.clear()
+        number, chosen = self._newest.round, merge.chosen
+        merge.clear()
         if chosen is not None:
             self._newest.set(number, chosen)
-            self._newest.before = None  # momentum would lead beyond what was found to be better
+            self._newest.before = None  # momentum would overshoot the chosen weights
         elif side.round <= number:
             return []
         return self._open(ctx, max(number, side.round) + 1)

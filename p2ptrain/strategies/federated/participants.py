@@ -1,7 +1,4 @@
-"""What a coordinator knows of each peer: what it handed in last, and whether it has steps left.
-
-Who takes part in a round, who answered, and when it may close: what a coordinator keeps of its clients.
-"""
+"""The coordinator's view of its clients: which take part, which have replied, and when a round may close."""
 
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping
@@ -14,38 +11,42 @@ from p2ptrain.strategy.deadlines import SLACK, AdaptiveDeadline
 from p2ptrain.strategy.finalisation import settle_s
 from p2ptrain.strategy.progress import Progress
 
-LEAST_S, MOST_S = 1.0, 600.0
-"""No round waits for less or more (guess)."""
+DEADLINE_MIN_S, DEADLINE_MAX_S = 1.0, 600.0
+"""The bounds of a round's deadline (guess)."""
 
 GRACE = 1.25
 GRACE_S = 2.0
-"""Clients stop at a deadline, and what they have must still be measured, written and told (guess)."""
+"""Extra time after the deadline for clients to evaluate, publish and submit (guess)."""
+
+STUCK_MAX = 3
+"""A client that submits this often without a new step is no longer awaited. It may have no steps left, or
+be unable to download the global weights (guess)."""
 
 
-def drawn(seed: int, number: int, steps: Mapping[PeerId, int], count: int) -> list[PeerId]:
-    """Return so many of the peers, or all: by chance, which falls alike wherever it is drawn.
+def sample_peers(seed: int, number: int, steps: Mapping[PeerId, int], count: int) -> list[PeerId]:
+    """Sample up to `count` peers, with the same result on every node.
 
-    Who took fewer steps so far comes first: else there would be rounds at the end for the few who were
-    never lucky, and their data alone would decide.
+    Peers with fewer steps come first. Otherwise the last rounds would contain only the unlucky few, and their
+    data alone would decide the result.
     """
 
-    def lot(peer: PeerId) -> tuple[int, bytes]:
+    def rank(peer: PeerId) -> tuple[int, bytes]:
         return steps[peer], sha256(b"%d %d " % (seed, number) + peer).digest()
 
-    return sorted(sorted(steps, key=lot)[:count])
+    return sorted(sorted(steps, key=rank)[:count])
 
 
-class Roll:
-    """Of one round after the other.
+class RoundTracker:
+    """Tracks the replies and the deadline of each round.
 
     Args:
-        quorum: no round closes before that share of those who are awaited has answered.
-        misses_max: who let so many deadlines pass without a word is not awaited any more.
-        uneven: some have more to do than others, and are not late for that.
+        quorum: the share of awaited clients that must reply.
+        misses_max: the deadlines that a client may miss before it is no longer awaited.
+        uneven: clients have different amounts of work, which does not make them late.
 
     Attributes:
-        number, steps: of the round; 0 steps: as the settings say.
-        until: it may close without those who are missing; inf: as long as it is not known how long it takes.
+        number, steps: the round and its length; 0 steps follows the settings.
+        until: when the round may close without the missing clients.
     """
 
     def __init__(self, quorum: float, misses_max: int, *, uneven: bool = False) -> None:
@@ -53,24 +54,23 @@ class Roll:
         self.until = math.inf
         self._since: Seconds = 0.0
         self._quorum, self._misses_max, self._uneven = quorum, misses_max, uneven
-        self._arrivals = AdaptiveDeadline(LEAST_S, MOST_S, unlike=uneven)
+        self._deadline = AdaptiveDeadline(DEADLINE_MIN_S, DEADLINE_MAX_S, unlike=uneven)
         self._asked: dict[PeerId, Seconds] = {}
         self._awaited: tuple[PeerId, ...] = ()
         self._answered: dict[PeerId, None] = {}
         self._misses: dict[PeerId, int] = {}
 
     def expect(self, deadline_s: Seconds) -> None:
-        """Others found this deadline right: it holds until more is known; 0: they know nothing either."""
-        if deadline_s and self._arrivals.usual_s is None:
-            self._arrivals.add(deadline_s / SLACK)
+        """Use the previous coordinator's deadline, unless it is 0, until times have been measured."""
+        if deadline_s and self._deadline.usual_s is None:
+            self._deadline.add(deadline_s / SLACK)
 
     def plan(self, steps: int) -> None:
-        """Rounds have so many steps from now on."""
-        self._arrivals.scale(steps / (self.steps or steps))
+        """Set the steps per round."""
+        self._deadline.scale(steps / (self.steps or steps))
         self.steps = steps
 
     def open(self, number: int, now: Seconds, peers: Iterable[PeerId]) -> None:
-        """Begin a round with these."""
         self.number = number
         self._asked = dict.fromkeys(peers, now)
         self._awaited = tuple(self._asked)
@@ -79,50 +79,48 @@ class Roll:
         self._set_deadline()
 
     def ask(self, now: Seconds, peer: PeerId) -> None:
-        """Somebody is asked later: welcome, and not awaited; or asked again."""
+        """Invite a peer to the open round without waiting for it."""
         self._asked[peer] = now
 
     def is_asked(self, peer: PeerId) -> bool:
-        """Say whether a peer takes part in this round."""
         return peer in self._asked
 
     def is_absent(self, peer: PeerId) -> bool:
-        """Say whether a peer is not awaited any more: it may be there, but does not answer."""
+        """Return whether a peer has missed too many deadlines to be awaited."""
         return self._misses.get(peer, 0) >= self._misses_max
 
     def answer(self, now: Seconds, peer: PeerId, *, in_time: bool) -> None:
-        """A peer answered; in time: in this round."""
+        """Record a reply. `in_time` means that it belongs to this round."""
         self._misses.pop(peer, None)
         if self._uneven and not in_time and self.deadline_s:
-            self._arrivals.add(2 * self.deadline_s)  # it was not waited for long enough
+            self._deadline.add(2 * self.deadline_s)  # the deadline was too short
         if in_time and peer not in self._answered:
             self._answered[peer] = None
             if peer in self._asked:
-                self._arrivals.add(now - self._asked[peer])
+                self._deadline.add(now - self._asked[peer])
             self._set_deadline()
 
     @property
     def deadline_s(self) -> Seconds:
-        """Who trains for longer than this is late; 0: not known yet."""
-        return self._arrivals.deadline_s if self._arrivals.usual_s is not None else 0.0
+        """The time that a client may train; 0 until known."""
+        return self._deadline.deadline_s if self._deadline.usual_s is not None else 0.0
 
-    def missing(self, is_there: Callable[[PeerId], bool]) -> list[PeerId]:
-        """Return who is awaited and did not answer yet."""
+    def missing(self, is_available: Callable[[PeerId], bool]) -> list[PeerId]:
+        """Return the awaited peers that have not replied."""
         return [
             peer
             for peer in self._awaited
-            if peer not in self._answered and not self.is_absent(peer) and is_there(peer)
+            if peer not in self._answered and not self.is_absent(peer) and is_available(peer)
         ]
 
-    def is_quorum(self, is_there: Callable[[PeerId], bool]) -> bool:
-        """Say whether enough of those who are awaited answered."""
-        missing = len(self.missing(is_there))
+    def is_quorum(self, is_available: Callable[[PeerId], bool]) -> bool:
+        missing = len(self.missing(is_available))
         answered = sum(peer in self._answered for peer in self._awaited)
         return answered >= math.ceil(self._quorum * (answered + missing) - 1e-9)
 
-    def expire(self, now: Seconds, is_there: Callable[[PeerId], bool]) -> list[PeerId]:
-        """A deadline passed, and there are too few answers: wait for another; return whom to ask again."""
-        missing = self.missing(is_there)
+    def expire(self, now: Seconds, is_available: Callable[[PeerId], bool]) -> list[PeerId]:
+        """Extend a deadline that passed without a quorum, and return the peers to ask again."""
+        missing = self.missing(is_available)
         for peer in missing:
             self._misses[peer] = self._misses.get(peer, 0) + 1
         self._since = now
@@ -130,24 +128,11 @@ class Roll:
         return missing
 
     def _set_deadline(self) -> None:
-        """Wait from the beginning of the round, or from when the last deadline passed."""
-        self.until = self._since + GRACE * (self.deadline_s or MOST_S) + GRACE_S
+        self.until = self._since + GRACE * (self.deadline_s or DEADLINE_MAX_S) + GRACE_S
 
 
-STUCK_MAX = 3
-"""Who hands in so often without a step more is not waited for, whatever it says: it may have none left, or
-the global weights do not come to it (guess)."""
-
-
-class Peers:
-    """All who may be asked, this node among them.
-
-    Args:
-        own: this node's steps.
-        settle_s: see the settings.
-    """
-
-    __slots__ = ("_own", "_settle_s", "_since", "_steps", "_taken", "_waits_since")
+class Participants:
+    """Tracks the last update and the remaining steps of every client, including this node."""
 
     def __init__(self, own: Progress, settle_s: Seconds) -> None:
         self._own, self._settle_s = own, settle_s
@@ -157,73 +142,63 @@ class Peers:
         self._steps: dict[PeerId, tuple[int, int]] = {}
 
     def begin(self, now: Seconds) -> None:
-        """This node coordinates from now on: another took what they handed in before."""
+        """Start a term. Earlier updates went to another coordinator."""
         self._since, self._waits_since = now, math.inf
         self._taken.clear()
 
-    def everybody(self, ctx: Context) -> list[PeerId]:
-        """Return who may be asked."""
-        return sorted([ctx.me, *ctx.trusted_partners()])
-
     def audience(self, ctx: Context) -> list[PeerId]:
-        """Return who hears of a round: all who train, and one of the others, who may know better weights."""
-        everybody = self.everybody(ctx)
-        finished = [peer for peer in everybody if ctx.has_finished(peer)]
+        """Return the recipients of a task: all unfinished peers, and one that may hold a better result."""
+        available = ctx.available_peers()
+        finished = [peer for peer in available if ctx.has_finished(peer)]
         some = ctx.rng.sample(finished, min(1, len(finished)))
-        return [peer for peer in everybody if peer in some or peer not in finished]
+        return [peer for peer in available if peer in some or peer not in finished]
 
     def draw(self, ctx: Context, config: Config, number: int, working: list[PeerId]) -> list[PeerId]:
-        """Return who takes part in the round of this number."""
+        """Sample the participants of a round."""
         if config.participation == 1 or config.is_buffered:
             return working
-        # Where all end at once, steps need not be used up alike, and chance alone decides.
+        # With fixed rounds all peers finish together, so their steps need no balancing.
         steps = {peer: 0 if config.rounds else self.step_of(ctx, peer) for peer in working}
-        count = math.ceil(config.participation * len(self.everybody(ctx)) - 1e-9)
-        return drawn(ctx.manifest.seed, number, steps, count)
+        count = math.ceil(config.participation * len(ctx.available_peers()) - 1e-9)
+        return sample_peers(ctx.manifest.seed, number, steps, count)
 
     def released(self, ctx: Context, working: Collection[PeerId]) -> list[PeerId]:
-        """Return who has waited long enough for those who still work: the weights of now are their result."""
-        waiting = [one for one in self.everybody(ctx) if one not in working and not ctx.has_finished(one)]
+        """Return the peers that have waited long enough for stragglers and may finish now."""
+        waiting = [one for one in ctx.available_peers() if one not in working and not ctx.has_finished(one)]
         self._waits_since = min(self._waits_since, ctx.now) if waiting else math.inf
         enough_s = settle_s(self._settle_s, ctx.now - self._since)
         return waiting if ctx.now - self._waits_since >= enough_s else []
 
     def hear(self, peer: PeerId, number: int, step: int) -> bool:
-        """Somebody handed its `number`th thing in, after so many steps; say whether that is new."""
+        """Record a peer's update, and return whether it is new."""
         is_new = self._taken.get(peer, 0) != number
         self._taken[peer] = number
         before, again = self._steps.get(peer, (-1, 0))
-        again = 0 if step != before else again + is_new  # fewer: it came back from a checkpoint
+        again = (
+            0 if step != before else again + is_new
+        )  # a lower step means that it resumed from a checkpoint
         self._steps[peer] = step, again
         return is_new
 
     def taken_of(self, peer: PeerId) -> int:
-        """Return the number of what a peer handed in last; 0: nothing."""
+        """Return the number of a peer's last update; 0 if none."""
         return self._taken.get(peer, 0)
 
     def step_of(self, ctx: Context, peer: PeerId) -> int:
-        """Return how many steps a peer has taken, as far as is known."""
         if peer == ctx.me:
             return self._own.step
         known, _ = self._steps.get(peer, (0, 0))
         return max(known, ctx.step_of(peer))
 
     def has_steps(self, ctx: Context, peer: PeerId) -> bool:
-        """Say whether a peer has steps left, by its own words, and takes them."""
-        return self._says_so(ctx, peer) and (peer == ctx.me or not self._is_stuck(peer))
+        """Return whether a peer claims to have steps left and is making progress."""
+        is_stuck = peer != ctx.me and self._steps.get(peer, (0, 0))[1] >= STUCK_MAX
+        return self._claims_steps(ctx, peer) and not is_stuck
 
     def stuck(self, ctx: Context) -> list[PeerId]:
-        """Return who says that it has steps left, and takes none."""
-        return [
-            peer for peer in self.everybody(ctx) if self._says_so(ctx, peer) and not self.has_steps(ctx, peer)
-        ]
+        """Return the peers that claim to have steps left but take none."""
+        peers = ctx.available_peers()
+        return [peer for peer in peers if self._claims_steps(ctx, peer) and not self.has_steps(ctx, peer)]
 
-    def _is_stuck(self, peer: PeerId) -> bool:
-        return self._steps.get(peer, (0, 0))[1] >= STUCK_MAX
-
-    def _says_so(self, ctx: Context, peer: PeerId) -> bool:
-        if ctx.has_finished(peer):
-            return False
-        if peer == ctx.me:
-            return not self._own.is_done(ctx)
-        return not 0 < ctx.manifest.steps <= self.step_of(ctx, peer)
+    def _claims_steps(self, ctx: Context, peer: PeerId) -> bool:
+        return not (ctx.has_finished(peer) or 0 < ctx.manifest.steps <= self.step_of(ctx, peer))

@@ -1,163 +1,186 @@
-"""Gossip averaging: after every few steps two peers meet in the middle of their weights.
+"""Gossip averaging: every few steps two peers average their weights.
 
-Both publish a snapshot, fetch the other's, and move by half of the difference, while training goes on:
-own <- own + (theirs - mine) / 2, so that the sum over both is kept. Before that each measures the
-mixture on its own held-out data; whose weights keep making things worse is refused (robust mixing), and
-no step is longer than is usual. Who meets whom follows from a count of turns, so that two peers ask
-each other; who is late or away is replaced. At the end the peers wait for each other and average a few
-times without training. Sources: D-PSGD, Lian 2017; who meets whom, after Ying 2021.
+Both publish a snapshot, download the other's and move by half the difference while training continues:
+own <- own + (theirs - mine) / 2, which preserves their sum. Each first evaluates the mixture on its
+validation data. It rejects a peer whose weights keep doing harm and clips unusually long moves (robust
+mixing). A turn counter pairs the peers so that both pick each other, and a late or absent partner is
+replaced. At the end the peers wait for each other and average a few times without training.
 
-Settings change what is done with the two: outer momentum (noloco.py), a piece of the weights a turn
-(fragments.py), partners by chance, and giving without asking back: own <- (w own + m theirs) / (w + m),
-w <- w + m, where m is half of the giver's w (push-sum, gifts.py).
+Settings add outer momentum (NoLoCo), exchanges of one fragment per turn, random partners, or one-way
+push-sum: own <- (w own + m theirs) / (w + m) and w <- w + m, where m is half of the sender's mass w.
+
+Sources: D-PSGD, Lian 2017; the pairing follows Ying 2021.
 """
 
 import math
-from collections.abc import Callable
-from typing import Any
+from enum import StrEnum
 
 import msgspec
+from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect, Finish, Note, Send, SetTimer
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import PeerId, peer_text, short
-from p2ptrain.strategies.gossip.averaging import Age, Averaging, SlowWeights
+from p2ptrain.strategies.gossip.averaging import Averaging, SlowWeights, Staleness
 from p2ptrain.strategies.gossip.config import Config
 from p2ptrain.strategies.gossip.exchange import (
     Answer,
     Busy,
     Exchange,
-    Heard,
     Meeting,
+    RequestKind,
     Swap,
-    say_swap,
+    announce_swap,
 )
-from p2ptrain.strategies.gossip.push_sum import Gifts, Give, Took, say_give
-from p2ptrain.strategies.gossip.state import PHASES, Memory, Phase, Timing
+from p2ptrain.strategies.gossip.push_sum import Give, PushSum, Took, announce_push
+from p2ptrain.strategies.gossip.state import ExchangeTimer
 from p2ptrain.strategy import progress
+from p2ptrain.strategy.bookkeeping import offer_of
 from p2ptrain.strategy.catch_up import AHEAD_ROUNDS, CatchUp
 from p2ptrain.strategy.contract import Context, Event, Told
-from p2ptrain.strategy.finalisation import settle_s
+from p2ptrain.strategy.finalisation import awaits_stragglers, settle_s
 from p2ptrain.strategy.pairing import Circle, Draws, Turns
-from p2ptrain.strategy.progress import BestCheckpoint, Progress
+from p2ptrain.strategy.progress import Progress
+from p2ptrain.strategy.robust_mixing import Mixing
 from p2ptrain.swarm import report_gossip
 
 FAILURES_MAX = 3
-"""After so many failures others are asked, after twice as many the next round is waited for (guess)."""
+"""Failures before trying another partner. After twice as many the node waits for the next round (guess)."""
 
 MESSAGES: tuple[type[Message], ...] = (Swap, Answer, Busy, Give, Took)
 
 
+class Phase(StrEnum):
+    RUN = "training and averaging"
+    SETTLE = "own steps done, waiting for the others"
+    CONSENSUS = "averaging without training"
+    DONE = "done"
+
+
+PHASES: dict[tuple[Phase, str], Phase] = {
+    (Phase.RUN, "local steps done"): Phase.SETTLE,
+    (Phase.SETTLE, "others done, or waited long enough"): Phase.CONSENSUS,
+    (Phase.CONSENSUS, "averaged often enough"): Phase.DONE,
+}
+
+
+class Memory(Struct, frozen=True):
+    """State that survives a restart."""
+
+    keep: Offer | None
+    mixing: Mixing
+    mass: float = 1.0
+    older: float = 0.0
+    lr_scale: float = 1.0
+    has_averaged: bool = False
+
+
 class Strategy:
-    """One peer's averaging."""
+    """One gossiping peer."""
 
     def __init__(self, config: Config) -> None:
         self._config = config
         self._phase = Phase.RUN
         self._own = Progress()
         self._turns = Turns()
-        self._gives = config.mode == "push_sum"
-        self._exchange = Exchange(config.ask_again_s, config.timeout_s, say_give if self._gives else say_swap)
-        self._gifts = Gifts(config.ask_again_s, config.timeout_s)
-        self._newcomer = CatchUp()
-        self._timing: Timing | None = None
+        self._is_push_sum = config.mode == "push_sum"
+        self._exchange = Exchange(
+            config.ask_again_s, config.timeout_s, announce_push if self._is_push_sum else announce_swap
+        )
+        self._push_sum = PushSum(config.ask_again_s, config.timeout_s)
+        self._catch_up = CatchUp()
+        self._timing: ExchangeTimer | None = None
         self._has_averaged = False
-        age = Age(AHEAD_ROUNDS * config.round_steps, config.alike_from)
+        age = Staleness(AHEAD_ROUNDS * config.round_steps, config.alike_from)
         slow = SlowWeights(config.outer, config.b, config.g)
         self._averaging = Averaging(slow, age, config.fragments, config.exchanges)
         self._began, self._settle_until, self._tries_left = 0.0, 0.0, 0
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
-        """Train from the common start, or go on from the checkpoint."""
         manifest, averaging = ctx.manifest, self._averaging
         self._own.take(ready)
         self._began = ctx.now
-        self._timing = Timing() if self._config.is_paced and manifest.formation == "static" else None
-        self._newcomer.may_join = ready.step == 0
+        self._timing = ExchangeTimer() if self._config.is_paced and manifest.formation == "static" else None
+        self._catch_up.may_join = ready.step == 0
         if self._config.partners == "random":
             self._turns = Draws(ctx.rng)
-        elif self._gives:
+        elif self._is_push_sum:
             self._turns = Circle()
         if ready.memory:
             memory = msgspec.msgpack.decode(ready.memory, type=Memory)
-            averaging.mixing, self._own.keep = memory.mixing, BestCheckpoint(ctx.best_kept(memory.keep))
-            self._gifts.mass.now, averaging.age.more = memory.mass, memory.older
-            self._own.lr_scale, self._has_averaged = memory.lr_scale, memory.has_averaged
+            self._own.restore(ctx, memory.keep, memory.lr_scale)
+            averaging.mixing, averaging.age.offset = memory.mixing, memory.older
+            self._push_sum.mass.now, self._has_averaged = memory.mass, memory.has_averaged
         begun = averaging.start(manifest.seed, ready.numbers, self._turn_at(manifest.steps))
         return [*begun, *self._next_round(ctx)]
 
     def memory(self) -> bytes:
-        """Keep the best offer, the peers' scores, the usual distances, mass, age and learning rate."""
         aside = self._exchange.meeting.mass if self._exchange.meeting else 0.0
-        mass, averaging = self._gifts.mass.now + aside, self._averaging
-        own, older = self._own, averaging.age.more
+        mass, averaging = self._push_sum.mass.now + aside, self._averaging
+        own, older = self._own, averaging.age.offset
         return msgspec.msgpack.encode(
             Memory(own.keep.offer, averaging.mixing, mass, older, own.lr_scale, self._has_averaged)
         )
 
     def activity(self) -> str:
-        """Say what goes on."""
         if self._exchange.meeting is not None:
             return f"exchanging weights with {short(self._exchange.meeting.partner)}"
         return str(self._phase)
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        """Answer an event."""
-        caught = self._newcomer.handle(
+        caught = self._catch_up.handle(
             event, self._config.examples(ctx), may_adopt=self._phase is not Phase.DONE
         )
         if caught is not None:
             jumps = caught and isinstance(event, inputs.Evaluated)
-            return [*caught, *self._averaging.jump(self._own.step, self._newcomer.age)] if jumps else caught
-        answer = ANSWERS.get(type(event))
-        return answer(self, ctx, event) if answer is not None else []
-
-    def _on_trained(self, ctx: Context, event: inputs.Trained) -> list[Effect]:
-        self._own.take(event)
-        return self._next_round(ctx)
+            return [*caught, *self._averaging.jump(self._own.step, self._catch_up.age)] if jumps else caught
+        match event:
+            case Told(sender=sender, message=message):
+                return self._on_message(ctx, sender, message)
+            case inputs.Trained():
+                self._own.take(event)
+                return self._next_round(ctx)
+            case inputs.Evaluated():
+                return self._on_evaluated(ctx, event)
+            case inputs.Fetched():
+                return self._on_fetched(ctx, event)
+            case inputs.Published(tag=progress.TAG) | inputs.LearnFailed(tag=progress.TAG):
+                report = self._own.tell() if self._own.keep.on_written(event) else []
+                return [*report, *self._finish()]
+            case inputs.TimerFired(key="turn"):
+                return self._next_exchange(ctx) if self._phase is Phase.RUN else self._settle(ctx)
+            case _:
+                return self._forward(ctx, event)
 
     def _on_evaluated(self, ctx: Context, event: inputs.Evaluated) -> list[Effect]:
         if event.tag == "own":
             return self._on_own_loss(ctx, event)
-        for exchange in (self._exchange, self._gifts.taking):
+        for exchange in (self._exchange, self._push_sum.incoming):
             if event.tag == exchange.tag("mix"):
                 return self._on_mixture(ctx, exchange, event)
         return []
 
-    def _on_written(self, ctx: Context, event: inputs.Published | inputs.LearnFailed) -> list[Effect]:
-        """Weights were written, or something failed."""
-        if event.tag != progress.TAG:
-            return self._heed(ctx, event)
-        told = self._own.tell() if self._own.keep.on_written(event) else []
-        return [*told, *self._finish()]
-
-    def _on_timer(self, ctx: Context, event: inputs.TimerFired) -> list[Effect]:
-        if event.key != "turn":
-            return self._heed(ctx, event)
-        return self._go_on(ctx) if self._phase is Phase.RUN else self._settle(ctx)
-
-    def _heed(self, ctx: Context, event: Event) -> list[Effect]:
-        """Let the meetings under way know."""
+    def _forward(self, ctx: Context, event: Event) -> list[Effect]:
+        """Pass an event to the exchanges in progress."""
         effects: list[Effect] = []
-        for exchange in (self._exchange, self._gifts.taking):
-            said = exchange.handle(ctx, event)
-            effects += said if isinstance(said, list) else self._fail(ctx, exchange, said.why)
+        for exchange in (self._exchange, self._push_sum.incoming):
+            outcome = exchange.handle(ctx, event)
+            effects += outcome if isinstance(outcome, list) else self._fail(ctx, exchange, outcome.why)
         return effects
 
-    def _on_told(self, ctx: Context, told: Told) -> list[Effect]:
-        sender, message = told.sender, told.message
+    def _on_message(self, ctx: Context, sender: PeerId, message: Message) -> list[Effect]:
         match message:
-            case Swap() if not self._gives:
+            case Swap() if not self._is_push_sum:
                 return self._on_swap(ctx, sender, message)
-            case Answer() if not self._gives and self._exchange.is_with(sender, message.number):
-                return self._exchange.answer(ctx, Offer(message.blob, message.size_bytes, 0.0), message.age)
+            case Answer() if not self._is_push_sum and self._exchange.is_with(sender, message.number):
+                return self._exchange.answer(ctx, offer_of(message), message.age)
             case Busy() if self._exchange.is_with(sender, message.number):
                 return self._on_busy(ctx, sender, message)
-            case Give() if self._gives:
+            case Give() if self._is_push_sum:
                 return self._on_give(ctx, sender, message)
-            case Took() if self._gives:
+            case Took() if self._is_push_sum:
                 return self._on_took(ctx, sender, message)
             case _:
                 return []
@@ -165,18 +188,18 @@ class Strategy:
     # -- rounds ------------------------------------------------------------------------------------
 
     def _next_round(self, ctx: Context) -> list[Effect]:
-        """Start an exchange with a snapshot of now, then train on without waiting for it."""
+        """Start an exchange from a snapshot, and keep training without waiting for it."""
         if self._phase is not Phase.RUN:
             return []
         if self._own.is_done(ctx):
             return self._begin_settling(ctx)
         effects = self._own.look_if_due(ctx, self._config.report_s)
-        effects += self._newcomer.look(ctx, self._own.step + AHEAD_ROUNDS * self._config.round_steps)
+        effects += self._catch_up.look(ctx, self._own.step + AHEAD_ROUNDS * self._config.round_steps)
         measured = self._own.step > 0 and math.isfinite(self._own.loss)
-        if measured and not (self._exchange.meeting and self._exchange.meeting.starter):
+        if measured and not (self._exchange.meeting and self._exchange.meeting.is_initiator):
             if self._timing is None:
                 self._turns.begin(self._turn_at(self._own.step), self._config.exchanges)
-            effects += self._go_on(ctx)
+            effects += self._next_exchange(ctx)
         config = self._config
         steps = config.round_steps if self._timing is None else self._timing.steps(ctx)
         train = self._own.train_together(ctx, steps, scales=config.scale_lr and not config.outer)
@@ -192,20 +215,20 @@ class Strategy:
         return [Finish(f"all steps done; {how}")] if self._phase is Phase.DONE else []
 
     def _recover(self, ctx: Context) -> list[Effect]:
-        """Training diverged: go back to the last weights that were good, or to the common start."""
+        """Roll back to the best checkpoint, or to the initial weights, after divergence."""
         if self._phase is Phase.DONE:
             return [self._own.diverge()]
         back = self._own.recover(ctx, ctx.manifest.seed)
         return [*back, *self._averaging.jump(self._own.step, None)]
 
-    # -- who meets whom ----------------------------------------------------------------------------
+    # -- pairing -----------------------------------------------------------------------------------
 
     def _turn_at(self, step: int) -> int:
-        """Peers with equal steps come to equal turns."""
+        """Map a step to a turn, identically on all peers."""
         return step if self._timing else step // self._config.round_steps * self._config.exchanges
 
-    def _go_on(self, ctx: Context) -> list[Effect]:
-        """Begin what is still due."""
+    def _next_exchange(self, ctx: Context) -> list[Effect]:
+        """Start the next exchange if one is due."""
         free = self._phase is Phase.RUN and self._exchange.meeting is None
         if free and self._timing is not None and self._turns.due <= 0:
             if wait_s := self._timing.wait_s(ctx):
@@ -214,30 +237,30 @@ class Strategy:
         return self._ask(ctx) if free and self._turns.due > 0 else self._wake()
 
     def _wake(self) -> list[Effect]:
-        """At the end, see what is next."""
+        """Schedule the next turn of the final averaging."""
         return [SetTimer("turn", 0.0)] if self._phase is Phase.CONSENSUS else []
 
     def _ask(self, ctx: Context) -> list[Effect]:
         members, turns, waits = ctx.membership.trainers, self._turns, self._phase is Phase.CONSENSUS
         if turns.is_met or (waits and turns.is_free(members, ctx.me)):
             turns.end()
-            return self._go_on(ctx)
+            return self._next_exchange(ctx)
         partner = turns.partner(members, ctx.me, lambda p: self._is_fit(ctx, p), FAILURES_MAX)
-        if partner is None or (self._gives and not self._gifts.mass.is_enough(at_end=waits)):
+        if partner is None or (self._is_push_sum and not self._push_sum.mass.is_enough(at_end=waits)):
             return [SetTimer("turn", 0.5)] if waits else []
-        mass = self._gifts.mass.set_aside() if self._gives else 0.0
+        mass = self._push_sum.mass.set_aside() if self._is_push_sum else 0.0
         number = self._exchange.next_number
         return self._meet(ctx, self._exchange, Meeting(partner, number, turns.now, True, ctx.now, mass=mass))
 
     def _is_fit(self, ctx: Context, peer: PeerId) -> bool:
-        """Mass given to whom nobody takes any from would be gone."""
-        welcome = not self._gives or self._averaging.mixing.welcomes(peer_text(peer))
+        """Return whether to pick a peer. Mass sent to a peer that all others reject would be lost."""
+        welcome = not self._is_push_sum or self._averaging.mixing.welcomes(peer_text(peer))
         is_ready = self._timing is None or self._timing.may_ask(ctx.now, peer)
         return welcome and is_ready and ctx.is_trusted_partner(peer)
 
     def _on_swap(self, ctx: Context, sender: PeerId, swap: Swap) -> list[Effect]:
-        offer = Offer(swap.blob, swap.size_bytes, 0.0)
-        question = Meeting(sender, swap.number, swap.turn, False, ctx.now, their_age=swap.age, theirs=offer)
+        offer = offer_of(swap)
+        request = Meeting(sender, swap.number, swap.turn, False, ctx.now, their_age=swap.age, theirs=offer)
         if self._phase is Phase.DONE:
             return self._answer_when_done(sender, swap)
         if not ctx.trusts(sender):
@@ -246,30 +269,30 @@ class Strategy:
         awaited = self._turns.reaches(swap.turn)
         if self._phase is Phase.CONSENSUS and awaited:
             return []
-        before, heard = self._exchange.turn, self._exchange.hear(ctx.me, question)
-        if heard is Heard.BUSY:
+        before, kind = self._exchange.turn, self._exchange.hear(ctx.me, request)
+        if kind is RequestKind.BUSY:
             return [] if awaited else [Send(sender, Busy(swap.number))]
         paces = self._exchange.meeting is None and self._phase is Phase.RUN
         if paces and self._timing and (wait_s := self._timing.wait_s(ctx, is_asked=True)):
             return [Send(sender, Busy(swap.number, wait_s))]
-        if heard is Heard.NEW or not self._averaging.shows_alike(before, self._exchange.turn):
-            return self._meet(ctx, self._exchange, question)
+        if kind is RequestKind.NEW or not self._averaging.shows_alike(before, self._exchange.turn):
+            return self._meet(ctx, self._exchange, request)
         return self._exchange.show(ctx)
 
     def _on_busy(self, ctx: Context, sender: PeerId, busy: Busy) -> list[Effect]:
         if self._timing is None or not busy.wait_s:
             return self._fail(ctx, self._exchange, "busy")
         self._timing.on_busy(ctx.now, sender, busy.wait_s)
-        self._exchange.end(ctx, well=False)
-        return self._go_on(ctx)
+        self._exchange.end(ctx, succeeded=False)
+        return self._next_exchange(ctx)
 
     def _hear_of_turn(self, ctx: Context, turn: int) -> None:
-        """Others average already without training."""
+        """Join the final averaging if a peer has already started it."""
         if self._phase is Phase.SETTLE and turn >= self._turn_at(self._own.step):
             self._begin_consensus(ctx)
 
     def _answer_when_done(self, sender: PeerId, swap: Swap) -> list[Effect]:
-        """Late ones may still come to the result; the result itself stays."""
+        """Offer the result to a late peer without changing it."""
         offer = self._own.keep.offer
         if offer is None:
             return [Send(sender, Busy(swap.number))]
@@ -279,24 +302,24 @@ class Strategy:
     def _on_give(self, ctx: Context, sender: PeerId, give: Give) -> list[Effect]:
         if self._phase is Phase.DONE:
             age = self._averaging.age.at(self._own.step)
-            return self._gifts.give_result(sender, give, self._own.keep.offer, age)
+            return self._push_sum.give_result(sender, give, self._own.keep.offer, age)
         self._hear_of_turn(ctx, give.turn)
-        gift = self._gifts.hear(ctx, sender, give)
-        return self._meet(ctx, self._gifts.taking, gift) if isinstance(gift, Meeting) else gift
+        push = self._push_sum.hear(ctx, sender, give)
+        return self._meet(ctx, self._push_sum.incoming, push) if isinstance(push, Meeting) else push
 
     def _on_took(self, ctx: Context, sender: PeerId, took: Took) -> list[Effect]:
         if not self._exchange.is_with(sender, took.number):
-            self._gifts.mass.on_late(sender, took.number, took.mass)
+            self._push_sum.mass.on_late(sender, took.number, took.mass)
             return []
-        meeting = self._exchange.end(ctx, well=took.mass > 0)
-        self._gifts.mass.settle(meeting.mass if meeting else 0.0, took.mass)
+        meeting = self._exchange.end(ctx, succeeded=took.mass > 0)
+        self._push_sum.mass.settle(meeting.mass if meeting else 0.0, took.mass)
         self._turns.end()
-        return [Note("given", {"peer": short(sender), "mass": took.mass}), *self._go_on(ctx)]
+        return [Note("given", {"peer": short(sender), "mass": took.mass}), *self._next_exchange(ctx)]
 
-    # -- what is done with the two -----------------------------------------------------------------
+    # -- averaging ---------------------------------------------------------------------------------
 
     def _meet(self, ctx: Context, exchange: Exchange, meeting: Meeting) -> list[Effect]:
-        """Take a snapshot of now."""
+        """Start an exchange by taking a snapshot."""
         timer, tag = exchange.begin(meeting), exchange.tag("swap")
         meeting.age = self._averaging.age.at(self._own.step)
         if meeting.shows:
@@ -304,7 +327,7 @@ class Strategy:
         return [*self._averaging.keep(tag), *timer, *exchange.show(ctx)]
 
     def _on_fetched(self, ctx: Context, event: inputs.Fetched) -> list[Effect]:
-        for exchange in (self._exchange, self._gifts.taking):
+        for exchange in (self._exchange, self._push_sum.incoming):
             if exchange.meeting is not None and exchange.is_complete(event.blob):
                 return self._measure(ctx, exchange, exchange.meeting, quick=self._timing is not None)
         return []
@@ -312,14 +335,16 @@ class Strategy:
     def _measure(
         self, ctx: Context, exchange: Exchange, meeting: Meeting, *, quick: bool = False
     ) -> list[Effect]:
-        meeting.until = math.inf  # until it is measured
+        meeting.until = math.inf  # no timeout during evaluation
         ratio = self._averaging.age.ratio(meeting.age, meeting.their_age)
         ratio = ctx.pacing.weight_of(meeting.partner) if ratio == 1 else ratio
-        meeting.share = self._gifts.share(meeting, ratio) if self._gives else ratio / (1 + ratio)
+        meeting.share = (
+            self._push_sum.mass.share(meeting.mass, ratio) if self._is_push_sum else ratio / (1 + ratio)
+        )
         return self._averaging.measure(exchange.tag("mix"), meeting, self._config.examples(ctx), quick=quick)
 
     def _on_mixture(self, ctx: Context, exchange: Exchange, event: inputs.Evaluated) -> list[Effect]:
-        """Move as far as is usual at most, or look at theirs alone."""
+        """Move towards an accepted mixture. If it is rejected, consider adopting the partner's weights."""
         meeting, averaging = exchange.meeting, self._averaging
         if meeting is None or meeting.theirs is None or not meeting.is_prepared or meeting.share <= 0:
             return []
@@ -331,62 +356,62 @@ class Strategy:
             if not math.isfinite(event.losses[0]):
                 notes.append(Note("diverged", {"step": self._own.step}))
             if averaging.moves_all(meeting.turn):
-                look = self._newcomer.measure(meeting.theirs, self._config.examples(ctx), meeting.their_age)
+                look = self._catch_up.measure(meeting.theirs, self._config.examples(ctx), meeting.their_age)
             return [*notes, *look, *self._end(ctx, exchange)]
         share, told = averaging.usual_share(meeting, event), list[Effect]()
         if self._phase is not Phase.RUN and ctx.pacing.weight_of(meeting.partner) < 1:
             share = 0.0  # a slow partner is still at a high learning rate, and would spoil the result
-        if self._gives:
-            part, took = self._gifts.take(meeting, share * meeting.share)
+        if self._is_push_sum:
+            part, took = self._push_sum.take(meeting, share * meeting.share)
             share, told = part / meeting.share, [took]
-        self._newcomer.may_join, self._has_averaged = False, True
+        self._catch_up.may_join, self._has_averaged = False, True
         ctx.pacing.gauges.on_merged()
         note = Note("averaged", {"peer": short(meeting.partner), "loss": event.losses[-1]})
-        return [*averaging.move(meeting, share), note, *told, *self._end(ctx, exchange, well=True)]
+        return [*averaging.move(meeting, share), note, *told, *self._end(ctx, exchange, succeeded=True)]
 
-    def _end(self, ctx: Context, exchange: Exchange, *, well: bool = False) -> list[Effect]:
-        """The exchange took place, or its weights were refused."""
-        meeting = exchange.end(ctx, well=well)
+    def _end(self, ctx: Context, exchange: Exchange, *, succeeded: bool = False) -> list[Effect]:
+        """End an exchange that was completed or rejected."""
+        meeting = exchange.end(ctx, succeeded=succeeded)
         if meeting is None:
             return []
         ctx.pacing.budget.spend(ctx.now, meeting.mine_bytes)
-        if self._gives:
-            refused = [] if well else [self._gifts.take(meeting, 0.0)[1]]
+        if self._is_push_sum:
+            refused = [] if succeeded else [self._push_sum.take(meeting, 0.0)[1]]
             return [*refused, *self._wake()]
         if self._timing is not None and self._phase is Phase.RUN:
             self._timing.on_met(ctx, meeting)
             self._turns.begin(self._timing.turn, 0)
-        elif meeting.starter:
+        elif meeting.is_initiator:
             self._turns.end()
         else:
             self._turns.meet(ctx.membership.trainers, ctx.me, meeting.partner, meeting.turn)
-        return self._go_on(ctx)
+        return self._next_exchange(ctx)
 
     def _fail(self, ctx: Context, exchange: Exchange, why: str) -> list[Effect]:
-        """Ask again when a busy partner should be free, and in the end somebody else."""
-        meeting = exchange.end(ctx, well=False)
+        """Retry when a busy partner should be free, and eventually try another."""
+        meeting = exchange.end(ctx, succeeded=False)
         if meeting is None:
             return []
         note = Note("exchange_failed", {"peer": short(meeting.partner), "reason": why})
-        if exchange is self._gifts.taking:
+        if exchange is self._push_sum.incoming:
             return [note, Send(meeting.partner, Busy(meeting.number)), *self._wake()]
-        if self._gives:
-            self._gifts.mass.give_up(meeting.partner, meeting.number, meeting.mass)
+        if self._is_push_sum:
+            self._push_sum.mass.give_up(meeting.partner, meeting.number, meeting.mass)
         again = self._turns.fail() <= 2 * FAILURES_MAX or self._phase is Phase.CONSENSUS
         wait_s = ctx.rng.uniform(0.25, 0.75) * exchange.usual_s
         return [note, *([SetTimer("turn", wait_s)] if again else [])]
 
-    # -- the end -----------------------------------------------------------------------------------
+    # -- finishing ---------------------------------------------------------------------------------
 
     def _begin_settling(self, ctx: Context) -> list[Effect]:
-        self._phase = PHASES[self._phase, "own steps done"]
+        self._phase = PHASES[self._phase, "local steps done"]
         self._turns.forget()
         self._settle_until = ctx.now + settle_s(self._config.settle_s, ctx.now - self._began)
         return [*self._own.look("own"), SetTimer("turn", 0.0)]
 
     def _begin_consensus(self, ctx: Context) -> None:
         self._phase = PHASES[self._phase, "others done, or waited long enough"]
-        self._timing = self._timing and Timing()  # partners that have ended rest no more
+        self._timing = self._timing and ExchangeTimer()  # forget the partners' requests to wait
         partners = len(ctx.partners())
         due = self._config.consensus * report_gossip.turns(partners + 1) if partners else 0
         if partners == 1 and ctx.manifest.fine_tunes:  # a pair agrees in one exchange, and these are in f32
@@ -395,30 +420,16 @@ class Strategy:
         self._tries_left = 4 * due
 
     def _settle(self, ctx: Context) -> list[Effect]:
-        """Wait for the slower ones, average without training, and finish."""
+        """Wait for stragglers, average without training, and finish."""
         partners = ctx.partners()
         if self._phase is Phase.SETTLE:
-            if ctx.now < self._settle_until and any(map(ctx.still_trains, partners)):
+            if awaits_stragglers(ctx, self._settle_until):
                 return [SetTimer("turn", 0.5)]
             self._begin_consensus(ctx)
-        if self._phase is not Phase.CONSENSUS or self._exchange.meeting or self._gifts.taking.meeting:
+        if self._phase is not Phase.CONSENSUS or self._exchange.meeting or self._push_sum.incoming.meeting:
             return []
         self._tries_left -= 1
         if self._turns.due <= 0 or self._tries_left < 0 or not partners:
             self._phase = PHASES[self._phase, "averaged often enough"]
             return self._own.look("own")
         return self._ask(ctx)
-
-
-ANSWERS: dict[type[Event], Callable[[Strategy, Context, Any], list[Effect]]] = {
-    Told: Strategy._on_told,
-    inputs.Trained: Strategy._on_trained,
-    inputs.Evaluated: Strategy._on_evaluated,
-    inputs.Published: Strategy._on_written,
-    inputs.LearnFailed: Strategy._on_written,
-    inputs.Fetched: Strategy._on_fetched,
-    inputs.FetchFailed: Strategy._heed,
-    inputs.TimerFired: Strategy._on_timer,
-    inputs.PeerDown: Strategy._heed,
-}
-"""All other events mean nothing here: reports are looked at when a round begins."""

@@ -1,32 +1,7 @@
-"""What two snapshots come to: their mean, or what ages, outer momentum and pieces make of it.
+"""Combines two snapshots: a plain mean, optionally with staleness weights, outer momentum and fragments.
 
-Three steps, with time in between: write what the partner is to see, measure what the own weights would
-become, move. The move adds a difference to the weights of now, so what was trained on meanwhile stays.
-
-Outer momentum in pairs (NoLoCo): a second optimiser whose steps are the exchanges.
-
-phi are the slow weights, w the fast ones that some steps led away from them, means are over the pair:
-
-    m   <- a m + b mean(w - phi) + g (mean(phi) - phi)
-    phi <- phi + m;  w <- phi, and the steps since the snapshot
-
-With (a, b, g) = (0, 1, 1) that is the mean of w. One vector a peer is enough for any of them: with
-v = phi + b/g (w - phi), it is m <- a m + g (mean(v) - phi), and v = w if b = g. The last m is kept as the phi
-before it: so all are weights, and the trainer keeps a variance among them from becoming negative.
-Source: arXiv 2506.10911. DiLoCo's outer step needs one point that all start from: that is `outer=nesterov`
-in `federated` and `allreduce`.
-
-Which piece of the weights an exchange moves, where it does not move all of them.
-
-Bytes of an exchange, and the peak on the line, fall to one part of `count`. In each `count` turns every piece
-comes once, shuffled anew: in a fixed order a piece would meet the same few partners for ever, since who meets
-whom has a period too. Source: Streaming DiLoCo (arXiv 2501.18512); the order is a guess.
-
-How much two weights count beside each other: alike, unless one has far fewer steps behind it.
-
-Who comes late, or from a fresh start, would drag the others half of the way back. Weighing by what was
-trained on is Decoupled DiLoCo's (2604.21428); that it begins only where ages differ much is a guess, so that
-equal peers meet in the exact middle.
+An exchange has three stages: publish a snapshot, evaluate the mixture, and move. The move adds a difference
+to the current weights, which preserves any training since the snapshot.
 """
 
 import math
@@ -37,63 +12,76 @@ from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Publish
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.types import OWN, Ranges, Ref, Slot, peer_text
 from p2ptrain.strategies.gossip.exchange import Meeting
+from p2ptrain.strategy.bookkeeping import copy_to
 from p2ptrain.strategy.outer_step import Terms, heavy_ball
 from p2ptrain.strategy.robust_mixing import Mixing, is_harmless
 
 RATIO_MAX = 9.0
-"""Nobody moves by less than a tenth of the way, or by more than nine (guess)."""
+"""Keeps a partner's share between 0.1 and 0.9 (guess)."""
 
 AGE_MAX = 2**53
-"""What a message can say."""
+"""The largest integer that a message can hold."""
+
+SLOW = Slot(Ref("slow"))
+BEFORE = Slot(Ref("slow-before"))
+SHOWN = Slot(Ref("shown"))
+
+RECENT = 3
+"""Recent mixtures that define the typical loss (guess)."""
+
+MIX = Slot(Ref("mix"))
+MINE = Slot(Ref("mine"))
+ALONE = Slot(Ref("alone"))
 
 
-class Age:
-    """Of the own weights, in optimiser steps: a step takes the same number of examples on every peer.
+class Staleness:
+    """Weights partners by age: the optimiser steps, equal in size on all peers, behind their weights.
+
+    Otherwise a latecomer would drag its partner halfway back (Decoupled DiLoCo, 2604.21428). Weighting
+    applies only to very different ages (guess), so that similar peers meet exactly in the middle.
 
     Args:
-        slack: ages that differ by no more are alike.
-        alike_from: and so are those from this share of the other's on; 0: all are.
+        slack: ages within this many steps count equally.
+        alike_from: so do ages whose ratio is at least this; 0 disables weighting.
 
-    more: how much older they are than the own steps make them.
+    Attributes:
+        offset: the age of the local weights minus the local steps.
     """
-
-    __slots__ = ("_alike_from", "_slack", "more")
 
     def __init__(self, slack: int, alike_from: float) -> None:
         self._slack, self._alike_from = slack, alike_from
-        self.more = 0.0
+        self.offset = 0.0
 
     def at(self, step: int) -> int:
-        """Return the age after so many own steps."""
-        return min(max(0, round(step + self.more)), AGE_MAX)
+        """Return the age at a local step."""
+        return min(max(0, round(step + self.offset)), AGE_MAX)
 
     def ratio(self, own: int, theirs: int) -> float:
-        """Say how often theirs counts, the own counting once. Both sides come to the same."""
+        """Return the partner's weight relative to this node's. Both sides agree on it."""
         young, old = sorted((own, theirs))
         if old - young <= self._slack or young >= self._alike_from * old:
             return 1.0
         return min(max(theirs / max(own, 1), 1 / RATIO_MAX), RATIO_MAX)
 
     def mix(self, own: int, theirs: int, share: float) -> None:
-        """Weights of that age were mixed in, with that share: of a mixture, the mean. It is a claim."""
-        self.more += share * (self._believed(own, theirs) - own)
+        """Average the partner's claimed age in with the same share as its weights."""
+        self.offset += share * (self._capped(own, theirs) - own)
 
     def take_over(self, step: int, theirs: int) -> None:
-        """Others' weights were adopted after so many own steps."""
-        self.more = float(self._believed(step, theirs) - step)
+        """Take on the claimed age of adopted weights."""
+        self.offset = float(self._capped(step, theirs) - step)
 
-    def _believed(self, own: int, theirs: int) -> float:
+    def _capped(self, own: int, theirs: int) -> float:
         return min(theirs, RATIO_MAX * max(own, self._slack))
 
 
 def fragment_of(seed: int, turn: int, count: int, numbers: int) -> Ranges:
-    """Return the numbers that move in a turn, the same for all who know seed and turn.
+    """Return which of `count` equal fragments moves in the initiator's turn; empty means all weights.
 
-    Args:
-        seed: of the swarm.
-        turn: of who asked.
-        count: of pieces, all equal but for one number.
-        numbers: in the vector of weights; 0: not known, all move.
+    Fragments divide the bytes per exchange by `count` (Streaming DiLoCo, arXiv 2501.18512). Each moves once
+    in `count` turns, in an order reshuffled from the swarm's seed (guess). The pairing is periodic too, so
+    with a fixed order a fragment would always meet the same few partners. `numbers` is the vector length, 0
+    if unknown.
     """
     count = min(count, numbers)
     if count <= 1:
@@ -105,29 +93,27 @@ def fragment_of(seed: int, turn: int, count: int, numbers: int) -> Ranges:
     return ((numbers * piece // count, numbers * (piece + 1) // count),)
 
 
-SLOW = Slot(Ref("slow"))
-BEFORE = Slot(Ref("slow-before"))
-SHOWN = Slot(Ref("shown"))
-
-MOMENTUM_MAX = 0.9
-"""From here on it diverges in pairs (measured, 2026-11)."""
-
-
 class SlowWeights:
-    """The slow weights and those before, in slots of the trainer.
+    """Pairwise outer momentum (NoLoCo, arXiv 2506.10911): a second optimiser that steps once per exchange.
 
-    Args:
-        momentum, step, pull: a, b and g, which is above 0.
+    With slow weights phi, fast weights w, means over the pair, and (a, b, g) = (momentum, step, pull), g > 0:
+
+        m   <- a m + b mean(w - phi) + g (mean(phi) - phi)
+        phi <- phi + m;  w <- phi plus the steps since the snapshot
+
+    (0, 1, 1) gives the mean of w. Each peer needs to send only v = phi + b/g (w - phi), since then
+    m <- a m + g (mean(v) - phi); v = w if b = g. The previous phi is stored instead of m. All terms are then
+    weights, and the trainer keeps their variances non-negative.
+
+    DiLoCo's outer step needs a common starting point: see `outer=nesterov` in `federated` and `allreduce`.
     """
-
-    __slots__ = ("_momentum", "_pull", "_step")
 
     def __init__(self, momentum: float, step: float, pull: float) -> None:
         self._momentum, self._step, self._pull = momentum, step, pull
 
     @property
     def are_plain(self) -> bool:
-        """Whether it all comes to the mean, which needs no slow weights."""
+        """Whether the rule reduces to the mean, which needs no slow weights."""
         return (self._momentum, self._step, self._pull) == (0.0, 1.0, 1.0)
 
     @property
@@ -136,10 +122,10 @@ class SlowWeights:
         return self._step == self._pull
 
     def begin(self) -> list[Effect]:
-        """Start, or start again, from the own weights, without momentum."""
+        """Reset to the local weights, without momentum."""
         if self.are_plain:
             return []
-        return [Combine("slow", slot, ((1.0, OWN),)) for slot in (SLOW, BEFORE)]
+        return [copy_to("slow", slot, OWN) for slot in (SLOW, BEFORE)]
 
     def show(self, mine: Ref) -> Combine:
         """Put what partners need, v, into `SHOWN`."""
@@ -147,13 +133,13 @@ class SlowWeights:
         return Combine("slow", SHOWN, ((far, mine), (1 - far, SLOW)))
 
     def target(self, mean: Terms) -> Terms:
-        """Return the next slow weights. `mean`: that of both v."""
+        """Return the next slow weights, given the mean of both peers' v."""
         return heavy_ball(mean, SLOW, BEFORE, self._pull, self._momentum)
 
     def move(self, share: float, mine: Ref, reached: Ref, ranges: Ranges, *, plainly: bool) -> list[Effect]:
-        """The fast weights went that share of the way from `mine` to `reached`: the slow ones go there too.
+        """Follow the fast weights, which moved by `share` from `mine` towards `reached`.
 
-        plainly: it was no outer step, so the momentum stays.
+        `plainly` means that this was not an outer step, so the momentum is kept.
         """
         if self.are_plain:
             return []
@@ -162,27 +148,13 @@ class SlowWeights:
         return [Combine("slow", BEFORE, before, ranges=ranges), Combine("slow", SLOW, there, ranges=ranges)]
 
 
-RECENT = 3
-"""So many mixtures show what loss is usual (guess)."""
-
-MIX = Slot(Ref("mix"))
-MINE = Slot(Ref("mine"))
-ALONE = Slot(Ref("alone"))
-
-
 class Averaging:
-    """Of the own weights with those of one peer after the other.
+    """Averages the local weights with one partner at a time.
 
-    Args:
-        slow: what exchanges with momentum move.
-        age: of the own weights.
-        fragments: pieces of the weights, of which an exchange moves one.
-        turns: of a round; outer steps are taken in its first.
-
-    mixing: whose weights are let in.
+    A round has `turns` exchanges, of which the first takes the outer step.
     """
 
-    def __init__(self, slow: SlowWeights, age: Age, fragments: int, turns: int) -> None:
+    def __init__(self, slow: SlowWeights, age: Staleness, fragments: int, turns: int) -> None:
         self.mixing = Mixing()
         self.age = age
         self._recent: deque[float] = deque(maxlen=RECENT)
@@ -190,38 +162,32 @@ class Averaging:
         self._seed = self._numbers = self._last_turn = 0
 
     def start(self, seed: int, numbers: int, last_turn: int) -> list[Effect]:
-        """Begin with the weights of now.
+        """Start from the current weights, a vector of length `numbers`.
 
-        Args:
-            seed: of the swarm.
-            numbers: in the vector of weights.
-            last_turn: from then on nobody trains: everything moves, without momentum; 0: never.
+        From `last_turn` on, unless it is 0, training is over and all weights move without momentum.
         """
         self._seed, self._numbers, self._last_turn = seed, numbers, last_turn
         return self._slow.begin()
 
     def jump(self, step: int, age: int | None) -> list[Effect]:
-        """The weights are others now, of that age; None: own ones of before."""
+        """Reset after adopting a peer's weights of that age, or after a rollback if `age` is None."""
         if age is not None:
             self.age.take_over(step, age)
         return self._slow.begin()
 
     def moves_all(self, turn: int) -> bool:
-        """Say whether no piece is left out in a turn: what is shown is of use by itself."""
+        """Return whether a turn exchanges complete weights."""
         return not self._ranges(turn)
 
     def shows_alike(self, turn: int, other: int) -> bool:
-        """Say whether what was written for one turn will do for another."""
-        return turn == other or (self._ranges(turn), self._shows_own(turn)) == (
-            self._ranges(other),
-            self._shows_own(other),
-        )
+        """Return whether a snapshot published for one turn also fits another."""
+        return self._ranges(turn) == self._ranges(other) and self._shows_own(turn) == self._shows_own(other)
 
     def write(self, tag: str, turn: int, codec: str | None = None) -> list[Effect]:
-        """Write what the partner is to see, and keep a copy where that is not all. The end is exact."""
+        """Publish a snapshot, keeping a full copy if it differs. The final turns are not compressed."""
         codec = None if self._is_last(turn) else codec
         ranges = self._ranges(turn)
-        copy = Combine(tag, MINE, ((1.0, OWN),))
+        copy = copy_to(tag, MINE, OWN)
         if not self._shows_own(turn):
             return [copy, self._slow.show(MINE), Publish(tag, SHOWN, codec=codec, ranges=ranges)]
         return (
@@ -229,13 +195,13 @@ class Averaging:
         )
 
     def keep(self, tag: str) -> list[Effect]:
-        """Keep a copy, as nothing is written."""
-        return [Combine(tag, MINE, ((1.0, OWN),))]
+        """Take a snapshot without publishing it."""
+        return [copy_to(tag, MINE, OWN)]
 
     def measure(self, tag: str, meeting: Meeting, examples_max: int, *, quick: bool = False) -> list[Effect]:
-        """Both are here: measure what the own weights would become, and what without the partner.
+        """Evaluate the mixture and, as a baseline, the weights without the partner.
 
-        quick: leave the latter out for a partner with a good record; then see `is_in_doubt`.
+        `quick` skips the baseline for a partner with a good record; check `is_in_doubt` afterwards.
         """
         ranges, mine = self._ranges(meeting.turn), self._mine(meeting)
         if self._is_outer(meeting.turn):
@@ -244,25 +210,24 @@ class Averaging:
         else:
             alone = MINE if ranges else mine
             made = [(MIX, self._target(meeting))]
-        rest = [Combine(tag, slot, ((1.0, MINE),)) for slot, _ in made] if ranges else []
+        rest = [copy_to(tag, slot, MINE) for slot, _ in made] if ranges else []
         mixed = [Combine(tag, slot, terms, ranges=ranges) for slot, terms in made]
         if quick and meeting.share <= 0.5 and self.mixing.has_helped(peer_text(meeting.partner)):
             return [*rest, *mixed, Evaluate(tag, (MIX,), examples_max=examples_max, origin=alone)]
         return [*rest, *mixed, Evaluate(tag, (alone, MIX), examples_max=examples_max)]
 
     def is_in_doubt(self, event: Evaluated) -> bool:
-        """Say whether a mixture that was measured alone is worse than recent ones: then both are measured."""
-        return len(event.losses) == 1 and not is_harmless(
-            max(self._recent, default=math.nan), event.losses[0]
-        )
+        """Return whether a quick evaluation was worse than recent ones and needs its baseline."""
+        worst = max(self._recent, default=math.nan)
+        return len(event.losses) == 1 and not is_harmless(worst, event.losses[0])
 
     def accepts(self, meeting: Meeting, event: Evaluated, unlike: float = 0.0) -> bool:
-        """Decide by the running effect of this peer; unlike: see the setting.
+        """Decide by the partner's running effect. `unlike` is the setting of that name.
 
-        Its age is a claim: beyond the middle it leads only where that is better here.
+        Age is only a claim, so a share above one half must actually lower the loss.
         """
         own, mixed = event.losses[0], event.losses[-1]
-        # A mixture that is worse by less than half the error of the measurement is not held against the peer.
+        # A rise of less than half a standard error is not held against the peer.
         error = event.differences[-1] if event.differences else 0.0
         excused = (error / 2 if math.isfinite(error) else 0.0) + unlike * (abs(own) + 1)
         judged = max(own, mixed - excused) if mixed > own else mixed
@@ -272,11 +237,11 @@ class Averaging:
         return accepted
 
     def usual_share(self, meeting: Meeting, event: Evaluated) -> float:
-        """Return the share of the way that is no longer than usual."""
+        """Return the factor that clips the move to a typical length."""
         return self.mixing.share(math.sqrt(self._pieces(meeting.turn)) * event.distances[-1] / meeting.share)
 
     def move(self, meeting: Meeting, share: float) -> list[Effect]:
-        """Go that share of the way to what was measured."""
+        """Move by `share` towards the evaluated mixture."""
         ranges, mine = self._ranges(meeting.turn), self._mine(meeting)
         terms: dict[Ref, float] = {OWN: 1.0}
         for part, ref in self._target(meeting):
@@ -303,12 +268,10 @@ class Averaging:
         return self._fragments if self._ranges(turn) else 1
 
     def _mine(self, meeting: Meeting) -> Ref:
-        """Return the own weights of then, as the codec left them: what both lose, the sum does not."""
-        seen = meeting.mine is not None and self._shows_own(meeting.turn)
-        return meeting.mine if seen and meeting.mine is not None else MINE
+        """Return the local snapshot as the partner decodes it, so that compression preserves the sum."""
+        return meeting.mine if meeting.mine is not None and self._shows_own(meeting.turn) else MINE
 
     def _target(self, meeting: Meeting) -> Terms:
-        """Return what the two come to."""
         assert meeting.theirs is not None
         mean: Terms = ((meeting.share, meeting.theirs.blob), (1 - meeting.share, meeting.mine or MINE))
         return self._slow.target(mean) if self._is_outer(meeting.turn) else mean

@@ -1,42 +1,45 @@
-"""What a swarm may decide on about its averaging."""
+"""Settings of `gossip`."""
 
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from p2ptrain.strategies.gossip.averaging import MOMENTUM_MAX
+from p2ptrain.strategy.base import PositiveInt
 from p2ptrain.strategy.contract import Context
 
 USUAL_STEPS = 50
 
+MOMENTUM_MAX = 0.9
+"""Pairwise averaging diverges from this momentum up (measured)."""
+
 
 class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Settings, equal for the swarm. Defaults: measured on small nets, 2026-11, unless said otherwise.
+    """Settings shared by the whole swarm. Defaults were measured on small models unless noted.
 
-    exchange_steps: optimiser steps of a round; 0: as few as pay, by what an exchange costs here and by the
-        owner's budget. With another `mode`, `partners`, `exchanges`, `fragments` or outer step, 0 means 50.
-    exchanges: exchanges a round, one after the other; log2 of the number of peers for skewed data.
-    mix_examples: held-out examples on which a mixture is measured; 0: four batches, from 16 to 128.
-    report_s: time between two measurements of the own loss, or 200 times as long as one takes (guess).
-    ask_again_s: a question without answer is repeated after this: messages get lost (guess).
-    timeout_s: an exchange with a silent partner is given up after this, or 4 times the usual (guess).
-    settle_s: at the end, so long is waited for the others, or a quarter of the own time (guess).
-    consensus: exchanges without training at the end, for each doubling of the number of peers.
-    partners: `pairs` by the law, which ends in the same point; `random` by chance, to compare.
-    mode: `swap`: two peers give each other their weights; `push_sum`: one gives and does not wait.
-    fragments: an exchange moves one of so many pieces of the weights, but all at the end.
-    outer, b, g: momentum of exchanges, weight of the way since the last one, pull to the partner (NoLoCo,
-        2506.10911). By default plain averaging; skewed data: .3 to .5, .7, .7. It begins again from zero when
-        the trainer is started again.
-    scale_lr: members take longer steps, the more of them there are; false: the task's optimiser as it is.
-    unlike: where members bring their own data, a mixture may raise the loss here by this * (loss + 1) more
-        than elsewhere. It lets unlike texts mix, and liars do more harm (measured on two texts).
-    alike_from: peers whose weights have at least this share of the other's steps behind them, or lack
-        no more than four rounds, count alike; others by their steps. 0: all count alike (guess).
+    exchange_steps: optimiser steps per round; 0 chooses from the cost of an exchange and the user's budget.
+        With a non-default `mode`, `partners`, `exchanges`, `fragments` or outer step, 0 means 50.
+    exchanges: consecutive exchanges per round; use log2 of the number of peers for skewed data.
+    mix_examples: validation examples for evaluating a mixture; 0 means four batches, from 16 to 128.
+    report_s: the time between evaluations of the local loss, at least 200 times their duration (guess).
+    ask_again_s: an unanswered request is repeated after this time (guess).
+    timeout_s: a silent partner times out after this, or after 4 typical exchanges if that is longer (guess).
+    settle_s: a finished peer waits this long for the others, or a quarter of its running time (guess).
+    consensus: final exchanges without training, per doubling of the number of peers.
+    partners: `pairs` follows a schedule that converges to one point; `random` is a baseline.
+    mode: `swap` exchanges weights both ways; `push_sum` sends them one way without waiting.
+    fragments: each exchange moves one of this many parts of the weights; the final exchanges move all.
+    outer, b, g: outer momentum, weight of the local delta, and pull towards the partner (NoLoCo,
+        2506.10911). The default is plain averaging; for skewed data try 0.3 to 0.5, 0.7 and 0.7. The momentum
+        resets when the trainer restarts.
+    scale_lr: take longer steps as more members join; false leaves the task's optimiser unchanged.
+    unlike: if members bring their own data, a mixture may raise the local loss by a further this * (loss +
+        1). It lets dissimilar texts mix, but lets liars do more harm (measured on two texts).
+    alike_from: two peers count equally if one has at least this share of the other's steps or is at most
+        four rounds behind; otherwise they are weighted by steps. With 0 all count equally (guess).
     """
 
     exchange_steps: Annotated[int, Meta(ge=0)] = 0
-    exchanges: Annotated[int, Meta(ge=1)] = 1
+    exchanges: PositiveInt = 1
     mix_examples: Annotated[int, Meta(ge=0)] = 0
     report_s: Annotated[float, Meta(gt=0)] = 2.0
     ask_again_s: Annotated[float, Meta(gt=0)] = 1.0
@@ -55,22 +58,23 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     @property
     def round_steps(self) -> int:
-        """Steps of a round where they are not chosen by measurement."""
+        """Steps per round when they are not chosen by measurement."""
         return self.exchange_steps or USUAL_STEPS
 
     @property
     def is_paced(self) -> bool:
-        """Whether each exchange sets the time of the next; else they follow from the step number."""
+        """Whether each exchange schedules the next. Otherwise they follow the step count."""
         is_plain = (self.outer, self.b, self.g, self.exchanges, self.fragments) == (0, 1, 1, 1, 1)
         return not self.exchange_steps and is_plain and (self.mode, self.partners) == ("swap", "pairs")
 
     def examples(self, ctx: Context) -> int:
-        """Return how many held-out examples a mixture is measured on."""
+        """Return the number of validation examples for evaluating a mixture."""
         return self.mix_examples or min(max(16, 4 * ctx.pacing.gauges.batch), 128)
 
     def __post_init__(self) -> None:
-        """Refuse what is known to fail."""
         if self.outer >= MOMENTUM_MAX:
-            raise ValueError(f"`outer` from {MOMENTUM_MAX} on diverges in pairs; take .3 to .5")
+            raise ValueError(f"`outer` of {MOMENTUM_MAX} or more diverges in pairs; use 0.3 to 0.5")
         if self.mode == "push_sum" and (self.fragments > 1 or (self.outer, self.b, self.g) != (0, 1, 1)):
-            raise ValueError("`push_sum` gives whole weights as they are: no `fragments`, `outer`, `b`, `g`")
+            raise ValueError(
+                "`push_sum` sends whole weights and does not support `fragments`, `outer`, `b` or `g`"
+            )

@@ -1,8 +1,4 @@
-"""A meeting of two peers: who asked, what was written, fetched, asked again, and why it failed.
-
-Messages are lost, doubled and late, and partners die: how two snapshots come together all the same. What is
-shown, and what is done with the two, is the strategy's affair.
-"""
+"""Schedules and carries out the exchange of two snapshots, despite lost messages and failing partners."""
 
 from collections.abc import Callable
 from enum import Enum, auto
@@ -17,31 +13,32 @@ from p2ptrain.protocol.effects import Effect, Send, SetTimer
 from p2ptrain.protocol.inputs import FetchFailed, LearnFailed, PeerDown, Published, TimerFired
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
+from p2ptrain.strategy.bookkeeping import Tags
 from p2ptrain.strategy.contract import Context, Event, fetch_s
 
 FETCH_TRIES = 3
 
-PATIENCE_MAX = 12.0
-"""No silent partner is waited for longer than so many times `timeout_s`. Nor are weights on their way, unless
-4 times the usual is more, or no usual is known yet: then a fetch takes as long as it may (guess)."""
+TIMEOUT_FACTOR = 12.0
+"""Caps the wait for a silent partner, as a multiple of `timeout_s`. A transfer may also take 4 typical
+exchanges, or the full download timeout before any has been measured (guess)."""
 
-PREPARING = 4
-"""The partner may need so many times as long as this node to write its weights: a trainer writes between two
-steps, which take seconds on a slow computer (guess)."""
+PUBLISH_FACTOR = 4
+"""The partner may take this many times as long to publish. A trainer publishes only between steps, which
+take seconds on a slow computer (guess)."""
 
 WAIT_MAX_S = 3600.0
-"""No peer is left alone for longer on its own word (guess)."""
+"""The longest wait that a peer can request (guess)."""
 
 USUAL_S = 0.2
-"""Before the first meeting (guess)."""
+"""The assumed duration of an exchange before the first one (guess)."""
 
 
 class Swap(Message, frozen=True):
-    """My weights of this moment, give me yours.
+    """Offers a snapshot of the sender's weights and requests the recipient's.
 
-    number: the starter's count of meetings.
-    turn: of the law of pairs, where the starter is.
-    age: steps behind the weights.
+    number: the initiator's count of exchanges.
+    turn: the initiator's turn in the pairing schedule.
+    age: the steps behind the weights.
     """
 
     number: Natural
@@ -52,7 +49,7 @@ class Swap(Message, frozen=True):
 
 
 class Answer(Message, frozen=True):
-    """Mine, for the exchange of that number of yours."""
+    """Replies to the `Swap` with this number with a snapshot of the sender's weights."""
 
     number: Natural
     blob: BlobName
@@ -61,9 +58,9 @@ class Answer(Message, frozen=True):
 
 
 class Busy(Message, frozen=True):
-    """Not now: another exchange is under way, or the last one was too recent.
+    """Declines an exchange because another is in progress or the last one was too recent.
 
-    wait_s: do not ask me for so long.
+    wait_s: how long to wait before asking again.
     """
 
     number: Natural
@@ -71,21 +68,21 @@ class Busy(Message, frozen=True):
 
 
 class Meeting(Struct):
-    """Who meets, and the two snapshots as far as they are known.
+    """The state of one exchange.
 
-    number: the starter's count of meetings. turn: where the starter is.
-    age, their_age: steps behind the weights that are shown.
-    mass: what the starter gives along (push-sum).
-    mine: shown to the partner, if this node `shows` anything.
-    fetched: theirs was asked for; failures: so often it did not come.
-    until: nothing is due before: weights are on their way, or the own trainer is asked, which answers.
-    share: of theirs in the mixture.
+    number, turn: as counted by the initiator.
+    age, their_age: the steps behind each snapshot.
+    mass: the push-sum mass that the initiator sends.
+    mine: the published local snapshot, if this node `shows` one.
+    fetched, failures: whether the partner's snapshot was requested, and how often that failed.
+    until: the timeout starts only then, because a transfer or the local trainer is busy.
+    share: the partner's share in the mixture.
     """
 
     partner: PeerId
     number: int
     turn: int
-    starter: bool
+    is_initiator: bool
     begun: Seconds
     age: int = 0
     their_age: int = 0
@@ -101,27 +98,25 @@ class Meeting(Struct):
 
     @property
     def is_prepared(self) -> bool:
-        """Whether the own part is done."""
+        """Whether the local snapshot is published or not needed."""
         return self.mine is not None or not self.shows
 
 
-def say_swap(meeting: Meeting) -> list[Effect]:
-    """Show the own snapshot, and ask for the other or answer."""
+def announce_swap(meeting: Meeting) -> list[Effect]:
+    """Announce the local snapshot in a request or a reply."""
     if meeting.mine is None:
         return []
     number, shown = meeting.number, (meeting.mine, meeting.mine_bytes)
     swap, answer = Swap(number, *shown, meeting.turn, meeting.age), Answer(number, *shown, meeting.age)
-    return [Send(meeting.partner, swap if meeting.starter else answer)]
+    return [Send(meeting.partner, swap if meeting.is_initiator else answer)]
 
 
-class Failure(Struct, frozen=True):
-    """The meeting is in vain."""
-
+class ExchangeFailure(Struct, frozen=True):
     why: str
 
 
-class Heard(Enum):
-    """What a question means to who hears it."""
+class RequestKind(Enum):
+    """How an incoming request relates to the exchange in progress."""
 
     NEW = auto()
     BUSY = auto()
@@ -129,19 +124,13 @@ class Heard(Enum):
 
 
 class Exchange:
-    """At most one meeting at a time.
+    """Runs one exchange at a time; `meeting` is the current one.
 
     Args:
-        ask_again_s: what was said is said again after this, while nothing came.
-        timeout_s: a silent partner is given up after this, or 4 times the usual. Who has shown its weights
-            is not silent.
-        say: tells the partner what it needs to know, once the own snapshot is written.
-        prefix: of tags and timer, where a strategy has several of these.
-
-    meeting: the one under way.
+        ask_again_s, timeout_s: see `Config`. A partner whose snapshot is downloading is not silent.
+        say: announces the local snapshot once it is published.
+        prefix: separates the tags and timers of several instances.
     """
-
-    __slots__ = ("_ask_again_s", "_count", "_durations", "_prefix", "_say", "_timeout_s", "meeting")
 
     def __init__(
         self,
@@ -152,70 +141,63 @@ class Exchange:
     ) -> None:
         self.meeting: Meeting | None = None
         self._ask_again_s, self._timeout_s, self._say, self._prefix = ask_again_s, timeout_s, say, prefix
-        self._count = 0
+        self.tag = Tags(prefix)
         self._durations: list[Seconds] = []
-
-    def tag(self, what: str) -> str:
-        """Name what is asked for this meeting: answers to an earlier one mean nothing."""
-        return f"{self._prefix}{what}:{self._count}"
 
     @property
     def turn(self) -> int:
-        """Of the meeting under way."""
         return self.meeting.turn if self.meeting is not None else 0
 
     @property
     def next_number(self) -> int:
-        """Of a question that this node asks now."""
-        return self._count + 1
+        return self.tag.count + 1
 
     def begin(self, meeting: Meeting) -> list[Effect]:
-        """Meet; what is to be shown is to be written under the tag `swap`."""
+        """Start an exchange. The caller publishes the snapshot under the tag `swap`."""
         self.meeting = meeting
-        self._count += 1
+        self.tag.advance()
         meeting.until = inf if meeting.shows else meeting.begun
         return [SetTimer(f"{self._prefix}exchange", self._ask_again_s)]
 
-    def hear(self, me: PeerId, question: Meeting) -> Heard:
-        """Take in that somebody asks; both may have asked at once, and either question may be lost.
+    def hear(self, me: PeerId, request: Meeting) -> RequestKind:
+        """Classify a request. Both peers may have asked at once, and either request may be lost.
 
-        The question of who is behind counts, or else of the smaller id.
+        The request with the earlier turn wins, and then the one from the smaller id.
         """
         meeting = self.meeting
         if meeting is None:
-            return Heard.NEW
-        if meeting.partner != question.partner or (meeting.starter and meeting.theirs is not None):
-            return Heard.BUSY
-        if not meeting.starter:
-            return Heard.KNOWN if meeting.number == question.number else Heard.NEW
-        if (question.turn, question.partner) < (meeting.turn, me):
-            meeting.starter, meeting.theirs, meeting.their_age = False, question.theirs, question.their_age
-            meeting.number, meeting.turn = question.number, question.turn
-        return Heard.KNOWN
+            return RequestKind.NEW
+        if meeting.partner != request.partner or (meeting.is_initiator and meeting.theirs is not None):
+            return RequestKind.BUSY
+        if not meeting.is_initiator:
+            return RequestKind.KNOWN if meeting.number == request.number else RequestKind.NEW
+        if (request.turn, request.partner) < (meeting.turn, me):
+            meeting.is_initiator, meeting.theirs, meeting.their_age = False, request.theirs, request.their_age
+            meeting.number, meeting.turn = request.number, request.turn
+        return RequestKind.KNOWN
 
     def is_with(self, sender: PeerId, number: int) -> bool:
-        """Say whether that is the meeting under way, and this node asked."""
+        """Return whether a reply belongs to the current exchange, started by this node."""
         now = self.meeting
-        return now is not None and now.starter and (now.partner, now.number) == (sender, number)
+        return now is not None and now.is_initiator and (now.partner, now.number) == (sender, number)
 
     def answer(self, ctx: Context, theirs: Offer, their_age: int) -> list[Effect]:
-        """The partner shows its snapshot."""
+        """Download the snapshot in the partner's reply."""
         if self.meeting is None or self.meeting.theirs is not None:
             return []
         self.meeting.theirs, self.meeting.their_age = theirs, their_age
         return self._fetch(ctx)
 
-    def handle(self, ctx: Context, event: Event) -> list[Effect] | Failure:
-        """Answer an event."""
+    def handle(self, ctx: Context, event: Event) -> list[Effect] | ExchangeFailure:
         meeting = self.meeting
         if meeting is None:
             return []
         match event:
             case Published() if event.tag == self.tag("swap") and meeting.mine is None:
                 meeting.mine, meeting.mine_bytes = event.blob, event.size_bytes
-                late_s = min(PREPARING * (ctx.now - meeting.begun), PATIENCE_MAX * self._timeout_s)
-                if meeting.starter and meeting.mass:  # who is given something speaks when it is fetched
-                    late_s = max(late_s, self._bearable_s(fetch_s(event.size_bytes)))
+                late_s = min(PUBLISH_FACTOR * (ctx.now - meeting.begun), TIMEOUT_FACTOR * self._timeout_s)
+                if meeting.is_initiator and meeting.mass:  # a push is acknowledged only after the download
+                    late_s = max(late_s, self._transfer_timeout_s(fetch_s(event.size_bytes)))
                 meeting.until = ctx.now + late_s
                 return self.show(ctx)
             case TimerFired(key=key) if key == f"{self._prefix}exchange":
@@ -223,33 +205,33 @@ class Exchange:
             case FetchFailed(blob=blob) if meeting.theirs is not None and meeting.theirs.blob == blob:
                 return self._on_fetch_failed(ctx, meeting)
             case LearnFailed() if event.tag in (self.tag("swap"), self.tag("mix")):
-                return Failure("weights were gone")
+                return ExchangeFailure("weights were gone")
             case PeerDown(peer=peer) if peer == meeting.partner:
-                return Failure("partner lost")
+                return ExchangeFailure("partner lost")
             case _:
                 return []
 
     def show(self, ctx: Context) -> list[Effect]:
-        """Tell the partner where the own snapshot is, as soon as there is one, and get theirs."""
+        """Announce the local snapshot, if it is ready, and download the partner's."""
         if self.meeting is None or not self.meeting.is_prepared:
             return []
         return [*self._say(self.meeting), *self._fetch(ctx)]
 
     def is_complete(self, blob: BlobId) -> bool:
-        """Say whether this is what was missing: then it is to be measured."""
+        """Return whether this blob completes the pair of snapshots."""
         now = self.meeting
         return now is not None and now.is_prepared and now.theirs is not None and now.theirs.blob == blob
 
-    def end(self, ctx: Context, *, well: bool) -> Meeting | None:
-        """The meeting is over; how long a good one takes is remembered."""
+    def end(self, ctx: Context, *, succeeded: bool) -> Meeting | None:
+        """End the exchange, recording its duration if it succeeded."""
         meeting, self.meeting = self.meeting, None
-        if meeting is not None and well:
+        if meeting is not None and succeeded:
             self._durations = [*self._durations[-7:], ctx.now - meeting.begun]
         return meeting
 
     @property
     def usual_s(self) -> Seconds:
-        """How long a meeting takes here."""
+        """The median duration of recent exchanges."""
         return median(self._durations) if self._durations else USUAL_S
 
     def _fetch(self, ctx: Context) -> list[Effect]:
@@ -257,27 +239,27 @@ class Exchange:
         if meeting is None or meeting.theirs is None or not meeting.is_prepared or meeting.fetched:
             return []
         fetch = ctx.fetch(meeting.partner, meeting.theirs)
-        fetch = replace(fetch, timeout_s=self._bearable_s(fetch.timeout_s))
+        fetch = replace(fetch, timeout_s=self._transfer_timeout_s(fetch.timeout_s))
         meeting.fetched, meeting.until = True, max(meeting.until, ctx.now + fetch.timeout_s)
         return [fetch]
 
-    def _bearable_s(self, may_take_s: Seconds) -> Seconds:
-        """Return how long weights may be on their way: as a fetch, until it is known what is usual."""
-        most_s = max(PATIENCE_MAX * self._timeout_s, 4 * self.usual_s)
+    def _transfer_timeout_s(self, may_take_s: Seconds) -> Seconds:
+        """Shorten a download timeout once the typical duration is known."""
+        most_s = max(TIMEOUT_FACTOR * self._timeout_s, 4 * self.usual_s)
         return min(may_take_s, most_s) if self._durations else may_take_s
 
-    def _on_fetch_failed(self, ctx: Context, meeting: Meeting) -> list[Effect] | Failure:
+    def _on_fetch_failed(self, ctx: Context, meeting: Meeting) -> list[Effect] | ExchangeFailure:
         meeting.failures += 1
         if meeting.failures >= FETCH_TRIES or not ctx.trusts(meeting.partner):
-            return Failure("weights did not come")
+            return ExchangeFailure("download failed")
         meeting.fetched = False
         return self._fetch(ctx)
 
-    def _on_timer(self, ctx: Context, meeting: Meeting) -> list[Effect] | Failure:
+    def _on_timer(self, ctx: Context, meeting: Meeting) -> list[Effect] | ExchangeFailure:
         usual_s, timeout_s = self.usual_s, self._timeout_s
-        patience_s = min(max(timeout_s, 4 * usual_s), PATIENCE_MAX * timeout_s)
-        left_s = meeting.until + patience_s - ctx.now
+        wait_s = min(max(timeout_s, 4 * usual_s), TIMEOUT_FACTOR * timeout_s)
+        left_s = meeting.until + wait_s - ctx.now
         if left_s <= 0.01:
-            return Failure("no answer in time")
-        again = self.show(ctx) if meeting.starter and meeting.theirs is None else []
+            return ExchangeFailure("timed out")
+        again = self.show(ctx) if meeting.is_initiator and meeting.theirs is None else []
         return [*again, SetTimer(f"{self._prefix}exchange", min(left_s, self._ask_again_s))]

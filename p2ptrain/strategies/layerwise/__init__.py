@@ -1,16 +1,18 @@
-"""Layers trained at once by different peers: each takes a block from common weights, then all are joined.
+"""Layer-wise training: peers train different blocks of layers in parallel, and the blocks are then merged.
 
-A round: the coordinator names the common weights and gives everyone a block of layers; each measures the
-weights, trains its block on its own data for some steps, and offers these layers only; the coordinator joins
-what came, compares the whole with the weights before, leaves out what makes it worse, and names the next
-common weights. Several peers on one block are averaged, and stand in for each other. In mode `local` a block
-lowers a loss of its own through a head of its own, so that nothing behind it has to be computed: this is
-what makes rounds shorter than training whole. In mode `global` it lowers the loss of the whole net, the
-other layers standing still, and a search along the line finds how far to go.
+In each round the coordinator announces the global weights and assigns each peer a block. The peer checks the
+weights, trains its block on its own data and publishes only those layers. The coordinator merges the blocks,
+compares the result with the previous weights, drops harmful blocks and announces the next global weights.
+Peers on the same block are averaged and act as each other's backup.
 
-Who coordinates is decided by a law of terms (strategy/leader_election.py); a new coordinator asks everybody for the newest
-weights and goes on from them, with the layers that are trained already. A peer that is alone trains whole.
-Sources: parallel layers, Zykina and Sharun 2025; losses of their own, Belilovsky 2020 and Nokland 2019.
+In `local` mode a block minimises its own loss through an auxiliary head. Later layers need not be computed,
+which makes rounds shorter than full training. In `global` mode it minimises the whole model's loss with the
+other layers frozen, and a line search picks the step size.
+
+The coordinator is elected (strategy/leader_election.py). A new one asks all peers for the newest weights and
+resumes from them, keeping the blocks already trained. A lone peer trains the whole model.
+
+Sources: parallel layers, Zykina and Sharun 2025; local losses, Belilovsky 2020 and Nokland 2019.
 """
 
 import math
@@ -19,42 +21,31 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect, Send, SetTimer
-from p2ptrain.protocol.inputs import (
-    Evaluated,
-    Layer,
-    LearnFailed,
-    PeerDown,
-    Published,
-    TimerFired,
-    Trained,
-    TrainerReady,
-)
 from p2ptrain.protocol.messages import Message, Offer
+from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.strategies.layerwise.config import Config, Mode
-from p2ptrain.strategies.layerwise.coordinator import Coordinator, Plan, is_block
-from p2ptrain.strategies.layerwise.failover import Newest
-from p2ptrain.strategies.layerwise.messages import Assign, Here, Lead, Result, delivery_of
-from p2ptrain.strategies.layerwise.rounds import STEPS_MAX
-from p2ptrain.strategies.layerwise.worker import PHASES, Phase, Work, Worker, left_of
+from p2ptrain.strategies.layerwise.config import LEFT_MAX, Config
+from p2ptrain.strategies.layerwise.coordinator import BlockCoordinator
+from p2ptrain.strategies.layerwise.messages import Assign, Here, Lead, Result
+from p2ptrain.strategies.layerwise.worker import PHASES, BlockJob, BlockWorker, Phase
 from p2ptrain.strategy import progress
+from p2ptrain.strategy.catch_up import RoundWeights
 from p2ptrain.strategy.contract import Context, Event, Told
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
 from p2ptrain.strategy.finalisation import Finalisation
+from p2ptrain.strategy.layer_blocks import is_block
 from p2ptrain.strategy.leader_election import LeaderElection, within_reach
 from p2ptrain.strategy.progress import Progress
 
 ALONE_STEPS = 50
-TURNS = 4
-NEVER = 2**31
-"""Rounds before everyone moves on (guess), and more than there are."""
 
 SLACK = 1.5
-"""Who told a result asks again when the answer takes this many times as long as usual (guess)."""
+"""A result is resent when the reply takes this many times as long as usual (guess)."""
 
-ASK_DOUBLINGS = 3
-"""Who waits for work asks less and less often, up to 8 times the first wait (guess)."""
+BACKOFF_MAX = 8
+"""An idle worker's polling interval grows to this multiple of `ask_again_s` (guess)."""
 
 __all__ = ["MESSAGES", "PHASES", "Config", "Phase", "Strategy"]
 
@@ -63,72 +54,65 @@ MESSAGES: tuple[type[Message], ...] = (Lead, Here, Assign, Result)
 
 
 class Memory(Struct, frozen=True):
-    """What survives a restart of the program."""
+    """State that survives a restart."""
 
     keep: Offer | None
     lr_scale: float
     term: int
-    newest: Newest | None
+    newest: RoundWeights | None
 
 
 class Strategy:
-    """One peer: a worker, and the coordinator in its terms."""
+    """A worker that also coordinates when elected."""
 
     def __init__(self, config: Config) -> None:
         self._config = config
         self._own = Progress()
-        self._ending = Finalisation(config.settle_s, config.tolerance)
-        self._lease = LeaderElection()
+        self._finalisation = Finalisation(config.settle_s, config.tolerance)
+        self._election = LeaderElection()
         self._latest = (0, 0)
         self._waits = AdaptiveDeadline(config.ask_again_s, config.deadline_s)
-        self._waiting_since = self._ask_at = self._hold_until = self._company = 0.0
+        self._waiting_since = self._ask_at = self._hold_until = self._peers_seen = 0.0
         self._asked = 0
-        self._steps_max = config.round_steps or STEPS_MAX
         self._build((), 1)
 
-    def _build(self, layers: tuple[Layer, ...], parts: int) -> None:
-        """A net that is not known in layers is one."""
-        self._layers = layers or (Layer((), 1.0),)
-        plan = plan_of(self._config, parts)
-        self._worker = Worker(self._own, self._layers, plan, self._config.report_s)
-        self._coordinator = Coordinator(plan, self._layers, lambda ctx: left_of(ctx, self._own))
+    def _build(self, layers: tuple[inputs.Layer, ...], parts: int) -> None:
+        """Create both roles. A model with unknown layers counts as one layer."""
+        self._layers = layers or (inputs.Layer((), 1.0),)
+        self._worker = BlockWorker(self._config, self._layers, self._own)
+        self._newest = self._worker.newest
+        self._coordinator = BlockCoordinator(self._config, self._layers, parts, self._own, self._newest)
 
-    def start(self, ctx: Context, ready: TrainerReady) -> list[Effect]:
-        """Look for the others, or go on from the checkpoint."""
+    def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         self._own.take(ready)
         self._build(ready.layers, ctx.manifest.parts)
-        worker = self._worker
         if ready.memory:
             memory = msgspec.msgpack.decode(ready.memory, type=Memory)
-            self._own.lr_scale, self._lease.term = memory.lr_scale, memory.term
-            self._own.keep = progress.BestCheckpoint(ctx.best_kept(memory.keep))
-            newest = memory.newest
-            worker.newest = newest if newest and ctx.holds(newest.offer.blob) else None
-            worker.number = newest.number if newest else 0
-        self._waiting_since = self._company = ctx.now
+            self._own.restore(ctx, memory.keep, memory.lr_scale)
+            self._election.term = memory.term
+            if memory.newest is not None:
+                self._newest.round, self._newest.weights = memory.newest.number, ctx.held(memory.newest.offer)
+        self._waiting_since = self._peers_seen = ctx.now
         return self._tick(ctx)
 
     def memory(self) -> bytes:
-        """Keep the best offer, the learning rate, the term, and the newest common weights."""
-        own, newest = self._own, self._worker.newest
-        return msgspec.msgpack.encode(Memory(own.keep.offer, own.lr_scale, self._lease.term, newest))
+        own, newest = self._own, self._newest.snapshot()
+        return msgspec.msgpack.encode(Memory(own.keep.offer, own.lr_scale, self._election.term, newest))
 
     def activity(self) -> str:
-        """Say what goes on."""
-        joins = "; joining everybody's layers" if self._coordinator.is_active else ""
+        joins = "; merging the peers' layers" if self._coordinator.is_active else ""
         return f"{self._worker.phase}{joins}"
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        """Answer an event."""
         worker = self._worker
         match event:
             case _ if worker.phase is Phase.DONE:
                 return []
-            case TimerFired(key="tick"):
+            case inputs.TimerFired(key="tick"):
                 return self._tick(ctx)
             case Told(sender=sender, message=message):
-                return self._on_told(ctx, sender, message) if ctx.trusts(sender) else []
-            case PeerDown(peer=peer) if peer == self._lease.holder and worker.phase is Phase.WAIT:
+                return self._on_message(ctx, sender, message) if ctx.trusts(sender) else []
+            case inputs.PeerDown(peer=peer) if peer == self._election.holder and worker.phase is Phase.WAIT:
                 return [SetTimer("tick", 0.0)]
             case _ if worker.phase is Phase.SETTLE:
                 effects = self._settle(ctx, event)
@@ -139,60 +123,60 @@ class Strategy:
     def _on_own_work(self, ctx: Context, event: Event) -> list[Effect]:
         worker = self._worker
         before = worker.phase
-        if isinstance(event, Trained):
+        if isinstance(event, inputs.Trained):
             self._own.take(event)
             if worker.phase is Phase.ALONE:
-                worker.turn("steps taken")
+                worker.advance("steps taken")
         match event:
-            case Evaluated(tag="own"):
+            case inputs.Evaluated(tag="own"):
                 effects = self._own.on_measured(ctx, event, ctx.manifest.seed)
-            case Published(tag=progress.TAG) | LearnFailed(tag=progress.TAG):
+            case inputs.Published(tag=progress.TAG) | inputs.LearnFailed(tag=progress.TAG):
                 effects = self._own.on_kept(event)
             case _:
                 effects = worker.handle(ctx, event)
         is_free = worker.phase is Phase.WAIT and before is not Phase.WAIT
         return [*effects, *(self._wait(ctx, before) if is_free else [])]
 
-    # -- time --------------------------------------------------------------------------------------
+    # -- timers ------------------------------------------------------------------------------------
 
     def _tick(self, ctx: Context) -> list[Effect]:
-        """Whatever was lost is asked for again, and whoever is gone is replaced."""
+        """Repeat unanswered requests and run the election."""
         effects: list[Effect] = [SetTimer("tick", self._config.ask_again_s)]
         worker, coordinator = self._worker, self._coordinator
         if ctx.paused:
             return effects
-        if companions := self._companions(ctx):
-            self._company = ctx.now
-            patience_s = self._patience_s() if worker.phase is Phase.WAIT else math.inf
-            if not self._lease.watch(ctx, patience_s, lambda peer: self._is_fit(ctx, peer)):
+        if peers := self._active_peers(ctx):
+            self._peers_seen = ctx.now
+            patience_s = self._timeout_s() if worker.phase is Phase.WAIT else math.inf
+            if not self._election.watch(ctx, patience_s, lambda peer: self._is_fit(ctx, peer)):
                 coordinator.close()
             else:
-                effects += coordinator.open(ctx, worker.newest, worker.number, companions)
-        effects += [Send(peer, Lead(self._lease.term)) for peer in coordinator.asked]
+                effects += coordinator.open(ctx, peers)
+        effects += [Send(peer, Lead(self._election.term)) for peer in coordinator.asked]
         effects += self._coordinated(ctx, coordinator.tick(ctx))
-        return [*effects, *(self._seek(ctx) if worker.phase is Phase.WAIT else [])]
+        return [*effects, *(self._find_work(ctx) if worker.phase is Phase.WAIT else [])]
 
     def _is_fit(self, ctx: Context, peer: PeerId) -> bool:
-        """Say whether a peer could coordinate."""
+        """Return whether a peer can coordinate."""
         return not self._coordinator.cannot_write if peer == ctx.me else ctx.can_take_part(peer)
 
-    def _companions(self, ctx: Context) -> list[PeerId]:
+    def _active_peers(self, ctx: Context) -> list[PeerId]:
         return list(filter(ctx.can_take_part, ctx.partners()))
 
-    def _patience_s(self) -> Seconds:
+    def _timeout_s(self) -> Seconds:
         usual = self._waits.usual_s
         most = 3 * self._config.patience_s if usual is None else 2 * self._waits.deadline_s
         return max(self._config.patience_s, most)
 
-    # -- what others say ---------------------------------------------------------------------------
+    # -- messages ----------------------------------------------------------------------------------
 
-    def _on_told(self, ctx: Context, sender: PeerId, message: Message) -> list[Effect]:
+    def _on_message(self, ctx: Context, sender: PeerId, message: Message) -> list[Effect]:
         match message:
-            case Lead() if self._lease.renew(ctx, sender, message.term):
+            case Lead() if self._election.renew(ctx, sender, message.term):
                 self._coordinator.close()
                 result = [Send(sender, self._result())] if self._worker.result else []
                 return [Send(sender, self._here(ctx)), *result]
-            case Assign() if self._lease.renew(ctx, sender, message.term):
+            case Assign() if self._election.renew(ctx, sender, message.term):
                 self._coordinator.close()
                 return self._on_assign(ctx, sender, message)
             case Here() | Result() if self._is_asked(ctx, message.term):
@@ -201,27 +185,27 @@ class Strategy:
                 return []
 
     def _is_asked(self, ctx: Context, term: int) -> bool:
-        """Say whether this peer coordinates that term: who speaks of a later one found the others gone."""
-        if term > self._lease.term and self._is_fit(ctx, ctx.me):
-            self._lease.renew(ctx, ctx.me, term)
-        return self._lease.holder == ctx.me
+        """Return whether this node coordinates, taking over if the sender has moved to a later term."""
+        if self._is_fit(ctx, ctx.me):
+            self._election.nominate_self(ctx, term)
+        return self._election.holder == ctx.me
 
     def _on_asked(self, ctx: Context, sender: PeerId, message: Here | Result) -> list[Effect]:
-        worker, coordinator = self._worker, self._coordinator
+        coordinator = self._coordinator
         effects: list[Effect] = []
         if not coordinator.is_active:
-            effects += coordinator.open(ctx, worker.newest, worker.number, self._companions(ctx))
-            effects += [Send(peer, Lead(self._lease.term)) for peer in coordinator.asked]
+            effects += coordinator.open(ctx, self._active_peers(ctx))
+            effects += [Send(peer, Lead(self._election.term)) for peer in coordinator.asked]
         if isinstance(message, Here):
-            newest = Newest(message.round, message.newest) if message.newest else None
+            newest = RoundWeights(message.round, message.newest) if message.newest else None
             effects += coordinator.hear(ctx, sender, message.left, newest)
         elif is_block((message.begin, message.end), self._layers) and message.steps > 0:
-            effects += coordinator.take(ctx, delivery_of(sender, message, self._steps_max))
+            effects += coordinator.take(ctx, sender, message)
         return self._coordinated(ctx, effects)
 
     def _coordinated(self, ctx: Context, effects: list[Effect]) -> list[Effect]:
-        """Tell everybody what the coordinator wants, this peer too."""
-        effects, term = [*effects], self._lease.term
+        """Append the coordinator's pending assignments, including this node's own."""
+        effects, term = [*effects], self._election.term
         for to, newest, block, steps in self._coordinator.take_orders():
             offer = newest.offer
             assign = Assign(term, newest.number, offer.blob, offer.size_bytes, offer.loss, *block, steps)
@@ -232,116 +216,93 @@ class Strategy:
         worker = self._worker
         if assign.steps > 0 and not is_block((assign.begin, assign.end), self._layers):
             return []
-        assign = replace(assign, round=within_reach(assign.round, worker.number))
+        assign = replace(assign, round=within_reach(assign.round, self._newest.round))
         if (assign.term, assign.round) < self._latest or worker.phase is Phase.SETTLE:
             return []
         self._latest = (assign.term, assign.round)
-        if worker.offer(Work(author, assign)):
+        if worker.offer(BlockJob(author, assign)):
             if worker.phase is not Phase.WAIT:
                 return []
             if author != ctx.me and worker.result is not None:
                 self._waits.add(ctx.now - self._waiting_since)
-            return self._seek(ctx)
+            return self._find_work(ctx)
         if worker.result is None or worker.result.term == assign.term or author == ctx.me:
             return []
         return [Send(author, self._result())]
 
-    # -- a worker without work ---------------------------------------------------------------------
+    # -- an idle worker ----------------------------------------------------------------------------
 
     def _wait(self, ctx: Context, before: Phase) -> list[Effect]:
-        """Be free for work, and tell what came out of the last."""
+        """Become idle, and submit the last result."""
         config, result, usual = self._config, self._worker.result, self._waits.usual_s or 0.0
-        self._lease.heard = self._waiting_since = self._ask_at = ctx.now
+        self._election.heard = self._waiting_since = self._ask_at = ctx.now
         self._hold_until = ctx.now + (config.ask_again_s if self._worker.is_held else 0.0)
         self._asked = 0
         told: list[Effect] = []
         if before is Phase.SHOW and result is not None:
             self._ask_at += max(SLACK * usual, 2 * config.ask_again_s)
-            told = self._tell(ctx)
-        return [*told, *(self._seek(ctx) if self._worker.phase is Phase.WAIT else [])]
+            told = self._submit(ctx)
+        return [*told, *(self._find_work(ctx) if self._worker.phase is Phase.WAIT else [])]
 
-    def _tell(self, ctx: Context) -> list[Effect]:
-        """Tell the coordinator the result, or that this peer is here."""
-        holder = self._lease.holder
-        if holder is None:
-            return []
-        if holder != ctx.me:
-            return [Send(holder, self._result() if self._worker.result else self._here(ctx))]
+    def _submit(self, ctx: Context) -> list[Effect]:
+        """Send the coordinator the result, or report as idle."""
         if self._worker.result is None:
-            return []
-        return self._coordinated(
-            ctx, self._coordinator.take(ctx, delivery_of(ctx.me, self._result(), self._steps_max))
-        )
+            return self._election.send(ctx, self._here(ctx))
+        if self._election.holder == ctx.me:
+            return self._coordinated(ctx, self._coordinator.take(ctx, ctx.me, self._result()))
+        return self._election.send(ctx, self._result())
 
     def _result(self) -> Result:
-        """The result, for the coordinator of now."""
+        """Return the last result, addressed to the current term."""
         worker = self._worker
         assert worker.result is not None
-        worker.result = replace(worker.result, term=self._lease.term)
+        worker.result = replace(worker.result, term=self._election.term)
         return worker.result
 
     def _here(self, ctx: Context) -> Here:
-        newest = self._worker.newest
-        number = newest.number if newest else self._worker.number
-        return Here(self._lease.term, number, left_of(ctx, self._own), newest.offer if newest else None)
+        return Here(
+            self._election.term, self._newest.round, self._own.steps_left(ctx, LEFT_MAX), self._newest.weights
+        )
 
-    def _seek(self, ctx: Context) -> list[Effect]:
-        """Take up what came, or train alone, or ask, or end."""
-        worker, companions = self._worker, self._companions(ctx)
+    def _find_work(self, ctx: Context) -> list[Effect]:
+        """Start the next assignment, or else finish, train alone or poll the coordinator."""
+        worker, peers = self._worker, self._active_peers(ctx)
         if ctx.now < self._hold_until:
             return []
         if worker.next is not None:
-            return worker.take_up(ctx, worker.next)
-        if left_of(ctx, self._own) == 0:
-            told = worker.result is not None and companions
-            if told and ctx.now - self._waiting_since <= self._patience_s():
+            return worker.start_job(ctx, worker.next)
+        if self._own.steps_left(ctx, LEFT_MAX) == 0:
+            told = worker.result is not None and peers
+            if told and ctx.now - self._waiting_since <= self._timeout_s():
                 return self._ask(ctx)
-            worker.turn("own steps done")
+            worker.advance("local steps done")
             return self._own.look("last")
-        if not companions:
-            waits = ctx.expects_others() and ctx.now - self._company < self._config.wait_s
+        if not peers:
+            waits = ctx.expects_others() and ctx.now - self._peers_seen < self._config.wait_s
             return [] if waits else self._train_alone(ctx)
         return self._ask(ctx)
 
     def _ask(self, ctx: Context) -> list[Effect]:
-        """Ask again, less and less often."""
+        """Poll the coordinator, with backoff."""
         if ctx.now < self._ask_at:
             return []
-        self._ask_at = ctx.now + self._config.ask_again_s * 2 ** min(self._asked, ASK_DOUBLINGS)
+        first_s = self._config.ask_again_s
+        self._ask_at = ctx.now + backoff(self._asked, first_s, BACKOFF_MAX * first_s)
         self._asked += 1
-        return self._tell(ctx)
+        return self._submit(ctx)
 
     def _train_alone(self, ctx: Context) -> list[Effect]:
         worker = self._worker
-        worker.turn("nobody else is here")
+        worker.advance("no peer available")
         look = self._own.look_if_due(ctx, self._config.report_s)
-        worker.newest = worker.result = None
-        worker.number += 1
+        self._newest.weights = worker.result = None
+        self._newest.round += 1
         train = self._own.train(ctx, ctx.pacing.round_steps(ctx, ALONE_STEPS))
-        return [*look, replace(train, round=worker.number)]
-
-    # -- own weights -------------------------------------------------------------------------------
+        return [*look, replace(train, round=self._newest.round)]
 
     def _settle(self, ctx: Context, event: Event) -> list[Effect]:
-        effects = self._ending.settle(ctx, event, self._own)
-        if self._ending.is_over:
-            self._worker.turn("best result chosen")
+        effects = self._finalisation.settle(ctx, event, self._own)
+        if self._finalisation.is_over:
+            self._worker.advance("best result chosen")
             self._coordinator.close()
         return effects
-
-
-def plan_of(config: Config, parts: int) -> Plan:
-    """Return what coordinator and worker need of the settings; the data are in so many parts."""
-    turns = config.turns or (TURNS if parts > 1 else NEVER)
-    return Plan(
-        local=config.mode is Mode.LOCAL,
-        group=config.group,
-        turns=turns,
-        steps=config.round_steps,
-        least_s=config.ask_again_s,
-        first_s=config.deadline_s,
-        examples=config.examples,
-        tolerance=config.tolerance,
-        quorum=config.quorum,
-        replicas=config.replicas,
-    )

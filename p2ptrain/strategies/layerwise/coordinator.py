@@ -1,225 +1,149 @@
-"""The coordinator of a term: it finds the newest weights, then lets rounds follow each other.
-
-It says whom to tell what; the strategy sends it.
-"""
-
-from collections.abc import Callable
-
-from msgspec import Struct
+"""The coordinator role: find the newest good weights after an election, then run rounds from them."""
 
 from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.inputs import Layer
-from p2ptrain.protocol.types import BlobId, PeerId, Seconds
-from p2ptrain.strategies.layerwise.failover import Newest, Succession
-from p2ptrain.strategies.layerwise.rounds import Order, Roster, Rounds, Stage
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.strategies.layerwise.config import LEFT_MAX, STEPS_MAX, Config
+from p2ptrain.strategies.layerwise.failover import Failover
+from p2ptrain.strategies.layerwise.messages import Result
+from p2ptrain.strategies.layerwise.rounds import BlockOrder, BlockRounds, BlockScheduler, RoundStage
+from p2ptrain.strategy.bookkeeping import offer_of
+from p2ptrain.strategy.catch_up import NewestWeights, RoundWeights
 from p2ptrain.strategy.contract import Context, Event
-from p2ptrain.strategy.layer_blocks import Block, Part
+from p2ptrain.strategy.layer_blocks import Part
+from p2ptrain.strategy.progress import Progress
 
-ANSWER_S = 2.0
-"""Answers to a new coordinator are waited for so long (guess)."""
-
-LEFT_MAX = 2**31
-"""Steps left where a swarm has no last step, or nothing is known."""
+REPLY_S = 2.0
+"""How long a new coordinator waits for replies (guess)."""
 
 
-class Plan(Struct, frozen=True):
-    """Settings of a swarm's rounds: see `Roster`, `Joining` and `Rounds`.
+class BlockCoordinator:
+    """Produces assignments for the strategy to send. The data are split into `parts`.
 
-    local: whether layers lower a loss of their own.
+    rounds: None unless this node coordinates and has found its starting weights.
+    cannot_write: publishing failed, so this node can never coordinate.
     """
 
-    local: bool
-    group: int
-    turns: int
-    steps: int
-    least_s: Seconds
-    first_s: Seconds
-    examples: int
-    tolerance: float
-    quorum: float
-    replicas: int
-
-
-class Delivery(Struct, frozen=True):
-    """A part, from which base it began, how long it took, and the steps that its author has left."""
-
-    number: int
-    base: BlobId
-    part: Part
-    seconds: Seconds
-    left: int
-
-
-class Coordinator:
-    """One peer in its terms.
-
-    Args:
-        layers: of the net.
-        mine: says how many steps this peer has left, now.
-
-    Attributes:
-        rounds: under way; None: this peer does not coordinate, or does not know from where yet.
-        cannot_write: this peer can never coordinate.
-    """
-
-    def __init__(self, plan: Plan, layers: tuple[Layer, ...], mine: Callable[[Context], int]) -> None:
-        self.rounds: Rounds | None = None
+    def __init__(
+        self, config: Config, layers: tuple[Layer, ...], parts: int, own: Progress, newest: NewestWeights
+    ) -> None:
+        self.rounds: BlockRounds | None = None
         self.cannot_write = False
-        self._plan, self._layers, self._mine = plan, layers, mine
-        self._roster = Roster(
-            layers,
-            group=plan.group,
-            lead=1 / 3 if plan.local else 0.0,
-            turns=plan.turns,
-            steps=plan.steps,
-            least_s=plan.least_s,
-            first_s=plan.first_s,
-        )
-        self._succession: Succession | None = None
+        self._config, self._layers, self._own, self._newest = config, layers, own, newest
+        self._scheduler = BlockScheduler(config, layers, parts)
+        self._failover: Failover | None = None
         self._terms = 0
         self._left: dict[PeerId, int] = {}
-        self._enders: dict[PeerId, None] = {}
+        self._finished: dict[PeerId, None] = {}
 
     @property
     def is_active(self) -> bool:
-        """Whether this peer coordinates."""
-        return self.rounds is not None or self._succession is not None
+        return self.rounds is not None or self._failover is not None
 
     @property
     def asked(self) -> list[PeerId]:
-        """Who is to say what is newest."""
-        return self._succession.missing if self._succession else []
+        """The peers that have yet to report their newest weights."""
+        return self._failover.missing if self._failover else []
 
-    def open(self, ctx: Context, known: Newest | None, number: int, others: list[PeerId]) -> list[Effect]:
-        """Begin a term, if there is anybody to work with."""
+    def open(self, ctx: Context, others: list[PeerId]) -> list[Effect]:
+        """Start a term if there are peers to work with."""
         if self.is_active or self.cannot_write or not others or not self._workers(ctx):
             return []
         self._terms += 1
-        self._enders = {}
-        self._succession = Succession(
-            f"newest:{self._terms}",
-            known,
-            number,
-            others,
-            ctx.now + ANSWER_S,
-            examples=self._plan.examples,
-            tolerance=self._plan.tolerance,
-        )
-        return self._succession.go_on(ctx)
+        self._finished = {}
+        tag = f"newest:{self._terms}"
+        self._failover = Failover(self._config, tag, self._newest, others, ctx.now + REPLY_S)
+        return self._failover.go_on(ctx)
 
     def close(self) -> None:
-        """Somebody else coordinates."""
-        self.rounds = self._succession = None
+        self.rounds = self._failover = None
 
-    def take_orders(self) -> list[Order]:
-        """Return what is to be sent."""
+    def take_orders(self) -> list[BlockOrder]:
+        """Remove and return the assignments to send."""
         orders = self.rounds.orders if self.rounds else []
         if self.rounds:
             self.rounds.orders = []
         return orders
 
-    # -- what happens ------------------------------------------------------------------------------
+    # -- events ------------------------------------------------------------------------------------
 
-    def hear(self, ctx: Context, peer: PeerId, left: int, newest: Newest | None) -> list[Effect]:
-        """A peer is free, and says what it knows."""
+    def hear(self, ctx: Context, peer: PeerId, left: int, newest: RoundWeights | None) -> list[Effect]:
+        """Handle an idle worker's report."""
         self._left[peer] = left
-        if self._succession is not None:
-            self._succession.hear(peer, newest)
-            return self._go_on(ctx, self._succession.go_on(ctx))
+        if self._failover is not None:
+            self._failover.hear(peer, newest)
+            return self._proceed(ctx, self._failover.go_on(ctx))
         if self.rounds is not None and left == 0:
             self.rounds.tell(peer)
         elif self.rounds is not None:
-            self.rounds.give(ctx, peer, left)
-        return self._go_on(ctx, [])
+            self.rounds.assign(ctx, peer, left)
+        return self._proceed(ctx, [])
 
-    def take(self, ctx: Context, delivery: Delivery) -> list[Effect]:
-        """A peer brings a part."""
-        part, rounds, peer = delivery.part, self.rounds, delivery.part.author
-        self._left[peer] = delivery.left
-        if delivery.left == 0:
-            self._enders[peer] = None
+    def take(self, ctx: Context, peer: PeerId, result: Result) -> list[Effect]:
+        """Handle a worker's result. It counts for at most one full round, whatever it claims."""
+        rounds, steps = self.rounds, min(result.steps, self._config.round_steps or STEPS_MAX)
+        self._left[peer] = result.left
+        if result.left == 0:
+            self._finished[peer] = None
         if rounds is None:
             return []
-        if not self._is_current(rounds, delivery):
-            self._roster.clock(peer, part.steps, delivery.seconds)
-            if delivery.number >= rounds.newest.number - 1:
-                self._roster.forgive(peer)
-            rounds.give(ctx, peer, delivery.left)
+        if (result.round, result.base) != (rounds.newest.number, rounds.newest.offer.blob):
+            self._scheduler.record_pace(peer, steps, result.seconds)
+            if result.round >= rounds.newest.number - 1:
+                self._scheduler.forgive(peer)
+            rounds.assign(ctx, peer, result.left)
             return []
-        if self._roster.has(peer):
-            rounds.orders.append(Order(peer, rounds.newest, part.block, part.steps))
+        part = Part(peer, (result.begin, result.end), offer_of(result, result.loss), steps)
+        if self._scheduler.has(peer):
+            rounds.orders.append(BlockOrder(peer, rounds.newest, part.block, steps))
             return []
-        return self._go_on(ctx, rounds.take(ctx, part, delivery.seconds))
+        return self._proceed(ctx, rounds.take(ctx, part, result.seconds))
 
     def tick(self, ctx: Context) -> list[Effect]:
-        """Time passed."""
-        effects = self._succession.go_on(ctx) if self._succession else []
-        return self._go_on(ctx, [*effects, *(self.rounds.tick(ctx) if self.rounds else [])])
+        effects = self._failover.go_on(ctx) if self._failover else []
+        return self._proceed(ctx, [*effects, *(self.rounds.tick(ctx) if self.rounds else [])])
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        """Take in what was fetched, measured or written."""
-        effects = self._succession.handle(ctx, event) if self._succession else []
-        return self._go_on(ctx, [*effects, *(self.rounds.handle(ctx, event) if self.rounds else [])])
+        effects = self._failover.handle(ctx, event) if self._failover else []
+        return self._proceed(ctx, [*effects, *(self.rounds.handle(ctx, event) if self.rounds else [])])
 
-    # -- what follows ------------------------------------------------------------------------------
+    # -- transitions -------------------------------------------------------------------------------
 
-    def _is_current(self, rounds: Rounds, delivery: Delivery) -> bool:
-        return (delivery.number, delivery.base) == (rounds.newest.number, rounds.newest.offer.blob)
-
-    def _go_on(self, ctx: Context, effects: list[Effect]) -> list[Effect]:
+    def _proceed(self, ctx: Context, effects: list[Effect]) -> list[Effect]:
         effects = [*effects]
-        if self._succession is not None and self._succession.has_failed:
+        if self._failover is not None and self._failover.has_failed:
             self.cannot_write = True
             self.close()
-        if self._succession is not None and self._succession.found is not None:
-            effects += self._begin_term(ctx, self._succession.found)
+        if self._failover is not None and self._failover.found is not None:
+            effects += self._begin_term(ctx, self._failover.found)
         rounds = self.rounds
         if rounds is not None and rounds.is_lost:
             self.cannot_write = rounds.cannot_write
             self.close()
-        elif rounds is not None and rounds.stage is Stage.OVER:
+        elif rounds is not None and rounds.stage is RoundStage.OVER:
             effects += self._begin_round(ctx, rounds)
         return effects
 
-    def _begin_term(self, ctx: Context, newest: Newest) -> list[Effect]:
-        self._succession = None
-        plan = self._plan
-        rounds = self.rounds = Rounds(
-            f"round:{self._terms}",
-            self._layers,
-            self._roster,
-            newest,
-            search=not plan.local,
-            examples=plan.examples,
-            tolerance=plan.tolerance,
-            quorum=plan.quorum,
-            replicas=plan.replicas,
-        )
-        return self._begin_round(ctx, rounds)
+    def _begin_term(self, ctx: Context, newest: RoundWeights) -> list[Effect]:
+        self._failover = None
+        self.rounds = BlockRounds(self._config, f"round:{self._terms}", self._layers, self._scheduler, newest)
+        return self._begin_round(ctx, self.rounds)
 
-    def _begin_round(self, ctx: Context, rounds: Rounds) -> list[Effect]:
-        left, ended = self._workers(ctx), list(self._enders)
+    def _begin_round(self, ctx: Context, rounds: BlockRounds) -> list[Effect]:
+        left, ended = self._workers(ctx), list(self._finished)
         if not left and not ended:
             return []
-        self._enders = {}
+        self._finished = {}
         return rounds.begin(ctx, left, ended)
 
     def _workers(self, ctx: Context) -> dict[PeerId, int]:
-        found = {}
-        for peer in sorted([ctx.me, *ctx.trusted_partners()]):
-            left = self._mine(ctx) if peer == ctx.me else self._left_of(ctx, peer)
-            if left > 0:
-                found[peer] = left
-        return found
+        return {peer: left for peer in ctx.available_peers() if (left := self._steps_left(ctx, peer)) > 0}
 
-    def _left_of(self, ctx: Context, peer: PeerId) -> int:
+    def _steps_left(self, ctx: Context, peer: PeerId) -> int:
+        if peer == ctx.me:
+            return self._own.steps_left(ctx, LEFT_MAX)
         if ctx.has_finished(peer):
             return 0
         if peer in self._left:
             return self._left[peer]
         return max(0, ctx.manifest.steps - ctx.step_of(peer)) if ctx.manifest.steps else LEFT_MAX
-
-
-def is_block(block: Block, layers: tuple[Layer, ...]) -> bool:
-    """Say whether a peer's numbers are layers of this net."""
-    return 0 <= block[0] < block[1] <= len(layers)

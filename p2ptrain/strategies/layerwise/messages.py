@@ -1,24 +1,21 @@
-"""What coordinator and workers of layers say to each other."""
+"""Messages between layer-wise workers and their coordinator."""
 
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, Offer
-from p2ptrain.protocol.types import BlobId, PeerId
-from p2ptrain.strategies.layerwise.coordinator import Delivery
-from p2ptrain.strategy.layer_blocks import Part
 
 
 class Lead(Message, frozen=True):
-    """I coordinate this term: what is the newest that you have?"""
+    """The sender coordinates this term and requests the recipient's newest weights."""
 
     term: Natural
 
 
 class Here(Message, frozen=True):
-    """I am free, and these are the newest common weights that I have.
+    """The sender is idle and reports its newest global weights.
 
-    term: the coordinator's that is asked.
-    round: which these weights begin; nothing without `newest`.
-    left: steps that I may still take.
-    newest: with the loss that I measured.
+    term: the term of the coordinator addressed.
+    round: the round that starts from these weights; meaningless without `newest`.
+    left: the sender's remaining steps.
+    newest: the weights, with the loss that the sender measured.
     """
 
     term: Natural
@@ -28,14 +25,14 @@ class Here(Message, frozen=True):
 
 
 class Assign(Message, frozen=True):
-    """Train these layers from these weights, and offer me the result.
+    """Asks a worker to train a block of layers from the global weights.
 
-    term: mine.
-    round: counts joins.
-    blob, size_bytes: the common weights; I have them.
-    loss: theirs, as I measured it.
-    begin, end: layers, from the one to before the other.
-    steps: so many; 0: nothing is to be trained any more, these are the last weights.
+    term: the coordinator's term.
+    round: counts merges.
+    blob, size_bytes: the global weights, held by the sender.
+    loss: their loss, as measured by the sender.
+    begin, end: the layers, as a half-open range.
+    steps: the steps to take; 0 means that these are the final weights.
     """
 
     term: Natural
@@ -49,16 +46,16 @@ class Assign(Message, frozen=True):
 
 
 class Result(Message, frozen=True):
-    """My layers of that round.
+    """A worker's trained block.
 
-    term: the coordinator's that is told.
-    round, base: where I began.
-    begin, end: layers, from the one to before the other.
-    blob, size_bytes: these layers.
-    loss: of the whole net with them, as I measured it.
-    steps: taken for that.
-    seconds: they took so long.
-    left: steps that I may still take.
+    term: the term of the coordinator addressed.
+    round, base: the round and the weights that training started from.
+    begin, end: the layers, as a half-open range.
+    blob, size_bytes: the weights of these layers.
+    loss: the loss of the whole model with them, as measured by the sender.
+    steps: the steps taken.
+    seconds: the time that they took.
+    left: the sender's remaining steps.
     """
 
     term: Natural
@@ -72,10 +69,3 @@ class Result(Message, frozen=True):
     steps: Natural
     seconds: Number
     left: Natural
-
-
-def delivery_of(author: PeerId, result: Result, steps_max: int) -> Delivery:
-    """Return what a coordinator needs of a result: no part weighs more than a whole round."""
-    offer = Offer(result.blob, result.size_bytes, result.loss)
-    part = Part(author, (result.begin, result.end), offer, min(result.steps, steps_max))
-    return Delivery(result.round, BlobId(result.base), part, result.seconds, result.left)

@@ -1,12 +1,7 @@
-"""A coordinator's rounds of layers: work is given out, parts come back, are joined, and become the next base.
+"""Runs the rounds: assigns blocks, collects the results and merges them into the next global weights.
 
-It says whom to tell what; the strategy sends it.
-
-Which peer trains which layers in a round, for how many steps, and how long it is waited for.
-
-Who is slower takes fewer steps, so that all are back at the same time; who was late is not waited for. From
-time to time everybody moves on to the next layers: where each peer has a part of the data, all layers come
-to see all of it.
+Slower peers take fewer steps, so that all finish together, and a peer that was late is not awaited. Peers
+rotate through the blocks, so that every layer sees every part of the data.
 """
 
 import math
@@ -18,296 +13,255 @@ from typing import NamedTuple
 
 from p2ptrain.protocol.effects import Effect, Note, Publish
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published
-from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import PeerId, Seconds, short
-from p2ptrain.strategies.layerwise.failover import Newest
+from p2ptrain.strategies.layerwise.config import STEPS_MAX, STEPS_MIN, Config, LossMode
+from p2ptrain.strategy.bookkeeping import offer_of, remember
+from p2ptrain.strategy.catch_up import RoundWeights
 from p2ptrain.strategy.contract import Context, Event
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
 from p2ptrain.strategy.download_queue import DownloadQueue
 from p2ptrain.strategy.layer_blocks import JOINT, Block, Joining, Part, Verdict, balanced
 
-STEPS_MIN, STEPS_MAX = 16, 64
-"""Of a round, where they follow from what is measured (measured, 2026-11)."""
+TURNS, NEVER = 4, 2**31
+"""The default rounds between rotations, with partitioned data (guess) and without."""
 
 SPACE_S = 0.4
-"""A round is at least so long for each peer: its messages pass through one of them (guess)."""
+"""The minimum round time per worker, since all messages pass through the coordinator (guess)."""
 
 SLOWER = 1.5
-"""Who takes this many times as long as usual for a step takes fewer of them (guess)."""
+"""A peer whose steps take this many times the median gets fewer of them (guess)."""
 
 BLOCKS_MIN = 2
-"""So many blocks at least, if there are layers and peers for them: else nothing is divided."""
+"""The minimum number of blocks, given enough layers and peers."""
 
 FEW = 4
-"""As long as so few answers came, a deadline is twice their middle (guess)."""
+"""With fewer replies than this, the deadline is at least twice their median (guess)."""
 
 LONGEST_S = 600.0
-"""No round waits for longer (guess)."""
+"""The longest deadline (guess)."""
 
 REMEMBERED = 64
-"""Times by peer, and peers that were late: more are forgotten, the oldest first (guess)."""
+"""Step times and late peers that are remembered (guess)."""
 
 
-class Roster:
-    """One coordinator's.
+class BlockScheduler:
+    """Decides each worker's block and steps, and the round's deadline. The data are split into `parts`."""
 
-    Args:
-        layers: of the net.
-        group: so many layers make a block, if there are peers for all blocks.
-        lead: see `blocks.balanced`.
-        turns: rounds before everybody moves on to the next block.
-        steps: of a round; 0: as long as what comes in between takes, within bounds.
-        least_s, first_s: the least deadline, and that before anybody was back.
-    """
-
-    def __init__(
-        self,
-        layers: tuple[Layer, ...],
-        *,
-        group: int,
-        lead: float,
-        turns: int,
-        steps: int,
-        least_s: Seconds,
-        first_s: Seconds,
-    ) -> None:
+    def __init__(self, config: Config, layers: tuple[Layer, ...], parts: int) -> None:
         self._costs = tuple(layer.cost for layer in layers)
-        self._group, self._lead, self._turns, self._steps = group, lead, turns, steps
-        # of 16 steps: not all rounds are as long
-        self._arrivals = AdaptiveDeadline(least_s, LONGEST_S, first_s=first_s)
-        self._first_s = first_s
+        self._group, self._steps, self._first_s = config.group, config.round_steps, config.deadline_s
+        self._lead = 1 / 3 if config.mode is LossMode.LOCAL else 0.0
+        self._turns = config.turns or (TURNS if parts > 1 else NEVER)
+        # Rounds differ in length, so these times are scaled to `STEPS_MIN` steps.
+        self._deadline = AdaptiveDeadline(config.ask_again_s, LONGEST_S, first_s=config.deadline_s)
         self._answers = 0
-        self._between: deque[Seconds] = deque(maxlen=REMEMBERED)
+        self._overheads: deque[Seconds] = deque(maxlen=REMEMBERED)
         self._paces: dict[PeerId, Seconds] = {}
         self._late: dict[PeerId, None] = {}
         self._number = 0
         self._since: Seconds = 0.0
         self._workers = 0
         self._blocks: tuple[Block, ...] = ()
-        self._given: dict[PeerId, tuple[int, Seconds]] = {}
-        self._given_steps = STEPS_MIN
-        self._back: dict[PeerId, None] = {}
+        self._assigned: dict[PeerId, tuple[int, Seconds]] = {}
+        self._round_steps = STEPS_MIN
+        self._returned: dict[PeerId, None] = {}
 
     @property
-    def out(self) -> list[PeerId]:
-        """Who has work of this round and did not come back yet."""
-        return [peer for peer in self._given if peer not in self._back]
+    def pending(self) -> list[PeerId]:
+        """The workers that have not returned this round's result."""
+        return [peer for peer in self._assigned if peer not in self._returned]
 
     def was_late(self, peer: PeerId) -> bool:
-        """Say whether a peer did not come back in the last round that it had work of."""
+        """Return whether a peer missed its last round."""
         return peer in self._late
 
     @property
     def deadline_s(self) -> Seconds:
-        """So long after its beginning a round may go on without those who are missing."""
-        usual = self._arrivals.usual_s
+        """The time after which a round may close without the missing workers."""
+        usual = self._deadline.usual_s
         if usual is None:
             return self._first_s
         least_s = 2 * usual if self._answers < FEW else 0.0
-        longer = self._given_steps / STEPS_MIN
-        return min(longer * max(self._arrivals.deadline_s, least_s) + median(self._between), LONGEST_S)
+        longer = self._round_steps / STEPS_MIN
+        return min(longer * max(self._deadline.deadline_s, least_s) + median(self._overheads), LONGEST_S)
 
     @property
     def steps(self) -> int:
-        """Steps of a round, for who is not slow."""
+        """The round length for workers of normal speed."""
         if self._steps:
             return self._steps
         pace = self._pace()
         if pace <= 0:
             return STEPS_MIN
-        between = max(median(self._between) if self._between else 0.0, SPACE_S * self._workers)
-        return min(max(STEPS_MIN, math.ceil(between / pace)), STEPS_MAX)
+        overhead = max(median(self._overheads) if self._overheads else 0.0, SPACE_S * self._workers)
+        return min(max(STEPS_MIN, math.ceil(overhead / pace)), STEPS_MAX)
 
     def begin(self, now: Seconds, number: int, workers: list[PeerId]) -> None:
-        """Another round begins for these, who all are to be asked for."""
-        for peer in self._given:
-            if peer not in self._back:
-                self._late.pop(peer, None)
-                self._late[peer] = None
-        self._late = dict(list(self._late.items())[-REMEMBERED:])
-        self._number, self._since, self._given, self._back = number, now, {}, {}
+        """Start a round with these workers."""
+        for peer in self.pending:
+            remember(self._late, peer, None, REMEMBERED)
+        self._number, self._since, self._assigned, self._returned = number, now, {}, {}
         self._workers = len(workers)
-        self._given_steps = self.steps
+        self._round_steps = self.steps
         in_time = sum(peer not in self._late for peer in workers) or len(workers)
         most = len(self._costs)
         count = max(1, min(in_time, max(most // self._group, min(BLOCKS_MIN, most))))
         self._blocks = balanced(self._costs, count, self._lead)
 
-    def give(self, peer: PeerId, now: Seconds, left: int) -> tuple[Block, int]:
-        """Return the block that a peer trains in this round, and for how many of the steps it has left."""
-        if peer not in self._given:
-            self._given[peer] = (self._least(), now)
-        steps, pace, usual = self._given_steps, self._paces.get(peer, 0.0), self._pace()
+    def assign(self, peer: PeerId, now: Seconds, left: int) -> tuple[Block, int]:
+        """Return a worker's block for this round and its steps, at most `left`."""
+        if peer not in self._assigned:
+            self._assigned[peer] = (self._emptiest_block(), now)
+        steps, pace, usual = self._round_steps, self._paces.get(peer, 0.0), self._pace()
         if pace > SLOWER * usual > 0:
             steps = max(1, int(steps * usual / pace))
-        return self._blocks[self._given[peer][0]], min(steps, left)
+        return self._blocks[self._assigned[peer][0]], min(steps, left)
 
     def take(self, peer: PeerId, now: Seconds, steps: int, seconds: Seconds) -> None:
-        """A peer came back with its layers of this round, and says how long so many steps took."""
-        self.clock(peer, steps, seconds)
+        """Record a result of this round and its training time."""
+        self.record_pace(peer, steps, seconds)
         self._late.pop(peer, None)
-        if peer in self._back:
+        if peer in self._returned:
             return
-        self._back[peer] = None
-        if peer in self._given:
-            took = now - self._given[peer][1]
-            self._arrivals.add(took * STEPS_MIN / self._given_steps)
+        self._returned[peer] = None
+        if peer in self._assigned:
+            took = now - self._assigned[peer][1]
+            self._deadline.add(took * STEPS_MIN / self._round_steps)
             self._answers += 1
-            self._between.append(max(0.0, took - seconds))
+            self._overheads.append(max(0.0, took - seconds))
 
-    def clock(self, peer: PeerId, steps: int, seconds: Seconds) -> None:
-        """Note how long a peer's steps take."""
-        self._paces.pop(peer, None)
-        self._paces[peer] = max(0.0, seconds) / max(1, steps)
-        if len(self._paces) > REMEMBERED:
-            del self._paces[next(iter(self._paces))]
+    def record_pace(self, peer: PeerId, steps: int, seconds: Seconds) -> None:
+        """Record a worker's time per step."""
+        remember(self._paces, peer, max(0.0, seconds) / max(1, steps), REMEMBERED)
 
     def forgive(self, peer: PeerId) -> None:
-        """A peer came back when its round had just ended: next time it is waited for."""
+        """Wait for a peer again because it only just missed its round."""
         self._late.pop(peer, None)
 
     def has(self, peer: PeerId) -> bool:
-        """Say whether a peer came back in this round."""
-        return peer in self._back
+        """Return whether a worker has returned this round's result."""
+        return peer in self._returned
 
     def wait_s(self, now: Seconds) -> Seconds:
-        """Return how long until the deadline; below 0 if it is over."""
+        """Return the time until the deadline; negative once it has passed."""
         return self._since + self.deadline_s - now
 
     def _pace(self) -> Seconds:
         return median(self._paces.values()) if self._paces else 0.0
 
-    def _least(self) -> int:
-        """The block that fewest train; the first of them after as many as there were turns."""
+    def _emptiest_block(self) -> int:
+        """Return the block with the fewest workers, breaking ties by the current rotation."""
         count = len(self._blocks)
         held = [0] * count
-        for block, _ in self._given.values():
+        for block, _ in self._assigned.values():
             held[block] += 1
         shift = self._number // self._turns
         return min(range(count), key=lambda block: (held[block], (block - shift) % count))
 
 
-class Order(NamedTuple):
-    """What a peer is to be told: to train a block of a base for so many steps; 0: that this is the base."""
+class BlockOrder(NamedTuple):
+    """An assignment to send. With 0 steps it only announces the weights."""
 
     to: PeerId
-    newest: Newest
+    newest: RoundWeights
     block: Block
     steps: int
 
 
-class Stage(Enum):
-    """Where a round stands."""
-
+class RoundStage(Enum):
     OVER = auto()
     WORK = auto()
     JUDGE = auto()
     WRITE = auto()
 
 
-class Rounds:
-    """One term's.
+class BlockRounds:
+    """The rounds of one term.
 
     Args:
-        tag: begins the tags of what is asked of the trainer, and no other's.
-        newest: the weights to begin with, their loss as measured here.
-        search, examples, tolerance: see `Joining`.
-        quorum: at the deadline this share of the layers must have come.
-        replicas: so many parts of one block are joined; others stand in.
+        tag: a unique prefix for the tags of trainer requests.
+        newest: the starting weights, with their local loss.
 
     Attributes:
-        orders: to be sent; whoever sends them takes them out.
-        is_lost: weights are gone, or cannot be written: somebody has to begin anew.
-        cannot_write: that was it.
+        orders: assignments for the caller to remove and send.
+        is_lost: the term cannot continue, because weights are gone or this node `cannot_write`.
     """
 
     def __init__(
         self,
+        config: Config,
         tag: str,
         layers: tuple[Layer, ...],
-        roster: Roster,
-        newest: Newest,
-        *,
-        search: bool,
-        examples: int,
-        tolerance: float,
-        quorum: float,
-        replicas: int,
+        scheduler: BlockScheduler,
+        newest: RoundWeights,
     ) -> None:
-        self.orders: list[Order] = []
-        self.stage = Stage.OVER
+        self.orders: list[BlockOrder] = []
+        self.stage = RoundStage.OVER
         self.newest = newest
         self.is_lost = self.cannot_write = False
-        self._tag, self._layers, self._roster = tag, layers, roster
-        self._search, self._examples, self._tolerance = search, examples, tolerance
-        self._quorum, self._replicas = quorum, replicas
+        self._config, self._tag, self._layers, self._scheduler = config, tag, layers, scheduler
         self._begun = 0
-        self._joining = self._join()
-        self._intake: DownloadQueue[Part] = DownloadQueue()
+        self._merge = self._join()
+        self._downloads: DownloadQueue[Part] = DownloadQueue()
         self._spare: list[Part] = []
         self._awaits: list[Part] = []
 
     def begin(self, ctx: Context, left: dict[PeerId, int], ended: Iterable[PeerId] = ()) -> list[Effect]:
-        """Give work out, by the steps that everybody has left. Who has done it already says so.
-
-        ended: who has no steps left and awaits the base.
-        """
+        """Assign work to the peers with steps `left`, and send the weights to those that have `ended`."""
         self._begun += 1
-        self._joining = self._join()
-        self._intake.clear()
+        self._merge = self._join()
+        self._downloads.clear()
         self._spare, self._awaits = [], []
-        effects = self._joining.begin()
-        self._roster.begin(ctx.now, self.newest.number, list(left))
-        self.orders += [Order(peer, self.newest, (0, 0), 0) for peer in ended]
+        effects = self._merge.begin()
+        self._scheduler.begin(ctx.now, self.newest.number, list(left))
+        self.orders += [BlockOrder(peer, self.newest, (0, 0), 0) for peer in ended]
         if not left:
             return effects
-        self.stage = Stage.WORK
+        self.stage = RoundStage.WORK
         for peer in left:
-            self.give(ctx, peer, left[peer])
+            self.assign(ctx, peer, left[peer])
         return effects
 
-    def give(self, ctx: Context, peer: PeerId, left: int) -> None:
-        """Tell a peer what to do in this round, once more if it was told."""
-        if self.stage is Stage.WORK and left > 0 and not self._roster.has(peer):
-            block, steps = self._roster.give(peer, ctx.now, left)
-            self.orders.append(Order(peer, self.newest, block, steps))
+    def assign(self, ctx: Context, peer: PeerId, left: int) -> None:
+        """Send or resend a worker's assignment."""
+        if self.stage is RoundStage.WORK and left > 0 and not self._scheduler.has(peer):
+            block, steps = self._scheduler.assign(peer, ctx.now, left)
+            self.orders.append(BlockOrder(peer, self.newest, block, steps))
 
     def tell(self, peer: PeerId) -> None:
-        """Tell a peer the base only."""
-        self.orders.append(Order(peer, self.newest, (0, 0), 0))
+        """Send a peer the weights without an assignment."""
+        self.orders.append(BlockOrder(peer, self.newest, (0, 0), 0))
 
     def take(self, ctx: Context, part: Part, seconds: float) -> list[Effect]:
-        """A part of this base is offered; training it took so long."""
-        if self.stage is not Stage.WORK or self._roster.has(part.author):
+        """Handle a block that was trained from the current weights in `seconds`."""
+        if self.stage is not RoundStage.WORK or self._scheduler.has(part.author):
             return []
-        self._roster.take(part.author, ctx.now, part.steps, seconds)
+        self._scheduler.take(part.author, ctx.now, part.steps, seconds)
         if part.author == ctx.me:
-            return [*self._joining.add(part), *self._look(ctx)]
-        if sum(part.block[0] in range(*one.block) for one in self._awaits) >= self._replicas:
+            return [*self._merge.add(part), *self._try_merge(ctx)]
+        if sum(part.block[0] in range(*one.block) for one in self._awaits) >= self._config.replicas:
             self._spare.append(part)
-            return self._look(ctx)
+            return self._try_merge(ctx)
         self._awaits.append(part)
-        return [*self._intake.add(ctx, part.author, part.offer, part), *self._look(ctx)]
+        return [*self._downloads.add(ctx, part.author, part.offer, part), *self._try_merge(ctx)]
 
     def tick(self, ctx: Context) -> list[Effect]:
-        """Time passed."""
-        return [*self._intake.go_on(ctx), *self._look(ctx)]
+        return [*self._downloads.go_on(ctx), *self._try_merge(ctx)]
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        """Take in what was fetched, measured or written."""
         match event:
             case Fetched(blob=blob):
-                wanted = self._intake.take(blob)
-                if wanted is None:
+                download = self._downloads.take(blob)
+                if download is None:
                     return []
-                joined = self._joining.add(wanted.what) if self.stage is Stage.WORK else []
-                return [*joined, *self._intake.go_on(ctx), *self._look(ctx)]
+                joined = self._merge.add(download.what) if self.stage is RoundStage.WORK else []
+                return [*joined, *self._downloads.go_on(ctx), *self._try_merge(ctx)]
             case FetchFailed(blob=blob):
-                lost = self._intake.fail(ctx, blob)
-                return [*self._stand_in(ctx, lost.what), *self._look(ctx)] if lost else []
+                lost = self._downloads.fail(ctx, blob)
+                return [*self._use_backup(ctx, lost.what), *self._try_merge(ctx)] if lost else []
             case Evaluated() | LearnFailed() if event.tag.startswith(f"{self._name}:"):
                 return self._on_answer(ctx, event)
-            case Published() if event.tag == self._name and self.stage is Stage.WRITE:
+            case Published() if event.tag == self._name and self.stage is RoundStage.WRITE:
                 return self._on_written(event)
             case LearnFailed() if event.tag == self._name:
                 self.is_lost = self.cannot_write = True
@@ -324,50 +278,50 @@ class Rounds:
             self._name,
             self._layers,
             self.newest.offer,
-            search=self._search,
-            examples=self._examples,
-            tolerance=self._tolerance,
+            search=self._config.mode is LossMode.GLOBAL,
+            examples=self._config.examples,
+            tolerance=self._config.tolerance,
         )
 
-    def _stand_in(self, ctx: Context, lost: Part) -> list[Effect]:
-        """A part does not come: take another of the same layers."""
+    def _use_backup(self, ctx: Context, lost: Part) -> list[Effect]:
+        """Replace an unavailable block with a backup of the same layers."""
         for part in self._spare:
             if part.block == lost.block:
                 self._spare.remove(part)
-                return self._intake.add(ctx, part.author, part.offer, part)
+                return self._downloads.add(ctx, part.author, part.offer, part)
         return []
 
-    def _look(self, ctx: Context) -> list[Effect]:
-        """Join if all are back, or enough of them at the deadline, or any after twice as long."""
-        if self.stage is not Stage.WORK:
+    def _try_merge(self, ctx: Context) -> list[Effect]:
+        """Merge when all results are in, or a quorum at the deadline, or any at twice the deadline."""
+        if self.stage is not RoundStage.WORK:
             return []
-        out = [peer for peer in self._roster.out if peer == ctx.me or ctx.is_trusted_partner(peer)]
-        joining, left_s = self._joining, self._roster.wait_s(ctx.now)
-        awaited = any(not self._roster.was_late(peer) for peer in out) or not self._intake.is_empty
-        if awaited or (out and not joining.parts):
-            enough = left_s <= 0 and joining.covered >= self._quorum
-            if not enough and left_s > -self._roster.deadline_s:
+        pending = [peer for peer in self._scheduler.pending if ctx.is_available(peer)]
+        merge, left_s = self._merge, self._scheduler.wait_s(ctx.now)
+        awaited = any(not self._scheduler.was_late(peer) for peer in pending) or not self._downloads.is_empty
+        if awaited or (pending and not merge.parts):
+            enough = left_s <= 0 and merge.covered >= self._config.quorum
+            if not enough and left_s > -self._scheduler.deadline_s:
                 return []
-        if not joining.parts:
-            self.stage = Stage.OVER
+        if not merge.parts:
+            self.stage = RoundStage.OVER
             return [Note("round_empty", {"round": self.newest.number})]
-        self.stage = Stage.JUDGE
-        self._intake.clear()
-        return joining.judge()
+        self.stage = RoundStage.JUDGE
+        self._downloads.clear()
+        return merge.judge()
 
     def _on_answer(self, ctx: Context, event: Evaluated | LearnFailed) -> list[Effect]:
-        if self.stage is not Stage.JUDGE:
+        if self.stage is not RoundStage.JUDGE:
             return []
-        effects = self._joining.answer(event)
-        self.is_lost = self._joining.is_lost
-        verdict = self._joining.verdict
+        effects = self._merge.answer(event)
+        self.is_lost = self._merge.is_lost
+        verdict = self._merge.verdict
         return effects if verdict is None else [*effects, *self._conclude(ctx, verdict)]
 
     def _conclude(self, ctx: Context, verdict: Verdict) -> list[Effect]:
         fields = {
             "round": self.newest.number,
-            "parts": len(self._joining.parts),
-            "covered": self._joining.covered,
+            "parts": len(self._merge.parts),
+            "covered": self._merge.covered,
             "share": verdict.share,
             "before": self.newest.offer.loss,
             "loss": verdict.loss,
@@ -376,15 +330,15 @@ class Rounds:
         for false in verdict.false:
             effects += ctx.blame(*false)
         if verdict.share == 0:
-            self.stage = Stage.OVER
-            self.newest = Newest(self.newest.number + 1, self.newest.offer)
+            self.stage = RoundStage.OVER
+            self.newest = RoundWeights(self.newest.number + 1, self.newest.offer)
             return [*effects, Note("join_refused", {"blamed": [short(peer) for peer, *_ in verdict.false]})]
-        self.stage = Stage.WRITE
+        self.stage = RoundStage.WRITE
         return [*effects, Publish(self._name, JOINT)]
 
     def _on_written(self, event: Published) -> list[Effect]:
-        verdict = self._joining.verdict
+        verdict = self._merge.verdict
         assert verdict is not None
-        self.stage = Stage.OVER
-        self.newest = Newest(self.newest.number + 1, Offer(event.blob, event.size_bytes, verdict.loss))
+        self.stage = RoundStage.OVER
+        self.newest = RoundWeights(self.newest.number + 1, offer_of(event, verdict.loss))
         return []

@@ -1,4 +1,4 @@
-"""One peer's work on its layers: it looks at the common weights, trains, measures, and writes its layers."""
+"""The worker role: check the global weights, train a block, then evaluate and publish it."""
 
 import math
 from enum import StrEnum
@@ -9,22 +9,23 @@ from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Guide, Note, Opti
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published, Trained
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, PeerId, Seconds
-from p2ptrain.strategies.layerwise.coordinator import LEFT_MAX, Plan
-from p2ptrain.strategies.layerwise.failover import Newest, is_good
+from p2ptrain.strategies.layerwise.config import LEFT_MAX, STEPS_MAX, Config, LossMode
 from p2ptrain.strategies.layerwise.messages import Assign, Result
-from p2ptrain.strategies.layerwise.rounds import STEPS_MAX
+from p2ptrain.strategy.bookkeeping import Tags, describe_claim, offer_of
+from p2ptrain.strategy.catch_up import NewestWeights
 from p2ptrain.strategy.contract import Context, Event
+from p2ptrain.strategy.finalisation import is_acceptable
 from p2ptrain.strategy.layer_blocks import ranges_of
 from p2ptrain.strategy.progress import Progress
 
 FETCH_TRIES = 3
 
-MANNERS = ("local", "global", "whole")
-"""How layers are trained, where a net does not allow what comes before: only they are offered in any case."""
+TRAINING_MODES = ("local", "global", "whole")
+"""Training modes, in fallback order for models that do not support one. Only the block is ever published."""
 
 
 class Phase(StrEnum):
-    """What a peer does as one that trains; it may coordinate at the same time."""
+    """The worker's phase. The node may be coordinating at the same time."""
 
     WAIT = "waiting for layers to train"
     ALONE = "training the whole net, nobody else is here"
@@ -36,29 +37,28 @@ class Phase(StrEnum):
 
 
 PHASES = {
-    (Phase.WAIT, "nobody else is here"): Phase.ALONE,
-    (Phase.WAIT, "work came"): Phase.LOOK,
-    (Phase.WAIT, "own steps done"): Phase.SETTLE,
+    (Phase.WAIT, "no peer available"): Phase.ALONE,
+    (Phase.WAIT, "assignment received"): Phase.LOOK,
+    (Phase.WAIT, "local steps done"): Phase.SETTLE,
     (Phase.ALONE, "steps taken"): Phase.WAIT,
     (Phase.LOOK, "weights are good"): Phase.TRAIN,
-    (Phase.LOOK, "weights are bad, or did not come"): Phase.WAIT,
+    (Phase.LOOK, "weights bad or unavailable"): Phase.WAIT,
     (Phase.LOOK, "nothing is left to train"): Phase.WAIT,
     (Phase.TRAIN, "steps taken"): Phase.SHOW,
-    (Phase.TRAIN, "weights were gone, or cannot be trained like this"): Phase.WAIT,
-    (Phase.SHOW, "layers are written"): Phase.WAIT,
-    (Phase.SHOW, "there is nothing good to write"): Phase.WAIT,
+    (Phase.TRAIN, "training failed"): Phase.WAIT,
+    (Phase.SHOW, "layers published"): Phase.WAIT,
+    (Phase.SHOW, "nothing to publish"): Phase.WAIT,
     (Phase.SETTLE, "best result chosen"): Phase.DONE,
 }
 
 
-class Work(Struct):
-    """An assignment, and how far it is.
+class BlockJob(Struct):
+    """An assignment in progress.
 
-    begun: own steps before it.
-    seconds: that training took.
-    loss: with the trained layers, as measured.
-    failures: so often the weights did not come.
-    is_void: they were gone when training was to begin.
+    begun: the local step at its start.
+    seconds, loss: the training time, and the validation loss afterwards.
+    failures: failed downloads of its weights.
+    is_void: the weights were gone when training was due to start.
     """
 
     author: PeerId
@@ -71,80 +71,69 @@ class Work(Struct):
 
     @property
     def key(self) -> tuple[int, str]:
-        """What is trained from what: the same for all coordinators."""
+        """Identifies the work independently of the coordinator."""
         return self.assign.round, self.assign.blob
 
 
-class Worker:
-    """Does one assignment after the other.
+class BlockWorker:
+    """Runs one assignment at a time.
 
-    Args:
-        own: progress of this peer.
-        layers: of the net.
-        report_s: time between two reports.
-
-    Attributes:
-        phase: changes by `turn` only.
-        newest: the last common weights that were good here.
-        number: of the round that these begin, or the own weights where there are none.
-        next: an assignment that waits.
-        work: the one under way.
-        result: what came out of the last, until other common weights are taken over.
-        is_held: something is missing: it is better not to try the next at once.
+    newest: the last global weights that passed the check.
+    next, work: the queued and the current assignment.
+    result: the last result, until new global weights are adopted.
+    is_held: the last assignment failed, so the next should wait a little.
     """
 
-    def __init__(self, own: Progress, layers: tuple[Layer, ...], plan: Plan, report_s: Seconds) -> None:
+    def __init__(self, config: Config, layers: tuple[Layer, ...], own: Progress) -> None:
         self.phase = Phase.WAIT
-        self.newest: Newest | None = None
-        self.number = 0
-        self.next: Work | None = None
-        self.work: Work | None = None
+        self.newest = NewestWeights()
+        self.next: BlockJob | None = None
+        self.work: BlockJob | None = None
         self.result: Result | None = None
         self.is_held = False
-        self._own, self._layers, self._plan, self._report_s = own, layers, plan, report_s
-        self._works = 0
-        self._looked = ""
+        self._config, self._layers, self._own = config, layers, own
+        self._tag = Tags()
+        self._checked = ""
         self._has_diverged = False
-        self._manner = 0
+        self._fallback = 0
 
-    def turn(self, cause: str) -> None:
-        """Go on to the next phase."""
+    def advance(self, cause: str) -> None:
         self.phase = PHASES[self.phase, cause]
 
-    def offer(self, work: Work) -> bool:
-        """Say whether an assignment is new here; then it is the next, and it is the one that counts."""
+    def offer(self, work: BlockJob) -> bool:
+        """Queue an assignment in place of any other, if it is new. Return whether it is."""
         result = self.result
         is_done = result is not None and (result.round, result.base) == work.key
         is_known = is_done or (self.work is not None and self.work.key == work.key)
         self.next = self.next if is_known else work
         return not is_known
 
-    def take_up(self, ctx: Context, work: Work) -> list[Effect]:
-        """Begin with the assignment that waits: look at its weights, unless they are known."""
+    def start_job(self, ctx: Context, work: BlockJob) -> list[Effect]:
+        """Start an assignment, checking its weights unless they have already passed."""
         self.work, self.next, self.is_held = work, None, False
-        self._works += 1
-        self.turn("work came")
-        assign, newest = work.assign, self.newest
-        if newest is not None and self._looked == assign.blob == newest.offer.blob:
-            return self._accept(ctx, work, newest.offer.loss, self._own.accuracy)
-        return [ctx.fetch(work.author, Offer(assign.blob, assign.size_bytes, assign.loss))]
+        self._tag.advance()
+        self.advance("assignment received")
+        assign, newest = work.assign, self.newest.weights
+        if newest is not None and self._checked == assign.blob == newest.blob:
+            return self._accept(ctx, work, newest.loss, self._own.accuracy)
+        return [ctx.fetch(work.author, offer_of(assign))]
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        """Answer an event; back in the first phase, the work is over."""
+        """Handle an event. The assignment is over when the phase returns to `WAIT`."""
         work = self.work
         if work is None:
             return []
         match event, self.phase:
             case Fetched(blob=blob), Phase.LOOK if blob == work.assign.blob:
-                return [Evaluate(self._tag("look"), (blob,), examples_max=self._plan.examples)]
+                return [Evaluate(self._tag("look"), (blob,), examples_max=self._config.examples)]
             case FetchFailed(blob=blob), Phase.LOOK if blob == work.assign.blob:
                 return self._on_fetch_failed(ctx, work)
             case Evaluated(), Phase.LOOK if event.tag == self._tag("look"):
-                return self._on_looked(ctx, work, event)
+                return self._on_checked(ctx, work, event)
             case Trained(), Phase.TRAIN:
                 return self._on_trained(work, event)
             case Evaluated(), Phase.SHOW if event.tag == self._tag("show"):
-                return self._on_shown(work, event)
+                return self._on_evaluated(work, event)
             case Published(), Phase.SHOW if event.tag == self._tag("show"):
                 return self._on_written(ctx, work, event)
             case LearnFailed(), _ if event.tag in (self._tag("look"), self._tag("show")):
@@ -154,82 +143,77 @@ class Worker:
             case _:
                 return []
 
-    def _tag(self, what: str) -> str:
-        """Name what is asked for this work: answers to an earlier one mean nothing."""
-        return f"{what}:{self._works}"
-
     def _end(self, cause: str, *, is_held: bool = False) -> list[Effect]:
-        self.turn(cause)
+        self.advance(cause)
         self.work, self.is_held = None, is_held
         return []
 
-    # -- looking -----------------------------------------------------------------------------------
+    # -- checking the global weights ---------------------------------------------------------------
 
-    def _on_fetch_failed(self, ctx: Context, work: Work) -> list[Effect]:
+    def _on_fetch_failed(self, ctx: Context, work: BlockJob) -> list[Effect]:
         work.failures += 1
         if work.failures < FETCH_TRIES and ctx.trusts(work.author) and self.next is None:
             self.next = work
-        return self._end("weights are bad, or did not come", is_held=True)
+        return self._end("weights bad or unavailable", is_held=True)
 
-    def _on_looked(self, ctx: Context, work: Work, event: Evaluated) -> list[Effect]:
+    def _on_checked(self, ctx: Context, work: BlockJob, event: Evaluated) -> list[Effect]:
         (loss, *_), (error, *_), (accuracy, *_) = event.losses, event.errors, event.accuracies
-        known = self.newest.offer.loss if self.newest else math.inf
+        known = self.newest.weights.loss if self.newest.weights else math.inf
         claimed = work.assign.loss
-        if is_good(loss, error, claimed, known, self._plan.tolerance):
-            self._looked = work.assign.blob
+        if is_acceptable(loss, error, claimed, known, self._config.tolerance):
+            self._checked = work.assign.blob
             return self._accept(ctx, work, loss, accuracy if math.isfinite(accuracy) else None)
-        detail = f"claimed {claimed:.4g}, measured {loss:.4g}"
-        charged = ctx.blame(work.author, detail, loss)
-        return [*charged, *self._end("weights are bad, or did not come", is_held=True)]
+        charged = ctx.blame(work.author, describe_claim(claimed, loss), loss)
+        return [*charged, *self._end("weights bad or unavailable", is_held=True)]
 
-    def _accept(self, ctx: Context, work: Work, loss: float, accuracy: float | None) -> list[Effect]:
-        """Go on from the common weights, with the own layers."""
+    def _accept(self, ctx: Context, work: BlockJob, loss: float, accuracy: float | None) -> list[Effect]:
+        """Adopt the global weights and train the assigned block."""
         assign, own = work.assign, self._own
         offer = Offer(assign.blob, assign.size_bytes, loss, own.lr_scale)
-        self.newest, self.number, self.result = Newest(assign.round, offer), assign.round, None
-        own.loss, own.accuracy = loss, accuracy
-        steps = min(assign.steps, self._plan.steps or STEPS_MAX, left_of(ctx, own))
+        self.newest.set(assign.round, offer)
+        self.result, own.loss, own.accuracy = None, loss, accuracy
+        steps = min(assign.steps, self._config.round_steps or STEPS_MAX, own.steps_left(ctx, LEFT_MAX))
         state, scale = OptimizerState.KEEP, None
         if self._has_diverged:
             self._has_diverged, state, scale = False, OptimizerState.RESET, own.lr_scale
         effects: list[Effect] = [Adopt(self._tag("look"), assign.blob, state, scale)]
-        if own.is_due_in(ctx, self._report_s) or steps == 0:
+        if own.is_due_in(ctx, self._config.report_s) or steps == 0:
             if not own.keep.is_writing and (own.keep.offer is None or loss < own.keep.offer.loss):
                 own.keep.offer = offer
             effects += own.tell()
         if steps == 0:
             return [*effects, *self._end("nothing is left to train")]
-        self.turn("weights are good")
+        self.advance("weights are good")
         work.begun = own.step
         return [*effects, Train(steps, assign.round, self._guide(assign))]
 
     def _guide(self, assign: Assign) -> Guide | None:
-        block, manner = (assign.begin, assign.end), MANNERS[self._manner]
-        if block == (0, len(self._layers)) or manner == "whole":
+        block, mode = (assign.begin, assign.end), TRAINING_MODES[self._fallback]
+        if block == (0, len(self._layers)) or mode == "whole":
             return None
-        return Guide(layers=block, local=self._plan.local and manner == "local")
+        return Guide(layers=block, local=self._config.mode is LossMode.LOCAL and mode == "local")
 
-    # -- training and showing ----------------------------------------------------------------------
+    # -- training and publishing -------------------------------------------------------------------
 
-    def _on_trained(self, work: Work, event: Trained) -> list[Effect]:
+    def _on_trained(self, work: BlockJob, event: Trained) -> list[Effect]:
         work.seconds = event.seconds
         if work.is_void:
-            return self._end("weights were gone, or cannot be trained like this")
-        self.turn("steps taken")
-        return [Evaluate(self._tag("show"), (OWN,), examples_max=self._plan.examples)]
+            return self._end("training failed")
+        self.advance("steps taken")
+        return [Evaluate(self._tag("show"), (OWN,), examples_max=self._config.examples)]
 
-    def _on_shown(self, work: Work, event: Evaluated) -> list[Effect]:
+    def _on_evaluated(self, work: BlockJob, event: Evaluated) -> list[Effect]:
         own = self._own
         work.loss = event.losses[0]
         if not math.isfinite(work.loss):
             self._has_diverged = True
-            return [own.diverge(), *self._end("there is nothing good to write")]
+            return [own.diverge(), *self._end("nothing to publish")]
         if own.step <= work.begun:
-            return self._end("there is nothing good to write")
+            return self._end("nothing to publish")
         ranges = ranges_of(self._layers, (work.assign.begin, work.assign.end))
         return [Publish(self._tag("show"), OWN, ranges=ranges)]
 
-    def _on_written(self, ctx: Context, work: Work, event: Published) -> list[Effect]:
+    def _on_written(self, ctx: Context, work: BlockJob, event: Published) -> list[Effect]:
         assign = work.assign
         self.result = Result(
             assign.term,
@@ -242,27 +226,22 @@ class Worker:
             work.loss,
             self._own.step - work.begun,
             work.seconds,
-            left_of(ctx, self._own),
+            self._own.steps_left(ctx, LEFT_MAX),
         )
-        return self._end("layers are written")
+        return self._end("layers published")
 
     def _on_refused(self, event: LearnFailed) -> list[Effect]:
-        """This net cannot be trained like this here: its layers by the loss of the whole, or all of them."""
-        before, self._manner = self._manner, min(self._manner + 1, len(MANNERS) - 1)
-        note = Note("guide_refused", {"manner": MANNERS[before], "reason": event.reason})
-        return [note, *self._end("weights were gone, or cannot be trained like this", is_held=True)]
+        """Fall back to the next training mode, because the model does not support this one."""
+        before, self._fallback = self._fallback, min(self._fallback + 1, len(TRAINING_MODES) - 1)
+        note = Note("guide_refused", {"manner": TRAINING_MODES[before], "reason": event.reason})
+        return [note, *self._end("training failed", is_held=True)]
 
-    def _on_learn_failed(self, work: Work) -> list[Effect]:
-        """Weights were gone, or there is no room to write any."""
+    def _on_learn_failed(self, work: BlockJob) -> list[Effect]:
+        """Handle evicted weights or a full disk."""
         match self.phase:
             case Phase.LOOK:
-                return self._end("weights are bad, or did not come", is_held=True)
+                return self._end("weights bad or unavailable", is_held=True)
             case Phase.SHOW:
-                return self._end("there is nothing good to write", is_held=True)
+                return self._end("nothing to publish", is_held=True)
         work.is_void = True
         return []
-
-
-def left_of(ctx: Context, own: Progress) -> int:
-    """Return how many steps a peer may still take."""
-    return max(0, ctx.manifest.steps - own.step) if ctx.manifest.steps else LEFT_MAX

@@ -1,42 +1,40 @@
-"""What a swarm may decide on about its servers."""
-
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
 from p2ptrain.protocol.messages import Natural
 from p2ptrain.strategies.parameter_server.messages import SHARDS_MAX
+from p2ptrain.strategy.base import NonNegative, Positive, PositiveInt, PositiveShare
 
 USUAL_STEPS = 50
 
-Steps = Annotated[int, Meta(ge=1)]
-
 
 class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Settings, equal for the swarm. Defaults: measured on small nets, 2026-11, unless said otherwise.
+    """Settings shared by the whole swarm. Defaults were measured on small models unless noted.
 
-    mode: `sync`: all wait for each other's changes; `async`: nobody waits.
-    shards: pieces of the weights with a server each; with fewer peers one serves several.
-    round_steps: optimiser steps of a change; 1: each change is a gradient; 0: the first shard's server
-        chooses, by what a round costs, and at least 50.
-    quorum: this share of the workers is enough for a version; who comes later was in vain (sync).
-    staleness: changes that are so many versions late are not taken; 0: twice the number of workers (async).
-    momentum: of the servers' heavy ball; breaks under delay (measured), so 0.
-    examples: held-out examples on which changes and new weights are measured; 64 are enough.
-    report_s: time between two measurements of the own loss, or 200 times as long as one takes (guess).
-    settle_s: at the end, so long is waited for somebody's next steps, or a quarter of the own time (guess).
-    scale_lr: members take longer steps, the more of them there are; false: the task's optimiser as it is.
+    mode: `sync`: workers wait for each other's deltas; `async`: no worker waits.
+    shards: parts of the weights, each with one server; in a small swarm a peer serves several.
+    round_steps: optimiser steps per delta; 1 makes each delta a gradient; 0 lets the first shard's server
+        choose from the cost of a round, with a minimum of 50.
+    quorum: the share of workers that is enough for a version; later deltas are discarded (sync).
+    staleness: deltas more than this many versions old are discarded; 0 means twice the workers (async).
+    momentum: the servers' heavy-ball momentum; 0 because it breaks under delay (measured).
+    examples: validation examples for evaluating deltas and new weights; 64 are enough.
+    report_s: the time between evaluations of the local loss, at least 200 times their duration (guess).
+    settle_s: a finished peer waits this long for a straggler's next report, or a quarter of its running
+        time (guess).
+    scale_lr: take longer steps as more members join; false leaves the task's optimiser unchanged.
     tolerance: as in `restart`.
     """
 
     mode: Literal["sync", "async"] = "sync"
     shards: Annotated[int, Meta(ge=1, le=SHARDS_MAX)] = SHARDS_MAX
     round_steps: Natural = 0
-    quorum: Annotated[float, Meta(gt=0.0, le=1.0)] = 0.8
+    quorum: PositiveShare = 0.8
     staleness: Natural = 0
     momentum: Annotated[float, Meta(ge=0.0, lt=1.0)] = 0.0
-    examples: Steps = 64
-    report_s: Annotated[float, Meta(gt=0.0)] = 2.0
-    settle_s: Annotated[float, Meta(ge=0.0)] = 20.0
-    tolerance: Annotated[float, Meta(ge=0.0)] = 0.10
+    examples: PositiveInt = 64
+    report_s: Positive = 2.0
+    settle_s: NonNegative = 20.0
+    tolerance: NonNegative = 0.10
     scale_lr: bool = True

@@ -1,4 +1,4 @@
-"""What workers, servers and the coordinator of `parameter_server` say to each other."""
+"""Messages between workers, servers and the coordinator."""
 
 from typing import Annotated
 
@@ -7,34 +7,28 @@ from msgspec import Meta, Struct
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Offer, PeerName
 
 SHARDS_MAX = 4
-"""Of each shard a change and two versions are held: `limits.HELD_BLOBS_MAX` has room for so many."""
+"""A node holds one delta and two versions per shard, which must fit in `limits.HELD_BLOBS_MAX`."""
 
 Shard = Annotated[int, Meta(ge=0, lt=SHARDS_MAX)]
 
 
 class Piece(Struct, frozen=True, array_like=True):
-    """Some of the numbers of the weights, to be fetched from the sender."""
+    """A shard's values, to be downloaded from the sender."""
 
     blob: BlobName
     size_bytes: BlobBytes
 
     @classmethod
     def of(cls, offer: Offer | None) -> "Piece | None":
-        """Name what is on offer."""
         return cls(offer.blob, offer.size_bytes) if offer is not None else None
-
-    @property
-    def offer(self) -> Offer:
-        """What to fetch; nothing is claimed of its loss."""
-        return Offer(self.blob, self.size_bytes, 0.0)
 
 
 class Servers(Message, frozen=True):
-    """Who serves, as far as the sender knows; who knows better says so.
+    """The shard assignment that the sender knows. A recipient with a newer one replies with it.
 
-    term, holder: the coordinator that named them.
-    number: counts what coordinators named.
-    servers: by shard.
+    term, holder: the coordinator that made it.
+    number: counts assignments.
+    servers: the server of each shard.
     """
 
     term: Natural
@@ -44,13 +38,13 @@ class Servers(Message, frozen=True):
 
 
 class Grad(Message, frozen=True):
-    """To a shard's server: my change, give me the next version.
+    """Pushes a delta to a shard's server and requests the next version.
 
-    term, number: of the servers as the sender knows them.
+    term, number: the assignment that the sender knows.
     turn: the sender's count of rounds.
-    version, known: what the change is from; None if nobody wrote it, or it is not here any more.
-    change: None: the sender only wants the newest version.
-    samples: examples it trained on for that.
+    version, known: the base of the delta; `known` is None if it was never published or is no longer stored.
+    change: the delta; None only requests the newest version.
+    samples: the examples behind the delta.
     """
 
     term: Natural
@@ -64,10 +58,10 @@ class Grad(Message, frozen=True):
 
 
 class Params(Message, frozen=True):
-    """The answer: the shard's numbers of that version.
+    """A server's reply with one version of its shard.
 
-    turn: of the `Grad`.
-    steps: of the next round, unless the settings fix them; 0: not said.
+    turn: copied from the `Grad`.
+    steps: the length of the next round, unless the settings fix it; 0 if unspecified.
     """
 
     term: Natural
@@ -80,7 +74,7 @@ class Params(Message, frozen=True):
 
 
 class Silent(Message, frozen=True):
-    """To the coordinator of a term: I wait in vain for these shards."""
+    """Tells the coordinator that the servers of these shards do not reply."""
 
     term: Natural
     number: Natural

@@ -1,9 +1,7 @@
-"""The server of shards: takes changes in, measures them, applies them, and gives the new numbers out.
+"""The server role: validate and apply workers' deltas, and publish new versions of each shard.
 
-Synchronous: one version takes the mean of what comes until there is a quorum, or the usual time is over; what
-comes later is not taken. Asynchronous: each change makes a version. Whose are let in: `strategy/robust_mixing.py`.
-
-What is asked of a shard's server, and what a change is worth.
+In sync mode a version is the mean of the deltas that arrive before the quorum or deadline; later ones are
+discarded. In async mode every delta makes a version. `strategy/robust_mixing.py` decides which to accept.
 """
 
 import math
@@ -16,6 +14,7 @@ from p2ptrain.protocol.effects import Combine, Drop, Effect, Evaluate, Note, Pub
 from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Ref, Seconds, Slot, peer_text, short
+from p2ptrain.strategy.bookkeeping import Tags, copy_to, offer_of
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
 from p2ptrain.strategy.download_queue import DownloadQueue
@@ -24,23 +23,40 @@ from p2ptrain.strategy.robust_mixing import WORSE_MAX, Mixing
 
 SERVED = Slot(Ref("served"))
 TRIALS = Slot(Ref("trial-a")), Slot(Ref("trial-b"))
-"""Where changes and shards are tried, each measured before the next is put there."""
+"""Scratch slots for evaluating deltas and shards."""
 
 LIE = 0.5
-"""Who gives what raises the loss by more than this share is accused; less may be bad luck (guess)."""
+"""A peer that raises the loss by more than this share is accused; less may be bad luck (guess)."""
 
 SURE = 3.0
-"""By chance losses differ by fewer standard errors."""
+"""A difference of fewer standard errors counts as noise."""
+
+SUM = Slot(Ref("sum"))
+VERSIONS_MAX = 8
+"""Versions whose opening time is remembered (guess)."""
+
+WRITTEN_MAX = 3
+"""Published versions kept per shard, because workers may still be downloading them (guess)."""
+
+VERSION_S = (2.0, 60.0)
+"""The minimum and the initial deadline of a version, counted from its first delta. The initial one is at
+least a shard's download timeout (guess)."""
+
+LONGEST_S = 600.0
+"""The longest deadline (guess)."""
+
+AHEAD_MAX = 10**6
+"""A version this far ahead of the local one is a lie (guess)."""
+
+TIMER = "serve"
 
 
-class Change(Struct, frozen=True):
-    """What a worker asks of a shard's server.
+class ShardRequest(Struct, frozen=True):
+    """A worker's request to a shard's server. See `Grad`.
 
-    turn: its own count.
-    version: of the numbers that it began from.
-    offer: its change of them; None: it only asks for the newest.
-    base: those numbers; None if nobody wrote them.
-    weight: in the mean.
+    offer: the delta; None only requests the newest version.
+    base: the values that the delta starts from, if published.
+    weight: the delta's weight in the mean.
     """
 
     sender: PeerId
@@ -51,91 +67,65 @@ class Change(Struct, frozen=True):
     weight: float
 
 
-class Brought(Struct, frozen=True):
-    """What is fetched for a shard: a change, or newer numbers than the own."""
+class ServerDownload(Struct, frozen=True):
+    """Marks a server's download: a delta, or a `newer` version of the shard."""
 
     shard: int
-    change: Change
+    change: ShardRequest
     newer: bool = False
 
 
 def is_worse(event: Evaluated, place: int, share: float) -> bool:
-    """Say whether a loss is higher than the first by more than this share of it, and not by chance."""
+    """Return whether a loss significantly exceeds the first one by more than `share`."""
     before, error = event.losses[0], (event.differences or event.errors)[place]
     rise = event.losses[place] - before - (SURE * error if math.isfinite(error) else 0.0)
     return not rise <= share * (abs(before) + 0.05)
 
 
 def staleness_rate(workers: int, late: int) -> float:
-    """Return how much a change counts: `(1 + staleness)^-0.5` at a server's rate of `workers^-0.5`.
+    """Return a delta's rate: `(1 + staleness)^-0.5` times a server rate of `workers^-0.5`.
 
-    Where all push in turn a change is `workers - 1` versions late, and counts for 1 / workers, as in a mean.
+    If workers push in turn, each delta is `workers - 1` versions old and counts 1 / workers, as in a mean.
     """
     return 1 / math.sqrt(workers * (1 + late))
 
 
-SUM = Slot(Ref("sum"))
-VERSIONS_MAX = 8
-"""So many versions back it is remembered when the first change came (guess)."""
+class ServedShard(Struct):
+    """The state of a shard that this node serves.
 
-WRITTEN_MAX = 3
-"""So many versions of a shard are held: who was answered may still be fetching (guess)."""
-
-VERSION_S = (2.0, 60.0)
-"""A version waits for changes after its first for the usual time, but at least for the first of these; as
-long as no time is usual, for the second, or as long as a fetch of a shard may take (guess)."""
-
-LONGEST_S = 600.0
-"""Nothing is usual that takes longer (guess)."""
-
-AHEAD_MAX = 10**6
-"""A version so far ahead of the own is a lie (guess)."""
-
-TIMER = "serve"
-
-
-class Seat(Struct):
-    """One shard served here.
-
-    version, piece: of its numbers, and as they are written; None: not yet.
-    opened: when the first change of the last versions came.
-    asking: wait for the next version; due: get an answer as soon as numbers of that version are written.
-    taken: everyone's last change. pending: being fetched or measured. heard: taken in, or not worth it.
-    early: began from a newer version than the own.
-    refused: said to be newer, and not good.
-    weight: in the sum, so far.
-    written: its last versions.
+    version, piece: the current version, and its blob once published.
+    opened: when the first delta of each recent version arrived.
+    asking: requests waiting for the next version.
+    due: requests waiting for a version to be published.
+    taken: each worker's last delta.
+    pending, heard: workers whose delta is being checked, and those whose delta was applied or rejected.
+    early: requests based on a version newer than the local one.
+    refused: a supposedly newer version that was bad.
+    weight: the total weight in the running sum.
+    written: the most recently published versions.
     """
 
     ranges: Ranges
     version: int
     piece: Offer | None
     opened: dict[int, Seconds] = {}
-    asking: dict[PeerId, Change] = {}
-    due: dict[PeerId, tuple[Change, int]] = {}
+    asking: dict[PeerId, ShardRequest] = {}
+    due: dict[PeerId, tuple[ShardRequest, int]] = {}
     taken: dict[PeerId, BlobId] = {}
     pending: dict[PeerId, None] = {}
     heard: dict[PeerId, None] = {}
-    early: dict[PeerId, Change] = {}
+    early: dict[PeerId, ShardRequest] = {}
     refused: BlobId | None = None
     weight: float = 0.0
     written: list[BlobId] = []
 
 
-Give = Callable[[Context, int, Change, int, Offer], list[Effect]]
-"""Answers a worker: shard, what it asked, version and numbers."""
+SendReply = Callable[[Context, int, ShardRequest, int, Offer], list[Effect]]
+"""Replies to a worker, given the shard, its request, the version and the blob."""
 
 
 class Rule(Struct, frozen=True):
-    """How changes are taken in.
-
-    sync: many make a version, else each does.
-    quorum: this share of the workers is enough.
-    staleness: so many versions late may a change be; 0: twice the number of workers.
-    momentum: of the heavy ball.
-    examples: on which changes are measured.
-    trained: so many numbers in front are, the others are statistics.
-    """
+    """The server's part of `Config`. The first `trained` values are parameters, the rest statistics."""
 
     sync: bool
     quorum: float
@@ -146,320 +136,312 @@ class Rule(Struct, frozen=True):
 
 
 class Serving:
-    """The shards served here.
-
-    mixing: whose changes are let in.
-    codec: of the numbers that are given out. They stay exact here, so rounding loses no change.
+    """Serves this node's shards.
 
     Args:
-        rule: how.
-        intake: fetches.
-        workers: how many take part now.
-        give: answers.
-        fetch_s: so long may a fetch of a shard take.
+        workers: returns the current number of workers.
+        fetch_s: the download timeout of a shard.
+
+    Attributes:
+        codec: for published shards. The server keeps exact values, so rounding loses no delta.
     """
 
     def __init__(
         self,
         rule: Rule,
-        intake: DownloadQueue[Any],
+        downloads: DownloadQueue[Any],
         workers: Callable[[Context], int],
-        give: Give,
+        send_reply: SendReply,
         fetch_s: Seconds,
     ) -> None:
         self.mixing = Mixing()
         self.codec: str | None = None
         self._outer = OuterStep(Outer.MOMENTUM, None, rule.momentum)
-        self.seats: dict[int, Seat] = {}
-        self._rule, self._intake = rule, intake
-        self._arrivals = AdaptiveDeadline(VERSION_S[0], LONGEST_S, first_s=max(VERSION_S[1], fetch_s))
-        self._workers, self._give = workers, give
-        self._waiting: list[Brought] = []
-        self._trial: list[Brought] = []
-        self._trials = self._writes = 0
+        self.shards: dict[int, ServedShard] = {}
+        self._rule, self._downloads = rule, downloads
+        self._deadline = AdaptiveDeadline(VERSION_S[0], LONGEST_S, first_s=max(VERSION_S[1], fetch_s))
+        self._workers, self._send_reply = workers, send_reply
+        self._waiting: list[ServerDownload] = []
+        self._trial: list[ServerDownload] = []
+        self._tag, self._writes = Tags(), 0
         self._writing: tuple[int, int] | None = None
 
     def begin(
         self, ctx: Context, shard: int, ranges: Ranges, base: Slot, version: int, piece: Offer | None
     ) -> list[Effect]:
-        """Take a shard over: from the own numbers of it, until somebody has newer ones."""
-        held = piece if piece is not None and ctx.holds(piece.blob) else None
-        self.seats[shard] = Seat(ranges, version, held)
-        return [Note("serves", {"shard": shard, "version": version}), *self._go_to(ranges, base)]
+        """Take over a shard, starting from the local values until a worker shows newer ones."""
+        self.shards[shard] = ServedShard(ranges, version, ctx.held(piece) if piece else None)
+        return [Note("serves", {"shard": shard, "version": version}), *self._reset_to(ranges, base)]
 
-    def _go_to(self, ranges: Ranges, ref: Ref) -> list[Effect]:
-        """Serve these numbers, without momentum."""
+    def _reset_to(self, ranges: Ranges, ref: Ref) -> list[Effect]:
+        """Replace the served values and reset the momentum."""
         self._outer.forget(ranges)
-        return [Combine("serve", SERVED, ((1.0, ref),), ranges=ranges)]
+        return [copy_to("serve", SERVED, ref, ranges)]
 
     def end(self, shard: int) -> None:
-        """Another serves it."""
-        self.seats.pop(shard, None)
+        self.shards.pop(shard, None)
 
-    # -- what comes --------------------------------------------------------------------------------
+    # -- requests ----------------------------------------------------------------------------------
 
-    def take(self, ctx: Context, shard: int, change: Change) -> list[Effect]:
-        """A worker asks; a question that came before changes nothing."""
-        seat = self.seats.get(shard)
-        if seat is None:
+    def take(self, ctx: Context, shard: int, change: ShardRequest) -> list[Effect]:
+        """Handle a worker's request. Repeating one has no further effect."""
+        served = self.shards.get(shard)
+        if served is None:
             return []
         sender, offer = change.sender, change.offer
-        ahead = change.version - seat.version
-        if 0 < ahead <= AHEAD_MAX and change.base and change.base.blob != seat.refused:
-            seat.early[sender] = change
-            return self._intake.add(ctx, sender, change.base, Brought(shard, change, newer=True))
-        if offer is None or self._is_late(ctx, seat, change):
-            self._note_arrival(ctx, seat, change)
-            return self._answer(ctx, shard, seat, change, seat.version)
-        seat.asking[sender] = change
-        if self._rule.sync and (sender in seat.heard or sender in seat.pending):
-            return []  # one change of each makes a version
-        if seat.taken.get(sender) == offer.blob:
-            asks_again = not self._rule.sync and sender not in seat.pending
-            return self._answer(ctx, shard, seat, change, seat.version) if asks_again else []
-        seat.taken[sender] = offer.blob
-        seat.pending[sender] = None
-        brought = Brought(shard, change)
+        ahead = change.version - served.version
+        if 0 < ahead <= AHEAD_MAX and change.base and change.base.blob != served.refused:
+            served.early[sender] = change
+            return self._downloads.add(ctx, sender, change.base, ServerDownload(shard, change, newer=True))
+        if offer is None or self._is_late(ctx, served, change):
+            self._note_arrival(ctx, served, change)
+            return self._reply(ctx, shard, served, change)
+        served.asking[sender] = change
+        if self._rule.sync and (sender in served.heard or sender in served.pending):
+            return []  # one delta per worker and version
+        if served.taken.get(sender) == offer.blob:
+            asks_again = not self._rule.sync and sender not in served.pending
+            return self._reply(ctx, shard, served, change) if asks_again else []
+        served.taken[sender] = offer.blob
+        served.pending[sender] = None
+        incoming = ServerDownload(shard, change)
         if sender == ctx.me:
-            self._note_arrival(ctx, seat, change)  # if it is the first, that says nothing of the others
-        seat.opened.setdefault(change.version, ctx.now)
-        seat.opened = dict(list(seat.opened.items())[-VERSIONS_MAX:])
+            self._note_arrival(
+                ctx, served, change
+            )  # before opening the version, so that it adds no zero sample
+        served.opened.setdefault(change.version, ctx.now)
+        served.opened = dict(list(served.opened.items())[-VERSIONS_MAX:])
         if sender == ctx.me:
-            return [*self._let_in(ctx, brought, 1.0), *self.close(ctx)]
-        return [*self._intake.add(ctx, sender, offer, brought), *self.close(ctx)]
+            return [*self._accept(ctx, incoming, 1.0), *self.close(ctx)]
+        return [*self._downloads.add(ctx, sender, offer, incoming), *self.close(ctx)]
 
-    def _is_late(self, ctx: Context, seat: Seat, change: Change) -> bool:
-        late = seat.version - change.version
+    def _is_late(self, ctx: Context, served: ServedShard, change: ShardRequest) -> bool:
+        late = served.version - change.version
         if self._rule.sync or late < 0:
             return late != 0
         return late > (self._rule.staleness or 2 * self._workers(ctx))
 
-    def _note_arrival(self, ctx: Context, seat: Seat, change: Change) -> None:
-        """Remember how long after the first offer of its version a change was here, or offered too late."""
-        first = seat.opened.get(change.version)
+    def _note_arrival(self, ctx: Context, served: ServedShard, change: ShardRequest) -> None:
+        """Record how long after the first delta of its version this one arrived."""
+        first = served.opened.get(change.version)
         if change.offer is not None and first is not None:
-            self._arrivals.add(ctx.now - first)
+            self._deadline.add(ctx.now - first)
 
-    def on_fetched(self, ctx: Context, brought: Brought) -> list[Effect]:
-        """A change is here, or numbers newer than the own."""
-        seat = self.seats.get(brought.shard)
-        if seat is not None and not brought.newer:
-            self._note_arrival(ctx, seat, brought.change)
-        if seat is not None and (brought.newer or brought.change.sender in seat.pending):
-            self._waiting.append(brought)
+    def on_fetched(self, ctx: Context, incoming: ServerDownload) -> list[Effect]:
+        served = self.shards.get(incoming.shard)
+        if served is not None and not incoming.newer:
+            self._note_arrival(ctx, served, incoming.change)
+        if served is not None and (incoming.newer or incoming.change.sender in served.pending):
+            self._waiting.append(incoming)
         return self._measure() if not self._trial else []
 
-    def on_missing(self, ctx: Context, brought: Brought) -> list[Effect]:
-        """It did not come, or cannot be used."""
-        return [*self._refuse(ctx, brought), *self.close(ctx)]
+    def on_missing(self, ctx: Context, incoming: ServerDownload) -> list[Effect]:
+        """Handle a failed download."""
+        return [*self._refuse(ctx, incoming), *self.close(ctx)]
 
-    # -- measuring ---------------------------------------------------------------------------------
-
-    def _tag(self) -> str:
-        return f"trial:{self._trials}"
+    # -- validation --------------------------------------------------------------------------------
 
     def _measure(self) -> list[Effect]:
-        """Measure what waits longest, and the next with it, and the numbers of now."""
-        self._trials += 1
-        self._waiting = [brought for brought in self._waiting if brought.shard in self.seats]
+        """Evaluate the two oldest downloads against the served values."""
+        self._tag.advance()
+        self._waiting = [incoming for incoming in self._waiting if incoming.shard in self.shards]
         self._trial, self._waiting = self._waiting[: len(TRIALS)], self._waiting[len(TRIALS) :]
         if not self._trial:
             return []
         effects: list[Effect] = []
-        for slot, brought in zip(TRIALS, self._trial, strict=False):
-            offer = brought.change.base if brought.newer else brought.change.offer
+        for slot, incoming in zip(TRIALS, self._trial, strict=False):
+            offer = incoming.change.base if incoming.newer else incoming.change.offer
             assert offer is not None
-            if brought.newer:
-                ranges = self.seats[brought.shard].ranges
-                effects += [Combine(self._tag(), slot, ((1.0, SERVED),))]
-                effects += [Combine(self._tag(), slot, ((1.0, offer.blob),), ranges=ranges)]
+            if incoming.newer:
+                ranges = self.shards[incoming.shard].ranges
+                effects += [copy_to(self._tag("trial"), slot, SERVED)]
+                effects += [copy_to(self._tag("trial"), slot, offer.blob, ranges)]
             else:
-                effects += [Combine(self._tag(), slot, ((1.0, SERVED), (0.5, offer.blob)))]
-                if statistics := untrained(self.seats[brought.shard].ranges, self._rule.trained):
+                effects += [Combine(self._tag("trial"), slot, ((1.0, SERVED), (0.5, offer.blob)))]
+                if statistics := untrained(self.shards[incoming.shard].ranges, self._rule.trained):
                     half = (0.5, SERVED), (0.5, offer.blob)
-                    effects += [Combine(self._tag(), slot, half, ranges=statistics)]
+                    effects += [Combine(self._tag("trial"), slot, half, ranges=statistics)]
         refs = (SERVED, *TRIALS[: len(self._trial)])
-        return [*effects, Evaluate(self._tag(), refs, examples_max=self._rule.examples)]
+        return [*effects, Evaluate(self._tag("trial"), refs, examples_max=self._rule.examples)]
 
     def on_measured(self, ctx: Context, event: Evaluated) -> list[Effect]:
-        """Take in what does not make it worse."""
-        if event.tag != self._tag() or len(event.losses) != 1 + len(self._trial):
+        """Apply the downloads that do no harm."""
+        if event.tag != self._tag("trial") or len(event.losses) != 1 + len(self._trial):
             return []
         trial, self._trial = self._trial, []
         effects: list[Effect] = []
-        for place, brought in enumerate(trial, 1):
-            if brought.shard in self.seats:
-                effects += self._judge(ctx, brought, event, place)
-            offer = brought.change.offer
-            if offer is not None and not brought.newer:
+        for place, incoming in enumerate(trial, 1):
+            if incoming.shard in self.shards:
+                effects += self._judge(ctx, incoming, event, place)
+            offer = incoming.change.offer
+            if offer is not None and not incoming.newer:
                 effects.append(Drop(offer.blob))
-        return [*effects, *self._measure(), *self._go_on(ctx)]
+        return [*effects, *self._measure(), *self._proceed(ctx)]
 
     def on_failed(self, ctx: Context, tag: str) -> list[Effect]:
-        """An effect of learning failed."""
-        if tag != self._tag() or not self._trial:
+        if tag != self._tag("trial") or not self._trial:
             return []
         trial, self._trial = self._trial, []
-        effects = [effect for brought in trial for effect in self._refuse(ctx, brought)]
-        return [*effects, *self._measure(), *self._go_on(ctx)]
+        effects = [effect for incoming in trial for effect in self._refuse(ctx, incoming)]
+        return [*effects, *self._measure(), *self._proceed(ctx)]
 
-    def _go_on(self, ctx: Context) -> list[Effect]:
-        """Begin the next version where that is due, and write what is waited for."""
+    def _proceed(self, ctx: Context) -> list[Effect]:
+        """Close the versions that are due, and publish those that workers are waiting for."""
         return [*self.close(ctx), *self._write()]
 
-    def _judge(self, ctx: Context, brought: Brought, event: Evaluated, place: int) -> list[Effect]:
-        sender = brought.change.sender
+    def _judge(self, ctx: Context, incoming: ServerDownload, event: Evaluated, place: int) -> list[Effect]:
+        sender = incoming.change.sender
         own, loss = event.losses[0], event.losses[place]
-        if brought.newer:
+        if incoming.newer:
             bad = is_worse(event, place, WORSE_MAX)
-            return self._refuse(ctx, brought) if bad else self._renew(ctx, brought)
+            return self._refuse(ctx, incoming) if bad else self._renew(ctx, incoming)
         if self.mixing.accepts(peer_text(sender), own, loss):
-            return self._let_in(ctx, brought, self.mixing.share(2 * event.distances[place]))
+            return self._accept(ctx, incoming, self.mixing.share(2 * event.distances[place]))
         note = Note("refused", {"peer": short(sender), "loss": own, "mixed": loss})
-        detail = f"a change of shard {brought.shard} raises the loss from {own:.4g} to {loss:.4g}"
+        detail = f"a delta for shard {incoming.shard} raises the loss from {own:.4g} to {loss:.4g}"
         blame = ctx.blame(sender, detail, loss) if is_worse(event, place, LIE) else []
-        return [note, *blame, *self._refuse(ctx, brought)]
+        return [note, *blame, *self._refuse(ctx, incoming)]
 
-    def _refuse(self, ctx: Context, brought: Brought) -> list[Effect]:
-        """Not taken in; who asked gets the numbers all the same."""
-        seat, change = self.seats.get(brought.shard), brought.change
-        if seat is None:
+    def _refuse(self, ctx: Context, incoming: ServerDownload) -> list[Effect]:
+        """Reject a download. The worker still gets a reply."""
+        served, change = self.shards.get(incoming.shard), incoming.change
+        if served is None:
             return []
-        if brought.newer:
-            seat.refused = change.base.blob if change.base else None
-            return self._take_again(ctx, brought.shard, seat)
-        seat.pending.pop(change.sender, None)
+        if incoming.newer:
+            served.refused = change.base.blob if change.base else None
+            return self._take_again(ctx, incoming.shard, served)
+        served.pending.pop(change.sender, None)
         if not self._rule.sync:
-            return self._answer(ctx, brought.shard, seat, change, seat.version)
-        if change.version == seat.version:
-            seat.heard[change.sender] = None
+            return self._reply(ctx, incoming.shard, served, change)
+        if change.version == served.version:
+            served.heard[change.sender] = None
         return []
 
-    def _renew(self, ctx: Context, brought: Brought) -> list[Effect]:
-        """Somebody had newer numbers, from a server before this one: go on from there."""
-        seat, change = self.seats[brought.shard], brought.change
+    def _renew(self, ctx: Context, incoming: ServerDownload) -> list[Effect]:
+        """Resume from a newer version that a worker got from the previous server."""
+        served, change = self.shards[incoming.shard], incoming.change
         base = change.base
-        if base is None or change.version <= seat.version:
-            return self._take_again(ctx, brought.shard, seat)
-        seat.version, seat.piece = change.version, base
-        seat.weight = 0.0
-        seat.heard.clear()
-        note = Note("renewed", {"shard": brought.shard, "version": seat.version})
-        asking, seat.asking = seat.asking, {}
-        effects = [note, *self._go_to(seat.ranges, base.blob)]
+        if base is None or change.version <= served.version:
+            return self._take_again(ctx, incoming.shard, served)
+        served.version, served.piece = change.version, base
+        served.weight = 0.0
+        served.heard.clear()
+        note = Note("renewed", {"shard": incoming.shard, "version": served.version})
+        asking, served.asking = served.asking, {}
+        effects = [note, *self._reset_to(served.ranges, base.blob)]
         for late in asking.values():
-            effects += self._answer(ctx, brought.shard, seat, late, seat.version)
-        return [*effects, *self._take_again(ctx, brought.shard, seat)]
+            effects += self._reply(ctx, incoming.shard, served, late)
+        return [*effects, *self._take_again(ctx, incoming.shard, served)]
 
-    def _take_again(self, ctx: Context, shard: int, seat: Seat) -> list[Effect]:
-        early, seat.early = seat.early, {}
+    def _take_again(self, ctx: Context, shard: int, served: ServedShard) -> list[Effect]:
+        early, served.early = served.early, {}
         return [effect for change in early.values() for effect in self.take(ctx, shard, change)]
 
     # -- applying ----------------------------------------------------------------------------------
 
-    def _let_in(self, ctx: Context, brought: Brought, share: float) -> list[Effect]:
-        seat, change = self.seats[brought.shard], brought.change
-        seat.pending.pop(change.sender, None)
-        offer, late = change.offer, seat.version - change.version
+    def _accept(self, ctx: Context, incoming: ServerDownload, share: float) -> list[Effect]:
+        served, change = self.shards[incoming.shard], incoming.change
+        served.pending.pop(change.sender, None)
+        offer, late = change.offer, served.version - change.version
         if offer is None or late < 0 or (self._rule.sync and late):
-            return self._answer(ctx, brought.shard, seat, change, seat.version)
-        way, came = from_here("serve", offer.blob, SERVED, untrained(seat.ranges, self._rule.trained))
+            return self._reply(ctx, incoming.shard, served, change)
+        delta, received = from_here("serve", offer.blob, SERVED, untrained(served.ranges, self._rule.trained))
         if self._rule.sync:
-            seat.heard[change.sender] = None
-            before = ((1.0, SUM),) if seat.weight else ()
-            seat.weight += change.weight
+            served.heard[change.sender] = None
+            before = ((1.0, SUM),) if served.weight else ()
+            served.weight += change.weight
             weight = change.weight * share
-            return [*came, Combine("serve", SUM, (*before, (weight, way)), ranges=seat.ranges)]
+            return [*received, Combine("serve", SUM, (*before, (weight, delta)), ranges=served.ranges)]
         rate = change.weight * share * staleness_rate(self._workers(ctx), late)
-        effects = [*came, *self._apply(seat, rate, way)]
-        seat.version += 1
-        seat.piece = None
-        return [*effects, *self._answer(ctx, brought.shard, seat, change, seat.version)]
+        effects = [*received, *self._apply(served, rate, delta)]
+        served.version += 1
+        served.piece = None
+        return [*effects, *self._reply(ctx, incoming.shard, served, change)]
 
-    def _apply(self, seat: Seat, rate: float, ref: Ref) -> list[Effect]:
-        moved, ranges = ((1.0, SERVED), (rate, ref)), seat.ranges
+    def _apply(self, served: ServedShard, rate: float, ref: Ref) -> list[Effect]:
+        moved, ranges = ((1.0, SERVED), (rate, ref)), served.ranges
         if self._outer.is_plain:
             return [Combine("serve", SERVED, moved, ranges=ranges)]
         step = [
             Combine("serve", SUM, moved, ranges=ranges),
             *self._outer.step("serve", SERVED, None, SUM, ranges),
         ]
-        return [*step, Combine("serve", SERVED, ((1.0, SUM),), ranges=ranges)]
+        return [*step, copy_to("serve", SERVED, SUM, ranges)]
 
     def close(self, ctx: Context) -> list[Effect]:
-        """Synchronous: the next version begins when all are heard, a quorum in the usual time, or any."""
+        """In sync mode, close a version with all deltas, a quorum at the deadline, or any at twice that."""
         if not self._rule.sync:
             return []
         effects: list[Effect] = []
         workers = self._workers(ctx)
         enough = math.ceil(self._rule.quorum * workers)
-        deadline_s = self._arrivals.deadline_s
+        deadline_s = self._deadline.deadline_s
         wait_s = math.inf
-        for shard, seat in self.seats.items():
-            if not seat.heard and not seat.pending:
+        for shard, served in self.shards.items():
+            if not served.heard and not served.pending:
                 continue
-            age_s = ctx.now - seat.opened.get(seat.version, ctx.now)
-            soon = len(seat.heard) >= enough and not seat.pending
-            patience_s = deadline_s if soon else 2 * deadline_s
-            full = len(seat.heard) >= workers and not seat.pending
-            if full or (age_s >= patience_s and seat.heard):
-                effects += self._end_version(ctx, shard, seat)
+            age_s = ctx.now - served.opened.get(served.version, ctx.now)
+            soon = len(served.heard) >= enough and not served.pending
+            timeout_s = deadline_s if soon else 2 * deadline_s
+            full = len(served.heard) >= workers and not served.pending
+            if full or (age_s >= timeout_s and served.heard):
+                effects += self._end_version(ctx, shard, served)
             else:
-                wait_s = min(wait_s, max(patience_s - age_s, 0.5))
+                wait_s = min(wait_s, max(timeout_s - age_s, 0.5))
         return [*effects, *([SetTimer(TIMER, wait_s)] if wait_s < math.inf else [])]
 
-    def _end_version(self, ctx: Context, shard: int, seat: Seat) -> list[Effect]:
-        effects = self._apply(seat, 1 / seat.weight, SUM) if seat.weight else []
-        note = Note("applied", {"shard": shard, "version": seat.version + 1, "changes": len(seat.heard)})
-        seat.version += 1
-        seat.piece, seat.weight = None, 0.0
-        seat.heard.clear()
-        seat.pending.clear()
-        asking, seat.asking = seat.asking, {}
+    def _end_version(self, ctx: Context, shard: int, served: ServedShard) -> list[Effect]:
+        effects = self._apply(served, 1 / served.weight, SUM) if served.weight else []
+        note = Note("applied", {"shard": shard, "version": served.version + 1, "changes": len(served.heard)})
+        served.version += 1
+        served.piece, served.weight = None, 0.0
+        served.heard.clear()
+        served.pending.clear()
+        asking, served.asking = served.asking, {}
         effects = [note, *effects]
         for change in asking.values():
-            effects += self._answer(ctx, shard, seat, change, seat.version)
+            effects += self._reply(ctx, shard, served, change)
         return effects
 
-    # -- answers -----------------------------------------------------------------------------------
+    # -- replies -----------------------------------------------------------------------------------
 
-    def _answer(self, ctx: Context, shard: int, seat: Seat, change: Change, version: int) -> list[Effect]:
-        """Give the numbers of this version or a newer one; write them first if they are not written."""
-        seat.asking.pop(change.sender, None)
-        if seat.piece is not None and ctx.holds(seat.piece.blob):
-            return self._give(ctx, shard, change, seat.version, seat.piece)
-        seat.due[change.sender] = (change, version)
+    def _reply(self, ctx: Context, shard: int, served: ServedShard, change: ShardRequest) -> list[Effect]:
+        """Reply with the current version or a newer one, publishing it first if necessary."""
+        served.asking.pop(change.sender, None)
+        if served.piece is not None and ctx.holds(served.piece.blob):
+            return self._send_reply(ctx, shard, change, served.version, served.piece)
+        served.due[change.sender] = (change, served.version)
         return self._write()
 
     def _write(self) -> list[Effect]:
-        """Write a shard that somebody waits for, one at a time, unless more is about to be taken in."""
-        busy = [brought.shard for brought in (*self._trial, *self._waiting) if not self._rule.sync]
-        for shard, seat in self.seats.items():
-            if self._writing is None and seat.due and shard not in busy:
+        """Publish one awaited shard at a time, unless more deltas are about to be applied to it."""
+        busy = [incoming.shard for incoming in (*self._trial, *self._waiting) if not self._rule.sync]
+        for shard, served in self.shards.items():
+            if self._writing is None and served.due and shard not in busy:
                 self._writes += 1
-                self._writing = (shard, seat.version)
-                return [Publish(f"piece:{self._writes}", SERVED, codec=self.codec, ranges=seat.ranges)]
+                self._writing = (shard, served.version)
+                return [Publish(f"piece:{self._writes}", SERVED, codec=self.codec, ranges=served.ranges)]
         return []
 
     def on_written(self, ctx: Context, event: Published) -> list[Effect]:
-        """Numbers of a version are written: answer who may have them."""
+        """Reply to the workers that were waiting for this version."""
         shard, version = self._end_writing(event.tag)
-        seat = self.seats.get(shard)
-        if seat is None:
+        served = self.shards.get(shard)
+        if served is None:
             return self._write()
-        offer = Offer(event.blob, event.size_bytes, 0.0)
-        if version == seat.version:
-            seat.piece = offer
-        old = [blob for blob in seat.written[: 1 - WRITTEN_MAX] if blob != event.blob]
-        seat.written = [*seat.written[1 - WRITTEN_MAX :], event.blob]
-        ready = [change for change, need in seat.due.values() if need <= version]
-        seat.due = {peer: (change, need) for peer, (change, need) in seat.due.items() if need > version}
-        effects = [e for change in ready for e in self._give(ctx, shard, change, version, offer)]
+        offer = offer_of(event)
+        if version == served.version:
+            served.piece = offer
+        old = [blob for blob in served.written[: 1 - WRITTEN_MAX] if blob != event.blob]
+        served.written = [*served.written[1 - WRITTEN_MAX :], event.blob]
+        ready = [change for change, need in served.due.values() if need <= version]
+        served.due = {peer: (change, need) for peer, (change, need) in served.due.items() if need > version}
+        effects = [e for change in ready for e in self._send_reply(ctx, shard, change, version, offer)]
         return [*map(Drop, old), *effects, *self._write()]
 
     def on_not_written(self, tag: str) -> bool:
-        """A full disk: say whether that is why shards cannot be served."""
-        return self._end_writing(tag)[0] in self.seats
+        """Return whether a trainer failure means that a shard cannot be published."""
+        return self._end_writing(tag)[0] in self.shards
 
     def _end_writing(self, tag: str) -> tuple[int, int]:
         if self._writing is None or tag != f"piece:{self._writes}":

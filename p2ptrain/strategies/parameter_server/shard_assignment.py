@@ -1,37 +1,32 @@
-"""Who serves which shard: the coordinator names them, who knows better tells others, who is gone is replaced.
+"""Assigns shards to servers. The coordinator decides, and peers gossip the newest assignment.
 
-Nobody has to be heard at intervals: a coordinator is missed only when somebody needs it.
+There are no heartbeats: the coordinator can time out only while a peer needs it.
 """
 
 from hashlib import sha256
 
 from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.strategies.parameter_server.messages import Servers
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.leader_election import LeaderElection, within_reach
 
 PASSED_OVER_S = 60.0
-"""So long a server that was given up is not named again, if there are others (guess)."""
+"""How long a failed server is passed over, if there are alternatives (guess)."""
 
 COMPLAINT_S = 30.0
-"""So long a complaint counts (guess)."""
+"""How long a complaint counts (guess)."""
 
 
-class Posts:
-    """What one node knows of it.
+class ShardAssignment:
+    """One node's view of which peers serve the `count` shards.
 
-    lease: the coordinator, its term.
-    number: counts what the coordinators named; with the term, the greater is the newer.
-    servers: by shard; empty before any is known.
+    number: counts assignments. A higher (term, number) is newer.
+    servers: the server of each shard; empty until known.
     unfit: this node cannot serve.
-
-    Args:
-        count: of shards.
     """
 
-    __slots__ = ("_complaints", "_count", "_passed_over", "lease", "number", "servers", "unfit")
-
     def __init__(self, count: int) -> None:
-        self.lease = LeaderElection()
+        self.election = LeaderElection()
         self.number = 0
         self.servers: tuple[PeerId, ...] = ()
         self.unfit = False
@@ -41,60 +36,47 @@ class Posts:
 
     @property
     def state(self) -> tuple[int, int]:
-        """Term and number of what is known here."""
-        return self.lease.term, self.number
+        return self.election.term, self.number
 
     def of(self, shard: int) -> PeerId | None:
-        """Who serves a shard, as far as is known."""
+        """Return a shard's server, if known."""
         return self.servers[shard] if shard < len(self.servers) else None
 
     def usable(self, ctx: Context, peer: PeerId) -> bool:
-        """Say whether a peer could serve now."""
+        """Return whether a peer can serve now."""
         if peer == ctx.me:
             return not self.unfit and not ctx.paused
         return ctx.can_take_part(peer)
 
     def is_served(self, ctx: Context, shard: int) -> bool:
-        """Say whether somebody serves a shard who could."""
         server = self.of(shard)
         return server is not None and self.usable(ctx, server)
 
-    def hear(
-        self,
-        ctx: Context,
-        sender: PeerId,
-        holder: PeerId,
-        state: tuple[int, int],
-        servers: tuple[PeerId, ...],
-    ) -> bool:
-        """Somebody says who serves; say whether that is news."""
-        lease, (term, number) = self.lease, state
-        before, heard = (lease.term, lease.holder), lease.heard
-        if len(servers) != self._count or not ctx.trusts(holder) or not lease.renew(ctx, holder, term):
+    def hear(self, ctx: Context, sender: PeerId, message: Servers) -> bool:
+        """Adopt a peer's assignment if it is newer, and return whether it was."""
+        election, holder, servers = self.election, message.holder, message.servers
+        before, heard = (election.term, election.holder), election.heard
+        if len(servers) != self._count or not election.accept(ctx, holder, message.term):
             return False
-        number = within_reach(number, self.number)
-        same = before == (lease.term, lease.holder)
+        number = within_reach(message.number, self.number)
+        same = before == (election.term, election.holder)
         if same and sender != holder:
-            lease.heard = heard  # that somebody repeats its words does not show that it lives
+            election.heard = heard  # a relayed assignment does not show that the coordinator is alive
         if same and self.servers and number <= self.number:
             return False
         self.number, self.servers = number, servers
         return True
 
-    def miss(self, ctx: Context) -> None:
-        """Something is needed of the coordinator from now on: its silence counts."""
-        self.lease.heard = max(self.lease.heard, ctx.now)
-
-    def name(self, ctx: Context) -> bool:
-        """As the coordinator, replace servers that are gone and spread the shards; say whether it changed."""
-        candidates = [peer for peer in sorted([ctx.me, *ctx.partners()]) if self.usable(ctx, peer)]
+    def assign(self, ctx: Context) -> bool:
+        """Replace missing servers and balance the shards. Return whether anything changed."""
+        candidates = [peer for peer in ctx.available_peers() if self.usable(ctx, peer)]
         fresh = [peer for peer in candidates if self._passed_over.get(peer, 0.0) <= ctx.now]
         candidates = fresh or candidates or [ctx.me]
         chosen = [peer if peer in candidates else None for peer in self.servers or (None,) * self._count]
         load = {peer: chosen.count(peer) for peer in candidates}
         for shard, server in enumerate(chosen):
             if server is None:
-                least = min(candidates, key=lambda peer: (load[peer], self._place(ctx, peer)))
+                least = min(candidates, key=lambda peer: (load[peer], self._rank(ctx, peer)))
                 chosen[shard] = least
                 load[least] += 1
         self._even_out(ctx, chosen, load)
@@ -106,10 +88,10 @@ class Posts:
         return True
 
     def _even_out(self, ctx: Context, chosen: list[PeerId | None], load: dict[PeerId, int]) -> None:
-        """Give shards of who has two more than another to that one."""
+        """Move shards until the loads differ by at most one."""
         while True:
-            least = min(load, key=lambda peer: (load[peer], self._place(ctx, peer)))
-            most = max(load, key=lambda peer: (load[peer], self._place(ctx, peer)))
+            least = min(load, key=lambda peer: (load[peer], self._rank(ctx, peer)))
+            most = max(load, key=lambda peer: (load[peer], self._rank(ctx, peer)))
             if load[most] - load[least] < 2:
                 return
             chosen[chosen.index(most)] = least
@@ -117,12 +99,11 @@ class Posts:
             load[least] += 1
 
     def pass_over(self, ctx: Context, server: PeerId) -> None:
-        """A server is given up."""
         self._passed_over = {peer: until for peer, until in self._passed_over.items() if until > ctx.now}
         self._passed_over[server] = ctx.now + PASSED_OVER_S
 
     def complain(self, ctx: Context, sender: PeerId, shard: int, workers: int) -> None:
-        """Somebody waits in vain for a shard: its server is given up if half of them do, or it says so."""
+        """Record a complaint. A server is replaced if half of the workers complain, or if it resigns."""
         server = self.of(shard)
         if server is None:
             return
@@ -133,5 +114,5 @@ class Posts:
             self.pass_over(ctx, server)
             self._complaints = {key: at for key, at in self._complaints.items() if key[0] != shard}
 
-    def _place(self, ctx: Context, peer: PeerId) -> bytes:
+    def _rank(self, ctx: Context, peer: PeerId) -> bytes:
         return sha256(b"%d server " % ctx.manifest.seed + peer).digest()

@@ -1,13 +1,11 @@
-"""A worker of shards: it brings its change of the weights to the servers, and takes the new weights over.
+"""The worker role: push the local delta to the servers, and pull and validate the new weights.
 
-The change is own - base; what servers answer is put together and measured as a whole, before training goes
-on from it. If that is worse, each server's shard is measured for itself: one that is worse alone is not
-taken over, and its server is accused when that adds up.
+The replies are assembled and evaluated as a whole before training continues. If the result is worse, each
+shard is evaluated alone. A harmful shard is skipped, and its server is accused once the harm adds up.
 """
 
 import math
 from collections.abc import Callable
-from itertools import pairwise
 from typing import Any
 
 from msgspec import Struct
@@ -16,7 +14,8 @@ from p2ptrain.protocol.effects import Adopt, Combine, Drop, Effect, Evaluate, No
 from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, PeerId, Ranges, Ref, Seconds, Slot
-from p2ptrain.strategies.parameter_server.server import LIE, SERVED, TRIALS, Change, is_worse
+from p2ptrain.strategies.parameter_server.server import LIE, LONGEST_S, SERVED, TRIALS, ShardRequest, is_worse
+from p2ptrain.strategy.bookkeeping import Tags, copy_to, even_ranges, offer_of
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
 from p2ptrain.strategy.download_queue import DownloadQueue
@@ -27,52 +26,53 @@ from p2ptrain.strategy.robust_mixing import WORSE_MAX
 BASE = Slot(Ref("base"))
 PUSHED = Slot(Ref("pushed"))
 WHOLE = Slot(Ref("whole"))
-"""What is put together: the own change before it is brought, the new weights after."""
+"""Holds the local delta before a push and the new weights after it."""
 
 
 ASK_AGAIN_S = 2.0
-"""Without an answer a question is repeated after this, or a quarter of the usual time (guess)."""
+"""An unanswered request is repeated after this time, or a quarter of the usual wait (guess)."""
 
-PATIENCE_S = (10.0, 30.0)
-"""A server is missed after the usual time, but no sooner than the first of these; as long as no time is
-usual, after the second, or as long as a fetch of a shard may take (guess)."""
-
-LONGEST_S = 600.0
-"""Nothing is usual that takes longer (guess)."""
+TIMEOUT_S = (10.0, 30.0)
+"""The minimum and the initial timeout for a server. The initial one is at least a shard's download
+timeout (guess)."""
 
 GIVE_UP = 5
-"""After so many times that patience a worker goes on with the shards that came (guess)."""
+"""After this many timeouts a worker continues with the shards that it has (guess)."""
 
 
-FORGIVEN = 0.5
-"""So much of a doubt is left at the next: many small ones are bad luck (guess)."""
+SUSPICION_DECAY = 0.5
+"""Decay of the suspicion against a server, since small harms may be bad luck (guess)."""
+
+SendRequest = Callable[[Context, int, ShardRequest], list[Effect]]
+"""Sends a request to a shard's server."""
+
+OnPulled = Callable[[Context, int, bool], list[Effect]]
+"""Called when a pull ends, with the local step at its start and whether new weights were adopted."""
 
 
-class Came(Struct, frozen=True):
-    """What is fetched for a worker: the answer about a shard."""
+class WorkerDownload(Struct, frozen=True):
+    """Marks a worker's download."""
 
     turn: int
     shard: int
 
 
-class Answer(Struct, frozen=True):
-    """Numbers of a shard that a server gave."""
-
+class ShardReply(Struct, frozen=True):
     server: PeerId
     version: int
     offer: Offer
 
 
-class Asked(Struct):
-    """What is asked of the servers now.
+class Pull(Struct):
+    """One round of pushing and pulling.
 
-    step: own steps when it began. weight: of the change in the mean.
-    ready: shards whose change is written, or that have none; changes: the own, by shard.
-    answers: by shard; here: of them, which are fetched.
-    joined: what is here is being measured; is_lie: it is much worse.
-    missed: the coordinator was told of what is not here.
-    suspects: shards that are measured each for itself.
-    bad: shards that are worse than before.
+    step: the local step at its start.
+    weight: the delta's weight in the mean.
+    ready, changes: the shards that can be requested, and their published deltas.
+    answers, here: the replies by shard, and the shards already downloaded.
+    joined, is_lie: whether the shards are assembled for evaluation, and whether the result is much worse.
+    missed: missing servers were reported to the coordinator.
+    suspects, bad: the shards still to be evaluated alone, and those found harmful.
     """
 
     turn: int
@@ -81,7 +81,7 @@ class Asked(Struct):
     weight: float
     ready: dict[int, None] = {}
     changes: dict[int, Offer] = {}
-    answers: dict[int, Answer] = {}
+    answers: dict[int, ShardReply] = {}
     here: dict[int, None] = {}
     joined: bool = False
     is_lie: bool = False
@@ -90,34 +90,25 @@ class Asked(Struct):
     bad: list[int] = []
 
 
-Bring = Callable[[Context, int, Change], list[Effect]]
-"""Hands a change of a shard to whoever serves it."""
-
-Over = Callable[[Context, int, bool], list[Effect]]
-"""Goes on when a turn is over: own steps when it began, and whether new weights were taken over."""
+def shard_ranges(numbers: int, count: int) -> tuple[Ranges, ...]:
+    """Split a vector of length `numbers` into at most `count` nearly equal shards."""
+    return tuple((bounds,) for bounds in even_ranges(numbers, max(1, min(count, numbers))))
 
 
-def cut(numbers: int, count: int) -> tuple[Ranges, ...]:
-    """Cut so many numbers into ranges of equal length, one more or less."""
-    count = max(1, min(count, numbers))
-    edges = [numbers * shard // count for shard in range(count + 1)]
-    return tuple(((begin, end),) for begin, end in pairwise(edges))
-
-
-class Worker:
-    """What one worker knows.
-
-    versions, pieces: of each shard, what the own weights began from; None: nobody wrote it.
-    asked: None while nothing is.
-    round_s: so long the own last steps took.
-    came_back: the own weights began from a checkpoint.
+class ShardWorker:
+    """Pushes deltas and pulls new weights.
 
     Args:
-        waits: nothing is trained until the answers are here.
-        ranges: by shard.
-        trained: so many numbers in front are, the others are statistics.
-        examples: on which is measured.
-        fetch_s: so long may a fetch of a shard take.
+        waits: training stops until the replies are in.
+        ranges: the values of each shard.
+        trained: the number of parameters; the values after them are statistics.
+        fetch_s: the download timeout of a shard.
+
+    Attributes:
+        versions, pieces: the version of each shard that training started from, and its blob if published.
+        pull: the round in progress, if any.
+        round_s: the duration of the last local steps.
+        has_resumed: whether the local weights came from a checkpoint.
     """
 
     def __init__(
@@ -127,105 +118,99 @@ class Worker:
         trained: int,
         examples: int,
         fetch_s: Seconds,
-        intake: DownloadQueue[Any],
-        bring: Bring,
-        over: Over,
+        downloads: DownloadQueue[Any],
+        send_request: SendRequest,
+        on_pulled: OnPulled,
     ) -> None:
         self.versions = [0] * len(ranges)
         self.pieces: list[Offer | None] = [None] * len(ranges)
-        self.asked: Asked | None = None
+        self.pull: Pull | None = None
         self._waits, self._ranges, self._examples = waits, ranges, examples
         self._statistics = tuple(one for shard in ranges for one in untrained(shard, trained))
         self._mine = OWN if waits else PUSHED
-        self._intake, self._bring, self._over = intake, bring, over
-        self._turns = self._diverged = 0
-        self._doubted: dict[PeerId, float] = {}
-        self._times = AdaptiveDeadline(PATIENCE_S[0], LONGEST_S, first_s=max(PATIENCE_S[1], fetch_s))
+        self._downloads, self._send_request, self._on_pulled = downloads, send_request, on_pulled
+        self._tag, self._diverged = Tags(), 0
+        self._suspicion: dict[PeerId, float] = {}
+        self._times = AdaptiveDeadline(TIMEOUT_S[0], LONGEST_S, first_s=max(TIMEOUT_S[1], fetch_s))
         self.round_s: Seconds = 0.0
         self._feedback = Feedback("change-residual")
-        self.came_back = False
+        self.has_resumed = False
 
     @property
-    def patience_s(self) -> Seconds:
-        """Who has not answered by then is missed; others may be slower than this node was."""
+    def timeout_s(self) -> Seconds:
+        """The timeout for servers. It allows for peers that are slower than this node."""
         return max(self._times.deadline_s, self.round_s)
 
     @property
     def again_s(self) -> Seconds:
-        """Time to the next question without an answer."""
+        """The interval for repeating a request."""
         return max(ASK_AGAIN_S, 0.25 * (self._times.usual_s or 0.0))
 
-    def _tag(self, what: str) -> str:
-        """Name what is asked in this turn: answers to an earlier one mean nothing."""
-        return f"{what}:{self._turns}"
-
-    # -- the own change ----------------------------------------------------------------------------
+    # -- pushing -----------------------------------------------------------------------------------
 
     def begin(self, ctx: Context, step: int, weight: float) -> list[Effect]:
-        """Bring what was trained since the base; without weight, ask only."""
-        self._turns += 1
-        self.asked = Asked(self._turns, ctx.now, step, weight)
-        keep = [] if self._waits else [Combine("pushed", PUSHED, ((1.0, OWN),))]
+        """Push the delta since the base weights. With a `weight` of 0, only pull."""
+        self._tag.advance()
+        self.pull = Pull(self._tag.count, ctx.now, step, weight)
+        keep = [] if self._waits else [copy_to("pushed", PUSHED, OWN)]
         if not weight:
-            return [*keep, *self._ask_only(ctx, self.asked)]
+            return [*keep, *self._ask_only(ctx, self.pull)]
         return [*keep, Evaluate(self._tag("mine"), (self._mine,), examples_max=self._examples)]
 
     def on_measured_own(self, ctx: Context, event: Evaluated, own: Progress) -> list[Effect]:
-        """Write the change, unless the own weights are no numbers any more."""
-        asked = self.asked
-        if asked is None or event.tag != self._tag("mine") or asked.ready:
+        """Publish the delta unless training diverged."""
+        pull = self.pull
+        if pull is None or event.tag != self._tag("mine") or pull.ready:
             return []
         if not math.isfinite(event.losses[0]):
-            return self._recover(ctx, asked, own)
+            return self._recover(ctx, pull, own)
         self._diverged = 0
-        return [
-            *between(self._tag("change"), WHOLE, BASE, self._mine, self._statistics),
-            *self._write(ctx, 0),
-        ]
+        delta = between(self._tag("change"), WHOLE, BASE, self._mine, self._statistics)
+        return [*delta, *self._write(ctx, 0)]
 
     def _write(self, ctx: Context, shard: int) -> list[Effect]:
-        """Write the change of a shard: one after the other, so that others are fetched meanwhile."""
+        """Publish one shard's delta at a time, so that servers can already download the earlier ones."""
         tag, codec = self._tag(f"change:{shard}"), ctx.pacing.difference_codec
         return self._feedback.publish(tag, WHOLE, codec, self._ranges[shard])
 
-    def _recover(self, ctx: Context, asked: Asked, own: Progress) -> list[Effect]:
-        """Training diverged: go back to what the turn began from, the second time to the best weights."""
+    def _recover(self, ctx: Context, pull: Pull, own: Progress) -> list[Effect]:
+        """Roll back to the base weights after divergence, or to the best checkpoint if it recurs."""
         self._diverged += 1
         if self._diverged > 1:
-            back = [*own.recover(ctx, ctx.manifest.seed), Combine("base", BASE, ((1.0, OWN),))]
+            back = [*own.recover(ctx, ctx.manifest.seed), copy_to("base", BASE, OWN)]
         else:
             back = [own.diverge(), Adopt("back", BASE, OptimizerState.RESET, own.lr_scale)]
         if not self._waits:
-            back.append(Combine("pushed", PUSHED, ((1.0, OWN),)))
-        return [*back, *self._ask_only(ctx, asked)]
+            back.append(copy_to("pushed", PUSHED, OWN))
+        return [*back, *self._ask_only(ctx, pull)]
 
-    def _ask_only(self, ctx: Context, asked: Asked) -> list[Effect]:
-        asked.ready = dict.fromkeys(range(len(self._ranges)))
+    def _ask_only(self, ctx: Context, pull: Pull) -> list[Effect]:
+        pull.ready = dict.fromkeys(range(len(self._ranges)))
         return self.ask(ctx)
 
     def on_written(self, ctx: Context, event: Published) -> list[Effect]:
-        """The change of a shard is written: bring it."""
+        """Push a shard's published delta."""
         shard = self._shard_of(event.tag)
-        if shard is None or self.asked is None:
+        if shard is None or self.pull is None:
             return []
-        self.asked.changes[shard] = Offer(event.blob, event.size_bytes, 0.0)
+        self.pull.changes[shard] = offer_of(event)
         kept = self._feedback.on_published(event.blob, self._ranges[shard])
-        return [*kept, *self._bring_and_write(ctx, self.asked, shard)]
+        return [*kept, *self._push_and_write(ctx, self.pull, shard)]
 
-    def _bring_and_write(self, ctx: Context, asked: Asked, shard: int) -> list[Effect]:
-        asked.ready[shard] = None
+    def _push_and_write(self, ctx: Context, pull: Pull, shard: int) -> list[Effect]:
+        pull.ready[shard] = None
         more = self._write(ctx, shard + 1) if shard + 1 < len(self._ranges) else []
         return [*self.ask(ctx, shard), *more]
 
     def on_failed(self, ctx: Context, tag: str) -> list[Effect]:
-        """An effect of learning failed: a change is not brought, weights are not taken over."""
+        """Skip the push or the pull that a trainer failure affects."""
         shard = self._shard_of(tag)
-        if self.asked is None:
+        if self.pull is None:
             return []
         if shard is not None:
-            return self._bring_and_write(ctx, self.asked, shard)
-        if tag in (self._tag("mine"), self._tag("change")) and not self.asked.ready:
-            return self._ask_only(ctx, self.asked)
+            return self._push_and_write(ctx, self.pull, shard)
+        if tag in (self._tag("mine"), self._tag("change")) and not self.pull.ready:
+            return self._ask_only(ctx, self.pull)
         return self._end(ctx, []) if tag in (self._tag("whole"), self._tag("each")) else []
 
     def _shard_of(self, tag: str) -> int | None:
@@ -233,155 +218,149 @@ class Worker:
         return next((shard for shard, known in enumerate(tags) if known == tag), None)
 
     def ask(self, ctx: Context, only: int | None = None) -> list[Effect]:
-        """Ask for what there is no answer about yet, once more."""
-        asked, effects = self.asked, list[Effect]()
+        """Send or resend the requests that have no reply yet."""
+        pull, effects = self.pull, list[Effect]()
         for shard in range(len(self._ranges)) if only is None else (only,):
-            if (
-                asked is self.asked
-                and asked is not None
-                and shard in asked.ready
-                and shard not in asked.answers
-            ):
-                version, base, offer = self.versions[shard], self.pieces[shard], asked.changes.get(shard)
-                held = base if base is not None and ctx.holds(base.blob) else None
-                change = Change(ctx.me, asked.turn, version, offer, held, asked.weight)
-                effects += self._bring(ctx, shard, change)
+            # A local server replies at once, which can end the pull within this loop.
+            if pull and pull is self.pull and shard in pull.ready and shard not in pull.answers:
+                version, base, offer = self.versions[shard], self.pieces[shard], pull.changes.get(shard)
+                change = ShardRequest(ctx.me, pull.turn, version, offer, ctx.held(base), pull.weight)
+                effects += self._send_request(ctx, shard, change)
         return effects
 
-    # -- the new weights ---------------------------------------------------------------------------
+    # -- pulling -----------------------------------------------------------------------------------
 
     @property
     def missing(self) -> list[int]:
-        """Shards without an answer."""
-        asked = self.asked
-        return [] if asked is None else [s for s in range(len(self._ranges)) if s not in asked.answers]
+        """The shards without a reply."""
+        pull = self.pull
+        return [] if pull is None else [s for s in range(len(self._ranges)) if s not in pull.answers]
 
-    def answer(self, ctx: Context, turn: int, shard: int, answer: Answer) -> list[Effect]:
-        """A server gives its numbers."""
-        asked = self.asked
-        if asked is None or asked.turn != turn or asked.joined or shard in asked.answers:
+    def reply(self, ctx: Context, turn: int, shard: int, reply: ShardReply) -> list[Effect]:
+        """Download the shard in a server's reply."""
+        pull = self.pull
+        if pull is None or pull.turn != turn or pull.joined or shard in pull.answers:
             return []
-        asked.answers[shard] = answer
-        if answer.server != ctx.me:
-            self._times.add(ctx.now - asked.began)
-        if ctx.holds(answer.offer.blob):
-            return self.on_here(ctx, Came(turn, shard))
-        return self._intake.add(ctx, answer.server, answer.offer, Came(turn, shard))
+        pull.answers[shard] = reply
+        if reply.server != ctx.me:
+            self._times.add(ctx.now - pull.began)
+        if ctx.holds(reply.offer.blob):
+            return self.on_fetched(ctx, WorkerDownload(turn, shard))
+        return self._downloads.add(ctx, reply.server, reply.offer, WorkerDownload(turn, shard))
 
-    def on_here(self, ctx: Context, came: Came) -> list[Effect]:
-        """An answer is fetched."""
-        asked = self.asked
-        if asked is None or asked.turn != came.turn or asked.joined:
+    def on_fetched(self, ctx: Context, received: WorkerDownload) -> list[Effect]:
+        pull = self.pull
+        if pull is None or pull.turn != received.turn or pull.joined:
             return []
-        asked.here[came.shard] = None
-        return self.join(ctx) if len(asked.here) == len(self._ranges) else []
+        pull.here[received.shard] = None
+        return self.join(ctx) if len(pull.here) == len(self._ranges) else []
 
-    def on_missing(self, ctx: Context, came: Came) -> list[Effect]:
-        """It did not come: whoever serves the shard is asked again."""
-        asked = self.asked
-        if asked is None or asked.turn != came.turn or asked.joined:
+    def on_missing(self, ctx: Context, received: WorkerDownload) -> list[Effect]:
+        """Ask the server again after a failed download."""
+        pull = self.pull
+        if pull is None or pull.turn != received.turn or pull.joined:
             return []
-        asked.answers.pop(came.shard, None)
-        return self.ask(ctx, came.shard)
+        pull.answers.pop(received.shard, None)
+        return self.ask(ctx, received.shard)
 
     def join(self, ctx: Context) -> list[Effect]:
-        """Put together what is here, and measure it beside what the own weights began from."""
-        asked = self.asked
-        if asked is None or asked.joined:
+        """Assemble the downloaded shards and compare them with the base weights."""
+        pull = self.pull
+        if pull is None or pull.joined:
             return []
-        asked.joined = True
-        if not asked.here:
+        pull.joined = True
+        if not pull.here:
             return self._end(ctx, [])
         tag = self._tag("whole")
-        parts = [Combine(tag, WHOLE, ((1.0, self._mine),))]
-        parts += [self._part(tag, WHOLE, asked, shard) for shard in asked.here]
+        parts = [copy_to(tag, WHOLE, self._mine)]
+        parts += [self._part(tag, WHOLE, pull, shard) for shard in pull.here]
         return [*parts, Evaluate(tag, (BASE, WHOLE), examples_max=self._examples)]
 
-    def _part(self, tag: str, slot: Slot, asked: Asked, shard: int) -> Combine:
-        return Combine(tag, slot, ((1.0, asked.answers[shard].offer.blob),), ranges=self._ranges[shard])
+    def _part(self, tag: str, slot: Slot, pull: Pull, shard: int) -> Combine:
+        return copy_to(tag, slot, pull.answers[shard].offer.blob, self._ranges[shard])
 
     def on_measured(self, ctx: Context, event: Evaluated) -> list[Effect]:
-        """Take the new weights over if they are no worse, or find out which shard it is."""
-        asked = self.asked
-        if asked is None or not asked.joined:
+        """Adopt the new weights if they are no worse; otherwise look for the harmful shard."""
+        pull = self.pull
+        if pull is None or not pull.joined:
             return []
-        if event.tag == self._tag("whole") and len(event.losses) == 2 and not asked.suspects:
+        if event.tag == self._tag("whole") and len(event.losses) == 2 and not pull.suspects:
             if not is_worse(event, 1, WORSE_MAX):
-                self._doubted.clear()
-                return self._take_over(ctx, asked)
-            asked.is_lie = is_worse(event, 1, LIE)
-            asked.suspects = [shard for shard in asked.here if asked.answers[shard].server != ctx.me]
-            return self._measure_each(ctx, asked)
+                self._suspicion.clear()
+                return self._adopt(ctx, pull)
+            pull.is_lie = is_worse(event, 1, LIE)
+            pull.suspects = [shard for shard in pull.here if pull.answers[shard].server != ctx.me]
+            return self._measure_each(ctx, pull)
         if event.tag == self._tag("each") and len(event.losses) > 1:
-            return self._on_measured_each(ctx, asked, event)
+            return self._on_measured_each(ctx, pull, event)
         return []
 
-    def _measure_each(self, ctx: Context, asked: Asked) -> list[Effect]:
-        """Measure the next suspects, each alone in place of what it was before."""
-        if not asked.suspects and asked.is_lie and not asked.bad:
+    def _measure_each(self, ctx: Context, pull: Pull) -> list[Effect]:
+        """Evaluate the next suspect shards, each patched into the base weights."""
+        if not pull.suspects and pull.is_lie and not pull.bad:
             return self._end(ctx, [])
-        if not asked.suspects:
-            return self._take_over(ctx, asked)
-        tag, suspects = self._tag("each"), asked.suspects[: len(TRIALS)]
+        if not pull.suspects:
+            return self._adopt(ctx, pull)
+        tag, suspects = self._tag("each"), pull.suspects[: len(TRIALS)]
         effects: list[Effect] = []
         for slot, shard in zip(TRIALS, suspects, strict=False):
-            effects += [Combine(tag, slot, ((1.0, BASE),)), self._part(tag, slot, asked, shard)]
+            effects += [copy_to(tag, slot, BASE), self._part(tag, slot, pull, shard)]
         return [*effects, Evaluate(tag, (BASE, *TRIALS[: len(suspects)]), examples_max=self._examples)]
 
-    def _on_measured_each(self, ctx: Context, asked: Asked, event: Evaluated) -> list[Effect]:
+    def _on_measured_each(self, ctx: Context, pull: Pull, event: Evaluated) -> list[Effect]:
         before = event.losses[0]
-        suspects, asked.suspects = asked.suspects[: len(TRIALS)], asked.suspects[len(TRIALS) :]
+        suspects, pull.suspects = pull.suspects[: len(TRIALS)], pull.suspects[len(TRIALS) :]
         effects: list[Effect] = []
         for place, (shard, loss) in enumerate(zip(suspects, event.losses[1:], strict=False), 1):
             if not is_worse(event, place, WORSE_MAX):
                 continue
-            asked.bad.append(shard)
-            if self.pieces[shard] is None and self.came_back:
-                continue  # it is compared with what was trained here, and not with what a server gave
-            server = asked.answers[shard].server
-            doubt = FORGIVEN * self._doubted.get(server, 0.0)
-            self._doubted[server] = doubt + (loss - before) / (abs(before) + 0.05)
-            if not self._doubted[server] <= LIE:
-                detail = f"served a shard {shard} that raises the loss from {before:.4g} to {loss:.4g}"
+            pull.bad.append(shard)
+            if self.pieces[shard] is None and self.has_resumed:
+                continue  # the baseline was trained locally, so the server is not to blame
+            server = pull.answers[shard].server
+            suspicion = SUSPICION_DECAY * self._suspicion.get(server, 0.0)
+            self._suspicion[server] = suspicion + (loss - before) / (abs(before) + 0.05)
+            if not self._suspicion[server] <= LIE:
+                detail = f"served shard {shard}, which raises the loss from {before:.4g} to {loss:.4g}"
                 effects += ctx.blame(server, detail, loss)
-        return [*effects, *self._measure_each(ctx, asked)]
+        return [*effects, *self._measure_each(ctx, pull)]
 
-    def _take_over(self, ctx: Context, asked: Asked) -> list[Effect]:
-        """Go on from the new weights; what was trained meanwhile is kept."""
-        shards = [shard for shard in asked.here if shard not in asked.bad]
+    def _adopt(self, ctx: Context, pull: Pull) -> list[Effect]:
+        """Adopt the good shards, preserving any training since the push."""
+        shards = [shard for shard in pull.here if shard not in pull.bad]
         if not shards:
             return self._end(ctx, [])
         ranges = tuple(one for shard in sorted(shards) for one in self._ranges[shard])
         back: list[Effect] = []
-        if asked.bad:
-            unused = tuple(one for shard in sorted(asked.bad) for one in self._ranges[shard])
-            back = [Combine("whole", WHOLE, ((1.0, self._mine),), ranges=unused)]
+        if pull.bad:
+            unused = tuple(one for shard in sorted(pull.bad) for one in self._ranges[shard])
+            back = [copy_to("whole", WHOLE, self._mine, unused)]
         if self._waits:
             move: Effect = Adopt("whole", WHOLE, OptimizerState.KEEP)
         else:
             move = Combine("whole", OWN, ((1.0, OWN), (1.0, WHOLE), (-1.0, PUSHED)))
-        base = Combine("base", BASE, ((1.0, WHOLE),), ranges=ranges)
+        base = copy_to("base", BASE, WHOLE, ranges)
         return [*back, move, base, *self._end(ctx, shards)]
 
-    def show(self, served: list[int]) -> list[Effect]:
-        """Let the own server know the newest numbers of the shards that others serve."""
+    def sync_server(self, served: list[int]) -> list[Effect]:
+        """Update the local server's copy of the shards that other peers serve."""
         others = [shard for shard in range(len(self._ranges)) if shard not in served]
         ranges = tuple(one for shard in others for one in self._ranges[shard])
-        return [Combine("serve", SERVED, ((1.0, BASE),), ranges=ranges)] if served and others else []
+        return [copy_to("serve", SERVED, BASE, ranges)] if served and others else []
 
     def _end(self, ctx: Context, taken: list[int]) -> list[Effect]:
-        """The turn is over: what it was about is not needed any more."""
-        asked, self.asked = self.asked, None
-        if asked is None:
+        """End the pull and drop the blobs that are no longer needed."""
+        pull, self.pull = self.pull, None
+        if pull is None:
             return []
         if taken and ctx.pacing.gain is not None:
-            ctx.pacing.on_merged(ctx.now, sum(offer.size_bytes for offer in asked.changes.values()))
-        old = [offer.blob for offer in asked.changes.values()]
+            ctx.pacing.on_merged(ctx.now, sum(offer.size_bytes for offer in pull.changes.values()))
+        old = [offer.blob for offer in pull.changes.values()]
         for shard in taken:
-            answer, before = asked.answers[shard], self.pieces[shard]
-            self.versions[shard], self.pieces[shard] = answer.version, answer.offer
-            old += [before.blob] if before is not None and answer.server != ctx.me else []
+            reply, before = pull.answers[shard], self.pieces[shard]
+            self.versions[shard], self.pieces[shard] = reply.version, reply.offer
+            old += [before.blob] if before is not None and reply.server != ctx.me else []
         now = [piece.blob for piece in self.pieces if piece is not None]
         drops: list[Effect] = [Drop(blob) for blob in dict.fromkeys(old) if blob not in now]
-        note = Note("pulled", {"turn": asked.turn, "shards": len(taken), "seconds": ctx.now - asked.began})
-        return [note, *drops, *self._over(ctx, asked.step, bool(taken))]
+        note = Note("pulled", {"turn": pull.turn, "shards": len(taken), "seconds": ctx.now - pull.began})
+        return [note, *drops, *self._on_pulled(ctx, pull.step, bool(taken))]

@@ -1,42 +1,38 @@
-"""What a swarm may decide on about its lines."""
+"""Settings of `pipeline`."""
 
 from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
 from p2ptrain.strategies.pipeline.stage_assignment import STAGES_MAX
-
-Steps = Annotated[int, Meta(ge=1)]
-Positive = Annotated[float, Meta(gt=0.0)]
-Share = Annotated[float, Meta(ge=0.0)]
+from p2ptrain.strategy.base import NonNegative, Positive, PositiveInt
 
 
 class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Settings, equal for the swarm. Defaults are guesses, but for those that others name.
+    """Settings shared by the whole swarm. Defaults are guesses, except those taken from other strategies.
 
-    stages: peers of a line, at most; with each one more a step waits two latencies longer.
-    round_steps: optimiser steps of a round: after them the weights of all are put together.
-    micro: pieces that a batch is cut into: the more there are, the less peers wait for each other.
-    codec: how activations and gradients are written; bf16 takes half the bytes of f32, int8 a quarter.
-    examples: held-out examples on which weights are compared.
-    tolerance: so much worse on these, as a share, may the weights after a round be, or a claim be wrong.
-    silence_s: a peer of a line that gives nothing for so long is given up.
-    ask_again_s: a question without answer is repeated after this: messages get lost.
+    stages: the most peers in a pipeline; each adds two latencies to every step.
+    round_steps: optimiser steps per round, after which all layers are merged.
+    micro: micro-batches per batch; more of them reduce idle time.
+    codec: the format of activations and gradients; bf16 takes half the bytes of f32, int8 a quarter.
+    examples: validation examples for comparing weights.
+    tolerance: the share by which a round's weights may be worse, or a claimed loss wrong.
+    silence_s: the timeout for a silent peer in a pipeline.
+    ask_again_s: an unanswered request is repeated after this time.
     report_s, settle_s: as in `gossip` and `restart`.
     """
 
     stages: Annotated[int, Meta(ge=1, le=STAGES_MAX)] = 2
-    round_steps: Steps = 50
+    round_steps: PositiveInt = 50
     micro: Annotated[int, Meta(ge=1, le=256)] = 4
     codec: Literal["f32", "bf16", "int8"] = "bf16"
-    examples: Steps = 256
-    tolerance: Share = 0.10
+    examples: PositiveInt = 256
+    tolerance: NonNegative = 0.10
     silence_s: Positive = 5.0
     ask_again_s: Positive = 1.0
     report_s: Positive = 2.0
-    settle_s: Share = 20.0
+    settle_s: NonNegative = 20.0
 
     @property
     def weighs_layers(self) -> bool:
-        """Always: they are divided among peers."""
         return True

@@ -1,10 +1,7 @@
-"""Who coordinates lines of peers: hears who is free, says who trains what, puts together what comes of it.
+"""Coordinates the pipelines: the messages, the rounds, and each member's link to the coordinator.
 
-A round begins with the weights that the last one led to. Whoever is free is in a line; what everyone trained
-is fetched, joined and measured (`joining`), and published as the next beginning. All of a round is in one
-message, so that any other member can take it up.
-
-How much worse than the best known others' weights may be.
+Every idle member gets a stage. The trained layers are merged and evaluated (`strategy/layer_blocks.py`) and
+published as the start of the next round. One message describes a whole round, so any member can take it over.
 """
 
 import math
@@ -18,49 +15,49 @@ from msgspec.structs import replace
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Effect, Evaluate, Note, Publish, Send
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published
-from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, Offer
+from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, Offer, PeerName
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Seconds
-from p2ptrain.strategies.pipeline.stage_assignment import Line, Worker, line_up
+from p2ptrain.strategies.pipeline.config import Config
+from p2ptrain.strategies.pipeline.stage_assignment import IdlePeer, Line, assign_stages
+from p2ptrain.strategy.bookkeeping import offer_of, offered
+from p2ptrain.strategy.catch_up import ROUND_MAX
 from p2ptrain.strategy.contract import Context, Event
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
 from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.layer_blocks import JOINT, Block, Joining
-from p2ptrain.strategy.layer_blocks import Part as Piece
+from p2ptrain.strategy.layer_blocks import JOINT, Block, Joining, Part
 
 BROKEN = (3.0, 1.0)
-"""Weights whose loss is above so many times the own best, plus the second, are a lie (measured, 2026-11)."""
+"""A loss limit as (factor, offset) of the best local loss. Weights above it are a lie (measured)."""
 
 BAD = (2.0, 0.1)
-"""Those above this are no beginning (guess)."""
+"""Weights above this limit are not used (guess)."""
 
 NEW = (1.1, 0.02)
-"""Nor are those above this for who has not trained yet: all start from the same point (guess)."""
-
-
-def is_bearable(now: float, best: float, limit: tuple[float, float]) -> bool:
-    """Say whether a loss is finite, and not too far above the best, if that is known."""
-    most = limit[0] * abs(best) + limit[1] if math.isfinite(best) else math.inf
-    return math.isfinite(now) and now <= most
-
+"""The limit for a node that has not trained yet, since all start from the same weights (guess)."""
 
 DEADLINE_S = (60.0, 600.0)
-"""A round ends after the usual time, but not before the first and at the latest after the second (guess)."""
+"""The bounds of a round's deadline (guess)."""
 
 SLACK = 3.0
-"""And not before so many times as long as computing should take (guess)."""
+"""The deadline is at least this multiple of the expected compute time (guess)."""
 
-LINES_MAX = 512
+PIPELINES_MAX = 512
 WAITS_MAX = 3
-"""So many times a message that was lost is waited for at the beginning (guess)."""
+"""Retry intervals for which a new coordinator waits for unheard members (guess)."""
 
-ROUND_MAX = 2**53
 BASE, FOUND, JOINED = "lead:base", "lead:found", "lead:joint"
 
 Size = Annotated[int, Meta(ge=0, le=limits.BLOB_BYTES_MAX)]
 
 
-class Part(Struct, frozen=True):
-    """A place in a line, as `Stage` wants it. name: of the line: only those meet who mean the same one."""
+def is_within(now: float, best: float, limit: tuple[float, float]) -> bool:
+    """Return whether a loss is finite and within a limit of the best, if that is known."""
+    most = limit[0] * abs(best) + limit[1] if math.isfinite(best) else math.inf
+    return math.isfinite(now) and now <= most
+
+
+class StageJob(Struct, frozen=True):
+    """A member's arguments for `Stage`. `name` identifies the pipeline, so that only its stages connect."""
 
     name: str
     steps: int
@@ -70,39 +67,37 @@ class Part(Struct, frozen=True):
 
 
 class Round(Message, frozen=True):
-    """A coordinator says who trains what, from which weights; without lines: these are the newest."""
+    """The coordinator's plan for a round. Without `lines` (pipelines) it only announces the weights."""
 
     term: Natural
     round: Natural
     base: BlobName
     size_bytes: BlobBytes
-    lines: Annotated[tuple[Line, ...], Meta(max_length=LINES_MAX)] = ()
+    lines: Annotated[tuple[Line, ...], Meta(max_length=PIPELINES_MAX)] = ()
 
-    def part(self, peer: PeerId) -> "Part | None":
-        """Return what a peer is to do."""
-        for line in self.lines:
-            peers = [place.peer for place in line.places]
+    def part(self, peer: PeerId) -> StageJob | None:
+        for pipeline in self.lines:
+            peers = [place.peer for place in pipeline.places]
             if peer in peers:
                 at, around = peers.index(peer), [None, *peers, None]
-                name = sha256(msgspec.msgpack.encode((self.round, self.base, line))).hexdigest()[:32]
-                block = (line.places[at].first, line.places[at].last)
-                return Part(name, line.steps, block, around[at], around[at + 2])
+                name = sha256(msgspec.msgpack.encode((self.round, self.base, pipeline))).hexdigest()[:32]
+                block = (pipeline.places[at].first, pipeline.places[at].last)
+                return StageJob(name, pipeline.steps, block, around[at], around[at + 2])
         return None
 
     @property
     def peers(self) -> list[PeerId]:
-        """All that have a part."""
-        return [place.peer for line in self.lines for place in line.places]
+        return [place.peer for pipeline in self.lines for place in pipeline.places]
 
 
 class Ready(Message, frozen=True):
-    """I am free; and this came of my part in the last round that I know, if I had one.
+    """The sender is idle and reports the result of its last round, if any.
 
-    round, base: the last that I know, and its weights.
-    step: own optimiser steps in all.
-    taken: steps in that round.
-    pace: seconds that a step with all layers takes here; 0: not known.
-    piece, piece_bytes, loss: my layers, and what I measured on the weights that they were part of.
+    round, base: the last round that the sender knows, and its weights.
+    step: the sender's total optimiser steps.
+    taken: its steps in that round.
+    pace: its seconds per step with all layers; 0 if unknown.
+    piece, piece_bytes, loss: its trained layers, and the loss of the model with them.
     """
 
     term: Natural
@@ -116,72 +111,50 @@ class Ready(Message, frozen=True):
     piece_bytes: Size = 0
     loss: Number = 0.0
 
-    def of(self, term: int) -> "Ready":
-        """Say the same in a term."""
-        return replace(self, term=term)
+
+class Elsewhere(Message, frozen=True):
+    """Redirects the recipient to the coordinator of a later term."""
+
+    term: Natural
+    holder: PeerName
 
 
-def offered(blob: BlobId | None, size_bytes: int, loss: float = math.inf) -> Offer | None:
-    """Return what a message names, if it does."""
-    return Offer(blob, size_bytes, loss) if blob is not None and size_bytes else None
+class PipelineCoordinator:
+    """Runs the rounds of one term.
 
-
-class Foreman:
-    """One node's work while it coordinates.
-
-    Args:
-        term: see `Lease`.
-        layers: of the net.
-        stages, round_steps, examples, tolerance: see the settings of `pipeline`.
-        wait_s: whoever was not heard at the beginning is waited for, and after a failure all rest.
-
-    Attributes:
-        plan: the round under way; None before the first.
-        cannot: weights cannot be written here: another has to coordinate.
+    plan: the current round; None before the first.
+    cannot_write: publishing failed, so another member must coordinate.
     """
 
-    def __init__(
-        self,
-        now: Seconds,
-        term: int,
-        layers: tuple[Layer, ...],
-        *,
-        stages: int,
-        round_steps: int,
-        examples: int,
-        tolerance: float,
-        wait_s: Seconds,
-    ) -> None:
+    def __init__(self, config: Config, layers: tuple[Layer, ...], now: Seconds, term: int) -> None:
         self.plan: Round | None = None
-        self.cannot = False
-        self._term, self._layers = term, layers
+        self.cannot_write = False
+        self._config, self._layers, self._term = config, layers, term
         self._costs = [layer.cost for layer in layers]
-        self._stages, self._round_steps = stages, round_steps
-        self._examples, self._tolerance, self._wait_s = examples, tolerance, wait_s
         self._ready: dict[PeerId, Ready] = {}
         self._counted: dict[PeerId, None] = {}
         self._base: Offer | None = None
         self._asked: Offer | None = None
         self._lost: dict[BlobId, None] = {}
-        self._joining: Joining | None = None
-        self._intake: DownloadQueue[Piece] = DownloadQueue()
+        self._merge: Joining | None = None
+        self._downloads: DownloadQueue[Part] = DownloadQueue()
         self._writing = False
         self._loss = math.inf
-        self._arrivals = AdaptiveDeadline(*DEADLINE_S)
+        self._deadline = AdaptiveDeadline(*DEADLINE_S)
         self._since = now
-        self._rests_until = now
+        self._delayed_until = now
 
-    def take_up(self, ctx: Context, plan: Round) -> list[Effect]:
-        """Go on with a round that another began, if its weights are here."""
+    def resume(self, ctx: Context, plan: Round) -> list[Effect]:
+        """Resume the previous coordinator's round if its weights are stored locally."""
         if not plan.lines or not ctx.holds(plan.base):
             return []
-        self._base = offered(plan.base, plan.size_bytes)
+        self._base = Offer(plan.base, plan.size_bytes, math.inf)
         return self._open(ctx, replace(plan, term=self._term))
 
-    # -- what members say --------------------------------------------------------------------------
+    # -- members' reports --------------------------------------------------------------------------
 
     def hear(self, ctx: Context, sender: PeerId, ready: Ready) -> list[Effect]:
-        """Somebody is free. Who says so twice, or does not know the round, did not hear of it."""
+        """Handle an idle member. A repeated or outdated report means that it missed the plan."""
         again = self._ready.get(sender) == ready
         self._ready[sender] = ready
         plan, effects = self.plan, list[Effect]()
@@ -190,81 +163,84 @@ class Foreman:
         return [*effects, *self._count(ctx, sender, ready), *self.go_on(ctx)]
 
     def _count(self, ctx: Context, sender: PeerId, ready: Ready) -> list[Effect]:
-        """Note what came of somebody's part, and fetch it."""
+        """Record a member's result and download its layers."""
         plan = self.plan
         part = plan.part(sender) if plan is not None else None
         if plan is None or part is None or ready.round < plan.round or sender in self._counted:
             return []
         self._counted[sender] = None
         if ready.round > plan.round:
-            return []  # another coordinated meanwhile
-        self._arrivals.add(ctx.now - self._since)
+            return []  # another node has coordinated meanwhile
+        self._deadline.add(ctx.now - self._since)
         block, taken = part.block, min(ready.taken, part.steps)
         offer = offered(ready.piece, ready.piece_bytes, ready.loss)
         if not taken or offer is None or ready.base != plan.base or block[1] > len(self._layers):
             return []
-        return self._intake.add(ctx, sender, offer, Piece(sender, block, offer, taken))
+        return self._downloads.add(ctx, sender, offer, Part(sender, block, offer, taken))
 
     # -- a round -----------------------------------------------------------------------------------
 
     def go_on(self, ctx: Context) -> list[Effect]:
-        """Take the next step if it is time: called whenever something came, and once in a while."""
-        joining = self._joining
-        if self.cannot or self._writing or ctx.paused or (joining is not None and joining.is_judging):
+        """Advance the round if due. Called after every event and periodically."""
+        merge = self._merge
+        if self.cannot_write or self._writing or ctx.paused or (merge is not None and merge.is_judging):
             return []
-        if joining is None:
-            return [] if ctx.now < self._rests_until else self._gather(ctx)
-        effects = self._intake.go_on(ctx)
+        if merge is None:
+            return [] if ctx.now < self._delayed_until else self._prepare(ctx)
+        effects = self._downloads.go_on(ctx)
         peers = self.plan.peers if self.plan else []
         missing = [peer for peer in peers if peer not in self._counted]
-        late = ctx.now - self._since > max(self._arrivals.deadline_s, SLACK * self._expected_s())
-        awaited = any(ctx.can_take_part(peer) for peer in missing) or not self._intake.is_empty
+        late = ctx.now - self._since > max(self._deadline.deadline_s, SLACK * self._expected_s())
+        awaited = any(ctx.can_take_part(peer) for peer in missing) or not self._downloads.is_empty
         if awaited and not late:
             return effects
         for peer in missing:
-            self._ready.pop(peer, None)  # it has to say again that it is free
-        self._intake.clear()
-        if joining.parts:
-            return [*effects, *joining.judge()]
+            self._ready.pop(peer, None)  # it must report as idle again
+        self._downloads.clear()
+        if merge.parts:
+            return [*effects, *merge.judge()]
         if self.plan is not None and any(one.round > self.plan.round for one in self._ready.values()):
             self._base = None  # there are newer weights
-        self._rest(ctx)
+        self._delay(ctx)
         return effects
 
     def _expected_s(self) -> Seconds:
-        """How long the slowest line computes, if its peers do so one after the other."""
+        """Return the compute time of the slowest pipeline if its stages do not overlap."""
         lines = self.plan.lines if self.plan else ()
         paces = {peer: ready.pace for peer, ready in self._ready.items()}
-        times = (line.steps * max(paces.get(place.peer, 0.0) for place in line.places) for line in lines)
+        times = (
+            pipeline.steps * max(paces.get(place.peer, 0.0) for place in pipeline.places)
+            for pipeline in lines
+        )
         return min(max(times, default=0.0), DEADLINE_S[1])
 
-    def _rest(self, ctx: Context) -> None:
-        self._joining, self._rests_until = None, ctx.now + self._wait_s
+    def _delay(self, ctx: Context) -> None:
+        self._merge, self._delayed_until = None, ctx.now + self._config.ask_again_s
 
-    def _gather(self, ctx: Context) -> list[Effect]:
-        """Begin, the first time when everybody is heard or has been waited for."""
+    def _prepare(self, ctx: Context) -> list[Effect]:
+        """Start a round. Before the first, wait briefly for all members to report."""
         unheard = any(peer not in self._ready and ctx.can_take_part(peer) for peer in ctx.partners())
         waits = WAITS_MAX if unheard else ctx.expects_others()
-        if self.plan is None and ctx.now < self._since + waits * self._wait_s:
+        if self.plan is None and ctx.now < self._since + waits * self._config.ask_again_s:
             return []
         if self._base is not None:
             return self._begin(ctx)
         return self._find_base(ctx) if self._asked is None else []
 
-    def go_back(self, ctx: Context, best: Offer | None) -> None:
-        """The weights that this round began with are no good: begin the next with the own best ones."""
+    def roll_back(self, ctx: Context, best: Offer | None) -> None:
+        """Discard this round's bad weights, and start the next from the best checkpoint."""
         if self._base is not None:
             self._lost[self._base.blob] = None
-        self._base = best if best is not None and ctx.holds(best.blob) else None
+        self._base = ctx.held(best)
         self._loss = math.inf
 
     def _find_base(self, ctx: Context) -> list[Effect]:
-        """Begin with the newest weights that anybody knows of; if there are none, with the own."""
+        """Start from the newest weights that any member knows, or else from the local ones."""
         known = [
             (ready.round, peer, offer)
             for peer, ready in self._ready.items()
             if (peer == ctx.me or ctx.trusts(peer))
-            and (offer := offered(ready.base, ready.base_bytes)) is not None
+            and (offer := offered(ready.base, ready.base_bytes, math.inf)) is not None
             and offer.blob not in self._lost
         ]
         if not known:
@@ -274,11 +250,11 @@ class Foreman:
         return [ctx.fetch(peer, self._asked)]
 
     def _begin(self, ctx: Context) -> list[Effect]:
-        """Put everybody who is free into a line; say so too when nobody is left."""
+        """Arrange the idle members into pipelines. If none has steps left, announce an empty plan."""
         steps, before, base = ctx.manifest.steps, self.plan, self._base
         assert base is not None
         workers = [
-            Worker(peer, (steps or ROUND_MAX) - ready.step, max(ready.pace, 0.0))
+            IdlePeer(peer, (steps or ROUND_MAX) - ready.step, max(ready.pace, 0.0))
             for peer, ready in sorted(self._ready.items())
             if ctx.can_take_part(peer) and not 0 < steps <= ready.step
         ]
@@ -286,78 +262,76 @@ class Foreman:
             return []
         rounds = [ready.round for ready in self._ready.values()]
         number = max([*rounds, before.round if before else 0])
-        round_steps = ctx.pacing.round_steps(ctx, self._round_steps)
-        lines = line_up(workers[:LINES_MAX], self._costs, self._stages, round_steps, number)
+        round_steps = ctx.pacing.round_steps(ctx, self._config.round_steps)
+        lines = assign_stages(workers[:PIPELINES_MAX], self._costs, self._config.stages, round_steps, number)
         number = min(number + 1, ROUND_MAX)
         return self._open(ctx, Round(self._term, number, base.blob, base.size_bytes, tuple(lines)))
 
     def _open(self, ctx: Context, plan: Round) -> list[Effect]:
-        """Tell everybody."""
         assert self._base is not None
         self.plan, self._since, self._counted = plan, ctx.now, {}
         effects: list[Effect] = [Send(peer, plan) for peer in ctx.trusted_partners()]
         if not plan.lines:
             return effects
-        self._joining = Joining(
+        self._merge = Joining(
             f"lead:{plan.term}:{plan.round}",
             self._layers,
             self._base,
             search=False,
-            examples=self._examples,
-            tolerance=self._tolerance,
+            examples=self._config.examples,
+            tolerance=self._config.tolerance,
         )
-        return [*effects, *self._joining.begin()]
+        return [*effects, *self._merge.begin()]
 
     # -- weights -----------------------------------------------------------------------------------
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        """Take in an answer to what was asked here."""
-        joining, asked = self._joining, self._asked
+        merge, asked = self._merge, self._asked
         match event:
             case Fetched(blob=blob) if asked is not None and asked.blob == blob:
-                return [Evaluate(FOUND, (OWN, blob), examples_max=self._examples)]
+                return [Evaluate(FOUND, (OWN, blob), examples_max=self._config.examples)]
             case Evaluated(tag=tag, losses=(own, now)) if tag == FOUND and asked is not None:
-                if not is_bearable(now, own, BROKEN):
-                    return self._do_without(ctx, asked)
+                if not is_within(now, own, BROKEN):
+                    return self._skip_weights(ctx, asked)
                 self._base, self._asked, self._loss = asked, None, now
             case FetchFailed(blob=blob) if asked is not None and asked.blob == blob:
-                return self._do_without(ctx, asked)
+                return self._skip_weights(ctx, asked)
             case LearnFailed(tag=tag) if tag == FOUND and asked is not None:
-                return self._do_without(ctx, asked)
-            case Fetched(blob=blob) if wanted := self._intake.take(blob):
-                added = joining.add(wanted.what) if joining is not None and not joining.is_judging else []
+                return self._skip_weights(ctx, asked)
+            case Fetched(blob=blob) if download := self._downloads.take(blob):
+                added = merge.add(download.what) if merge is not None and not merge.is_judging else []
                 return [*added, *self.go_on(ctx)]
             case FetchFailed(blob=blob):
-                self._intake.fail(ctx, blob)  # it is tried again in a while
+                self._downloads.fail(ctx, blob)  # retried later
                 return []
             case Published(tag=tag) if tag in (BASE, JOINED) and self._writing:
                 self._writing = False
-                self._base = Offer(event.blob, event.size_bytes, self._loss)
+                self._base = offer_of(event, self._loss)
             case LearnFailed(tag=tag) if tag in (BASE, JOINED):
-                self._writing, self.cannot = False, True
-            case Evaluated() | LearnFailed() if joining is not None and joining.is_judging:
-                return [*joining.answer(event), *self._conclude(ctx, joining)]
+                self._writing, self.cannot_write = False, True
+            case Evaluated() | LearnFailed() if merge is not None and merge.is_judging:
+                return [*merge.answer(event), *self._conclude(ctx, merge)]
             case _:
                 return []
         return self.go_on(ctx)
 
-    def _do_without(self, ctx: Context, asked: Offer) -> list[Effect]:
-        """These weights are not to be had, or broken: all would say that this node gave them out."""
+    def _skip_weights(self, ctx: Context, asked: Offer) -> list[Effect]:
+        """Skip unavailable or broken weights. Members would blame this node for announcing them."""
         self._lost[asked.blob], self._asked = None, None
-        self._rest(ctx)
+        self._delay(ctx)
         return []
 
-    def _conclude(self, ctx: Context, joining: Joining) -> list[Effect]:
-        """The result is measured: it is where the next round begins, or that begins where this one did."""
-        verdict, plan = joining.verdict, self.plan
-        if verdict is None and not joining.is_lost:
+    def _conclude(self, ctx: Context, merge: Joining) -> list[Effect]:
+        """Publish the merged weights for the next round, or keep the old ones if the merge was rejected."""
+        verdict, plan = merge.verdict, self.plan
+        if verdict is None and not merge.is_lost:
             return []
         number = plan.round if plan else 0
         if verdict is None or not verdict.share:
-            self._rest(ctx)
-            self._base = None if joining.is_lost else self._base
-            return [Note("round_lost", {"round": number, "parts": len(joining.parts)})]
-        self._joining, self._writing, self._loss = None, True, verdict.loss
-        fields = {"round": number, "parts": len(joining.parts), "loss": verdict.loss}
+            self._delay(ctx)
+            self._base = None if merge.is_lost else self._base
+            return [Note("round_lost", {"round": number, "parts": len(merge.parts)})]
+        self._merge, self._writing, self._loss = None, True, verdict.loss
+        fields = {"round": number, "parts": len(merge.parts), "loss": verdict.loss}
         charged = [effect for false in verdict.false for effect in ctx.blame(*false)]
         return [*charged, Note("joined", fields), Publish(JOINED, JOINT)]

@@ -1,12 +1,10 @@
-"""Peers hold different columns of the same rows, and train one net that adds up what each says of a row.
+"""Vertical federated learning: peers hold different columns of the same rows and sum their outputs.
 
-Every peer trains a net of its own on its columns, towards what the others leave unexplained. After some
-steps it publishes what its net now says of each of its rows, a few numbers a row, fetches that of the others,
-and goes on. Columns, weights and names of rows never leave their owner. Who has no answers is told with these
-numbers where to go, see `answers.py`.
+Each peer trains a model on its columns to fit what the others leave unexplained. Every few steps it publishes
+a table with a few outputs per row and downloads the others' tables. Columns, weights and row ids stay local.
 
-Nobody coordinates, and nobody is needed: who is gone stays with what it said last, who is late is not waited
-for, and what makes the own result worse is not taken over. Source: FedBCD 1912.11187, CoCoA+ 1502.03508.
+There is no coordinator, and no peer is essential. An absent peer's last table stays in use, late peers are
+not awaited, and harmful tables are rejected. Sources: FedBCD 1912.11187, CoCoA+ 1502.03508.
 """
 
 from enum import StrEnum
@@ -14,9 +12,9 @@ from enum import StrEnum
 import msgspec
 from msgspec import Struct
 
+from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import (
     Adopt,
-    Combine,
     Drop,
     Effect,
     Evaluate,
@@ -27,38 +25,39 @@ from p2ptrain.protocol.effects import (
     Send,
     SetTimer,
 )
-from p2ptrain.protocol.inputs import (
-    Combined,
-    Evaluated,
-    Fetched,
-    FetchFailed,
-    LearnFailed,
-    PeerUp,
-    Published,
-    TimerFired,
-    Trained,
-    TrainerReady,
-)
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, Slot, peer_from_text, short
-from p2ptrain.strategies.federated.vertical.messages import Columns, Other, checksum
-from p2ptrain.strategies.federated.vertical.partners import HOLDER, Answers, Given, Tables, Waiting
-from p2ptrain.strategies.federated.vertical.row_matching import FOR, FOUND, NAMES, Rows, Wanted
+from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Slot, peer_from_text, short
+from p2ptrain.strategies.federated.config import USUAL_STEPS, Config
+from p2ptrain.strategies.federated.vertical.messages import Columns, checksum
+from p2ptrain.strategies.federated.vertical.partners import (
+    LABEL_PART,
+    LabelSource,
+    PartyTimeouts,
+    TableId,
+    TableValidator,
+)
+from p2ptrain.strategies.federated.vertical.row_matching import (
+    BLIND_TAG,
+    IDS_TAG,
+    MATCH_TAG,
+    IdDownload,
+    Party,
+    RowMatcher,
+)
+from p2ptrain.strategy.bookkeeping import copy_to, offer_of
 from p2ptrain.strategy.contract import Context, Event, Told
 from p2ptrain.strategy.download_queue import DownloadQueue
 from p2ptrain.strategy.progress import Progress
 from p2ptrain.strategy.robust_mixing import Mixing
 
 REPEAT = 2.5
-"""Others confirm within one `ask_again_s`: a word is repeated after so many times that."""
+"""Peers acknowledge within `ask_again_s`. A message is repeated after this multiple of it."""
 
 GOOD = Slot(Ref("good"))
-"""The own weights when they were last measured and useful."""
+"""The last local weights with a finite loss."""
 
 
 class Phase(StrEnum):
-    """Where a peer stands."""
-
     MATCH = "finding out which rows others have too"
     TRAIN = "training on the own columns"
     GIVE = "writing what the own columns say"
@@ -68,7 +67,7 @@ class Phase(StrEnum):
 
 
 class Memory(Struct, frozen=True):
-    """What survives a restart of the program."""
+    """State that survives a restart."""
 
     lr_scale: float
     round: int
@@ -76,36 +75,28 @@ class Memory(Struct, frozen=True):
     mixing: Mixing
 
 
-class Holder:
-    """One holder of columns.
+class VerticalStrategy:
+    """One party, which holds some of the columns."""
 
-    Args:
-        round_steps: after so many steps others hear what came of them.
-        examples: held-out ones on which others' words are measured.
-        ask_again_s: a word that nobody confirmed is repeated after this.
-        silence_s: who says nothing new for so long is not waited for at the end.
-        has_pupils: whether those with other columns have no answers.
-    """
-
-    def __init__(
-        self, *, round_steps: int, examples: int, ask_again_s: Seconds, silence_s: Seconds, has_pupils: bool
-    ) -> None:
-        self._round_steps, self._ask_again_s, self._has_pupils = round_steps, ask_again_s, has_pupils
+    def __init__(self, config: Config) -> None:
+        self._config = config
         self._phase = Phase.MATCH
         self._own = Progress()
         self._part = self._round = 0
-        self._intake: DownloadQueue[object] = DownloadQueue()
-        self._rows, self._tables = Rows(self._intake), Tables(self._intake, examples)
-        self._others: dict[PeerId, Other] = {}
-        self._answers = Answers(self._others)
-        self._waiting = Waiting(self._others, self._rows, self._answers, silence_s)
+        self._downloads: DownloadQueue[object] = DownloadQueue()
+        self._rows, self._tables = (
+            RowMatcher(self._downloads),
+            TableValidator(self._downloads, config.examples),
+        )
+        self._parties: dict[PeerId, Party] = {}
+        self._labels = LabelSource(self._parties)
+        self._waiting = PartyTimeouts(self._parties, self._rows, self._labels, config.silence_s)
         self._given: Offer | None = None
         self._old: Offer | None = None
         self._is_ending = False
         self._began = 0.0
 
-    def start(self, ctx: Context, ready: TrainerReady) -> list[Effect]:
-        """Begin, or go on from the checkpoint."""
+    def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         self._own.take(ready)
         self._part = self._rows.part = ready.part
         self._tables.ranges = tuple(layer.ranges for layer in ready.layers)
@@ -114,174 +105,173 @@ class Holder:
             self._own.lr_scale, self._round = memory.lr_scale, memory.round
             self._rows.matched = dict.fromkeys(memory.matched)
             self._tables.mixing = memory.mixing
-        self._answers.are_here, self._answers.has_goals = ready.has_answers, self._round > 0
-        self._tables.believed = None if ready.has_answers else HOLDER
-        effects = [Combine("good", GOOD, ((1.0, OWN),)), *self._rows.begin(ctx.now), SetTimer("look", 0.0)]
-        return [*effects, self._publish("goals")] if self._has_pupils and self._part == HOLDER else effects
+        self._labels.are_here, self._labels.has_targets = ready.has_answers, self._round > 0
+        self._tables.believed = None if ready.has_answers else LABEL_PART
+        effects = [copy_to("good", GOOD, OWN), *self._rows.begin(ctx.now), SetTimer("look", 0.0)]
+        sends_targets = self._config.answers == "one" and self._part == LABEL_PART
+        return [*effects, self._publish("goals")] if sends_targets else effects
 
     def memory(self) -> bytes:
-        """Keep what is known of others' rows, and of their honesty."""
         matched = tuple(self._rows.matched)
         return msgspec.msgpack.encode(Memory(self._own.lr_scale, self._round, matched, self._tables.mixing))
 
     def activity(self) -> str:
-        """Say what goes on, and for whom is waited."""
-        if self._phase is Phase.MATCH and not self._others:
-            return "waiting for others, who have the other columns"
-        if self._phase is Phase.MATCH and not self._answers.can_train:
-            return f"{self._phase}, and waiting for {self._answers.holder()}"
-        if self._phase is Phase.WAIT and self._answers.are_missed():
-            return f"waiting for {self._answers.holder()}"
-        awaited = [short(peer) for peer, other in self._others.items() if not other.is_fresh]
+        if self._phase is Phase.MATCH and not self._parties:
+            return "waiting for peers with the other columns"
+        if self._phase is Phase.MATCH and not self._labels.can_train:
+            return f"{self._phase}, and waiting for {self._labels.holder()}"
+        if self._phase is Phase.WAIT and self._labels.are_missed():
+            return f"waiting for {self._labels.holder()}"
+        awaited = [short(peer) for peer, party in self._parties.items() if not party.is_fresh]
         is_waiting = self._phase in (Phase.WAIT, Phase.LAST) and awaited
         return f"{self._phase}: {', '.join(awaited[:3])}" if is_waiting else str(self._phase)
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        """Answer an event, and go on if nothing is waited for any more."""
-        return [*self._answer(ctx, event), *self._go_on(ctx)]
+        return [*self._dispatch(ctx, event), *self._proceed(ctx)]
 
-    def _answer(self, ctx: Context, event: Event) -> list[Effect]:
+    def _dispatch(self, ctx: Context, event: Event) -> list[Effect]:
         match event:
-            case Told(sender=sender, message=Columns() as word):
-                return self._hear(ctx, sender, word)
-            case Fetched(blob=blob):
-                return [*self._on_fetched(blob), *self._intake.go_on(ctx)]
-            case FetchFailed(blob=blob):
+            case Told(sender=sender, message=Columns() as message):
+                return self._on_message(ctx, sender, message)
+            case inputs.Fetched(blob=blob):
+                return [*self._on_fetched(blob), *self._downloads.go_on(ctx)]
+            case inputs.FetchFailed(blob=blob):
                 return self._on_lost(ctx, blob)
-            case PeerUp(peer=peer) if ctx.is_partner(peer):
-                return self._tell(ctx, peer)
-            case TimerFired(key="look"):
-                return self._look(ctx)
-            case Published():
+            case inputs.PeerUp(peer=peer) if ctx.is_partner(peer):
+                return self._send_state(ctx, peer)
+            case inputs.TimerFired(key="look"):
+                return self._tick(ctx)
+            case inputs.Published():
                 return self._on_published(ctx, event)
-            case Combined(tag=tag) if tag.startswith(FOUND):
-                part, _, text = tag.removeprefix(FOUND).partition(" ")
+            case inputs.Combined(tag=tag) if tag.startswith(MATCH_TAG):
+                part, _, text = tag.removeprefix(MATCH_TAG).partition(" ")
                 peer = peer_from_text(text)
-                other = self._others.setdefault(peer, Other(ctx.now))
-                return [*self._rows.on_found(ctx.now, int(part), other), *self._tell(ctx, peer)]
-            case Evaluated() | LearnFailed() if self._tables.awaits(event.tag):
-                return self._on_tried(ctx, event)
-            case Evaluated(tag="own") if self._phase is Phase.GIVE:
+                party = self._parties.setdefault(peer, Party(ctx.now))
+                return [*self._rows.on_found(ctx.now, int(part), party), *self._send_state(ctx, peer)]
+            case inputs.Evaluated() | inputs.LearnFailed() if self._tables.awaits(event.tag):
+                return self._on_table_evaluated(ctx, event)
+            case inputs.Evaluated(tag="own") if self._phase is Phase.GIVE:
                 return self._on_measured(ctx, event)
-            case Evaluated(tag="last") if self._phase is Phase.LAST:
+            case inputs.Evaluated(tag="last") if self._phase is Phase.LAST:
                 return self._end(ctx, event)
-            case Trained() if self._phase is Phase.TRAIN:
+            case inputs.Trained() if self._phase is Phase.TRAIN:
                 return self._on_trained(ctx, event)
-            case LearnFailed(tag="train" | "own" | "given") if self._phase in (Phase.TRAIN, Phase.GIVE):
+            case inputs.LearnFailed(tag="train" | "own" | "given") if self._phase in (
+                Phase.TRAIN,
+                Phase.GIVE,
+            ):
                 return self._wait(ctx)
-            case LearnFailed(tag="last") if self._phase is Phase.LAST:
+            case inputs.LearnFailed(tag="last") if self._phase is Phase.LAST:
                 return self._end(ctx, None)
-            case LearnFailed(tag=tag) if tag.startswith(FOR):
-                self._rows.on_not_blinded(ctx, self._others[peer_from_text(tag.removeprefix(FOR))])
+            case inputs.LearnFailed(tag=tag) if tag.startswith(BLIND_TAG):
+                self._rows.on_not_blinded(ctx, self._parties[peer_from_text(tag.removeprefix(BLIND_TAG))])
                 return []
             case _:
                 return []
 
-    # -- words -------------------------------------------------------------------------------------
+    # -- messages ----------------------------------------------------------------------------------
 
-    def _word(self, other: Other) -> Columns:
-        """Return where this peer stands, for another one."""
-        given, said = self._given, other.said
-        word = Columns(
+    def _state_for(self, party: Party) -> Columns:
+        """Return this node's state, addressed to one party."""
+        given, state = self._given, party.state
+        message = Columns(
             part=self._part,
-            matched=said is not None and said.part in self._rows.matched,
+            matched=state is not None and state.part in self._rows.matched,
             round=self._round,
             given=given.blob if given else None,
             given_bytes=given.size_bytes if given else 1,
             last=self._phase in (Phase.LAST, Phase.DONE),
-            heard=checksum(said),
+            heard=checksum(state),
         )
-        return msgspec.structs.replace(word, **self._rows.tell(other))
+        return msgspec.structs.replace(message, **self._rows.tell(party))
 
-    def _tell(self, ctx: Context, *peers: PeerId) -> list[Effect]:
-        """Say something to those who have not confirmed it."""
+    def _send_state(self, ctx: Context, *peers: PeerId) -> list[Effect]:
         effects: list[Effect] = []
         for peer in filter(ctx.trusts, peers):
-            other = self._others.setdefault(peer, Other(ctx.now))
-            other.told, other.is_waiting = ctx.now, False
-            effects.append(Send(peer, self._word(other)))
+            party = self._parties.setdefault(peer, Party(ctx.now))
+            party.sent_at, party.is_waiting = ctx.now, False
+            effects.append(Send(peer, self._state_for(party)))
         return effects
 
-    def _hear(self, ctx: Context, peer: PeerId, word: Columns) -> list[Effect]:
-        """Take in where another stands."""
+    def _on_message(self, ctx: Context, peer: PeerId, message: Columns) -> list[Effect]:
         if not ctx.is_trusted_partner(peer):
             return []
-        other = self._others.setdefault(peer, Other(ctx.now))
-        other.hear(ctx.now, word)
-        return self._want(ctx, peer, other)
+        party = self._parties.setdefault(peer, Party(ctx.now))
+        party.hear(ctx.now, message)
+        return self._download(ctx, peer, party)
 
-    def _want(self, ctx: Context, peer: PeerId, other: Other) -> list[Effect]:
-        """Fetch what a peer has and this one lacks."""
-        effects = self._rows.look(ctx, peer, other)
-        if self._phase is not Phase.DONE and self._rows.has_found(other):
-            effects += self._tables.look(ctx, peer, other)
+    def _download(self, ctx: Context, peer: PeerId, party: Party) -> list[Effect]:
+        """Download whatever this node still needs from a party."""
+        effects = self._rows.request(ctx, peer, party)
+        if self._phase is not Phase.DONE and self._rows.has_found(party):
+            effects += self._tables.request(ctx, peer, party)
         return effects
 
-    def _look(self, ctx: Context) -> list[Effect]:
-        """Once in a while: confirm what was said, repeat what is not confirmed, fetch what did not come."""
-        effects: list[Effect] = [SetTimer("look", self._ask_again_s)]
+    def _tick(self, ctx: Context) -> list[Effect]:
+        """Acknowledge messages, repeat unacknowledged ones and retry downloads."""
+        effects: list[Effect] = [SetTimer("look", self._config.ask_again_s)]
         if ctx.paused:
             return effects
         for peer in ctx.partners():
-            other = self._others.setdefault(peer, Other(ctx.now))
-            effects += self._want(ctx, peer, other)
-            is_due = ctx.now - other.told > REPEAT * self._ask_again_s
-            if other.is_waiting or (is_due and other.confirmed != checksum(self._word(other))):
-                effects += self._tell(ctx, peer)
-        return [*effects, *self._rows.renew(ctx, list(self._others.values())), *self._intake.go_on(ctx)]
+            party = self._parties.setdefault(peer, Party(ctx.now))
+            effects += self._download(ctx, peer, party)
+            is_due = ctx.now - party.sent_at > REPEAT * self._config.ask_again_s
+            if party.is_waiting or (is_due and party.confirmed != checksum(self._state_for(party))):
+                effects += self._send_state(ctx, peer)
+        return [*effects, *self._rows.renew(ctx, list(self._parties.values())), *self._downloads.go_on(ctx)]
 
-    # -- what others have --------------------------------------------------------------------------
+    # -- downloads and trainer replies -------------------------------------------------------------
 
     def _on_fetched(self, blob: BlobId) -> list[Effect]:
-        wanted = self._intake.take(blob)
-        if wanted is None:
+        download = self._downloads.take(blob)
+        if download is None:
             return []
-        match wanted.what:
-            case Wanted() as names:
-                return self._rows.on_fetched(names, self._others[names.peer], blob)
-            case Given() as given if self._phase is not Phase.DONE:
+        match download.what:
+            case IdDownload() as names:
+                return self._rows.on_fetched(names, self._parties[names.peer], blob)
+            case TableId() as given if self._phase is not Phase.DONE:
                 return self._tables.on_fetched(given, blob)
             case _:
                 return []
 
     def _on_lost(self, ctx: Context, blob: BlobId) -> list[Effect]:
-        wanted = self._intake.fail(ctx, blob)
-        if wanted is not None and isinstance(wanted.what, Wanted):
-            self._rows.on_lost(wanted.what, self._others[wanted.what.peer])
+        download = self._downloads.fail(ctx, blob)
+        if download is not None and isinstance(download.what, IdDownload):
+            self._rows.on_lost(download.what, self._parties[download.what.peer])
         return []
 
-    def _on_published(self, ctx: Context, event: Published) -> list[Effect]:
-        offer = Offer(event.blob, event.size_bytes, 0.0)
-        if event.tag == NAMES:
+    def _on_published(self, ctx: Context, event: inputs.Published) -> list[Effect]:
+        offer = offer_of(event)
+        if event.tag == IDS_TAG:
             self._rows.on_named(ctx.now, offer)
-            return self._tell(ctx, *ctx.partners())
-        if event.tag.startswith(FOR):
-            peer = peer_from_text(event.tag.removeprefix(FOR))
-            other = self._others.setdefault(peer, Other(ctx.now))  # asked for before the trainer died
-            effects = self._rows.on_blinded(ctx.now, offer, peer, other)
-            return [*effects, *self._tell(ctx, peer)]
+            return self._send_state(ctx, *ctx.partners())
+        if event.tag.startswith(BLIND_TAG):
+            peer = peer_from_text(event.tag.removeprefix(BLIND_TAG))
+            party = self._parties.setdefault(peer, Party(ctx.now))  # may predate a trainer restart
+            effects = self._rows.on_blinded(ctx.now, offer, peer, party)
+            return [*effects, *self._send_state(ctx, peer)]
         if event.tag == "goals" or (event.tag == "given" and self._phase is Phase.GIVE):
             old, self._old, self._given = self._old, self._given, offer
             self._round += 1
-            told = self._wait(ctx) if event.tag == "given" else self._tell(ctx, *ctx.partners())
+            told = self._wait(ctx) if event.tag == "given" else self._send_state(ctx, *ctx.partners())
             return [*([Drop(old.blob)] if old else []), *told]
         return []
 
-    def _on_tried(self, ctx: Context, event: Evaluated | LearnFailed) -> list[Effect]:
-        given, effects = self._tables.on_measured(event if isinstance(event, Evaluated) else None)
+    def _on_table_evaluated(self, ctx: Context, event: inputs.Evaluated | inputs.LearnFailed) -> list[Effect]:
+        given, effects = self._tables.on_measured(event if isinstance(event, inputs.Evaluated) else None)
         if given is not None:
-            other = self._others[given.peer]
-            other.taken, other.is_fresh, other.is_late = max(other.taken, given.round), True, False
-            self._answers.has_goals |= given.part == HOLDER and isinstance(event, Evaluated)
+            party = self._parties[given.peer]
+            party.taken, party.is_fresh, party.is_late = max(party.taken, given.round), True, False
+            self._labels.has_targets |= given.part == LABEL_PART and isinstance(event, inputs.Evaluated)
         return effects if self._phase is not Phase.DONE else []
 
-    # -- the own steps -----------------------------------------------------------------------------
+    # -- local training ----------------------------------------------------------------------------
 
-    def _go_on(self, ctx: Context) -> list[Effect]:
-        """Take the next steps, or end, if nobody is waited for."""
+    def _proceed(self, ctx: Context) -> list[Effect]:
+        """Train or finish, unless a party is still awaited."""
         if ctx.paused or self._tables.is_busy:
             return []
-        if self._phase is Phase.MATCH and self._answers.can_train and self._waiting.is_met(ctx):
+        if self._phase is Phase.MATCH and self._labels.can_train and self._waiting.is_matched(ctx):
             return self._train(ctx)
         if self._phase is Phase.WAIT and self._waiting.is_over(ctx):
             return self._train(ctx)
@@ -293,17 +283,17 @@ class Holder:
     def _train(self, ctx: Context) -> list[Effect]:
         if self._own.is_done(ctx):
             self._phase = Phase.LAST
-            return self._tell(ctx, *ctx.partners())
+            return self._send_state(ctx, *ctx.partners())
         self._phase, self._began = Phase.TRAIN, ctx.now
         parts = dict.fromkeys(
-            other.said.part for other in self._waiting.active(ctx) if other.said and not other.said.last
+            party.state.part for party in self._waiting.active(ctx) if party.state and not party.state.last
         )
-        for other in self._others.values():
-            other.is_fresh = False
-        train = self._own.train(ctx, ctx.pacing.round_steps(ctx, self._round_steps))
+        for party in self._parties.values():
+            party.is_fresh = False
+        train = self._own.train(ctx, ctx.pacing.round_steps(ctx, self._config.round_steps or USUAL_STEPS))
         return [msgspec.structs.replace(train, guide=Guide(others=len(parts)))]
 
-    def _on_trained(self, ctx: Context, event: Trained) -> list[Effect]:
+    def _on_trained(self, ctx: Context, event: inputs.Trained) -> list[Effect]:
         self._own.take(event)
         self._phase, self._waiting.round_s = Phase.GIVE, ctx.now - self._began
         return [Evaluate("own", (OWN,))]
@@ -311,21 +301,24 @@ class Holder:
     def _publish(self, tag: str) -> Publish:
         return Publish(tag, OWN, ranges=self._tables.ranges[self._part])
 
-    def _on_measured(self, ctx: Context, event: Evaluated) -> list[Effect]:
-        """Give what came of the steps, or go back if they were useless."""
-        if not self._answers.measure(ctx, self._own, event):
+    def _on_measured(self, ctx: Context, event: inputs.Evaluated) -> list[Effect]:
+        """Publish the new table, after rolling back if training diverged."""
+        if not self._labels.measure(ctx, self._own, event):
             note = self._own.diverge()
             back = Adopt("back", GOOD, OptimizerState.RESET, self._own.lr_scale)
             return [note, back, self._publish("given")]
-        return [Combine("good", GOOD, ((1.0, OWN),)), self._publish("given"), *self._own.tell()]
+        return [copy_to("good", GOOD, OWN), self._publish("given"), *self._own.tell()]
 
     def _wait(self, ctx: Context) -> list[Effect]:
         self._phase, self._waiting.since = Phase.WAIT, ctx.now
-        return self._tell(ctx, *ctx.partners())
+        return self._send_state(ctx, *ctx.partners())
 
-    def _end(self, ctx: Context, event: Evaluated | None) -> list[Effect]:
+    def _end(self, ctx: Context, event: inputs.Evaluated | None) -> list[Effect]:
         if event is not None:
-            self._answers.measure(ctx, self._own, event)
+            self._labels.measure(ctx, self._own, event)
         self._phase = Phase.DONE
-        said = sum(other.taken > 0 for other in self._others.values())
-        return [*self._own.tell(), Finish(f"all steps done; {said} others' columns have a say in the result")]
+        count = sum(party.taken > 0 for party in self._parties.values())
+        return [
+            *self._own.tell(),
+            Finish(f"all steps done; the result uses the columns of {count} other peers"),
+        ]

@@ -1,27 +1,22 @@
-"""What peers that hold different columns say to each other, and what each knows of every other."""
-
-import math
 import zlib
 
 import msgspec
 from msgspec.structs import replace
 
-from p2ptrain.protocol import limits
-from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Offer
-from p2ptrain.protocol.types import BlobId, Seconds
+from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural
 
 
 class Columns(Message, frozen=True):
-    """Where a holder of columns stands. It says all of it each time: so no message is missed that gets lost.
+    """A party's complete state in `vertical` mode, so that any message makes up for lost ones.
 
-    part: which columns the speaker holds.
-    matched: it has found its rows among the reader's.
-    names, names_bytes: of its rows, blinded by its secret.
-    yours, yours_bytes: those of the reader's rows, blinded by both.
-    round: so often it trained.
-    given, given_bytes: what its net says of each of its rows since then.
-    last: it takes no more steps.
-    heard: a checksum of what it last heard from the reader: without its own `heard`.
+    part: the columns that the sender holds.
+    matched: the sender has located its rows among the recipient's.
+    names, names_bytes: the sender's row ids, blinded with its secret.
+    yours, yours_bytes: the recipient's row ids, blinded by both.
+    round: the rounds that the sender has trained.
+    given, given_bytes: the sender's current outputs for each row.
+    last: the sender takes no more steps.
+    heard: the checksum of the recipient's last message, excluding its `heard` field.
     """
 
     part: Natural
@@ -37,63 +32,6 @@ class Columns(Message, frozen=True):
     heard: Natural = 0
 
 
-def checksum(word: Columns | None) -> int:
-    """Return what an answer confirms; 0: nothing was heard."""
-    return 0 if word is None else zlib.crc32(msgspec.msgpack.encode(replace(word, heard=0)))
-
-
-class Other:
-    """One other holder of columns.
-
-    said: its last word.
-    since: when it last said something new.
-    confirmed: the checksum that it returned.
-    told: when it was last spoken to.
-    is_waiting: whether it said something new since then.
-    asked: its names, for which `ours` was asked.
-    both: its names, blinded by this peer too.
-    ours: this peer's names, blinded by the other too, once they are here.
-    taken: the newest round whose outcome was looked at here.
-    is_fresh: whether that was since the own last steps began.
-    is_late: it let a deadline pass, and is not awaited.
-    """
-
-    __slots__ = (
-        "asked",
-        "both",
-        "confirmed",
-        "is_fresh",
-        "is_late",
-        "is_waiting",
-        "ours",
-        "said",
-        "since",
-        "taken",
-        "told",
-    )
-
-    def __init__(self, now: Seconds) -> None:
-        self.said: Columns | None = None
-        self.since = now
-        self.confirmed = 0
-        self.asked: BlobId | None = None
-        self.both: Offer | None = None
-        self.ours: BlobId | None = None
-        self.taken = 0
-        self.told: Seconds = -math.inf
-        self.is_fresh = self.is_late = self.is_waiting = False
-
-    def hear(self, now: Seconds, word: Columns) -> bool:
-        """Take a word in; say whether it is another than the last."""
-        is_new = checksum(word) != checksum(self.said)
-        if is_new:
-            self.since, self.is_waiting = now, True
-        if self.said is not None and word.round < self.said.round and word.round < self.taken:
-            self.taken = 0  # it began anew
-        self.said, self.confirmed = word, word.heard
-        return is_new
-
-
-def offered(blob: BlobId | None, size_bytes: int) -> Offer | None:
-    """Return what a message names, in the form in which blobs are fetched."""
-    return None if blob is None else Offer(blob, min(size_bytes, limits.BLOB_BYTES_MAX), 0.0)
+def checksum(message: Columns | None) -> int:
+    """Return the value that acknowledges a message; 0 for no message."""
+    return 0 if message is None else zlib.crc32(msgspec.msgpack.encode(replace(message, heard=0)))

@@ -1,11 +1,7 @@
-"""Who else trains on other columns, and for whom it is worth waiting.
+"""Validates the other parties' output tables, and decides how long to wait for them.
 
-What others' nets say of their rows: fetched, measured beside the own net, and taken over if it helps.
-
-Where only one peer has the answers: what the others have from it.
-
-It says with its table where it wants the sum of each row, see `trainer/vertical.py`. The others train
-towards that, and cannot measure a loss themselves.
+If only one party has labels, its table carries a target for each row's sum (`trainer/vertical.py`). The
+others train towards those targets and cannot compute a loss themselves.
 """
 
 from collections import deque
@@ -13,58 +9,65 @@ from collections.abc import Iterable
 from math import isfinite
 from typing import NamedTuple
 
-from p2ptrain.protocol.effects import Combine, Drop, Effect, Evaluate, Note
+from p2ptrain.protocol.effects import Drop, Effect, Evaluate, Note
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Seconds, peer_text, short
-from p2ptrain.strategies.federated.vertical.messages import Other, offered
-from p2ptrain.strategies.federated.vertical.row_matching import Rows
+from p2ptrain.strategies.federated.vertical.row_matching import Party, RowMatcher
+from p2ptrain.strategy.bookkeeping import Tags, copy_to, offered
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.download_queue import DownloadQueue
 from p2ptrain.strategy.progress import Progress
 from p2ptrain.strategy.robust_mixing import Mixing
 
-HOLDER = 0
-"""The part of the columns whose holder has the answers."""
+LABEL_PART = 0
+"""The part of the columns whose holder has the labels."""
+
+SURE = 1.0
+"""Extra tolerance for tables, in standard errors, because a rejected party's columns cannot be replaced.
+With 2, noise in the last round cost 0.06 (measured)."""
+
+START_S = 30.0
+"""The minimum wait for parties that are still starting, since training alone is of little use (guess)."""
+
+LATE_S = 5.0
+"""Parties are awaited for as long as the last local round took, but at least this long (guess)."""
 
 
-class Answers:
-    """What this peer knows of the answers.
+class LabelSource:
+    """Tracks where this node's training signal comes from.
 
-    Args:
-        others: all whom it knows; more may come.
-
-    Attributes:
-        are_here: it has them.
-        has_goals: else: it was told once where to go.
+    are_here: whether this node has the labels.
+    has_targets: whether it has received targets from the label holder.
     """
 
-    def __init__(self, others: dict[PeerId, Other]) -> None:
-        self._others = others
+    def __init__(self, others: dict[PeerId, Party]) -> None:
+        self._parties = others
         self.are_here = True
-        self.has_goals = False
+        self.has_targets = False
 
     @property
     def can_train(self) -> bool:
-        """Whether it is known here where to go."""
-        return self.are_here or self.has_goals
+        return self.are_here or self.has_targets
 
-    def _holders(self) -> Iterable[tuple[PeerId, Other]]:
-        return [(peer, one) for peer, one in self._others.items() if one.said and one.said.part == HOLDER]
+    def _holders(self) -> Iterable[tuple[PeerId, Party]]:
+        return [
+            (peer, one) for peer, one in self._parties.items() if one.state and one.state.part == LABEL_PART
+        ]
 
     def are_missed(self) -> bool:
-        """Say whether new goals are to come, and steps towards the old ones would be of little use."""
+        """Return whether new targets are due, which makes training on the old ones pointless."""
         if self.are_here:
             return False
-        return not any(one.is_fresh or (one.said and one.said.last) for _, one in self._holders())
+        return not any(one.is_fresh or (one.state and one.state.last) for _, one in self._holders())
 
     def holder(self) -> str:
-        """Return who has them, for people."""
+        """Describe the label holder for the user."""
         names = [short(peer) for peer, _ in self._holders()]
-        return f"{names[0]}, who has the answers" if names else "the one who has the answers"
+        return f"{names[0]}, which has the labels" if names else "the peer that has the labels"
 
     def measure(self, ctx: Context, own: Progress, event: Evaluated) -> bool:
-        """Note what the sum is worth, by others' word if need be; say whether the own weights are finite."""
+        """Record the loss, from the label holder if necessary. Return whether local weights are finite."""
         if self.are_here:
             return own.measure(event)
         for peer, _ in self._holders():
@@ -74,80 +77,68 @@ class Answers:
         return isfinite(event.losses[0])
 
 
-SURE = 1.0
-"""A table is refused if it is worse by so many standard errors more than others' weights may be: without its
-peer's columns a row is known less well for good; with two, noise in the last round cost .06 (2026-12-22)."""
-
-
-class Given(NamedTuple):
-    """What a blob of a peer is: the outcome of that round, for that part of the columns."""
+class TableId(NamedTuple):
+    """Identifies a party's output table."""
 
     peer: PeerId
     part: int
     round: int
 
 
-class Tables:
-    """One table after the other.
+class TableValidator:
+    """Evaluates incoming tables one at a time on `examples` validation examples.
 
-    Args:
-        examples: held-out ones on which they are measured.
-
-    Attributes:
-        ranges: where each part of the columns has its place among the weights.
-        mixing: what each peer's tables do to the loss, on average.
-        believed: the holder of this part has the answers, and is taken at its word.
+    ranges: the position of each part's table in the weight vector.
+    mixing: the average effect of each party's tables on the loss.
+    believed: the label holder's part, whose tables are accepted as long as they are finite.
     """
 
-    def __init__(self, intake: DownloadQueue[object], examples: int) -> None:
+    def __init__(self, downloads: DownloadQueue[object], examples: int) -> None:
         self.ranges: tuple[Ranges, ...] = ()
         self.mixing = Mixing()
         self.believed: int | None = None
-        self._intake, self._examples = intake, examples
-        self._waiting: deque[tuple[Given, BlobId]] = deque()
-        self._tried: tuple[Given, BlobId] | None = None
-        self._count = 0
+        self._downloads, self._examples = downloads, examples
+        self._waiting: deque[tuple[TableId, BlobId]] = deque()
+        self._current: tuple[TableId, BlobId] | None = None
+        self._tag = Tags()
 
     @property
     def is_busy(self) -> bool:
-        """Whether something is being measured."""
-        return self._tried is not None
+        return self._current is not None
 
-    def look(self, ctx: Context, peer: PeerId, other: Other) -> list[Effect]:
-        """Want what a peer gives if it is new."""
-        said = other.said
-        if said is None or said.round <= other.taken or not 0 <= said.part < len(self.ranges):
+    def request(self, ctx: Context, peer: PeerId, party: Party) -> list[Effect]:
+        """Download a party's table if it is new."""
+        state = party.state
+        if state is None or state.round <= party.taken or not 0 <= state.part < len(self.ranges):
             return []
-        given = offered(said.given, said.given_bytes)
-        return [] if given is None else self._want(ctx, Given(peer, said.part, said.round), given)
+        given = offered(state.given, state.given_bytes)
+        return [] if given is None else self._download(ctx, TableId(peer, state.part, state.round), given)
 
-    def _want(self, ctx: Context, given: Given, offer: Offer) -> list[Effect]:
-        known = [blob for _, blob in (*self._waiting, *([self._tried] if self._tried else []))]
-        return [] if offer.blob in known else self._intake.add(ctx, given.peer, offer, given)
+    def _download(self, ctx: Context, given: TableId, offer: Offer) -> list[Effect]:
+        known = [blob for _, blob in (*self._waiting, *([self._current] if self._current else []))]
+        return [] if offer.blob in known else self._downloads.add(ctx, given.peer, offer, given)
 
-    def on_fetched(self, given: Given, blob: BlobId) -> list[Effect]:
-        """A table is here."""
+    def on_fetched(self, given: TableId, blob: BlobId) -> list[Effect]:
         self._waiting.append((given, blob))
         return self._try_next()
 
     def _try_next(self) -> list[Effect]:
-        """Measure the own weights with and without the next table."""
-        if self._tried is not None or not self._waiting:
+        """Evaluate the local weights with and without the next table."""
+        if self._current is not None or not self._waiting:
             return []
-        self._tried = given, blob = self._waiting.popleft()
-        self._count += 1
+        self._current = given, blob = self._waiting.popleft()
+        self._tag.advance()
         ranges = self.ranges[given.part]
-        return [Evaluate(self._tag(), (OWN, blob), examples_max=self._examples, ranges=ranges)]
+        return [Evaluate(self._tag("trial"), (OWN, blob), examples_max=self._examples, ranges=ranges)]
 
     def awaits(self, tag: str) -> bool:
-        """Say whether an answer is to the last question."""
-        return self._tried is not None and tag == self._tag()
+        return self._current is not None and tag == self._tag("trial")
 
-    def on_measured(self, event: Evaluated | None) -> tuple[Given | None, list[Effect]]:
-        """Take it over if it does no harm; return whose it was. None: it could not be measured."""
-        if self._tried is None:
+    def on_measured(self, event: Evaluated | None) -> tuple[TableId | None, list[Effect]]:
+        """Accept the table if it is harmless, and return its id. `event` is None if evaluation failed."""
+        if self._current is None:
             return None, []
-        (given, blob), self._tried = self._tried, None
+        (given, blob), self._current = self._current, None
         effects: list[Effect] = []
         if event is not None:
             before, after = event.losses
@@ -157,78 +148,62 @@ class Tables:
             fields = {"peer": short(given.peer), "round": given.round, "before": before, "after": after}
             effects.append(Note("columns_taken" if is_good else "columns_refused", fields))
             if is_good:
-                effects.append(Combine("take", OWN, ((1.0, blob),), ranges=self.ranges[given.part]))
+                effects.append(copy_to("take", OWN, blob, self.ranges[given.part]))
         return given, [*effects, Drop(blob), *self._try_next()]
 
-    def _tag(self) -> str:
-        return f"trial:{self._count}"
 
+class PartyTimeouts:
+    """Decides whether to keep waiting for other parties.
 
-START_S = 30.0
-"""At least so long others are waited for who are not there yet, or whose trainer still starts (guess): steps
-that are taken alone are of little use."""
-
-LATE_S = 5.0
-"""Others are waited for as long as the own last steps took, and at least for so long (guess)."""
-
-
-class Waiting:
-    """The own patience.
-
-    Args:
-        others: all whom this peer knows; more may come.
-        silence_s: who says nothing new for so long is not waited for at the end.
-
-    Attributes:
-        since: when the own last steps were done.
-        round_s: so long they took.
+    since, round_s: when the last local round ended, and how long it took.
     """
 
-    def __init__(self, others: dict[PeerId, Other], rows: Rows, answers: Answers, silence_s: Seconds) -> None:
-        self._others, self._rows, self._answers, self._silence_s = others, rows, answers, silence_s
+    def __init__(
+        self, others: dict[PeerId, Party], rows: RowMatcher, labels: LabelSource, silence_s: Seconds
+    ) -> None:
+        self._parties, self._rows, self._labels, self._silence_s = others, rows, labels, silence_s
         self.since = self.round_s = 0.0
 
-    def _there(self, ctx: Context) -> list[Other | None]:
-        return [self._others.get(peer) for peer in ctx.trusted_partners()]
+    def _available(self, ctx: Context) -> list[Party | None]:
+        return [self._parties.get(peer) for peer in ctx.trusted_partners()]
 
-    def _patience_s(self) -> Seconds:
-        """Return how long somebody is waited for who is missed."""
+    def _timeout_s(self) -> Seconds:
         return self._silence_s + 3 * self.round_s
 
-    def is_met(self, ctx: Context) -> bool:
-        """Say whether the own rows are found among those of all who are there."""
-        others = self._there(ctx)
-        if others and all(other is not None and self._rows.knows(other) for other in others):
+    def is_matched(self, ctx: Context) -> bool:
+        """Return whether rows are matched with all available parties, or matching has timed out."""
+        others = self._available(ctx)
+        if others and all(party is not None and self._rows.knows(party) for party in others):
             return True
-        moved = max([self._rows.moved, *(other.since for other in others if other is not None)])
-        patience = max(START_S, self._silence_s) + 2 * len(others) * self._rows.blinding_s
-        return ctx.now - moved > patience
+        moved = max([self._rows.moved, *(party.since for party in others if party is not None)])
+        timeout_s = max(START_S, self._silence_s) + 2 * len(others) * self._rows.blinding_s
+        return ctx.now - moved > timeout_s
 
-    def active(self, ctx: Context) -> list[Other]:
-        """Return those who train other columns."""
-        return [one for one in self._there(ctx) if one is not None and self._rows.has_found(one)]
+    def active(self, ctx: Context) -> list[Party]:
+        """Return the matched parties that train other columns."""
+        return [one for one in self._available(ctx) if one is not None and self._rows.has_found(one)]
 
     def is_over(self, ctx: Context) -> bool:
-        """Say whether all words on the last steps came; who is late is not waited for again."""
+        """Return whether all tables of this round are in. A late party is not awaited again."""
         waited_s = ctx.now - self.since
-        if waited_s <= self._patience_s() and self._answers.are_missed():
+        if waited_s <= self._timeout_s() and self._labels.are_missed():
             return False
         awaited = [
-            other
-            for other in self.active(ctx)
-            if not (other.is_fresh or other.is_late or (other.said and other.said.last))
+            party
+            for party in self.active(ctx)
+            if not (party.is_fresh or party.is_late or (party.state and party.state.last))
         ]
         if waited_s <= max(LATE_S, self.round_s):
             return not awaited
-        for other in awaited:
-            other.is_late = True
+        for party in awaited:
+            party.is_late = True
         return True
 
     def is_complete(self, ctx: Context) -> bool:
-        """Say whether nobody takes steps any more, and all last words are here."""
+        """Return whether every party has sent its final table or timed out."""
         return all(
-            other.said is None
-            or ctx.now - other.since >= self._patience_s()
-            or (other.said.last and other.taken >= other.said.round)
-            for other in self.active(ctx)
+            party.state is None
+            or ctx.now - party.since >= self._timeout_s()
+            or (party.state.last and party.taken >= party.state.round)
+            for party in self.active(ctx)
         )

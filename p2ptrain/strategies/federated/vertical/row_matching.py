@@ -1,145 +1,178 @@
-"""Finds the own rows among those of each other peer, without a name that anybody could read.
+"""Matches rows between parties without revealing their ids (private set intersection).
 
-Two peers each blind the names of their rows, and then each other's. What both have blinded is the same for
-the same row, so each learns which of its own rows the other has, and where; and nothing of the rest
-(PyVertical 2104.00489). That is done once for each pair, and again only for who has forgotten it.
+Two parties each blind their own row ids and then each other's. A doubly blinded id is the same on both sides,
+so each learns which of its rows the other has and where, but nothing else (PyVertical 2104.00489). This runs
+once per pair, and again only if a party has lost the result.
 """
 
+import math
 from collections.abc import Iterable
+
+from msgspec import Struct
 
 from p2ptrain.protocol.effects import Blind, Drop, Effect, Match
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, peer_text
-from p2ptrain.strategies.federated.vertical.messages import Other, offered
+from p2ptrain.strategies.federated.vertical.messages import Columns, checksum
+from p2ptrain.strategy.bookkeeping import offered
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.download_queue import DownloadQueue
 
-NAMES = "names"
-FOR, FOUND = "names for ", "rows of "
+IDS_TAG = "names"
+BLIND_TAG, MATCH_TAG = "names for ", "rows of "
 
 
-class Wanted:
-    """What a blob of names is for. is_ours: they are the own names, and not the other's."""
+class Party(Struct):
+    """What this node knows about another party.
 
-    __slots__ = ("is_ours", "peer")
-
-    def __init__(self, peer: PeerId, *, is_ours: bool) -> None:
-        self.peer, self.is_ours = peer, is_ours
-
-
-class Rows:
-    """The own part in that.
-
-    Attributes:
-        part: which columns this peer holds.
-        names: of the own rows, blinded; None before that.
-        matched: parts of the columns in whose holders' order the own rows are known.
-        moved: when something of this was last done.
-        blinding_s: the names of all rows take so long to be blinded here.
+    since: when its state last changed.
+    state: its last message.
+    confirmed: the checksum that it acknowledged.
+    sent_at: when this node last sent to it.
+    asked: its blinded ids, once requested.
+    both, ours: its ids and this node's ids, blinded by both.
+    taken: the round of its newest evaluated table.
+    is_fresh: that table arrived after the last local round started.
+    is_late: it missed a deadline and is not awaited.
+    is_waiting: its last change is not acknowledged yet.
     """
 
-    def __init__(self, intake: DownloadQueue[object]) -> None:
+    since: Seconds
+    state: Columns | None = None
+    confirmed: int = 0
+    sent_at: Seconds = -math.inf
+    asked: BlobId | None = None
+    both: Offer | None = None
+    ours: BlobId | None = None
+    taken: int = 0
+    is_fresh: bool = False
+    is_late: bool = False
+    is_waiting: bool = False
+
+    def hear(self, now: Seconds, message: Columns) -> None:
+        if checksum(message) != checksum(self.state):
+            self.since, self.is_waiting = now, True
+        if self.state is not None and message.round < self.state.round and message.round < self.taken:
+            self.taken = 0  # it restarted
+        self.state, self.confirmed = message, message.heard
+
+
+class IdDownload(Struct, frozen=True):
+    """Marks a download of blinded ids: this node's if `is_ours`, otherwise the peer's."""
+
+    peer: PeerId
+    is_ours: bool
+
+
+class RowMatcher:
+    """This node's side of row matching.
+
+    part: the columns that this node holds.
+    names: the local row ids, once blinded.
+    matched: the parts whose row order is known.
+    moved: when matching last made progress.
+    blinding_s: how long it takes to blind all ids.
+    """
+
+    def __init__(self, downloads: DownloadQueue[object]) -> None:
         self.part = 0
         self.names: Offer | None = None
         self.matched: dict[int, None] = {}
         self.moved = self.blinding_s = 0.0
-        self._intake = intake
+        self._downloads = downloads
 
     def begin(self, now: Seconds) -> list[Effect]:
-        """Blind the own names."""
+        """Blind the local ids."""
         self.moved = now
-        return [Blind(NAMES)]
+        return [Blind(IDS_TAG)]
 
     def on_named(self, now: Seconds, names: Offer) -> None:
-        """The own names are blinded."""
         self.blinding_s = now - self.moved
         self.names, self.moved = names, now
 
-    def knows(self, other: Other) -> bool:
-        """Say whether the own rows are found among a peer's: who has the same columns has the same order."""
-        return other.said is not None and (other.said.part == self.part or other.said.part in self.matched)
+    def knows(self, party: Party) -> bool:
+        """Return whether a party's row order is known. Parties with the same columns share it."""
+        return party.state is not None and (party.state.part == self.part or party.state.part in self.matched)
 
-    def has_found(self, other: Other) -> bool:
-        """Say whether a peer has other columns, and the own rows are known among its."""
-        return other.said is not None and other.said.part in self.matched
+    def has_found(self, party: Party) -> bool:
+        """Return whether a party has other columns and its rows are matched."""
+        return party.state is not None and party.state.part in self.matched
 
-    def _is_over(self, other: Other) -> bool:
-        """Say whether both have found their rows."""
-        said = other.said
-        return said is not None and self.knows(other) and (said.matched or said.part == self.part)
+    def _is_over(self, party: Party) -> bool:
+        """Return whether both sides have matched their rows."""
+        state = party.state
+        return state is not None and self.knows(party) and (state.matched or state.part == self.part)
 
-    def look(self, ctx: Context, peer: PeerId, other: Other) -> list[Effect]:
-        """Do what is next with a peer, for itself or for this one."""
-        said = other.said
-        if said is None or self._is_over(other):
+    def request(self, ctx: Context, peer: PeerId, party: Party) -> list[Effect]:
+        """Download the ids that either side needs next."""
+        state = party.state
+        if state is None or self._is_over(party):
             return []
-        names, yours = offered(said.names, said.names_bytes), offered(said.yours, said.yours_bytes)
+        names, yours = offered(state.names, state.names_bytes), offered(state.yours, state.yours_bytes)
         effects: list[Effect] = []
-        if names is not None and other.asked != names.blob:
-            other.asked, other.both = names.blob, None
-            effects += self._intake.add(ctx, peer, names, Wanted(peer, is_ours=False))
-        if yours is not None and other.ours is None and not self.knows(other):
-            effects += self._intake.add(ctx, peer, yours, Wanted(peer, is_ours=True))
+        if names is not None and party.asked != names.blob:
+            party.asked, party.both = names.blob, None
+            effects += self._downloads.add(ctx, peer, names, IdDownload(peer, is_ours=False))
+        if yours is not None and party.ours is None and not self.knows(party):
+            effects += self._downloads.add(ctx, peer, yours, IdDownload(peer, is_ours=True))
         return effects
 
-    def on_fetched(self, wanted: Wanted, other: Other, blob: BlobId) -> list[Effect]:
-        """Names are here."""
-        if not wanted.is_ours:
-            return [Blind(FOR + peer_text(wanted.peer), blob)]
-        other.ours = blob
-        return self._match(wanted.peer, other)
+    def on_fetched(self, download: IdDownload, party: Party, blob: BlobId) -> list[Effect]:
+        if not download.is_ours:
+            return [Blind(BLIND_TAG + peer_text(download.peer), blob)]
+        party.ours = blob
+        return self._match(download.peer, party)
 
-    def on_lost(self, wanted: Wanted, other: Other) -> None:
-        """Names did not come: they are asked for again."""
-        if not wanted.is_ours:
-            other.asked = None
+    def on_lost(self, download: IdDownload, party: Party) -> None:
+        """Let a failed download be requested again."""
+        if not download.is_ours:
+            party.asked = None
 
-    def on_blinded(self, now: Seconds, both: Offer, peer: PeerId, other: Other) -> list[Effect]:
-        """A peer's names are blinded by both."""
-        self.moved, other.both = now, both
-        return [*([Drop(other.asked)] if other.asked else []), *self._match(peer, other)]
+    def on_blinded(self, now: Seconds, both: Offer, peer: PeerId, party: Party) -> list[Effect]:
+        """Continue now that a party's ids are blinded by both sides."""
+        self.moved, party.both = now, both
+        return [*([Drop(party.asked)] if party.asked else []), *self._match(peer, party)]
 
-    def on_not_blinded(self, ctx: Context, other: Other) -> None:
-        """A peer's names could not be blinded: if they had to make room, they are asked for again."""
-        if other.asked is not None and not ctx.holds(other.asked):
-            other.asked = None
+    def on_not_blinded(self, ctx: Context, party: Party) -> None:
+        """Request a party's ids again if blinding failed because they were evicted."""
+        if party.asked is not None and not ctx.holds(party.asked):
+            party.asked = None
 
-    def _match(self, peer: PeerId, other: Other) -> list[Effect]:
-        said = other.said
-        if other.ours is None or other.both is None or said is None or self.knows(other):
+    def _match(self, peer: PeerId, party: Party) -> list[Effect]:
+        state = party.state
+        if party.ours is None or party.both is None or state is None or self.knows(party):
             return []
-        return [Match(f"{FOUND}{said.part} {peer_text(peer)}", said.part, other.ours, other.both.blob)]
+        return [Match(f"{MATCH_TAG}{state.part} {peer_text(peer)}", state.part, party.ours, party.both.blob)]
 
-    def on_found(self, now: Seconds, part: int, other: Other) -> list[Effect]:
-        """The own rows are found among those of a peer that holds this part of the columns."""
+    def on_found(self, now: Seconds, part: int, party: Party) -> list[Effect]:
         self.moved = now
         self.matched[part] = None
-        ours, other.ours = other.ours, None
+        ours, party.ours = party.ours, None
         return [Drop(ours)] if ours else []
 
-    def renew(self, ctx: Context, others: Iterable[Other]) -> list[Effect]:
-        """Let go of what nobody needs; blind again what is gone and still needed: it comes out the same."""
+    def renew(self, ctx: Context, others: Iterable[Party]) -> list[Effect]:
+        """Drop unneeded blobs, and recreate evicted ones. Blinding is deterministic."""
         effects: list[Effect] = []
-        for other in others:
-            if other.ours is not None and not ctx.holds(other.ours):
-                other.ours = None
-            both = other.both
-            if both is not None and self._is_over(other):
-                other.both = None
+        for party in others:
+            if party.ours is not None and not ctx.holds(party.ours):
+                party.ours = None
+            both = party.both
+            if both is not None and self._is_over(party):
+                party.both = None
                 effects.append(Drop(both.blob))
             elif both is not None and not ctx.holds(both.blob):
-                other.asked = other.both = None
-        is_needed = any(not self._is_over(other) for other in others)
+                party.asked = party.both = None
+        is_needed = any(not self._is_over(party) for party in others)
         if is_needed and self.names is not None and not ctx.holds(self.names.blob):
             self.names = None
             effects += self.begin(ctx.now)
         return effects
 
-    def tell(self, other: Other) -> dict[str, object]:
-        """Return what of this a peer still needs to hear."""
-        if self._is_over(other):
+    def tell(self, party: Party) -> dict[str, object]:
+        """Return the matching fields of `Columns` that a party still needs."""
+        if self._is_over(party):
             return {}
-        names, both = self.names, other.both
+        names, both = self.names, party.both
         return {
             "names": names.blob if names else None,
             "names_bytes": names.size_bytes if names else 1,
