@@ -1,8 +1,7 @@
-"""Two computers on a home line, with p2ptrain and with others, in turns: python -m tests.beside --turns 3
+"""Compares p2ptrain with gloo and hivemind on a home connection: python -m tests.beside --turns 3
 
-How long a mean of weights takes and how many bytes it costs; how much training is held up by cooperating, and
-for how long when the other computer's plug is pulled. Root only: the computers are network namespaces.
-hivemind takes part where it is installed; 1.1.12 needs `setuptools<81`.
+Measures the time and traffic of averaging, the training slowdown, and the stall when the other computer is
+unplugged. Needs root for network namespaces. hivemind is optional; 1.1.12 needs `setuptools<81`.
 """
 
 import argparse
@@ -20,14 +19,14 @@ from tests.beside.cable import INTERFACE
 from tests.beside.pair import Pair, pair
 from tests.beside.ring import seconds_of_means
 
-PATIENCE_S = 300.0
+TIMEOUT_S = 300.0
 TOGETHER_S, AFTER_S = 40.0, 60.0
 WORKS = ("average", "train")
 NOBODY = "nobody"
 
 
 class Steps(NamedTuple):
-    """How training went: steps a second, the longest of them, and exchanges of weights."""
+    """Steps per second, the longest step and the number of exchanges."""
 
     a_second: float
     longest_s: float
@@ -49,17 +48,17 @@ async def begin(computers: Pair, work: str, system: str, numbers: int, steps: in
 
 
 async def line_of(member: Process) -> str:
-    """Return what a member says next."""
+    """Return a member's next line of output."""
     assert member.stdout is not None
     assert member.stderr is not None
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         line = (await member.stdout.readline()).decode().strip()
         assert line, (await member.stderr.read()).decode()
     return line
 
 
 async def seconds_of(computers: Pair, system: str, numbers: int, rounds: int) -> list[float]:
-    """Return how long each of so many means takes."""
+    """Return the duration of each averaging round."""
     if system == "p2ptrain":
         return await seconds_of_means(computers, numbers, rounds)
     members = await begin(computers, "average", system, numbers)
@@ -67,7 +66,7 @@ async def seconds_of(computers: Pair, system: str, numbers: int, rounds: int) ->
 
 
 async def training(computers: Pair, system: str, numbers: int, steps: int) -> tuple[Steps, Steps | None]:
-    """Train together, then pull the second's plug; return how the first fared. None: it ended by itself."""
+    """Return the first member's speed before and after the second is unplugged; None if it exits."""
     survivor, victim = await begin(computers, "train", system, numbers, steps)
     assert victim.stdout is not None
     drain = asyncio.create_task(victim.stdout.read())
@@ -81,7 +80,7 @@ async def training(computers: Pair, system: str, numbers: int, steps: int) -> tu
 
 
 async def steps_until(member: Process, end: float) -> Steps | None:
-    """Watch a member take steps; one under way at the end is counted for as long as it has lasted."""
+    """Time a member's steps until `end`, including an unfinished last one."""
     assert member.stdout is not None
     began, lengths = time.time(), []  # noqa: TID251
     last, exchanges = began, 0.0
@@ -99,7 +98,7 @@ async def steps_until(member: Process, end: float) -> Steps | None:
 
 
 async def main() -> None:
-    """Measure each in turns, and print medians."""
+    """Measure the systems in turn and print medians."""
     options = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

@@ -1,7 +1,7 @@
-"""A line between two computers of the laboratory, with the rate and the latency of a home line.
+"""Links two network namespaces with the bandwidth and latency of a home connection.
 
-The kernel here can slow a line down, but not delay it. So packets go through this process, which has an
-interface at each end: `python -m tests.beside.cable NAMESPACE NAMESPACE --mbit 50 --ms 25`.
+Not every kernel can delay packets, so they pass through this process:
+`python -m tests.beside.cable NAMESPACE NAMESPACE --mbit 50 --ms 25`.
 """
 
 import argparse
@@ -25,13 +25,7 @@ AT_ONCE = 64
 
 
 class Direction:
-    """One of the two ways: packets leave it in order, at its rate, and arrive later.
-
-    Args:
-        mbit: 10^6 bit/s.
-        delay_s: from the end of a packet's sending to its arrival.
-        queue_s: a packet that would wait longer is dropped, as by a router.
-    """
+    """One direction of the link. Packets that would queue for longer than `queue_s` are dropped."""
 
     def __init__(self, mbit: float, delay_s: float, queue_s: float) -> None:
         self._byte_s, self._delay_s, self._queue_s = 8e-6 / mbit, delay_s, queue_s
@@ -39,14 +33,13 @@ class Direction:
         self._under_way: deque[tuple[float, bytes]] = deque()
 
     def put(self, packet: bytes, now: float) -> None:
-        """Begin to carry a packet."""
         begins = max(now, self._free_at)
         if begins - now <= self._queue_s:
             self._free_at = begins + len(packet) * self._byte_s
             self._under_way.append((self._free_at + self._delay_s, packet))
 
     def arrived(self, now: float) -> list[bytes]:
-        """Take out what has arrived."""
+        """Remove and return the packets that have arrived."""
         packets = []
         while self._under_way and self._under_way[0][0] <= now:
             packets.append(self._under_way.popleft()[1])
@@ -59,7 +52,7 @@ class Direction:
 
 
 def interface_in(namespace: str) -> int:
-    """Make an interface there, and return what its packets are read from and written to."""
+    """Create a TUN interface in the namespace and return its file descriptor."""
     with inside(namespace):
         end = os.open("/dev/net/tun", os.O_RDWR | os.O_NONBLOCK)
         fcntl.ioctl(end, TUNSETIFF, struct.pack("16sH14x", INTERFACE.encode(), IFF_TUN_WITHOUT_HEADER))
@@ -92,7 +85,7 @@ def _read(end: int) -> list[bytes]:
 
 
 def main() -> None:
-    """Say `ready`, and carry until killed."""
+    """Print `ready`, then forward packets until killed."""
     options = argparse.ArgumentParser(description=__doc__)
     options.add_argument("namespaces", nargs=2)
     options.add_argument("--mbit", type=float, default=50.0)

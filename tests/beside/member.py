@@ -1,8 +1,8 @@
-"""What one member does, started by `tests.beside`: tests.beside.member WORK SYSTEM RANK FIRST NUMBERS STEPS.
+"""One member of the benchmark: tests.beside.member WORK SYSTEM RANK FIRST NUMBERS STEPS.
 
-FIRST is what the first member said in its first line, for the second to find it. Each then waits for a line.
-WORK `average`: take means of NUMBERS, and print the seconds of each. WORK `train`: take steps, exchange
-weights after each STEPS, and print the time of day and the length of each, and how many exchanges there were.
+FIRST is the first member's first line of output, which tells the second how to connect. Both then wait for a
+line of input. `average` averages NUMBERS values and prints each duration. `train` exchanges weights every
+STEPS steps and prints each step's start, its duration and the exchange count.
 """
 
 import os
@@ -22,10 +22,10 @@ from p2ptrain.tasks import digits
 from tests.beside.cable import INTERFACE
 from tests.beside.pair import ADDRESSES
 
-PATIENCE_S = 120.0
+TIMEOUT_S = 120.0
 
 STEP_S = 0.01
-"""A step takes at least that long, as if the net were larger."""
+"""Minimum step time, to imitate a larger model."""
 
 BATCH = 32
 LOOK_STEPS = 50
@@ -33,19 +33,19 @@ HELD_OUT = 256
 
 
 def say(*words: object) -> None:
-    """Tell who started this."""
+    """Print a line for the parent process."""
     sys.stdout.write(" ".join(map(str, words)) + "\n")
     sys.stdout.flush()
 
 
-def pictures() -> tuple[Tensor, Tensor]:
-    """Return digits of 8 x 8 points, and what they are."""
+def load_digits() -> tuple[Tensor, Tensor]:
+    """Return flattened 8 x 8 digits and their labels."""
     images, classes = digits.data(digits.Config(), "train").tensors
     return images.flatten(1).float() / 16, classes
 
 
 def gloo(rank: int) -> Callable[[Tensor], object]:
-    """Join the other one; return what replaces numbers by their mean."""
+    """Join the process group and return a function that averages a tensor in place."""
     import torch.distributed
 
     os.environ.update(MASTER_ADDR=ADDRESSES[0], MASTER_PORT="29500", GLOO_SOCKET_IFNAME=INTERFACE)
@@ -60,7 +60,7 @@ def gloo(rank: int) -> Callable[[Tensor], object]:
 
 
 def dht(rank: int, first: str) -> object:
-    """Join the other one."""
+    """Join the hivemind DHT."""
     import hivemind
 
     others = [first] if rank else []
@@ -70,7 +70,7 @@ def dht(rank: int, first: str) -> object:
 
 
 def average(system: str, rank: int, first: str, numbers: int, _: int) -> None:
-    """Take means until killed."""
+    """Average repeatedly until killed."""
     weights = torch.randn(numbers)
     if system == "gloo":
         mean = gloo(rank)
@@ -82,7 +82,7 @@ def average(system: str, rank: int, first: str, numbers: int, _: int) -> None:
         )
 
         def mean(_: Tensor) -> None:
-            assert averager.step(timeout=PATIENCE_S) is not None, "no group was found"
+            assert averager.step(timeout=TIMEOUT_S) is not None, "no group was found"
 
     sys.stdin.readline()
     while True:
@@ -92,7 +92,7 @@ def average(system: str, rank: int, first: str, numbers: int, _: int) -> None:
 
 
 class Cooperation(NamedTuple):
-    """step: with the gradient that was found, then cooperate. exchanges: how often weights were mixed."""
+    """`step` applies the gradient and exchanges if due. `exchanges` returns the count so far."""
 
     step: Callable[[], object]
     exchanges: Callable[[], int]
@@ -100,7 +100,7 @@ class Cooperation(NamedTuple):
 
 @contextmanager
 def cooperation(system: str, rank: int, first: str, net: nn.Module, steps: int) -> Iterator[Cooperation]:
-    """Join the other one, to exchange weights after each so many steps."""
+    """Connect to the other member, to exchange weights every `steps` steps."""
     optimizer = torch.optim.SGD(net.parameters(), lr=0.05)
     if system == "nobody":
         say("-")
@@ -108,7 +108,7 @@ def cooperation(system: str, rank: int, first: str, net: nn.Module, steps: int) 
     elif system == "p2ptrain":
         import p2ptrain
 
-        held_out = tuple(part[:HELD_OUT] for part in pictures())
+        held_out = tuple(part[:HELD_OUT] for part in load_digits())
         founding = {"swarm": "beside", "strategy_config": {"exchange_steps": steps}}
         options = {"invite": first} if rank else founding
         with (
@@ -151,13 +151,13 @@ def cooperation(system: str, rank: int, first: str, net: nn.Module, steps: int) 
 
 
 def train(system: str, rank: int, first: str, numbers: int, steps: int) -> None:
-    """Take steps with a net of about so many numbers until killed."""
+    """Train a model of about `numbers` parameters until killed."""
     torch.set_num_threads(1)  # both computers are on this one: more threads would wait for each other
     width = int(numbers**0.5)
     net = nn.Sequential(
         nn.Linear(64, width), nn.ReLU(), nn.Linear(width, width), nn.ReLU(), nn.Linear(width, 10)
     )
-    images, classes = (part[HELD_OUT:] for part in pictures())
+    images, classes = (part[HELD_OUT:] for part in load_digits())
     exchanges = 0
     with cooperation(system, rank, first, net, steps) as together:
         sys.stdin.readline()

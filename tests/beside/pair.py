@@ -1,4 +1,4 @@
-"""Two computers with a home line between them."""
+"""Two network namespaces joined by an emulated home connection."""
 
 import asyncio
 import os
@@ -22,13 +22,13 @@ class Pair(NamedTuple):
 
     @property
     def sent(self) -> int:
-        """Bytes that left the first, the heads of packets among them."""
+        """Bytes sent by the first computer, including packet headers."""
         return int(self.first.now("cat", f"/sys/class/net/{INTERFACE}/statistics/tx_bytes"))
 
 
 @asynccontextmanager
 async def pair(mbit: float, ms: float) -> AsyncIterator[Pair]:
-    """Connect two new computers by a line of that rate and latency, the same in both directions."""
+    """Connect two new computers by a symmetric link."""
     remove_left_behind(PREFIX)
     async with AsyncExitStack() as ends:
         names = [f"{PREFIX}-{os.getpid()}-{number}" for number in range(2)]

@@ -16,11 +16,11 @@ from p2ptrain.protocol.types import PeerId
 from tests.beside.pair import ADDRESSES, Pair
 
 PORT = 7000
-PATIENCE_S = 300.0
+TIMEOUT_S = 300.0
 
 
 async def seconds_of_means(computers: Pair, numbers: int, rounds: int) -> list[float]:
-    """Take means of random numbers, float32; return the seconds of each."""
+    """Average random float32 values and return the duration of each round."""
     issuer = Root.create(wall_clock()).appoint(wall_clock())
     identities = [Identity.create() for _ in computers]
     group = tuple(identity.peer for identity in identities)
@@ -28,7 +28,7 @@ async def seconds_of_means(computers: Pair, numbers: int, rounds: int) -> list[f
     async def take_part(rank: int) -> list[float]:
         return await _take_part(identities[rank], issuer, group, rank, numbers, rounds)
 
-    members = [computer.call(take_part(rank), PATIENCE_S) for rank, computer in enumerate(computers)]
+    members = [computer.call(take_part(rank), TIMEOUT_S) for rank, computer in enumerate(computers)]
     return [max(times) for times in zip(*await asyncio.gather(*members), strict=True)]
 
 
@@ -43,7 +43,7 @@ async def _take_part(
     times = []
     for number in range(rounds):
         began = time.perf_counter()
-        await average(transport.flows, Place(group, rank, f"{number:032x}", PATIENCE_S), weights, 1.0)
+        await average(transport.flows, Place(group, rank, f"{number:032x}", TIMEOUT_S), weights, 1.0)
         times.append(time.perf_counter() - began)
     await transport.close()
     return times

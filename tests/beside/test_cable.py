@@ -1,4 +1,4 @@
-"""The line is as slow and as long as it says."""
+"""The emulated link has the requested bandwidth, latency and queue."""
 
 from tests.beside.cable import Direction
 

@@ -1,4 +1,4 @@
-"""Whole daemons in the homes of the laboratory: commands in a home, and looks at its daemon."""
+"""Runs real daemons behind the routers of the NAT lab."""
 
 import asyncio
 import contextlib
@@ -6,14 +6,20 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import TypeVar
 
-from p2ptrain.control.api import Status
+from click.testing import CliRunner
+
+from p2ptrain.cli.main import cli
+from p2ptrain.control.api import InviteCommand, Status
 from p2ptrain.control.client import Client
 from p2ptrain.protocol.errors import ControlError
 from tests.net.nat_lab import Home
 
 PATIENCE_S = 90.0
-LOOK_EVERY_S = 0.1
+POLL_S = 0.2
+
+T = TypeVar("T")
 
 CONFIG = """\
 [network]
@@ -29,7 +35,7 @@ on_battery = true
 
 
 class Daemon:
-    """A daemon in a home of the laboratory."""
+    """A daemon in one home network of the lab."""
 
     def __init__(self, home: Home, folder: Path) -> None:
         self.home = home
@@ -38,52 +44,63 @@ class Daemon:
         (self.folder / "config.toml").write_text(CONFIG)
         self._process: asyncio.subprocess.Process | None = None
 
+    def create_swarm(self) -> None:
+        """Create a swarm in this process, which needs no network and saves an import of torch."""
+        words = ["swarm", "create", "--task", "digits", "--name", "homes", "--seed", "1"]
+        result = CliRunner().invoke(cli, ["--home", str(self.folder), *words], catch_exceptions=False)
+        assert result.exit_code == 0, result.output
+
+    async def invite(self) -> str:
+        return (await self._request(lambda client: client.invite(InviteCommand()))).invite
+
     async def command(self, *words: str) -> str:
-        """Run a command to its end and return what it printed; it must succeed."""
-        return await self.home.run(*self._line(*words), timeout_s=PATIENCE_S)
+        """Run a command that must succeed, and return its output."""
+        return await self.home.run(*self._argv(*words), timeout_s=PATIENCE_S)
 
     async def start(self, *words: str) -> None:
-        """Begin a command that goes on; what it prints goes into a file."""
+        """Start a long-running command, with its output in `log`."""
         into_file = 'exec "$@" >>"$0" 2>&1'
         output = str(self.folder / "start.log")
-        self._process = await self.home.start("sh", "-c", into_file, output, *self._line(*words))
+        self._process = await self.home.start("sh", "-c", into_file, output, *self._argv(*words))
 
     async def stop(self) -> None:
-        """End the daemon in order."""
+        """Stop the daemon cleanly."""
         assert self._process is not None
-        await self.command("stop")
+        await self._request(Client.stop)
         await self._process.wait()
 
     async def kill(self) -> None:
-        """Pull the plug."""
         assert self._process is not None
         self._process.kill()
         await self._process.wait()
 
     async def status(self) -> Status | None:
-        """Ask; None: there is no answer."""
+        """Return the status, or None if the daemon does not reply."""
+        with contextlib.suppress(ControlError):
+            return await self._request(Client.status)
+        return None
 
-        async def ask() -> Status | None:
-            with contextlib.suppress(ControlError):
-                return Client(self.folder / "control.json").status()
-            return None
-
-        return await self.home.call(ask())
-
-    async def until(self, question: Callable[[Status], object], what: str) -> Status:
-        """Wait until the status is as wanted, and return it."""
+    async def until(self, condition: Callable[[Status], object], what: str) -> Status:
+        """Return the first status that meets the condition; fail with `what` on timeout."""
         ends = time.monotonic() + PATIENCE_S
         while True:
             status = await self.status()
-            if status is not None and question(status):
+            if status is not None and condition(status):
                 return status
             assert time.monotonic() < ends, f"{self.home.name}: {what}\n{self.log}"
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_S)
 
     @property
     def log(self) -> str:
-        """What the daemon said."""
         return (self.folder / "start.log").read_text()
 
-    def _line(self, *words: str) -> tuple[str, ...]:
+    async def _request(self, send: Callable[[Client], T]) -> T:
+        """Call the control API from inside the daemon's network namespace."""
+
+        async def inside() -> T:
+            return send(Client(self.folder / "control.json"))
+
+        return await self.home.call(inside())
+
+    def _argv(self, *words: str) -> tuple[str, ...]:
         return (sys.executable, "-m", "p2ptrain", "--home", str(self.folder), *words)

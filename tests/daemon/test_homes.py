@@ -1,4 +1,4 @@
-"""Two homes that know of each other through a bootstrap only, behind all kinds of routers."""
+"""Real daemons find each other through a bootstrap, behind several kinds of router."""
 
 import asyncio
 import sys
@@ -18,7 +18,7 @@ from tests.net.nat_lab import Lab, needs_lab
 pytestmark = [pytest.mark.nat, needs_lab, pytest.mark.timeout(300)]
 
 ACCEPTED = ("caught_up", "averaged", "adopted")
-"""Notes that weights of somebody else were let in."""
+"""Events that show that a peer's weights were accepted."""
 
 
 @pytest.fixture
@@ -28,13 +28,12 @@ async def lab() -> AsyncIterator[Lab]:
 
 
 async def bootstrap_in(lab: Lab, folder: Path, *words: str) -> tuple[Daemon, str]:
-    """Found a swarm where everybody can reach it; return its bootstrap, and an invite."""
+    """Create a swarm on a public host, and return its bootstrap and an invite."""
     daemon = Daemon(lab.home("bootstrap"), folder)
-    await daemon.command("swarm", "create", "--task", "digits", "--name", "homes", "--seed", "1")
+    daemon.create_swarm()
     await daemon.start("bootstrap", *words)
     await daemon.until(lambda status: status.node.state == "serving", "it does not serve")
-    made = msgspec.json.decode(await daemon.command("invite", "--json"))
-    return daemon, str(made["invite"])
+    return daemon, await daemon.invite()
 
 
 def vias(status: Status) -> list[str]:
@@ -55,14 +54,14 @@ def paths(status: Status, peer: str) -> str:
         pytest.param(("open", "open"), ("direct",), marks=pytest.mark.thorough),
         pytest.param(("port-preserving", "open"), ("direct", "reverse"), marks=pytest.mark.thorough),
         (("port-preserving", "port-preserving"), ("punched", "relay")),
-        (("symmetric", "symmetric"), ("relay",)),
+        pytest.param(("symmetric", "symmetric"), ("relay",), marks=pytest.mark.thorough),
     ],
     ids=lambda value: "-".join(value),
 )
-async def test_from_an_invite_to_a_contribution(
+async def test_a_new_member_receives_weights_through_nat(
     kinds: tuple[str, str], expected: tuple[str, ...], lab: Lab, tmp_path: Path
 ) -> None:
-    """How long it takes is printed, and measured in docs/LOG.md; asserted is what happens."""
+    """The time is printed but not asserted. The relay failover test also covers two symmetric NATs."""
     bootstrap, invite = await bootstrap_in(lab, tmp_path)
     first, second = (Daemon(lab.home(name, kind), tmp_path) for name, kind in zip("ab", kinds, strict=True))
     await first.command("join", invite, "--yes")
@@ -78,14 +77,14 @@ async def test_from_an_invite_to_a_contribution(
         taken[:] = [name for name in ACCEPTED if status.notes.get(name)]
         return bool(taken)
 
-    status = await second.until(contributed, "nothing of the other's weights was let in")
+    status = await second.until(contributed, "no weights were accepted")
     seconds = time.monotonic() - began
-    way = paths(status, there.peer)
-    sys.stdout.write(f"\n{' and '.join(kinds)}: {seconds:.1f} s from `join` to `{taken[0]}`, {way}\n")
-    await second.until(  # a relay may win the race by a moment, and is left soon
+    route = paths(status, there.peer)
+    sys.stdout.write(f"\n{' and '.join(kinds)}: {seconds:.1f} s from `join` to `{taken[0]}`, {route}\n")
+    await second.until(  # a relay may win the race by a moment, and is soon replaced
         lambda s: paths(s, there.peer).partition(" ")[0] in expected, f"it is not reached by {expected}"
     )
-    served = await bootstrap.until(lambda s: len(s.node.peers) == 2, "it knows somebody else")
+    served = await bootstrap.until(lambda s: len(s.node.peers) == 2, "it does not list both peers")
     assert served.trainer_pid is None
     assert [peer.trains for peer in status.node.peers].count(False) == 1
 
@@ -95,22 +94,20 @@ async def invite_of(daemon: Daemon, *words: str) -> Invite:
     return decode_invite(made["invite"])
 
 
-async def test_a_founder_at_home_appoints_a_bootstrap_and_others_come_through_it(
-    lab: Lab, tmp_path: Path
-) -> None:
-    """The router of the founder opens a port; the guest's opens none, and gives each destination another."""
+async def test_a_bootstrap_admits_members_while_the_founder_is_offline(lab: Lab, tmp_path: Path) -> None:
+    """The founder's router maps a port. The guest is behind a symmetric NAT."""
     founder, bootstrap, guest = (
         Daemon(lab.home(name, kind), tmp_path)
         for name, kind in (("founder", "mapper"), ("bootstrap", "open"), ("guest", "symmetric"))
     )
-    await founder.command("swarm", "create", "--task", "digits", "--name", "homes", "--seed", "1")
+    founder.create_swarm()
     await founder.start("start")
     outside = founder.home.outside
     await founder.until(lambda s: s.addresses[0].startswith(f"{outside}:"), "its router opens no port")
     await bootstrap.start("bootstrap", (await invite_of(founder, "--role", "issuer")).encode())
     appointed = await bootstrap.until(lambda s: s.swarm.issuer, "the founder does not appoint it")
-    await founder.until(lambda s: outside in s.outside, "the bootstrap does not say that it gets through")
-    await asyncio.sleep(SAVE_EVERY_S + 1)  # then a command can read where the bootstrap is
+    await founder.until(lambda s: outside in s.outside, "the dial-back failed")
+    await asyncio.sleep(SAVE_EVERY_S + 1)  # `invite` reads the bootstrap's contact from disk
     invite = await invite_of(founder)
     assert [door.host for door in invite.doors][:2] == [bootstrap.home.address, outside]
     await founder.stop()
@@ -118,12 +115,12 @@ async def test_a_founder_at_home_appoints_a_bootstrap_and_others_come_through_it
     await guest.until(lambda s: paths(s, appointed.peer).startswith("direct"), "it does not join")
     await founder.start("start")
     founded = await founder.until(lambda s: len(s.node.peers) == 2, "it does not know both")
-    status = await guest.until(lambda s: is_direct(paths(s, founded.peer)), "the relay is not left again")
+    status = await guest.until(lambda s: is_direct(paths(s, founded.peer)), "the route stays relayed")
     assert any(address.startswith("via:") for address in status.addresses)
 
 
-async def test_a_relay_may_be_lost(lab: Lab, tmp_path: Path) -> None:
-    """Two who cannot be dialled wait at two relays; one of these dies, and the exchange goes on."""
+async def test_exchanges_survive_the_loss_of_a_relay(lab: Lab, tmp_path: Path) -> None:
+    """Two unreachable peers hold reservations at two relays, and the one in use is killed."""
     one, invite = await bootstrap_in(lab, tmp_path)
     other, first, second = (
         Daemon(lab.home(name, kind), tmp_path)
@@ -133,7 +130,7 @@ async def test_a_relay_may_be_lost(lab: Lab, tmp_path: Path) -> None:
     served = await other.until(lambda s: s.swarm.issuer, "it is not appointed")
     for daemon in (first, second):
         await daemon.start("join", invite, "--yes", "--start")
-    peer = (await second.until(lambda s: len(vias(s)) == 2, "it waits at less than two relays")).peer
+    peer = (await second.until(lambda s: len(vias(s)) == 2, "it has fewer than two relays")).peer
     before = await first.until(
         lambda s: len(vias(s)) == 2 and s.notes.get("averaged") and paths(s, peer).startswith("relay"),
         "they do not exchange anything through a relay",
@@ -147,7 +144,9 @@ async def test_a_relay_may_be_lost(lab: Lab, tmp_path: Path) -> None:
     assert paths(after, peer).startswith("relay through")
 
 
-async def test_a_network_that_lets_out_only_the_web_and_then_nothing(lab: Lab, tmp_path: Path) -> None:
+async def test_a_member_joins_through_a_web_only_firewall_and_notices_an_outage(
+    lab: Lab, tmp_path: Path
+) -> None:
     _, invite = await bootstrap_in(lab, tmp_path, "--port", "443")
     guest = Daemon(lab.home("guest", "symmetric"), tmp_path)
     guest.home.router.nft('insert rule inet filter forward iifname "lan" tcp dport != { 80, 443 } drop')
@@ -156,4 +155,4 @@ async def test_a_network_that_lets_out_only_the_web_and_then_nothing(lab: Lab, t
         lambda s: vias(s) and s.node.state == "training", "it cannot be called through the relay"
     )
     guest.home.cut()
-    await guest.until(lambda s: "has no network" in s.node.reason, "it does not miss its cable")
+    await guest.until(lambda s: "no network" in s.node.reason, "the outage is not reported")

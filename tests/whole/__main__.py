@@ -14,7 +14,7 @@ say = partial(print, flush=True)
 
 
 def main() -> int:
-    """Run the seeds, each in its own world, on all cores; say which failed, and how to see it again."""
+    """Run the seeds in parallel and print how to reproduce each failure."""
     parser = argparse.ArgumentParser(prog="python -m tests.whole", description=__doc__)
     parser.add_argument("--seeds", type=int, default=60, help="how many")
     parser.add_argument("--first", type=int, default=1, help="the first of them")

@@ -1,7 +1,7 @@
-"""Home computers with the daemon on them: started, killed, switched off, stopped in order.
+"""Simulated computers whose daemons can be started, stopped, killed or powered off.
 
-All code of the daemon runs unchanged, from `Daemon.run` down. Files are real, in one folder a computer.
-What the system gives is replaced while a world stands: sockets, randomness, the time of day, child processes.
+The daemon runs unchanged, from `Daemon.run` down, with real files in one folder per computer. Sockets,
+randomness, the wall clock and child processes are replaced.
 """
 
 import asyncio
@@ -52,29 +52,27 @@ from tests.whole.worker import Worker
 
 START_DATE = datetime(2026, 1, 1, tzinfo=UTC)
 ORDERLY_S = 20.0
-"""A daemon that was asked to stop is gone by then: a checkpoint, its trainer, its connections."""
+"""Deadline for a clean shutdown."""
 
 STEP_S = (0.1, 0.15)
-"""A step of training on an old laptop: each member states a new loss every 5 to 8 s. That leaves 12 s for it
-to be known everywhere."""
+"""Step time on an old laptop. Members report every 5 to 8 s, which leaves 12 s for a report to spread."""
 
 PID_FIRST = 1 << 30
-"""No process of the real computer has such a number."""
+"""Higher than any real process id."""
 
 
-class Blind:
-    """Tells the owner's rules nothing: what is simulated does not depend on the computer that simulates."""
+class NoSensors:
+    """Sensors with no readings, so that a run does not depend on the real computer."""
 
     def read(self, wanted: Wanted, now: Seconds) -> Readings:
-        """See nothing."""
         return Readings()
 
 
 class Computer(network.Host):
     """One member of the swarm.
 
-    node: of the daemon that runs, or ran last.
-    signed: for each report of the running daemon, by (boot, sequence), when it was signed.
+    node: the node of the current or latest daemon.
+    signed: when each report was signed, by (boot, sequence).
     """
 
     def __init__(self, world: "World", number: int) -> None:
@@ -99,23 +97,21 @@ class Computer(network.Host):
 
     @property
     def peer(self) -> PeerId:
-        """Who it is."""
         return self.identity.peer
 
     @property
     def up(self) -> bool:
-        """Say whether its daemon runs."""
+        """Whether its daemon is running."""
         return self.process is not None and self.process.alive
 
     @property
     def folder(self) -> SwarmFolder:
-        """The files of the swarm."""
         return Swarms(self.home.swarms).find(None)
 
     # -- life --------------------------------------------------------------------------------------
 
     def do(self, work: Any) -> "asyncio.Task[Any]":
-        """Run a command on it, as its owner does."""
+        """Run a coroutine in a new process, like a user's command."""
         return Process(self, self.rng).run(work)
 
     def start(self) -> None:
@@ -130,14 +126,14 @@ class Computer(network.Host):
         self.process.run(self._live(self.process))
 
     async def _live(self, process: Process) -> None:
-        self.daemon = Daemon(self.home, self.folder, self._config, Work.TRAIN, senses=Blind())
+        self.daemon = Daemon(self.home, self.folder, self._config, Work.TRAIN, senses=NoSensors())
         try:
             await self.daemon.run()
         finally:
-            self.world.loop.call_soon(self._ended, process, sys.exc_info()[1], context=self.world.weather)
+            self.world.loop.call_soon(self._ended, process, sys.exc_info()[1], context=self.world.context)
 
     def _ended(self, process: Process, error: BaseException | None) -> None:
-        """Look at what an orderly end left behind."""
+        """Check that a clean shutdown leaked no sockets or tasks."""
         if error is not None:
             words = "".join(traceback.format_exception(error))
             self.world.loop.failures.append(f"{self.name} failed: {words}")
@@ -148,7 +144,7 @@ class Computer(network.Host):
         network.kill(process, power=False)
 
     def crash(self, *, power: bool) -> None:
-        """End it in the middle of whatever it does; `power`: the whole computer is gone."""
+        """Kill the daemon, or with `power` the whole computer."""
         assert self.process is not None
         network.kill(self.process, power=power)
         self.world.dead.append(self.process)
@@ -157,7 +153,7 @@ class Computer(network.Host):
             blob_part._in_use.discard(path)  # of a process that is gone
 
     async def stop(self) -> None:
-        """Stop the daemon as its owner does, and wait for its end."""
+        """Stop the daemon cleanly and wait for it to exit."""
         assert self.daemon is not None
         assert self.process is not None
         process = self.process
@@ -170,12 +166,12 @@ class Computer(network.Host):
             await asyncio.sleep(0.1)
 
     def kill_trainer(self) -> None:
-        """End the trainer process, as a system short of memory does."""
+        """Kill the trainer, as the out-of-memory killer would."""
         for child in self.process.children if self.process else ():
             child.kill()
 
     def _date_files(self) -> None:
-        """Give weights the dates at which the trainer saw them: the real clock hardly moves."""
+        """Give blob files virtual modification times, since the real clock barely moves."""
         now = self.world.loop.time()
         for path in sorted(self.folder.blobs.iterdir()):
             if path.stat().st_mtime > now:
@@ -184,16 +180,16 @@ class Computer(network.Host):
     # -- what is seen ------------------------------------------------------------------------------
 
     def saw(self, node: Node, now: Seconds, event: Input, effects: list[Effect]) -> None:
-        """Follow what its node does."""
+        """Record an input to the node and its effects."""
         self.node = node
         world = self.world
         world.inputs += 1
-        story = f"{self.name} {now:.9f} {type(event).__name__}"
+        entry = f"{self.name} {now:.9f} {type(event).__name__}"
         if type(event) is Signed and type(event.message.message) is Report:
             self.signed[event.message.boot, event.message.sequence] = now
         for effect in effects:
             kind = type(effect)
-            story += " " + kind.__name__
+            entry += " " + kind.__name__
             if kind is Send:
                 world.messages += 1
             elif kind is Note:
@@ -202,7 +198,7 @@ class Computer(network.Host):
                     world.loop.failures.append(
                         f"{now:.3f} s: {self.name} charged an honest peer: {effect.fields}"
                     )
-        world.trace.update(story.encode())
+        world.trace.update(entry.encode())
 
 
 def _left(process: Process) -> str:
@@ -210,15 +206,10 @@ def _left(process: Process) -> str:
 
 
 class World:
-    """Everything of one run.
+    """The computers, network and event loop of one run. `real` selects real TLS and signatures.
 
-    Args:
-        seed: of all that happens.
-        peers: how many computers.
-        folder: for their files.
-        real: leave TLS and signatures to OpenSSL.
-
-    trace: of every input of every node and what followed. notes: what the nodes noted, by kind.
+    trace: a hash of every node's inputs and effects.
+    notes: event counts by name.
     """
 
     def __init__(self, seed: int, peers: int, folder: Path, *, real: bool = False) -> None:
@@ -232,7 +223,7 @@ class World:
         self.inputs = self.messages = 0
         self.dead: list[Process] = []
         self.computers: list[Computer] = []
-        self.weather: Any = None
+        self.context: Any = None
         self._peers = peers
         self._pid = PID_FIRST
 
@@ -277,7 +268,7 @@ class World:
     # -- health ------------------------------------------------------------------------------------
 
     def stale(self, since: Seconds) -> list[str]:
-        """Return who does not know a report of whom that was signed since then."""
+        """Describe each pair in which one node lacks a report that the other signed after `since`."""
         missing = []
         for reader in self.up:
             if reader.node is None:
@@ -297,12 +288,12 @@ class World:
         return Worker(protocol, process.host.step_s, self._pid)
 
 
-# -- standing up -----------------------------------------------------------------------------------
+# -- patching --------------------------------------------------------------------------------------
 
 
 @contextmanager
-def standing(world: World) -> Iterator[World]:
-    """Replace what the system gives, for as long as the world stands."""
+def simulated(world: World) -> Iterator[World]:
+    """Replace the operating system's services with the world's."""
     with ExitStack() as stack:
         stack.callback(_dispose, world)
         loop = world.loop
@@ -359,7 +350,7 @@ def _observed(handle: Any) -> Any:
 
 
 class _Errors(logging.Handler):
-    """What the daemons and their libraries call an error is one here."""
+    """Turns every logged error into a failure."""
 
     def __init__(self, world: World) -> None:
         super().__init__(logging.ERROR)
@@ -387,7 +378,7 @@ def _listening(world: World) -> Iterator[None]:
 
 
 def _dispose(world: World) -> None:
-    """Forget a world: what is deleted half-way through its work has nothing to say any more."""
+    """Destroy a world, silencing the warnings of its unfinished tasks."""
     loop = world.loop
     for computer in world.up:
         assert computer.process is not None

@@ -1,8 +1,7 @@
-"""An event loop in virtual time, and processes on it that can be killed.
+"""An event loop in virtual time, with simulated processes that can be killed.
 
-asyncio's own selector loop, transports and TLS run on it unchanged: only the selector, the clock, threads
-and child processes are ours. Callbacks due at the same time run in the order in which they were asked for,
-and tasks hash by number, so that a run depends on nothing but its seed.
+asyncio's transports and TLS run unchanged; only the selector, clock, threads and subprocesses are replaced.
+Simultaneous callbacks run in scheduling order and tasks hash by number, so a run depends only on its seed.
 """
 
 import asyncio
@@ -16,18 +15,18 @@ from random import Random
 from typing import Any
 
 DISK_S = 0.0005
-"""What a thread was asked for is done then (guess)."""
+"""Duration of any job on a thread (guess)."""
 
 SAME_S = 1e-9
-"""What lies so close together happens at the same time: a sum of seconds is rounded."""
+"""Times this close count as equal, to absorb rounding errors."""
 
 READ, WRITE = selectors.EVENT_READ, selectors.EVENT_WRITE
 
 
 class Process:
-    """What an operating system ends at once: its callbacks never run again. Its sockets belong to a `Host`.
+    """A simulated process. Once it is killed, its callbacks never run.
 
-    kept: its tasks when it died; they live as long as the world: nothing of it runs at their deletion.
+    `kept` holds its tasks after that, so that garbage collection cannot run their clean-up code.
     """
 
     def __init__(self, host: Any, rng: Random) -> None:
@@ -40,25 +39,23 @@ class Process:
 
     @property
     def tasks(self) -> "list[asyncio.Task[Any]]":
-        """Those that are not done."""
-        return [task for task in asyncio.all_tasks() if getattr(task, "process", None) is self]
+        """Its unfinished tasks."""
+        tasks = asyncio.all_tasks(self.host.network.loop)
+        return [task for task in tasks if getattr(task, "process", None) is self]
 
     def run(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
-        """Start a task that belongs to this process, and everything that comes of it."""
+        """Start a task in this process. Tasks and callbacks that it creates belong here too."""
         context = copy_context()
         context.run(HERE.set, self)
         return context.run(asyncio.get_running_loop().create_task, work)
 
 
 HERE: ContextVar[Process | None] = ContextVar("here", default=None)
-"""Whose code runs; None: the weather's."""
+"""The running process, or None for the scenario itself."""
 
 
 class Readiness:
-    """A selector whose sockets say themselves when they are ready, and that lets time pass.
-
-    waiting: numbers of sockets that may be ready.
-    """
+    """The virtual clock, and a selector that sockets notify. `waiting` holds possibly ready descriptors."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -67,7 +64,6 @@ class Readiness:
         self.waiting: dict[int, None] = {}
 
     def register(self, fileobj: Any, events: int, data: Any = None) -> selectors.SelectorKey:
-        """Watch a socket, or the number of one."""
         fd = fileobj if isinstance(fileobj, int) else fileobj.fileno()
         key = self._keys[fd] = selectors.SelectorKey(fileobj, fd, events, data)
         self.waiting[fd] = None
@@ -76,27 +72,22 @@ class Readiness:
     modify = register
 
     def unregister(self, fileobj: Any) -> selectors.SelectorKey:
-        """Watch it no more."""
         return self._keys.pop(fileobj if isinstance(fileobj, int) else fileobj.fileno())
 
     def get_key(self, fileobj: Any) -> selectors.SelectorKey:
-        """Say what it is watched for; KeyError: it is not."""
         return self._keys[fileobj if isinstance(fileobj, int) else fileobj.fileno()]
 
     def get_map(self) -> dict[int, selectors.SelectorKey]:
-        """All that is watched."""
         return self._keys
 
     def close(self) -> None:
-        """Forget everything."""
         self._keys.clear()
 
     def add(self, sock: Any) -> None:
-        """Know a socket by its number."""
         self._sockets[sock.fd] = sock
 
     def drop(self, sock: Any) -> None:
-        """A socket is closed; its number is never used again."""
+        """Forget a closed socket. Descriptors are never reused."""
         self._sockets.pop(sock.fd, None)
         self._keys.pop(sock.fd, None)
 
@@ -105,7 +96,6 @@ class Readiness:
         self.waiting[sock.fd] = None
 
     def ready(self) -> list[tuple[selectors.SelectorKey, int]]:
-        """Return what is ready now."""
         found = []
         for fd in list(self.waiting):
             key, sock = self._keys.get(fd), self._sockets.get(fd)
@@ -125,11 +115,11 @@ class _Task(asyncio.Task):  # type: ignore[type-arg]
 
 
 class VirtualLoop(BaseSelectorEventLoop):
-    """Time is what the timers say.
+    """An event loop that jumps to the next timer when idle.
 
-    failures: what nobody caught, in words: each is a defect.
-    spawn: makes a child process of arguments, for the process that asks.
-    tls: makes a TLS transport; None: asyncio's own.
+    failures: uncaught errors, each of which is a defect.
+    spawn: creates a simulated child process.
+    tls: creates a TLS transport; None uses asyncio's.
     """
 
     def __init__(self) -> None:
@@ -145,34 +135,30 @@ class VirtualLoop(BaseSelectorEventLoop):
         self.set_exception_handler(_note_failure)
 
     get_debug = staticmethod(bool)
-    """No: asked for each callback, and C answers at once."""
+    """Always False. It is called for every callback, so a C function saves time."""
 
     def time(self) -> float:
-        """Return virtual seconds since the beginning."""
         return self.readiness.now
 
     def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:
-        """Run something next."""
         handle = asyncio.Handle(callback, args, self, context)
         self._ready.append(handle)  # type: ignore[attr-defined]
         return handle
 
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> asyncio.TimerHandle:
-        """Run something at a time."""
         timer = asyncio.TimerHandle(when, callback, args, self, context)
         heappush(self._timers, (when, next(self._numbers), timer, self))
         return timer
 
     def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> asyncio.TimerHandle:
-        """Run something after a time."""
         return self.call_at(self.readiness.now + delay, callback, *args, context=context)
 
     def bring(self, when: float, arrive: Callable[[Any], None], what: Any) -> None:
-        """Let something happen at a time that is nobody's code: cheaper than a timer."""
+        """Schedule a network event outside any process. This is cheaper than a timer."""
         heappush(self._timers, (when, next(self._numbers), arrive, what))
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
-        """Do at once what a thread would do meanwhile."""
+        """Run the function now and deliver its result after `DISK_S`."""
         future = self.create_future()
         try:
             result = func(*args)
@@ -183,7 +169,6 @@ class VirtualLoop(BaseSelectorEventLoop):
         return future
 
     async def subprocess_exec(self, protocol_factory: Any, *args: Any, **_: Any) -> Any:
-        """Start a child of the process that asks."""
         assert self.spawn is not None
         protocol = protocol_factory()
         return self.spawn(protocol, args), protocol
@@ -200,11 +185,11 @@ class VirtualLoop(BaseSelectorEventLoop):
         return task
 
     def _run_once(self) -> None:
-        """Run until somebody stops the loop: asyncio calls this again and again."""
+        """Run until the loop is stopped, instead of for one iteration."""
         ready, timers, readiness = self._ready, self._timers, self.readiness  # type: ignore[attr-defined]
         while True:
             if not ready and not readiness.waiting:
-                assert timers, "everything waits, and for nothing"
+                assert timers, "deadlock: no timer is pending"
                 readiness.now = max(readiness.now, timers[0][0])
             until, due = readiness.now + SAME_S, []
             while timers and timers[0][0] <= until:
@@ -213,7 +198,7 @@ class VirtualLoop(BaseSelectorEventLoop):
                     timer(what)
                 elif not timer._cancelled:
                     due.append(timer)
-            if readiness.waiting:  # what came is read before what is due is done, as in any selector loop
+            if readiness.waiting:  # I/O runs before timers, as in any selector loop
                 self._process_events(readiness.ready())  # type: ignore[attr-defined]
             if due:
                 ready.extend(due)
@@ -229,7 +214,7 @@ class VirtualLoop(BaseSelectorEventLoop):
                     except (SystemExit, KeyboardInterrupt):
                         raise
                     except BaseException as error:  # noqa: BLE001
-                        self.call_exception_handler({"message": f"a mistake in {handle}", "exception": error})
+                        self.call_exception_handler({"message": f"an error in {handle}", "exception": error})
             if self._stopping:  # type: ignore[attr-defined]
                 return
 

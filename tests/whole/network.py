@@ -1,10 +1,10 @@
-"""Computers and TCP between them, in memory: what `socket.socket` makes while a simulation runs.
+"""In-memory TCP, which replaces `socket.socket` during a simulation.
 
-Real: order, back pressure, half-closed connections, resets, refused and unanswered connects, SYN that is sent
-again after 1, 3, 7 ... s, ports, accept queues, a line shared by everything that a computer sends, the end of
-silent connections where TCP_USER_TIMEOUT asks for it: always as late as that allows.
-Not real: no byte is lost within a connection unless the path is gone; acknowledgements take no time and no
-bandwidth; what waited for a path is sent again at a random moment within the time that the path was gone.
+It models ordering, back pressure, half-closes, resets, refused and unanswered connects, SYN retries, ports,
+accept queues and a shared uplink. TCP_USER_TIMEOUT always fires as late as it may.
+
+Bytes are lost only when the path is down, and acknowledgements are free. After an outage, data is
+retransmitted after a random delay of up to the outage's length.
 """
 
 import errno
@@ -18,16 +18,16 @@ from typing import Any
 from tests.whole.loop import HERE, READ, WRITE, Process, VirtualLoop
 
 WINDOW_BYTES = 256 * 1024
-"""So much may be sent and not yet read: send and receive buffer of a usual system together."""
+"""Maximum unread bytes: typical send and receive buffers combined."""
 
 BACKLOG = 128
 SYN_WAIT_MAX_S = 64.0
-"""Waiting for an answer to a SYN doubles from 1 s."""
+"""The SYN retry delay doubles from 1 s up to this."""
 
 RETRANSMIT_MAX_S = 60.0
 LOOPBACK_S = 0.00005
 FD_FIRST = 1 << 20
-"""Numbers that no real file has."""
+"""Higher than any real file descriptor."""
 
 EPHEMERAL_FIRST = 32_768
 
@@ -38,10 +38,7 @@ Segment = bytes | str
 
 
 class Host:
-    """A computer: an address, ports, a line, power.
-
-    upload: bytes per second. side: hosts of different sides do not reach each other.
-    """
+    """A computer on the network. `upload` is in bytes per second; `side` is its network partition."""
 
     def __init__(self, network: "Network", name: str, ip: str, upload: float) -> None:
         self.network = network
@@ -51,19 +48,16 @@ class Host:
         self.on = True
         self.side = 0
         self.listening: dict[int, MemorySocket] = {}
-        self.line_free = 0.0
+        self.uplink_free_at = 0.0
         self._ports = itertools.count(EPHEMERAL_FIRST)
 
     def port(self) -> int:
-        """Return one that nobody used before."""
+        """Return an unused port."""
         return next(self._ports)
 
 
 class Network:
-    """All hosts, and the paths between them.
-
-    open: connections that stand, by number; each is named by the socket that dialled.
-    """
+    """All hosts and the paths between them. `open` holds the dialling socket of each connection."""
 
     def __init__(self, loop: VirtualLoop, rng: Random, latency_s: tuple[float, float]) -> None:
         self.loop = loop
@@ -78,11 +72,10 @@ class Network:
         self._apart: dict[MemorySocket, float] = {}
 
     def fd(self) -> int:
-        """Return a new number for a socket."""
         return next(self._fds)
 
     def latency(self, a: Host, b: Host) -> float:
-        """Return seconds one way: the same for a pair in both directions, at all times."""
+        """Return the one-way latency, which is symmetric and constant."""
         if a is b:
             return LOOPBACK_S
         pair = (a.name, b.name) if a.name < b.name else (b.name, a.name)
@@ -92,11 +85,10 @@ class Network:
         return self._latencies[pair]
 
     def blocked(self, a: Host, b: Host) -> bool:
-        """Say whether nothing gets from one to the other now."""
         return a is not b and not (a.on and b.on and a.side == b.side)
 
     def transmit(self, source: "MemorySocket", segment: Segment) -> None:
-        """Bring something to the other end, in order, when the path is there."""
+        """Deliver a segment in order, or queue it while the path is down."""
         target = source.peer
         if target is None or source.lost:
             return
@@ -110,14 +102,16 @@ class Network:
         self.bytes += size
         leaves = now
         if host is not target.host:
-            leaves = host.line_free = (now if now > host.line_free else host.line_free) + size / host.upload
+            leaves = host.uplink_free_at = (
+                now if now > host.uplink_free_at else host.uplink_free_at
+            ) + size / host.upload
         arrives = leaves + self.latency(host, target.host)
         if arrives > source.arrival:  # else it comes with what was sent before
             source.arrival = arrives
         self.loop.bring(source.arrival, target.arrive, segment)
 
     def path_changed(self) -> None:
-        """Send again what waited for a path that is there now, each connection at its own time."""
+        """Start timeouts on broken paths and schedule retransmissions on restored ones."""
         now, before = self.loop.time(), self._apart
         apart = [one for one in self.open.values() if one.peer and self.blocked(one.host, one.peer.host)]
         self._apart = {end: before.get(end, now) for one in apart for end in (one, one.peer) if end}
@@ -142,9 +136,9 @@ class Network:
             self.transmit(source, segment)
 
     def silence(self, end: "MemorySocket", since: float | None = None) -> None:
-        """Nothing comes to a socket any more; `since`: unless its path, gone then, is there again in time."""
-        if end.patience_s:
-            self.loop.bring(self.loop.time() + end.patience_s, self._give_up, (end, since))
+        """Schedule a socket's timeout. With `since`, skip it if the outage that started then has ended."""
+        if end.timeout_s:
+            self.loop.bring(self.loop.time() + end.timeout_s, self._give_up, (end, since))
 
     def _give_up(self, silent: "tuple[MemorySocket, float | None]") -> None:
         end, since = silent
@@ -152,7 +146,7 @@ class Network:
             end.time_out()
 
     def cut(self, dialler: "MemorySocket", *, silently: bool) -> None:
-        """End a connection from outside, as a router does that forgets it: with resets, or with silence."""
+        """Break a connection like a router that forgets it, with resets or silently."""
         other = dialler.peer
         for one in (dialler, other):
             if one is not None and one.peer is not None:
@@ -164,7 +158,7 @@ class Network:
 
 
 class MemorySocket:
-    """A TCP socket, non-blocking whatever is asked."""
+    """A TCP socket that is always non-blocking."""
 
     def __init__(self, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None) -> None:
         process = HERE.get()
@@ -181,7 +175,7 @@ class MemorySocket:
         self.fd = self.network.fd()
         self.peer: MemorySocket | None = None
         self.lost = False
-        self.patience_s = 0.0
+        self.timeout_s = 0.0
         self.stalled: list[Segment] = []
         self.arrival = 0.0
         self._closed = False
@@ -198,7 +192,6 @@ class MemorySocket:
     # -- what arrives ------------------------------------------------------------------------------
 
     def arrive(self, segment: Segment) -> None:
-        """Take what the network brings."""
         if self.peer is None or not self.host.on:
             return
         if self._closed:
@@ -218,7 +211,7 @@ class MemorySocket:
         self.network.loop.readiness.changed(self)
 
     def ready(self) -> int:
-        """Say for what it is ready: see `selectors`."""
+        """Return the `selectors` event mask."""
         if self._error:
             return READ | WRITE
         if self._queue is not None:
@@ -258,7 +251,7 @@ class MemorySocket:
         if self._name[1] == 0:
             self._name = (self.host.ip, self.host.port())
         self.network.connects += 1
-        self._knock((tuple(address[:2]), 1.0))
+        self._send_syn((tuple(address[:2]), 1.0))
         raise BlockingIOError(errno.EINPROGRESS, "in progress")
 
     def connect_ex(self, address: Any) -> int:
@@ -268,8 +261,8 @@ class MemorySocket:
             return error.errno or 0
         return 0
 
-    def _knock(self, attempt: tuple[tuple[str, int], float]) -> None:
-        """Send a SYN, again and again: nobody answers while the path is gone."""
+    def _send_syn(self, attempt: tuple[tuple[str, int], float]) -> None:
+        """Send a SYN and schedule its retry."""
         if not self._connecting or self._closed or self.peer or not self.process.alive:
             return
         address, wait_s = attempt
@@ -281,7 +274,7 @@ class MemorySocket:
         there = self.host if local else self.network.hosts.get(address[0])
         if there is not None and not self.network.blocked(self.host, there):
             loop.bring(now + self.network.latency(self.host, there), self._reach, (there, address))
-        loop.bring(now + wait_s, self._knock, (address, 2 * wait_s))
+        loop.bring(now + wait_s, self._send_syn, (address, 2 * wait_s))
 
     def _reach(self, where: tuple[Host, tuple[str, int]]) -> None:
         there, address = where
@@ -391,7 +384,7 @@ class MemorySocket:
         self.process.sockets.pop(self, None)
 
     def vanish(self) -> None:
-        """Be gone without a word: the power failed."""
+        """Close without notifying the peer, as in a power cut."""
         if self.peer is not None:
             self.network.silence(self.peer)
         self.lost = True
@@ -399,7 +392,6 @@ class MemorySocket:
         self.lost = False
 
     def time_out(self) -> None:
-        """The system gives the other end up."""
         if not self._closed:
             self._error = errno.ETIMEDOUT
             self._inbox.clear()
@@ -430,7 +422,7 @@ class MemorySocket:
 
     def setsockopt(self, level: int, option: int, value: Any) -> None:
         if (level, option) == (socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT):
-            self.patience_s = value / 1000
+            self.timeout_s = value / 1000
 
     def setblocking(self, flag: bool) -> None: ...
 
@@ -453,7 +445,6 @@ class MemorySocket:
 
 
 def socketpair(*_: Any) -> tuple[MemorySocket, MemorySocket]:
-    """Make two sockets of one process that are connected with each other."""
     a, b = MemorySocket(), MemorySocket()
     a.peer, b.peer = b, a
     a._connected = b._connected = True

@@ -1,4 +1,4 @@
-"""A seed's story: a swarm is founded, storms come and go, and after each everybody hears from everybody."""
+"""One run: create a swarm, inject bursts of faults (storms), and time the recovery from each."""
 
 import asyncio
 import gc
@@ -19,13 +19,13 @@ from msgspec import Struct
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import Seconds
-from tests.whole.computers import Computer, World, standing
+from tests.whole.computers import Computer, World, simulated
 
 HEALED_S: Seconds = 20.0
-"""So long after healing, every node holds a report of every other that was signed since."""
+"""Time after a storm within which every node must hold a new report from every other."""
 
 SETTLE_S: Seconds = 60.0
-"""A new swarm of full size knows itself by then."""
+"""The same deadline for a newly created swarm."""
 
 STORM_S = (30.0, 240.0)
 CALM_S = (25.0, 60.0)
@@ -35,14 +35,14 @@ PARTITION_S = (5.0, 120.0)
 LOOK_EVERY_S = 0.5
 
 COLLECT = (50_000, 20, 100)
-"""Cyclic garbage is rare here, and looking for it as often as usual takes a tenth of the time."""
+"""Cyclic garbage is rare here, and the default thresholds cost a tenth of the run time."""
 
 WEIGHTS = {"crash": 3, "power": 2, "stop": 1, "partition": 2, "cut": 5, "silence": 3, "trainer": 1}
-"""How often which fault is drawn."""
+"""Relative frequency of each fault."""
 
 
 class Result(Struct, frozen=True):
-    """How a run went. healings: seconds until everybody held fresh state of everybody, one a storm."""
+    """The outcome of a run. `healings` holds the recovery time after each storm."""
 
     seed: int
     strategy: str
@@ -60,26 +60,25 @@ class Result(Struct, frozen=True):
 
 
 def run(seed: int, *, peers: int = 16, minutes: float = 20.0, real: bool = False) -> Result:
-    """Live through one seed."""
     began = time.process_time()
     usual = gc.get_threshold()
     gc.set_threshold(*COLLECT)
     folder = Path(tempfile.mkdtemp(prefix="p2ptrain-whole-", dir=_memory()))
     world = World(seed, peers, folder, real=real)
     try:
-        with standing(world):
-            story = Story(world, 60 * minutes)
-            world.loop.run_until_complete(story.tell())
+        with simulated(world):
+            scenario = Scenario(world, 60 * minutes)
+            world.loop.run_until_complete(scenario.run())
     finally:
         shutil.rmtree(folder, ignore_errors=True)
         gc.set_threshold(*usual)
     return Result(
         seed,
-        story.strategy,
+        scenario.strategy,
         world.trace.hexdigest(),
         tuple(world.loop.failures),
-        dict(story.faults),
-        tuple(story.healings),
+        dict(scenario.faults),
+        tuple(scenario.healings),
         world.inputs,
         world.messages,
         world.network.connects,
@@ -91,9 +90,9 @@ def run(seed: int, *, peers: int = 16, minutes: float = 20.0, real: bool = False
 
 
 def context() -> BaseContext:
-    """Return how each world gets a process of its own: what crashed in one is never put in order.
+    """Return a context that gives each run its own process, since crashed daemons never clean up.
 
-    Where that can be, it is forked from one that has imported everything, which takes 0.8 s of CPU time.
+    A fork server, where available, saves 0.8 s of imports per run.
     """
     if "forkserver" not in get_all_start_methods():
         return get_context("spawn")
@@ -103,18 +102,18 @@ def context() -> BaseContext:
 
 
 def command(seed: int, peers: int, minutes: float, *, real: bool) -> str:
-    """Return what repeats one run."""
+    """Return the command that reproduces a run."""
     words = f"python -m tests.whole --first {seed} --seeds 1 --peers {peers} --minutes {minutes:g}"
     return words + " --real" * real
 
 
 def _memory() -> str | None:
-    """Return a folder that costs no disk, where there is one."""
+    """Return a RAM-backed folder, if there is one."""
     return "/dev/shm" if Path("/dev/shm").is_dir() else None
 
 
-class Story:
-    """Draws the weather of one world, and measures how it heals."""
+class Scenario:
+    """Injects random faults into a world and times its recovery."""
 
     def __init__(self, world: World, seconds: Seconds) -> None:
         self.faults: Counter[str] = Counter()
@@ -126,10 +125,9 @@ class Story:
         self._returning: dict[Computer, None] = {}
         self._stopping: set[asyncio.Task[None]] = set()
 
-    async def tell(self) -> None:
-        """Live to the end."""
+    async def run(self) -> None:
         world, loop = self._world, self._world.loop
-        world.weather = copy_context()
+        world.context = copy_context()
         manifest = Manifest(
             name="whole", task="toy", strategy=self.strategy, steps=2**40, seed=world.seed % 1000
         )
@@ -138,11 +136,11 @@ class Story:
         except P2PTrainError as error:
             loop.failures.append(f"the swarm could not be founded: {error.message}")
             return
-        await self._see_everybody(SETTLE_S, "founding")
+        await self._await_fresh_reports(SETTLE_S, "founding")
         while loop.time() < self._ends - CALM_S[1] and not loop.failures:
             await self._storm(min(loop.time() + self._rng.uniform(*STORM_S), self._ends - CALM_S[1]))
             await self._heal()
-            self.healings.append(await self._see_everybody(HEALED_S, "healing"))
+            self.healings.append(await self._await_fresh_reports(HEALED_S, "healing"))
             await asyncio.sleep(min(self._rng.uniform(*CALM_S), max(0.0, self._ends - loop.time())))
         await asyncio.gather(*(computer.stop() for computer in world.up))
 
@@ -156,9 +154,9 @@ class Story:
             if loop.time() >= until:
                 return
             kind = self._rng.choices(list(WEIGHTS), list(WEIGHTS.values()))[0]
-            self._strike(kind)
+            self._inject(kind)
 
-    def _strike(self, kind: str) -> None:
+    def _inject(self, kind: str) -> None:
         world, rng, up = self._world, self._rng, self._world.up
         if kind in ("crash", "power", "stop", "trainer"):
             running = [one for one in up if one not in self._returning]
@@ -173,12 +171,12 @@ class Story:
                 computer.crash(power=kind == "power")
                 self._leave(computer, self._return(computer, rng.uniform(*OFF_S)))
         elif kind == "partition":
-            self._divide(rng.uniform(*PARTITION_S))
+            self._partition(rng.uniform(*PARTITION_S))
         else:
-            standing = list(world.network.open.values())
-            if not standing:
+            connections = list(world.network.open.values())
+            if not connections:
                 return
-            world.network.cut(rng.choice(standing), silently=kind == "silence")
+            world.network.cut(rng.choice(connections), silently=kind == "silence")
         self.faults[kind] += 1
 
     def _leave(self, computer: Computer, work: Coroutine[Any, Any, None]) -> None:
@@ -199,7 +197,7 @@ class Story:
         await computer.stop()
         await self._return(computer, after_s)
 
-    def _divide(self, seconds: Seconds) -> None:
+    def _partition(self, seconds: Seconds) -> None:
         computers, network = self._world.computers, self._world.network
         parts = self._rng.choice([2, 2, 3])
         for computer in computers:
@@ -216,7 +214,7 @@ class Story:
             self.faults["heal"] += 1
 
     async def _heal(self) -> None:
-        """End all faults: everybody is on, and reaches everybody."""
+        """End all partitions and restart every stopped computer."""
         self._unite([one.side for one in self._world.computers])
         self._returning.clear()
         while self._stopping:
@@ -224,7 +222,7 @@ class Story:
 
     # -- health ------------------------------------------------------------------------------------
 
-    async def _see_everybody(self, within_s: Seconds, what: str) -> Seconds:
+    async def _await_fresh_reports(self, within_s: Seconds, what: str) -> Seconds:
         world, loop = self._world, self._world.loop
         began = loop.time()
         while missing := world.stale(began):

@@ -1,13 +1,11 @@
-"""What stands in for cryptography that would take nine tenths of the time, and what does not.
+"""Cheap stubs for cryptography, which would otherwise take nine tenths of the run time.
 
-Stands in: the bytes of TLS. Both ends show the very certificates of their contexts, in the order, with the
-round trips and with the first byte of TLS 1.3, in the clear; the chain is followed by `check_member` to the
-context's own root, and the pin of `net/trust/tls.py` decides, unchanged. Whoever shows a certificate is
-believed to have its key. Signatures of messages are keyed hashes, as in `sim/host.py`. What all computers
-would find out from the same bytes of a certificate or of a statement, the first one finds out for all.
-Does not: certificates, the manifest, the swarm's state, invites and knocks are signed with Ed25519.
+The TLS stub exchanges the real certificates in plain text, with the round trips and first byte of TLS 1.3.
+The product still checks the chain and the pinned key, but possession of the key is assumed. Message
+signatures are hashes. All computers share the results of parsing certificates and statements.
 
-Runs with `real=True` leave all of it to OpenSSL.
+Certificates, the manifest, the swarm state, invites and join requests still use Ed25519. Runs with
+`real=True` use no stubs.
 """
 
 import asyncio
@@ -33,15 +31,15 @@ from p2ptrain.protocol.types import PeerId
 from tests.whole.loop import VirtualLoop
 
 _HEAD = struct.Struct(">BHH")
-"""As a TLS record begins: type 22, version, length."""
+"""A TLS record header: type 22, version, length."""
 
-NOBODY = b""
+NO_CHAIN = b""
 
 
 class _Context(tls.PeerContext):
-    """A context that remembers what it was given."""
+    """A context that records its certificates."""
 
-    chain = NOBODY
+    chain = NO_CHAIN
     root = b""
 
     def load_cert_chain(self, certfile: Any, keyfile: Any = None, password: Any = None) -> None:
@@ -60,17 +58,17 @@ _END = "-----END CERTIFICATE-----"
 
 
 class _Object(tls.PeerObject):
-    """What asyncio would show of a TLS connection."""
+    """The `ssl_object` of a stubbed connection."""
 
     context: Any = None
     server_side: Any = False
-    shown = NOBODY
+    shown = NO_CHAIN
 
     def getpeercert(self, binary_form: bool = False) -> Any:
         return msgspec.msgpack.decode(self.shown, type=Chain).leaf if self.shown else None
 
     def prove(self) -> None:
-        """Judge what the other side showed, as OpenSSL and then the product do."""
+        """Check the peer's chain as OpenSSL would, then apply the product's checks."""
         demands = self.context.verify_mode
         if demands != ssl.CERT_NONE and self.shown:
             try:
@@ -81,9 +79,9 @@ class _Object(tls.PeerObject):
 
 
 class _Handshake(asyncio.Protocol):
-    """Shakes hands, and gives the connection to whom it is for.
+    """Runs the stub handshake, then hands the connection to the real protocol.
 
-    client: hello with the name it wants -> server: its chain -> client: its own, and what it has to say
+    The order is: client hello, server chain, client chain and application data.
     """
 
     def __init__(
@@ -184,7 +182,7 @@ class _Handshake(asyncio.Protocol):
 
 
 def make_transport(loop: VirtualLoop) -> Callable[..., asyncio.Transport]:
-    """Return what makes a connection that looks like TLS."""
+    """Return a factory for stubbed TLS transports."""
 
     def make(
         rawsock: Any,
@@ -238,16 +236,16 @@ def _open_once(open_: Any) -> Any:
 
 @contextmanager
 def cheap(loop: VirtualLoop) -> Iterator[None]:
-    """Let the stand-ins do the work of TLS and of message signatures."""
+    """Install the stubs for TLS and message signatures."""
     loop.tls = make_transport(loop)
     read_leaf = lru_cache(maxsize=4096)(certificates.read_leaf)
     with (
         patch.object(tls, "PeerContext", _Context),
         patch.object(Identity, "sign", _sign),
-        patch.object(certificates, "verify", _verify),
+        patch.object(certificates.SwarmVerifier, "verify", staticmethod(_verify)),
         patch.object(tls, "read_leaf", read_leaf),
         patch.object(certificates, "read_leaf", read_leaf),
-        patch.object(certificates, "_follow", lru_cache(maxsize=4096)(certificates._follow)),
+        patch.object(certificates, "_verify_chain", lru_cache(maxsize=4096)(certificates._verify_chain)),
         patch.object(Opener, "_open", _open_once(Opener._open)),
     ):
         yield

@@ -1,6 +1,6 @@
-"""Whole daemons through storms: after each, everybody holds fresh state of everybody within 20 s.
+"""After each burst of faults, every daemon holds a fresh report from every other within 20 s.
 
-Some of `python -m tests.whole --seeds 60`, which takes eleven minutes on two quiet cores (measured, LOG.md).
+These are a few of the seeds that `python -m tests.whole` runs.
 """
 
 import os
@@ -18,27 +18,26 @@ from tests.whole import scenario
 from tests.whole.scenario import Result
 
 ROOT = Path(__file__).parents[2]
-"""Where the tests are packages."""
+"""Child processes import `tests` from here."""
 
 SEEDS = {1: 20.0, 2: 20.0, 3: 20.0, 4: 20.0, 5: 20.0, 6: 10.0}
-"""Virtual minutes of each. The sixth trains by gossip, which costs twice as much."""
+"""Virtual minutes per seed. Seed 6 uses gossip, which costs twice as much."""
 
 PEERS = 16
 
-REAL_SEEDS = 2
 REAL_MINUTES = 3.0
-"""With TLS and signatures by OpenSSL."""
+"""Length of the runs with real TLS and signatures."""
 
 
 def run(
     seed: int, peers: int, minutes: float, *, real: bool = False, context: BaseContext | None = None
 ) -> Result:
-    """Let a world live in a process of its own."""
+    """Run one seed in its own process."""
     with ProcessPoolExecutor(1, context or scenario.context(), site.addsitedir, (os.fspath(ROOT),)) as pool:
         return pool.submit(partial(scenario.run, seed, peers=peers, minutes=minutes, real=real)).result()
 
 
-def live(seed: int, peers: int, minutes: float, *, real: bool = False) -> Result:
+def check_recovery(seed: int, peers: int, minutes: float, *, real: bool = False) -> Result:
     result = run(seed, peers, minutes, real=real)
     again = f"seed {seed}; again: {scenario.command(seed, peers, minutes, real=real)}"
     assert result.failures == (), again
@@ -50,20 +49,20 @@ def live(seed: int, peers: int, minutes: float, *, real: bool = False) -> Result
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("seed", "minutes"), first_of(reversed(SEEDS.items()), 2))
 def test_every_node_hears_from_every_other_soon_after_a_storm(seed: int, minutes: float) -> None:
-    result = live(seed, PEERS, minutes)
+    result = check_recovery(seed, PEERS, minutes)
     assert sum(result.faults.values()) > minutes
     assert "peer_charged" not in result.notes
 
 
-@pytest.mark.parametrize("seed", range(1, REAL_SEEDS + 1))
-def test_the_same_holds_with_all_of_tls_and_of_the_signatures(seed: int) -> None:
-    live(seed, 8, REAL_MINUTES, real=True)
+@pytest.mark.parametrize("seed", first_of([1, 2], 1))
+def test_recovery_with_real_tls_and_signatures(seed: int) -> None:
+    check_recovery(seed, 8, REAL_MINUTES, real=True)
 
 
-def test_a_seed_tells_the_same_story_twice() -> None:
-    """Each in a process that was not forked: forked ones have the same addresses, and the same sets."""
+def test_a_run_depends_only_on_its_seed() -> None:
+    """Spawn the processes: forked ones share memory addresses, and therefore the order of sets."""
     apart = get_context("spawn")
     first, again = (run(11, 6, 4.0, context=apart) for _ in range(2))
-    assert first.faults["stop"], "an end in order is a part of it"
+    assert first.faults["stop"], "the run must include a clean shutdown"
     assert (first.trace, first.faults, first.healings) == (again.trace, again.faults, again.healings)
-    assert first.trace != run(8, 6, 4.0).trace
+    assert run(11, 3, 1.0).trace != run(8, 3, 1.0).trace

@@ -1,7 +1,7 @@
-"""The trainer process of a simulated computer: the real pipes' bytes, virtual time, eight floats for a model.
+"""A simulated trainer process that trains the toy model in virtual time.
 
-The daemon's `Trainer` starts it, speaks `trainer/process/messages.py` to it, and sees it die, unchanged. Weights and
-checkpoints are real files; a blob is the eight floats and as many more bytes as a small model would have.
+The daemon uses its real pipe protocol. Weights and checkpoints are real files; a blob is the toy's eight
+floats, padded to the size of a small model.
 """
 
 import asyncio
@@ -24,7 +24,7 @@ from p2ptrain.trainer.process import messages
 from tests.whole.loop import HERE, Process
 
 START_S = 2.0
-"""Python and torch take that long (measured for the real worker, within a factor of two)."""
+"""Start-up time of the real worker (measured, within a factor of two)."""
 
 BLOB_BYTES = 24_000
 _FLOATS = struct.Struct(f">{SIZE}d")
@@ -34,7 +34,7 @@ Saving = tuple[Vector, int, float, bytes]
 
 
 class _Blobs:
-    """The weights that lie in a folder, as a learner looks for them."""
+    """A blob store backed by a folder."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -114,7 +114,7 @@ class _Pipe(asyncio.WriteTransport, asyncio.ReadTransport):
 
 
 class Worker(asyncio.SubprocessTransport):
-    """A child of the process that asked for it."""
+    """A child of the current simulated process."""
 
     def __init__(self, protocol: Any, step_s: Seconds, pid: int) -> None:
         super().__init__()
@@ -164,7 +164,6 @@ class Worker(asyncio.SubprocessTransport):
         return self._code
 
     def end(self, code: int) -> None:
-        """Be gone."""
         if self._code is not None:
             return
         self._code = code
@@ -182,7 +181,7 @@ class Worker(asyncio.SubprocessTransport):
     # -- as a trainer ------------------------------------------------------------------------------
 
     def hear(self, data: bytes) -> None:
-        """Take frames in."""
+        """Handle bytes from the daemon."""
         self._heard += data
         while self._code is None and len(self._heard) >= messages.HEAD_BYTES:
             end = messages.HEAD_BYTES + messages.body_bytes(self._heard[: messages.HEAD_BYTES])
