@@ -11,9 +11,16 @@ from p2ptrain.own_loop import Attached
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.trainer.data.loader import is_map_style
-from p2ptrain.trainer.loop import Evaluate, Loop, Restart, first_weights, implied_loss, undrawn
-from p2ptrain.trainer.process.attach import START_FOUNDER, START_MINE, START_SEED, Request
-from p2ptrain.trainer.samples import answer
+from p2ptrain.trainer.loop import (
+    EvaluateFn,
+    RestartFn,
+    UserLoop,
+    find_unresettable,
+    first_weights,
+    implied_loss,
+)
+from p2ptrain.trainer.process.attach import START_FOUNDER, START_MINE, START_SEED, AttachRequest
+from p2ptrain.trainer.result import generate_text
 from p2ptrain.trainer.weights.vector import Vector
 
 INVITE = "P2PTRAIN_INVITE"
@@ -24,12 +31,12 @@ def attach(
     *,
     swarm: str = "",
     invite: str = "",
-    evaluate: Evaluate | None = None,
+    evaluate: EvaluateFn | None = None,
     held_out: Any = None,
     loss: Callable[[nn.Module, Any], Any] = implied_loss,
     optimizer: optim.Optimizer | None = None,
     start: Literal["founder", "seed", "mine"] | None = None,
-    restart: Restart | None = None,
+    restart: RestartFn | None = None,
     home: str | Path = "",
     sample: Callable[[nn.Module, str], Any] | None = None,
     tokenizer: Any = None,
@@ -68,18 +75,20 @@ def attach(
     _check(net, swarm or invite, evaluate, held_out, start)
     plain = getattr(net, "_orig_mod", net)  # unwrap `torch.compile`
     vector = Vector(plain, gradients=False, with_frozen=start == START_SEED)
-    request = Request(
+    request = AttachRequest(
         swarm=swarm,
         invite=invite,
         home=str(home),
         task_config=first_weights.description(vector, start or START_FOUNDER),
         founding=founding,
-        undrawn="" if restart or start != START_SEED else undrawn(plain),
+        undrawn="" if restart or start != START_SEED else find_unresettable(plain),
         defaults=({"codec": AUTO} if start in (None, START_FOUNDER) else {}) | (defaults or {}),
     )
     if sample is None and tokenizer is not None and hasattr(plain, "generate"):
-        sample = lambda net, prompt: answer(net, tokenizer, prompt)  # noqa: E731
-    loop = Loop(plain, vector, optimizer, evaluate, held_out, loss, restart, False, start, sample, tokenizer)
+        sample = lambda net, prompt: generate_text(net, tokenizer, prompt)  # noqa: E731
+    loop = UserLoop(
+        plain, vector, optimizer, evaluate, held_out, loss, restart, False, start, sample, tokenizer
+    )
     return Attached(loop, request)
 
 

@@ -22,7 +22,7 @@ BATCHES_MIN, EXAMPLES_MIN = 4, 32
 WAIT_S: Seconds = 600.0
 
 
-class Membership:
+class SwarmCallback:
     """Makes a framework's training run a member of a swarm.
 
     Args:
@@ -54,7 +54,7 @@ class Membership:
                     "the trainer has no evaluation data to validate peers' weights on",
                     "add some, or pass `held_out=` to the callback",
                 )
-            batches = _spread(loader)
+            batches = _sample_batches(loader)
             detected["evaluate"] = lambda _: torch.stack(
                 [loss_of(one).float().mean().cpu() for one in batches]
             )
@@ -108,7 +108,7 @@ class Membership:
             attached.close()
 
 
-def _spread(loader: Any) -> list[Any]:
+def _sample_batches(loader: Any) -> list[Any]:
     """Return a few batches, sampled at random if possible, since the data may be sorted by class."""
     is_plain = isinstance(getattr(loader, "sampler", None), torch.utils.data.SequentialSampler)
     size = getattr(loader, "batch_size", None) or getattr(

@@ -3,16 +3,16 @@
 import inspect
 from typing import Any
 
-from p2ptrain.callbacks import Membership, logger
+from p2ptrain.callbacks import SwarmCallback, logger
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.trainer.libraries import require
-from p2ptrain.trainer.seeds import mix
+from p2ptrain.trainer.seeds import derive_seed
 
 transformers = require("transformers")
 TrainerCallback: Any = transformers.TrainerCallback
 
 
-class Swarm(Membership, TrainerCallback):  # type: ignore[misc]  # the library is optional
+class Swarm(SwarmCallback, TrainerCallback):  # type: ignore[misc]  # the library is optional
     """Validates on the trainer's evaluation set, logs `swarm/…` and saves the result in `output_dir`.
 
     See `SwarmCallback` for the arguments.
@@ -39,7 +39,7 @@ class Swarm(Membership, TrainerCallback):  # type: ignore[misc]  # the library i
         sampler = getattr(given["train_dataloader"], "get_sampler", lambda: None)()
         ahead = attached.steps - state.global_step
         if hasattr(sampler, "initial_seed") and (attached.slot or ahead):  # each member needs its own order
-            sampler.initial_seed = mix("data", args.seed, attached.slot, ahead) % 2**32  # type: ignore[union-attr]
+            sampler.initial_seed = derive_seed("data", args.seed, attached.slot, ahead) % 2**32  # type: ignore[union-attr]
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Serve the swarm, and agree on the result before the last evaluation and checkpoint."""

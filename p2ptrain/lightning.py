@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from p2ptrain.callbacks import Membership, logger
+from p2ptrain.callbacks import SwarmCallback, logger
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.trainer.libraries import require
 
@@ -18,7 +18,7 @@ _uses_old_name = "pytorch_lightning" in sys.modules and "lightning.pytorch" not 
 Callback: Any = require("pytorch_lightning" if _uses_old_name else "lightning.pytorch").Callback
 
 
-class Swarm(Membership, Callback):  # type: ignore[misc]  # the library is optional
+class Swarm(SwarmCallback, Callback):  # type: ignore[misc]  # the library is optional
     """Validates with `validation_step`, logs `swarm/…` and saves `swarm.ckpt` with the checkpoints.
 
     See `SwarmCallback` for the arguments.
@@ -73,7 +73,7 @@ def _validation_loss(trainer: Any, module: Any, batch: Any) -> Any:
     batch = module.on_before_batch_transfer(trainer.precision_plugin.convert_input(batch), 0)
     batch = module.on_after_batch_transfer(trainer.strategy.batch_to_device(batch), 0)
     indices = [0] * min(2, len(signature(module.validation_step).parameters) - 1)
-    with _unnoticed(module) as logged, trainer.precision_plugin.val_step_context():
+    with _capture_logs(module) as logged, trainer.precision_plugin.val_step_context():
         result = module.validation_step(batch, *indices)
     logged |= result if isinstance(result, Mapping) else {"returned loss": result}
     for name in sorted(logged, key=lambda name: name not in ("val_loss", "val/loss", "loss")):
@@ -83,7 +83,7 @@ def _validation_loss(trainer: Any, module: Any, batch: Any) -> Any:
 
 
 @contextmanager
-def _unnoticed(module: Any) -> Iterator[dict[str, Any]]:
+def _capture_logs(module: Any) -> Iterator[dict[str, Any]]:
     """Capture what a module logs, keeping peers' weights out of its metrics and output lists."""
     logged: dict[str, Any] = {}
     unused = [one for one in module.modules() if getattr(one, "update_count", None) == 0]

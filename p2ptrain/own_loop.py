@@ -32,30 +32,30 @@ from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import OWN, Seconds
 from p2ptrain.strategy.progress import SNAPSHOT
 from p2ptrain.trainer.engine import Engine
-from p2ptrain.trainer.loop import HOME, Loop, OwnLoop, first_weights, parts_of_loop, result
+from p2ptrain.trainer.loop import CPU, UserLoop, UserLoopTrainer, first_weights, parts_of_loop, result
 from p2ptrain.trainer.process import messages
-from p2ptrain.trainer.process.attach import START_FOUNDER, Gone, Line, Request
-from p2ptrain.trainer.samples import shown
-from p2ptrain.trainer.seeds import mix
+from p2ptrain.trainer.process.attach import START_FOUNDER, AttachRequest, DaemonExited, DaemonProcess
+from p2ptrain.trainer.result import sample_reply
+from p2ptrain.trainer.seeds import derive_seed
 from p2ptrain.trainer.training.learning_rate import LoopGain
 from p2ptrain.trainer.weights.blobs import FolderBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
-from p2ptrain.trainer.weights.store import move
+from p2ptrain.trainer.weights.store import transfer_file
 
 logger = logging.getLogger("p2ptrain.attach")
 
 RETRY_FIRST_S: Seconds = 1.0
 RETRY_MAX_S: Seconds = 60.0
 
-END_S: Seconds = 20.0
+SHUTDOWN_TIMEOUT_S: Seconds = 20.0
 """Time the daemon gets to save and leave the swarm before it is killed."""
 
-LOOK_EVERY_S: Seconds = 0.2
+POLL_INTERVAL_S: Seconds = 0.2
 
 STOPPED = "p2ptrain was stopped"
-ENDED = "p2ptrain's daemon has exited"
+EXITED = "p2ptrain's daemon has exited"
 
-SKIPPED_AT_THE_END = (effects.Evaluate, effects.Publish)
+SKIPPED_AT_SHUTDOWN = (effects.Evaluate, effects.Publish)
 """Nothing waits for their results during shutdown."""
 
 
@@ -67,7 +67,7 @@ class Attached:
         lost: why the daemon is gone; empty while it runs.
     """
 
-    def __init__(self, loop: Loop, request: Request) -> None:
+    def __init__(self, loop: UserLoop, request: AttachRequest) -> None:
         self._loop, self._request = loop, request
         self._items: SimpleQueue[Any] = SimpleQueue()
         self._files = ThreadPoolExecutor(1, "p2ptrain-files")
@@ -75,12 +75,12 @@ class Attached:
         self._retries, self._retry_at = 0, 0.0
         self._closed, self._pid = False, os.getpid()
         self.lost, self._scored_step = "", 0
-        self._daemon: Line | None = None
+        self._daemon: DaemonProcess | None = None
         try:
-            daemon = self._daemon = Line(request)
+            daemon = self._daemon = DaemonProcess(request)
             self._setup = daemon.info.setup
-            loop = self._loop = first_weights.fitted(loop, self._setup, request.task_config, daemon.send)
-            self._trainer = OwnLoop(loop, self._setup.seed)
+            loop = self._loop = first_weights.match_swarm(loop, self._setup, request.task_config, daemon.send)
+            self._trainer = UserLoopTrainer(loop, self._setup.seed)
             self._engine = Engine(
                 self._setup,
                 FolderBlobs(Path(self._setup.blob_folder)),
@@ -97,7 +97,7 @@ class Attached:
         tunes = loop.start == START_FOUNDER and loop.vector.is_mostly_frozen
         self._gain, self._has_gained = LoopGain(loop.optimizer if tunes else None), False
         self._was_done, self._has_met = self.done, False
-        self._result = loop.vector.state(HOME) if self.done else None
+        self._result = loop.vector.state(CPU) if self.done else None
         self._result_step = self.steps
         if self.steps:
             how = "has finished" if self.done else "resumes"
@@ -142,7 +142,7 @@ class Attached:
         """
         started = time.monotonic()
         if self.slot or self.steps:
-            torch.manual_seed(mix("data", torch.initial_seed(), self.slot, self.steps))
+            torch.manual_seed(derive_seed("data", torch.initial_seed(), self.slot, self.steps))
         while not self.done:
             yield self.steps
             self.step(samples)
@@ -249,7 +249,7 @@ class Attached:
     def _until(self, condition: Callable[[Status], bool], timeout_s: Seconds) -> bool:
         deadline = time.monotonic() + timeout_s
         while not self.lost and time.monotonic() < deadline:
-            self._wait(LOOK_EVERY_S)
+            self._wait(POLL_INTERVAL_S)
             try:
                 if condition(self.status()):
                     self._drain()
@@ -280,32 +280,32 @@ class Attached:
                 self._train(item)
             case effects.Halt():
                 self._report()
-            case messages.Accept(blob=blob):
+            case messages.CheckBlob(blob=blob):
                 try:
                     self._engine.accept(blob)
                 except WeightsError as error:
-                    self._send(messages.Refused(blob, error.message))
+                    self._send(messages.BlobRefused(blob, error.message))
                 else:
                     self._has_met = True
-                    self._send(messages.Accepted(blob))
-            case messages.Export() | messages.Import():
-                self._send(move(self._engine, item))
-            case messages.Show(prompt=prompt):
-                self._send(shown(self._engine.show, prompt))
-            case messages.Share() if not self._closed:
+                    self._send(messages.BlobAccepted(blob))
+            case messages.ExportValues() | messages.ImportValues():
+                self._send(transfer_file(self._engine, item))
+            case messages.SampleRequest(prompt=prompt):
+                self._send(sample_reply(self._engine.show, prompt))
+            case messages.ShareFrozen() if not self._closed:
                 self._files.submit(result.write_frozen, self._loop, self._setup)
-            case Line():
+            case DaemonProcess():
                 self._serve(item)
             case messages.Quit():
                 self._finish_writing()
-            case messages.Crashed(reason=reason) | Gone(reason=reason):
+            case messages.Crashed(reason=reason) | DaemonExited(reason=reason):
                 self._on_exit(reason)
-            case _ if isinstance(item, messages.Learning):
+            case _ if isinstance(item, messages.TrainerEffect):
                 self._run_effect(item)
             case _:
                 pass  # resource limits do not apply to a custom loop
 
-    def _run_effect(self, effect: messages.Learning) -> None:
+    def _run_effect(self, effect: messages.TrainerEffect) -> None:
         outcome = self._engine.begin(effect)
         if callable(outcome):
             try:
@@ -315,7 +315,7 @@ class Attached:
         elif outcome is not None:
             self._send(outcome)
         if isinstance(effect, effects.Evaluate) and effect.tag == TEST_TAG and self.done:
-            self._result, self._result_step = self._loop.vector.state(HOME), self.steps
+            self._result, self._result_step = self._loop.vector.state(CPU), self.steps
         if isinstance(outcome, Evaluated) and getattr(effect, "refs", ()) in ((OWN,), (SNAPSHOT,)):
             self._scored_step = self.steps
             with suppress(OSError):  # a full disk must not stop training
@@ -357,13 +357,13 @@ class Attached:
         if not written.cancelled():
             self._send(written.result())
 
-    def _send(self, reply: messages.Answer) -> None:
+    def _send(self, reply: messages.TrainerReply) -> None:
         if self._daemon is not None:
             self._daemon.send(reply)
 
     # -- daemon lifecycle ----------------------------------------------------------------------------
 
-    def _serve(self, daemon: Line) -> None:
+    def _serve(self, daemon: DaemonProcess) -> None:
         if self.lost:
             logger.warning("the swarm is back")
         self._daemon, self.lost, self._steps_left, self._since = daemon, "", 0, 0.0
@@ -373,9 +373,9 @@ class Attached:
 
     def _connect(self) -> None:
         try:
-            daemon = Line(self._request)
+            daemon = DaemonProcess(self._request)
         except P2PTrainError as error:
-            self._items.put(Gone(error.message))
+            self._items.put(DaemonExited(error.message))
             return
         if self._closed:
             daemon.stop(0.0)
@@ -385,11 +385,11 @@ class Attached:
         if self.lost == STOPPED or self._retry_at:
             return
         if not self.lost and not self._closed:
-            logger.warning("%s; training continues alone", reason or ENDED)
+            logger.warning("%s; training continues alone", reason or EXITED)
             self._retries = 0
         if self._daemon is not None:
             self._daemon.stop(0.0)
-        self.lost = reason or ENDED
+        self.lost = reason or EXITED
         self._steps_left, self._since = 0, 0.0
         self._retry_at = time.monotonic() + backoff(self._retries, RETRY_FIRST_S, RETRY_MAX_S)
         self._retries += 1
@@ -404,8 +404,8 @@ class Attached:
         if not self._closed:
             logger.warning("%s; training continues alone until `attach` is called again", STOPPED)
 
-    def _stop_daemon(self, daemon: Line) -> None:
-        deadline = time.monotonic() + END_S
+    def _stop_daemon(self, daemon: DaemonProcess) -> None:
+        deadline = time.monotonic() + SHUTDOWN_TIMEOUT_S
         try:
             Client(Path(daemon.info.control)).stop()
         except ControlError:
@@ -415,11 +415,11 @@ class Attached:
                 item = self._items.get(timeout=left_s)
             except Empty:
                 return
-            if not isinstance(item, SKIPPED_AT_THE_END):
+            if not isinstance(item, SKIPPED_AT_SHUTDOWN):
                 self._handle(item)
 
     def _shut_down(self) -> None:
         self._files.shutdown(wait=False, cancel_futures=True)
         if self._daemon is not None:
-            self._daemon.stop(END_S if self.lost == STOPPED else 0.0)
+            self._daemon.stop(SHUTDOWN_TIMEOUT_S if self.lost == STOPPED else 0.0)
         self._loop.vector.release()

@@ -26,8 +26,8 @@ from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Contact, Contacts, Leave, Message, News, Offer, Report
 from p2ptrain.protocol.types import BlobId
 from p2ptrain.strategies.allreduce import messages
-from p2ptrain.strategies.parameter_server.messages import SHARDS_MAX, Piece
-from p2ptrain.strategies.pipeline.stage_assignment import Line, Place
+from p2ptrain.strategies.parameter_server.messages import SHARDS_MAX, ShardBlob
+from p2ptrain.strategies.pipeline.stage_assignment import Pipeline, PipelineMember
 from p2ptrain.strategies.polytope import Met
 from p2ptrain.strategy.contract import Rules
 from tests.helpers import Author, blob, peer
@@ -218,16 +218,16 @@ class Chaos:
             "shards": lambda: tuple(rng.randrange(SHARDS_MAX) for _ in range(rng.randrange(SHARDS_MAX + 1))),
             "servers": lambda: tuple(peer(rng.randrange(1, 20)) for _ in range(rng.choice((0, 1, 4, 4, 4)))),
             "version": lambda: rng.choice((0, 0, 0, 1, 2, 50, 2**53)),
-            "known": lambda: rng.choice((None, Piece(self._blob(), 64))),
-            "change": lambda: rng.choice((None, Piece(self._blob(), 64))),
-            "numbers": lambda: Piece(self._blob(), rng.choice((1, 64, 2**34))),
-            "outcome": lambda: rng.choice(tuple(messages.Outcome)),
+            "known": lambda: rng.choice((None, ShardBlob(self._blob(), 64))),
+            "change": lambda: rng.choice((None, ShardBlob(self._blob(), 64))),
+            "numbers": lambda: ShardBlob(self._blob(), rng.choice((1, 64, 2**34))),
+            "outcome": lambda: rng.choice(tuple(messages.RingOutcome)),
             "silent": lambda: rng.choice((None, peer(rng.randrange(1, 20)))),
             "shown": lambda: self._shown(),
             "avoids": lambda: tuple(peer(rng.randrange(1, 20)) for _ in range(rng.randrange(17))),
             "name": lambda: f"{rng.getrandbits(128):032x}",
             "members": lambda: tuple(
-                messages.Place(peer(rng.randrange(1, 20)), rng.choice(NATURALS), self._shown())
+                messages.RingMember(peer(rng.randrange(1, 20)), rng.choice(NATURALS), self._shown())
                 for _ in range(rng.randint(1, 16))
             ),
             "mass": lambda: rng.choice((0.0, 1e-300, 0.5, 1.0, 1e4)),
@@ -275,17 +275,20 @@ class Chaos:
         message: Message = type_(**{name: draw[name]() for name in type_.__struct_fields__})
         return self._author().sends(message)
 
-    def _line(self) -> Line:
+    def _line(self) -> Pipeline:
         rng = self.rng
         ends = (0, 0, 1, 1, 2, 4, 2**53)
         places = [
-            Place(peer(rng.choice((ME, 2, 3, 4))), rng.choice(ends), rng.choice(ends)) for _ in range(3)
+            PipelineMember(peer(rng.choice((ME, 2, 3, 4))), rng.choice(ends), rng.choice(ends))
+            for _ in range(3)
         ]
-        return Line(rng.choice((1, 2, 50, 300, 2**53)), tuple(places[: rng.randint(1, 3)]))
+        return Pipeline(rng.choice((1, 2, 50, 300, 2**53)), tuple(places[: rng.randint(1, 3)]))
 
-    def _shown(self) -> messages.Shown | None:
+    def _shown(self) -> messages.ShownWeights | None:
         return (
-            messages.Shown(self._blob(), self.rng.choice((1, 64, 2**34))) if self.rng.random() < 0.5 else None
+            messages.ShownWeights(self._blob(), self.rng.choice((1, 64, 2**34)))
+            if self.rng.random() < 0.5
+            else None
         )
 
     def _contacts(self) -> Input:

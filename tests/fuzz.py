@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from p2ptrain.net.members.invite import (
     PREFIX,
-    Door,
+    EntryPoint,
     Invite,
     _base32,
     _checksum,
@@ -28,14 +28,14 @@ from p2ptrain.net.members.invite import (
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.protocol.errors import InviteError, RemoteProtocolError
 from p2ptrain.protocol.messages import Contact, Contacts, Leave, Message, News, Report
-from p2ptrain.protocol.signed_envelope import Codec, Opener, Sealer, Verified
+from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Sealer, Verified
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.sim.host import SWARM, SimVerifier
 from tests.helpers import Author, offer
 from tests.net.fuzz_live import attack_live
 
 BODY_AT, MESSAGE_AT = 100, 116
-DOOR = Door("203.0.113.9", 47777, PeerId(bytes(range(32))))
+DOOR = EntryPoint("203.0.113.9", 47777, PeerId(bytes(range(32))))
 ALPHABET = "abcdefghijklmnopqrstuvwxyz234567"
 
 
@@ -109,11 +109,11 @@ class RealVerifier(SimVerifier):
 
 def real_envelopes(seed: int) -> tuple[Opener, list[Verified[Message]]]:
     """A border that checks Ed25519, and what an honest member said."""
-    sealer = Sealer(RealSigner(seed), SWARM, Codec(), 1)
+    sealer = Sealer(RealSigner(seed), SWARM, MessageCodec(), 1)
     report = sealer.seal(Report(1, 2, 3.0, 0.5, offer(0.25)))
     contact = sealer.seal(Contact(b"member", ("192.0.2.1:7",)))
     said = [News((report.raw,), (True,), hops=3), Contacts((contact.raw,)), Leave("bye")]
-    return Opener(RealVerifier(), SWARM, Codec()), [report, *map(sealer.seal, said)]
+    return Opener(RealVerifier(), SWARM, MessageCodec()), [report, *map(sealer.seal, said)]
 
 
 def accepted_invites(invite: Invite, seed: int, count: int) -> int:
@@ -163,7 +163,7 @@ def main() -> None:
     passed = accepted_forgeries(border, asked.seed, asked.envelopes, honest)
     print(f"envelopes: {asked.envelopes}, accepted: {passed}, {time.monotonic() - began:.0f} s")  # noqa: T201
     began = time.monotonic()
-    invite = create_invite(Root.create(now), bytes(16), now + timedelta(days=7), doors=(DOOR,))
+    invite = create_invite(Root.create(now), bytes(16), now + timedelta(days=7), entry_points=(DOOR,))
     read = accepted_invites(invite, asked.seed, asked.invites)
     print(f"invites: {asked.invites}, accepted: {read}, {time.monotonic() - began:.0f} s")  # noqa: T201
     began = time.monotonic()

@@ -8,21 +8,21 @@ from typing import Any
 import pytest
 from msgspec import Struct
 
-from p2ptrain.node.node import Node, Setup
+from p2ptrain.node.node import Node, NodeSetup
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.manifest import Manifest, Settings
 from p2ptrain.protocol.messages import Contact, Message, News, Offer, Report
-from p2ptrain.protocol.signed_envelope import Codec, Opener, Sealer, Verified
+from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Sealer, Verified
 from p2ptrain.protocol.types import BlobId, PeerId, Ref
 from p2ptrain.sim.host import SWARM, SimSigner, SimVerifier
 from p2ptrain.strategies import load, settings
 from p2ptrain.strategy.contract import Context, Event, Rules, Strategy
 from p2ptrain.strategy.pacing import Pacing
 from p2ptrain.swarm.membership import Members
-from p2ptrain.swarm.report_gossip import SpreadConfig
-from p2ptrain.swarm.report_store import Stated
+from p2ptrain.swarm.report_gossip import ReportGossipConfig
+from p2ptrain.swarm.report_store import SignedReport
 
 READY = inputs.TrainerReady(step=0, samples=0, parameters=8, blob_bytes=64)
 TRAINED = inputs.Trained(50, 1600, 0.5, 1.0)
@@ -47,7 +47,7 @@ def offer(loss: float, number: int | None = None) -> Offer:
     return Offer(blob(round(abs(loss) * 1e6) if number is None else number), 64, loss)
 
 
-codec = cache(Codec)
+codec = cache(MessageCodec)
 
 
 class Author:
@@ -62,12 +62,12 @@ class Author:
         """Sign a message."""
         return self._sealer.seal(message)
 
-    def reports(self, loss: float, *, step: int = 0, finished: bool = False) -> Stated:
+    def reports(self, loss: float, *, step: int = 0, finished: bool = False) -> SignedReport:
         """State a loss and offer the weights that have it."""
         return self.says(Report(step, 32 * step, loss, None, offer(loss), finished))
 
     def news(
-        self, *reports: Stated, held: tuple[bool, ...] = (), reply: bool = False, hops: int = 0
+        self, *reports: SignedReport, held: tuple[bool, ...] = (), reply: bool = False, hops: int = 0
     ) -> inputs.Received:
         """Bring reports to somebody."""
         carried = tuple(report.raw for report in reports)
@@ -136,7 +136,7 @@ class Table:
         *strategies: Strategy,
         me: int = 1,
         others: Iterable[int] = (2, 3),
-        spread: SpreadConfig | None = None,
+        spread: ReportGossipConfig | None = None,
         contact: Contact | None = None,
         steps: int = 0,
         target: float | None = None,
@@ -159,14 +159,14 @@ class Table:
             "scripted", NoConfig, messages, lambda _: waiting.pop(0) if len(waiting) > 1 else waiting[0]
         )
         rules = load(strategy) if strategy else scripted
-        setup = Setup(
+        setup = NodeSetup(
             me=peer(me),
             manifest=manifest,
             rules=rules,
             settings=settings(rules, manifest),
             seed=7,
             contact=contact,
-            spread=spread or SpreadConfig(),
+            spread=spread or ReportGossipConfig(),
         )
         self.now = 0.0
         self.node = Node(setup, Members(map(peer, others)))

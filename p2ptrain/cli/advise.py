@@ -9,16 +9,16 @@ from msgspec.structs import asdict
 
 from p2ptrain.cli import cost_model
 from p2ptrain.cli.context import allow_local_import, load_torch, use_data
-from p2ptrain.cli.cost_model import Advice, Facts, Situation
+from p2ptrain.cli.cost_model import Advice, AdviceInputs, SwarmSpec
 from p2ptrain.cli.options import DURATION, RATE, data_option, device_option, parse_settings, set_option
 from p2ptrain.cli.output import json_option, say, table, write_json
 from p2ptrain.control.formatting import human_bytes, lasting, percent
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.trainer.task import is_of_files
+from p2ptrain.trainer.task import is_file_task
 
 if TYPE_CHECKING:
-    from p2ptrain.trainer.solo import Expense
+    from p2ptrain.trainer.solo import TaskCost
 
 MEASURE_S = 3.0
 ONE_STEP_S = 1e-6
@@ -71,7 +71,7 @@ def advise(task: str, json_file: str | None, **options: Any) -> None:
     allow_local_import(task)
     use_data(options["data"])
     extra: dict[str, Any] = {}
-    if task == "text" and is_of_files(task) and "model" not in parse_settings(options["task_set"]):
+    if task == "text" and is_file_task(task) and "model" not in parse_settings(options["task_set"]):
         extra["sizes"] = _estimate_gpt_sizes(options["device"], min(options["up"], options["down"]))
         if json_file != "-":
             click.echo(_format_gpt_sizes(extra["sizes"]) + "\n")
@@ -79,7 +79,7 @@ def advise(task: str, json_file: str | None, **options: Any) -> None:
             return None if json_file is None else write_json(extra, json_file)
     profile = _measure(task, options)
     step_s = options["step_time"] or profile.step_s
-    network = Situation(
+    network = SwarmSpec(
         weights_bytes=profile.weights_bytes,
         peers=options["peers"],
         up=options["up"],
@@ -87,7 +87,7 @@ def advise(task: str, json_file: str | None, **options: Any) -> None:
         latency_s=options["latency"],
         step_s=step_s,
     )
-    facts = Facts(
+    facts = AdviceInputs(
         swarm=network,
         layers=profile.layers,
         activation_bytes=profile.activation_bytes,
@@ -104,7 +104,7 @@ def advise(task: str, json_file: str | None, **options: Any) -> None:
         click.echo(_format_advice(task, profile, step_s, found))
 
 
-def _measure(task: str, options: dict[str, Any]) -> "Expense":
+def _measure(task: str, options: dict[str, Any]) -> "TaskCost":
     load_torch()
     from p2ptrain.trainer.process.messages import Setup
     from p2ptrain.trainer.solo import measure
@@ -120,7 +120,7 @@ def _measure(task: str, options: dict[str, Any]) -> "Expense":
     return measure(setup, MEASURE_S if options["step_time"] is None else ONE_STEP_S)
 
 
-def _format_advice(task: str, profile: "Expense", step_s: float, found: list[Advice]) -> str:
+def _format_advice(task: str, profile: "TaskCost", step_s: float, found: list[Advice]) -> str:
     rows = [
         [
             advice.strategy,
@@ -157,13 +157,13 @@ def _estimate_gpt_sizes(device: str, bandwidth: float) -> list[GptEstimate]:
     from p2ptrain.strategies.gossip.config import USUAL_STEPS
     from p2ptrain.tasks.models.gpt import SIZES, Llama
     from p2ptrain.tasks.text import Config
-    from p2ptrain.trainer.device import choose_all, seconds_of
+    from p2ptrain.trainer.device import best_step_time, choose_all
     from p2ptrain.trainer.training.micro_batches import EXAMPLES_MIN
 
     target, batch = choose_all(device)[0], Config().batch_size
     timed = SIZES["5m" if target.type == "cpu" else "40m"]
     net, tokens = Llama(timed).to(target), torch.zeros(4, timed.context, dtype=torch.int64, device=target)
-    unit_s = seconds_of(lambda: net(tokens).mean().backward()) / (tokens.numel() * timed.parameters)
+    unit_s = best_step_time(lambda: net(tokens).mean().backward()) / (tokens.numel() * timed.parameters)
     found = []
     for name, size in SIZES.items():
         memory = size.memory_bytes(EXAMPLES_MIN)

@@ -129,30 +129,30 @@ def use_data(folder: str | None) -> None:
     """Make tasks look for data in `folder`, then in P2PTRAIN_DATA, then in the configured folders."""
     from p2ptrain.daemon.config import load_config
 
-    if folder is not None and not folders.typed_path(folder).exists():
+    if folder is not None and not folders.parse_path(folder).exists():
         raise ConfigError(f"there is no folder {folder}", "check the path given to --data")
     context, configured = click.get_current_context(silent=True), ""
     with suppress(ConfigError):  # these commands work even with a broken config file
         configured = load_config(find_home(context.obj if context else None).config).training.data
     present = (str(path) for path in folders.split(configured) if path.exists())
-    folders.use_own(folder or "")
+    folders.set_user_data(folder or "")
     folders.use(folder or "", os.environ.get(folders.VARIABLE, ""), *present)
 
 
 def simulation_manifest(task: str, options: dict[str, Any], **fields: Any) -> Manifest:
     """Build a simulated swarm's manifest, including the settings that the task derives from `--data`."""
-    from p2ptrain.trainer.task import find, is_of_files
+    from p2ptrain.trainer.task import find, is_file_task
 
     strategy = options["strategy"]
     allow_local_import(task)
     allow_local_import(strategy)
     config, strategy_config = split_settings(task, options["task_set"], strategy, options["strategy_set"])
-    if options["data"] or is_of_files(task):
+    if options["data"] or is_file_task(task):
         use_data(options["data"])
     return make_manifest(
         name=short_name(task)[:40],
         task=task,
-        task_config=find(task).completed(config) if is_of_files(task) else config,
+        task_config=find(task).completed(config) if is_file_task(task) else config,
         strategy=strategy,
         strategy_config=strategy_config,
         **fields,

@@ -26,7 +26,7 @@ STEPS_MAX = 500
 NEAR_BEST = 0.6
 """A strategy with this share of the best speed is still a good choice (guess)."""
 
-LEAD = 1 / 3
+FORWARD_SHARE = 1 / 3
 """The forward pass's share of a layer's step time (measured)."""
 
 MICRO = 4
@@ -36,7 +36,7 @@ SEARCHES = ("restart", "polytope")
 TOO_LARGE = "the model does not fit on one computer"
 
 
-class Situation(Struct, frozen=True, kw_only=True):
+class SwarmSpec(Struct, frozen=True, kw_only=True):
     """The inputs that determine the duration of a round.
 
     weights_bytes: encoded size of one set of weights.
@@ -66,7 +66,7 @@ class Situation(Struct, frozen=True, kw_only=True):
         return min(self.up, self.down)
 
 
-class Cost(Struct, frozen=True):
+class RoundCost(Struct, frozen=True):
     """What one round costs a peer.
 
     train_s: computation time.
@@ -91,13 +91,13 @@ class Cost(Struct, frozen=True):
         return self.train_s / self.round_s if self.round_s else 1.0
 
 
-def central_server(swarm: Situation) -> Cost:
+def central_server(swarm: SwarmSpec) -> RoundCost:
     """Model a dedicated server that receives and returns all weights: `2 N M / B`."""
     through = swarm.peers * swarm.weights_bytes
-    return Cost(swarm.train_s, through / swarm.down + through / swarm.up + 4 * swarm.latency_s, through)
+    return RoundCost(swarm.train_s, through / swarm.down + through / swarm.up + 4 * swarm.latency_s, through)
 
 
-def parameter_server(swarm: Situation, shards: int = 4, *, waits: bool = True) -> Cost:
+def parameter_server(swarm: SwarmSpec, shards: int = 4, *, waits: bool = True) -> RoundCost:
     """Model workers of which up to `shards` also serve one shard each.
 
     Workers push each shard's update to its server and pull the new parameters, which takes two round trips.
@@ -109,22 +109,22 @@ def parameter_server(swarm: Situation, shards: int = 4, *, waits: bool = True) -
     push_s = max(to_server / swarm.down, from_worker / swarm.up)
     pull_s = max(to_server / swarm.up, from_worker / swarm.down)
     sent = max(to_server + (served - 1) / served * swarm.weights_bytes, from_worker)
-    return Cost(swarm.train_s, push_s + pull_s + _latency(swarm, 4), sent, not waits)
+    return RoundCost(swarm.train_s, push_s + pull_s + _latency(swarm, 4), sent, not waits)
 
 
-def ring(swarm: Situation) -> Cost:
+def ring(swarm: SwarmSpec) -> RoundCost:
     """Model ring all-reduce: `2 (N - 1) / N M / B + 2 (N - 1) latency` (Patarasuk and Yuan 2009)."""
     sent = 2 * (swarm.peers - 1) / swarm.peers * swarm.weights_bytes
-    return Cost(swarm.train_s, sent / swarm.slower + _latency(swarm, 2 * (swarm.peers - 1)), sent)
+    return RoundCost(swarm.train_s, sent / swarm.slower + _latency(swarm, 2 * (swarm.peers - 1)), sent)
 
 
-def gossip(swarm: Situation, exchanges: int = 1) -> Cost:
+def gossip(swarm: SwarmSpec, exchanges: int = 1) -> RoundCost:
     """Model pairs that swap weights while training continues."""
     sent = exchanges * swarm.weights_bytes if swarm.peers > 1 else 0.0
-    return Cost(swarm.train_s, sent / swarm.slower + _latency(swarm, 4 * exchanges), sent, overlaps=True)
+    return RoundCost(swarm.train_s, sent / swarm.slower + _latency(swarm, 4 * exchanges), sent, overlaps=True)
 
 
-def federated(swarm: Situation) -> Cost:
+def federated(swarm: SwarmSpec) -> RoundCost:
     """Model a coordinator that collects all weights, followed by a peer-assisted broadcast.
 
     The broadcast takes the lower bound: the source sends everything once, every peer receives everything,
@@ -132,23 +132,23 @@ def federated(swarm: Situation) -> Cost:
     """
     others, weights = swarm.peers - 1, swarm.weights_bytes
     if not others:
-        return Cost(swarm.train_s, 0.0, 0.0)
+        return RoundCost(swarm.train_s, 0.0, 0.0)
     gather_s = max(others * weights / swarm.down, weights / swarm.up)
     broadcast_s = max(weights / swarm.up, weights / swarm.down, others * weights / (swarm.peers * swarm.up))
     latency_s = (4 + 2 * turns(swarm.peers)) * swarm.latency_s
-    return Cost(swarm.train_s, gather_s + broadcast_s + latency_s, 2 * weights)
+    return RoundCost(swarm.train_s, gather_s + broadcast_s + latency_s, 2 * weights)
 
 
-def layerwise(swarm: Situation, share: float) -> Cost:
+def layerwise(swarm: SwarmSpec, share: float) -> RoundCost:
     """Model peers that each train one group of layers, send it to the others and receive the rest.
 
     `share` is the slowest group's measured share of the time for a whole step.
     """
     sent = (swarm.peers - 1) / swarm.peers * swarm.weights_bytes
-    return Cost(share * swarm.train_s, sent / swarm.slower + _latency(swarm, 4), sent)
+    return RoundCost(share * swarm.train_s, sent / swarm.slower + _latency(swarm, 4), sent)
 
 
-def pipeline(swarm: Situation, activation_bytes: float, micro: int, share: float) -> Cost:
+def pipeline(swarm: SwarmSpec, activation_bytes: float, micro: int, share: float) -> RoundCost:
     """Model a pipeline with one stage per peer, where activations flow forwards and gradients back.
 
     A time slot is the longer of computing and sending a micro-batch. The pipeline fills and drains once per
@@ -166,10 +166,10 @@ def pipeline(swarm: Situation, activation_bytes: float, micro: int, share: float
     step_s = (micro + swarm.peers - 1) * slot_s + _latency(swarm, 2 * (swarm.peers - 1))
     train_s = micro * compute_s * swarm.round_steps
     sent = 2 * activation_bytes * swarm.round_steps if swarm.peers > 1 else 0.0
-    return Cost(train_s, step_s * swarm.round_steps - train_s, sent)
+    return RoundCost(train_s, step_s * swarm.round_steps - train_s, sent)
 
 
-def _latency(swarm: Situation, hops: int) -> Seconds:
+def _latency(swarm: SwarmSpec, hops: int) -> Seconds:
     """Return the latency of `hops` consecutive messages."""
     return hops * swarm.latency_s if swarm.peers > 1 else 0.0
 
@@ -182,7 +182,7 @@ class Fit(IntEnum):
     POOR = 2
 
 
-class Facts(Struct, frozen=True, kw_only=True):
+class AdviceInputs(Struct, frozen=True, kw_only=True):
     """What is known about a task and the swarm that would train it.
 
     swarm: the peers and their links, with `round_steps` set to 1.
@@ -194,7 +194,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     session_s: how long a member stays online.
     """
 
-    swarm: Situation
+    swarm: SwarmSpec
     layers: tuple[float, ...] = (1.0,)
     activation_bytes: float = 0.0
     fits: bool = True
@@ -221,7 +221,7 @@ class Advice(Struct, frozen=True, kw_only=True):
     settings: dict[str, Any] = {}
 
 
-def advise(inputs: Facts) -> list[Advice]:
+def advise(inputs: AdviceInputs) -> list[Advice]:
     """Assess every strategy, best first."""
     found = [consider(inputs) for consider in STRATEGIES]
     best = max((advice.speed for advice in found if advice.fit is not Fit.POOR), default=1.0)
@@ -237,7 +237,7 @@ def _demote_if_slow(advice: Advice, best: float) -> Advice:
 # -- data parallelism ------------------------------------------------------------------------------
 
 
-def _gossip(inputs: Facts) -> Advice:
+def _gossip(inputs: AdviceInputs) -> Advice:
     exchanges = turns(inputs.swarm.peers) if inputs.uneven else 1
     steps, cost = _choose_steps(inputs, 50, lambda swarm: gossip(swarm, exchanges))
     settings = _changed("exchange_steps", steps, 50) | _changed("exchanges", exchanges, 1)
@@ -247,7 +247,7 @@ def _gossip(inputs: Facts) -> Advice:
     return _data_parallel(inputs, "gossip", cost, why, settings)
 
 
-def _federated(inputs: Facts) -> Advice:
+def _federated(inputs: AdviceInputs) -> Advice:
     steps, cost = _choose_steps(inputs, 50, federated)
     why = "an elected coordinator collects each round's weights and distributes their mean"
     settings = _changed("round_steps", steps, 50)
@@ -257,13 +257,13 @@ def _federated(inputs: Facts) -> Advice:
     return _data_parallel(inputs, "federated", cost, why, settings)
 
 
-def _allreduce(inputs: Facts) -> Advice:
+def _allreduce(inputs: AdviceInputs) -> Advice:
     steps, cost = _choose_steps(inputs, 16, ring)
     why = "all peers continue from exactly the same mean with minimal traffic, but wait for the slowest"
     return _data_parallel(inputs, "allreduce", cost, why, _changed("round_steps", steps, 16), waits=True)
 
 
-def _parameter_server(inputs: Facts) -> Advice:
+def _parameter_server(inputs: AdviceInputs) -> Advice:
     steps, cost = _choose_steps(inputs, 8, parameter_server)
     why = "a few members aggregate all updates, so their connections carry all the traffic"
     return _data_parallel(
@@ -272,7 +272,13 @@ def _parameter_server(inputs: Facts) -> Advice:
 
 
 def _data_parallel(
-    inputs: Facts, name: str, cost: Cost, why: str, settings: dict[str, Any], *, waits: bool = False
+    inputs: AdviceInputs,
+    name: str,
+    cost: RoundCost,
+    why: str,
+    settings: dict[str, Any],
+    *,
+    waits: bool = False,
 ) -> Advice:
     """Assess a strategy in which every peer trains the whole model on its own part of the data."""
     swarm = inputs.swarm
@@ -291,7 +297,9 @@ def _data_parallel(
     return _advice(name, fit, speed, cost, why, settings)
 
 
-def _choose_steps(inputs: Facts, default: int, cost_of: Callable[[Situation], Cost]) -> tuple[int, Cost]:
+def _choose_steps(
+    inputs: AdviceInputs, default: int, cost_of: Callable[[SwarmSpec], RoundCost]
+) -> tuple[int, RoundCost]:
     """Return the number of steps between exchanges that keeps peers busy, and the resulting cost."""
     steps = default
     while True:
@@ -304,22 +312,22 @@ def _choose_steps(inputs: Facts, default: int, cost_of: Callable[[Situation], Co
 # -- independent search ----------------------------------------------------------------------------
 
 
-def _restart(inputs: Facts) -> Advice:
+def _restart(inputs: AdviceInputs) -> Advice:
     """Assume the defaults: every 12 s, a quarter of the peers look for better weights."""
     swarm = inputs.swarm
     sent = swarm.weights_bytes / 4 if swarm.peers > 1 else 0.0
-    cost = Cost(12.0, sent / swarm.slower, sent, overlaps=True)
+    cost = RoundCost(12.0, sent / swarm.slower, sent, overlaps=True)
     why = "each peer has its own initial weights and learning rate; those behind restart from the best"
     return _search(inputs, "restart", cost, why)
 
 
-def _polytope(inputs: Facts) -> Advice:
+def _polytope(inputs: AdviceInputs) -> Advice:
     cost = gossip(replace(inputs.swarm, round_steps=50))
     why = "peers with worse results move along a line through the others' mean, which weeds out bad rates"
     return _search(inputs, "polytope", cost, why)
 
 
-def _search(inputs: Facts, name: str, cost: Cost, why: str) -> Advice:
+def _search(inputs: AdviceInputs, name: str, cost: RoundCost, why: str) -> Advice:
     settings: dict[str, Any] = {"lr_spread": 2.0} if inputs.unsure else {}
     if not inputs.fits:
         return _advice(name, Fit.POOR, 1.0, cost, TOO_LARGE, settings)
@@ -331,8 +339,8 @@ def _search(inputs: Facts, name: str, cost: Cost, why: str) -> Advice:
 # -- model parallelism -----------------------------------------------------------------------------
 
 
-def _layerwise(inputs: Facts) -> Advice:
-    blocks = balanced(inputs.layers, inputs.swarm.peers, LEAD)
+def _layerwise(inputs: AdviceInputs) -> Advice:
+    blocks = balanced(inputs.layers, inputs.swarm.peers, FORWARD_SHARE)
     share = max(_with_lead(inputs.layers, block) for block in blocks) / sum(inputs.layers)
     steps, cost = _choose_steps(inputs, 16, lambda swarm: layerwise(swarm, share))
     speed = cost.busy / share
@@ -345,7 +353,7 @@ def _layerwise(inputs: Facts) -> Advice:
     return _advice("layerwise", fit, speed, cost, why, _changed("round_steps", steps, 16))
 
 
-def _pipeline(inputs: Facts) -> Advice:
+def _pipeline(inputs: AdviceInputs) -> Advice:
     blocks = balanced(inputs.layers, inputs.swarm.peers)
     share = max(sum(inputs.layers[first:last]) for first, last in blocks) / sum(inputs.layers)
     swarm = replace(inputs.swarm, peers=len(blocks))
@@ -363,17 +371,17 @@ def _pipeline(inputs: Facts) -> Advice:
     return _advice("pipeline", fit, speed, cost, why, {})
 
 
-def _unsplittable(inputs: Facts, name: str, cost: Cost) -> Advice:
+def _unsplittable(inputs: AdviceInputs, name: str, cost: RoundCost) -> Advice:
     why = "the model cannot be split into layers" if inputs.swarm.peers > 1 else "there are no other peers"
     return _advice(name, Fit.POOR, 1.0, cost, why, {})
 
 
 def _with_lead(layers: tuple[float, ...], block: tuple[int, int]) -> float:
     first, last = block
-    return LEAD * sum(layers[:first]) + sum(layers[first:last])
+    return FORWARD_SHARE * sum(layers[:first]) + sum(layers[first:last])
 
 
-def _advice(name: str, fit: Fit, speed: float, cost: Cost, why: str, settings: dict[str, Any]) -> Advice:
+def _advice(name: str, fit: Fit, speed: float, cost: RoundCost, why: str, settings: dict[str, Any]) -> Advice:
     per_hour = cost.sent_bytes / cost.round_s * 3600 if cost.round_s else 0.0
     return Advice(
         strategy=name,
@@ -387,7 +395,7 @@ def _advice(name: str, fit: Fit, speed: float, cost: Cost, why: str, settings: d
     )
 
 
-def _slow(cost: Cost) -> str:
+def _slow(cost: RoundCost) -> str:
     took, trained = lasting(cost.exchange_s), lasting(cost.train_s)
     return f"sending {human_bytes(cost.sent_bytes)} takes {took} for every {trained} of training"
 
@@ -396,7 +404,7 @@ def _changed(name: str, value: int, default: int) -> dict[str, Any]:
     return {} if value == default else {name: value}
 
 
-STRATEGIES: tuple[Callable[[Facts], Advice], ...] = (
+STRATEGIES: tuple[Callable[[AdviceInputs], Advice], ...] = (
     _gossip,
     _federated,
     _allreduce,

@@ -20,7 +20,7 @@ import msgspec
 from markupsafe import Markup
 from msgspec import Struct
 
-from p2ptrain.cli.local_swarm import AccuracyPoint, Member, sigterm_as_interrupt
+from p2ptrain.cli.local_swarm import AccuracyPoint, LocalDaemon, sigterm_as_interrupt
 from p2ptrain.cli.options import (
     NATURAL,
     POSITIVE,
@@ -160,10 +160,10 @@ def _homes(keep: bool) -> Iterator[Path]:
             shutil.rmtree(folder, ignore_errors=True)
 
 
-def _start_swarm(folder: Path, stack: contextlib.ExitStack, options: dict[str, Any]) -> list[Member]:
+def _start_swarm(folder: Path, stack: contextlib.ExitStack, options: dict[str, Any]) -> list[LocalDaemon]:
     """Create a swarm on the first daemon, and have the others join by invite."""
     task, strategy, count = options["task"], options["strategy"], options["peers"]
-    members = [Member(folder / f"peer{number}") for number in range(count)]
+    members = [LocalDaemon(folder / f"peer{number}") for number in range(count)]
     for member in members:
         stack.callback(member.stop)
     args = ["--task", task, "--strategy", strategy, "--parts", str(count), "--seed", str(options["seed"])]
@@ -185,7 +185,7 @@ def _start_swarm(folder: Path, stack: contextlib.ExitStack, options: dict[str, A
     return members
 
 
-def _watch(members: list[Member], killed: Member) -> tuple[int, int]:
+def _watch(members: list[LocalDaemon], killed: LocalDaemon) -> tuple[int, int]:
     """Show progress until all finish. Kill and restart one daemon, and return its steps at both points."""
     steps = members[0].status.node.steps if members[0].status else 0
     killed_at = resumed_from = 0
@@ -215,7 +215,7 @@ def _watch(members: list[Member], killed: Member) -> tuple[int, int]:
     return killed_at, resumed_from
 
 
-def _resumed_step(member: Member) -> int:
+def _resumed_step(member: LocalDaemon) -> int:
     """Wait for the trainer to restart, and return the step that it resumes from."""
     deadline = time.monotonic() + TIMEOUT_S
     while time.monotonic() < deadline:
@@ -225,11 +225,11 @@ def _resumed_step(member: Member) -> int:
     raise P2PTrainError(f"{member.name} did not come back")
 
 
-def _progress(members: list[Member], steps: int) -> str:
+def _progress(members: list[LocalDaemon], steps: int) -> str:
     return "   ".join(_member_progress(member, steps) for member in members)
 
 
-def _member_progress(member: Member, steps: int) -> str:
+def _member_progress(member: LocalDaemon, steps: int) -> str:
     if member.status is None:
         return f"{member.name}: off"
     node = member.status.node
@@ -240,7 +240,7 @@ def _member_progress(member: Member, steps: int) -> str:
 # -- the comparison --------------------------------------------------------------------------------
 
 
-def _train_alone(members: list[Member]) -> tuple[Manifest, list[Baseline]]:
+def _train_alone(members: list[LocalDaemon]) -> tuple[Manifest, list[Baseline]]:
     from p2ptrain.daemon.swarms import Swarms
 
     statuses = [member.status for member in members if member.status is not None]
@@ -289,7 +289,7 @@ def _read_baseline(process: subprocess.Popen[bytes]) -> Baseline:
 
 def _train_baseline(job: BaselineJob) -> Baseline:
     from p2ptrain.sim.host import Host
-    from p2ptrain.sim.scenario import live_alone, make_setup
+    from p2ptrain.sim.scenario import make_setup, run_alone
     from p2ptrain.sim.torch_learner import TorchLearner, use_one_thread
     from p2ptrain.strategies import load
     from p2ptrain.strategy.contract import tested_on
@@ -306,11 +306,11 @@ def _train_baseline(job: BaselineJob) -> Baseline:
     setup = make_setup(manifest, load(manifest.strategy), job.peer, seed=0)
     learner = TorchLearner(manifest, job.slot)
     started = time.process_time()
-    live_alone(setup, learner, manifest.steps, watch)
+    run_alone(setup, learner, manifest.steps, watch)
     return Baseline(*learner.score(tested_on(setup.settings)), tuple(curve))
 
 
-def _row(member: Member, alone: Baseline) -> DemoPeer:
+def _row(member: LocalDaemon, alone: Baseline) -> DemoPeer:
     assert member.status is not None
     node = member.status.node
     sent, received = member.bytes

@@ -32,13 +32,13 @@ def doctor(home: Home, json_file: str | None) -> None:
         write_json(diagnose(findings), json_file)
     else:
         width = min(shutil.get_terminal_size().columns, WRAP_WIDTH_MAX)
-        click.echo("\n".join(line for finding in findings for line in show(finding, width)))
+        click.echo("\n".join(line for finding in findings for line in format_finding(finding, width)))
         click.echo(summary(findings))
     if any(finding.state == "failure" for finding in findings):
         raise click.exceptions.Exit(Exit.FAILED)
 
 
-def show(finding: Finding, width: int) -> list[str]:
+def format_finding(finding: Finding, width: int) -> list[str]:
     """Format a finding, with its fix below it."""
     head = f"{GLYPHS[finding.state]} {finding.state:<{STATE_CHARS}}  {finding.name:<{NAME_CHARS}} "
     fix = f"{' ' * len(head)}fix: "

@@ -19,12 +19,12 @@ from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import clean
-from p2ptrain.trainer.data.folders import typed_path
+from p2ptrain.trainer.data.folders import parse_path
 
 if TYPE_CHECKING:
     from p2ptrain.daemon.swarms import SwarmFolder
     from p2ptrain.trainer.loop.result import LoopResult
-    from p2ptrain.trainer.result import Measured, Result
+    from p2ptrain.trainer.result import Evaluation, TrainedModel
 
 DEFAULT_OUTPUT = "model.safetensors"
 UNKNOWN_LICENCE = "unknown: ask the author of the task's package"
@@ -63,7 +63,7 @@ def export(home: Home, swarm: str | None, out: str, form: str | None, data: str 
     manifest = folder.manifest()
     if form == "state_dict" and out != DEFAULT_OUTPUT and out.endswith(".safetensors"):
         form = None
-    path = typed_path("model" if form and out == DEFAULT_OUTPUT else out)
+    path = parse_path("model" if form and out == DEFAULT_OUTPUT else out)
     if form:
         _check_folder(path)
     if manifest.is_attached:
@@ -100,7 +100,7 @@ def _samples(folder: "SwarmFolder", step: int) -> int | None:
     return round(last.samples * step / last.step) if last.step else None
 
 
-def save_with_card(result: "Result", path: Path, measured: "Measured | None", **extra: Any) -> str:
+def save_with_card(result: "TrainedModel", path: Path, measured: "Evaluation | None", **extra: Any) -> str:
     """Write the weights to `path` and a `.json` card next to them. Return a message for the user.
 
     `measured` is the result on test data, and `extra` holds further fields of the card.
@@ -110,11 +110,11 @@ def save_with_card(result: "Result", path: Path, measured: "Measured | None", **
     """
     from p2ptrain.net.trust.certificates import wall_clock
     from p2ptrain.tasks.loaders.catalogue import LICENCES
-    from p2ptrain.trainer.result import Card, write_card
+    from p2ptrain.trainer.result import ModelCard, write_card
 
     digest = result.save(path)
     setup = result.setup
-    card = Card(
+    card = ModelCard(
         file=path.name,
         sha256=digest,
         date=wall_clock().isoformat(timespec="seconds"),
@@ -149,7 +149,11 @@ def _check_folder(out: Path) -> None:
 
 
 def _write_folder(
-    result: "Result | LoopResult", manifest: Manifest, form: str, out: Path, measured: "Measured | None"
+    result: "TrainedModel | LoopResult",
+    manifest: Manifest,
+    form: str,
+    out: Path,
+    measured: "Evaluation | None",
 ) -> str:
     """Write the folder and return a note on using it. If exporting fails, an earlier export stays intact."""
     out = out.resolve()
@@ -169,7 +173,11 @@ def _write_folder(
 
 
 def _card(
-    result: "Result | LoopResult", manifest: Manifest, form: str, measured: "Measured | None", note: str
+    result: "TrainedModel | LoopResult",
+    manifest: Manifest,
+    form: str,
+    measured: "Evaluation | None",
+    note: str,
 ) -> str:
     settings = manifest.task_config
     metadata = {"library_name": "pytorch" if form == "state_dict" else form, "tags": ["p2ptrain"]}

@@ -19,7 +19,7 @@ from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
 from p2ptrain.control.formatting import number, percent
 from p2ptrain.daemon.config import Config, check_limits, check_network, checked_training, load_config
-from p2ptrain.daemon.daemon import AlreadyRunningError, Daemon, Work, only_one
+from p2ptrain.daemon.daemon import AlreadyRunningError, Daemon, StartMode, lock_home
 from p2ptrain.daemon.doctor.computer import certificate
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.logs import close_log, open_log
@@ -28,7 +28,7 @@ from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from p2ptrain.protocol.manifest import AUTO, Manifest, Settings
 from p2ptrain.protocol.validation import Rate
-from p2ptrain.trainer.task import check_known, is_of_files, refuse_attached
+from p2ptrain.trainer.task import check_known, is_file_task, refuse_attached
 
 POLL_INTERVAL_S = 2.0
 
@@ -70,7 +70,7 @@ def run_trainer_node(home: Home, swarm: str | None, options: StartOptions) -> No
             warn_if_gpu_idles()
         return folder
 
-    _run_locked(home, config, choose, Work.PAUSED if options.paused else Work.TRAIN, options)
+    _run_locked(home, config, choose, StartMode.PAUSED if options.paused else StartMode.TRAIN, options)
 
 
 def _override(config: Config, options: StartOptions) -> Config:
@@ -94,14 +94,14 @@ def run_bootstrap_node(home: Home, folder: SwarmFolder, overrides: dict[str, Any
         check_network(network)
     except ValueError as error:
         raise ConfigError(f"invalid setting: {error}", "see `p2ptrain bootstrap --help`") from None
-    _run_locked(home, replace(config, network=network), lambda: folder, Work.SERVE, StartOptions())
+    _run_locked(home, replace(config, network=network), lambda: folder, StartMode.SERVE, StartOptions())
 
 
 def _run_locked(
-    home: Home, config: Config, choose: Callable[[], SwarmFolder], work: Work, options: StartOptions
+    home: Home, config: Config, choose: Callable[[], SwarmFolder], work: StartMode, options: StartOptions
 ) -> None:
     try:
-        with only_one(home):
+        with lock_home(home):
             folder = choose()
             allow_local_import(folder.manifest().strategy)
             open_log(home.log, console=_console_level(options.verbose))
@@ -119,15 +119,17 @@ def _console_level(verbose: bool) -> int:
     return logging.DEBUG if verbose else logging.INFO
 
 
-async def _run(home: Home, folder: SwarmFolder, config: Config, work: Work, options: StartOptions) -> None:
+async def _run(
+    home: Home, folder: SwarmFolder, config: Config, work: StartMode, options: StartOptions
+) -> None:
     make = partial(Daemon, home, folder, started_by=options.started_by or starter())
     daemon = make(config, work)
     if options.for_s is not None:
         asyncio.get_running_loop().call_later(options.for_s, lambda: daemon.stop(now=False))
     with _live_status(home):
         await daemon.run()
-        while daemon.has_new_aim:  # a pause persists on disk, and the settings may have changed
-            daemon = make(_override(load_config(home.config), options), Work.TRAIN)
+        while daemon.has_new_goal:  # a pause persists on disk, and the settings may have changed
+            daemon = make(_override(load_config(home.config), options), StartMode.TRAIN)
             await daemon.run()
 
 
@@ -144,7 +146,7 @@ def _choose_swarm(home: Home, swarm: str | None, identity: Identity, task: str |
         return folder
     chosen = task or DEFAULT_TASK
     check_known(chosen)
-    if is_of_files(chosen):
+    if is_file_task(chosen):
         raise ConfigError(f"the task {chosen} trains on your own files", "add `--data FILE_OR_FOLDER`")
     manifest = Manifest(
         name=f"my-{short_name(chosen)}"[:40],

@@ -58,10 +58,10 @@ def backup(home: Home, file: Path, yes: bool) -> None:
 def restore(home: Home, file: Path) -> None:
     """Restore an identity and its swarms from FILE. Stop the daemon first."""
     from p2ptrain.daemon import backup as backups
-    from p2ptrain.daemon.daemon import only_one
+    from p2ptrain.daemon.daemon import lock_home
 
     home.prepare()
-    with only_one(home):
+    with lock_home(home):
         swarms = backups.restore(home, file)
     say(f"restored the identity and {plural(swarms, 'swarm')}; next: `p2ptrain start`")
     say("never run two computers with the same identity: peers accept only one of them")

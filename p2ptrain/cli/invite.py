@@ -80,9 +80,9 @@ def make(
         say("or, on an always-on computer that should not train: p2ptrain bootstrap INVITE")
     if is_only_here(addresses):
         say("this invite works only on this computer: no network address is known")
-    elif not any(ip_address(entry.host).is_global for entry in created.doors):
+    elif not any(ip_address(entry.host).is_global for entry in created.entry_points):
         say("this invite works only on your local network: no public address is known")
-    if daemon_status(home) is None and len({entry.peer for entry in created.doors}) == 1:
+    if daemon_status(home) is None and len({entry.peer for entry in created.entry_points}) == 1:
         say("others can join only while p2ptrain is running here: `p2ptrain start`")
 
 

@@ -17,7 +17,7 @@ from p2ptrain.cli.output import LINE_CHARS_MAX, plural, say, table, warn
 from p2ptrain.cli.progress import waiting
 from p2ptrain.cli.start import start
 from p2ptrain.cli.task import catalogue, data_label
-from p2ptrain.daemon.home import Home, modules_of, unnamed
+from p2ptrain.daemon.home import Home, modules_of, untrusted_module_error
 from p2ptrain.daemon.logs import nickname
 from p2ptrain.daemon.swarms import OwnData, SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.net.addresses import Address, is_dialable
@@ -33,7 +33,7 @@ from p2ptrain.protocol.types import clean
 from p2ptrain.trainer.task import check_known
 
 if TYPE_CHECKING:
-    from p2ptrain.net.lan.records import OpenSwarm
+    from p2ptrain.net.lan.discovery import OpenSwarm
 
 
 INVITE_HINT = "ask the swarm's founder to run `p2ptrain invite` and send you the invite"
@@ -125,7 +125,7 @@ def redeem_invite(invite: Invite, identity: Identity) -> Welcome:
         P2PTrainError: the invite has expired, no issuer replied, or the request was refused.
     """
     invite.check_expiry(wall_clock())
-    where = ", ".join(dict.fromkeys(str(Address(entry.host, entry.port)) for entry in invite.doors))
+    where = ", ".join(dict.fromkeys(str(Address(entry.host, entry.port)) for entry in invite.entry_points))
     say(f"  contacting   {where}")
     say(f"  valid until  {invite.expires_at:%Y-%m-%d %H:%M} UTC, for {plural(invite.uses, 'computer')}")
     with waiting("asking to join"):
@@ -181,7 +181,7 @@ def save_membership(
     for module in modules_of(decode_manifest(welcome.manifest)).values():
         if module not in trusted:
             if not ask:
-                raise unnamed(module, f"--trust {clean(module)}")
+                raise untrusted_module_error(module, f"--trust {clean(module)}")
             warn(f"  runs here    `{clean(module)}`: whichever module has that name on this computer")
             click.confirm("Do you know this module and want to run it?", default=False, abort=True, err=True)
     folder = Swarms(home.swarms).add(welcome, new_seed())
@@ -201,8 +201,8 @@ def join_nearby(home: Home, identity: Identity, *, ask: bool) -> Welcome:
     """
     from p2ptrain.daemon.config import load_config
     from p2ptrain.daemon.lan import interfaces_of
-    from p2ptrain.net.lan.records import search
-    from p2ptrain.net.members.join_request import knock
+    from p2ptrain.net.lan.discovery import search
+    from p2ptrain.net.members.join_request import request_to_join
 
     interfaces = interfaces_of(load_config(home.config).network)
     if not interfaces:
@@ -217,7 +217,7 @@ def join_nearby(home: Home, identity: Identity, *, ask: bool) -> Welcome:
     chosen = _choose(found, ask)
     say(f"asking to join `{chosen.name}`; members will see your IP address, nickname and training results")
     allow = partial(is_dialable, loopback=False)
-    welcome = knock(chosen.peer, chosen.addresses, chosen.swarm, identity, _show_code, allow)
+    welcome = request_to_join(chosen.peer, chosen.addresses, chosen.swarm, identity, _show_code, allow)
     with waiting("waiting to be admitted; press Ctrl+C to cancel"):
         return asyncio.run(welcome)
 

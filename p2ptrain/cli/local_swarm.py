@@ -50,7 +50,7 @@ class AccuracyPoint(Struct, frozen=True):
     accuracy: float
 
 
-class Member:
+class LocalDaemon:
     """A daemon and its home folder. `config` is the text of its config.toml."""
 
     def __init__(self, home: Path, config: str = CONFIG) -> None:

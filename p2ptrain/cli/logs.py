@@ -104,16 +104,16 @@ def history(home: Home, swarm: str | None, as_csv: bool, json_file: str | None) 
             ["" if value is None else value for value in msgspec.structs.astuple(p)] for p in points
         )
     else:
-        click.echo(show(points))
+        click.echo(format_history(points))
         if points and points[-1].test_loss is not None:
             last = points[-1]
             click.echo(f"result: loss {number(last.test_loss)}, {percent(last.test_accuracy)} on test data")
         say("LOSS and ACCURACY are on held-out data, shown when new; ↑, ↓ and ROUNDS reset at each start")
         if turns:
-            click.echo(f"\nlineage of the local weights\n{show_turns(turns[-HISTORY_ROWS:])}")
+            click.echo(f"\nlineage of the local weights\n{format_lineage(turns[-HISTORY_ROWS:])}")
 
 
-def show(points: list[Point]) -> str:
+def format_history(points: list[Point]) -> str:
     """Format evenly spaced points as a table, always including the last.
 
     An evaluation is shown only once, because later rows have different weights.
@@ -144,7 +144,7 @@ def show(points: list[Point]) -> str:
     return table(rows, right="  rrrrrrrr")
 
 
-def show_turns(turns: list[Turn]) -> str:
+def format_lineage(turns: list[Turn]) -> str:
     """Format the lineage of the local weights as a table."""
     rows = [
         [

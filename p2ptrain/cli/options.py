@@ -190,7 +190,7 @@ def with_steps(manifest: Manifest, epochs: int | None) -> Manifest:
         return manifest
     from p2ptrain.sim.scenario import TOY
     from p2ptrain.trainer.process.messages import Setup
-    from p2ptrain.trainer.solo import steps_of_an_epoch
+    from p2ptrain.trainer.solo import steps_per_epoch
 
     if manifest.steps:
         raise click.BadParameter("give --steps or --epochs, not both", param_hint="--epochs")
@@ -198,4 +198,4 @@ def with_steps(manifest: Manifest, epochs: int | None) -> Manifest:
         raise click.BadParameter("the toy task has no data", param_hint="--epochs")
     names = ("task", "task_config", "seed", "parts", "pool")
     setup = Setup(**{name: getattr(manifest, name) for name in names})
-    return replace(manifest, steps=epochs * steps_of_an_epoch(setup))
+    return replace(manifest, steps=epochs * steps_per_epoch(setup))

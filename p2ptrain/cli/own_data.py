@@ -23,14 +23,14 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import clean
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
-from p2ptrain.trainer.task import find, is_of_files
+from p2ptrain.trainer.task import find, is_file_task
 
 
 def resolve_data_path(data: str | None) -> str:
     """Return the absolute path of `--data`, or an empty string. Raise ConfigError if it does not exist."""
-    if data and not folders.typed_path(data).exists():
+    if data and not folders.parse_path(data).exists():
         raise ConfigError(f"there is no file or folder {data}", "check the path given to --data")
-    return os.path.abspath(folders.typed_path(data)) if data else ""
+    return os.path.abspath(folders.parse_path(data)) if data else ""
 
 
 def swarm_for(
@@ -102,7 +102,7 @@ def create_swarm(
     Raises:
         P2PTrainError: a setting or a file is invalid. Nothing is left on disk.
     """
-    folders.use_own(own.path)
+    folders.set_user_data(own.path)
     if own.path and epochs:
         folders.use(own.path)
     with TemporaryDirectory(prefix="founding-", dir=home.path) as staging:
@@ -122,9 +122,9 @@ def create_swarm(
 
 def _with_derived_settings(manifest: Manifest, own: OwnData) -> Manifest:
     settings = manifest.task_config
-    if not (settings or own.path or ":" in manifest.task or is_of_files(manifest.task)):
+    if not (settings or own.path or ":" in manifest.task or is_file_task(manifest.task)):
         return manifest  # nothing to derive or check, so avoid importing torch
-    if is_of_files(manifest.task) and (manifest.parts > 1 or manifest.pool):  # splitting needs equal data
+    if is_file_task(manifest.task) and (manifest.parts > 1 or manifest.pool):  # splitting needs equal data
         settings = {"data": "same", **settings}
     task = find(manifest.task)
     settings = task.completed(settings)
@@ -136,7 +136,7 @@ def check_compatible(manifest: Manifest, path: str) -> None:
     """Raise ConfigError if the files do not fit the swarm. Nothing is downloaded."""
     if manifest.reads_files and path and ":" not in manifest.task:  # never run an untrusted module
         load_torch()
-        folders.use_own(path)
+        folders.set_user_data(path)
         task = find(manifest.task, manifest.format)
         if task.compare is not None:
             task.compare(task.configure(manifest.task_config))

@@ -25,13 +25,13 @@ from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import TURN, clean
 from p2ptrain.trainer.data import folders
-from p2ptrain.trainer.data.folders import typed_path
+from p2ptrain.trainer.data.folders import parse_path
 
 if TYPE_CHECKING:
     from p2ptrain.daemon.swarms import SwarmFolder
     from p2ptrain.trainer.loop.result import LoopResult
     from p2ptrain.trainer.process.messages import Setup
-    from p2ptrain.trainer.result import Result
+    from p2ptrain.trainer.result import TrainedModel
 
 LINES_MAX = 200
 TURNS_MAX = 20
@@ -84,7 +84,7 @@ def evaluate(
     The figure after ± is the standard error: how much the result may vary by chance alone.
     """
     use_data(data)
-    result: Result | LoopResult
+    result: TrainedModel | LoopResult
     if (attached := _attached_swarm(home, swarm, task or task_set or weights)) is not None:
         result, split = attached_result(home, attached), "validation"
         result.step, measured = result.score()
@@ -207,9 +207,9 @@ def _loop_sampler(home: Home, folder: "SwarmFolder", setup: "Setup") -> tuple[Sa
     with waiting("building the model"):
         net, tokenizer = loop_result.LoopResult(setup).rebuild()
     if layout.talks:
-        from p2ptrain.trainer.samples import answer
+        from p2ptrain.trainer.result import generate_text
 
-        return lambda prompt: answer(net, tokenizer, prompt), True
+        return lambda prompt: generate_text(net, tokenizer, prompt), True
     from p2ptrain.tasks.pictures import classify_by_timm
 
     return lambda prompt: classify_by_timm(net, prompt), False
@@ -249,7 +249,7 @@ def _load_model(
     task_set: tuple[str, ...],
     weights: str | None,
     device: str,
-) -> "Result":
+) -> "TrainedModel":
     from p2ptrain.trainer.process.messages import Setup
 
     if task is not None and swarm is not None:
@@ -267,11 +267,11 @@ def _load_model(
     if weights is None:
         say("no --weights given: the model is untrained")
     else:
-        result.load_file(typed_path(weights), warn)
+        result.load_file(parse_path(weights), warn)
     return result
 
 
-def _build(setup: "Setup") -> "Result":
+def _build(setup: "Setup") -> "TrainedModel":
     load_torch()
     from p2ptrain.trainer.result import build
 
@@ -279,7 +279,7 @@ def _build(setup: "Setup") -> "Result":
         return build(setup)
 
 
-def trained_result(home: Home, folder: "SwarmFolder", device: str) -> "Result":
+def trained_result(home: Home, folder: "SwarmFolder", device: str) -> "TrainedModel":
     from p2ptrain.strategies import is_personal
 
     result = _build(_setup(home, folder, device))
@@ -301,7 +301,7 @@ def _setup(home: Home, folder: "SwarmFolder", device: str) -> "Setup":
     manifest = folder.manifest()
     swarm_files.use(folder.files)
     if folder.own_data().path and not click.get_current_context().params.get("data"):
-        folders.use_own(folder.own_data().path)
+        folders.set_user_data(folder.own_data().path)
         if Path(folder.own_data().path).exists():
             use_data(folder.own_data().path)
     allow_local_import(manifest.task)

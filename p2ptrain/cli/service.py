@@ -13,7 +13,7 @@ from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import P2PTrainError
 
 if TYPE_CHECKING:
-    from p2ptrain.daemon.service import System
+    from p2ptrain.daemon.service import ServiceManager
 
 START_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.2
@@ -100,18 +100,18 @@ def show(home: Home) -> None:
     click.echo(_service(home).text(), nl=False)
 
 
-def _service(home: Home) -> "System":
+def _service(home: Home) -> "ServiceManager":
     from p2ptrain.daemon.service import service_of
 
     return service_of(home)
 
 
-def _require_installed(system: "System") -> None:
+def _require_installed(system: "ServiceManager") -> None:
     if not system.state().installed:
         raise P2PTrainError("the service is not installed", "`p2ptrain service install`")
 
 
-def _wait_for_daemon(home: Home, system: "System") -> None:
+def _wait_for_daemon(home: Home, system: "ServiceManager") -> None:
     deadline = time.monotonic() + START_TIMEOUT_S
     with waiting("starting"):
         while (running := daemon_status(home)) is None and time.monotonic() < deadline:
@@ -123,7 +123,7 @@ def _wait_for_daemon(home: Home, system: "System") -> None:
     say(f"started, pid {running.pid}; check it with `p2ptrain status`, stop it with `p2ptrain service stop`")
 
 
-def _stop_service(home: Home, system: "System") -> None:
+def _stop_service(home: Home, system: "ServiceManager") -> None:
     """Let the daemon save first, because not every service manager waits for that."""
     running = daemon_status(home)
     if running is not None and running.started_by == system.name:

@@ -32,7 +32,7 @@ from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import human_bytes, number, percent
 
 if TYPE_CHECKING:
-    from p2ptrain.sim.scenario import Scenario, Summary
+    from p2ptrain.sim.scenario import Scenario, SimSummary
 
 TOY_DURATION_S = 60.0
 TOY_STEP_S = 0.2
@@ -145,7 +145,7 @@ def _scenario(task: str, seed: int, options: dict[str, Any]) -> "Scenario":
     )
 
 
-def _format_summary(summary: "Summary") -> str:
+def _format_summary(summary: "SimSummary") -> str:
     speed = summary.virtual_s / summary.cpu_s if summary.cpu_s else float("inf")
     lines = [
         f"{summary.peers} peers using {summary.strategy}: {summary.virtual_s:.1f} virtual seconds "
@@ -165,9 +165,9 @@ def _format_summary(summary: "Summary") -> str:
     if summary.balance is not None:
         lines.append(f"  balance    {summary.balance:.2f} (1: each part has the class mix of the whole data)")
     if any(step.event != "result" for step in summary.lineage):
-        from p2ptrain.sim.scenario import in_words
+        from p2ptrain.sim.scenario import describe_lineage
 
-        lines.append(f"  lineage    {in_words(summary.lineage, summary.peers)}")
+        lines.append(f"  lineage    {describe_lineage(summary.lineage, summary.peers)}")
     lines += [
         f"  messages   {summary.messages_per_peer:.1f} per peer, {human_bytes(summary.bytes_per_peer)} sent",
         f"  informed   {percent(summary.informed_share)} know the best result from 15 s before the end",

@@ -127,7 +127,7 @@ def _report_running(running: Status, wanted: "SwarmFolder", *, is_explicit: bool
 
 def start_detached(home: Home, args: list[str]) -> None:
     """Run a command in the background and wait until its daemon replies."""
-    from p2ptrain.daemon.resources.state import DISK_FREE_MIN
+    from p2ptrain.daemon.resources.readings import DISK_FREE_MIN
 
     command = [sys.executable, "-m", "p2ptrain", "--home", str(home.path), *args, "--quiet"]
     output = home.path / "start.log"

@@ -148,7 +148,7 @@ def set_(home: Home, settings: tuple[str, ...], name: str | None) -> None:
 
     Until another computer has joined, you can also change `name` and `codec`.
     """
-    from p2ptrain.daemon.daemon import only_one
+    from p2ptrain.daemon.daemon import lock_home
 
     folder = find_swarm(home, name)
     changes = parse_settings(settings)
@@ -163,7 +163,7 @@ def set_(home: Home, settings: tuple[str, ...], name: str | None) -> None:
         folder.decide(lambda state: replace(state, aim=(manifest.steps, manifest.target_loss)))
         say(f"`{folder.title}` has a new goal")
         return notify_daemon(home, folder)
-    with only_one(home):
+    with lock_home(home):
         folder.change(manifest)
     say(f"changed `{folder.title}`; next: `p2ptrain start`")
 
@@ -174,11 +174,11 @@ def set_(home: Home, settings: tuple[str, ...], name: str | None) -> None:
 @pass_home
 def leave(home: Home, name: str, yes: bool) -> None:
     """Leave a swarm. This deletes its keys, weights and checkpoints from this computer."""
-    from p2ptrain.daemon.daemon import only_one
+    from p2ptrain.daemon.daemon import lock_home
 
     folder = find_swarm(home, name)
     title = folder.title
-    with only_one(home):
+    with lock_home(home):
         if (folder.path / "root").exists():
             say(f"this computer created `{title}`: if it leaves, no new members can be admitted")
         confirm(f"Leave `{title}` and delete {folder.path}?", yes)
@@ -192,10 +192,10 @@ def leave(home: Home, name: str, yes: bool) -> None:
 @pass_home
 def forget(home: Home, name: str, yes: bool) -> None:
     """Discard local training progress, but remain a member."""
-    from p2ptrain.daemon.daemon import only_one
+    from p2ptrain.daemon.daemon import lock_home
 
     folder = find_swarm(home, name)
-    with only_one(home):
+    with lock_home(home):
         confirm(f"Delete this computer's weights, checkpoints and history for `{folder.title}`?", yes)
         folder.forget()
     say(f"discarded the progress in `{folder.title}`; `p2ptrain start` starts from scratch")
@@ -262,7 +262,7 @@ def revoke(home: Home, peer: str, name: str | None, undo: bool, yes: bool) -> No
 
     Members stop connecting to it, and its certificate is not renewed.
     """
-    from p2ptrain.daemon.peer_book import find_member
+    from p2ptrain.daemon.contacts import find_member
     from p2ptrain.net.trust.identity import Identity
 
     folder = find_swarm(home, name)
@@ -285,7 +285,7 @@ def delegate(home: Home, peer: str, name: str | None) -> None:
 
     It can do so for up to 90 days while this computer is off. `swarm revoke` ends the delegation.
     """
-    from p2ptrain.daemon.peer_book import find_member
+    from p2ptrain.daemon.contacts import find_member
     from p2ptrain.net.trust.certificates import wall_clock
     from p2ptrain.net.trust.identity import Identity
 

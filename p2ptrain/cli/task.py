@@ -31,10 +31,10 @@ from p2ptrain.cli.output import (
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import human_bytes
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.trainer.task import ENTRY_POINTS, OF_FILES, Package, find, known, package_of
+from p2ptrain.trainer.task import ENTRY_POINTS, FILE_TASKS, TaskPackage, find, known, package_of
 
 if TYPE_CHECKING:
-    from p2ptrain.trainer.check import Checked, Finding
+    from p2ptrain.trainer.check import CheckReport, TaskFinding
 
 BUILT_IN = "built in"
 SHIPPED = "shipped"
@@ -146,7 +146,7 @@ class TaskDetails(Struct, frozen=True):
     title: str
     source: str
     needs: str
-    package: Package
+    package: TaskPackage
     functions: tuple[str, ...]
     parameters: int
     settings: tuple[TaskSetting, ...]
@@ -257,7 +257,7 @@ def package_names(folder: str) -> tuple[str, str]:
     return module.replace("_", "-"), module
 
 
-def show_finding(finding: "Finding") -> None:
+def show_finding(finding: "TaskFinding") -> None:
     """Print a finding, with its fix below it."""
     head = f"{GLYPHS[finding.state]} {finding.state:<8} {finding.name:<11}"
     show_wrapped(finding.said, head)
@@ -270,7 +270,7 @@ def show_wrapped(text: str, prefix: str) -> None:
     click.echo("\n".join(wrap(text, prefix, width)))
 
 
-def summary(checked: "Checked") -> str:
+def summary(checked: "CheckReport") -> str:
     """Describe the task's resource use, and what must match on all peers."""
     figures = checked.figures
     broken = [finding.name for finding in checked.findings if finding.state == "broken"]
@@ -325,9 +325,9 @@ def describe(reference: str) -> TaskDetails:
 
 def _entry(name: str, installed: EntryPoint | None) -> TaskListing:
     built_in = importlib.util.find_spec(f"p2ptrain.tasks.{name}")
-    if built_in is not None and built_in.origin and not (installed and name in OF_FILES):
+    if built_in is not None and built_in.origin and not (installed and name in FILE_TASKS):
         tree = ast.parse(Path(built_in.origin).read_text(encoding="utf-8"))
-        needs = USER_FILES if name in OF_FILES else _needs(tree)
+        needs = USER_FILES if name in FILE_TASKS else _needs(tree)
         return TaskListing(name, _first_sentence(ast.get_docstring(tree) or ""), BUILT_IN, needs)
     assert installed is not None
     package = installed.dist

@@ -33,8 +33,8 @@ from p2ptrain.protocol.manifest import Settings
 
 if TYPE_CHECKING:
     from p2ptrain.cli.plots import PlotPanel, VariantCurves
-    from p2ptrain.trainer.result import Measured
-    from p2ptrain.trainer.solo import Alone, Look, StudyResult
+    from p2ptrain.trainer.result import Evaluation
+    from p2ptrain.trainer.solo import SoloProgress, SoloRun, StudyResult
 
 DEFAULT_SECONDS = 60.0
 VARIANTS_MAX = 100
@@ -72,7 +72,7 @@ class RunResult(Struct, frozen=True, kw_only=True):
     samples_per_s: float
     interrupted: bool
     train_loss: float | None
-    test: "Measured | None"
+    test: "Evaluation | None"
     curve: list[CurvePoint]
     file: str
 
@@ -107,14 +107,14 @@ def run(
         check_writable(Path(save))
     load_torch()
     from p2ptrain.trainer.process.messages import Setup
-    from p2ptrain.trainer.solo import Alone
+    from p2ptrain.trainer.solo import SoloRun
 
     allow_local_import(name)
     use_data(data)
     settings = parse_settings(task_set)
     setup = Setup(task=name, task_config=settings, seed=seed, peer_seed=seed, steps=steps or 0, device=device)
     with waiting("loading the task"):
-        trainer = Alone(setup)
+        trainer = SoloRun(setup)
     if steps is None and seconds is None:
         seconds = DEFAULT_SECONDS
     with _saved_on_failure(trainer, save):
@@ -148,7 +148,7 @@ def run(
 
 
 @contextmanager
-def _saved_on_failure(trainer: "Alone", save: str | None) -> Iterator[None]:
+def _saved_on_failure(trainer: "SoloRun", save: str | None) -> Iterator[None]:
     """Save the weights if an example cannot be read or the evaluation is interrupted."""
     try:
         yield
@@ -161,10 +161,10 @@ def _saved_on_failure(trainer: "Alone", save: str | None) -> Iterator[None]:
 
 
 def _train_with_progress(
-    trainer: "Alone", name: str, steps: int | None, seconds: float | None, interrupted: list[int]
-) -> tuple["Look | None", list[CurvePoint]]:
+    trainer: "SoloRun", name: str, steps: int | None, seconds: float | None, interrupted: list[int]
+) -> tuple["SoloProgress | None", list[CurvePoint]]:
     """Train up to the step or time limit. Return the last progress report and the validation curve."""
-    last: Look | None = None
+    last: SoloProgress | None = None
     curve: list[CurvePoint] = []
     until = f"{steps:,} steps" if steps else human_seconds(seconds or 0)
     with waiting("training") as activity:
@@ -194,7 +194,7 @@ def _format_run(outcome: RunResult) -> str:
     return "\n".join(lines)
 
 
-def _format_progress(state: "Look", steps: int | None) -> str:
+def _format_progress(state: "SoloProgress", steps: int | None) -> str:
     of = f" of {steps:,}" if steps else ""
     loss, accuracy = state.held_out or (None, None)
     held_out = f"   held out: loss {number(loss)}, accuracy {percent(accuracy)}" if state.held_out else ""

@@ -41,8 +41,8 @@ SAMPLE_S = 60.0
 """A large language model on a CPU generates only a few characters per second."""
 
 NOT_RUNNING = "p2ptrain is not running"
-START = "start it with `p2ptrain start`"
-STRANGE = (
+START_HINT = "start it with `p2ptrain start`"
+UNKNOWN_REPLY = (
     "this version cannot read the daemon's reply",
     "restart it: `p2ptrain stop`, then `p2ptrain start`",
 )
@@ -61,12 +61,12 @@ class Client:
         try:
             self.endpoint = msgspec.json.decode(control.read_bytes(), type=Endpoint)
         except FileNotFoundError:
-            raise NotRunningError(NOT_RUNNING, START) from None
+            raise NotRunningError(NOT_RUNNING, START_HINT) from None
         except PermissionError:
             hint = "choose your own home folder with `--home DIR`"
             raise NotRunningError(f"{control} belongs to another user", hint) from None
         except (OSError, msgspec.DecodeError) as error:
-            raise NotRunningError(f"{control} cannot be read: {error}", START) from None
+            raise NotRunningError(f"{control} cannot be read: {error}", START_HINT) from None
 
     def status(self) -> Status:
         return self._call(routes.STATUS)
@@ -152,9 +152,9 @@ class Client:
                 raise ControlError(refused.message, refused.hint)
             yield response
         except msgspec.DecodeError:
-            raise ControlError(*STRANGE) from None
+            raise ControlError(*UNKNOWN_REPLY) from None
         except ConnectionRefusedError:
-            raise NotRunningError(f"{NOT_RUNNING} (it was killed)", START) from None
+            raise NotRunningError(f"{NOT_RUNNING} (it was killed)", START_HINT) from None
         except (OSError, http.client.HTTPException) as error:
             raise NoAnswerError(f"the daemon is not responding: {error}", "see `p2ptrain logs`") from None
         finally:

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator
 import msgspec
 
 from p2ptrain.control.api import Endpoint, Frame, Refused
-from p2ptrain.control.client import NOT_RUNNING, START, STRANGE, TIMEOUT_S
+from p2ptrain.control.client import NOT_RUNNING, START_HINT, TIMEOUT_S, UNKNOWN_REPLY
 from p2ptrain.protocol.errors import ControlError, NoAnswerError, NotRunningError
 
 LINE_BYTES_MAX = 16 * 2**20
@@ -26,7 +26,7 @@ async def watch(endpoint: Endpoint, every_s: float = 1.0) -> AsyncGenerator[Fram
     try:
         reader, writer = await asyncio.open_connection("127.0.0.1", endpoint.port, limit=LINE_BYTES_MAX)
     except OSError:
-        raise NotRunningError(f"{NOT_RUNNING} (it was killed)", START) from None
+        raise NotRunningError(f"{NOT_RUNNING} (it was killed)", START_HINT) from None
     host = f"127.0.0.1:{endpoint.port}"
     head = [
         f"GET /v1/watch?every={every_s} HTTP/1.0",
@@ -48,7 +48,7 @@ async def watch(endpoint: Endpoint, every_s: float = 1.0) -> AsyncGenerator[Fram
                 return
             yield decoder.decode(line)
     except msgspec.DecodeError:
-        raise ControlError(*STRANGE) from None
+        raise ControlError(*UNKNOWN_REPLY) from None
     except (OSError, EOFError, ValueError) as error:  # TimeoutError is an OSError
         raise NoAnswerError(f"the daemon is not responding: {error}", "see `p2ptrain logs`") from None
     finally:

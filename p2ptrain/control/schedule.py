@@ -59,13 +59,13 @@ def next_change(hours: Sequence[Hours], time: datetime) -> datetime | None:
     return None
 
 
-def marked(hours: Sequence[Hours]) -> set[int]:
+def to_week_hours(hours: Sequence[Hours]) -> set[int]:
     """Return the allowed hours of the week, numbered from Monday 00:00."""
     monday = datetime(2024, 1, 1)
     return {hour for hour in range(WEEK_H) if is_within(hours, monday + timedelta(hours=hour))}
 
 
-def written(marks: set[int]) -> list[str]:
+def from_week_hours(marks: set[int]) -> list[str]:
     """Convert hours of the week to schedule entries. The whole week gives an empty schedule."""
     if len(marks) == WEEK_H:
         return []

@@ -16,13 +16,13 @@ from typing import BinaryIO
 
 import msgspec
 
-from p2ptrain.daemon.config import Config, for_others, load_config
-from p2ptrain.daemon.daemon import AlreadyRunningError, Daemon, Work, only_one
-from p2ptrain.daemon.home import Home, find_home, modules_of, unnamed
+from p2ptrain.daemon.config import Config, load_config, without_training_rules
+from p2ptrain.daemon.daemon import AlreadyRunningError, Daemon, StartMode, lock_home
+from p2ptrain.daemon.home import Home, find_home, modules_of, untrusted_module_error
 from p2ptrain.daemon.journal import setup_of
 from p2ptrain.daemon.logs import close_log, open_log
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, new_seed, own_identity
-from p2ptrain.daemon.trainer import QUIT_S, Trainer
+from p2ptrain.daemon.trainer import QUIT_S, TrainerProcess
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.members.invite import decode_invite
 from p2ptrain.net.members.join import join
@@ -35,13 +35,13 @@ from p2ptrain.protocol.signed_envelope import sender_of
 from p2ptrain.protocol.types import clean
 from p2ptrain.protocol.validation import explain
 from p2ptrain.trainer.process import messages
-from p2ptrain.trainer.process.attach import TASK, Begun, Request, check_drawn, read_request
+from p2ptrain.trainer.process.attach import TASK, AttachReply, AttachRequest, check_resettable, read_request
 from p2ptrain.trainer.process.messages import take_pipes
 
 READ_BYTES = 65536
 
 
-class Pipes:
+class LoopPipes:
     """The pipes to the training loop. They use threads, because not every system can poll a pipe."""
 
     def __init__(self, reading: BinaryIO, writing: BinaryIO) -> None:
@@ -84,7 +84,7 @@ class Pipes:
             pass  # the other end has closed; the reading thread will notice
 
 
-class LoopTrainer(Trainer):
+class LoopTrainer(TrainerProcess):
     """Uses the parent process as the trainer instead of starting a child.
 
     Args:
@@ -98,8 +98,8 @@ class LoopTrainer(Trainer):
         feed: Callable[[Input], None],
         log: Callable[[str], None],
         *,
-        pipes: Pipes,
-        begun: Callable[[messages.Setup], Begun],
+        pipes: LoopPipes,
+        begun: Callable[[messages.Setup], AttachReply],
         gone: Callable[[], None],
     ) -> None:
         super().__init__(setup, feed, log)
@@ -113,14 +113,14 @@ class LoopTrainer(Trainer):
 
     def send(self, command: messages.Command) -> None:
         """Send a command, except for resource limits, which do not apply to a user's loop."""
-        if self._is_alive and not isinstance(command, messages.Limits):
+        if self._is_alive and not isinstance(command, messages.SetLimits):
             self._pipes.send(command)
 
     def on_missed(self, blob: str) -> None:
         """Ask for the frozen weights to be written the first time a member needs them, which is rare."""
         if not self._has_shared and blob in str(self._setup.task_config.get("frozen")):
             self._has_shared = True
-            self.send(messages.Share())
+            self.send(messages.ShareFrozen())
 
     async def run(self) -> None:
         """Announce that the daemon is ready, then handle replies until the loop exits."""
@@ -149,14 +149,14 @@ class LoopTrainer(Trainer):
 
 def main() -> int:
     """Serve the training loop on stdin and stdout, and return the exit code."""
-    pipes = Pipes(*take_pipes())
+    pipes = LoopPipes(*take_pipes())
     request = read_request(pipes.reading)
     if request is None:
         return 0
     try:
         home = find_home(request.home or None)
         home.prepare()
-        with only_one(home):
+        with lock_home(home):
             config = load_config(home.config)
             folder = _choose_swarm(home, request)
             open_log(home.log, console=None)
@@ -178,27 +178,27 @@ def main() -> int:
     return 0
 
 
-async def _run(home: Home, folder: SwarmFolder, config: Config, pipes: Pipes) -> None:
-    def begun(setup: messages.Setup) -> Begun:
+async def _run(home: Home, folder: SwarmFolder, config: Config, pipes: LoopPipes) -> None:
+    def begun(setup: messages.Setup) -> AttachReply:
         where = {"control": str(home.control), "home": str(home.path)}
-        return Begun(setup=setup, swarm=folder.swarm.hex(), **where)
+        return AttachReply(setup=setup, swarm=folder.swarm.hex(), **where)
 
     def gone() -> None:
         daemon.stop(now=True)
 
     trainer = partial(LoopTrainer, pipes=pipes, begun=begun, gone=gone)
-    daemon = Daemon(home, folder, for_others(config), Work.TRAIN, "own loop", trainer)
+    daemon = Daemon(home, folder, without_training_rules(config), StartMode.TRAIN, "own loop", trainer)
     await daemon.run()
 
 
-def _choose_swarm(home: Home, request: Request) -> SwarmFolder:
+def _choose_swarm(home: Home, request: AttachRequest) -> SwarmFolder:
     """Find, join or create the requested swarm, or raise P2PTrainError."""
     identity, swarms = own_identity(home), Swarms(home.swarms)
     if request.invite:
         return _check_options(_join(swarms, identity, request), request)
     if any(folder.is_called(request.swarm) for folder in swarms.all()):
         return _check_options(swarms.find(request.swarm), request)
-    check_drawn(request.undrawn)  # otherwise no peer could take part in the new swarm
+    check_resettable(request.undrawn)  # otherwise no peer could take part in the new swarm
     named = {"name": clean(request.swarm), "task": TASK + clean(request.swarm)}
     given = request.defaults | request.founding
     fields = {**named, "seed": secrets.randbits(32), **given, "task_config": request.task_config}
@@ -212,7 +212,7 @@ def _choose_swarm(home: Home, request: Request) -> SwarmFolder:
     return swarms.create(manifest, identity, new_seed())
 
 
-def _check_options(folder: SwarmFolder, request: Request) -> SwarmFolder:
+def _check_options(folder: SwarmFolder, request: AttachRequest) -> SwarmFolder:
     """Require the requested options to match the swarm: a loop with ignored `steps` would never finish."""
     _reject_vertical(folder.manifest())
     agreed = msgspec.structs.asdict(folder.manifest())
@@ -236,7 +236,7 @@ def _reject_vertical(manifest: Manifest) -> None:
         )
 
 
-def _join(swarms: Swarms, identity: Identity, request: Request) -> SwarmFolder:
+def _join(swarms: Swarms, identity: Identity, request: AttachRequest) -> SwarmFolder:
     invite = decode_invite(request.invite)
     for folder in swarms.all():
         if folder.path.name == invite.swarm.hex()[:16]:
@@ -245,7 +245,7 @@ def _join(swarms: Swarms, identity: Identity, request: Request) -> SwarmFolder:
     welcome = asyncio.run(join(invite, identity, partial(is_dialable, loopback=True)))
     for name, module in modules_of(decode_manifest(welcome.manifest)).items():
         if request.founding.get(name) != module:
-            raise unnamed(module, f'{name}="{clean(module)}"')
+            raise untrusted_module_error(module, f'{name}="{clean(module)}"')
     folder = swarms.add(welcome, new_seed())
     folder.save_contacts({sender_of(raw): raw for raw in welcome.contacts})
     setup_of(folder.manifest(), identity.peer, 0, None)

@@ -15,7 +15,7 @@ from p2ptrain.net.trust.identity import PRIVATE_BYTES_MAX, Identity, read_privat
 from p2ptrain.protocol.errors import ConfigError
 
 IDENTITY = "identity.pem"
-KEPT = (
+SWARM_FILES = (
     "swarm.msgpack",
     "membership",
     "contacts.msgpack",
@@ -29,7 +29,7 @@ KEPT = (
 """The files saved from each swarm's folder."""
 
 ALLOWED_PATH = re.compile(
-    rf"{re.escape(IDENTITY)}|swarms/[0-9a-f]{{16}}/({'|'.join(map(re.escape, KEPT))}|files/[0-9a-f]{{64}})"
+    rf"{re.escape(IDENTITY)}|swarms/[0-9a-f]{{16}}/({'|'.join(map(re.escape, SWARM_FILES))}|files/[0-9a-f]{{64}})"
 )
 
 SHARED_BYTES_MAX = PRIVATE_BYTES_MAX // 2
@@ -49,7 +49,7 @@ def back_up(home: Home, file: Path) -> int:
     with zipfile.ZipFile(buffer, "w", zipfile.ZIP_DEFLATED) as archive:
         archive.writestr(IDENTITY, read_private(home.identity))
         for folder in swarms:
-            for name in KEPT:
+            for name in SWARM_FILES:
                 if (folder.path / name).exists():
                     archive.writestr(f"swarms/{folder.path.name}/{name}", read_private(folder.path / name))
         room = SHARED_BYTES_MAX

@@ -24,15 +24,14 @@ from p2ptrain.control.api import (
 )
 from p2ptrain.control.formatting import clock
 from p2ptrain.daemon import metrics
-from p2ptrain.daemon.components import Parts
+from p2ptrain.daemon.contacts import apply_peer_command
 from p2ptrain.daemon.invites import Invites
-from p2ptrain.daemon.peer_book import decide
-from p2ptrain.daemon.recorder import Watching
+from p2ptrain.daemon.recorder import WatchFeed
 from p2ptrain.daemon.runtime import now
-from p2ptrain.daemon.settings import Obeyed
-from p2ptrain.daemon.status import Overview
+from p2ptrain.daemon.settings import LiveSettings
+from p2ptrain.daemon.status import Components, StatusReporter
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.node.lifecycle import State, Turn, follow
+from p2ptrain.node.lifecycle import State, Trigger, next_state
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import Seconds, clean, peer_from_text
@@ -44,11 +43,16 @@ class StopCallback(Protocol):
     def __call__(self, *, now: bool) -> None: ...
 
 
-class Commands:
+class DaemonCommands:
     """One method for each route in `control/routes.py`. Failures raise P2PTrainError."""
 
     def __init__(
-        self, parts: Parts, reporter: Overview, watch_feed: Watching, settings: Obeyed, stop: StopCallback
+        self,
+        parts: Components,
+        reporter: StatusReporter,
+        watch_feed: WatchFeed,
+        settings: LiveSettings,
+        stop: StopCallback,
     ) -> None:
         self._parts = parts
         self._driver, self._network, self._enforcer = parts.driver, parts.network, parts.enforcer
@@ -70,7 +74,7 @@ class Commands:
     def pause(self, command: PauseCommand) -> Done:
         """Pause for the given time, or until `resume`."""
         state = self._driver.node.state
-        if follow(state, Turn.PAUSE) is not State.PAUSED:
+        if next_state(state, Trigger.PAUSE) is not State.PAUSED:
             return Done(f"there is nothing to pause: {state}")
         until = self._enforcer.pause(command)
         when = f" until {clock(until, wall_clock().astimezone())}" if until else ""
@@ -119,7 +123,7 @@ class Commands:
         return Invited(invite.encode(), parts.folder.manifest().name, expires, command.uses)
 
     def peer(self, command: PeerCommand) -> Done:
-        peer, done = decide(self._parts.folder, self._parts.book, self._parts.here, command)
+        peer, done = apply_peer_command(self._parts.folder, self._parts.book, self._parts.here, command)
         if command.ban is not None:
             self._driver.feed(inputs.Banned(peer, lifted=not command.ban))
         return done

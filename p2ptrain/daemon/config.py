@@ -40,7 +40,7 @@ BACKSLASH_HINT = r"put a Windows path in single quotes: 'D:\photos'"
 Threads = Annotated[int, Meta(ge=0, le=1024)]
 
 
-class Network(Struct, frozen=True, forbid_unknown_fields=True):
+class NetworkSettings(Struct, frozen=True, forbid_unknown_fields=True):
     """How this node is reached."""
 
     listen: Annotated[str, Meta(description="local IP address to listen on; empty: all")] = ""
@@ -66,7 +66,7 @@ class Network(Struct, frozen=True, forbid_unknown_fields=True):
     ] = True
 
 
-class Training(Struct, frozen=True, forbid_unknown_fields=True):
+class TrainingSettings(Struct, frozen=True, forbid_unknown_fields=True):
     """How the trainer computes. The swarm's manifest decides what it computes."""
 
     device: Annotated[
@@ -86,7 +86,7 @@ class Training(Struct, frozen=True, forbid_unknown_fields=True):
     ] = ""
 
 
-class InUse(Struct, frozen=True, forbid_unknown_fields=True):
+class InUseLimits(Struct, frozen=True, forbid_unknown_fields=True):
     """Limits while you are using this computer. They can only lower the general limits."""
 
     duty: Annotated[Share, Meta(description="share of time spent training while you use this computer")] = (
@@ -97,7 +97,7 @@ class InUse(Struct, frozen=True, forbid_unknown_fields=True):
     download: Annotated[Rate, Meta(description="download rate while in use; 0: no extra limit")] = Rate(0)
 
 
-class Limits(Struct, frozen=True, forbid_unknown_fields=True):
+class LimitSettings(Struct, frozen=True, forbid_unknown_fields=True):
     """How much of this computer p2ptrain may use."""
 
     duty: Annotated[Share, Meta(description="share of time spent training; 50%: idle half of the time")] = (
@@ -126,10 +126,10 @@ class Limits(Struct, frozen=True, forbid_unknown_fields=True):
         Rate, Meta(description="rate of relayed traffic, which is both received and sent; 0: no limit")
     ] = Rate(1_250_000)
     relay_per_day: Annotated[Size, Meta(description="relayed traffic per day; 0: no limit")] = Size(10**10)
-    in_use: InUse = InUse()
+    in_use: InUseLimits = InUseLimits()
 
 
-class When(Struct, frozen=True, forbid_unknown_fields=True):
+class Conditions(Struct, frozen=True, forbid_unknown_fields=True):
     """When training is allowed. All conditions must hold; those that cannot be checked are ignored."""
 
     hours: Annotated[
@@ -158,19 +158,19 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
         str,
         Meta(max_length=limits.NAME_CHARS_MAX, description="the name peers see; empty: a generated nickname"),
     ] = ""
-    limits: Limits = Limits()
-    when: When = When()
-    network: Network = Network()
-    training: Training = Training()
+    limits: LimitSettings = LimitSettings()
+    when: Conditions = Conditions()
+    network: NetworkSettings = NetworkSettings()
+    training: TrainingSettings = TrainingSettings()
 
 
-def for_others(config: Config) -> Config:
+def without_training_rules(config: Config) -> Config:
     """Drop the conditions that do not concern the network, for a daemon that starts no trainer."""
-    when = When(on_battery=True, gpu_shared=True, on_metered=config.when.on_metered)
+    when = Conditions(on_battery=True, gpu_shared=True, on_metered=config.when.on_metered)
     return msgspec.structs.replace(config, when=when)
 
 
-def check_network(network: Network) -> None:
+def check_network(network: NetworkSettings) -> None:
     """Raise a ValueError that names any invalid network setting."""
     if network.listen and not _is_address(network.listen):
         raise ValueError(f"network.listen: `{network.listen}` is not an IP address")
@@ -180,7 +180,7 @@ def check_network(network: Network) -> None:
         raise ValueError(f"network.port: peers do not dial ports below {PORT_MIN}, except 80 and 443")
 
 
-def checked_training(training: Training) -> Training:
+def checked_training(training: TrainingSettings) -> TrainingSettings:
     """Return the settings with torch's device names, or raise a ValueError that names the invalid one."""
     if any(char < " " for char in training.data):
         raise ValueError(f"training.data: {training.data!r} contains a control character; {BACKSLASH_HINT}")
@@ -202,7 +202,7 @@ def named_address(text: str, port: int) -> Address | None:
     return found if is_dialable(found, loopback=True) else None
 
 
-def check_limits(given: Limits) -> None:
+def check_limits(given: LimitSettings) -> None:
     """Raise a ValueError that names any invalid limit."""
     for table, caps in (("limits", given), ("limits.in_use", given.in_use)):
         if caps.duty < DUTY_MIN:

@@ -15,29 +15,28 @@ from msgspec.structs import replace
 from p2ptrain import __version__
 from p2ptrain.control.api import PauseCommand
 from p2ptrain.daemon import runtime
-from p2ptrain.daemon.commands import Commands
-from p2ptrain.daemon.components import Parts
-from p2ptrain.daemon.config import Config, for_others
+from p2ptrain.daemon.commands import DaemonCommands
+from p2ptrain.daemon.config import Config, without_training_rules
+from p2ptrain.daemon.contacts import PeerBook
 from p2ptrain.daemon.control_server import ControlServer
 from p2ptrain.daemon.driver import Driver
-from p2ptrain.daemon.effect_handlers import Sharing
-from p2ptrain.daemon.history import History, Presence
+from p2ptrain.daemon.effect_handlers import SharedFileFetcher
+from p2ptrain.daemon.history import History, PresenceTracker
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.journal import Header, Journal, setup_of
-from p2ptrain.daemon.logs import log_mistake, logger, nickname
+from p2ptrain.daemon.logs import log_loop_error, logger, nickname
 from p2ptrain.daemon.network import SwarmNetwork
-from p2ptrain.daemon.peer_book import PeerBook
 from p2ptrain.daemon.reachability import given_addresses
-from p2ptrain.daemon.recorder import Chronicle, Meter, Notes, Watching
-from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Senses
-from p2ptrain.daemon.resources.sensors import ThisComputer
-from p2ptrain.daemon.settings import Obeyed
-from p2ptrain.daemon.status import Overview
+from p2ptrain.daemon.recorder import NoteLog, ProgressMeter, ProgressRecorder, WatchFeed
+from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Sensors
+from p2ptrain.daemon.resources.sensors import SystemSensors
+from p2ptrain.daemon.settings import LiveSettings
+from p2ptrain.daemon.status import Components, StatusReporter
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, oldest_first
-from p2ptrain.daemon.trainer import NoTrainer, Trainer, trainer_setup
+from p2ptrain.daemon.trainer import NoTrainer, TrainerProcess, trainer_setup
 from p2ptrain.net.blobs.chunks import clear_parts
 from p2ptrain.net.channel.sockets import Background
-from p2ptrain.net.channel.traffic import Rates
+from p2ptrain.net.channel.traffic import TransferRates
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.node.node import Node
@@ -45,7 +44,7 @@ from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Contact
-from p2ptrain.protocol.signed_envelope import Codec, Sealer
+from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
 from p2ptrain.protocol.types import BlobId, Ref, Seconds
 from p2ptrain.strategy.contract import weighs_layers
 from p2ptrain.trainer.process.messages import Setup
@@ -62,7 +61,7 @@ class AlreadyRunningError(ConfigError):
 
 
 @contextlib.contextmanager
-def only_one(home: Home) -> Iterator[None]:
+def lock_home(home: Home) -> Iterator[None]:
     """Lock the home against a second daemon, or raise AlreadyRunningError."""
     lock = FileLock(home.lock)
     try:
@@ -77,7 +76,7 @@ def only_one(home: Home) -> Iterator[None]:
         lock.release()
 
 
-class Work(Enum):
+class StartMode(Enum):
     """The mode in which a daemon starts."""
 
     TRAIN = auto()
@@ -95,7 +94,7 @@ class Daemon:
         senses: the sensors for the resource policy; by default they read this computer.
 
     Attributes:
-        has_new_aim: whether the daemon stopped in order to restart with the swarm's new goal.
+        has_new_goal: whether the daemon stopped in order to restart with the swarm's new goal.
     """
 
     def __init__(
@@ -103,30 +102,32 @@ class Daemon:
         home: Home,
         folder: SwarmFolder,
         config: Config,
-        work: Work,
+        work: StartMode,
         started_by: str = "terminal",
-        trainer: Callable[[Setup, Callable[[Input], None], Callable[[str], None]], Trainer] = Trainer,
-        senses: Senses | None = None,
+        trainer: Callable[
+            [Setup, Callable[[Input], None], Callable[[str], None]], TrainerProcess
+        ] = TrainerProcess,
+        senses: Sensors | None = None,
     ) -> None:
         self._home = home
         self._folder = folder
         self._config = config
         self._work = work
         self._make_trainer = trainer
-        self._sensors = senses or ThisComputer(home.path)
+        self._sensors = senses or SystemSensors(home.path)
         self._identity = Identity.load(home.identity)
         self._manifest = folder.manifest()
-        self._notes = Notes()
+        self._notes = NoteLog()
         self._book = PeerBook(home.peers)
         self._background = Background()
         self._stopping = asyncio.Event()
-        self._skip_checkpoint = self.has_new_aim = False
+        self._skip_checkpoint = self.has_new_goal = False
         self._started_by = started_by
         self.name = self._config.name or nickname(self._identity.peer)
 
     async def run(self) -> None:
         """Run until stopped."""
-        asyncio.get_running_loop().set_exception_handler(log_mistake)
+        asyncio.get_running_loop().set_exception_handler(log_loop_error)
         self._listen_to_signals()
         self._build()
         has_started = False
@@ -137,7 +138,7 @@ class Daemon:
             await self._control.start()
             logger.info("started as %s in the swarm %s", self.name, self._manifest.name)
             self._driver.feed(inputs.Started(self._network.known(), self._held_blobs()))
-            if self._work is Work.PAUSED:
+            if self._work is StartMode.PAUSED:
                 self._enforcer.pause(PauseCommand())
             self._enforcer.start()
             has_started = True
@@ -146,7 +147,7 @@ class Daemon:
             self._recorder.start()
             self._background.start(self._stop_when_lost())
             # Only the user can restart an attached loop.
-            if self._make_trainer is Trainer and self._work is not Work.SERVE:
+            if self._make_trainer is TrainerProcess and self._work is not StartMode.SERVE:
                 self._background.start(self._restart_on_new_goal())
             await self._stopping.wait()
         finally:
@@ -159,7 +160,7 @@ class Daemon:
         await asyncio.sleep(ANNOUNCE_S)
         if not self._stopping.is_set():
             self.stop(now=False)
-            self.has_new_aim = True
+            self.has_new_goal = True
 
     async def _stop_when_lost(self) -> None:
         await self._control.lost()
@@ -170,17 +171,17 @@ class Daemon:
         folder, network, peer = self._folder, self._config.network, self._identity.peer
         membership, record = folder.membership(), folder.count_boot()
         addresses = given_addresses(network, network.port or record.port)
-        trains = self._work is not Work.SERVE
+        trains = self._work is not StartMode.SERVE
         name = self.name[: limits.NAME_CHARS_MAX]
         contact = Contact(membership.chain, addresses, name, __version__, trains)
         seed = secrets.randbits(62)
         setup = setup_of(self._manifest, peer, seed, contact)
-        codec = Codec(setup.rules.messages)
+        codec = MessageCodec(setup.rules.messages)
         header = Header(membership.swarm, peer, record.manifest, seed, contact)
         caps, book = self._config.limits, self._book
         self._network = SwarmNetwork(network, caps, folder, self._identity, contact, codec, book)
         self._journal = Journal(folder.journal, header)
-        meter = Meter(record.boots, self._journal)
+        meter = ProgressMeter(record.boots, self._journal)
         self._driver = Driver(
             Node(setup),
             Sealer(self._identity, membership.swarm, codec, record.boots),
@@ -195,12 +196,12 @@ class Daemon:
         self._trainer = (self._make_trainer if trains else NoTrainer)(options, self._driver.feed, logger.info)
         self._driver.trainer = self._trainer
         self._network.attach(self._driver)
-        self._shared_files = Sharing(self._network.transport, folder.files, self._driver.offended)
+        self._shared_files = SharedFileFetcher(self._network.transport, folder.files, self._driver.offended)
         self._network.transport.blobs.lasting = folder.files
         self._network.transport.blobs.missed = self._trainer.on_missed
         self._trainer.fetch = lambda wanted: self._background.start(self._shared_files.fetch(wanted))
         self._trainer.describe_data = self._network.describe_data
-        self._rates = Rates(self._network.transport.traffic)
+        self._rates = TransferRates(self._network.transport.traffic)
         self._enforcer = ResourceEnforcer(
             self._enforced_config(self._config),
             self._home.manners,
@@ -208,15 +209,15 @@ class Daemon:
             self._driver.feed,
             self._trainer,
             self._network.transport,
-            lambda: self._driver.node.duties.are_over(runtime.now()),
+            lambda: self._driver.node.trainer_lifetime.can_stop(runtime.now()),
             self._make_room,
         )
         self._build_control()
-        self._recorder = Chronicle(
+        self._recorder = ProgressRecorder(
             self._reporter.node,
             self._network.transport,
             meter,
-            Presence(record.boots),
+            PresenceTracker(record.boots),
             self._rates,
             self._watch_feed,
             History(folder.path, logger.warning) if trains else None,
@@ -230,7 +231,7 @@ class Daemon:
         self._driver.feed(inputs.Crowded())
 
     def _build_control(self) -> None:
-        parts = Parts(
+        parts = Components(
             home=self._home,
             folder=self._folder,
             here=self._identity.peer,
@@ -246,10 +247,10 @@ class Daemon:
             shared_files=self._shared_files,
         )
         self._notes.name_of = self._network.name_of
-        self._reporter = Overview(parts)
-        self._watch_feed = Watching(self._reporter.status, self._folder.path)
-        settings = Obeyed(self._home.config, self._config, self._apply_config)
-        commands = Commands(parts, self._reporter, self._watch_feed, settings, self.stop)
+        self._reporter = StatusReporter(parts)
+        self._watch_feed = WatchFeed(self._reporter.status, self._folder.path)
+        settings = LiveSettings(self._home.config, self._config, self._apply_config)
+        commands = DaemonCommands(parts, self._reporter, self._watch_feed, settings, self.stop)
         self._control = ControlServer(commands, self._home.control, parts.started_at, self._started_by)
 
     def _apply_config(self, config: Config) -> None:
@@ -258,7 +259,7 @@ class Daemon:
 
     def _enforced_config(self, config: Config) -> Config:
         """Return the settings to enforce. A bootstrap node only has network rules."""
-        return for_others(config) if self._work is Work.SERVE else config
+        return without_training_rules(config) if self._work is StartMode.SERVE else config
 
     async def _listen(self) -> None:
         try:
@@ -299,7 +300,7 @@ class Daemon:
 
     def stop(self, *, now: bool) -> None:
         """Request a shutdown. With `now`, skip the final checkpoint."""
-        self._skip_checkpoint, self.has_new_aim = now, False
+        self._skip_checkpoint, self.has_new_goal = now, False
         self._stopping.set()
 
     def _on_signal(self) -> None:

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 from p2ptrain.control.formatting import human_seconds
 from p2ptrain.daemon.effect_handlers import Blinder, delete_temporary_files, reduce
-from p2ptrain.daemon.pipeline_stage import Answer, stage
+from p2ptrain.daemon.pipeline_stage import StageReply, stage
 from p2ptrain.daemon.runtime import now
 from p2ptrain.net.blobs.fetch import Liars, fetch_from_any
 from p2ptrain.net.channel.sockets import Background
@@ -39,7 +39,7 @@ from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.signed_envelope import VERSION, Opener, Sealer, version_of
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, count, short
-from p2ptrain.trainer.process.messages import Command, Export, Import, Name
+from p2ptrain.trainer.process.messages import Command, ExportRowNames, ExportValues, ImportValues
 
 SILENT_S: Seconds = 300.0
 """A trainer that is silent this long has hung, or is slower than the user expects (guess)."""
@@ -52,12 +52,12 @@ class TrainerPort(Protocol):
 
     async def accept(self, blob: Any) -> str: ...
 
-    async def move(self, command: Export | Import | Name) -> int: ...
+    async def move(self, command: ExportValues | ImportValues | ExportRowNames) -> int: ...
 
-    def start_stage(self, effect: Stage, put: Callable[[Answer | None], None]) -> bool: ...
+    def start_stage(self, effect: Stage, put: Callable[[StageReply | None], None]) -> bool: ...
 
 
-class Recorder(Protocol):
+class InputRecorder(Protocol):
     def record(self, at: Seconds, event: Input, effects: list[Effect]) -> None: ...
 
 
@@ -78,7 +78,7 @@ class Driver:
         node: Node,
         sealer: Sealer,
         opener: Opener,
-        journal: Recorder,
+        journal: InputRecorder,
         blobs: Path,
         remember: Callable[[PeerId, bytes], None],
         note: Callable[[Note], None],
@@ -304,12 +304,12 @@ class Driver:
         self._background.start(self._blinder.blind(effect, self.trainer, self.feed))
 
     def _reduce(self, effect: Reduce) -> None:
-        self._background.start(reduce(effect, self.transport.flows, self.trainer, self._blobs, self.feed))
+        self._background.start(reduce(effect, self.transport.streams, self.trainer, self._blobs, self.feed))
 
     def _stage(self, effect: Stage) -> None:
         halts = self._halts
-        flows, trainer = self.transport.flows, self.trainer
-        self._background.start(stage(effect, flows, trainer, self.feed, lambda: self._halts != halts))
+        streams, trainer = self.transport.streams, self.trainer
+        self._background.start(stage(effect, streams, trainer, self.feed, lambda: self._halts != halts))
 
     def _halt(self, effect: Halt) -> None:
         self._halts += 1

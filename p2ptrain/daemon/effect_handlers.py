@@ -12,11 +12,11 @@ import numpy as np
 
 from p2ptrain.control.formatting import human_bytes
 from p2ptrain.daemon.logs import logger
-from p2ptrain.daemon.resources.state import DISK_FREE_MIN
-from p2ptrain.daemon.ring_allreduce import Numbers, Place, RingError, average, refuse
+from p2ptrain.daemon.resources.readings import DISK_FREE_MIN
+from p2ptrain.daemon.ring_allreduce import RingError, RingPosition, Values, average, refuse
 from p2ptrain.daemon.runtime import now
 from p2ptrain.net.blobs.fetch import fetch_from_any
-from p2ptrain.net.streams import Flows
+from p2ptrain.net.streams import Streams
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.blinding import Blinding
 from p2ptrain.protocol.effects import Blind, Reduce
@@ -25,7 +25,7 @@ from p2ptrain.protocol.inputs import Input, LearnFailed, Published, Reduced, Red
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 from p2ptrain.trainer.data.row_names import pack, unpack
-from p2ptrain.trainer.process.messages import Export, Import, Name, Wanted
+from p2ptrain.trainer.process.messages import ExportRowNames, ExportValues, FileRequest, ImportValues
 from p2ptrain.trainer.weights.blobs import FolderBlobs
 
 NAMES_SUFFIX = ".names"
@@ -47,7 +47,7 @@ RETRY_MAX_S: Seconds = 5.0
 class FileMover(Protocol):
     """See `Trainer.move`."""
 
-    async def move(self, command: Export | Import | Name) -> int: ...
+    async def move(self, command: ExportValues | ImportValues | ExportRowNames) -> int: ...
 
 
 class Blinder:
@@ -76,7 +76,7 @@ class Blinder:
                 return unpack(content)
         file = self._folder / f"own{NAMES_SUFFIX}"
         try:
-            await trainer.move(Name(effect.tag, str(file)))
+            await trainer.move(ExportRowNames(effect.tag, str(file)))
             return unpack(file.read_bytes())
         finally:
             file.unlink(missing_ok=True)
@@ -86,14 +86,14 @@ class Blinder:
 
 
 async def reduce(
-    effect: Reduce, flows: Flows, trainer: FileMover, folder: Path, feed: Callable[[Input], None]
+    effect: Reduce, streams: Streams, trainer: FileMover, folder: Path, feed: Callable[[Input], None]
 ) -> None:
     """Export values from the trainer to a file, average it over a ring, and import the result."""
     if not RING_NAME.fullmatch(effect.name):
         return feed(ReduceFailed(effect.tag, "invalid ring name"))
     started, file = now(), folder / f"{effect.name}{RING_SUFFIX}"
     try:
-        await _reduce(effect, flows, trainer, file)
+        await _reduce(effect, streams, trainer, file)
     except RingError as error:
         feed(ReduceFailed(effect.tag, error.message, error.silent))
     except P2PTrainError as error:
@@ -107,22 +107,22 @@ async def reduce(
             file.unlink()
 
 
-async def _reduce(effect: Reduce, flows: Flows, trainer: FileMover, file: Path) -> None:
-    group, me = effect.group, flows.me
+async def _reduce(effect: Reduce, streams: Streams, trainer: FileMover, file: Path) -> None:
+    group, me = effect.group, streams.me
     distinct = len(dict.fromkeys(group)) == len(group)
     if not distinct or len(group) < 2 or me not in group:
         raise RingError("invalid ring for this peer")
-    position = Place(group, group.index(me), effect.name, effect.silence_s, effect.ranges)
+    position = RingPosition(group, group.index(me), effect.name, effect.silence_s, effect.ranges)
     try:
-        await trainer.move(Export(effect.tag, effect.ref, str(file), effect.ranges))
+        await trainer.move(ExportValues(effect.tag, effect.ref, str(file), effect.ranges))
     except P2PTrainError as error:
-        refuse(flows, position, error.message)
+        refuse(streams, position, error.message)
         raise
-    await average(flows, position, _mapped(file), effect.weight)
-    await trainer.move(Import(effect.tag, effect.out, str(file), effect.ranges))
+    await average(streams, position, _mapped(file), effect.weight)
+    await trainer.move(ImportValues(effect.tag, effect.out, str(file), effect.ranges))
 
 
-def _mapped(file: Path) -> Numbers:
+def _mapped(file: Path) -> Values:
     return np.memmap(file, np.float32, "r+") if file.stat().st_size else np.zeros(0, np.float32)
 
 
@@ -132,7 +132,7 @@ def delete_temporary_files(folder: Path) -> None:
         leftover.unlink(missing_ok=True)
 
 
-class Sharing:
+class SharedFileFetcher:
     """Fetches shared files that the trainer lacks from connected members (`trainer/swarm_files.py`)."""
 
     def __init__(
@@ -146,7 +146,7 @@ class Sharing:
         """A description of the file that training is waiting for, or an empty string."""
         return next(iter(self._waiting.values()), "")
 
-    async def fetch(self, wanted: Wanted) -> None:
+    async def fetch(self, wanted: FileRequest) -> None:
         """Retry until the file has arrived."""
         if wanted.blob in self._waiting:
             return
@@ -159,7 +159,7 @@ class Sharing:
             retries += 1
         del self._waiting[wanted.blob]
 
-    async def _attempt(self, wanted: Wanted, what: str) -> str:
+    async def _attempt(self, wanted: FileRequest, what: str) -> str:
         """Return the reason for failure, or an empty string on success."""
         self._waiting[wanted.blob] = f"fetching {what} from members"
         if (self._folder / wanted.blob).exists():

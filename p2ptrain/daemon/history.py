@@ -21,7 +21,7 @@ from p2ptrain.node.view import PeerView
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.errors import ConfigError
 
-EVENTS = ("restarted", "adopted", "caught_up", "result")
+LINEAGE_EVENTS = ("restarted", "adopted", "caught_up", "result")
 
 TURNS_MAX = 5_000
 """Older turns are deleted (guess)."""
@@ -45,7 +45,7 @@ POINTS_MAX = 20_000
 WAITING_MAX = 100
 """Entries queued for a slow disk; further ones are dropped."""
 
-GATHER_S = 5.0
+BATCH_S = 5.0
 """Writes are batched this long to let the disk idle. A crash loses this much of the curve."""
 
 BUSY_S = 5.0
@@ -59,7 +59,7 @@ CORRUPTION_CODES = (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLIT
 
 T = TypeVar("T", bound=Struct)
 
-Entry = Point | Turn | Sighting
+HistoryEntry = Point | Turn | Sighting
 
 
 def turn_of(note: Note, time: float, boot: int, step: int) -> Turn:
@@ -85,7 +85,7 @@ class _LastSeen(Struct):
     samples: int
 
 
-class Presence:
+class PresenceTracker:
     """Detects members that connect, disconnect or make progress."""
 
     def __init__(self, boot: int) -> None:
@@ -118,7 +118,7 @@ class Presence:
         return True
 
 
-class Table(Generic[T]):
+class StructTable(Generic[T]):
     """Stores structs as rows, with a column per field. Older files may lack newer columns.
 
     Methods raise sqlite3.Error if the table is damaged or has another schema.
@@ -165,9 +165,9 @@ class Table(Generic[T]):
         return connection.execute(f"SELECT {names} FROM {self._name} ORDER BY id {order}")  # noqa: S608 - constants
 
 
-_POINTS = Table("points", Point)
-_TURNS = Table("turns", Turn)
-_SIGHTINGS = Table("sightings", Sighting)
+_POINTS = StructTable("points", Point)
+_TURNS = StructTable("turns", Turn)
+_SIGHTINGS = StructTable("sightings", Sighting)
 
 
 class History:
@@ -177,7 +177,7 @@ class History:
         self._folder = folder
         self._warn = warn
         self._points_max = points_max
-        self._queue: SimpleQueue[Entry] = SimpleQueue()
+        self._queue: SimpleQueue[HistoryEntry] = SimpleQueue()
         self._closing = threading.Event()
         self._connection: sqlite3.Connection | None = None
         self._corruptions = 0
@@ -185,7 +185,7 @@ class History:
         self._thread = threading.Thread(target=self._write, name="history", daemon=True)
         self._thread.start()
 
-    def add(self, entry: Entry) -> None:
+    def add(self, entry: HistoryEntry) -> None:
         """Queue an entry without blocking."""
         if self._queue.qsize() < WAITING_MAX:
             self._queue.put(entry)
@@ -199,14 +199,14 @@ class History:
         """Write until closed. A corrupt file is set aside; if the new one fails too, writing stops."""
         closing = False
         while not closing:
-            closing = self._closing.wait(GATHER_S)
+            closing = self._closing.wait(BATCH_S)
             entries = [self._queue.get() for _ in range(self._queue.qsize())]
             if entries and not self._commit(entries):
                 self._commit(entries)
         if self._connection is not None:
             self._connection.close()
 
-    def _commit(self, entries: list[Entry]) -> bool:
+    def _commit(self, entries: list[HistoryEntry]) -> bool:
         """Write entries. Return False if the file was corrupt and the caller should retry with a new one.
 
         A full disk or a locked file does no damage: entries are dropped until it is resolved.
@@ -233,7 +233,7 @@ class History:
         self._has_gap = False
         return True
 
-    def _insert(self, connection: sqlite3.Connection, entry: Entry) -> None:
+    def _insert(self, connection: sqlite3.Connection, entry: HistoryEntry) -> None:
         if isinstance(entry, Turn):
             last = _TURNS.insert(connection, entry)
             connection.execute("DELETE FROM turns WHERE id <= ?", (last - TURNS_MAX,))
@@ -286,7 +286,7 @@ def read_sightings(folder: Path) -> list[Sighting]:
     return _read(folder, _SIGHTINGS)
 
 
-def _read(folder: Path, table: Table[T]) -> list[T]:
+def _read(folder: Path, table: StructTable[T]) -> list[T]:
     path = folder / FILE
     if not path.exists():
         raise ConfigError("there is no history yet", "`p2ptrain start` creates one")

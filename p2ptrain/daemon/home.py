@@ -19,7 +19,7 @@ import platformdirs
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import clean
-from p2ptrain.strategies import is_place
+from p2ptrain.strategies import is_import_path
 from p2ptrain.trainer.process.attach import TASK
 
 VARIABLE = "P2PTRAIN_HOME"
@@ -77,12 +77,12 @@ def modules_of(manifest: Manifest) -> dict[str, str]:
     found = {}
     if ":" in manifest.task and not manifest.task.startswith(TASK):
         found["task"] = manifest.task
-    if is_place(manifest.strategy):
+    if is_import_path(manifest.strategy):
         found["strategy"] = manifest.strategy
     return found
 
 
-def unnamed(module: str, option: str) -> ManifestError:
+def untrusted_module_error(module: str, option: str) -> ManifestError:
     """Return the error for a module that the user has not allowed with `option`."""
     return ManifestError(
         f"this would run the module `{clean(module)}` on this computer",

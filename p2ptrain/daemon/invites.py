@@ -16,14 +16,14 @@ from msgspec import Meta, Struct
 
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.addresses import VIA, parse_address
-from p2ptrain.net.members.invite import SEED_BYTES, Door, Invite, create_invite, decode_invite
+from p2ptrain.net.members.invite import SEED_BYTES, EntryPoint, Invite, create_invite, decode_invite
 from p2ptrain.net.members.state import read_state
 from p2ptrain.net.trust.certificates import Role, SwarmVerifier, wall_clock
 from p2ptrain.net.trust.identity import read_private, write_private
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, RemoteProtocolError
 from p2ptrain.protocol.messages import Contact
-from p2ptrain.protocol.signed_envelope import Codec, Opener
+from p2ptrain.protocol.signed_envelope import MessageCodec, Opener
 from p2ptrain.protocol.types import PeerId, short
 
 INVITES_MAX = 1024
@@ -33,7 +33,7 @@ FORGET_AFTER = timedelta(days=30)
 """How long an expired invite stays listed (guess)."""
 
 
-class Made(Struct, frozen=True):
+class InviteRecord(Struct, frozen=True):
     """A stored invite: its public key, its expiry as a Unix timestamp, and its allowed uses."""
 
     key: Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -41,7 +41,7 @@ class Made(Struct, frozen=True):
     uses: int
 
 
-class Listed(Struct, frozen=True):
+class InviteView(Struct, frozen=True):
     """An invite as listed to the user. `state` is `open`, `used up`, `expired` or `revoked`."""
 
     id: str
@@ -74,8 +74,8 @@ class Invites:
             ConfigError: the root key is on another computer.
         """
         root, now = self._folder.need_root("ask the swarm's founder for an invite"), wall_clock()
-        entry_points = doors(self._folder, here, addresses, absent)
-        invite = create_invite(root, secrets.token_bytes(SEED_BYTES), now + life, uses, role, entry_points)
+        points = entry_points(self._folder, here, addresses, absent)
+        invite = create_invite(root, secrets.token_bytes(SEED_BYTES), now + life, uses, role, points)
         self.remember(invite, now)
         return invite
 
@@ -83,10 +83,10 @@ class Invites:
         """Record an invite, and forget those that expired long ago."""
         since = int((now - FORGET_AFTER).timestamp())
         kept = [record for record in self._all() if record.expires > since][1 - INVITES_MAX :]
-        kept.append(Made(invite.key, invite.expires, invite.uses))
+        kept.append(InviteRecord(invite.key, invite.expires, invite.uses))
         write_private(self._path, msgspec.msgpack.encode(kept))
 
-    def listed(self, now: datetime) -> list[Listed]:
+    def listed(self, now: datetime) -> list[InviteView]:
         """Return all invites, newest first."""
         admission = self._folder.admission()
         used = {record.key: admission.book.uses(record.key) if admission else 0 for record in self._all()}
@@ -122,20 +122,20 @@ class Invites:
     def _revoked(self) -> frozenset[bytes]:
         return frozenset(read_state(self._folder.membership().root_key, self._folder.state()).invites)
 
-    def _all(self) -> list[Made]:
+    def _all(self) -> list[InviteRecord]:
         if not self._path.exists():
             return []
         try:
-            return msgspec.msgpack.decode(read_private(self._path), type=list[Made])
+            return msgspec.msgpack.decode(read_private(self._path), type=list[InviteRecord])
         except (OSError, msgspec.DecodeError, UnicodeDecodeError):
             raise ConfigError(
                 f"{self._path} is damaged", "delete it: invites stay valid but are no longer listed"
             ) from None
 
 
-def doors(
+def entry_points(
     folder: SwarmFolder, here: PeerId, addresses: Sequence[str], absent: Collection[PeerId] = ()
-) -> tuple[Door, ...]:
+) -> tuple[EntryPoint, ...]:
     """Return up to eight addresses at which new members can join, bootstrap nodes first.
 
     Every issuer gets one address before any gets a second, so the invite survives the loss of any issuer.
@@ -166,7 +166,7 @@ class _Issuer(Struct, frozen=True):
 def _delegates(folder: SwarmFolder) -> Iterator[_Issuer]:
     membership = folder.membership()
     delegates = read_state(membership.root_key, folder.state()).delegates
-    opener = Opener(SwarmVerifier(membership.root, lambda _: False), membership.swarm, Codec())
+    opener = Opener(SwarmVerifier(membership.root, lambda _: False), membership.swarm, MessageCodec())
     for raw in folder.contacts():
         with suppress(RemoteProtocolError):
             contact = opener.open_statement(raw)
@@ -174,21 +174,21 @@ def _delegates(folder: SwarmFolder) -> Iterator[_Issuer]:
                 yield _Issuer(contact.sender, contact.message.addresses, contact.message.trains)
 
 
-def _entry_points_of(issuer: _Issuer) -> list[Door]:
+def _entry_points_of(issuer: _Issuer) -> list[EntryPoint]:
     """Return an issuer's addresses, public ones first."""
     found = []
     for text in issuer.addresses:
         with suppress(ValueError):
             found.append(parse_address(text))
     found.sort(key=lambda address: not ipaddress.ip_address(address.host).is_global)
-    return [Door(*address, issuer.peer) for address in found]
+    return [EntryPoint(*address, issuer.peer) for address in found]
 
 
-def _view(record: Made, used: int, revoked: bool, now: datetime) -> Listed:
+def _view(record: InviteRecord, used: int, revoked: bool, now: datetime) -> InviteView:
     until = datetime.fromtimestamp(record.expires, UTC)
     left = max(0, record.uses - used)
     state = "revoked" if revoked else "expired" if now >= until else "open" if left else "used up"
-    return Listed(
+    return InviteView(
         id=short(PeerId(record.key)),
         state=state,
         uses=record.uses,

@@ -15,19 +15,19 @@ import msgspec
 from msgspec import Struct
 
 from p2ptrain import strategies
-from p2ptrain.daemon.home import unnamed
+from p2ptrain.daemon.home import untrusted_module_error
 from p2ptrain.daemon.logs import logger
-from p2ptrain.node.node import Node, Setup
+from p2ptrain.node.node import Node, NodeSetup
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Effect, digest
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.manifest import Manifest, decode_manifest, read_settings
 from p2ptrain.protocol.messages import Contact
-from p2ptrain.protocol.signed_envelope import Codec, Opener
+from p2ptrain.protocol.signed_envelope import MessageCodec, Opener
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, SwarmId, clean
-from p2ptrain.strategies import is_place
-from p2ptrain.swarm.report_gossip import SpreadConfig
+from p2ptrain.strategies import is_import_path
+from p2ptrain.swarm.report_gossip import ReportGossipConfig
 
 _LENGTH = struct.Struct(">I")
 DIGEST_BYTES = 8
@@ -87,7 +87,7 @@ _Plain = (
 )
 
 
-class Entry(Struct, frozen=True, array_like=True):
+class JournalEntry(Struct, frozen=True, array_like=True):
     """One input and a digest of its effects."""
 
     now: Seconds
@@ -103,17 +103,17 @@ class Divergence(Struct, frozen=True):
     event: str
 
 
-def setup_of(manifest: Manifest, me: PeerId, seed: int, contact: Contact | None) -> Setup:
+def setup_of(manifest: Manifest, me: PeerId, seed: int, contact: Contact | None) -> NodeSetup:
     """Build a node's setup. Raise ManifestError if the strategy or a setting is unknown."""
     rules = strategies.load(manifest.strategy)
-    return Setup(
+    return NodeSetup(
         me=me,
         manifest=manifest,
         rules=rules,
         settings=strategies.settings(rules, manifest),
         seed=seed,
         contact=contact,
-        spread=read_settings(SpreadConfig, manifest.spread_config, "report gossip"),
+        spread=read_settings(ReportGossipConfig, manifest.spread_config, "report gossip"),
     )
 
 
@@ -131,7 +131,7 @@ class Journal:
     def record(self, now: Seconds, event: Input, effects: list[Effect]) -> None:
         if self._file is None:
             return
-        self._write(Entry(now, _pack(event), effects_digest(effects)))
+        self._write(JournalEntry(now, _pack(event), effects_digest(effects)))
 
     def close(self) -> None:
         file, self._file = self._file, None
@@ -139,7 +139,7 @@ class Journal:
             with contextlib.suppress(OSError):
                 file.close()
 
-    def _write(self, value: Header | Entry) -> None:
+    def _write(self, value: Header | JournalEntry) -> None:
         assert self._file is not None
         data = self._encoder.encode(value)
         self._left -= _LENGTH.size + len(data)
@@ -168,14 +168,14 @@ def replay(path: Path, trusted: Collection[str] = ()) -> tuple[int, list[Diverge
     try:
         header = msgspec.msgpack.decode(next(frames), type=Header)
         manifest = decode_manifest(header.manifest)
-        if is_place(manifest.strategy) and manifest.strategy not in trusted:
-            raise unnamed(manifest.strategy, f"--trust {clean(manifest.strategy)}")
+        if is_import_path(manifest.strategy) and manifest.strategy not in trusted:
+            raise untrusted_module_error(manifest.strategy, f"--trust {clean(manifest.strategy)}")
         setup = setup_of(manifest, header.me, header.seed, header.contact)
         node = Node(setup)
-        opener = Opener(_TrustingVerifier(), header.swarm, Codec(setup.rules.messages))
+        opener = Opener(_TrustingVerifier(), header.swarm, MessageCodec(setup.rules.messages))
         count, divergences = 0, []
         for frame in frames:
-            entry = msgspec.msgpack.decode(frame, type=Entry)
+            entry = msgspec.msgpack.decode(frame, type=JournalEntry)
             effects = node.handle(entry.now, _unpack(entry.event, opener))
             if effects_digest(effects) != entry.effects:
                 divergences.append(Divergence(count, entry.now, type(entry.event).__name__.lstrip("_")))
@@ -191,7 +191,7 @@ def events(path: Path) -> Iterator[tuple[Seconds, Any]]:
     next(frames, b"")
     try:
         for frame in frames:
-            entry = msgspec.msgpack.decode(frame, type=Entry)
+            entry = msgspec.msgpack.decode(frame, type=JournalEntry)
             yield entry.now, entry.event
     except msgspec.DecodeError:
         raise ConfigError(f"{path} is not a journal, or is from another version") from None

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from aiohttp import web
 
 from p2ptrain.control.api import Done, Finding, JoinRequest, Requests
-from p2ptrain.daemon.config import Network
+from p2ptrain.daemon.config import NetworkSettings
 from p2ptrain.daemon.doctor.findings import skipped
 from p2ptrain.daemon.doctor.reachability import lan
 from p2ptrain.daemon.logs import logger, nickname
@@ -19,7 +19,7 @@ from p2ptrain.net.channel.sockets import Background
 from p2ptrain.net.lan.interfaces import Interface, usable_interfaces
 from p2ptrain.net.members.admission import Admission, JoinRefusedError, Refusal
 from p2ptrain.net.members.join import Welcome
-from p2ptrain.net.members.join_request import Visitor, Visitors
+from p2ptrain.net.members.join_request import Applicant, JoinRequestServer
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import Role
 from p2ptrain.protocol import limits
@@ -27,11 +27,10 @@ from p2ptrain.protocol.errors import ControlError, P2PTrainError
 from p2ptrain.protocol.types import PeerId, SwarmId, peer_text
 
 if TYPE_CHECKING:
-    from p2ptrain.net.lan.discovery import Lan
-    from p2ptrain.net.lan.records import Visible
+    from p2ptrain.net.lan.discovery import LanDiscovery, SwarmListing
 
 
-class Doorkeeper:
+class JoinApproval:
     """Holds join requests until the user approves them.
 
     Args:
@@ -51,7 +50,7 @@ class Doorkeeper:
         self._admission = admission
         self._refused = refused
         self._introductions = introductions
-        self._applicants = Visitors(here, self._welcome, self.is_open, self._log_request)
+        self._applicants = JoinRequestServer(here, self._welcome, self.is_open, self._log_request)
 
     def routes(self) -> list[web.RouteDef]:
         return self._applicants.routes()
@@ -78,7 +77,7 @@ class Doorkeeper:
         logger.info("admitted %s from %s", nickname(applicant.peer), applicant.address)
         return Done(f"admitted {nickname(applicant.peer)}")
 
-    def _log_request(self, applicant: Visitor) -> None:
+    def _log_request(self, applicant: Applicant) -> None:
         logger.info(
             "%s asks to join from %s with the code %s: `p2ptrain swarm admit %s`",
             nickname(applicant.peer),
@@ -101,12 +100,12 @@ class Doorkeeper:
         return Welcome(membership, record.manifest, record.manifest_signature, contacts)
 
 
-def interfaces_of(config: Network) -> tuple[Interface, ...]:
+def interfaces_of(config: NetworkSettings) -> tuple[Interface, ...]:
     """Return the interfaces that the settings allow for local discovery."""
     return usable_interfaces(str(ipaddress.ip_address(config.listen)) if config.listen else "")
 
 
-class Nearby:
+class LanService:
     """Runs local discovery and passes the members it finds to the transport.
 
     Args:
@@ -116,7 +115,7 @@ class Nearby:
 
     def __init__(
         self,
-        config: Network,
+        config: NetworkSettings,
         swarm: SwarmId,
         peer: PeerId,
         transport: Transport,
@@ -129,7 +128,7 @@ class Nearby:
         self._swarm = swarm
         self._peer = peer
         self._transport = transport
-        self._lan: Lan | None = None
+        self._lan: LanDiscovery | None = None
         self._background = Background()
 
     @property
@@ -157,9 +156,9 @@ class Nearby:
         """Start discovery. The transport must already be listening."""
         if not self._config.lan or self._is_loopback:
             return
-        from p2ptrain.net.lan.discovery import Lan  # zeroconf takes 4 MB
+        from p2ptrain.net.lan.discovery import LanDiscovery  # zeroconf takes 4 MB
 
-        self._lan = Lan(
+        self._lan = LanDiscovery(
             self._swarm,
             self._peer,
             self._transport.port,
@@ -178,10 +177,10 @@ class Nearby:
         """Wait until the announcement is withdrawn, which takes 0.3 s."""
         await self._background.cancel()
 
-    def _announcement(self) -> "Visible | None":
-        from p2ptrain.net.lan.records import Visible
+    def _announcement(self) -> "SwarmListing | None":
+        from p2ptrain.net.lan.discovery import SwarmListing
 
-        return Visible(*self._title) if self._is_visible() else None
+        return SwarmListing(*self._title) if self._is_visible() else None
 
     @property
     def _is_loopback(self) -> bool:

@@ -50,7 +50,7 @@ jay kite koala lark lynx mole moose newt otter owl panda quail raven robin seal 
 """
 
 
-class Recent(Generic[T]):
+class RingBuffer(Generic[T]):
     """A thread-safe ring buffer for readers at any speed. `count` is the total number of items added."""
 
     def __init__(self, capacity: int) -> None:
@@ -70,17 +70,19 @@ class Recent(Generic[T]):
             return self.count, tuple(islice(self._items, old, None))
 
 
-class OneLine(logging.Formatter):
+class EscapingFormatter(logging.Formatter):
     """Escapes unprintable characters. Only tracebacks span several lines, which are indented."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
-        return visible(super().formatMessage(record))
+        return escape_unprintable(super().formatMessage(record))
 
     def formatException(self, ei: Any) -> str:  # noqa: N802
-        return "\n".join("    " + visible(line) for line in super().formatException(ei).split("\n"))
+        return "\n".join(
+            "    " + escape_unprintable(line) for line in super().formatException(ei).split("\n")
+        )
 
 
-def visible(text: str) -> str:
+def escape_unprintable(text: str) -> str:
     """Escape line breaks, colour codes and other unprintable characters."""
     return "".join(
         one if one.isprintable() else one.encode("unicode_escape", "backslashreplace").decode()
@@ -88,11 +90,11 @@ def visible(text: str) -> str:
     )
 
 
-events: Recent[Event] = Recent(EVENTS_KEPT)
+events: RingBuffer[Event] = RingBuffer(EVENTS_KEPT)
 """Process-wide, like the logger."""
 
 
-class Keeper(logging.Handler):
+class EventHandler(logging.Handler):
     """Adds each record to `events`. Records of notes carry the extras `event` and `sentence`."""
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -102,12 +104,12 @@ class Keeper(logging.Handler):
             return self.handleError(record)
         if record.exc_info:
             text = f"{text}: {record.exc_info[1]!r}"
-        name, text = getattr(record, "event", ""), visible(text[:EVENT_CHARS_MAX])
+        name, text = getattr(record, "event", ""), escape_unprintable(text[:EVENT_CHARS_MAX])
         level = "info" if name in ACTIVITY else _level(record.levelno)
         events.add(Event(events.count + 1, record.created, level, name, text))
 
 
-class Brief(OneLine):
+class ConsoleFormatter(EscapingFormatter):
     """Formats a record as one readable sentence, without its traceback."""
 
     def format(self, record: logging.LogRecord) -> str:
@@ -117,7 +119,7 @@ class Brief(OneLine):
         return super().format(brief)
 
 
-def log_mistake(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+def log_loop_error(_: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
     """Log an exception that reached the event loop. The daemon keeps running."""
     error = context.get("exception")
     text = f"internal error: {error!r}" if error else str(context["message"])
@@ -132,7 +134,7 @@ def _level(number: int) -> Literal["debug", "info", "warning", "error"]:
     return "info" if number >= logging.INFO else "debug"
 
 
-class Files(RotatingFileHandler):
+class LogFileHandler(RotatingFileHandler):
     """Keeps appending if rotation fails, as it does on Windows while the file is being read."""
 
     def doRollover(self) -> None:  # noqa: N802
@@ -146,15 +148,15 @@ class Files(RotatingFileHandler):
 def open_log(path: Path, *, console: int | None) -> None:
     """Log everything to the file, and from level `console` upwards to the terminal unless that is None."""
     logging.raiseExceptions = False  # a full disk must not fill the terminal
-    file = Files(path, "a", FILE_BYTES_MAX, FILES_KEPT, encoding="utf-8", delay=True)
-    file.setFormatter(OneLine(FORMAT))
+    file = LogFileHandler(path, "a", FILE_BYTES_MAX, FILES_KEPT, encoding="utf-8", delay=True)
+    file.setFormatter(EscapingFormatter(FORMAT))
     logger.addHandler(file)
-    logger.addHandler(Keeper())
+    logger.addHandler(EventHandler())
     logger.setLevel(logging.DEBUG)
     logger.propagate = False
     if console is not None:
         terminal = logging.StreamHandler(sys.stderr)
-        terminal.setFormatter(Brief("%(asctime)s %(message)s", "%H:%M:%S"))
+        terminal.setFormatter(ConsoleFormatter("%(asctime)s %(message)s", "%H:%M:%S"))
         terminal.setLevel(console)
         logger.addHandler(terminal)
 

@@ -11,9 +11,15 @@ from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.channel.server import JOIN_PATH
 from p2ptrain.net.members.admission import Admission, AdmissionBook
-from p2ptrain.net.members.join import WELCOME_BYTES_MAX, Reception
-from p2ptrain.net.members.renewal import LOOK_EVERY_S, RenewalDesk, Renewer, ask_for_renewal
-from p2ptrain.net.members.state import Spreading, StateKeeper, SwarmState
+from p2ptrain.net.members.join import (
+    RENEWAL_CHECK_S,
+    WELCOME_BYTES_MAX,
+    JoinServer,
+    RenewalServer,
+    Renewer,
+    ask_for_renewal,
+)
+from p2ptrain.net.members.state import StateGossip, SwarmState, SwarmStateStore
 from p2ptrain.net.reach.client import ask
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import Issuer, Root, is_ahead, is_due
@@ -38,7 +44,7 @@ CLAIM_EVERY_S: Seconds = 60.0
 """How often an invited issuer asks the founder to confirm it (guess)."""
 
 
-class Issuing:
+class IssuerRole:
     """Maintains this node's right to admit and renew members, by its own issuer key or by delegation.
 
     On the computer with the root key, it renews that right for the delegates too.
@@ -194,7 +200,7 @@ class MembershipManager:
         clock: Clock = wall_clock,
     ) -> None:
         self._transport: Transport
-        self._reception: Reception
+        self._reception: JoinServer
         self._folder = folder
         self._identity = identity
         self._me = identity.peer
@@ -207,12 +213,14 @@ class MembershipManager:
             own, self._issuers, self._request_renewal, self._on_renewal, logger.info, clock
         )
         self._on_revoked = on_revoked
-        self._keeper = StateKeeper(own.root_key, folder.state(), self._save_state, self._state_changed)
+        self._keeper = SwarmStateStore(own.root_key, folder.state(), self._save_state, self._state_changed)
         self._known_revoked = self._keeper.revoked
-        self._state_gossip = Spreading(self._keeper, offended)
-        self._issuer_role = Issuing(folder, identity, lambda: self._keeper.state, self._slots, refused, clock)
+        self._state_gossip = StateGossip(self._keeper, offended)
+        self._issuer_role = IssuerRole(
+            folder, identity, lambda: self._keeper.state, self._slots, refused, clock
+        )
         self._issuer_role.decided = self.reload
-        self._desk = RenewalDesk(self.admission)
+        self._desk = RenewalServer(self.admission)
         self._wake = asyncio.Event()
         self.changed = asyncio.Event()
         self._rejections = Rejections()
@@ -225,7 +233,7 @@ class MembershipManager:
     def routes(self) -> list[web.RouteDef]:
         return [*self._desk.routes(), *self._state_gossip.routes()]
 
-    def attach(self, transport: Transport, reception: Reception) -> None:
+    def attach(self, transport: Transport, reception: JoinServer) -> None:
         """Finish construction. Call this before using the network."""
         self._transport = self._state_gossip.line = transport
         transport.state_name = lambda: self._state_gossip.name
@@ -288,7 +296,7 @@ class MembershipManager:
         self.changed.set()
         self._issuer_role.refresh()
         self._desk.admission = self._reception.admission = self.admission
-        self._transport.admit_strangers(self.admission is not None)
+        self._transport.accept_non_members(self.admission is not None)
         self._wake.set()
 
     def _expelled(self, revoked: frozenset[PeerId]) -> Iterator[PeerId]:
@@ -317,7 +325,7 @@ class MembershipManager:
                 delay_s = await self._renewer.step()
             except (OSError, P2PTrainError) as error:  # from local files
                 logger.error("certificates could not be renewed: %s", error)
-                delay_s = LOOK_EVERY_S
+                delay_s = RENEWAL_CHECK_S
             delay_s = delay_s if self._claim is None else min(delay_s, CLAIM_EVERY_S)
             with suppress(TimeoutError):
                 async with asyncio.timeout(delay_s):

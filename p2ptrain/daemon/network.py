@@ -6,28 +6,26 @@ from msgspec.structs import replace
 
 from p2ptrain.control.api import Checkup
 from p2ptrain.daemon import runtime
-from p2ptrain.daemon.config import Limits, Network
-from p2ptrain.daemon.contacts import ContactBook, meet_in_time, too_early
-from p2ptrain.daemon.doctor.network import Surroundings, examine
-from p2ptrain.daemon.doctor.reachability import Signs
+from p2ptrain.daemon.config import LimitSettings, NetworkSettings
+from p2ptrain.daemon.contacts import ContactBook, PeerBook, clock_warning, connect_when_clock_is_set
+from p2ptrain.daemon.doctor.network import CheckupContext, examine
+from p2ptrain.daemon.doctor.reachability import CloneEvidence
 from p2ptrain.daemon.driver import Driver
-from p2ptrain.daemon.lan import Doorkeeper, Nearby
+from p2ptrain.daemon.lan import JoinApproval, LanService
 from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.membership import MembershipManager
-from p2ptrain.daemon.peer_book import PeerBook
-from p2ptrain.daemon.reachability import is_only_here, own_addresses
-from p2ptrain.daemon.relays import Outside
+from p2ptrain.daemon.reachability import NatTraversal, is_only_here, own_addresses
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.addresses import Address, is_dialable, is_link_local
 from p2ptrain.net.channel.sockets import Background
-from p2ptrain.net.members.join import Reception
-from p2ptrain.net.relay.server import RelayBounds
+from p2ptrain.net.members.join import JoinServer
+from p2ptrain.net.relay.server import RelayLimits
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import Membership, SwarmVerifier, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.messages import Contact, Message
-from p2ptrain.protocol.signed_envelope import Codec, Opener, Verified
+from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Verified
 from p2ptrain.protocol.types import PeerId, short
 
 
@@ -45,12 +43,12 @@ class SwarmNetwork:
 
     def __init__(
         self,
-        config: Network,
-        caps: Limits,
+        config: NetworkSettings,
+        caps: LimitSettings,
         folder: SwarmFolder,
         identity: Identity,
         contact: Contact,
-        codec: Codec,
+        codec: MessageCodec,
         book: PeerBook,
     ) -> None:
         self.membership = folder.membership()
@@ -74,20 +72,20 @@ class SwarmNetwork:
         verifier = SwarmVerifier(root, self.is_refused, distrusted=self.manager.revokes)
         self.opener = Opener(verifier, self.membership.swarm, codec)
         self.contacts = ContactBook(folder, self.opener)
-        self.join_requests = Doorkeeper(
+        self.join_requests = JoinApproval(
             identity.peer, folder, lambda: self.manager.admission, self.is_refused, self._introductions
         )
         self._background = Background()
         self._driver: Driver
         self.transport: Transport
-        self.discovery: Nearby
+        self.discovery: LanService
 
     def attach(self, driver: Driver) -> None:
         """Build the transport and connect it to the driver."""
         record, manifest = self._folder.record(), self._folder.manifest()
         admission = self.manager.admission
         signed = record.manifest, record.manifest_signature
-        reception = Reception(admission, self._identity.peer, *signed, self._introductions)
+        reception = JoinServer(admission, self._identity.peer, *signed, self._introductions)
         self._driver = driver
         self.transport = Transport(
             self._identity,
@@ -101,10 +99,10 @@ class SwarmNetwork:
             allow=self._may_dial,
             relay=self._relay_bounds(),
         )
-        self.nat = Outside(
+        self.nat = NatTraversal(
             self._config, self._identity, self._port, self.transport, self.contacts, self._on_new_addresses
         )
-        self.discovery = Nearby(
+        self.discovery = LanService(
             self._config,
             self.membership.swarm,
             self._identity.peer,
@@ -144,7 +142,7 @@ class SwarmNetwork:
         """Start the background tasks. The node must already have started."""
         self._background.start(self.contacts.run())
         self._background.start(self.manager.run())
-        self._background.start(meet_in_time(self._valid_from, self._dial_known))
+        self._background.start(connect_when_clock_is_set(self._valid_from, self._dial_known))
         self.nat.start()
 
     def stop(self) -> None:
@@ -200,7 +198,9 @@ class SwarmNetwork:
     @property
     def refusal_warning(self) -> str:
         """Why members refuse this node, or an empty string if none is known to."""
-        return too_early(now) if (now := wall_clock()) < self._valid_from else self.manager.refusal_warning
+        return (
+            clock_warning(now) if (now := wall_clock()) < self._valid_from else self.manager.refusal_warning
+        )
 
     async def state_changed(self) -> None:
         """Wait until the swarm's signed state changes."""
@@ -211,8 +211,8 @@ class SwarmNetwork:
         """Ask members how they see this node. See `CloneEvidence` for the arguments."""
         members = [peer for peer in self._driver.node.members if peer != self._identity.peer]
         router, lan = self.nat.port_state, self.discovery.finding()
-        signs = Signs(signed, self.discovery.twin, replaced)
-        return await examine(Surroundings(self.transport, len(members), self._name, router, lan, signs))
+        signs = CloneEvidence(signed, self.discovery.twin, replaced)
+        return await examine(CheckupContext(self.transport, len(members), self._name, router, lan, signs))
 
     # -- helpers -------------------------------------------------------------------------------------
 
@@ -227,10 +227,10 @@ class SwarmNetwork:
     def _name(self, peer: PeerId) -> str:
         return self.name_of(short(peer))
 
-    def _relay_bounds(self) -> RelayBounds | None:
+    def _relay_bounds(self) -> RelayLimits | None:
         """Return the relay limits, or None if the user disabled relaying. Bootstrap nodes always relay."""
         wanted = self._config.relay or not self._contact.trains
-        return RelayBounds(self._caps.relay, self._caps.relay_per_day) if wanted else None
+        return RelayLimits(self._caps.relay, self._caps.relay_per_day) if wanted else None
 
     def _may_dial(self, address: Address) -> bool:
         """Return whether to dial a member's address. Loopback is allowed only while there is no network."""

@@ -10,37 +10,43 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 from typing import Protocol
 
-from p2ptrain.net.streams import AbortedError, Flows, Reader, ShutError, Writer
+from p2ptrain.net.streams import (
+    StreamAbortedError,
+    StreamReader,
+    Streams,
+    StreamWriter,
+    TransfersBlockedError,
+)
 from p2ptrain.protocol.effects import Stage
 from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError
 from p2ptrain.protocol.inputs import Input, LearnFailed, Staged
 from p2ptrain.protocol.types import Seconds, short
-from p2ptrain.trainer.process.messages import Came, Cut, Goes, Side
+from p2ptrain.trainer.process.messages import PipelineSide, StreamClosed, StreamReceived, StreamSend
 
 PIPELINE_NAME = re.compile("[0-9a-f]{32}")
 """A pipeline's name becomes part of its stream names."""
 
-DIRECTIONS = {Side.BEFORE: "back", Side.AFTER: "on"}
+DIRECTIONS = {PipelineSide.BEFORE: "back", PipelineSide.AFTER: "on"}
 """The name suffix of the outgoing stream to each neighbour."""
 
 STALLED_S: Seconds = 60.0
 """A pipeline fails after this long without progress, or ten silence timeouts if that is longer (guess)."""
 
-Answer = Goes | Staged | LearnFailed
+StageReply = StreamSend | Staged | LearnFailed
 
 
-class Stager(Protocol):
+class StageTrainer(Protocol):
     """The methods of `Trainer` that a stage uses."""
 
-    def start_stage(self, effect: Stage, put: Callable[[Answer | None], None]) -> bool: ...
+    def start_stage(self, effect: Stage, put: Callable[[StageReply | None], None]) -> bool: ...
 
-    def send(self, command: Came | Cut) -> None: ...
+    def send(self, command: StreamReceived | StreamClosed) -> None: ...
 
 
 async def stage(
     effect: Stage,
-    streams: Flows,
-    trainer: Stager,
+    streams: Streams,
+    trainer: StageTrainer,
     feed: Callable[[Input], None],
     is_halted: Callable[[], bool] = lambda: False,
 ) -> None:
@@ -55,12 +61,14 @@ async def stage(
 
 
 class _StageRun:
-    def __init__(self, effect: Stage, streams: Flows, trainer: Stager, feed: Callable[[Input], None]) -> None:
+    def __init__(
+        self, effect: Stage, streams: Streams, trainer: StageTrainer, feed: Callable[[Input], None]
+    ) -> None:
         self._effect, self._streams, self._trainer, self._feed = effect, streams, trainer, feed
-        peers = {Side.BEFORE: effect.before, Side.AFTER: effect.after}
+        peers = {PipelineSide.BEFORE: effect.before, PipelineSide.AFTER: effect.after}
         self._peers = {side: peer for side, peer in peers.items() if peer is not None}
-        self._writers: dict[Side, Writer] = {}
-        self._replies: asyncio.Queue[Answer | None] = asyncio.Queue()
+        self._writers: dict[PipelineSide, StreamWriter] = {}
+        self._replies: asyncio.Queue[StageReply | None] = asyncio.Queue()
 
     async def run(self, stack: AsyncExitStack, is_halted: Callable[[], bool]) -> None:
         """Connect to the neighbours, then forward bytes until the stage finishes."""
@@ -84,14 +92,14 @@ class _StageRun:
         if reply is not None:
             self._feed(reply)
 
-    async def _connect(self, stack: AsyncExitStack) -> dict[Side, Reader]:
-        effect, readers = self._effect, dict[Side, Reader]()
+    async def _connect(self, stack: AsyncExitStack) -> dict[PipelineSide, StreamReader]:
+        effect, readers = self._effect, dict[PipelineSide, StreamReader]()
         try:
             for side, peer in self._peers.items():
                 name = f"line-{effect.name}-{DIRECTIONS[side]}"
                 self._writers[side] = self._streams.offer(name, peer, effect.meet_s + effect.silence_s)
             for side, peer in self._peers.items():
-                other = Side.AFTER if side is Side.BEFORE else Side.BEFORE
+                other = PipelineSide.AFTER if side is PipelineSide.BEFORE else PipelineSide.BEFORE
                 name = f"line-{effect.name}-{DIRECTIONS[other]}"
                 reader = self._streams.read(peer, name, max(effect.meet_s, effect.silence_s))
                 readers[side] = await stack.enter_async_context(reader)
@@ -113,7 +121,7 @@ class _StageRun:
         """Forward the trainer's output until it reports a result."""
         while True:
             match await self._next_reply():
-                case Goes(side=side, data=data):
+                case StreamSend(side=side, data=data):
                     if side in self._writers:
                         with suppress(P2PTrainError):  # the neighbour is gone, which `_listen` reports
                             await self._writers[side].write(data)
@@ -127,15 +135,15 @@ class _StageRun:
                     self._abort("its trainer died")
                     return None
 
-    async def _next_reply(self) -> Answer | None:
+    async def _next_reply(self) -> StageReply | None:
         """Wait for the trainer. Give up on a stalled pipeline even if every peer is alive."""
         timeout_s = max(STALLED_S, 10 * self._effect.silence_s)
         for _ in range(2):
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
                     return await self._replies.get()
-            for side in Side:
-                self._trainer.send(Cut(self._effect.tag, side, "the pipeline has stalled", False))
+            for side in PipelineSide:
+                self._trainer.send(StreamClosed(self._effect.tag, side, "the pipeline has stalled", False))
         self._abort("its trainer does not answer")
         raise P2PTrainError("the trainer does not answer")
 
@@ -143,20 +151,20 @@ class _StageRun:
         ends = [writer.end() for writer in self._writers.values()]
         await asyncio.gather(*ends, return_exceptions=True)
 
-    async def _listen(self, side: Side, reader: Reader) -> None:
+    async def _listen(self, side: PipelineSide, reader: StreamReader) -> None:
         """Pass a neighbour's bytes to the trainer."""
         tag, peer = self._effect.tag, self._peers[side]
         try:
             while data := await reader.some():
-                self._trainer.send(Came(tag, side, data))
+                self._trainer.send(StreamReceived(tag, side, data))
             await asyncio.sleep(self._effect.silence_s)
             reason, is_at_fault = f"{short(peer)} ended too early", True
-        except AbortedError as error:
+        except StreamAbortedError as error:
             reason, is_at_fault = f"{short(peer)}: {error.message}", False
-        except ShutError as error:
+        except TransfersBlockedError as error:
             reason, is_at_fault = error.message, False
         except RemoteProtocolError as error:
             reason, is_at_fault = f"{short(peer)} violated the protocol: {error.detail}", True
         except P2PTrainError as error:
             reason, is_at_fault = error.message, True
-        self._trainer.send(Cut(tag, side, reason, is_at_fault))
+        self._trainer.send(StreamClosed(tag, side, reason, is_at_fault))

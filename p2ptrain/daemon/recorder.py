@@ -9,12 +9,12 @@ from pathlib import Path
 from typing import Protocol, TypeVar
 
 from p2ptrain.control.api import Frame, Point, Sighting, Status, Turn
-from p2ptrain.daemon.driver import Recorder
-from p2ptrain.daemon.history import EVENTS, History, Presence, read, read_turns, turn_of
-from p2ptrain.daemon.logs import QUIET, Recent, describe, events, logger, sentence
+from p2ptrain.daemon.driver import InputRecorder
+from p2ptrain.daemon.history import LINEAGE_EVENTS, History, PresenceTracker, read, read_turns, turn_of
+from p2ptrain.daemon.logs import QUIET, RingBuffer, describe, events, logger, sentence
 from p2ptrain.daemon.runtime import now
 from p2ptrain.net.channel.link import REPLACED
-from p2ptrain.net.channel.traffic import Rates, TrafficBook
+from p2ptrain.net.channel.traffic import TrafficMeter, TransferRates
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.node.view import NodeView
 from p2ptrain.protocol import effects, inputs
@@ -55,13 +55,13 @@ KEPT = 1000
 T = TypeVar("T", Point, Turn)
 
 
-class Meter:
+class ProgressMeter:
     """Measures progress from the inputs and effects that it passes from the driver to the journal.
 
     It calls `noticed` when the next point may differ from the last.
     """
 
-    def __init__(self, boot: int, journal: Recorder) -> None:
+    def __init__(self, boot: int, journal: InputRecorder) -> None:
         self.noticed: Callable[[], None] = lambda: None
         self._boot = boot
         self._journal = journal
@@ -70,7 +70,7 @@ class Meter:
         self._rounds = 0
         self._last: Point | None = None
         self._turns: list[Note] = []
-        self._time = Spending()
+        self._time = TimeSplit()
 
     def record(self, at: Seconds, event: Input, effects: list[Effect]) -> None:
         self._journal.record(at, event, effects)
@@ -79,7 +79,7 @@ class Meter:
             return
         self._time.advance(at, event, effects)
         self._rounds += sum(map(_mixes, effects))
-        turns = [one for one in effects if isinstance(one, Note) and one.event in EVENTS]
+        turns = [one for one in effects if isinstance(one, Note) and one.event in LINEAGE_EVENTS]
         self._turns += turns
         if turns or kind not in _UNSEEN:
             self.noticed()
@@ -131,7 +131,7 @@ class Meter:
         return mean
 
 
-class Spending:
+class TimeSplit:
     """Splits the time since the start into training and exchanging weights.
 
     The trainer reports its training time. Exchange time is spent transferring, evaluating or mixing weights
@@ -190,7 +190,7 @@ def _same(one: Point, other: Point) -> bool:
     return all(getattr(one, name) == getattr(other, name) for name in fields)
 
 
-class Watching:
+class WatchFeed:
     """Produces the frames of `GET /v1/watch` for any number of readers.
 
     Nothing waits or queues for a reader. A slow reader gets fewer frames, each with everything since its
@@ -200,8 +200,8 @@ class Watching:
     def __init__(self, status: Callable[[], Status], folder: Path) -> None:
         self._status = status
         self._folder = folder
-        self._points: Recent[Point] = Recent(KEPT)
-        self._turns: Recent[Turn] = Recent(KEPT)
+        self._points: RingBuffer[Point] = RingBuffer(KEPT)
+        self._turns: RingBuffer[Turn] = RingBuffer(KEPT)
         self._closing = asyncio.Event()
         self.last: Point | None = None
 
@@ -258,29 +258,29 @@ def _downsampled(entries: Sequence[T]) -> tuple[T, ...]:
     return tuple(entries[round(at * (len(entries) - 1) / (PAST_MAX - 1))] for at in range(PAST_MAX))
 
 
-class Shows(Protocol):
+class NodeViewer(Protocol):
     def __call__(self, *, with_peers: bool = True) -> NodeView: ...
 
 
-class Line(Protocol):
+class TrafficSource(Protocol):
     @property
     def connected(self) -> Collection[PeerId]: ...
 
     @property
-    def traffic(self) -> TrafficBook: ...
+    def traffic(self) -> TrafficMeter: ...
 
 
-class Chronicle:
+class ProgressRecorder:
     """Sends the meter's measurements to the watch feed and to the history, if there is one."""
 
     def __init__(
         self,
-        node: Shows,
-        transport: Line,
-        meter: Meter,
-        presence: Presence,
-        rates: Rates,
-        watch_feed: Watching,
+        node: NodeViewer,
+        transport: TrafficSource,
+        meter: ProgressMeter,
+        presence: PresenceTracker,
+        rates: TransferRates,
+        watch_feed: WatchFeed,
         history: History | None,
     ) -> None:
         self._node, self._transport = node, transport
@@ -333,7 +333,7 @@ class Chronicle:
         return self._presence.changes(self._node().peers, time)
 
 
-class Notes:
+class NoteLog:
     """Logs and counts the node's notes.
 
     Attributes:

@@ -21,12 +21,20 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from p2ptrain.net.streams import PIECE_BYTES, AbortedError, Flows, Reader, ShutError, SilentError, Writer
+from p2ptrain.net.streams import (
+    PIECE_BYTES,
+    StreamAbortedError,
+    StreamLostError,
+    StreamReader,
+    Streams,
+    StreamWriter,
+    TransfersBlockedError,
+)
 from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError
 from p2ptrain.protocol.types import PeerId, Ranges, Seconds, peer_from_text, peer_text, short
 from p2ptrain.strategy.robust_mixing import bounded
 
-PIECE_NUMBERS = PIECE_BYTES // 4
+PIECE_VALUES = PIECE_BYTES // 4
 
 GRACE_S: Seconds = 1.0
 """After losing its successor, a peer waits this long for the reason to come around the ring (guess)."""
@@ -41,10 +49,10 @@ SILENT = "silent "
 UNABLE = "unable: "
 """Precedes the reason why the sender itself cannot contribute."""
 
-Numbers = NDArray[np.float32]
+Values = NDArray[np.float32]
 
 
-class Place(NamedTuple):
+class RingPosition(NamedTuple):
     """This node's rank in a ring, and the parameters that all its peers must agree on."""
 
     group: tuple[PeerId, ...]
@@ -75,7 +83,7 @@ class RingError(P2PTrainError):
         self.silent = silent
 
 
-async def average(streams: Flows, position: Place, values: Numbers, weight: float) -> None:
+async def average(streams: Streams, position: RingPosition, values: Values, weight: float) -> None:
     """Replace `values` with sum(weight * values) / sum(weight) over the group.
 
     Args:
@@ -103,14 +111,14 @@ async def average(streams: Flows, position: Place, values: Numbers, weight: floa
         raise
 
 
-def refuse(streams: Flows, position: Place, reason: str) -> None:
+def refuse(streams: Streams, position: RingPosition, reason: str) -> None:
     """Tell the ring that this node cannot contribute, so that the others do not wait for it."""
     with suppress(P2PTrainError):
         streams.offer(f"ring-{position.name}", position.after, position.silence_s).abort(f"{UNABLE}{reason}")
 
 
 class _Ring:
-    def __init__(self, position: Place, values: Numbers, weight: float, writer: Writer) -> None:
+    def __init__(self, position: RingPosition, values: Values, weight: float, writer: StreamWriter) -> None:
         self._position = position
         self._values = values
         self._weight = weight
@@ -122,7 +130,7 @@ class _Ring:
         self._received = 0
         self._progress = asyncio.Condition()
 
-    async def run(self, reader: Reader) -> None:
+    async def run(self, reader: StreamReader) -> None:
         """Receive and send until both are done, or one fails."""
         receiving = asyncio.create_task(self._receive(reader))
         sending = asyncio.create_task(self._send())
@@ -149,9 +157,9 @@ class _Ring:
         before = self._position.before
         try:
             receiving.result()
-        except SilentError as error:
+        except StreamLostError as error:
             raise RingError(error.message, before) from None
-        except AbortedError as error:
+        except StreamAbortedError as error:
             silent = self._blamed(error.message)
             reason = f"{short(silent)} is silent, according to {short(before)}" if silent else error.message
             raise RingError(reason, silent) from None
@@ -159,7 +167,7 @@ class _Ring:
             raise RingError(f"{short(before)} violated the protocol: {error.detail}", before) from None
         except TimeoutError:
             raise RingError("the ring has stalled") from None
-        except ShutError as error:
+        except TransfersBlockedError as error:
             raise RingError(error.message) from None
         except RingError:
             raise
@@ -182,7 +190,7 @@ class _Ring:
 
     # -- receiving -----------------------------------------------------------------------------------
 
-    async def _receive(self, reader: Reader) -> None:
+    async def _receive(self, reader: StreamReader) -> None:
         count, rank = len(self._position.group), self._position.rank
         await reader.open()
         for _ in range(count - 1):
@@ -191,8 +199,8 @@ class _Ring:
         await self._scale()
         for turn in range(2 * (count - 1)):
             start, end = self._chunks[(rank - 1 - turn) % count]
-            for at in range(start, end, PIECE_NUMBERS):
-                piece = np.empty(min(PIECE_NUMBERS, end - at), np.float32)
+            for at in range(start, end, PIECE_VALUES):
+                piece = np.empty(min(PIECE_VALUES, end - at), np.float32)
                 async with asyncio.timeout(STALLS * self._position.silence_s):
                     await reader.read_into(piece.data.cast("B"))
                 await self._take(at, piece, turn - (count - 2))
@@ -228,7 +236,7 @@ class _Ring:
             self._received = 1
             self._progress.notify_all()
 
-    async def _take(self, at: int, piece: Numbers, left: int) -> None:
+    async def _take(self, at: int, piece: Values, left: int) -> None:
         """Add a piece (`left` <= 0) or store a finished one. `left` is 0 in the last summing step."""
         target = self._values[at : at + len(piece)]
         if left <= 0:
@@ -253,8 +261,8 @@ class _Ring:
         sent = start - end + 1  # the local chunk only waits for scaling
         for turn in range(2 * (count - 1)):
             start, end = self._chunks[(rank - turn) % count]
-            for at in range(start, end, PIECE_NUMBERS):
-                to = min(at + PIECE_NUMBERS, end)
+            for at in range(start, end, PIECE_VALUES):
+                to = min(at + PIECE_VALUES, end)
                 sent += to - at
                 await self._until(lambda sent=sent: self._received >= max(1, sent))  # type: ignore[misc]
                 await writer.write(self._values[at:to].data)

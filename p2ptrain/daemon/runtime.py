@@ -89,7 +89,7 @@ def be_nice(pid: int) -> None:
             psutil.Process(pid).nice(NICENESS)
 
 
-class Loose(Executor):
+class DaemonThreadExecutor(Executor):
     """Runs each call in its own daemon thread, so that a hung driver or disk cannot block exit."""
 
     def submit(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:

@@ -45,7 +45,7 @@ class Program(Struct, frozen=True):
     environment: dict[str, str] = {}
 
 
-class Installed(Struct, frozen=True):
+class ServiceState(Struct, frozen=True):
     """A service's state. `at_boot` means that it starts before login, and `file` is its definition."""
 
     system: str
@@ -56,7 +56,7 @@ class Installed(Struct, frozen=True):
     file: str
 
 
-class System(Protocol):
+class ServiceManager(Protocol):
     """Starts a program for one user, without administrator rights. Methods raise P2PTrainError."""
 
     name: str
@@ -82,7 +82,7 @@ class System(Protocol):
         """Stop the service until the next login."""
         ...
 
-    def state(self) -> Installed: ...
+    def state(self) -> ServiceState: ...
 
 
 def settings_of_environment() -> dict[str, str]:
@@ -187,9 +187,11 @@ class Launchd:
             if not _within(EXIT_S + SETTLE_S, lambda: not self._is_loaded()):
                 command("launchctl", "bootout", self._target)
 
-    def state(self) -> Installed:
+    def state(self) -> ServiceState:
         running = self._is_loaded() and "state = running" in command("launchctl", "print", self._target)
-        return Installed(self.name, self._program.name, self._file.exists(), running, False, str(self._file))
+        return ServiceState(
+            self.name, self._program.name, self._file.exists(), running, False, str(self._file)
+        )
 
     def _is_loaded(self) -> bool:
         return succeeds("launchctl", "print", self._target)
@@ -292,8 +294,8 @@ class Systemd:
     def stop(self) -> None:
         command("systemctl", "--user", "stop", self._unit)
 
-    def state(self) -> Installed:
-        return Installed(
+    def state(self) -> ServiceState:
+        return ServiceState(
             system=self.name,
             name=self._unit,
             installed=self._file.exists(),
@@ -408,12 +410,12 @@ class TaskScheduler:
         """Terminate the task. A daemon that is still running saves no checkpoint."""
         command("schtasks", "/end", "/tn", self._program.name)
 
-    def state(self) -> Installed:
+    def state(self) -> ServiceState:
         """Query the state by number, because state names are localised."""
         query = f"(Get-ScheduledTask -TaskName '{self._program.name}').State -eq 4"
         running = self._exists() and "True" in command("powershell", "-NoProfile", "-Command", query)
         name = self._program.name
-        return Installed(self.name, name, self._exists(), running, False, f"Task Scheduler: {name}")
+        return ServiceState(self.name, name, self._exists(), running, False, f"Task Scheduler: {name}")
 
     def _exists(self) -> bool:
         return succeeds("schtasks", "/query", "/tn", self._program.name)
@@ -426,7 +428,7 @@ SYSTEMS: dict[str, type[Systemd] | type[Launchd] | type[TaskScheduler]] = {
 }
 
 
-def service_of(home: Home, platform: str = sys.platform) -> System:
+def service_of(home: Home, platform: str = sys.platform) -> ServiceManager:
     """Return the service for a home. Raise P2PTrainError on an unsupported system."""
     if platform not in SYSTEMS:
         raise P2PTrainError(

@@ -123,7 +123,7 @@ def in_toml(value: Any) -> str:
     return str(tomlkit.item(plain(value)).as_string())
 
 
-class Obeyed:
+class LiveSettings:
     """The settings of a running daemon.
 
     Args:

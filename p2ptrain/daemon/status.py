@@ -1,25 +1,63 @@
-"""Builds the status of a running daemon."""
+"""Builds the status of a running daemon.
+
+The components of a daemon.
+"""
 
 import os
+from dataclasses import dataclass
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from p2ptrain import __version__
 from p2ptrain.control.api import SCHEMA, PeerTraffic, Point, Status, SwarmView
-from p2ptrain.daemon.components import Parts
+from p2ptrain.daemon.contacts import PeerBook
+from p2ptrain.daemon.driver import Driver
+from p2ptrain.daemon.effect_handlers import SharedFileFetcher
 from p2ptrain.daemon.history import read
+from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.network import SwarmNetwork
+from p2ptrain.daemon.recorder import NoteLog
+from p2ptrain.daemon.resources.enforcer import ResourceEnforcer
 from p2ptrain.daemon.runtime import now
+from p2ptrain.daemon.swarms import SwarmFolder
+from p2ptrain.daemon.trainer import TrainerProcess
+from p2ptrain.net.channel.traffic import TransferRates
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.view import NodeView, PeerView
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.types import count, peer_text
+from p2ptrain.protocol.types import PeerId, count, peer_text
 
 
-class Overview:
+@dataclass(frozen=True)
+class Components:
+    """The components that commands and the status need.
+
+    Attributes:
+        here: this node's id.
+        started_at: in UTC, as ISO 8601.
+        started_by: see `Status`.
+    """
+
+    home: Home
+    folder: SwarmFolder
+    here: PeerId
+    started_at: str
+    started_by: str
+    network: SwarmNetwork
+    driver: Driver
+    trainer: TrainerProcess
+    notes: NoteLog
+    rates: TransferRates
+    book: PeerBook
+    enforcer: ResourceEnforcer
+    shared_files: SharedFileFetcher
+
+
+class StatusReporter:
     """Builds a `Status` from a daemon's components. Uptime counts from construction."""
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, parts: Components) -> None:
         self._parts = parts
         self._started = now()
         self._manifest = parts.folder.manifest()

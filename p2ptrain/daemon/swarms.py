@@ -64,7 +64,7 @@ def new_seed() -> int:
     return secrets.randbits(48)
 
 
-class Record(Struct, frozen=True, forbid_unknown_fields=True):
+class SwarmRecord(Struct, frozen=True, forbid_unknown_fields=True):
     """The contents of `swarm.msgpack`.
 
     Attributes:
@@ -99,8 +99,8 @@ class SwarmFolder:
 
     # -- reading -------------------------------------------------------------------------------------
 
-    def record(self) -> Record:
-        return _decode(self.path / "swarm.msgpack", Record)
+    def record(self) -> SwarmRecord:
+        return _decode(self.path / "swarm.msgpack", SwarmRecord)
 
     def manifest(self) -> Manifest:
         """Read the manifest, with the latest training goal and a sanitised name."""
@@ -238,7 +238,7 @@ class SwarmFolder:
         else:
             write_private(self.path / "claim", invite.encode().encode())
 
-    def save_record(self, record: Record) -> None:
+    def save_record(self, record: SwarmRecord) -> None:
         write_private(self.path / "swarm.msgpack", msgspec.msgpack.encode(record))
 
     def save_membership(self, membership: Membership) -> None:
@@ -270,7 +270,7 @@ class SwarmFolder:
     def save_contacts(self, contacts: dict[PeerId, bytes]) -> None:
         write_private(self.path / "contacts.msgpack", msgspec.msgpack.encode(contacts))
 
-    def count_boot(self, clock: Clock = wall_clock) -> Record:
+    def count_boot(self, clock: Clock = wall_clock) -> SwarmRecord:
         """Assign a new boot number. Call this before signing anything."""
         record = self.record()
         boots = max(record.boots + 1, round(1000 * clock().timestamp()))
@@ -363,7 +363,9 @@ class Swarms:
         assert admission is not None
         folder.save_membership(admission.enroll(identity.peer, Role.ISSUER))
         port = free_port()
-        folder.save_record(Record(encoded, root.sign_manifest(encoded), port, now.isoformat(), seed=seed))
+        folder.save_record(
+            SwarmRecord(encoded, root.sign_manifest(encoded), port, now.isoformat(), seed=seed)
+        )
         return folder
 
     def add(self, welcome: Welcome, seed: int, clock: Clock = wall_clock) -> SwarmFolder:
@@ -374,7 +376,7 @@ class Swarms:
             folder.record()
         except ConfigError:
             signed = welcome.manifest, welcome.manifest_signature
-            folder.save_record(Record(*signed, free_port(), clock().isoformat(), seed=seed))
+            folder.save_record(SwarmRecord(*signed, free_port(), clock().isoformat(), seed=seed))
         return folder
 
     def _make(self, swarm: SwarmId) -> SwarmFolder:

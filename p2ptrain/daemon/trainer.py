@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from p2ptrain.daemon.config import Config
-from p2ptrain.daemon.pipeline_stage import Answer
+from p2ptrain.daemon.pipeline_stage import StageReply
 from p2ptrain.daemon.runtime import be_nice, kill, now, start
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.protocol.effects import Stage
@@ -45,7 +45,7 @@ MALLOC_ENVIRONMENT = {"MALLOC_MMAP_THRESHOLD_": str(32 * MIB), "MALLOC_TRIM_THRE
 ResNet-20 a tenth of its time (measured). Every glibc version accepts 32 MiB."""
 
 
-class Trainer:
+class TrainerProcess:
     """Keeps one trainer process running.
 
     Args:
@@ -63,19 +63,19 @@ class Trainer:
     def __init__(
         self, setup: messages.Setup, feed: Callable[[Input], None], log: Callable[[str], None]
     ) -> None:
-        self.devices: tuple[messages.Device, ...] = ()
+        self.devices: tuple[messages.DeviceInfo, ...] = ()
         self.warning = self._gpu = ""
         self.describe_data: Callable[[str], None] = lambda _: None
-        self.fetch: Callable[[messages.Wanted], object] = lambda _: None
+        self.fetch: Callable[[messages.FileRequest], object] = lambda _: None
         self._pid = 0
         self._setup = setup
         self._feed = feed
         self._log = log
         self._process: asyncio.subprocess.Process | None = None
         self._accepting: dict[BlobId, asyncio.Future[str]] = {}
-        self._moving: dict[str, asyncio.Future[messages.Moved]] = {}
-        self._staging: dict[str, Callable[[Answer | None], None]] = {}
-        self._sampling: deque[asyncio.Future[messages.Shown]] = deque()
+        self._moving: dict[str, asyncio.Future[messages.Transferred]] = {}
+        self._staging: dict[str, Callable[[StageReply | None], None]] = {}
+        self._sampling: deque[asyncio.Future[messages.SampleReply]] = deque()
         self._stderr_tail: deque[str] = deque(maxlen=STDERR_LINES)
         self._quitting = False
         self._is_ready = False
@@ -108,14 +108,16 @@ class Trainer:
             raise P2PTrainError("there is no trainer to check the weights")
         future: asyncio.Future[str] = asyncio.get_running_loop().create_future()
         self._accepting[blob] = future
-        self.send(messages.Accept(blob))
+        self.send(messages.CheckBlob(blob))
         return await future
 
-    async def move(self, command: messages.Export | messages.Import | messages.Name) -> int:
+    async def move(
+        self, command: messages.ExportValues | messages.ImportValues | messages.ExportRowNames
+    ) -> int:
         """Write values or row names to a file, or read values. Return the count, or raise P2PTrainError."""
         if self.pid is None:
             raise P2PTrainError("there is no trainer")
-        future: asyncio.Future[messages.Moved] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[messages.Transferred] = asyncio.get_running_loop().create_future()
         self._moving[command.tag] = future
         self.send(command)
         moved = await future
@@ -127,15 +129,15 @@ class Trainer:
         """Return the current step and the model's output for a prompt, or raise P2PTrainError."""
         if self.pid is None:
             raise P2PTrainError("no trainer is running", "see `p2ptrain status`")
-        future: asyncio.Future[messages.Shown] = asyncio.get_running_loop().create_future()
+        future: asyncio.Future[messages.SampleReply] = asyncio.get_running_loop().create_future()
         self._sampling.append(future)
-        self.send(messages.Show(prompt))
+        self.send(messages.SampleRequest(prompt))
         shown = await future
         if shown.reason:
             raise P2PTrainError(shown.reason, shown.hint)
         return shown.step, shown.text
 
-    def start_stage(self, effect: Stage, put: Callable[[Answer | None], None]) -> bool:
+    def start_stage(self, effect: Stage, put: Callable[[StageReply | None], None]) -> bool:
         """Start a pipeline stage if a trainer is running. `put` gets its replies, or None if it dies."""
         if self.pid is None:
             return False
@@ -241,27 +243,27 @@ class Trainer:
         try:
             while True:
                 size = messages.body_bytes(await stream.readexactly(messages.HEAD_BYTES))
-                reply = messages.decode_answer(await stream.readexactly(size))
+                reply = messages.decode_reply(await stream.readexactly(size))
                 match reply:
-                    case messages.Accepted(blob=blob):
+                    case messages.BlobAccepted(blob=blob):
                         _resolve(self._accepting.pop(blob, None), "")
-                    case messages.Refused(blob=blob, reason=reason):
+                    case messages.BlobRefused(blob=blob, reason=reason):
                         _resolve(self._accepting.pop(blob, None), reason)
-                    case messages.Moved():
+                    case messages.Transferred():
                         _resolve(self._moving.pop(reply.tag, None), reply)
-                    case messages.Goes(tag=tag) if tag in self._staging:
+                    case messages.StreamSend(tag=tag) if tag in self._staging:
                         self._staging[tag](reply)
                     case Staged(tag=tag) | LearnFailed(tag=tag) if tag in self._staging:
                         self._staging.pop(tag)(reply)
-                    case messages.Goes():
+                    case messages.StreamSend():
                         pass  # its stage has finished
-                    case messages.Shown():
+                    case messages.SampleReply():
                         _resolve(self._sampling.popleft(), reply)
-                    case messages.Seated():
+                    case messages.TrainerInfo():
                         self._on_devices(reply)
-                    case messages.Wanted():
+                    case messages.FileRequest():
                         self.fetch(reply)
-                    case messages.Notice(text=text):
+                    case messages.TrainerNotice(text=text):
                         self._log(text)
                     case messages.Crashed():
                         return f"{reply.reason}; {reply.hint}" if reply.hint else reply.reason
@@ -279,7 +281,7 @@ class Trainer:
             self.kill()
             return f"internal error: {error!r}"
 
-    def _on_devices(self, report: messages.Seated) -> None:
+    def _on_devices(self, report: messages.TrainerInfo) -> None:
         self.devices, self._pid, self.warning = report.devices, report.pid, report.warning
         if report.pid and self._process is not None and report.pid != self._process.pid:
             be_nice(report.pid)
@@ -323,7 +325,7 @@ class Trainer:
         return f"the trainer {how}" + (f": {last}" if last else "")
 
 
-class NoTrainer(Trainer):
+class NoTrainer(TrainerProcess):
     """Never starts a process, for a node that does not train."""
 
     async def run(self) -> None:

@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from p2ptrain.net.channel.server import peer_of
 from p2ptrain.net.channel.sockets import loop_time
-from p2ptrain.net.channel.traffic import Bandwidth, BandwidthCap, TrafficBook
+from p2ptrain.net.channel.traffic import Bandwidth, BandwidthCap, TrafficMeter
 from p2ptrain.net.reach.client import REQUEST_S, Requester, ask
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import UnreachableError
@@ -47,7 +47,7 @@ REFUSAL_BYTES_MAX = 1024
 """Room for the body of an aiohttp error response."""
 
 
-class Speed(Struct, frozen=True):
+class LinkSpeed(Struct, frozen=True):
     """Rates in bytes per second. `moved` is the test's traffic in bytes, both directions together."""
 
     up: float
@@ -58,7 +58,7 @@ class Speed(Struct, frozen=True):
 class SpeedTestServer:
     """Serves members' speed tests."""
 
-    def __init__(self, bandwidth: Bandwidth, traffic: TrafficBook) -> None:
+    def __init__(self, bandwidth: Bandwidth, traffic: TrafficMeter) -> None:
         self._bandwidth = bandwidth
         self._traffic = traffic
         self._busy = False
@@ -116,7 +116,7 @@ async def round_trip(requester: Requester, peer: PeerId) -> Seconds:
     return min([await _take_time(requester, "GET", peer, 0, BandwidthCap()) for _ in range(ROUND_TRIPS)])
 
 
-async def measure(requester: Requester, peer: PeerId, bandwidth: Bandwidth) -> Speed:
+async def measure(requester: Requester, peer: PeerId, bandwidth: Bandwidth) -> LinkSpeed:
     """Measure download and then upload speed.
 
     Raises:
@@ -127,7 +127,7 @@ async def measure(requester: Requester, peer: PeerId, bandwidth: Bandwidth) -> S
     trip_s = await round_trip(requester, peer)
     down, received = await _rate(requester, "GET", peer, trip_s, bandwidth.down)
     up, sent = await _rate(requester, "PUT", peer, trip_s, bandwidth.up)
-    return Speed(up, down, received + sent)
+    return LinkSpeed(up, down, received + sent)
 
 
 async def _rate(

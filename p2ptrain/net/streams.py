@@ -27,7 +27,7 @@ from aiohttp import web
 
 from p2ptrain.net.channel.server import peer_of, request_slot, write_within
 from p2ptrain.net.channel.sockets import loop_time, wait_for_event
-from p2ptrain.net.channel.traffic import Bandwidth, TrafficBook
+from p2ptrain.net.channel.traffic import Bandwidth, TrafficMeter
 from p2ptrain.net.reach.client import explain
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import (
@@ -62,15 +62,15 @@ class StreamError(P2PTrainError):
     """A stream ended prematurely."""
 
 
-class SilentError(StreamError):
+class StreamLostError(StreamError):
     """The peer disconnected or timed out."""
 
 
-class AbortedError(StreamError):
+class StreamAbortedError(StreamError):
     """The peer aborted the stream. `message` is the reason it gave."""
 
 
-class ShutError(StreamError):
+class TransfersBlockedError(StreamError):
     """The user's settings block transfers at the moment."""
 
 
@@ -90,7 +90,7 @@ class StreamTransport(Protocol):
     """The part of the transport that streams use."""
 
     bandwidth: Bandwidth
-    traffic: TrafficBook
+    traffic: TrafficMeter
 
     def get(
         self, peer: PeerId, path: str, headers: dict[str, str] | None = None
@@ -98,7 +98,7 @@ class StreamTransport(Protocol):
         """Send a GET request to a peer."""
 
 
-class Reader:
+class StreamReader:
     """Reads one stream. Leaving `async with` closes it, which the writer notices at once.
 
     Raises:
@@ -119,7 +119,7 @@ class Reader:
         self._left = 0
         self._ended = False
 
-    async def __aenter__(self) -> "Reader":
+    async def __aenter__(self) -> "StreamReader":
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -136,7 +136,7 @@ class Reader:
                     if self._stream is None:
                         await asyncio.sleep(backoff(failures, RETRY_S, math.inf))
         except TimeoutError:
-            raise SilentError(f"no stream from {short(self.peer)}: {reason}") from None
+            raise StreamLostError(f"no stream from {short(self.peer)}: {reason}") from None
 
     async def read_into(self, buffer: memoryview) -> None:
         """Fill a byte buffer. It is a protocol error if the stream ends first."""
@@ -198,7 +198,7 @@ class Reader:
             if length == ABORT:
                 count = checked_length(await self._exactly(HEAD.size), REASON_BYTES_MAX)
                 reason = await self._exactly(min(count, REASON_BYTES_MAX))
-                raise AbortedError(clean(reason.decode(errors="replace"), REASON_BYTES_MAX))
+                raise StreamAbortedError(clean(reason.decode(errors="replace"), REASON_BYTES_MAX))
             self._ended = length == END
             self._left = 0 if self._ended else length
         return not self._ended
@@ -206,7 +206,7 @@ class Reader:
     async def _some(self, most: int) -> bytes:
         data = await self._with_timeout(self._content.read(most))
         if not data:
-            raise SilentError(f"{short(self.peer)} disconnected")
+            raise StreamLostError(f"{short(self.peer)} disconnected")
         self._left -= len(data)
         await self._count(len(data))
         return data
@@ -226,19 +226,19 @@ class Reader:
         try:
             await self._transport.bandwidth.down.pay(count)
         except ConnectionError as error:
-            raise ShutError(str(error)) from None
+            raise TransfersBlockedError(str(error)) from None
 
     async def _with_timeout(self, reading: Awaitable[bytes]) -> bytes:
         try:
             async with asyncio.timeout(self.silence_s):
                 return await reading
         except TimeoutError:
-            raise SilentError(f"{short(self.peer)} was silent for {self.silence_s:g} s") from None
+            raise StreamLostError(f"{short(self.peer)} was silent for {self.silence_s:g} s") from None
         except (OSError, aiohttp.ClientError, asyncio.IncompleteReadError) as error:
-            raise SilentError(f"{short(self.peer)} disconnected: {explain(error)}") from None
+            raise StreamLostError(f"{short(self.peer)} disconnected: {explain(error)}") from None
 
 
-class Writer:
+class StreamWriter:
     """Writes one stream. Finish it with `end` or `abort`.
 
     `write` and `end` raise StreamLostError if the reader disconnects or stalls for `silence_s`.
@@ -338,7 +338,7 @@ class Writer:
             if not await wait_for_event(self._taken, self.silence_s):
                 self.lose("it stalled")
         if not condition():
-            raise SilentError(f"{short(self.reader)} stopped reading: {self._lost_reason}")
+            raise StreamLostError(f"{short(self.reader)} stopped reading: {self._lost_reason}")
 
 
 NAME = "[0-9a-z-]{16,80}"
@@ -360,18 +360,18 @@ POLL_S: Seconds = 0.1
 """How often an idle stream checks that its reader is still connected."""
 
 
-class Flows:
+class Streams:
     """The streams of one node. `refused` is checked throughout each stream."""
 
     def __init__(self, me: PeerId, transport: StreamTransport, refused: Callable[[PeerId], bool]) -> None:
         self.me = me
         self._transport = transport
         self._refused = refused
-        self._offers: dict[tuple[PeerId, str], Writer] = {}
+        self._offers: dict[tuple[PeerId, str], StreamWriter] = {}
         self._offered = asyncio.Event()
         self._requests: Counter[PeerId] = Counter()
 
-    def offer(self, name: str, reader: PeerId, silence_s: Seconds) -> Writer:
+    def offer(self, name: str, reader: PeerId, silence_s: Seconds) -> StreamWriter:
         """Offer a stream to one peer.
 
         Args:
@@ -385,14 +385,14 @@ class Flows:
         self._offers = {key: writer for key, writer in self._offers.items() if not writer.is_over}
         if (reader, name) in self._offers or len(self._offers) >= OFFERS_MAX:
             raise LocalProtocolError(f"cannot offer stream {name}: {len(self._offers)} already offered")
-        writer = self._offers[reader, name] = Writer(name, reader, silence_s)
+        writer = self._offers[reader, name] = StreamWriter(name, reader, silence_s)
         self._offered.set()
         self._offered = asyncio.Event()
         return writer
 
-    def read(self, peer: PeerId, name: str, silence_s: Seconds) -> Reader:
+    def read(self, peer: PeerId, name: str, silence_s: Seconds) -> StreamReader:
         """Return a reader for a peer's stream, which need not be offered yet."""
-        return Reader(self._transport, peer, name, silence_s)
+        return StreamReader(self._transport, peer, name, silence_s)
 
     def routes(self) -> list[web.RouteDef]:
         return [web.get(f"{PATH}/{{name:{NAME}}}", self._serve, allow_head=False)]
@@ -408,7 +408,7 @@ class Flows:
             finally:
                 writer.lose("it disconnected")
 
-    async def _wait_for(self, request: web.Request, peer: PeerId, name: str) -> Writer | None:
+    async def _wait_for(self, request: web.Request, peer: PeerId, name: str) -> StreamWriter | None:
         """Claim the offered stream, or return None if none is offered in time."""
         loop = asyncio.get_running_loop()
         until = loop.time() + ABSENT_S
@@ -418,7 +418,7 @@ class Flows:
             await wait_for_event(self._offered, POLL_S)
         return None if writer.is_over else writer
 
-    async def _send(self, request: web.Request, writer: Writer) -> web.StreamResponse:
+    async def _send(self, request: web.Request, writer: StreamWriter) -> web.StreamResponse:
         response = web.StreamResponse()
         await response.prepare(request)
         quiet_s = 0.0
@@ -435,7 +435,7 @@ class Flows:
                 await self._write(response, HEAD.pack(0), writer)
         return response
 
-    async def _write(self, response: web.StreamResponse, frame: bytes, writer: Writer) -> None:
+    async def _write(self, response: web.StreamResponse, frame: bytes, writer: StreamWriter) -> None:
         cap = self._transport.bandwidth.up
         step = cap.piece_bytes(WRITE_BYTES)
         for at in range(0, len(frame), step):

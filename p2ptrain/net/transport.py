@@ -25,21 +25,33 @@ from aiohttp import web
 
 from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, ConnectionPath, is_dialable
 from p2ptrain.net.blobs.server import BlobServer, ChunkLists
-from p2ptrain.net.channel.link import CLOSE_S, CloseCode, LinkTimeouts, PeerLink, WebSocket
-from p2ptrain.net.channel.listener import Listener
-from p2ptrain.net.channel.pool import LinkPool, PendingFrames, TransportEvents
-from p2ptrain.net.channel.server import accept_websocket, make_runner, peer_of
+from p2ptrain.net.channel.link import (
+    CLOSE_S,
+    CloseCode,
+    LinkPool,
+    LinkTimeouts,
+    PeerLink,
+    PendingFrames,
+    TransportEvents,
+    WebSocket,
+)
+from p2ptrain.net.channel.server import Listener, accept_websocket, make_runner, peer_of
 from p2ptrain.net.channel.sockets import Background, Sockets, loop_time
-from p2ptrain.net.channel.traffic import Bandwidth, TrafficBook
-from p2ptrain.net.members.join import Reception
+from p2ptrain.net.channel.traffic import Bandwidth, TrafficMeter
+from p2ptrain.net.members.join import JoinServer
 from p2ptrain.net.reach.client import DIAL_S, PeerClient, explain
 from p2ptrain.net.reach.dial_back import DialBack
-from p2ptrain.net.reach.hole_punching import FIRST_UPGRADE_S, RelayUpgrader, punch
-from p2ptrain.net.reach.observed_address import AddressObserver, AddressReflector
+from p2ptrain.net.reach.hole_punching import (
+    FIRST_UPGRADE_S,
+    AddressObserver,
+    AddressReflector,
+    RelayUpgrader,
+    punch,
+)
 from p2ptrain.net.relay import Rendezvous
-from p2ptrain.net.relay.server import RelayBounds
+from p2ptrain.net.relay.server import RelayLimits
 from p2ptrain.net.speed_test import SpeedTestServer
-from p2ptrain.net.streams import Flows
+from p2ptrain.net.streams import Streams
 from p2ptrain.net.trust import tls
 from p2ptrain.net.trust.certificates import Membership
 from p2ptrain.net.trust.identity import Identity
@@ -67,7 +79,7 @@ NEW_ADDRESSES_BURST = 20
 """A peer that keeps announcing new addresses may be using this node to scan a network."""
 
 
-UNLIMITED = RelayBounds()
+UNLIMITED = RelayLimits()
 
 
 class Transport:
@@ -95,16 +107,16 @@ class Transport:
         events: TransportEvents,
         *,
         blobs: Path | None = None,
-        reception: Reception | None = None,
+        reception: JoinServer | None = None,
         routes: Iterable[web.RouteDef] = (),
         refused: Callable[[PeerId], bool] = lambda _: False,
         distrusted: Callable[[PeerId], bool] = lambda _: False,
         allow: AddressFilter = is_dialable,
         heartbeat_s: Seconds = HEARTBEAT_S,
         bandwidth: Bandwidth | None = None,
-        relay: RelayBounds | None = UNLIMITED,
+        relay: RelayLimits | None = UNLIMITED,
     ) -> None:
-        self.traffic = TrafficBook()
+        self.traffic = TrafficMeter()
         self.chunk_lists = ChunkLists()
         self.bandwidth = bandwidth or Bandwidth()
         self.state_name: Callable[[], str] = lambda: ""
@@ -149,8 +161,8 @@ class Transport:
         routes = [*routes, *self.dial_back.routes(), *SpeedTestServer(self.bandwidth, self.traffic).routes()]
         routes += AddressReflector(lambda: [one.port for one in self._listeners]).routes()
         routes += self.rendezvous.routes()
-        self.flows = Flows(identity.peer, self, refused)
-        routes += self.flows.routes()
+        self.streams = Streams(identity.peer, self, refused)
+        routes += self.streams.routes()
         routes += [web.get(WS_PATH, self._accept, allow_head=False)]
         if blobs:
             sent = partial(self.traffic.add, "blobs_up")
@@ -205,7 +217,7 @@ class Transport:
         tls.present(self._context, self._identity, membership)
         tls.present(self._server, self._identity, membership)
 
-    def admit_strangers(self, admits: bool) -> None:
+    def accept_non_members(self, admits: bool) -> None:
         """Set whether non-members may connect to ask for admission."""
         tls.allow_non_members(self._server, admits)
 
@@ -216,12 +228,12 @@ class Transport:
         passed = relay.carried_bytes if relay else 0
         return total.up + passed, total.down + passed
 
-    def bound(self, up: float, down: float, *, is_shut: bool) -> None:
+    def bound(self, up: float, down: float, *, is_blocked: bool) -> None:
         """Limit transfers of weights in bytes per second (0 is unlimited), or block them entirely."""
         relay = self.rendezvous.relay
         self.bandwidth.up.bytes_per_s, self.bandwidth.down.bytes_per_s = up, down
         for cap in (self.bandwidth.up, self.bandwidth.down, *([relay.cap] if relay else [])):
-            cap.is_shut = is_shut
+            cap.is_blocked = is_blocked
 
     @property
     def connected(self) -> Collection[PeerId]:

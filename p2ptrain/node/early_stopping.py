@@ -34,7 +34,7 @@ PATIENCE_STEPS, PATIENCE_REPORTS, PATIENCE_S = 2000, 8, 120.0
 The wait is also at least half the steps that it took to reach the best loss (guess)."""
 
 
-class Record(Struct):
+class StoppingState(Struct):
     """The stopping state that is saved in checkpoints.
 
     aim: the planned steps and target loss for which this state is valid.
@@ -51,7 +51,7 @@ class Record(Struct):
     reason: str = ""
 
 
-class Stopping:
+class EarlyStopping:
     """Watches local and peer reports. Once `has_stopped` is set, the strategy gets no more events."""
 
     def __init__(self, manifest: Manifest, settings: object) -> None:
@@ -62,7 +62,7 @@ class Stopping:
         )
         self._has_whole_offers = not manifest.by_columns and tested_on(settings) is Split.TEST
         self._tolerance: float = getattr(settings, "tolerance", TOLERANCE)
-        self._record = Record((manifest.steps, manifest.target_loss))
+        self._record = StoppingState((manifest.steps, manifest.target_loss))
         self._last_report: Report | None = None
         self._claim: tuple[PeerId, Offer] | None = None
         self._backoff = OfferBackoff()
@@ -79,11 +79,11 @@ class Stopping:
 
     def resume(self, ready: TrainerReady) -> TrainerReady:
         """Restore the saved state unless the goal changed. Return `ready` with the strategy's memory."""
-        self._claim, self._record = None, Record(self._record.aim, step=ready.step)
+        self._claim, self._record = None, StoppingState(self._record.aim, step=ready.step)
         self.has_stopped = False
         if not ready.memory.startswith(MARK):
             return ready
-        record, rest = msgspec.msgpack.decode(ready.memory[len(MARK) :], type=tuple[Record, bytes])
+        record, rest = msgspec.msgpack.decode(ready.memory[len(MARK) :], type=tuple[StoppingState, bytes])
         self._record = record if record.aim == self._record.aim else self._record
         self.has_stopped = self._record.result is not None
         return replace(ready, memory=rest)

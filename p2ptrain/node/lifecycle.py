@@ -5,7 +5,7 @@ from enum import StrEnum
 from p2ptrain.protocol.types import Seconds, count
 
 TEST_TAG = "node:test"
-RESTS = "the trainer has stopped because this node has finished"
+TRAINER_STOPPED = "the trainer has stopped because this node has finished"
 
 QUIET_S: Seconds = 60.0
 """How long the trainer stays up for requests from late peers (guess)."""
@@ -25,7 +25,7 @@ class TrainerLifetime:
         self._finished = self.must_test = self.must_save = True
         self.used_at = now
 
-    def are_over(self, now: Seconds) -> bool:
+    def can_stop(self, now: Seconds) -> bool:
         """Return whether the trainer can be shut down to free its memory."""
         return self._finished and not (self.must_test or self.must_save) and now - self.used_at >= QUIET_S
 
@@ -42,7 +42,7 @@ class State(StrEnum):
     LEFT = "left"
 
 
-class Turn(StrEnum):
+class Trigger(StrEnum):
     """An event that can change the state."""
 
     TRAINER_READY = "trainer ready"
@@ -54,44 +54,44 @@ class Turn(StrEnum):
     LEAVE = "leave"
 
 
-TRANSITIONS: dict[State, dict[Turn, State]] = {
+TRANSITIONS: dict[State, dict[Trigger, State]] = {
     State.STARTING: {
-        Turn.TRAINER_READY: State.TRAINING,
-        Turn.TRAINER_LOST: State.RECOVERING,
-        Turn.SERVE: State.SERVING,
-        Turn.PAUSE: State.PAUSED,
-        Turn.LEAVE: State.LEFT,
+        Trigger.TRAINER_READY: State.TRAINING,
+        Trigger.TRAINER_LOST: State.RECOVERING,
+        Trigger.SERVE: State.SERVING,
+        Trigger.PAUSE: State.PAUSED,
+        Trigger.LEAVE: State.LEFT,
     },
     State.TRAINING: {
-        Turn.TRAINER_LOST: State.RECOVERING,
-        Turn.PAUSE: State.PAUSED,
-        Turn.FINISH: State.FINISHED,
-        Turn.LEAVE: State.LEFT,
+        Trigger.TRAINER_LOST: State.RECOVERING,
+        Trigger.PAUSE: State.PAUSED,
+        Trigger.FINISH: State.FINISHED,
+        Trigger.LEAVE: State.LEFT,
     },
     State.PAUSED: {
-        Turn.RESUME: State.STARTING,
-        Turn.FINISH: State.FINISHED,
-        Turn.LEAVE: State.LEFT,
+        Trigger.RESUME: State.STARTING,
+        Trigger.FINISH: State.FINISHED,
+        Trigger.LEAVE: State.LEFT,
     },
     State.RECOVERING: {
-        Turn.TRAINER_READY: State.TRAINING,
-        Turn.PAUSE: State.PAUSED,
-        Turn.LEAVE: State.LEFT,
+        Trigger.TRAINER_READY: State.TRAINING,
+        Trigger.PAUSE: State.PAUSED,
+        Trigger.LEAVE: State.LEFT,
     },
-    State.SERVING: {Turn.LEAVE: State.LEFT},
-    State.FINISHED: {Turn.LEAVE: State.LEFT},
+    State.SERVING: {Trigger.LEAVE: State.LEFT},
+    State.FINISHED: {Trigger.LEAVE: State.LEFT},
     State.LEFT: {},
 }
 """A bootstrap node serves until it leaves. A finished node cannot pause, and stays finished if its trainer
 stops or dies."""
 
 
-def follow(state: State, trigger: Turn) -> State:
+def next_state(state: State, trigger: Trigger) -> State:
     """Return the next state. A trigger that is not in the table changes nothing."""
     return TRANSITIONS[state].get(trigger, state)
 
 
-def usual_reason(state: State, others: int, partners: int) -> str:
+def default_reason(state: State, others: int, partners: int) -> str:
     """Describe a state that has no specific cause. Of `others` reachable peers, `partners` train."""
     if state is State.STARTING:
         return "loading the task and the last checkpoint"

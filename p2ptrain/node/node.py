@@ -4,8 +4,8 @@ from collections.abc import Callable
 from itertools import compress
 from typing import Any, cast
 
-from p2ptrain.node.lifecycle import TEST_TAG, State, Turn, usual_reason
-from p2ptrain.node.runner import STRATEGY_TIMER, Runner, Setup
+from p2ptrain.node.lifecycle import TEST_TAG, State, Trigger, default_reason
+from p2ptrain.node.runner import STRATEGY_TIMER, NodeSetup, StrategyRunner
 from p2ptrain.node.view import NodeView, PeerView
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Effect, Evaluate, Halt, Note, Send, SetTimer, Sign, Split
@@ -15,29 +15,29 @@ from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import OWN, PeerId, Seconds, clean, peer_text, short
 from p2ptrain.strategy.contract import Learned, Told
 from p2ptrain.swarm import membership, report_gossip
-from p2ptrain.swarm.directory import Introduced
+from p2ptrain.swarm.directory import SignedContact
 from p2ptrain.swarm.membership import Members
 from p2ptrain.swarm.report_gossip import ReportGossip
-from p2ptrain.swarm.report_store import WORST, ReportStore, Stated
+from p2ptrain.swarm.report_store import WORST, ReportStore, SignedReport
 
-__all__ = ["Node", "Setup"]
+__all__ = ["Node", "NodeSetup"]
 
-TIMER = "checkpoint"
-EVERY_S: Seconds = 5.0
-EVERY_MAX_S: Seconds = 300.0
-SHARE = 0.02
+CHECKPOINT_TIMER = "checkpoint"
+CHECKPOINT_MIN_S: Seconds = 5.0
+CHECKPOINT_MAX_S: Seconds = 300.0
+CHECKPOINT_SHARE = 0.02
 """The fraction of time to spend on checkpoints, within the two intervals above (guess)."""
 
 
-def next_time(took_s: Seconds = 0.0) -> SetTimer:
+def schedule_checkpoint(took_s: Seconds = 0.0) -> SetTimer:
     """Schedule the next checkpoint, given how long the last one took."""
-    return SetTimer(TIMER, min(EVERY_MAX_S, max(EVERY_S, took_s / SHARE)))
+    return SetTimer(CHECKPOINT_TIMER, min(CHECKPOINT_MAX_S, max(CHECKPOINT_MIN_S, took_s / CHECKPOINT_SHARE)))
 
 
-class Node(Runner):
+class Node(StrategyRunner):
     """One member of one swarm."""
 
-    def __init__(self, setup: Setup, members: Members | None = None) -> None:
+    def __init__(self, setup: NodeSetup, members: Members | None = None) -> None:
         super().__init__(setup, members)
         self._gossip = ReportGossip(setup.spread, setup.me, self._rng, self._reports, self._membership)
 
@@ -134,7 +134,7 @@ class Node(Runner):
         if contact is not None:
             effects.append(Sign(contact))
             if not contact.trains:
-                self._transition(Turn.SERVE)
+                self._transition(Trigger.SERVE)
         return [*effects, *self._gossip.start(now)]
 
     def _on_received(self, event: inputs.Received) -> list[Effect]:
@@ -168,8 +168,8 @@ class Node(Runner):
 
     def _on_signed(self, event: inputs.Signed) -> list[Effect]:
         if isinstance(event.message.message, Contact):
-            return self._membership.on_own_contact(cast("Introduced", event.message), self._context.now)
-        stated = cast("Stated", event.message)
+            return self._membership.on_own_contact(cast("SignedContact", event.message), self._context.now)
+        stated = cast("SignedReport", event.message)
         before = self._reports.best_rank
         self._reports.learn(stated, self._context.now)
         must_announce, self._must_announce = self._must_announce, False
@@ -221,17 +221,17 @@ class Node(Runner):
         self._has_trainer = True
         self._context.pacing.begin(event)
         self._strategy = self._setup.rules.build(self._setup.settings)
-        self._transition(Turn.TRAINER_READY)
+        self._transition(Trigger.TRAINER_READY)
         event = self._stopping.resume(event)
         initial = self._strategy.start(self._context, event)  # even after a stop, to load its memory
         requested = self._stopping.conclude(self._context) if self._stopping.has_stopped else initial
-        return [note, next_time(), *self._grant(requested)]
+        return [note, schedule_checkpoint(), *self._grant(requested)]
 
     def _on_trainer_lost(self, event: inputs.TrainerLost) -> list[Effect]:
         self._has_trainer, self._postponed = False, None
-        self.duties.must_save = False
+        self.trainer_lifetime.must_save = False
         self._strategy = self._strategy if self.state is State.FINISHED else None  # to serve late peers
-        self._transition(Turn.TRAINER_LOST, event.reason, f"the next attempt in {event.retry_s:.0f} s")
+        self._transition(Trigger.TRAINER_LOST, event.reason, f"the next attempt in {event.retry_s:.0f} s")
         return [Note("trainer_lost", {"reason": event.reason[:500], "retry_s": event.retry_s})]
 
     def _on_trained(self, event: inputs.Trained | inputs.Staged) -> list[Effect]:
@@ -246,20 +246,20 @@ class Node(Runner):
         event = event.believable()
         if event.tag != TEST_TAG:
             return self._to_strategy(event)
-        self._tested, self.duties.must_test = event, False
+        self._tested, self.trainer_lifetime.must_test = event, False
         return [Note("tested", {"loss": event.losses[0], "accuracy": event.accuracies[0]})]
 
     def _on_learn_failed(self, event: inputs.LearnFailed) -> list[Effect]:
         note = Note("learn_failed", {"what": event.tag, "reason": event.reason[:200]})
         if event.tag == TEST_TAG:
-            self.duties.must_test = False
+            self.trainer_lifetime.must_test = False
         if event.tag == "checkpoint":
-            return [note, SetTimer(TIMER, EVERY_MAX_S)]
+            return [note, SetTimer(CHECKPOINT_TIMER, CHECKPOINT_MAX_S)]
         return [note, *self._to_strategy(event)]
 
     def _on_saved(self, event: inputs.Saved) -> list[Effect]:
-        self._saved_step, self.duties.must_save = event.step, False
-        return [Note("saved", {"step": event.step}), next_time(event.seconds)]
+        self._saved_step, self.trainer_lifetime.must_save = event.step, False
+        return [Note("saved", {"step": event.step}), schedule_checkpoint(event.seconds)]
 
     # -- the node itself ---------------------------------------------------------------------------
 
@@ -269,22 +269,22 @@ class Node(Runner):
             return self._gossip.on_timer(now, self._blobs.held)
         if event.key in membership.TIMERS:
             return self._membership.on_timer(event.key, now)
-        if event.key == TIMER:
+        if event.key == CHECKPOINT_TIMER:
             return self._on_checkpoint_timer()
         return self._to_strategy(inputs.TimerFired(event.key.removeprefix(STRATEGY_TIMER)))
 
     def _on_paused(self, event: inputs.Paused) -> list[Effect]:
         was_paused = self.state is State.PAUSED
-        self._transition(Turn.PAUSE, event.reason, event.until)
+        self._transition(Trigger.PAUSE, event.reason, event.until)
         if was_paused or self.state is not State.PAUSED:
             return []
         return [Note("paused", {"reason": event.reason}), Halt(), *self._checkpoint(), *self._repeat_report()]
 
     def _on_resumed(self, _: inputs.Resumed) -> list[Effect]:
-        self._transition(Turn.RESUME)
+        self._transition(Trigger.RESUME)
         if not self._has_trainer or self.state is not State.STARTING:
             return []
-        self._transition(Turn.TRAINER_READY)
+        self._transition(Trigger.TRAINER_READY)
         postponed, self._postponed = self._postponed, None
         return [Note("resumed"), *(self._train(postponed) if postponed else []), *self._repeat_report()]
 
@@ -297,20 +297,24 @@ class Node(Runner):
         audience = self._membership.audience(self._context.now)[: limits.MESH_PEERS_MAX]
         goodbyes = [Send(peer, Leave("stopped by its owner")) for peer in audience]
         effects = [Halt(), *self._checkpoint(), *goodbyes]
-        self._transition(Turn.LEAVE, "stopped")
+        self._transition(Trigger.LEAVE, "stopped")
         return effects
 
     def _on_checkpoint_timer(self) -> list[Effect]:
         """Save a checkpoint if anything may have changed."""
-        if self.state is State.TRAINING or self.duties.must_save or self._position[0] != self._saved_step:
+        if (
+            self.state is State.TRAINING
+            or self.trainer_lifetime.must_save
+            or self._position[0] != self._saved_step
+        ):
             return self._checkpoint()
-        return [next_time()]
+        return [schedule_checkpoint()]
 
     def _reason_now(self, now: Seconds) -> str:
         if self._reason:
             return self._reason
         others = self._membership.others(now)
-        return usual_reason(self.state, len(others), sum(map(self._membership.trains, others)))
+        return default_reason(self.state, len(others), sum(map(self._membership.trains, others)))
 
 
 ROUTES: dict[type[Input], Callable[[Node, Any], list[Effect]]] = {

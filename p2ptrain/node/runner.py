@@ -7,8 +7,8 @@ from typing import Any, cast, get_args
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.node.early_stopping import Stopping
-from p2ptrain.node.lifecycle import RESTS, TEST_TAG, State, TrainerLifetime, Turn, follow
+from p2ptrain.node.early_stopping import EarlyStopping
+from p2ptrain.node.lifecycle import TEST_TAG, TRAINER_STOPPED, State, TrainerLifetime, Trigger, next_state
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import (
     Accuse,
@@ -20,13 +20,13 @@ from p2ptrain.protocol.effects import (
     Finish,
     Halt,
     Note,
-    Question,
     Reduce,
     SetTimer,
     Sign,
     Stage,
     Tell,
     Train,
+    TrainerRequest,
 )
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Input
@@ -37,7 +37,7 @@ from p2ptrain.strategy.contract import Context, Event, Rules, Strategy, tested_o
 from p2ptrain.strategy.speedup import Transferred
 from p2ptrain.swarm.blob_index import TOO_LARGE, BlobIndex
 from p2ptrain.swarm.membership import Members, Membership
-from p2ptrain.swarm.report_gossip import SpreadConfig
+from p2ptrain.swarm.report_gossip import ReportGossipConfig
 from p2ptrain.swarm.report_store import ReportStore
 from p2ptrain.swarm.reputation import DISTRUSTS, Reputation
 
@@ -45,7 +45,7 @@ STRATEGY_TIMER = "strategy:"
 TRANSFERRED = dict.fromkeys(get_args(Transferred))
 
 
-class Setup(Struct, frozen=True):
+class NodeSetup(Struct, frozen=True):
     """A node's configuration. The same setup and inputs always produce the same effects."""
 
     me: PeerId
@@ -56,13 +56,13 @@ class Setup(Struct, frozen=True):
     seed: int
     contact: Contact | None = None
     """This node's contact, or None in simulations that need no dialling."""
-    spread: SpreadConfig = SpreadConfig()
+    spread: ReportGossipConfig = ReportGossipConfig()
 
 
-class Runner:
+class StrategyRunner:
     """Holds a node's state and strategy. The subclass `Node` routes inputs to it."""
 
-    def __init__(self, setup: Setup, members: Members | None = None) -> None:
+    def __init__(self, setup: NodeSetup, members: Members | None = None) -> None:
         self._setup = setup
         self._rng = Random(setup.seed)
         self._reputation = Reputation()
@@ -79,7 +79,7 @@ class Runner:
             self._blobs,
         )
         self._strategy: Strategy | None = None
-        self.duties = TrainerLifetime()
+        self.trainer_lifetime = TrainerLifetime()
         self._has_trainer, self._parameters = False, 0
         self.state = State.STARTING
         self._reason = ""
@@ -90,7 +90,7 @@ class Runner:
         self._position = (0, 0)
         self._tested: inputs.Evaluated | None = None
         self._tested_on = tested_on(setup.settings)
-        self._stopping = Stopping(setup.manifest, setup.settings)
+        self._stopping = EarlyStopping(setup.manifest, setup.settings)
         self._saved_step = 0
 
     def _on_offended(self, event: inputs.Offended) -> list[Effect]:
@@ -104,9 +104,9 @@ class Runner:
         memory = self._stopping.memory(self._strategy.memory())
         return [Checkpoint(memory if len(memory) <= limits.MEMORY_BYTES_MAX else b"")]
 
-    def _transition(self, trigger: Turn, reason: str = "", until: str = "") -> None:
-        after = follow(self.state, trigger)
-        if after is not self.state or (trigger is Turn.PAUSE and after is State.PAUSED):
+    def _transition(self, trigger: Trigger, reason: str = "", until: str = "") -> None:
+        after = next_state(self.state, trigger)
+        if after is not self.state or (trigger is Trigger.PAUSE and after is State.PAUSED):
             self.state, self._reason, self._until = after, reason, until
             self._context.paused = after is State.PAUSED
             self._context.pacing.speedup.interrupt()
@@ -146,10 +146,10 @@ class Runner:
         is_now = self.state is State.TRAINING
         return [effect] if is_now else self._to_strategy(inputs.LearnFailed(effect.tag, self.state))
 
-    def _ask_trainer(self, effect: Question) -> list[Effect]:
+    def _ask_trainer(self, effect: TrainerRequest) -> list[Effect]:
         if not self._has_trainer:
-            return self._to_strategy(inputs.LearnFailed(effect.tag, RESTS))
-        self.duties.used_at = self._context.now
+            return self._to_strategy(inputs.LearnFailed(effect.tag, TRAINER_STOPPED))
+        self.trainer_lifetime.used_at = self._context.now
         if isinstance(effect, Evaluate):
             self._blobs.use(effect.refs)
         return [effect]
@@ -159,7 +159,7 @@ class Runner:
             return self._to_strategy(inputs.Fetched(effect.blob, self._setup.me))
         if self._blobs.is_fetching(effect.blob):
             return []
-        if refusal := self._blobs.begin_fetch(effect) if self._has_trainer else RESTS:
+        if refusal := self._blobs.begin_fetch(effect) if self._has_trainer else TRAINER_STOPPED:
             lie = [Accuse(effect.sources[0], Offence.BAD_WEIGHTS, refusal)] if refusal is TOO_LARGE else []
             charged = self._grant(cast("list[Effect]", lie))
             return [*charged, *self._to_strategy(inputs.FetchFailed(effect.blob, refusal))]
@@ -192,10 +192,10 @@ class Runner:
         return report.finished, report.paused, 0 < self._setup.manifest.steps <= report.step
 
     def _finish(self, effect: Finish) -> list[Effect]:
-        if follow(self.state, Turn.FINISH) is self.state:
+        if next_state(self.state, Trigger.FINISH) is self.state:
             return []
-        self._transition(Turn.FINISH, effect.reason)
-        self.duties.on_finished(self._context.now)
+        self._transition(Trigger.FINISH, effect.reason)
+        self.trainer_lifetime.on_finished(self._context.now)
         effects = [Note("finished", {"reason": effect.reason}), Halt(), *self._repeat_report()]
         return [*effects, *self._checkpoint(), Evaluate(TEST_TAG, (OWN,), self._tested_on)]
 
@@ -204,16 +204,16 @@ class Runner:
         return self._sign_report(self._last_report) if self._last_report is not None else []
 
 
-GRANTS: dict[type[Effect], Callable[[Runner, Any], list[Effect]]] = {
-    Train: Runner._train,
-    Stage: Runner._take_stage,
-    **dict.fromkeys(get_args(Question), Runner._ask_trainer),
-    Fetch: Runner._fetch,
+GRANTS: dict[type[Effect], Callable[[StrategyRunner, Any], list[Effect]]] = {
+    Train: StrategyRunner._train,
+    Stage: StrategyRunner._take_stage,
+    **dict.fromkeys(get_args(TrainerRequest), StrategyRunner._ask_trainer),
+    Fetch: StrategyRunner._fetch,
     Drop: lambda node, effect: node._blobs.drop(effect.blob),
-    Reduce: Runner._reduce,
-    Tell: Runner._report,
+    Reduce: StrategyRunner._reduce,
+    Tell: StrategyRunner._report,
     Accuse: lambda node, it: node._on_offended(inputs.Offended(it.peer, it.offence, it.detail)),
-    Finish: Runner._finish,
+    Finish: StrategyRunner._finish,
     SetTimer: lambda _, effect: [SetTimer(STRATEGY_TIMER + effect.key, effect.after_s)],
 }
 """Handlers for requested effects that the node checks, rewrites or performs itself."""

@@ -236,7 +236,7 @@ class Match(Effect, frozen=True):
     other: BlobId
 
 
-Question = Adopt | Combine | Evaluate | Match | Publish
+TrainerRequest = Adopt | Combine | Evaluate | Match | Publish
 """Effects whose reply from the trainer carries the same tag."""
 
 
@@ -340,7 +340,7 @@ class Note(Effect, frozen=True):
 
 def is_mixing(effect: Effect) -> bool:
     """Return whether an effect's trainer time counts as exchange overhead. Time for reports does not."""
-    return effect.examples_max > 0 if isinstance(effect, Evaluate) else isinstance(effect, Question)
+    return effect.examples_max > 0 if isinstance(effect, Evaluate) else isinstance(effect, TrainerRequest)
 
 
 def digest(effects: list[Effect]) -> bytes:

@@ -38,7 +38,7 @@ _WINDOW_MASK = (1 << limits.REPLAY_WINDOW) - 1
 WITHOUT_FLOATS = dict.fromkeys((int, str, bytes, bool, type(None)))
 
 
-class Codec:
+class MessageCodec:
     """Encodes and decodes the core messages, and a strategy's `private` messages in the order given."""
 
     def __init__(self, private: Iterable[type[Message]] = ()) -> None:
@@ -124,7 +124,7 @@ class Verified(Struct, Generic[M], frozen=True, gc=False):
     carried: tuple["Verified[Any]", ...] = ()
 
 
-Opened = OrderedDict[bytes, Verified[Message]]
+StatementCache = OrderedDict[bytes, Verified[Message]]
 """A cache of verified statements, keyed by their bytes."""
 
 
@@ -150,7 +150,7 @@ class Verifier(Protocol):
 class Sealer:
     """Signs this node's messages."""
 
-    def __init__(self, signer: Signer, swarm: SwarmId, codec: Codec, boot: int) -> None:
+    def __init__(self, signer: Signer, swarm: SwarmId, codec: MessageCodec, boot: int) -> None:
         self.peer = signer.peer
         self._signer = signer
         self._domain = DOMAIN + swarm
@@ -177,14 +177,14 @@ class Opener:
     """
 
     def __init__(
-        self, verifier: Verifier, swarm: SwarmId, codec: Codec, opened: Opened | None = None
+        self, verifier: Verifier, swarm: SwarmId, codec: MessageCodec, opened: StatementCache | None = None
     ) -> None:
         self._verifier = verifier
         self._domain = DOMAIN + swarm
         self._codec = codec
         self._replays = ReplayGuard()
         self.checked = 0
-        self._opened: Opened = OrderedDict() if opened is None else opened
+        self._opened: StatementCache = OrderedDict() if opened is None else opened
 
     def receive(self, raw: bytes, via: PeerId) -> Verified[Message] | None:
         """Verify a message from a connected peer. Return None if only a newer version could read it.
@@ -268,7 +268,7 @@ class Opener:
         return Verified(peer, boot, sequence, message, raw)
 
 
-def remember(opened: Opened, verified: Verified[Message]) -> None:
+def remember(opened: StatementCache, verified: Verified[Message]) -> None:
     """Cache a verified statement, evicting the oldest if the cache is full."""
     opened[verified.raw] = verified
     if len(opened) > limits.OPENED_MAX:

@@ -9,7 +9,7 @@ from typing import ClassVar, Self
 
 from p2ptrain.protocol.types import count
 
-KINDS = {
+TYPE_NAMES = {
     "int": "a whole number",
     "float": "a number",
     "str": "text",
@@ -34,7 +34,7 @@ def explain(error: Exception) -> str:
     path = "" if location.startswith("[") else location.strip("`.")
     name = f"`{path}`" if path else "it"
     if found := re.fullmatch(r"Expected `([^`]+)`(?:, got .*| (.+))?", message):
-        kinds = [KINDS.get(kind, kind) for kind in found[1].split(" | ") if kind != "null"]
+        kinds = [TYPE_NAMES.get(kind, kind) for kind in found[1].split(" | ") if kind != "null"]
         return f"{name} must be {' or '.join(kinds)}{_bound(found[2] or '', found[1])}"
     if found := re.fullmatch(r"Invalid enum value (.+)", message):
         return f"{name} cannot be {found[1]}"

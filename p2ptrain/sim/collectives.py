@@ -231,12 +231,12 @@ class SimPipelines:
             return self._break(pipeline, broken)
         shares = _shares(pipeline)
         learner = pipeline[0].host.learner
-        taken = learner.step_in_line([(part.host.learner, part.effect) for part in pipeline])
+        taken = learner.step_pipeline([(part.host.learner, part.effect) for part in pipeline])
         for part, trained, share in zip(pipeline, taken, shares, strict=True):
             part.take(trained, share * part.host.step_s)
         for one, other in pairwise(pipeline):
             for host in (one.host, other.host):
-                host.bytes_sent += learner.line_bytes
+                host.bytes_sent += learner.pipeline_bytes
         if not all(math.isfinite(trained.loss) for trained in taken):
             for part, trained in zip(pipeline, taken, strict=True):
                 part.end("the pipeline ended" if math.isfinite(trained.loss) else "its values are not finite")
@@ -266,7 +266,7 @@ class SimPipelines:
         times = [
             share * part.host.step_s / micro for part, share in zip(pipeline, _shares(pipeline), strict=True)
         ]
-        sent_bytes = pipeline[0].host.learner.line_bytes / micro if len(pipeline) > 1 else 0.0
+        sent_bytes = pipeline[0].host.learner.pipeline_bytes / micro if len(pipeline) > 1 else 0.0
         sending_s = sent_bytes / faults.upload if faults.upload else 0.0
         hops = len(pipeline) - 1
         return sum(times) + 2 * hops * (faults.latency_s + sending_s) + (micro - 1) * max(*times, sending_s)

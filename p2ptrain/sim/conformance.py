@@ -3,32 +3,150 @@
 The tests run them on the built-in strategies, and `p2ptrain strategy check` runs them on any other.
 """
 
+import math
 import traceback
 from collections.abc import Callable, Iterator
 from functools import lru_cache, partial
 from statistics import fmean
 from types import TracebackType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import inputs, limits
-from p2ptrain.protocol.effects import Checkpoint, Fetch, Train
+from p2ptrain.protocol.effects import Adopt, Checkpoint, Combine, Effect, Fetch, Fresh, Publish, Stage, Train
 from p2ptrain.protocol.errors import Offence, P2PTrainError
-from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.protocol.types import Seconds
-from p2ptrain.sim.faults import Faults, draw
+from p2ptrain.protocol.inputs import Input, LearnFailed
+from p2ptrain.protocol.manifest import Manifest, Settings
+from p2ptrain.protocol.messages import Message
+from p2ptrain.protocol.signed_envelope import Verified
+from p2ptrain.protocol.types import OWN, PeerId, Seconds
+from p2ptrain.sim.faults import Faults, Poison, draw
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.invariants import BrokenInvariantError
-from p2ptrain.sim.poison import Poison
-from p2ptrain.sim.scenario import alone_score, run
-from p2ptrain.sim.swarm import STEPS, DivergingLearner, FullDiskLearner, Swarm, Variant, scenario
-from p2ptrain.sim.toy import ToyBlobs, ToyLearner
+from p2ptrain.sim.invariants import BrokenInvariantError, InvariantChecker
+from p2ptrain.sim.scenario import Scenario, alone_score, build, run, time_limit
+from p2ptrain.sim.toy import ToyBlobs, ToyLearner, Vector
+from p2ptrain.sim.world import World
 from p2ptrain.strategies import load
 from p2ptrain.strategy.contract import Rules
-from p2ptrain.swarm.report_gossip import SpreadConfig
+from p2ptrain.swarm.report_gossip import ReportGossipConfig
+
+STEPS = 300
+
+
+class StrategyVariant(NamedTuple):
+    """A strategy with non-default settings."""
+
+    strategy: str
+    settings: Settings
+
+
+def scenario(
+    strategy: str | StrategyVariant,
+    *,
+    peers: int = 8,
+    steps: int = STEPS,
+    seed: int = 1,
+    faults: Faults | None = None,
+    **options: Any,
+) -> Scenario:
+    """Describe a short run on the toy task that lasts until every peer has finished."""
+    tried = StrategyVariant(strategy, {}) if isinstance(strategy, str) else strategy
+    manifest = Manifest(
+        name="t", task="toy", strategy=tried.strategy, strategy_config=tried.settings, steps=steps
+    )
+    return Scenario(
+        manifest=manifest, peers=peers, faults=faults or Faults(), seed=seed, for_s=0, alone=False, **options
+    )
+
+
+class SimSwarm:
+    """A world whose invariants are checked after every input."""
+
+    def __init__(
+        self,
+        described: Scenario,
+        learner: Callable[[int], ToyLearner] | None = None,
+        rules: Rules | None = None,
+    ) -> None:
+        self.world: World = build(described, learner, rules)
+        self.hosts: list[Host] = list(self.world.hosts.values())
+        self._limit_s: Seconds = time_limit(described)
+        InvariantChecker(self.world)
+
+    def die(self, host: Host, messages: int) -> None:
+        """Crash a host for good as soon as it has sent this many messages."""
+        world = self.world
+        send = world.send
+
+        def send_until_then(source: Host, target: PeerId, frame: Verified[Message] | bytes) -> None:
+            if source is not host or host.messages_sent < messages:
+                send(source, target, frame)
+
+        def end(one: Host, _: Seconds) -> None:
+            if one is host and host.alive and host.messages_sent >= messages:
+                host.crash()
+
+        world.send = send_until_then  # type: ignore[method-assign]
+        world.observers.append(end)
+
+    @property
+    def honest(self) -> list[Host]:
+        return self.world.honest
+
+    def finish(self) -> bool:
+        """Run until every live honest peer has finished. Return False on timeout."""
+        return self.world.run_until(self.world.has_finished, self._limit_s)
+
+    def has_finished(self) -> bool:
+        return self.world.has_finished()
+
+    def losses(self) -> list[float]:
+        """Return the test losses of all honest peers, including crashed ones."""
+        return [host.learner.score()[0] for host in self.hosts if not host.lies]
+
+    def loss(self) -> float:
+        return fmean(self.losses())
+
+
+def changes_weights(effect: Effect) -> bool:
+    """Return whether an effect changes the local weights."""
+    if isinstance(effect, Combine):
+        return effect.out == OWN
+    return isinstance(effect, Train | Stage | Fresh | Adopt)
+
+
+class DivergingLearner(ToyLearner):
+    """A learner whose training diverges once, at a given step."""
+
+    def __init__(self, seed: int, own_seed: int, blobs: ToyBlobs, breaks_at: int) -> None:
+        super().__init__(seed, own_seed, blobs)
+        self._breaks_at = breaks_at
+
+    def perform(self, effect: Effect) -> Input | None:
+        before = self._step
+        answer = super().perform(effect)
+        if before < self._breaks_at <= self._step:
+            self._own: Vector = (math.nan,) * len(self._own)
+        return answer
+
+
+class FullDiskLearner(ToyLearner):
+    """A learner whose disk is full after it has published `room` blobs."""
+
+    def __init__(self, seed: int, own_seed: int, blobs: ToyBlobs, room: int) -> None:
+        super().__init__(seed, own_seed, blobs)
+        self._room = room
+
+    def perform(self, effect: Effect) -> Input | None:
+        if isinstance(effect, Publish):
+            self._room -= 1
+            if self._room < 0:
+                return LearnFailed(effect.tag, "no space left on device")
+        return super().perform(effect)
+
 
 GAIN = 0.85
 """A swarm's loss must be below this fraction of the loss that its peers reach alone."""
@@ -44,12 +162,12 @@ DEATH_STEPS = 150
 LATE_MAX_S = 120.0
 """How much the loss of a peer may delay the finish: a few deadlines (guess)."""
 
-MESSAGES_PER_S_MAX = 2 * SpreadConfig().rate_max / SpreadConfig().period_s
+MESSAGES_PER_S_MAX = 2 * ReportGossipConfig().rate_max / ReportGossipConfig().period_s
 """Gossip at its highest rate with a reply to each message. A strategy must fit in what gossip leaves."""
 
 ALL = "all faults at once"
 
-WEATHERS = {
+FAULT_PROFILES = {
     "calm": Faults(),
     "30 % loss": Faults(loss=0.3, until_s=100),
     "duplicated and reordered messages": Faults(duplicate=0.3, reorder=0.5),
@@ -81,7 +199,7 @@ class Requirement(NamedTuple):
     """A named check. It takes a strategy's name or a variant, and raises NotMetError on failure."""
 
     name: str
-    try_: Callable[[str | Variant], None]
+    try_: Callable[[str | StrategyVariant], None]
 
 
 def require(holds: bool, message: str) -> None:
@@ -89,7 +207,7 @@ def require(holds: bool, message: str) -> None:
         raise NotMetError(message)
 
 
-class Blaming:
+class FailureReporter:
     """Converts a broken invariant or a strategy's exception into a one-line NotMetError."""
 
     def __enter__(self) -> None: ...
@@ -112,7 +230,7 @@ def examine(strategy: str) -> Iterator[tuple[str, str]]:
     load(strategy)
     for requirement in REQUIREMENTS:
         try:
-            with Blaming():
+            with FailureReporter():
                 requirement.try_(strategy)
         except NotMetError as error:
             yield requirement.name, error.message
@@ -123,7 +241,7 @@ def examine(strategy: str) -> Iterator[tuple[str, str]]:
 # -- progress --------------------------------------------------------------------------------------
 
 
-def lonely_loss(strategy: str | Variant, seed: int) -> float:
+def solo_loss(strategy: str | StrategyVariant, seed: int) -> float:
     """Return the mean loss that the same peers reach alone in the same number of steps."""
     manifest = scenario(strategy).manifest
     return _solo_loss(load(manifest.strategy), manifest.encode(), seed)
@@ -134,53 +252,53 @@ def _solo_loss(rules: Rules, manifest: bytes, seed: int) -> float:
     """Cached, since every fault profile needs it. `rules` distinguishes strategies that share a name."""
     described = scenario(rules.name, seed=seed)
     described = replace(described, manifest=msgspec.msgpack.decode(manifest, type=Manifest))
-    return fmean(alone_score(described, host)[0] for host in Swarm(described).hosts)
+    return fmean(alone_score(described, host)[0] for host in SimSwarm(described).hosts)
 
 
-def ended(swarm: Swarm, what: str = "") -> Swarm:
+def ended(swarm: SimSwarm, what: str = "") -> SimSwarm:
     """Run a swarm and require that it finishes."""
     where = f" ({what})" if what else ""
     require(swarm.finish(), f"after {swarm.world.now:.0f} s not every peer has ended with `Finish`{where}")
     return swarm
 
 
-def accused(swarm: Swarm) -> int:
+def accused(swarm: SimSwarm) -> int:
     """Count the accusations of bad weights or false claims made by honest peers."""
     notes = (note for host in swarm.honest for _, note in host.notes if note.event == "peer_charged")
     return sum(note.fields["offence"] in (Offence.FALSE_CLAIM, Offence.BAD_WEIGHTS) for note in notes)
 
 
-def gains(strategy: str | Variant) -> None:
+def gains(strategy: str | StrategyVariant) -> None:
     """Compare mean losses after equal steps, over five seeds."""
-    swarms = (ended(Swarm(scenario(strategy, seed=seed)), f"seed {seed}") for seed in SEEDS)
+    swarms = (ended(SimSwarm(scenario(strategy, seed=seed)), f"seed {seed}") for seed in SEEDS)
     together = fmean(swarm.loss() for swarm in swarms)
-    alone = fmean(lonely_loss(strategy, seed) for seed in SEEDS)
+    alone = fmean(solo_loss(strategy, seed) for seed in SEEDS)
     require(
         together < GAIN * alone, f"loss {together:.3f} together, {alone:.3f} alone: the gain is below 15 %"
     )
 
 
-def survives(profile: str, strategy: str | Variant) -> None:
+def survives(profile: str, strategy: str | StrategyVariant) -> None:
     """Require that all live peers finish, with a better mean loss than they reach alone."""
-    seeds, faults = SEEDS if profile == ALL else SEEDS[1:3], WEATHERS[profile]  # ALL varies the most
+    seeds, faults = SEEDS if profile == ALL else SEEDS[1:3], FAULT_PROFILES[profile]  # ALL varies the most
     losses: list[float] = []
     for seed in seeds:
-        swarm = ended(Swarm(scenario(strategy, seed=seed, faults=faults)), f"seed {seed}")
+        swarm = ended(SimSwarm(scenario(strategy, seed=seed, faults=faults)), f"seed {seed}")
         losses += swarm.losses()
         require(bool(faults.liars) or not accused(swarm), f"an honest peer was accused (seed {seed})")
-    together, alone = fmean(losses), fmean(lonely_loss(strategy, seed) for seed in seeds)
+    together, alone = fmean(losses), fmean(solo_loss(strategy, seed) for seed in seeds)
     require(together < alone, f"loss {together:.3f} together, {alone:.3f} alone")
 
 
-def works_with_few(strategy: str | Variant) -> None:
+def works_with_few(strategy: str | StrategyVariant) -> None:
     for peers in (1, 2, 3, 5):
-        swarm = ended(Swarm(scenario(strategy, peers=peers)), f"{peers} peers")
+        swarm = ended(SimSwarm(scenario(strategy, peers=peers)), f"{peers} peers")
         steps = min(host.learner.step for host in swarm.hosts)
         require(steps >= STEPS, f"with {peers} peers, one took only {steps} of {STEPS} steps")
 
 
-def keeps_to_the_plan(strategy: str | Variant) -> None:
-    swarm = Swarm(scenario(strategy, faults=WEATHERS[ALL]))
+def keeps_to_the_plan(strategy: str | StrategyVariant) -> None:
+    swarm = SimSwarm(scenario(strategy, faults=FAULT_PROFILES[ALL]))
     most = 0
 
     def observe(host: Host, _: Seconds) -> None:
@@ -195,32 +313,32 @@ def keeps_to_the_plan(strategy: str | Variant) -> None:
 # -- bad weights -------------------------------------------------------------------------------------
 
 
-def recovers(strategy: str | Variant) -> None:
+def recovers(strategy: str | StrategyVariant) -> None:
     """Turn the weights of two of eight peers into NaN during training."""
     blobs: ToyBlobs = {}
 
     def learner(number: int) -> ToyLearner:
         return DivergingLearner(0, number, blobs, breaks_at=120 if number < 2 else 10**9)
 
-    swarm = ended(Swarm(scenario(strategy), learner))
+    swarm = ended(SimSwarm(scenario(strategy), learner))
     require("diverged" in swarm.hosts[0].note_counts, 'a NaN loss was not reported with `Note("diverged")`')
     worst = max(swarm.losses(), key=lambda loss: loss if loss == loss else float("inf"))
     require(worst < 2.0, f"NaN weights on two peers left a peer with a loss of {worst:.3g}")
 
 
-def survives_full_disk(strategy: str | Variant) -> None:
+def survives_full_disk(strategy: str | StrategyVariant) -> None:
     for room in (0, 1, 5):
         blobs: ToyBlobs = {}
 
         def learner(number: int, room: int = room, blobs: ToyBlobs = blobs) -> ToyLearner:
             return FullDiskLearner(0, number, blobs, room if number == 0 else 10**9)
 
-        ended(Swarm(scenario(strategy), learner), f"`Publish` fails after {room} times")
+        ended(SimSwarm(scenario(strategy), learner), f"`Publish` fails after {room} times")
 
 
-def distrusts(strategy: str | Variant) -> None:
+def distrusts(strategy: str | StrategyVariant) -> None:
     """Forbid fetching from distrusted peers, which could saturate every connection with bad weights."""
-    swarm = Swarm(scenario(strategy, peers=12))
+    swarm = SimSwarm(scenario(strategy, peers=12))
     for host in swarm.hosts[2::3]:
         host.lies, host.learner.poison = True, Poison.NAN
 
@@ -239,8 +357,8 @@ def distrusts(strategy: str | Variant) -> None:
 # -- interruptions -----------------------------------------------------------------------------------
 
 
-def pauses(strategy: str | Variant) -> None:
-    swarm = Swarm(scenario(strategy))
+def pauses(strategy: str | StrategyVariant) -> None:
+    swarm = SimSwarm(scenario(strategy))
     world, host = swarm.world, swarm.hosts[0]
     world.run(10.0)
     host.feed(inputs.Paused("a game runs"))
@@ -255,8 +373,8 @@ def pauses(strategy: str | Variant) -> None:
     require(host.node.view(0.0).step == STEPS, "a resumed peer did not take its remaining steps")
 
 
-def resumes(strategy: str | Variant) -> None:
-    swarm = Swarm(scenario(strategy))
+def resumes(strategy: str | StrategyVariant) -> None:
+    swarm = SimSwarm(scenario(strategy))
     world, host = swarm.world, swarm.hosts[0]
     world.run(20.0)
     host.lose_trainer("out of memory", 3.0)
@@ -265,16 +383,16 @@ def resumes(strategy: str | Variant) -> None:
     require(steps == STEPS, f"a peer whose trainer died finished after {steps} of {STEPS} steps")
 
 
-def bears_deaths(strategy: str | Variant) -> None:
+def survives_deaths(strategy: str | StrategyVariant) -> None:
     """Kill each peer after each of its messages. The others must finish in time and still gain."""
     described = scenario(strategy, peers=DEATH_PEERS, steps=DEATH_STEPS)
-    usual = ended(Swarm(described))
+    usual = ended(SimSwarm(described))
     rules = usual.hosts[0].setup.rules
     alone = fmean(alone_score(described, host)[0] for host in usual.hosts)
     losses: list[float] = []
     for number, host in enumerate(usual.hosts):
         for messages in range(1, host.messages_sent):
-            swarm, what = Swarm(described, rules=rules), f"peer {number} died after {messages} messages"
+            swarm, what = SimSwarm(described, rules=rules), f"peer {number} died after {messages} messages"
             swarm.die(swarm.hosts[number], messages)
             ended(swarm, what)
             late = swarm.world.now - usual.world.now
@@ -287,15 +405,15 @@ def bears_deaths(strategy: str | Variant) -> None:
 # -- limits ------------------------------------------------------------------------------------------
 
 
-def spares_messages(strategy: str | Variant) -> None:
-    swarm = ended(Swarm(scenario(strategy, peers=16)))
+def limits_messages(strategy: str | StrategyVariant) -> None:
+    swarm = ended(SimSwarm(scenario(strategy, peers=16)))
     most = max(host.messages_sent / swarm.world.now for host in swarm.hosts)
     require(most <= MESSAGES_PER_S_MAX, f"{most:.1f} messages a second, more than {MESSAGES_PER_S_MAX:.1f}")
 
 
-def limits_memory(strategy: str | Variant) -> None:
+def limits_memory(strategy: str | StrategyVariant) -> None:
     """Require that the saved state with 64 peers leaves room for a much larger swarm."""
-    swarm = Swarm(scenario(strategy, peers=64))
+    swarm = SimSwarm(scenario(strategy, peers=64))
 
     def observe(host: Host, _: Seconds) -> None:
         for effect in host.effects:
@@ -310,9 +428,9 @@ def limits_memory(strategy: str | Variant) -> None:
 # -- the result --------------------------------------------------------------------------------------
 
 
-def stays_finished(strategy: str | Variant) -> None:
+def stays_finished(strategy: str | StrategyVariant) -> None:
     """Keep running after the finish, and restart a trainer, while the invariants are checked."""
-    swarm = ended(Swarm(scenario(strategy, faults=WEATHERS["30 % loss"])))
+    swarm = ended(SimSwarm(scenario(strategy, faults=FAULT_PROFILES["30 % loss"])))
     results = swarm.losses()
     swarm.hosts[0].lose_trainer("killed", 1.0)
     swarm.world.run(swarm.world.now + 120.0)
@@ -321,7 +439,7 @@ def stays_finished(strategy: str | Variant) -> None:
     require(not trains, "training continued after `Finish`")
 
 
-def is_deterministic(strategy: str | Variant) -> None:
+def is_deterministic(strategy: str | StrategyVariant) -> None:
     described = scenario(strategy, peers=12, seed=6, faults=draw(6))
     same = run(described).trace_digest == run(described).trace_digest
     require(same, "two runs with the same seed differ: take all randomness from `ctx.rng`")
@@ -330,15 +448,15 @@ def is_deterministic(strategy: str | Variant) -> None:
 REQUIREMENTS = (
     Requirement("finishes with 1, 2, 3 and 5 peers", works_with_few),
     Requirement("learns more together than alone", gains),
-    *(Requirement(f"survives {profile}", partial(survives, profile)) for profile in WEATHERS),
+    *(Requirement(f"survives {profile}", partial(survives, profile)) for profile in FAULT_PROFILES),
     Requirement("takes exactly the planned steps", keeps_to_the_plan),
     Requirement("recovers from NaN without harming peers", recovers),
     Requirement("finishes with a full disk", survives_full_disk),
     Requirement("fetches nothing from distrusted peers", distrusts),
     Requirement("can be paused", pauses),
     Requirement("resumes after its trainer dies", resumes),
-    Requirement("survives the death of any peer at any message", bears_deaths),
-    Requirement("stays within its message budget", spares_messages),
+    Requirement("survives the death of any peer at any message", survives_deaths),
+    Requirement("stays within its message budget", limits_messages),
     Requirement("keeps its saved state small", limits_memory),
     Requirement("changes nothing after finishing", stays_finished),
     Requirement("is deterministic for a given seed", is_deterministic),

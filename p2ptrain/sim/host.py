@@ -5,13 +5,21 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any, Protocol
 
-from p2ptrain.node.node import Node, Setup
+from p2ptrain.node.node import Node, NodeSetup
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Drop, Effect, Fetch, Note, Remember, SetTimer, Sign
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Message, Report
-from p2ptrain.protocol.signed_envelope import Codec, Opened, Opener, ReplayGuard, Sealer, Verified, remember
+from p2ptrain.protocol.signed_envelope import (
+    MessageCodec,
+    Opener,
+    ReplayGuard,
+    Sealer,
+    StatementCache,
+    Verified,
+    remember,
+)
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, SwarmId
 from p2ptrain.sim.faults import Faults, claim
 from p2ptrain.sim.trainer import Learner, SimTrainer
@@ -60,8 +68,8 @@ class Environment(Protocol):
     now: Seconds
     faults: Faults
     has_duplicates: bool
-    codec: Codec
-    opened: Opened
+    codec: MessageCodec
+    opened: StatementCache
     introducer: PeerId | None
     handlers: Handlers
     observers: list[Observer]
@@ -81,7 +89,7 @@ class Host:
         self,
         world: Environment,
         number: int,
-        setup: Setup,
+        setup: NodeSetup,
         members: Members,
         learner: Learner,
         step_s: Seconds,

@@ -52,7 +52,7 @@ class HostHistory(Struct):
         return (ref,) if is_blob(ref) else self.mixtures.get(ref, ())
 
 
-class Checks:
+class InvariantChecker:
     """Observes a world, and raises BrokenInvariantError at the first violation."""
 
     def __init__(self, world: World) -> None:

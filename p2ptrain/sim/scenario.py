@@ -13,21 +13,21 @@ import msgspec
 from msgspec import Struct
 
 from p2ptrain.node.lifecycle import State
-from p2ptrain.node.node import Setup
+from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.effects import Note, Split
 from p2ptrain.protocol.manifest import Manifest, read_settings
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.types import PeerId, Seconds, short
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import CERTIFICATE, Host, Observer, peer_number
-from p2ptrain.sim.invariants import Checks
+from p2ptrain.sim.invariants import InvariantChecker
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner
 from p2ptrain.sim.trainer import Learner
 from p2ptrain.sim.world import MakeLearner, World
 from p2ptrain.strategies import load, settings
 from p2ptrain.strategy.contract import Rules, tested_on
-from p2ptrain.swarm.report_gossip import SpreadConfig
-from p2ptrain.swarm.report_store import ReportStore, Stated, rank
+from p2ptrain.swarm.report_gossip import ReportGossipConfig
+from p2ptrain.swarm.report_store import ReportStore, SignedReport, rank
 
 NEWS_AGE_S = 15.0
 """`informed_share` counts the peers that know the best report from this long ago."""
@@ -40,7 +40,7 @@ ALONE_MAX = 64
 
 TOY = "toy"
 
-Tell = Callable[[str], None]
+OnProgress = Callable[[str], None]
 """A callback for progress messages."""
 
 LINEAGE_EVENTS = ("restarted", "adopted", "result")
@@ -52,7 +52,7 @@ Start = tuple[int, int]
 """A peer's index, and which of its random starts is meant, counting from 1."""
 
 
-class Step(Struct, frozen=True, omit_defaults=True):
+class LineageEvent(Struct, frozen=True, omit_defaults=True):
     """A peer restarted, adopted another peer's weights, or chose its result.
 
     event: `restarted`, `adopted` or `result`.
@@ -92,7 +92,7 @@ class Scenario(Struct, frozen=True, kw_only=True):
     checks: bool = True
 
 
-class Summary(Struct, frozen=True):
+class SimSummary(Struct, frozen=True):
     """The result of a run. Times are virtual except `cpu_s`. Accuracy is the peers' mean on test data.
 
     alone_accuracy, alone_accuracy_best: for the peers that were trained alone.
@@ -124,7 +124,7 @@ class Summary(Struct, frozen=True):
     balance: float | None = None
     notes: dict[str, int] = {}
     rounds: tuple[dict[str, Any], ...] = ()
-    lineage: tuple[Step, ...] = ()
+    lineage: tuple[LineageEvent, ...] = ()
 
 
 def build(scenario: Scenario, learner: MakeLearner | None = None, rules: Rules | None = None) -> World:
@@ -151,9 +151,9 @@ def build(scenario: Scenario, learner: MakeLearner | None = None, rules: Rules |
     )
 
 
-def make_setup(manifest: Manifest, rules: Rules, me: PeerId, seed: int) -> Setup:
-    spread = read_settings(SpreadConfig, manifest.spread_config, "report gossip")
-    return Setup(
+def make_setup(manifest: Manifest, rules: Rules, me: PeerId, seed: int) -> NodeSetup:
+    spread = read_settings(ReportGossipConfig, manifest.spread_config, "report gossip")
+    return NodeSetup(
         me=me, manifest=manifest, rules=rules, settings=settings(rules, manifest), seed=seed, spread=spread
     )
 
@@ -167,7 +167,7 @@ def toy_learner(scenario: Scenario, number: int, blobs: ToyBlobs) -> ToyLearner:
     return ToyLearner(scenario.manifest.seed, own_seed(scenario, number), blobs)
 
 
-def run(scenario: Scenario, progress: Tell = silent) -> Summary:
+def run(scenario: Scenario, progress: OnProgress = silent) -> SimSummary:
     """Run a scenario and summarise it.
 
     Raises:
@@ -179,8 +179,8 @@ def run(scenario: Scenario, progress: Tell = silent) -> Summary:
         began = time.process_time()
         world = build(scenario, None if toy else torch_learners(scenario.manifest))
         if scenario.checks:
-            Checks(world)
-        informed = let_time_pass(world, scenario, progress)
+            InvariantChecker(world)
+        informed = run_to_end(world, scenario, progress)
         cpu_s = time.process_time() - began
         return summarise(world, scenario, informed, cpu_s, progress)
 
@@ -205,7 +205,7 @@ def torch_learners(manifest: Manifest) -> MakeLearner:
     return lambda number: TorchLearner(manifest, number)
 
 
-def let_time_pass(world: World, scenario: Scenario, progress: Tell = silent) -> float:
+def run_to_end(world: World, scenario: Scenario, progress: OnProgress = silent) -> float:
     """Run to the end. Return the fraction of peers that know the best report from `NEWS_AGE_S` ago."""
 
     def wait(most: Seconds, done: Callable[[], bool] = lambda: False) -> None:
@@ -220,34 +220,34 @@ def let_time_pass(world: World, scenario: Scenario, progress: Tell = silent) -> 
         known = best_known(world)
         wait(scenario.for_s)
     else:
-        wait(patience(scenario), world.has_finished)
+        wait(time_limit(scenario), world.has_finished)
         if math.isfinite(scenario.faults.until_s):
             wait(max(world.now, scenario.faults.until_s + 1.0))
-            wait(world.now + patience(scenario), world.has_finished)  # returning peers have steps left
+            wait(world.now + time_limit(scenario), world.has_finished)  # returning peers have steps left
         known = best_known(world)
         world.run(world.now + NEWS_AGE_S)
     return informed_share(world, known)
 
 
-def patience(scenario: Scenario) -> Seconds:
+def time_limit(scenario: Scenario) -> Seconds:
     """Return the time limit for a run without a fixed length."""
     return 40 * scenario.manifest.steps * scenario.step_s + 600
 
 
-def best_known(world: World) -> Stated | None:
+def best_known(world: World) -> SignedReport | None:
     """Return the best of the honest peers' own current reports."""
     own = [host.node.ledger.of(host.peer) for host in world.honest]
     offering = [entry.report for entry in own if entry is not None and entry.report.message.offer]
     return min(offering, key=rank, default=None)
 
 
-def informed_share(world: World, known: Stated | None) -> float:
+def informed_share(world: World, known: SignedReport | None) -> float:
     """Return the fraction of live honest peers that are informed of this report."""
     living = world.honest
     return fmean(is_informed(host.node.ledger, known) for host in living) if living and known else 0.0
 
 
-def is_informed(ledger: ReportStore, known: Stated) -> bool:
+def is_informed(ledger: ReportStore, known: SignedReport) -> bool:
     """Return whether the store has this report, a newer one by its author, or a better one."""
     best, entry = ledger.best(), ledger.of(known.sender)
     if best is not None and rank(best) <= rank(known):
@@ -256,8 +256,8 @@ def is_informed(ledger: ReportStore, known: Stated) -> bool:
 
 
 def summarise(
-    world: World, scenario: Scenario, informed: float, cpu_s: float, progress: Tell = silent
-) -> Summary:
+    world: World, scenario: Scenario, informed: float, cpu_s: float, progress: OnProgress = silent
+) -> SimSummary:
     hosts = list(world.hosts.values())
     honest = [host for host in hosts if not host.lies]
     living = world.honest
@@ -275,7 +275,7 @@ def summarise(
     notes = Counter[str]()
     for host in hosts:
         notes.update(host.note_counts)
-    return Summary(
+    return SimSummary(
         seed=scenario.seed,
         peers=scenario.peers,
         strategy=scenario.manifest.strategy,
@@ -320,10 +320,10 @@ def alone_score(scenario: Scenario, host: Host) -> tuple[float, float | None]:
     else:
         learner = torch_learners(manifest)(host.number)
     steps = host.learner.step or manifest.steps or int(scenario.for_s / scenario.step_s)
-    return live_alone(host.setup, learner, steps).learner.score(tested_on(host.setup.settings))
+    return run_alone(host.setup, learner, steps).learner.score(tested_on(host.setup.settings))
 
 
-def live_alone(setup: Setup, learner: Learner, steps: int, watch: Observer | None = None) -> Host:
+def run_alone(setup: NodeSetup, learner: Learner, steps: int, watch: Observer | None = None) -> Host:
     """Run a single node until it has taken its steps."""
     setup = msgspec.structs.replace(setup, manifest=msgspec.structs.replace(setup.manifest, steps=steps))
     world = World([setup], Faults(), 0, lambda _: learner, step_s=1.0)
@@ -337,7 +337,7 @@ def live_alone(setup: Setup, learner: Learner, steps: int, watch: Observer | Non
 # -- lineage ---------------------------------------------------------------------------------------
 
 
-def lineage(hosts: Sequence[Host]) -> tuple[Step, ...]:
+def lineage(hosts: Sequence[Host]) -> tuple[LineageEvent, ...]:
     """Collect the hosts' lineage events in time order."""
     numbers = {short(host.peer): host.number for host in hosts}
     found = [
@@ -349,15 +349,15 @@ def lineage(hosts: Sequence[Host]) -> tuple[Step, ...]:
     return tuple(sorted(found, key=lambda step: (step.at, step.peer)))
 
 
-def _step(at: Seconds, peer: int, note: Note, numbers: dict[str, int]) -> Step:
+def _step(at: Seconds, peer: int, note: Note, numbers: dict[str, int]) -> LineageEvent:
     fields = note.fields
     named = fields.get("from", ())
     parents = [numbers[name] for name in ((named,) if isinstance(named, str) else named) if name in numbers]
     own = [peer] if fields.get("with_own") else []
-    return Step(at, peer, note.event, fields["loss"], fields.get("how", ""), (*own, *parents))
+    return LineageEvent(at, peer, note.event, fields["loss"], fields.get("how", ""), (*own, *parents))
 
 
-def starts_of_results(events: Iterable[Step], peers: Iterable[int]) -> dict[int, tuple[Start, ...]]:
+def starts_of_results(events: Iterable[LineageEvent], peers: Iterable[int]) -> dict[int, tuple[Start, ...]]:
     """Return the random starts that each peer's result descends from.
 
     Adopted weights are attributed to their author's latest start, though they may be from an earlier one.
@@ -378,7 +378,7 @@ def starts_of_results(events: Iterable[Step], peers: Iterable[int]) -> dict[int,
     }
 
 
-def in_words(events: Sequence[Step], peers: int) -> str:
+def describe_lineage(events: Sequence[LineageEvent], peers: int) -> str:
     """Describe how many results descend from which starts."""
     of_results = starts_of_results(events, range(peers))
     count = peers + sum(step.how == "fresh" for step in events)

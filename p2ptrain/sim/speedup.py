@@ -19,7 +19,7 @@ from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.sim.faults import Faults
-from p2ptrain.sim.scenario import Scenario, Tell, build, patience, silent
+from p2ptrain.sim.scenario import OnProgress, Scenario, build, silent, time_limit
 from p2ptrain.sim.torch_learner import SCORE, TorchLearner, use_one_thread
 from p2ptrain.trainer import recipe
 from p2ptrain.trainer.task import find
@@ -43,7 +43,7 @@ SYNCHRONOUS_WARMUP = 100
 """Warm-up steps, which a large batch with a high learning rate needs (Goyal 2017)."""
 
 
-class Run(Struct, frozen=True):
+class TimedRun(Struct, frozen=True):
     """One simulated run, as seen by the first member to complete its steps.
 
     steps: planned per member.
@@ -63,7 +63,7 @@ class Run(Struct, frozen=True):
     sent_bytes: float
 
 
-class Row(Struct, frozen=True):
+class SpeedupRow(Struct, frozen=True):
     """Medians over the seeds for one swarm size. None means not reached or not requested.
 
     speedups, runs: one per seed.
@@ -75,19 +75,19 @@ class Row(Struct, frozen=True):
     seconds: Seconds | None
     shown: float | None
     speedups: list[float | None]
-    runs: list[Run | None]
+    runs: list[TimedRun | None]
     synchronous: float | None = None
 
 
-class Figures(Struct, frozen=True):
+class SpeedupResults(Struct, frozen=True):
     """`alone` and `target_losses` are per seed. `rates` maps learning rates to the median loss alone."""
 
     scenario: Scenario
     best_rate: float
     rates: dict[float, float]
     target_losses: list[float]
-    alone: list[Run]
-    rows: list[Row]
+    alone: list[TimedRun]
+    rows: list[SpeedupRow]
 
 
 class _Learner(TorchLearner):
@@ -97,13 +97,13 @@ class _Learner(TorchLearner):
         return super().perform(effect)
 
 
-def run(scenario: Scenario, seed: int, steps: int, target: float = -math.inf) -> Run:
+def run(scenario: Scenario, seed: int, steps: int, target: float = -math.inf) -> TimedRun:
     """Train for `steps`. The final averaging and its time count only if the target is not yet reached."""
     manifest = replace(scenario.manifest, seed=seed, steps=steps)
     scenario = replace(scenario, manifest=manifest, seed=seed)
     use_one_thread()
     world = build(scenario, lambda number: _Learner(manifest, number))
-    hosts, most_s = [host for host in world.hosts.values() if not host.lies], patience(scenario)
+    hosts, most_s = [host for host in world.hosts.values() if not host.lies], time_limit(scenario)
     world.run_until(lambda: any(host.learner.step >= steps for host in hosts), most_s, scenario.step_s)
     first = max(hosts, key=lambda host: host.learner.step)
 
@@ -117,12 +117,12 @@ def run(scenario: Scenario, seed: int, steps: int, target: float = -math.inf) ->
         world.run_until(has_ended, world.now + wait_s, scenario.step_s)
         loss, wait_s = first.learner.score()[0], 2 * wait_s
     sent = fmean(host.bytes_sent for host in hosts)
-    return Run(seed, steps, world.now, loss if math.isfinite(loss) else math.inf, shown, busy, sent)
+    return TimedRun(seed, steps, world.now, loss if math.isfinite(loss) else math.inf, shown, busy, sent)
 
 
-def shortest(attempt: Callable[[int], Run], target: float, guess: int, most: int) -> Run | None:
+def shortest(attempt: Callable[[int], TimedRun], target: float, guess: int, most: int) -> TimedRun | None:
     """Search plans of up to `most` steps, starting at `guess`, for the fastest to reach the target."""
-    reached, missed, steps, stride = list[Run](), 0, max(1, min(guess, most)), PRECISION
+    reached, missed, steps, stride = list[TimedRun](), 0, max(1, min(guess, most)), PRECISION
     while True:
         found = attempt(steps)
         if found.loss <= target:
@@ -161,18 +161,20 @@ class Benchmark:
         ConfigError: the single computer does not reach the target.
     """
 
-    def __init__(self, scenario: Scenario, seeds: int, target: float | None, progress: Tell = silent) -> None:
+    def __init__(
+        self, scenario: Scenario, seeds: int, target: float | None, progress: OnProgress = silent
+    ) -> None:
         self._scenario, self._progress, self._seeds = scenario, progress, range(1, seeds + 1)
         task, steps = find(scenario.manifest.task), scenario.manifest.steps
         self._cfg = task.configure(scenario.manifest.task_config)
         self._recipe = recipe.of(task, self._cfg)
-        self._runs: dict[float, list[Run]] = {}
+        self._runs: dict[float, list[TimedRun]] = {}
         usual = getattr(self._cfg, "lr", 0.0) or self._recipe.rate
         if target is not None:  # the best rate depends on the length of the plan
             near = self._search(self._single({}), [target], steps, 8 * steps)[0]
             steps = near.steps if near else steps
         self._rate, self._rates = best_rate(lambda rate: self._loss_alone(rate, steps), usual)
-        found: Sequence[Run | None] = self._runs[self._rate]
+        found: Sequence[TimedRun | None] = self._runs[self._rate]
         self._targets = [one.loss if target is None else target for one in self._runs[self._rate]]
         if target is not None:
             found = self._search(self._single({"lr": self._rate}), self._targets, steps, 8 * steps)
@@ -183,18 +185,18 @@ class Benchmark:
             )
         self._steps = median_high(one.steps for one in self._alone)
 
-    def measure(self, peers: Sequence[int], *, synchronous: bool = False) -> Figures:
+    def measure(self, peers: Sequence[int], *, synchronous: bool = False) -> SpeedupResults:
         """Measure swarms of these sizes, smallest first."""
-        rows, steps, before = list[Row](), self._steps, 1
+        rows, steps, before = list[SpeedupRow](), self._steps, 1
         for count in sorted(peers):
             guess = round(steps * (before / count) ** 0.7)
-            swarm, runs = replace(self._scenario, peers=count), list[Run | None](self._alone)
+            swarm, runs = replace(self._scenario, peers=count), list[TimedRun | None](self._alone)
             if count > 1:
                 runs = self._search(swarm, self._targets, guess, LONGEST * self._steps)
             steps, before = median_high([one.steps for one in runs if one] or [steps]), count
             speedups, shown = self._speedups(runs), [one.shown for one in runs if one and one.shown]
             seconds = median(one.seconds if one else math.inf for one in runs)
-            row = Row(
+            row = SpeedupRow(
                 peers=count,
                 speedup=_median(speedups),
                 seconds=seconds if math.isfinite(seconds) else None,
@@ -204,7 +206,7 @@ class Benchmark:
                 synchronous=self._synchronous(count, steps) if synchronous else None,
             )
             rows.append(row)
-        return Figures(self._scenario, self._rate, self._rates, self._targets, self._alone, rows)
+        return SpeedupResults(self._scenario, self._rate, self._rates, self._targets, self._alone, rows)
 
     def _single(self, settings: Settings) -> Scenario:
         """Return a single-computer scenario, ignoring any settings that the task does not have."""
@@ -215,7 +217,7 @@ class Benchmark:
         )
         return replace(self._scenario, manifest=manifest, peers=1, faults=Faults())
 
-    def _run(self, scenario: Scenario, seed: int, steps: int, target: float = -math.inf) -> Run:
+    def _run(self, scenario: Scenario, seed: int, steps: int, target: float = -math.inf) -> TimedRun:
         self._progress(f"{scenario.peers} together, seed {seed}, {steps} steps")
         return run(scenario, seed, steps, target)
 
@@ -223,7 +225,9 @@ class Benchmark:
         self._runs[rate] = [self._run(self._single({"lr": rate}), seed, steps) for seed in self._seeds]
         return median(one.loss for one in self._runs[rate])
 
-    def _search(self, scenario: Scenario, targets: list[float], guess: int, most: int) -> list[Run | None]:
+    def _search(
+        self, scenario: Scenario, targets: list[float], guess: int, most: int
+    ) -> list[TimedRun | None]:
         runs = []
         for seed, target in enumerate(targets, 1):
             runs.append(
@@ -232,7 +236,7 @@ class Benchmark:
             guess = found.steps if found else guess
         return runs
 
-    def _speedups(self, runs: list[Run | None]) -> list[float | None]:
+    def _speedups(self, runs: list[TimedRun | None]) -> list[float | None]:
         pairs = zip(self._alone, runs, strict=True)
         return [alone.seconds / together.seconds if together else None for alone, together in pairs]
 

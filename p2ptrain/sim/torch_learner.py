@@ -13,13 +13,13 @@ from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Evaluated, Input, Published, Trained, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Slot
-from p2ptrain.sim.poison import ALIE_DEVIATIONS, CHANGES, SEEN_MAX, Poison
+from p2ptrain.sim.faults import ALIE_DEVIATIONS, CHANGES, SEEN_MAX, Poison
 from p2ptrain.sim.trainer import Learner
 from p2ptrain.trainer.data.row_names import are_names, pack, unpack
 from p2ptrain.trainer.engine import Engine
-from p2ptrain.trainer.process.messages import Learning, Setup, Side
-from p2ptrain.trainer.seeds import mix
-from p2ptrain.trainer.training.pipeline_stage import Part
+from p2ptrain.trainer.process.messages import PipelineSide, Setup, TrainerEffect
+from p2ptrain.trainer.seeds import derive_seed
+from p2ptrain.trainer.training.pipeline_stage import PipelineStage
 from p2ptrain.trainer.weights import codecs
 from p2ptrain.trainer.weights import vector as pieces
 from p2ptrain.trainer.weights.blobs import Buffer, MemoryBlobs
@@ -77,7 +77,11 @@ class PoisonedBlobs(MemoryBlobs):
         header, fixed, trained = parts
         kind = kind_of(header)
         assert kind is not None
-        count = pieces.size(pieces.part(kind.ranges, 0, self.trained)) if kind.ranges else self.trained
+        count = (
+            pieces.count_values(pieces.clip_ranges(kind.ranges, 0, self.trained))
+            if kind.ranges
+            else self.trained
+        )
         fixed = self._poisoned(fixed, codecs.find(EXACT), len(fixed) // 4)
         return super().put((header, fixed, self._poisoned(trained, codecs.find(kind.codec), count)))
 
@@ -105,7 +109,7 @@ def poisoned(vector: Tensor, poison: Poison, seen: Sequence[Tensor] = ()) -> Ten
     return changed
 
 
-def pump(parts: Sequence[Part]) -> int:
+def pump(parts: Sequence[PipelineStage]) -> int:
     """Move frames between stages until each has taken a step or is stuck. Return the bytes sent."""
     goals, sent_bytes = [part.taken + 1 for part in parts], 0
     while any(part.taken < goal and part.work() for part, goal in zip(parts, goals, strict=True)):
@@ -113,14 +117,14 @@ def pump(parts: Sequence[Part]) -> int:
             while part.outbox:
                 side, frame = part.outbox.popleft()
                 sent_bytes += len(frame)
-                if side is Side.AFTER:
-                    parts[at + 1].receive(Side.BEFORE, frame)
+                if side is PipelineSide.AFTER:
+                    parts[at + 1].receive(PipelineSide.BEFORE, frame)
                 else:
-                    parts[at - 1].receive(Side.AFTER, frame)
+                    parts[at - 1].receive(PipelineSide.AFTER, frame)
     return sent_bytes
 
 
-def _loss(part: Part, before: float) -> float:
+def _loss(part: PipelineStage, before: float) -> float:
     """Return the loss of the last step; NaN if there was none."""
     is_broken = part.answer is not None and part.answer.reason
     return math.nan if is_broken else part.loss_sum - before
@@ -137,7 +141,7 @@ class TorchLearner:
         ready = self._engine.ready()
         self.blobs.trained, self.layers = ready.parameters, ready.layers
         self._stage: Stage | None = None
-        self.line_bytes = 0
+        self.pipeline_bytes = 0
         self._tested: tuple[Split, Evaluated] | None = None
 
     def ready(self) -> TrainerReady:
@@ -172,7 +176,7 @@ class TorchLearner:
     def perform(self, effect: Effect) -> Input | None:
         if isinstance(effect, Blind):
             return self._blind(effect)
-        assert isinstance(effect, Learning)
+        assert isinstance(effect, TrainerEffect)
         answer = self._engine.perform(effect)
         if isinstance(effect, Evaluate):
             is_test = effect.refs == (OWN,) and effect.split in (Split.TEST, Split.ALIKE)
@@ -186,19 +190,19 @@ class TorchLearner:
     def step(self) -> int:
         return self._engine.step
 
-    def step_in_line(self, pipeline: "Sequence[tuple[TorchLearner, Stage]]") -> list[Trained]:
+    def step_pipeline(self, pipeline: "Sequence[tuple[TorchLearner, Stage]]") -> list[Trained]:
         parts = [learner._part(stage) for learner, stage in pipeline]
         begun = [part for part in parts if part is not None]
         before = [part.loss_sum for part in begun]
         if len(begun) == len(parts):
-            self.line_bytes = pump(begun) // max(1, len(parts) - 1)
+            self.pipeline_bytes = pump(begun) // max(1, len(parts) - 1)
         losses = iter([_loss(part, loss) for part, loss in zip(begun, before, strict=True)])
         return [
             learner._position(math.nan if part is None else next(losses))
             for (learner, _), part in zip(pipeline, parts, strict=True)
         ]
 
-    def _part(self, stage: Stage) -> Part | None:
+    def _part(self, stage: Stage) -> PipelineStage | None:
         """Return this learner's pipeline stage, starting it if necessary, or None if it cannot start."""
         self._tested = None
         if self._stage is not stage or self._engine.part is None:
@@ -253,7 +257,7 @@ class TorchLearner:
         if effect.names is not None:
             with self.blobs.open(effect.names) as content:
                 known = unpack(content, len(known))
-        secret = mix("secret", self._setup.peer_seed)
+        secret = derive_seed("secret", self._setup.peer_seed)
         blinded = [(int.from_bytes(name) ^ secret).to_bytes(len(name)) for name in known]
         return Published(effect.tag, *self.blobs.put(pack(blinded)))
 

@@ -44,7 +44,7 @@ from p2ptrain.protocol.inputs import (
     TrainerReady,
 )
 from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Slot
-from p2ptrain.sim.poison import ALIE_DEVIATIONS, CHANGES, SEEN_MAX, Poison
+from p2ptrain.sim.faults import ALIE_DEVIATIONS, CHANGES, SEEN_MAX, Poison
 
 SIZE = 8
 WIDTH = 2.0
@@ -127,7 +127,7 @@ class ToyLearner:
     """
 
     layers = LAYERS
-    line_bytes = _PACK.size
+    pipeline_bytes = _PACK.size
 
     def __init__(self, seed: int, own_seed: int, blobs: ToyBlobs) -> None:
         self.poison: Poison | None = None
@@ -167,7 +167,7 @@ class ToyLearner:
     def step(self) -> int:
         return self._step
 
-    def step_in_line(self, pipeline: "Sequence[tuple[ToyLearner, Stage]]") -> list[Trained]:
+    def step_pipeline(self, pipeline: "Sequence[tuple[ToyLearner, Stage]]") -> list[Trained]:
         """Move each stage's layers towards the bias of the first stage, which supplies the examples."""
         taken: list[Trained] = []
         for learner, stage in pipeline:

@@ -20,7 +20,7 @@ from p2ptrain.protocol.effects import (
 )
 from p2ptrain.protocol.inputs import Evaluated, Input, Layer, Trained, TrainerReady
 from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Seconds, Slot
-from p2ptrain.sim.poison import Poison
+from p2ptrain.sim.faults import Poison
 
 Reply = Callable[[Seconds, Input], None]
 """Delivers an input after a delay."""
@@ -40,12 +40,12 @@ class Learner(Protocol):
 
     poison: applied to weights before they are shared; None for honest peers.
     step: the number of steps that this learner has taken itself.
-    line_bytes: the bytes per batch between two pipeline stages, both ways; 0 until known.
+    pipeline_bytes: the bytes per batch between two pipeline stages, both ways; 0 until known.
     """
 
     poison: Poison | None
     layers: tuple[Layer, ...]
-    line_bytes: int
+    pipeline_bytes: int
 
     @property
     def step(self) -> int: ...
@@ -59,7 +59,7 @@ class Learner(Protocol):
     def perform(self, effect: Effect) -> Input | None:
         """Perform one effect and return its reply, if any."""
 
-    def step_in_line(self, pipeline: "Sequence[tuple[Any, Stage]]") -> list[Trained]:
+    def step_pipeline(self, pipeline: "Sequence[tuple[Any, Stage]]") -> list[Trained]:
         """Take one step in a pipeline that starts with this learner, and return each stage's result.
 
         A non-finite loss means that the stage diverged, which ends the pipeline.

@@ -15,16 +15,15 @@ from random import Random
 from typing import Any
 
 from p2ptrain.node.lifecycle import State
-from p2ptrain.node.node import Setup
+from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.effects import Dial, Fetch, Halt, Hangup, Reduce, Send, Stage
 from p2ptrain.protocol.inputs import FetchFailed, PeerDown, PeerUp
 from p2ptrain.protocol.messages import Message
-from p2ptrain.protocol.signed_envelope import ENVELOPE_BYTES, Codec, Opened, Verified
+from p2ptrain.protocol.signed_envelope import ENVELOPE_BYTES, MessageCodec, StatementCache, Verified
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 from p2ptrain.sim.collectives import SimPipelines, SimRings
-from p2ptrain.sim.faults import RUBBISH_SHARE, Faults
+from p2ptrain.sim.faults import RUBBISH_SHARE, Faults, poison_of
 from p2ptrain.sim.host import LOCAL_HANDLERS, Handlers, Host, Observer
-from p2ptrain.sim.poison import poison_of
 from p2ptrain.sim.trainer import Learner
 from p2ptrain.swarm.membership import Members
 
@@ -112,7 +111,7 @@ class World(Timeline):
 
     def __init__(
         self,
-        setups: Sequence[Setup],
+        setups: Sequence[NodeSetup],
         faults: Faults,
         seed: int,
         learner: MakeLearner,
@@ -124,8 +123,8 @@ class World(Timeline):
         self.faults = faults
         self.has_duplicates = faults.duplicate > 0
         self.rng = Random(seed)
-        self.codec = Codec(setups[0].rules.messages)
-        self.opened: Opened = OrderedDict()
+        self.codec = MessageCodec(setups[0].rules.messages)
+        self.opened: StatementCache = OrderedDict()
         self.observers: list[Observer] = [self._let_clock_jump] if faults.clock_jumps else []
         self._trace = hashlib.blake2b(digest_size=16)
         self._cut: dict[PeerId, None] = {}

@@ -41,7 +41,7 @@ def known() -> list[str]:
 
 def check_known(reference: str) -> None:
     """Raise `ManifestError` for an unknown name. An import path is not checked until it is loaded."""
-    if reference in names() or is_place(reference) or reference in installed():
+    if reference in names() or is_import_path(reference) or reference in installed():
         return
     near = difflib.get_close_matches(reference, known(), n=1)
     others = f"available: {', '.join(known())}; install a package to add others"
@@ -60,7 +60,7 @@ def load(reference: str) -> Rules:
     if reference in names():
         module = importlib.import_module(f"{__name__}.{reference}")
     else:
-        module = _import(reference, reference if is_place(reference) else installed()[reference])
+        module = _import(reference, reference if is_import_path(reference) else installed()[reference])
     for fault in _faults(module):
         raise ManifestError(
             f"the strategy `{reference}` {fault}", "see docs/OWN.md, or `p2ptrain strategy check`"
@@ -86,7 +86,7 @@ def is_personal(manifest: Manifest) -> bool:
         return False
 
 
-def is_place(reference: str) -> bool:
+def is_import_path(reference: str) -> bool:
     """Return whether a reference is an import path rather than a name."""
     return ":" in reference or "." in reference
 

@@ -32,7 +32,7 @@ from p2ptrain.strategy.contract import Context, Event, Learned
 from p2ptrain.strategy.download_queue import OfferBackoff
 from p2ptrain.strategy.finalisation import claim_limit
 from p2ptrain.strategy.progress import LR_SCALE_MIN
-from p2ptrain.swarm.report_store import Stated
+from p2ptrain.swarm.report_store import SignedReport
 
 MESSAGES: tuple[type[Message], ...] = ()
 """Reports carry everything that this strategy needs."""
@@ -107,7 +107,7 @@ PHASES: dict[tuple[Phase, str], Phase] = {
 class Claim(Struct, frozen=True):
     """A peer's offer that is being checked. `noise` is added to the weights if they are adopted."""
 
-    stated: Stated
+    stated: SignedReport
     offer: Offer
     noise: float = 0.0
 
@@ -232,7 +232,7 @@ class Strategy(BaseStrategy[Phase]):
             return self._start_again(ctx, others)
         return self._pick(ctx, best_of(others))
 
-    def _start_again(self, ctx: Context, others: list[tuple[Stated, Offer]]) -> list[Effect]:
+    def _start_again(self, ctx: Context, others: list[tuple[SignedReport, Offer]]) -> list[Effect]:
         """Restart from a point that may lead to another minimum."""
         config, own = self._config, self._own
         if config.again is RestartFrom.PERTURBED:
@@ -259,7 +259,7 @@ class Strategy(BaseStrategy[Phase]):
         better = sum([loss < own for loss in losses])
         return bool(losses) and better >= math.ceil((1 - self._config.worst) * len(losses))
 
-    def _others(self, ctx: Context) -> list[tuple[Stated, Offer]]:
+    def _others(self, ctx: Context) -> list[tuple[SignedReport, Offer]]:
         """Return the credible offers of other peers, best first."""
         return [
             (stated, offer)
@@ -267,7 +267,9 @@ class Strategy(BaseStrategy[Phase]):
             if ctx.trusts(stated.sender) and self._backoff.may_try(offer.blob, ctx.now)
         ]
 
-    def _pick(self, ctx: Context, offers: list[tuple[Stated, Offer]], noise: float = 0.0) -> list[Effect]:
+    def _pick(
+        self, ctx: Context, offers: list[tuple[SignedReport, Offer]], noise: float = 0.0
+    ) -> list[Effect]:
         """Download a random one of these offers: with liars around, the best claim is always a lie."""
         stated, offer = ctx.rng.choice(offers)
         self._claim = Claim(stated, offer, noise)
@@ -320,6 +322,6 @@ class Strategy(BaseStrategy[Phase]):
         return [note, *draws, noisy, Adopt("adopt", POINT, OptimizerState.RESET, scale)]
 
 
-def best_of(offers: list[tuple[Stated, Offer]]) -> list[tuple[Stated, Offer]]:
+def best_of(offers: list[tuple[SignedReport, Offer]]) -> list[tuple[SignedReport, Offer]]:
     """Return the first quarter."""
     return offers[: max(1, len(offers) // 4)]

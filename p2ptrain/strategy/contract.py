@@ -39,7 +39,7 @@ from p2ptrain.strategy.bookkeeping import describe_claim
 from p2ptrain.strategy.pacing import Pacing
 from p2ptrain.swarm.blob_index import BlobIndex
 from p2ptrain.swarm.membership import Membership
-from p2ptrain.swarm.report_store import ReportStore, Stated
+from p2ptrain.swarm.report_store import ReportStore, SignedReport
 from p2ptrain.swarm.reputation import Reputation
 
 
@@ -53,7 +53,7 @@ class Told(Struct, frozen=True, gc=False):
 class Learned(Struct, frozen=True, gc=False):
     """A report offers better weights than any seen before."""
 
-    report: Stated
+    report: SignedReport
 
 
 Event = (

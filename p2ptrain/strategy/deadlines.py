@@ -5,14 +5,14 @@ from statistics import median
 
 from p2ptrain.protocol.types import Seconds
 
-REMEMBERED = 32
+SAMPLES_MAX = 32
 DEVIATIONS = 3.0
 """The number of samples kept, and the median deviations tolerated (both guesses)."""
 
 SLACK = 1.25
 """Tolerance for when all replies take the same time (guess)."""
 
-PAST = 0.7
+DECAY = 0.7
 """Decay of the failure detector's mean interval (guess)."""
 
 
@@ -31,14 +31,14 @@ class AdaptiveDeadline:
         self._unlike = unlike
         self._least_s, self._most_s = least_s, most_s
         self._first_s = most_s if first_s is None else first_s
-        self._times: deque[Seconds] = deque(maxlen=REMEMBERED)
+        self._times: deque[Seconds] = deque(maxlen=SAMPLES_MAX)
 
     def add(self, seconds: Seconds) -> None:
         self._times.append(seconds)
 
     def scale(self, factor: float) -> None:
         """Rescale the samples after the amount of work per reply has changed."""
-        self._times = deque((factor * time for time in self._times), maxlen=REMEMBERED)
+        self._times = deque((factor * time for time in self._times), maxlen=SAMPLES_MAX)
 
     @property
     def usual_s(self) -> Seconds | None:
@@ -65,7 +65,7 @@ class FailureDetector:
 
     def hear(self, now: Seconds) -> None:
         gap, self.heard = now - self.heard, now
-        self._usual = PAST * self._usual + (1 - PAST) * gap if self._usual else gap
+        self._usual = DECAY * self._usual + (1 - DECAY) * gap if self._usual else gap
 
     def is_silent(self, now: Seconds, times: float, least_s: Seconds) -> bool:
         """Return whether the silence exceeds `times` the mean interval, taken to be at least `least_s`."""

@@ -17,7 +17,7 @@ TRIES = 3
 WAITING_MAX = 256
 """Queue length; beyond it the oldest entries are dropped (guess)."""
 
-OF_ONE_MAX = 16
+PER_AUTHOR_MAX = 16
 """Queue entries per author, so that one peer cannot crowd out the others (guess)."""
 
 T = TypeVar("T")
@@ -30,7 +30,7 @@ TRIED_MAX = 64
 """Failed offers that are remembered."""
 
 
-class Wanted(Struct, Generic[T]):
+class QueuedDownload(Struct, Generic[T]):
     """A queued download. `what` is the caller's note of its purpose."""
 
     author: PeerId
@@ -48,8 +48,8 @@ class DownloadQueue(Generic[T]):
 
     def __init__(self, at_once: int = limits.FETCHES_MAX) -> None:
         self._at_once = at_once
-        self._waiting: list[Wanted[T]] = []
-        self._active: dict[BlobId, Wanted[T]] = {}
+        self._waiting: list[QueuedDownload[T]] = []
+        self._active: dict[BlobId, QueuedDownload[T]] = {}
 
     @property
     def is_empty(self) -> bool:
@@ -64,9 +64,9 @@ class DownloadQueue(Generic[T]):
         if self.wants(offer.blob):
             return []
         by_author = [download for download in self._waiting if download.author == author]
-        if len(by_author) >= OF_ONE_MAX:
+        if len(by_author) >= PER_AUTHOR_MAX:
             self._waiting.remove(by_author[0])
-        self._waiting = [*self._waiting[1 - WAITING_MAX :], Wanted(author, offer, what)]
+        self._waiting = [*self._waiting[1 - WAITING_MAX :], QueuedDownload(author, offer, what)]
         return self.go_on(ctx)
 
     def go_on(self, ctx: Context) -> list[Effect]:
@@ -81,11 +81,11 @@ class DownloadQueue(Generic[T]):
                 effects.append(ctx.fetch(download.author, download.offer))
         return effects
 
-    def take(self, blob: BlobId) -> Wanted[T] | None:
+    def take(self, blob: BlobId) -> QueuedDownload[T] | None:
         """Complete a download; return None if this queue did not request it. Call `go_on` next."""
         return self._active.pop(blob, None)
 
-    def fail(self, ctx: Context, blob: BlobId) -> Wanted[T] | None:
+    def fail(self, ctx: Context, blob: BlobId) -> QueuedDownload[T] | None:
         """Requeue a failed download, or return it if it is abandoned.
 
         Retry with `go_on` from a timer: if the node had no free slot, it still has none.

@@ -15,15 +15,15 @@ from p2ptrain.strategy import progress
 from p2ptrain.strategy.bookkeeping import finite_or_inf
 from p2ptrain.strategy.contract import Context, Event
 from p2ptrain.strategy.progress import Progress
-from p2ptrain.swarm.report_store import Stated
+from p2ptrain.swarm.report_store import SignedReport
 
-POTS = (Slot(Ref("soup-a")), Slot(Ref("soup-b")))
+SOUP_SLOTS = (Slot(Ref("soup-a")), Slot(Ref("soup-b")))
 """The next mixture is written to the slot that does not hold the current one."""
 
 TRIES = 4
 """Peers' results to evaluate, since some may be lies (guess)."""
 
-LOOK_EVERY_S = 0.5
+POLL_S = 0.5
 
 GAPS = 3.0
 """A peer has stalled after this many times its longest gap between reports (guess)."""
@@ -50,7 +50,7 @@ class ModelSoup:
     @property
     def is_mixed(self) -> bool:
         """Whether the soup averages several results."""
-        return self.ref in POTS
+        return self.ref in SOUP_SLOTS
 
     def taste(self, tag: str, other: BlobId) -> list[Effect]:
         """Evaluate the soup, another result and their mixture on the same examples."""
@@ -73,7 +73,7 @@ class ModelSoup:
             self.is_own, self.others = False, (name,)
 
     def _spare_slot(self) -> Slot:
-        return POTS[1] if self.ref == POTS[0] else POTS[0]
+        return SOUP_SLOTS[1] if self.ref == SOUP_SLOTS[0] else SOUP_SLOTS[0]
 
 
 def settle_s(least_s: Seconds, worked_s: Seconds) -> Seconds:
@@ -143,7 +143,7 @@ class Finalisation:
         self._settle_s, self._tolerance = settle_s, tolerance
         self._soup = ModelSoup(OWN)
         self._until: Seconds = 0.0
-        self._claim: tuple[Stated, Offer] | None = None
+        self._claim: tuple[SignedReport, Offer] | None = None
         self._evaluated: dict[BlobId, None] = {}
 
     def settle(self, ctx: Context, event: Event, own: Progress) -> list[Effect]:
@@ -194,7 +194,7 @@ class Finalisation:
     def _wait(self, ctx: Context) -> list[Effect]:
         """Let slower peers finish, so that all choose from the same offers."""
         if awaits_stragglers(ctx, self._until):
-            return [SetTimer("settle", LOOK_EVERY_S)]
+            return [SetTimer("settle", POLL_S)]
         return self._next(ctx)
 
     def _next(self, ctx: Context) -> list[Effect]:
@@ -215,7 +215,9 @@ class Finalisation:
         note = Note("result", {"from": soup.others, "with_own": soup.is_own, "loss": soup.loss})
         return [note, adopt, Publish("final", soup.ref)] if soup.is_mixed else [note, adopt, *self._end()]
 
-    def _on_evaluated(self, ctx: Context, claim: tuple[Stated, Offer], event: Evaluated) -> list[Effect]:
+    def _on_evaluated(
+        self, ctx: Context, claim: tuple[SignedReport, Offer], event: Evaluated
+    ) -> list[Effect]:
         stated, offer = claim
         measured = event.losses[1]
         is_true = measured <= claim_limit(offer.loss, self._tolerance, event.errors[1])

@@ -82,7 +82,7 @@ def ranges_of(layers: tuple[Layer, ...], block: Block) -> Ranges:
     return tuple(found)
 
 
-class Part(Struct, frozen=True):
+class BlockUpdate(Struct, frozen=True):
     """A block that one peer trained. The offer's loss is that peer's claim."""
 
     author: PeerId
@@ -91,7 +91,7 @@ class Part(Struct, frozen=True):
     steps: int
 
 
-class Verdict(Struct, frozen=True):
+class MergeVerdict(Struct, frozen=True):
     """The outcome of a merge.
 
     share: the step size towards the merged weights; 0 keeps the base.
@@ -104,7 +104,7 @@ class Verdict(Struct, frozen=True):
     false: tuple[tuple[PeerId, str, float], ...] = ()
 
 
-class Joining:
+class BlockMerge:
     """Merges and validates the block updates of one round.
 
     Args:
@@ -130,8 +130,8 @@ class Joining:
         examples: int,
         tolerance: float,
     ) -> None:
-        self.parts: list[Part] = []
-        self.verdict: Verdict | None = None
+        self.parts: list[BlockUpdate] = []
+        self.verdict: MergeVerdict | None = None
         self.is_lost = self.is_judging = False
         self._name, self._layers, self._base = name, layers, base
         self._search, self._examples, self._tolerance = search, examples, tolerance
@@ -152,7 +152,7 @@ class Joining:
         blob = self._base.blob
         return [self._copy(BASE, blob), self._copy(JOINT, blob)]
 
-    def add(self, part: Part) -> list[Effect]:
+    def add(self, part: BlockUpdate) -> list[Effect]:
         """Merge a downloaded update. Its blob is needed again only if the merged model is bad."""
         self.parts.append(part)
         return self._merge(part)
@@ -213,7 +213,7 @@ class Joining:
         return claim_limit(self._before, self._tolerance, error if math.isfinite(error) else 0.0)
 
     def _decide(self, share: float, loss: float) -> list[Effect]:
-        self.verdict = Verdict(share, loss, tuple(self._false_claims))
+        self.verdict = MergeVerdict(share, loss, tuple(self._false_claims))
         return [self._copy(JOINT, LINE[share])] if 0 < share < 1 else []
 
     # -- evaluating single updates -----------------------------------------------------------------
@@ -257,7 +257,7 @@ class Joining:
 
     # -- merging -----------------------------------------------------------------------------------
 
-    def _merge(self, part: Part) -> list[Effect]:
+    def _merge(self, part: BlockUpdate) -> list[Effect]:
         """Add an update to each layer's weighted running mean."""
         effects: list[Effect] = []
         for before, layers in groupby(range(*part.block), key=self._weights.__getitem__):

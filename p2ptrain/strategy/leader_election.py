@@ -28,7 +28,7 @@ def within_reach(number: int, known: int) -> int:
     return min(number, known + ROUNDS_AHEAD_MAX)
 
 
-def anybody(_: PeerId) -> bool:
+def any_peer(_: PeerId) -> bool:
     return True
 
 
@@ -81,7 +81,7 @@ class LeaderElection:
         if term > self.term:
             self.term, self.holder = min(term, self.term + AHEAD_MAX), None
 
-    def watch(self, ctx: Context, patience_s: Seconds, fit: Fit = anybody) -> bool:
+    def watch(self, ctx: Context, patience_s: Seconds, fit: Fit = any_peer) -> bool:
         """Replace a coordinator that is gone or timed out, and return whether this node coordinates.
 
         `fit` selects the eligible peers. If it selects none, all are eligible.

@@ -22,10 +22,10 @@ BETA_1, BETA_2, TAU = 0.9, 0.99, 1e-3
 
 Terms = tuple[tuple[float, Ref], ...]
 
-CAME = Slot(Ref("came"))
+RECEIVED = Slot(Ref("came"))
 
 
-class Feedback:
+class ErrorFeedback:
     """Adds what a codec drops from one message to the next, per range of weights (Seide 2014)."""
 
     def __init__(self, name: str) -> None:
@@ -150,7 +150,7 @@ def untrained(ranges: Ranges, trained: int) -> Ranges:
     return tuple((max(begin, trained), end) for begin, end in ranges if end > trained)
 
 
-def between(
+def compute_delta(
     tag: str, out: Slot, start: Ref, end: Ref, statistics: Ranges, ranges: Ranges = ()
 ) -> list[Effect]:
     """Write the delta from `start` to `end` into a slot, optionally only for `ranges`."""
@@ -158,9 +158,9 @@ def between(
     return [*way, copy_to(tag, out, end, statistics)] if statistics else way
 
 
-def from_here(tag: str, way: Ref, here: Ref, statistics: Ranges) -> tuple[Ref, list[Effect]]:
+def rebase_delta(tag: str, way: Ref, here: Ref, statistics: Ranges) -> tuple[Ref, list[Effect]]:
     """Make a received delta's statistics relative to `here`; return the result and its effects."""
     if not statistics:
         return way, []
     change = (1.0, way), (-1.0, here)
-    return CAME, [copy_to(tag, CAME, way), Combine(tag, CAME, change, ranges=statistics)]
+    return RECEIVED, [copy_to(tag, RECEIVED, way), Combine(tag, RECEIVED, change, ranges=statistics)]

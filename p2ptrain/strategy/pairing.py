@@ -27,7 +27,7 @@ def partner_of(members: Sequence[PeerId], me: PeerId, turn: int) -> PeerId | Non
     return members[other] if other != own else None
 
 
-class Turns:
+class PairSchedule:
     """Counts turns and replaces unavailable partners.
 
     now: the current turn.
@@ -97,7 +97,7 @@ class Turns:
         self._met = {met: None for met in self._met if met >= turn}
 
 
-class Circle(Turns):
+class OneWaySchedule(PairSchedule):
     """A schedule for one-way messages: in each turn every member sends to one peer and receives from one.
 
     No member is left out. Swarms of 5 and 12 end half as far apart as with pairs, and swarms of 8 and 16
@@ -113,7 +113,7 @@ class Circle(Turns):
         return report_gossip.expo(members, me, self.now + self._failures, usable)
 
 
-class Draws(Turns):
+class RandomSchedule(PairSchedule):
     """Uniformly random partners, as a baseline. An incoming exchange counts as a turn."""
 
     def __init__(self, rng: Random) -> None:

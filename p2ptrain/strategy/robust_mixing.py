@@ -18,7 +18,7 @@ PEERS_MAX = 256
 DISTANCES_MAX = 16
 """Recent moves that define the typical length (guess)."""
 
-PAST = 0.6
+DECAY = 0.6
 """Decay of the running averages."""
 
 WORSE_MAX = 0.05
@@ -33,7 +33,7 @@ LENGTH_FACTOR = 2.0
 The first exchange of a round moves far and the rest little, so the median would clip the one that matters.
 """
 
-FACTOR = 4.0
+WEIGHT_FACTOR = 4.0
 """A ring member's claimed weight is capped at this multiple of the median (guess)."""
 
 
@@ -46,7 +46,7 @@ def is_harmless(before: float, after: float) -> bool:
     return _effect(before, after) <= WORSE_MAX
 
 
-class Mixing(Struct):
+class RobustMixing(Struct):
     """The average effect of mixing with each peer, and the lengths of recent moves.
 
     effects: the relative change in loss by peer. It survives restarts and reconnects.
@@ -66,7 +66,7 @@ class Mixing(Struct):
         if not (math.isfinite(own) and math.isfinite(mixed)):
             return False
         effect = min(_effect(own, mixed), WORST)
-        effect = PAST * self.effects.get(peer, effect) + (1 - PAST) * effect
+        effect = DECAY * self.effects.get(peer, effect) + (1 - DECAY) * effect
         remember(self.effects, peer, effect, PEERS_MAX)
         return effect <= WORSE_MAX
 
@@ -88,5 +88,5 @@ class Mixing(Struct):
 def bounded(weights: Sequence[float]) -> list[float]:
     """Cap claimed averaging weights. Zeros stay zero and do not count towards the median."""
     counting = [weight for weight in weights if weight > 0]
-    most = FACTOR * median_low(counting) if counting else 0.0
+    most = WEIGHT_FACTOR * median_low(counting) if counting else 0.0
     return [min(weight, most) for weight in weights]

@@ -10,12 +10,12 @@ from statistics import median
 
 from p2ptrain.protocol.inputs import Fetched, FetchFailed, Reduced, ReduceFailed, Trained, TrainerReady
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.swarm.report_store import Entry
+from p2ptrain.swarm.report_store import StoredReport
 
 SIGNAL_STEPS = 100
 """The signal is averaged over this many steps, or over a tenth of the run if that is more (guess)."""
 
-PAST = 0.9
+DECAY = 0.9
 """Decay of the running means over exchanges (guess)."""
 
 RATE_S = (4.0, 60.0)
@@ -110,9 +110,9 @@ class Gauges:
         return steps
 
     def on_merged(self) -> None:
-        self._merges, self._merged_step = PAST * self._merges + 1, self.step
-        self._steps *= PAST
-        self._cost_s *= PAST
+        self._merges, self._merged_step = DECAY * self._merges + 1, self.step
+        self._steps *= DECAY
+        self._cost_s *= DECAY
 
     def on_alone(self) -> None:
         """Reset the exchange statistics for the next partner."""
@@ -134,7 +134,7 @@ class Gauges:
         if well and size_bytes:
             self.bandwidth = size_bytes / (now - began) if now - began > SLOW_TRANSFER_S else 0.0
 
-    def rates(self, entries: list[Entry], least_s: Seconds = RATE_S[0]) -> list[float | None]:
+    def rates(self, entries: list[StoredReport], least_s: Seconds = RATE_S[0]) -> list[float | None]:
         """Return each partner's steps a second; None until its reports span `least_s`."""
         positions, rates = {}, list[float | None]()
         for entry in entries:

@@ -14,7 +14,7 @@ from p2ptrain.protocol.errors import Offence, RemoteProtocolError
 from p2ptrain.protocol.messages import BUCKETS_MAX, TAG_BYTES, Compare, Contacts, Tags, Want
 from p2ptrain.protocol.rate_limit import Buckets, TokenBucket
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.swarm.directory import Directory, Record
+from p2ptrain.swarm.directory import ContactRecord, Directory
 
 TIMER = "repair"
 EVERY_S: Seconds = 30.0
@@ -23,13 +23,13 @@ EVERY_S: Seconds = 30.0
 AGAIN_S: Seconds = 2.0
 """The interval while more records are missing than fit in one reply of half a MiB (guess)."""
 
-ANSWERED_S: Seconds = 10.0
+REPLY_TIMEOUT_S: Seconds = 10.0
 """Later replies are ignored."""
 
 RECORDS_PER_BUCKET = 4
 """Sets the number of buckets compared: 3 members cost 8 bytes, and 10,000 cost 2 KiB."""
 
-QUESTIONS_PER_S, QUESTIONS_BURST = 0.5, 4.0
+REQUESTS_PER_S, REQUESTS_BURST = 0.5, 4.0
 """Enough for one request every `AGAIN_S`. A reply is up to ten times the size of its request."""
 
 RECORDS_PER_S, RECORDS_BURST = 240.0, float(limits.WANTED_MAX)
@@ -38,7 +38,7 @@ RECORDS_PER_S, RECORDS_BURST = 240.0, float(limits.WANTED_MAX)
 ALL_RECORDS_PER_S, ALL_RECORDS_BURST = 480.0, 2.0 * limits.WANTED_MAX
 """Records sent to all peers together: 4 Mbit/s (guess)."""
 
-ASKERS_MAX = 1024
+REQUESTERS_MAX = 1024
 """Peers whose rate limits are tracked: more than are ever connected."""
 
 
@@ -50,14 +50,14 @@ class AntiEntropy:
         self._rng = rng
         self._compare_sent_at: dict[PeerId, Seconds] = {}
         self._tags_sent_at: dict[PeerId, Seconds] = {}
-        self._requests = Buckets(QUESTIONS_PER_S, QUESTIONS_BURST, ASKERS_MAX)
-        self._records = Buckets(RECORDS_PER_S, RECORDS_BURST, ASKERS_MAX)
+        self._requests = Buckets(REQUESTS_PER_S, REQUESTS_BURST, REQUESTERS_MAX)
+        self._records = Buckets(RECORDS_PER_S, RECORDS_BURST, REQUESTERS_MAX)
         self._all_records = TokenBucket(ALL_RECORDS_PER_S, ALL_RECORDS_BURST)
 
     def ask(self, peer: PeerId, now: Seconds) -> list[Effect]:
         """Start a comparison with a peer."""
         self._compare_sent_at[peer] = now
-        count = groups(len(self._directory))
+        count = bucket_count(len(self._directory))
         return [Send(peer, Compare(b"".join(self._directory.hashes(count))))]
 
     def forget(self, peer: PeerId) -> None:
@@ -72,7 +72,7 @@ class AntiEntropy:
             raise RemoteProtocolError(Offence.OUT_OF_RANGE, f"invalid hash length {len(request.hashes)}")
         if not self._requests.take(peer, now):
             return []
-        directory, finer = self._directory, max(count, groups(len(self._directory)))
+        directory, finer = self._directory, max(count, bucket_count(len(self._directory)))
         width = finer // count
         differing = [
             number * width + part
@@ -93,10 +93,10 @@ class AntiEntropy:
         if len(dict.fromkeys(numbers)) < len(numbers):
             raise RemoteProtocolError(Offence.OUT_OF_RANGE, "a bucket is listed twice")
         listed = [dict.fromkeys(split(tags, TAG_BYTES)) for tags in reply.tags]
-        if now - self._compare_sent_at.pop(peer, -ANSWERED_S) >= ANSWERED_S:
+        if now - self._compare_sent_at.pop(peer, -REPLY_TIMEOUT_S) >= REPLY_TIMEOUT_S:
             return []
         lacking: dict[bytes, None] = {}
-        surplus: list[Record] = []
+        surplus: list[ContactRecord] = []
         for number, remote in zip(numbers, listed, strict=True):
             local = {record.tag: record for record in self._records_in(count, number)}
             lacking.update((tag, None) for tag in remote if tag not in local)
@@ -112,11 +112,11 @@ class AntiEntropy:
     def on_want(self, peer: PeerId, request: Want, now: Seconds) -> list[Effect]:
         """Send the requested records. The search is slow, so each `Tags` allows only one request."""
         wanted = dict.fromkeys(split(request.tags, TAG_BYTES))
-        if now - self._tags_sent_at.pop(peer, -ANSWERED_S) >= ANSWERED_S:
+        if now - self._tags_sent_at.pop(peer, -REPLY_TIMEOUT_S) >= REPLY_TIMEOUT_S:
             return []
         return self._send_records(peer, [record for record in self._directory if record.tag in wanted], now)
 
-    def allow(self, peer: PeerId, records: list[Record], now: Seconds) -> list[Record]:
+    def allow(self, peer: PeerId, records: list[ContactRecord], now: Seconds) -> list[ContactRecord]:
         """Return as many of the records as the rate limits allow, and count them against the limits."""
         bucket = self._records.of(peer)
         most = int(min(bucket.available(now), self._all_records.available(now)))
@@ -126,7 +126,7 @@ class AntiEntropy:
         self._all_records.take(now, len(records))
         return records
 
-    def _records_in(self, count: int, number: int) -> Iterator[Record]:
+    def _records_in(self, count: int, number: int) -> Iterator[ContactRecord]:
         for bucket in self._directory.group(count, number):
             yield from bucket.records.values()
 
@@ -141,11 +141,11 @@ class AntiEntropy:
             page[number] = b"".join(tags)
         return Tags(count, bytes(page), tuple(page.values()))
 
-    def _send_records(self, peer: PeerId, records: list[Record], now: Seconds) -> list[Effect]:
+    def _send_records(self, peer: PeerId, records: list[ContactRecord], now: Seconds) -> list[Effect]:
         return [Send(peer, page) for page in pages(self.allow(peer, records, now), now)]
 
 
-def groups(count: int) -> int:
+def bucket_count(count: int) -> int:
     """Return the number of buckets to compare for `count` records. It is a power of two."""
     needed = -(-count // RECORDS_PER_BUCKET)
     return min(BUCKETS_MAX, 1 << max(0, needed - 1).bit_length())
@@ -158,9 +158,9 @@ def split(data: bytes, size: int) -> list[bytes]:
     return [data[at : at + size] for at in range(0, len(data), size)]
 
 
-def pages(records: Iterable[Record], now: Seconds) -> Iterator[Contacts]:
+def pages(records: Iterable[ContactRecord], now: Seconds) -> Iterator[Contacts]:
     """Pack records into messages, limiting both their number and their total size."""
-    page: list[Record] = []
+    page: list[ContactRecord] = []
     free = limits.FRAME_BYTES_MAX // 2
     for record in records:
         size = len(record.contact.raw)
@@ -173,6 +173,6 @@ def pages(records: Iterable[Record], now: Seconds) -> Iterator[Contacts]:
         yield _contacts(page, now)
 
 
-def _contacts(page: list[Record], now: Seconds) -> Contacts:
+def _contacts(page: list[ContactRecord], now: Seconds) -> Contacts:
     ages = tuple(max(0, int(now - record.seen)) for record in page)
     return Contacts(tuple(record.contact.raw for record in page), ages)

@@ -10,7 +10,7 @@ from p2ptrain.protocol.types import BlobId, PeerId, Ref
 HOLDERS_MAX = 8
 """Sources remembered per blob. Only two are used at a time."""
 
-WIDEST = 4
+SIZE_RATIO_MAX = 4
 """A peer's blob may be this many times the local size: f32 in a swarm that uses int8."""
 
 NAME_BYTES = 32
@@ -93,7 +93,7 @@ class BlobIndex:
     def expect(self, ready: TrainerReady, *, has_names: bool) -> None:
         """Limit downloads by the model's size, since a bogus 16 GiB offer could take days to fetch."""
         names_bytes = NAME_BYTES * (ready.numbers or ready.parameters) if has_names else 0
-        self._bytes_max = limits.BLOB_HEADER_BYTES_MAX + WIDEST * ready.blob_bytes + names_bytes
+        self._bytes_max = limits.BLOB_HEADER_BYTES_MAX + SIZE_RATIO_MAX * ready.blob_bytes + names_bytes
 
     def begin_fetch(self, fetch: Fetch) -> str:
         """Register a download. Return why it is refused, or an empty string."""

@@ -16,7 +16,7 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Effect, Send, SetTimer
 from p2ptrain.protocol.messages import Graft, Have, Prune, Push
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.swarm.directory import Record
+from p2ptrain.swarm.directory import ContactRecord
 
 TIMER = "broadcast"
 
@@ -39,7 +39,7 @@ ANNOUNCERS_MAX = 8
 """One per link."""
 
 
-class Missing(Struct):
+class MissingContact(Struct):
     """An announced contact that has not arrived. `due` is when to ask the next announcer."""
 
     announcers: list[PeerId]
@@ -55,7 +55,7 @@ class Plumtree:
         self._eager: dict[PeerId, None] = {}
         self._lazy: dict[PeerId, None] = {}
         self._seen: dict[bytes, tuple[PeerId, Seconds]] = {}
-        self._missing: dict[bytes, Missing] = {}
+        self._missing: dict[bytes, MissingContact] = {}
         self._queued: dict[PeerId, dict[bytes, bytes]] = {}
         """The contacts waiting to be sent or announced to each neighbour, by id."""
         self._have_at: Seconds = 0.0
@@ -79,7 +79,7 @@ class Plumtree:
         while len(self._seen) > limits.IDS_MAX or now - next(iter(self._seen.values()))[1] > SEEN_S:
             del self._seen[next(iter(self._seen))]
 
-    def broadcast(self, fresh: list[Record], via: PeerId | None, now: Seconds) -> list[Effect]:
+    def broadcast(self, fresh: list[ContactRecord], via: PeerId | None, now: Seconds) -> list[Effect]:
         """Broadcast new contacts. `via` is the link they arrived on, or None for this node's contact."""
         if via is not None:
             self._make_eager(via)
@@ -124,7 +124,7 @@ class Plumtree:
             if name in self._seen:
                 continue
             if missing is None and len(self._missing) < limits.MISSING_MAX:
-                self._missing[name] = Missing([via], now + (GRAFT_AFTER_S if self._eager else 0.0))
+                self._missing[name] = MissingContact([via], now + (GRAFT_AFTER_S if self._eager else 0.0))
             elif missing and via not in missing.announcers and len(missing.announcers) < ANNOUNCERS_MAX:
                 missing.announcers.append(via)
         return self._arm(now)

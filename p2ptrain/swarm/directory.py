@@ -1,7 +1,7 @@
 """The directory of members' signed contacts. They may arrive in any order, and expire unless renewed.
 
 Peers' clocks are never used (decision 0004). A record ages by this node's clock from when its (boot,
-sequence) was first seen. A forwarder may state an initial age, which is capped at `AGE_BELIEVED_S`. An
+sequence) was first seen. A forwarder may state an initial age, which is capped at `STATED_AGE_MAX_S`. An
 expired member returns only by signing a newer contact or by connecting directly.
 
 Buckets and member lists are immutable, so that simulated nodes can share them.
@@ -21,20 +21,20 @@ from p2ptrain.protocol.types import PeerId, Seconds
 RENEW_S: Seconds = 300.0
 """The interval at which members sign their contacts again, before 20 % jitter."""
 
-LIFE_S: Seconds = 600.0
+TTL_S: Seconds = 600.0
 """A member that has not renewed its record for this long is considered gone."""
 
-AGE_BELIEVED_S: Seconds = LIFE_S - 1.2 * RENEW_S
+STATED_AGE_MAX_S: Seconds = TTL_S - 1.2 * RENEW_S
 """Leaves enough time for the next renewal, so that a forwarder cannot make a live record expire."""
 
 CHANGES_MAX = 4.0
 CHANGE_AGAIN_S: Seconds = 60.0
 """The burst size and refill time for broadcasting one member's changes, which cost the whole swarm."""
 
-Introduced = Verified[Contact]
+SignedContact = Verified[Contact]
 
 
-def name_of(raw: bytes) -> bytes:
+def contact_id(raw: bytes) -> bytes:
     """Return the 16-byte id of a signed contact."""
     return blake2b(raw, digest_size=ID_BYTES).digest()
 
@@ -48,7 +48,7 @@ def issuer_of(certificate: bytes) -> bytes:
     return blake2b(authority, digest_size=TAG_BYTES).digest()
 
 
-class Record(Struct, frozen=True):
+class ContactRecord(Struct, frozen=True):
     """A member's newest contact.
 
     name: the id of the signed bytes.
@@ -58,7 +58,7 @@ class Record(Struct, frozen=True):
     place: the member's position on the ring used for neighbour selection; see `neighbours`.
     """
 
-    contact: Introduced
+    contact: SignedContact
     name: bytes
     seen: Seconds
     urgent: bool
@@ -72,7 +72,7 @@ class Record(Struct, frozen=True):
         return self.name[:TAG_BYTES]
 
 
-def place_of(contact: Introduced) -> int:
+def place_of(contact: SignedContact) -> int:
     """Return a member's ring position. It derives from the certificate, so the member cannot choose it."""
     data = contact.message.certificate + contact.sender
     return int.from_bytes(blake2b(data, digest_size=8, person=b"place").digest(), "big")
@@ -83,13 +83,13 @@ class Bucket:
 
     __slots__ = ("_hash", "oldest", "records")
 
-    def __init__(self, records: dict[PeerId, Record], oldest: Seconds) -> None:
+    def __init__(self, records: dict[PeerId, ContactRecord], oldest: Seconds) -> None:
         self.records = records
         self.oldest = oldest
-        """A lower bound on `Record.seen`."""
+        """A lower bound on `ContactRecord.seen`."""
         self._hash: bytes | None = None
 
-    def plus(self, peer: PeerId, record: Record) -> "Bucket":
+    def plus(self, peer: PeerId, record: ContactRecord) -> "Bucket":
         """Return a copy with one record added or replaced."""
         return Bucket({**self.records, peer: record}, min(self.oldest, record.seen))
 
@@ -119,7 +119,7 @@ class Directory:
         """Caches `hashes` until the next change."""
         self._count: int = start._count if start else 0
         self._issuers: dict[bytes, int] = dict(start._issuers) if start else {}
-        self._former: dict[PeerId, Introduced] = {}
+        self._former: dict[PeerId, SignedContact] = {}
         self._places = start.places if start else None
 
     # -- queries -------------------------------------------------------------------------------------
@@ -127,16 +127,16 @@ class Directory:
     def __len__(self) -> int:
         return self._count
 
-    def __iter__(self) -> Iterator[Record]:
+    def __iter__(self) -> Iterator[ContactRecord]:
         for bucket in self._buckets if self._count else ():
             if bucket.records:
                 yield from bucket.records.values()
 
-    def get(self, peer: PeerId) -> Record | None:
+    def get(self, peer: PeerId) -> ContactRecord | None:
         return self._buckets[peer[0]].records.get(peer)
 
     @property
-    def former(self) -> Iterable[Introduced]:
+    def former(self) -> Iterable[SignedContact]:
         """Expired contacts, oldest first. An isolated node dials them as a last resort."""
         return self._former.values()
 
@@ -161,7 +161,7 @@ class Directory:
             self._hashes[count] = [blake2b(group, digest_size=TAG_BYTES).digest() for group in groups]
         return self._hashes[count]
 
-    def is_stale(self, contact: Introduced) -> bool:
+    def is_stale(self, contact: SignedContact) -> bool:
         """Return whether a contact is already known, superseded or expired."""
         known = self.get(contact.sender)
         old = known.contact if known else self._former.get(contact.sender)
@@ -174,13 +174,13 @@ class Directory:
 
     def learn(
         self,
-        contact: Introduced,
+        contact: SignedContact,
         now: Seconds,
         age: Seconds = 0.0,
         kept: Collection[PeerId] = (),
         *,
         own: bool = False,
-    ) -> Record | None:
+    ) -> ContactRecord | None:
         """Store a contact and return its record, or None if it is stale or there is no room.
 
         age: how long the forwarder has known it.
@@ -194,11 +194,11 @@ class Directory:
         full = known is None and not own and self._count >= limits.PEERS_MAX
         if full and not self._make_room(issuer, kept):
             return None
-        age = min(max(age, 0.0), AGE_BELIEVED_S)
+        age = min(max(age, 0.0), STATED_AGE_MAX_S)
         credit = _credit(known, now)
-        record = Record(
+        record = ContactRecord(
             contact=contact,
-            name=name_of(contact.raw),
+            name=contact_id(contact.raw),
             seen=now - age,
             urgent=credit >= 1,
             credit=credit - (credit >= 1) - age / CHANGE_AGAIN_S,  # credit accrues from `seen`
@@ -226,9 +226,9 @@ class Directory:
         """Remove expired records and return their members. Records of `living` members are refreshed."""
         gone: list[PeerId] = []
         for number, bucket in enumerate(self._buckets):
-            if now - bucket.oldest <= LIFE_S:
+            if now - bucket.oldest <= TTL_S:
                 continue
-            old = {p: r for p, r in bucket.records.items() if now - r.seen > LIFE_S}
+            old = {p: r for p, r in bucket.records.items() if now - r.seen > TTL_S}
             fresh = {p: msgspec.structs.replace(r, seen=now) for p, r in old.items() if p in living}
             dead = [peer for peer in old if peer not in fresh]
             for peer in dead:
@@ -239,14 +239,14 @@ class Directory:
             gone += dead
         return gone
 
-    def _retire(self, record: Record) -> None:
+    def _retire(self, record: ContactRecord) -> None:
         self._uncount(record)
         self._places = None
         self._former[record.contact.sender] = record.contact
         if len(self._former) > limits.PEERS_MAX:
             del self._former[next(iter(self._former))]
 
-    def _uncount(self, record: Record) -> None:
+    def _uncount(self, record: ContactRecord) -> None:
         self._count -= 1
         self._issuers[record.issuer] -= 1
         if not self._issuers[record.issuer]:
@@ -268,7 +268,7 @@ class Directory:
         return True
 
 
-def _credit(known: Record | None, now: Seconds) -> float:
+def _credit(known: ContactRecord | None, now: Seconds) -> float:
     if known is None:
         return CHANGES_MAX
     return min(CHANGES_MAX, known.credit + max(0.0, now - known.seen) / CHANGE_AGAIN_S)

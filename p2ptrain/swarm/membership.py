@@ -30,9 +30,9 @@ from p2ptrain.protocol.types import PeerId, Seconds, short
 from p2ptrain.swarm import anti_entropy, broadcast, neighbours
 from p2ptrain.swarm.anti_entropy import AntiEntropy
 from p2ptrain.swarm.broadcast import Plumtree
-from p2ptrain.swarm.directory import RENEW_S, Directory, Introduced, Record, name_of
+from p2ptrain.swarm.directory import RENEW_S, ContactRecord, Directory, SignedContact, contact_id
 from p2ptrain.swarm.directory import Members as Members
-from p2ptrain.swarm.neighbours import Links
+from p2ptrain.swarm.neighbours import NeighbourSelection
 from p2ptrain.swarm.reputation import Reputation
 
 RENEW_TIMER = "renew"
@@ -52,11 +52,11 @@ class Membership:
         self._reputation = reputation
         self._members = members.plus(me)
         self._directory = Directory(members.directory)
-        self._links = Links(me, rng, reputation, self._directory)
+        self._links = NeighbourSelection(me, rng, reputation, self._directory)
         self._plumtree = Plumtree(rng)
         self._anti_entropy = AntiEntropy(self._directory, rng)
         self._compared_at = -anti_entropy.EVERY_S
-        self._own: Introduced | None = None
+        self._own: SignedContact | None = None
         self._down: dict[PeerId, str] = {}
         self._bootstraps: dict[PeerId, None] = {}
         self._trainers: tuple[Members, tuple[PeerId, ...]] | None = None
@@ -130,7 +130,7 @@ class Membership:
 
     def start(self, contacts: Iterable[Verified[Message]], now: Seconds) -> list[Effect]:
         """Load the stored contacts and start dialling."""
-        effects = self._introduce([(cast("Introduced", contact), 0.0) for contact in contacts], now)[1]
+        effects = self._introduce([(cast("SignedContact", contact), 0.0) for contact in contacts], now)[1]
         return [*effects, *self._maintain_links(now)]
 
     def on_timer(self, key: str, now: Seconds) -> list[Effect]:
@@ -184,7 +184,7 @@ class Membership:
         """Keep a connection open because the strategy is using it."""
         self._links.on_used(peer, now)
 
-    def on_own_contact(self, contact: Introduced, now: Seconds) -> list[Effect]:
+    def on_own_contact(self, contact: SignedContact, now: Seconds) -> list[Effect]:
         """Broadcast this node's new or renewed contact."""
         timers: list[Effect] = [SetTimer(RENEW_TIMER, self._jittered(RENEW_S))]
         if self._own is None:
@@ -241,7 +241,7 @@ class Membership:
     def _on_push(self, via: PeerId, message: Verified[Push], now: Seconds) -> list[Effect]:
         new = []
         for contact in message.carried:
-            name = name_of(contact.raw)
+            name = contact_id(contact.raw)
             self._plumtree.mark_known_to(via, name)
             if not self._plumtree.has_seen(name):
                 self._plumtree.mark_seen(name, contact.sender, now)
@@ -292,10 +292,10 @@ class Membership:
         return [*effects, *self._links.dial_if_isolated(now)]
 
     def _introduce(
-        self, contacts: list[tuple[Introduced, Seconds]], now: Seconds
-    ) -> tuple[list[Record], list[Effect]]:
+        self, contacts: list[tuple[SignedContact, Seconds]], now: Seconds
+    ) -> tuple[list[ContactRecord], list[Effect]]:
         """Store (contact, age) pairs. Return the new records and the effects that persist them."""
-        records: list[Record] = []
+        records: list[ContactRecord] = []
         effects: list[Effect] = []
         for contact, age in contacts:
             peer = contact.sender
@@ -324,7 +324,7 @@ class Membership:
         """Return whether a member was evicted from the full directory."""
         return peer != self._me and peer not in self._links.connected and self._directory.get(peer) is None
 
-    def _broadcast(self, records: list[Record], via: PeerId | None, now: Seconds) -> list[Effect]:
+    def _broadcast(self, records: list[ContactRecord], via: PeerId | None, now: Seconds) -> list[Effect]:
         urgent = [record for record in records if record.urgent]
         for record in urgent:
             self._plumtree.mark_seen(record.name, record.contact.sender, now)
@@ -337,7 +337,7 @@ class Membership:
             return [Send(peer, page) for page in anti_entropy.pages(records, now)]
         return [Send(peer, Contacts((self._own.raw,), (0,)))] if self._own else []
 
-    def _record_role(self, contact: Introduced) -> None:
+    def _record_role(self, contact: SignedContact) -> None:
         if contact.message.trains == self.trains(contact.sender):
             return
         if contact.message.trains:

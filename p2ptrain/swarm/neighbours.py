@@ -26,7 +26,7 @@ from p2ptrain.protocol.effects import Dial, Effect, Hangup, Send, SetTimer
 from p2ptrain.protocol.messages import Link
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.swarm.directory import Directory, Introduced
+from p2ptrain.swarm.directory import Directory, SignedContact
 from p2ptrain.swarm.reputation import Reputation
 
 POINTS = 8
@@ -43,7 +43,7 @@ TIMER = "dial"
 DIAL_EVERY_S: Seconds = 1.0
 """The shortest interval between checks for missing connections (guess)."""
 
-LOOK_EVERY_S: Seconds = 10.0
+MAINTAIN_EVERY_S: Seconds = 10.0
 """The interval when no link is missing or no peer can be dialled yet (guess)."""
 
 BACKOFF_FIRST_S: Seconds = 1.0
@@ -66,7 +66,7 @@ MESH_AGAIN = limits.MESH_PEERS_MAX - 2
 ROTATE_S: Seconds = 600.0
 """One dialled link is replaced at this interval, so that an eclipse cannot last."""
 
-ANSWER_S: Seconds = 10.0
+REPLY_TIMEOUT_S: Seconds = 10.0
 """The timeout for a link request."""
 
 IDLE_S: Seconds = 60.0
@@ -90,7 +90,7 @@ def points_of(certificate: bytes, peer: PeerId) -> list[int]:
     return [int.from_bytes(digest[at : at + 8], "big") for at in range(0, len(digest), 8)]
 
 
-def distance(requester: Introduced, place: int, members: int) -> float:
+def distance(requester: SignedContact, place: int, members: int) -> float:
     """Estimate how many members are closer to the requester than the one at `place`."""
     nearest = min(
         (place - point) % RING for point in points_of(requester.message.certificate, requester.sender)
@@ -98,7 +98,7 @@ def distance(requester: Introduced, place: int, members: int) -> float:
     return nearest / RING * POINTS * members
 
 
-def nearest(requester: Introduced, directory: Directory) -> Iterator[PeerId]:
+def nearest(requester: SignedContact, directory: Directory) -> Iterator[PeerId]:
     """Yield the members that are eligible for a link, nearest first and possibly with repeats."""
     ring = directory.places
     reach = int(REACH / POINTS / len(ring) * RING)
@@ -113,14 +113,14 @@ def nearest(requester: Introduced, directory: Directory) -> Iterator[PeerId]:
         heapreplace(heads, ((ring[(at + 1) % len(ring)][0] - point) % RING, at + 1, point))
 
 
-class Attempt(Struct, frozen=True):
+class DialAttempt(Struct, frozen=True):
     """The number of consecutive failed dials to a peer, and when to try again."""
 
     failures: int
     due: Seconds
 
 
-class Links:
+class NeighbourSelection:
     """Decides which connections to open and close.
 
     connected: when each connection was established.
@@ -141,7 +141,7 @@ class Links:
         self._requested: dict[PeerId, Seconds] = {}
         self._spare: dict[PeerId, Seconds] = {}
         self._closing: dict[PeerId, Seconds] = {}
-        self._attempts: dict[PeerId, Attempt] = {}
+        self._attempts: dict[PeerId, DialAttempt] = {}
         self._rotate_at: Seconds | None = None
 
     # -- events --------------------------------------------------------------------------------------
@@ -155,7 +155,7 @@ class Links:
         effects = [*self._rotate(now), *self._request_links(now), *self._close_spare(now)]
         missing = len(self._dialled) < DIALLED
         self._update_neighbours()
-        return [*effects, SetTimer(TIMER, self._until_due(now) if missing else LOOK_EVERY_S)]
+        return [*effects, SetTimer(TIMER, self._until_due(now) if missing else MAINTAIN_EVERY_S)]
 
     def on_up(self, peer: PeerId, now: Seconds) -> list[Effect]:
         self.connected[peer] = now
@@ -167,7 +167,7 @@ class Links:
             return self.maintain(now)
         effects: list[Effect] = []
         if peer in self._requested:
-            self._requested[peer] = now + ANSWER_S
+            self._requested[peer] = now + REPLY_TIMEOUT_S
             effects = [Send(peer, Link(True))]
         elif not self.is_mesh and not self._is_link(peer):
             self._spare[peer] = now
@@ -184,11 +184,11 @@ class Links:
         self._dialled.pop(peer, None)
         self._accepted.pop(peer, None)
         self._requested.pop(peer, None)
-        failures = 0 if was is not None else self._attempts.get(peer, Attempt(0, now)).failures + 1
+        failures = 0 if was is not None else self._attempts.get(peer, DialAttempt(0, now)).failures + 1
         wait_s = backoff(failures, BACKOFF_FIRST_S, BACKOFF_MAX_S)
         effects: list[Effect] = []
         if self._directory.get(peer) is not None:
-            self._wait(peer, Attempt(failures, now + wait_s * (0.5 + self._rng.random())))
+            self._wait(peer, DialAttempt(failures, now + wait_s * (0.5 + self._rng.random())))
             effects = [SetTimer(TIMER, DIAL_EVERY_S)]
         self._update_neighbours()
         if linked and not self.is_mesh:
@@ -259,7 +259,7 @@ class Links:
         for contact in self._choose(DIALLED - len(self._dialled) - len(self._requested), now):
             peer = contact.sender
             if peer in self.connected:
-                self._requested[peer] = now + ANSWER_S
+                self._requested[peer] = now + REPLY_TIMEOUT_S
                 self._spare.pop(peer, None)
                 effects.append(Send(peer, Link(True)))
             else:
@@ -267,7 +267,7 @@ class Links:
                 effects.append(self._dial(contact, now))
         return effects
 
-    def _choose(self, count: int, now: Seconds) -> list[Introduced]:
+    def _choose(self, count: int, now: Seconds) -> list[SignedContact]:
         """Pick up to `count` peers at random from the nearest available ones."""
         own, directory = self._directory.get(self._me), self._directory
         if count <= 0 or own is None:
@@ -281,14 +281,14 @@ class Links:
         if not found and not self._dialled:
             former = [c for c in directory.former if self._is_dialable(c) and self._is_due(c.sender, now)]
             found = former[-FORMER_DIALLED_MAX:]
-        chosen: list[Introduced] = []
+        chosen: list[SignedContact] = []
         for contact in self._rng.sample(found, len(found)):
             if len(chosen) < count and self._has_room(contact, chosen):
                 chosen.append(contact)
         return chosen
 
-    def _usable(self, peers: Iterable[PeerId], most: int, now: Seconds) -> list[Introduced]:
-        found: dict[PeerId, Introduced] = {}
+    def _usable(self, peers: Iterable[PeerId], most: int, now: Seconds) -> list[SignedContact]:
+        found: dict[PeerId, SignedContact] = {}
         for peer in peers:
             record = self._directory.get(peer)
             free = not self._is_link(peer) and peer not in self._requested and self._is_due(peer, now)
@@ -299,7 +299,7 @@ class Links:
                 break
         return list(found.values())
 
-    def _has_room(self, contact: Introduced, chosen: Iterable[Introduced] = ()) -> bool:
+    def _has_room(self, contact: SignedContact, chosen: Iterable[SignedContact] = ()) -> bool:
         """Return whether a link to this member would stay within `NETWORK_LINKS_MAX`."""
         records = map(self._directory.get, (*self._dialled, *self._accepted, *self._requested))
         others = [*chosen, *(record.contact for record in records if record)]
@@ -322,7 +322,7 @@ class Links:
         self._accepted[peer] = None
         return [*effects, Send(peer, Link(True))]
 
-    def _is_eligible(self, requester: Introduced, place: int) -> bool:
+    def _is_eligible(self, requester: SignedContact, place: int) -> bool:
         members = len(self._directory)
         return members <= FREE_MAX or distance(requester, place, members) <= REACH
 
@@ -348,13 +348,13 @@ class Links:
         if not mine:
             self._update_neighbours()
             return []
-        self._wait(peer, Attempt(0, now + REFUSED_S * (0.5 + self._rng.random())))
+        self._wait(peer, DialAttempt(0, now + REFUSED_S * (0.5 + self._rng.random())))
         return self.maintain(now)
 
     def _expire_requests(self, now: Seconds) -> None:
         for peer in [peer for peer, due in self._requested.items() if now >= due]:
             del self._requested[peer]
-            self._wait(peer, Attempt(0, now + REFUSED_S * (0.5 + self._rng.random())))
+            self._wait(peer, DialAttempt(0, now + REFUSED_S * (0.5 + self._rng.random())))
             if peer in self.connected:
                 self._spare.setdefault(peer, now - IDLE_S)
 
@@ -365,7 +365,7 @@ class Links:
         if due is None or now < due or not full:
             return []
         peer = self._rng.choice(list(self._dialled))
-        self._wait(peer, Attempt(0, now + ROTATE_S))
+        self._wait(peer, DialAttempt(0, now + ROTATE_S))
         return self._unlink(peer, now)
 
     def _close_spare(self, now: Seconds) -> list[Effect]:
@@ -384,7 +384,7 @@ class Links:
     def _is_link(self, peer: PeerId) -> bool:
         return peer in self._dialled or peer in self._accepted
 
-    def _is_dialable(self, contact: Introduced) -> bool:
+    def _is_dialable(self, contact: SignedContact) -> bool:
         return contact.sender != self._me and bool(contact.message.addresses)
 
     def _is_due(self, peer: PeerId, now: Seconds) -> bool:
@@ -395,14 +395,14 @@ class Links:
         """Return the delay until the next backoff or request expires."""
         dues = [*self._requested.values(), *[attempt.due for attempt in self._attempts.values()]]
         soon = min([due for due in dues if due > now], default=inf)
-        return min(LOOK_EVERY_S, max(DIAL_EVERY_S, soon - now))
+        return min(MAINTAIN_EVERY_S, max(DIAL_EVERY_S, soon - now))
 
-    def _dial(self, contact: Introduced, now: Seconds) -> Dial:
-        failures = self._attempts.get(contact.sender, Attempt(0, now)).failures
-        self._wait(contact.sender, Attempt(failures, now + BACKOFF_MAX_S))
+    def _dial(self, contact: SignedContact, now: Seconds) -> Dial:
+        failures = self._attempts.get(contact.sender, DialAttempt(0, now)).failures
+        self._wait(contact.sender, DialAttempt(failures, now + BACKOFF_MAX_S))
         return Dial(contact.sender, contact.message.addresses)
 
-    def _wait(self, peer: PeerId, attempt: Attempt) -> None:
+    def _wait(self, peer: PeerId, attempt: DialAttempt) -> None:
         self._attempts.pop(peer, None)
         self._attempts[peer] = attempt
         if len(self._attempts) > limits.PEERS_MAX:

@@ -23,7 +23,7 @@ from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 from p2ptrain.swarm.membership import Membership
-from p2ptrain.swarm.report_store import ReportStore, Stated
+from p2ptrain.swarm.report_store import ReportStore, SignedReport
 
 TIMER = "spread"
 
@@ -60,7 +60,7 @@ def expo(members: Sequence[PeerId], me: PeerId, turn: int, usable: Usable) -> Pe
     return None
 
 
-class Deck:
+class ShuffledRoundRobin:
     """A round robin that is reshuffled after each round."""
 
     def __init__(self) -> None:
@@ -84,7 +84,7 @@ def uniform(members: Sequence[PeerId], me: PeerId, rng: Random, usable: Usable) 
     return rng.choice(candidates) if candidates else None
 
 
-class SpreadConfig(Struct, frozen=True, forbid_unknown_fields=True):
+class ReportGossipConfig(Struct, frozen=True, forbid_unknown_fields=True):
     """Settings for report gossip.
 
     period_s: the normal interval between messages. Each is 250 to 500 bytes in a large swarm, and up to 4 KB
@@ -111,7 +111,12 @@ class ReportGossip:
     """Sends and receives `News`."""
 
     def __init__(
-        self, config: SpreadConfig, me: PeerId, rng: Random, reports: ReportStore, membership: Membership
+        self,
+        config: ReportGossipConfig,
+        me: PeerId,
+        rng: Random,
+        reports: ReportStore,
+        membership: Membership,
     ) -> None:
         self._config = config
         self._me = me
@@ -119,7 +124,7 @@ class ReportGossip:
         self._reports = reports
         self._membership = membership
         self._turn = rng.randrange(1 << 16)
-        self._deck = Deck()
+        self._deck = ShuffledRoundRobin()
         self._received_at = 0.0
         self._limit = TokenBucket(config.rate_max / config.period_s, float(config.rate_max))
 
@@ -136,7 +141,7 @@ class ReportGossip:
 
     def on_news(
         self, now: Seconds, via: PeerId, news: Verified[News], held: dict[BlobId, None]
-    ) -> tuple[Stated | None, list[Effect]]:
+    ) -> tuple[SignedReport | None, list[Effect]]:
         """Store received reports. Return the best report if it improved, and any reply or forward."""
         self._received_at = now
         reports, message = self._reports, news.message

@@ -13,21 +13,21 @@ from p2ptrain.protocol.messages import Offer, Report
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 
-Stated = Verified[Report]
+SignedReport = Verified[Report]
 BY_RANK, BY_AGE = attrgetter("rank"), attrgetter("seen")
 Rank = tuple[float, str, bytes]
 WORST: Rank = (float("inf"), "", b"")
 
 
-class Entry(Struct, frozen=True, gc=False):
+class StoredReport(Struct, frozen=True, gc=False):
     """A peer's newest report, with its arrival time and sort key."""
 
-    report: Stated
+    report: SignedReport
     seen: Seconds
     rank: Rank
 
 
-def rank(report: Stated) -> Rank:
+def rank(report: SignedReport) -> Rank:
     """Order reports by the loss of the offered weights; ties by content, then by author."""
     offer = report.message.offer
     if offer is None:
@@ -43,14 +43,14 @@ class ReportStore:
 
     def __init__(self) -> None:
         self.best_rank = WORST
-        self._entries: dict[PeerId, Entry] = {}
-        self._best: Stated | None = None
+        self._entries: dict[PeerId, StoredReport] = {}
+        self._best: SignedReport | None = None
         self._turn: dict[PeerId, None] = {}
-        self._forgotten: dict[PeerId, Stated] = {}
+        self._forgotten: dict[PeerId, SignedReport] = {}
         self._refuted: dict[str, float] = {}
 
     def take_in(
-        self, reports: Iterable[Stated], now: Seconds, trusts: Callable[[PeerId, Seconds], bool]
+        self, reports: Iterable[SignedReport], now: Seconds, trusts: Callable[[PeerId, Seconds], bool]
     ) -> None:
         """Store new reports from trusted authors. Most are duplicates, so those are skipped first."""
         entries = self._entries
@@ -59,7 +59,7 @@ class ReportStore:
             if (known is None or known.report is not report) and trusts(report.sender, now):
                 self.learn(report, now)
 
-    def learn(self, report: Stated, now: Seconds) -> bool:
+    def learn(self, report: SignedReport, now: Seconds) -> bool:
         """Store a report if it is its author's newest, and return whether it was."""
         author, entries = report.sender, self._entries
         known = entries.get(author)
@@ -69,7 +69,7 @@ class ReportStore:
             return False
         self._turn.pop(author, None)
         place = self._rank(report)
-        entries[author] = Entry(report, now, place)
+        entries[author] = StoredReport(report, now, place)
         self._turn[author] = None
         if place < WORST and place <= self.best_rank:
             self._best, self.best_rank = report, place
@@ -100,28 +100,28 @@ class ReportStore:
             del self._refuted[next(iter(self._refuted))]
         for author, entry in self._entries.items():
             if (offer := entry.report.message.offer) is not None and offer.blob == blob:
-                self._entries[author] = Entry(entry.report, entry.seen, self._rank(entry.report))
+                self._entries[author] = StoredReport(entry.report, entry.seen, self._rank(entry.report))
         self._find_best()
 
-    def best(self) -> Stated | None:
+    def best(self) -> SignedReport | None:
         """Return the report that offers the lowest loss."""
         return self._best
 
-    def of(self, peer: PeerId) -> Entry | None:
+    def of(self, peer: PeerId) -> StoredReport | None:
         return self._entries.get(peer)
 
-    def entries(self) -> Iterator[Entry]:
+    def entries(self) -> Iterator[StoredReport]:
         """Iterate over the entries in the order in which their authors were first seen."""
         return iter(self._entries.values())
 
-    def next_in_turn(self) -> Stated | None:
+    def next_in_turn(self) -> SignedReport | None:
         """Cycle through the reports, newest first, so that all of them are eventually gossiped."""
         if not self._turn:
             self._turn = dict.fromkeys(self._entries)
         entry = self._entries.get(self._turn.popitem()[0]) if self._turn else None
         return entry.report if entry is not None else None
 
-    def telling(self, author: PeerId, others: int) -> list[Stated]:
+    def telling(self, author: PeerId, others: int) -> list[SignedReport]:
         """Select reports to send: all if they fit, or else the best, the author's and `others` more."""
         if len(self._entries) <= others and len(self._entries) <= limits.REPORTS_PER_NEWS_MAX:
             return [entry.report for entry in self._entries.values()]
@@ -136,7 +136,7 @@ class ReportStore:
             found[report.sender] = report
         return list(found.values())
 
-    def ranked(self, now: Seconds, fresh_s: Seconds, without: PeerId) -> list[tuple[Stated, Offer]]:
+    def ranked(self, now: Seconds, fresh_s: Seconds, without: PeerId) -> list[tuple[SignedReport, Offer]]:
         """Return the offers received in the last `fresh_s` seconds, best first, excluding one author."""
         oldest = now - fresh_s
         fresh = [entry for entry in self._entries.values() if entry.seen >= oldest]
@@ -146,7 +146,7 @@ class ReportStore:
             if (offer := entry.report.message.offer) is not None and entry.report.sender != without
         ]
 
-    def _rank(self, report: Stated) -> Rank:
+    def _rank(self, report: SignedReport) -> Rank:
         claimed = rank(report)
         found = self._refuted.get(claimed[1]) if self._refuted else None
         return claimed if found is None else max(claimed, (found, *claimed[1:]))

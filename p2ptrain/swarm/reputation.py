@@ -42,7 +42,7 @@ DISTRUSTS = (Offence.BAD_WEIGHTS, Offence.FALSE_CLAIM, Offence.WRONG_BYTES, Offe
 BANNED = "banned by the user"
 
 
-class Record(Struct, frozen=True):
+class OffenceRecord(Struct, frozen=True):
     """One peer's offences so far."""
 
     strikes: int = 0
@@ -56,14 +56,14 @@ class Record(Struct, frozen=True):
         return self.refused_until == inf
 
 
-CLEAN = Record()
+CLEAN = OffenceRecord()
 
 
 class Reputation:
     """Strikes and bans by peer."""
 
     def __init__(self) -> None:
-        self._records: dict[PeerId, Record] = {}
+        self._records: dict[PeerId, OffenceRecord] = {}
 
     def charge(self, peer: PeerId, offence: Offence, detail: str, now: Seconds) -> list[Effect]:
         """Record an offence and return the resulting effects."""
@@ -72,7 +72,7 @@ class Reputation:
         closes = CLOSES[offence]
         distrust_s = DISTRUST_S * factor if offence in DISTRUSTS else 0.0
         refuse_s = REFUSE_S * factor if closes else 0.0
-        self._records[peer] = Record(
+        self._records[peer] = OffenceRecord(
             strikes=old.strikes + (closes or offence in DISTRUSTS),
             distrusted_until=max(old.distrusted_until, now + distrust_s),
             refused_until=max(old.refused_until, now + refuse_s),
@@ -89,7 +89,7 @@ class Reputation:
     def ban(self, peer: PeerId) -> list[Effect]:
         """Refuse and distrust a peer until `pardon` is called."""
         strikes = self._records.pop(peer, CLEAN).strikes
-        self._records[peer] = Record(max(1, strikes), inf, inf, BANNED)
+        self._records[peer] = OffenceRecord(max(1, strikes), inf, inf, BANNED)
         return [Note("banned", {"peer": short(peer)}), Hangup(peer, BANNED)]
 
     def pardon(self, peer: PeerId) -> list[Effect]:
@@ -107,5 +107,5 @@ class Reputation:
         record = self._records.get(peer)
         return record is None or now >= record.refused_until
 
-    def of(self, peer: PeerId) -> Record:
+    def of(self, peer: PeerId) -> OffenceRecord:
         return self._records.get(peer, CLEAN)

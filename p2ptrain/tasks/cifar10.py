@@ -3,24 +3,24 @@
 from torch.utils.data import TensorDataset
 
 from p2ptrain.tasks.classification import (
-    IMAGENET_DEVIATION,
     IMAGENET_MEAN,
-    Look,
+    IMAGENET_STD,
+    ImageSpec,
     PhotoConfig,
-    first,
-    picture_task,
+    first_examples,
+    image_task,
 )
 from p2ptrain.tasks.loaders import cifar, files
 
 NAMES = ("airplane", "automobile", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck")
 
-SPEC = Look(32, 10, lambda: NAMES, IMAGENET_MEAN, IMAGENET_DEVIATION)
+SPEC = ImageSpec(32, 10, lambda: NAMES, IMAGENET_MEAN, IMAGENET_STD)
 """The published ResNet-20 weights expect this normalisation."""
 
 
 def data(cfg: PhotoConfig, split: str) -> TensorDataset:
     images, labels = cifar.read(files.find("cifar10"), split)
-    return first(cfg.examples if split == "train" else 0, images, labels)
+    return first_examples(cfg.examples if split == "train" else 0, images, labels)
 
 
-task = picture_task("cifar10", lambda cfg: SPEC, data, PhotoConfig)
+task = image_task("cifar10", lambda cfg: SPEC, data, PhotoConfig)

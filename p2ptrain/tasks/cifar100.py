@@ -3,21 +3,21 @@
 from torch.utils.data import TensorDataset
 
 from p2ptrain.tasks.classification import (
-    IMAGENET_DEVIATION,
     IMAGENET_MEAN,
-    Look,
+    IMAGENET_STD,
+    ImageSpec,
     PhotoConfig,
-    first,
-    picture_task,
+    first_examples,
+    image_task,
 )
 from p2ptrain.tasks.loaders import cifar, files
 
-SPEC = Look(32, 100, lambda: cifar.class_names(files.find("cifar100")), IMAGENET_MEAN, IMAGENET_DEVIATION)
+SPEC = ImageSpec(32, 100, lambda: cifar.class_names(files.find("cifar100")), IMAGENET_MEAN, IMAGENET_STD)
 
 
 def data(cfg: PhotoConfig, split: str) -> TensorDataset:
     images, labels = cifar.read(files.find("cifar100"), split)
-    return first(cfg.examples if split == "train" else 0, images, labels)
+    return first_examples(cfg.examples if split == "train" else 0, images, labels)
 
 
-task = picture_task("cifar100", lambda cfg: SPEC, data, PhotoConfig)
+task = image_task("cifar100", lambda cfg: SPEC, data, PhotoConfig)

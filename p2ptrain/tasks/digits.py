@@ -5,14 +5,14 @@ from importlib.resources import files
 
 from torch.utils.data import TensorDataset
 
-from p2ptrain.tasks.classification import Look, PictureConfig, picture_task
-from p2ptrain.tasks.loaders.idx import read_pictures
+from p2ptrain.tasks.classification import ImageConfig, ImageSpec, image_task
+from p2ptrain.tasks.loaders.idx import read_images
 
-SPEC = Look(8, 10, lambda: "0123456789", mean=(0.0,), deviation=(1.0,), flips=False, white=16)
+SPEC = ImageSpec(8, 10, lambda: "0123456789", mean=(0.0,), deviation=(1.0,), flips=False, white=16)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Config(PictureConfig):
+class Config(ImageConfig):
     model: str = "mlp"
     width: int = 32
     dropout: float = 0.2
@@ -20,8 +20,8 @@ class Config(PictureConfig):
 
 
 def data(cfg: Config, split: str) -> TensorDataset:
-    images, labels = read_pictures(files("p2ptrain.tasks") / "data" / "digits-8x8", split)
+    images, labels = read_images(files("p2ptrain.tasks") / "data" / "digits-8x8", split)
     return TensorDataset(images.unsqueeze(1), labels)
 
 
-task = picture_task("digits", lambda cfg: SPEC, data, Config)
+task = image_task("digits", lambda cfg: SPEC, data, Config)

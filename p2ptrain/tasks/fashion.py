@@ -5,9 +5,9 @@ from importlib.resources import files
 
 from torch.utils.data import TensorDataset
 
-from p2ptrain.tasks.classification import Look, PictureConfig, picture_task
+from p2ptrain.tasks.classification import ImageConfig, ImageSpec, image_task
 from p2ptrain.tasks.loaders.files import find
-from p2ptrain.tasks.loaders.idx import read_pictures
+from p2ptrain.tasks.loaders.idx import read_images
 
 NAMES = (
     "T-shirt",
@@ -22,12 +22,12 @@ NAMES = (
     "ankle boot",
 )
 
-SPEC = Look(28, 10, lambda: NAMES, mean=(0.286,), deviation=(0.353,))
+SPEC = ImageSpec(28, 10, lambda: NAMES, mean=(0.286,), deviation=(0.353,))
 """The statistics were measured on the full data set."""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Config(PictureConfig):
+class Config(ImageConfig):
     """full: use all 60,000 training and 10,000 test images, downloading them if necessary."""
 
     full: bool = False
@@ -39,8 +39,8 @@ class Config(PictureConfig):
 def data(cfg: Config, split: str) -> TensorDataset:
     mini = files("p2ptrain.tasks") / "data" / "fashion-mnist-mini"
     folder, name = (find("fashion_mnist"), "fashion_mnist") if cfg.full else (mini, "")
-    images, labels = read_pictures(folder, split, name)
+    images, labels = read_images(folder, split, name)
     return TensorDataset(images.unsqueeze(1), labels)
 
 
-task = picture_task("fashion", lambda cfg: SPEC, data, Config)
+task = image_task("fashion", lambda cfg: SPEC, data, Config)

@@ -4,15 +4,15 @@ from dataclasses import dataclass, replace
 
 from torch.utils.data import TensorDataset
 
-from p2ptrain.tasks.classification import Look, PictureConfig, first, picture_task
+from p2ptrain.tasks.classification import ImageConfig, ImageSpec, first_examples, image_task
 from p2ptrain.tasks.loaders.files import find
-from p2ptrain.tasks.loaders.idx import read_pictures
+from p2ptrain.tasks.loaders.idx import read_images
 
-SPEC = Look(28, 10, lambda: "0123456789", mean=(0.0,), deviation=(1.0,), flips=False)
+SPEC = ImageSpec(28, 10, lambda: "0123456789", mean=(0.0,), deviation=(1.0,), flips=False)
 
 
 @dataclass(frozen=True, kw_only=True)
-class Config(PictureConfig):
+class Config(ImageConfig):
     """examples: number of training examples to use; 0 uses all."""
 
     examples: int = 0
@@ -21,11 +21,11 @@ class Config(PictureConfig):
 
 
 def data(cfg: Config, split: str) -> TensorDataset:
-    images, labels = read_pictures(find("mnist"), split, "mnist")
-    return first(cfg.examples if split == "train" else 0, images.unsqueeze(1), labels)
+    images, labels = read_images(find("mnist"), split, "mnist")
+    return first_examples(cfg.examples if split == "train" else 0, images.unsqueeze(1), labels)
 
 
-task = picture_task("mnist", lambda cfg: SPEC, data, Config)
+task = image_task("mnist", lambda cfg: SPEC, data, Config)
 
 
 @dataclass(frozen=True, kw_only=True)

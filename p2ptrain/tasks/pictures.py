@@ -16,7 +16,7 @@ from torch.nn.functional import affine_grid, grid_sample
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.tasks.own_files import hub, image_folder, settings
-from p2ptrain.tasks.own_files.settings import Pretrained, listed, tell
+from p2ptrain.tasks.own_files.settings import PretrainedConfig, listed, notify
 from p2ptrain.trainer import export_formats, losses, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import check_installed, require
@@ -30,7 +30,7 @@ Colours = tuple[float, float, float]
 
 
 @dataclass(frozen=True, kw_only=True)
-class Config(Pretrained):
+class Config(PretrainedConfig):
     """Settings of the model.
 
     size: side length in pixels; 0 uses the size that `model` was trained on, or 64 from scratch.
@@ -65,7 +65,7 @@ class Config(Pretrained):
         return self.classes.split("\n")
 
 
-class Schema(Struct, frozen=True):
+class Preprocessing(Struct, frozen=True):
     """The model's preprocessing, with timm's field names. `crop_pct` is the centre crop's relative side."""
 
     mean: Colours = (0.5, 0.5, 0.5)
@@ -74,10 +74,12 @@ class Schema(Struct, frozen=True):
 
 
 def inspect(cfg: Config) -> Settings:
-    images = image_folder.find(folders.own())
+    images = image_folder.find(folders.user_data())
     counts = Counter(name for _, name, _ in images)
     if len(counts) < 2:
-        raise ConfigError(f"{folders.own()} has only one class: {listed(counts)}", image_folder.LAYOUT)
+        raise ConfigError(
+            f"{folders.user_data()} has only one class: {listed(counts)}", image_folder.LAYOUT_HINT
+        )
     found: dict[str, Any] = {}
     preprocessing: dict[str, Any] = {"input_size": [64]}
     if cfg.model:
@@ -86,9 +88,9 @@ def inspect(cfg: Config) -> Settings:
         preprocessing = _timm_config(replace(cfg, **found))["pretrained_cfg"]
     names, size = sorted(counts), cfg.size or preprocessing["input_size"][-1]
     counted = listed(f"{one} ({counts[one]})" for one in names)
-    tell(f"{len(images):,} images in {len(names)} classes: {counted}")
+    notify(f"{len(images):,} images in {len(names)} classes: {counted}")
     return found | {
-        "schema": swarm_files.current().put_json(msgspec.convert(preprocessing, Schema)),
+        "schema": swarm_files.current().put_json(msgspec.convert(preprocessing, Preprocessing)),
         "about": f"{len(names)} classes at {size} pixels: {listed(names)}",
         "classes": settings.joined(names, "classes"),
         "size": size,
@@ -99,7 +101,7 @@ def inspect(cfg: Config) -> Settings:
 
 def compare(cfg: Config) -> None:
     check_installed(*["timm"] * bool(cfg.model))
-    images = image_folder.find(folders.own())
+    images = image_folder.find(folders.user_data())
     own = {name.casefold(): name for _, name, _ in images}
     known = {name.casefold(): name for name in cfg.names}
     lacking = listed(known[one] for one in known if one not in own)
@@ -109,14 +111,14 @@ def compare(cfg: Config) -> None:
             "rename those folders, or move them away",
         )
     if lacking:
-        tell(f"the classes differ: you have no images of {lacking}, so other members must supply them")
+        notify(f"the classes differ: you have no images of {lacking}, so other members must supply them")
     if cfg.data == "same":
         settings.check_same(cfg, image_folder.digest(images))
 
 
 @lru_cache(maxsize=4)
-def _schema(reference: str) -> Schema:
-    return swarm_files.current().get_json(reference, "the swarm's image format", Schema)
+def _schema(reference: str) -> Preprocessing:
+    return swarm_files.current().get_json(reference, "the swarm's image format", Preprocessing)
 
 
 def _side(cfg: Config) -> int:
@@ -130,16 +132,20 @@ def _timm_config(cfg: Config) -> dict[str, Any]:
     return config
 
 
-def data(cfg: Config, split: str) -> image_folder.Pictures:
+def data(cfg: Config, split: str) -> image_folder.ImageFolder:
     if split == "train":
         compare(cfg)
     numbers = {name.casefold(): number for number, name in enumerate(cfg.names)}
     found = [
-        (file, name.casefold()) for file, name, role in image_folder.find(folders.own()) if role == split
+        (file, name.casefold())
+        for file, name, role in image_folder.find(folders.user_data())
+        if role == split
     ]
     examples = [(file, numbers[name]) for file, name in found if name in numbers]
     limit = {"validation": VALIDATION_MAX, "test": TEST_MAX}.get(split)
-    return image_folder.Pictures(examples[:: 1 + len(examples) // limit] if limit else examples, _side(cfg))
+    return image_folder.ImageFolder(
+        examples[:: 1 + len(examples) // limit] if limit else examples, _side(cfg)
+    )
 
 
 def model(cfg: Config) -> nn.Module:
@@ -199,7 +205,7 @@ def classify_by_timm(net: Any, prompt: str) -> str:
 def _load_prompt(prompt: str, side: int) -> Tensor:
     if not prompt:
         raise ConfigError("no image was given", "give the path of an image file")
-    return image_folder.square(folders.typed_path(prompt), side)[None]
+    return image_folder.load_square(folders.parse_path(prompt), side)[None]
 
 
 def _format_predictions(scores: Tensor, names: list[str]) -> str:

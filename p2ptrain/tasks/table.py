@@ -18,8 +18,15 @@ from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.tasks.own_files import settings
 from p2ptrain.tasks.own_files import table as sheet
-from p2ptrain.tasks.own_files.settings import OwnFiles, listed, tell
-from p2ptrain.tasks.own_files.table import CLIP, LOOKED_AT, Column, Schema, Values, widen
+from p2ptrain.tasks.own_files.settings import OwnFilesConfig, listed, notify
+from p2ptrain.tasks.own_files.table import (
+    CLIP,
+    SAMPLE_CELLS,
+    ColumnSpec,
+    ParsedColumn,
+    TableSchema,
+    encode_rows,
+)
 from p2ptrain.trainer import export_formats, losses, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.task import Task
@@ -77,7 +84,7 @@ if __name__ == "__main__":
 
 
 @dataclass(frozen=True, kw_only=True)
-class Config(OwnFiles):
+class Config(OwnFilesConfig):
     """Settings of the table and the model.
 
     target: the column to predict.
@@ -105,25 +112,27 @@ class Config(OwnFiles):
         settings.check_range("dropout", self.dropout, 0, 0.9)
 
 
-def _own_table(cfg: Config) -> dict[str, Values]:
-    return _read(folders.own(), str(cfg.target), folders.own().stat().st_mtime_ns)
+def _own_table(cfg: Config) -> dict[str, ParsedColumn]:
+    return _read(folders.user_data(), str(cfg.target), folders.user_data().stat().st_mtime_ns)
 
 
 @lru_cache(maxsize=1)
-def _read(file: Path, target: str, _changed: int) -> dict[str, Values]:
+def _read(file: Path, target: str, _changed: int) -> dict[str, ParsedColumn]:
     columns, separator = sheet.read(file, target)
-    if (rows := len(columns[sheet.key(target)].codes)) < ROWS_MIN:
+    if (rows := len(columns[sheet.column_key(target)].codes)) < ROWS_MIN:
         raise ConfigError(
             f"{file} has {rows} rows, but training needs at least {ROWS_MIN}", "use a longer table"
         )
-    texts = (sheet.plain(text) for one in columns.values() for text in islice(one.texts, LOOKED_AT))
+    texts = (
+        sheet.normalise_cell(text) for one in columns.values() for text in islice(one.texts, SAMPLE_CELLS)
+    )
     decimal = sheet.decimal_mark(texts) or ("." if separator == "," else "")
-    return {name: Values(one, decimal) for name, one in columns.items()}
+    return {name: ParsedColumn(one, decimal) for name, one in columns.items()}
 
 
 def inspect(cfg: Config) -> Settings:
-    table, target_key = _own_table(cfg), sheet.key(str(cfg.target))
-    ignored = {sheet.key(name) for name in cfg.ignore.split(",")} - {""}
+    table, target_key = _own_table(cfg), sheet.column_key(str(cfg.target))
+    ignored = {sheet.column_key(name) for name in cfg.ignore.split(",")} - {""}
     if unknown := listed(sorted(ignored - table.keys())):
         raise ConfigError(f"the table has no column {unknown}", "correct `ignore`")
     target = table[target_key].describe(predict=cfg.predict)
@@ -136,7 +145,7 @@ def inspect(cfg: Config) -> Settings:
         for at, one in table.items()
         if at != target_key
     }
-    schema = Schema(tuple(one for one in found.values() if isinstance(one, Column)), target)
+    schema = TableSchema(tuple(one for one in found.values() if isinstance(one, ColumnSpec)), target)
     left_out = [f"{name} ({why})" for name, why in found.items() if isinstance(why, str)]
     if not schema.inputs:
         raise ConfigError(
@@ -144,12 +153,12 @@ def inspect(cfg: Config) -> Settings:
         )
     rows = _rows(table, schema)
     about = f"predicts `{target.name}` ({listed(target.categories) or 'a number'})"
-    tell(f"{len(rows):,} rows: {about}")
+    notify(f"{len(rows):,} rows: {about}")
     for kind, title in (("number", "numbers"), ("date", "dates"), ("category", "categories")):
         if names := [one.name for one in schema.inputs if one.kind == kind]:
-            tell(f"  {title + ':':<12}{listed(names, 30)}")
+            notify(f"  {title + ':':<12}{listed(names, 30)}")
     if left_out:
-        tell(f"  left out:   {listed(left_out, 30)}")
+        notify(f"  left out:   {listed(left_out, 30)}")
     return {
         "schema": swarm_files.current().put_json(schema),
         "about": f"{about} from {listed(one.name for one in schema.inputs)}",
@@ -163,8 +172,8 @@ def inspect(cfg: Config) -> Settings:
 
 
 def compare(cfg: Config) -> None:
-    table, target_key, names = _own_table(cfg), sheet.key(str(cfg.target)), cfg.columns.split("\n")
-    if lacking := listed(name for name in names if sheet.key(name) not in table):
+    table, target_key, names = _own_table(cfg), sheet.column_key(str(cfg.target)), cfg.columns.split("\n")
+    if lacking := listed(name for name in names if sheet.column_key(name) not in table):
         raise ConfigError(f"the columns differ: this table lacks {lacking}", "add or rename them")
     if cfg.classes and (
         extra := listed(sorted(table[target_key].labels() - set(cfg.classes.casefold().split("\n"))))
@@ -177,31 +186,34 @@ def compare(cfg: Config) -> None:
         settings.check_same(cfg, _digest(table, names, target_key))
 
 
-def _digest(table: dict[str, Values], names: list[str], target_key: str) -> str:
+def _digest(table: dict[str, ParsedColumn], names: list[str], target_key: str) -> str:
     """Hash the parsed values, so that the digest does not depend on how the table was saved."""
     digest = hashlib.sha256()
-    for values in (table[name] for name in (*map(sheet.key, names), target_key)):
+    for values in (table[name] for name in (*map(sheet.column_key, names), target_key)):
         found = values.describe()
-        kind = found.kind if isinstance(found, Column) else "category"
+        kind = found.kind if isinstance(found, ColumnSpec) else "category"
         labels = tuple(sorted(values.labels())) if kind == "category" else ()
-        numbers = values.read(Column("", kind, categories=labels), quietly=True)
+        numbers = values.read(ColumnSpec("", kind, categories=labels), quietly=True)
         digest.update(repr(labels).encode() + np.nan_to_num(numbers, nan=np.inf).tobytes())
     return digest.hexdigest()[:32]
 
 
-def _schema(cfg: Config) -> Schema:
-    return swarm_files.current().get_json(cfg.schema, "the swarm's list of columns", Schema)
+def _schema(cfg: Config) -> TableSchema:
+    return swarm_files.current().get_json(cfg.schema, "the swarm's list of columns", TableSchema)
 
 
-def _rows(table: dict[str, Values], schema: Schema, *, quietly: bool = False) -> Tensor:
+def _rows(table: dict[str, ParsedColumn], schema: TableSchema, *, quietly: bool = False) -> Tensor:
     """Return the rows that have a target: float32 of shape (rows, columns), with the target last."""
-    read = (table[sheet.key(one.name)].read(one, quietly=quietly) for one in (*schema.inputs, schema.target))
+    read = (
+        table[sheet.column_key(one.name)].read(one, quietly=quietly)
+        for one in (*schema.inputs, schema.target)
+    )
     rows = torch.stack([torch.from_numpy(one).float() for one in read], 1)
     if 4 * len(rows) * sum(one.width for one in schema.inputs) > INPUT_BYTES_MAX:
-        raise ConfigError("the table would take over 4 GiB of memory", sheet.FEWER)
+        raise ConfigError("the table would take over 4 GiB of memory", sheet.SUBSET_HINT)
     lacks = rows[:, -1].isnan()
     if lacks.any() and not quietly:
-        tell(f"left out {int(lacks.sum()):,} rows without `{schema.target.name}`")
+        notify(f"left out {int(lacks.sum()):,} rows without `{schema.target.name}`")
     return rows[~lacks]
 
 
@@ -209,10 +221,10 @@ def data(cfg: Config, split: str) -> TensorDataset:
     compare(cfg)
     schema = _schema(cfg)
     rows = _rows(_own_table(cfg), schema, quietly=split != "train" or swarm_files.ask_daemon is None)
-    rows = rows[[at for at in range(len(rows)) if settings.role_of(at) == split]]
+    rows = rows[[at for at in range(len(rows)) if settings.split_of(at) == split]]
     rows = rows[:: 1 + len(rows) // VALIDATION_MAX] if split == "validation" else rows
     return TensorDataset(
-        widen(schema, rows[:, :-1]), rows[:, -1].long() if cfg.classes else rows[:, -1].clone()
+        encode_rows(schema, rows[:, :-1]), rows[:, -1].long() if cfg.classes else rows[:, -1].clone()
     )
 
 
@@ -239,15 +251,17 @@ def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
     """Predict a row such as `age=31, plan=basic`. Omitted columns count as empty."""
     schema = _schema(cfg)
     pairs = [pair.partition("=") for pair in re.split(r"[,;](?=[^,;=]*=)", prompt)]
-    given = {sheet.key(name): value for name, _, value in pairs}
-    if not given.keys() <= {sheet.key(one.name) for one in schema.inputs}:
+    given = {sheet.column_key(name): value for name, _, value in pairs}
+    if not given.keys() <= {sheet.column_key(one.name) for one in schema.inputs}:
         names = listed((one.name for one in schema.inputs), 30)
         raise ConfigError("a row is written as `name=value, name=value`", f"the columns are: {names}")
     row = []
     for column in schema.inputs:
-        cell = sheet.Cells(column.name, {given.get(sheet.key(column.name), ""): 0}, array("i", [0]))
-        row.append(Values(cell, ".").read(column)[0])
-    scores, target = net(widen(schema, next(net.parameters()).new_tensor([row])))[0], schema.target
+        cell = sheet.RawColumn(
+            column.name, {given.get(sheet.column_key(column.name), ""): 0}, array("i", [0])
+        )
+        row.append(ParsedColumn(cell, ".").read(column)[0])
+    scores, target = net(encode_rows(schema, next(net.parameters()).new_tensor([row])))[0], schema.target
     if not target.categories:
         return f"{target.name} = {float(scores[0]) * target.std + target.mean:.6g}"
     best = zip(*scores.softmax(0).topk(min(3, len(scores))), strict=True)

@@ -19,14 +19,14 @@ from p2ptrain.tasks.own_files import hub, language_model
 from p2ptrain.tasks.own_files.corpus import (
     END_TOKEN,
     Corpus,
-    Tokens,
-    Windows,
-    gather,
+    TokenCache,
+    TokenWindows,
+    read_corpus,
     read_tokenizer,
     train_tokenizer,
 )
-from p2ptrain.tasks.own_files.settings import Pretrained, check_choice, check_range, check_same, tell
-from p2ptrain.trainer import export_formats, samples, swarm_files
+from p2ptrain.tasks.own_files.settings import PretrainedConfig, check_choice, check_range, check_same, notify
+from p2ptrain.trainer import export_formats, result, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import check_installed
 from p2ptrain.trainer.task import Task
@@ -37,7 +37,7 @@ VALIDATION_BATCHES, TEST_BATCHES = 4, 16
 
 
 @dataclass(frozen=True, kw_only=True)
-class Config(Pretrained):
+class Config(PretrainedConfig):
     """Settings of the language model.
 
     size: size of a GPT from scratch: 1m, 5m, 15m, 40m, 125m or 350m; by default 1m, or 5m for over 5 MB.
@@ -107,7 +107,7 @@ def inspect(cfg: Config) -> Settings:
             "context": cfg.context or size.context,
             "lr": cfg.lr or (size.lr if cfg.optimizer == "muon" else 0.0),
         }
-    tell(f"{corpus.size / 1e6:,.3g} MB of text: {found['about']}")
+    notify(f"{corpus.size / 1e6:,.3g} MB of text: {found['about']}")
     return found | ({"digest": _plain_corpus(cfg).digest} if cfg.data == "same" else {})
 
 
@@ -118,7 +118,7 @@ def compare(cfg: Config) -> None:
 
 
 def _plain_corpus(cfg: Config) -> Corpus:
-    return gather(folders.own(), cfg.field)
+    return read_corpus(folders.user_data(), cfg.field)
 
 
 def _corpus(cfg: Config) -> Corpus:
@@ -130,7 +130,7 @@ def _corpus(cfg: Config) -> Corpus:
     def chat(turns: list[dict[str, str]]) -> str:
         return str(language_model.tokenizer_of(folder).apply_chat_template(turns, tokenize=False))
 
-    return gather(folders.own(), cfg.field, chat, cfg.base)
+    return read_corpus(folders.user_data(), cfg.field, chat, cfg.base)
 
 
 def _tokenizer_file(cfg: Config) -> Path:
@@ -143,20 +143,20 @@ def _special_tokens(cfg: Config) -> dict[str, str]:
 
 
 @lru_cache(maxsize=2)
-def _tokens(corpus: Corpus, file: Path, end: str) -> Tokens:
-    tokens = Tokens(corpus, read_tokenizer(file), file.name[:16], end)
+def _tokens(corpus: Corpus, file: Path, end: str) -> TokenCache:
+    tokens = TokenCache(corpus, read_tokenizer(file), file.name[:16], end)
     tokens.fill_in_background()
     return tokens
 
 
-def data(cfg: Config, split: str) -> Windows:
+def data(cfg: Config, split: str) -> TokenWindows:
     if cfg.data == "same":
         compare(cfg)
     tokens = _tokens(_corpus(cfg), _tokenizer_file(cfg), _special_tokens(cfg)["eos_token"])
     if split == "train":
-        return Windows(tokens, split, cfg.context)
+        return TokenWindows(tokens, split, cfg.context)
     batches = TEST_BATCHES if split == "test" else VALIDATION_BATCHES
-    return Windows(tokens, split, cfg.context, batches * (4 if cfg.model else 16))
+    return TokenWindows(tokens, split, cfg.context, batches * (4 if cfg.model else 16))
 
 
 def model(cfg: Config) -> nn.Module:
@@ -179,13 +179,13 @@ def loss(net: nn.Module, batch: Tensor) -> tuple[Tensor, dict[str, Tensor]]:
 def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
     """Continue a text, or reply in a conversation; see `trainer.samples`."""
     if cfg.model:
-        return samples.answer(net, language_model.tokenizer_of(hub.folder_of(cfg)), prompt)
+        return result.generate_text(net, language_model.tokenizer_of(hub.folder_of(cfg)), prompt)
     tokenizer: Tokenizer = read_tokenizer(_tokenizer_file(cfg))
     tokens, device = tokenizer.encode(prompt.replace(TURN, "") or "\n").ids, next(net.parameters()).device
     given = len(tokens)
-    while len(tokens) < given + samples.NEW_TOKENS and (len(tokens) < given + 2 or tokens[-1]):
-        best = net(torch.tensor([tokens[-cfg.context :]], device=device))[0, -1].cpu().topk(samples.TOP_K)
-        tokens.append(int(best.indices[(best.values / samples.TEMPERATURE).softmax(0).multinomial(1)]))
+    while len(tokens) < given + result.NEW_TOKENS and (len(tokens) < given + 2 or tokens[-1]):
+        best = net(torch.tensor([tokens[-cfg.context :]], device=device))[0, -1].cpu().topk(result.TOP_K)
+        tokens.append(int(best.indices[(best.values / result.TEMPERATURE).softmax(0).multinomial(1)]))
     return ("" if prompt.startswith(TURN) else prompt) + str(tokenizer.decode(tokens[given:]))
 
 

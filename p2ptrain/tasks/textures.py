@@ -1,26 +1,255 @@
-"""Photographs of textures, one folder per class, cut into patches."""
+"""Photographs of textures, one folder per class, cut into patches.
 
+Cuts texture photographs into patches on demand.
+"""
+
+from bisect import bisect_right
+from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from functools import cached_property
+from itertools import accumulate
+from math import ceil
+from pathlib import Path
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
-from torch import nn
+from torch import Tensor, nn
+from torch.utils.data import Dataset
 
 from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.limits import MIB
 from p2ptrain.tasks.classification import (
-    IMAGENET_DEVIATION,
     IMAGENET_MEAN,
-    Look,
-    PictureConfig,
-    answer,
-    picture_task,
-    shares,
+    IMAGENET_STD,
+    ImageConfig,
+    ImageSpec,
+    class_probabilities,
+    format_predictions,
+    image_task,
 )
-from p2ptrain.tasks.loaders import textures
+from p2ptrain.tasks.loaders import files, images
 from p2ptrain.tasks.loaders.files import reading
-from p2ptrain.tasks.loaders.images import size_of
-from p2ptrain.trainer.data.folders import typed_path
+from p2ptrain.tasks.loaders.images import decode, size_of
+from p2ptrain.trainer.data.folders import parse_path
+
+FILE_BYTES_MAX = 128 * MIB
+CACHE_BYTES_MAX = 512 * MIB
+"""Memory for decoded photographs: enough for 70 of 2272 x 1074 pixels (guess)."""
+
+TEST_SHARE = 0.2
+"""The fraction of each class's photographs. All patches of a photograph go to the same split."""
+
+TARGET_MEAN, TARGET_STD = 127.5, 42.5
+"""The targets of contrast normalisation: three standard deviations either way span a byte."""
+
+
+@dataclass(frozen=True)
+class PatchGrid:
+    """How photographs are cut into patches.
+
+    size: side of a patch, in pixels.
+    overlap: minimum horizontal overlap, in [0, 1). Patches are spaced evenly from edge to edge.
+    overlap_down: minimum vertical overlap; None uses `overlap`.
+    turns: rotations of each patch: 1, 2 or 4.
+    channels: 1 for greyscale, 3 for colour.
+    contrast: normalise the mean and standard deviation of each patch.
+
+    The source (654 photographs of 2272 x 1074, "rotation, overlap, contrast normalisation") has 6,972 patches
+    per photograph. The defaults give 6,912, or 4.52 million in all. Overlaps of 0.9039 and 0.84 give exactly
+    6,972: 83 x 21 positions in four rotations.
+    """
+
+    size: int = 256
+    overlap: float = 0.875
+    overlap_down: float | None = None
+    turns: int = 4
+    channels: int = 3
+    contrast: bool = True
+
+    def check(self) -> None:
+        """Raise ConfigError if a value is out of range."""
+        down = self.overlap if self.overlap_down is None else self.overlap_down
+        valid = self.size >= 1 and self.turns in (1, 2, 4) and self.channels in (1, 3)
+        if not valid or not 0 <= self.overlap < 1 or not 0 <= down < 1:
+            raise ConfigError(
+                f"invalid patch settings: {self}",
+                "overlap must be at least 0 and below 1, turns 1, 2 or 4, and channels 1 or 3",
+            )
+
+    def across(self, width: int) -> list[int]:
+        """Return the left edges of the patches."""
+        return _offsets(width, self.size, self.overlap)
+
+    def down(self, height: int) -> list[int]:
+        """Return the top edges of the patches."""
+        return _offsets(height, self.size, self.overlap if self.overlap_down is None else self.overlap_down)
+
+    def count(self, width: int, height: int) -> int:
+        return len(self.across(width)) * len(self.down(height)) * self.turns
+
+
+def _offsets(length: int, size: int, overlap: float) -> list[int]:
+    free = length - size
+    if free < 0:
+        return []
+    steps = ceil(round(free / (size * (1 - overlap)), 6))
+    return [round(step * free / steps) for step in range(steps + 1)] if steps else [0]
+
+
+class Photograph(NamedTuple):
+    file: Path
+    label: int
+    width: int
+    height: int
+
+
+class Patches(Dataset[tuple[Tensor, int]]):
+    """Labelled uint8 patches of shape (channels, size, size), located by index and cut on demand."""
+
+    def __init__(self, photographs: list[Photograph], cut: PatchGrid, classes: tuple[str, ...] = ()) -> None:
+        self.classes = classes
+        self.photographs = photographs
+        self.cut = cut
+        self._ends = list(accumulate(cut.count(photo.width, photo.height) for photo in photographs))
+        self._cache: OrderedDict[int, images.Bytes] = OrderedDict()
+        self._cache_bytes = 0
+        pixels = sum(photo.width * photo.height for photo in photographs)
+        self._uses_disk = pixels * cut.channels > CACHE_BYTES_MAX
+
+    def __len__(self) -> int:
+        return self._ends[-1] if self._ends else 0
+
+    def __getitem__(self, index: int) -> tuple[Tensor, int]:
+        if not 0 <= index < len(self):
+            raise IndexError(f"there are {len(self)} patches")
+        number = bisect_right(self._ends, index)
+        photo = self.photographs[number]
+        position, turn = divmod(index - (self._ends[number - 1] if number else 0), self.cut.turns)
+        columns = self.cut.across(photo.width)
+        row, column = divmod(position, len(columns))
+        top, left, size = self.cut.down(photo.height)[row], columns[column], self.cut.size
+        patch = self._photograph(number)[top : top + size, left : left + size]
+        patch = np.rot90(patch, turn * 4 // self.cut.turns)
+        planes = np.ascontiguousarray(patch.transpose(2, 0, 1))
+        return torch.from_numpy(_equalised(planes) if self.cut.contrast else planes.copy()), photo.label
+
+    def batch_at(self, indices: Tensor) -> tuple[Tensor, Tensor]:
+        """Return uint8 patches (count, channels, size, size) and int64 labels (count,)."""
+        taken = [self[index] for index in indices.tolist()]
+        return torch.stack([patch for patch, _ in taken]), torch.tensor([label for _, label in taken])
+
+    @cached_property
+    def labels(self) -> Tensor:
+        return torch.tensor([photo.label for photo in self.photographs])[self.groups]
+
+    @property
+    def groups(self) -> Tensor:
+        """The photograph index of each patch, as int64. Patches in one group share pixels."""
+        counts = [self.cut.count(photo.width, photo.height) for photo in self.photographs]
+        return torch.arange(len(counts)).repeat_interleave(torch.tensor(counts))
+
+    def _photograph(self, number: int) -> images.Bytes:
+        """Return a decoded photograph of shape (height, width, channels), through an LRU cache."""
+        if number in self._cache:
+            self._cache.move_to_end(number)
+            return self._cache[number]
+        photo = self.photographs[number]
+        pixels = self._decode_cached(photo) if self._uses_disk else self._decode(photo)
+        self._cache[number] = pixels
+        self._cache_bytes += pixels.nbytes
+        while self._cache_bytes > CACHE_BYTES_MAX and len(self._cache) > 1:
+            self._cache_bytes -= self._cache.popitem(last=False)[1].nbytes
+        return pixels
+
+    def _decode_cached(self, photo: Photograph) -> images.Bytes:
+        """Decode through the disk cache if there is room, since decoding is the slowest step."""
+        shape = (photo.height, photo.width, self.cut.channels)
+        with files.reading(photo.file):
+            status = photo.file.stat()
+        name = images.cache_key(
+            str(photo.file.resolve()), status.st_size, status.st_mtime_ns, shape, "as seen"
+        )
+        file = files.cache() / "textures-decoded" / f"{name}.npy"
+        pixels = images.load_cached(file, shape)
+        if pixels is None:
+            pixels = self._decode(photo)
+            try:
+                file.parent.mkdir(parents=True, exist_ok=True)
+                if images.fits_on_disk(file.parent, shape):
+                    images.write_cached(file, shape, (pixels,))
+            except OSError:
+                return pixels
+        return pixels
+
+    def _decode(self, photo: Photograph) -> images.Bytes:
+        content = files.read(photo.file, bytes_max=FILE_BYTES_MAX)
+        with files.reading(photo.file):
+            pixels = decode(content, self.cut.channels)
+            if pixels.shape[:2] != (photo.height, photo.width):
+                raise ValueError("it changed while it was in use")
+        return pixels
+
+
+def _equalised(planes: images.Bytes) -> images.Bytes:
+    """Normalise a patch's mean and standard deviation. A flat patch stays flat."""
+    deviation = max(float(planes.std(dtype=np.float64)), 1.0)
+    levels = (planes - np.float32(planes.mean())) * np.float32(TARGET_STD / deviation) + np.float32(
+        TARGET_MEAN
+    )
+    return levels.clip(0, 255).round().astype(np.uint8)
+
+
+def find() -> Path:
+    """Return the folder with one subfolder per class. Raises ConfigError if there is none."""
+    for folder in files.folders("textures"):
+        if len(images.class_folders(folder)) >= 2:
+            return folder
+    raise ConfigError(
+        "cannot find any photographs of textures",
+        "create a folder `textures` with one subfolder per class, and pass its parent with --data or "
+        f"{files.VARIABLE}; one suitable data set, for research only, is the Describable "
+        "Textures Dataset, https://www.robots.ox.ac.uk/~vgg/data/dtd",
+    )
+
+
+def class_names(folder: Path) -> list[str]:
+    return [files.portable_name(path) for path in images.class_folders(folder)]
+
+
+def read(folder: Path, split: str, cut: PatchGrid | None = None) -> Patches:
+    """Return the patches of `train` or `test`. Photographs are decoded on first use.
+
+    Raises:
+        ConfigError: a file is damaged or too small, or there are fewer than two classes.
+    """
+    cut = cut or PatchGrid()
+    cut.check()
+    classes = images.class_folders(folder)
+    if len(classes) < 2:
+        raise ConfigError(f"{folder} needs at least two folders of photographs", "use one folder per class")
+    chosen = []
+    for label, name in enumerate(classes):
+        paths = images.image_files(name)
+        tests = max(1, round(TEST_SHARE * len(paths))) if len(paths) > 1 else 0
+        part = paths[len(paths) - tests :] if split == "test" else paths[: len(paths) - tests]
+        chosen += [_read_header(file, label, cut) for file in part]
+    return Patches(chosen, cut, tuple(map(files.portable_name, classes)))
+
+
+def _read_header(file: Path, label: int, cut: PatchGrid) -> Photograph:
+    with files.reading(file):
+        if file.stat().st_size > FILE_BYTES_MAX:
+            raise files.UnusableFileError(f"it holds more than {FILE_BYTES_MAX} bytes", "make it smaller")
+        width, height = size_of(file)
+        if min(width, height) < cut.size:
+            raise ConfigError(
+                f"{file} has {width} x {height} pixels, too few for a patch of {cut.size}",
+                "choose smaller patches, or remove the file",
+            )
+    return Photograph(file, label, width, height)
+
 
 GREY: tuple[tuple[float, ...], tuple[float, ...]] = (0.45,), (0.23,)
 """The greyscale mean and standard deviation, derived from ImageNet's RGB values."""
@@ -30,7 +259,7 @@ PATCHES_MAX = 64
 
 
 @dataclass(frozen=True, kw_only=True)
-class Config(PictureConfig):
+class Config(ImageConfig):
     """Settings of the patches.
 
     classes: maximum number of class folders; the Describable Textures Dataset has 47.
@@ -49,16 +278,16 @@ class Config(PictureConfig):
     contrast: bool = True
 
 
-def spec(cfg: Config) -> Look:
-    mean, deviation = (IMAGENET_MEAN, IMAGENET_DEVIATION) if cfg.colours else GREY
+def spec(cfg: Config) -> ImageSpec:
+    mean, deviation = (IMAGENET_MEAN, IMAGENET_STD) if cfg.colours else GREY
     if cfg.contrast:
-        mean = (textures.MIDDLE / 255,) * len(mean)
-        deviation = (textures.DEVIATION / 255,) * len(mean)
-    return Look(cfg.size, cfg.classes, lambda: names(cfg), mean, deviation)
+        mean = (TARGET_MEAN / 255,) * len(mean)
+        deviation = (TARGET_STD / 255,) * len(mean)
+    return ImageSpec(cfg.size, cfg.classes, lambda: names(cfg), mean, deviation)
 
 
 def names(cfg: Config) -> Sequence[str]:
-    found = textures.class_names(textures.find())
+    found = class_names(find())
     if len(found) > cfg.classes:
         raise ConfigError(
             f"found {len(found)} classes of textures, more than {cfg.classes}",
@@ -67,30 +296,28 @@ def names(cfg: Config) -> Sequence[str]:
     return found
 
 
-def data(cfg: Config, split: str) -> textures.Patches:
+def data(cfg: Config, split: str) -> Patches:
     names(cfg)
-    return textures.read(textures.find(), split, _grid(cfg))
+    return read(find(), split, _grid(cfg))
 
 
-def _grid(cfg: Config) -> textures.Cut:
+def _grid(cfg: Config) -> PatchGrid:
     channels = 3 if cfg.colours else 1
-    return textures.Cut(cfg.size, cfg.overlap, turns=cfg.turns, channels=channels, contrast=cfg.contrast)
+    return PatchGrid(cfg.size, cfg.overlap, turns=cfg.turns, channels=channels, contrast=cfg.contrast)
 
 
 def sample(net: nn.Module, cfg: Any, prompt: str) -> str:
     """Classify a photograph by averaging the predictions for its patches."""
     if not prompt:
         raise ConfigError("no photograph was given", "give the path of an image file")
-    file = typed_path(prompt)
+    file = parse_path(prompt)
     with reading(file):
         width, height = size_of(file)
-    whole = textures.Patches(
-        [textures.Photograph(file, 0, width, height)], replace(_grid(cfg), overlap=0, turns=1)
-    )
+    whole = Patches([Photograph(file, 0, width, height)], replace(_grid(cfg), overlap=0, turns=1))
     if not len(whole):
         raise ConfigError(f"{file} is smaller than a patch of {cfg.size} pixels", "choose another photograph")
     patches, _ = whole.batch_at(torch.arange(min(len(whole), PATCHES_MAX)))
-    return answer(shares(net, spec(cfg), patches).mean(0), names(cfg))
+    return format_predictions(class_probabilities(net, spec(cfg), patches).mean(0), names(cfg))
 
 
-task = replace(picture_task("textures", spec, data, Config), sample=sample)
+task = replace(image_task("textures", spec, data, Config), sample=sample)

@@ -9,10 +9,10 @@ import torch
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.trainer.process.hardware import CHOICES, torch_names
-from p2ptrain.trainer.process.messages import Device
-from p2ptrain.trainer.training.micro_batches import is_exhausted
+from p2ptrain.trainer.process.messages import DeviceInfo
+from p2ptrain.trainer.training.micro_batches import is_out_of_memory
 
-TROUBLE_CHARS_MAX = 300
+ERROR_CHARS_MAX = 300
 """Driver errors can run to pages; the start is enough."""
 
 DOCTOR = "run `p2ptrain doctor` for help"
@@ -24,15 +24,15 @@ GAIN = 0.9
 """More threads must cut the step time to this share, since the user needs the CPU too (guess)."""
 
 
-def trouble(device: torch.device) -> str:
+def device_error(device: torch.device) -> str:
     """Try a computation and return its error, if any. `is_available()` is true of unusable GPUs too."""
     try:
         two = torch.ones(2, 2, device=device) @ torch.ones(2, 2, device=device)
         return "" if float(two.sum()) == 8 else "it gives wrong results"
     except (RuntimeError, AssertionError) as error:
-        if is_exhausted(error):
+        if is_out_of_memory(error):
             return ""  # another program is using it for now
-        return (str(error).strip().partition("\n")[0] or type(error).__name__)[:TROUBLE_CHARS_MAX]
+        return (str(error).strip().partition("\n")[0] or type(error).__name__)[:ERROR_CHARS_MAX]
 
 
 def gpus() -> list[torch.device]:
@@ -46,7 +46,7 @@ def unused_gpu(name: str, chosen: torch.device) -> str:
     """Return a warning if `auto` chose the CPU although there is a GPU."""
     if chosen.type != "cpu" or _torch_names(name) != "auto" or not (found := gpus()):
         return ""
-    return f"training on the CPU, because the GPU does not work ({trouble(found[0])}); {DOCTOR}"
+    return f"training on the CPU, because the GPU does not work ({device_error(found[0])}); {DOCTOR}"
 
 
 def _torch_names(text: str) -> str:
@@ -65,7 +65,7 @@ def choose(name: str = "auto") -> torch.device:
     if name == "cpu":
         return torch.device("cpu")  # without initialising a GPU driver
     if name == "auto":
-        return next((one for one in gpus() if not trouble(one)), torch.device("cpu"))
+        return next((one for one in gpus() if not device_error(one)), torch.device("cpu"))
     kind, _, number = name.partition(":")
     counts = {"cpu": 1, "mps": int(torch.backends.mps.is_available()), "cuda": torch.cuda.device_count()}
     if kind not in counts or not (number or "0").isdecimal():
@@ -76,7 +76,7 @@ def choose(name: str = "auto") -> torch.device:
     device = (
         torch.device(kind) if kind == "cpu" else torch.device(kind, int(number or 0))
     )  # as tensors name it
-    if problem := trouble(device):
+    if problem := device_error(device):
         raise ConfigError(f"the device `{name}` does not work: {problem}", f"choose `auto`; {DOCTOR}")
     return device
 
@@ -97,13 +97,13 @@ def choose_all(names: str = "auto") -> list[torch.device]:
     return devices
 
 
-def identify(device: torch.device) -> Device:
+def identify(device: torch.device) -> DeviceInfo:
     """Describe a device for the resource policy."""
     if device.type != "cuda":
-        return Device(str(device), describe(device))
+        return DeviceInfo(str(device), describe(device))
     properties = torch.cuda.get_device_properties(device)
     uuid = getattr(properties, "uuid", "")
-    return Device(str(device), properties.name, f"GPU-{uuid}" if uuid else "")
+    return DeviceInfo(str(device), properties.name, f"GPU-{uuid}" if uuid else "")
 
 
 def describe(device: torch.device) -> str:
@@ -117,7 +117,7 @@ def describe(device: torch.device) -> str:
     return f"CPU, {threads} thread{'s' if threads > 1 else ''}"
 
 
-def set_fastest(step: Callable[[], object], most: int) -> None:
+def set_fastest_threads(step: Callable[[], object], most: int) -> None:
     """Time a step on 1, 2, 4, ... threads up to `most`, and keep the best count.
 
     Small models can be much slower on several threads: a small MLP took 68 times longer on two threads than
@@ -127,7 +127,7 @@ def set_fastest(step: Callable[[], object], most: int) -> None:
     count = 1
     while count <= most:
         torch.set_num_threads(count)
-        seconds = seconds_of(step)
+        seconds = best_step_time(step)
         if seconds > GAIN * best_s:
             break
         best, best_s = count, seconds
@@ -135,17 +135,17 @@ def set_fastest(step: Callable[[], object], most: int) -> None:
     torch.set_num_threads(best)
 
 
-def seconds_of(step: Callable[[], object]) -> float:
+def best_step_time(step: Callable[[], object]) -> float:
     """Return the shortest step time, since other programs can only slow a step down."""
-    seconds_of_one(step)
+    time_step(step)
     shortest = inf
     end = time.perf_counter() + TRIAL_S
     while shortest == inf or time.perf_counter() < end:
-        shortest = min(shortest, seconds_of_one(step))
+        shortest = min(shortest, time_step(step))
     return shortest
 
 
-def seconds_of_one(step: Callable[[], object]) -> float:
+def time_step(step: Callable[[], object]) -> float:
     """Time one step, including its GPU work."""
     started = time.perf_counter()
     step()

@@ -18,24 +18,29 @@ from p2ptrain.protocol.effects import OptimizerState
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.protocol.types import OWN, BlobId, Ref, Seconds, Slot
+from p2ptrain.trainer.data.loader import Selection
 from p2ptrain.trainer.data.row_names import are_names, unpack
-from p2ptrain.trainer.data.splits import Selection
-from p2ptrain.trainer.device import set_fastest
-from p2ptrain.trainer.learner import Parts, parts_of_task
-from p2ptrain.trainer.process.messages import Learning, Outcome, Setup
-from p2ptrain.trainer.seeds import mix
+from p2ptrain.trainer.device import set_fastest_threads
+from p2ptrain.trainer.learner import LearnerParts, parts_of_task
+from p2ptrain.trainer.process.messages import Outcome, Setup, TrainerEffect
+from p2ptrain.trainer.seeds import derive_seed
 from p2ptrain.trainer.training.autotune import tune
-from p2ptrain.trainer.training.cuda import Aside
-from p2ptrain.trainer.training.pipeline_stage import Part, begun
-from p2ptrain.trainer.training.step_rules import found
+from p2ptrain.trainer.training.cuda import SideStream
+from p2ptrain.trainer.training.pipeline_stage import PipelineStage, start_stage
+from p2ptrain.trainer.training.step_rules import resolve_guide
 from p2ptrain.trainer.training.trainer import Trainer
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights import vector as vector_ops
 from p2ptrain.trainer.weights.averaging import combine
-from p2ptrain.trainer.weights.blobs import Blobs
-from p2ptrain.trainer.weights.checkpoint import Checkpoints, Facts, MemoryCheckpoints, State
+from p2ptrain.trainer.weights.blobs import BlobStorage
+from p2ptrain.trainer.weights.checkpoint import (
+    CheckpointInfo,
+    Checkpoints,
+    CheckpointState,
+    MemoryCheckpoints,
+)
 from p2ptrain.trainer.weights.evaluate import difference_error
-from p2ptrain.trainer.weights.store import NamedWeights, home_of
+from p2ptrain.trainer.weights.store import WeightStore, storage_device
 
 _T = TypeVar("_T")
 _SLOT = "slot/"
@@ -45,7 +50,7 @@ Job = Callable[[], Outcome]
 
 
 @dataclass
-class Run:
+class TrainRun:
     """A `Train` in progress."""
 
     left: int
@@ -79,10 +84,10 @@ class Engine:
     def __init__(
         self,
         setup: Setup,
-        blobs: Blobs,
+        blobs: BlobStorage,
         checkpoints: Checkpoints | None = None,
         clock: Callable[[], Seconds] = time.perf_counter,
-        build: Callable[[Setup], Parts] = parts_of_task,
+        build: Callable[[Setup], LearnerParts] = parts_of_task,
     ) -> None:
         parts = build(setup)
         self.device, self._randomness = parts.device, parts.randomness
@@ -93,13 +98,13 @@ class Engine:
         self._codec, self._seed = setup.codec, setup.seed
         self._blobs, self._clock = blobs, clock
         self._checkpoints = checkpoints or MemoryCheckpoints()
-        self._run: Run | None = None
+        self._run: TrainRun | None = None
         self._mixing_s: Seconds = 0.0
-        self.part: Part | None = None
-        self._side_stream = Aside(self.device)
+        self.part: PipelineStage | None = None
+        self._side_stream = SideStream(self.device)
         vector = self._trainer.vector
-        home = parts.home or home_of(self.device, vector.flat)
-        self.weights = NamedWeights(vector, blobs, setup.codec, home, self._side_stream)
+        home = parts.home or storage_device(self.device, vector.flat)
+        self.weights = WeightStore(vector, blobs, setup.codec, home, self._side_stream)
         if self._columns is not None:
             self.weights.usual_norm = self._columns.usual_norm
         self._memory = b""
@@ -123,14 +128,14 @@ class Engine:
         is_adaptive = isinstance(self._trainer, Trainer) and self._trainer.is_adaptive
         return msgspec.structs.replace(ready, has_answers=not lacks_labels, is_adaptive=is_adaptive)
 
-    def perform(self, effect: Learning) -> Outcome | None:
+    def perform(self, effect: TrainerEffect) -> Outcome | None:
         """Run an effect to completion. Return None if it has no reply."""
         outcome = self.begin(effect)
         if isinstance(effect, effects.Train) and outcome is None:
             return self.advance()
         return outcome() if callable(outcome) else outcome
 
-    def begin(self, effect: Learning) -> Outcome | Job | None:
+    def begin(self, effect: TrainerEffect) -> Outcome | Job | None:
         """Run the part of an effect that must happen in order, and return its reply or a job.
 
         A `Train` is only queued for `advance`. A second one adds its steps to the first, or cancels it if it
@@ -162,11 +167,11 @@ class Engine:
         if self._columns is not None:
             return self._columns.anticipate((guide.others or 0) if guide else 0)
         with self._randomness.borrowed():
-            self._trainer.guide(None if guide is None else found(guide, self.weights.kept))
+            self._trainer.guide(None if guide is None else resolve_guide(guide, self.weights.kept))
 
     def choose_threads(self) -> None:
         """Set the fastest number of CPU threads, leaving the training state unchanged."""
-        self._dry_run(lambda: set_fastest(self._trainer.take_step, torch.get_num_threads()))
+        self._dry_run(lambda: set_fastest_threads(self._trainer.take_step, torch.get_num_threads()))
 
     def tune(self, setup: Setup) -> None:
         """Autotune, leaving the training state unchanged. Raises ConfigError if memory is too limited."""
@@ -231,7 +236,7 @@ class Engine:
 
     # -- effects -----------------------------------------------------------------------------------
 
-    def _begin(self, effect: Learning) -> Outcome | Job | None:
+    def _begin(self, effect: TrainerEffect) -> Outcome | Job | None:
         self._trainer.vector.settle()
         match effect:
             case effects.Fresh():
@@ -239,7 +244,7 @@ class Engine:
             case effects.Train():
                 self._train(effect)
             case effects.Stage():
-                self.part = begun(self._trainer, self._splits.training, effect, self._clock)
+                self.part = start_stage(self._trainer, self._splits.training, effect, self._clock)
             case effects.Halt():
                 part, self.part = self.part, None
                 if part is not None:
@@ -281,7 +286,7 @@ class Engine:
             raise
         if self._run is None:
             exact = torch.float32 if self.device.type == "mps" else torch.float64
-            self._run = Run(0, torch.zeros((), dtype=exact, device=self.device))
+            self._run = TrainRun(0, torch.zeros((), dtype=exact, device=self.device))
         self._run.left += effect.steps
         if isinstance(self._trainer, Trainer):
             self._trainer.gain = effect.gain
@@ -310,7 +315,7 @@ class Engine:
     def _evaluate(self, effect: effects.Evaluate) -> Outcome:
         started = self._clock()
         own, refs = self.weights.own(), self.weights.refs
-        vector_ops.check(effect.ranges, len(own))
+        vector_ops.check_ranges(effect.ranges, len(own))
         examples: Selection = getattr(self._splits, effect.split.value)
         examples = examples.first(effect.examples_max)
         scores, distances = [], []
@@ -318,9 +323,11 @@ class Engine:
         with self._randomness.borrowed():
             try:
                 for ref in effect.refs:
-                    vector = own if ref == OWN else vector_ops.joined(own, effect.ranges, refs.get(ref))
+                    vector = (
+                        own if ref == OWN else vector_ops.overlay_ranges(own, effect.ranges, refs.get(ref))
+                    )
                     self._trainer.vector.load(vector)
-                    self._randomness.reseed(mix("evaluate", self._seed))
+                    self._randomness.reseed(derive_seed("evaluate", self._seed))
                     scores.append(self._evaluator.score(examples))
                     first = vector if first is None else first
                     distances.append(packing.norm(vector - first))
@@ -338,22 +345,24 @@ class Engine:
         if len(effect.terms) > limits.TERMS_MAX:
             raise WeightsError(f"{len(effect.terms)} terms in one combination, more than {limits.TERMS_MAX}")
         spec = self._trainer.vector.spec
-        vector_ops.check(effect.ranges, spec.count)
+        vector_ops.check_ranges(effect.ranges, spec.count)
         ranges = effect.ranges or ((0, spec.count),)
         coefficients = [coefficient for coefficient, _ in effect.terms]
-        vectors = [vector_ops.take(self.weights.read(ref), ranges) for _, ref in effect.terms]
-        trained = vector_ops.size(vector_ops.part(ranges, 0, spec.trainable))
+        vectors = [vector_ops.take_ranges(self.weights.read(ref), ranges) for _, ref in effect.terms]
+        trained = vector_ops.count_values(vector_ops.clip_ranges(ranges, 0, spec.trainable))
         combined = combine(effect.rule, coefficients, vectors, trained)
         if effect.out == OWN:
-            vector_ops.put(self._trainer.vector.flat, ranges, combined)
+            vector_ops.put_ranges(self._trainer.vector.flat, ranges, combined)
         else:
             self.weights.refs.change(effect.out, ranges, combined, spec.count)
         return inputs.Combined(effect.tag)
 
     def _adopt(self, effect: effects.Adopt) -> Outcome:
         flat = self._trainer.vector.flat
-        vector_ops.check(effect.ranges, len(flat))
-        self._trainer.vector.load(vector_ops.joined(flat, effect.ranges, self.weights.read(effect.ref)))
+        vector_ops.check_ranges(effect.ranges, len(flat))
+        self._trainer.vector.load(
+            vector_ops.overlay_ranges(flat, effect.ranges, self.weights.read(effect.ref))
+        )
         if effect.optimizer is OptimizerState.RESET:
             self._trainer.reset_optimizer()
         if effect.lr_scale is not None:
@@ -363,7 +372,7 @@ class Engine:
     def _publish(self, effect: effects.Publish) -> Job:
         vector = self.weights.own() if effect.ref == OWN else self.weights.refs.get(effect.ref)
         spec, codec = self._trainer.vector.spec, effect.codec or self._codec
-        base = None if effect.base is None else packing.Base(effect.base, self.weights.base(effect.base))
+        base = None if effect.base is None else packing.DeltaBase(effect.base, self.weights.base(effect.base))
         event = self._side_stream.now()  # last: the base may just have been decoded on the device
 
         def write() -> Outcome:
@@ -380,17 +389,17 @@ class Engine:
 
         def save() -> Outcome:
             with self._side_stream.after(event):
-                state = State(facts, {name: tensor.cpu() for name, tensor in tensors.items()})
+                state = CheckpointState(facts, {name: tensor.cpu() for name, tensor in tensors.items()})
             self._checkpoints.save(state)
             return inputs.Saved(facts.step, self._clock() - started)
 
         return lambda: _or_failed(effect, save)
 
-    def _state(self, memory: bytes) -> tuple[Facts, dict[str, Tensor]]:
+    def _state(self, memory: bytes) -> tuple[CheckpointInfo, dict[str, Tensor]]:
         trainer = self._trainer
         tensors, numbers = trainer.state()
         tensors |= {f"{_SLOT}{name}": vector for name, vector in self.weights.refs.slots.items()}
-        facts = Facts(
+        facts = CheckpointInfo(
             fingerprint=self._fingerprint,
             step=trainer.step,
             lr_scale=trainer.lr_scale,
@@ -414,7 +423,7 @@ class Engine:
         return notices
 
 
-def _or_failed(effect: Learning, act: Callable[[], _T]) -> _T | inputs.LearnFailed:
+def _or_failed(effect: TrainerEffect, act: Callable[[], _T]) -> _T | inputs.LearnFailed:
     """Call `act`, turning an expected error into a `LearnFailed` reply."""
     try:
         return act()

@@ -23,8 +23,8 @@ from torch.utils.flop_counter import FlopCounterMode
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.inputs import Layer
 from p2ptrain.protocol.types import Ranges
-from p2ptrain.trainer.task_errors import blame, own_code
-from p2ptrain.trainer.weights.vector import Entry, Spec
+from p2ptrain.trainer.task import summarise_error, user_code
+from p2ptrain.trainer.weights.vector import TensorSpec, VectorSpec
 
 _IN_PLACE = (operator.iadd, operator.isub, operator.imul, operator.itruediv, operator.setitem, setattr)
 
@@ -32,7 +32,7 @@ MATRIX = 2
 """Weights with fewer dimensions are scales and biases, which do not start a layer."""
 
 
-class Followed:
+class TracedModel:
     """A model's graph, traced in its current mode. Pass a reason as `opaque` to keep it a single node.
 
     Attributes:
@@ -42,8 +42,8 @@ class Followed:
 
     def __init__(self, net: nn.Module, opaque: str = "") -> None:
         self._root = _Root(net)
-        with plainly(net):
-            graph, self.notice = _follow(self._root, opaque)
+        with uncompiled(net):
+            graph, self.notice = _trace(self._root, opaque)
         self._entry, *nodes = graph.nodes
         self._result: Argument = nodes.pop().args[0]
         self._nodes = nodes
@@ -101,12 +101,12 @@ class Followed:
         return is_named or node.target in _IN_PLACE or bool(node.kwargs.get("inplace"))
 
 
-class Memory:
+class AttributeSnapshot:
     """A snapshot of every module's attributes, for undoing the side effects of tracing."""
 
     def __init__(self, net: nn.Module) -> None:
         self._kept = [
-            (module, dict(vars(module)), {name: copy(value) for name, value in _holders(module)})
+            (module, dict(vars(module)), {name: copy(value) for name, value in _containers(module)})
             for module in net.modules()
         ]
 
@@ -129,7 +129,7 @@ class Memory:
                 (container.extend if isinstance(container, list) else container.update)(content)
 
 
-def _holders(module: nn.Module) -> list[tuple[str, Any]]:
+def _containers(module: nn.Module) -> list[tuple[str, Any]]:
     return [(name, value) for name, value in vars(module).items() if isinstance(value, dict | list | set)]
 
 
@@ -141,7 +141,7 @@ def _are_same(now: Any, before: Any) -> bool:
 
 
 @contextmanager
-def plainly(net: nn.Module) -> Iterator[None]:
+def uncompiled(net: nn.Module) -> Iterator[None]:
     """Run a model eagerly even if it was compiled."""
     compiled, net._compiled_call_impl = net._compiled_call_impl, None
     try:
@@ -162,7 +162,7 @@ class _Root(nn.Module):
         return self.net(x)
 
 
-class _Follower(fx.Tracer):
+class _Tracer(fx.Tracer):
     """Treats `opaque` module types as leaves, and records the innermost module that fails."""
 
     def __init__(self, opaque: set[type[nn.Module]]) -> None:
@@ -183,13 +183,17 @@ class _Follower(fx.Tracer):
             raise
 
 
-def _follow(root: _Root, notice: str) -> tuple[fx.Graph, str]:
+def _trace(root: _Root, notice: str) -> tuple[fx.Graph, str]:
     """Return the graph and a notice about anything that could not be traced."""
     opaque = {type(root.net)} if notice else set[type[nn.Module]]()
     while True:
-        tracer, rng_state, saved = _Follower(opaque), torch.default_generator.get_state(), Memory(root.net)
+        tracer, rng_state, saved = (
+            _Tracer(opaque),
+            torch.default_generator.get_state(),
+            AttributeSnapshot(root.net),
+        )
         try:
-            with own_code("the model cannot be traced"):
+            with user_code("the model cannot be traced"):
                 graph = tracer.trace(root)
             if not torch.equal(rng_state, torch.default_generator.get_state()):
                 tracer.failed, reason = root.net, "it draws its own random numbers"
@@ -198,7 +202,7 @@ def _follow(root: _Root, notice: str) -> tuple[fx.Graph, str]:
             else:
                 return graph, notice
         except P2PTrainError as error:
-            reason = blame(error.__cause__ or error)
+            reason = summarise_error(error.__cause__ or error)
         torch.default_generator.set_state(rng_state)
         saved.restore()
         kind = type(tracer.failed or root.net)
@@ -206,14 +210,14 @@ def _follow(root: _Root, notice: str) -> tuple[fx.Graph, str]:
         opaque.add(kind)
 
 
-class Part(Struct):
+class GraphSegment(Struct):
     """The nodes up to `end`, and the names of the vector's tensors that they use."""
 
     end: int
     names: set[str]
 
 
-class Chain:
+class LayerChain:
     """A model's layers and the modules that compute them, for training mode only.
 
     Running all layers is bit-identical to calling the model, including random draws, gradients and
@@ -229,8 +233,10 @@ class Chain:
         notice: why there are fewer layers than expected; may be empty.
     """
 
-    def __init__(self, net: nn.Module, spec: Spec, example: Tensor | None = None, opaque: str = "") -> None:
-        self._traced = Followed(net, opaque)
+    def __init__(
+        self, net: nn.Module, spec: VectorSpec, example: Tensor | None = None, opaque: str = ""
+    ) -> None:
+        self._traced = TracedModel(net, opaque)
         self.notice = self._traced.notice
         self._segments = self._group(_entries_by_id(net, spec), _matrices(spec))
         self._segments[-1].names |= {entry.name for entry in spec.entries} - _all_names(self._segments)
@@ -271,26 +277,26 @@ class Chain:
 
     def ranges(self, first: int, last: int) -> Ranges:
         """Return the vector ranges of the layers `first:last`."""
-        return _joined(one for layer in self.counted[first:last] for one in layer.ranges)
+        return _merge_ranges(one for layer in self.counted[first:last] for one in layer.ranges)
 
-    def _group(self, entries: dict[int, Entry], matrices: set[str]) -> list[Part]:
+    def _group(self, entries: dict[int, TensorSpec], matrices: set[str]) -> list[GraphSegment]:
         """Start a layer at each segment that has a matrix, unless it shares a tensor with an earlier one."""
-        segments: list[Part] = []
+        segments: list[GraphSegment] = []
         for begin, end in pairwise([0, *self._traced.ends]):
             used = [entries.get(id(tensor)) for tensor in self._traced.tensors(begin, end)]
             names = {entry.name for entry in used if entry is not None}
             if segments and not (names & matrices and segments[-1].names & matrices):
                 names |= segments.pop().names
-            segments.append(Part(end, names))
+            segments.append(GraphSegment(end, names))
             self._merge_tied(segments)
         return segments
 
-    def _merge_tied(self, segments: list[Part]) -> None:
+    def _merge_tied(self, segments: list[GraphSegment]) -> None:
         """Merge all segments from the first that shares a tensor with the last."""
         for at, segment in enumerate(segments[:-1]):
             if shared := segment.names & segments[-1].names:
                 self.notice = self.notice or f"a later layer shares `{min(shared)}` with layer {at + 1}"
-                joined = Part(segments[-1].end, _all_names(segments[at:]))
+                joined = GraphSegment(segments[-1].end, _all_names(segments[at:]))
                 segments[at:] = [joined]
                 return
 
@@ -300,11 +306,11 @@ class Chain:
         if self._example is None:
             return [], []
         x, costs, shapes = self._example.to("meta"), [], []
-        saved = Memory(self._net)
+        saved = AttributeSnapshot(self._net)
         try:
-            with plainly(self._net), own_code("the model cannot run on the meta device"):
+            with uncompiled(self._net), user_code("the model cannot run on the meta device"):
                 for at, piece in enumerate(self.pieces):
-                    x, cost = _products(piece, x, at > 0)
+                    x, cost = _count_flops(piece, x, at > 0)
                     costs.append(cost)
                     shapes.append(x.shape)
         except P2PTrainError:
@@ -314,7 +320,7 @@ class Chain:
         return costs, shapes
 
 
-def _products(piece: nn.Module, x: Tensor, needs_gradient: bool) -> tuple[Tensor, int]:
+def _count_flops(piece: nn.Module, x: Tensor, needs_gradient: bool) -> tuple[Tensor, int]:
     """Return a module's output and its forward and backward FLOPs."""
     tensors = [*piece.named_parameters(), *piece.named_buffers()]
     own = {name: torch.empty_like(one, device="meta") for name, one in tensors}
@@ -328,27 +334,27 @@ def _products(piece: nn.Module, x: Tensor, needs_gradient: bool) -> tuple[Tensor
     return result.detach(), counter.get_total_flops()
 
 
-def _entries_by_id(net: nn.Module, spec: Spec) -> dict[int, Entry]:
+def _entries_by_id(net: nn.Module, spec: VectorSpec) -> dict[int, TensorSpec]:
     tensors: dict[str, Tensor] = {**dict(net.named_parameters()), **dict(net.named_buffers())}
     return {id(tensors[entry.name]): entry for entry in spec.entries}
 
 
-def _matrices(spec: Spec) -> set[str]:
+def _matrices(spec: VectorSpec) -> set[str]:
     """Return the tensors that start a layer: the matrices or, if there are none, all trainable ones."""
     trained = [entry for entry in spec.entries if entry.offset < spec.trainable]
     matrices = {entry.name for entry in trained if len(entry.shape) >= MATRIX}
     return matrices or {entry.name for entry in trained}
 
 
-def _all_names(segments: Iterable[Part]) -> set[str]:
+def _all_names(segments: Iterable[GraphSegment]) -> set[str]:
     return set[str]().union(*(segment.names for segment in segments))
 
 
-def _ranges(spec: Spec, names: set[str]) -> Ranges:
-    return _joined((one.offset, one.offset + one.count) for one in spec.entries if one.name in names)
+def _ranges(spec: VectorSpec, names: set[str]) -> Ranges:
+    return _merge_ranges((one.offset, one.offset + one.count) for one in spec.entries if one.name in names)
 
 
-def _joined(ranges: Iterable[tuple[int, int]]) -> Ranges:
+def _merge_ranges(ranges: Iterable[tuple[int, int]]) -> Ranges:
     """Sort ranges and merge adjacent ones."""
     joined: list[tuple[int, int]] = []
     for begin, end in sorted(ranges):
@@ -357,7 +363,7 @@ def _joined(ranges: Iterable[tuple[int, int]]) -> Ranges:
     return tuple(one for one in joined if one[0] < one[1])
 
 
-class Standin(nn.Module):
+class ModelProxy(nn.Module):
     """Stands in for a model in a task's loss: calls go to `compute`, other attributes to the model."""
 
     def __init__(self, net: nn.Module, compute: Callable[..., Any]) -> None:
@@ -376,19 +382,19 @@ class Standin(nn.Module):
             return getattr(super().__getattr__("net"), name)
 
 
-def entering(loss: Callable[[nn.Module, Any], Any], net: nn.Module, batch: Any) -> Tensor | None:
+def model_input(loss: Callable[[nn.Module, Any], Any], net: nn.Module, batch: Any) -> Tensor | None:
     """Return the tensor that a loss passes to the model, or None unless it passes exactly one.
 
     Errors in the loss are ignored here; they surface in training.
     """
 
     def stop(*args: Any, **kwargs: Any) -> Any:
-        raise _Entered(args, kwargs)
+        raise _ModelCalled(args, kwargs)
 
     try:
-        with own_code("the loss fails"):
-            loss(Standin(net, stop), batch)
-    except _Entered as entered:
+        with user_code("the loss fails"):
+            loss(ModelProxy(net, stop), batch)
+    except _ModelCalled as entered:
         args, kwargs = entered.args
         return args[0] if len(args) == 1 and not kwargs and isinstance(args[0], Tensor) else None
     except P2PTrainError:
@@ -396,5 +402,5 @@ def entering(loss: Callable[[nn.Module, Any], Any], net: nn.Module, batch: Any) 
     return None
 
 
-class _Entered(BaseException):
+class _ModelCalled(BaseException):
     """Aborts the loss once it has called the model."""

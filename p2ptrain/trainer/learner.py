@@ -9,24 +9,24 @@ from torch import Tensor
 
 from p2ptrain.protocol.inputs import Layer
 from p2ptrain.trainer import device
-from p2ptrain.trainer.data.splits import Selection, Splits, load, split, summary
+from p2ptrain.trainer.data.loader import Selection, Splits, load, split, summary
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.samples import sample
+from p2ptrain.trainer.result import sample
 from p2ptrain.trainer.seeds import Randomness
 from p2ptrain.trainer.task import find
-from p2ptrain.trainer.training.data_parallel import Helpers
-from p2ptrain.trainer.training.micro_batches import bound
+from p2ptrain.trainer.training.data_parallel import HelperProcesses
+from p2ptrain.trainer.training.micro_batches import limit_gpu_memory
 from p2ptrain.trainer.training.optimizer import Number, TrainingState
 from p2ptrain.trainer.training.step_rules import Guidance
 from p2ptrain.trainer.training.trainer import Trainer
-from p2ptrain.trainer.vertical import Columns
+from p2ptrain.trainer.vertical import VerticalTask
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.checkpoint import fingerprint
 from p2ptrain.trainer.weights.evaluate import Evaluator, Score
 from p2ptrain.trainer.weights.vector import Vector
 
 
-class Steps(Protocol):
+class TrainerLike(Protocol):
     """Implemented by `Trainer`, and by `UserLoopTrainer` for custom loops."""
 
     vector: Vector
@@ -57,14 +57,14 @@ class Steps(Protocol):
     def restore(self, tensors: dict[str, Tensor], numbers: dict[str, Number]) -> None: ...
 
 
-class Measures(Protocol):
+class EvaluatorLike(Protocol):
     """Evaluates the model's current weights; see `Evaluator`."""
 
     def score(self, examples: Selection) -> Score: ...
 
 
 @dataclass(frozen=True)
-class Parts:
+class LearnerParts:
     """The components that an engine drives.
 
     fingerprint: a checkpoint is resumed only if it has the same one.
@@ -78,17 +78,17 @@ class Parts:
     device: torch.device
     randomness: Randomness
     splits: Splits
-    trainer: Steps
-    evaluator: Measures
+    trainer: TrainerLike
+    evaluator: EvaluatorLike
     fingerprint: str
     show: Callable[[str], tuple[int, str]]
     notices: list[str] = field(default_factory=list)
-    columns: Columns | None = None
+    columns: VerticalTask | None = None
     home: torch.device | None = None
     data: Callable[[], str] = str
 
 
-def parts_of_task(setup: Setup) -> Parts:
+def parts_of_task(setup: Setup) -> LearnerParts:
     """Build the task's model and load its data. See `Engine` for the errors."""
     task = find(setup.task, setup.format)
     cfg = task.configure(setup.task_config)
@@ -98,12 +98,12 @@ def parts_of_task(setup: Setup) -> Parts:
         torch.cuda.set_device(primary)  # streams and graphs use the current device
     if setup.threads:
         torch.set_num_threads(setup.threads)
-    bound(primary, setup.gpu_memory)
+    limit_gpu_memory(primary, setup.gpu_memory)
     randomness, notices = Randomness(primary), list[str]()
     notices += filter(None, [device.unused_gpu(setup.device, primary)])
-    helpers = Helpers(setup, devices, notices.append) if len(devices) > 1 else None
+    helpers = HelperProcesses(setup, devices, notices.append) if len(devices) > 1 else None
     with randomness.borrowed():
-        columns = Columns(task, cfg, primary, setup) if setup.columns else None
+        columns = VerticalTask(task, cfg, primary, setup) if setup.columns else None
         task = task if columns is None else columns.task
         splits = split(task, cfg, primary, setup) if columns is None else columns.splits
         trainer = Trainer(task, cfg, setup, primary, randomness, splits.training, notices.append)
@@ -127,4 +127,6 @@ def parts_of_task(setup: Setup) -> Parts:
         with randomness.borrowed():
             return summary(load(task, cfg, "train"), packing.reference(fixed)[5:13] if fixed else "")
 
-    return Parts(primary, randomness, splits, trainer, evaluator, digest, show, notices, columns, data=data)
+    return LearnerParts(
+        primary, randomness, splits, trainer, evaluator, digest, show, notices, columns, data=data
+    )

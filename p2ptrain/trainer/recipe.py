@@ -66,8 +66,8 @@ class Recipe:
     augment: bool = False
 
     def __post_init__(self) -> None:
-        _check_word("optimizer", self.optimizer, RATES)
-        _check_word("schedule", self.schedule, SCHEDULES)
+        _check_choice("optimizer", self.optimizer, RATES)
+        _check_choice("schedule", self.schedule, SCHEDULES)
         if self.batch_size < 1:
             raise ManifestError(f"the batch size is {self.batch_size}", "set `batch_size` to 1 or more")
         for name in ("lr", "weight_decay", "clip", "warmup"):
@@ -97,7 +97,7 @@ def of(task: "Task", cfg: Any) -> Recipe:
     return recipe
 
 
-def _check_word(name: str, value: str, known: Iterable[str]) -> None:
+def _check_choice(name: str, value: str, known: Iterable[str]) -> None:
     if value not in known:
         near = difflib.get_close_matches(value, known, n=1)
         meant = f"did you mean `{near[0]}`?" if near else f"choose from: {', '.join(known)}"

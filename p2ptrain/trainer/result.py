@@ -3,6 +3,7 @@
 import hashlib
 import math
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,29 +16,82 @@ from msgspec.structs import replace
 from safetensors.torch import save_file
 from torch import nn
 
-from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.manifest import Settings
-from p2ptrain.protocol.types import Seconds
+from p2ptrain.protocol.types import TURN, Seconds
 from p2ptrain.trainer import export_formats
-from p2ptrain.trainer.data import splits
-from p2ptrain.trainer.data.loader import Source
-from p2ptrain.trainer.data.splits import Selection
+from p2ptrain.trainer.data import loader
+from p2ptrain.trainer.data.loader import BatchLoader, Selection
 from p2ptrain.trainer.device import choose_all
-from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.samples import sample
-from p2ptrain.trainer.seeds import Randomness, mix
-from p2ptrain.trainer.task import Task, find
-from p2ptrain.trainer.task_errors import own_code
-from p2ptrain.trainer.training.precision import manner_of
+from p2ptrain.trainer.process.messages import SampleReply, Setup
+from p2ptrain.trainer.seeds import Randomness, derive_seed
+from p2ptrain.trainer.task import Task, find, user_code
+from p2ptrain.trainer.training.precision import compute_mode
 from p2ptrain.trainer.weights import importing
-from p2ptrain.trainer.weights.checkpoint import State, fingerprint, peek
-from p2ptrain.trainer.weights.evaluate import Evaluator
+from p2ptrain.trainer.weights.checkpoint import CheckpointState, fingerprint, peek
+from p2ptrain.trainer.weights.evaluate import Evaluator, evaluating
 from p2ptrain.trainer.weights.vector import Vector
+
+NEW_TOKENS = 80
+TEMPERATURE, TOP_K = 0.8, 40
+
+SAMPLE_CHARS_MAX = 100_000
+
+
+def generate_text(net: Any, tokenizer: Any, prompt: str) -> str:
+    """Generate text with a transformers causal model. Chat models reply; others continue the prompt.
+
+    The prompt may be a conversation with `TURN` before each turn, in which case only the reply is returned.
+    """
+    turns, chats = prompt.removeprefix(TURN).split(TURN), bool(tokenizer.chat_template)
+    text = "".join(turns) or "\n"
+    if chats:
+        messages = [{"role": ("user", "assistant")[at % 2], "content": one} for at, one in enumerate(turns)]
+        text = tokenizer.apply_chat_template(messages, add_generation_prompt=True, tokenize=False)
+    room = min(getattr(net.config, "max_position_embeddings", 1024), 2048)
+    count = min(NEW_TOKENS, room // 2)
+    seen = torch.tensor([tokenizer.encode(text, add_special_tokens=False)[count - room :]], device=net.device)
+    written = net.generate(
+        input_ids=seen,
+        attention_mask=torch.ones_like(seen),
+        max_new_tokens=count,
+        min_new_tokens=2,
+        do_sample=True,
+        temperature=TEMPERATURE,
+        top_k=TOP_K,
+        use_cache=True,
+        pad_token_id=tokenizer.eos_token_id,
+    )
+    reply: str = tokenizer.decode(written[0, seen.shape[1] :], skip_special_tokens=True)
+    return reply if chats or prompt.startswith(TURN) else prompt + reply
+
+
+def sample(task: Task, cfg: Any, net: nn.Module, prompt: str) -> str:
+    """Return the model's output for a prompt. An empty prompt lets the task choose.
+
+    Raises:
+        ConfigError: the task has no `sample`.
+        ManifestError: `sample` fails.
+    """
+    if task.sample is None:
+        raise ConfigError(f"the task {task.name} has nothing to show", "give it a `sample` function")
+    with evaluating(net), user_code("`sample` fails"):
+        return str(task.sample(net, cfg, prompt))
+
+
+def sample_reply(show: Callable[[str], tuple[int, str]], prompt: str) -> SampleReply:
+    """Reply to a `SampleRequest`."""
+    try:
+        step, text = show(prompt)
+    except P2PTrainError as error:
+        return SampleReply(0, reason=error.message, hint=error.hint)
+    return SampleReply(step, text[:SAMPLE_CHARS_MAX])
+
 
 CARD_VERSION = 1
 
 
-class Measured(Struct, frozen=True):
+class Evaluation(Struct, frozen=True):
     """Mean loss and accuracy with their standard errors. Accuracy is None if the task has none.
 
     seconds: evaluation time. is_personal: the test data was matched to the local class frequencies.
@@ -52,7 +106,7 @@ class Measured(Struct, frozen=True):
     is_personal: bool = False
 
 
-class Card(Struct, frozen=True, kw_only=True):
+class ModelCard(Struct, frozen=True, kw_only=True):
     """The model card of a weights file. Keys are only ever added. None means unknown.
 
     settings: overrides of the task's defaults. loss, error, accuracy: on the test data.
@@ -83,7 +137,7 @@ class Card(Struct, frozen=True, kw_only=True):
 
 
 @dataclass
-class Result:
+class TrainedModel:
     """A task's model, with the swarm's initial weights until others are loaded.
 
     is_personal: the weights are personalised, so they are tested on data like the local training data.
@@ -103,39 +157,39 @@ class Result:
         """The number of trainable parameters."""
         return self.vector.spec.trainable
 
-    def load_file(self, path: Path, notify: importing.Say = lambda _: None) -> None:
+    def load_file(self, path: Path, notify: importing.Notify = lambda _: None) -> None:
         """Load a weights file; see `weights/importing.py`."""
-        importing.fit(importing.read(path, notify), self.net)
+        importing.load_into(importing.read(path, notify), self.net)
 
     def load_checkpoint(self, folder: Path) -> None:
         """Load the latest checkpoint, even during training. Raises WeightsError if there is no usable one."""
         digest = fingerprint(self.task, self.cfg, self.setup.seed, self.vector.spec)
         self.load_state(peek(folder, digest))
 
-    def load_state(self, state: State) -> None:
+    def load_state(self, state: CheckpointState) -> None:
         self.vector.restore(state.tensors)
         self.step = state.facts.step
 
-    def measure(self, split: Literal["test", "validation"] = "test") -> Measured:
+    def measure(self, split: Literal["test", "validation"] = "test") -> Evaluation:
         """Evaluate on a whole split. Raises ConfigError or ManifestError if the data is missing."""
         randomness = Randomness(self.device)
-        with randomness.borrowed(), own_code("evaluation fails"):
+        with randomness.borrowed(), user_code("evaluation fails"):
             examples = self._examples(split)
             started = time.perf_counter()
-            exact = manner_of(self.device, self.net, "f32")
+            exact = compute_mode(self.device, self.net, "f32")
             evaluator = Evaluator(self.net, self.task, self.cfg, examples.take(slice(2)), exact)
-            randomness.reseed(mix("evaluate", self.setup.seed))
+            randomness.reseed(derive_seed("evaluate", self.setup.seed))
             score = evaluator.score(examples)
         accuracy, error = score.accuracy, score.accuracy_error
         seconds, is_personal = time.perf_counter() - started, self.is_personal and split == "test"
-        measured = Measured(score.loss, score.error, accuracy, error, len(examples), seconds, is_personal)
+        measured = Evaluation(score.loss, score.error, accuracy, error, len(examples), seconds, is_personal)
         return replace(measured, accuracy=None, accuracy_error=None) if math.isnan(accuracy) else measured
 
     def _examples(self, split: str) -> Selection:
         if split == "validation" or self.is_personal:
-            own = splits.split(self.task, self.cfg, self.device, self.setup)
+            own = loader.split(self.task, self.cfg, self.device, self.setup)
             return own.validation if split == "validation" else own.alike
-        source = Source(splits.load(self.task, self.cfg, "test"), self.device, self.task.collate)
+        source = BatchLoader(loader.load(self.task, self.cfg, "test"), self.device, self.task.collate)
         return Selection(source, torch.arange(len(source)))
 
     def sample(self, prompt: str) -> str:
@@ -168,7 +222,7 @@ class Result:
         return digest
 
 
-def write_card(card: Card, path: Path) -> None:
+def write_card(card: ModelCard, path: Path) -> None:
     """Write a model card as JSON. Raises ConfigError on failure."""
     try:
         export_formats.write_json(card, path)
@@ -178,13 +232,13 @@ def write_card(card: Card, path: Path) -> None:
         ) from None
 
 
-def build(setup: Setup) -> Result:
+def build(setup: Setup) -> TrainedModel:
     """Build a task's model with the swarm's initial weights. See `Engine` for the errors."""
     task = find(setup.task, setup.format)
     cfg = task.configure(setup.task_config)
     device = choose_all(setup.device)[0]
     randomness = Randomness(device)
-    with randomness.borrowed(), own_code("the model cannot be built"):
-        randomness.reseed(mix("start", setup.seed))
+    with randomness.borrowed(), user_code("the model cannot be built"):
+        randomness.reseed(derive_seed("start", setup.seed))
         net = task.model(cfg).to(device)
-    return Result(task, cfg, setup, device, net, Vector(net, with_frozen=setup.format == 1))
+    return TrainedModel(task, cfg, setup, device, net, Vector(net, with_frozen=setup.format == 1))

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 
 
-def mix(purpose: str, *numbers: int) -> int:
+def derive_seed(purpose: str, *numbers: int) -> int:
     """Derive a seed below 2^63 from a label and integers."""
     text = ",".join([purpose, *map(str, numbers)])
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "big") >> 1
@@ -35,7 +35,7 @@ def normals(count: int, purpose: str, *numbers: int) -> torch.Tensor:
 
 
 def _stream(purpose: str, *numbers: int) -> np.random.RandomState:
-    seed = mix(purpose, *numbers)
+    seed = derive_seed(purpose, *numbers)
     return np.random.RandomState([seed >> 32, seed & 0xFFFF_FFFF])
 
 

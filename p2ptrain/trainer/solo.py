@@ -21,15 +21,14 @@ from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import OWN, Seconds
 from p2ptrain.trainer import recipe as recipes
 from p2ptrain.trainer import result
-from p2ptrain.trainer.data.splits import loaded, split
+from p2ptrain.trainer.data.loader import load_cached, split
 from p2ptrain.trainer.device import describe
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.learner import parts_of_task
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.result import Result
+from p2ptrain.trainer.result import TrainedModel
 from p2ptrain.trainer.seeds import Randomness
-from p2ptrain.trainer.task import find
-from p2ptrain.trainer.task_errors import own_code
+from p2ptrain.trainer.task import find, user_code
 from p2ptrain.trainer.training.micro_batches import free_bytes
 from p2ptrain.trainer.training.trainer import Trainer
 from p2ptrain.trainer.weights import packing
@@ -39,9 +38,9 @@ from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints, fingerprint
 SLICE_S = 0.25
 """Training time between progress reports."""
 
-MEASURE_EXAMPLES = 1000
-MEASURE_SHARE = 0.1
-MEASURE_EVERY_S = 2.0
+EVAL_EXAMPLES = 1000
+EVAL_SHARE = 0.1
+EVAL_EVERY_S = 2.0
 """Validation: the number of examples, the maximum share of the time, and the minimum interval."""
 
 COPIES = 4
@@ -56,7 +55,7 @@ EXAMPLES = 1000
 """Examples used for the curve and the final training loss. Other results use the whole split."""
 
 
-class Look(Struct, frozen=True):
+class SoloProgress(Struct, frozen=True):
     """A progress report.
 
     seconds: training time, excluding evaluation. loss: the mean over the last slice.
@@ -72,7 +71,7 @@ class Look(Struct, frozen=True):
     is_measured: bool = False
 
 
-class Alone:
+class SoloRun:
     """A training run with progress reports. `device` and `notices` are texts for the user.
 
     Raises:
@@ -82,15 +81,15 @@ class Alone:
     def __init__(self, setup: Setup) -> None:
         self._setup = setup
         self._checkpoints = MemoryCheckpoints()
-        with own_code("the task cannot be trained"):
+        with user_code("the task cannot be trained"):
             self._engine = Engine(setup, MemoryBlobs(), self._checkpoints)
         if setup.threads == 0 and self._engine.device.type == "cpu":
-            with own_code("training fails"):
+            with user_code("training fails"):
                 self._engine.choose_threads()
         self.device = describe(self._engine.device)
         self.notices = self._engine.notices
 
-    def train(self, seconds: Seconds, enough: Callable[[], bool]) -> Iterator[Look]:
+    def train(self, seconds: Seconds, enough: Callable[[], bool]) -> Iterator[SoloProgress]:
         """Train until `setup.steps` (if set), `seconds` or `enough()`. Raises WeightsError on divergence."""
         spent, evaluating_s, last, slice_steps = 0.0, 0.0, -inf, 1
         held_out = None
@@ -102,13 +101,13 @@ class Alone:
             slice_s = trained.seconds / max(1, trained.step - step)
             step, samples, spent = trained.step, trained.samples, spent + trained.seconds
             slice_steps = max(1, min(2 * slice_steps, round(SLICE_S / slice_s) if slice_s else slice_steps))
-            is_due = spent - last >= MEASURE_EVERY_S and evaluating_s <= MEASURE_SHARE * spent
+            is_due = spent - last >= EVAL_EVERY_S and evaluating_s <= EVAL_SHARE * spent
             if is_due:
                 held_out, took = self._measure()
                 evaluating_s, last = evaluating_s + took, spent
-            yield Look(step, samples, spent, rate, trained.loss, held_out, is_due)
+            yield SoloProgress(step, samples, spent, rate, trained.loss, held_out, is_due)
 
-    def result(self) -> Result:
+    def result(self) -> TrainedModel:
         """Return the model with its current weights."""
         self._engine.perform(Checkpoint(b""))
         made = result.build(self._setup)
@@ -119,7 +118,7 @@ class Alone:
         return made
 
     def _train(self, steps: int) -> Trained:
-        with own_code("training fails"):
+        with user_code("training fails"):
             trained = self._engine.perform(Train(steps))
         assert isinstance(trained, Trained)
         if not math.isfinite(trained.loss):
@@ -131,12 +130,12 @@ class Alone:
 
     def _measure(self) -> tuple[tuple[float, float | None], Seconds]:
         started = time.perf_counter()
-        with own_code("evaluation fails"):
-            loss, accuracy = _measure(self._engine, Split.VALIDATION, MEASURE_EXAMPLES)
+        with user_code("evaluation fails"):
+            loss, accuracy = _evaluate(self._engine, Split.VALIDATION, EVAL_EXAMPLES)
         return (loss, None if math.isnan(accuracy) else accuracy), time.perf_counter() - started
 
 
-class Expense(Struct, frozen=True, kw_only=True):
+class TaskCost(Struct, frozen=True, kw_only=True):
     """The measured cost of a task on a device.
 
     weights_bytes: the encoded size of one set of weights.
@@ -156,9 +155,9 @@ class Expense(Struct, frozen=True, kw_only=True):
     fits: bool
 
 
-def measure(setup: Setup, seconds: Seconds) -> Expense:
+def measure(setup: Setup, seconds: Seconds) -> TaskCost:
     """Train for `seconds` and time the second half. Raises the same errors as `SoloRun`."""
-    run = Alone(setup)
+    run = SoloRun(setup)
     *_, last = reports = list(run.train(seconds, lambda: False))
     warm = next(report for report in reports if report.seconds >= last.seconds / 2)
     if warm.step == last.step:
@@ -171,7 +170,7 @@ def measure(setup: Setup, seconds: Seconds) -> Expense:
     batch_size = last.samples // last.step
     widest = max((math.prod(shape[1:]) for shape in chain.shapes[:-1]), default=0)
     memory = COPIES * F32_BYTES * spec.count + sum(one.nbytes for one in parts.trainer.vector.frozen.values())
-    return Expense(
+    return TaskCost(
         device=run.device,
         step_s=step_s,
         parameters=spec.trainable,
@@ -179,17 +178,17 @@ def measure(setup: Setup, seconds: Seconds) -> Expense:
         layers=tuple(layer.cost for layer in chain.layers),
         activation_bytes=F32_BYTES * batch_size * widest,
         memory_bytes=memory,
-        fits=memory < _room(parts.device),
+        fits=memory < _memory_bytes(parts.device),
     )
 
 
-def _room(device: torch.device) -> float:
+def _memory_bytes(device: torch.device) -> float:
     if device.type == "cuda":
         return free_bytes(device)
     return float(psutil.virtual_memory().total)
 
 
-class Point(Struct, frozen=True):
+class StudyPoint(Struct, frozen=True):
     """A point on a learning curve. Accuracies are NaN if the task has none.
 
     loss: the mean training loss since the previous point, with dropout and augmentation; NaN at first.
@@ -222,7 +221,7 @@ class StudyResult(Struct, frozen=True, kw_only=True):
     test_accuracy: float
     train_loss: float
     train_accuracy: float
-    curve: list[Point]
+    curve: list[StudyPoint]
 
     @property
     def samples_per_s(self) -> float:
@@ -239,7 +238,7 @@ def check(task: str, settings: Settings) -> float | None:
 def train(setup: Setup, epochs: int) -> StudyResult:
     """Train for `setup.steps`, or for `epochs` if that is 0. See `Engine` for the errors."""
     if setup.steps == 0:
-        setup = replace(setup, steps=epochs * steps_of_an_epoch(setup))
+        setup = replace(setup, steps=epochs * steps_per_epoch(setup))
     engine = Engine(setup, MemoryBlobs())
     if setup.threads == 0 and engine.device.type == "cpu":
         engine.choose_threads()
@@ -252,9 +251,9 @@ def train(setup: Setup, epochs: int) -> StudyResult:
             assert isinstance(trained, Trained)
             seconds, samples = seconds + trained.seconds, trained.samples
             curve.append(_point(engine, trained.step, trained.loss))
-    held_out, on_test = _measure(engine, Split.VALIDATION, 0), _measure(engine, Split.TEST, 0)
-    on_training = _measure(engine, Split.TRAINING, EXAMPLES)
-    loaded.cache_clear()  # the next settings load their own data
+    held_out, on_test = _evaluate(engine, Split.VALIDATION, 0), _evaluate(engine, Split.TEST, 0)
+    on_training = _evaluate(engine, Split.TRAINING, EXAMPLES)
+    load_cached.cache_clear()  # the next settings load their own data
     return StudyResult(
         settings=setup.task_config,
         seed=setup.seed,
@@ -272,7 +271,7 @@ def train(setup: Setup, epochs: int) -> StudyResult:
     )
 
 
-def steps_of_an_epoch(setup: Setup) -> int:
+def steps_per_epoch(setup: Setup) -> int:
     """Return the steps per epoch on a peer's part of the data. See `Engine` for the errors."""
     task = find(setup.task)
     cfg = task.configure(setup.task_config)
@@ -282,12 +281,12 @@ def steps_of_an_epoch(setup: Setup) -> int:
     return count // min(count, recipes.of(task, cfg).batch_size)
 
 
-def _point(engine: Engine, step: int, loss: float) -> Point:
-    measured = (_measure(engine, split, EXAMPLES) for split in (Split.VALIDATION, Split.TEST))
-    return Point(step, loss, *chain.from_iterable(measured))
+def _point(engine: Engine, step: int, loss: float) -> StudyPoint:
+    measured = (_evaluate(engine, split, EXAMPLES) for split in (Split.VALIDATION, Split.TEST))
+    return StudyPoint(step, loss, *chain.from_iterable(measured))
 
 
-def _measure(engine: Engine, split: Split, examples: int) -> tuple[float, float]:
+def _evaluate(engine: Engine, split: Split, examples: int) -> tuple[float, float]:
     """Return the current loss and accuracy."""
     reply = engine.perform(Evaluate("study", (OWN,), split, examples))
     if not isinstance(reply, Evaluated):

@@ -27,10 +27,10 @@ Pieces = Iterable[bytes | memoryview]
 VARIABLE = "P2PTRAIN_SWARM_FILES"
 """Passes the folder to tasks in whichever process they run."""
 
-LOOK_EVERY_S = 0.1
+POLL_INTERVAL_S = 0.1
 JSON_BYTES_MAX = 16 * limits.MIB
 
-ask_daemon: Callable[[messages.Wanted], None] | None = None
+ask_daemon: Callable[[messages.FileRequest], None] | None = None
 """Set in a daemon's trainer process."""
 
 
@@ -78,11 +78,11 @@ def link(source: Path, target: Path) -> None:
 
 
 @dataclass(frozen=True)
-class Store:
+class SwarmFileStore:
     """A folder of swarm files named by their ids. `ask` requests a missing file."""
 
     folder: Path
-    ask: Callable[[messages.Wanted], None] | None = None
+    ask: Callable[[messages.FileRequest], None] | None = None
 
     def path(self, reference: str) -> Path:
         return self.folder / parse(reference)[0]
@@ -120,9 +120,9 @@ class Store:
                     f"members cannot send {what}: {size:,} bytes", "load the same model as they do"
                 )
             parent = os.getppid()
-            self.ask(messages.Wanted(blob, size, what))
+            self.ask(messages.FileRequest(blob, size, what))
             while not path.exists() and not gives_up() and os.getppid() == parent:
-                time.sleep(LOOK_EVERY_S)
+                time.sleep(POLL_INTERVAL_S)
         if not path.exists():
             raise ConfigError(
                 f"no member has sent {what} yet", "start training while another member is online"
@@ -139,10 +139,10 @@ class Store:
             raise ManifestError(f"{what} cannot be read: {error}", "update p2ptrain") from None
 
 
-def current() -> Store:
+def current() -> SwarmFileStore:
     """Return the store of this process's swarm, or one in the cache if there is no swarm."""
     cached = Path(platformdirs.user_cache_dir("p2ptrain", appauthor=False)) / "files"
-    return Store(Path(os.environ.get(VARIABLE) or cached), ask_daemon)
+    return SwarmFileStore(Path(os.environ.get(VARIABLE) or cached), ask_daemon)
 
 
 def use(folder: str | Path) -> None:

@@ -7,7 +7,9 @@ import importlib
 import importlib.metadata
 import pkgutil
 import sys
-from collections.abc import Callable, Sequence
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import lru_cache
 from importlib.metadata import EntryPoint, entry_points
@@ -16,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
-from p2ptrain.protocol.errors import ManifestError
+from p2ptrain.protocol.errors import ManifestError, P2PTrainError
 from p2ptrain.protocol.manifest import ATTACHED, Settings, read_settings
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
@@ -30,7 +32,7 @@ if TYPE_CHECKING:
 
 ENTRY_POINTS = "p2ptrain.tasks"
 
-OF_FILES = ("text", "pictures", "table")
+FILE_TASKS = ("text", "pictures", "table")
 """Built-in tasks that train on the user's files. An installed task of the same name takes precedence."""
 
 
@@ -93,7 +95,7 @@ class Task:
             return settings
         if swarm_files.ask_daemon is not None:  # a member downloads only what the manifest lists
             raise ManifestError("the swarm's manifest has no schema", "ask its founder for a new swarm")
-        cfg, own = read_settings(self.config, settings, f"the task {self.name}"), folders.own()
+        cfg, own = read_settings(self.config, settings, f"the task {self.name}"), folders.user_data()
         return settings | _inspected(self.inspect, cfg, own, own.stat().st_mtime_ns, swarm_files.current())
 
     def prepared(self, cfg: Any, batch: Any, training: bool) -> Any:
@@ -131,9 +133,9 @@ def known() -> list[str]:
     return sorted({*_built_in(), *_installed()})
 
 
-def is_of_files(reference: str) -> bool:
+def is_file_task(reference: str) -> bool:
     """Return whether a name resolves to one of `FILE_TASKS`."""
-    return reference in OF_FILES and reference not in _installed()
+    return reference in FILE_TASKS and reference not in _installed()
 
 
 def check_known(reference: str) -> None:
@@ -153,7 +155,7 @@ def find(reference: str, manifest_format: int = 2) -> Task:
     try:
         if ":" in reference:
             found = pkgutil.resolve_name(reference)
-        elif reference in _built_in() and (reference not in OF_FILES or is_of_files(reference)):
+        elif reference in _built_in() and (reference not in FILE_TASKS or is_file_task(reference)):
             module = importlib.import_module(f"p2ptrain.tasks.{reference}")
             found = getattr(module, f"task_of_format_{manifest_format}", module.task)
         elif (entry := _installed().get(reference)) is not None:
@@ -195,7 +197,7 @@ def _suggest(reference: str) -> str:
     return f"choose from: {', '.join(known())}; or install a package that provides it"
 
 
-class Package(Struct, frozen=True):
+class TaskPackage(Struct, frozen=True):
     """The package that provides a task. Code is never sent, so peers must install the same one.
 
     name: the top-level package or module. version: its distribution's version, if it has one.
@@ -207,7 +209,7 @@ class Package(Struct, frozen=True):
     sha256: str
 
 
-def package_of(reference: str) -> Package:
+def package_of(reference: str) -> TaskPackage:
     """Find the package of a task that has already been loaded."""
     entry = next((entry for entry in entry_points(group=ENTRY_POINTS) if entry.name == reference), None)
     name = reference if ":" in reference else entry.value if entry else "p2ptrain"
@@ -218,7 +220,7 @@ def package_of(reference: str) -> Package:
     files = [(path, path.relative_to(folder)) for folder in folders for path in folder.rglob("*.py")]
     if not folders and file:
         files = [(Path(file), Path(Path(file).name))]
-    return Package(top, _version(top), _digest(files))
+    return TaskPackage(top, _version(top), _digest(files))
 
 
 def _version(top: str) -> str:
@@ -234,3 +236,44 @@ def _digest(files: list[tuple[Path, Path]]) -> str:
         content = hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest()
         digest.update(f"{name.as_posix()} {content}\n".encode())
     return digest.hexdigest()
+
+
+LINE_CHARS_MAX = 300
+
+CHECK_HINT = "run `p2ptrain task check` to find the cause"
+
+
+def summarise_error(error: BaseException) -> str:
+    """Summarise an error in one line, with its location in the task's code."""
+    if isinstance(error, SyntaxError):
+        return f"SyntaxError: {error.msg} ({Path(error.filename or '?').name}, line {error.lineno})"
+    lines = str(error).strip().splitlines()
+    summary = f"{type(error).__name__}: {lines[0]}" if lines else type(error).__name__
+    location = _location(error)
+    return f"{summary[:LINE_CHARS_MAX]} ({location})" if location else summary[:LINE_CHARS_MAX]
+
+
+def _location(error: BaseException) -> str:
+    """Return the innermost frame outside torch and the trainer, where errors merely surface."""
+    skipped = [Path(__file__).parent, *getattr(sys.modules.get("torch"), "__path__", ())]
+    for frame in reversed(traceback.extract_tb(error.__traceback__)):
+        path = Path(frame.filename)
+        if path.is_file() and not any(path.is_relative_to(folder) for folder in skipped):
+            return f"{path.name}, line {frame.lineno}"
+    return ""
+
+
+@contextmanager
+def user_code(what: str | Callable[[], str], fix: str = CHECK_HINT) -> Iterator[None]:
+    """Run a task's code, turning unexpected exceptions into a one-line ManifestError.
+
+    `what` describes the failure; a function is called after the error. `fix` is the hint.
+    """
+    try:
+        yield
+    except P2PTrainError:
+        raise
+    except Exception as error:
+        raise ManifestError(
+            f"{what if isinstance(what, str) else what()}: {summarise_error(error)}", fix
+        ) from error

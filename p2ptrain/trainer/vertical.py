@@ -26,17 +26,16 @@ from torch.utils.data import TensorDataset
 from p2ptrain.protocol.errors import ManifestError, WeightsError
 from p2ptrain.protocol.inputs import Layer
 from p2ptrain.protocol.types import Ranges
-from p2ptrain.trainer.data.loader import Source, tensors_of
+from p2ptrain.trainer.data.loader import BatchLoader, Selection, Splits, load, tensors_of
 from p2ptrain.trainer.data.partition import VALIDATION_SHARE
-from p2ptrain.trainer.data.row_names import ABSENT, hashed, places, unpack
-from p2ptrain.trainer.data.splits import Selection, Splits, load
-from p2ptrain.trainer.layers import Standin, entering
+from p2ptrain.trainer.data.row_names import ABSENT, hashed, match_rows, unpack
+from p2ptrain.trainer.layers import ModelProxy, model_input
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.seeds import permutation
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.weights.blobs import Buffer
 from p2ptrain.trainer.weights.evaluate import evaluating
-from p2ptrain.trainer.weights.vector import Spec
+from p2ptrain.trainer.weights.vector import VectorSpec
 
 CURVATURE = 0.25
 """Half the bound, so the loss is sure to fall for the first half of the way to a goal. Most rows have less
@@ -47,10 +46,10 @@ Loss = Callable[[nn.Module, Any], Any]
 MISSING_SHARE = 0.02
 """The share of rows that each peer lacks (guess)."""
 
-HASTE = 0.5
+LOOKAHEAD = 0.5
 """Each other peer is expected to follow a local change by this fraction (measured)."""
 
-AT_ONCE = 4096
+BATCH_ROWS = 4096
 """Rows per inference batch."""
 
 
@@ -63,7 +62,7 @@ def gradient(loss: Loss, net: nn.Module, batch: Any, sums: Tensor) -> Tensor:
     """Return each row's loss gradient, shape (rows, outputs), as if the model had output `sums`."""
     with torch.enable_grad():
         sums = sums.detach().requires_grad_()
-        result = loss(Standin(net, lambda _: sums), batch)
+        result = loss(ModelProxy(net, lambda _: sums), batch)
         losses: Tensor = result[0] if isinstance(result, tuple) else result
         total = losses.sum() if losses.ndim else losses * len(sums)
         return torch.autograd.grad(total, sums)[0]
@@ -82,7 +81,7 @@ def distance(sums: Tensor, goals: Tensor) -> Tensor:
     return CURVATURE / 2 * (sums - goals).square().sum(1)
 
 
-class Holding(NamedTuple):
+class VerticalShard(NamedTuple):
     """One peer's share: some columns (the input's last dimension) and most rows, in its own order."""
 
     seed: int
@@ -133,7 +132,7 @@ def columns_of(part: int, parts: int, widths: Sequence[int]) -> slice:
     return slice(begin, end)
 
 
-class Joint(nn.Module):
+class JointModel(nn.Module):
     """The local model plus every peer's latest outputs.
 
     Args:
@@ -182,7 +181,7 @@ class Joint(nn.Module):
         return (outputs * (places >= 0).unsqueeze(2)).sum(0)
 
 
-class Columns:
+class VerticalTask:
     """Adapts a task to the local columns. Borrow the generators before calling it.
 
     Attributes:
@@ -195,7 +194,7 @@ class Columns:
         ManifestError: the task's data cannot be split by columns, or has too few.
     """
 
-    net: Joint
+    net: JointModel
 
     def __init__(self, task: Task, cfg: Any, device: torch.device, setup: Setup) -> None:
         self._original, self._cfg = task, cfg
@@ -204,7 +203,7 @@ class Columns:
         self.part = setup.slot % setup.parts
         self._has_goals = setup.answers == "one"
         self.has_answers = self.part == 0 or not self._has_goals
-        shard = Holding(setup.seed, self.part, setup.parts, columns_of(self.part, setup.parts, widths))
+        shard = VerticalShard(setup.seed, self.part, setup.parts, columns_of(self.part, setup.parts, widths))
         self.names: list[bytes] = []
         sources, kept = [], []
         for split, tensors in data.items():
@@ -215,7 +214,7 @@ class Columns:
             if split == "train" and not self.has_answers:
                 answers = [torch.zeros_like(tensor) for tensor in answers]
             mine = [shard.cut(tensors[0][rows]), *answers]
-            sources.append(Source(TensorDataset(values, *mine), device))
+            sources.append(BatchLoader(TensorDataset(values, *mine), device))
             kept.append(is_held_out(names))
             self.names += names
         self._sources = sources
@@ -228,7 +227,7 @@ class Columns:
         shape = (setup.parts, sum(held(len(tensors[0])) for tensors in data.values()), self._outputs())
         self.task = replace(
             task,
-            model=lambda cfg: Joint(task.model(cfg), self.part, shape, has_goals=self._has_goals),
+            model=lambda cfg: JointModel(task.model(cfg), self.part, shape, has_goals=self._has_goals),
             loss=self._loss if self.has_answers else self._distance,
             sample=None,
             evaluate=self._evaluate,
@@ -239,13 +238,13 @@ class Columns:
         )
 
     def _loss(self, net: nn.Module, batch: Any) -> Any:
-        return self._original.loss(_asked(net, batch), batch[1:])
+        return self._original.loss(_with_rows(net, batch), batch[1:])
 
     def _distance(self, net: nn.Module, batch: Any) -> Tensor:
         """Return each row's distance from its goal, or zero if it has none."""
-        net_input = entering(self._original.loss, net, batch[1:])
+        net_input = model_input(self._original.loss, net, batch[1:])
         assert net_input is not None
-        sums = _asked(net, batch)(net_input)
+        sums = _with_rows(net, batch)(net_input)
         joint = _joint(net)
         places = joint.places[0, batch[0]]
         aims = joint.goals[places.clamp(min=0)]
@@ -255,15 +254,15 @@ class Columns:
         """Evaluate a batch. All peers have the test labels, which are used only for reports."""
         if not self.has_answers and batch[0][0] < len(self._sources[0]):
             return self._distance(net, batch)
-        return (self._original.evaluate or self._original.loss)(_asked(net, batch), batch[1:])
+        return (self._original.evaluate or self._original.loss)(_with_rows(net, batch), batch[1:])
 
     def _outputs(self) -> int:
         """Return the number of outputs per row."""
         batch = self._original.prepared(self._cfg, tuple(self._sources[0].take(torch.arange(2))[1:]), False)
         net = self._original.model(self._cfg).to(batch[0].device)
-        net_input = entering(self._original.loss, net, batch)
+        net_input = model_input(self._original.loss, net, batch)
         if net_input is None:
-            raise _closed(self._original, "its loss does not call the model with a single tensor")
+            raise _unsplittable(self._original, "its loss does not call the model with a single tensor")
         with evaluating(net):
             sums = net(net_input)
         if self._has_goals and not is_bounded(self._original.loss, net, batch, sums):
@@ -274,7 +273,7 @@ class Columns:
         return int(sums.numel()) // 2
 
     def bind(self, net: nn.Module) -> None:
-        assert isinstance(net, Joint)
+        assert isinstance(net, JointModel)
         self.net = net
         self._update_goals()
 
@@ -283,10 +282,12 @@ class Columns:
         net, given = self.net, self.net.given[self.part]
         with evaluating(net):
             for source in self._sources:
-                for begin in range(0, len(source), AT_ONCE):
-                    some = torch.arange(begin, min(begin + AT_ONCE, len(source)), device=source.index_device)
+                for begin in range(0, len(source), BATCH_ROWS):
+                    some = torch.arange(
+                        begin, min(begin + BATCH_ROWS, len(source)), device=source.index_device
+                    )
                     batch = self.task.prepared(self._cfg, source.take(some), False)
-                    net_input = entering(self.task.loss, net, batch)
+                    net_input = model_input(self.task.loss, net, batch)
                     assert net_input is not None
                     given[batch[0]] = net.net(net_input).flatten(1)
         self._update_goals()
@@ -296,8 +297,8 @@ class Columns:
         if not (self._has_goals and self.has_answers):
             return
         net, training = self.net, self.splits.training
-        for begin in range(0, len(training), AT_ONCE):
-            rows = training.take(slice(begin, begin + AT_ONCE))
+        for begin in range(0, len(training), BATCH_ROWS):
+            rows = training.take(slice(begin, begin + BATCH_ROWS))
             batch = self.task.prepared(self._cfg, rows, False)
             sums = net.sum_of(batch[0])
             net.goals[batch[0]] = goals(self._original.loss, net, batch[1:], sums)
@@ -310,7 +311,7 @@ class Columns:
         """
         if not 0 <= part < len(self.net.places) or part == self.part:
             raise WeightsError(f"there is no other part {part} of the columns")
-        found = places(*(unpack(names, len(self.names)) for names in (own, other)))
+        found = match_rows(*(unpack(names, len(self.names)) for names in (own, other)))
         if found.count(ABSENT) > len(found) // 2:
             raise WeightsError("that peer has hardly any of the local rows")
         self.net.places[part] = torch.tensor(found, device=self.net.places.device)
@@ -322,9 +323,9 @@ class Columns:
 
     def anticipate(self, others: int) -> None:
         """Set how many other peers train at the same time."""
-        self.net.lookahead = HASTE * others
+        self.net.lookahead = LOOKAHEAD * others
 
-    def layers(self, spec: Spec) -> tuple[Layer, ...]:
+    def layers(self, spec: VectorSpec) -> tuple[Layer, ...]:
         """Return the vector ranges of each peer's part of the table."""
         begin = next(entry.offset for entry in spec.entries if entry.name == "given")
         size = self.net.given[0].numel()
@@ -337,14 +338,14 @@ class Columns:
         return tuple(Layer(ranges, 1.0) for ranges in tables)
 
 
-def _joint(net: nn.Module) -> Joint:
+def _joint(net: nn.Module) -> JointModel:
     """Return the joint model, unwrapping a proxy."""
-    joint = net if isinstance(net, Joint) else net.net
-    assert isinstance(joint, Joint)
+    joint = net if isinstance(net, JointModel) else net.net
+    assert isinstance(joint, JointModel)
     return joint
 
 
-def _asked(net: nn.Module, batch: Any) -> nn.Module:
+def _with_rows(net: nn.Module, batch: Any) -> nn.Module:
     """Tell the model which rows come next."""
     _joint(net).rows = batch[0]
     return net
@@ -353,7 +354,7 @@ def _asked(net: nn.Module, batch: Any) -> nn.Module:
 def _tensors(task: Task, cfg: Any, split: str) -> tuple[Tensor, ...]:
     tensors = tensors_of(load(task, cfg, split))
     if tensors is None or task.collate is not None or len(tensors) < 2:
-        raise _closed(task, "its data is not a table of labelled rows")
+        raise _unsplittable(task, "its data is not a table of labelled rows")
     return tensors
 
 
@@ -361,7 +362,7 @@ def _widths(task: Task, cfg: Any, values: Tensor) -> Sequence[int]:
     return [1] * values.shape[-1] if task.features is None else task.features(cfg)
 
 
-def _closed(task: Task, why: str) -> ManifestError:
+def _unsplittable(task: Task, why: str) -> ManifestError:
     return ManifestError(
         f"the task {task.name} cannot be divided by columns: {why}",
         "choose another task, or `mode=horizontal`",

@@ -5,8 +5,8 @@ import time
 
 import numpy as np
 
-from p2ptrain.cli.bench.transfer import Silent
-from p2ptrain.daemon.ring_allreduce import Place, average
+from p2ptrain.cli.bench.transfer import IgnoreEvents
+from p2ptrain.daemon.ring_allreduce import RingPosition, average
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import Issuer, Root
@@ -36,14 +36,14 @@ async def _take_part(
     identity: Identity, issuer: Issuer, group: tuple[PeerId, ...], rank: int, numbers: int, rounds: int
 ) -> list[float]:
     membership = issuer.certify(identity.peer, Role.MEMBER, rank, wall_clock())
-    transport = Transport(identity, membership, Silent(), allow=is_dialable)
+    transport = Transport(identity, membership, IgnoreEvents(), allow=is_dialable)
     await transport.start(ADDRESSES[rank], PORT)
     transport.learn(group[1 - rank], [f"{ADDRESSES[1 - rank]}:{PORT}"])
     weights = np.random.default_rng(rank).standard_normal(numbers, dtype=np.float32)
     times = []
     for number in range(rounds):
         began = time.perf_counter()
-        await average(transport.flows, Place(group, rank, f"{number:032x}", TIMEOUT_S), weights, 1.0)
+        await average(transport.streams, RingPosition(group, rank, f"{number:032x}", TIMEOUT_S), weights, 1.0)
         times.append(time.perf_counter() - began)
     await transport.close()
     return times

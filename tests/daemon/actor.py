@@ -44,13 +44,15 @@ def main(act: str) -> int:
     while (command := hear()) is not None:
         if isinstance(command, messages.Quit):
             return 0 if act != "clings" else Event().wait(60) or 1
-        if isinstance(command, messages.Accept) and act in ("dies", "leaves a helper"):
+        if isinstance(command, messages.CheckBlob) and act in ("dies", "leaves a helper"):
             os.kill(os.getpid(), signal.SIGKILL)
-        if isinstance(command, messages.Accept):
+        if isinstance(command, messages.CheckBlob):
             good = command.blob.startswith("0")
             say(
                 messages.frame(
-                    messages.Accepted(command.blob) if good else messages.Refused(command.blob, "not finite")
+                    messages.BlobAccepted(command.blob)
+                    if good
+                    else messages.BlobRefused(command.blob, "not finite")
                 )
             )
     return 0

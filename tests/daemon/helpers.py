@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 import psutil
 
-from p2ptrain.cli.local_swarm import Member
+from p2ptrain.cli.local_swarm import LocalDaemon
 from p2ptrain.cli.main import main
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
@@ -104,7 +104,7 @@ def end_all(mark: object) -> None:
     until(kill, "killed processes live on")
 
 
-class Home(Member):
+class Home(LocalDaemon):
     """A daemon as the demo has them, and what tests do to it besides."""
 
     def __init__(self, home: Path) -> None:
@@ -250,7 +250,7 @@ class Pulse(Thread):
     with other tests is nothing that a daemon could do better.
     """
 
-    def __init__(self, *members: Member) -> None:
+    def __init__(self, *members: LocalDaemon) -> None:
         super().__init__(daemon=True)
         self._paces = {member: Pace() for member in members}
         self._over = Event()
@@ -263,11 +263,11 @@ class Pulse(Thread):
         self._over.set()
         self.join()
 
-    def longest_s(self, member: Member) -> float:
+    def longest_s(self, member: LocalDaemon) -> float:
         """Seconds without a step, but for those in which the computer was busy."""
         return self._paces[member].longest_s
 
-    def longest_wall_s(self, member: Member) -> float:
+    def longest_wall_s(self, member: LocalDaemon) -> float:
         """Seconds without a step."""
         return self._paces[member].longest_wall_s
 
@@ -276,7 +276,7 @@ class Pulse(Thread):
             for member, pace in self._paces.items():
                 self._look(member, pace)
 
-    def _look(self, member: Member, pace: Pace) -> None:
+    def _look(self, member: LocalDaemon, pace: Pace) -> None:
         try:
             status = Client(member.home / "control.json").status()
         except ControlError:

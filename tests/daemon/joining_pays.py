@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from p2ptrain.cli.local_swarm import CONFIG, Member
+from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon
 from p2ptrain.control import formatting
 from p2ptrain.daemon.journal import events
 from p2ptrain.protocol.inputs import Trained, TrainerReady
@@ -22,7 +22,9 @@ def swarm(count, *words, limits=""):
     """Found a swarm; its members begin at the same moment."""
     config = CONFIG.replace("[limits]", f"map_port = false\n[limits]\n{limits}")
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
-        first, *others = members = [Member(Path(folder) / str(number), config) for number in range(count)]
+        first, *others = members = [
+            LocalDaemon(Path(folder) / str(number), config) for number in range(count)
+        ]
         for member in members:
             stack.callback(member.stop)
         first.command("swarm", "create", *words)

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import psutil
 
-from p2ptrain.cli.local_swarm import CONFIG, Member
+from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon
 from tests.daemon.joining_pays import LOOSE, wait
 
 HOUSE = CONFIG.replace("[limits]", 'map_port = false\n[limits]\nupload = "20Mbit"')
@@ -40,7 +40,7 @@ def train(text, count, steps, kill, words):
     """Each member has its own share of TEXT, and 20 Mbit/s; WORDS are for `swarm create`."""
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
         deal(text.read_text(encoding="utf-8"), folder := Path(name), count)
-        first, *others = members = [Member(folder / str(at), HOUSE) for at in range(count)]
+        first, *others = members = [LocalDaemon(folder / str(at), HOUSE) for at in range(count)]
         for member in members:
             stack.callback(member.stop)
         # The tokeniser is made of all the data, so that losses of different runs can be compared.
@@ -71,7 +71,7 @@ def train(text, count, steps, kill, words):
 def begin(text, words):
     """Seconds to the first step on a TEXT that is not in the cache, and the trainer's memory 30 s later."""
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
-        member, began = Member(Path(name, "home"), HOUSE), time.monotonic()
+        member, began = LocalDaemon(Path(name, "home"), HOUSE), time.monotonic()
         stack.callback(member.stop)
         member.start("start", "--task=text", f"--data={text}", *words)
         wait([member], lambda one: one.step)

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.daemon.backup import KEPT
+from p2ptrain.daemon.backup import SWARM_FILES
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import Home
 
@@ -36,7 +36,7 @@ def test_a_backup_does_not_grow_with_what_was_learned(founder: Home, tmp_path: P
     (founder.folder.checkpoint / "state").write_bytes(bytes(100))
     founder.call("identity", "backup", tmp_path / "backup")
     with zipfile.ZipFile(tmp_path / "backup") as archive:
-        assert {name.rpartition("/")[2] for name in archive.namelist()} <= {"identity.pem", *KEPT}
+        assert {name.rpartition("/")[2] for name in archive.namelist()} <= {"identity.pem", *SWARM_FILES}
 
 
 def test_a_file_that_is_there_is_kept(founder: Home, tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from p2ptrain.cli.bench.plain_loop import Built, Loop, Stretch, Work
 from p2ptrain.cli.bench.training import BATCHES, NETS, TASK, Window, Workload, _pace, _windows
-from p2ptrain.cli.local_swarm import Member
+from p2ptrain.cli.local_swarm import LocalDaemon
 from p2ptrain.cli.options import parse_settings
 from p2ptrain.daemon.journal import Header, Journal, events
 from p2ptrain.daemon.swarms import Swarms
@@ -34,7 +34,7 @@ TOLD: Told = [
 ]
 
 
-def member(home: Home, told: Told) -> Member:
+def member(home: Home, told: Told) -> LocalDaemon:
     """A member that lived through this."""
     home.found(task="digits")
     folder = Swarms(home.home / "swarms").find(None)
@@ -45,7 +45,7 @@ def member(home: Home, told: Told) -> Member:
         journal.record(now, event, [])
     journal.close()
     assert [now for now, _ in events(folder.journal)] == [now for now, _ in told]
-    one = Member.__new__(Member)
+    one = LocalDaemon.__new__(LocalDaemon)
     one.home = home.home
     return one
 

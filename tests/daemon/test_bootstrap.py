@@ -6,13 +6,13 @@ from pathlib import Path
 import psutil
 import pytest
 
-from p2ptrain.daemon.invites import doors
+from p2ptrain.daemon.invites import entry_points
 from p2ptrain.daemon.swarms import SwarmFolder
-from p2ptrain.net.members.invite import Door, decode_invite
+from p2ptrain.net.members.invite import EntryPoint, decode_invite
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.messages import Contact
-from p2ptrain.protocol.signed_envelope import Codec, Sealer
+from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
 from p2ptrain.protocol.types import PeerId, peer_from_text
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import PACED, Home, free_port, until
@@ -27,7 +27,7 @@ def peer_of(home: Home) -> PeerId:
 
 def asked_first(invite: str) -> list[PeerId]:
     """Whom the holder of an invite asks, in that order."""
-    return list(dict.fromkeys(door.peer for door in decode_invite(invite).doors))
+    return list(dict.fromkeys(door.peer for door in decode_invite(invite).entry_points))
 
 
 def serve(founder: Home, bootstrap: Home, *words: str, role: str = "issuer") -> None:
@@ -168,7 +168,7 @@ def test_address_and_port_are_told_to_the_others(home: Home) -> None:
     home.start("bootstrap", "--listen", "127.0.0.2")
     port = home.folder.record().port
     assert home.now().addresses == (f"127.0.0.2:{port}",)
-    assert [door.host for door in decode_invite(home.invite()).doors] == ["127.0.0.2"]
+    assert [door.host for door in decode_invite(home.invite()).entry_points] == ["127.0.0.2"]
     assert home.terminate() == 0
     other = free_port()
     home.start("bootstrap", "--port", str(other))
@@ -181,7 +181,7 @@ def test_an_address_that_the_computer_does_not_know_is_named_first(home: Home) -
     home.start("bootstrap", "--address", "203.0.114.7:7070")
     port = home.folder.record().port
     assert home.now().addresses == ("203.0.114.7:7070", f"127.0.0.1:{port}")
-    assert decode_invite(home.invite()).doors[0].host == "203.0.114.7"
+    assert decode_invite(home.invite()).entry_points[0].host == "203.0.114.7"
 
 
 def test_it_goes_on_in_the_background(home: Home) -> None:
@@ -225,7 +225,7 @@ def deputy(folder: SwarmFolder, *addresses: str, trains: bool = False) -> PeerId
     certificate = root.delegate(identity.peer, wall_clock())
     folder.decide(lambda state: state.delegate(certificate))
     chain = admission.enroll(identity.peer, Role.ISSUER).chain
-    contact = Sealer(identity, folder.swarm, Codec(), 1).seal(Contact(chain, addresses, trains=trains))
+    contact = Sealer(identity, folder.swarm, MessageCodec(), 1).seal(Contact(chain, addresses, trains=trains))
     folder.save_contacts({PeerId(raw[:32]): raw for raw in folder.contacts()} | {identity.peer: contact.raw})
     return identity.peer
 
@@ -236,10 +236,10 @@ def test_every_issuer_has_a_door_before_any_has_two(home: Home) -> None:
     many = [f"192.168.1.{n}:7070" for n in range(1, 6)]
     one = deputy(folder, *many, "203.0.114.1:7070")
     other = deputy(folder, *many, trains=True)
-    found = doors(folder, here, [*many, "203.0.114.2:7070"])
+    found = entry_points(folder, here, [*many, "203.0.114.2:7070"])
     assert len(found) == 8
     assert list(dict.fromkeys(door.peer for door in found)) == [one, here, other]
-    assert found[0] == Door("203.0.114.1", 7070, one), "the whole internet can use it"
+    assert found[0] == EntryPoint("203.0.114.1", 7070, one), "the whole internet can use it"
     assert [sum(door.peer == peer for door in found) for peer in (one, here, other)] == [3, 3, 2]
 
 
@@ -247,7 +247,7 @@ def test_nine_bootstraps_do_not_fit_and_eight_do(home: Home) -> None:
     home.found(task="digits")
     for number in range(1, 10):
         deputy(home.folder, f"203.0.114.{number}:7070")
-    found = doors(home.folder, PeerId(bytes(32)), ["192.168.1.1:7070"])
+    found = entry_points(home.folder, PeerId(bytes(32)), ["192.168.1.1:7070"])
     assert len({door.peer for door in found}) == len(found) == 8
 
 
@@ -257,5 +257,5 @@ def test_who_is_away_or_behind_a_relay_comes_last(home: Home) -> None:
     away = deputy(folder, "203.0.114.1:7070")
     called = deputy(folder, "192.168.1.1:7070", "via:" + "a" * 52)
     there = deputy(folder, "203.0.114.2:7070")
-    found = doors(folder, here, ["192.168.1.1:7070"], absent=[away])
+    found = entry_points(folder, here, ["192.168.1.1:7070"], absent=[away])
     assert [door.peer for door in found] == [there, here, called, away]

@@ -7,11 +7,11 @@ import msgspec
 import pytest
 
 from p2ptrain.cli.options import settings_of, with_steps
-from p2ptrain.node.node import Setup
+from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim import scenario
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.scenario import Summary
+from p2ptrain.sim.scenario import SimSummary
 from p2ptrain.sim.trainer import Learner
 from tests.daemon.helpers import p2ptrain
 
@@ -52,7 +52,7 @@ def test_the_same_seed_is_the_same_run() -> None:
 def test_the_answer_for_programs_has_the_documented_keys(tmp_path: Path) -> None:
     run = p2ptrain(*TOY, "--seed", "7", "--json")
     assert set(run.json) >= KEYS
-    assert set(run.json) == {"schema", *(field.name for field in msgspec.structs.fields(Summary))}
+    assert set(run.json) == {"schema", *(field.name for field in msgspec.structs.fields(SimSummary))}
     assert (run.json["seed"], run.json["peers"], run.json["virtual_s"]) == (7, 5, 10.0)
     assert run.json["accuracy"] is run.json["alone_accuracy"] is None
     assert p2ptrain(*TOY, "--seed", "7", "--json", tmp_path / "run.json").out == ""
@@ -68,13 +68,13 @@ def test_a_real_task_has_accuracies_together_and_alone() -> None:
 
 
 def test_who_was_slow_is_compared_with_itself_after_as_many_steps(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked, live_alone = [], scenario.live_alone
+    asked, live_alone = [], scenario.run_alone
 
-    def noted(setup: Setup, learner: Learner, steps: int) -> Host:
+    def noted(setup: NodeSetup, learner: Learner, steps: int) -> Host:
         asked.append(steps)
         return live_alone(setup, learner, steps)
 
-    monkeypatch.setattr(scenario, "live_alone", noted)
+    monkeypatch.setattr(scenario, "run_alone", noted)
     world = ["--peers", "2", "--slow", "100%", "--step-time", "1s", "--for", "60s"]
     assert p2ptrain("simulate", "toy", *world).code == 0
     assert len(asked) == 2

@@ -7,17 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.daemon.contacts import SAVE_EVERY_S, ContactBook, meet_in_time
+from p2ptrain.daemon.contacts import SAVE_EVERY_S, ContactBook, connect_when_clock_is_set
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.signed_envelope import Codec, Opener
+from p2ptrain.protocol.signed_envelope import MessageCodec, Opener
 from p2ptrain.sim.host import SWARM, SimVerifier
 from tests.helpers import peer
 from tests.net.virtual import run
 
 
 def book_in(path: Path) -> ContactBook:
-    return ContactBook(SwarmFolder(path), Opener(SimVerifier(), SWARM, Codec()))
+    return ContactBook(SwarmFolder(path), Opener(SimVerifier(), SWARM, MessageCodec()))
 
 
 def test_members_are_noted_again_when_the_disk_has_room_again(tmp_path: Path) -> None:
@@ -90,8 +90,8 @@ def test_members_are_met_when_the_clock_is_set_right_and_somebody_is_there() -> 
         tried.append(asyncio.get_running_loop().time())
         return len(tried) == 3
 
-    run(meet_in_time(begins, meet, clock))
+    run(connect_when_clock_is_set(begins, meet, clock))
     assert tried == [70, 80, 90]
     tried.clear()
-    run(meet_in_time(datetime.fromtimestamp(0, UTC), meet, clock))
+    run(connect_when_clock_is_set(datetime.fromtimestamp(0, UTC), meet, clock))
     assert tried == []

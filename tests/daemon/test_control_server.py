@@ -23,7 +23,7 @@ from p2ptrain.control.api import Done, Endpoint, Frame, PauseCommand, Status, St
 from p2ptrain.control.client import Client
 from p2ptrain.control.routes import ROUTES, WATCH, Route
 from p2ptrain.daemon import control_server
-from p2ptrain.daemon.commands import Commands
+from p2ptrain.daemon.commands import DaemonCommands
 from p2ptrain.daemon.control_server import BODY_BYTES_MAX, STRANGERS_MAX, ControlServer
 from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import ControlError
@@ -147,7 +147,7 @@ async def refuses(door: Door, token: str) -> None:
 
 @pytest.mark.parametrize("route", ROUTES, ids=[route.name for route in ROUTES])
 def test_the_daemon_does_what_a_route_promises(route: Route[Any]) -> None:
-    method = getattr(Commands, route.name)
+    method = getattr(DaemonCommands, route.name)
     hints = get_type_hints(method)
     if route is WATCH:
         assert hints == {"every_s": float, "return": AsyncGenerator[Frame, None]}

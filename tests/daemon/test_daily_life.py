@@ -12,7 +12,7 @@ import click
 import pytest
 
 from p2ptrain.cli import join, update
-from p2ptrain.daemon.logs import Brief
+from p2ptrain.daemon.logs import ConsoleFormatter
 from p2ptrain.net.members.invite import decode_invite
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.validation import Rate
@@ -167,7 +167,7 @@ def test_the_terminal_gets_sentences():
     record = logging.makeLogRecord(
         {"msg": "%s", "args": ("peer_up peer=k3f7",), "sentence": "Ana is 100% up"}
     )
-    assert Brief("%(message)s").format(record) == "Ana is 100% up"
+    assert ConsoleFormatter("%(message)s").format(record) == "Ana is 100% up"
 
 
 @pytest.mark.parametrize(

@@ -32,7 +32,7 @@ def test_a_deputy_admits_and_renews_while_the_founder_is_off(homes: MakeHome) ->
     until(founder.folder.contacts, "the founder does not note the deputy's address")
     founder.kill()
     invite = founder.invite()
-    assert deputy.now().peer in {peer_text(door.peer) for door in decode_invite(invite).doors}
+    assert deputy.now().peer in {peer_text(door.peer) for door in decode_invite(invite).entry_points}
     said = guest.join(invite)
     assert said.code == 0, said.err
     member = guest.folder.membership().member

@@ -15,21 +15,21 @@ import click
 import msgspec
 import pytest
 
-from p2ptrain.cli.doctor import GLYPHS, show
+from p2ptrain.cli.doctor import GLYPHS, format_finding
 from p2ptrain.control.api import Finding
 from p2ptrain.daemon import doctor
-from p2ptrain.daemon.config import Network
-from p2ptrain.daemon.doctor import computer, hide, network
+from p2ptrain.daemon.config import NetworkSettings
+from p2ptrain.daemon.doctor import computer, network, redact
 from p2ptrain.daemon.doctor import gpu as graphics
 from p2ptrain.daemon.doctor import gpu as probing
-from p2ptrain.daemon.doctor.gpu import Cards, Probing
+from p2ptrain.daemon.doctor.gpu import GraphicsCards, TorchProbe
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.lan.interfaces import Interface
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.trainer.process.hardware import Equipment, Gpu, Stage, Wanted
+from p2ptrain.trainer.process.hardware import GpuInfo, ProbeRequest, ProbeResult, ProbeStage
 from tests.daemon.helpers import Home
 from tests.daemon.test_cli_imports import loaded
 
@@ -37,8 +37,8 @@ needs_root = pytest.mark.skipif(
     sys.platform != "linux" or os.geteuid() != 0, reason="mounts a full disk: needs Linux and root"
 )
 CPU = "CPU, 2 threads"
-WITHOUT = Equipment(Stage.DATA, "2.13.0+cpu", chosen=CPU)
-CUDA = Equipment(Stage.DATA, "2.13.0", cuda="12.8", chosen=CPU)
+WITHOUT = ProbeResult(ProbeStage.DATA, "2.13.0+cpu", chosen=CPU)
+CUDA = ProbeResult(ProbeStage.DATA, "2.13.0", cuda="12.8", chosen=CPU)
 
 
 @pytest.fixture(autouse=True)
@@ -52,7 +52,7 @@ def without_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     """For what has nothing to do with torch: say at once what it would."""
     said = msgspec.json.encode(WITHOUT).decode()
     monkeypatch.setattr(
-        doctor, "Probing", partial(Probing, command=(sys.executable, "-c", f"print({said!r})"))
+        doctor, "TorchProbe", partial(TorchProbe, command=(sys.executable, "-c", f"print({said!r})"))
     )
 
 
@@ -117,46 +117,52 @@ def test_a_home_that_is_no_folder_is_a_failure(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("cards", "found", "state", "seen", "repair"),
     [
-        (Cards(), WITHOUT, "ok", "none found", ""),
+        (GraphicsCards(), WITHOUT, "ok", "none found", ""),
         (
-            Cards(nvidia=True, driver="550.54", cuda="12.4"),
+            GraphicsCards(nvidia=True, driver="550.54", cuda="12.4"),
             WITHOUT,
             "failure",
             "for CPUs only",
             "--torch-backend auto",
         ),
-        (Cards(nvidia=True), CUDA, "failure", "without its driver", "install NVIDIA's driver"),
+        (GraphicsCards(nvidia=True), CUDA, "failure", "without its driver", "install NVIDIA's driver"),
         (
-            Cards(nvidia=True, driver="470.9", cuda="11.4"),
+            GraphicsCards(nvidia=True, driver="470.9", cuda="11.4"),
             CUDA,
             "failure",
             "knows CUDA 11.4",
             "update the driver",
         ),
-        (Cards(nvidia=True, driver="550.54", cuda="12.4"), CUDA, "failure", "cannot be used", "nvidia-smi"),
-        (Cards(amd=True), WITHOUT, "warning", "without ROCm", "--torch-backend auto"),
-        (Cards(amd=True), msgspec.structs.replace(WITHOUT, hip="6.4"), "ok", "none found", ""),
+        (
+            GraphicsCards(nvidia=True, driver="550.54", cuda="12.4"),
+            CUDA,
+            "failure",
+            "cannot be used",
+            "nvidia-smi",
+        ),
+        (GraphicsCards(amd=True), WITHOUT, "warning", "without ROCm", "--torch-backend auto"),
+        (GraphicsCards(amd=True), msgspec.structs.replace(WITHOUT, hip="6.4"), "ok", "none found", ""),
     ],
 )
 def test_a_card_that_torch_does_not_use_is_told_with_the_command(
-    cards: Cards, found: Equipment, state: str, seen: str, repair: str
+    cards: GraphicsCards, found: ProbeResult, state: str, seen: str, repair: str
 ) -> None:
     finding = graphics.gpu(cards, found)
     assert (finding.state, seen in finding.seen, repair in finding.repair) == (state, True, True)
 
 
 def test_a_card_at_work_a_full_one_and_a_broken_one() -> None:
-    def using(gpu: Gpu, wanted: str = "auto") -> Finding:
+    def using(gpu: GpuInfo, wanted: str = "auto") -> Finding:
         found = msgspec.structs.replace(CUDA, gpus=(gpu,), chosen="RTX 3060, 12 GiB")
-        return graphics.gpu(Cards(True, False, "550.54", "12.4"), found, wanted)
+        return graphics.gpu(GraphicsCards(True, False, "550.54", "12.4"), found, wanted)
 
-    assert "11.0 GiB free" in using(Gpu("RTX 3060", 12 * GIB, 11 * GIB)).seen
-    is_bad(using(Gpu("RTX 3060", 12 * GIB, GIB - 1)), "warning", "1.0 GiB free", "other programs")
-    too_new = Gpu("RTX 9090", trouble="no kernel image is available for execution on the device")
+    assert "11.0 GiB free" in using(GpuInfo("RTX 3060", 12 * GIB, 11 * GIB)).seen
+    is_bad(using(GpuInfo("RTX 3060", 12 * GIB, GIB - 1)), "warning", "1.0 GiB free", "other programs")
+    too_new = GpuInfo("RTX 9090", trouble="no kernel image is available for execution on the device")
     is_bad(using(too_new), "failure", "no kernel image", "--torch-backend auto")
     assert using(too_new, "cpu").state == "ok"
     missing = msgspec.structs.replace(CUDA, chosen="", trouble="the device `cuda:1` is not here")
-    is_bad(graphics.gpu(Cards(), missing, "cuda:1"), "failure", "cuda:1", "[training]")
+    is_bad(graphics.gpu(GraphicsCards(), missing, "cuda:1"), "failure", "cuda:1", "[training]")
 
 
 def test_the_command_is_that_of_the_installation() -> None:
@@ -183,8 +189,8 @@ def test_a_card_that_torch_cannot_use_is_noticed_without_torch(
     built: str, idle: bool, tmp_path: Path
 ) -> None:
     (tmp_path / "version.py").write_text(built)
-    assert graphics.is_left_idle(Cards(nvidia=True), tmp_path) is idle
-    assert not graphics.is_left_idle(Cards(amd=True), tmp_path)
+    assert graphics.is_left_idle(GraphicsCards(nvidia=True), tmp_path) is idle
+    assert not graphics.is_left_idle(GraphicsCards(amd=True), tmp_path)
 
 
 @pytest.mark.skipif(os.name != "posix", reason="a script as nvidia-smi")
@@ -204,22 +210,22 @@ def test_the_system_is_asked_for_cards_and_a_driver_that_hangs_is_left_alone(
         assert (found.nvidia, found.amd, found.driver) == (True, False, driver)
     (card / "class").write_text("0x020000\n")
     (tmp_path / "kfd").touch()
-    assert graphics.find_cards(tmp_path / "pci", tmp_path / "kfd") == Cards(amd=True)
+    assert graphics.find_cards(tmp_path / "pci", tmp_path / "kfd") == GraphicsCards(amd=True)
 
 
 # -- torch, the task and its data, in a process of their own ---------------------------------------
 
 
-def probe(task: str = "", **environment: str) -> Equipment:
+def probe(task: str = "", **environment: str) -> ProbeResult:
     with pytest.MonkeyPatch.context() as patch:
         for name, value in environment.items():
             patch.setenv(name, value)
-        return Probing(Wanted("cpu", task)).finish()
+        return TorchProbe(ProbeRequest("cpu", task)).finish()
 
 
 def test_torch_a_task_and_its_data_are_looked_at() -> None:
     found = probe("digits")
-    assert (found.stage, found.chosen.startswith("CPU"), found.examples) == (Stage.DATA, True, 1437)
+    assert (found.stage, found.chosen.startswith("CPU"), found.examples) == (ProbeStage.DATA, True, 1437)
     manifest = Manifest(name="x", task="digits")
     assert computer.task(manifest, found).state == computer.data(manifest, found).state == "ok"
     newer = computer.task(Manifest(name="x", task="digits", task_version="2"), found)
@@ -229,7 +235,7 @@ def test_torch_a_task_and_its_data_are_looked_at() -> None:
 def test_a_torch_that_cannot_be_imported_is_a_failure(tmp_path: Path) -> None:
     (tmp_path / "torch.py").write_text("raise ImportError('libcudart.so.12: cannot open shared object file')")
     found = probe("digits", PYTHONPATH=str(tmp_path))
-    is_bad(graphics.gpu(Cards(), found), "failure", "libcudart.so.12", "reinstall")
+    is_bad(graphics.gpu(GraphicsCards(), found), "failure", "libcudart.so.12", "reinstall")
     assert computer.task(Manifest(name="x", task="digits"), found).state == "skipped"
 
 
@@ -248,14 +254,14 @@ def test_a_task_that_is_not_here_and_one_without_data_are_failures(tmp_path: Pat
 
 def test_who_hangs_is_given_up_and_what_was_found_before_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(probing, "PATIENCE_S", 1.0)
-    line = msgspec.json.encode(Equipment(Stage.TASK, "2.13.0", chosen=CPU, task_version="1")).decode()
+    line = msgspec.json.encode(ProbeResult(ProbeStage.TASK, "2.13.0", chosen=CPU, task_version="1")).decode()
     hanging = f"import time; print({line!r}, flush=True); time.sleep(60)"
-    found = Probing(Wanted(), (sys.executable, "-c", hanging)).finish()
+    found = TorchProbe(ProbeRequest(), (sys.executable, "-c", hanging)).finish()
     manifest = Manifest(name="x", task="x")
     assert computer.task(manifest, found).state == "ok"
     assert computer.data(manifest, found).state == "skipped"
-    silent = Probing(Wanted(), (sys.executable, "-c", "import time; time.sleep(60)")).finish()
-    assert graphics.gpu(Cards(), silent).state == "skipped"
+    silent = TorchProbe(ProbeRequest(), (sys.executable, "-c", "import time; time.sleep(60)")).finish()
+    assert graphics.gpu(GraphicsCards(), silent).state == "skipped"
 
 
 # -- the owner's files -----------------------------------------------------------------------------
@@ -301,7 +307,7 @@ def test_wrong_settings_are_a_failure_and_count_as_none(
     path.write_text(text)
     finding, config = computer.settings(path)
     is_bad(finding, "failure", seen, repair)
-    assert config.network == Network()
+    assert config.network == NetworkSettings()
 
 
 # -- membership ------------------------------------------------------------------------------------
@@ -347,13 +353,18 @@ def test_a_damaged_swarm_is_a_failure_and_none_is_not(home: Home) -> None:
 def test_a_port_in_use_and_an_address_of_somebody_else_are_failures() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         number = taken.getsockname()[1]
-        here = Network(listen="127.0.0.1", port=number)
+        here = NetworkSettings(listen="127.0.0.1", port=number)
         is_bad(network.port(here, 0, ""), "failure", "in use by another program", "[network]")
-        assert network.port(Network(), 0, f"127.0.0.1:{number}").state == "ok"
+        assert network.port(NetworkSettings(), 0, f"127.0.0.1:{number}").state == "ok"
     assert network.port(here, 0, "").state == "ok"
-    assert network.port(Network(), 0, "").state == "ok"
-    is_bad(network.port(Network(), 0, f"127.0.0.1:{number}"), "failure", "does not answer there", "firewall")
-    elsewhere = Network(listen="203.0.113.77")
+    assert network.port(NetworkSettings(), 0, "").state == "ok"
+    is_bad(
+        network.port(NetworkSettings(), 0, f"127.0.0.1:{number}"),
+        "failure",
+        "does not answer there",
+        "firewall",
+    )
+    elsewhere = NetworkSettings(listen="203.0.113.77")
     is_bad(network.port(elsewhere, 5000, ""), "failure", "nothing can listen on 203.0.113.77", "`listen`")
 
 
@@ -368,24 +379,26 @@ def test_a_computer_without_a_way_out_is_told() -> None:
 def test_a_vpn_that_takes_everything_is_told_and_one_beside_it_is_not() -> None:
     here = (Interface("eth0", ("192.168.1.5",), ("192.168.1.0/24",)),)
     found = (
-        network.Line("docker0", ("172.17.0.1",)),
-        network.Line("eth0", ("192.168.1.5",)),
-        network.Line("wg0", ("10.8.0.2",)),
+        network.Adapter("docker0", ("172.17.0.1",)),
+        network.Adapter("eth0", ("192.168.1.5",)),
+        network.Adapter("wg0", ("10.8.0.2",)),
     )
-    through = network.networks(Network(), here, found, out="10.8.0.2")
+    through = network.networks(NetworkSettings(), here, found, out="10.8.0.2")
     is_bad(through, "warning", "everything leaves through the VPN wg0", "split tunnel")
-    beside = network.networks(Network(), here, found, out="192.168.1.5")
+    beside = network.networks(NetworkSettings(), here, found, out="192.168.1.5")
     assert (beside.state, beside.seen) == (
         "ok",
         "eth0 192.168.1.5; not searched, for containers: docker0; VPN beside it: wg0",
     )
-    assert network.networks(Network(), (), (), out="").seen == "no local network"
+    assert network.networks(NetworkSettings(), (), (), out="").seen == "no local network"
 
 
 def test_an_address_of_the_providers_own_network_is_seen_and_that_of_a_vpn_is_not() -> None:
-    assert network.carrier([network.Line("wwan0", ("fe80::1", "100.70.1.2"))]) == "100.70.1.2"
+    assert network.carrier([network.Adapter("wwan0", ("fe80::1", "100.70.1.2"))]) == "100.70.1.2"
     assert (
-        network.carrier([network.Line("tailscale0", ("100.70.1.2",)), network.Line("eth0", ("10.0.0.2",))])
+        network.carrier(
+            [network.Adapter("tailscale0", ("100.70.1.2",)), network.Adapter("eth0", ("10.0.0.2",))]
+        )
         == ""
     )
 
@@ -435,7 +448,7 @@ def test_the_command_line_itself_never_imports_torch(home: Home) -> None:
 def test_lines_fit_the_terminal_and_commands_stay_whole(width: int) -> None:
     command = "`uv pip install --python /usr/bin/python3 --torch-backend auto torch`"
     finding = Finding("gpu", "failure", "an NVIDIA card, but this torch is for CPUs only", command)
-    text = [click.unstyle(line) for line in show(finding, width)]
+    text = [click.unstyle(line) for line in format_finding(finding, width)]
     assert all(len(line) <= width for line in text)
     assert text[0].startswith("✖ failure  gpu")
     joined = " ".join(" ".join(text).split())
@@ -452,7 +465,7 @@ def test_lines_fit_the_terminal_and_commands_stay_whole(width: int) -> None:
     ],
 )
 def test_public_addresses_are_shortened_for_others(text: str, shown: str) -> None:
-    assert hide(text) == shown
+    assert redact(text) == shown
 
 
 @pytest.mark.usefixtures("without_torch")

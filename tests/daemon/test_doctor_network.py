@@ -17,12 +17,12 @@ from p2ptrain.control.api import Finding
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.doctor import reachability
 from p2ptrain.daemon.doctor.findings import skipped
-from p2ptrain.daemon.doctor.network import Surroundings, examine
-from p2ptrain.daemon.doctor.reachability import REPLACED_OFTEN, Signs, near_by, sort_out
+from p2ptrain.daemon.doctor.network import CheckupContext, examine
+from p2ptrain.daemon.doctor.reachability import REPLACED_OFTEN, CloneEvidence, classify, near_by
 from p2ptrain.net.addresses import Address
-from p2ptrain.net.reach.dial_back import Outcome, Seen
-from p2ptrain.net.router.portmap import BEHIND_ANOTHER_HINT, PortState
-from p2ptrain.net.speed_test import Speed
+from p2ptrain.net.reach.dial_back import DialBackOutcome, DialBackResult
+from p2ptrain.net.router.portmap import DOUBLE_NAT_HINT, PortState
+from p2ptrain.net.speed_test import LinkSpeed
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.types import PeerId
 from tests.daemon.conftest import MakeHome
@@ -38,20 +38,20 @@ FAR, FARTHER = "7.7.7.7", "8.8.8.8"
 HOME = "192.168.1.23"
 CLOSED = PortState(None, "the router opens no port", "switch on UPnP")
 OPENED = PortState(OURS, "the router opened 5.5.5.9:4001")
-BEHIND = PortState(None, "the router opens ports, but has a private address", BEHIND_ANOTHER_HINT)
+BEHIND = PortState(None, "the router opens ports, but has a private address", DOUBLE_NAT_HINT)
 
 
-def tries(*seen: Seen, at: str = FAR) -> reachability.Tries:
-    return sort_out(seen, near_by(["192.168.1.0/24"]), lambda _: at)
+def tries(*seen: DialBackResult, at: str = FAR) -> reachability.DialBackResults:
+    return classify(seen, near_by(["192.168.1.0/24"]), lambda _: at)
 
 
-def outside(*seen: Seen, at: str = FAR, router: PortState = CLOSED, relays: int = 0) -> Finding:
+def outside(*seen: DialBackResult, at: str = FAR, router: PortState = CLOSED, relays: int = 0) -> Finding:
     return reachability.outside(tries(*seen, at=at), 4001, HOME, router, relays)
 
 
-REACHED = Seen(ANNA, Outcome.REACHED, OURS, FAR)
-SILENT = Seen(BERT, Outcome.SILENT, OURS)
-NEARBY = Seen(ANNA, Outcome.REACHED, Address(HOME, 4001), "192.168.1.7")
+REACHED = DialBackResult(ANNA, DialBackOutcome.REACHED, OURS, FAR)
+SILENT = DialBackResult(BERT, DialBackOutcome.SILENT, OURS)
+NEARBY = DialBackResult(ANNA, DialBackOutcome.REACHED, Address(HOME, 4001), "192.168.1.7")
 
 # -- what follows from what members say ------------------------------------------------------------
 
@@ -59,21 +59,23 @@ NEARBY = Seen(ANNA, Outcome.REACHED, Address(HOME, 4001), "192.168.1.7")
 def test_who_is_reached_from_outside_needs_nothing() -> None:
     assert outside(REACHED).seen == "a member outside this network dialled 5.5.5.9:4001 and got through"
     assert outside(REACHED, SILENT).state == "ok"
-    assert "port 4001" in outside(REACHED, Seen(BERT, Outcome.SILENT, WRONG)).seen
+    assert "port 4001" in outside(REACHED, DialBackResult(BERT, DialBackOutcome.SILENT, WRONG)).seen
 
 
 @pytest.mark.parametrize(
     ("outcome", "seen", "repair"),
     [
-        (Outcome.SILENT, "nothing answers", f"forward TCP port 4001 to {HOME}"),
-        (Outcome.REFUSED, "refused", f"forward TCP port 4001 to {HOME}"),
-        (Outcome.NO_ROUTE, "no way", f"forward TCP port 4001 to {HOME}"),
-        (Outcome.STRANGER, "another p2ptrain", "set another `port`"),
-        (Outcome.NOT_TLS, "something else", "set another `port`"),
+        (DialBackOutcome.SILENT, "nothing answers", f"forward TCP port 4001 to {HOME}"),
+        (DialBackOutcome.REFUSED, "refused", f"forward TCP port 4001 to {HOME}"),
+        (DialBackOutcome.NO_ROUTE, "no way", f"forward TCP port 4001 to {HOME}"),
+        (DialBackOutcome.STRANGER, "another p2ptrain", "set another `port`"),
+        (DialBackOutcome.NOT_TLS, "something else", "set another `port`"),
     ],
 )
-def test_who_is_not_reached_reads_what_to_do_in_the_router(outcome: Outcome, seen: str, repair: str) -> None:
-    found = outside(Seen(ANNA, outcome, OURS), relays=2)
+def test_who_is_not_reached_reads_what_to_do_in_the_router(
+    outcome: DialBackOutcome, seen: str, repair: str
+) -> None:
+    found = outside(DialBackResult(ANNA, outcome, OURS), relays=2)
     is_bad(found, "warning", seen, repair)
     assert "works through 2 relays, slower" in found.seen
 
@@ -87,20 +89,25 @@ def test_the_repair_fits_to_what_the_router_says() -> None:
 
 def test_neighbours_say_something_of_the_firewall_and_nothing_of_the_outside() -> None:
     assert "only members on this network" in outside(NEARBY, at="192.168.1.7").seen
-    behind_a_wall = Seen(ANNA, Outcome.SILENT, Address(HOME, 4001))
+    behind_a_wall = DialBackResult(ANNA, DialBackOutcome.SILENT, Address(HOME, 4001))
     is_bad(outside(behind_a_wall, at="192.168.1.7"), "warning", "a member on this network", "firewall")
     assert outside(NEARBY, SILENT, at=FARTHER).state == "warning"
 
 
-@pytest.mark.parametrize("outcome", [Outcome.UNSEEN, Outcome.BUSY, Outcome.FORBIDDEN, Outcome.NO_ANSWER])
-def test_who_could_not_try_says_nothing(outcome: Outcome) -> None:
-    assert outside(Seen(ANNA, outcome)).state == "skipped"
+@pytest.mark.parametrize(
+    "outcome",
+    [DialBackOutcome.UNSEEN, DialBackOutcome.BUSY, DialBackOutcome.FORBIDDEN, DialBackOutcome.NO_ANSWER],
+)
+def test_who_could_not_try_says_nothing(outcome: DialBackOutcome) -> None:
+    assert outside(DialBackResult(ANNA, outcome)).state == "skipped"
     assert outside().state == "skipped"
 
 
 def test_clocks_are_compared_and_one_liar_raises_no_alarm() -> None:
     def clock(*offsets: float | None) -> Finding:
-        return reachability.clock([Seen(ANNA, Outcome.SILENT, offset_s=offset) for offset in offsets])
+        return reachability.clock(
+            [DialBackResult(ANNA, DialBackOutcome.SILENT, offset_s=offset) for offset in offsets]
+        )
 
     assert clock().state == clock(None).state == "skipped"
     assert clock(1.9).state == clock(-1.9).state == clock(3600.0, 0.1).state == "ok"
@@ -123,7 +130,7 @@ def test_shared_addresses_of_providers_are_recognised_in_three_ways() -> None:
         "ask the provider",
     )
     is_bad(reachability.provider(BEHIND, "", tries()), "warning", "second router", "ask the provider")
-    seen = Seen(ANNA, Outcome.SILENT, WRONG)
+    seen = DialBackResult(ANNA, DialBackOutcome.SILENT, WRONG)
     is_bad(
         reachability.provider(OPENED, "", tries(seen)), "warning", "members see 6.6.6.6", "ask the provider"
     )
@@ -148,10 +155,10 @@ def test_peers_that_are_missing_or_silent_are_told() -> None:
 
 
 def test_a_copy_of_the_key_is_told_by_each_of_its_signs() -> None:
-    assert reachability.copies(Signs(replaced=REPLACED_OFTEN - 1)).state == "ok"
-    is_bad(reachability.copies(Signs(replaced=REPLACED_OFTEN)), "warning", "5 times", "identity.pem")
-    is_bad(reachability.copies(Signs(signed=1)), "failure", "signs with a copy", "two identities")
-    is_bad(reachability.copies(Signs(twin=OURS)), "failure", "5.5.5.9:4001", "two identities")
+    assert reachability.copies(CloneEvidence(replaced=REPLACED_OFTEN - 1)).state == "ok"
+    is_bad(reachability.copies(CloneEvidence(replaced=REPLACED_OFTEN)), "warning", "5 times", "identity.pem")
+    is_bad(reachability.copies(CloneEvidence(signed=1)), "failure", "signs with a copy", "two identities")
+    is_bad(reachability.copies(CloneEvidence(twin=OURS)), "failure", "5.5.5.9:4001", "two identities")
 
 
 def test_the_local_network_and_the_speed() -> None:
@@ -159,7 +166,7 @@ def test_the_local_network_and_the_speed() -> None:
     assert "guest network" in reachability.lan("announced on eth0", True, 0).seen
     assert reachability.lan("announced on eth0", True, 2).seen == "announced on eth0"
     assert reachability.speed(None, "", "nobody").state == "skipped"
-    words = reachability.speed(Speed(125_000, 12_500_000, 2_000_000), "anna", "").seen
+    words = reachability.speed(LinkSpeed(125_000, 12_500_000, 2_000_000), "anna", "").seen
     assert words == "↑ 1.0 Mbit/s  ↓ 100 Mbit/s with anna, beside other traffic; 2.0 MB moved"
 
 
@@ -175,7 +182,7 @@ async def swarm() -> AsyncIterator[Swarm]:
 
 async def checkup(node: Node, router: PortState = CLOSED) -> tuple[Finding, ...]:
     lan = skipped("lan", "not searched")
-    found = await examine(Surroundings(node.transport, 2, lambda _: "anna", router, lan, Signs()))
+    found = await examine(CheckupContext(node.transport, 2, lambda _: "anna", router, lan, CloneEvidence()))
     return found.findings
 
 
@@ -188,7 +195,7 @@ async def test_alone_nothing_is_claimed(swarm: Swarm) -> None:
 async def test_an_owner_who_lets_no_weights_travel_still_gets_an_answer(swarm: Swarm) -> None:
     one, other = await swarm.pair()
     assert await one.dial(other)
-    one.transport.bound(0, 0, is_shut=True)
+    one.transport.bound(0, 0, is_blocked=True)
     found = of(await checkup(one), "speed")
     assert (found.state, found.seen) == ("skipped", "not measured: no weights may travel now")
 

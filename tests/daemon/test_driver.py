@@ -20,7 +20,7 @@ from p2ptrain.protocol.errors import (
 )
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import News
-from p2ptrain.protocol.signed_envelope import VERSION, Codec, Opener
+from p2ptrain.protocol.signed_envelope import VERSION, MessageCodec, Opener
 from p2ptrain.protocol.types import BlobId, PeerId, Ref
 from p2ptrain.sim.host import SWARM, SimVerifier
 from p2ptrain.swarm.reputation import REFUSE_S
@@ -311,7 +311,7 @@ async def test_a_peer_is_turned_away_for_a_while_and_not_when_it_is_welcome_agai
 
 def test_a_peer_of_another_version_is_told_apart_and_not_blamed(tmp_path: Path) -> None:
     scene = Scene(tmp_path, approve)
-    scene.driver._opener = Opener(SimVerifier(), SWARM, Codec())
+    scene.driver._opener = Opener(SimVerifier(), SWARM, MessageCodec())
     frame = bytearray(Author(2).reports(0.5).raw)
     for version, words in ((VERSION + 1, "1 peer with a newer p2ptrain"), (VERSION - 1, "too old")):
         frame[2] = version
@@ -330,7 +330,7 @@ def test_a_member_that_has_thousands_of_signatures_checked_is_turned_away(
     clock = 0.0
     monkeypatch.setattr(drivers, "now", lambda: clock)
     scene, mallory = Scene(tmp_path, approve), Author(2)
-    scene.driver._opener = Opener(SimVerifier(), SWARM, Codec())
+    scene.driver._opener = Opener(SimVerifier(), SWARM, MessageCodec())
 
     def tell(times: int, count: int = limits.REPORTS_PER_NEWS_MAX) -> None:
         for _ in range(times):

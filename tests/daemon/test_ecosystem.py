@@ -16,7 +16,7 @@ from p2ptrain import attach
 from p2ptrain.daemon.config import Config
 from p2ptrain.daemon.trainer import trainer_setup
 from p2ptrain.protocol import effects
-from p2ptrain.tasks.own_files.corpus import END_TOKEN, gather, train_tokenizer
+from p2ptrain.tasks.own_files.corpus import END_TOKEN, read_corpus, train_tokenizer
 from p2ptrain.trainer import export_formats, loop, swarm_files
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.libraries import require
@@ -46,7 +46,7 @@ def gpt2(tmp_path, story):
         vocab_size=290, n_positions=32, n_embd=32, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0
     )
     transformers.GPT2LMHeadModel(config).save_pretrained(folder)
-    inner = train_tokenizer(gather(story), 290)
+    inner = train_tokenizer(read_corpus(story), 290)
     transformers.PreTrainedTokenizerFast(tokenizer_object=inner, eos_token=END_TOKEN).save_pretrained(folder)
     (folder / "README.md").write_text("---\nlicense: mit\n---\n")
     return folder
@@ -172,7 +172,7 @@ def together(homes, name, *words):
 
 
 def start_of(home):
-    return swarm_files.Store(home.folder.files).path(home.folder.manifest().task_config["weights"])
+    return swarm_files.SwarmFileStore(home.folder.files).path(home.folder.manifest().task_config["weights"])
 
 
 @forks

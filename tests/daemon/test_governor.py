@@ -15,15 +15,15 @@ from p2ptrain.control.api import PauseCommand
 from p2ptrain.daemon.config import read_config
 from p2ptrain.daemon.resources import enforcer as module
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer
-from p2ptrain.daemon.resources.readings import Cpu, Gpu, Readings
+from p2ptrain.daemon.resources.readings import CpuReading, GpuReading, Readings
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.trainer.process import messages
 from tests.net.virtual import run
 
 FREE = Readings(screen_idle_s=3600.0, terminal_idle_s=inf, on_battery=False, charge=1.0, metered=False)
-CARD = messages.Device("cuda:0", "RTX 3060", "GPU-1")
-GPU = Gpu("cuda:0", "RTX 3060", busy=0.9, temperature_c=60.0, other="", other_busy=0.0)
+CARD = messages.DeviceInfo("cuda:0", "RTX 3060", "GPU-1")
+GPU = GpuReading("cuda:0", "RTX 3060", busy=0.9, temperature_c=60.0, other="", other_busy=0.0)
 GB = 10**9
 
 
@@ -31,7 +31,7 @@ class House:
     """A governor, its clock, and those who obey."""
 
     pid = 7
-    devices: tuple[messages.Device, ...] = ()
+    devices: tuple[messages.DeviceInfo, ...] = ()
     rests = is_loading = is_done = False
     thinned = 0
 
@@ -66,8 +66,8 @@ class House:
     def wake(self) -> None:
         self.rests = False
 
-    def bound(self, up: float, down: float, *, is_shut: bool) -> None:
-        self.caps = up, down, is_shut
+    def bound(self, up: float, down: float, *, is_blocked: bool) -> None:
+        self.caps = up, down, is_blocked
 
     def wait(self, seconds: float, readings: Readings = FREE) -> None:
         """Let time pass."""
@@ -90,7 +90,7 @@ class House:
     @property
     def duty(self) -> float:
         """What the trainer was told last."""
-        return next(told.duty for told in reversed(self.told) if isinstance(told, messages.Limits))
+        return next(told.duty for told in reversed(self.told) if isinstance(told, messages.SetLimits))
 
 
 Build = Callable[..., House]
@@ -164,7 +164,7 @@ def test_what_the_owner_allows_holds_nothing_back(
 def test_what_a_computer_does_not_say_stops_nothing_and_is_said(house: Build) -> None:
     home = house('[when]\nidle = "10m"\n[limits]\ncpu_temperature = 80')
     home.devices = (CARD,)
-    unknown = Readings(running=None, gpus=(Gpu("cuda:0", "RTX 3060"),))
+    unknown = Readings(running=None, gpus=(GpuReading("cuda:0", "RTX 3060"),))
     home.wait(600, unknown)
     assert home.works
     rules = home.governor.manners.rules
@@ -179,7 +179,7 @@ def test_it_works_less_while_somebody_sits_there(house: Build) -> None:
     home.wait(1)
     assert (home.duty, home.caps) == (0.8, (2e6, 0.0, False))
     home.wait(1, replace(FREE, screen_idle_s=3.0))
-    assert home.told[-1] == messages.Limits(duty=0.3, threads=2)
+    assert home.told[-1] == messages.SetLimits(duty=0.3, threads=2)
     assert home.caps == (5e5, 0.0, False)
     assert (home.works, home.reason) == (True, "in_use")
     home.wait(1, replace(FREE, screen_idle_s=61.0))
@@ -324,7 +324,7 @@ def test_heat_is_held_by_working_less(house: Build, hottest: float, least: float
 
 def test_what_stays_too_hot_rests(house: Build) -> None:
     home = house("[limits]\ncpu_temperature = 70")
-    hot, cool = (replace(FREE, cpu=Cpu(temperature_c=degrees)) for degrees in (100.0, 65.0))
+    hot, cool = (replace(FREE, cpu=CpuReading(temperature_c=degrees)) for degrees in (100.0, 65.0))
     home.wait(60, hot)
     assert (home.works, home.reason) == (False, "thermal")
     home.wait(5, cool)
@@ -336,7 +336,7 @@ def test_what_stays_too_hot_rests(house: Build) -> None:
 def test_the_heat_of_what_does_not_train_holds_nothing_back(house: Build) -> None:
     """While torch is loaded nobody knows yet that it will train on a GPU."""
     home = house("[limits]\ncpu_temperature = 70")
-    hot = replace(FREE, cpu=Cpu(temperature_c=90.0))
+    hot = replace(FREE, cpu=CpuReading(temperature_c=90.0))
     home.wait(5, hot)
     assert home.duty < 1
     home.devices = (CARD,)
@@ -360,7 +360,7 @@ class Faulty:
 async def test_without_eyes_nothing_works_until_they_are_back(
     house: Build, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "LOOK_EVERY_S", 0)
+    monkeypatch.setattr(module, "POLL_EVERY_S", 0)
     home = house()
     faulty = home.governor._senses = Faulty(module.MISSES_MAX)
     home.governor.start()
@@ -480,12 +480,12 @@ def test_the_line_is_measured(house: Build) -> None:
 def test_a_new_trainer_is_told_too_and_new_settings_count_at_once(house: Build) -> None:
     home = house("[limits]\nduty = 0.5")
     home.wait(3)
-    assert home.told == [messages.Limits(duty=0.5)]
+    assert home.told == [messages.SetLimits(duty=0.5)]
     home.pid = 8
     home.wait(3)
-    assert home.told == 2 * [messages.Limits(duty=0.5)]
+    assert home.told == 2 * [messages.SetLimits(duty=0.5)]
     home.governor.configure(read_config(b'[limits]\nduty = 0.9\ngpu_memory = "1GB"', "here"))
-    assert home.told[-1] == messages.Limits(duty=0.9, gpu_memory=GB)
+    assert home.told[-1] == messages.SetLimits(duty=0.9, gpu_memory=GB)
 
 
 def test_the_strictest_reason_is_given(house: Build) -> None:

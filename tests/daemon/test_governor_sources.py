@@ -15,16 +15,15 @@ from typing import Any
 import psutil
 import pytest
 
-from p2ptrain.daemon.config import When
+from p2ptrain.daemon.config import Conditions
 from p2ptrain.daemon.doctor import computer
 from p2ptrain.daemon.resources import sensors
-from p2ptrain.daemon.resources.sensors import ThisComputer, Wanted
+from p2ptrain.daemon.resources.sensors import SensorQuery, SystemSensors
 from p2ptrain.daemon.resources.sensors import systems as module
+from p2ptrain.daemon.resources.sensors.idle_time import X11, Wayland
 from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
-from p2ptrain.daemon.resources.sensors.systems import Holder, Linux, MacOS, Windows, run, this_system
-from p2ptrain.daemon.resources.sensors.wayland import Wayland
-from p2ptrain.daemon.resources.sensors.x11 import X11
-from p2ptrain.trainer.process.messages import Device
+from p2ptrain.daemon.resources.sensors.systems import Linux, MacOS, SleepInhibitor, Windows, run, this_system
+from p2ptrain.trainer.process.messages import DeviceInfo
 
 linux_only = pytest.mark.skipif(not Path("/proc").exists(), reason="this is not Linux")
 
@@ -34,9 +33,9 @@ linux_only = pytest.mark.skipif(not Path("/proc").exists(), reason="this is not 
 
 def test_this_computer_is_asked_and_either_says_or_does_not(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(bytes(100_000))
-    senses = ThisComputer(tmp_path)
+    senses = SystemSensors(tmp_path)
     for now in (0.0, 0.5, 100.0):
-        found = senses.read(Wanted(("no such program", Path(os.sys.executable).name)), now)  # type: ignore[attr-defined]
+        found = senses.read(SensorQuery(("no such program", Path(os.sys.executable).name)), now)  # type: ignore[attr-defined]
         assert found.screen_idle_s is None or found.screen_idle_s >= 0
         assert found.metered in (None, False, True)
         assert found.on_battery in (None, False, True)
@@ -81,7 +80,7 @@ def test_a_tool_that_is_not_here_or_fails_says_nothing() -> None:
 
 @linux_only
 def test_a_tool_keeps_the_computer_awake_until_it_is_released_or_this_process_ends() -> None:
-    holder = Holder("sh", "-c", "cat; exit 1")
+    holder = SleepInhibitor("sh", "-c", "cat; exit 1")
     assert [holder.hold(), holder.hold()] == ["", ""]
     held = [child for child in psutil.Process().children() if "cat; exit 1" in child.cmdline()]
     assert len(held) == 1
@@ -97,7 +96,7 @@ def test_a_tool_keeps_the_computer_awake_until_it_is_released_or_this_process_en
     ],
 )
 def test_a_tool_that_cannot_keep_the_computer_awake_says_why(command: tuple[str, ...], why: str) -> None:
-    holder = Holder(*command)
+    holder = SleepInhibitor(*command)
     while not holder.hold():  # it ends when it gets the time to
         pass
     assert holder.hold().startswith(why)
@@ -349,7 +348,7 @@ class Driver:
 
 OURS = "python", "python -m p2ptrain.trainer.process.worker"
 PROGRAMS = {7: OURS, 9: OURS, 8: ("game.exe", "game.exe --full")}
-CARD = Device("cuda:0", "RTX 3060", "GPU-1")
+CARD = DeviceInfo("cuda:0", "RTX 3060", "GPU-1")
 
 
 @pytest.mark.parametrize(
@@ -403,9 +402,9 @@ def test_a_driver_that_comes_later_is_found() -> None:
 
 
 def test_doctor_says_what_cannot_be_seen() -> None:
-    assert computer.use(When(), 120.0, inf).seen == "keyboard and mouse are seen: used 2 m ago"
-    assert computer.use(When(), None, inf).state == "skipped"
-    blind = computer.use(When(idle=600), None, inf)  # type: ignore[arg-type]
+    assert computer.use(Conditions(), 120.0, inf).seen == "keyboard and mouse are seen: used 2 m ago"
+    assert computer.use(Conditions(), None, inf).state == "skipped"
+    blind = computer.use(Conditions(idle=600), None, inf)  # type: ignore[arg-type]
     assert (blind.state, "not_while" in blind.repair) == ("warning", True)
     assert [computer.battery(read).state for read in ((None, None), (False, None), (True, 0.5))] == [
         "skipped",

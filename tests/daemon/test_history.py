@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.cli.logs import show, show_turns
+from p2ptrain.cli.logs import format_history, format_lineage
 from p2ptrain.control.api import Point, Sighting, Turn
 from p2ptrain.daemon import history
-from p2ptrain.daemon.history import DAMAGED, FILE, Entry, History, read, read_sightings, read_turns
-from p2ptrain.daemon.recorder import Meter
+from p2ptrain.daemon.history import DAMAGED, FILE, History, HistoryEntry, read, read_sightings, read_turns
+from p2ptrain.daemon.recorder import ProgressMeter
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fetch, Note, Publish, Train
 from p2ptrain.protocol.errors import ConfigError
@@ -24,14 +24,14 @@ from tests.daemon.helpers import Home, until
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(history, "GATHER_S", 0.001)
+    monkeypatch.setattr(history, "BATCH_S", 0.001)
 
 
 def point(step: int, **more: object) -> Point:
     return Point(time=1000.0 + step, boot=1, state="training", step=step, samples=32 * step, **more)
 
 
-def write(folder: Path, *points: Entry, points_max: int = history.POINTS_MAX) -> list[str]:
+def write(folder: Path, *points: HistoryEntry, points_max: int = history.POINTS_MAX) -> list[str]:
     said: list[str] = []
     writer = History(folder, said.append, points_max)
     for one in points:
@@ -190,7 +190,7 @@ class Journal:
 
 
 def test_the_loss_of_training_is_the_mean_since_the_last_point(home: Home) -> None:
-    meter, journal = Meter(1, Journal()), Journal()
+    meter, journal = ProgressMeter(1, Journal()), Journal()
     meter._journal = journal
     meter.record(0.0, inputs.TrainerReady(10, 320, 8, 64), [])
     meter.record(1.0, inputs.Trained(20, 640, 1.0, 1.0), [])
@@ -202,7 +202,7 @@ def test_the_loss_of_training_is_the_mean_since_the_last_point(home: Home) -> No
 
 
 def test_what_comes_from_others_counts_as_a_round() -> None:
-    meter, slot = Meter(1, Journal()), Slot(Ref("a"))
+    meter, slot = ProgressMeter(1, Journal()), Slot(Ref("a"))
     wishes = [
         Combine("mixed", OWN, ((1.0, OWN),)),
         Combine("try", slot, ((1.0, OWN),)),
@@ -215,7 +215,7 @@ def test_what_comes_from_others_counts_as_a_round() -> None:
 
 
 def test_time_goes_into_training_or_into_weights_of_others() -> None:
-    meter, blob = Meter(1, Journal()), BlobId(Ref("a" * 64))
+    meter, blob = ProgressMeter(1, Journal()), BlobId(Ref("a" * 64))
 
     def live(at: float, event: Input, *wishes: Effect) -> tuple[float, float]:
         meter.record(at, event, list(wishes))
@@ -235,7 +235,7 @@ def test_time_goes_into_training_or_into_weights_of_others() -> None:
 
 
 def test_what_strategies_note_of_descent_is_kept(tmp_path: Path) -> None:
-    meter = Meter(3, Journal())
+    meter = ProgressMeter(3, Journal())
     notes = [
         Note("restarted", {"step": 7, "loss": 0.5, "how": "fresh"}),
         Note("averaged", {"from": "abcd"}),
@@ -250,7 +250,7 @@ def test_what_strategies_note_of_descent_is_kept(tmp_path: Path) -> None:
     assert (first.step, first.how, first.parents) == (7, "fresh", "")
     assert second == Turn(time=100.0, boot=3, step=9, event="adopted", parents="abcd", loss=0.25)
     assert (last.step, last.parents, last.loss) == (20, "own, abcd, efgh", None)
-    shown = show_turns([first, second, last])
+    shown = format_lineage([first, second, last])
     assert "adopted" in shown
     assert "own, abcd, efgh" in shown
 
@@ -258,7 +258,7 @@ def test_what_strategies_note_of_descent_is_kept(tmp_path: Path) -> None:
 def test_a_loss_stands_beside_the_step_at_which_it_was_measured() -> None:
     """Points repeat it until the next one, which says nothing of their weights."""
     told = [point(50, accuracy=0.1, measured_step=0), point(400, accuracy=0.1, measured_step=0)]
-    rows = show([*told, point(450, accuracy=0.7, measured_step=450)]).splitlines()[1:]
+    rows = format_history([*told, point(450, accuracy=0.7, measured_step=450)]).splitlines()[1:]
     assert [("10.00 %" in row, "70.00 %" in row) for row in rows] == [
         (True, False),
         (False, False),

@@ -109,7 +109,7 @@ async def test_a_bootstrap_admits_members_while_the_founder_is_offline(lab: Lab,
     await founder.until(lambda s: outside in s.outside, "the dial-back failed")
     await asyncio.sleep(SAVE_EVERY_S + 1)  # `invite` reads the bootstrap's contact from disk
     invite = await invite_of(founder)
-    assert [door.host for door in invite.doors][:2] == [bootstrap.home.address, outside]
+    assert [door.host for door in invite.entry_points][:2] == [bootstrap.home.address, outside]
     await founder.stop()
     await guest.start("join", invite.encode(), "--yes", "--start")
     await guest.until(lambda s: paths(s, appointed.peer).startswith("direct"), "it does not join")

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2ptrain.control.schedule import Hours, is_within, marked, next_change, written
+from p2ptrain.control.schedule import Hours, from_week_hours, is_within, next_change, to_week_hours
 
 MONDAY = datetime(2026, 12, 14)
 
@@ -55,12 +55,12 @@ def test_when_that_changes() -> None:
     ],
 )
 def test_hours_that_were_marked_are_written_briefly(texts: list[str], again: list[str]) -> None:
-    assert written(marked([Hours.read(text) for text in texts])) == again
+    assert from_week_hours(to_week_hours([Hours.read(text) for text in texts])) == again
 
 
 @given(st.sets(st.integers(0, 167), min_size=1))
 def test_marked_hours_are_read_as_they_were_written(marks: set[int]) -> None:
-    assert marked([Hours.read(text) for text in written(marks)]) == marks
+    assert to_week_hours([Hours.read(text) for text in from_week_hours(marks)]) == marks
 
 
 @pytest.mark.parametrize(

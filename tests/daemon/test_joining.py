@@ -15,7 +15,7 @@ from p2ptrain import strategies
 from p2ptrain.cli.join import agree, keep
 from p2ptrain.daemon.home import find_home
 from p2ptrain.daemon.swarms import Swarms
-from p2ptrain.net.members.invite import Door, create_invite
+from p2ptrain.net.members.invite import EntryPoint, create_invite
 from p2ptrain.net.members.join import Welcome
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.manifest import Manifest
@@ -106,9 +106,9 @@ def test_an_invite_of_another_swarm_behind_the_same_door_is_refused(
     assert root is not None
     here = issuer.now()
     port = int(here.addresses[0].rpartition(":")[2])
-    door = Door("127.0.0.1", port, peer_from_text(here.peer))
+    door = EntryPoint("127.0.0.1", port, peer_from_text(here.peer))
     until = other.folder.membership().member.expires
-    invite = create_invite(root, bytes(16), until, doors=(door,)).encode()
+    invite = create_invite(root, bytes(16), until, entry_points=(door,)).encode()
     is_refused(guest, guest.join(invite), 4, "does not recognise this invite", "ask for a new invite")
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from p2ptrain.cli import start
 from p2ptrain.daemon import history
-from p2ptrain.daemon.daemon import only_one
+from p2ptrain.daemon.daemon import lock_home
 from p2ptrain.daemon.home import Home as Place
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.trainer.weights import checkpoint
@@ -49,7 +49,7 @@ def test_what_a_killed_daemon_left_does_not_keep_the_next_from_starting(home: Ho
 
 def test_a_home_that_somebody_just_begins_to_use_is_left_alone(home: Home) -> None:
     home.found()
-    with only_one(Place(home.home)):
+    with lock_home(Place(home.home)):
         said = home.call("start")
         assert (said.code, said.err.endswith("already running; nothing to do\n")) == (0, True)
         said = home.call("start", "-d")

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from p2ptrain.daemon import logs
-from p2ptrain.daemon.logs import close_log, describe, logger, open_log, visible
+from p2ptrain.daemon.logs import close_log, describe, escape_unprintable, logger, open_log
 from p2ptrain.protocol.effects import Note
 
 HOSTILE = [
@@ -119,4 +119,4 @@ def test_whoever_reads_a_full_log_keeps_nothing_out_of_it(log: Path, monkeypatch
 
 
 def test_halves_of_characters_can_be_written() -> None:
-    assert visible("a\udcff\ud800") == r"a\udcff\ud800"
+    assert escape_unprintable("a\udcff\ud800") == r"a\udcff\ud800"

@@ -5,14 +5,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from p2ptrain.daemon.config import Limits, Network
+from p2ptrain.daemon.config import LimitSettings, NetworkSettings
+from p2ptrain.daemon.contacts import PeerBook
 from p2ptrain.daemon.network import SwarmNetwork
-from p2ptrain.daemon.peer_book import PeerBook
 from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Contact
-from p2ptrain.protocol.signed_envelope import Codec
+from p2ptrain.protocol.signed_envelope import MessageCodec
 from tests.helpers import peer
 
 
@@ -23,7 +23,9 @@ async def test_who_began_without_a_network_lets_nobody_send_it_to_itself_later(t
     folder = Swarms(tmp_path).create(Manifest(name="n", task="t", strategy="gossip"), identity, 1)
     contact = Contact(folder.membership().chain, ("127.0.0.1:4001",))
     book = PeerBook(tmp_path / "peers.json")
-    network = SwarmNetwork(Network(), Limits(), folder, identity, contact, Codec(), book)
+    network = SwarmNetwork(
+        NetworkSettings(), LimitSettings(), folder, identity, contact, MessageCodec(), book
+    )
     network.attach(SimpleNamespace(introduce=lambda _: None))  # type: ignore[arg-type]
     here = ["127.0.0.1:5000"]
     assert network.transport.client._book.learn(peer(1), here)

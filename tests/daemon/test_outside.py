@@ -4,10 +4,10 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from p2ptrain.daemon.config import Network
-from p2ptrain.daemon.relays import HELPERS_MAX, Outside
+from p2ptrain.daemon.config import NetworkSettings
+from p2ptrain.daemon.reachability import HELPERS_MAX, NatTraversal
 from p2ptrain.net.addresses import Address
-from p2ptrain.net.reach.dial_back import Outcome, Seen
+from p2ptrain.net.reach.dial_back import DialBackOutcome, DialBackResult
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.types import PeerId
@@ -30,7 +30,9 @@ class Stage:
     says: what each member says when it is asked to dial back.
     """
 
-    def __init__(self, contacts: dict[PeerId, Contact], says: dict[PeerId, Seen] | None = None) -> None:
+    def __init__(
+        self, contacts: dict[PeerId, Contact], says: dict[PeerId, DialBackResult] | None = None
+    ) -> None:
         self.contacts = contacts
         self.says = says or {}
         self.connected: list[PeerId] = []
@@ -41,8 +43,8 @@ class Stage:
         self.changed: Callable[..., None]
         self.own: Callable[[], list[str]]
         self.candidates: Callable[[], list[PeerId]]
-        network = Network(listen="192.168.1.2", map_port=False)
-        self.outside = Outside(network, Identity.create(), PORT, self, self, self.told.append)  # type: ignore[arg-type]
+        network = NetworkSettings(listen="192.168.1.2", map_port=False)
+        self.outside = NatTraversal(network, Identity.create(), PORT, self, self, self.told.append)  # type: ignore[arg-type]
 
     # -- contacts ----------------------------------------------------------------------------------
 
@@ -60,11 +62,11 @@ class Stage:
     def address_changed(self) -> None:
         self.hurries += 1
 
-    async def ask_some(self, _: Any, peers: Iterable[PeerId], port: int) -> list[Seen]:
+    async def ask_some(self, _: Any, peers: Iterable[PeerId], port: int) -> list[DialBackResult]:
         assert port == PORT
         asked = list(peers)[:2]
         self.asked.append(asked)
-        return [self.says.get(one, Seen(one, Outcome.NO_ANSWER)) for one in asked]
+        return [self.says.get(one, DialBackResult(one, DialBackOutcome.NO_ANSWER)) for one in asked]
 
     def live(self, seconds: float, meets: PeerId | None = None) -> None:
         """Let it find out for so long, and meet somebody at half time."""
@@ -81,8 +83,8 @@ class Stage:
         run(live())
 
 
-def reached(peer: PeerId, host: str = "5.5.5.5") -> Seen:
-    return Seen(peer, Outcome.REACHED, Address(host, PORT), "9.9.9.9")
+def reached(peer: PeerId, host: str = "5.5.5.5") -> DialBackResult:
+    return DialBackResult(peer, DialBackOutcome.REACHED, Address(host, PORT), "9.9.9.9")
 
 
 def test_a_bootstrap_is_the_first_relay_then_who_has_a_public_address_and_nobody_else() -> None:
@@ -124,7 +126,7 @@ def test_who_is_reached_by_ipv6_alone_can_be_called_by_those_who_have_none() -> 
 
 
 def test_who_is_not_reached_keeps_its_relays_and_asks_nobody_to_dial() -> None:
-    silent = Seen(ANNA, Outcome.SILENT, Address("5.5.5.5", PORT))
+    silent = DialBackResult(ANNA, DialBackOutcome.SILENT, Address("5.5.5.5", PORT))
     stage = Stage({ANNA: OPEN}, {ANNA: silent})
     stage.live(5.0)
     assert (stage.candidates(), stage.own(), stage.told, stage.hurries) == ([ANNA], [], [], 0)
@@ -163,7 +165,9 @@ def test_who_was_alone_lets_members_try_again() -> None:
 
 def test_on_loopback_nobody_is_asked_for_anything() -> None:
     stage = Stage({ANNA: BOOTSTRAP})
-    outside = Outside(Network(listen="127.0.0.1"), Identity.create(), PORT, stage, stage, stage.told.append)  # type: ignore[arg-type]
+    outside = NatTraversal(
+        NetworkSettings(listen="127.0.0.1"), Identity.create(), PORT, stage, stage, stage.told.append
+    )  # type: ignore[arg-type]
     outside.start()
     assert stage.candidates() == []
     assert outside.words.startswith("only this computer")

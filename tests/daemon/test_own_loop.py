@@ -21,7 +21,7 @@ from p2ptrain import Attached, own_loop
 from p2ptrain.control.client import Client
 from p2ptrain.protocol.errors import ConfigError, ManifestError, P2PTrainError
 from p2ptrain.tasks import digits
-from p2ptrain.trainer.process.attach import Line, Request
+from p2ptrain.trainer.process.attach import AttachRequest, DaemonProcess
 from tests.daemon.helpers import MARK, end_all, processes, until
 from tests.daemon.helpers import p2ptrain as command
 
@@ -246,9 +246,9 @@ def test_what_is_missing_is_said_at_once(folder: Path, options: dict[str, Any], 
 
 def test_a_home_that_cannot_be_used_is_a_sentence(folder: Path) -> None:
     (folder / "daemon.lock").mkdir()
-    request = Request(swarm="t", invite="", home=str(folder), task_config={}, founding={})
+    request = AttachRequest(swarm="t", invite="", home=str(folder), task_config={}, founding={})
     with pytest.raises(P2PTrainError, match="cannot use its home: "):
-        Line(request)
+        DaemonProcess(request)
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ import pytest
 
 from p2ptrain.control.api import InviteCommand, PeerCommand, Status
 from p2ptrain.control.client import Client
-from p2ptrain.daemon.peer_book import PeerBook
-from p2ptrain.net.channel.traffic import SPAN_S, Rates, TrafficBook
+from p2ptrain.daemon.contacts import PeerBook
+from p2ptrain.net.channel.traffic import SPAN_S, TrafficMeter, TransferRates
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from p2ptrain.protocol.types import PeerId, peer_text
 from tests.daemon.conftest import homes_in
@@ -122,8 +122,8 @@ def test_a_damaged_book_is_named(tmp_path: Path, damage: bytes) -> None:
 
 
 def test_rates_are_those_of_the_last_seconds() -> None:
-    traffic = TrafficBook()
-    rates = Rates(traffic)
+    traffic = TrafficMeter()
+    rates = TransferRates(traffic)
     assert rates.of(ANNA) == (0.0, 0.0)
     for second in range(20):
         traffic.add("blobs_up", ANNA, 1000 if second < 10 else 50)

@@ -17,11 +17,11 @@ from p2ptrain.daemon import service as launchd
 from p2ptrain.daemon import service as program
 from p2ptrain.daemon.doctor.gpu import reinstall
 from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.resources.sensors import ThisComputer, Wanted, battery, x11
+from p2ptrain.daemon.resources.sensors import SensorQuery, SystemSensors, battery, idle_time
+from p2ptrain.daemon.resources.sensors.idle_time import X11
 from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
-from p2ptrain.daemon.resources.sensors.x11 import X11
 from p2ptrain.daemon.service import service_of
-from p2ptrain.daemon.trainer import Trainer
+from p2ptrain.daemon.trainer import TrainerProcess
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.trainer.process import messages
 from tests.daemon.helpers import PACED
@@ -103,22 +103,24 @@ def test_on_windows_a_game_is_suspected_and_a_quiet_program_cleared():
 def test_a_gpu_that_is_not_asked_may_sleep(tmp_path):
     driver = Driver()
     driver.nvmlShutdown = Mock()
-    senses = ThisComputer(tmp_path, nvidia=Nvidia(driver, PROGRAMS.get))
-    busy = [senses.read(Wanted(gpus=gpus), 5.0 * n).gpus for n, gpus in enumerate([(CARD,), (), (), (CARD,)])]
+    senses = SystemSensors(tmp_path, nvidia=Nvidia(driver, PROGRAMS.get))
+    busy = [
+        senses.read(SensorQuery(gpus=gpus), 5.0 * n).gpus for n, gpus in enumerate([(CARD,), (), (), (CARD,)])
+    ]
     assert (driver.nvmlShutdown.call_count, busy[-1][0].busy) == (1, 0.74)
 
 
 def test_a_gpu_that_is_gone_is_missed_until_it_is_back():
-    trainer, warnings = Trainer(messages.Setup(task="digits"), Mock(), Mock()), []
-    for device in (CARD, messages.Device("cpu", "CPU"), messages.Device("cpu", "CPU"), CARD):
-        trainer._seat(messages.Seated((device,)))
+    trainer, warnings = TrainerProcess(messages.Setup(task="digits"), Mock(), Mock()), []
+    for device in (CARD, messages.DeviceInfo("cpu", "CPU"), messages.DeviceInfo("cpu", "CPU"), CARD):
+        trainer._seat(messages.TrainerInfo((device,)))
         warnings.append(CARD.name in trainer.warning)
     assert warnings == [False, True, True, False]
 
 
 @pytest.mark.skipif(shutil.which("Xvfb") is None, reason="Xvfb is not installed")
 def test_a_service_finds_the_x_session_of_its_user(tmp_path, monkeypatch):
-    fields = b"", b"", x11.COOKIE, bytes(range(16))
+    fields = b"", b"", idle_time.COOKIE, bytes(range(16))
     (tmp_path / "auth").write_bytes(
         b"\xff\xff" + b"".join(struct.pack(">H", len(one)) + one for one in fields)
     )
@@ -128,7 +130,7 @@ def test_a_service_finds_the_x_session_of_its_user(tmp_path, monkeypatch):
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as server:
         server.stdout.readline()
         try:
-            assert (":77", fields[-1]) in x11.sessions()
+            assert (":77", fields[-1]) in idle_time.sessions()
             assert X11().idle_s() is not None
         finally:
             server.terminate()

@@ -3,7 +3,7 @@
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from p2ptrain.daemon.membership import Issuing
+from p2ptrain.daemon.membership import IssuerRole
 from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.net.members.state import SwarmState
 from p2ptrain.net.trust.authority import Issuer
@@ -33,7 +33,7 @@ def test_a_founder_whose_clock_was_ahead_for_a_while_admits_members_again(tmp_pa
     folder = Swarms(tmp_path).create(Manifest(name="t", task="digits"), identity, 1)
 
     def look(time: datetime) -> Issuer:
-        Issuing(folder, identity, SwarmState, tuple, lambda _: False, lambda: time).keep_fresh()
+        IssuerRole(folder, identity, SwarmState, tuple, lambda _: False, lambda: time).keep_fresh()
         issuer = folder.issuer()
         assert issuer is not None
         return issuer

@@ -153,12 +153,12 @@ def test_an_export_without_data_says_so_on_the_card(
     trained: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from p2ptrain.protocol.errors import ConfigError
-    from p2ptrain.trainer.result import Result
+    from p2ptrain.trainer.result import TrainedModel
 
     def absent(*_: object) -> None:
         raise ConfigError("the data is not here")
 
-    monkeypatch.setattr(Result, "measure", absent)
+    monkeypatch.setattr(TrainedModel, "measure", absent)
     assert trained.call("export", "-o", tmp_path / "a.safetensors").code == 0
     card = msgspec.json.decode((tmp_path / "a.json").read_bytes())
     assert (card["accuracy"], card["unmeasured"]) == (None, "the data is not here")

@@ -11,12 +11,12 @@ import pytest
 
 from p2ptrain.cli.bench import ring
 from p2ptrain.daemon import effect_handlers, ring_allreduce
-from p2ptrain.daemon.ring_allreduce import Place, RingError, average
+from p2ptrain.daemon.ring_allreduce import RingError, RingPosition, average
 from p2ptrain.protocol.effects import Reduce
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.inputs import Reduced, ReduceFailed
 from p2ptrain.protocol.types import OWN, Ref, Slot
-from p2ptrain.trainer.process.messages import Export
+from p2ptrain.trainer.process.messages import ExportValues
 from tests.net import conftest
 
 swarm = conftest.swarm
@@ -49,14 +49,14 @@ class Party:
         self.name = os.urandom(16).hex()
         return self
 
-    def place(self, who, **changed) -> Place:
-        return Place(self.group, who, self.name, self.silence_s)._replace(**changed)
+    def place(self, who, **changed) -> RingPosition:
+        return RingPosition(self.group, who, self.name, self.silence_s)._replace(**changed)
 
     async def take_part(self, who, **changed):
         numbers = self.given[who].copy()
         place = self.place(who, **changed)
         try:
-            await average(self.nodes[who].transport.flows, place, numbers, self.weights[who])
+            await average(self.nodes[who].transport.streams, place, numbers, self.weights[who])
         except RingError as error:
             return error
         return numbers
@@ -180,7 +180,7 @@ async def test_other_ranges_of_the_same_length_are_refused(party):
 
 async def test_an_owner_who_lets_no_weights_in_is_nobody_elses_fault(party):
     three = await party(3)
-    three.nodes[0].transport.bandwidth.down.is_shut = True
+    three.nodes[0].transport.bandwidth.down.is_blocked = True
     ends = await three.all()
     assert [type(end) for end in ends] == [RingError] * 3
     assert (ends[0].message, ends[0].silent) == ("the owner lets no weights travel now", None)
@@ -191,8 +191,8 @@ async def test_who_loses_its_reader_waits_for_the_reason(party):
     """The next one left because somebody else is silent: word of that is on its way."""
     party = await party(4, 1000)
     name = f"ring-{party.name}"
-    before = party.nodes[3].transport.flows.offer(name, party.group[0], PATIENCE_S)
-    after = party.nodes[1].transport.flows.read(party.group[0], name, PATIENCE_S)
+    before = party.nodes[3].transport.streams.offer(name, party.group[0], PATIENCE_S)
+    after = party.nodes[1].transport.streams.read(party.group[0], name, PATIENCE_S)
 
     async def leave():
         await after.read(1)
@@ -209,8 +209,8 @@ async def test_who_loses_its_reader_waits_for_the_reason(party):
 async def test_who_loses_its_reader_and_hears_nothing_blames_it(party):
     party = await party(4, 1000)
     name = f"ring-{party.name}"
-    before = party.nodes[3].transport.flows.offer(name, party.group[0], PATIENCE_S)
-    async with party.nodes[1].transport.flows.read(party.group[0], name, PATIENCE_S) as after:
+    before = party.nodes[3].transport.streams.offer(name, party.group[0], PATIENCE_S)
+    async with party.nodes[1].transport.streams.read(party.group[0], name, PATIENCE_S) as after:
         taking = asyncio.create_task(party.take_part(0))
         await after.read(1)
     error = await taking
@@ -241,8 +241,8 @@ async def test_who_lives_and_gives_nothing_holds_nobody_up_for_ever(party, monke
     """Beats keep its flow alive; the ring counts pieces."""
     party = await party(3, 1000)
     party.silence_s = SILENCE_S
-    flows = party.nodes[1].transport.flows
-    writer = flows.offer(f"ring-{party.name}", party.group[2], 60.0)
+    streams = party.nodes[1].transport.streams
+    writer = streams.offer(f"ring-{party.name}", party.group[2], 60.0)
     began = time.monotonic()
     errors = await party.all(1)
     writer.abort("over")
@@ -255,8 +255,8 @@ async def test_a_blame_of_strangers_or_of_oneself_is_not_believed(party):
     party = await party(2, 1000)
     for blamed in (party.group[0], os.urandom(32)):
         party.name = os.urandom(16).hex()
-        flows = party.nodes[1].transport.flows
-        flows.offer(f"ring-{party.name}", party.group[0], PATIENCE_S).abort(
+        streams = party.nodes[1].transport.streams
+        streams.offer(f"ring-{party.name}", party.group[0], PATIENCE_S).abort(
             f"{ring_allreduce.SILENT}{ring_allreduce.peer_text(blamed)}"
         )
         error = await party.take_part(0)
@@ -274,7 +274,7 @@ class Weights:
         self.numbers, self.slots = numbers, {}
 
     async def move(self, command) -> int:
-        if isinstance(command, Export):
+        if isinstance(command, ExportValues):
             if not np.isfinite(self.numbers).all():
                 raise P2PTrainError("the weights are not finite")
             self.numbers.tofile(command.path)
@@ -289,8 +289,8 @@ async def reduce(party, folder: Path, rank: int, **changed):
     trainer = Weights(party.given[rank])
     home = folder / str(rank)
     home.mkdir(exist_ok=True)
-    flows = party.nodes[rank].transport.flows
-    await effect_handlers.reduce(effect, flows, trainer, home, answers.append)
+    streams = party.nodes[rank].transport.streams
+    await effect_handlers.reduce(effect, streams, trainer, home, answers.append)
     assert list(home.iterdir()) == []
     (answer,) = answers
     return answer, trainer.slots.get(OUT)

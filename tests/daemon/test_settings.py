@@ -7,7 +7,7 @@ import pytest
 from p2ptrain.control.api import SetCommand
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.config import Config, get, load_config, put, settings, variable
-from p2ptrain.daemon.settings import Obeyed, show, write
+from p2ptrain.daemon.settings import LiveSettings, show, write
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from tests.daemon.helpers import Home
 
@@ -116,7 +116,7 @@ def test_variables_count_more_than_the_file(tmp_path: Path) -> None:
 def test_what_the_command_line_said_holds_until_the_next_start(tmp_path: Path) -> None:
     path, heard = tmp_path / "config.toml", list[Config]()
     started = put(Config(), "limits.upload", "3MB/s", "a flag")
-    obeyed = Obeyed(path, started, heard.append)
+    obeyed = LiveSettings(path, started, heard.append)
     assert "command line" in obeyed.set(SetCommand("limits.upload", "1MB/s")).message
     assert heard == []
     assert obeyed.set(SetCommand("limits.duty", "50%")).message == 'limits.duty is "50%" from now on'

@@ -11,7 +11,7 @@ from p2ptrain.daemon.pipeline_stage import stage
 from p2ptrain.net import streams
 from p2ptrain.protocol.effects import Stage
 from p2ptrain.protocol.inputs import LearnFailed, Staged
-from p2ptrain.trainer.process.messages import Came, Cut, Goes, Side
+from p2ptrain.trainer.process.messages import PipelineSide, StreamClosed, StreamReceived, StreamSend
 from tests.net import conftest
 
 swarm, until = conftest.swarm, conftest.until
@@ -27,35 +27,35 @@ class Trainer:
 
     def __init__(self, effect: Stage) -> None:
         self._effect = effect
-        self._got = dict.fromkeys(Side, 0)
+        self._got = dict.fromkeys(PipelineSide, 0)
         self._done = 0
         self.has_begun = self.is_over = self.is_stuck = False
 
     def begin_stage(self, effect: Stage, put: Callable[[object], None]) -> bool:
         self._put, self.has_begun = put, True
         if effect.before is None:
-            self._give(Side.AFTER)
+            self._give(PipelineSide.AFTER)
         return True
 
-    def send(self, command: Came | Cut) -> None:
+    def send(self, command: StreamReceived | StreamClosed) -> None:
         if self.is_over or self.is_stuck:
             return
-        if isinstance(command, Cut):
-            peers = {Side.BEFORE: self._effect.before, Side.AFTER: self._effect.after}
+        if isinstance(command, StreamClosed):
+            peers = {PipelineSide.BEFORE: self._effect.before, PipelineSide.AFTER: self._effect.after}
             return self.end(command.reason, peers[command.side] if command.is_at_fault else None)
         self._got[command.side] += len(command.data)
         if self._got[command.side] < SIZE:
             return
         self._got[command.side] = 0
-        if command.side is Side.BEFORE and self._effect.after is not None:
-            return self._give(Side.AFTER)
+        if command.side is PipelineSide.BEFORE and self._effect.after is not None:
+            return self._give(PipelineSide.AFTER)
         if self._effect.before is not None:
-            self._give(Side.BEFORE)
+            self._give(PipelineSide.BEFORE)
         self._done += 1
         if self._done == ROUNDS:
             self.end()
         elif self._effect.before is None:
-            self._give(Side.AFTER)
+            self._give(PipelineSide.AFTER)
 
     def end(self, reason: str = "", silent: object = None) -> None:
         self.is_over = True
@@ -65,9 +65,9 @@ class Trainer:
         self.is_over = True
         self._put(None)
 
-    def _give(self, side: Side) -> None:
+    def _give(self, side: PipelineSide) -> None:
         for _ in range(3):
-            self._put(Goes("s", side, bytes(SIZE // 3)))
+            self._put(StreamSend("s", side, bytes(SIZE // 3)))
 
 
 class Line:
@@ -89,9 +89,9 @@ class Line:
 
     async def _run(self, at: int, **options) -> object:
         answers: list[object] = []
-        flows = self.nodes[at].transport.flows
+        streams = self.nodes[at].transport.streams
         async with asyncio.timeout(20):
-            await stage(self.effects[at], flows, self.trainers[at], answers.append, **options)
+            await stage(self.effects[at], streams, self.trainers[at], answers.append, **options)
         return answers[0] if answers else None
 
 
@@ -113,7 +113,7 @@ async def test_a_part_that_cannot_be_offered_to_both_sides_is_offered_to_none(li
     them = await line(3)
     them.effects[1] = replace(them.effects[1], meet_s=0.1, silence_s=0.1)
     assert "cannot be offered" in (await them.start(1)).reason
-    (writer,) = them.nodes[1].transport.flows._offers.values()
+    (writer,) = them.nodes[1].transport.streams._offers.values()
     await until(lambda: writer.is_over)
 
 
@@ -163,7 +163,7 @@ async def test_when_a_daemon_is_gone_its_neighbours_name_it(line, until):
 
 async def test_an_owner_who_lets_nothing_in_ends_the_line_and_blames_nobody(line):
     them = await line(2)
-    them.nodes[0].transport.bandwidth.down.is_shut = True
+    them.nodes[0].transport.bandwidth.down.is_blocked = True
     first, _ = await asyncio.gather(them.start(0), them.start(1))
     assert (first.reason, first.silent) == ("the owner lets no weights travel now", None)
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from p2ptrain.daemon import trainer as trainers
-from p2ptrain.daemon.trainer import Trainer
+from p2ptrain.daemon.trainer import TrainerProcess
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.inputs import Input, TrainerLost, TrainerReady
 from p2ptrain.protocol.types import BlobId, Ref
@@ -26,7 +26,7 @@ class Stage:
     def __init__(self) -> None:
         self.inputs: list[Input] = []
         self.words: list[str] = []
-        self.trainer = Trainer(messages.Setup(task="any"), self.inputs.append, self.words.append)
+        self.trainer = TrainerProcess(messages.Setup(task="any"), self.inputs.append, self.words.append)
         self.task: asyncio.Task[None] | None = None
 
     async def begin(self) -> None:
@@ -123,7 +123,7 @@ async def test_a_mistake_of_a_strategy_is_told_and_begun_anew(stage: Callable[[s
 async def test_it_is_started_again_and_the_reason_is_a_sentence(stage: Callable[[str], Stage]) -> None:
     on = stage("dies")
     await on.begin()
-    on.trainer.send(messages.Accept(GOOD))
+    on.trainer.send(messages.CheckBlob(GOOD))
     await on.until(lambda: on.count(TrainerReady) == 2)
     assert [loss.reason for loss in on.losses] == ["the trainer was killed by signal 9"]
 
@@ -132,7 +132,7 @@ async def test_what_it_started_keeps_no_other_from_being_started(stage: Callable
     """A task may have processes of its own, which hold the same pipes and outlive it."""
     on = stage("leaves a helper")
     await on.begin()
-    on.trainer.send(messages.Accept(GOOD))
+    on.trainer.send(messages.CheckBlob(GOOD))
     await on.until(lambda: on.count(TrainerReady) == 2)
     assert [loss.reason for loss in on.losses] == ["the trainer was killed by signal 9"]
     await on.trainer.quit()

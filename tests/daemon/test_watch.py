@@ -21,7 +21,7 @@ from p2ptrain.daemon import control_server
 from p2ptrain.daemon.control_server import ControlServer
 from p2ptrain.daemon.history import History
 from p2ptrain.daemon.logs import close_log, events, logger, open_log
-from p2ptrain.daemon.recorder import Watching
+from p2ptrain.daemon.recorder import WatchFeed
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from tests.daemon.helpers import Home
 from tests.tui.made import frames
@@ -43,7 +43,7 @@ class Watched:
     """A control server with nothing but a watch behind it."""
 
     def __init__(self, folder: Path) -> None:
-        self.watching = Watching(status, folder)
+        self.watching = WatchFeed(status, folder)
         self.watch = self.watching.frames
         self.path = folder / "control.json"
         self.server = ControlServer(self, self.path, "now", "test")  # type: ignore[arg-type]

@@ -15,7 +15,7 @@ from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import Role
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.messages import Contact
-from p2ptrain.protocol.signed_envelope import Codec, Sealer
+from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
 from tests.daemon.helpers import Home
 
 
@@ -27,7 +27,7 @@ def fill(folder: SwarmFolder, peers: int) -> None:
         member = Identity.create()
         chain = admission.enroll(member.peer, Role.MEMBER).chain
         contact = Contact(chain, (f"127.0.0.1:{2000 + number}",), f"peer-{number}", "0.1.0", True)
-        contacts[member.peer] = Sealer(member, folder.swarm, Codec(), 1).seal(contact).raw
+        contacts[member.peer] = Sealer(member, folder.swarm, MessageCodec(), 1).seal(contact).raw
     folder.save_contacts(contacts)
 
 

@@ -22,19 +22,17 @@ from p2ptrain.protocol.messages import (
     Tags,
     Want,
 )
-from p2ptrain.protocol.signed_envelope import Codec, Sealer
+from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
 from p2ptrain.protocol.types import BlobId, PeerId, Ref
 from p2ptrain.sim.host import SWARM, SimSigner
 from p2ptrain.strategies import load, names
 from p2ptrain.strategies.allreduce import messages as words
-from p2ptrain.strategies.federated.messages import Known, Task, Update
-from p2ptrain.strategies.federated.vertical.messages import Columns
+from p2ptrain.strategies.federated.messages import Columns, Known, Task, Update
 from p2ptrain.strategies.gossip import Answer, Busy, Give, Swap, Took
 from p2ptrain.strategies.layerwise.messages import Assign, Here, Lead, Result
-from p2ptrain.strategies.parameter_server.messages import Grad, Params, Piece, Servers, Silent
-from p2ptrain.strategies.pipeline.coordinator import Ready, Round
-from p2ptrain.strategies.pipeline.leader import Elsewhere
-from p2ptrain.strategies.pipeline.stage_assignment import Line, Place
+from p2ptrain.strategies.parameter_server.messages import Grad, Params, Servers, ShardBlob, Silent
+from p2ptrain.strategies.pipeline.coordinator import Elsewhere, Ready, Round
+from p2ptrain.strategies.pipeline.stage_assignment import Pipeline, PipelineMember
 from p2ptrain.strategies.polytope import Chain, Met
 
 FOLDER = Path(__file__).parent
@@ -82,11 +80,14 @@ def messages() -> dict[str, Message]:
 STRATEGIES: dict[str, dict[str, Message]] = {
     "allreduce": {
         "allreduce-ready": words.Ready(
-            2, 17, 3, words.Outcome.FAILED, AUTHOR, words.Shown(BLOB, 407_080), (bytes(32),)
+            2, 17, 3, words.RingOutcome.FAILED, AUTHOR, words.ShownWeights(BLOB, 407_080), (bytes(32),)
         ),
         "allreduce-ready-shortest": words.Ready(0, 1, 0),
         "allreduce-ring": words.Ring(
-            2, 3, "0f" * 16, (words.Place(AUTHOR, 17, words.Shown(BLOB, 407_080)), words.Place(bytes(32), 1))
+            2,
+            3,
+            "0f" * 16,
+            (words.RingMember(AUTHOR, 17, words.ShownWeights(BLOB, 407_080)), words.RingMember(bytes(32), 1)),
         ),
         "allreduce-call": words.Call(2),
     },
@@ -122,7 +123,11 @@ STRATEGIES: dict[str, dict[str, Message]] = {
     },
     "pipeline": {
         "pipeline-round": Round(
-            2, 17, BLOB, 407_080, (Line(50, (Place(AUTHOR, 0, 2), Place(PeerId(bytes(32)), 2, 5))),)
+            2,
+            17,
+            BLOB,
+            407_080,
+            (Pipeline(50, (PipelineMember(AUTHOR, 0, 2), PipelineMember(PeerId(bytes(32)), 2, 5))),),
         ),
         "pipeline-round-shortest": Round(2, 17, BLOB, 407_080),
         "pipeline-ready": Ready(2, 17, 850, BLOB, 407_080, 50, 0.09, BLOB, 203_540, 0.25),
@@ -131,9 +136,11 @@ STRATEGIES: dict[str, dict[str, Message]] = {
     },
     "parameter_server": {
         "parameter-server-servers": Servers(2, AUTHOR, 17, (AUTHOR, bytes(32), AUTHOR, AUTHOR)),
-        "parameter-server-grad": Grad(2, 17, 3, 12, 11, Piece(BLOB, 101_770), Piece(BLOB, 101_771), 1600),
+        "parameter-server-grad": Grad(
+            2, 17, 3, 12, 11, ShardBlob(BLOB, 101_770), ShardBlob(BLOB, 101_771), 1600
+        ),
         "parameter-server-grad-shortest": Grad(2, 17, 0, 12, 0),
-        "parameter-server-params": Params(2, 17, 3, 12, 11, Piece(BLOB, 101_770)),
+        "parameter-server-params": Params(2, 17, 3, 12, 11, ShardBlob(BLOB, 101_770)),
         "parameter-server-silent": Silent(2, 17, (0, 3)),
     },
     "polytope": {
@@ -145,12 +152,12 @@ STRATEGIES: dict[str, dict[str, Message]] = {
 """The private messages of each strategy."""
 
 
-def codec(strategy: str = "restart") -> Codec:
+def codec(strategy: str = "restart") -> MessageCodec:
     """Know the messages of the core and of one strategy."""
-    return Codec(load(strategy).messages)
+    return MessageCodec(load(strategy).messages)
 
 
-def add(name: str, message: Message, known: Codec) -> None:
+def add(name: str, message: Message, known: MessageCodec) -> None:
     """Write an envelope, unless it is there."""
     path = FOLDER / f"{name}.bin"
     if not path.exists():

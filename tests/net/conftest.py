@@ -16,7 +16,7 @@ import pytest
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.members import join
 from p2ptrain.net.members.admission import Admission, AdmissionBook
-from p2ptrain.net.members.invite import Door, Invite, create_invite
+from p2ptrain.net.members.invite import EntryPoint, Invite, create_invite
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import Membership, Role, wall_clock
@@ -150,7 +150,7 @@ class Reception:
 
     async def start(self) -> Node:
         membership = self.admission.enroll(self.identity.peer, Role.ISSUER)
-        reception = join.Reception(
+        reception = join.JoinServer(
             self.admission,
             self.identity.peer,
             self.manifest,
@@ -161,9 +161,13 @@ class Reception:
             self.identity, membership, reception=reception, refused=self.banned.__contains__
         )
 
-    def invite(self, *doors: Door, root: Root | None = None, days: int = 7, uses: int = 1) -> Invite:
+    def invite(
+        self, *entry_points: EntryPoint, root: Root | None = None, days: int = 7, uses: int = 1
+    ) -> Invite:
         expires = wall_clock() + timedelta(days=days)
-        return create_invite(root or self.swarm.root, os.urandom(16), expires, uses, doors=doors)
+        return create_invite(
+            root or self.swarm.root, os.urandom(16), expires, uses, entry_points=entry_points
+        )
 
 
 @pytest.fixture

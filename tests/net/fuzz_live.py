@@ -16,7 +16,7 @@ from typing import Any
 
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.blobs.fetch import fetch
-from p2ptrain.net.members.state import Spreading, StateKeeper
+from p2ptrain.net.members.state import StateGossip, SwarmStateStore
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import Role, host_name, wall_clock
@@ -91,8 +91,8 @@ class Live:
         (folder / "secret").write_bytes(SECRET)
         (self._blobs / "secret").write_bytes(SECRET)
         (self._blobs / f"{'0' * 64}.part").write_bytes(SECRET)
-        keeper = StateKeeper(self._issuer.root_key, b"", lambda _: None)
-        spreading = Spreading(keeper, self.offended)
+        keeper = SwarmStateStore(self._issuer.root_key, b"", lambda _: None)
+        spreading = StateGossip(keeper, self.offended)
         self.node = spreading.line = Transport(
             self._me,
             self._issuer.certify(self._me.peer, Role.MEMBER, 0, wall_clock()),

@@ -18,11 +18,11 @@ import psutil
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.blobs import server as blob_server
 from p2ptrain.net.blobs.fetch import fetch
-from p2ptrain.net.channel import listener, server
+from p2ptrain.net.channel import server
 from p2ptrain.net.members import join
 from p2ptrain.net.members.admission import Admission, AdmissionBook
-from p2ptrain.net.members.join import Reception
-from p2ptrain.net.members.state import Spreading, StateKeeper
+from p2ptrain.net.members.join import JoinServer
+from p2ptrain.net.members.state import StateGossip, SwarmStateStore
 from p2ptrain.net.reach import client
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import decode_issuer
@@ -37,9 +37,9 @@ BLOB_BYTES = 16 * limits.MIB
 FETCH_S = 5.0
 
 SHORTER = (
-    (listener, "SLOW_S"),
-    (listener, "HANDSHAKE_S"),
-    (listener, "STRANGER_S"),
+    (server, "SLOW_S"),
+    (server, "HANDSHAKE_S"),
+    (server, "STRANGER_S"),
     (server, "IDLE_S"),
     (server, "ANSWER_S"),
     (client, "BODY_S"),
@@ -62,9 +62,9 @@ class Victim:
         self.blob = hash_blob(blob)
         (folder / self.blob).write_bytes(blob)
         admission = Admission(issuer, AdmissionBook(), lambda _: None, lambda _: False)
-        reception = Reception(admission, self.identity.peer, b"manifest", bytes(64), lambda: [])
-        keeper = StateKeeper(issuer.root_key, b"", lambda _: None)
-        spreading = Spreading(keeper, self.offended)
+        reception = JoinServer(admission, self.identity.peer, b"manifest", bytes(64), lambda: [])
+        keeper = SwarmStateStore(issuer.root_key, b"", lambda _: None)
+        spreading = StateGossip(keeper, self.offended)
         self.offences: list[str] = []
         self.ups = 0
         self.base = self.first_base = 0

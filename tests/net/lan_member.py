@@ -11,7 +11,7 @@ import sys
 from collections.abc import Sequence
 
 from p2ptrain.net.addresses import Address
-from p2ptrain.net.lan.discovery import Lan
+from p2ptrain.net.lan.discovery import LanDiscovery
 from p2ptrain.protocol.types import PeerId, SwarmId
 
 LOOK_EVERY_S = 0.1
@@ -27,7 +27,7 @@ def found(peer: PeerId, addresses: Sequence[Address]) -> None:
 
 
 async def main(peer: int, port: int) -> None:
-    lan = Lan(
+    lan = LanDiscovery(
         SwarmId(bytes(32)),
         PeerId(bytes([peer]) * 32),
         port,

@@ -135,14 +135,14 @@ async def test_an_owner_shuts_the_line_and_opens_it_again(swarm, tmp_path):
 
         await fetch_from_any(reader.transport, [source.peer], blob, len(data), tmp_path, 10.0, accuse)
 
-    source.transport.bound(0.0, 0.0, is_shut=True)
+    source.transport.bound(0.0, 0.0, is_blocked=True)
     with pytest.raises(UnreachableError, match="is busy"):
         await deliver()
-    source.transport.bound(0.0, 0.0, is_shut=False)
-    reader.transport.bound(0.0, 0.0, is_shut=True)
+    source.transport.bound(0.0, 0.0, is_blocked=False)
+    reader.transport.bound(0.0, 0.0, is_blocked=True)
     with pytest.raises(UnreachableError, match="lets no weights travel now"):
         await deliver()
-    reader.transport.bound(0.0, 0.0, is_shut=False)
+    reader.transport.bound(0.0, 0.0, is_blocked=False)
     await deliver()
     assert (tmp_path / blob).read_bytes() == data
 

@@ -10,7 +10,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from p2ptrain.net.trust import authority
 from p2ptrain.net.trust.authority import Issuer, Root, decode_issuer, decode_root
 from p2ptrain.net.trust.certificates import (
-    Chain,
+    CertificateChain,
     Membership,
     Role,
     SwarmVerifier,
@@ -130,7 +130,7 @@ def test_a_swapped_key():
 
 
 def test_too_many_bytes():
-    chain = msgspec.msgpack.encode(Chain(bytes(limits.CERTIFICATE_BYTES_MAX), b""))
+    chain = msgspec.msgpack.encode(CertificateChain(bytes(limits.CERTIFICATE_BYTES_MAX), b""))
     with pytest.raises(RemoteProtocolError, match="bytes of certificates"):
         check_member(ROOT.certificate, chain, NOW)
 

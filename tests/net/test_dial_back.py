@@ -18,10 +18,10 @@ from p2ptrain.net.reach.dial_back import (
     PENDING_MAX,
     TRIES_BURST,
     DialBack,
+    DialBackOutcome,
     DialBackReply,
     DialBackRequest,
-    Outcome,
-    Seen,
+    DialBackResult,
     agreed,
     proven,
     reach,
@@ -62,14 +62,14 @@ def free_port() -> int:
 async def test_an_open_port_is_reached_and_proven(swarm):
     one, other = await swarm.pair()
     seen = await asked(one, other)
-    assert (seen.outcome, seen.via) == (Outcome.REACHED, "127.0.0.1")
+    assert (seen.outcome, seen.via) == (DialBackOutcome.REACHED, "127.0.0.1")
     assert seen.address == Address("127.0.0.1", one.transport.port)
     assert abs(seen.offset_s) < 1
 
 
 async def test_a_closed_port_is_refused(swarm):
     one, other = await swarm.pair()
-    assert (await asked(one, other, free_port())).outcome is Outcome.REFUSED
+    assert (await asked(one, other, free_port())).outcome is DialBackOutcome.REFUSED
 
 
 async def test_a_port_that_swallows_everything_is_silent(swarm):
@@ -80,7 +80,7 @@ async def test_a_port_that_swallows_everything_is_silent(swarm):
         for each in waiting:
             each.setblocking(False)
             each.connect_ex(("127.0.0.1", port))
-        assert (await asked(one, other, port)).outcome is Outcome.SILENT
+        assert (await asked(one, other, port)).outcome is DialBackOutcome.SILENT
         for each in waiting:
             each.close()
 
@@ -95,21 +95,21 @@ async def test_something_else_at_the_port_is_told_apart(swarm):
 
     async with await asyncio.start_server(shop, "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
-        assert (await asked(one, other, port)).outcome is Outcome.NOT_TLS
+        assert (await asked(one, other, port)).outcome is DialBackOutcome.NOT_TLS
 
 
 async def test_a_port_that_accepts_and_says_nothing_ends_in_time(swarm):
     one, other = await swarm.pair()
     with socket.create_server(("127.0.0.1", 0)) as mute:
-        assert (await asked(one, other, mute.getsockname()[1])).outcome is Outcome.NOT_TLS
+        assert (await asked(one, other, mute.getsockname()[1])).outcome is DialBackOutcome.NOT_TLS
 
 
 async def test_another_member_at_the_port_is_a_stranger(swarm, other_swarm):
     one, other = await swarm.pair()
     third, foreigner = await swarm.node(), await other_swarm.node()
-    assert (await asked(one, other, third.transport.port)).outcome is Outcome.STRANGER
-    assert (await asked(one, other, foreigner.transport.port)).outcome is Outcome.STRANGER
-    assert (await asked(one, other, other.transport.port)).outcome is Outcome.STRANGER
+    assert (await asked(one, other, third.transport.port)).outcome is DialBackOutcome.STRANGER
+    assert (await asked(one, other, foreigner.transport.port)).outcome is DialBackOutcome.STRANGER
+    assert (await asked(one, other, other.transport.port)).outcome is DialBackOutcome.STRANGER
 
 
 async def test_who_hangs_up_after_the_handshake_turned_it_away(swarm, attacks):
@@ -117,7 +117,7 @@ async def test_who_hangs_up_after_the_handshake_turned_it_away(swarm, attacks):
     context = attacks.careless(ssl.PROTOCOL_TLS_SERVER, one.identity, one.membership)
     async with attacks.Impostor(context, b"HTTP/1.1 404 Not Found\r\n\r\n") as impostor:
         port = int(impostor.address.rpartition(":")[2])
-        assert (await asked(one, other, port)).outcome is Outcome.TURNED_AWAY
+        assert (await asked(one, other, port)).outcome is DialBackOutcome.TURNED_AWAY
         assert b"PUT /v1/dial-back" in impostor.heard
 
 
@@ -127,7 +127,7 @@ async def test_a_member_that_cannot_be_asked_gives_no_answer(swarm):
     await other.transport.close()
     one.transport.learn(other.peer, addresses)
     seen = await one.transport.dial_back.ask(one.transport, other.peer, one.transport.port)
-    assert seen == Seen(other.peer, Outcome.NO_ANSWER)
+    assert seen == DialBackResult(other.peer, DialBackOutcome.NO_ANSWER)
 
 
 async def test_clocks_are_compared(swarm):
@@ -144,7 +144,7 @@ async def test_two_are_asked_and_no_more(swarm):
     peers = [other.peer for other in others]
     seen = await one.transport.dial_back.ask_some(one.transport, peers, one.transport.port)
     assert [(each.peer, each.outcome) for each in seen] == [
-        (peer, Outcome.REACHED) for peer in peers[:ASKED_MAX]
+        (peer, DialBackOutcome.REACHED) for peer in peers[:ASKED_MAX]
     ]
 
 
@@ -173,7 +173,7 @@ async def lied_to(swarm, *said):
 
 @pytest.mark.attack
 async def test_reached_is_not_believed_without_proof(swarm):
-    assert (await lied_to(swarm, "reached", "203.0.113.9:5000", 0)).outcome is Outcome.NO_ANSWER
+    assert (await lied_to(swarm, "reached", "203.0.113.9:5000", 0)).outcome is DialBackOutcome.NO_ANSWER
 
 
 @pytest.mark.attack
@@ -192,13 +192,16 @@ async def test_reached_is_not_believed_without_proof(swarm):
 )
 async def test_any_answer_is_survived(swarm, said):
     seen = await lied_to(swarm, *said)
-    assert seen.outcome in (Outcome.NO_ANSWER, Outcome.SILENT)
+    assert seen.outcome in (DialBackOutcome.NO_ANSWER, DialBackOutcome.SILENT)
     assert seen.address is None
 
 
 def test_an_address_is_for_others_when_two_named_it_or_nobody_else_was_asked():
     def named(*addresses):
-        return agreed(Seen(peer, Outcome.SILENT, one) for peer, one in zip(PEERS, addresses, strict=False))
+        return agreed(
+            DialBackResult(peer, DialBackOutcome.SILENT, one)
+            for peer, one in zip(PEERS, addresses, strict=False)
+        )
 
     assert named(HERE) == named(HERE, None) == named(HERE, HERE) == (HERE,)
     assert named(HERE, THERE) == named() == named(None) == ()
@@ -206,8 +209,11 @@ def test_an_address_is_for_others_when_two_named_it_or_nobody_else_was_asked():
 
 
 def test_an_address_is_proven_where_a_member_got_through():
-    reached, silent = Seen(PEERS[0], Outcome.REACHED, HERE, HERE.host), Seen(PEERS[1], Outcome.SILENT, HERE)
-    liar = Seen(PEERS[1], Outcome.SILENT, THERE)
+    reached, silent = (
+        DialBackResult(PEERS[0], DialBackOutcome.REACHED, HERE, HERE.host),
+        DialBackResult(PEERS[1], DialBackOutcome.SILENT, HERE),
+    )
+    liar = DialBackResult(PEERS[1], DialBackOutcome.SILENT, THERE)
     assert proven([reached]) == proven([reached, silent]) == (HERE,)
     assert proven([silent]) == proven([reached, liar]) == proven([]) == ()
 
@@ -219,10 +225,10 @@ async def test_a_token_counts_only_from_whom_it_was_given_to(swarm):
     token = os.urandom(module.TOKEN_BYTES)
     one.transport.dial_back._awaited[token] = awaited = module._Awaited(other.peer)
     home = Address("127.0.0.1", one.transport.port)
-    assert await reach(one.peer, home, token, third.transport._context) is Outcome.TURNED_AWAY
-    assert await reach(one.peer, home, bytes(16), other.transport._context) is Outcome.TURNED_AWAY
+    assert await reach(one.peer, home, token, third.transport._context) is DialBackOutcome.TURNED_AWAY
+    assert await reach(one.peer, home, bytes(16), other.transport._context) is DialBackOutcome.TURNED_AWAY
     assert not awaited.via
-    assert await reach(one.peer, home, token, other.transport._context) is Outcome.REACHED
+    assert await reach(one.peer, home, token, other.transport._context) is DialBackOutcome.REACHED
     assert awaited.via
 
 
@@ -233,13 +239,13 @@ async def test_a_relay_is_never_dialled_back_and_only_what_came_in_at_the_port_p
     relayed = ConnectionPath("relay", HERE, PEERS[0])
     other.transport.dial_back._path = lambda _: relayed
     seen = await asked(one, other)
-    assert (seen.outcome, seen.address) == (Outcome.UNSEEN, None)
+    assert (seen.outcome, seen.address) == (DialBackOutcome.UNSEEN, None)
     other.transport.dial_back._path = lambda _: None
-    assert (await asked(one, other)).outcome is Outcome.UNSEEN
+    assert (await asked(one, other)).outcome is DialBackOutcome.UNSEEN
     other.transport.dial_back._path = other.transport._sockets.path
     for path in (relayed, ConnectionPath("punched", HERE), ConnectionPath("reverse", HERE), None):
         one.transport.dial_back._path = lambda _, path=path: path
-        assert (await asked(one, other)).outcome is Outcome.TURNED_AWAY
+        assert (await asked(one, other)).outcome is DialBackOutcome.TURNED_AWAY
 
 
 @pytest.mark.attack
@@ -264,7 +270,7 @@ async def test_rubbish_is_refused(swarm, question):
 async def test_what_may_not_be_dialled_is_not_dialled_back(swarm):
     one, other = await swarm.pair()
     other.transport.dial_back._allow = lambda _: False
-    assert (await asked(one, other)).outcome is Outcome.FORBIDDEN
+    assert (await asked(one, other)).outcome is DialBackOutcome.FORBIDDEN
 
 
 @pytest.mark.attack
@@ -272,7 +278,9 @@ async def test_who_asks_too_often_causes_no_more_connections(swarm):
     one, other = await swarm.pair()
     port = free_port()
     seen = [await asked(one, other, port) for _ in range(TRIES_BURST + 2)]
-    assert [each.outcome for each in seen] == [Outcome.REFUSED] * TRIES_BURST + [Outcome.BUSY] * 2
+    assert [each.outcome for each in seen] == [DialBackOutcome.REFUSED] * TRIES_BURST + [
+        DialBackOutcome.BUSY
+    ] * 2
 
 
 @pytest.mark.attack
@@ -284,7 +292,7 @@ async def test_many_who_ask_at_once_share_few_sockets(swarm, monkeypatch):
         port = mute.getsockname()[1]
         seen = await asyncio.gather(*(asked(one, other, port) for one in askers))
     outcomes = sorted(each.outcome for each in seen)
-    assert outcomes == [Outcome.BUSY] * 2 + [Outcome.NOT_TLS] * 2
+    assert outcomes == [DialBackOutcome.BUSY] * 2 + [DialBackOutcome.NOT_TLS] * 2
 
 
 @pytest.mark.attack
@@ -303,7 +311,7 @@ async def test_own_questions_are_bounded_and_forgotten(swarm):
     assert not one.transport.dial_back._awaited
     for number in range(PENDING_MAX):
         one.transport.dial_back._awaited[bytes([number])] = module._Awaited(other.peer)
-    assert (await asked(one, other)).outcome is Outcome.BUSY
+    assert (await asked(one, other)).outcome is DialBackOutcome.BUSY
 
 
 async def test_no_socket_is_left(swarm):
@@ -327,4 +335,4 @@ def test_the_bytes_are_as_documented_and_later_fields_are_skipped():
     )
     later = msgspec.msgpack.encode(["silent", "198.51.100.1:5000", 1000, "a later field"])
     assert msgspec.msgpack.decode(later, type=DialBackReply) == DialBackReply("silent", str(HERE), 1000)
-    assert len(max(Outcome, key=len)) < 40
+    assert len(max(DialBackOutcome, key=len)) < 40

@@ -10,7 +10,7 @@ from aiohttp import web
 
 from p2ptrain.net import streams, transport
 from p2ptrain.net.channel.traffic import Bandwidth
-from p2ptrain.net.streams import AbortedError, SilentError
+from p2ptrain.net.streams import StreamAbortedError, StreamLostError
 from p2ptrain.protocol.errors import LocalProtocolError, RemoteProtocolError
 from p2ptrain.protocol.limits import KIB, MIB
 from p2ptrain.protocol.types import PeerId
@@ -31,10 +31,10 @@ class Pair:
         self.here.transport.learn(self.there.peer, self.there.addresses)
 
     def offer(self, name=NAME, reader=None):
-        return self.there.transport.flows.offer(name, reader or self.here.peer, SILENCE_S)
+        return self.there.transport.streams.offer(name, reader or self.here.peer, SILENCE_S)
 
     def read(self, name=NAME, silence_s=SILENCE_S, by=None):
-        return (by or self.here).transport.flows.read(self.there.peer, name, silence_s)
+        return (by or self.here).transport.streams.read(self.there.peer, name, silence_s)
 
     async def stranger(self):
         """Another member that knows all names."""
@@ -84,7 +84,7 @@ async def test_a_flow_ends_when_either_side_turns_the_other_away(swarm, monkeypa
         banned.add(other.peer)
         me.transport.hangup(other.peer, "banned")
         async with asyncio.timeout(2.0):
-            with pytest.raises(SilentError, match="broke off"):
+            with pytest.raises(StreamLostError, match="broke off"):
                 await reader.read(1)
 
 
@@ -111,14 +111,14 @@ async def test_a_reader_waits_for_a_peer_that_is_not_there_yet_and_not_for_ever(
     await pair.there.transport.close()
     began = time.monotonic()
     async with pair.read() as reader:
-        with pytest.raises(SilentError, match="gives nothing"):
+        with pytest.raises(StreamLostError, match="gives nothing"):
             await reader.open()
     assert SILENCE_S <= time.monotonic() - began < SILENCE_S + 1
 
 
 async def test_an_offer_that_never_comes_ends_the_wait(pair):
     async with pair.read() as reader:
-        with pytest.raises(SilentError, match="does not offer it"):
+        with pytest.raises(StreamLostError, match="does not offer it"):
             await reader.read(1)
 
 
@@ -133,8 +133,8 @@ def test_who_is_out_of_reach_is_asked_ever_less_often():
 
     async def read() -> None:
         line.get = get
-        with pytest.raises(SilentError, match="no address is known"):
-            await streams.Reader(line, PeerId(bytes(32)), NAME, 30.0).open()
+        with pytest.raises(StreamLostError, match="no address is known"):
+            await streams.StreamReader(line, PeerId(bytes(32)), NAME, 30.0).open()
 
     virtual.run(read())
     assert 4 <= len(asked) <= 9
@@ -174,7 +174,7 @@ async def test_a_slow_reader_slows_the_writer_down(pair):
         before = given
         await asyncio.sleep(0.1)
         assert given == before
-    with pytest.raises(SilentError):
+    with pytest.raises(StreamLostError):
         await pouring
 
 
@@ -184,14 +184,14 @@ async def test_who_stops_reading_is_noticed_at_once(pair):
         await writer.write(b"x")
         await reader.read(1)
     began = time.monotonic()
-    with pytest.raises(SilentError, match="broke off"):
+    with pytest.raises(StreamLostError, match="broke off"):
         await say(writer, bytes(8 * MIB))
     assert time.monotonic() - began < SILENCE_S
 
 
 async def test_a_reader_that_takes_nothing_is_given_up(pair):
     writer = pair.offer()
-    with pytest.raises(SilentError, match="takes nothing"):
+    with pytest.raises(StreamLostError, match="takes nothing"):
         await say(writer, bytes(2 * MIB))
     assert writer.is_over
 
@@ -203,7 +203,7 @@ async def test_an_abort_is_heard_at_once_and_says_why(pair):
         await reader.read(1)
         began = time.monotonic()
         writer.abort("the disk is \x1b[31mfull")
-        with pytest.raises(AbortedError) as caught:
+        with pytest.raises(StreamAbortedError) as caught:
             await reader.read(1)
         assert time.monotonic() - began < 1
     assert "the disk is" in str(caught.value)
@@ -213,7 +213,7 @@ async def test_an_abort_is_heard_at_once_and_says_why(pair):
 async def test_who_comes_after_an_abort_is_told_too(pair):
     pair.offer().abort("no")
     async with pair.read() as reader:
-        with pytest.raises(AbortedError, match="no"):
+        with pytest.raises(StreamAbortedError, match="no"):
             await reader.read(1)
 
 
@@ -223,7 +223,7 @@ async def test_a_writer_that_dies_is_noticed_at_once(pair):
         await writer.write(b"x")
         await reader.read(1)
         closing = asyncio.create_task(pair.there.transport.close())
-        with pytest.raises((SilentError, AbortedError)):
+        with pytest.raises((StreamLostError, StreamAbortedError)):
             await asyncio.wait_for(reader.read(1), 5)
         await closing
 
@@ -279,7 +279,7 @@ async def test_another_member_that_knows_the_name_gets_nothing_and_takes_nothing
     async with pair.read(by=thief) as stolen:
         writer = pair.offer()
         await writer.write(b"secret")
-        with pytest.raises(SilentError, match="does not offer it"):
+        with pytest.raises(StreamLostError, match="does not offer it"):
             await stolen.read(1)
     saying = asyncio.create_task(say(writer))
     async with pair.read() as reader:
@@ -294,7 +294,7 @@ async def test_a_flow_is_read_once(pair):
     async with pair.read() as reader, pair.read() as again:
         await writer.write(b"x")
         assert await reader.read(1) == b"x"
-        with pytest.raises(SilentError):
+        with pytest.raises(StreamLostError):
             await again.read(1)
 
 
@@ -344,7 +344,7 @@ def hostile(*said, beat_s=0.05, forever=b""):
 
 
 async def liar(swarm, monkeypatch, *said, **options):
-    monkeypatch.setattr(streams.Flows, "routes", lambda _: hostile(*said, **options))
+    monkeypatch.setattr(streams.Streams, "routes", lambda _: hostile(*said, **options))
     pair = Pair(swarm)
     await pair.start()
     return pair
@@ -371,7 +371,7 @@ async def test_a_last_word_has_its_bound(swarm, monkeypatch):
 async def test_a_flow_that_is_cut_is_not_taken_for_its_end(swarm, monkeypatch):
     pair = await liar(swarm, monkeypatch, struct.pack(">I", 3) + b"ab")
     async with pair.read() as reader:
-        with pytest.raises(SilentError, match="broke off"):
+        with pytest.raises(StreamLostError, match="broke off"):
             await reader.read(3)
 
 
@@ -395,5 +395,5 @@ async def test_who_was_turned_away_is_cut_off(swarm):
         await writer.write(b"x")
         await reader.read(1)
         banned.add(pair.here.peer)
-        with pytest.raises(SilentError):
+        with pytest.raises(StreamLostError):
             await asyncio.wait_for(reader.read(1), 5)

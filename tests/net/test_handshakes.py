@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from p2ptrain.net.channel import listener
+from p2ptrain.net.channel import server
 
 pytestmark = [pytest.mark.attack, pytest.mark.asyncio(loop_factories=("asyncio", "uvloop"))]
 
@@ -32,7 +32,7 @@ def connect(lines: list[socket.socket], port: int, count: int, said: bytes = b""
 
 
 async def test_when_all_places_are_taken_the_idle_give_way(swarm, until, idle, monkeypatch):
-    monkeypatch.setattr(listener, "CONNECTIONS_MAX", 8)
+    monkeypatch.setattr(server, "CONNECTIONS_MAX", 8)
     host, member = await swarm.node(), await swarm.node()
     connect(idle, host.transport.port, 16)
     await asyncio.sleep(0.1)
@@ -48,8 +48,8 @@ async def test_when_all_places_are_taken_the_idle_give_way(swarm, until, idle, m
 async def test_a_computer_with_many_addresses_is_one(swarm, until, idle, monkeypatch):
     """With IPv6 each has as many as it likes, and would push out whoever shakes hands."""
     addresses = (f"2001:db8::{number:x}" for number in itertools.count())
-    monkeypatch.setattr(listener, "plain_host", lambda _: next(addresses))
-    monkeypatch.setattr(listener, "CONNECTIONS_PER_ADDRESS_MAX", 4)
+    monkeypatch.setattr(server, "plain_host", lambda _: next(addresses))
+    monkeypatch.setattr(server, "CONNECTIONS_PER_ADDRESS_MAX", 4)
     host = await swarm.node()
     connect(idle, host.transport.port, 12)
     for line in idle:
@@ -67,13 +67,13 @@ async def test_a_computer_with_many_addresses_is_one(swarm, until, idle, monkeyp
 
 
 async def test_members_behind_one_router_are_many(swarm, monkeypatch):
-    monkeypatch.setattr(listener, "CONNECTIONS_PER_ADDRESS_MAX", 2)
+    monkeypatch.setattr(server, "CONNECTIONS_PER_ADDRESS_MAX", 2)
     host, *members = [await swarm.node() for _ in range(6)]
     assert all([await member.dial(host) for member in members])
 
 
 async def test_who_has_proved_itself_does_not_give_way(swarm, until, idle, monkeypatch):
-    monkeypatch.setattr(listener, "CONNECTIONS_MAX", 2)
+    monkeypatch.setattr(server, "CONNECTIONS_MAX", 2)
     host, *members = [await swarm.node() for _ in range(4)]
     outcomes = [await member.dial(host) for member in members]
     assert outcomes == [True, True, False]
@@ -81,8 +81,8 @@ async def test_who_has_proved_itself_does_not_give_way(swarm, until, idle, monke
 
 
 async def test_slow_handshakes_give_way(swarm, idle, monkeypatch):
-    monkeypatch.setattr(listener, "HANDSHAKES_MAX", 2)
-    monkeypatch.setattr(listener, "SLOW_S", 0.1)
+    monkeypatch.setattr(server, "HANDSHAKES_MAX", 2)
+    monkeypatch.setattr(server, "SLOW_S", 0.1)
     host, member = await swarm.node(), await swarm.node()
     connect(idle, host.transport.port, 6, HELLO)
     await asyncio.sleep(0.1)
@@ -92,15 +92,15 @@ async def test_slow_handshakes_give_way(swarm, idle, monkeypatch):
 
 async def test_many_that_come_at_once_wait_for_their_turn(swarm, monkeypatch):
     most = 0
-    place = listener.Handshakes.place
+    place = server.Handshakes.place
 
     async def watched(self, connection):
         nonlocal most
         await place(self, connection)
         most = max(most, len(self._shaking))
 
-    monkeypatch.setattr(listener, "HANDSHAKES_MAX", 3)
-    monkeypatch.setattr(listener.Handshakes, "place", watched)
+    monkeypatch.setattr(server, "HANDSHAKES_MAX", 3)
+    monkeypatch.setattr(server.Handshakes, "place", watched)
     host, *members = [await swarm.node() for _ in range(13)]
     assert all(await asyncio.gather(*(member.dial(host) for member in members)))
     assert most == 3
@@ -108,13 +108,13 @@ async def test_many_that_come_at_once_wait_for_their_turn(swarm, monkeypatch):
 
 async def test_nothing_is_left_of_those_that_went(swarm, until, idle, monkeypatch):
     made = []
-    create = listener.Handshakes.__init__
+    create = server.Handshakes.__init__
 
     def watched(self) -> None:
         create(self)
         made.append(self)
 
-    monkeypatch.setattr(listener.Handshakes, "__init__", watched)
+    monkeypatch.setattr(server.Handshakes, "__init__", watched)
     host = await swarm.node()
     connect(idle, host.transport.port, 4)
     connect(idle, host.transport.port, 4, HELLO)

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from p2ptrain.net.members.invite import (
     PREFIX,
-    Door,
+    EntryPoint,
     Invite,
     _base32,
     _checksum,
@@ -32,8 +32,8 @@ PEER = PeerId(bytes(range(32)))
 ALPHABET = "abcdefghijklmnopqrstuvwxyz234567"
 
 
-def invite(*doors: Door, **options) -> Invite:
-    return create_invite(ROOT, bytes(16), NOW + timedelta(days=7), doors=doors, **options)
+def invite(*entry_points: EntryPoint, **options) -> Invite:
+    return create_invite(ROOT, bytes(16), NOW + timedelta(days=7), entry_points=entry_points, **options)
 
 
 def repack(data: bytes) -> str:
@@ -41,17 +41,17 @@ def repack(data: bytes) -> str:
     return PREFIX + _base32(data + _checksum(data))
 
 
-IPV4 = Door("203.0.113.9", 47777, PEER)
-IPV6 = Door("2001:db8::9", 47777, PEER)
-NAMED = Door("bootstrap.example.org", 47777, PEER)
+IPV4 = EntryPoint("203.0.113.9", 47777, PEER)
+IPV6 = EntryPoint("2001:db8::9", 47777, PEER)
+NAMED = EntryPoint("bootstrap.example.org", 47777, PEER)
 
 
 @pytest.mark.parametrize(
-    ("doors", "characters"),
+    ("entry_points", "characters"),
     [((), 205), ((IPV4,), 268), ((NAMED,), 297), ((IPV4, IPV6, NAMED), 441), ((IPV4,) * 8, None)],
 )
-def test_round_trip(doors, characters):
-    made = invite(*doors, role=Role.OBSERVER, uses=20, public=True)
+def test_round_trip(entry_points, characters):
+    made = invite(*entry_points, role=Role.OBSERVER, uses=20, public=True)
     text = made.encode()
     assert characters in (len(text), None)
     read = decode_invite(text)
@@ -166,7 +166,7 @@ def test_mutants():
 
 
 def test_the_seed_never_travels():
-    made = create_invite(ROOT, b"sixteen bytes...", NOW + timedelta(days=1), doors=(IPV4,))
+    made = create_invite(ROOT, b"sixteen bytes...", NOW + timedelta(days=1), entry_points=(IPV4,))
     request = made.request(Identity.create(), PEER)
     assert len(request) == 232
     assert b"sixteen bytes..." not in request

@@ -10,10 +10,10 @@ import msgspec
 import pytest
 from aiohttp import web
 
-from p2ptrain.net.channel import listener
+from p2ptrain.net.channel import server as listener
 from p2ptrain.net.members import join as joining
 from p2ptrain.net.members.admission import JoinRefusedError, Refusal
-from p2ptrain.net.members.invite import Door
+from p2ptrain.net.members.invite import EntryPoint
 from p2ptrain.net.members.join import join
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import check_member, wall_clock
@@ -22,8 +22,8 @@ from p2ptrain.protocol.errors import RefusedError, UnreachableError
 from p2ptrain.protocol.types import PeerId
 
 
-def door(host, port: int | None = None) -> Door:
-    return Door("127.0.0.1", port or host.transport.port, host.peer)
+def door(host, port: int | None = None) -> EntryPoint:
+    return EntryPoint("127.0.0.1", port or host.transport.port, host.peer)
 
 
 async def ask(invite, identity=None, allow=None, clock=wall_clock):
@@ -93,7 +93,7 @@ def answers(monkeypatch, response: web.Response) -> None:
     async def answer(*_) -> web.Response:
         return response
 
-    monkeypatch.setattr(joining.Reception, "answer", answer)
+    monkeypatch.setattr(joining.JoinServer, "answer", answer)
 
 
 async def test_an_unknown_refusal_is_not_shown(reception, monkeypatch):
@@ -121,14 +121,14 @@ def no_names(monkeypatch):
 async def test_every_address_is_tried(reception, swarm):
     """A member that admits nobody, a name that nobody has, a dead port, another peer's, and the issuer's."""
     host, member = await reception.start(), await swarm.node()
-    doors = (
+    entry_points = (
         door(member),
-        Door("nowhere.invalid", 5000, host.peer),
-        Door("127.0.0.1", 1025, host.peer),
-        Door("127.0.0.1", member.transport.port, host.peer),
+        EntryPoint("nowhere.invalid", 5000, host.peer),
+        EntryPoint("127.0.0.1", 1025, host.peer),
+        EntryPoint("127.0.0.1", member.transport.port, host.peer),
         door(host),
     )
-    welcome = await ask(reception.invite(*doors))
+    welcome = await ask(reception.invite(*entry_points))
     assert welcome.membership.member.slot == 1
 
 
@@ -149,7 +149,7 @@ async def test_who_is_silent_is_asked_last(reception, monkeypatch):
     monkeypatch.setattr(joining, "connect", connect)
     monkeypatch.setattr(joining, "_ask", ask_one)
     monkeypatch.setattr(joining, "PROBE_S", 0.5)
-    silent = Door("192.0.2.1", 5000, Identity.create().peer)
+    silent = EntryPoint("192.0.2.1", 5000, Identity.create().peer)
     welcome = await ask(reception.invite(silent, door(host)))
     assert welcome.membership.member.slot == 1
     assert asked == [host.peer]
@@ -167,7 +167,7 @@ async def test_a_name_server_that_is_silent_costs_only_the_names(reception, monk
     monkeypatch.setattr(joining, "PROBE_S", 0.2)
     host = await reception.start()
     try:
-        await ask(reception.invite(Door("home.invalid", 5000, host.peer), door(host)))
+        await ask(reception.invite(EntryPoint("home.invalid", 5000, host.peer), door(host)))
     finally:
         answered.set()
 
@@ -176,15 +176,15 @@ async def test_a_name_server_that_is_silent_costs_only_the_names(reception, monk
 async def test_nobody_answers(reception, swarm):
     member = await swarm.node()
     one, two = Identity.create().peer, Identity.create().peer
-    doors = (
-        Door("127.0.0.1", 1025, one),
-        Door("127.0.0.1", 1026, one),
-        Door("127.0.0.1", 25, two),
-        Door("nowhere.invalid", 5000, member.peer),
-        Door("no..where", 5000, PeerId(bytes(32))),  # anybody may have written that into an invite
+    entry_points = (
+        EntryPoint("127.0.0.1", 1025, one),
+        EntryPoint("127.0.0.1", 1026, one),
+        EntryPoint("127.0.0.1", 25, two),
+        EntryPoint("nowhere.invalid", 5000, member.peer),
+        EntryPoint("no..where", 5000, PeerId(bytes(32))),  # anybody may have written that into an invite
     )
     with pytest.raises(UnreachableError) as error:
-        await ask(reception.invite(*doors), allow=lambda address: address.port >= 1024)
+        await ask(reception.invite(*entry_points), allow=lambda address: address.port >= 1024)
     assert error.value.message.endswith(
         "127.0.0.1 port 1025, 127.0.0.1 port 1026: Connection refused; "
         "127.0.0.1 port 25: no address that can be dialled; "
@@ -203,7 +203,7 @@ async def test_an_impostor_hears_nothing(reception, attacks):
     async with attacks.Impostor(context) as server:
         port = int(server.address.rpartition(":")[2])
         with pytest.raises(UnreachableError, match="another peer answers"):
-            await ask(reception.invite(Door("127.0.0.1", port, reception.identity.peer)))
+            await ask(reception.invite(EntryPoint("127.0.0.1", port, reception.identity.peer)))
         assert server.heard == b""
 
 

@@ -8,8 +8,8 @@ import pytest
 
 from p2ptrain.net.addresses import Address, AddressBook
 from p2ptrain.net.channel.server import JOIN_REQUEST_PATH
+from p2ptrain.net.lan.discovery import OpenSwarm, SwarmListing, search
 from p2ptrain.net.lan.interfaces import Interface
-from p2ptrain.net.lan.records import OpenSwarm, Visible, search
 from p2ptrain.net.members import join_request
 from p2ptrain.net.members import join_request as knock_module
 from p2ptrain.net.members.admission import JoinRefusedError, Refusal
@@ -19,10 +19,10 @@ from p2ptrain.net.members.join_request import (
     JoinChallenge,
     JoinHello,
     JoinPoll,
-    Visitors,
+    JoinRequestServer,
     code_of,
     commit,
-    knock,
+    request_to_join,
     statement,
 )
 from p2ptrain.net.reach.client import open_session
@@ -45,7 +45,7 @@ class House:
         self.asked: list[str] = []
         self.guest = Identity.create()
         self.here = reception.identity.peer
-        self.visitors = Visitors(
+        self.visitors = JoinRequestServer(
             self.here, self._welcome, lambda: self.open, lambda visitor: self.asked.append(visitor.code)
         )
 
@@ -67,7 +67,7 @@ class House:
     def knock(self, swarm: SwarmId | None = None) -> asyncio.Task[Welcome]:
         here = swarm or self.reception.swarm.root.swarm
         allow = lambda _: True  # noqa: E731
-        asking = knock(self.here, [self.address], here, self.guest, self.codes.append, allow)
+        asking = request_to_join(self.here, [self.address], here, self.guest, self.codes.append, allow)
         return asyncio.create_task(asking)
 
     async def post(self, question: object) -> tuple[int, bytes]:
@@ -94,7 +94,7 @@ def knock_reception(reception: Any) -> Any:
     from p2ptrain.net.members import join
 
     signature = reception.swarm.root.sign_manifest(reception.manifest)
-    return join.Reception(
+    return join.JoinServer(
         reception.admission, reception.identity.peer, reception.manifest, signature, lambda: []
     )
 
@@ -251,15 +251,14 @@ async def test_only_swarms_that_are_shown_can_be_read():
     from zeroconf import ServiceInfo
     from zeroconf.asyncio import AsyncZeroconf
 
-    from p2ptrain.net.lan.discovery import Lan
-    from p2ptrain.net.lan.records import OPEN_SERVICE
+    from p2ptrain.net.lan.discovery import OPEN_SERVICE, LanDiscovery
 
     swarm, hidden, peer = (Identity.create().peer for _ in range(3))
     options = {"interfaces": lambda: HERE, "look_every_s": 0.02}
-    shown: list[Visible | None] = [Visible("Freunde \x1b[31m", "digits")]
+    shown: list[SwarmListing | None] = [SwarmListing("Freunde \x1b[31m", "digits")]
     lans = [
-        Lan(SwarmId(swarm), peer, 5001, print, lambda _: None, visible=lambda: shown[0], **options),  # type: ignore[arg-type]
-        Lan(SwarmId(hidden), peer, 5002, print, lambda _: None, **options),  # type: ignore[arg-type]
+        LanDiscovery(SwarmId(swarm), peer, 5001, print, lambda _: None, visible=lambda: shown[0], **options),  # type: ignore[arg-type]
+        LanDiscovery(SwarmId(hidden), peer, 5002, print, lambda _: None, **options),  # type: ignore[arg-type]
     ]
     tasks = [asyncio.create_task(lan.run()) for lan in lans]
     async with AsyncZeroconf(interfaces=["127.0.0.1"]) as stranger:

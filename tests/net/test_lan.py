@@ -18,9 +18,15 @@ from zeroconf.asyncio import AsyncZeroconf
 
 from p2ptrain.net.addresses import NEAR_MAX, Address, AddressBook, is_dialable
 from p2ptrain.net.lan import discovery as lan_module
-from p2ptrain.net.lan.discovery import HINTS_BURST, SERVICE, Lan
+from p2ptrain.net.lan.discovery import (
+    AGE_MAX_S,
+    HINTS_BURST,
+    SERVICE,
+    TEXT_BYTES_MAX,
+    LanDiscovery,
+    RecordCipher,
+)
 from p2ptrain.net.lan.interfaces import Interface, usable_interfaces
-from p2ptrain.net.lan.records import AGE_MAX_S, TEXT_BYTES_MAX, RecordCipher
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import PeerId, SwarmId, peer_text
@@ -43,14 +49,14 @@ class Member:
         self.found: list[tuple[PeerId, list[str]]] = []
         self.said: list[str] = []
         options = {"interfaces": lambda: HERE, "look_every_s": 0.02, **options}
-        self.lan = Lan(swarm, peer, port, self._on_found, self.said.append, **options)
+        self.lan = LanDiscovery(swarm, peer, port, self._on_found, self.said.append, **options)
 
     def _on_found(self, peer: PeerId, addresses: Sequence[Address]) -> None:
         self.found.append((peer, [str(address) for address in addresses]))
 
 
 @asynccontextmanager
-async def running(*lans: Lan) -> AsyncIterator[None]:
+async def running(*lans: LanDiscovery) -> AsyncIterator[None]:
     tasks = [asyncio.create_task(lan.run()) for lan in lans]
     try:
         yield
@@ -236,7 +242,7 @@ async def test_members_find_each_other_and_nobody_else(until):
 async def test_found_members_connect_without_knowing_anything_of_each_other(swarm, until):
     one, two = await swarm.pair()
     lans = [
-        Lan(
+        LanDiscovery(
             SwarmId(bytes(swarm.root.swarm)),
             node.peer,
             node.transport.port,

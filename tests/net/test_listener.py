@@ -11,7 +11,7 @@ import sys
 import pytest
 
 from p2ptrain.net import transport
-from p2ptrain.net.channel import listener
+from p2ptrain.net.channel import server
 from p2ptrain.net.channel.sockets import cut
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import P2PTrainError
@@ -19,7 +19,7 @@ from p2ptrain.protocol.errors import P2PTrainError
 
 @pytest.mark.attack
 async def test_connections_of_one_address_are_limited(swarm, monkeypatch):
-    monkeypatch.setattr(listener, "CONNECTIONS_PER_ADDRESS_MAX", 3)
+    monkeypatch.setattr(server, "CONNECTIONS_PER_ADDRESS_MAX", 3)
     node = await swarm.node()
     writers = [(await asyncio.open_connection("127.0.0.1", node.transport.port))[1] for _ in range(6)]
     await asyncio.sleep(0.05)
@@ -33,8 +33,8 @@ async def test_connections_of_one_address_are_limited(swarm, monkeypatch):
 @pytest.mark.asyncio(loop_factories=("asyncio", "uvloop"))
 async def test_one_member_does_not_take_all_places_from_many_addresses(swarm, attacks, monkeypatch):
     """With IPv6 every computer has as many as it likes."""
-    monkeypatch.setattr(listener, "CONNECTIONS_MAX", 8)
-    monkeypatch.setattr(listener, "CONNECTIONS_PER_PEER_MAX", 4)
+    monkeypatch.setattr(server, "CONNECTIONS_MAX", 8)
+    monkeypatch.setattr(server, "CONNECTIONS_PER_PEER_MAX", 4)
     host, greedy, other = [await swarm.node() for _ in range(3)]
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, greedy.identity, greedy.membership)
     lines = [
@@ -49,7 +49,7 @@ async def test_one_member_does_not_take_all_places_from_many_addresses(swarm, at
 
 
 async def test_silent_connections_are_dropped(swarm, monkeypatch, until):
-    monkeypatch.setattr(listener, "HANDSHAKE_S", 0.1)
+    monkeypatch.setattr(server, "HANDSHAKE_S", 0.1)
     node = await swarm.node()
     reader, writer = await asyncio.open_connection("127.0.0.1", node.transport.port)
     async with asyncio.timeout(1):
@@ -59,7 +59,7 @@ async def test_silent_connections_are_dropped(swarm, monkeypatch, until):
 
 @pytest.mark.attack
 async def test_strangers_do_not_stay(reception, attacks, monkeypatch):
-    monkeypatch.setattr(listener, "STRANGER_S", 0.1)
+    monkeypatch.setattr(server, "STRANGER_S", 0.1)
     host = await reception.start()
     context = attacks.careless(attacks.ssl.PROTOCOL_TLS_CLIENT)
     reader, writer = await asyncio.open_connection("127.0.0.1", host.transport.port, ssl=context)

@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from p2ptrain.net.channel import listener, preamble
+from p2ptrain.net.channel import preamble, server
 from p2ptrain.net.channel.preamble import MAGIC, TOKEN_BYTES, Arrivals, Preamble, PreambleKind, read_preamble
 
 TOKEN = bytes(range(TOKEN_BYTES))
@@ -97,7 +97,7 @@ async def test_a_token_counts_once(swarm):
 @pytest.mark.attack
 @pytest.mark.parametrize("said", [b"", MAGIC, bytes(Preamble(PreambleKind.SPLICE, TOKEN))[:-1], b"\x16\x03"])
 async def test_who_stops_in_the_middle_is_given_up(swarm, monkeypatch, said):
-    monkeypatch.setattr(listener, "HANDSHAKE_S", 0.2)
+    monkeypatch.setattr(server, "HANDSHAKE_S", 0.2)
     node = await swarm.node()
     async with dialled(node.transport.port, said) as (reader, _):
         await ended(reader)
@@ -105,7 +105,7 @@ async def test_who_stops_in_the_middle_is_given_up(swarm, monkeypatch, said):
 
 @pytest.mark.attack
 async def test_preambles_count_like_all_connections(swarm, monkeypatch, until):
-    monkeypatch.setattr(listener, "CONNECTIONS_PER_ADDRESS_MAX", 3)
+    monkeypatch.setattr(server, "CONNECTIONS_PER_ADDRESS_MAX", 3)
     node = await swarm.node()
     arrival = node.transport.rendezvous.arrivals.expect(PreambleKind.REVERSE, TOKEN)
     async with contextlib.AsyncExitStack() as stack:

@@ -6,7 +6,7 @@ import socket
 import pytest
 
 from p2ptrain.net.addresses import Address, NoRouteError, RouteError
-from p2ptrain.net.channel import listener
+from p2ptrain.net.channel import server
 from p2ptrain.net.channel.sockets import share
 from p2ptrain.net.reach import hole_punching as punching
 from p2ptrain.net.reach.hole_punching import bound, punch
@@ -45,7 +45,7 @@ def where(one: socket.socket) -> Address:
 
 @pytest.mark.parametrize("host", [HOST, "", "::", "0.0.0.0"])
 async def test_it_comes_from_the_port_that_is_listened_on(there, host):
-    with listener._listen(host, 0) as made:
+    with server._listen(host, 0) as made:
         share(made)
         port = made.getsockname()[1]
         opened, path = await punch(Address(host, port), [where(there)], LOOPBACK)

@@ -7,9 +7,9 @@ import pytest
 from aiohttp import web
 
 from p2ptrain.net.addresses import Address
-from p2ptrain.net.reach import hole_punching, observed_address
+from p2ptrain.net.reach import hole_punching
 from p2ptrain.net.reach.client import ask
-from p2ptrain.net.reach.observed_address import WHERE_PATH, ObservedAddress, WhereReply
+from p2ptrain.net.reach.hole_punching import WHERE_PATH, ObservedAddress, WhereReply
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.types import peer_text
 
@@ -31,7 +31,7 @@ def symmetric(monkeypatch) -> None:
     def unbound(_: Address, __: Address) -> socket.socket:
         return socket.socket()
 
-    monkeypatch.setattr(observed_address, "bound", unbound)
+    monkeypatch.setattr(hole_punching, "bound", unbound)
 
 
 async def test_two_say_the_same(swarm):
@@ -111,13 +111,13 @@ async def test_nonsense_is_no_answer(swarm, monkeypatch, answer):
     async def say(*_: object) -> web.Response:
         return web.Response(body=answer)
 
-    monkeypatch.setattr(observed_address.AddressReflector, "_answer", say)
+    monkeypatch.setattr(hole_punching.AddressReflector, "_answer", say)
     _, seen = await seen_by(swarm, await swarm.node())
     assert seen == ObservedAddress(None, None)
 
 
 async def test_the_question_has_a_bound(swarm, monkeypatch):
-    monkeypatch.setattr(observed_address, "REQUESTS_BURST", 2)
+    monkeypatch.setattr(hole_punching, "REQUESTS_BURST", 2)
     one, two = await swarm.pair()
     one.transport.learn(two.peer, two.addresses)
     statuses = [
@@ -137,7 +137,7 @@ async def test_who_comes_through_a_relay_is_not_told_the_address_of_that(swarm, 
     await until(lambda: two.transport.rendezvous.reservations.relays)
     one.transport.learn(two.peer, [f"via:{peer_text(relay.peer)}"])
     answer = await ask(one.transport, "GET", two.peer, WHERE_PATH, bytes_max=128)
-    assert observed_address.msgspec.msgpack.decode(answer.body, type=WhereReply) == WhereReply("")
+    assert hole_punching.msgspec.msgpack.decode(answer.body, type=WhereReply) == WhereReply("")
 
 
 async def test_a_stranger_is_not_answered(swarm, other_swarm):

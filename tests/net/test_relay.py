@@ -11,10 +11,10 @@ import pytest
 
 from p2ptrain.net.addresses import RouteName
 from p2ptrain.net.blobs.fetch import fetch
-from p2ptrain.net.channel import listener
+from p2ptrain.net.channel import server
 from p2ptrain.net.reach import client
 from p2ptrain.net.relay import server as relay
-from p2ptrain.net.relay.server import RelayBounds
+from p2ptrain.net.relay.server import RelayLimits
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.limits import MESH_PEERS_MAX
 from p2ptrain.protocol.types import hash_blob, peer_text, short
@@ -152,7 +152,7 @@ async def test_a_relay_that_carries_all_it_may_is_still_reached(three, swarm, un
     caller, middle, called = three
     assert await caller.transport.dial(called.peer)
     await until(lambda: called.events.ups)
-    monkeypatch.setattr(listener, "CONNECTIONS_MAX", 4)  # who waits, who called, and the two ends
+    monkeypatch.setattr(server, "CONNECTIONS_MAX", 4)  # who waits, who called, and the two ends
     assert await (await swarm.node()).dial(middle)
 
 
@@ -234,7 +234,7 @@ async def test_a_relay_that_falls_silent_hangs_nobody(swarm, three, tmp_path, mo
 
 async def test_a_relay_gives_no_more_than_its_owner_allows(swarm, until, tmp_path):
     (tmp_path / "theirs").mkdir()
-    caller, middle = await swarm.node(), await swarm.node(relay=RelayBounds(bytes_a_day=1e6))
+    caller, middle = await swarm.node(), await swarm.node(relay=RelayLimits(bytes_a_day=1e6))
     called = await swarm.node(blobs=tmp_path / "theirs")
     await wait_at(called, middle, until=until)
     only(caller, "relay")

@@ -8,11 +8,11 @@ import pytest
 
 from p2ptrain.net.addresses import AddressBook, is_dialable
 from p2ptrain.net.members.admission import Admission, AdmissionBook, JoinRefusedError, Refusal
-from p2ptrain.net.members.renewal import (
-    LOOK_EVERY_S,
+from p2ptrain.net.members.join import (
+    RENEWAL_CHECK_S,
     RETRY_FIRST_S,
     RETRY_MAX_S,
-    RenewalDesk,
+    RenewalServer,
     Renewer,
     ask_for_renewal,
 )
@@ -107,7 +107,7 @@ async def test_an_issuer_that_is_off_is_asked_less_and_less_often_and_nothing_is
 
 async def test_it_waits_an_hour_at_most_because_computers_sleep():
     world = World()
-    assert await world.renewer.step() == LOOK_EVERY_S
+    assert await world.renewer.step() == RENEWAL_CHECK_S
     world.now = NOW + 25 * DAY
     await world.renewer.step()
     assert len(world.kept) == 1
@@ -189,7 +189,7 @@ def test_what_has_expired_is_not_renewed(days):
 
 
 def make_desk(swarm, banned=frozenset()):
-    return RenewalDesk(Admission(swarm.issuer, AdmissionBook(), lambda _: None, banned.__contains__))
+    return RenewalServer(Admission(swarm.issuer, AdmissionBook(), lambda _: None, banned.__contains__))
 
 
 async def test_over_the_connection_that_proves_who_asks(swarm, until):
@@ -211,7 +211,7 @@ async def test_over_the_connection_that_proves_who_asks(swarm, until):
 
 
 async def test_who_is_no_issuer_says_so(swarm):
-    plain, desk = await swarm.pair(), RenewalDesk(None)
+    plain, desk = await swarm.pair(), RenewalServer(None)
     closed = await swarm.node(routes=desk.routes())
     one, other = plain
     await one.dial(other)

@@ -19,9 +19,9 @@ from p2ptrain.net.members.state import (
     STATE_BYTES_MAX,
     STATE_DOMAIN,
     STATE_PATH,
-    Spreading,
-    StateKeeper,
+    StateGossip,
     SwarmState,
+    SwarmStateStore,
     read_state,
     sign_state,
     tag_of,
@@ -47,9 +47,9 @@ def successor(raw: bytes, peer: bytes, root: Root = ROOT) -> bytes:
     return signed(before.revoke(peer), before, root)
 
 
-def keeper() -> tuple[StateKeeper, list[bytes]]:
+def keeper() -> tuple[SwarmStateStore, list[bytes]]:
     saved: list[bytes] = []
-    return StateKeeper(ROOT.public_key, b"", saved.append), saved
+    return SwarmStateStore(ROOT.public_key, b"", saved.append), saved
 
 
 # -- the state itself ------------------------------------------------------------------------------
@@ -95,7 +95,7 @@ def test_a_full_disk_does_not_keep_the_revoked_in():
         raise OSError(28, "No space left on device")
 
     told = []
-    kept = StateKeeper(ROOT.public_key, b"", save, lambda: told.append(1))
+    kept = SwarmStateStore(ROOT.public_key, b"", save, lambda: told.append(1))
     with pytest.raises(OSError, match="No space"):
         kept.take(signed(SwarmState().revoke(PEERS[0])))
     assert kept.revokes(PEERS[0])
@@ -179,8 +179,8 @@ class Party:
         self.swarm = swarm
         self.saved: list[bytes] = []
         self.offences: list[tuple[bytes, Offence]] = []
-        self.keeper = StateKeeper(swarm.root.public_key, b"", self.saved.append, self._changed)
-        self.spreading = Spreading(
+        self.keeper = SwarmStateStore(swarm.root.public_key, b"", self.saved.append, self._changed)
+        self.spreading = StateGossip(
             self.keeper, lambda peer, offence, _: self.offences.append((peer, offence))
         )
 

@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-from p2ptrain.net.members.state import COMPARE_EVERY_S, Spreading, StateKeeper
+from p2ptrain.net.members.state import COMPARE_EVERY_S, StateGossip, SwarmStateStore
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.types import PeerId
 from tests.net.virtual import run
@@ -30,8 +30,8 @@ class Line:
         yield
 
 
-def spreading(line: Line) -> Spreading:
-    made = Spreading(StateKeeper(bytes(32), b"", lambda _: None), lambda *_: None)
+def spreading(line: Line) -> StateGossip:
+    made = StateGossip(SwarmStateStore(bytes(32), b"", lambda _: None), lambda *_: None)
     made.line = line  # type: ignore[assignment]
     return made
 

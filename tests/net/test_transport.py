@@ -7,8 +7,8 @@ import pytest
 
 from p2ptrain.net import transport
 from p2ptrain.net.channel import link as links
-from p2ptrain.net.channel import pool
-from p2ptrain.net.channel.traffic import TrafficBook
+from p2ptrain.net.channel import link as pool
+from p2ptrain.net.channel.traffic import TrafficMeter
 from p2ptrain.net.trust.authority import LEAF_LIFE
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol import limits
@@ -197,7 +197,7 @@ async def test_goodbyes_are_said_in_the_order_in_which_peers_came() -> None:
             said.append(self.peer[0])
             self.ended.set()
 
-    board = pool.LinkPool(Mock(), TrafficBook())
+    board = pool.LinkPool(Mock(), TrafficMeter())
     for number in range(40):
         board.begin(Standing(number))
     await asyncio.sleep(0)

@@ -5,8 +5,8 @@ import random
 
 import pytest
 
-from p2ptrain.net.channel import pool
-from p2ptrain.net.channel.pool import PENDING_DIALS_MAX, PENDING_FRAMES_MAX, REDIAL_AFTER_S, PendingFrames
+from p2ptrain.net.channel import link
+from p2ptrain.net.channel.link import PENDING_DIALS_MAX, PENDING_FRAMES_MAX, REDIAL_AFTER_S, PendingFrames
 from p2ptrain.net.reach import hole_punching
 from p2ptrain.net.reach.hole_punching import JITTER, UPGRADE_EVERY_S, RelayUpgrader
 from p2ptrain.protocol import limits
@@ -40,7 +40,7 @@ def direct(node, other) -> bool:
 @pytest.mark.parametrize("by_caller", [True, False])
 async def test_a_direct_connection_takes_the_place_of_a_relayed_one(swarm, until, monkeypatch, by_caller):
     """No frame is lost or doubled, nobody is told that anything ended, and the relay is used no more."""
-    monkeypatch.setattr(pool, "RETIRED_RELAY_S", 0.2)
+    monkeypatch.setattr(link, "RETIRED_RELAY_S", 0.2)
     one, two, relay = await relayed(swarm, until)
     first, second = (one, two) if by_caller else (two, one)
     first.transport.learn(second.peer, second.addresses)
@@ -59,8 +59,8 @@ async def test_a_direct_connection_takes_the_place_of_a_relayed_one(swarm, until
 
 
 async def test_both_find_a_better_way_at_once(swarm, until, monkeypatch):
-    monkeypatch.setattr(pool, "RETIRED_RELAY_S", 0.1)
-    monkeypatch.setattr(pool, "RETIRED_S", 0.1)
+    monkeypatch.setattr(link, "RETIRED_RELAY_S", 0.1)
+    monkeypatch.setattr(link, "RETIRED_S", 0.1)
     one, two, _ = await relayed(swarm, until)
     for first, second in ((one, two), (two, one)):
         first.transport.learn(second.peer, second.addresses)

@@ -11,7 +11,7 @@ from typing import Any
 
 import aiohttp
 
-from p2ptrain.net.channel.traffic import Bandwidth, TrafficBook
+from p2ptrain.net.channel.traffic import Bandwidth, TrafficMeter
 from p2ptrain.net.reach.client import GET_TIMEOUT
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import UnreachableError
@@ -119,7 +119,7 @@ class Transport:
 
     def __init__(self, *sources: Source, down_mbit: float = 0.0) -> None:
         self.sources = {source.peer: source for source in sources}
-        self.traffic = TrafficBook()
+        self.traffic = TrafficMeter()
         self.bandwidth = Bandwidth(0.0, down_mbit)
 
     @property

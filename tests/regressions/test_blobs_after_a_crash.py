@@ -10,8 +10,8 @@ import msgspec
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Drop
 from p2ptrain.protocol.inputs import Crowded, Published, Started, TrainerReady
+from p2ptrain.sim.conformance import SimSwarm, scenario
 from p2ptrain.sim.faults import Faults
-from p2ptrain.sim.swarm import Swarm, scenario
 from p2ptrain.strategy.progress import Memory
 from tests.helpers import READY, Scripted, Table, blob, offer, only
 
@@ -36,7 +36,7 @@ def test_the_best_own_weights_stay_where_the_disk_is_full_at_the_start() -> None
 
 
 def test_crashing_again_and_again_does_not_fill_the_disk() -> None:
-    swarm = Swarm(scenario("gossip", faults=Faults(churn=0.3, session_s=5, until_s=150)))
+    swarm = SimSwarm(scenario("gossip", faults=Faults(churn=0.3, session_s=5, until_s=150)))
     most = 0
     for second in range(0, 150, 5):
         swarm.world.run(float(second))

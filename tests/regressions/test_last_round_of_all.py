@@ -10,11 +10,11 @@ from p2ptrain.protocol.effects import Send
 from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import BlobId
+from p2ptrain.sim.conformance import SimSwarm, scenario
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.swarm import Swarm, scenario
 from p2ptrain.strategies.layerwise.messages import Assign
 from p2ptrain.strategies.pipeline.coordinator import Ready, Round
-from p2ptrain.strategies.pipeline.stage_assignment import Line, Place
+from p2ptrain.strategies.pipeline.stage_assignment import Pipeline, PipelineMember
 from p2ptrain.strategy.leader_election import ROUNDS_AHEAD_MAX
 
 pytestmark = pytest.mark.attack
@@ -22,24 +22,24 @@ pytestmark = pytest.mark.attack
 LAST = 2**53
 
 
-def ready(term: int, _: BlobId, __: Swarm) -> Message:
+def ready(term: int, _: BlobId, __: SimSwarm) -> Message:
     return Ready(term, LAST)
 
 
-def plan(term: int, blob: BlobId, them: Swarm) -> Message:
-    places = tuple(Place(host.peer, at, at + 1) for at, host in enumerate(them.hosts))
-    return Round(term, LAST, blob, 64, (Line(10, places),))
+def plan(term: int, blob: BlobId, them: SimSwarm) -> Message:
+    places = tuple(PipelineMember(host.peer, at, at + 1) for at, host in enumerate(them.hosts))
+    return Round(term, LAST, blob, 64, (Pipeline(10, places),))
 
 
-def assign(term: int, blob: BlobId, _: Swarm) -> Message:
+def assign(term: int, blob: BlobId, _: SimSwarm) -> Message:
     return Assign(term, LAST, blob, 64, 1.0, 0, 1, 10)
 
 
 @pytest.mark.parametrize(
     ("strategy", "word"), [("pipeline", ready), ("pipeline", plan), ("layerwise", assign)]
 )
-def test_rounds_cannot_be_used_up(strategy: str, word: Callable[[int, BlobId, Swarm], Message]) -> None:
-    them = Swarm(scenario(strategy, peers=4, steps=200))
+def test_rounds_cannot_be_used_up(strategy: str, word: Callable[[int, BlobId, SimSwarm], Message]) -> None:
+    them = SimSwarm(scenario(strategy, peers=4, steps=200))
     them.world.run(20.0)
     mallory, latest = them.hosts[1], 0
     blob = next(reversed(mallory.blobs))
@@ -86,7 +86,7 @@ def test_who_comes_after_such_words_is_not_left_out(
     strategy: str, drive: Callable[[Any], None], number: Callable[[Any], int]
 ) -> None:
     """What was too far ahead for a newcomer was ignored for ever."""
-    them = Swarm(scenario(strategy, peers=5, steps=600))
+    them = SimSwarm(scenario(strategy, peers=5, steps=600))
     them.world.run(0.0)
     *others, late = them.hosts
     late.crash()

@@ -19,7 +19,7 @@ from p2ptrain.protocol.inputs import (
     TimerFired,
     Trained,
 )
-from p2ptrain.sim.swarm import changes_weights
+from p2ptrain.sim.conformance import changes_weights
 from tests.helpers import READY, Author, Table, blob, offer, only, peer
 
 ANNA = 2

@@ -7,7 +7,7 @@ random weights of the start.
 from dataclasses import replace
 
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.sim.scenario import Scenario, build, let_time_pass, torch_learners
+from p2ptrain.sim.scenario import Scenario, build, run_to_end, torch_learners
 from p2ptrain.tasks import digits
 
 task = replace(digits.task, loss=lambda net, batch: digits.task.loss(net, batch)[0].mean())  # type: ignore[index]
@@ -17,7 +17,7 @@ def test_ways_are_let_in() -> None:
     manifest = Manifest(name="t", task=f"{__name__}:task", strategy="federated", steps=50, parts=8)
     scenario = Scenario(manifest=manifest, peers=3, for_s=0.0)
     world = build(scenario, torch_learners(manifest))
-    let_time_pass(world, scenario)
+    run_to_end(world, scenario)
     noted = [note.event for host in world.hosts.values() for _, note in host.notes]
     assert "round" in noted
     assert "refused" not in noted

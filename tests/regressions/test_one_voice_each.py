@@ -10,20 +10,20 @@ from msgspec.structs import replace
 from p2ptrain.protocol.effects import Combine
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import PeerId
+from p2ptrain.sim.conformance import SimSwarm, scenario
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.swarm import Swarm, scenario
 from p2ptrain.strategies.federated.messages import Update
-from p2ptrain.strategies.parameter_server.messages import Grad, Piece
-from p2ptrain.strategy.robust_mixing import Mixing
+from p2ptrain.strategies.parameter_server.messages import Grad, ShardBlob
+from p2ptrain.strategy.robust_mixing import RobustMixing
 
 pytestmark = pytest.mark.attack
 
 PEERS = 5
 
 
-def with_a_greedy_one(strategy: str) -> Swarm:
+def with_a_greedy_one(strategy: str) -> SimSwarm:
     """One peer hands everything in that it has, each time."""
-    them = Swarm(scenario(strategy, peers=PEERS, steps=200))
+    them = SimSwarm(scenario(strategy, peers=PEERS, steps=200))
     greedy, send, sequence = them.hosts[1], them.world.send, count(10**6)
 
     def send_more(source: Host, target: PeerId, frame: Verified[Any] | bytes) -> None:
@@ -34,8 +34,8 @@ def with_a_greedy_one(strategy: str) -> Swarm:
             match frame.message:
                 case Update(blob=str()) as update:
                     more: Any = replace(update, blob=blob, number=update.number + 1 + number)
-                case Grad(change=Piece()) as grad:
-                    more = replace(grad, change=Piece(blob, 1))
+                case Grad(change=ShardBlob()) as grad:
+                    more = replace(grad, change=ShardBlob(blob, 1))
                 case _:
                     return
             send(source, target, replace(frame, sequence=next(sequence), message=more))
@@ -50,7 +50,7 @@ def with_a_greedy_one(strategy: str) -> Swarm:
 def test_each_peer_has_one_voice_in_a_mean(
     strategy: str, tag: str, slot: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Mixing, "accepts", lambda self, peer, own, mixed: True)
+    monkeypatch.setattr(RobustMixing, "accepts", lambda self, peer, own, mixed: True)
     them, added, most = with_a_greedy_one(strategy), Counter[Any](), Counter[Any]()
 
     def look(host: Host, _: float) -> None:

@@ -10,7 +10,7 @@ import pytest
 from torch import nn
 
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.sim.scenario import Scenario, build, let_time_pass, torch_learners
+from p2ptrain.sim.scenario import Scenario, build, run_to_end, torch_learners
 from p2ptrain.tasks import digits
 
 
@@ -32,7 +32,7 @@ def test_honest_peers_are_believed(strategy: str, settings: dict[str, Any]) -> N
     )
     scenario = Scenario(manifest=manifest, peers=4, seed=1, for_s=0.0, step_s=0.05)
     world = build(scenario, torch_learners(manifest))
-    let_time_pass(world, scenario)
+    run_to_end(world, scenario)
     noted = [(note.event, note.fields) for host in world.hosts.values() for _, note in host.notes]
     assert [fields for event, fields in noted if event == "peer_charged"] == []
     assert [fields for event, fields in noted if event == "refused" and not fields["mixed"] < 10] == []

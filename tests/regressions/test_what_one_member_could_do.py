@@ -20,7 +20,7 @@ from p2ptrain.protocol.messages import Contact, Contacts, Message, News, Offer, 
 from p2ptrain.protocol.signed_envelope import Opener
 from p2ptrain.sim.host import SWARM, SimVerifier
 from p2ptrain.strategies.allreduce import MESSAGES
-from p2ptrain.strategies.allreduce.messages import Call, Place, Ready, Ring, Shown
+from p2ptrain.strategies.allreduce.messages import Call, Ready, Ring, RingMember, ShownWeights
 from tests.helpers import READY, Author, Table, blob, codec, notes, offer, only, peer
 
 pytestmark = pytest.mark.attack
@@ -112,8 +112,12 @@ def test_have_honest_peers_distrusted_for_what_they_never_gave() -> None:
     mallory = Author(BERT, private=MESSAGES)
     node.feed(READY, measured("own", 1.0), Published("keep", blob(1), 64))
     (ready,) = only(Send, node.feed(mallory.sends(Call(1)), Trained(50, 1600, 1.0, 1.0)))
-    good, bad, name = Shown(blob(8), 64), Shown(blob(9), 64), "ab" * 16
-    places = (Place(peer(1), ready.message.number), Place(peer(ANNA), 1, bad), Place(peer(BERT), 1, good))
+    good, bad, name = ShownWeights(blob(8), 64), ShownWeights(blob(9), 64), "ab" * 16
+    places = (
+        RingMember(peer(1), ready.message.number),
+        RingMember(peer(ANNA), 1, bad),
+        RingMember(peer(BERT), 1, good),
+    )
     node.feed(mallory.sends(Ready(0, 1, 0, shown=good)), mallory.sends(Ring(9, 1, name, places)))
     effects = node.feed(Reduced(name, 1.0), measured(name, 1.0, 50.0))
     assert [fetch.blob for fetch in only(Fetch, effects)] == [good.blob], "what it says of itself"

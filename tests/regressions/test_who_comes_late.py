@@ -5,8 +5,8 @@ import pytest
 from p2ptrain.protocol.effects import Adopt, Fetch
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Input, Trained, TrainerLost
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.sim.conformance import SimSwarm, scenario
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.swarm import Swarm, scenario
 from p2ptrain.strategy.catch_up import CatchUp
 from tests.helpers import READY, Author, Table, offer, only, peer
 
@@ -66,7 +66,7 @@ def test_weights_are_not_taken_for_others_that_were_measured_before() -> None:
 @pytest.mark.parametrize("strategy", ["restart", "polytope"])
 def test_a_slow_computer_ends_with_the_best_result_too(strategy: str) -> None:
     """The others were done minutes ago, and say nothing new."""
-    them = Swarm(scenario(strategy, peers=6, steps=1000))
+    them = SimSwarm(scenario(strategy, peers=6, steps=1000))
     slow = them.hosts[-1]
     slow.step_s *= 5
     assert them.finish()
@@ -76,12 +76,12 @@ def test_a_slow_computer_ends_with_the_best_result_too(strategy: str) -> None:
 @pytest.mark.parametrize("strategy", ["gossip", "pipeline"])
 def test_a_slow_computer_comes_to_the_result_of_others_whose_trainers_rest(strategy: str) -> None:
     """Gossip ended at a loss of 0.43 instead of 0.31: who had finished said nothing without a trainer."""
-    them, resting = Swarm(scenario(strategy, peers=5, steps=600)), list[int]()
+    them, resting = SimSwarm(scenario(strategy, peers=5, steps=600)), list[int]()
     slow = them.hosts[-1]
     slow.step_s *= 10
 
     def rest(host: Host, now: Seconds) -> None:
-        if host.number not in resting and host.node.duties.are_over(now):
+        if host.number not in resting and host.node.trainer_lifetime.can_stop(now):
             resting.append(host.number)
             host.feed_later(0.0, TrainerLost("it gave its memory back", 0.0))
 

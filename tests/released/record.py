@@ -13,7 +13,7 @@ import msgspec
 
 import p2ptrain
 from p2ptrain import strategies
-from p2ptrain.cli.local_swarm import CONFIG, Member
+from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon
 from p2ptrain.control.routes import ROUTES
 
 
@@ -39,7 +39,10 @@ def control_fields():
 
 
 def record(folder):
-    member, answers = Member(folder / "home", CONFIG.replace("[limits]", "map_port = false\n[limits]")), {}
+    member, answers = (
+        LocalDaemon(folder / "home", CONFIG.replace("[limits]", "map_port = false\n[limits]")),
+        {},
+    )
     for name in strategies.names():
         made = "--task=digits", "--set=width=8", f"--name={name}", f"--strategy={name}", "--steps=200"
         member.command("swarm", "create", *made)

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import Any
 
-from p2ptrain.node.node import Setup
+from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.inputs import PeerDown, PeerUp
 from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.signed_envelope import ENVELOPE_BYTES, Verified
@@ -24,7 +24,7 @@ class ConnectedWorld(World):
     """
 
     def __init__(
-        self, setups: Sequence[Setup], faults: Faults, seed: int, learner: MakeLearner, **options: Any
+        self, setups: Sequence[NodeSetup], faults: Faults, seed: int, learner: MakeLearner, **options: Any
     ) -> None:
         self.arrivals: dict[PeerId, dict[PeerId, Seconds]] = {setup.me: {} for setup in setups}
         self.frames: dict[type[Message], int] = {}

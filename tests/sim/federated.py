@@ -5,10 +5,10 @@ from typing import Any
 
 from p2ptrain.protocol.effects import Combine, Send, Train
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.sim.conformance import SimSwarm
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
-from p2ptrain.sim.swarm import Swarm
 from p2ptrain.sim.toy import Vector
 from p2ptrain.strategies.federated.messages import Known, Task
 
@@ -22,10 +22,10 @@ def swarm(
     steps: int = STEPS,
     introduce: bool = False,
     **config: Any,
-) -> Swarm:
+) -> SimSwarm:
     manifest = Manifest(name="t", task="toy", strategy="federated", steps=steps, strategy_config=config)
     weather = faults or Faults(latency_s=0.05)
-    return Swarm(
+    return SimSwarm(
         Scenario(
             manifest=manifest,
             peers=peers,
@@ -46,7 +46,7 @@ class Heard:
     known: who told whom of other global weights.
     """
 
-    def __init__(self, them: Swarm) -> None:
+    def __init__(self, them: SimSwarm) -> None:
         self.tasks: dict[int, Task] = {}
         self.asked: dict[int, dict[bytes, None]] = {}
         self.ways: dict[int, list[str]] = {}
@@ -69,36 +69,36 @@ class Heard:
                     self.trained[number, host.number] = self.trained.get((number, host.number), 0) + 1
 
 
-def blobs(them: Swarm) -> dict[str, Vector]:
+def blobs(them: SimSwarm) -> dict[str, Vector]:
     return dict(them.hosts[0].learner._blobs)  # type: ignore[attr-defined]
 
 
-def holder(them: Swarm) -> Host:
+def holder(them: SimSwarm) -> Host:
     """Who coordinates now, as all see it."""
     (found,) = {host.node._strategy._lease.holder for host in them.honest}  # type: ignore[union-attr]
     return next(host for host in them.hosts if host.peer == found)
 
 
-def holder_of(them: Swarm) -> Host:
+def holder_of(them: SimSwarm) -> Host:
     """Who will coordinate first."""
     trial = swarm(len(them.hosts))
     trial.world.run(1.0)
     return them.hosts[holder(trial).number]
 
 
-def rounds(them: Swarm) -> list[dict[str, Any]]:
+def rounds(them: SimSwarm) -> list[dict[str, Any]]:
     notes = [(when, note.fields) for host in them.hosts for when, note in host.notes if note.event == "round"]
     return [fields for _, fields in sorted(notes, key=lambda one: one[0])]
 
 
-def notes(them: Swarm, event: str) -> int:
+def notes(them: SimSwarm, event: str) -> int:
     return sum(host.note_counts.get(event, 0) for host in them.hosts)
 
 
-def weights(them: Swarm) -> Iterator[Vector]:
+def weights(them: SimSwarm) -> Iterator[Vector]:
     return (host.learner._own for host in them.honest)  # type: ignore[attr-defined]
 
 
-def bystander(them: Swarm) -> Host:
+def bystander(them: SimSwarm) -> Host:
     """Return somebody who does not coordinate."""
     return next(host for host in them.hosts if host is not holder(them))

@@ -13,15 +13,7 @@ from typing import Any
 
 from p2ptrain.protocol.manifest import Manifest, Settings
 from p2ptrain.sim.faults import Faults
-from p2ptrain.sim.scenario import (
-    Scenario,
-    Summary,
-    alone_score,
-    build,
-    let_time_pass,
-    run,
-    torch_learners,
-)
+from p2ptrain.sim.scenario import Scenario, SimSummary, alone_score, build, run, run_to_end, torch_learners
 from tests.sim import functions
 from tests.sim.spreading import PERIOD_S, PUSH_ONLY, Arrivals, messages_per_period, periods_until_all_know
 from tests.sim.test_target import STORM, Race
@@ -113,7 +105,7 @@ def a4(seeds: range) -> Iterator[Line]:
 
 def summary(
     task: str, strategy: str, seed: int, settings: Settings, faults: Faults | None = None, **more: Any
-) -> Summary:
+) -> SimSummary:
     """Simulate eight peers, or as many as `peers` says."""
     return run(described(task, strategy, seed, settings, faults, **more))
 
@@ -143,7 +135,7 @@ def described(
     )
 
 
-def gathered(runs: list[Summary], name: str) -> float:
+def gathered(runs: list[SimSummary], name: str) -> float:
     """Return the mean of a figure over runs."""
     return fmean(getattr(one, name) or 0.0 for one in runs)
 
@@ -156,7 +148,7 @@ def b1(seeds: range) -> Iterator[Line]:
             "tests.sim.parity:task", "restart", seed, {}, parts=1, steps=1500, task_config={"lr": 0.05}
         )
         world = build(scenario, torch_learners(scenario.manifest))
-        let_time_pass(world, scenario)
+        run_to_end(world, scenario)
         hosts = list(world.hosts.values())
         together += max(host.learner.score()[1] or 0.0 for host in hosts) == 1.0
         alone += alone_score(scenario, hosts[0])[1] == 1.0
@@ -203,7 +195,7 @@ def b2(seeds: range) -> Iterator[Line]:
     yield from _cheated(seeds, {**mnist, "peers": 10, "alone": False}, often)
 
 
-def _together_and_alone(runs: list[Summary]) -> str:
+def _together_and_alone(runs: list[SimSummary]) -> str:
     each = several((one.accuracy or 0.0 for one in runs), 3)
     return f"{gathered(runs, 'accuracy'):.3f} ({each}); {gathered(runs, 'alone_accuracy'):.3f}"
 

@@ -16,9 +16,9 @@ from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Fresh, OptimizerS
 from p2ptrain.protocol.inputs import Adopted, Evaluated, Input, LearnFailed, Trained
 from p2ptrain.protocol.manifest import Manifest, Settings
 from p2ptrain.protocol.types import OWN
+from p2ptrain.sim.conformance import SimSwarm
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario, own_seed
-from p2ptrain.sim.swarm import Swarm
 from p2ptrain.sim.toy import BATCH, SIZE, ToyBlobs, ToyLearner, Vector
 
 PEERS = 8
@@ -172,7 +172,7 @@ def search(function: Function, strategy: str, seed: int, **more: object) -> floa
         own = own_seed(described, number)
         return Searcher(function, seed, own, blobs, starts_anew=alone)
 
-    swarm = Swarm(described, learner)
+    swarm = SimSwarm(described, learner)
     assert swarm.finish()
     return min(swarm.losses())
 

@@ -9,24 +9,23 @@ import time
 from collections.abc import Iterable
 from statistics import fmean, pstdev
 
-from p2ptrain.node.node import Setup
+from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.inputs import Input, TimerFired, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Contact, Graft, Have, Push
-from p2ptrain.protocol.signed_envelope import Codec, Sealer, Verified
+from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer, Verified
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
-from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import CERTIFICATE, SWARM, Host, SimSigner, peer_number
-from p2ptrain.sim.poison import Poison
 from p2ptrain.sim.scenario import without_collecting
 from p2ptrain.sim.trainer import Learner
 from p2ptrain.strategy.contract import Context, Event, Rules
 from p2ptrain.swarm import membership
 from p2ptrain.swarm.directory import Directory
 from p2ptrain.swarm.membership import Members
-from p2ptrain.swarm.neighbours import DIALLED, Links
-from p2ptrain.swarm.report_gossip import SpreadConfig
+from p2ptrain.swarm.neighbours import DIALLED, NeighbourSelection
+from p2ptrain.swarm.report_gossip import ReportGossipConfig
 from tests.helpers import NoConfig
 from tests.sim.connections import ConnectedWorld
 
@@ -81,7 +80,7 @@ class Nothing:
 
 
 RULES = Rules("idle", NoConfig, (), lambda _: Idle())
-QUIET = SpreadConfig(period_s=1e9)
+QUIET = ReportGossipConfig(period_s=1e9)
 """Nobody has a loss to tell."""
 
 
@@ -99,7 +98,7 @@ class Overlay:
         manifest = Manifest(name="t", task="toy", strategy="idle")
         contacts = [Contact(CERTIFICATE, (address(number),)) for number in range(peers)]
         setups = [
-            Setup(peer_number(n), manifest, RULES, NoConfig(), seed * 1_000_003 + n, contact, QUIET)
+            NodeSetup(peer_number(n), manifest, RULES, NoConfig(), seed * 1_000_003 + n, contact, QUIET)
             for n, contact in enumerate(contacts)
         ]
         self.world = ConnectedWorld(setups, Faults(latency_s=LATENCY_S), seed, lambda _: Nothing())
@@ -148,14 +147,14 @@ class Overlay:
 
 def first_contact(peer: PeerId, contact: Contact) -> Verified[Contact]:
     """Sign what a host signs first after its first start."""
-    return Sealer(SimSigner(peer), SWARM, Codec(), 1).seal(contact)  # type: ignore[return-value]
+    return Sealer(SimSigner(peer), SWARM, MessageCodec(), 1).seal(contact)  # type: ignore[return-value]
 
 
 def directory_of(host: Host) -> Directory:
     return host.node._membership._directory
 
 
-def links_of(host: Host) -> Links:
+def links_of(host: Host) -> NeighbourSelection:
     return host.node._membership._links
 
 

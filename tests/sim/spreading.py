@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from p2ptrain.node.node import Setup
+from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.effects import Effect, Tell
 from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.protocol.manifest import Manifest
@@ -18,7 +18,7 @@ from p2ptrain.sim.host import Host, peer_number
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner
 from p2ptrain.sim.world import World
 from p2ptrain.strategy.contract import Context, Event, Rules
-from p2ptrain.swarm.report_gossip import SpreadConfig
+from p2ptrain.swarm.report_gossip import ReportGossipConfig
 from tests.helpers import NoConfig
 
 
@@ -39,7 +39,7 @@ class Stater:
         return "stating"
 
 
-PERIOD_S = SpreadConfig().period_s
+PERIOD_S = ReportGossipConfig().period_s
 SPAN = 2 * PERIOD_S, 18 * PERIOD_S
 """When arrivals are counted: 16 periods."""
 
@@ -49,11 +49,11 @@ PUSH_ONLY = {"law": "expo_sync", "reply": False, "forward_hops": 0, "adaptive": 
 
 def swarm(peers: int, seed: int, faults: Faults | None = None, **spread: Any) -> World:
     """Make a swarm; everyone speaks at once, as all programs were started at the same moment."""
-    config = msgspec.convert(spread, SpreadConfig)
+    config = msgspec.convert(spread, ReportGossipConfig)
     manifest = Manifest(name="t", task="toy", strategy="stater")
     blobs: ToyBlobs = {}
     setups = [
-        Setup(peer_number(number), manifest, RULES, NoConfig(), seed * 1_000_003 + number, spread=config)
+        NodeSetup(peer_number(number), manifest, RULES, NoConfig(), seed * 1_000_003 + number, spread=config)
         for number in range(peers)
     ]
     return World(setups, faults or Faults(), seed, lambda number: ToyLearner(0, number, blobs))

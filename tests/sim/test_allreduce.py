@@ -9,11 +9,10 @@ from p2ptrain.protocol.effects import Adopt, Reduce
 from p2ptrain.protocol.inputs import ReduceFailed
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import PeerId, Seconds, short
-from p2ptrain.sim.conformance import lonely_loss
+from p2ptrain.sim.conformance import STEPS, SimSwarm, scenario, solo_loss
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
-from p2ptrain.sim.swarm import STEPS, Swarm, scenario
 from p2ptrain.sim.toy import ToyLearner, Vector
 from p2ptrain.strategies.allreduce import MEAN, SILENCE_LEAST_S, Config, Phase, Strategy
 from p2ptrain.strategies.allreduce.config import USUAL_STEPS
@@ -25,7 +24,7 @@ class Watched:
     """A swarm, with all means that were taken over, and all rings, by time."""
 
     def __init__(self, described: Scenario) -> None:
-        self.swarm = Swarm(described)
+        self.swarm = SimSwarm(described)
         self.hosts = self.swarm.hosts
         self.means: dict[int, list[tuple[Seconds, Vector]]] = {host.number: [] for host in self.hosts}
         self.rings: list[tuple[Seconds, Host, Reduce]] = []
@@ -155,7 +154,7 @@ def test_the_share_of_who_died_is_all_that_is_lost() -> None:
 @pytest.mark.parametrize("of_coordinator", [True, False])
 def test_nobody_hangs_wherever_a_peer_dies(of_coordinator: bool) -> None:
     """After each of its messages of the first rounds; conformance tries all of all peers."""
-    usual = Swarm(described(4))
+    usual = SimSwarm(described(4))
     assert usual.finish()
     for messages in range(1, 40, 3):
         watched = Watched(described(4))
@@ -198,7 +197,7 @@ def poisoned(attack: str, seed: int) -> Watched:
 @pytest.mark.parametrize("attack", ["flip", "scale", "shift", "nan"])
 def test_poison_in_a_ring_is_refused_and_costs_little(attack: str) -> None:
     losses = [poisoned(attack, seed).swarm.loss() for seed in (1, 2)]
-    assert fmean(losses) < fmean(lonely_loss("allreduce", seed) for seed in (1, 2))
+    assert fmean(losses) < fmean(solo_loss("allreduce", seed) for seed in (1, 2))
 
 
 @pytest.mark.byzantine
@@ -269,7 +268,7 @@ def test_diverged_weights_are_not_given_and_come_back() -> None:
 
 def test_slow_computers_of_unlike_speed_are_in_one_ring() -> None:
     """Rounds of 32 to 56 s: nobody was waited for longer than 10 s, whatever was usual."""
-    them = Swarm(scenario("allreduce", peers=6, steps=160, step_s=2.0))
+    them = SimSwarm(scenario("allreduce", peers=6, steps=160, step_s=2.0))
     for number, host in enumerate(them.hosts):
         host.step_s = 2.0 + 0.3 * number
     assert them.finish()

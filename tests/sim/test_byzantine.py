@@ -8,10 +8,9 @@ import pytest
 
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import short
-from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.poison import Poison
-from p2ptrain.sim.scenario import Scenario, build, let_time_pass, torch_learners
+from p2ptrain.sim.scenario import Scenario, build, run_to_end, torch_learners
 from p2ptrain.sim.world import World
 
 pytestmark = pytest.mark.byzantine
@@ -42,7 +41,7 @@ def world_of(strategy: str, peers: int, attack: str) -> World:
     faults = Faults(liars=0.0 if attack == "none" else 0.3, attack=attack if attack != "none" else "mixed")
     scenario = Scenario(manifest=manifest, peers=peers, faults=faults, seed=1, for_s=0.0, step_s=0.05)
     world = build(scenario, torch_learners(manifest))
-    let_time_pass(world, scenario)
+    run_to_end(world, scenario)
     return world
 
 

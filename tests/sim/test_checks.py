@@ -22,9 +22,9 @@ from p2ptrain.protocol.effects import (
 from p2ptrain.protocol.inputs import Fetched, Published, Reduced, TimerFired, Trained, TrainerReady
 from p2ptrain.protocol.messages import Leave, Offer, Report
 from p2ptrain.protocol.types import OWN, Ref, Slot
-from p2ptrain.sim.invariants import BrokenInvariantError, Checks
+from p2ptrain.sim.conformance import scenario
+from p2ptrain.sim.invariants import BrokenInvariantError, InvariantChecker
 from p2ptrain.sim.scenario import build
-from p2ptrain.sim.swarm import scenario
 from p2ptrain.strategy.contract import Context, Event, Learned, Rules
 from tests.helpers import NoConfig, blob
 
@@ -62,7 +62,7 @@ class Shares:
 def watched(bug: Bug) -> None:
     """Let five such peers live for a minute."""
     world = build(scenario("restart", peers=5), rules=Rules("planted", NoConfig, (), lambda _: Shares(bug)))
-    Checks(world)
+    InvariantChecker(world)
     world.run(60.0)
 
 

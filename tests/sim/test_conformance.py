@@ -7,9 +7,8 @@ import pytest
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.signed_envelope import Verified
-from p2ptrain.sim.conformance import REQUIREMENTS, Requirement
+from p2ptrain.sim.conformance import REQUIREMENTS, Requirement, SimSwarm, scenario
 from p2ptrain.sim.scenario import alone_score
-from p2ptrain.sim.swarm import Swarm, scenario
 from p2ptrain.strategies import load, names
 
 every_strategy = pytest.mark.parametrize("strategy", names())
@@ -33,7 +32,7 @@ def test_it(strategy: str, requirement: Requirement) -> None:
 @every_strategy
 def test_who_comes_late_through_one_introducer_is_one_of_them(strategy: str) -> None:
     described = scenario(strategy, introduce=True)
-    swarm = Swarm(described)
+    swarm = SimSwarm(described)
     late = swarm.hosts[-1]
     swarm.world.run(0.0)
     late.crash()
@@ -48,7 +47,7 @@ def test_who_comes_late_through_one_introducer_is_one_of_them(strategy: str) -> 
 
 @every_strategy
 def test_who_comes_while_the_introducer_is_away_asks_again(strategy: str) -> None:
-    swarm = Swarm(scenario(strategy, introduce=True))
+    swarm = SimSwarm(scenario(strategy, introduce=True))
     introducer, late = swarm.hosts[0], swarm.hosts[-1]
     swarm.world.run(0.0)
     late.crash()
@@ -145,7 +144,7 @@ def foreign_messages() -> Iterator[type[Message]]:
 @every_strategy
 def test_messages_of_other_strategies_mean_nothing(strategy: str) -> None:
     """They do not even get here: the codec of a swarm knows its own only. If one did, it would be ignored."""
-    swarm = Swarm(scenario(strategy, peers=3))
+    swarm = SimSwarm(scenario(strategy, peers=3))
     swarm.world.run(10.0)
     host, other = swarm.hosts[0], swarm.hosts[1].peer
     for kind in foreign_messages():

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from p2ptrain.sim.conformance import scenario
 from p2ptrain.sim.faults import draw
 from p2ptrain.sim.scenario import run
-from p2ptrain.sim.swarm import scenario
 from p2ptrain.strategies import names
 
 REPOSITORY = Path(__file__).parents[2]

@@ -7,10 +7,10 @@ from msgspec.structs import replace
 
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.sim.conformance import SimSwarm
 from p2ptrain.sim.faults import Faults, draw
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario, run
-from p2ptrain.sim.swarm import Swarm
 from p2ptrain.strategies import names
 from tests.helpers import first_of
 
@@ -61,7 +61,7 @@ def test_who_was_away_when_all_others_ended_ends_too() -> None:
 def test_who_was_away_when_the_others_ended_gets_as_far_as_they(strategy: str) -> None:
     """And nobody is accused on the way: an old checkpoint is no lie."""
     for seed in range(6):
-        swarm = Swarm(described(strategy, 4, seed, Faults()))
+        swarm = SimSwarm(described(strategy, 4, seed, Faults()))
         swarm.world.run(7.0 + 2 * seed)
         late, *others = swarm.hosts[seed % 4 :] + swarm.hosts[: seed % 4]
         late.crash()

@@ -11,11 +11,11 @@ from msgspec.structs import replace
 from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.inputs import TrainerReady
 from p2ptrain.sim import toy
+from p2ptrain.sim.conformance import SimSwarm
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario, alone_score
-from p2ptrain.sim.swarm import Swarm
 from p2ptrain.sim.toy import ToyLearner
-from p2ptrain.strategy.robust_mixing import Mixing
+from p2ptrain.strategy.robust_mixing import RobustMixing
 from tests.sim.federated import (
     STEP_S,
     STEPS,
@@ -30,10 +30,10 @@ from tests.sim.federated import (
 @pytest.fixture
 def credulous(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever it does to the loss, a way is let in: here the arithmetic is looked at."""
-    monkeypatch.setattr(Mixing, "accepts", lambda self, peer, own, mixed: True)
+    monkeypatch.setattr(RobustMixing, "accepts", lambda self, peer, own, mixed: True)
 
 
-def excess(them: Swarm, weigh: Callable[[Any], float] = lambda _: 1) -> float:
+def excess(them: SimSwarm, weigh: Callable[[Any], float] = lambda _: 1) -> float:
     """How far from the optimum of all: in the basin that all are in, the middle of what each is drawn to."""
     learners: list[Any] = [host.learner for host in them.hosts]
     counts = list(map(weigh, learners))
@@ -72,7 +72,7 @@ def test_all_end_with_the_same_weights_that_are_better_than_alone() -> None:
     assert them.loss() < 0.9 * fmean(alone_score(them_described(them), host)[0] for host in them.hosts)
 
 
-def them_described(them: Swarm) -> Scenario:
+def them_described(them: SimSwarm) -> Scenario:
     return Scenario(manifest=them.hosts[0].setup.manifest, peers=len(them.hosts), seed=1, step_s=STEP_S)
 
 

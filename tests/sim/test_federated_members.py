@@ -9,10 +9,9 @@ from msgspec.structs import replace
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, Ref
-from p2ptrain.sim.faults import Faults, draw
+from p2ptrain.sim.conformance import SimSwarm
+from p2ptrain.sim.faults import Faults, Poison, draw
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.poison import Poison
-from p2ptrain.sim.swarm import Swarm
 from p2ptrain.strategies.federated.messages import Known
 from p2ptrain.strategy.leader_election import ROUNDS_AHEAD_MAX
 from tests.sim.federated import (
@@ -29,7 +28,7 @@ from tests.sim.federated import (
 )
 
 
-def silence(them: Swarm, hosts: list[Host]) -> None:
+def silence(them: SimSwarm, hosts: list[Host]) -> None:
     """From now on nothing that these say arrives, and others think that they are there."""
     send = them.world.send
 
@@ -40,7 +39,7 @@ def silence(them: Swarm, hosts: list[Host]) -> None:
     them.world.send = send_unless  # type: ignore[method-assign]
 
 
-def have_taken_all(them: Swarm, hosts: list[Host], until: float) -> bool:
+def have_taken_all(them: SimSwarm, hosts: list[Host], until: float) -> bool:
     """Let time pass until these took all their steps; say whether they did."""
     return them.world.run_until(lambda: all(host.node.view(0.0).step == STEPS for host in hosts), until)
 

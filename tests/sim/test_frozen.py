@@ -8,7 +8,7 @@ from torch import nn
 
 from p2ptrain import strategies
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.sim.scenario import Scenario, build, let_time_pass, torch_learners
+from p2ptrain.sim.scenario import Scenario, build, run_to_end, torch_learners
 from p2ptrain.tasks import digits
 
 
@@ -27,6 +27,6 @@ def test_a_frozen_base_of_20_mb_stays_at_home(strategy):
     manifest = Manifest(name="t", task=f"{__name__}:task", strategy=strategy, steps=120, seed=1, codec="auto")
     scenario = Scenario(manifest=manifest, peers=2, seed=1, for_s=0.0, step_s=0.2)
     world = build(scenario, torch_learners(manifest))
-    let_time_pass(world, scenario)
+    run_to_end(world, scenario)
     assert min(host.learner.score()[1] for host in world.hosts.values()) > 0.7
     assert 0 < sum(host.bytes_sent for host in world.hosts.values()) < 5e6

@@ -5,7 +5,7 @@ import math
 import pytest
 
 from p2ptrain.node.lifecycle import State
-from p2ptrain.node.node import Node, Setup
+from p2ptrain.node.node import Node, NodeSetup
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import (
     Adopt,
@@ -63,7 +63,7 @@ class Watched:
             steps=300,
             target_loss=1e-9,
         )
-        setup = Setup(
+        setup = NodeSetup(
             me=peer(ME),
             manifest=manifest,
             rules=rules,

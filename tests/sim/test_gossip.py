@@ -5,34 +5,34 @@ import math
 import pytest
 
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.sim.conformance import SimSwarm
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
-from p2ptrain.sim.swarm import Swarm
 from p2ptrain.sim.toy import Vector
 from p2ptrain.strategies.gossip import Phase
-from p2ptrain.strategy.robust_mixing import Mixing
+from p2ptrain.strategy.robust_mixing import RobustMixing
 
 
-def swarm(peers: int, steps: int = 200, exchanges: int = 1, faults: Faults | None = None) -> Swarm:
+def swarm(peers: int, steps: int = 200, exchanges: int = 1, faults: Faults | None = None) -> SimSwarm:
     config = {"exchange_steps": 25, "exchanges": exchanges}
     manifest = Manifest(name="t", task="toy", strategy="gossip", steps=steps, strategy_config=config)
     weather = faults or Faults(latency_s=0.05)
-    return Swarm(Scenario(manifest=manifest, peers=peers, faults=weather, for_s=0.0, step_s=0.1))
+    return SimSwarm(Scenario(manifest=manifest, peers=peers, faults=weather, for_s=0.0, step_s=0.1))
 
 
 @pytest.fixture
 def credulous(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever it does to the loss, weights are let in: here the arithmetic is looked at."""
-    monkeypatch.setattr(Mixing, "accepts", lambda self, peer, own, mixed: True)
-    monkeypatch.setattr(Mixing, "share", lambda self, distance: 1.0)
+    monkeypatch.setattr(RobustMixing, "accepts", lambda self, peer, own, mixed: True)
+    monkeypatch.setattr(RobustMixing, "share", lambda self, distance: 1.0)
 
 
-def weights(swarm: Swarm) -> list[Vector]:
+def weights(swarm: SimSwarm) -> list[Vector]:
     return [host.learner._own for host in swarm.hosts]  # type: ignore[attr-defined]
 
 
-def notes(swarm: Swarm, event: str) -> int:
+def notes(swarm: SimSwarm, event: str) -> int:
     return sum(host.note_counts.get(event, 0) for host in swarm.hosts)
 
 
@@ -50,7 +50,7 @@ def test_any_other_number_ends_close_together(peers: int, credulous: None) -> No
     alone.world.run(19.0)  # before the end: training draws them apart
     assert together.finish()
 
-    def width(them: Swarm) -> float:
+    def width(them: SimSwarm) -> float:
         return max(math.dist(one, other) for one in weights(them) for other in weights(them))
 
     assert width(together) < 0.1 * width(alone)

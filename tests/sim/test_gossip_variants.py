@@ -9,21 +9,20 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.node.lifecycle import State
-from p2ptrain.node.node import Node, Setup
+from p2ptrain.node.node import Node, NodeSetup
 from p2ptrain.protocol.effects import Send, Train
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.inputs import Input, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.sim.conformance import REQUIREMENTS
+from p2ptrain.sim.conformance import REQUIREMENTS, SimSwarm, StrategyVariant
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario, alone_score, toy_learner
-from p2ptrain.sim.swarm import Swarm, Variant
 from p2ptrain.sim.toy import SIZE
 from p2ptrain.strategies import load, settings
 from p2ptrain.strategies.gossip.exchange import Swap
 from p2ptrain.strategy.contract import Rules
-from p2ptrain.strategy.robust_mixing import Mixing
+from p2ptrain.strategy.robust_mixing import RobustMixing
 from p2ptrain.swarm.membership import Members
 from tests.chaos import ME
 from tests.helpers import peer
@@ -66,7 +65,7 @@ TRIED = (
 @pytest.mark.parametrize("name", TRIED)
 def test_it_does_what_every_strategy_must(variant: str, name: str) -> None:
     (requirement,) = [one for one in REQUIREMENTS if one.name == name]
-    requirement.try_(Variant("gossip", VARIANTS[variant]))
+    requirement.try_(StrategyVariant("gossip", VARIANTS[variant]))
 
 
 class Varied(Watched):
@@ -78,7 +77,7 @@ class Varied(Watched):
 
     def _node(self, rules: Rules, seed: int) -> Node:
         manifest = Manifest(name="t", task="toy", strategy="gossip", strategy_config=self._config, steps=300)
-        setup = Setup(
+        setup = NodeSetup(
             me=peer(ME), manifest=manifest, rules=rules, settings=settings(rules, manifest), seed=seed
         )
         return Node(setup, Members(map(peer, range(2, 18))))
@@ -105,15 +104,15 @@ def described(peers: int, faults: Faults | None = None, steps: int = STEPS, **co
     return Scenario(manifest=manifest, peers=peers, faults=weather, for_s=0.0, step_s=STEP_S)
 
 
-def swarm(peers: int, faults: Faults | None = None, steps: int = STEPS, **config: Any) -> Swarm:
-    return Swarm(described(peers, faults, steps, **config))
+def swarm(peers: int, faults: Faults | None = None, steps: int = STEPS, **config: Any) -> SimSwarm:
+    return SimSwarm(described(peers, faults, steps, **config))
 
 
 @pytest.fixture
 def credulous(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever it does to the loss, weights are let in: here the arithmetic is looked at."""
-    monkeypatch.setattr(Mixing, "accepts", lambda self, peer, own, mixed: True)
-    monkeypatch.setattr(Mixing, "share", lambda self, distance: 1.0)
+    monkeypatch.setattr(RobustMixing, "accepts", lambda self, peer, own, mixed: True)
+    monkeypatch.setattr(RobustMixing, "share", lambda self, distance: 1.0)
 
 
 def width(learners: list[Any]) -> float:
@@ -121,7 +120,7 @@ def width(learners: list[Any]) -> float:
     return max(math.dist(one._own, other._own) for one in learners for other in learners)
 
 
-def together(them: Swarm) -> float:
+def together(them: SimSwarm) -> float:
     return width([host.learner for host in them.hosts])
 
 
@@ -133,7 +132,7 @@ def alone(peers: int) -> float:
     return width(learners)
 
 
-def watch(them: Swarm, look: Callable[[Host, float], None]) -> None:
+def watch(them: SimSwarm, look: Callable[[Host, float], None]) -> None:
     them.world.observers.append(look)
 
 
@@ -178,7 +177,7 @@ def test_pieces_are_small_until_the_end_which_is_one_point(credulous: None) -> N
 # -- partners --------------------------------------------------------------------------------------
 
 
-def met(them: Swarm) -> list[int]:
+def met(them: SimSwarm) -> list[int]:
     """With how many others each has averaged."""
     partners = [
         {note.fields["peer"] for _, note in host.notes if note.event == "averaged"} for host in them.hosts
@@ -197,7 +196,7 @@ def test_by_chance_everybody_meets_nearly_everybody(credulous: None) -> None:
 # -- push-sum --------------------------------------------------------------------------------------
 
 
-def mass(them: Swarm) -> float:
+def mass(them: SimSwarm) -> float:
     """At hand and set aside, of all."""
     total = 0.0
     for host in them.hosts:
@@ -229,7 +228,7 @@ def test_lost_doubled_and_late_messages_lose_no_mass(seed: int) -> None:
 def test_slow_peers_neither_hold_others_up_nor_are_lost(config: Config) -> None:
     """A third of them take ten times as long."""
     scenario = replace(described(9, Faults(latency_s=0.05, slow=0.3), **config), seed=3)
-    them, ended = Swarm(scenario), dict[int, float]()
+    them, ended = SimSwarm(scenario), dict[int, float]()
 
     def look(host: Host, now: float) -> None:
         if host.node.state is State.FINISHED:

@@ -10,11 +10,11 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario, run
 from p2ptrain.sim.world import World
-from p2ptrain.swarm.report_gossip import SpreadConfig
+from p2ptrain.swarm.report_gossip import ReportGossipConfig
 from tests.sim.spreading import Knowledge, swarm
 
 LOSS = Faults(loss=0.2)
-RATE_MAX_PER_S = SpreadConfig().rate_max / SpreadConfig().period_s
+RATE_MAX_PER_S = ReportGossipConfig().rate_max / ReportGossipConfig().period_s
 
 
 @pytest.fixture(autouse=True)

@@ -8,12 +8,10 @@ from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Publish, Send, Tr
 from p2ptrain.protocol.inputs import Layer, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import OWN, PeerId, Seconds
-from p2ptrain.sim.conformance import lonely_loss
-from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.conformance import STEPS, SimSwarm, solo_loss
+from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.poison import Poison
 from p2ptrain.sim.scenario import Scenario
-from p2ptrain.sim.swarm import STEPS, Swarm
 from p2ptrain.sim.toy import LAYERS, ToyBlobs, ToyLearner
 from p2ptrain.strategies.layerwise.messages import Assign, Result
 
@@ -25,16 +23,16 @@ Sent = list[tuple[Seconds, Host, PeerId, Any]]
 
 def swarm(
     peers: int = 4, seed: int = 1, faults: Faults | None = None, steps: int = STEPS, **settings: Any
-) -> Swarm:
+) -> SimSwarm:
     config = {"group": 1, "turns": 4, **settings}
     manifest = Manifest(name="t", task="toy", strategy="layerwise", steps=steps, strategy_config=config)
     described = Scenario(
         manifest=manifest, peers=peers, faults=faults or Faults(), seed=seed, for_s=0.0, step_s=STEP_S
     )
-    return Swarm(described)
+    return SimSwarm(described)
 
 
-def sent(them: Swarm, *kinds: type) -> Sent:
+def sent(them: SimSwarm, *kinds: type) -> Sent:
     """Messages of these kinds, as they are sent."""
     found: Sent = []
 
@@ -49,20 +47,20 @@ def sent(them: Swarm, *kinds: type) -> Sent:
     return found
 
 
-def notes(them: Swarm, event: str) -> list[dict[str, Any]]:
+def notes(them: SimSwarm, event: str) -> list[dict[str, Any]]:
     found = [(at, note.fields) for host in them.hosts for at, note in host.notes if note.event == event]
     return [fields for _, fields in sorted(found, key=lambda one: one[0])]
 
 
-def vector_of(them: Swarm, blob: Any) -> Any:
+def vector_of(them: SimSwarm, blob: Any) -> Any:
     return them.hosts[0].learner._blobs[blob]  # type: ignore[attr-defined]
 
 
-def coordinator(them: Swarm) -> Host:
+def coordinator(them: SimSwarm) -> Host:
     return next(host for host in them.hosts if host.node._strategy._coordinator.is_active)  # type: ignore[union-attr]
 
 
-def joins(them: Swarm) -> list[int]:
+def joins(them: SimSwarm) -> list[int]:
     return [host.note_counts.get("joined", 0) for host in them.hosts]
 
 
@@ -146,7 +144,7 @@ def test_moving_on_to_other_layers_brings_all_data_to_all_layers() -> None:
         assert all(them.finish() for them in swarms)
         return fmean(them.loss() for them in swarms)
 
-    alone = fmean(lonely_loss("layerwise", seed) for seed in SEEDS)
+    alone = fmean(solo_loss("layerwise", seed) for seed in SEEDS)
     assert loss(turns=1) < 0.9 * loss(turns=10**6)
     assert loss(turns=4) < 0.9 * alone
 
@@ -161,7 +159,7 @@ def test_the_global_loss_works_too() -> None:
     them.world.observers.append(look)
     assert them.finish()
     assert all(train.guide and not train.guide.local for train in trains)
-    assert them.loss() < lonely_loss("layerwise", 1)
+    assert them.loss() < solo_loss("layerwise", 1)
 
 
 class Uncut(ToyLearner):
@@ -181,7 +179,7 @@ def test_a_net_of_one_layer_is_trained_whole_and_averaged() -> None:
         for_s=0.0,
         step_s=STEP_S,
     )
-    them = Swarm(described, lambda number: Uncut(0, number, blobs))
+    them = SimSwarm(described, lambda number: Uncut(0, number, blobs))
     guides: list[Any] = []
 
     def look(host: Host, _: Seconds) -> None:
@@ -224,7 +222,7 @@ def test_a_coordinator_whose_weights_are_worse_than_it_says_is_replaced() -> Non
     charged = [note for host in them.honest for _, note in host.notes if note.event == "peer_charged"]
     assert len(charged) >= 3
     assert sum(count > 0 for count in joins(them)) >= 2
-    assert max(them.losses()) < lonely_loss("layerwise", 1)
+    assert max(them.losses()) < solo_loss("layerwise", 1)
 
 
 def test_two_who_both_coordinate_after_a_cut_become_one() -> None:

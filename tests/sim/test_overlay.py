@@ -11,8 +11,8 @@ from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import without_collecting
 from p2ptrain.swarm import neighbours
-from p2ptrain.swarm.directory import Introduced
-from p2ptrain.swarm.neighbours import DIALLED, IDLE_S, LINKS_MAX, Links
+from p2ptrain.swarm.directory import SignedContact
+from p2ptrain.swarm.neighbours import DIALLED, IDLE_S, LINKS_MAX, NeighbourSelection
 from tests.sim.overlay import (
     MENDED_S,
     NOTICED_S,
@@ -68,7 +68,7 @@ def test_everybody_is_reached_in_swarms_of_any_size(peers: int) -> None:
 
 
 def test_a_small_swarm_is_a_full_mesh_and_a_larger_one_is_not() -> None:
-    def links(peers: int) -> list[Links]:
+    def links(peers: int) -> list[NeighbourSelection]:
         overlay = Overlay(peers, seed=1)
         overlay.pass_time(IDLE_S + 2 * SETTLE_S)  # connections that are no links end after a while
         return [links_of(host) for host in overlay.hosts]
@@ -92,12 +92,12 @@ def test_a_newcomer_to_a_large_swarm_gets_links_and_is_known() -> None:
     assert fmean(overlay.knows(host, newcomer) for host in overlay.hosts) == 1.0
 
 
-class Greedy(Links):
+class Greedy(NeighbourSelection):
     """Asks everybody who would not refuse at once, accepts everybody, and never lets go."""
 
     __slots__ = ()
 
-    def _choose(self, count: int, now: Seconds) -> list[Introduced]:
+    def _choose(self, count: int, now: Seconds) -> list[SignedContact]:
         own = self._directory.get(self._me)
         assert own is not None
         return self._usable(neighbours.nearest(own.contact, self._directory), 1000, now)

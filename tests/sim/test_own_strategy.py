@@ -12,7 +12,7 @@ from p2ptrain import strategies
 from p2ptrain.protocol.effects import Adopt, Effect, Fetch, Note, Send, Train
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.messages import Leave
-from p2ptrain.sim.conformance import REQUIREMENTS, Blaming, NotMetError, examine
+from p2ptrain.sim.conformance import REQUIREMENTS, FailureReporter, NotMetError, examine
 from p2ptrain.strategies import check_known, load
 from tests.daemon.helpers import p2ptrain
 
@@ -216,7 +216,7 @@ def test_what_is_wrong_is_said(
     broken: Callable[..., str], change: Change, requirement: str, said: str
 ) -> None:
     (wanted,) = [one for one in REQUIREMENTS if one.name == requirement]
-    with pytest.raises(NotMetError, match=said), Blaming():
+    with pytest.raises(NotMetError, match=said), FailureReporter():
         wanted.try_(broken(change))
 
 

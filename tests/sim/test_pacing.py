@@ -9,11 +9,10 @@ from p2ptrain.control import formatting
 from p2ptrain.protocol.effects import Publish, Train
 from p2ptrain.protocol.inputs import Budgeted, Trained
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.sim.conformance import ALL, WEATHERS, lonely_loss
+from p2ptrain.sim.conformance import ALL, FAULT_PROFILES, SimSwarm, StrategyVariant, scenario, solo_loss
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario, own_seed
-from p2ptrain.sim.speedup import Run, best_rate, run, shortest
-from p2ptrain.sim.swarm import Swarm, Variant, scenario
+from p2ptrain.sim.speedup import TimedRun, best_rate, run, shortest
 from p2ptrain.sim.toy import ToyLearner
 from p2ptrain.strategies import names
 
@@ -30,7 +29,7 @@ def swarm(strategy="gossip", peers=4, *, signal=0.02, faults=None, step_s=0.1, *
 
     described, blobs = scenario(strategy, peers=peers, steps=10**6, faults=faults, step_s=step_s), {}
     described = replace(described, manifest=replace(described.manifest, codec="auto", **agreed))
-    return Swarm(described, lambda number: Noisy(0, own_seed(described, number), blobs))
+    return SimSwarm(described, lambda number: Noisy(0, own_seed(described, number), blobs))
 
 
 def effects(them, kind, until):
@@ -117,9 +116,9 @@ def test_differences_travel_as_top_k_on_a_slow_line_only(strategy):
 
 @averaging
 def test_paced_swarms_survive_every_fault_at_once(strategy):
-    them = swarm(strategy, 8, faults=WEATHERS[ALL], step_s=0.2, steps=300)
+    them = swarm(strategy, 8, faults=FAULT_PROFILES[ALL], step_s=0.2, steps=300)
     assert them.finish()
-    assert them.loss() < lonely_loss(strategy, 1)
+    assert them.loss() < solo_loss(strategy, 1)
 
 
 @pytest.mark.parametrize("strategy", names())
@@ -132,7 +131,9 @@ def test_a_lone_member_does_not_wait(strategy):
 def test_nesterov_outside_gets_further_in_short_rounds(strategy):
     losses = {}
     for outer in ("average", "nesterov"):
-        them = swarm(Variant(strategy, {"outer": outer, "round_steps": 2, "scale_lr": False}), steps=20)
+        them = swarm(
+            StrategyVariant(strategy, {"outer": outer, "round_steps": 2, "scale_lr": False}), steps=20
+        )
         assert them.finish()
         losses[outer] = them.loss()
     assert losses["nesterov"] < losses["average"]
@@ -150,7 +151,7 @@ def test_four_peers_beat_one_with_twice_the_steps_on_a_real_task(strategy):
 @pytest.mark.parametrize("guess", [1, 90, 100, 5000])
 def test_the_benchmark_finds_the_shortest_plan_or_none(guess):
     def attempt(steps):
-        return Run(1, steps, steps / 10, 1 / steps, None, 1.0, 0)
+        return TimedRun(1, steps, steps / 10, 1 / steps, None, 1.0, 0)
 
     assert 100 <= shortest(attempt, 0.01, guess, 1000).steps <= 107
     assert shortest(attempt, 0.0001, guess, 1000) is None

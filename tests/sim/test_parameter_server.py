@@ -6,19 +6,17 @@ from statistics import fmean
 import pytest
 
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.sim.conformance import LATE_MAX_S, gains, spares_messages
-from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.conformance import LATE_MAX_S, SimSwarm, StrategyVariant, gains, limits_messages, scenario
+from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.poison import Poison
-from p2ptrain.sim.swarm import Swarm, Variant, scenario
 from p2ptrain.sim.toy import Vector
 from p2ptrain.strategies.parameter_server import PHASES, Phase
 from p2ptrain.strategies.parameter_server.server import staleness_rate
 from p2ptrain.strategies.parameter_server.worker import Worker
-from p2ptrain.strategy.robust_mixing import Mixing
+from p2ptrain.strategy.robust_mixing import RobustMixing
 
-ASYNC = Variant("parameter_server", {"mode": "async"})
-SYNC = Variant("parameter_server", {"quorum": 1.0})
+ASYNC = StrategyVariant("parameter_server", {"mode": "async"})
+SYNC = StrategyVariant("parameter_server", {"quorum": 1.0})
 MODES = pytest.mark.parametrize("mode", ["sync", "async"])
 
 
@@ -38,15 +36,15 @@ def servers_of(host: Host) -> tuple[bytes, ...]:
     return host.node._strategy._posts.servers  # type: ignore[union-attr, attr-defined, no-any-return]
 
 
-def notes(swarm: Swarm, event: str) -> int:
+def notes(swarm: SimSwarm, event: str) -> int:
     return sum(host.note_counts.get(event, 0) for host in swarm.hosts)
 
 
 @pytest.fixture
 def credulous(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever it does to the loss, changes are let in: here the arithmetic is looked at."""
-    monkeypatch.setattr(Mixing, "accepts", lambda self, peer, own, mixed: True)
-    monkeypatch.setattr(Mixing, "share", lambda self, distance: 1.0)
+    monkeypatch.setattr(RobustMixing, "accepts", lambda self, peer, own, mixed: True)
+    monkeypatch.setattr(RobustMixing, "share", lambda self, distance: 1.0)
 
 
 # -- what a version is made of ---------------------------------------------------------------------
@@ -55,7 +53,7 @@ def credulous(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("peers", [2, 4, 7])
 def test_a_version_is_the_mean_of_the_workers(peers: int, credulous: None) -> None:
     """All begin alike, so the mean of the changes is that of the weights."""
-    swarm = Swarm(scenario(SYNC, peers=peers))
+    swarm = SimSwarm(scenario(SYNC, peers=peers))
     brought: dict[int, Vector] = {}
     taken: dict[int, Vector] = {}
 
@@ -77,7 +75,7 @@ def test_a_version_is_the_mean_of_the_workers(peers: int, credulous: None) -> No
 
 def test_who_is_alone_keeps_what_it_learned() -> None:
     """A mean of one: after each turn the own weights are what they were before."""
-    swarm = Swarm(scenario("parameter_server", peers=1))
+    swarm = SimSwarm(scenario("parameter_server", peers=1))
     before: list[Vector] = []
 
     def look(host: Host, _: Seconds) -> None:
@@ -106,13 +104,15 @@ def test_a_change_counts_as_in_a_mean_if_all_push_in_turn(workers: int) -> None:
 
 def test_of_sixteen_that_push_at_once_each_counts_for_little_enough() -> None:
     """With the bare (1 + staleness)^-0.5 they overshoot: loss 0.43 instead of 0.29 (measured, LOG.md)."""
-    swarm = Swarm(scenario(ASYNC, peers=16))
+    swarm = SimSwarm(scenario(ASYNC, peers=16))
     assert swarm.finish()
     assert swarm.loss() < 0.33
 
 
 def test_momentum_goes_on_in_the_direction_of_the_last_versions() -> None:
-    plain, heavy = (Swarm(scenario(Variant("parameter_server", {"momentum": m}))) for m in (0.0, 0.3))
+    plain, heavy = (
+        SimSwarm(scenario(StrategyVariant("parameter_server", {"momentum": m}))) for m in (0.0, 0.3)
+    )
     for swarm in (plain, heavy):
         swarm.world.run(34.0)
     assert heavy.loss() < plain.loss()
@@ -124,7 +124,7 @@ def test_momentum_goes_on_in_the_direction_of_the_last_versions() -> None:
 def test_nobody_waits_for_slow_peers_for_long() -> None:
     """In `sync` their changes are in vain as long as there are faster ones; they end all the same."""
     described = scenario("parameter_server", seed=2, faults=Faults(slow=0.3))
-    swarm = Swarm(described)
+    swarm = SimSwarm(described)
     swarm.world.run(0.0)
     fast = [host for host in swarm.hosts if host.step_s == described.step_s]
     assert 4 <= len(fast) < len(swarm.hosts)
@@ -133,7 +133,7 @@ def test_nobody_waits_for_slow_peers_for_long() -> None:
 
 
 def test_in_async_peers_of_any_speed_go_on() -> None:
-    swarm = Swarm(scenario(ASYNC, seed=2, faults=Faults(slow=0.3)))
+    swarm = SimSwarm(scenario(ASYNC, seed=2, faults=Faults(slow=0.3)))
     waited: list[Seconds] = []
 
     def look(host: Host, now: Seconds) -> None:
@@ -146,7 +146,7 @@ def test_in_async_peers_of_any_speed_go_on() -> None:
 
 
 def test_async_keeps_to_the_budget_of_messages() -> None:
-    spares_messages(ASYNC)
+    limits_messages(ASYNC)
 
 
 # -- who dies --------------------------------------------------------------------------------------
@@ -156,10 +156,10 @@ def test_async_keeps_to_the_budget_of_messages() -> None:
 def test_anybody_may_die_at_any_message_in_async(number: int) -> None:
     """As conformance demands of the default mode; there after each message, here after every sixth."""
     described = scenario(ASYNC, peers=4)
-    usual = Swarm(described)
+    usual = SimSwarm(described)
     assert usual.finish()
     for messages in range(1 + number, usual.hosts[number].messages_sent, 6):
-        swarm = Swarm(described)
+        swarm = SimSwarm(described)
         swarm.die(swarm.hosts[number], messages)
         assert swarm.finish(), f"not all ended: peer {number} was gone after {messages} messages"
         assert swarm.world.now < usual.world.now + LATE_MAX_S, f"peer {number} after {messages} messages"
@@ -168,12 +168,12 @@ def test_anybody_may_die_at_any_message_in_async(number: int) -> None:
 @MODES
 def test_what_a_server_had_applied_is_not_lost_with_it(mode: str) -> None:
     """Whoever serves next goes on from the newest version that anybody living has."""
-    described = scenario(Variant("parameter_server", {"mode": mode}), peers=5)
-    usual = Swarm(described)
+    described = scenario(StrategyVariant("parameter_server", {"mode": mode}), peers=5)
+    usual = SimSwarm(described)
     assert usual.finish()
     deaths = 0
     for messages in range(12, 60, 6):
-        swarm = Swarm(described)
+        swarm = SimSwarm(described)
         dying = swarm.hosts[1]
         swarm.die(dying, messages)
         newest: dict[tuple[int, int], int] = {}
@@ -194,7 +194,7 @@ def test_what_a_server_had_applied_is_not_lost_with_it(mode: str) -> None:
 
 
 def test_a_swarm_that_lost_its_first_servers_serves_on() -> None:
-    swarm = Swarm(scenario("parameter_server"))
+    swarm = SimSwarm(scenario("parameter_server"))
     swarm.world.run(15.0)
     first = dict.fromkeys(servers_of(swarm.hosts[0]))
     assert len(first) == 4
@@ -208,8 +208,8 @@ def test_a_swarm_that_lost_its_first_servers_serves_on() -> None:
 # -- who lies --------------------------------------------------------------------------------------
 
 
-def with_a_lying_server(mode: str, poison: Poison) -> tuple[Swarm, Host]:
-    swarm = Swarm(scenario(Variant("parameter_server", {"mode": mode})))
+def with_a_lying_server(mode: str, poison: Poison) -> tuple[SimSwarm, Host]:
+    swarm = SimSwarm(scenario(StrategyVariant("parameter_server", {"mode": mode})))
     swarm.world.run(5.0)
     liar = swarm.world.hosts[servers_of(swarm.hosts[0])[2]]  # type: ignore[index]
     liar.lies, liar.learner.poison = True, poison
@@ -239,7 +239,7 @@ def test_a_server_that_is_a_little_wrong_is_not_followed(mode: str) -> None:
 @pytest.mark.parametrize("poison", [Poison.NAN, Poison.SCALE])
 def test_changes_that_make_it_worse_are_not_taken_in(poison: Poison) -> None:
     """Flipped ones make it worse by too little to be told from honest ones: docs/LOG.md."""
-    swarm, calm = Swarm(scenario("parameter_server")), Swarm(scenario("parameter_server"))
+    swarm, calm = SimSwarm(scenario("parameter_server")), SimSwarm(scenario("parameter_server"))
     swarm.world.run(5.0)
     served = servers_of(swarm.hosts[0])
     liars = [host for host in swarm.hosts if host.peer not in served][:2]
@@ -255,7 +255,9 @@ def test_changes_that_make_it_worse_are_not_taken_in(poison: Poison) -> None:
 def test_an_honest_swarm_accuses_nobody() -> None:
     for mode in ("sync", "async"):
         for seed in range(3):
-            swarm = Swarm(scenario(Variant("parameter_server", {"mode": mode}), peers=6, seed=seed))
+            swarm = SimSwarm(
+                scenario(StrategyVariant("parameter_server", {"mode": mode}), peers=6, seed=seed)
+            )
             assert swarm.finish()
             assert notes(swarm, "peer_charged") == 0, f"{mode}, seed {seed}"
 
@@ -265,7 +267,7 @@ def test_an_honest_swarm_accuses_nobody() -> None:
 
 @MODES
 def test_all_end_with_the_same_weights(mode: str) -> None:
-    swarm = Swarm(scenario(Variant("parameter_server", {"mode": mode})))
+    swarm = SimSwarm(scenario(StrategyVariant("parameter_server", {"mode": mode})))
     at_last: dict[int, Vector] = {}
 
     def look(host: Host, _: Seconds) -> None:
@@ -281,7 +283,7 @@ def test_all_end_with_the_same_weights(mode: str) -> None:
 
 def test_who_serves_on_while_it_chooses_a_result_ends_with_what_it_chose() -> None:
     """Changes of a late peer are tried meanwhile, and not where the mean of the results is kept."""
-    swarm = Swarm(scenario(ASYNC, peers=6, seed=3, step_s=0.1))
+    swarm = SimSwarm(scenario(ASYNC, peers=6, seed=3, step_s=0.1))
     swarm.world.run(20.0)
     late = swarm.hosts[2]
     late.crash()

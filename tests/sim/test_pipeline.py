@@ -9,11 +9,10 @@ import torch
 from p2ptrain.protocol.effects import Stage, Train
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import short
-from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.conformance import SimSwarm
+from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.poison import Poison
 from p2ptrain.sim.scenario import Scenario
-from p2ptrain.sim.swarm import Swarm
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.sim.toy import toy_loss
 from p2ptrain.strategies.pipeline.coordinator import Round
@@ -22,12 +21,14 @@ from tests.helpers import peer
 STEPS = 100
 
 
-def swarm(peers: int, *, steps: int = STEPS, faults: Faults | None = None, **config: object) -> Swarm:
+def swarm(peers: int, *, steps: int = STEPS, faults: Faults | None = None, **config: object) -> SimSwarm:
     manifest = Manifest(name="t", task="toy", strategy="pipeline", steps=steps, strategy_config=config)
-    return Swarm(Scenario(manifest=manifest, peers=peers, faults=faults or Faults(), for_s=0.0, step_s=0.1))
+    return SimSwarm(
+        Scenario(manifest=manifest, peers=peers, faults=faults or Faults(), for_s=0.0, step_s=0.1)
+    )
 
 
-def plans(them: Swarm) -> list[Round]:
+def plans(them: SimSwarm) -> list[Round]:
     """Return the rounds as they are made from now on."""
     made: list[Round] = []
 
@@ -75,7 +76,7 @@ def test_a_line_takes_the_steps_of_one_peer_with_all_layers(cuts: list[int]) -> 
     plain, line = learner(0), line_of(cuts, "f32")
     plain.perform(Train(5))
     for _ in range(5):
-        taken = line[0][0].step_in_line(line)
+        taken = line[0][0].step_pipeline(line)
     assert {one.step for one in taken} == {5}
     assert torch.allclose(joined(line), weights(plain), rtol=0, atol=1e-5)
 
@@ -84,17 +85,17 @@ def test_a_line_takes_the_steps_of_one_peer_with_all_layers(cuts: list[int]) -> 
 def test_fewer_bytes_change_little(codec: str, most: float, share: float) -> None:
     exact, line = line_of([0, 2, 4], "f32"), line_of([0, 2, 4], codec)
     for _ in range(5):
-        exact[0][0].step_in_line(exact)
-        line[0][0].step_in_line(line)
+        exact[0][0].step_pipeline(exact)
+        line[0][0].step_pipeline(line)
     away = (joined(line) - joined(exact)).norm() / joined(exact).norm()
     assert 0 < away < most
-    assert line[0][0].line_bytes < share * exact[0][0].line_bytes
+    assert line[0][0].pipeline_bytes < share * exact[0][0].pipeline_bytes
 
 
 def test_layers_of_others_stay_as_they_were() -> None:
     line = line_of([0, 2, 4], "f32")
     start = weights(line[0][0]).clone()
-    line[0][0].step_in_line(line)
+    line[0][0].step_pipeline(line)
     for one, stage in line:
         own = one._engine._trainer.chain.ranges(*stage.layers)
         changed = (weights(one) != start).nonzero().flatten().tolist()

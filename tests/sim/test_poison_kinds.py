@@ -7,7 +7,7 @@ import torch
 
 from p2ptrain.protocol.effects import Publish, Train
 from p2ptrain.protocol.inputs import Published
-from p2ptrain.sim.poison import ALIE_DEVIATIONS, SEEN_MAX, Poison
+from p2ptrain.sim.faults import ALIE_DEVIATIONS, SEEN_MAX, Poison
 from p2ptrain.sim.torch_learner import poisoned
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner, Vector
 

@@ -11,15 +11,12 @@ from msgspec.structs import replace
 from p2ptrain.protocol.effects import Effect, Evaluate, Send
 from p2ptrain.protocol.inputs import Evaluated, Input
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.sim.conformance import bears_deaths
-from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.conformance import SimSwarm, StrategyVariant, survives_deaths
+from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.poison import Poison
 from p2ptrain.sim.scenario import Scenario
-from p2ptrain.sim.swarm import Swarm, Variant
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner
-from p2ptrain.strategies.polytope import MET_MAX, Chain
-from p2ptrain.strategy.line_search import slot_at
+from p2ptrain.strategies.polytope import MET_MAX, Chain, slot_at
 
 PEERS = 8
 
@@ -31,12 +28,12 @@ def swarm(
     loss: float = 0.0,
     learner: Callable[[int], ToyLearner] | None = None,
     **settings: float | str,
-) -> Swarm:
+) -> SimSwarm:
     config = {"round_steps": 25, **settings}
     manifest = Manifest(name="t", task="toy", strategy="polytope", steps=400, strategy_config=config)
     faults = Faults(latency_s=0.05, liars=liars, loss=loss, attack=Poison.SCALE)
     described = Scenario(manifest=manifest, peers=PEERS, faults=faults, for_s=0.0, step_s=0.1, seed=seed)
-    return Swarm(described, learner)
+    return SimSwarm(described, learner)
 
 
 def chain_of(effect: Effect) -> Chain | None:
@@ -177,4 +174,4 @@ def test_a_poisoned_mean_is_recognised_and_its_sender_charged() -> None:
 
 def test_whoever_dies_chains_go_on() -> None:
     """The run in which every strategy is tried ends before chains begin, unless they begin early."""
-    bears_deaths(Variant("polytope", {"round_steps": 25}))
+    survives_deaths(StrategyVariant("polytope", {"round_steps": 25}))

@@ -13,11 +13,10 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import is_blob
 from p2ptrain.sim import faults as liar
 from p2ptrain.sim import scenario as lineage
-from p2ptrain.sim.conformance import WEATHERS
+from p2ptrain.sim.conformance import FAULT_PROFILES, SimSwarm
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.scenario import Scenario, Step, alone_score, starts_of_results
-from p2ptrain.sim.swarm import Swarm
+from p2ptrain.sim.scenario import LineageEvent, Scenario, alone_score, starts_of_results
 from p2ptrain.strategies.restart import OTHER, POINT
 from tests.sim.test_fuzz import Watched
 
@@ -36,11 +35,11 @@ def scenario(way: dict[str, Any], faults: Faults | None = None, seed: int = 1) -
     return Scenario(manifest=manifest, peers=8, faults=faults or Faults(), seed=seed, for_s=0.0)
 
 
-def swarm(way: dict[str, Any], faults: Faults | None = None, seed: int = 1) -> Swarm:
-    return Swarm(scenario(way, faults, seed))
+def swarm(way: dict[str, Any], faults: Faults | None = None, seed: int = 1) -> SimSwarm:
+    return SimSwarm(scenario(way, faults, seed))
 
 
-def notes(them: Swarm) -> Counter[str]:
+def notes(them: SimSwarm) -> Counter[str]:
     total: Counter[str] = Counter()
     for host in them.hosts:
         total.update(host.note_counts)
@@ -52,8 +51,8 @@ def notes(them: Swarm) -> Counter[str]:
 def test_every_way_ends_better_than_alone_in_any_weather(way: dict[str, Any], weather: str) -> None:
     together, alone = [], []
     for seed in (1, 2, 3):
-        described = scenario(way, WEATHERS[weather], seed)
-        them = Swarm(described)
+        described = scenario(way, FAULT_PROFILES[weather], seed)
+        them = SimSwarm(described)
         assert them.finish(), f"seed {seed}"
         together += them.losses()
         alone += [alone_score(described, host)[0] for host in them.hosts]
@@ -99,7 +98,7 @@ def test_who_comes_back_with_few_steps_left_still_hears_of_the_results_of_others
     """It is done before anybody has told it anything."""
     for seed in (2, 7, 11):
         described = replace(scenario({}, Faults(latency_s=0.05), seed), peers=4, step_s=0.1)
-        them = Swarm(described)
+        them = SimSwarm(described)
         them.world.run(30.5)
         them.hosts[1].crash()
         them.world.run(34.0)
@@ -202,13 +201,13 @@ def test_a_rate_is_inherited_and_changed_a_little() -> None:
 
 def test_descent_is_followed_to_the_starts() -> None:
     taken = (
-        Step(1.0, 0, "restarted", 0.5, "fresh"),
-        Step(2.0, 1, "adopted", 0.4, parents=(0,)),
-        Step(3.0, 0, "restarted", 0.4, "fresh"),
-        Step(4.0, 2, "adopted", 0.3, "perturbed", (1,)),
-        Step(5.0, 2, "restarted", 0.3, "shrunken"),
-        Step(6.0, 3, "result", 0.2, parents=(3, 2)),
-        Step(6.0, 2, "result", 0.2, parents=(3,)),
+        LineageEvent(1.0, 0, "restarted", 0.5, "fresh"),
+        LineageEvent(2.0, 1, "adopted", 0.4, parents=(0,)),
+        LineageEvent(3.0, 0, "restarted", 0.4, "fresh"),
+        LineageEvent(4.0, 2, "adopted", 0.3, "perturbed", (1,)),
+        LineageEvent(5.0, 2, "restarted", 0.3, "shrunken"),
+        LineageEvent(6.0, 3, "result", 0.2, parents=(3, 2)),
+        LineageEvent(6.0, 2, "result", 0.2, parents=(3,)),
     )
     assert starts_of_results(taken, range(4)) == {
         0: ((0, 3),),
@@ -216,7 +215,7 @@ def test_descent_is_followed_to_the_starts() -> None:
         2: ((3, 1),),
         3: ((3, 1), (0, 2)),
     }
-    assert lineage.in_words(taken, 4) == (
+    assert lineage.describe_lineage(taken, 4) == (
         "4 results come from 3 of 6 starts: peer 0's 2nd in 2, peer 3's 1st in 2, peer 0's 3rd in 1"
     )
 

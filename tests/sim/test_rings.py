@@ -8,10 +8,9 @@ import pytest
 from p2ptrain.protocol.effects import Reduce
 from p2ptrain.protocol.inputs import Input, Reduced, ReduceFailed
 from p2ptrain.protocol.types import OWN, Ranges, Ref, Slot
-from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.conformance import SimSwarm, scenario
+from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.poison import Poison
-from p2ptrain.sim.swarm import Swarm, scenario
 from p2ptrain.sim.toy import SIZE, ToyLearner
 
 OUT = Slot(Ref("mean"))
@@ -23,7 +22,7 @@ class Few:
     """Peers that do nothing but what a test says."""
 
     def __init__(self, patch: pytest.MonkeyPatch, count: int, faults: Faults | None = None) -> None:
-        self.swarm = Swarm(scenario("restart", peers=count, faults=faults))
+        self.swarm = SimSwarm(scenario("restart", peers=count, faults=faults))
         self.hosts = self.swarm.hosts
         self.world = self.swarm.world
         self.world.run(0.5)

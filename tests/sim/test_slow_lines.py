@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from p2ptrain.protocol.effects import Effect, Note
 from p2ptrain.protocol.inputs import Input, Published, TrainerReady
+from p2ptrain.sim.conformance import SimSwarm, StrategyVariant, scenario
 from p2ptrain.sim.faults import Faults
-from p2ptrain.sim.swarm import Swarm, Variant, scenario
 from p2ptrain.sim.toy import SIZE, ToyBlobs, ToyLearner
 
 PEERS = 6
@@ -28,17 +28,17 @@ class HeavyLearner(ToyLearner):
         return answer
 
 
-def swarm(strategy: str, steps: int = 200, **settings: str) -> Swarm:
+def swarm(strategy: str, steps: int = 200, **settings: str) -> SimSwarm:
     blobs: ToyBlobs = {}
     described = scenario(
-        Variant(strategy, settings), peers=PEERS, steps=steps, step_s=1.0, faults=Faults(upload=2.5e5)
+        StrategyVariant(strategy, settings), peers=PEERS, steps=steps, step_s=1.0, faults=Faults(upload=2.5e5)
     )
-    them = Swarm(described, lambda number: HeavyLearner(0, number, blobs))
+    them = SimSwarm(described, lambda number: HeavyLearner(0, number, blobs))
     them.world.run(6.0 * steps)
     return them
 
 
-def notes(them: Swarm, event: str) -> list[Note]:
+def notes(them: SimSwarm, event: str) -> list[Note]:
     return [note for host in them.hosts for _, note in host.notes if note.event == event]
 
 
@@ -70,7 +70,7 @@ def test_a_line_waits_for_who_still_gets_the_weights() -> None:
 )
 def test_slow_computers_of_unlike_speed_work_together(strategy: str, good: str, bad: str) -> None:
     """A trainer answers between two steps: partners were given up before it did, and servers replaced."""
-    them = Swarm(scenario(strategy, peers=4, steps=200, step_s=20.0))
+    them = SimSwarm(scenario(strategy, peers=4, steps=200, step_s=20.0))
     for number, host in enumerate(them.hosts):
         host.step_s = 20.0 + 8 * number
     them.world.run(20_000.0)

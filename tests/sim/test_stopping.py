@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.node.lifecycle import State
+from p2ptrain.sim.conformance import SimSwarm, scenario
 from p2ptrain.sim.faults import Faults
-from p2ptrain.sim.swarm import Swarm, scenario
 from p2ptrain.strategies import names
 
 every_strategy = pytest.mark.parametrize("strategy", names())
@@ -13,7 +13,7 @@ every_strategy = pytest.mark.parametrize("strategy", names())
 
 def swarm(strategy, peers=3, faults=None, **aim):
     described = scenario(strategy, peers=peers, faults=faults)
-    return Swarm(replace(described, manifest=replace(described.manifest, **aim)))
+    return SimSwarm(replace(described, manifest=replace(described.manifest, **aim)))
 
 
 def reasons(them):

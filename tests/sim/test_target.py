@@ -7,17 +7,17 @@ import pytest
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.sim.conformance import SimSwarm
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
-from p2ptrain.sim.swarm import Swarm
-from p2ptrain.swarm.report_gossip import SpreadConfig
+from p2ptrain.swarm.report_gossip import ReportGossipConfig
 
 TARGET = 0.45
 """About ten seconds of search away."""
 
 STORM = Faults(loss=0.3, churn=0.3, liars=3 / 16)
-PERIOD_S = SpreadConfig().period_s
+PERIOD_S = ReportGossipConfig().period_s
 SEEDS = range(10)
 
 
@@ -26,7 +26,7 @@ class Race:
 
     def __init__(self, seed: int, faults: Faults) -> None:
         manifest = Manifest(name="t", task="toy", strategy="restart", steps=20_000, target_loss=TARGET)
-        self.swarm = Swarm(Scenario(manifest=manifest, peers=16, faults=faults, seed=seed, alone=False))
+        self.swarm = SimSwarm(Scenario(manifest=manifest, peers=16, faults=faults, seed=seed, alone=False))
         self.first_hit: Seconds | None = None
         self.swarm.world.observers.append(self._look)
         self.stopped = self.swarm.world.run_until(self.swarm.has_finished, 2_000.0, every=0.2)
@@ -83,7 +83,7 @@ def test_few_weights_are_fetched(stormy: list[Race], calm: list[Race]) -> None:
 def test_a_liar_can_stop_nobody() -> None:
     """Three claim a loss of 1e-6 at once; nobody reaches the target by itself in this time."""
     manifest = Manifest(name="t", task="toy", strategy="restart", steps=20_000, target_loss=0.001)
-    swarm = Swarm(Scenario(manifest=manifest, peers=16, faults=Faults(liars=3 / 16), seed=1, alone=False))
+    swarm = SimSwarm(Scenario(manifest=manifest, peers=16, faults=Faults(liars=3 / 16), seed=1, alone=False))
     swarm.world.run(120.0)
     assert all(host.node.state is State.TRAINING for host in swarm.honest)
     assert sum(host.note_counts.get("peer_charged", 0) for host in swarm.honest) > 0

@@ -5,8 +5,8 @@ import pytest
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Guide, Halt, Publish, Sign, Train
 from p2ptrain.protocol.inputs import Evaluated, Input, Published, Trained
 from p2ptrain.protocol.types import OWN, Seconds
+from p2ptrain.sim.conformance import SimSwarm, scenario
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.swarm import Swarm, scenario
 from p2ptrain.sim.toy import ToyLearner
 from p2ptrain.sim.trainer import SimTrainer
 
@@ -125,7 +125,7 @@ def test_a_guided_step_takes_its_share_of_the_time(guide: Guide, seconds: float)
 
 
 def test_a_trainer_that_died_takes_no_steps() -> None:
-    swarm = Swarm(scenario("restart", peers=2))
+    swarm = SimSwarm(scenario("restart", peers=2))
     host = swarm.hosts[0]
     swarm.world.run(1.0)
     host.lose_trainer("killed", 30.0)
@@ -137,7 +137,7 @@ def test_a_trainer_that_died_takes_no_steps() -> None:
 
 def test_a_computer_that_is_off_does_nothing_more() -> None:
     """The answer to what it wanted last was still waiting."""
-    swarm, lived = Swarm(scenario("restart", peers=2)), []
+    swarm, lived = SimSwarm(scenario("restart", peers=2)), []
 
     def look(host: Host, _: Seconds) -> None:
         lived.append(host.alive)

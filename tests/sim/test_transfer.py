@@ -4,18 +4,19 @@ import pytest
 
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim import toy
-from p2ptrain.sim.conformance import REQUIREMENTS, Requirement
+from p2ptrain.sim.conformance import REQUIREMENTS, Requirement, SimSwarm, StrategyVariant, scenario
 from p2ptrain.sim.faults import Faults
-from p2ptrain.sim.scenario import Scenario, Summary, run
-from p2ptrain.sim.swarm import Swarm, Variant, scenario
+from p2ptrain.sim.scenario import Scenario, SimSummary, run
 
-TRANSFER = Variant("federated", {"mode": "transfer"})
+TRANSFER = StrategyVariant("federated", {"mode": "transfer"})
 HARD = ("survives liars", "survives all of it")
 
 
 @pytest.mark.parametrize("algorithm", ["fedavg", "fedprox", "scaffold", "fedbuff"])
 def test_heads_never_leave_a_peer(algorithm: str) -> None:
-    them = Swarm(scenario(Variant("federated", {"mode": "transfer", "algorithm": algorithm}), peers=4))
+    them = SimSwarm(
+        scenario(StrategyVariant("federated", {"mode": "transfer", "algorithm": algorithm}), peers=4)
+    )
     assert them.finish()
     ((begin, end),) = toy.LAYERS[-1].ranges
     learners = [host.learner for host in them.hosts]
@@ -31,14 +32,16 @@ def test_own_heads_in_bad_weather(requirement: Requirement) -> None:
 
 
 def test_a_net_without_a_body_is_not_trained() -> None:
-    them = Swarm(scenario(Variant("federated", {"mode": "transfer", "head": len(toy.LAYERS)}), peers=2))
+    them = SimSwarm(
+        scenario(StrategyVariant("federated", {"mode": "transfer", "head": len(toy.LAYERS)}), peers=2)
+    )
     them.world.run(1.0)
     view = them.hosts[0].node.view(1.0)
     assert (view.state, view.step) == ("finished", 0)
     assert "no body is left" in view.reason
 
 
-def trained(mode: str) -> Summary:
+def trained(mode: str) -> SimSummary:
     """Train small nets on digits; each peer knows few of them."""
     manifest = Manifest(
         name="t",

@@ -8,16 +8,14 @@ from msgspec.structs import replace
 
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.sim.conformance import REQUIREMENTS, Requirement, ended
-from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.conformance import REQUIREMENTS, Requirement, SimSwarm, StrategyVariant, ended
+from p2ptrain.sim.conformance import scenario as short
+from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.poison import Poison
 from p2ptrain.sim.scenario import Scenario, alone_score, build, run, torch_learners
-from p2ptrain.sim.swarm import Swarm, Variant
-from p2ptrain.sim.swarm import scenario as short
 from p2ptrain.sim.world import World
 
-VERTICAL = Variant("federated", {"mode": "vertical"})
+VERTICAL = StrategyVariant("federated", {"mode": "vertical"})
 PEERS, STEPS = 4, 200
 
 SLOW = ("keeps little", "gone for ever", "same seed")
@@ -87,9 +85,9 @@ def test_it(requirement: Requirement) -> None:
 @pytest.mark.parametrize("number", range(4))
 def test_they_end_in_time_whoever_dies_and_whenever(number: int) -> None:
     described = short(VERTICAL, peers=4)
-    usual = ended(Swarm(described))
+    usual = ended(SimSwarm(described))
     for messages in range(1 + number, usual.hosts[number].messages_sent, 7):
-        swarm = Swarm(described)
+        swarm = SimSwarm(described)
         swarm.die(swarm.hosts[number], messages)
         ended(swarm, f"peer {number} was gone after {messages} messages")
         assert swarm.world.now < usual.world.now + 60.0, (number, messages)

@@ -10,10 +10,11 @@ import pytest
 from PIL import Image, ImageOps
 
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.tasks.classification import see
-from p2ptrain.tasks.loaders import files, images, textures
-from p2ptrain.tasks.loaders.catalogue import SETS, Known
-from p2ptrain.trainer.data.splits import summary
+from p2ptrain.tasks import textures
+from p2ptrain.tasks.classification import load_image
+from p2ptrain.tasks.loaders import files, images
+from p2ptrain.tasks.loaders.catalogue import SETS, DatasetInfo
+from p2ptrain.trainer.data.loader import summary
 
 LEVELS = np.arange(240, dtype=np.uint8).reshape(12, 20)
 TEXT = b"To be,\nor not\n"
@@ -55,10 +56,10 @@ def test_a_huge_photograph_is_seen_and_whole_files_are_not_called_damaged(tmp_pa
     for name in ("big.jpg", "big.png"):
         Image.new("L", (1200, 900), 90).save(tmp_path / name)
     (tmp_path / "phone.heic").write_bytes(b"\0\0\0\x18ftypheic" + bytes(100))
-    assert see(f'"{tmp_path / "big.jpg"}"', 28, 1).unique().tolist() == [90]
+    assert load_image(f'"{tmp_path / "big.jpg"}"', 28, 1).unique().tolist() == [90]
     for name, hint in (("big.png", "smaller"), ("phone.heic", "as JPEG")):
         with pytest.raises(ConfigError, match=hint):
-            see(str(tmp_path / name), 28, 1)
+            load_image(str(tmp_path / name), 28, 1)
 
 
 def photographs(folder, *names):
@@ -67,7 +68,7 @@ def photographs(folder, *names):
         for file in ("a.PNG", "b.webp"):
             Image.fromarray(LEVELS).save(folder / name / file)
         (folder / name / "._a.PNG").write_bytes(b"a Mac's notes")
-    return textures.read(folder, "train", textures.Cut(8))
+    return textures.read(folder, "train", textures.PatchGrid(8))
 
 
 def test_classes_are_the_same_on_every_system_and_others_are_told_apart(tmp_path):
@@ -82,7 +83,9 @@ def test_classes_are_the_same_on_every_system_and_others_are_told_apart(tmp_path
 def play(monkeypatch, tmp_path):
     """Put files somewhere, name the top folders, and return what is found."""
     digests = {"input.txt": files.digest(TEXT, "")}
-    monkeypatch.setitem(SETS, "play", Known("Play", (("input.txt",),), (), digests, also=("play*.tar",)))
+    monkeypatch.setitem(
+        SETS, "play", DatasetInfo("Play", (("input.txt",),), (), digests, also=("play*.tar",))
+    )
 
     def find(contents, *first):
         for name, content in contents.items():

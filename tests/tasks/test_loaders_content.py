@@ -11,16 +11,17 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.tasks.loaders import census, download, files, pictures, text, textures, tiny_imagenet
+from p2ptrain.tasks import census, imagenet_synthetic, shakespeare, textures, tiny_imagenet
+from p2ptrain.tasks.loaders import download, files
 from p2ptrain.tasks.loaders import images as decoded
 from p2ptrain.tasks.loaders.images import decode
-from p2ptrain.tasks.loaders.textures import Cut, Patches, Photograph
+from p2ptrain.tasks.textures import Patches, PatchGrid, Photograph
 from tests.tasks import small
 
 
 def test_the_patches_of_the_source_are_counted_right(tmp_path):
-    assert Cut().count(2272, 1074) == 6912
-    exact = Cut(overlap=0.9039, overlap_down=0.84)
+    assert PatchGrid().count(2272, 1074) == 6912
+    exact = PatchGrid(overlap=0.9039, overlap_down=0.84)
     assert exact.count(2272, 1074) == 6972
     many = Patches([Photograph(tmp_path / f"{n}.png", n % 5, 2272, 1074) for n in range(654)], exact)
     assert len(many) == 654 * 6972 == 4_559_688
@@ -33,7 +34,7 @@ def test_the_patches_of_the_source_are_counted_right(tmp_path):
 
 @given(st.integers(1, 60), st.integers(1, 20), st.floats(0, 0.95))
 def test_places_reach_from_edge_to_edge_and_overlap_enough(extra, size, overlap):
-    places = Cut(size, overlap).across(size + extra)
+    places = PatchGrid(size, overlap).across(size + extra)
     assert (places[0], places[-1]) == (0, extra)
     gaps = np.diff(places)
     assert (gaps >= 0).all()
@@ -53,7 +54,7 @@ def photographs(tmp_path):
 
 
 def test_every_patch_is_cut_where_its_number_says(photographs):
-    cut = Cut(8, overlap=0.5, turns=4, contrast=False)
+    cut = PatchGrid(8, overlap=0.5, turns=4, contrast=False)
     patches = textures.read(photographs, "train", cut)
     assert textures.class_names(photographs) == ["brick", "grass"]
     assert [one.file.name for one in patches.photographs] == ["0.png", "1.PNG"] * 2
@@ -79,7 +80,7 @@ def test_every_patch_is_cut_where_its_number_says(photographs):
 
 
 def test_no_photograph_is_in_both_splits(photographs):
-    splits = [textures.read(photographs, split, Cut(8)) for split in ("train", "test")]
+    splits = [textures.read(photographs, split, PatchGrid(8)) for split in ("train", "test")]
     train, test = ({one.file for one in split.photographs} for split in splits)
     assert (len(train), len(test), len(train & test)) == (4, 2, 0)
 
@@ -87,25 +88,31 @@ def test_no_photograph_is_in_both_splits(photographs):
 def test_contrast_is_made_equal_and_flat_patches_stay_flat():
     dull = np.random.default_rng(0).integers(100, 110, (3, 32, 32), np.uint8)
     even = textures._equalised(dull)
-    assert abs(even.mean() - textures.MIDDLE) < 1
-    assert abs(even.std() - textures.DEVIATION) < 2
+    assert abs(even.mean() - textures.TARGET_MEAN) < 1
+    assert abs(even.std() - textures.TARGET_STD) < 2
     assert np.unique(textures._equalised(np.full((1, 4, 4), 250, np.uint8))).tolist() == [128]
 
 
 def test_turns_and_colours(photographs):
-    one_turn = textures.read(photographs, "train", Cut(8, 0.5, turns=1, channels=1))
+    one_turn = textures.read(photographs, "train", PatchGrid(8, 0.5, turns=1, channels=1))
     assert one_turn[0][0].shape == (1, 8, 8)
-    assert 4 * len(one_turn) == len(textures.read(photographs, "train", Cut(8, 0.5)))
-    for wrong in (Cut(turns=3), Cut(overlap=1.0), Cut(channels=2), Cut(size=0), Cut(overlap_down=-0.1)):
+    assert 4 * len(one_turn) == len(textures.read(photographs, "train", PatchGrid(8, 0.5)))
+    for wrong in (
+        PatchGrid(turns=3),
+        PatchGrid(overlap=1.0),
+        PatchGrid(channels=2),
+        PatchGrid(size=0),
+        PatchGrid(overlap_down=-0.1),
+    ):
         with pytest.raises(ConfigError, match="cannot be cut"):
             textures.read(photographs, "train", wrong)
 
 
 def test_what_is_wrong_with_photographs_is_said(photographs, monkeypatch, tmp_path_factory):
     with pytest.raises(ConfigError, match=r"0.png has 30 x 20 pixels, too few for a patch of 24"):
-        textures.read(photographs, "train", Cut(24))
+        textures.read(photographs, "train", PatchGrid(24))
     with pytest.raises(ConfigError, match="holds no two folders with photographs"):
-        textures.read(photographs / "brick", "train", Cut(8))
+        textures.read(photographs / "brick", "train", PatchGrid(8))
     with pytest.raises(ConfigError, match="no photographs of textures are here"):
         textures.find()
     monkeypatch.setenv("P2PTRAIN_DATA", str(photographs))
@@ -114,12 +121,12 @@ def test_what_is_wrong_with_photographs_is_said(photographs, monkeypatch, tmp_pa
 
 def test_few_decoded_photographs_are_held_and_the_others_kept_on_disk(photographs, monkeypatch):
     each = 30 * 20 * 3
-    monkeypatch.setattr(textures, "HELD_BYTES_MAX", 2 * each)
-    plain = textures.read(photographs, "train", Cut(8, 0.5))
+    monkeypatch.setattr(textures, "CACHE_BYTES_MAX", 2 * each)
+    plain = textures.read(photographs, "train", PatchGrid(8, 0.5))
     wanted = [plain[index][0] for index in range(0, len(plain), 50)]
     calls = []
     monkeypatch.setattr(textures, "decode", lambda *given: calls.append(given) or decode(*given))
-    patches = textures.read(photographs, "train", Cut(8, 0.5))
+    patches = textures.read(photographs, "train", PatchGrid(8, 0.5))
     for _ in range(2):
         found = [patches[index][0] for index in range(0, len(patches), 50)]
         assert all(map(torch.equal, found, wanted))
@@ -129,15 +136,15 @@ def test_few_decoded_photographs_are_held_and_the_others_kept_on_disk(photograph
     kept = sorted((files.cache() / "textures-decoded").iterdir())
     assert len(kept) == 4
     kept[0].write_bytes(b"damaged")
-    again = textures.read(photographs, "train", Cut(8, 0.5))
+    again = textures.read(photographs, "train", PatchGrid(8, 0.5))
     assert all(
         torch.equal(again[index][0], one) for index, one in zip(range(0, len(again), 50), wanted, strict=True)
     )
     assert len(calls) == 1
-    monkeypatch.setattr(decoded, "room", lambda *_: False)
+    monkeypatch.setattr(decoded, "fits_on_disk", lambda *_: False)
     for one in kept:
         one.unlink()
-    assert torch.equal(textures.read(photographs, "train", Cut(8, 0.5))[0][0], wanted[0])
+    assert torch.equal(textures.read(photographs, "train", PatchGrid(8, 0.5))[0][0], wanted[0])
     assert not kept[0].exists()
 
 
@@ -231,7 +238,7 @@ NOISE = "b5bc38d89d5c0d1e"
 
 
 def test_noise_is_the_same_everywhere_and_costs_nothing():
-    noise = pictures.Noise(pictures.IMAGENET["train"], 224, 1000)
+    noise = imagenet_synthetic.RandomImages(imagenet_synthetic.IMAGENET["train"], 224, 1000)
     assert len(noise) == 1_281_167
     picture, label = noise[1_281_166]
     assert (picture.shape, picture.dtype, label) == ((3, 224, 224), torch.uint8, 166)
@@ -241,24 +248,29 @@ def test_noise_is_the_same_everywhere_and_costs_nothing():
     assert labels.tolist() == noise.labels[[5, 1_281_166, 6]].tolist() == [5, 166, 6]
     with pytest.raises(IndexError):
         noise[len(noise)]
-    assert pictures.Noise(3, 256)[2][0].shape == (3, 256, 256)
-    assert hashlib.sha256(pictures.Noise(2000, 20, 7, 3)[1999][0].numpy().tobytes()).hexdigest()[:16] == NOISE
+    assert imagenet_synthetic.RandomImages(3, 256)[2][0].shape == (3, 256, 256)
+    assert (
+        hashlib.sha256(
+            imagenet_synthetic.RandomImages(2000, 20, 7, 3)[1999][0].numpy().tobytes()
+        ).hexdigest()[:16]
+        == NOISE
+    )
 
 
 def test_text_becomes_numbers_and_back(tmp_path):
     (tmp_path / "x.txt").write_text("ab cb" * 20)
-    train, test = (text.read(tmp_path / "x.txt", split) for split in ("train", "test"))
+    train, test = (shakespeare.read(tmp_path / "x.txt", split) for split in ("train", "test"))
     assert train.vocabulary.characters == test.vocabulary.characters == " abc"
     assert train.vocabulary.decode(train.tokens) + test.vocabulary.decode(test.tokens) == "ab cb" * 20
     assert len(test.tokens) == 10
     assert train.vocabulary.decode(train.vocabulary.encode("cab!")) == "cab"
-    inputs, targets = text.windows(train.tokens, 8)
+    inputs, targets = shakespeare.windows(train.tokens, 8)
     assert inputs.shape == targets.shape == (11, 8)
     assert torch.equal(inputs[:, 1:], targets[:, :-1])
     assert torch.equal(inputs.flatten(), train.tokens[:88])
-    assert text.windows(train.tokens, 8, 1)[0].shape == (82, 8)
+    assert shakespeare.windows(train.tokens, 8, 1)[0].shape == (82, 8)
     with pytest.raises(ConfigError, match="10 characters are too few for examples of 10"):
-        text.windows(test.tokens, 10)
+        shakespeare.windows(test.tokens, 10)
 
 
 @pytest.mark.parametrize(
@@ -268,7 +280,7 @@ def test_text_becomes_numbers_and_back(tmp_path):
 def test_what_is_no_text_is_said(tmp_path, content, message):
     (tmp_path / "x.txt").write_bytes(content)
     with pytest.raises(ConfigError, match=f"x.txt .*{message}"):
-        text.read(tmp_path / "x.txt", "train")
+        shakespeare.read(tmp_path / "x.txt", "train")
 
 
 def test_census_rows_keep_their_groups(tmp_path):

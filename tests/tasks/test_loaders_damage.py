@@ -12,7 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.tasks.loaders import census, cifar, files, idx, text, textures, tiny_imagenet
+from p2ptrain.tasks import census, shakespeare, textures, tiny_imagenet
+from p2ptrain.tasks.loaders import cifar, files, idx
 from p2ptrain.tasks.loaders.images import decode
 from tests.tasks import small
 
@@ -66,17 +67,17 @@ def make_textures(folder: Path) -> Path:
 
 Reader = Callable[[Path], Any]
 KINDS: dict[str, tuple[Callable[[Path], Path], Reader, str]] = {
-    "idx, packed": (make_idx, lambda f: idx.read_pictures(f, "train"), "train-images-idx3-ubyte.gz"),
-    "idx, plain": (make_idx, lambda f: idx.read_pictures(f, "train"), "train-labels-idx1-ubyte"),
+    "idx, packed": (make_idx, lambda f: idx.read_images(f, "train"), "train-images-idx3-ubyte.gz"),
+    "idx, plain": (make_idx, lambda f: idx.read_images(f, "train"), "train-labels-idx1-ubyte"),
     "cifar, binary": (make_binary, lambda f: cifar.read(f, "test", official=False), "test_batch.bin"),
     "cifar, python": (make_python, lambda f: cifar.read(f, "train", official=False), "train"),
     "class names": (make_binary, cifar.class_names, "batches.meta.txt"),
-    "text": (make_text, lambda f: text.read(f, "train"), "input.txt"),
+    "text": (make_text, lambda f: shakespeare.read(f, "train"), "input.txt"),
     "census": (small.census, lambda f: census.read(f, "test", official=False), "adult.test"),
     "wnids": (small.tiny_imagenet, lambda f: tiny_imagenet.read(f, "test"), "wnids.txt"),
     "annotations": (small.tiny_imagenet, lambda f: tiny_imagenet.read(f, "test"), "val/val_annotations.txt"),
     "jpeg": (small.tiny_imagenet, lambda f: tiny_imagenet.read(f, "test"), "val/images/val_1.JPEG"),
-    "texture": (make_textures, lambda f: textures.read(f, "train", textures.Cut(24))[0], "brick/1.png"),
+    "texture": (make_textures, lambda f: textures.read(f, "train", textures.PatchGrid(24))[0], "brick/1.png"),
 }
 
 
@@ -236,10 +237,10 @@ def test_numbers_that_do_not_fit(tmp_path):
     folder = make_idx(tmp_path / "idx")
     write(folder, {"train-labels-idx1-ubyte": small.idx(bytes(5), 5)})
     with pytest.raises(ConfigError, match="do not fit together"):
-        idx.read_pictures(folder, "train")
+        idx.read_images(folder, "train")
     write(folder, {"train-labels-idx1-ubyte": small.idx(b"", 2**31, 2**31)})
     with pytest.raises(ConfigError, match=f"states {2**62} bytes and holds 0"):
-        idx.read_pictures(folder, "train")
+        idx.read_images(folder, "train")
     folder = make_binary(tmp_path / "binary")
     write(folder, {"test_batch.bin": b"\x0a" + bytes(3072)})
     with pytest.raises(ConfigError, match="classes that are not among the 10"):
@@ -286,7 +287,7 @@ def test_who_may_not_read_is_told(tmp_path, monkeypatch):
 
     monkeypatch.setattr(Path, "open", refuse)
     with pytest.raises(ConfigError, match=r"input.txt may not be read\ngive yourself the right"):
-        text.read(folder, "train")
+        shakespeare.read(folder, "train")
 
 
 def test_bombs_among_pictures_are_not_unpacked():

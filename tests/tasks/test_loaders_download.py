@@ -15,8 +15,8 @@ import pytest
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.loaders import download, files
-from p2ptrain.tasks.loaders.catalogue import SETS, Download, Known
-from p2ptrain.tasks.loaders.download import Progress
+from p2ptrain.tasks.loaders.catalogue import SETS, DatasetInfo, Download
+from p2ptrain.tasks.loaders.download import ProgressMeter
 
 CONTENT = bytes(range(256)) * 4096
 
@@ -96,9 +96,11 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     one.server_close()
 
 
-def toy(server: Server, *, size: int = len(CONTENT), content: bytes = CONTENT, name: str = "a") -> Known:
+def toy(
+    server: Server, *, size: int = len(CONTENT), content: bytes = CONTENT, name: str = "a"
+) -> DatasetInfo:
     found = Download(name, (server.url,), size, files.digest(content, "0" * 32))
-    return Known("Toy", (("a",),), ("toy",), downloads=(found,))
+    return DatasetInfo("Toy", (("a",),), ("toy",), downloads=(found,))
 
 
 def test_a_file_is_downloaded_once(server, monkeypatch, capsys):
@@ -168,7 +170,7 @@ def test_a_server_that_gives_another_range_is_not_believed(server, tmp_path):
     assert server.asked == ["bytes=1000-", ""]
 
 
-def refused(known: Known, folder: Path) -> str:
+def refused(known: DatasetInfo, folder: Path) -> str:
     with pytest.raises(ConfigError) as error:
         download.fetch(known, folder)
     assert not (folder / "a").exists()
@@ -213,14 +215,14 @@ def test_the_next_address_is_tried(server, tmp_path):
     known = toy(server)
     (one,) = known.downloads
     twice = Download(one.name, ("http://127.0.0.1:1/x", server.url), one.size, one.digest)
-    download.fetch(Known("Toy", known.layouts, ("toy",), downloads=(twice,)), tmp_path / "toy")
+    download.fetch(DatasetInfo("Toy", known.layouts, ("toy",), downloads=(twice,)), tmp_path / "toy")
     assert (tmp_path / "toy" / "a").read_bytes() == CONTENT
 
 
 def test_without_a_connection_the_fix_is_said(server, monkeypatch):
     known = toy(server)
     nowhere = Download("a", ("http://127.0.0.1:1/x",), 5, known.downloads[0].digest)
-    monkeypatch.setitem(SETS, "toy", Known("Toy", (("a",),), ("toy",), downloads=(nowhere,)))
+    monkeypatch.setitem(SETS, "toy", DatasetInfo("Toy", (("a",),), ("toy",), downloads=(nowhere,)))
     with pytest.raises(ConfigError) as error:
         files.find("toy")
     assert "Toy is not here" in error.value.message
@@ -230,7 +232,7 @@ def test_without_a_connection_the_fix_is_said(server, monkeypatch):
 
 @pytest.mark.parametrize("url", ["file:///etc/hostname", "ftp://127.0.0.1/x", "nothing"])
 def test_only_http_is_spoken(server, tmp_path, url):
-    known = Known("Toy", (("a",),), ("toy",), downloads=(Download("a", (url,), 5, "0" * 32),))
+    known = DatasetInfo("Toy", (("a",),), ("toy",), downloads=(Download("a", (url,), 5, "0" * 32),))
     assert f"getting {url} failed" in refused(known, tmp_path / "toy")
 
 
@@ -270,7 +272,7 @@ def test_an_archive_is_unpacked_and_does_not_stay(server, tmp_path):
 
 def fetch_in_another_process(url: str, folder: Path) -> None:
     found = Download("a", (url,), len(CONTENT), files.digest(CONTENT, "0" * 32))
-    download.fetch(Known("Toy", (("a",),), ("toy",), downloads=(found,)), folder)
+    download.fetch(DatasetInfo("Toy", (("a",),), ("toy",), downloads=(found,)), folder)
 
 
 def test_two_at_once_download_once(server, tmp_path):
@@ -291,7 +293,7 @@ def test_another_process_is_waited_for(server, tmp_path, capsys):
     code += "t = u.module_from_spec(s); s.loader.exec_module(t); print('ready', flush=True); "
     code += "t.fetch_in_another_process(sys.argv[2], t.Path(sys.argv[3]))"
     words = [sys.executable, "-c", code, __file__, server.url, str(tmp_path / "toy")]
-    with download.alone(tmp_path / "toy", "Toy"):
+    with download.locked(tmp_path / "toy", "Toy"):
         other = subprocess.Popen(words, stdout=subprocess.PIPE)
         assert other.stdout is not None
         assert other.stdout.readline() == b"ready\n"
@@ -304,19 +306,19 @@ def test_another_process_is_waited_for(server, tmp_path, capsys):
 
 
 def test_a_bar_for_people_and_lines_for_a_log(monkeypatch, capsys):
-    with Progress("Toy", 1_000_000) as progress:
+    with ProgressMeter("Toy", 1_000_000) as progress:
         for done in range(0, 1_000_001, 10_000):
             progress.at(done)
     assert len(capsys.readouterr().err.splitlines()) == 5
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True, raising=False)
-    with Progress("Toy", 1_000_000) as progress:
+    with ProgressMeter("Toy", 1_000_000) as progress:
         progress.at(0)
         progress.at(1_000_000)
     shown = capsys.readouterr().err
     assert "[##############################] 1.0 of 1.0 MB, 0 s left" in shown
     assert shown.endswith("\n")
     monkeypatch.setattr(sys, "stderr", None)
-    with Progress("Toy", 0) as progress:
+    with ProgressMeter("Toy", 0) as progress:
         progress.at(1)
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.loaders import archives, files
-from p2ptrain.tasks.loaders.catalogue import IDX, SETS, Download, Known
+from p2ptrain.tasks.loaders.catalogue import IDX, SETS, DatasetInfo, Download
 from tests.tasks import small
 
 
@@ -147,7 +147,9 @@ def test_an_archive_among_the_owners_files_is_unpacked_into_the_cache(tmp_path, 
     download = Download(
         "x.tar.gz", ("http://localhost/x.tar.gz",), len(content), files.digest(content, "0" * 64)
     )
-    monkeypatch.setitem(SETS, "toy", Known("Toy", (("a", "b/c"),), ("toy-files",), downloads=(download,)))
+    monkeypatch.setitem(
+        SETS, "toy", DatasetInfo("Toy", (("a", "b/c"),), ("toy-files",), downloads=(download,))
+    )
     monkeypatch.setenv("P2PTRAIN_DATA", str(tmp_path))
     folder = files.find("toy")
     assert folder == files.cache() / "toy-files"
@@ -181,7 +183,7 @@ def test_no_archive_reaches_out_of_its_folder(tmp_path, member):
     folder = tmp_path / "in" / "set"
     archive = tar(tmp_path, (info("good"), b"1"), (member, b""))
     with pytest.raises(ConfigError, match=r"leads out of its folder|link or a device"):
-        archives.into(folder, archive)
+        archives.unpack(folder, archive)
     assert not folder.exists()
     assert list((tmp_path / "in").iterdir()) == []
 
@@ -194,18 +196,18 @@ def test_what_a_killed_process_unpacked_does_not_stay(tmp_path):
     )
     subprocess.run([sys.executable, "-c", code, tmp_path / "set", archive], check=False)
     assert len(list(tmp_path.iterdir())) == 2
-    archives.into(tmp_path / "set", archive)
+    archives.unpack(tmp_path / "set", archive)
     assert {path.name for path in tmp_path.iterdir()} == {"set", archive.name}
 
 
 def test_zips_are_unpacked_with_the_same_care(tmp_path):
-    folder = archives.into(tmp_path / "set", zipped(tmp_path, {"a/b": b"1", "c": b"2"}))
+    folder = archives.unpack(tmp_path / "set", zipped(tmp_path, {"a/b": b"1", "c": b"2"}))
     assert {path.name for path in folder.rglob("*")} == {"a", "b", "c"}
     for name in ("../a", "/a", "a:b"):
         with pytest.raises(ConfigError, match="leads out of its folder"):
-            archives.into(folder, zipped(tmp_path, {name: b"1"}))
+            archives.unpack(folder, zipped(tmp_path, {name: b"1"}))
     with pytest.raises(ConfigError, match="link or a device"):
-        archives.into(folder, zipped(tmp_path, {"a": b"c"}, mode=0o120777))
+        archives.unpack(folder, zipped(tmp_path, {"a": b"c"}, mode=0o120777))
     assert (folder / "c").read_bytes() == b"2"
 
 
@@ -213,14 +215,14 @@ def test_bombs_are_bounded(tmp_path, monkeypatch):
     monkeypatch.setattr(archives, "BYTES_MAX", 1 << 20)
     for archive in (tar(tmp_path, (info("a"), bytes(2 << 20))), zipped(tmp_path, {"a": bytes(2 << 20)})):
         with pytest.raises(ConfigError, match="unpacks to more than 1048576 bytes"):
-            archives.into(tmp_path / "set", archive)
+            archives.unpack(tmp_path / "set", archive)
     monkeypatch.setattr(archives, "ENTRIES_MAX", 3)
     for archive in (
         tar(tmp_path, *((info(f"{n}"), b"") for n in range(4))),
         zipped(tmp_path, dict.fromkeys("abcd", b"")),
     ):
         with pytest.raises(ConfigError, match="more than 3 files"):
-            archives.into(tmp_path / "set", archive)
+            archives.unpack(tmp_path / "set", archive)
 
 
 @pytest.mark.parametrize("name", ["x.tar.gz", "x.zip"])
@@ -236,7 +238,7 @@ def test_damaged_archives_are_told_or_whole(tmp_path, name):
     for content in damaged:
         archive.write_bytes(content)
         try:
-            folder = archives.into(tmp_path / "set", archive)
+            folder = archives.unpack(tmp_path / "set", archive)
         except ConfigError as error:
             refused += error.message.startswith(f"{archive} cannot be unpacked: ") and bool(error.hint)
         else:

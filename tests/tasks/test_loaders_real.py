@@ -7,7 +7,8 @@ import pytest
 import torch
 
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.tasks.loaders import census, cifar, files, idx, text, textures, tiny_imagenet
+from p2ptrain.tasks import census, shakespeare, textures, tiny_imagenet
+from p2ptrain.tasks.loaders import cifar, files, idx
 from tests.tasks.conftest import FASHION
 
 MNIST = {
@@ -21,7 +22,7 @@ GREY = {"train": 71, "test": 5, "unlabelled": 1}
 def test_mnist(shared, monkeypatch):
     monkeypatch.setenv("P2PTRAIN_DATA", str(shared("mnist").parent))
     for split, balance in MNIST.items():
-        images, labels = idx.read_pictures(files.find("mnist"), split, "mnist")
+        images, labels = idx.read_images(files.find("mnist"), split, "mnist")
         assert images.shape == (sum(balance), 28, 28)
         assert images.dtype == torch.uint8
         assert labels.bincount().tolist() == balance
@@ -34,7 +35,7 @@ def test_fashion_mnist_of_debian():
     folder = files.find("fashion_mnist")
     assert folder == FASHION
     for split, count in (("train", 60_000), ("test", 10_000)):
-        images, labels = idx.read_pictures(folder, split, "fashion_mnist")
+        images, labels = idx.read_images(folder, split, "fashion_mnist")
         assert images.shape == (count, 28, 28)
         assert labels.bincount().tolist() == [count // 10] * 10
 
@@ -42,7 +43,7 @@ def test_fashion_mnist_of_debian():
 def test_mnist_is_not_taken_for_fashion_mnist(shared, monkeypatch):
     mnist = shared("mnist")
     with pytest.raises(ConfigError, match=r"not of Fashion-MNIST.*\n.*apt-get install dataset-fashion-mnist"):
-        idx.read_pictures(mnist, "test", "fashion_mnist")
+        idx.read_images(mnist, "test", "fashion_mnist")
     monkeypatch.setenv("P2PTRAIN_DATA", str(mnist))
     if FASHION.is_dir():
         assert files.find("fashion_mnist") == FASHION
@@ -105,7 +106,7 @@ def test_tiny_imagenet_in_a_zip_and_in_a_folder(shared, tmp_path, capsys):
 
 
 def test_shakespeare(shared):
-    splits = [text.read(shared("text"), split, "shakespeare") for split in ("train", "test")]
+    splits = [shakespeare.read(shared("text"), split, "shakespeare") for split in ("train", "test")]
     assert [len(split.tokens) for split in splits] == [1_003_855, 111_539]
     assert len(splits[0].vocabulary) == 65
     whole = "".join(split.vocabulary.decode(split.tokens) for split in splits)
@@ -142,7 +143,7 @@ def test_textures(shared, monkeypatch):
     names = textures.class_names(folder)
     assert len(names) == 10
     assert names == sorted(names)
-    cut = textures.Cut(overlap=0.5)
+    cut = textures.PatchGrid(overlap=0.5)
     splits = {split: textures.read(folder, split, cut) for split in ("train", "test")}
     assert [len(split.photographs) for split in splits.values()] == [30, 10]
     for split in splits.values():

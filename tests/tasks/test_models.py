@@ -9,7 +9,7 @@ from torch.nn.functional import cross_entropy
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.limits import BLOB_BYTES_MAX
 from p2ptrain.tasks import models
-from p2ptrain.tasks.models.gpt import gpt, write
+from p2ptrain.tasks.models.gpt import generate, gpt
 from p2ptrain.trainer.weights.packing import blob_bytes, header
 from p2ptrain.trainer.weights.vector import Vector
 from tests.tasks.sizes import CIFAR, imagenet, step
@@ -135,4 +135,4 @@ def test_the_gpt_learns_and_writes_what_it_learnt():
         loss.backward()
         optimizer.step()
     net.eval()
-    assert write(net, [0, 1, 2], 20, temperature=0.01) == song.tolist()[3:23]
+    assert generate(net, [0, 1, 2], 20, temperature=0.01) == song.tolist()[3:23]

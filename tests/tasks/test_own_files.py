@@ -16,7 +16,7 @@ from p2ptrain.tasks import pictures, table, text
 from p2ptrain.tasks.models.gpt import SIZES, Llama
 from p2ptrain.tasks.own_files import hub, language_model
 from p2ptrain.tasks.own_files import table as cells
-from p2ptrain.tasks.own_files.corpus import END_TOKEN, Tokens, Windows, gather, train_tokenizer
+from p2ptrain.tasks.own_files.corpus import END_TOKEN, TokenCache, TokenWindows, read_corpus, train_tokenizer
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from tests.daemon.helpers import p2ptrain
@@ -24,7 +24,7 @@ from tests.own_files import customers, own_cache, story, write_pictures, write_s
 
 
 def configured(module, path, **given):
-    folders.use_own(str(path))
+    folders.set_user_data(str(path))
     return module.task.configure(given)
 
 
@@ -48,7 +48,7 @@ SAVED = {
 @pytest.mark.parametrize("name", SAVED)
 def test_a_text_is_the_same_however_it_was_saved(tmp_path, name):
     (tmp_path / name).write_bytes(SAVED[name](story()))
-    assert gather(tmp_path / name).digest == gather(write_story(tmp_path / "clean.txt")).digest
+    assert read_corpus(tmp_path / name).digest == read_corpus(write_story(tmp_path / "clean.txt")).digest
 
 
 def test_a_folder_gives_its_texts_in_order_and_is_read_again_when_it_changes(tmp_path, capsys):
@@ -57,11 +57,11 @@ def test_a_folder_gives_its_texts_in_order_and_is_read_again_when_it_changes(tmp
     (notes / ".git").mkdir(parents=True)
     for name in ("a.md", ".git/secret.txt", "scan.pdf"):
         write_story(notes / name)
-    assert gather(notes).file.read_bytes().decode() == story() + "\0"
+    assert read_corpus(notes).file.read_bytes().decode() == story() + "\0"
     assert "scan.pdf" in capsys.readouterr().err
     parquet.write_table(pyarrow.table({"text": ["one", None, "two"], "id": [1, 2, 3]}), notes / "b.parquet")
     (notes / "c.jsonl").write_text('{"messages": [{"role": "user", "content": "hi"}]}')
-    assert gather(notes).file.read_bytes().decode() == story() + "\0one\0two\0user: hi\0"
+    assert read_corpus(notes).file.read_bytes().decode() == story() + "\0one\0two\0user: hi\0"
 
 
 @pytest.mark.parametrize(
@@ -79,14 +79,14 @@ def test_a_folder_gives_its_texts_in_order_and_is_read_again_when_it_changes(tmp
 def test_a_text_of_no_use_says_why(tmp_path, name, content, said):
     (tmp_path / name).write_bytes(content)
     with pytest.raises(ConfigError, match=said):
-        gather(tmp_path / name)
+        read_corpus(tmp_path / name)
 
 
 def test_tokens_are_the_same_before_and_after_they_are_kept_and_after_a_kill(tmp_path):
     words = story() + "日本語の文章" * 200
     (tmp_path / "a.txt").write_text(words, encoding="utf-8")
-    corpus = gather(tmp_path / "a.txt")
-    tokens = Tokens(corpus, tokenizer := train_tokenizer(corpus, 300), "t", END_TOKEN)
+    corpus = read_corpus(tmp_path / "a.txt")
+    tokens = TokenCache(corpus, tokenizer := train_tokenizer(corpus, 300), "t", END_TOKEN)
 
     def read():
         return [one for at in range(len(corpus)) for one in tokens.block(at).tolist()]
@@ -103,10 +103,10 @@ def test_tokens_are_the_same_before_and_after_they_are_kept_and_after_a_kill(tmp
 
 def test_no_held_out_word_is_trained_on(tmp_path):
     (tmp_path / "a.txt").write_text(" ".join(map(str, range(10_000, 13_000))))
-    corpus, seen = gather(tmp_path / "a.txt"), []
-    tokens = Tokens(corpus, tokenizer := train_tokenizer(corpus, 257), "t", END_TOKEN)
+    corpus, seen = read_corpus(tmp_path / "a.txt"), []
+    tokens = TokenCache(corpus, tokenizer := train_tokenizer(corpus, 257), "t", END_TOKEN)
     for split in ("train", "validation", "test"):
-        words = " ".join(tokenizer.decode(one.tolist()) for one in Windows(tokens, split, 32)).split()
+        words = " ".join(tokenizer.decode(one.tolist()) for one in TokenWindows(tokens, split, 32)).split()
         seen.append({word for word in words if len(word) == 5})
     assert min(map(len, seen)) > 20
     assert len(set.union(*seen)) == sum(map(len, seen))
@@ -115,7 +115,7 @@ def test_no_held_out_word_is_trained_on(tmp_path):
 def test_memory_does_not_grow_with_the_text(tmp_path):
     (tmp_path / "a.txt").write_bytes(story().encode() * 2500)
     tracemalloc.start()
-    corpus = gather(tmp_path / "a.txt")
+    corpus = read_corpus(tmp_path / "a.txt")
     peak = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
     assert peak < 12e6 < corpus.size / 3
@@ -158,7 +158,7 @@ def test_a_founder_can_name_no_code_and_no_other_files(tmp_path):
 
 def test_texts_that_must_be_equal_are_compared(tmp_path):
     cfg = configured(text, write_story(tmp_path / "a.txt"), data="same")
-    folders.use_own(str(write_story(tmp_path / "b.txt", seed=1)))
+    folders.set_user_data(str(write_story(tmp_path / "b.txt", seed=1)))
     with pytest.raises(ConfigError, match="differs from the founder's"):
         text.data(cfg, "train")
 
@@ -178,10 +178,10 @@ def test_whole_pictures_are_learnt_and_named(tmp_path):
 
 def test_a_member_is_told_which_classes_differ(tmp_path, capsys):
     cfg = configured(pictures, write_pictures(tmp_path / "a"))
-    folders.use_own(str(write_pictures(tmp_path / "b", ("Red", "green"))))
+    folders.set_user_data(str(write_pictures(tmp_path / "b", ("Red", "green"))))
     with pytest.raises(ConfigError, match="only here: green; only in the swarm: blue"):
         pictures.compare(cfg)
-    folders.use_own(str(write_pictures(tmp_path / "c", ("RED",))))
+    folders.set_user_data(str(write_pictures(tmp_path / "c", ("RED",))))
     assert set(pictures.data(cfg, "train").labels.tolist()) == {1}
     assert "no pictures here of blue" in capsys.readouterr().err
 
@@ -217,7 +217,7 @@ def test_a_table_is_the_same_however_it_was_saved(tmp_path, capsys, change, sepa
     cfg = configured(table, write_table(tmp_path / "a.csv"), target="Churned", data="same")
     said, clean = " ".join(capsys.readouterr().err.split()), table.data(cfg, "train").tensors
     assert "numbers: fee dates: since categories: Plan left out: customer id (an identifier)" in said
-    folders.use_own(str(write_table(tmp_path / "b.csv", change(customers()), separator, encoding)))
+    folders.set_user_data(str(write_table(tmp_path / "b.csv", change(customers()), separator, encoding)))
     assert all(map(torch.equal, table.data(cfg, "train").tensors, clean))
 
 
@@ -249,7 +249,11 @@ def test_a_number_is_predicted_and_a_wrong_target_lists_the_columns(tmp_path):
 @given(some.integers(-(10**12), 10**12), some.text("0123456789.,-/e%() $٣²", max_size=12))
 def test_cells_are_read_or_are_no_number(cents, noise):
     written = f"{cents / 100:,.2f}"
-    assert cells.number(written, ".") == cents / 100
-    assert cells.number(written.translate(str.maketrans(",.", ".,")), ",") == cents / 100
-    for value in (cells.number(noise, "."), cells.number(noise, ","), cells.days(noise, day_first=True)):
+    assert cells.parse_number(written, ".") == cents / 100
+    assert cells.parse_number(written.translate(str.maketrans(",.", ".,")), ",") == cents / 100
+    for value in (
+        cells.parse_number(noise, "."),
+        cells.parse_number(noise, ","),
+        cells.parse_date(noise, day_first=True),
+    ):
         assert isnan(value) or abs(value) < 1e100

@@ -97,9 +97,9 @@ def test_a_text_is_gone_on_with_in_shakespeares_characters():
     assert isinstance(net, Gpt)
     written = shakespeare.task.sample(net, cfg, "To be, or €")
     assert written.startswith("To be, or ")
-    assert len(written) == 10 + shakespeare.WRITTEN
+    assert len(written) == 10 + shakespeare.SAMPLE_LENGTH
     assert set(written) <= set(shakespeare.CHARACTERS)
-    assert len(shakespeare.task.sample(net, cfg, "")) == 1 + shakespeare.WRITTEN
+    assert len(shakespeare.task.sample(net, cfg, "")) == 1 + shakespeare.SAMPLE_LENGTH
     assert net.training
 
 

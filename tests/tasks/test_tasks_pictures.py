@@ -15,8 +15,8 @@ from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.types import OWN
 from p2ptrain.tasks import cifar10, cifar100, digits, fashion, models
 from p2ptrain.tasks import classification as pictures
-from p2ptrain.tasks.classification import Look, PictureConfig, see
-from p2ptrain.trainer.data.splits import load
+from p2ptrain.tasks.classification import ImageConfig, ImageSpec, load_image
+from p2ptrain.trainer.data.loader import load
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.losses import classification, smoothed
 from p2ptrain.trainer.process.messages import Setup
@@ -24,7 +24,7 @@ from p2ptrain.trainer.weights import importing
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 
 SHARED = Path(__file__).parents[3] / "shared" / "data"
-LOOK = Look(16, 5, lambda: "abcde", mean=(0.5, 0.4, 0.3), deviation=(0.25, 0.2, 0.1))
+LOOK = ImageSpec(16, 5, lambda: "abcde", mean=(0.5, 0.4, 0.3), deviation=(0.25, 0.2, 0.1))
 
 
 def batch(count=64, look=LOOK):
@@ -39,7 +39,7 @@ def train(task, steps, **config):
 
 def test_bytes_become_numbers():
     images, labels = batch()
-    numbers, same = pictures.prepare(PictureConfig(), LOOK, (images, labels), True)
+    numbers, same = pictures.prepare(ImageConfig(), LOOK, (images, labels), True)
     assert same is labels
     assert numbers.dtype == torch.float32
     assert torch.allclose(numbers[:, 1], (images[:, 1].double() / 255 - 0.4).float() / 0.2)
@@ -53,7 +53,7 @@ def test_in_training_pictures_move_in_every_direction():
     images, _ = batch(300)
     padded = pad(images, (2, 2, 2, 2))
     places = set()
-    for one, whole in zip(pictures.moved(images, 2), padded, strict=True):
+    for one, whole in zip(pictures.random_shift(images, 2), padded, strict=True):
         fits = [
             (down, right)
             for down in range(5)
@@ -68,7 +68,7 @@ def test_in_training_pictures_move_in_every_direction():
 def test_in_training_every_other_picture_is_mirrored():
     torch.manual_seed(0)
     images, _ = batch(200)
-    results = pictures.mirrored(images)
+    results = pictures.random_flip(images)
     turned = [torch.equal(a, b.flip(2)) for a, b in zip(results, images, strict=True)]
     kept = [torch.equal(a, b) for a, b in zip(results, images, strict=True)]
     assert sum(turned) + sum(kept) == 200
@@ -76,7 +76,7 @@ def test_in_training_every_other_picture_is_mirrored():
 
 
 def test_chance_changes_only_in_training_and_only_when_asked_for():
-    cfg = PictureConfig(augment=True, label_smoothing=0.2)
+    cfg = ImageConfig(augment=True, label_smoothing=0.2)
     images, labels = batch()
     plain = pictures.normalised(images, LOOK)
     numbers, classes = pictures.prepare(cfg, LOOK, (images, labels), False)
@@ -94,8 +94,8 @@ def test_chance_changes_only_in_training_and_only_when_asked_for():
 
 
 def test_what_shows_something_else_in_a_mirror_is_not_mirrored(monkeypatch):
-    monkeypatch.setattr(pictures, "mirrored", lambda images: pytest.fail("mirrored"))
-    pictures.prepare(PictureConfig(augment=True), replace(LOOK, flips=False), batch(), True)
+    monkeypatch.setattr(pictures, "random_flip", lambda images: pytest.fail("mirrored"))
+    pictures.prepare(ImageConfig(augment=True), replace(LOOK, flips=False), batch(), True)
     assert not digits.LOOK.flips
 
 
@@ -177,8 +177,8 @@ def test_of_a_picture_the_square_in_the_middle_is_seen(tmp_path):
     high[10:20] = 255
     for pixels in (high, high.T):
         Image.fromarray(pixels).save(tmp_path / "one.png")
-        assert see(str(tmp_path / "one.png"), 10, 3).tolist() == [[[255] * 10] * 10] * 3
-        assert see(str(tmp_path / "one.png"), 5, 1, 16).tolist() == [[[16] * 5] * 5]
+        assert load_image(str(tmp_path / "one.png"), 10, 3).tolist() == [[[255] * 10] * 10] * 3
+        assert load_image(str(tmp_path / "one.png"), 5, 1, 16).tolist() == [[[16] * 5] * 5]
 
 
 RIGHT = 1833
@@ -196,7 +196,7 @@ def test_the_resnet20_that_everybody_has_is_as_good_here(tmp_path, monkeypatch):
     monkeypatch.setenv("P2PTRAIN_DATA", str(tmp_path))
     cfg = cifar10.task.configure({"model": "resnet20"})
     net = cifar10.task.model(cfg)
-    importing.fit(importing.read(SHARED / "weights" / "resnet20-12fca82f.th"), net)
+    importing.load_into(importing.read(SHARED / "weights" / "resnet20-12fca82f.th"), net)
     net.eval()
     examples = cifar10.task.data(cfg, "test")
     right = 0
@@ -212,7 +212,7 @@ def test_published_weights_fill_all_but_the_last_layer(shared, monkeypatch):
     for task, classes in ((cifar10.task, 10), (cifar100.task, 100)):
         cfg = task.configure({"model": "resnet20", "pretrained": True})
         published = models.build("resnet20", in_channels=3, size=32, classes=10)
-        importing.fit(importing.read(shared("weights") / "resnet20-12fca82f.th"), published)
+        importing.load_into(importing.read(shared("weights") / "resnet20-12fca82f.th"), published)
         torch.manual_seed(3)
         net = task.model(cfg).state_dict()
         torch.manual_seed(3)

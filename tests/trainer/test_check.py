@@ -16,14 +16,14 @@ from torch.utils.data import Dataset, TensorDataset
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.trainer import check as checks
-from p2ptrain.trainer.check import Checked, check, reproducibility
+from p2ptrain.trainer.check import CheckReport, check, training
 from p2ptrain.trainer.task import Task
 from tests.trainer.conftest import Config, data, plain
 
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reproducibility, "SPEED_S", 0.001)
+    monkeypatch.setattr(training, "SPEED_S", 0.001)
 
 
 @pytest.fixture(autouse=True)
@@ -56,12 +56,12 @@ SOUND = Task(
 )
 
 
-def look(module: ModuleType, task: Any, **settings: Any) -> Checked:
+def look(module: ModuleType, task: Any, **settings: Any) -> CheckReport:
     module.task = task  # type: ignore[attr-defined]
     return check("broken:task", settings, "cpu")
 
 
-def said(checked: Checked, state: str = "broken") -> list[tuple[str, str]]:
+def said(checked: CheckReport, state: str = "broken") -> list[tuple[str, str]]:
     return [(one.name, one.said) for one in checked.findings if one.state == state]
 
 
@@ -69,7 +69,7 @@ def test_a_sound_task_has_no_fault_and_its_figures_are_known(module: ModuleType)
     checked = look(module, SOUND, batch_size=8)
     assert said(checked) == said(checked, "skipped") == said(checked, "note") == []
     assert not checked.broken
-    assert [one.name for one in checked.findings] == [part.name for part in checks.PARTS]
+    assert [one.name for one in checked.findings] == [part.name for part in checks.CHECKS]
     figures = checked.figures
     assert figures.parameters == 4 * 8 + 8 + 8 * 3 + 3
     assert figures.megabytes["f32"] > figures.megabytes["bf16"] > 0

@@ -121,12 +121,12 @@ def test_places_out_of_order_twice_or_outside_are_refused(codec):
     scales, places, _ = (part.size_bytes for part in codec.parts(count))
     kept = (size(codec, count) - scales - places) * 4
     kept -= kept % 2
-    good = codecs.unpack_places(data[scales : scales + places], places // 3 * 2)
+    good = codecs.unpack_indices(data[scales : scales + places], places // 3 * 2)
 
     def refused(change):
         bad, changed = data.clone(), good.clone()
         change(changed)
-        bad[scales : scales + places] = codecs.pack_places(changed)
+        bad[scales : scales + places] = codecs.pack_indices(changed)
         with pytest.raises(WeightsError):
             codec.decode(bad, count)
 
@@ -180,9 +180,9 @@ def test_less_is_left_out_than_there_was(codec, count, spread, outliers, seed):
 @settings(max_examples=50)
 @given(st.lists(st.integers(0, 4095), min_size=1, max_size=20), st.lists(st.integers(0, 3), min_size=1))
 def test_bits_come_back(places, values):
-    packed = codecs.pack_places(torch.tensor(places))
-    assert len(packed) == codecs.places_bytes(len(places))
-    assert codecs.unpack_places(packed, len(places)).tolist() == places
+    packed = codecs.pack_indices(torch.tensor(places))
+    assert len(packed) == codecs.indices_bytes(len(places))
+    assert codecs.unpack_indices(packed, len(places)).tolist() == places
     packed = codecs.pack_values(torch.tensor(values))
     assert len(packed) == codecs.values_bytes(len(values))
     assert codecs.unpack_values(packed, len(values)).tolist() == values
@@ -199,7 +199,7 @@ def test_the_bytes_never_change():
     assert find("topk").decode(sparse, 5).tolist() == [0, 0, 0, -3, 0]
     assert torch.equal(find("topk").encode(torch.tensor([0, 1, 0, -2.0, 0]))[8:], sparse[8:])
     places = torch.tensor([0x123, 0xABC, 0xDEF])
-    assert codecs.pack_places(places).numpy().tobytes().hex() == "23c1abef0d00"
+    assert codecs.pack_indices(places).numpy().tobytes().hex() == "23c1abef0d00"
     assert codecs.pack_values(torch.tensor([1, 2, 3, 0, 3])).numpy().tobytes().hex() == "3903"
 
 

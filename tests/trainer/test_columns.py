@@ -15,8 +15,8 @@ from p2ptrain.protocol.errors import ManifestError, WeightsError
 from p2ptrain.protocol.inputs import Combined, Evaluated, LearnFailed, Published
 from p2ptrain.protocol.types import OWN, BlobId
 from p2ptrain.trainer import vertical as columns_task
-from p2ptrain.trainer.data.row_names import ABSENT, hashed, pack, places, unpack
-from p2ptrain.trainer.data.splits import load
+from p2ptrain.trainer.data.loader import load
+from p2ptrain.trainer.data.row_names import ABSENT, hashed, match_rows, pack, unpack
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.losses import classification
 from p2ptrain.trainer.process.messages import Setup
@@ -130,7 +130,7 @@ def test_all_hold_out_the_same_rows(peers: list[Peer]) -> None:
 def test_rows_are_found_by_names_in_any_order() -> None:
     names = [hashed(str(number), 7) for number in range(50)]
     other = random.Random(1).sample(names, 40)
-    found = places(names, other)
+    found = match_rows(names, other)
     assert [other[place] for place in found if place != ABSENT] == [name for name in names if name in other]
     assert found.count(ABSENT) == 10
     assert hashed("1", 7) != hashed("1", 8), "another swarm has other names"

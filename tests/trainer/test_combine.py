@@ -6,7 +6,7 @@ from torch import Tensor
 
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.trainer.weights import averaging as module
-from p2ptrain.trainer.weights.averaging import EQUAL_VOICES, RULES, TERMS, combine
+from p2ptrain.trainer.weights.averaging import RULES, TERMS, UNWEIGHTED, combine
 
 pytestmark = pytest.mark.byzantine
 
@@ -34,7 +34,7 @@ def test_honest_vectors_come_out_as_their_middle(rule: str, count: int) -> None:
     assert all(result.data_ptr() != vector.data_ptr() for vector in vectors)
 
 
-@pytest.mark.parametrize("rule", EQUAL_VOICES)
+@pytest.mark.parametrize("rule", UNWEIGHTED)
 @pytest.mark.parametrize("lie", [-4.0, 100.0, 1e6])
 def test_two_liars_of_nine_move_it_little_but_rule_the_mean(rule: str, lie: float) -> None:
     vectors = [*honest(7), torch.full((SIZE,), lie), torch.full((SIZE,), lie)]
@@ -49,7 +49,7 @@ def test_the_order_does_not_matter(rule: str) -> None:
 
 
 def test_the_median_is_that_of_each_coordinate(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "SORTED_NUMBERS", 300)
+    monkeypatch.setattr(module, "SORT_CHUNK", 300)
     for count in (4, 5):
         stacked = torch.stack(vectors := honest(count))
         assert torch.allclose(together("median", vectors), stacked.quantile(0.5, dim=0))
@@ -68,7 +68,7 @@ def test_krum_returns_one_of_the_honest_vectors() -> None:
     assert any(torch.equal(together("krum", vectors), vector) for vector in vectors[1:6])
 
 
-@pytest.mark.parametrize("rule", EQUAL_VOICES)
+@pytest.mark.parametrize("rule", UNWEIGHTED)
 def test_rules_that_count_refuse_to_weigh(rule: str) -> None:
     with pytest.raises(WeightsError, match="one voice"):
         combine(rule, [0.3, 0.7], honest(2))

@@ -100,14 +100,14 @@ def test_deltas_do_not_build_on_deltas(engine):
     assert isinstance(answer, LearnFailed)
     assert "cannot build on another delta" in answer.reason
     spec = one._trainer.vector.spec
-    second, _ = one._blobs.put(packing.encode(own(one), spec, "f32", packing.Base(delta, own(one))))
+    second, _ = one._blobs.put(packing.encode(own(one), spec, "f32", packing.DeltaBase(delta, own(one))))
     other._blobs.take(second, one._blobs)
     other.accept(second)
     other._blobs.take(delta, one._blobs)
     for _ in range(2):
         with pytest.raises(WeightsError, match="cannot build on another delta"):
             other.accept(second)
-    itself = packing.encode(own(one), spec, "f32", packing.Base(BlobId(Ref("7" * 64)), own(one)))
+    itself = packing.encode(own(one), spec, "f32", packing.DeltaBase(BlobId(Ref("7" * 64)), own(one)))
     one._blobs._held["7" * 64] = b"".join(itself)
     with pytest.raises(WeightsError, match="cannot build on another delta"):
         one.accept(BlobId(Ref("7" * 64)))

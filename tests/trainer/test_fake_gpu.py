@@ -12,9 +12,9 @@ from p2ptrain.protocol.effects import Evaluate, Publish, Train
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import OWN
 from p2ptrain.trainer.device import choose
-from p2ptrain.trainer.process.hardware import Wanted
+from p2ptrain.trainer.process.hardware import ProbeRequest
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.process.probe import look
+from p2ptrain.trainer.process.probe import probe
 from p2ptrain.trainer.training import micro_batches
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from p2ptrain.trainer.weights.codecs import CODECS
@@ -119,7 +119,7 @@ def test_training_on_the_cpu_opens_no_context(engine):
         one = engine(device="cpu")
         one.tune(Setup(task="toys:plain", device="cpu"))
         one.perform(Train(2))
-        look(Wanted("cpu"), lambda _: None)
+        probe(ProbeRequest("cpu"), lambda _: None)
         assert not gpu.has_context
 
 
@@ -135,8 +135,8 @@ def test_a_card_without_kernels_leaves_the_work_to_the_cpu(engine, capability, r
             choose("cuda")
         for wanted in ("auto", "cuda"):
             found = []
-            look(Wanted(wanted), found.append)
-            assert repair in graphics.gpu(graphics.Cards(nvidia=True), found[-1], wanted).repair
+            probe(ProbeRequest(wanted), found.append)
+            assert repair in graphics.gpu(graphics.GraphicsCards(nvidia=True), found[-1], wanted).repair
 
 
 def test_a_card_that_is_only_full_is_not_given_up():

@@ -10,7 +10,7 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 
 from p2ptrain.protocol.errors import WeightsError
-from p2ptrain.trainer.weights.importing import fit, read
+from p2ptrain.trainer.weights.importing import load_into, read
 
 
 def net(seed: int = 0, inner: bool = False) -> nn.Module:
@@ -49,7 +49,7 @@ def prefixed(prefix: str) -> dict[str, Tensor]:
 def test_checkpoints_of_torch_in_all_their_wrappings(content: Any, zipped: bool, tmp_path: Path) -> None:
     torch.save(content, tmp_path / "x.pt", _use_new_zipfile_serialization=zipped)
     own = net(0)
-    fit(read(tmp_path / "x.pt"), own)
+    load_into(read(tmp_path / "x.pt"), own)
     assert equal(own, net(1))
 
 
@@ -57,20 +57,20 @@ def test_checkpoints_of_torch_in_all_their_wrappings(content: Any, zipped: bool,
 def test_safetensors_with_and_without_a_prefix(prefix: str, tmp_path: Path) -> None:
     save_file(prefixed(prefix), tmp_path / "x.safetensors")
     own = net(0)
-    fit(read(tmp_path / "x.safetensors"), own)
+    load_into(read(tmp_path / "x.safetensors"), own)
     assert equal(own, net(1))
 
 
 def test_a_prefix_that_only_the_model_has_is_added() -> None:
     own = net(0, inner=True)
-    fit(state(), own)
+    load_into(state(), own)
     assert equal(own, net(1, inner=True))
 
 
 def test_counters_may_be_missing_and_halves_are_read() -> None:
     own, other = net(0), net(1)
     found = {name: value for name, value in state().items() if "num_batches" not in name}
-    fit({name: value.half() for name, value in found.items()}, own)
+    load_into({name: value.half() for name, value in found.items()}, own)
     torch.testing.assert_close(own[2].weight, other[2].weight, rtol=1e-3, atol=1e-3)
     assert own[2].weight.dtype == torch.float32
 
@@ -84,7 +84,7 @@ def test_a_tensor_with_two_names_may_have_one_in_the_file() -> None:
 
     for kept in ("0.weight", "1.weight"):
         own = tied(0)
-        fit({kept: tied(1).state_dict()[kept]}, own)
+        load_into({kept: tied(1).state_dict()[kept]}, own)
         assert equal(own, tied(1))
 
 
@@ -109,7 +109,7 @@ def test_what_does_not_fit_is_refused_by_name_and_changes_nothing(
 ) -> None:
     own = net(0)
     with pytest.raises(WeightsError) as caught:
-        fit(found, own)
+        load_into(found, own)
     assert words in caught.value.message
     assert caught.value.hint
     assert equal(own, net(0))

@@ -213,7 +213,7 @@ def test_layers_trained_apart_make_a_net(engine, local, share):
             train(peer, 10, Guide((at, at + 1), local=local))
         joined = weights(peers[0])
         for at, peer in enumerate(peers):
-            vector.put(joined, layers[at].ranges, vector.take(weights(peer), layers[at].ranges))
+            vector.put_ranges(joined, layers[at].ranges, vector.take_ranges(weights(peer), layers[at].ranges))
         for peer in peers:
             peer._trainer.vector.flat.copy_(joined)
     assert peers[0].perform(Evaluate("e", (OWN,))).losses[0] < share * before

@@ -6,7 +6,7 @@ from torch import Tensor, nn
 from torch.nn.functional import dropout
 
 from p2ptrain.tasks import models
-from p2ptrain.trainer.layers import Chain, Standin, entering
+from p2ptrain.trainer.layers import LayerChain, ModelProxy, model_input
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.weights.vector import Vector
 
@@ -51,7 +51,7 @@ def built(name):
 def cut(net: nn.Module, enters: Tensor | None):
     net.train()
     vector = Vector(net)
-    return net, vector, Chain(net, vector.spec, enters)
+    return net, vector, LayerChain(net, vector.spec, enters)
 
 
 def check_same(net, vector, chain, enters):
@@ -104,7 +104,7 @@ def test_what_enters_the_nets_of_tasks(name):
     shape = {"digits": (2, 1, 8, 8), "fashion": (2, 1, 28, 28), "census": (2, 105)}.get(name)
     inputs = torch.zeros(2, 64, dtype=torch.long) if shape is None else torch.randn(shape)
     batch = inputs, inputs if shape is None else torch.zeros(2, dtype=torch.long)
-    enters = entering(task.loss, net, batch)
+    enters = model_input(task.loss, net, batch)
     assert enters is not None
     assert not entered, "the net was not even called"
     if shape is None or name != "census":
@@ -329,7 +329,7 @@ def test_a_value_that_is_no_tensor_ends_no_layer():
 def test_a_stand_in_is_the_net_in_all_else():
     net = nn.Sequential(nn.Linear(4, 3))
     net.context = 64
-    standin = Standin(net, lambda x: x + 1)
+    standin = ModelProxy(net, lambda x: x + 1)
     assert standin.context == 64
     assert standin.training
     assert torch.equal(standin(torch.zeros(2)), torch.ones(2))
@@ -339,5 +339,7 @@ def test_a_stand_in_is_the_net_in_all_else():
 
 
 def test_two_tensors_do_not_enter():
-    assert entering(lambda net, batch: net(*batch).sum(), nn.Bilinear(2, 2, 2), (torch.ones(2),) * 2) is None
-    assert entering(lambda net, batch: net.weight.sum(), nn.Linear(2, 2), None) is None
+    assert (
+        model_input(lambda net, batch: net(*batch).sum(), nn.Bilinear(2, 2, 2), (torch.ones(2),) * 2) is None
+    )
+    assert model_input(lambda net, batch: net.weight.sum(), nn.Linear(2, 2), None) is None

@@ -21,12 +21,12 @@ from p2ptrain.protocol.errors import ManifestError, WeightsError
 from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.types import OWN, Ref, Slot
 from p2ptrain.trainer.engine import Engine
-from p2ptrain.trainer.loop import Loop, OwnLoop, draw_anew, parts_of_loop
-from p2ptrain.trainer.loop.first_weights import description, fitted
+from p2ptrain.trainer.loop import UserLoop, UserLoopTrainer, parts_of_loop, reset_parameters
+from p2ptrain.trainer.loop.first_weights import description, match_swarm
 from p2ptrain.trainer.losses import classification
 from p2ptrain.trainer.process.attach import START_SEED, check_same, describe
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.seeds import mix
+from p2ptrain.trainer.seeds import derive_seed
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from p2ptrain.trainer.weights.vector import Vector
@@ -62,14 +62,14 @@ class Bench:
         self.batch = inputs, (inputs.sum(1) > 0).long()
         given = {"evaluate": None, "held_out": self.batch, "loss": classification, "restart": None}
         keeps = loop.pop("keeps_start", True)
-        self.loop = Loop(
+        self.loop = UserLoop(
             net=self.net,
             vector=Vector(self.net, gradients=False),
             optimizer=self.optimizer,
             keeps_start=keeps,
             **{**given, **loop},
         )
-        self.steps = OwnLoop(self.loop)
+        self.steps = UserLoopTrainer(self.loop)
         self.engine = Engine(
             Setup(task="attached:t", seed=3),
             MemoryBlobs(),
@@ -113,10 +113,10 @@ def test_the_seed_of_the_swarm_decides_on_the_start_and_mine_keeps_it() -> None:
 def test_in_a_swarm_of_a_task_all_begins_as_the_task_says() -> None:
     task = Setup(task="toys:normed")
     bench = Bench(net=nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.ReLU(), nn.Linear(8, 3)))
-    loop = fitted(bench.loop, task, description(bench.loop.vector, START_SEED))
+    loop = match_swarm(bench.loop, task, description(bench.loop.vector, START_SEED))
     bench.train()
     assert loop.restart is not None
-    torch.manual_seed(mix("start", 0))
+    torch.manual_seed(derive_seed("start", 0))
     loop.restart(bench.net)
     assert torch.equal(bench.flat, Engine(task, MemoryBlobs())._trainer.vector.flat)
     assert bench.net[1].num_batches_tracked == 0  # some weigh new statistics by it
@@ -226,7 +226,7 @@ def test_what_nobody_can_draw_is_named() -> None:
     net.linear = nn.Linear(2, 2)
     net.position = nn.Parameter(torch.zeros(3))
     with pytest.raises(ManifestError, match="draw `position` anew"):
-        draw_anew(net)
+        reset_parameters(net)
 
 
 def test_a_net_is_given_back() -> None:

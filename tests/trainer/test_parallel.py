@@ -38,7 +38,7 @@ def build():
 
     yield make
     for engine in engines:
-        if isinstance(engine._trainer.group, data_parallel.Leader):
+        if isinstance(engine._trainer.group, data_parallel.PrimaryReplica):
             engine._trainer.group.close()
 
 
@@ -72,7 +72,7 @@ def test_two_take_the_steps_of_one_until_one_is_killed(build):
 
 @pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="this system cannot stop a process")
 def test_who_does_not_answer_is_given_up(build, monkeypatch):
-    monkeypatch.setattr(data_parallel, "SILENCE_S", 1.0)
+    monkeypatch.setattr(data_parallel, "STEP_TIMEOUT_S", 1.0)
     together = build(TOGETHER, task_config={"batch_size": 1})
     together.perform(Train(3))  # the helper's share is empty
     (helper,) = together._trainer.group._helpers
@@ -98,7 +98,7 @@ def test_no_helper_outlives_the_trainer(tmp_path):
         try:
             worker.stdin.write(messages.frame(setup) + messages.frame(Train(3)))
             worker.stdin.flush()
-            while not isinstance(messages.decode_answer(messages.read_body(worker.stdout)), Trained):
+            while not isinstance(messages.decode_reply(messages.read_body(worker.stdout)), Trained):
                 pass
             (helper,) = psutil.Process(worker.pid).children()
         finally:
@@ -121,7 +121,7 @@ def test_one_name_is_one_device():
 
 def test_tensors_are_sent_row_by_row(tmp_path):
     turned = torch.arange(12).view(3, 4).t()
-    member = data_parallel.Member(0, 1, torch.device("cpu"), "gloo", str(tmp_path / "meeting"))
+    member = data_parallel.Replica(0, 1, torch.device("cpu"), "gloo", str(tmp_path / "meeting"))
     try:
         assert member.spread(turned).is_contiguous()
     finally:

@@ -19,11 +19,11 @@ from p2ptrain.trainer.data.partition import (
     ALWAYS,
     NEVER,
     PART_MIN,
-    Division,
-    Grouped,
-    Plan,
-    as_frequent,
+    GroupedPartition,
+    Partition,
+    PartitionPlan,
     balance_of,
+    match_frequencies,
     turns,
 )
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
@@ -44,14 +44,14 @@ def labels_of(count, classes=10):
 
 def divisions(count, plan):
     labels = labels_of(count) if plan.by_class else None
-    return [Division(count, plan, slot, labels) for slot in range(plan.parts)]
+    return [Partition(count, plan, slot, labels) for slot in range(plan.parts)]
 
 
 @st.composite
 def cases(draw):
     """A number of examples, and how they are divided."""
     parts = draw(st.integers(2, 6))
-    plan = Plan(
+    plan = PartitionPlan(
         seed=draw(st.integers(0, 2**40)),
         parts=parts,
         pool=draw(st.sampled_from((0, 31))),
@@ -72,7 +72,7 @@ def test_parts_in_any_round(case):
     after = [division.training(round_ + 1).tolist() for division in mine]
     held_out = [set(division.validation.tolist()) for division in mine]
     nobodys = set().union(*held_out)
-    static = [Division(count, fixed(plan), slot, labels_of(count)) for slot in range(plan.parts)]
+    static = [Partition(count, fixed(plan), slot, labels_of(count)) for slot in range(plan.parts)]
     for slot, (old, new) in enumerate(zip(before, after, strict=True)):
         assert len(set(old)) == len(old) == len(new) == len(static[slot].training())
         assert held_out[slot] == set(static[slot].validation.tolist())
@@ -94,8 +94,10 @@ def test_what_belongs_together_is_trained_on_or_held_out_together(formation, dif
     """As patches of a photograph: those of one that is held out would be known already."""
     groups = torch.arange(900).repeat_interleave(torch.arange(900) % 4 + 1)[torch.randperm(2250)]
     for pool in (0, 100):
-        plan = Plan(seed=3, parts=4, pool=pool, formation=formation, **difference)
-        mine = [Grouped(groups, plan, slot, groups % 10 if plan.by_class else None) for slot in range(4)]
+        plan = PartitionPlan(seed=3, parts=4, pool=pool, formation=formation, **difference)
+        mine = [
+            GroupedPartition(groups, plan, slot, groups % 10 if plan.by_class else None) for slot in range(4)
+        ]
         trained = [division.training(round_) for division in mine for round_ in (0, 5)]
         held_out = torch.cat([division.validation for division in mine])
         assert not set(groups[torch.cat(trained)].tolist()) & set(groups[held_out].tolist())
@@ -106,11 +108,13 @@ def test_what_belongs_together_is_trained_on_or_held_out_together(formation, dif
 def test_the_first_of_those_held_out_are_of_many_groups():
     """Peers measure on the first 128: two photographs say little of all."""
     groups = torch.arange(200).repeat_interleave(100)
-    assert len(groups[Grouped(groups, Plan(), 0).validation[:128]].unique()) == 30
+    assert len(groups[GroupedPartition(groups, PartitionPlan(), 0).validation[:128]].unique()) == 30
 
 
 def fixed(plan):
-    return Plan(**{name: getattr(plan, name) for name in plan.__struct_fields__} | {"formation": "static"})
+    return PartitionPlan(
+        **{name: getattr(plan, name) for name in plan.__struct_fields__} | {"formation": "static"}
+    )
 
 
 @given(st.integers(1, 3000), st.sampled_from((0.0, 0.1, 0.29, 0.5, 0.57, 0.7, 0.9, 0.95, 0.99)))
@@ -127,7 +131,7 @@ def test_exactly_the_share_to_keep_is_not_dealt_anew(size, keep):
 
 @pytest.mark.parametrize(("count", "parts"), [(1000, 1), (1000, 7), (64, 32)])
 def test_static_parts_are_complete(count, parts):
-    mine = divisions(count, Plan(seed=3, parts=parts))
+    mine = divisions(count, PartitionPlan(seed=3, parts=parts))
     size = count // parts
     for division in mine:
         assert len(division.validation) == max(1, round(0.15 * size))
@@ -137,7 +141,7 @@ def test_static_parts_are_complete(count, parts):
 
 
 def test_dynamic_parts_are_complete_in_a_round_and_show_everything_in_time():
-    mine = divisions(1003, Plan(seed=3, parts=4, formation="dynamic"))
+    mine = divisions(1003, PartitionPlan(seed=3, parts=4, formation="dynamic"))
     nobodys = {index for division in mine for index in division.validation.tolist()}
     union = {index for division in mine for index in division.training(7).tolist()}
     assert len(union) == 4 * (250 - 38)  # three are left out, others in another round
@@ -147,7 +151,7 @@ def test_dynamic_parts_are_complete_in_a_round_and_show_everything_in_time():
 
 @pytest.mark.parametrize("disjoint", [False, True])
 def test_what_hybrid_parts_draw_is_theirs_only_if_wanted(disjoint):
-    mine = divisions(2000, Plan(seed=3, parts=4, formation="hybrid", disjoint=disjoint))
+    mine = divisions(2000, PartitionPlan(seed=3, parts=4, formation="hybrid", disjoint=disjoint))
     union = {index for division in mine for index in division.training(7).tolist()}
     assert (len(union) == 4 * 425) is disjoint
     seen = {index for round_ in range(120) for index in mine[0].training(round_).tolist()}
@@ -155,43 +159,43 @@ def test_what_hybrid_parts_draw_is_theirs_only_if_wanted(disjoint):
 
 
 def test_members_with_one_part_draw_on_their_own():
-    plan = Plan(parts=4, formation="stochastic")
-    first, fifth = (Division(1000, plan, slot) for slot in (0, 4))
+    plan = PartitionPlan(parts=4, formation="stochastic")
+    first, fifth = (Partition(1000, plan, slot) for slot in (0, 4))
     assert torch.equal(first.validation, fifth.validation)
     assert set(first.training(1).tolist()) != set(fifth.training(1).tolist())
-    plan = Plan(parts=4, formation="dynamic")
-    first, fifth = (Division(1000, plan, slot) for slot in (0, 4))
+    plan = PartitionPlan(parts=4, formation="dynamic")
+    first, fifth = (Partition(1000, plan, slot) for slot in (0, 4))
     assert torch.equal(first.training(1), fifth.training(1))
 
 
 @pytest.mark.parametrize("formation", FORMATIONS)
 @pytest.mark.parametrize("balance", [0.0, 0.3, 0.8, 0.9, 1.0])
 def test_balance_is_what_was_asked_for(balance, formation):
-    plan = Plan(parts=10, balance=balance, formation=formation)
+    plan = PartitionPlan(parts=10, balance=balance, formation=formation)
     labels = labels_of(20_000)
     for slot in range(3):
-        division = Division(20_000, plan, slot, labels)
+        division = Partition(20_000, plan, slot, labels)
         for examples in (division.training(3), division.validation):
             assert balance_of(labels, examples, plan) == pytest.approx(balance, abs=0.12)
     many = torch.arange(20_000) % 200
-    few = Plan(parts=5, balance=balance, formation=formation)
-    measured = balance_of(many, Division(20_000, few, 1, many).training(3), few)
+    few = PartitionPlan(parts=5, balance=balance, formation=formation)
+    measured = balance_of(many, Partition(20_000, few, 1, many).training(3), few)
     assert measured == pytest.approx(
         balance, abs=0.12
     )  # two classes of 200 could not fill a fifth of the data
 
 
 def test_one_main_class_is_the_pathological_division():
-    plan = Plan(parts=10, balance=0.0, classes=1)
+    plan = PartitionPlan(parts=10, balance=0.0, classes=1)
     labels = labels_of(1000)
     held = [set(labels[division.training()].tolist()) for division in divisions(1000, plan)]
     assert sorted(label for classes in held for label in classes) == list(range(10))
 
 
 def test_class_shares_stay_while_examples_change():
-    plan = Plan(parts=5, skew=0.3, formation="hybrid", disjoint=True)
+    plan = PartitionPlan(parts=5, skew=0.3, formation="hybrid", disjoint=True)
     labels = labels_of(3000)
-    division = Division(3000, plan, 2, labels)
+    division = Partition(3000, plan, 2, labels)
     counts = [labels[division.training(round_)].bincount(minlength=10) for round_ in (0, 1, 8)]
     assert torch.equal(counts[0], counts[1])
     assert torch.equal(counts[0], counts[2])
@@ -201,27 +205,29 @@ def test_class_shares_stay_while_examples_change():
 @pytest.mark.parametrize("difference", [{"skew": 0.3}, {"uneven": 1.0}])
 def test_uneven_parts_have_their_minimum(difference):
     for seed in range(5):
-        plan = Plan(seed=seed, parts=8, **difference)
+        plan = PartitionPlan(seed=seed, parts=8, **difference)
         sizes = [len(d.training()) + len(d.validation) for d in divisions(1600, plan)]
         assert min(sizes) >= PART_MIN
         assert sum(sizes) == 1600
         assert max(sizes) > 1.5 * min(sizes)
     with pytest.raises(ManifestError, match="enough"):
-        divisions(100, Plan(parts=6, **difference))
+        divisions(100, PartitionPlan(parts=6, **difference))
 
 
 def test_labels_may_have_gaps():
-    plan = Plan(parts=4, balance=0.5, formation="dynamic")
+    plan = PartitionPlan(parts=4, balance=0.5, formation="dynamic")
     labels = labels_of(1000)
     gaps = labels * 10**12 - 5
-    assert torch.equal(Division(1000, plan, 1, labels).training(2), Division(1000, plan, 1, gaps).training(2))
+    assert torch.equal(
+        Partition(1000, plan, 1, labels).training(2), Partition(1000, plan, 1, gaps).training(2)
+    )
 
 
 def test_too_few_examples():
     with pytest.raises(ManifestError, match="too few for 6 parts"):
-        Division(10, Plan(parts=6), 0)
+        Partition(10, PartitionPlan(parts=6), 0)
     with pytest.raises(ManifestError, match="too few"):
-        Division(10, Plan(pool=20), 0)
+        Partition(10, PartitionPlan(pool=20), 0)
 
 
 GOLDEN = {
@@ -244,7 +250,7 @@ GOLDEN = {
 
 
 def digest(plan):
-    division = Division(1237, Plan(seed=11, parts=5, **plan), 8, labels_of(1237))
+    division = Partition(1237, PartitionPlan(seed=11, parts=5, **plan), 8, labels_of(1237))
     total = hashlib.sha256(division.validation.numpy().astype("<i8").tobytes())
     for round_ in (0, 1, 2, 5000):
         total.update(division.training(round_).numpy().astype("<i8").tobytes())
@@ -268,7 +274,7 @@ def test_another_process_computes_the_same():
 def test_what_is_held_out_is_like_what_is_trained_on(plan):
     labels = labels_of(10_000)
     for slot in range(10):
-        division = Division(10_000, Plan(seed=3, parts=10, **plan), slot, labels)
+        division = Partition(10_000, PartitionPlan(seed=3, parts=10, **plan), slot, labels)
         trained, held = (
             labels[part].bincount(minlength=10) / len(part)
             for part in (division.training(0), division.validation)
@@ -283,7 +289,7 @@ DRAWN = {"parts": 4, "formation": "stochastic"}
 
 def test_steps_are_taken_on_the_examples_of_their_round(engine):
     one = engine(**DRAWN)
-    division = Division(200, Plan(**DRAWN), 0)
+    division = Partition(200, PartitionPlan(**DRAWN), 0)
     taken = []
     source = one._splits.training._source
     take = source.take
@@ -314,9 +320,9 @@ def test_a_round_goes_on_where_it_stopped(engine):
 def test_a_test_has_classes_as_frequent_as_the_own_part():
     labels = torch.tensor([0, 1, 2, 0, 1, 2, 0, 1, 2, 0, 1, 2, 0, 0])
     own = torch.tensor([2] * 50 + [0] * 25 + [7] * 5)
-    taken = labels[as_frequent(labels, own)]
+    taken = labels[match_frequencies(labels, own)]
     assert sorted(taken.tolist()) == [0, 0, 2, 2, 2, 2]  # all there are of 2, and half as many of 0
-    assert as_frequent(labels, torch.tensor([7])).all()
+    assert match_frequencies(labels, torch.tensor([7])).all()
 
 
 def test_a_peer_is_tested_on_data_like_its_own(engine):

@@ -50,13 +50,13 @@ def test_pieces_come_back_and_nothing_else(vector, codec, is_delta):
     spec, how = vector.spec, CODECS[codec]
     if not (how.whole or is_delta):
         return
-    base = packing.Base(BASE, vector.flat + 0.01 * torch.randn(spec.count)) if is_delta else None
+    base = packing.DeltaBase(BASE, vector.flat + 0.01 * torch.randn(spec.count)) if is_delta else None
     outside = torch.zeros(spec.count) if base is None else base.vector
     for ranges in some(spec):
         parts = packing.encode(vector.flat, spec, codec, base, ranges)
         data = b"".join(parts)
         assert len(data) == packing.blob_bytes(spec, codec, base and BASE, ranges)
-        assert packing.kind_of(data) == packing.Kind(codec, base and BASE, ranges)
+        assert packing.kind_of(data) == packing.BlobKind(codec, base and BASE, ranges)
         assert all(name.startswith(".") for name in load(data))
         back = packing.decode(data, spec, "bf16", find=lambda _, outside=outside: outside)
         mask = inside(spec, ranges)
@@ -76,7 +76,7 @@ def test_pieces_in_f32_come_back_exactly_and_are_small(vector):
     data = b"".join(packing.encode(vector.flat, vector.spec, "f32", None, ranges))
     assert len(data) - len(packing.header(vector.spec, "f32", None, ranges)) == 4 * 6
     back = packing.decode(data, vector.spec, "f32")
-    assert torch.equal(pieces.take(back, ranges), pieces.take(vector.flat, ranges))
+    assert torch.equal(pieces.take_ranges(back, ranges), pieces.take_ranges(vector.flat, ranges))
 
 
 def test_the_format_of_pieces_never_changes():
@@ -200,7 +200,7 @@ def test_hostile_pieces_are_refused(vector):
 @pytest.mark.parametrize("codec", CODECS)
 def test_mutants_are_weights_or_refused(vector, codec):
     rng = Random(2)
-    found = packing.Base(BASE, vector.flat / 2)
+    found = packing.DeltaBase(BASE, vector.flat / 2)
     base = None if CODECS[codec].whole else found
     good = b"".join(packing.encode(vector.flat, vector.spec, codec, base, ((2, 30), (60, 70))))
     limit = packing.norm_limit(packing.norm(vector.flat))

@@ -7,7 +7,7 @@ from p2ptrain.protocol.effects import Combine, Publish, Train
 from p2ptrain.protocol.inputs import Published
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import OWN, Ref, Slot
-from p2ptrain.sim.poison import Poison
+from p2ptrain.sim.faults import Poison
 from p2ptrain.sim.torch_learner import TorchLearner
 
 

@@ -15,7 +15,7 @@ from p2ptrain.protocol.types import OWN
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.training import autotune
-from p2ptrain.trainer.training.precision import Manner, convolves, manner_of
+from p2ptrain.trainer.training.precision import ComputeMode, compute_mode, has_conv2d
 
 CPU = torch.device("cpu")
 
@@ -73,7 +73,7 @@ def test_batches_of_any_form_are_laid_out():
     pair = namedtuple("pair", "x y")
     images, numbers = torch.rand(2, 3, 4, 4), torch.arange(2)
     batch = pair({"a": [images, images.byte()]}, (numbers, "name"))
-    seen = Manner(CPU, channels_last=True).apply(lambda net, batch: batch, nn.Identity(), batch)
+    seen = ComputeMode(CPU, channels_last=True).apply(lambda net, batch: batch, nn.Identity(), batch)
     assert isinstance(seen, pair)
     assert seen.x["a"][0].is_contiguous(memory_format=torch.channels_last)
     assert seen.x["a"][1].is_contiguous()
@@ -82,10 +82,10 @@ def test_batches_of_any_form_are_laid_out():
 
 
 def test_what_is_safe_comes_first_on_a_cpu():
-    assert manner_of(CPU, conv(None), "auto") == Manner(CPU)
-    assert manner_of(CPU, conv(None), "bf16").bf16
-    assert convolves(conv(None))
-    assert not convolves(nn.Conv1d(1, 1, 1))
+    assert compute_mode(CPU, conv(None), "auto") == ComputeMode(CPU)
+    assert compute_mode(CPU, conv(None), "bf16").bf16
+    assert has_conv2d(conv(None))
+    assert not has_conv2d(nn.Conv1d(1, 1, 1))
 
 
 @pytest.mark.parametrize("pays", [True, False])
@@ -101,10 +101,10 @@ def test_what_is_faster_is_found_without_a_trace(engine, seeing, monkeypatch, pa
         manner, busy = tuned._trainer.manner, 10.0 if next(others) // 2 % 2 else 1.0
         return busy * (0.5 if pays else 1.1) ** (manner.bf16 + manner.channels_last)
 
-    monkeypatch.setattr(autotune, "seconds_of_one", clocked)
+    monkeypatch.setattr(autotune, "time_step", clocked)
     monkeypatch.setattr(autotune, "cpu_has_bf16", lambda: True)
     tuned.tune(Setup(task=seeing, precision="auto", threads=1))
-    assert tuned._trainer.manner == Manner(CPU, pays, pays)
+    assert tuned._trainer.manner == ComputeMode(CPU, pays, pays)
     assert tuned.manner == (", in bf16" if pays else "")
     assert torch.equal(weights(tuned), weights(other))
     assert tuned._trainer.step == 3

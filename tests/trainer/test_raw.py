@@ -8,8 +8,8 @@ from p2ptrain.protocol.effects import Combine, Evaluate, Train
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.types import OWN, Ref, Slot
-from p2ptrain.trainer.process.messages import Export, Import
-from p2ptrain.trainer.weights.store import move
+from p2ptrain.trainer.process.messages import ExportValues, ImportValues
+from p2ptrain.trainer.weights.store import transfer_file
 
 A, B = Slot(Ref("a")), Slot(Ref("b"))
 
@@ -18,10 +18,10 @@ def test_all_numbers_come_back_as_they_were(engine, tmp_path):
     one, file = engine("toys:normed"), str(tmp_path / "x")
     one.perform(Train(3))
     count = len(one.weights.numbers(OWN, ()))
-    moved = move(one, Export("t", OWN, file))
+    moved = transfer_file(one, ExportValues("t", OWN, file))
     assert (moved.tag, moved.numbers, moved.reason) == ("t", count, "")
     assert np.fromfile(file, np.float32).tobytes() == one.weights.numbers(OWN, ()).numpy().tobytes()
-    assert move(one, Import("u", A, file)).numbers == count
+    assert transfer_file(one, ImportValues("u", A, file)).numbers == count
     assert torch.equal(one.weights.numbers(A, ()), one.weights.numbers(OWN, ()))
     evaluated = one.perform(Evaluate("e", (OWN, A)))
     assert isinstance(evaluated, Evaluated)
@@ -39,11 +39,11 @@ def test_what_was_written_does_not_change_with_training(engine):
 
 def test_ranges_are_written_and_change_alone(engine, tmp_path):
     one, file, ranges = engine(), str(tmp_path / "x"), ((1, 4), (7, 8))
-    assert move(one, Export("t", OWN, file, ranges)).numbers == 4
+    assert transfer_file(one, ExportValues("t", OWN, file, ranges)).numbers == 4
     one.perform(Combine("c", B, ((2.0, OWN),)))
     doubled = one.weights.numbers(B, ())
     for slot, elsewhere in ((A, torch.zeros_like(doubled)), (B, doubled)):
-        assert move(one, Import("t", slot, file, ranges)).numbers == 4
+        assert transfer_file(one, ImportValues("t", slot, file, ranges)).numbers == 4
         expected = elsewhere.clone()
         for begin, end in ranges:
             expected[begin:end] = one.weights.numbers(OWN, ())[begin:end]
@@ -57,7 +57,7 @@ def test_numbers_that_are_no_weights_are_refused(engine, tmp_path, value):
     numbers = one.weights.numbers(OWN, ()).numpy().copy()
     numbers[3] = value
     numbers.tofile(file)
-    moved = move(one, Import("t", A, str(file)))
+    moved = transfer_file(one, ImportValues("t", A, str(file)))
     assert moved.numbers == 0
     assert "length" in moved.reason
     with pytest.raises(WeightsError):
@@ -67,7 +67,7 @@ def test_numbers_that_are_no_weights_are_refused(engine, tmp_path, value):
 def test_own_weights_that_are_not_finite_are_not_given(engine, tmp_path):
     one = engine()
     one._trainer.vector.flat[0] = torch.nan
-    moved = move(one, Export("t", OWN, str(tmp_path / "x")))
+    moved = transfer_file(one, ExportValues("t", OWN, str(tmp_path / "x")))
     assert moved.reason == "the weights are not finite"
     assert not (tmp_path / "x").exists()
 
@@ -75,10 +75,10 @@ def test_own_weights_that_are_not_finite_are_not_given(engine, tmp_path):
 def test_a_file_of_another_length_is_refused(engine, tmp_path):
     one, file = engine(), tmp_path / "x"
     one.weights.numbers(OWN, ()).numpy()[:-1].tofile(file)
-    assert "places" in move(one, Import("t", A, str(file))).reason
+    assert "places" in transfer_file(one, ImportValues("t", A, str(file))).reason
 
 
 def test_what_is_not_there_is_said(engine, tmp_path):
     one = engine()
-    assert "no weights called" in move(one, Export("t", A, str(tmp_path / "x"))).reason
-    assert "could not be moved" in move(one, Import("t", A, str(tmp_path / "none"))).reason
+    assert "no weights called" in transfer_file(one, ExportValues("t", A, str(tmp_path / "x"))).reason
+    assert "could not be moved" in transfer_file(one, ImportValues("t", A, str(tmp_path / "none"))).reason

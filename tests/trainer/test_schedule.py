@@ -9,12 +9,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2ptrain.trainer.recipe import SCHEDULES, Recipe
-from p2ptrain.trainer.training.learning_rate import clip, share
+from p2ptrain.trainer.training.learning_rate import clip, schedule_factor
 
 
 def shares(schedule: str, *steps: int, final: float = 0.1, warmup: int = 0) -> list[float]:
     recipe = Recipe(schedule=schedule, lr_final=final, warmup=warmup)
-    return [share(recipe, step, 100) for step in steps]
+    return [schedule_factor(recipe, step, 100) for step in steps]
 
 
 def test_each_schedule_has_its_form():
@@ -32,7 +32,7 @@ def test_the_rate_rises_first():
 @pytest.mark.parametrize("schedule", SCHEDULES)
 def test_without_a_planned_end_the_rate_stays(schedule):
     recipe = Recipe(schedule=schedule)
-    assert [share(recipe, step, 0) for step in (0, 10, 10**9)] == [1, 1, 1]
+    assert [schedule_factor(recipe, step, 0) for step in (0, 10, 10**9)] == [1, 1, 1]
 
 
 @given(
@@ -43,7 +43,7 @@ def test_without_a_planned_end_the_rate_stays(schedule):
 )
 def test_the_rate_never_rises_after_the_warm_up_and_ends_where_it_should(schedule, final, warmup, steps):
     recipe = Recipe(schedule=schedule, lr_final=final, warmup=warmup)
-    rates = [share(recipe, step, steps) for step in range(steps + 2)]
+    rates = [schedule_factor(recipe, step, steps) for step in range(steps + 2)]
     assert all(0 < rate <= 1 for rate in rates)
     falling = rates[warmup:]
     assert all(later <= earlier + 1e-12 for earlier, later in pairwise(falling))

@@ -13,7 +13,7 @@ from p2ptrain.protocol.effects import Evaluate, Train
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.types import OWN
 from p2ptrain.trainer.data import loader
-from p2ptrain.trainer.data.loader import Source
+from p2ptrain.trainer.data.loader import BatchLoader
 from p2ptrain.trainer.task import find
 
 CPU = torch.device("cpu")
@@ -53,7 +53,7 @@ def trained(engine, monkeypatch, chance: float, *, comes: bool):
     sys.modules["toys"].recorded = replace(find("toys:plain"), data=data, version=f"{chance} {comes}")
     with monkeypatch.context() as patched:
         if not comes:
-            patched.setattr(loader._Ahead, "expect", lambda *_: None)
+            patched.setattr(loader._Prefetcher, "expect", lambda *_: None)
         one = engine("toys:recorded")
         losses = [one.perform(Train(9)).loss]
         one.perform(Evaluate("x", (OWN,)))
@@ -76,7 +76,7 @@ def test_what_prefetches_is_what_would_have_come(engine, monkeypatch, chance):
 
 def test_what_is_not_wanted_any_more_is_dropped():
     examples = Recorded(100)
-    one = Source(examples, CPU)
+    one = BatchLoader(examples, CPU)
     batches = [torch.arange(start, start + 5) for start in range(0, 100, 5)]
     one.take(batches[0])
     for batch in batches[1:6]:
@@ -86,12 +86,12 @@ def test_what_is_not_wanted_any_more_is_dropped():
     for _ in range(3):
         for batch in batches:
             one.prefetch(batch)
-    assert len(one._ahead._coming) <= loader.EXPECTED_MAX
+    assert len(one._ahead._coming) <= loader.PREFETCH_MAX
     assert one.take(torch.tensor([99]))[1].tolist() == [0]
 
 
 def test_an_error_in_the_data_is_not_lost():
-    one = Source(Recorded(10), CPU)
+    one = BatchLoader(Recorded(10), CPU)
     one.take(torch.tensor([1]))
     one.prefetch(torch.tensor([10]))
     with pytest.raises(ManifestError, match="example 10 "):
@@ -99,7 +99,7 @@ def test_an_error_in_the_data_is_not_lost():
 
 
 def test_tensors_on_the_device_need_nobody_ahead():
-    one = Source(TensorDataset(torch.arange(10.0)), CPU)
+    one = BatchLoader(TensorDataset(torch.arange(10.0)), CPU)
     assert not one.prefetches
     one.prefetch(torch.tensor([1]))
     assert not one._ahead._coming
@@ -112,6 +112,6 @@ def test_a_dataset_may_give_batches_and_labels_itself():
         def batch_at(self, indices):
             return indices * 10, indices
 
-    one = Source(Whole(3), CPU)
+    one = BatchLoader(Whole(3), CPU)
     assert one.take(torch.tensor([2, 0]))[0].tolist() == [20, 0]
     assert one.labels().tolist() == [2, 1, 0]

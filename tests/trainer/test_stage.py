@@ -12,11 +12,10 @@ from p2ptrain.protocol.inputs import LearnFailed, Staged
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.torch_learner import pump, setup_of
 from p2ptrain.trainer.engine import Engine
-from p2ptrain.trainer.process.messages import Came, Cut, Side
-from p2ptrain.trainer.process.worker import HEAD, Strand
-from p2ptrain.trainer.training import activations
-from p2ptrain.trainer.training.activations import Backward, Forward
-from p2ptrain.trainer.training.pipeline_stage import Part
+from p2ptrain.trainer.process.messages import PipelineSide, StreamClosed, StreamReceived
+from p2ptrain.trainer.process.worker import HEAD, StageFramer
+from p2ptrain.trainer.training import pipeline_stage
+from p2ptrain.trainer.training.pipeline_stage import BackwardFrame, ForwardFrame, PipelineStage
 from p2ptrain.trainer.weights import codecs
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from tests.helpers import peer
@@ -33,19 +32,19 @@ def stage(at: int, steps: int = 3, name: str = "0" * 32) -> Stage:
     return Stage("s", name, (at, at + 1), before, after, steps, 4, "f32", 5.0, 5.0)
 
 
-def part(at: int, steps: int = 3, **config: object) -> Part:
+def part(at: int, steps: int = 3, **config: object) -> PipelineStage:
     one = engine(at, **config)
     assert one.begin(stage(at, steps)) is None
     assert one.part is not None
     return one.part
 
 
-def first_frame(head: Part) -> Forward:
+def first_frame(head: PipelineStage) -> ForwardFrame:
     assert head.work()
     side, data = head.outbox.popleft()
-    frame = activations.decode(data)
-    assert side is Side.AFTER
-    assert isinstance(frame, Forward)
+    frame = pipeline_stage.decode_frame(data)
+    assert side is PipelineSide.AFTER
+    assert isinstance(frame, ForwardFrame)
     return frame
 
 
@@ -60,8 +59,8 @@ def test_two_parts_take_all_steps_and_agree_on_the_loss() -> None:
     assert first.loss == pytest.approx(last.loss, rel=1e-12)
 
 
-def changed(frame: Forward | Backward, **changes: object) -> bytes:
-    return activations.encode(msgspec.structs.replace(frame, **changes))
+def changed(frame: ForwardFrame | BackwardFrame, **changes: object) -> bytes:
+    return pipeline_stage.encode_frame(msgspec.structs.replace(frame, **changes))
 
 
 BAD_FORWARD = {
@@ -78,7 +77,9 @@ BAD_FORWARD = {
     ),
     "without a batch": lambda frame: changed(frame, batch=b"\xc1"),
     "with an empty batch": lambda frame: changed(frame, batch=b"\x90"),
-    "a gradient": lambda frame: activations.encode(Backward(0, 0, 0.0, frame.shape, frame.numbers)),
+    "a gradient": lambda frame: pipeline_stage.encode_frame(
+        BackwardFrame(0, 0, 0.0, frame.shape, frame.numbers)
+    ),
 }
 
 
@@ -87,7 +88,7 @@ BAD_FORWARD = {
 def test_activations_that_are_of_no_use_end_the_line(spoil) -> None:
     frame, last = first_frame(part(0)), part(1)
     before = last._trainer.vector.flat.clone()
-    last.receive(Side.BEFORE, spoil(frame))
+    last.receive(PipelineSide.BEFORE, spoil(frame))
     last.work()
     assert last.answer is not None
     assert last.answer.silent == peer(1)
@@ -101,7 +102,7 @@ def test_labels_that_do_not_exist_are_refused() -> None:
     frame, last = first_frame(part(0)), part(1)
     packed = msgspec.msgpack.decode(frame.batch)
     packed[1][2] = (10_000).to_bytes(8, "little") * packed[1][1][0]
-    last.receive(Side.BEFORE, changed(frame, batch=msgspec.msgpack.encode(packed)))
+    last.receive(PipelineSide.BEFORE, changed(frame, batch=msgspec.msgpack.encode(packed)))
     last.work()
     assert last.answer is not None
     assert "out of range" in last.answer.reason
@@ -119,10 +120,10 @@ def test_labels_that_do_not_exist_are_refused() -> None:
 )
 def test_gradients_that_are_of_no_use_end_the_line(spoil) -> None:
     head, last = part(0), part(1)
-    last.receive(Side.BEFORE, activations.encode(first_frame(head)))
+    last.receive(PipelineSide.BEFORE, pipeline_stage.encode_frame(first_frame(head)))
     last.work()
-    back = activations.decode(last.outbox.popleft()[1])
-    head.receive(Side.AFTER, spoil(back))
+    back = pipeline_stage.decode_frame(last.outbox.popleft()[1])
+    head.receive(PipelineSide.AFTER, spoil(back))
     head.work()
     assert head.answer is not None
     assert head.answer.silent == peer(2)
@@ -132,7 +133,7 @@ def test_gradients_that_are_of_no_use_end_the_line(spoil) -> None:
 def test_a_neighbour_that_sends_and_sends_is_stopped() -> None:
     last = part(1)
     for _ in range(20):
-        last.receive(Side.BEFORE, b"x")
+        last.receive(PipelineSide.BEFORE, b"x")
     assert last.answer is not None
     assert last.answer.silent == peer(1)
 
@@ -175,32 +176,32 @@ def test_a_batch_smaller_than_its_pieces_is_cut_into_fewer() -> None:
 
 @pytest.mark.parametrize("size", [1, 7, 100_000])
 def test_frames_go_through_the_pipe_in_any_pieces(size: int) -> None:
-    head, last = Strand(part(0)), Strand(part(1))
+    head, last = StageFramer(part(0)), StageFramer(part(1))
     until = time.monotonic() + 20
     while (head.part.answer is None or last.part.answer is None) and time.monotonic() < until:
-        for one, other, side in ((head, last, Side.BEFORE), (last, head, Side.AFTER)):
+        for one, other, side in ((head, last, PipelineSide.BEFORE), (last, head, PipelineSide.AFTER)):
             one.part.work()
             for said in one.give():
                 if not isinstance(said, Staged):
                     for at in range(0, len(said.data), size):
-                        other.take(Came("s", side, said.data[at : at + size]))
+                        other.take(StreamReceived("s", side, said.data[at : at + size]))
     assert head.part.taken == last.part.taken == 3
 
 
 @pytest.mark.attack
 def test_a_frame_that_says_it_is_huge_ends_the_line() -> None:
-    last = Strand(part(1))
-    last.take(Came("s", Side.BEFORE, HEAD.pack(2**31)))
+    last = StageFramer(part(1))
+    last.take(StreamReceived("s", PipelineSide.BEFORE, HEAD.pack(2**31)))
     assert last.part.answer is not None
     assert last.part.answer.silent == peer(1)
 
 
 def test_a_cut_ends_the_line_and_says_whose_fault_it_was() -> None:
     for is_at_fault, silent in ((True, peer(1)), (False, None)):
-        last = Strand(part(1))
-        last.take(Cut("another", Side.BEFORE, "gone", True))
+        last = StageFramer(part(1))
+        last.take(StreamClosed("another", PipelineSide.BEFORE, "gone", True))
         assert last.part.answer is None
-        last.take(Cut("s", Side.BEFORE, "gone", is_at_fault))
+        last.take(StreamClosed("s", PipelineSide.BEFORE, "gone", is_at_fault))
         assert last.part.answer is not None
         assert last.part.answer.silent == silent
 
@@ -209,7 +210,9 @@ def test_a_cut_ends_the_line_and_says_whose_fault_it_was() -> None:
 def test_numbers_come_back(codec: str) -> None:
     numbers = torch.randn(5, 7)
     found = codecs.find(codec)
-    back = activations.read(activations.write(numbers, found), (5, 7), found, torch.device("cpu"))
+    back = pipeline_stage.decode_tensor(
+        pipeline_stage.encode_tensor(numbers, found), (5, 7), found, torch.device("cpu")
+    )
     assert torch.allclose(back, numbers, atol=0.05)
     with pytest.raises(WeightsError, match="not finite"):
-        activations.write(numbers * torch.inf, found)
+        pipeline_stage.encode_tensor(numbers * torch.inf, found)

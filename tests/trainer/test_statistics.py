@@ -8,7 +8,7 @@ from p2ptrain.protocol.effects import Combine, Publish, Train
 from p2ptrain.protocol.types import OWN, Ref, Slot
 from p2ptrain.strategies.federated.aggregator import MEAN
 from p2ptrain.strategies.gossip.averaging import SlowWeights
-from p2ptrain.strategies.parameter_server.server import SERVED, Rule, Serving
+from p2ptrain.strategies.parameter_server.server import SERVED, ServerSettings, ShardServer
 from p2ptrain.strategy.outer_step import Outer, OuterStep
 
 WAY = Slot(Ref("way"))
@@ -48,8 +48,8 @@ class Server:
     """Of one worker."""
 
     def __init__(self):
-        rule = Rule(sync=True, quorum=1.0, staleness=0, momentum=0.9, examples=1, trained=10**6)
-        self.serving = Serving(rule, None, None, None, 1.0)
+        rule = ServerSettings(sync=True, quorum=1.0, staleness=0, momentum=0.9, examples=1, trained=10**6)
+        self.serving = ShardServer(rule, None, None, None, 1.0)
         self.turns = count(1)
 
     def begin(self, do):

@@ -16,9 +16,9 @@ from p2ptrain.protocol.effects import Evaluate, Split, Train
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.types import OWN
 from p2ptrain.tasks import digits, fashion
-from p2ptrain.tasks.loaders.idx import FILES, read_idx, read_pictures
+from p2ptrain.tasks.loaders.idx import FILES, read_idx, read_images
 from p2ptrain.trainer import task as tasks
-from p2ptrain.trainer.data.splits import load
+from p2ptrain.trainer.data.loader import load
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
@@ -117,7 +117,7 @@ def test_images_and_labels_must_fit_together(tmp_path):
     (tmp_path / images).write_bytes(idx(bytes(8), 2, 2, 2))
     (tmp_path / labels).write_bytes(idx(bytes(3), 3))
     with pytest.raises(ConfigError, match="do not fit together"):
-        read_pictures(tmp_path, "train")
+        read_images(tmp_path, "train")
 
 
 def test_mnist_says_what_is_missing(engine, tmp_path, monkeypatch):

@@ -9,10 +9,10 @@ from torch import nn
 
 from p2ptrain.protocol.effects import Checkpoint, Fresh, Train
 from p2ptrain.protocol.manifest import Manifest, decode_manifest
-from p2ptrain.strategy.outer_step import Feedback
+from p2ptrain.strategy.outer_step import ErrorFeedback
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.training import learning_rate
-from p2ptrain.trainer.training.optimizer import ADAMW_BETAS, Muon, groups_of
+from p2ptrain.trainer.training.optimizer import ADAMW_BETAS, Muon, muon_groups
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints, fingerprint
 
 
@@ -23,7 +23,7 @@ def test_muon_takes_the_steps_of_torchs_muon_and_adamw():
     hidden = [theirs[1].weight, theirs[2].weight]
     rest = [one for one in theirs.parameters() if all(one is not other for other in hidden)]
     optimizers = [
-        Muon(groups_of(ours), lr=0.01, weight_decay=0.1),
+        Muon(muon_groups(ours), lr=0.01, weight_decay=0.1),
         torch.optim.Muon(hidden, lr=0.01, weight_decay=0.1, adjust_lr_fn="match_rms_adamw"),
         torch.optim.AdamW(rest, lr=0.01, weight_decay=0.1, betas=ADAMW_BETAS),
     ]
@@ -62,7 +62,7 @@ def test_on_a_steady_slope_momentum_moves_gain_times_as_fast(gain):
 @pytest.mark.parametrize("share", [0.0, 0.2, 1.0])
 def test_the_share_of_signal_is_measured(share):
     torch.manual_seed(1)
-    signal, true = learning_rate.Signal(), torch.randn(40_000)
+    signal, true = learning_rate.GradientSignal(), torch.randn(40_000)
     for _ in range(10):
         signal.see(share**0.5 * true + (1 - share) ** 0.5 * torch.randn(40_000))
     assert signal.take() == pytest.approx(share, abs=0.02)
@@ -72,7 +72,7 @@ def test_the_share_of_signal_is_measured(share):
 @pytest.mark.parametrize(("codec", "error"), [("int8", 0.0005), ("topk10", 0.2)])
 @pytest.mark.parametrize("ranges", [(), ((10, 50),)])
 def test_error_feedback_delivers_what_the_codec_left_out(engine, codec, error, ranges):
-    sender, feedback, told = engine(codec="auto"), Feedback("residual"), 0
+    sender, feedback, told = engine(codec="auto"), ErrorFeedback("residual"), 0
     sender.perform(Fresh(1, out="way"))
     for _ in range(60):
         *_, published = map(sender.perform, feedback.publish("way", "way", codec, ranges))

@@ -12,9 +12,9 @@ from p2ptrain.protocol.effects import Adopt, Evaluate, Fresh, Halt, OptimizerSta
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.inputs import Adopted, Trained
 from p2ptrain.protocol.types import OWN
-from p2ptrain.trainer.data.splits import Order, split
+from p2ptrain.trainer.data.loader import BatchOrder, split
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.seeds import mix
+from p2ptrain.trainer.seeds import derive_seed
 from p2ptrain.trainer.task import find
 
 
@@ -27,8 +27,8 @@ def plain_loop(name: str, steps: int) -> nn.Module:
     task, setup = find(name), Setup(task=name)
     cfg = task.configure({})
     splits = split(task, cfg, torch.device("cpu"), setup)
-    order = Order(len(splits.training), cfg.batch_size, setup.seed, setup.slot)
-    torch.manual_seed(mix("start", 0))
+    order = BatchOrder(len(splits.training), cfg.batch_size, setup.seed, setup.slot)
+    torch.manual_seed(derive_seed("start", 0))
     net = task.model(cfg)
     optimizer = (
         task.optimizer(net, cfg)
@@ -36,7 +36,7 @@ def plain_loop(name: str, steps: int) -> nn.Module:
         else torch.optim.SGD(net.parameters(), lr=cfg.lr, momentum=cfg.momentum)
     )
     for step in range(steps):
-        torch.manual_seed(mix("step", 0, step))
+        torch.manual_seed(derive_seed("step", 0, step))
         result = task.loss(net, splits.training.take(order.places(step)))
         loss = result[0] if isinstance(result, tuple) else result
         optimizer.zero_grad()

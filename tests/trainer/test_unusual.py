@@ -18,13 +18,13 @@ from p2ptrain.protocol.effects import Checkpoint, Combine, Evaluate, Split, Trai
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.inputs import Saved
 from p2ptrain.protocol.types import OWN, Ref, Slot
-from p2ptrain.trainer.check.definition import _plain
-from p2ptrain.trainer.data.loader import Source
+from p2ptrain.trainer.check.definition import _leaf_bytes
+from p2ptrain.trainer.data.loader import BatchLoader
 from p2ptrain.trainer.losses import classification
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.result import build
 from p2ptrain.trainer.task import find
-from p2ptrain.trainer.training.precision import over_tensors
+from p2ptrain.trainer.training.precision import map_tensors
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints, MemoryCheckpoints
 from tests.trainer.conftest import Config
 from tests.trainer.test_trainer import plain_loop, weights
@@ -138,9 +138,9 @@ class Stream(IterableDataset[Any]):
 
 
 def test_a_dataset_decides_itself_what_an_example_is():
-    inputs = Source(Doubled(torch.ones(5, 2), torch.arange(5)), CPU).take(torch.tensor([4, 1]))[0]
+    inputs = BatchLoader(Doubled(torch.ones(5, 2), torch.arange(5)), CPU).take(torch.tensor([4, 1]))[0]
     assert inputs.tolist() == [[2, 2], [2, 2]]
-    assert Source(Rows(), CPU).take(torch.tensor([4, 1]))["x"].tolist() == [4, 1]
+    assert BatchLoader(Rows(), CPU).take(torch.tensor([4, 1]))["x"].tolist() == [4, 1]
 
 
 def test_what_comes_as_a_stream_cannot_be_divided(engine, bring):
@@ -150,7 +150,7 @@ def test_what_comes_as_a_stream_cannot_be_divided(engine, bring):
 
 def test_a_batch_may_be_any_mapping():
     batch = UserDict({"ids": torch.ones(2), "more": OrderedDict(mask=torch.ones(3))})
-    changed = over_tensors(batch, torch.zeros_like)
+    changed = map_tensors(batch, torch.zeros_like)
     assert type(changed) is UserDict
     assert type(changed["more"]) is OrderedDict
     assert changed["ids"].sum() == changed["more"]["mask"].sum() == 0
@@ -160,10 +160,10 @@ def test_a_batch_may_be_any_mapping():
 def test_pictures_and_arrays_are_told_apart_by_what_is_in_them():
     pixels = np.zeros((64, 64), np.uint8)
     one, same, other = Image.fromarray(pixels), Image.fromarray(pixels), Image.fromarray(pixels + 1)
-    assert _plain(one) == _plain(same) == _plain(pixels) != _plain(other)
+    assert _leaf_bytes(one) == _leaf_bytes(same) == _leaf_bytes(pixels) != _leaf_bytes(other)
     changed = pixels.copy()
     changed[30, 30] = 1
-    assert _plain(changed) != _plain(pixels)
+    assert _leaf_bytes(changed) != _leaf_bytes(pixels)
 
 
 class Counting(torch.optim.SGD):

@@ -12,7 +12,7 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ManifestError, WeightsError
 from p2ptrain.protocol.types import BlobId, Ref
 from p2ptrain.trainer.weights import packing
-from p2ptrain.trainer.weights.blobs import GoneError
+from p2ptrain.trainer.weights.blobs import BlobMissingError
 from p2ptrain.trainer.weights.codecs import CODECS
 from p2ptrain.trainer.weights.vector import Vector
 
@@ -55,7 +55,7 @@ def test_a_variance_stays_above_zero(vector, codec):
 
 @pytest.mark.parametrize("codec", CODECS)
 def test_a_blob_is_a_safetensors_file(vector, codec):
-    base = None if CODECS[codec].whole else packing.Base(BASE, torch.zeros_like(vector.flat))
+    base = None if CODECS[codec].whole else packing.DeltaBase(BASE, torch.zeros_like(vector.flat))
     tensors = load(b"".join(packing.encode(vector.flat, vector.spec, codec, base)))
     parts = CODECS[codec].parts(vector.spec.trainable)
     assert [len(tensors.pop(part.name)) for part in parts] == [part.count for part in parts]
@@ -71,13 +71,13 @@ def test_a_blob_is_a_safetensors_file(vector, codec):
 @pytest.mark.parametrize("codec", CODECS)
 def test_a_delta_comes_back_as_weights(vector, codec):
     """The net moved a little, and its statistics much."""
-    spec, base = vector.spec, packing.Base(BASE, vector.flat.clone())
+    spec, base = vector.spec, packing.DeltaBase(BASE, vector.flat.clone())
     moved = base.vector.clone()
     moved[: spec.trainable] += 0.01 * torch.randn(spec.trainable)
     moved[spec.trainable :] = torch.rand(spec.count - spec.trainable) * 1e-9
     data = b"".join(packing.encode(moved, spec, codec, base))
     assert len(data) == packing.blob_bytes(spec, codec, BASE)
-    assert packing.kind_of(data) == packing.Kind(codec, BASE)
+    assert packing.kind_of(data) == packing.BlobKind(codec, BASE)
     back = packing.decode(data, spec, "f32", find={BASE: base.vector}.__getitem__)
     difference = (moved - base.vector)[: spec.trainable]
     error = (back - moved)[: spec.trainable].abs()
@@ -88,7 +88,7 @@ def test_a_delta_comes_back_as_weights(vector, codec):
 
 def test_whole_weights_name_no_base(vector):
     assert packing.base_of(blob(vector)) is None
-    assert packing.kind_of(blob(vector, "int8")) == packing.Kind("int8")
+    assert packing.kind_of(blob(vector, "int8")) == packing.BlobKind("int8")
 
 
 def test_a_codec_for_differences_takes_no_whole_weights(vector):
@@ -155,7 +155,7 @@ def test_hostile_blobs_are_refused(vector):
 def hostile_deltas(vector):
     """Name, bytes and what a base is found to be, of deltas that must be refused."""
     spec, zeros = vector.spec, torch.zeros_like(vector.flat)
-    good = b"".join(packing.encode(vector.flat, spec, "topk", packing.Base(BASE, zeros)))
+    good = b"".join(packing.encode(vector.flat, spec, "topk", packing.DeltaBase(BASE, zeros)))
     found = {BASE: zeros}
     yield "truncated", good[:-1], found
     yield "longer", good + b"\0", found
@@ -167,7 +167,7 @@ def hostile_deltas(vector):
     yield "an unknown codec", good.replace(b'"topk"', b'"topx"'), found
     renamed = blob(vector).replace(b'"f32"}', b'"f32","base":"' + BASE.encode() + b'"}')
     yield "whole weights that name a base", renamed, found
-    long = packing.encode(vector.flat * 1e6, spec, "topk", packing.Base(BASE, zeros))
+    long = packing.encode(vector.flat * 1e6, spec, "topk", packing.DeltaBase(BASE, zeros))
     yield "too long", b"".join(long), found
     yield "too long with its base", good, {BASE: vector.flat * 1e6}
     yield "a base that is not finite", good, {BASE: zeros + torch.inf}
@@ -189,12 +189,14 @@ def test_a_delta_before_its_base_is_checked_as_far_as_it_can_be(vector):
     limit = packing.norm_limit(packing.norm(vector.flat))
 
     def gone(blob):
-        raise GoneError("not here")
+        raise BlobMissingError("not here")
 
-    pieces = packing.encode(vector.flat, spec, "topk", packing.Base(BASE, torch.zeros_like(vector.flat)))
-    with pytest.raises(packing.BaseGoneError, match="the base 555555555555 is not here"):
+    pieces = packing.encode(vector.flat, spec, "topk", packing.DeltaBase(BASE, torch.zeros_like(vector.flat)))
+    with pytest.raises(packing.BaseMissingError, match="the base 555555555555 is not here"):
         packing.decode(b"".join(pieces), spec, "f32", limit, gone)
-    long = packing.encode(vector.flat * 1e6, spec, "f32", packing.Base(BASE, torch.zeros_like(vector.flat)))
+    long = packing.encode(
+        vector.flat * 1e6, spec, "f32", packing.DeltaBase(BASE, torch.zeros_like(vector.flat))
+    )
     with pytest.raises(WeightsError, match="of length"):
         packing.decode(b"".join(long), spec, "f32", limit, gone)
     with pytest.raises(WeightsError, match="not expected"):
@@ -205,7 +207,7 @@ def test_a_delta_before_its_base_is_checked_as_far_as_it_can_be(vector):
 @pytest.mark.parametrize("codec", CODECS)
 def test_mutants_are_weights_or_refused(vector, codec):
     rng = Random(1)
-    found = packing.Base(BASE, vector.flat / 2)
+    found = packing.DeltaBase(BASE, vector.flat / 2)
     good = b"".join(packing.encode(vector.flat, vector.spec, codec, None if CODECS[codec].whole else found))
     limit = packing.norm_limit(packing.norm(vector.flat))
     refused = 0
@@ -282,7 +284,7 @@ def test_the_format_of_deltas_never_changes():
         b'"bias":{"dtype":"I8","shape":[1],"data_offsets":[13,14]}}'
     )
     text += b" " * (-len(text) % 8)
-    base = packing.Base(BASE, torch.tensor([0.0, -2.0 - 127.0, 7.0, 7.0]))
+    base = packing.DeltaBase(BASE, torch.tensor([0.0, -2.0 - 127.0, 7.0, 7.0]))
     data = b"".join(packing.encode(vector.flat, vector.spec, "int8", base))
     numbers = torch.tensor([0.5, 0.25, 1.0]).view(torch.uint8).numpy().tobytes() + b"\x01\x7f"
     assert data == len(text).to_bytes(8, "little") + text + numbers

@@ -20,7 +20,7 @@ STATE = NET.state_dict()
 
 def loaded(path):
     net, said = nn.Sequential(nn.Linear(2, 3)), []
-    importing.fit(importing.read(path, said.append), net)
+    importing.load_into(importing.read(path, said.append), net)
     assert torch.equal(net[0].weight, NET[0].weight)
     return said
 

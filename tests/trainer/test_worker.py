@@ -85,7 +85,7 @@ class Trainer:
 
     def receive(self):
         body = messages.read_body(self.process.stdout)
-        return None if body is None else messages.decode_answer(body)
+        return None if body is None else messages.decode_reply(body)
 
     def expect(self, type_):
         """Skip other answers."""
@@ -110,8 +110,8 @@ def start(tmp_path):
 
 def test_a_conversation(start):
     trainer = start()
-    assert trainer.receive() == messages.Notice("training on CPU, 1 thread")
-    assert trainer.receive().devices == (messages.Device("cpu", "CPU, 1 thread"),)
+    assert trainer.receive() == messages.TrainerNotice("training on CPU, 1 thread")
+    assert trainer.receive().devices == (messages.DeviceInfo("cpu", "CPU, 1 thread"),)
     ready = trainer.receive()
     assert isinstance(ready, TrainerReady)
     trainer.process.send_signal(signal.SIGINT)
@@ -158,11 +158,11 @@ def accept_and_refuse(trainer, content):
     }.items():
         blob = hash_blob(data)
         (trainer.folder / "blobs" / blob).write_bytes(data)
-        trainer.send(messages.Accept(blob))
+        trainer.send(messages.CheckBlob(blob))
         answer = trainer.receive()
         assert answer.blob == blob
         if verdict is None:
-            assert answer == messages.Accepted(blob)
+            assert answer == messages.BlobAccepted(blob)
         else:
             assert verdict in answer.reason
 
@@ -220,7 +220,11 @@ def test_the_owner_may_have_it_work_less_at_any_time(start):
     trainer = start(duty=0.05)
     trainer.prefetch(TrainerReady)
     steps = []
-    for limits in (messages.Limits(duty=0.05), messages.Limits(duty=1.0), messages.Limits(duty=0.05)):
+    for limits in (
+        messages.SetLimits(duty=0.05),
+        messages.SetLimits(duty=1.0),
+        messages.SetLimits(duty=0.05),
+    ):
         trainer.send(limits, Train(10**7))
         time.sleep(1.0)
         before = sum(steps)

@@ -5,18 +5,18 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.cli.cost_model import BUSY_ENOUGH, STEPS_MAX, Advice, Facts, Fit, Situation, advise
+from p2ptrain.cli.cost_model import BUSY_ENOUGH, STEPS_MAX, Advice, AdviceInputs, Fit, SwarmSpec, advise
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.strategies import load, names, settings
 
-HOME = Situation(weights_bytes=1.1e6, peers=4, up=2.5e6, down=12.5e6, step_s=0.05)
+HOME = SwarmSpec(weights_bytes=1.1e6, peers=4, up=2.5e6, down=12.5e6, step_s=0.05)
 DEEP = (1.0, 2.0, 3.0, 3.0, 2.0, 1.0)
 
 
 def advice(**changes: Any) -> dict[str, Advice]:
     """For a small net in four homes, but for what is said."""
     now = {name: changes.pop(name) for name in list(changes) if hasattr(HOME, name)}
-    facts = Facts(now=replace(HOME, **now), layers=DEEP, activation_bytes=4e6)
+    facts = AdviceInputs(now=replace(HOME, **now), layers=DEEP, activation_bytes=4e6)
     return {one.strategy: one for one in advise(replace(facts, **changes))}
 
 

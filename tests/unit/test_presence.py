@@ -1,6 +1,6 @@
 """What a history keeps of other members: all that a picture needs, and no more."""
 
-from p2ptrain.daemon.history import FOLLOWED_MAX, Presence
+from p2ptrain.daemon.history import FOLLOWED_MAX, PresenceTracker
 from p2ptrain.node.view import PeerView
 
 
@@ -9,7 +9,7 @@ def peer(name: str, samples: int | None = None, *, connected: bool = True) -> Pe
 
 
 def test_coming_going_and_growing_are_kept_and_nothing_else() -> None:
-    presence = Presence(boot=7)
+    presence = PresenceTracker(boot=7)
     days = [
         [],
         [peer("ann")],
@@ -28,7 +28,7 @@ def test_coming_going_and_growing_are_kept_and_nothing_else() -> None:
 
 
 def test_a_life_of_work_takes_few_rows_and_a_crowd_no_more_than_its_share() -> None:
-    presence = Presence(boot=1)
+    presence = PresenceTracker(boot=1)
     rows = sum(len(presence.news([peer("ann", 1000 * step)], step)) for step in range(1, 100_000))
     assert rows < 700
     crowd = [peer(str(number), 1) for number in range(1000)]

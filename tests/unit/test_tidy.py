@@ -20,7 +20,7 @@ BANNED_WORDS = re.compile(r"\b(TODO|FIXME|XXX|HACK|dbg|breakpoint|set_trace)\b")
 MACHINE_PATHS = re.compile(r"/(home|root|Users|tmp|work|mnt)/\w|[A-Z]:\\\\")
 
 CATCHES_ALL: dict[str, int] = {
-    "p2ptrain/trainer/task_errors.py": 1,
+    "p2ptrain/trainer/task.py": 1,
     "p2ptrain/cli/main.py": 1,
     "p2ptrain/daemon/control_server.py": 1,
     "p2ptrain/daemon/driver.py": 1,

@@ -27,16 +27,16 @@ from unittest.mock import patch
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from p2ptrain.daemon.config import Config, Network, Training
-from p2ptrain.daemon.daemon import Daemon, Work
+from p2ptrain.daemon.config import Config, NetworkSettings, TrainingSettings
+from p2ptrain.daemon.daemon import Daemon, StartMode
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.resources import enforcer
 from p2ptrain.daemon.resources.readings import Readings
-from p2ptrain.daemon.resources.sensors import Wanted
+from p2ptrain.daemon.resources.sensors import SensorQuery
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.blobs import chunks as blob_part
-from p2ptrain.net.members.invite import Door, create_invite
+from p2ptrain.net.members.invite import EntryPoint, create_invite
 from p2ptrain.net.members.join import join
 from p2ptrain.net.trust import certificates
 from p2ptrain.net.trust.identity import Identity
@@ -64,7 +64,7 @@ PID_FIRST = 1 << 30
 class NoSensors:
     """Sensors with no readings, so that a run does not depend on the real computer."""
 
-    def read(self, wanted: Wanted, now: Seconds) -> Readings:
+    def read(self, wanted: SensorQuery, now: Seconds) -> Readings:
         return Readings()
 
 
@@ -92,7 +92,9 @@ class Computer(network.Host):
         self.signed: dict[tuple[int, int], Seconds] = {}
         self.starts = 0
         self._config = Config(
-            name=self.name, network=Network(listen=self.ip, lan=False), training=Training(device="cpu")
+            name=self.name,
+            network=NetworkSettings(listen=self.ip, lan=False),
+            training=TrainingSettings(device="cpu"),
         )
 
     @property
@@ -126,7 +128,7 @@ class Computer(network.Host):
         self.process.run(self._live(self.process))
 
     async def _live(self, process: Process) -> None:
-        self.daemon = Daemon(self.home, self.folder, self._config, Work.TRAIN, senses=NoSensors())
+        self.daemon = Daemon(self.home, self.folder, self._config, StartMode.TRAIN, senses=NoSensors())
         try:
             await self.daemon.run()
         finally:
@@ -255,9 +257,9 @@ class World:
         folder = first.folder
         root = folder.root()
         assert root is not None
-        door = Door(first.ip, folder.record().port, first.peer)
+        door = EntryPoint(first.ip, folder.record().port, first.peer)
         expires = certificates.wall_clock() + timedelta(days=1)
-        invite = create_invite(root, computer.rng.randbytes(16), expires, 1, doors=(door,))
+        invite = create_invite(root, computer.rng.randbytes(16), expires, 1, entry_points=(door,))
         welcome = await join(invite, computer.identity, partial(is_dialable, loopback=False))
         joined = Swarms(computer.home.swarms).add(welcome, self._peer_seed(number))
         joined.save_contacts({PeerId(raw): raw for raw in welcome.contacts})

@@ -22,11 +22,11 @@ from unittest.mock import patch
 import msgspec
 
 from p2ptrain.net.trust import certificates, tls
-from p2ptrain.net.trust.certificates import Chain, check_member, wall_clock
+from p2ptrain.net.trust.certificates import CertificateChain, check_member, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import RemoteProtocolError
 from p2ptrain.protocol.messages import STATEMENTS
-from p2ptrain.protocol.signed_envelope import Opened, Opener, remember
+from p2ptrain.protocol.signed_envelope import Opener, StatementCache, remember
 from p2ptrain.protocol.types import PeerId
 from tests.whole.loop import VirtualLoop
 
@@ -47,7 +47,7 @@ class _Context(tls.PeerContext):
         with open(certfile) as file:
             parts = file.read().split("-----END CERTIFICATE-----")
         leaf, issuer = (ssl.PEM_cert_to_DER_cert(part.strip() + "\n" + _END) for part in parts[:2])
-        self.chain = msgspec.msgpack.encode(Chain(leaf, issuer))
+        self.chain = msgspec.msgpack.encode(CertificateChain(leaf, issuer))
 
     def load_verify_locations(self, cafile: Any = None, capath: Any = None, cadata: Any = None) -> None:
         super().load_verify_locations(cafile, capath, cadata)
@@ -65,7 +65,7 @@ class _Object(tls.PeerObject):
     shown = NO_CHAIN
 
     def getpeercert(self, binary_form: bool = False) -> Any:
-        return msgspec.msgpack.decode(self.shown, type=Chain).leaf if self.shown else None
+        return msgspec.msgpack.decode(self.shown, type=CertificateChain).leaf if self.shown else None
 
     def prove(self) -> None:
         """Check the peer's chain as OpenSSL would, then apply the product's checks."""
@@ -221,7 +221,7 @@ def _verify(peer: PeerId, signature: bytes, data: bytes) -> bool:
 
 def _open_once(open_: Any) -> Any:
     """Share opened statements, as `Opener` allows in a simulation; other messages have one reader."""
-    opened: Opened = OrderedDict()
+    opened: StatementCache = OrderedDict()
 
     def once(opener: Opener, raw: bytes) -> Any:
         verified = opened.get(raw)

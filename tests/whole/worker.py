@@ -212,10 +212,12 @@ class Worker(asyncio.SubprocessTransport):
             self._early.append(command)
             return
         match command:
-            case messages.Accept():
+            case messages.CheckBlob():
                 reason = self._learner.refusal(command.blob)
                 self._say(
-                    messages.Refused(command.blob, reason) if reason else messages.Accepted(command.blob)
+                    messages.BlobRefused(command.blob, reason)
+                    if reason
+                    else messages.BlobAccepted(command.blob)
                 )
             case messages.Quit():
                 self.end(0)

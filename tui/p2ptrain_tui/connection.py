@@ -12,7 +12,7 @@ from msgspec import Struct
 from textual.message import Message
 
 from p2ptrain.control.api import Frame
-from p2ptrain.control.client import START, Client
+from p2ptrain.control.client import START_HINT, Client
 from p2ptrain.control.live import watch
 from p2ptrain.protocol.errors import ControlError
 
@@ -94,7 +94,7 @@ async def live(node: Node, every_s: float = 1.0) -> AsyncIterator[Frame | Discon
         try:
             async for frame in watch(node.client.endpoint, every_s):
                 yield frame
-            yield Disconnected("the daemon has stopped", START)
+            yield Disconnected("the daemon has stopped", START_HINT)
         except ControlError as error:
             yield Disconnected(error.message, error.hint)
         await asyncio.sleep(RECONNECT_S)

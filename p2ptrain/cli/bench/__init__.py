@@ -26,10 +26,10 @@ from p2ptrain.control.formatting import human_bytes, number, percent
 from p2ptrain.protocol.manifest import AUTO
 
 if TYPE_CHECKING:
-    from p2ptrain.cli.bench.codecs import Speed
+    from p2ptrain.cli.bench.codecs import CodecSpeed
     from p2ptrain.cli.bench.training import TrainingSpeed
     from p2ptrain.sim.scenario import Scenario
-    from p2ptrain.sim.speedup import Figures
+    from p2ptrain.sim.speedup import SpeedupResults
 
 SYNTHETIC = "imagenet_synthetic"
 """This task has nothing to learn, so it is measured in images per second rather than by its loss."""
@@ -111,7 +111,7 @@ def together(task: str, peers: list[int], plot: Path | None, json_file: str | No
     if plot is not None:
         plots.check(plot)
     scenario = _scenario(task, options)
-    figures: ImageThroughput | Figures
+    figures: ImageThroughput | SpeedupResults
     lines: dict[str, Any]
     with waiting("measuring") as activity:
         if task == SYNTHETIC:
@@ -152,7 +152,7 @@ def _scenario(task: str, options: dict[str, Any]) -> "Scenario":
     return Scenario(manifest=manifest, peers=1, faults=faults, for_s=0.0, step_s=step_s, checks=False)
 
 
-def _speedup_table(figures: "Figures") -> str:
+def _speedup_table(figures: "SpeedupResults") -> str:
 
     def times(factor: float | None) -> str:
         return "—" if factor is None else f"{factor:.2f}"
@@ -186,7 +186,7 @@ def _throughput(scenario: "Scenario", peers: list[int], step_s: float | None) ->
     step_s, bandwidth, size = step_s or profile.step_s, faults.upload or float("inf"), profile.weights_bytes
     rates: dict[str, list[float]] = {}
     for count in peers:
-        swarm = cost_model.Situation(
+        swarm = cost_model.SwarmSpec(
             weights_bytes=size,
             peers=count,
             up=bandwidth,
@@ -340,7 +340,7 @@ def codecs(size: int, rounds: int, device: str, json_file: str | None) -> None:
         click.echo(f"copy    {figures.copy_gb_s:.2f} GB/s, {figures.new_copy_gb_s:.2f} GB/s into new memory")
 
 
-def _codec_table(speeds: "dict[str, Speed]") -> str:
+def _codec_table(speeds: "dict[str, CodecSpeed]") -> str:
     rows = [["CODEC", "ENCODE", "DECODE", "BYTES", "ERROR", "SAVES TIME"]]
     for name, speed in speeds.items():
         bandwidth = speed.pays_below_mbit_s

@@ -14,7 +14,7 @@ from p2ptrain.trainer.device import describe
 from p2ptrain.trainer.weights.codecs import CODECS, Codec
 
 
-class Speed(Struct, frozen=True):
+class CodecSpeed(Struct, frozen=True):
     """A codec's performance on normally distributed values.
 
     encode_gb_s, decode_gb_s: 10^9 bytes of float32 per second, into newly allocated memory.
@@ -31,7 +31,7 @@ class Speed(Struct, frozen=True):
     pays_below_mbit_s: float | None
 
 
-class Figures(Struct, frozen=True):
+class CodecBenchmark(Struct, frozen=True):
     """Medians over interleaved rounds. `copy_gb_s` reuses memory; `new_copy_gb_s` allocates, like codecs."""
 
     device: str
@@ -39,10 +39,10 @@ class Figures(Struct, frozen=True):
     rounds: int
     copy_gb_s: float
     new_copy_gb_s: float
-    codecs: dict[str, Speed]
+    codecs: dict[str, CodecSpeed]
 
 
-def measure(count: int, device: torch.device, rounds: int) -> Figures:
+def measure(count: int, device: torch.device, rounds: int) -> CodecBenchmark:
     """Encode and decode `count` values once per round, after a warm-up round."""
     vector = torch.randn(count, device=device)
     used, encoded = torch.empty_like(vector), {name: codec.encode(vector) for name, codec in CODECS.items()}
@@ -60,14 +60,14 @@ def measure(count: int, device: torch.device, rounds: int) -> Figures:
     for name, codec in CODECS.items():
         saved = vector.nbytes - len(encoded[name])
         extra = seconds[f"encode {name}"] + seconds[f"decode {name}"] - plain
-        speeds[name] = Speed(
+        speeds[name] = CodecSpeed(
             rates[f"encode {name}"],
             rates[f"decode {name}"],
             len(encoded[name]) / count,
             _error(codec, vector, encoded[name]),
             _pays_below(saved, extra),
         )
-    return Figures(describe(device), count, rounds, rates["copy"], rates["new"], speeds)
+    return CodecBenchmark(describe(device), count, rounds, rates["copy"], rates["new"], speeds)
 
 
 def _pays_below(saved_bytes: int, extra: Seconds) -> float | None:

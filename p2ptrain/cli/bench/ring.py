@@ -12,10 +12,10 @@ from statistics import median
 import numpy as np
 from msgspec import Struct
 
-from p2ptrain.cli.bench.transfer import HOST, LOOPBACK, Silent
-from p2ptrain.daemon.ring_allreduce import Numbers, Place, average
+from p2ptrain.cli.bench.transfer import HOST, LOOPBACK, IgnoreEvents
+from p2ptrain.daemon.ring_allreduce import RingPosition, Values, average
 from p2ptrain.net.channel.traffic import Bandwidth
-from p2ptrain.net.streams import PIECE_BYTES, Writer
+from p2ptrain.net.streams import PIECE_BYTES, StreamWriter
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import Role, wall_clock
@@ -76,7 +76,7 @@ class _Testbed:
 
     def __init__(self, transports: list[Transport], count: int) -> None:
         self.transports = transports
-        self.group = tuple(node.flows.me for node in transports)
+        self.group = tuple(node.streams.me for node in transports)
         self.moved: list[int] = []
         self.identical = True
         rng = np.random.default_rng(0)
@@ -91,11 +91,11 @@ class _Testbed:
             identity = Identity.create()
             membership = issuer.certify(identity.peer, Role.MEMBER, slot, wall_clock())
             link = Bandwidth(mbit, mbit)
-            transports.append(Transport(identity, membership, Silent(), allow=LOOPBACK, bandwidth=link))
+            transports.append(Transport(identity, membership, IgnoreEvents(), allow=LOOPBACK, bandwidth=link))
             await transports[-1].start(HOST)
         for node in transports:
             for other in transports:
-                node.learn(other.flows.me, [f"{HOST}:{other.port}"])
+                node.learn(other.streams.me, [f"{HOST}:{other.port}"])
         return cls(transports, count)
 
     async def warm_up(self) -> None:
@@ -111,8 +111,8 @@ class _Testbed:
         name, local = self._next_name(), [values.copy() for values in self._weights]
 
         async def participate(rank: int) -> None:
-            place = Place(self.group, rank, name, TIMEOUT_S)
-            await average(self.transports[rank].flows, place, local[rank], 1.0)
+            place = RingPosition(self.group, rank, name, TIMEOUT_S)
+            await average(self.transports[rank].streams, place, local[rank], 1.0)
 
         took = await _timed(participate, len(self.group))
         self.moved += [
@@ -131,7 +131,7 @@ class _Testbed:
         return await _timed(participate, len(self.group))
 
     async def _serve(self, name: str, is_streaming: bool) -> None:
-        streams, workers = self.transports[0].flows, self.group[1:]
+        streams, workers = self.transports[0].streams, self.group[1:]
         total = self._weights[0].copy()
         writers = [streams.offer(f"{name}-mean", worker, TIMEOUT_S) for worker in workers]
         readers = [streams.read(worker, f"{name}-own", TIMEOUT_S) for worker in workers]
@@ -153,7 +153,7 @@ class _Testbed:
         await asyncio.gather(*(reader.close() for reader in readers))
 
     async def _work(self, rank: int, name: str) -> None:
-        streams, server, local = self.transports[rank].flows, self.group[0], self._weights[rank].copy()
+        streams, server, local = self.transports[rank].streams, self.group[0], self._weights[rank].copy()
         sending = asyncio.create_task(_send(streams.offer(f"{name}-own", server, TIMEOUT_S), local))
         mean = np.empty_like(local)
         async with streams.read(server, f"{name}-mean", TIMEOUT_S) as reader:
@@ -166,7 +166,7 @@ class _Testbed:
         return f"{self._name:032x}"
 
 
-async def _send(writer: Writer, values: Numbers) -> None:
+async def _send(writer: StreamWriter, values: Values) -> None:
     await writer.write(values.data)
     await writer.end()
 

@@ -20,7 +20,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.cli.bench.plain_loop import LoopJob, LoopProfile, LoopTurn
-from p2ptrain.cli.local_swarm import CONFIG, Member, sigterm_as_interrupt
+from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon, sigterm_as_interrupt
 from p2ptrain.cli.options import parse_settings
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.journal import events
@@ -151,7 +151,7 @@ def measure(folder: Path, workload: Workload) -> TrainingSpeed:
     """Train the daemons and the loops in turns. Raise P2PTrainError if either fails."""
     threads = max(1, (os.cpu_count() or 1) // MEMBERS)
     with sigterm_as_interrupt(), contextlib.ExitStack() as stack:
-        members = [Member(folder / f"peer{slot}", _config(workload, threads)) for slot in range(MEMBERS)]
+        members = [LocalDaemon(folder / f"peer{slot}", _config(workload, threads)) for slot in range(MEMBERS)]
         for member in members:
             stack.callback(member.stop)
         _start_swarm(members, workload)
@@ -181,7 +181,7 @@ def _config(workload: Workload, threads: int) -> str:
     return f'{others}[training]\ndevice = "{workload.device}"\nprecision = "{workload.precision}"\n'
 
 
-def _start_swarm(members: list[Member], workload: Workload) -> None:
+def _start_swarm(members: list[LocalDaemon], workload: Workload) -> None:
     """Create a swarm, and wait until every member has exchanged weights."""
     args = ["--task", TASK, "--strategy", "gossip", "--parts", str(len(members)), "--seed", "1"]
     args += [word for pair in workload.settings for word in ("--set", pair)]
@@ -201,11 +201,11 @@ def _start_swarm(members: list[Member], workload: Workload) -> None:
         time.sleep(POLL_INTERVAL_S)
 
 
-def _exchanges(member: Member) -> int:
+def _exchanges(member: LocalDaemon) -> int:
     return member.status.notes.get("averaged", 0) if member.status else 0
 
 
-def _counts(members: list[Member]) -> tuple[int, int, int]:
+def _counts(members: list[LocalDaemon]) -> tuple[int, int, int]:
     """Return the total exchanges, bytes sent and bytes received."""
     for member in members:
         member.look()
@@ -213,7 +213,7 @@ def _counts(members: list[Member]) -> tuple[int, int, int]:
     return sum(map(_exchanges, members)), sum(sent), sum(received)
 
 
-def _train(members: list[Member], seconds: Seconds) -> tuple[Seconds, Seconds]:
+def _train(members: list[LocalDaemon], seconds: Seconds) -> tuple[Seconds, Seconds]:
     """Let the members train. Return the CPU time of the daemons and of the trainers."""
     before = _cpu(members)
     for member in members:
@@ -224,7 +224,7 @@ def _train(members: list[Member], seconds: Seconds) -> tuple[Seconds, Seconds]:
     return after[0] - before[0], after[1] - before[1]
 
 
-def _cpu(members: list[Member]) -> tuple[Seconds, Seconds]:
+def _cpu(members: list[LocalDaemon]) -> tuple[Seconds, Seconds]:
     """Return the CPU time that the daemons and the trainers have used so far."""
     used = [0.0, 0.0]
     for member in members:
@@ -235,13 +235,13 @@ def _cpu(members: list[Member]) -> tuple[Seconds, Seconds]:
     return used[0], used[1]
 
 
-def _pause(members: list[Member]) -> None:
+def _pause(members: list[LocalDaemon]) -> None:
     for member in members:
         Client(member.home / "control.json").pause("a plain loop is being measured", stays_loaded=True)
     time.sleep(SETTLE_S)
 
 
-def read_turns(member: Member) -> list[DaemonTurn]:
+def read_turns(member: LocalDaemon) -> list[DaemonTurn]:
     """Read a stopped member's turns from its journal."""
     journal = Swarms(member.home / "swarms").find(None).journal
     turns: list[DaemonTurn] = []

@@ -73,7 +73,7 @@ class BenchPeer(Struct, frozen=True):
     membership: Membership
 
     def transport(self) -> Transport:
-        return Transport(self.identity(), self.membership, Silent(), blobs=self.home, allow=LOOPBACK)
+        return Transport(self.identity(), self.membership, IgnoreEvents(), blobs=self.home, allow=LOOPBACK)
 
     def identity(self) -> Identity:
         return Identity.load(self.home / "identity.pem")
@@ -86,7 +86,7 @@ class BenchPeer(Struct, frozen=True):
 PeerMain = Callable[[Connection, BenchPeer], Coroutine[None, None, None]]
 
 
-class Silent:
+class IgnoreEvents:
     """A transport listener that ignores all events."""
 
     def peer_up(self, peer: PeerId) -> None: ...

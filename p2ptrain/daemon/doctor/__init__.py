@@ -13,7 +13,7 @@ from p2ptrain.daemon.config import Config
 from p2ptrain.daemon.doctor import computer, network
 from p2ptrain.daemon.doctor import gpu as graphics
 from p2ptrain.daemon.doctor.findings import broken, failure, ok, skipped
-from p2ptrain.daemon.doctor.gpu import Probing
+from p2ptrain.daemon.doctor.gpu import TorchProbe
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms
 from p2ptrain.net.addresses import is_public
@@ -21,7 +21,7 @@ from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.errors import ConfigError, ControlError, P2PTrainError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.trainer.process.hardware import Equipment, Wanted
+from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult
 
 SCHEMA = 1
 
@@ -49,7 +49,7 @@ def examine(home: Home) -> tuple[Finding, ...]:
     identity, here = computer.identity(home.identity)
     folder, manifest, membership = _swarm(home, status, here)
     serves = status is not None and status.node.state == "serving"
-    probe = None if serves else Probing(_probe_request(config, manifest))
+    probe = None if serves else TorchProbe(_probe_request(config, manifest))
     try:
         found = [
             computer.versions(),
@@ -72,12 +72,12 @@ def examine(home: Home) -> tuple[Finding, ...]:
 
 def diagnose(findings: tuple[Finding, ...]) -> Diagnosis:
     """Redact findings so that they can be shared publicly."""
-    shown = tuple(Finding(one.name, one.state, hide(one.seen), hide(one.repair)) for one in findings)
+    shown = tuple(Finding(one.name, one.state, redact(one.seen), redact(one.repair)) for one in findings)
     at = wall_clock().isoformat(timespec="seconds")
     return Diagnosis(SCHEMA, at, __version__, platform.platform(), shown)
 
 
-def hide(text: str) -> str:
+def redact(text: str) -> str:
     """Mask public IP addresses, and replace the user's home directory with `~`."""
     folder = str(Path.home())
     return _HOST.sub(_shortened, text.replace(folder, "~") if len(folder) > 1 else text)
@@ -131,14 +131,14 @@ def _port(config: Config, folder: SwarmFolder | None, status: Status | None) -> 
     return network.port(config.network, saved_port, status.listens if status else "")
 
 
-def _probe_request(config: Config, manifest: Manifest | None) -> Wanted:
+def _probe_request(config: Config, manifest: Manifest | None) -> ProbeRequest:
     if manifest is None:
-        return Wanted(config.training.device)
-    return Wanted(config.training.device, manifest.task, manifest.task_config, config.training.data)
+        return ProbeRequest(config.training.device)
+    return ProbeRequest(config.training.device, manifest.task, manifest.task_config, config.training.data)
 
 
 def _training_checks(
-    config: Config, manifest: Manifest | None, found: Equipment | None
+    config: Config, manifest: Manifest | None, found: ProbeResult | None
 ) -> tuple[Finding, ...]:
     if found is None:
         return (skipped("gpu", "not needed: this node does not train"),)

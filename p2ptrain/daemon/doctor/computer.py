@@ -16,13 +16,13 @@ import psutil
 from p2ptrain import __version__
 from p2ptrain.control.api import Finding
 from p2ptrain.control.formatting import human_seconds
-from p2ptrain.daemon.config import Config, Network, When, load_config
+from p2ptrain.daemon.config import Conditions, Config, NetworkSettings, load_config
 from p2ptrain.daemon.doctor import network
 from p2ptrain.daemon.doctor.findings import broken, failure, ok, skipped, warning
-from p2ptrain.daemon.doctor.gpu import Probing
+from p2ptrain.daemon.doctor.gpu import TorchProbe
 from p2ptrain.daemon.logs import nickname
 from p2ptrain.daemon.resources.sensors.battery import battery as read_battery
-from p2ptrain.daemon.resources.sensors.systems import System, this_system
+from p2ptrain.daemon.resources.sensors.systems import OperatingSystem, this_system
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.members.state import read_state
 from p2ptrain.net.trust.certificates import Clock, wall_clock
@@ -32,7 +32,7 @@ from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import PeerId, Seconds, short
 from p2ptrain.trainer.data import folders
-from p2ptrain.trainer.process.hardware import Equipment, Stage, Wanted
+from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult, ProbeStage
 
 PYTHON_MIN = (3, 11, 5)
 """Older versions have a TLS vulnerability (CVE-2023-40217), see `net/trust/tls.py`."""
@@ -50,7 +50,7 @@ EXPIRY_WARNING = timedelta(days=3)
 JOIN_AGAIN = "join again: ask for an invite, then `p2ptrain join INVITE`"
 
 
-class Usage(Protocol):
+class DiskUsage(Protocol):
     @property
     def free(self) -> int: ...
 
@@ -81,7 +81,9 @@ def memory(available: int | None = None) -> Finding:
     return ok("memory", seen)
 
 
-def disk(home: Path, usage: Callable[[Path], Usage] = lambda path: psutil.disk_usage(str(path))) -> Finding:
+def disk(
+    home: Path, usage: Callable[[Path], DiskUsage] = lambda path: psutil.disk_usage(str(path))
+) -> Finding:
     """Check that the home is writable and has space for checkpoints and weights."""
     existing = next((path for path in (home, *home.parents) if path.exists()), home)
     try:
@@ -139,14 +141,14 @@ def settings(path: Path) -> tuple[Finding, Config]:
     return ok("config", str(path) if path.exists() else "defaults"), config
 
 
-def rules(when: When, system: System | None = None) -> tuple[Finding, ...]:
+def rules(when: Conditions, system: OperatingSystem | None = None) -> tuple[Finding, ...]:
     """Check the sensors that the resource policy relies on."""
     system = system or this_system()
     found = use(when, system.screen_idle_s(), system.terminal_idle_s()), battery(), cost(system.metered())
     return (*found, sleep(system)) if when.keep_awake else found
 
 
-def use(when: When, screen: Seconds | None, terminal: Seconds | None) -> Finding:
+def use(when: Conditions, screen: Seconds | None, terminal: Seconds | None) -> Finding:
     """Check that keyboard and mouse activity can be detected."""
     if screen is not None:
         return ok("use", f"keyboard or mouse last used {human_seconds(screen)} ago")
@@ -173,7 +175,7 @@ def cost(metered: bool | None) -> Finding:
     return ok("cost", "this network is metered" if metered else "this network is not metered")
 
 
-def sleep(system: System) -> Finding:
+def sleep(system: OperatingSystem) -> Finding:
     """Check that sleep can be inhibited, by doing so briefly."""
     asleep = system.stay_awake()
     system.may_sleep()
@@ -207,10 +209,10 @@ def certificate(folder: SwarmFolder, here: PeerId | None, clock: Clock = wall_cl
     return ok("swarm", f"{title}, member until {member.expires:%Y-%m-%d}")
 
 
-def task(manifest: Manifest, found: Equipment) -> Finding:
+def task(manifest: Manifest, found: ProbeResult) -> Finding:
     """Check that the swarm's task is installed in the right version."""
-    if found.task_trouble:
-        seen, _, repair = found.task_trouble.partition("\n")
+    if found.task_error:
+        seen, _, repair = found.task_error.partition("\n")
         return failure("task", seen, repair)
     if not found.task_version:
         return skipped("task", f"{manifest.task}: not checked, see gpu")
@@ -221,11 +223,11 @@ def task(manifest: Manifest, found: Equipment) -> Finding:
     return ok("task", f"{manifest.task}, version {found.task_version}")
 
 
-def data(manifest: Manifest, found: Equipment) -> Finding:
-    if found.data_trouble:
-        seen, _, repair = found.data_trouble.partition("\n")
+def data(manifest: Manifest, found: ProbeResult) -> Finding:
+    if found.data_error:
+        seen, _, repair = found.data_error.partition("\n")
         return failure("data", seen, repair)
-    if found.stage is Stage.DATA:
+    if found.stage is ProbeStage.DATA:
         return ok("data", f"{found.examples:,} examples to train on")
     if found.task_version:
         return skipped("data", "not loaded in time: the data may be large or still downloading")
@@ -255,13 +257,13 @@ def _data(config: Config) -> str:
 def _device(config: Config) -> str:
     if config.training.device in ("auto", "cpu"):
         return ""
-    found = Probing(Wanted(config.training.device)).finish()
+    found = TorchProbe(ProbeRequest(config.training.device)).finish()
     return "" if found.chosen else found.trouble
 
 
 def _listen(config: Config) -> str:
     listen = config.network.listen
-    is_missing = listen and network.port(Network(listen), 0, "").repair
+    is_missing = listen and network.port(NetworkSettings(listen), 0, "").repair
     return f"this computer has no address {listen}" if is_missing else ""
 
 

@@ -18,7 +18,7 @@ from p2ptrain.daemon.doctor.findings import failure, ok, skipped, warning
 from p2ptrain.daemon.runtime import command_line
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.types import Seconds, clean
-from p2ptrain.trainer.process.hardware import Equipment, Stage, Wanted
+from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult, ProbeStage
 
 PCI = Path("/sys/bus/pci/devices")
 KFD = Path("/dev/kfd")
@@ -41,7 +41,7 @@ PATIENCE_S: Seconds = 8.0
 ERROR_CHARS_MAX = 300
 
 
-class Cards(Struct, frozen=True):
+class GraphicsCards(Struct, frozen=True):
     """The installed graphics cards, regardless of what torch sees.
 
     Attributes:
@@ -56,13 +56,13 @@ class Cards(Struct, frozen=True):
     cuda: str = ""
 
 
-def find_cards(pci: Path = PCI, kfd: Path = KFD) -> Cards:
+def find_cards(pci: Path = PCI, kfd: Path = KFD) -> GraphicsCards:
     """Query the system and the NVIDIA driver, which takes 0.1 s."""
     driver, cuda = _query_driver()
-    return Cards(bool(driver) or "0x10de" in _display_vendors(pci), kfd.exists(), driver, cuda)
+    return GraphicsCards(bool(driver) or "0x10de" in _display_vendors(pci), kfd.exists(), driver, cuda)
 
 
-def is_left_idle(cards: Cards, torch: Path | None = None) -> bool:
+def is_left_idle(cards: GraphicsCards, torch: Path | None = None) -> bool:
     """Return whether there is an NVIDIA card that torch was built without support for.
 
     This does not import torch. `torch` is its folder, by default the installed one.
@@ -85,9 +85,9 @@ def read_driver(text: str) -> tuple[str, str]:
     return driver[1] if driver else "", cuda[1] if cuda else ""
 
 
-def gpu(cards: Cards, found: Equipment, wanted: str = "auto") -> Finding:
+def gpu(cards: GraphicsCards, found: ProbeResult, wanted: str = "auto") -> Finding:
     """Check that training uses the best available device. `wanted` is the device setting."""
-    if found.stage < Stage.DEVICES:
+    if found.stage < ProbeStage.DEVICES:
         return _probe_failed(cards, found)
     if not found.chosen and not any(one.trouble for one in found.gpus):
         return failure(
@@ -120,14 +120,14 @@ def reinstall(python: str = sys.executable, backend: str = "auto") -> str:
     return f"{uv}`{command_line(*words, '--torch-backend', backend, 'torch')}` installs the right torch"
 
 
-def _probe_failed(cards: Cards, found: Equipment) -> Finding:
+def _probe_failed(cards: GraphicsCards, found: ProbeResult) -> Finding:
     if found.trouble:
         return failure("gpu", f"torch does not run: {found.trouble}", reinstall())
-    what = "torch" if found.stage is Stage.BEGUN else "the GPU's driver"
+    what = "torch" if found.stage is ProbeStage.BEGUN else "the GPU's driver"
     return skipped("gpu", f"{what} did not answer in time; the computer may be busy")
 
 
-def _check_memory(found: Equipment) -> Finding:
+def _check_memory(found: ProbeResult) -> Finding:
     one = found.gpus[0]
     if not one.total_bytes:
         return ok("gpu", found.chosen)
@@ -138,7 +138,7 @@ def _check_memory(found: Equipment) -> Finding:
     return ok("gpu", seen)
 
 
-def _unused(cards: Cards, found: Equipment) -> Finding:
+def _unused(cards: GraphicsCards, found: ProbeResult) -> Finding:
     """Explain why training runs on the CPU."""
     seen = f"training on the {found.chosen}"
     if cards.nvidia and not cards.driver:
@@ -193,12 +193,12 @@ def _display_vendors(pci: Path) -> set[str]:
     return found
 
 
-class Probing:
+class TorchProbe:
     """A running child process that inspects torch, the devices, the task and its data."""
 
     def __init__(
         self,
-        wanted: Wanted,
+        wanted: ProbeRequest,
         command: tuple[str, ...] = (sys.executable, "-m", "p2ptrain.trainer.process.probe"),
     ) -> None:
         self._deadline = time.monotonic() + PATIENCE_S
@@ -211,7 +211,7 @@ class Probing:
             self._process.stdin.close()
         self._process.stdin = None
 
-    def finish(self) -> Equipment:
+    def finish(self) -> ProbeResult:
         """Wait for the result. If the probe crashes or times out, return what it found so far."""
         try:
             out, err = self._process.communicate(timeout=max(0.0, self._deadline - time.monotonic()))
@@ -220,22 +220,22 @@ class Probing:
             self._process.kill()
             out, err = self._process.communicate()
             late = True
-        found = Equipment()
+        found = ProbeResult()
         for line in out.splitlines():
-            found = msgspec.json.decode(line, type=Equipment)
+            found = msgspec.json.decode(line, type=ProbeResult)
         if late or self._process.returncode == 0:
             return found
         return _with_error(found, _last_line(err, self._process.returncode))
 
 
-def _with_error(found: Equipment, message: str) -> Equipment:
+def _with_error(found: ProbeResult, message: str) -> ProbeResult:
     """Attribute an error to the first stage that did not finish."""
-    if found.stage < Stage.DEVICES:
+    if found.stage < ProbeStage.DEVICES:
         return replace(found, trouble=message)
     error = f"{message}\nthe task's own code failed: contact its author"
-    if found.stage is Stage.DEVICES:
-        return replace(found, task_trouble=error)
-    return replace(found, data_trouble=error)
+    if found.stage is ProbeStage.DEVICES:
+        return replace(found, task_error=error)
+    return replace(found, data_error=error)
 
 
 def _last_line(err: bytes, code: int) -> str:

@@ -13,13 +13,13 @@ import psutil
 from msgspec import Struct
 
 from p2ptrain.control.api import Checkup, Finding
-from p2ptrain.daemon.config import Network
+from p2ptrain.daemon.config import NetworkSettings
 from p2ptrain.daemon.doctor import reachability
 from p2ptrain.daemon.doctor.findings import failure, ok, warning
 from p2ptrain.net import speed_test
 from p2ptrain.net.addresses import Address, parse_address
 from p2ptrain.net.lan.interfaces import Interface, usable_interfaces
-from p2ptrain.net.reach.dial_back import Seen
+from p2ptrain.net.reach.dial_back import DialBackResult
 from p2ptrain.net.router.portmap import PortState
 from p2ptrain.net.transport import Transport
 from p2ptrain.protocol.errors import RemoteProtocolError, UnreachableError
@@ -48,25 +48,25 @@ SPEED_S: Seconds = 15.0
 """A speed test takes 1 or 2 s, and up to 13 s at a round-trip time of 300 ms (measured)."""
 
 
-class Line(Struct, frozen=True):
+class Adapter(Struct, frozen=True):
     """An interface that is up, with its addresses."""
 
     name: str
     addresses: tuple[str, ...]
 
 
-def all_lines() -> tuple[Line, ...]:
+def all_adapters() -> tuple[Adapter, ...]:
     """Return the interfaces that are up and have an IP address."""
     stats = psutil.net_if_stats()
     found = []
     for name, addresses in sorted(psutil.net_if_addrs().items()):
         hosts = tuple(one.address.partition("%")[0] for one in addresses if one.family in ROUTE_PROBES)
         if name in stats and stats[name].isup and hosts:
-            found.append(Line(name, hosts))
+            found.append(Adapter(name, hosts))
     return tuple(found)
 
 
-def own_host(family: socket.AddressFamily) -> str:
+def outbound_host(family: socket.AddressFamily) -> str:
     """Return the source address for internet traffic, or an empty string if there is no route."""
     try:
         with socket.socket(family, socket.SOCK_DGRAM) as probe:
@@ -80,7 +80,7 @@ def is_tunnel(name: str) -> bool:
     return bool(_TUNNEL.match(name))
 
 
-def port(network: Network, saved: int, listens: str) -> Finding:
+def port(network: NetworkSettings, saved: int, listens: str) -> Finding:
     """Check that the port is free, or that the daemon responds on it.
 
     Args:
@@ -102,7 +102,7 @@ def port(network: Network, saved: int, listens: str) -> Finding:
     return ok("port", f"TCP port {number} is free" if number else "a free one is chosen for each swarm")
 
 
-def internet(find: Callable[[socket.AddressFamily], str] = own_host) -> Finding:
+def internet(find: Callable[[socket.AddressFamily], str] = outbound_host) -> Finding:
     """Check for IPv4 and IPv6 routes to the internet."""
     v4, v6 = find(socket.AF_INET), find(socket.AF_INET6)
     if not v4 and not v6:
@@ -116,15 +116,15 @@ def internet(find: Callable[[socket.AddressFamily], str] = own_host) -> Finding:
 
 
 def networks(
-    config: Network,
+    config: NetworkSettings,
     usable: Iterable[Interface] | None = None,
-    adapters: Iterable[Line] | None = None,
+    adapters: Iterable[Adapter] | None = None,
     out: str | None = None,
 ) -> Finding:
     """List the interfaces used for local discovery, and any VPNs and container networks."""
     here = usable_interfaces(config.listen) if usable is None else tuple(usable)
-    adapters = all_lines() if adapters is None else tuple(adapters)
-    out = own_host(socket.AF_INET) if out is None else out
+    adapters = all_adapters() if adapters is None else tuple(adapters)
+    out = outbound_host(socket.AF_INET) if out is None else out
     tunnels = [one for one in adapters if is_tunnel(one.name)]
     through = next((one.name for one in tunnels if out and out in one.addresses), "")
     containers = [one.name for one in adapters if _CONTAINERS.match(one.name)]
@@ -140,7 +140,7 @@ def networks(
     return ok("networks", seen)
 
 
-def carrier(adapters: Iterable[Line]) -> str:
+def carrier(adapters: Iterable[Adapter]) -> str:
     """Return this computer's carrier-grade NAT address, or an empty string."""
     for one in adapters:
         for host in one.addresses:
@@ -165,7 +165,7 @@ def _bind(host: str, number: int) -> None:
     socket.create_server((host, number), family=family).close()
 
 
-class Surroundings(NamedTuple):
+class CheckupContext(NamedTuple):
     """The daemon's input to the peer checks. `known` is the number of other members."""
 
     transport: Transport
@@ -173,10 +173,10 @@ class Surroundings(NamedTuple):
     name: Callable[[PeerId], str]
     router: PortState
     lan: Finding
-    signs: reachability.Signs
+    signs: reachability.CloneEvidence
 
 
-async def examine(here: Surroundings) -> Checkup:
+async def examine(here: CheckupContext) -> Checkup:
     """Run the checks that need other members. This takes 7 s, or 17 s if they are distant."""
     transport = here.transport
     near = reachability.near_by([network for one in usable_interfaces() for network in one.networks])
@@ -184,9 +184,9 @@ async def examine(here: Surroundings) -> Checkup:
     trips = await _trips(transport, connected[:PEERS_MAX])
     port = here.router.address.port if here.router.address else transport.port
     seen, speed = await asyncio.gather(_dial_back(transport, connected, port), _speed(here, trips))
-    host = own_host(socket.AF_INET)
+    host = outbound_host(socket.AF_INET)
     relays = transport.rendezvous.reservations.relays
-    results = reachability.sort_out(seen, near, partial(_host, transport))
+    results = reachability.classify(seen, near, partial(_host, transport))
     rows = [(here.name(peer), transport.path(peer), trip) for peer, trip in trips]
     return Checkup(
         (
@@ -197,7 +197,7 @@ async def examine(here: Surroundings) -> Checkup:
             here.lan,
             reachability.outside(results, port, host, here.router, len(relays)),
             reachability.mapping(here.router, results),
-            reachability.provider(here.router, carrier(all_lines()), results),
+            reachability.provider(here.router, carrier(all_adapters()), results),
             reachability.relay([here.name(peer) for peer in relays], results),
         )
     )
@@ -226,7 +226,7 @@ async def _trips(transport: Transport, peers: Sequence[PeerId]) -> list[tuple[Pe
     return list(zip(peers, await asyncio.gather(*map(trip, peers)), strict=True))
 
 
-async def _dial_back(transport: Transport, peers: Sequence[PeerId], port: int) -> list[Seen]:
+async def _dial_back(transport: Transport, peers: Sequence[PeerId], port: int) -> list[DialBackResult]:
     try:
         async with asyncio.timeout(ASKING_S):
             return await transport.dial_back.ask_some(transport, peers, port)
@@ -234,11 +234,11 @@ async def _dial_back(transport: Transport, peers: Sequence[PeerId], port: int) -
         return []
 
 
-async def _speed(here: Surroundings, trips: Sequence[tuple[PeerId, Seconds | None]]) -> Finding:
+async def _speed(here: CheckupContext, trips: Sequence[tuple[PeerId, Seconds | None]]) -> Finding:
     """Measure the bandwidth to the first peer that replied."""
     answered = [peer for peer, trip in trips if trip is not None]
     if not answered:
-        return reachability.speed(None, "", f"not measured: {reachability.NOBODY}")
+        return reachability.speed(None, "", f"not measured: {reachability.NO_MEMBER}")
     name = here.name(answered[0])
     try:
         async with asyncio.timeout(SPEED_S):

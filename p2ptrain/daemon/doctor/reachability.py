@@ -7,9 +7,9 @@ from typing import NamedTuple
 from p2ptrain.control.api import Finding
 from p2ptrain.daemon.doctor.findings import failure, ok, open_firewall, skipped, warning
 from p2ptrain.net.addresses import Address, is_public
-from p2ptrain.net.reach.dial_back import Outcome, Seen, agreed, proven
-from p2ptrain.net.router.portmap import BEHIND_ANOTHER_HINT, VIRTUAL_HINT, PortState
-from p2ptrain.net.speed_test import Speed
+from p2ptrain.net.reach.dial_back import DialBackOutcome, DialBackResult, agreed, proven
+from p2ptrain.net.router.portmap import DOUBLE_NAT_HINT, VIRTUAL_HINT, PortState
+from p2ptrain.net.speed_test import LinkSpeed
 from p2ptrain.protocol.types import PeerId, Seconds
 
 CLOCK_OFF_S: Seconds = 2.0
@@ -24,26 +24,32 @@ REPLACED_OFTEN = 5
 Near = Callable[[str], bool]
 """Returns whether an IP address is on one of this computer's subnets."""
 
-NOBODY = "no member is connected"
+NO_MEMBER = "no member is connected"
 
 _OUTCOMES = {
-    Outcome.SILENT: "nothing answers there",
-    Outcome.REFUSED: "the connection is refused there",
-    Outcome.NO_ROUTE: "there is no route to it",
-    Outcome.NOT_TLS: "something else answers there",
-    Outcome.STRANGER: "another p2ptrain answers there",
-    Outcome.TURNED_AWAY: "this node hung up",
-    Outcome.UNSEEN: "the member is behind a relay and cannot see this computer's address",
-    Outcome.FORBIDDEN: "the member does not dial such addresses",
-    Outcome.BUSY: "the member was asked too often; try again in 10 s",
-    Outcome.NO_ANSWER: "the member did not reply",
+    DialBackOutcome.SILENT: "nothing answers there",
+    DialBackOutcome.REFUSED: "the connection is refused there",
+    DialBackOutcome.NO_ROUTE: "there is no route to it",
+    DialBackOutcome.NOT_TLS: "something else answers there",
+    DialBackOutcome.STRANGER: "another p2ptrain answers there",
+    DialBackOutcome.TURNED_AWAY: "this node hung up",
+    DialBackOutcome.UNSEEN: "the member is behind a relay and cannot see this computer's address",
+    DialBackOutcome.FORBIDDEN: "the member does not dial such addresses",
+    DialBackOutcome.BUSY: "the member was asked too often; try again in 10 s",
+    DialBackOutcome.NO_ANSWER: "the member did not reply",
 }
 
-_CONCLUSIVE = (Outcome.SILENT, Outcome.REFUSED, Outcome.NO_ROUTE, Outcome.NOT_TLS, Outcome.STRANGER)
+_CONCLUSIVE = (
+    DialBackOutcome.SILENT,
+    DialBackOutcome.REFUSED,
+    DialBackOutcome.NO_ROUTE,
+    DialBackOutcome.NOT_TLS,
+    DialBackOutcome.STRANGER,
+)
 """Failures that reveal something about the route to this computer."""
 
 
-class Signs(NamedTuple):
+class CloneEvidence(NamedTuple):
     """Evidence that another computer uses this node's key.
 
     Attributes:
@@ -57,11 +63,11 @@ class Signs(NamedTuple):
     replaced: int = 0
 
 
-def clock(seen: Sequence[Seen]) -> Finding:
+def clock(seen: Sequence[DialBackResult]) -> Finding:
     """Compare clocks. The smallest offset counts, because a member may be wrong or lying."""
     offsets = [one.offset_s for one in seen if one.offset_s is not None]
     if not offsets:
-        return skipped("clock", f"not compared: {NOBODY}")
+        return skipped("clock", f"not compared: {NO_MEMBER}")
     off = min(offsets, key=abs)
     whose = "a member's" if len(offsets) == 1 else f"{len(offsets)} members'"
     if abs(off) <= CLOCK_OFF_S:
@@ -71,7 +77,7 @@ def clock(seen: Sequence[Seen]) -> Finding:
     return make("clock", text, "turn on automatic time synchronisation (NTP)")
 
 
-class Tries(NamedTuple):
+class DialBackResults(NamedTuple):
     """The results of members dialling this node.
 
     Attributes:
@@ -80,33 +86,33 @@ class Tries(NamedTuple):
         reached: whether any of those connected.
     """
 
-    seen: Sequence[Seen]
-    beyond: Sequence[Seen]
+    seen: Sequence[DialBackResult]
+    beyond: Sequence[DialBackResult]
     reached: bool
 
 
-def sort_out(seen: Sequence[Seen], near: Near, where: Callable[[PeerId], str]) -> Tries:
+def classify(seen: Sequence[DialBackResult], near: Near, where: Callable[[PeerId], str]) -> DialBackResults:
     """Separate external results from local ones.
 
     `where` returns the IP address, if known, of a member whose dial did not arrive.
     """
     beyond = [one for one in seen if (host := one.via or where(one.peer)) and not near(host)]
-    return Tries(seen, beyond, any(one.outcome is Outcome.REACHED for one in beyond))
+    return DialBackResults(seen, beyond, any(one.outcome is DialBackOutcome.REACHED for one in beyond))
 
 
-def outside(results: Tries, port: int, host: str, router: PortState, relays: int) -> Finding:
+def outside(results: DialBackResults, port: int, host: str, router: PortState, relays: int) -> Finding:
     """Check whether peers can dial this node on `port`.
 
     `host` is this computer's outbound address, if any, and `relays` is its number of relay reservations.
     """
     if not results.seen:
-        return skipped("outside", f"not tried: {NOBODY}")
+        return skipped("outside", f"not tried: {NO_MEMBER}")
     if results.reached:
         where = " and ".join(map(str, proven(results.seen))) or f"port {port}"
         return ok("outside", f"a member outside this network dialled {where} and got through")
     failed = [one for one in results.seen if one.outcome in _CONCLUSIVE]
     first = next((one for one in failed if one in results.beyond), failed[0] if failed else None)
-    if first is None and any(one.outcome is Outcome.REACHED for one in results.seen):
+    if first is None and any(one.outcome is DialBackOutcome.REACHED for one in results.seen):
         return skipped("outside", "only members on this network could try, and they got through")
     if first is None:
         return skipped("outside", f"inconclusive: {_OUTCOMES[results.seen[0].outcome]}")
@@ -121,19 +127,19 @@ def outside(results: Tries, port: int, host: str, router: PortState, relays: int
     )
 
 
-def _port_hint(outcome: Outcome, port: int, host: str, router: PortState) -> str:
-    if router.hint in (BEHIND_ANOTHER_HINT, VIRTUAL_HINT):
+def _port_hint(outcome: DialBackOutcome, port: int, host: str, router: PortState) -> str:
+    if router.hint in (DOUBLE_NAT_HINT, VIRTUAL_HINT):
         return "see router"
     if host and is_public(host):
         return open_firewall(port)
     if router.is_open:
         return f"the router opened the port, so something else blocks it: {open_firewall(port)}"
-    if outcome in (Outcome.NOT_TLS, Outcome.STRANGER):
+    if outcome in (DialBackOutcome.NOT_TLS, DialBackOutcome.STRANGER):
         return f"set another `port` under [network], or forward TCP port {port} to {host} in the router"
     return f"forward TCP port {port} to {host or 'this computer'} in the router, or switch on UPnP there"
 
 
-def mapping(router: PortState, results: Tries) -> Finding:
+def mapping(router: PortState, results: DialBackResults) -> Finding:
     """Check the router's port mapping."""
     if router.is_open or (results.reached and not router.hint):
         return ok("router", router.words)
@@ -142,7 +148,7 @@ def mapping(router: PortState, results: Tries) -> Finding:
     return warning("router", router.words, router.hint) if router.hint else skipped("router", router.words)
 
 
-def provider(router: PortState, carrier: str, results: Tries) -> Finding:
+def provider(router: PortState, carrier: str, results: DialBackResults) -> Finding:
     """Check for carrier-grade NAT, which prevents opening a port.
 
     `carrier` is this computer's own CGNAT address, if it has one.
@@ -152,7 +158,7 @@ def provider(router: PortState, carrier: str, results: Tries) -> Finding:
         return ok("provider", "incoming connections are allowed")
     if carrier:
         return warning("provider", f"this computer has the shared address {carrier} (CGNAT)", hint)
-    if router.hint == BEHIND_ANOTHER_HINT:
+    if router.hint == DOUBLE_NAT_HINT:
         return warning(
             "provider", "the router is behind the provider's NAT or a second router: see router", hint
         )
@@ -165,7 +171,7 @@ def provider(router: PortState, carrier: str, results: Tries) -> Finding:
     return ok("provider", f"members see the router's own address, {outer[0]}")
 
 
-def relay(names: Sequence[str], results: Tries) -> Finding:
+def relay(names: Sequence[str], results: DialBackResults) -> Finding:
     if names:
         return ok("relay", f"peers can reach this node through {' and '.join(names)}")
     if results.reached:
@@ -190,7 +196,7 @@ def peers(trips: Sequence[tuple[str, str, Seconds | None]], connected: int, know
     return ok("peers", seen)
 
 
-def speed(found: Speed | None, name: str, why: str) -> Finding:
+def speed(found: LinkSpeed | None, name: str, why: str) -> Finding:
     """Report the bandwidth to a member, or `why` it was not measured."""
     if found is None:
         return skipped("speed", why)
@@ -200,7 +206,7 @@ def speed(found: Speed | None, name: str, why: str) -> Finding:
     )
 
 
-def copies(signs: Signs) -> Finding:
+def copies(signs: CloneEvidence) -> Finding:
     repair = "stop the copy, or delete identity.pem here and join again: each computer needs its own"
     if signs.signed:
         return failure("copies", "another p2ptrain signs with a copy of this identity.pem", repair)

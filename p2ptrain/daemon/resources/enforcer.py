@@ -16,13 +16,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.control.api import DeviceView, DiskView, LineView, Manners, PauseCommand
-from p2ptrain.daemon.config import Config, Limits
+from p2ptrain.daemon.config import Config, LimitSettings
 from p2ptrain.daemon.logs import logger
-from p2ptrain.daemon.resources.policy import Pause, Ruling, Situation, judge
-from p2ptrain.daemon.resources.readings import Readings
-from p2ptrain.daemon.resources.sensors import Wanted
-from p2ptrain.daemon.resources.state import Lasting
-from p2ptrain.daemon.runtime import Loose, now
+from p2ptrain.daemon.resources.policy import Pause, PolicyDecision, PolicyInput, evaluate_policy
+from p2ptrain.daemon.resources.readings import Readings, Trends
+from p2ptrain.daemon.resources.sensors import SensorQuery
+from p2ptrain.daemon.runtime import DaemonThreadExecutor, now
 from p2ptrain.net.channel.sockets import Background
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import write_private
@@ -31,15 +30,15 @@ from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.strategy.pacing import PER_DAY
 from p2ptrain.trainer.process import messages
-from p2ptrain.trainer.process.messages import Device
+from p2ptrain.trainer.process.messages import DeviceInfo
 
-LOOK_EVERY_S: Seconds = 1.0
+POLL_EVERY_S: Seconds = 1.0
 """Training stops within twice this time, plus one step."""
 
 SAVE_EVERY_S: Seconds = 60.0
 """A power cut loses at most this much of the traffic count."""
 
-REST_AFTER_S: Seconds = 10.0
+UNLOAD_AFTER_S: Seconds = 10.0
 """An idle trainer frees its memory, say for a game, after this long. Reloading takes as long (guess)."""
 
 LATE_S: Seconds = 30.0
@@ -54,38 +53,38 @@ RATE_S: Seconds = 5.0
 """The window over which transfer rates are averaged."""
 
 
-class Traffic(Struct, frozen=True):
+class TrafficTotals(Struct, frozen=True):
     """Bytes sent and received on a day and in its month. `day` is the local date, as YYYY-MM-DD."""
 
     day: str = ""
     today: int = 0
     month: int = 0
 
-    def plus(self, count: int, time: datetime) -> "Traffic":
+    def plus(self, count: int, time: datetime) -> "TrafficTotals":
         """Return the totals with `count` bytes added at `time`."""
         day = f"{time:%Y-%m-%d}"
         today = self.today if day == self.day else 0
         month = self.month if day[:7] == self.day[:7] else 0
-        return Traffic(day, today + count, month + count)
+        return TrafficTotals(day, today + count, month + count)
 
 
-class Kept(Struct, frozen=True):
+class EnforcerState(Struct, frozen=True):
     """The contents of `manners.json`."""
 
     pause: Pause | None = None
-    traffic: Traffic = Traffic()
+    traffic: TrafficTotals = TrafficTotals()
 
 
-def load(path: Path) -> Kept:
+def load(path: Path) -> EnforcerState:
     """Load the saved state, or the defaults if the file is missing or unreadable."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Kept)
+        return msgspec.json.decode(path.read_bytes(), type=EnforcerState)
     except (OSError, msgspec.DecodeError, UnicodeDecodeError):
-        return Kept()
+        return EnforcerState()
 
 
 def devices(
-    in_use: tuple[Device, ...], readings: Readings, decision: Ruling, limits: Limits
+    in_use: tuple[DeviceInfo, ...], readings: Readings, decision: PolicyDecision, limits: LimitSettings
 ) -> tuple[DeviceView, ...]:
     """Describe the devices that the trainer reports using."""
     duty, cpu = float(decision.duty) if decision.may_train else 0.0, readings.cpu
@@ -121,11 +120,11 @@ def devices(
     )
 
 
-class Senses(Protocol):
-    def read(self, query: Wanted, now: Seconds) -> Readings: ...
+class Sensors(Protocol):
+    def read(self, query: SensorQuery, now: Seconds) -> Readings: ...
 
 
-class Worker(Protocol):
+class ThrottledTrainer(Protocol):
     """The parts of `Trainer` that the enforcer uses."""
 
     @property
@@ -135,7 +134,7 @@ class Worker(Protocol):
     def is_loading(self) -> bool: ...
 
     @property
-    def devices(self) -> tuple[messages.Device, ...]: ...
+    def devices(self) -> tuple[messages.DeviceInfo, ...]: ...
 
     def send(self, command: messages.Command) -> None: ...
 
@@ -144,13 +143,13 @@ class Worker(Protocol):
     def wake(self) -> None: ...
 
 
-class Line(Protocol):
+class ThrottledTransport(Protocol):
     """The parts of `Transport` that the enforcer uses."""
 
     @property
     def moved(self) -> tuple[int, int]: ...
 
-    def bound(self, up: float, down: float, *, is_shut: bool) -> None: ...
+    def bound(self, up: float, down: float, *, is_blocked: bool) -> None: ...
 
 
 class ResourceEnforcer:
@@ -170,24 +169,24 @@ class ResourceEnforcer:
         self,
         config: Config,
         file: Path,
-        sensors: Senses,
+        sensors: Sensors,
         feed: Callable[[Input], None],
-        trainer: Worker,
-        transport: Line,
+        trainer: ThrottledTrainer,
+        transport: ThrottledTransport,
         is_done: Callable[[], bool],
         make_room: Callable[[], None],
     ) -> None:
-        self.decision = Ruling()
+        self.decision = PolicyDecision()
         self._config, self._file, self._sensors = config, file, sensors
         self._feed, self._trainer, self._transport = feed, trainer, transport
         self._is_done, self._make_room = is_done, make_room
         self._state = self._written = load(file)
         self._saving = Lock()
-        self._trends = Lasting()
+        self._trends = Trends()
         self._readings = Readings()
         self._moved = 0
         self._counts: deque[tuple[Seconds, int, int]] = deque()
-        self._sent_limits: tuple[int | None, messages.Limits] | None = None
+        self._sent_limits: tuple[int | None, messages.SetLimits] | None = None
         self._budget = inputs.Budgeted(PER_DAY, 0.0)
         self._pause_key = ""
         self._failures = 0
@@ -223,18 +222,20 @@ class ResourceEnforcer:
             if now() - saved_at >= SAVE_EVERY_S:
                 await asyncio.to_thread(self._save)  # a disk can take seconds
                 saved_at = now()
-            await asyncio.sleep(LOOK_EVERY_S)
+            await asyncio.sleep(POLL_EVERY_S)
             reading = self._read() if done else reading
 
     def _read(self) -> asyncio.Future[Readings]:
-        query = Wanted(
+        query = SensorQuery(
             programs=self._config.when.not_while,
             gpus=self._gpus(),
             trainer=self._trainer.pid,
             awake=self.keeps_awake,
             disk=self._trends.disk_is_full,
         )
-        return asyncio.get_running_loop().run_in_executor(Loose(), self._sensors.read, query, now())
+        return asyncio.get_running_loop().run_in_executor(
+            DaemonThreadExecutor(), self._sensors.read, query, now()
+        )
 
     def _on_sensor_error(self, error: Exception) -> None:
         """Pause after repeated failures, until the sensors recover or the user resumes."""
@@ -260,7 +261,7 @@ class ResourceEnforcer:
         )
         stays = may_stay and not self._is_done()
         self._used_at = at if stays or self._used_at is None else self._used_at
-        if not stays and (self._trainer.is_loading or at - self._used_at >= REST_AFTER_S):
+        if not stays and (self._trainer.is_loading or at - self._used_at >= UNLOAD_AFTER_S):
             self._trainer.unload()
 
     def enforce(self) -> None:
@@ -269,8 +270,8 @@ class ResourceEnforcer:
         if pause is not None and pause.until is not None and pause.until <= time:
             self._set_pause(None)
         limits, when = self._config.limits, self._config.when
-        self.decision = judge(
-            Situation(
+        self.decision = evaluate_policy(
+            PolicyInput(
                 limits=limits,
                 when=when,
                 readings=self._readings,
@@ -326,7 +327,7 @@ class ResourceEnforcer:
         nothing = 0.0, 0, 0
         since, up, down = self._counts[0] if self._counts else nothing
         until, up_now, down_now = self._counts[-1] if self._counts else nothing
-        elapsed, decision, traffic = max(until - since, LOOK_EVERY_S), self.decision, self._state.traffic
+        elapsed, decision, traffic = max(until - since, POLL_EVERY_S), self.decision, self._state.traffic
         return LineView(
             up=(up_now - up) / elapsed,
             down=(down_now - down) / elapsed,
@@ -349,12 +350,14 @@ class ResourceEnforcer:
 
     def _apply(self) -> None:
         decision, view = self.decision, self.decision.manners
-        limits = messages.Limits(float(decision.duty), decision.threads, int(self._config.limits.gpu_memory))
+        limits = messages.SetLimits(
+            float(decision.duty), decision.threads, int(self._config.limits.gpu_memory)
+        )
         if self._trainer.pid is not None and self._sent_limits != (self._trainer.pid, limits):
             self._sent_limits = self._trainer.pid, limits
             self._trainer.send(limits)
         self._transport.bound(
-            float(decision.upload), float(decision.download), is_shut=not decision.may_transfer
+            float(decision.upload), float(decision.download), is_blocked=not decision.may_transfer
         )
         budget = inputs.Budgeted(int(self._config.limits.budget), float(decision.upload))
         if budget != self._budget:
@@ -396,7 +399,7 @@ class ResourceEnforcer:
         except OSError as error:  # the disk rule deals with a full disk
             logger.warning("%s cannot be written: %s", self._file, error.strerror)
 
-    def _gpus(self) -> tuple[messages.Device, ...]:
+    def _gpus(self) -> tuple[messages.DeviceInfo, ...]:
         """Return the GPUs that are in use or awaited. Polling others would keep a laptop's GPU awake."""
         is_unplugged = self._readings.on_battery and not self._config.when.on_battery
         is_awaited = self.decision.may_train or self.manners.reason in ("gpu_busy", "thermal")

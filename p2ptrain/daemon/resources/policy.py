@@ -12,9 +12,8 @@ from msgspec import Struct
 from p2ptrain.control.api import Manners, Reason, RuleView
 from p2ptrain.control.formatting import clock, human_bytes, human_seconds
 from p2ptrain.control.schedule import is_within, next_change
-from p2ptrain.daemon.config import Limits, When
-from p2ptrain.daemon.resources.readings import Readings
-from p2ptrain.daemon.resources.state import DISK_FREE_MIN
+from p2ptrain.daemon.config import Conditions, LimitSettings
+from p2ptrain.daemon.resources.readings import DISK_FREE_MIN, Readings
 from p2ptrain.protocol.types import Seconds
 
 Bound = TypeVar("Bound", int, float)
@@ -31,7 +30,7 @@ class Pause(Struct, frozen=True):
     stays_loaded: bool = False
 
 
-class Situation(Struct, frozen=True):
+class PolicyInput(Struct, frozen=True):
     """The input to every rule.
 
     Attributes:
@@ -40,8 +39,8 @@ class Situation(Struct, frozen=True):
         taken_by, heat, disk_stays_full: see `Trends`.
     """
 
-    limits: Limits
-    when: When
+    limits: LimitSettings
+    when: Conditions
     readings: Readings
     time: datetime
     pause: Pause | None = None
@@ -51,7 +50,7 @@ class Situation(Struct, frozen=True):
     disk_stays_full: bool = False
 
 
-class Opinion(Struct, frozen=True):
+class RuleResult(Struct, frozen=True):
     """The result of one rule.
 
     Attributes:
@@ -70,7 +69,7 @@ class Opinion(Struct, frozen=True):
     blocks_transfers: bool = False
 
 
-class Ruling(Struct, frozen=True):
+class PolicyDecision(Struct, frozen=True):
     """The combined result of all rules.
 
     Attributes:
@@ -88,7 +87,7 @@ class Ruling(Struct, frozen=True):
     download: float = 0.0
 
 
-def judge(now: Situation) -> Ruling:
+def evaluate_policy(now: PolicyInput) -> PolicyDecision:
     """Evaluate all rules. The reason comes from the first that pauses, or else the first that throttles."""
     results = [result for rule in RULES for result in rule(now)]
     pausing = [one for one in results if one.verdict == "pauses"]
@@ -96,7 +95,7 @@ def judge(now: Situation) -> Ruling:
     first = next(iter([*pausing, *lowering]), None)
     limits, is_used = now.limits, any(one.reason == "in_use" for one in lowering)
     caps = limits.in_use if is_used else limits
-    return Ruling(
+    return PolicyDecision(
         manners=Manners(
             reason=first.reason if first else "",
             sentence=first.sentence if first else "",
@@ -116,22 +115,22 @@ def judge(now: Situation) -> Ruling:
 # -- rules -------------------------------------------------------------------------------------------
 
 
-def user_pause_rule(now: Situation) -> Iterator[Opinion]:
+def user_pause_rule(now: PolicyInput) -> Iterator[RuleResult]:
     if now.pause is None:
         return
     until = now.pause.until.astimezone().replace(tzinfo=None) if now.pause.until else None
-    yield Opinion("user", "pauses", "paused", now.pause.reason, until)
+    yield RuleResult("user", "pauses", "paused", now.pause.reason, until)
 
 
-def schedule_rule(now: Situation) -> Iterator[Opinion]:
+def schedule_rule(now: PolicyInput) -> Iterator[RuleResult]:
     hours = now.when.hours
     if not hours:
         return
     schedule = ", ".join(hours)
     if is_within(hours, now.time):
-        yield Opinion("schedule", "allows", schedule)
+        yield RuleResult("schedule", "allows", schedule)
     else:
-        yield Opinion(
+        yield RuleResult(
             "schedule",
             "pauses",
             schedule,
@@ -140,98 +139,98 @@ def schedule_rule(now: Situation) -> Iterator[Opinion]:
         )
 
 
-def battery_rule(now: Situation) -> Iterator[Opinion]:
+def battery_rule(now: PolicyInput) -> Iterator[RuleResult]:
     on_battery, charge = now.readings.on_battery, now.readings.charge
     if now.when.on_battery or (on_battery is False and charge is None):
         return
     if on_battery is None:
-        yield Opinion("battery", "unknown", "battery unknown")
+        yield RuleResult("battery", "unknown", "battery unknown")
     elif on_battery:
         seen = "on battery" if charge is None else f"on battery, {100 * charge:.0f} %"
-        yield Opinion("battery", "pauses", seen, "this computer is on battery power")
+        yield RuleResult("battery", "pauses", seen, "this computer is on battery power")
     else:
-        yield Opinion("battery", "allows", "on mains")
+        yield RuleResult("battery", "allows", "on mains")
 
 
-def user_activity_rule(now: Situation) -> Iterator[Opinion]:
+def user_activity_rule(now: PolicyInput) -> Iterator[RuleResult]:
     """Terminal activity counts only for `idle`, because a busy GPU does not disturb a terminal."""
     screen, terminal, wanted = now.readings.screen_idle_s, now.readings.terminal_idle_s, now.when.idle
     if wanted:
         known = [idle for idle in (screen, terminal) if idle is not None]
         idle = min(known, default=None)
         if idle is None or (screen is None and idle >= wanted):
-            yield Opinion("in_use", "unknown", "screen activity unknown")
+            yield RuleResult("in_use", "unknown", "screen activity unknown")
             return
         if idle < wanted:
             sentence = (
                 f"this computer is in use; training resumes after {human_seconds(wanted)} of inactivity"
             )
-            yield Opinion("in_use", "pauses", _describe_idle(idle), sentence)
+            yield RuleResult("in_use", "pauses", _describe_idle(idle), sentence)
             return
-        yield Opinion("in_use", "allows", _describe_idle(idle))
+        yield RuleResult("in_use", "allows", _describe_idle(idle))
     elif screen is None:
-        yield Opinion("in_use", "unknown", "screen activity unknown")
+        yield RuleResult("in_use", "unknown", "screen activity unknown")
     elif screen < IN_USE_S and _is_lower(now.limits):
         sentence = "training is throttled while you use this computer"
-        yield Opinion("in_use", "lowers", _describe_idle(screen), sentence, duty=now.limits.in_use.duty)
+        yield RuleResult("in_use", "lowers", _describe_idle(screen), sentence, duty=now.limits.in_use.duty)
     else:
-        yield Opinion("in_use", "allows", _describe_idle(screen))
+        yield RuleResult("in_use", "allows", _describe_idle(screen))
 
 
-def gpu_busy_rule(now: Situation) -> Iterator[Opinion]:
+def gpu_busy_rule(now: PolicyInput) -> Iterator[RuleResult]:
     gpus = now.readings.gpus
     if now.when.gpu_shared or not gpus:
         return
     if now.taken_by:
         seen = f"{now.taken_by} is using the GPU"
-        yield Opinion("gpu_busy", "pauses", seen, f"{seen}; training resumes a few minutes after it stops")
+        yield RuleResult("gpu_busy", "pauses", seen, f"{seen}; training resumes a few minutes after it stops")
     elif all(gpu.other_busy is None for gpu in gpus):
-        yield Opinion("gpu_busy", "unknown", "other GPU use unknown")
+        yield RuleResult("gpu_busy", "unknown", "other GPU use unknown")
     else:
-        yield Opinion("gpu_busy", "allows", "GPU free")
+        yield RuleResult("gpu_busy", "allows", "GPU free")
 
 
-def running_programs_rule(now: Situation) -> Iterator[Opinion]:
+def running_programs_rule(now: PolicyInput) -> Iterator[RuleResult]:
     if not now.when.not_while:
         return
     running = now.readings.running
     if running is None:
-        yield Opinion("app_running", "unknown", "programs unknown")
+        yield RuleResult("app_running", "unknown", "programs unknown")
     elif running:
         seen = f"{running[0]} is running"
-        yield Opinion("app_running", "pauses", seen, seen)
+        yield RuleResult("app_running", "pauses", seen, seen)
     else:
-        yield Opinion("app_running", "allows", f"{', '.join(now.when.not_while)} not running")
+        yield RuleResult("app_running", "allows", f"{', '.join(now.when.not_while)} not running")
 
 
-def metered_network_rule(now: Situation) -> Iterator[Opinion]:
+def metered_network_rule(now: PolicyInput) -> Iterator[RuleResult]:
     if now.when.on_metered:
         return
     metered = now.readings.metered
     if metered is None:
-        yield Opinion("metered", "unknown", "network cost unknown")
+        yield RuleResult("metered", "unknown", "network cost unknown")
     elif metered:
         sentence = "this network is metered"
-        yield Opinion("metered", "pauses", "metered network", sentence, blocks_transfers=True)
+        yield RuleResult("metered", "pauses", "metered network", sentence, blocks_transfers=True)
     else:
-        yield Opinion("metered", "allows", "network not metered")
+        yield RuleResult("metered", "allows", "network not metered")
 
 
-def daily_traffic_rule(now: Situation) -> Iterator[Opinion]:
+def daily_traffic_rule(now: PolicyInput) -> Iterator[RuleResult]:
     limit = now.limits.per_day
     if not limit:
         return
     seen = f"{human_bytes(now.traffic)} of {human_bytes(limit)} today"
     if now.traffic < limit:
-        yield Opinion("quota", "allows", seen)
+        yield RuleResult("quota", "allows", seen)
         return
     midnight = now.time.replace(hour=0, minute=0, second=0, microsecond=0) + timedelta(days=1)
-    yield Opinion(
+    yield RuleResult(
         "quota", "pauses", seen, "today's traffic limit is reached", midnight, blocks_transfers=True
     )
 
 
-def temperature_rule(now: Situation) -> Iterator[Opinion]:
+def temperature_rule(now: PolicyInput) -> Iterator[RuleResult]:
     limits, readings = now.limits, now.readings
     known = [gpu.temperature_c for gpu in readings.gpus] if readings.gpus else [readings.cpu.temperature_c]
     limit = limits.gpu_temperature if readings.gpus else limits.cpu_temperature
@@ -239,38 +238,38 @@ def temperature_rule(now: Situation) -> Iterator[Opinion]:
         return
     degrees = max((one for one in known if one is not None), default=None)
     if degrees is None:
-        yield Opinion("thermal", "unknown", "temperature unknown")
+        yield RuleResult("thermal", "unknown", "temperature unknown")
         return
     seen = f"{degrees:.0f} °C"
     if now.heat >= 1:
-        yield Opinion("thermal", "allows", seen)
+        yield RuleResult("thermal", "allows", seen)
     elif now.heat > 0:
-        yield Opinion("thermal", "lowers", seen, f"throttled to stay below {limit} °C", duty=now.heat)
+        yield RuleResult("thermal", "lowers", seen, f"throttled to stay below {limit} °C", duty=now.heat)
     else:
-        yield Opinion("thermal", "pauses", seen, f"cooling down: above {limit} °C")
+        yield RuleResult("thermal", "pauses", seen, f"cooling down: above {limit} °C")
 
 
-def disk_space_rule(now: Situation) -> Iterator[Opinion]:
+def disk_space_rule(now: PolicyInput) -> Iterator[RuleResult]:
     free, used, limit = now.readings.disk_free, now.readings.disk_used, now.limits.disk
     if free is not None and free < DISK_FREE_MIN:
         seen = f"{human_bytes(free)} free"
-        yield Opinion("disk_full", "pauses", seen, f"the disk is full: {seen}")
+        yield RuleResult("disk_full", "pauses", seen, f"the disk is full: {seen}")
     elif limit and used is not None and used > limit:
         seen = f"{human_bytes(used)} of {human_bytes(limit)} on disk"
         if not now.disk_stays_full:
-            yield Opinion("disk_full", "allows", f"{seen}: deleting older weights")
+            yield RuleResult("disk_full", "allows", f"{seen}: deleting older weights")
             return
         repair = "raise `disk` under [limits], or leave other swarms"
-        yield Opinion("disk_full", "pauses", seen, f"the disk limit is reached: {seen}; {repair}")
+        yield RuleResult("disk_full", "pauses", seen, f"the disk limit is reached: {seen}; {repair}")
 
 
-def keep_awake_rule(now: Situation) -> Iterator[Opinion]:
+def keep_awake_rule(now: PolicyInput) -> Iterator[RuleResult]:
     """Report whether `keep_awake` works. This rule never restricts training."""
     asleep = now.readings.asleep
     if asleep:
-        yield Opinion("awake", "unknown", f"may fall asleep: {asleep}")
+        yield RuleResult("awake", "unknown", f"may fall asleep: {asleep}")
     elif asleep is not None:
-        yield Opinion("awake", "allows", "kept awake")
+        yield RuleResult("awake", "allows", "kept awake")
 
 
 RULES = (
@@ -292,7 +291,7 @@ RULES = (
 # -- helpers -----------------------------------------------------------------------------------------
 
 
-def _describe_next(now: Situation, results: list[Opinion]) -> str:
+def _describe_next(now: PolicyInput, results: list[RuleResult]) -> str:
     """Describe when the current pause ends or the next one starts, if known."""
     if now.pause is not None and now.pause.until is None:
         return "run `p2ptrain resume` to continue"
@@ -314,7 +313,7 @@ def _describe_idle(idle: Seconds) -> str:
     return f"idle for {human_seconds(idle)}" if idle >= IN_USE_S else "in use"
 
 
-def _is_lower(limits: Limits) -> bool:
+def _is_lower(limits: LimitSettings) -> bool:
     """Return whether any in-use limit is stricter than the general one."""
     less = limits.in_use
     rates = (less.upload, limits.upload), (less.download, limits.download), (less.threads, limits.threads)

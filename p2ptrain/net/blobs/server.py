@@ -176,7 +176,7 @@ class BlobServer:
             self._sent(peer, len(part))
 
     def _transfer(self, peer: PeerId) -> AbstractContextManager[None]:
-        slots = 0 if self._cap.is_shut else self._cap.streams(TRANSFERS_MAX, STREAM_BYTES_PER_S)
+        slots = 0 if self._cap.is_blocked else self._cap.streams(TRANSFERS_MAX, STREAM_BYTES_PER_S)
         return request_slot(self._transfers, peer, slots, min(TRANSFERS_PER_PEER_MAX, max(2, slots // 4)))
 
 

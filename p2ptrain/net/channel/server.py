@@ -1,21 +1,273 @@
-"""The HTTP server behind TLS: authentication, and helpers for request handlers."""
+"""The HTTP server behind TLS: authentication, and helpers for request handlers.
+
+Accepts connections within limits and hands them to TLS or to the task that expects them.
+"""
 
 import asyncio
 import contextlib
+import errno
+import ipaddress
 import logging
+import socket
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 from aiohttp.typedefs import Handler, Middleware
 
+from p2ptrain.net.addresses import WEB_PORTS, ConnectionPath, family_of, plain_host
 from p2ptrain.net.channel.link import CLOSE_S
-from p2ptrain.net.channel.sockets import extra, loop_time
-from p2ptrain.net.trust.tls import PeerObject
+from p2ptrain.net.channel.preamble import Arrivals, read_preamble
+from p2ptrain.net.channel.sockets import Background, cut, extra, loop_time, share
+from p2ptrain.net.trust.tls import PeerContext, PeerObject
+from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
+
+HANDSHAKES_MAX = 32
+"""Concurrent TLS handshakes. Each takes 0.3 MB (measured), ten times as much as the bare connection."""
+
+SLOW_S: Seconds = 1.0
+"""More than two round trips around the world plus a slow computer's processing (guess)."""
+
+SLOT_POLL_S: Seconds = 0.02
+"""How often a waiting connection checks for a free handshake slot."""
+
+
+class Handshakes:
+    """Tracks unauthenticated connections. When slots run out, slow ones make room for new ones."""
+
+    def __init__(self) -> None:
+        self._unauthenticated: dict[socket.socket, None] = {}
+        self._handshaking: dict[socket.socket, Seconds] = {}
+
+    @contextmanager
+    def watch(self, connection: socket.socket) -> Iterator[None]:
+        """Count a connection as unauthenticated for the duration of the block."""
+        self._unauthenticated[connection] = None
+        try:
+            yield
+        finally:
+            self._unauthenticated.pop(connection, None)
+            self._handshaking.pop(connection, None)
+
+    async def place(self, connection: socket.socket) -> None:
+        """Wait for a handshake slot, cutting slow handshakes. The caller sets the timeout."""
+        loop = asyncio.get_running_loop()
+        while len(self._handshaking) >= HANDSHAKES_MAX:
+            oldest, since = next(iter(self._handshaking.items()))
+            if loop.time() - since > SLOW_S:
+                cut(oldest)
+            await asyncio.sleep(SLOT_POLL_S)
+        self._handshaking[connection] = loop.time()
+
+    def make_room(self) -> bool:
+        """Cut the oldest unauthenticated connection. Return False if there is none."""
+        oldest = next(iter(self._unauthenticated), None)
+        if oldest is None:
+            return False
+        del self._unauthenticated[oldest]
+        cut(oldest)
+        return True
+
+
+CONNECTIONS_MAX = 256
+"""Sixteen neighbours with five connections each, plus room for short-lived ones."""
+
+CONNECTIONS_PER_ADDRESS_MAX = 64
+"""Counts unauthenticated connections only."""
+
+CONNECTIONS_PER_PEER_MAX = 32
+"""Enough for a member that reconnects; beyond it the oldest is cut. All non-members count as one peer."""
+
+HANDSHAKE_S: Seconds = 25.0
+"""From accepting a connection to the end of its TLS handshake."""
+
+HANDSHAKE_MIN_S: Seconds = 0.1
+"""For a handshake that starts at the deadline: asyncio requires a positive timeout."""
+
+STRANGER_S: Seconds = 20.0
+"""How long a non-member may stay connected. Joining takes one request."""
+
+EXHAUSTED_S: Seconds = 0.1
+"""Delay after the system runs out of sockets."""
+
+SHUTDOWN_S: Seconds = 1.0
+"""Timeout for ending TLS gracefully, and for running requests when this node stops."""
+
+
+class Listener:
+    """Accepts connections and hands them to an HTTP server after the TLS handshake.
+
+    Args:
+        opened: called with every socket, and with its path if it was adopted.
+        arrivals: receives the connections that start with a preamble instead of TLS.
+    """
+
+    def __init__(
+        self,
+        server: web.Server,
+        context: PeerContext,
+        opened: Callable[[socket.socket, ConnectionPath | None], None],
+        arrivals: Arrivals,
+    ) -> None:
+        self._server = server
+        self._context = context
+        self._opened = opened
+        self._arrivals = arrivals
+        self._socket: socket.socket | None = None
+        # Whose quota each counts against: first an address, then a peer (None for non-members).
+        self._open: dict[socket.socket, str | PeerId | None] = {}
+        self._handshakes = Handshakes()
+        self._background = Background()
+
+    @property
+    def port(self) -> int:
+        """The TCP port; 0 while not listening."""
+        return int(self._socket.getsockname()[1]) if self._socket else 0
+
+    def start(self, host: str, port: int) -> None:
+        """Start listening. See `Transport.start` for arguments and errors."""
+        self._socket = _listen(host, port)
+        share(self._socket)
+        self._socket.setblocking(False)
+        self._accepting = self._background.start(self._accept(self._socket))
+
+    async def close(self) -> None:
+        """Stop accepting, and drop unfinished handshakes."""
+        if self._socket:
+            with contextlib.suppress(NotImplementedError):  # Windows
+                asyncio.get_running_loop().remove_reader(self._socket)
+            await asyncio.sleep(0)  # cancelling now would leak a socket that was just accepted
+            self._accepting.cancel()
+            await asyncio.sleep(0)  # its task must have started in order to close it
+        await self._background.cancel()
+        if self._socket:
+            self._socket.close()
+            self._socket = None
+
+    def cut_off(self, peer: PeerId) -> None:
+        """End all connections with a member."""
+        for connection, other in self._open.items():
+            if other == peer:
+                cut(connection)
+
+    def adopt(self, connection: socket.socket, path: ConnectionPath) -> None:
+        """Take over a connected, non-blocking socket that this node dialled, and act as its server."""
+        if self._admit(connection, str(path.relay or path.address), path):
+            self._background.start(self._serve(connection, HANDSHAKE_S))
+
+    async def _accept(self, listening: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            try:
+                connection, where = await loop.sock_accept(listening)
+            except OSError:
+                await asyncio.sleep(EXHAUSTED_S)
+                continue
+            if not where:  # macOS, if the peer disconnected at once
+                connection.close()
+            elif self._admit(connection, _quota_key(plain_host(where[0]))):
+                self._background.start(self._watch(connection))
+
+    async def _watch(self, connection: socket.socket) -> None:
+        with self._handshakes.watch(connection):
+            await self._dispatch(connection)
+
+    def _admit(self, connection: socket.socket, host: str, path: ConnectionPath | None = None) -> bool:
+        """Count a connection, or close it if there are too many."""
+        self._open = {one: name for one, name in self._open.items() if one.fileno() != -1}
+        if sum(name == host for name in self._open.values()) >= CONNECTIONS_PER_ADDRESS_MAX or (
+            len(self._open) >= CONNECTIONS_MAX and not self._handshakes.make_room()
+        ):
+            connection.close()
+            return False
+        self._open[connection] = host
+        self._opened(connection, path)
+        return True
+
+    async def _dispatch(self, connection: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + HANDSHAKE_S
+        try:
+            async with asyncio.timeout_at(deadline):
+                preamble = await read_preamble(connection)
+                if preamble is None:
+                    await self._handshakes.place(connection)
+        except OSError:  # includes TimeoutError
+            connection.close()
+            return
+        except asyncio.CancelledError:
+            connection.close()
+            raise
+        if preamble is None:
+            await self._serve(connection, deadline - loop.time())
+        elif self._arrivals.deliver(preamble, connection):
+            self._open.pop(connection, None)  # `Arrivals` has its own limit
+        else:
+            connection.close()
+
+    async def _serve(self, connection: socket.socket, handshake_s: Seconds) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            transport, _ = await loop.connect_accepted_socket(
+                self._server,
+                connection,
+                ssl=self._context,
+                ssl_handshake_timeout=max(handshake_s, HANDSHAKE_MIN_S),
+                ssl_shutdown_timeout=SHUTDOWN_S,
+            )
+        except OSError:
+            return
+        tls = extra(transport, "ssl_object")
+        if tls is None:
+            return
+        if tls.peer is None:
+            loop.call_later(STRANGER_S, transport.abort)
+        same = [one for one, peer in self._open.items() if peer == tls.peer and one.fileno() != -1]
+        if len(same) >= CONNECTIONS_PER_PEER_MAX:
+            cut(same[0])
+        self._open[connection] = tls.peer
+
+
+def _listen(host: str, port: int) -> socket.socket:
+    try:
+        if host:
+            return socket.create_server((host, port), family=family_of(host))
+        return _listen_everywhere(port)
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            raise P2PTrainError(
+                f"port {port} is in use by another program", "choose another port, or stop that program"
+            ) from None
+        if error.errno == errno.EACCES and port in WEB_PORTS:
+            raise P2PTrainError(
+                f"this user may not listen on port {port}; on Linux, "
+                f"`sudo sysctl net.ipv4.ip_unprivileged_port_start={port}` allows it"
+            ) from None
+        raise P2PTrainError(
+            f"this computer cannot listen on {host or 'any address'} port {port}: {error.strerror}",
+            "choose an address of this computer and a port of 1024 or higher",
+        ) from None
+
+
+def _listen_everywhere(port: int) -> socket.socket:
+    if socket.has_dualstack_ipv6():
+        try:
+            return socket.create_server(("", port), family=socket.AF_INET6, dualstack_ipv6=True)
+        except OSError as error:
+            if error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
+                raise
+    return socket.create_server(("", port))
+
+
+def _quota_key(host: str) -> str:
+    """Return the address, or for IPv6 its /64, in which a computer can use any number of addresses."""
+    return host if ":" not in host else str(ipaddress.ip_network((host, 64), strict=False))
+
 
 JOIN_PATH = "/v1/join"
 JOIN_REQUEST_PATH = "/v1/knock"
@@ -28,8 +280,6 @@ IDLE_S: Seconds = 15.0
 RESPONSE_S: Seconds = 15.0
 """How long a peer may take to read a response. All are small except streamed ones, which are exempt."""
 
-SHUTDOWN_S: Seconds = 1.0
-"""Timeout for ending TLS gracefully, and for running requests when this node stops."""
 
 _PEER = web.RequestKey("peer", bytes)
 

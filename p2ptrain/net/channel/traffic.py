@@ -28,7 +28,7 @@ class BandwidthCap:
     """A limit in bytes per second (0 is unlimited), shared by all transfers in one direction.
 
     A transfer borrows from a token bucket and waits until the debt is paid. A piece may therefore exceed the
-    bucket, waiters are served in order, and the rate holds on average. `is_shut` stops even running
+    bucket, waiters are served in order, and the rate holds on average. `is_blocked` stops even running
     transfers.
     """
 
@@ -39,7 +39,7 @@ class BandwidthCap:
         sleep: Callable[[Seconds], Awaitable[object]] = asyncio.sleep,
     ) -> None:
         self.bytes_per_s = bytes_per_s
-        self.is_shut = False
+        self.is_blocked = False
         self._clock = clock
         self._sleep = sleep
         self._bucket = TokenBucket(1.0, BURST_S)  # in seconds, so a new rate does not reprice old debt
@@ -50,7 +50,7 @@ class BandwidthCap:
 
     async def pay(self, count: int) -> None:
         """Count bytes and wait until the limit allows them. Raises ConnectionError while blocked."""
-        if self.is_shut:
+        if self.is_blocked:
             raise ConnectionError("the user's settings block transfers now")
         if self.bytes_per_s and (wait_s := self.owe(count, self._clock())):
             await self._sleep(wait_s)
@@ -103,7 +103,7 @@ class TrafficCounts(Struct):
         return self.messages_down + self.blobs_down
 
 
-class TrafficBook:
+class TrafficMeter:
     """Counts traffic in total and for each recent peer."""
 
     def __init__(self) -> None:
@@ -138,10 +138,10 @@ APART_S: Seconds = 0.5
 NOTHING = 0, 0
 
 
-class Rates:
+class TransferRates:
     """Recent transfer rates per peer, from samples of the traffic counters."""
 
-    def __init__(self, book: TrafficBook) -> None:
+    def __init__(self, book: TrafficMeter) -> None:
         self._book = book
         self._samples: deque[tuple[Seconds, dict[PeerId, tuple[int, int]]]] = deque()
 

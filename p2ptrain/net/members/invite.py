@@ -52,7 +52,7 @@ _NAME = re.compile(r"[a-z0-9](?:[a-z0-9.-]*[a-z0-9])?")
 _ROLES = tuple(Role)
 
 
-class Door(Struct, frozen=True):
+class EntryPoint(Struct, frozen=True):
     """An unsigned hint at an issuer's address. `host` is an IP address or a DNS name."""
 
     host: str
@@ -70,7 +70,7 @@ class Invite(Struct, frozen=True):
     uses: int
     seed: bytes
     signature: bytes
-    doors: tuple[Door, ...] = ()
+    entry_points: tuple[EntryPoint, ...] = ()
 
     @property
     def swarm(self) -> SwarmId:
@@ -114,7 +114,9 @@ class Invite(Struct, frozen=True):
     def encode(self) -> str:
         """Return the text to share."""
         data = _SIGNED.pack(self.terms, self.seed, self.signature)
-        data += bytes([len(self.doors)]) + b"".join(_encode_entry_point(entry) for entry in self.doors)
+        data += bytes([len(self.entry_points)]) + b"".join(
+            _encode_entry_point(entry) for entry in self.entry_points
+        )
         data += _checksum(data)
         return PREFIX + _base32(data)
 
@@ -125,7 +127,7 @@ def create_invite(
     expires: datetime,
     uses: int = 1,
     role: Role = Role.MEMBER,
-    doors: tuple[Door, ...] = (),
+    entry_points: tuple[EntryPoint, ...] = (),
     *,
     public: bool = False,
 ) -> Invite:
@@ -137,15 +139,15 @@ def create_invite(
         expires: timezone-aware, before the year 2106.
         uses: 1 to 65,535.
         role: the role of the peers it admits.
-        doors: at most 8, the likeliest first.
+        entry_points: at most 8, the likeliest first.
         public: anyone who finds it may use it.
     """
     assert len(seed) == SEED_BYTES
     assert 1 <= uses < 1 << 16
-    assert len(doors) <= limits.ADDRESSES_MAX
-    unsigned = Invite(root.public_key, role, public, int(expires.timestamp()), uses, seed, b"", doors)
+    assert len(entry_points) <= limits.ADDRESSES_MAX
+    unsigned = Invite(root.public_key, role, public, int(expires.timestamp()), uses, seed, b"", entry_points)
     signature = root.sign(INVITE_DOMAIN + unsigned.terms + unsigned.key)
-    return Invite(unsigned.root_key, role, public, unsigned.expires, uses, seed, signature, doors)
+    return Invite(unsigned.root_key, role, public, unsigned.expires, uses, seed, signature, entry_points)
 
 
 def decode_invite(text: str) -> Invite:
@@ -205,17 +207,17 @@ def _decode(data: bytes) -> Invite:
     if flags & 0b1110 or uses < 1:
         raise ValueError("unknown flags")
     at = _SIGNED.size + 1
-    doors = []
+    entry_points = []
     for _ in range(data[at - 1]):
         entry, at = _decode_entry_point(data, at)
-        doors.append(entry)
-    if at != len(data) or len(doors) > limits.ADDRESSES_MAX:
+        entry_points.append(entry)
+    if at != len(data) or len(entry_points) > limits.ADDRESSES_MAX:
         raise ValueError("wrong length")
     role = _ROLES[flags >> 4]
-    return Invite(root_key, role, bool(flags & 1), expires, uses, seed, signature, tuple(doors))
+    return Invite(root_key, role, bool(flags & 1), expires, uses, seed, signature, tuple(entry_points))
 
 
-def _encode_entry_point(entry: Door) -> bytes:
+def _encode_entry_point(entry: EntryPoint) -> bytes:
     try:
         ip = ipaddress.ip_address(entry.host)
         host = bytes([ip.version]) + ip.packed
@@ -225,7 +227,7 @@ def _encode_entry_point(entry: Door) -> bytes:
     return host + struct.pack(">H32s", entry.port, entry.peer)
 
 
-def _decode_entry_point(data: bytes, at: int) -> tuple[Door, int]:
+def _decode_entry_point(data: bytes, at: int) -> tuple[EntryPoint, int]:
     kind = data[at]
     if kind == _NAME_KIND:
         start = at + 2
@@ -242,7 +244,7 @@ def _decode_entry_point(data: bytes, at: int) -> tuple[Door, int]:
     port, peer = struct.unpack_from(">H32s", data, end)
     if port == 0:
         raise ValueError("no port")
-    return Door(host, port, PeerId(peer)), end + 34
+    return EntryPoint(host, port, PeerId(peer)), end + 34
 
 
 def _bearer_key(seed: bytes, swarm: SwarmId) -> Ed25519PrivateKey:

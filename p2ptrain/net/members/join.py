@@ -1,4 +1,10 @@
-"""Obtaining a certificate from an issuer.
+"""Certificate renewal.
+
+POST /v1/renew    no body -> an encoded `Membership`, or 403 and a `Refusal`
+
+Renewal needs no invite, because mutual TLS has already proved the membership.
+
+Obtaining a certificate from an issuer.
 
 POST /v1/join     a 232-byte request -> an encoded `Welcome`, or 403 and a `Refusal`
 
@@ -9,8 +15,9 @@ import asyncio
 import ipaddress
 import itertools
 import socket
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
+from datetime import datetime
 from typing import Annotated
 
 import aiohttp
@@ -19,17 +26,19 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, parse_address, plain_host
-from p2ptrain.net.channel.server import JOIN_PATH, is_member, leaf_of
+from p2ptrain.net.channel.server import JOIN_PATH, is_member, leaf_of, peer_of
 from p2ptrain.net.channel.sockets import cancel_all, loop_time
 from p2ptrain.net.members.admission import JOIN_REQUEST_BYTES, Admission, JoinRefusedError, Refusal
-from p2ptrain.net.members.invite import Door, Invite
-from p2ptrain.net.reach.client import explain, open_session, read_limited
+from p2ptrain.net.members.invite import EntryPoint, Invite
+from p2ptrain.net.reach.client import Requester, ask, explain, open_session, read_limited
 from p2ptrain.net.reach.connector import PeerConnector, connect
 from p2ptrain.net.trust import tls
+from p2ptrain.net.trust.authority import renewal_due
 from p2ptrain.net.trust.certificates import (
     Clock,
     Membership,
     check_member,
+    decode_membership,
     host_name,
     manifest_is_signed,
     read_leaf,
@@ -38,14 +47,15 @@ from p2ptrain.net.trust.certificates import (
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import (
+    ConfigError,
     Offence,
     P2PTrainError,
     RefusedError,
     RemoteProtocolError,
     UnreachableError,
 )
-from p2ptrain.protocol.rate_limit import Buckets
-from p2ptrain.protocol.types import PeerId, Seconds, SwarmId
+from p2ptrain.protocol.rate_limit import Buckets, backoff
+from p2ptrain.protocol.types import PeerId, Seconds, SwarmId, short
 
 REQUEST_S: Seconds = 15.0
 """A request of 232 bytes takes one packet."""
@@ -83,7 +93,7 @@ class Welcome(Struct, frozen=True):
     ] = ()
 
 
-class Reception:
+class JoinServer:
     """Serves join requests.
 
     Args:
@@ -145,16 +155,16 @@ async def join(
     """
     refused: RefusedError | None = None
     failures = []
-    async with aclosing(_reachable_first(invite.doors, allow)) as turns:
-        async for issuer, doors in turns:
+    async with aclosing(_reachable_first(invite.entry_points, allow)) as turns:
+        async for issuer, entry_points in turns:
             try:
                 async with asyncio.timeout(JOIN_S):
-                    reply = await _ask(issuer, doors, invite.request(identity, issuer), allow)
+                    reply = await _ask(issuer, entry_points, invite.request(identity, issuer), allow)
                 return check_welcome(reply, invite.swarm, identity.peer, clock)
             except RefusedError as error:
                 refused = refused or error
             except (OSError, aiohttp.ClientError, P2PTrainError) as error:
-                where = ", ".join(f"{entry.host} port {entry.port}" for entry in doors)
+                where = ", ".join(f"{entry.host} port {entry.port}" for entry in entry_points)
                 failures.append(f"{where}: {explain(error)}")
     if refused is not None:
         raise refused
@@ -182,11 +192,11 @@ def check_welcome(reply: bytes, swarm: SwarmId, peer: PeerId, clock: Clock) -> W
 
 
 async def _reachable_first(
-    doors: Sequence[Door], allow: AddressFilter
-) -> AsyncGenerator[tuple[PeerId, list[Door]]]:
+    entry_points: Sequence[EntryPoint], allow: AddressFilter
+) -> AsyncGenerator[tuple[PeerId, list[EntryPoint]]]:
     """Yield issuers and their entry points in order, but silent ones last: each can cost `JOIN_S`."""
-    issuers: dict[PeerId, list[Door]] = {}
-    for entry in doors:
+    issuers: dict[PeerId, list[EntryPoint]] = {}
+    for entry in entry_points:
         issuers.setdefault(entry.peer, []).append(entry)
     probes = {issuer: asyncio.create_task(_is_reachable(those, allow)) for issuer, those in issuers.items()}
     try:
@@ -203,7 +213,7 @@ async def _reachable_first(
             probe.cancel()
 
 
-async def _is_reachable(doors: Sequence[Door], allow: AddressFilter) -> bool:
+async def _is_reachable(entry_points: Sequence[EntryPoint], allow: AddressFilter) -> bool:
     """Return whether any entry point accepts a TCP connection within `PROBE_S`."""
 
     async def probe(address: Address) -> None:
@@ -212,7 +222,7 @@ async def _is_reachable(doors: Sequence[Door], allow: AddressFilter) -> bool:
     probes: list[asyncio.Task[None]] = []
     try:
         async with asyncio.timeout(PROBE_S):
-            found = await asyncio.gather(*(_resolve(entry) for entry in doors))
+            found = await asyncio.gather(*(_resolve(entry) for entry in entry_points))
             addresses = [one for one in map(parse_address, itertools.chain(*found)) if allow(one)]
             probes += [asyncio.create_task(probe(one)) for one in addresses[: limits.ADDRESSES_MAX]]
             for done in asyncio.as_completed(probes):
@@ -238,9 +248,9 @@ async def _read_request(request: web.Request) -> bytes:
     return data
 
 
-async def _ask(issuer: PeerId, doors: list[Door], request: bytes, allow: AddressFilter) -> bytes:
+async def _ask(issuer: PeerId, entry_points: list[EntryPoint], request: bytes, allow: AddressFilter) -> bytes:
     book = AddressBook(allow)
-    found = await asyncio.gather(*(_resolve(entry) for entry in doors))
+    found = await asyncio.gather(*(_resolve(entry) for entry in entry_points))
     if not book.learn(issuer, itertools.chain(*found)):
         raise UnreachableError("no address that can be dialled")
     async with (
@@ -264,7 +274,7 @@ def _refusal(word: bytes) -> RefusedError:
         )
 
 
-async def _resolve(entry: Door) -> list[str]:
+async def _resolve(entry: EntryPoint) -> list[str]:
     """Resolve an entry point. Only invites may contain host names, and only the joiner looks them up."""
     try:
         async with asyncio.timeout(LOOKUP_S):
@@ -282,3 +292,135 @@ def _network(remote: str | None) -> str:
     ip = ipaddress.ip_address(plain_host(remote))
     prefix = 24 if ip.version == 4 else 64
     return str(ipaddress.ip_network((ip, prefix), strict=False))
+
+
+RENEW_PATH = "/v1/renew"
+MEMBERSHIP_BYTES_MAX = 16 * 1024
+"""Three certificates of 0.5 KiB each (measured), with room to spare."""
+
+RENEWALS_PER_S = 1 / 60
+RENEWALS_BURST = 4
+"""A member needs one renewal in twenty days, plus retries for lost replies (guess)."""
+
+RENEWAL_CHECK_S: Seconds = 3600.0
+"""Computers sleep, so a timer of several days could fire days late (guess)."""
+
+RETRY_FIRST_S: Seconds = 30.0
+RETRY_MAX_S: Seconds = 3600.0
+"""Ten days remain after the first failure, so hourly retries are enough (guess)."""
+
+
+class RenewalServer:
+    """Serves renewal requests. `admission` is None while this node is not an issuer."""
+
+    def __init__(self, admission: Admission | None) -> None:
+        self.admission = admission
+        self._rates = Buckets(RENEWALS_PER_S, RENEWALS_BURST, limits.PEERS_MAX)
+
+    def routes(self) -> list[web.RouteDef]:
+        return [web.post(RENEW_PATH, self.reply)]
+
+    async def reply(self, request: web.Request) -> web.StreamResponse:
+        if self.admission is None:
+            raise web.HTTPNotFound
+        try:
+            if not self._rates.take(peer_of(request), loop_time()):
+                raise JoinRefusedError(Refusal.BUSY)
+            membership = self.admission.renew(read_leaf(leaf_of(request)))
+        except JoinRefusedError as error:
+            return web.Response(status=403, text=error.refusal)
+        return web.Response(body=membership.encode())
+
+
+async def ask_for_renewal(requester: Requester, issuer: PeerId) -> Membership:
+    """Request a new certificate from one issuer. The caller verifies it.
+
+    Raises:
+        RefusedError: the issuer refused.
+        UnreachableError: it did not reply.
+        RemoteProtocolError: its reply is malformed.
+    """
+    status, body = await ask(requester, "POST", issuer, RENEW_PATH, bytes_max=MEMBERSHIP_BYTES_MAX)
+    if status == 200:
+        try:
+            return decode_membership(body)
+        except ConfigError:
+            raise RemoteProtocolError(Offence.MALFORMED, "its reply cannot be read") from None
+    if status == 403:
+        raise RefusedError(f"it refused: {_refusal_reason(body)}")
+    raise RefusedError("it does not renew certificates")
+
+
+class Renewer:
+    """Renews `membership` when a third of its life is left, backing off after failures.
+
+    Args:
+        issuers: returns the peers to ask, the most promising first.
+        ask: asks one of them; raises P2PTrainError.
+        keep: stores a new membership and starts presenting it.
+        tell: shows the user a message.
+    """
+
+    def __init__(
+        self,
+        membership: Membership,
+        issuers: Callable[[], Iterable[PeerId]],
+        ask: Callable[[PeerId], Awaitable[Membership]],
+        keep: Callable[[Membership], None],
+        tell: Callable[[str], None],
+        clock: Clock = wall_clock,
+    ) -> None:
+        self.membership = membership
+        self._issuers = issuers
+        self._ask = ask
+        self._keep = keep
+        self._tell = tell
+        self._clock = clock
+        self._failures = 0
+
+    async def step(self) -> Seconds:
+        """Renew if due, and return the delay until the next check."""
+        now = self._clock()
+        due = renewal_due(self.membership.leaf)
+        if now < due:
+            return min(RENEWAL_CHECK_S, max(1.0, (due - now).total_seconds()))
+        failures = []
+        for issuer in self._issuers():
+            try:
+                fresh = await self._ask(issuer)
+                self._check(fresh)
+            except P2PTrainError as error:
+                failures.append(f"{short(issuer)}: {error.message}")
+                continue
+            self._keep(fresh)
+            self.membership = fresh
+            self._failures = 0
+            self._tell(f"the certificate was renewed: it is valid until {fresh.member.expires:%Y-%m-%d}")
+            return RENEWAL_CHECK_S
+        self._failures += 1
+        self._tell(_failure_message(self.membership.member.expires, now, failures))
+        return backoff(self._failures - 1, RETRY_FIRST_S, RETRY_MAX_S)
+
+    def _check(self, fresh: Membership) -> None:
+        """Raise RemoteProtocolError unless swarm, peer and slot are unchanged and it expires later."""
+        old = self.membership.member
+        new = check_member(self.membership.root, fresh.chain, self._clock())
+        if fresh.root != self.membership.root or (new.peer, new.slot) != (old.peer, old.slot):
+            raise RemoteProtocolError(Offence.FOREIGN, "its certificate is for another peer")
+        if new.expires <= old.expires:
+            raise RemoteProtocolError(Offence.FOREIGN, "its certificate would not last longer")
+
+
+def _failure_message(expires: datetime, now: datetime, failures: list[str]) -> str:
+    why = "; ".join(failures) or "no issuer is known to be online"
+    if now >= expires:
+        return f"the certificate expired on {expires:%Y-%m-%d}: join again with an invite ({why})"
+    return f"the certificate expires on {expires:%Y-%m-%d %H:%M} UTC and could not be renewed yet ({why})"
+
+
+def _refusal_reason(body: bytes) -> str:
+    """Return a known refusal reason. A peer's own text is never shown."""
+    try:
+        return Refusal(body.decode()).value
+    except ValueError:
+        return "for a reason that this version does not know"

@@ -92,7 +92,7 @@ def code_of(transcript: bytes) -> str:
     return f"{number // 1000:03d} {number % 1000:03d}"
 
 
-async def knock(
+async def request_to_join(
     here: PeerId,
     addresses: Iterable[Address],
     swarm: SwarmId,
@@ -171,7 +171,7 @@ ADDRESSES_MAX = 1024
 TICKET_BYTES = 16
 
 
-class Visitor(Struct):
+class Applicant(Struct):
     """A pending join request. `code` is empty until its identity is proved. Times are in loop time."""
 
     peer: PeerId
@@ -184,7 +184,7 @@ class Visitor(Struct):
     admitted: bool = False
 
 
-class Visitors:
+class JoinRequestServer:
     """Serves join requests without an invite.
 
     Args:
@@ -199,13 +199,13 @@ class Visitors:
         here: PeerId,
         welcome: Callable[[PeerId], Welcome],
         is_open: Callable[[], bool],
-        asked: Callable[[Visitor], None],
+        asked: Callable[[Applicant], None],
     ) -> None:
         self._here = here
         self._welcome = welcome
         self._is_open = is_open
         self._asked = asked
-        self._applicants: dict[bytes, Visitor] = {}
+        self._applicants: dict[bytes, Applicant] = {}
         self._all = TokenBucket(HELLOS_PER_S, APPLICANTS_MAX)
         self._each = Buckets(HELLOS_PER_ADDRESS_S, HELLOS_BURST, ADDRESSES_MAX)
 
@@ -213,14 +213,14 @@ class Visitors:
         return [web.post(JOIN_REQUEST_PATH, self.reply)]
 
     @property
-    def waiting(self) -> list[Visitor]:
+    def waiting(self) -> list[Applicant]:
         """The applicants awaiting approval, oldest first."""
         self._forget(loop_time())
         return [
             applicant for applicant in self._applicants.values() if applicant.code and not applicant.admitted
         ]
 
-    def admit(self, code: str) -> Visitor | None:
+    def admit(self, code: str) -> Applicant | None:
         """Approve and return the applicant with this code, if any. It finds out at its next poll."""
         matches = [
             applicant
@@ -252,7 +252,7 @@ class Visitors:
             raise web.HTTPTooManyRequests
         challenge = JoinChallenge(os.urandom(TICKET_BYTES), os.urandom(NONCE_BYTES))
         peer = PeerId(hello.peer)
-        self._applicants[challenge.ticket] = Visitor(
+        self._applicants[challenge.ticket] = Applicant(
             peer, hello.commitment, challenge.nonce, address, now, now
         )
         return web.Response(body=msgspec.msgpack.encode(challenge))

@@ -151,7 +151,7 @@ def is_newer(root_key: bytes, raw: bytes, than: bytes) -> bool:
     return (read_state(root_key, raw).version, raw) > (read_state(root_key, than).version, than)
 
 
-class StateKeeper:
+class SwarmStateStore:
     """Holds the newest known state and its signed bytes, `raw`. An update calls `save`, then `changed`."""
 
     def __init__(
@@ -220,10 +220,10 @@ class GossipTransport(Requester, Protocol):
         """Return whether a peer had the same state when it connected."""
 
 
-class Spreading:
+class StateGossip:
     """Spreads the swarm state. Set `line` to the transport first. `offended` reports protocol violations."""
 
-    def __init__(self, keeper: StateKeeper, offended: Callable[[PeerId, Offence, str], None]) -> None:
+    def __init__(self, keeper: SwarmStateStore, offended: Callable[[PeerId, Offence, str], None]) -> None:
         self.line: GossipTransport
         self._keeper = keeper
         self._offended = offended

@@ -66,7 +66,7 @@ STATUS_BYTES_MAX = 256
 """Limits for request, reply and status line, with room for future fields."""
 
 
-class Outcome(StrEnum):
+class DialBackOutcome(StrEnum):
     """The result of a dial-back. The values are part of the wire format."""
 
     REACHED = "reached"
@@ -115,7 +115,7 @@ class DialBackReply(Struct, frozen=True, array_like=True):
     clock_ms: Annotated[int, Meta(ge=0, le=1 << 53)] = 0
 
 
-class Seen(NamedTuple):
+class DialBackResult(NamedTuple):
     """The result of asking one member. Only REACHED and `via` are proven; the rest is its claim.
 
     Attributes:
@@ -125,13 +125,13 @@ class Seen(NamedTuple):
     """
 
     peer: PeerId
-    outcome: Outcome
+    outcome: DialBackOutcome
     address: Address | None = None
     via: str = ""
     offset_s: Seconds | None = None
 
 
-def agreed(seen: Iterable[Seen]) -> tuple[Address, ...]:
+def agreed(seen: Iterable[DialBackResult]) -> tuple[Address, ...]:
     """Return the addresses that two members reported, or that are the only report for their IP version."""
     named = [one.address for one in seen if one.address is not None]
     families = [":" in address.host for address in named]
@@ -144,9 +144,9 @@ def agreed(seen: Iterable[Seen]) -> tuple[Address, ...]:
     )
 
 
-def proven(seen: Collection[Seen]) -> tuple[Address, ...]:
+def proven(seen: Collection[DialBackResult]) -> tuple[Address, ...]:
     """Return the agreed addresses at which a member got through."""
-    reached = [one.address for one in seen if one.outcome is Outcome.REACHED]
+    reached = [one.address for one in seen if one.outcome is DialBackOutcome.REACHED]
     return tuple(address for address in agreed(seen) if address in reached)
 
 
@@ -194,11 +194,11 @@ class DialBack:
         address = Address(seen.host, message.port) if seen else None
         now = loop_time()
         if address is None:
-            outcome = Outcome.UNSEEN
+            outcome = DialBackOutcome.UNSEEN
         elif not self._allow(address):
-            outcome = Outcome.FORBIDDEN
+            outcome = DialBackOutcome.FORBIDDEN
         elif self._trying >= TRIES_AT_ONCE or not self._each.take(peer, now) or not self._all.take(now):
-            outcome = Outcome.BUSY
+            outcome = DialBackOutcome.BUSY
         else:
             self._trying += 1
             try:
@@ -208,15 +208,17 @@ class DialBack:
         report = DialBackReply(outcome, str(address or ""), round(1000 * self._clock().timestamp()))
         return web.Response(body=msgspec.msgpack.encode(report))
 
-    async def ask_some(self, requester: Requester, peers: Iterable[PeerId], port: int) -> list[Seen]:
+    async def ask_some(
+        self, requester: Requester, peers: Iterable[PeerId], port: int
+    ) -> list[DialBackResult]:
         """Ask the first `ASKED_MAX` peers concurrently."""
         asked = list(dict.fromkeys(peers))[:ASKED_MAX]
         return list(await asyncio.gather(*(self.ask(requester, peer, port) for peer in asked)))
 
-    async def ask(self, requester: Requester, peer: PeerId, port: int) -> Seen:
+    async def ask(self, requester: Requester, peer: PeerId, port: int) -> DialBackResult:
         """Ask one member to dial this node at `port`: the listening port, or the one mapped to it."""
         if len(self._awaited) >= PENDING_MAX:
-            return Seen(peer, Outcome.BUSY)
+            return DialBackResult(peer, DialBackOutcome.BUSY)
         token, awaited = secrets.token_bytes(TOKEN_BYTES), _Awaited(peer)
         self._awaited[token] = awaited
         try:
@@ -231,9 +233,9 @@ class DialBack:
             report = DialBackReply("")
         finally:
             del self._awaited[token]
-        outcome = Outcome.REACHED if awaited.via else _claimed_outcome(report.outcome)
+        outcome = DialBackOutcome.REACHED if awaited.via else _claimed_outcome(report.outcome)
         offset_s = report.clock_ms / 1000 - self._clock().timestamp() if report.clock_ms else None
-        return Seen(peer, outcome, address_or_none(report.address), awaited.via, offset_s)
+        return DialBackResult(peer, outcome, address_or_none(report.address), awaited.via, offset_s)
 
     async def _serve_token(self, request: web.Request) -> web.StreamResponse:
         """Accept a token, but only from the expected peer and over a direct connection."""
@@ -255,34 +257,36 @@ async def reach(
     token: bytes,
     context: PeerContext,
     opened: Callable[[socket.socket], None] = lambda _: None,
-) -> Outcome:
+) -> DialBackOutcome:
     """Dial a peer at one address and deliver a token, within `TRY_S`."""
     sock = socket.socket(family_of(address.host))
     sock.setblocking(False)
     opened(sock)
-    step = Outcome.SILENT
+    step = DialBackOutcome.SILENT
     try:
         async with asyncio.timeout(TRY_S):
             await asyncio.get_running_loop().sock_connect(sock, (address.host, address.port))
-            step = Outcome.NOT_TLS
+            step = DialBackOutcome.NOT_TLS
             reader, writer = await asyncio.open_connection(
                 sock=sock, ssl=context, server_hostname=host_name(peer), limit=STATUS_BYTES_MAX
             )
-            step = Outcome.TURNED_AWAY
+            step = DialBackOutcome.TURNED_AWAY
             try:
                 writer.write(_request(peer, token))
                 status = await reader.readline()
             finally:
                 writer.transport.abort()
-            return Outcome.REACHED if status.split(b" ")[1:2] == [b"204"] else step
+            return DialBackOutcome.REACHED if status.split(b" ")[1:2] == [b"204"] else step
     except TimeoutError:
         return step
     except ssl.SSLCertVerificationError:
-        return Outcome.STRANGER
+        return DialBackOutcome.STRANGER
     except (OSError, ValueError) as error:
-        if step is not Outcome.SILENT:
+        if step is not DialBackOutcome.SILENT:
             return step
-        return Outcome.REFUSED if isinstance(error, ConnectionRefusedError) else Outcome.NO_ROUTE
+        return (
+            DialBackOutcome.REFUSED if isinstance(error, ConnectionRefusedError) else DialBackOutcome.NO_ROUTE
+        )
     finally:
         if sock.fileno() != -1:
             cut(sock)
@@ -294,10 +298,10 @@ def _request(peer: PeerId, token: bytes) -> bytes:
     return f"{head}Content-Length: {len(token)}\r\n\r\n".encode() + token
 
 
-def _claimed_outcome(text: str) -> Outcome:
+def _claimed_outcome(text: str) -> DialBackOutcome:
     """Parse a member's claimed outcome. A claim of success without the token does not count."""
     try:
-        outcome = Outcome(text)
+        outcome = DialBackOutcome(text)
     except ValueError:
-        return Outcome.NO_ANSWER
-    return Outcome.NO_ANSWER if outcome is Outcome.REACHED else outcome
+        return DialBackOutcome.NO_ANSWER
+    return DialBackOutcome.NO_ANSWER if outcome is DialBackOutcome.REACHED else outcome

@@ -1,4 +1,11 @@
-"""TCP hole punching: two peers behind NATs dial each other from their listening ports.
+"""A node learns its external address by asking members from its listening port.
+
+GET /v1/where -> [address, second port]
+
+It asks at two addresses to detect a symmetric NAT, which uses a different port for each destination and so
+defeats hole punching (measured).
+
+TCP hole punching: two peers behind NATs dial each other from their listening ports.
 
 Each side's first packet opens its own router for the other's. The routers must use one external port for all
 destinations and silently drop unexpected packets, which holds for 70 % of pairs (arXiv 2510.27500). This is
@@ -11,20 +18,38 @@ import contextlib
 import ipaddress
 import random
 import socket
-from collections.abc import Awaitable, Callable, Iterable
+import struct
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager
 from functools import partial
+from typing import Annotated, Literal, NamedTuple
+
+import aiohttp
+import msgspec
+from aiohttp import web
+from msgspec import Meta, Struct
 
 from p2ptrain.net.addresses import (
     Address,
+    AddressBook,
     AddressFilter,
     ConnectionPath,
     NoRouteError,
     OpenSocket,
     RouteError,
+    address_or_none,
     family_of,
+    plain_host,
 )
-from p2ptrain.net.channel.sockets import CAN_SHARE, close_on_error, wait_for_event
-from p2ptrain.net.reach.connector import connect, race
+from p2ptrain.net.channel.server import throttle
+from p2ptrain.net.channel.sockets import CAN_SHARE, close_on_error, extra, loop_time, wait_for_event
+from p2ptrain.net.reach.client import ask, open_session
+from p2ptrain.net.reach.connector import PeerConnector, connect, race
+from p2ptrain.net.trust.certificates import host_name
+from p2ptrain.net.trust.tls import PeerContext
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import RemoteProtocolError, UnreachableError
+from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
 
 PUNCH_S: Seconds = 3.0
@@ -129,3 +154,174 @@ class RelayUpgrader:
         async with asyncio.TaskGroup() as tries:
             for peer in list(self._relayed()):
                 tries.create_task(attempt(peer))
+
+
+WHERE_PATH = "/v1/where"
+WHERE_BYTES_MAX = 128
+
+OBSERVERS_MAX = 3
+"""Members to ask, allowing for one to be offline."""
+
+REQUESTS_PER_S = 0.1
+REQUESTS_BURST = 8
+"""Per peer: two requests at the start and at each address change (guess)."""
+
+
+CACHE_S: Seconds = 600.0
+"""Cache lifetime. A NAT keeps its type, and network changes are detected separately (guess)."""
+
+CACHE_FAILURE_S: Seconds = 20.0
+"""Cache lifetime if no member replied."""
+
+
+class WhereReply(Struct, frozen=True, array_like=True):
+    """A request's source `address` (empty if relayed), and a `second` port to ask at (0 if none)."""
+
+    address: Annotated[str, Meta(max_length=limits.ADDRESS_CHARS_MAX)]
+    second: Annotated[int, Meta(ge=0, le=65535)] = 0
+
+
+class ObservedAddress(NamedTuple):
+    """This node's external address according to its peers: a hint, never proof.
+
+    Attributes:
+        outer: None if no member replied.
+        symmetric: whether each destination sees a different port; None with fewer than two replies.
+    """
+
+    outer: Address | None = None
+    symmetric: bool | None = None
+
+
+class AddressReflector:
+    """Reports members' source addresses. `ports` returns the listening ports, the main one first."""
+
+    def __init__(self, ports: Callable[[], Collection[int]]) -> None:
+        self._ports = ports
+        self._rates = Buckets(REQUESTS_PER_S, REQUESTS_BURST, limits.PEERS_MAX)
+
+    def routes(self) -> list[web.RouteDef]:
+        return [web.get(WHERE_PATH, self._serve, allow_head=False)]
+
+    async def _serve(self, request: web.Request) -> web.StreamResponse:
+        throttle(self._rates, request)
+        name, own = extra(request, "peername"), extra(request, "sockname")
+        address, (_, *more) = "", self._ports()
+        # The other end of a connection that this node opened may be a relay.
+        if isinstance(name, tuple) and isinstance(own, tuple) and own[1] in self._ports():
+            address = str(Address(plain_host(name[0]), name[1]))
+        return web.Response(body=msgspec.msgpack.encode(WhereReply(address, more[0] if more else 0)))
+
+
+class _FromPort:
+    """A route from the listening port to one address."""
+
+    name: Literal["direct"] = "direct"
+
+    def __init__(self, here: Address, there: Address) -> None:
+        self._here, self._there = here, there
+
+    async def open(self, peer: PeerId) -> OpenSocket:
+        sock = bound(self._here, self._there)
+        # Close with a reset, so that the next request need not wait a minute for TIME_WAIT.
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        return OpenSocket(await connect(self._there, sock), ConnectionPath("direct", self._there))
+
+
+class AddressObserver:
+    """Asks members for this node's external address and caches the result.
+
+    Args:
+        opened: called with every socket.
+        here: returns the listening address.
+        peers: returns the diallable members, best first.
+    """
+
+    def __init__(
+        self,
+        book: AddressBook,
+        context: PeerContext,
+        opened: Callable[[socket.socket, ConnectionPath], None],
+        here: Callable[[], Address],
+        peers: Callable[[], Iterable[PeerId]],
+    ) -> None:
+        self._book = book
+        self._context = context
+        self._opened = opened
+        self._here = here
+        self._peers = peers
+        self._seen = ObservedAddress()
+        self._until: Seconds = float("-inf")
+        self._lock = asyncio.Lock()
+
+    def forget(self) -> None:
+        """Clear the cache after a change of network."""
+        self._until = float("-inf")
+
+    async def observed(self) -> tuple[Address, ...]:
+        """Return the external address, unless it is unknown or the NAT is symmetric."""
+        async with self._lock:
+            while (now := loop_time()) >= self._until:
+                self._until = now
+                self._seen = await self.look()
+                if self._until == now:  # otherwise the network changed meanwhile
+                    self._until += CACHE_S if self._seen.outer else CACHE_FAILURE_S
+        outer, symmetric = self._seen
+        return (outer,) if outer and not symmetric else ()
+
+    async def look(self) -> ObservedAddress:
+        """Ask up to `OBSERVERS_MAX` members over IPv4. IPv6 has no NAT."""
+        here = self._here()
+        observers = [
+            (peer, address)
+            for peer in dict.fromkeys(self._peers())
+            for address in self._book.addresses_of(peer)[:1]
+            if ":" not in address.host
+        ][:OBSERVERS_MAX]
+        replies = await asyncio.gather(*(self._ask(here, *observer) for observer in observers))
+        seen = [reply for reply in replies if reply and reply.address]
+        if len(seen) == 1 and seen[0].second:
+            peer, address = observers[replies.index(seen[0])]
+            second = Address(address.host, seen[0].second)
+            if self._book.allow(second) and (reply := await self._ask(here, peer, second)):
+                seen.append(reply)
+        named = [where for one in seen if (where := address_or_none(one.address))]
+        if not named:
+            return ObservedAddress()
+        return ObservedAddress(named[0], len(set(named)) > 1 if len(named) > 1 else None)
+
+    async def _ask(self, here: Address, peer: PeerId, there: Address) -> WhereReply | None:
+        connector = PeerConnector(
+            AddressBook(self._book.allow),
+            self._context,
+            fallbacks=[_FromPort(here, there)],
+            opened=self._opened,
+        )
+        async with open_session(connector) as session:
+            with contextlib.suppress(
+                UnreachableError, RemoteProtocolError, msgspec.DecodeError, UnicodeDecodeError
+            ):
+                reply = await ask(
+                    _SessionRequester(session), "GET", peer, WHERE_PATH, bytes_max=WHERE_BYTES_MAX
+                )
+                if reply.status == 200:
+                    return msgspec.msgpack.decode(reply.body, type=WhereReply)
+        return None
+
+
+class _SessionRequester:
+    """A `Requester` on a dedicated session."""
+
+    def __init__(self, session: aiohttp.ClientSession) -> None:
+        self._session = session
+
+    def request(
+        self,
+        method: str,
+        peer: PeerId,
+        path: str,
+        headers: Mapping[str, str] | None = None,
+        data: bytes | None = None,
+    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        url = f"https://{host_name(peer)}{path}"
+        return self._session.request(method, url, headers=headers, data=data, allow_redirects=False)

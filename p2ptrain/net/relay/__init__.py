@@ -16,7 +16,7 @@ from p2ptrain.net.channel.sockets import Background
 from p2ptrain.net.reach.client import PeerClient
 from p2ptrain.net.relay.client import Callee, Caller, Observed, Punch, PunchRoute, RelayRoute, ReverseRoute
 from p2ptrain.net.relay.reservation import RelaysChanged, Reservations
-from p2ptrain.net.relay.server import Relay, RelayBounds
+from p2ptrain.net.relay.server import Relay, RelayLimits
 from p2ptrain.net.relay.tunnel import Tunnels
 from p2ptrain.protocol.types import PeerId
 
@@ -46,7 +46,7 @@ class Rendezvous:
         adopt: Callable[[socket.socket, ConnectionPath], None],
         punch: Punch,
         observed: Observed,
-        bounds: RelayBounds | None,
+        bounds: RelayLimits | None,
         rng: Random,
     ) -> None:
         self._me = me

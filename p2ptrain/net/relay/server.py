@@ -115,7 +115,7 @@ CALLS_BURST = 12
 DAY_S: Seconds = 86_400.0
 
 
-class RelayBounds(Struct, frozen=True):
+class RelayLimits(Struct, frozen=True):
     """Limits for all relayed sessions together. 0 is unlimited."""
 
     bytes_per_s: float = 0.0
@@ -143,7 +143,7 @@ class Relay:
         self,
         arrivals: Arrivals,
         refused: Callable[[PeerId], bool],
-        bounds: RelayBounds,
+        bounds: RelayLimits,
         opened: Callable[[socket.socket], None],
     ) -> None:
         self.carried_bytes = 0
@@ -242,7 +242,7 @@ class Relay:
             len(pairs) >= SESSIONS_MAX
             or any(sum(peer in pair for pair in pairs) >= SESSIONS_PER_PEER_MAX for peer in (caller, callee))
             or pairs.count({caller, callee}) >= SESSIONS_PER_PAIR_MAX
-            or self.cap.is_shut
+            or self.cap.is_blocked
             or not self._quota.is_left(loop_time())
         ):
             raise web.HTTPServiceUnavailable

@@ -44,7 +44,7 @@ CLOSE_S: Seconds = 1.0
 CARRIER = ipaddress.ip_network("100.64.0.0/10")
 """The address range of carrier NAT (RFC 6598)."""
 
-BEHIND_ANOTHER_HINT = (
+DOUBLE_NAT_HINT = (
     "ask the provider for a public address, or put the outer router in bridge mode; "
     "until then peers reach this node through members"
 )
@@ -219,7 +219,7 @@ class PortMapper:
                     return await self._open(gateway, protocol, wanted)
                 except _DoubleNatError as error:
                     words = f"the router {gateway.host} opens ports, but {error}"
-                    return PortState(None, words, BEHIND_ANOTHER_HINT)
+                    return PortState(None, words, DOUBLE_NAT_HINT)
                 except MappingError as error:
                     failures[protocol] = f"{protocol.name}: {error}"
         finally:

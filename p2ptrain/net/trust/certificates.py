@@ -92,7 +92,7 @@ class MemberCertificate(Struct, frozen=True):
     issuer: PeerId | None = None
 
 
-class Chain(Struct, frozen=True, array_like=True):
+class CertificateChain(Struct, frozen=True, array_like=True):
     """A member's certificates (DER), as carried in contacts."""
 
     leaf: bytes
@@ -109,7 +109,7 @@ class Membership(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def chain(self) -> bytes:
         """The encoded `CertificateChain`, at most `limits.CERTIFICATE_BYTES_MAX` bytes."""
-        return msgspec.msgpack.encode(Chain(self.leaf, self.issuer))
+        return msgspec.msgpack.encode(CertificateChain(self.leaf, self.issuer))
 
     @property
     def member(self) -> MemberCertificate:
@@ -173,7 +173,7 @@ def check_member(root: bytes, chain: bytes, now: datetime) -> MemberCertificate:
     if len(chain) > limits.CERTIFICATE_BYTES_MAX:
         raise _foreign(f"{len(chain)} bytes of certificates")
     try:
-        carried = msgspec.msgpack.decode(chain, type=Chain)
+        carried = msgspec.msgpack.decode(chain, type=CertificateChain)
         for certificate in _verify_chain(root, carried.issuer, carried.leaf):
             _check_validity(certificate, now)
     except (msgspec.DecodeError, *_UNREADABLE):
@@ -185,7 +185,7 @@ def check_member(root: bytes, chain: bytes, now: datetime) -> MemberCertificate:
 def read_chain(chain: bytes) -> MemberCertificate:
     """Return the leaf of an encoded chain without verifying it. Raises RemoteProtocolError if malformed."""
     try:
-        return read_leaf(msgspec.msgpack.decode(chain, type=Chain).leaf)
+        return read_leaf(msgspec.msgpack.decode(chain, type=CertificateChain).leaf)
     except msgspec.DecodeError:
         raise _foreign("the certificates cannot be read") from None
 

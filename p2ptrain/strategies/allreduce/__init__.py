@@ -26,7 +26,15 @@ from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.types import OWN, PeerId, Ref, Seconds, Slot, short
 from p2ptrain.strategies.allreduce.config import USUAL_STEPS, Config
 from p2ptrain.strategies.allreduce.coordinator import RingCoordinator
-from p2ptrain.strategies.allreduce.messages import AVOIDS_MAX, COUNT_BITS, Call, Outcome, Ready, Ring, Shown
+from p2ptrain.strategies.allreduce.messages import (
+    AVOIDS_MAX,
+    COUNT_BITS,
+    Call,
+    Ready,
+    Ring,
+    RingOutcome,
+    ShownWeights,
+)
 from p2ptrain.strategy import progress
 from p2ptrain.strategy.base import RESULT_CHOSEN, BaseStrategy
 from p2ptrain.strategy.bookkeeping import copy_to, offer_of
@@ -145,7 +153,7 @@ class Strategy(BaseStrategy[Phase]):
             case inputs.TimerFired(key="ask") if self._phase is Phase.GATHER:
                 return self._ask(ctx)
             case inputs.Published() if self._phase is Phase.GATHER and event.tag == self._show_tag:
-                return self._contribute(ctx, Shown(event.blob, event.size_bytes))
+                return self._contribute(ctx, ShownWeights(event.blob, event.size_bytes))
             case inputs.LearnFailed() if self._phase is Phase.GATHER and event.tag == self._show_tag:
                 return self._contribute(ctx, None)
             case inputs.Reduced() if ring and event.tag == ring.name:
@@ -196,7 +204,7 @@ class Strategy(BaseStrategy[Phase]):
         self._advance("steps of the round done")
         return self._contribute(ctx, None)
 
-    def _contribute(self, ctx: Context, shown: Shown | None) -> list[Effect]:
+    def _contribute(self, ctx: Context, shown: ShownWeights | None) -> list[Effect]:
         """Announce a new contribution. After a bad ring, show it to all members of that ring."""
         self._ready = replace(self._ready, number=self._ready.number + 1, shown=shown)
         self._waits_since = self._election.heard = ctx.now
@@ -262,11 +270,11 @@ class Strategy(BaseStrategy[Phase]):
         own, mean = event.losses
         fields = {"peers": len(ring.members), "before": own, "loss": mean}
         if not mean <= max(self._limit(own, event), self._limit(self._lowest, event)):
-            return [Note("refused", fields), *self._retry(ctx, Outcome.REFUSED, None)]
+            return [Note("refused", fields), *self._retry(ctx, RingOutcome.REFUSED, None)]
         self._lowest = min(self._lowest, mean)
         self._catch_up.may_join = False
         self._useless, self._mean_turn = 0, ring.turn
-        self._ready = replace(self._ready, outcome=Outcome.WELL, silent=None)
+        self._ready = replace(self._ready, outcome=RingOutcome.WELL, silent=None)
         note = Note("averaged", fields)
         ctx.pacing.on_merged(ctx.now, 2 * F32_BYTES * ctx.pacing.gauges.numbers * (1 - 1 / len(ring.members)))
         return [
@@ -287,9 +295,9 @@ class Strategy(BaseStrategy[Phase]):
     def _on_failed(self, ctx: Context, reason: str, silent: PeerId | None) -> list[Effect]:
         note = Note("ring_failed", {"reason": reason, "silent": short(silent) if silent else ""})
         check = self._own.look("own") if silent is None else []
-        return [note, *check, *self._retry(ctx, Outcome.FAILED, silent)]
+        return [note, *check, *self._retry(ctx, RingOutcome.FAILED, silent)]
 
-    def _retry(self, ctx: Context, outcome: Outcome, silent: PeerId | None) -> list[Effect]:
+    def _retry(self, ctx: Context, outcome: RingOutcome, silent: PeerId | None) -> list[Effect]:
         """Request another ring from the same weights. If the culprit is unknown, publish them first."""
         number = self._ready.number + 1
         self._ready = replace(self._ready, number=number, outcome=outcome, silent=silent, shown=None)

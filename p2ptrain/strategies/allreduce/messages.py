@@ -20,7 +20,7 @@ COUNT_BITS = 20
 RingName = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
 
 
-class Outcome(IntEnum):
+class RingOutcome(IntEnum):
     """The outcome of a member's last ring."""
 
     WELL = 0
@@ -29,7 +29,7 @@ class Outcome(IntEnum):
     """The ring completed, but its mean was worse than the member's weights."""
 
 
-class Shown(Struct, frozen=True, array_like=True):
+class ShownWeights(Struct, frozen=True, array_like=True):
     """A contribution published for inspection."""
 
     blob: BlobName
@@ -51,18 +51,18 @@ class Ready(Message, frozen=True):
     term: Natural
     number: Natural
     turn: Natural
-    outcome: Outcome = Outcome.WELL
+    outcome: RingOutcome = RingOutcome.WELL
     silent: PeerName | None = None
-    shown: Shown | None = None
+    shown: ShownWeights | None = None
     avoids: Annotated[tuple[PeerName, ...], Meta(max_length=AVOIDS_MAX)] = ()
 
 
-class Place(Struct, frozen=True, array_like=True):
+class RingMember(Struct, frozen=True, array_like=True):
     """A ring member and its contribution."""
 
     peer: PeerName
     number: Natural
-    shown: Shown | None = None
+    shown: ShownWeights | None = None
 
 
 class Ring(Message, frozen=True):
@@ -78,14 +78,14 @@ class Ring(Message, frozen=True):
     term: Natural
     turn: Natural
     name: RingName
-    members: Annotated[tuple[Place, ...], Meta(min_length=1, max_length=RING_MAX)]
+    members: Annotated[tuple[RingMember, ...], Meta(min_length=1, max_length=RING_MAX)]
     steps: Natural = 0
 
     @property
     def group(self) -> tuple[PeerId, ...]:
         return tuple(PeerId(place.peer) for place in self.members)
 
-    def member(self, peer: PeerId) -> Place | None:
+    def member(self, peer: PeerId) -> RingMember | None:
         return next((member for member in self.members if member.peer == peer), None)
 
 

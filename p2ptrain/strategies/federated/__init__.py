@@ -37,9 +37,8 @@ from p2ptrain.protocol.types import BlobId, PeerId, short
 from p2ptrain.strategies.federated.client import ClientJob, FederatedClient, Phase
 from p2ptrain.strategies.federated.config import USUAL_STEPS, Config
 from p2ptrain.strategies.federated.coordinator import CoordinatorState, FederatedCoordinator
-from p2ptrain.strategies.federated.messages import Known, Task, Update
+from p2ptrain.strategies.federated.messages import Columns, Known, Task, Update
 from p2ptrain.strategies.federated.vertical import VerticalStrategy
-from p2ptrain.strategies.federated.vertical.messages import Columns
 from p2ptrain.strategy import contract
 from p2ptrain.strategy.bookkeeping import offer_of, offered
 from p2ptrain.strategy.catch_up import NewestWeights
@@ -48,7 +47,7 @@ from p2ptrain.strategy.download_queue import DownloadQueue
 from p2ptrain.strategy.layer_blocks import ranges_of
 from p2ptrain.strategy.leader_election import LeaderElection
 from p2ptrain.strategy.outer_step import OuterStep, untrained
-from p2ptrain.strategy.robust_mixing import Mixing
+from p2ptrain.strategy.robust_mixing import RobustMixing
 
 __all__ = ["MESSAGES", "PHASES", "Config", "Phase", "Strategy"]
 
@@ -76,7 +75,7 @@ class Memory(Struct, frozen=True):
     term: int
     round: int
     weights: Offer | None
-    mixing: Mixing
+    mixing: RobustMixing
 
 
 class Strategy:

@@ -30,7 +30,7 @@ from p2ptrain.strategy import outer_step
 from p2ptrain.strategy.bookkeeping import Tags, copy_to
 from p2ptrain.strategy.contract import Context, Event
 from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.outer_step import Feedback
+from p2ptrain.strategy.outer_step import ErrorFeedback
 from p2ptrain.strategy.pacing import STEPS_MAX
 from p2ptrain.strategy.progress import Progress
 
@@ -125,7 +125,7 @@ class FederatedClient:
     def __init__(self, config: Config, downloads: DownloadQueue[object]) -> None:
         self._config, self._downloads = config, downloads
         self.round_steps = config.round_steps
-        self._feedback = Feedback("way-residual")
+        self._feedback = ErrorFeedback("way-residual")
         self.alike = True
         self.body: Ranges = ()
         self.statistics: Ranges = ()
@@ -336,7 +336,9 @@ class FederatedClient:
             return []
         self._advance("steps taken")
         self._train_loss = event.loss if abs(event.loss) <= limits.ABSOLUTE_NUMBER_MAX else 0.0
-        delta = outer_step.between(self._tag("way"), DELTA, self._start, OWN, self.statistics, self.body)
+        delta = outer_step.compute_delta(
+            self._tag("way"), DELTA, self._start, OWN, self.statistics, self.body
+        )
         return [*delta, Evaluate(self._tag("local"), (OWN,), examples_max=self._config.examples)]
 
     def _on_stopped(self, ctx: Context) -> list[Effect]:

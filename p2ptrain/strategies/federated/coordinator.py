@@ -14,17 +14,16 @@ from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Note, Publish, 
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Seconds
-from p2ptrain.strategies.federated.aggregator import MEAN, SPEEDS, Aggregator, Contribution
+from p2ptrain.strategies.federated.aggregator import MEAN, SPEEDS, Aggregator, Contribution, PartitionMerge
 from p2ptrain.strategies.federated.config import USUAL_STEPS, Config
 from p2ptrain.strategies.federated.messages import Known, Task, Update
 from p2ptrain.strategies.federated.participants import Participants, RoundTracker
-from p2ptrain.strategies.federated.partitions import PartitionMerge
 from p2ptrain.strategy.bookkeeping import Tags, offer_of
 from p2ptrain.strategy.catch_up import NewestWeights
 from p2ptrain.strategy.contract import Context, fetch_s
-from p2ptrain.strategy.download_queue import DownloadQueue, Wanted
+from p2ptrain.strategy.download_queue import DownloadQueue, QueuedDownload
 from p2ptrain.strategy.leader_election import within_reach
-from p2ptrain.strategy.outer_step import Feedback, OuterStep
+from p2ptrain.strategy.outer_step import ErrorFeedback, OuterStep
 from p2ptrain.strategy.progress import Progress
 
 RECORD_EXAMPLES = 1000
@@ -85,7 +84,7 @@ class FederatedCoordinator:
         misses_max = MISSES_BUFFERED_MAX if config.is_buffered else MISSES_MAX
         self._round = RoundTracker(config.quorum, misses_max, uneven=config.epochs > 0)
         self.aggregator = Aggregator(config.examples, speeds=config.has_control)
-        self._own, self._feedback = own, Feedback("global-residual")
+        self._own, self._feedback = own, ErrorFeedback("global-residual")
         self.state = CoordinatorState.NO
         self.is_fit = True
         self.awaited: list[PeerId] = []
@@ -267,13 +266,13 @@ class FederatedCoordinator:
         self._train_losses.append(update.train_loss)
         return self._downloads.add(ctx, peer, Offer(update.blob, update.size_bytes, update.loss), part)
 
-    def on_fetched(self, ctx: Context, download: Wanted[object]) -> list[Effect]:
+    def on_fetched(self, ctx: Context, download: QueuedDownload[object]) -> list[Effect]:
         blob = download.offer.blob
         if isinstance(download.what, Contribution):
             return [*self.aggregator.add_delta(download.what, blob), *self.try_close(ctx)]
         return self._compare(ctx, download.what) if isinstance(download.what, Known) else []
 
-    def on_lost(self, ctx: Context, download: Wanted[object]) -> list[Effect]:
+    def on_lost(self, ctx: Context, download: QueuedDownload[object]) -> list[Effect]:
         """Handle a download that failed despite retries."""
         if isinstance(download.what, Contribution):
             self.aggregator.lose(download.offer.blob)

@@ -29,21 +29,21 @@ from p2ptrain.strategies.gossip.exchange import (
     Answer,
     Busy,
     Exchange,
+    ExchangeTimer,
     Meeting,
     RequestKind,
     Swap,
     announce_swap,
 )
 from p2ptrain.strategies.gossip.push_sum import Give, PushSum, Took, announce_push
-from p2ptrain.strategies.gossip.state import ExchangeTimer
 from p2ptrain.strategy import progress
 from p2ptrain.strategy.bookkeeping import offer_of
 from p2ptrain.strategy.catch_up import AHEAD_ROUNDS, CatchUp
 from p2ptrain.strategy.contract import Context, Event, Told
 from p2ptrain.strategy.finalisation import awaits_stragglers, settle_s
-from p2ptrain.strategy.pairing import Circle, Draws, Turns
+from p2ptrain.strategy.pairing import OneWaySchedule, PairSchedule, RandomSchedule
 from p2ptrain.strategy.progress import Progress
-from p2ptrain.strategy.robust_mixing import Mixing
+from p2ptrain.strategy.robust_mixing import RobustMixing
 from p2ptrain.swarm import report_gossip
 
 FAILURES_MAX = 3
@@ -70,7 +70,7 @@ class Memory(Struct, frozen=True):
     """State that survives a restart."""
 
     keep: Offer | None
-    mixing: Mixing
+    mixing: RobustMixing
     mass: float = 1.0
     older: float = 0.0
     lr_scale: float = 1.0
@@ -84,7 +84,7 @@ class Strategy:
         self._config = config
         self._phase = Phase.RUN
         self._own = Progress()
-        self._turns = Turns()
+        self._turns = PairSchedule()
         self._is_push_sum = config.mode == "push_sum"
         self._exchange = Exchange(
             config.ask_again_s, config.timeout_s, announce_push if self._is_push_sum else announce_swap
@@ -105,9 +105,9 @@ class Strategy:
         self._timing = ExchangeTimer() if self._config.is_paced and manifest.formation == "static" else None
         self._catch_up.may_join = ready.step == 0
         if self._config.partners == "random":
-            self._turns = Draws(ctx.rng)
+            self._turns = RandomSchedule(ctx.rng)
         elif self._is_push_sum:
-            self._turns = Circle()
+            self._turns = OneWaySchedule()
         if ready.memory:
             memory = msgspec.msgpack.decode(ready.memory, type=Memory)
             self._own.restore(ctx, memory.keep, memory.lr_scale)

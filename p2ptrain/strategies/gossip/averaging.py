@@ -14,7 +14,7 @@ from p2ptrain.protocol.types import OWN, Ranges, Ref, Slot, peer_text
 from p2ptrain.strategies.gossip.exchange import Meeting
 from p2ptrain.strategy.bookkeeping import copy_to
 from p2ptrain.strategy.outer_step import Terms, heavy_ball
-from p2ptrain.strategy.robust_mixing import Mixing, is_harmless
+from p2ptrain.strategy.robust_mixing import RobustMixing, is_harmless
 
 RATIO_MAX = 9.0
 """Keeps a partner's share between 0.1 and 0.9 (guess)."""
@@ -155,7 +155,7 @@ class Averaging:
     """
 
     def __init__(self, slow: SlowWeights, age: Staleness, fragments: int, turns: int) -> None:
-        self.mixing = Mixing()
+        self.mixing = RobustMixing()
         self.age = age
         self._recent: deque[float] = deque(maxlen=RECENT)
         self._slow, self._fragments, self._turns = slow, fragments, turns

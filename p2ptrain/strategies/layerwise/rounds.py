@@ -20,7 +20,7 @@ from p2ptrain.strategy.catch_up import RoundWeights
 from p2ptrain.strategy.contract import Context, Event
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
 from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.layer_blocks import JOINT, Block, Joining, Part, Verdict, balanced
+from p2ptrain.strategy.layer_blocks import JOINT, Block, BlockMerge, BlockUpdate, MergeVerdict, balanced
 
 TURNS, NEVER = 4, 2**31
 """The default rounds between rotations, with partitioned data (guess) and without."""
@@ -202,9 +202,9 @@ class BlockRounds:
         self._config, self._tag, self._layers, self._scheduler = config, tag, layers, scheduler
         self._begun = 0
         self._merge = self._join()
-        self._downloads: DownloadQueue[Part] = DownloadQueue()
-        self._spare: list[Part] = []
-        self._awaits: list[Part] = []
+        self._downloads: DownloadQueue[BlockUpdate] = DownloadQueue()
+        self._spare: list[BlockUpdate] = []
+        self._awaits: list[BlockUpdate] = []
 
     def begin(self, ctx: Context, left: dict[PeerId, int], ended: Iterable[PeerId] = ()) -> list[Effect]:
         """Assign work to the peers with steps `left`, and send the weights to those that have `ended`."""
@@ -232,7 +232,7 @@ class BlockRounds:
         """Send a peer the weights without an assignment."""
         self.orders.append(BlockOrder(peer, self.newest, (0, 0), 0))
 
-    def take(self, ctx: Context, part: Part, seconds: float) -> list[Effect]:
+    def take(self, ctx: Context, part: BlockUpdate, seconds: float) -> list[Effect]:
         """Handle a block that was trained from the current weights in `seconds`."""
         if self.stage is not RoundStage.WORK or self._scheduler.has(part.author):
             return []
@@ -273,8 +273,8 @@ class BlockRounds:
     def _name(self) -> str:
         return f"{self._tag}:{self._begun}"
 
-    def _join(self) -> Joining:
-        return Joining(
+    def _join(self) -> BlockMerge:
+        return BlockMerge(
             self._name,
             self._layers,
             self.newest.offer,
@@ -283,7 +283,7 @@ class BlockRounds:
             tolerance=self._config.tolerance,
         )
 
-    def _use_backup(self, ctx: Context, lost: Part) -> list[Effect]:
+    def _use_backup(self, ctx: Context, lost: BlockUpdate) -> list[Effect]:
         """Replace an unavailable block with a backup of the same layers."""
         for part in self._spare:
             if part.block == lost.block:
@@ -317,7 +317,7 @@ class BlockRounds:
         verdict = self._merge.verdict
         return effects if verdict is None else [*effects, *self._conclude(ctx, verdict)]
 
-    def _conclude(self, ctx: Context, verdict: Verdict) -> list[Effect]:
+    def _conclude(self, ctx: Context, verdict: MergeVerdict) -> list[Effect]:
         fields = {
             "round": self.newest.number,
             "parts": len(self._merge.parts),

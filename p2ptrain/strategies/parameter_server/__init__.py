@@ -11,19 +11,24 @@ Source: Li 2014, adapted to untrusted servers.
 """
 
 from enum import StrEnum
-from typing import Any
+from typing import Annotated, Any, Literal
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect, Note, Send, SetTimer
-from p2ptrain.protocol.messages import Message, Offer
+from p2ptrain.protocol.messages import Message, Natural, Offer
 from p2ptrain.protocol.types import OWN, PeerId, Ranges, short
-from p2ptrain.strategies.parameter_server.config import USUAL_STEPS, Config
-from p2ptrain.strategies.parameter_server.messages import Grad, Params, Piece, Servers, Silent
-from p2ptrain.strategies.parameter_server.server import TIMER, Rule, ServerDownload, Serving, ShardRequest
+from p2ptrain.strategies.parameter_server.messages import SHARDS_MAX, Grad, Params, Servers, ShardBlob, Silent
+from p2ptrain.strategies.parameter_server.server import (
+    TIMER,
+    ServerDownload,
+    ServerSettings,
+    ShardRequest,
+    ShardServer,
+)
 from p2ptrain.strategies.parameter_server.shard_assignment import ShardAssignment
 from p2ptrain.strategies.parameter_server.worker import (
     BASE,
@@ -34,13 +39,54 @@ from p2ptrain.strategies.parameter_server.worker import (
     shard_ranges,
 )
 from p2ptrain.strategy import progress
-from p2ptrain.strategy.base import RESULT_CHOSEN, BaseStrategy
+from p2ptrain.strategy.base import (
+    RESULT_CHOSEN,
+    BaseStrategy,
+    NonNegative,
+    Positive,
+    PositiveInt,
+    PositiveShare,
+)
 from p2ptrain.strategy.bookkeeping import copy_to, offer_of
 from p2ptrain.strategy.contract import Context, Event, Learned, Told, fetch_s
 from p2ptrain.strategy.download_queue import DownloadQueue
 from p2ptrain.strategy.finalisation import Stragglers, settle_s
-from p2ptrain.strategy.robust_mixing import Mixing
+from p2ptrain.strategy.robust_mixing import RobustMixing
 from p2ptrain.swarm import report_gossip
+
+USUAL_STEPS = 50
+
+
+class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Settings shared by the whole swarm. Defaults were measured on small models unless noted.
+
+    mode: `sync`: workers wait for each other's deltas; `async`: no worker waits.
+    shards: parts of the weights, each with one server; in a small swarm a peer serves several.
+    round_steps: optimiser steps per delta; 1 makes each delta a gradient; 0 lets the first shard's server
+        choose from the cost of a round, with a minimum of 50.
+    quorum: the share of workers that is enough for a version; later deltas are discarded (sync).
+    staleness: deltas more than this many versions old are discarded; 0 means twice the workers (async).
+    momentum: the servers' heavy-ball momentum; 0 because it breaks under delay (measured).
+    examples: validation examples for evaluating deltas and new weights; 64 are enough.
+    report_s: the time between evaluations of the local loss, at least 200 times their duration (guess).
+    settle_s: a finished peer waits this long for a straggler's next report, or a quarter of its running
+        time (guess).
+    scale_lr: take longer steps as more members join; false leaves the task's optimiser unchanged.
+    tolerance: as in `restart`.
+    """
+
+    mode: Literal["sync", "async"] = "sync"
+    shards: Annotated[int, Meta(ge=1, le=SHARDS_MAX)] = SHARDS_MAX
+    round_steps: Natural = 0
+    quorum: PositiveShare = 0.8
+    staleness: Natural = 0
+    momentum: Annotated[float, Meta(ge=0.0, lt=1.0)] = 0.0
+    examples: PositiveInt = 64
+    report_s: Positive = 2.0
+    settle_s: NonNegative = 20.0
+    tolerance: NonNegative = 0.10
+    scale_lr: bool = True
+
 
 POLL_S = 0.5
 
@@ -71,7 +117,7 @@ class Memory(Struct, frozen=True):
     """State that survives a restart."""
 
     own: bytes
-    changes: Mixing
+    changes: RobustMixing
 
 
 class Strategy(BaseStrategy[Phase]):
@@ -97,8 +143,10 @@ class Strategy(BaseStrategy[Phase]):
         self._worker = ShardWorker(
             self._waits, ranges, trained, examples, may_take_s, downloads, self._send_request, self._on_pulled
         )
-        rule = Rule(self._waits, config.quorum, config.staleness, config.momentum, examples, trained)
-        self._server = Serving(rule, downloads, self._workers, self._send_reply, may_take_s)
+        rule = ServerSettings(
+            self._waits, config.quorum, config.staleness, config.momentum, examples, trained
+        )
+        self._server = ShardServer(rule, downloads, self._workers, self._send_reply, may_take_s)
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         ranges = shard_ranges(ready.numbers or ready.parameters, self._config.shards)
@@ -306,7 +354,7 @@ class Strategy(BaseStrategy[Phase]):
         final = self._phase is Phase.LAST and server is not None and ctx.is_partner(server)
         if server is None or not (self._assignment.is_served(ctx, shard) or final):
             return []
-        pieces, samples = (Piece.of(change.base), Piece.of(change.offer)), int(change.weight)
+        pieces, samples = (ShardBlob.of(change.base), ShardBlob.of(change.offer)), int(change.weight)
         return [
             Send(server, Grad(*self._assignment.state, shard, change.turn, change.version, *pieces, samples))
         ]
@@ -319,7 +367,7 @@ class Strategy(BaseStrategy[Phase]):
             self._named_steps = self._named_steps if shard else steps
             return self._worker.reply(ctx, change.turn, shard, ShardReply(ctx.me, version, offer))
         ctx.pacing.budget.add(offer.size_bytes)
-        state, piece = self._assignment.state, Piece(offer.blob, offer.size_bytes)
+        state, piece = self._assignment.state, ShardBlob(offer.blob, offer.size_bytes)
         return [Send(change.sender, Params(*state, shard, change.turn, version, piece, steps))]
 
     def _weight(self, samples: float) -> float:

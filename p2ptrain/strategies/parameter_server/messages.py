@@ -12,14 +12,14 @@ SHARDS_MAX = 4
 Shard = Annotated[int, Meta(ge=0, lt=SHARDS_MAX)]
 
 
-class Piece(Struct, frozen=True, array_like=True):
+class ShardBlob(Struct, frozen=True, array_like=True):
     """A shard's values, to be downloaded from the sender."""
 
     blob: BlobName
     size_bytes: BlobBytes
 
     @classmethod
-    def of(cls, offer: Offer | None) -> "Piece | None":
+    def of(cls, offer: Offer | None) -> "ShardBlob | None":
         return cls(offer.blob, offer.size_bytes) if offer is not None else None
 
 
@@ -52,8 +52,8 @@ class Grad(Message, frozen=True):
     shard: Shard
     turn: Natural
     version: Natural
-    known: Piece | None = None
-    change: Piece | None = None
+    known: ShardBlob | None = None
+    change: ShardBlob | None = None
     samples: Natural = 0
 
 
@@ -69,7 +69,7 @@ class Params(Message, frozen=True):
     shard: Shard
     turn: Natural
     version: Natural
-    numbers: Piece
+    numbers: ShardBlob
     steps: Natural = 0
 
 

@@ -18,8 +18,8 @@ from p2ptrain.strategy.bookkeeping import Tags, copy_to, offer_of
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
 from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.outer_step import Outer, OuterStep, from_here, untrained
-from p2ptrain.strategy.robust_mixing import WORSE_MAX, Mixing
+from p2ptrain.strategy.outer_step import Outer, OuterStep, rebase_delta, untrained
+from p2ptrain.strategy.robust_mixing import WORSE_MAX, RobustMixing
 
 SERVED = Slot(Ref("served"))
 TRIALS = Slot(Ref("trial-a")), Slot(Ref("trial-b"))
@@ -124,7 +124,7 @@ SendReply = Callable[[Context, int, ShardRequest, int, Offer], list[Effect]]
 """Replies to a worker, given the shard, its request, the version and the blob."""
 
 
-class Rule(Struct, frozen=True):
+class ServerSettings(Struct, frozen=True):
     """The server's part of `Config`. The first `trained` values are parameters, the rest statistics."""
 
     sync: bool
@@ -135,7 +135,7 @@ class Rule(Struct, frozen=True):
     trained: int
 
 
-class Serving:
+class ShardServer:
     """Serves this node's shards.
 
     Args:
@@ -148,13 +148,13 @@ class Serving:
 
     def __init__(
         self,
-        rule: Rule,
+        rule: ServerSettings,
         downloads: DownloadQueue[Any],
         workers: Callable[[Context], int],
         send_reply: SendReply,
         fetch_s: Seconds,
     ) -> None:
-        self.mixing = Mixing()
+        self.mixing = RobustMixing()
         self.codec: str | None = None
         self._outer = OuterStep(Outer.MOMENTUM, None, rule.momentum)
         self.shards: dict[int, ServedShard] = {}
@@ -345,7 +345,9 @@ class Serving:
         offer, late = change.offer, served.version - change.version
         if offer is None or late < 0 or (self._rule.sync and late):
             return self._reply(ctx, incoming.shard, served, change)
-        delta, received = from_here("serve", offer.blob, SERVED, untrained(served.ranges, self._rule.trained))
+        delta, received = rebase_delta(
+            "serve", offer.blob, SERVED, untrained(served.ranges, self._rule.trained)
+        )
         if self._rule.sync:
             served.heard[change.sender] = None
             before = ((1.0, SUM),) if served.weight else ()

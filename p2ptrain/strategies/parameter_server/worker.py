@@ -19,7 +19,7 @@ from p2ptrain.strategy.bookkeeping import Tags, copy_to, even_ranges, offer_of
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
 from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.outer_step import Feedback, between, untrained
+from p2ptrain.strategy.outer_step import ErrorFeedback, compute_delta, untrained
 from p2ptrain.strategy.progress import Progress
 from p2ptrain.strategy.robust_mixing import WORSE_MAX
 
@@ -133,7 +133,7 @@ class ShardWorker:
         self._suspicion: dict[PeerId, float] = {}
         self._times = AdaptiveDeadline(TIMEOUT_S[0], LONGEST_S, first_s=max(TIMEOUT_S[1], fetch_s))
         self.round_s: Seconds = 0.0
-        self._feedback = Feedback("change-residual")
+        self._feedback = ErrorFeedback("change-residual")
         self.has_resumed = False
 
     @property
@@ -165,7 +165,7 @@ class ShardWorker:
         if not math.isfinite(event.losses[0]):
             return self._recover(ctx, pull, own)
         self._diverged = 0
-        delta = between(self._tag("change"), WHOLE, BASE, self._mine, self._statistics)
+        delta = compute_delta(self._tag("change"), WHOLE, BASE, self._mine, self._statistics)
         return [*delta, *self._write(ctx, 0)]
 
     def _write(self, ctx: Context, shard: int) -> list[Effect]:

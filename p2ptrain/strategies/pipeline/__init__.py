@@ -36,6 +36,7 @@ from p2ptrain.strategies.pipeline.coordinator import (
     BAD,
     DEADLINE_S,
     NEW,
+    CoordinatorLink,
     Elsewhere,
     PipelineCoordinator,
     Ready,
@@ -43,7 +44,6 @@ from p2ptrain.strategies.pipeline.coordinator import (
     StageJob,
     is_within,
 )
-from p2ptrain.strategies.pipeline.leader import CoordinatorLink
 from p2ptrain.strategies.pipeline.stage_assignment import pace_of
 from p2ptrain.strategy import progress
 from p2ptrain.strategy.base import RESULT_CHOSEN, BaseStrategy

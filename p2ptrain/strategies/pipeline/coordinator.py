@@ -5,6 +5,7 @@ published as the start of the next round. One message describes a whole round, s
 """
 
 import math
+from collections.abc import Callable
 from hashlib import sha256
 from typing import Annotated
 
@@ -18,13 +19,14 @@ from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, Lea
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, Offer, PeerName
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Seconds
 from p2ptrain.strategies.pipeline.config import Config
-from p2ptrain.strategies.pipeline.stage_assignment import IdlePeer, Line, assign_stages
+from p2ptrain.strategies.pipeline.stage_assignment import IdlePeer, Pipeline, assign_stages
 from p2ptrain.strategy.bookkeeping import offer_of, offered
 from p2ptrain.strategy.catch_up import ROUND_MAX
 from p2ptrain.strategy.contract import Context, Event
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
 from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.layer_blocks import JOINT, Block, Joining, Part
+from p2ptrain.strategy.layer_blocks import JOINT, Block, BlockMerge, BlockUpdate
+from p2ptrain.strategy.leader_election import LeaderElection, within_reach
 
 BROKEN = (3.0, 1.0)
 """A loss limit as (factor, offset) of the best local loss. Weights above it are a lie (measured)."""
@@ -73,7 +75,7 @@ class Round(Message, frozen=True):
     round: Natural
     base: BlobName
     size_bytes: BlobBytes
-    lines: Annotated[tuple[Line, ...], Meta(max_length=PIPELINES_MAX)] = ()
+    lines: Annotated[tuple[Pipeline, ...], Meta(max_length=PIPELINES_MAX)] = ()
 
     def part(self, peer: PeerId) -> StageJob | None:
         for pipeline in self.lines:
@@ -136,8 +138,8 @@ class PipelineCoordinator:
         self._base: Offer | None = None
         self._asked: Offer | None = None
         self._lost: dict[BlobId, None] = {}
-        self._merge: Joining | None = None
-        self._downloads: DownloadQueue[Part] = DownloadQueue()
+        self._merge: BlockMerge | None = None
+        self._downloads: DownloadQueue[BlockUpdate] = DownloadQueue()
         self._writing = False
         self._loss = math.inf
         self._deadline = AdaptiveDeadline(*DEADLINE_S)
@@ -176,7 +178,7 @@ class PipelineCoordinator:
         offer = offered(ready.piece, ready.piece_bytes, ready.loss)
         if not taken or offer is None or ready.base != plan.base or block[1] > len(self._layers):
             return []
-        return self._downloads.add(ctx, sender, offer, Part(sender, block, offer, taken))
+        return self._downloads.add(ctx, sender, offer, BlockUpdate(sender, block, offer, taken))
 
     # -- a round -----------------------------------------------------------------------------------
 
@@ -273,7 +275,7 @@ class PipelineCoordinator:
         effects: list[Effect] = [Send(peer, plan) for peer in ctx.trusted_partners()]
         if not plan.lines:
             return effects
-        self._merge = Joining(
+        self._merge = BlockMerge(
             f"lead:{plan.term}:{plan.round}",
             self._layers,
             self._base,
@@ -321,7 +323,7 @@ class PipelineCoordinator:
         self._delay(ctx)
         return []
 
-    def _conclude(self, ctx: Context, merge: Joining) -> list[Effect]:
+    def _conclude(self, ctx: Context, merge: BlockMerge) -> list[Effect]:
         """Publish the merged weights for the next round, or keep the old ones if the merge was rejected."""
         verdict, plan = merge.verdict, self.plan
         if verdict is None and not merge.is_lost:
@@ -335,3 +337,132 @@ class PipelineCoordinator:
         fields = {"round": number, "parts": len(merge.parts), "loss": verdict.loss}
         charged = [effect for false in verdict.false for effect in ctx.blame(*false)]
         return [*charged, Note("joined", fields), Publish(JOINED, JOINT)]
+
+
+TIMEOUT_S = 15.0
+"""The coordinator's timeout. It covers 15 requests, of which half may be lost (guess)."""
+
+
+class CoordinatorLink:
+    """Connects a member to the coordinator, whether that is a peer or this node.
+
+    Args:
+        make: creates a coordinator from the time and the term.
+
+    Attributes:
+        plan: the newest known round.
+        coordinator: set while this node coordinates.
+        can_write: whether this node can publish weights, which coordinating requires.
+        answered: whether the coordinator has been heard since this member became idle.
+    """
+
+    def __init__(self, make: Callable[[Seconds, int], PipelineCoordinator]) -> None:
+        self.plan: Round | None = None
+        self.coordinator: PipelineCoordinator | None = None
+        self.can_write = True
+        self.answered = False
+        self._make = make
+        self._election = LeaderElection()
+
+    @property
+    def holder(self) -> PeerId | None:
+        return self._election.holder
+
+    @property
+    def _round(self) -> int:
+        return self.plan.round if self.plan is not None else 0
+
+    def is_responsive(self, now: Seconds, for_s: Seconds) -> bool:
+        """Return whether the coordinator has replied within the last `for_s`."""
+        return self.answered and now - self._election.heard < for_s
+
+    def reset_timeout(self, now: Seconds) -> None:
+        self._election.reset_timeout(now)
+        self.answered = False
+
+    def resign(self) -> None:
+        """Stop coordinating while the node is paused."""
+        self.coordinator = None
+
+    # -- outgoing ----------------------------------------------------------------------------------
+
+    def watch(self, ctx: Context, ready: Ready) -> list[Effect]:
+        """Run the election, and start or stop coordinating."""
+        if not self._election.watch(ctx, TIMEOUT_S, lambda peer: peer != ctx.me or self.can_write):
+            self.coordinator = None
+        elif self.coordinator is None:
+            self.coordinator = self._make(ctx.now, self._election.term)
+            is_good = self.plan is not None and self.plan.base == ready.base  # already checked and adopted
+            plan = self.plan if is_good else None
+            effects = self.coordinator.resume(ctx, plan) if plan is not None else self._ask(ctx, ready)
+            return [*effects, *self._sync(self.coordinator.hear(ctx, ctx.me, ready))]
+        return []
+
+    def _ask(self, ctx: Context, ready: Ready) -> list[Effect]:
+        """Report to all partners, so that any that know a later term redirect this node."""
+        return [Send(peer, replace(ready, term=self._election.term)) for peer in ctx.trusted_partners()]
+
+    def report(self, ctx: Context, ready: Ready) -> list[Effect]:
+        """Report to the coordinator as idle."""
+        if self.coordinator is not None:
+            return self._sync(self.coordinator.hear(ctx, ctx.me, ready))
+        return self._election.send(ctx, replace(ready, term=self._election.term))
+
+    def refuse(self, ctx: Context, now: float, best: float, kept: Offer | None) -> list[Effect]:
+        """Abandon a coordinator that sent bad weights. If it is this node, roll back to `kept`."""
+        if self.coordinator is not None:
+            self.coordinator.roll_back(ctx, kept)
+            return []
+        self._election.heard = -math.inf
+        holder = self._election.holder
+        if holder is None or is_within(now, best, BROKEN):
+            return []
+        detail = f"announced weights with loss {now:.4g}; the best local loss is {best:.4g}"
+        return ctx.blame(holder, detail, now)
+
+    # -- incoming ----------------------------------------------------------------------------------
+
+    def handle(self, ctx: Context, event: Event) -> list[Effect]:
+        return [] if self.coordinator is None else self._sync(self.coordinator.handle(ctx, event))
+
+    def go_on(self, ctx: Context) -> list[Effect]:
+        return [] if self.coordinator is None else self._sync(self.coordinator.go_on(ctx))
+
+    def on_round(self, ctx: Context, sender: PeerId, plan: Round) -> None:
+        if not self._election.accept(ctx, sender, plan.term):
+            return
+        plan = replace(plan, round=within_reach(plan.round, self._round))
+        self.coordinator, self.answered = None, True
+        if self.plan is None or (plan.term, plan.round) > (self.plan.term, self.plan.round):
+            self.plan = plan
+
+    def on_ready(self, ctx: Context, sender: PeerId, ready: Ready, own: Ready) -> list[Effect]:
+        """Handle a member that addresses this node as the coordinator."""
+        if not ctx.trusts(sender) or self._election.holder is None:
+            return []
+        ready = replace(ready, round=within_reach(ready.round, self._round))
+        if self._election.nominate_self(ctx, ready.term):
+            self.coordinator = None
+        effects = self.watch(ctx, own)
+        if self.coordinator is not None:
+            return [*effects, *self._sync(self.coordinator.hear(ctx, sender, ready))]
+        holder = self._election.holder
+        if holder == sender or ready.term >= self._election.term:
+            return effects
+        return [*effects, Send(sender, Elsewhere(self._election.term, holder))]
+
+    def on_elsewhere(self, ctx: Context, sender: PeerId, elsewhere: Elsewhere) -> bool:
+        """Follow a redirect, and return whether the coordinator changed."""
+        is_news = ctx.trusts(sender) and elsewhere.term > self._election.term
+        if not (is_news and self._election.redirect(ctx, elsewhere.holder, elsewhere.term)):
+            return False
+        self.coordinator = None
+        return True
+
+    def _sync(self, effects: list[Effect]) -> list[Effect]:
+        """Pick up the local coordinator's new plan or its resignation."""
+        if self.coordinator is not None:
+            self.plan = self.coordinator.plan or self.plan
+            if self.coordinator.cannot_write:
+                self.coordinator, self.can_write = None, False
+        return effects

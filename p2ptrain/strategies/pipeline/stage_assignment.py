@@ -39,7 +39,7 @@ class IdlePeer(Struct, frozen=True):
     pace: Seconds = 0.0
 
 
-class Place(Struct, frozen=True, array_like=True):
+class PipelineMember(Struct, frozen=True, array_like=True):
     """A peer and its half-open range of layers."""
 
     peer: PeerName
@@ -47,16 +47,16 @@ class Place(Struct, frozen=True, array_like=True):
     last: Natural
 
 
-class Line(Struct, frozen=True, array_like=True):
+class Pipeline(Struct, frozen=True, array_like=True):
     """The stages in order, and the steps that they take together."""
 
     steps: Annotated[int, Meta(ge=1, le=2**53)]
-    places: Annotated[tuple[Place, ...], Meta(min_length=1, max_length=STAGES_MAX)]
+    places: Annotated[tuple[PipelineMember, ...], Meta(min_length=1, max_length=STAGES_MAX)]
 
 
 def assign_stages(
     workers: Sequence[IdlePeer], costs: Sequence[float], stages: int, steps: int, turn: int
-) -> list[Line]:
+) -> list[Pipeline]:
     """Arrange peers into pipelines.
 
     Args:
@@ -80,8 +80,8 @@ def assign_stages(
         share = 1.0 if time <= 2**PACE_STEP * usual_time else max(usual_time / time, SHARE_MIN)
         share = share if all(worker.pace for worker in group) else SHARE_MIN
         most = min(worker.left for worker in group)
-        places = [Place(worker.peer, *end) for worker, end in zip(group, ends, strict=True)]
-        lines.append(Line(max(1, min(most, round(steps * share))), tuple(places)))
+        places = [PipelineMember(worker.peer, *end) for worker, end in zip(group, ends, strict=True)]
+        lines.append(Pipeline(max(1, min(most, round(steps * share))), tuple(places)))
     return lines
 
 

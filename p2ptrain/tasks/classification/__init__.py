@@ -14,7 +14,7 @@ from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks import models
 from p2ptrain.tasks.loaders import files
 from p2ptrain.tasks.loaders.images import decode
-from p2ptrain.trainer.data.folders import typed_path
+from p2ptrain.trainer.data.folders import parse_path
 from p2ptrain.trainer.losses import classification, smoothed
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
@@ -31,7 +31,7 @@ SHIFT_DIVISOR = 8
 """Augmentation shifts an image by up to an eighth of its side: 4 pixels of 32 (He 2015)."""
 
 IMAGENET_MEAN: tuple[float, ...] = (0.485, 0.456, 0.406)
-IMAGENET_DEVIATION: tuple[float, ...] = (0.229, 0.224, 0.225)
+IMAGENET_STD: tuple[float, ...] = (0.229, 0.224, 0.225)
 """The usual normalisation for photographs, for RGB values from 0 to 1."""
 
 WEIGHTS, WEIGHTS_FILE = "resnet20_cifar10", "resnet20-12fca82f.th"
@@ -39,7 +39,7 @@ WEIGHTS, WEIGHTS_FILE = "resnet20_cifar10", "resnet20-12fca82f.th"
 
 
 @dataclass(frozen=True, kw_only=True)
-class PictureConfig(Recipe):
+class ImageConfig(Recipe):
     """Settings shared by the image tasks.
 
     model: `cnn2`, `cnn3`, `mlp`, `resnet20`; with the extra `zoo` also `vgg16`, `vgg19`, `resnet50`,
@@ -54,7 +54,7 @@ class PictureConfig(Recipe):
 
 
 @dataclass(frozen=True, kw_only=True)
-class PhotoConfig(PictureConfig):
+class PhotoConfig(ImageConfig):
     """Settings of tasks with small photographs.
 
     examples: number of training examples to use; 0 uses all.
@@ -66,7 +66,7 @@ class PhotoConfig(PictureConfig):
 
 
 @dataclass(frozen=True)
-class Look:
+class ImageSpec:
     """The format of a data set's images.
 
     size: side length in pixels.
@@ -89,11 +89,11 @@ class Look:
         return len(self.mean)
 
 
-def picture_task(
+def image_task(
     name: str,
-    spec: Callable[[Any], Look],
+    spec: Callable[[Any], ImageSpec],
     data: Callable[[Any, str], "Dataset[Any]"],
-    config: type[PictureConfig],
+    config: type[ImageConfig],
 ) -> Task:
     """Build an image classification task.
 
@@ -109,7 +109,11 @@ def picture_task(
         return data(cfg, "test")
 
     def sample(net: nn.Module, cfg: Any, prompt: str) -> str:
-        return guess(net, spec(cfg), prompt) if prompt else show_one(net, spec(cfg), test_set(cfg))
+        return (
+            classify_file(net, spec(cfg), prompt)
+            if prompt
+            else classify_random_example(net, spec(cfg), test_set(cfg))
+        )
 
     return Task(
         name,
@@ -123,12 +127,12 @@ def picture_task(
     )
 
 
-def first(count: int, images: Tensor, labels: Tensor) -> TensorDataset:
+def first_examples(count: int, images: Tensor, labels: Tensor) -> TensorDataset:
     """Return the first `count` examples, or all if it is 0."""
     return TensorDataset(images[:count], labels[:count]) if count else TensorDataset(images, labels)
 
 
-def build(cfg: PictureConfig, spec: Look) -> nn.Module:
+def build(cfg: ImageConfig, spec: ImageSpec) -> nn.Module:
     wanted = {"width": cfg.width} if cfg.width > 0 else {}
     settings: dict[str, Any] = wanted | ({"dropout": cfg.dropout} if cfg.dropout >= 0 else {})
     known = models.settings_of(cfg.model)
@@ -140,11 +144,11 @@ def build(cfg: PictureConfig, spec: Look) -> nn.Module:
         **{name: value for name, value in settings.items() if name in known},
     )
     if isinstance(cfg, PhotoConfig) and cfg.pretrained:
-        begin(net, cfg.model)
+        load_pretrained(net, cfg.model)
     return net
 
 
-def begin(net: nn.Module, model: str) -> None:
+def load_pretrained(net: nn.Module, model: str) -> None:
     """Load the published ResNet-20 weights into all layers but the last.
 
     Raises:
@@ -161,12 +165,12 @@ def begin(net: nn.Module, model: str) -> None:
         )
     path = files.find(WEIGHTS) / WEIGHTS_FILE
     files.read(path, WEIGHTS)  # verifies the checksum
-    importing.fit(importing.read(path), reference)
+    importing.load_into(importing.read(path), reference)
     net.load_state_dict({name: published[name] for name in body}, strict=False)
 
 
 def prepare(
-    cfg: PictureConfig, spec: Look, batch: tuple[Tensor, Tensor], training: bool
+    cfg: ImageConfig, spec: ImageSpec, batch: tuple[Tensor, Tensor], training: bool
 ) -> tuple[Tensor, Tensor]:
     """Normalise a batch. In training, also augment images and smooth labels as configured.
 
@@ -175,14 +179,14 @@ def prepare(
     """
     images, labels = batch
     if training and cfg.augment:
-        images = moved(images, spec.size // SHIFT_DIVISOR)
-        images = mirrored(images) if spec.flips else images
+        images = random_shift(images, spec.size // SHIFT_DIVISOR)
+        images = random_flip(images) if spec.flips else images
     if training and cfg.label_smoothing:
         labels = smoothed(labels, spec.classes, cfg.label_smoothing)
     return normalised(images, spec), labels
 
 
-def normalised(images: Tensor, spec: Look) -> Tensor:
+def normalised(images: Tensor, spec: ImageSpec) -> Tensor:
     """Convert uint8 images to float32 with mean 0 and standard deviation 1."""
     values = images / spec.white
     if any(spec.mean):
@@ -192,7 +196,7 @@ def normalised(images: Tensor, spec: Look) -> Tensor:
     return values
 
 
-def moved(images: Tensor, pixels_max: int) -> Tensor:
+def random_shift(images: Tensor, pixels_max: int) -> Tensor:
     """Shift each image by up to `pixels_max` along both axes, padding with zeros."""
     count, _, height, width = images.shape
     padded = pad(images, (pixels_max, pixels_max, pixels_max, pixels_max))
@@ -201,13 +205,13 @@ def moved(images: Tensor, pixels_max: int) -> Tensor:
     return windows[torch.arange(count, device=images.device), :, down, right]
 
 
-def mirrored(images: Tensor) -> Tensor:
+def random_flip(images: Tensor) -> Tensor:
     """Flip each image horizontally with probability 0.5."""
     flip = torch.rand(len(images), device=images.device) < 0.5
     return torch.where(flip.view(-1, 1, 1, 1), images.flip(3), images)
 
 
-def see(path: str, size: int, channels: int, white: int = 255) -> Tensor:
+def load_image(path: str, size: int, channels: int, white: int = 255) -> Tensor:
     """Load, centre-crop and resize an image: uint8 of shape (channels, size, size), from 0 to `white`.
 
     Raises:
@@ -215,7 +219,7 @@ def see(path: str, size: int, channels: int, white: int = 255) -> Tensor:
     """
     if not path:
         raise ConfigError("no image was given", "give the path of an image file")
-    file = typed_path(path)
+    file = parse_path(path)
     content = files.read(file, bytes_max=FILE_BYTES_MAX)
     with files.reading(file):
         pixels = torch.from_numpy(decode(content, channels, size).copy())
@@ -227,7 +231,7 @@ def see(path: str, size: int, channels: int, white: int = 255) -> Tensor:
     return (scaled * (white / 255)).round().clamp(0, white).to(torch.uint8)
 
 
-def draw(image: Tensor) -> str:
+def ascii_art(image: Tensor) -> str:
     """Draw an image of shape (channels, height, width). A character covers two rows of pixels."""
     grey = image.float().mean(0, keepdim=True).unsqueeze(0).cpu()
     height, width = image.shape[-2:]
@@ -238,20 +242,20 @@ def draw(image: Tensor) -> str:
     return "\n".join("".join(SHADES[level] for level in row).rstrip() for row in levels.tolist())
 
 
-def guess(net: nn.Module, spec: Look, path: str) -> str:
-    image = see(path, spec.size, spec.channels, spec.white)
-    return answer(shares(net, spec, image.unsqueeze(0))[0], spec.names())
+def classify_file(net: nn.Module, spec: ImageSpec, path: str) -> str:
+    image = load_image(path, spec.size, spec.channels, spec.white)
+    return format_predictions(class_probabilities(net, spec, image.unsqueeze(0))[0], spec.names())
 
 
-def show_one(net: nn.Module, spec: Look, examples: "Dataset[Any]") -> str:
+def classify_random_example(net: nn.Module, spec: ImageSpec, examples: "Dataset[Any]") -> str:
     """Draw a random example, followed by the predictions and the true label."""
     image, label = examples[int(torch.randint(len(examples), ()))]  # type: ignore[arg-type]
-    predictions = answer(shares(net, spec, image.unsqueeze(0))[0], spec.names())
-    return f"{draw(image)}\n{predictions}\ntrue label: {_name(spec.names(), int(label))}"
+    predictions = format_predictions(class_probabilities(net, spec, image.unsqueeze(0))[0], spec.names())
+    return f"{ascii_art(image)}\n{predictions}\ntrue label: {_name(spec.names(), int(label))}"
 
 
 @torch.no_grad()
-def shares(net: nn.Module, spec: Look, images: Tensor) -> Tensor:
+def class_probabilities(net: nn.Module, spec: ImageSpec, images: Tensor) -> Tensor:
     """Return class probabilities: float32 of shape (examples, classes), on the CPU."""
     was_training = net.training
     net.eval()
@@ -260,7 +264,7 @@ def shares(net: nn.Module, spec: Look, images: Tensor) -> Tensor:
     return scores.float().softmax(1).cpu()
 
 
-def answer(probabilities: Tensor, names: Sequence[str]) -> str:
+def format_predictions(probabilities: Tensor, names: Sequence[str]) -> str:
     """List the most likely classes with their probabilities, one per line."""
     best = probabilities.topk(min(TOP_K, len(names)))
     lines = zip(best.values.tolist(), best.indices.tolist(), strict=True)

@@ -25,7 +25,7 @@ ENTRIES_MAX = 200_000
 BLOCK_BYTES = MIB
 NAME_CHARS_MAX = KIB
 
-DAMAGES = (
+ARCHIVE_ERRORS = (
     OSError,
     EOFError,
     ValueError,
@@ -38,7 +38,7 @@ DAMAGES = (
 )
 
 
-def into(folder: Path, archive: Path) -> Path:
+def unpack(folder: Path, archive: Path) -> Path:
     """Unpack an archive into `folder` atomically, and return the folder.
 
     A single top-level directory is stripped. An existing folder and the leftovers of a killed process are
@@ -65,7 +65,7 @@ def into(folder: Path, archive: Path) -> Path:
         whole = inner[0] if len(inner) == 1 and inner[0].is_dir() else staging
         shutil.rmtree(folder, ignore_errors=True)
         os.replace(whole, folder)
-    except DAMAGES as error:
+    except ARCHIVE_ERRORS as error:
         is_full = getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT)
         raise ConfigError(
             f"{archive} cannot be unpacked: {error or 'it is truncated'}",
@@ -90,7 +90,7 @@ def entries(archive: Path) -> Iterator[tuple[PurePosixPath, IO[bytes]]]:
         tarfile.open(fileobj=stream, mode="r:") as tar,
     ):
         for count, member in enumerate(tar):
-            path = inside(member.name)
+            path = safe_path(member.name)
             if count >= ENTRIES_MAX:
                 raise ValueError(f"it holds more than {ENTRIES_MAX} files")
             if member.isdir():
@@ -112,7 +112,7 @@ def _zipped(archive: Path) -> Iterator[tuple[PurePosixPath, IO[bytes]]]:
         if len(members) > ENTRIES_MAX:
             raise ValueError(f"it holds more than {ENTRIES_MAX} files")
         for member in members:
-            path = inside(member.filename)
+            path = safe_path(member.filename)
             if member.is_dir():
                 continue
             kind = stat.S_IFMT(member.external_attr >> 16)
@@ -122,7 +122,7 @@ def _zipped(archive: Path) -> Iterator[tuple[PurePosixPath, IO[bytes]]]:
                 yield path, content
 
 
-def inside(name: str) -> PurePosixPath:
+def safe_path(name: str) -> PurePosixPath:
     """Return an entry's path. Raises ValueError if it escapes the folder or is not portable."""
     path = PurePosixPath(name)
     odd = any(sign in name for sign in ("\\", ":", "\0")) or len(name) > NAME_CHARS_MAX

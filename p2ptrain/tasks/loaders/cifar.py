@@ -16,7 +16,7 @@ import torch
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.tasks.loaders import files
-from p2ptrain.tasks.loaders.catalogue import PARTS
+from p2ptrain.tasks.loaders.catalogue import CIFAR10_BATCHES
 from p2ptrain.tasks.loaders.images import Bytes, LabelledImages
 
 CHANNELS, SIDE = 3, 32
@@ -26,7 +26,7 @@ FILE_BYTES_MAX = 192 * MIB
 """CIFAR-100's training file is 155 MB."""
 
 ARRAY = "numpy.core.multiarray _reconstruct"
-NAMES = (ARRAY, "numpy._core.multiarray _reconstruct", "numpy ndarray", "numpy dtype")
+ALLOWED_GLOBALS = (ARRAY, "numpy._core.multiarray _reconstruct", "numpy ndarray", "numpy dtype")
 
 DEPTH_MAX = 1 << 20
 """The unpickler's stack limit: ten times what CIFAR-100 needs."""
@@ -184,15 +184,15 @@ class _Unpickler:
 
     def name(self) -> None:
         name = f"{self._line()} {self._line()}"
-        if name not in NAMES:
+        if name not in ALLOWED_GLOBALS:
             raise _UnpicklingError(f"it refers to {name[:80]!r}, which plain arrays do not need")
         self.push(_Global(name))
 
     def call(self) -> None:
         arguments, called = self._stack.pop(), self._stack.pop()
-        if called in NAMES[:2] and arguments[0] == NAMES[2] and type(called) is _Global:
+        if called in ALLOWED_GLOBALS[:2] and arguments[0] == ALLOWED_GLOBALS[2] and type(called) is _Global:
             self.push(_Array())
-        elif called == NAMES[3] and type(called) is _Global and arguments[0] in (b"u1", b"|u1"):
+        elif called == ALLOWED_GLOBALS[3] and type(called) is _Global and arguments[0] in (b"u1", b"|u1"):
             self.push(_Dtype())
         else:
             raise _UnpicklingError("it calls a function that plain arrays do not need")
@@ -245,20 +245,20 @@ _OPCODES: dict[bytes, Callable[[_Unpickler], None]] = {
 }
 
 
-class Batch(NamedTuple):
+class CifarBatch(NamedTuple):
     """Labels of shape (count,), and pixels of shape (count, 3072) as red, green and blue planes."""
 
     labels: Bytes
     pixels: Bytes
 
 
-class Form(NamedTuple):
+class CifarFormat(NamedTuple):
     """The files of one data set in one format."""
 
     dataset: str
     classes: int
     files: dict[str, tuple[str, ...]]
-    read: Callable[[bytes], Batch]
+    read: Callable[[bytes], CifarBatch]
     names: str
 
 
@@ -292,7 +292,7 @@ def class_names(folder: Traversable) -> list[str]:
     return names
 
 
-def _read(file: Traversable, form: Form, official: bool) -> Batch:
+def _read(file: Traversable, form: CifarFormat, official: bool) -> CifarBatch:
     content = files.read(file, form.dataset if official else "", FILE_BYTES_MAX)
     with files.reading(file):
         batch = form.read(content)
@@ -301,13 +301,13 @@ def _read(file: Traversable, form: Form, official: bool) -> Batch:
     return batch
 
 
-def _form(folder: Traversable) -> Form:
+def _form(folder: Traversable) -> CifarFormat:
     """Detect the format from the file names. Raises ConfigError if none is complete."""
 
-    def lacking(form: Form) -> list[str]:
+    def lacking(form: CifarFormat) -> list[str]:
         return [name for names in form.files.values() for name in names if not (folder / name).is_file()]
 
-    best = min(FORMS, key=lambda form: len(lacking(form)) / sum(map(len, form.files.values())))
+    best = min(FORMATS, key=lambda form: len(lacking(form)) / sum(map(len, form.files.values())))
     if missing := lacking(best):
         raise ConfigError(
             f"{folder} lacks {', '.join(missing)}",
@@ -316,20 +316,20 @@ def _form(folder: Traversable) -> Form:
     return best
 
 
-def _binary(content: bytes, label_bytes: int = 1) -> Batch:
+def _binary(content: bytes, label_bytes: int = 1) -> CifarBatch:
     """Split the binary format into records. In CIFAR-100, a coarse label precedes the one that we use."""
     size = label_bytes + PIXELS
     if len(content) % size:
         raise ValueError(f"its {len(content)} bytes are not a whole number of {size}-byte records")
     records = np.frombuffer(content, np.uint8).reshape(-1, size)
-    return Batch(records[:, label_bytes - 1], records[:, label_bytes:])
+    return CifarBatch(records[:, label_bytes - 1], records[:, label_bytes:])
 
 
-def _binary100(content: bytes) -> Batch:
+def _binary100(content: bytes) -> CifarBatch:
     return _binary(content, 2)
 
 
-def _python(content: bytes) -> Batch:
+def _python(content: bytes) -> CifarBatch:
     fields = loads(content)
     labels = fields.get(b"labels", fields.get(b"fine_labels"))
     pixels = fields.get(b"data")
@@ -339,20 +339,20 @@ def _python(content: bytes) -> Batch:
         raise ValueError(f"data of shape {pixels.shape} and {len(labels)} labels do not match")
     if not all(isinstance(label, int) and 0 <= label < 256 for label in labels):
         raise ValueError("its labels are not integers from 0 to 255")
-    return Batch(np.array(labels, np.uint8), pixels)
+    return CifarBatch(np.array(labels, np.uint8), pixels)
 
 
-FORMS = (
-    Form(
+FORMATS = (
+    CifarFormat(
         "cifar10",
         10,
-        {"train": tuple(f"{part}.bin" for part in PARTS), "test": ("test_batch.bin",)},
+        {"train": tuple(f"{part}.bin" for part in CIFAR10_BATCHES), "test": ("test_batch.bin",)},
         _binary,
         "batches.meta.txt",
     ),
-    Form("cifar10", 10, {"train": PARTS, "test": ("test_batch",)}, _python, "batches.meta"),
-    Form(
+    CifarFormat("cifar10", 10, {"train": CIFAR10_BATCHES, "test": ("test_batch",)}, _python, "batches.meta"),
+    CifarFormat(
         "cifar100", 100, {"train": ("train.bin",), "test": ("test.bin",)}, _binary100, "fine_label_names.txt"
     ),
-    Form("cifar100", 100, {"train": ("train",), "test": ("test",)}, _python, "meta"),
+    CifarFormat("cifar100", 100, {"train": ("train",), "test": ("test",)}, _python, "meta"),
 )

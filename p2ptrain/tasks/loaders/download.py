@@ -30,7 +30,7 @@ from p2ptrain.protocol.limits import GIB, KIB, MIB
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import clean
 from p2ptrain.tasks.loaders import archives
-from p2ptrain.tasks.loaders.catalogue import Download, Known
+from p2ptrain.tasks.loaders.catalogue import DatasetInfo, Download
 
 OFFLINE = "P2PTRAIN_OFFLINE"
 """Setting this environment variable disables downloads."""
@@ -53,7 +53,7 @@ SPARE_BYTES = 64 * MIB
 """Disk space to leave free."""
 
 DISK_HINT = "free some space there, or put the files in another folder and pass it with --data"
-UNTRUSTED = (
+TLS_HINT = (
     "check the clock, and log in to this network if it requires that; behind a proxy that inspects TLS, set "
     "SSL_CERT_FILE to its certificate; on a Mac, run Python's `Install Certificates.command`"
 )
@@ -61,7 +61,7 @@ UNTRUSTED = (
 BAR_WIDTH, REDRAW_S, LOG_LINES = 30, 0.1, 4
 
 
-class Progress:
+class ProgressMeter:
     """Shows progress on stderr: a bar on a terminal, otherwise a few lines. `total` is 0 if unknown."""
 
     def __init__(self, what: str, total: int, unit: str = "") -> None:
@@ -73,7 +73,7 @@ class Progress:
         self._shown = -1.0
         self._live = sys.stderr is not None and sys.stderr.isatty()
 
-    def __enter__(self) -> "Progress":
+    def __enter__(self) -> "ProgressMeter":
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -130,7 +130,7 @@ class _PermanentError(Exception):
         self.hint = hint
 
 
-def fetch(info: Known, folder: Path) -> Path:
+def fetch(info: DatasetInfo, folder: Path) -> Path:
     """Download a data set's missing files into a folder, and return the folder.
 
     Raises:
@@ -138,12 +138,12 @@ def fetch(info: Known, folder: Path) -> Path:
     """
     if os.environ.get(OFFLINE):
         raise ConfigError(f"downloads are disabled because {OFFLINE} is set")
-    with alone(folder, info.title):
+    with locked(folder, info.title):
         for file in info.downloads:
             if file.is_archive and not _is_complete(info, folder):
                 archive = folder.parent / file.name
                 get(file, archive, info.title)
-                archives.into(folder, archive)
+                archives.unpack(folder, archive)
                 archive.unlink(missing_ok=True)
             elif not file.is_archive and not (folder / file.name).is_file():
                 with writing(folder):
@@ -152,13 +152,13 @@ def fetch(info: Known, folder: Path) -> Path:
     return folder
 
 
-def unpacked(info: Known, file: Path, folder: Path) -> Path:
+def unpack_local(info: DatasetInfo, file: Path, folder: Path) -> Path:
     """Unpack an archive that the user downloaded, and return the folder.
 
     Raises:
         ConfigError: the archive is not the official one, or cannot be unpacked.
     """
-    with alone(folder, info.title):
+    with locked(folder, info.title):
         if not _is_complete(info, folder):
             archive = next((one for one in info.downloads if one.name == file.name), None)
             if archive and _digest(file, archive.digest) != archive.digest:
@@ -166,12 +166,12 @@ def unpacked(info: Known, file: Path, folder: Path) -> Path:
                     f"{file} is damaged or is a different archive: its checksum is wrong",
                     f"download it again from {archive.urls[0]}",
                 )
-            archives.into(folder, file)
+            archives.unpack(folder, file)
     return folder
 
 
 @contextmanager
-def alone(folder: Path, title: str) -> Iterator[None]:
+def locked(folder: Path, title: str) -> Iterator[None]:
     """Lock a folder against other processes. Raises ConfigError if its parent is not writable."""
     with writing(folder):
         folder.parent.mkdir(parents=True, exist_ok=True)
@@ -179,7 +179,7 @@ def alone(folder: Path, title: str) -> Iterator[None]:
         try:
             lock.acquire(timeout=0)
         except Timeout:
-            with Progress(f"waiting for another process to prepare {title}", 0) as waiting:
+            with ProgressMeter(f"waiting for another process to prepare {title}", 0) as waiting:
                 waiting.at(0)
             lock.acquire()
     try:
@@ -269,9 +269,9 @@ def _receive(file: Download, url: str, part: Path, title: str) -> None:
         total = file.size or (received + int(length) if length.isdecimal() else 0)
         if total > BYTES_MAX:
             raise _PermanentError(f"it is too large at {total} bytes")
-        demand_room(part.parent, total - received)
+        require_space(part.parent, total - received)
         what = f"{title}, {part.name.removesuffix('.part')}"
-        with writing(part), part.open("ab") as out, Progress(what, total) as progress:
+        with writing(part), part.open("ab") as out, ProgressMeter(what, total) as progress:
             progress.at(received)
             while block := _next(response):
                 if not received:
@@ -316,7 +316,7 @@ def _request(url: str, received: int, part: Path) -> HTTPResponse:
         if isinstance(why, ConnectionResetError | ssl.SSLEOFError):
             raise _TransientError(message, None) from None
         raise _PermanentError(
-            message, UNTRUSTED if isinstance(why, ssl.SSLCertVerificationError) else ""
+            message, TLS_HINT if isinstance(why, ssl.SSLCertVerificationError) else ""
         ) from None
     if response.status == PARTIAL and not response.headers.get("Content-Range", "").startswith(
         f"bytes {received}-"
@@ -364,7 +364,7 @@ def _opener() -> request.OpenerDirector:
     return opener
 
 
-def _is_complete(info: Known, folder: Path) -> bool:
+def _is_complete(info: DatasetInfo, folder: Path) -> bool:
     return any(all((folder / name).is_file() for name in layout) for layout in info.layouts)
 
 
@@ -374,7 +374,7 @@ def _digest(file: Path, expected: str) -> str:
         return hashlib.file_digest(content, lambda: hashlib.new(kind, usedforsecurity=False)).hexdigest()
 
 
-def demand_room(folder: Path, size: int) -> None:
+def require_space(folder: Path, size: int) -> None:
     """Raise ConfigError unless the disk has room for `size` more bytes."""
     free = shutil.disk_usage(folder).free
     if size + SPARE_BYTES > free:

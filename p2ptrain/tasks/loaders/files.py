@@ -1,9 +1,13 @@
-"""Locates data sets, lists folders, and reads files that may be damaged."""
+"""Opens text files in common encodings, and walks folders.
+
+Locates data sets, lists folders, and reads files that may be damaged.
+"""
 
 import codecs
 import glob
 import gzip
 import hashlib
+import io
 import struct
 import unicodedata
 import zlib
@@ -11,16 +15,16 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from importlib.resources.abc import Traversable
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 import platformdirs
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.tasks.loaders import download
-from p2ptrain.tasks.loaders.catalogue import SETS, Known
+from p2ptrain.tasks.loaders.catalogue import SETS, DatasetInfo
 from p2ptrain.trainer.data.folders import VARIABLE as VARIABLE
-from p2ptrain.trainer.data.folders import named
+from p2ptrain.trainer.data.folders import data_folders
 
 BYTES_MAX = GIB
 """The limit for a file in memory: six times the largest known one, CIFAR-100's training data."""
@@ -28,9 +32,9 @@ BYTES_MAX = GIB
 BLOCK_BYTES = MIB
 
 GZIP = b"\x1f\x8b"
-AGAIN = "download or copy the file again"
-READABLE = "check its permissions"
-TEXTS = (".txt", ".data", ".test")
+REPLACE_HINT = "download or copy the file again"
+PERMISSION_HINT = "check its permissions"
+TEXT_SUFFIXES = (".txt", ".data", ".test")
 
 IGNORED_NAMES = (
     "__macosx",
@@ -44,7 +48,7 @@ IGNORED_NAMES = (
 """Folders left by archivers, Python, file servers and operating systems. Dot files are ignored too."""
 
 
-class UnfitError(ValueError):
+class UnusableFileError(ValueError):
     """A file is intact but unusable. `hint` suggests a fix."""
 
     def __init__(self, why: str, hint: str) -> None:
@@ -69,7 +73,7 @@ def find(dataset: str, files: Sequence[str] = ()) -> Path:
     Raises:
         ConfigError: the data set is missing and cannot be downloaded. The hint explains where to put it.
     """
-    info = SETS.get(dataset) or Known(dataset, ())
+    info = SETS.get(dataset) or DatasetInfo(dataset, ())
     layouts = (tuple(files),) if files else info.layouts
     holding = {
         folder: layout
@@ -86,7 +90,7 @@ def find(dataset: str, files: Sequence[str] = ()) -> Path:
     cached, failures = cache() / (info.folders or (dataset,))[0], []
     for archive in archives:
         try:
-            return download.unpacked(info, archive, cached)
+            return download.unpack_local(info, archive, cached)
         except ConfigError as error:
             failures.append(error)
     if copies:
@@ -108,8 +112,8 @@ def folders(dataset: str) -> Iterator[Path]:
     Raises:
         ConfigError: `P2PTRAIN_DATA` names only folders that do not exist.
     """
-    info = SETS.get(dataset) or Known(dataset, ())
-    given = named()
+    info = SETS.get(dataset) or DatasetInfo(dataset, ())
+    given = data_folders()
     roots = [one.parent if one.is_file() else one for one in given if one.exists()]
     if given and not roots:
         raise ConfigError(
@@ -173,7 +177,7 @@ def read(file: Traversable, dataset: str = "", bytes_max: int = BYTES_MAX) -> by
             content = _bounded(stored, bytes_max)
         if not content:
             raise ValueError("it is empty")
-    if file.name.removesuffix(".gz").endswith(TEXTS):
+    if file.name.removesuffix(".gz").endswith(TEXT_SUFFIXES):
         content = plain_text(content)
     if dataset:
         _check(file, content, dataset)
@@ -186,7 +190,7 @@ def _bounded(stored: IO[bytes] | gzip.GzipFile, bytes_max: int) -> bytes:
         blocks.append(block)
         size += len(block)
         if size > bytes_max:
-            raise UnfitError(f"it holds more than {bytes_max} bytes", "use a smaller file")
+            raise UnusableFileError(f"it holds more than {bytes_max} bytes", "use a smaller file")
     return b"".join(blocks)
 
 
@@ -204,7 +208,7 @@ def reading(file: Traversable) -> Iterator[None]:
             f"{file} is a folder, not a file", "give a file, or replace the folder with one"
         ) from None
     except PermissionError:
-        raise ConfigError(f"{file} cannot be read: permission denied", READABLE) from None
+        raise ConfigError(f"{file} cannot be read: permission denied", PERMISSION_HINT) from None
     except (EOFError, struct.error):
         raise ConfigError(f"{file} cannot be read: it is truncated", _repair_hint(file)) from None
     except (zlib.error, gzip.BadGzipFile):
@@ -213,7 +217,7 @@ def reading(file: Traversable) -> Iterator[None]:
         ) from None
     except OSError as error:
         raise ConfigError(f"{file} cannot be read: {error.strerror or error}", _repair_hint(file)) from error
-    except UnfitError as error:
+    except UnusableFileError as error:
         raise ConfigError(f"{file} cannot be read: {error}", error.hint) from None
     except ValueError as error:
         raise ConfigError(f"{file} cannot be read: {error}", _repair_hint(file)) from error
@@ -221,7 +225,7 @@ def reading(file: Traversable) -> Iterator[None]:
 
 def _repair_hint(file: Traversable) -> str:
     downloaded = isinstance(file, Path) and file.is_relative_to(cache())
-    return "delete it, and it will be downloaded again" if downloaded else AGAIN
+    return "delete it, and it will be downloaded again" if downloaded else REPLACE_HINT
 
 
 def digest(content: bytes, expected: str) -> str:
@@ -257,10 +261,10 @@ def _missing(folder: Path, layout: Sequence[str]) -> list[str]:
     try:
         return [name for name in layout if not choose(folder, name).is_file()]
     except OSError as error:
-        raise ConfigError(f"{folder} cannot be read: {error.strerror}", READABLE) from None
+        raise ConfigError(f"{folder} cannot be read: {error.strerror}", PERMISSION_HINT) from None
 
 
-def _is_marked(folder: Path, info: Known) -> bool:
+def _is_marked(folder: Path, info: DatasetInfo) -> bool:
     """Return whether the marker file matches. An unreadable one passes, so that the reader reports it."""
     try:
         content = read(choose(folder, info.mark))
@@ -270,7 +274,7 @@ def _is_marked(folder: Path, info: Known) -> bool:
 
 
 def _not_found(
-    dataset: str, info: Known, layouts: Sequence[Sequence[str]], others: Sequence[Path]
+    dataset: str, info: DatasetInfo, layouts: Sequence[Sequence[str]], others: Sequence[Path]
 ) -> ConfigError:
     incomplete = [
         (len(lacking), folder, lacking)
@@ -290,7 +294,7 @@ def _not_found(
     return ConfigError(f"cannot find {info.title}: {why}", f"{hint}; {_source(info)}".removesuffix("; "))
 
 
-def _source(info: Known) -> str:
+def _source(info: DatasetInfo) -> str:
     """Describe where to get a data set."""
     parts = [f"it is available from {info.downloads[0].urls[0]}"] if info.downloads else []
     if info.package:
@@ -298,3 +302,47 @@ def _source(info: Known) -> str:
     if info.terms:
         parts.append(f"under these terms: {info.terms}")
     return ", ".join(parts)
+
+
+CP1252_FALLBACK = "p2ptrain-cp1252"
+SNIFF_BYTES = 1 << 16
+ENCODING_HINT = "save it as plain text or CSV, in UTF-8"
+
+
+def _as_windows(error: Any) -> tuple[str, int]:
+    return error.object[error.start : error.end].decode("cp1252", "replace"), error.end
+
+
+codecs.register_error(CP1252_FALLBACK, _as_windows)
+
+
+@contextmanager
+def open_text(file: Path) -> Iterator[IO[str]]:
+    """Open UTF-8, UTF-16 or Windows-1252 text, gzipped or not, with any line endings.
+
+    Raises:
+        ConfigError: the file is unreadable or not text, or the body of the `with` raises ValueError.
+    """
+    with reading(file), file.open("rb") as stored:
+        stream: Any = gzip.GzipFile(fileobj=stored) if stored.peek(2).startswith(GZIP) else stored
+        head = stream.read(SNIFF_BYTES)
+        stream.seek(0)
+        is_wide = head.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        if not is_wide and (head.count(0) > len(head) / 100 or head.startswith((b"%PDF-", b"PK\3\4"))):
+            raise UnusableFileError("it is not plain text", ENCODING_HINT)
+        if not is_wide and head.decode(errors="replace").count("\ufffd") > len(head) / 5:
+            raise UnusableFileError("its encoding is neither Unicode nor Western European", ENCODING_HINT)
+        with io.TextIOWrapper(stream, "utf-16" if is_wide else "utf-8-sig", CP1252_FALLBACK) as text:
+            yield text
+
+
+def walk(folder: Path) -> Iterator[Path]:
+    """Yield the visible files under a folder, in the same order on every system. Links are followed once."""
+    seen, left = set(), [folder]
+    while left:
+        path = left.pop()
+        if path.is_file():
+            yield path
+        elif path.is_dir() and path.resolve() not in seen:
+            seen.add(path.resolve())
+            left += reversed(list_folder(path))

@@ -18,7 +18,7 @@ FILES = {
 }
 
 
-def read_pictures(folder: Traversable, split: str, dataset: str = "") -> LabelledImages:
+def read_images(folder: Traversable, split: str, dataset: str = "") -> LabelledImages:
     """Read `train` or `test` as images of shape (count, height, width). For `dataset`, see `files.read`.
 
     Raises:

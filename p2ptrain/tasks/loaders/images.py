@@ -19,7 +19,7 @@ from torch import Tensor
 
 from p2ptrain.tasks.loaders import files
 from p2ptrain.tasks.loaders.download import SPARE_BYTES
-from p2ptrain.tasks.loaders.files import UnfitError
+from p2ptrain.tasks.loaders.files import UnusableFileError
 
 Bytes = npt.NDArray[np.uint8]
 
@@ -30,9 +30,9 @@ FORMATS = ("JPEG", "PNG", "WEBP", "BMP", "GIF", "TIFF")
 UNSUPPORTED_SUFFIXES = (".heic", ".heif", ".avif")
 """These files are listed too, so that the user gets an error instead of a missing class."""
 
-ENDINGS = (".jpg", ".jpeg", ".jfif", ".png", ".webp", ".bmp", ".gif", ".tif", ".tiff", *UNSUPPORTED_SUFFIXES)
-SMALLER = "make the image smaller"
-TURNS = {
+SUFFIXES = (".jpg", ".jpeg", ".jfif", ".png", ".webp", ".bmp", ".gif", ".tif", ".tiff", *UNSUPPORTED_SUFFIXES)
+RESIZE_HINT = "make the image smaller"
+EXIF_TRANSPOSES = {
     2: Image.Transpose.FLIP_LEFT_RIGHT,
     3: Image.Transpose.ROTATE_180,
     4: Image.Transpose.FLIP_TOP_BOTTOM,
@@ -46,7 +46,7 @@ SIDEWAYS = (5, 6, 7, 8)
 
 MODES = {1: "L", 3: "RGB"}
 
-FAULTS = (
+PILLOW_ERRORS = (
     OSError,
     SyntaxError,
     ValueError,
@@ -95,7 +95,7 @@ def size_of(file: Path) -> tuple[int, int]:
 
 def _orientation(image: Image.Image) -> int:
     """Read the EXIF orientation from the header. Pillow rotates a TIFF by itself."""
-    with suppress(*FAULTS):  # broken metadata does not make the image unusable
+    with suppress(*PILLOW_ERRORS):  # broken metadata does not make the image unusable
         if "exif" in image.info and image.format != "TIFF":
             return int(image.getexif().get(ExifTags.Base.Orientation, 1))
     return 1
@@ -103,10 +103,10 @@ def _orientation(image: Image.Image) -> int:
 
 def _as_displayed(image: Image.Image) -> Image.Image:
     """Rotate an image upright, reduce it to 8 bits per channel, and make transparent areas white."""
-    if (turn := TURNS.get(_orientation(image))) is not None:
+    if (turn := EXIF_TRANSPOSES.get(_orientation(image))) is not None:
         image = image.transpose(turn)
     if image.mode == "F":
-        raise UnfitError("its pixels are floats with no fixed range", "save it as PNG")
+        raise UnusableFileError("its pixels are floats with no fixed range", "save it as PNG")
     if image.mode.startswith("I"):
         return Image.fromarray((np.asarray(image).clip(0, 65535) >> 8).astype(np.uint8))
     if image.has_transparency_data:
@@ -123,36 +123,36 @@ def _opened(content: IO[bytes], side: int = 0) -> Iterator[Image.Image]:
                 image.draft(None, (2 * side, 2 * side))
             width, height = image.size
             if width * height > PIXELS_MAX:
-                raise UnfitError(f"it has too many pixels ({width} x {height})", SMALLER)
+                raise UnusableFileError(f"it has too many pixels ({width} x {height})", RESIZE_HINT)
             yield image
-    except UnfitError:
+    except UnusableFileError:
         raise
     except Image.DecompressionBombError:
-        raise UnfitError("it has too many pixels", SMALLER) from None
+        raise UnusableFileError("it has too many pixels", RESIZE_HINT) from None
     except UnidentifiedImageError:
         if head.startswith((b"\xff\xd8", b"\x89PNG")):
             raise ValueError("its header is damaged") from None
         other = "not a JPEG, PNG, WebP, BMP, GIF or TIFF"
         kind = "HEIC or AVIF, which is not supported" if head[4:8] == b"ftyp" else other
-        raise UnfitError(f"it is {kind}", "save the image as JPEG or PNG") from None
-    except FAULTS as error:
+        raise UnusableFileError(f"it is {kind}", "save the image as JPEG or PNG") from None
+    except PILLOW_ERRORS as error:
         raise ValueError(str(error) or type(error).__name__) from None
 
 
 def image_files(folder: Path) -> list[Path]:
-    return [path for path in files.list_folder(folder) if path.suffix.lower() in ENDINGS]
+    return [path for path in files.list_folder(folder) if path.suffix.lower() in SUFFIXES]
 
 
-def classes(folder: Path) -> list[Path]:
+def class_folders(folder: Path) -> list[Path]:
     """Return the subfolders that contain images, in label order."""
     return [path for path in files.list_folder(folder) if path.is_dir() and image_files(path)]
 
 
-def key(*parts: object) -> str:
+def cache_key(*parts: object) -> str:
     return hashlib.sha256(repr(parts).encode()).hexdigest()[:24]
 
 
-def mapped(file: Path, shape: Sequence[int]) -> Bytes | None:
+def load_cached(file: Path, shape: Sequence[int]) -> Bytes | None:
     """Memory-map a cached array, copy-on-write. Return None if the file is missing or damaged."""
     try:
         array = np.load(file, mmap_mode="c", allow_pickle=False)
@@ -161,11 +161,11 @@ def mapped(file: Path, shape: Sequence[int]) -> Bytes | None:
     return array if array.dtype == np.uint8 and array.shape == tuple(shape) else None
 
 
-def room(folder: Path, shape: Sequence[int]) -> bool:
+def fits_on_disk(folder: Path, shape: Sequence[int]) -> bool:
     return prod(shape) + SPARE_BYTES <= shutil.disk_usage(folder).free
 
 
-def write(file: Path, shape: Sequence[int], pieces: Iterable[Bytes]) -> None:
+def write_cached(file: Path, shape: Sequence[int], pieces: Iterable[Bytes]) -> None:
     """Write an array piece by piece, and replace the file atomically. Raises OSError."""
     temporary = file.with_name(f"{file.name}.{os.getpid()}.part")
     try:

@@ -13,7 +13,7 @@ from torch.nn.functional import scaled_dot_product_attention, silu
 
 from p2ptrain.protocol.errors import ManifestError
 
-SPREAD = 0.02
+INIT_STD = 0.02
 """Standard deviation of the initial weights (Radford 2019)."""
 
 HEAD_WIDTH, THETA, EPSILON = 64, 10_000.0, 1e-5
@@ -60,7 +60,7 @@ class Gpt(nn.Module):
         self.tokens = nn.Embedding(classes, width)
         self.places = nn.Embedding(context, width)
         self.dropout = nn.Dropout(dropout)
-        blocks = [Block(width, heads, dropout) for _ in range(layers)]
+        blocks = [GptBlock(width, heads, dropout) for _ in range(layers)]
         self.blocks = nn.Sequential(*blocks)
         self.norm = nn.LayerNorm(width, bias=False)
         self.scores = nn.Linear(width, classes, bias=False)
@@ -68,10 +68,10 @@ class Gpt(nn.Module):
             self.scores.weight = self.tokens.weight
         for module in self.modules():
             if isinstance(module, nn.Linear | nn.Embedding):
-                nn.init.normal_(module.weight, std=SPREAD)
+                nn.init.normal_(module.weight, std=INIT_STD)
         for block in blocks:
             for last in (block.attention.joined, block.shrink):
-                nn.init.normal_(last.weight, std=SPREAD / sqrt(2 * layers))
+                nn.init.normal_(last.weight, std=INIT_STD / sqrt(2 * layers))
 
     def forward(self, tokens: Tensor) -> Tensor:
         positions = torch.arange(tokens.shape[1], device=tokens.device)
@@ -80,7 +80,7 @@ class Gpt(nn.Module):
         return scores
 
 
-class Block(nn.Module):
+class GptBlock(nn.Module):
     """Attention and a feed-forward network, each with a residual connection."""
 
     def __init__(self, width: int, heads: int, dropout: float) -> None:
@@ -118,7 +118,7 @@ class Attention(nn.Module):
 
 
 @torch.no_grad()
-def write(net: Gpt, tokens: list[int], count: int, temperature: float = 0.8) -> list[int]:
+def generate(net: Gpt, tokens: list[int], count: int, temperature: float = 0.8) -> list[int]:
     """Sample `count` tokens after a non-empty prompt with torch's global generator. Call `eval` first."""
     device = net.tokens.weight.device
     text = list(tokens)
@@ -129,7 +129,7 @@ def write(net: Gpt, tokens: list[int], count: int, temperature: float = 0.8) -> 
     return text[len(tokens) :]
 
 
-class Size(NamedTuple):
+class LlamaSize(NamedTuple):
     """The dimensions of a `Llama`, and a suitable learning rate."""
 
     width: int
@@ -155,12 +155,12 @@ class Size(NamedTuple):
 
 
 SIZES = {
-    "1m": Size(128, 4, 2048, 128, 4e-3),
-    "5m": Size(256, 5, 4096, 128, 3e-3),
-    "15m": Size(384, 7, 8192, 256, 2e-3),
-    "40m": Size(512, 10, 16384, 512, 2e-3),
-    "125m": Size(768, 14, 32768, 512, 1e-3),
-    "350m": Size(1024, 25, 32768, 512, 1e-3),
+    "1m": LlamaSize(128, 4, 2048, 128, 4e-3),
+    "5m": LlamaSize(256, 5, 4096, 128, 3e-3),
+    "15m": LlamaSize(384, 7, 8192, 256, 2e-3),
+    "40m": LlamaSize(512, 10, 16384, 512, 2e-3),
+    "125m": LlamaSize(768, 14, 32768, 512, 1e-3),
+    "350m": LlamaSize(1024, 25, 32768, 512, 1e-3),
 }
 """The learning rates of the larger sizes are guesses."""
 
@@ -168,7 +168,7 @@ SIZES = {
 class LlamaBlock(nn.Module):
     """A pre-norm block of attention and SwiGLU."""
 
-    def __init__(self, size: Size) -> None:
+    def __init__(self, size: LlamaSize) -> None:
         super().__init__()
         width, hidden = size.width, size.hidden
         self.input_layernorm = nn.RMSNorm(width, EPSILON)
@@ -205,7 +205,7 @@ class LlamaBlock(nn.Module):
 class Llama(nn.Module):
     """Maps int64 tokens (examples, at most `context`) to next-token logits (examples, tokens, vocabulary)."""
 
-    def __init__(self, size: Size, *, tied: bool = True) -> None:
+    def __init__(self, size: LlamaSize, *, tied: bool = True) -> None:
         super().__init__()
         self.size, self.tied = size, tied
         self.model = nn.Sequential()
@@ -218,7 +218,7 @@ class Llama(nn.Module):
         for name, parameter in self.named_parameters():
             if parameter.ndim > 1:
                 is_residual = name.endswith(("o_proj.weight", "down_proj.weight"))
-                nn.init.normal_(parameter, std=SPREAD / (sqrt(2 * size.layers) if is_residual else 1))
+                nn.init.normal_(parameter, std=INIT_STD / (sqrt(2 * size.layers) if is_residual else 1))
 
     def forward(self, tokens: Tensor) -> Tensor:
         scores: Tensor = self.lm_head(self.model(tokens))

@@ -6,7 +6,7 @@ In the convolutional models, `width` is the channel count of the first stage, an
 from torch import Tensor, nn
 from torch.nn.functional import pad, relu
 
-BLOCKS = 3
+BLOCKS_PER_STAGE = 3
 
 
 def cnn2(*, in_channels: int, size: int, classes: int, width: int = 16, dropout: float = 0.5) -> nn.Module:
@@ -94,7 +94,7 @@ class ResNet20(nn.Module):
         return scores
 
 
-class Block(nn.Module):
+class ResidualBlock(nn.Module):
     """Two convolutions and a parameter-free shortcut that subsamples and pads with zeros (option A)."""
 
     def __init__(self, in_channels: int, channels: int) -> None:
@@ -115,5 +115,5 @@ class Block(nn.Module):
 
 
 def _stage(in_channels: int, channels: int) -> nn.Sequential:
-    first = Block(in_channels, channels)
-    return nn.Sequential(first, *(Block(channels, channels) for _ in range(BLOCKS - 1)))
+    first = ResidualBlock(in_channels, channels)
+    return nn.Sequential(first, *(ResidualBlock(channels, channels) for _ in range(BLOCKS_PER_STAGE - 1)))

@@ -11,17 +11,17 @@ from torch import nn
 
 from p2ptrain.protocol.errors import ConfigError
 
-SMALL = 64
+SMALL_SIDE_MAX = 64
 """The largest image side that gets the small variant. CIFAR has 32 pixels, Tiny-ImageNet 64."""
 
-STEM_MIN = 75
+INCEPTION_SIDE_MIN = 75
 """The smallest image side that survives the standard Inception-v4."""
 
-SIDE = 7
+VGG_MAP_SIDE = 7
 """The side of the feature map that VGG's classifier expects."""
 
 
-def collection(family: str) -> Any:
+def _import_family(family: str) -> Any:
     """Import a module of pytorchcv. Raises ConfigError if it is not installed."""
     try:
         return importlib.import_module(f"pytorchcv.models.{family}")
@@ -32,7 +32,7 @@ def collection(family: str) -> Any:
         ) from error
 
 
-def average_any_size(features: nn.Sequential) -> None:
+def _use_adaptive_pooling(features: nn.Sequential) -> None:
     """Replace pytorchcv's final pooling, which accepts only one image size."""
     features.final_pool = nn.AdaptiveAvgPool2d(1)
 
@@ -43,10 +43,10 @@ def inceptionv4(*, in_channels: int, size: int, classes: int, dropout: float = 0
     Below 75 pixels, the stem is padded and downsamples once instead of three times: 32 pixels become 16, 7
     and 3. The parameters are the same.
     """
-    family = collection("inceptionv4")
+    family = _import_family("inceptionv4")
     net: Any = family.InceptionV4(dropout_rate=dropout, in_channels=in_channels, num_classes=classes)
-    average_any_size(net.features)
-    if size < STEM_MIN:
+    _use_adaptive_pooling(net.features)
+    if size < INCEPTION_SIDE_MIN:
         stem = net.features.init_block
         _keep_size(stem)
         for layer in stem.block3.modules():
@@ -69,11 +69,11 @@ def mobilenetv3(*, in_channels: int, size: int, classes: int, dropout: float = 0
 
     The small variant skips the first two of the five downsampling steps. The parameters are the same.
     """
-    family = collection("mobilenetv3")
+    family = _import_family("mobilenetv3")
     net: Any = family.get_mobilenetv3("large", 1.0, in_channels=in_channels, num_classes=classes)
-    average_any_size(net.features)
+    _use_adaptive_pooling(net.features)
     net.output.dropout.p = dropout
-    if size <= SMALL:
+    if size <= SMALL_SIDE_MAX:
         net.features.init_block.conv.stride = (1, 1)
         net.features.stage2.unit1.conv1.conv.stride = (1, 1)
     return net  # type: ignore[no-any-return]
@@ -94,10 +94,10 @@ def resnet152(*, in_channels: int, size: int, classes: int) -> nn.Module:
 
 
 def _resnet(blocks: int, in_channels: int, size: int, classes: int) -> nn.Module:
-    family = collection("resnet")
+    family = _import_family("resnet")
     net: Any = family.get_resnet(blocks, conv1_stride=False, in_channels=in_channels, num_classes=classes)
-    average_any_size(net.features)
-    if size <= SMALL:
+    _use_adaptive_pooling(net.features)
+    if size <= SMALL_SIDE_MAX:
         stem = net.features.init_block
         stem.conv.conv = nn.Conv2d(in_channels, stem.conv.conv.out_channels, 3, padding=1, bias=False)
         nn.init.kaiming_uniform_(stem.conv.conv.weight)
@@ -120,13 +120,13 @@ def vgg19(*, in_channels: int, size: int, classes: int, dropout: float = 0.5) ->
 
 
 def _vgg(blocks: int, in_channels: int, size: int, classes: int, dropout: float) -> nn.Module:
-    family = collection("vgg")
-    if size <= SMALL:
+    family = _import_family("vgg")
+    if size <= SMALL_SIDE_MAX:
         features = family.get_vgg(blocks, use_bn=True, in_channels=in_channels, num_classes=1).features
         head = (nn.AdaptiveAvgPool2d(1), nn.Flatten(), nn.Dropout(dropout), nn.Linear(512, classes))
         return nn.Sequential(features, *head)
     net: Any = family.get_vgg(blocks, in_channels=in_channels, num_classes=classes)
-    net.features.append(nn.AdaptiveAvgPool2d(SIDE))
+    net.features.append(nn.AdaptiveAvgPool2d(VGG_MAP_SIDE))
     for dense in (net.output.fc1, net.output.fc2):
         dense.dropout.p = dropout
     return net  # type: ignore[no-any-return]

@@ -29,9 +29,9 @@ from torch.utils.data import Dataset
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.limits import KIB, MIB
 from p2ptrain.tasks.loaders import files, images
-from p2ptrain.tasks.loaders.download import Progress
-from p2ptrain.tasks.own_files.reading import open_text, walk
-from p2ptrain.tasks.own_files.settings import listed, tell
+from p2ptrain.tasks.loaders.download import ProgressMeter
+from p2ptrain.tasks.loaders.files import open_text, walk
+from p2ptrain.tasks.own_files.settings import listed, notify
 from p2ptrain.trainer.libraries import require
 
 END = "\0"
@@ -53,7 +53,7 @@ FIELDS = (
 
 BYTES_MIN, RECORD_CHARS_MAX = 2000, 64 * MIB
 BLOCK_BYTES_MIN, BLOCK_BYTES_MAX = 100, 16 * KIB
-SEAM_BYTES = 64
+BOUNDARY_BYTES = 64
 """A block is extended to the next space within this many bytes, to avoid splitting a word."""
 
 END_TOKEN = "<|endoftext|>"  # noqa: S105 - not a password
@@ -100,11 +100,11 @@ class Corpus:
 
 
 def _boundary(raw: bytes, at: int) -> int:
-    blank = raw.find(b" ", at, at + SEAM_BYTES)
+    blank = raw.find(b" ", at, at + BOUNDARY_BYTES)
     return blank if blank >= 0 else next(one for one in range(at, at + 4) if raw[one] & 0xC0 != 0x80)
 
 
-def gather(source: Path, field: str = "", chat: Chat | None = None, chat_name: str = "") -> Corpus:
+def read_corpus(source: Path, field: str = "", chat: Chat | None = None, chat_name: str = "") -> Corpus:
     """Read a file or folder into a corpus, reusing the cached one if nothing has changed.
 
     `field` overrides `FIELDS`. `chat_name` identifies the chat template in the cache key.
@@ -115,8 +115,8 @@ def gather(source: Path, field: str = "", chat: Chat | None = None, chat_name: s
     found = list(walk(source))
     texts = [one for one in found if one == source or _kind(one) in (*PLAIN, *LINES, ".parquet")]
     stamps = [(str(one), one.stat().st_size, one.stat().st_mtime_ns) for one in texts]
-    home = files.cache() / "text" / images.key(str(source), field, chat_name)
-    folder = home / images.key(stamps)
+    home = files.cache() / "text" / images.cache_key(str(source), field, chat_name)
+    folder = home / images.cache_key(stamps)
     folder.mkdir(parents=True, exist_ok=True)
     file, mark = folder / "text", folder / "digest"
     with FileLock(home / "lock"):
@@ -124,7 +124,7 @@ def gather(source: Path, field: str = "", chat: Chat | None = None, chat_name: s
             for old in [one for one in home.iterdir() if one.is_dir() and one != folder]:
                 shutil.rmtree(old, ignore_errors=True)
             if others := sorted(set(found) - set(texts)):
-                tell(f"skipped files that are not text: {listed(one.name for one in others)}")
+                notify(f"skipped files that are not text: {listed(one.name for one in others)}")
             pieces = (piece for one in texts for piece in _pieces(one, field, chat))
             mark.write_text(_write(file, pieces, sum(stamp[1] for stamp in stamps)), encoding="ascii")
     size = file.stat().st_size
@@ -138,7 +138,7 @@ def gather(source: Path, field: str = "", chat: Chat | None = None, chat_name: s
 
 def _write(file: Path, pieces: Iterable[str], expected: int) -> str:
     digest, size = hashlib.sha256(), 0
-    with file.open("wb") as stream, Progress("reading the text", expected) as progress:
+    with file.open("wb") as stream, ProgressMeter("reading the text", expected) as progress:
         for piece in pieces:
             raw = unicodedata.normalize("NFC", piece).encode(errors="replace")
             digest.update(raw)
@@ -174,11 +174,15 @@ def _lines(file: Path) -> Iterator[tuple[str, Any]]:
             if line.strip() == "[":  # one array, written over many lines
                 line += stream.read(RECORD_CHARS_MAX)
             if len(line) >= RECORD_CHARS_MAX:
-                raise files.UnfitError(f"the record in line {number} is over 64 MB", "write one per line")
+                raise files.UnusableFileError(
+                    f"the record in line {number} is over 64 MB", "write one per line"
+                )
             try:
                 found = json.loads(line.lstrip("\ufeff"), strict=False) if line.strip() else []
             except (ValueError, RecursionError):
-                raise files.UnfitError(f"line {number} is not JSON", "write one object per line") from None
+                raise files.UnusableFileError(
+                    f"line {number} is not JSON", "write one object per line"
+                ) from None
             yield from ((f"line {number}", one) for one in (found if isinstance(found, list) else [found]))
 
 
@@ -195,7 +199,7 @@ def _text_of(record: Any, position: str, field: str, chat: Chat | None) -> str:
     usual = [*FIELDS, *([tuple(values)] if len(values) == 1 else [])]
     names = next((one for one in ([(field.lower(),)] if field else usual) if values.keys() >= set(one)), None)
     if names is None:
-        raise files.UnfitError(
+        raise files.UnusableFileError(
             f"{position} has no field `{field or 'text'}`; its fields: {listed(values) or 'none'}",
             "choose the text field with `--set field=NAME`",
         )
@@ -211,7 +215,7 @@ def _text_of(record: Any, position: str, field: str, chat: Chat | None) -> str:
         turns = [{"role": str(one["role"]), "content": one["content"] + ""} for part in parts for one in part]
     except (TypeError, KeyError):
         hint = "use a string, or messages with `role` and `content`"
-        raise files.UnfitError(f"`{names[0]}` in {position} is not text", hint) from None
+        raise files.UnusableFileError(f"`{names[0]}` in {position} is not text", hint) from None
     return chat(turns) if chat else "\n".join(f"{one['role']}: {one['content']}" for one in turns)
 
 
@@ -244,7 +248,7 @@ def read_tokenizer(file: Path) -> Tokenizer:
     return tokenizer
 
 
-class Tokens:
+class TokenCache:
     """A tokenised corpus. `name` identifies the tokeniser, and `end` is the end-of-document token."""
 
     def __init__(self, corpus: Corpus, tokenizer: Tokenizer, name: str, end: str) -> None:
@@ -283,14 +287,14 @@ class Tokens:
         except Timeout:
             return
         except OSError as error:
-            tell(f"tokens cannot be cached, which slows training: {error}")
+            notify(f"tokens cannot be cached, which slows training: {error}")
 
     def _append(self, done: int) -> None:
         count, corpus = self._before(done), self.corpus
         with self._file.open("ab") as tokens, self._ends.open("ab", 0) as ends:
             tokens.truncate(count * self._dtype.itemsize)  # drop a killed process's partial write
             ends.truncate(8 * done)
-            with Progress("tokenising", corpus.size) as progress:
+            with ProgressMeter("tokenising", corpus.size) as progress:
                 while done < len(corpus) and not self._stop.is_set():
                     blocks = self._encode(range(done, min(done + BLOCKS_AT_ONCE, len(corpus))))
                     tokens.writelines(np.array(one, self._dtype).tobytes() for one in blocks)
@@ -310,13 +314,15 @@ class Tokens:
         return [one.ids or [0] for one in self._tokenizer.encode_batch_fast(texts, add_special_tokens=False)]
 
 
-class Windows(Dataset[Tensor]):
+class TokenWindows(Dataset[Tensor]):
     """The examples of one split: int64 of shape (context + 1,). Held-out blocks are evenly spaced.
 
     A training window starts at a random offset within its stretch, drawn from torch's generator.
     """
 
-    def __init__(self, tokens: Tokens, split: str, context: int, examples_max: int = EXAMPLES_MAX) -> None:
+    def __init__(
+        self, tokens: TokenCache, split: str, context: int, examples_max: int = EXAMPLES_MAX
+    ) -> None:
         corpus = tokens.corpus
         self._tokens, self._split, self._length = tokens, split, context + 1
         self._held = min(len(corpus) // 20 * 2, HELD_BLOCKS_MAX)

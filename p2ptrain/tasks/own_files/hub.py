@@ -15,9 +15,9 @@ import msgspec
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks.loaders import files
 from p2ptrain.tasks.loaders.download import OFFLINE
-from p2ptrain.tasks.own_files.settings import Pretrained, tell
+from p2ptrain.tasks.own_files.settings import PretrainedConfig, notify
 from p2ptrain.trainer import swarm_files
-from p2ptrain.trainer.data.folders import typed_path
+from p2ptrain.trainer.data.folders import parse_path
 
 WEIGHTS = re.compile(r"model(-\d+-of-\d+)?\.safetensors")
 INDEX = "model.safetensors.index.json"
@@ -26,13 +26,13 @@ REPOSITORY = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?")
 LICENCE = re.compile(r"^license:\s*(?:- *)?['\"]?([\w.+-]{1,60})", re.M)
 
 
-def pin(cfg: Pretrained) -> dict[str, Any]:
+def pin(cfg: PretrainedConfig) -> dict[str, Any]:
     """Fetch the configured model, and return the settings that pin it.
 
     Raises:
         ConfigError: the model is unavailable or has no safetensors.
     """
-    store, local = swarm_files.current(), typed_path(cfg.model)
+    store, local = swarm_files.current(), parse_path(cfg.model)
     repository = cfg.model.removeprefix("https://huggingface.co/").strip("/")
     is_local = local.is_dir()
     folder = local if is_local else _snapshot(repository, cfg.revision)
@@ -59,7 +59,7 @@ def pin(cfg: Pretrained) -> dict[str, Any]:
     }
 
 
-def folder_of(cfg: Pretrained) -> Path:
+def folder_of(cfg: PretrainedConfig) -> Path:
     """Return a folder with the pinned files under their usual names, fetching any that are missing.
 
     Raises:
@@ -99,7 +99,7 @@ def _snapshot(repository: str, revision: str) -> Path:
 
     if not REPOSITORY.fullmatch(repository):
         raise ConfigError(f"there is no folder {repository}", "give a model folder or a repository name")
-    tell(f"downloading {repository} from Hugging Face")
+    notify(f"downloading {repository} from Hugging Face")
     wanted = [*OTHERS, "README.md", "model.safetensors", "model-*-of-*.safetensors"]
     try:
         offline = bool(os.environ.get(OFFLINE))
@@ -115,7 +115,7 @@ def _snapshot(repository: str, revision: str) -> Path:
     return Path(found)
 
 
-def _download(cfg: Pretrained, name: str, reference: str) -> bool:
+def _download(cfg: PretrainedConfig, name: str, reference: str) -> bool:
     """Try to download one file from the hub, and return whether it matches the pinned digest."""
     from huggingface_hub import get_hf_file_metadata, hf_hub_download, hf_hub_url
 
@@ -130,7 +130,7 @@ def _download(cfg: Pretrained, name: str, reference: str) -> bool:
             return False
         file = Path(hf_hub_download(cfg.model, name, revision=cfg.revision, local_files_only=offline))
     except Exception as error:  # noqa: BLE001 - on any failure, fall back to other members
-        tell(f"cannot download {cfg.model} from Hugging Face ({type(error).__name__}); asking members")
+        notify(f"cannot download {cfg.model} from Hugging Face ({type(error).__name__}); asking members")
         return False
     is_pinned = swarm_files.reference_of(swarm_files.pieces_of(file)) == reference
     if is_pinned:

@@ -11,7 +11,7 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import clean
 from p2ptrain.tasks.own_files import hub
 from p2ptrain.tasks.own_files.corpus import read_tokenizer
-from p2ptrain.tasks.own_files.settings import Pretrained, listed
+from p2ptrain.tasks.own_files.settings import PretrainedConfig, listed
 from p2ptrain.trainer import export_formats
 from p2ptrain.trainer.libraries import require
 
@@ -47,7 +47,7 @@ def _without_unsafe_keys(value: Any) -> Any:
     }
 
 
-def load(cfg: Pretrained, rank: int) -> Any:
+def load(cfg: PretrainedConfig, rank: int) -> Any:
     """Load the swarm's model. A non-zero `rank` freezes it and adds adapters to all linear layers.
 
     Raises:
@@ -103,7 +103,7 @@ def tokenizer_of(folder: Path) -> Any:
     )
 
 
-def export(net: Any, cfg: Pretrained, form: str, folder: Path) -> None:
+def export(net: Any, cfg: PretrainedConfig, form: str, folder: Path) -> None:
     """Write the adapters, or the whole model. The latter merges any adapters into `net`."""
     has_adapters = hasattr(net, "merge_and_unload")
     export_formats.check_form(form, "transformers", *(["peft"] if has_adapters else []))

@@ -15,7 +15,7 @@ NAMES_BYTES_MAX = 24_000
 
 
 @dataclass(frozen=True, kw_only=True)
-class OwnFiles(Recipe):
+class OwnFilesConfig(Recipe):
     """Settings of a task that trains on the user's files.
 
     data: `own` if each member brings different files, or `same` if all must have identical ones.
@@ -33,7 +33,7 @@ class OwnFiles(Recipe):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Pretrained(OwnFiles):
+class PretrainedConfig(OwnFilesConfig):
     """Settings of a task that can start from a pretrained model.
 
     model: a Hugging Face repository or a folder.
@@ -58,11 +58,11 @@ def check_range(name: str, value: float, low: float, high: float) -> None:
         raise ManifestError(f"the setting `{name}` is {value}", f"it must be from {low} to {high}")
 
 
-def check_same(cfg: OwnFiles, digest: str) -> None:
+def check_same(cfg: OwnFilesConfig, digest: str) -> None:
     """Raise ConfigError if the user's files must match the founder's but do not."""
     if cfg.data == "same" and digest != cfg.digest:
         raise ConfigError(
-            f"all members of this swarm need the same data, but {folders.own()} differs from the founder's",
+            f"all members of this swarm need the same data, but {folders.user_data()} differs from the founder's",
             "get the founder's files",
         )
 
@@ -83,14 +83,14 @@ def listed(names: Iterable[str], limit: int = LISTED) -> str:
     return ", ".join(shown[:limit]) + (f" and {len(shown) - limit:,} more" if len(shown) > limit else "")
 
 
-def tell(line: str) -> None:
+def notify(line: str) -> None:
     """Write a message to stderr. The daemon copies its trainer's stderr to the log."""
     if sys.stderr is not None:
         sys.stderr.write(f"{clean(line, 1000)}\n")
         sys.stderr.flush()
 
 
-def role_of(number: int) -> str:
+def split_of(number: int) -> str:
     """Return the split of the n-th example. Validation and test each get a tenth, with no fixed period."""
     if number < 3:
         return ("train", "validation", "test")[number]

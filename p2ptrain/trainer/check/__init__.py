@@ -8,9 +8,9 @@ from msgspec import Struct
 from p2ptrain import __version__
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Settings
-from p2ptrain.trainer.check import definition, learning, reproducibility
-from p2ptrain.trainer.check.context import Bench
-from p2ptrain.trainer.check.context import Finding as Finding
+from p2ptrain.trainer.check import definition, training
+from p2ptrain.trainer.check.context import CheckContext
+from p2ptrain.trainer.check.context import TaskFinding as TaskFinding
 from p2ptrain.trainer.device import choose, describe
 from p2ptrain.trainer.task import package_of
 
@@ -18,37 +18,37 @@ UNUSABLE = ("broken", "skipped")
 """Checks that depend on a check in one of these states are skipped."""
 
 
-class Part(NamedTuple):
+class TaskCheck(NamedTuple):
     """One check. `needs` names the checks that must pass first."""
 
     name: str
-    run: Callable[[Bench], str]
+    run: Callable[[CheckContext], str]
     needs: tuple[str, ...] = ()
 
 
-PARTS = (
-    Part("task", definition.check_task),
-    Part("config", definition.check_config, ("task",)),
-    Part("model", definition.check_model, ("config",)),
-    Part("size", definition.check_travel, ("model",)),
-    Part("train data", definition.check_train_data, ("config",)),
-    Part("test data", definition.check_test_data, ("config",)),
-    Part("division", definition.check_division, ("train data", "test data")),
-    Part("loss", learning.check_loss, ("model", "division")),
-    Part("layers", learning.check_layers, ("loss",)),
-    Part("gradient", learning.check_gradient, ("loss",)),
-    Part("optimizer", learning.check_optimizer, ("gradient",)),
-    Part("learning", learning.check_learning, ("optimizer",)),
-    Part("evaluation", reproducibility.check_evaluation, ("loss",)),
-    Part("seed", reproducibility.check_seed, ("size", "optimizer", "evaluation")),
-    Part("resume", reproducibility.check_resume, ("seed",)),
-    Part("weights", reproducibility.check_weights, ("learning", "seed")),
-    Part("sample", reproducibility.check_sample, ("model",)),
-    Part("speed", reproducibility.check_speed, ("seed",)),
+CHECKS = (
+    TaskCheck("task", definition.check_task),
+    TaskCheck("config", definition.check_config, ("task",)),
+    TaskCheck("model", definition.check_model, ("config",)),
+    TaskCheck("size", definition.check_size, ("model",)),
+    TaskCheck("train data", definition.check_train_data, ("config",)),
+    TaskCheck("test data", definition.check_test_data, ("config",)),
+    TaskCheck("division", definition.check_partition, ("train data", "test data")),
+    TaskCheck("loss", training.check_loss, ("model", "division")),
+    TaskCheck("layers", training.check_layers, ("loss",)),
+    TaskCheck("gradient", training.check_gradient, ("loss",)),
+    TaskCheck("optimizer", training.check_optimizer, ("gradient",)),
+    TaskCheck("learning", training.check_learning, ("optimizer",)),
+    TaskCheck("evaluation", training.check_evaluation, ("loss",)),
+    TaskCheck("seed", training.check_seed, ("size", "optimizer", "evaluation")),
+    TaskCheck("resume", training.check_resume, ("seed",)),
+    TaskCheck("weights", training.check_weights, ("learning", "seed")),
+    TaskCheck("sample", training.check_sample, ("model",)),
+    TaskCheck("speed", training.check_speed, ("seed",)),
 )
 
 
-class Figures(Struct, frozen=True, kw_only=True):
+class TaskProfile(Struct, frozen=True, kw_only=True):
     """What a task costs on this computer, and the values that must match between peers.
 
     megabytes: sent per round by each codec (10^6 bytes).
@@ -74,10 +74,10 @@ class Figures(Struct, frozen=True, kw_only=True):
     test_digest: str = ""
 
 
-class Checked(Struct, frozen=True):
+class CheckReport(Struct, frozen=True):
     reference: str
-    findings: tuple[Finding, ...]
-    figures: Figures
+    findings: tuple[TaskFinding, ...]
+    figures: TaskProfile
 
     @property
     def broken(self) -> bool:
@@ -88,8 +88,8 @@ def check(
     reference: str,
     settings: Settings | None = None,
     device: str = "auto",
-    on_finding: Callable[[Finding], None] = lambda _: None,
-) -> Checked:
+    on_finding: Callable[[TaskFinding], None] = lambda _: None,
+) -> CheckReport:
     """Run all checks on a task, which takes a few seconds.
 
     Args:
@@ -98,31 +98,31 @@ def check(
         device: as in the user's settings. Raises ConfigError if it is unavailable.
         on_finding: called with each finding as soon as it is made.
     """
-    ctx = Bench(reference, settings or {}, choose(device))
-    findings: list[Finding] = []
+    ctx = CheckContext(reference, settings or {}, choose(device))
+    findings: list[TaskFinding] = []
     with ctx.randomness.borrowed():
-        for step in PARTS:
-            for finding in _look(step, ctx, {one.name for one in findings if one.state in UNUSABLE}):
+        for step in CHECKS:
+            for finding in _run_check(step, ctx, {one.name for one in findings if one.state in UNUSABLE}):
                 findings.append(finding)
                 on_finding(finding)
-    return Checked(reference, tuple(findings), _figures(ctx))
+    return CheckReport(reference, tuple(findings), _profile(ctx))
 
 
-def _look(step: Part, ctx: Bench, unusable: set[str]) -> list[Finding]:
+def _run_check(step: TaskCheck, ctx: CheckContext, unusable: set[str]) -> list[TaskFinding]:
     missing = [need for need in step.needs if need in unusable]
     if missing:
-        return [Finding(step.name, "skipped", f"skipped: `{missing[0]}` must pass first")]
+        return [TaskFinding(step.name, "skipped", f"skipped: `{missing[0]}` must pass first")]
     ctx.notes.clear()
     try:
-        found = Finding(step.name, "ok", step.run(ctx))
+        found = TaskFinding(step.name, "ok", step.run(ctx))
     except P2PTrainError as error:
-        return [Finding(step.name, "broken", error.message, error.hint)]
-    return [found, *(Finding(step.name, "note", message, fix) for message, fix in ctx.notes)]
+        return [TaskFinding(step.name, "broken", error.message, error.hint)]
+    return [found, *(TaskFinding(step.name, "note", message, fix) for message, fix in ctx.notes)]
 
 
-def _figures(ctx: Bench) -> Figures:
+def _profile(ctx: CheckContext) -> TaskProfile:
     known = ctx.figures
-    shown = {name: known[name] for name in Figures.__struct_fields__ if name in known}
+    shown = {name: known[name] for name in TaskProfile.__struct_fields__ if name in known}
     if hasattr(ctx, "task"):
         package = package_of(ctx.reference)
         shown |= {
@@ -132,4 +132,4 @@ def _figures(ctx: Bench) -> Figures:
             "package_version": package.version,
             "package_sha256": package.sha256,
         }
-    return Figures(device=describe(ctx.device), **shown)
+    return TaskProfile(device=describe(ctx.device), **shown)

@@ -11,17 +11,17 @@ from torch import Tensor, nn
 
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Settings
-from p2ptrain.trainer import task_errors
-from p2ptrain.trainer.data.splits import Splits
+from p2ptrain.trainer import task as task_errors
+from p2ptrain.trainer.data.loader import Splits
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.seeds import Randomness, mix
+from p2ptrain.trainer.seeds import Randomness, derive_seed
 from p2ptrain.trainer.task import Task
 
 BATCH_SIZE = 32
 """Used if the config has no batch size."""
 
 
-class Finding(Struct, frozen=True):
+class TaskFinding(Struct, frozen=True):
     """The outcome of one check.
 
     state: `note` means that it works but could be better, `skipped` that a prerequisite is broken.
@@ -39,7 +39,7 @@ class TaskError(P2PTrainError):
 
 
 @dataclass
-class Bench:
+class CheckContext:
     """What the earlier checks have built. `notes` holds the current check's (message, hint) pairs."""
 
     reference: str
@@ -67,20 +67,20 @@ class Bench:
     def build(self, seed: int) -> nn.Module:
         """Build the model, initialised from `seed`."""
         self.randomness.reseed(seed)
-        with own_code("the model cannot be built"):
+        with checked_code("the model cannot be built"):
             return self.task.model(self.cfg)
 
     def fresh_model(self) -> nn.Module:
         """Return a new model on the device, in training mode."""
-        return self.build(mix("start", 0)).to(self.device).train()
+        return self.build(derive_seed("start", 0)).to(self.device).train()
 
     def batch(self, number: int = 0, training: bool = True) -> Any:
         """Return a prepared batch of training data."""
         begin = number * self.batch_size % max(1, len(self.splits.training) - self.batch_size + 1)
         self.randomness.reseed(number)
-        with own_code("a batch of the train data cannot be built"):
+        with checked_code("a batch of the train data cannot be built"):
             raw = self.splits.training.take(slice(begin, begin + self.batch_size))
-        with own_code("`prepare` fails"):
+        with checked_code("`prepare` fails"):
             return self.task.prepared(self.cfg, raw, training)
 
     def mean_loss(self, net: nn.Module, batch: Any) -> Tensor:
@@ -90,17 +90,17 @@ class Bench:
 
 
 @contextmanager
-def own_code(what: str | Callable[[], str], fix: str = "") -> Iterator[None]:
+def checked_code(what: str | Callable[[], str], fix: str = "") -> Iterator[None]:
     """Run the task's code, turning any exception into a one-line `TaskError`."""
     try:
-        with task_errors.own_code(what, fix):
+        with task_errors.user_code(what, fix):
             yield
     except P2PTrainError as error:
         raise TaskError(error.message, error.hint or fix) from error
 
 
 @contextmanager
-def layers(net: nn.Module) -> Iterator[Callable[[], str]]:
+def track_layers(net: nn.Module) -> Iterator[Callable[[], str]]:
     """Yield a function that names the running layer, if any. It still works after an exception."""
     inside: list[nn.Module] = []
     names = {module: name for name, module in net.named_modules()}

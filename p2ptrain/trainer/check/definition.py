@@ -13,15 +13,14 @@ from torch import Tensor, nn
 
 from p2ptrain.protocol.errors import ManifestError, P2PTrainError
 from p2ptrain.protocol.validation import explain
-from p2ptrain.trainer.check.context import BATCH_SIZE, Bench, TaskError, own_code
-from p2ptrain.trainer.data.loader import Examples, tensors_of
-from p2ptrain.trainer.data.splits import load, loaded, split
-from p2ptrain.trainer.seeds import mix
+from p2ptrain.trainer.check.context import BATCH_SIZE, CheckContext, TaskError, checked_code
+from p2ptrain.trainer.data.loader import Examples, load, load_cached, split, tensors_of
+from p2ptrain.trainer.seeds import derive_seed
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.codecs import CODECS
 from p2ptrain.trainer.weights.importing import abbreviate
-from p2ptrain.trainer.weights.vector import Spec, Vector, raw_bytes
+from p2ptrain.trainer.weights.vector import Vector, VectorSpec, raw_bytes
 
 SAMPLED = 16
 """Examples inspected per split."""
@@ -35,8 +34,8 @@ FUNCTIONS = {"model": True, "data": True, "loss": True} | dict.fromkeys(
 """A task's functions, and whether each is required."""
 
 
-def check_task(ctx: Bench) -> str:
-    with own_code(f"`{ctx.reference}` cannot be imported", "fix its module"):
+def check_task(ctx: CheckContext) -> str:
+    with checked_code(f"`{ctx.reference}` cannot be imported", "fix its module"):
         task = find(ctx.reference)
     if not isinstance(task.name, str) or not task.name or not isinstance(task.version, str):
         raise TaskError(
@@ -51,7 +50,7 @@ def check_task(ctx: Bench) -> str:
     return f"{task.name}, version {task.version}"
 
 
-def check_config(ctx: Bench) -> str:
+def check_config(ctx: CheckContext) -> str:
     """Build the config and check that a manifest can hold its values."""
     kind = ctx.task.config
     if not (isinstance(kind, type) and dataclasses.is_dataclass(kind)):
@@ -60,7 +59,7 @@ def check_config(ctx: Bench) -> str:
     for field in dataclasses.fields(kind):
         if field.default is dataclasses.MISSING and field.default_factory is dataclasses.MISSING:
             raise TaskError(f"the setting `{field.name}` has no default", f"write `{field.name}: … = value`")
-    with own_code("the config cannot be built"):
+    with checked_code("the config cannot be built"):
         _check_types(kind())
         ctx.cfg = ctx.task.configure(ctx.settings)
     if not kind.__dataclass_params__.frozen:  # type: ignore[attr-defined]
@@ -88,9 +87,9 @@ def _check_types(cfg: Any) -> None:
             ) from None
 
 
-def check_model(ctx: Bench) -> str:
+def check_model(ctx: CheckContext) -> str:
     """Build the model twice: peers must get identical models."""
-    nets = [ctx.build(mix("start", 0)) for _ in range(2)]
+    nets = [ctx.build(derive_seed("start", 0)) for _ in range(2)]
     for net in nets:
         if not isinstance(net, nn.Module):
             raise TaskError(f"`model` returns a {type(net).__name__}, not a torch.nn.Module")
@@ -117,7 +116,7 @@ def check_model(ctx: Bench) -> str:
     return f"{spec.trainable:,} parameters" + (f", and {frozen:,} frozen ones and buffers" if frozen else "")
 
 
-def _flat(ctx: Bench, net: nn.Module) -> Vector:
+def _flat(ctx: CheckContext, net: nn.Module) -> Vector:
     try:
         return Vector(net.to(ctx.device))
     except ManifestError as error:
@@ -127,7 +126,7 @@ def _flat(ctx: Bench, net: nn.Module) -> Vector:
         raise TaskError("the model has no parameters to train", "give it layers with parameters") from None
 
 
-def _difference(first: Spec, second: Spec) -> str:
+def _difference(first: VectorSpec, second: VectorSpec) -> str:
     for one, other in zip(first.entries, second.entries, strict=False):
         if one.name != other.name:
             return f"`{one.name}`, then `{other.name}`"
@@ -136,7 +135,7 @@ def _difference(first: Spec, second: Spec) -> str:
     return f"{len(first.entries)} tensors, then {len(second.entries)}"
 
 
-def check_travel(ctx: Bench) -> str:
+def check_size(ctx: CheckContext) -> str:
     spec = Vector(ctx.net).spec
     try:
         sizes = {codec: packing.blob_bytes(spec, codec) for codec in CODECS}
@@ -146,27 +145,27 @@ def check_travel(ctx: Bench) -> str:
     return f"a round sends {sizes['f32'] / 1e3:,.4g} kB as f32, {min(sizes.values()) / 1e3:,.3g} kB at least"
 
 
-def check_train_data(ctx: Bench) -> str:
+def check_train_data(ctx: CheckContext) -> str:
     return _check_split(ctx, "train")
 
 
-def check_test_data(ctx: Bench) -> str:
+def check_test_data(ctx: CheckContext) -> str:
     return _check_split(ctx, "test")
 
 
-def check_division(ctx: Bench) -> str:
-    with own_code("the data cannot be partitioned"):
+def check_partition(ctx: CheckContext) -> str:
+    with checked_code("the data cannot be partitioned"):
         ctx.splits = split(ctx.task, ctx.cfg, ctx.device, ctx.setup())
     training, validation = ctx.splits.training, ctx.splits.validation
     return f"alone, a peer trains on {len(training):,} and validates on {len(validation):,}"
 
 
-def _check_split(ctx: Bench, split: str) -> str:
+def _check_split(ctx: CheckContext, split: str) -> str:
     """Load a split twice: peers partition it, so it must be deterministic."""
-    with own_code(f"the {split} data cannot be loaded"):
+    with checked_code(f"the {split} data cannot be loaded"):
         examples = load(ctx.task, ctx.cfg, split)
-    with own_code(f"the {split} data cannot be loaded a second time"):
-        again = loaded.__wrapped__(ctx.task, ctx.cfg, split)
+    with checked_code(f"the {split} data cannot be loaded a second time"):
+        again = load_cached.__wrapped__(ctx.task, ctx.cfg, split)
     if len(examples) != len(again):
         raise TaskError(
             f"the {split} data has {len(examples)} examples, then {len(again)}: peers would differ",
@@ -183,7 +182,7 @@ def _check_split(ctx: Bench, split: str) -> str:
     return f"{len(examples):,} examples, the same twice{_read_all(ctx, split)}"
 
 
-def _read_all(ctx: Bench, split: str) -> str:
+def _read_all(ctx: CheckContext, split: str) -> str:
     """Read the examples one by one if training does. Return a remark if time ran out."""
     examples, ends = load(ctx.task, ctx.cfg, split), time.monotonic() + READ_S
     if tensors_of(examples) or hasattr(examples, "batch_at"):
@@ -191,23 +190,23 @@ def _read_all(ctx: Bench, split: str) -> str:
     for index in range(len(examples)):
         if time.monotonic() > ends:
             return f"; only the first {index:,} were read"
-        with own_code(f"example {index} of the {split} data cannot be read"):
+        with checked_code(f"example {index} of the {split} data cannot be read"):
             examples[index]
     return ""
 
 
-def _digest(ctx: Bench, examples: Examples, split: str, indices: list[int]) -> str:
+def _digest(ctx: CheckContext, examples: Examples, split: str, indices: list[int]) -> str:
     digest = hashlib.blake2b(digest_size=8)
     for index in indices:
         ctx.randomness.reseed(index)
-        with own_code(f"example {index} of the {split} data cannot be read"):
+        with checked_code(f"example {index} of the {split} data cannot be read"):
             example = examples[index]
         tensors = [leaf for leaf in _leaves(example) if isinstance(leaf, Tensor)]
         if not all(torch.isfinite(tensor).all() for tensor in tensors if tensor.is_floating_point()):
             raise TaskError(
                 f"example {index} of the {split} data has NaN or infinity", "remove it, or fill the gaps"
             )
-        for leaf in map(_plain, _leaves(example)):
+        for leaf in map(_leaf_bytes, _leaves(example)):
             digest.update(len(leaf).to_bytes(8, "big") + leaf)
     return digest.hexdigest()
 
@@ -220,7 +219,7 @@ def _leaves(example: Any) -> list[Any]:
     return [example]
 
 
-def _plain(leaf: Any) -> bytes:
+def _leaf_bytes(leaf: Any) -> bytes:
     if isinstance(leaf, Tensor):
         return bytes(raw_bytes(leaf))
     if hasattr(leaf, "__array_interface__"):  # arrays and Pillow images

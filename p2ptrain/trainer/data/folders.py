@@ -12,7 +12,7 @@ OWN_VARIABLE = "P2PTRAIN_OWN_DATA"
 """A separate variable, so that a swarm trains only on the files chosen for it."""
 
 
-def typed_path(text: str) -> Path:
+def parse_path(text: str) -> Path:
     """Parse a pasted path, which may have quotes, surrounding spaces, `~` or variables."""
     if os.path.exists(text):
         return Path(text)
@@ -24,9 +24,9 @@ def split(text: str) -> list[Path]:
     pieces, found = text.split(os.pathsep), []
     while pieces:
         counts = range(len(pieces), 1, -1)
-        count = next((n for n in counts if os.path.exists(typed_path(os.pathsep.join(pieces[:n])))), 1)
+        count = next((n for n in counts if os.path.exists(parse_path(os.pathsep.join(pieces[:n])))), 1)
         name, pieces = os.pathsep.join(pieces[:count]), pieces[count:]
-        found += [typed_path(name)] if name.strip() else []
+        found += [parse_path(name)] if name.strip() else []
     return found
 
 
@@ -35,7 +35,7 @@ def absolute(text: str) -> str:
     return os.pathsep.join(dict.fromkeys(os.path.abspath(path) for path in split(text)))
 
 
-def named() -> list[Path]:
+def data_folders() -> list[Path]:
     """Return the configured data folders."""
     return split(os.environ.get(VARIABLE, ""))
 
@@ -46,12 +46,12 @@ def use(*lists: str) -> None:
         os.environ[VARIABLE] = absolute(os.pathsep.join(filter(None, lists)))
 
 
-def use_own(path: str) -> None:
+def set_user_data(path: str) -> None:
     """Set the file or folder that tasks such as `text` train on. An empty path clears it."""
-    os.environ[OWN_VARIABLE] = os.path.abspath(typed_path(path)) if path else ""
+    os.environ[OWN_VARIABLE] = os.path.abspath(parse_path(path)) if path else ""
 
 
-def own() -> Path:
+def user_data() -> Path:
     """Return the user's training file or folder. Raises ConfigError if it is unset or missing."""
     path = os.environ.get(OWN_VARIABLE)
     if not path or not os.path.exists(path):

@@ -4,30 +4,38 @@ Splits depend only on the manifest's seed and the peer's slot, and batches also 
 can resume exactly without saving any loader state.
 """
 
+import hashlib
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import lru_cache
 from threading import Lock
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
+from msgspec.structs import replace
 from torch import Tensor
 from torch.utils.data import IterableDataset, TensorDataset, default_collate
 
+from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.limits import GIB
-from p2ptrain.trainer.task_errors import own_code
+from p2ptrain.trainer.data import folders
+from p2ptrain.trainer.data.partition import GroupedPartition, Partition, PartitionPlan, match_frequencies
+from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.seeds import derive_seed, permutation
+from p2ptrain.trainer.task import Task, user_code
 from p2ptrain.trainer.training.micro_batches import free_bytes
-from p2ptrain.trainer.training.precision import over_tensors
+from p2ptrain.trainer.training.precision import map_tensors
 
-ROOM_SHARE = 0.25
+GPU_DATA_SHARE = 0.25
 """Data is kept on the GPU if it needs at most this share of the free memory (guess)."""
 
 ON_DEVICE_BYTES_MAX = GIB
 """The limit if free memory is unknown (guess)."""
 
-EXPECTED_MAX = 64
+PREFETCH_MAX = 64
 """The most batches or micro-batches prefetched at a time."""
 
 
@@ -55,7 +63,7 @@ def tensors_of(examples: object) -> tuple[Tensor, ...] | None:
     return None
 
 
-class Source:
+class BatchLoader:
     """Loads examples as batches on the device. The data stays there if it fits, or else is prefetched.
 
     Attributes:
@@ -76,10 +84,10 @@ class Source:
         self.groups = _groups(examples)
         self._batch_at = getattr(examples, "batch_at", None) if collate is None else None
         self._tensors = tensors_of(examples) if collate is None else None
-        if self._tensors and sum(tensor.nbytes for tensor in self._tensors) <= _room_bytes(device):
+        if self._tensors and sum(tensor.nbytes for tensor in self._tensors) <= _data_budget_bytes(device):
             self._tensors = tuple(tensor.to(device) for tensor in self._tensors)
         self.index_device = torch.device("cpu") if self._tensors is None else self._tensors[0].device
-        self._prefetcher = _Ahead(self._fetch)
+        self._prefetcher = _Prefetcher(self._fetch)
         self.prefetches = self._tensors is None or self.index_device != device
 
     def __len__(self) -> int:
@@ -107,7 +115,7 @@ class Source:
             return self._fetch(indices)
         batch = self._prefetcher.take(indices)
         on_gpu = self._device.type == "cuda"
-        return over_tensors(batch, lambda tensor: tensor.to(self._device, non_blocking=on_gpu))
+        return map_tensors(batch, lambda tensor: tensor.to(self._device, non_blocking=on_gpu))
 
     def _fetch(self, indices: Tensor) -> Any:
         """Build a batch where the data is stored, in pinned memory if it is bound for a GPU."""
@@ -119,15 +127,15 @@ class Source:
         else:
             batch = self._collate([self._example(index) for index in indices.tolist()])
         if self.prefetches and self._device.type == "cuda":
-            batch = over_tensors(batch, lambda tensor: tensor.pin_memory())
+            batch = map_tensors(batch, lambda tensor: tensor.pin_memory())
         return batch
 
     def _example(self, index: int) -> Any:
-        with own_code(f"example {index} of the data cannot be read", "fix or remove it"):
+        with user_code(f"example {index} of the data cannot be read", "fix or remove it"):
             return self._examples[index]
 
 
-class _Ahead:
+class _Prefetcher:
     """Loads batches in a background thread, one at a time, since datasets are rarely thread-safe.
 
     Nothing is prefetched if loading uses torch's generator: the draws would depend on timing.
@@ -144,7 +152,7 @@ class _Ahead:
         """Queue a batch unless it is already queued. A full queue drops its oldest."""
         if self._is_random is not False or self._position_of(indices) is not None:
             return
-        while len(self._pending) >= EXPECTED_MAX:
+        while len(self._pending) >= PREFETCH_MAX:
             self._pending.popleft()[1].cancel()
         if self._thread is None:
             self._thread = ThreadPoolExecutor(1, "examples")
@@ -188,7 +196,174 @@ def _groups(examples: Examples) -> Tensor | None:
     return groups
 
 
-def _room_bytes(device: torch.device) -> float:
+def _data_budget_bytes(device: torch.device) -> float:
     if device.type == "cpu":
         return float("inf")
-    return ROOM_SHARE * free_bytes(device) if device.type == "cuda" else ON_DEVICE_BYTES_MAX
+    return GPU_DATA_SHARE * free_bytes(device) if device.type == "cuda" else ON_DEVICE_BYTES_MAX
+
+
+SAMPLED = 64
+"""Examples included in the digest."""
+
+
+class Selection:
+    """A subset of a dataset, in a fixed order.
+
+    Attributes:
+        balance: see `partition.balance_of`; None if classes are ignored.
+        round: the round that the examples belong to.
+        index_device, prefetches: see `BatchLoader`.
+    """
+
+    balance: float | None = None
+    round = 0
+
+    def __init__(self, source: BatchLoader, indices: Tensor) -> None:
+        self._source = source
+        self._indices = indices.to(source.index_device)
+        self.index_device, self.prefetches = source.index_device, source.prefetches
+
+    def __len__(self) -> int:
+        return len(self._indices)
+
+    def take(self, positions: Tensor | slice) -> Any:
+        """Return the examples at these positions as one batch on the device."""
+        return self._source.take(self._indices[positions])
+
+    def prefetch(self, positions: Tensor) -> None:
+        self._source.prefetch(self._indices[positions])
+
+    @property
+    def groups(self) -> Tensor | None:
+        """Each example's group, if the dataset has groups."""
+        groups = self._source.groups
+        return None if groups is None else groups[self._indices.cpu()]
+
+    def first(self, count: int) -> "Selection":
+        """Return the first `count` examples, or all if it is 0."""
+        return Selection(self._source, self._indices[:count]) if count else self
+
+    def set_round(self, round_: int) -> None:
+        """Switch to a round's examples. Most selections never change."""
+
+
+class TrainingSelection(Selection):
+    """A peer's training examples. They may change between rounds, but their number does not."""
+
+    def __init__(self, source: BatchLoader, partition: Partition | GroupedPartition) -> None:
+        super().__init__(source, partition.training(0))
+        self._partition = partition
+        self.balance = partition.balance
+
+    def set_round(self, round_: int) -> None:
+        if round_ != self.round:
+            self.round, self._indices = round_, self._partition.training(round_).to(self.index_device)
+
+
+class Splits(NamedTuple):
+    """A peer's disjoint splits. `alike` is the subset of `test` with the local class frequencies."""
+
+    training: Selection
+    validation: Selection
+    test: Selection
+    alike: Selection
+
+
+def split(task: Task, cfg: Any, device: torch.device, setup: Setup) -> Splits:
+    """Return a peer's splits. Raises ManifestError if the data is too small or cannot be indexed."""
+    train = BatchLoader(load(task, cfg, "train"), device, task.collate)
+    test = BatchLoader(load(task, cfg, "test"), device, task.collate)
+    plan = replace(plan_of(setup), holds_out=task.validation is None)
+    labels = train.labels() if plan.by_class else None
+    groups = train.groups
+    partition = (
+        Partition(len(train), plan, setup.slot, labels)
+        if groups is None
+        else GroupedPartition(groups, plan, setup.slot, labels)
+    )
+    everything = alike = permutation(len(test), "test", setup.seed)
+    if labels is not None:
+        alike = everything[match_frequencies(test.labels()[everything], labels[partition.training()])]
+    validation = Selection(train, partition.validation)
+    if task.validation is not None:
+        held = BatchLoader(load(task, cfg, "validation"), device, task.collate)
+        validation = Selection(held, permutation(len(held), "validation", setup.seed))
+    return Splits(
+        TrainingSelection(train, partition), validation, Selection(test, everything), Selection(test, alike)
+    )
+
+
+def plan_of(setup: Setup) -> PartitionPlan:
+    return PartitionPlan(
+        **{name: getattr(setup, name) for name in PartitionPlan.__struct_fields__ if name != "holds_out"}
+    )
+
+
+def load(task: Task, cfg: Any, split: str) -> Examples:
+    """Return a task's dataset, shared by all engines in the process. Borrow the generators first.
+
+    Raises:
+        ManifestError: it is empty or not map-style.
+    """
+    return load_cached(task, cfg, split, folders.user_data() if task.inspect else None)
+
+
+@lru_cache(maxsize=8)
+def load_cached(task: Task, cfg: Any, split: str, _own_files: object = None) -> Examples:
+    """The cache behind `load`."""
+    torch.default_generator.manual_seed(derive_seed(split))  # random data must be the same on every peer
+    examples: Any = (
+        task.validation(cfg) if task.validation and split == "validation" else task.data(cfg, split)
+    )
+    if not is_map_style(examples):
+        raise ManifestError(
+            f"the {split} data of the task {task.name} cannot be indexed", "return a map-style dataset"
+        )
+    if len(examples) == 0:
+        raise ManifestError(f"the task {task.name} has no {split} data")
+    return examples  # type: ignore[no-any-return]
+
+
+class BatchOrder:
+    """Reshuffles the examples every epoch and drops a final partial batch.
+
+    Two epochs are cached so that prefetching can cross their boundary.
+    """
+
+    def __init__(
+        self, count: int, batch_size: int, seed: int, slot: int, index_device: torch.device | None = None
+    ) -> None:
+        self._device = index_device
+        self.batch_size = min(batch_size, count)
+        self._count = count
+        self._key = (seed, slot)
+        self._epochs: dict[int, Tensor] = {}
+
+    @property
+    def epoch_steps(self) -> int:
+        return self._count // self.batch_size
+
+    def positions(self, step: int) -> Tensor:
+        """Return the positions of a step's examples."""
+        epoch, batch = divmod(step, self.epoch_steps)
+        if epoch not in self._epochs:
+            self._epochs = dict(list(self._epochs.items())[-1:])
+            self._epochs[epoch] = permutation(self._count, "epoch", *self._key, epoch).to(self._device)
+        return self._epochs[epoch][batch * self.batch_size : (batch + 1) * self.batch_size]
+
+
+def summary(examples: Examples, frozen: str = "") -> str:
+    """Return a line for members to compare: `#1f0c2a9e: 1,200 examples in 3 classes: bark, brick, sand`.
+
+    Only integer tensors are hashed, since the same files give different floats on different CPUs. `frozen` is
+    a digest of the frozen weights, if any.
+    """
+    given = getattr(examples, "classes", None)
+    names = [str(name) for name in given] if isinstance(given, list | tuple) else []
+    text = f"{len(examples):,} examples" + (f" in {len(names)} classes: {', '.join(names)}" if names else "")
+    line = (f"frozen weights {frozen}, {text}" if frozen else text).encode(errors="replace")
+    digest = hashlib.sha256(line)
+    for tensor in tensors_of(examples) or ():
+        if isinstance(tensor, Tensor) and not (tensor.is_floating_point() or tensor.is_complex()):
+            digest.update(tensor[:: max(1, len(tensor) // SAMPLED)].cpu().numpy().tobytes())
+    return f"#{digest.hexdigest()[:8]}: {line[: limits.SUMMARY_CHARS_MAX - 11].decode(errors='ignore')}"

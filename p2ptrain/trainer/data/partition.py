@@ -42,7 +42,7 @@ PART_MIN = 20
 DRAWS_MAX = 100
 """A partition with a part below `PART_MIN` examples is redrawn, up to `DRAWS_MAX` times (guess)."""
 
-NOBODYS = -1
+UNASSIGNED = -1
 
 
 def ranks(values: Tensor) -> Tensor:
@@ -75,7 +75,7 @@ def turns(rank: Tensor, size: Tensor, keep: float) -> Tensor:
     return torch.where(rank < 0, NEVER, turn)
 
 
-class Places:
+class ExampleDealer:
     """Deals examples into positions, round by round.
 
     Args:
@@ -91,7 +91,7 @@ class Places:
     ) -> None:
         self._key, self._universe, self._is_requested = key, universe, is_requested
         self._rotating = max(0, int(turns.max()) + 1 - FIRST)
-        pools = _allot(key, universe, kinds, turns)
+        pools = _assign_pools(key, universe, kinds, turns)
         self._decks: dict[int, tuple[Tensor, Tensor, Tensor]] = {}
         for turn in turns.bincount().nonzero().flatten().tolist():
             positions = (turns == turn).nonzero().squeeze(1)
@@ -120,7 +120,7 @@ class Places:
         return max(0, round_ - (round_ - (turn - FIRST)) % self._rotating)
 
 
-def _allot(key: tuple[int, ...], universe: Tensor, kinds: Tensor, turns: Tensor) -> Tensor:
+def _assign_pools(key: tuple[int, ...], universe: Tensor, kinds: Tensor, turns: Tensor) -> Tensor:
     """Assign each example to a turn's pool, in proportion to the turn's positions of its class."""
     count = int(turns.max()) + 1
     of_kind = universe.bincount()
@@ -138,7 +138,7 @@ def _allot(key: tuple[int, ...], universe: Tensor, kinds: Tensor, turns: Tensor)
     return pools
 
 
-class Plan(Struct, frozen=True, kw_only=True):
+class PartitionPlan(Struct, frozen=True, kw_only=True):
     """The manifest's partition settings, which are documented there.
 
     holds_out: whether to hold out some of each part. False if the task has its own validation data.
@@ -162,7 +162,7 @@ class Plan(Struct, frozen=True, kw_only=True):
         return self.skew > 0 or self.balance is not None
 
 
-class Division:
+class Partition:
     """One peer's share of `count` examples. Peers with equal `slot % parts` have the same static part.
 
     `labels` (int64, shape (count,)) is required if `plan.by_class`.
@@ -175,7 +175,7 @@ class Division:
         ManifestError: there are too few examples for the number of parts.
     """
 
-    def __init__(self, count: int, plan: Plan, slot: int, labels: Tensor | None = None) -> None:
+    def __init__(self, count: int, plan: PartitionPlan, slot: int, labels: Tensor | None = None) -> None:
         self._plan, self._slot = plan, slot
         order = permutation(count, "parts", plan.seed)
         pool, self._rest = order[: plan.pool], order[plan.pool :]
@@ -186,12 +186,12 @@ class Division:
             )
         labels = torch.zeros_like(order) if labels is None else labels
         labels = labels[self._rest]
-        self._kinds = _numbered(labels)
-        self._part = first_parts(labels, plan)
-        sizes = self._part[self._part != NOBODYS].bincount(minlength=plan.parts)
+        self._kinds = _renumber(labels)
+        self._part = initial_parts(labels, plan)
+        sizes = self._part[self._part != UNASSIGNED].bincount(minlength=plan.parts)
         held_out = (VALIDATION_SHARE * sizes.double()).round().long().clamp(min=1)
         self._trained = sizes if plan.pool or not plan.holds_out else sizes - held_out
-        self._is_free = (self._part == NOBODYS) | (ranks(self._part) < self._trained[self._part])
+        self._is_free = (self._part == UNASSIGNED) | (ranks(self._part) < self._trained[self._part])
         self._is_own = self._part == slot % plan.parts
         self.validation = pool if plan.pool else self._rest[self._is_own & ~self._is_free]
         taken = self._is_own & self._is_free
@@ -204,17 +204,17 @@ class Division:
         return self._rest[self._is_free][self._dealer.filled(round_)]
 
     @cached_property
-    def _dealer(self) -> Places:
+    def _dealer(self) -> ExampleDealer:
         """One position per training example of this part, or of all parts if they must be disjoint."""
         plan = self._plan
         together = plan.disjoint or plan.formation == "dynamic"
         key = (plan.seed, 0 if together else 1 + self._slot)
-        taken = (self._part != NOBODYS) & self._is_free & (self._is_own | together)
+        taken = (self._part != UNASSIGNED) & self._is_free & (self._is_own | together)
         placed = taken.nonzero().squeeze(1)
         placed = placed[permutation(len(placed), "places", *key)]  # so that all turns have all classes
         part = self._part[placed]
         keep = plan.keep if plan.formation == "hybrid" else 0.0
-        return Places(
+        return ExampleDealer(
             key=key,
             kinds=self._kinds[placed],
             turns=turns(ranks(part), self._trained[part], keep),
@@ -223,13 +223,13 @@ class Division:
         )
 
 
-def balance_of(labels: Tensor, own: Tensor, plan: Plan) -> float:
+def balance_of(labels: Tensor, own: Tensor, plan: PartitionPlan) -> float:
     """Return the class balance of the `own` examples (indices or a mask), from 0 to 1 (like all data).
 
     It is one minus the total variation distance between the two distributions, relative to that of a part
     with main classes only. So it is close to `plan.balance` for any number of classes.
     """
-    kinds = _numbered(labels)
+    kinds = _renumber(labels)
     classes = int(kinds.max()) + 1
     shares_of_all = kinds.bincount(minlength=classes) / len(kinds)
     shares_of_own = kinds[own].bincount(minlength=classes) / max(1, len(kinds[own]))
@@ -239,7 +239,7 @@ def balance_of(labels: Tensor, own: Tensor, plan: Plan) -> float:
     return max(0.0, 1 - 0.5 * float((shares_of_own - shares_of_all).abs().sum()) / farthest)
 
 
-def as_frequent(labels: Tensor, wanted: Tensor) -> Tensor:
+def match_frequencies(labels: Tensor, wanted: Tensor) -> Tensor:
     """Return a mask of the largest subset of `labels` with the class frequencies of `wanted`.
 
     The first examples of each class are taken. Wanted classes that do not occur are ignored; if none occurs,
@@ -254,7 +254,7 @@ def as_frequent(labels: Tensor, wanted: Tensor) -> Tensor:
     return ranks(labels) < (factor * shares).round()[labels]
 
 
-def first_parts(labels: Tensor, plan: Plan) -> Tensor:
+def initial_parts(labels: Tensor, plan: PartitionPlan) -> Tensor:
     """Return each shuffled example's part (int64). Equal parts may leave some `UNASSIGNED`.
 
     Raises:
@@ -265,17 +265,17 @@ def first_parts(labels: Tensor, plan: Plan) -> Tensor:
     if plan.uneven:
         return _large_enough(_by_sizes(len(labels), plan), plan, f"sizes as uneven as {plan.uneven}")
     if plan.balance is not None:
-        return _by_main_classes(_numbered(labels), plan, plan.balance)
+        return _by_main_classes(_renumber(labels), plan, plan.balance)
     part = torch.arange(len(labels)) // (len(labels) // plan.parts)
-    return torch.where(part < plan.parts, part, NOBODYS)
+    return torch.where(part < plan.parts, part, UNASSIGNED)
 
 
-def _numbered(labels: Tensor) -> Tensor:
+def _renumber(labels: Tensor) -> Tensor:
     """Renumber labels from 0 without gaps."""
     return torch.from_numpy(np.unique(labels.numpy(), return_inverse=True)[1]).long()
 
 
-def _large_enough(draws: Iterator[Tensor], plan: Plan, setting: str) -> Tensor:
+def _large_enough(draws: Iterator[Tensor], plan: PartitionPlan, setting: str) -> Tensor:
     for part in draws:
         if part.bincount(minlength=plan.parts).min() >= PART_MIN:
             return part
@@ -285,7 +285,7 @@ def _large_enough(draws: Iterator[Tensor], plan: Plan, setting: str) -> Tensor:
     )
 
 
-def _by_shares_of_classes(labels: Tensor, plan: Plan) -> Iterator[Tensor]:
+def _by_shares_of_classes(labels: Tensor, plan: PartitionPlan) -> Iterator[Tensor]:
     """Divide each class by shares from Dirichlet(skew)."""
     for draw in range(DRAWS_MAX):
         part = torch.zeros(len(labels), dtype=torch.int64)
@@ -298,7 +298,7 @@ def _by_shares_of_classes(labels: Tensor, plan: Plan) -> Iterator[Tensor]:
         yield part
 
 
-def _by_sizes(count: int, plan: Plan) -> Iterator[Tensor]:
+def _by_sizes(count: int, plan: PartitionPlan) -> Iterator[Tensor]:
     """Draw log-normal part sizes; `uneven` is the standard deviation of the logarithm."""
     for draw in range(DRAWS_MAX):
         sizes = (plan.uneven * normals(plan.parts, "sizes", plan.seed, draw)).exp()
@@ -311,7 +311,7 @@ def _cut(count: int, fractions: Tensor) -> Tensor:
     return torch.searchsorted(ends[:-1], torch.arange(count), right=True)
 
 
-def _by_main_classes(kinds: Tensor, plan: Plan, balance: float) -> Tensor:
+def _by_main_classes(kinds: Tensor, plan: PartitionPlan, balance: float) -> Tensor:
     """Give each part an IID share of size `balance`, and fill the rest from a few classes.
 
     The remaining data is sorted by class and cut into `classes` equal shards per part (`balance` = 0 is the
@@ -325,7 +325,7 @@ def _by_main_classes(kinds: Tensor, plan: Plan, balance: float) -> Tensor:
     share_before = (ranks(own) + 0.5).double() / own.bincount()[own]
     order = shuffled[share_before.argsort(stable=True)]  # any contiguous slice is stratified
     numbers = torch.arange(plan.parts)
-    part = torch.full((len(kinds),), NOBODYS)
+    part = torch.full((len(kinds),), UNASSIGNED)
     part[order[: plan.parts * alike]] = numbers.repeat_interleave(alike)
     left = order[plan.parts * alike : plan.parts * size]
     names = permutation(int(kinds.max()) + 1, "order of classes", plan.seed)
@@ -337,7 +337,7 @@ def _by_main_classes(kinds: Tensor, plan: Plan, balance: float) -> Tensor:
     return part
 
 
-class Grouped:
+class GroupedPartition:
     """A `Partition` that keeps related examples, such as patches of one photograph, together.
 
     Otherwise the model would be validated on near-duplicates of its training data. `groups` is int64 of shape
@@ -345,7 +345,7 @@ class Grouped:
     whole groups of average size.
     """
 
-    def __init__(self, groups: Tensor, plan: Plan, slot: int, labels: Tensor | None = None) -> None:
+    def __init__(self, groups: Tensor, plan: PartitionPlan, slot: int, labels: Tensor | None = None) -> None:
         groups, self._seed = torch.unique(groups, return_inverse=True)[1], plan.seed
         self._order = groups.argsort(stable=True)
         self._sizes = groups.bincount()
@@ -353,7 +353,7 @@ class Grouped:
         count = len(self._sizes)
         plan = replace(plan, pool=ceil(plan.pool * count / len(groups)))
         kinds = None if labels is None else labels[self._order[self._begins]]
-        self._partition = Division(count, plan, slot, kinds)
+        self._partition = Partition(count, plan, slot, kinds)
         self.balance = self._partition.balance
         self.validation = self._members(self._partition.validation)
         self._count = len(self._members(self._partition.training()))

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from p2ptrain.protocol.errors import WeightsError
 
-MARK = b"p2ptrain names 1"
+MAGIC = b"p2ptrain names 1"
 """The prefix of a blob of names."""
 
 NAME_BYTES = 32
@@ -23,23 +23,23 @@ def hashed(identifier: str, seed: int) -> bytes:
 
 def pack(names: Sequence[bytes]) -> tuple[bytes, bytes]:
     """Return the parts of a blob."""
-    return MARK, b"".join(names)
+    return MAGIC, b"".join(names)
 
 
 def are_names(data: bytes | memoryview) -> bool:
     """Return whether a blob holds names rather than weights."""
-    return bytes(data[: len(MARK)]) == MARK
+    return bytes(data[: len(MAGIC)]) == MAGIC
 
 
 def unpack(data: bytes | memoryview, count: int | None = None) -> list[bytes]:
     """Parse a blob of names. Raises WeightsError if it is malformed or does not have `count` names."""
-    found, rest = divmod(len(data) - len(MARK), NAME_BYTES)
+    found, rest = divmod(len(data) - len(MAGIC), NAME_BYTES)
     if not are_names(data) or rest or found != (found if count is None else count):
         raise WeightsError(f"{len(data)} bytes that are not the names of {count or 'some'} rows")
-    return [bytes(data[at : at + NAME_BYTES]) for at in range(len(MARK), len(data), NAME_BYTES)]
+    return [bytes(data[at : at + NAME_BYTES]) for at in range(len(MAGIC), len(data), NAME_BYTES)]
 
 
-def places(own: Sequence[bytes], other: Sequence[bytes]) -> list[int]:
+def match_rows(own: Sequence[bytes], other: Sequence[bytes]) -> list[int]:
     """Return each local row's index in `other`, or `ABSENT`."""
     where = {name: index for index, name in enumerate(other)}
     return [where.get(name, ABSENT) for name in own]

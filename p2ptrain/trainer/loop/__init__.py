@@ -19,19 +19,17 @@ from torch.utils.data import StackDataset, TensorDataset
 from p2ptrain.protocol.errors import ConfigError, ManifestError, WeightsError
 from p2ptrain.protocol.inputs import Layer
 from p2ptrain.trainer import losses
-from p2ptrain.trainer.data.loader import Source
-from p2ptrain.trainer.data.splits import Selection, Splits
-from p2ptrain.trainer.learner import Measures, Parts
+from p2ptrain.trainer.data.loader import BatchLoader, Selection, Splits
+from p2ptrain.trainer.learner import EvaluatorLike, LearnerParts
 from p2ptrain.trainer.process import attach
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.seeds import Randomness, mix
-from p2ptrain.trainer.task import Task
-from p2ptrain.trainer.task_errors import own_code
+from p2ptrain.trainer.seeds import Randomness, derive_seed
+from p2ptrain.trainer.task import Task, user_code
 from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.training.optimizer import Number, TrainingState
-from p2ptrain.trainer.training.step_rules import Guidance, below
+from p2ptrain.trainer.training.step_rules import Guidance, strip_prefix
 from p2ptrain.trainer.weights.evaluate import Evaluator, Score, accuracy_of, evaluating, score_of
-from p2ptrain.trainer.weights.vector import Spec, Vector
+from p2ptrain.trainer.weights.vector import Vector, VectorSpec
 
 IGNORED = -100
 """The label that torch and transformers ignore."""
@@ -42,13 +40,13 @@ TOKENS_AT_ONCE, SHORT = 1024, 16
 
 logger = logging.getLogger("p2ptrain.attach")
 
-Evaluate = Callable[[nn.Module], Any]
+EvaluateFn = Callable[[nn.Module], Any]
 """Evaluates the model's current weights. Returns a loss or (loss, metrics), like a task's `loss`."""
 
-HOME = torch.device("cpu")
+CPU = torch.device("cpu")
 """Copies of weights stay on the CPU, since the loop's GPU memory needs are unknown."""
 
-Restart = Callable[[nn.Module], None]
+RestartFn = Callable[[nn.Module], None]
 """Reinitialises all of a model's weights from torch's global generator."""
 
 
@@ -85,7 +83,7 @@ def collate_rows(rows: list[Mapping[str, Any]]) -> dict[str, Any]:
     return batch
 
 
-def evaluated_at_once(batch: Any) -> int:
+def eval_batch_size(batch: Any) -> int:
     """Return the evaluation batch size for long texts, or 0 for the default."""
     first: Any = batch.get("input_ids") if isinstance(batch, Mapping) else batch
     first = first[0] if isinstance(first, tuple | list) else first
@@ -137,23 +135,23 @@ def _are_shifted(tokens: Tensor | None, labels: Tensor | None) -> bool:
     return torch.equal(tokens[:, 1:], labels[:, :-1])
 
 
-class Loop(NamedTuple):
+class UserLoop(NamedTuple):
     """The user's model and functions; see `attach`."""
 
     net: nn.Module
     vector: Vector
     optimizer: optim.Optimizer | None
-    evaluate: Evaluate | None
+    evaluate: EvaluateFn | None
     held_out: Any
     loss: Callable[[nn.Module, Any], Any]
-    restart: Restart | None
+    restart: RestartFn | None
     keeps_start: bool
     start: str | None = None
     sample: Callable[[nn.Module, str], Any] | None = None
     tokenizer: Any = None
 
 
-class OwnLoop:
+class UserLoopTrainer:
     """The `TrainerLike` of a custom loop, which takes the steps itself.
 
     Borrow `randomness` before calling methods that use torch's generators.
@@ -162,16 +160,16 @@ class OwnLoop:
     epoch_steps = 0
     """Unknown, since the loop owns its data."""
 
-    def __init__(self, loop: Loop, seed: int = 0) -> None:
+    def __init__(self, loop: UserLoop, seed: int = 0) -> None:
         self.vector = loop.vector
         self.randomness = Randomness(loop.vector.flat.device)
         self.step = self.samples = 0
         self._shift: Tensor | None = None
         self._net, self._optimizer = loop.net, loop.optimizer
-        self._restart = loop.restart or draw_anew
+        self._restart = loop.restart or reset_parameters
         self._seed, self._warns = seed, loop.start == attach.START_FOUNDER
         returns = loop.restart is None and (self._warns or bool(self.vector.frozen))
-        self._first = self.vector.state(HOME) if returns else None
+        self._first = self.vector.state(CPU) if returns else None
         self._still_frozen = dict(self.vector.frozen)
         self._lr_scale = 1.0
         state = loop.optimizer.state if loop.optimizer is not None else {}
@@ -224,7 +222,7 @@ class OwnLoop:
 
     def draw(self, seed: int) -> Tensor:
         """Return the initial weights for `seed` without changing the model."""
-        own = self.vector.state(HOME)
+        own = self.vector.state(CPU)
         self._initialise(seed)
         drawn = self.vector.flat.clone()
         self.vector.restore(own)
@@ -232,11 +230,13 @@ class OwnLoop:
 
     def _initialise(self, seed: int) -> bool:
         """Return whether the new weights are random. Random adapters would ruin their base model."""
-        if self._first is not None and (seed == self._seed or self.vector.frozen or undrawn(self._net)):
+        if self._first is not None and (
+            seed == self._seed or self.vector.frozen or find_unresettable(self._net)
+        ):
             self.vector.restore(self._first)
             return False
-        self.randomness.reseed(mix("start", seed))
-        kept = [(one, one.detach().to(HOME, copy=True)) for one in self.vector.frozen.values()]
+        self.randomness.reseed(derive_seed("start", seed))
+        kept = [(one, one.detach().to(CPU, copy=True)) for one in self.vector.frozen.values()]
         with torch.no_grad():
             self._restart(self._net)
             for parameter, values in kept:
@@ -263,11 +263,11 @@ class OwnLoop:
 
     def state(self) -> TrainingState:
         """Return a copy of the known training state."""
-        tensors = {"samples": torch.tensor(self.samples), **self.vector.state(HOME)}
+        tensors = {"samples": torch.tensor(self.samples), **self.vector.state(CPU)}
         if self._optimizer is None:
             return tensors, {}
         try:
-            saved, values = optimizers.state(self._optimizer, HOME)
+            saved, values = optimizers.state(self._optimizer, CPU)
         except ManifestError:
             return tensors, {}  # save the weights at least; the optimiser starts afresh on resume
         tensors |= {f"optimizer/{name}": tensor for name, tensor in saved.items()}
@@ -278,13 +278,13 @@ class OwnLoop:
         self.vector.restore(tensors)
         self.samples = int(tensors["samples"])
         if self._optimizer is not None and values:
-            optimizers.restore(self._optimizer, below("optimizer/", tensors), values)
+            optimizers.restore(self._optimizer, strip_prefix("optimizer/", tensors), values)
 
 
-class Asked:
+class FunctionEvaluator:
     """Evaluates with the user's `evaluate` function, which chooses its own examples."""
 
-    def __init__(self, net: nn.Module, evaluate: Evaluate) -> None:
+    def __init__(self, net: nn.Module, evaluate: EvaluateFn) -> None:
         self._net, self._evaluate = net, evaluate
 
     def score(self, examples: Selection) -> Score:
@@ -295,63 +295,63 @@ class Asked:
         return score_of(losses, torch.ones_like(losses), accuracy_of(metrics))
 
 
-def parts_of_loop(loop: Loop, steps: OwnLoop, setup: Setup) -> Parts:
+def parts_of_loop(loop: UserLoop, steps: UserLoopTrainer, setup: Setup) -> LearnerParts:
     """Initialise the model and assemble the parts. Raises ManifestError if that or evaluation fails."""
     device = loop.vector.flat.device
     with steps.randomness.borrowed():
         if not loop.keeps_start:
             steps.restart(setup.seed)
-        examples, evaluator = _measure(loop, device)
+        examples, evaluator = _build_evaluator(loop, device)
 
     def show(prompt: str) -> tuple[int, str]:
         if loop.sample is None:
             raise ConfigError(
                 "the script has nothing to show", "pass `sample=function(net, prompt)` to `attach`"
             )
-        with steps.randomness.borrowed(), evaluating(loop.net), own_code("`sample` fails", ""):
+        with steps.randomness.borrowed(), evaluating(loop.net), user_code("`sample` fails", ""):
             return steps.step, str(loop.sample(loop.net, prompt))
 
     digest, splits = fingerprint_of(setup, loop.vector.spec), Splits(*[examples] * 4)
-    return Parts(device, steps.randomness, splits, steps, evaluator, digest, show=show, home=HOME)
+    return LearnerParts(device, steps.randomness, splits, steps, evaluator, digest, show=show, home=CPU)
 
 
-def fingerprint_of(setup: Setup, spec: Spec) -> str:
+def fingerprint_of(setup: Setup, spec: VectorSpec) -> str:
     return hashlib.sha256(msgspec.json.encode((setup.task, setup.seed, spec))).hexdigest()
 
 
-def _measure(loop: Loop, device: torch.device) -> tuple[Selection, Measures]:
-    nothing = Source(TensorDataset(torch.zeros(1)), device)
+def _build_evaluator(loop: UserLoop, device: torch.device) -> tuple[Selection, EvaluatorLike]:
+    nothing = BatchLoader(TensorDataset(torch.zeros(1)), device)
     if loop.evaluate is not None:
-        return Selection(nothing, torch.arange(0)), Asked(loop.net, loop.evaluate)
+        return Selection(nothing, torch.arange(0)), FunctionEvaluator(loop.net, loop.evaluate)
     assert loop.held_out is not None
     held, is_implied = dataset_of(loop.held_out), loop.loss is implied_loss
     is_table = is_implied or held is not loop.held_out or hasattr(held, "column_names")
-    source = Source(held, device, collate_rows if is_table and isinstance(held[0], Mapping) else None)
+    source = BatchLoader(held, device, collate_rows if is_table and isinstance(held[0], Mapping) else None)
     examples = Selection(source, torch.arange(len(source)))
     own = Task("own", "1", model=_unused, data=_unused, loss=loop.loss, config=object)
     probe = examples.take(slice(2))
-    cfg = SimpleNamespace(evaluated_at_once=evaluated_at_once(probe))
-    with own_code(
+    cfg = SimpleNamespace(evaluated_at_once=eval_batch_size(probe))
+    with user_code(
         "the model cannot be evaluated on `held_out`", "pass a suitable `loss=function(net, batch)`"
     ):
         return examples, Evaluator(loop.net, own, cfg, probe)
 
 
-def draw_anew(net: nn.Module) -> None:
+def reset_parameters(net: nn.Module) -> None:
     """Call every module's `reset_parameters`. Raises ManifestError if that would miss a parameter."""
-    attach.check_drawn(undrawn(net))
+    attach.check_resettable(find_unresettable(net))
     for module in net.modules():
-        if (draw := _draws(module)) is not None:
+        if (draw := _reset_method(module)) is not None:
             draw()
 
 
-def undrawn(net: nn.Module) -> str:
+def find_unresettable(net: nn.Module) -> str:
     """Return the name of a parameter that `reset_parameters` would miss, if any."""
-    drawn = {id(one) for module in net.modules() if _draws(module) for one in module.parameters()}
+    drawn = {id(one) for module in net.modules() if _reset_method(module) for one in module.parameters()}
     return next((name for name, parameter in net.named_parameters() if id(parameter) not in drawn), "")
 
 
-def _draws(module: nn.Module) -> Callable[[], None] | None:
+def _reset_method(module: nn.Module) -> Callable[[], None] | None:
     return getattr(module, "reset_parameters", None) or getattr(module, "_reset_parameters", None)
 
 

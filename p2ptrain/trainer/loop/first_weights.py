@@ -12,19 +12,19 @@ from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer import swarm_files
-from p2ptrain.trainer.loop import Loop
+from p2ptrain.trainer.loop import UserLoop
 from p2ptrain.trainer.process import attach
 from p2ptrain.trainer.process.attach import START_FOUNDER, START_MINE, START_SEED
-from p2ptrain.trainer.process.messages import Setup, Wanted
-from p2ptrain.trainer.seeds import Randomness, mix
-from p2ptrain.trainer.swarm_files import Store
+from p2ptrain.trainer.process.messages import FileRequest, Setup
+from p2ptrain.trainer.seeds import Randomness, derive_seed
+from p2ptrain.trainer.swarm_files import SwarmFileStore
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.vector import Vector
 
 logger = logging.getLogger("p2ptrain.attach")
 
-PATIENCE_S: Seconds = 120.0
+STALL_TIMEOUT_S: Seconds = 120.0
 """`attach` gives up if the download of the swarm's weights stalls for this long."""
 
 
@@ -38,7 +38,9 @@ def description(vector: Vector, start: str) -> Settings:
     return described
 
 
-def fitted(loop: Loop, setup: Setup, local: Settings, ask: Callable[[Wanted], None] | None = None) -> Loop:
+def match_swarm(
+    loop: UserLoop, setup: Setup, local: Settings, ask: Callable[[FileRequest], None] | None = None
+) -> UserLoop:
     """Check the model and load the swarm's frozen and initial weights. `ask` requests a missing file.
 
     Raises:
@@ -46,11 +48,11 @@ def fitted(loop: Loop, setup: Setup, local: Settings, ask: Callable[[Wanted], No
         ConfigError: no member sends the weights.
     """
     if not setup.task.startswith(attach.TASK):
-        return _fitted_to_task(loop, setup)
-    swarm, store = setup.task_config, Store(Path(setup.file_folder), ask)
+        return _match_task(loop, setup)
+    swarm, store = setup.task_config, SwarmFileStore(Path(setup.file_folder), ask)
     start = loop.start or attach.start_of(swarm)
     if start == START_SEED or setup.format == 1:
-        loop = _laid_out(loop, with_frozen=True)
+        loop = _rebuild_vector(loop, with_frozen=True)
     if start != attach.start_of(local) or setup.format == 1:
         local = description(loop.vector, start)
     attach.check_same(swarm, local)
@@ -65,23 +67,23 @@ def fitted(loop: Loop, setup: Setup, local: Settings, ask: Callable[[Wanted], No
     if swarm.get("weights") != local.get("weights"):
         _replace(store, str(swarm.get("weights")), "the founder's first weights", [vector.flat])
     elif start == START_FOUNDER and not store.path(str(swarm["weights"])).exists():
-        store.put(packing.pieces([vector.flat]))
+        store.put(packing.raw_pieces([vector.flat]))
     return loop._replace(start=start, keeps_start=start != START_SEED)
 
 
-def _fitted_to_task(loop: Loop, setup: Setup) -> Loop:
+def _match_task(loop: UserLoop, setup: Setup) -> UserLoop:
     """Initialise the model as the swarm's task does."""
     swarm_files.use(setup.file_folder)
     task = find(setup.task, setup.format)
     cfg = task.configure(setup.task_config)
-    loop = _laid_out(loop, with_frozen=setup.format == 1)
+    loop = _rebuild_vector(loop, with_frozen=setup.format == 1)
 
     def drawn() -> Vector:
         return Vector(task.model(cfg), gradients=False, with_frozen=setup.format == 1)
 
     randomness = Randomness(loop.vector.flat.device)
     with randomness.borrowed():
-        randomness.reseed(mix("start", setup.seed))
+        randomness.reseed(derive_seed("start", setup.seed))
         first = drawn()
     attach.check_same(description(first, START_SEED), description(loop.vector, loop.start or START_SEED))
     for name, tensor in first.frozen.items():
@@ -89,24 +91,24 @@ def _fitted_to_task(loop: Loop, setup: Setup) -> Loop:
     return loop._replace(restart=lambda _: loop.vector.restore(drawn().state()), keeps_start=False)
 
 
-def _laid_out(loop: Loop, *, with_frozen: bool) -> Loop:
+def _rebuild_vector(loop: UserLoop, *, with_frozen: bool) -> UserLoop:
     if all(parameter.requires_grad for parameter in loop.net.parameters()):
         return loop
     loop.vector.release()
     return loop._replace(vector=Vector(loop.net, gradients=False, with_frozen=with_frozen))
 
 
-def _replace(store: Store, reference: str, what: str, tensors: Collection[Tensor]) -> None:
+def _replace(store: SwarmFileStore, reference: str, what: str, tensors: Collection[Tensor]) -> None:
     size = swarm_files.parse(reference)[1]
     if size != sum(tensor.nbytes for tensor in tensors):
         raise ManifestError(f"{what} do not fit this model", "build the same model as the founder")
     if not store.path(reference).exists():
         logger.warning("p2ptrain: fetching %s (%.3g MB) from members", what, size / 1e6)
-    packing.load(store.get(reference, what, _stall_detector(store)), tensors)
+    packing.load_raw(store.get(reference, what, _stall_detector(store)), tensors)
     logger.warning("p2ptrain: %s replace those in this model", what)
 
 
-def _stall_detector(store: Store) -> Callable[[], bool]:
+def _stall_detector(store: SwarmFileStore) -> Callable[[], bool]:
     written, since = 0.0, time.monotonic()
 
     def has_stalled() -> bool:
@@ -117,7 +119,7 @@ def _stall_detector(store: Store) -> Callable[[], bool]:
             latest = written
         if latest != written:
             written, since = latest, time.monotonic()
-        return time.monotonic() - since > PATIENCE_S
+        return time.monotonic() - since > STALL_TIMEOUT_S
 
     return has_stalled
 

@@ -19,14 +19,14 @@ from p2ptrain.protocol.limits import MIB
 from p2ptrain.protocol.types import clean
 from p2ptrain.trainer import export_formats
 from p2ptrain.trainer.libraries import require
-from p2ptrain.trainer.loop import Loop, fingerprint_of, logger
+from p2ptrain.trainer.loop import UserLoop, fingerprint_of, logger
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.result import Measured
-from p2ptrain.trainer.swarm_files import Store, parse
-from p2ptrain.trainer.task_errors import blame, own_code
+from p2ptrain.trainer.result import Evaluation
+from p2ptrain.trainer.swarm_files import SwarmFileStore, parse
+from p2ptrain.trainer.task import summarise_error, user_code
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.checkpoint import peek
-from p2ptrain.trainer.weights.vector import Spec
+from p2ptrain.trainer.weights.vector import VectorSpec
 
 LAYOUT, SCORE, CONFIGS = "layout.json", "score.json", "configs"
 
@@ -34,7 +34,7 @@ KEPT_BYTES_MAX = 4 * MIB
 """Frozen weights up to this size are saved, since they may be random and differ in the next run."""
 
 
-class Layout(Struct, frozen=True):
+class ModelLayout(Struct, frozen=True):
     """Maps a checkpoint's values to named tensors.
 
     frozen: the dtype and shape of each frozen parameter, in file order.
@@ -43,7 +43,7 @@ class Layout(Struct, frozen=True):
     shows: the loop has a `sample` function. talks: it is a language model with a tokeniser.
     """
 
-    spec: Spec
+    spec: VectorSpec
     frozen: dict[str, tuple[str, list[int]]]
     form: str
     names: dict[str, dict[str, str]]
@@ -51,10 +51,10 @@ class Layout(Struct, frozen=True):
     talks: bool
 
 
-def read_layout(setup: Setup) -> Layout:
+def read_layout(setup: Setup) -> ModelLayout:
     """Read what `describe` wrote. Raises ConfigError if it is missing."""
     try:
-        return msgspec.json.decode(Path(setup.checkpoint_folder, LAYOUT).read_bytes(), type=Layout)
+        return msgspec.json.decode(Path(setup.checkpoint_folder, LAYOUT).read_bytes(), type=ModelLayout)
     except (OSError, msgspec.DecodeError):
         name = clean(setup.task.partition(":")[2])
         raise ConfigError(
@@ -63,7 +63,7 @@ def read_layout(setup: Setup) -> Layout:
         ) from None
 
 
-def describe(loop: Loop, setup: Setup) -> None:
+def describe(loop: UserLoop, setup: Setup) -> None:
     """Write the model's layout and, for a library model, its configs."""
     folder, vector = Path(setup.checkpoint_folder), loop.vector
     configs = folder / CONFIGS
@@ -74,7 +74,9 @@ def describe(loop: Loop, setup: Setup) -> None:
         if hasattr(loop.tokenizer, "save_pretrained"):
             loop.tokenizer.save_pretrained(configs)
     except Exception as error:  # noqa: BLE001 - another library's error must not stop training
-        logger.warning("p2ptrain: this model can only be exported as a state dict: %s", blame(error))
+        logger.warning(
+            "p2ptrain: this model can only be exported as a state dict: %s", summarise_error(error)
+        )
         form, stored = export_formats.STATE_DICT, {}
     if {id(one) for one in loop.net.parameters() if one.requires_grad} - set(map(id, stored.values())):
         form = export_formats.STATE_DICT  # the library's format would lose trained parameters
@@ -89,17 +91,17 @@ def describe(loop: Loop, setup: Setup) -> None:
         and (configs / "tokenizer_config.json").exists()
         and hasattr(loop.net, "generate")
     )
-    _write(folder / LAYOUT, Layout(vector.spec, shapes, form, names, loop.sample is not None, talks))
+    _write(folder / LAYOUT, ModelLayout(vector.spec, shapes, form, names, loop.sample is not None, talks))
     reference = setup.task_config.get("frozen")
     if reference and (form in ("transformers", "timm") or parse(reference)[1] <= KEPT_BYTES_MAX):
         write_frozen(loop, setup)
 
 
-def write_frozen(loop: Loop, setup: Setup) -> None:
+def write_frozen(loop: UserLoop, setup: Setup) -> None:
     """Add the frozen weights to the swarm's files if they are missing."""
-    store = Store(Path(setup.file_folder))
+    store = SwarmFileStore(Path(setup.file_folder))
     if not store.path(str(setup.task_config["frozen"])).exists():
-        store.put(packing.pieces(loop.vector.frozen.values()))
+        store.put(packing.raw_pieces(loop.vector.frozen.values()))
 
 
 def write_score(setup: Setup, step: int, event: Evaluated) -> None:
@@ -107,7 +109,7 @@ def write_score(setup: Setup, step: int, event: Evaluated) -> None:
     loss, error, accuracy = event.losses[0], event.errors[0], event.accuracies[0]
     if math.isfinite(loss + error):
         known = None if math.isnan(accuracy) else accuracy
-        measured = Measured(loss, error, known, None, event.examples, event.seconds)
+        measured = Evaluation(loss, error, known, None, event.examples, event.seconds)
         _write(Path(setup.checkpoint_folder, SCORE), (step, measured))
 
 
@@ -161,10 +163,10 @@ class LoopResult:
         self._state = peek(self._folder, fingerprint_of(setup, self.layout.spec))
         self.step, self.parameters = self._state.facts.step, self.layout.spec.trainable
 
-    def score(self) -> tuple[int, Measured]:
+    def score(self) -> tuple[int, Evaluation]:
         """Return the step and result of the loop's latest validation."""
         try:
-            return msgspec.json.decode((self._folder / SCORE).read_bytes(), type=tuple[int, Measured])
+            return msgspec.json.decode((self._folder / SCORE).read_bytes(), type=tuple[int, Evaluation])
         except (OSError, msgspec.DecodeError):
             raise ConfigError("the script has not evaluated its weights yet", "let it train longer") from None
 
@@ -199,7 +201,7 @@ class LoopResult:
         fix = "`p2ptrain export` writes the weights, for the script to load"
         with (
             TemporaryDirectory(ignore_cleanup_errors=True) as folder,
-            own_code("the model cannot be rebuilt", fix),
+            user_code("the model cannot be rebuilt", fix),
         ):
             self.export(form, Path(folder))
             if form == "timm":
@@ -224,8 +226,8 @@ class LoopResult:
         tensors = {name[len("counter/") :]: one for name, one in saved.items() if name.startswith("counter/")}
         tensors |= {entry.name: entry.view(saved["weights"]) for entry in layout.spec.entries}
         reference = self.setup.task_config.get("frozen")
-        if reference and (file := Store(Path(self.setup.file_folder)).path(str(reference))).exists():
+        if reference and (file := SwarmFileStore(Path(self.setup.file_folder)).path(str(reference))).exists():
             for name, (dtype, shape) in layout.frozen.items():
                 tensors[name] = torch.empty(shape, dtype=getattr(torch, dtype))
-            packing.load(file, [tensors[name] for name in layout.frozen])
+            packing.load_raw(file, [tensors[name] for name in layout.frozen])
         return tensors

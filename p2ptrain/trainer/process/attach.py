@@ -34,7 +34,7 @@ _incoming: msgspec.msgpack.Decoder[messages.Command | messages.Crashed]
 _incoming = msgspec.msgpack.Decoder(messages.Command | messages.Crashed)
 
 
-class Request(Struct, frozen=True, tag=True, kw_only=True, forbid_unknown_fields=True):
+class AttachRequest(Struct, frozen=True, tag=True, kw_only=True, forbid_unknown_fields=True):
     """The user's arguments to `attach`.
 
     swarm: a name or id prefix. The swarm is created if it does not exist.
@@ -53,7 +53,7 @@ class Request(Struct, frozen=True, tag=True, kw_only=True, forbid_unknown_fields
     defaults: dict[str, str | int | float | Settings | None] = {}
 
 
-class Begun(Struct, frozen=True, tag=True, kw_only=True):
+class AttachReply(Struct, frozen=True, tag=True, kw_only=True):
     """This node is a member and its daemon is waiting for a trainer.
 
     swarm: its id in hex. control: the path of the daemon's control file.
@@ -65,22 +65,24 @@ class Begun(Struct, frozen=True, tag=True, kw_only=True):
     home: str
 
 
-_begun: msgspec.msgpack.Decoder[Begun | messages.Crashed] = msgspec.msgpack.Decoder(Begun | messages.Crashed)
-_request = msgspec.msgpack.Decoder(Request)
+_reply: msgspec.msgpack.Decoder[AttachReply | messages.Crashed] = msgspec.msgpack.Decoder(
+    AttachReply | messages.Crashed
+)
+_request = msgspec.msgpack.Decoder(AttachRequest)
 
 
-def read_request(stream: BinaryIO) -> Request | None:
+def read_request(stream: BinaryIO) -> AttachRequest | None:
     """Wait for the request. Return None if the loop has exited."""
     body = messages.read_body(stream)
     return None if body is None else _request.decode(body)
 
 
-def read_begun(stream: BinaryIO) -> Begun:
+def read_reply(stream: BinaryIO) -> AttachReply:
     """Wait for the daemon's reply. Raises P2PTrainError if it failed."""
     body = messages.read_body(stream)
     if body is None:
         raise P2PTrainError("the daemon exited during startup", "see its output above")
-    first = _begun.decode(body)
+    first = _reply.decode(body)
     if isinstance(first, messages.Crashed):
         raise P2PTrainError(first.reason, first.hint)
     return first
@@ -105,7 +107,7 @@ def start_of(described: Settings) -> str:
     return start if start in (START_SEED, START_FOUNDER) else START_MINE
 
 
-def check_drawn(undrawn: str) -> None:
+def check_resettable(undrawn: str) -> None:
     """Raise ManifestError if `undrawn` names a parameter, which no module can reinitialise."""
     if undrawn:
         raise ManifestError(
@@ -143,16 +145,16 @@ def _difference(swarm: Settings, local: Settings) -> str:
     return f"it has {len(ours)} tensors where the swarm's has {len(theirs)}"
 
 
-class Gone(Struct, frozen=True):
+class DaemonExited(Struct, frozen=True):
     """The daemon has exited. `reason` may be empty."""
 
     reason: str = ""
 
 
-class Line:
+class DaemonProcess:
     """A child daemon and the pipes to it. Raises P2PTrainError if it rejects the request."""
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: AttachRequest) -> None:
         paths = [path for path in sys.path if path]
         try:
             self._process = subprocess.Popen(
@@ -174,7 +176,7 @@ class Line:
         _open.add(self)
         try:
             self.send(request)
-            self.info = read_begun(self._reading)
+            self.info = read_reply(self._reading)
         except BaseException:
             self.stop(0.0)
             raise
@@ -223,17 +225,17 @@ class Line:
         except (OSError, LocalProtocolError, msgspec.DecodeError) as error:
             reason = str(error)
         self._reading.close()
-        put(Gone(reason))
+        put(DaemonExited(reason))
 
 
-_open: WeakSet[Line] = WeakSet()
+_open: WeakSet[DaemonProcess] = WeakSet()
 
 
-def _let_go() -> None:
+def _release_pipes() -> None:
     """Forked data loaders may outlive `close`, and the daemon waits until no process holds its pipes."""
     for daemon in _open:
         daemon.release_pipes()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_let_go)
+    os.register_at_fork(after_in_child=_release_pipes)

@@ -28,7 +28,7 @@ def torch_names(text: str) -> str:
     return ",".join(found)
 
 
-class Stage(IntEnum):
+class ProbeStage(IntEnum):
     """How far the probe got. Some tasks load gigabytes and some drivers hang."""
 
     BEGUN = 0
@@ -38,7 +38,7 @@ class Stage(IntEnum):
     DATA = 4
 
 
-class Gpu(Struct, frozen=True):
+class GpuInfo(Struct, frozen=True):
     """A GPU that torch sees. `trouble` is its error message, or empty if it works."""
 
     name: str
@@ -48,7 +48,7 @@ class Gpu(Struct, frozen=True):
     capability: tuple[int, int] | None = None
 
 
-class Equipment(Struct, frozen=True):
+class ProbeResult(Struct, frozen=True):
     """What the probe has found so far.
 
     torch: its version; empty if it could not be imported.
@@ -59,20 +59,20 @@ class Equipment(Struct, frozen=True):
     examples: the size of the training data.
     """
 
-    stage: Stage = Stage.BEGUN
+    stage: ProbeStage = ProbeStage.BEGUN
     torch: str = ""
     cuda: str = ""
     hip: str = ""
-    gpus: tuple[Gpu, ...] = ()
+    gpus: tuple[GpuInfo, ...] = ()
     chosen: str = ""
     trouble: str = ""
     task_version: str = ""
-    task_trouble: str = ""
+    task_error: str = ""
     examples: int = 0
-    data_trouble: str = ""
+    data_error: str = ""
 
 
-class Wanted(Struct, frozen=True):
+class ProbeRequest(Struct, frozen=True):
     """The device and the task, if any, to probe."""
 
     device: str = "auto"

@@ -48,12 +48,14 @@ HEAD_BYTES = 4
 FRAME_BYTES_MAX = limits.MIB
 """Several times the limit on a strategy's memory. Weights go through files, never through the pipe."""
 
-FLOW_BYTES = 512 * limits.KIB
+STREAM_CHUNK_BYTES = 512 * limits.KIB
 """Pipeline streams are sent in chunks of this size, so that other frames can interleave."""
 
 Duty = Annotated[float, Meta(gt=0, le=1)]
 
-Learning = Fresh | Train | Stage | Halt | Evaluate | Combine | Adopt | Publish | Match | Checkpoint | Drop
+TrainerEffect = (
+    Fresh | Train | Stage | Halt | Evaluate | Combine | Adopt | Publish | Match | Checkpoint | Drop
+)
 Outcome = TrainerReady | Trained | Staged | Evaluated | Combined | Adopted | Published | Saved | LearnFailed
 """The node inputs that an engine produces."""
 
@@ -117,13 +119,13 @@ class Setup(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 # -- commands --------------------------------------------------------------------------------------
 
 
-class Accept(Struct, frozen=True, tag=True):
+class CheckBlob(Struct, frozen=True, tag=True):
     """Validate a blob in the blob folder. The reply is `BlobAccepted` or `BlobRefused`."""
 
     blob: BlobId
 
 
-class Export(Struct, frozen=True, tag=True):
+class ExportValues(Struct, frozen=True, tag=True):
     """Write these ranges, or all values, to a file as raw f32. The reply is `Transferred`."""
 
     tag: str
@@ -132,7 +134,7 @@ class Export(Struct, frozen=True, tag=True):
     ranges: Ranges = ()
 
 
-class Import(Struct, frozen=True, tag=True):
+class ImportValues(Struct, frozen=True, tag=True):
     """Validate a file of raw f32 and load it into these ranges of a slot. The reply is `Transferred`."""
 
     tag: str
@@ -141,38 +143,38 @@ class Import(Struct, frozen=True, tag=True):
     ranges: Ranges = ()
 
 
-class Name(Struct, frozen=True, tag=True):
+class ExportRowNames(Struct, frozen=True, tag=True):
     """Write the hashed local row names to a file as a blob. The reply is `Transferred`."""
 
     tag: str
     path: str
 
 
-class Side(StrEnum):
+class PipelineSide(StrEnum):
     """A neighbour in a pipeline; see `effects.Stage`."""
 
     BEFORE = "before"
     AFTER = "after"
 
 
-class Came(Struct, frozen=True, tag=True):
+class StreamReceived(Struct, frozen=True, tag=True):
     """Bytes from a neighbour for the `Stage` with this tag. There is no reply."""
 
     tag: str
-    side: Side
+    side: PipelineSide
     data: bytes
 
 
-class Cut(Struct, frozen=True, tag=True):
+class StreamClosed(Struct, frozen=True, tag=True):
     """A neighbour's stream has closed, which ends the stage. The reply is `Staged`."""
 
     tag: str
-    side: Side
+    side: PipelineSide
     reason: str
     is_at_fault: bool
 
 
-class Limits(Struct, frozen=True, tag=True):
+class SetLimits(Struct, frozen=True, tag=True):
     """Change the resource limits; see `Setup`. 0 threads restores the initial count. There is no reply."""
 
     duty: Duty = 1.0
@@ -180,13 +182,13 @@ class Limits(Struct, frozen=True, tag=True):
     gpu_memory: Natural = 0
 
 
-class Show(Struct, frozen=True, tag=True):
+class SampleRequest(Struct, frozen=True, tag=True):
     """Run the task's `sample` on the current weights."""
 
     prompt: str
 
 
-class Share(Struct, frozen=True, tag=True):
+class ShareFrozen(Struct, frozen=True, tag=True):
     """Add the frozen weights to the swarm's files for a member that lacks them. There is no reply."""
 
 
@@ -194,28 +196,28 @@ class Quit(Struct, frozen=True, tag=True):
     """Finish pending writes and exit."""
 
 
-Moving = Accept | Export | Import | Name
-Flowing = Came | Cut
-Command = Learning | Moving | Flowing | Limits | Show | Share | Quit
+FileCommand = CheckBlob | ExportValues | ImportValues | ExportRowNames
+StreamEvent = StreamReceived | StreamClosed
+Command = TrainerEffect | FileCommand | StreamEvent | SetLimits | SampleRequest | ShareFrozen | Quit
 
 
 # -- replies -----------------------------------------------------------------------------------------
 
 
-class Accepted(Struct, frozen=True, tag=True):
+class BlobAccepted(Struct, frozen=True, tag=True):
     """The blob fits this model and all its values are finite."""
 
     blob: BlobId
 
 
-class Refused(Struct, frozen=True, tag=True):
+class BlobRefused(Struct, frozen=True, tag=True):
     """The blob must not be used."""
 
     blob: BlobId
     reason: str
 
 
-class Moved(Struct, frozen=True, tag=True):
+class Transferred(Struct, frozen=True, tag=True):
     """The count of values or names written or read, or the `reason` for a failure."""
 
     tag: str
@@ -223,15 +225,15 @@ class Moved(Struct, frozen=True, tag=True):
     reason: str = ""
 
 
-class Goes(Struct, frozen=True, tag=True):
+class StreamSend(Struct, frozen=True, tag=True):
     """Bytes for a neighbour from the `Stage` with this tag."""
 
     tag: str
-    side: Side
+    side: PipelineSide
     data: bytes
 
 
-class Shown(Struct, frozen=True, tag=True):
+class SampleReply(Struct, frozen=True, tag=True):
     """The model's output at `step`, or the `reason` and `hint` for a failure."""
 
     step: int
@@ -240,7 +242,7 @@ class Shown(Struct, frozen=True, tag=True):
     hint: str = ""
 
 
-class Device(Struct, frozen=True):
+class DeviceInfo(Struct, frozen=True):
     """A training device. place: such as `cuda:0`. uuid: the driver's `GPU-…`, or empty."""
 
     place: str
@@ -248,20 +250,20 @@ class Device(Struct, frozen=True):
     uuid: str = ""
 
 
-class Seated(Struct, frozen=True, tag=True):
+class TrainerInfo(Struct, frozen=True, tag=True):
     """Where the trainer runs. Sent before `TrainerReady`.
 
     pid: the process that computes, which on Windows is not the one that was started.
     warning: why a GPU is unused. data: the dataset's `summary`.
     """
 
-    devices: tuple[Device, ...]
+    devices: tuple[DeviceInfo, ...]
     pid: int = 0
     warning: str = ""
     data: str = ""
 
 
-class Wanted(Struct, frozen=True, tag=True):
+class FileRequest(Struct, frozen=True, tag=True):
     """The trainer is waiting for one of the swarm's files. `what` describes it for the user."""
 
     blob: BlobId
@@ -269,7 +271,7 @@ class Wanted(Struct, frozen=True, tag=True):
     what: str
 
 
-class Notice(Struct, frozen=True, tag=True):
+class TrainerNotice(Struct, frozen=True, tag=True):
     """A message for the user."""
 
     text: str
@@ -282,7 +284,18 @@ class Crashed(Struct, frozen=True, tag=True):
     hint: str = ""
 
 
-Answer = Outcome | Accepted | Refused | Moved | Goes | Shown | Seated | Wanted | Notice | Crashed
+TrainerReply = (
+    Outcome
+    | BlobAccepted
+    | BlobRefused
+    | Transferred
+    | StreamSend
+    | SampleReply
+    | TrainerInfo
+    | FileRequest
+    | TrainerNotice
+    | Crashed
+)
 
 
 # -- framing -----------------------------------------------------------------------------------------
@@ -290,7 +303,7 @@ Answer = Outcome | Accepted | Refused | Moved | Goes | Shown | Seated | Wanted |
 
 decode_setup = msgspec.msgpack.Decoder(Setup).decode
 decode_command: Callable[[bytes], Command] = msgspec.msgpack.Decoder(Command).decode
-decode_answer: Callable[[bytes], Answer] = msgspec.msgpack.Decoder(Answer).decode
+decode_reply: Callable[[bytes], TrainerReply] = msgspec.msgpack.Decoder(TrainerReply).decode
 
 
 def frame(value: Struct) -> bytes:

@@ -16,21 +16,21 @@ from msgspec.structs import replace
 
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.trainer.data import folders
-from p2ptrain.trainer.process.hardware import Equipment, Gpu, Stage, Wanted
+from p2ptrain.trainer.process.hardware import GpuInfo, ProbeRequest, ProbeResult, ProbeStage
 
 if TYPE_CHECKING:
     import torch
 
 
-def look(request: Wanted, report: Callable[[Equipment], None]) -> None:
+def probe(request: ProbeRequest, report: Callable[[ProbeResult], None]) -> None:
     """Report after each stage. A broken installation or task may raise any exception in between."""
-    found = Equipment()
+    found = ProbeResult()
     report(found)
     import torch
 
     found = replace(
         found,
-        stage=Stage.TORCH,
+        stage=ProbeStage.TORCH,
         torch=str(torch.__version__),
         cuda=torch.version.cuda or "",
         hip=getattr(torch.version, "hip", None) or "",
@@ -42,8 +42,8 @@ def look(request: Wanted, report: Callable[[Equipment], None]) -> None:
         _task(found, request, report)
 
 
-def _devices(found: Equipment, request: str) -> Equipment:
-    from p2ptrain.trainer.device import TROUBLE_CHARS_MAX, choose_all, describe, gpus
+def _devices(found: ProbeResult, request: str) -> ProbeResult:
+    from p2ptrain.trainer.device import ERROR_CHARS_MAX, choose_all, describe, gpus
 
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
@@ -52,24 +52,26 @@ def _devices(found: Equipment, request: str) -> Equipment:
             chosen, trouble = describe(choose_all(request)[0]), ""
         except P2PTrainError as error:
             chosen, trouble = "", error.message
-    trouble = trouble or "; ".join(str(one.message) for one in caught)[:TROUBLE_CHARS_MAX]
-    return replace(found, stage=Stage.DEVICES, gpus=cards, chosen=chosen, trouble=trouble)
+    trouble = trouble or "; ".join(str(one.message) for one in caught)[:ERROR_CHARS_MAX]
+    return replace(found, stage=ProbeStage.DEVICES, gpus=cards, chosen=chosen, trouble=trouble)
 
 
-def _gpu(device: "torch.device") -> Gpu:
+def _gpu(device: "torch.device") -> GpuInfo:
     import torch
 
-    from p2ptrain.trainer.device import trouble
+    from p2ptrain.trainer.device import device_error
 
-    why = trouble(device)
+    why = device_error(device)
     if device.type == "mps":
-        return Gpu("Apple GPU", trouble=why)
+        return GpuInfo("Apple GPU", trouble=why)
     free, total = (0, 0) if why else torch.cuda.mem_get_info(device)
-    return Gpu(torch.cuda.get_device_name(device), total, free, why, torch.cuda.get_device_capability(device))
+    return GpuInfo(
+        torch.cuda.get_device_name(device), total, free, why, torch.cuda.get_device_capability(device)
+    )
 
 
-def _task(found: Equipment, request: Wanted, report: Callable[[Equipment], None]) -> None:
-    from p2ptrain.trainer.data.splits import load
+def _task(found: ProbeResult, request: ProbeRequest, report: Callable[[ProbeResult], None]) -> None:
+    from p2ptrain.trainer.data.loader import load
     from p2ptrain.trainer.task import find
 
     folders.use(request.data)
@@ -77,26 +79,26 @@ def _task(found: Equipment, request: Wanted, report: Callable[[Equipment], None]
         task = find(request.task)
         config = task.configure(request.task_config)
     except P2PTrainError as error:
-        report(replace(found, stage=Stage.TASK, task_trouble=str(error)))
+        report(replace(found, stage=ProbeStage.TASK, task_error=str(error)))
         return
-    found = replace(found, stage=Stage.TASK, task_version=task.version)
+    found = replace(found, stage=ProbeStage.TASK, task_version=task.version)
     report(found)
     try:
         found = replace(found, examples=len(load(task, config, "train")))
     except P2PTrainError as error:
-        found = replace(found, data_trouble=str(error))
-    report(replace(found, stage=Stage.DATA))
+        found = replace(found, data_error=str(error))
+    report(replace(found, stage=ProbeStage.DATA))
 
 
 def main() -> None:
     """Reply on the real stdout. Anything that tasks print goes to stderr."""
-    request = msgspec.json.decode(sys.stdin.buffer.read(), type=Wanted)
+    request = msgspec.json.decode(sys.stdin.buffer.read(), type=ProbeRequest)
     with os.fdopen(os.dup(1), "wb") as out, contextlib.redirect_stdout(sys.stderr):
         os.dup2(2, 1)
-        look(request, lambda found: _tell(out, found))
+        probe(request, lambda found: _write(out, found))
 
 
-def _tell(out: BinaryIO, found: Equipment) -> None:
+def _write(out: BinaryIO, found: ProbeResult) -> None:
     out.write(msgspec.json.encode(found) + b"\n")
     out.flush()
 

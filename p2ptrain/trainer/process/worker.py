@@ -29,12 +29,12 @@ from p2ptrain.trainer.device import choose_all, describe, identify, unused_gpu
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.messages import ignore_signals, take_pipes
-from p2ptrain.trainer.samples import shown
-from p2ptrain.trainer.training.micro_batches import bound, is_exhausted
-from p2ptrain.trainer.training.pipeline_stage import Part
+from p2ptrain.trainer.result import sample_reply
+from p2ptrain.trainer.training.micro_batches import is_out_of_memory, limit_gpu_memory
+from p2ptrain.trainer.training.pipeline_stage import PipelineStage
 from p2ptrain.trainer.weights.blobs import FolderBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
-from p2ptrain.trainer.weights.store import move
+from p2ptrain.trainer.weights.store import transfer_file
 
 HEAD = struct.Struct(">I")
 
@@ -44,11 +44,18 @@ SLICE_S: Seconds = 0.03
 TICK_S: Seconds = 0.1
 """The period of the duty cycle. A screen that stutters this briefly stays usable (guess)."""
 
-Item = messages.Moving | messages.Flowing | messages.Learning | messages.Limits | messages.Show | Future[Any]
+Item = (
+    messages.FileCommand
+    | messages.StreamEvent
+    | messages.TrainerEffect
+    | messages.SetLimits
+    | messages.SampleRequest
+    | Future[Any]
+)
 """Work that is handled between steps."""
 
 
-class Pace:
+class DutyCycle:
     """Alternates work and rest so that the device is busy for the fraction `duty` of the time."""
 
     def __init__(self, duty: float) -> None:
@@ -79,19 +86,19 @@ class Pace:
         self._owed = max(0.0, self._owed - seconds)
 
 
-class Strand:
+class StageFramer:
     """Converts between a stage's frames and byte streams. Each frame has a big-endian u32 length."""
 
-    def __init__(self, part: Part) -> None:
+    def __init__(self, part: PipelineStage) -> None:
         self.part = part
         self._most = part.frame_bytes_max
-        self._streams = {side: bytearray() for side in messages.Side}
+        self._streams = {side: bytearray() for side in messages.PipelineSide}
 
-    def receive(self, event: messages.Flowing) -> None:
+    def receive(self, event: messages.StreamEvent) -> None:
         """Pass a neighbour's data, or the end of its stream, to the stage."""
         if event.tag != self.part.tag:
             return
-        if isinstance(event, messages.Cut):
+        if isinstance(event, messages.StreamClosed):
             self.part.end(event.reason, event.side if event.is_at_fault else None)
             return
         stream = self._streams[event.side]
@@ -106,37 +113,37 @@ class Strand:
             self.part.receive(event.side, bytes(stream[HEAD.size : HEAD.size + size]))
             del stream[: HEAD.size + size]
 
-    def outgoing(self) -> Iterator[messages.Goes | Staged]:
+    def outgoing(self) -> Iterator[messages.StreamSend | Staged]:
         """Yield the stage's outgoing chunks, and its result once it has finished."""
         while self.part.outbox:
             side, frame = self.part.outbox.popleft()
             data = HEAD.pack(len(frame)) + frame
-            for at in range(0, len(data), messages.FLOW_BYTES):
-                yield messages.Goes(self.part.tag, side, data[at : at + messages.FLOW_BYTES])
+            for at in range(0, len(data), messages.STREAM_CHUNK_BYTES):
+                yield messages.StreamSend(self.part.tag, side, data[at : at + messages.STREAM_CHUNK_BYTES])
         if self.part.answer is not None:
             yield self.part.answer
 
 
-def _send(stream: BinaryIO, reply: messages.Answer) -> None:
+def _send(stream: BinaryIO, reply: messages.TrainerReply) -> None:
     with suppress(BrokenPipeError):  # the reader will notice that the daemon is gone
         stream.write(messages.frame(reply))
         stream.flush()
 
 
-class Worker:
+class TrainerWorker:
     """Trains in time slices, handles commands between them, and does file I/O in other threads."""
 
     def __init__(
-        self, setup: messages.Setup, reading: BinaryIO, send: Callable[[messages.Answer], None]
+        self, setup: messages.Setup, reading: BinaryIO, send: Callable[[messages.TrainerReply], None]
     ) -> None:
         self._setup = setup
         self._reading, self._send = reading, send
-        self._duty = Pace(setup.duty)
+        self._duty = DutyCycle(setup.duty)
         self._threads = 1
         self._items: SimpleQueue[messages.Command | Future[Any]] = SimpleQueue()
         self._files = ThreadPoolExecutor(1, "files")
         self._checks = ThreadPoolExecutor(1, "checks")
-        self._framer: Strand | None = None
+        self._framer: StageFramer | None = None
         self._engine = Engine(
             setup, FolderBlobs(Path(setup.blob_folder)), FolderCheckpoints(Path(setup.checkpoint_folder))
         )
@@ -150,7 +157,7 @@ class Worker:
         self._send_notices()
         wanted = self._setup.device
         devices, warning = tuple(map(identify, choose_all(wanted))), unused_gpu(wanted, engine.device)
-        self._send(messages.Seated(devices, os.getpid(), warning, engine.data()))
+        self._send(messages.TrainerInfo(devices, os.getpid(), warning, engine.data()))
         self._send(engine.ready())
         threading.Thread(target=self._read, daemon=True).start()
         while True:
@@ -160,7 +167,7 @@ class Worker:
                 return self._finish_writing()
             if item is None:
                 self._train()
-            elif not isinstance(item, messages.Share):  # only sent to custom loops
+            elif not isinstance(item, messages.ShareFrozen):  # only sent to custom loops
                 self._handle(item)
             self._duty.worked(time.perf_counter() - started)
 
@@ -190,7 +197,7 @@ class Worker:
             self._framer = None
             return
         if self._framer is None or self._framer.part is not part:
-            self._framer = Strand(part)
+            self._framer = StageFramer(part)
         part.work()
         for message in self._framer.outgoing():
             self._send(message)
@@ -210,7 +217,7 @@ class Worker:
     def _send_notices(self) -> None:
         notices = self._engine.notices
         while notices:
-            self._send(messages.Notice(notices.pop(0)))
+            self._send(messages.TrainerNotice(notices.pop(0)))
 
     def _read(self) -> None:
         try:
@@ -222,20 +229,20 @@ class Worker:
     def _handle(self, item: Item) -> None:
         if isinstance(item, Future):
             return self._send(item.result())
-        if isinstance(item, messages.Accept):
+        if isinstance(item, messages.CheckBlob):
             return self._accept(item.blob)
-        if isinstance(item, messages.Export | messages.Import | messages.Name):
-            return self._send(move(self._engine, item))
-        if isinstance(item, messages.Show):
-            return self._send(shown(self._engine.show, item.prompt))
-        if isinstance(item, messages.Came | messages.Cut):
+        if isinstance(item, messages.ExportValues | messages.ImportValues | messages.ExportRowNames):
+            return self._send(transfer_file(self._engine, item))
+        if isinstance(item, messages.SampleRequest):
+            return self._send(sample_reply(self._engine.show, item.prompt))
+        if isinstance(item, messages.StreamReceived | messages.StreamClosed):
             if self._framer is not None:
                 self._framer.receive(item)
             return self._run_stage()
-        if isinstance(item, messages.Limits):
+        if isinstance(item, messages.SetLimits):
             self._duty.change(item.duty)
             torch.set_num_threads(item.threads or self._threads)
-            return bound(self._engine.device, item.gpu_memory)
+            return limit_gpu_memory(self._engine.device, item.gpu_memory)
         outcome = self._engine.begin(item)
         self._run_stage()
         if callable(outcome):
@@ -247,8 +254,8 @@ class Worker:
         try:
             check = self._engine.begin_accept(blob)
         except WeightsError as error:
-            return self._send(messages.Refused(blob, error.message))
-        self._checks.submit(_judge, blob, check).add_done_callback(self._items.put)
+            return self._send(messages.BlobRefused(blob, error.message))
+        self._checks.submit(_check_blob, blob, check).add_done_callback(self._items.put)
 
     def _finish_writing(self) -> None:
         """Complete and report pending writes."""
@@ -260,12 +267,12 @@ class Worker:
                 self._send(item.result())
 
 
-def _judge(blob: BlobId, check: Callable[[], None]) -> messages.Answer:
+def _check_blob(blob: BlobId, check: Callable[[], None]) -> messages.TrainerReply:
     try:
         check()
     except WeightsError as error:
-        return messages.Refused(blob, error.message)
-    return messages.Accepted(blob)
+        return messages.BlobRefused(blob, error.message)
+    return messages.BlobAccepted(blob)
 
 
 def main() -> int:
@@ -279,10 +286,10 @@ def main() -> int:
     try:
         setup = messages.decode_setup(body)
         folders.use(setup.data)
-        folders.use_own(setup.own_data)
+        folders.set_user_data(setup.own_data)
         swarm_files.use(setup.file_folder)
         swarm_files.ask_daemon = send
-        worker = Worker(setup, reading, send)
+        worker = TrainerWorker(setup, reading, send)
         gc.freeze()
         gc.set_threshold(700)  # Python's default
         worker.run()
@@ -298,7 +305,7 @@ def main() -> int:
 def _crashed(error: Exception) -> messages.Crashed:
     lines = str(error).strip().splitlines()
     detail = f"{type(error).__name__}: {lines[0][:300]}" if lines else type(error).__name__
-    if is_exhausted(error):
+    if is_out_of_memory(error):
         return messages.Crashed(
             f"out of memory ({detail})", "use smaller batches, a smaller model or another device"
         )

@@ -7,10 +7,10 @@ from math import inf
 import torch
 
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.trainer.device import GAIN, TRIAL_S, seconds_of, seconds_of_one, set_fastest
+from p2ptrain.trainer.device import GAIN, TRIAL_S, best_step_time, set_fastest_threads, time_step
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.training.micro_batches import fit
-from p2ptrain.trainer.training.precision import convolves, cpu_has_bf16
+from p2ptrain.trainer.training.micro_batches import fit_to_memory
+from p2ptrain.trainer.training.precision import cpu_has_bf16, has_conv2d
 from p2ptrain.trainer.training.trainer import Trainer
 
 TURNS = 4
@@ -29,13 +29,13 @@ def tune(trainer: Trainer, setup: Setup) -> list[str]:
     manner = trainer.manner
     if manner.device.type == "cpu":
         if setup.memory:
-            fit(trainer.pieces, trainer.take_step, setup.memory)
+            fit_to_memory(trainer.pieces, trainer.take_step, setup.memory)
         if trainer.is_large and not (setup.compile or cpu_has_bf16()):  # trials would take a minute
-            manner.channels_last = convolves(trainer.net)
+            manner.channels_last = has_conv2d(trainer.net)
             return []
         if setup.threads == 0 and not trainer.is_large:
-            set_fastest(trainer.take_step, torch.get_num_threads())
-        if convolves(trainer.net):
+            set_fastest_threads(trainer.take_step, torch.get_num_threads())
+        if has_conv2d(trainer.net):
             manner.channels_last = _is_faster(trainer, "channels_last", 1.0)
         if setup.precision == "auto" and cpu_has_bf16():
             manner.bf16 = _is_faster(trainer, "bf16", GAIN)
@@ -50,16 +50,16 @@ def _is_faster(trainer: Trainer, name: str, gain: float) -> bool:
     """Return whether an option cuts the step time to `gain` times. Trials alternate to even out load."""
     seconds = {False: inf, True: inf}
     started, turns = time.perf_counter(), -1  # the first turn only warms up
-    while turns < 1 or _goes_on(turns, time.perf_counter() - started):
+    while turns < 1 or _needs_more_trials(turns, time.perf_counter() - started):
         for with_it in seconds:
             setattr(trainer.manner, name, with_it)
-            step_s = seconds_of_one(trainer.take_step)
+            step_s = time_step(trainer.take_step)
             seconds[with_it] = min(seconds[with_it], step_s) if turns >= 0 else inf
         turns += 1
     return seconds[True] < gain * seconds[False]
 
 
-def _goes_on(turns: int, took: Seconds) -> bool:
+def _needs_more_trials(turns: int, took: Seconds) -> bool:
     return took < TRIAL_S or (turns < TURNS and took < TRIAL_MAX_S)
 
 
@@ -75,11 +75,11 @@ def _compile(trainer: Trainer) -> list[str]:
 
 def _capture(trainer: Trainer) -> list[str]:
     """Use a CUDA graph if it is faster. Return a notice if capture fails."""
-    without = seconds_of(trainer.take_step)
+    without = best_step_time(trainer.take_step)
     if trainer.pieces.count > 1:  # a whole batch turned out not to fit
         return []
     reason = _failure(trainer.capture)
-    if reason or seconds_of(trainer.take_step) > GAIN * without:
+    if reason or best_step_time(trainer.take_step) > GAIN * without:
         trainer.drop_graph()
         torch.cuda.empty_cache()
     return [f"kernels are launched one by one: {reason}"] if reason else []

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2ptrain.trainer.training.precision import over_tensors, tensors_in
+from p2ptrain.trainer.training.precision import map_tensors, tensors_in
 
 WARM_UP = 3
 """Warm-up runs before capture. Torch requires them on a separate stream."""
@@ -16,7 +16,7 @@ FindGradient = Callable[[Any], Tensor]
 """Accumulates a prepared batch's gradient and returns its mean loss as a scalar."""
 
 
-class Aside:
+class SideStream:
     """Lets another thread use the GPU without blocking training. Does nothing on other devices."""
 
     def __init__(self, device: torch.device) -> None:
@@ -55,14 +55,14 @@ class CapturedGradient:
 
     def __init__(self, find: FindGradient, batch: Any) -> None:
         self._find = find
-        self._batch = over_tensors(batch, torch.clone)
+        self._batch = map_tensors(batch, torch.clone)
         self._shapes = _shapes(batch)
         stream = torch.cuda.Stream()  # type: ignore[no-untyped-call]
         stream.wait_stream(torch.cuda.current_stream())
         with torch.cuda.stream(stream):
             for _ in range(WARM_UP):
                 find(self._batch)
-            _find_without_waiting(find, self._batch)
+            _check_no_sync(find, self._batch)
         torch.cuda.current_stream().wait_stream(stream)
         self._graph = torch.cuda.CUDAGraph()
         # Another thread may be prefetching batches, which must not abort the capture.
@@ -79,7 +79,7 @@ class CapturedGradient:
         return self._loss.clone()
 
 
-def _find_without_waiting(find: FindGradient, batch: Any) -> None:
+def _check_no_sync(find: FindGradient, batch: Any) -> None:
     """Raise RuntimeError on a synchronisation such as `.item()`.
 
     It would abort a capture and leave torch's random generator unusable.

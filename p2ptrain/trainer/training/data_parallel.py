@@ -31,17 +31,17 @@ from torch import Tensor
 from p2ptrain.trainer.process.messages import HEAD_BYTES, Setup
 from p2ptrain.trainer.training.optimizer import Number, TrainingState
 
-START_S = 300.0
+START_TIMEOUT_S = 300.0
 """Time for a helper to load torch and the data (guess)."""
 
-SILENCE_S = 180.0
+STEP_TIMEOUT_S = 180.0
 """Timeout for a step. The first one may include compilation (guess)."""
 
-GONE_S = 1.0
+EXIT_TIMEOUT_S = 1.0
 """Time for a failed process to exit (guess)."""
 
 
-class Place(Struct, frozen=True):
+class ReplicaSetup(Struct, frozen=True):
     """A helper's first frame. `rendezvous` is the path of the process group's file store."""
 
     setup: Setup
@@ -52,14 +52,14 @@ class Place(Struct, frozen=True):
     rendezvous: str
 
 
-class Sync(Struct, frozen=True, tag=True):
+class SyncState(Struct, frozen=True, tag=True):
     """Announces a broadcast of the training state: each tensor's name, dtype and shape, in order."""
 
     tensors: tuple[tuple[str, str, tuple[int, ...]], ...]
     numbers: dict[str, Number]
 
 
-class Step(Struct, frozen=True, tag=True):
+class ReplicaStep(Struct, frozen=True, tag=True):
     """Take this step on the data of `round`."""
 
     step: int
@@ -70,20 +70,22 @@ class Step(Struct, frozen=True, tag=True):
     channels_last: bool
 
 
-Order = Sync | Step
+ReplicaCommand = SyncState | ReplicaStep
 
-decode_place = msgspec.msgpack.Decoder(Place).decode
-decode_order: Callable[[bytes], Order] = msgspec.msgpack.Decoder(Sync | Step).decode
+decode_replica_setup = msgspec.msgpack.Decoder(ReplicaSetup).decode
+decode_replica_command: Callable[[bytes], ReplicaCommand] = msgspec.msgpack.Decoder(
+    SyncState | ReplicaStep
+).decode
 
 
-def send(stream: BinaryIO, value: Place | Order) -> None:
+def send(stream: BinaryIO, value: ReplicaSetup | ReplicaCommand) -> None:
     """Write a frame in the format of `process/messages.py`."""
     body = msgspec.msgpack.encode(value)
     stream.write(len(body).to_bytes(HEAD_BYTES, "big") + body)
     stream.flush()
 
 
-class Group:
+class DeviceGroup:
     """The devices that share a batch. This base class is for a single device and does nothing.
 
     Attributes:
@@ -93,7 +95,7 @@ class Group:
     salt: tuple[int, ...] = ()
     size = 1
 
-    def begin(self, step: Step, state: Callable[[], TrainingState] | None) -> None:
+    def begin(self, step: ReplicaStep, state: Callable[[], TrainingState] | None) -> None:
         """Start a step on the other devices, first sending them `state()` if it is given."""
 
     def share(self, positions: Tensor) -> Tensor:
@@ -105,20 +107,20 @@ class Group:
         return True
 
 
-class Member(Group):
+class Replica(DeviceGroup):
     """One of several devices. Its methods raise RuntimeError if another is lost or times out."""
 
     def __init__(self, rank: int, size: int, device: torch.device, backend: str, rendezvous: str) -> None:
         self._rank, self.size, self._device = rank, size, device
         self.salt = (rank,) if rank else ()
         self._is_nccl = backend == "nccl"
-        _stay_inside()
+        _configure_backend()
         dist.init_process_group(
             backend,
             init_method=Path(rendezvous).as_uri(),
             rank=rank,
             world_size=size,
-            timeout=timedelta(seconds=SILENCE_S),
+            timeout=timedelta(seconds=STEP_TIMEOUT_S),
         )
         # A barrier: the rendezvous file must not be removed until all have read it.
         self._wait(dist.all_reduce(torch.zeros(1, device=device), async_op=True))
@@ -139,7 +141,7 @@ class Member(Group):
 
     def _wait(self, work: Any) -> None:
         """Wait for a collective by polling, since NCCL would wait on the GPU for dead processes."""
-        deadline = time.monotonic() + SILENCE_S
+        deadline = time.monotonic() + STEP_TIMEOUT_S
         while self._is_nccl and not work.is_completed():
             if time.monotonic() > deadline or not self._all_alive():
                 raise RuntimeError("no reply")
@@ -149,12 +151,12 @@ class Member(Group):
         return True
 
 
-class Leader(Member):
+class PrimaryReplica(Replica):
     """The trainer's device. It commands the helpers, and continues alone if one fails."""
 
     def __init__(
         self,
-        replica: Place,
+        replica: ReplicaSetup,
         device: torch.device,
         helpers: "list[subprocess.Popen[bytes]]",
         devices: list[str],
@@ -163,7 +165,7 @@ class Leader(Member):
         self._helpers, self._devices, self._notify = helpers, devices, notify
         super().__init__(0, replica.size, device, replica.backend, replica.rendezvous)
 
-    def begin(self, step: Step, state: Callable[[], TrainingState] | None) -> None:
+    def begin(self, step: ReplicaStep, state: Callable[[], TrainingState] | None) -> None:
         try:
             if state is not None:
                 self._sync(*state())
@@ -193,11 +195,11 @@ class Leader(Member):
             (name, str(tensor.dtype).removeprefix("torch."), tuple(tensor.shape))
             for name, tensor in tensors.items()
         )
-        self._send(Sync(kinds, numbers))
+        self._send(SyncState(kinds, numbers))
         for tensor in tensors.values():
             self.broadcast(tensor)
 
-    def _send(self, command: Order) -> None:
+    def _send(self, command: ReplicaCommand) -> None:
         for helper in self._helpers:
             assert helper.stdin is not None
             send(helper.stdin, command)  # type: ignore[arg-type]
@@ -209,13 +211,13 @@ class Leader(Member):
         reasons = []
         for helper, device in zip(self._helpers, self._devices, strict=True):
             with contextlib.suppress(subprocess.TimeoutExpired):
-                reasons.append(f"the helper for {device} exited with {helper.wait(GONE_S)}")
+                reasons.append(f"the helper for {device} exited with {helper.wait(EXIT_TIMEOUT_S)}")
         lines = str(error).strip().splitlines() or [type(error).__name__]
         self._notify(f"training continues on {self._device} alone: {'; '.join(reasons) or lines[0][:200]}")
         self.close()
 
 
-class Helpers:
+class HelperProcesses:
     """Starts a helper for every device but the first. They load their data while the trainer does."""
 
     def __init__(self, setup: Setup, devices: list[torch.device], notify: Callable[[str], None]) -> None:
@@ -225,29 +227,31 @@ class Helpers:
         backend = "nccl" if on_gpus and dist.is_nccl_available() else "gloo"
         rendezvous = str(self._folder / "meeting")
         self._replicas = [
-            Place(setup, rank, len(devices), str(device), backend, rendezvous)
+            ReplicaSetup(setup, rank, len(devices), str(device), backend, rendezvous)
             for rank, device in enumerate(devices)
         ]
         self._processes = [_start(replica) for replica in self._replicas[1:]]
         atexit.register(self._stop)
 
-    def connect(self) -> Group:
+    def connect(self) -> DeviceGroup:
         """Wait for the helpers. If they fail, notify the user and use the first device alone."""
         ready: SimpleQueue[tuple[str, bytes]] = SimpleQueue()
         for process, replica in zip(self._processes, self._replicas[1:], strict=True):
             threading.Thread(target=_await, args=(process, replica.device, ready), daemon=True).start()
         try:
             for _ in self._processes:
-                device, reply = ready.get(timeout=START_S)
+                device, reply = ready.get(timeout=START_TIMEOUT_S)
                 if not reply:
                     raise RuntimeError(f"the helper for {device} did not start; see the trainer's log")
             others = [replica.device for replica in self._replicas[1:]]
-            leader = Leader(self._replicas[0], self._devices[0], self._processes, others, self._notify)
+            leader = PrimaryReplica(
+                self._replicas[0], self._devices[0], self._processes, others, self._notify
+            )
         except (RuntimeError, OSError, Empty) as error:
             reason = str(error) or "the helpers did not start in time"
             self._notify(f"training on {self._devices[0]} alone: {reason.splitlines()[0][:200]}")
             self._stop()
-            return Group()
+            return DeviceGroup()
         finally:
             shutil.rmtree(self._folder, ignore_errors=True)
         atexit.register(leader.close)
@@ -259,7 +263,7 @@ class Helpers:
             _stop(process)
 
 
-def _start(replica: Place) -> "subprocess.Popen[bytes]":
+def _start(replica: ReplicaSetup) -> "subprocess.Popen[bytes]":
     command = [sys.executable, "-m", "p2ptrain.trainer.training.data_parallel_worker"]
     process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     assert process.stdin is not None
@@ -280,13 +284,13 @@ def _stop(process: "subprocess.Popen[bytes]") -> None:
             with contextlib.suppress(OSError):
                 stream.close()
     try:
-        process.wait(GONE_S)
+        process.wait(EXIT_TIMEOUT_S)
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()
 
 
-def _stay_inside() -> None:
+def _configure_backend() -> None:
     """Use only the loopback interface, and make failures raise instead of killing the process."""
     if sys.platform == "linux":
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")

@@ -17,22 +17,22 @@ from p2ptrain.trainer.learner import parts_of_task
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.messages import ignore_signals, take_pipes
 from p2ptrain.trainer.training.data_parallel import (
-    Member,
-    Order,
-    Place,
-    Step,
-    Sync,
-    decode_order,
-    decode_place,
+    Replica,
+    ReplicaCommand,
+    ReplicaSetup,
+    ReplicaStep,
+    SyncState,
+    decode_replica_command,
+    decode_replica_setup,
 )
 from p2ptrain.trainer.training.trainer import Trainer
 
 
-class Helper:
+class ReplicaWorker:
     """Trains a replica. Writes a byte to `ready` once the data is loaded."""
 
-    def __init__(self, replica: Place, commands: BinaryIO, ready: BinaryIO) -> None:
-        self._commands, self._queue = commands, SimpleQueue[Order]()
+    def __init__(self, replica: ReplicaSetup, commands: BinaryIO, ready: BinaryIO) -> None:
+        self._commands, self._queue = commands, SimpleQueue[ReplicaCommand]()
         threading.Thread(target=self._read, daemon=True).start()
         parts = parts_of_task(replace(replica.setup, device=replica.device))
         assert isinstance(parts.trainer, Trainer)
@@ -42,14 +42,14 @@ class Helper:
             self._trainer.net.compile()
         ready.write(b"+")
         ready.flush()
-        self._group = Member(replica.rank, replica.size, parts.device, replica.backend, replica.rendezvous)
+        self._group = Replica(replica.rank, replica.size, parts.device, replica.backend, replica.rendezvous)
         self._trainer.group = self._group
 
     def run(self) -> None:
         with self._randomness.borrowed():
             while True:
                 command = self._queue.get()
-                if isinstance(command, Sync):
+                if isinstance(command, SyncState):
                     self._sync(command)
                 else:
                     self._step(command)
@@ -57,17 +57,17 @@ class Helper:
     def _read(self) -> None:
         """Queue commands. At EOF, exit even if the main thread is stuck in a collective."""
         while (body := messages.read_body(self._commands)) is not None:
-            self._queue.put(decode_order(body))
+            self._queue.put(decode_replica_command(body))
         os._exit(0)
 
-    def _sync(self, command: Sync) -> None:
+    def _sync(self, command: SyncState) -> None:
         tensors = {
             name: self._group.broadcast(torch.empty(shape, dtype=getattr(torch, kind)))
             for name, kind, shape in command.tensors
         }
         self._trainer.restore(tensors, command.numbers)
 
-    def _step(self, command: Step) -> None:
+    def _step(self, command: ReplicaStep) -> None:
         trainer = self._trainer
         trainer.step, trainer.lr_scale, trainer.gain = command.step, command.lr_scale, command.gain
         trainer.manner.bf16, trainer.manner.channels_last = command.bf16, command.channels_last
@@ -83,7 +83,7 @@ def main() -> int:
     if body is None:
         return 0
     try:
-        Helper(decode_place(body), commands, ready).run()
+        ReplicaWorker(decode_replica_setup(body), commands, ready).run()
     except P2PTrainError as error:
         sys.stderr.write(f"helper: {error.message}\n")
     return 1

@@ -61,7 +61,7 @@ def take_step(optimizer: optim.Optimizer, rates: list[float | None], rate: float
         group.update(settings)
 
 
-class Signal:
+class GradientSignal:
     """Estimates the share of a gradient's squared norm that is not noise.
 
     Consecutive batches share only the true gradient, so their correlation is that share. It needs no extra
@@ -95,7 +95,7 @@ class LoopGain:
 
     def __init__(self, optimizer: optim.Optimizer | None) -> None:
         self.gain: float | None = None
-        self.signal = Signal()
+        self.signal = GradientSignal()
         self._rates: list[tuple[dict[str, Any], Any]] = []
         self._hooks = []
         if isinstance(optimizer, optim.Optimizer) and hasattr(optimizer, "_optimizer_step_pre_hooks"):
@@ -127,20 +127,22 @@ class LoopGain:
             group["lr"] = rate
 
 
-def share(recipe: Recipe, step: int, steps: int) -> float:
+def schedule_factor(recipe: Recipe, step: int, steps: int) -> float:
     """Return the learning rate factor, from 0 to 1, after `step` of `steps` steps.
 
     The schedule decays from 1 to `lr_final` and is multiplied by the warm-up. It does not decay if `steps` is
     0.
     """
-    return _warmed(step, recipe.warmup) * _left(recipe, min(1.0, step / steps) if steps else 0.0)
+    return _warmup_factor(step, recipe.warmup) * _decay_factor(
+        recipe, min(1.0, step / steps) if steps else 0.0
+    )
 
 
-def _warmed(step: int, warmup: int) -> float:
+def _warmup_factor(step: int, warmup: int) -> float:
     return min(1.0, (step + 1) / warmup) if warmup else 1.0
 
 
-def _left(recipe: Recipe, progress: float) -> float:
+def _decay_factor(recipe: Recipe, progress: float) -> float:
     """Return the schedule's factor at `progress`, which runs from 0 to 1."""
     final = recipe.lr_final
     match recipe.schedule:

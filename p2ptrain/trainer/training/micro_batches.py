@@ -24,7 +24,7 @@ EXAMPLES_MIN = 2
 UNPAGED = 0.95
 """Usable share of free memory on a GPU that pages. Libraries allocate outside torch too (guess)."""
 
-EXHAUSTED = (
+OOM_MESSAGES = (
     "out of memory",
     "can't allocate memory",
     "DefaultCPUAllocator: not enough memory",
@@ -34,15 +34,15 @@ EXHAUSTED = (
 """Out-of-memory messages from GPUs, CPUs, CPUs on Windows, and CUDA libraries."""
 
 
-def is_exhausted(error: Exception) -> bool:
+def is_out_of_memory(error: Exception) -> bool:
     """Return whether an error means out of memory. Torch has a dedicated type only for GPUs."""
     text = str(error)
     return isinstance(error, torch.OutOfMemoryError | MemoryError) or any(
-        message in text for message in EXHAUSTED
+        message in text for message in OOM_MESSAGES
     )
 
 
-def full(device: torch.device) -> str:
+def _describe_full(device: torch.device) -> str:
     if device.type != "cuda":
         return "memory is full" if device.type == "cpu" else "the GPU's memory is full"
     return f"the GPU's {torch.cuda.get_device_properties(device).total_memory / GIB:.0f} GiB are full"
@@ -53,7 +53,7 @@ def pages_gpu_memory() -> bool:
     return sys.platform == "win32" or "microsoft" in platform.release().lower()
 
 
-def bound(device: torch.device, most: int) -> None:
+def limit_gpu_memory(device: torch.device, most: int) -> None:
     """Limit torch to `most` bytes of GPU memory; 0 for no limit. For CPUs, see `fit_to_memory`."""
     if device.type == "cuda":
         total = torch.cuda.get_device_properties(device).total_memory
@@ -75,7 +75,7 @@ def free_bytes(device: torch.device) -> float:
 
 
 @contextmanager
-def enough_examples() -> Iterator[None]:
+def explain_batch_norm_error() -> Iterator[None]:
     """Turn batch norm's error about a single example into a ManifestError."""
     try:
         yield
@@ -88,12 +88,12 @@ def enough_examples() -> Iterator[None]:
         ) from error
 
 
-def cut(positions: Tensor, count: int) -> tuple[Tensor, ...]:
+def split_batch(positions: Tensor, count: int) -> tuple[Tensor, ...]:
     """Split a batch evenly into at most `count` parts. A leftover of one would break batch norm."""
     return positions.tensor_split(max(1, min(count, len(positions))))
 
 
-class Pieces:
+class MicroBatches:
     """Tracks the number of micro-batches, doubling it whenever memory runs out.
 
     Micro-batches are weighted by size, so the gradient is unchanged except for rounding and batch norm.
@@ -124,10 +124,10 @@ class Pieces:
             try:
                 return work(self.count)
             except (RuntimeError, MemoryError) as error:
-                if not is_exhausted(error) or self.count >= self.count_max:
+                if not is_out_of_memory(error) or self.count >= self.count_max:
                     raise
             # Outside the handler, the traceback and the tensors it held have been freed.
-            self.cut(2 * self.count, full(self._device))
+            self.cut(2 * self.count, _describe_full(self._device))
             self.release()
             if self._device.type == "cuda":
                 torch.cuda.empty_cache()
@@ -140,7 +140,7 @@ class Pieces:
         self._notify(f"batches of {self._batch_size} in {self.count} micro-batches: {reason}{seen}")
 
 
-def fit(pieces: Pieces, step: Callable[[], object], most: int) -> None:
+def fit_to_memory(pieces: MicroBatches, step: Callable[[], object], most: int) -> None:
     """Shrink the micro-batches so that CPU training stays below `most` bytes.
 
     Memory use is extrapolated from small micro-batches, so the limit is never tested. An OS limit would kill
@@ -151,7 +151,7 @@ def fit(pieces: Pieces, step: Callable[[], object], most: int) -> None:
     """
     least = pieces.count
     count = pieces.count = pieces.count_max
-    _forget_peak()
+    _reset_peak()
     before = _peak_bytes()
     step()
     peak = _peak_bytes()
@@ -170,7 +170,7 @@ def fit(pieces: Pieces, step: Callable[[], object], most: int) -> None:
         pieces.cut(count, f"`memory` under [limits] is {Size(most)}")
 
 
-def _forget_peak() -> None:
+def _reset_peak() -> None:
     """Reset the peak memory counter, if the OS allows it: loading may have used more than training."""
     with suppress(OSError):
         Path("/proc/self/clear_refs").write_bytes(b"5")

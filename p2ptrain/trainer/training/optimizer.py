@@ -66,11 +66,13 @@ def build(
     The result is the same, but Adam on 20 narrow layers takes 74 us instead of 646 (measured, one thread).
     """
     _avoid_compiler_import()
-    optimizer = task.optimizer(net, cfg) if task.optimizer is not None else _named(recipes.of(task, cfg), net)
+    optimizer = (
+        task.optimizer(net, cfg) if task.optimizer is not None else _from_recipe(recipes.of(task, cfg), net)
+    )
     if type(optimizer) not in _ELEMENTWISE:
         return optimizer
     groups = [
-        group | {"params": _stretches(group["params"], vector, borders)} for group in optimizer.param_groups
+        group | {"params": _flat_slices(group["params"], vector, borders)} for group in optimizer.param_groups
     ]
     remade: optim.Optimizer = type(optimizer)(groups)  # type: ignore[call-arg]  # all have defaults
     return remade
@@ -105,13 +107,13 @@ def _without_gradients(step: Callable[..., Any]) -> Callable[..., Any]:
     return wrapper
 
 
-def _named(recipe: Recipe, net: nn.Module) -> optim.Optimizer:
+def _from_recipe(recipe: Recipe, net: nn.Module) -> optim.Optimizer:
     """Build a recipe's optimiser, with torch's defaults for everything else."""
     lr, decay, momentum = recipe.rate, recipe.weight_decay, recipe.momentum
     trained = [parameter for parameter in net.parameters() if parameter.requires_grad]
     match recipe.optimizer:
         case "muon":
-            return Muon(groups_of(net), lr=lr, weight_decay=decay or ADAMW_DECAY)
+            return Muon(muon_groups(net), lr=lr, weight_decay=decay or ADAMW_DECAY)
         case "sgd":
             return optim.SGD(trained, lr=lr, weight_decay=decay)
         case "nesterov":
@@ -144,7 +146,7 @@ def take_step(optimizer: optim.Optimizer, rates: list[float | None], rate: float
     optimizer.step()
 
 
-def alike(optimizer: optim.Optimizer, module: nn.Module, lr: float | None) -> optim.Optimizer:
+def build_like(optimizer: optim.Optimizer, module: nn.Module, lr: float | None) -> optim.Optimizer:
     """Build an optimiser for `module` with this one's type and first group's settings, or else SGD."""
     parameters = list(module.parameters())
     settings = {name: value for name, value in optimizer.param_groups[0].items() if name != "params"}
@@ -154,7 +156,7 @@ def alike(optimizer: optim.Optimizer, module: nn.Module, lr: float | None) -> op
         return optim.SGD(parameters, lr=lr or recipes.RATES["momentum"], momentum=Recipe.momentum)
 
 
-def _stretches(
+def _flat_slices(
     parameters: list[nn.Parameter], vector: Vector, borders: Collection[int]
 ) -> list[nn.Parameter]:
     """Cover the trainable parameters with as few slices of the vector as possible."""
@@ -213,7 +215,7 @@ def restore(optimizer: optim.Optimizer, tensors: Mapping[str, Tensor], scalars: 
             saved.setdefault(int(prefix), {})[name] = own
     optimizer.load_state_dict({"state": saved, "param_groups": groups})
     if type(optimizer) in _ELEMENTWISE:
-        _keep_counts(optimizer, saved)
+        _scalars_to_cpu(optimizer, saved)
 
 
 def _layout(optimizer: optim.Optimizer) -> int:
@@ -222,7 +224,7 @@ def _layout(optimizer: optim.Optimizer) -> int:
     return crc32(repr(shapes).encode())
 
 
-def _keep_counts(optimizer: optim.Optimizer, saved: dict[int, dict[str, Any]]) -> None:
+def _scalars_to_cpu(optimizer: optim.Optimizer, saved: dict[int, dict[str, Any]]) -> None:
     """Keep scalar state on the CPU, as torch does: reading it from a GPU would synchronise."""
     parameters = [(group, one) for group in optimizer.param_groups for one in group["params"]]
     for index, (group, parameter) in enumerate(parameters):
@@ -232,7 +234,7 @@ def _keep_counts(optimizer: optim.Optimizer, saved: dict[int, dict[str, Any]]) -
             optimizer.state[parameter].update(counts)
 
 
-def groups_of(net: nn.Module) -> list[dict[str, Any]]:
+def muon_groups(net: nn.Module) -> list[dict[str, Any]]:
     """Split the trained parameters: embeddings, the output layer and vectors first, then hidden matrices."""
     outer = [module.weight for module in net.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag)]
     outer += [module.weight for module in net.modules() if isinstance(module, _WITH_MATRIX)][-1:]

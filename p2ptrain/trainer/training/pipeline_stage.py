@@ -9,25 +9,178 @@ tensors are refused unless they are finite and have the expected shape.
 import math
 from collections import deque
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
+import msgspec
 import torch
+from msgspec import Meta, Struct
 from torch import Tensor
 
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.trainer.data.splits import Selection
-from p2ptrain.trainer.layers import Standin
-from p2ptrain.trainer.process.messages import Side
-from p2ptrain.trainer.training import activations
-from p2ptrain.trainer.training.activations import Backward, Forward
-from p2ptrain.trainer.training.micro_batches import is_exhausted
+from p2ptrain.trainer.data.loader import Selection
+from p2ptrain.trainer.layers import ModelProxy
+from p2ptrain.trainer.process.messages import PipelineSide
+from p2ptrain.trainer.training.micro_batches import is_out_of_memory
+from p2ptrain.trainer.training.precision import map_tensors, tensors_in
 from p2ptrain.trainer.training.trainer import Trainer
 from p2ptrain.trainer.weights import codecs
+from p2ptrain.trainer.weights.codecs import Codec, size
+from p2ptrain.trainer.weights.vector import raw_bytes
 
-LIKE_EXAMPLES = 2
+DIMENSIONS_MAX = 8
+VALUES_MAX = 1 << 28
+"""Values per tensor. That is 1 GiB as f32, and a home computer could not hold several (guess)."""
+
+IGNORED = -100
+"""The label that torch's losses ignore."""
+
+DTYPES = {
+    str(dtype).removeprefix("torch."): dtype
+    for dtype in (torch.float32, torch.float64, torch.int64, torch.int32, torch.uint8, torch.bool)
+}
+
+Count = Annotated[int, Meta(ge=0, le=VALUES_MAX)]
+Shape = Annotated[tuple[Count, ...], Meta(max_length=DIMENSIONS_MAX)]
+
+encode_frame = msgspec.msgpack.encode
+
+
+class ForwardFrame(Struct, frozen=True, tag=0, array_like=True):
+    """The activations of a micro-batch.
+
+    step: the pipeline's step, from 0. index, count: which micro-batch this is. share: its weight.
+    numbers: the encoded activations. batch: the other tensors that the loss needs; see `pack_batch`.
+    """
+
+    step: Count
+    index: Count
+    count: Annotated[int, Meta(ge=1, le=1 << 16)]
+    share: Annotated[float, Meta(gt=0.0, le=1.0)]
+    shape: Shape
+    numbers: bytes
+    batch: bytes
+
+
+class BackwardFrame(Struct, frozen=True, tag=1, array_like=True):
+    """The gradient and weighted loss of a micro-batch."""
+
+    step: Count
+    index: Count
+    loss: float
+    shape: Shape
+    numbers: bytes
+
+
+class _Packed(Struct, frozen=True, array_like=True):
+    """One tensor of a batch. `numbers` is None for the model's input."""
+
+    dtype: str
+    shape: Shape
+    numbers: bytes | None
+
+
+_decoder: msgspec.msgpack.Decoder[ForwardFrame | BackwardFrame] = msgspec.msgpack.Decoder(
+    ForwardFrame | BackwardFrame
+)
+_packed = msgspec.msgpack.Decoder(tuple[_Packed, ...])
+
+
+def decode_frame(data: bytes) -> ForwardFrame | BackwardFrame:
+    try:
+        return _decoder.decode(data)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise WeightsError(f"invalid pipeline frame: {error}") from None
+
+
+def encode_tensor(tensor: Tensor, codec: Codec) -> bytes:
+    """Encode a tensor. Raises WeightsError if it is not finite."""
+    flat = tensor.detach().reshape(-1).float().contiguous()
+    return bytes(raw_bytes(codec.encode(flat))) if len(flat) else b""
+
+
+def decode_tensor(data: bytes, shape: tuple[int, ...], codec: Codec, device: torch.device) -> Tensor:
+    """Decode a tensor. Raises WeightsError if it has the wrong size or is not finite."""
+    count = _count(shape)
+    if len(data) != (size(codec, count) if count else 0):
+        raise WeightsError(f"{len(data)} bytes for a tensor of shape {shape}")
+    if not count:
+        return torch.empty(shape, device=device)
+    flat = torch.frombuffer(bytearray(data), dtype=torch.uint8).to(device)
+    return codec.decode(flat, count).view(shape)
+
+
+def pack_batch(batch: Any, net_input: Tensor) -> bytes:
+    """Encode a batch, omitting the values of the model's input, which later stages do not need."""
+    found: list[_Packed] = []
+    for tensor in tensors_in(batch):
+        name = str(tensor.dtype).removeprefix("torch.")
+        if name not in DTYPES:
+            raise WeightsError(f"a batch with {name} tensors cannot be sent through a pipeline")
+        data = None if tensor is net_input else bytes(raw_bytes(tensor))
+        found.append(_Packed(name, tuple(tensor.shape), data))
+    return encode_frame(tuple(found))
+
+
+class BatchUnpacker:
+    """Decodes peers' batches and validates them against the prepared local batch `like`.
+
+    Integers must be valid indices into `classes` classes, or within the local batch's range.
+    """
+
+    def __init__(self, like: Any, classes: int) -> None:
+        self._like, self._classes = like, classes
+        self._tensors = tensors_in(like)
+        self.batch_bytes = sum(tensor.nbytes for tensor in self._tensors)
+
+    def unpack(self, data: bytes) -> Any:
+        """Decode a batch, with zeros for the model's input. Raises WeightsError if it is invalid."""
+        try:
+            packed = _packed.decode(data)
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            raise WeightsError(f"invalid batch in a pipeline frame: {error}") from None
+        if len(packed) != len(self._tensors):
+            raise WeightsError(f"a batch of {len(packed)} tensors, not {len(self._tensors)}")
+        read = iter([self._read(one, like) for one, like in zip(packed, self._tensors, strict=True)])
+        return map_tensors(self._like, lambda _: next(read))
+
+    def _read(self, one: _Packed, like: Tensor) -> Tensor:
+        fits = len(one.shape) == like.ndim and one.shape[1:] == tuple(like.shape[1:])
+        if DTYPES.get(one.dtype) != like.dtype or not fits:
+            raise WeightsError(f"{one.dtype} of shape {one.shape} in a batch")
+        if one.numbers is None:
+            return like.new_zeros(()).expand(one.shape)
+        if len(one.numbers) != _count(one.shape) * like.element_size():
+            raise WeightsError(f"{len(one.numbers)} bytes for a tensor of shape {one.shape}")
+        raw = torch.frombuffer(bytearray(one.numbers), dtype=torch.uint8)
+        tensor = (raw != 0) if like.dtype == torch.bool else raw.view(like.dtype)
+        self._check(tensor, like)
+        return tensor.view(one.shape).to(like.device)
+
+    def _check(self, tensor: Tensor, like: Tensor) -> None:
+        """Check the values. Integers are indices, and a bad one kills the process on some devices."""
+        if tensor.is_floating_point():
+            fits = bool(tensor.isfinite().all())
+        elif tensor.dtype == torch.bool or not tensor.numel():
+            fits = True
+        else:
+            most = max(self._classes - 1, int(like.max()) if like.numel() else 0)
+            least = min(0, int(like.min()) if like.numel() else 0)
+            fits = bool((((tensor >= least) & (tensor <= most)) | (tensor == IGNORED)).all())
+        if not fits:
+            raise WeightsError("a batch with values out of range")
+
+
+def _count(shape: tuple[int, ...]) -> int:
+    count = math.prod(shape)
+    if count > VALUES_MAX:
+        raise WeightsError(f"the shape {shape} has more than {VALUES_MAX} values")
+    return count
+
+
+TEMPLATE_EXAMPLES = 2
 
 FRAME_BYTES_MAX = 256 * MIB
 """The limit for activations of unknown shape (guess)."""
@@ -36,14 +189,14 @@ SLACK, SLACK_BYTES = 4, MIB
 """Headroom for peers with larger batches, and for codec scales."""
 
 
-class Held(NamedTuple):
+class PendingMicroBatch(NamedTuple):
     """A micro-batch waiting for its gradient. `stage_input` is None in the first stage."""
 
     stage_input: Tensor | None
     output: Tensor
 
 
-class Part:
+class PipelineStage:
     """Runs a `Stage` effect. Raises WeightsError if the model has no such layers.
 
     Attributes:
@@ -55,7 +208,7 @@ class Part:
 
     def __init__(self, trainer: Trainer, effect: effects.Stage, clock: Callable[[], Seconds]) -> None:
         self.tag = effect.tag
-        self.outbox: deque[tuple[Side, bytes]] = deque()
+        self.outbox: deque[tuple[PipelineSide, bytes]] = deque()
         self.answer: inputs.Staged | None = None
         self.taken = 0
         self.loss_sum = 0.0
@@ -68,10 +221,10 @@ class Part:
             raise WeightsError(reason, chain.notice)
         self._ranges = chain.ranges(first, last)
         self._codec = codecs.find(effect.codec)
-        self._inbox: dict[Side, deque[bytes]] = {side: deque() for side in Side}
-        self._template: Any = trainer.prepared(LIKE_EXAMPLES)
+        self._inbox: dict[PipelineSide, deque[bytes]] = {side: deque() for side in PipelineSide}
+        self._template: Any = trainer.prepared(TEMPLATE_EXAMPLES)
         classes = chain.shapes[-1][-1] if chain.shapes else 0
-        self._unpacker = activations.Unpacker(self._template, classes)
+        self._unpacker = BatchUnpacker(self._template, classes)
         self._seconds: Seconds = 0.0
         self._begin_step()
 
@@ -79,9 +232,9 @@ class Part:
     def has_work(self) -> bool:
         if self.answer is not None:
             return False
-        return bool(self._inbox[Side.AFTER] or self._inbox[Side.BEFORE] or self._batches)
+        return bool(self._inbox[PipelineSide.AFTER] or self._inbox[PipelineSide.BEFORE] or self._batches)
 
-    def receive(self, side: Side, frame: bytes) -> None:
+    def receive(self, side: PipelineSide, frame: bytes) -> None:
         """Queue a neighbour's frame. Sending more than one step's worth ends the stage."""
         if self.answer is not None:
             return
@@ -96,14 +249,18 @@ class Part:
         if not shapes:
             return FRAME_BYTES_MAX
         numbers = max([shape.numel() for shape in (shapes[first - 1], shapes[last - 1])])
-        batch = self._unpacker.batch_bytes // LIKE_EXAMPLES
-        examples = max(self._trainer.batch_size, LIKE_EXAMPLES) * SLACK
+        batch = self._unpacker.batch_bytes // TEMPLATE_EXAMPLES
+        examples = max(self._trainer.batch_size, TEMPLATE_EXAMPLES) * SLACK
         return min(FRAME_BYTES_MAX, examples * (4 * numbers // shapes[0][0] + batch) + SLACK_BYTES)
 
-    def end(self, reason: str, side: Side | None = None) -> inputs.Staged:
+    def end(self, reason: str, side: PipelineSide | None = None) -> inputs.Staged:
         """End the stage early. `side` is the neighbour at fault, if any."""
         if self.answer is None:
-            silent = {None: None, Side.BEFORE: self._effect.before, Side.AFTER: self._effect.after}[side]
+            silent = {
+                None: None,
+                PipelineSide.BEFORE: self._effect.before,
+                PipelineSide.AFTER: self._effect.after,
+            }[side]
             self._finish(reason, silent)
         assert self.answer is not None
         return self.answer
@@ -113,16 +270,16 @@ class Part:
         if not self.has_work:
             return False
         started = self._clock()
-        side: Side | None = None
+        side: PipelineSide | None = None
         try:
             with self._trainer.randomness.borrowed():
-                if self._inbox[Side.AFTER]:
-                    side = Side.AFTER
+                if self._inbox[PipelineSide.AFTER]:
+                    side = PipelineSide.AFTER
                     self._backward(self._inbox[side].popleft())
                 elif self._batches:
                     self._begin_batch(*self._batches.popleft())
                 else:
-                    side = Side.BEFORE
+                    side = PipelineSide.BEFORE
                     self._forward(self._inbox[side].popleft())
                 self._seconds += self._clock() - started
                 if self._done == self._count:
@@ -130,7 +287,7 @@ class Part:
         except WeightsError as error:
             self._fail(error, side)
         except (RuntimeError, IndexError, ValueError) as error:
-            if side is None or is_exhausted(error):
+            if side is None or is_out_of_memory(error):
                 raise
             self._fail(error, side)
         return True
@@ -138,7 +295,7 @@ class Part:
     # -- steps ---------------------------------------------------------------------------------------
 
     def _begin_step(self) -> None:
-        self._pending: dict[int, Held] = {}
+        self._pending: dict[int, PendingMicroBatch] = {}
         self._next = self._done = 0
         self._count = -1
         self._batches: deque[tuple[int, Any, float]] = deque()
@@ -159,7 +316,7 @@ class Part:
         self._seconds += self._clock() - started
         self._begin_step()
 
-    def _fail(self, error: Exception, side: Side | None) -> None:
+    def _fail(self, error: Exception, side: PipelineSide | None) -> None:
         """End the stage, blaming either local divergence or a neighbour's data."""
         if side is None or isinstance(error, _DivergedError):
             self.loss_sum = math.nan
@@ -184,21 +341,19 @@ class Part:
         if self._is_last:
             return self._compute_loss(index, None, batch, share, self._compute)
         output = self._compute(entering)
-        self._pending[index] = Held(None, output)
-        self._send_forward(index, share, output, activations.pack(batch, entering))
+        self._pending[index] = PendingMicroBatch(None, output)
+        self._send_forward(index, share, output, pack_batch(batch, entering))
 
     def _forward(self, data: bytes) -> None:
         """Run the previous stage's activations through the local layers."""
-        frame = activations.decode(data)
-        if not isinstance(frame, Forward) or (frame.step, frame.index) != (self.taken, self._next):
+        frame = decode_frame(data)
+        if not isinstance(frame, ForwardFrame) or (frame.step, frame.index) != (self.taken, self._next):
             raise WeightsError("a frame out of turn")
         count = frame.count if self._next == 0 else self._count
         if frame.count != count or not frame.index < count <= self._effect.micro:
             raise WeightsError("more micro-batches than agreed")
         self._check_shape(frame.shape)
-        stage_input = activations.read(
-            frame.numbers, frame.shape, self._codec, self._trainer.vector.flat.device
-        )
+        stage_input = decode_tensor(frame.numbers, frame.shape, self._codec, self._trainer.vector.flat.device)
         stage_input.requires_grad_()
         self._count, self._next = count, self._next + 1
         if self._is_last:
@@ -208,7 +363,7 @@ class Part:
             )
         else:
             output = self._compute(stage_input)
-            self._pending[frame.index] = Held(stage_input, output)
+            self._pending[frame.index] = PendingMicroBatch(stage_input, output)
             self._send_forward(frame.index, frame.share, output, frame.batch)
 
     def _compute(self, numbers: Tensor) -> Tensor:
@@ -217,8 +372,8 @@ class Part:
 
     def _send_forward(self, index: int, share: float, output: Tensor, batch: bytes) -> None:
         numbers = self._encode(output)
-        frame = Forward(self.taken, index, self._count, share, tuple(output.shape), numbers, batch)
-        self.outbox.append((Side.AFTER, activations.encode(frame)))
+        frame = ForwardFrame(self.taken, index, self._count, share, tuple(output.shape), numbers, batch)
+        self.outbox.append((PipelineSide.AFTER, encode_frame(frame)))
 
     def _check_shape(self, shape: tuple[int, ...]) -> None:
         """Check a shape against the previous layer's output, allowing any batch size."""
@@ -232,21 +387,25 @@ class Part:
         self, index: int, stage_input: Tensor | None, batch: Any, share: float, compute: Callable[..., Any]
     ) -> None:
         """Compute the last layers, the loss and its gradient."""
-        loss = self._trainer.mean_loss(batch, Standin(self._trainer.net, compute)) * share
+        loss = self._trainer.mean_loss(batch, ModelProxy(self._trainer.net, compute)) * share
         loss.backward()  # type: ignore[no-untyped-call]
         self._send_backward(index, stage_input, float(loss.detach()))
 
     def _backward(self, data: bytes) -> None:
         """Backpropagate the next stage's gradient through the local layers."""
-        frame = activations.decode(data)
-        if not isinstance(frame, Backward) or frame.step != self.taken or frame.index not in self._pending:
+        frame = decode_frame(data)
+        if (
+            not isinstance(frame, BackwardFrame)
+            or frame.step != self.taken
+            or frame.index not in self._pending
+        ):
             raise WeightsError("an unexpected gradient")
         pending = self._pending.pop(frame.index)
         if frame.shape != tuple(pending.output.shape):
             raise WeightsError(f"a gradient of shape {frame.shape} instead of {tuple(pending.output.shape)}")
         if not math.isfinite(frame.loss):
             raise WeightsError("a gradient of a loss that is not finite")
-        gradient = activations.read(frame.numbers, frame.shape, self._codec, pending.output.device)
+        gradient = decode_tensor(frame.numbers, frame.shape, self._codec, pending.output.device)
         pending.output.backward(gradient.to(pending.output.dtype))  # type: ignore[no-untyped-call]
         self._send_backward(frame.index, pending.stage_input, frame.loss)
 
@@ -256,17 +415,19 @@ class Part:
         if stage_input is None:
             return
         gradient = torch.zeros_like(stage_input) if stage_input.grad is None else stage_input.grad
-        frame = Backward(self.taken, index, loss, tuple(stage_input.shape), self._encode(gradient))
-        self.outbox.append((Side.BEFORE, activations.encode(frame)))
+        frame = BackwardFrame(self.taken, index, loss, tuple(stage_input.shape), self._encode(gradient))
+        self.outbox.append((PipelineSide.BEFORE, encode_frame(frame)))
 
     def _encode(self, numbers: Tensor) -> bytes:
         try:
-            return activations.write(numbers, self._codec)
+            return encode_tensor(numbers, self._codec)
         except WeightsError:
             raise _DivergedError("its values are not finite") from None
 
 
-def begun(trainer: object, examples: Selection, effect: effects.Stage, clock: Callable[[], Seconds]) -> Part:
+def start_stage(
+    trainer: object, examples: Selection, effect: effects.Stage, clock: Callable[[], Seconds]
+) -> PipelineStage:
     """Start a stage. Raises WeightsError if the model cannot be split as requested."""
     if not isinstance(trainer, Trainer) or trainer.group.size > 1:
         raise WeightsError(
@@ -275,7 +436,7 @@ def begun(trainer: object, examples: Selection, effect: effects.Stage, clock: Ca
         )
     examples.set_round(effect.round)
     with trainer.randomness.borrowed():
-        return Part(trainer, effect, clock)
+        return PipelineStage(trainer, effect, clock)
 
 
 class _DivergedError(WeightsError):

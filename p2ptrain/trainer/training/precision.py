@@ -19,7 +19,7 @@ BF16_CAPABILITY = 8
 
 
 @dataclass
-class Manner:
+class ComputeMode:
     """Whether a model runs under bf16 autocast, and whether images are stored channels-last."""
 
     device: torch.device
@@ -29,7 +29,7 @@ class Manner:
     def apply(self, function: Callable[[nn.Module, Any], T], net: nn.Module, batch: Any) -> T:
         """Call a task's `loss` or `evaluate` with a prepared batch on the device."""
         if self.channels_last:
-            batch = over_tensors(batch, _channels_last)
+            batch = map_tensors(batch, _channels_last)
         if not self.bf16:
             return function(net, batch)
         with torch.autocast(self.device.type, torch.bfloat16):
@@ -40,7 +40,7 @@ class Manner:
         return ", in bf16" if self.bf16 else ""
 
 
-def manner_of(device: torch.device, net: nn.Module, precision: str) -> Manner:
+def compute_mode(device: torch.device, net: nn.Module, precision: str) -> ComputeMode:
     """Return the initial compute mode. On a CPU this is the safe one, which `autotune` may improve.
 
     `precision` is `auto`, `f32` (exact), `tf32` (tensor cores multiply with 11 bits instead of 24) or `bf16`
@@ -52,10 +52,10 @@ def manner_of(device: torch.device, net: nn.Module, precision: str) -> Manner:
         precision = ("bf16" if fast else "f32") if precision == "auto" else precision
         torch.backends.cudnn.allow_tf32 = precision != "f32"
         torch.set_float32_matmul_precision("highest" if precision == "f32" else "high")
-    return Manner(device, precision == "bf16", on_cuda and convolves(net))
+    return ComputeMode(device, precision == "bf16", on_cuda and has_conv2d(net))
 
 
-def convolves(net: nn.Module) -> bool:
+def has_conv2d(net: nn.Module) -> bool:
     """Return whether a model has 2D convolutions, the only layers that the layout affects."""
     return any(isinstance(module, _ConvNd) and len(module.kernel_size) == 2 for module in net.modules())
 
@@ -65,16 +65,16 @@ def cpu_has_bf16() -> bool:
     return any(present for name, present in torch.cpu.get_capabilities().items() if "bf16" in name)
 
 
-def over_tensors(batch: Any, change: Callable[[Tensor], Tensor]) -> Any:
+def map_tensors(batch: Any, change: Callable[[Tensor], Tensor]) -> Any:
     """Apply `change` to every tensor in nested tuples, lists and mappings."""
     if isinstance(batch, Tensor):
         return change(batch)
     if isinstance(batch, MutableMapping):
         changed = copy(batch)
-        changed.update({name: over_tensors(item, change) for name, item in batch.items()})
+        changed.update({name: map_tensors(item, change) for name, item in batch.items()})
         return changed
     if isinstance(batch, tuple | list):
-        items = [over_tensors(item, change) for item in batch]
+        items = [map_tensors(item, change) for item in batch]
         return type(batch)(*items) if hasattr(batch, "_fields") else type(batch)(items)
     return batch
 

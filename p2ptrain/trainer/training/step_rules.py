@@ -10,7 +10,7 @@ from torch import Size, Tensor, nn, optim
 from p2ptrain.protocol.effects import Guide
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.types import Ranges, Ref
-from p2ptrain.trainer.layers import Chain, Standin, plainly
+from p2ptrain.trainer.layers import LayerChain, ModelProxy, uncompiled
 from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.training.optimizer import Number, TrainingState
 from p2ptrain.trainer.weights import vector as vector_ops
@@ -33,7 +33,7 @@ Span = tuple[int, int]
 """A half-open range of layers."""
 
 
-class Head:
+class AuxiliaryHead:
     """An auxiliary output layer that gives hidden layers a local loss. It is not part of the weights."""
 
     def __init__(self, module: nn.Module, optimizer: optim.Optimizer, rates: list[float | None]) -> None:
@@ -46,7 +46,7 @@ class Head:
         optimizers.take_step(self.optimizer, self._rates, rate)
 
 
-class Blocks:
+class LayerwiseState:
     """The per-layer optimiser and the auxiliary heads used when training only some layers.
 
     Args:
@@ -57,7 +57,7 @@ class Blocks:
 
     def __init__(
         self,
-        chain: Callable[[], Chain],
+        chain: Callable[[], LayerChain],
         build: Callable[[set[int]], optim.Optimizer],
         device: torch.device,
         reseed: Callable[[Span], None],
@@ -65,7 +65,7 @@ class Blocks:
         self._chain, self._build, self._device, self._reseed = chain, build, device, reseed
         self._optimizer: optim.Optimizer | None = None
         self._rates: list[float | None] = []
-        self._heads: dict[Span, Head] = {}
+        self._heads: dict[Span, AuxiliaryHead] = {}
 
     def step(self, trained: Ranges, rate: float) -> None:
         """Update the whole layers in `trained`. Other layers and their optimiser state are untouched."""
@@ -74,7 +74,7 @@ class Blocks:
             (parameter, parameter.grad)
             for group in optimizer.param_groups
             for parameter in group["params"]
-            if not vector_ops.part(trained, (at := int(parameter.storage_offset())), at + 1)
+            if not vector_ops.clip_ranges(trained, (at := int(parameter.storage_offset())), at + 1)
         ]
         for parameter, _ in inactive:
             parameter.grad = None
@@ -82,7 +82,7 @@ class Blocks:
         for parameter, gradient in inactive:
             parameter.grad = gradient
 
-    def head(self, span: Span) -> Head | None:
+    def head(self, span: Span) -> AuxiliaryHead | None:
         """Return a span's head, or None if it ends the model. Raises WeightsError if none can be built."""
         shapes = self._chain().shapes
         if span[1] == len(self._chain()):
@@ -94,7 +94,7 @@ class Blocks:
             module = _head(shapes[span[1] - 1], shapes[-1]).to(self._device)
             like = self._ready()
             rates = self._rates[:1]
-            self._heads[span] = Head(module, optimizers.alike(like, module, rates[0]), rates)
+            self._heads[span] = AuxiliaryHead(module, optimizers.build_like(like, module, rates[0]), rates)
         head = self._heads[span] = self._heads.pop(span)
         while len(self._heads) > HEADS_MAX:
             del self._heads[next(iter(self._heads))]
@@ -104,7 +104,7 @@ class Blocks:
         """Reset the optimisers but keep the heads."""
         self._optimizer = None
         for head in self._heads.values():
-            head.optimizer = optimizers.alike(self._ready(), head.module, self._rates[0])
+            head.optimizer = optimizers.build_like(self._ready(), head.module, self._rates[0])
 
     def forget(self) -> None:
         self._optimizer, self._heads = None, {}
@@ -130,9 +130,9 @@ class Blocks:
             self._ready()
         for span in spans:
             if (head := self.head(span)) is not None:
-                head.module.load_state_dict(below(f"{_prefix(span)}weights/", tensors))
+                head.module.load_state_dict(strip_prefix(f"{_prefix(span)}weights/", tensors))
         for prefix, optimizer in self._optimizers():
-            optimizers.restore(optimizer, below(prefix, tensors), below(prefix, numbers))
+            optimizers.restore(optimizer, strip_prefix(prefix, tensors), strip_prefix(prefix, numbers))
 
     def _ready(self) -> optim.Optimizer:
         if self._optimizer is None:
@@ -149,7 +149,7 @@ class Blocks:
         return own + [(f"{_prefix(span)}optimizer/", head.optimizer) for span, head in self._heads.items()]
 
 
-def below(prefix: str, values: Mapping[str, T]) -> dict[str, T]:
+def strip_prefix(prefix: str, values: Mapping[str, T]) -> dict[str, T]:
     """Return the entries whose keys have this prefix, with the prefix removed."""
     return {name.removeprefix(prefix): value for name, value in values.items() if name.startswith(prefix)}
 
@@ -242,7 +242,13 @@ class LayerRule(StepRule):
     """
 
     def __init__(
-        self, vector: Vector, guidance: Guidance, net: nn.Module, chain: Chain, blocks: Blocks, clip: float
+        self,
+        vector: Vector,
+        guidance: Guidance,
+        net: nn.Module,
+        chain: LayerChain,
+        blocks: LayerwiseState,
+        clip: float,
     ) -> None:
         super().__init__(vector, guidance)
         assert guidance.layers is not None
@@ -254,36 +260,39 @@ class LayerRule(StepRule):
                 f"there are no layers {first} to {last}: the model has {len(chain)}", chain.notice
             )
         ranges = chain.ranges(first, last)
-        self._trained = vector_ops.part(ranges, 0, spec.trainable)
+        self._trained = vector_ops.clip_ranges(ranges, 0, spec.trainable)
         offsets = {entry.name: entry.offset for entry in spec.entries}
         self._frozen = [
             parameter
             for name, parameter in net.named_parameters()
-            if parameter.requires_grad and not vector_ops.part(ranges, offsets[name], offsets[name] + 1)
+            if parameter.requires_grad
+            and not vector_ops.clip_ranges(ranges, offsets[name], offsets[name] + 1)
         ]
         buffers = dict(net.named_buffers())
         self._frozen_buffers: Ranges = tuple(
             (one.offset, one.offset + one.count)
             for one in spec.entries
-            if one.name in buffers and one.count and not vector_ops.part(ranges, one.offset, one.offset + 1)
+            if one.name in buffers
+            and one.count
+            and not vector_ops.clip_ranges(ranges, one.offset, one.offset + 1)
         )
         self._head = blocks.head(self._span) if guidance.local else None
-        self.net = Standin(net, self._compute) if guidance.local else net
+        self.net = ModelProxy(net, self._compute) if guidance.local else net
 
     @contextmanager
     def applied(self) -> Iterator[None]:
         vector = self._vector
-        kept = vector_ops.take(vector.flat, self._frozen_buffers).clone()
+        kept = vector_ops.take_ranges(vector.flat, self._frozen_buffers).clone()
         for parameter in self._frozen:
             parameter.requires_grad_(False)
         try:
-            with plainly(self._model):  # it was compiled for all weights
+            with uncompiled(self._model):  # it was compiled for all weights
                 yield
         finally:
             for parameter in self._frozen:
                 parameter.requires_grad_(True)
             vector.settle()
-            vector_ops.put(vector.flat, self._frozen_buffers, kept)
+            vector_ops.put_ranges(vector.flat, self._frozen_buffers, kept)
 
     def zero_grad(self) -> None:
         if self._head is not None:
@@ -300,7 +309,7 @@ class LayerRule(StepRule):
         return numbers if self._head is None else self._head.module(numbers)
 
 
-def found(guide: Guide, find: Callable[[Ref], Tensor]) -> Guidance:
+def resolve_guide(guide: Guide, find: Callable[[Ref], Tensor]) -> Guidance:
     """Resolve a guide's references. Raises WeightsError if any weights are gone."""
     towards = find(guide.towards) if guide.towards is not None and guide.pull else None
     shift = None if guide.shift is None else find(guide.shift)

@@ -11,22 +11,34 @@ from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Layer
 from p2ptrain.protocol.types import Ranges
 from p2ptrain.trainer import recipe as recipes
-from p2ptrain.trainer.data.splits import Order, Selection
-from p2ptrain.trainer.layers import Chain, entering
+from p2ptrain.trainer.data.loader import BatchOrder, Selection
+from p2ptrain.trainer.layers import LayerChain, model_input
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.seeds import Randomness, mix
+from p2ptrain.trainer.seeds import Randomness, derive_seed
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.training import learning_rate
 from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.training.cuda import CapturedGradient, FindGradient
-from p2ptrain.trainer.training.data_parallel import Group, Step
-from p2ptrain.trainer.training.micro_batches import EXAMPLES_MIN, Pieces, cut, enough_examples
+from p2ptrain.trainer.training.data_parallel import DeviceGroup, ReplicaStep
+from p2ptrain.trainer.training.micro_batches import (
+    EXAMPLES_MIN,
+    MicroBatches,
+    explain_batch_norm_error,
+    split_batch,
+)
 from p2ptrain.trainer.training.optimizer import Number, TrainingState
-from p2ptrain.trainer.training.precision import manner_of
-from p2ptrain.trainer.training.step_rules import PREFIX, Blocks, Guidance, LayerRule, StepRule, below
+from p2ptrain.trainer.training.precision import compute_mode
+from p2ptrain.trainer.training.step_rules import (
+    PREFIX,
+    Guidance,
+    LayerRule,
+    LayerwiseState,
+    StepRule,
+    strip_prefix,
+)
 from p2ptrain.trainer.weights.vector import Vector
 
-AHEAD_STEPS = 2
+PREFETCH_STEPS = 2
 """Batches to prefetch, so that the next can make up for a slow one (guess)."""
 
 LARGE = 10**7
@@ -65,36 +77,36 @@ class Trainer:
         self._examples = examples
         self._recipe = recipes.of(task, cfg)
         size = self._recipe.batch_size
-        self._order = Order(len(examples), size, setup.seed, setup.slot, examples.index_device)
+        self._order = BatchOrder(len(examples), size, setup.seed, setup.slot, examples.index_device)
         self.batch_size, self.epoch_steps = self._order.batch_size, self._order.epoch_steps
-        randomness.reseed(mix("start", setup.seed))
+        randomness.reseed(derive_seed("start", setup.seed))
         self.net = task.model(cfg).to(device)
         self.net.train()
         self.vector = Vector(self.net, with_frozen=setup.format == 1)
-        self.manner = manner_of(device, self.net, setup.precision)
-        self.pieces = Pieces(self._recipe.accumulate, self._order.batch_size, self.net, device, notify)
+        self.manner = compute_mode(device, self.net, setup.precision)
+        self.pieces = MicroBatches(self._recipe.accumulate, self._order.batch_size, self.net, device, notify)
         self.find_gradient: FindGradient = self.add_gradient
         self.pieces.release = self.drop_graph
-        self.group = Group()
+        self.group = DeviceGroup()
         self.step = 0
         self.lr_scale = 1.0
         self.gain: float | None = None
-        self.signal = learning_rate.Signal()
+        self.signal = learning_rate.GradientSignal()
         self._version = -1
-        self.blocks = Blocks(
+        self.blocks = LayerwiseState(
             lambda: self.chain,
             lambda borders: optimizers.build(task, cfg, self.net, self.vector, borders),
             device,
-            lambda span: randomness.reseed(mix("head", setup.seed, *span)),
+            lambda span: randomness.reseed(derive_seed("head", setup.seed, *span)),
         )
         self._rule = StepRule(self.vector)
         self.reset_optimizer()
 
     @cached_property
-    def chain(self) -> Chain:
+    def chain(self) -> LayerChain:
         net_input = self.entering(self.prepared(EXAMPLES_MIN))
         closed = "" if net_input is not None else "its loss does not call it with a single tensor"
-        return Chain(self.net, self.vector.spec, net_input, closed)
+        return LayerChain(self.net, self.vector.spec, net_input, closed)
 
     @property
     def layers(self) -> tuple[Layer, ...]:
@@ -145,7 +157,9 @@ class Trainer:
 
     def _start_replicas(self) -> None:
         mode, has_changed = self.manner, self.vector.flat._version != self._version
-        step = Step(self.step, self.lr_scale, self.gain, self._examples.round, mode.bf16, mode.channels_last)
+        step = ReplicaStep(
+            self.step, self.lr_scale, self.gain, self._examples.round, mode.bf16, mode.channels_last
+        )
         self.group.begin(step, self.state if has_changed else None)
 
     def _use_gradient(self, step: Callable[[float], None]) -> None:
@@ -154,14 +168,14 @@ class Trainer:
             self.signal.see(self.vector.gradient)
         if self._recipe.clip:
             learning_rate.clip(self.vector.gradient, self._recipe.clip)
-        step(self.lr_scale * learning_rate.share(self._recipe, self.step, self._setup.steps))
+        step(self.lr_scale * learning_rate.schedule_factor(self._recipe, self.step, self._setup.steps))
         self.step += 1
         self._prefetch()
 
     # -- steps driven by a pipeline stage ------------------------------------------------------------
 
     def begin_step(self) -> None:
-        self.randomness.reseed(mix("step", self._setup.peer_seed, self.step))
+        self.randomness.reseed(derive_seed("step", self._setup.peer_seed, self.step))
         self.vector.gradient.zero_()
 
     def micro_batches(self, count: int) -> list[tuple[Any, float]]:
@@ -169,7 +183,7 @@ class Trainer:
         positions = self._order.positions(self.step)
         return [
             (self._prepared(piece), len(piece) / len(positions))
-            for piece in cut(positions, self.pieces.at_most(count))
+            for piece in split_batch(positions, self.pieces.at_most(count))
         ]
 
     def prepared(self, count: int) -> Any:
@@ -178,7 +192,7 @@ class Trainer:
 
     def entering(self, batch: Any) -> Tensor | None:
         """Return the model's input for a prepared batch, or None if it is not a single tensor."""
-        return entering(self._task.loss, self.net, batch)
+        return model_input(self._task.loss, self.net, batch)
 
     def end_step(self, trained: Ranges) -> None:
         """Update the whole layers in `trained`. Clipping sees only their gradient."""
@@ -202,7 +216,7 @@ class Trainer:
         return self._drawn(seed).flat
 
     def _drawn(self, seed: int) -> Vector:
-        self.randomness.reseed(mix("start", seed))
+        self.randomness.reseed(derive_seed("start", seed))
         return Vector(self._task.model(self._cfg), gradients=False, with_frozen=self._setup.format == 1)
 
     def reset_optimizer(self) -> None:
@@ -229,7 +243,7 @@ class Trainer:
         """Load what `state` returned. The caller sets `step` and `lr_scale`."""
         self.vector.restore(tensors)
         own = {name: number for name, number in scalars.items() if not name.startswith(PREFIX)}
-        optimizers.restore(self._optimizer, below("optimizer/", tensors), own)
+        optimizers.restore(self._optimizer, strip_prefix("optimizer/", tensors), own)
         self.blocks.restore(tensors, scalars)
 
     def capture(self) -> None:
@@ -257,13 +271,13 @@ class Trainer:
         """Prefetch the next batches while the device works on this one."""
         if not self._examples.prefetches:
             return
-        for step in range(self.step, self.step + AHEAD_STEPS):
-            for piece in cut(self.group.share(self._order.positions(step)), self.pieces.count):
+        for step in range(self.step, self.step + PREFETCH_STEPS):
+            for piece in split_batch(self.group.share(self._order.positions(step)), self.pieces.count):
                 self._examples.prefetch(piece)
 
     def _find_gradient(self, pieces: int) -> Tensor:
         """Compute this step's gradient in `pieces` micro-batches and return the mean loss."""
-        self.randomness.reseed(mix("step", self._setup.peer_seed, self.step, *self.group.salt))
+        self.randomness.reseed(derive_seed("step", self._setup.peer_seed, self.step, *self.group.salt))
         self.vector.gradient.zero_()
         self._rule.zero_grad()
         positions = self._order.positions(self.step)
@@ -271,7 +285,7 @@ class Trainer:
         if len(share) == 0:
             return self.vector.flat.new_zeros(())
         losses = []
-        for piece in cut(share, pieces):
+        for piece in split_batch(share, pieces):
             batch = self._prepared(piece)
             if len(piece) == len(positions) and self._rule.net is None:
                 return self.find_gradient(batch)
@@ -287,7 +301,7 @@ class Trainer:
 
     def mean_loss(self, batch: Any, net: nn.Module) -> Tensor:
         """Return the task's mean loss for `net` on a prepared batch."""
-        with enough_examples():
+        with explain_batch_norm_error():
             result = self.manner.apply(self._task.loss, net, batch)
         loss: Tensor = result[0] if isinstance(result, tuple) else result
         return loss.mean() if loss.ndim else loss

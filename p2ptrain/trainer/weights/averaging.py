@@ -12,10 +12,10 @@ from p2ptrain.protocol.errors import WeightsError
 TRIM = 0.25
 """The share trimmed at each end (guess)."""
 
-SORTED_NUMBERS = 1 << 24
+SORT_CHUNK = 1 << 24
 """Values sorted at a time (64 MiB)."""
 
-EQUAL_VOICES = ("median", "trimmed_mean", "centered_clip", "krum")
+UNWEIGHTED = ("median", "trimmed_mean", "centered_clip", "krum")
 """Rules that cannot weight their vectors."""
 
 TERMS = {"adam_moment": 2, "yogi_moment": 2, "adaptive_step": 3}
@@ -105,7 +105,7 @@ def adaptive_step(coefficients: Sequence[float], vectors: Sequence[Tensor]) -> T
 
 def _mean_of_middle(vectors: Sequence[Tensor], cut: int) -> Tensor:
     """Average each coordinate without its `cut` lowest and highest values, in chunks to save memory."""
-    count, width = len(vectors), max(1, SORTED_NUMBERS // len(vectors))
+    count, width = len(vectors), max(1, SORT_CHUNK // len(vectors))
     pieces = [
         torch.stack([vector[begin : begin + width] for vector in vectors]).sort(dim=0).values
         for begin in range(0, len(vectors[0]), width)
@@ -142,7 +142,7 @@ def combine(
         raise WeightsError("there is nothing to combine")
     if not all(abs(coefficient) <= limits.ABSOLUTE_NUMBER_MAX for coefficient in coefficients):
         raise WeightsError(f"weights cannot be multiplied by {max(coefficients, key=abs)}")
-    if rule in EQUAL_VOICES and len(set(coefficients)) > 1:
+    if rule in UNWEIGHTED and len(set(coefficients)) > 1:
         raise WeightsError(f"`{rule}` weights all vectors equally", "give all of them the same coefficient")
     if len(vectors) != TERMS.get(rule, len(vectors)):
         raise WeightsError(f"`{rule}` takes {TERMS[rule]} terms, not {len(vectors)}")

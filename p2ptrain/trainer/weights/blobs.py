@@ -18,18 +18,18 @@ _PART = ".trainer-part"
 """The suffix of a file that the trainer is still writing."""
 
 
-class GoneError(WeightsError):
+class BlobMissingError(WeightsError):
     """The weights are not stored on this node."""
 
 
-class Blobs(Protocol):
+class BlobStorage(Protocol):
     """A content-addressed store."""
 
     def put(self, pieces: Sequence[Buffer]) -> tuple[BlobId, int]:
         """Store the concatenated pieces and return their id and size. Raises WeightsError on failure."""
 
     def open(self, blob: BlobId) -> AbstractContextManager[memoryview]:
-        """Expose a blob's bytes within a context. Raises `GoneError` if it is missing."""
+        """Expose a blob's bytes within a context. Raises `BlobMissingError` if it is missing."""
 
     def drop(self, blob: BlobId) -> None:
         """Delete a blob if it exists."""
@@ -54,7 +54,7 @@ class MemoryBlobs:
     @contextmanager
     def open(self, blob: BlobId) -> Iterator[memoryview]:
         if blob not in self._held:
-            raise _gone(blob)
+            raise _missing(blob)
         yield memoryview(self._held[blob])
 
     def drop(self, blob: BlobId) -> None:
@@ -94,7 +94,7 @@ class FolderBlobs:
             with self._path(blob).open("rb") as file:
                 mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
         except (OSError, ValueError) as error:
-            raise _gone(blob) from error
+            raise _missing(blob) from error
         with mapped, memoryview(mapped) as view:
             yield view
 
@@ -104,9 +104,9 @@ class FolderBlobs:
 
     def _path(self, blob: BlobId) -> Path:
         if not _BLOB.fullmatch(blob):
-            raise _gone(blob)
+            raise _missing(blob)
         return self._folder / blob
 
 
-def _gone(blob: BlobId) -> GoneError:
-    return GoneError(f"the weights {blob[:12]} are not here")
+def _missing(blob: BlobId) -> BlobMissingError:
+    return BlobMissingError(f"the weights {blob[:12]} are not here")

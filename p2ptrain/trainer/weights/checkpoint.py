@@ -20,7 +20,7 @@ from torch import Tensor
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.training.optimizer import Number
-from p2ptrain.trainer.weights.vector import Spec, raw_bytes
+from p2ptrain.trainer.weights.vector import VectorSpec, raw_bytes
 
 LATEST = "checkpoint.safetensors"
 PREVIOUS = "checkpoint.previous.safetensors"
@@ -31,7 +31,7 @@ UNFINISHED = ".tmp*"
 """Temporary files of safetensors, as large as a checkpoint, which a killed process leaves behind."""
 
 
-class Facts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class CheckpointInfo(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A checkpoint's metadata. memory: the strategy's state. numbers: the optimiser's scalar state."""
 
     fingerprint: str
@@ -42,24 +42,24 @@ class Facts(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 
 @dataclass(frozen=True)
-class State:
+class CheckpointState:
     """A checkpoint in memory. Its tensors are read-only."""
 
-    facts: Facts
+    facts: CheckpointInfo
     tensors: dict[str, Tensor]
 
 
-def fingerprint(task: Task, cfg: Any, seed: int, spec: Spec) -> str:
+def fingerprint(task: Task, cfg: Any, seed: int, spec: VectorSpec) -> str:
     """Return a digest of everything that must match for a run to resume from a checkpoint."""
     parts = (task.name, task.version, msgspec.to_builtins(cfg), seed, spec)
     return hashlib.sha256(msgspec.json.encode(parts)).hexdigest()
 
 
 class Checkpoints(Protocol):
-    def save(self, state: State) -> None:
+    def save(self, state: CheckpointState) -> None:
         """Replace the latest state. Raises WeightsError on failure."""
 
-    def load(self, fingerprint: str) -> tuple[State | None, list[str]]:
+    def load(self, fingerprint: str) -> tuple[CheckpointState | None, list[str]]:
         """Return the latest usable state, and notices about unusable ones."""
 
 
@@ -67,12 +67,12 @@ class MemoryCheckpoints:
     """A simulated peer's checkpoints, which outlive its engine."""
 
     def __init__(self) -> None:
-        self._state: State | None = None
+        self._state: CheckpointState | None = None
 
-    def save(self, state: State) -> None:
+    def save(self, state: CheckpointState) -> None:
         self._state = state
 
-    def load(self, fingerprint: str) -> tuple[State | None, list[str]]:
+    def load(self, fingerprint: str) -> tuple[CheckpointState | None, list[str]]:
         fits = self._state is not None and self._state.facts.fingerprint == fingerprint
         return (self._state if fits else None), []
 
@@ -85,7 +85,7 @@ class FolderCheckpoints:
             with suppress(OSError):
                 leftover.unlink(missing_ok=True)
 
-    def save(self, state: State) -> None:
+    def save(self, state: CheckpointState) -> None:
         """Write to a temporary file, and rename it once it is on disk."""
         part, latest = self._folder / PART, self._folder / LATEST
         text = msgspec.json.encode(state.facts)
@@ -105,7 +105,7 @@ class FolderCheckpoints:
                 f"the checkpoint could not be written: {error}", "free some disk space"
             ) from error
 
-    def load(self, fingerprint: str) -> tuple[State | None, list[str]]:
+    def load(self, fingerprint: str) -> tuple[CheckpointState | None, list[str]]:
         """Read the latest checkpoint, or else the previous one. Unusable files are renamed, not deleted."""
         notices: list[str] = []
         for name, aside in ((LATEST, REFUSED), (PREVIOUS, REFUSED_PREVIOUS)):
@@ -120,7 +120,7 @@ class FolderCheckpoints:
         return None, notices
 
 
-def peek(folder: Path, fingerprint: str) -> State:
+def peek(folder: Path, fingerprint: str) -> CheckpointState:
     """Read the latest usable state without changing files, even during a save. Raises WeightsError."""
     failure = WeightsError("no checkpoint has been saved yet", "run `p2ptrain start` to train")
     for path in (folder / LATEST, folder / PREVIOUS, folder / LATEST):
@@ -131,20 +131,20 @@ def peek(folder: Path, fingerprint: str) -> State:
     raise failure
 
 
-def _read(path: Path, fingerprint: str) -> State:
+def _read(path: Path, fingerprint: str) -> CheckpointState:
     try:
         with safetensors.safe_open(path, framework="pt") as file:
             metadata = file.metadata() or {}
             tensors = {name: file.get_tensor(name).clone() for name in file.keys()}  # noqa: SIM118 - no mapping
         text = metadata["facts"].encode()
-        facts = msgspec.json.decode(text, type=Facts)
+        facts = msgspec.json.decode(text, type=CheckpointInfo)
     except (OSError, KeyError, safetensors.SafetensorError, msgspec.DecodeError, UnicodeError) as error:
         raise WeightsError(f"the checkpoint {path.name} cannot be read: {error}") from error
     if metadata.get("sha256") != _digest(text, tensors):
         raise WeightsError(f"the checkpoint {path.name} is damaged")
     if facts.fingerprint != fingerprint:
         raise WeightsError(f"the checkpoint {path.name} belongs to another task or task version")
-    return State(facts, tensors)
+    return CheckpointState(facts, tensors)
 
 
 def _digest(text: bytes, tensors: dict[str, Tensor]) -> str:

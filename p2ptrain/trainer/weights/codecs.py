@@ -50,7 +50,7 @@ NEGATIVE, LARGE = 2, 1
 """The two bits of a top-k value."""
 
 
-class Part(Struct, frozen=True):
+class CodecSection(Struct, frozen=True):
     """An auxiliary tensor of a codec. Its name starts with a dot; `tag` is its safetensors dtype."""
 
     name: str
@@ -73,7 +73,7 @@ class Codec(Protocol):
     tag: str
     width: int
 
-    def parts(self, count: int) -> tuple[Part, ...]:
+    def parts(self, count: int) -> tuple[CodecSection, ...]:
         """Return the sections that precede the values."""
 
     def encode(self, vector: Tensor) -> Tensor:
@@ -118,7 +118,7 @@ class BF16:
     tag = "BF16"
     width = 2
 
-    def parts(self, count: int) -> tuple[Part, ...]:
+    def parts(self, count: int) -> tuple[CodecSection, ...]:
         return ()
 
     def encode(self, vector: Tensor) -> Tensor:
@@ -143,7 +143,7 @@ class F32:
     tag = "F32"
     width = 4
 
-    def parts(self, count: int) -> tuple[Part, ...]:
+    def parts(self, count: int) -> tuple[CodecSection, ...]:
         return ()
 
     def encode(self, vector: Tensor) -> Tensor:
@@ -167,9 +167,9 @@ class Int8:
     tag = "I8"
     width = 1
 
-    def parts(self, count: int) -> tuple[Part, ...]:
+    def parts(self, count: int) -> tuple[CodecSection, ...]:
         blocks = -(-count // BLOCK)
-        return (Part(".scales", "F32", blocks, 4 * blocks),)
+        return (CodecSection(".scales", "F32", blocks, 4 * blocks),)
 
     def encode(self, vector: Tensor) -> Tensor:
         data = torch.empty(size(self, len(vector)), dtype=torch.uint8, device=vector.device)
@@ -234,14 +234,14 @@ class TopK:
         self.name = name
         self._percent = percent
 
-    def parts(self, count: int) -> tuple[Part, ...]:
+    def parts(self, count: int) -> tuple[CodecSection, ...]:
         scales = 2 * -(-count // CHUNK)
         kept = count // CHUNK * self._kept(CHUNK) + self._kept(count % CHUNK)
-        indices, values = places_bytes(kept), values_bytes(kept)
+        indices, values = indices_bytes(kept), values_bytes(kept)
         return (
-            Part(".scales", "F32", scales, 4 * scales),
-            Part(".places", "U8", indices, indices),
-            Part(".values", "U8", values, values),
+            CodecSection(".scales", "F32", scales, 4 * scales),
+            CodecSection(".places", "U8", indices, indices),
+            CodecSection(".values", "U8", values, values),
         )
 
     def encode(self, vector: Tensor) -> Tensor:
@@ -252,7 +252,7 @@ class TopK:
         ]
         scales, indices, values = (torch.cat(same) for same in zip(*sketches, strict=True))
         check(torch.isfinite(scales))
-        return torch.cat([scales.view(torch.uint8), pack_places(indices), pack_values(values)])
+        return torch.cat([scales.view(torch.uint8), pack_indices(indices), pack_values(values)])
 
     def decode(self, data: Tensor, count: int) -> Tensor:
         head, middle, tail = torch.split(data, [part.size_bytes for part in self.parts(count)])
@@ -261,10 +261,10 @@ class TopK:
         rows = [len(some) for some in chunks]
         kept = [len(some) * self._kept(some.shape[1]) for some in chunks]
         scales = torch.split(head.view(torch.float32).view(-1, 2), rows)
-        indices = torch.split(unpack_places(middle, sum(kept)), kept)
+        indices = torch.split(unpack_indices(middle, sum(kept)), kept)
         values = torch.split(unpack_values(tail, sum(kept)), kept)
         for sketch in zip(chunks, scales, indices, values, strict=True):
-            _draw(*sketch)
+            _scatter(*sketch)
         return vector
 
     def bound(self, vector: Tensor) -> Tensor:
@@ -320,7 +320,7 @@ def _largest(sizes: Tensor, kept: int) -> Tensor:
     return candidates.gather(1, best)
 
 
-def _draw(chunks: Tensor, scales: Tensor, indices: Tensor, values: Tensor) -> None:
+def _scatter(chunks: Tensor, scales: Tensor, indices: Tensor, values: Tensor) -> None:
     """Scatter kept values into zeroed chunks. Raises WeightsError for invalid magnitudes or indices."""
     rows, width = chunks.shape
     indices, values = indices.view(rows, -1), values.view(rows, -1)
@@ -330,18 +330,18 @@ def _draw(chunks: Tensor, scales: Tensor, indices: Tensor, values: Tensor) -> No
     chunks.scatter_(1, indices, torch.where(values >= NEGATIVE, -sizes, sizes))
 
 
-def places_bytes(count: int) -> int:
+def indices_bytes(count: int) -> int:
     return -(-count // 2) * 3
 
 
-def pack_places(indices: Tensor) -> Tensor:
+def pack_indices(indices: Tensor) -> Tensor:
     """Pack 12-bit indices, two per three bytes, low bits first."""
     first, second = pad(indices, (0, len(indices) % 2)).view(-1, 2).unbind(1)
     packed = torch.stack([first & 255, first >> 8 | (second & 15) << 4, second >> 4], 1)
     return packed.to(torch.uint8).view(-1)
 
 
-def unpack_places(data: Tensor, count: int) -> Tensor:
+def unpack_indices(data: Tensor, count: int) -> Tensor:
     """Unpack `count` indices as int64, ignoring the padding."""
     low, middle, high = data.long().view(-1, 3).unbind(1)
     return torch.stack([low | (middle & 15) << 8, middle >> 4 | high << 4], 1).view(-1)[:count]

@@ -8,10 +8,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from p2ptrain.trainer.data.splits import Selection
+from p2ptrain.trainer.data.loader import Selection
 from p2ptrain.trainer.task import Task
-from p2ptrain.trainer.training.micro_batches import is_exhausted
-from p2ptrain.trainer.training.precision import Manner
+from p2ptrain.trainer.training.micro_batches import is_out_of_memory
+from p2ptrain.trainer.training.precision import ComputeMode
 
 BATCH_LARGE = 256
 """The batch size for per-example losses. Larger batches gain little (measured on a CPU)."""
@@ -19,7 +19,7 @@ BATCH_LARGE = 256
 BATCH_SMALL = 32
 """The batch size for scalar losses, whose error is estimated from the spread between batches."""
 
-_Numbers = tuple[Tensor, Tensor]
+_Weighted = tuple[Tensor, Tensor]
 """Values and the number of examples behind each: float64, both of shape (n,)."""
 
 
@@ -57,10 +57,10 @@ class Evaluator:
     """
 
     def __init__(
-        self, net: nn.Module, task: Task, cfg: Any, probe: Any, manner: Manner | None = None
+        self, net: nn.Module, task: Task, cfg: Any, probe: Any, manner: ComputeMode | None = None
     ) -> None:
         self._net, self._task, self._cfg = net, task, cfg
-        self._manner = manner or Manner(torch.device("cpu"))
+        self._manner = manner or ComputeMode(torch.device("cpu"))
         self._loss_fn = task.evaluate or task.loss
         with evaluating(net):
             loss, _ = self._results(probe)
@@ -72,20 +72,20 @@ class Evaluator:
             try:
                 return self._score(examples)
             except (RuntimeError, MemoryError) as error:
-                if not is_exhausted(error) or self._batch_size == 1:
+                if not is_out_of_memory(error) or self._batch_size == 1:
                     raise
             self._batch_size //= 2
 
     def _score(self, examples: Selection) -> Score:
-        losses, accuracies = list[_Numbers](), list[_Numbers]()
+        losses, accuracies = list[_Weighted](), list[_Weighted]()
         with evaluating(self._net):
             for begin in range(0, len(examples), self._batch_size):
                 end = min(begin + self._batch_size, len(examples))
                 loss, metrics = self._results(examples.take(slice(begin, end)))
-                losses.append(_numbers(loss, end - begin))
-                accuracies.append(_numbers(torch.as_tensor(metrics.get("accuracy", nan)), end - begin))
-        loss, weights = _joined(losses, examples.groups)
-        accuracy, accuracy_error = mean_and_error(*_joined(accuracies, examples.groups))
+                losses.append(_weighted(loss, end - begin))
+                accuracies.append(_weighted(torch.as_tensor(metrics.get("accuracy", nan)), end - begin))
+        loss, weights = _concatenate(losses, examples.groups)
+        accuracy, accuracy_error = mean_and_error(*_concatenate(accuracies, examples.groups))
         return Score(*mean_and_error(loss, weights), accuracy, loss, weights, accuracy_error)
 
     def _results(self, batch: Any) -> tuple[Tensor, dict[str, Any]]:
@@ -94,14 +94,14 @@ class Evaluator:
         return result if isinstance(result, tuple) else (result, {})
 
 
-def _numbers(result: Tensor, count: int) -> _Numbers:
+def _weighted(result: Tensor, count: int) -> _Weighted:
     """Reduce a batch's result to one value per example, or one for the batch."""
     values = result.reshape(count, -1).float().mean(1) if result.ndim else result.reshape(1)
     values = values.float().cpu().double()
     return values, torch.full_like(values, count / len(values))
 
 
-def _joined(batches: list[_Numbers], groups: Tensor | None) -> _Numbers:
+def _concatenate(batches: list[_Weighted], groups: Tensor | None) -> _Weighted:
     """Concatenate batches. Examples in a group are correlated, so each group counts as one value."""
     values, weights = map(torch.cat, zip(*batches, strict=True))
     if groups is None or len(values) < len(groups) or bool((groups == groups[0]).all()):

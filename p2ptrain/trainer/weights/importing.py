@@ -18,13 +18,13 @@ from torch import Tensor, nn
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.types import clean
 
-WITHIN = ("state_dict", "model_state_dict", "model_state", "model", "module", "net", "weights")
+WEIGHT_KEYS = ("state_dict", "model_state_dict", "model_state", "model", "module", "net", "weights")
 """Keys under which training scripts usually save the weights."""
 
 NAMED = 3
 """How many names an error message lists."""
 
-DAMAGE = (
+CORRUPTION_ERRORS = (
     _pickle.UnpicklingError,
     struct.error,
     zipfile.BadZipFile,
@@ -66,10 +66,10 @@ PLAIN_DATA = (
 """Types that scripts save next to the weights, such as arguments. They are skipped, not constructed."""
 
 _SHARD = re.compile(r"(.*)-[0-9]{5}-of-([0-9]{5})(\.\w+)")
-STATE_DICT = "save the weights alone: torch.save(net.state_dict(), …)"
-WANTED = "use a .safetensors file or a torch checkpoint"
+STATE_DICT_HINT = "save the weights alone: torch.save(net.state_dict(), …)"
+FORMAT_HINT = "use a .safetensors file or a torch checkpoint"
 
-Say = Callable[[str], None]
+Notify = Callable[[str], None]
 
 
 class _Skipped:
@@ -78,7 +78,7 @@ class _Skipped:
     def __setstate__(self, _: object) -> None: ...
 
 
-def read(path: Path, notify: Say = lambda _: None) -> dict[str, Tensor]:
+def read(path: Path, notify: Notify = lambda _: None) -> dict[str, Tensor]:
     """Read a file's tensors onto the CPU. Given one shard, read all shards.
 
     Raises:
@@ -94,7 +94,7 @@ def read(path: Path, notify: Say = lambda _: None) -> dict[str, Tensor]:
     return {name: value for part in parts for name, value in _read_one(part, notify).items()}
 
 
-def _read_one(path: Path, notify: Say) -> dict[str, Tensor]:
+def _read_one(path: Path, notify: Notify) -> dict[str, Tensor]:
     try:
         with path.open("rb") as file:
             head = file.read(32)
@@ -105,25 +105,25 @@ def _read_one(path: Path, notify: Say) -> dict[str, Tensor]:
         return load_file(path)
     except (OSError, safetensors.SafetensorError) as error:
         why = getattr(error, "strerror", None) or str(error)
-        raise WeightsError(f"{path} cannot be read as weights: {why}", WANTED) from None
+        raise WeightsError(f"{path} cannot be read as weights: {why}", FORMAT_HINT) from None
 
 
 def _refuse_other_kinds(path: Path, head: bytes) -> None:
     for start, (kind, hint) in OTHER_KINDS.items():
         if head.lstrip().startswith(start):
-            raise WeightsError(f"{path} is {kind}", hint or WANTED)
+            raise WeightsError(f"{path} is {kind}", hint or FORMAT_HINT)
     if path.suffix.lower() == ".onnx":
-        raise WeightsError(f"{path} is an ONNX model", STATE_DICT)
-    with suppress(*DAMAGE), zipfile.ZipFile(path) as archive:
+        raise WeightsError(f"{path} is an ONNX model", STATE_DICT_HINT)
+    with suppress(*CORRUPTION_ERRORS), zipfile.ZipFile(path) as archive:
         names = {name.partition("/")[2] for name in archive.namelist()}
         if names & {"constants.pkl", "archive_format"}:
             kind = "TorchScript" if "constants.pkl" in names else "a torch.export archive"
-            raise WeightsError(f"{path} is {kind}: a program, not only weights", STATE_DICT)
+            raise WeightsError(f"{path} is {kind}: a program, not only weights", STATE_DICT_HINT)
         if "data.pkl" not in names:
-            raise WeightsError(f"{path} is a zip archive, but not a torch checkpoint", WANTED)
+            raise WeightsError(f"{path} is a zip archive, but not a torch checkpoint", FORMAT_HINT)
 
 
-def fit(found: Mapping[str, Tensor], net: nn.Module) -> None:
+def load_into(found: Mapping[str, Tensor], net: nn.Module) -> None:
     """Load weights into a model, adding or removing a common name prefix.
 
     Missing or extra counters are ignored, as they do not affect the output. Tied tensors need only one name.
@@ -168,24 +168,24 @@ def _read_torch(path: Path) -> Any:
     try:
         with warnings.catch_warnings(action="ignore"), skipped:
             return torch.load(path, map_location="cpu", weights_only=True)  # noqa: TID251 - runs no code
-    except DAMAGE as error:
+    except CORRUPTION_ERRORS as error:
         names = _CODE.search(str(error)) if isinstance(error, _pickle.UnpicklingError) else None
         if names:
             raise WeightsError(
                 f"{path} contains code, not only weights: it refers to `{names[1]}`, which was not run",
-                STATE_DICT,
+                STATE_DICT_HINT,
             ) from None
         raise WeightsError(f"{path} is damaged or is not a torch checkpoint", "get the file again") from None
 
 
-def _tensors(content: Any, path: Path, notify: Say) -> dict[str, Tensor]:
+def _tensors(content: Any, path: Path, notify: Notify) -> dict[str, Tensor]:
     """Find the weights among what a training script saved."""
     for _ in range(8):  # a mapping may contain itself
         if not isinstance(content, Mapping):
             break
         tensors = {str(name): value for name, value in content.items() if isinstance(value, Tensor)}
         sets = [name for name, value in content.items() if _are_weights(value)]
-        usual = [name for name in WITHIN if isinstance(content.get(name), Mapping)]
+        usual = [name for name in WEIGHT_KEYS if isinstance(content.get(name), Mapping)]
         if not usual and (not sets or any(value.ndim > 1 for value in tensors.values())):
             if tensors:
                 return tensors
@@ -198,7 +198,7 @@ def _tensors(content: Any, path: Path, notify: Say) -> dict[str, Tensor]:
             )
         content = content[chosen]
     raise WeightsError(
-        f"{path} holds no weights", f"expected a state_dict, possibly under {', '.join(WITHIN)}"
+        f"{path} holds no weights", f"expected a state_dict, possibly under {', '.join(WEIGHT_KEYS)}"
     )
 
 

@@ -29,19 +29,19 @@ from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.protocol.types import BlobId, Ranges, Ref
 from p2ptrain.trainer.swarm_files import reference_of
 from p2ptrain.trainer.weights import codecs
-from p2ptrain.trainer.weights.blobs import Buffer, GoneError
+from p2ptrain.trainer.weights.blobs import BlobMissingError, Buffer
 from p2ptrain.trainer.weights.codecs import CODECS, Codec
 from p2ptrain.trainer.weights.vector import (
     TEXT_BYTES_MAX,
-    Spec,
-    check,
-    part,
-    put,
+    VectorSpec,
+    check_ranges,
+    clip_ranges,
+    count_values,
+    format_ranges,
+    parse_ranges,
+    put_ranges,
     raw_bytes,
-    read,
-    size,
-    take,
-    write,
+    take_ranges,
 )
 
 FORMAT = "p2ptrain-weights-1"
@@ -62,22 +62,22 @@ _METADATA = re.compile(
 )
 _METADATA_BYTES_MAX = 256 + TEXT_BYTES_MAX
 
-_Line = tuple[str, str, tuple[int, ...], int]
+_HeaderEntry = tuple[str, str, tuple[int, ...], int]
 """A tensor's name, dtype, shape and size in bytes."""
 
 
-class BaseGoneError(WeightsError):
+class BaseMissingError(WeightsError):
     """A delta's base has not arrived yet."""
 
 
-class Base(NamedTuple):
+class DeltaBase(NamedTuple):
     """The weights that a delta is relative to."""
 
     blob: BlobId
     vector: Tensor
 
 
-class Kind(NamedTuple):
+class BlobKind(NamedTuple):
     """The metadata in a blob's header. Empty `ranges` means all values."""
 
     codec: str
@@ -85,18 +85,20 @@ class Kind(NamedTuple):
     ranges: Ranges = ()
 
 
-def header(spec: Spec, codec: str, base: BlobId | None = None, ranges: Ranges = ()) -> bytes:
+def header(spec: VectorSpec, codec: str, base: BlobId | None = None, ranges: Ranges = ()) -> bytes:
     """Return the header that every such blob starts with.
 
     Raises:
         ManifestError: the model is too large to send, or the codec is unknown.
         WeightsError: the ranges are invalid.
     """
-    check(ranges, spec.count)
+    check_ranges(ranges, spec.count)
     encoding = codecs.find(codec)
     fields: dict[str, object] = {}
     end = 0
-    for name, tag, shape, size_bytes in _some(spec, encoding, ranges) if ranges else _tensors(spec, encoding):
+    for name, tag, shape, size_bytes in (
+        _partial_tensors(spec, encoding, ranges) if ranges else _tensors(spec, encoding)
+    ):
         begin, end = end, end + size_bytes
         fields[name] = {"dtype": tag, "shape": shape, "data_offsets": (begin, end)}
     text = _metadata(encoding.name, base, ranges) + b"," + msgspec.json.encode(fields)[1:]
@@ -108,17 +110,17 @@ def header(spec: Spec, codec: str, base: BlobId | None = None, ranges: Ranges = 
     return len(text).to_bytes(8, "little") + text
 
 
-def blob_bytes(spec: Spec, codec: str, base: BlobId | None = None, ranges: Ranges = ()) -> int:
+def blob_bytes(spec: VectorSpec, codec: str, base: BlobId | None = None, ranges: Ranges = ()) -> int:
     """Return the size of every blob of this model."""
-    trained, fixed = map(size, _split(spec, ranges))
+    trained, fixed = map(count_values, _split(spec, ranges))
     return len(header(spec, codec, base, ranges)) + 4 * fixed + _trained_bytes(codecs.find(codec), trained)
 
 
 def encode(
     vector: Tensor,
-    spec: Spec,
+    spec: VectorSpec,
     codec: str,
-    base: Base | None = None,
+    base: DeltaBase | None = None,
     ranges: Ranges = (),
     *,
     sparse: bool = False,
@@ -137,9 +139,9 @@ def encode(
         raise WeightsError(f"`{codec}` can only encode deltas", "name the base of the delta")
     begin = header(spec, codec, None if base is None else base.blob, ranges)
     trained_ranges, fixed_ranges = _split(spec, ranges)
-    trained, fixed = take(vector, trained_ranges), take(vector, fixed_ranges)
+    trained, fixed = take_ranges(vector, trained_ranges), take_ranges(vector, fixed_ranges)
     if base is not None:
-        trained = trained - take(base.vector, trained_ranges).to(trained.device)
+        trained = trained - take_ranges(base.vector, trained_ranges).to(trained.device)
     if not math.isfinite(norm(fixed)):
         raise _diverged()
     try:
@@ -149,13 +151,13 @@ def encode(
     return begin, _bytes(fixed.contiguous().view(torch.uint8)), _bytes(data)
 
 
-def kind_of(data: Buffer) -> Kind | None:
+def kind_of(data: Buffer) -> BlobKind | None:
     """Parse a blob's metadata; None if it is unrecognised. Raises WeightsError for invalid ranges."""
     found = _METADATA.match(bytes(data[8 : 8 + _METADATA_BYTES_MAX]))
     if found is None or (codec := found[1].decode()) not in CODECS:
         return None
     base = None if found[2] is None else BlobId(Ref(found[2].decode()))
-    return Kind(codec, base, () if found[3] is None else read(found[3]))
+    return BlobKind(codec, base, () if found[3] is None else parse_ranges(found[3]))
 
 
 def base_of(data: Buffer) -> BlobId | None:
@@ -166,7 +168,7 @@ def base_of(data: Buffer) -> BlobId | None:
 
 def decode(
     data: Buffer,
-    spec: Spec,
+    spec: VectorSpec,
     codec: str,
     norm_max: float = math.inf,
     find: Callable[[BlobId], Tensor] | None = None,
@@ -195,22 +197,22 @@ def decode(
     if bytes(data[: len(expected)]) != expected:
         raise WeightsError("weights of another model, or in another format")
     trained_ranges, fixed_ranges = _split(spec, kind.ranges)
-    at = len(expected) + 4 * size(fixed_ranges)
+    at = len(expected) + 4 * count_values(fixed_ranges)
     fixed = _tensor(data[len(expected) : at]).view(torch.float32)
-    count = size(trained_ranges)
+    count = count_values(trained_ranges)
     trained = encoding.decode(_tensor(data[at:]), count) if count else torch.empty(0)
     whole = None
     if base is not None and find is not None:
-        _check_length(trained, 2 * norm_max)
+        _check_norm(trained, 2 * norm_max)
         whole = _base(find, base)
-        trained += take(whole, trained_ranges).to(trained.device)
+        trained += take_ranges(whole, trained_ranges).to(trained.device)
     if kind.ranges:
         vector = torch.zeros(spec.count) if whole is None else whole.to("cpu", copy=True)
-        put(vector, trained_ranges, trained)
-        put(vector, fixed_ranges, fixed)
+        put_ranges(vector, trained_ranges, trained)
+        put_ranges(vector, fixed_ranges, fixed)
     else:
         vector = torch.cat([trained, fixed]) if len(fixed) else trained
-    _check_length(vector, norm_max)
+    _check_norm(vector, norm_max)
     return vector
 
 
@@ -227,7 +229,7 @@ def norm_limit(own: float) -> float:
     return NORM_FACTOR * (1.0 + own)
 
 
-def _check_length(vector: Tensor, norm_max: float) -> None:
+def _check_norm(vector: Tensor, norm_max: float) -> None:
     length = norm(vector)
     if not math.isfinite(length):
         raise WeightsError("weights that are not finite")
@@ -238,28 +240,28 @@ def _check_length(vector: Tensor, norm_max: float) -> None:
 def _base(find: Callable[[BlobId], Tensor], blob: BlobId) -> Tensor:
     try:
         return find(blob)
-    except GoneError:
-        raise BaseGoneError(f"the base {blob[:12]} is not here", "fetch it first") from None
+    except BlobMissingError:
+        raise BaseMissingError(f"the base {blob[:12]} is not here", "fetch it first") from None
 
 
 def _metadata(codec: str, base: BlobId | None, ranges: Ranges) -> bytes:
     """Return the header's JSON up to the end of the metadata."""
     metadata = {"format": FORMAT, "codec": codec} | ({} if base is None else {"base": base})
-    metadata |= {"ranges": write(ranges)} if ranges else {}
+    metadata |= {"ranges": format_ranges(ranges)} if ranges else {}
     return msgspec.json.encode({"__metadata__": metadata})[:-1]
 
 
-def _split(spec: Spec, ranges: Ranges) -> tuple[Ranges, Ranges]:
+def _split(spec: VectorSpec, ranges: Ranges) -> tuple[Ranges, Ranges]:
     """Split ranges, or the whole vector if there are none, into trained and untrained ranges."""
     ranges = ranges or ((0, spec.count),)
-    return part(ranges, 0, spec.trainable), part(ranges, spec.trainable, spec.count)
+    return clip_ranges(ranges, 0, spec.trainable), clip_ranges(ranges, spec.trainable, spec.count)
 
 
 def _trained_bytes(codec: Codec, count: int) -> int:
     return codecs.size(codec, count) if count else 0
 
 
-def _tensors(spec: Spec, codec: Codec) -> Iterator[_Line]:
+def _tensors(spec: VectorSpec, codec: Codec) -> Iterator[_HeaderEntry]:
     """Yield the tensors of a full blob, in order."""
     for entry in spec.entries:
         if entry.offset >= spec.trainable:
@@ -271,9 +273,9 @@ def _tensors(spec: Spec, codec: Codec) -> Iterator[_Line]:
             yield entry.name, codec.tag, entry.shape, codec.width * entry.count
 
 
-def _some(spec: Spec, codec: Codec, ranges: Ranges) -> Iterator[_Line]:
+def _partial_tensors(spec: VectorSpec, codec: Codec, ranges: Ranges) -> Iterator[_HeaderEntry]:
     """Yield the tensors of a partial blob, whose ranges need not align with the model's tensors."""
-    trained, fixed = map(size, _split(spec, ranges))
+    trained, fixed = map(count_values, _split(spec, ranges))
     if fixed:
         yield ".fixed", "F32", (fixed,), 4 * fixed
     for section in codec.parts(trained) if trained else ():
@@ -297,17 +299,17 @@ def _diverged() -> WeightsError:
     return WeightsError("the weights are not finite: training diverged", "lower the learning rate")
 
 
-def pieces(tensors: Iterable[Tensor]) -> Iterator[memoryview]:
+def raw_pieces(tensors: Iterable[Tensor]) -> Iterator[memoryview]:
     """Yield the tensors' raw bytes, copying one at a time from its device."""
     return map(raw_bytes, tensors)
 
 
 def reference(tensors: Iterable[Tensor]) -> str:
     """Return the swarm file reference of these tensors."""
-    return reference_of(pieces(tensors))
+    return reference_of(raw_pieces(tensors))
 
 
-def load(file: Path, tensors: Iterable[Tensor]) -> None:
+def load_raw(file: Path, tensors: Iterable[Tensor]) -> None:
     """Fill tensors from a raw file. Raises WeightsError, changing nothing, if its size is wrong."""
     filled = [tensor for tensor in tensors if tensor.numel()]
     if file.stat().st_size != sum(tensor.nbytes for tensor in filled):

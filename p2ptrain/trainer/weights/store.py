@@ -15,11 +15,11 @@ from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Slot, is_blob
 from p2ptrain.trainer.data.row_names import pack
 from p2ptrain.trainer.process import messages
-from p2ptrain.trainer.training.cuda import Aside
+from p2ptrain.trainer.training.cuda import SideStream
 from p2ptrain.trainer.training.micro_batches import free_bytes
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights import vector as vector_ops
-from p2ptrain.trainer.weights.blobs import Blobs
+from p2ptrain.trainer.weights.blobs import BlobStorage
 from p2ptrain.trainer.weights.vector import Vector
 
 CACHE_BYTES_MAX = 512 * limits.MIB
@@ -29,13 +29,13 @@ VECTORS_ROOM = 40
 """Vectors are kept on a GPU with room for this many. Activations need most of the rest (guess)."""
 
 
-def home_of(device: torch.device, flat: Tensor) -> torch.device:
+def storage_device(device: torch.device, flat: Tensor) -> torch.device:
     """Return the device for stored vectors: the GPU if it has room, or else the CPU."""
     has_room = device.type == "cuda" and free_bytes(device) > VECTORS_ROOM * flat.nbytes
     return device if has_room else torch.device("cpu")
 
 
-class Refs:
+class WeightCache:
     """Slots and an LRU cache of decoded blobs. The vectors it returns are read-only."""
 
     def __init__(self, decode: Callable[[BlobId], Tensor]) -> None:
@@ -78,7 +78,7 @@ class Refs:
             vector = numbers
         else:  # copy on write: the old vector may still be in use
             vector = torch.zeros(count, device=numbers.device) if held is None else held.clone()
-            vector_ops.put(vector, ranges, numbers)
+            vector_ops.put_ranges(vector, ranges, numbers)
         self.put(slot, vector)
 
     def forget(self, blob: BlobId) -> None:
@@ -86,7 +86,7 @@ class Refs:
         self._decoded.pop(blob, None)
 
 
-class NamedWeights:
+class WeightStore:
     """Resolves references to vectors, which are kept on the device `home`.
 
     Attributes:
@@ -96,12 +96,12 @@ class NamedWeights:
     usual_norm = 0.0
 
     def __init__(
-        self, vector: Vector, blobs: Blobs, codec: str, home: torch.device, side_stream: Aside
+        self, vector: Vector, blobs: BlobStorage, codec: str, home: torch.device, side_stream: SideStream
     ) -> None:
         self._vector, self._blobs, self._codec = vector, blobs, codec
         self.home, self._side_stream = home, side_stream
         self._start_norm = packing.norm(vector.flat)
-        self.refs = Refs(self._decode)
+        self.refs = WeightCache(self._decode)
 
     def own(self) -> Tensor:
         """Return a copy of the local weights."""
@@ -118,16 +118,18 @@ class NamedWeights:
     def numbers(self, ref: Ref, ranges: Ranges) -> Tensor:
         """Return a snapshot of these ranges, or of all values. Raises WeightsError if they are missing."""
         count = self._vector.spec.count
-        vector_ops.check(ranges, count)
-        return vector_ops.take(self.own() if ref == OWN else self.refs.get(ref), ranges or ((0, count),))
+        vector_ops.check_ranges(ranges, count)
+        return vector_ops.take_ranges(
+            self.own() if ref == OWN else self.refs.get(ref), ranges or ((0, count),)
+        )
 
     def fill(self, out: Slot, ranges: Ranges, numbers: Tensor) -> None:
         """Write a peer's values into a slot. Raises WeightsError if their count or norm is invalid."""
         count = self._vector.spec.count
-        vector_ops.check(ranges, count)
+        vector_ops.check_ranges(ranges, count)
         ranges = ranges or ((0, count),)
-        if len(numbers) != vector_ops.size(ranges):
-            raise WeightsError(f"{len(numbers)} values instead of {vector_ops.size(ranges)}")
+        if len(numbers) != vector_ops.count_values(ranges):
+            raise WeightsError(f"{len(numbers)} values instead of {vector_ops.count_values(ranges)}")
         length = packing.norm(numbers)
         if not length <= self._norm_limit():
             raise WeightsError(f"weights with norm {length:.3g}")
@@ -135,7 +137,7 @@ class NamedWeights:
 
     def accept(self, blob: BlobId) -> None:
         """See `Engine.accept`."""
-        with suppress(packing.BaseGoneError):
+        with suppress(packing.BaseMissingError):
             self.refs.get(blob)
 
     def begin_accept(self, blob: BlobId) -> Callable[[], None]:
@@ -173,23 +175,25 @@ class NamedWeights:
         return packing.norm_limit(max(self.usual_norm, own if math.isfinite(own) else self._start_norm))
 
 
-class Holder(Protocol):
+class EngineLike(Protocol):
     """The part of `Engine` that `transfer_file` needs."""
 
     @property
     def names(self) -> list[bytes]: ...
 
     @property
-    def weights(self) -> NamedWeights: ...
+    def weights(self) -> WeightStore: ...
 
 
-def move(engine: Holder, command: messages.Export | messages.Import | messages.Name) -> messages.Moved:
+def transfer_file(
+    engine: EngineLike, command: messages.ExportValues | messages.ImportValues | messages.ExportRowNames
+) -> messages.Transferred:
     """Exchange raw f32 values or row names with the daemon through a file."""
     try:
-        if isinstance(command, messages.Name):
+        if isinstance(command, messages.ExportRowNames):
             Path(command.path).write_bytes(b"".join(pack(engine.names)))
-            return messages.Moved(command.tag, len(engine.names))
-        if isinstance(command, messages.Export):
+            return messages.Transferred(command.tag, len(engine.names))
+        if isinstance(command, messages.ExportValues):
             numbers = engine.weights.numbers(command.ref, command.ranges).cpu().contiguous()
             if not math.isfinite(float(numbers.double().square().sum())):
                 raise WeightsError("the weights are not finite")
@@ -201,7 +205,7 @@ def move(engine: Holder, command: messages.Export | messages.Import | messages.N
                 file.readinto(numbers.numpy().data.cast("B"))
             engine.weights.fill(command.out, command.ranges, numbers)
     except WeightsError as error:
-        return messages.Moved(command.tag, 0, error.message)
+        return messages.Transferred(command.tag, 0, error.message)
     except OSError as error:
-        return messages.Moved(command.tag, 0, f"the values could not be transferred: {error.strerror}")
-    return messages.Moved(command.tag, len(numbers))
+        return messages.Transferred(command.tag, 0, f"the values could not be transferred: {error.strerror}")
+    return messages.Transferred(command.tag, len(numbers))

@@ -22,7 +22,7 @@ TEXT_BYTES_MAX = limits.RANGES_MAX * (2 * DIGITS_MAX + 2)
 _RANGE = re.compile(rb"([0-9]{1,%d})-([0-9]{1,%d})" % (DIGITS_MAX, DIGITS_MAX))
 
 
-class Entry(Struct, frozen=True):
+class TensorSpec(Struct, frozen=True):
     """One of a model's tensors and its offset in the vector."""
 
     name: str
@@ -37,10 +37,10 @@ class Entry(Struct, frozen=True):
         return flat[self.offset : self.offset + self.count].view(self.shape)
 
 
-class Spec(Struct, frozen=True):
+class VectorSpec(Struct, frozen=True):
     """The layout of `count` float32 values: `trainable` parameters first, then frozen ones, then buffers."""
 
-    entries: tuple[Entry, ...]
+    entries: tuple[TensorSpec, ...]
     trainable: int
     count: int
 
@@ -96,7 +96,7 @@ class Vector:
         """Whether only adapters or a head are trained."""
         return sum(one.numel() for one in self.frozen.values()) > self.spec.trainable
 
-    def views(self, flat: Tensor) -> Iterator[tuple[Entry, Tensor]]:
+    def views(self, flat: Tensor) -> Iterator[tuple[TensorSpec, Tensor]]:
         """Split a vector of this spec into the model's tensors."""
         return ((entry, entry.view(flat)) for entry in self.spec.entries)
 
@@ -173,26 +173,26 @@ def _named_state(net: nn.Module, frozen: Mapping[str, Tensor]) -> tuple[dict[str
     return floats, counters
 
 
-def _lay_out(floats: dict[str, Tensor]) -> Spec:
-    entries: list[Entry] = []
+def _lay_out(floats: dict[str, Tensor]) -> VectorSpec:
+    entries: list[TensorSpec] = []
     count = trainable = 0
     for name, tensor in floats.items():
-        entries.append(Entry(name, tuple(tensor.shape), count))
+        entries.append(TensorSpec(name, tuple(tensor.shape), count))
         count += tensor.numel()
         trainable += tensor.numel() if tensor.requires_grad else 0
-    return Spec(tuple(entries), trainable, count)
+    return VectorSpec(tuple(entries), trainable, count)
 
 
 def _is_fractional(tensor: Tensor) -> bool:
     return tensor.is_floating_point() or tensor.is_complex()
 
 
-def write(ranges: Ranges) -> str:
+def format_ranges(ranges: Ranges) -> str:
     """Format ranges for a header: `0-5,9-12`."""
     return ",".join(f"{begin}-{end}" for begin, end in ranges)
 
 
-def read(text: bytes) -> Ranges:
+def parse_ranges(text: bytes) -> Ranges:
     """Parse untrusted ranges. Raises WeightsError if they are malformed or too many."""
     words = text.split(b",", limits.RANGES_MAX)
     if len(words) > limits.RANGES_MAX:
@@ -204,7 +204,7 @@ def read(text: bytes) -> Ranges:
     return ranges
 
 
-def check(ranges: Ranges, count: int) -> None:
+def check_ranges(ranges: Ranges, count: int) -> None:
     """Raise WeightsError unless the ranges are sorted, disjoint, non-empty and within `count`."""
     if len(ranges) > limits.RANGES_MAX:
         raise _too_many()
@@ -215,17 +215,17 @@ def check(ranges: Ranges, count: int) -> None:
         last = end
 
 
-def size(ranges: Ranges) -> int:
+def count_values(ranges: Ranges) -> int:
     return sum(end - begin for begin, end in ranges)
 
 
-def part(ranges: Ranges, begin: int, end: int) -> Ranges:
+def clip_ranges(ranges: Ranges, begin: int, end: int) -> Ranges:
     """Intersect ranges with `begin:end`."""
     inside = ((max(begin, first), min(end, last)) for first, last in ranges)
     return tuple((first, last) for first, last in inside if first < last)
 
 
-def take(vector: Tensor, ranges: Ranges) -> Tensor:
+def take_ranges(vector: Tensor, ranges: Ranges) -> Tensor:
     """Concatenate the values in these ranges. At most one range gives a view."""
     if len(ranges) <= 1:
         begin, end = ranges[0] if ranges else (0, 0)
@@ -233,7 +233,7 @@ def take(vector: Tensor, ranges: Ranges) -> Tensor:
     return torch.cat([vector[begin:end] for begin, end in ranges])
 
 
-def put(vector: Tensor, ranges: Ranges, values: Tensor) -> None:
+def put_ranges(vector: Tensor, ranges: Ranges, values: Tensor) -> None:
     """Write consecutive values into these ranges."""
     at = 0
     for begin, end in ranges:
@@ -241,7 +241,7 @@ def put(vector: Tensor, ranges: Ranges, values: Tensor) -> None:
         at += end - begin
 
 
-def joined(vector: Tensor, ranges: Ranges, other: Tensor) -> Tensor:
+def overlay_ranges(vector: Tensor, ranges: Ranges, other: Tensor) -> Tensor:
     """Return `vector` with these ranges taken from `other`, or `other` itself if there are no ranges."""
     if not ranges:
         return other

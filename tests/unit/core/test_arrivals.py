@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.strategy.deadlines import REMEMBERED, SLACK, AdaptiveDeadline
+from p2ptrain.strategy.deadlines import SAMPLES_MAX, SLACK, AdaptiveDeadline
 
 
 def after(*times: float) -> AdaptiveDeadline:
@@ -27,7 +27,7 @@ def test_one_very_late_answer_changes_little() -> None:
 
 
 def test_it_forgets() -> None:
-    assert after(*[30.0] * 10, *[1.0] * REMEMBERED).deadline_s == pytest.approx(SLACK)
+    assert after(*[30.0] * 10, *[1.0] * SAMPLES_MAX).deadline_s == pytest.approx(SLACK)
 
 
 def test_it_stays_in_its_bounds() -> None:

@@ -22,13 +22,13 @@ from p2ptrain.protocol.messages import (
     News,
     Report,
 )
-from p2ptrain.protocol.signed_envelope import Codec
+from p2ptrain.protocol.signed_envelope import MessageCodec
 from p2ptrain.strategies import load, names
 from tests.anything import any_message, plain, with_floats
 from tests.helpers import Author, offer
 
 PRIVATE = tuple(message for name in names() for message in load(name).messages)
-CODEC = Codec(PRIVATE)
+CODEC = MessageCodec(PRIVATE)
 EVERY_KIND = {**KINDS, **dict(enumerate(PRIVATE, start=STRATEGY_KIND_FIRST))}
 EVERY_MESSAGE = [pytest.param(kind, type_, id=type_.__name__) for kind, type_ in EVERY_KIND.items()]
 WITH_NUMBERS = [Report(3, 96, 0.5, 0.25, offer(0.4))]
@@ -143,7 +143,7 @@ def test_bytes_that_are_no_message_are_an_offence(data: bytes) -> None:
 
 def test_a_kind_of_a_newer_version_is_not_an_offence() -> None:
     assert CODEC.decode(31, b"whatever it is") is None
-    assert Codec().decode(STRATEGY_KIND_FIRST, b"of a strategy that is not run here") is None
+    assert MessageCodec().decode(STRATEGY_KIND_FIRST, b"of a strategy that is not run here") is None
 
 
 def test_fields_that_a_newer_version_appended_are_skipped() -> None:

@@ -4,8 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.cli.cost_model import (
-    Cost,
-    Situation,
+    RoundCost,
+    SwarmSpec,
     central_server,
     federated,
     gossip,
@@ -18,7 +18,7 @@ from p2ptrain.cli.cost_model import (
 MBIT_50 = 50e6 / 8
 WEIGHTS = 10e6
 
-LINE = Situation(weights_bytes=WEIGHTS, peers=4, up=MBIT_50, down=MBIT_50, latency_s=0.0, step_s=0.0)
+LINE = SwarmSpec(weights_bytes=WEIGHTS, peers=4, up=MBIT_50, down=MBIT_50, latency_s=0.0, step_s=0.0)
 
 
 def test_a_ring_of_four_is_five_times_a_server_where_the_line_is_the_bottleneck() -> None:
@@ -56,11 +56,11 @@ def test_a_home_line_sends_more_slowly_than_it_receives() -> None:
 def test_half_the_time_on_vgg_small_takes_so_many_steps() -> None:
     """Worked by hand: 11.2 MB at 20 Mbit/s and 38 ms a step: K >= 120."""
     line = 20e6 / 8
-    vgg = Situation(
+    vgg = SwarmSpec(
         weights_bytes=11.2e6, peers=2, up=line, down=line, latency_s=0.0, step_s=0.038, round_steps=120
     )
     assert gossip(vgg).exchange_s == pytest.approx(4.5, abs=0.05)
-    waits = Cost(vgg.train_s, gossip(vgg).exchange_s, 0.0)
+    waits = RoundCost(vgg.train_s, gossip(vgg).exchange_s, 0.0)
     assert waits.busy == pytest.approx(0.5, abs=0.01)
     assert gossip(vgg).busy == 1.0
 

@@ -16,7 +16,7 @@ from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.swarm import anti_entropy
 from p2ptrain.swarm.anti_entropy import AntiEntropy
-from p2ptrain.swarm.directory import AGE_BELIEVED_S, CHANGE_AGAIN_S, CHANGES_MAX, LIFE_S, Directory
+from p2ptrain.swarm.directory import CHANGE_AGAIN_S, CHANGES_MAX, STATED_AGE_MAX_S, TTL_S, Directory
 from tests.helpers import Author, only, peer
 
 ANNA, BERT = 1, 2
@@ -69,16 +69,16 @@ def test_what_is_shared_does_not_change(contacts: list[Verified[Contact]]) -> No
     before = content(start), start.hashes(BUCKETS_MAX)
     changed = Directory(start)
     changed.learn(contact(ANNA, boot=99), 1.0)
-    changed.expire(1.0 + 2 * LIFE_S, ())
+    changed.expire(1.0 + 2 * TTL_S, ())
     assert (content(start), start.hashes(BUCKETS_MAX)) == before
 
 
-@given(statements, st.lists(st.floats(0, 2 * LIFE_S), max_size=12))
+@given(statements, st.lists(st.floats(0, 2 * TTL_S), max_size=12))
 def test_what_expired_never_comes_back(contacts: list[Verified[Contact]], waits: list[float]) -> None:
     directory, now, expired = Directory(), 0.0, {}
     for each, wait_s in zip(contacts, waits, strict=False):
         now += wait_s
-        expired.update(dict.fromkeys(r.contact.raw for r in directory if now - r.seen > LIFE_S))
+        expired.update(dict.fromkeys(r.contact.raw for r in directory if now - r.seen > TTL_S))
         directory.expire(now, ())
         directory.learn(each, now, age=wait_s)
         assert not expired.keys() & content(directory).values()
@@ -86,9 +86,9 @@ def test_what_expired_never_comes_back(contacts: list[Verified[Contact]], waits:
 
 def test_who_renews_stays_and_who_does_not_goes() -> None:
     directory = filled([contact(ANNA), contact(BERT)])
-    directory.learn(contact(ANNA, boot=2), LIFE_S / 2)
-    assert directory.expire(LIFE_S, ()) == []
-    assert directory.expire(LIFE_S + 1, ()) == [peer(BERT)]
+    directory.learn(contact(ANNA, boot=2), TTL_S / 2)
+    assert directory.expire(TTL_S, ()) == []
+    assert directory.expire(TTL_S + 1, ()) == [peer(BERT)]
     assert list(content(directory)) == [peer(ANNA)]
     assert len(directory) == 1
     assert [each.sender for each in directory.former] == [peer(BERT)]
@@ -96,19 +96,19 @@ def test_who_renews_stays_and_who_does_not_goes() -> None:
 
 def test_who_is_connected_does_not_expire_and_has_its_whole_time_afterwards() -> None:
     directory = filled([contact(ANNA)])
-    assert directory.expire(2 * LIFE_S, (peer(ANNA),)) == []
-    assert directory.expire(3 * LIFE_S, ()) == []
-    assert directory.expire(3 * LIFE_S + 1, ()) == [peer(ANNA)]
+    assert directory.expire(2 * TTL_S, (peer(ANNA),)) == []
+    assert directory.expire(3 * TTL_S, ()) == []
+    assert directory.expire(3 * TTL_S + 1, ()) == [peer(ANNA)]
 
 
 def test_only_the_subject_itself_or_something_newer_brings_a_record_back() -> None:
     directory = filled([contact(ANNA)])
-    directory.expire(LIFE_S + 1, ())
-    assert directory.learn(contact(ANNA), LIFE_S + 2) is None
-    directory.revive(peer(ANNA), LIFE_S + 3)
+    directory.expire(TTL_S + 1, ())
+    assert directory.learn(contact(ANNA), TTL_S + 2) is None
+    directory.revive(peer(ANNA), TTL_S + 3)
     assert len(directory) == 1
-    directory.expire(3 * LIFE_S, ())
-    assert directory.learn(contact(ANNA, boot=2), 3 * LIFE_S) is not None
+    directory.expire(3 * TTL_S, ())
+    assert directory.learn(contact(ANNA, boot=2), 3 * TTL_S) is not None
 
 
 def test_a_record_comes_with_its_age_but_cannot_be_made_to_die_before_its_renewal() -> None:
@@ -116,7 +116,7 @@ def test_a_record_comes_with_its_age_but_cannot_be_made_to_die_before_its_renewa
     directory.learn(contact(ANNA), 100.0, age=30.0)
     directory.learn(contact(BERT), 100.0, age=1e300)
     assert directory.get(peer(ANNA)).seen == 70.0  # type: ignore[union-attr]
-    assert directory.get(peer(BERT)).seen == 100.0 - AGE_BELIEVED_S  # type: ignore[union-attr]
+    assert directory.get(peer(BERT)).seen == 100.0 - STATED_AGE_MAX_S  # type: ignore[union-attr]
 
 
 def test_a_member_that_changes_all_the_time_is_not_passed_on_all_the_time() -> None:
@@ -127,7 +127,7 @@ def test_a_member_that_changes_all_the_time_is_not_passed_on_all_the_time() -> N
 
     assert urgent(CHANGE_AGAIN_S) == 100
     assert urgent(0.1) == CHANGES_MAX
-    assert urgent(0.1, age=AGE_BELIEVED_S) == CHANGES_MAX, "a friend says that each is old"
+    assert urgent(0.1, age=STATED_AGE_MAX_S) == CHANGES_MAX, "a friend says that each is old"
     assert 50 <= urgent(CHANGE_AGAIN_S / 2) <= 55
 
 
@@ -212,7 +212,7 @@ def test_a_small_question_does_not_bring_large_answers_again_and_again() -> None
     asked = AntiEntropy(filled(people), Random(0))
     question = Compare(bytes(TAG_BYTES))
     answers = [asked.on_compare(peer(1), question, now / 100)[0] for now in range(100)]
-    assert sum(map(bool, answers)) == anti_entropy.QUESTIONS_BURST
+    assert sum(map(bool, answers)) == anti_entropy.REQUESTS_BURST
     wanted = Want(b"".join(record.tag for record in filled(people[: limits.WANTED_MAX])))
 
     def given_to(number: int) -> int:

@@ -13,11 +13,11 @@ from p2ptrain.protocol.messages import Contact, Contacts, Leave, News, Report
 from p2ptrain.protocol.signed_envelope import (
     DOMAIN,
     VERSION,
-    Codec,
-    Opened,
+    MessageCodec,
     Opener,
     ReplayGuard,
     Sealer,
+    StatementCache,
     Verified,
 )
 from p2ptrain.protocol.types import SwarmId
@@ -32,7 +32,7 @@ HEAD_BYTES, BODY_AT, MESSAGE_AT = 36, 100, 116
 
 
 def opener(swarm: SwarmId = SWARM) -> Opener:
-    return Opener(SimVerifier(), swarm, Codec())
+    return Opener(SimVerifier(), swarm, MessageCodec())
 
 
 def offence(raw: bytes, via: int, border: Opener | None = None) -> Offence:
@@ -114,7 +114,7 @@ def test_a_message_relayed_in_anothers_name_is_forged() -> None:
 
 
 def test_a_message_for_another_swarm_is_forged() -> None:
-    elsewhere = Sealer(SimSigner(peer(ANNA)), SwarmId(b"\1" * 32), Codec(), 1).seal(Leave("bye"))
+    elsewhere = Sealer(SimSigner(peer(ANNA)), SwarmId(b"\1" * 32), MessageCodec(), 1).seal(Leave("bye"))
     assert offence(elsewhere.raw, via=ANNA) is Offence.FORGED
 
 
@@ -125,7 +125,7 @@ def test_a_statement_forged_inside_of_an_honest_message_is_forged() -> None:
 
 
 def test_a_statement_for_another_swarm_is_forged() -> None:
-    elsewhere = Sealer(SimSigner(peer(ANNA)), SwarmId(b"\1" * 32), Codec(), 1).seal(Report(0, 0, 0.5))
+    elsewhere = Sealer(SimSigner(peer(ANNA)), SwarmId(b"\1" * 32), MessageCodec(), 1).seal(Report(0, 0, 0.5))
     assert offence(Author(CARA).says(News((elsewhere.raw,))).raw, via=CARA) is Offence.FORGED
 
 
@@ -273,8 +273,8 @@ def test_the_window_agrees_with_a_plain_list_of_what_came(seed: int) -> None:
 
 
 def test_windows_and_opened_statements_are_bounded() -> None:
-    opened: Opened = Opened()
-    border = Opener(SimVerifier(), SWARM, Codec(), opened)
+    opened: StatementCache = StatementCache()
+    border = Opener(SimVerifier(), SWARM, MessageCodec(), opened)
     for number in range(limits.SENDERS_MAX + 10):
         author = Author(number)
         border.open_statement(author.reports(0.5).raw)
@@ -322,8 +322,8 @@ def test_mutated_contents_that_a_member_signs_itself_give_only_messages_and_offe
 @pytest.mark.parametrize("seed", [14])
 def test_mutated_envelopes_under_real_signatures_are_never_accepted(seed: int) -> None:
     signer = RealSigner(1)
-    sealer = Sealer(signer, SWARM, Codec(), 1)
+    sealer = Sealer(signer, SWARM, MessageCodec(), 1)
     honest = [sealer.seal(Leave("bye")), sealer.seal(News((sealer.seal(Report(0, 0, 0.5)).raw,)))]
-    border = Opener(RealVerifier(), SWARM, Codec())
+    border = Opener(RealVerifier(), SWARM, MessageCodec())
     assert border.receive(sealer.seal(Leave("honest")).raw, signer.peer) is not None
     assert accepted_forgeries(border, seed, 2_000, honest) == 0, seed

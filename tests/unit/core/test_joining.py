@@ -9,7 +9,7 @@ from p2ptrain.protocol.inputs import Evaluated, Input, Layer, LearnFailed
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId
 from p2ptrain.sim.toy import SIZE, ToyLearner, Vector, blob_of, toy_loss
-from p2ptrain.strategy.layer_blocks import JOINT, Joining, Part
+from p2ptrain.strategy.layer_blocks import JOINT, BlockMerge, BlockUpdate
 from tests.helpers import peer
 
 LAYERS = tuple(Layer(((at, at + 2),), 1.0) for at in range(0, SIZE, 2))
@@ -25,7 +25,7 @@ class Bench:
         self.learner = ToyLearner(0, 1, self.blobs)
         self.measured = 0
         base = Offer(self.put(BEFORE), 64, toy_loss(BEFORE))
-        self.joining = Joining("x", LAYERS, base, search=search, examples=8, tolerance=0.1)
+        self.joining = BlockMerge("x", LAYERS, base, search=search, examples=8, tolerance=0.1)
         self.perform(self.joining.begin())
 
     def put(self, vector: Vector) -> BlobId:
@@ -34,12 +34,12 @@ class Bench:
 
     def part(
         self, number: int, block: tuple[int, int], value: float, *, claim: float = 0.0, steps: int = 16
-    ) -> Part:
+    ) -> BlockUpdate:
         inside = range(2 * block[0], 2 * block[1])
         vector = tuple(value if at in inside else 0.0 for at in range(SIZE))
-        return Part(peer(number), block, Offer(self.put(vector), 64, claim), steps)
+        return BlockUpdate(peer(number), block, Offer(self.put(vector), 64, claim), steps)
 
-    def add(self, *parts: Part) -> None:
+    def add(self, *parts: BlockUpdate) -> None:
         for part in parts:
             self.perform(self.joining.add(part))
 
@@ -124,7 +124,7 @@ def test_weights_that_are_gone_end_it() -> None:
 def test_a_loss_that_is_not_known_is_measured_with_the_others() -> None:
     bench = Bench()
     base = Offer(bench.put(BEFORE), 64, math.inf)
-    bench.joining = Joining("y", LAYERS, base, search=False, examples=8, tolerance=0.1)
+    bench.joining = BlockMerge("y", LAYERS, base, search=False, examples=8, tolerance=0.1)
     bench.perform(bench.joining.begin())
     bench.add(bench.part(1, (0, 4), BAD))
     assert bench.judge()[0] == 0.0

@@ -4,13 +4,13 @@ import math
 
 import pytest
 
-from p2ptrain.strategy.line_search import Line, LineSearch, slot_at
+from p2ptrain.strategies.polytope import LinePoints, LineSearch, slot_at
 
 FIRST = {0.0: 1.0, 1.0: 2.0}
 
 
-def line(ladder: LineSearch, losses: dict[float, float], error: float = math.nan) -> Line:
-    return Line(ladder, 1e-4, FIRST | losses, dict.fromkeys(FIRST | losses, error))
+def line(ladder: LineSearch, losses: dict[float, float], error: float = math.nan) -> LinePoints:
+    return LinePoints(ladder, 1e-4, FIRST | losses, dict.fromkeys(FIRST | losses, error))
 
 
 def test_the_line_asks_for_all_points_at_once() -> None:

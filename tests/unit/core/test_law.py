@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.swarm.report_gossip import Deck, expo, turns, uniform
+from p2ptrain.swarm.report_gossip import ShuffledRoundRobin, expo, turns, uniform
 from tests.helpers import peer
 
 
@@ -75,7 +75,7 @@ def test_nobody_addresses_itself_even_if_nobody_else_is_there() -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_a_shuffled_round_robin_reaches_everyone_before_anybody_twice(seed: int) -> None:
-    rng, deck, them = Random(seed), Deck(), members(6)
+    rng, deck, them = Random(seed), ShuffledRoundRobin(), members(6)
     others = [one for one in them if one != peer(2)]
     rounds = [[deck.draw(them, peer(2), rng, everyone) for _ in others] for _ in range(4)]
     assert all(sorted(filter(None, round_)) == others for round_ in rounds)
@@ -83,7 +83,7 @@ def test_a_shuffled_round_robin_reaches_everyone_before_anybody_twice(seed: int)
     down = [deck.draw(them, peer(2), rng, peer(4).__ne__) for _ in range(40)]
     assert peer(4) not in down
     assert deck.draw(them, peer(2), rng, lambda _: False) is None
-    assert Deck().draw([], peer(2), rng, everyone) is None
+    assert ShuffledRoundRobin().draw([], peer(2), rng, everyone) is None
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -11,18 +11,20 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.messages import Report
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.swarm.report_store import Rank, ReportStore, Stated, rank
+from p2ptrain.swarm.report_store import Rank, ReportStore, SignedReport, rank
 from tests.helpers import offer, peer
 
 
-def stated(author: int, loss: float | None, *, boot: int = 1, sequence: int = 1, step: int = 0) -> Stated:
+def stated(
+    author: int, loss: float | None, *, boot: int = 1, sequence: int = 1, step: int = 0
+) -> SignedReport:
     """State a loss without the cost of signing; equal statements have equal bytes."""
     report = Report(step, 0, loss or 0.0, None, None if loss is None else offer(loss))
     raw = repr((author, boot, sequence, loss, step)).encode()
     return Verified(peer(author), boot, sequence, report, raw)
 
 
-def known(ledger: ReportStore) -> dict[PeerId, Stated]:
+def known(ledger: ReportStore) -> dict[PeerId, SignedReport]:
     return {entry.report.sender: entry.report for entry in ledger.entries()}
 
 
@@ -41,11 +43,11 @@ class Model:
     """The ledger without any cleverness: look at everything each time."""
 
     def __init__(self) -> None:
-        self.newest: dict[PeerId, Stated] = {}
-        self.forgotten: dict[PeerId, Stated] = {}
+        self.newest: dict[PeerId, SignedReport] = {}
+        self.forgotten: dict[PeerId, SignedReport] = {}
         self.found: dict[str, float] = {}
 
-    def learn(self, report: Stated) -> None:
+    def learn(self, report: SignedReport) -> None:
         old = self.newest.get(report.sender) or self.forgotten.get(report.sender)
         if old is None or (old.boot, old.sequence, old.raw) < (report.boot, report.sequence, report.raw):
             self.newest[report.sender] = report
@@ -54,17 +56,17 @@ class Model:
         if who in self.newest:
             self.forgotten[who] = self.newest.pop(who)
 
-    def best(self) -> Stated | None:
+    def best(self) -> SignedReport | None:
         offering = [report for report in self.newest.values() if self.rank(report)[0] < inf]
         return min(offering, key=self.rank, default=None)
 
-    def rank(self, report: Stated) -> Rank:
+    def rank(self, report: SignedReport) -> Rank:
         loss, name, author = rank(report)
         return (max(loss, self.found.get(name, loss)), name, author)
 
 
 @given(st.lists(ANY_REPORT | FORGET | REFUTE, max_size=40))
-def test_the_best_is_right_after_every_step(steps: list[Stated | int | tuple[float, float]]) -> None:
+def test_the_best_is_right_after_every_step(steps: list[SignedReport | int | tuple[float, float]]) -> None:
     ledger, model = ReportStore(), Model()
     for step in steps:
         if isinstance(step, int):
@@ -83,7 +85,7 @@ def test_the_best_is_right_after_every_step(steps: list[Stated | int | tuple[flo
 
 @given(st.lists(ANY_REPORT, max_size=20), st.randoms(use_true_random=False))
 def test_the_same_reports_in_any_order_and_number_give_the_same_knowledge(
-    reports: list[Stated], rng: Random
+    reports: list[SignedReport], rng: Random
 ) -> None:
     """The newest counts, also for an author that signs two reports under one number."""
     one, other = ReportStore(), ReportStore()

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.node.lifecycle import TRANSITIONS, State, Turn, follow
+from p2ptrain.node.lifecycle import TRANSITIONS, State, Trigger, next_state
 
 
 def reachable(state: State) -> set[State]:
@@ -20,7 +20,7 @@ def test_every_state_has_its_row() -> None:
 
 
 def test_every_turn_leads_somewhere() -> None:
-    assert {turn for row in TRANSITIONS.values() for turn in row} == set(Turn)
+    assert {turn for row in TRANSITIONS.values() for turn in row} == set(Trigger)
 
 
 def test_every_state_can_be_reached() -> None:
@@ -29,7 +29,7 @@ def test_every_state_can_be_reached() -> None:
 
 @pytest.mark.parametrize("state", [state for state in State if state is not State.LEFT])
 def test_from_everywhere_one_can_leave(state: State) -> None:
-    assert follow(state, Turn.LEAVE) is State.LEFT
+    assert next_state(state, Trigger.LEAVE) is State.LEFT
 
 
 @pytest.mark.parametrize("state", [State.STARTING, State.TRAINING, State.PAUSED, State.RECOVERING])
@@ -38,19 +38,19 @@ def test_as_long_as_there_is_work_one_can_come_back_to_it(state: State) -> None:
     assert State.FINISHED in reachable(state)
 
 
-@pytest.mark.parametrize("turn", Turn)
-def test_having_left_is_final(turn: Turn) -> None:
-    assert follow(State.LEFT, turn) is State.LEFT
+@pytest.mark.parametrize("turn", Trigger)
+def test_having_left_is_final(turn: Trigger) -> None:
+    assert next_state(State.LEFT, turn) is State.LEFT
 
 
-@pytest.mark.parametrize("turn", [turn for turn in Turn if turn is not Turn.LEAVE])
-def test_having_finished_is_only_followed_by_leaving(turn: Turn) -> None:
-    assert follow(State.FINISHED, turn) is State.FINISHED
+@pytest.mark.parametrize("turn", [turn for turn in Trigger if turn is not Trigger.LEAVE])
+def test_having_finished_is_only_followed_by_leaving(turn: Trigger) -> None:
+    assert next_state(State.FINISHED, turn) is State.FINISHED
 
 
 def test_a_pause_holds_until_it_is_taken_back() -> None:
-    for turn in (Turn.TRAINER_READY, Turn.TRAINER_LOST, Turn.PAUSE):
-        assert follow(State.PAUSED, turn) is State.PAUSED
+    for turn in (Trigger.TRAINER_READY, Trigger.TRAINER_LOST, Trigger.PAUSE):
+        assert next_state(State.PAUSED, turn) is State.PAUSED
 
 
 @pytest.mark.parametrize("state", State)

@@ -10,7 +10,7 @@ from p2ptrain.protocol.effects import Dial, Effect, Hangup, Send, SetTimer
 from p2ptrain.protocol.messages import Contact, Link
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.swarm import neighbours
-from p2ptrain.swarm.directory import LIFE_S, Directory
+from p2ptrain.swarm.directory import TTL_S, Directory
 from p2ptrain.swarm.neighbours import (
     DIALLED,
     IDLE_S,
@@ -18,7 +18,7 @@ from p2ptrain.swarm.neighbours import (
     MESH_AGAIN,
     ROTATE_S,
     SPARE_MAX,
-    Links,
+    NeighbourSelection,
     networks_of,
 )
 from p2ptrain.swarm.reputation import Reputation
@@ -35,8 +35,8 @@ def directory(count: int, network: str = "10.0") -> Directory:
     return made
 
 
-def large(count: int = 20, seed: int = 1, network: str = "10.0") -> Links:
-    return Links(ME, Random(seed), Reputation(), directory(count, network))
+def large(count: int = 20, seed: int = 1, network: str = "10.0") -> NeighbourSelection:
+    return NeighbourSelection(ME, Random(seed), Reputation(), directory(count, network))
 
 
 def dialled(effects: list[Effect]) -> list[PeerId]:
@@ -47,7 +47,7 @@ def answer(effects: list[Effect], to: PeerId) -> list[Link]:
     return [send.message for send in only(Send, effects) if send.to == to and isinstance(send.message, Link)]
 
 
-def linked(count: int = 20, seed: int = 1) -> Links:
+def linked(count: int = 20, seed: int = 1) -> NeighbourSelection:
     """Have all the links of one's own."""
     them = large(count, seed)
     for other in dialled(them.look(0.0)):
@@ -57,7 +57,7 @@ def linked(count: int = 20, seed: int = 1) -> Links:
     return them
 
 
-def ask(them: Links, other: PeerId, now: float = 0.0) -> list[Link]:
+def ask(them: NeighbourSelection, other: PeerId, now: float = 0.0) -> list[Link]:
     them.on_up(other, now)
     return answer(them.on_link(other, True, now), other)
 
@@ -230,13 +230,13 @@ def test_whoever_sees_a_small_swarm_where_others_see_a_larger_one_stays_connecte
     them.on_up(newcomer, 0.0)
     assert len(only(Hangup, them.look(IDLE_S))) == 1
     them.on_up(newcomer, 0.0)
-    them._directory.expire(LIFE_S + 1, [peer(n) for n in range(1, SPARE_MAX + 1)])
+    them._directory.expire(TTL_S + 1, [peer(n) for n in range(1, SPARE_MAX + 1)])
     assert only(Hangup, them.look(2 * IDLE_S)) == []
     assert not them.is_mesh
 
 
 def test_who_comes_back_and_makes_a_swarm_large_makes_links_necessary() -> None:
-    them = Links(ME, Random(1), Reputation(), directory(limits.MESH_PEERS_MAX))
+    them = NeighbourSelection(ME, Random(1), Reputation(), directory(limits.MESH_PEERS_MAX))
     for n in range(2, limits.MESH_PEERS_MAX + 1):
         them.on_up(peer(n), 0.0)
     them._directory.learn(Author(50).contact("10.0.0.50:7070"), 0.0)
@@ -251,7 +251,7 @@ def test_a_wish_without_an_answer_ends() -> None:
     chosen = dialled(them.look(0.0))
     for other in chosen:
         them.on_up(other, 0.0)
-    again = dialled(them.look(neighbours.ANSWER_S))
+    again = dialled(them.look(neighbours.REPLY_TIMEOUT_S))
     assert len(again) == DIALLED
     assert not {*again} & {*chosen}
 

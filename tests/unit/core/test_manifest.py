@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.manifest import Manifest, Settings, decode_manifest, read_settings
 from p2ptrain.strategies import load, names
-from p2ptrain.swarm.report_gossip import SpreadConfig
+from p2ptrain.swarm.report_gossip import ReportGossipConfig
 
 MANIFEST = Manifest(name="t", task="digits", strategy_config={"settle_s": 3.0}, seed=7, target_loss=0.5)
 
@@ -97,7 +97,7 @@ def test_a_setting_of_the_wrong_kind_is_refused(settings: Settings) -> None:
         read_settings(Wheels, settings, "the car")
 
 
-@pytest.mark.parametrize("config", [SpreadConfig, *[load(name).config for name in names()]])
+@pytest.mark.parametrize("config", [ReportGossipConfig, *[load(name).config for name in names()]])
 def test_every_default_is_a_valid_setting(config: Any) -> None:
     assert read_settings(config, msgspec.to_builtins(config()), "it") == config()
 

@@ -13,7 +13,7 @@ from p2ptrain.protocol.signed_envelope import Opener
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.sim.host import SWARM, SimVerifier
 from p2ptrain.swarm import anti_entropy, broadcast, neighbours
-from p2ptrain.swarm.directory import LIFE_S
+from p2ptrain.swarm.directory import TTL_S
 from p2ptrain.swarm.membership import RENEW_TIMER, Members, Membership
 from p2ptrain.swarm.neighbours import BACKOFF_FIRST_S, BACKOFF_MAX_S
 from p2ptrain.swarm.reputation import REFUSE_S, Reputation
@@ -103,13 +103,13 @@ def test_the_owner_reads_once_that_a_peer_is_gone() -> None:
 def test_nor_again_when_it_is_forgotten_and_still_away() -> None:
     them = introduced(ANNA)
     assert notes(them.on_down(peer(ANNA), "gone", now=0.0)) == ["peer_down"]
-    effects = them.on_timer(anti_entropy.TIMER, now=LIFE_S + 1)
+    effects = them.on_timer(anti_entropy.TIMER, now=TTL_S + 1)
     assert notes(effects) == ["members_expired"]
     assert dialled(effects) == [peer(ANNA)], "it may come back"
-    assert notes(them.on_down(peer(ANNA), "no answer", now=LIFE_S + 2)) == []
+    assert notes(them.on_down(peer(ANNA), "no answer", now=TTL_S + 2)) == []
     back = Author(ANNA, boot=2).contact("192.0.2.1:1")
-    them.on_message(peer(BERT), Author(BERT).sends(Contacts((back.raw,))).message, now=LIFE_S + 9)
-    assert them.reachable(peer(ANNA), now=LIFE_S + 9)
+    them.on_message(peer(BERT), Author(BERT).sends(Contacts((back.raw,))).message, now=TTL_S + 9)
+    assert them.reachable(peer(ANNA), now=TTL_S + 9)
 
 
 # -- who trains ------------------------------------------------------------------------------------

@@ -7,59 +7,66 @@ from statistics import quantiles
 import msgspec
 import pytest
 
-from p2ptrain.strategy.robust_mixing import DISTANCES_MAX, LENGTH_FACTOR, PAST, PEERS_MAX, WORSE_MAX, Mixing
+from p2ptrain.strategy.robust_mixing import (
+    DECAY,
+    DISTANCES_MAX,
+    LENGTH_FACTOR,
+    PEERS_MAX,
+    WORSE_MAX,
+    RobustMixing,
+)
 
 pytestmark = pytest.mark.byzantine
 
 
 def test_a_mixture_that_helps_is_let_in() -> None:
-    assert Mixing().accepts("anna", own=1.0, mixed=0.9)
+    assert RobustMixing().accepts("anna", own=1.0, mixed=0.9)
 
 
 def test_a_mixture_that_hurts_a_little_is_let_in_and_one_that_hurts_more_is_not() -> None:
-    assert Mixing().accepts("anna", own=1.0, mixed=1.0 + WORSE_MAX)
-    assert not Mixing().accepts("anna", own=1.0, mixed=1.01 + WORSE_MAX)
+    assert RobustMixing().accepts("anna", own=1.0, mixed=1.0 + WORSE_MAX)
+    assert not RobustMixing().accepts("anna", own=1.0, mixed=1.01 + WORSE_MAX)
 
 
 @pytest.mark.parametrize("number", [math.nan, math.inf, -math.inf])
 @pytest.mark.parametrize("which", ["own", "mixed"])
 def test_weights_of_no_finite_loss_are_refused_and_leave_no_trace(which: str, number: float) -> None:
-    mixing = Mixing()
+    mixing = RobustMixing()
     assert not mixing.accepts("anna", **{"own": 1.0, "mixed": 0.9, which: number})
-    assert mixing == Mixing()
+    assert mixing == RobustMixing()
 
 
 def test_the_judgement_is_a_running_average() -> None:
-    mixing = Mixing()
+    mixing = RobustMixing()
     mixing.accepts("anna", own=1.0, mixed=0.8)
     mixing.accepts("anna", own=1.0, mixed=1.2)
     effect = 0.2 / 1.05
-    assert mixing.effects["anna"] == pytest.approx(PAST * -effect + (1 - PAST) * effect)
+    assert mixing.effects["anna"] == pytest.approx(DECAY * -effect + (1 - DECAY) * effect)
 
 
 def test_one_bad_day_does_not_condemn_an_honest_peer() -> None:
-    mixing = Mixing()
+    mixing = RobustMixing()
     for _ in range(5):
         assert mixing.accepts("anna", own=1.0, mixed=0.9)
     assert mixing.accepts("anna", own=1.0, mixed=1.1)
 
 
 def test_who_diverged_once_is_let_in_again_before_long() -> None:
-    mixing = Mixing()
+    mixing = RobustMixing()
     assert not mixing.accepts("anna", own=0.5, mixed=1e5)
     refused = [not mixing.accepts("anna", own=0.5, mixed=0.49) for _ in range(20)]
     assert sum(refused) <= 6
 
 
 def test_who_keeps_hurting_is_refused_even_on_a_good_day() -> None:
-    mixing = Mixing()
+    mixing = RobustMixing()
     for _ in range(5):
         mixing.accepts("mallory", own=1.0, mixed=1.5)
     assert not mixing.accepts("mallory", own=1.0, mixed=0.98)
 
 
 def test_peers_are_judged_each_by_its_own() -> None:
-    mixing = Mixing()
+    mixing = RobustMixing()
     for _ in range(5):
         mixing.accepts("mallory", own=1.0, mixed=1.5)
     assert mixing.accepts("anna", own=1.0, mixed=0.98)
@@ -68,7 +75,7 @@ def test_peers_are_judged_each_by_its_own() -> None:
 @pytest.mark.parametrize("seed", range(5))
 def test_sign_flippers_are_found_and_honest_peers_are_not_refused(seed: int) -> None:
     """A quarter of the flips pass a single test; the running average refuses nearly all."""
-    rng, mixing = Random(seed), Mixing()
+    rng, mixing = Random(seed), RobustMixing()
     refused = {"honest": 0, "flipped": 0}
     for meeting in range(400):
         kind = "flipped" if meeting % 5 == 0 else "honest"
@@ -79,12 +86,12 @@ def test_sign_flippers_are_found_and_honest_peers_are_not_refused(seed: int) -> 
 
 
 def test_the_first_moves_are_of_any_length() -> None:
-    mixing = Mixing()
+    mixing = RobustMixing()
     assert [mixing.share(distance) for distance in (1.0, 100.0, 5.0)] == [1.0, 1.0, 1.0]
 
 
 def test_a_move_is_not_much_longer_than_usual() -> None:
-    mixing = Mixing()
+    mixing = RobustMixing()
     for _ in range(DISTANCES_MAX):
         mixing.share(1.0)
     assert mixing.share(1.9) == 1.0
@@ -93,13 +100,13 @@ def test_a_move_is_not_much_longer_than_usual() -> None:
 
 def test_one_far_exchange_a_round_is_usual_too() -> None:
     """Half of the exchanges are near, half are far: none is cut."""
-    mixing = Mixing()
+    mixing = RobustMixing()
     assert [mixing.share(distance) for distance in (10.0, 1.0) * 20] == [1.0] * 40
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_no_move_is_longer_than_the_bound_whatever_came_before(seed: int) -> None:
-    rng, mixing = Random(seed), Mixing()
+    rng, mixing = Random(seed), RobustMixing()
     for _ in range(300):
         distance = rng.expovariate(1.0) * (1000.0 if rng.random() < 0.2 else 1.0)
         usual = quantiles(mixing.distances, n=4)[2] if len(mixing.distances) >= 3 else math.inf
@@ -107,14 +114,14 @@ def test_no_move_is_longer_than_the_bound_whatever_came_before(seed: int) -> Non
 
 
 def test_equal_weights_are_no_move() -> None:
-    mixing = Mixing()
+    mixing = RobustMixing()
     for _ in range(5):
         assert mixing.share(0.0) == 1.0
     assert mixing.share(3.0) == 0.0
 
 
 def test_what_is_remembered_is_bounded() -> None:
-    mixing = Mixing()
+    mixing = RobustMixing()
     for number in range(2 * PEERS_MAX):
         mixing.accepts(f"peer{number}", 1.0, 1.0)
         mixing.share(1.0)
@@ -125,7 +132,7 @@ def test_what_is_remembered_is_bounded() -> None:
 
 def test_what_is_thought_of_a_peer_survives_a_restart() -> None:
     """A peer cannot wash its name by waiting for one."""
-    mixing = Mixing({"mallory": 0.5}, [1.0])
-    again = msgspec.msgpack.decode(msgspec.msgpack.encode(mixing), type=Mixing)
+    mixing = RobustMixing({"mallory": 0.5}, [1.0])
+    again = msgspec.msgpack.decode(msgspec.msgpack.encode(mixing), type=RobustMixing)
     assert again == mixing
     assert not again.accepts("mallory", own=1.0, mixed=0.9)

@@ -372,7 +372,7 @@ AFTERWARDS = [
     NOW,
     TimerFired("spread"),
     TimerFired("dial"),
-    TimerFired(node.TIMER),
+    TimerFired(node.CHECKPOINT_TIMER),
     Saved(50, 0.1),
     Paused("on battery"),
     Resumed(),

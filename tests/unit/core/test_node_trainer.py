@@ -175,7 +175,7 @@ def test_a_trainer_that_comes_back_after_the_end_touches_nothing() -> None:
         Scripted(start=[Finish("done")], keeps=b"result"), Scripted(start=[Train(50)], answer=trains_on)
     )
     table.feed(READY, TrainerLost("killed", 5.0))
-    effects = table.feed(READY, TRAINED, NOW, TimerFired(node.TIMER))
+    effects = table.feed(READY, TRAINED, NOW, TimerFired(node.CHECKPOINT_TIMER))
     assert learning(effects) == [Evaluate(TEST_TAG, (OWN,), Split.TEST)], "only the result is measured"
     assert only(Checkpoint, effects) == []
     assert table.node.state is State.FINISHED
@@ -190,10 +190,10 @@ def test_a_finished_node_needs_its_trainer_until_nobody_asks_and_answers_without
     table = Table(strategy)
     table.feed(READY)
     measured = Evaluated(TEST_TAG, *LOSS[1:])
-    assert not table.node.duties.are_over(1000.0), "the result is neither measured nor saved"
+    assert not table.node.trainer_lifetime.can_stop(1000.0), "the result is neither measured nor saved"
     table.feed(measured, Saved(0, 0.1), NOW, at=50.0)
-    assert not table.node.duties.are_over(60.0), "somebody came late"
-    assert table.node.duties.are_over(110.0)
+    assert not table.node.trainer_lifetime.can_stop(60.0), "somebody came late"
+    assert table.node.trainer_lifetime.can_stop(110.0)
     effects = table.feed(TrainerLost("it gave its memory back", 0.0), NOW, at=111.0)
     assert (only(Send, effects), learning(effects)) == ([Send(peer(ANNA), Ping())], [])
     assert isinstance(strategy.seen[-1], LearnFailed)
@@ -213,24 +213,24 @@ def test_what_the_trainer_could_not_do_is_told_to_the_owner_and_to_the_strategy(
 
 def test_saving_takes_a_bounded_share_of_the_time() -> None:
     table = Table(Scripted(keeps=b"memory"))
-    assert SetTimer(node.TIMER, node.EVERY_S) in table.feed(READY)
-    assert table.feed(TimerFired(node.TIMER)) == [Checkpoint(b"memory")]
-    for took_s, wait_s in ((0.01, node.EVERY_S), (1.0, 50.0), (60.0, node.EVERY_MAX_S)):
-        assert SetTimer(node.TIMER, pytest.approx(wait_s)) in table.feed(Saved(50, took_s))
+    assert SetTimer(node.CHECKPOINT_TIMER, node.CHECKPOINT_MIN_S) in table.feed(READY)
+    assert table.feed(TimerFired(node.CHECKPOINT_TIMER)) == [Checkpoint(b"memory")]
+    for took_s, wait_s in ((0.01, node.CHECKPOINT_MIN_S), (1.0, 50.0), (60.0, node.CHECKPOINT_MAX_S)):
+        assert SetTimer(node.CHECKPOINT_TIMER, pytest.approx(wait_s)) in table.feed(Saved(50, took_s))
     assert table.node.view(0.0).saved_step == 50
 
 
 def test_a_disk_that_was_full_once_is_tried_again() -> None:
     table = Table(Scripted(keeps=b"memory"))
-    table.feed(READY, TimerFired(node.TIMER))
+    table.feed(READY, TimerFired(node.CHECKPOINT_TIMER))
     failed = table.feed(LearnFailed("checkpoint", "no space left on device"))
-    assert SetTimer(node.TIMER, node.EVERY_MAX_S) in failed
+    assert SetTimer(node.CHECKPOINT_TIMER, node.CHECKPOINT_MAX_S) in failed
 
 
 def test_a_memory_that_is_too_large_is_not_kept() -> None:
     table = Table(Scripted(keeps=bytes(limits.MEMORY_BYTES_MAX + 1)))
     table.feed(READY)
-    assert table.feed(TimerFired(node.TIMER)) == [Checkpoint(b"")]
+    assert table.feed(TimerFired(node.CHECKPOINT_TIMER)) == [Checkpoint(b"")]
 
 
 # -- the end ---------------------------------------------------------------------------------------

@@ -5,7 +5,7 @@ from random import Random
 import pytest
 
 from p2ptrain.protocol.types import PeerId
-from p2ptrain.strategy.pairing import AHEAD_MAX, Circle, Draws, Turns, partner_of
+from p2ptrain.strategy.pairing import AHEAD_MAX, OneWaySchedule, PairSchedule, RandomSchedule, partner_of
 from tests.helpers import peer
 
 COUNTS = [2, 3, 4, 5, 8, 13, 16, 64, 100]
@@ -54,7 +54,7 @@ def test_who_is_no_member_has_no_partner() -> None:
 
 
 def test_a_partner_who_cannot_is_replaced_at_once() -> None:
-    them, turns = members(4), Turns()
+    them, turns = members(4), PairSchedule()
     turns.begin(0, 1)
     assert partner_of(them, them[0], 0) == them[1]
     assert turns.partner(them, them[0], lambda who: who == them[3], 0) == them[3]
@@ -62,7 +62,7 @@ def test_a_partner_who_cannot_is_replaced_at_once() -> None:
 
 
 def test_a_partner_who_is_busy_is_replaced_when_patience_is_over() -> None:
-    them, turns = members(8), Turns()
+    them, turns = members(8), PairSchedule()
     turns.begin(0, 1)
     for _ in range(3):
         assert turns.partner(them, them[0], everyone, 2) == them[1]
@@ -73,7 +73,7 @@ def test_a_partner_who_is_busy_is_replaced_when_patience_is_over() -> None:
 
 
 def test_who_came_first_need_not_be_asked() -> None:
-    them, turns = members(4), Turns()
+    them, turns = members(4), PairSchedule()
     turns.begin(0, 2)
     turns.meet(them, them[0], them[2], 1)
     assert not turns.is_met
@@ -84,7 +84,7 @@ def test_who_came_first_need_not_be_asked() -> None:
 
 
 def test_only_the_partner_of_a_turn_near_by_counts_as_met() -> None:
-    them, turns = members(4), Turns()
+    them, turns = members(4), PairSchedule()
     turns.begin(10, 1)
     turns.meet(them, them[0], them[3], 10)
     turns.meet(them, them[0], them[1], 8)
@@ -95,7 +95,7 @@ def test_only_the_partner_of_a_turn_near_by_counts_as_met() -> None:
 
 
 def test_only_those_ahead_wait() -> None:
-    turns = Turns()
+    turns = PairSchedule()
     turns.begin(10, 3)
     assert [turns.reaches(turn) for turn in (9, 10, 11, 12, 13)] == [False, False, True, True, False]
 
@@ -106,7 +106,7 @@ def test_in_a_circle_everybody_addresses_one_and_is_addressed_by_one(count: int)
     for turn in range(20):
         addressed = []
         for me in them:
-            circle = Circle()
+            circle = OneWaySchedule()
             circle.begin(turn, 1)
             assert not circle.is_free(them, me)
             addressed.append(circle.partner(them, me, everyone, 3))
@@ -114,7 +114,7 @@ def test_in_a_circle_everybody_addresses_one_and_is_addressed_by_one(count: int)
 
 
 def test_chance_leaves_nobody_out_and_expects_nobody() -> None:
-    them, draws = members(8), Draws(Random(1))
+    them, draws = members(8), RandomSchedule(Random(1))
     draws.begin(0, 1)
     assert {draws.partner(them, them[0], everyone, 3) for _ in range(100)} == {*them[1:]}
     assert not draws.reaches(0)
@@ -123,7 +123,7 @@ def test_chance_leaves_nobody_out_and_expects_nobody() -> None:
 
 def test_who_was_asked_has_met_somebody() -> None:
     """Or by chance everybody would meet twice a round: once by its own question, once by another's."""
-    draws = Draws(Random(1))
+    draws = RandomSchedule(Random(1))
     draws.meet([], peer(0), peer(1), 0)
     draws.begin(3, 2)
     assert draws.due == 1

@@ -6,14 +6,14 @@ from random import Random
 import pytest
 
 from p2ptrain.protocol.effects import Combine, Evaluate
-from p2ptrain.strategy.finalisation import POTS, ModelSoup
+from p2ptrain.strategy.finalisation import SOUP_SLOTS, ModelSoup
 from tests.helpers import blob
 
 
 def test_the_soup_the_other_and_both_are_measured_on_the_same_examples() -> None:
     assert ModelSoup(blob(1)).taste("taste", blob(2)) == [
-        Combine("taste", POTS[0], ((0.5, blob(1)), (0.5, blob(2)))),
-        Evaluate("taste", (blob(1), blob(2), POTS[0])),
+        Combine("taste", SOUP_SLOTS[0], ((0.5, blob(1)), (0.5, blob(2)))),
+        Evaluate("taste", (blob(1), blob(2), SOUP_SLOTS[0])),
     ]
 
 
@@ -22,7 +22,7 @@ def test_what_tastes_best_is_kept() -> None:
         ((1.0, 2.0, 3.0), blob(1)),
         ((2.0, 1.0, 3.0), blob(2)),
         ((3.0, 1.0, 2.0), blob(2)),
-        ((3.0, 2.0, 1.0), POTS[0]),
+        ((3.0, 2.0, 1.0), SOUP_SLOTS[0]),
     )
     for losses, kept in cases:
         soup = ModelSoup(blob(1))
@@ -42,8 +42,8 @@ def test_every_result_in_a_soup_has_the_same_share() -> None:
     soup.judge(blob(2), "bert", (3.0, 3.0, 2.0))
     (combine, _) = soup.taste("taste", blob(3))
     assert isinstance(combine, Combine)
-    assert combine.terms == ((pytest.approx(2 / 3), POTS[0]), (pytest.approx(1 / 3), blob(3)))
-    assert combine.out == POTS[1], "the soup so far is not spilt"
+    assert combine.terms == ((pytest.approx(2 / 3), SOUP_SLOTS[0]), (pytest.approx(1 / 3), blob(3)))
+    assert combine.out == SOUP_SLOTS[1], "the soup so far is not spilt"
 
 
 def test_broken_weights_are_never_kept() -> None:

@@ -12,7 +12,7 @@ from p2ptrain.protocol.inputs import PeerDown, PeerUp, Published, Started, Timer
 from p2ptrain.protocol.messages import News
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.swarm import report_gossip
-from p2ptrain.swarm.report_gossip import OTHERS_BY_MEMBERS, SpreadConfig
+from p2ptrain.swarm.report_gossip import OTHERS_BY_MEMBERS, ReportGossipConfig
 from tests.helpers import Author, Table, offer, only, peer
 
 ME, ANNA, BERT, CARA = 1, 2, 3, 4
@@ -21,7 +21,7 @@ SPEAK = TimerFired(report_gossip.TIMER)
 
 
 def table(*, others: Iterable[int] = OTHERS, **options: Any) -> Table:
-    node = Table(me=ME, others=others, spread=msgspec.convert(options, SpreadConfig))
+    node = Table(me=ME, others=others, spread=msgspec.convert(options, ReportGossipConfig))
     node.feed(Started())
     return node
 
@@ -45,7 +45,7 @@ def test_who_knows_nothing_says_nothing() -> None:
 def test_nodes_started_together_do_not_speak_together() -> None:
     first = [Table(me=me, others=OTHERS).feed(Started()) for me in (1, 2, 3)]
     assert len(dict.fromkeys(map(wait_s, first))) == 1, "equal seeds: the same moment"
-    assert 0 <= wait_s(first[0]) < SpreadConfig().period_s
+    assert 0 <= wait_s(first[0]) < ReportGossipConfig().period_s
 
 
 def test_in_a_large_swarm_the_best_the_own_and_one_other_are_told() -> None:
@@ -87,7 +87,7 @@ def test_whose_weights_are_here_is_said() -> None:
 
 
 def test_one_word_a_period_while_others_are_heard() -> None:
-    node, period_s = table(), SpreadConfig().period_s
+    node, period_s = table(), ReportGossipConfig().period_s
     report = Author(ANNA).reports(0.5)
     for period in range(20):
         effects = node.feed(Author(ANNA).news(report, reply=True), SPEAK, at=period * period_s)
@@ -107,7 +107,7 @@ def test_addresses_follow_the_law_so_that_all_are_reached() -> None:
 
 
 def test_silence_doubles_the_rate_up_to_a_bound() -> None:
-    node, config = table(), SpreadConfig()
+    node, config = table(), ReportGossipConfig()
     silence_s = config.silence_periods * config.period_s
     assert wait_s(node.feed(SPEAK, at=3 * silence_s)) >= 0.9 * config.period_s, "there is nothing to tell"
     node = table()
@@ -118,13 +118,13 @@ def test_silence_doubles_the_rate_up_to_a_bound() -> None:
 
 
 def test_one_word_of_another_ends_the_silence() -> None:
-    node, config = table(), SpreadConfig()
+    node, config = table(), ReportGossipConfig()
     node.feed(Author(ANNA).news(), at=1000.0)
     assert wait_s(node.feed(SPEAK, at=1000.0)) >= 0.9 * config.period_s
 
 
 def test_without_the_adaptive_rate_silence_changes_nothing() -> None:
-    node, config = table(adaptive=False), SpreadConfig()
+    node, config = table(adaptive=False), ReportGossipConfig()
     assert wait_s(node.feed(SPEAK, at=1e6)) >= 0.9 * config.period_s
 
 
@@ -198,7 +198,7 @@ def test_the_own_report_coming_back_is_not_passed_on() -> None:
 
 def test_however_many_improvements_come_few_are_passed_on() -> None:
     """A token bucket: a flood of improvements does not become a flood of messages."""
-    node, config = table(others=range(2, 60)), SpreadConfig()
+    node, config = table(others=range(2, 60)), ReportGossipConfig()
     sent = []
     for n in range(500):
         improvement = Author(BERT, boot=n + 1).reports(500.0 - n)
@@ -210,14 +210,14 @@ def test_however_many_improvements_come_few_are_passed_on() -> None:
 
 
 def test_however_often_the_timer_fires_the_bound_holds() -> None:
-    node, config = table(), SpreadConfig()
+    node, config = table(), ReportGossipConfig()
     node.feed(Author(ANNA).news(Author(ANNA).reports(0.5)))
     sent = told(effect for n in range(1000) for effect in node.feed(SPEAK, at=n * 0.01 * config.period_s))
     assert len(sent) <= config.rate_max * (1 + 10)
 
 
 def test_a_clock_that_jumps_does_not_save_up_words() -> None:
-    node, config = table(), SpreadConfig()
+    node, config = table(), ReportGossipConfig()
     node.feed(Author(ANNA).news(Author(ANNA).reports(0.5)))
     node.feed(SPEAK, at=1e9)
     assert len(told(node.feed(*[SPEAK] * 50))) <= config.rate_max
@@ -274,9 +274,9 @@ def test_everyone_of_the_law_is_tried_again_not_always_the_same_one(count: int) 
 
 
 def test_with_the_synchronised_law_everyone_hears_from_one_a_period() -> None:
-    period_s, heard = SpreadConfig().period_s, []
+    period_s, heard = ReportGossipConfig().period_s, []
     for me in range(1, 17):
-        node = Table(me=me, others=range(1, 17), spread=SpreadConfig(law="expo_sync"))
+        node = Table(me=me, others=range(1, 17), spread=ReportGossipConfig(law="expo_sync"))
         node.feed(Started(), node.signed(Author(me).reports(0.5).message))
         heard += [send.to for send in told(node.feed(SPEAK, at=5 * period_s + 0.1))]
     assert sorted(heard) == [peer(number) for number in range(1, 17)]

@@ -8,7 +8,7 @@ import pytest
 from p2ptrain.protocol.effects import Send
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.strategies.allreduce.coordinator import CALL_EVERY_S, LATE_MAX, Coordinator
-from p2ptrain.strategies.allreduce.messages import COUNT_BITS, Call, Outcome, Ready, Ring, Shown
+from p2ptrain.strategies.allreduce.messages import COUNT_BITS, Call, Ready, Ring, RingOutcome, ShownWeights
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
 from p2ptrain.strategy.robust_mixing import bounded
@@ -123,7 +123,7 @@ def test_who_was_silent_is_not_waited_for_until_it_speaks() -> None:
     desk.ready(0, 1, 2, 3)
     desk.form()
     turn = desk.rings[0].turn
-    desk.ready(0, 1, 3, turn=turn, outcome=Outcome.FAILED, silent=peer(2))
+    desk.ready(0, 1, 3, turn=turn, outcome=RingOutcome.FAILED, silent=peer(2))
     assert desk.due
     assert desk.form() == [[0, 1, 3]]
 
@@ -134,7 +134,7 @@ def test_a_blame_of_somebody_of_another_ring_means_nothing() -> None:
     desk.form()
     (mine,) = [ring for ring in desk.rings if peer(0) in ring.group]
     (other, *_) = [member for member in desk.still if member not in mine.group]
-    desk.ready(0, turn=mine.turn, outcome=Outcome.FAILED, silent=other)
+    desk.ready(0, turn=mine.turn, outcome=RingOutcome.FAILED, silent=other)
     desk.ready(*(at for at, member in enumerate(desk.still) if at and member != other), turn=mine.turn)
     assert not desk.due
 
@@ -187,13 +187,13 @@ def test_a_ring_that_failed_for_no_known_reason_is_formed_in_parts() -> None:
     desk = Desk(6)
     desk.ready(*range(6))
     desk.form()
-    desk.ready(*range(6), turn=desk.rings[0].turn, outcome=Outcome.FAILED)
+    desk.ready(*range(6), turn=desk.rings[0].turn, outcome=RingOutcome.FAILED)
     groups = desk.form()
     assert sorted(map(len, groups)) == [3, 3]
     good, bad = groups
     turn = desk.rings[0].turn
     desk.ready(*good, turn=turn)
-    desk.ready(*bad, turn=turn, outcome=Outcome.REFUSED)
+    desk.ready(*bad, turn=turn, outcome=RingOutcome.REFUSED)
     again = desk.form()
     assert good in again
     assert sorted(map(len, again)) == [1, 2, 3]
@@ -204,7 +204,7 @@ def test_a_few_that_complain_do_not_break_a_ring_up() -> None:
     desk.ready(*range(6))
     desk.form()
     turn = desk.rings[0].turn
-    desk.ready(0, 1, turn=turn, outcome=Outcome.REFUSED, shown=Shown(blob(1), 64))
+    desk.ready(0, 1, turn=turn, outcome=RingOutcome.REFUSED, shown=ShownWeights(blob(1), 64))
     desk.ready(2, 3, 4, 5, turn=turn)
     assert desk.coordinator.evidence() == []
     assert desk.form() == [[0, 1, 2, 3, 4, 5]]
@@ -215,7 +215,7 @@ def test_what_was_given_to_a_bad_ring_is_named() -> None:
     desk.ready(0, 1, 2)
     desk.form()
     turn = desk.rings[0].turn
-    desk.ready(1, 2, turn=turn, outcome=Outcome.REFUSED, shown=Shown(blob(7), 64))
+    desk.ready(1, 2, turn=turn, outcome=RingOutcome.REFUSED, shown=ShownWeights(blob(7), 64))
     desk.ready(0, turn=turn)
     assert [(who, offer.blob) for who, offer in desk.coordinator.evidence()] == [
         (peer(1), blob(7)),

@@ -7,7 +7,7 @@ import pytest
 from p2ptrain.protocol.effects import Effect, Fetch
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId
-from p2ptrain.strategies.federated.vertical.messages import Columns, Other
+from p2ptrain.strategies.federated.messages import Columns, Other
 from p2ptrain.strategies.federated.vertical.row_matching import Rows
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.download_queue import DownloadQueue

@@ -10,7 +10,7 @@ from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId
-from p2ptrain.strategies.layerwise.failover import Newest, Succession, is_good
+from p2ptrain.strategies.layerwise.coordinator import Newest, Succession, is_good
 from p2ptrain.strategy.contract import Context, Event
 from tests.helpers import Surroundings, blob, only, peer
 

@@ -10,7 +10,7 @@ from textual.binding import Binding, BindingType
 from textual.widgets import Static
 
 from p2ptrain.control.api import Finding, Sample
-from p2ptrain.control.client import NOT_RUNNING, START
+from p2ptrain.control.client import NOT_RUNNING, START_HINT
 from p2ptrain_tui.connection import DaemonCall, Disconnected, Node
 from p2ptrain_tui.dialogs import ConfirmDialog, Dialog, InputDialog, key_hints
 from p2ptrain_tui.theme import BAD, DIM, GOOD, WARN
@@ -38,7 +38,7 @@ class NotRunningDialog(Dialog):
         self._why = (
             "this computer is not training" if disconnected.message == NOT_RUNNING else disconnected.message
         )
-        if disconnected.hint != START:
+        if disconnected.hint != START_HINT:
             self._why += f"; {disconnected.hint}"
         self._log_lines = log_lines
 

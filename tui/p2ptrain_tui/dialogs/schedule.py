@@ -15,7 +15,7 @@ from textual.widget import Widget
 from textual.widgets import Static
 
 from p2ptrain.control.formatting import seconds_until
-from p2ptrain.control.schedule import DAY_H, DAYS, WEEK_H, Hours, marked, written
+from p2ptrain.control.schedule import DAY_H, DAYS, WEEK_H, Hours, from_week_hours, to_week_hours
 from p2ptrain_tui.connection import DaemonCall
 from p2ptrain_tui.dialogs import ChoiceDialog, Dialog, InputDialog, key_hints
 from p2ptrain_tui.theme import DIM, FAINT, GOOD
@@ -55,7 +55,7 @@ class ScheduleDialog(Dialog):
 
     def __init__(self, value: str, save: Callable[[str], DaemonCall]) -> None:
         super().__init__()
-        self._marks = marked([Hours.read(text) for text in tomllib.loads(f"hours = {value}")["hours"]])
+        self._marks = to_week_hours([Hours.read(text) for text in tomllib.loads(f"hours = {value}")["hours"]])
         self._save = save
 
     def body(self) -> ComposeResult:
@@ -68,12 +68,12 @@ class ScheduleDialog(Dialog):
         self.on_week_grid_changed()
 
     def on_week_grid_changed(self) -> None:
-        text = ", ".join(written(self._marks)) or "always"
+        text = ", ".join(from_week_hours(self._marks)) or "always"
         self.show(Text(text if self._marks else "never: pause with `p` instead"))
 
     def action_save(self) -> None:
         if self._marks:
-            self.app.post_message(self._save(json.dumps(written(self._marks))))
+            self.app.post_message(self._save(json.dumps(from_week_hours(self._marks))))
             self.dismiss()
 
 

@@ -9,12 +9,12 @@ from typing import Any, TypeVar
 import psutil
 from msgspec import Struct
 
-from p2ptrain.daemon.resources.readings import Cpu, Gpu, Readings
+from p2ptrain.daemon.resources.readings import CpuReading, GpuReading, Readings
 from p2ptrain.daemon.resources.sensors.battery import battery
 from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
-from p2ptrain.daemon.resources.sensors.systems import System, this_system
+from p2ptrain.daemon.resources.sensors.systems import OperatingSystem, this_system
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.trainer.process.messages import Device
+from p2ptrain.trainer.process.messages import DeviceInfo
 
 CPU_SENSORS = ("coretemp", "k10temp", "zenpower", "cpu_thermal")
 """Linux's names for Intel, AMD and ARM CPU sensors. Others measure the board, disk or network card."""
@@ -35,10 +35,10 @@ DISK_S: Seconds = 5.0
 """How often the home's size is measured while space is short. It is slow, so otherwise once a minute."""
 
 
-def cpu(own: float | None = None) -> Cpu:
+def cpu(own: float | None = None) -> CpuReading:
     """Read the CPU. Utilisation covers the time since the last call."""
     memory = psutil.virtual_memory()
-    return Cpu(
+    return CpuReading(
         busy=psutil.cpu_percent(None) / 100,
         memory_used=memory.total - memory.available,
         memory_total=memory.total,
@@ -123,7 +123,7 @@ def _hottest() -> float | None:
     return max((one.current for name in CPU_SENSORS for one in sensors.get(name, ())), default=None)
 
 
-class Wanted(Struct, frozen=True):
+class SensorQuery(Struct, frozen=True):
     """What the sensors should read.
 
     Attributes:
@@ -133,16 +133,18 @@ class Wanted(Struct, frozen=True):
     """
 
     programs: tuple[str, ...] = ()
-    gpus: tuple[Device, ...] = ()
+    gpus: tuple[DeviceInfo, ...] = ()
     trainer: int | None = None
     awake: bool = False
     disk: bool = False
 
 
-class ThisComputer:
+class SystemSensors:
     """Reads this computer's sensors and the disk usage of `home`. Not thread-safe."""
 
-    def __init__(self, home: Path, system: System | None = None, nvidia: Nvidia | None = None) -> None:
+    def __init__(
+        self, home: Path, system: OperatingSystem | None = None, nvidia: Nvidia | None = None
+    ) -> None:
         self._home = home
         self._system = system or this_system()
         self._nvidia = nvidia or Nvidia()
@@ -150,7 +152,7 @@ class ThisComputer:
         self._own = OwnLoad()
         self._cache: dict[str, tuple[Seconds, Any]] = {}
 
-    def read(self, wanted: Wanted, now: Seconds) -> Readings:
+    def read(self, wanted: SensorQuery, now: Seconds) -> Readings:
         """Return the readings at the monotonic time `now`. This takes a few milliseconds."""
         system, home = self._system, self._home
 
@@ -181,5 +183,7 @@ class ThisComputer:
             disk_free=every(10.0, "free", lambda: free_bytes(home)),
         )
 
-    def _gpus(self, devices: Iterable[Device], trainer: int | None, now: Seconds) -> tuple[Gpu, ...]:
+    def _gpus(
+        self, devices: Iterable[DeviceInfo], trainer: int | None, now: Seconds
+    ) -> tuple[GpuReading, ...]:
         return tuple(self._nvidia.read(one, trainer, now) for one in devices)

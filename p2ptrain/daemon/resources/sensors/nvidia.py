@@ -7,10 +7,9 @@ from typing import Any
 
 import psutil
 
-from p2ptrain.daemon.resources.readings import Gpu
-from p2ptrain.daemon.resources.state import TAKEN_SHARE, Latch
+from p2ptrain.daemon.resources.readings import TAKEN_SHARE, GpuReading, Latch
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.trainer.process.messages import Device
+from p2ptrain.trainer.process.messages import DeviceInfo
 
 RETRY_S: Seconds = 300.0
 """The driver may be loaded later; looking for it costs a few ms."""
@@ -51,20 +50,20 @@ class Nvidia:
         self._harmless: set[str] = set()
         self._quiet: dict[str, Latch] = {}
 
-    def read(self, gpu: Device, trainer: int | None, now: Seconds) -> Gpu:
+    def read(self, gpu: DeviceInfo, trainer: int | None, now: Seconds) -> GpuReading:
         """Read one GPU. `trainer` is the trainer's pid, and `now` is monotonic."""
         if not gpu.uuid or not self._initialise(now):
-            return Gpu(gpu.place, gpu.name)
+            return GpuReading(gpu.place, gpu.name)
         nvml = self._library
         try:
             device = nvml.nvmlDeviceGetHandleByUUID(gpu.uuid)
         except nvml.NVMLError:
-            return Gpu(gpu.place, gpu.name)
+            return GpuReading(gpu.place, gpu.name)
         memory = _query(nvml, lambda: nvml.nvmlDeviceGetMemoryInfo(device))
         busy = _query(nvml, lambda: nvml.nvmlDeviceGetUtilizationRates(device).gpu)
         power = _query(nvml, lambda: nvml.nvmlDeviceGetPowerUsage(device))
         other, other_busy = self._busiest_other(device, gpu.uuid, trainer, busy, now)
-        return Gpu(
+        return GpuReading(
             place=gpu.place,
             name=gpu.name,
             busy=None if busy is None else busy / 100,

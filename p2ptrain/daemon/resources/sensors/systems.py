@@ -18,8 +18,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from p2ptrain.daemon.resources.sensors.wayland import Wayland
-from p2ptrain.daemon.resources.sensors.x11 import X11
+from p2ptrain.daemon.resources.sensors.idle_time import X11, Wayland
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.types import Seconds
 
@@ -54,7 +53,7 @@ ES_SYSTEM_REQUIRED = 1
 """Resets the system's sleep timer. The display may still turn off."""
 
 
-class System(Protocol):
+class OperatingSystem(Protocol):
     """Operating system queries, called from one thread. They return None if unknown, and never raise."""
 
     def screen_idle_s(self) -> Seconds | None: ...
@@ -70,7 +69,7 @@ class System(Protocol):
     def may_sleep(self) -> None: ...
 
 
-def this_system() -> System:
+def this_system() -> OperatingSystem:
     if sys.platform == "win32":
         return Windows()
     if sys.platform == "darwin":
@@ -87,7 +86,7 @@ def run(command: Sequence[str]) -> str:
     return done.stdout.decode(errors="replace") if done.returncode == 0 else ""
 
 
-class Holder:
+class SleepInhibitor:
     """Runs a tool that inhibits sleep until its stdin closes, so it cannot outlive this process."""
 
     def __init__(self, *command: str) -> None:
@@ -143,7 +142,7 @@ class Linux:
         self._source: Callable[[], Seconds | None] | None = None
         self._searched: Seconds = -inf
         self._hinted = False
-        self._inhibitor = Holder(*INHIBIT)
+        self._inhibitor = SleepInhibitor(*INHIBIT)
 
     def screen_idle_s(self) -> Seconds | None:
         """Query the source that last worked, or periodically look for one."""
@@ -209,7 +208,7 @@ class Linux:
 class MacOS:
     def __init__(self, run: Run = run, devices: Path = Path("/dev")) -> None:
         self._run, self._devices = run, devices
-        self._inhibitor = Holder("caffeinate", "-i", "cat")
+        self._inhibitor = SleepInhibitor("caffeinate", "-i", "cat")
 
     def screen_idle_s(self) -> Seconds | None:
         """Query the HID driver, which counts in nanoseconds."""

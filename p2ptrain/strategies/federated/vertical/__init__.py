@@ -28,7 +28,7 @@ from p2ptrain.protocol.effects import (
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Slot, peer_from_text, short
 from p2ptrain.strategies.federated.config import USUAL_STEPS, Config
-from p2ptrain.strategies.federated.vertical.messages import Columns, checksum
+from p2ptrain.strategies.federated.messages import Columns, checksum
 from p2ptrain.strategies.federated.vertical.partners import (
     LABEL_PART,
     LabelSource,
@@ -48,7 +48,7 @@ from p2ptrain.strategy.bookkeeping import copy_to, offer_of
 from p2ptrain.strategy.contract import Context, Event, Told
 from p2ptrain.strategy.download_queue import DownloadQueue
 from p2ptrain.strategy.progress import Progress
-from p2ptrain.strategy.robust_mixing import Mixing
+from p2ptrain.strategy.robust_mixing import RobustMixing
 
 REPEAT = 2.5
 """Peers acknowledge within `ask_again_s`. A message is repeated after this multiple of it."""
@@ -72,7 +72,7 @@ class Memory(Struct, frozen=True):
     lr_scale: float
     round: int
     matched: tuple[int, ...]
-    mixing: Mixing
+    mixing: RobustMixing
 
 
 class VerticalStrategy:

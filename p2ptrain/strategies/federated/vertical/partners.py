@@ -18,7 +18,7 @@ from p2ptrain.strategy.bookkeeping import Tags, copy_to, offered
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.download_queue import DownloadQueue
 from p2ptrain.strategy.progress import Progress
-from p2ptrain.strategy.robust_mixing import Mixing
+from p2ptrain.strategy.robust_mixing import RobustMixing
 
 LABEL_PART = 0
 """The part of the columns whose holder has the labels."""
@@ -95,7 +95,7 @@ class TableValidator:
 
     def __init__(self, downloads: DownloadQueue[object], examples: int) -> None:
         self.ranges: tuple[Ranges, ...] = ()
-        self.mixing = Mixing()
+        self.mixing = RobustMixing()
         self.believed: int | None = None
         self._downloads, self._examples = downloads, examples
         self._waiting: deque[tuple[TableId, BlobId]] = deque()
