@@ -95,6 +95,7 @@ class Node(StrategyRunner):
             is_personal=self._tested_on is Split.ALIKE,
             measured_step=last.step if last else None,
             together=self._context.pacing.view(),
+            trained_alone=self._trained_alone,
         )
 
     def _view_peer(self, peer: PeerId, now: Seconds) -> PeerView:

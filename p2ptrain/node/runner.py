@@ -92,6 +92,7 @@ class StrategyRunner:
         self._tested_on = tested_on(setup.settings)
         self._stopping = EarlyStopping(setup.manifest, setup.settings)
         self._saved_step = 0
+        self._trained_alone = False
 
     def _on_offended(self, event: inputs.Offended) -> list[Effect]:
         if event.offence in DISTRUSTS:
@@ -195,6 +196,7 @@ class StrategyRunner:
         if next_state(self.state, Trigger.FINISH) is self.state:
             return []
         self._transition(Trigger.FINISH, effect.reason)
+        self._trained_alone = effect.alone
         self.trainer_lifetime.on_finished(self._context.now)
         effects = [Note("finished", {"reason": effect.reason}), Halt(), *self._repeat_report()]
         return [*effects, *self._checkpoint(), Evaluate(TEST_TAG, (OWN,), self._tested_on)]

@@ -31,6 +31,7 @@ class NodeView(Struct, frozen=True):
 
     loss, accuracy: on validation data, after `measured_step` steps.
     is_personal: whether the result is meant for, and tested on, data like this node's part.
+    trained_alone: whether it finished without any peer's weights in its result.
     """
 
     state: str
@@ -51,3 +52,4 @@ class NodeView(Struct, frozen=True):
     is_personal: bool = False
     measured_step: int | None = None
     together: TogetherView = TogetherView()
+    trained_alone: bool = False

@@ -325,10 +325,14 @@ class Accuse(Effect, frozen=True):
     detail: str
 
 
-class Finish(Effect, frozen=True):
-    """Stop training for good. Peers can still fetch the result."""
+class Finish(Effect, frozen=True, omit_defaults=True):
+    """Stop training for good. Peers can still fetch the result.
+
+    alone: whether no peer's weights went into the result.
+    """
 
     reason: str
+    alone: bool = False
 
 
 class Note(Effect, frozen=True):
