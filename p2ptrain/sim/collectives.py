@@ -21,7 +21,7 @@ NUMBER_BYTES = 4
 Key = tuple[str, tuple[PeerId, ...], Ranges]
 
 
-class RingMember:
+class RingHost:
     """A host in a ring. Its contribution is None if it has no usable weights."""
 
     def __init__(self, host: Host, effect: Reduce, contribution: Any) -> None:
@@ -38,13 +38,13 @@ class SimRings:
 
     def __init__(self, world: Environment) -> None:
         self._world = world
-        self._rings: dict[Key, dict[PeerId, RingMember]] = {}
+        self._rings: dict[Key, dict[PeerId, RingHost]] = {}
 
     def ask(self, host: Host, effect: Reduce) -> None:
         """Add a host to its ring, contributing its current weights."""
         contribution = host.trainer.contribution(self._world.now, effect.ref, effect.ranges)
         key = (effect.name, effect.group, effect.ranges)
-        part = RingMember(host, effect, contribution)
+        part = RingHost(host, effect, contribution)
         if host.peer not in effect.group or len(effect.group) < 2:
             return self._reply(part, ReduceFailed(effect.tag, "this peer is not part of a valid ring"))
         ring = self._rings.setdefault(key, {})
@@ -56,7 +56,7 @@ class SimRings:
         else:
             self._world.after(effect.silence_s, self._give_up, key, part)
 
-    def _give_up(self, key: Key, part: RingMember) -> None:
+    def _give_up(self, key: Key, part: RingHost) -> None:
         """Fail the ring if it is still incomplete when a participant times out."""
         ring = self._rings.get(key, {})
         missing = self._missing(key[1], ring, part.host.peer)
@@ -64,7 +64,7 @@ class SimRings:
             self._fail(key, "a peer sent nothing", missing)
 
     def _missing(
-        self, group: tuple[PeerId, ...], ring: dict[PeerId, RingMember], peer: PeerId
+        self, group: tuple[PeerId, ...], ring: dict[PeerId, RingHost], peer: PeerId
     ) -> PeerId | None:
         """Return the nearest predecessor that is absent or cut off from its successor."""
         at = group.index(peer)
@@ -75,7 +75,7 @@ class SimRings:
                 return before
         return None
 
-    def _finish(self, key: Key, ring: dict[PeerId, RingMember]) -> None:
+    def _finish(self, key: Key, ring: dict[PeerId, RingHost]) -> None:
         """Complete a full ring once its transfer time has passed."""
         if self._rings.get(key) is not ring:
             return  # the ring has failed in the meantime
@@ -100,7 +100,7 @@ class SimRings:
             seconds = self._duration_s(part)
             self._reply(part, ReduceFailed(tag, refusal) if refusal else Reduced(tag, seconds))
 
-    def _break_off(self, key: Key, ring: dict[PeerId, RingMember], silent: PeerId) -> None:
+    def _break_off(self, key: Key, ring: dict[PeerId, RingHost], silent: PeerId) -> None:
         if self._rings.get(key) is ring:
             self._fail(key, "a peer dropped out", silent)
 
@@ -111,28 +111,28 @@ class SimRings:
             mine = part.host.peer == silent
             self._reply(part, ReduceFailed(part.effect.tag, reason, None if mine else silent))
 
-    def _reply(self, part: RingMember, answer: Input) -> None:
+    def _reply(self, part: RingHost, answer: Input) -> None:
         if part.is_active:
             part.host.feed_later(0.0, answer)
 
-    def _bytes(self, part: RingMember) -> float:
+    def _bytes(self, part: RingHost) -> float:
         """Return the bytes that each participant sends: 2 (n - 1) / n of its contribution."""
         count = len(part.effect.group)
         return 2 * (count - 1) / count * len(part.contribution) * NUMBER_BYTES
 
-    def _duration_s(self, part: RingMember) -> Seconds:
+    def _duration_s(self, part: RingHost) -> Seconds:
         faults = self._world.faults
         sending_s = self._bytes(part) / faults.upload if faults.upload else 0.0
         return sending_s + 2 * (len(part.effect.group) - 1) * faults.latency_s
 
 
-class PipelineMember:
+class StageHost:
     """A host in a pipeline. `pipeline` lists all stages in order, and is empty until all have joined."""
 
     def __init__(self, host: Host, effect: Stage) -> None:
         self.host, self.effect = host, effect
         self.boot = host.boot
-        self.pipeline: tuple[PipelineMember, ...] = ()
+        self.pipeline: tuple[StageHost, ...] = ()
         self.is_over = False
         self.taken = 0
         self.loss_sum = 0.0
@@ -166,12 +166,12 @@ class SimPipelines:
 
     def __init__(self, world: Environment) -> None:
         self._world = world
-        self._parts: dict[PeerId, PipelineMember] = {}
+        self._parts: dict[PeerId, StageHost] = {}
 
     def ask(self, host: Host, effect: Stage) -> None:
         """Add a host to its pipeline, removing it from any other."""
         self.stop(host, "another pipeline was requested")
-        part = self._parts[host.peer] = PipelineMember(host, effect)
+        part = self._parts[host.peer] = StageHost(host, effect)
         pipeline = self._assemble(part)
         if pipeline:
             for one in pipeline:
@@ -188,7 +188,7 @@ class SimPipelines:
 
     # -- assembly ------------------------------------------------------------------------------------
 
-    def _assemble(self, part: PipelineMember) -> tuple[PipelineMember, ...]:
+    def _assemble(self, part: StageHost) -> tuple[StageHost, ...]:
         """Return the stage's pipeline if all stages have joined, or else an empty tuple."""
         pipeline = [part]
         while (before := pipeline[0].effect.before) is not None:
@@ -201,7 +201,7 @@ class SimPipelines:
             pipeline.append(self._parts[after])
         return tuple(pipeline)
 
-    def _fits(self, peer: PeerId, part: PipelineMember, *, before_it: bool) -> bool:
+    def _fits(self, peer: PeerId, part: StageHost, *, before_it: bool) -> bool:
         """Return whether a neighbour is reachable and has requested the same pipeline."""
         other, mine = self._parts.get(peer), part.effect
         if other is None or not other.is_active or other.pipeline or not self._reach(other, part):
@@ -212,10 +212,10 @@ class SimPipelines:
         same = (first.name, first.steps, first.micro) == (second.name, second.steps, second.micro)
         return same and ends_meet and starts_meet and first.layers[1] == second.layers[0]
 
-    def _reach(self, one: PipelineMember, other: PipelineMember) -> bool:
+    def _reach(self, one: StageHost, other: StageHost) -> bool:
         return self._world.reaches(one.host.peer, other.host.peer)
 
-    def _give_up(self, part: PipelineMember) -> None:
+    def _give_up(self, part: StageHost) -> None:
         """Time out a stage whose pipeline is still incomplete."""
         if part.pipeline or not part.is_active:
             return
@@ -224,7 +224,7 @@ class SimPipelines:
 
     # -- training ------------------------------------------------------------------------------------
 
-    def _step(self, pipeline: tuple[PipelineMember, ...]) -> None:
+    def _step(self, pipeline: tuple[StageHost, ...]) -> None:
         """Take one step on all stages, unless one is gone."""
         broken = [not (a.is_active and b.is_active and self._reach(a, b)) for a, b in pairwise(pipeline)]
         if any(broken) or not pipeline[0].is_active:
@@ -246,7 +246,7 @@ class SimPipelines:
         else:
             self._world.after(self._step_s(pipeline), self._step, pipeline)
 
-    def _break(self, pipeline: tuple[PipelineMember, ...], broken: Sequence[bool]) -> None:
+    def _break(self, pipeline: tuple[StageHost, ...], broken: Sequence[bool]) -> None:
         """End a broken pipeline. Only the stages next to a gap blame a neighbour."""
         for at, part in enumerate(pipeline):
             silent = None
@@ -260,7 +260,7 @@ class SimPipelines:
                 wait_s = part.effect.silence_s
                 self._world.after(wait_s, part.end, "a neighbour is silent", silent.host.peer)
 
-    def _step_s(self, pipeline: tuple[PipelineMember, ...]) -> Seconds:
+    def _step_s(self, pipeline: tuple[StageHost, ...]) -> Seconds:
         """Return the time for a batch to fill the pipeline, pass its bottleneck and drain."""
         micro, faults = pipeline[0].effect.micro, self._world.faults
         times = [
@@ -272,7 +272,7 @@ class SimPipelines:
         return sum(times) + 2 * hops * (faults.latency_s + sending_s) + (micro - 1) * max(*times, sending_s)
 
 
-def _shares(pipeline: tuple[PipelineMember, ...]) -> list[float]:
+def _shares(pipeline: tuple[StageHost, ...]) -> list[float]:
     """Return the fraction of a step that each stage computes."""
     layers: tuple[Layer, ...] = pipeline[0].host.learner.layers
     total = sum(layer.cost for layer in layers)

@@ -35,119 +35,6 @@ from p2ptrain.swarm.report_gossip import ReportGossipConfig
 
 STEPS = 300
 
-
-class StrategyVariant(NamedTuple):
-    """A strategy with non-default settings."""
-
-    strategy: str
-    settings: Settings
-
-
-def scenario(
-    strategy: str | StrategyVariant,
-    *,
-    peers: int = 8,
-    steps: int = STEPS,
-    seed: int = 1,
-    faults: Faults | None = None,
-    **options: Any,
-) -> Scenario:
-    """Describe a short run on the toy task that lasts until every peer has finished."""
-    tried = StrategyVariant(strategy, {}) if isinstance(strategy, str) else strategy
-    manifest = Manifest(
-        name="t", task="toy", strategy=tried.strategy, strategy_config=tried.settings, steps=steps
-    )
-    return Scenario(
-        manifest=manifest, peers=peers, faults=faults or Faults(), seed=seed, for_s=0, alone=False, **options
-    )
-
-
-class SimSwarm:
-    """A world whose invariants are checked after every input."""
-
-    def __init__(
-        self,
-        described: Scenario,
-        learner: Callable[[int], ToyLearner] | None = None,
-        rules: Rules | None = None,
-    ) -> None:
-        self.world: World = build(described, learner, rules)
-        self.hosts: list[Host] = list(self.world.hosts.values())
-        self._limit_s: Seconds = time_limit(described)
-        InvariantChecker(self.world)
-
-    def die(self, host: Host, messages: int) -> None:
-        """Crash a host for good as soon as it has sent this many messages."""
-        world = self.world
-        send = world.send
-
-        def send_until_then(source: Host, target: PeerId, frame: Verified[Message] | bytes) -> None:
-            if source is not host or host.messages_sent < messages:
-                send(source, target, frame)
-
-        def end(one: Host, _: Seconds) -> None:
-            if one is host and host.alive and host.messages_sent >= messages:
-                host.crash()
-
-        world.send = send_until_then  # type: ignore[method-assign]
-        world.observers.append(end)
-
-    @property
-    def honest(self) -> list[Host]:
-        return self.world.honest
-
-    def finish(self) -> bool:
-        """Run until every live honest peer has finished. Return False on timeout."""
-        return self.world.run_until(self.world.has_finished, self._limit_s)
-
-    def has_finished(self) -> bool:
-        return self.world.has_finished()
-
-    def losses(self) -> list[float]:
-        """Return the test losses of all honest peers, including crashed ones."""
-        return [host.learner.score()[0] for host in self.hosts if not host.lies]
-
-    def loss(self) -> float:
-        return fmean(self.losses())
-
-
-def changes_weights(effect: Effect) -> bool:
-    """Return whether an effect changes the local weights."""
-    if isinstance(effect, Combine):
-        return effect.out == OWN
-    return isinstance(effect, Train | Stage | Fresh | Adopt)
-
-
-class DivergingLearner(ToyLearner):
-    """A learner whose training diverges once, at a given step."""
-
-    def __init__(self, seed: int, own_seed: int, blobs: ToyBlobs, breaks_at: int) -> None:
-        super().__init__(seed, own_seed, blobs)
-        self._breaks_at = breaks_at
-
-    def perform(self, effect: Effect) -> Input | None:
-        before = self._step
-        answer = super().perform(effect)
-        if before < self._breaks_at <= self._step:
-            self._own: Vector = (math.nan,) * len(self._own)
-        return answer
-
-
-class FullDiskLearner(ToyLearner):
-    """A learner whose disk is full after it has published `room` blobs."""
-
-    def __init__(self, seed: int, own_seed: int, blobs: ToyBlobs, room: int) -> None:
-        super().__init__(seed, own_seed, blobs)
-        self._room = room
-
-    def perform(self, effect: Effect) -> Input | None:
-        if isinstance(effect, Publish):
-            self._room -= 1
-            if self._room < 0:
-                return LearnFailed(effect.tag, "no space left on device")
-        return super().perform(effect)
-
-
 GAIN = 0.85
 """A swarm's loss must be below this fraction of the loss that its peers reach alone."""
 
@@ -189,6 +76,118 @@ FAULT_PROFILES = {
         until_s=120,
     ),
 }
+
+
+class StrategyVariant(NamedTuple):
+    """A strategy with non-default settings."""
+
+    strategy: str
+    settings: Settings
+
+
+def scenario(
+    strategy: str | StrategyVariant,
+    *,
+    peers: int = 8,
+    steps: int = STEPS,
+    seed: int = 1,
+    faults: Faults | None = None,
+    **options: Any,
+) -> Scenario:
+    """Describe a short run on the toy task that lasts until every peer has finished."""
+    variant = StrategyVariant(strategy, {}) if isinstance(strategy, str) else strategy
+    manifest = Manifest(
+        name="t", task="toy", strategy=variant.strategy, strategy_config=variant.settings, steps=steps
+    )
+    return Scenario(
+        manifest=manifest, peers=peers, faults=faults or Faults(), seed=seed, for_s=0, alone=False, **options
+    )
+
+
+class SimSwarm:
+    """A world whose invariants are checked after every input."""
+
+    def __init__(
+        self,
+        described: Scenario,
+        learner: Callable[[int], ToyLearner] | None = None,
+        rules: Rules | None = None,
+    ) -> None:
+        self.world: World = build(described, learner, rules)
+        self.hosts: list[Host] = list(self.world.hosts.values())
+        self._limit_s: Seconds = time_limit(described)
+        InvariantChecker(self.world)
+
+    def die(self, host: Host, messages: int) -> None:
+        """Crash a host for good as soon as it has sent this many messages."""
+        world = self.world
+        send = world.send
+
+        def send_until_then(source: Host, target: PeerId, frame: Verified[Message] | bytes) -> None:
+            if source is not host or host.messages_sent < messages:
+                send(source, target, frame)
+
+        def crash(one: Host, _: Seconds) -> None:
+            if one is host and host.alive and host.messages_sent >= messages:
+                host.crash()
+
+        world.send = send_until_then  # type: ignore[method-assign]
+        world.observers.append(crash)
+
+    @property
+    def honest(self) -> list[Host]:
+        return self.world.honest
+
+    def finish(self) -> bool:
+        """Run until every live honest peer has finished. Return False on timeout."""
+        return self.world.run_until(self.world.has_finished, self._limit_s)
+
+    def has_finished(self) -> bool:
+        return self.world.has_finished()
+
+    def losses(self) -> list[float]:
+        """Return the test losses of all honest peers, including crashed ones."""
+        return [host.learner.score()[0] for host in self.hosts if not host.lies]
+
+    def loss(self) -> float:
+        return fmean(self.losses())
+
+
+def changes_weights(effect: Effect) -> bool:
+    """Return whether an effect changes the local weights."""
+    if isinstance(effect, Combine):
+        return effect.out == OWN
+    return isinstance(effect, Train | Stage | Fresh | Adopt)
+
+
+class DivergingLearner(ToyLearner):
+    """A learner whose training diverges once, at a given step."""
+
+    def __init__(self, seed: int, own_seed: int, blobs: ToyBlobs, breaks_at: int) -> None:
+        super().__init__(seed, own_seed, blobs)
+        self._breaks_at = breaks_at
+
+    def perform(self, effect: Effect) -> Input | None:
+        before = self._step
+        reply = super().perform(effect)
+        if before < self._breaks_at <= self._step:
+            self._own: Vector = (math.nan,) * len(self._own)
+        return reply
+
+
+class FullDiskLearner(ToyLearner):
+    """A learner whose disk is full after it has published `room` blobs."""
+
+    def __init__(self, seed: int, own_seed: int, blobs: ToyBlobs, room: int) -> None:
+        super().__init__(seed, own_seed, blobs)
+        self._room = room
+
+    def perform(self, effect: Effect) -> Input | None:
+        if isinstance(effect, Publish):
+            self._room -= 1
+            if self._room < 0:
+                return LearnFailed(effect.tag, "no space left on device")
+        return super().perform(effect)
 
 
 class NotMetError(P2PTrainError):

@@ -87,9 +87,6 @@ def claim(statement: Signable) -> Signable:
     return replace(statement, loss=CLAIM, offer=replace(statement.offer, loss=CLAIM))
 
 
-SHIFT = 0.1
-
-
 class Poison(StrEnum):
     """How a liar changes its weights before offering them."""
 
@@ -117,7 +114,7 @@ CHANGES = {
     Poison.CLAIM: Distortion(1.0),  # honest weights with a false loss
     Poison.NAN: Distortion(math.nan),
     Poison.SCALE: Distortion(100.0),
-    Poison.SHIFT: Distortion(1.0, SHIFT),  # a small bias, the same for all liars
+    Poison.SHIFT: Distortion(1.0, shift=0.1),  # a small bias, the same for all liars
     Poison.ZEROS: Distortion(0.0),
     Poison.MINUS: Distortion(-1.0),  # cancels the other peers' weights in an average
     Poison.NOISE: Distortion(1.0, noise=1.0),
