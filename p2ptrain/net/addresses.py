@@ -18,6 +18,21 @@ WEB_PORTS = (80, 443)
 _CLOUD_SERVICES = tuple(ipaddress.ip_network(f"169.254.{third}.0/24") for third in (0, 169, 170, 255))
 """Link-local ranges that no PC uses: reserved by RFC 3927, or cloud metadata services."""
 
+VIA = "via:"
+"""Prefix of a relay's id in an address list."""
+
+RELAYS_MAX = 4
+"""A peer uses two relays, but a contact may list both old and new ones during a change."""
+
+NEAR_MAX = 64
+"""Local-network members to remember: two classrooms (guess)."""
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+RouteName = Literal["direct", "reverse", "punched", "relay"]
+"""In order of preference."""
+
 
 class Address(NamedTuple):
     """A normalised IP address and a TCP port."""
@@ -29,20 +44,8 @@ class Address(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-VIA = "via:"
-"""Prefix of a relay's id in an address list."""
-
-RELAYS_MAX = 4
-"""A peer uses two relays, but a contact may list both old and new ones during a change."""
-
-NEAR_MAX = 64
-"""Local-network members to remember: two classrooms (guess)."""
-
 AddressFilter = Callable[[Address], bool]
 """Returns whether an address may be dialled."""
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 def store_recent(table: dict[K, V], key: K, value: V, size_max: int) -> None:
@@ -187,10 +190,6 @@ def _rank(address: Address) -> int:
     if not ip.is_global:
         return 2
     return 0 if ip.version == 6 else 1
-
-
-RouteName = Literal["direct", "reverse", "punched", "relay"]
-"""In order of preference."""
 
 
 class ConnectionPath(NamedTuple):

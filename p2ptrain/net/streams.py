@@ -57,6 +57,27 @@ HEAD = struct.Struct(">I")
 END = 0xFFFF_FFFF
 ABORT = 0xFFFF_FFFE
 
+RETRY_S: Seconds = 0.2
+"""Delay before asking for a stream again. It doubles while the peer is unreachable (guess)."""
+
+NAME = "[0-9a-z-]{16,80}"
+
+OFFERS_MAX = 64
+"""Concurrent offers: four for each stage of a 16-stage pipeline (guess)."""
+
+READERS_MAX = 64
+READERS_PER_PEER_MAX = 8
+"""Concurrent requests, including those waiting for an offer."""
+
+ABSENT_S: Seconds = 5.0
+"""How long a request waits for an offer: below the timeouts of proxies and clients."""
+
+WRITE_BYTES = 64 * limits.KIB
+"""Smaller than a piece, so that progress is visible on a slow link."""
+
+POLL_S: Seconds = 0.1
+"""How often an idle stream checks that its reader is still connected."""
+
 
 class StreamError(P2PTrainError):
     """A stream ended prematurely."""
@@ -80,10 +101,6 @@ def checked_length(head: bytes, most: int) -> int:
     if length > most and length not in (END, ABORT):
         raise RemoteProtocolError(Offence.MALFORMED, f"a piece of {length} bytes in a stream")
     return length
-
-
-RETRY_S: Seconds = 0.2
-"""Delay before asking for a stream again. It doubles while the peer is unreachable (guess)."""
 
 
 class StreamTransport(Protocol):
@@ -339,25 +356,6 @@ class StreamWriter:
                 self.lose("it stalled")
         if not condition():
             raise StreamLostError(f"{short(self.reader)} stopped reading: {self._lost_reason}")
-
-
-NAME = "[0-9a-z-]{16,80}"
-
-OFFERS_MAX = 64
-"""Concurrent offers: four for each stage of a 16-stage pipeline (guess)."""
-
-READERS_MAX = 64
-READERS_PER_PEER_MAX = 8
-"""Concurrent requests, including those waiting for an offer."""
-
-ABSENT_S: Seconds = 5.0
-"""How long a request waits for an offer: below the timeouts of proxies and clients."""
-
-WRITE_BYTES = 64 * limits.KIB
-"""Smaller than a piece, so that progress is visible on a slow link."""
-
-POLL_S: Seconds = 0.1
-"""How often an idle stream checks that its reader is still connected."""
 
 
 class Streams:

@@ -30,6 +30,21 @@ PART_AGE_MAX_S: Seconds = 24 * 3600
 _in_use: set[Path] = set()
 """Files this process is writing. The home's lock keeps other processes out."""
 
+RANGE_CHUNKS = 16
+"""Chunks per request: few enough to spread over sources, enough to hide the round trips."""
+
+GRACE_S: Seconds = 1.0
+"""A source keeps its range if it started less than this ago or will finish within it (guess)."""
+
+SILENT_S: Seconds = 3.0
+"""A source that is silent this long loses its range to an idle source (guess)."""
+
+REPLACED_S: Seconds = 15.0
+"""A source that is silent this long is replaced by an untried one (guess)."""
+
+FASTER = 2.0
+"""A chunk in flight is requested again from a source that would be this much faster (guess)."""
+
 
 def part_path(folder: Path, blob: BlobId) -> Path:
     return folder / f"{blob}.part"
@@ -136,22 +151,6 @@ class PartialBlob:
         if not self.digests and blob_id(self._size_bytes, [digest]) == self._target.name:
             self.digests = [digest]
         return bool(self.digests) and digest == self.digests[index]
-
-
-RANGE_CHUNKS = 16
-"""Chunks per request: few enough to spread over sources, enough to hide the round trips."""
-
-GRACE_S: Seconds = 1.0
-"""A source keeps its range if it started less than this ago or will finish within it (guess)."""
-
-SILENT_S: Seconds = 3.0
-"""A source that is silent this long loses its range to an idle source (guess)."""
-
-REPLACED_S: Seconds = 15.0
-"""A source that is silent this long is replaced by an untried one (guess)."""
-
-FASTER = 2.0
-"""A chunk in flight is requested again from a source that would be this much faster (guess)."""
 
 
 class ChunkAssignment:

@@ -51,6 +51,9 @@ TICK_S: Seconds = 0.1
 
 Lied = Callable[[PeerId, RemoteProtocolError], None]
 
+LIARS_MAX = 64
+"""Per blob: several times the number of sources in one download (guess). The oldest are dropped."""
+
 
 async def fetch(
     transport: Transport, source: PeerId, blob: BlobId, size_bytes: int, folder: Path, timeout_s: Seconds
@@ -339,10 +342,6 @@ def _check_response(response: aiohttp.ClientResponse, status: int, length: int, 
         raise RefusedError(f"{short(source)} {why.get(response.status, 'does not serve these weights')}")
     if response.content_length != length:
         raise RemoteProtocolError(Offence.WRONG_BYTES, "the blob's size differs from the announced size")
-
-
-LIARS_MAX = 64
-"""Per blob: several times the number of sources in one download (guess). The oldest are dropped."""
 
 
 class Liars:

@@ -1,7 +1,4 @@
-"""Keeps one link per peer, and queues frames for peers that are being dialled.
-
-The WebSocket to a peer, with a bounded outbox, fair reading and a graceful close.
-"""
+"""Message links: one WebSocket per peer, with a bounded outbox, fair reading and a graceful close."""
 
 import asyncio
 from collections import deque
@@ -53,6 +50,21 @@ REPLACED = "replaced by a newer connection"
 _FRAMES = frozenset({WSMsgType.BINARY, WSMsgType.TEXT, WSMsgType.PING, WSMsgType.PONG})
 
 WebSocket = web.WebSocketResponse[bool] | aiohttp.ClientWebSocketResponse[bool]
+
+RETIRED_S: Seconds = 0.5
+"""A superseded connection is read for this long, so that frames in flight arrive."""
+
+RETIRED_RELAY_S: Seconds = 5.0
+"""The same for a relayed connection, which may have more in flight (guess)."""
+
+PENDING_DIALS_MAX = 32
+"""Concurrent dials caused by `send`. Gossip goes to a few addresses per second (measured)."""
+
+PENDING_FRAMES_MAX = 16
+"""Queued frames per dial, of at most 64 KiB each: 32 MiB in total."""
+
+REDIAL_AFTER_S: Seconds = 30.0
+"""After a failed dial, `send` does not dial that peer again for this long (guess)."""
 
 
 class CloseCode(IntEnum):
@@ -295,13 +307,6 @@ def _lost(error: object) -> str:
     return "the connection was lost"
 
 
-RETIRED_S: Seconds = 0.5
-"""A superseded connection is read for this long, so that frames in flight arrive."""
-
-RETIRED_RELAY_S: Seconds = 5.0
-"""The same for a relayed connection, which may have more in flight (guess)."""
-
-
 class TransportEvents(Protocol):
     """Callbacks of a transport. It calls them from its own tasks, never from within its methods."""
 
@@ -391,16 +396,6 @@ class LinkPool:
         asyncio.get_running_loop().call_later(
             after_s, link.close, "one connection is enough", CloseCode.SUPERSEDED
         )
-
-
-PENDING_DIALS_MAX = 32
-"""Concurrent dials caused by `send`. Gossip goes to a few addresses per second (measured)."""
-
-PENDING_FRAMES_MAX = 16
-"""Queued frames per dial, of at most 64 KiB each: 32 MiB in total."""
-
-REDIAL_AFTER_S: Seconds = 30.0
-"""After a failed dial, `send` does not dial that peer again for this long (guess)."""
 
 
 class PendingFrames:

@@ -1,7 +1,4 @@
-"""The HTTP server behind TLS: authentication, and helpers for request handlers.
-
-Accepts connections within limits and hands them to TLS or to the task that expects them.
-"""
+"""The listening side: connection limits, TLS handshakes, the HTTP server and helpers for its handlers."""
 
 import asyncio
 import contextlib
@@ -35,6 +32,48 @@ SLOW_S: Seconds = 1.0
 
 SLOT_POLL_S: Seconds = 0.02
 """How often a waiting connection checks for a free handshake slot."""
+
+CONNECTIONS_MAX = 256
+"""Sixteen neighbours with five connections each, plus room for short-lived ones."""
+
+CONNECTIONS_PER_ADDRESS_MAX = 64
+"""Counts unauthenticated connections only."""
+
+CONNECTIONS_PER_PEER_MAX = 32
+"""Enough for a member that reconnects; beyond it the oldest is cut. All non-members count as one peer."""
+
+HANDSHAKE_S: Seconds = 25.0
+"""From accepting a connection to the end of its TLS handshake."""
+
+HANDSHAKE_MIN_S: Seconds = 0.1
+"""For a handshake that starts at the deadline: asyncio requires a positive timeout."""
+
+STRANGER_S: Seconds = 20.0
+"""How long a non-member may stay connected. Joining takes one request."""
+
+EXHAUSTED_S: Seconds = 0.1
+"""Delay after the system runs out of sockets."""
+
+SHUTDOWN_S: Seconds = 1.0
+"""Timeout for ending TLS gracefully, and for running requests when this node stops."""
+
+JOIN_PATH = "/v1/join"
+JOIN_REQUEST_PATH = "/v1/knock"
+PUBLIC_PATHS = (JOIN_PATH, JOIN_REQUEST_PATH)
+"""The only paths open to non-members."""
+
+IDLE_S: Seconds = 15.0
+"""Timeout for idle connections. aiohttp's default is an hour."""
+
+RESPONSE_S: Seconds = 15.0
+"""How long a peer may take to read a response. All are small except streamed ones, which are exempt."""
+
+_PEER = web.RequestKey("peer", bytes)
+
+http_logger = logging.getLogger("p2ptrain.net.http")
+
+PEER_ERRORS = (HttpProcessingError, ConnectionError, UnicodeError)
+"""Malformed requests, lost connections, and invalid text in a header that aiohttp echoes."""
 
 
 class Handshakes:
@@ -72,31 +111,6 @@ class Handshakes:
         del self._unauthenticated[oldest]
         cut(oldest)
         return True
-
-
-CONNECTIONS_MAX = 256
-"""Sixteen neighbours with five connections each, plus room for short-lived ones."""
-
-CONNECTIONS_PER_ADDRESS_MAX = 64
-"""Counts unauthenticated connections only."""
-
-CONNECTIONS_PER_PEER_MAX = 32
-"""Enough for a member that reconnects; beyond it the oldest is cut. All non-members count as one peer."""
-
-HANDSHAKE_S: Seconds = 25.0
-"""From accepting a connection to the end of its TLS handshake."""
-
-HANDSHAKE_MIN_S: Seconds = 0.1
-"""For a handshake that starts at the deadline: asyncio requires a positive timeout."""
-
-STRANGER_S: Seconds = 20.0
-"""How long a non-member may stay connected. Joining takes one request."""
-
-EXHAUSTED_S: Seconds = 0.1
-"""Delay after the system runs out of sockets."""
-
-SHUTDOWN_S: Seconds = 1.0
-"""Timeout for ending TLS gracefully, and for running requests when this node stops."""
 
 
 class Listener:
@@ -269,23 +283,6 @@ def _quota_key(host: str) -> str:
     return host if ":" not in host else str(ipaddress.ip_network((host, 64), strict=False))
 
 
-JOIN_PATH = "/v1/join"
-JOIN_REQUEST_PATH = "/v1/knock"
-PUBLIC_PATHS = (JOIN_PATH, JOIN_REQUEST_PATH)
-"""The only paths open to non-members."""
-
-IDLE_S: Seconds = 15.0
-"""Timeout for idle connections. aiohttp's default is an hour."""
-
-RESPONSE_S: Seconds = 15.0
-"""How long a peer may take to read a response. All are small except streamed ones, which are exempt."""
-
-
-_PEER = web.RequestKey("peer", bytes)
-
-http_logger = logging.getLogger("p2ptrain.net.http")
-
-
 def make_runner(routes: Iterable[web.RouteDef], refused: Callable[[PeerId], bool]) -> web.AppRunner:
     """Create a server for members, and for others at `PUBLIC_PATHS`. Each request checks `refused`."""
     application = web.Application(middlewares=[_resume_reading, _deliver, _authentication(refused)])
@@ -407,10 +404,6 @@ async def _deliver(request: web.Request, handler: Handler) -> web.StreamResponse
     if isinstance(response, web.HTTPException):
         raise response  # aiohttp expects it to be raised, and does not send it twice
     return response
-
-
-PEER_ERRORS = (HttpProcessingError, ConnectionError, UnicodeError)
-"""Malformed requests, lost connections, and invalid text in a header that aiohttp echoes."""
 
 
 def _is_local_error(record: logging.LogRecord) -> bool:

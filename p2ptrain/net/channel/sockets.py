@@ -15,6 +15,19 @@ from p2ptrain.protocol.types import Seconds
 
 T = TypeVar("T")
 
+POLL_S: Seconds = 0.005
+
+UNSENT_BYTES = 128 * limits.KIB
+"""Unsent data the kernel may buffer: two TLS writes (guess)."""
+
+SILENT_S = 5
+GONE_MS = 100_000
+"""TCP probes a peer every second after `SILENT_S` and gives up after `GONE_MS` (RFC 1122 4.2.3.5). A
+saturated home uplink queues packets for seconds and also drops them."""
+
+CAN_SHARE = hasattr(socket, "SO_REUSEPORT")
+"""Whether this system can dial from a port it listens on."""
+
 
 def loop_time() -> Seconds:
     return asyncio.get_running_loop().time()
@@ -72,20 +85,6 @@ class Background:
         self.stop()
         if self._tasks:
             await asyncio.wait(self._tasks)
-
-
-POLL_S: Seconds = 0.005
-
-UNSENT_BYTES = 128 * limits.KIB
-"""Unsent data the kernel may buffer: two TLS writes (guess)."""
-
-SILENT_S = 5
-GONE_MS = 100_000
-"""TCP probes a peer every second after `SILENT_S` and gives up after `GONE_MS` (RFC 1122 4.2.3.5). A
-saturated home uplink queues packets for seconds and also drops them."""
-
-CAN_SHARE = hasattr(socket, "SO_REUSEPORT")
-"""Whether this system can dial from a port it listens on."""
 
 
 def share(listening: socket.socket) -> None:

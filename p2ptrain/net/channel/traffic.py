@@ -23,6 +23,16 @@ PIECE_S: Seconds = 0.05
 PIECE_BYTES_MIN = 16 * limits.KIB
 """One TLS record."""
 
+Kind = Literal["messages_up", "messages_down", "blobs_up", "blobs_down", "dropped"]
+
+SPAN_S: Seconds = 5.0
+"""Averaging window, extended back to the previous sample (guess)."""
+
+APART_S: Seconds = 0.5
+"""Minimum time between samples, since several front ends may be watching."""
+
+NOTHING = 0, 0
+
 
 class BandwidthCap:
     """A limit in bytes per second (0 is unlimited), shared by all transfers in one direction.
@@ -79,9 +89,6 @@ class Bandwidth:
         self.down = BandwidthCap(down_mbit * BYTES_PER_MBIT)
 
 
-Kind = Literal["messages_up", "messages_down", "blobs_up", "blobs_down", "dropped"]
-
-
 class TrafficCounts(Struct):
     """Bytes of payload since the start, without the 2 % that HTTP, TLS and TCP add.
 
@@ -127,15 +134,6 @@ class TrafficMeter:
             self._peers.move_to_end(peer)
         setattr(one, kind, getattr(one, kind) + count)
         setattr(total, kind, getattr(total, kind) + count)
-
-
-SPAN_S: Seconds = 5.0
-"""Averaging window, extended back to the previous sample (guess)."""
-
-APART_S: Seconds = 0.5
-"""Minimum time between samples, since several front ends may be watching."""
-
-NOTHING = 0, 0
 
 
 class TransferRates:

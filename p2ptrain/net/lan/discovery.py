@@ -57,6 +57,44 @@ RESOLVE_MS = 1500
 SHOWN_MAX = 32
 """More than a person can choose from (guess)."""
 
+DOMAIN = b"p2ptrain-lan-v1"
+KEY = b"s="
+NONCE_BYTES = 12
+
+TEXT_BYTES_MAX = 256
+"""One length-prefixed TXT string. Eight IPv6 addresses take 225 bytes."""
+
+AGE_MAX_S: Seconds = 25 * 3600.0
+"""Records are renewed hourly; a dual-boot PC's clock is off by its time zone. Older ones are replays."""
+
+_Host = Annotated[bytes, Meta(min_length=4, max_length=16)]
+
+SERVICE = "_p2ptrain._tcp.local."
+
+HINTS_PER_S = 1.0
+HINTS_BURST = 32
+"""Rate limit on new hints, each of which may cost a handshake (guess)."""
+
+POLL_S: Seconds = 5.0
+"""How often the interfaces are polled, which takes 0.3 ms (measured)."""
+
+RENEW_S: Seconds = 3600.0
+"""How long a record is announced; far below `AGE_MAX_S`."""
+
+AGAIN_S: Seconds = 60.0
+"""How often a nearby member is reported again, in case it was unreachable (guess)."""
+
+DUMMY_PORT = 9
+"""The `discard` port, shown in the readable part of a record. The real port is encrypted."""
+
+_FORBIDDEN = "this system does not let p2ptrain use UDP port 5353; allow it, or let others join by invite"
+_REASONS = {
+    errno.EADDRINUSE: "another program is blocking UDP port 5353; stop it, or let others join by invite",
+    errno.EACCES: _FORBIDDEN,
+    errno.EPERM: _FORBIDDEN,
+    errno.ENODEV: "a network has just disconnected",
+}
+
 
 class SwarmListing(Struct, frozen=True):
     """The public description of an open swarm."""
@@ -144,19 +182,6 @@ def _read(info: ServiceInfo, interfaces: Sequence[Interface]) -> OpenSwarm | Non
     return OpenSwarm(clean(name) or "without a name", clean(task), SwarmId(swarm), PeerId(peer), here)
 
 
-DOMAIN = b"p2ptrain-lan-v1"
-KEY = b"s="
-NONCE_BYTES = 12
-
-TEXT_BYTES_MAX = 256
-"""One length-prefixed TXT string. Eight IPv6 addresses take 225 bytes."""
-
-AGE_MAX_S: Seconds = 25 * 3600.0
-"""Records are renewed hourly; a dual-boot PC's clock is off by its time zone. Older ones are replays."""
-
-_Host = Annotated[bytes, Meta(min_length=4, max_length=16)]
-
-
 class _RecordContent(Struct, frozen=True, array_like=True):
     peer: Annotated[bytes, Meta(min_length=32, max_length=32)]
     made: int
@@ -202,34 +227,6 @@ class RecordCipher:
         if abs(now.timestamp() - content.made) > AGE_MAX_S or not is_peer_port(content.port):
             return None
         return MemberRecord(PeerId(content.peer), tuple(Address(host, content.port) for host in hosts))
-
-
-SERVICE = "_p2ptrain._tcp.local."
-
-HINTS_PER_S = 1.0
-HINTS_BURST = 32
-"""Rate limit on new hints, each of which may cost a handshake (guess)."""
-
-POLL_S: Seconds = 5.0
-"""How often the interfaces are polled, which takes 0.3 ms (measured)."""
-
-RENEW_S: Seconds = 3600.0
-"""How long a record is announced; far below `AGE_MAX_S`."""
-
-AGAIN_S: Seconds = 60.0
-"""How often a nearby member is reported again, in case it was unreachable (guess)."""
-
-
-DUMMY_PORT = 9
-"""The `discard` port, shown in the readable part of a record. The real port is encrypted."""
-
-_FORBIDDEN = "this system does not let p2ptrain use UDP port 5353; allow it, or let others join by invite"
-_REASONS = {
-    errno.EADDRINUSE: "another program is blocking UDP port 5353; stop it, or let others join by invite",
-    errno.EACCES: _FORBIDDEN,
-    errno.EPERM: _FORBIDDEN,
-    errno.ENODEV: "a network has just disconnected",
-}
 
 
 class _Near(Struct):

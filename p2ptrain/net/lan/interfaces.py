@@ -18,6 +18,8 @@ _VIRTUAL = re.compile(r"(docker|podman|virbr|lxcbr|lxdbr|cni|vmnet|vboxnet|flann
 _NO_NEIGHBOURS = ("loopback", "pointopoint")
 """Flags of interfaces without neighbours: loopback, VPNs and modems."""
 
+_IpInterface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
+
 
 class Interface(Struct, frozen=True, order=True):
     """An interface that is up.
@@ -67,9 +69,6 @@ def _has_neighbours(name: str, flags: str) -> bool:
 def is_virtual(name: str) -> bool:
     """Return whether an interface leads only to containers and virtual machines of this computer."""
     return _VIRTUAL.match(name) is not None
-
-
-_IpInterface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
 
 def _with_netmask(address: str, netmask: str) -> _IpInterface:

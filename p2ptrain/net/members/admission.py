@@ -5,9 +5,10 @@ import struct
 from collections.abc import Callable, Iterable
 from datetime import UTC, datetime
 from enum import StrEnum
+from typing import Annotated
 
 import msgspec
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from p2ptrain.net.members.invite import INVITE_DOMAIN, JOIN_DOMAIN, TERMS, VERSION
 from p2ptrain.net.trust.authority import Issuer
@@ -19,6 +20,7 @@ from p2ptrain.protocol.types import PeerId, peer_text
 
 _REQUEST = struct.Struct(f">{TERMS.size}s32s64s32s64s")
 JOIN_REQUEST_BYTES = _REQUEST.size
+MANIFEST_BYTES_MAX = 64 * limits.KIB
 _ROLES = tuple(Role)
 
 
@@ -54,6 +56,18 @@ class JoinRefusedError(RefusedError):
     def __init__(self, refusal: Refusal) -> None:
         super().__init__(*_MESSAGES[refusal])
         self.refusal = refusal
+
+
+class Welcome(Struct, frozen=True):
+    """An issuer's reply to a new member. `contacts` are signed contacts of other members."""
+
+    membership: Membership
+    manifest: Annotated[bytes, Meta(max_length=MANIFEST_BYTES_MAX)]
+    manifest_signature: bytes
+    contacts: Annotated[
+        tuple[Annotated[bytes, Meta(max_length=limits.FRAME_BYTES_MAX)], ...],
+        Meta(max_length=limits.CONTACTS_PER_MESSAGE_MAX),
+    ] = ()
 
 
 class Admitted(Struct, frozen=True):

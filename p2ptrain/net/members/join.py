@@ -1,14 +1,10 @@
-"""Certificate renewal.
-
-POST /v1/renew    no body -> an encoded `Membership`, or 403 and a `Refusal`
-
-Renewal needs no invite, because mutual TLS has already proved the membership.
-
-Obtaining a certificate from an issuer.
+"""Obtaining a certificate from an issuer: joining with an invite, and renewal.
 
 POST /v1/join     a 232-byte request -> an encoded `Welcome`, or 403 and a `Refusal`
+POST /v1/renew    no body -> an encoded `Membership`, or 403 and a `Refusal`
 
-Members use this route too: one that a deputy admitted with an issuer invite presents it to the founder.
+A member that a deputy admitted with an issuer invite joins again, to present it to the founder. Renewal needs
+no invite, because mutual TLS has already proved the membership.
 """
 
 import asyncio
@@ -18,17 +14,16 @@ import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, suppress
 from datetime import datetime
-from typing import Annotated
 
 import aiohttp
 import msgspec
 from aiohttp import web
-from msgspec import Meta, Struct
 
 from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, parse_address, plain_host
 from p2ptrain.net.channel.server import JOIN_PATH, is_member, leaf_of, peer_of
 from p2ptrain.net.channel.sockets import cancel_all, loop_time
 from p2ptrain.net.members.admission import JOIN_REQUEST_BYTES, Admission, JoinRefusedError, Refusal
+from p2ptrain.net.members.admission import Welcome as Welcome
 from p2ptrain.net.members.invite import EntryPoint, Invite
 from p2ptrain.net.reach.client import Requester, ask, explain, open_session, read_limited
 from p2ptrain.net.reach.connector import PeerConnector, connect
@@ -69,7 +64,6 @@ PROBE_S: Seconds = 2.0
 LOOKUP_S: Seconds = 6.0
 """DNS timeout. Systems try the next name server after 5 s. The rest of `JOIN_S` is for dialling."""
 
-MANIFEST_BYTES_MAX = 64 * limits.KIB
 WELCOME_BYTES_MAX = 256 * limits.KIB
 """24 contacts of 1.3 KiB, a manifest, three certificates."""
 
@@ -80,17 +74,20 @@ JOINS_BURST = 64
 NETWORKS_MAX = 1024
 """Networks whose rates are remembered."""
 
+RENEW_PATH = "/v1/renew"
+MEMBERSHIP_BYTES_MAX = 16 * 1024
+"""Three certificates of 0.5 KiB each (measured), with room to spare."""
 
-class Welcome(Struct, frozen=True):
-    """An issuer's reply to a new member. `contacts` are signed contacts of other members."""
+RENEWALS_PER_S = 1 / 60
+RENEWALS_BURST = 4
+"""A member needs one renewal in twenty days, plus retries for lost replies (guess)."""
 
-    membership: Membership
-    manifest: Annotated[bytes, Meta(max_length=MANIFEST_BYTES_MAX)]
-    manifest_signature: bytes
-    contacts: Annotated[
-        tuple[Annotated[bytes, Meta(max_length=limits.FRAME_BYTES_MAX)], ...],
-        Meta(max_length=limits.CONTACTS_PER_MESSAGE_MAX),
-    ] = ()
+RENEWAL_CHECK_S: Seconds = 3600.0
+"""Computers sleep, so a timer of several days could fire days late (guess)."""
+
+RETRY_FIRST_S: Seconds = 30.0
+RETRY_MAX_S: Seconds = 3600.0
+"""Ten days remain after the first failure, so hourly retries are enough (guess)."""
 
 
 class JoinServer:
@@ -292,22 +289,6 @@ def _network(remote: str | None) -> str:
     ip = ipaddress.ip_address(plain_host(remote))
     prefix = 24 if ip.version == 4 else 64
     return str(ipaddress.ip_network((ip, prefix), strict=False))
-
-
-RENEW_PATH = "/v1/renew"
-MEMBERSHIP_BYTES_MAX = 16 * 1024
-"""Three certificates of 0.5 KiB each (measured), with room to spare."""
-
-RENEWALS_PER_S = 1 / 60
-RENEWALS_BURST = 4
-"""A member needs one renewal in twenty days, plus retries for lost replies (guess)."""
-
-RENEWAL_CHECK_S: Seconds = 3600.0
-"""Computers sleep, so a timer of several days could fire days late (guess)."""
-
-RETRY_FIRST_S: Seconds = 30.0
-RETRY_MAX_S: Seconds = 3600.0
-"""Ten days remain after the first failure, so hourly retries are enough (guess)."""
 
 
 class RenewalServer:

@@ -22,7 +22,8 @@ from msgspec import Meta, Struct
 from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, plain_host
 from p2ptrain.net.channel.server import JOIN_REQUEST_PATH
 from p2ptrain.net.channel.sockets import loop_time
-from p2ptrain.net.members.join import WELCOME_BYTES_MAX, Welcome, check_welcome
+from p2ptrain.net.members.admission import Welcome
+from p2ptrain.net.members.join import WELCOME_BYTES_MAX, check_welcome
 from p2ptrain.net.reach.client import explain, open_session, read_body, read_limited
 from p2ptrain.net.reach.connector import PeerConnector
 from p2ptrain.net.trust import tls
@@ -49,6 +50,22 @@ REQUEST_BYTES_MAX = 512
 """A request takes 170 bytes."""
 
 _Bytes32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
+
+APPLICANTS_MAX = 32
+"""Enough for a classroom. Further applicants are told to retry."""
+
+FORGOTTEN_S: Seconds = 15.0
+"""An applicant that has not polled for this long is dropped."""
+
+HELLOS_PER_S = 0.2
+"""Across all addresses: an attacker gets 150 guesses out of a million in ten minutes."""
+
+HELLOS_BURST = 4
+HELLOS_PER_ADDRESS_S = 0.03
+ADDRESSES_MAX = 1024
+"""A computer asks once, and again if its user made a mistake (guess). This many addresses are tracked."""
+
+TICKET_BYTES = 16
 
 
 class JoinHello(Struct, frozen=True, tag=0, array_like=True):
@@ -152,23 +169,6 @@ async def _post(session: aiohttp.ClientSession, here: PeerId, message: JoinMessa
             "ask again, or ask its owner for an invite",
         )
     return reply.status, body
-
-
-APPLICANTS_MAX = 32
-"""Enough for a classroom. Further applicants are told to retry."""
-
-FORGOTTEN_S: Seconds = 15.0
-"""An applicant that has not polled for this long is dropped."""
-
-HELLOS_PER_S = 0.2
-"""Across all addresses: an attacker gets 150 guesses out of a million in ten minutes."""
-
-HELLOS_BURST = 4
-HELLOS_PER_ADDRESS_S = 0.03
-ADDRESSES_MAX = 1024
-"""A computer asks once, and again if its user made a mistake (guess). This many addresses are tracked."""
-
-TICKET_BYTES = 16
 
 
 class Applicant(Struct):

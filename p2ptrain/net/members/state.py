@@ -1,10 +1,4 @@
-"""The swarm state, which holds the root's decisions, and the gossip that spreads it.
-
-     0  64 the root's signature over `STATE_DOMAIN` and the rest
-    64   … a `SwarmState` as msgpack
-
-Any member can forward a state, but only the root can sign one. Peers compare states when they connect and
-push a newer one to their neighbours.
+"""Spreads the swarm state: peers compare it when they connect and push a newer one to their neighbours.
 
 GET /v1/state     -> the signed state, empty if there is none; 304 if `If-None-Match` matches
 PUT /v1/state     the signed state -> 204, or 400 if the root did not sign it
@@ -14,190 +8,23 @@ import asyncio
 import hashlib
 from collections import deque
 from collections.abc import Callable, Collection
-from datetime import datetime
-from typing import Annotated, Protocol
+from typing import Protocol
 
-import msgspec
 from aiohttp import web
-from msgspec import Meta, Struct
 
 from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.members.swarm_state import STATE_BYTES_MAX
+from p2ptrain.net.members.swarm_state import SwarmState as SwarmState
+from p2ptrain.net.members.swarm_state import SwarmStateStore as SwarmStateStore
+from p2ptrain.net.members.swarm_state import is_newer as is_newer
+from p2ptrain.net.members.swarm_state import read_state as read_state
+from p2ptrain.net.members.swarm_state import sign_state as sign_state
 from p2ptrain.net.reach.client import Requester, ask, read_body
-from p2ptrain.net.trust.authority import Root
-from p2ptrain.net.trust.certificates import read_delegate
-from p2ptrain.net.trust.identity import verify
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.errors import ConfigError, Offence, RemoteProtocolError, UnreachableError
-from p2ptrain.protocol.messages import Natural, Number
+from p2ptrain.protocol.errors import Offence, RemoteProtocolError, UnreachableError
 from p2ptrain.protocol.rate_limit import Buckets
-from p2ptrain.protocol.types import PeerId, Seconds, short
-
-STATE_DOMAIN = b"p2ptrain-state-v1\0"
-
-REVOKED_PEERS_MAX = 1024
-"""A tenth of the largest swarm (guess)."""
-
-REVOKED_INVITES_MAX = 512
-"""Enough for all that have not expired yet (guess)."""
-
-STATE_BYTES_MAX = 64 * 1024
-"""A state with all lists full takes 62 KiB."""
-
-DELEGATES_MAX = 16
-"""More than a swarm needs to always have an issuer online (guess)."""
-
-DELEGATE_BYTES_MAX = 640
-"""A certificate that lets a member issue takes about 420 bytes."""
-
-_SIGNATURE_BYTES = 64
-
-Key = Annotated[bytes, Meta(min_length=32, max_length=32)]
-
-
-class SwarmState(Struct, frozen=True, array_like=True):
-    """The root's decisions. Fields may only be appended.
-
-    Attributes:
-        version: the highest wins; 0 before the first decision.
-        peers: revoked members.
-        invites: the keys of revoked invites.
-        issuers: certificates (DER) that let members issue with their own keys.
-        aim: steps and target loss that override the manifest's, if any.
-    """
-
-    version: Annotated[int, Meta(ge=0, le=1 << 53)] = 0
-    peers: Annotated[tuple[Key, ...], Meta(max_length=REVOKED_PEERS_MAX)] = ()
-    invites: Annotated[tuple[Key, ...], Meta(max_length=REVOKED_INVITES_MAX)] = ()
-    issuers: Annotated[
-        tuple[Annotated[bytes, Meta(max_length=DELEGATE_BYTES_MAX)], ...], Meta(max_length=DELEGATES_MAX)
-    ] = ()
-    aim: tuple[Natural, Number | None] | None = None
-
-    @property
-    def revoked(self) -> frozenset[PeerId]:
-        return frozenset(PeerId(peer) for peer in self.peers)
-
-    def revoke(self, peer: PeerId) -> "SwarmState":
-        """Revoke a member. Raises ConfigError if the list is full."""
-        if len(self.peers) >= REVOKED_PEERS_MAX and peer not in self.peers:
-            raise ConfigError(
-                f"this swarm has revoked {REVOKED_PEERS_MAX} members: no more fit",
-                "create a new swarm and invite the remaining members",
-            )
-        issuers = tuple(one for one in self.issuers if read_delegate(one) != peer)
-        return msgspec.structs.replace(self, peers=_with(self.peers, peer), issuers=issuers)
-
-    def readmit(self, peer: PeerId) -> "SwarmState":
-        """Undo a revocation."""
-        return msgspec.structs.replace(self, peers=tuple(one for one in self.peers if one != peer))
-
-    @property
-    def delegates(self) -> dict[PeerId, bytes]:
-        """The members that may issue, with their certificates."""
-        return {read_delegate(certificate): certificate for certificate in self.issuers}
-
-    def delegate(self, certificate: bytes) -> "SwarmState":
-        """Add or renew a delegation. Raises ConfigError if the list is full or the member is revoked."""
-        peer = read_delegate(certificate)
-        others = tuple(one for one in self.issuers if read_delegate(one) != peer)
-        if peer in self.revoked:
-            raise ConfigError(f"{short(peer)} was revoked", "undo that first: `swarm revoke … --undo`")
-        if len(others) >= DELEGATES_MAX:
-            raise ConfigError(f"{DELEGATES_MAX} members may issue: no more fit", "revoke one of them first")
-        return msgspec.structs.replace(self, issuers=(*others, certificate))
-
-    def revoke_invite(self, key: bytes) -> "SwarmState":
-        """Revoke an invite by its key. A full list drops its oldest entry, which has long expired."""
-        return msgspec.structs.replace(self, invites=_with(self.invites, key)[-REVOKED_INVITES_MAX:])
-
-
-def sign_state(root: Root, state: SwarmState, before: SwarmState, now: datetime) -> bytes:
-    """Sign `state` as the successor of `before`. The version also follows `now`, in case `before` is lost."""
-    version = max(before.version + 1, int(now.timestamp()))
-    data = msgspec.msgpack.encode(msgspec.structs.replace(state, version=version))
-    raw = root.sign(STATE_DOMAIN + data) + data
-    assert len(raw) <= STATE_BYTES_MAX
-    return raw
-
-
-def read_state(root_key: bytes, raw: bytes) -> SwarmState:
-    """Verify and decode a signed state. Empty bytes stand for the initial state.
-
-    Raises:
-        RemoteProtocolError: it is too long, forged or malformed.
-    """
-    if not raw:
-        return SwarmState()
-    if len(raw) > STATE_BYTES_MAX:
-        raise RemoteProtocolError(Offence.OVERSIZED, f"a state of {len(raw)} bytes")
-    signature, data = raw[:_SIGNATURE_BYTES], raw[_SIGNATURE_BYTES:]
-    if not verify(root_key, signature, STATE_DOMAIN + data):
-        raise RemoteProtocolError(Offence.FORGED, "a state that the root did not sign")
-    try:
-        state = msgspec.msgpack.decode(data, type=SwarmState)
-        for certificate in state.issuers:
-            read_delegate(certificate)
-        return state
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        raise RemoteProtocolError(Offence.MALFORMED, "a state that cannot be read") from None
-
-
-def is_newer(root_key: bytes, raw: bytes, than: bytes) -> bool:
-    """Return whether a signed state supersedes another. Raises as `read_state` does.
-
-    Equal versions are ordered by their bytes, so that a copied root key cannot split the swarm.
-    """
-    return (read_state(root_key, raw).version, raw) > (read_state(root_key, than).version, than)
-
-
-class SwarmStateStore:
-    """Holds the newest known state and its signed bytes, `raw`. An update calls `save`, then `changed`."""
-
-    def __init__(
-        self,
-        root_key: bytes,
-        raw: bytes,
-        save: Callable[[bytes], None],
-        changed: Callable[[], None] = lambda: None,
-    ) -> None:
-        self.raw = raw
-        self.state = read_state(root_key, raw)
-        self.changed = changed
-        self._root_key = root_key
-        self._save = save
-        self.revoked = self.state.revoked
-
-    def take(self, raw: bytes) -> bool:
-        """Adopt a state if it is newer, and return whether it was.
-
-        Raises:
-            RemoteProtocolError: this swarm's root did not sign it.
-            OSError: it is in effect but could not be saved.
-        """
-        if raw == self.raw or not is_newer(self._root_key, raw, self.raw):
-            return False
-        self.raw, self.state = raw, read_state(self._root_key, raw)
-        self.revoked = self.state.revoked
-        try:
-            self._save(raw)
-        finally:
-            self.changed()
-        return True
-
-    def revokes(self, peer: PeerId) -> bool:
-        return peer in self.revoked
-
-    def describe(self) -> str:
-        """Summarise the state for the user."""
-        names = ", ".join(short(PeerId(peer)) for peer in self.state.peers[:8])
-        more = ", …" if len(self.state.peers) > 8 else ""
-        return f"swarm state {self.state.version}, revoked members: {names or 'none'}{more}"
-
-
-def _with(keys: tuple[bytes, ...], key: bytes) -> tuple[bytes, ...]:
-    return keys if key in keys else (*keys, bytes(key))
-
+from p2ptrain.protocol.types import PeerId, Seconds
 
 STATE_PATH = "/v1/state"
 

@@ -21,9 +21,23 @@ from p2ptrain.net.trust.tls import PeerContext
 from p2ptrain.protocol.errors import Offence, P2PTrainError, RemoteProtocolError, UnreachableError
 from p2ptrain.protocol.types import PeerId, Seconds
 
+TURNED_AWAY = "refused this computer"
+"""Part of every reason `explain` gives for a rejected certificate. The daemon looks for it."""
+
 LOCAL_NETWORK_HINT = (
     "macOS 15 and later block services from the local network: run `p2ptrain start -d` in Terminal"
 )
+
+REQUEST_S: Seconds = 10.0
+"""Timeout for a small request, across all of the peer's addresses (guess)."""
+
+BODY_S: Seconds = 5.0
+"""Timeout for receiving a small request body (guess)."""
+
+DIAL_S: Seconds = 45.0
+"""Time for TCP, TLS and the first reply, each queued behind a saturated uplink."""
+
+GET_TIMEOUT = aiohttp.ClientTimeout(total=None, connect=DIAL_S, sock_read=60.0)
 
 
 def open_session(connector: PeerConnector) -> aiohttp.ClientSession:
@@ -53,14 +67,14 @@ def explain(error: BaseException) -> str:
         case TimeoutError() | aiohttp.ClientConnectorError(errno=None):
             return "no answer"
         case aiohttp.WSServerHandshakeError(status=401 | 403):
-            return "the peer refused this computer"
+            return f"the peer {TURNED_AWAY}"
         case aiohttp.WSServerHandshakeError(status=429):
             return "the peer reports too many connection attempts"
         case (
             aiohttp.ServerDisconnectedError() | aiohttp.ClientConnectionResetError() | aiohttp.ClientOSError()
         ) if not isinstance(error, aiohttp.ClientConnectorError):
             # In TLS 1.3, a rejected client sees a successful handshake followed by a disconnect.
-            return "the peer hung up at once: a certificate expired, or it refused this computer"
+            return f"the peer hung up at once: a certificate expired, or it {TURNED_AWAY}"
         case aiohttp.ClientPayloadError():
             return "the connection was lost"
         case OSError(errno=errno.EHOSTUNREACH) if sys.platform == "darwin":
@@ -85,13 +99,6 @@ async def _peers_only(
 def _verify_message(cause: Exception) -> str:
     """Return OpenSSL's reason, or that of the pin."""
     return str(getattr(cause, "verify_message", "") or cause.args[-1])
-
-
-REQUEST_S: Seconds = 10.0
-"""Timeout for a small request, across all of the peer's addresses (guess)."""
-
-BODY_S: Seconds = 5.0
-"""Timeout for receiving a small request body (guess)."""
 
 
 class Requester(Protocol):
@@ -156,12 +163,6 @@ async def read_limited(content: aiohttp.StreamReader, bytes_max: int) -> bytes:
         if len(body) > bytes_max:
             raise RemoteProtocolError(Offence.OVERSIZED, f"it sent more than {bytes_max} bytes")
     return bytes(body)
-
-
-DIAL_S: Seconds = 45.0
-"""Time for TCP, TLS and the first reply, each queued behind a saturated uplink."""
-
-GET_TIMEOUT = aiohttp.ClientTimeout(total=None, connect=DIAL_S, sock_read=60.0)
 
 
 class PeerClient:

@@ -34,6 +34,26 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 Attempt = Callable[[], Coroutine[Any, Any, T]]
 
+CONNECTIONS_MAX = 256
+CONNECTIONS_PER_PEER_MAX = 24
+"""One for messages, four for blobs, three for streams. An HTTPS-only relay needs one more for each of twelve
+sessions, and for calls."""
+
+UNUSED_S: Seconds = 10.0
+"""Idle timeout. It is below the server's `IDLE_S`, so that a request never races the server's close."""
+
+STAGGER_S: Seconds = 0.3
+"""Head start of a preferred route or address: one round trip around the world (guess)."""
+
+RELAY_FIRST_S: Seconds = 300.0
+"""How long the relay route keeps its head start after it has won (guess)."""
+
+CONNECT_S: Seconds = 9.5
+"""Timeout for opening a route. TLS gets its own timeout once the other end has responded."""
+
+HANDSHAKE_S: Seconds = 25.0
+"""TLS handshake timeout, the same as the listener's."""
+
 
 async def race(
     attempts: Iterable[Attempt[T]],
@@ -73,27 +93,6 @@ def _discard(discard: Callable[[T], None], task: asyncio.Task[T]) -> None:
     """Dispose of the result of a loser that succeeded just as it was cancelled."""
     if not task.cancelled() and task.exception() is None:
         discard(task.result())
-
-
-CONNECTIONS_MAX = 256
-CONNECTIONS_PER_PEER_MAX = 24
-"""One for messages, four for blobs, three for streams. An HTTPS-only relay needs one more for each of twelve
-sessions, and for calls."""
-
-UNUSED_S: Seconds = 10.0
-"""Idle timeout. It is below the server's `IDLE_S`, so that a request never races the server's close."""
-
-STAGGER_S: Seconds = 0.3
-"""Head start of a preferred route or address: one round trip around the world (guess)."""
-
-RELAY_FIRST_S: Seconds = 300.0
-"""How long the relay route keeps its head start after it has won (guess)."""
-
-CONNECT_S: Seconds = 9.5
-"""Timeout for opening a route. TLS gets its own timeout once the other end has responded."""
-
-HANDSHAKE_S: Seconds = 25.0
-"""TLS handshake timeout, the same as the listener's."""
 
 
 class LastPaths:

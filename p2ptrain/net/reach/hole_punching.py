@@ -1,16 +1,14 @@
-"""A node learns its external address by asking members from its listening port.
-
-GET /v1/where -> [address, second port]
-
-It asks at two addresses to detect a symmetric NAT, which uses a different port for each destination and so
-defeats hole punching (measured).
-
-TCP hole punching: two peers behind NATs dial each other from their listening ports.
+"""TCP hole punching: two peers behind NATs dial each other from their listening ports.
 
 Each side's first packet opens its own router for the other's. The routers must use one external port for all
 destinations and silently drop unexpected packets, which holds for 70 % of pairs (arXiv 2510.27500). This is
 tested on Linux; BSD and macOS have the same options. It is disabled on Windows, which lacks SO_REUSEPORT and
 whose SO_REUSEADDR would let any program take the port.
+
+GET /v1/where -> [address, second port]
+
+A node learns its external address by sending this request from its listening port. It asks at two addresses
+to detect a symmetric NAT, which uses another port for each destination and defeats hole punching (measured).
 """
 
 import asyncio
@@ -61,6 +59,34 @@ AGAIN_S: Seconds = 0.05
 TARGETS_MAX = 4
 """The peer's addresses to try: two routers with two each (guess)."""
 
+UPGRADE_EVERY_S: Seconds = 300.0
+"""An attempt costs each side a few packets and the relay two calls (guess)."""
+
+FIRST_UPGRADE_S: Seconds = 15.0
+"""Delay before the first upgrade, since the relay may have won the race only narrowly (guess)."""
+
+JITTER = 0.2
+"""Relative jitter in both directions, so that the two ends do not retry together."""
+
+UPGRADES_AT_ONCE = 4
+"""Concurrent upgrades. After an address change, all neighbours are tried."""
+
+WHERE_PATH = "/v1/where"
+WHERE_BYTES_MAX = 128
+
+OBSERVERS_MAX = 3
+"""Members to ask, allowing for one to be offline."""
+
+REQUESTS_PER_S = 0.1
+REQUESTS_BURST = 8
+"""Per peer: two requests at the start and at each address change (guess)."""
+
+CACHE_S: Seconds = 600.0
+"""Cache lifetime. A NAT keeps its type, and network changes are detected separately (guess)."""
+
+CACHE_FAILURE_S: Seconds = 20.0
+"""Cache lifetime if no member replied."""
+
 
 def bound(here: Address, there: Address) -> socket.socket:
     """Return a socket bound to the listening address `here`, for dialling `there`. May raise OSError."""
@@ -106,19 +132,6 @@ async def _keep_dialling(here: Address, target: Address) -> OpenSocket:
         await asyncio.sleep(AGAIN_S)
 
 
-UPGRADE_EVERY_S: Seconds = 300.0
-"""An attempt costs each side a few packets and the relay two calls (guess)."""
-
-FIRST_UPGRADE_S: Seconds = 15.0
-"""Delay before the first upgrade, since the relay may have won the race only narrowly (guess)."""
-
-JITTER = 0.2
-"""Relative jitter in both directions, so that the two ends do not retry together."""
-
-UPGRADES_AT_ONCE = 4
-"""Concurrent upgrades. After an address change, all neighbours are tried."""
-
-
 class RelayUpgrader:
     """Periodically tries to connect directly to the `relayed` peers. `attempt` must not raise."""
 
@@ -154,24 +167,6 @@ class RelayUpgrader:
         async with asyncio.TaskGroup() as tries:
             for peer in list(self._relayed()):
                 tries.create_task(attempt(peer))
-
-
-WHERE_PATH = "/v1/where"
-WHERE_BYTES_MAX = 128
-
-OBSERVERS_MAX = 3
-"""Members to ask, allowing for one to be offline."""
-
-REQUESTS_PER_S = 0.1
-REQUESTS_BURST = 8
-"""Per peer: two requests at the start and at each address change (guess)."""
-
-
-CACHE_S: Seconds = 600.0
-"""Cache lifetime. A NAT keeps its type, and network changes are detected separately (guess)."""
-
-CACHE_FAILURE_S: Seconds = 20.0
-"""Cache lifetime if no member replied."""
 
 
 class WhereReply(Struct, frozen=True, array_like=True):

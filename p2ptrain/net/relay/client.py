@@ -57,6 +57,40 @@ Punch = Callable[[Sequence[Address]], Awaitable[OpenSocket]]
 Observed = Callable[[], Awaitable[Sequence[Address]]]
 """Returns the listening port's external addresses, or none if they are unknown or unstable."""
 
+CALLS_PER_S = 0.2
+CALLS_BURST = 12
+"""Per caller and relay: three routes for each of four connections, then 12 a minute (guess)."""
+
+CALLERS_MAX = 1024
+"""Callers whose rates are tracked."""
+
+ACTIVE_CALLS_MAX = 16
+"""Concurrent calls per relay. Each may dial several addresses for a few seconds."""
+
+ADDRESSES_MAX = 4
+"""Addresses dialled per call."""
+
+DIAL_S: Seconds = 5.0
+"""Timeout for all of those addresses; shorter than a token's lifetime."""
+
+ADDRESS_STAGGER_S: Seconds = 0.3
+
+CALL_S: Seconds = 5.0
+"""Timeout for a relay's reply, including the forwarded call."""
+
+RELAY_STAGGER_S: Seconds = 1.0
+"""Head start of one relay over the next, as each call counts against two rate limits (guess)."""
+
+RELAYS_MAX = 2
+
+_REFUSALS = {
+    403: "it declined the call",
+    404: "it has no reservation there",
+    429: "the relay reports too many calls",
+    503: "the relay is full",
+    504: "it does not answer the relay",
+}
+
 
 async def meet(arrival: Arrival, punch: Punch, targets: Sequence[Address]) -> socket.socket:
     """Punch a hole and return the connection, or raise OSError within `MEET_S`.
@@ -91,25 +125,6 @@ async def _send_preamble(connection: socket.socket, preamble: Preamble) -> socke
     with close_on_error(connection):
         await asyncio.get_running_loop().sock_sendall(connection, bytes(preamble))
     return connection
-
-
-CALLS_PER_S = 0.2
-CALLS_BURST = 12
-"""Per caller and relay: three routes for each of four connections, then 12 a minute (guess)."""
-
-CALLERS_MAX = 1024
-"""Callers whose rates are tracked."""
-
-ACTIVE_CALLS_MAX = 16
-"""Concurrent calls per relay. Each may dial several addresses for a few seconds."""
-
-ADDRESSES_MAX = 4
-"""Addresses dialled per call."""
-
-DIAL_S: Seconds = 5.0
-"""Timeout for all of those addresses; shorter than a token's lifetime."""
-
-ADDRESS_STAGGER_S: Seconds = 0.3
 
 
 class Callee:
@@ -209,23 +224,6 @@ class Callee:
     async def _meet(self, arrival: Arrival, targets: Sequence[Address]) -> None:
         connection = await meet(arrival, self._punch, targets)
         self._adopt(connection, ConnectionPath("punched", remote_address(connection)))
-
-
-CALL_S: Seconds = 5.0
-"""Timeout for a relay's reply, including the forwarded call."""
-
-RELAY_STAGGER_S: Seconds = 1.0
-"""Head start of one relay over the next, as each call counts against two rate limits (guess)."""
-
-RELAYS_MAX = 2
-
-_REFUSALS = {
-    403: "it declined the call",
-    404: "it has no reservation there",
-    429: "the relay reports too many calls",
-    503: "the relay is full",
-    504: "it does not answer the relay",
-}
 
 
 class Caller:

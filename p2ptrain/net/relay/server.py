@@ -51,6 +51,28 @@ REPLIES_PER_S = 16.0
 REPLIES_BURST = 64
 """Above the rate of calls, which many callers each place at `CALLS_PER_S` (guess)."""
 
+RESERVATIONS_MAX = 128
+"""Half of a node's connection limit. A swarm that needs more also has more relays (guess)."""
+
+SESSIONS_MAX = 64
+SESSIONS_PER_PEER_MAX = 12
+"""Eight links and four transfers. With fewer, five homes on one relay could not exchange weights."""
+
+SESSIONS_PER_PAIR_MAX = 8
+"""One for messages, four for blobs, three for streams."""
+
+IDLE_S: Seconds = 60.0
+"""A live p2ptrain connection sends something every 5 s."""
+
+HEARTBEAT_S: Seconds = 25.0
+"""Keeps the NAT entry alive: some routers drop an idle one after a minute (guess)."""
+
+CALLS_PER_S = 0.5
+CALLS_BURST = 12
+"""Per member: three routes to each of four peers at once, then one call every 2 s (guess)."""
+
+DAY_S: Seconds = 86_400.0
+
 
 class Guest:
     """A peer with a reservation. Calls are forwarded over its WebSocket."""
@@ -90,29 +112,6 @@ class Guest:
             for waiting in self._calls.values():
                 if not waiting.done():
                     waiting.set_exception(ConnectionError("it left"))
-
-
-RESERVATIONS_MAX = 128
-"""Half of a node's connection limit. A swarm that needs more also has more relays (guess)."""
-
-SESSIONS_MAX = 64
-SESSIONS_PER_PEER_MAX = 12
-"""Eight links and four transfers. With fewer, five homes on one relay could not exchange weights."""
-
-SESSIONS_PER_PAIR_MAX = 8
-"""One for messages, four for blobs, three for streams."""
-
-IDLE_S: Seconds = 60.0
-"""A live p2ptrain connection sends something every 5 s."""
-
-HEARTBEAT_S: Seconds = 25.0
-"""Keeps the NAT entry alive: some routers drop an idle one after a minute (guess)."""
-
-CALLS_PER_S = 0.5
-CALLS_BURST = 12
-"""Per member: three routes to each of four peers at once, then one call every 2 s (guess)."""
-
-DAY_S: Seconds = 86_400.0
 
 
 class RelayLimits(Struct, frozen=True):

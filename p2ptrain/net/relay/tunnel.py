@@ -32,6 +32,12 @@ WEBSOCKET_PIECE_BYTES = 64 * limits.KIB
 SPLICE_S: Seconds = 2.0
 """Timeout for the plain socket, before falling back to the WebSocket (guess)."""
 
+SPLICE_PIECE_BYTES = 256 * limits.KIB
+"""A session costs the relay twice this in memory, plus kernel buffers."""
+
+Pay = Callable[[int], Awaitable[None]]
+"""Called with the size of each piece before it is forwarded. It may wait, or raise OSError to stop."""
+
 
 class WebSocketOpener(Protocol):
     """The part of the client that opens WebSockets."""
@@ -159,13 +165,6 @@ async def _fill(websocket: WebSocket, inner: socket.socket) -> None:
     with contextlib.suppress(OSError):
         while (message := await websocket.receive()).type is WSMsgType.BINARY:
             await loop.sock_sendall(inner, message.data)
-
-
-SPLICE_PIECE_BYTES = 256 * limits.KIB
-"""A session costs the relay twice this in memory, plus kernel buffers."""
-
-Pay = Callable[[int], Awaitable[None]]
-"""Called with the size of each piece before it is forwarded. It may wait, or raise OSError to stop."""
 
 
 async def splice(

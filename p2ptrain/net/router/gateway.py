@@ -1,6 +1,5 @@
 """The default gateway: finding it, and the interface that the port mapping protocols share."""
 
-import asyncio
 import ipaddress
 import platform
 import re
@@ -8,17 +7,14 @@ import socket
 import struct
 import subprocess
 import sys
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Protocol
 
 import psutil
 from msgspec import Struct
 
 from p2ptrain.net.addresses import Address, family_of
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.rate_limit import backoff
-from p2ptrain.protocol.types import Seconds
 
 ROUTE_BYTES_MAX = 256 * limits.KIB
 """A PC's routing table has ten lines of 100 bytes; a container host's has hundreds (guess)."""
@@ -30,6 +26,11 @@ _RTF_GATEWAY = 0x2
 
 _SOMEWHERE = "2001:db8::1"
 """A documentation address. Nothing is sent to it; it only makes the system choose a source address."""
+
+LEASE_S = 7200
+"""Requested lifetime of a mapping (RFC 6886 3.3)."""
+
+OFFLINE = "the router has no connection to the internet"
 
 
 class Gateway(Struct, frozen=True):
@@ -158,21 +159,6 @@ def _is_ip(text: str, version: int) -> bool:
         return False
 
 
-T = TypeVar("T")
-
-LEASE_S = 7200
-"""Requested lifetime of a mapping (RFC 6886 3.3)."""
-
-TIMEOUT_S: Seconds = 3.0
-"""Timeout for a UDP request. Routers reply in 24 to 90 ms (measured)."""
-
-SECOND_TRY_S: Seconds = 0.25
-"""First retransmission delay, which then doubles (RFC 6886 3.1)."""
-
-
-OFFLINE = "the router has no connection to the internet"
-
-
 class MappingError(Exception):
     """The router opened no port. The message follows the protocol's name, as in `UPnP: no answer`."""
 
@@ -204,56 +190,3 @@ class MappingProtocol(Protocol):
 
     async def close(self, port: int, external: int) -> None:
         """Delete the mapping."""
-
-
-class _ReplyListener(asyncio.DatagramProtocol):
-    """Waits for the datagram that answers a request."""
-
-    def __init__(self, read: Callable[[bytes], Any]) -> None:
-        self._read = read
-        self.reply: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-
-    def datagram_received(self, data: bytes, addr: Any) -> None:
-        if self.reply.done():
-            return
-        try:
-            reply = self._read(data)
-        except MappingError as error:
-            self.reply.set_exception(error)
-            return
-        if reply is not None:
-            self.reply.set_result(reply)
-
-    def error_received(self, exc: Exception) -> None:
-        if not self.reply.done():
-            self.reply.set_exception(MappingError("refused"))
-
-
-async def ask(gateway: Gateway, port: int, request: bytes, read: Callable[[bytes], T | None]) -> T:
-    """Send a UDP request to the gateway, with retries. The kernel drops datagrams from other hosts.
-
-    `read` parses a reply, and returns None for a datagram that does not answer this request.
-
-    Raises:
-        MappingError: there was no reply, or `read` raised it.
-    """
-    loop = asyncio.get_running_loop()
-    try:
-        transport, listener = await loop.create_datagram_endpoint(
-            lambda: _ReplyListener(read), local_addr=(gateway.own, 0), remote_addr=(gateway.host, port)
-        )
-    except OSError as error:
-        raise MappingError(f"not sent: {error.strerror or error}") from None
-    retries = 0
-    try:
-        async with asyncio.timeout(TIMEOUT_S):
-            while not listener.reply.done():
-                transport.sendto(request)
-                await asyncio.wait([listener.reply], timeout=backoff(retries, SECOND_TRY_S, TIMEOUT_S))
-                retries += 1
-            return await listener.reply  # type: ignore[no-any-return]
-    except TimeoutError:
-        raise RouterTimeoutError from None
-    finally:
-        transport.close()
-        listener.reply.cancel()

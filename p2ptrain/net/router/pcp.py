@@ -1,11 +1,23 @@
 """PCP (RFC 6887) and its predecessor NAT-PMP (RFC 6886), which Apple's and many other routers use."""
 
+import asyncio
 import hashlib
 import ipaddress
 import struct
+from collections.abc import Callable
+from typing import Any, TypeVar
 
 from p2ptrain.net.addresses import Address, plain_host
-from p2ptrain.net.router.gateway import LEASE_S, OFFLINE, Gateway, MappingError, PortMapping, ask
+from p2ptrain.net.router.gateway import (
+    LEASE_S,
+    OFFLINE,
+    Gateway,
+    MappingError,
+    PortMapping,
+    RouterTimeoutError,
+)
+from p2ptrain.protocol.rate_limit import backoff
+from p2ptrain.protocol.types import Seconds
 
 PORT = 5351
 NAT_PMP_VERSION = 0
@@ -23,6 +35,48 @@ _NAT_PMP_RESULTS = {
     4: "the router is out of resources",
     5: "it cannot open ports",
 }
+
+DOMAIN = b"p2ptrain-pcp-v1\0"
+
+VERSION = 2
+
+ANNOUNCE, MAP = 0, 1
+TCP = 6
+NONCE_BYTES = 12
+ANY_ADDRESS = {4: "::ffff:0:0", 6: "::"}
+"""Means that any external address will do (RFC 6887 11.1)."""
+
+REPLY_BYTES_MAX = 1100
+"""RFC 6887 7."""
+
+_REQUEST = struct.Struct("!BBHI16s")
+_REPLY = struct.Struct("!BBBBII12x")
+_MAP = struct.Struct("!12sB3xHH16s")
+
+_UNSUPPORTED_VERSION, _UNSUPPORTED_OPCODE = 1, 4
+_RESULTS = {
+    1: "unsupported version",
+    2: "not allowed",
+    3: "malformed request",
+    4: "it cannot open ports",
+    5: "unsupported option",
+    6: "malformed option",
+    7: OFFLINE,
+    8: "the router is out of resources",
+    9: "unsupported protocol",
+    10: "this computer has too many ports open",
+    11: "the port is taken",
+    12: "another router is in between",
+    13: "too many peers",
+}
+
+TIMEOUT_S: Seconds = 3.0
+"""Timeout for a UDP request. Routers reply in 24 to 90 ms (measured)."""
+
+SECOND_TRY_S: Seconds = 0.25
+"""First retransmission delay, which then doubles (RFC 6886 3.1)."""
+
+T = TypeVar("T")
 
 
 class NatPmp:
@@ -79,41 +133,6 @@ def _is_reply(data: bytes, opcode: int, size: int) -> bool:
     if result:
         raise MappingError(_NAT_PMP_RESULTS.get(result, f"error {result}"))
     return len(data) == size
-
-
-DOMAIN = b"p2ptrain-pcp-v1\0"
-
-VERSION = 2
-
-ANNOUNCE, MAP = 0, 1
-TCP = 6
-NONCE_BYTES = 12
-ANY_ADDRESS = {4: "::ffff:0:0", 6: "::"}
-"""Means that any external address will do (RFC 6887 11.1)."""
-
-REPLY_BYTES_MAX = 1100
-"""RFC 6887 7."""
-
-_REQUEST = struct.Struct("!BBHI16s")
-_REPLY = struct.Struct("!BBBBII12x")
-_MAP = struct.Struct("!12sB3xHH16s")
-
-_UNSUPPORTED_VERSION, _UNSUPPORTED_OPCODE = 1, 4
-_RESULTS = {
-    1: "unsupported version",
-    2: "not allowed",
-    3: "malformed request",
-    4: "it cannot open ports",
-    5: "unsupported option",
-    6: "malformed option",
-    7: OFFLINE,
-    8: "the router is out of resources",
-    9: "unsupported protocol",
-    10: "this computer has too many ports open",
-    11: "the port is taken",
-    12: "another router is in between",
-    13: "too many peers",
-}
 
 
 class Pcp:
@@ -185,3 +204,56 @@ def _read_head(data: bytes, opcode: int, good: tuple[int, ...]) -> int | None:
     if result not in good:
         raise MappingError(_RESULTS.get(result, f"error {result}"))
     return int(lease_s)
+
+
+class _ReplyListener(asyncio.DatagramProtocol):
+    """Waits for the datagram that answers a request."""
+
+    def __init__(self, read: Callable[[bytes], Any]) -> None:
+        self._read = read
+        self.reply: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+
+    def datagram_received(self, data: bytes, addr: Any) -> None:
+        if self.reply.done():
+            return
+        try:
+            reply = self._read(data)
+        except MappingError as error:
+            self.reply.set_exception(error)
+            return
+        if reply is not None:
+            self.reply.set_result(reply)
+
+    def error_received(self, exc: Exception) -> None:
+        if not self.reply.done():
+            self.reply.set_exception(MappingError("refused"))
+
+
+async def ask(gateway: Gateway, port: int, request: bytes, read: Callable[[bytes], T | None]) -> T:
+    """Send a UDP request to the gateway, with retries. The kernel drops datagrams from other hosts.
+
+    `read` parses a reply, and returns None for a datagram that does not answer this request.
+
+    Raises:
+        MappingError: there was no reply, or `read` raised it.
+    """
+    loop = asyncio.get_running_loop()
+    try:
+        transport, listener = await loop.create_datagram_endpoint(
+            lambda: _ReplyListener(read), local_addr=(gateway.own, 0), remote_addr=(gateway.host, port)
+        )
+    except OSError as error:
+        raise MappingError(f"not sent: {error.strerror or error}") from None
+    retries = 0
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            while not listener.reply.done():
+                transport.sendto(request)
+                await asyncio.wait([listener.reply], timeout=backoff(retries, SECOND_TRY_S, TIMEOUT_S))
+                retries += 1
+            return await listener.reply  # type: ignore[no-any-return]
+    except TimeoutError:
+        raise RouterTimeoutError from None
+    finally:
+        transport.close()
+        listener.reply.cancel()

@@ -26,6 +26,40 @@ ELEMENTS_MAX = 2000
 DEPTH_MAX = 32
 """Descriptions have 100 elements, 10 deep."""
 
+URL_CHARS_MAX = 512
+REPLY_BYTES_MAX = XML_BYTES_MAX + 8 * limits.KIB
+
+_URL = re.compile(r"(?i:http)://(?:[\w.-]+|\[[\w:%.]+\])(?::([0-9]{1,5}))?(/[!-~]*)?", re.ASCII)
+_STATUS = re.compile(rb"\s*HTTP/1\.[01] +([0-9]{3})", re.IGNORECASE)
+_END_OF_HEAD = re.compile(rb"\r?\n\r?\n")
+_END_OF_XML = re.compile(rb"</(?:[\w-]+:)?(?:root|Envelope)>[\s\0]*\Z")
+_CHUNK = re.compile(rb"(?:\r?\n)?([0-9a-fA-F]{1,8})[^\n]{0,100}\n")
+
+GROUPS = {4: "239.255.255.250", 6: "ff02::c"}
+PORT = 1900
+
+DEVICES = (
+    "urn:schemas-upnp-org:device:InternetGatewayDevice:1",
+    "urn:schemas-upnp-org:device:InternetGatewayDevice:2",
+)
+WIDER = (
+    "urn:schemas-upnp-org:service:WANIPConnection:1",
+    "urn:schemas-upnp-org:service:WANPPPConnection:1",
+    "upnp:rootdevice",
+    "ssdp:all",
+)
+"""Some routers respond only to one of these, but so does every TV."""
+
+ROUNDS = (DEVICES, (*DEVICES, *WIDER), DEVICES)
+ROUND_S: Seconds = 1.0
+"""Wi-Fi loses datagrams, and a device may take this long to reply (`MX`)."""
+
+FOUND_BYTES_MAX = 2 * limits.KIB
+"""A reply has ten lines (guess)."""
+
+LOCATIONS_MAX = 8
+"""Applies to the gateway, and to all other hosts together. A router has one per root device (guess)."""
+
 
 class Element(Struct):
     """An XML element. `tag` has no namespace, and `text` excludes the children's text."""
@@ -99,16 +133,6 @@ def _repaired(data: bytes) -> bytes:
     return re.sub(r"&(?!(?:amp|lt|gt|quot|apos|#[0-9]+|#x[0-9a-fA-F]+);)", "&amp;", text).encode()
 
 
-URL_CHARS_MAX = 512
-REPLY_BYTES_MAX = XML_BYTES_MAX + 8 * limits.KIB
-
-_URL = re.compile(r"(?i:http)://(?:[\w.-]+|\[[\w:%.]+\])(?::([0-9]{1,5}))?(/[!-~]*)?", re.ASCII)
-_STATUS = re.compile(rb"\s*HTTP/1\.[01] +([0-9]{3})", re.IGNORECASE)
-_END_OF_HEAD = re.compile(rb"\r?\n\r?\n")
-_END_OF_XML = re.compile(rb"</(?:[\w-]+:)?(?:root|Envelope)>[\s\0]*\Z")
-_CHUNK = re.compile(rb"(?:\r?\n)?([0-9a-fA-F]{1,8})[^\n]{0,100}\n")
-
-
 def split_url(url: str) -> tuple[int, str] | None:
     """Return port and path, or None if this is not a plain HTTP URL."""
     match = _URL.fullmatch(url) if len(url) <= URL_CHARS_MAX else None
@@ -173,32 +197,6 @@ def _join_chunks(data: bytes) -> bytes:
         at = size.end() + count
         chunks.append(data[size.end() : at])
     return b"".join(chunks)
-
-
-GROUPS = {4: "239.255.255.250", 6: "ff02::c"}
-PORT = 1900
-
-DEVICES = (
-    "urn:schemas-upnp-org:device:InternetGatewayDevice:1",
-    "urn:schemas-upnp-org:device:InternetGatewayDevice:2",
-)
-WIDER = (
-    "urn:schemas-upnp-org:service:WANIPConnection:1",
-    "urn:schemas-upnp-org:service:WANPPPConnection:1",
-    "upnp:rootdevice",
-    "ssdp:all",
-)
-"""Some routers respond only to one of these, but so does every TV."""
-
-ROUNDS = (DEVICES, (*DEVICES, *WIDER), DEVICES)
-ROUND_S: Seconds = 1.0
-"""Wi-Fi loses datagrams, and a device may take this long to reply (`MX`)."""
-
-FOUND_BYTES_MAX = 2 * limits.KIB
-"""A reply has ten lines (guess)."""
-
-LOCATIONS_MAX = 8
-"""Applies to the gateway, and to all other hosts together. A router has one per root device (guess)."""
 
 
 class _SsdpListener(asyncio.DatagramProtocol):

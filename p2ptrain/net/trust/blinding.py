@@ -1,8 +1,4 @@
-"""Commutative blinding, which lets two peers find their common row names without revealing the rest.
-
-A name is one coordinate of a Curve25519 point. Multiplying it by two secrets gives the same point in either
-order (X25519, RFC 7748). A blinded name leaks one bit: whether it is on the curve or its twist.
-"""
+"""The secret that lets two peers find their common row names without revealing the rest."""
 
 from collections.abc import Iterable, Iterator
 
@@ -12,9 +8,11 @@ from p2ptrain.protocol.errors import P2PTrainError
 
 
 class Blinding:
-    """A blinding secret. It is never stored, so names must be blinded again after a restart."""
+    """A blinding secret. It is never stored, so names must be blinded again after a restart.
 
-    __slots__ = ("_secret",)
+    A name is one coordinate of a Curve25519 point. Multiplying it by two secrets gives the same point in
+    either order (X25519, RFC 7748). A blinded name leaks one bit: whether it is on the curve or its twist.
+    """
 
     def __init__(self) -> None:
         self._secret = X25519PrivateKey.generate()
