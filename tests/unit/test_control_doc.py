@@ -52,7 +52,7 @@ def api_types() -> list[type[Struct]]:
 
 def section(type_: type[Struct]) -> str:
     """Render a type's docstring and fields."""
-    words = re.sub(r"^(?=\w[\w, ]*: )", "- ", inspect.cleandoc(type_.__doc__ or ""), flags=re.MULTILINE)
+    words = re.sub(r"^(?=\w+(?:, \w+)*: )", "- ", inspect.cleandoc(type_.__doc__ or ""), flags=re.MULTILINE)
     hints = get_type_hints(type_, include_extras=True)
     fields = [f"    {line}" for field in msgspec.structs.fields(type_) for line in _field(field, hints)]
     return "\n".join([f"### {type_.__name__}\n", words, "", *fields, ""])

@@ -79,7 +79,7 @@ def test_every_offence_is_described_with_its_consequence(offence: Offence) -> No
         f"ports for {client.MEET_S:.0f} s",
         f"once, for {preamble.TOKEN_S:.0f} s",
         f"`{preamble.MAGIC.decode()}`",
-        *(f"| {kind.value} {kind.name.lower()} |" for kind in preamble.Kind),
+        *(f"| {kind.value} {kind.name.lower()} |" for kind in preamble.PreambleKind),
         *(f"| `{route}` |" for route in (REVERSE, PUNCH, RELAY)),
         f"state is at most {state.STATE_BYTES_MAX:,} bytes",
         f"at most {state.REVOKED_PEERS_MAX:,} peer ids",

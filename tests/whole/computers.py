@@ -312,7 +312,7 @@ def simulated(world: World) -> Iterator[World]:
             (x509, "random_serial_number", lambda: _rng(world).getrandbits(150) | 1 << 150),
             (Ed25519PrivateKey, "generate", lambda: _key(_rng(world))),
             (certificates, "datetime", _clock(world, base)),
-            (enforcer, "LOOK_EVERY_S", 60.0),  # there is nothing to see
+            (enforcer, "POLL_EVERY_S", 60.0),  # there is nothing to see
             (Node, "handle", _observed(Node.handle)),
         ):
             stack.enter_context(patch.object(module, name, value))
