@@ -116,8 +116,8 @@ def test_a_conversation(start):
     assert isinstance(ready, TrainerReady)
     trainer.process.send_signal(signal.SIGINT)
     trainer.send(Train(10**7), Evaluate("before", (OWN,)), Publish("p"))
-    before = trainer.prefetch(Evaluated)
-    published = trainer.prefetch(Published)
+    before = trainer.expect(Evaluated)
+    published = trainer.expect(Published)
     time.sleep(0.3)
     trainer.send(Evaluate("after", (OWN, published.blob)))
     after = trainer.receive()
@@ -172,11 +172,11 @@ def test_a_kill_never_leaves_a_broken_checkpoint(start):
     saved_step = 0
     for pause_s in (0.0, 0.013):
         trainer = start()
-        assert trainer.prefetch(TrainerReady).step >= saved_step
+        assert trainer.expect(TrainerReady).step >= saved_step
         trainer.send(Train(10**7))
         for _ in range(30):
             trainer.send(Checkpoint(b"m" * 1000))
-            saved_step = trainer.prefetch(Saved).step
+            saved_step = trainer.expect(Saved).step
         trainer.send(*[Checkpoint(b"m" * 1000)] * 200)
         time.sleep(pause_s)
         trainer.process.kill()
@@ -189,7 +189,7 @@ def test_a_kill_never_leaves_a_broken_checkpoint(start):
 
 def test_it_ends_with_its_daemon(start):
     trainer = start()
-    trainer.prefetch(TrainerReady)
+    trainer.expect(TrainerReady)
     trainer.send(Train(10**7))
     trainer.process.stdin.close()
     assert trainer.process.wait(10) == 0
@@ -201,10 +201,10 @@ def test_it_ends_with_its_daemon(start):
 )
 def test_a_task_that_fails(start, fault, reason):
     trainer = start(task="noisy:task", task_config={"fault": fault}, data="my sets")
-    trainer.prefetch(TrainerReady)
+    trainer.expect(TrainerReady)
     trainer.send(Evaluate("e", (OWN,)), Train(5))
-    assert trainer.prefetch(Evaluated).examples == 216
-    crashed = trainer.prefetch(messages.Crashed)
+    assert trainer.expect(Evaluated).examples == 216
+    crashed = trainer.expect(messages.Crashed)
     assert reason in crashed.reason
     assert crashed.hint
     assert trainer.receive() is None
@@ -218,7 +218,7 @@ def test_a_task_that_fails(start, fault, reason):
 
 def test_the_owner_may_have_it_work_less_at_any_time(start):
     trainer = start(duty=0.05)
-    trainer.prefetch(TrainerReady)
+    trainer.expect(TrainerReady)
     steps = []
     for limits in (
         messages.SetLimits(duty=0.05),
@@ -229,7 +229,7 @@ def test_the_owner_may_have_it_work_less_at_any_time(start):
         time.sleep(1.0)
         before = sum(steps)
         trainer.send(Halt())
-        steps.append(trainer.prefetch(Trained).step - before)
+        steps.append(trainer.expect(Trained).step - before)
     assert max(steps[0], steps[2]) < 0.4 * steps[1]
     assert min(steps) > 0
 
