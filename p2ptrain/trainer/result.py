@@ -37,6 +37,8 @@ TEMPERATURE, TOP_K = 0.8, 40
 
 SAMPLE_CHARS_MAX = 100_000
 
+CARD_VERSION = 1
+
 
 def generate_text(net: Any, tokenizer: Any, prompt: str) -> str:
     """Generate text with a transformers causal model. Chat models reply; others continue the prompt.
@@ -86,9 +88,6 @@ def sample_reply(show: Callable[[str], tuple[int, str]], prompt: str) -> SampleR
     except P2PTrainError as error:
         return SampleReply(0, reason=error.message, hint=error.hint)
     return SampleReply(step, text[:SAMPLE_CHARS_MAX])
-
-
-CARD_VERSION = 1
 
 
 class Evaluation(Struct, frozen=True):

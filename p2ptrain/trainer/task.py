@@ -35,6 +35,10 @@ ENTRY_POINTS = "p2ptrain.tasks"
 FILE_TASKS = ("text", "pictures", "table")
 """Built-in tasks that train on the user's files. An installed task of the same name takes precedence."""
 
+LINE_CHARS_MAX = 300
+
+CHECK_HINT = "run `p2ptrain task check` to find the cause"
+
 
 @dataclass(frozen=True)
 class Task:
@@ -236,11 +240,6 @@ def _digest(files: list[tuple[Path, Path]]) -> str:
         content = hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest()
         digest.update(f"{name.as_posix()} {content}\n".encode())
     return digest.hexdigest()
-
-
-LINE_CHARS_MAX = 300
-
-CHECK_HINT = "run `p2ptrain task check` to find the cause"
 
 
 def summarise_error(error: BaseException) -> str:

@@ -45,6 +45,20 @@ LAYERS_HINT = (
 SMOOTHING_STEPS = 5
 """Steps over which losses are averaged, to smooth out dropout and similar noise."""
 
+STEPS = 3
+"""Steps taken before and after a checkpoint."""
+
+EXAMPLES = 256
+"""Test examples evaluated."""
+
+TOLERANCE = 1e-3
+"""Relative tolerance: GPUs sum in a nondeterministic order (guess)."""
+
+SPEED_S = 1.0
+"""Minimum time for the speed measurement."""
+
+RANDOMNESS_HINT = "turn randomness off in evaluation mode, or give `evaluate` a generator with a fixed seed"
+
 
 def check_loss(ctx: CheckContext) -> str:
     batch = ctx.batch()
@@ -227,21 +241,6 @@ def _overfit(ctx: CheckContext, own: bool) -> tuple[tuple[float, float], int]:
             break
     last = losses[-SMOOTHING_STEPS:]
     return (losses[0], sum(last) / len(last)), len(losses)
-
-
-STEPS = 3
-"""Steps taken before and after a checkpoint."""
-
-EXAMPLES = 256
-"""Test examples evaluated."""
-
-TOLERANCE = 1e-3
-"""Relative tolerance: GPUs sum in a nondeterministic order (guess)."""
-
-SPEED_S = 1.0
-"""Minimum time for the speed measurement."""
-
-RANDOMNESS_HINT = "turn randomness off in evaluation mode, or give `evaluate` a generator with a fixed seed"
 
 
 def check_evaluation(ctx: CheckContext) -> str:

@@ -38,6 +38,9 @@ ON_DEVICE_BYTES_MAX = GIB
 PREFETCH_MAX = 64
 """The most batches or micro-batches prefetched at a time."""
 
+SAMPLED = 64
+"""Examples included in the digest."""
+
 
 class Examples(Protocol):
     """A map-style dataset. Any randomness must come from torch's global generator.
@@ -200,10 +203,6 @@ def _data_budget_bytes(device: torch.device) -> float:
     if device.type == "cpu":
         return float("inf")
     return GPU_DATA_SHARE * free_bytes(device) if device.type == "cuda" else ON_DEVICE_BYTES_MAX
-
-
-SAMPLED = 64
-"""Examples included in the digest."""
 
 
 class Selection:

@@ -271,6 +271,14 @@ class FileRequest(Struct, frozen=True, tag=True):
     what: str
 
 
+class Hashed(Struct, frozen=True, tag=True):
+    """A new blob's concatenated chunk digests, which save the daemon from hashing it again."""
+
+    blob: BlobId
+    size_bytes: int
+    digests: bytes
+
+
 class TrainerNotice(Struct, frozen=True, tag=True):
     """A message for the user."""
 

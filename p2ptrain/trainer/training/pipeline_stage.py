@@ -47,6 +47,14 @@ Shape = Annotated[tuple[Count, ...], Meta(max_length=DIMENSIONS_MAX)]
 
 encode_frame = msgspec.msgpack.encode
 
+TEMPLATE_EXAMPLES = 2
+
+FRAME_BYTES_MAX = 256 * MIB
+"""The limit for activations of unknown shape (guess)."""
+
+SLACK, SLACK_BYTES = 4, MIB
+"""Headroom for peers with larger batches, and for codec scales."""
+
 
 class ForwardFrame(Struct, frozen=True, tag=0, array_like=True):
     """The activations of a micro-batch.
@@ -178,15 +186,6 @@ def _count(shape: tuple[int, ...]) -> int:
     if count > VALUES_MAX:
         raise WeightsError(f"the shape {shape} has more than {VALUES_MAX} values")
     return count
-
-
-TEMPLATE_EXAMPLES = 2
-
-FRAME_BYTES_MAX = 256 * MIB
-"""The limit for activations of unknown shape (guess)."""
-
-SLACK, SLACK_BYTES = 4, MIB
-"""Headroom for peers with larger batches, and for codec scales."""
 
 
 class PendingMicroBatch(NamedTuple):

@@ -3,13 +3,15 @@
 import mmap
 import os
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
 from typing import Protocol
 
 from p2ptrain.protocol.errors import WeightsError
-from p2ptrain.protocol.types import BlobId, hash_blob
+from p2ptrain.protocol.limits import BLOB_CHUNK_BYTES
+from p2ptrain.protocol.types import BlobId, blob_id, chunk_digest, hash_blob
+from p2ptrain.trainer.process.messages import FRAME_BYTES_MAX, Hashed
 
 Buffer = bytes | memoryview
 
@@ -62,10 +64,10 @@ class MemoryBlobs:
 
 
 class FolderBlobs:
-    """Stores each blob atomically in a file named by its id."""
+    """Stores each blob atomically in a file named by its id, and reports it to `on_hashed`."""
 
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
+    def __init__(self, folder: Path, on_hashed: Callable[[Hashed], None] = lambda _: None) -> None:
+        self._folder, self._on_hashed = folder, on_hashed
         folder.mkdir(parents=True, exist_ok=True)
         for leftover in folder.glob(f"*{_PART}"):
             leftover.unlink(missing_ok=True)
@@ -77,8 +79,10 @@ class FolderBlobs:
                 file.writelines(pieces)
                 file.flush()
                 os.fsync(file.fileno())
-                with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as mapped:
-                    size_bytes, blob = len(mapped), hash_blob(memoryview(mapped))
+                size_bytes = file.tell()
+                file.seek(0)
+                digests = b"".join(map(chunk_digest, iter(lambda: file.read(BLOB_CHUNK_BYTES), b"")))
+            blob = blob_id(size_bytes, [digests])
             part.replace(self._path(blob))
         except OSError as error:
             with suppress(OSError):
@@ -86,6 +90,8 @@ class FolderBlobs:
             raise WeightsError(
                 f"the weights could not be written: {error}", "free some disk space"
             ) from error
+        if len(digests) <= FRAME_BYTES_MAX // 2:  # it must fit in a frame
+            self._on_hashed(Hashed(blob, size_bytes, digests))
         return blob, size_bytes
 
     @contextmanager
