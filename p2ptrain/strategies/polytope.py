@@ -36,13 +36,23 @@ from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Nu
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, Slot, short
 from p2ptrain.strategy import progress
 from p2ptrain.strategy.base import RESULT_CHOSEN, BaseStrategy, NonNegative, Positive, PositiveInt, Share
-from p2ptrain.strategy.bookkeeping import Tags, copy_to, finite_or_inf, remember
+from p2ptrain.strategy.bookkeeping import RequestTags, copy_to, finite_or_inf, remember
 from p2ptrain.strategy.contract import Context, Event, Told
 from p2ptrain.strategy.deadlines import FailureDetector
 from p2ptrain.swarm import report_gossip
 
 SURE = 0.5
 """A point must be better by this many standard errors of the difference (guess)."""
+
+BASE = Slot(Ref("base"))
+
+MET_MAX = 32
+"""The most recent losses that a chain carries (guess)."""
+
+SEEN_MAX = 256
+"""Recent chains that a node recognises (guess)."""
+
+COUNT_MAX = 1000
 
 
 class LineSearch(StrEnum):
@@ -97,17 +107,6 @@ class LinePoints(Struct):
 
 def slot_at(t: float) -> Slot:
     return Slot(Ref(f"at-{t:g}"))
-
-
-BASE = Slot(Ref("base"))
-
-MET_MAX = 32
-"""The most recent losses that a chain carries (guess)."""
-
-SEEN_MAX = 256
-"""Recent chains that a node recognises (guess)."""
-
-COUNT_MAX = 1000
 
 
 class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -173,8 +172,8 @@ MESSAGES: tuple[type[Message], ...] = (Chain,)
 
 
 class Phase(StrEnum):
-    RUN = "training, and moving through the means of chains"
-    SETTLE = "own steps done, waiting for the others"
+    RUN = "training and forwarding chains"
+    SETTLE = "local steps done, waiting for peers"
     DONE = "done"
 
 
@@ -209,7 +208,7 @@ class Strategy(BaseStrategy[Phase]):
         self._newest = (0.0 if simplex else 0.5) if config.newest is None else config.newest
         self._held: list[Visit] = []
         self._visit: Visit | None = None
-        self._tag = Tags()
+        self._tag = RequestTags()
         self._may_visit = False
         self._seen: dict[tuple[bytes, int], int] = {}
         self._turn = 0

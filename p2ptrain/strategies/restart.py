@@ -27,7 +27,7 @@ from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import OWN, Ref, Slot, peer_text, short
 from p2ptrain.strategy import progress
 from p2ptrain.strategy.base import RESULT_CHOSEN, BaseStrategy, NonNegative, Positive, PositiveInt, Share
-from p2ptrain.strategy.bookkeeping import Tags
+from p2ptrain.strategy.bookkeeping import RequestTags
 from p2ptrain.strategy.contract import Context, Event, Learned
 from p2ptrain.strategy.download_queue import OfferBackoff
 from p2ptrain.strategy.finalisation import claim_limit
@@ -94,7 +94,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
 class Phase(StrEnum):
     RUN = "searching"
-    SETTLE = "own steps done, waiting for the others"
+    SETTLE = "local steps done, waiting for peers"
     DONE = "done"
 
 
@@ -122,7 +122,7 @@ class Strategy(BaseStrategy[Phase]):
         self._began_step = -1
         self._trains = False
         self._claim: Claim | None = None
-        self._tag = Tags()
+        self._tag = RequestTags()
         self._backoff = OfferBackoff()
         self._diverged = 0
 

@@ -13,7 +13,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 
-class Tags:
+class RequestTags:
     """Numbers the tags of trainer requests. After `advance`, replies to earlier requests no longer match."""
 
     def __init__(self, prefix: str = "") -> None:

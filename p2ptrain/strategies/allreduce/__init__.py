@@ -70,7 +70,7 @@ class Phase(StrEnum):
     TRAIN = "training"
     GATHER = "waiting for a ring"
     REDUCE = "averaging in a ring"
-    SETTLE = "own steps done, waiting for the others"
+    SETTLE = "local steps done, waiting for peers"
     DONE = "done"
 
 

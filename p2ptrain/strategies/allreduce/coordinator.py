@@ -29,7 +29,7 @@ from p2ptrain.strategies.allreduce.messages import (
     RingOutcome,
     ShownWeights,
 )
-from p2ptrain.strategy.bookkeeping import Tags, finite_or_inf, offer_of, remember, split_evenly
+from p2ptrain.strategy.bookkeeping import RequestTags, finite_or_inf, offer_of, remember, split_evenly
 from p2ptrain.strategy.contract import Context, Event, Told
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
 from p2ptrain.strategy.download_queue import DownloadQueue
@@ -38,6 +38,25 @@ from p2ptrain.strategy.leader_election import AHEAD_MAX, LeaderElection
 LIE_FACTOR = 2.0
 """A contribution is a lie if its loss exceeds this multiple of both the local and the median loss. Honest
 peers with different data may be worse than this node, but then they resemble each other (guess)."""
+
+LATE_MAX = 2
+"""A member that misses this many rings in a row is no longer awaited."""
+
+CALL_EVERY_S: Seconds = 5.0
+"""The minimum interval between calls to missing members (guess)."""
+
+TURN_MAX = 2**52
+"""Keeps the ring counter within the range of a message."""
+
+TIMER = "coordinate"
+TICK_S = 0.5
+"""The interval at which the coordinator checks its deadline (guess)."""
+
+WAIT_MIN_S = 2.0
+"""The minimum wait for further members, since messages can be this late (guess)."""
+
+ROUND_MAX_S = 600.0
+"""The longest round (guess)."""
 
 
 class Inspection:
@@ -49,7 +68,7 @@ class Inspection:
         self._measuring: dict[str, PeerId] = {}
         self._losses: dict[PeerId, float] = {}
         self._own, self._noise = math.inf, 0.0
-        self._tag = Tags()
+        self._tag = RequestTags()
         self._announced: dict[PeerId, ShownWeights] = {}
 
     @property
@@ -112,26 +131,6 @@ class Inspection:
                 accused.append(Accuse(author, Offence.FALSE_CLAIM, detail))
         self._losses.clear()
         return accused
-
-
-LATE_MAX = 2
-"""A member that misses this many rings in a row is no longer awaited."""
-
-CALL_EVERY_S: Seconds = 5.0
-"""The minimum interval between calls to missing members (guess)."""
-
-TURN_MAX = 2**52
-"""Keeps the ring counter within the range of a message."""
-
-TIMER = "coordinate"
-TICK_S = 0.5
-"""The interval at which the coordinator checks its deadline (guess)."""
-
-WAIT_MIN_S = 2.0
-"""The minimum wait for further members, since messages can be this late (guess)."""
-
-ROUND_MAX_S = 600.0
-"""The longest round (guess)."""
 
 
 class Placement(Struct, frozen=True):

@@ -137,7 +137,7 @@ class Strategy:
         phase, coordinator = self._client.phase, self._coordinator
         if phase is not Phase.WAIT:
             return str(phase)
-        if coordinator.state is CoordinatorState.NO:
+        if coordinator.state is CoordinatorState.IDLE:
             holder = self._election.holder
             return f"waiting for the coordinator {short(holder)}" if holder else str(phase)
         names = [short(peer) for peer in coordinator.awaited]
@@ -151,7 +151,7 @@ class Strategy:
         effects = self._dispatch(ctx, event)
         job, phase = self._client.job, self._client.phase
         if (
-            self._coordinator.state is CoordinatorState.NO
+            self._coordinator.state is CoordinatorState.IDLE
             and job is not None
             and self._client.adopted == job.offer.blob
         ):
@@ -233,7 +233,7 @@ class Strategy:
             self._step_down()
             return []
         if (
-            self._coordinator.state is not CoordinatorState.NO
+            self._coordinator.state is not CoordinatorState.IDLE
             and self._coordinator.term == self._election.term
         ):
             return []
@@ -242,7 +242,7 @@ class Strategy:
         )
 
     def _step_down(self) -> None:
-        if self._coordinator.state is not CoordinatorState.NO:
+        if self._coordinator.state is not CoordinatorState.IDLE:
             self._coordinator.step_down()
             self._has_led = True
 
@@ -310,7 +310,7 @@ class Strategy:
 
     def _on_task(self, ctx: Context, sender: PeerId, task: Task) -> list[Effect]:
         if not self._election.renew(ctx, sender, task.term):
-            if self._coordinator.state is not CoordinatorState.NO:
+            if self._coordinator.state is not CoordinatorState.IDLE:
                 return self._coordinator.send_task(ctx, sender) if sender != ctx.me else []
             return [Send(sender, self._known())] if task.term <= self._election.term else []
         if sender != ctx.me:
@@ -377,6 +377,6 @@ class Strategy:
     def _on_update(self, ctx: Context, sender: PeerId, update: Update) -> list[Effect]:
         self._election.follow(update.term)
         effects = self._watch(ctx)
-        if self._coordinator.state is CoordinatorState.NO:
+        if self._coordinator.state is CoordinatorState.IDLE:
             return [*effects, Send(sender, self._known())] if update.term <= self._election.term else effects
         return [*effects, *self._coordinator.on_update(ctx, sender, update)]

@@ -17,7 +17,7 @@ from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Ref, Slot, peer_text, short
 from p2ptrain.strategies.federated.messages import Known
 from p2ptrain.strategy import outer_step
-from p2ptrain.strategy.bookkeeping import Tags, describe_claim, finite_or_inf, offer_of
+from p2ptrain.strategy.bookkeeping import RequestTags, describe_claim, finite_or_inf, offer_of
 from p2ptrain.strategy.finalisation import claim_limit
 from p2ptrain.strategy.robust_mixing import RobustMixing
 
@@ -77,7 +77,7 @@ class Aggregator:
         self.statistics: Ranges = ()
         self.mixing = RobustMixing()
         self.count = 0
-        self._tag = Tags()
+        self._tag = RequestTags()
         self.losses: list[float] = []
         self._samples: deque[int] = deque(maxlen=32)
         self._claimed: list[int] = []
@@ -208,7 +208,7 @@ class PartitionMerge:
     """
 
     def __init__(self, examples: int) -> None:
-        self._examples, self._tag = examples, Tags()
+        self._examples, self._tag = examples, RequestTags()
         self._own: Ref | None = None
         self.body: Ranges = ()
         self.other: Known | None = None

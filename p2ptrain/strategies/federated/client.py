@@ -27,7 +27,7 @@ from p2ptrain.strategies.federated.aggregator import MIX
 from p2ptrain.strategies.federated.config import Algorithm, Config
 from p2ptrain.strategies.federated.messages import Update
 from p2ptrain.strategy import outer_step
-from p2ptrain.strategy.bookkeeping import Tags, copy_to
+from p2ptrain.strategy.bookkeeping import RequestTags, copy_to
 from p2ptrain.strategy.contract import Context, Event
 from p2ptrain.strategy.download_queue import DownloadQueue
 from p2ptrain.strategy.outer_step import ErrorFeedback
@@ -51,12 +51,12 @@ data, where one round may lose what the next recovers (guess)."""
 class Phase(StrEnum):
     WAIT = "waiting for the coordinator"
     FETCH = "fetching the global weights"
-    CHECK = "measuring the global weights"
+    CHECK = "checking the global weights"
     TRAIN = "training"
     HALT = "stopping for a newer round"
-    HAND_IN = "measuring and writing what was learned"
+    SUBMIT = "evaluating and publishing the update"
     ALONE = "training alone"
-    END = "measuring the result"
+    END = "evaluating the result"
     DONE = "done"
 
 
@@ -64,7 +64,7 @@ PHASES: dict[tuple[Phase, str], Phase] = {
     (Phase.WAIT, "task received"): Phase.FETCH,
     (Phase.FETCH, "task received"): Phase.FETCH,
     (Phase.CHECK, "task received"): Phase.FETCH,
-    (Phase.HAND_IN, "task received"): Phase.FETCH,
+    (Phase.SUBMIT, "task received"): Phase.FETCH,
     (Phase.TRAIN, "task received"): Phase.HALT,
     (Phase.ALONE, "task received"): Phase.HALT,
     (Phase.HALT, "stopped"): Phase.FETCH,
@@ -74,10 +74,10 @@ PHASES: dict[tuple[Phase, str], Phase] = {
     (Phase.CHECK, "final weights accepted"): Phase.END,
     (Phase.CHECK, "weights rejected"): Phase.WAIT,
     (Phase.CHECK, "no steps are left"): Phase.WAIT,
-    (Phase.TRAIN, "steps taken"): Phase.HAND_IN,
+    (Phase.TRAIN, "steps taken"): Phase.SUBMIT,
     (Phase.TRAIN, "failed"): Phase.WAIT,
-    (Phase.HAND_IN, "delta published"): Phase.WAIT,
-    (Phase.HAND_IN, "failed"): Phase.WAIT,
+    (Phase.SUBMIT, "delta published"): Phase.WAIT,
+    (Phase.SUBMIT, "failed"): Phase.WAIT,
     (Phase.WAIT, "no coordinator available"): Phase.ALONE,
     (Phase.ALONE, "steps taken"): Phase.END,
     (Phase.WAIT, "no final weights"): Phase.END,
@@ -135,7 +135,7 @@ class FederatedClient:
         self.submission: Submission | None = None
         self._kept: Submission | None = None
         self.adopted: BlobId | None = None
-        self._tag = Tags()
+        self._tag = RequestTags()
         self._since = (0, 0)
         self._began: Seconds = 0.0
         self._start: Ref = OWN
@@ -314,9 +314,9 @@ class FederatedClient:
                 return self._on_checked(ctx, job, event)
             case Evaluated(tag=tag) if tag == self._tag("own"):
                 return self._on_measured(ctx, event)
-            case Evaluated(tag=tag) if tag == self._tag("local") and self.phase is Phase.HAND_IN and job:
+            case Evaluated(tag=tag) if tag == self._tag("local") and self.phase is Phase.SUBMIT and job:
                 return self._on_local(ctx, job, event)
-            case Published(tag=tag) if tag == self._tag("way") and self.phase is Phase.HAND_IN:
+            case Published(tag=tag) if tag == self._tag("way") and self.phase is Phase.SUBMIT:
                 if ctx.pacing.gain is not None:
                     ctx.pacing.on_merged(ctx.now, event.size_bytes)
                 return self._on_written(event)
@@ -401,7 +401,7 @@ class FederatedClient:
         if self.phase is Phase.CHECK and tag == self._tag("check"):
             self._advance("weights rejected")
             return self._abandon(ctx)
-        if self.phase is Phase.HAND_IN and tag in (self._tag("way"), self._tag("local")):
+        if self.phase is Phase.SUBMIT and tag in (self._tag("way"), self._tag("local")):
             self._advance("failed")
             return self._abandon(ctx)
         if self.phase is Phase.END and tag == self._tag("own"):

@@ -18,7 +18,7 @@ from p2ptrain.strategies.federated.aggregator import MEAN, SPEEDS, Aggregator, C
 from p2ptrain.strategies.federated.config import USUAL_STEPS, Config
 from p2ptrain.strategies.federated.messages import Known, Task, Update
 from p2ptrain.strategies.federated.participants import Participants, RoundTracker
-from p2ptrain.strategy.bookkeeping import Tags, offer_of
+from p2ptrain.strategy.bookkeeping import RequestTags, offer_of
 from p2ptrain.strategy.catch_up import NewestWeights
 from p2ptrain.strategy.contract import Context, fetch_s
 from p2ptrain.strategy.download_queue import DownloadQueue, QueuedDownload
@@ -51,10 +51,10 @@ GRACE_S = 2.0
 
 
 class CoordinatorState(StrEnum):
-    NO = "somebody else coordinates"
-    OPEN = "ways come in"
-    MOVE = "the global weights move"
-    CONCLUDE = "nobody has steps left"
+    IDLE = "not coordinating"
+    OPEN = "collecting updates"
+    MOVE = "updating the global weights"
+    CONCLUDE = "finishing"
 
 
 class FederatedCoordinator:
@@ -85,7 +85,7 @@ class FederatedCoordinator:
         self._round = RoundTracker(config.quorum, misses_max, uneven=config.epochs > 0)
         self.aggregator = Aggregator(config.examples, speeds=config.has_control)
         self._own, self._feedback = own, ErrorFeedback("global-residual")
-        self.state = CoordinatorState.NO
+        self.state = CoordinatorState.IDLE
         self.is_fit = True
         self.awaited: list[PeerId] = []
         self.can_compare = True
@@ -94,7 +94,7 @@ class FederatedCoordinator:
         self._last_loss = -math.inf
         self.term = 0
         self._end_by: Seconds = math.inf
-        self._tag = Tags()
+        self._tag = RequestTags()
         self._next: Offer | None = None
         self._merge = PartitionMerge(RECORD_EXAMPLES)
         self._side: Known | None = None
@@ -131,7 +131,7 @@ class FederatedCoordinator:
         return [Publish(self._tag("start"), OWN, ranges=self._body)]
 
     def step_down(self) -> None:
-        self.state = CoordinatorState.NO
+        self.state = CoordinatorState.IDLE
         self._side = None
         self._merge.clear()
         self._early.clear()
@@ -153,7 +153,7 @@ class FederatedCoordinator:
         asked = self._peers.draw(ctx, self._config, number, working)
         if self._config.is_plain and not self._config.round_steps:
             self._round.plan(ctx.pacing.round_steps(ctx, ctx.pacing.interval(USUAL_STEPS)))
-        self._round.open(number, ctx.now, asked)
+        self._round.open(ctx.now, asked)
         self._end_by = math.inf
         for peer in self._peers.stuck(ctx):  # its connection may have recovered
             self._round.ask(ctx.now, peer)
@@ -182,7 +182,7 @@ class FederatedCoordinator:
             self._newest.set(number, best)
         size = self._newest.weights.size_bytes if self._newest.weights is not None else 0
         self._end_by = min(self._end_by, ctx.now + fetch_s(size))
-        self._round.open(number, ctx.now, ())
+        self._round.open(ctx.now, ())
         return [*self._broadcast(ctx, without=ctx.me), SetTimer("end", GRACE_S)]
 
     def on_end(self, ctx: Context) -> list[Effect]:
@@ -217,7 +217,7 @@ class FederatedCoordinator:
 
     def send_task(self, ctx: Context, peer: PeerId) -> list[Effect]:
         """Send the current task to a peer that joined, polled or believes that it coordinates."""
-        if self.state is CoordinatorState.NO or self._newest.weights is None:
+        if self.state is CoordinatorState.IDLE or self._newest.weights is None:
             return []
         takes_all = self._config.participation == 1 or self._config.is_buffered
         is_open = takes_all and self.state is not CoordinatorState.CONCLUDE and not self._round.is_asked(peer)
@@ -413,7 +413,7 @@ class FederatedCoordinator:
         return [note, *self._open(ctx, number + 1, is_announced=not self._config.is_buffered)]
 
     def on_failed(self, ctx: Context, event: LearnFailed) -> list[Effect]:
-        if self.state is not CoordinatorState.NO and event.tag in map(
+        if self.state is not CoordinatorState.IDLE and event.tag in map(
             self._tag, ("start", "control", "global")
         ):
             self.is_fit = False
@@ -428,7 +428,7 @@ class FederatedCoordinator:
 
     def on_known(self, ctx: Context, peer: PeerId, known: Known) -> list[Effect]:
         """Fetch a peer's global weights if they are from a later round or another lineage."""
-        if self.state is CoordinatorState.NO or self._newest.weights is None or known.blob is None:
+        if self.state is CoordinatorState.IDLE or self._newest.weights is None or known.blob is None:
             return []
         number = within_reach(known.round, self._newest.round)
         if number <= self._newest.round and not self._newest.is_new(known.blob):

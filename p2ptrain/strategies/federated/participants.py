@@ -45,12 +45,12 @@ class RoundTracker:
         uneven: clients have different amounts of work, which does not make them late.
 
     Attributes:
-        number, steps: the round and its length; 0 steps follows the settings.
+        steps: the round's length; 0 follows the settings.
         until: when the round may close without the missing clients.
     """
 
     def __init__(self, quorum: float, misses_max: int, *, uneven: bool = False) -> None:
-        self.number = self.steps = 0
+        self.steps = 0
         self.until = math.inf
         self._since: Seconds = 0.0
         self._quorum, self._misses_max, self._uneven = quorum, misses_max, uneven
@@ -70,8 +70,7 @@ class RoundTracker:
         self._deadline.scale(steps / (self.steps or steps))
         self.steps = steps
 
-    def open(self, number: int, now: Seconds, peers: Iterable[PeerId]) -> None:
-        self.number = number
+    def open(self, now: Seconds, peers: Iterable[PeerId]) -> None:
         self._asked = dict.fromkeys(peers, now)
         self._awaited = tuple(self._asked)
         self._answered = {}

@@ -54,7 +54,7 @@ MESSAGES: tuple[type[Message], ...] = (Swap, Answer, Busy, Give, Took)
 
 class Phase(StrEnum):
     RUN = "training and averaging"
-    SETTLE = "own steps done, waiting for the others"
+    SETTLE = "local steps done, waiting for peers"
     CONSENSUS = "averaging without training"
     DONE = "done"
 
@@ -212,7 +212,11 @@ class Strategy:
 
     def _finish(self) -> list[Effect]:
         how = "averaged with the others" if self._has_averaged else "trained alone"
-        return [Finish(f"all steps done; {how}")] if self._phase is Phase.DONE else []
+        return (
+            [Finish(f"all steps done; {how}", alone=not self._has_averaged)]
+            if self._phase is Phase.DONE
+            else []
+        )
 
     def _recover(self, ctx: Context) -> list[Effect]:
         """Roll back to the best checkpoint, or to the initial weights, after divergence."""

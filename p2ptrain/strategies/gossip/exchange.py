@@ -3,7 +3,6 @@
 import math
 from collections.abc import Callable
 from enum import Enum, auto
-from math import inf
 from statistics import median
 from typing import Annotated
 
@@ -15,7 +14,7 @@ from p2ptrain.protocol.inputs import FetchFailed, LearnFailed, PeerDown, Publish
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 from p2ptrain.strategies.gossip.config import USUAL_STEPS
-from p2ptrain.strategy.bookkeeping import Tags
+from p2ptrain.strategy.bookkeeping import RequestTags
 from p2ptrain.strategy.contract import Context, Event, fetch_s
 
 FETCH_TRIES = 3
@@ -33,6 +32,14 @@ WAIT_MAX_S = 3600.0
 
 USUAL_S = 0.2
 """The assumed duration of an exchange before the first one (guess)."""
+
+CHUNK_STEPS, CHUNK_S = 10, 0.25
+"""The gain is updated after this many steps, or this many seconds if that is longer."""
+
+EARLY = 0.5
+"""Requests are accepted after this share of the interval."""
+
+TURNS_MAX = 2**32
 
 
 class Swap(Message, frozen=True):
@@ -143,7 +150,7 @@ class Exchange:
     ) -> None:
         self.meeting: Meeting | None = None
         self._ask_again_s, self._timeout_s, self._say, self._prefix = ask_again_s, timeout_s, say, prefix
-        self.tag = Tags(prefix)
+        self.tag = RequestTags(prefix)
         self._durations: list[Seconds] = []
 
     @property
@@ -158,7 +165,7 @@ class Exchange:
         """Start an exchange. The caller publishes the snapshot under the tag `swap`."""
         self.meeting = meeting
         self.tag.advance()
-        meeting.until = inf if meeting.shows else meeting.begun
+        meeting.until = math.inf if meeting.shows else meeting.begun
         return [SetTimer(f"{self._prefix}exchange", self._ask_again_s)]
 
     def hear(self, me: PeerId, request: Meeting) -> RequestKind:
@@ -265,15 +272,6 @@ class Exchange:
             return ExchangeFailure("timed out")
         again = self.show(ctx) if meeting.is_initiator and meeting.theirs is None else []
         return [*again, SetTimer(f"{self._prefix}exchange", min(left_s, self._ask_again_s))]
-
-
-CHUNK_STEPS, CHUNK_S = 10, 0.25
-"""The gain is updated after this many steps, or this many seconds if that is longer."""
-
-EARLY = 0.5
-"""Requests are accepted after this share of the interval."""
-
-TURNS_MAX = 2**32
 
 
 class ExchangeTimer:

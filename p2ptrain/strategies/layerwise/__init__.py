@@ -239,7 +239,7 @@ class Strategy:
         self._hold_until = ctx.now + (config.ask_again_s if self._worker.is_held else 0.0)
         self._asked = 0
         told: list[Effect] = []
-        if before is Phase.SHOW and result is not None:
+        if before is Phase.PUBLISH and result is not None:
             self._ask_at += max(SLACK * usual, 2 * config.ask_again_s)
             told = self._submit(ctx)
         return [*told, *(self._find_work(ctx) if self._worker.phase is Phase.WAIT else [])]

@@ -19,6 +19,9 @@ from p2ptrain.strategy.progress import Progress
 TRIES = 3
 """Candidates that a new coordinator evaluates, since the newest may be lies (guess)."""
 
+REPLY_S = 2.0
+"""How long a new coordinator waits for replies (guess)."""
+
 
 class Failover:
     """A new coordinator's search for the newest good weights. Each peer's claim is evaluated first.
@@ -119,10 +122,6 @@ class Failover:
         return [*ctx.blame(author, describe_claim(claimed, loss), loss), *self._next(ctx)]
 
 
-REPLY_S = 2.0
-"""How long a new coordinator waits for replies (guess)."""
-
-
 class BlockCoordinator:
     """Produces assignments for the strategy to send. The data are split into `parts`.
 
@@ -166,9 +165,9 @@ class BlockCoordinator:
 
     def take_orders(self) -> list[BlockOrder]:
         """Remove and return the assignments to send."""
-        orders = self.rounds.orders if self.rounds else []
-        if self.rounds:
-            self.rounds.orders = []
+        if self.rounds is None:
+            return []
+        orders, self.rounds.orders = self.rounds.orders, []
         return orders
 
     # -- events ------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, PeerId, Seconds
 from p2ptrain.strategies.layerwise.config import LEFT_MAX, STEPS_MAX, Config, LossMode
 from p2ptrain.strategies.layerwise.messages import Assign, Result
-from p2ptrain.strategy.bookkeeping import Tags, describe_claim, offer_of
+from p2ptrain.strategy.bookkeeping import RequestTags, describe_claim, offer_of
 from p2ptrain.strategy.catch_up import NewestWeights
 from p2ptrain.strategy.contract import Context, Event
 from p2ptrain.strategy.finalisation import is_acceptable
@@ -28,26 +28,26 @@ class Phase(StrEnum):
     """The worker's phase. The node may be coordinating at the same time."""
 
     WAIT = "waiting for layers to train"
-    ALONE = "training the whole net, nobody else is here"
-    LOOK = "looking at the common weights"
+    ALONE = "training the whole model alone"
+    CHECK = "checking the global weights"
     TRAIN = "training its layers"
-    SHOW = "measuring and writing its layers"
-    SETTLE = "own steps done, waiting for the others"
+    PUBLISH = "evaluating and publishing its layers"
+    SETTLE = "local steps done, waiting for peers"
     DONE = "done"
 
 
 PHASES = {
     (Phase.WAIT, "no peer available"): Phase.ALONE,
-    (Phase.WAIT, "assignment received"): Phase.LOOK,
+    (Phase.WAIT, "assignment received"): Phase.CHECK,
     (Phase.WAIT, "local steps done"): Phase.SETTLE,
     (Phase.ALONE, "steps taken"): Phase.WAIT,
-    (Phase.LOOK, "weights are good"): Phase.TRAIN,
-    (Phase.LOOK, "weights bad or unavailable"): Phase.WAIT,
-    (Phase.LOOK, "nothing is left to train"): Phase.WAIT,
-    (Phase.TRAIN, "steps taken"): Phase.SHOW,
+    (Phase.CHECK, "weights are good"): Phase.TRAIN,
+    (Phase.CHECK, "weights bad or unavailable"): Phase.WAIT,
+    (Phase.CHECK, "nothing is left to train"): Phase.WAIT,
+    (Phase.TRAIN, "steps taken"): Phase.PUBLISH,
     (Phase.TRAIN, "training failed"): Phase.WAIT,
-    (Phase.SHOW, "layers published"): Phase.WAIT,
-    (Phase.SHOW, "nothing to publish"): Phase.WAIT,
+    (Phase.PUBLISH, "layers published"): Phase.WAIT,
+    (Phase.PUBLISH, "nothing to publish"): Phase.WAIT,
     (Phase.SETTLE, "best result chosen"): Phase.DONE,
 }
 
@@ -92,7 +92,7 @@ class BlockWorker:
         self.result: Result | None = None
         self.is_held = False
         self._config, self._layers, self._own = config, layers, own
-        self._tag = Tags()
+        self._tag = RequestTags()
         self._checked = ""
         self._has_diverged = False
         self._fallback = 0
@@ -124,17 +124,17 @@ class BlockWorker:
         if work is None:
             return []
         match event, self.phase:
-            case Fetched(blob=blob), Phase.LOOK if blob == work.assign.blob:
+            case Fetched(blob=blob), Phase.CHECK if blob == work.assign.blob:
                 return [Evaluate(self._tag("look"), (blob,), examples_max=self._config.examples)]
-            case FetchFailed(blob=blob), Phase.LOOK if blob == work.assign.blob:
+            case FetchFailed(blob=blob), Phase.CHECK if blob == work.assign.blob:
                 return self._on_fetch_failed(ctx, work)
-            case Evaluated(), Phase.LOOK if event.tag == self._tag("look"):
+            case Evaluated(), Phase.CHECK if event.tag == self._tag("look"):
                 return self._on_checked(ctx, work, event)
             case Trained(), Phase.TRAIN:
                 return self._on_trained(work, event)
-            case Evaluated(), Phase.SHOW if event.tag == self._tag("show"):
+            case Evaluated(), Phase.PUBLISH if event.tag == self._tag("show"):
                 return self._on_evaluated(work, event)
-            case Published(), Phase.SHOW if event.tag == self._tag("show"):
+            case Published(), Phase.PUBLISH if event.tag == self._tag("show"):
                 return self._on_written(ctx, work, event)
             case LearnFailed(), _ if event.tag in (self._tag("look"), self._tag("show")):
                 return self._on_learn_failed(work)
@@ -239,9 +239,9 @@ class BlockWorker:
     def _on_learn_failed(self, work: BlockJob) -> list[Effect]:
         """Handle evicted weights or a full disk."""
         match self.phase:
-            case Phase.LOOK:
+            case Phase.CHECK:
                 return self._end("weights bad or unavailable", is_held=True)
-            case Phase.SHOW:
+            case Phase.PUBLISH:
                 return self._end("nothing to publish", is_held=True)
         work.is_void = True
         return []

@@ -56,6 +56,10 @@ from p2ptrain.swarm import report_gossip
 
 USUAL_STEPS = 50
 
+POLL_S = 0.5
+
+MESSAGES: tuple[type[Message], ...] = (Servers, Grad, Params, Silent)
+
 
 class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Settings shared by the whole swarm. Defaults were measured on small models unless noted.
@@ -88,16 +92,11 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     scale_lr: bool = True
 
 
-POLL_S = 0.5
-
-MESSAGES: tuple[type[Message], ...] = (Servers, Grad, Params, Silent)
-
-
 class Phase(StrEnum):
     TRAIN = "training"
     WAIT = "waiting for new weights"
-    SERVE = "own steps done, waiting for the others"
-    LAST = "taking the final weights"
+    SERVE = "local steps done, waiting for peers"
+    LAST = "fetching the final weights"
     SETTLE = "choosing among the results"
     DONE = "done"
 

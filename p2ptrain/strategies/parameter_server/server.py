@@ -14,7 +14,7 @@ from p2ptrain.protocol.effects import Combine, Drop, Effect, Evaluate, Note, Pub
 from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Ref, Seconds, Slot, peer_text, short
-from p2ptrain.strategy.bookkeeping import Tags, copy_to, offer_of
+from p2ptrain.strategy.bookkeeping import RequestTags, copy_to, offer_of
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
 from p2ptrain.strategy.download_queue import DownloadQueue
@@ -163,7 +163,7 @@ class ShardServer:
         self._workers, self._send_reply = workers, send_reply
         self._waiting: list[ServerDownload] = []
         self._trial: list[ServerDownload] = []
-        self._tag, self._writes = Tags(), 0
+        self._tag, self._writes = RequestTags(), 0
         self._writing: tuple[int, int] | None = None
 
     def begin(

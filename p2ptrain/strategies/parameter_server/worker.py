@@ -15,7 +15,7 @@ from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, PeerId, Ranges, Ref, Seconds, Slot
 from p2ptrain.strategies.parameter_server.server import LIE, LONGEST_S, SERVED, TRIALS, ShardRequest, is_worse
-from p2ptrain.strategy.bookkeeping import Tags, copy_to, even_ranges, offer_of
+from p2ptrain.strategy.bookkeeping import RequestTags, copy_to, even_ranges, offer_of
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
 from p2ptrain.strategy.download_queue import DownloadQueue
@@ -129,7 +129,7 @@ class ShardWorker:
         self._statistics = tuple(one for shard in ranges for one in untrained(shard, trained))
         self._mine = OWN if waits else PUSHED
         self._downloads, self._send_request, self._on_pulled = downloads, send_request, on_pulled
-        self._tag, self._diverged = Tags(), 0
+        self._tag, self._diverged = RequestTags(), 0
         self._suspicion: dict[PeerId, float] = {}
         self._times = AdaptiveDeadline(TIMEOUT_S[0], LONGEST_S, first_s=max(TIMEOUT_S[1], fetch_s))
         self.round_s: Seconds = 0.0

@@ -47,7 +47,7 @@ from p2ptrain.strategies.pipeline.coordinator import (
 from p2ptrain.strategies.pipeline.stage_assignment import pace_of
 from p2ptrain.strategy import progress
 from p2ptrain.strategy.base import RESULT_CHOSEN, BaseStrategy
-from p2ptrain.strategy.bookkeeping import Tags, offer_of
+from p2ptrain.strategy.bookkeeping import RequestTags, offer_of
 from p2ptrain.strategy.contract import Context, Event, Told, fetch_s
 from p2ptrain.strategy.layer_blocks import Block, is_block, ranges_of
 
@@ -69,12 +69,12 @@ MESSAGES: tuple[type[Message], ...] = (Round, Ready, Elsewhere)
 
 
 class Phase(StrEnum):
-    ASK = "waiting for a part"
-    FETCH = "getting the common weights"
+    ASK = "waiting for a stage"
+    FETCH = "fetching the global weights"
     STAGE = "training its layers"
-    WRITE = "handing its layers in"
-    LAST = "own steps done, waiting for what comes of them"
-    SETTLE = "waiting for the others"
+    WRITE = "submitting its layers"
+    LAST = "local steps done, waiting for the merged weights"
+    SETTLE = "waiting for peers"
     DONE = "done"
 
 
@@ -108,7 +108,7 @@ class Strategy(BaseStrategy[Phase]):
         self._base: Offer | None = None
         self._coming: Offer | None = None
         self._failures = self._refused = self._round = 0
-        self._tag = Tags()
+        self._tag = RequestTags()
         self._part: StageJob | None = None
         self._pace: Seconds = 0.0
         self._rendezvous_share = RENDEZVOUS_SHARE

@@ -51,6 +51,9 @@ BASE, FOUND, JOINED = "lead:base", "lead:found", "lead:joint"
 
 Size = Annotated[int, Meta(ge=0, le=limits.BLOB_BYTES_MAX)]
 
+TIMEOUT_S = 15.0
+"""The coordinator's timeout. It covers 15 requests, of which half may be lost (guess)."""
+
 
 def is_within(now: float, best: float, limit: tuple[float, float]) -> bool:
     """Return whether a loss is finite and within a limit of the best, if that is known."""
@@ -337,10 +340,6 @@ class PipelineCoordinator:
         fields = {"round": number, "parts": len(merge.parts), "loss": verdict.loss}
         charged = [effect for false in verdict.false for effect in ctx.blame(*false)]
         return [*charged, Note("joined", fields), Publish(JOINED, JOINT)]
-
-
-TIMEOUT_S = 15.0
-"""The coordinator's timeout. It covers 15 requests, of which half may be lost (guess)."""
 
 
 class CoordinatorLink:

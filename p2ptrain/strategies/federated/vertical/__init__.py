@@ -58,11 +58,11 @@ GOOD = Slot(Ref("good"))
 
 
 class Phase(StrEnum):
-    MATCH = "finding out which rows others have too"
-    TRAIN = "training on the own columns"
-    GIVE = "writing what the own columns say"
-    WAIT = "waiting for what others' columns say"
-    LAST = "own steps done, waiting for others' last word"
+    MATCH = "matching rows with peers"
+    TRAIN = "training on the local columns"
+    PUBLISH = "publishing the local outputs"
+    WAIT = "waiting for peers' outputs"
+    LAST = "local steps done, waiting for peers' final outputs"
     DONE = "done"
 
 
@@ -150,7 +150,7 @@ class VerticalStrategy:
                 return [*self._rows.on_found(ctx.now, int(part), party), *self._send_state(ctx, peer)]
             case inputs.Evaluated() | inputs.LearnFailed() if self._tables.awaits(event.tag):
                 return self._on_table_evaluated(ctx, event)
-            case inputs.Evaluated(tag="own") if self._phase is Phase.GIVE:
+            case inputs.Evaluated(tag="own") if self._phase is Phase.PUBLISH:
                 return self._on_measured(ctx, event)
             case inputs.Evaluated(tag="last") if self._phase is Phase.LAST:
                 return self._end(ctx, event)
@@ -158,7 +158,7 @@ class VerticalStrategy:
                 return self._on_trained(ctx, event)
             case inputs.LearnFailed(tag="train" | "own" | "given") if self._phase in (
                 Phase.TRAIN,
-                Phase.GIVE,
+                Phase.PUBLISH,
             ):
                 return self._wait(ctx)
             case inputs.LearnFailed(tag="last") if self._phase is Phase.LAST:
@@ -250,7 +250,7 @@ class VerticalStrategy:
             party = self._parties.setdefault(peer, Party(ctx.now))  # may predate a trainer restart
             effects = self._rows.on_blinded(ctx.now, offer, peer, party)
             return [*effects, *self._send_state(ctx, peer)]
-        if event.tag == "goals" or (event.tag == "given" and self._phase is Phase.GIVE):
+        if event.tag == "goals" or (event.tag == "given" and self._phase is Phase.PUBLISH):
             old, self._old, self._given = self._old, self._given, offer
             self._round += 1
             told = self._wait(ctx) if event.tag == "given" else self._send_state(ctx, *ctx.partners())
@@ -295,7 +295,7 @@ class VerticalStrategy:
 
     def _on_trained(self, ctx: Context, event: inputs.Trained) -> list[Effect]:
         self._own.take(event)
-        self._phase, self._waiting.round_s = Phase.GIVE, ctx.now - self._began
+        self._phase, self._waiting.round_s = Phase.PUBLISH, ctx.now - self._began
         return [Evaluate("own", (OWN,))]
 
     def _publish(self, tag: str) -> Publish:

@@ -14,7 +14,7 @@ from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Seconds, peer_text, short
 from p2ptrain.strategies.federated.vertical.row_matching import Party, RowMatcher
-from p2ptrain.strategy.bookkeeping import Tags, copy_to, offered
+from p2ptrain.strategy.bookkeeping import RequestTags, copy_to, offered
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.download_queue import DownloadQueue
 from p2ptrain.strategy.progress import Progress
@@ -100,7 +100,7 @@ class TableValidator:
         self._downloads, self._examples = downloads, examples
         self._waiting: deque[tuple[TableId, BlobId]] = deque()
         self._current: tuple[TableId, BlobId] | None = None
-        self._tag = Tags()
+        self._tag = RequestTags()
 
     @property
     def is_busy(self) -> bool:
