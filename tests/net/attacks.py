@@ -5,7 +5,8 @@ import contextlib
 import ssl
 import tempfile
 
-from p2ptrain.net.trust.certificates import Membership, host_name
+from p2ptrain.net.trust.authority import Issuer, decode_root
+from p2ptrain.net.trust.certificates import Membership, host_name, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.types import PeerId
 
@@ -18,7 +19,7 @@ REQUESTS = (
 def careless(
     protocol: int, identity: Identity | None = None, membership: Membership | None = None, *more: bytes
 ) -> ssl.SSLContext:
-    """A context that takes anybody, and shows what it is given, with more authorities perhaps."""
+    """Return a context that accepts any peer and presents the given certificates."""
     context = ssl.SSLContext(protocol)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -51,7 +52,7 @@ async def knock(port: int, context: ssl.SSLContext | None, peer: PeerId, request
 
 
 class Impostor:
-    """Listens in somebody's place, keeps what it hears, and gives every request the same answer.
+    """Impersonates a peer, records what it receives, and sends a fixed reply.
 
     lingers: leaves it to the other side to end the connection.
     """
@@ -142,3 +143,10 @@ class Wire:
                 await writer.drain()
         if not self.silent:
             writer.transport.abort()
+
+
+def sub_issuer(parent: Issuer) -> Issuer:
+    """Return an issuer appointed by another issuer instead of the root."""
+    appointed = decode_root(parent.encode()).appoint(wall_clock())
+    appointed.root = parent.root
+    return appointed

@@ -18,6 +18,7 @@ from p2ptrain.net.members import join
 from p2ptrain.net.members.admission import Admission, AdmissionBook
 from p2ptrain.net.members.invite import EntryPoint, Invite, create_invite
 from p2ptrain.net.transport import Transport
+from p2ptrain.net.trust import tls
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import Membership, Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
@@ -38,8 +39,14 @@ def pytest_asyncio_loop_factories(
     return loops
 
 
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Leave the uvloop variants of the slow exhaustion tests to `-m thorough`."""
+    if item.path.name == "test_resources.py" and "uvloop" in item.name:
+        item.add_marker(pytest.mark.thorough)
+
+
 class Recorder:
-    """Keeps what a transport tells."""
+    """Records a transport's events."""
 
     def __init__(self) -> None:
         self.ups: list[PeerId] = []
@@ -68,7 +75,14 @@ class Node:
         self.membership = membership
         self.peer = identity.peer
         self.events = Recorder()
-        self.transport = Transport(identity, membership, self.events, allow=LOOPBACK, **options)
+        self.banned: set[PeerId] = set()
+        options = {"allow": LOOPBACK, "refused": self.banned.__contains__, **options}
+        self.transport = Transport(identity, membership, self.events, **options)
+
+    @property
+    def context(self) -> tls.PeerContext:
+        """A TLS context for dialling as this node."""
+        return tls.client_context(self.identity, self.membership, self.banned.__contains__)
 
     @property
     def addresses(self) -> list[str]:

@@ -16,7 +16,8 @@ from typing import Any
 
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.blobs.fetch import fetch
-from p2ptrain.net.members.state import StateGossip, SwarmStateStore
+from p2ptrain.net.members.state import StateGossip
+from p2ptrain.net.members.swarm_state import SwarmStateStore
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import Role, host_name, wall_clock

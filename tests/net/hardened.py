@@ -18,11 +18,12 @@ import psutil
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.blobs import server as blob_server
 from p2ptrain.net.blobs.fetch import fetch
-from p2ptrain.net.channel import server
+from p2ptrain.net.channel import link, server
 from p2ptrain.net.members import join
 from p2ptrain.net.members.admission import Admission, AdmissionBook
 from p2ptrain.net.members.join import JoinServer
-from p2ptrain.net.members.state import StateGossip, SwarmStateStore
+from p2ptrain.net.members.state import StateGossip
+from p2ptrain.net.members.swarm_state import SwarmStateStore
 from p2ptrain.net.reach import client
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import decode_issuer
@@ -41,7 +42,7 @@ SHORTER = (
     (server, "HANDSHAKE_S"),
     (server, "STRANGER_S"),
     (server, "IDLE_S"),
-    (server, "ANSWER_S"),
+    (server, "RESPONSE_S"),
     (client, "BODY_S"),
     (join, "REQUEST_S"),
     (blob_server, "STALLED_S"),
@@ -51,7 +52,7 @@ PATIENCE_S = 1.0
 
 
 class Victim:
-    """A node that gives every frame back, and tells what it costs."""
+    """A node that echoes every frame and reports its resource use."""
 
     def __init__(self, folder: Path) -> None:
         self.identity = Identity.load(folder / "identity.pem")
@@ -103,7 +104,7 @@ class Victim:
         return {}
 
     async def costs(self) -> dict[str, object]:
-        """Return the peak of memory above the base line, and how many connections stand."""
+        """Return the peak memory above the baseline and the number of open connections."""
         found = re.search(r"VmHWM:\s+(\d+) kB", Path("/proc/self/status").read_text())
         assert found
         standing = [one for one in psutil.Process().net_connections("tcp") if one.status != "LISTEN"]
@@ -116,11 +117,11 @@ class Victim:
         }
 
     async def dial(self, peer: str, address: str) -> dict[str, object]:
-        """Connect to somebody."""
+        """Connect to a peer."""
         return {"up": await self.transport.dial(PeerId(bytes.fromhex(peer)), [address])}
 
     async def fetch(self, peer: str, address: str) -> dict[str, object]:
-        """Ask somebody for weights, and for the state."""
+        """Request weights and the swarm state from a peer."""
         source = PeerId(bytes.fromhex(peer))
         self.transport.learn(source, [address])
         said = []
@@ -144,6 +145,7 @@ async def main() -> None:
     for module, name in SHORTER:
         assert getattr(module, name) >= PATIENCE_S
         setattr(module, name, PATIENCE_S)
+    link.CLOSE_S = server.CLOSE_S = server.SHUTDOWN_S = 0.2
     loop = asyncio.get_running_loop()
     victim = Victim(Path(sys.argv[2]))
     await victim.transport.start("127.0.0.1")

@@ -1,4 +1,4 @@
-"""One member on a local network, as a process: tells what happens as lines of JSON, ends with its input.
+"""A local-network member as a process. It prints events as JSON lines and exits when its input ends.
 
 Run as: python lan_member.py PEER PORT [taken]
 """

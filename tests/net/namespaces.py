@@ -43,27 +43,34 @@ class Computer:
         self.name = name
         self._processes: list[asyncio.subprocess.Process] = []
         _command("ip", "netns", "add", name)
-        self.now("sysctl", "-qw", "net.ipv6.conf.default.accept_dad=0")  # else addresses wait for a second
+        self.sysctl("ipv6/conf/default/accept_dad", 0)  # else addresses wait for a second
         self.ip("link set lo up")
+
+    def sysctl(self, name: str, value: int) -> None:
+        with inside(self.name):
+            Path("/proc/sys/net", name).write_text(str(value))
 
     def ip(self, *lines: str) -> None:
         """Carry out commands of `ip`."""
-        _command("ip", "-n", self.name, "-batch", "-", given="\n".join(lines))
+        with inside(self.name):
+            _command("ip", "-batch", "-", given="\n".join(lines))
 
     def nft(self, rules: str) -> str:
         """Carry out commands of `nft`."""
-        return self.now("nft", "-f", "-", given=rules)
+        with inside(self.name):
+            return _command("nft", "-f", "-", given=rules)
 
     def now(self, *command: str, given: str = "") -> str:
-        """Run a short command, and wait for it without letting anything else go on."""
+        """Run a short command, blocking the event loop."""
         return _command("ip", "netns", "exec", self.name, *command, given=given)
 
     def forward(self) -> None:
         """Pass on what is for others."""
-        self.now("sysctl", "-qw", "net.ipv4.ip_forward=1", "net.ipv6.conf.all.forwarding=1")
+        self.sysctl("ipv4/ip_forward", 1)
+        self.sysctl("ipv6/conf/all/forwarding", 1)
 
     async def start(self, *command: str) -> asyncio.subprocess.Process:
-        """Run a command that goes on, with pipes in, out and for errors; the lab's end ends it."""
+        """Start a command with all three pipes. It is killed when the lab closes."""
         words = ("ip", "netns", "exec", self.name, *command)
         process = await asyncio.create_subprocess_exec(*words, stdin=-1, stdout=-1, stderr=-1)
         self._processes.append(process)
@@ -154,7 +161,7 @@ def _remove(namespace: str) -> None:
 
 
 def remove_left_behind(prefix: str) -> None:
-    """Clear up after test processes that were killed; names go on with the process's id."""
+    """Remove the namespaces of killed test processes. The process id follows the prefix."""
     for line in _command("ip", "netns", "list").splitlines():
         name = line.split()[0]
         pid = name.removeprefix(f"{prefix}-").partition("-")[0]

@@ -34,7 +34,7 @@ _NUMBERS = itertools.count()
 
 
 def missing() -> str:
-    """Say why there can be no lab here; empty: nothing is missing."""
+    """Return what this system lacks for a lab, if anything."""
     if sys.platform != "linux":
         return "Linux"
     if os.geteuid() != 0:
@@ -60,7 +60,7 @@ class Home(Computer):
 
     def __init__(self, name: str, kind: str, address: str, outside: str, router: "Router | None") -> None:
         super().__init__(name)
-        self.now("sysctl", "-qw", "net.ipv6.conf.all.keep_addr_on_down=1")
+        self.sysctl("ipv6/conf/all/keep_addr_on_down", 1)
         self.kind, self.address, self.outside, self.router = kind, address, outside, router
         self.address6 = ""
 
@@ -192,7 +192,7 @@ class Router(Computer):
 
 
 class Internet(Computer):
-    """What lies between the homes: one Ethernet with public addresses."""
+    """The network between the homes: one Ethernet with public addresses."""
 
     GATEWAY, GATEWAY6 = "5.5.5.1", "2a00:5::1"
 

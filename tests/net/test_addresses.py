@@ -71,7 +71,7 @@ def test_what_is_no_address(text):
         ("[fe80::1]:5000", False),
     ],
 )
-def test_who_may_be_dialled(text, dialable):
+def test_diallable_addresses(text, dialable):
     for loopback in (False, True):
         assert is_dialable(parse_address(text), loopback=loopback) is dialable
 
@@ -84,7 +84,7 @@ def test_this_computer_only_if_allowed(text):
     assert is_dialable(parse_address(text), loopback=True)
 
 
-def test_hosts_are_written_in_one_way():
+def test_hosts_are_normalised():
     assert plain_host("fe80::1%eth0") == "fe80::1"
     assert plain_host("::ffff:1.2.3.4") == "1.2.3.4"
 
@@ -104,7 +104,7 @@ def test_the_book_is_bounded(monkeypatch):
     assert book.learn(PEER, []) == book.learn(PEER, many)
     for last in range(9):
         book.learn(PeerId(bytes([last]) * 32), many)
-    assert len(book._known) == 3
+    assert [last for last in range(9) if book.knows(PeerId(bytes([last]) * 32))] == [6, 7, 8]
 
 
 def test_a_bucket_refills():

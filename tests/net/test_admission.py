@@ -110,7 +110,7 @@ def test_a_freed_slot_is_given_again():
 
 
 def test_a_swapped_key():
-    """Whoever relays a request cannot put in its own key."""
+    """A peer that forwards a request cannot substitute its own key."""
     desk = Desk()
     request = invite().request(Identity.create(), HERE)
     with pytest.raises(JoinRefusedError) as error:

@@ -1,4 +1,4 @@
-"""Whoever is not a member reads no byte of any message: one test for each way to try.
+"""Non-members cannot read any message: one test for each attack.
 
 `pytest -k case_` runs the 22 cases that were found before the code was written, on asyncio and on uvloop.
 """
@@ -27,7 +27,7 @@ REFUSAL = b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n"
 
 @pytest.fixture
 async def victim(swarm):
-    """A node that would send its message to whoever gets through."""
+    """A node that sends its message to any peer that connects."""
     node = await swarm.node()
 
     def greet(peer) -> None:
@@ -117,7 +117,7 @@ async def test_case_07_a_members_leaf_as_authority(swarm, attacks, victim):
 
 
 async def test_case_08_an_issuer_that_the_root_appoints_later(swarm, attacks, victim):
-    """The control of the two beside it: who was appointed by the root is followed."""
+    """The control case: an issuer appointed by the root is accepted."""
     identity = Identity.create()
     leaf = swarm.root.appoint(wall_clock()).certify(identity.peer, Role.MEMBER, 0, wall_clock())
     assert MARKER in await read_by(attacks, victim, identity, leaf)
@@ -125,13 +125,8 @@ async def test_case_08_an_issuer_that_the_root_appoints_later(swarm, attacks, vi
 
 
 async def test_case_09_an_issuer_that_appoints(swarm, attacks, victim):
-    key = Ed25519PrivateKey.generate()
-    name = authority._name("issuer", key.public_key())
-    parent = authority.x509.load_der_x509_certificate(swarm.issuer.certificate).subject
-    life = (wall_clock(), wall_clock() + timedelta(days=9))
-    below = authority._authority(name, key.public_key(), parent, swarm.issuer._key, life, path_length=0)
     identity = Identity.create()
-    leaf = Issuer(key, below, swarm.root.certificate).certify(identity.peer, Role.MEMBER, 0, wall_clock())
+    leaf = attacks.sub_issuer(swarm.issuer).certify(identity.peer, Role.MEMBER, 0, wall_clock())
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, identity, leaf, swarm.issuer.certificate)
     assert await read_by(attacks, victim, context=context) == b""
     assert victim.events.ups == []
@@ -152,7 +147,7 @@ async def test_case_11_a_revoked_client(swarm):
     revoked.add(guest.peer)
     assert not await guest.dial(host)
     assert (host.events.ups, guest.events.ups) == ([], [])
-    assert "turned this computer away" in guest.events.downs[0][1]
+    assert "refused this computer" in guest.events.downs[0][1]
 
 
 async def test_case_12_a_revoked_server(swarm):
@@ -179,11 +174,11 @@ async def test_case_13_an_outsider_in_the_middle(swarm, other_swarm, attacks, vi
         assert not await victim.transport.dial(target.peer, [impostor.address])
         assert impostor.heard == b""
     assert victim.events.ups == []
-    assert "not the peer that is meant" in victim.events.downs[0][1]
+    assert "not the expected peer" in victim.events.downs[0][1]
 
 
 async def test_case_14_a_member_in_the_middle(swarm, attacks, victim):
-    """A good certificate of its own does not make it somebody else."""
+    """A valid certificate does not let a member impersonate another."""
     target, member = await swarm.node(), Identity.create()
     context = as_server(attacks, member, swarm.certify(member))
     async with attacks.Impostor(context) as impostor:
@@ -204,7 +199,7 @@ def no_pin(monkeypatch):
 
 @pytest.fixture
 async def lie(swarm, monkeypatch):
-    """Somebody's name over another's key, signed by an issuer."""
+    """One peer's name with another's key, signed by an issuer."""
 
     def certify(member: Identity, named: PeerId) -> Membership:
         text, host = authority.peer_text(named), authority.host_name(named)
@@ -232,7 +227,7 @@ async def test_case_16_the_pin_stops_another_member(swarm, attacks, victim):
     async with attacks.Impostor(context, REFUSAL) as impostor:
         assert not await victim.transport.dial(target.peer, [impostor.address])
         assert impostor.heard == b""
-    assert "not the peer that is meant" in victim.events.downs[0][1]
+    assert "not the expected peer" in victim.events.downs[0][1]
 
 
 async def test_case_17_a_lying_issuer(swarm, attacks, victim, lie):
@@ -341,14 +336,14 @@ HEAD = b"HTTP/1.1 200 OK\r\n"
         HEAD + b"Content-Length: 64\r\nContent-Encoding: gzip\r\n\r\n" + bytes(64),
         HEAD + b"Content-Length: 64\r\n\r\n" + bytes(5),
         HEAD + b"Content-Length: -1\r\nSet-Cookie: \xff=\xff\r\n\r\n",
-        b"HTTP/1.1 302 Found\r\nLocation: file:///etc/passwd\r\nContent-Length: 0\r\n\r\n",
+        b"HTTP/1.1 302 Found\r\nLocation: file:///nonexistent\r\nContent-Length: 0\r\n\r\n",
         b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: upgrade\r\n\r\n",
         b"HTTP/1.1 999999999999999999999999 \r\n\r\n",
     ],
     ids=range(11),
 )
 async def test_a_member_that_answers_nonsense(swarm, attacks, tmp_path, answer):
-    """A bad answer is the peer's failure, in words, and never an exception of another kind."""
+    """A bad reply is reported as the peer's failure, never as an unexpected exception."""
     node, member = await swarm.node(), Identity.create()
     context = attacks.careless(ssl.PROTOCOL_TLS_SERVER, member, swarm.certify(member))
     async with attacks.Impostor(context, answer) as impostor:

@@ -1,4 +1,4 @@
-"""The owner's bounds on bytes hold, however many transfers share them; without them nobody waits."""
+"""Bandwidth limits hold across all transfers and cost nothing when disabled."""
 
 import asyncio
 import random
@@ -17,7 +17,7 @@ A, B, C = (PeerId(bytes([number]) * 32) for number in range(1, 4))
 
 
 class Clock:
-    """Time that passes when somebody sleeps."""
+    """A clock that advances only during sleeps."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -50,12 +50,12 @@ def test_a_pause_is_made_up_for_only_a_little():
     assert cap.owe(50_000, 1000.0) == pytest.approx(0.05)
 
 
-def test_those_who_wait_are_served_in_order():
+def test_waiters_are_served_in_order():
     cap = BandwidthCap(1000.0)
     assert [cap.owe(500, 0.0) for _ in range(4)] == pytest.approx([0.4, 0.9, 1.4, 1.9])
 
 
-def test_without_a_bound_nobody_waits():
+def test_an_unlimited_cap_never_waits():
     async def never(_: float) -> None:
         pytest.fail("it waited")
 
@@ -67,12 +67,12 @@ def test_without_a_bound_nobody_waits():
 
 
 @pytest.mark.parametrize(("mbit", "piece_kib"), [(1, 16), (10, 61), (100, 256)])
-def test_a_slow_line_is_given_small_pieces(mbit, piece_kib):
+def test_a_slow_link_gets_small_pieces(mbit, piece_kib):
     assert Bandwidth(mbit).up.piece_bytes(WRITE_BYTES) // limits.KIB == piece_kib
 
 
 @pytest.mark.parametrize(("mbit", "streams"), [(1, 1), (4, 1), (5, 2), (100, 4)])
-def test_a_slow_line_is_not_split_too_often(mbit, streams):
+def test_a_slow_link_gets_few_transfers(mbit, streams):
     assert Bandwidth(0, mbit).down.streams(SOURCES_AT_ONCE, STREAM_BYTES_PER_S) == streams
 
 
@@ -80,8 +80,8 @@ def test_a_slow_line_is_not_split_too_often(mbit, streams):
 
 
 @pytest.mark.parametrize("down_mbit", [2.0, 40.0])
-def test_two_fetches_share_the_bound_on_what_comes_in(tmp_path, down_mbit):
-    """From fast sources, at once: within a tenth of the bound, and nobody is taken for silent."""
+def test_two_fetches_share_the_download_limit(tmp_path, down_mbit):
+    """Fast sources stay within a tenth of the limit, and none is considered silent."""
     blobs = [random.Random(seed).randbytes(9 * MIB) for seed in (1, 2)]
 
     async def both() -> tuple[float, int]:
@@ -105,8 +105,8 @@ def test_two_fetches_share_the_bound_on_what_comes_in(tmp_path, down_mbit):
     assert moved / took_s == pytest.approx(down_mbit * 125_000, rel=0.1)
 
 
-def test_a_bound_that_comes_while_weights_do_stops_no_source(tmp_path):
-    """As when the owner comes back: each source waits for its turn longer than a silent one may."""
+def test_a_new_limit_drops_no_running_source(tmp_path):
+    """When the user returns, each source may wait longer than the silence timeout."""
     data = random.Random(5).randbytes(12 * MIB)
 
     async def lower() -> tuple[float, int]:
@@ -124,8 +124,8 @@ def test_a_bound_that_comes_while_weights_do_stops_no_source(tmp_path):
     assert took_s < 1.1 * len(data) / 3e4
 
 
-async def test_all_readers_share_the_bound_on_what_goes_out(swarm, tmp_path):
-    """Over real connections, with time that passes when somebody waits."""
+async def test_all_readers_share_the_upload_limit(swarm, tmp_path):
+    """Uses real connections and a fake clock."""
     data = random.Random(3).randbytes(12 * MIB)
     blob = hash_blob(data)
     (tmp_path / blob).write_bytes(data)

@@ -1,4 +1,4 @@
-"""Names that two peers have blinded: alike in either order, and nothing to anybody else."""
+"""Blinding is commutative and reveals nothing to other peers."""
 
 import pytest
 
@@ -14,7 +14,7 @@ def test_two_peers_find_the_same_in_either_order() -> None:
     assert list(one.blind(other.blind(NAMES))) == list(other.blind(one.blind(NAMES)))
 
 
-def test_one_alone_tells_nothing() -> None:
+def test_a_single_blinding_reveals_nothing() -> None:
     once = list(Blinding().blind(NAMES))
     assert not dict.fromkeys(once).keys() & dict.fromkeys([*NAMES, *Blinding().blind(NAMES)]).keys()
     assert len(dict.fromkeys(once)) == len(NAMES)
@@ -22,6 +22,6 @@ def test_one_alone_tells_nothing() -> None:
 
 @pytest.mark.parametrize("point", [0, 1])
 def test_points_that_every_secret_leaves_alike_are_refused(point: int) -> None:
-    """Who got such a product back would not learn a thing, and who compares them would find all rows."""
+    """Such a name would blind to the same value for every secret."""
     with pytest.raises(P2PTrainError, match="cannot be blinded"):
         list(Blinding().blind([point.to_bytes(32, "little")]))

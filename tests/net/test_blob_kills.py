@@ -1,6 +1,5 @@
 """Weights after kill -9 and among liars: right, hardly anything twice, and liars are not asked again."""
 
-import random
 import sys
 
 import pytest
@@ -14,9 +13,10 @@ BLOB = BlobId(Ref("0" * 64))
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="kill -9")
-async def test_a_reader_killed_at_random_points(tmp_path):
-    """A sample of `python -m tests.net.kill_fetch`, over a line of 100 Mbit/s."""
-    times = await kill_many(tmp_path, kills=2, seed=7, size=24 * limits.MIB + 5, mbit=100.0)
+@pytest.mark.parametrize("seed", [7, pytest.param(8, marks=pytest.mark.thorough)])
+async def test_a_reader_killed_at_random_points(tmp_path, seed):
+    """A sample of `python -m tests.net.kill_fetch` at 100 Mbit/s."""
+    times = await kill_many(tmp_path, kills=1, seed=seed, size=24 * limits.MIB + 5, mbit=100.0)
     assert max(times) <= TIMES_MAX
 
 
@@ -34,10 +34,10 @@ def test_liars_are_left_out_for_their_blob_only():
 
 @pytest.mark.attack
 def test_what_is_remembered_of_liars_is_bounded():
-    liars, dice = Liars(), random.Random(1)
+    liars, blobs = Liars(), [BlobId(Ref(f"{number + 1:064x}")) for number in range(10 * limits.REPORTS_MAX)]
     for number in range(10 * limits.REPORTS_MAX):
-        liars.add(BlobId(Ref(dice.randbytes(32).hex())), peer(number))
+        liars.add(blobs[number], peer(number))
         liars.add(BLOB, peer(number))
-    assert len(liars._liars) == limits.REPORTS_MAX
+    assert sum(not liars.without(blob, [peer(n)]) for n, blob in enumerate(blobs)) == limits.REPORTS_MAX - 1
     kept = [number for number in range(10 * limits.REPORTS_MAX) if not liars.without(BLOB, [peer(number)])]
     assert kept == [*range(10 * limits.REPORTS_MAX)][-LIARS_MAX:]

@@ -1,4 +1,4 @@
-"""Partial blobs: what was kept survives the process, and what nobody goes on with is cleared away."""
+"""Partial blobs survive a crash, and abandoned ones are deleted."""
 
 import os
 import random

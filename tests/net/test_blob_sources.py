@@ -4,6 +4,7 @@ import asyncio
 import os
 import random
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -17,11 +18,27 @@ from p2ptrain.protocol.types import BlobId, PeerId, hash_blob
 from tests.net.virtual import Source, Transport, run
 
 MIB = limits.MIB
-PIECE = 64 * limits.KIB
-DATA = random.Random(7).randbytes(40 * MIB + 123)
-BLOB = hash_blob(DATA)
+SCALE = 16
+"""In virtual time, chunks and rates shrink by this factor. All durations stay the same."""
+
+CHUNK = MIB // SCALE
+PIECE = CHUNK // 16
+DATA = random.Random(7).randbytes(40 * CHUNK + 123)
+with patch.object(limits, "BLOB_CHUNK_BYTES", CHUNK):
+    BLOB = hash_blob(DATA)
 
 A, B, C, D, E = (PeerId(bytes([number]) * 32) for number in range(1, 6))
+
+
+@pytest.fixture(autouse=True)
+def small_chunks(request, monkeypatch):
+    if "swarm" not in request.fixturenames:
+        monkeypatch.setattr(limits, "BLOB_CHUNK_BYTES", CHUNK)
+        monkeypatch.setattr("tests.net.virtual.PIECE_BYTES", PIECE)
+
+
+def scaled(peer: PeerId, data: bytes, rate: float = 1e7, **faults) -> Source:
+    return Source(peer, data, rate / SCALE, **faults)
 
 
 class Download:
@@ -59,48 +76,67 @@ class Download:
 
 
 def test_two_are_twice_as_fast_as_one(tmp_path):
-    alone = Download(tmp_path, Transport(Source(A, DATA)))
+    alone = Download(tmp_path, Transport(scaled(A, DATA)))
     run(alone.fetch())
     (tmp_path / BLOB).unlink()
-    both = Download(tmp_path, Transport(Source(A, DATA), Source(B, DATA)))
+    both = Download(tmp_path, Transport(scaled(A, DATA), scaled(B, DATA)))
     run(both.fetch())
     assert both.took_s < 0.65 * alone.took_s
     assert len(DATA) < both.transport.moved < 1.03 * len(DATA)
 
 
-def test_never_more_at_once_than_the_line_can_use(tmp_path):
-    crowd = [Source(PeerId(bytes([number]) * 32), DATA) for number in range(1, 9)]
+def test_concurrent_sources_are_limited(tmp_path):
+    crowd = [scaled(PeerId(bytes([number]) * 32), DATA) for number in range(1, 9)]
     run(Download(tmp_path, Transport(*crowd)).fetch())
     assert sum(bool(source.asked) for source in crowd) <= SOURCES_AT_ONCE
 
 
+@pytest.mark.parametrize(
+    ("fault", "within_s"),
+    [({"latency_s": 30.0}, 1.5), ({"status": 404}, 0.5), ({"silent_after": 0}, 3.5), ({"wrong": {0}}, 0.5)],
+)
+def test_a_single_chunk_fails_over_to_the_next_source(tmp_path, fault, within_s):
+    data = DATA[:CHUNK]
+    download = Download(tmp_path, Transport(scaled(A, data, **fault), scaled(B, data)), data, hash_blob(data))
+    assert run(download.fetch()) == B
+    assert download.took_s < within_s
+    assert download.lies == ([(A, Offence.WRONG_BYTES)] if "wrong" in fault else [])
+
+
+def test_a_single_chunk_on_a_slow_link_is_downloaded_once(tmp_path):
+    data = DATA[:CHUNK]
+    transport = Transport(*(scaled(peer, data, rate=1e5) for peer in (A, B, C)))
+    run(Download(tmp_path, transport, data, hash_blob(data)).fetch())
+    assert transport.moved == len(data)
+
+
 def test_a_small_blob_comes_from_one(tmp_path):
-    data = DATA[: 3 * MIB]
-    first, second = Source(A, data), Source(B, data)
+    data = DATA[: 3 * CHUNK]
+    first, second = scaled(A, data), scaled(B, data)
     download = Download(tmp_path, Transport(first, second), data, hash_blob(data))
     assert run(download.fetch()) == A
     assert second.asked == []
 
 
-def test_a_bound_on_what_comes_in_keeps_sources_few(tmp_path):
-    sources = [Source(peer, DATA) for peer in (A, B, C)]
+def test_a_download_limit_reduces_the_sources(tmp_path):
+    sources = [scaled(peer, DATA) for peer in (A, B, C)]
     run(Download(tmp_path, Transport(*sources, down_mbit=4.0)).fetch())
     assert [bool(source.asked) for source in sources] == [True, False, False]
 
 
-def test_a_fast_line_asks_each_range_once(tmp_path):
-    sources = [Source(peer, DATA, rate=1e8) for peer in (A, B, C)]
+def test_a_fast_link_requests_each_range_once(tmp_path):
+    sources = [scaled(peer, DATA, rate=1e8) for peer in (A, B, C)]
     download = Download(tmp_path, Transport(*sources))
     run(download.fetch())
     asked = sorted((span for source in sources for span in source.asked), key=lambda span: span.start)
-    assert [span.start for span in asked] == [0, 16 * MIB, 32 * MIB]
+    assert [span.start for span in asked] == [0, 16 * CHUNK, 32 * CHUNK]
     assert download.transport.moved == len(DATA) + 41 * 32
 
 
 async def test_over_real_connections(swarm, attacks, tmp_path, monkeypatch):
     """Each of three gives a part, and one of them is cut off soon."""
     monkeypatch.setattr(limits, "BLOB_CHUNK_BYTES", 64 * limits.KIB)
-    data = DATA[: 8 * MIB]
+    data = os.urandom(8 * MIB)
     blob = hash_blob(data)
     given = tmp_path / "given"
     given.mkdir()
@@ -120,8 +156,8 @@ async def test_over_real_connections(swarm, attacks, tmp_path, monkeypatch):
     assert reader.transport.traffic.total.blobs_down < 1.05 * len(data)
 
 
-async def test_an_owner_shuts_the_line_and_opens_it_again(swarm, tmp_path):
-    """On a network that is paid for by the byte, for instance; it is nobody's fault."""
+async def test_transfers_can_be_blocked_and_resumed(swarm, tmp_path):
+    """For example on a metered network. No peer is blamed."""
     data, given = DATA[:MIB], tmp_path / "given"
     blob = hash_blob(data)
     given.mkdir()
@@ -140,17 +176,17 @@ async def test_an_owner_shuts_the_line_and_opens_it_again(swarm, tmp_path):
         await deliver()
     source.transport.bound(0.0, 0.0, is_blocked=False)
     reader.transport.bound(0.0, 0.0, is_blocked=True)
-    with pytest.raises(UnreachableError, match="lets no weights travel now"):
+    with pytest.raises(UnreachableError, match="block transfers"):
         await deliver()
     reader.transport.bound(0.0, 0.0, is_blocked=False)
     await deliver()
     assert (tmp_path / blob).read_bytes() == data
 
 
-async def test_a_slow_line_is_left_in_the_middle(swarm, tmp_path, monkeypatch):
+async def test_a_slow_source_is_abandoned_midway(swarm, tmp_path, monkeypatch):
     """Alone, it would need 25 s."""
     monkeypatch.setattr(blob_plan, "GRACE_S", 0.1)
-    data = DATA[: 3 * MIB]
+    data = os.urandom(3 * MIB)
     blob = hash_blob(data)
     given = tmp_path / "given"
     given.mkdir()
@@ -173,7 +209,7 @@ async def test_a_slow_line_is_left_in_the_middle(swarm, tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("first", ["slow", "fast"])
 def test_a_slow_source_holds_nothing_up(tmp_path, first):
-    slow, fast = Source(A, DATA, rate=5e4), Source(B, DATA, rate=1e7)
+    slow, fast = scaled(A, DATA, rate=5e4), scaled(B, DATA, rate=1e7)
     order = (slow, fast) if first == "slow" else (fast, slow)
     download = Download(tmp_path, Transport(*order))
     assert run(download.fetch()) == B
@@ -181,50 +217,50 @@ def test_a_slow_source_holds_nothing_up(tmp_path, first):
     assert download.transport.moved < 1.05 * len(DATA)
 
 
-def test_each_gives_what_its_line_can(tmp_path):
+def test_sources_contribute_according_to_their_speed(tmp_path):
     """Rates of 1 to 6 MB/s: no more than a quarter longer than if all had ended together."""
-    sources = [Source(peer, DATA, rate=rate) for peer, rate in ((A, 1e6), (B, 6e6), (C, 3e6))]
+    sources = [scaled(peer, DATA, rate=rate) for peer, rate in ((A, 1e6), (B, 6e6), (C, 3e6))]
     download = Download(tmp_path, Transport(*sources))
     run(download.fetch())
-    assert download.took_s < 1.25 * len(DATA) / 1e7
+    assert download.took_s < 1.25 * len(DATA) * SCALE / 1e7
     assert download.transport.moved < 1.05 * len(DATA)
 
 
-@pytest.mark.parametrize("silent_after", [0, 100, 5 * MIB + 17, 16 * MIB - 1000])
+@pytest.mark.parametrize("silent_after", [0, 100, 5 * CHUNK + 17, 16 * CHUNK - 1000])
 def test_a_silent_source_loses_its_range(tmp_path, silent_after):
-    silent = Source(A, DATA, silent_after=silent_after)
-    download = Download(tmp_path, Transport(silent, Source(B, DATA)))
+    silent = scaled(A, DATA, silent_after=silent_after)
+    download = Download(tmp_path, Transport(silent, scaled(B, DATA)))
     run(download.fetch())
     assert download.took_s < 4.3 + blob_plan.SILENT_S
     assert download.transport.moved < 1.05 * len(DATA)
 
 
 def test_silent_ones_are_replaced_by_those_that_wait(tmp_path):
-    silent = [Source(peer, DATA, silent_after=MIB // 2) for peer in (A, B, C, D)]
-    download = Download(tmp_path, Transport(*silent, Source(E, DATA)))
+    silent = [scaled(peer, DATA, silent_after=CHUNK // 2) for peer in (A, B, C, D)]
+    download = Download(tmp_path, Transport(*silent, scaled(E, DATA)))
     assert run(download.fetch()) == E
     assert download.took_s < 25
     assert download.lies == []
 
 
 def test_broken_missing_and_busy_ones_are_replaced(tmp_path):
-    bad = [Source(A, DATA, broken_after=0), Source(B, DATA, status=503), Source(C, DATA, status=404)]
-    download = Download(tmp_path, Transport(*bad, Source(D, DATA)))
+    bad = [scaled(A, DATA, broken_after=0), scaled(B, DATA, status=503), scaled(C, DATA, status=404)]
+    download = Download(tmp_path, Transport(*bad, scaled(D, DATA)))
     assert run(download.fetch()) == D
     assert download.lies == []
 
 
 def test_a_flaky_source_alone_gives_all_of_it(tmp_path):
     """It breaks in every second chunk, and is asked again as long as it gives something."""
-    flaky = Source(A, DATA, broken_after=MIB + PIECE)
+    flaky = scaled(A, DATA, broken_after=CHUNK + PIECE)
     download = Download(tmp_path, Transport(flaky))
     run(download.fetch())
     assert len(flaky.asked) >= 40
     assert download.transport.moved < 1.1 * len(DATA)
 
 
-def test_who_gives_nothing_is_not_asked_for_ever(tmp_path):
-    broken = Source(A, DATA, broken_after=PIECE)
+def test_a_source_without_progress_is_not_retried(tmp_path):
+    broken = scaled(A, DATA, broken_after=PIECE)
     download = Download(tmp_path, Transport(broken))
     with pytest.raises(UnreachableError, match="connection was lost"):
         run(download.fetch())
@@ -232,7 +268,7 @@ def test_who_gives_nothing_is_not_asked_for_ever(tmp_path):
 
 
 def test_the_time_is_for_all_of_them(tmp_path):
-    slow = [Source(peer, DATA, rate=1e5) for peer in (A, B)]
+    slow = [scaled(peer, DATA, rate=1e5) for peer in (A, B)]
     download = Download(tmp_path, Transport(*slow))
     with pytest.raises(UnreachableError, match="in time"):
         run(download.fetch(timeout_s=30.0))
@@ -241,7 +277,7 @@ def test_the_time_is_for_all_of_them(tmp_path):
 
 
 def test_the_next_one_is_asked_for_hashes_when_the_first_is_slow(tmp_path):
-    download = Download(tmp_path, Transport(Source(A, DATA, latency_s=30.0), Source(B, DATA)))
+    download = Download(tmp_path, Transport(scaled(A, DATA, latency_s=30.0), scaled(B, DATA)))
     assert run(download.fetch()) == B
     assert download.took_s < 1.1 + 4.3 + blob_plan.SILENT_S
 
@@ -255,9 +291,9 @@ def test_good_flaky_and_lying_together(tmp_path, seed):
     dice = random.Random(seed)
     wrong = frozenset(dice.sample(range(41), 30))
     sources = [
-        Source(A, DATA, rate=dice.uniform(2e6, 2e7)),
-        Source(B, DATA, rate=dice.uniform(2e6, 2e7), broken_after=dice.randrange(MIB, 9 * MIB)),
-        Source(C, DATA, rate=dice.uniform(2e6, 2e7), wrong=wrong),
+        scaled(A, DATA, rate=dice.uniform(2e6, 2e7)),
+        scaled(B, DATA, rate=dice.uniform(2e6, 2e7), broken_after=dice.randrange(CHUNK, 9 * CHUNK)),
+        scaled(C, DATA, rate=dice.uniform(2e6, 2e7), wrong=wrong),
     ]
     dice.shuffle(sources)
     download = Download(tmp_path, Transport(*sources))
@@ -268,19 +304,19 @@ def test_good_flaky_and_lying_together(tmp_path, seed):
 
 @pytest.mark.attack
 def test_a_liar_is_not_asked_again(tmp_path):
-    liar = Source(A, DATA, rate=1e8, wrong=frozenset([5]))
-    download = Download(tmp_path, Transport(liar, Source(B, DATA)))
+    liar = scaled(A, DATA, rate=1e8, wrong=frozenset([5]))
+    download = Download(tmp_path, Transport(liar, scaled(B, DATA)))
     run(download.fetch())
     assert download.lies == [(A, Offence.WRONG_BYTES)]
     assert len(liar.asked) == 1
-    assert download.transport.moved <= len(DATA) + MIB + 82 * 32
+    assert download.transport.moved <= len(DATA) + CHUNK + 82 * 32
 
 
 @pytest.mark.attack
-def test_nobody_but_liars(tmp_path):
-    liars = [Source(peer, DATA, wrong=frozenset(range(41))) for peer in (A, B)]
+def test_a_download_from_liars_only_fails(tmp_path):
+    liars = [scaled(peer, DATA, wrong=frozenset(range(41))) for peer in (A, B)]
     download = Download(tmp_path, Transport(*liars))
-    with pytest.raises(UnreachableError, match="nobody gave the weights"):
+    with pytest.raises(UnreachableError, match="could not download the weights"):
         run(download.fetch())
     assert {peer for peer, _ in download.lies} == {A, B}
     assert not (tmp_path / BLOB).exists()
@@ -288,8 +324,8 @@ def test_nobody_but_liars(tmp_path):
 
 @pytest.mark.attack
 def test_a_liar_about_hashes_is_out_before_it_gives_a_byte(tmp_path):
-    liar = Source(A, bytes(len(DATA)))
-    download = Download(tmp_path, Transport(liar, Source(B, DATA)))
+    liar = scaled(A, bytes(len(DATA)))
+    download = Download(tmp_path, Transport(liar, scaled(B, DATA)))
     assert run(download.fetch()) == B
     assert download.lies == [(A, Offence.WRONG_BYTES)]
     assert liar.asked == []
@@ -301,7 +337,7 @@ def test_a_liar_about_hashes_is_out_before_it_gives_a_byte(tmp_path):
 def test_a_hundred_kills_at_random_points(tmp_path, monkeypatch):
     """Each blob is killed once, somewhere: no more than 1.1 times its bytes travel in all.
 
-    Measured 2026-11-20 with these seeds: 1.03 times on average, 1.06 at worst.
+    Measured with these seeds: 1.03 times on average, 1.06 at worst.
     """
     monkeypatch.setattr(limits, "BLOB_CHUNK_BYTES", 4 * limits.KIB)
     monkeypatch.setattr("tests.net.virtual.PIECE_BYTES", limits.KIB)
@@ -323,25 +359,25 @@ def test_a_hundred_kills_at_random_points(tmp_path, monkeypatch):
 
 def test_killed_again_and_again(tmp_path):
     """Each of twenty kills costs at most a chunk of each source."""
-    transport = Transport(Source(A, DATA), Source(B, DATA))
+    transport = Transport(scaled(A, DATA), scaled(B, DATA))
     dice = random.Random(11)
     for _ in range(20):
         run(Download(tmp_path, transport).kill_at(dice.uniform(0.05, 0.2)))
     run(Download(tmp_path, transport).fetch())
-    assert transport.moved <= len(DATA) + 20 * 2 * MIB + 21 * 41 * 32
+    assert transport.moved <= len(DATA) + 20 * 2 * CHUNK + 21 * 41 * 32
 
 
-def test_a_fetch_clears_away_what_nobody_goes_on_with(tmp_path):
+def test_a_fetch_deletes_abandoned_parts(tmp_path):
     stale = tmp_path / f"{'0' * 64}.part"
     stale.touch()
     os.utime(stale, (0, 0))
-    run(Download(tmp_path, Transport(Source(A, DATA))).fetch())
+    run(Download(tmp_path, Transport(scaled(A, DATA))).fetch())
     assert [path.name for path in tmp_path.iterdir()] == [BLOB]
 
 
 def test_one_writer_a_blob(tmp_path):
     async def twice() -> None:
-        transport = Transport(Source(A, DATA))
+        transport = Transport(scaled(A, DATA))
         first = asyncio.create_task(Download(tmp_path, transport).fetch())
         await asyncio.sleep(1.0)
         with pytest.raises(LocalProtocolError, match="twice at once"):
@@ -355,10 +391,11 @@ def test_one_writer_a_blob(tmp_path):
 
 
 async def test_transfers_are_limited_in_all(swarm, tmp_path, monkeypatch):
-    """One place: whoever comes second is told so, and the first one goes on."""
+    """With one slot, the second reader is refused and the first continues."""
     monkeypatch.setattr(blob_server, "TRANSFERS_MAX", 1)
-    blob = hash_blob(DATA)
-    (tmp_path / blob).write_bytes(DATA)
+    data = bytes(16 * MIB)
+    blob = hash_blob(data)
+    (tmp_path / blob).write_bytes(data)
     source, first, second = [await swarm.node(blobs=tmp_path) for _ in range(3)]
     for node in (first, second):
         node.transport.learn(source.peer, source.addresses)
@@ -367,7 +404,7 @@ async def test_transfers_are_limited_in_all(swarm, tmp_path, monkeypatch):
         for path in (f"/v1/blob/{blob}", f"/v1/blob/{blob}/chunks"):
             async with second.transport.get(source.peer, path) as refused:
                 assert refused.status == 503
-        assert len(await answer.read()) == len(DATA)
+        assert len(await answer.read()) == len(data)
     fetched = tmp_path / "fetched"
     fetched.mkdir()
-    await fetch(second.transport, source.peer, blob, len(DATA), fetched, 20.0)
+    await fetch(second.transport, source.peer, blob, len(data), fetched, 20.0)

@@ -6,6 +6,7 @@ import os
 import random
 import ssl
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
@@ -24,7 +25,7 @@ from p2ptrain.protocol.errors import (
     UnreachableError,
     WeightsError,
 )
-from p2ptrain.protocol.types import BlobId, Ref, blob_id, chunk_count, hash_blob
+from p2ptrain.protocol.types import BlobId, Ref, blob_id, chunk_count, chunk_digest, hash_blob
 
 MIB = limits.MIB
 
@@ -45,7 +46,8 @@ class Store:
         self.reader.transport.learn(self.source.peer, self.source.addresses)
 
     def put(self, size: int, seed: int = 1) -> tuple[BlobId, bytes]:
-        data = random.Random(seed).randbytes(size)
+        block = random.Random(seed).randbytes(100_003)  # a prime length, so that all chunks differ
+        data = (block * (size // len(block) + 1))[:size]
         blob = hash_blob(data)
         (self.folder / blob).write_bytes(data)
         return blob, data
@@ -92,6 +94,68 @@ async def test_round_trip(store, size):
     assert store.moved == moved
 
 
+@pytest.mark.parametrize(("size", "requests"), [(1, 1), (MIB, 1), (MIB + 1, 2)])
+async def test_a_blob_of_one_chunk_takes_one_request(store, size, requests):
+    blob, data = store.put(size)
+    with patch.object(store.reader.transport, "get", wraps=store.reader.transport.get) as get:
+        await store.fetch(blob, size)
+    assert get.call_count == requests
+    assert (store.fetched / blob).read_bytes() == data
+
+
+async def test_released_peers_still_get_the_chunk_list_of_a_small_blob(store):
+    blob, data = store.put(100)
+    reply = await ask(
+        store.reader.transport, "GET", store.source.peer, f"/v1/blob/{blob}/chunks", bytes_max=32
+    )
+    assert reply == (200, chunk_digest(data))
+
+
+@pytest.mark.parametrize("claimed", [99, 101])
+async def test_a_wrong_size_for_a_small_blob_is_not_blamed_on_the_source(store, claimed):
+    blob, _ = store.put(100)
+    with pytest.raises(WeightsError):
+        await store.fetch(blob, claimed)
+
+
+async def test_a_request_for_a_missing_small_blob_is_reported(store):
+    missed = []
+    store.source.transport.blobs.missed = missed.append
+    with pytest.raises(RefusedError):
+        await store.fetch(hash_blob(b"x"), 1)
+    assert missed == [hash_blob(b"x")]
+
+
+@pytest.fixture
+def hashed(monkeypatch) -> list[int]:
+    """The sizes of all chunks that servers and downloads hash."""
+    sizes = []
+    for module in (blob_server, blob_part):
+        monkeypatch.setattr(
+            module, "chunk_digest", lambda data: sizes.append(len(data)) or chunk_digest(data)
+        )
+    return sizes
+
+
+@pytest.mark.parametrize("size", [100, 2 * MIB + 1])
+async def test_a_downloaded_blob_is_served_without_hashing_it_again(store, hashed, tmp_path, size):
+    blob, _ = store.put(size)
+    middle = await store.swarm.node(blobs=tmp_path)
+    middle.transport.learn(store.source.peer, store.source.addresses)
+    store.reader.transport.learn(middle.peer, middle.addresses)
+    await fetch(middle.transport, store.source.peer, blob, size, tmp_path, 20.0)
+    await fetch(store.reader.transport, middle.peer, blob, size, store.fetched, 20.0)
+    assert sum(hashed) == 3 * size  # once on each node
+
+
+@pytest.mark.parametrize("correct", [True, False])
+async def test_hashes_from_the_writer_are_used_if_they_match(store, hashed, correct):
+    blob, data = store.put(100)
+    store.source.transport.chunk_lists.remember(blob, 100, chunk_digest(data if correct else b""))
+    await store.fetch(blob, 100)
+    assert len(hashed) == (1 if correct else 2)
+
+
 async def test_resume_after_cuts_at_random_points(store):
     size = 24 * MIB + 77
     blob, data = store.put(size)
@@ -116,7 +180,7 @@ async def test_resume_after_the_source_died(store, attacks):
     async with attacks.Wire(store.source.transport.port) as wire:
         store.reader.transport.learn(store.source.peer, [wire.address])
         wire.cut_after = 3 * MIB
-        with pytest.raises(UnreachableError, match="stopped giving weights"):
+        with pytest.raises(UnreachableError, match="stopped sending"):
             await store.fetch(blob, size)
     store.reader.transport.learn(store.source.peer, store.source.addresses)
     await store.fetch(blob, size)
@@ -166,20 +230,18 @@ async def test_a_wrong_chunk_is_found(store):
 @pytest.mark.attack
 async def test_a_wrong_list_is_found(store, monkeypatch):
     blob, _ = store.put(2 * MIB)
-    monkeypatch.setattr(blob_server, "_digests", lambda _: (2 * MIB, bytes(64)))
-    with pytest.raises(RemoteProtocolError, match="do not lead to"):
+    monkeypatch.setattr(blob_server.ChunkLists, "of", lambda *_: asyncio.sleep(0, (2 * MIB, bytes(64))))
+    with pytest.raises(RemoteProtocolError, match="hashes"):
         await store.fetch(blob, 2 * MIB)
     assert list(store.fetched.iterdir()) == []
 
 
 @pytest.mark.attack
 @pytest.mark.parametrize("claimed", [MIB, 2 * MIB + 1, 2 * MIB - 1, 16 * limits.GIB])
-async def test_a_wrong_size_is_noticed_before_weights_are_read_and_not_charged_to_who_has_them(
-    store, claimed
-):
-    """Anybody can offer another's weights by a wrong size: whoever gives the right ones is no liar."""
+async def test_a_wrong_size_is_noticed_early_and_not_blamed_on_the_source(store, claimed):
+    """Any peer can offer another's weights with a wrong size. The honest source is not at fault."""
     blob, _ = store.put(2 * MIB)
-    with pytest.raises(WeightsError, match="another size"):
+    with pytest.raises(WeightsError, match="size"):
         await store.fetch(blob, claimed)
     assert store.moved <= 64
     assert list(store.fetched.iterdir()) == []
@@ -192,29 +254,27 @@ async def test_an_impossible_size_is_our_own_fault(store, claimed):
         await store.fetch(blob, claimed)
 
 
-async def test_weights_that_all_want_at_once_are_hashed_once(store, monkeypatch):
+async def test_weights_that_all_want_at_once_are_hashed_once(store, hashed):
     """As at the beginning of each round: a thread for each of them would take the cores from training."""
     blob, _ = store.put(2 * MIB)
-    hashed, digests = [], blob_server._digests
-    monkeypatch.setattr(blob_server, "_digests", lambda path: hashed.append(path) or digests(path))
     readers = [store.reader, *[await store.swarm.node() for _ in range(3)]]
     for reader in readers:
         reader.transport.learn(store.source.peer, store.source.addresses)
     path = f"/v1/blob/{blob}/chunks"
     answers = [ask(reader.transport, "GET", store.source.peer, path, bytes_max=64) for reader in readers]
     assert {answer.status for answer in await asyncio.gather(*answers)} == {200}
-    assert len(hashed) == 1
+    assert sum(hashed) == 2 * MIB
 
 
 @pytest.mark.attack
-async def test_a_file_that_is_not_what_its_name_says_is_not_served(store):
+async def test_a_damaged_file_is_not_served(store):
     blob = BlobId(Ref("0" * 64))
     (store.folder / blob).write_bytes(b"something else")
     with pytest.raises(RefusedError, match="no longer has"):
         await store.fetch(blob, 14)
 
 
-async def test_the_next_source_goes_on(store, tmp_path):
+async def test_the_next_source_resumes(store, tmp_path):
     """A dead one, one without it, a liar, and one that gives the rest."""
     size = 4 * MIB
     blob, data = store.put(size)
@@ -244,8 +304,10 @@ async def test_the_next_source_goes_on(store, tmp_path):
     assert store.reader.transport.traffic.of(source).blobs_down < 2.1 * MIB
 
 
-async def test_nobody_has_it(store):
-    with pytest.raises(UnreachableError, match=r"nobody gave the weights: .* no longer has these weights"):
+async def test_no_source_has_the_blob(store):
+    with pytest.raises(
+        UnreachableError, match=r"could not download the weights: .* no longer has these weights"
+    ):
         await fetch_from_any(
             store.reader.transport,
             [store.source.peer],
@@ -293,7 +355,7 @@ async def test_transfers_are_limited(store, monkeypatch):
 
 
 @pytest.mark.attack
-async def test_under_a_low_bound_one_member_does_not_take_all_places(store):
+async def test_under_a_low_limit_one_member_cannot_take_all_slots(store):
     store.source.transport.bandwidth.up.bytes_per_s = 64.0 * limits.KIB
     blob, _ = store.put(16 * MIB)
     other = await store.swarm.node()
@@ -305,7 +367,7 @@ async def test_under_a_low_bound_one_member_does_not_take_all_places(store):
         assert status == 200
 
 
-async def test_under_a_low_bound_nobody_waits_so_long_that_it_takes_the_source_for_silent(store, monkeypatch):
+async def test_under_a_low_limit_no_reader_times_out(store, monkeypatch):
     monkeypatch.setattr(blob_server, "TRANSFERS_PER_PEER_MAX", 8)
     cap = store.source.transport.bandwidth.up
     cap.bytes_per_s = 32.0 * limits.KIB
@@ -385,7 +447,7 @@ async def test_ranges(store, asked, status, length):
             assert body in data
 
 
-async def test_who_is_no_member_gets_nothing(store, other_swarm, attacks):
+async def test_non_members_get_nothing(store, other_swarm, attacks):
     blob, _ = store.put(1000)
     request = f"GET /v1/blob/{blob} HTTP/1.1\r\nHost: x\r\n\r\n".encode()
     stranger = other_swarm.certify(store.reader.identity)
@@ -394,7 +456,7 @@ async def test_who_is_no_member_gets_nothing(store, other_swarm, attacks):
         assert await attacks.knock(store.source.transport.port, context, store.source.peer, request) == b""
 
 
-async def test_a_disk_without_room_is_said_before_the_transfer(store, monkeypatch):
+async def test_lack_of_disk_space_is_reported_before_the_transfer(store, monkeypatch):
     blob, _ = store.put(2 * MIB)
     monkeypatch.setattr(blob_part.shutil, "disk_usage", lambda _: SimpleNamespace(free=MIB))
     with pytest.raises(P2PTrainError, match="No space left on device"):
@@ -402,7 +464,7 @@ async def test_a_disk_without_room_is_said_before_the_transfer(store, monkeypatc
     assert store.moved == 64
 
 
-async def test_a_full_disk_is_said(store, monkeypatch):
+async def test_a_full_disk_is_reported(store, monkeypatch):
     blob, _ = store.put(100)
 
     def full(_: int) -> None:

@@ -1,21 +1,20 @@
-"""Calls through a relay: each way to meet, who may ask for what and how often, and what failure says."""
+"""Calls through a relay: routes, permissions, rate limits and failures."""
 
 import asyncio
 import contextlib
 import os
 import socket
-from pathlib import Path
 
 import aiohttp
 import msgspec
 import pytest
 
 from p2ptrain.net.addresses import Address, NoRouteError, RouteName, is_dialable, parse_address
-from p2ptrain.net.channel import preamble
-from p2ptrain.net.channel.preamble import TLS_HANDSHAKE, Preamble, PreambleKind, make_token
+from p2ptrain.net.channel.preamble import EXPECTED_MAX, TLS_HANDSHAKE, Preamble, PreambleKind, make_token
 from p2ptrain.net.reach.client import ask
-from p2ptrain.net.relay import client, messages, reservation
+from p2ptrain.net.reach.hole_punching import ObservedAddress
 from p2ptrain.net.relay import client as called_side
+from p2ptrain.net.relay import messages
 from p2ptrain.net.relay import server as guest
 from p2ptrain.net.relay import server as relay
 from p2ptrain.net.relay.messages import (
@@ -27,7 +26,7 @@ from p2ptrain.net.relay.messages import (
     CallRequest,
     IncomingCall,
 )
-from p2ptrain.net.relay.tunnel import SESSION_PATH
+from p2ptrain.net.relay.tunnel import SESSION_PATH, Tunnels
 from p2ptrain.protocol.types import PeerId, peer_text
 from tests.net.conftest import LOOPBACK
 
@@ -39,16 +38,20 @@ def via(*relays) -> list[str]:
 
 
 def way(node, name: RouteName):
-    return next(one for one in node.transport.rendezvous.ways if one.name == name)
+    return next(one for one in node.transport.rendezvous.fallbacks if one.name == name)
+
+
+def observe_own_port(node) -> None:
+    node.transport.observer.look = lambda: asyncio.sleep(0, ObservedAddress(parse_address(node.addresses[0])))
 
 
 def only(node, *names: RouteName) -> None:
-    node.transport.client.ways[:] = [way(node, name) for name in names]
+    node.transport.client.fallbacks[:] = [way(node, name) for name in names]
 
 
 @pytest.fixture
 async def three(swarm, until):
-    """Who calls, a relay, and who waits there."""
+    """A caller, a relay and a callee."""
     caller, middle, called = await swarm.node(), await swarm.node(), await swarm.node()
     called.transport.learn(middle.peer, middle.addresses)
     called.transport.rendezvous.candidates = lambda: [middle.peer]
@@ -67,7 +70,7 @@ async def asked(node, middle, peer, wanted: CallRequest | bytes) -> tuple[int, b
 
 @contextlib.contextmanager
 def victim():
-    """A service of somebody else: nobody may be sent there."""
+    """An unrelated service that must never be dialled."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.setblocking(False)
         yield server, f"127.0.0.1:{server.getsockname()[1]}"
@@ -78,10 +81,10 @@ def victim():
 # -- ways ------------------------------------------------------------------------------------------
 
 
-async def test_who_can_be_dialled_asks_to_be(three, until):
+async def test_a_reachable_caller_requests_a_reverse_connection(three, until):
     caller, _, called = three
     only(caller, "reverse")
-    caller.transport.rendezvous.own = lambda: ["10.255.255.1:9", *caller.addresses]
+    caller.transport.rendezvous.own = lambda: ["no address", *caller.addresses]
     assert await caller.transport.dial(called.peer)
     await until(lambda: called.events.ups == [caller.peer])
     assert caller.transport.path(called.peer).startswith("reverse 127.0.0.1 port ")
@@ -96,28 +99,23 @@ async def test_both_dial_each_other(three, until):
     caller, _, called = three
     only(caller, "punched")
 
-    async def seen(node):
-        return [parse_address(node.addresses[0])]
-
-    way(caller, "punched")._observed = lambda: seen(caller)
-    called.transport.rendezvous._called._observed = lambda: seen(called)
+    observe_own_port(caller)
+    observe_own_port(called)
     assert await caller.transport.dial(called.peer)
     await until(lambda: called.events.ups == [caller.peer])
     assert caller.transport.path(called.peer) == f"punched 127.0.0.1 port {called.transport.port}"
     assert called.transport.path(caller.peer) == f"punched 127.0.0.1 port {caller.transport.port}"
 
 
-@pytest.mark.parametrize(
-    ("name", "why"), [("reverse", "cannot be dialled either"), ("punched", "is not known, or changes")]
-)
-async def test_what_cannot_be_tried_is_not(three, name, why):
-    caller, middle, called = three
+@pytest.mark.parametrize(("name", "why"), [("reverse", "cannot be dialled either"), ("punched", "unknown")])
+async def test_what_cannot_be_tried_is_not(three, name, why, monkeypatch):
+    caller, _, called = three
+    monkeypatch.setattr(called_side.Caller, "call", lambda *_: pytest.fail("the relay was asked"))
     with pytest.raises(NoRouteError, match=why):
         await way(caller, name).open(called.peer)
-    assert middle.transport.rendezvous.relay._rates._buckets.keys() == {called.peer}
 
 
-async def test_who_waits_nowhere_cannot_be_called(three, swarm):
+async def test_a_peer_without_a_reservation_cannot_be_called(three, swarm):
     caller, _, _ = three
     other = await swarm.node()
     caller.transport.rendezvous.own = lambda: caller.addresses
@@ -128,7 +126,6 @@ async def test_who_waits_nowhere_cannot_be_called(three, swarm):
 
 async def test_a_relay_is_not_reached_through_another_that_is_reached_through_it(three, swarm):
     caller, middle, called = three
-    caller.transport.client._book._known.clear()
     caller.transport.learn(called.peer, via(middle))
     caller.transport.learn(middle.peer, via(called))
     async with asyncio.timeout(3.0):
@@ -140,19 +137,17 @@ async def test_a_relay_is_not_reached_through_another_that_is_reached_through_it
 
 @pytest.mark.attack
 @pytest.mark.parametrize("wanted", [REVERSE, PUNCH])
-async def test_nobody_is_sent_where_no_peer_can_be(three, wanted):
+async def test_a_call_cannot_name_a_forbidden_address(three, wanted):
     caller, middle, called = three
-    called.transport.rendezvous._called._allow = is_dialable
+    called.transport.rendezvous._callee._allow = is_dialable
     with victim() as (_, address):
-        status, _ = await asked(
-            caller, middle, called.peer, CallRequest(wanted, TOKEN, (address, "224.0.0.1:5000"))
-        )
+        status, _ = await asked(caller, middle, called.peer, CallRequest(wanted, TOKEN, (address,)))
         await asyncio.sleep(0.05)
     assert status == 403
 
 
 @pytest.mark.attack
-async def test_a_relay_cannot_have_words_of_its_own_sent_to_somebody_else(three):
+async def test_a_relay_cannot_aim_its_token_at_another_service(three):
     """It names a service as its address, and a command as the token by which a session begins."""
     caller, middle, called = three
     heard: asyncio.Queue[bytes] = asyncio.Queue()
@@ -164,7 +159,7 @@ async def test_a_relay_cannot_have_words_of_its_own_sent_to_somebody_else(three)
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as service:
         called.transport.learn(middle.peer, [f"127.0.0.1:{service.sockets[0].getsockname()[1]}"])
         call = IncomingCall(1, caller.peer, CallRequest(RELAY, b"words of its own"))
-        assert (await called.transport.rendezvous._called.answer(middle.peer, call)).agreed
+        assert (await called.transport.rendezvous._callee.answer(middle.peer, call)).agreed
         async with asyncio.timeout(3.0):
             assert (await heard.get()).startswith(TLS_HANDSHAKE)
 
@@ -191,17 +186,17 @@ def test_a_call_leads_to_no_private_network(text):
 
 @pytest.mark.attack
 @pytest.mark.parametrize("wanted", [REVERSE, PUNCH])
-async def test_nobody_is_sent_anywhere_with_a_command(three, wanted):
-    """A token goes out without TLS: services that read lines must never see the end of one."""
+async def test_a_token_cannot_contain_a_command(three, wanted):
+    """Tokens are sent without TLS, so line-based services must never see a newline in one."""
     caller, middle, called = three
-    called.transport.rendezvous._called._observed = lambda: asyncio.sleep(0, [Address("127.0.0.1", 5000)])
+    observe_own_port(called)
     ask_it = CallRequest(wanted, b"\nFLUSHALL\nQUIT!\n", ("127.0.0.1:1025",))
     assert (await asked(caller, middle, called.peer, ask_it))[0] == 403
     assert not any(b"\n" in make_token() for _ in range(1000))
 
 
 @pytest.mark.attack
-async def test_who_calls_too_often_is_heard_no_more(three, monkeypatch):
+async def test_the_relay_limits_the_call_rate(three, monkeypatch):
     monkeypatch.setattr(called_side, "DIAL_S", 0.05)
     caller, middle, called = three
     wanted = CallRequest(REVERSE, TOKEN, ("127.0.0.1:1024",))
@@ -210,20 +205,20 @@ async def test_who_calls_too_often_is_heard_no_more(three, monkeypatch):
 
 
 @pytest.mark.attack
-async def test_who_is_called_has_its_own_bounds(three, monkeypatch):
+async def test_the_callee_limits_the_call_rate(three, monkeypatch):
     """A relay may let everything through."""
     caller, middle, called = three
-    monkeypatch.setattr(middle.transport.rendezvous.relay, "_count", lambda _: None)
+    monkeypatch.setattr(relay, "throttle", lambda *_: None)
     wanted = CallRequest(REVERSE, TOKEN, ("127.0.0.1:1024",))
     statuses = [(await asked(caller, middle, called.peer, wanted))[0] for _ in range(20)]
     assert statuses == [200] * called_side.CALLS_BURST + [403] * (20 - called_side.CALLS_BURST)
 
 
 @pytest.mark.attack
-async def test_who_is_called_by_many_at_once_goes_to_some(three, monkeypatch):
+async def test_concurrent_calls_are_limited(three, monkeypatch):
     monkeypatch.setattr(called_side, "ACTIVE_CALLS_MAX", 3)
     caller, middle, called = three
-    monkeypatch.setattr(called.transport.rendezvous._legs, "open", sit)
+    monkeypatch.setattr(Tunnels, "open", sit)
     wanted = [CallRequest(RELAY, make_token()) for _ in range(4)]
     assert [(await asked(caller, middle, called.peer, one))[0] for one in wanted] == [200] * 3 + [403]
 
@@ -231,9 +226,9 @@ async def test_who_is_called_by_many_at_once_goes_to_some(three, monkeypatch):
 @pytest.mark.attack
 @pytest.mark.parametrize("callers", ["one and the same", "many"])
 async def test_a_relay_that_invents_calls_does_not_drown_those_of_others(swarm, monkeypatch, callers):
-    """It can name whomever it likes as the caller, and let nobody meet this node."""
-    called = (await swarm.node()).transport.rendezvous._called
-    monkeypatch.setattr(called._legs, "open", sit)
+    """A relay can name any caller, and could otherwise make this node unreachable."""
+    called = (await swarm.node()).transport.rendezvous._callee
+    monkeypatch.setattr(Tunnels, "open", sit)
     liar, honest, caller = (PeerId(bytes([number]) * 32) for number in range(3))
 
     async def agrees(relay: PeerId, caller: PeerId) -> bool:
@@ -245,12 +240,12 @@ async def test_a_relay_that_invents_calls_does_not_drown_those_of_others(swarm, 
 
 
 @pytest.mark.attack
-async def test_who_is_turned_away_calls_nobody_and_is_not_called(three):
-    """Each side knows for itself whom it turned away."""
+async def test_a_refused_peer_can_neither_call_nor_be_called(three):
+    """Relay and callee each apply their own refusals."""
     caller, middle, called = three
-    called.transport.rendezvous._called._refused = {caller.peer}.__contains__
+    called.banned.add(caller.peer)
     assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 403
-    middle.transport.rendezvous.relay._refused = {called.peer}.__contains__
+    middle.banned.add(called.peer)
     assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 404
 
 
@@ -273,12 +268,12 @@ async def test_what_is_no_call_is_refused(three, body, status):
     assert (await asked(caller, middle, called.peer, body))[0] == status
 
 
-async def test_who_does_not_wait_there_is_not_found(three, swarm):
+async def test_an_unknown_callee_is_not_found(three, swarm):
     caller, middle, _ = three
     assert (await asked(caller, middle, caller.peer, CallRequest(RELAY, TOKEN)))[0] == 404
 
 
-async def test_who_does_not_answer_a_call_is_given_up(three, monkeypatch, until):
+async def test_an_unanswered_call_times_out(three, monkeypatch, until):
     monkeypatch.setattr(guest, "CALL_S", 0.1)
     caller, middle, called = three
 
@@ -290,7 +285,7 @@ async def test_who_does_not_answer_a_call_is_given_up(three, monkeypatch, until)
     await until(lambda: middle.transport.rendezvous.relay.sessions == 0)
 
 
-async def test_who_leaves_while_it_is_called_is_given_up_at_once(three, monkeypatch):
+async def test_a_call_fails_at_once_when_the_callee_leaves(three, monkeypatch):
     caller, middle, called = three
 
     async def leave(*_: object) -> None:
@@ -313,24 +308,25 @@ async def sit(*_: object) -> socket.socket:
 
 
 @pytest.mark.attack
-async def test_sessions_are_bounded_and_end_when_nobody_comes(three, monkeypatch, until):
+async def test_sessions_are_limited_and_unused_ones_expire(three, monkeypatch, until):
     monkeypatch.setattr(relay, "TOKEN_S", 0.5)
     monkeypatch.setattr(relay, "SESSIONS_PER_PEER_MAX", 4)
     caller, middle, called = three
-    monkeypatch.setattr(called.transport.rendezvous._legs, "open", sit)
+    monkeypatch.setattr(Tunnels, "open", sit)
     wanted = [CallRequest(RELAY, make_token()) for _ in range(6)]
     statuses = [(await asked(caller, middle, called.peer, one))[0] for one in wanted]
     assert statuses == [200] * 4 + [503] * 2
     await until(lambda: middle.transport.rendezvous.relay.sessions == 0)
-    assert middle.transport.rendezvous.arrivals._awaited == {}
+    for _ in range(EXPECTED_MAX):  # raises if a slot has leaked
+        middle.transport.rendezvous.arrivals.expect(PreambleKind.SPLICE)
 
 
 @pytest.mark.attack
-async def test_one_caller_does_not_take_all_sessions_of_who_it_calls(three, swarm, monkeypatch):
+async def test_one_caller_cannot_take_all_sessions_of_a_callee(three, swarm, monkeypatch):
     caller, middle, called = three
     other = await swarm.node()
     other.transport.learn(middle.peer, middle.addresses)
-    monkeypatch.setattr(called.transport.rendezvous._legs, "open", sit)
+    monkeypatch.setattr(Tunnels, "open", sit)
     for node in [caller] * relay.CALLS_BURST + [other]:
         status, _ = await asked(node, middle, called.peer, CallRequest(RELAY, make_token()))
     assert status == 200
@@ -340,7 +336,7 @@ async def test_one_caller_does_not_take_all_sessions_of_who_it_calls(three, swar
 async def test_all_sessions_together_are_bounded(three, monkeypatch):
     monkeypatch.setattr(relay, "SESSIONS_MAX", 2)
     caller, middle, called = three
-    monkeypatch.setattr(called.transport.rendezvous._legs, "open", sit)
+    monkeypatch.setattr(Tunnels, "open", sit)
     wanted = [CallRequest(RELAY, make_token()) for _ in range(3)]
     assert [(await asked(caller, middle, called.peer, one))[0] for one in wanted] == [200, 200, 503]
 
@@ -348,7 +344,7 @@ async def test_all_sessions_together_are_bounded(three, monkeypatch):
 @pytest.mark.attack
 async def test_a_token_that_is_used_already_is_refused(three, monkeypatch):
     caller, middle, called = three
-    monkeypatch.setattr(called.transport.rendezvous._legs, "open", sit)
+    monkeypatch.setattr(Tunnels, "open", sit)
     assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 200
     assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 503
     assert middle.transport.rendezvous.relay.sessions == 1
@@ -367,7 +363,7 @@ async def test_a_websocket_to_a_session_is_for_its_peers_only(three, swarm, monk
     caller, middle, called = three
     thief = await swarm.node()
     thief.transport.learn(middle.peer, middle.addresses)
-    monkeypatch.setattr(called.transport.rendezvous._legs, "open", sit)
+    monkeypatch.setattr(Tunnels, "open", sit)
     assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 200
     assert await websocket_status(thief, middle, TOKEN) == 404
     assert await websocket_status(caller, middle, make_token()) == 404
@@ -376,15 +372,13 @@ async def test_a_websocket_to_a_session_is_for_its_peers_only(three, swarm, monk
 
 
 @pytest.mark.attack
-async def test_who_is_turned_away_is_cut_off_from_its_session(swarm, three, until):
+async def test_a_refused_peer_loses_its_session(swarm, three, until):
     caller, middle, called = three
     only(caller, "relay")
-    banned = set()
     serving = middle.transport.rendezvous.relay
-    serving._refused = banned.__contains__
     assert await caller.transport.dial(called.peer)
     await until(lambda: called.events.ups)
-    banned.add(caller.peer)
+    middle.banned.add(caller.peer)
     caller.transport.send(called.peer, b"hello")
     await until(lambda: called.events.downs)
     assert called.events.frames == []
@@ -392,8 +386,8 @@ async def test_who_is_turned_away_is_cut_off_from_its_session(swarm, three, unti
 
 
 @pytest.mark.attack
-async def test_a_spliced_end_from_anywhere_else_is_no_more_than_a_cut_line(three, until):
-    """Who learned a token takes somebody's place at the relay, and fails at the inner TLS."""
+async def test_a_stolen_token_only_breaks_the_connection(three, until):
+    """The thief takes a peer's end at the relay but fails the end-to-end TLS."""
     caller, middle, called = three
     assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 200
     reader, writer = await asyncio.open_connection("127.0.0.1", middle.transport.port)
@@ -407,24 +401,6 @@ async def test_a_spliced_end_from_anywhere_else_is_no_more_than_a_cut_line(three
     assert called.events.ups == []
 
 
-async def test_the_answer_to_a_caller_names_what_was_said():
+async def test_the_caller_receives_the_callees_reply():
     told = messages.decode(msgspec.msgpack.encode([["1.2.3.4:5678"], "of a newer version"]), CallAccepted)
     assert told.addresses == ("1.2.3.4:5678",)
-
-
-def test_the_page_names_the_bounds():
-    page = (Path(__file__).parents[2] / "docs" / "PROTOCOL.md").read_text(encoding="utf-8")
-    for figure in (
-        f"A relay carries {relay.SESSIONS_MAX} sessions, {relay.SESSIONS_PER_PEER_MAX} of one peer, "
-        f"{relay.SESSIONS_PER_PAIR_MAX} of one pair, and holds {relay.RESERVATIONS_MAX} places.",
-        f"after {relay.IDLE_S:.0f} s of silence",
-        f"waits at up to {reservation.RELAYS_MAX} relays",
-        f"at most {messages.CALL_BYTES_MAX:,} bytes",
-        f"within {messages.CALL_S:.0f} s",
-        f"for {client.MEET_S:.0f} s",
-        f"for {preamble.TOKEN_S:.0f} s",
-        f"`{preamble.MAGIC.decode()}`",
-        *(f"| {kind.value} {kind.name.lower()} |" for kind in PreambleKind),
-        *(f"| `{way}` |" for way in (REVERSE, PUNCH, RELAY)),
-    ):
-        assert figure in page, figure

@@ -95,13 +95,8 @@ def test_a_leaf_may_not_sign():
     refuse(certify(issuer=Issuer(key, leaf.leaf, ROOT.certificate)), "do not lead to the root")
 
 
-def test_an_issuer_may_not_appoint():
-    key = Ed25519PrivateKey.generate()
-    name = authority._name("issuer", key.public_key())
-    parent = authority.x509.load_der_x509_certificate(ISSUER.certificate).subject
-    life = (NOW, NOW + timedelta(days=9))
-    below = authority._authority(name, key.public_key(), parent, ISSUER._key, life, path_length=0)
-    refuse(certify(issuer=Issuer(key, below, ROOT.certificate)), "do not lead to the root")
+def test_an_issuer_may_not_appoint(attacks):
+    refuse(certify(issuer=attacks.sub_issuer(ISSUER)), "do not lead to the root")
 
 
 def test_an_issuer_is_not_a_member():
@@ -115,7 +110,7 @@ def test_an_issuer_is_not_a_member():
 
 @pytest.mark.parametrize("lie", ["peer_text", "host_name"])
 def test_a_lying_issuer(monkeypatch, lie):
-    """The name of one peer over the key of another is worth nothing, in either place."""
+    """One peer's name with another's key is rejected in either field."""
     victim = Identity.create().peer
     honest = getattr(authority, lie)
     monkeypatch.setattr(authority, lie, lambda _: honest(victim))

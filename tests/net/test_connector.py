@@ -1,4 +1,4 @@
-"""Every way to a peer is raced with TLS inside: the first that proves to be the peer wins."""
+"""All routes to a peer are raced, and the first to authenticate it wins."""
 
 import asyncio
 import contextlib
@@ -32,7 +32,7 @@ RELAY = PeerId(b"r" * 32)
 
 
 class MadeWay:
-    """A way that a test decides on. `tried`: how often."""
+    """A scripted route. `tried` counts the attempts."""
 
     def __init__(self, name: str, open_it: Callable[[], Awaitable[socket.socket]]) -> None:
         self.name = name
@@ -67,23 +67,23 @@ class Dialler:
     def __init__(self, node, addresses=(), ways=(), **options) -> None:
         self.book = AddressBook(LOOPBACK)
         self.opened: list[tuple[socket.socket, ConnectionPath]] = []
-        self._connector = PeerConnector(
+        self.connector = PeerConnector(
             self.book,
-            node.transport._context,
-            ways=ways,
+            node.context,
+            fallbacks=ways,
             opened=lambda *one: self.opened.append(one),
             **options,
         )
-        self.session = open_session(self._connector)
+        self.session = open_session(self.connector)
         self.addresses = addresses
 
     async def get(self, peer: PeerId) -> str:
-        """Ask for what nobody has, and return the path of the connection; raises what aiohttp does."""
+        """Request a missing page and return the connection's route. Raises aiohttp's errors."""
         self.book.learn(peer, self.addresses)
         before = len(self.opened)
         async with self.session.get(f"https://{host_name(peer)}/v1/nothing") as answer:
             assert answer.status == 404
-        way = next(path.way for one, path in reversed(self.opened) if one.fileno() != -1)
+        way = next(path.route for one, path in reversed(self.opened) if one.fileno() != -1)
         return way if len(self.opened) > before else f"again {way}"
 
     async def why(self, peer: PeerId) -> str:
@@ -111,7 +111,7 @@ async def dialler(swarm):
 
 
 class Deaf:
-    """Takes connections and says nothing: what a stranger at an advertised address sees."""
+    """Accepts connections and stays silent, like an unrelated service."""
 
     def __init__(self) -> None:
         self.heard = b""
@@ -134,7 +134,7 @@ class Deaf:
         writer.transport.abort()
 
 
-async def test_an_address_that_works_needs_no_other_way(swarm, dialler):
+async def test_a_working_address_needs_no_fallback(swarm, dialler):
     one, two = await swarm.pair()
     relay = MadeWay("relay", never)
     assert await dialler(one, two.addresses, [relay]).get(two.peer) == "direct"
@@ -155,7 +155,7 @@ async def test_a_deaf_address_holds_nothing_up_hears_only_tls_and_is_closed(
         assert b"HTTP" not in deaf.heard
 
 
-async def test_every_way_is_tried_in_order(swarm, dialler):
+async def test_routes_are_tried_in_order(swarm, dialler):
     one, two = await swarm.pair()
     broken = RouteError("no")
     ways = [
@@ -167,7 +167,7 @@ async def test_every_way_is_tried_in_order(swarm, dialler):
     assert [way.tried for way in ways] == [1, 1, 1]
 
 
-async def test_a_way_that_leads_to_somebody_else_does_not_count(swarm, dialler):
+async def test_a_route_to_another_peer_does_not_count(swarm, dialler):
     one, two = await swarm.pair()
     third = await swarm.node()
     ways = [MadeWay("reverse", leads_to(third.addresses[0])), MadeWay("relay", leads_to(two.addresses[0]))]
@@ -176,7 +176,7 @@ async def test_a_way_that_leads_to_somebody_else_does_not_count(swarm, dialler):
     assert dial.open_now() == 1
 
 
-async def test_the_last_good_way_is_first(swarm, dialler, monkeypatch):
+async def test_the_last_successful_route_comes_first(swarm, dialler, monkeypatch):
     one, two = await swarm.pair()
     last = LastPaths()
     punched = MadeWay("punched", leads_to(two.addresses[0]))
@@ -186,11 +186,11 @@ async def test_the_last_good_way_is_first(swarm, dialler, monkeypatch):
     again = dialler(one, ["127.0.0.1:1025"], ways, last=last)
     assert await again.get(two.peer) == "punched"
     assert [way.tried for way in ways] == [1, 2]
-    assert [path.way for _, path in again.opened] == ["punched"]
+    assert [path.route for _, path in again.opened] == ["punched"]
 
 
 async def test_a_relay_is_not_first_for_ever(swarm, dialler, monkeypatch):
-    """It always wins with its head start: weights would go through it long after there is a better way."""
+    """With its head start the relay would keep winning long after a better route appears."""
     one, two = await swarm.pair()
     last, relay = LastPaths(), MadeWay("relay", leads_to(two.addresses[0]))
     assert await dialler(one, (), [relay], last=last).get(two.peer) == "relay"
@@ -227,7 +227,7 @@ async def test_relays_are_left_after_the_request_that_runs(swarm, dialler):
     dial = dialler(one, (), ways)
     assert await dial.get(two.peer) == "relay"
     assert await dial.get(two.peer) == "again relay"
-    dial._connector.leave_relays(two.peer)
+    dial.connector.leave_relays(two.peer)
     dial.addresses = two.addresses
     assert await dial.get(two.peer) == "again relay"
     ways.clear()
@@ -248,25 +248,25 @@ WORDS = [
 
 
 @pytest.mark.parametrize(("addresses", "errors", "words"), WORDS)
-async def test_the_most_telling_failure_is_told(swarm, dialler, addresses, errors, words):
+async def test_the_most_relevant_failure_is_reported(swarm, dialler, addresses, errors, words):
     one, two = await swarm.pair()
     names = ["punched", "relay"]
     ways = [MadeWay(name, fails(error)) for name, error in zip(names, errors, strict=False)]
     assert await dialler(one, addresses, ways).why(two.peer) == words
 
 
-async def test_somebody_else_at_an_address_tells_more_than_silence(swarm, dialler, monkeypatch):
+async def test_a_wrong_peer_is_more_relevant_than_a_timeout(swarm, dialler, monkeypatch):
     monkeypatch.setattr(connector, "CONNECT_S", 0.3)
     monkeypatch.setattr(connector, "HANDSHAKE_S", 0.3)
     one, two = await swarm.pair()
     third = await swarm.node()
     async with Deaf() as deaf:
         dial = dialler(one, [*third.addresses, deaf.address], [MadeWay("relay", never)])
-        assert "not the peer that is meant" in await dial.why(two.peer)
+        assert "not the expected peer" in await dial.why(two.peer)
         assert await dialler(one, [deaf.address]).why(two.peer) == "no answer"
 
 
-async def test_who_gives_up_leaves_nothing_open(swarm, dialler, until):
+async def test_cancellation_leaves_nothing_open(swarm, dialler, until):
     """At whatever moment: uvloop forgets a handshake that is cancelled before its first step."""
     one, two = await swarm.pair()
     async with Deaf() as deaf:
@@ -286,7 +286,7 @@ async def test_nothing_is_asked_in_the_moment_in_which_the_other_side_ends_an_un
     swarm, dialler
 ):
     """aiohttp asks again only where that is harmless: a call to a relay would be lost."""
-    assert dialler(await swarm.node())._connector._keepalive_timeout <= server.IDLE_S - 1.0
+    assert dialler(await swarm.node()).connector._keepalive_timeout <= server.IDLE_S - 1.0
 
 
 async def test_connections_to_a_peer_are_bounded(swarm, dialler, until):
@@ -327,4 +327,4 @@ async def test_last_paths_are_bounded(monkeypatch):
     last = LastPaths()
     for number in range(9):
         last.remember(PeerId(bytes([number]) * 32), ConnectionPath("direct", Address("10.0.0.1", 5000)))
-    assert len(last._paths) == 3
+    assert [number for number in range(9) if last.of(PeerId(bytes([number]) * 32))] == [6, 7, 8]

@@ -1,7 +1,6 @@
-"""Dialling back: who asks is tried where it asks from, nobody else is, and only what came in counts."""
+"""Dial-back targets only the requester's address, and only a delivered token counts."""
 
 import asyncio
-import os
 import socket
 import ssl
 from datetime import timedelta
@@ -10,6 +9,7 @@ import msgspec
 import pytest
 
 from p2ptrain.net.addresses import Address, ConnectionPath
+from p2ptrain.net.channel.sockets import Sockets
 from p2ptrain.net.reach import dial_back as module
 from p2ptrain.net.reach.client import ask
 from p2ptrain.net.reach.dial_back import (
@@ -85,7 +85,7 @@ async def test_a_port_that_swallows_everything_is_silent(swarm):
             each.close()
 
 
-async def test_something_else_at_the_port_is_told_apart(swarm):
+async def test_another_program_on_the_port_is_recognised(swarm):
     one, other = await swarm.pair()
 
     async def shop(reader, writer):
@@ -98,7 +98,7 @@ async def test_something_else_at_the_port_is_told_apart(swarm):
         assert (await asked(one, other, port)).outcome is DialBackOutcome.NOT_TLS
 
 
-async def test_a_port_that_accepts_and_says_nothing_ends_in_time(swarm):
+async def test_a_silent_port_times_out(swarm):
     one, other = await swarm.pair()
     with socket.create_server(("127.0.0.1", 0)) as mute:
         assert (await asked(one, other, mute.getsockname()[1])).outcome is DialBackOutcome.NOT_TLS
@@ -112,7 +112,7 @@ async def test_another_member_at_the_port_is_a_stranger(swarm, other_swarm):
     assert (await asked(one, other, other.transport.port)).outcome is DialBackOutcome.STRANGER
 
 
-async def test_who_hangs_up_after_the_handshake_turned_it_away(swarm, attacks):
+async def test_a_hangup_after_the_handshake_is_a_refusal(swarm, attacks):
     one, other = await swarm.pair()
     context = attacks.careless(ssl.PROTOCOL_TLS_SERVER, one.identity, one.membership)
     async with attacks.Impostor(context, b"HTTP/1.1 404 Not Found\r\n\r\n") as impostor:
@@ -196,7 +196,7 @@ async def test_any_answer_is_survived(swarm, said):
     assert seen.address is None
 
 
-def test_an_address_is_for_others_when_two_named_it_or_nobody_else_was_asked():
+def test_an_address_needs_two_reports_or_no_contradiction():
     def named(*addresses):
         return agreed(
             DialBackResult(peer, DialBackOutcome.SILENT, one)
@@ -219,32 +219,32 @@ def test_an_address_is_proven_where_a_member_got_through():
 
 
 @pytest.mark.attack
-async def test_a_token_counts_only_from_whom_it_was_given_to(swarm):
+async def test_a_token_counts_only_from_the_expected_peer(swarm, monkeypatch):
     one, other = await swarm.pair()
     third = await swarm.node()
-    token = os.urandom(module.TOKEN_BYTES)
-    one.transport.dial_back._awaited[token] = awaited = module._Awaited(other.peer)
-    home = Address("127.0.0.1", one.transport.port)
-    assert await reach(one.peer, home, token, third.transport._context) is DialBackOutcome.TURNED_AWAY
-    assert await reach(one.peer, home, bytes(16), other.transport._context) is DialBackOutcome.TURNED_AWAY
-    assert not awaited.via
-    assert await reach(one.peer, home, token, other.transport._context) is DialBackOutcome.REACHED
-    assert awaited.via
+    for forged in (
+        lambda peer, address, token, *_: reach(peer, address, token, third.context),
+        lambda peer, address, *_: reach(peer, address, bytes(16), other.context),
+    ):
+        monkeypatch.setattr(module, "reach", forged)
+        result = await asked(one, other)
+        assert (result.outcome, result.via) == (DialBackOutcome.TURNED_AWAY, "")
 
 
 @pytest.mark.attack
 async def test_a_relay_is_never_dialled_back_and_only_what_came_in_at_the_port_proves_it(swarm, monkeypatch):
     monkeypatch.setattr(module, "TRIES_BURST", 100)
+    paths, real = {}, Sockets.path
+    monkeypatch.setattr(Sockets, "path", lambda self, request: paths.get(request.method, real(self, request)))
     one, other = await swarm.pair()
-    relayed = ConnectionPath("relay", HERE, PEERS[0])
-    other.transport.dial_back._path = lambda _: relayed
-    seen = await asked(one, other)
-    assert (seen.outcome, seen.address) == (DialBackOutcome.UNSEEN, None)
-    other.transport.dial_back._path = lambda _: None
-    assert (await asked(one, other)).outcome is DialBackOutcome.UNSEEN
-    other.transport.dial_back._path = other.transport._sockets.path
-    for path in (relayed, ConnectionPath("punched", HERE), ConnectionPath("reverse", HERE), None):
-        one.transport.dial_back._path = lambda _, path=path: path
+    here = Address("127.0.0.1", one.transport.port)
+    relayed = ConnectionPath("relay", here, PEERS[0])
+    for path in (relayed, None):
+        paths = {"POST": path}
+        seen = await asked(one, other)
+        assert (seen.outcome, seen.address) == (DialBackOutcome.UNSEEN, None)
+    for path in (relayed, ConnectionPath("punched", here), ConnectionPath("reverse", here), None):
+        paths = {"PUT": path}
         assert (await asked(one, other)).outcome is DialBackOutcome.TURNED_AWAY
 
 
@@ -261,20 +261,19 @@ async def test_system_ports_are_never_dialled(swarm, port):
     "question",
     [b"", b"\xc1", bytes(1000), msgspec.msgpack.encode((5000, b"short")), msgspec.msgpack.encode({"a": 1})],
 )
-async def test_rubbish_is_refused(swarm, question):
+async def test_malformed_requests_are_refused(swarm, question):
     one, other = await swarm.pair()
     assert (await told(one, other, question)).status == 400
 
 
 @pytest.mark.attack
 async def test_what_may_not_be_dialled_is_not_dialled_back(swarm):
-    one, other = await swarm.pair()
-    other.transport.dial_back._allow = lambda _: False
+    one, other = await swarm.node(), await swarm.node(allow=lambda _: False)
     assert (await asked(one, other)).outcome is DialBackOutcome.FORBIDDEN
 
 
 @pytest.mark.attack
-async def test_who_asks_too_often_causes_no_more_connections(swarm):
+async def test_dial_backs_are_rate_limited(swarm):
     one, other = await swarm.pair()
     port = free_port()
     seen = [await asked(one, other, port) for _ in range(TRIES_BURST + 2)]
@@ -284,7 +283,7 @@ async def test_who_asks_too_often_causes_no_more_connections(swarm):
 
 
 @pytest.mark.attack
-async def test_many_who_ask_at_once_share_few_sockets(swarm, monkeypatch):
+async def test_concurrent_dial_backs_are_limited(swarm, monkeypatch):
     monkeypatch.setattr(module, "TRIES_AT_ONCE", 2)
     other = await swarm.node()
     askers = [await swarm.node() for _ in range(4)]
@@ -305,19 +304,18 @@ async def test_a_stranger_is_not_answered(swarm, reception, attacks):
     assert answer.startswith(b"HTTP/1.1 401")
 
 
-async def test_own_questions_are_bounded_and_forgotten(swarm):
+async def test_pending_requests_are_limited_and_released(swarm):
     one, other = await swarm.pair()
-    await asked(one, other)
-    assert not one.transport.dial_back._awaited
-    for number in range(PENDING_MAX):
-        one.transport.dial_back._awaited[bytes([number])] = module._Awaited(other.peer)
-    assert (await asked(one, other)).outcome is DialBackOutcome.BUSY
+    for _ in range(2):
+        results = await asyncio.gather(*(asked(one, other) for _ in range(PENDING_MAX + 1)))
+        assert [result.address is not None for result in results] == [True] * PENDING_MAX + [False]
+        assert results[-1].outcome is DialBackOutcome.BUSY
 
 
-async def test_no_socket_is_left(swarm):
+async def test_no_socket_is_left(swarm, monkeypatch):
     one, other = await swarm.pair()
     made = []
-    other.transport.dial_back._opened = made.append
+    monkeypatch.setattr(module, "reach", lambda *args: reach(*args[:4], made.append))
     with socket.create_server(("127.0.0.1", 0)) as mute:
         await asked(one, other, mute.getsockname()[1])
     await asked(one, other, free_port())

@@ -1,4 +1,4 @@
-"""Connections that have proved nothing give way to those that come; members are not disturbed."""
+"""Unauthenticated connections make room for new ones without disturbing members."""
 
 import asyncio
 import contextlib
@@ -31,7 +31,7 @@ def connect(lines: list[socket.socket], port: int, count: int, said: bytes = b""
         lines.append(line)
 
 
-async def test_when_all_places_are_taken_the_idle_give_way(swarm, until, idle, monkeypatch):
+async def test_idle_connections_are_evicted_when_slots_run_out(swarm, until, idle, monkeypatch):
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 8)
     host, member = await swarm.node(), await swarm.node()
     connect(idle, host.transport.port, 16)
@@ -46,7 +46,7 @@ async def test_when_all_places_are_taken_the_idle_give_way(swarm, until, idle, m
 
 
 async def test_a_computer_with_many_addresses_is_one(swarm, until, idle, monkeypatch):
-    """With IPv6 each has as many as it likes, and would push out whoever shakes hands."""
+    """An IPv6 host has unlimited addresses and could evict every other handshake."""
     addresses = (f"2001:db8::{number:x}" for number in itertools.count())
     monkeypatch.setattr(server, "plain_host", lambda _: next(addresses))
     monkeypatch.setattr(server, "CONNECTIONS_PER_ADDRESS_MAX", 4)
@@ -72,7 +72,7 @@ async def test_members_behind_one_router_are_many(swarm, monkeypatch):
     assert all([await member.dial(host) for member in members])
 
 
-async def test_who_has_proved_itself_does_not_give_way(swarm, until, idle, monkeypatch):
+async def test_authenticated_connections_are_not_evicted(swarm, until, idle, monkeypatch):
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 2)
     host, *members = [await swarm.node() for _ in range(4)]
     outcomes = [await member.dial(host) for member in members]
@@ -80,7 +80,7 @@ async def test_who_has_proved_itself_does_not_give_way(swarm, until, idle, monke
     assert host.events.downs == []
 
 
-async def test_slow_handshakes_give_way(swarm, idle, monkeypatch):
+async def test_slow_handshakes_are_evicted(swarm, idle, monkeypatch):
     monkeypatch.setattr(server, "HANDSHAKES_MAX", 2)
     monkeypatch.setattr(server, "SLOW_S", 0.1)
     host, member = await swarm.node(), await swarm.node()
@@ -97,7 +97,7 @@ async def test_many_that_come_at_once_wait_for_their_turn(swarm, monkeypatch):
     async def watched(self, connection):
         nonlocal most
         await place(self, connection)
-        most = max(most, len(self._shaking))
+        most = max(most, len(self._handshaking))
 
     monkeypatch.setattr(server, "HANDSHAKES_MAX", 3)
     monkeypatch.setattr(server.Handshakes, "place", watched)
@@ -118,8 +118,8 @@ async def test_nothing_is_left_of_those_that_went(swarm, until, idle, monkeypatc
     host = await swarm.node()
     connect(idle, host.transport.port, 4)
     connect(idle, host.transport.port, 4, HELLO)
-    await until(lambda: len(made[0]._shaking) == 4)
+    await until(lambda: len(made[0]._handshaking) == 4)
     for line in idle:
         with contextlib.suppress(OSError):
             line.shutdown(socket.SHUT_RDWR)
-    await until(lambda: not made[0]._shaking and not made[0]._unproved)
+    await until(lambda: not made[0]._handshaking and not made[0]._unauthenticated)

@@ -1,4 +1,4 @@
-"""The key file survives a round trip, and says plainly when it did not."""
+"""The key file survives a round trip, and damage is reported clearly."""
 
 import os
 import stat
@@ -28,8 +28,8 @@ def test_the_file_is_the_owners_alone_and_stays_so(tmp_path):
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 
-def test_a_disk_without_permissions_keeps_nobody_out(tmp_path, monkeypatch):
-    """Windows' own, as Linux in Windows sees it: every file is for everybody, and that cannot be changed."""
+def test_a_disk_without_permissions_still_works(tmp_path, monkeypatch):
+    """On a Windows disk under WSL, every file is world-readable and stays so."""
     path, identity = tmp_path / "identity.pem", Identity.create()
     identity.save(path)
     path.chmod(0o777)

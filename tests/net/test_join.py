@@ -1,4 +1,4 @@
-"""A stranger with an invite becomes a member, and nobody else does."""
+"""Only holders of an invite become members."""
 
 import asyncio
 import socket
@@ -13,7 +13,7 @@ from aiohttp import web
 from p2ptrain.net.channel import server as listener
 from p2ptrain.net.members import join as joining
 from p2ptrain.net.members.admission import JoinRefusedError, Refusal
-from p2ptrain.net.members.invite import EntryPoint
+from p2ptrain.net.members.invite import EntryPoint, Invite
 from p2ptrain.net.members.join import join
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import check_member, wall_clock
@@ -54,7 +54,7 @@ async def test_joining_again_renews(reception):
     assert len(reception.saved) == 2
 
 
-async def test_refusals_come_as_words(reception):
+async def test_refusals_have_reasons(reception):
     host = await reception.start()
     once = reception.invite(door(host))
     await ask(once)
@@ -73,8 +73,8 @@ async def test_refusals_come_as_words(reception):
 
 @pytest.mark.attack
 @pytest.mark.asyncio(loop_factories=("asyncio", "uvloop"))
-async def test_strangers_that_only_sit_there_keep_nobody_out(reception, attacks, monkeypatch):
-    """One computer can have as many connections as there are places for strangers."""
+async def test_idle_non_members_do_not_block_joins(reception, attacks, monkeypatch):
+    """One computer can fill all the slots for non-members."""
     monkeypatch.setattr(listener, "CONNECTIONS_PER_PEER_MAX", 4)
     host = await reception.start()
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT)
@@ -88,7 +88,7 @@ async def test_strangers_that_only_sit_there_keep_nobody_out(reception, attacks,
 
 
 def answers(monkeypatch, response: web.Response) -> None:
-    """Let every issuer of this test say the same."""
+    """Make every issuer in this test send the same reply."""
 
     async def answer(*_) -> web.Response:
         return response
@@ -119,7 +119,7 @@ def no_names(monkeypatch):
 
 @pytest.mark.usefixtures("no_names")
 async def test_every_address_is_tried(reception, swarm):
-    """A member that admits nobody, a name that nobody has, a dead port, another peer's, and the issuer's."""
+    """A non-issuer, an unknown name, a closed port, another peer's port, and finally the issuer."""
     host, member = await reception.start(), await swarm.node()
     entry_points = (
         door(member),
@@ -132,24 +132,24 @@ async def test_every_address_is_tried(reception, swarm):
     assert welcome.membership.member.slot == 1
 
 
-async def test_who_is_silent_is_asked_last(reception, monkeypatch):
+async def test_a_silent_issuer_is_asked_last(reception, monkeypatch):
     """Asking it takes 10 s."""
     host = await reception.start()
-    there, question, asked = joining.connect, joining._ask, []
+    there, question, asked = joining.connect, Invite.request, []
 
     async def connect(address):
-        if address.host == "192.0.2.1":
+        if address.host == "127.0.0.2":
             await asyncio.Event().wait()
         return await there(address)
 
-    async def ask_one(issuer, *rest):
+    def request(invite, identity, issuer):
         asked.append(issuer)
-        return await question(issuer, *rest)
+        return question(invite, identity, issuer)
 
     monkeypatch.setattr(joining, "connect", connect)
-    monkeypatch.setattr(joining, "_ask", ask_one)
+    monkeypatch.setattr(Invite, "request", request)
     monkeypatch.setattr(joining, "PROBE_S", 0.5)
-    silent = EntryPoint("192.0.2.1", 5000, Identity.create().peer)
+    silent = EntryPoint("127.0.0.2", 5000, Identity.create().peer)
     welcome = await ask(reception.invite(silent, door(host)))
     assert welcome.membership.member.slot == 1
     assert asked == [host.peer]
@@ -173,7 +173,7 @@ async def test_a_name_server_that_is_silent_costs_only_the_names(reception, monk
 
 
 @pytest.mark.usefixtures("no_names")
-async def test_nobody_answers(reception, swarm):
+async def test_no_issuer_replies(reception, swarm):
     member = await swarm.node()
     one, two = Identity.create().peer, Identity.create().peer
     entry_points = (
@@ -197,7 +197,7 @@ async def test_nobody_answers(reception, swarm):
 
 @pytest.mark.attack
 async def test_an_impostor_hears_nothing(reception, attacks):
-    """Somebody with another key listens at the issuer's address."""
+    """A peer with another key listens at the issuer's address."""
     impostor = Identity.create()
     context = attacks.careless(ssl.PROTOCOL_TLS_SERVER, impostor, reception.swarm.certify(impostor))
     async with attacks.Impostor(context) as server:
@@ -236,7 +236,7 @@ async def test_a_lying_issuer(reception, other_swarm, monkeypatch, lie):
 
 
 async def test_requests_are_bounded(reception, attacks, monkeypatch):
-    """Too short, too long, too slow: a word of refusal, and the book stays empty."""
+    """Short, long and slow requests are refused and admit no peer."""
     monkeypatch.setattr(joining, "REQUEST_S", 0.1)
     host = await reception.start()
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT)

@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from datetime import timedelta
 from random import Random
 from typing import Any
+from unittest.mock import AsyncMock, MagicMock, patch
 
 import pytest
 from zeroconf import RecordUpdate, ServiceInfo
@@ -43,13 +44,25 @@ def fresh_swarm() -> SwarmId:
 
 
 class Member:
-    """A node's search, and what it told."""
+    """A node's discovery and what it reported."""
 
     def __init__(self, swarm: SwarmId, peer: PeerId = ME, port: int = 5000, **options: Any) -> None:
         self.found: list[tuple[PeerId, list[str]]] = []
         self.said: list[str] = []
-        options = {"interfaces": lambda: HERE, "look_every_s": 0.02, **options}
+        self.interfaces = HERE
+        options = {"interfaces": lambda: self.interfaces, "look_every_s": 0.02, **options}
         self.lan = LanDiscovery(swarm, peer, port, self._on_found, self.said.append, **options)
+
+    async def visit(self, interfaces: tuple[Interface, ...]) -> None:
+        """Announce once on imaginary interfaces, without sending anything."""
+        self.interfaces = interfaces
+        zeroconf = MagicMock()
+        zeroconf().__aenter__.return_value.zeroconf = MagicMock()
+        fakes = {"AsyncZeroconf": zeroconf, "AsyncServiceBrowser": lambda *_, **__: AsyncMock()}
+        with patch.multiple("p2ptrain.net.lan.discovery", **fakes):
+            async with running(self.lan):
+                await asyncio.sleep(0)
+                assert self.lan.announced
 
     def _on_found(self, peer: PeerId, addresses: Sequence[Address]) -> None:
         self.found.append((peer, [str(address) for address in addresses]))
@@ -88,7 +101,7 @@ def test_a_record_names_a_bounded_number_of_addresses():
     assert len(found.addresses) == limits.ADDRESSES_MAX
 
 
-def test_strangers_can_neither_read_nor_tell_records_apart():
+def test_outsiders_can_neither_read_nor_link_records():
     swarm = fresh_swarm()
     first, second = (RecordCipher(swarm).seal(ME, 47777, ["10.0.0.1"], NOW) for _ in range(2))
     assert RecordCipher(fresh_swarm()).open(first, NOW) is None
@@ -110,7 +123,7 @@ def test_a_record_is_good_for_hours_only():
 
 
 @pytest.mark.attack
-def test_whatever_is_changed_in_a_record_makes_it_rubbish():
+def test_any_change_invalidates_a_record():
     seal, random = RecordCipher(fresh_swarm()), Random(0)
     text = seal.seal(ME, 5000, ["10.0.0.1", "fd00::1"], NOW)
     for at in range(len(text)):
@@ -123,7 +136,7 @@ def test_whatever_is_changed_in_a_record_makes_it_rubbish():
     assert seal.open(b"", NOW) is None
 
 
-def test_a_members_rubbish_is_rubbish_too(monkeypatch):
+def test_a_members_malformed_record_is_ignored(monkeypatch):
     """Its seal is good, but what is inside is not."""
     seal = RecordCipher(fresh_swarm())
     short_peer, low_port, no_host = [ME[1:], 0, 5000, []], [ME, 0, 25, []], [ME, 0, 5000, [b"12345"]]
@@ -141,7 +154,7 @@ def sealed_bytes(content: Any) -> bytes:
 # -- hints -----------------------------------------------------------------------------------------
 
 
-def test_the_book_tries_hints_first_and_keeps_what_the_peer_said():
+def test_hints_come_before_announced_addresses():
     book = AddressBook(is_dialable)
     book.learn(ME, ["203.0.113.9:5000", "192.168.1.7:5000"])
     book.hint(ME, [Address("192.168.1.7", 5000), Address("127.0.0.1", 5000)])
@@ -154,7 +167,7 @@ def test_the_book_of_hints_is_bounded():
     book = AddressBook(is_dialable)
     for number in range(2 * NEAR_MAX):
         book.hint(PeerId(number.to_bytes(32)), [Address("10.0.0.1", 5000 + number)])
-    assert len(book._near) == NEAR_MAX
+    assert sum(book.knows(PeerId(number.to_bytes(32))) for number in range(2 * NEAR_MAX)) == NEAR_MAX
 
 
 def update(text: bytes, name: str = f"x.{SERVICE}", ttl: int = 4500) -> RecordUpdate:
@@ -166,7 +179,7 @@ def update(text: bytes, name: str = f"x.{SERVICE}", ttl: int = 4500) -> RecordUp
 async def test_however_many_members_announce_a_bounded_number_is_tried():
     swarm = fresh_swarm()
     member, seal = Member(swarm), RecordCipher(swarm)
-    member.lan._here = HERE
+    await member.visit(HERE)
     texts = [seal.seal(PeerId(n.to_bytes(32)), 5000, ["127.0.0.1"], NOW) for n in range(1000)]
     member.lan.async_update_records(None, 0.0, [update(text) for text in texts])  # type: ignore[arg-type]
     assert len(member.found) == HINTS_BURST
@@ -177,7 +190,7 @@ async def test_only_addresses_of_a_shared_network_count():
     """Others' containers and VPNs have addresses that mean something else here, or lead out."""
     swarm = fresh_swarm()
     member, seal = Member(swarm), RecordCipher(swarm)
-    member.lan._here = (Interface("eth0", ("192.168.1.2",), ("192.168.1.0/24", "fd00::/64")),)
+    await member.visit((Interface("eth0", ("192.168.1.2",), ("192.168.1.0/24", "fd00::/64")),))
     hosts = ["172.17.0.1", "203.0.113.9", "192.168.2.9", "192.168.1.9", "fd00::9", "fd00:0:0:1::9"]
     text = seal.seal(OTHER, 5000, hosts, NOW)
     away = seal.seal(THIRD, 5000, ["172.17.0.1"], NOW)
@@ -185,10 +198,10 @@ async def test_only_addresses_of_a_shared_network_count():
     assert member.found == [(OTHER, ["192.168.1.9:5000", "[fd00::9]:5000"])]
 
 
-async def test_who_leaves_is_forgotten():
+async def test_a_departed_member_is_forgotten():
     swarm = fresh_swarm()
     member, seal = Member(swarm), RecordCipher(swarm)
-    member.lan._here = HERE
+    await member.visit(HERE)
     text = seal.seal(OTHER, 5000, ["127.0.0.1"], NOW)
     now = asyncio.get_running_loop().time() * 1000
     member.lan.async_update_records(None, now, [update(text)])  # type: ignore[arg-type]
@@ -198,12 +211,11 @@ async def test_who_leaves_is_forgotten():
     assert member.found[1:] == [(OTHER, [])]
 
 
-async def test_who_has_a_copy_of_the_own_key_is_noticed_and_an_own_record_of_earlier_is_not():
+async def test_a_copied_identity_is_noticed_but_an_old_own_record_is_not():
     swarm = fresh_swarm()
     member, seal = Member(swarm), RecordCipher(swarm)
     for host in ("192.168.1.2", "192.168.1.3"):  # it moved
-        member.lan._here = (Interface("eth0", (host,), ("192.168.1.0/24",)),)
-        member.lan._record()
+        await member.visit((Interface("eth0", (host,), ("192.168.1.0/24",)),))
     own, copy = (seal.seal(ME, 5000, [host], NOW) for host in ("192.168.1.2", "192.168.1.9"))
     member.lan.async_update_records(None, 0.0, [update(own)])  # type: ignore[arg-type]
     assert member.lan.twin is None
@@ -226,7 +238,7 @@ async def test_a_member_nearby_is_handed_over_again(monkeypatch, until):
 # -- on a real network: loopback -------------------------------------------------------------------
 
 
-async def test_members_find_each_other_and_nobody_else(until):
+async def test_members_find_only_each_other(until):
     swarm = fresh_swarm()
     one, two, stranger = Member(swarm, ME, 5001), Member(swarm, OTHER, 5002), Member(fresh_swarm(), THIRD)
     async with running(stranger.lan, one.lan, two.lan):
@@ -263,12 +275,12 @@ async def test_a_record_that_names_a_peer_at_anothers_port_is_refused(swarm, unt
     one.transport.meet(absent, [Address("127.0.0.1", two.transport.port)])
     await until(lambda: one.events.downs)
     assert one.events.downs[0][0] == absent
-    assert "not the peer that is meant" in one.events.downs[0][1]
+    assert "not the expected peer" in one.events.downs[0][1]
     assert one.transport.connected == []
 
 
 @pytest.mark.attack
-async def test_rubbish_and_strangers_disturb_nobody(until):
+async def test_malformed_and_foreign_records_are_harmless(until):
     swarm, random = fresh_swarm(), Random(1)
     good = RecordCipher(swarm).seal(THIRD, 5003, ["127.0.0.1"], NOW)
     texts = [
@@ -377,7 +389,7 @@ async def test_interfaces_may_come_and_go(until):
     assert one.said == 2 * ["no local network", "announced on lo"]
 
 
-async def test_who_is_no_longer_nearby_is_not_looked_for_there(swarm, until):
+async def test_hints_of_a_departed_member_are_dropped(swarm, until):
     one, two = await swarm.pair()
     one.transport.meet(two.peer, [Address("127.0.0.1", two.transport.port)])
     await until(lambda: one.transport.connected)
@@ -388,8 +400,8 @@ async def test_who_is_no_longer_nearby_is_not_looked_for_there(swarm, until):
     assert [reason for _, reason in one.events.downs] == ["enough", "no address is known"]
 
 
-async def test_who_slept_is_found_again_at_once(until):
-    """Timers stood still for hours, and nobody believes a record of that age."""
+async def test_a_member_is_found_at_once_after_a_sleep(until):
+    """Timers were suspended for hours, and peers reject a record that old."""
     swarm, now = fresh_swarm(), [NOW]
     one, late = (
         Member(swarm, peer, port, clock=lambda: now[0]) for peer, port in ((ME, 5001), (OTHER, 5002))

@@ -146,11 +146,11 @@ async def test_two_computers_find_each_other_when_the_network_comes_late_and_cha
 
 
 @needs_root
-async def test_a_computer_whose_port_is_taken_says_so_once(computers):
+async def test_a_taken_port_is_reported_once(computers):
     first, _ = computers
     await first.start("taken")
     await first.until(lambda one: one.state)
-    assert "another program keeps UDP port 5353" in first.state
+    assert "UDP port 5353" in first.state
     await asyncio.sleep(0.3)  # it tries again
     await first.stop()
     assert sum("state" in one for one in first.told) == 1

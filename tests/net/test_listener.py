@@ -1,4 +1,4 @@
-"""Who may connect, for how long, and that no socket is left behind."""
+"""Connection limits, timeouts and socket cleanup."""
 
 import asyncio
 import contextlib
@@ -21,17 +21,16 @@ from p2ptrain.protocol.errors import P2PTrainError
 async def test_connections_of_one_address_are_limited(swarm, monkeypatch):
     monkeypatch.setattr(server, "CONNECTIONS_PER_ADDRESS_MAX", 3)
     node = await swarm.node()
-    writers = [(await asyncio.open_connection("127.0.0.1", node.transport.port))[1] for _ in range(6)]
-    await asyncio.sleep(0.05)
-    open_now = [one for one in node.transport._sockets._sockets if one.fileno() != -1]
-    assert len(open_now) == 3
-    for writer in writers:
+    clients = [await asyncio.open_connection("127.0.0.1", node.transport.port) for _ in range(6)]
+    await asyncio.wait_for(clients[-1][0].read(), 5)
+    assert [reader.at_eof() for reader, _ in clients] == [False] * 3 + [True] * 3
+    for _, writer in clients:
         writer.transport.abort()
 
 
 @pytest.mark.attack
 @pytest.mark.asyncio(loop_factories=("asyncio", "uvloop"))
-async def test_one_member_does_not_take_all_places_from_many_addresses(swarm, attacks, monkeypatch):
+async def test_one_member_cannot_take_all_slots_from_many_addresses(swarm, attacks, monkeypatch):
     """With IPv6 every computer has as many as it likes."""
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 8)
     monkeypatch.setattr(server, "CONNECTIONS_PER_PEER_MAX", 4)
@@ -88,7 +87,7 @@ async def test_ipv6(swarm, host, address):
     two.transport.path(one.peer)
 
 
-async def test_who_comes_while_it_closes_is_not_forgotten(swarm, until):
+async def test_a_connection_accepted_during_shutdown_is_closed(swarm, until):
     """A socket that was just accepted is closed like any other, not found by the garbage collector."""
     for steps in range(12):
         node = await swarm.node()
@@ -102,7 +101,7 @@ async def test_who_comes_while_it_closes_is_not_forgotten(swarm, until):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="sockets with abstract names are of Linux")
-async def test_who_left_before_it_was_let_in_makes_nobody_deaf(swarm):
+async def test_an_early_disconnect_does_not_stop_the_listener(swarm):
     """macOS names no address then, as a socket of this computer never does: the next must still be heard."""
     listener = (await swarm.node()).transport._listeners[0]
     loop, name = asyncio.get_running_loop(), f"\0{secrets.token_hex(8)}"
@@ -122,8 +121,8 @@ async def test_who_left_before_it_was_let_in_makes_nobody_deaf(swarm):
 
 
 @pytest.mark.parametrize("stays", [True, False])
-async def test_a_socket_whose_other_end_left_while_nobody_read_is_closed(swarm, until, stays):
-    one, two = await swarm.pair(heartbeat_s=0.2)
+async def test_a_disconnect_while_reading_is_paused_closes_the_socket(swarm, until, stays):
+    one, two = await swarm.pair(heartbeat_s=0.05)
     assert await two.dial(one)
     (handler,) = one.transport._runner.server.connections
     served = handler.transport.get_extra_info("socket")

@@ -18,7 +18,7 @@ def system(request, monkeypatch):
 
 
 async def test_a_connection_outlasts_a_stall_and_loses_nothing(swarm, attacks, until):
-    assert LinkTimeouts.of(HEARTBEAT_S, has_dialled=True, is_watched=False).gone_s >= 100, "RFC 1122"
+    assert LinkTimeouts.of(HEARTBEAT_S, has_dialled=True, is_watched=False).drop_s >= 100, "RFC 1122"
     one, two = await swarm.pair(heartbeat_s=0.2)
     async with attacks.Wire(two.transport.port) as wire:
         assert await one.transport.dial(two.peer, [wire.address])
@@ -42,7 +42,7 @@ async def test_a_connection_that_a_router_forgot_is_replaced(swarm, attacks, unt
         await until(lambda: two.events.frames)
 
 
-async def test_a_handshake_has_its_own_time_and_names_nobody(swarm, attacks, monkeypatch):
+async def test_a_handshake_has_its_own_timeout_and_leaks_no_names(swarm, attacks, monkeypatch):
     monkeypatch.setattr(connector, "CONNECT_S", 0.5)
     one, two = await swarm.pair()
     async with attacks.Wire(two.transport.port) as wire:

@@ -14,7 +14,7 @@ from tests.net.nat_lab import Home, Lab, needs_lab
 pytestmark = [pytest.mark.nat, needs_lab]
 
 PORT = 4001
-SOON_S = 0.5
+SOON_S = 0.3
 """Longer than any answer takes here, shorter than TCP's second try."""
 
 
@@ -25,7 +25,7 @@ async def lab() -> AsyncIterator[Lab]:
 
 
 async def dial(home: Home, address: str, port: int, own_port: int = 0) -> str:
-    """Say what became of a dial."""
+    """Return the outcome of a dial."""
     with home.socket(own_port, ipv6=":" in address) as one:
         try:
             async with asyncio.timeout(SOON_S):
@@ -92,7 +92,7 @@ async def test_an_open_home_is_reached_and_one_behind_a_router_is_not(lab):
     }
 
 
-async def test_what_a_home_said_first_does_not_open_its_port_to_others(lab):
+async def test_an_outgoing_connection_does_not_open_the_port_to_others(lab):
     home, friend, stranger = lab.home("home", "port-preserving"), lab.home("friend"), lab.home("stranger")
     with listening(home):
         [(address, port)] = await seen_from(home, friend)
@@ -128,7 +128,7 @@ async def test_two_homes_dial_each_other_at_once(lab, kind, other, expected):
 
 
 @pytest.mark.parametrize("kind", ["port-preserving", "symmetric"])
-async def test_ipv6_has_no_translation_but_routers_let_nobody_in(lab, kind):
+async def test_ipv6_has_a_firewall_but_no_translation(lab, kind):
     home, friend = lab.home("home", kind, ipv6=True), lab.home("friend", "resets", ipv6=True)
     stranger = lab.home("stranger", ipv6=True)
     with listening(home, ipv6=True), listening(stranger, ipv6=True):

@@ -1,4 +1,4 @@
-"""Each kind of home calls each other kind: the expected way is found, a blob arrives, and a relay works too.
+"""Each kind of home calls every other: the expected route wins, a blob arrives, and relaying works too.
 
 All pairs run in one test, some at a time: they share one internet and one relay.
 """
@@ -28,8 +28,8 @@ from tests.net.nat_lab import PROTOCOLS, Home, Lab, needs_lab
 pytestmark = [pytest.mark.nat, needs_lab]
 
 PORT = 4001
-BLOB = random.Random(5).randbytes(2_500_000)
-AT_ONCE = 5
+BLOB = random.Random(5).randbytes(1_100_000)
+AT_ONCE = 10
 PATIENCE_S = 40.0
 
 STAGGER_S = 1.0
@@ -39,7 +39,7 @@ KINDS = ("open", "port-preserving", "symmetric", "resets")
 
 
 def expected(caller: str, callee: str) -> set[str]:
-    """Return the ways that count as right.
+    """Return the acceptable routes.
 
     A router that answers with a reset can be punched if its own side is first; of two, no side is.
     """
@@ -161,12 +161,12 @@ class Pair:
 
     async def _relay(self, node: Node, peer: PeerId) -> str:
         """Ask something through the relay, and return by which path."""
-        ways = [way for way in node.transport.client.ways if way.name == "relay"]
+        ways = [way for way in node.transport.client.fallbacks if way.name == "relay"]
         paths = []
         dialler = PeerConnector(
             AddressBook(lambda _: False),
-            node.transport._context,
-            ways=ways,
+            node.context,
+            fallbacks=ways,
             opened=lambda _, path: paths.append(str(path)),
         )
         url = f"https://{host_name(peer)}/v1/where"

@@ -1,4 +1,4 @@
-"""Two homes whose routers let nobody in and give every destination another port meet at a public relay."""
+"""Two homes behind symmetric NATs connect through a public relay."""
 
 import asyncio
 import random
@@ -31,7 +31,7 @@ async def true(condition: Callable[[], object]) -> None:
 
 
 class Meeting:
-    """Three computers, each on a thread of its own; they know of each other what contacts would say."""
+    """Three computers, each on its own thread, that know each other's contacts."""
 
     def __init__(self, public: Home, folder) -> None:
         swarm = Swarm()

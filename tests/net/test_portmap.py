@@ -52,7 +52,7 @@ class Asking:
 
 
 class Scene:
-    """A mapper, what it asks, and when it told of changes."""
+    """A mapper with a record of its requests and change reports."""
 
     def __init__(self, *asking: Asking, listen: str = "", version: int = 4) -> None:
         self.gateway: Gateway | None = HOME
@@ -128,7 +128,7 @@ def test_a_router_that_opens_nothing_is_named_with_its_reasons_and_the_repair():
     assert scene.changes == []
     state = scene.mapper.state
     assert state.words == (
-        "the router 192.168.1.1 opens no port (PCP: no answer; NAT-PMP: not allowed; UPnP: error 606)"
+        "the router 192.168.1.1 opened no port (PCP: no answer; NAT-PMP: not allowed; UPnP: error 606)"
     )
     assert "forward TCP port 4001 to 192.168.1.2;" in state.hint
 
@@ -162,14 +162,14 @@ def test_odd_leases_neither_flood_the_router_nor_are_believed_for_ever(lease_s, 
     assert one.did[2] == (round(0.3 + pause_s, 3), "open 4001 4001")
 
 
-def test_an_address_that_changes_is_told():
+def test_an_address_change_is_reported():
     one = Asking("PCP")
     scene = Scene(one)
     scene.play(4000, (1000, lambda: setattr(one, "host", "5.5.5.6")))
     assert scene.changes == [(0.2, "5.5.5.5:4001"), (3600.3, "5.5.5.6:4001")]
 
 
-def test_a_router_that_takes_the_port_back_is_asked_again_in_all_ways():
+def test_a_lost_mapping_is_retried_with_all_protocols():
     first, second = Asking("PCP"), Asking("UPnP")
     scene = Scene(first, second)
     scene.play(4000, (1000, lambda: setattr(first, "failure", "not allowed")))
@@ -203,7 +203,7 @@ def test_a_new_network_is_asked_at_once_but_no_router_is_flooded():
     ]
 
 
-def test_a_network_that_is_gone_is_told():
+def test_a_lost_network_is_reported():
     scene = Scene(Asking("PCP"))
 
     def leave() -> None:
@@ -224,7 +224,7 @@ def test_a_network_that_is_gone_is_told():
         ("127.0.0.1", "double NAT"),
     ],
 )
-def test_a_router_behind_another_is_said_and_its_port_given_back(host, said):
+def test_double_nat_is_reported_and_the_port_released(host, said):
     first, second = Asking("PCP", host), Asking("UPnP", host)
     scene = Scene(first, second)
     scene.play(10)
@@ -251,7 +251,7 @@ def test_a_router_that_is_offline_is_no_double_nat_and_keeps_no_port_open():
         (HOME, "127.0.0.1", "`listen` is 127.0.0.1"),
     ],
 )
-def test_where_there_is_nothing_to_ask_nobody_is_asked(gateway, listen, said):
+def test_needless_requests_are_not_sent(gateway, listen, said):
     one = Asking("PCP")
     scene = Scene(one, listen=listen)
     scene.gateway = gateway

@@ -1,4 +1,4 @@
-"""The one port: TLS, or a connection that was arranged; everything else ends without a word."""
+"""The port accepts TLS and expected preambles, and silently closes everything else."""
 
 import asyncio
 import contextlib
@@ -15,7 +15,7 @@ TOKEN = bytes(range(TOKEN_BYTES))
 
 @contextlib.asynccontextmanager
 async def dialled(port: int, *pieces: bytes):
-    """A connection that says something, bit by bit."""
+    """A connection that sends data in small pieces."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
         for piece in pieces:
@@ -48,7 +48,7 @@ async def ended(reader: asyncio.StreamReader) -> bytes:
     ],
     ids=["whole", "byte by byte", "with what follows"],
 )
-async def test_who_is_awaited_is_handed_over_with_all_that_follows(swarm, pieces):
+async def test_an_expected_connection_is_handed_over_with_its_data(swarm, pieces):
     node = await swarm.node()
     arrival = node.transport.rendezvous.arrivals.expect(PreambleKind.REVERSE, TOKEN)
     async with dialled(node.transport.port, *pieces) as (_, writer):
@@ -75,7 +75,7 @@ async def test_who_is_awaited_is_handed_over_with_all_that_follows(swarm, pieces
     ],
     ids=["another token", "another kind", "unknown kind", "almost", "HTTP", "anything"],
 )
-async def test_who_is_not_awaited_hears_nothing(swarm, said):
+async def test_an_unexpected_connection_gets_no_reply(swarm, said):
     node = await swarm.node()
     arrival = node.transport.rendezvous.arrivals.expect(PreambleKind.REVERSE, TOKEN)
     async with dialled(node.transport.port, said) as (reader, _):
@@ -96,7 +96,7 @@ async def test_a_token_counts_once(swarm):
 
 @pytest.mark.attack
 @pytest.mark.parametrize("said", [b"", MAGIC, bytes(Preamble(PreambleKind.SPLICE, TOKEN))[:-1], b"\x16\x03"])
-async def test_who_stops_in_the_middle_is_given_up(swarm, monkeypatch, said):
+async def test_a_partial_preamble_times_out(swarm, monkeypatch, said):
     monkeypatch.setattr(server, "HANDSHAKE_S", 0.2)
     node = await swarm.node()
     async with dialled(node.transport.port, said) as (reader, _):
@@ -147,7 +147,7 @@ async def test_what_is_awaited_is_bounded(monkeypatch):
         arrivals.expect(PreambleKind.REVERSE, TOKEN)
 
 
-async def test_where_the_loop_cannot_tell_that_bytes_came_they_are_looked_for(monkeypatch):
+async def test_a_loop_without_add_reader_is_polled(monkeypatch):
     def add_reader(*_: object) -> None:
         raise NotImplementedError
 

@@ -1,4 +1,4 @@
-"""Attempts race each other, in virtual time: who starts when, who wins, and that nothing goes on after it."""
+"""Racing attempts in virtual time: start times, the winner, and cleanup."""
 
 import asyncio
 
@@ -57,7 +57,7 @@ def test_a_failure_starts_the_next_at_once():
     assert len(course.errors) == 2
 
 
-def test_who_is_fast_enough_races_alone():
+def test_a_fast_attempt_runs_alone():
     course = Course((0.29, None), (0.0, None))
     assert run(course.run()) == 0
     assert course.started == [0.0]

@@ -27,14 +27,14 @@ def via(*relays) -> list[str]:
 
 
 def only(node, *names: RouteName) -> None:
-    """Leave a node these ways only."""
-    ways = node.transport.client.ways
+    """Restrict a node to these routes."""
+    ways = node.transport.client.fallbacks
     ways[:] = [way for way in ways if way.name in names]
 
 
 def by_websocket(node) -> None:
     """Let a node know no port where a relay splices."""
-    node.transport.rendezvous._legs._where = lambda _: None
+    node.transport.rendezvous._tunnels._where = lambda _: None
 
 
 async def wait_at(node, *relays, until) -> None:
@@ -48,7 +48,7 @@ async def wait_at(node, *relays, until) -> None:
 
 @pytest.fixture
 async def three(swarm, until, tmp_path):
-    """Who calls, a relay, and who waits there with a folder of blobs."""
+    """A caller, a relay, and a callee with a folder of blobs."""
     (tmp_path / "theirs").mkdir()
     caller, middle = await swarm.node(), await swarm.node()
     called = await swarm.node(blobs=tmp_path / "theirs")
@@ -120,7 +120,7 @@ async def test_messages_and_weights_travel_through_a_relay(three, until, tmp_pat
 
 @pytest.mark.asyncio(loop_factories=("asyncio", "uvloop"))
 @pytest.mark.parametrize("forced", [False, True], ids=["splices", "by WebSocket"])
-async def test_a_relay_itself_reaches_who_waits_there(three, until, tmp_path, forced):
+async def test_a_relay_reaches_its_own_guests(three, until, tmp_path, forced):
     """Of two computers one can be dialled: it gets the weights of the other all the same."""
     _, middle, called = three
     if forced:
@@ -148,7 +148,7 @@ async def test_a_whole_mesh_fits_through_one_relay_where_only_https_gets_through
 
 
 async def test_a_relay_that_carries_all_it_may_is_still_reached(three, swarm, until, monkeypatch):
-    """Sessions have a bound of their own: the ends of all of them are half of a node's connections."""
+    """Sessions have a separate limit, since their ends take half of a node's connections."""
     caller, middle, called = three
     assert await caller.transport.dial(called.peer)
     await until(lambda: called.events.ups)
@@ -183,7 +183,7 @@ async def test_a_changed_bit_ends_the_connection(three, tmp_path, monkeypatch, a
 
 
 @pytest.mark.attack
-async def test_a_relay_cannot_pass_the_call_on_to_somebody_else(three, swarm, until):
+async def test_a_relay_cannot_redirect_a_call_to_another_peer(three, swarm, until):
     """Neither as the peer that is called, nor by serving the call itself."""
     caller, middle, called = three
     other = await swarm.node()
@@ -193,13 +193,11 @@ async def test_a_relay_cannot_pass_the_call_on_to_somebody_else(three, swarm, un
     session = middle.transport.rendezvous.relay._open
     middle.transport.rendezvous.relay._open = lambda one, _, token: session(one, other.peer, token)
     assert not await caller.transport.dial(called.peer)
-    assert "not the peer that is meant" in caller.events.downs[0][1]
+    assert "not the expected peer" in caller.events.downs[0][1]
     assert other.events.ups == []
 
 
-async def test_when_a_relay_ends_the_transfer_goes_on_through_another(
-    swarm, three, until, tmp_path, monkeypatch
-):
+async def test_a_transfer_resumes_through_another_relay(swarm, three, until, tmp_path, monkeypatch):
     caller, first, called = three
     second = await swarm.node()
     caller.transport.learn(second.peer, second.addresses)
@@ -217,7 +215,7 @@ async def test_when_a_relay_ends_the_transfer_goes_on_through_another(
 
 
 @pytest.mark.parametrize("websockets", [False, True], ids=["spliced", "by WebSocket"])
-async def test_a_relay_that_falls_silent_hangs_nobody(swarm, three, tmp_path, monkeypatch, websockets):
+async def test_a_silent_relay_times_out(swarm, three, tmp_path, monkeypatch, websockets):
     """As when its computer loses power: nothing comes any more, not even an end."""
     caller, _, called = three
     if websockets:
@@ -232,7 +230,7 @@ async def test_a_relay_that_falls_silent_hangs_nobody(swarm, three, tmp_path, mo
         await swarm.close()
 
 
-async def test_a_relay_gives_no_more_than_its_owner_allows(swarm, until, tmp_path):
+async def test_a_relay_keeps_to_its_limits(swarm, until, tmp_path):
     (tmp_path / "theirs").mkdir()
     caller, middle = await swarm.node(), await swarm.node(relay=RelayLimits(bytes_a_day=1e6))
     called = await swarm.node(blobs=tmp_path / "theirs")

@@ -1,4 +1,4 @@
-"""A member stays one: certificates are renewed in time, by who may, for who is one."""
+"""Issuers renew members' certificates in time."""
 
 from datetime import datetime, timedelta
 from functools import partial
@@ -31,7 +31,7 @@ ISSUER = Identity.create().peer
 
 
 class World:
-    """One member, one issuer, a clock that is set, and a line between them that may be down."""
+    """One member, one issuer, a fake clock and a connection that may be down."""
 
     def __init__(self) -> None:
         self.now = NOW
@@ -135,7 +135,7 @@ async def test_a_revoked_member_is_not_renewed():
     assert "turned away" in world.told[-1]
 
 
-async def test_an_answer_for_somebody_else_or_of_another_swarm_is_not_taken():
+async def test_a_certificate_for_another_peer_or_swarm_is_rejected():
     world = World()
     world.now = NOW + 21 * DAY
     other = Root.create(NOW).appoint(world.now)
@@ -166,7 +166,7 @@ async def test_an_issuer_at_its_own_end_gives_nothing_that_lasts_longer():
 
 
 def test_an_issuer_takes_role_and_slot_from_the_certificate_and_remembers_them():
-    """Another issuer admitted this member: the slot must not be given to somebody else."""
+    """Another issuer admitted this member, and its slot must not be reassigned."""
     world = World()
     stranger = Identity.create().peer
     member = world.root.appoint(NOW).certify(stranger, Role.OBSERVER, 1, NOW).member
@@ -192,7 +192,7 @@ def make_desk(swarm, banned=frozenset()):
     return RenewalServer(Admission(swarm.issuer, AdmissionBook(), lambda _: None, banned.__contains__))
 
 
-async def test_over_the_connection_that_proves_who_asks(swarm, until):
+async def test_renewal_over_mutual_tls(swarm, until):
     desk = make_desk(swarm)
     issuer = await swarm.node(routes=desk.routes())
     identity = Identity.create()
@@ -210,7 +210,7 @@ async def test_over_the_connection_that_proves_who_asks(swarm, until):
     await until(lambda: member.peer in third.transport.connected)
 
 
-async def test_who_is_no_issuer_says_so(swarm):
+async def test_a_non_issuer_refuses(swarm):
     plain, desk = await swarm.pair(), RenewalServer(None)
     closed = await swarm.node(routes=desk.routes())
     one, other = plain
@@ -221,7 +221,7 @@ async def test_who_is_no_issuer_says_so(swarm):
             await ask_for_renewal(one.transport, peer)
 
 
-async def test_revoked_and_too_often_are_refused_in_a_word(swarm):
+async def test_revoked_and_frequent_requests_are_refused(swarm):
     banned: set[bytes] = set()
     issuer = await swarm.node(routes=make_desk(swarm, banned).routes())
     member = await swarm.node()
@@ -236,7 +236,7 @@ async def test_revoked_and_too_often_are_refused_in_a_word(swarm):
 
 
 async def test_a_stranger_gets_no_certificate_here(reception):
-    """An issuer's listener lets strangers in, but to one place only."""
+    """An issuer accepts non-members, but not for renewal."""
     node = await reception.start()
     book = AddressBook(partial(is_dialable, loopback=True))
     book.learn(node.peer, node.addresses)

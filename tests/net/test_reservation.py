@@ -31,7 +31,7 @@ A, B, C, D = PEERS
 
 
 class Lines:
-    """Relays. `down`: do not answer; `asked`: when each was dialled; `said`: what came to them."""
+    """Fake relays. `down` do not reply, `asked` holds the dial times, and `said` what they received."""
 
     def __init__(self, *down: PeerId) -> None:
         self.down = set(down)
@@ -78,7 +78,7 @@ async def waiting(lines, candidates, answer=agree):
         await one.close()
 
 
-def test_the_first_two_that_answer_are_kept_and_told():
+def test_the_first_two_relays_are_kept_and_reported():
     async def story():
         lines = Lines(A)
         async with waiting(lines, [A, B, C, D]) as (one, told):
@@ -104,7 +104,7 @@ def test_a_lost_relay_is_replaced_at_once_and_not_asked_again_soon():
     run(story())
 
 
-def test_a_relay_that_passes_no_calls_on_gives_way_to_another():
+def test_a_relay_that_forwards_no_calls_is_replaced():
     async def story():
         lines, call = Lines(), msgspec.msgpack.encode(IncomingCall(1, D, CallRequest(RELAY, bytes(16))))
         async with waiting(lines, [A, B, C]) as (_, told):
@@ -116,8 +116,8 @@ def test_a_relay_that_passes_no_calls_on_gives_way_to_another():
     run(story())
 
 
-def test_on_another_network_all_places_are_taken_anew_at_once():
-    """The old connections are dead, which nobody would say for half a minute."""
+def test_a_network_change_renews_all_reservations():
+    """The old connections are dead, which would go unnoticed for half a minute."""
 
     async def story():
         lines = Lines()
@@ -133,7 +133,7 @@ def test_on_another_network_all_places_are_taken_anew_at_once():
 
 @pytest.mark.parametrize("greets", [False, True], ids=["down", "ends at once"])
 def test_relays_that_fail_are_asked_ever_less_often(greets):
-    """Each place that is taken or lost is told to the whole swarm."""
+    """Every change of reservations is announced to the whole swarm."""
 
     async def story():
         lines = Lines() if greets else Lines(A, B)
@@ -152,7 +152,7 @@ def test_relays_that_fail_are_asked_ever_less_often(greets):
     run(story())
 
 
-def test_who_needs_no_relay_leaves_them():
+def test_needless_reservations_are_released():
     async def story():
         lines, candidates = Lines(), [A, B]
         async with waiting(lines, candidates) as (one, told):
@@ -219,7 +219,7 @@ async def test_members_that_are_no_relays_are_passed_over(swarm, until):
 
 
 @pytest.mark.parametrize("side", ["guest", "relay"])
-async def test_a_place_ends_when_either_side_turns_the_other_away(swarm, until, monkeypatch, side):
+async def test_a_reservation_ends_when_either_side_refuses_the_other(swarm, until, monkeypatch, side):
     monkeypatch.setattr(transport, "CLOSE_S", 0.05)
     banned: set[PeerId] = set()
     middle, guest = [await swarm.node(refused=banned.__contains__) for _ in range(2)]
@@ -237,7 +237,7 @@ async def test_a_place_ends_when_either_side_turns_the_other_away(swarm, until, 
     await until(lambda: guest.transport.rendezvous.reservations.relays == ())
 
 
-async def test_places_are_bounded_and_a_new_connection_takes_the_old_ones_place(swarm, until, monkeypatch):
+async def test_reservations_are_limited_and_a_new_one_replaces_the_old(swarm, until, monkeypatch):
     monkeypatch.setattr(relay, "RESERVATIONS_MAX", 1)
     middle, first, second = [await swarm.node() for _ in range(3)]
     serving = middle.transport.rendezvous.relay

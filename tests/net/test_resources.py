@@ -1,8 +1,8 @@
-"""Nobody can exhaust a node: each attack is bounded, others are answered meanwhile, and nothing stays.
+"""No attack exhausts a node: its cost is bounded, members are still served, and nothing leaks.
 
 The victim is a process of its own with short time-outs (`hardened.py`), the same one for all attacks: each
 may take 20 MB of its memory, all together twice that. `pytest -k resource_` runs the 12 cases that were found
-before the code was written, on asyncio and on uvloop, and some more.
+before the code was written, on asyncio and, with `-m thorough`, on uvloop.
 """
 
 import asyncio
@@ -16,6 +16,7 @@ import ssl
 import struct
 import subprocess
 import sys
+import time
 import zlib
 from collections.abc import AsyncIterator, Iterable, Iterator
 from itertools import chain, repeat
@@ -54,7 +55,7 @@ UPGRADE = (
 
 
 class Victim:
-    """The process, and attackers' ways to it."""
+    """The victim's process and its address."""
 
     def __init__(self, loop: str, folder: Path) -> None:
         self.swarm = Swarm()
@@ -105,7 +106,7 @@ def victims(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Vict
 
 
 class Attack:
-    """Who attacks, and a member that expects to be answered all the time."""
+    """An attacker, and honest members that expect replies throughout."""
 
     def __init__(self, victim: Victim, careless: Any) -> None:
         self.victim = victim
@@ -145,6 +146,7 @@ class Attack:
         """Only TCP, from an address of this computer."""
         line = socket.create_connection(("127.0.0.1", self.victim.port), source_address=(host, 0))
         self._sockets.append(line)
+        time.sleep(0.0003)  # overflowing the listen backlog would cost a retransmission of 1 s
         return line
 
     async def stream(self, host: str) -> Line:
@@ -155,7 +157,7 @@ class Attack:
         return line
 
     async def tls(self, identity: Identity | None = None, *, member: bool = True) -> Line:
-        """As a member, a new one unless it is said which, or as a stranger."""
+        """Connect as a member (a new one by default) or as a non-member."""
         identity = identity or Identity.create()
         shown = (identity, self.victim.swarm.certify(identity)) if member else ()
         context = self.careless(ssl.PROTOCOL_TLS_CLIENT, *shown)
@@ -184,7 +186,7 @@ class Attack:
 
 
 async def push(line: Line, pieces: Iterable[bytes]) -> None:
-    """Send until somebody has had enough, and wait for the end of the connection."""
+    """Send until the data or the connection ends, and wait for the close."""
     reader, writer = line
     with contextlib.suppress(OSError):
         async with asyncio.timeout(GONE_S):
@@ -197,7 +199,7 @@ async def push(line: Line, pieces: Iterable[bytes]) -> None:
 
 
 async def drip(line: Line, data: bytes) -> None:
-    """Send one byte after the other, each before patience ends, until the other side ends it."""
+    """Send single bytes, each within the timeout, until the victim disconnects."""
     reader, writer = line
     with contextlib.suppress(OSError, RuntimeError):  # uvloop's word for a connection that is gone
         async with asyncio.timeout(GONE_S):
@@ -207,6 +209,11 @@ async def drip(line: Line, data: bytes) -> None:
                     end.result()
                     return
                 writer.write(data[at : at + 1] or b"x")
+
+
+def deflated_zeros(megabytes: int) -> bytes:
+    packer = zlib.compressobj(9, wbits=-15)
+    return (packer.compress(bytes(10**6)) + packer.flush(zlib.Z_FULL_FLUSH)) * megabytes
 
 
 def frame(length: int, opcode: int = 2, first: int = 0x80) -> bytes:
@@ -275,9 +282,8 @@ async def test_resource_03_endless_fragments(victim, attack):
 
 
 async def test_resource_04_a_bomb_in_a_frame(victim, attack):
-    """60 kB of deflate are 60 MB; nobody negotiated it."""
-    packer = zlib.compressobj(9, wbits=-15)
-    bomb = packer.compress(bytes(60 * 10**6)) + packer.flush(zlib.Z_SYNC_FLUSH)
+    """60 kB of deflate expand to 60 MB. Compression was not negotiated."""
+    bomb = deflated_zeros(60)
     await push(await attack.neighbour(), [frame(len(bomb), first=0xC0) + bomb])
     assert await charged(victim) == ["MALFORMED"]
 
@@ -301,7 +307,7 @@ async def answer(victim, attacks):
 
 async def test_resource_05_a_bomb_in_an_answer(victim, attack, answer):
     """300 kB of gzip are 300 MB."""
-    bomb = gzip.compress(bytes(300 * 10**6))
+    bomb = gzip.compress(b"")[:10] + deflated_zeros(300)
     head = b"HTTP/1.1 200 OK\r\nContent-Encoding: gzip\r\nContent-Length: %d\r\n\r\n" % len(bomb)
     async with answer(head + bomb, lingers=True) as where:
         said = (await victim.ask("fetch", **where))["said"]
@@ -347,7 +353,7 @@ async def test_resource_07_five_hundred_idle_connections(attack):
 
 
 async def test_idle_connections_of_many_addresses(attack):
-    """All places are taken: who proves nothing gives way."""
+    """When all slots are taken, unauthenticated connections are evicted."""
     for number in range(512):
         attack.tcp(f"127.0.0.{2 + number % 8}")
     await attack.somebody_comes()
@@ -359,7 +365,8 @@ async def test_resource_08_half_a_header(attack):
         for half in (b"G", b"GET /v1/state HTTP/1.1\r\nHost:", b"GET /v1/state HTTP/1.1\r\nHost: x\r\n"):
             _, writer = await attack.tls(member=member)
             writer.write(half)
-        await drip(await attack.tls(member=member), b"GET /v1/state HTTP/1.1\r\nX: ")
+    slow = [await attack.tls(member=member) for member in (True, False)]
+    await asyncio.gather(*(drip(line, b"GET /v1/state HTTP/1.1\r\nX: ") for line in slow))
 
 
 async def test_resource_09_a_body_that_stalls(attack):
@@ -412,7 +419,7 @@ async def test_requests_without_waiting_for_answers(attack):
     writer.transport.abort()  # what it did not get back was kept for it, up to here
 
 
-async def test_who_takes_no_answer(victim, attack):
+async def test_a_peer_that_reads_no_replies(victim, attack):
     """Small ones and weights; a member gets no more than four transfers at once."""
     member = Identity.create()
     for path, times in (("/v1/nothing", 2000), *[(f"/v1/blob/{victim.blob}", 1)] * 8):
@@ -421,7 +428,7 @@ async def test_who_takes_no_answer(victim, attack):
         writer.write(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode() * times)
 
 
-async def test_ids_that_nobody_has(victim, attack):
+async def test_unknown_blob_ids(victim, attack):
     """What is remembered of each is bounded."""
     reader, writer = await attack.tls()
     for number in range(500):

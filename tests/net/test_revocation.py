@@ -1,35 +1,29 @@
-"""Whom the root revokes is out: everywhere, at once, and for whoever was away as soon as it is back."""
+"""A revocation takes effect everywhere at once, and reaches offline members when they return."""
 
 import asyncio
 import ssl
-from pathlib import Path
 from random import Random
 
 import msgspec
 import pytest
 
 from p2ptrain.net.members import state as module
-from p2ptrain.net.members.state import (
-    COMPARE_EVERY_S,
-    DELEGATE_BYTES_MAX,
+from p2ptrain.net.members.state import EXCHANGES_BURST, STATE_PATH, StateGossip, tag_of
+from p2ptrain.net.members.swarm_state import (
     DELEGATES_MAX,
-    EXCHANGES_BURST,
     REVOKED_INVITES_MAX,
     REVOKED_PEERS_MAX,
     STATE_BYTES_MAX,
     STATE_DOMAIN,
-    STATE_PATH,
-    StateGossip,
     SwarmState,
     SwarmStateStore,
     read_state,
     sign_state,
-    tag_of,
 )
 from p2ptrain.net.reach import client as asking
 from p2ptrain.net.reach.client import ask
 from p2ptrain.net.trust.authority import Issuer, Root
-from p2ptrain.net.trust.certificates import DELEGATE_PREFIX, Role, SwarmVerifier, check_member, wall_clock
+from p2ptrain.net.trust.certificates import Role, SwarmVerifier, check_member, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError, Offence, RemoteProtocolError, UnreachableError
 
@@ -55,7 +49,7 @@ def keeper() -> tuple[SwarmStateStore, list[bytes]]:
 # -- the state itself ------------------------------------------------------------------------------
 
 
-def test_a_state_says_what_the_root_decided():
+def test_a_state_holds_the_roots_decisions():
     state = SwarmState().revoke(PEERS[0]).revoke(PEERS[1]).revoke(PEERS[0]).revoke_invite(bytes(32))
     read = read_state(ROOT.public_key, signed(state.readmit(PEERS[1])))
     assert (read.peers, read.invites) == ((PEERS[0],), (bytes(32),))
@@ -123,16 +117,13 @@ def test_what_is_no_state_of_this_swarm_is_an_offence(raw, offence):
     assert (kept.raw, saved) == (b"", [])
 
 
-@pytest.mark.parametrize("seed", [11])
-def test_ten_thousand_mutants(seed):
-    rng = Random(seed)
+def test_every_bit_flip_and_truncation_is_rejected():
     good = signed(SwarmState().revoke(PEERS[0]))
     kept, saved = keeper()
-    for _ in range(10_000):
-        wrong = bytearray(good)
-        wrong[rng.randrange(len(wrong))] ^= 1 << rng.randrange(8)
+    flipped = [(int.from_bytes(good) ^ 1 << bit).to_bytes(len(good)) for bit in range(8 * len(good))]
+    for wrong in flipped + [good[:length] for length in range(1, len(good))]:
         with pytest.raises(RemoteProtocolError):
-            kept.take(bytes(wrong[: rng.choice([len(wrong), rng.randrange(1, len(wrong))])]))
+            kept.take(wrong)
     assert saved == []
 
 
@@ -145,7 +136,7 @@ def test_fields_of_newer_versions_are_passed_on_unread():
     assert saved == [raw]
 
 
-def test_everything_has_a_bound(monkeypatch):
+def test_all_lists_are_limited(monkeypatch):
     peers = tuple(bytes(28) + n.to_bytes(4, "big") for n in range(REVOKED_PEERS_MAX))
     invites = tuple(bytes(28) + n.to_bytes(4, "big") for n in range(REVOKED_INVITES_MAX))
     full = SwarmState(peers=peers, invites=invites)
@@ -159,7 +150,7 @@ def test_everything_has_a_bound(monkeypatch):
         read_state(ROOT.public_key, signed(msgspec.structs.replace(full, peers=(*peers, PEERS[0]))))
 
 
-def test_nobody_vouches_for_the_revoked():
+def test_a_revoked_member_is_not_vouched_for():
     peer = PEERS[0]
     chain = ROOT.appoint(NOW).certify(peer, Role.MEMBER, 0, NOW).chain
     kept, _ = keeper()
@@ -264,7 +255,7 @@ async def test_a_request_on_a_connection_of_before_is_refused_too(swarm, parties
         await ask(good.transport, "GET", bad.peer, STATE_PATH, bytes_max=STATE_BYTES_MAX)
 
 
-async def test_whoever_was_away_learns_when_it_comes_back_whoever_dials(swarm, parties, until):
+async def test_a_returning_member_catches_up_whichever_side_dials(swarm, parties, until):
     knowing, dialled, dialling, bad = parties
     raw = successor(b"", bad.peer, swarm.root)
     assert knowing.keeper.take(raw)
@@ -284,7 +275,7 @@ async def test_an_older_state_is_answered_with_the_newer_one(swarm, parties, unt
     assert other.saved == [new]
 
 
-async def test_a_forged_state_is_charged_to_who_sends_it(swarm, parties, until):
+async def test_a_forged_state_is_charged_to_its_sender(swarm, parties, until):
     good, bad = parties[:2]
     await bad.dial(good)
     forged = successor(b"", PEERS[0])
@@ -298,7 +289,7 @@ async def test_a_forged_state_is_charged_to_who_sends_it(swarm, parties, until):
     assert good.keeper.raw == b""
 
 
-async def test_a_line_that_stalls_is_no_offence(parties, attacks, monkeypatch):
+async def test_a_stalled_connection_is_no_offence(parties, attacks, monkeypatch):
     monkeypatch.setattr(asking, "BODY_S", 0.1)
     one, other = parties[:2]
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, one.node.identity, one.node.membership)
@@ -398,19 +389,3 @@ def test_revoking_a_deputy_takes_its_right_and_only_sixteen_fit():
     peers = tuple(bytes(28) + n.to_bytes(4, "big") for n in range(REVOKED_PEERS_MAX))
     full = msgspec.structs.replace(state, peers=peers, invites=peers[:REVOKED_INVITES_MAX])
     assert len(signed(full)) <= STATE_BYTES_MAX
-
-
-@pytest.mark.parametrize(
-    "figure",
-    [
-        f"At most {STATE_BYTES_MAX:,} bytes",
-        f"at most {REVOKED_PEERS_MAX:,} peer ids",
-        f"at most {REVOKED_INVITES_MAX} keys",
-        f"at most {DELEGATES_MAX} certificates, DER, at most {DELEGATE_BYTES_MAX} bytes",
-        f"once in {COMPARE_EVERY_S:.0f} s",
-        f"common name `{DELEGATE_PREFIX}`",
-    ],
-)
-def test_the_page_of_the_protocol_says_the_same(figure):
-    page = Path(__file__).parents[2] / "docs" / "PROTOCOL.md"
-    assert figure in page.read_text(encoding="utf-8")

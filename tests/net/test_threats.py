@@ -1,8 +1,9 @@
-"""What a member or a stranger could make this node do: one test for each way. See docs/THREATS.md."""
+"""Attempts by members and outsiders to misuse this node. See docs/THREATS.md."""
 
 import ast
 import asyncio
 import contextlib
+import re
 import ssl
 import time
 from collections.abc import Iterator
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import p2ptrain
-from p2ptrain.net.addresses import Address
+from p2ptrain.net.addresses import Address, AddressBook, is_dialable
 from p2ptrain.net.channel import link
 from p2ptrain.net.transport import NEW_ADDRESSES_BURST, Transport
 from p2ptrain.net.trust.certificates import host_name
@@ -52,21 +53,33 @@ HOSTS = [
     "[::]",
     "[::ffff:127.0.0.1]",
     "[::ffff:7f00:1]",
-    "[::127.0.0.1]",
-    "[64:ff9b::7f00:1]",
     "[::1%lo]",
     "localhost",
     "127.1",
     "2130706433",
     "0x7f000001",
     "0177.0.0.1",
-    "169.254.169.254",
-    "[fe80::1]",
-    "224.0.0.1",
-    "255.255.255.255",
-    "127.0.0.1.",
     "１２７.０.０.１",
 ]
+
+
+@pytest.mark.parametrize(
+    "host",
+    [
+        "[::127.0.0.1]",
+        "[64:ff9b::7f00:1]",
+        "169.254.169.254",
+        "[fe80::1]",
+        "224.0.0.1",
+        "255.255.255.255",
+        "127.0.0.1.",
+        "example.org",
+    ],
+)
+def test_special_addresses_never_enter_the_address_book(host):
+    """Checked without dialling, so that a broken filter cannot make the test contact a real host."""
+    addresses = [f"{host}:{port}" for port in (80, 5000)]
+    assert AddressBook(is_dialable).learn(Identity.create().peer, addresses) == ()
 
 
 async def test_no_advertised_address_leads_to_a_service_of_this_computer(swarm):
@@ -87,7 +100,7 @@ async def test_no_advertised_address_leads_to_a_service_of_this_computer(swarm):
     await node.close()
 
 
-async def test_nobody_is_led_through_a_network_one_address_after_the_other(swarm):
+async def test_a_peer_cannot_make_this_node_scan_a_network(swarm):
     """Forty contacts of eight new addresses each: no more are kept than a computer on the move has."""
     identity, peer = Identity.create(), Identity.create().peer
     node = Transport(identity, swarm.certify(identity), Recorder())
@@ -101,7 +114,7 @@ async def test_nobody_is_led_through_a_network_one_address_after_the_other(swarm
     assert node._book.addresses_of(other) == (Address("192.168.1.1", 8080),)
 
 
-async def test_little_is_said_before_a_handshake_is_done(swarm, attacks):
+async def test_a_handshake_does_not_amplify_traffic(swarm, attacks):
     """Per byte that a stranger sends, whatever it sends: TCP keeps it from asking in another's name."""
     victim = await swarm.node()
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -110,14 +123,15 @@ async def test_little_is_said_before_a_handshake_is_done(swarm, attacks):
     with contextlib.suppress(ssl.SSLWantReadError):
         hello.do_handshake()
     greeting = outgoing.read()
-    for said in (b"", b"\x16", b"P2cn", b"P2cn" + bytes(17), attacks.REQUESTS, bytes(5000), greeting[:-1]):
-        heard = await attacks.knock(victim.transport.port, None, victim.peer, said)
+    requests = (b"", b"\x16", b"P2cn", b"P2cn" + bytes(17), attacks.REQUESTS, bytes(5000), greeting[:-1])
+    replies = [attacks.knock(victim.transport.port, None, victim.peer, said) for said in requests]
+    for said, heard in zip(requests, await asyncio.gather(*replies), strict=True):
         assert len(heard) <= AMPLIFICATION_MAX * len(said)
     heard = await attacks.knock(victim.transport.port, None, victim.peer, greeting)
     assert 0 < len(heard) <= AMPLIFICATION_MAX * len(greeting)
 
 
-async def test_who_sends_too_much_is_cut_before_it_costs_signatures(swarm, attacks, until):
+async def test_a_flood_is_cut_before_it_costs_signatures(swarm, attacks, until):
     """Frames are counted when they come: what is beyond the rate is never looked at."""
     victim, identity = await swarm.node(), Identity.create()
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, identity, swarm.certify(identity))
@@ -206,8 +220,10 @@ def test_no_bytes_become_code():
     """No module of the program can unpickle or run what it was sent."""
     sources = sorted(Path(p2ptrain.__file__).parent.rglob("*.py"))
     assert len(sources) > 100
+    suspect = re.compile(rf"\b({'|'.join(name.rpartition('.')[2].rstrip('()') for name in CODE)})\b")
     for path in sources:
-        found = CODE & set(names_in(ast.parse(path.read_text(encoding="utf-8"))))
+        text = path.read_text(encoding="utf-8")
+        found = CODE & set(names_in(ast.parse(text))) if suspect.search(text) else set()
         assert found == OWN_FILES.get(path.name, set()), path.name
 
 

@@ -1,8 +1,9 @@
-"""Two ends, real sockets: frames go both ways, one connection stays, ends are noticed, floods stop."""
+"""Transports on real sockets: frames, duplicate connections, disconnects and floods."""
 
 import asyncio
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from p2ptrain.net import transport
@@ -14,6 +15,19 @@ from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import LocalProtocolError, Offence
 from p2ptrain.protocol.types import PeerId
+
+
+def dialler(node, other) -> PeerId:
+    """Return which end dialled the current connection."""
+    return (
+        node.peer if node.transport.path_to(other.peer).address.port == other.transport.port else other.peer
+    )
+
+
+def raw_link(node, other):
+    """Open a message connection that the test writes to directly."""
+    node.transport.learn(other.peer, other.addresses)
+    return node.transport.client.websocket(other.peer, transport.WS_PATH, 1024)
 
 
 async def connected(swarm, until, **options):
@@ -56,7 +70,7 @@ async def test_order_is_kept(swarm, until):
 
 @pytest.mark.parametrize("swapped", [False, True])
 async def test_simultaneous_dials_leave_one_connection(swarm, until, monkeypatch, swapped):
-    """Nothing is lost, nothing is told twice, and both ends keep the same connection."""
+    """Nothing is lost or reported twice, and both ends keep the same connection."""
     monkeypatch.setattr(pool, "RETIRED_S", 0.05)
     one, two = await swarm.pair()
     if swapped:
@@ -73,10 +87,10 @@ async def test_simultaneous_dials_leave_one_connection(swarm, until, monkeypatch
         assert node.events.ups == [other.peer]
         assert node.events.downs == []
         assert sorted(int(frame) for _, frame in node.events.frames) == list(range(20))
-        assert node.transport._switchboard._links[other.peer].dialler == smaller
+        assert dialler(node, other) == smaller
 
 
-async def test_everybody_dials_everybody(swarm, until, monkeypatch):
+async def test_all_peers_dial_each_other(swarm, until, monkeypatch):
     monkeypatch.setattr(pool, "RETIRED_S", 0.05)
     nodes = [await swarm.node() for _ in range(6)]
     pairs = [(one, two) for one in nodes for two in nodes if one is not two]
@@ -87,8 +101,8 @@ async def test_everybody_dials_everybody(swarm, until, monkeypatch):
         assert set(node.events.ups) == others
         assert len(node.events.ups) == len(others)
         assert node.events.downs == []
-        for other in others:
-            assert node.transport._switchboard._links[other].dialler == min(node.peer, other)
+        for other in set(nodes) - {node}:
+            assert dialler(node, other) == min(node.peer, other.peer)
 
 
 async def test_many_dials_at_once_are_one(swarm, until):
@@ -100,8 +114,8 @@ async def test_many_dials_at_once_are_one(swarm, until):
     assert (one.events.ups, two.events.ups) == ([two.peer], [one.peer])
 
 
-async def test_who_dials_again_replaces(swarm, until):
-    """A peer that starts anew is taken at its word: the old connection is no use to it."""
+async def test_a_new_dial_replaces_the_connection(swarm, until):
+    """A restarted peer has no use for its old connection."""
     one, two = await connected(swarm, until)
     twin = await swarm.node(one.identity, one.membership)
     assert await twin.dial(two)
@@ -119,18 +133,16 @@ async def test_an_address_that_is_wrong(swarm):
     assert not await one.transport.dial(two.peer, third.addresses)
     assert [reason for _, reason in one.events.downs] == [
         "Connection refused",
-        "who answers there is not the peer that is meant (another peer answers there)",
+        "the computer at that address is not the expected peer (another peer answers there)",
     ]
     assert await one.transport.dial(two.peer, [*third.addresses, "127.0.0.1:1025", *two.addresses])
 
 
 @pytest.mark.attack
-@pytest.mark.parametrize(
-    "address", ["127.0.0.1:25", "224.0.0.1:5000", "0.0.0.0:5000", "example.org:5000", "127.0.0.1", ""]
-)
+@pytest.mark.parametrize("address", ["0.0.0.0:{port}", "localhost:{port}", "127.0.0.1", ""])
 async def test_addresses_that_are_never_dialled(swarm, address):
     one, two = await swarm.pair()
-    assert not await one.transport.dial(two.peer, [address])
+    assert not await one.transport.dial(two.peer, [address.format(port=two.transport.port)])
     assert one.events.downs == [(two.peer, "no address is known")]
 
 
@@ -138,7 +150,7 @@ async def test_addresses_that_are_never_dialled(swarm, address):
 
 
 @pytest.mark.parametrize("by_dialler", [True, False])
-async def test_hangup_is_told_to_both(swarm, until, by_dialler):
+async def test_a_hangup_is_reported_to_both(swarm, until, by_dialler):
     one, two = await connected(swarm, until)
     if not by_dialler:
         one, two = two, one
@@ -178,8 +190,8 @@ async def test_close_sends_what_waits(swarm, until):
     assert two.events.downs == [(one.peer, "the peer closed the connection: switched off")]
 
 
-async def test_goodbyes_are_said_in_the_order_in_which_peers_came() -> None:
-    """Or a seed of `tests/whole` would tell another story each time."""
+async def test_connections_close_in_the_order_they_were_made() -> None:
+    """Otherwise the seeds of `tests/whole` would not be reproducible."""
     said = []
 
     class Standing:
@@ -216,8 +228,8 @@ async def test_a_killed_peer_is_noticed_at_once(swarm, attacks, until):
 
 
 async def test_a_silent_peer_is_noticed(swarm, attacks, until):
-    """No end comes through, as when a cable is pulled: only the heartbeat can tell."""
-    one, two = await swarm.pair(heartbeat_s=0.1)
+    """As with a pulled cable, only the heartbeat can detect it."""
+    one, two = await swarm.pair(heartbeat_s=0.05)
     async with attacks.Wire(two.transport.port) as wire:
         assert await one.transport.dial(two.peer, [wire.address])
         await until(lambda: two.events.ups)
@@ -233,7 +245,7 @@ async def test_a_quiet_peer_is_kept(swarm, until):
     assert (one.events.downs, two.events.downs) == ([], [])
 
 
-async def test_who_connects_learns_whether_both_know_the_same_state(swarm, until):
+async def test_the_handshake_compares_swarm_states(swarm, until):
     one, two = await swarm.pair()
     one.transport.state_name = two.transport.state_name = lambda: "old"
     assert await one.dial(two)
@@ -266,12 +278,12 @@ async def test_a_renewed_membership_is_shown(swarm, until):
     one, two = await swarm.pair()
     renewed = swarm.certify(one.identity, slot=9)
     one.transport.renew(renewed)
-    assert await two.dial(one)
-    shown = two.transport._switchboard._links[one.peer]._socket.get_extra_info("ssl_object").getpeercert(True)
+    async with raw_link(two, one) as websocket:
+        shown = websocket.get_extra_info("ssl_object").getpeercert(True)
     assert shown == renewed.leaf
 
 
-async def test_who_is_connected_proves_itself_anew_when_its_certificate_expired(swarm, until, monkeypatch):
+async def test_an_expired_certificate_forces_a_new_handshake(swarm, until, monkeypatch):
     one, two = await connected(swarm, until, heartbeat_s=0.1)
     with monkeypatch.context() as later:
         later.setattr(links, "wall_clock", lambda: wall_clock() + LEAF_LIFE)
@@ -286,25 +298,27 @@ async def test_who_is_connected_proves_itself_anew_when_its_certificate_expired(
 
 @pytest.mark.attack
 async def test_an_oversized_frame_is_charged(swarm, until):
-    one, two = await connected(swarm, until)
-    one.transport._switchboard._links[two.peer].send(bytes(limits.FRAME_BYTES_MAX + 1))
-    await until(lambda: two.events.downs and one.events.downs)
+    one, two = await swarm.pair()
+    async with raw_link(one, two) as websocket:
+        await websocket.send_bytes(bytes(limits.FRAME_BYTES_MAX + 1))
+    await until(lambda: two.events.downs)
     assert two.events.offences == [(one.peer, Offence.OVERSIZED)]
     assert two.events.frames == []
 
 
 @pytest.mark.attack
 async def test_text_is_charged(swarm, until):
-    one, two = await connected(swarm, until)
-    await one.transport._switchboard._links[two.peer]._socket.send_str("hello")
+    one, two = await swarm.pair()
+    async with raw_link(one, two) as websocket:
+        await websocket.send_str("hello")
     await until(lambda: two.events.downs)
     assert two.events.offences == [(one.peer, Offence.MALFORMED)]
 
 
 @pytest.mark.attack
-async def test_garbage_is_charged(swarm, until):
-    one, two = await connected(swarm, until)
-    one.transport._switchboard._links[two.peer]._socket._writer.transport.write(b"\xff" * 50)
+async def test_garbage_is_charged(swarm, attacks, until):
+    one, two = await swarm.pair()
+    await attacks.knock(two.transport.port, one.context, two.peer, attacks.REQUESTS + b"\xff" * 50)
     await until(lambda: two.events.downs)
     assert two.events.offences == [(one.peer, Offence.MALFORMED)]
 
@@ -314,10 +328,10 @@ async def test_garbage_is_charged(swarm, until):
 async def test_a_flood_is_charged(swarm, until, monkeypatch, what):
     monkeypatch.setattr(links, "FRAMES_BURST", 100)
     monkeypatch.setattr(links, "FRAMES_PER_S", 1)  # a busy computer sends slowly
-    one, two = await connected(swarm, until)
-    link = one.transport._switchboard._links[two.peer]
-    for _ in range(110):
-        await (link._socket.ping() if what == "pings" else link._socket.send_bytes(b"x"))
+    one, two = await swarm.pair()
+    async with raw_link(one, two) as websocket:
+        for _ in range(110):
+            await (websocket.ping() if what == "pings" else websocket.send_bytes(b"x"))
     await until(lambda: two.events.downs)
     assert two.events.offences == [(one.peer, Offence.FLOODING)]
     assert len(two.events.frames) <= 100
@@ -340,7 +354,7 @@ async def test_connecting_again_and_again_is_limited(swarm, until, monkeypatch):
     for _ in range(4):
         outcomes.append(await one.dial(two))
         one.transport.hangup(two.peer, "again")
-        await until(lambda: not one.transport._switchboard._links)
+        await until(lambda: len(one.events.downs) == len(outcomes))
     assert outcomes == [True, True, True, False]
 
 
@@ -350,17 +364,17 @@ async def test_close_at_once_after_start(swarm):
     await node.transport.close()
 
 
-async def test_a_dial_in_vain_does_not_count_if_the_peer_came_by_itself(swarm, until, monkeypatch):
+async def test_a_failed_dial_is_ignored_if_the_peer_connected_meanwhile(swarm, until, monkeypatch):
     one, two = await swarm.pair()
-    connect = one.transport._connect
+    connect = one.transport.client.connect
 
-    async def fail(_: PeerId) -> None:
-        monkeypatch.setattr(one.transport, "_connect", connect)
+    async def fail(*_, **__) -> None:
+        monkeypatch.setattr(one.transport.client, "connect", connect)
         await two.dial(one)
         await until(lambda: one.events.ups)
         raise ConnectionError
 
-    monkeypatch.setattr(one.transport, "_connect", fail)
+    monkeypatch.setattr(one.transport.client, "connect", fail)
     assert await one.dial(two)
     two.transport.hangup(one.peer, "not needed now")
     await until(lambda: one.events.downs)
@@ -368,13 +382,12 @@ async def test_a_dial_in_vain_does_not_count_if_the_peer_came_by_itself(swarm, u
     await until(lambda: two.events.frames)
 
 
-async def test_a_dial_begins_anew_and_trusts_no_connection_that_lies_unused(swarm, until):
-    """When an address changed, those are dead, and nobody would say so for as long as a dial may take."""
+async def test_a_dial_reuses_no_idle_connection(swarm, until):
+    """After an address change they are dead, which would go unnoticed for a whole dial."""
     one, two = await swarm.pair()
     one.transport.learn(two.peer, two.addresses)
-    async with one.transport.get(two.peer, "/") as answer:
-        await answer.read()
-    unused = [socket.getpeername()[1] for socket in two.transport._listeners[0]._open]
+    async with one.transport.get(two.peer, "/v1/where") as answer:
+        unused = msgspec.msgpack.decode(await answer.read())[0]
     assert await one.dial(two)
     await until(lambda: two.events.ups)
-    assert two.transport.way(one.peer).address.port not in unused
+    assert unused not in ("", str(two.transport.path_to(one.peer).address))

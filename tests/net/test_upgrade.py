@@ -1,7 +1,8 @@
-"""A relayed connection gives way to a direct one, unnoticed; frames to known peers dial them."""
+"""Upgrading relayed connections, and dialling known peers on demand."""
 
 import asyncio
 import random
+import socket
 
 import pytest
 
@@ -22,7 +23,9 @@ async def relayed(swarm, until, **options):
     relay = await swarm.node()
     for node in (one, two):
         node.transport.learn(relay.peer, relay.addresses)
-        node.transport.client.ways[:] = [way for way in node.transport.client.ways if way.name == "relay"]
+        node.transport.client.fallbacks[:] = [
+            way for way in node.transport.client.fallbacks if way.name == "relay"
+        ]
     two.transport.rendezvous.candidates = lambda: [relay.peer]
     two.transport.rendezvous.reservations.look()
     await until(lambda: two.transport.rendezvous.reservations.relays)
@@ -38,8 +41,8 @@ def direct(node, other) -> bool:
 
 
 @pytest.mark.parametrize("by_caller", [True, False])
-async def test_a_direct_connection_takes_the_place_of_a_relayed_one(swarm, until, monkeypatch, by_caller):
-    """No frame is lost or doubled, nobody is told that anything ended, and the relay is used no more."""
+async def test_a_direct_connection_replaces_a_relayed_one(swarm, until, monkeypatch, by_caller):
+    """No frame is lost or duplicated, no disconnect is reported, and the relay is released."""
     monkeypatch.setattr(link, "RETIRED_RELAY_S", 0.2)
     one, two, relay = await relayed(swarm, until)
     first, second = (one, two) if by_caller else (two, one)
@@ -58,7 +61,7 @@ async def test_a_direct_connection_takes_the_place_of_a_relayed_one(swarm, until
         assert (node.events.ups, node.events.downs) == ([other.peer], [])
 
 
-async def test_both_find_a_better_way_at_once(swarm, until, monkeypatch):
+async def test_both_sides_upgrade_at_once(swarm, until, monkeypatch):
     monkeypatch.setattr(link, "RETIRED_RELAY_S", 0.1)
     monkeypatch.setattr(link, "RETIRED_S", 0.1)
     one, two, _ = await relayed(swarm, until)
@@ -83,7 +86,7 @@ async def test_a_relayed_connection_stays_where_there_is_nothing_better(swarm, u
     assert (one.events.downs, two.events.downs) == ([], [])
 
 
-async def test_a_peer_that_began_anew_is_told_apart_from_one_that_found_a_better_way(swarm, until):
+async def test_a_restart_is_distinguished_from_an_upgrade(swarm, until):
     one, two, _ = await relayed(swarm, until)
     twin = await swarm.node(one.identity, one.membership)
     assert await twin.dial(two)
@@ -144,9 +147,12 @@ def test_not_all_are_tried_at_once(monkeypatch):
         now -= 1
 
     async def watch() -> None:
-        await RelayUpgrader(
+        upgrader = RelayUpgrader(
             lambda: [PeerId(bytes([n]) * 32) for n in range(9)], attempt, random.Random(1)
-        )._try_all()
+        )
+        upgrader.try_now()
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(upgrader.run(), 10)
 
     run(watch())
     assert most == 2
@@ -167,20 +173,21 @@ async def test_a_frame_to_a_known_peer_dials_it(swarm, until):
 
 async def test_a_frame_waits_for_a_dial_of_the_other_side_too(swarm, until):
     one, two = await swarm.pair()
-    one.transport.learn(two.peer, ["127.0.0.1:1025"])
-    assert one.transport._waiting.put(two.peer, b"x", 0.0)
-    assert await two.dial(one)
-    await until(lambda: two.events.frames)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        one.transport.learn(two.peer, [f"127.0.0.1:{silent.getsockname()[1]}"])
+        one.transport.send(two.peer, b"x")
+        assert await two.dial(one)
+        await until(lambda: two.events.frames)
 
 
-async def test_a_frame_to_nobody_is_lost(swarm):
+async def test_a_frame_to_an_unknown_peer_is_dropped(swarm):
     one, two = await swarm.pair()
     one.transport.send(two.peer, b"x")
     await asyncio.sleep(0.05)
     assert (one.events.ups, one.events.downs) == ([], [])
 
 
-async def test_a_peer_that_was_just_dialled_in_vain_is_let_rest(swarm, until):
+async def test_a_frame_does_not_redial_right_after_a_failure(swarm, until):
     one, two = await swarm.pair()
     one.transport.learn(two.peer, ["127.0.0.1:1025"])
     one.transport.send(two.peer, b"x")
@@ -204,7 +211,7 @@ def test_what_waits_is_bounded():
         assert frames.put(PeerId(number.to_bytes(32)), b"x", 0.0) == (number < PENDING_DIALS_MAX)
 
 
-def test_who_was_dialled_in_vain_rests(monkeypatch):
+def test_failed_dials_are_remembered_for_a_while(monkeypatch):
     monkeypatch.setattr(limits, "PEERS_MAX", 5)
     frames = PendingFrames()
     assert frames.put(A, b"x", 10.0)
@@ -216,4 +223,4 @@ def test_who_was_dialled_in_vain_rests(monkeypatch):
     assert frames.put(A, b"x", 50.0)
     for number in range(9):
         frames.give_up(PeerId(number.to_bytes(32)), 60.0)
-    assert len(frames._vain) == 5
+    assert sum(not frames.put(PeerId(number.to_bytes(32)), b"x", 60.0) for number in range(9)) == 5

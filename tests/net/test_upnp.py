@@ -1,4 +1,4 @@
-"""UPnP against routers that are right, that deviate as real ones do, and that nobody would buy."""
+"""UPnP against conforming, quirky and hostile routers."""
 
 import asyncio
 import gzip
@@ -46,7 +46,7 @@ def said(status=200, **fields):
 
 
 class Router(asyncio.DatagramProtocol):
-    """A router on loopback. table: who has each port. taken, leases, renewals: the codes of its refusals."""
+    """A router on loopback. `table` maps ports to clients; `taken`, `leases`, `renewals` are error codes."""
 
     def __init__(self):
         self.table, self.asked = {}, []
@@ -103,6 +103,7 @@ async def router(monkeypatch):
     ear, one = await asyncio.get_running_loop().create_datagram_endpoint(Router, local_addr=("127.0.0.1", 0))
     monkeypatch.setattr(upnp_transport, "PORT", ear.get_extra_info("sockname")[1])
     monkeypatch.setattr(upnp_transport, "ROUND_S", 0.1)
+    monkeypatch.setitem(upnp_transport.GROUPS, 4, "127.0.0.1")
     async with await asyncio.start_server(one.serve, "127.0.0.1", 0) as server:
         one.port = server.sockets[0].getsockname()[1]
         yield one
@@ -154,9 +155,11 @@ async def test_a_port_is_opened_renewed_and_closed(router, quirk):
     assert router.table == {}
 
 
-async def test_a_slow_router_is_waited_for(router):
-    asking = await probed()
-    router.delay_s = 1.6  # for each of two commands
+async def test_a_slow_router_is_waited_for(router, monkeypatch):
+    asking, loop = await probed(), asyncio.get_running_loop()
+    clock = loop.time
+    monkeypatch.setattr(loop, "time", lambda: clock() + 20 * len(router.asked))  # 20 s for each command
+    router.delay_s = 0.01
     assert await asking.open(4001, 5001) == GRANT
 
 
@@ -187,13 +190,13 @@ async def test_a_router_that_does_not_name_its_address_opens_the_port(router):
     ("answer", "words"),
     [
         (b"HTTP/1.1 302 X\r\nLocation: /other.xml\r\n\r\n", "status 302"),
-        (http(200, b"x" * REPLY_BYTES_MAX), "it says too much"),
-        (http(200, b"no xml"), "no good answer"),
+        (http(200, b"x" * REPLY_BYTES_MAX), "too long"),
+        (http(200, b"no xml"), "invalid reply"),
         (http(200, b'<!DOCTYPE a [<!ENTITY b "c">]><a>&b;</a>'), "document type"),
-        (http(200, gzip.compress(description(), mtime=0)), "no XML"),
-        (http(200, description(("urn:other", "/up"))), "offers no ports"),
-        (http(200, description((IP, "file:///etc/passwd"))), "no plain HTTP"),
-        (http(200, description((IP, "x"), more="<URLBase>javascript:</URLBase>")), "no plain HTTP"),
+        (http(200, gzip.compress(description(), mtime=0)), "invalid XML"),
+        (http(200, description(("urn:other", "/up"))), "no port mapping"),
+        (http(200, description((IP, "file:///up"))), "plain HTTP"),
+        (http(200, description((IP, "x"), more="<URLBase>javascript:</URLBase>")), "plain HTTP"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
@@ -204,7 +207,7 @@ async def test_a_hostile_description_is_refused(router, answer, words):
     assert router.asked == ["/root.xml"]
 
 
-async def test_a_router_that_is_offline_is_said(router):
+async def test_an_offline_router_is_reported(router):
     router.description = description((IP, "/down"))
     with pytest.raises(MappingError, match="no connection to the internet"):
         await probed()
@@ -228,7 +231,7 @@ async def test_commands_go_to_the_gateway_whatever_host_is_named(router):
 
 
 @pytest.mark.attack
-async def test_who_never_ends_an_answer_is_left(router, monkeypatch):
+async def test_an_endless_reply_times_out(router, monkeypatch):
     monkeypatch.setattr(upnp, "REPLY_S", 0.3)
     router.frame, router.closes = lambda *_: b"HTTP/1.1 200 OK\r\n\r\n<root>", False
     with pytest.raises(RouterTimeoutError):

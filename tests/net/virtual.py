@@ -11,6 +11,7 @@ from typing import Any
 
 import aiohttp
 
+from p2ptrain.net.blobs.server import ChunkLists
 from p2ptrain.net.channel.traffic import Bandwidth, TrafficMeter
 from p2ptrain.net.reach.client import GET_TIMEOUT
 from p2ptrain.protocol import limits
@@ -34,7 +35,7 @@ class _Selector(selectors.DefaultSelector):
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """Time is what the timers say; threads do their work at once."""
+    """Time jumps to the next timer, and threads finish at once."""
 
     def __init__(self) -> None:
         self._virtual = _Selector()
@@ -58,7 +59,7 @@ def run(work: Coroutine[Any, Any, Any]) -> Any:
 
 @dataclass
 class Source:
-    """Somebody who gives a blob, in some way.
+    """A simulated source of a blob.
 
     rate: bytes a second. latency_s: before each answer. silent_after, broken_after: bytes of each answer.
     broken_times: how often. wrong: chunks that are given wrong. asked: the ranges, in order.
@@ -96,6 +97,15 @@ class Answer:
         self._body = body
         self._at = 0
 
+    async def __aenter__(self) -> "Answer":
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.release()
+
+    def release(self) -> None:
+        pass
+
     async def read(self, most: int) -> bytes:
         source = self._source
         piece = self._body[self._at : self._at + min(most, PIECE_BYTES)]
@@ -121,6 +131,7 @@ class Transport:
         self.sources = {source.peer: source for source in sources}
         self.traffic = TrafficMeter()
         self.bandwidth = Bandwidth(0.0, down_mbit)
+        self.chunk_lists = ChunkLists()
 
     @property
     def moved(self) -> int:
@@ -142,4 +153,6 @@ class Transport:
         first, last = map(int, re.findall(r"\d+", (headers or {})["Range"]))
         span = range(first, last + 1)
         source.asked.append(span)
-        yield Answer(source, 206, source.lie(span))
+        answer = Answer(source, 206, source.lie(span))
+        answer.headers["Content-Range"] = f"bytes {first}-{last}/{len(source.data)}"
+        yield answer

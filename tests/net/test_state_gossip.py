@@ -1,11 +1,12 @@
-"""The swarm's state is compared with one neighbour after the other: a question may cost a handshake."""
+"""States are compared with one neighbour at a time, since a request may cost a handshake."""
 
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-from p2ptrain.net.members.state import COMPARE_EVERY_S, StateGossip, SwarmStateStore
+from p2ptrain.net.members.state import COMPARE_EVERY_S, StateGossip
+from p2ptrain.net.members.swarm_state import SwarmStateStore
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.types import PeerId
 from tests.net.virtual import run
@@ -14,7 +15,7 @@ ANNA, BERT, CARA = (PeerId(bytes([number]) * 32) for number in (1, 2, 3))
 
 
 class Line:
-    """Neighbours that never answer, and who was asked when."""
+    """Neighbours that never reply, with a record of the requests."""
 
     def __init__(self, *connected: PeerId) -> None:
         self.connected = list(connected)
@@ -49,7 +50,7 @@ def test_one_a_minute_and_each_in_turn() -> None:
     assert [at for at, _ in line.asked] == [COMPARE_EVERY_S * turn for turn in range(1, 7)]
 
 
-def test_who_is_gone_is_not_asked_and_who_came_is() -> None:
+def test_only_current_neighbours_are_asked() -> None:
     async def change(line: Line) -> None:
         task = asyncio.create_task(spreading(line).run())
         await asyncio.sleep(COMPARE_EVERY_S + 1)
@@ -62,13 +63,13 @@ def test_who_is_gone_is_not_asked_and_who_came_is() -> None:
     assert [peer for _, peer in line.asked] == [ANNA, CARA, CARA]
 
 
-def test_alone_nobody_is_asked() -> None:
+def test_an_isolated_node_sends_no_requests() -> None:
     line = Line()
     run(minutes(line, 2))
     assert line.asked == []
 
 
-def test_who_is_connected_and_agrees_is_not_asked() -> None:
+def test_a_new_peer_with_the_same_state_is_not_asked() -> None:
     async def greet(line: Line) -> None:
         one = spreading(line)
         for peer in line.connected:

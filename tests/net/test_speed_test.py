@@ -1,4 +1,4 @@
-"""How fast a line is: few bytes, the owners' bounds hold, and nobody can be made to send for ever."""
+"""Speed tests use little traffic, respect bandwidth limits and cannot be abused."""
 
 import asyncio
 
@@ -25,7 +25,7 @@ async def pair(swarm, **options):
     return one, other
 
 
-async def test_both_directions_and_the_way_are_measured(swarm):
+async def test_both_directions_and_the_round_trip_are_measured(swarm):
     one, other = await pair(swarm)
     speed = await measure(one.transport, other.peer, one.transport.bandwidth)
     assert speed.up > 0
@@ -35,7 +35,7 @@ async def test_both_directions_and_the_way_are_measured(swarm):
     assert await round_trip(one.transport, other.peer) < 1
 
 
-async def test_a_slow_line_moves_few_bytes_and_is_measured_right(swarm):
+async def test_a_slow_link_is_measured_with_few_bytes(swarm):
     one, other = await pair(swarm, bandwidth=Bandwidth(1, 1))
     speed = await measure(one.transport, other.peer, one.transport.bandwidth)
     assert speed.moved == 2 * PIECES_BYTES[0]
@@ -45,7 +45,7 @@ async def test_a_slow_line_moves_few_bytes_and_is_measured_right(swarm):
 
 @pytest.mark.parametrize("trip_s", [0.02, 0.1, 0.3])
 @pytest.mark.parametrize("mbit", [1, 5, 50])
-async def test_a_far_member_does_not_make_a_line_look_slow(monkeypatch, mbit, trip_s):
+async def test_latency_does_not_make_a_link_look_slow(monkeypatch, mbit, trip_s):
     """TCP sends 14 KB in the first round trip of a piece, and then up to twice as many in each."""
     window = 14_000
 
@@ -59,20 +59,20 @@ async def test_a_far_member_does_not_make_a_line_look_slow(monkeypatch, mbit, tr
         return seconds
 
     monkeypatch.setattr(module, "_take_time", take_time)
-    rate, _ = await module._rate(None, "GET", b"", trip_s, None)
+    rate = (await measure(None, b"", Bandwidth())).down
     assert 0.5 < rate * 8e-6 / mbit < 1.5
 
 
 @pytest.mark.parametrize("asked", [PIECE_BYTES_MAX + 1, 9_999_999])
 @pytest.mark.attack
-async def test_nobody_gives_more_than_a_piece(swarm, asked):
+async def test_a_download_is_limited_to_one_piece(swarm, asked):
     one, other = await pair(swarm)
     answer = await ask(one.transport, "GET", other.peer, f"{SPEED_PATH}/{asked}", bytes_max=PIECE_BYTES_MAX)
     assert len(answer.body) == PIECE_BYTES_MAX
 
 
 @pytest.mark.attack
-async def test_nobody_takes_more_than_a_piece(swarm, monkeypatch):
+async def test_an_upload_is_limited_to_one_piece(swarm, monkeypatch):
     one, other = await pair(swarm)
     monkeypatch.setattr(module, "PIECE_BYTES_MAX", 1000)
     data = bytes(1001)
@@ -81,20 +81,20 @@ async def test_nobody_takes_more_than_a_piece(swarm, monkeypatch):
 
 
 @pytest.mark.attack
-async def test_who_measures_does_not_use_up_the_bound_for_weights(swarm):
+async def test_speed_tests_do_not_starve_transfers(swarm):
     """What comes at once must be waited for later: one member could keep this node from any weights."""
-    one, other = await pair(swarm, bandwidth=Bandwidth(0, 1))
+    one, other = await pair(swarm, bandwidth=Bandwidth(0, 4))
     data = bytes(PIECE_BYTES_MAX)
     questions = [ask(one.transport, "PUT", other.peer, SPEED_PATH, data=data, bytes_max=99) for _ in range(8)]
     asking = asyncio.gather(*questions, return_exceptions=True)
-    await asyncio.wait([asking], timeout=1.0)
-    assert other.transport.bandwidth.down.owe(0, asyncio.get_running_loop().time()) < 4.0
+    await asyncio.wait([asking], timeout=0.4)
+    assert other.transport.bandwidth.down.owe(0, asyncio.get_running_loop().time()) < 1.0
     other.transport.bandwidth.down.bytes_per_s = 0.0
     await asking
 
 
 @pytest.mark.attack
-async def test_who_measures_without_end_is_stopped(swarm):
+async def test_speed_tests_are_rate_limited(swarm):
     one, other = await pair(swarm)
     other.transport.learn(one.peer, one.addresses)
     for _ in range(REQUESTS_BURST // ROUND_TRIPS):

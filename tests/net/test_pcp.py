@@ -2,13 +2,13 @@
 
 import asyncio
 import contextlib
+import hashlib
 import random
 import socket
 
 import pytest
 
 from p2ptrain.net.addresses import Address
-from p2ptrain.net.router import gateway as mapping
 from p2ptrain.net.router import pcp
 from p2ptrain.net.router.gateway import Gateway, MappingError, PortMapping
 from p2ptrain.net.router.pcp import NatPmp, Pcp
@@ -39,7 +39,7 @@ WRONG_VERSION = bytes((0, 128, 0, 1)) + bytes(4)
 
 
 class Router:
-    """Answers each datagram with what it was told to."""
+    """Answers each datagram with scripted replies."""
 
     def __init__(self, *answers: bytes) -> None:
         self.answers, self.heard = list(answers), []
@@ -74,14 +74,14 @@ async def router(monkeypatch, *answers: bytes):
 
 @pytest.fixture
 def impatient(monkeypatch):
-    monkeypatch.setattr(mapping, "TIMEOUT_S", 0.2)
-    monkeypatch.setattr(mapping, "SECOND_TRY_S", 0.04)
+    monkeypatch.setattr(pcp, "TIMEOUT_S", 0.2)
+    monkeypatch.setattr(pcp, "SECOND_TRY_S", 0.04)
 
 
 async def test_the_bytes_that_pcp_sends(monkeypatch):
     async with router(monkeypatch) as one:
         asking = Pcp(HERE, b"secret")
-        nonce = asking._nonce
+        nonce = hashlib.sha256(b"p2ptrain-pcp-v1\0secret").digest()[:12]  # stable across restarts
         one.answers = [bytes((2, 0x80, 0, 0)) + bytes(20)]
         await asking.probe()
         one.answers = [pcp_answer(nonce=nonce)]
@@ -102,7 +102,7 @@ async def test_the_bytes_that_pcp_sends(monkeypatch):
     ]
 
 
-async def test_with_ipv6_pcp_asks_for_a_hole_for_the_own_address(monkeypatch):
+async def test_with_ipv6_pcp_requests_a_pinhole(monkeypatch):
     heard = []
 
     async def ask(gateway: Gateway, port: int, question: bytes, read) -> PortMapping:
@@ -114,10 +114,6 @@ async def test_with_ipv6_pcp_asks_for_a_hole_for_the_own_address(monkeypatch):
     asking = Pcp(Gateway("fe80::1%eth0", "2a00:1450::2"), b"secret")
     assert await asking.open(4001, 5001) == PortMapping(Address("2a00:1450::2", 5001), 7200)
     assert (heard[0][8:24], heard[0][44:]) == (own, bytes(16))
-
-
-def test_the_nonce_is_the_same_after_a_restart_and_another_for_others():
-    assert Pcp(HERE, b"one")._nonce == Pcp(HERE, b"one")._nonce != Pcp(HERE, b"two")._nonce
 
 
 async def test_the_bytes_that_nat_pmp_sends(monkeypatch):
@@ -138,15 +134,15 @@ async def test_the_bytes_that_nat_pmp_sends(monkeypatch):
 @pytest.mark.parametrize(
     ("asking", "answer", "said"),
     [
-        (Pcp(HERE, b""), WRONG_VERSION, "another version"),
+        (Pcp(HERE, b""), WRONG_VERSION, "unsupported version"),
         (Pcp(HERE, b""), bytes((2, 0x80, 0, 2)) + bytes(20), "not allowed"),
         (Pcp(HERE, b""), bytes((2, 0x80, 0, 77)) + bytes(20), "error 77"),
-        (NatPmp(HERE), bytes((2, 0x80, 0, 1)) + bytes(20), "another version"),
+        (NatPmp(HERE), bytes((2, 0x80, 0, 1)) + bytes(20), "unsupported version"),
         (NatPmp(HERE), bytes((0, 128, 0, 3)) + bytes(4), "no connection to the internet"),
         (NatPmp(HERE), bytes((0, 128, 1, 0)), "error 256"),
     ],
 )
-async def test_a_no_is_said_in_words_at_once(monkeypatch, asking, answer, said):
+async def test_a_refusal_is_reported_at_once(monkeypatch, asking, answer, said):
     async with router(monkeypatch, answer) as one:
         with pytest.raises(MappingError, match=said):
             await asking.probe()
@@ -170,7 +166,7 @@ async def test_a_no_is_said_in_words_at_once(monkeypatch, asking, answer, said):
     ],
     ids=lambda data: f"{len(data)}-{data[:4].hex()}",
 )
-def test_what_does_not_answer_our_pcp_question_is_not_heard(data):
+def test_unrelated_pcp_replies_are_ignored(data):
     assert pcp.read_map(data, NONCE, 4001) is None
 
 
@@ -188,7 +184,7 @@ def test_what_does_not_answer_our_pcp_question_is_not_heard(data):
     ],
     ids=lambda data: f"{len(data)}-{data[:4].hex()}",
 )
-def test_what_does_not_answer_our_nat_pmp_question_is_not_heard(data):
+def test_unrelated_nat_pmp_replies_are_ignored(data):
     assert pcp.nat_pmp_read_map(data, 4001) is None
 
 
@@ -211,7 +207,7 @@ def test_random_bytes_are_an_answer_or_a_no_or_nothing():
                 read(bytes(data))
 
 
-async def test_a_lost_question_is_asked_again(monkeypatch, impatient):
+async def test_a_lost_request_is_retransmitted(monkeypatch, impatient):
     async with router(monkeypatch) as one:
         asked = asyncio.create_task(NatPmp(HERE).probe())
         while len(one.heard) < 2:
@@ -221,14 +217,14 @@ async def test_a_lost_question_is_asked_again(monkeypatch, impatient):
     assert len(one.heard) == 3
 
 
-async def test_a_silent_router_costs_the_patience_and_no_more(monkeypatch, impatient):
+async def test_a_silent_router_times_out(monkeypatch, impatient):
     async with router(monkeypatch) as one:
         with pytest.raises(MappingError, match="no answer"):
             await NatPmp(HERE).probe()
     assert 1 <= len(one.heard) <= 4  # each pause is twice the one before
 
 
-async def test_a_router_without_the_protocol_says_so_at_once(monkeypatch):
+async def test_an_unsupported_protocol_fails_at_once(monkeypatch):
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as closed:
         closed.bind(("127.0.0.1", 0))
         monkeypatch.setattr(pcp, "PORT", closed.getsockname()[1])
@@ -236,7 +232,7 @@ async def test_a_router_without_the_protocol_says_so_at_once(monkeypatch):
         await NatPmp(HERE).probe()
 
 
-async def test_an_address_that_is_not_ours_to_send_from_is_said(monkeypatch):
+async def test_a_foreign_source_address_is_reported(monkeypatch):
     with pytest.raises(MappingError, match="not sent"):
         await NatPmp(Gateway("127.0.0.1", "192.0.2.200")).probe()
 
@@ -253,7 +249,7 @@ async def test_only_the_gateway_may_answer(monkeypatch, impatient):
             loop.call_later(0.02, one.transport.sendto, PMP_ADDRESS, addr)
 
         one.datagram_received = answer
-        assert await NatPmp(HERE)._outside() == "5.5.5.5"
+        assert await pcp.ask(HERE, pcp.PORT, bytes(2), pcp.read_address) == "5.5.5.5"
         one.datagram_received = lambda data, addr: liar.sendto(PMP_ADDRESS, addr)
         with pytest.raises(MappingError, match="no answer"):
             await NatPmp(HERE).probe()

@@ -1,4 +1,4 @@
-"""A relay passes on every byte, both ways, and ends both sides when either breaks off or both are silent."""
+"""A relay forwards every byte and closes both sides after a disconnect or a silence."""
 
 import asyncio
 import contextlib
@@ -75,7 +75,7 @@ def test_silence_ends_it_and_speaking_does_not():
     assert heard == 4 * b"still here"
 
 
-async def test_who_must_not_go_on_is_cut_on_both_sides():
+async def test_a_refused_session_is_cut_on_both_sides():
     async def dear(count: int) -> None:
         raise ConnectionError("enough for today")
 

@@ -21,7 +21,7 @@ async def seen_by(swarm, *others, **options):
     node = await swarm.node(**options)
     for other in others:
         node.transport.learn(other.peer, other.addresses)
-    node.transport.observer._peers = lambda: [other.peer for other in others]
+    node.transport.rendezvous.candidates = lambda: [other.peer for other in others]
     return node, await node.transport.observer.look()
 
 
@@ -34,14 +34,14 @@ def symmetric(monkeypatch) -> None:
     monkeypatch.setattr(hole_punching, "bound", unbound)
 
 
-async def test_two_say_the_same(swarm):
+async def test_two_observers_agree(swarm):
     others = [await swarm.node(), await swarm.node()]
     node, seen = await seen_by(swarm, *others)
     assert seen == ObservedAddress(Address("127.0.0.1", node.transport.port), symmetric=False)
     assert await node.transport.observer.look() == seen
 
 
-async def test_one_says_something(swarm):
+async def test_a_single_observer(swarm):
     node, seen = await seen_by(swarm, await swarm.node())
     assert seen == ObservedAddress(Address("127.0.0.1", node.transport.port), symmetric=None)
     assert await node.transport.observer.observed() == (seen.outer,)
@@ -60,7 +60,7 @@ async def test_a_symmetric_router_is_noticed_and_nothing_is_promised(swarm, monk
     assert await node.transport.observer.observed() == ()
 
 
-async def test_nobody_answers(swarm):
+async def test_no_observer_replies(swarm):
     node, seen = await seen_by(swarm)
     assert seen == ObservedAddress(None, None)
     assert await node.transport.observer.observed() == ()
@@ -111,12 +111,12 @@ async def test_nonsense_is_no_answer(swarm, monkeypatch, answer):
     async def say(*_: object) -> web.Response:
         return web.Response(body=answer)
 
-    monkeypatch.setattr(hole_punching.AddressReflector, "_answer", say)
+    monkeypatch.setattr(hole_punching.AddressReflector, "_serve", say)
     _, seen = await seen_by(swarm, await swarm.node())
     assert seen == ObservedAddress(None, None)
 
 
-async def test_the_question_has_a_bound(swarm, monkeypatch):
+async def test_requests_are_rate_limited(swarm, monkeypatch):
     monkeypatch.setattr(hole_punching, "REQUESTS_BURST", 2)
     one, two = await swarm.pair()
     one.transport.learn(two.peer, two.addresses)
@@ -126,12 +126,14 @@ async def test_the_question_has_a_bound(swarm, monkeypatch):
     assert statuses == [200, 200, 429]
 
 
-async def test_who_comes_through_a_relay_is_not_told_the_address_of_that(swarm, until):
+async def test_a_relayed_peer_does_not_get_the_relays_address(swarm, until):
     one, two = await swarm.pair()
     relay = await swarm.node()
     for node in (one, two):
         node.transport.learn(relay.peer, relay.addresses)
-        node.transport.client.ways[:] = [way for way in node.transport.client.ways if way.name == "relay"]
+        node.transport.client.fallbacks[:] = [
+            way for way in node.transport.client.fallbacks if way.name == "relay"
+        ]
     two.transport.rendezvous.candidates = lambda: [relay.peer]
     two.transport.rendezvous.reservations.look()
     await until(lambda: two.transport.rendezvous.reservations.relays)

@@ -1,4 +1,4 @@
-"""Joining without an invite: the same code on both screens, and nobody in without the owner's yes."""
+"""Joining without an invite needs matching codes and the user's approval."""
 
 import asyncio
 from typing import Any
@@ -12,8 +12,7 @@ from p2ptrain.net.lan.discovery import OpenSwarm, SwarmListing, search
 from p2ptrain.net.lan.interfaces import Interface
 from p2ptrain.net.members import join_request
 from p2ptrain.net.members import join_request as knock_module
-from p2ptrain.net.members.admission import JoinRefusedError, Refusal
-from p2ptrain.net.members.join import Welcome
+from p2ptrain.net.members.admission import JoinRefusedError, Refusal, Welcome
 from p2ptrain.net.members.join_request import (
     HELLOS_BURST,
     JoinChallenge,
@@ -107,7 +106,7 @@ async def house(reception: Any, monkeypatch: pytest.MonkeyPatch) -> House:
     return house
 
 
-async def test_who_is_admitted_by_the_code_on_both_screens_is_a_member(house, until):
+async def test_an_approved_applicant_becomes_a_member(house, until):
     asking = house.knock()
     await until(lambda: house.visitors.waiting)
     assert house.codes == house.asked == [house.visitors.waiting[0].code]
@@ -122,8 +121,8 @@ async def test_who_is_admitted_by_the_code_on_both_screens_is_a_member(house, un
     assert await member.dial(house.node)
 
 
-async def test_who_waits_longer_than_a_stranger_may_stay_is_not_sent_away(reception, until, monkeypatch):
-    """Each connection of a stranger ends after 10 s: a question that is on its way then would be lost."""
+async def test_waiting_outlasts_the_connection_timeout(reception, until, monkeypatch):
+    """A non-member's connection is cut after a while, which would lose a request in flight."""
     monkeypatch.setattr(knock_module, "POLL_S", 0.02)
     house, used = House(reception), set()
     answer = house.visitors.answer
@@ -142,7 +141,7 @@ async def test_who_waits_longer_than_a_stranger_may_stay_is_not_sent_away(recept
     await asking
 
 
-async def test_another_code_admits_nobody(house, until):
+async def test_a_wrong_code_is_not_approved(house, until):
     asking = house.knock()
     await until(lambda: house.visitors.waiting)
     wrong = f"{(int(house.codes[0].replace(' ', '')) + 1) % 10**6:06d}"
@@ -163,14 +162,14 @@ async def test_two_with_one_code_are_both_not_admitted(house, until):
         one.cancel()
 
 
-async def test_a_swarm_that_is_not_shown_answers_nobody(house):
+async def test_a_hidden_swarm_takes_no_requests(house):
     house.open = False
     with pytest.raises(RefusedError, match="shows its swarm no more"):
         await house.knock()
     assert (await house.post(b"x"))[0] == 404
 
 
-async def test_who_may_not_be_a_member_is_told_no(house, until):
+async def test_an_ineligible_applicant_is_refused(house, until):
     house.refusal = Refusal.REVOKED
     asking = house.knock()
     await until(lambda: house.visitors.waiting)
@@ -187,13 +186,13 @@ async def test_the_swarm_must_be_the_one_that_was_shown(house, until):
         await asking
 
 
-async def test_nobody_there_is_a_sentence(house):
+async def test_an_unreachable_issuer_is_reported(house):
     house.address = Address("127.0.0.1", 9)
     with pytest.raises(UnreachableError, match="that computer does not answer"):
         await house.knock()
 
 
-async def test_who_goes_away_is_forgotten(house, until, monkeypatch):
+async def test_an_absent_applicant_is_forgotten(house, until, monkeypatch):
     asking = house.knock()
     await until(lambda: house.visitors.waiting)
     asking.cancel()
@@ -203,14 +202,14 @@ async def test_who_goes_away_is_forgotten(house, until, monkeypatch):
 
 
 async def test_the_random_number_was_chosen_before(house):
-    """Who could choose it after the greeting could search for any code."""
+    """Choosing the nonce after the challenge would allow a search for any code."""
     nonce, other = bytes(32), b"x" * 32
     greeting = await house.greet(nonce)
     assert (await house.post(house.signed(greeting, other)))[0] == 403
     assert (await house.post(house.signed(greeting, nonce)))[0] == 202
 
 
-async def test_only_the_owner_of_a_key_can_ask_for_it(house):
+async def test_an_applicant_must_hold_its_key(house):
     nonce = bytes(32)
     greeting = await house.greet(nonce)
     stated = statement(house.here, house.guest.peer, nonce, greeting.nonce)
@@ -219,12 +218,12 @@ async def test_only_the_owner_of_a_key_can_ask_for_it(house):
     assert house.visitors.waiting == []
 
 
-async def test_rubbish_is_refused(house):
+async def test_malformed_requests_are_refused(house):
     for rubbish in (b"", b"\xc1", bytes(512), b"x" * 10_000, msgspec.msgpack.encode([0, b"a", b"b"])):
         assert (await house.post(rubbish))[0] == 400
 
 
-async def test_who_asks_too_often_waits(house):
+async def test_requests_are_rate_limited(house):
     for _ in range(HELLOS_BURST):
         await house.greet(bytes(32))
     with pytest.raises(RefusedError, match="too many ask"):

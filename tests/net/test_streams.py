@@ -20,6 +20,11 @@ NAME = "0123456789abcdef" * 2
 SILENCE_S = 0.6
 
 
+@pytest.fixture(autouse=True)
+def quick_shutdown(monkeypatch):
+    monkeypatch.setattr("p2ptrain.net.channel.server.SHUTDOWN_S", 0.1)
+
+
 class Pair:
     """A node that offers, and one that reads."""
 
@@ -71,7 +76,7 @@ async def test_all_bytes_come_in_order_and_once(pair):
 
 @pytest.mark.attack
 @pytest.mark.parametrize("side", ["reader", "writer"])
-async def test_a_flow_ends_when_either_side_turns_the_other_away(swarm, monkeypatch, side):
+async def test_a_stream_ends_when_either_side_refuses_the_other(swarm, monkeypatch, side):
     monkeypatch.setattr(transport, "CLOSE_S", 0.05)
     banned: set[PeerId] = set()
     pair = Pair(swarm)
@@ -84,7 +89,7 @@ async def test_a_flow_ends_when_either_side_turns_the_other_away(swarm, monkeypa
         banned.add(other.peer)
         me.transport.hangup(other.peer, "banned")
         async with asyncio.timeout(2.0):
-            with pytest.raises(StreamLostError, match="broke off"):
+            with pytest.raises(StreamLostError, match="disconnected"):
                 await reader.read(1)
 
 
@@ -122,7 +127,7 @@ async def test_an_offer_that_never_comes_ends_the_wait(pair):
             await reader.read(1)
 
 
-def test_who_is_out_of_reach_is_asked_ever_less_often():
+def test_an_unreachable_writer_is_retried_with_backoff():
     """Each time may cost three calls at a relay, which takes one in 2 s: none would be left for others."""
     line = virtual.Transport()
     asked = []
@@ -141,16 +146,17 @@ def test_who_is_out_of_reach_is_asked_ever_less_often():
     assert asked[1] < 1.0
 
 
-async def test_a_quiet_writer_is_not_a_silent_one(pair):
+async def test_a_quiet_writer_is_not_a_silent_one(pair, monkeypatch):
+    monkeypatch.setattr(streams, "HEARTBEAT_S", 0.1)
     writer = pair.offer()
 
     async def slowly():
         await writer.write(b"a")
-        await asyncio.sleep(3 * SILENCE_S)
+        await asyncio.sleep(1.5 * SILENCE_S)
         await say(writer, b"b")
 
     saying = asyncio.create_task(slowly())
-    async with pair.read(silence_s=1.5 * streams.HEARTBEAT_S) as reader:
+    async with pair.read() as reader:
         assert await reader.read(2) == b"ab"
         await reader.expect_end()
     await saying
@@ -178,13 +184,13 @@ async def test_a_slow_reader_slows_the_writer_down(pair):
         await pouring
 
 
-async def test_who_stops_reading_is_noticed_at_once(pair):
+async def test_a_closed_reader_is_noticed_at_once(pair):
     writer = pair.offer()
     async with pair.read() as reader:
         await writer.write(b"x")
         await reader.read(1)
     began = time.monotonic()
-    with pytest.raises(StreamLostError, match="broke off"):
+    with pytest.raises(StreamLostError, match="disconnected"):
         await say(writer, bytes(8 * MIB))
     assert time.monotonic() - began < SILENCE_S
 
@@ -196,7 +202,7 @@ async def test_a_reader_that_takes_nothing_is_given_up(pair):
     assert writer.is_over
 
 
-async def test_an_abort_is_heard_at_once_and_says_why(pair):
+async def test_an_abort_arrives_at_once_with_its_reason(pair):
     writer = pair.offer()
     async with pair.read(silence_s=30.0) as reader:
         await writer.write(b"x")
@@ -210,7 +216,7 @@ async def test_an_abort_is_heard_at_once_and_says_why(pair):
     assert "\x1b" not in str(caught.value)
 
 
-async def test_who_comes_after_an_abort_is_told_too(pair):
+async def test_a_late_reader_gets_the_abort_too(pair):
     pair.offer().abort("no")
     async with pair.read() as reader:
         with pytest.raises(StreamAbortedError, match="no"):
@@ -228,7 +234,7 @@ async def test_a_writer_that_dies_is_noticed_at_once(pair):
         await closing
 
 
-async def test_what_ends_too_early_or_too_late_is_no_good_flow(pair):
+async def test_a_stream_of_the_wrong_length_is_an_error(pair):
     first = asyncio.create_task(say(pair.offer(), b"abc"))
     async with pair.read() as reader:
         with pytest.raises(RemoteProtocolError, match="too early"):
@@ -241,7 +247,7 @@ async def test_what_ends_too_early_or_too_late_is_no_good_flow(pair):
             await reader.expect_end()
 
 
-async def test_bounds_on_weights_hold_for_flows(swarm):
+async def test_bandwidth_limits_apply_to_streams(swarm):
     pair = Pair(swarm)
     await pair.start(bandwidth=Bandwidth(up_mbit=8))
     saying = asyncio.create_task(say(pair.offer(), bytes(MIB)))
@@ -260,7 +266,7 @@ async def test_a_name_is_offered_once_to_the_same_reader(pair):
     pair.offer(reader=pair.there.peer)
 
 
-async def test_what_nobody_reads_does_not_pile_up(pair, monkeypatch):
+async def test_unread_offers_do_not_pile_up(pair, monkeypatch):
     monkeypatch.setattr(streams, "OFFERS_MAX", 2)
     pair.offer(NAME).abort("over")
     pair.offer(NAME[:-1] + "0")
@@ -289,7 +295,7 @@ async def test_another_member_that_knows_the_name_gets_nothing_and_takes_nothing
 
 
 @pytest.mark.attack
-async def test_a_flow_is_read_once(pair):
+async def test_a_stream_is_read_once(pair):
     writer = pair.offer()
     async with pair.read() as reader, pair.read() as again:
         await writer.write(b"x")
@@ -306,8 +312,8 @@ async def test_names_that_are_none_lead_nowhere(pair, name):
 
 
 @pytest.mark.attack
-async def test_guessing_names_holds_few_places(pair, monkeypatch):
-    """Who guesses waits, in few places; the others are refused, and other readers are served."""
+async def test_guessing_names_takes_few_slots(pair, monkeypatch):
+    """A guesser's surplus requests are refused, and other readers are still served."""
     monkeypatch.setattr(streams, "ABSENT_S", 0.3)
     monkeypatch.setattr(streams, "READERS_PER_PEER_MAX", 2)
     guesser = await pair.stranger()
@@ -328,7 +334,7 @@ async def test_guessing_names_holds_few_places(pair, monkeypatch):
 
 
 def hostile(*said, beat_s=0.05, forever=b""):
-    """A server that says these bytes under every name, and then one thing for ever."""
+    """A server that sends these bytes for every name and then repeats `forever`."""
 
     async def serve(request):
         response = web.StreamResponse()
@@ -360,7 +366,7 @@ async def test_a_piece_that_is_too_long_is_not_waited_for(swarm, monkeypatch, le
 
 
 @pytest.mark.attack
-async def test_a_last_word_has_its_bound(swarm, monkeypatch):
+async def test_the_abort_reason_is_limited(swarm, monkeypatch):
     pair = await liar(swarm, monkeypatch, struct.pack(">II", streams.ABORT, 10**6), forever=b"x")
     async with pair.read() as reader:
         with pytest.raises(RemoteProtocolError, match="a piece of"):
@@ -368,25 +374,25 @@ async def test_a_last_word_has_its_bound(swarm, monkeypatch):
 
 
 @pytest.mark.attack
-async def test_a_flow_that_is_cut_is_not_taken_for_its_end(swarm, monkeypatch):
+async def test_a_cut_is_not_mistaken_for_the_end(swarm, monkeypatch):
     pair = await liar(swarm, monkeypatch, struct.pack(">I", 3) + b"ab")
     async with pair.read() as reader:
-        with pytest.raises(StreamLostError, match="broke off"):
+        with pytest.raises(StreamLostError, match="disconnected"):
             await reader.read(3)
 
 
 @pytest.mark.attack
-async def test_beats_without_end_are_seen_by_who_asks_how_long_nothing_came(swarm, monkeypatch):
-    """Beats keep a flow alive: whoever reads has a bound of its own."""
+async def test_endless_heartbeats_need_the_callers_timeout(swarm, monkeypatch):
+    """Heartbeats keep a stream alive, so the reader needs its own deadline."""
     pair = await liar(swarm, monkeypatch, forever=bytes(4))
     async with pair.read() as reader:
         with pytest.raises(TimeoutError):
-            async with asyncio.timeout(2 * SILENCE_S):
+            async with asyncio.timeout(1.3 * SILENCE_S):
                 await reader.read(1)
 
 
 @pytest.mark.attack
-async def test_who_was_turned_away_is_cut_off(swarm):
+async def test_a_refused_reader_is_cut_off(swarm):
     banned = set()
     pair = Pair(swarm)
     await pair.start(refused=banned.__contains__)

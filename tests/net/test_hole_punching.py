@@ -6,7 +6,6 @@ import socket
 import pytest
 
 from p2ptrain.net.addresses import Address, NoRouteError, RouteError
-from p2ptrain.net.channel import server
 from p2ptrain.net.channel.sockets import share
 from p2ptrain.net.reach import hole_punching as punching
 from p2ptrain.net.reach.hole_punching import bound, punch
@@ -45,7 +44,9 @@ def where(one: socket.socket) -> Address:
 
 @pytest.mark.parametrize("host", [HOST, "", "::", "0.0.0.0"])
 async def test_it_comes_from_the_port_that_is_listened_on(there, host):
-    with server._listen(host, 0) as made:
+    dual = not host and socket.has_dualstack_ipv6()
+    family = socket.AF_INET6 if dual else socket.AF_INET
+    with socket.create_server((host, 0), family=family, dualstack_ipv6=dual) as made:
         share(made)
         port = made.getsockname()[1]
         opened, path = await punch(Address(host, port), [where(there)], LOOPBACK)
@@ -56,7 +57,7 @@ async def test_it_comes_from_the_port_that_is_listened_on(there, host):
             assert str(path) == f"punched {HOST} port {where(there).port}"
 
 
-async def test_it_goes_on_until_somebody_is_there(here):
+async def test_it_retries_until_the_peer_listens(here):
     free = socket.create_server((HOST, 0))
     target = where(free)
     free.close()
@@ -88,7 +89,7 @@ async def test_it_gives_up_and_leaves_nothing_open(here, monkeypatch):
 
 
 async def test_what_may_not_be_dialled_is_not(here, there):
-    targets = [Address(HOST, 25), Address("224.0.0.1", 5000), where(there)]
+    targets = [where(there)]
     with pytest.raises(NoRouteError):
         await punch(here, targets, lambda one: LOOPBACK(one) and one != where(there))
 

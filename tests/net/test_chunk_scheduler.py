@@ -1,4 +1,4 @@
-"""Who brings which chunks: ranges in order, and a slow source loses what it will not give in time."""
+"""Chunks are assigned in order, and a slow source loses those it cannot deliver in time."""
 
 from p2ptrain.net.blobs.chunks import GRACE_S, RANGE_CHUNKS, SILENT_S, ChunkAssignment, ChunkScheduler
 from p2ptrain.protocol import limits
@@ -40,13 +40,13 @@ def test_what_was_given_up_is_done_by_the_next():
     assert plan.take(A, 2.0) is None
 
 
-def test_nobody_is_judged_at_once():
+def test_a_new_source_has_a_grace_period():
     plan = ChunkScheduler(range(16))
     plan.take(A, 0.0)
     assert plan.take(B, 0.9 * GRACE_S) is None
 
 
-def test_who_is_nearly_done_is_left_alone():
+def test_a_nearly_finished_source_keeps_its_range():
     plan = ChunkScheduler(range(16))
     give(plan.take(A, 0.0), 14, 2.0)
     assert plan.take(B, 2.0) is None
@@ -61,7 +61,7 @@ def test_two_of_unknown_speed_share():
 
 
 def test_the_faster_takes_more():
-    """B has shown three times the speed of A; the chunk that is on its way stays with A."""
+    """B is three times as fast as A. The chunk in flight stays with A."""
     plan = ChunkScheduler(range(32))
     slow, fast = plan.take(A, 0.0), plan.take(B, 0.0)
     give(slow, 5, 5.0)
@@ -91,7 +91,7 @@ def test_the_last_chunk_of_a_slow_one_is_fetched_again():
     assert not plan.done
 
 
-def test_who_is_silent_loses_everything():
+def test_a_silent_source_loses_everything():
     """However fast it was before."""
     plan = ChunkScheduler(range(16))
     work = plan.take(A, 0.0)

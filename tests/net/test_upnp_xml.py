@@ -18,7 +18,7 @@ def test_elements_are_found_without_their_name_spaces():
     ("data", "said"),
     [
         (BOMB.encode(), "document type"),
-        (BOMB.encode("utf-16"), "no XML"),
+        (BOMB.encode("utf-16"), "invalid XML"),
         (b'<!DOCTYPE a SYSTEM "http://127.0.0.1/x"><a/>', "document type"),
         (b'<!DOCTYPE a [<!ENTITY b SYSTEM "file:///etc/passwd">]><a>&b;</a>', "document type"),
         (b"<a>" * (DEPTH_MAX + 1) + b"</a>" * (DEPTH_MAX + 1), "too much XML"),
@@ -27,7 +27,7 @@ def test_elements_are_found_without_their_name_spaces():
         (b"<a><b></a>", "no XML: mismatched tag"),
         (b"<a", "no XML: unclosed token"),
         (b"", "no XML: no element"),
-        (b"\xff\x00\x00", "no XML"),
+        (b"\xff\x00\x00", "invalid XML"),
     ],
 )
 def test_hostile_xml_is_refused(data, said):
