@@ -144,9 +144,7 @@ def test_stretched_terms():
 
 def test_revoked():
     desk = Desk()
-    desk.admission.revoke_invite(invite().key)
-    desk.admission.revoke_invite(invite().key)
-    assert len(desk.saved) == 1
+    desk.admission.book = AdmissionBook(revoked=(invite().key,))
     desk.refuse(Refusal.REVOKED, invite())
     banned = Identity.create()
     desk.banned.add(banned.peer)

@@ -237,7 +237,7 @@ async def test_case_17_a_lying_issuer(swarm, attacks, victim, lie):
     async with attacks.Impostor(context, REFUSAL) as impostor:
         assert not await victim.transport.dial(target.peer, [impostor.address])
         assert impostor.heard == b""
-    assert "names another peer than its key" in victim.events.downs[0][1]
+    assert "does not match its key" in victim.events.downs[0][1]
     assert await read_by(attacks, victim, member, lie(member, target.peer)) == b""
     assert victim.events.ups == []
 

@@ -26,10 +26,10 @@ WRITER = """
 import random, sys, time
 from pathlib import Path
 from p2ptrain.protocol.types import chunk_digest
-from p2ptrain.net.blobs.part import Partial
+from p2ptrain.net.blobs.chunks import PartialBlob
 data = random.Random(5).randbytes((5 << 20) + 321)
 chunks = [data[at : at + (1 << 20)] for at in range(0, len(data), 1 << 20)]
-partial = Partial(Path(sys.argv[1]), "a" * 64, len(data), [chunk_digest(chunk) for chunk in chunks])
+partial = PartialBlob(Path(sys.argv[1]), "a" * 64, len(data), [chunk_digest(chunk) for chunk in chunks])
 for index in (4, 1, 5):
     partial.write(index, chunks[index])
 print("kept", flush=True)

@@ -120,7 +120,7 @@ async def test_a_peer_without_a_reservation_cannot_be_called(three, swarm):
     other = await swarm.node()
     caller.transport.rendezvous.own = lambda: caller.addresses
     for name in ("reverse", "punched", "relay"):
-        with pytest.raises(NoRouteError, match="no relay that is known"):
+        with pytest.raises(NoRouteError, match="no known relay"):
             await way(caller, name).open(other.peer)
 
 

@@ -114,7 +114,7 @@ def test_a_lying_issuer(monkeypatch, lie):
     victim = Identity.create().peer
     honest = getattr(authority, lie)
     monkeypatch.setattr(authority, lie, lambda _: honest(victim))
-    refuse(certify(), "names another peer than its key")
+    refuse(certify(), "does not match its key")
 
 
 def test_a_swapped_key():

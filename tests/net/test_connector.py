@@ -242,7 +242,7 @@ WORDS = [
     ([], [TimeoutError(), NoRouteError("nothing")], "no answer"),
     ([], [NoRouteError("nothing")], "no address is known"),
     (["127.0.0.1:1025"], [TimeoutError()], "Connection refused"),
-    ([], [ssl.SSLError("x"), TimeoutError()], "who answers there does not speak p2ptrain"),
+    ([], [ssl.SSLError("x"), TimeoutError()], "the program at that address does not speak p2ptrain"),
     ([], [ssl.SSLError("x"), RouteError("y")], "y"),
 ]
 

@@ -44,7 +44,7 @@ def where(one: socket.socket) -> Address:
 
 @pytest.mark.parametrize("host", [HOST, "", "::", "0.0.0.0"])
 async def test_it_comes_from_the_port_that_is_listened_on(there, host):
-    dual = not host and socket.has_dualstack_ipv6()
+    dual = host in ("", "::") and socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if dual else socket.AF_INET
     with socket.create_server((host, 0), family=family, dualstack_ipv6=dual) as made:
         share(made)
@@ -82,7 +82,7 @@ async def test_it_gives_up_and_leaves_nothing_open(here, monkeypatch):
         return made[-1]
 
     monkeypatch.setattr(punching, "bound", watched)
-    with pytest.raises(RouteError, match="let neither in"):
+    with pytest.raises(RouteError, match="hole punching"):
         await punch(here, [Address(HOST, 1025), Address(HOST, 1026)], LOOPBACK, 0.2)
     assert len(made) > 2
     assert {one.fileno() for one in made} == {-1}

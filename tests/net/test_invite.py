@@ -83,7 +83,13 @@ def test_the_format_is_fixed():
 def test_people_copy_badly():
     text = invite(IPV4).encode()
     broken = "\n  ".join(text[at : at + 40] for at in range(0, len(text), 40))
-    for copied in (broken, text.upper(), f"  {text}\r\n", invite(IPV4).url(), invite(IPV4).url().upper()):
+    for copied in (
+        broken,
+        text.upper(),
+        f"  {text}\r\n",
+        f"p2ptrain://join/#{text}",
+        f"p2ptrain://join/#{text}".upper(),
+    ):
         assert decode_invite(copied) == invite(IPV4)
     assert decode_invite("https://p2ptrain.example/j#" + text) == invite(IPV4)
 

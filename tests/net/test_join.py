@@ -12,7 +12,7 @@ from aiohttp import web
 
 from p2ptrain.net.channel import server as listener
 from p2ptrain.net.members import join as joining
-from p2ptrain.net.members.admission import JoinRefusedError, Refusal
+from p2ptrain.net.members.admission import AdmissionBook, JoinRefusedError, Refusal, Welcome
 from p2ptrain.net.members.invite import EntryPoint, Invite
 from p2ptrain.net.members.join import join
 from p2ptrain.net.trust.authority import Root
@@ -58,7 +58,7 @@ async def test_refusals_have_reasons(reception):
     host = await reception.start()
     once = reception.invite(door(host))
     await ask(once)
-    with pytest.raises(JoinRefusedError, match="as often as it may be") as error:
+    with pytest.raises(JoinRefusedError, match="no uses") as error:
         await ask(once)
     assert error.value.refusal is Refusal.USED_UP
     with pytest.raises(JoinRefusedError, match="has expired"):
@@ -66,8 +66,8 @@ async def test_refusals_have_reasons(reception):
     with pytest.raises(JoinRefusedError, match="does not recognise"):
         await ask(reception.invite(door(host), root=Root.create(wall_clock())))
     revoked = reception.invite(door(host))
-    reception.admission.revoke_invite(revoked.key)
-    with pytest.raises(JoinRefusedError, match="turned away"):
+    reception.admission.book = AdmissionBook(revoked=(revoked.key,))
+    with pytest.raises(JoinRefusedError, match="revoked"):
         await ask(revoked)
 
 
@@ -93,7 +93,7 @@ def answers(monkeypatch, response: web.Response) -> None:
     async def answer(*_) -> web.Response:
         return response
 
-    monkeypatch.setattr(joining.JoinServer, "answer", answer)
+    monkeypatch.setattr(joining.JoinServer, "reply", answer)
 
 
 async def test_an_unknown_refusal_is_not_shown(reception, monkeypatch):
@@ -226,12 +226,12 @@ async def test_a_lying_issuer(reception, other_swarm, monkeypatch, lie):
         ),
     }
     if lie in given:
-        body = msgspec.msgpack.encode(joining.Welcome(given[lie][0], b"manifest", given[lie][1]))
+        body = msgspec.msgpack.encode(Welcome(given[lie][0], b"manifest", given[lie][1]))
     else:
         body = b"\xc1" if lie == "garbage" else bytes(joining.WELCOME_BYTES_MAX + 1)
     answers(monkeypatch, web.Response(body=body))
     host = await reception.start()
-    with pytest.raises(UnreachableError, match=r"its answer|its certificate|certificate expired|more than"):
+    with pytest.raises(UnreachableError, match=r"its reply|its certificate|certificate expired|more than"):
         await ask(reception.invite(door(host)), identity)
 
 

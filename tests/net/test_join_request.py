@@ -125,7 +125,7 @@ async def test_waiting_outlasts_the_connection_timeout(reception, until, monkeyp
     """A non-member's connection is cut after a while, which would lose a request in flight."""
     monkeypatch.setattr(knock_module, "POLL_S", 0.02)
     house, used = House(reception), set()
-    answer = house.visitors.answer
+    answer = house.visitors.reply
 
     async def answer_once(request):
         if request.transport in used:
@@ -133,7 +133,7 @@ async def test_waiting_outlasts_the_connection_timeout(reception, until, monkeyp
         used.add(request.transport)
         return await answer(request)
 
-    monkeypatch.setattr(house.visitors, "answer", answer_once)
+    monkeypatch.setattr(house.visitors, "reply", answer_once)
     await house.build()
     asking = house.knock()
     await until(lambda: len(used) > 4 or asking.done())
@@ -164,7 +164,7 @@ async def test_two_with_one_code_are_both_not_admitted(house, until):
 
 async def test_a_hidden_swarm_takes_no_requests(house):
     house.open = False
-    with pytest.raises(RefusedError, match="shows its swarm no more"):
+    with pytest.raises(RefusedError, match="no longer open"):
         await house.knock()
     assert (await house.post(b"x"))[0] == 404
 
@@ -174,7 +174,7 @@ async def test_an_ineligible_applicant_is_refused(house, until):
     asking = house.knock()
     await until(lambda: house.visitors.waiting)
     house.visitors.admit(house.codes[0])
-    with pytest.raises(RefusedError, match="does not admit this one"):
+    with pytest.raises(RefusedError, match="refused"):
         await asking
 
 
@@ -182,7 +182,7 @@ async def test_the_swarm_must_be_the_one_that_was_shown(house, until):
     asking = house.knock(SwarmId(bytes(32)))
     await until(lambda: house.visitors.waiting)
     house.visitors.admit(house.codes[0])
-    with pytest.raises(RemoteProtocolError, match="not of the swarm that is meant"):
+    with pytest.raises(RemoteProtocolError, match="another swarm"):
         await asking
 
 
@@ -226,7 +226,7 @@ async def test_malformed_requests_are_refused(house):
 async def test_requests_are_rate_limited(house):
     for _ in range(HELLOS_BURST):
         await house.greet(bytes(32))
-    with pytest.raises(RefusedError, match="too many ask"):
+    with pytest.raises(RefusedError, match="too many"):
         await house.knock()
 
 

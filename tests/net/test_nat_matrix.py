@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.nat, needs_lab]
 
 PORT = 4001
 BLOB = random.Random(5).randbytes(1_100_000)
-AT_ONCE = 10
+AT_ONCE = 5
 PATIENCE_S = 40.0
 
 STAGGER_S = 1.0

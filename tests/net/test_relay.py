@@ -243,5 +243,5 @@ async def test_a_relay_keeps_to_its_limits(swarm, until, tmp_path):
         async with caller.transport.get(called.peer, f"/v1/blob/{blob}") as answer:
             await answer.read()
     assert not await caller.transport.dial(called.peer)
-    assert re.search("relay has enough to do", caller.events.downs[-1][1])
+    assert re.search("full", caller.events.downs[-1][1])
     assert 1_000_000 <= middle.transport.rendezvous.relay.carried_bytes < 1_600_000

@@ -102,7 +102,7 @@ async def test_an_issuer_that_is_off_is_asked_less_and_less_often_and_nothing_is
     assert world.renewer.membership.member.expires >= world.now + 29 * DAY
     world.up = False
     await world.live(31 * DAY)
-    assert "join again by an invite" in world.told[-1]
+    assert "join again" in world.told[-1]
 
 
 async def test_it_waits_an_hour_at_most_because_computers_sleep():
@@ -132,7 +132,7 @@ async def test_a_revoked_member_is_not_renewed():
     world.now = NOW + 21 * DAY
     await world.renewer.step()
     assert world.kept == []
-    assert "turned away" in world.told[-1]
+    assert "revoked" in world.told[-1]
 
 
 async def test_a_certificate_for_another_peer_or_swarm_is_rejected():

@@ -434,3 +434,4 @@ async def test_unknown_blob_ids(victim, attack):
     for number in range(500):
         writer.write(b"GET /v1/blob/%064x/chunks HTTP/1.1\r\nHost: x\r\n\r\n" % number)
         await reader.readuntil(b"\r\n\r\n404: Not Found")
+    writer.close()

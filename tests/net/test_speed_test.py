@@ -99,7 +99,7 @@ async def test_speed_tests_are_rate_limited(swarm):
     other.transport.learn(one.peer, one.addresses)
     for _ in range(REQUESTS_BURST // ROUND_TRIPS):
         await round_trip(one.transport, other.peer)
-    with pytest.raises(UnreachableError, match="does not let"):
+    with pytest.raises(UnreachableError, match="speed test"):
         await round_trip(one.transport, other.peer)
     assert await round_trip(other.transport, one.peer) < 1
 
@@ -107,5 +107,5 @@ async def test_speed_tests_are_rate_limited(swarm):
 async def test_a_piece_that_does_not_come_whole_is_no_measurement(swarm, monkeypatch):
     one, other = await pair(swarm)
     monkeypatch.setattr(module, "PIECE_BYTES_MAX", 1000)
-    with pytest.raises(UnreachableError, match="does not let"):
+    with pytest.raises(UnreachableError, match="speed test"):
         await measure(one.transport, other.peer, one.transport.bandwidth)

@@ -116,7 +116,7 @@ async def test_a_reader_waits_for_a_peer_that_is_not_there_yet_and_not_for_ever(
     await pair.there.transport.close()
     began = time.monotonic()
     async with pair.read() as reader:
-        with pytest.raises(StreamLostError, match="gives nothing"):
+        with pytest.raises(StreamLostError, match="no stream"):
             await reader.open()
     assert SILENCE_S <= time.monotonic() - began < SILENCE_S + 1
 
@@ -197,7 +197,7 @@ async def test_a_closed_reader_is_noticed_at_once(pair):
 
 async def test_a_reader_that_takes_nothing_is_given_up(pair):
     writer = pair.offer()
-    with pytest.raises(StreamLostError, match="takes nothing"):
+    with pytest.raises(StreamLostError, match="stalled"):
         await say(writer, bytes(2 * MIB))
     assert writer.is_over
 
@@ -243,7 +243,7 @@ async def test_a_stream_of_the_wrong_length_is_an_error(pair):
     await pair.offer().write(b"abcd")
     async with pair.read() as reader:
         await reader.read(3)
-        with pytest.raises(RemoteProtocolError, match="goes on"):
+        with pytest.raises(RemoteProtocolError, match="longer"):
             await reader.expect_end()
 
 
@@ -270,7 +270,7 @@ async def test_unread_offers_do_not_pile_up(pair, monkeypatch):
     monkeypatch.setattr(streams, "OFFERS_MAX", 2)
     pair.offer(NAME).abort("over")
     pair.offer(NAME[:-1] + "0")
-    with pytest.raises(LocalProtocolError, match="2 are"):
+    with pytest.raises(LocalProtocolError, match="2 already"):
         pair.offer(NAME[:-1] + "1")
     await asyncio.sleep(SILENCE_S + 0.05)
     pair.offer(NAME[:-1] + "1")

@@ -212,7 +212,7 @@ CODE |= {
 }
 
 
-OWN_FILES = {"foreign.py": {"torch.load", "pickle"}, "decoded.py": {"np.load"}}
+OWN_FILES = {"importing.py": {"torch.load", "pickle"}, "loaders/images.py": {"np.load"}}
 """Read files that the owner names, or that were written here, by loaders told to run no code."""
 
 
@@ -224,12 +224,15 @@ def test_no_bytes_become_code():
     for path in sources:
         text = path.read_text(encoding="utf-8")
         found = CODE & set(names_in(ast.parse(text))) if suspect.search(text) else set()
-        assert found == OWN_FILES.get(path.name, set()), path.name
+        assert found == next((names for file, names in OWN_FILES.items() if path.match(file)), set()), path
 
 
 @pytest.mark.parametrize(
     ("file", "loader", "demand"),
-    [("foreign.py", "torch.load", "weights_only=True"), ("decoded.py", "np.load", "allow_pickle=False")],
+    [
+        ("importing.py", "torch.load", "weights_only=True"),
+        ("loaders/images.py", "np.load", "allow_pickle=False"),
+    ],
 )
 def test_the_loaders_of_own_files_run_no_code(file, loader, demand):
     (path,) = Path(p2ptrain.__file__).parent.rglob(file)

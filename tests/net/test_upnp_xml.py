@@ -24,9 +24,9 @@ def test_elements_are_found_without_their_name_spaces():
         (b"<a>" * (DEPTH_MAX + 1) + b"</a>" * (DEPTH_MAX + 1), "too much XML"),
         (b"<a>" + b"<b/>" * ELEMENTS_MAX + b"</a>", "too much XML"),
         (b"<a>" + b"b" * XML_BYTES_MAX + b"</a>", "too much XML"),
-        (b"<a><b></a>", "no XML: mismatched tag"),
-        (b"<a", "no XML: unclosed token"),
-        (b"", "no XML: no element"),
+        (b"<a><b></a>", "mismatched tag"),
+        (b"<a", "unclosed token"),
+        (b"", "no element"),
         (b"\xff\x00\x00", "invalid XML"),
     ],
 )

@@ -339,7 +339,7 @@ class Renewer:
         issuers: returns the peers to ask, the most promising first.
         ask: asks one of them; raises P2PTrainError.
         keep: stores a new membership and starts presenting it.
-        tell: shows the user a message.
+        notify: shows the user a message.
     """
 
     def __init__(
@@ -348,14 +348,14 @@ class Renewer:
         issuers: Callable[[], Iterable[PeerId]],
         ask: Callable[[PeerId], Awaitable[Membership]],
         keep: Callable[[Membership], None],
-        tell: Callable[[str], None],
+        notify: Callable[[str], None],
         clock: Clock = wall_clock,
     ) -> None:
         self.membership = membership
         self._issuers = issuers
         self._ask = ask
         self._keep = keep
-        self._tell = tell
+        self._notify = notify
         self._clock = clock
         self._failures = 0
 
@@ -376,10 +376,10 @@ class Renewer:
             self._keep(fresh)
             self.membership = fresh
             self._failures = 0
-            self._tell(f"the certificate was renewed: it is valid until {fresh.member.expires:%Y-%m-%d}")
+            self._notify(f"the certificate was renewed: it is valid until {fresh.member.expires:%Y-%m-%d}")
             return RENEWAL_CHECK_S
         self._failures += 1
-        self._tell(_failure_message(self.membership.member.expires, now, failures))
+        self._notify(_failure_message(self.membership.member.expires, now, failures))
         return backoff(self._failures - 1, RETRY_FIRST_S, RETRY_MAX_S)
 
     def _check(self, fresh: Membership) -> None:

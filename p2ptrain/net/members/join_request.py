@@ -257,14 +257,14 @@ class JoinRequestServer:
         )
         return web.Response(body=msgspec.msgpack.encode(challenge))
 
-    def _poll(self, knock: JoinPoll, now: Seconds) -> web.Response:
-        applicant = self._applicants.get(knock.ticket)
+    def _poll(self, poll: JoinPoll, now: Seconds) -> web.Response:
+        applicant = self._applicants.get(poll.ticket)
         if applicant is None or not hmac.compare_digest(
-            applicant.commitment, commit(applicant.peer, knock.nonce)
+            applicant.commitment, commit(applicant.peer, poll.nonce)
         ):
             raise web.HTTPForbidden
-        transcript = statement(self._here, applicant.peer, knock.nonce, applicant.nonce)
-        if not verify(applicant.peer, knock.signature, transcript):
+        transcript = statement(self._here, applicant.peer, poll.nonce, applicant.nonce)
+        if not verify(applicant.peer, poll.signature, transcript):
             raise web.HTTPForbidden
         applicant.seen = now
         if not applicant.code:
