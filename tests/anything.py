@@ -1,4 +1,4 @@
-"""Any value of a wire type, drawn by hypothesis from the type itself: a new message is tested at once."""
+"""Hypothesis strategies derived from wire types, so that new messages are tested automatically."""
 
 from typing import Any
 
@@ -18,7 +18,7 @@ def any_of(type_: Any) -> st.SearchStrategy[Any]:
         case inspect.FloatType():
             low, high = type_.ge if type_.gt is None else type_.gt, type_.le
             return st.floats(low, high, exclude_min=type_.gt is not None)
-        case inspect.StrType(pattern=r"^[0-9a-f]{64}\Z"):  # drawn as letters it takes most of the time
+        case inspect.StrType(pattern=r"^[0-9a-f]{64}\Z"):  # drawing characters would dominate the time
             return st.binary(min_size=32, max_size=32).map(bytes.hex)
         case inspect.StrType(pattern=str()):
             return st.from_regex(type_.pattern, fullmatch=True)

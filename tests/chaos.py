@@ -1,4 +1,4 @@
-"""Anything that can happen to a node, in any order: what `handle` must survive."""
+"""Generates random inputs in random order, all of which `Node.handle` must survive."""
 
 import math
 from collections.abc import Callable
@@ -35,10 +35,10 @@ from tests.helpers import Author, blob, peer
 ME = 1
 STRANGER = 40
 NUMBERS = (0.0, -0.0, 0.5, 0.25, 1.0, -1.0, 1e-6, 1e30, -1e30)
-"""What the border lets through."""
+"""Values that pass validation."""
 
 OWN_NUMBERS = (*NUMBERS, math.nan, math.inf, -math.inf, 1e300, -1e300)
-"""What an own trainer may come to."""
+"""Values that the local trainer may produce."""
 
 FROM_TRAINER = (
     inputs.Adopted,
@@ -55,10 +55,9 @@ NATURALS = (0, 1, 2, 50, 300, 2**53)
 
 
 class Chaos:
-    """Draws inputs, half of them answers to what the node asked for, late and out of order.
+    """Draws inputs. Half are late or reordered replies to the node's effects.
 
-    Args:
-        wild: the own trainer answers twice, and says what nobody asked for; somebody else has the own key.
+    wild: also duplicate and invent trainer replies, and let another peer use this node's key.
     """
 
     def __init__(self, rules: Rules, seed: int, *, wild: bool) -> None:
@@ -99,7 +98,7 @@ class Chaos:
         return made
 
     def after(self, effects: list[Effect]) -> None:
-        """Prepare answers to effects."""
+        """Queue replies to effects."""
         for effect in effects:
             if isinstance(effect, Sign):
                 self._due.append(inputs.Signed(self._me.says(effect.statement)))
@@ -114,10 +113,10 @@ class Chaos:
         del self._due[:-60]
 
     def forget_trainer(self) -> None:
-        """A trainer died: its answers do not come any more."""
+        """Discard the pending replies of a dead trainer."""
         self._due = [event for event in self._due if not isinstance(event, FROM_TRAINER)]
 
-    # -- answers -----------------------------------------------------------------------------------
+    # -- replies -------------------------------------------------------------------------------------
 
     def _answer(self, effect: Evaluate | Publish | Train | Stage | Fresh | Fetch) -> Input:
         rng = self.rng
@@ -164,7 +163,7 @@ class Chaos:
             tag, losses, errors, accuracies, tuple(map(abs, distances)), 100, differences=sure
         )
 
-    # -- out of the blue ---------------------------------------------------------------------------
+    # -- unsolicited inputs --------------------------------------------------------------------------
 
     def _blob(self) -> BlobId:
         return blob(self.rng.randrange(40))
@@ -185,7 +184,7 @@ class Chaos:
         return Report(step, step, rng.choice(NUMBERS), rng.random(), found, rng.random() < 0.1)
 
     def _echo(self) -> Report:
-        """What the node said once: of weights that it wrote itself, unless somebody has its key."""
+        """Return an old report by this node. Unless `wild`, it offers weights that the node published."""
         report = self._report()
         if report.offer is None or self._wild:
             return report
@@ -300,7 +299,7 @@ class Chaos:
         return self._author().sends(message)
 
     def _learned(self) -> Input:
-        """Answers that nobody asked for."""
+        """Return an unsolicited trainer reply."""
         rng = self.rng
         tag = rng.choice(
             ("own", "keep", "offer", "claim", "final", "join", "fresh", "back", TEST_TAG, "", "x")

@@ -1,8 +1,7 @@
-"""Mutated envelopes, invites, and what a live member is sent: nothing forged may be accepted, only the
-border's own errors come out.
+"""Fuzzes envelopes, invites and a live member. Forgeries must be rejected with the documented errors.
 
-`python -m tests.fuzz --envelopes 1000000 --invites 1000000 --live 200000 --seed 1` takes minutes; a sample
-runs with the tests.
+`python -m tests.fuzz --envelopes 1000000 --invites 1000000 --live 200000 --seed 1` takes minutes. The tests
+run a sample.
 """
 
 import argparse
@@ -74,7 +73,7 @@ def honest_envelopes(*authors: Author) -> list[Verified[Message]]:
 
 
 def accepted_forgeries(border: Opener, seed: int, count: int, honest: list[Verified[Message]]) -> int:
-    """Offer mutations; any exception but the border's own passes through to the test."""
+    """Count accepted mutations. Any exception but RemoteProtocolError propagates."""
     rng, raws, accepted = Random(seed), [message.raw for message in honest], 0
     for _ in range(count):
         message = rng.choice(honest)
@@ -108,7 +107,7 @@ class RealVerifier(SimVerifier):
 
 
 def real_envelopes(seed: int) -> tuple[Opener, list[Verified[Message]]]:
-    """A border that checks Ed25519, and what an honest member said."""
+    """Return an Ed25519 opener and some valid envelopes."""
     sealer = Sealer(RealSigner(seed), SWARM, MessageCodec(), 1)
     report = sealer.seal(Report(1, 2, 3.0, 0.5, offer(0.25)))
     contact = sealer.seal(Contact(b"member", ("192.0.2.1:7",)))
@@ -117,7 +116,7 @@ def real_envelopes(seed: int) -> tuple[Opener, list[Verified[Message]]]:
 
 
 def accepted_invites(invite: Invite, seed: int, count: int) -> int:
-    """Offer mutated invites, every second one under a right checksum; count those read with other terms."""
+    """Count mutated invites that decode with different terms. Half have a valid checksum."""
     rng, text, accepted = Random(seed), invite.encode(), 0
     for number in range(count):
         changed = resealed(rng, text) if number % 2 else misspelt(rng, text)
@@ -125,7 +124,7 @@ def accepted_invites(invite: Invite, seed: int, count: int) -> int:
             read = decode_invite(changed)
         except InviteError:
             continue
-        # Addresses are hints that nobody signed.
+        # Addresses are unsigned hints.
         accepted += read.terms != invite.terms or read.key != invite.key
     return accepted
 
@@ -139,7 +138,7 @@ def misspelt(rng: Random, text: str) -> str:
 
 
 def resealed(rng: Random, text: str) -> str:
-    """Change some bytes and put a right checksum behind them."""
+    """Change some bytes and append a valid checksum."""
     data = bytearray(_unpack_text(text))
     for _ in range(rng.randint(1, 4)):
         data[rng.randrange(len(data))] = rng.randrange(256)
@@ -149,7 +148,6 @@ def resealed(rng: Random, text: str) -> str:
 
 
 def main() -> None:
-    """Run as many as asked and say what passed: nothing may."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n", 1)[0])
     parser.add_argument("--envelopes", type=int, default=1_000_000)
     parser.add_argument("--invites", type=int, default=1_000_000)

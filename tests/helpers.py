@@ -1,4 +1,4 @@
-"""What the tests of the core share: peers by number, what they say, and a node on the table."""
+"""Shared test helpers: numbered peers, signed messages, and a node that is driven by hand."""
 
 from collections.abc import Callable, Iterable
 from functools import cache
@@ -27,18 +27,17 @@ from p2ptrain.swarm.report_store import SignedReport
 READY = inputs.TrainerReady(step=0, samples=0, parameters=8, blob_bytes=64)
 TRAINED = inputs.Trained(50, 1600, 0.5, 1.0)
 LOSS = ("own", (0.5,), (0.0,), (0.5,), (0.0,), 128)
-"""Of `Evaluated`: the own weights."""
+"""Refers to the local weights in `Evaluated`."""
 
 NOW = inputs.TimerFired("strategy:now")
 
 
 def peer(number: int) -> PeerId:
-    """Name a peer so that a smaller number is a smaller id."""
+    """Return a peer id that sorts by its number."""
     return PeerId(number.to_bytes(32, "big"))
 
 
 def blob(number: int) -> BlobId:
-    """Name weights."""
     return BlobId(Ref(f"{number:064x}"))
 
 
@@ -63,24 +62,24 @@ class Author:
         return self._sealer.seal(message)
 
     def reports(self, loss: float, *, step: int = 0, finished: bool = False) -> SignedReport:
-        """State a loss and offer the weights that have it."""
+        """Sign a report that offers weights with this loss."""
         return self.says(Report(step, 32 * step, loss, None, offer(loss), finished))
 
     def news(
         self, *reports: SignedReport, held: tuple[bool, ...] = (), reply: bool = False, hops: int = 0
     ) -> inputs.Received:
-        """Bring reports to somebody."""
+        """Deliver reports as `News`."""
         carried = tuple(report.raw for report in reports)
         return self.sends(News(carried, held or (True,) * len(carried), reply, hops))
 
     def sends(self, message: Message) -> inputs.Received:
-        """Bring a message to somebody, through the border."""
+        """Deliver a message through signature verification."""
         opened = Opener(SimVerifier(), SWARM, self._codec).receive(self.says(message).raw, self.peer)
         assert opened is not None
         return inputs.Received(self.peer, opened)
 
     def contact(self, *addresses: str, name: str = "", trains: bool = True) -> Verified[Any]:
-        """Introduce oneself."""
+        """Sign a contact."""
         return self.says(Contact(b"member", addresses, name, trains=trains))
 
 
@@ -92,7 +91,7 @@ Answer = Callable[[Context, Event], list[Effect]]
 
 
 class Scripted:
-    """A strategy that does what a test wrote down, and remembers what it saw."""
+    """A strategy that follows a script and records its events."""
 
     def __init__(
         self, start: Iterable[Effect] = (), answer: Answer | None = None, keeps: bytes = b""
@@ -129,7 +128,7 @@ class Surroundings:
 
 
 class Table:
-    """A node, what its strategy does, and a clock moved by hand."""
+    """A node with a scripted strategy and a manual clock."""
 
     def __init__(
         self,
@@ -173,7 +172,7 @@ class Table:
         self._signer = Author(me, private=rules.messages)
 
     def feed(self, *events: Input, at: float | None = None) -> list[Effect]:
-        """Hand inputs over and return all effects."""
+        """Feed inputs and return all effects."""
         self.now = self.now if at is None else at
         return [effect for event in events for effect in self.node.handle(self.now, event)]
 
@@ -188,12 +187,12 @@ def only(kind: type, effects: Iterable[Effect]) -> list[Any]:
 
 
 def notes(effects: Iterable[Effect]) -> list[str]:
-    """Name the notes among effects."""
+    """Return the event names of the notes."""
     return [effect.event for effect in effects if type(effect).__name__ == "Note"]
 
 
 def rng(seed: int = 0) -> Random:
-    """Give randomness that is the same every time."""
+    """Return a seeded generator."""
     return Random(seed)
 
 

@@ -1,6 +1,6 @@
-"""Bytes that were sent once and must be readable for ever.
+"""Golden wire messages, which every future version must be able to read.
 
-`python -m tests.golden.write` adds what is missing and never changes a file that is there.
+`python -m tests.golden.write` adds missing files and never changes existing ones.
 """
 
 from pathlib import Path
@@ -49,7 +49,7 @@ STATEMENTS: dict[str, Message] = {
     "contact": CONTACT,
     "contact-bootstrap": Contact(b"member", ("192.0.2.7:7070",), trains=False),
 }
-"""What others pass on."""
+"""Signed statements, which other messages carry."""
 
 
 def statement_bytes(name: str) -> bytes:
@@ -58,7 +58,7 @@ def statement_bytes(name: str) -> bytes:
 
 
 def messages() -> dict[str, Message]:
-    """Name one example a message, statements first: others carry them."""
+    """Give an example of each message. Statements come first because other messages carry them."""
     return {
         **STATEMENTS,
         "news": News((statement_bytes("report"), statement_bytes("report-shortest")), (True, False), True, 3),
@@ -153,19 +153,17 @@ STRATEGIES: dict[str, dict[str, Message]] = {
 
 
 def codec(strategy: str = "restart") -> MessageCodec:
-    """Know the messages of the core and of one strategy."""
     return MessageCodec(load(strategy).messages)
 
 
 def add(name: str, message: Message, known: MessageCodec) -> None:
-    """Write an envelope, unless it is there."""
+    """Write an envelope unless its file exists."""
     path = FOLDER / f"{name}.bin"
     if not path.exists():
         path.write_bytes(Sealer(SimSigner(AUTHOR), SWARM, known, BOOT).seal(message).raw)
 
 
 def main() -> None:
-    """Add what is missing."""
     for name, message in STATEMENTS.items():
         add(name, message, codec())
     for name, message in messages().items():

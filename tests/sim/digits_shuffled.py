@@ -1,4 +1,4 @@
-"""`digits` divided by lot, as for figure B1 of docs/LOG.md. The built-in task tests on other writers."""
+"""`digits` with a random split. The built-in task tests on other writers instead."""
 
 from dataclasses import replace
 

@@ -1,7 +1,6 @@
-"""The figures A1 to A4, B1 and B2 of docs/LOG.md: `python -m tests.sim.figures a1 b2 [--seeds 3]`.
+"""Measures gossip, restarts and chains: `python -m tests.sim.figures a1 b2 [--seeds 3]`.
 
-Each line says what was measured and what is asked. Seeds count from `--first`. MNIST is found as every task
-finds its data (`P2PTRAIN_DATA`).
+Each line shows a measurement and its target. Seeds start at `--first`. Set `P2PTRAIN_DATA` to locate MNIST.
 """
 
 import argparse
@@ -19,24 +18,24 @@ from tests.sim.spreading import PERIOD_S, PUSH_ONLY, Arrivals, messages_per_peri
 from tests.sim.test_target import STORM, Race
 
 Line = tuple[str, str, str]
-"""What, measured, asked."""
+"""Description, measurement and target."""
 
 SIZES = (16, 64, 256)
 PLAIN = "tests.sim.plain_averaging:Strategy"
 MNIST: Settings = {"examples": 8000, "lr_final": 1.0}
-"""8,000 digits to train on, as the package `mnist` has, at a rate that stays."""
+"""8,000 training digits, as in the package `mnist`, and a constant learning rate."""
 
 
 def several(numbers: Any, places: int = 1) -> str:
-    """Write numbers with strokes between them."""
+    """Join numbers with slashes."""
     return " / ".join(f"{number:.{places}f}" for number in numbers)
 
 
-# -- how news travel -------------------------------------------------------------------------------
+# -- report gossip -----------------------------------------------------------------------------------
 
 
 def a1(seeds: range) -> Iterator[Line]:
-    """Spread without loss."""
+    """Gossip without message loss."""
     yield (
         "periods until all know the best, N = 16 / 64 / 256",
         several(periods_until_all_know(n, seeds) for n in SIZES),
@@ -63,7 +62,7 @@ def a1(seeds: range) -> Iterator[Line]:
 
 
 def a2(seeds: range) -> Iterator[Line]:
-    """Spread under loss."""
+    """Gossip with message loss."""
     for loss, asked in ((0.3, "5 / 8"), (0.6, "11 / 16")):
         took = [periods_until_all_know(n, seeds, Faults(loss=loss)) for n in (16, 64)]
         yield f"{loss:.0%} loss: periods, N = 16 / 64", several(took), asked
@@ -141,7 +140,7 @@ def gathered(runs: list[SimSummary], name: str) -> float:
 
 
 def b1(seeds: range) -> Iterator[Line]:
-    """Restarts on real nets."""
+    """Restarts on real models."""
     together = alone = 0
     for seed in seeds:
         scenario = described(
@@ -170,7 +169,7 @@ def b1(seeds: range) -> Iterator[Line]:
 
 
 def b2(seeds: range) -> Iterator[Line]:
-    """Chains on real nets."""
+    """Chains on real models."""
     mnist: dict[str, Any] = {"steps": 1200, "task_config": MNIST}
     often: Settings = {"round_steps": 25}
     even = [summary("mnist", "polytope", seed, often, **mnist) for seed in seeds]
@@ -233,7 +232,7 @@ FIGURES: dict[str, tuple[Callable[[range], Iterator[Line]], int, int]] = {
     "b1": (b1, 0, 20),
     "b2": (b2, 1, 3),
 }
-"""By name: what makes them, the first seed, and how many."""
+"""Each figure's function, first seed and number of seeds."""
 
 
 def main() -> None:

@@ -18,7 +18,7 @@ from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer, Verified
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import CERTIFICATE, SWARM, Host, SimSigner, peer_number
-from p2ptrain.sim.scenario import without_collecting
+from p2ptrain.sim.scenario import gc_disabled
 from p2ptrain.sim.trainer import Learner
 from p2ptrain.strategy.contract import Context, Event, Rules
 from p2ptrain.swarm import membership
@@ -30,19 +30,18 @@ from tests.helpers import NoConfig
 from tests.sim.connections import ConnectedWorld
 
 LATENCY_S = 0.04
-"""As in net 4.2."""
 
 SETTLE_S: Seconds = 10.0
-"""From the start until links are looked at: those refused have asked others."""
+"""Time for the links to form, including retries after refusals."""
 
 SPREAD_S: Seconds = 4.0
-"""What was not there by then came by comparing."""
+"""Anything later arrives by anti-entropy rather than broadcast."""
 
 MENDED_S: Seconds = 45.0
-"""Everybody has compared, who has no link too."""
+"""Time for every member to run anti-entropy, even one without links."""
 
 NOTICED_S: Seconds = 4.5
-"""So long after a death no neighbour has noticed it: no link is replaced."""
+"""Too short for a death to be detected, so no link is replaced."""
 
 
 class Idle:
@@ -81,7 +80,7 @@ class Nothing:
 
 RULES = Rules("idle", NoConfig, (), lambda _: Idle())
 QUIET = ReportGossipConfig(period_s=1e9)
-"""Nobody has a loss to tell."""
+"""Turns report gossip off."""
 
 
 def address(number: int) -> str:
@@ -89,10 +88,7 @@ def address(number: int) -> str:
 
 
 class Overlay:
-    """A swarm whose members all know each other, and what becomes of it.
-
-    honest: hosts that follow the protocol.
-    """
+    """A swarm whose members all know each other's contacts."""
 
     def __init__(self, peers: int, seed: int) -> None:
         manifest = Manifest(name="t", task="toy", strategy="idle")
@@ -119,7 +115,7 @@ class Overlay:
         return [host for host in self.hosts if host.alive]
 
     def broadcast(self, host: Host, wait_s: Seconds = SPREAD_S) -> tuple[float, float, float]:
-        """Let a host renew its contact: the share of the living that got it, payloads and names each."""
+        """Renew a contact. Return the fraction of live hosts reached, and pushes and ids per host."""
         self.world.frames.clear()
         self.renewed[host.peer] = None
         host.feed(TimerFired(membership.RENEW_TIMER))
@@ -130,17 +126,16 @@ class Overlay:
         return share, frames.get(Push, 0) / len(living), names / len(living)
 
     def knows(self, host: Host, author: Host) -> bool:
-        """Say whether a host has the newest contact of another."""
+        """Return whether a host has the newest contact of another."""
         record, own = directory_of(host).get(author.peer), directory_of(author).get(author.peer)
         return record is not None and own is not None and record.name == own.name
 
     def missed(self) -> int:
-        """Count the living that lack what others have of those who renewed their contacts."""
+        """Count the live hosts that lack a renewed contact."""
         renewed = [host for host in self.hosts if host.peer in self.renewed]
         return sum(not all(self.knows(other, host) for host in renewed) for other in self.living)
 
     def kill(self, share: float) -> None:
-        """Let some die at once."""
         for host in self.world.rng.sample(self.living, round(share * len(self.living))):
             host.crash()
 
@@ -163,7 +158,7 @@ def in_degrees(hosts: Iterable[Host]) -> list[int]:
 
 
 def chance_sd(peers: int) -> float:
-    """The standard deviation of how often one is chosen when everyone chooses `DIALLED` others by chance."""
+    """Return the standard deviation of the in-degree if each member dials `DIALLED` random peers."""
     return (DIALLED * (1 - DIALLED / (peers - 1))) ** 0.5
 
 
@@ -209,5 +204,5 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    with without_collecting():
+    with gc_disabled():
         main()

@@ -1,4 +1,4 @@
-"""Parity of four bits by a 4-4-2 network: a small problem full of bad minima (figure B1 of docs/LOG.md)."""
+"""Parity of four bits by a 4-4-2 network: a small problem full of bad minima."""
 
 import itertools
 from dataclasses import dataclass
@@ -11,7 +11,7 @@ from p2ptrain.trainer.losses import classification
 from p2ptrain.trainer.task import Task
 
 COPIES = 40
-"""Every pattern lies in the training part and in the validation part."""
+"""Every pattern is in the training part and in the validation part."""
 
 
 @dataclass(frozen=True)

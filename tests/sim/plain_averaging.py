@@ -1,6 +1,6 @@
-"""Plain averaging in pairs, blindly: what other strategies are compared with. It keeps no rule of safety.
+"""Blind pairwise averaging without any safety checks, as a baseline.
 
-After each round a peer and its next partner of the law both go to the middle between their weights.
+After each round, a peer and its next sampled partner both move to the midpoint of their weights.
 """
 
 import math
@@ -38,7 +38,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
 
 class Swap(Message, frozen=True):
-    """My weights. answers: whose name is that of the receiver's; empty: these are the first."""
+    """The sender's weights. `answers` names the receiver's weights in a reply, and is otherwise empty."""
 
     blob: BlobName
     size_bytes: BlobBytes

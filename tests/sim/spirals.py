@@ -1,4 +1,4 @@
-"""Two spirals in each other, with noise: a small net has many bad minima there (figure B2 of docs/LOG.md)."""
+"""Two noisy interleaved spirals, on which a small model has many bad minima."""
 
 import math
 from dataclasses import dataclass

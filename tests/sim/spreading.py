@@ -1,4 +1,4 @@
-"""Swarms whose peers state one fixed loss each at the start and never train: only the news travel."""
+"""Swarms that only gossip: each peer reports one fixed loss and never trains."""
 
 import math
 from itertools import pairwise
@@ -23,7 +23,7 @@ from tests.helpers import NoConfig
 
 
 class Stater:
-    """States a random loss and stays there."""
+    """Reports a random loss once."""
 
     def start(self, ctx: Context, ready: TrainerReady) -> list[Effect]:
         blob = BlobId(Ref(f"{ctx.rng.getrandbits(256):064x}"))
@@ -48,7 +48,7 @@ PUSH_ONLY = {"law": "expo_sync", "reply": False, "forward_hops": 0, "adaptive": 
 
 
 def swarm(peers: int, seed: int, faults: Faults | None = None, **spread: Any) -> World:
-    """Make a swarm; everyone speaks at once, as all programs were started at the same moment."""
+    """Build a swarm whose peers all start at the same moment."""
     config = msgspec.convert(spread, ReportGossipConfig)
     manifest = Manifest(name="t", task="toy", strategy="stater")
     blobs: ToyBlobs = {}
@@ -60,7 +60,7 @@ def swarm(peers: int, seed: int, faults: Faults | None = None, **spread: Any) ->
 
 
 class Knowledge:
-    """Watches who knows the best report of all."""
+    """Tracks which peers know the best report."""
 
     def __init__(self, world: World) -> None:
         self._world = world
@@ -80,7 +80,7 @@ class Knowledge:
         return len(self._informed) / len(self._world.hosts)
 
     def time_for_all(self, most: Seconds = 300.0) -> Seconds:
-        """Let time pass until everyone knows; return when the last one came to know."""
+        """Run until all peers know it, and return when the last one learned it."""
         assert self._world.run_until(lambda: self.share() == 1.0, most)
         return max(self._informed.values())
 
@@ -92,7 +92,7 @@ def best_loss(host: Host) -> float:
 
 
 class Arrivals:
-    """Watches when each peer hears something."""
+    """Records when each peer receives a message."""
 
     def __init__(self, world: World, since: Seconds, until: Seconds) -> None:
         self._times: dict[PeerId, list[Seconds]] = {peer: [] for peer in world.hosts}
@@ -103,7 +103,7 @@ class Arrivals:
 
     @classmethod
     def of(cls, peers: int, seed: int, law: str) -> "Arrivals":
-        """Let everyone speak by a law, without answers and passing on."""
+        """Run one peer sampler without replies or forwarding."""
         return cls(swarm(peers, seed, **{**PUSH_ONLY, "law": law}), *SPAN)
 
     def _observe(self, host: Host, now: Seconds) -> None:
@@ -112,13 +112,13 @@ class Arrivals:
             self._times[host.peer].append(now)
 
     def variation(self) -> float:
-        """Return the coefficient of variation over the peers of how much each heard."""
+        """Return the coefficient of variation of the messages received per peer."""
         since, until = self._span
         counts = [sum(since <= time < until for time in times) for times in self._times.values()]
         return pstdev(counts) / fmean(counts)
 
     def longest_silence(self) -> Seconds:
-        """Return the longest time in which somebody heard nothing."""
+        """Return the longest time that any peer received nothing."""
         since, until = self._span
         gaps = []
         for times in self._times.values():

@@ -1,4 +1,4 @@
-"""What every strategy must do. A new file in `strategies/` is tested here at once."""
+"""Runs the conformance requirements on every strategy in `strategies/`."""
 
 from collections.abc import Iterator
 
@@ -22,15 +22,15 @@ every_strategy = pytest.mark.parametrize("strategy", names())
         for one in REQUIREMENTS
     ],
 )
-def test_it(strategy: str, requirement: Requirement) -> None:
+def test_requirement(strategy: str, requirement: Requirement) -> None:
     requirement.try_(strategy)
 
 
-# -- coming and going ------------------------------------------------------------------------------
+# -- joining -----------------------------------------------------------------------------------------
 
 
 @every_strategy
-def test_who_comes_late_through_one_introducer_is_one_of_them(strategy: str) -> None:
+def test_a_late_peer_joins_through_one_introducer(strategy: str) -> None:
     described = scenario(strategy, introduce=True)
     swarm = SimSwarm(described)
     late = swarm.hosts[-1]
@@ -46,7 +46,7 @@ def test_who_comes_late_through_one_introducer_is_one_of_them(strategy: str) -> 
 
 
 @every_strategy
-def test_who_comes_while_the_introducer_is_away_asks_again(strategy: str) -> None:
+def test_a_newcomer_retries_while_the_introducer_is_down(strategy: str) -> None:
     swarm = SimSwarm(scenario(strategy, introduce=True))
     introducer, late = swarm.hosts[0], swarm.hosts[-1]
     swarm.world.run(0.0)
@@ -60,7 +60,7 @@ def test_who_comes_while_the_introducer_is_away_asks_again(strategy: str) -> Non
     assert len(late.node.members) == len(swarm.hosts)
 
 
-# -- strangers -------------------------------------------------------------------------------------
+# -- foreign messages --------------------------------------------------------------------------------
 
 
 FIELDS = {
@@ -142,8 +142,8 @@ def foreign_messages() -> Iterator[type[Message]]:
 
 
 @every_strategy
-def test_messages_of_other_strategies_mean_nothing(strategy: str) -> None:
-    """They do not even get here: the codec of a swarm knows its own only. If one did, it would be ignored."""
+def test_messages_of_other_strategies_are_ignored(strategy: str) -> None:
+    """The codec would drop them first; this is a second line of defence."""
     swarm = SimSwarm(scenario(strategy, peers=3))
     swarm.world.run(10.0)
     host, other = swarm.hosts[0], swarm.hosts[1].peer

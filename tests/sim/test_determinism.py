@@ -1,7 +1,4 @@
-"""Runs follow from their seeds, byte for byte, on any hash seed.
-
-That a strategy does the same again in the same process is one of the requirements of `conformance.py`.
-"""
+"""A run is determined by its seed, whatever the hash seed. Conformance covers repeats in one process."""
 
 import os
 import subprocess
@@ -23,7 +20,7 @@ IN_ANOTHER_PROCESS = """
 from p2ptrain.sim.faults import draw
 from p2ptrain.sim.scenario import run
 from p2ptrain.strategies import names
-from p2ptrain.sim.swarm import scenario
+from p2ptrain.sim.conformance import scenario
 print(*[run(scenario(name, peers=12, seed=5, faults=draw(5))).trace_digest for name in names()])
 """
 
@@ -34,12 +31,12 @@ def digest(strategy: str, seed: int) -> str:
 
 @every_strategy
 def test_another_seed_gives_another_run(strategy: str) -> None:
-    digests = [run(scenario(strategy, seed=seed)).trace_digest for seed in range(5)]
+    digests = [run(scenario(strategy, peers=3, steps=100, seed=seed)).trace_digest for seed in range(5)]
     assert len(dict.fromkeys(digests)) == 5
 
 
 def test_a_run_does_not_depend_on_the_process() -> None:
-    """Both have their own seed for hashes."""
+    """The two processes use different hash seeds."""
     own = os.environ.get("PYTHONHASHSEED")
     done = subprocess.run(
         [sys.executable, "-c", IN_ANOTHER_PROCESS],
@@ -52,6 +49,6 @@ def test_a_run_does_not_depend_on_the_process() -> None:
     assert done.stdout.split() == [digest(name, 5) for name in names()]
 
 
-def test_weather_is_drawn_from_its_seed_alone() -> None:
+def test_faults_depend_only_on_the_seed() -> None:
     assert [draw(seed) for seed in range(50)] == [draw(seed) for seed in range(50)]
     assert len(dict.fromkeys(map(repr, map(draw, range(50))))) == 50

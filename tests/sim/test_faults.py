@@ -1,4 +1,4 @@
-"""200 weathers drawn from their seeds, 16 peers each: everyone ends and is informed, no invariant breaks."""
+"""Random faults on 16 peers: all finish, all are informed, and no invariant breaks."""
 
 import math
 
@@ -22,9 +22,9 @@ STEPS, STEP_S = 200, 0.1
 
 
 def drawn(seed: int) -> Faults:
-    """Draw a weather that clears in the middle of the training of those who are slow."""
-    weather = draw(seed)
-    return replace(weather, until_s=weather.until_s / 2)
+    """Draw faults that stop while the slow peers are still training."""
+    faults = draw(seed)
+    return replace(faults, until_s=faults.until_s / 2)
 
 
 def described(strategy: str, peers: int, seed: int, faults: Faults) -> Scenario:
@@ -44,13 +44,13 @@ def check(seed: int) -> None:
 
 
 @pytest.mark.parametrize("first", first_of(range(0, SEEDS, CHUNK), 5))
-def test_every_living_peer_ends_and_knows_the_best(first: int) -> None:
+def test_every_live_peer_finishes_and_knows_the_best_report(first: int) -> None:
     for seed in range(first, first + CHUNK):
         check(seed)
 
 
-def test_who_was_away_when_all_others_ended_ends_too() -> None:
-    """Seed 1723: of five peers one was there, and had finished."""
+def test_a_peer_that_missed_the_finish_also_finishes() -> None:
+    """With seed 1723, only one of five peers is up when it finishes."""
     faults = draw(1723)
     manifest = Manifest(name="t", task="toy", strategy="restart", steps=300)
     summary = run(Scenario(manifest=manifest, faults=faults, peers=5, for_s=0, seed=1723, alone=False))
@@ -58,8 +58,8 @@ def test_who_was_away_when_all_others_ended_ends_too() -> None:
 
 
 @pytest.mark.parametrize("strategy", names())
-def test_who_was_away_when_the_others_ended_gets_as_far_as_they(strategy: str) -> None:
-    """And nobody is accused on the way: an old checkpoint is no lie."""
+def test_a_peer_that_missed_the_finish_catches_up(strategy: str) -> None:
+    """Resuming from an old checkpoint must not be mistaken for lying."""
     for seed in range(6):
         swarm = SimSwarm(described(strategy, 4, seed, Faults()))
         swarm.world.run(7.0 + 2 * seed)

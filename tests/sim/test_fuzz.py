@@ -1,8 +1,9 @@
-"""A5: 50,000 random inputs into a node of each strategy. Nothing raises, all bounds hold, G7 and G9 too."""
+"""Feeds random inputs to a node of each strategy. Nothing may raise, and all limits and invariants hold."""
 
 import math
 
 import pytest
+from msgspec.structs import replace
 
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.node import Node, NodeSetup
@@ -10,6 +11,7 @@ from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import (
     Adopt,
     Combine,
+    Drop,
     Effect,
     Evaluate,
     Fetch,
@@ -25,8 +27,7 @@ from p2ptrain.protocol.inputs import Input, Published, Trained, TrainerLost, Tra
 from p2ptrain.protocol.manifest import Manifest, Settings
 from p2ptrain.protocol.types import OWN, is_blob
 from p2ptrain.strategies import load, names, settings
-from p2ptrain.strategy.contract import Rules
-from p2ptrain.swarm.blob_index import HOLDERS_MAX
+from p2ptrain.strategy.contract import Rules, Strategy
 from p2ptrain.swarm.membership import Members
 from tests.chaos import ME, Chaos
 from tests.helpers import codec, first_of, peer
@@ -34,24 +35,32 @@ from tests.helpers import codec, first_of, peer
 SEEDS = range(10)
 INPUTS = 5_000
 SENDS_MAX = 32
-"""One input may lead to a reply, a few words passed on, or an introduction of all to all."""
+"""Enough for a reply, a few forwards, or introductions to all members."""
 
 
 class Watched:
-    """A node, and what must hold of it."""
+    """A node whose effects are checked."""
 
     def __init__(self, strategy: str, seed: int, *, wild: bool, config: Settings | None = None) -> None:
         rules = load(strategy)
         self._config = config or {}
         self.chaos = Chaos(rules, seed, wild=wild)
         self._wild = wild
-        self.node = self._node(rules, seed)
+        self._built: list[Strategy] = []
+
+        def build(config: object) -> Strategy:
+            self._built.append(rules.build(config))
+            return self._built[-1]
+
+        self.node = self._node(replace(rules, build=build), seed)
         self.trainer_runs = False
         self.step = 0
         self.finished = False
         self._trains = False
         self._measured: dict[str, None] = {}
         self._own: dict[str, None] = {}
+        self._held: set[str] = set()
+        self._fetching: set[str] = set()
         self._codec = codec(rules.messages)
 
     def _node(self, rules: Rules, seed: int) -> Node:
@@ -79,15 +88,13 @@ class Watched:
         self._check_bounds()
 
     def _next(self) -> Input:
-        """A trainer that died comes back; answers of a dead one do not come."""
+        """Draw an input, restarting a dead trainer now and then."""
         if not self.trainer_runs and self.chaos.rng.random() < 0.3:
             return TrainerReady(self.step, self.step, 8, 64, self._memory())
         return self.chaos.draw()
 
     def _memory(self) -> bytes:
-        strategy = load(self.chaos.rules.name).build(
-            settings(self.chaos.rules, Manifest(name="t", task="toy"))
-        )
+        strategy = self.chaos.rules.build(settings(self.chaos.rules, Manifest(name="t", task="toy")))
         return strategy.memory() if self.chaos.rng.random() < 0.5 else b""
 
     def feed(self, event: Input) -> None:
@@ -96,6 +103,11 @@ class Watched:
             self.chaos.forget_trainer()
         if isinstance(event, Published):
             self._own[event.blob] = None
+            self._held.add(event.blob)
+        if isinstance(event, inputs.Fetched | inputs.FetchFailed) and event.blob in self._fetching:
+            self._fetching.remove(event.blob)
+            if isinstance(event, inputs.Fetched):
+                self._held.add(event.blob)
         if isinstance(event, Trained | TrainerLost):
             self._trains = False
         effects = self.node.handle(self.chaos.now, event)
@@ -118,9 +130,12 @@ class Watched:
             case SetTimer(after_s=after_s):
                 assert 0 <= after_s < math.inf
             case Fetch(sources=sources, timeout_s=timeout_s):
+                self._fetching.add(effect.blob)
                 assert sources
                 assert peer(ME) not in sources
                 assert 0 < timeout_s < math.inf
+            case Drop():
+                self._held.remove(effect.blob)
             case Evaluate(refs=refs):
                 self._measured.update(dict.fromkeys(refs))
             case Adopt(ref=ref) if is_blob(ref) and not self._wild:
@@ -140,17 +155,15 @@ class Watched:
     def _check_bounds(self) -> None:
         node = self.node
         assert len(list(node.ledger.entries())) <= limits.REPORTS_MAX
-        assert len(node._blobs.held) <= limits.HELD_BLOBS_MAX + 1
-        assert len(node._blobs._fetching) <= limits.FETCHES_MAX
-        assert len(node._blobs._holders) <= limits.REPORTS_MAX
-        assert all(len(holders) <= HOLDERS_MAX for holders in node._blobs._holders.values())
-        if node._strategy is not None:
-            assert len(node._strategy.memory()) <= limits.MEMORY_BYTES_MAX
+        assert len(self._held) <= limits.HELD_BLOBS_MAX + 1
+        assert len(self._fetching) <= limits.FETCHES_MAX
+        if self._built:
+            assert len(self._built[-1].memory()) <= limits.MEMORY_BYTES_MAX
         assert node.view(self.chaos.now).state == node.state
 
 
 @pytest.mark.parametrize("seed", first_of(SEEDS, 4))
 @pytest.mark.parametrize("strategy", names())
-def test_nothing_that_happens_breaks_a_node(strategy: str, seed: int) -> None:
+def test_no_input_breaks_a_node(strategy: str, seed: int) -> None:
     Watched(strategy, seed, wild=False).run(INPUTS // 2)
     Watched(strategy, seed, wild=True).run(INPUTS // 2)

@@ -1,6 +1,5 @@
-"""Thousands of nodes in one process: what a node does must not grow with the number of others."""
+"""Thousands of nodes in one process. The work per node must not grow with the swarm."""
 
-import gc
 import time
 from collections.abc import Iterator
 
@@ -8,7 +7,7 @@ import pytest
 
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.faults import Faults
-from p2ptrain.sim.scenario import Scenario, run
+from p2ptrain.sim.scenario import Scenario, gc_disabled, run
 from p2ptrain.sim.world import World
 from p2ptrain.swarm.report_gossip import ReportGossipConfig
 from tests.sim.spreading import Knowledge, swarm
@@ -18,12 +17,9 @@ RATE_MAX_PER_S = ReportGossipConfig().rate_max / ReportGossipConfig().period_s
 
 
 @pytest.fixture(autouse=True)
-def without_collecting() -> Iterator[None]:
-    """Collecting garbage means walking over millions of objects that all live on."""
-    gc.collect()
-    gc.disable()
-    yield
-    gc.enable()
+def without_gc() -> Iterator[None]:
+    with gc_disabled():
+        yield
 
 
 def messages_per_s(world: World, until: float) -> float:
@@ -34,18 +30,13 @@ def messages_per_s(world: World, until: float) -> float:
     return more / len(world.hosts) / (until - began)
 
 
-def test_five_thousand_peers_know_the_best_within_fifteen_seconds() -> None:
-    knowledge = Knowledge(world := swarm(5_000, 1, LOSS))
-    world.run(15.0)
-    assert knowledge.share() >= 0.999
-
-
-def test_messages_per_peer_do_not_grow_with_the_swarm() -> None:
-    """At the start, when all is news, with the logarithm at most; later not at all."""
+def test_news_spreads_in_fifteen_seconds_at_a_constant_cost_per_peer() -> None:
+    """The initial rate grows at most logarithmically, and the idle rate not at all."""
     stormy, quiet = [], []
     for peers in (100, 1_000, 5_000):
-        world = swarm(peers, 2, LOSS)
+        knowledge = Knowledge(world := swarm(peers, 1, LOSS))
         stormy.append(messages_per_s(world, until=15.0))
+        assert knowledge.share() >= 0.999
         quiet.append(messages_per_s(world, until=25.0))
         assert max(host.messages_sent for host in world.hosts.values()) / 25.0 <= 2 * RATE_MAX_PER_S
     assert max(stormy) <= 1.5 * min(stormy)
@@ -53,7 +44,7 @@ def test_messages_per_peer_do_not_grow_with_the_swarm() -> None:
     assert max(quiet) <= 1.05 * min(quiet)
 
 
-def test_a_thousand_peers_run_faster_than_in_reality() -> None:
+def test_a_thousand_peers_run_faster_than_real_time() -> None:
     began = time.process_time()
     manifest = Manifest(name="t", task="toy", strategy="restart")
     summary = run(

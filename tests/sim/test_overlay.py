@@ -1,4 +1,4 @@
-"""Ten thousand real nodes with few links each: everybody hears everything, whoever dies or is hostile."""
+"""Large swarms with few links per node: broadcasts reach all members despite deaths and hostile peers."""
 
 from collections.abc import Iterator
 from statistics import fmean, pstdev
@@ -9,7 +9,7 @@ from p2ptrain.protocol.effects import Effect, Send
 from p2ptrain.protocol.messages import Link
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.scenario import without_collecting
+from p2ptrain.sim.scenario import gc_disabled
 from p2ptrain.swarm import neighbours
 from p2ptrain.swarm.directory import SignedContact
 from p2ptrain.swarm.neighbours import DIALLED, IDLE_S, LINKS_MAX, NeighbourSelection
@@ -26,7 +26,7 @@ from tests.sim.overlay import (
 
 @pytest.fixture(autouse=True)
 def uncollected() -> Iterator[None]:
-    with without_collecting():
+    with gc_disabled():
         yield
 
 
@@ -34,8 +34,8 @@ PEERS = 1500
 
 
 @pytest.mark.timeout(900)
-def test_thousands_are_all_reached_also_after_thirty_percent_died() -> None:
-    """Ten thousand: `python -m tests.sim.overlay --peers 10000`, LOG.md."""
+def test_broadcasts_reach_a_large_swarm_even_after_thirty_percent_die() -> None:
+    """Ten thousand: `python -m tests.sim.overlay --peers 10000`."""
     overlay = Overlay(PEERS, seed=1)
     overlay.pass_time(SETTLE_S)
     links = [links_of(host) for host in overlay.hosts]
@@ -60,7 +60,7 @@ def test_thousands_are_all_reached_also_after_thirty_percent_died() -> None:
 
 
 @pytest.mark.parametrize("peers", [2, 9, 10, 33, 300])
-def test_everybody_is_reached_in_swarms_of_any_size(peers: int) -> None:
+def test_broadcasts_reach_swarms_of_any_size(peers: int) -> None:
     overlay = Overlay(peers, seed=peers)
     overlay.pass_time(SETTLE_S)
     for host in overlay.hosts[:3]:
@@ -70,7 +70,7 @@ def test_everybody_is_reached_in_swarms_of_any_size(peers: int) -> None:
 def test_a_small_swarm_is_a_full_mesh_and_a_larger_one_is_not() -> None:
     def links(peers: int) -> list[NeighbourSelection]:
         overlay = Overlay(peers, seed=1)
-        overlay.pass_time(IDLE_S + 2 * SETTLE_S)  # connections that are no links end after a while
+        overlay.pass_time(IDLE_S + 2 * SETTLE_S)  # spare connections time out
         return [links_of(host) for host in overlay.hosts]
 
     assert [len(each.connected) for each in links(9)] == [8] * 9
@@ -93,16 +93,14 @@ def test_a_newcomer_to_a_large_swarm_gets_links_and_is_known() -> None:
 
 
 class Greedy(NeighbourSelection):
-    """Asks everybody who would not refuse at once, accepts everybody, and never lets go."""
-
-    __slots__ = ()
+    """Requests links from all eligible peers, accepts all requests, and never ends a link."""
 
     def _choose(self, count: int, now: Seconds) -> list[SignedContact]:
         own = self._directory.get(self._me)
         assert own is not None
         return self._usable(neighbours.nearest(own.contact, self._directory), 1000, now)
 
-    def _answer(self, peer: PeerId, now: Seconds) -> list[Effect]:
+    def _on_request(self, peer: PeerId, now: Seconds) -> list[Effect]:
         self._accepted[peer] = None
         return [Send(peer, Link(True))]
 
@@ -112,12 +110,12 @@ class Greedy(NeighbourSelection):
     @classmethod
     def replace(cls, host: Host) -> None:
         before = links_of(host)
-        greedy = cls(host.peer, before._rng, before._conduct, before._directory)
+        greedy = cls(host.peer, before._rng, before._reputation, before._directory)
         host.node._membership._links = greedy
 
 
-def test_hostile_members_that_ask_everybody_get_few_links() -> None:
-    """20 % of the members: measured 25 to 29 % of the links; 34 if whoever comes first is served first."""
+def test_greedy_members_get_few_extra_links() -> None:
+    """20 % of the members get 25 to 29 % of the links; first come, first served gives 34 % (measured)."""
     overlay = Overlay(300, seed=1)
     overlay.world.run(0.0)
     hostile = overlay.world.rng.sample(overlay.hosts, 60)

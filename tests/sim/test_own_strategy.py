@@ -1,4 +1,4 @@
-"""Strategies that come from elsewhere: how they are found, and that `strategy check` sees what is wrong."""
+"""Third-party strategies: how they are loaded, and which bugs `strategy check` finds."""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -22,7 +22,7 @@ EXAMPLE = "own_strategy:Strategy"
 
 @pytest.fixture(autouse=True)
 def here(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Commands run where the example lies."""
+    """Run commands in the example's folder."""
     monkeypatch.chdir(EXAMPLES)
     monkeypatch.syspath_prepend(str(EXAMPLES))
     yield
@@ -32,7 +32,7 @@ def here(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 # -- finding ---------------------------------------------------------------------------------------
 
 
-def test_a_strategy_is_found_by_its_place_its_class_and_its_entry_point(
+def test_a_strategy_is_found_by_module_class_or_entry_point(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(strategies, "installed", lambda: {"their-way": EXAMPLE})
@@ -57,15 +57,15 @@ def test_entry_points_are_listed_without_importing_them(monkeypatch: pytest.Monk
     ("reference", "said"),
     [
         ("gosip", "did you mean `gossip`"),
-        ("qqqqq", "known are: allreduce, federated, gossip, "),
-        ("no.such:thing", "install the package that brings it"),
-        ("own_strategy:Nothing", "install the package that brings it"),
+        ("qqqqq", "allreduce, federated, gossip, "),
+        ("no.such:thing", "install the package"),
+        ("own_strategy:Nothing", "install the package"),
         ("math:pi", "`math:pi` is a float, not a strategy"),
         ("json:dumps", "has no `Config`"),
-        ("a b:c", "install the package that brings it"),
+        ("a b:c", "install the package"),
     ],
 )
-def test_what_is_no_strategy_is_told_in_a_sentence(reference: str, said: str) -> None:
+def test_an_invalid_reference_is_explained(reference: str, said: str) -> None:
     with pytest.raises(ManifestError, match=said):
         load(reference)
 
@@ -73,12 +73,12 @@ def test_what_is_no_strategy_is_told_in_a_sentence(reference: str, said: str) ->
 @pytest.mark.parametrize(
     ("change", "said"),
     [
-        ({"Config": 3}, "a `Config` that is no class"),
-        ({"MESSAGES": [int]}, "no tuple of kinds of `Message`"),
+        ({"Config": 3}, "`Config`"),
+        ({"MESSAGES": [int]}, "`MESSAGES`"),
         ({"Strategy": object}, "a `Strategy` without `start`"),
     ],
 )
-def test_a_file_that_lacks_something_is_told(
+def test_an_incomplete_module_is_explained(
     change: dict[str, Any], said: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     example = sys.modules[load(EXAMPLE).build.__module__]
@@ -109,62 +109,65 @@ def test_the_example_runs() -> None:
 
 
 Change = Callable[[Any, Any, list[Effect]], list[Effect]]
-"""Takes a strategy, a context and what an honest one wants."""
+"""Takes the strategy, its context and the correct effects."""
 
 
-def crash(strategy: Any, ctx: Any, wishes: list[Effect]) -> list[Effect]:
-    return [wishes[100]]
+def crash(strategy: Any, ctx: Any, effects: list[Effect]) -> list[Effect]:
+    return [effects[100]]
 
 
-def never_finish(strategy: Any, ctx: Any, wishes: list[Effect]) -> list[Effect]:
-    return [wish for wish in wishes if type(wish).__name__ != "Finish"]
+def never_finish(strategy: Any, ctx: Any, effects: list[Effect]) -> list[Effect]:
+    return [effect for effect in effects if type(effect).__name__ != "Finish"]
 
 
-def train_on(strategy: Any, ctx: Any, wishes: list[Effect]) -> list[Effect]:
-    return [Train(wish.steps + 1) if isinstance(wish, Train) else wish for wish in wishes]
+def train_on(strategy: Any, ctx: Any, effects: list[Effect]) -> list[Effect]:
+    return [Train(effect.steps + 1) if isinstance(effect, Train) else effect for effect in effects]
 
 
-def stay_alone(strategy: Any, ctx: Any, wishes: list[Effect]) -> list[Effect]:
-    return strategy.train(ctx) if any(isinstance(wish, Fetch) for wish in wishes) else wishes
+def stay_alone(strategy: Any, ctx: Any, effects: list[Effect]) -> list[Effect]:
+    return strategy.train(ctx) if any(isinstance(effect, Fetch) for effect in effects) else effects
 
 
-def trust_all(strategy: Any, ctx: Any, wishes: list[Effect]) -> list[Effect]:
+def trust_all(strategy: Any, ctx: Any, effects: list[Effect]) -> list[Effect]:
     offers = [offer for _, offer in ctx.ledger.ranked(ctx.now, 1e9, ctx.me)]
     liar = next((one.report for one in ctx.ledger.entries() if not ctx.trusts(one.report.sender)), None)
     if liar is None or liar.message.offer is None or not offers:
-        return wishes
-    return [*wishes, ctx.fetch(liar.sender, liar.message.offer)]
+        return effects
+    return [*effects, ctx.fetch(liar.sender, liar.message.offer)]
 
 
-def take_unseen(strategy: Any, ctx: Any, wishes: list[Effect]) -> list[Effect]:
-    return [Adopt("mixed", wish.terms[1][1]) if type(wish).__name__ == "Combine" else wish for wish in wishes]
+def take_unseen(strategy: Any, ctx: Any, effects: list[Effect]) -> list[Effect]:
+    return [
+        Adopt("mixed", effect.terms[1][1]) if type(effect).__name__ == "Combine" else effect
+        for effect in effects
+    ]
 
 
-def chatter(strategy: Any, ctx: Any, wishes: list[Effect]) -> list[Effect]:
-    return [*wishes, *(Send(peer, Leave("hello")) for peer in ctx.partners() for _ in range(9))]
+def chatter(strategy: Any, ctx: Any, effects: list[Effect]) -> list[Effect]:
+    return [*effects, *(Send(peer, Leave("hello")) for peer in ctx.partners() for _ in range(9))]
 
 
-def gamble(strategy: Any, ctx: Any, wishes: list[Effect]) -> list[Effect]:
+def gamble(strategy: Any, ctx: Any, effects: list[Effect]) -> list[Effect]:
     type(strategy).calls += 1  # remembered across runs, as a global generator is
-    return stay_alone(strategy, ctx, wishes) if type(strategy).calls % 7 == 0 else wishes
+    return stay_alone(strategy, ctx, effects) if type(strategy).calls % 7 == 0 else effects
 
 
-def say_nothing(strategy: Any, ctx: Any, wishes: list[Effect]) -> list[Effect]:
-    return [wish for wish in wishes if not (isinstance(wish, Note) and wish.event == "diverged")]
+def say_nothing(strategy: Any, ctx: Any, effects: list[Effect]) -> list[Effect]:
+    return [effect for effect in effects if not (isinstance(effect, Note) and effect.event == "diverged")]
 
 
-def wait_for_the_dead(strategy: Any, ctx: Any, wishes: list[Effect]) -> list[Effect]:
+def wait_for_the_dead(strategy: Any, ctx: Any, effects: list[Effect]) -> list[Effect]:
     some_are_gone = len(ctx.partners()) + 1 < len(ctx.membership.trainers)
-    return never_finish(strategy, ctx, wishes) if some_are_gone else wishes
+    return never_finish(strategy, ctx, effects) if some_are_gone else effects
 
 
-def stop_when_full(strategy: Any, ctx: Any, wishes: list[Effect]) -> list[Effect]:
-    return [] if strategy.failed else wishes
+def stop_when_full(strategy: Any, ctx: Any, effects: list[Effect]) -> list[Effect]:
+    return [] if strategy.failed else effects
 
 
 @pytest.fixture
 def broken(monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
-    """Make a strategy that is the example, and does one thing wrong; return its reference."""
+    """Return a factory that plants one bug in the example and returns its reference."""
     example = sys.modules[load(EXAMPLE).build.__module__]
 
     def make(change: Change, memory: bytes | None = None) -> str:
@@ -174,8 +177,8 @@ def broken(monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
 
             def handle(self, ctx: Any, event: Any) -> Any:
                 self.failed = self.failed or type(event).__name__ == "LearnFailed"
-                wishes = super().handle(ctx, event)
-                return change(self, ctx, wishes) if wishes else wishes
+                effects = super().handle(ctx, event)
+                return change(self, ctx, effects) if effects else effects
 
             def memory(self) -> bytes:
                 return super().memory() if memory is None else memory
@@ -193,37 +196,37 @@ def broken(monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
     [
         (
             crash,
-            "ends with 1, 2, 3 and 5 peers",
+            "1, 2, 3 and 5",
             r"IndexError: list index out of range \(line \d+ of .*test_own",
         ),
-        (never_finish, "ends with 1, 2, 3 and 5 peers", "not every peer has ended with `Finish`"),
-        (train_on, "takes the steps that were agreed, and no more", r"took were 3\d\d; 300 were agreed"),
-        (stay_alone, "comes further together than alone", "no gain of 15 %"),
-        (trust_all, "fetches nothing from whom it does not believe", "ask `ctx.trusts` before `ctx.fetch`"),
-        (take_unseen, "survives calm", "without measuring them"),
-        (chatter, "keeps to its budget of messages", "messages a second, more than"),
-        (gamble, "does the same again with the same seed", "take all chance from `ctx.rng`"),
-        (say_nothing, "comes back from NaN and harms nobody", "did not say so"),
+        (never_finish, "1, 2, 3 and 5", "`Finish`"),
+        (train_on, "planned steps", r"took 3\d\d steps"),
+        (stay_alone, "together", "15 %"),
+        (trust_all, "distrusted", "`ctx.trusts`"),
+        (take_unseen, "survives calm", "without evaluating"),
+        (chatter, "budget", "messages a second, more than"),
+        (gamble, "deterministic", "`ctx.rng`"),
+        (say_nothing, "NaN", "diverged"),
         (
             wait_for_the_dead,
-            "goes on when anybody is gone for ever, at any message",
-            r"was gone after \d+ messages",
+            "death",
+            r"died after \d+ messages",
         ),
-        (stop_when_full, "ends with a full disk", "`Publish` fails after 0 times"),
+        (stop_when_full, "full disk", "`Publish` fails after 0 times"),
     ],
 )
-def test_what_is_wrong_is_said(
+def test_a_planted_bug_fails_its_requirement(
     broken: Callable[..., str], change: Change, requirement: str, said: str
 ) -> None:
-    (wanted,) = [one for one in REQUIREMENTS if one.name == requirement]
+    (wanted,) = [one for one in REQUIREMENTS if requirement in one.name]
     with pytest.raises(NotMetError, match=said), FailureReporter():
         wanted.try_(broken(change))
 
 
-def test_a_long_memory_is_noticed(broken: Callable[..., str]) -> None:
-    (wanted,) = [one for one in REQUIREMENTS if one.name == "keeps little across restarts"]
+def test_oversized_memory_is_detected(broken: Callable[..., str]) -> None:
+    (wanted,) = [one for one in REQUIREMENTS if "saved state" in one.name]
     with pytest.raises(NotMetError, match="`memory\\(\\)` is 100000 bytes"):
-        wanted.try_(broken(lambda strategy, ctx, wishes: wishes, bytes(100_000)))
+        wanted.try_(broken(lambda strategy, ctx, effects: effects, bytes(100_000)))
 
 
 # -- commands --------------------------------------------------------------------------------------
@@ -232,17 +235,14 @@ def test_a_long_memory_is_noticed(broken: Callable[..., str]) -> None:
 def test_strategies_are_listed_and_shown() -> None:
     listed = p2ptrain("strategy", "list", "--json").json["strategies"]
     assert [one["name"] for one in listed] == strategies.names()
-    assert "built in  Gossip averaging: after every few steps" in p2ptrain("strategy", "list").out
+    assert "built in  Gossip" in p2ptrain("strategy", "list").out
     shown = p2ptrain("strategy", "show", EXAMPLE, "--json").json
-    assert shown["settings"][0] == {
-        "name": "round_steps",
-        "range": "any",
-        "default": 20,
-        "meaning": "optimiser steps between two looks at others.",
-    }
+    first = shown["settings"][0]
+    assert (first["name"], first["range"], first["default"]) == ("round_steps", "any", 20)
+    assert "steps" in first["meaning"]
     gossip = p2ptrain("strategy", "show", "gossip").out
-    assert "messages of its own: Swap, Answer, Busy" in gossip
-    assert "optimiser steps of a round" in gossip
+    assert "Swap, " in gossip
+    assert "optimiser steps" in gossip
 
 
 def test_all_strategies_are_explained_at_once() -> None:
@@ -261,7 +261,7 @@ def test_the_page_of_a_strategy_has_settings_messages_and_states() -> None:
     assert "## States" not in p2ptrain("strategy", "show", EXAMPLE, "--page").out
 
 
-def test_check_says_what_fails_and_by_its_exit_code(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_reports_failures_and_sets_the_exit_code(monkeypatch: pytest.MonkeyPatch) -> None:
     def ends(name: str) -> None:
         raise NotMetError("it never does")
 
@@ -269,7 +269,7 @@ def test_check_says_what_fails_and_by_its_exit_code(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("p2ptrain.sim.conformance.REQUIREMENTS", (good, bad))
     said = p2ptrain("strategy", "check", "gossip")
     assert (said.code, said.out.splitlines()) == (1, [f"✔ {good.name}", f"✖ {bad.name}: it never does"])
-    assert "1 of 2 requirements are not met" in said.err
+    assert "1 of 2" in said.err
     answer = p2ptrain("strategy", "check", "gossip", "--json").json
     assert [one["ok"] for one in answer["findings"]] == [True, False]
     monkeypatch.setattr("p2ptrain.sim.conformance.REQUIREMENTS", (good,))

@@ -1,4 +1,4 @@
-"""What liars offer is what their attack says, on the toy learner as on nets."""
+"""Each attack changes weights as documented, for both the toy and real models."""
 
 from statistics import fmean, stdev
 
@@ -23,7 +23,7 @@ def offered(learner: ToyLearner, blobs: ToyBlobs) -> Vector:
 @pytest.mark.parametrize(
     ("poison", "factor"), [(Poison.ZEROS, 0.0), (Poison.MINUS, -1.0), (Poison.FLIP, -4.0)]
 )
-def test_weights_are_turned_or_left_out(poison: Poison, factor: float) -> None:
+def test_weights_are_negated_or_zeroed(poison: Poison, factor: float) -> None:
     blobs: ToyBlobs = {}
     liar = ToyLearner(0, 1, blobs)
     own = offered(liar, blobs)
@@ -32,7 +32,7 @@ def test_weights_are_turned_or_left_out(poison: Poison, factor: float) -> None:
     assert poisoned(torch.tensor(own), poison).tolist() == pytest.approx([factor * x for x in own])
 
 
-def test_noise_is_as_large_as_it_says_and_the_same_again() -> None:
+def test_noise_has_unit_variance_and_is_reproducible() -> None:
     weights = torch.zeros(10_000) + 0.5
     noise = poisoned(weights, Poison.NOISE) - weights
     assert float(noise.std()) == pytest.approx(1.0, rel=0.05)
@@ -40,7 +40,7 @@ def test_noise_is_as_large_as_it_says_and_the_same_again() -> None:
     assert torch.equal(poisoned(weights, Poison.NOISE), weights + noise)
 
 
-def test_a_little_is_as_much_as_others_differ() -> None:
+def test_alie_scales_with_the_spread_of_other_peers() -> None:
     blobs: ToyBlobs = {}
     liar, others = ToyLearner(0, 1, blobs), [ToyLearner(0, n, blobs) for n in range(2, 8)]
     own, liar.poison = offered(liar, blobs), Poison.ALIE
@@ -50,7 +50,7 @@ def test_a_little_is_as_much_as_others_differ() -> None:
         published = other.perform(Publish("p"))
         assert isinstance(published, Published)
         assert liar.accept(published.blob, other) == ""
-    seen = [other._own for other in others[-SEEN_MAX:]]
+    seen = [offered(other, blobs) for other in others[-SEEN_MAX:]]
     expected = [fmean(x) - ALIE_DEVIATIONS * stdev(x) for x in zip(*seen, strict=True)]
     assert offered(liar, blobs) == pytest.approx(expected)
     as_tensors = [torch.tensor(vector, dtype=torch.float64) for vector in seen]

@@ -1,4 +1,4 @@
-"""Rings in virtual time: one mean for all, at one moment, or nothing and who is at fault."""
+"""Simulated rings give all participants one mean at one moment, or fail and name the culprit."""
 
 import math
 from collections.abc import Iterator
@@ -7,19 +7,20 @@ import pytest
 
 from p2ptrain.protocol.effects import Reduce
 from p2ptrain.protocol.inputs import Input, Reduced, ReduceFailed
-from p2ptrain.protocol.types import OWN, Ranges, Ref, Slot
+from p2ptrain.protocol.types import Ranges, Ref, Slot
 from p2ptrain.sim.conformance import SimSwarm, scenario
 from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.toy import SIZE, ToyLearner
+from p2ptrain.sim.toy import SIZE
 
 OUT = Slot(Ref("mean"))
+INPUT = Slot(Ref("input"))
 NAME = "a" * 32
 SILENCE_S = 5.0
 
 
 class Few:
-    """Peers that do nothing but what a test says."""
+    """Idle peers that reduce only when a test asks."""
 
     def __init__(self, patch: pytest.MonkeyPatch, count: int, faults: Faults | None = None) -> None:
         self.swarm = SimSwarm(scenario("restart", peers=count, faults=faults))
@@ -29,20 +30,18 @@ class Few:
         self.group = tuple(host.peer for host in self.hosts)
         self.answers: dict[int, list[tuple[float, Input]]] = {host.number: [] for host in self.hosts}
         for number, host in enumerate(self.hosts):
-            learner = host.learner
-            assert isinstance(learner, ToyLearner)
-            learner._own = tuple(float(number + at) for at in range(SIZE))
-        feed = Host._later
+            host.learner.take_over(INPUT, (), tuple(float(number + at) for at in range(SIZE)))
+        feed = Host.feed
 
-        def listen(host: Host, boot: int, event: Input) -> None:
+        def listen(host: Host, event: Input) -> None:
             if isinstance(event, Reduced | ReduceFailed):
                 self.answers[host.number].append((self.world.now, event))
-            feed(host, boot, event)
+            feed(host, event)
 
-        patch.setattr(Host, "_later", listen)
+        patch.setattr(Host, "feed", listen)
 
     def ask(self, number: int, weight: float = 1.0, ranges: Ranges = (), name: str = NAME) -> None:
-        effect = Reduce("t", OUT, OWN, weight, self.group, name, SILENCE_S, ranges)
+        effect = Reduce("t", OUT, INPUT, weight, self.group, name, SILENCE_S, ranges)
         self.world.rings.ask(self.hosts[number], effect)
 
     def run(self, until: float) -> None:
@@ -50,18 +49,10 @@ class Few:
 
     def slots(self) -> Iterator[tuple[float, ...] | None]:
         for host in self.hosts:
-            learner = host.learner
-            assert isinstance(learner, ToyLearner)
-            yield learner._slots.get(OUT)
+            yield host.learner.contribution(OUT, ())
 
     def kinds(self) -> list[list[type[Input]]]:
         return [[type(answer) for _, answer in answers] for answers in self.answers.values()]
-
-
-@pytest.fixture(autouse=True)
-def idle(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nothing else happens to these peers' weights."""
-    monkeypatch.setattr(ToyLearner, "_moved", lambda self, steps, goal: self._own)
 
 
 def test_all_get_the_weighted_mean_at_the_same_moment(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -87,7 +78,7 @@ def test_only_the_ranges_change(monkeypatch: pytest.MonkeyPatch) -> None:
     assert list(few.slots()) == 2 * [(0.0, 1.5, 2.5, 0.0, 0.0, 0.0, 0.0, 7.5)]
 
 
-def test_it_takes_as_long_as_the_line_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_duration_follows_bandwidth_and_latency(monkeypatch: pytest.MonkeyPatch) -> None:
     few = Few(monkeypatch, 4, Faults(upload=48.0, latency_s=0.25))
     began = few.world.now
     for number in range(4):
@@ -97,7 +88,7 @@ def test_it_takes_as_long_as_the_line_is_slow(monkeypatch: pytest.MonkeyPatch) -
     assert took == pytest.approx(4 * [2 * 3 / 4 * SIZE * 4 / 48.0 + 2 * 3 * 0.25])
 
 
-def test_who_does_not_ask_is_named_after_one_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_absent_peer_is_blamed_after_one_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     few = Few(monkeypatch, 4)
     began = few.world.now
     for number in (0, 1, 3):
@@ -110,9 +101,7 @@ def test_who_does_not_ask_is_named_after_one_silence(monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("comes_back", [False, True])
-def test_who_dies_in_the_middle_is_named_to_the_others(
-    monkeypatch: pytest.MonkeyPatch, comes_back: bool
-) -> None:
+def test_a_peer_that_dies_midway_is_blamed(monkeypatch: pytest.MonkeyPatch, comes_back: bool) -> None:
     few = Few(monkeypatch, 3)
     for number in range(3):
         few.ask(number)
@@ -128,7 +117,7 @@ def test_who_dies_in_the_middle_is_named_to_the_others(
     )
 
 
-def test_another_ring_of_the_same_name_is_not_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rings_with_different_ranges_do_not_mix(monkeypatch: pytest.MonkeyPatch) -> None:
     few = Few(monkeypatch, 2)
     few.ask(0)
     few.ask(1, ranges=((0, 4),))
@@ -137,7 +126,7 @@ def test_another_ring_of_the_same_name_is_not_the_same(monkeypatch: pytest.Monke
 
 
 @pytest.mark.byzantine
-def test_a_liar_gives_poison_and_nan_comes_to_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_liar_can_poison_the_mean_but_not_with_nan(monkeypatch: pytest.MonkeyPatch) -> None:
     few = Few(monkeypatch, 2)
     few.hosts[1].learner.poison = Poison.FLIP
     for number in (0, 1):
@@ -151,11 +140,9 @@ def test_a_liar_gives_poison_and_nan_comes_to_nobody(monkeypatch: pytest.MonkeyP
     assert few.kinds() == 2 * [[Reduced, ReduceFailed]]
 
 
-def test_who_has_nothing_finite_says_so_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_non_finite_weights_fail_the_ring_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     few = Few(monkeypatch, 2)
-    learner = few.hosts[1].learner
-    assert isinstance(learner, ToyLearner)
-    learner._own = (math.nan,) * SIZE
+    few.hosts[1].learner.take_over(INPUT, (), (math.nan,) * SIZE)
     began = few.world.now
     for number in (0, 1):
         few.ask(number)

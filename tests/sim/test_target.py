@@ -1,4 +1,4 @@
-"""A3: who reaches the target stops, everyone else asks for the weights, checks them and stops too."""
+"""A peer that reaches the target stops. The others fetch its weights, evaluate them and stop too."""
 
 from statistics import fmean
 
@@ -36,11 +36,11 @@ class Race:
             self.first_hit = now
 
     def holds_target(self) -> bool:
-        """Say whether everybody ended with weights as good as they should be."""
+        """Return whether all peers ended with good enough weights."""
         return all(host.learner.score()[0] <= 1.1 * TARGET for host in self.swarm.honest)
 
     def downloads(self) -> int:
-        """Return the most that any honest peer brought over."""
+        """Return the most downloads by any honest peer."""
         return max(host.downloads for host in self.swarm.honest)
 
     def periods(self) -> float:
@@ -59,11 +59,11 @@ def calm() -> list[Race]:
     return [Race(seed, Faults()) for seed in SEEDS]
 
 
-def test_everyone_stops_whatever_the_weather(stormy: list[Race], calm: list[Race]) -> None:
+def test_all_peers_stop_under_any_faults(stormy: list[Race], calm: list[Race]) -> None:
     assert [race.stopped for race in stormy + calm] == [True] * 20
 
 
-def test_nobody_stops_on_false_or_unverified_weights(stormy: list[Race], calm: list[Race]) -> None:
+def test_no_peer_stops_on_false_or_unverified_weights(stormy: list[Race], calm: list[Race]) -> None:
     """All claims of the three liars are far below the target, and none is true."""
     assert all(race.holds_target() for race in stormy + calm)
 
@@ -75,13 +75,13 @@ def test_everyone_stops_soon(stormy: list[Race], calm: list[Race]) -> None:
 
 
 def test_few_weights_are_fetched(stormy: list[Race], calm: list[Race]) -> None:
-    """A liar costs each peer one download in the time that it is not believed."""
+    """A liar costs each peer one download per period of distrust."""
     assert max(race.downloads() for race in stormy) <= 12
     assert max(race.downloads() for race in calm) <= 2
 
 
-def test_a_liar_can_stop_nobody() -> None:
-    """Three claim a loss of 1e-6 at once; nobody reaches the target by itself in this time."""
+def test_a_liar_cannot_stop_other_peers() -> None:
+    """Three peers claim a loss of 1e-6. No honest peer reaches the target in this time."""
     manifest = Manifest(name="t", task="toy", strategy="restart", steps=20_000, target_loss=0.001)
     swarm = SimSwarm(Scenario(manifest=manifest, peers=16, faults=Faults(liars=3 / 16), seed=1, alone=False))
     swarm.world.run(120.0)
@@ -89,8 +89,8 @@ def test_a_liar_can_stop_nobody() -> None:
     assert sum(host.note_counts.get("peer_charged", 0) for host in swarm.honest) > 0
 
 
-def test_who_stops_offers_weights_that_reached_the_target(calm: list[Race]) -> None:
-    """Its own search may have ended far above; what others reached may measure a tenth higher here."""
+def test_a_stopped_peer_offers_weights_that_reached_the_target(calm: list[Race]) -> None:
+    """Adopted weights may evaluate a tenth above the target."""
     for race in calm:
         offers = [host.node.view(0.0).best_loss for host in race.swarm.honest]
         assert all(loss is not None and loss <= 1.1 * TARGET for loss in offers), offers

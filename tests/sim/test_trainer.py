@@ -54,7 +54,7 @@ def test_steps_take_their_time() -> None:
     assert bench.trained() == [(5.0, 50)]
 
 
-def test_more_steps_add_to_those_under_way_and_one_answer_counts_for_all() -> None:
+def test_added_steps_share_one_reply() -> None:
     bench = Bench()
     bench.perform(Train(50), at=0.0)
     bench.perform(Train(30), at=2.0)
@@ -62,7 +62,7 @@ def test_more_steps_add_to_those_under_way_and_one_answer_counts_for_all() -> No
     assert bench.trained() == [(8.0, 80)]
 
 
-def test_halting_is_answered_with_the_steps_taken() -> None:
+def test_halting_reports_the_steps_taken() -> None:
     bench = Bench()
     bench.perform(Train(50), at=0.0)
     bench.perform(Halt(), at=2.05)
@@ -72,7 +72,7 @@ def test_halting_is_answered_with_the_steps_taken() -> None:
     assert len(bench.answers) == 1, "who does not train has nothing to say"
 
 
-def test_what_comes_in_between_sees_the_weights_of_that_moment() -> None:
+def test_an_interleaved_effect_sees_the_current_weights() -> None:
     bench = Bench()
     bench.perform(Train(50), at=0.0)
     bench.perform(Publish("half"), at=2.55)
@@ -82,7 +82,7 @@ def test_what_comes_in_between_sees_the_weights_of_that_moment() -> None:
     assert bench.learner.perform(Evaluate("x", (OWN, later.blob))).distances == (0.0, 0.0)  # type: ignore[union-attr]
 
 
-def test_measuring_delays_training_and_takes_longer_for_more_weights() -> None:
+def test_evaluation_delays_training_in_proportion_to_its_size() -> None:
     bench = Bench()
     bench.perform(Train(50), at=0.0)
     bench.perform(Evaluate("two", (OWN, OWN)), at=2.0)
@@ -136,7 +136,7 @@ def test_a_trainer_that_died_takes_no_steps() -> None:
 
 
 def test_a_computer_that_is_off_does_nothing_more() -> None:
-    """The answer to what it wanted last was still waiting."""
+    """The reply to its last effect is still pending when it crashes."""
     swarm, lived = SimSwarm(scenario("restart", peers=2)), []
 
     def look(host: Host, _: Seconds) -> None:

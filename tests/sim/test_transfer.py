@@ -1,48 +1,49 @@
-"""A common body and heads of their own: what travels, and what each peer gains for its own task."""
+"""Transfer learning with a shared body and personal heads: what is sent, and what each peer gains."""
 
 import pytest
 
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import OWN
 from p2ptrain.sim import toy
 from p2ptrain.sim.conformance import REQUIREMENTS, Requirement, SimSwarm, StrategyVariant, scenario
 from p2ptrain.sim.faults import Faults
-from p2ptrain.sim.scenario import Scenario, SimSummary, run
+from p2ptrain.sim.scenario import Scenario, SimSummary, run, toy_learner
 
 TRANSFER = StrategyVariant("federated", {"mode": "transfer"})
-HARD = ("survives liars", "survives all of it")
+HARD = ("survives liars", "survives all faults at once")
 
 
 @pytest.mark.parametrize("algorithm", ["fedavg", "fedprox", "scaffold", "fedbuff"])
 def test_heads_never_leave_a_peer(algorithm: str) -> None:
-    them = SimSwarm(
-        scenario(StrategyVariant("federated", {"mode": "transfer", "algorithm": algorithm}), peers=4)
-    )
+    described = scenario(StrategyVariant("federated", {"mode": "transfer", "algorithm": algorithm}), peers=4)
+    blobs: toy.ToyBlobs = {}
+    them = SimSwarm(described, lambda number: toy_learner(described, number, blobs))
     assert them.finish()
     ((begin, end),) = toy.LAYERS[-1].ranges
     learners = [host.learner for host in them.hosts]
-    written = learners[0]._blobs.values()  # type: ignore[attr-defined]
+    written = blobs.values()
     assert any(any(vector[:begin]) for vector in written)
     assert not any(any(vector[begin:end]) for vector in written)
-    assert len({learner._own[begin:end] for learner in learners}) == 4  # type: ignore[attr-defined]
+    assert len({learner.contribution(OWN, ((begin, end),)) for learner in learners}) == 4
 
 
 @pytest.mark.parametrize("requirement", [one for one in REQUIREMENTS if one.name in HARD], ids=HARD)
-def test_own_heads_in_bad_weather(requirement: Requirement) -> None:
+def test_personal_heads_survive_faults(requirement: Requirement) -> None:
     requirement.try_(TRANSFER)
 
 
-def test_a_net_without_a_body_is_not_trained() -> None:
+def test_a_model_without_a_body_is_not_trained() -> None:
     them = SimSwarm(
         scenario(StrategyVariant("federated", {"mode": "transfer", "head": len(toy.LAYERS)}), peers=2)
     )
     them.world.run(1.0)
     view = them.hosts[0].node.view(1.0)
     assert (view.state, view.step) == ("finished", 0)
-    assert "no body is left" in view.reason
+    assert "body" in view.reason
 
 
 def trained(mode: str) -> SimSummary:
-    """Train small nets on digits; each peer knows few of them."""
+    """Train small models on digits, with few classes per peer."""
     manifest = Manifest(
         name="t",
         task="digits",
@@ -57,7 +58,7 @@ def trained(mode: str) -> SimSummary:
     return run(Scenario(manifest=manifest, peers=4, faults=Faults(loss=0.1), seed=1, for_s=0.0, alone=False))
 
 
-def test_who_knows_few_digits_is_better_served_by_a_head_of_its_own() -> None:
+def test_a_personal_head_helps_a_peer_with_few_classes() -> None:
     one_for_all, own_heads = trained("horizontal"), trained("transfer")
     assert own_heads.is_personal
     assert not one_for_all.is_personal

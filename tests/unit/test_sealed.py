@@ -1,4 +1,4 @@
-"""The walls of tests/conftest.py hold: what they forbid fails with its reason."""
+"""The guards in tests/conftest.py block the network and the clock."""
 
 import socket
 import time

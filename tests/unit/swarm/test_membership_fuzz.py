@@ -1,4 +1,4 @@
-"""Whatever members say, whoever comes and goes, however time passes: membership goes on, and is bounded."""
+"""Membership stays consistent and bounded under random messages, churn and delays."""
 
 from collections.abc import Callable
 from random import Random
@@ -17,11 +17,11 @@ from tests.helpers import Author, peer
 ME = 1
 WAITS_S = (0.0, 0.01, 0.1, 1.0, 5.0, 30.0)
 LONG_S = 700.0
-"""Whoever is away expires."""
+"""Long enough for disconnected members to expire."""
 
 
 class Storm:
-    """One node, others that say anything at all, and a clock."""
+    """One node, peers that send random messages, and a clock."""
 
     def __init__(self, seed: int, members: int) -> None:
         self.rng = Random(seed)
@@ -36,7 +36,7 @@ class Storm:
         self._do(self.them.on_own_contact(self._own.contact("10.0.0.1:1"), 0.0))
 
     def pass_time(self) -> None:
-        """Let timers fire, dials end, and somebody come."""
+        """Fire timers, complete dials, and sometimes accept a connection."""
         rng = self.rng
         self.now += LONG_S if rng.random() < 0.005 else rng.choice(WAITS_S)
         while self._coming and rng.random() < 0.7:
@@ -49,7 +49,7 @@ class Storm:
             self._turn(True, rng.choice(self.others).peer)
 
     def say_anything(self) -> None:
-        """Have a message of any kind come from somebody who is connected."""
+        """Deliver a random message from a connected peer."""
         author = self.rng.choice(self.others)
         if author.peer in self.up:
             self.them.on_heard(author.peer)
@@ -104,7 +104,7 @@ ANYTHING: list[Callable[[Storm], Message]] = [
 
 @pytest.mark.parametrize("members", [3, 9, 12, 40])
 @pytest.mark.parametrize("seed", range(3))
-def test_nothing_that_members_say_ends_or_breaks_it(seed: int, members: int) -> None:
+def test_random_messages_do_not_break_membership(seed: int, members: int) -> None:
     storm = Storm(seed, members)
     for _ in range(1000):
         storm.pass_time()

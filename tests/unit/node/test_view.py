@@ -1,4 +1,4 @@
-"""What the outside sees of a node: everything that is known, nothing that could harm."""
+"""A node's status view is complete and safe to display."""
 
 from p2ptrain.node.view import PeerView
 from p2ptrain.protocol.effects import Tell
@@ -15,13 +15,13 @@ def view_of(table: Table, number: int) -> PeerView:
     return next(view for view in table.node.view(table.now).peers if view.peer == peer_text(peer(number)))
 
 
-def test_a_node_that_just_started_says_what_it_waits_for() -> None:
+def test_a_starting_node_shows_what_it_waits_for() -> None:
     view = Table().node.view(0.0)
     assert (view.state, view.reason) == ("starting", "loading the task and the last checkpoint")
     assert (view.loss, view.test_loss, view.step) == (None, None, 0)
 
 
-def test_a_node_alone_says_so_and_what_to_do() -> None:
+def test_a_lone_node_suggests_inviting() -> None:
     table = Table(others=())
     table.feed(READY)
     assert "alone" in table.node.view(0.0).reason
@@ -36,7 +36,7 @@ def test_a_node_among_others_counts_them() -> None:
     assert table.node.view(0.0).reason == "with 1 other peer"
 
 
-def test_no_pause_and_no_loss_is_unexplained() -> None:
+def test_pauses_and_trainer_losses_show_a_reason() -> None:
     table = Table()
     table.feed(READY, Paused("on battery", "plug in"))
     assert table.node.view(0.0).reason == "on battery"
@@ -44,10 +44,10 @@ def test_no_pause_and_no_loss_is_unexplained() -> None:
     table = Table()
     table.feed(READY, TrainerLost("out of memory", retry_s=7.0))
     assert table.node.view(0.0).reason == "out of memory"
-    assert table.node.view(0.0).until == "the next try in 7 s"
+    assert table.node.view(0.0).until == "the next attempt in 7 s"
 
 
-def test_progress_and_the_own_report_are_shown() -> None:
+def test_progress_and_the_local_report_are_shown() -> None:
     report = Report(50, 1600, 0.5, 0.9, offer(0.25))
     table = Table(Scripted(start=[Tell(report)]))
     table.feed(READY, Trained(50, 1600, 0.5, 1.0))
@@ -56,7 +56,7 @@ def test_progress_and_the_own_report_are_shown() -> None:
     assert view.activity == "as written"
 
 
-def test_a_member_that_said_nothing_is_shown_too() -> None:
+def test_a_member_without_a_report_is_shown() -> None:
     view = view_of(Table(), ANNA)
     assert view == PeerView(peer_text(peer(ANNA)), short(peer(ANNA)), "", connected=False, trouble="")
 
@@ -78,7 +78,7 @@ def test_names_and_reasons_of_peers_are_harmless() -> None:
     assert view_of(table, BERT).trouble == "·]0;x·"
 
 
-def test_what_a_peer_was_charged_with_is_shown() -> None:
+def test_offences_are_shown() -> None:
     table = Table()
     table.feed(Offended(peer(ANNA), Offence.FALSE_CLAIM, "claimed 0.1, measured 3"))
     assert view_of(table, ANNA).trouble == "weights worse than claimed"

@@ -1,4 +1,4 @@
-"""Whatever leaves the codec has the right shape and finite numbers in range; anything else is an offence."""
+"""The codec returns only well-formed messages with finite values in range. Anything else is an offence."""
 
 import math
 from contextlib import suppress
@@ -44,9 +44,7 @@ def refused(kind: int, data: bytes) -> Offence:
 
 @pytest.mark.attack
 @pytest.mark.parametrize(("kind", "type_"), EVERY_MESSAGE)
-def test_every_message_comes_back_as_it_went_but_cut_short_or_with_garbage_behind_is_malformed(
-    kind: int, type_: type[Message]
-) -> None:
+def test_messages_round_trip_and_truncation_or_padding_is_rejected(kind: int, type_: type[Message]) -> None:
     @settings(max_examples=50)
     @given(any_message(type_), st.binary(min_size=1, max_size=20))
     def check(message: Message, garbage: bytes) -> None:
@@ -62,7 +60,7 @@ def test_every_message_comes_back_as_it_went_but_cut_short_or_with_garbage_behin
 @pytest.mark.attack
 @pytest.mark.parametrize(("kind", "type_"), EVERY_MESSAGE)
 def test_random_bytes_give_a_message_or_an_offence(kind: int, type_: type[Message]) -> None:
-    """Half of them begin as a list of so many fields."""
+    """Half of the inputs start with a valid array header."""
     rng = Random(kind)
     for _ in range(2000):
         head = bytes([0x90 | rng.randrange(16)]) if rng.random() < 0.5 else b""
@@ -83,13 +81,13 @@ def test_no_number_from_outside_is_infinite_or_absurd(message: Message, number: 
 
 
 @pytest.mark.parametrize("number", [math.nan, math.inf, -math.inf])
-def test_saying_a_number_that_is_not_finite_is_our_own_fault(number: float) -> None:
+def test_encoding_a_non_finite_value_is_a_local_error(number: float) -> None:
     for message in (Report(0, 0, number), Report(0, 0, 1.0, None, offer(number, 1))):
         with pytest.raises(LocalProtocolError, match="not finite"):
             CODEC.encode(message)
 
 
-def test_saying_what_the_swarm_does_not_know_is_our_own_fault() -> None:
+def test_encoding_an_unknown_type_is_a_local_error() -> None:
     class Foreign(Message, frozen=True):
         pass
 
@@ -137,7 +135,7 @@ def test_a_value_out_of_its_range_is_an_offence(type_: type[Message], values: An
     [b"", b"\xc1", b"\x91\xa2\xff\xfe", b"\x91\xa3\xed\xa0\x80", b"\x91" * 60_000, b"\xdd\xff\xff\xff\xff"],
     ids=["nothing", "reserved byte", "broken UTF-8", "half a surrogate", "nested too deep", "a huge list"],
 )
-def test_bytes_that_are_no_message_are_an_offence(data: bytes) -> None:
+def test_undecodable_bytes_are_an_offence(data: bytes) -> None:
     assert refused(5, data) in (Offence.MALFORMED, Offence.OUT_OF_RANGE)
 
 
@@ -170,6 +168,6 @@ def test_kinds_are_never_used_again() -> None:
     assert max(KINDS) < STRATEGY_KIND_FIRST
 
 
-def test_full_news_fit_into_half_a_frame() -> None:
+def test_the_largest_news_message_fits_in_half_a_frame() -> None:
     largest = Author(1, boot=2**64 - 1).says(Report(2**53, 2**53, -1e30, 1.0, offer(-1e30, 1), True))
     assert limits.REPORTS_PER_NEWS_MAX * len(largest.raw) < limits.FRAME_BYTES_MAX / 2

@@ -59,7 +59,7 @@ def learning(effects: list[Effect]) -> list[Effect]:
 # -- pausing ---------------------------------------------------------------------------------------
 
 
-def test_a_pause_stops_training_and_keeps_what_was_reached() -> None:
+def test_a_pause_halts_and_saves() -> None:
     table = Table(Scripted(start=[Train(50)], keeps=b"memory"))
     table.feed(READY)
     assert table.feed(Paused("on battery")) == [
@@ -70,8 +70,8 @@ def test_a_pause_stops_training_and_keeps_what_was_reached() -> None:
     assert table.node.state is State.PAUSED
 
 
-def test_a_pause_is_told_to_the_others_at_once_and_so_is_its_end() -> None:
-    """Who waits for this node, or wants to exchange with it, must know."""
+def test_pausing_and_resuming_are_announced() -> None:
+    """Peers that wait for this node need to know."""
     table = Table(Scripted(start=[Tell(Report(1, 32, 0.5))]))
     table.feed(READY)
     for event, paused in ((Paused("on battery"), True), (Resumed(), False)):
@@ -90,7 +90,7 @@ def test_a_paused_node_does_no_work_for_others() -> None:
     assert table.feed(anna.sends(Ping())) == []
 
 
-def test_a_paused_peer_is_no_partner() -> None:
+def test_a_paused_peer_is_not_a_partner() -> None:
     found: list[list[PeerId]] = []
     table = Table(Scripted(answer=lambda ctx, _: found.append(ctx.partners()) or []))
     anna = Author(ANNA)
@@ -99,7 +99,7 @@ def test_a_paused_peer_is_no_partner() -> None:
     assert found[-2:] == [[peer(BERT)], sorted([peer(ANNA), peer(BERT)])]
 
 
-def test_what_the_strategy_wanted_to_train_in_a_pause_begins_after_it() -> None:
+def test_training_requested_in_a_pause_starts_after_it() -> None:
     table = Table(Scripted(start=[Train(50)], answer=trains_on))
     table.feed(READY, Paused("on battery"))
     assert only(Train, table.feed(Trained(7, 224, 0.5, 0.1))) == []
@@ -153,7 +153,7 @@ def test_a_lost_trainer_is_explained_and_its_strategy_starts_again_from_memory()
     assert table.node.view(0.0).step == 40
 
 
-def test_what_a_lost_trainer_should_have_done_after_a_pause_is_forgotten() -> None:
+def test_postponed_training_is_dropped_with_the_trainer() -> None:
     table = Table(Scripted(start=[Train(50)]), Scripted(start=[Train(30)]))
     table.feed(Paused("on battery"), READY, TrainerLost("killed", 5.0))
     assert only(Train, table.feed(Resumed())) == []
@@ -170,7 +170,7 @@ def test_a_trainer_that_comes_back_in_a_pause_waits_for_its_end() -> None:
 
 
 def test_a_trainer_that_comes_back_after_the_end_touches_nothing() -> None:
-    """Neither weights nor what was kept change, whatever peers still ask for."""
+    """Requests from peers must not change the weights or the checkpoint."""
     table = Table(
         Scripted(start=[Finish("done")], keeps=b"result"), Scripted(start=[Train(50)], answer=trains_on)
     )
@@ -181,7 +181,7 @@ def test_a_trainer_that_comes_back_after_the_end_touches_nothing() -> None:
     assert table.node.state is State.FINISHED
 
 
-def test_a_finished_node_needs_its_trainer_until_nobody_asks_and_answers_without_it() -> None:
+def test_a_finished_node_releases_its_trainer_when_idle() -> None:
     def answer(_: Context, event: Event) -> list[Effect]:
         asks = isinstance(event, TimerFired)
         return [Send(peer(ANNA), Ping()), Evaluate("late", (OWN,))] if asks else []
@@ -200,7 +200,7 @@ def test_a_finished_node_needs_its_trainer_until_nobody_asks_and_answers_without
     assert (table.node.state, table.node.view(111.0).test_loss) == (State.FINISHED, 0.5)
 
 
-def test_what_the_trainer_could_not_do_is_told_to_the_owner_and_to_the_strategy() -> None:
+def test_a_trainer_failure_is_logged_and_reaches_the_strategy() -> None:
     strategy = Scripted()
     table = Table(strategy)
     table.feed(READY)
@@ -245,7 +245,7 @@ def finishing(told: Report | None = None) -> Table:
     return table
 
 
-def test_the_end_is_said_saved_and_measured_on_the_test_split() -> None:
+def test_finishing_reports_saves_and_tests() -> None:
     report = Report(50, 1600, 0.5, None, offer(0.25))
     assert finishing(report).feed(TRAINED) == [
         Note("finished", {"reason": "all done"}),
@@ -273,7 +273,7 @@ def test_after_the_end_nothing_is_trained_and_it_ends_once() -> None:
     assert notes(effects) == []
 
 
-def test_what_is_told_after_the_end_still_says_that_it_is_the_end() -> None:
+def test_later_reports_are_still_marked_finished() -> None:
     table = Table(Scripted(start=[Finish("done")], answer=lambda *_: [Tell(Report(50, 1600, 0.5))]))
     assert only(Sign, table.feed(READY, NOW)) == [Sign(Report(50, 1600, 0.5, finished=True))]
 

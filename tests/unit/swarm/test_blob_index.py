@@ -1,4 +1,4 @@
-"""Which weights are here: bounded, and what the own report names is never dropped."""
+"""The blob index is bounded, and never drops the blob on offer."""
 
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Drop, Fetch, Note
@@ -14,7 +14,7 @@ def test_the_least_recently_used_blob_goes_first() -> None:
     assert blobs.hold(blob(99)) == [Drop(blob(1))]
 
 
-def test_the_pinned_blob_stays_and_does_not_take_anothers_place() -> None:
+def test_the_pinned_blob_is_kept_in_addition_to_the_limit() -> None:
     blobs = BlobIndex()
     blobs.hold(blob(0))
     blobs.pin(blob(0))
@@ -37,7 +37,7 @@ def test_the_blob_that_was_pinned_before_may_go() -> None:
     assert blob(1) in blobs.held
 
 
-def test_a_pinned_blob_that_is_not_here_yet_takes_no_place() -> None:
+def test_an_absent_pinned_blob_takes_no_room() -> None:
     blobs = BlobIndex()
     blobs.pin(blob(999))
     for number in range(50):
@@ -71,7 +71,7 @@ def test_few_fetches_run_at_once() -> None:
     assert blobs.begin_fetch(fetch(99)) == ""
 
 
-def test_a_fetch_that_nobody_began_is_not_awaited() -> None:
+def test_an_unknown_fetch_is_not_awaited() -> None:
     assert not BlobIndex().end_fetch(blob(0))
 
 
@@ -83,11 +83,11 @@ def test_holders_are_bounded_in_both_directions() -> None:
     assert blobs.holders(blob(0)) == [peer(number) for number in range(HOLDERS_MAX)]
     for number in range(2 * limits.REPORTS_MAX):
         blobs.add_holder(blob(number), peer(1))
-    assert len(blobs._holders) <= limits.REPORTS_MAX
+    assert sum(bool(blobs.holders(blob(n))) for n in range(2 * limits.REPORTS_MAX)) <= limits.REPORTS_MAX
     assert blobs.holders(blob(2 * limits.REPORTS_MAX - 1)) == [peer(1)]
 
 
-def test_what_is_not_needed_goes_at_once_unless_the_own_report_names_it() -> None:
+def test_a_blob_is_dropped_unless_it_is_pinned() -> None:
     blobs = BlobIndex()
     for number in (0, 1):
         blobs.hold(blob(number))

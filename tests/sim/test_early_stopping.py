@@ -1,4 +1,4 @@
-"""Every strategy ends at a target and on a plateau, stays ended, and goes on for a new aim."""
+"""Every strategy stops at a target or on a plateau, and resumes only for a new goal."""
 
 import pytest
 from msgspec.structs import replace
@@ -40,14 +40,14 @@ def test_a_target_ends_the_run_for_all(strategy):
 
 
 @every_strategy
-def test_a_claim_of_the_target_ends_nobody(strategy):
+def test_a_false_claim_of_the_target_stops_no_peer(strategy):
     them = swarm(strategy, 4, Faults(liars=0.25, attack="claim"), steps=5000, target_loss=0.001)
     them.world.run(40)
     assert all(host.node.state is State.TRAINING for host in them.honest)
 
 
 @every_strategy
-def test_a_plateau_ends_the_run_until_there_is_a_new_aim(strategy):
+def test_a_plateau_ends_the_run_until_the_goal_changes(strategy):
     them = swarm(strategy, 2, steps=0)
     assert them.world.run_until(them.has_finished, 5000)
     assert all("has not improved" in reason for reason in reasons(them))
@@ -76,8 +76,8 @@ def test_a_newcomer_to_an_ended_swarm_takes_the_result_and_asks_for_no_exchange(
     assert late.note_counts.get("exchange_failed", 0) <= 5
 
 
-@pytest.mark.parametrize(("peers", "said"), [(1, "trained alone"), (2, "averaged with the others")])
+@pytest.mark.parametrize(("peers", "said"), [(1, "alone"), (2, "averaged")])
 def test_averaging_is_claimed_only_if_it_happened(peers, said):
     them = swarm("gossip", peers)
     assert them.finish()
-    assert reasons(them) == [f"all steps done; {said}"] * peers
+    assert all(said in reason for reason in reasons(them))

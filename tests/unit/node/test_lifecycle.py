@@ -1,4 +1,4 @@
-"""The table of states: nothing is missing and nobody gets stuck."""
+"""The state table is complete and has no dead ends."""
 
 import pytest
 
@@ -19,7 +19,7 @@ def test_every_state_has_its_row() -> None:
     assert set(TRANSITIONS) == set(State)
 
 
-def test_every_turn_leads_somewhere() -> None:
+def test_every_trigger_is_used() -> None:
     assert {turn for row in TRANSITIONS.values() for turn in row} == set(Trigger)
 
 
@@ -28,12 +28,12 @@ def test_every_state_can_be_reached() -> None:
 
 
 @pytest.mark.parametrize("state", [state for state in State if state is not State.LEFT])
-def test_from_everywhere_one_can_leave(state: State) -> None:
+def test_a_node_can_leave_from_any_state(state: State) -> None:
     assert next_state(state, Trigger.LEAVE) is State.LEFT
 
 
 @pytest.mark.parametrize("state", [State.STARTING, State.TRAINING, State.PAUSED, State.RECOVERING])
-def test_as_long_as_there_is_work_one_can_come_back_to_it(state: State) -> None:
+def test_an_unfinished_node_can_return_to_training(state: State) -> None:
     assert State.TRAINING in reachable(state)
     assert State.FINISHED in reachable(state)
 
@@ -48,12 +48,12 @@ def test_having_finished_is_only_followed_by_leaving(turn: Trigger) -> None:
     assert next_state(State.FINISHED, turn) is State.FINISHED
 
 
-def test_a_pause_holds_until_it_is_taken_back() -> None:
+def test_a_pause_lasts_until_resumed() -> None:
     for turn in (Trigger.TRAINER_READY, Trigger.TRAINER_LOST, Trigger.PAUSE):
         assert next_state(State.PAUSED, turn) is State.PAUSED
 
 
 @pytest.mark.parametrize("state", State)
-def test_people_read_each_state_as_one_word(state: State) -> None:
+def test_each_state_is_one_word(state: State) -> None:
     assert str(state).isalpha()
     assert str(state) == str(state).lower()

@@ -1,4 +1,4 @@
-"""The border: what passes is signed by its author for this swarm, in form, and new. Each attack by name."""
+"""An envelope is accepted only if it is well-formed, new, and signed by its author for this swarm."""
 
 import struct
 from contextlib import suppress
@@ -42,7 +42,7 @@ def offence(raw: bytes, via: int, border: Opener | None = None) -> Offence:
 
 
 def resigned(author: int, raw: bytes) -> bytes:
-    """Let a member sign an envelope that was tampered with in its name: a member may be the attacker."""
+    """Sign a tampered envelope with a member's key, since a member may be the attacker."""
     head = raw[:4] + peer(author)
     body = raw[BODY_AT:]
     return head + SimSigner(peer(author)).sign(DOMAIN + SWARM + head[2:] + body) + body
@@ -102,14 +102,14 @@ def test_a_changed_kind_is_forged() -> None:
     assert offence(of_kind(4, raw), via=ANNA) is Offence.FORGED
 
 
-def test_a_message_in_anothers_name_is_forged() -> None:
+def test_a_changed_sender_is_forged() -> None:
     """Bert puts Anna's name over what he signed."""
     raw = Author(BERT).says(Leave("bye")).raw
     assert offence(raw[:4] + peer(ANNA) + raw[36:], via=ANNA) is Offence.FORGED
 
 
-def test_a_message_relayed_in_anothers_name_is_forged() -> None:
-    """Anna's own words, but it is Bert who brings them."""
+def test_a_message_delivered_by_another_peer_is_forged() -> None:
+    """Anna signed it, but Bert delivers it."""
     assert offence(Author(ANNA).says(Leave("bye")).raw, via=BERT) is Offence.FORGED
 
 
@@ -142,8 +142,8 @@ def test_a_contact_without_a_certificate_of_this_swarm_does_not_count() -> None:
         opener().open_statement(stranger.raw)
 
 
-def test_who_passes_on_a_contact_that_does_not_count_here_is_not_blamed() -> None:
-    """It may have expired since, or be of somebody whom only this node refuses."""
+def test_forwarding_an_unaccepted_contact_is_not_an_offence() -> None:
+    """It may have expired, or belong to a peer that only this node refuses."""
     gone, here = Author(BERT).says(Contact(b"expired")), Author(CARA).contact("192.0.2.3:1")
     received = opener().receive(Author(ANNA).says(Contacts((gone.raw, here.raw))).raw, peer(ANNA))
     assert received is not None
@@ -168,7 +168,7 @@ def test_only_statements_of_the_right_kind_can_be_carried() -> None:
         assert offence(Author(ANNA).says(Contacts((wrong.raw,))).raw, via=ANNA) is Offence.MALFORMED
 
 
-def test_a_frame_that_is_too_long_is_not_even_looked_at() -> None:
+def test_an_oversized_frame_is_rejected_unread() -> None:
     raw = Author(ANNA).says(Leave("bye")).raw
     assert offence(raw + bytes(limits.FRAME_BYTES_MAX), via=ANNA) is Offence.OVERSIZED
 
@@ -238,7 +238,7 @@ def test_a_restarted_peer_counts_from_one_again_and_its_old_messages_are_refused
     assert offence(late.raw, via=ANNA, border=border) is Offence.REPLAYED
 
 
-def test_one_peers_numbers_do_not_touch_anothers() -> None:
+def test_replay_windows_are_per_peer() -> None:
     border = opener()
     for number in (ANNA, BERT):
         assert border.receive(Author(number).says(Leave()).raw, peer(number)) is not None
@@ -253,7 +253,7 @@ def test_a_forged_message_does_not_move_the_window() -> None:
 
 
 @pytest.mark.parametrize("seed", [3])
-def test_the_window_agrees_with_a_plain_list_of_what_came(seed: int) -> None:
+def test_the_window_agrees_with_a_reference_list(seed: int) -> None:
     rng, guard = Random(seed), ReplayGuard()
     seen: set[tuple[int, int]] = set()
     boot, top = 0, 0
@@ -280,7 +280,8 @@ def test_windows_and_opened_statements_are_bounded() -> None:
         border.open_statement(author.reports(0.5).raw)
         border.receive(author.says(Leave()).raw, author.peer)
     assert len(opened) == limits.OPENED_MAX
-    assert len(border._replays._windows) == limits.SENDERS_MAX
+    repeated = Author(0)
+    assert border.receive(repeated.says(Leave()).raw, repeated.peer), "the oldest window was evicted"
 
 
 # -- mutations -------------------------------------------------------------------------------------
@@ -309,7 +310,7 @@ def test_mutated_statements_in_an_attackers_own_message_are_never_accepted(seed:
 
 @pytest.mark.parametrize("seed", [13])
 def test_mutated_contents_that_a_member_signs_itself_give_only_messages_and_offences(seed: int) -> None:
-    """Whoever holds a key can sign any rubbish: it reaches the codec."""
+    """A member can sign anything, so these reach the codec."""
     rng, border = Random(seed), opener()
     raws = [message.raw for message in honest_envelopes(Author(ANNA))]
     for number in range(20_000):

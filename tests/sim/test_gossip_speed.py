@@ -1,7 +1,4 @@
-"""How fast and how evenly news travel: the figures A1 and A2 of docs/LOG.md, in periods of the spread.
-
-Measured means stand beside the bounds.
-"""
+"""How fast and how evenly reports spread, in gossip periods. Docstrings give the measured means."""
 
 from statistics import fmean
 
@@ -17,7 +14,7 @@ from tests.sim.spreading import (
     swarm,
 )
 
-# -- A1: no loss -----------------------------------------------------------------------------------
+# -- no message loss ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(("peers", "most"), [(16, 3.0), (64, 4.5), (256, 6.0)])
@@ -32,7 +29,7 @@ def test_a_storm_of_improvements_costs_few_messages(peers: int) -> None:
     assert fmean(messages_per_period(peers, seed, 10) for seed in range(3)) <= 1.35
 
 
-def test_when_nothing_is_news_everyone_speaks_once_a_period() -> None:
+def test_an_idle_swarm_sends_one_message_per_period() -> None:
     world = swarm(64, seed=1)
     world.run(10 * PERIOD_S)
     before = sum(host.messages_sent for host in world.hosts.values())
@@ -42,14 +39,14 @@ def test_when_nothing_is_news_everyone_speaks_once_a_period() -> None:
 
 
 @pytest.mark.parametrize(("peers", "most"), [(16, 4.5), (64, 7.0), (256, 9.5)])
-def test_without_answers_and_passing_on_it_takes_the_logarithm(peers: int, most: float) -> None:
+def test_push_only_gossip_takes_logarithmic_time(peers: int, most: float) -> None:
     """Measured 4.0, 6.0, 8.0."""
     assert periods_until_all_know(peers, range(20 if peers < 256 else 10), **PUSH_ONLY) <= most
 
 
 @pytest.mark.parametrize("peers", [16, 64, 256])
-def test_the_law_is_even_and_chance_is_not(peers: int) -> None:
-    """Variation over peers of what 16 periods bring: measured at most .012 and about .25."""
+def test_exponential_sampling_is_more_even_than_uniform(peers: int) -> None:
+    """The variation of messages received in 16 periods is at most .012, against about .25 (measured)."""
     even, chance = ([Arrivals.of(peers, seed, law) for seed in range(3)] for law in ("expo_sync", "uniform"))
     assert fmean(a.variation() for a in even) <= 0.05
     assert 0.2 <= fmean(a.variation() for a in chance) <= 0.3
@@ -57,7 +54,7 @@ def test_the_law_is_even_and_chance_is_not(peers: int) -> None:
     assert max(a.longest_silence() for a in chance) >= 5 * PERIOD_S
 
 
-# -- A2: loss --------------------------------------------------------------------------------------
+# -- message loss ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -68,7 +65,7 @@ def test_lost_messages_only_delay(loss: float, peers: int, most: float) -> None:
     assert periods_until_all_know(peers, range(20), Faults(loss=loss)) <= most
 
 
-def test_speaking_more_often_after_silence_helps_when_most_is_lost() -> None:
+def test_the_adaptive_rate_helps_under_heavy_loss() -> None:
     """60 % loss: measured 19 % sooner; of 16 peers 14 %, which only a thousand seeds show."""
     storm = Faults(loss=0.6)
     adaptive = periods_until_all_know(64, range(40), storm)

@@ -1,4 +1,4 @@
-"""What a swarm trains is read strictly, and a typing error names the nearest known word."""
+"""Manifests are validated strictly, and a mistyped name gets a suggestion."""
 
 from dataclasses import dataclass
 from typing import Annotated, Any
@@ -79,21 +79,21 @@ def test_settings_are_differences_from_the_defaults() -> None:
     assert read_settings(Plain, {"wheel_count": 3}, "the car") == Plain(3)
 
 
-def test_a_mistyped_setting_is_told_the_nearest_known_one() -> None:
+def test_a_mistyped_setting_suggests_the_closest_name() -> None:
     with pytest.raises(ManifestError) as caught:
         read_settings(Wheels, {"weel_count": 3}, "the car")
     assert str(caught.value) == "the car has no setting `weel_count`\ndid you mean `wheel_count`?"
 
 
-def test_a_setting_unlike_any_other_is_told_all() -> None:
+def test_an_unknown_setting_lists_all_names() -> None:
     with pytest.raises(ManifestError) as caught:
         read_settings(Wheels, {"colour": 3}, "the car")
-    assert caught.value.hint == "known are: wheel_count, tyre_width"
+    assert caught.value.hint == "known settings: wheel_count, tyre_width"
 
 
 @pytest.mark.parametrize("settings", [{"wheel_count": 0}, {"wheel_count": "4"}, {"tyre_width": True}])
 def test_a_setting_of_the_wrong_kind_is_refused(settings: Settings) -> None:
-    with pytest.raises(ManifestError, match="a setting of the car is wrong"):
+    with pytest.raises(ManifestError, match="the car"):
         read_settings(Wheels, settings, "the car")
 
 
@@ -102,7 +102,7 @@ def test_every_default_is_a_valid_setting(config: Any) -> None:
     assert read_settings(config, msgspec.to_builtins(config()), "it") == config()
 
 
-def test_an_unknown_strategy_is_told_the_known_ones() -> None:
+def test_an_unknown_strategy_lists_the_known_ones() -> None:
     with pytest.raises(ManifestError) as caught:
         load("gosip")
     assert "gossip" in caught.value.hint

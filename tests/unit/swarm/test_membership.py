@@ -1,4 +1,4 @@
-"""Who belongs, who can be reached, whom to dial and when."""
+"""Membership: members, reachability, introductions and dialling."""
 
 from random import Random
 
@@ -27,7 +27,7 @@ def member(known: tuple[int, ...] = (), seed: int = 0) -> Membership:
 
 
 def introduced(*numbers: int) -> Membership:
-    """Know members by their contacts, each at one address."""
+    """Add members with one address each."""
     them = member()
     them.start([Author(number).contact(f"192.0.2.{number}:1") for number in numbers], now=0.0)
     return them
@@ -38,7 +38,7 @@ def dialled(effects: list[Effect]) -> list[PeerId]:
 
 
 def introductions(effects: list[Effect], to: int) -> list[PeerId]:
-    """Open what is said to a peer, as that peer would."""
+    """Verify the messages sent to a peer, as that peer would."""
     opener = Opener(SimVerifier(), SWARM, codec(()))
     return [
         opener.open_statement(raw).sender
@@ -48,21 +48,21 @@ def introductions(effects: list[Effect], to: int) -> list[PeerId]:
     ]
 
 
-# -- who belongs -----------------------------------------------------------------------------------
+# -- members -----------------------------------------------------------------------------------------
 
 
-def test_members_are_sorted_and_each_is_there_once() -> None:
+def test_members_are_sorted_and_unique() -> None:
     assert Members([peer(3), peer(1), peer(3)]).plus(peer(2)).order == (peer(1), peer(2), peer(3))
     assert Members([peer(1)]).plus(peer(1)).order == (peer(1),)
 
 
-def test_one_is_always_a_member_oneself_but_never_a_partner() -> None:
+def test_a_node_is_a_member_but_not_its_own_partner() -> None:
     them = member(known=(ANNA, BERT))
     assert them.members == (peer(ANNA), peer(ME), peer(BERT))
     assert them.partners(now=0.0) == [peer(ANNA), peer(BERT)]
 
 
-def test_who_is_heard_or_connected_becomes_a_member() -> None:
+def test_a_peer_becomes_a_member_by_connecting_or_sending() -> None:
     them = member()
     them.on_heard(peer(ANNA))
     them.on_up(peer(BERT), now=0.0)
@@ -75,7 +75,7 @@ def test_a_stranger_is_neither_trusted_nor_reachable() -> None:
     assert not them.reachable(peer(ANNA), now=0.0)
 
 
-def test_who_cannot_be_reached_is_no_partner_until_heard_again() -> None:
+def test_an_unreachable_peer_is_not_a_partner_until_it_sends() -> None:
     them = member(known=(ANNA,))
     them.on_down(peer(ANNA), "no answer", now=0.0)
     assert them.partners(now=0.0) == []
@@ -92,7 +92,7 @@ def test_a_reason_from_outside_is_cut() -> None:
     assert len(effects[0].fields["reason"]) == 200  # type: ignore[attr-defined]
 
 
-def test_the_owner_reads_once_that_a_peer_is_gone() -> None:
+def test_a_lost_peer_is_logged_once() -> None:
     them = member(known=(ANNA,))
     assert notes(them.on_down(peer(ANNA), "gone", now=0.0)) == ["peer_down"]
     assert notes(them.on_down(peer(ANNA), "still gone", now=9.0)) == []
@@ -100,7 +100,7 @@ def test_the_owner_reads_once_that_a_peer_is_gone() -> None:
     assert notes(them.on_down(peer(ANNA), "gone again", now=30.0)) == ["peer_down"]
 
 
-def test_nor_again_when_it_is_forgotten_and_still_away() -> None:
+def test_an_expired_peer_is_not_logged_again() -> None:
     them = introduced(ANNA)
     assert notes(them.on_down(peer(ANNA), "gone", now=0.0)) == ["peer_down"]
     effects = them.on_timer(anti_entropy.TIMER, now=TTL_S + 1)
@@ -112,10 +112,10 @@ def test_nor_again_when_it_is_forgotten_and_still_away() -> None:
     assert them.reachable(peer(ANNA), now=TTL_S + 9)
 
 
-# -- who trains ------------------------------------------------------------------------------------
+# -- trainers ----------------------------------------------------------------------------------------
 
 
-def test_a_bootstrap_is_told_everything_but_is_no_partner() -> None:
+def test_a_bootstrap_gets_news_but_is_not_a_partner() -> None:
     them = member(known=(ANNA, BERT))
     them.start([Author(ANNA).contact(trains=False)], now=0.0)
     assert (them.trains(peer(ANNA)), them.trains(peer(BERT))) == (False, True)
@@ -125,7 +125,7 @@ def test_a_bootstrap_is_told_everything_but_is_no_partner() -> None:
     assert them.members == (peer(ANNA), peer(ME), peer(BERT))
 
 
-def test_who_came_later_is_among_those_who_train() -> None:
+def test_a_newcomer_counts_as_a_trainer() -> None:
     them = member()
     them.start([Author(ANNA).contact(trains=False)], now=0.0)
     assert them.trainers == (peer(ME),)
@@ -133,14 +133,14 @@ def test_who_came_later_is_among_those_who_train() -> None:
     assert them.trainers == (peer(ME), peer(BERT))
 
 
-def test_a_bootstrap_that_began_to_train_is_a_partner_and_the_other_way_round() -> None:
+def test_a_member_can_switch_between_training_and_serving() -> None:
     author, them = Author(ANNA), member()
     for trains in (False, True, False):
         them.start([author.contact(trains=trains)], now=0.0)
         assert them.partners(now=0.0) == ([peer(ANNA)] if trains else [])
 
 
-def test_a_bootstrap_does_not_count_itself_among_those_who_train() -> None:
+def test_a_bootstrap_does_not_count_itself_as_a_trainer() -> None:
     them = member(known=(ANNA,))
     them.on_own_contact(Author(ME).contact(trains=False), now=0.0)
     assert them.trainers == (peer(ANNA),)
@@ -166,13 +166,13 @@ def test_only_a_newer_contact_replaces_one() -> None:
     assert them.contact(peer(ANNA)) == new.message
 
 
-def test_what_others_say_of_oneself_is_ignored() -> None:
+def test_forwarded_copies_of_the_local_contact_are_ignored() -> None:
     them, myself = member(), Author(ME).contact("192.0.2.66:1")
     assert them.on_message(peer(BERT), Author(BERT).sends(Contacts((myself.raw,))).message, now=0.0) == []
     assert them.contact(peer(ME)) is None
 
 
-def test_somebody_who_signs_with_the_own_key_after_this_start_is_noticed() -> None:
+def test_use_of_the_same_identity_elsewhere_is_detected() -> None:
     them, told = member(), Author(BERT)
     them.on_own_contact(Author(ME, boot=7).contact("192.0.2.5:1"), now=0.0)
     for boot, seen in ((6, []), (7, []), (8, ["identity_used_elsewhere"])):
@@ -181,13 +181,13 @@ def test_somebody_who_signs_with_the_own_key_after_this_start_is_noticed() -> No
         assert notes(effects) == seen
 
 
-def test_whoever_connects_is_introduced_to_all_others_and_not_to_itself() -> None:
+def test_a_new_connection_gets_all_other_contacts() -> None:
     them = introduced(ANNA, BERT)
     them.on_own_contact(Author(ME).contact("192.0.2.5:1"), now=0.0)
     assert sorted(introductions(them.on_up(peer(ANNA), now=0.0), to=ANNA)) == [peer(ME), peer(BERT)]
 
 
-def test_a_new_address_is_told_to_everyone_connected() -> None:
+def test_a_new_address_is_broadcast() -> None:
     them = introduced(ANNA, BERT)
     them.on_up(peer(ANNA), now=0.0)
     effects = them.on_own_contact(Author(ME).contact("192.0.2.5:1"), now=0.0)
@@ -195,8 +195,8 @@ def test_a_new_address_is_told_to_everyone_connected() -> None:
     assert introductions(effects, to=BERT) == []
 
 
-def test_who_introduces_itself_is_introduced_to_everyone_connected() -> None:
-    """Two that come at the same moment would never hear of each other otherwise."""
+def test_a_self_introduction_is_broadcast() -> None:
+    """Otherwise two peers that join simultaneously would never meet."""
     them, anna = member(), Author(ANNA)
     for number in (ANNA, BERT):
         them.on_up(peer(number), now=0.0)
@@ -206,8 +206,8 @@ def test_who_introduces_itself_is_introduced_to_everyone_connected() -> None:
     assert introductions(effects, to=ANNA) == []
 
 
-def test_what_others_say_of_others_is_not_passed_on() -> None:
-    """Or every contact would be told by everyone to everyone."""
+def test_third_party_introductions_are_not_broadcast() -> None:
+    """Otherwise every member would send every contact to every other."""
     them = member()
     for number in (ANNA, BERT):
         them.on_up(peer(number), now=0.0)
@@ -215,7 +215,7 @@ def test_what_others_say_of_others_is_not_passed_on() -> None:
     assert introductions(them.on_message(peer(ANNA), news.message, now=0.0), to=BERT) == []
 
 
-def test_introductions_fit_into_frames_however_much_members_say_of_themselves() -> None:
+def test_large_contacts_still_fit_in_frames() -> None:
     wordy = ("\U0001f999" * limits.ADDRESS_CHARS_MAX,) * limits.ADDRESSES_MAX
     them = member()
     them.start([Author(n).says(Contact(bytes(1200), wordy, "🦙" * 40)) for n in range(100, 130)], now=0.0)
@@ -225,7 +225,7 @@ def test_introductions_fit_into_frames_however_much_members_say_of_themselves() 
         assert len(Author(ME).says(send.message).raw) <= limits.FRAME_BYTES_MAX
 
 
-def test_ordinary_introductions_come_by_the_message_full() -> None:
+def test_small_contacts_fill_each_message() -> None:
     them = introduced(*range(100, 130))
     sent = only(Send, them.on_up(peer(ANNA), now=0.0))
     assert [len(send.message.carried) for send in sent] == [24, 6]
@@ -240,8 +240,8 @@ def test_contacts_are_bounded_but_known_members_may_still_move(monkeypatch: pyte
     assert them.contact(peer(11)) == moved.message
 
 
-def test_nobody_can_put_off_that_this_node_compares() -> None:
-    """A timer that is set anew does not fire."""
+def test_peers_cannot_postpone_anti_entropy() -> None:
+    """Resetting the timer would keep it from firing."""
     them, anna, own = introduced(ANNA), Author(ANNA), Author(ME)
     them.on_own_contact(own.contact("192.0.2.5:1"), now=0.0)
     moved = only(SetTimer, them.on_own_contact(own.contact("192.0.2.5:2"), now=0.0))
@@ -253,7 +253,7 @@ def test_nobody_can_put_off_that_this_node_compares() -> None:
     assert them.on_message(peer(ANNA), anna.sends(answer).message, now=2.0) == []
 
 
-def test_a_node_does_not_give_way_to_others_in_its_own_directory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_never_evicts_its_own_contact(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PEERS_MAX", 4)
     them = introduced()
     them.on_own_contact(Author(ME).contact("192.0.2.5:1"), now=0.0)
@@ -267,7 +267,7 @@ def test_a_node_does_not_give_way_to_others_in_its_own_directory(monkeypatch: py
 # -- dialling --------------------------------------------------------------------------------------
 
 
-def test_everyone_who_is_missing_is_dialled_at_once() -> None:
+def test_all_missing_members_are_dialled_at_once() -> None:
     contacts = [Author(number).contact(f"192.0.2.{number}:1") for number in (ANNA, BERT)]
     assert dialled(member().start(contacts, now=0.0)) == [peer(ANNA), peer(BERT)]
 
@@ -278,7 +278,7 @@ def test_the_addresses_are_those_of_the_contact() -> None:
     assert only(Dial, effects) == [Dial(peer(BERT), ("192.0.2.9:1", "[2001:db8::9]:1"))]
 
 
-def test_who_cannot_be_dialled_or_is_connected_is_not_dialled() -> None:
+def test_connected_and_addressless_members_are_not_dialled() -> None:
     them = member()
     assert dialled(them.start([Author(BERT).contact()], now=0.0)) == []
     them = introduced(BERT)
@@ -286,7 +286,7 @@ def test_who_cannot_be_dialled_or_is_connected_is_not_dialled() -> None:
     assert them.on_timer(neighbours.TIMER, now=100.0) == []
 
 
-def test_who_is_off_is_dialled_for_hours_and_wakes_nobody_each_second() -> None:
+def test_an_offline_member_is_redialled_without_frequent_wake_ups() -> None:
     them, now, looks, dials = member(), 0.0, 0, 0
     effects = them.start([Author(BERT).contact("192.0.2.9:1")], now)
     while now < 3600.0:
@@ -339,10 +339,10 @@ def test_a_new_address_is_dialled_at_once() -> None:
     assert only(Dial, effects) == [Dial(peer(BERT), ("198.51.100.9:1",))]
 
 
-def test_who_is_banned_is_not_dialled_before_the_ban_ends() -> None:
-    conduct = Reputation()
-    them = Membership(peer(ME), Random(0), conduct, Members([]))
-    conduct.charge(peer(BERT), Offence.FORGED, "", now=0.0)
+def test_a_refused_peer_is_not_dialled_until_its_penalty_ends() -> None:
+    reputation = Reputation()
+    them = Membership(peer(ME), Random(0), reputation, Members([]))
+    reputation.charge(peer(BERT), Offence.FORGED, "", now=0.0)
     assert dialled(them.start([Author(BERT).contact("192.0.2.9:1")], now=0.0)) == []
     assert dialled(them.on_timer(neighbours.TIMER, now=REFUSE_S)) == [peer(BERT)]
 
@@ -358,5 +358,5 @@ def test_strangers_that_go_leave_nothing_behind(monkeypatch: pytest.MonkeyPatch)
         them.on_heard(peer(number))
         them.on_down(peer(number), "gone", now=0.0)
     assert len(them.members) <= 20
-    assert len(them._down) <= 20
+    assert sum(bool(them.trouble(peer(number))) for number in range(100, 200)) <= 20
     assert len(them._links._attempts) <= 20

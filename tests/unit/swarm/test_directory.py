@@ -1,4 +1,4 @@
-"""Records: learned in any order, forgotten in time, never back from the dead; made equal in pairs."""
+"""The directory and anti-entropy: records merge in any order, expire, and are synchronised."""
 
 from collections.abc import Iterable
 from random import Random
@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Send
+from p2ptrain.protocol.errors import RemoteProtocolError
 from p2ptrain.protocol.messages import BUCKETS_MAX, TAG_BYTES, Compare, Contact, Contacts, Tags, Want
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import PeerId
@@ -64,7 +65,7 @@ def test_the_order_and_repeats_do_not_matter(contacts: list[Verified[Contact]], 
 
 
 @given(statements)
-def test_what_is_shared_does_not_change(contacts: list[Verified[Contact]]) -> None:
+def test_copies_do_not_affect_each_other(contacts: list[Verified[Contact]]) -> None:
     start = filled(contacts)
     before = content(start), start.hashes(BUCKETS_MAX)
     changed = Directory(start)
@@ -74,7 +75,7 @@ def test_what_is_shared_does_not_change(contacts: list[Verified[Contact]]) -> No
 
 
 @given(statements, st.lists(st.floats(0, 2 * TTL_S), max_size=12))
-def test_what_expired_never_comes_back(contacts: list[Verified[Contact]], waits: list[float]) -> None:
+def test_an_expired_record_cannot_be_relearned(contacts: list[Verified[Contact]], waits: list[float]) -> None:
     directory, now, expired = Directory(), 0.0, {}
     for each, wait_s in zip(contacts, waits, strict=False):
         now += wait_s
@@ -84,7 +85,7 @@ def test_what_expired_never_comes_back(contacts: list[Verified[Contact]], waits:
         assert not expired.keys() & content(directory).values()
 
 
-def test_who_renews_stays_and_who_does_not_goes() -> None:
+def test_records_expire_unless_renewed() -> None:
     directory = filled([contact(ANNA), contact(BERT)])
     directory.learn(contact(ANNA, boot=2), TTL_S / 2)
     assert directory.expire(TTL_S, ()) == []
@@ -94,14 +95,14 @@ def test_who_renews_stays_and_who_does_not_goes() -> None:
     assert [each.sender for each in directory.former] == [peer(BERT)]
 
 
-def test_who_is_connected_does_not_expire_and_has_its_whole_time_afterwards() -> None:
+def test_a_connected_member_does_not_expire() -> None:
     directory = filled([contact(ANNA)])
     assert directory.expire(2 * TTL_S, (peer(ANNA),)) == []
     assert directory.expire(3 * TTL_S, ()) == []
     assert directory.expire(3 * TTL_S + 1, ()) == [peer(ANNA)]
 
 
-def test_only_the_subject_itself_or_something_newer_brings_a_record_back() -> None:
+def test_only_a_connection_or_a_newer_contact_revives_a_record() -> None:
     directory = filled([contact(ANNA)])
     directory.expire(TTL_S + 1, ())
     assert directory.learn(contact(ANNA), TTL_S + 2) is None
@@ -111,7 +112,7 @@ def test_only_the_subject_itself_or_something_newer_brings_a_record_back() -> No
     assert directory.learn(contact(ANNA, boot=2), 3 * TTL_S) is not None
 
 
-def test_a_record_comes_with_its_age_but_cannot_be_made_to_die_before_its_renewal() -> None:
+def test_a_stated_age_cannot_expire_a_record_before_its_renewal() -> None:
     directory = Directory()
     directory.learn(contact(ANNA), 100.0, age=30.0)
     directory.learn(contact(BERT), 100.0, age=1e300)
@@ -119,7 +120,7 @@ def test_a_record_comes_with_its_age_but_cannot_be_made_to_die_before_its_renewa
     assert directory.get(peer(BERT)).seen == 100.0 - STATED_AGE_MAX_S  # type: ignore[union-attr]
 
 
-def test_a_member_that_changes_all_the_time_is_not_passed_on_all_the_time() -> None:
+def test_broadcasts_of_changes_are_rate_limited() -> None:
     def urgent(gap_s: float, age: float = 0.0) -> int:
         directory = Directory()
         records = [directory.learn(contact(ANNA, boot=n), n * gap_s, age) for n in range(1, 101)]
@@ -131,7 +132,7 @@ def test_a_member_that_changes_all_the_time_is_not_passed_on_all_the_time() -> N
     assert 50 <= urgent(CHANGE_AGAIN_S / 2) <= 55
 
 
-def test_a_full_directory_takes_nobody_of_the_issuer_that_fills_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_full_directory_refuses_its_largest_issuer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PEERS_MAX", 6)
     directory = filled(contact(number, issuer="big") for number in range(10, 20))
     assert len(directory) == 6
@@ -142,11 +143,11 @@ def test_a_full_directory_takes_nobody_of_the_issuer_that_fills_it(monkeypatch: 
     assert directory.learn(contact(99, issuer="big"), 1.0, own=True) is not None
 
 
-# -- repair ----------------------------------------------------------------------------------------
+# -- anti-entropy ------------------------------------------------------------------------------------
 
 
 class Pair:
-    """Two nodes that compare, and what they say to each other."""
+    """Two nodes that run anti-entropy, with a log of their messages."""
 
     def __init__(self, one: Directory, other: Directory, seed: int = 0) -> None:
         self.directories = (one, other)
@@ -162,20 +163,18 @@ class Pair:
 
     def hear(self, who: int, message: Any, now: float) -> list[Any]:
         one, there = self.repairs[who], peer(1 - who)
-        fault = ""
         effects: list[Any] = []
         match message:
             case Compare():
-                effects, fault = one.on_compare(there, message, now)
+                effects = one.on_compare(there, message, now)
             case Tags():
-                effects, fault = one.on_tags(there, message, now)
+                effects = one.on_tags(there, message, now)
             case Want():
-                effects, fault = one.on_want(there, message, now)
+                effects = one.on_want(there, message, now)
             case Contacts():
                 known = {r.contact.raw: r.contact for r in self.directories[1 - who]}
                 for raw in message.carried:
                     self.directories[who].learn(known[raw], now)
-        assert fault == ""
         return effects
 
 
@@ -207,28 +206,29 @@ def test_one_difference_among_many_costs_one_bucket() -> None:
     assert contacts.carried == (people[0].raw,)
 
 
-def test_a_small_question_does_not_bring_large_answers_again_and_again() -> None:
+def test_replies_are_rate_limited() -> None:
     people = [scattered(number) for number in range(4000)]
     asked = AntiEntropy(filled(people), Random(0))
-    question = Compare(bytes(TAG_BYTES))
-    answers = [asked.on_compare(peer(1), question, now / 100)[0] for now in range(100)]
-    assert sum(map(bool, answers)) == anti_entropy.REQUESTS_BURST
+    request = Compare(bytes(TAG_BYTES))
+    replies = [asked.on_compare(peer(1), request, now / 100) for now in range(100)]
+    assert sum(map(bool, replies)) == anti_entropy.REQUESTS_BURST
     wanted = Want(b"".join(record.tag for record in filled(people[: limits.WANTED_MAX])))
 
     def given_to(number: int) -> int:
-        sent = only(Send, asked.on_want(peer(number), wanted, 1.0)[0])
+        sent = only(Send, asked.on_want(peer(number), wanted, 1.0))
         return sum(len(send.message.carried) for send in sent)
 
     assert [given_to(1) for _ in range(10)] == [limits.WANTED_MAX, *[0] * 9]
     assert given_to(2) == 0, "it was told of nothing"
     for number in range(2, 10):
-        asked.on_compare(peer(number), question, 1.0)
+        asked.on_compare(peer(number), request, 1.0)
     assert sum(map(given_to, range(2, 10))) == anti_entropy.ALL_RECORDS_BURST - limits.WANTED_MAX
 
 
 @pytest.mark.parametrize("hashes", [bytes(12), bytes(24), bytes(TAG_BYTES * 255)])
-def test_hashes_of_no_number_of_buckets_are_a_fault(hashes: bytes) -> None:
-    assert AntiEntropy(Directory(), Random(0)).on_compare(peer(1), Compare(hashes), 0.0)[1]
+def test_an_invalid_hash_length_is_an_offence(hashes: bytes) -> None:
+    with pytest.raises(RemoteProtocolError):
+        AntiEntropy(Directory(), Random(0)).on_compare(peer(1), Compare(hashes), 0.0)
 
 
 @pytest.mark.parametrize(
@@ -241,20 +241,22 @@ def test_hashes_of_no_number_of_buckets_are_a_fault(hashes: bytes) -> None:
         Tags(4, b"\x00", (bytes(9),)),
     ],
 )
-def test_tags_of_buckets_that_there_are_not_are_a_fault(answer: Tags) -> None:
+def test_invalid_buckets_are_an_offence(reply: Tags) -> None:
     asker = AntiEntropy(Directory(), Random(0))
     asker.ask(peer(1), 0.0)
-    assert asker.on_tags(peer(1), answer, 0.0)[1]
+    with pytest.raises(RemoteProtocolError):
+        asker.on_tags(peer(1), reply, 0.0)
 
 
-def test_tags_that_nobody_asked_for_are_ignored() -> None:
-    answer = Tags(1, b"\x00", (bytes(TAG_BYTES),))
+def test_unsolicited_tags_are_ignored() -> None:
+    reply = Tags(1, b"\x00", (bytes(TAG_BYTES),))
     asker = AntiEntropy(filled([contact(ANNA)]), Random(0))
-    assert asker.on_tags(peer(1), answer, 0.0) == ([], "")
+    assert asker.on_tags(peer(1), reply, 0.0) == []
     asker.ask(peer(1), 0.0)
-    assert len(asker.on_tags(peer(1), answer, 1.0)[0]) == 2
-    assert asker.on_tags(peer(1), answer, 1.0) == ([], "")
+    assert len(asker.on_tags(peer(1), reply, 1.0)) == 2
+    assert asker.on_tags(peer(1), reply, 1.0) == []
 
 
-def test_a_part_of_a_tag_is_a_fault() -> None:
-    assert AntiEntropy(Directory(), Random(0)).on_want(peer(1), Want(bytes(7)), 0.0)[1]
+def test_a_truncated_tag_is_an_offence() -> None:
+    with pytest.raises(RemoteProtocolError):
+        AntiEntropy(Directory(), Random(0)).on_want(peer(1), Want(bytes(7)), 0.0)

@@ -1,4 +1,4 @@
-"""How reports travel: each rule of the law of speaking."""
+"""Report gossip: sending, replying, forwarding and rate limits."""
 
 from collections.abc import Iterable
 from typing import Any
@@ -35,20 +35,20 @@ def wait_s(effects: Iterable[Effect]) -> float:
     return timer.after_s
 
 
-# -- speaking --------------------------------------------------------------------------------------
+# -- sending -----------------------------------------------------------------------------------------
 
 
-def test_who_knows_nothing_says_nothing() -> None:
+def test_an_empty_store_sends_nothing() -> None:
     assert told(table().feed(SPEAK)) == []
 
 
-def test_nodes_started_together_do_not_speak_together() -> None:
+def test_nodes_started_together_do_not_send_together() -> None:
     first = [Table(me=me, others=OTHERS).feed(Started()) for me in (1, 2, 3)]
     assert len(dict.fromkeys(map(wait_s, first))) == 1, "equal seeds: the same moment"
     assert 0 <= wait_s(first[0]) < ReportGossipConfig().period_s
 
 
-def test_in_a_large_swarm_the_best_the_own_and_one_other_are_told() -> None:
+def test_a_large_swarm_sends_three_reports() -> None:
     node = table(others=range(2, 1 + OTHERS_BY_MEMBERS))
     mine = node.signed(Author(ME).reports(5.0).message)
     others = [Author(number).reports(float(number)) for number in (ANNA, BERT, CARA)]
@@ -59,7 +59,7 @@ def test_in_a_large_swarm_the_best_the_own_and_one_other_are_told() -> None:
     assert list(third) == [others[2].raw, others[1].raw], "everybody has a turn"
 
 
-def test_in_a_small_swarm_everything_is_told_each_time() -> None:
+def test_a_small_swarm_sends_all_reports() -> None:
     numbers = range(2, 1 + limits.REPORTS_PER_NEWS_MAX)
     node = table(others=numbers)
     mine = node.signed(Author(ME).reports(0.5).message)
@@ -77,7 +77,7 @@ def test_a_message_never_carries_more_than_it_may() -> None:
         assert 1 < len(send.message.carried) <= limits.REPORTS_PER_NEWS_MAX
 
 
-def test_whose_weights_are_here_is_said() -> None:
+def test_news_marks_the_blobs_held() -> None:
     node = table()
     mine, annas = node.signed(Author(ME).reports(0.5).message), Author(ANNA).reports(0.25)
     node.feed(mine, Author(ANNA).news(annas), Published("x", offer(0.5).blob, 64))
@@ -86,7 +86,7 @@ def test_whose_weights_are_here_is_said() -> None:
     assert held == {mine.message.raw: True, annas.raw: False}
 
 
-def test_one_word_a_period_while_others_are_heard() -> None:
+def test_the_normal_rate_is_one_message_per_period() -> None:
     node, period_s = table(), ReportGossipConfig().period_s
     report = Author(ANNA).reports(0.5)
     for period in range(20):
@@ -95,7 +95,7 @@ def test_one_word_a_period_while_others_are_heard() -> None:
         assert 0.9 * period_s <= wait_s(effects) <= 1.1 * period_s
 
 
-def test_addresses_follow_the_law_so_that_all_are_reached() -> None:
+def test_sampling_reaches_all_members() -> None:
     node = table()
     node.feed(Author(ANNA).news(Author(ANNA).reports(0.5)))
     to = [send.to for n in range(1, 9) for send in told(node.feed(SPEAK, at=4.0 * n))]
@@ -103,7 +103,7 @@ def test_addresses_follow_the_law_so_that_all_are_reached() -> None:
     assert to[:4] == to[4:]
 
 
-# -- who hears nothing speaks more often -----------------------------------------------------------
+# -- silence -----------------------------------------------------------------------------------------
 
 
 def test_silence_doubles_the_rate_up_to_a_bound() -> None:
@@ -117,7 +117,7 @@ def test_silence_doubles_the_rate_up_to_a_bound() -> None:
         assert 0.9 * config.period_s / rate <= wait <= 1.1 * config.period_s / rate, silent
 
 
-def test_one_word_of_another_ends_the_silence() -> None:
+def test_one_message_ends_the_silence() -> None:
     node, config = table(), ReportGossipConfig()
     node.feed(Author(ANNA).news(), at=1000.0)
     assert wait_s(node.feed(SPEAK, at=1000.0)) >= 0.9 * config.period_s
@@ -128,10 +128,10 @@ def test_without_the_adaptive_rate_silence_changes_nothing() -> None:
     assert wait_s(node.feed(SPEAK, at=1e6)) >= 0.9 * config.period_s
 
 
-# -- who knows better answers ----------------------------------------------------------------------
+# -- replies -----------------------------------------------------------------------------------------
 
 
-def test_who_knows_better_answers_once() -> None:
+def test_a_better_report_triggers_one_reply() -> None:
     node = table()
     best = Author(ANNA).reports(0.25)
     node.feed(Author(ANNA).news(best))
@@ -142,53 +142,53 @@ def test_who_knows_better_answers_once() -> None:
     assert answer.message.carried[0] == best.raw
 
 
-def test_an_answer_is_never_answered() -> None:
+def test_a_reply_gets_no_reply() -> None:
     node = table()
     node.feed(Author(ANNA).news(Author(ANNA).reports(0.25)))
     assert told(node.feed(Author(BERT).news(Author(BERT).reports(0.5), reply=True))) == []
 
 
-def test_who_knows_nothing_better_does_not_answer() -> None:
+def test_an_equal_report_gets_no_reply() -> None:
     node, best = table(), Author(ANNA).reports(0.25)
     node.feed(Author(ANNA).news(best))
     assert told(node.feed(Author(BERT).news(best))) == []
     assert told(table().feed(Author(BERT).news())) == []
 
 
-def test_who_says_nothing_is_told_the_best() -> None:
+def test_empty_news_gets_the_best_report() -> None:
     node = table()
     node.feed(Author(ANNA).news(Author(ANNA).reports(0.25)))
     (answer,) = told(node.feed(Author(BERT).news()))
     assert answer.message.reply
 
 
-def test_answers_can_be_turned_off() -> None:
+def test_replies_can_be_turned_off() -> None:
     node = table(reply=False)
     node.feed(Author(ANNA).news(Author(ANNA).reports(0.25)))
     assert told(node.feed(Author(BERT).news(Author(BERT).reports(0.5)))) == []
 
 
-# -- an improvement is passed on at once -----------------------------------------------------------
+# -- forwarding --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("hops", [1, 3, 16])
-def test_each_passing_on_leaves_a_hop_less(hops: int) -> None:
+def test_forwarding_uses_up_a_hop(hops: int) -> None:
     node = table()
     (sent,) = told(node.feed(Author(ANNA).news(Author(ANNA).reports(0.5), hops=hops)))
     assert sent.message.hops == hops - 1
 
 
-def test_news_without_hops_are_not_passed_on() -> None:
+def test_news_without_hops_is_not_forwarded() -> None:
     assert told(table().feed(Author(ANNA).news(Author(ANNA).reports(0.5), hops=0))) == []
 
 
-def test_what_is_no_improvement_is_not_passed_on() -> None:
+def test_only_improvements_are_forwarded() -> None:
     node, report = table(), Author(ANNA).reports(0.5)
     node.feed(Author(ANNA).news(report, hops=8))
     assert told(node.feed(Author(BERT).news(report, hops=8))) == []
 
 
-def test_the_own_report_coming_back_is_not_passed_on() -> None:
+def test_the_local_report_is_not_forwarded_when_it_returns() -> None:
     mine = Author(ME, boot=7).reports(0.5)
     assert told(table().feed(Author(ANNA).news(mine, hops=8))) == []
 
@@ -196,7 +196,7 @@ def test_the_own_report_coming_back_is_not_passed_on() -> None:
 # -- bounds ----------------------------------------------------------------------------------------
 
 
-def test_however_many_improvements_come_few_are_passed_on() -> None:
+def test_forwarding_is_rate_limited() -> None:
     """A token bucket: a flood of improvements does not become a flood of messages."""
     node, config = table(others=range(2, 60)), ReportGossipConfig()
     sent = []
@@ -216,21 +216,21 @@ def test_however_often_the_timer_fires_the_bound_holds() -> None:
     assert len(sent) <= config.rate_max * (1 + 10)
 
 
-def test_a_clock_that_jumps_does_not_save_up_words() -> None:
+def test_a_clock_jump_does_not_accumulate_tokens() -> None:
     node, config = table(), ReportGossipConfig()
     node.feed(Author(ANNA).news(Author(ANNA).reports(0.5)))
     node.feed(SPEAK, at=1e9)
     assert len(told(node.feed(*[SPEAK] * 50))) <= config.rate_max
 
 
-def test_each_message_is_answered_by_at_most_one_answer() -> None:
+def test_each_message_gets_at_most_one_reply() -> None:
     node = table()
     node.feed(Author(ANNA).news(Author(ANNA).reports(0.25)))
     for n in range(50):
         assert len(told(node.feed(Author(BERT, boot=n + 1).news()))) == 1
 
 
-# -- whose words count -----------------------------------------------------------------------------
+# -- trust -------------------------------------------------------------------------------------------
 
 
 def test_statements_of_strangers_are_not_learned() -> None:
@@ -247,7 +247,7 @@ def test_a_newcomer_is_told_the_best_at_once() -> None:
     assert send.message.reply, "nobody needs to thank for it"
 
 
-# -- whom to try again -----------------------------------------------------------------------------
+# -- probing -----------------------------------------------------------------------------------------
 
 
 def addressed(node: Table, turns: int) -> list[PeerId]:
@@ -264,8 +264,8 @@ def test_the_unreachable_are_skipped_but_tried_now_and_then() -> None:
 
 
 @pytest.mark.parametrize("count", [3, 5, 9, 16, 33, 65, 129, 1025])
-def test_everyone_of_the_law_is_tried_again_not_always_the_same_one(count: int) -> None:
-    """An isolated node must find back through whoever lives."""
+def test_probes_cover_all_sampled_peers(count: int) -> None:
+    """An isolated node must be able to rejoin through any live member."""
     node = table(others=range(1, count + 1))
     node.feed(Author(ANNA).news(Author(ANNA).reports(0.5)))
     node.feed(*[PeerDown(peer(number), "gone") for number in range(1, count + 1)])
@@ -273,7 +273,7 @@ def test_everyone_of_the_law_is_tried_again_not_always_the_same_one(count: int) 
     assert len(dict.fromkeys(tried)) == report_gossip.turns(count)
 
 
-def test_with_the_synchronised_law_everyone_hears_from_one_a_period() -> None:
+def test_synchronised_sampling_delivers_once_per_period() -> None:
     period_s, heard = ReportGossipConfig().period_s, []
     for me in range(1, 17):
         node = Table(me=me, others=range(1, 17), spread=ReportGossipConfig(law="expo_sync"))

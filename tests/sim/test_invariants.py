@@ -1,4 +1,4 @@
-"""The watchman watched: bugs are planted, and the invariants must find each of them."""
+"""Plants bugs in a strategy and requires the invariants to find each one."""
 
 from collections.abc import Callable
 
@@ -34,7 +34,7 @@ Bug = Callable[[Context, Event], list[Effect]]
 
 
 class Shares:
-    """Publishes its weights, tells of them, and trains; what else it does is the planted bug."""
+    """Publishes, reports and trains. Anything else that it does is the planted bug."""
 
     def __init__(self, bug: Bug) -> None:
         self._bug = bug
@@ -60,7 +60,7 @@ class Shares:
 
 
 def watched(bug: Bug) -> None:
-    """Let five such peers live for a minute."""
+    """Run five such peers for a minute."""
     world = build(scenario("restart", peers=5), rules=Rules("planted", NoConfig, (), lambda _: Shares(bug)))
     InvariantChecker(world)
     world.run(60.0)
@@ -134,17 +134,17 @@ def offers_worse(ctx: Context, event: Event) -> list[Effect]:
 
 
 BUGS: dict[str, tuple[Bug, str]] = {
-    "adopts unmeasured weights": (adopts_what_it_fetched, "weights .* over without measuring them"),
-    "mixes in unmeasured weights": (mixes_in_what_it_fetched, "weights .* over without measuring them"),
-    "adopts the mean of a ring": (adopts_the_mean_of_a_ring, "takes the weights 000000000000 over without"),
+    "adopts unmeasured weights": (adopts_what_it_fetched, "weights .* without evaluating"),
+    "mixes in unmeasured weights": (mixes_in_what_it_fetched, "weights .* without evaluating"),
+    "adopts the mean of a ring": (adopts_the_mean_of_a_ring, "weights 000000000000 without"),
     "adopts it by way of another slot": (
         adopts_it_by_way_of_another_slot,
-        "takes the weights 0+ over without",
+        "weights 0+ without",
     ),
-    "reduces into its own weights": (reduces_into_its_own, "over without measuring it"),
-    "starts anew after the end": (after_the_end(Fresh(1)), "Fresh after the end"),
-    "adopts after the end": (after_the_end(Adopt("x", OWN)), "Adopt after the end"),
-    "mixes after the end": (after_the_end(Combine("x", OWN, ((1.0, OWN),))), "after the end"),
+    "reduces into its own weights": (reduces_into_its_own, "ring without evaluating"),
+    "starts anew after the end": (after_the_end(Fresh(1)), "Fresh after"),
+    "adopts after the end": (after_the_end(Adopt("x", OWN)), "Adopt after"),
+    "mixes after the end": (after_the_end(Combine("x", OWN, ((1.0, OWN),))), "Combine after"),
     "offers worse weights than before": (offers_worse, "worse weights than before"),
     "offers weights it does not have": (
         every_round(Tell(Report(0, 0, 1.0, None, Offer(blob(1), 64, -1.0)))),
@@ -171,6 +171,5 @@ def test_the_report_of_a_bug_names_the_peer_and_the_moment() -> None:
         watched(sends_to_itself)
 
 
-def test_who_trains_after_the_end_is_not_even_asked() -> None:
-    """The node itself keeps a strategy from it."""
+def test_the_node_blocks_training_after_finishing() -> None:
     watched(after_the_end(Train(10)))

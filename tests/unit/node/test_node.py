@@ -1,4 +1,4 @@
-"""A node connects its parts: what it does with each input, and what it never does."""
+"""How a node handles each input."""
 
 import math
 
@@ -64,7 +64,7 @@ class Hello(Message, frozen=True):
 
 
 def when_timer(*effects: Effect) -> Scripted:
-    """Wish for something whenever a timer rings."""
+    """Request these effects whenever a timer fires."""
 
     def answer(ctx: Context, event: Event) -> list[Effect]:
         return list(effects) if isinstance(event, TimerFired) else []
@@ -72,10 +72,10 @@ def when_timer(*effects: Effect) -> Scripted:
     return Scripted(answer=answer)
 
 
-# -- the beginning ---------------------------------------------------------------------------------
+# -- starting ----------------------------------------------------------------------------------------
 
 
-def test_the_own_contact_is_signed_and_told() -> None:
+def test_the_local_contact_is_signed_and_sent() -> None:
     contact = Contact(b"member", ("192.0.2.1:1",))
     table = Table(contact=contact)
     assert only(Sign, table.feed(Started())) == [Sign(contact)]
@@ -99,7 +99,7 @@ def test_training_begins_when_the_trainer_is_ready() -> None:
 # -- messages --------------------------------------------------------------------------------------
 
 
-def test_the_strategys_own_messages_reach_it_with_their_sender() -> None:
+def test_strategy_messages_are_delivered_with_their_sender() -> None:
     strategy = Scripted()
     table = Table(strategy, messages=(Hello,))
     table.feed(READY, Author(ANNA, private=(Hello,)).sends(Hello("hi")))
@@ -114,7 +114,7 @@ def test_an_improvement_reaches_the_strategy_and_anything_else_does_not() -> Non
     assert strategy.seen == [Learned(good)]
 
 
-def test_goodbyes_and_contacts_are_the_nodes_affair() -> None:
+def test_the_node_handles_departures_and_contacts_itself() -> None:
     strategy = Scripted()
     table = Table(strategy)
     table.feed(
@@ -125,7 +125,7 @@ def test_goodbyes_and_contacts_are_the_nodes_affair() -> None:
     assert peer(9) in table.node.members
 
 
-def test_who_was_refused_is_not_listened_to_until_the_ban_ends() -> None:
+def test_a_refused_peer_is_ignored_until_its_penalty_ends() -> None:
     strategy, anna = Scripted(), Author(ANNA, private=(Hello,))
     table, report = Table(strategy, messages=(Hello,)), anna.reports(0.5)
     assert only(Hangup, table.feed(READY, Offended(anna.peer, Offence.FORGED, "")))
@@ -137,7 +137,7 @@ def test_who_was_refused_is_not_listened_to_until_the_ban_ends() -> None:
     assert strategy.seen == [Learned(report)]
 
 
-def test_who_was_banned_by_the_owner_does_not_count_whoever_brings_it() -> None:
+def test_forwarded_reports_of_a_banned_peer_are_ignored() -> None:
     table, anna, bert = Table(), Author(ANNA), Author(BERT)
     table.feed(READY, bert.news(anna.reports(0.1)))
     assert only(Hangup, table.feed(Banned(anna.peer)))[0].peer == anna.peer
@@ -149,7 +149,7 @@ def test_who_was_banned_by_the_owner_does_not_count_whoever_brings_it() -> None:
 
 
 @pytest.mark.parametrize("offence", [Offence.FALSE_CLAIM, Offence.FOREIGN])
-def test_reports_of_who_lied_or_was_revoked_do_not_count_whoever_brings_them(offence: Offence) -> None:
+def test_forwarded_reports_of_a_distrusted_peer_are_ignored(offence: Offence) -> None:
     table, anna, bert = Table(), Author(ANNA), Author(BERT)
     first = anna.reports(0.1)
     table.feed(bert.news(first), Offended(anna.peer, offence, ""))
@@ -162,7 +162,7 @@ def test_reports_of_who_lied_or_was_revoked_do_not_count_whoever_brings_them(off
     assert table.node.ledger.best() is not None
 
 
-def test_a_lie_that_is_signed_again_does_not_hide_what_is_better() -> None:
+def test_a_repeated_lie_does_not_hide_better_reports() -> None:
     table, anna, bert = Table(strategy="restart", target=0.2), Author(ANNA), Author(BERT)
     lie = offer(0.1).blob
     table.feed(READY, anna.news(anna.reports(0.1)))
@@ -193,11 +193,11 @@ def test_weights_that_are_here_are_not_fetched_again() -> None:
     assert strategy.seen[-1] == Fetched(blob(1), peer(ME))
 
 
-def test_weights_that_nobody_offers_are_not_waited_for() -> None:
+def test_a_fetch_without_sources_fails_immediately() -> None:
     strategy = when_timer(Fetch(blob(1), 64, (), 10.0))
     table = Table(strategy)
     table.feed(READY, NOW)
-    assert strategy.seen[-1] == FetchFailed(blob(1), "nobody offers it")
+    assert strategy.seen[-1] == FetchFailed(blob(1), "no peer offers it")
 
 
 def test_few_weights_are_fetched_at_once_and_none_twice() -> None:
@@ -217,7 +217,7 @@ def test_the_end_of_a_fetch_makes_room_and_reaches_the_strategy_once() -> None:
     assert strategy.seen[1:] == [Fetched(blob(1), peer(ANNA))]
 
 
-def test_old_weights_are_dropped_but_never_those_of_the_own_report() -> None:
+def test_old_weights_are_dropped_unless_on_offer() -> None:
     table = Table(Scripted(start=[Tell(Report(0, 0, 0.5, None, offer(0.5, 0)))]))
     table.feed(READY, Published("x", blob(0), 64))
     effects = table.feed(*[Published("x", blob(n), 64) for n in range(1, 40)])
@@ -225,7 +225,7 @@ def test_old_weights_are_dropped_but_never_those_of_the_own_report() -> None:
     assert dropped == [blob(n) for n in range(1, 40 - limits.HELD_BLOBS_MAX)]
 
 
-def test_weights_that_are_still_measured_are_not_the_first_to_go() -> None:
+def test_recently_evaluated_weights_are_evicted_last() -> None:
     table = Table(when_timer(Evaluate("x", (OWN, blob(0)))))
     table.feed(READY, *[Published("x", blob(n), 64) for n in range(limits.HELD_BLOBS_MAX)], NOW)
     assert only(Drop, table.feed(Published("x", blob(99), 64))) == [Drop(blob(1))]
@@ -238,10 +238,10 @@ def test_a_false_claim_is_charged_and_the_report_forgotten() -> None:
     assert table.node.ledger.best() is None
 
 
-# -- the own report --------------------------------------------------------------------------------
+# -- the local report --------------------------------------------------------------------------------
 
 
-def test_what_the_strategy_tells_is_signed_known_here_and_spread() -> None:
+def test_a_report_is_signed_stored_and_gossiped() -> None:
     report = Report(50, 1600, 0.5, None, offer(0.25))
     table = Table(Scripted(start=[Tell(report)]))
     assert only(Sign, table.feed(READY)) == [Sign(report)]
@@ -254,7 +254,7 @@ def test_what_the_strategy_tells_is_signed_known_here_and_spread() -> None:
 
 
 def measured(loss: float, accuracy: float) -> Evaluated:
-    """Let the trainer measure something odd, and return what the strategy sees of it."""
+    """Deliver an unusual evaluation, and return it as the strategy sees it."""
     strategy = Scripted()
     table = Table(strategy)
     table.feed(READY, Evaluated("own", (loss, 0.5), (0.0, 0.0), (accuracy, 0.5), (0.0, 1.0), 100))
@@ -265,13 +265,13 @@ def measured(loss: float, accuracy: float) -> Evaluated:
 
 
 @pytest.mark.parametrize("loss", [math.nan, math.inf, -math.inf, 1e31, -1e31])
-def test_a_loss_that_no_peer_would_believe_means_useless_weights(loss: float) -> None:
-    """Said aloud it would be a number out of range: an honest peer would be refused for diverging."""
+def test_an_out_of_range_loss_becomes_infinite(loss: float) -> None:
+    """Reporting it would be an offence, so an honest peer would be refused for diverging."""
     assert measured(loss, 0.5).losses[0] == math.inf
 
 
 @pytest.mark.parametrize("accuracy", [math.nan, math.inf, -0.1, 1.1, 97.0])
-def test_an_accuracy_that_is_no_share_is_none(accuracy: float) -> None:
+def test_an_out_of_range_accuracy_becomes_nan(accuracy: float) -> None:
     assert math.isnan(measured(0.5, accuracy).accuracies[0])
 
 
@@ -285,15 +285,15 @@ def bootstrap() -> Table:
     return table
 
 
-def test_a_bootstrap_serves_and_says_whom() -> None:
+def test_a_bootstrap_shows_how_many_peers_it_serves() -> None:
     table = bootstrap()
     assert table.node.state is State.SERVING
-    assert table.node.view(0.0).reason == "introduces and relays for 2 peers"
+    assert table.node.view(0.0).reason == "introducing and relaying for 2 peers"
     table.feed(PeerDown(peer(ANNA), "gone"))
-    assert table.node.view(0.0).reason == "introduces and relays for 1 peer"
+    assert table.node.view(0.0).reason == "introducing and relaying for 1 peer"
 
 
-def test_a_bootstrap_passes_on_what_it_hears() -> None:
+def test_a_bootstrap_forwards_news() -> None:
     table, report = bootstrap(), Author(ANNA).reports(0.5)
     effects = table.feed(PeerUp(peer(BERT)), Author(ANNA).news(report, hops=3))
     assert any(isinstance(e.message, News) and report.raw in e.message.carried for e in only(Send, effects))
@@ -312,13 +312,13 @@ def test_a_bootstrap_has_nothing_to_pause_and_says_goodbye() -> None:
     assert table.node.state is State.LEFT
 
 
-def test_a_bootstrap_is_no_partner_of_those_who_train() -> None:
+def test_a_bootstrap_is_not_a_partner() -> None:
     found: list[list[PeerId]] = []
     table = Table(Scripted(answer=lambda ctx, _: found.append(ctx.partners()) or []))
     table.feed(Started((Author(ANNA).contact(trains=False),)), READY, NOW)
     assert found[-1] == [peer(BERT)]
     table.feed(PeerDown(peer(BERT), "gone"))
-    assert table.node.view(0.0).reason.startswith("alone: nobody else trains now")
+    assert table.node.view(0.0).reason.startswith("alone: no other peer is training")
     assert [one.trains for one in table.node.view(0.0).peers] == [False, True]
 
 
@@ -337,7 +337,7 @@ def test_a_bootstrap_is_left_out_of_the_pairs_of_gossip() -> None:
     assert met == [peer(4), peer(BERT)] * 4
 
 
-def test_a_bootstrap_hears_the_goodbye_of_those_who_train() -> None:
+def test_a_bootstrap_is_notified_of_departures() -> None:
     table = Table(others=(ANNA,))
     table.feed(Started((Author(ANNA).contact(trains=False),)), READY)
     assert [send.to for send in only(Send, table.feed(Leaving()))] == [peer(ANNA)]
@@ -346,7 +346,7 @@ def test_a_bootstrap_hears_the_goodbye_of_those_who_train() -> None:
 # -- leaving ---------------------------------------------------------------------------------------
 
 
-def test_leaving_saves_and_says_goodbye_to_those_who_can_be_reached() -> None:
+def test_leaving_saves_and_notifies_reachable_peers() -> None:
     table = Table(Scripted(keeps=b"memory"), others=(ANNA, BERT))
     table.feed(READY, PeerDown(peer(BERT), "gone"))
     goodbye = Send(peer(ANNA), Leave("stopped by its owner"))
@@ -381,7 +381,7 @@ AFTERWARDS = [
 
 
 @pytest.mark.parametrize("event", AFTERWARDS, ids=lambda event: type(event).__name__)
-def test_who_has_left_does_nothing_any_more(event: inputs.Input) -> None:
+def test_a_node_that_left_ignores_all_inputs(event: inputs.Input) -> None:
     table = Table(
         Scripted(start=[Fresh(1), Train(50)], answer=lambda *_: [Publish("x"), Train(50)], keeps=b"m")
     )
