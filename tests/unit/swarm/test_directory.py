@@ -232,7 +232,7 @@ def test_an_invalid_hash_length_is_an_offence(hashes: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "reply",
     [
         Tags(3, b"\x00", (b"",)),
         Tags(4, b"\x04", (b"",)),
