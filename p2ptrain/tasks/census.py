@@ -1,7 +1,4 @@
-"""Adult: predict incomes above 50,000 dollars in the 1994 census; 32,561 training and 16,281 test rows.
-
-Reads the Adult census table.
-"""
+"""Adult: predict incomes above 50,000 dollars in the 1994 census; 32,561 training and 16,281 test rows."""
 
 import math
 from dataclasses import dataclass
@@ -64,6 +61,9 @@ FEATURES = {
 
 `?` is a category of its own, because a missing value is informative too.
 """
+
+WIDTHS = tuple(len(values.split()) or 1 for values in FEATURES.values())
+"""Input columns per feature: one for a number, or one per category."""
 
 
 class CensusTable(NamedTuple):
@@ -138,10 +138,6 @@ def _row(fields: list[str], categories: list[dict[str, float]]) -> list[float]:
             raise ValueError(f"{feature} is {field}")
         row.append(math.log1p(number) if feature in LONG_TAILED else number)
     return [*row, float(LABELS[fields[-1].removesuffix(".")])]
-
-
-WIDTHS = tuple(len(values.split()) or 1 for values in FEATURES.values())
-"""Input columns per feature: one for a number, or one per category."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -1,7 +1,4 @@
-"""Random images of ImageNet's size, for measuring training speed.
-
-Random images for benchmarks.
-"""
+"""Random images of ImageNet's size, for measuring training speed."""
 
 from dataclasses import dataclass
 from functools import cached_property
@@ -16,6 +13,7 @@ from p2ptrain.tasks.classification import IMAGENET_MEAN, IMAGENET_STD, ImageConf
 IMAGENET = {"train": 1_281_167, "test": 50_000}
 """The number of images in the 2012 ImageNet challenge."""
 
+TRAIN_PER_TEST = 8
 BLOCK_BYTES = 16 * MIB
 
 STEP_BYTES = 4093
@@ -53,10 +51,6 @@ class RandomImages(Dataset[tuple[Tensor, int]]):
     @cached_property
     def labels(self) -> Tensor:
         return torch.arange(self._count) % self._classes
-
-
-TRAIN_PER_TEST = 8
-"""Training examples per test example."""
 
 
 @dataclass(frozen=True, kw_only=True)

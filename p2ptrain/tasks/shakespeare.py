@@ -1,7 +1,4 @@
-"""Shakespeare's plays, 1.1 million characters: a small GPT learns to predict the next character.
-
-Reads text for a character-level language model.
-"""
+"""Shakespeare's plays, 1.1 million characters: a small GPT learns to predict the next character."""
 
 from dataclasses import dataclass, replace
 from importlib.resources.abc import Traversable
@@ -22,6 +19,9 @@ from p2ptrain.trainer.losses import smoothed
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
 
+CHARACTERS = "\n !$&',-.3:;?ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
+SAMPLE_LENGTH = 400
+
 TEXT_BYTES_MAX = 64 * MIB
 """As int64 tokens, a text takes eight times its size in memory."""
 
@@ -38,9 +38,6 @@ class Vocabulary:
     def __init__(self, characters: str) -> None:
         self.characters = characters
         self._numbers = {character: number for number, character in enumerate(characters)}
-
-    def __len__(self) -> int:
-        return len(self.characters)
 
     def encode(self, text: str) -> Tensor:
         """Return int64 tokens, skipping unknown characters."""
@@ -83,10 +80,8 @@ def read(source: Path, split: str, dataset: str = "") -> EncodedText:
     return EncodedText(vocabulary.encode(text[border:] if split == "test" else text[:border]), vocabulary)
 
 
-def windows(tokens: Tensor, length: int, step: int = 0) -> tuple[Tensor, Tensor]:
+def windows(tokens: Tensor, length: int) -> tuple[Tensor, Tensor]:
     """Split tokens into inputs and next-token targets, both views of shape (count, length).
-
-    Windows start `step` tokens apart. By default they do not overlap.
 
     Raises:
         ConfigError: the text is shorter than one example.
@@ -95,13 +90,7 @@ def windows(tokens: Tensor, length: int, step: int = 0) -> tuple[Tensor, Tensor]
         raise ConfigError(
             f"{len(tokens)} characters are too few for examples of {length}", "choose a shorter context"
         )
-    step = step or length
-    return tokens[:-1].unfold(0, length, step), tokens[1:].unfold(0, length, step)
-
-
-CHARACTERS = "\n !$&',-.3:;?ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
-
-SAMPLE_LENGTH = 400
+    return tokens[:-1].unfold(0, length, length), tokens[1:].unfold(0, length, length)
 
 
 @dataclass(frozen=True, kw_only=True)

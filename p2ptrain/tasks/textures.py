@@ -1,11 +1,9 @@
-"""Photographs of textures, one folder per class, cut into patches.
-
-Cuts texture photographs into patches on demand.
-"""
+"""Photographs of textures, one folder per class, cut into patches."""
 
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import accumulate
@@ -30,7 +28,6 @@ from p2ptrain.tasks.classification import (
     image_task,
 )
 from p2ptrain.tasks.loaders import files, images
-from p2ptrain.tasks.loaders.files import reading
 from p2ptrain.tasks.loaders.images import decode, size_of
 from p2ptrain.trainer.data.folders import parse_path
 
@@ -43,6 +40,12 @@ TEST_SHARE = 0.2
 
 TARGET_MEAN, TARGET_STD = 127.5, 42.5
 """The targets of contrast normalisation: three standard deviations either way span a byte."""
+
+GREY: tuple[tuple[float, ...], tuple[float, ...]] = (0.45,), (0.23,)
+"""The greyscale mean and standard deviation, derived from ImageNet's RGB values."""
+
+PATCHES_MAX = 64
+"""The most patches used to classify one photograph."""
 
 
 @dataclass(frozen=True)
@@ -108,15 +111,15 @@ class Photograph(NamedTuple):
 class Patches(Dataset[tuple[Tensor, int]]):
     """Labelled uint8 patches of shape (channels, size, size), located by index and cut on demand."""
 
-    def __init__(self, photographs: list[Photograph], cut: PatchGrid, classes: tuple[str, ...] = ()) -> None:
+    def __init__(self, photographs: list[Photograph], grid: PatchGrid, classes: tuple[str, ...] = ()) -> None:
         self.classes = classes
         self.photographs = photographs
-        self.cut = cut
-        self._ends = list(accumulate(cut.count(photo.width, photo.height) for photo in photographs))
+        self.grid = grid
+        self._ends = list(accumulate(grid.count(photo.width, photo.height) for photo in photographs))
         self._cache: OrderedDict[int, images.Bytes] = OrderedDict()
         self._cache_bytes = 0
         pixels = sum(photo.width * photo.height for photo in photographs)
-        self._uses_disk = pixels * cut.channels > CACHE_BYTES_MAX
+        self._uses_disk = pixels * grid.channels > CACHE_BYTES_MAX
 
     def __len__(self) -> int:
         return self._ends[-1] if self._ends else 0
@@ -126,14 +129,14 @@ class Patches(Dataset[tuple[Tensor, int]]):
             raise IndexError(f"there are {len(self)} patches")
         number = bisect_right(self._ends, index)
         photo = self.photographs[number]
-        position, turn = divmod(index - (self._ends[number - 1] if number else 0), self.cut.turns)
-        columns = self.cut.across(photo.width)
+        position, turn = divmod(index - (self._ends[number - 1] if number else 0), self.grid.turns)
+        columns = self.grid.across(photo.width)
         row, column = divmod(position, len(columns))
-        top, left, size = self.cut.down(photo.height)[row], columns[column], self.cut.size
+        top, left, size = self.grid.down(photo.height)[row], columns[column], self.grid.size
         patch = self._photograph(number)[top : top + size, left : left + size]
-        patch = np.rot90(patch, turn * 4 // self.cut.turns)
+        patch = np.rot90(patch, turn * 4 // self.grid.turns)
         planes = np.ascontiguousarray(patch.transpose(2, 0, 1))
-        return torch.from_numpy(_equalised(planes) if self.cut.contrast else planes.copy()), photo.label
+        return torch.from_numpy(_equalised(planes) if self.grid.contrast else planes.copy()), photo.label
 
     def batch_at(self, indices: Tensor) -> tuple[Tensor, Tensor]:
         """Return uint8 patches (count, channels, size, size) and int64 labels (count,)."""
@@ -147,7 +150,7 @@ class Patches(Dataset[tuple[Tensor, int]]):
     @property
     def groups(self) -> Tensor:
         """The photograph index of each patch, as int64. Patches in one group share pixels."""
-        counts = [self.cut.count(photo.width, photo.height) for photo in self.photographs]
+        counts = [self.grid.count(photo.width, photo.height) for photo in self.photographs]
         return torch.arange(len(counts)).repeat_interleave(torch.tensor(counts))
 
     def _photograph(self, number: int) -> images.Bytes:
@@ -165,28 +168,24 @@ class Patches(Dataset[tuple[Tensor, int]]):
 
     def _decode_cached(self, photo: Photograph) -> images.Bytes:
         """Decode through the disk cache if there is room, since decoding is the slowest step."""
-        shape = (photo.height, photo.width, self.cut.channels)
+        shape = (photo.height, photo.width, self.grid.channels)
         with files.reading(photo.file):
-            status = photo.file.stat()
-        name = images.cache_key(
-            str(photo.file.resolve()), status.st_size, status.st_mtime_ns, shape, "as seen"
-        )
+            stat = photo.file.stat()
+        name = images.cache_key(str(photo.file.resolve()), stat.st_size, stat.st_mtime_ns, shape, "as seen")
         file = files.cache() / "textures-decoded" / f"{name}.npy"
         pixels = images.load_cached(file, shape)
         if pixels is None:
             pixels = self._decode(photo)
-            try:
+            with suppress(OSError):
                 file.parent.mkdir(parents=True, exist_ok=True)
                 if images.fits_on_disk(file.parent, shape):
                     images.write_cached(file, shape, (pixels,))
-            except OSError:
-                return pixels
         return pixels
 
     def _decode(self, photo: Photograph) -> images.Bytes:
         content = files.read(photo.file, bytes_max=FILE_BYTES_MAX)
         with files.reading(photo.file):
-            pixels = decode(content, self.cut.channels)
+            pixels = decode(content, self.grid.channels)
             if pixels.shape[:2] != (photo.height, photo.width):
                 raise ValueError("it changed while it was in use")
         return pixels
@@ -194,10 +193,8 @@ class Patches(Dataset[tuple[Tensor, int]]):
 
 def _equalised(planes: images.Bytes) -> images.Bytes:
     """Normalise a patch's mean and standard deviation. A flat patch stays flat."""
-    deviation = max(float(planes.std(dtype=np.float64)), 1.0)
-    levels = (planes - np.float32(planes.mean())) * np.float32(TARGET_STD / deviation) + np.float32(
-        TARGET_MEAN
-    )
+    scale = TARGET_STD / max(float(planes.std(dtype=np.float64)), 1.0)
+    levels = (planes - np.float32(planes.mean())) * np.float32(scale) + np.float32(TARGET_MEAN)
     return levels.clip(0, 255).round().astype(np.uint8)
 
 
@@ -218,14 +215,13 @@ def class_names(folder: Path) -> list[str]:
     return [files.portable_name(path) for path in images.class_folders(folder)]
 
 
-def read(folder: Path, split: str, cut: PatchGrid | None = None) -> Patches:
+def read(folder: Path, split: str, grid: PatchGrid) -> Patches:
     """Return the patches of `train` or `test`. Photographs are decoded on first use.
 
     Raises:
         ConfigError: a file is damaged or too small, or there are fewer than two classes.
     """
-    cut = cut or PatchGrid()
-    cut.check()
+    grid.check()
     classes = images.class_folders(folder)
     if len(classes) < 2:
         raise ConfigError(f"{folder} needs at least two folders of photographs", "use one folder per class")
@@ -234,28 +230,21 @@ def read(folder: Path, split: str, cut: PatchGrid | None = None) -> Patches:
         paths = images.image_files(name)
         tests = max(1, round(TEST_SHARE * len(paths))) if len(paths) > 1 else 0
         part = paths[len(paths) - tests :] if split == "test" else paths[: len(paths) - tests]
-        chosen += [_read_header(file, label, cut) for file in part]
-    return Patches(chosen, cut, tuple(map(files.portable_name, classes)))
+        chosen += [_read_header(file, label, grid) for file in part]
+    return Patches(chosen, grid, tuple(map(files.portable_name, classes)))
 
 
-def _read_header(file: Path, label: int, cut: PatchGrid) -> Photograph:
+def _read_header(file: Path, label: int, grid: PatchGrid) -> Photograph:
     with files.reading(file):
         if file.stat().st_size > FILE_BYTES_MAX:
             raise files.UnusableFileError(f"it holds more than {FILE_BYTES_MAX} bytes", "make it smaller")
         width, height = size_of(file)
-        if min(width, height) < cut.size:
+        if min(width, height) < grid.size:
             raise ConfigError(
-                f"{file} has {width} x {height} pixels, too few for a patch of {cut.size}",
+                f"{file} has {width} x {height} pixels, too few for a patch of {grid.size}",
                 "choose smaller patches, or remove the file",
             )
     return Photograph(file, label, width, height)
-
-
-GREY: tuple[tuple[float, ...], tuple[float, ...]] = (0.45,), (0.23,)
-"""The greyscale mean and standard deviation, derived from ImageNet's RGB values."""
-
-PATCHES_MAX = 64
-"""The most patches used to classify one photograph."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -311,7 +300,7 @@ def sample(net: nn.Module, cfg: Any, prompt: str) -> str:
     if not prompt:
         raise ConfigError("no photograph was given", "give the path of an image file")
     file = parse_path(prompt)
-    with reading(file):
+    with files.reading(file):
         width, height = size_of(file)
     whole = Patches([Photograph(file, 0, width, height)], replace(_grid(cfg), overlap=0, turns=1))
     if not len(whole):

@@ -1,6 +1,6 @@
 """Tiny-ImageNet: 100,000 training and 10,000 test photographs of 64x64 pixels in 200 classes.
 
-Reads Tiny-ImageNet in its official layout, from a folder or a zip file.
+The data set is read in its official layout, from a folder or a zip file.
 """
 
 import re
@@ -17,7 +17,7 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.tasks.classification import IMAGENET_MEAN, IMAGENET_STD, ImageConfig, ImageSpec, image_task
 from p2ptrain.tasks.loaders import archives, download, files, images
-from p2ptrain.tasks.loaders.download import ProgressMeter
+from p2ptrain.tasks.loaders.download import StderrProgress
 from p2ptrain.tasks.loaders.images import LabelledImages, decode
 
 SIDE = 64
@@ -29,6 +29,8 @@ TEXT_BYTES_MAX = 64 * MIB
 ZIP = "tiny-imagenet-200.zip"
 WNID = re.compile(r"n\d{8}")
 NUMBER = re.compile(r"(\d+)\.JPEG")
+
+SPEC = ImageSpec(SIDE, 200, lambda: class_names(files.find("tiny_imagenet")), IMAGENET_MEAN, IMAGENET_STD)
 
 
 class _FolderSource:
@@ -111,9 +113,8 @@ def read(folder: Path, split: str) -> LabelledImages:
     entries = _entries(source, split)
     names = [name for name, _ in entries]
     shape = (len(entries), 3, SIDE, SIDE)
-    cache_file = (
-        files.cache() / f"tiny_imagenet-{split}-{images.cache_key(source.fingerprint(names), shape)}.npy"
-    )
+    key = images.cache_key(source.fingerprint(names), shape)
+    cache_file = files.cache() / f"tiny_imagenet-{split}-{key}.npy"
     pixels = images.load_cached(cache_file, shape)
     if pixels is None:
         with download.locked(cache_file, "Tiny-ImageNet"):
@@ -140,16 +141,10 @@ def _source(folder: Path) -> Source:
 
 def wnids(source: Source) -> list[str]:
     """Return the WordNet ids of the classes in order. Raises ConfigError."""
-    found = _text(source, "wnids.txt").split()
-    if (
-        not 2 <= len(found) <= CLASSES_MAX
-        or len(set(found)) < len(found)
-        or not all(map(WNID.fullmatch, found))
-    ):
-        raise ConfigError(
-            "Tiny-ImageNet's wnids.txt is damaged: it is not a list of classes", files.REPLACE_HINT
-        )
-    return found
+    ids = _text(source, "wnids.txt").split()
+    if not 2 <= len(ids) <= CLASSES_MAX or len(set(ids)) < len(ids) or not all(map(WNID.fullmatch, ids)):
+        raise ConfigError("Tiny-ImageNet's wnids.txt is not a valid list of classes", files.REPLACE_HINT)
+    return ids
 
 
 def _entries(source: Source, split: str) -> list[tuple[str, int]]:
@@ -193,9 +188,7 @@ def _text(source: Source, name: str) -> str:
     try:
         return files.plain_text(source.read(name, TEXT_BYTES_MAX)).decode("ascii")
     except UnicodeDecodeError:
-        raise ConfigError(
-            f"Tiny-ImageNet's {name} is damaged: it is not plain text", files.REPLACE_HINT
-        ) from None
+        raise ConfigError(f"Tiny-ImageNet's {name} is not plain text", files.REPLACE_HINT) from None
 
 
 def _decode(source: Source, names: Sequence[str], cache_file: Path, outdated: str) -> None:
@@ -206,11 +199,11 @@ def _decode(source: Source, names: Sequence[str], cache_file: Path, outdated: st
             old.unlink()
     with download.writing(cache_file):
         download.require_space(cache_file.parent, len(names) * 3 * SIDE * SIDE)
-        with ProgressMeter("decoding Tiny-ImageNet", len(names), "images") as progress:
+        with StderrProgress("decoding Tiny-ImageNet", len(names), "images") as progress:
             images.write_cached(cache_file, shape, _planes(source, names, progress))
 
 
-def _planes(source: Source, names: Sequence[str], progress: ProgressMeter) -> Iterator[images.Bytes]:
+def _planes(source: Source, names: Sequence[str], progress: StderrProgress) -> Iterator[images.Bytes]:
     for done, name in enumerate(names, 1):
         content = source.read(name, JPEG_BYTES_MAX)
         try:
@@ -221,15 +214,6 @@ def _planes(source: Source, names: Sequence[str], progress: ProgressMeter) -> It
             raise ConfigError(f"Tiny-ImageNet's {name} cannot be read: {error}", files.REPLACE_HINT) from None
         yield np.ascontiguousarray(image.transpose(2, 0, 1))
         progress.at(done)
-
-
-SPEC = ImageSpec(
-    SIDE,
-    200,
-    lambda: class_names(files.find("tiny_imagenet")),
-    IMAGENET_MEAN,
-    IMAGENET_STD,
-)
 
 
 def data(cfg: ImageConfig, split: str) -> TensorDataset:

@@ -61,7 +61,7 @@ TLS_HINT = (
 BAR_WIDTH, REDRAW_S, LOG_LINES = 30, 0.1, 4
 
 
-class ProgressMeter:
+class StderrProgress:
     """Shows progress on stderr: a bar on a terminal, otherwise a few lines. `total` is 0 if unknown."""
 
     def __init__(self, what: str, total: int, unit: str = "") -> None:
@@ -73,7 +73,7 @@ class ProgressMeter:
         self._shown = -1.0
         self._live = sys.stderr is not None and sys.stderr.isatty()
 
-    def __enter__(self) -> "ProgressMeter":
+    def __enter__(self) -> "StderrProgress":
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -179,7 +179,7 @@ def locked(folder: Path, title: str) -> Iterator[None]:
         try:
             lock.acquire(timeout=0)
         except Timeout:
-            with ProgressMeter(f"waiting for another process to prepare {title}", 0) as waiting:
+            with StderrProgress(f"waiting for another process to prepare {title}", 0) as waiting:
                 waiting.at(0)
             lock.acquire()
     try:
@@ -271,7 +271,7 @@ def _receive(file: Download, url: str, part: Path, title: str) -> None:
             raise _PermanentError(f"it is too large at {total} bytes")
         require_space(part.parent, total - received)
         what = f"{title}, {part.name.removesuffix('.part')}"
-        with writing(part), part.open("ab") as out, ProgressMeter(what, total) as progress:
+        with writing(part), part.open("ab") as out, StderrProgress(what, total) as progress:
             progress.at(received)
             while block := _next(response):
                 if not received:

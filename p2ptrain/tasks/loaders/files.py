@@ -1,7 +1,4 @@
-"""Opens text files in common encodings, and walks folders.
-
-Locates data sets, lists folders, and reads files that may be damaged.
-"""
+"""Locates data sets, lists folders, and reads files that may be damaged or in a legacy encoding."""
 
 import codecs
 import glob
@@ -30,10 +27,13 @@ BYTES_MAX = GIB
 """The limit for a file in memory: six times the largest known one, CIFAR-100's training data."""
 
 BLOCK_BYTES = MIB
+SNIFF_BYTES = 1 << 16
+CP1252_FALLBACK = "p2ptrain-cp1252"
 
 GZIP = b"\x1f\x8b"
 REPLACE_HINT = "download or copy the file again"
 PERMISSION_HINT = "check its permissions"
+ENCODING_HINT = "save it as plain text or CSV, in UTF-8"
 TEXT_SUFFIXES = (".txt", ".data", ".test")
 
 IGNORED_NAMES = (
@@ -302,11 +302,6 @@ def _source(info: DatasetInfo) -> str:
     if info.terms:
         parts.append(f"under these terms: {info.terms}")
     return ", ".join(parts)
-
-
-CP1252_FALLBACK = "p2ptrain-cp1252"
-SNIFF_BYTES = 1 << 16
-ENCODING_HINT = "save it as plain text or CSV, in UTF-8"
 
 
 def _as_windows(error: Any) -> tuple[str, int]:

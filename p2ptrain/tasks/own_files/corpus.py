@@ -29,7 +29,7 @@ from torch.utils.data import Dataset
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.limits import KIB, MIB
 from p2ptrain.tasks.loaders import files, images
-from p2ptrain.tasks.loaders.download import ProgressMeter
+from p2ptrain.tasks.loaders.download import StderrProgress
 from p2ptrain.tasks.loaders.files import open_text, walk
 from p2ptrain.tasks.own_files.settings import listed, notify
 from p2ptrain.trainer.libraries import require
@@ -138,7 +138,7 @@ def read_corpus(source: Path, field: str = "", chat: Chat | None = None, chat_na
 
 def _write(file: Path, pieces: Iterable[str], expected: int) -> str:
     digest, size = hashlib.sha256(), 0
-    with file.open("wb") as stream, ProgressMeter("reading the text", expected) as progress:
+    with file.open("wb") as stream, StderrProgress("reading the text", expected) as progress:
         for piece in pieces:
             raw = unicodedata.normalize("NFC", piece).encode(errors="replace")
             digest.update(raw)
@@ -294,7 +294,7 @@ class TokenCache:
         with self._file.open("ab") as tokens, self._ends.open("ab", 0) as ends:
             tokens.truncate(count * self._dtype.itemsize)  # drop a killed process's partial write
             ends.truncate(8 * done)
-            with ProgressMeter("tokenising", corpus.size) as progress:
+            with StderrProgress("tokenising", corpus.size) as progress:
                 while done < len(corpus) and not self._stop.is_set():
                     blocks = self._encode(range(done, min(done + BLOCKS_AT_ONCE, len(corpus))))
                     tokens.writelines(np.array(one, self._dtype).tobytes() for one in blocks)

@@ -62,7 +62,7 @@ def check_same(cfg: OwnFilesConfig, digest: str) -> None:
     """Raise ConfigError if the user's files must match the founder's but do not."""
     if cfg.data == "same" and digest != cfg.digest:
         raise ConfigError(
-            f"all members of this swarm need the same data, but {folders.user_data()} differs from the founder's",
+            f"all members need the same data, but {folders.user_data()} differs from the founder's",
             "get the founder's files",
         )
 

@@ -81,7 +81,7 @@ class SettingsScreen(BaseScreen):
             self.query_one("#help", Panel).show(self.model)
 
     def on_data_table_row_selected(self) -> None:
-        selected = self._selected
+        selected = self._selected_setting
         if selected is None:
             return
         if selected.name == HOURS:
@@ -96,23 +96,23 @@ class SettingsScreen(BaseScreen):
             )
 
     def action_default(self) -> None:
-        if self._selected is not None:
-            self.post_message(self._write(self._selected, None))
+        if self._selected_setting is not None:
+            self.post_message(self._write(self._selected_setting, None))
 
     def _write(self, setting: Setting, value: str | None) -> DaemonCall:
         return DaemonCall(lambda node: node.client.set(setting.name, value), self._written)
 
     @property
-    def _selected(self) -> Setting | None:
+    def _selected_setting(self) -> Setting | None:
         row = self.query_one(DataTable).cursor_row
         return list(self._settings.values())[row] if 0 <= row < len(self._settings) else None
 
     def _help(self, _: ViewModel, width: int, height: int) -> Text:
-        if self._selected is None:
+        if self._selected_setting is None:
             return Text("waiting for the daemon's settings", DIM)
-        rows = [safe_text(self._selected.help)]
-        if self._selected.choices:
-            rows.append(safe_text(f"one of: {', '.join(self._selected.choices)}", DIM))
+        rows = [safe_text(self._selected_setting.help)]
+        if self._selected_setting.choices:
+            rows.append(safe_text(f"one of: {', '.join(self._selected_setting.choices)}", DIM))
         return lines(*rows[:height], width=width)
 
 
