@@ -1,4 +1,4 @@
-"""Small files of an owner's, for the tasks `text`, `pictures` and `table`."""
+"""Small user files for the tasks `text`, `pictures` and `table`."""
 
 import os
 from random import Random
@@ -12,7 +12,7 @@ from p2ptrain.trainer.data import folders
 
 @pytest.fixture(autouse=True)
 def own_cache(tmp_path, monkeypatch):
-    """Commands that run in this process leave nothing in its environment, or in the real cache."""
+    """Keep in-process commands from changing the environment or the real cache."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     for name in (folders.VARIABLE, folders.OWN_VARIABLE, swarm_files.VARIABLE):
         monkeypatch.setenv(name, os.environ.get(name, ""))

@@ -1,7 +1,4 @@
-"""Each model forward and backward at its sizes: `python -m tests.tasks.sizes` shows them all, in a minute.
-
-Also of the small variants, on two pictures; the numbers are those of one CPU thread.
-"""
+"""Times one step of each model at each size, on two images and one thread: `python -m tests.tasks.sizes`."""
 
 import sys
 import time
@@ -23,9 +20,7 @@ def imagenet(name: str) -> tuple[int, int]:
     return (299 if name == "inceptionv4" else 224), 1000
 
 
-class Seen(NamedTuple):
-    """What a model was like: its numbers that are trained, those of a blob, and what came of a step."""
-
+class StepResult(NamedTuple):
     trainable: int
     blob_bytes: int
     loss: float
@@ -34,8 +29,8 @@ class Seen(NamedTuple):
     step_s: float
 
 
-def step(name: str, size: int, classes: int) -> Seen:
-    """Build a model in a flat vector, and take it forward and backward."""
+def step(name: str, size: int, classes: int) -> StepResult:
+    """Build a model in a flat vector, and run one forward and backward pass."""
     began = time.perf_counter()
     torch.manual_seed(0)
     net = models.build(name, in_channels=3, size=size, classes=classes)
@@ -47,14 +42,14 @@ def step(name: str, size: int, classes: int) -> Seen:
     every = all(bool(parameter.grad is not None and parameter.grad.any()) for parameter in net.parameters())
     gradient = packing.norm(vector.gradient) if every else 0.0
     blob_bytes = packing.blob_bytes(vector.spec, "f32")
-    return Seen(vector.spec.trainable, blob_bytes, loss.item(), gradient, built - began, done - built)
+    return StepResult(vector.spec.trainable, blob_bytes, loss.item(), gradient, built - began, done - built)
 
 
 def main() -> None:
     torch.set_num_threads(1)
     write = sys.stdout.write
     write(f"{'model':12} pixels classes{'parameters':>13}{'blob MB':>9}{'build s':>9}{'step s':>8}\n")
-    for name in models.PICTURE_MODELS:
+    for name in (name for name in models.MODELS if name != "gpt"):
         for size, classes in (CIFAR, TINY, imagenet(name)):
             seen = step(name, size, classes)
             assert seen.gradient > 0, name

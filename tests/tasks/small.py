@@ -20,7 +20,7 @@ def packed(content: bytes) -> bytes:
 
 
 def cifar_pickle(labels: list[int], pixels: bytes, names: tuple[str, ...] = ("labels",)) -> bytes:
-    """Write what Python 2 wrote: its instructions, in its order."""
+    """Build a pickle with the opcodes that Python 2 used."""
 
     def string(text: bytes) -> bytes:
         return (
@@ -54,7 +54,7 @@ def picture(width: int, height: int, mode: str = "RGB", kind: str = "PNG", seed:
 
 
 def tiny_imagenet(folder: Path) -> Path:
-    """Lay out two classes of three pictures, one of them grey; two pictures to test, one without label."""
+    """Write two classes of three images, one of them greyscale, and two validation images."""
     (folder / "wnids.txt").parent.mkdir(parents=True, exist_ok=True)
     (folder / "wnids.txt").write_text("\n".join(WNIDS))
     for wnid in WNIDS:
@@ -63,13 +63,11 @@ def tiny_imagenet(folder: Path) -> Path:
         for number in (0, 2, 10):
             mode = "L" if number == 2 else "RGB"
             (inner / f"{wnid}_{number}.JPEG").write_bytes(picture(64, 64, mode, "JPEG", number))
-    for name in ("val", "test"):
-        (folder / name / "images").mkdir(parents=True)
+    (folder / "val" / "images").mkdir(parents=True)
     lines = [f"val_{number}.JPEG\t{wnid}\t0\t0\t63\t63" for number, wnid in enumerate(reversed(WNIDS))]
     (folder / "val" / "val_annotations.txt").write_text("\n".join(lines) + "\n")
     for number in range(2):
         (folder / "val" / "images" / f"val_{number}.JPEG").write_bytes(picture(64, 64, "RGB", "JPEG", number))
-    (folder / "test" / "images" / "test_0.JPEG").write_bytes(picture(64, 64, "RGB", "JPEG"))
     return folder
 
 

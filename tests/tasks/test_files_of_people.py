@@ -1,4 +1,4 @@
-"""Pictures, folders and texts as phones, Macs and Windows leave them give what clean ones give."""
+"""Images, folders and texts from phones, macOS and Windows load the same as clean ones."""
 
 import io
 import os
@@ -28,7 +28,7 @@ def saved(picture, kind="PNG", **options):
 
 @pytest.mark.parametrize("kind", ["JPEG", "PNG", "WEBP", "TIFF"])
 @pytest.mark.parametrize("orientation", range(1, 9))
-def test_a_picture_is_turned_as_a_viewer_turns_it(tmp_path, kind, orientation):
+def test_exif_orientation_is_applied(tmp_path, kind, orientation):
     exif = Image.Exif()
     exif[0x112] = orientation
     content = saved(Image.fromarray(LEVELS), kind, exif=exif)
@@ -45,13 +45,13 @@ def test_sixteen_bits_keep_their_levels(kind):
 
 
 @pytest.mark.parametrize("mode", ["RGBA", "LA", "P"])
-def test_a_black_drawing_on_nothing_is_black_on_white(mode):
+def test_transparency_becomes_white(mode):
     drawing = Image.new("RGBA", (2, 1))
     drawing.putpixel((0, 0), (0, 0, 0, 255))
     assert images.decode(saved(drawing.convert(mode)), 1).ravel().tolist() == [0, 255]
 
 
-def test_a_huge_photograph_is_seen_and_whole_files_are_not_called_damaged(tmp_path, monkeypatch):
+def test_huge_jpegs_load_and_unsupported_images_get_a_hint(tmp_path, monkeypatch):
     monkeypatch.setattr(images, "PIXELS_MAX", 100_000)
     for name in ("big.jpg", "big.png"):
         Image.new("L", (1200, 900), 90).save(tmp_path / name)
@@ -81,7 +81,7 @@ def test_classes_are_the_same_on_every_system_and_others_are_told_apart(tmp_path
 
 @pytest.fixture
 def play(monkeypatch, tmp_path):
-    """Put files somewhere, name the top folders, and return what is found."""
+    """Write files, put their top-level folders on the search path, and read the data set."""
     digests = {"input.txt": files.digest(TEXT, "")}
     monkeypatch.setitem(
         SETS, "play", DatasetInfo("Play", (("input.txt",),), (), digests, also=("play*.tar",))
@@ -110,7 +110,7 @@ def play(monkeypatch, tmp_path):
         {"input.txt": TEXT},
     ],
 )
-def test_a_set_is_found_as_people_keep_it(play, contents):
+def test_a_data_set_is_found_in_common_layouts_and_encodings(play, contents):
     assert play(contents) == play(contents, "unplugged disk") == TEXT
 
 

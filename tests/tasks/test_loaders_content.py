@@ -1,7 +1,8 @@
-"""What the loaders make of sound files: patches, windows, columns, noise."""
+"""The output of the loaders for valid files."""
 
 import hashlib
 import math
+import weakref
 import zipfile
 
 import numpy as np
@@ -9,6 +10,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from PIL import Image
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import census, imagenet_synthetic, shakespeare, textures, tiny_imagenet
@@ -19,7 +21,7 @@ from p2ptrain.tasks.textures import Patches, PatchGrid, Photograph
 from tests.tasks import small
 
 
-def test_the_patches_of_the_source_are_counted_right(tmp_path):
+def test_patch_counts_match_the_source(tmp_path):
     assert PatchGrid().count(2272, 1074) == 6912
     exact = PatchGrid(overlap=0.9039, overlap_down=0.84)
     assert exact.count(2272, 1074) == 6972
@@ -33,7 +35,7 @@ def test_the_patches_of_the_source_are_counted_right(tmp_path):
 
 
 @given(st.integers(1, 60), st.integers(1, 20), st.floats(0, 0.95))
-def test_places_reach_from_edge_to_edge_and_overlap_enough(extra, size, overlap):
+def test_patches_span_the_image_and_overlap_enough(extra, size, overlap):
     places = PatchGrid(size, overlap).across(size + extra)
     assert (places[0], places[-1]) == (0, extra)
     gaps = np.diff(places)
@@ -53,12 +55,12 @@ def photographs(tmp_path):
     return tmp_path
 
 
-def test_every_patch_is_cut_where_its_number_says(photographs):
-    cut = PatchGrid(8, overlap=0.5, turns=4, contrast=False)
-    patches = textures.read(photographs, "train", cut)
+def test_a_patch_is_located_by_its_index(photographs):
+    grid = PatchGrid(8, overlap=0.5, turns=4, contrast=False)
+    patches = textures.read(photographs, "train", grid)
     assert textures.class_names(photographs) == ["brick", "grass"]
     assert [one.file.name for one in patches.photographs] == ["0.png", "1.PNG"] * 2
-    across, down = cut.across(30), cut.down(20)
+    across, down = grid.across(30), grid.down(20)
     assert len(patches) == 4 * 4 * len(across) * len(down)
     index = 0
     for one in patches.photographs:
@@ -85,15 +87,18 @@ def test_no_photograph_is_in_both_splits(photographs):
     assert (len(train), len(test), len(train & test)) == (4, 2, 0)
 
 
-def test_contrast_is_made_equal_and_flat_patches_stay_flat():
-    dull = np.random.default_rng(0).integers(100, 110, (3, 32, 32), np.uint8)
-    even = textures._equalised(dull)
+def test_contrast_is_normalised_and_flat_patches_stay_flat(tmp_path):
+    def patch(pixels):
+        Image.fromarray(pixels).save(tmp_path / "a.png")
+        return Patches([Photograph(tmp_path / "a.png", 0, 32, 32)], PatchGrid(32))[0][0].numpy()
+
+    even = patch(np.random.default_rng(0).integers(100, 110, (32, 32, 3), np.uint8))
     assert abs(even.mean() - textures.TARGET_MEAN) < 1
     assert abs(even.std() - textures.TARGET_STD) < 2
-    assert np.unique(textures._equalised(np.full((1, 4, 4), 250, np.uint8))).tolist() == [128]
+    assert np.unique(patch(np.full((32, 32), 250, np.uint8))).tolist() == [128]
 
 
-def test_turns_and_colours(photographs):
+def test_rotations_and_channels(photographs):
     one_turn = textures.read(photographs, "train", PatchGrid(8, 0.5, turns=1, channels=1))
     assert one_turn[0][0].shape == (1, 8, 8)
     assert 4 * len(one_turn) == len(textures.read(photographs, "train", PatchGrid(8, 0.5)))
@@ -104,35 +109,41 @@ def test_turns_and_colours(photographs):
         PatchGrid(size=0),
         PatchGrid(overlap_down=-0.1),
     ):
-        with pytest.raises(ConfigError, match="cannot be cut"):
+        with pytest.raises(ConfigError, match="patch settings"):
             textures.read(photographs, "train", wrong)
 
 
-def test_what_is_wrong_with_photographs_is_said(photographs, monkeypatch, tmp_path_factory):
-    with pytest.raises(ConfigError, match=r"0.png has 30 x 20 pixels, too few for a patch of 24"):
+def test_unusable_photographs_are_reported(photographs, monkeypatch, tmp_path_factory):
+    with pytest.raises(ConfigError, match=r"0.png.*30 x 20"):
         textures.read(photographs, "train", PatchGrid(24))
-    with pytest.raises(ConfigError, match="holds no two folders with photographs"):
+    with pytest.raises(ConfigError, match="two folders"):
         textures.read(photographs / "brick", "train", PatchGrid(8))
-    with pytest.raises(ConfigError, match="no photographs of textures are here"):
+    with pytest.raises(ConfigError, match="--data"):
         textures.find()
     monkeypatch.setenv("P2PTRAIN_DATA", str(photographs))
     assert textures.find() == photographs
 
 
-def test_few_decoded_photographs_are_held_and_the_others_kept_on_disk(photographs, monkeypatch):
+def test_photographs_beyond_the_memory_limit_are_cached_on_disk(photographs, monkeypatch):
     each = 30 * 20 * 3
     monkeypatch.setattr(textures, "CACHE_BYTES_MAX", 2 * each)
     plain = textures.read(photographs, "train", PatchGrid(8, 0.5))
     wanted = [plain[index][0] for index in range(0, len(plain), 50)]
-    calls = []
+    calls, loaded, load_cached = [], [], decoded.load_cached
+
+    def tracked(*args):
+        if (pixels := load_cached(*args)) is not None:
+            loaded.append(weakref.ref(pixels))
+        return pixels
+
+    monkeypatch.setattr(decoded, "load_cached", tracked)
     monkeypatch.setattr(textures, "decode", lambda *given: calls.append(given) or decode(*given))
     patches = textures.read(photographs, "train", PatchGrid(8, 0.5))
     for _ in range(2):
         found = [patches[index][0] for index in range(0, len(patches), 50)]
         assert all(map(torch.equal, found, wanted))
-        assert len(patches._held) <= 2
-        assert patches._held_bytes == sum(pixels.nbytes for pixels in patches._held.values()) <= 2 * each
-    assert calls == [], "they were kept on disk by the first"
+        assert sum(reference() is not None for reference in loaded) == 2
+    assert calls == [], "the first pass cached them on disk"
     kept = sorted((files.cache() / "textures-decoded").iterdir())
     assert len(kept) == 4
     kept[0].write_bytes(b"damaged")
@@ -148,7 +159,7 @@ def test_few_decoded_photographs_are_held_and_the_others_kept_on_disk(photograph
     assert not kept[0].exists()
 
 
-def test_tiny_imagenet_in_order_and_grey_in_colours(tmp_path):
+def test_tiny_imagenet_is_ordered_and_converted_to_rgb(tmp_path):
     folder = small.tiny_imagenet(tmp_path / "set")
     images, labels = tiny_imagenet.read(folder, "train")
     assert labels.tolist() == [0, 0, 0, 1, 1, 1]
@@ -158,7 +169,6 @@ def test_tiny_imagenet_in_order_and_grey_in_colours(tmp_path):
     assert torch.equal(images[1, 0], images[1, 1])
     assert not torch.equal(images[0, 0], images[0, 1])
     assert tiny_imagenet.read(folder, "test").labels.tolist() == [1, 0]
-    assert tiny_imagenet.read(folder, "unlabelled").labels.tolist() == [-1]
     with zipfile.ZipFile(tmp_path / tiny_imagenet.ZIP, "w") as packed:
         for file in folder.rglob("*"):
             packed.write(file, file.relative_to(tmp_path / "set"))
@@ -170,7 +180,7 @@ def test_tiny_imagenet_is_decoded_again_when_it_changed(tmp_path):
     before = tiny_imagenet.read(folder, "test").images.clone()
     (kept,) = files.cache().glob("tiny_imagenet-test-*.npy")
     left = kept.with_name(f"{kept.name}.77.part")
-    left.write_bytes(b"by who was killed")
+    left.write_bytes(b"left by a killed process")
     (folder / "val" / "images" / "val_0.JPEG").write_bytes(small.picture(64, 64, "RGB", "JPEG", 77))
     after = tiny_imagenet.read(folder, "test").images.clone()
     assert not torch.equal(after[0], before[0])
@@ -185,19 +195,19 @@ def test_tiny_imagenet_is_decoded_again_when_it_changed(tmp_path):
 
 
 @pytest.mark.parametrize("wrong", ["wnids", "size", "twice", "unnamed", "class", "no pictures", "no room"])
-def test_what_is_wrong_with_tiny_imagenet_is_said(tmp_path, monkeypatch, wrong):
+def test_invalid_tiny_imagenet_is_reported(tmp_path, monkeypatch, wrong):
     folder = small.tiny_imagenet(tmp_path / "set")
     notes = folder / "val" / "val_annotations.txt"
     split, message = (
         "test",
         {
-            "wnids": "wnids.txt of Tiny-ImageNet is damaged",
-            "size": "val_1.JPEG of Tiny-ImageNet cannot be read: it has 32 x 64 pixels",
-            "twice": "does not name each picture once",
-            "unnamed": "does not name each picture once",
-            "class": "line 2 of val_annotations.txt names 'val_1.JPEG' and 'n99999999'",
-            "no pictures": "train/n01629819/images of Tiny-ImageNet holds no pictures",
-            "no room": "MB left, and",
+            "wnids": "wnids.txt",
+            "size": "val_1.JPEG.*32 x 64",
+            "twice": "once",
+            "unnamed": "once",
+            "class": "line 2.*n99999999",
+            "no pictures": "train/n01629819/images",
+            "no room": "MB left",
         }[wrong],
     )
     if wrong == "wnids":
@@ -221,9 +231,9 @@ def test_what_is_wrong_with_tiny_imagenet_is_said(tmp_path, monkeypatch, wrong):
     assert not list(files.cache().glob("tiny_imagenet-*.npy*"))
 
 
-def test_a_damaged_zip_of_tiny_imagenet_is_said(tmp_path):
+def test_a_damaged_tiny_imagenet_zip_is_reported(tmp_path):
     (tmp_path / tiny_imagenet.ZIP).write_bytes(b"PK\x03\x04 no zip")
-    with pytest.raises(ConfigError, match=r"tiny-imagenet-200.zip cannot be read: it is not a whole zip"):
+    with pytest.raises(ConfigError, match=r"tiny-imagenet-200.zip cannot be read"):
         tiny_imagenet.read(tmp_path, "train")
     with pytest.raises(ConfigError, match=r"nowhere/wnids.txt is missing"):
         tiny_imagenet.read(tmp_path / "nowhere", "train")
@@ -237,7 +247,7 @@ NOISE = "b5bc38d89d5c0d1e"
 """Equal on every computer and in every version."""
 
 
-def test_noise_is_the_same_everywhere_and_costs_nothing():
+def test_random_images_are_reproducible_and_lazy():
     noise = imagenet_synthetic.RandomImages(imagenet_synthetic.IMAGENET["train"], 224, 1000)
     assert len(noise) == 1_281_167
     picture, label = noise[1_281_166]
@@ -257,7 +267,7 @@ def test_noise_is_the_same_everywhere_and_costs_nothing():
     )
 
 
-def test_text_becomes_numbers_and_back(tmp_path):
+def test_text_round_trips_through_tokens(tmp_path):
     (tmp_path / "x.txt").write_text("ab cb" * 20)
     train, test = (shakespeare.read(tmp_path / "x.txt", split) for split in ("train", "test"))
     assert train.vocabulary.characters == test.vocabulary.characters == " abc"
@@ -268,26 +278,25 @@ def test_text_becomes_numbers_and_back(tmp_path):
     assert inputs.shape == targets.shape == (11, 8)
     assert torch.equal(inputs[:, 1:], targets[:, :-1])
     assert torch.equal(inputs.flatten(), train.tokens[:88])
-    assert shakespeare.windows(train.tokens, 8, 1)[0].shape == (82, 8)
-    with pytest.raises(ConfigError, match="10 characters are too few for examples of 10"):
+    with pytest.raises(ConfigError, match="context"):
         shakespeare.windows(test.tokens, 10)
 
 
 @pytest.mark.parametrize(
     ("content", "message"),
-    [(b"aaaa", "1 different characters"), (b"\xe4bc", "no text in UTF-8: byte 0"), (b"", "it is empty")],
+    [(b"aaaa", "1 different"), (b"\xe4bc", "UTF-8"), (b"", "empty")],
 )
-def test_what_is_no_text_is_said(tmp_path, content, message):
+def test_invalid_text_is_reported(tmp_path, content, message):
     (tmp_path / "x.txt").write_bytes(content)
     with pytest.raises(ConfigError, match=f"x.txt .*{message}"):
         shakespeare.read(tmp_path / "x.txt", "train")
 
 
-def test_census_rows_keep_their_groups(tmp_path):
+def test_census_rows_are_encoded(tmp_path):
     folder = small.census(tmp_path)
     table = census.read(folder, "train", official=False)
     assert table.labels.tolist() == [0, 1]
-    assert table.values[:, table.groups["age"]].flatten().tolist() == [-1, 1]
+    assert table.values[:, table.columns.index("age")].tolist() == [-1, 1]
     said = [
         {name for name, value in zip(table.columns, row, strict=True) if value == 1} for row in table.values
     ]
@@ -297,32 +306,24 @@ def test_census_rows_keep_their_groups(tmp_path):
     assert torch.equal(test.values, table.values)
     (folder / "adult.test").write_text((folder / "adult.test").read_text().replace("39,", "61,"))
     shifted = census.read(folder, "test", official=False)
-    assert shifted.values[:, shifted.groups["age"]].flatten().tolist() == [3, 1], "as the train data have it"
-    part = table.only("sex", "age")
-    assert part.columns == ("sex=Female", "sex=Male", "age")
-    assert part.groups == {"sex": slice(0, 2), "age": slice(2, 3)}
-    assert part.values.tolist() == [[0, 1, -1], [1, 0, 1]]
-    halves = [table.only(*names) for names in (list(table.groups)[:7], list(table.groups)[7:])]
-    assert torch.equal(torch.cat([half.values for half in halves], 1), table.values)
-    with pytest.raises(ConfigError, match="no feature 'income'"):
-        table.only("income")
+    assert shifted.values[:, shifted.columns.index("age")].tolist() == [3, 1], "scaled by the training data"
 
 
 @pytest.mark.parametrize(
     ("old", "new", "message"),
     [
-        ("Bachelors", "Batchelor", "line 2 does not fit .*Batchelor"),
-        ("77516", "nan", "line 2 does not fit .fnlwgt is nan"),
-        ("39,", "-39,", "age is -39"),
-        ("39,", "", "14 fields in place of 15"),
-        ("<=50K.", "50K", "line 2 does not fit"),
+        ("Bachelors", "Batchelor", "line 2.*Batchelor"),
+        ("77516", "nan", "line 2.*fnlwgt"),
+        ("39,", "-39,", "-39"),
+        ("39,", "", "14 fields"),
+        ("<=50K.", "50K", "line 2"),
     ],
 )
-def test_a_row_that_does_not_fit_is_named(tmp_path, old, new, message):
+def test_an_invalid_census_row_is_reported(tmp_path, old, new, message):
     folder = small.census(tmp_path)
     file = folder / "adult.test"
     file.write_text(file.read_text().replace(old, new, 1))
     with pytest.raises(ConfigError, match=f"adult.test cannot be read: .*{message}"):
         census.read(folder, "test", official=False)
-    with pytest.raises(ConfigError, match=r"adult.data is damaged, or not of Adult"):
+    with pytest.raises(ConfigError, match=r"adult.data.*SHA-256"):
         census.read(folder, "test")

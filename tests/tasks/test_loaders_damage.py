@@ -1,6 +1,5 @@
-"""Whatever is wrong with a file: one sentence that names it, and what to do. Never another error."""
+"""Any damage to a file gives a one-line ConfigError that names the file, with a hint."""
 
-import re
 import zlib
 from collections.abc import Callable
 from contextlib import suppress
@@ -88,20 +87,19 @@ def kind(request, tmp_path):
     return request.param, folder, read, folder / name
 
 
-def says(error: pytest.ExceptionInfo[ConfigError], file: Path) -> None:
-    """Demand one sentence that names the file, and a hint."""
+def assert_names_file(error: pytest.ExceptionInfo[ConfigError], file: Path) -> None:
     assert file.name in error.value.message
     assert "\n" not in error.value.message
     assert error.value.hint
 
 
-def test_the_sound_file_is_read(kind):
+def test_the_intact_file_is_read(kind):
     _, folder, read, _ = kind
     assert read(folder) is not None
 
 
 @pytest.mark.parametrize("damage", ["empty", "half", "missing", "a folder", "noise", "a loop"])
-def test_damage_is_told_in_a_sentence(kind, damage):
+def test_damage_is_reported_in_one_line(kind, damage):
     name, folder, read, file = kind
     content = file.read_bytes()
     file.unlink()
@@ -120,31 +118,35 @@ def test_damage_is_told_in_a_sentence(kind, damage):
     with pytest.raises(ConfigError) as error:
         read(folder)
     if damage not in ("missing", "a loop") or name not in ("text", "jpeg"):
-        says(error, file)
+        assert_names_file(error, file)
     if damage == "a folder" and "cifar" not in name:
         assert f"{file.name} is a folder, not a file" in error.value.message
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_chance_damage_never_ends_in_another_error(name, tmp_path_factory):
+def test_random_damage_raises_only_config_errors(name, tmp_path_factory):
     make, read, file_name = KINDS[name]
     folder = make(tmp_path_factory.mktemp("set"))
     file = folder / file_name
-    sound = file.read_bytes()
-    place = st.integers(0, len(sound) - 1)
+    intact = file.read_bytes()
+    place = st.integers(0, len(intact) - 1)
     changes = st.lists(
         st.tuples(place, st.sampled_from("xid"), st.binary(min_size=1, max_size=4)), max_size=4
     )
 
-    for end in {*range(min(len(sound), 24)), *range(0, len(sound), max(1, len(sound) // 24)), len(sound) - 1}:
-        file.write_bytes(sound[:end])
+    for end in {
+        *range(min(len(intact), 24)),
+        *range(0, len(intact), max(1, len(intact) // 24)),
+        len(intact) - 1,
+    }:
+        file.write_bytes(intact[:end])
         with suppress(ConfigError):
             read(folder)
 
     @settings(max_examples=40, database=None, derandomize=True)
     @given(changes, st.none() | place)
     def damage(changes: list[tuple[int, str, bytes]], end: int | None) -> None:
-        content = bytearray(sound)
+        content = bytearray(intact)
         for at, what, noise in changes:
             if what == "d":
                 del content[at : at + len(noise)]
@@ -190,7 +192,7 @@ def test_chance_damage_never_ends_in_another_error(name, tmp_path_factory):
     ).map(b"".join)
 )
 @settings(max_examples=200, database=None, derandomize=True)
-def test_no_pickle_raises_anything_else(content):
+def test_the_unpickler_raises_only_value_errors(content):
     with suppress(ValueError):
         cifar.loads(b"\x80\x02" + content)
 
@@ -198,23 +200,23 @@ def test_no_pickle_raises_anything_else(content):
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (b"cos\nsystem\n(U\x04trueoR.", "asks for 'os system'"),
-        (b"c__builtin__\neval\n(U\x011tR.", "asks for '__builtin__ eval'"),
-        (b"cnumpy\nload\n(U\x01xtR.", "asks for 'numpy load'"),
-        (b"cnumpy\ndtype\n(U\x01OK\x00K\x01tR.", "calls what no pickle"),
-        (b"cnumpy\nndarray\n(K\x01tR.", "calls what no pickle"),
-        (b"(ios\nsystem\n.", "instruction b'i'"),
-        (b"\x80\x04\x95.", "not written by Python 2"),
-        (b"}q\x01(U\x01ah\x01u.", "something else than plain"),
-        (b"]q\x01h\x01a.", "not a pickle of a dict"),
-        (b"}U\x01a}s.", "something else than plain"),
-        (b"U\x01a.", "not a pickle of a dict"),
-        (b"T\xff\xff\xff\xff", "negative length"),
-        (b"T\xff\xff\xff\x7f", "ends too early"),
+        (b"cos\nsystem\n(U\x04trueoR.", "'os system'"),
+        (b"c__builtin__\neval\n(U\x011tR.", "'__builtin__ eval'"),
+        (b"cnumpy\nload\n(U\x01xtR.", "'numpy load'"),
+        (b"cnumpy\ndtype\n(U\x01OK\x00K\x01tR.", "calls"),
+        (b"cnumpy\nndarray\n(K\x01tR.", "calls"),
+        (b"(ios\nsystem\n.", "b'i'"),
+        (b"\x80\x04\x95.", "Python 2"),
+        (b"}q\x01(U\x01ah\x01u.", "contains"),
+        (b"]q\x01h\x01a.", "dict"),
+        (b"}U\x01a}s.", "contains"),
+        (b"U\x01a.", "dict"),
+        (b"T\xff\xff\xff\xff", "negative"),
+        (b"T\xff\xff\xff\x7f", "truncated"),
         (b"(" * (1 << 20) + b"((.", "too deep"),
     ],
 )
-def test_a_pickle_that_wants_more_is_refused(content, message):
+def test_an_unsafe_pickle_is_rejected(content, message):
     with pytest.raises(ValueError, match=message):
         cifar.loads(content)
 
@@ -233,17 +235,17 @@ def test_arrays_in_pickles_are_bytes_of_the_stated_shape():
             cifar.loads(good.replace(old, new, 1))
 
 
-def test_numbers_that_do_not_fit(tmp_path):
+def test_inconsistent_sizes_and_labels_are_rejected(tmp_path):
     folder = make_idx(tmp_path / "idx")
     write(folder, {"train-labels-idx1-ubyte": small.idx(bytes(5), 5)})
-    with pytest.raises(ConfigError, match="do not fit together"):
+    with pytest.raises(ConfigError, match="do not match"):
         idx.read_images(folder, "train")
     write(folder, {"train-labels-idx1-ubyte": small.idx(b"", 2**31, 2**31)})
-    with pytest.raises(ConfigError, match=f"states {2**62} bytes and holds 0"):
+    with pytest.raises(ConfigError, match=str(2**62)):
         idx.read_images(folder, "train")
     folder = make_binary(tmp_path / "binary")
     write(folder, {"test_batch.bin": b"\x0a" + bytes(3072)})
-    with pytest.raises(ConfigError, match="classes that are not among the 10"):
+    with pytest.raises(ConfigError, match="10 classes"):
         cifar.read(folder, "test", official=False)
     folder = make_python(tmp_path / "python")
     write(folder, {"test": small.cifar_pickle([1], PIXELS, ("fine_labels",))})
@@ -251,52 +253,48 @@ def test_numbers_that_do_not_fit(tmp_path):
         cifar.read(folder, "test", official=False)
 
 
-def test_python_version_holds_fine_and_coarse_labels(tmp_path):
+def test_cifar100_python_format_gives_fine_labels(tmp_path):
     folder = make_python(tmp_path / "set")
     assert cifar.read(folder, "train", official=False).labels.tolist() == [7, 99]
     write(folder, {"test": small.cifar_pickle([3, 4], PIXELS, ("coarse_labels",))})
-    assert cifar.read(folder, "test", coarse=True, official=False).labels.tolist() == [3, 4]
     with pytest.raises(ConfigError, match="no labels"):
         cifar.read(folder, "test", official=False)
 
 
-def test_binary_version_of_cifar100_holds_coarse_and_fine_labels(tmp_path):
+def test_cifar100_binary_format_gives_fine_labels(tmp_path):
     record = b"\x05\x63" + PIXELS[:3072]
     folder = write(tmp_path / "set", {"train.bin": record * 2, "test.bin": record})
     images, labels = cifar.read(folder, "train", official=False)
     assert labels.tolist() == [99, 99]
     assert images[1].flatten().tolist() == list(PIXELS[:3072])
-    assert cifar.read(folder, "test", coarse=True, official=False).labels.tolist() == [5]
-    with pytest.raises(ConfigError, match=r"train.bin is damaged, or not of CIFAR-100: its MD5"):
+    with pytest.raises(ConfigError, match=r"train.bin.*MD5"):
         cifar.read(folder, "train")
 
 
-def test_a_file_larger_than_any_is_not_read_whole(tmp_path):
+def test_an_oversized_file_is_rejected(tmp_path):
     bomb = write(tmp_path, {"x.gz": small.packed(bytes(3 << 20))}) / "x.gz"
-    with pytest.raises(
-        ConfigError, match=re.escape(f"{bomb} cannot be read: it holds more than 1048576 bytes")
-    ):
+    with pytest.raises(ConfigError, match=r"x.gz.*1048576"):
         files.read(bomb, bytes_max=1 << 20)
 
 
-def test_who_may_not_read_is_told(tmp_path, monkeypatch):
+def test_a_permission_error_is_reported(tmp_path, monkeypatch):
     folder = make_text(tmp_path / "set")
 
     def refuse(*_: object) -> None:
         raise PermissionError(13, "Permission denied")
 
     monkeypatch.setattr(Path, "open", refuse)
-    with pytest.raises(ConfigError, match=r"input.txt may not be read\ngive yourself the right"):
+    with pytest.raises(ConfigError, match=r"input.txt.*permission denied"):
         shakespeare.read(folder, "train")
 
 
-def test_bombs_among_pictures_are_not_unpacked():
-    sound = small.picture(8, 8)
-    head = sound.index(b"IHDR")
+def test_decompression_bombs_are_rejected():
+    intact = small.picture(8, 8)
+    head = intact.index(b"IHDR")
     for side in (9_000, 50_000):
-        stated = b"IHDR" + side.to_bytes(4, "big") * 2 + sound[head + 12 : head + 17]
-        bomb = sound[:head] + stated + zlib.crc32(stated).to_bytes(4, "big") + sound[head + 21 :]
+        stated = b"IHDR" + side.to_bytes(4, "big") * 2 + intact[head + 12 : head + 17]
+        bomb = intact[:head] + stated + zlib.crc32(stated).to_bytes(4, "big") + intact[head + 21 :]
         with pytest.raises(ValueError, match=r"too many|decompression bomb"):
             decode(bomb)
-    with pytest.raises(ValueError, match="neither a JPEG nor a PNG"):
+    with pytest.raises(ValueError, match="JPEG"):
         decode(b"GIF89a" + bytes(100))

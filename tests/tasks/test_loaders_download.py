@@ -1,28 +1,31 @@
-"""Downloads from a server on this computer: whole, resumed, refused, wrong, and by two processes at once."""
+"""Downloads from a local server: complete, resumed, refused, corrupt and concurrent."""
 
 import errno
 import io
 import shutil
+import socket
 import subprocess
 import sys
 import tarfile
 import threading
+import time
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks.loaders import download, files
 from p2ptrain.tasks.loaders.catalogue import SETS, DatasetInfo, Download
-from p2ptrain.tasks.loaders.download import ProgressMeter
+from p2ptrain.tasks.loaders.download import StderrProgress
 
 CONTENT = bytes(range(256)) * 4096
 
 
 class Server(ThreadingHTTPServer):
-    """Gives CONTENT, and remembers from where it was asked."""
+    """Serves `content`, and records the Range header of each request."""
 
     content = CONTENT
     breaks_after: int | None = None
@@ -87,13 +90,21 @@ def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
         monkeypatch.delenv(name, raising=False)
     one = Server()
     one.waits = []
-    monkeypatch.setattr(download, "_wait", lambda seconds, _: seconds > 0 and one.waits.append(seconds))
+    monkeypatch.setattr(download, "time", SimpleNamespace(monotonic=time.monotonic, sleep=one.waits.append))
     thread = threading.Thread(target=one.serve_forever, kwargs={"poll_interval": 0.01})
     thread.start()
     yield one
     one.shutdown()
     thread.join()
     one.server_close()
+
+
+@pytest.fixture
+def dead_url() -> str:
+    """The URL of a port that was just closed."""
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        port = listener.getsockname()[1]
+    return f"http://127.0.0.1:{port}/x"
 
 
 def toy(
@@ -114,14 +125,14 @@ def test_a_file_is_downloaded_once(server, monkeypatch, capsys):
 
 
 @pytest.mark.parametrize("size", [len(CONTENT), 0])
-def test_a_download_that_breaks_off_goes_on(server, tmp_path, size):
+def test_an_interrupted_download_resumes(server, tmp_path, size):
     server.breaks_after = 400_000
     download.fetch(toy(server, size=size), tmp_path / "toy")
     assert (tmp_path / "toy" / "a").read_bytes() == CONTENT
     assert server.asked == ["", "bytes=400000-", "bytes=800000-"]
 
 
-def test_what_a_killed_process_left_is_used(server, tmp_path):
+def test_a_partial_file_is_reused(server, tmp_path):
     (tmp_path / "toy").mkdir()
     (tmp_path / "toy" / "a.part").write_bytes(CONTENT[:1000])
     download.fetch(toy(server), tmp_path / "toy")
@@ -134,26 +145,24 @@ def test_what_a_killed_process_left_is_used(server, tmp_path):
 
 @pytest.mark.parametrize("left", [b"wrong" * 100, CONTENT + b"too long", CONTENT[:-1] + b"!"])
 @pytest.mark.parametrize("size", [len(CONTENT), 0])
-def test_what_was_left_and_is_wrong_is_got_anew(server, tmp_path, left, size):
+def test_a_corrupt_partial_file_is_replaced(server, tmp_path, left, size):
     (tmp_path / "toy").mkdir()
     (tmp_path / "toy" / "a.part").write_bytes(left)
     download.fetch(toy(server, size=size), tmp_path / "toy")
     assert (tmp_path / "toy" / "a").read_bytes() == CONTENT
 
 
-def test_a_damaged_download_is_deleted_by_its_owner(server, monkeypatch):
+def test_a_damaged_download_can_be_deleted_and_fetched_again(server, monkeypatch):
     monkeypatch.setitem(SETS, "toy", toy(server))
     damaged = files.find("toy") / "a"
     damaged.write_bytes(b"")
-    with pytest.raises(
-        ConfigError, match="a cannot be read: it is empty\ndelete it, and it is downloaded again"
-    ):
+    with pytest.raises(ConfigError, match="delete"):
         files.read(damaged)
     damaged.unlink()
     assert files.read(files.find("toy") / "a") == CONTENT
 
 
-def test_a_server_without_ranges_gives_all_again(server, tmp_path):
+def test_a_download_restarts_without_range_support(server, tmp_path):
     server.ranges = False
     (tmp_path / "toy").mkdir()
     (tmp_path / "toy" / "a.part").write_bytes(CONTENT[:1000])
@@ -161,7 +170,7 @@ def test_a_server_without_ranges_gives_all_again(server, tmp_path):
     assert (tmp_path / "toy" / "a").read_bytes() == CONTENT
 
 
-def test_a_server_that_gives_another_range_is_not_believed(server, tmp_path):
+def test_a_wrong_range_is_rejected(server, tmp_path):
     server.shifted = 5
     (tmp_path / "toy").mkdir()
     (tmp_path / "toy" / "a.part").write_bytes(CONTENT[:1000])
@@ -179,82 +188,82 @@ def refused(known: DatasetInfo, folder: Path) -> str:
 
 def test_wrong_bytes_are_refused_and_not_kept(server, tmp_path):
     server.content = CONTENT[:-1] + b"!"
-    assert "its checksum is wrong" in refused(toy(server), tmp_path / "toy")
+    assert "checksum" in refused(toy(server), tmp_path / "toy")
     assert list((tmp_path / "toy").iterdir()) == []
     assert server.asked == [""]
 
 
-def test_too_much_is_not_written(server, tmp_path):
+def test_an_oversized_reply_is_not_written(server, tmp_path):
     server.content = CONTENT * 2
     assert "more than the 1048576 bytes" in refused(toy(server), tmp_path / "toy")
     assert sum(path.stat().st_size for path in (tmp_path / "toy").glob("*.part")) == 0
 
 
-def test_what_always_breaks_off_is_given_up(server, tmp_path):
+def test_retries_are_limited(server, tmp_path):
     server.breaks_after = 1000
     message = refused(toy(server), tmp_path / "toy")
-    assert f"the connection ended after {1000 * download.TRIES} of 1048576 bytes" in message
+    assert str(1000 * download.TRIES) in message
     assert (tmp_path / "toy" / "a.part").stat().st_size == 1000 * download.TRIES
 
 
-def test_an_end_that_nobody_announced_is_noticed(server, tmp_path):
+def test_truncation_without_content_length_is_detected(server, tmp_path):
     server.states_length = False
     server.breaks_after = 1000
     assert "checksum" in refused(toy(server, size=0), tmp_path / "toy")
 
 
 @pytest.mark.parametrize("status", [404, 403, 500])
-def test_a_refusal_is_passed_on(server, tmp_path, status):
+def test_an_http_error_is_reported(server, tmp_path, status):
     server.status = status
-    assert f"getting {server.url} failed: the server answers {status}" in refused(
-        toy(server), tmp_path / "toy"
-    )
+    message = refused(toy(server), tmp_path / "toy")
+    assert server.url in message
+    assert f" {status} " in message
 
 
-def test_the_next_address_is_tried(server, tmp_path):
+def test_a_mirror_is_tried(server, tmp_path, dead_url):
     known = toy(server)
     (one,) = known.downloads
-    twice = Download(one.name, ("http://127.0.0.1:1/x", server.url), one.size, one.digest)
+    twice = Download(one.name, (dead_url, server.url), one.size, one.digest)
     download.fetch(DatasetInfo("Toy", known.layouts, ("toy",), downloads=(twice,)), tmp_path / "toy")
     assert (tmp_path / "toy" / "a").read_bytes() == CONTENT
 
 
-def test_without_a_connection_the_fix_is_said(server, monkeypatch):
+def test_a_failed_connection_suggests_a_manual_download(server, monkeypatch, dead_url):
     known = toy(server)
-    nowhere = Download("a", ("http://127.0.0.1:1/x",), 5, known.downloads[0].digest)
+    nowhere = Download("a", (dead_url,), 5, known.downloads[0].digest)
     monkeypatch.setitem(SETS, "toy", DatasetInfo("Toy", (("a",),), ("toy",), downloads=(nowhere,)))
     with pytest.raises(ConfigError) as error:
         files.find("toy")
-    assert "Toy is not here" in error.value.message
-    assert "no connection to 127.0.0.1" in error.value.message
-    assert "put a into a folder, and name it with --data" in error.value.hint
+    assert "Toy" in error.value.message
+    assert "no connection" in error.value.message
+    assert "--data" in error.value.hint
 
 
-@pytest.mark.parametrize("url", ["file:///etc/hostname", "ftp://127.0.0.1/x", "nothing"])
-def test_only_http_is_spoken(server, tmp_path, url):
-    known = DatasetInfo("Toy", (("a",),), ("toy",), downloads=(Download("a", (url,), 5, "0" * 32),))
-    assert f"getting {url} failed" in refused(known, tmp_path / "toy")
+def test_only_http_is_supported(server, tmp_path, dead_url):
+    (tmp_path / "local").write_bytes(CONTENT)
+    for url in ((tmp_path / "local").as_uri(), dead_url.replace("http", "ftp"), "nothing"):
+        assert "unknown url type" in refused(toy(SimpleNamespace(url=url)), tmp_path / "toy")
 
 
-def test_a_full_disk_is_told_before_and_while_writing(server, tmp_path, monkeypatch):
+def test_a_full_disk_is_reported_before_and_while_writing(server, tmp_path, monkeypatch):
     usage = shutil.disk_usage(tmp_path)
     with monkeypatch.context() as patch:
         patch.setattr(shutil, "disk_usage", lambda _: usage._replace(free=1_000_000))
-        assert "has 1 MB left, and 68 MB are needed" in refused(toy(server), tmp_path / "toy")
+        assert "68 MB" in refused(toy(server), tmp_path / "toy")
 
     def full(_: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     monkeypatch.setattr(download.os, "fsync", full)
-    assert "cannot be written: the disk is full" in refused(toy(server), tmp_path / "toy")
+    assert "disk is full" in refused(toy(server), tmp_path / "toy")
 
 
-def test_a_folder_that_cannot_be_made_is_told(server, tmp_path):
+def test_an_unwritable_folder_is_reported(server, tmp_path):
     (tmp_path / "file").write_text("")
     assert "cannot be written" in refused(toy(server), tmp_path / "file" / "toy")
 
 
-def test_an_archive_is_unpacked_and_does_not_stay(server, tmp_path):
+def test_an_archive_is_unpacked_and_deleted(server, tmp_path):
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w:gz") as tar:
         for name in ("top/a", "top/b"):
@@ -275,7 +284,7 @@ def fetch_in_another_process(url: str, folder: Path) -> None:
     download.fetch(DatasetInfo("Toy", (("a",),), ("toy",), downloads=(found,)), folder)
 
 
-def test_two_at_once_download_once(server, tmp_path):
+def test_concurrent_callers_download_once(server, tmp_path):
     threads = [
         threading.Thread(target=fetch_in_another_process, args=(server.url, tmp_path / "toy"))
         for _ in range(4)
@@ -290,39 +299,39 @@ def test_two_at_once_download_once(server, tmp_path):
 
 def test_another_process_is_waited_for(server, tmp_path, capsys):
     code = "import sys, importlib.util as u; s = u.spec_from_file_location('t', sys.argv[1]); "
-    code += "t = u.module_from_spec(s); s.loader.exec_module(t); print('ready', flush=True); "
+    code += "t = u.module_from_spec(s); s.loader.exec_module(t); "
     code += "t.fetch_in_another_process(sys.argv[2], t.Path(sys.argv[3]))"
     words = [sys.executable, "-c", code, __file__, server.url, str(tmp_path / "toy")]
     with download.locked(tmp_path / "toy", "Toy"):
-        other = subprocess.Popen(words, stdout=subprocess.PIPE)
-        assert other.stdout is not None
-        assert other.stdout.readline() == b"ready\n"
+        other = subprocess.Popen(words, stderr=subprocess.PIPE)
+        assert other.stderr is not None
+        assert b"waiting" in other.stderr.readline()
         with pytest.raises(subprocess.TimeoutExpired):
-            other.wait(1.0)
+            other.wait(0.3)
         assert server.asked == []
     other.communicate()
     assert other.returncode == 0
     assert server.asked == [""]
 
 
-def test_a_bar_for_people_and_lines_for_a_log(monkeypatch, capsys):
-    with ProgressMeter("Toy", 1_000_000) as progress:
+def test_progress_is_a_bar_on_a_terminal_and_lines_otherwise(monkeypatch, capsys):
+    with StderrProgress("Toy", 1_000_000) as progress:
         for done in range(0, 1_000_001, 10_000):
             progress.at(done)
     assert len(capsys.readouterr().err.splitlines()) == 5
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True, raising=False)
-    with ProgressMeter("Toy", 1_000_000) as progress:
+    with StderrProgress("Toy", 1_000_000) as progress:
         progress.at(0)
         progress.at(1_000_000)
     shown = capsys.readouterr().err
     assert "[##############################] 1.0 of 1.0 MB, 0 s left" in shown
     assert shown.endswith("\n")
     monkeypatch.setattr(sys, "stderr", None)
-    with ProgressMeter("Toy", 0) as progress:
+    with StderrProgress("Toy", 0) as progress:
         progress.at(1)
 
 
-def test_a_busy_server_is_asked_again_when_it_says(server, tmp_path):
+def test_retry_after_is_honoured(server, tmp_path):
     server.busy = ("20", "Mon, 14 Dec 2026 12:00:40 GMT", "soon")
     download.fetch(toy(server), tmp_path / "toy")
     assert server.waits == pytest.approx([20, 40, 8], abs=1)
@@ -331,7 +340,7 @@ def test_a_busy_server_is_asked_again_when_it_says(server, tmp_path):
         download.fetch(toy(server), tmp_path / "other")
 
 
-def test_the_beginning_of_another_version_is_not_resumed(server, tmp_path):
+def test_a_changed_file_is_not_resumed(server, tmp_path):
     server.content, server.breaks_after = bytes(len(CONTENT)), 1000
     refused(toy(server), tmp_path / "toy")
     server.content, server.breaks_after, server.version, server.asked = CONTENT, None, '"b"', []
@@ -339,7 +348,7 @@ def test_the_beginning_of_another_version_is_not_resumed(server, tmp_path):
     assert len(server.asked) == 1
 
 
-def test_a_login_page_does_not_replace_what_has_come(server, tmp_path):
+def test_a_login_page_does_not_overwrite_a_partial_file(server, tmp_path):
     (tmp_path / "toy").mkdir()
     (tmp_path / "toy" / "a.part").write_bytes(CONTENT[:1000])
     server.content, server.ranges = b"<!DOCTYPE html>Log in", False

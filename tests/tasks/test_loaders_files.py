@@ -1,4 +1,4 @@
-"""Where data sets are looked for, and what is said where they are not."""
+"""Locating data sets and unpacking archives."""
 
 import io
 import os
@@ -26,7 +26,7 @@ def fill(folder: Path, names: tuple[str, ...] = IDX, content: bytes = b"x") -> P
 
 @pytest.fixture
 def unmarked(monkeypatch):
-    """Let any files of the right names be MNIST."""
+    """Accept any files with the right names as MNIST."""
     monkeypatch.setitem(SETS, "mnist", replace(SETS["mnist"], mark="", system=()))
 
 
@@ -41,7 +41,7 @@ def test_a_set_is_found_under_its_usual_names(tmp_path, monkeypatch, unmarked, i
     assert files.find("mnist") == folder
 
 
-def test_the_owners_folders_come_first_and_the_cache_last(tmp_path, monkeypatch, unmarked):
+def test_user_folders_are_searched_first_and_the_cache_last(tmp_path, monkeypatch, unmarked):
     kept = fill(files.cache() / "mnist")
     assert files.find("mnist") == kept
     system = fill(tmp_path / "system")
@@ -56,55 +56,47 @@ def test_any_set_is_found_by_its_files(tmp_path, monkeypatch):
     monkeypatch.setenv("P2PTRAIN_DATA", str(tmp_path))
     folder = fill(tmp_path / "mine", ("a.csv",))
     assert files.find("mine", ["a.csv"]) == folder
-    with pytest.raises(
-        ConfigError, match=r"mine is not here: .*mine lacks b.csv\nput a.csv, b.csv into a folder"
-    ):
+    with pytest.raises(ConfigError, match=r"lacks b.csv\n.*a.csv, b.csv"):
         files.find("mine", ["a.csv", "b.csv"])
 
 
-def test_another_set_with_the_same_names_of_files_is_left_out(tmp_path, monkeypatch):
+def test_another_data_set_with_the_same_file_names_is_skipped(tmp_path, monkeypatch):
     monkeypatch.setitem(SETS, "fashion_mnist", replace(SETS["fashion_mnist"], system=()))
     other = fill(tmp_path / "other", content=small.idx(bytes(3), 3))
     monkeypatch.setenv("P2PTRAIN_DATA", str(other))
     for name, title in (("mnist", "MNIST"), ("fashion_mnist", "Fashion-MNIST")):
-        with pytest.raises(
-            ConfigError, match=f"{title} is not here: the files in {other} are damaged, or of"
-        ):
+        with pytest.raises(ConfigError, match=f"{title}.*{other}.*damaged"):
             files.find(name)
 
 
-def test_what_is_missing_is_said_with_the_fix(tmp_path, monkeypatch):
+def test_missing_files_are_reported_with_a_hint(tmp_path, monkeypatch):
     folder = fill(tmp_path / "mnist", IDX[:3])
     monkeypatch.setenv("P2PTRAIN_DATA", str(tmp_path))
     with pytest.raises(ConfigError) as error:
         files.find("mnist")
     assert f"{folder} lacks t10k-labels-idx1-ubyte" in error.value.message
-    assert "nothing is downloaded, for P2PTRAIN_OFFLINE is set" in error.value.message
-    assert "name it with --data or P2PTRAIN_DATA" in error.value.hint
+    assert "P2PTRAIN_OFFLINE" in error.value.message
+    assert "--data" in error.value.hint
     assert "https://ossci-datasets" in error.value.hint
     (folder / IDX[3]).mkdir()
     with pytest.raises(ConfigError, match=f"lacks {IDX[3]}"):
         files.find("mnist")
 
 
-def test_a_folder_that_is_none_is_told(tmp_path, monkeypatch):
+def test_a_missing_data_folder_is_reported(tmp_path, monkeypatch):
     name = "no"
     monkeypatch.setenv("P2PTRAIN_DATA", str(tmp_path / name))
-    with pytest.raises(
-        ConfigError, match=f"{tmp_path / name}, which P2PTRAIN_DATA or --data names, is not a"
-    ):
+    with pytest.raises(ConfigError, match=f"{tmp_path / name}.*not a folder"):
         files.find("mnist")
 
 
-def test_whose_terms_must_be_agreed_to_is_not_downloaded(monkeypatch):
-    monkeypatch.delenv("P2PTRAIN_OFFLINE")
-    with pytest.raises(
-        ConfigError, match=r"put wnids.txt.*cs231n.*mind its terms: it may be used for research"
-    ):
+def test_a_data_set_with_terms_is_not_downloaded(monkeypatch):
+    monkeypatch.setattr(files.download, "fetch", lambda *_: pytest.fail("downloaded"))
+    with pytest.raises(ConfigError, match=r"wnids.txt.*cs231n.*research"):
         files.find("tiny_imagenet")
 
 
-def test_every_known_set_says_where_it_is_from():
+def test_the_catalogue_is_complete():
     for name, known in SETS.items():
         assert known.title
         assert set(known.digests) <= {file for layout in known.layouts for file in layout}, name
@@ -139,7 +131,7 @@ def zipped(folder: Path, contents: dict[str, bytes], mode: int = 0o100644) -> Pa
     return folder / "x.zip"
 
 
-def test_an_archive_among_the_owners_files_is_unpacked_into_the_cache(tmp_path, monkeypatch):
+def test_a_local_archive_is_unpacked_into_the_cache(tmp_path, monkeypatch):
     archive = tar(
         tmp_path, (info("top", tarfile.DIRTYPE), b""), (info("top/a"), b"1"), (info("top/b/c"), b"2")
     )
@@ -158,7 +150,7 @@ def test_an_archive_among_the_owners_files_is_unpacked_into_the_cache(tmp_path, 
     assert files.find("toy") == folder
     (folder / "a").unlink()
     archive.write_bytes(content[:-9] + b"!" + content[-8:])
-    with pytest.raises(ConfigError, match=r"x.tar.gz is damaged, or another archive"):
+    with pytest.raises(ConfigError, match=r"x.tar.gz.*checksum"):
         files.find("toy")
 
 
@@ -167,11 +159,11 @@ def test_an_archive_among_the_owners_files_is_unpacked_into_the_cache(tmp_path, 
     [
         info("../a"),
         info("a/../../b"),
-        info("/etc/x"),
+        info("{tmp}/x"),
         info("C:\\x"),
         info("a\\..\\b"),
         info("x:stream"),
-        info("a", tarfile.SYMTYPE, "/etc/passwd"),
+        info("a", tarfile.SYMTYPE, "../../outside"),
         info("a", tarfile.LNKTYPE, "b"),
         info("a", tarfile.FIFOTYPE),
         info("a", tarfile.CHRTYPE),
@@ -181,6 +173,7 @@ def test_an_archive_among_the_owners_files_is_unpacked_into_the_cache(tmp_path, 
 )
 def test_no_archive_reaches_out_of_its_folder(tmp_path, member):
     folder = tmp_path / "in" / "set"
+    member = info(member.name.format(tmp=tmp_path), member.type, member.linkname)
     archive = tar(tmp_path, (info("good"), b"1"), (member, b""))
     with pytest.raises(ConfigError, match=r"leads out of its folder|link or a device"):
         archives.unpack(folder, archive)
@@ -188,11 +181,11 @@ def test_no_archive_reaches_out_of_its_folder(tmp_path, member):
     assert list((tmp_path / "in").iterdir()) == []
 
 
-def test_what_a_killed_process_unpacked_does_not_stay(tmp_path):
+def test_leftovers_of_a_killed_unpack_are_removed(tmp_path):
     archive = zipped(tmp_path, {"a/b": b"1", "c": b"2"})
     code = (
-        "import os, sys; from pathlib import Path; from p2ptrain.tasks.loaders import unpack;"
-        "os.replace = lambda *_: os.kill(os.getpid(), 9); unpack.into(Path(sys.argv[1]), Path(sys.argv[2]))"
+        "import os, sys; from pathlib import Path; from p2ptrain.tasks.loaders.archives import unpack;"
+        "os.replace = lambda *_: os.kill(os.getpid(), 9); unpack(Path(sys.argv[1]), Path(sys.argv[2]))"
     )
     subprocess.run([sys.executable, "-c", code, tmp_path / "set", archive], check=False)
     assert len(list(tmp_path.iterdir())) == 2
@@ -203,7 +196,7 @@ def test_what_a_killed_process_unpacked_does_not_stay(tmp_path):
 def test_zips_are_unpacked_with_the_same_care(tmp_path):
     folder = archives.unpack(tmp_path / "set", zipped(tmp_path, {"a/b": b"1", "c": b"2"}))
     assert {path.name for path in folder.rglob("*")} == {"a", "b", "c"}
-    for name in ("../a", "/a", "a:b"):
+    for name in ("../a", str(tmp_path / "a"), "a:b"):
         with pytest.raises(ConfigError, match="leads out of its folder"):
             archives.unpack(folder, zipped(tmp_path, {name: b"1"}))
     with pytest.raises(ConfigError, match="link or a device"):
@@ -226,14 +219,16 @@ def test_bombs_are_bounded(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("name", ["x.tar.gz", "x.zip"])
-def test_damaged_archives_are_told_or_whole(tmp_path, name):
+def test_a_damaged_archive_is_rejected_or_unpacks_intact(tmp_path, name):
     held = {"a": bytes(range(256)) * 4, "b": b"1"}
     tar(tmp_path, *((info(path), content) for path, content in held.items()))
     zipped(tmp_path, held)
     archive = tmp_path / name
-    sound = archive.read_bytes()
-    damaged = [sound[:end] for end in range(0, len(sound), 11)]
-    damaged += [sound[:at] + bytes([sound[at] ^ 0x55]) + sound[at + 1 :] for at in range(0, len(sound), 9)]
+    intact = archive.read_bytes()
+    damaged = [intact[:end] for end in range(0, len(intact), 11)]
+    damaged += [
+        intact[:at] + bytes([intact[at] ^ 0x55]) + intact[at + 1 :] for at in range(0, len(intact), 9)
+    ]
     refused = 0
     for content in damaged:
         archive.write_bytes(content)

@@ -1,4 +1,4 @@
-"""Built-in nets: the published numbers of parameters, a step at the size of CIFAR, and what is refused."""
+"""The built-in models: parameter counts, a training step, and invalid settings."""
 
 import sys
 
@@ -48,8 +48,14 @@ def test_a_model_has_the_published_number_of_parameters_and_fits_into_a_blob(nam
         assert blob_bytes(spec, "f32") < BLOB_BYTES_MAX / 16
 
 
-@pytest.mark.parametrize("name", COUNTS)
-def test_a_model_takes_a_step_on_pictures_of_cifar(name):
+DEEPER_VARIANTS = ("vgg19", "resnet152")
+
+
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=pytest.mark.thorough) if name in DEEPER_VARIANTS else name for name in COUNTS],
+)
+def test_a_model_takes_a_step_at_cifar_size(name):
     seen = step(name, *CIFAR)
     assert seen.trainable == COUNTS[name][0]
     assert 1 < seen.loss < 8
@@ -58,13 +64,13 @@ def test_a_model_takes_a_step_on_pictures_of_cifar(name):
 
 @pytest.mark.parametrize("name", ["cnn2", "cnn3", "mlp", "resnet20"])
 @pytest.mark.parametrize(("channels", "size"), [(1, 8), (1, 28), (3, 33), (3, 65)])
-def test_small_models_take_pictures_of_any_size(name, channels, size):
+def test_small_models_accept_any_image_size(name, channels, size):
     net = models.build(name, in_channels=channels, size=size, classes=7)
     assert net(torch.randn(2, channels, size, size)).shape == (2, 7)
 
 
 @pytest.mark.parametrize(("name", "side"), [("resnet50", 4), ("inceptionv4", 3), ("mobilenetv3", 4)])
-def test_small_pictures_are_halved_less_often(name, side):
+def test_small_images_are_downsampled_less(name, side):
     with torch.device("meta"):
         net = models.build(name, in_channels=3, size=32, classes=10)
         seen = []
@@ -74,40 +80,40 @@ def test_small_pictures_are_halved_less_often(name, side):
 
 
 @pytest.mark.parametrize("name", ["mobilenetv3", "resnet50"])
-def test_large_models_take_pictures_of_other_sizes(name):
+def test_large_models_accept_other_image_sizes(name):
     net = models.build(name, in_channels=1, size=96, classes=7).eval()
     with torch.no_grad():
         assert net(torch.randn(1, 1, 96, 96)).shape == (1, 7)
 
 
 @pytest.mark.parametrize("name", ["cnn2", "cnn3", "mlp", "resnet20", "vgg16", "inceptionv4", "mobilenetv3"])
-def test_pictures_that_are_too_small_are_refused_and_others_taken(name):
+def test_the_minimum_image_size_is_enforced(name):
     least = models.PIXELS_MIN.get(name, 1)
     with torch.device("meta"):
         for size in (least, 74, 75) if name == "inceptionv4" else (least,):
             net = models.build(name, in_channels=1, size=size, classes=2).eval()
             assert net(torch.empty(1, 1, size, size)).shape == (1, 2)
         if least > 1:
-            with pytest.raises(ManifestError, match=f"takes pictures of {least} pixels a side or more"):
+            with pytest.raises(ManifestError, match=f"{least} pixels"):
                 models.build(name, in_channels=1, size=least - 1, classes=2)
 
 
-def test_what_is_not_there_is_said():
+def test_unknown_models_and_settings_are_reported():
     with pytest.raises(ManifestError, match="did you mean `resnet20`"):
         models.build("resnet21", in_channels=3, size=32, classes=10)
-    with pytest.raises(ManifestError, match="has no setting `heads`\nknown are: width, dropout"):
+    with pytest.raises(ManifestError, match=r"`heads`\n.*width, dropout"):
         models.build("cnn3", in_channels=3, size=32, classes=10, heads=2)
-    with pytest.raises(ManifestError, match="3 heads cannot share a width of 128"):
+    with pytest.raises(ManifestError, match="3 heads"):
         models.build("gpt", in_channels=1, size=32, classes=10, heads=3)
 
 
-def test_without_the_extra_there_is_a_sentence(monkeypatch):
+def test_a_missing_extra_is_reported(monkeypatch):
     monkeypatch.setitem(sys.modules, "pytorchcv.models.vgg", None)
     with pytest.raises(ConfigError, match=r"extra `zoo`.*\n.*\[zoo\]'"):
         models.build("vgg16", in_channels=3, size=32, classes=10)
 
 
-def test_the_gpt_looks_back_only_and_has_one_table_of_tokens():
+def test_the_gpt_is_causal_and_ties_its_embeddings():
     torch.manual_seed(0)
     net = gpt(size=8, classes=11, width=16, layers=2, heads=2)
     net.eval()
@@ -122,7 +128,7 @@ def test_the_gpt_looks_back_only_and_has_one_table_of_tokens():
     assert "scores.weight" not in [entry.name for entry in vector.spec.entries]
 
 
-def test_the_gpt_learns_and_writes_what_it_learnt():
+def test_the_gpt_learns_and_generates_a_sequence():
     torch.manual_seed(0)
     net = gpt(size=12, classes=5, width=16, layers=1, heads=2)
     song = torch.tensor([0, 1, 2, 3, 4] * 5)

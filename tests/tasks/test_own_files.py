@@ -1,4 +1,4 @@
-"""The tasks `text`, `pictures` and `table` read files as people have them."""
+"""The tasks `text`, `pictures` and `table` on the kinds of files that users have."""
 
 import gzip
 import json
@@ -71,18 +71,18 @@ def test_a_folder_gives_its_texts_in_order_and_is_read_again_when_it_changes(tmp
         ("a.docx", b"PK\3\4" * 999, "not plain text"),
         ("a.txt", ("привет мир " * 500).encode("cp1251"), "encoding"),
         ("a.jsonl", b'{"text": "a"}\n{"text": ', "line 2 is not JSON"),
-        ("a.jsonl", b'{"poem": "a", "year": 1}', r"no field `text`, but: poem, year\n.*field=NAME"),
+        ("a.jsonl", b'{"poem": "a", "year": 1}', r"poem, year\n.*field=NAME"),
         ("a.parquet", b"nonsense", "a.parquet cannot be read"),
     ],
     ids=range(6),
 )
-def test_a_text_of_no_use_says_why(tmp_path, name, content, said):
+def test_an_unusable_text_is_reported(tmp_path, name, content, said):
     (tmp_path / name).write_bytes(content)
     with pytest.raises(ConfigError, match=said):
         read_corpus(tmp_path / name)
 
 
-def test_tokens_are_the_same_before_and_after_they_are_kept_and_after_a_kill(tmp_path):
+def test_tokens_are_unchanged_by_caching_and_by_a_kill(tmp_path):
     words = story() + "日本語の文章" * 200
     (tmp_path / "a.txt").write_text(words, encoding="utf-8")
     corpus = read_corpus(tmp_path / "a.txt")
@@ -130,13 +130,13 @@ def test_parameters_are_counted_right():
     assert sum(one.numel() for one in Llama(SIZES["1m"]).parameters()) == SIZES["1m"].parameters
 
 
-def test_advice_says_what_fits_a_card():
+def test_advise_reports_the_gpu_memory_needed():
     sizes = p2ptrain("advise", "text", "--up", "8Mbit", "--json", "-").json["sizes"]
     assert [one["card_gb"] for one in sizes] == [4, 4, 4, 4, 8, 16]
     assert sizes[0]["send_s"] == pytest.approx(1.0, rel=0.05)
 
 
-def test_a_model_that_cannot_be_had_says_what_to_put_where(tmp_path):
+def test_an_unavailable_model_is_reported_with_a_hint(tmp_path):
     with pytest.raises(ConfigError, match=r"cannot be fetched.*\n.*config.json.*model=FOLDER"):
         hub.pin(text.Config(model="nobody/nothing"))
     for name in ("config.json", "pytorch_model.bin"):
@@ -145,10 +145,10 @@ def test_a_model_that_cannot_be_had_says_what_to_put_where(tmp_path):
         hub.pin(text.Config(model=str(tmp_path)))
 
 
-def test_a_founder_can_name_no_code_and_no_other_files(tmp_path):
+def test_a_manifest_cannot_load_code_or_other_files(tmp_path):
     store = swarm_files.current()
     for name, size in (("../config.json", 2), ("modeling.py", 2), ("config.json", 1)):
-        with pytest.raises(ManifestError, match="not those"):
+        with pytest.raises(ManifestError, match="do not match"):
             hub.folder_of(text.Config(base=store.put_json({name: store.put([b"{}"])}), base_bytes=size))
     asks = {"auto_map": {}, "_attn_implementation_internal": "a/b", "inner": {"attn_implementation": "a/b"}}
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "gpt2", **asks}))
@@ -166,7 +166,7 @@ def test_texts_that_must_be_equal_are_compared(tmp_path):
 # -- pictures --------------------------------------------------------------------------------------
 
 
-def test_whole_pictures_are_learnt_and_named(tmp_path):
+def test_images_are_learnt_and_classified(tmp_path):
     photos, weights = write_pictures(tmp_path / "photos"), tmp_path / "w.safetensors"
     (photos / "red" / "broken.jpg").write_bytes(b"no picture")
     given = "--data", photos, "--set", "size=16"
@@ -183,10 +183,10 @@ def test_a_member_is_told_which_classes_differ(tmp_path, capsys):
         pictures.compare(cfg)
     folders.set_user_data(str(write_pictures(tmp_path / "c", ("RED",))))
     assert set(pictures.data(cfg, "train").labels.tolist()) == {1}
-    assert "no pictures here of blue" in capsys.readouterr().err
+    assert "no images of blue" in capsys.readouterr().err
 
 
-def test_folders_of_splits_are_no_classes(tmp_path):
+def test_split_folders_are_not_classes(tmp_path):
     write_pictures(tmp_path / "set" / "unpacked" / "train")
     write_pictures(tmp_path / "set" / "unpacked" / "test", count=5)
     cfg = configured(pictures, tmp_path / "set")
@@ -230,7 +230,7 @@ def test_a_table_is_the_same_however_it_was_saved(tmp_path, capsys, change, sepa
         (1, "a;b{}", "line 2: it has 6 cells"),
     ],
 )
-def test_an_unclear_table_says_why(tmp_path, column, cell, said):
+def test_an_ambiguous_table_is_reported(tmp_path, column, cell, said):
     rows = customers()
     for at, row in enumerate(rows[1:]):
         row[column] = cell.format(1 + at % 9)
@@ -247,7 +247,7 @@ def test_a_number_is_predicted_and_a_wrong_target_lists_the_columns(tmp_path):
 
 @settings(derandomize=True)
 @given(some.integers(-(10**12), 10**12), some.text("0123456789.,-/e%() $٣²", max_size=12))
-def test_cells_are_read_or_are_no_number(cents, noise):
+def test_cells_parse_to_a_number_or_nan(cents, noise):
     written = f"{cents / 100:,.2f}"
     assert cells.parse_number(written, ".") == cents / 100
     assert cells.parse_number(written.translate(str.maketrans(",.", ".,")), ",") == cents / 100

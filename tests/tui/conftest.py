@@ -1,4 +1,4 @@
-"""Clocks show UTC, whatever computer this is."""
+"""Runs the tests in UTC."""
 
 import time
 from collections.abc import Iterator

@@ -1,6 +1,6 @@
-"""What the terminal UI takes of a core, and of the memory: `python -m tests.tui.cost`.
+"""Measures the terminal UI's CPU and memory use: `python -m tests.tui.cost`.
 
-It runs as people run it, in a terminal of 120 by 36, and shows a frame a second of a swarm that nobody runs.
+It runs in a real 120 x 36 terminal and shows one synthetic frame per second.
 """
 
 import fcntl
@@ -58,7 +58,7 @@ def measure(path: Path, key: bytes) -> tuple[float, int]:
 
 
 def _swallow(terminal: int) -> None:
-    """Be a terminal that shows everything to nobody."""
+    """Discard the terminal's output."""
     while True:
         try:
             os.read(terminal, 65536)

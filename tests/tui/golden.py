@@ -1,4 +1,4 @@
-"""Scenes of the terminal UI, and the files that hold what they look like: `python -m tests.tui.golden`."""
+"""The scenes of the golden screens. `python -m tests.tui.golden` regenerates their files."""
 
 import asyncio
 import os
@@ -10,23 +10,23 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from p2ptrain.control.api import Frame, Manners
-from tests.tui.made import GUEST, HOSTILE, Answers, frames
+from tests.tui.made import GUEST, HOSTILE, FakeNode, frames
 from tests.tui.showing import SIZES, opened, press
 
 FOLDER = Path(__file__).parent / "golden"
 
 
 class Tour(NamedTuple):
-    """Frames, and after them scenes: the keys that lead to each from the one before."""
+    """The frames to play, and the keys that lead from each scene to the next."""
 
     frames: Callable[[], list[Frame]]
     scenes: dict[str, tuple[str, ...]]
     graph: str = "braille"
-    node: Answers | None = None
+    node: FakeNode | None = None
 
 
 def usual() -> list[Frame]:
-    """A dozen peers, some of whom try to be more than a name."""
+    """A dozen peers, some with hostile names."""
     return list(frames(peers=12, names=HOSTILE))
 
 
@@ -35,17 +35,17 @@ def alone() -> list[Frame]:
 
 
 def fresh() -> list[Frame]:
-    """A daemon that has just begun: nothing was measured."""
+    """A daemon that has just started and has no metrics yet."""
     return [replace(one, points=(), turns=()) for one in frames(peers=2, seconds=2)]
 
 
 def asked() -> list[Frame]:
-    """Somebody on the local network asks to join."""
+    """A pending join request."""
     return [replace(one, status=replace(one.status, asking=1)) for one in frames(seconds=2)]
 
 
 def paused() -> list[Frame]:
-    """The owner uses the computer."""
+    """Paused because the computer is in use."""
     last = usual()[-1]
     why = Manners("in_use", "you are using the computer", "2025-12-17T19:55:00+00:00", "")
     node = replace(last.status.node, state="paused", reason=why.sentence, activity="")
@@ -71,7 +71,7 @@ TOURS = {
     "asked": Tour(
         asked,
         {"asked": (), "asking": ("a",), "admit": ("1",), "week": ("escape", "6", "down", "enter")},
-        node=Answers(GUEST),
+        node=FakeNode(GUEST),
     ),
     "paused": Tour(paused, {"paused": ()}),
     "alone": Tour(alone, {"alone": ()}),
@@ -82,7 +82,7 @@ TOURS = {
 
 
 async def travel(name: str, size: tuple[int, int]) -> dict[Path, str]:
-    """Return what each scene of a tour looks like, by the file that holds it."""
+    """Return the screen of each scene, keyed by its golden file."""
     tour = TOURS[name]
     async with opened(tour.frames(), size, graph=tour.graph, node=tour.node) as pilot:
         return {
@@ -92,7 +92,6 @@ async def travel(name: str, size: tuple[int, int]) -> dict[Path, str]:
 
 
 async def write() -> None:
-    """Write all files anew."""
     FOLDER.mkdir(exist_ok=True)
     for old in FOLDER.glob("*.txt"):
         old.unlink()

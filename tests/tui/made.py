@@ -1,4 +1,4 @@
-"""Frames of a swarm that nobody runs: any number of peers, the same for the same seed."""
+"""Deterministic synthetic frames for any number of peers, and a fake node."""
 
 import math
 import random
@@ -38,7 +38,7 @@ HOSTILE = (
 )
 FIRST = ("amber", "coral", "dusk", "fern", "mint", "opal", "pine", "sand", "teal", "wren")
 SECOND = ("finch", "heron", "lynx", "moth", "otter", "seal", "swift", "toad", "vole", "wolf")
-WAYS = (
+ROUTES = (
     "direct 192.168.1.7 port 47777",
     "punched 203.0.113.9 port 50123",
     "relay through k2q9fm3a",
@@ -46,8 +46,8 @@ WAYS = (
 )
 
 
-class Answers:
-    """A node whose daemon answers the same every time, and remembers what it was asked."""
+class FakeNode:
+    """A fake node that gives fixed replies and records requests."""
 
     def __init__(self, *asking: JoinRequest, visible: bool = True) -> None:
         self.client = self
@@ -55,7 +55,6 @@ class Answers:
         self._requests = Requests(visible, asking)
 
     def settings(self) -> Settings:
-        """Tell a few."""
         duty = Setting("limits.duty", "0.8", "file", "share of the time that the device works")
         hours = Setting(
             "when.hours", '["mon-fri 23:00-07:00", "sat-sun"]', "file", "local time; none: always"
@@ -64,21 +63,17 @@ class Answers:
         return Settings("/home/me/.p2ptrain/config.toml", (duty, hours, battery))
 
     def set(self, name: str, value: str | None) -> Done:
-        """Change nothing."""
         self.asked.append((name, value))
         return Done(f"{name} is {value} from now on")
 
     def requests(self) -> Requests:
-        """Say who asks."""
         return self._requests
 
     def admit(self, code: str) -> Done:
-        """Let nobody in."""
         self.asked.append(code)
         return Done("admitted coral-lynx")
 
     def command(self, *words: str) -> str:
-        """Run nothing."""
         self.asked.append(words)
         return "done"
 
@@ -91,7 +86,7 @@ def accuracy(step: int, shift: float = 0.0) -> float:
 
 
 def frames(peers: int = 3, seconds: int = 6, seed: int = 0, names: tuple[str, ...] = ()) -> Iterator[Frame]:
-    """Make one frame a second; the first brings ten minutes of history."""
+    """Yield one frame per second. The first carries ten minutes of history."""
     draw = random.Random(seed)
     ids = ["".join(draw.choices("abcdefghijklmnopqrstuvwxyz234567", k=52)) for _ in range(peers)]
     called = [*names, *(f"{draw.choice(FIRST)}-{draw.choice(SECOND)}" for _ in ids)][:peers]
@@ -209,7 +204,7 @@ def _status(t: int, point: Point, draw: random.Random, peers: list[tuple[str, st
         traffic=tuple(
             PeerTraffic(
                 peer[0],
-                WAYS[place % 4],
+                ROUTES[place % 4],
                 9000 * t,
                 8000 * t,
                 up / len(peers),

@@ -1,6 +1,6 @@
-"""Makes the pictures of the README from a recording of a real swarm: `python -m tests.tui.pictures`.
+"""Renders the README's screenshots from a recording of a real swarm: `python -m tests.tui.pictures`.
 
-The recording is of three daemons that trained `fashion` by gossip on one computer:
+The recording shows four daemons training `fashion` by gossip on one computer. It was made with
 `p2ptrain status --watch --json fashion.jsonl`, and gzip.
 """
 
@@ -23,7 +23,6 @@ SHOWN = {"overview": "1", "peers": "2", "training": "3"}
 
 
 def recorded() -> list[Frame]:
-    """Read the recording."""
     with gzip.open(RECORDING) as lines:
         return list(frames_of(lines))
 

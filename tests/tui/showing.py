@@ -1,4 +1,4 @@
-"""Opens the terminal UI without a terminal, and reads what it shows as people do: rows of characters."""
+"""Runs the terminal UI headless, and reads its screen as text."""
 
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
@@ -17,7 +17,7 @@ SIZES = ((120, 36), (80, 24), (60, 20))
 async def opened(
     frames: Iterable[Frame], size: tuple[int, int] = (80, 24), **settings: Any
 ) -> AsyncIterator[Pilot[None]]:
-    """Open it, and show frames up to the last."""
+    """Start the UI and play all frames."""
     app = Top(play(frames, speed=1e9), **settings)
     async with app.run_test(size=size, notifications=True) as pilot:
         await app.workers.wait_for_complete()
@@ -26,16 +26,18 @@ async def opened(
 
 
 async def press(pilot: Pilot[None], *keys: str) -> str:
-    """Press keys one after the other, and return what is seen then."""
+    """Press keys in order, and return the resulting screen."""
     for key in keys:
         await pilot.press(key)
-        await pilot.pause()
+        if pilot.app.workers:
+            await pilot.app.workers.wait_for_complete()
+            await pilot.pause()
     await pilot.app.workers.wait_for_complete()
     await pilot.pause()
     return seen(pilot)
 
 
 def seen(pilot: Pilot[None]) -> str:
-    """Return the rows of the terminal."""
+    """Return the screen's text. Textual has no public API for this."""
     strips = pilot.app.screen._compositor.render_strips()
     return "".join(f"{strip.text.rstrip()}\n" for strip in strips)

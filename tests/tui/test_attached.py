@@ -1,4 +1,4 @@
-"""The terminal UI beside a real daemon: it watches, pauses, survives a kill and starts it again."""
+"""The terminal UI with a real daemon: it watches, pauses, survives a kill and restarts the daemon."""
 
 import os
 import signal
@@ -33,7 +33,7 @@ async def test_a_daemon_is_watched_paused_killed_and_started_again(
         monkeypatch.setenv(MARK, str(home.home))
         home.found("--parts", "1", task="digits")
         node = Node(home.home, home.control)
-        app = Top(live(node), node)
+        app = Top(live(node, 0.2), node)
         async with app.run_test(size=(120, 36), notifications=True) as pilot:
             await shows(pilot, "p2ptrain is not running")
             await pilot.press("enter")
@@ -43,13 +43,13 @@ async def test_a_daemon_is_watched_paused_killed_and_started_again(
             await pilot.press("p")
             await shows(pilot, "● TRAINING")
             await pilot.press("plus")
-            await shows(pilot, "a look every 0.5 s")
+            await shows(pilot, "every 0.5 s")
             await shows(pilot, "● TRAINING")
             await pilot.press("i")
             assert "p2pt1" in await shows(pilot, "copy")
             await pilot.press("escape")
             os.kill(home.now().pid, signal.SIGKILL)
-            await shows(pilot, "last lines of its log")
+            await shows(pilot, "end of the log")
             await pilot.press("enter")
             await shows(pilot, "● TRAINING")
             await pilot.press("S", "y")

@@ -1,4 +1,4 @@
-"""Every key does what the list of keys says, on a recording: nothing here needs a daemon."""
+"""The key bindings, tested on recordings without a daemon."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -10,7 +10,7 @@ from p2ptrain_tui.connection import Disconnected
 from p2ptrain_tui.widgets import SCREEN_NAMES, PeerTable
 from textual.pilot import Pilot
 
-from tests.tui.made import GUEST, HOSTILE, Answers, frames
+from tests.tui.made import GUEST, HOSTILE, FakeNode, frames
 from tests.tui.showing import opened, press, seen
 
 RECORDING = "this is a recording"
@@ -23,7 +23,7 @@ async def pilot() -> AsyncIterator[Pilot[None]]:
 
 
 def framed(shown: str) -> str:
-    """The first frame's title."""
+    """Return the row with the first panel's title."""
     return shown.splitlines()[3]
 
 
@@ -31,7 +31,7 @@ async def test_digits_and_clicks_lead_to_screens(pilot: Pilot[None]) -> None:
     for number, name in enumerate(SCREEN_NAMES, 1):
         await press(pilot, str(number))
         assert pilot.app.current_mode == name
-    await pilot.click("Places", offset=(2, 0))
+    await pilot.click("TabBar", offset=(2, 0))
     assert pilot.app.current_mode == "overview"
 
 
@@ -47,16 +47,16 @@ async def test_peers_are_sorted_reversed_and_filtered(pilot: Pilot[None]) -> Non
 
 async def test_the_cursor_stays_with_its_peer(pilot: Pilot[None]) -> None:
     await press(pilot, "2", "j", "j", "down", "k")
-    roster = pilot.app.screen.query_one(PeerTable)
-    assert roster.cursor_row == 2
-    chosen = roster.chosen
-    assert chosen is not None
+    table = pilot.app.screen.query_one(PeerTable)
+    assert table.cursor_row == 2
+    selected = table.selected
+    assert selected is not None
     for key in ("s", "s", "r", "s"):
         await press(pilot, key)
-        assert roster.chosen is not None
-        assert roster.chosen.peer == chosen.peer
-    assert chosen.peer in seen(pilot)
-    assert chosen.peer not in await press(pilot, "enter")
+        assert table.selected is not None
+        assert table.selected.peer == selected.peer
+    assert selected.peer in seen(pilot)
+    assert selected.peer not in await press(pilot, "enter")
 
 
 async def test_rows_that_come_into_view_are_written(pilot: Pilot[None]) -> None:
@@ -65,31 +65,31 @@ async def test_rows_that_come_into_view_are_written(pilot: Pilot[None]) -> None:
     assert len(rows) >= 20
 
 
-async def test_own_and_other_peers_are_not_mixed_up(pilot: Pilot[None]) -> None:
-    assert "shall this peer be called" not in await press(pilot, "2", "n")
-    assert "shall this peer be called" in await press(pilot, "j", "n")
-    assert RECORDING in await press(pilot, *"fritz", "enter")
-    assert "nothing to do with it?" in await press(pilot, "B")
+async def test_only_peers_can_be_renamed(pilot: Pilot[None]) -> None:
+    assert "rename" not in await press(pilot, "2", "n")
+    assert "rename" in await press(pilot, "j", "n")
+    assert RECORDING in await press(pilot, "f", "enter")
+    assert "unban" in await press(pilot, "B")
     assert RECORDING in await press(pilot, "y")
 
 
-async def test_curves_show_other_metrics_and_less_of_the_past(pilot: Pilot[None]) -> None:
+async def test_charts_switch_metric_and_time_range(pilot: Pilot[None]) -> None:
     assert "accuracy" in framed(await press(pilot, "3"))
     assert "─ loss 0" in framed(await press(pilot, "l"))
     assert "last 6 h" in framed(await press(pilot, "t"))
     shown = await press(pilot, "v")
-    assert "try the net" in shown
+    assert "try the model" in shown
     assert RECORDING in shown
 
 
 async def test_logs_are_filtered_by_level_and_words(pilot: Pilot[None]) -> None:
-    assert "from info" in framed(await press(pilot, "5"))
+    assert "info" in framed(await press(pilot, "5"))
     shown = await press(pilot, "l")
-    assert "from warning" in framed(shown)
+    assert "warning" in framed(shown)
     assert "too late" in shown
     assert "saved" not in shown
     assert "saved" in await press(pilot, "l", "l", "l")
-    assert "too late" not in await press(pilot, "slash", *"saved", "enter")
+    assert "too late" not in await press(pilot, "slash", "v", "enter")
     assert "too late" in await press(pilot, "escape", "w", "f")
 
 
@@ -103,7 +103,7 @@ async def test_a_panel_fills_the_screen_and_goes_back(pilot: Pilot[None]) -> Non
 async def test_pausing_asks_how_long(pilot: Pilot[None]) -> None:
     assert "for 15 minutes" in await press(pilot, "p")
     assert "pause until" in await press(pilot, "4")
-    assert "`x` is no time" in await press(pilot, "x", "enter")
+    assert "`x`" in await press(pilot, "x", "enter")
     assert RECORDING in await press(pilot, "backspace", *"7:30", "enter")
     assert "for 3 hours" not in await press(pilot, "p", "escape")
 
@@ -119,7 +119,7 @@ async def test_other_dialogs_open_and_close(pilot: Pilot[None]) -> None:
 
 
 class Slow:
-    """A node that answers when it is told to."""
+    """A fake node that blocks until the test releases it."""
 
     def __init__(self) -> None:
         self.asked, self.answers = Event(), Event()
@@ -130,8 +130,8 @@ class Slow:
         return '{"findings": []}'
 
 
-async def test_an_answer_that_comes_after_its_dialog_was_closed_does_no_harm() -> None:
-    """The doctor takes ten seconds, and people take less."""
+async def test_a_reply_to_a_closed_dialog_is_ignored() -> None:
+    """The doctor takes ten seconds, and users may not wait."""
     node = Slow()
     async with opened(frames(seconds=2), node=node) as pilot:
         await pilot.press("d")
@@ -142,8 +142,8 @@ async def test_an_answer_that_comes_after_its_dialog_was_closed_does_no_harm() -
         assert pilot.app.is_running
 
 
-async def test_who_shows_the_right_code_is_admitted() -> None:
-    node = Answers(GUEST)
+async def test_a_join_request_is_admitted_after_comparing_codes() -> None:
+    node = FakeNode(GUEST)
     async with opened(frames(), node=node) as pilot:
         assert "coral-lynx   417 093" in await press(pilot, "a")
         assert "does the other screen show 417 093?" in await press(pilot, "1")
@@ -151,33 +151,33 @@ async def test_who_shows_the_right_code_is_admitted() -> None:
     assert node.asked == ["417 093"]
 
 
-async def test_a_swarm_is_shown_nearby_before_anybody_can_ask() -> None:
+async def test_without_requests_admit_toggles_visibility() -> None:
     for visible, words in ((False, ("swarm", "visible")), (True, ("swarm", "visible", "--off"))):
-        node = Answers(visible=visible)
+        node = FakeNode(visible=visible)
         async with opened(frames(), node=node) as pilot:
             await press(pilot, "a", "y")
         assert node.asked == [words]
 
 
 async def test_hours_are_marked_by_keys_and_by_the_mouse() -> None:
-    node = Answers()
+    node = FakeNode()
     async with opened(frames(), node=node) as pilot:
         assert "sat-sun" in await press(pilot, "6", "down", "enter")
         shown = await press(pilot, "left", "space", "left", "a")  # Sunday's last hour, then all like Sunday
         assert "00:00-23:00" in shown
-        await pilot.mouse_down("Grid", offset=(4 + 2 * 8, 1))
-        await pilot.hover("Grid", offset=(4 + 2 * 9, 1))
-        await pilot.mouse_up("Grid", offset=(4 + 2 * 9, 1))
+        await pilot.mouse_down("WeekGrid", offset=(4 + 2 * 8, 1))
+        await pilot.hover("WeekGrid", offset=(4 + 2 * 9, 1))
+        await pilot.mouse_up("WeekGrid", offset=(4 + 2 * 9, 1))
         assert "when.hours is" in await press(pilot, "enter")
     hours = '["mon 00:00-08:00", "mon 10:00-23:00", "tue-sun 00:00-23:00"]'
     assert node.asked == [("when.hours", hours)]
 
 
-async def test_a_week_without_work_is_not_saved() -> None:
-    node = Answers()
+async def test_an_empty_schedule_is_not_saved() -> None:
+    node = FakeNode()
     async with opened(frames(), node=node) as pilot:
-        await press(pilot, "6", "down", "enter", *(23 * ["right"]), "space")  # the only hour of Monday
-        assert "never: `p` pauses as well" in await press(pilot, "up", "a", "enter")
+        await press(pilot, "6", "down", "enter", "down", "left", "space")  # clear Monday's only hour
+        assert "never" in await press(pilot, "up", "a", "enter")
     assert node.asked == []
 
 
@@ -185,7 +185,7 @@ async def test_a_week_without_work_is_not_saved() -> None:
 async def test_the_view_closes(key: str) -> None:
     async with opened(frames(seconds=1)) as pilot:
         await pilot.press(key)
-        assert pilot.app._exit
+        assert pilot.app.return_code == 0
 
 
 @pytest.mark.parametrize("way", [("p",), ("S",), ("2", "slash"), ("2", "j", "n")], ids=" ".join)
@@ -193,10 +193,10 @@ async def test_ctrl_c_closes_it_from_whatever_is_open(way: tuple[str, ...]) -> N
     async with opened(frames(seconds=1)) as pilot:
         await press(pilot, *way)
         await pilot.press("ctrl+c")
-        assert pilot.app._exit
+        assert pilot.app.return_code == 0
 
 
-async def test_names_of_peers_are_words_and_nothing_else() -> None:
+async def test_peer_names_cannot_inject_markup_or_escapes() -> None:
     async with opened(frames(peers=8, names=HOSTILE), (120, 36)) as pilot:
         for key in "123456":
             shown = await press(pilot, key)
@@ -204,15 +204,15 @@ async def test_names_of_peers_are_words_and_nothing_else() -> None:
         await press(pilot, "2")
         row = next(at for at, line in enumerate(seen(pilot).splitlines()) if "[@click=app.quit" in line)
         await pilot.click(offset=(20, row))
-        assert not pilot.app._exit
+        assert pilot.app.return_code is None
 
 
-async def test_without_a_daemon_one_key_leaves() -> None:
+async def test_q_quits_without_a_daemon() -> None:
     async def silent() -> AsyncIterator[Disconnected]:
-        yield Disconnected("p2ptrain is not running", "have patience")
+        yield Disconnected("p2ptrain is not running", "try later")
 
     app = Top(silent())
     async with app.run_test(size=(80, 24)) as pilot:
-        assert "have patience" in await press(pilot)
+        assert "try later" in await press(pilot)
         await pilot.press("q")
-        assert app._exit
+        assert app.return_code == 0

@@ -1,6 +1,6 @@
-"""What every screen shows at three sizes, compared with files that people have looked at.
+"""Compares every screen with its golden file.
 
-`python -m tests.tui.golden` writes them anew; `git diff` shows what changed.
+`python -m tests.tui.golden` regenerates the files, and `git diff` shows what changed.
 """
 
 import pytest
@@ -9,14 +9,25 @@ from tests.tui.golden import TOURS, travel
 from tests.tui.pictures import draw
 from tests.tui.showing import SIZES
 
+# The usual tour covers the layouts, so the other tours need only one size by default.
+CASES = [
+    pytest.param(
+        tour,
+        size,
+        id=f"{tour}-{size[0]}x{size[1]}",
+        marks=() if tour == "usual" or size == (80, 24) else pytest.mark.thorough,
+    )
+    for tour in TOURS
+    for size in SIZES
+]
 
-@pytest.mark.parametrize("size", SIZES, ids=lambda size: f"{size[0]}x{size[1]}")
-@pytest.mark.parametrize("tour", TOURS)
-async def test_screens_show_what_people_have_looked_at(tour: str, size: tuple[int, int]) -> None:
+
+@pytest.mark.parametrize(("tour", "size"), CASES)
+async def test_screens_match_the_golden_files(tour: str, size: tuple[int, int]) -> None:
     for path, shown in (await travel(tour, size)).items():
-        assert shown == path.read_text(), f"{path.name}: `python -m tests.tui.golden` writes it anew"
+        assert shown == path.read_text(), f"{path.name}: regenerate with `python -m tests.tui.golden`"
 
 
-async def test_pictures_of_the_readme_show_this_program() -> None:
+async def test_the_readme_screenshots_are_current() -> None:
     for path, picture in (await draw()).items():
-        assert picture == path.read_text(), f"{path.name}: `python -m tests.tui.pictures` makes it anew"
+        assert picture == path.read_text(), f"{path.name}: regenerate with `python -m tests.tui.pictures`"

@@ -1,4 +1,4 @@
-"""What screens say is worked out by functions of a story."""
+"""The pure view functions."""
 
 from datetime import datetime, timedelta
 
@@ -19,7 +19,9 @@ from p2ptrain_tui.views.peers import (
 )
 from p2ptrain_tui.views.text import end_time, fit
 from p2ptrain_tui.views.training import ACCURACY, LOSS, series, trend
+from rich.segment import Segment
 from rich.text import Text
+from textual.color import Color
 
 from p2ptrain.control.api import Frame, Point
 from tests.tui.made import frames
@@ -53,19 +55,19 @@ def test_columns_get_means_and_gaps_are_bridged() -> None:
 
 
 @pytest.mark.parametrize(("low", "high", "numbers"), [(0, 1, [0, 0.5, 1]), (13, 87, [20, 40, 60, 80])])
-def test_numbers_at_an_axis_are_round(low: float, high: float, numbers: list[float]) -> None:
+def test_axis_ticks_are_round(low: float, high: float, numbers: list[float]) -> None:
     assert tick_values(low, high, len(numbers)) == pytest.approx(numbers)
 
 
-def test_each_number_at_an_axis_is_another_word() -> None:
+def test_axis_labels_are_distinct() -> None:
     for metric, level in ((ACCURACY, 0.0517), (ACCURACY, 0.91), (LOSS, 2.3218)):
         points = [(float(step), level + 1e-3 * step) for step in range(5)]
-        drawn = chart([ChartLine("white", points)], 60, 20, metric.write).plain.splitlines()
+        drawn = chart([ChartLine("white", points)], 60, 20, metric.format).plain.splitlines()
         words = [row.partition("┈")[0] for row in drawn if "┈" in row]
         assert len(set(words)) == len(words) > 1
 
 
-def test_a_curve_lies_where_it_was_measured() -> None:
+def test_values_are_plotted_at_the_evaluated_step() -> None:
     """Points repeat a loss until the next one; before the second there is no curve."""
     first, second = (
         Point(time=at, boot=1, state="training", step=step, samples=step, loss=loss, measured_step=measured)
@@ -76,15 +78,15 @@ def test_a_curve_lies_where_it_was_measured() -> None:
     assert series([first, repeated, second], LOSS) == [(0.0, 2.3), (450.0, 0.7)]
 
 
-def test_a_result_is_the_one_on_test_data(model: ViewModel) -> None:
-    """`status` and `evaluate` say the same; what was held out was for decisions on the way."""
+def test_the_final_headline_shows_test_metrics(model: ViewModel) -> None:
+    """This matches `status` and `evaluate`. Validation data only guides decisions during training."""
     ended = replace(model.status.node, state="finished", accuracy=0.9444, test_accuracy=0.9361, test_loss=0.4)
     told = ViewModel(Frame(model.time, replace(model.status, node=ended)))
     assert "test accuracy 93.61 %" in headline(told, 120).plain
     assert "94.44" not in headline(told, 120).plain
 
 
-def test_bars_and_small_curves_fill_their_room() -> None:
+def test_bars_and_sparklines_fill_their_width() -> None:
     assert bar(0.5, 10, "white").plain == "━━━━━─────"
     assert len(bar(0.3, 10, "white", mark=0.8).plain) == 10
     assert len(sparkline([1.0, 2.0], 7, "white").plain) == 7
@@ -96,18 +98,18 @@ def test_the_least_important_pieces_go_first() -> None:
     assert shown == ["state name accuracy", "state accuracy", "state"]
 
 
-def test_the_best_value_stands_beside_the_last(model: ViewModel) -> None:
+def test_the_title_shows_the_latest_and_best_values(model: ViewModel) -> None:
     assert trend(model, 60, ACCURACY).plain == "accuracy 87.2 %  best 87.2 %"
     lowest = min(point.loss for point in model.points if point.loss is not None)
     assert float(trend(model, 60, LOSS).plain.split("best ")[1]) == pytest.approx(lowest, abs=1e-3)
 
 
-def test_whoever_looks_is_always_in_the_race(model: ViewModel) -> None:
+def test_this_node_is_always_on_the_leaderboard(model: ViewModel) -> None:
     for height in (2, 3, 9, 40):
         assert model.status.name in leaderboard(model, 80, height).plain
 
 
-def test_rows_are_as_wide_as_their_head(model: ViewModel) -> None:
+def test_rows_are_as_wide_as_the_header(model: ViewModel) -> None:
     for width in (56, 76, 116, 200):
         columns = columns_for(width)
         assert len(format_header(columns)) <= width
@@ -116,13 +118,13 @@ def test_rows_are_as_wide_as_their_head(model: ViewModel) -> None:
 
 @pytest.mark.parametrize("column", [column.name for column in COLUMNS])
 def test_every_column_sorts(model: ViewModel, column: str) -> None:
-    ascending = filter_and_sort(rows(model), column, reverse=False, words="")
+    ascending = filter_and_sort(rows(model), column, reverse=False, search="")
     assert len(ascending) == 21
-    descending = filter_and_sort(rows(model), column, reverse=True, words="")
+    descending = filter_and_sort(rows(model), column, reverse=True, search="")
     assert {row.peer for row in descending} == {row.peer for row in ascending}
 
 
-def test_a_story_has_bounds() -> None:
+def test_the_view_model_is_bounded() -> None:
     first = next(frames(peers=1, seconds=1))
     model = ViewModel(first)
     for _ in range(12):
@@ -131,13 +133,15 @@ def test_a_story_has_bounds() -> None:
     assert len(model.events) <= EVENTS_MAX
 
 
-def test_every_sign_has_one_cell_in_ascii() -> None:
-    table = GlyphFilter("ascii")._table
-    assert all(len(str(sign)) == 1 and ord(str(sign)) < 128 for sign in table.values())
+def test_symbols_translate_to_one_ascii_character() -> None:
+    symbols = "".join(map(chr, range(0xA0, 0x2900)))
+    (segment,) = GlyphFilter("ascii").apply([Segment(symbols)], Color(0, 0, 0))
+    assert all(new == old or new.isascii() for old, new in zip(symbols, segment.text, strict=True))
+    assert segment.text[-256:].isascii(), "all of braille"
 
 
-def test_an_end_that_is_days_away_has_its_day() -> None:
+def test_a_distant_end_time_includes_the_day() -> None:
     friday = datetime(2026, 12, 18, 21, 30).astimezone()
     said = [end_time((friday + timedelta(days=days)).isoformat(), friday.timestamp()) for days in (0, 3, 30)]
     assert said == ["21:30", "21:30 on Monday", "21:30 on 2027-01-17"]
-    assert end_time("`p2ptrain resume` goes on", friday.timestamp()) == "`p2ptrain resume` goes on"
+    assert end_time("you resume", friday.timestamp()) == "you resume"

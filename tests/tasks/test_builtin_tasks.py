@@ -1,7 +1,6 @@
-"""The built-in tasks on the real data: each loads, and a net of it takes a step."""
+"""Each built-in task loads its real data and takes a training step."""
 
 import os
-from pathlib import Path
 
 import pytest
 import torch
@@ -16,14 +15,14 @@ from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
+from tests.tasks.conftest import SHARED
 
-SHARED = Path(__file__).parents[3] / "shared" / "data"
-needs_data = pytest.mark.skipif(not SHARED.is_dir(), reason="the data of the project is not here")
+needs_data = pytest.mark.skipif(not SHARED.is_dir(), reason="the real data sets are missing")
 
 
 @pytest.fixture(autouse=True)
 def folders(tmp_path, monkeypatch):
-    """Let the sets be found."""
+    """Put the real data sets on the search path."""
     (tmp_path / "tiny").mkdir()
     (tmp_path / "tiny" / "tiny-imagenet-200.zip").symlink_to(
         SHARED / "tiny-imagenet/tiny-imagenet-20of200.zip"
@@ -43,7 +42,7 @@ SETS = {
 
 @needs_data
 @pytest.mark.parametrize("name", SETS)
-def test_a_set_is_found_and_a_net_takes_a_step_on_it(name):
+def test_a_task_loads_its_data_and_takes_a_step(name):
     task = find(name)
     cfg = task.config()
     examples = task.data(cfg, "test")
@@ -63,7 +62,7 @@ def test_a_set_is_found_and_a_net_takes_a_step_on_it(name):
 
 
 @pytest.mark.parametrize("name", ["census", "shakespeare"])
-def test_labels_of_others_are_smoothed_in_training_too(name):
+def test_labels_are_smoothed_in_training(name):
     task = find(name)
     classes = {"census": 2, "shakespeare": len(shakespeare.CHARACTERS)}[name]
     shape = {"census": (), "shakespeare": (64,)}[name]
@@ -81,7 +80,7 @@ def test_labels_of_others_are_smoothed_in_training_too(name):
 
 
 @needs_data
-def test_shakespeare_is_learnt_and_gone_on_with():
+def test_shakespeare_is_learnt():
     small = {"context": 32, "width": 32, "layers": 1, "heads": 2, "lr": 1e-2}
     engine = Engine(Setup(task="shakespeare", task_config=small, steps=150), MemoryBlobs())
     trained = engine.perform(Train(150))
@@ -91,7 +90,7 @@ def test_shakespeare_is_learnt_and_gone_on_with():
     assert seen.accuracies[0] > 0.2
 
 
-def test_a_text_is_gone_on_with_in_shakespeares_characters():
+def test_a_sample_continues_the_prompt_within_the_vocabulary():
     cfg = shakespeare.task.configure({"context": 16, "width": 16, "layers": 1, "heads": 1})
     net = shakespeare.task.model(cfg)
     assert isinstance(net, Gpt)
@@ -104,7 +103,7 @@ def test_a_text_is_gone_on_with_in_shakespeares_characters():
 
 
 @needs_data
-def test_a_photograph_of_a_texture_is_judged_by_its_patches():
+def test_a_texture_is_classified_by_its_patches():
     cfg = textures.Config(classes=10)
     torch.manual_seed(0)
     photograph = next((SHARED / "textures/dtd/images/banded").iterdir())
@@ -113,11 +112,11 @@ def test_a_photograph_of_a_texture_is_judged_by_its_patches():
     assert {line.split()[-1] for line in lines} <= set(textures.names(cfg))
     with pytest.raises(ConfigError, match="smaller than a patch of 600"):
         textures.sample(textures.task.model(cfg), textures.Config(classes=10, size=600), str(photograph))
-    with pytest.raises(ConfigError, match="10 classes of textures here, more than 9"):
+    with pytest.raises(ConfigError, match="`classes` to 10"):
         textures.data(textures.Config(classes=9), "train")
 
 
-def test_synthetic_pictures_are_the_same_on_every_computer_and_have_any_size():
+def test_synthetic_images_are_reproducible_at_any_size():
     cfg = imagenet_synthetic.Config(size=256, examples=16, classes=7)
     for split, count in (("train", 16), ("test", 2)):
         images, labels = imagenet_synthetic.data(cfg, split).tensors

@@ -1,4 +1,4 @@
-"""Hours of the week as their owner writes them."""
+"""Parsing and evaluating the weekly schedule."""
 
 from datetime import datetime, timedelta
 
@@ -28,13 +28,13 @@ def at(days: int, hour: int, minute: int = 0) -> datetime:
         (["00:00-24:00"], [at(0, 0), at(6, 23, 59)], []),
     ],
 )
-def test_which_times_are_meant(texts: list[str], inside: list[datetime], outside: list[datetime]) -> None:
+def test_is_within(texts: list[str], inside: list[datetime], outside: list[datetime]) -> None:
     hours = [Hours.read(text) for text in texts]
     assert [time for time in inside if not is_within(hours, time)] == []
     assert [time for time in outside if is_within(hours, time)] == []
 
 
-def test_when_that_changes() -> None:
+def test_next_change() -> None:
     nights = [Hours.read("mon-fri 23:00-07:00"), Hours.read("sat-sun")]
     assert next_change(nights, at(0, 12, 5)) == at(0, 23)
     assert next_change(nights, at(0, 23, 0)) == at(1, 7)
@@ -54,30 +54,30 @@ def test_when_that_changes() -> None:
         ([], []),
     ],
 )
-def test_hours_that_were_marked_are_written_briefly(texts: list[str], again: list[str]) -> None:
+def test_week_hours_are_formatted_compactly(texts: list[str], again: list[str]) -> None:
     assert from_week_hours(to_week_hours([Hours.read(text) for text in texts])) == again
 
 
 @given(st.sets(st.integers(0, 167), min_size=1))
-def test_marked_hours_are_read_as_they_were_written(marks: set[int]) -> None:
+def test_week_hours_round_trip(marks: set[int]) -> None:
     assert to_week_hours([Hours.read(text) for text in from_week_hours(marks)]) == marks
 
 
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ("08:00-08:00", "nothing would ever be done"),
-        ("24:00-07:00", "nothing would ever be done"),
-        ("25:00-07:00", "there is no 25:00"),
-        ("07:60-08:00", "there is no 07:60"),
-        ("funday", "names no days"),
-        ("mon-tue-wed", "names no days"),
-        ("at night", "names no days"),
-        ("8-9", "are no hours"),
-        ("", "are no hours"),
-        ("-", "names no days"),
+        ("08:00-08:00", "never run"),
+        ("24:00-07:00", "never run"),
+        ("25:00-07:00", "valid time"),
+        ("07:60-08:00", "valid time"),
+        ("funday", "days"),
+        ("mon-tue-wed", "days"),
+        ("at night", "days"),
+        ("8-9", "valid schedule"),
+        ("", "valid schedule"),
+        ("-", "days"),
     ],
 )
-def test_hours_that_never_come_are_refused_with_the_reason(text: str, words: str) -> None:
+def test_an_invalid_schedule_is_rejected(text: str, words: str) -> None:
     with pytest.raises(ValueError, match=words):
         Hours.read(text)

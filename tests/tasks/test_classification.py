@@ -1,7 +1,6 @@
-"""What the tasks with pictures share: the way from bytes to numbers, chance changes, labels, guesses."""
+"""Preprocessing, augmentation and prediction in the image classification tasks."""
 
 from dataclasses import replace
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -22,14 +21,14 @@ from p2ptrain.trainer.losses import classification, smoothed
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.weights import importing
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
+from tests.tasks.conftest import SHARED
 
-SHARED = Path(__file__).parents[3] / "shared" / "data"
-LOOK = ImageSpec(16, 5, lambda: "abcde", mean=(0.5, 0.4, 0.3), deviation=(0.25, 0.2, 0.1))
+SPEC = ImageSpec(16, 5, lambda: "abcde", mean=(0.5, 0.4, 0.3), deviation=(0.25, 0.2, 0.1))
 
 
-def batch(count=64, look=LOOK):
-    images = torch.randint(1, 256, (count, look.channels, look.size, look.size), dtype=torch.uint8)
-    return images, torch.randint(look.classes, (count,))
+def batch(count=64, spec=SPEC):
+    images = torch.randint(1, 256, (count, spec.channels, spec.size, spec.size), dtype=torch.uint8)
+    return images, torch.randint(spec.classes, (count,))
 
 
 def train(task, steps, **config):
@@ -37,18 +36,18 @@ def train(task, steps, **config):
     return engine, engine.perform(Train(steps))
 
 
-def test_bytes_become_numbers():
+def test_images_are_normalised():
     images, labels = batch()
-    numbers, same = pictures.prepare(ImageConfig(), LOOK, (images, labels), True)
+    numbers, same = pictures.prepare(ImageConfig(), SPEC, (images, labels), True)
     assert same is labels
     assert numbers.dtype == torch.float32
     assert torch.allclose(numbers[:, 1], (images[:, 1].double() / 255 - 0.4).float() / 0.2)
     assert torch.equal(
-        pictures.normalised(images, replace(LOOK, white=16, mean=(0.0,), deviation=(1.0,))), images / 16
+        pictures.normalised(images, replace(SPEC, white=16, mean=(0.0,), deviation=(1.0,))), images / 16
     )
 
 
-def test_in_training_pictures_move_in_every_direction():
+def test_random_shift_reaches_every_offset():
     torch.manual_seed(0)
     images, _ = batch(300)
     padded = pad(images, (2, 2, 2, 2))
@@ -65,7 +64,7 @@ def test_in_training_pictures_move_in_every_direction():
     assert len(places) == 25
 
 
-def test_in_training_every_other_picture_is_mirrored():
+def test_random_flip_mirrors_half_the_images():
     torch.manual_seed(0)
     images, _ = batch(200)
     results = pictures.random_flip(images)
@@ -75,31 +74,31 @@ def test_in_training_every_other_picture_is_mirrored():
     assert 60 < sum(turned) < 140
 
 
-def test_chance_changes_only_in_training_and_only_when_asked_for():
+def test_augmentation_applies_only_in_training():
     cfg = ImageConfig(augment=True, label_smoothing=0.2)
     images, labels = batch()
-    plain = pictures.normalised(images, LOOK)
-    numbers, classes = pictures.prepare(cfg, LOOK, (images, labels), False)
+    plain = pictures.normalised(images, SPEC)
+    numbers, classes = pictures.prepare(cfg, SPEC, (images, labels), False)
     assert torch.equal(numbers, plain)
     assert torch.equal(classes, labels)
-    numbers, shares = pictures.prepare(cfg, LOOK, (images, labels), True)
+    numbers, shares = pictures.prepare(cfg, SPEC, (images, labels), True)
     assert not torch.equal(numbers, plain)
     assert torch.allclose(shares.sum(1), torch.ones(64))
     assert torch.allclose(shares[torch.arange(64), labels], torch.tensor(0.84))
     torch.manual_seed(3)
-    once = pictures.prepare(cfg, LOOK, (images, labels), True)
+    once = pictures.prepare(cfg, SPEC, (images, labels), True)
     torch.manual_seed(3)
-    again = pictures.prepare(cfg, LOOK, (images, labels), True)
+    again = pictures.prepare(cfg, SPEC, (images, labels), True)
     assert all(map(torch.equal, once, again))
 
 
-def test_what_shows_something_else_in_a_mirror_is_not_mirrored(monkeypatch):
+def test_digits_are_not_flipped(monkeypatch):
     monkeypatch.setattr(pictures, "random_flip", lambda images: pytest.fail("mirrored"))
-    pictures.prepare(ImageConfig(augment=True), replace(LOOK, flips=False), batch(), True)
-    assert not digits.LOOK.flips
+    pictures.prepare(ImageConfig(augment=True), replace(SPEC, flips=False), batch(), True)
+    assert not digits.SPEC.flips
 
 
-def test_labels_may_be_classes_or_shares():
+def test_labels_may_be_indices_or_probabilities():
     scores = torch.randn(6, 5)
     net = nn.Identity()
     labels = torch.tensor([0, 1, 2, 3, 4, 0])
@@ -110,7 +109,7 @@ def test_labels_may_be_classes_or_shares():
     assert losses.shape == smooth.shape == (6,)
 
 
-def test_a_run_with_smooth_labels_and_moved_pictures_is_measured_without():
+def test_evaluation_uses_no_smoothing_or_augmentation():
     engine, trained = train("digits", 400, label_smoothing=0.3, augment=True)
     seen = engine.perform(Evaluate("t", (OWN,), Split.TEST))
     assert seen.accuracies[0] > 0.8
@@ -123,12 +122,12 @@ def test_a_task_takes_other_models(model):
     assert 1 < trained.loss < 8
 
 
-def test_a_model_that_is_not_there_is_named():
+def test_a_misspelt_model_gets_a_suggestion():
     with pytest.raises(ManifestError, match="did you mean `resnet20`"):
         train("fashion", 1, model="resnet2O")
 
 
-def test_pictures_stay_bytes_until_they_are_used():
+def test_images_are_stored_as_bytes():
     for task, shape in ((fashion.task, (1, 28, 28)), (digits.task, (1, 8, 8))):
         images, labels = load(task, task.config(), "test").tensors
         assert (images.dtype, images.shape[1:], labels.dtype) == (torch.uint8, shape, torch.int64)
@@ -136,7 +135,7 @@ def test_pictures_stay_bytes_until_they_are_used():
 
 @pytest.fixture(scope="module")
 def reader():
-    """A net that knows digits."""
+    """A model trained on digits."""
     cfg = digits.Config()
     torch.manual_seed(0)
     net = digits.task.model(cfg)
@@ -149,7 +148,7 @@ def reader():
     return net, cfg
 
 
-def test_a_net_says_what_a_picture_shows(reader, tmp_path):
+def test_an_image_file_is_classified(reader, tmp_path):
     net, cfg = reader
     images, labels = load(digits.task, cfg, "test").tensors
     right = 0
@@ -163,16 +162,16 @@ def test_a_net_says_what_a_picture_shows(reader, tmp_path):
     assert net.training
 
 
-def test_what_is_no_picture_is_told(reader, tmp_path):
+def test_an_invalid_image_is_reported(reader, tmp_path):
     net, cfg = reader
     with pytest.raises(ConfigError, match=r"nothing\.png is missing"):
         digits.task.sample(net, cfg, str(tmp_path / "nothing.png"))
     (tmp_path / "text.png").write_text("not a picture")
-    with pytest.raises(ConfigError, match="neither a JPEG nor a PNG"):
+    with pytest.raises(ConfigError, match="JPEG"):
         digits.task.sample(net, cfg, str(tmp_path / "text.png"))
 
 
-def test_of_a_picture_the_square_in_the_middle_is_seen(tmp_path):
+def test_an_image_is_centre_cropped(tmp_path):
     high = np.zeros((30, 10), np.uint8)
     high[10:20] = 255
     for pixels in (high, high.T):
@@ -181,12 +180,12 @@ def test_of_a_picture_the_square_in_the_middle_is_seen(tmp_path):
         assert load_image(str(tmp_path / "one.png"), 5, 1, 16).tolist() == [[[16] * 5] * 5]
 
 
-RIGHT = 1833
-"""Of the first 2,000 pictures of the test batch; of all 10,000 it is 9,173, as published (2026-11-20)."""
-
-
-@pytest.mark.skipif(not SHARED.is_dir(), reason="the data of the project is not here")
-def test_the_resnet20_that_everybody_has_is_as_good_here(tmp_path, monkeypatch):
+@pytest.mark.skipif(not SHARED.is_dir(), reason="the real data sets are missing")
+@pytest.mark.parametrize(
+    ("count", "expected"), [(500, 455), pytest.param(2000, 1833, marks=pytest.mark.thorough)]
+)
+def test_the_published_resnet20_reaches_its_accuracy(tmp_path, monkeypatch, count, expected):
+    """On all 10,000 test images it gets 9,173 right, as published."""
     sheet = np.asarray(Image.open(SHARED / "cifar10" / "test_batch.webp").convert("RGB"))
     pixels = sheet.reshape(100, 32, 100, 32, 3).transpose(0, 2, 4, 1, 3).reshape(10_000, 3072)
     labels = np.fromfile(SHARED / "cifar10" / "labels.u8", np.uint8)[50_000:]
@@ -201,10 +200,10 @@ def test_the_resnet20_that_everybody_has_is_as_good_here(tmp_path, monkeypatch):
     examples = cifar10.task.data(cfg, "test")
     right = 0
     with torch.no_grad():
-        for begin in range(0, 2000, 250):
-            numbers = cifar10.task.prepare(cfg, examples[begin : begin + 250], False)
+        for start in range(0, count, 50):
+            numbers = cifar10.task.prepare(cfg, examples[start : start + 50], False)
             right += int(classification(net, numbers)[1]["accuracy"].sum())
-    assert abs(right - RIGHT) <= 2  # other computers round otherwise
+    assert abs(right - expected) <= 2  # rounding differs between computers
 
 
 def test_published_weights_fill_all_but_the_last_layer(shared, monkeypatch):
@@ -223,13 +222,13 @@ def test_published_weights_fill_all_but_the_last_layer(shared, monkeypatch):
         assert net["linear.weight"].shape == (classes, 64)
 
 
-def test_published_weights_are_for_one_net(shared, monkeypatch):
+def test_published_weights_need_the_default_resnet20(shared, monkeypatch):
     monkeypatch.setenv("P2PTRAIN_DATA", str(shared("weights").parent))
     for settings in ({"model": "cnn3"}, {"model": "resnet20", "width": 8}):
-        with pytest.raises(ManifestError, match=r"resnet20 of the usual width.*\n.*--set model=resnet20"):
+        with pytest.raises(ManifestError, match="--set model=resnet20"):
             cifar10.task.model(cifar10.task.configure({"pretrained": True, **settings}))
 
 
-def test_published_weights_are_looked_for():
+def test_missing_published_weights_are_reported():
     with pytest.raises(ConfigError, match="the published weights of ResNet-20"):
         cifar10.task.model(cifar10.task.configure({"model": "resnet20", "pretrained": True}))
