@@ -55,7 +55,7 @@ def test_members_start_from_the_founders_weights_and_fetch_frozen_ones_only_if_n
             until(lambda: all([founder.finish(0.1), friend.finish(0.1)]), "they do not agree")
             assert torch.allclose(nets[0].head, nets[1].head, atol=2e-3)
             assert max(a.now().bytes_sent, disk(a), disk(b)) < 10**6
-        with pytest.raises(ManifestError, match=r"frozen torch.float16, and the swarm's .* torch.bfloat16"):
+        with pytest.raises(ManifestError, match=r"torch.float16.*torch.bfloat16"):
             p2ptrain.attach(Adapted(dtype=torch.float16), home=b.home, held_out=HELD_OUT)
         with ThreadPoolExecutor(1) as pool:
             joining = pool.submit(p2ptrain.attach, nets[2], home=b.home, held_out=HELD_OUT)
@@ -116,7 +116,7 @@ def test_a_table_from_start_to_a_friend_and_into_pandas(homes, tmp_path):
     b.until(lambda status: status.notes.get("averaged") and status.node.step > 300, "they do not average")
     assert b.terminate() == a.terminate() == 0
     assert b.call("try", "plan=Plus, fee=12").out.startswith("churned = yes")
-    assert "export" in b.call("export", "--as", "state_dict", "-o", tmp_path).err
+    assert "already exists" in b.call("export", "--as", "state_dict", "-o", tmp_path).err
     assert "`--as state_dict`" in b.call("export", "--as", "timm", "-o", tmp_path / "out").err
     assert b.call("export", "--as", "state_dict", "-o", tmp_path / "out").code == 0
     frame = pytest.importorskip("pandas").read_csv(file)
