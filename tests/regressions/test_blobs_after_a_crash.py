@@ -1,9 +1,4 @@
-"""Weights on disk after a crash.
-
-A node that crashed left up to thirteen blobs behind. The new boot knew nothing of them, kept thirteen of
-its own, and after the next crash thirteen more: the disk filled up. Now the first input says what lies
-there, and the oldest go as new ones come.
-"""
+"""Blobs that a crash leaves behind are dropped, oldest first, so repeated crashes cannot fill the disk."""
 
 import msgspec
 
@@ -18,15 +13,15 @@ from tests.helpers import READY, Scripted, Table, blob, offer, only
 LEFT = tuple(blob(number) for number in range(limits.HELD_BLOBS_MAX + 1))
 
 
-def test_what_an_earlier_boot_left_is_dropped_as_new_weights_come() -> None:
+def test_leftover_blobs_are_dropped_as_new_ones_arrive() -> None:
     table = Table(Scripted())
     table.feed(Started(held=LEFT), READY)
     dropped = [only(Drop, table.feed(Published("x", blob(100 + n), 64))) for n in range(3)]
     assert dropped == [[Drop(LEFT[0]), Drop(LEFT[1])], [Drop(LEFT[2])], [Drop(LEFT[3])]]
 
 
-def test_the_best_own_weights_stay_where_the_disk_is_full_at_the_start() -> None:
-    """The trainer is not ready yet, and only it remembers which these are."""
+def test_the_best_checkpoint_survives_a_full_disk_at_startup() -> None:
+    """Only the trainer, which is not ready yet, knows which blob that is."""
     table, best = Table(strategy="restart"), offer(0.1, 0)
     assert only(Drop, table.feed(Started(held=LEFT), Crowded())) == []
     memory = msgspec.msgpack.encode(Memory(best, 1.0))
@@ -35,7 +30,7 @@ def test_the_best_own_weights_stay_where_the_disk_is_full_at_the_start() -> None
     assert [drop.blob for drop in dropped] == list(LEFT[1 : 1 - limits.CROWDED_BLOBS_MAX])
 
 
-def test_crashing_again_and_again_does_not_fill_the_disk() -> None:
+def test_repeated_crashes_do_not_fill_the_disk() -> None:
     swarm = SimSwarm(scenario("gossip", faults=Faults(churn=0.3, session_s=5, until_s=150)))
     most = 0
     for second in range(0, 150, 5):

@@ -1,4 +1,4 @@
-"""What one peer could do to the chains of all others, and to itself."""
+"""One peer cannot disrupt the polytope chains of the others."""
 
 import pytest
 
@@ -25,8 +25,7 @@ def next_fetched(node: Table, step: int) -> list[BlobId]:
     return [fetch.blob for fetch in only(Fetch, node.feed(Trained(step, 32 * step, 1.0, 1.0)))]
 
 
-def test_a_chain_that_comes_again_and_again_is_looked_at_once() -> None:
-    """Every second time it was forgotten that it had been seen."""
+def test_a_repeated_chain_is_visited_once() -> None:
     node, anna = table(), Author(ANNA, private=MESSAGES)
     assert only(Fetch, node.feed(anna.sends(chain(ANNA, 1))))
     node.feed(FetchFailed(blob(201), "gone"))
@@ -35,7 +34,7 @@ def test_a_chain_that_comes_again_and_again_is_looked_at_once() -> None:
 
 
 @pytest.mark.attack
-def test_many_chains_of_one_peer_do_not_push_out_that_of_another() -> None:
+def test_one_peer_cannot_displace_anothers_chains() -> None:
     node, anna, bert = table(), Author(ANNA, private=MESSAGES), Author(BERT, private=MESSAGES)
     node.feed(anna.sends(chain(ANNA, 1)), bert.sends(chain(BERT, 1)))
     node.feed(*(anna.sends(chain(ANNA, number)) for number in range(2, 9)))
@@ -44,8 +43,8 @@ def test_many_chains_of_one_peer_do_not_push_out_that_of_another() -> None:
 
 
 @pytest.mark.parametrize(("ladder", "is_common"), [("line", True), ("simplex", False)])
-def test_who_begins_anew_begins_where_the_others_did(ladder: str, is_common: bool) -> None:
-    """Weights from elsewhere spoil a mean, and who passed it on was accused."""
+def test_reinitialising_uses_the_common_seed_only_for_line(ladder: str, is_common: bool) -> None:
+    """Weights from another start spoil a mean, and their sender would be accused."""
     node = table(ladder=ladder)
     node.feed(LearnFailed("keep", "the disk is full"))
     nan = float("nan")

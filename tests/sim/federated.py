@@ -1,55 +1,42 @@
-"""Simulated swarms that average in rounds, and what is said and done in them."""
+"""Helpers for simulated `federated` swarms."""
 
 from collections.abc import Iterator
 from typing import Any
 
 from p2ptrain.protocol.effects import Combine, Send, Train
-from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.sim.conformance import SimSwarm
+from p2ptrain.sim.conformance import SimSwarm, StrategyVariant, scenario
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.toy import Vector
 from p2ptrain.strategies.federated.messages import Known, Task
+from tests.strategy_helpers import Observed, events, vector
 
 STEPS, STEP_S = 300, 0.1
 
 
 def swarm(
-    peers: int = 6,
-    seed: int = 1,
-    faults: Faults | None = None,
-    steps: int = STEPS,
-    introduce: bool = False,
-    **config: Any,
-) -> SimSwarm:
-    manifest = Manifest(name="t", task="toy", strategy="federated", steps=steps, strategy_config=config)
-    weather = faults or Faults(latency_s=0.05)
-    return SimSwarm(
-        Scenario(
-            manifest=manifest,
-            peers=peers,
-            faults=weather,
-            for_s=0.0,
-            step_s=STEP_S,
-            seed=seed,
-            introduce=introduce,
-        )
+    peers: int = 6, seed: int = 1, faults: Faults | None = None, steps: int = STEPS, **config: Any
+) -> Observed:
+    faults, variant = faults or Faults(latency_s=0.05), StrategyVariant("federated", config)
+    introduce = config.pop("introduce", False)
+    described = scenario(
+        variant, peers=peers, steps=steps, seed=seed, faults=faults, step_s=STEP_S, introduce=introduce
     )
+    return Observed(described)
 
 
 class Heard:
-    """What is said and done, from now on.
+    """Records the rounds from now on.
 
-    ways: added to the mean of a round.
-    trained: so often a peer trained in a round.
-    known: who told whom of other global weights.
+    deltas: the blobs added to each round's mean.
+    trained: how often each peer trained in each round.
+    known: the (sender, recipient) pairs of `Known` messages with weights.
     """
 
     def __init__(self, them: SimSwarm) -> None:
         self.tasks: dict[int, Task] = {}
         self.asked: dict[int, dict[bytes, None]] = {}
-        self.ways: dict[int, list[str]] = {}
+        self.deltas: dict[int, list[str]] = {}
         self.trained: dict[tuple[int, int], int] = {}
         self.known: dict[tuple[bytes, bytes], None] = {}
         them.world.observers.append(self._look)
@@ -63,42 +50,32 @@ class Heard:
                         self.asked.setdefault(task.round, {})[to] = None
                 case Send(to=to, message=Known(blob=str())):
                     self.known[host.peer, to] = None
-                case Combine(tag="add", terms=(*_, (_, way))):
-                    self.ways.setdefault(max(self.tasks), []).append(way)
+                case Combine(tag="add", terms=(*_, (_, delta))):
+                    self.deltas.setdefault(max(self.tasks), []).append(delta)
                 case Train(round=number):
                     self.trained[number, host.number] = self.trained.get((number, host.number), 0) + 1
 
 
-def blobs(them: SimSwarm) -> dict[str, Vector]:
-    return dict(them.hosts[0].learner._blobs)  # type: ignore[attr-defined]
-
-
-def holder(them: SimSwarm) -> Host:
-    """Who coordinates now, as all see it."""
-    (found,) = {host.node._strategy._lease.holder for host in them.honest}  # type: ignore[union-attr]
-    return next(host for host in them.hosts if host.peer == found)
+def holder(them: Observed) -> Host:
+    """Return the current coordinator."""
+    return them.sent(Task)[-1].host
 
 
 def holder_of(them: SimSwarm) -> Host:
-    """Who will coordinate first."""
+    """Return the host that will coordinate first."""
     trial = swarm(len(them.hosts))
     trial.world.run(1.0)
     return them.hosts[holder(trial).number]
 
 
 def rounds(them: SimSwarm) -> list[dict[str, Any]]:
-    notes = [(when, note.fields) for host in them.hosts for when, note in host.notes if note.event == "round"]
-    return [fields for _, fields in sorted(notes, key=lambda one: one[0])]
-
-
-def notes(them: SimSwarm, event: str) -> int:
-    return sum(host.note_counts.get(event, 0) for host in them.hosts)
+    return events(them, "round")
 
 
 def weights(them: SimSwarm) -> Iterator[Vector]:
-    return (host.learner._own for host in them.honest)  # type: ignore[attr-defined]
+    return (vector(host.learner) for host in them.honest)
 
 
 def bystander(them: SimSwarm) -> Host:
-    """Return somebody who does not coordinate."""
+    """Return a host that does not coordinate."""
     return next(host for host in them.hosts if host is not holder(them))

@@ -1,8 +1,7 @@
-"""Functions with many or hidden minima, searched by swarms: figure A4 of docs/LOG.md.
+"""Swarms that search test functions with many or hidden minima. `tests/sim/figures.py` uses them too.
 
-`python -m tests.sim.figures a4` says how many swarms of eight find the minimum, by strategy.
-The local method is a (1+1) evolution strategy with the one-fifth rule; a peer has so many evaluations for
-it and for all that it measures of others, and then its point does not move any more.
+The local method is a (1+1) evolution strategy with the one-fifth rule. Each peer has one budget of
+evaluations for its search and for checking others' points, and stops moving when that is spent.
 """
 
 import math
@@ -29,21 +28,17 @@ SIDE = 5.0
 """Peers start in a cube of twice that side."""
 
 SHIFT = 2.0
-"""The minimum lies in a cube of twice that side, by chance."""
+"""The minimum is at a random point in a cube of twice this side."""
 
 WIDTH = 0.5
-"""Of the first steps."""
+"""The initial step size."""
 
 STUCK = 1e-4
 """A peer alone starts anew when its steps are smaller than this."""
 
 
 class Function(NamedTuple):
-    """Something to minimise.
-
-    evaluations: each peer has so many: chosen on seeds 0 to 19 so that
-        restarts find as few as there; the figure is of other seeds.
-    """
+    """A function to minimise. `evaluations` is each peer's budget, tuned on seeds 0 to 19."""
 
     name: str
     dimensions: int
@@ -74,10 +69,7 @@ SETTINGS: dict[str, Settings] = {
 
 
 class Searcher(ToyLearner):
-    """A peer that searches; what the toy has more coordinates than the function stays 0.
-
-    starts_anew: whether it goes to another random point when it is stuck.
-    """
+    """A searching peer. Spare coordinates stay 0. With `starts_anew` it restarts when stuck."""
 
     def __init__(
         self, function: Function, seed: int, own_seed: int, blobs: ToyBlobs, *, starts_anew: bool
@@ -93,7 +85,7 @@ class Searcher(ToyLearner):
         self._saved = (self._own, 0, 1.0, b"")
 
     def score(self) -> tuple[float, float | None]:
-        """Return the best that this peer has: where it is, or was before it started anew."""
+        """Return the best value, including those before restarts."""
         return min(self._best, self._value(self._own)), None
 
     def perform(self, effect: Effect) -> Input | None:
@@ -154,7 +146,7 @@ class Searcher(ToyLearner):
 
 
 def search(function: Function, strategy: str, seed: int, **more: object) -> float:
-    """Return the lowest value that a swarm of eight finds. `alone`: nobody hears of anybody."""
+    """Return the lowest value that a swarm of eight finds. With `alone` all messages are lost."""
     alone = strategy == "alone"
     manifest = Manifest(
         name="t",

@@ -1,30 +1,32 @@
-"""Ring all-reduce: the same bits for all, no hang whoever dies where, liars found."""
+"""Ring all-reduce gives identical means, survives deaths and finds liars."""
 
 from collections import Counter
 from statistics import fmean
 
 import pytest
 
-from p2ptrain.protocol.effects import Adopt, Reduce
+from p2ptrain.protocol.effects import Adopt, Combine, Reduce
 from p2ptrain.protocol.inputs import ReduceFailed
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.protocol.types import PeerId, Seconds, short
+from p2ptrain.protocol.types import OWN, PeerId, Seconds, short
 from p2ptrain.sim.conformance import STEPS, SimSwarm, scenario, solo_loss
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
-from p2ptrain.sim.toy import ToyLearner, Vector
-from p2ptrain.strategies.allreduce import MEAN, SILENCE_LEAST_S, Config, Phase, Strategy
+from p2ptrain.sim.toy import Vector
+from p2ptrain.strategies.allreduce import MEAN, SILENCE_MIN_S, Config, Phase
 from p2ptrain.strategies.allreduce.config import USUAL_STEPS
+from p2ptrain.strategies.allreduce.messages import Ready, Ring
+from tests.strategy_helpers import Observed, activity, vector
 
 ROUNDS = -(-STEPS // USUAL_STEPS)
 
 
 class Watched:
-    """A swarm, with all means that were taken over, and all rings, by time."""
+    """A swarm that records its rings and adopted means."""
 
     def __init__(self, described: Scenario) -> None:
-        self.swarm = SimSwarm(described)
+        self.swarm = Observed(described)
         self.hosts = self.swarm.hosts
         self.means: dict[int, list[tuple[Seconds, Vector]]] = {host.number: [] for host in self.hosts}
         self.rings: list[tuple[Seconds, Host, Reduce]] = []
@@ -33,9 +35,7 @@ class Watched:
     def _look(self, host: Host, now: Seconds) -> None:
         for effect in host.effects:
             if isinstance(effect, Adopt) and effect.ref == MEAN:
-                learner = host.learner
-                assert isinstance(learner, ToyLearner)
-                self.means[host.number].append((now, learner._slots[MEAN]))
+                self.means[host.number].append((now, vector(host.learner, MEAN)))
             elif isinstance(effect, Reduce):
                 self.rings.append((now, host, effect))
 
@@ -53,19 +53,13 @@ def described(peers: int = 4, faults: Faults | None = None, seed: int = 1, **set
     )
 
 
-def strategy(host: Host) -> Strategy:
-    found = host.node._strategy
-    assert isinstance(found, Strategy)
-    return found
-
-
 @pytest.mark.parametrize("peers", [2, 3, 7])
-def test_all_go_on_from_the_same_bits(peers: int) -> None:
+def test_all_continue_from_identical_means(peers: int) -> None:
     watched = Watched(described(peers))
     assert watched.swarm.finish()
     assert [len(means) for means in watched.means.values()] == peers * [ROUNDS]
     for together in zip(*watched.means.values(), strict=True):
-        assert len({vector for _, vector in together}) == 1
+        assert len({mean for _, mean in together}) == 1
     assert all(len(group) == peers for group in watched.groups())
 
 
@@ -80,12 +74,12 @@ def test_one_step_a_round_is_synchronous_training() -> None:
     watched = Watched(described(3, round_steps=1))
     watched.swarm.world.run(30.0)
     counts = [len(means) for means in watched.means.values()]
-    steps = [host.learner._step for host in watched.hosts]
+    steps = [host.learner.step for host in watched.hosts]
     assert min(counts) > 20
     assert max(steps) - min(counts) <= 1
 
 
-def test_large_groups_form_several_rings_other_ones_each_round() -> None:
+def test_large_swarms_form_several_changing_rings() -> None:
     watched = Watched(described(9, ring_max=4))
     watched.swarm.world.run(30.0)
     groups = watched.groups()
@@ -94,7 +88,7 @@ def test_large_groups_form_several_rings_other_ones_each_round() -> None:
     assert len(together) > len(groups) // 2
 
 
-def test_who_is_late_weighs_less_and_does_not_hold_the_others_up() -> None:
+def test_a_late_member_counts_less_and_delays_no_other() -> None:
     calm = Watched(described(4))
     assert calm.swarm.finish()
     watched = Watched(described(4))
@@ -112,8 +106,7 @@ def test_who_is_late_weighs_less_and_does_not_hold_the_others_up() -> None:
 # -- death -----------------------------------------------------------------------------------------
 
 
-def test_a_ring_without_who_died_is_formed_within_two_deadlines() -> None:
-    """B9, for a death at any moment of a ring, of the coordinator and of another."""
+def test_a_ring_reforms_within_two_timeouts_of_a_death() -> None:
     for number in range(4):
         for ring in (0, 5):
             watched = Watched(described(4))
@@ -134,15 +127,15 @@ def test_a_ring_without_who_died_is_formed_within_two_deadlines() -> None:
             assert min(averaged) >= ROUNDS - 1, what
 
 
-def test_the_share_of_who_died_is_all_that_is_lost() -> None:
+def test_only_the_dead_members_contribution_is_lost() -> None:
     """The others' contributions to the broken ring are those of the next."""
     watched = Watched(described(4))
     world = watched.swarm.world
     while len(watched.rings) < 4:
         world.run(world.now + 0.05)
     watched.hosts[2].crash()
-    steps = [host.learner._step for host in watched.hosts]
-    owns = [host.learner._own for host in watched.hosts if host.alive]
+    steps = [host.learner.step for host in watched.hosts]
+    owns = [vector(host.learner) for host in watched.hosts if host.alive]
     while not all(watched.means[host.number] for host in watched.hosts if host.alive):
         world.run(world.now + 0.05)
         assert world.now < 60.0
@@ -152,15 +145,14 @@ def test_the_share_of_who_died_is_all_that_is_lost() -> None:
 
 
 @pytest.mark.parametrize("of_coordinator", [True, False])
-def test_nobody_hangs_wherever_a_peer_dies(of_coordinator: bool) -> None:
-    """After each of its messages of the first rounds; conformance tries all of all peers."""
+def test_a_death_costs_at_most_two_rounds(of_coordinator: bool) -> None:
     usual = SimSwarm(described(4))
     assert usual.finish()
     for messages in range(1, 40, 3):
         watched = Watched(described(4))
         swarm = watched.swarm
         swarm.world.run(5.0)
-        coordinator = strategy(swarm.hosts[0])._lease.holder
+        coordinator = swarm.sent(Ring)[-1].host.peer
         victim = next(host for host in swarm.hosts if (host.peer == coordinator) is of_coordinator)
         swarm.die(victim, victim.messages_sent + messages)
         what = f"{short(victim.peer)} after {messages} more messages"
@@ -169,18 +161,20 @@ def test_nobody_hangs_wherever_a_peer_dies(of_coordinator: bool) -> None:
         assert min(len(watched.means[host.number]) for host in swarm.honest) >= ROUNDS - 2, what
 
 
-def test_a_coordinator_that_says_nothing_is_replaced() -> None:
+def test_a_silent_coordinator_is_replaced() -> None:
     watched = Watched(described(4))
     world = watched.swarm.world
     world.run(5.0)
-    coordinator = strategy(watched.hosts[0])._lease.holder
-    mute = next(host for host in watched.hosts if host.peer == coordinator)
+    mute = watched.swarm.sent(Ring)[-1].host
     send = world.send
     world.send = lambda source, *rest: None if source is mute else send(source, *rest)  # type: ignore[method-assign]
     before = len(watched.means[(mute.number + 1) % 4])
-    world.run(5.0 + 2 * Config().patience_s + 2 * SILENCE_LEAST_S + Config().wait_s)
-    holders = {strategy(host)._lease.holder for host in watched.hosts if host is not mute}
-    assert holders.isdisjoint({mute.peer})
+    world.run(5.0 + 2 * Config().patience_s + 2 * SILENCE_MIN_S + Config().wait_s)
+    asked = {
+        one.host: one.to for one in watched.swarm.sent(Ready) if one.host is not mute and one.message.term
+    }
+    assert asked
+    assert mute.peer not in asked.values()
     assert len(watched.means[(mute.number + 1) % 4]) > before
 
 
@@ -202,7 +196,7 @@ def test_poison_in_a_ring_is_refused_and_costs_little(attack: str) -> None:
 
 @pytest.mark.byzantine
 @pytest.mark.parametrize("attack", ["scale", "nan"])
-def test_liars_are_found_out_and_left_out(attack: str) -> None:
+def test_liars_are_found_and_excluded(attack: str) -> None:
     watched = poisoned(attack, 1)
     liars = [host.peer for host in watched.hosts if host.lies]
     honest = [ring for _, host, ring in watched.rings if not host.lies]
@@ -213,8 +207,8 @@ def test_liars_are_found_out_and_left_out(attack: str) -> None:
 
 
 @pytest.mark.byzantine
-def test_who_breaks_every_ring_is_alone_before_long() -> None:
-    """It says that it is ready, and gives nothing: rings fail, and nobody knows because of whom."""
+def test_a_member_that_breaks_every_ring_is_isolated() -> None:
+    """It reports ready and then sends nothing, so rings fail without a known culprit."""
     watched = Watched(described(6))
     world, breaker = watched.swarm.world, watched.hosts[3]
     asked = world.rings.ask
@@ -240,7 +234,7 @@ def failed(effect: Reduce) -> ReduceFailed:
 # -- coming late -----------------------------------------------------------------------------------
 
 
-def test_who_comes_late_takes_the_common_weights_over() -> None:
+def test_a_latecomer_adopts_the_global_weights() -> None:
     watched = Watched(scenario("allreduce", peers=4))
     swarm, late = watched.swarm, watched.hosts[-1]
     swarm.world.run(0.0)
@@ -252,22 +246,20 @@ def test_who_comes_late_takes_the_common_weights_over() -> None:
     assert swarm.finish()
 
 
-def test_diverged_weights_are_not_given_and_come_back() -> None:
+def test_a_diverged_member_recovers_without_harming_others() -> None:
     watched = Watched(described(4))
     world, host = watched.swarm.world, watched.hosts[1]
     world.run(20.0)
-    while strategy(host)._phase is not Phase.TRAIN:
+    while activity(host) != Phase.TRAIN:
         world.run(world.now + 0.05)
-    learner = host.learner
-    assert isinstance(learner, ToyLearner)
-    learner._own = (float("nan"),) * len(learner._own)
+    host.learner.perform(Combine("break", OWN, ((float("nan"), OWN),)))
     assert watched.swarm.finish()
     assert "diverged" in host.note_counts
     assert all(loss < 2.0 for loss in watched.swarm.losses())
 
 
-def test_slow_computers_of_unlike_speed_are_in_one_ring() -> None:
-    """Rounds of 32 to 56 s: nobody was waited for longer than 10 s, whatever was usual."""
+def test_slow_computers_of_different_speeds_share_a_ring() -> None:
+    """Rounds take 32 to 56 s, far beyond the initial deadline."""
     them = SimSwarm(scenario("allreduce", peers=6, steps=160, step_s=2.0))
     for number, host in enumerate(them.hosts):
         host.step_s = 2.0 + 0.3 * number

@@ -1,4 +1,4 @@
-"""Rounds with a coordinator: who takes part, who is slow, gone, or comes back."""
+"""Federated rounds with slow, absent and returning members."""
 
 import math
 from typing import Any
@@ -7,29 +7,28 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.node.lifecycle import State
-from p2ptrain.protocol.messages import Offer
-from p2ptrain.protocol.types import BlobId, Ref
+from p2ptrain.protocol.effects import Evaluate
+from p2ptrain.protocol.inputs import Received
+from p2ptrain.protocol.signed_envelope import Verified
+from p2ptrain.protocol.types import short
 from p2ptrain.sim.conformance import SimSwarm
 from p2ptrain.sim.faults import Faults, Poison, draw
 from p2ptrain.sim.host import Host
-from p2ptrain.strategies.federated.messages import Known
+from p2ptrain.strategies.federated import Config
+from p2ptrain.strategies.federated.coordinator import FederatedCoordinator
+from p2ptrain.strategies.federated.messages import Known, Task, Update
+from p2ptrain.strategy.catch_up import NewestWeights
+from p2ptrain.strategy.download_queue import DownloadQueue
 from p2ptrain.strategy.leader_election import ROUNDS_AHEAD_MAX
-from tests.sim.federated import (
-    STEP_S,
-    STEPS,
-    Heard,
-    bystander,
-    holder,
-    holder_of,
-    notes,
-    rounds,
-    swarm,
-    weights,
-)
+from p2ptrain.strategy.outer_step import Outer, OuterStep
+from p2ptrain.strategy.progress import Progress
+from tests.helpers import blob, offer, only, peer
+from tests.sim.federated import STEP_S, STEPS, Heard, bystander, holder, holder_of, rounds, swarm, weights
+from tests.strategy_helpers import FakeContext, event_count, measured, partition
 
 
 def silence(them: SimSwarm, hosts: list[Host]) -> None:
-    """From now on nothing that these say arrives, and others think that they are there."""
+    """Drop all messages from these hosts while they still appear online."""
     send = them.world.send
 
     def send_unless(source: Host, target: Any, frame: Any) -> None:
@@ -40,19 +39,19 @@ def silence(them: SimSwarm, hosts: list[Host]) -> None:
 
 
 def have_taken_all(them: SimSwarm, hosts: list[Host], until: float) -> bool:
-    """Let time pass until these took all their steps; say whether they did."""
+    """Run until these hosts have taken all steps, and return whether they did."""
     return them.world.run_until(lambda: all(host.node.view(0.0).step == STEPS for host in hosts), until)
 
 
-# -- who takes part --------------------------------------------------------------------------------
+# -- participation ---------------------------------------------------------------------------------
 
 
-def test_half_are_asked_and_all_get_their_turn() -> None:
+def test_partial_participation_samples_all_clients_evenly() -> None:
     them = swarm(8, participation=0.5)
     heard = Heard(them)
 
     def look(host: Host, _: float) -> None:
-        steps = [one.learner._step for one in them.hosts]  # type: ignore[attr-defined]
+        steps = [one.learner.step for one in them.hosts]
         assert max(steps) - min(steps) <= 2 * 50
 
     them.world.observers.append(look)
@@ -64,7 +63,7 @@ def test_half_are_asked_and_all_get_their_turn() -> None:
     assert [one["participants"] for one in rounds(them)] == [4] * 12
 
 
-def test_a_slow_client_hands_in_what_it_has_in_time() -> None:
+def test_a_slow_client_submits_partial_work_in_time() -> None:
     them = swarm(6, faults=Faults(latency_s=0.05, slow=0.2), seed=3)
     slow = [host for host in them.hosts if host.step_s > STEP_S]
     assert 0 < len(slow) < 3
@@ -73,16 +72,15 @@ def test_a_slow_client_hands_in_what_it_has_in_time() -> None:
     assert them.world.now < 5 * 1.6 * 50 * STEP_S + 20.0
 
 
-def test_slow_clients_learn_what_is_usual_while_they_train_for_the_first_time() -> None:
-    """Half are slow, so no round closes without them: they counted as mute, and trained for nothing."""
+def test_slow_clients_learn_the_deadline_in_their_first_round() -> None:
+    """Half are slow, so no round can close without them."""
     them = swarm(4, faults=Faults(latency_s=0.05, slow=0.3), seed=45)
     assert sum(host.step_s > STEP_S for host in them.hosts) == 2
     assert them.world.run_until(lambda: len(rounds(them)) >= 5, 100.0)
     assert [one["participants"] for one in rounds(them)] == [4] * 5
 
 
-def test_who_is_done_does_not_wait_for_a_slow_one_for_ever() -> None:
-    """Or a member that takes a step now and then would keep everybody from ending."""
+def test_finished_clients_do_not_wait_for_ever() -> None:
     them = swarm(6, faults=Faults(latency_s=0.05, slow=0.2), seed=3)
     them.world.run(0.1)
     fast = [host for host in them.hosts if host.step_s <= STEP_S]
@@ -91,7 +89,7 @@ def test_who_is_done_does_not_wait_for_a_slow_one_for_ever() -> None:
     assert them.finish()
 
 
-def test_nobody_waits_for_a_slow_one_where_ways_are_buffered() -> None:
+def test_fedbuff_does_not_wait_for_slow_clients() -> None:
     them = swarm(6, faults=Faults(latency_s=0.05, slow=0.2), seed=3, algorithm="fedbuff")
     them.world.run(0.1)
     fast = [host for host in them.hosts if host.step_s <= STEP_S]
@@ -101,7 +99,7 @@ def test_nobody_waits_for_a_slow_one_where_ways_are_buffered() -> None:
 
 
 def test_mute_clients_are_not_awaited_for_ever() -> None:
-    """They seem to be there, and say nothing: two of eight are within the quorum, and four are not."""
+    """Two of eight silent clients leave a quorum; four do not."""
     for mute in (2, 4):
         them = swarm(8)
         them.world.run(1.0)
@@ -112,15 +110,15 @@ def test_mute_clients_are_not_awaited_for_ever() -> None:
         assert rounds(them)[-1]["participants"] == 8 - mute
 
 
-# -- who is gone -----------------------------------------------------------------------------------
+# -- failures --------------------------------------------------------------------------------------
 
 
-def test_what_was_handed_in_to_a_dead_coordinator_is_handed_in_again() -> None:
+def test_deltas_are_resubmitted_after_the_coordinator_dies() -> None:
     them = swarm(6)
     heard = Heard(them)
     them.world.run(5.0)
     first = holder(them)
-    assert them.world.run_until(lambda: len(heard.ways.get(1, [])) >= 3, 20.0, every=0.01)
+    assert them.world.run_until(lambda: len(heard.deltas.get(1, [])) >= 3, 20.0, every=0.01)
     first.crash()
     assert them.world.run_until(lambda: bool(rounds(them)), 60.0)
     assert rounds(them)[0]["round"] == 1
@@ -131,8 +129,8 @@ def test_what_was_handed_in_to_a_dead_coordinator_is_handed_in_again() -> None:
     assert numbers == sorted(dict.fromkeys(numbers)), "round numbers increase"
 
 
-def test_who_comes_back_takes_the_next_task() -> None:
-    """And its last rounds, which it trains alone, do not spoil what all have made."""
+def test_a_returning_client_takes_the_next_task() -> None:
+    """Its final solo rounds must not spoil the shared result."""
     them = swarm(6)
     them.world.run(5.0)
     one = bystander(them)
@@ -150,8 +148,8 @@ def test_who_comes_back_takes_the_next_task() -> None:
     assert them.hosts[0].node.view(0.0).loss <= together
 
 
-def test_who_comes_back_in_the_first_round_blames_nobody() -> None:
-    """Its own weights are better than those of the round, which nobody has trained yet."""
+def test_a_client_returning_in_round_one_accuses_no_peer() -> None:
+    """Its local weights are better than the round's untrained ones."""
     them = swarm(4, round_steps=100)
     them.world.run(8.0)
     one = bystander(them)
@@ -160,12 +158,12 @@ def test_who_comes_back_in_the_first_round_blames_nobody() -> None:
     assert not rounds(them)
     one.start()
     assert them.finish()
-    assert notes(them, "peer_charged") == 0
+    assert event_count(them, "peer_charged") == 0
     assert [one["participants"] for one in rounds(them)] == [3, 4, 4]
 
 
 @pytest.mark.parametrize("has_led", [False, True])
-def test_who_comes_back_after_the_end_goes_on_from_what_the_others_ended_with(has_led: bool) -> None:
+def test_a_client_returning_after_the_end_resumes_from_the_result(has_led: bool) -> None:
     them = swarm(4)
     them.world.run(10.0)
     one = next(host for host in them.hosts if (host is holder(them)) == has_led)
@@ -178,8 +176,7 @@ def test_who_comes_back_after_the_end_goes_on_from_what_the_others_ended_with(ha
     assert (one.node.view(0.0).loss or math.inf) <= (result or 0.0)
 
 
-def test_who_lost_steps_is_not_taken_for_stuck() -> None:
-    """For some rounds it has fewer steps than before it died, and the others would end without it."""
+def test_a_client_that_lost_steps_is_not_considered_stuck() -> None:
     them = swarm(4)
     them.world.run(28.0)
     one = bystander(them)
@@ -191,52 +188,52 @@ def test_who_lost_steps_is_not_taken_for_stuck() -> None:
     assert holder(them).node.state is State.TRAINING
 
 
-def test_old_ways_are_no_lies() -> None:
-    """Where nobody waits, a way is added to weights that have moved: they are not what was claimed there."""
+def test_stale_deltas_are_not_lies() -> None:
+    """FedBuff adds a delta to newer weights, for which the claimed loss does not hold."""
     for seed in (404, 420, 427):
         them = swarm(3, seed=seed, faults=Faults(latency_s=0.05, slow=0.3), algorithm="fedbuff")
         assert them.finish()
-        assert notes(them, "peer_charged") == 0, seed
+        assert event_count(them, "peer_charged") == 0, seed
 
 
-def test_two_halves_that_were_cut_apart_end_as_one() -> None:
+def test_a_healed_partition_ends_with_one_result() -> None:
     them = swarm(8, steps=2 * STEPS, introduce=True)
     them.world.run(8.0)
     half = [host for host in them.hosts if host is not holder(them)][:4]
-    them.world._cut = {host.peer: None for host in half}
+    partition(them, half)
     them.world.run(40.0)
-    coordinators = dict.fromkeys(host.node._strategy._lease.holder for host in them.hosts)  # type: ignore[union-attr]
+    coordinators = {one.host.peer for one in them.sent(Task) if one.at > 30.0}
     assert len(coordinators) == 2
     heard = Heard(them)
-    them.world._cut = {}
+    partition(them, [])
     assert them.finish()
     assert any(sender in coordinators for sender, _ in heard.known), "who yields says what it has"
-    assert notes(them, "sides") >= 1, "what both reached is compared"
+    assert event_count(them, "sides") >= 1, "what both reached is compared"
     assert len(dict.fromkeys(weights(them))) == 1
 
 
-def test_there_is_no_momentum_from_one_history_to_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would lead beyond what was just found to be better."""
-    ours, newer, theirs = (Offer(BlobId(Ref(name * 64)), 1, 0.0) for name in "abc")
-    them = swarm(2)
-    them.world.run(1.0)
-    office: Any = them.hosts[0].node._strategy._office  # type: ignore[union-attr]
-    for number, known in enumerate((ours, newer), 1):
-        office._newest.set(number, known)
-    assert office._newest.before == ours.blob
-    sides = office._sides
-    sides.other, sides.chosen, sides.is_decided = Known(1, 2, theirs.blob), theirs, True
-    monkeypatch.setattr(office, "_open", lambda *_: [])
-    office._take_side(None)
-    assert (office._newest.weights, office._newest.before) == (theirs, None)
+def test_a_merge_forgets_the_previous_global_weights() -> None:
+    """Momentum from the previous lineage would overshoot the chosen weights."""
+    ctx, newest, downloads = FakeContext(1, [2]), NewestWeights(), DownloadQueue[object]()
+    for number in (1, 2):
+        newest.set(number, offer(0.0, number))
+    outer = OuterStep(Outer.MOMENTUM, None, 0.3)
+    coordinator = FederatedCoordinator(Config(), outer, downloads, newest, Progress(), lambda *_: math.inf)
+    coordinator.take_over(ctx, 0, 0.0)
+    assert newest.before == blob(1)
+    coordinator.on_known(ctx, peer(2), Known(0, 2, blob(3), 64))
+    (compare,) = only(Evaluate, coordinator.on_fetched(ctx, downloads.take(blob(3))))
+    coordinator.on_evaluated(ctx, measured(compare.tag, 1.0, 0.5, 0.8))
+    assert (newest.weights, newest.before) == (offer(0.0, 3), None)
 
 
-def test_a_coordinator_that_gives_garbage_is_replaced() -> None:
+def test_a_coordinator_that_sends_garbage_is_replaced() -> None:
     them = swarm(6)
     liar = holder_of(them)
     liar.lies, liar.learner.poison = True, Poison.SCALE
     assert them.finish()
-    assert all(host.node._strategy._lease.term > 0 for host in them.honest)  # type: ignore[union-attr]
+    terms = {one.host: one.message.term for one in them.sent(Task, Update)}
+    assert all(terms[host] > 0 for host in them.honest)
     told = [
         note.fields["detail"]
         for host in them.honest
@@ -250,23 +247,22 @@ def test_a_coordinator_that_gives_garbage_is_replaced() -> None:
     assert them.loss() < 1.3 * honest.loss()
 
 
-def test_who_does_not_answer_keeps_nobody_from_ending() -> None:
-    """A client that cannot go from these weights asks each second: the end began anew each time."""
-    weather = replace(draw(54), liars=0.34, attack="shift", duplicate=0.0)
-    assert swarm(6, seed=54, faults=weather).finish()
+def test_an_unresponsive_client_does_not_block_the_end() -> None:
+    """A client that rejects the final weights keeps polling, which must not restart the ending."""
+    profile = replace(draw(54), liars=0.34, attack="shift", duplicate=0.0)
+    assert swarm(6, seed=54, faults=profile).finish()
 
 
-def test_it_is_said_for_whom_is_waited() -> None:
+def test_the_activity_names_the_awaited_peer() -> None:
     them = swarm(6, faults=Faults(latency_s=0.05, slow=0.2), seed=3)
     them.world.run(7.5)
     doing = {host.number: host.node.view(7.5).activity for host in them.hosts}
     coordinator = holder(them).number
     assert "waiting for" in doing.pop(coordinator)
-    assert any("who coordinates" in words for words in doing.values())
+    assert any(short(holder(them).peer) in text for text in doing.values())
 
 
-def test_who_had_a_bad_line_for_a_while_takes_part_again() -> None:
-    """After three rounds without weights nobody asked it any more, until all others had done their steps."""
+def test_a_client_rejoins_after_its_connection_recovers() -> None:
     them = swarm(peers=4, steps=1000)
     victim, transfer = next(host for host in them.hosts if host is not holder_of(them)), them.world.transfer
 
@@ -283,11 +279,13 @@ def test_who_had_a_bad_line_for_a_while_takes_part_again() -> None:
 
 @pytest.mark.parametrize("missed", [5000, 2 * ROUNDS_AHEAD_MAX])
 def test_a_coordinator_that_missed_many_rounds_does_not_stop_the_others(missed: int) -> None:
-    """The weights did not change in them: what it has is the newest, and nobody would train from it."""
+    """The weights are unchanged, but clients refuse a task with an older round number."""
     them = swarm(4)
     them.world.run(3.0)
-    behind = holder(them)
+    _, behind, _, task = them.sent(Task)[-1]
+    ahead = Verified(behind.peer, behind.boot, 10**6, replace(task, round=task.round + missed), b"")
     for host in them.hosts:
         if host is not behind:
-            host.node._strategy._newest.round += missed  # type: ignore[union-attr]
+            host.feed(Received(behind.peer, ahead))
     assert them.finish()
+    assert rounds(them)[-1]["round"] > missed

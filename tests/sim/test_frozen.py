@@ -1,4 +1,4 @@
-"""Only what is trained travels, in every strategy."""
+"""Every strategy sends only the trainable weights."""
 
 from dataclasses import replace
 
@@ -23,7 +23,7 @@ task = replace(digits.task, model=model, optimizer=lambda net, _: torch.optim.Ad
 
 
 @pytest.mark.parametrize("strategy", strategies.names())
-def test_a_frozen_base_of_20_mb_stays_at_home(strategy):
+def test_a_frozen_base_of_20_mb_is_never_sent(strategy):
     manifest = Manifest(name="t", task=f"{__name__}:task", strategy=strategy, steps=120, seed=1, codec="auto")
     scenario = Scenario(manifest=manifest, peers=2, seed=1, for_s=0.0, step_s=0.2)
     world = build(scenario, torch_learners(manifest))

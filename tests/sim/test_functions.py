@@ -1,4 +1,6 @@
-"""A4 in small: chains find minima that restarts miss."""
+"""Polytope chains find minima that restarts miss."""
+
+import pytest
 
 from tests.sim.functions import RASTRIGIN, ROSENBROCK, share_found
 
@@ -10,6 +12,7 @@ def test_chains_find_the_lowest_of_many_minima() -> None:
     assert share_found(RASTRIGIN, "restart", seeds)[0] <= 0.5
 
 
+@pytest.mark.thorough
 def test_chains_follow_a_curved_valley() -> None:
     """Measured on 20 seeds: .95 against .30."""
     seeds = range(100, 106)

@@ -1,4 +1,4 @@
-"""Averaging in pairs: what is kept, and how near everyone comes."""
+"""Gossip preserves the sum of the weights and brings the peers together."""
 
 import math
 
@@ -12,32 +12,29 @@ from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.toy import Vector
 from p2ptrain.strategies.gossip import Phase
 from p2ptrain.strategy.robust_mixing import RobustMixing
+from tests.strategy_helpers import event_count, vector
 
 
 def swarm(peers: int, steps: int = 200, exchanges: int = 1, faults: Faults | None = None) -> SimSwarm:
     config = {"exchange_steps": 25, "exchanges": exchanges}
     manifest = Manifest(name="t", task="toy", strategy="gossip", steps=steps, strategy_config=config)
-    weather = faults or Faults(latency_s=0.05)
-    return SimSwarm(Scenario(manifest=manifest, peers=peers, faults=weather, for_s=0.0, step_s=0.1))
+    profile = faults or Faults(latency_s=0.05)
+    return SimSwarm(Scenario(manifest=manifest, peers=peers, faults=profile, for_s=0.0, step_s=0.1))
 
 
 @pytest.fixture
-def credulous(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever it does to the loss, weights are let in: here the arithmetic is looked at."""
+def accept_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Accept all weights unclipped, to test only the arithmetic."""
     monkeypatch.setattr(RobustMixing, "accepts", lambda self, peer, own, mixed: True)
     monkeypatch.setattr(RobustMixing, "share", lambda self, distance: 1.0)
 
 
 def weights(swarm: SimSwarm) -> list[Vector]:
-    return [host.learner._own for host in swarm.hosts]  # type: ignore[attr-defined]
-
-
-def notes(swarm: SimSwarm, event: str) -> int:
-    return sum(host.note_counts.get(event, 0) for host in swarm.hosts)
+    return [vector(host.learner) for host in swarm.hosts]
 
 
 @pytest.mark.parametrize("peers", [2, 4, 8, 16])
-def test_a_power_of_two_ends_in_one_point(peers: int, credulous: None) -> None:
+def test_a_power_of_two_ends_in_one_point(peers: int, accept_all: None) -> None:
     them = swarm(peers)
     assert them.finish()
     first = weights(them)[0]
@@ -45,7 +42,7 @@ def test_a_power_of_two_ends_in_one_point(peers: int, credulous: None) -> None:
 
 
 @pytest.mark.parametrize("peers", [3, 5, 11])
-def test_any_other_number_ends_close_together(peers: int, credulous: None) -> None:
+def test_any_other_number_ends_close_together(peers: int, accept_all: None) -> None:
     alone, together = swarm(peers), swarm(peers)
     alone.world.run(19.0)  # before the end: training draws them apart
     assert together.finish()
@@ -56,7 +53,7 @@ def test_any_other_number_ends_close_together(peers: int, credulous: None) -> No
     assert width(together) < 0.1 * width(alone)
 
 
-def test_averaging_keeps_the_sum(credulous: None) -> None:
+def test_averaging_keeps_the_sum(accept_all: None) -> None:
     them = swarm(8)
     before: list[Vector] = []
 
@@ -77,11 +74,11 @@ def test_averaging_keeps_the_sum(credulous: None) -> None:
 
 
 @pytest.mark.parametrize("exchanges", [1, 3])
-def test_peers_of_one_speed_do_not_turn_each_other_away(exchanges: int) -> None:
+def test_equally_fast_peers_rarely_decline_each_other(exchanges: int) -> None:
     them = swarm(16, exchanges=exchanges)
     assert them.finish()
-    assert notes(them, "averaged") + notes(them, "refused") >= 16 * 7 * exchanges
-    assert notes(them, "exchange_failed") <= 0.02 * notes(them, "averaged")
+    assert event_count(them, "averaged") + event_count(them, "refused") >= 16 * 7 * exchanges
+    assert event_count(them, "exchange_failed") <= 0.02 * event_count(them, "averaged")
 
 
 def test_slow_and_lost_peers_do_not_stop_the_others() -> None:
@@ -89,10 +86,10 @@ def test_slow_and_lost_peers_do_not_stop_the_others() -> None:
         12, faults=Faults(latency_s=0.05, loss=0.3, churn=0.3, session_s=10.0, slow=0.2, until_s=60.0)
     )
     assert them.finish()
-    assert notes(them, "averaged") >= 12 * 4
+    assert event_count(them, "averaged") >= 12 * 4
 
 
-def test_who_comes_late_takes_over_what_is_there() -> None:
+def test_a_latecomer_catches_up() -> None:
     them = swarm(4, steps=400)
     late = them.hosts[0]
     them.world.run(0.01)

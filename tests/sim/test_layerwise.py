@@ -1,4 +1,4 @@
-"""Rounds of layers among peers: what holds in each, who coordinates, what it brings."""
+"""Layer-wise rounds, their benefit and their coordinator."""
 
 from collections import defaultdict
 from statistics import fmean
@@ -14,6 +14,7 @@ from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.toy import LAYERS, ToyBlobs, ToyLearner
 from p2ptrain.strategies.layerwise.messages import Assign, Result
+from tests.strategy_helpers import activity, events, partition, vector
 
 STEP_S = 0.2
 SEEDS = range(1, 4)
@@ -47,17 +48,8 @@ def sent(them: SimSwarm, *kinds: type) -> Sent:
     return found
 
 
-def notes(them: SimSwarm, event: str) -> list[dict[str, Any]]:
-    found = [(at, note.fields) for host in them.hosts for at, note in host.notes if note.event == event]
-    return [fields for _, fields in sorted(found, key=lambda one: one[0])]
-
-
-def vector_of(them: SimSwarm, blob: Any) -> Any:
-    return them.hosts[0].learner._blobs[blob]  # type: ignore[attr-defined]
-
-
-def coordinator(them: SimSwarm) -> Host:
-    return next(host for host in them.hosts if host.node._strategy._coordinator.is_active)  # type: ignore[union-attr]
+def coordinators(them: SimSwarm) -> list[Host]:
+    return [host for host in them.hosts if "merging" in activity(host)]
 
 
 def joins(them: SimSwarm) -> list[int]:
@@ -67,8 +59,7 @@ def joins(them: SimSwarm) -> list[int]:
 # -- rounds ----------------------------------------------------------------------------------------
 
 
-def test_all_begin_a_round_from_the_same_weights_and_share_the_layers() -> None:
-    """The coordinator itself trains the block that it gives to nobody else."""
+def test_workers_start_from_the_same_weights_and_split_the_layers() -> None:
     them = swarm(4, turns=2)
     assigned = sent(them, Assign)
     assert them.finish()
@@ -84,16 +75,15 @@ def test_all_begin_a_round_from_the_same_weights_and_share_the_layers() -> None:
         assert len(layers) == len(set(layers)) == 3, "one of four is the coordinator's own"
 
 
-def test_no_join_makes_weights_much_worse() -> None:
-    """Within the tolerance."""
+def test_no_merge_exceeds_the_tolerance() -> None:
     them = swarm(4, faults=Faults(liars=0.25, attack=Poison.FLIP), seed=3)
     assert them.finish()
-    joined = [join for join in notes(them, "joined") if join["share"]]
+    joined = [join for join in events(them, "joined") if join["share"]]
     assert joined
     assert all(join["loss"] <= 1.1 * join["before"] + 1e-2 for join in joined)
 
 
-def test_a_block_that_does_not_come_keeps_its_numbers() -> None:
+def test_a_missing_block_keeps_its_values() -> None:
     """One of four dies in the middle of a round."""
     them = swarm(4)
     assigned = sent(them, Assign)
@@ -106,14 +96,14 @@ def test_a_block_that_does_not_come_keeps_its_numbers() -> None:
     victim.crash()
     them.world.run(60.0)
     after = next(assign for _, _, _, assign in assigned if assign.round == last.round + 1)
-    old, new = vector_of(them, last.blob), vector_of(them, after.blob)
+    old, new = (vector(victim.learner, assign.blob) for assign in (last, after))
     kept = [at for at in range(len(LAYERS)) if old[2 * at : 2 * at + 2] == new[2 * at : 2 * at + 2]]
     assert kept == list(range(last.begin, last.end))
     assert them.finish()
-    assert notes(them, "joined")[-1]["covered"] == 1.0, "its place went to another"
+    assert events(them, "joined")[-1]["covered"] == 1.0, "its place went to another"
 
 
-def test_who_is_slow_takes_fewer_steps_and_is_in_time() -> None:
+def test_a_slow_worker_takes_fewer_steps_and_is_in_time() -> None:
     them = swarm(4, seed=2, faults=Faults(slow=0.3))
     slow = next(host.peer for host in them.hosts if host.step_s > STEP_S)
     assigned, results = sent(them, Assign), sent(them, Result)
@@ -125,19 +115,19 @@ def test_who_is_slow_takes_fewer_steps_and_is_in_time() -> None:
     assert len(rounds) > 10
 
 
-# -- what it brings --------------------------------------------------------------------------------
+# -- benefits --------------------------------------------------------------------------------------
 
 
-def test_blocks_with_a_loss_of_their_own_are_faster_than_the_whole() -> None:
-    """Four layers of equal cost: the dearest takes half of a whole step; what comes in between is added."""
+def test_local_losses_are_faster_than_full_training() -> None:
+    """Of four equal layers the last costs half a full step, plus the overhead of a round."""
     them = swarm(4, round_steps=32)
     assert them.finish()
     trained = max(at for host in them.hosts for at, note in host.notes if note.event == "joined")
     assert trained < 0.8 * STEPS * STEP_S
 
 
-def test_moving_on_to_other_layers_brings_all_data_to_all_layers() -> None:
-    """One peer a layer, each with its own bias: without turns no layer hears of the others'."""
+def test_rotation_shows_all_data_to_all_layers() -> None:
+    """Each peer has one layer and its own bias."""
 
     def loss(turns: int) -> float:
         swarms = [swarm(4, seed, turns=turns, replicas=1) for seed in SEEDS]
@@ -163,14 +153,14 @@ def test_the_global_loss_works_too() -> None:
 
 
 class Uncut(ToyLearner):
-    """A net that cannot be cut."""
+    """A model that cannot be split."""
 
     def ready(self) -> TrainerReady:
         ready = super().ready()
         return TrainerReady(ready.step, ready.samples, 8, 64, ready.memory, 8, (Layer(((0, 8),), 1.0),))
 
 
-def test_a_net_of_one_layer_is_trained_whole_and_averaged() -> None:
+def test_a_single_layer_model_is_trained_whole_and_averaged() -> None:
     blobs: ToyBlobs = {}
     described = Scenario(
         manifest=Manifest(name="t", task="toy", strategy="layerwise", steps=STEPS),
@@ -189,34 +179,34 @@ def test_a_net_of_one_layer_is_trained_whole_and_averaged() -> None:
     assert them.finish()
     assert guides == [None] * len(guides)
     assert min(host.node.view(0.0).step for host in them.hosts) == STEPS
-    assert notes(them, "joined")[-1]["parts"] == 4
+    assert events(them, "joined")[-1]["parts"] == 4
 
 
-# -- who coordinates -------------------------------------------------------------------------------
+# -- the coordinator -------------------------------------------------------------------------------
 
 
-def test_a_new_coordinator_goes_on_with_what_is_trained_already() -> None:
-    """It dies after all have told it their results: only its own are lost."""
+def test_a_new_coordinator_keeps_the_trained_blocks() -> None:
+    """It dies after receiving all results, so only its own is lost."""
     them = swarm(4)
     results = sent(them, Result)
     them.world.run(12.0)
-    first = coordinator(them)
+    (first,) = coordinators(them)
     number = results[-1][3].round
     while sum(result.round == number + 1 for _, _, _, result in results) < 3:
         them.world.run(them.world.now + 0.01)
     first.crash()
     assert them.finish()
-    joined = [join for join in notes(them, "joined") if join["round"] == number + 1]
+    joined = [join for join in events(them, "joined") if join["round"] == number + 1]
     assert [join["parts"] for join in joined] == [3]
     assert joined[0]["covered"] == 0.75
     trained = [result for _, host, _, result in results if result.round == number + 1]
     assert len({result.blob for result in trained}) == 3, "nobody trained it once more"
 
 
-def test_a_coordinator_whose_weights_are_worse_than_it_says_is_replaced() -> None:
+def test_a_coordinator_with_a_false_claim_is_replaced() -> None:
     them = swarm(4)
     them.world.run(12.0)
-    liar = coordinator(them)
+    (liar,) = coordinators(them)
     liar.lies, liar.learner.poison = True, Poison.FLIP
     assert them.finish()
     charged = [note for host in them.honest for _, note in host.notes if note.event == "peer_charged"]
@@ -225,20 +215,20 @@ def test_a_coordinator_whose_weights_are_worse_than_it_says_is_replaced() -> Non
     assert max(them.losses()) < solo_loss("layerwise", 1)
 
 
-def test_two_who_both_coordinate_after_a_cut_become_one() -> None:
+def test_one_coordinator_remains_after_a_partition() -> None:
     them = swarm(6, group=2, steps=700)
     world = them.world
     world.run(8.0)
-    world._cut = {host.peer: None for host in them.hosts[:3]}
+    partition(them, them.hosts[:3])
     world.run(25.0)
-    assert sum(host.node._strategy._coordinator.is_active for host in them.hosts) == 2  # type: ignore[union-attr]
-    world._cut = {}
+    assert len(coordinators(them)) == 2
+    partition(them, [])
     world.run(80.0)
-    assert sum(host.node._strategy._coordinator.is_active for host in them.hosts) == 1  # type: ignore[union-attr]
+    assert len(coordinators(them)) == 1
     assert them.finish()
 
 
-def test_common_weights_are_measured_before_they_are_taken() -> None:
+def test_global_weights_are_evaluated_before_adoption() -> None:
     them = swarm(4)
     measured: dict[tuple[int, Any], None] = {}
     taken = 0
@@ -259,7 +249,7 @@ def test_common_weights_are_measured_before_they_are_taken() -> None:
     assert taken > 4 * 10
 
 
-def test_only_the_own_layers_are_offered() -> None:
+def test_only_the_assigned_layers_are_published() -> None:
     them = swarm(4)
     offered: list[Publish] = []
 

@@ -1,69 +1,63 @@
-"""Workers and servers: what a version is made of, who is too late, and what is left when somebody dies."""
+"""The parameter server with stragglers, deaths and liars."""
 
 import math
 from statistics import fmean
 
 import pytest
 
-from p2ptrain.protocol.types import Seconds
+from p2ptrain.protocol.types import Seconds, short
 from p2ptrain.sim.conformance import LATE_MAX_S, SimSwarm, StrategyVariant, gains, limits_messages, scenario
 from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.toy import Vector
 from p2ptrain.strategies.parameter_server import PHASES, Phase
+from p2ptrain.strategies.parameter_server.messages import Grad
 from p2ptrain.strategies.parameter_server.server import staleness_rate
-from p2ptrain.strategies.parameter_server.worker import Worker
 from p2ptrain.strategy.robust_mixing import RobustMixing
+from tests.helpers import first_of
+from tests.strategy_helpers import Observed, activity, event_count, events, vector
 
 ASYNC = StrategyVariant("parameter_server", {"mode": "async"})
 SYNC = StrategyVariant("parameter_server", {"quorum": 1.0})
 MODES = pytest.mark.parametrize("mode", ["sync", "async"])
 
 
-def worker_of(host: Host) -> Worker | None:
-    return getattr(host.node._strategy, "_worker", None)
-
-
-def phase_of(host: Host) -> Phase | None:
-    return getattr(host.node._strategy, "_phase", None)
+def is_in(host: Host, phase: Phase) -> bool:
+    return activity(host).startswith(phase)
 
 
 def weights(host: Host) -> Vector:
-    return host.learner._own  # type: ignore[attr-defined, no-any-return]
+    return vector(host.learner)
 
 
-def servers_of(host: Host) -> tuple[bytes, ...]:
-    return host.node._strategy._posts.servers  # type: ignore[union-attr, attr-defined, no-any-return]
-
-
-def notes(swarm: SimSwarm, event: str) -> int:
-    return sum(host.note_counts.get(event, 0) for host in swarm.hosts)
+def servers_of(swarm: SimSwarm) -> list[bytes]:
+    """Return the servers of the newest assignment."""
+    peers = {short(host.peer): host.peer for host in swarm.hosts}
+    return [peers[name] for name in events(swarm, "named")[-1]["servers"]]
 
 
 @pytest.fixture
-def credulous(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever it does to the loss, changes are let in: here the arithmetic is looked at."""
+def accept_all(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Accept every delta unclipped, to test only the arithmetic."""
     monkeypatch.setattr(RobustMixing, "accepts", lambda self, peer, own, mixed: True)
     monkeypatch.setattr(RobustMixing, "share", lambda self, distance: 1.0)
 
 
-# -- what a version is made of ---------------------------------------------------------------------
+# -- versions --------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("peers", [2, 4, 7])
-def test_a_version_is_the_mean_of_the_workers(peers: int, credulous: None) -> None:
-    """All begin alike, so the mean of the changes is that of the weights."""
-    swarm = SimSwarm(scenario(SYNC, peers=peers))
+def test_a_version_is_the_mean_of_the_workers(peers: int, accept_all: None) -> None:
+    """All start from the same weights, so the mean delta gives the mean weights."""
+    swarm = SimSwarm(scenario(SYNC, peers=peers, steps=100))
     brought: dict[int, Vector] = {}
     taken: dict[int, Vector] = {}
 
     def look(host: Host, _: Seconds) -> None:
-        worker = worker_of(host)
-        if worker is None or len(taken) == peers:
-            return
-        if phase_of(host) is Phase.WAIT and worker.asked is not None and worker.asked.turn == 1:
+        pulls = host.note_counts.get("pulled", 0)
+        if pulls == 0 and is_in(host, Phase.WAIT):
             brought[host.number] = weights(host)
-        if phase_of(host) is Phase.TRAIN and worker.versions == [1, 1, 1, 1]:
+        if pulls == 1 and is_in(host, Phase.TRAIN):
             taken.setdefault(host.number, weights(host))
 
     swarm.world.observers.append(look)
@@ -73,43 +67,42 @@ def test_a_version_is_the_mean_of_the_workers(peers: int, credulous: None) -> No
     assert all(found == pytest.approx(mean, abs=1e-12) for found in taken.values())
 
 
-def test_who_is_alone_keeps_what_it_learned() -> None:
-    """A mean of one: after each turn the own weights are what they were before."""
+def test_a_lone_worker_keeps_its_weights() -> None:
     swarm = SimSwarm(scenario("parameter_server", peers=1))
     before: list[Vector] = []
 
     def look(host: Host, _: Seconds) -> None:
-        if phase_of(host) is Phase.WAIT:
+        if is_in(host, Phase.WAIT):
             before.append(weights(host))
-        elif before and phase_of(host) is Phase.TRAIN:
+        elif before and is_in(host, Phase.TRAIN):
             assert weights(host) == pytest.approx(before.pop(), abs=1e-12)
             before.clear()
 
     swarm.world.observers.append(look)
     assert swarm.finish()
-    assert notes(swarm, "applied") == 4 * 300 / 50
+    assert event_count(swarm, "applied") == 4 * 300 / 50
 
 
-def test_in_async_too_it_comes_further_together_than_alone() -> None:
+def test_async_beats_training_alone() -> None:
     gains(ASYNC)
 
 
 @pytest.mark.parametrize("workers", [1, 4, 16])
-def test_a_change_counts_as_in_a_mean_if_all_push_in_turn(workers: int) -> None:
+def test_deltas_pushed_in_turn_count_as_in_a_mean(workers: int) -> None:
     assert staleness_rate(workers, workers - 1) == pytest.approx(1 / workers)
     rates = [staleness_rate(workers, late) for late in range(2 * workers)]
     assert rates == sorted(rates, reverse=True)
     assert max(rates) <= 1
 
 
-def test_of_sixteen_that_push_at_once_each_counts_for_little_enough() -> None:
-    """With the bare (1 + staleness)^-0.5 they overshoot: loss 0.43 instead of 0.29 (measured, LOG.md)."""
+def test_sixteen_async_workers_do_not_overshoot() -> None:
+    """With the bare (1 + staleness)^-0.5 the loss is 0.43 instead of 0.29 (simulated)."""
     swarm = SimSwarm(scenario(ASYNC, peers=16))
     assert swarm.finish()
     assert swarm.loss() < 0.33
 
 
-def test_momentum_goes_on_in_the_direction_of_the_last_versions() -> None:
+def test_momentum_speeds_up_early_progress() -> None:
     plain, heavy = (
         SimSwarm(scenario(StrategyVariant("parameter_server", {"momentum": m}))) for m in (0.0, 0.3)
     )
@@ -118,11 +111,11 @@ def test_momentum_goes_on_in_the_direction_of_the_last_versions() -> None:
     assert heavy.loss() < plain.loss()
 
 
-# -- who is late -----------------------------------------------------------------------------------
+# -- stragglers ------------------------------------------------------------------------------------
 
 
-def test_nobody_waits_for_slow_peers_for_long() -> None:
-    """In `sync` their changes are in vain as long as there are faster ones; they end all the same."""
+def test_slow_workers_cause_only_a_short_wait() -> None:
+    """In `sync` their deltas are discarded while faster peers train, but they still finish."""
     described = scenario("parameter_server", seed=2, faults=Faults(slow=0.3))
     swarm = SimSwarm(described)
     swarm.world.run(0.0)
@@ -132,12 +125,12 @@ def test_nobody_waits_for_slow_peers_for_long() -> None:
     assert swarm.finish()
 
 
-def test_in_async_peers_of_any_speed_go_on() -> None:
+def test_async_workers_never_wait() -> None:
     swarm = SimSwarm(scenario(ASYNC, seed=2, faults=Faults(slow=0.3)))
     waited: list[Seconds] = []
 
     def look(host: Host, now: Seconds) -> None:
-        if phase_of(host) is Phase.WAIT and host.node.view(now).step < 300:
+        if is_in(host, Phase.WAIT) and host.node.view(now).step < 300:
             waited.append(now)
 
     swarm.world.observers.append(look)
@@ -149,12 +142,12 @@ def test_async_keeps_to_the_budget_of_messages() -> None:
     limits_messages(ASYNC)
 
 
-# -- who dies --------------------------------------------------------------------------------------
+# -- deaths ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("number", range(4))
-def test_anybody_may_die_at_any_message_in_async(number: int) -> None:
-    """As conformance demands of the default mode; there after each message, here after every sixth."""
+@pytest.mark.parametrize("number", first_of(range(4), 2))
+def test_async_survives_any_death(number: int) -> None:
+    """Conformance tries every message in `sync` mode; this tries every sixth."""
     described = scenario(ASYNC, peers=4)
     usual = SimSwarm(described)
     assert usual.finish()
@@ -166,62 +159,52 @@ def test_anybody_may_die_at_any_message_in_async(number: int) -> None:
 
 
 @MODES
-def test_what_a_server_had_applied_is_not_lost_with_it(mode: str) -> None:
-    """Whoever serves next goes on from the newest version that anybody living has."""
+def test_applied_versions_survive_a_servers_death(mode: str) -> None:
     described = scenario(StrategyVariant("parameter_server", {"mode": mode}), peers=5)
-    usual = SimSwarm(described)
-    assert usual.finish()
     deaths = 0
     for messages in range(12, 60, 6):
-        swarm = SimSwarm(described)
+        swarm = Observed(described)
         dying = swarm.hosts[1]
         swarm.die(dying, messages)
-        newest: dict[tuple[int, int], int] = {}
-
-        def look(host: Host, now: Seconds, newest: dict[tuple[int, int], int] = newest) -> None:
-            worker = worker_of(host)
-            for shard, version in enumerate(worker.versions if worker else ()):
-                assert version >= newest.get((host.number, shard), 0), (
-                    f"peer {host.number} went back at {now}"
-                )
-                newest[host.number, shard] = version
-
-        swarm.world.observers.append(look)
-        assert swarm.finish(), f"not all ended after the death at message {messages}"
+        assert swarm.finish(), f"stuck after the death at message {messages}"
+        newest: dict[tuple[Host, int], int] = {}
+        for at, host, _, grad in swarm.sent(Grad):
+            assert grad.version >= newest.get((host, grad.shard), 0), f"peer {host.number} went back at {at}"
+            newest[host, grad.shard] = grad.version
         deaths += not dying.alive
-        assert all(dying.peer not in servers_of(host) for host in swarm.honest if not dying.alive)
+        assert dying.alive or dying.peer not in servers_of(swarm)
     assert deaths >= 4
 
 
-def test_a_swarm_that_lost_its_first_servers_serves_on() -> None:
+def test_a_swarm_survives_losing_all_its_first_servers() -> None:
     swarm = SimSwarm(scenario("parameter_server"))
     swarm.world.run(15.0)
-    first = dict.fromkeys(servers_of(swarm.hosts[0]))
+    first = dict.fromkeys(servers_of(swarm))
     assert len(first) == 4
     for peer in first:
         swarm.world.hosts[peer].crash()
     assert swarm.finish()
-    assert not any(peer in first for host in swarm.honest for peer in servers_of(host))
+    assert not any(peer in first for peer in servers_of(swarm))
     assert fmean(host.learner.score()[0] for host in swarm.honest) < 0.36
 
 
-# -- who lies --------------------------------------------------------------------------------------
+# -- liars -----------------------------------------------------------------------------------------
 
 
 def with_a_lying_server(mode: str, poison: Poison) -> tuple[SimSwarm, Host]:
     swarm = SimSwarm(scenario(StrategyVariant("parameter_server", {"mode": mode})))
     swarm.world.run(5.0)
-    liar = swarm.world.hosts[servers_of(swarm.hosts[0])[2]]  # type: ignore[index]
+    liar = swarm.world.hosts[servers_of(swarm)[2]]
     liar.lies, liar.learner.poison = True, poison
     return swarm, liar
 
 
 @pytest.mark.byzantine
 @MODES
-def test_a_server_that_gives_wrong_numbers_is_found_and_replaced(mode: str) -> None:
+def test_a_lying_server_is_replaced(mode: str) -> None:
     swarm, liar = with_a_lying_server(mode, Poison.SCALE)
     swarm.world.run(30.0)
-    assert not any(liar.peer in servers_of(host) for host in swarm.honest)
+    assert liar.peer not in servers_of(swarm)
     assert swarm.finish()
     assert swarm.loss() < 0.36
 
@@ -229,7 +212,7 @@ def test_a_server_that_gives_wrong_numbers_is_found_and_replaced(mode: str) -> N
 @pytest.mark.byzantine
 @MODES
 def test_a_server_that_is_a_little_wrong_is_not_followed(mode: str) -> None:
-    """Here its lie raises the loss by a seventh: that alone is no proof, but nobody takes it over."""
+    """The lie raises the loss by a seventh: too little for an accusation, enough for rejection."""
     swarm, _ = with_a_lying_server(mode, Poison.FLIP)
     assert swarm.finish()
     assert swarm.loss() < 0.36
@@ -237,29 +220,29 @@ def test_a_server_that_is_a_little_wrong_is_not_followed(mode: str) -> None:
 
 @pytest.mark.byzantine
 @pytest.mark.parametrize("poison", [Poison.NAN, Poison.SCALE])
-def test_changes_that_make_it_worse_are_not_taken_in(poison: Poison) -> None:
-    """Flipped ones make it worse by too little to be told from honest ones: docs/LOG.md."""
+def test_harmful_deltas_are_rejected(poison: Poison) -> None:
+    """Flipped deltas do too little harm to be told from honest ones (simulated)."""
     swarm, calm = SimSwarm(scenario("parameter_server")), SimSwarm(scenario("parameter_server"))
     swarm.world.run(5.0)
-    served = servers_of(swarm.hosts[0])
+    served = servers_of(swarm)
     liars = [host for host in swarm.hosts if host.peer not in served][:2]
     for host in liars:
         host.lies, host.learner.poison = True, poison
     assert swarm.finish()
     assert calm.finish()
-    assert notes(swarm, "peer_charged") > 0
+    assert event_count(swarm, "peer_charged") > 0
     honest = fmean(host.learner.score()[0] for host in swarm.honest)
     assert honest < 1.1 * calm.loss()
 
 
-def test_an_honest_swarm_accuses_nobody() -> None:
+def test_an_honest_swarm_has_no_accusations() -> None:
     for mode in ("sync", "async"):
         for seed in range(3):
             swarm = SimSwarm(
                 scenario(StrategyVariant("parameter_server", {"mode": mode}), peers=6, seed=seed)
             )
             assert swarm.finish()
-            assert notes(swarm, "peer_charged") == 0, f"{mode}, seed {seed}"
+            assert event_count(swarm, "peer_charged") == 0, f"{mode}, seed {seed}"
 
 
 # -- the end ---------------------------------------------------------------------------------------
@@ -271,7 +254,7 @@ def test_all_end_with_the_same_weights(mode: str) -> None:
     at_last: dict[int, Vector] = {}
 
     def look(host: Host, _: Seconds) -> None:
-        if phase_of(host) is Phase.SETTLE:
+        if is_in(host, Phase.SETTLE):
             at_last.setdefault(host.number, weights(host))
 
     swarm.world.observers.append(look)
@@ -281,8 +264,8 @@ def test_all_end_with_the_same_weights(mode: str) -> None:
     assert max(math.dist(first, other) for other in others) < 1e-9
 
 
-def test_who_serves_on_while_it_chooses_a_result_ends_with_what_it_chose() -> None:
-    """Changes of a late peer are tried meanwhile, and not where the mean of the results is kept."""
+def test_serving_does_not_disturb_finalisation() -> None:
+    """A late peer's deltas are evaluated meanwhile, and must not overwrite the soup."""
     swarm = SimSwarm(scenario(ASYNC, peers=6, seed=3, step_s=0.1))
     swarm.world.run(20.0)
     late = swarm.hosts[2]

@@ -1,12 +1,14 @@
-"""Lines of peers that share a net: the steps of one peer, whoever dies, and everyone's data in turn."""
+"""Pipelines match single-peer training, rotate through all peers' data and survive deaths."""
 
 from collections import Counter
+from functools import cache
 from itertools import pairwise
 
 import pytest
 import torch
 
-from p2ptrain.protocol.effects import Stage, Train
+from p2ptrain.protocol.effects import Send, Stage, Train
+from p2ptrain.protocol.inputs import Layer
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import short
 from p2ptrain.sim.conformance import SimSwarm
@@ -16,7 +18,9 @@ from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.sim.toy import toy_loss
 from p2ptrain.strategies.pipeline.coordinator import Round
-from tests.helpers import peer
+from p2ptrain.strategy.layer_blocks import ranges_of
+from tests.helpers import only, peer
+from tests.strategy_helpers import activity, vector
 
 STEPS = 100
 
@@ -29,19 +33,19 @@ def swarm(peers: int, *, steps: int = STEPS, faults: Faults | None = None, **con
 
 
 def plans(them: SimSwarm) -> list[Round]:
-    """Return the rounds as they are made from now on."""
+    """Return a list that collects the announced rounds."""
     made: list[Round] = []
 
     def look(host: Host, _: float) -> None:
-        foreman = host.node._strategy._post.foreman if host.node._strategy else None
-        if foreman is not None and foreman.plan is not None and foreman.plan not in made:
-            made.append(foreman.plan)
+        for send in only(Send, host.effects):
+            if isinstance(send.message, Round) and send.message not in made:
+                made.append(send.message)
 
     them.world.observers.append(look)
     return made
 
 
-# -- real nets -------------------------------------------------------------------------------------
+# -- real models -----------------------------------------------------------------------------------
 
 
 def learner(number: int, **config: object) -> TorchLearner:
@@ -50,102 +54,109 @@ def learner(number: int, **config: object) -> TorchLearner:
 
 
 def weights(learner: TorchLearner) -> torch.Tensor:
-    return learner._engine._trainer.vector.flat
+    return vector(learner)
 
 
-def line_of(cuts: list[int], codec: str) -> list[tuple[TorchLearner, Stage]]:
+@cache
+def model_layers() -> tuple[Layer, ...]:
+    return learner(0).ready().layers
+
+
+def pipeline_of(cuts: list[int], codec: str) -> list[tuple[TorchLearner, Stage]]:
     last = len(cuts) - 2
-    line = []
+    pipeline = []
     for at, layers in enumerate(pairwise(cuts)):
         before, after = peer(at - 1) if at else None, peer(at + 1) if at < last else None
         stage = Stage("s", "0" * 32, layers, before, after, STEPS, 4, codec, 5.0, 5.0)
-        line.append((learner(at), stage))
-    return line
+        pipeline.append((learner(at), stage))
+    return pipeline
 
 
-def joined(line: list[tuple[TorchLearner, Stage]]) -> torch.Tensor:
-    joint = torch.full_like(weights(line[0][0]), torch.nan)
-    for one, stage in line:
-        for begin, end in one._engine._trainer.chain.ranges(*stage.layers):
+def joined(pipeline: list[tuple[TorchLearner, Stage]]) -> torch.Tensor:
+    joint = torch.full_like(weights(pipeline[0][0]), torch.nan)
+    for one, stage in pipeline:
+        for begin, end in ranges_of(model_layers(), stage.layers):
             joint[begin:end] = weights(one)[begin:end]
     return joint
 
 
 @pytest.mark.parametrize("cuts", [[0, 4], [0, 2, 4], [0, 1, 2, 4], [0, 1, 2, 3, 4]])
-def test_a_line_takes_the_steps_of_one_peer_with_all_layers(cuts: list[int]) -> None:
-    plain, line = learner(0), line_of(cuts, "f32")
+def test_a_pipeline_matches_single_peer_training(cuts: list[int]) -> None:
+    plain, pipeline = learner(0), pipeline_of(cuts, "f32")
     plain.perform(Train(5))
     for _ in range(5):
-        taken = line[0][0].step_pipeline(line)
+        taken = pipeline[0][0].step_pipeline(pipeline)
     assert {one.step for one in taken} == {5}
-    assert torch.allclose(joined(line), weights(plain), rtol=0, atol=1e-5)
+    assert torch.allclose(joined(pipeline), weights(plain), rtol=0, atol=1e-5)
 
 
 @pytest.mark.parametrize(("codec", "most", "share"), [("bf16", 0.01, 0.6), ("int8", 0.02, 0.35)])
-def test_fewer_bytes_change_little(codec: str, most: float, share: float) -> None:
-    exact, line = line_of([0, 2, 4], "f32"), line_of([0, 2, 4], codec)
+def test_compressed_activations_change_little(codec: str, most: float, share: float) -> None:
+    exact, pipeline = pipeline_of([0, 2, 4], "f32"), pipeline_of([0, 2, 4], codec)
     for _ in range(5):
         exact[0][0].step_pipeline(exact)
-        line[0][0].step_pipeline(line)
-    away = (joined(line) - joined(exact)).norm() / joined(exact).norm()
+        pipeline[0][0].step_pipeline(pipeline)
+    away = (joined(pipeline) - joined(exact)).norm() / joined(exact).norm()
     assert 0 < away < most
-    assert line[0][0].pipeline_bytes < share * exact[0][0].pipeline_bytes
+    assert pipeline[0][0].pipeline_bytes < share * exact[0][0].pipeline_bytes
 
 
-def test_layers_of_others_stay_as_they_were() -> None:
-    line = line_of([0, 2, 4], "f32")
-    start = weights(line[0][0]).clone()
-    line[0][0].step_pipeline(line)
-    for one, stage in line:
-        own = one._engine._trainer.chain.ranges(*stage.layers)
+def test_a_stage_changes_only_its_layers() -> None:
+    pipeline = pipeline_of([0, 2, 4], "f32")
+    start = weights(pipeline[0][0]).clone()
+    pipeline[0][0].step_pipeline(pipeline)
+    for one, stage in pipeline:
+        own = ranges_of(model_layers(), stage.layers)
         changed = (weights(one) != start).nonzero().flatten().tolist()
         assert changed
         assert all(any(begin <= at < end for begin, end in own) for at in changed)
 
 
-# -- lines side by side ----------------------------------------------------------------------------
+# -- parallel pipelines ----------------------------------------------------------------------------
 
 
-def test_everybody_gives_the_examples_as_often_as_any_other() -> None:
+def test_all_peers_supply_examples_equally_often() -> None:
     them = swarm(6, steps=300, round_steps=25)
     made = plans(them)
     assert them.finish()
-    firsts = Counter(line.places[0].peer for plan in made for line in plan.lines)
+    firsts = Counter(pipeline.places[0].peer for plan in made for pipeline in plan.lines)
     assert len(firsts) == 6
     assert max(firsts.values()) - min(firsts.values()) <= 2
     assert all(len(plan.lines) == 3 for plan in made if plan.lines)
 
 
 @pytest.mark.parametrize("stages", [1, 3, 4])
-def test_a_line_has_as_many_peers_as_the_settings_say(stages: int) -> None:
+def test_pipelines_have_the_configured_length(stages: int) -> None:
     them = swarm(6, stages=stages)
     made = plans(them)
     assert them.finish()
-    assert {len(line.places) for plan in made for line in plan.lines} == {-(-6 // -(-6 // stages))}
-    for line in made[0].lines:
-        assert [place.first for place in line.places[1:]] == [place.last for place in line.places[:-1]]
+    assert {len(pipeline.places) for plan in made for pipeline in plan.lines} == {-(-6 // -(-6 // stages))}
+    for pipeline in made[0].lines:
+        assert [place.first for place in pipeline.places[1:]] == [
+            place.last for place in pipeline.places[:-1]
+        ]
 
 
-def test_slow_peers_are_in_one_line_and_take_fewer_steps() -> None:
+def test_slow_peers_share_a_pipeline_and_take_fewer_steps() -> None:
     them = swarm(8, steps=300, faults=Faults(slow=0.3))
     slow = {host.peer for host in them.hosts if host.step_s > 0.5}
     assert slow
     made = plans(them)
     assert them.finish()
-    of_slow = [line for line in made[1].lines if any(place.peer in slow for place in line.places)]
+    of_slow = [pipeline for pipeline in made[1].lines if any(place.peer in slow for place in pipeline.places)]
     assert len(of_slow) == -(-len(slow) // 2)
-    assert {line.steps for line in of_slow} == {10}
-    assert {line.steps for line in made[1].lines if line not in of_slow} == {50}
+    assert {pipeline.steps for pipeline in of_slow} == {10}
+    assert {pipeline.steps for pipeline in made[1].lines if pipeline not in of_slow} == {50}
 
 
 # -- deaths ----------------------------------------------------------------------------------------
 
 
-def test_when_a_peer_dies_the_others_of_its_line_keep_their_steps() -> None:
+def test_surviving_stages_keep_their_steps() -> None:
     them = swarm(4, steps=300, stages=4)
     them.world.run(12.0)
-    victim = next(host for host in them.hosts if host.node._strategy._post.foreman is None)
-    before = {host.number: host.learner.perform(Train(0)).step for host in them.hosts}  # type: ignore[union-attr]
+    victim = next(host for host in them.hosts if "coordinating" not in activity(host))
+    before = {host.number: host.learner.perform(Train(0)).step for host in them.hosts}
     victim.crash()
     them.world.run(13.0 + 5.0)
     others = [host for host in them.hosts if host is not victim]
@@ -156,12 +167,11 @@ def test_when_a_peer_dies_the_others_of_its_line_keep_their_steps() -> None:
     assert all(host.node.view(0.0).step == 300 for host in others)
 
 
-def test_a_coordinator_that_dies_costs_no_finished_part() -> None:
-    """The next one takes the round up: what was handed in to the dead one is handed in again."""
+def test_a_new_coordinator_resumes_the_round() -> None:
     them = swarm(6, steps=300)
     made = plans(them)
     them.world.run(20.0)
-    head = next(host for host in them.hosts if host.node._strategy._post.foreman is not None)
+    head = next(host for host in them.hosts if "coordinating" in activity(host))
     number = made[-1].round
     head.crash()
     assert them.finish()
@@ -171,8 +181,8 @@ def test_a_coordinator_that_dies_costs_no_finished_part() -> None:
 
 
 @pytest.mark.parametrize("number", range(3))
-def test_who_comes_when_all_others_are_done_begins_with_their_result(number: int) -> None:
-    """Also where the law makes it the coordinator, and nobody has told it anything."""
+def test_a_latecomer_starts_from_the_finished_result(number: int) -> None:
+    """This includes the case in which the latecomer itself is elected."""
     them = swarm(3)
     late = them.hosts[number]
     them.world.run(0.0)
@@ -184,16 +194,15 @@ def test_who_comes_when_all_others_are_done_begins_with_their_result(number: int
     made = plans(them)
     them.world.run(61.0)
     assert them.finish()
-    blobs = late.learner._blobs  # type: ignore[attr-defined]
     assert made
-    assert max(toy_loss(blobs[plan.base]) for plan in made) < 0.7 * start
+    assert max(toy_loss(vector(late.learner, plan.base)) for plan in made) < 0.7 * start
 
 
-def test_who_takes_over_passes_no_weights_on_that_it_has_not_measured() -> None:
-    """The first coordinator gives broken ones out; a slow peer comes next, and would be blamed for them."""
+def test_a_new_coordinator_announces_only_checked_weights() -> None:
+    """The first coordinator announces broken weights. Its slow successor must not be blamed for them."""
     them = swarm(6, steps=300, faults=Faults(latency_s=0.08, slow=0.2))
     them.world.run(0.1)
-    first = next(host for host in them.hosts if host.node._strategy._post.foreman is not None)  # type: ignore[union-attr]
+    first = next(host for host in them.hosts if "coordinating" in activity(host))
     first.lies, first.learner.poison = True, Poison.SCALE
     assert them.finish()
     blamed = [

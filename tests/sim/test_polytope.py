@@ -1,9 +1,8 @@
-"""Chains of means: what they carry, and what they do to those that they meet."""
+"""Polytope chains and their effect on the peers that they visit."""
 
 import math
 from collections import Counter
 from collections.abc import Callable
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -17,6 +16,7 @@ from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner
 from p2ptrain.strategies.polytope import MET_MAX, Chain, slot_at
+from tests.strategy_helpers import Observed, vector
 
 PEERS = 8
 
@@ -33,7 +33,7 @@ def swarm(
     manifest = Manifest(name="t", task="toy", strategy="polytope", steps=400, strategy_config=config)
     faults = Faults(latency_s=0.05, liars=liars, loss=loss, attack=Poison.SCALE)
     described = Scenario(manifest=manifest, peers=PEERS, faults=faults, for_s=0.0, step_s=0.1, seed=seed)
-    return SimSwarm(described, learner)
+    return Observed(described, learner)
 
 
 def chain_of(effect: Effect) -> Chain | None:
@@ -54,7 +54,7 @@ def test_a_move_lowers_the_loss(ladder: str) -> None:
 
 
 def test_the_mean_is_the_exact_mean_of_all_weights_in_it() -> None:
-    """Whoever adds weights w as the n-th moves the mean by (w - mean) / n."""
+    """The n-th weights w move the mean by (w - mean) / n."""
     them = swarm(newest=0.0)
     means: dict[tuple[bytes, int, int], Chain] = {}
     looked_at = 0
@@ -67,8 +67,7 @@ def test_the_mean_is_the_exact_mean_of_all_weights_in_it() -> None:
             t = moves(host)[-1]["t"] if moves(host) else 0.0
             if before is None or t not in (0.5, 1.5, 2.0):
                 continue
-            vectors, added = host.learner._blobs, host.learner._slots[slot_at(t)]  # type: ignore[attr-defined]
-            old, new = vectors[before.mean], vectors[chain.mean]
+            old, new, added = (vector(host.learner, ref) for ref in (before.mean, chain.mean, slot_at(t)))
             due = [m + (w - m) / chain.count for m, w in zip(old, added, strict=True)]
             looked_at += chain.met[-1].loss == moves(host)[-1]["loss"] and math.dist(due, new) < 1e-9
             assert chain.met[-1].loss != moves(host)[-1]["loss"] or math.dist(due, new) < 1e-9
@@ -98,23 +97,13 @@ def test_a_chain_meets_others_before_it_comes_back() -> None:
     assert max(hops.values()) >= PEERS // 2
 
 
-def test_several_chains_are_on_their_way_at_once_but_not_many() -> None:
-    """After the first rounds there is always one, and never more than `held` a peer."""
+def test_a_bounded_number_of_chains_run_at_once() -> None:
     them = swarm()
-    counts: list[int] = []
-
-    def look(host: Host, now: float) -> None:
-        alive: dict[tuple[bytes, int], None] = {}
-        for other in them.hosts:
-            strategy: Any = other.node._strategy
-            waiting = [*strategy._held, *filter(None, [strategy._visit])]
-            alive |= {(visit.chain.origin, visit.chain.number): None for visit in waiting}
-            assert len(strategy._held) <= 2
-        counts.append(len(alive))
-
-    them.world.run(20.0)
-    them.world.observers.append(look)
     them.world.run(38.0)
+    times: dict[tuple[bytes, int], list[float]] = {}
+    for at, _, _, chain in them.sent(Chain):
+        times.setdefault((chain.origin, chain.number), []).append(at)
+    counts = [sum(hops[0] <= now <= hops[-1] for hops in times.values()) for now in range(20, 38)]
     assert max(counts) <= 2 * PEERS
     assert max(counts) >= 3
     met = sum(host.note_counts["chain_met"] for host in them.hosts)
@@ -122,7 +111,7 @@ def test_several_chains_are_on_their_way_at_once_but_not_many() -> None:
 
 
 class Unsure(ToyLearner):
-    """A learner whose comparisons are known to be worth nothing, or not known at all."""
+    """A learner whose comparisons have a huge or unknown standard error."""
 
     error = math.inf
 
@@ -133,8 +122,7 @@ class Unsure(ToyLearner):
 
 
 @pytest.mark.parametrize(("error", "moves_least"), [(100.0, 0), (math.nan, PEERS), (math.inf, PEERS)])
-def test_a_move_is_more_than_chance(error: float, moves_least: int) -> None:
-    """The least gain: half a standard error of the difference on the same examples."""
+def test_a_move_must_be_significant(error: float, moves_least: int) -> None:
     blobs: ToyBlobs = {}
 
     def learner(number: int) -> ToyLearner:
@@ -149,7 +137,7 @@ def test_a_move_is_more_than_chance(error: float, moves_least: int) -> None:
     assert bool(made) == bool(moves_least)
 
 
-def test_who_hears_of_no_chain_begins_one_again_and_again() -> None:
+def test_a_peer_that_sees_no_chain_keeps_starting_one() -> None:
     them = swarm(loss=1.0)
     began: Counter[int] = Counter()
 
@@ -172,6 +160,6 @@ def test_a_poisoned_mean_is_recognised_and_its_sender_charged() -> None:
     assert max(poisoned.losses()) < 1.5 * max(honest.losses())
 
 
-def test_whoever_dies_chains_go_on() -> None:
-    """The run in which every strategy is tried ends before chains begin, unless they begin early."""
+def test_chains_survive_any_death() -> None:
+    """With default settings the conformance run ends before any chain starts."""
     survives_deaths(StrategyVariant("polytope", {"round_steps": 25}))

@@ -1,4 +1,4 @@
-"""What two snapshots come to, carried out on the toy learner and compared with the formulas."""
+"""Gossip averaging against its formulas, with staleness and fragments."""
 
 import pytest
 
@@ -7,9 +7,17 @@ from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId
 from p2ptrain.sim.toy import SIZE, ToyBlobs, ToyLearner, Vector
-from p2ptrain.strategies.gossip.averaging import Age, Averaging, SlowWeights
+from p2ptrain.strategies.gossip.averaging import (
+    AGE_MAX,
+    RATIO_MAX,
+    Averaging,
+    SlowWeights,
+    Staleness,
+    fragment_of,
+)
 from p2ptrain.strategies.gossip.exchange import Meeting
 from tests.helpers import peer
+from tests.strategy_helpers import vector
 
 ROUNDS = 6
 
@@ -21,13 +29,13 @@ class Side:
 
     def __init__(self, number: int, blobs: ToyBlobs, abg: Numbers, fragments: int) -> None:
         self.learner = ToyLearner(0, number, blobs)
-        self.averaging = Averaging(SlowWeights(*abg), Age(200, 0.5), fragments, 1)
+        self.averaging = Averaging(SlowWeights(*abg), Staleness(200, 0.5), fragments, 1)
         self.do(self.averaging.start(1, SIZE, 0))
         self.meeting = Meeting(peer(number), 1, 0, True, 0.0)
 
     @property
     def own(self) -> Vector:
-        return self.learner._own
+        return vector(self.learner)
 
     def do(self, effects: list[Effect]) -> object:
         return [self.learner.perform(effect) for effect in effects][-1] if effects else None
@@ -59,7 +67,7 @@ def mean(one: Vector, other: Vector) -> Vector:
 @pytest.mark.parametrize(
     "abg", [(0.5, 0.7, 0.7), (0.3, 0.7, 0.5), (0.0, 0.5, 1.0), (0.4, 0.0, 0.3), (0.0, 1.0, 1.0)]
 )
-def test_momentum_is_that_of_the_paper(abg: Numbers) -> None:
+def test_momentum_matches_the_paper(abg: Numbers) -> None:
     """m <- a m + b mean(w - phi) + g (mean(phi) - phi), phi <- phi + m, while training goes on."""
     a, b, g = abg
     sides = pair(abg)
@@ -76,10 +84,12 @@ def test_momentum_is_that_of_the_paper(abg: Numbers) -> None:
             tuple(x - y for x, y in zip(side.own, w, strict=True))
             for side, w in zip(sides, then, strict=True)
         ]
-        way = mean(*(tuple(x - y for x, y in zip(w, p, strict=True)) for w, p in zip(then, phi, strict=True)))
+        delta = mean(
+            *(tuple(x - y for x, y in zip(w, p, strict=True)) for w, p in zip(then, phi, strict=True))
+        )
         middle = mean(*phi)
         m = [
-            tuple(a * o + b * d + g * (c - p) for o, d, c, p in zip(old, way, middle, slow, strict=True))
+            tuple(a * o + b * d + g * (c - p) for o, d, c, p in zip(old, delta, middle, slow, strict=True))
             for old, slow in zip(m, phi, strict=True)
         ]
         phi = [tuple(p + o for p, o in zip(*both, strict=True)) for both in zip(phi, m, strict=True)]
@@ -90,7 +100,7 @@ def test_momentum_is_that_of_the_paper(abg: Numbers) -> None:
 
 
 @pytest.mark.parametrize("abg", [(0.0, 1.0, 1.0), (0.5, 0.7, 0.7), (0.3, 0.7, 0.5)])
-def test_only_the_piece_moves(abg: Numbers) -> None:
+def test_only_the_fragment_moves(abg: Numbers) -> None:
     sides = pair(abg, fragments=4)
     for turn in range(ROUNDS):
         for side in sides:
@@ -108,8 +118,7 @@ def test_only_the_piece_moves(abg: Numbers) -> None:
             assert all(sides[0].own[n] == pytest.approx(sides[1].own[n]) for n in moved[0])
 
 
-def test_plain_averaging_keeps_the_sum_whatever_the_weights_of_the_two() -> None:
-    """The older moves by a quarter of the way, the younger by the rest: weighed, nothing is lost."""
+def test_plain_averaging_preserves_the_weighted_sum() -> None:
     old, young = pair()
     for side, steps in ((old, 300), (young, 25)):
         side.learner.perform(Train(steps))
@@ -121,7 +130,7 @@ def test_plain_averaging_keeps_the_sum_whatever_the_weights_of_the_two() -> None
     assert old.own == pytest.approx(young.own)
 
 
-def test_momentum_rests_where_nobody_trains() -> None:
+def test_final_averaging_uses_no_momentum() -> None:
     one, two = pair((0.5, 0.7, 0.7))
     for side in (one, two):
         side.averaging.start(1, SIZE, 1)
@@ -139,10 +148,7 @@ def measured(own: float, mixed: float) -> Evaluated:
 @pytest.mark.parametrize(
     ("share", "mixed", "accepted"), [(0.5, 1.01, True), (0.9, 1.01, False), (0.9, 0.9, True)]
 )
-def test_an_age_leads_beyond_the_middle_only_where_that_is_better(
-    share: float, mixed: float, accepted: bool
-) -> None:
-    """It is a claim; a mixture that hurts a little is let in otherwise."""
+def test_a_share_above_half_must_lower_the_loss(share: float, mixed: float, accepted: bool) -> None:
     (side, _) = pair()
     side.meeting.share = share
     assert side.averaging.accepts(side.meeting, measured(1.0, mixed)) is accepted
@@ -151,7 +157,83 @@ def test_an_age_leads_beyond_the_middle_only_where_that_is_better(
 @pytest.mark.parametrize(
     ("mixed", "unlike", "accepted"), [(5.5, 0.0, False), (5.5, 0.1, True), (6.0, 0.1, False)]
 )
-def test_members_with_unlike_data_allow_each_other_more(mixed, unlike, accepted):
+def test_dissimilar_data_get_more_tolerance(mixed, unlike, accepted):
     side, _ = pair()
     measured = Evaluated("mix", (5.0, mixed), (0.0, 0.0), (0.0, 0.0), (0.0, 1.0), 10)
     assert side.averaging.accepts(side.meeting, measured, unlike) is accepted
+
+
+def age(alike_from: float = 0.5) -> Staleness:
+    return Staleness(200, alike_from)
+
+
+@pytest.mark.parametrize(("own", "theirs"), [(0, 0), (0, 200), (150, 350), (1000, 2000), (2000, 1000)])
+def test_similar_ages_count_equally(own: int, theirs: int) -> None:
+    assert age().ratio(own, theirs) == 1.0
+
+
+@pytest.mark.parametrize(("own", "theirs", "ratio"), [(1000, 2500, 2.5), (1000, 250, 0.25)])
+def test_age_weighting_is_symmetric(own: int, theirs: int, ratio: float) -> None:
+    assert age().ratio(own, theirs) == pytest.approx(ratio)
+    assert age().ratio(theirs, own) == pytest.approx(1 / ratio)
+
+
+@pytest.mark.parametrize("theirs", [300, 10**6, AGE_MAX])
+def test_the_age_ratio_is_capped(theirs: int) -> None:
+    assert age().ratio(0, theirs) == RATIO_MAX
+    assert age().ratio(theirs, 0) == 1 / RATIO_MAX
+
+
+def test_age_weighting_can_be_disabled() -> None:
+    assert age(0.0).ratio(0, 10**6) == 1.0
+
+
+def test_a_mixture_is_as_old_as_the_mean() -> None:
+    young = age()
+    young.mix(100, 900, 0.5)
+    assert young.at(100) == 500
+    assert young.at(150) == 550
+
+
+def test_adopted_weights_keep_their_age() -> None:
+    late = age()
+    late.take_over(50, 1000)
+    assert late.at(60) == 1010
+
+
+def test_claimed_ages_are_capped() -> None:
+    young = age()
+    young.mix(0, AGE_MAX, 0.9)
+    assert young.at(0) <= RATIO_MAX * 200
+    young.take_over(AGE_MAX, AGE_MAX)
+    assert young.at(AGE_MAX) <= AGE_MAX
+
+
+@pytest.mark.parametrize(("count", "numbers"), [(2, 8), (3, 8), (8, 8), (7, 1000)])
+def test_each_value_moves_once_per_cycle(count: int, numbers: int) -> None:
+    for block in range(5):
+        ranges = [fragment_of(1, block * count + turn, count, numbers) for turn in range(count)]
+        moved = [number for ((begin, end),) in ranges for number in range(begin, end)]
+        assert sorted(moved) == list(range(numbers))
+        assert max(end - begin for ((begin, end),) in ranges) <= -(-numbers // count)
+
+
+@pytest.mark.parametrize("numbers", [0, 1, 8])
+def test_a_single_fragment_means_all_weights(numbers: int) -> None:
+    assert fragment_of(1, 5, 1, numbers) == ()
+
+
+def test_there_are_no_more_fragments_than_values() -> None:
+    assert {fragment_of(1, turn, 100, 3) for turn in range(3)} == {((0, 1),), ((1, 2),), ((2, 3),)}
+
+
+@pytest.mark.parametrize(("count", "period"), [(2, 2), (3, 3), (2, 4), (4, 2), (4, 4)])
+def test_every_fragment_meets_every_partner(count: int, period: int) -> None:
+    """The pairing is periodic, so a fixed order would tie each fragment to a few turns."""
+    met = {(fragment_of(1, turn, count, 64), turn % period) for turn in range(20 * count * period)}
+    assert len(met) == count * period
+
+
+def test_fragments_depend_only_on_seed_and_turn() -> None:
+    orders = [tuple(fragment_of(seed, turn, 4, 64) for turn in range(40)) for seed in (1, 1, 2)]
+    assert orders[0] == orders[1] != orders[2]
