@@ -44,7 +44,7 @@ def test_a_claim_evaluated_during_finalisation_causes_no_restart() -> None:
     assert changes(effects) == []
     node.feed(Author(ANNA, boot=2).news(Author(ANNA, boot=2).reports(1.0, step=100)))
     (taste,) = only(Evaluate, node.feed(TimerFired("strategy:settle")))
-    assert taste.refs[:2] == (blob(3), offer(1.0).blob), "her weights are still here: they are tasted"
+    assert taste.refs[:2] == (blob(3), offer(1.0).blob), "her weights are still stored"
     effects = node.feed(measured(taste.tag, 3.0, 1.0, 2.0))
     assert [effect.ref for effect in only(Adopt, effects)] == [offer(1.0).blob]
     assert node.node.state is State.FINISHED

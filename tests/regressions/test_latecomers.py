@@ -17,7 +17,7 @@ LIE, TRUE = offer(0.01), offer(0.4)
 @pytest.mark.parametrize(
     "answers",
     [
-        [FetchFailed(LIE.blob, "nobody gave it")],
+        [FetchFailed(LIE.blob, "unavailable")],
         [
             Fetched(LIE.blob, peer(ANNA)),
             Evaluated("join", (0.6, 9.0), (0.0,) * 2, (0.0,) * 2, (0.0,) * 2, 128),
@@ -43,7 +43,7 @@ def test_a_liar_with_ever_new_offers_does_not_block_catch_up() -> None:
     node = Table(strategy="gossip", others=[ANNA, BERT], steps=10_000)
     anna, bert = Author(ANNA), Author(BERT)
     node.feed(anna.news(anna.reports(0.01, step=9000)), bert.news(bert.reports(0.4, step=5000)), READY)
-    node.feed(FetchFailed(LIE.blob, "nobody gave it"), anna.news(anna.reports(0.02, step=9000)))
+    node.feed(FetchFailed(LIE.blob, "unavailable"), anna.news(anna.reports(0.02, step=9000)))
     assert [fetch.blob for fetch in only(Fetch, node.feed(Trained(50, 1600, 0.6, 1.0)))] == [TRUE.blob]
 
 

@@ -58,7 +58,7 @@ def test_rounds_cannot_be_used_up(strategy: str, word: Callable[[int, BlobId, Si
                 )
                 host.on_frame(mallory.peer, word_)
     assert them.finish()
-    assert latest < LAST, "whoever says a higher number is refused by everybody"
+    assert latest < LAST, "a higher number would not be valid"
 
 
 @pytest.mark.parametrize("strategy", ["pipeline", "layerwise"])

@@ -228,7 +228,7 @@ def test_a_member_that_breaks_every_ring_is_isolated() -> None:
 
 
 def failed(effect: Reduce) -> ReduceFailed:
-    return ReduceFailed(effect.tag, "somebody holds the ring up")
+    return ReduceFailed(effect.tag, "the ring stalled")
 
 
 # -- coming late -----------------------------------------------------------------------------------

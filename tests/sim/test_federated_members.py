@@ -207,7 +207,9 @@ def test_a_healed_partition_ends_with_one_result() -> None:
     heard = Heard(them)
     partition(them, [])
     assert them.finish()
-    assert any(sender in coordinators for sender, _ in heard.known), "who yields says what it has"
+    assert any(sender in coordinators for sender, _ in heard.known), (
+        "the yielding coordinator offers its weights"
+    )
     assert event_count(them, "sides") >= 1, "what both reached is compared"
     assert len(dict.fromkeys(weights(them))) == 1
 
@@ -243,7 +245,7 @@ def test_a_coordinator_that_sends_garbage_is_replaced() -> None:
     assert any("global weights" in detail for detail in told)
     honest = swarm(6)
     assert honest.finish()
-    assert them.world.now < honest.world.now + 10.0, "nobody waits until it is gone by itself"
+    assert them.world.now < honest.world.now + 10.0, "it is replaced without a timeout"
     assert them.loss() < 1.3 * honest.loss()
 
 

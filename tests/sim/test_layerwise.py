@@ -200,7 +200,7 @@ def test_a_new_coordinator_keeps_the_trained_blocks() -> None:
     assert [join["parts"] for join in joined] == [3]
     assert joined[0]["covered"] == 0.75
     trained = [result for _, host, _, result in results if result.round == number + 1]
-    assert len({result.blob for result in trained}) == 3, "nobody trained it once more"
+    assert len({result.blob for result in trained}) == 3, "no block was retrained"
 
 
 def test_a_coordinator_with_a_false_claim_is_replaced() -> None:

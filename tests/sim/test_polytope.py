@@ -49,7 +49,7 @@ def test_a_move_lowers_the_loss(ladder: str) -> None:
     them = swarm(ladder=ladder)
     assert them.finish()
     made = [move for host in them.hosts for move in moves(host)]
-    assert len(made) >= PEERS, "chains must reach everybody"
+    assert len(made) >= PEERS, "chains must reach every peer"
     assert all(move["loss"] < move["before"] for move in made)
 
 

@@ -167,7 +167,7 @@ def test_a_perturbed_start_adds_unbiased_noise_to_checked_weights() -> None:
     them.world.observers.append(look)
     assert them.finish()
     assert seen > 0
-    assert notes(them)["restarted"] == 0, "nobody leaves the best for nowhere"
+    assert notes(them)["restarted"] == 0
 
 
 # -- a population of settings ----------------------------------------------------------------------
@@ -233,7 +233,7 @@ def test_a_run_records_its_lineage() -> None:
 
     them.world.observers.append(look)
     assert them.finish()
-    steps = lineage.steps(them.hosts)
+    steps = lineage.lineage(them.hosts)
     adopted = [step for step in steps if step.event == "adopted"]
     assert [step.peer for step in adopted] == [peer for peer, _ in taken]
     assert all((step.parents[0], blob) in offered for step, (_, blob) in zip(adopted, taken, strict=True))

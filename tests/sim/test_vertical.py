@@ -139,7 +139,7 @@ def test_a_dead_partys_last_table_stays_in_use(usual: float, number: int) -> Non
     assert accuracy(left) > usual - 0.06, number
 
 
-LIES = [("one", Poison.FLIP), ("one", Poison.NAN), ("all", Poison.SCALE)]
+LIES = [("one", Poison.FLIP), ("all", Poison.SCALE)]
 MORE_LIES = product(("one", "all"), (Poison.NAN, Poison.FLIP, Poison.NOISE, Poison.SCALE))
 
 

@@ -34,7 +34,7 @@ from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect, Finish, Send, SetTimer
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import BlobId, PeerId, short
-from p2ptrain.strategies.federated.client import ClientJob, FederatedClient, Phase
+from p2ptrain.strategies.federated.client import PHASES, ClientJob, FederatedClient, Phase
 from p2ptrain.strategies.federated.config import USUAL_STEPS, Config
 from p2ptrain.strategies.federated.coordinator import CoordinatorState, FederatedCoordinator
 from p2ptrain.strategies.federated.messages import Columns, Known, Task, Update

@@ -103,7 +103,7 @@ def test_only_newer_assignments_are_adopted() -> None:
     assert assignment.hear(ctx, peer(5), Servers(0, peer(3), 3 + ROUNDS_AHEAD_MAX, servers))
     assert assignment.number == 2 + ROUNDS_AHEAD_MAX, "one message leads no further"
     ctx.liars.add(peer(3))
-    assert not assignment.hear(ctx, peer(5), Servers(0, peer(3), 3, servers)), "of somebody who lies"
+    assert not assignment.hear(ctx, peer(5), Servers(0, peer(3), 3, servers)), "from a liar"
     assert assignment.hear(ctx, peer(5), Servers(1, peer(2), 1, servers)), "of the next term"
 
 

@@ -43,7 +43,7 @@ def test_every_result_in_a_soup_has_the_same_share() -> None:
     (combine, _) = soup.taste("taste", blob(3))
     assert isinstance(combine, Combine)
     assert combine.terms == ((pytest.approx(2 / 3), SOUP_SLOTS[0]), (pytest.approx(1 / 3), blob(3)))
-    assert combine.out == SOUP_SLOTS[1], "the soup so far is not spilt"
+    assert combine.out == SOUP_SLOTS[1], "the soup so far is not overwritten"
 
 
 def test_broken_weights_are_never_kept() -> None:
@@ -65,7 +65,7 @@ def test_the_soup_is_never_worse_than_the_best_single_result(seed: int) -> None:
     soup, own, best = ModelSoup(blob(0)), rng.random(), math.inf
     for number in range(1, 20):
         alone, mixed = rng.random(), rng.random()
-        soup.judge(blob(number), "somebody", (own, alone, mixed))
+        soup.judge(blob(number), "bert", (own, alone, mixed))
         best = min(best, own, alone)
         assert soup.loss <= best, seed
         own = soup.loss

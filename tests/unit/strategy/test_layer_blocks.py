@@ -139,7 +139,7 @@ def test_bad_updates_are_dropped_and_false_claims_reported() -> None:
     assert (share, joint) == (1.0, pytest.approx((GOOD,) * 2 + (0.5,) * 2 + (GOOD,) * 2 + (0.5,) * 2))
     assert bench.merge.verdict is not None
     named = [author for author, *_ in bench.merge.verdict.false]
-    assert named == [peer(2), peer(5)], "who said that it was bad did not lie"
+    assert named == [peer(2), peer(5)], "admitting a bad loss is not a lie"
 
 
 def test_an_evicted_update_is_dropped() -> None:
