@@ -29,7 +29,8 @@ SWARM_FILES = (
 """The files saved from each swarm's folder."""
 
 ALLOWED_PATH = re.compile(
-    rf"{re.escape(IDENTITY)}|swarms/[0-9a-f]{{16}}/({'|'.join(map(re.escape, SWARM_FILES))}|files/[0-9a-f]{{64}})"
+    rf"{re.escape(IDENTITY)}"
+    rf"|swarms/[0-9a-f]{{16}}/({'|'.join(map(re.escape, SWARM_FILES))}|files/[0-9a-f]{{64}})"
 )
 
 SHARED_BYTES_MAX = PRIVATE_BYTES_MAX // 2

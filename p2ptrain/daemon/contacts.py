@@ -1,7 +1,4 @@
-"""The user's aliases and bans, and lookup of members by id prefix.
-
-The members' signed contacts, saved for the next start and passed on to new members.
-"""
+"""What this node stores about other members: their signed contacts, and the user's aliases and bans."""
 
 import asyncio
 import base64

@@ -27,7 +27,7 @@ from p2ptrain.daemon.journal import Header, Journal, setup_of
 from p2ptrain.daemon.logs import log_loop_error, logger, nickname
 from p2ptrain.daemon.network import SwarmNetwork
 from p2ptrain.daemon.reachability import given_addresses
-from p2ptrain.daemon.recorder import NoteLog, ProgressMeter, ProgressRecorder, WatchFeed
+from p2ptrain.daemon.recorder import NoteLog, ProgressRecorder, TrainingMeter, WatchFeed
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Sensors
 from p2ptrain.daemon.resources.sensors import SystemSensors
 from p2ptrain.daemon.settings import LiveSettings
@@ -181,7 +181,7 @@ class Daemon:
         caps, book = self._config.limits, self._book
         self._network = SwarmNetwork(network, caps, folder, self._identity, contact, codec, book)
         self._journal = Journal(folder.journal, header)
-        meter = ProgressMeter(record.boots, self._journal)
+        meter = TrainingMeter(record.boots, self._journal)
         self._driver = Driver(
             Node(setup),
             Sealer(self._identity, membership.swarm, codec, record.boots),

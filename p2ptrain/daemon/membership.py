@@ -31,7 +31,7 @@ from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text, short
 REVOKED = "the swarm revoked this membership"
 """The close reason sent to a revoked peer. Peers match on this text."""
 
-TURNED_AWAY = "turned this computer away"
+TURNED_AWAY = "refused this computer"
 """Part of the reason for a refused handshake."""
 
 REMEMBERED_MAX = 64

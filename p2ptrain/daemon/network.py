@@ -180,7 +180,7 @@ class SwarmNetwork:
     @property
     def is_offline(self) -> bool:
         """Whether this computer has no network, and no connection to a member on loopback."""
-        paths = filter(None, map(self.transport.way, self.transport.connected))
+        paths = filter(None, map(self.transport.path_to, self.transport.connected))
         if any(is_only_here((str(path.address),)) for path in paths):
             return False
         return not self._config.listen and is_only_here(own_addresses("", self.transport.port))

@@ -1,7 +1,4 @@
-"""NAT traversal: port mapping, dial-backs and relay selection.
-
-Keeps the addresses that this node advertises up to date.
-"""
+"""How peers reach this node: its advertised addresses, port mappings, dial-backs and relays."""
 
 import asyncio
 import hashlib
@@ -54,6 +51,11 @@ RELAYS_MAX = 2
 
 Prove = Callable[[int], Awaitable[tuple[str, ...] | None]]
 """Asks members to dial a port. Returns the addresses that worked, or None if no member could be asked."""
+
+SECRET_DOMAIN = b"p2ptrain-port-mapping-v1\0"
+
+RELAY_CANDIDATES_MAX = 8
+"""Members considered as relays at a time; two are needed (guess)."""
 
 
 def own_addresses(listen: str, port: int) -> tuple[str, ...]:
@@ -288,12 +290,6 @@ def is_public_address(address: str) -> bool:
         return is_public(parse_address(address).host)
     except ValueError:
         return False
-
-
-SECRET_DOMAIN = b"p2ptrain-port-mapping-v1\0"
-
-RELAY_CANDIDATES_MAX = 8
-"""Members considered as relays at a time; two are needed (guess)."""
 
 
 class NatTraversal:

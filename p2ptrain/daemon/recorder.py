@@ -55,7 +55,7 @@ KEPT = 1000
 T = TypeVar("T", Point, Turn)
 
 
-class ProgressMeter:
+class TrainingMeter:
     """Measures progress from the inputs and effects that it passes from the driver to the journal.
 
     It calls `noticed` when the next point may differ from the last.
@@ -277,7 +277,7 @@ class ProgressRecorder:
         self,
         node: NodeViewer,
         transport: TrafficSource,
-        meter: ProgressMeter,
+        meter: TrainingMeter,
         presence: PresenceTracker,
         rates: TransferRates,
         watch_feed: WatchFeed,

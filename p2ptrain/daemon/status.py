@@ -1,7 +1,4 @@
-"""Builds the status of a running daemon.
-
-The components of a daemon.
-"""
+"""Builds the status of a running daemon from its components."""
 
 import os
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""A trainer without torch: does what the environment variable ACT says, over the pipes of a real one."""
+"""A fake trainer without torch. The environment variable ACT selects its behaviour."""
 
 import os
 import signal
@@ -40,6 +40,9 @@ def main(act: str) -> int:
         say(b"\xff" * 64)
     if act == "loads":
         Event().wait(60)
+    if act == "loses its GPU":
+        for place, name in (("cuda:0", "RTX"), ("cpu", "CPU"), ("cpu", "CPU"), ("cuda:0", "RTX")):
+            say(messages.frame(messages.TrainerInfo((messages.DeviceInfo(place, name),))))
     say(READY)
     while (command := hear()) is not None:
         if isinstance(command, messages.Quit):

@@ -1,5 +1,6 @@
-"""Homes for daemons, and nothing left of them."""
+"""Fixtures that create homes and stop their daemons afterwards."""
 
+import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,12 +14,20 @@ MakeHome = Callable[..., Home]
 
 @pytest.fixture(autouse=True, scope="session")
 def own_tasks() -> Iterator[None]:
-    """Let everyone find the tasks beside this file, and no command the owner's real home."""
+    """Make the tasks in this folder importable, and hide the user's real home."""
     here = str(Path(__file__).parent)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PYTHONPATH", here)
         patch.syspath_prepend(here)
         patch.delenv("P2PTRAIN_HOME", raising=False)
+        yield
+
+
+@pytest.fixture(scope="module")
+def short_timers() -> Iterator[None]:
+    """Shorten the waits of the daemons that a test module starts."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", str(Path(__file__).with_name("short_timers")), prepend=os.pathsep)
         yield
 
 

@@ -1,4 +1,4 @@
-"""A net of 30 million numbers whose steps wait, as a CPU waits for a GPU. All travel; a few are computed."""
+"""A model of 30 million parameters whose steps sleep, as if waiting for a GPU. Few of them are trained."""
 
 from dataclasses import dataclass
 from threading import Event

@@ -1,4 +1,4 @@
-"""Real daemons for tests: homes, commands in them, and patience instead of sleep."""
+"""Real daemons for tests: homes, commands in them, and polling instead of sleeping."""
 
 import contextlib
 import os
@@ -19,6 +19,7 @@ import psutil
 
 from p2ptrain.cli.local_swarm import LocalDaemon
 from p2ptrain.cli.main import main
+from p2ptrain.cli.output import INTERNAL_ERROR
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms
@@ -32,13 +33,13 @@ PATIENCE_S = 60.0
 
 LOOK_EVERY_S = 0.05
 MARK = "P2PTRAIN_TEST_HOME"
-"""Environment of every process that a test starts, handed on to what that starts: nothing is lost."""
+"""An environment variable that marks every process a test starts, and their children."""
 
 T = TypeVar("T")
 
 
 def until(question: Callable[[], T], what: str, patience_s: float = PATIENCE_S) -> T:
-    """Ask until the answer is yes; return it."""
+    """Poll until the result is truthy, and return it."""
     ends = time.monotonic() + patience_s
     while not (answer := question()):
         assert time.monotonic() < ends, f"waited {patience_s:.0f} s: {what}"
@@ -59,7 +60,7 @@ class Outcome(NamedTuple):
 
 
 class Person(StringIO):
-    """Somebody at a terminal who types this."""
+    """Input typed at a terminal."""
 
     def isatty(self) -> bool:
         return True
@@ -74,7 +75,7 @@ def p2ptrain(*words: object, stdin: str = "") -> Outcome:
         with redirect_stdout(out), redirect_stderr(err):
             main()
     except SystemExit as end:
-        assert "internal error" not in err.getvalue(), err.getvalue()
+        assert INTERNAL_ERROR not in err.getvalue(), err.getvalue()
         return Outcome(int(end.code or 0), out.getvalue(), err.getvalue())
     finally:
         sys.argv, sys.stdin = argv, keyboard
@@ -105,7 +106,7 @@ def end_all(mark: object) -> None:
 
 
 class Home(LocalDaemon):
-    """A daemon as the demo has them, and what tests do to it besides."""
+    """A local daemon, as in the demo, with extra methods for testing."""
 
     def __init__(self, home: Path) -> None:
         super().__init__(home)
@@ -142,6 +143,10 @@ class Home(LocalDaemon):
         """Start the daemon, by another command than `start` if one is given, and wait until it answers."""
         with self._marked():
             super().start(*words)
+
+    def start_paused(self) -> None:
+        """Start the daemon without a trainer, which saves importing torch."""
+        self.start("start", "--paused")
 
     def trains(self) -> None:
         """Start the daemon and wait until it trains."""
@@ -186,7 +191,7 @@ class Home(LocalDaemon):
     # -- looking -----------------------------------------------------------------------------------
 
     def now(self) -> Status:
-        """Ask; there must be an answer."""
+        """Return the current status; the daemon must respond."""
         self.status = Client(self.control).status()
         return self.status
 
@@ -197,7 +202,7 @@ class Home(LocalDaemon):
 
     @property
     def log(self) -> str:
-        """What the daemon said."""
+        """The daemon's log."""
         return (self.home / "daemon.log").read_text()
 
     @property
@@ -220,7 +225,7 @@ class Home(LocalDaemon):
 
 
 def end_in_order(homes: Iterable[Home]) -> None:
-    """End several daemons at once, as their owners do."""
+    """Stop several daemons gracefully, in parallel."""
     for home in homes:
         home.signal(signal.SIGTERM)
     assert [home.wait() for home in homes] == [0 for _ in homes]
@@ -233,7 +238,7 @@ SAMPLE_EVERY_S = 0.1
 
 @dataclass
 class Pace:
-    """How one daemon gets on. `crowded_s`: time in which the computer let others go first."""
+    """One daemon's progress. `crowded_s` is the time it spent waiting for a CPU."""
 
     step: int = -1
     since: float = 0.0

@@ -1,6 +1,6 @@
-"""Kill -9 at random moments, daemons and trainers alike: nobody waits, nothing is lost.
+"""Kills daemons and trainers at random moments, and checks that no peer stalls or loses work.
 
-By hand, because it takes minutes: python -m tests.daemon.kill_many --kills 20 --seed 1
+It takes minutes, so run it manually: python -m tests.daemon.kill_many --kills 20 --seed 1
 """
 
 import argparse

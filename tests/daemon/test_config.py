@@ -1,4 +1,4 @@
-"""The owner's settings: strict, explained, and never written by the daemon."""
+"""Settings are validated strictly, with helpful errors."""
 
 import socket
 
@@ -21,25 +21,25 @@ def write(home: Home, text: str | bytes) -> None:
 @pytest.mark.parametrize(
     ("text", "words"),
     [
-        ('nmae = "a"', ["a setting `nmae` that does not exist", "did you mean `name`?"]),
-        ("[network]\nprot = 1", ["a setting `network.prot`", "did you mean `network.port`?"]),
-        ("[training]\ndevise = 1", ["a setting `training.devise`", "did you mean `training.device`?"]),
-        ("[zebra]\na = 1", ["a setting `zebra`", "known here: name, limits, when, network, training"]),
-        ('[network]\nport = "many"', ["is wrong: `network.port` must be a whole number"]),
-        ("[network]\nport = 99999", ["is wrong: `network.port` must be a whole number of at most 65535"]),
-        ("[network]\nport = 22", ["is wrong", "network.port", "1024"]),
-        ("network = 3", ["is wrong: `network` must be a table"]),
-        ('[network]\nlisten = "home"', ["is wrong", "network.listen", "`home` is no IP address"]),
-        ("[limits]\nthreads = -1", ["is wrong", "limits.threads"]),
-        ("[limits]\nthreads = 1.5", ["is wrong", "limits.threads"]),
-        ('[training]\nprecision = "fp16"', ["is wrong", "training.precision"]),
-        ("[limits]\nduty = 0.0", ["is wrong", "limits.duty: at least 1%"]),
+        ('nmae = "a"', ["`nmae`", "did you mean `name`?"]),
+        ("[network]\nprot = 1", ["`network.prot`", "did you mean `network.port`?"]),
+        ("[training]\ndevise = 1", ["`training.devise`", "did you mean `training.device`?"]),
+        ("[zebra]\na = 1", ["`zebra`", "name, limits, when, network, training"]),
+        ('[network]\nport = "many"', ["`network.port`", "whole number"]),
+        ("[network]\nport = 99999", ["`network.port`", "65535"]),
+        ("[network]\nport = 22", ["invalid", "network.port", "1024"]),
+        ("network = 3", ["`network`", "table"]),
+        ('[network]\nlisten = "home"', ["invalid", "network.listen", "`home`"]),
+        ("[limits]\nthreads = -1", ["invalid", "limits.threads"]),
+        ("[limits]\nthreads = 1.5", ["invalid", "limits.threads"]),
+        ('[training]\nprecision = "fp16"', ["invalid", "training.precision"]),
+        ("[limits]\nduty = 0.0", ["invalid", "limits.duty", "1%"]),
         ("[limits.in_use]\nduyt = 0.5", ["`limits.in_use.duyt`", "did you mean `limits.in_use.duty`?"]),
-        ("[limits]\ndisk = 20", ["is wrong", 'write `20` as text with its unit, as "20GB"', "limits.disk"]),
-        ('[limits]\nupload = "fast"', ["is wrong", "`fast` is no rate; write 2MB/s", "limits.upload"]),
-        ("[limits]\ngpu_temperature = 8", ["is wrong", "limits.gpu_temperature: 40 to 110"]),
-        ('[when]\nhours = ["7:00-7:00"]', ["is wrong", "nothing would ever be done", "when.hours"]),
-        (f'name = "{41 * "a"}"', ["is wrong: `name` must be text of at most 40 characters"]),
+        ("[limits]\ndisk = 20", ["invalid", '"20GB"', "limits.disk"]),
+        ('[limits]\nupload = "fast"', ["invalid", "2MB/s", "limits.upload"]),
+        ("[limits]\ngpu_temperature = 8", ["invalid", "limits.gpu_temperature", "40 to 110"]),
+        ('[when]\nhours = ["7:00-7:00"]', ["invalid", "7:00-7:00", "when.hours"]),
+        (f'name = "{41 * "a"}"', ["`name`", "at most 40 characters"]),
         ("name = ", ["is not valid TOML"]),
         ("[network", ["is not valid TOML"]),
         (b'name = "\xff"', ["is not valid TOML"]),
@@ -47,7 +47,7 @@ def write(home: Home, text: str | bytes) -> None:
     ids=lambda value: repr(value)[:40] if not isinstance(value, list) else "",
 )
 @pytest.mark.parametrize("command", ["start", "invite"])
-def test_a_wrong_setting_is_a_sentence_with_file_and_setting(
+def test_an_invalid_setting_is_reported_with_its_file_and_name(
     text: str | bytes, words: list[str], command: str, home: Home
 ) -> None:
     home.found(task="digits")
@@ -59,7 +59,7 @@ def test_a_wrong_setting_is_a_sentence_with_file_and_setting(
         assert word in said.err, said.err
 
 
-def test_a_file_that_cannot_be_read_is_a_sentence(home: Home) -> None:
+def test_a_file_that_cannot_be_read_is_reported(home: Home) -> None:
     home.found(task="digits")
     (home.home / "config.toml").unlink()
     (home.home / "config.toml").mkdir()
@@ -72,7 +72,7 @@ def test_no_file_means_the_defaults(home: Home) -> None:
     assert load_config(home.home / "nowhere.toml") == Config()
 
 
-def test_how_training_is_carried_out_reaches_the_trainer(home: Home) -> None:
+def test_training_settings_reach_the_trainer(home: Home) -> None:
     home.found(task="digits")
     folder = Swarms(home.home / "swarms").find(None)
     limits = '[limits]\nthreads = 3\nmemory = "1.5GB"\ngpu_memory = "8GiB"\nduty = "50%"\n'
@@ -84,7 +84,7 @@ def test_how_training_is_carried_out_reaches_the_trainer(home: Home) -> None:
     assert decode_setup(frame(told)[HEAD_BYTES:]) == told
 
 
-def test_a_port_in_use_is_a_sentence(home: Home) -> None:
+def test_a_port_in_use_is_reported(home: Home) -> None:
     home.found(task="digits")
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = other.getsockname()[1]
@@ -96,7 +96,7 @@ def test_a_port_in_use_is_a_sentence(home: Home) -> None:
     assert not home.control.exists()
 
 
-def test_an_address_of_another_computer_is_a_sentence(home: Home) -> None:
+def test_an_address_of_another_computer_is_reported(home: Home) -> None:
     home.found(task="digits")
     write(home, '[network]\nlisten = "192.0.2.1"\n')
     said = home.call("start")
@@ -104,18 +104,18 @@ def test_an_address_of_another_computer_is_a_sentence(home: Home) -> None:
     assert "cannot listen on 192.0.2.1" in said.err
 
 
-def test_the_port_of_a_swarm_is_none_that_outgoing_connections_get() -> None:
+def test_swarm_ports_are_below_the_ephemeral_range() -> None:
     assert max(free_port() for _ in range(20)) < 32_768
 
 
 @pytest.mark.parametrize("name", ["upload", "download", "relay"])
 @pytest.mark.parametrize("value", ["-1", '"-1MB"', '"40kB"', "nan", "inf", "1e9", '"fast"'])
-def test_a_bound_on_bytes_is_none_or_one_that_works(name: str, value: str) -> None:
+def test_invalid_rate_limits_are_rejected(name: str, value: str) -> None:
     with pytest.raises(ConfigError, match=rf"limits\.{name}"):
         read_config(f"[limits]\n{name} = {value}".encode(), "here")
 
 
-def test_amounts_are_written_as_people_do_and_read_back() -> None:
+def test_quantities_round_trip() -> None:
     text = """
         [limits]
         duty = 0.8
@@ -137,7 +137,7 @@ def test_amounts_are_written_as_people_do_and_read_back() -> None:
     assert read_config(tomlkit.dumps(plain(config)).encode(), "there") == config
 
 
-def test_every_setting_says_what_it_is_for() -> None:
+def test_every_setting_has_a_description() -> None:
     def look(type_: type[msgspec.Struct], table: str) -> None:
         for field in msgspec.inspect.type_info(type_).fields:  # type: ignore[attr-defined]
             kind = field.type

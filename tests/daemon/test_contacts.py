@@ -1,4 +1,4 @@
-"""What is kept of the other members, whatever the disk does and however long the daemon runs."""
+"""The contact book stays bounded and tolerates a slow or full disk."""
 
 import asyncio
 import threading
@@ -20,7 +20,7 @@ def book_in(path: Path) -> ContactBook:
     return ContactBook(SwarmFolder(path), Opener(SimVerifier(), SWARM, MessageCodec()))
 
 
-def test_members_are_noted_again_when_the_disk_has_room_again(tmp_path: Path) -> None:
+def test_a_failed_save_is_retried(tmp_path: Path) -> None:
     path = tmp_path / "swarm"
 
     async def live() -> None:
@@ -37,7 +37,7 @@ def test_members_are_noted_again_when_the_disk_has_room_again(tmp_path: Path) ->
     run(live())
 
 
-def test_a_slow_disk_stops_nobody_else(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_slow_disk_does_not_block_the_event_loop(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     others, waited = threading.Event(), list[bool]()
     monkeypatch.setattr("p2ptrain.daemon.contacts.SAVE_EVERY_S", 0.0)
     monkeypatch.setattr("os.fsync", lambda _: waited.append(others.wait(2.0)))
@@ -55,7 +55,7 @@ def test_a_slow_disk_stops_nobody_else(monkeypatch: pytest.MonkeyPatch, tmp_path
     assert waited[0], "nothing else went on"
 
 
-def test_who_joins_is_told_of_members_that_are_there(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_introductions_prefer_current_members(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(limits, "CONTACTS_PER_MESSAGE_MAX", 3)
     book = book_in(tmp_path)
     for number in range(9):
@@ -63,14 +63,14 @@ def test_who_joins_is_told_of_members_that_are_there(monkeypatch: pytest.MonkeyP
     assert book.introductions(b"own", (peer(4), peer(7))) == [b"own", b"4", b"7"]
 
 
-def test_words_of_a_strategy_that_name_nobody_are_left_as_they_are(tmp_path: Path) -> None:
-    """What it notes in a field `peer` is looked up here, in the middle of the node's work."""
+def test_text_that_is_not_a_peer_id_has_no_name(tmp_path: Path) -> None:
+    """A strategy can put anything in a note's `peer` field."""
     book = book_in(tmp_path)
     book.remember(peer(1), b"one")
     assert [book.name(letters) for letters in ("me", "aaaaaaaa", "all of us")] == ["", "", ""]
 
 
-def test_members_of_long_ago_give_way(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_the_oldest_contacts_are_evicted(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(limits, "PEERS_MAX", 3)
     book = book_in(tmp_path)
     for number in (0, 1, 2, 0, 3):
@@ -78,7 +78,7 @@ def test_members_of_long_ago_give_way(monkeypatch: pytest.MonkeyPatch, tmp_path:
     assert book.introductions(None, ()) == [b"2", b"0", b"3"]
 
 
-def test_members_are_met_when_the_clock_is_set_right_and_somebody_is_there() -> None:
+def test_members_are_dialled_once_the_clock_is_corrected() -> None:
     """The battery is empty: it is 1970 for a minute."""
     begins, tried = datetime(2026, 12, 1, tzinfo=UTC), list[float]()
 

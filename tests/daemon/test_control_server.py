@@ -1,7 +1,4 @@
-"""Who may control a daemon: its owner with the token, no web page, nobody else; and what garbage gets.
-
-`pytest -m attack` of this file: 11 cases were found before the code was written, one with the scrapers.
-"""
+"""The control server accepts only the user's token, refuses web pages and rejects bad input."""
 
 import asyncio
 import logging
@@ -24,7 +21,7 @@ from p2ptrain.control.client import Client
 from p2ptrain.control.routes import ROUTES, WATCH, Route
 from p2ptrain.daemon import control_server
 from p2ptrain.daemon.commands import DaemonCommands
-from p2ptrain.daemon.control_server import BODY_BYTES_MAX, STRANGERS_MAX, ControlServer
+from p2ptrain.daemon.control_server import BODY_BYTES_MAX, UNAUTHENTICATED_MAX, ControlServer
 from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import ControlError
 
@@ -72,7 +69,7 @@ class Door:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.owner = Owner()
+        self.owner = FakeCommands()
         self.heads: list[bytes] = []
         self.server = ControlServer(self.owner, path, "now", "test")
 
@@ -108,11 +105,11 @@ class Door:
 
 
 @pytest.fixture
-async def door(tmp_path: Path) -> AsyncIterator[Door]:
-    door = Door(tmp_path / "control.json")
-    await door.server.start()
-    yield door
-    await door.server.close()
+async def control(tmp_path: Path) -> AsyncIterator[Control]:
+    control = Control(tmp_path / "control.json")
+    await control.server.start()
+    yield control
+    await control.server.close()
 
 
 def sentence(body: bytes) -> str:
@@ -122,13 +119,13 @@ def sentence(body: bytes) -> str:
 # -- who -------------------------------------------------------------------------------------------
 
 
-async def test_the_right_token_is_answered(door: Door) -> None:
-    assert (await door.ask())[0] == 200
-    assert (await door.ask("POST /v1/pause", body=b'{"reason":"dinner"}'))[0] == 200
-    assert (await door.ask("POST /v1/pause"))[0] == 200
-    assert (await door.ask("POST /v1/resume"))[0] == 200
-    assert (await door.ask("POST /v1/stop", body=b'{"now":true}'))[0] == 200
-    assert door.owner.commands == [
+async def test_the_right_token_is_answered(control: Control) -> None:
+    assert (await control.ask())[0] == 200
+    assert (await control.ask("POST /v1/pause", body=b'{"reason":"dinner"}'))[0] == 200
+    assert (await control.ask("POST /v1/pause"))[0] == 200
+    assert (await control.ask("POST /v1/resume"))[0] == 200
+    assert (await control.ask("POST /v1/stop", body=b'{"now":true}'))[0] == 200
+    assert control.owner.commands == [
         "status",
         PauseCommand("dinner"),
         PauseCommand(),
@@ -137,12 +134,12 @@ async def test_the_right_token_is_answered(door: Door) -> None:
     ]
 
 
-async def refuses(door: Door, token: str) -> None:
+async def refuses(control: Control, token: str) -> None:
     for line in (*EVERYTHING, "GET /v1/nothing"):
-        status, body = await door.ask(line, token=token)
+        status, body = await control.ask(line, token=token)
         assert status == 401
         assert "wrong token" in sentence(body)
-    assert door.owner.commands == []
+    assert control.owner.commands == []
 
 
 @pytest.mark.parametrize("route", ROUTES, ids=[route.name for route in ROUTES])
@@ -157,88 +154,90 @@ def test_the_daemon_does_what_a_route_promises(route: Route[Any]) -> None:
 
 
 @attack
-async def test_control_01_without_a_token_nothing_is_done(door: Door) -> None:
-    await refuses(door, "")
+async def test_control_01_without_a_token_nothing_is_done(control: Control) -> None:
+    await refuses(control, "")
 
 
 @attack
 @pytest.mark.parametrize("token", ["wrong", "ungülti\udcff"], ids=["wrong", "not text"])
-async def test_control_02_with_a_wrong_token_nothing_is_done(door: Door, token: str) -> None:
-    await refuses(door, token)
+async def test_control_02_with_a_wrong_token_nothing_is_done(control: Control, token: str) -> None:
+    await refuses(control, token)
 
 
 @attack
-async def test_control_03_a_token_that_begins_right_is_wrong(door: Door) -> None:
-    assert (await door.ask(token=door.endpoint.token[:-1]))[0] == 401
-    assert (await door.ask(token=door.endpoint.token + "a"))[0] == 401
+async def test_control_03_a_token_that_begins_right_is_wrong(control: Control) -> None:
+    assert (await control.ask(token=control.endpoint.token[:-1]))[0] == 401
+    assert (await control.ask(token=control.endpoint.token + "a"))[0] == 401
 
 
 @attack
 @pytest.mark.parametrize(
     "host", ["evil.example", "evil.example:{port}", "127.0.0.1", "127.0.0.1:1", "[::1]:{port}"]
 )
-async def test_control_04_a_name_that_was_bent_to_this_computer_is_refused(door: Door, host: str) -> None:
+async def test_control_04_dns_rebinding_is_refused(control: Control, host: str) -> None:
     """DNS rebinding: a page's own name leads here, so the browser believes it talks to the page's server."""
-    status, body = await door.ask(host=host.format(port=door.endpoint.port))
+    status, body = await control.ask(host=host.format(port=control.endpoint.port))
     assert status == 403
-    assert door.endpoint.token.encode() not in body
-    assert door.owner.commands == []
+    assert control.endpoint.token.encode() not in body
+    assert control.owner.commands == []
 
 
-async def is_refused(door: Door, header: str) -> None:
+async def is_refused(control: Control, header: str) -> None:
     for line in EVERYTHING:
-        status, body = await door.ask(line, header)
+        status, body = await control.ask(line, header)
         assert (status, sentence(body)) == (403, "web pages may not talk to the daemon")
-    assert door.owner.commands == []
+    assert control.owner.commands == []
 
 
 @attack
 @pytest.mark.parametrize("origin", ["https://evil.example", "null", "http://127.0.0.1:8000"])
-async def test_control_05_what_a_page_sends_is_refused_even_with_the_token(door: Door, origin: str) -> None:
-    await is_refused(door, f"Origin: {origin}")
+async def test_control_05_what_a_page_sends_is_refused_even_with_the_token(
+    control: Control, origin: str
+) -> None:
+    await is_refused(control, f"Origin: {origin}")
 
 
 @attack
 @pytest.mark.parametrize("site", ["cross-site", "same-site", "same-origin"])
 async def test_control_06_what_a_page_fetches_without_saying_its_origin_is_refused(
-    door: Door, site: str
+    control: Control, site: str
 ) -> None:
-    await is_refused(door, f"Sec-Fetch-Site: {site}")
+    await is_refused(control, f"Sec-Fetch-Site: {site}")
 
 
 @attack
-async def test_control_07_a_browser_that_simply_opens_the_address_learns_nothing(door: Door) -> None:
-    status, body = await door.ask("GET /", "Sec-Fetch-Site: none", "User-Agent: Mozilla/5.0", token="")
+async def test_control_07_a_browser_that_simply_opens_the_address_learns_nothing(control: Control) -> None:
+    status, body = await control.ask("GET /", "Sec-Fetch-Site: none", "User-Agent: Mozilla/5.0", token="")
     assert status == 401
     assert b"p2ptrain" not in body.lower()
 
 
 @attack
-async def test_control_08_no_page_ever_gets_a_permission(door: Door) -> None:
+async def test_control_08_no_page_ever_gets_a_permission(control: Control) -> None:
     """A preflight is refused, and no answer, good or bad, lets a page read it."""
     origin = "Origin: https://evil.example"
     asks = [origin, "Access-Control-Request-Method: POST"]
-    assert (await door.ask("OPTIONS /v1/stop", *asks, token=""))[0] == 403
-    assert (await door.ask("OPTIONS /v1/stop", *asks))[0] == 403
-    assert (await door.ask("OPTIONS /v1/stop"))[0] == 405
-    await door.ask("GET /v1/status")
-    await door.ask("GET /v1/nothing")
-    await door.ask("GET /v1/status", token="")
-    assert len(door.heads) == 6
-    assert b"access-control" not in b"".join(door.heads).lower()
+    assert (await control.ask("OPTIONS /v1/stop", *asks, token=""))[0] == 403
+    assert (await control.ask("OPTIONS /v1/stop", *asks))[0] == 403
+    assert (await control.ask("OPTIONS /v1/stop"))[0] == 405
+    await control.ask("GET /v1/status")
+    await control.ask("GET /v1/nothing")
+    await control.ask("GET /v1/status", token="")
+    assert len(control.heads) == 6
+    assert b"access-control" not in b"".join(control.heads).lower()
 
 
 @attack
-async def test_control_12_the_token_for_scrapers_opens_one_door(door: Door) -> None:
-    folder = door.path.with_name("metrics")
+async def test_control_12_the_metrics_token_only_reads_metrics(control: Control) -> None:
+    folder = control.path.with_name("metrics")
     token = (folder / "token").read_text()
     for line in EVERYTHING:
         opens = line == "GET /metrics"
-        assert (await door.ask(line, token=token))[0] == (200 if opens else 401)
-    assert door.owner.commands == ["metrics"]
-    assert (await door.ask("GET /metrics", token=token[:-1]))[0] == 401
+        assert (await control.ask(line, token=token))[0] == (200 if opens else 401)
+    assert control.owner.commands == ["metrics"]
+    assert (await control.ask("GET /metrics", token=token[:-1]))[0] == 401
     (target,) = msgspec.json.decode((folder / "targets.json").read_bytes())
-    assert target == {"targets": [f"127.0.0.1:{door.endpoint.port}"]}
+    assert target == {"targets": [f"127.0.0.1:{control.endpoint.port}"]}
     assert {stat.S_IMODE(one.stat().st_mode) for one in folder.iterdir()} == {0o600}
 
 
@@ -246,80 +245,80 @@ async def test_control_12_the_token_for_scrapers_opens_one_door(door: Door) -> N
 
 
 @attack
-async def test_control_09_only_the_commands_are_there_and_each_in_one_way(door: Door) -> None:
+async def test_control_09_other_paths_and_methods_are_refused(control: Control) -> None:
     for line in ("GET /v2/status", "GET /v1/../control.json", "GET /", "DELETE /v1/other"):
-        status, body = await door.ask(line)
+        status, body = await control.ask(line)
         assert status == 404
         assert body == b"404: Not Found"
     for route in ROUTES:
         for method in {"GET", "POST", "PUT", "TRACE"} - {route.method}:
-            assert (await door.ask(f"{method} {route.path}"))[0] == 405
-    assert door.owner.commands == []
+            assert (await control.ask(f"{method} {route.path}"))[0] == 405
+    assert control.owner.commands == []
 
 
 @pytest.mark.parametrize(
     "body", [b"garbage", b"{", b"[]", b'{"reason":7}', b'{"reason":"\xff"}', b"\xff\xfe", b"null"]
 )
-async def test_garbage_is_answered_with_a_sentence(door: Door, body: bytes) -> None:
-    status, answer = await door.ask("POST /v1/pause", body=body)
+async def test_garbage_is_answered_with_a_sentence(control: Control, body: bytes) -> None:
+    status, answer = await control.ask("POST /v1/pause", body=body)
     assert status == 400
     assert sentence(answer).startswith("the command cannot be read: ")
     assert len(sentence(answer)) > 40
-    assert door.owner.commands == []
+    assert control.owner.commands == []
 
 
 @pytest.mark.parametrize(
     "body", [b'{"uses":0}', b'{"uses":65536}', b'{"expires_s":0}', b'{"expires_s":1e300}']
 )
-async def test_an_invite_that_cannot_be_is_refused_at_the_door(door: Door, body: bytes) -> None:
-    status, answer = await door.ask("POST /v1/invite", body=body)
+async def test_invalid_invite_options_are_refused(control: Control, body: bytes) -> None:
+    status, answer = await control.ask("POST /v1/invite", body=body)
     assert (status, "cannot be read: Expected" in sentence(answer)) == (400, True)
 
 
 @attack
-async def test_control_10_a_body_that_is_too_large_is_refused(door: Door) -> None:
+async def test_control_10_a_body_that_is_too_large_is_refused(control: Control) -> None:
     body = b'{"reason":"' + b"a" * BODY_BYTES_MAX + b'"}'
-    assert (await door.ask("POST /v1/pause", body=body))[0] == 413
-    assert door.owner.commands == []
+    assert (await control.ask("POST /v1/pause", body=body))[0] == 413
+    assert control.owner.commands == []
 
 
 async def test_a_body_that_does_not_come_is_not_waited_for(
-    door: Door, monkeypatch: pytest.MonkeyPatch
+    control: Control, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(control_server, "BODY_S", 0.1)
-    status, answer = await door.ask("POST /v1/pause", body=b'{"reas', length=100)
+    status, answer = await control.ask("POST /v1/pause", body=b'{"reas', length=100)
     assert status == 400
     assert "0.1 s" in sentence(answer)
-    assert door.owner.commands == []
+    assert control.owner.commands == []
 
 
-async def test_what_goes_wrong_here_is_a_sentence_too(door: Door, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_failing_command_is_reported(control: Control, monkeypatch: pytest.MonkeyPatch) -> None:
     def fails() -> Done:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(door.owner, "resume", fails)
+    monkeypatch.setattr(control.owner, "resume", fails)
     with pytest.raises(ControlError, match=r"`resume` failed: .*No space left"):
-        await asyncio.to_thread(Client(door.path).resume)
+        await asyncio.to_thread(Client(control.path).resume)
 
 
-async def test_others_are_answered_while_a_body_does_not_come(door: Door) -> None:
-    slow = asyncio.create_task(door.ask("POST /v1/pause", length=100))
+async def test_others_are_answered_while_a_body_does_not_come(control: Control) -> None:
+    slow = asyncio.create_task(control.ask("POST /v1/pause", length=100))
     await asyncio.sleep(0)
-    assert (await door.ask())[0] == 200
+    assert (await control.ask())[0] == 200
     slow.cancel()
     with pytest.raises(asyncio.CancelledError):
         await slow
 
 
 async def test_nothing_that_a_stranger_sends_reaches_the_log(
-    door: Door, caplog: pytest.LogCaptureFixture
+    control: Control, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.DEBUG):
-        await door.ask(token="wrong\udcff")
-        await door.ask("POST /v1/pause", body=b"garbage")
-        await door.ask("GET /v1/nothing")
+        await control.ask(token="wrong\udcff")
+        await control.ask("POST /v1/pause", body=b"garbage")
+        await control.ask("GET /v1/nothing")
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
-    assert door.endpoint.token not in caplog.text
+    assert control.endpoint.token not in caplog.text
 
 
 # -- control.json ----------------------------------------------------------------------------------
@@ -340,8 +339,8 @@ async def keeps_the_token(home: Home) -> None:
         home.prepare()
         home.control.write_text("readable by all")
         home.control.chmod(0o666)
-        door = Door(home.control)
-        await door.server.start()
+        control = Control(home.control)
+        await control.server.start()
     finally:
         os.umask(before)
     try:
@@ -353,9 +352,9 @@ async def keeps_the_token(home: Home) -> None:
             assert not await asyncio.to_thread(may_nobody_read, home.control)
             home.control.chmod(0o644)  # the control: it is the mode that holds
             assert await asyncio.to_thread(may_nobody_read, home.control)
-        assert (await door.ask(token="guess"))[0] == 401
+        assert (await control.ask(token="guess"))[0] == 401
     finally:
-        await door.server.close()
+        await control.server.close()
 
 
 def may_nobody_read(path: Path) -> bool:
@@ -364,67 +363,67 @@ def may_nobody_read(path: Path) -> bool:
 
 
 @attack
-async def test_control_13_who_shows_no_token_cannot_use_up_the_connections(door: Door) -> None:
+async def test_control_13_unauthenticated_connections_are_limited(control: Control) -> None:
     """Others may use this computer: a thousand of theirs kept the daemon from opening files."""
-    where, loop = ("127.0.0.1", door.endpoint.port), asyncio.get_running_loop()
-    strangers = [socket.create_connection(where) for _ in range(STRANGERS_MAX + 20)]
+    where, loop = ("127.0.0.1", control.endpoint.port), asyncio.get_running_loop()
+    strangers = [socket.create_connection(where) for _ in range(UNAUTHENTICATED_MAX + 20)]
     async with asyncio.timeout(ANSWER_S):
         for one in strangers[:20]:
             one.setblocking(False)
             assert await loop.sock_recv(one, 1) == b""
-    assert (await door.ask())[0] == 200
+    assert (await control.ask())[0] == 200
     for one in strangers:
         one.close()
 
 
-async def test_only_this_computer_can_connect(door: Door) -> None:
+async def test_only_this_computer_can_connect(control: Control) -> None:
     listening = [one for one in psutil.Process().net_connections("tcp") if one.status == "LISTEN"]
-    assert {one.laddr.ip for one in listening if one.laddr.port == door.endpoint.port} == {"127.0.0.1"}
+    assert {one.laddr.ip for one in listening if one.laddr.port == control.endpoint.port} == {"127.0.0.1"}
 
 
-async def test_every_start_has_a_token_of_its_own(door: Door) -> None:
-    first = door.endpoint.token
-    await door.server.close()
-    door.server = ControlServer(door.owner, door.path, "later", "test")
-    await door.server.start()
-    assert door.endpoint.token != first
-    assert (await door.ask(token=first))[0] == 401
+async def test_every_start_has_a_token_of_its_own(control: Control) -> None:
+    first = control.endpoint.token
+    await control.server.close()
+    control.server = ControlServer(control.owner, control.path, "later", "test")
+    await control.server.start()
+    assert control.endpoint.token != first
+    assert (await control.ask(token=first))[0] == 401
 
 
 async def test_a_daemon_whose_home_was_deleted_knows_and_leaves_the_next_one_alone(
-    door: Door, monkeypatch: pytest.MonkeyPatch
+    control: Control, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(control_server, "FOUND_EVERY_S", 0.01)
-    lost = asyncio.create_task(door.server.lost())
+    lost = asyncio.create_task(control.server.lost())
     await asyncio.sleep(0.05)
     assert not lost.done()
-    door.path.unlink()
+    control.path.unlink()
     async with asyncio.timeout(ANSWER_S):
         await lost
-    following = ControlServer(door.owner, door.path, "later", "test")
+    following = ControlServer(control.owner, control.path, "later", "test")
     await following.start()
-    await door.server.close()
-    assert door.path.exists()
+    await control.server.close()
+    assert control.path.exists()
     await following.close()
 
 
-async def test_the_file_goes_with_the_daemon(door: Door) -> None:
-    await door.server.close()
-    assert not door.path.exists()
+async def test_the_file_goes_with_the_daemon(control: Control) -> None:
+    await control.server.close()
+    assert not control.path.exists()
     with pytest.raises(ControlError, match="not running"):
-        Client(door.path)
+        Client(control.path)
 
 
 # -- the client ------------------------------------------------------------------------------------
 
 
-def test_a_file_that_is_no_endpoint_is_a_sentence(tmp_path: Path) -> None:
+def test_a_file_that_is_no_endpoint_is_reported(tmp_path: Path) -> None:
     (tmp_path / "control.json").write_text('{"pid": "no"')
     with pytest.raises(ControlError, match=r"control\.json cannot be read"):
         Client(tmp_path / "control.json")
 
 
-async def test_an_answer_of_something_else_is_a_sentence(tmp_path: Path) -> None:
+async def test_a_reply_from_another_program_is_reported(tmp_path: Path) -> None:
     """The port of a killed daemon may belong to any program today."""
 
     async def stranger(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -436,5 +435,5 @@ async def test_an_answer_of_something_else_is_a_sentence(tmp_path: Path) -> None
         port = server.sockets[0].getsockname()[1]
         endpoint = Endpoint(1, port, "token", "0", "", "")
         (tmp_path / "control.json").write_bytes(msgspec.json.encode(endpoint))
-        with pytest.raises(ControlError, match="in a way that this version does not know"):
+        with pytest.raises(ControlError, match="version"):
             await asyncio.to_thread(Client(tmp_path / "control.json").status)

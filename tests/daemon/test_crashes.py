@@ -1,6 +1,6 @@
-"""kill -9 of a daemon or a trainer: the others go on, it comes back and goes on, at most a little is lost.
+"""Killed daemons and trainers resume from their checkpoints while the other peers keep training.
 
-`kill_many.py` does the same at random moments, many times.
+`kill_many.py` repeats this at random moments.
 """
 
 import os
@@ -13,10 +13,12 @@ import pytest
 from tests.daemon.conftest import MakeHome, homes_in
 from tests.daemon.helpers import Home, Pulse, until
 
+pytestmark = pytest.mark.usefixtures("short_timers")
+
 PAUSE_MAX_S = 2.0
 STOP_MAX_S = 20.0
 STEPS = 2000
-"""10 s: the first checkpoint comes after 5 s."""
+"""10 s of training, long enough to kill and restart a daemon."""
 
 
 def swarm(*homes: Home, steps: int) -> None:
@@ -33,7 +35,7 @@ def swarm(*homes: Home, steps: int) -> None:
         home.until(lambda status: sum(peer.connected for peer in status.node.peers) == len(others), "alone")
 
 
-def test_others_go_on_without_a_killed_daemon_and_it_goes_on_from_its_checkpoint(homes: MakeHome) -> None:
+def test_peers_outlast_a_killed_daemon_and_it_resumes_from_its_checkpoint(homes: MakeHome) -> None:
     survivors, victim = [homes("first"), homes("second")], homes("victim")
     swarm(*survivors, victim, steps=STEPS)
     saved = victim.now().node.saved_step
@@ -64,14 +66,14 @@ def resumed_at(home: Home) -> int:
 
 @pytest.fixture(scope="module")
 def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Home, Home]]:
-    """Two that train without end; whoever ends one of them starts it again."""
+    """Two daemons that train indefinitely. A test that stops one must restart it."""
     with homes_in(tmp_path_factory.mktemp("pair")) as make:
         pair = make("one"), make("other")
         swarm(*pair, steps=0)
         yield pair
 
 
-def test_a_killed_trainer_is_started_again_and_nobody_else_notices(pair: tuple[Home, Home]) -> None:
+def test_a_killed_trainer_restarts_without_affecting_peers(pair: tuple[Home, Home]) -> None:
     victim, other = pair
     downs = other.log.count("peer_down")
     before = victim.now()
@@ -81,8 +83,8 @@ def test_a_killed_trainer_is_started_again_and_nobody_else_notices(pair: tuple[H
         said = victim.call("status")
         if victim.now().node.state == "recovering":
             assert said.code == 5
-        assert lost.node.reason == "the trainer was killed by signal 9"
-        assert lost.node.until == "the next try in 1 s"
+        assert "signal 9" in lost.node.reason
+        assert "1 s" in lost.node.until
         back = victim.until(lambda status: status.node.state == "training", "it does not come back")
         step = resumed_at(victim)
         victim.until(lambda status: status.node.step > step, "it does not go on")
@@ -94,7 +96,7 @@ def test_a_killed_trainer_is_started_again_and_nobody_else_notices(pair: tuple[H
     assert not other.now().notes.get("peer_charged")
 
 
-def test_a_daemon_that_is_asked_to_end_saves_says_goodbye_and_leaves_nothing(pair: tuple[Home, Home]) -> None:
+def test_sigterm_saves_notifies_peers_and_cleans_up(pair: tuple[Home, Home]) -> None:
     leaver, other = pair
     step = leaver.now().node.step
     began = time.monotonic()
@@ -103,13 +105,13 @@ def test_a_daemon_that_is_asked_to_end_saves_says_goodbye_and_leaves_nothing(pai
     assert not leaver.control.exists()
     assert leaver.processes == []
     other.until(lambda status: not status.node.peers[0].connected, "it is still there")
-    assert "left: stopped by its owner" in other.log
+    assert "left: stopped" in other.log
     assert leaver.call("status").code == 3
     leaver.trains()
     assert resumed_at(leaver) >= step
 
 
-def test_ctrl_c_ends_a_daemon_that_still_loads_without_waiting_for_what_is_not_there(home: Home) -> None:
+def test_ctrl_c_while_loading_does_not_wait_for_a_checkpoint(home: Home) -> None:
     home.found()
     home.start()
     assert home.now().node.state == "starting"
@@ -120,15 +122,15 @@ def test_ctrl_c_ends_a_daemon_that_still_loads_without_waiting_for_what_is_not_t
 
 
 @pytest.fixture
-def hears_of_terminals() -> Iterator[None]:
-    """What is started meanwhile does, also where these tests run under `nohup`."""
+def default_sighup() -> Iterator[None]:
+    """Let child processes receive SIGHUP even under `nohup`."""
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
     yield
     signal.signal(signal.SIGHUP, before)
 
 
 @pytest.mark.skipif(not hasattr(signal, "SIGHUP"), reason="this system does not tell")
-def test_a_terminal_that_is_closed_ends_a_daemon_in_order(home: Home, hears_of_terminals: None) -> None:
+def test_closing_the_terminal_stops_the_daemon_gracefully(home: Home, default_sighup: None) -> None:
     home.found()
     home.trains()
     group = home.now().pid

@@ -1,4 +1,4 @@
-"""Files that a disk or an owner damaged: a sentence that names the file, never a traceback."""
+"""A damaged file gives an error that names it, never a traceback."""
 
 import contextlib
 from collections.abc import Callable
@@ -61,17 +61,16 @@ def test_a_damaged_identity_is_named(damage: str, member: Home) -> None:
 
 
 @pytest.mark.parametrize("name", ["swarm.msgpack", "membership", "admissions", "issuer", "root"])
-def test_no_single_damaged_byte_is_more_than_a_sentence(name: str, member: Home) -> None:
+def test_no_damaged_byte_causes_an_unexpected_exception(name: str, member: Home) -> None:
     folder = member.folder
     path = folder.path / name
     good = path.read_bytes()
+    read = {"swarm.msgpack": folder.manifest, "membership": folder.membership, "root": folder.root}
     for at in range(len(good)):
         path.write_bytes(good[:at] + bytes([good[at] ^ 0x81]) + good[at + 1 :])
         with contextlib.suppress(P2PTrainError):
-            folder.manifest()
-            folder.membership()
-            folder.root()
-            folder.admission(lambda _: False)
+            read.get(name, folder.admission)()
+            folder.aim()
 
 
 def test_a_damaged_swarm_can_still_be_left(member: Home) -> None:

@@ -2,6 +2,8 @@
 
 from datetime import timedelta
 
+import pytest
+
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.members.invite import decode_invite
 from p2ptrain.net.members.state import read_state
@@ -11,6 +13,8 @@ from p2ptrain.protocol.types import peer_text
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import Home, until
 
+pytestmark = pytest.mark.usefixtures("short_timers")
+
 DAY = timedelta(days=1)
 
 
@@ -18,51 +22,51 @@ def delegates(folder: SwarmFolder) -> int:
     return len(read_state(folder.membership().root_key, folder.state()).delegates)
 
 
-def test_a_deputy_admits_and_renews_while_the_founder_is_off(homes: MakeHome) -> None:
-    founder, deputy, guest = homes("founder"), homes("deputy"), homes("guest")
+def test_a_delegate_admits_and_renews_while_the_founder_is_offline(homes: MakeHome) -> None:
+    founder, delegate, guest = homes("founder"), homes("deputy"), homes("guest")
     founder.found()
-    founder.start()
-    assert deputy.join(founder.invite()).code == 0
-    deputy.start()
-    deputy.until(lambda status: status.node.peers and status.node.peers[0].connected, "not connected")
-    assert not deputy.now().swarm.issuer
-    assert founder.call("swarm", "delegate", deputy.now().peer[:8]).code == 0
-    deputy.until(lambda status: status.swarm.issuer, "it was not told")
-    assert founder.call("swarm", "show", "--json").json["delegates"] == [deputy.now().peer]
+    founder.start_paused()
+    assert delegate.join(founder.invite()).code == 0
+    delegate.start_paused()
+    delegate.until(lambda status: status.node.peers and status.node.peers[0].connected, "not connected")
+    assert not delegate.now().swarm.issuer
+    assert founder.call("swarm", "delegate", delegate.now().peer[:8]).code == 0
+    delegate.until(lambda status: status.swarm.issuer, "it was not told")
+    assert founder.call("swarm", "show", "--json").json["delegates"] == [delegate.now().peer]
     until(founder.folder.contacts, "the founder does not note the deputy's address")
     founder.kill()
     invite = founder.invite()
-    assert deputy.now().peer in {peer_text(door.peer) for door in decode_invite(invite).entry_points}
+    assert delegate.now().peer in {peer_text(entry.peer) for entry in decode_invite(invite).entry_points}
     said = guest.join(invite)
     assert said.code == 0, said.err
     member = guest.folder.membership().member
     assert member.slot == 2, "0 and 1 are the founder's and the deputy's"
-    assert member.issuer == deputy.folder.membership().member.peer
+    assert member.issuer == delegate.folder.membership().member.peer
     root = founder.folder.root()
     assert root is not None
     old = root.appoint(wall_clock()).certify(member.peer, Role.MEMBER, 2, wall_clock() - 25 * DAY)
     guest.folder.save_membership(old)
-    guest.start()
+    guest.start_paused()
     until(lambda: guest.folder.membership().member.expires > wall_clock() + 29 * DAY, "it was not renewed")
 
 
 def test_an_invite_for_issuers_makes_one_and_its_right_is_renewed_by_the_founder(homes: MakeHome) -> None:
-    founder, deputy = homes("founder"), homes("deputy")
+    founder, delegate = homes("founder"), homes("deputy")
     founder.found()
     root = founder.folder.root()
     assert root is not None
     ancient = root.delegate(Identity.create().peer, wall_clock() - 80 * DAY)
     founder.folder.decide(lambda state: state.delegate(ancient))
-    founder.start()
+    founder.start_paused()
     invite = str(founder.call("invite", "--role", "issuer", "--json").json["invite"])
-    assert deputy.join(invite).code == 0
-    assert read_chain(deputy.folder.membership().chain).role is Role.ISSUER
+    assert delegate.join(invite).code == 0
+    assert read_chain(delegate.folder.membership().chain).role is Role.ISSUER
     until(lambda: delegates(founder.folder) == 2, "the founder did not let it issue")
     fresh = read_state(root.public_key, founder.folder.state()).issuers
     assert ancient not in fresh
 
 
-def test_who_may_not_be_a_deputy_is_said(home: Home) -> None:
+def test_a_revoked_member_cannot_be_a_delegate(home: Home) -> None:
     home.found(task="digits")
     somebody = "a" * 52
     assert home.call("swarm", "revoke", somebody, "--yes").code == 0

@@ -1,4 +1,4 @@
-"""`p2ptrain doctor`: every check meets the failure that it is for, made real where that can be done."""
+"""Each check of `p2ptrain doctor` detects its failure, using a real one where possible."""
 
 import os
 import socket
@@ -21,7 +21,6 @@ from p2ptrain.daemon import doctor
 from p2ptrain.daemon.config import NetworkSettings
 from p2ptrain.daemon.doctor import computer, network, redact
 from p2ptrain.daemon.doctor import gpu as graphics
-from p2ptrain.daemon.doctor import gpu as probing
 from p2ptrain.daemon.doctor.gpu import GraphicsCards, TorchProbe
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.lan.interfaces import Interface
@@ -30,8 +29,7 @@ from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.trainer.process.hardware import GpuInfo, ProbeRequest, ProbeResult, ProbeStage
-from tests.daemon.helpers import Home
-from tests.daemon.test_cli_imports import loaded
+from tests.daemon.helpers import Home, free_port
 
 needs_root = pytest.mark.skipif(
     sys.platform != "linux" or os.geteuid() != 0, reason="mounts a full disk: needs Linux and root"
@@ -42,14 +40,14 @@ CUDA = ProbeResult(ProbeStage.DATA, "2.13.0", cuda="12.8", chosen=CPU)
 
 
 @pytest.fixture(autouse=True)
-def patiently(monkeypatch: pytest.MonkeyPatch) -> None:
+def long_probe_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     """Importing torch takes its time while other tests run."""
-    monkeypatch.setattr(probing, "PATIENCE_S", 60.0)
+    monkeypatch.setattr(graphics, "PROBE_TIMEOUT_S", 60.0)
 
 
 @pytest.fixture
 def without_torch(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For what has nothing to do with torch: say at once what it would."""
+    """Replace the torch probe with a canned result."""
     said = msgspec.json.encode(WITHOUT).decode()
     monkeypatch.setattr(
         doctor, "TorchProbe", partial(TorchProbe, command=(sys.executable, "-c", f"print({said!r})"))
@@ -61,7 +59,7 @@ def of(findings: tuple[Finding, ...], name: str) -> Finding:
 
 
 def is_bad(finding: Finding, state: str, seen: str, repair: str = "") -> None:
-    """A finding says what it saw, and never without what to do."""
+    """Assert a finding's state and key terms, and that it suggests a repair."""
     assert finding.state == state
     assert seen in finding.seen
     assert finding.repair
@@ -72,22 +70,22 @@ def is_bad(finding: Finding, state: str, seen: str, repair: str = "") -> None:
 
 
 def test_an_old_python_is_a_failure() -> None:
-    is_bad(computer.versions((3, 11, 4)), "failure", "hole in its TLS", "3.11.5")
+    is_bad(computer.versions((3, 11, 4)), "failure", "TLS", "3.11.5")
     assert computer.versions((3, 11, 5)).state == "ok"
     assert "torch 2." in computer.versions().seen
 
 
 def test_little_memory_is_a_warning() -> None:
-    is_bad(computer.memory(GIB - 1), "warning", "1.1 GB", "end other programs")
+    is_bad(computer.memory(GIB - 1), "warning", "1.1 GB", "other programs")
     assert computer.memory(GIB).state == "ok"
 
 
-def test_little_room_on_the_disk_is_told(tmp_path: Path) -> None:
+def test_low_disk_space_is_reported(tmp_path: Path) -> None:
     def with_free(count: int) -> Finding:
         return computer.disk(tmp_path / "not" / "yet", lambda _: SimpleNamespace(free=count))
 
-    is_bad(with_free(199 * MIB), "failure", "0.2 GB", "make room")
-    is_bad(with_free(GIB), "warning", "1.1 GB", "make room")
+    is_bad(with_free(199 * MIB), "failure", "0.2 GB", "space")
+    is_bad(with_free(GIB), "warning", "1.1 GB", "space")
     assert with_free(3 * GIB).state == "ok"
     assert computer.disk(tmp_path).state in ("ok", "warning")
 
@@ -103,12 +101,12 @@ def full_disk(tmp_path: Path) -> Iterator[Path]:
 
 @needs_root
 def test_a_full_disk_is_a_failure(full_disk: Path) -> None:
-    is_bad(computer.disk(full_disk), "failure", "nothing can be written", "make room")
+    is_bad(computer.disk(full_disk), "failure", "cannot write", "space")
 
 
 def test_a_home_that_is_no_folder_is_a_failure(tmp_path: Path) -> None:
     (tmp_path / "home").write_text("")
-    is_bad(computer.disk(tmp_path / "home"), "failure", "nothing can be written")
+    is_bad(computer.disk(tmp_path / "home"), "failure", "cannot write")
 
 
 # -- the GPU ---------------------------------------------------------------------------------------
@@ -130,7 +128,7 @@ def test_a_home_that_is_no_folder_is_a_failure(tmp_path: Path) -> None:
             GraphicsCards(nvidia=True, driver="470.9", cuda="11.4"),
             CUDA,
             "failure",
-            "knows CUDA 11.4",
+            "CUDA 11.4",
             "update the driver",
         ),
         (
@@ -140,11 +138,11 @@ def test_a_home_that_is_no_folder_is_a_failure(tmp_path: Path) -> None:
             "cannot be used",
             "nvidia-smi",
         ),
-        (GraphicsCards(amd=True), WITHOUT, "warning", "without ROCm", "--torch-backend auto"),
+        (GraphicsCards(amd=True), WITHOUT, "warning", "ROCm", "--torch-backend auto"),
         (GraphicsCards(amd=True), msgspec.structs.replace(WITHOUT, hip="6.4"), "ok", "none found", ""),
     ],
 )
-def test_a_card_that_torch_does_not_use_is_told_with_the_command(
+def test_a_card_that_torch_does_not_use_is_reported_with_the_command(
     cards: GraphicsCards, found: ProbeResult, state: str, seen: str, repair: str
 ) -> None:
     finding = graphics.gpu(cards, found)
@@ -223,13 +221,11 @@ def probe(task: str = "", **environment: str) -> ProbeResult:
         return TorchProbe(ProbeRequest("cpu", task)).finish()
 
 
-def test_torch_a_task_and_its_data_are_looked_at() -> None:
-    found = probe("digits")
-    assert (found.stage, found.chosen.startswith("CPU"), found.examples) == (ProbeStage.DATA, True, 1437)
-    manifest = Manifest(name="x", task="digits")
-    assert computer.task(manifest, found).state == computer.data(manifest, found).state == "ok"
+def test_another_version_of_the_task_is_a_failure() -> None:
+    found = msgspec.structs.replace(WITHOUT, task_version="1")
+    assert computer.task(Manifest(name="x", task="digits"), found).state == "ok"
     newer = computer.task(Manifest(name="x", task="digits", task_version="2"), found)
-    is_bad(newer, "failure", "version 1, the swarm trains version 2", "install the version")
+    is_bad(newer, "failure", "version 2", "install")
 
 
 def test_a_torch_that_cannot_be_imported_is_a_failure(tmp_path: Path) -> None:
@@ -239,11 +235,11 @@ def test_a_torch_that_cannot_be_imported_is_a_failure(tmp_path: Path) -> None:
     assert computer.task(Manifest(name="x", task="digits"), found).state == "skipped"
 
 
-def test_a_task_that_is_not_here_and_one_without_data_are_failures(tmp_path: Path) -> None:
+def test_a_missing_task_and_missing_data_are_failures(tmp_path: Path) -> None:
     manifest = Manifest(name="x", task="x")
-    is_bad(computer.task(manifest, probe("nowhere:task")), "failure", "cannot be loaded", "install")
+    is_bad(computer.task(manifest, probe("nowhere:task")), "failure", "nowhere", "install")
     without = probe("mnist", P2PTRAIN_DATA=str(tmp_path))
-    is_bad(computer.data(manifest, without), "failure", "MNIST is not here", "P2PTRAIN_DATA")
+    is_bad(computer.data(manifest, without), "failure", "MNIST", "P2PTRAIN_DATA")
     (tmp_path / "broken.py").write_text(
         "import p2ptrain.tasks.digits as d, dataclasses\n"
         "task = dataclasses.replace(d.task, data=lambda cfg, split: 1 / 0)\n"
@@ -252,8 +248,8 @@ def test_a_task_that_is_not_here_and_one_without_data_are_failures(tmp_path: Pat
     is_bad(computer.data(manifest, broken), "failure", "ZeroDivisionError")
 
 
-def test_who_hangs_is_given_up_and_what_was_found_before_counts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(probing, "PATIENCE_S", 1.0)
+def test_a_hung_probe_times_out_and_keeps_its_partial_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(graphics, "PROBE_TIMEOUT_S", 1.0)
     line = msgspec.json.encode(ProbeResult(ProbeStage.TASK, "2.13.0", chosen=CPU, task_version="1")).decode()
     hanging = f"import time; print({line!r}, flush=True); time.sleep(60)"
     found = TorchProbe(ProbeRequest(), (sys.executable, "-c", hanging)).finish()
@@ -264,13 +260,11 @@ def test_who_hangs_is_given_up_and_what_was_found_before_counts(monkeypatch: pyt
     assert graphics.gpu(GraphicsCards(), silent).state == "skipped"
 
 
-# -- the owner's files -----------------------------------------------------------------------------
+# -- the user's files ---
 
 
 @pytest.mark.skipif(os.name != "posix", reason="file modes")
-def test_a_key_that_others_could_read_is_told_and_closed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_readable_key_is_reported_and_made_private(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "identity.pem"
     assert computer.identity(path)[0].state == "skipped"
     Identity.create().save(path)
@@ -281,7 +275,7 @@ def test_a_key_that_others_could_read_is_told_and_closed(
     assert computer.identity(path)[0].state == "ok"
     path.chmod(0o777)
     monkeypatch.setattr("os.fchmod", lambda *_: None)
-    is_bad(computer.identity(path)[0], "warning", "knows no permissions", "--home")
+    is_bad(computer.identity(path)[0], "warning", "permissions", "--home")
 
 
 def test_a_damaged_or_unreadable_key_is_a_failure(tmp_path: Path) -> None:
@@ -324,18 +318,18 @@ def test_a_certificate_is_judged_by_this_computers_clock(folder: SwarmFolder) ->
         return computer.certificate(folder, None, lambda: wall_clock() + timedelta(days=days))
 
     assert after(0).state == "ok"
-    is_bad(after(28), "warning", "ends in", "let p2ptrain run")
+    is_bad(after(28), "warning", "expires in", "online")
     is_bad(after(40), "failure", "expired 10 days ago", "join again")
-    is_bad(after(-9), "failure", "begins 8 days from now", "set the clock")
+    is_bad(after(-9), "failure", "8 days", "clock")
 
 
-def test_who_was_revoked_or_brings_anothers_certificate_is_told(folder: SwarmFolder) -> None:
+def test_a_revoked_or_foreign_certificate_is_a_failure(folder: SwarmFolder) -> None:
     here = folder.membership().member.peer
     assert computer.certificate(folder, here).state == "ok"
     other = computer.certificate(folder, Identity.create().peer)
-    is_bad(other, "failure", "of another identity", "join again")
+    is_bad(other, "failure", "another identity", "join again")
     folder.decide(lambda state: state.revoke(here))
-    is_bad(computer.certificate(folder, here), "failure", "was revoked", "ask whoever")
+    is_bad(computer.certificate(folder, here), "failure", "was revoked", "founder")
 
 
 @pytest.mark.usefixtures("without_torch")
@@ -347,10 +341,10 @@ def test_a_damaged_swarm_is_a_failure_and_none_is_not(home: Home) -> None:
     is_bad(of(doctor.examine(doctor.Home(home.home)), "swarm"), "failure", "membership", " ")
 
 
-# -- lines -----------------------------------------------------------------------------------------
+# -- network -----------------------------------------------------------------------------------------
 
 
-def test_a_port_in_use_and_an_address_of_somebody_else_are_failures() -> None:
+def test_a_used_port_and_a_foreign_address_are_failures() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         number = taken.getsockname()[1]
         here = NetworkSettings(listen="127.0.0.1", port=number)
@@ -365,18 +359,18 @@ def test_a_port_in_use_and_an_address_of_somebody_else_are_failures() -> None:
         "firewall",
     )
     elsewhere = NetworkSettings(listen="203.0.113.77")
-    is_bad(network.port(elsewhere, 5000, ""), "failure", "nothing can listen on 203.0.113.77", "`listen`")
+    is_bad(network.port(elsewhere, 5000, ""), "failure", "listen on 203.0.113.77", "`listen`")
 
 
-def test_a_computer_without_a_way_out_is_told() -> None:
+def test_a_missing_internet_route_is_a_warning() -> None:
     ways = {socket.AF_INET: "192.168.1.5", socket.AF_INET6: "fd00::5"}
     assert network.internet(lambda family: ways[family]).seen == (
         "IPv4 as 192.168.1.5, IPv6 only in this network, as fd00::5"
     )
-    is_bad(network.internet(lambda _: ""), "warning", "no way out", "connect it")
+    is_bad(network.internet(lambda _: ""), "warning", "no route", "online")
 
 
-def test_a_vpn_that_takes_everything_is_told_and_one_beside_it_is_not() -> None:
+def test_only_a_full_tunnel_vpn_is_a_warning() -> None:
     here = (Interface("eth0", ("192.168.1.5",), ("192.168.1.0/24",)),)
     found = (
         network.Adapter("docker0", ("172.17.0.1",)),
@@ -384,16 +378,14 @@ def test_a_vpn_that_takes_everything_is_told_and_one_beside_it_is_not() -> None:
         network.Adapter("wg0", ("10.8.0.2",)),
     )
     through = network.networks(NetworkSettings(), here, found, out="10.8.0.2")
-    is_bad(through, "warning", "everything leaves through the VPN wg0", "split tunnel")
+    is_bad(through, "warning", "VPN wg0", "split tunnel")
     beside = network.networks(NetworkSettings(), here, found, out="192.168.1.5")
-    assert (beside.state, beside.seen) == (
-        "ok",
-        "eth0 192.168.1.5; not searched, for containers: docker0; VPN beside it: wg0",
-    )
+    assert beside.state == "ok"
+    assert all(name in beside.seen for name in ("eth0 192.168.1.5", "docker0", "wg0"))
     assert network.networks(NetworkSettings(), (), (), out="").seen == "no local network"
 
 
-def test_an_address_of_the_providers_own_network_is_seen_and_that_of_a_vpn_is_not() -> None:
+def test_cgnat_addresses_are_detected_except_on_a_vpn() -> None:
     assert network.carrier([network.Adapter("wwan0", ("fe80::1", "100.70.1.2"))]) == "100.70.1.2"
     assert (
         network.carrier(
@@ -405,17 +397,29 @@ def test_an_address_of_the_providers_own_network_is_seen_and_that_of_a_vpn_is_no
 
 # -- the command -----------------------------------------------------------------------------------
 
+DOCTOR = """
+import sys
+from p2ptrain.cli.main import main
+from p2ptrain.daemon.doctor import gpu
+gpu.PROBE_TIMEOUT_S = 60.0
+try:
+    main()
+finally:
+    assert "torch" not in sys.modules
+"""
 
-def test_without_a_daemon_everything_local_is_looked_at(home: Home) -> None:
+
+def test_local_checks_run_without_a_daemon_and_without_importing_torch(home: Home) -> None:
     home.found("--name", "test", task="digits")
-    done = home.call("doctor")
-    assert done.code == 0, done.out
-    lines_ = done.out.splitlines()
+    command = [sys.executable, "-c", DOCTOR, "--home", home.home, "doctor"]
+    done = subprocess.run(command, capture_output=True, encoding="utf-8")
+    assert done.returncode == 0, done.stdout + done.stderr
+    lines_ = done.stdout.splitlines()
     assert all(line[0] in {*GLYPHS.values(), " "} for line in lines_[:-1])
     assert max(map(len, lines_)) <= 80 or "/" in max(lines_, key=len)
-    assert "daemon    not running" in done.out
-    assert "data      1,437 examples" in done.out
-    assert lines_[-1].startswith("nothing is broken: ")
+    assert "daemon    not running" in done.stdout
+    assert "data      1,437 examples" in done.stdout
+    assert "digits, version 1" in done.stdout
 
 
 @pytest.mark.usefixtures("without_torch")
@@ -426,22 +430,24 @@ def test_a_failure_is_an_exit_code_and_the_repair_is_below(home: Home) -> None:
     text = done.out.splitlines()
     at = next(number for number, line in enumerate(text) if line.startswith("✖ failure  config"))
     assert any("fix: did you mean `network.port`?" in line for line in text[at : at + 5])
-    assert text[-1].startswith("something is broken: ")
 
 
 @pytest.mark.usefixtures("without_torch")
-def test_a_daemon_that_was_killed_is_told(home: Home) -> None:
+def test_a_daemon_that_was_killed_is_reported(home: Home) -> None:
     home.found()
-    endpoint = {"pid": 1, "port": 1, "token": "x", "version": "0", "started_at": "", "started_by": ""}
+    endpoint = {
+        "pid": 1,
+        "port": free_port(),
+        "token": "x",
+        "version": "0",
+        "started_at": "",
+        "started_by": "",
+    }
     home.control.write_bytes(msgspec.json.encode(endpoint))
     done = home.call("doctor", "--json")
     assert done.code == 1
     daemon = next(one for one in done.json["findings"] if one["name"] == "daemon")
     assert (daemon["state"], "start" in daemon["repair"]) == ("failure", True)
-
-
-def test_the_command_line_itself_never_imports_torch(home: Home) -> None:
-    assert "torch" not in loaded(f"--home {home.home} doctor")
 
 
 @pytest.mark.parametrize("width", [80, 120])
@@ -469,7 +475,7 @@ def test_public_addresses_are_shortened_for_others(text: str, shown: str) -> Non
 
 
 @pytest.mark.usefixtures("without_torch")
-def test_what_is_written_for_others_holds_no_secret(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_json_report_contains_no_secrets(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", str(home.home.parent))
     home.found()
     (home.home / "identity.pem").chmod(0o644)

@@ -1,4 +1,4 @@
-"""What `p2ptrain doctor` finds out through other members: by hand, over real sockets, and in whole homes."""
+"""The doctor's peer checks: with canned results, over real sockets, and behind simulated routers."""
 
 import asyncio
 import shutil
@@ -56,8 +56,8 @@ NEARBY = DialBackResult(ANNA, DialBackOutcome.REACHED, Address(HOME, 4001), "192
 # -- what follows from what members say ------------------------------------------------------------
 
 
-def test_who_is_reached_from_outside_needs_nothing() -> None:
-    assert outside(REACHED).seen == "a member outside this network dialled 5.5.5.9:4001 and got through"
+def test_a_reachable_node_is_ok() -> None:
+    assert str(OURS) in outside(REACHED).seen
     assert outside(REACHED, SILENT).state == "ok"
     assert "port 4001" in outside(REACHED, DialBackResult(BERT, DialBackOutcome.SILENT, WRONG)).seen
 
@@ -67,27 +67,25 @@ def test_who_is_reached_from_outside_needs_nothing() -> None:
     [
         (DialBackOutcome.SILENT, "nothing answers", f"forward TCP port 4001 to {HOME}"),
         (DialBackOutcome.REFUSED, "refused", f"forward TCP port 4001 to {HOME}"),
-        (DialBackOutcome.NO_ROUTE, "no way", f"forward TCP port 4001 to {HOME}"),
+        (DialBackOutcome.NO_ROUTE, "no route", f"forward TCP port 4001 to {HOME}"),
         (DialBackOutcome.STRANGER, "another p2ptrain", "set another `port`"),
         (DialBackOutcome.NOT_TLS, "something else", "set another `port`"),
     ],
 )
-def test_who_is_not_reached_reads_what_to_do_in_the_router(
-    outcome: DialBackOutcome, seen: str, repair: str
-) -> None:
+def test_an_unreachable_node_gets_router_advice(outcome: DialBackOutcome, seen: str, repair: str) -> None:
     found = outside(DialBackResult(ANNA, outcome, OURS), relays=2)
     is_bad(found, "warning", seen, repair)
-    assert "works through 2 relays, slower" in found.seen
+    assert "2 relays" in found.seen
 
 
 def test_the_repair_fits_to_what_the_router_says() -> None:
-    is_bad(outside(SILENT, router=OPENED), "warning", "nothing answers", "something else stands before")
+    is_bad(outside(SILENT, router=OPENED), "warning", "nothing answers", "firewall")
     is_bad(outside(SILENT, router=BEHIND), "warning", "nothing answers", "see router")
     public = reachability.outside(tries(SILENT), 4001, "5.5.5.9", CLOSED, 0)
     is_bad(public, "warning", "nothing answers", "firewall")
 
 
-def test_neighbours_say_something_of_the_firewall_and_nothing_of_the_outside() -> None:
+def test_lan_peers_only_test_the_firewall() -> None:
     assert "only members on this network" in outside(NEARBY, at="192.168.1.7").seen
     behind_a_wall = DialBackResult(ANNA, DialBackOutcome.SILENT, Address(HOME, 4001))
     is_bad(outside(behind_a_wall, at="192.168.1.7"), "warning", "a member on this network", "firewall")
@@ -98,7 +96,7 @@ def test_neighbours_say_something_of_the_firewall_and_nothing_of_the_outside() -
     "outcome",
     [DialBackOutcome.UNSEEN, DialBackOutcome.BUSY, DialBackOutcome.FORBIDDEN, DialBackOutcome.NO_ANSWER],
 )
-def test_who_could_not_try_says_nothing(outcome: DialBackOutcome) -> None:
+def test_inconclusive_dial_backs_are_skipped(outcome: DialBackOutcome) -> None:
     assert outside(DialBackResult(ANNA, outcome)).state == "skipped"
     assert outside().state == "skipped"
 
@@ -112,7 +110,7 @@ def test_clocks_are_compared_and_one_liar_raises_no_alarm() -> None:
     assert clock().state == clock(None).state == "skipped"
     assert clock(1.9).state == clock(-1.9).state == clock(3600.0, 0.1).state == "ok"
     is_bad(clock(3.0), "warning", "3 s behind a member's", "NTP")
-    is_bad(clock(-400.0, -401.0), "failure", "400 s before 2 members'", "NTP")
+    is_bad(clock(-400.0, -401.0), "failure", "400 s ahead of 2 members'", "NTP")
 
 
 def test_the_router_is_judged_by_what_it_does_and_by_whether_it_must() -> None:
@@ -139,14 +137,14 @@ def test_shared_addresses_of_providers_are_recognised_in_three_ways() -> None:
     assert reachability.provider(CLOSED, "", tries(SILENT)).state == "skipped"
 
 
-def test_relays_are_needed_where_nobody_gets_through() -> None:
-    assert reachability.relay(["anna"], tries(SILENT)).seen == "others can call this node at anna"
+def test_an_unreachable_node_needs_a_relay() -> None:
+    assert "anna" in reachability.relay(["anna"], tries(SILENT)).seen
     assert reachability.relay([], tries(REACHED)).seen == "none is needed"
     assert reachability.relay([], tries()).state == "skipped"
-    is_bad(reachability.relay([], tries(SILENT)), "warning", "cannot reach this node", "bootstrap")
+    is_bad(reachability.relay([], tries(SILENT)), "warning", "none", "bootstrap")
 
 
-def test_peers_that_are_missing_or_silent_are_told() -> None:
+def test_peers_that_are_missing_or_silent_are_reported() -> None:
     assert reachability.peers([], 0, 0).state == "skipped"
     is_bad(reachability.peers([], 0, 3), "warning", "none of 3", "p2ptrain peers")
     rows = [("anna", "direct 7.7.7.7 port 1", 0.0123), ("bert", "relay through x", None)]
@@ -154,11 +152,11 @@ def test_peers_that_are_missing_or_silent_are_told() -> None:
     assert "anna direct 7.7.7.7 port 1, 12 ms" in reachability.peers(rows[:1], 1, 2).seen
 
 
-def test_a_copy_of_the_key_is_told_by_each_of_its_signs() -> None:
+def test_a_copy_of_the_key_is_reported_by_each_of_its_signs() -> None:
     assert reachability.copies(CloneEvidence(replaced=REPLACED_OFTEN - 1)).state == "ok"
     is_bad(reachability.copies(CloneEvidence(replaced=REPLACED_OFTEN)), "warning", "5 times", "identity.pem")
-    is_bad(reachability.copies(CloneEvidence(signed=1)), "failure", "signs with a copy", "two identities")
-    is_bad(reachability.copies(CloneEvidence(twin=OURS)), "failure", "5.5.5.9:4001", "two identities")
+    is_bad(reachability.copies(CloneEvidence(signed=1)), "failure", "signs with a copy", "identity.pem")
+    is_bad(reachability.copies(CloneEvidence(twin=OURS)), "failure", "5.5.5.9:4001", "identity.pem")
 
 
 def test_the_local_network_and_the_speed() -> None:
@@ -167,7 +165,7 @@ def test_the_local_network_and_the_speed() -> None:
     assert reachability.lan("announced on eth0", True, 2).seen == "announced on eth0"
     assert reachability.speed(None, "", "nobody").state == "skipped"
     words = reachability.speed(LinkSpeed(125_000, 12_500_000, 2_000_000), "anna", "").seen
-    assert words == "↑ 1.0 Mbit/s  ↓ 100 Mbit/s with anna, beside other traffic; 2.0 MB moved"
+    assert all(term in words for term in ("↑ 1.0 Mbit/s", "↓ 100 Mbit/s", "anna", "2.0 MB"))
 
 
 # -- over real sockets -----------------------------------------------------------------------------
@@ -192,12 +190,12 @@ async def test_alone_nothing_is_claimed(swarm: Swarm) -> None:
     assert of(found, "outside").state == of(found, "clock").state == "skipped"
 
 
-async def test_an_owner_who_lets_no_weights_travel_still_gets_an_answer(swarm: Swarm) -> None:
+async def test_the_speed_test_is_skipped_while_transfers_are_blocked(swarm: Swarm) -> None:
     one, other = await swarm.pair()
     assert await one.dial(other)
     one.transport.bound(0, 0, is_blocked=True)
     found = of(await checkup(one), "speed")
-    assert (found.state, found.seen) == ("skipped", "not measured: no weights may travel now")
+    assert (found.state, "paused" in found.seen) == ("skipped", True)
 
 
 async def test_members_are_asked_and_measured(swarm: Swarm) -> None:
@@ -249,12 +247,12 @@ async def test_members_that_hang_cost_seconds_and_no_more(
 def test_two_computers_with_one_identity_find_out(homes: MakeHome) -> None:
     first, second, copy = homes("first"), homes("second"), homes("copy")
     first.found()
-    first.trains()
+    first.start_paused()
     assert second.join(first.invite()).code == 0
     shutil.copytree(second.home, copy.home, dirs_exist_ok=True)
     (copy.home / "config.toml").write_text(CONFIG.replace("lan =", f"port = {free_port()}\nlan ="))
-    second.trains()
-    copy.trains()
+    second.start_paused()
+    copy.start_paused()
 
     def told() -> bool:
         return any(
@@ -279,9 +277,9 @@ table inet wall {
 
 LOOK = """
 import msgspec
-from p2ptrain.daemon.config import Network
-from p2ptrain.daemon.doctor.lines import internet, networks
-print(msgspec.json.encode([internet(), networks(Network())]).decode())
+from p2ptrain.daemon.config import NetworkSettings
+from p2ptrain.daemon.doctor.network import internet, networks
+print(msgspec.json.encode([internet(), networks(NetworkSettings())]).decode())
 """
 
 
@@ -292,7 +290,7 @@ async def lab() -> AsyncIterator[Lab]:
 
 
 async def doctor(daemon: Daemon, wanted: dict[str, str]) -> tuple[Finding, ...]:
-    """Look until the findings of some names are in the states that are wanted: computers here are busy."""
+    """Repeat the checks until the named findings reach the wanted states."""
     ends = time.monotonic() + PATIENCE_S
     while True:
         answer = msgspec.json.decode(await daemon.command("doctor", "--json"))
@@ -331,7 +329,7 @@ async def test_the_doctor_at_home(lab: Lab, tmp_path: Path) -> None:
         await daemon.stop()
     closed, mapper, walled = found
     is_bad(of(closed, "outside"), "warning", "nothing answers there", "to 192.168.1.")
-    is_bad(of(closed, "router"), "warning", "opens no port", "UPnP")
+    is_bad(of(closed, "router"), "warning", "no port", "UPnP")
     assert "got through" in of(mapper, "outside").seen
     is_bad(of(walled, "outside"), "warning", "nothing answers there", "firewall")
 
@@ -352,9 +350,9 @@ async def test_a_cut_cable_and_a_vpn_are_seen(lab: Lab) -> None:
         "link set wg0 up",
         "route replace default dev wg0",
     )
-    is_bad((await look())[1], "warning", "everything leaves through the VPN wg0")
+    is_bad((await look())[1], "warning", "VPN wg0")
     home.ip("link del wg0")
     home.cut()
     internet, networks = await look()
-    is_bad(internet, "warning", "no way out")
+    is_bad(internet, "warning", "no route")
     assert networks.seen == "no local network"

@@ -1,4 +1,4 @@
-"""The driver between node and world: who is blamed, what is waited for, what comes in which order."""
+"""The driver: ordering of inputs and effects, timeouts, and which peer is blamed."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -10,7 +10,7 @@ import pytest
 from p2ptrain.daemon import driver as drivers
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.protocol import inputs, limits
-from p2ptrain.protocol.effects import Checkpoint, Dial, Drop, Effect, Fetch, Note, SetTimer, Sign
+from p2ptrain.protocol.effects import Checkpoint, Drop, Effect, Fetch, Hangup, Note, SetTimer, Sign
 from p2ptrain.protocol.errors import (
     Offence,
     P2PTrainError,
@@ -96,7 +96,7 @@ class Scene:
         self.driver = Driver(
             self.node,  # type: ignore[arg-type]
             Signer(),  # type: ignore[arg-type]
-            None,  # type: ignore[arg-type]
+            Opener(SimVerifier(), SWARM, MessageCodec()),
             self.journal,
             blobs,
             lambda peer, raw: None,
@@ -106,9 +106,9 @@ class Scene:
         self.transport = Transport()
         self.driver.transport = self.transport  # type: ignore[assignment]
 
-    async def fetch(self, wish: Fetch = FETCH) -> None:
-        """Let the node wish for weights, and wait for what comes of it."""
-        self.node.answers[inputs.Resumed] = [wish]
+    async def fetch(self, effect: Fetch = FETCH) -> None:
+        """Have the node request weights, and wait for the result."""
+        self.node.answers[inputs.Resumed] = [effect]
         self.driver.feed(inputs.Resumed())
         async with asyncio.timeout(10):
             while not {"Fetched", "FetchFailed"} & set(self.node.kinds()):
@@ -139,7 +139,7 @@ async def die(_: BlobId) -> str:
 
 
 @pytest.mark.usefixtures("brings")
-async def test_weights_are_news_only_after_they_were_checked(tmp_path: Path) -> None:
+async def test_weights_reach_the_node_only_after_validation(tmp_path: Path) -> None:
     scene = Scene(tmp_path, approve)
     await scene.fetch()
     assert scene.node.seen[-1] == inputs.Fetched(BLOB, SOURCE)
@@ -147,7 +147,7 @@ async def test_weights_are_news_only_after_they_were_checked(tmp_path: Path) -> 
 
 
 @pytest.mark.usefixtures("brings")
-async def test_bad_weights_are_charged_to_who_sent_them_and_deleted(tmp_path: Path) -> None:
+async def test_bad_weights_are_deleted_and_blamed_on_their_author(tmp_path: Path) -> None:
     scene = Scene(tmp_path, refuse)
     await scene.fetch()
     assert inputs.Offended(SOURCE, Offence.BAD_WEIGHTS, "not finite") in scene.node.seen
@@ -156,7 +156,7 @@ async def test_bad_weights_are_charged_to_who_sent_them_and_deleted(tmp_path: Pa
 
 
 @pytest.mark.usefixtures("brings")
-async def test_nobody_is_charged_when_the_own_trainer_died(tmp_path: Path) -> None:
+async def test_no_peer_is_blamed_when_the_local_trainer_dies(tmp_path: Path) -> None:
     scene = Scene(tmp_path, die)
     await scene.fetch()
     assert scene.node.kinds() == ["Resumed", "FetchFailed"]
@@ -164,7 +164,7 @@ async def test_nobody_is_charged_when_the_own_trainer_died(tmp_path: Path) -> No
 
 
 @pytest.mark.usefixtures("brings")
-async def test_nobody_is_charged_for_weights_that_were_dropped_meanwhile(tmp_path: Path) -> None:
+async def test_no_peer_is_blamed_for_weights_dropped_meanwhile(tmp_path: Path) -> None:
     """The trainer deletes on `Drop` too: a late one takes away what was fetched again since."""
 
     async def drop(blob: BlobId) -> str:
@@ -177,9 +177,7 @@ async def test_nobody_is_charged_for_weights_that_were_dropped_meanwhile(tmp_pat
     assert scene.node.kinds() == ["Resumed", "FetchFailed"]
 
 
-async def test_a_failed_fetch_is_a_sentence_and_blames_nobody(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_failed_fetch_blames_no_peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail(*_: Any) -> PeerId:
         raise UnreachableError("nobody answers")
 
@@ -190,7 +188,7 @@ async def test_a_failed_fetch_is_a_sentence_and_blames_nobody(
 
 
 @pytest.mark.attack
-async def test_an_offer_that_names_a_wrong_size_is_charged_to_who_made_it(
+async def test_a_wrong_size_is_blamed_on_the_author_of_the_offer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def prove(*_: Any) -> PeerId:
@@ -204,7 +202,7 @@ async def test_an_offer_that_names_a_wrong_size_is_charged_to_who_made_it(
 
 
 @pytest.mark.attack
-async def test_who_gave_wrong_bytes_is_not_asked_for_that_blob_again(
+async def test_a_peer_that_sent_wrong_bytes_is_not_asked_for_that_blob_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """However many fetches later, and after its ban has ended; other blobs are another matter."""
@@ -233,20 +231,20 @@ async def test_who_gave_wrong_bytes_is_not_asked_for_that_blob_again(
     ]
 
 
-async def test_a_trainer_that_hangs_is_no_secret(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_hung_trainer_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is asked for checkpoints all the time, and answers in between other work."""
     scene, clock = Scene(tmp_path, approve), [0.0]
     monkeypatch.setattr(drivers, "now", lambda: clock[0])
     scene.node.answers[inputs.Resumed] = [Checkpoint(b"")]
     scene.driver.feed(inputs.Resumed())
-    assert not scene.driver.silence
+    assert not scene.driver.hang_warning
     clock[0] = 720.0
-    assert scene.driver.silence.startswith("the trainer has not answered for 12 m;")
+    assert "12 m" in scene.driver.hang_warning
     scene.driver.feed(inputs.Saved(1, 0.1))
-    assert not scene.driver.silence
+    assert not scene.driver.hang_warning
 
 
-async def test_who_ends_waits_for_a_checkpoint_until_it_is_written_or_cannot_be(tmp_path: Path) -> None:
+async def test_shutdown_waits_until_the_checkpoint_succeeds_or_fails(tmp_path: Path) -> None:
     scene = Scene(tmp_path, approve)
     ends = inputs.Saved(1, 0.1), inputs.TrainerLost("died", 1.0), inputs.LearnFailed("checkpoint", "full")
     for end in ends:
@@ -281,7 +279,7 @@ async def test_a_timer_set_again_fires_once(tmp_path: Path) -> None:
     assert scene.node.kinds().count("TimerFired") == 1
 
 
-async def test_nothing_is_carried_out_after_the_end(tmp_path: Path) -> None:
+async def test_no_effects_run_after_close(tmp_path: Path) -> None:
     scene = Scene(tmp_path, approve)
     scene.node.answers[inputs.Resumed] = [SetTimer("tick", 0.01)]
     scene.driver.feed(inputs.Resumed())
@@ -291,46 +289,42 @@ async def test_nothing_is_carried_out_after_the_end(tmp_path: Path) -> None:
     assert scene.node.kinds() == ["Resumed"]
 
 
-async def test_a_peer_is_turned_away_for_a_while_and_not_when_it_is_welcome_again(
+async def test_an_offender_is_refused_until_its_penalty_expires_or_is_lifted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = 100.0
     monkeypatch.setattr(drivers, "now", lambda: clock)
     scene, rude = Scene(tmp_path, approve), inputs.Offended(SOURCE, Offence.FORGED, "")
     scene.driver.node = Table().node
-    assert not scene.driver.refuses(SOURCE)
+    assert scene.driver.node.admits(SOURCE, clock)
     scene.driver.feed(rude)
     assert scene.transport.hung_up == [Offence.FORGED]
-    assert scene.driver.refuses(SOURCE)
+    assert not scene.driver.node.admits(SOURCE, clock)
     clock += REFUSE_S
-    assert not scene.driver.refuses(SOURCE)
+    assert scene.driver.node.admits(SOURCE, clock)
     scene.driver.feed(rude)
     scene.driver.feed(inputs.Banned(SOURCE, lifted=True))
-    assert not scene.driver.refuses(SOURCE)
+    assert scene.driver.node.admits(SOURCE, clock)
 
 
-def test_a_peer_of_another_version_is_told_apart_and_not_blamed(tmp_path: Path) -> None:
+async def test_another_protocol_version_is_reported_and_not_blamed(tmp_path: Path) -> None:
     scene = Scene(tmp_path, approve)
-    scene.driver._opener = Opener(SimVerifier(), SWARM, MessageCodec())
     frame = bytearray(Author(2).reports(0.5).raw)
-    for version, words in ((VERSION + 1, "1 peer with a newer p2ptrain"), (VERSION - 1, "too old")):
+    for version, words in ((VERSION + 1, "newer"), (VERSION - 1, "older")):
         frame[2] = version
         scene.driver.received(SOURCE, bytes(frame))
         scene.driver.received(SOURCE, bytes(frame))
-        assert words in scene.driver.misheard
-        scene.driver._foreign.clear()
+        assert words in scene.driver.version_warning
+        scene.driver.peer_down(SOURCE, "left")
     assert scene.notes == ["other_version"] * 2
-    assert scene.node.seen == []
+    assert scene.node.kinds() == ["PeerDown"] * 2
 
 
-def test_a_member_that_has_thousands_of_signatures_checked_is_turned_away(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_signature_flood_is_an_offence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It needs no more frames for that than it may send."""
     clock = 0.0
     monkeypatch.setattr(drivers, "now", lambda: clock)
     scene, mallory = Scene(tmp_path, approve), Author(2)
-    scene.driver._opener = Opener(SimVerifier(), SWARM, MessageCodec())
 
     def tell(times: int, count: int = limits.REPORTS_PER_NEWS_MAX) -> None:
         for _ in range(times):
@@ -372,16 +366,16 @@ async def test_the_node_hears_of_bad_weights_that_cannot_be_deleted_yet(
     assert scene.node.seen[-1] == inputs.FetchFailed(BLOB, "not finite", SOURCE)
 
 
-async def test_a_mistake_costs_only_what_it_happened_in(tmp_path: Path) -> None:
-    """A message that could not be packed took the timer with it by which its strategy would have gone on."""
+async def test_an_error_aborts_only_the_effect_that_raised_it(tmp_path: Path) -> None:
+    """Otherwise one bad message would also cancel the timer that its strategy needs to continue."""
     scene = Scene(tmp_path, approve)
     drop = Drop(BLOB)
-    scene.node.answers = {inputs.TimerFired: [Sign(None), Dial(SOURCE, ()), drop], inputs.Signed: [drop]}  # type: ignore[arg-type]
-    scene.driver._hands[Dial] = lambda _: {}["loss"]
+    scene.node.answers = {inputs.TimerFired: [Sign(None), Hangup(SOURCE, ""), drop], inputs.Signed: [drop]}  # type: ignore[arg-type]
+    scene.transport.hangup = lambda *_: {}["loss"]
     with pytest.raises(KeyError, match="loss"):
         scene.driver.feed(inputs.TimerFired("strategy:turn"))
     assert scene.trainer.commands == [drop, drop]
     assert scene.node.kinds() == ["TimerFired", "Signed"]
-    assert "KeyError('loss')" in scene.driver.mistake
+    assert "KeyError('loss')" in scene.driver.error_warning
     scene.driver.feed(inputs.Trained(50, 1600, 0.5, 1.0))
-    assert scene.driver.mistake == "", "it went on all the same"
+    assert scene.driver.error_warning == "", "it went on all the same"

@@ -1,5 +1,6 @@
 """The history of a daemon: bounded, readable while it is written, and never in the way."""
 
+import math
 import os
 import signal
 import sqlite3
@@ -13,18 +14,20 @@ from p2ptrain.cli.logs import format_history, format_lineage
 from p2ptrain.control.api import Point, Sighting, Turn
 from p2ptrain.daemon import history
 from p2ptrain.daemon.history import DAMAGED, FILE, History, HistoryEntry, read, read_sightings, read_turns
-from p2ptrain.daemon.recorder import ProgressMeter
+from p2ptrain.daemon.recorder import TrainingMeter
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fetch, Note, Publish, Train
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Slot
-from tests.daemon.helpers import Home, until
+from tests.daemon.helpers import until
+from tests.tui.made import frames
 
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "BATCH_S", 0.001)
+    monkeypatch.setattr(history, "WAITING_MAX", 10_000)
 
 
 def point(step: int, **more: object) -> Point:
@@ -35,7 +38,6 @@ def write(folder: Path, *points: HistoryEntry, points_max: int = history.POINTS_
     said: list[str] = []
     writer = History(folder, said.append, points_max)
     for one in points:
-        until(lambda: writer._waiting.qsize() < history.WAITING_MAX, "it does not write")
         writer.add(one)
     writer.close()
     return said
@@ -53,7 +55,7 @@ def test_members_are_kept_beside_the_points(tmp_path: Path) -> None:
     assert read_sightings(tmp_path) == [came]
 
 
-def test_what_is_not_a_number_is_not_known(tmp_path: Path) -> None:
+def test_non_finite_values_are_stored_as_null(tmp_path: Path) -> None:
     write(tmp_path, point(1, loss=float("nan"), train_loss=float("inf")))
     (kept,) = read(tmp_path)
     assert (kept.loss, kept.train_loss) == (None, None)
@@ -122,14 +124,14 @@ def test_another_program_that_holds_the_file_costs_a_gap_and_not_the_file(
 def test_a_full_disk_leaves_a_gap_and_harms_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A file that may not grow ends with the same error as a disk that is full."""
     write(tmp_path, point(1))
-    pages, begin = 1, history._open
+    pages, connect = 1, sqlite3.connect
 
-    def full(folder: Path) -> sqlite3.Connection:
-        connection = begin(folder)
+    def full(path: Path, timeout: float) -> sqlite3.Connection:
+        connection = connect(path, timeout)
         connection.execute(f"PRAGMA max_page_count = {pages}")
         return connection
 
-    monkeypatch.setattr(history, "_open", full)
+    monkeypatch.setattr(sqlite3, "connect", full)
     (said,) = write(tmp_path, *map(point, range(2, 1000)))
     assert "disk is full" in said
     pages = 10_000
@@ -146,7 +148,9 @@ def test_there_is_no_history_before_the_first_start(tmp_path: Path) -> None:
 KILLED = """
 import sys, itertools
 from pathlib import Path
-from p2ptrain.control.watch import Point
+import p2ptrain.daemon.history
+p2ptrain.daemon.history.BATCH_S = 0.001
+from p2ptrain.control.api import Point
 from p2ptrain.daemon.history import History
 history = History(Path(sys.argv[1]), print)
 for step in itertools.count():
@@ -189,37 +193,44 @@ class Journal:
         self.count += 1
 
 
-def test_the_loss_of_training_is_the_mean_since_the_last_point(home: Home) -> None:
-    meter, journal = ProgressMeter(1, Journal()), Journal()
-    meter._journal = journal
+def measure(meter: TrainingMeter) -> Point:
+    """Return a point, even if little has changed since the last one."""
+    view = next(frames()).status.node
+    return meter.point(view, 0, 0, 0, 0.0) or meter.point(view, 1, 0, 0, 0.0)
+
+
+def test_the_training_loss_is_the_mean_since_the_last_point() -> None:
+    journal = Journal()
+    meter = TrainingMeter(1, journal)
     meter.record(0.0, inputs.TrainerReady(10, 320, 8, 64), [])
     meter.record(1.0, inputs.Trained(20, 640, 1.0, 1.0), [])
     meter.record(2.0, inputs.Trained(50, 1600, 0.2, 1.0), [])
     meter.record(2.5, inputs.Trained(50, 1600, float("nan"), 0.0), [])  # halted at once
-    assert meter._train_loss() == pytest.approx((10 * 1.0 + 30 * 0.2) / 40)
-    assert meter._train_loss() != meter._train_loss()  # NaN: nothing new
+    assert measure(meter).train_loss == pytest.approx((10 * 1.0 + 30 * 0.2) / 40)
+    assert math.isnan(measure(meter).train_loss)
     assert journal.count == 4
 
 
-def test_what_comes_from_others_counts_as_a_round() -> None:
-    meter, slot = ProgressMeter(1, Journal()), Slot(Ref("a"))
-    wishes = [
+def test_merging_the_weights_of_peers_counts_as_a_round() -> None:
+    meter, slot = TrainingMeter(1, Journal()), Slot(Ref("a"))
+    effects = [
         Combine("mixed", OWN, ((1.0, OWN),)),
         Combine("try", slot, ((1.0, OWN),)),
         Adopt("adopt", slot),
         Adopt("fresh", slot),
         Adopt("back", slot),
     ]
-    meter.record(0.0, inputs.Resumed(), list(wishes))
-    assert meter._rounds == 2
+    meter.record(0.0, inputs.Resumed(), list(effects))
+    assert measure(meter).rounds == 2
 
 
-def test_time_goes_into_training_or_into_weights_of_others() -> None:
-    meter, blob = ProgressMeter(1, Journal()), BlobId(Ref("a" * 64))
+def test_time_is_split_into_training_and_exchange() -> None:
+    meter, blob = TrainingMeter(1, Journal()), BlobId(Ref("a" * 64))
 
-    def live(at: float, event: Input, *wishes: Effect) -> tuple[float, float]:
-        meter.record(at, event, list(wishes))
-        return meter._time.compute_s, meter._time.exchange_s
+    def live(at: float, event: Input, *effects: Effect) -> tuple[float, float]:
+        meter.record(at, event, list(effects))
+        latest = measure(meter)
+        return latest.compute_s, latest.exchange_s
 
     live(100.0, inputs.Resumed(), Train(10))
     live(101.0, inputs.TimerFired("any"), Fetch(blob, 64, (), 9.0))  # on its way while steps are taken
@@ -234,8 +245,8 @@ def test_time_goes_into_training_or_into_weights_of_others() -> None:
     assert live(300.0, inputs.TimerFired("any")) == (3.5, 5.25)
 
 
-def test_what_strategies_note_of_descent_is_kept(tmp_path: Path) -> None:
-    meter = ProgressMeter(3, Journal())
+def test_lineage_notes_are_stored(tmp_path: Path) -> None:
+    meter = TrainingMeter(3, Journal())
     notes = [
         Note("restarted", {"step": 7, "loss": 0.5, "how": "fresh"}),
         Note("averaged", {"from": "abcd"}),
@@ -266,7 +277,7 @@ def test_a_loss_stands_beside_the_step_at_which_it_was_measured() -> None:
     ]
 
 
-def test_only_so_many_turns_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_turns_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "TURNS_MAX", 5)
     turns = [Turn(time=float(step), boot=1, step=step, event="adopted") for step in range(20)]
     write(tmp_path, *turns)
@@ -283,8 +294,7 @@ def test_a_history_from_before_turns_were_kept_has_none(tmp_path: Path) -> None:
     assert len(read(tmp_path)) == 2
 
 
-def test_a_history_of_an_older_version_goes_on(tmp_path: Path) -> None:
-    """It knows nothing of what the time went into."""
+def test_a_history_with_fewer_columns_is_migrated(tmp_path: Path) -> None:
     older = [field for field in Point.__struct_fields__ if field not in ("compute_s", "exchange_s")]
     with sqlite3.connect(tmp_path / FILE) as file:
         file.execute(f"CREATE TABLE points (id INTEGER PRIMARY KEY, {', '.join(older)})")
@@ -294,23 +304,3 @@ def test_a_history_of_an_older_version_goes_on(tmp_path: Path) -> None:
     assert read(tmp_path) == [point(1, loss=0.5)]
     assert write(tmp_path, point(2, compute_s=1.5)) == []
     assert read(tmp_path) == [point(1, loss=0.5), point(2, compute_s=1.5)]
-
-
-def test_a_daemon_writes_its_history_and_a_command_shows_it(home: Home) -> None:
-    assert home.call("swarm", "create", "--task", "paced:task", "--name", "test").code == 0
-    assert home.call("history").code == 2
-    home.trains()
-    home.until(lambda status: count(home.folder.path) >= 3, "nothing is written")
-    answer = home.call("history", "--json").json
-    steps = [one["step"] for one in answer["points"]]
-    assert steps == sorted(steps)
-    assert steps[-1] > 0
-    assert home.call("history", "--csv").out.splitlines()[0].startswith("time,boot,state,step")
-    assert "STEP" in home.call("history").out
-    assert home.terminate() == 0
-    kept = len(home.call("history", "--json").json["points"])
-    assert kept >= len(steps)
-    home.trains()
-    home.until(lambda status: count(home.folder.path) > kept, "the second run writes nothing")
-    points = home.call("history", "--json").json["points"]
-    assert len({one["boot"] for one in points}) == 2

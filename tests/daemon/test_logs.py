@@ -1,4 +1,4 @@
-"""Whatever a peer says, one event is one line of the log, and the terminal hears nothing of it."""
+"""Text from peers can neither forge a log line nor control the terminal."""
 
 import io
 import logging
@@ -73,7 +73,7 @@ def test_a_traceback_cannot_look_like_an_event(said: str, log: Path) -> None:
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="no disk is full here")
 @pytest.mark.usefixtures("log")
 def test_a_full_disk_fails_nothing_at_the_end() -> None:
-    """A service would start again what its owner has stopped."""
+    """A failure here would make the service restart a daemon that the user stopped."""
     open_log(Path("/dev/full"), console=None)
     logger.info("stopped")
     close_log()
@@ -95,7 +95,7 @@ def test_a_system_that_does_not_write_unicode_loses_no_line(tmp_path: Path) -> N
     assert "a peer called 名前 came" in (tmp_path / "log").read_text(encoding="utf-8")
 
 
-def test_whoever_reads_a_full_log_keeps_nothing_out_of_it(log: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_rotation_loses_no_lines(log: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """On Windows an open file keeps its name, for example while `p2ptrain logs -f` reads it."""
     really = os.rename
 
@@ -118,5 +118,5 @@ def test_whoever_reads_a_full_log_keeps_nothing_out_of_it(log: Path, monkeypatch
     assert log.stat().st_size <= 1000, "it goes on to grow"
 
 
-def test_halves_of_characters_can_be_written() -> None:
+def test_lone_surrogates_are_escaped() -> None:
     assert escape_unprintable("a\udcff\ud800") == r"a\udcff\ud800"

@@ -1,7 +1,8 @@
-"""The parts that talk to other computers, put together: what they let others make this node do."""
+"""The addresses that peers can make this node dial."""
 
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -9,16 +10,21 @@ from p2ptrain.daemon.config import LimitSettings, NetworkSettings
 from p2ptrain.daemon.contacts import PeerBook
 from p2ptrain.daemon.network import SwarmNetwork
 from p2ptrain.daemon.swarms import Swarms
+from p2ptrain.net.addresses import Address
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.signed_envelope import MessageCodec
-from tests.helpers import peer
 
 
 @pytest.mark.attack
-async def test_who_began_without_a_network_lets_nobody_send_it_to_itself_later(tmp_path: Path) -> None:
+async def test_loopback_is_no_longer_dialled_once_there_is_a_network(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A daemon that starts with the computer is often faster than its Wi-Fi."""
+    transport, nat = Mock(), Mock()
+    monkeypatch.setattr("p2ptrain.daemon.network.Transport", transport)
+    monkeypatch.setattr("p2ptrain.daemon.network.NatTraversal", nat)
     identity = Identity.create()
     folder = Swarms(tmp_path).create(Manifest(name="n", task="t", strategy="gossip"), identity, 1)
     contact = Contact(folder.membership().chain, ("127.0.0.1:4001",))
@@ -27,7 +33,7 @@ async def test_who_began_without_a_network_lets_nobody_send_it_to_itself_later(t
         NetworkSettings(), LimitSettings(), folder, identity, contact, MessageCodec(), book
     )
     network.attach(SimpleNamespace(introduce=lambda _: None))  # type: ignore[arg-type]
-    here = ["127.0.0.1:5000"]
-    assert network.transport.client._book.learn(peer(1), here)
-    network._moved(("192.168.1.2:4001",))
-    assert not network.transport.client._book.learn(peer(2), here)
+    may_dial, addresses_changed = transport.call_args.kwargs["allow"], nat.call_args.args[-1]
+    assert may_dial(Address("127.0.0.1", 5000))
+    addresses_changed(("192.168.1.2:4001",))
+    assert not may_dial(Address("127.0.0.1", 5000))

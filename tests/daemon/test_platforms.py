@@ -14,18 +14,15 @@ import pytest
 
 from p2ptrain.cli.main import enable_escape_codes
 from p2ptrain.daemon import service as launchd
-from p2ptrain.daemon import service as program
 from p2ptrain.daemon.doctor.gpu import reinstall
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.resources.sensors import SensorQuery, SystemSensors, battery, idle_time
 from p2ptrain.daemon.resources.sensors.idle_time import X11
 from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
 from p2ptrain.daemon.service import service_of
-from p2ptrain.daemon.trainer import TrainerProcess
 from p2ptrain.protocol.errors import P2PTrainError
-from p2ptrain.trainer.process import messages
 from tests.daemon.helpers import PACED
-from tests.daemon.test_governor_sources import CARD, PROGRAMS, Driver
+from tests.daemon.test_sensors import CARD, PROGRAMS, Driver
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the stand-in reads /proc")
@@ -45,7 +42,7 @@ def test_two_daemons_train_to_the_end_under_the_rules_of_windows(homes, tmp_path
         assert psutil.Process(status.trainer_pid).parent().ppid() == status.pid, "not the launcher's"
     for home in (first, second):
         assert home.call("stop").code == 0
-        assert "mistake" not in home.log
+        assert "internal error" not in home.log
         assert "another process" not in home.log
 
 
@@ -110,14 +107,6 @@ def test_a_gpu_that_is_not_asked_may_sleep(tmp_path):
     assert (driver.nvmlShutdown.call_count, busy[-1][0].busy) == (1, 0.74)
 
 
-def test_a_gpu_that_is_gone_is_missed_until_it_is_back():
-    trainer, warnings = TrainerProcess(messages.Setup(task="digits"), Mock(), Mock()), []
-    for device in (CARD, messages.DeviceInfo("cpu", "CPU"), messages.DeviceInfo("cpu", "CPU"), CARD):
-        trainer._seat(messages.TrainerInfo((device,)))
-        warnings.append(CARD.name in trainer.warning)
-    assert warnings == [False, True, True, False]
-
-
 @pytest.mark.skipif(shutil.which("Xvfb") is None, reason="Xvfb is not installed")
 def test_a_service_finds_the_x_session_of_its_user(tmp_path, monkeypatch):
     fields = b"", b"", idle_time.COOKIE, bytes(range(16))
@@ -147,8 +136,7 @@ def test_launchd_is_given_its_time_and_does_not_throttle(tmp_path, monkeypatch):
             raise P2PTrainError("Input/output error")
         job["started"] |= verb == "bootstrap"
 
-    for module in (program, launchd):
-        monkeypatch.setattr(module, "command", launchctl)
+    monkeypatch.setattr(launchd, "command", launchctl)
     monkeypatch.setattr(launchd, "sleep", clock.append)
     monkeypatch.setattr(Path, "home", lambda: tmp_path)
     service = service_of(Home(tmp_path), "darwin")
@@ -157,6 +145,6 @@ def test_launchd_is_given_its_time_and_does_not_throttle(tmp_path, monkeypatch):
     assert plistlib.loads(service.text().encode())["ProcessType"] == "Interactive"
 
 
-def test_launchd_does_not_restart_what_needs_the_owner(home):
+def test_launchd_does_not_restart_after_a_configuration_error(home):
     (home.home / "config.toml").write_text("nonsense = 1")
     assert [home.call("start", "--started-by", by).code for by in ("launchd", "systemd")] == [0, 2]

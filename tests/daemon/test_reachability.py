@@ -1,4 +1,4 @@
-"""What a node says of its own addresses stays true, in virtual time, whatever changes around it."""
+"""The advertised addresses follow changes in the network, in virtual time."""
 
 import asyncio
 import socket
@@ -55,10 +55,7 @@ class Mapper:
 
 
 class Scene:
-    """A node, and a world around it that changes.
-
-    own: its addresses. answers: what members say next who are asked to dial; the last one stays.
-    """
+    """A node in a changing network. `answers` are successive dial-back results; the last one repeats."""
 
     def __init__(self, *own: str, answers: tuple[tuple[str, ...] | None, ...] = (None,)) -> None:
         self.own, self.answers = own or (LAN,), list(answers)
@@ -70,14 +67,14 @@ class Scene:
         self.slept_s = 0.0
         self.reachability = Reachability(
             lambda: self.own,
-            self._changed,
-            self._prove,
+            self.changed,
+            self.prove,
             moved=self._moved,
-            mappers=[self._build_mapper],
+            mappers=[self.build_mapper],
             clock=self._time_of_day,
         )
 
-    def _build_mapper(self, changed: Callable[[], None]) -> Mapper:
+    def build_mapper(self, changed: Callable[[], None]) -> Mapper:
         self.mapper = Mapper(changed)
         return self.mapper
 
@@ -87,13 +84,13 @@ class Scene:
     def _time_of_day(self) -> datetime:
         return datetime.fromtimestamp(self._now() + self.slept_s, UTC)
 
-    def _changed(self, addresses: tuple[str, ...]) -> None:
+    def changed(self, addresses: tuple[str, ...]) -> None:
         self.told.append((self._now(), addresses))
 
     def _moved(self) -> None:
         self.moves.append(self._now())
 
-    async def _prove(self, port: int) -> tuple[str, ...] | None:
+    async def prove(self, port: int) -> tuple[str, ...] | None:
         self.asked.append((self._now(), port))
         answer = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
         await asyncio.sleep(self.patience_s)
@@ -114,7 +111,7 @@ class Scene:
         return lambda: self.__dict__.update(values)
 
 
-def test_nothing_is_told_as_long_as_nothing_changes():
+def test_nothing_is_announced_without_a_change():
     scene = Scene(LAN, PUBLIC)
     scene.play(1000)
     assert scene.reachability.addresses == (PUBLIC, LAN)
@@ -126,12 +123,12 @@ def test_nothing_is_told_as_long_as_nothing_changes():
 def test_public_comes_first_then_the_router_then_the_lan_then_relays():
     scene = Scene(LAN, PUBLIC)
     scene.play(
-        30, (5, lambda: scene.mapper.open(MAPPED)), (5.5, lambda: scene.reachability.waits_at(RELAYS[:2]))
+        30, (5, lambda: scene.mapper.open(MAPPED)), (5.5, lambda: scene.reachability.set_relays(RELAYS[:2]))
     )
     assert scene.told == [(5 + SETTLE_S, (PUBLIC, str(MAPPED), LAN, *VIA[:2]))]
 
 
-def test_what_the_router_takes_back_is_told():
+def test_a_lost_mapping_is_announced():
     scene = Scene()
     scene.play(30, (5, lambda: scene.mapper.open(MAPPED)), (15, lambda: scene.mapper.open(None)))
     assert [addresses for _, addresses in scene.told] == [(str(MAPPED), LAN), (LAN,)]
@@ -146,7 +143,7 @@ def test_ipv4_and_ipv6_are_opened_side_by_side():
         return second[0]
 
     scene.reachability = Reachability(
-        lambda: scene.own, scene._changed, scene._prove, mappers=[scene._build_mapper, build]
+        lambda: scene.own, scene.changed, scene.prove, mappers=[scene.build_mapper, build]
     )
     scene.mapper.state = PortState(None, "behind another router")
     assert scene.reachability.router.words == "behind another router"
@@ -161,14 +158,14 @@ def test_however_many_addresses_there_are_each_kind_has_its_place():
     public = [f"[2a00:1450::{number}]:4001" for number in range(1, 8)]
     lan = [f"192.168.{number}.2:4001" for number in range(8)]
     scene = Scene(*lan, *public, answers=(("6.6.6.6:4001", "7.7.7.7:4001"),))
-    scene.play(30, (5, lambda: scene.mapper.open(MAPPED)), (5, lambda: scene.reachability.waits_at(RELAYS)))
+    scene.play(30, (5, lambda: scene.mapper.open(MAPPED)), (5, lambda: scene.reachability.set_relays(RELAYS)))
     expected = (*public[:3], "6.6.6.6:4001", str(MAPPED), lan[0], *VIA[:2])
     assert scene.reachability.addresses == expected
     assert len(expected) == limits.ADDRESSES_MAX
     assert all(len(address) <= limits.ADDRESS_CHARS_MAX for address in expected)
 
 
-def test_another_network_is_seen_told_and_its_router_asked():
+def test_a_new_network_is_announced_and_its_router_asked():
     scene = Scene(answers=(("6.6.6.6:4001",), None))
     moved = "192.168.7.9:4001"
     scene.play(100, (45, scene.set(own=(moved,))))
@@ -177,8 +174,8 @@ def test_another_network_is_seen_told_and_its_router_asked():
     assert scene.mapper.did == ["start 4001", "again", "close"]
 
 
-def test_without_any_network_nothing_new_is_said():
-    """Nobody could hear it, and after half a minute it would be wrong."""
+def test_nothing_is_announced_while_offline():
+    """No peer could receive it, and it would soon be out of date."""
     scene = Scene(LAN)
     nowhere = ("127.0.0.1:4001",)
     scene.play(200, (45, scene.set(own=nowhere)), (100, scene.set(own=(LAN,))))
@@ -207,7 +204,7 @@ def test_members_are_asked_until_there_are_some_and_then_seldom():
         (2 * ASK_AGAIN_S + TRUST_S, PORT),
     ]
     assert scene.reachability.is_reachable
-    assert scene.reachability.words == "members reach this node at 6.6.6.6:4001"
+    assert "6.6.6.6:4001" in scene.reachability.summary
     assert [addresses for _, addresses in scene.told] == [("6.6.6.6:4001", LAN)]
 
 
@@ -219,7 +216,7 @@ def test_members_try_the_port_that_the_router_opened():
     assert scene.reachability.is_reachable
 
 
-def test_one_member_that_does_not_get_through_is_doubted_two_are_believed():
+def test_only_a_second_failed_dial_back_is_believed():
     reached = ("6.6.6.6:4001",)
     scene = Scene(answers=(reached, (), reached, (), ()))
     seen = []
@@ -227,9 +224,7 @@ def test_one_member_that_does_not_get_through_is_doubted_two_are_believed():
     scene.play(3 * TRUST_S, *((when, lambda: seen.append(scene.reachability.is_reachable)) for when in times))
     assert seen == [True, True, True, True, False]
     assert scene.reachability.addresses == (LAN,)
-    assert scene.reachability.words == (
-        "members do not reach this node over the internet, only where this node dials them"
-    )
+    assert "cannot reach" in scene.reachability.summary
 
 
 def test_a_router_whose_port_leads_nowhere_is_asked_again():
@@ -240,28 +235,28 @@ def test_a_router_whose_port_leads_nowhere_is_asked_again():
 
 def test_being_reached_on_the_lan_is_not_being_reached():
     scene = Scene(answers=((LAN,),))
-    scene.play(30, (5, lambda: scene.reachability.waits_at(RELAYS[:1])))
+    scene.play(30, (5, lambda: scene.reachability.set_relays(RELAYS[:1])))
     assert not scene.reachability.is_reachable
-    assert scene.reachability.words.endswith("only through 1 relay")
+    assert scene.reachability.summary.endswith("only through 1 relay")
 
 
-def test_an_answer_about_the_network_before_is_worth_nothing():
+def test_a_result_from_the_previous_network_is_discarded():
     scene = Scene(answers=(("6.6.6.6:4001",), None))
     scene.patience_s = 40.0
     scene.play(60, (5, scene.set(own=("192.168.7.9:4001",))))
     assert not scene.reachability.is_reachable
 
 
-def test_a_doubt_lets_members_try_again_soon():
+def test_requests_to_verify_are_batched():
     scene = Scene(answers=((),))
-    scene.play(100, *((50 + i / 1000, scene.reachability.doubt) for i in range(100)))
+    scene.play(100, *((50 + i / 1000, scene.reachability.verify_soon) for i in range(100)))
     assert [when for when, _ in scene.asked] == [0, 50 + SETTLE_S]
 
 
 def test_what_was_not_asked_is_not_claimed():
     scene = Scene()
-    assert "not known yet" in scene.reachability.words
-    off = Reachability(lambda: (LAN,), lambda _: None, scene._prove)
+    assert "not yet known" in scene.reachability.summary
+    off = Reachability(lambda: (LAN,), lambda _: None, scene.prove)
     assert "map_port = false" in off.router.words
     assert off.addresses == (LAN,)
 
@@ -280,7 +275,7 @@ def computer(monkeypatch, **interfaces: list[str] | None) -> None:
     monkeypatch.setattr(psutil, "net_if_stats", lambda: stats)
 
 
-def test_own_addresses_leave_out_what_leads_to_nobody(monkeypatch):
+def test_own_addresses_omit_unusable_interfaces(monkeypatch):
     computer(
         monkeypatch,
         lo=["127.0.0.1", "::1"],
@@ -308,11 +303,8 @@ def test_own_addresses_where_there_is_no_network(monkeypatch, interfaces, expect
     assert own_addresses("", 7) == expected
 
 
-def test_a_watch_that_ends_by_a_mistake_is_reported():
+def test_an_error_while_polling_is_reported():
     scene, reported = Scene(), []
-
-    def fail() -> tuple[str, ...]:
-        raise OSError("no such device")
 
     async def play() -> None:
         asyncio.get_running_loop().set_exception_handler(
@@ -320,27 +312,22 @@ def test_a_watch_that_ends_by_a_mistake_is_reported():
         )
         scene.reachability.start(PORT)
         await asyncio.sleep(1)
-        scene.reachability._own = fail
+        del scene.own
         await asyncio.sleep(LOOK_EVERY_S)
-        assert list(map(str, reported)) == ["no such device"]
+        assert list(map(type, reported)) == [AttributeError]
         await scene.reachability.close()
 
     run(play())
 
 
-async def test_sleep_is_noticed_where_the_loops_clock_runs_on(monkeypatch):
+def test_sleep_is_noticed_when_the_loop_clock_keeps_running(monkeypatch):
     """As on Windows."""
-    loop, slept, moves = asyncio.get_running_loop(), [0.0], []
-    one = Reachability(
-        lambda: (LAN,),
-        None,
-        None,
-        moved=lambda: moves.append(slept[0]),
-        clock=lambda: datetime.fromtimestamp(1e9 + slept[0], UTC),
-    )
-    with monkeypatch.context() as patch:
-        patch.setattr(loop, "time", lambda: slept[0])
-        for seconds in (0.0, LOOK_EVERY_S, 8000.0):
-            slept[0] = seconds
-            one._look()
-    assert moves == [8000.0]
+    scene = Scene()
+
+    def sleep() -> None:
+        loop = asyncio.get_running_loop()
+        time = loop.time
+        monkeypatch.setattr(loop, "time", lambda: time() + 8000)
+
+    scene.play(8100, (45, sleep))
+    assert scene.moves == [8045]

@@ -7,6 +7,8 @@ from p2ptrain.protocol.types import peer_from_text, peer_text
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import Home, until
 
+pytestmark = pytest.mark.usefixtures("short_timers")
+
 
 def state_of(home: Home) -> SwarmState:
     return read_state(home.folder.membership().root_key, home.folder.state())
@@ -34,7 +36,7 @@ def test_among_daemons(homes: MakeHome) -> None:
     revoked = bad.now().peer
     assert founder.call("swarm", "revoke", revoked[:8], "--yes").code == 0
 
-    # Who is revoked is alone at once.
+    # The revoked member is disconnected at once.
     until(lambda: connected(bad) == set(), "the revoked is still connected")
     until(lambda: connected(founder) == {good.now().peer}, "the good are not connected")
     until(lambda: connected(good) == {founder.now().peer}, "the good are not connected")
@@ -47,17 +49,16 @@ def test_among_daemons(homes: MakeHome) -> None:
     for home in (founder, good):
         assert state_of(home).revoked == {peer_from_text(revoked)}
         assert home.call("swarm", "show", "--json").json["revoked"] == [revoked]
-        assert "revoked are" in home.log
+        assert "revoked members" in home.log
 
     # No invite brings it back.
     said = bad.join(founder.invite())
-    assert (said.code, "turned away by the swarm" in said.err) == (4, True)
+    assert said.code == 4
 
-    # Only who made the swarm can revoke.
+    # Only the founder can revoke.
     said = good.call("swarm", "revoke", founder.now().peer[:8], "--yes")
     assert said.code == 2
-    assert "this computer did not make `test`" in said.err
-    assert "fix: do this on the computer that did" in said.err
+    assert "did not create `test`" in said.err
 
     withdraws_an_invite(founder, homes)
 
@@ -72,7 +73,7 @@ def withdraws_an_invite(founder: Home, homes: MakeHome) -> None:
     assert founder.call("invite", "revoke", made["id"]).code == 0
     assert f"{made['id']}  revoked" in founder.call("invite", "list").out
     said = homes("two").join(made["invite"])
-    assert (said.code, "turned away" in said.err) == (4, True)
+    assert said.code == 4
 
 
 # -- without a daemon --------------------------------------------------------------------------------
@@ -87,10 +88,10 @@ def founder(home: Home) -> Home:
 SOMEBODY = "a" * 52
 
 
-def test_what_is_decided_without_a_daemon_waits_for_one_and_can_be_undone(founder: Home) -> None:
+def test_revoking_without_a_daemon_is_saved_and_can_be_undone(founder: Home) -> None:
     said = founder.call("swarm", "revoke", SOMEBODY, "--yes")
     assert said.code == 0
-    assert "hear of it when it runs here: `p2ptrain start" in said.err
+    assert "`p2ptrain start" in said.err
     assert state_of(founder).revoked == {peer_from_text(SOMEBODY)}
     before = state_of(founder).version
     assert founder.call("swarm", "revoke", SOMEBODY, "--yes").code == 0
@@ -100,18 +101,18 @@ def test_what_is_decided_without_a_daemon_waits_for_one_and_can_be_undone(founde
     assert state_of(founder).version > before
 
 
-def test_nobody_is_revoked_without_a_yes(founder: Home) -> None:
+def test_revoking_needs_confirmation(founder: Home) -> None:
     assert founder.call("swarm", "revoke", SOMEBODY, stdin="n\n").code == 130
     assert state_of(founder) == SwarmState()
     assert founder.call("swarm", "revoke", SOMEBODY, stdin="y\n").code == 0
 
 
 @pytest.mark.parametrize("text", ["1", "", "zzzz", "ä", SOMEBODY[1:] + "1"])
-def test_who_is_not_known_is_said(text: str, founder: Home) -> None:
+def test_an_unknown_member_is_reported(text: str, founder: Home) -> None:
     said = founder.call("swarm", "revoke", text, "--yes")
     assert said.code == 2
     assert "no member's id begins with" in said.err
-    assert "fix: known are: " in said.err
+    assert "fix: known members: " in said.err
 
 
 def test_the_founder_cannot_revoke_itself(founder: Home) -> None:

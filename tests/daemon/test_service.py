@@ -1,4 +1,4 @@
-"""The services of three systems: what is written is what the system understands, and all of it goes again."""
+"""Service definitions are valid on all three systems, and uninstalling removes them."""
 
 import plistlib
 import shutil
@@ -37,7 +37,7 @@ esac
 
 @pytest.fixture
 def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A user without any settings, whose system does what it is told and writes it into `calls`."""
+    """A user without settings, whose fake service tools log their arguments to `calls`."""
     programs = tmp_path / "bin"
     programs.mkdir()
     for name, script in {"systemctl": RECORDS, "loginctl": RECORDS, "launchctl": LAUNCHCTL}.items():
@@ -75,18 +75,18 @@ def test_systemd_finds_no_fault_with_the_unit(tmp_path: Path, monkeypatch: pytes
     assert "p2ptrain.service" in verify(text.replace("KillMode=mixed", "KillMode=mxied"))
 
 
-def test_launchd_gets_the_same_words(tmp_path: Path) -> None:
+def test_launchd_gets_the_arguments_unchanged(tmp_path: Path) -> None:
     home = Home(tmp_path / ODD)
     read = plistlib.loads(service_of(home, "darwin").text().encode())
-    assert read["ProgramArguments"] == [sys.executable, *program_of(home, "launchd").words]
+    assert read["ProgramArguments"] == [sys.executable, *program_of(home, "launchd").args]
     assert read["KeepAlive"] == {"SuccessfulExit": False}
 
 
-def test_the_task_scheduler_gets_the_same_words_and_does_not_mind_batteries(tmp_path: Path) -> None:
+def test_the_task_scheduler_gets_the_arguments_unchanged_and_ignores_the_battery(tmp_path: Path) -> None:
     home = Home(tmp_path / f"{ODD}&<")
     read = ET.fromstring(service_of(home, "win32").text().encode("utf-16"))
     words = read.findtext(f".//{TASK}Arguments")
-    assert words == subprocess.list2cmdline(program_of(home, "task-scheduler").words)
+    assert words == subprocess.list2cmdline(program_of(home, "task-scheduler").args)
     settings = {one.tag.removeprefix(TASK): one.text for one in read.find(f"{TASK}Settings") or ()}
     assert settings["DisallowStartIfOnBatteries"] == settings["StopIfGoingOnBatteries"] == "false"
     assert settings["ExecutionTimeLimit"] == "PT0S"

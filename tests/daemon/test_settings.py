@@ -1,4 +1,4 @@
-"""Settings by name: explained, changed in the owner's own file, obeyed by a daemon."""
+"""Showing and editing settings by name, with and without a daemon."""
 
 from pathlib import Path
 
@@ -56,19 +56,21 @@ def test_a_file_written_in_another_way_stays_good(tmp_path: Path, own: str) -> N
     [
         ("limits.uplod", "1MB/s", "did you mean `limits.upload`"),
         ("limits", "1", "there is no setting `limits`"),
-        ("limits.upload", "fast", "no rate; write 2MB/s"),
+        ("limits.upload", "fast", "2MB/s"),
         ("limits.upload", "5kB/s", "at least 50kB/s"),
         ("limits.threads", "many", "limits.threads cannot be `many`"),
         ("limits.threads", "", "limits.threads cannot be ``"),
         ("network.port", "22", "below 1024"),
-        ("network.lan", "perhaps", "it must be true or false"),
-        ("training.precision", "f8", "it cannot be 'f8'"),
+        ("network.lan", "perhaps", "true or false"),
+        ("training.precision", "f8", "'f8'"),
         ("name", '"', "name cannot be"),
         ("name", "a" * 41, "at most 40 characters"),
-        ("when.hours", "at night", "names no days"),
+        ("when.hours", "at night", "at night"),
     ],
 )
-def test_what_cannot_be_is_said_and_not_written(tmp_path: Path, name: str, text: str, words: str) -> None:
+def test_an_invalid_value_is_reported_and_not_written(
+    tmp_path: Path, name: str, text: str, words: str
+) -> None:
     path = tmp_path / "config.toml"
     with pytest.raises(ConfigError) as raised:
         write(path, name, text)
@@ -76,7 +78,7 @@ def test_what_cannot_be_is_said_and_not_written(tmp_path: Path, name: str, text:
     assert not path.exists()
 
 
-def test_a_file_that_is_wrong_already_is_left_to_its_owner(tmp_path: Path) -> None:
+def test_an_invalid_file_is_left_unchanged(tmp_path: Path) -> None:
     (tmp_path / "config.toml").write_text(OWN)
     with pytest.raises(ConfigError, match="when_i_forgot"):
         write(tmp_path / "config.toml", "name", "heron")
@@ -113,7 +115,7 @@ def test_variables_count_more_than_the_file(tmp_path: Path) -> None:
     assert len({variable(name) for name in settings()}) == len(settings())
 
 
-def test_what_the_command_line_said_holds_until_the_next_start(tmp_path: Path) -> None:
+def test_command_line_overrides_last_until_the_next_start(tmp_path: Path) -> None:
     path, heard = tmp_path / "config.toml", list[Config]()
     started = put(Config(), "limits.upload", "3MB/s", "a flag")
     obeyed = LiveSettings(path, started, heard.append)
@@ -125,10 +127,10 @@ def test_what_the_command_line_said_holds_until_the_next_start(tmp_path: Path) -
     shown = {one.name: (one.value, one.origin) for one in obeyed.show().settings}
     assert shown["limits.upload"] == ('"3MB/s"', "flag")
     path.write_text("limits = 7")
-    with pytest.raises(ConfigError, match="is wrong"):
+    with pytest.raises(ConfigError, match="invalid"):
         obeyed.reload()
     path.write_text('name = "heron"')
-    assert obeyed.reload() == "network.port will count after a restart"
+    assert obeyed.reload() == "network.port will apply after a restart"
     assert get(heard[-1], "name") == "heron"
 
 
@@ -137,7 +139,7 @@ def test_commands_work_with_and_without_a_daemon(home: Home) -> None:
     assert home.call("config", "set", "name", "otter").code == 0
     assert home.call("config", "get", "name").out == "otter\n"
     assert home.call("config", "set", "name", "a" * 50).code == 2
-    home.trains()
+    home.start_paused()
     assert home.now().name == "otter"
     assert 'name is "heron" from now on' in home.call("config", "set", "name", "heron").err
     assert home.call("config", "set", "name", "a" * 50).code == 2

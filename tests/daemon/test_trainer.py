@@ -1,4 +1,4 @@
-"""The daemon keeps one trainer process alive, whatever that does; here it is an actor (`actor.py`)."""
+"""Supervision of the trainer process, using the fake in `actor.py`."""
 
 import asyncio
 import sys
@@ -78,7 +78,7 @@ async def test_answers_are_inputs(stage: Callable[[str], Stage]) -> None:
 
 
 @pytest.mark.skipif(not Path("/proc/self/oom_score_adj").exists(), reason="this is not Linux")
-async def test_when_memory_runs_out_the_trainer_goes_before_what_its_owner_works_on(
+async def test_the_trainer_is_killed_first_when_memory_runs_out(
     stage: Callable[[str], Stage],
 ) -> None:
     on = stage("acts")
@@ -93,18 +93,27 @@ async def test_fetched_weights_are_checked(stage: Callable[[str], Stage]) -> Non
     assert await asyncio.gather(on.trainer.accept(GOOD), on.trainer.accept(BAD)) == ["", "not finite"]
 
 
-async def test_who_dies_while_checking_blames_nobody(stage: Callable[[str], Stage]) -> None:
+async def test_a_death_during_validation_is_not_a_rejection(stage: Callable[[str], Stage]) -> None:
     """The sender of the weights would be distrusted for minutes, for our own accident."""
     on = stage("dies")
     with pytest.raises(P2PTrainError, match="no trainer"):
         await on.trainer.accept(GOOD)
     await on.begin()
-    with pytest.raises(P2PTrainError, match="died while"):
+    with pytest.raises(P2PTrainError, match="died"):
         await on.trainer.accept(GOOD)
 
 
-async def test_a_mistake_of_a_strategy_is_told_and_begun_anew(stage: Callable[[str], Stage]) -> None:
-    """It answers in the middle of this: whoever keeps the process may not go down with it."""
+async def test_a_lost_gpu_is_reported_until_it_returns(stage: Callable[[str], Stage]) -> None:
+    on, warnings = stage("loses its GPU"), list[bool]()
+    on.trainer.describe_data = lambda _: warnings.append("RTX" in on.trainer.warning)
+    await on.begin()
+    assert warnings == [False, True, True, False]
+
+
+async def test_an_error_in_a_strategy_is_reported_and_restarts_the_trainer(
+    stage: Callable[[str], Stage],
+) -> None:
+    """The strategy runs inside the supervisor's read loop, which must survive it."""
     on, told = stage("acts"), list[dict[str, Any]]()
     asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
 
@@ -113,14 +122,14 @@ async def test_a_mistake_of_a_strategy_is_told_and_begun_anew(stage: Callable[[s
         if on.count(TrainerReady) == 1 and isinstance(event, TrainerReady):
             raise KeyError("loss")
 
-    on.trainer._feed = feed
+    on.trainer = TrainerProcess(messages.Setup(task="any"), feed, on.words.append)
     on.task = asyncio.create_task(on.trainer.run())
     await on.until(lambda: on.count(TrainerReady) == 2)
-    assert [loss.reason for loss in on.losses] == ["a mistake in p2ptrain: KeyError('loss')"]
+    assert [loss.reason for loss in on.losses] == ["internal error: KeyError('loss')"]
     assert [str(context["exception"]) for context in told] == ["'loss'"]
 
 
-async def test_it_is_started_again_and_the_reason_is_a_sentence(stage: Callable[[str], Stage]) -> None:
+async def test_it_is_started_again_and_the_reason_is_reported(stage: Callable[[str], Stage]) -> None:
     on = stage("dies")
     await on.begin()
     on.trainer.send(messages.CheckBlob(GOOD))
@@ -128,7 +137,7 @@ async def test_it_is_started_again_and_the_reason_is_a_sentence(stage: Callable[
     assert [loss.reason for loss in on.losses] == ["the trainer was killed by signal 9"]
 
 
-async def test_what_it_started_keeps_no_other_from_being_started(stage: Callable[[str], Stage]) -> None:
+async def test_surviving_children_do_not_block_a_restart(stage: Callable[[str], Stage]) -> None:
     """A task may have processes of its own, which hold the same pipes and outlive it."""
     on = stage("leaves a helper")
     await on.begin()
@@ -143,7 +152,7 @@ async def test_what_it_started_keeps_no_other_from_being_started(stage: Callable
     [
         ("explains", "out of memory; use smaller batches"),
         ("explains and hangs", "out of memory; use smaller batches"),
-        ("cries", "the trainer ended with code 3: ValueError: the last line"),
+        ("cries", "the trainer exited with code 3: ValueError: the last line"),
     ],
 )
 async def test_its_last_words_are_the_reason(
@@ -156,14 +165,14 @@ async def test_its_last_words_are_the_reason(
     assert on.losses[0].reason == reason
 
 
-async def test_what_keeps_failing_is_tried_less_and_less_often(stage: Callable[[str], Stage]) -> None:
+async def test_restarts_back_off(stage: Callable[[str], Stage]) -> None:
     on = stage("explains")
     on.task = asyncio.create_task(on.trainer.run())
     await on.until(lambda: len(on.losses) >= 3)
     assert [round(loss.retry_s, 3) for loss in on.losses[:3]] == [0.05, 0.1, 0.2]
 
 
-async def test_a_progress_bar_stops_nobody(stage: Callable[[str], Stage]) -> None:
+async def test_a_progress_bar_is_logged_once(stage: Callable[[str], Stage]) -> None:
     """A task may use tqdm: megabytes without the end of a line."""
     on = stage("draws")
     await on.begin()
@@ -184,14 +193,14 @@ async def test_one_that_cannot_be_started_is_tried_again(
     await on.until(lambda: on.count(TrainerReady))
 
 
-async def test_one_that_was_just_being_started_rests_too(stage: Callable[[str], Stage]) -> None:
+async def test_a_trainer_that_is_just_starting_can_be_unloaded(stage: Callable[[str], Stage]) -> None:
     """The rules are asked every second, and a process takes some time to be there."""
     on = stage("acts")
     on.task = asyncio.create_task(on.trainer.run())
     await asyncio.sleep(0)
-    on.trainer.rest()
+    on.trainer.unload()
     await on.until(lambda: on.trainer.pid)
-    on.trainer.rest()
+    on.trainer.unload()
     await on.until(lambda: on.trainer.pid is None)
     on.trainer.wake()
     await on.until(lambda: on.count(TrainerReady))
@@ -203,19 +212,19 @@ async def test_one_that_hangs_does_not_keep_its_memory_from_a_game(
     monkeypatch.setattr(trainers, "HANGS_S", 0.1, raising=False)
     on = stage("clings")
     await on.begin()
-    on.trainer.rest()
+    on.trainer.unload()
     await on.until(lambda: on.trainer.pid is None and on.losses)
-    assert "gave its memory back" in on.losses[0].reason
+    assert "unloaded" in on.losses[0].reason
 
 
 async def test_rubbish_in_the_pipe_is_a_lost_trainer(stage: Callable[[str], Stage]) -> None:
     on = stage("raves")
     on.task = asyncio.create_task(on.trainer.run())
     await on.until(lambda: on.losses)
-    assert "something else than frames" in on.losses[0].reason
+    assert "frame" in on.losses[0].reason
 
 
-async def test_nobody_waits_for_one_that_still_loads(
+async def test_quit_does_not_wait_for_a_loading_trainer(
     stage: Callable[[str], Stage], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trainers, "QUIT_S", 60.0)

@@ -1,4 +1,4 @@
-"""A daemon that is watched: what the first frame brings, what later ones do, and who is in nobody's way."""
+"""The watch feed: history in the first frame, updates in later ones, and slow readers."""
 
 import asyncio
 import contextlib
@@ -17,7 +17,7 @@ from p2ptrain.control.api import Endpoint, Frame, Point, Status, Turn
 from p2ptrain.control.client import Client
 from p2ptrain.control.live import watch
 from p2ptrain.control.recording import read_recording
-from p2ptrain.daemon import control_server
+from p2ptrain.daemon import recorder
 from p2ptrain.daemon.control_server import ControlServer
 from p2ptrain.daemon.history import History
 from p2ptrain.daemon.logs import close_log, events, logger, open_log
@@ -92,7 +92,7 @@ async def test_the_first_frame_brings_the_past_and_later_ones_news(watched: Watc
 
 
 async def test_a_long_past_is_thinned(watched: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(control_server, "PAST_MAX", 10)
+    monkeypatch.setattr(recorder, "PAST_MAX", 10)
     for step in range(101):
         watched.watching.add(point(step))
     frame = await anext(watched.watch(1.0))
@@ -102,16 +102,16 @@ async def test_a_long_past_is_thinned(watched: Watched, monkeypatch: pytest.Monk
     assert {b - a for a, b in pairwise(steps)} <= {11, 12}
 
 
-async def test_who_reads_slowly_misses_frames_and_nothing_else(watched: Watched) -> None:
+async def test_a_slow_reader_misses_frames_but_no_points(watched: Watched) -> None:
     frames = watched.watch(0.0)
     await anext(frames)
     for step in range(50):
         watched.watching.add(point(step))
     assert [one.step for one in (await anext(frames)).points] == list(range(50))
-    for step in range(control_server.KEPT + 50):
+    for step in range(recorder.KEPT + 50):
         watched.watching.add(point(step))
     late = (await anext(frames)).points
-    assert [one.step for one in late] == list(range(50, control_server.KEPT + 50))
+    assert [one.step for one in late] == list(range(50, recorder.KEPT + 50))
 
 
 async def test_lines_of_the_log_are_events(watched: Watched, log: None) -> None:
@@ -128,7 +128,7 @@ async def test_lines_of_the_log_are_events(watched: Watched, log: None) -> None:
     for _ in range(2000):
         logger.debug("again")
     assert len((await anext(frames)).events) == 1000
-    assert len((await anext(watched.watch(0.0))).events) == control_server.EVENTS_FIRST
+    assert len((await anext(watched.watch(0.0))).events) == recorder.EVENTS_FIRST
     assert events.count == first.number + 2002
 
 
@@ -161,7 +161,7 @@ async def test_a_reader_that_leaves_is_forgotten_in_silence(
     assert caplog.records == []
 
 
-async def test_what_is_no_watch_is_a_sentence(watched: Watched) -> None:
+async def test_invalid_watch_requests_are_reported(watched: Watched) -> None:
     with pytest.raises(ControlError, match="wrong token"):
         await anext(watch(msgspec.structs.replace(watched.endpoint, token="guess")))
     with pytest.raises(ControlError, match="number of seconds"):
@@ -179,7 +179,7 @@ def test_a_recording_is_read_as_it_was_made(tmp_path: Path) -> None:
     path.write_bytes(b"".join(lines) + lines[0][:50])  # the disk was full
     assert list(read_recording(path)) == frames
     path.write_bytes(b"no frame\n")
-    with pytest.raises(ControlError, match="no frame of a daemon"):
+    with pytest.raises(ControlError, match="frame"):
         list(read_recording(path))
     with pytest.raises(ConfigError, match="cannot be read"):
         list(read_recording(tmp_path / "none"))

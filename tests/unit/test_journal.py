@@ -1,4 +1,4 @@
-"""What a run is written down as can be read again, whatever happened in it."""
+"""Every input can be written to the journal and read back."""
 
 from pathlib import Path
 from typing import get_args
@@ -21,5 +21,5 @@ def test_a_ban_does_not_spoil_the_journal(tmp_path: Path) -> None:
 
 
 def test_every_input_has_its_place_in_it() -> None:
-    packed = {Received, Signed, Started}
-    assert packed | set(get_args(journal._Plain)) == set(Input.__subclasses__())
+    stored = set(get_args(journal.JournalEntry.__annotations__["event"]))
+    assert set(Input.__subclasses__()) - stored == {Received, Signed, Started}, "these are stored packed"

@@ -1,4 +1,4 @@
-"""Numbers for Prometheus: every line is one that it reads, whatever people and peers call things."""
+"""Every metrics line is valid for Prometheus, whatever names users and peers choose."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""What a history keeps of other members: all that a picture needs, and no more."""
+"""The history records only as much peer presence as a chart needs."""
 
 from p2ptrain.daemon.history import FOLLOWED_MAX, PresenceTracker
 from p2ptrain.node.view import PeerView
@@ -19,7 +19,7 @@ def test_coming_going_and_growing_are_kept_and_nothing_else() -> None:
         [peer("ann", 1021, connected=False)],
         [peer("ann", 1021, connected=False)],
     ]
-    kept = [one for time, day in enumerate(days) for one in presence.news(day, float(time))]
+    kept = [one for time, day in enumerate(days) for one in presence.changes(day, float(time))]
     assert [(one.time, one.connected, one.samples) for one in kept] == [
         (1, True, 0),
         (3, True, 1000),
@@ -27,9 +27,9 @@ def test_coming_going_and_growing_are_kept_and_nothing_else() -> None:
     ]
 
 
-def test_a_life_of_work_takes_few_rows_and_a_crowd_no_more_than_its_share() -> None:
+def test_sightings_stay_few_for_long_runs_and_large_swarms() -> None:
     presence = PresenceTracker(boot=1)
-    rows = sum(len(presence.news([peer("ann", 1000 * step)], step)) for step in range(1, 100_000))
+    rows = sum(len(presence.changes([peer("ann", 1000 * step)], step)) for step in range(1, 100_000))
     assert rows < 700
     crowd = [peer(str(number), 1) for number in range(1000)]
-    assert len(presence.news(crowd, 0.0)) == FOLLOWED_MAX - 1
+    assert len(presence.changes(crowd, 0.0)) == FOLLOWED_MAX - 1

@@ -1,4 +1,4 @@
-"""Notes of the node as people would say them."""
+"""Notes formatted for the user."""
 
 import pytest
 
@@ -13,17 +13,17 @@ NAMES = {"k3f7q2xw": "coral-lynx"}
     [
         ("peer_up", {"peer": "k3f7q2xw"}, "coral-lynx is connected"),
         ("averaged", {"peer": "k3f7q2xw", "loss": 0.51234}, "averaged with coral-lynx: loss 0.5123"),
-        ("averaged", {"peers": 4, "loss": 0.5, "before": 1.0}, "averaged, 4 together: loss 0.5"),
+        ("averaged", {"peers": 4, "loss": 0.5, "before": 1.0}, "averaged across 4 peers: loss 0.5"),
         ("tested", {"loss": 0.5, "accuracy": float("nan")}, "on test data: loss 0.5, accuracy —"),
-        ("resumed", {}, "going on"),
+        ("resumed", {}, "resumed"),
         ("saved", {}, "saved"),
         ("own_event", {"from": ("a", "b"), "new_loss": 0.25}, "own event: from a, b, new loss 0.25"),
         ("peer_down", {"peer": "k3f7q2xw", "reason": "{peer.__class__} {0}"}, None),
     ],
 )
-def test_a_note_is_a_sentence(event: str, fields: dict[str, object], words: str | None) -> None:
+def test_a_note_is_reported(event: str, fields: dict[str, object], words: str | None) -> None:
     said = sentence(Note(event, fields), lambda letters: NAMES.get(letters, letters))
-    assert said == (words or "coral-lynx is gone: {peer.__class__} {0}")
+    assert said == (words or "coral-lynx disconnected: {peer.__class__} {0}")
 
 
 def test_sentences_are_sentences() -> None:

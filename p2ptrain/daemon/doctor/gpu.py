@@ -35,7 +35,7 @@ TURING, MAXWELL = (7, 5), (5, 0)
 
 _WSL = Path("/usr/lib/wsl/lib/nvidia-smi")
 
-PATIENCE_S: Seconds = 8.0
+PROBE_TIMEOUT_S: Seconds = 8.0
 """Counted from the probe's start. Importing torch takes 1 to 3 s (measured), longer from a cold disk."""
 
 ERROR_CHARS_MAX = 300
@@ -201,7 +201,7 @@ class TorchProbe:
         wanted: ProbeRequest,
         command: tuple[str, ...] = (sys.executable, "-m", "p2ptrain.trainer.process.probe"),
     ) -> None:
-        self._deadline = time.monotonic() + PATIENCE_S
+        self._deadline = time.monotonic() + PROBE_TIMEOUT_S
         self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.PIPE
         )

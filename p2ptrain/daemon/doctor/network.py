@@ -211,7 +211,7 @@ def _witness_rank(transport: Transport, peer: PeerId, near: reachability.Near) -
 
 def _host(transport: Transport, peer: PeerId) -> str:
     """Return a member's IP address, or an empty string without a direct connection."""
-    path = transport.way(peer)
+    path = transport.path_to(peer)
     return path.address.host if path and path.address and not path.is_relayed else ""
 
 

@@ -1,13 +1,31 @@
-"""Smooths sensor readings over time.
-
-Sensor readings. None always means that a value is unavailable.
-"""
+"""Sensor readings and their trends over time. None always means that a value is unavailable."""
 
 from msgspec import Struct
 
 from p2ptrain.daemon.config import LimitSettings
 from p2ptrain.protocol.limits import MIB
 from p2ptrain.protocol.types import Seconds
+
+TAKEN_SHARE = 0.3
+"""At this utilisation another program has taken the GPU; desktops and videos use less (guess)."""
+
+TAKEN_S: Seconds = 10.0
+FREE_S: Seconds = 120.0
+"""How long it must be busy, and then idle: games have loading screens and menus (guess)."""
+
+HEAT_PER_S = 0.005
+"""Change in duty cycle per second and °C from the limit. For a card that warms up in 30 or 90 s, four times
+this gain oscillates, and a lower one overshoots more (simulated)."""
+
+ROOM_S: Seconds = 15.0
+"""Grace period after the disk limit is reached, long enough for several more readings."""
+
+DISK_FREE_MIN = 200 * MIB
+"""With less, even small checkpoints fail (guess)."""
+
+DUTY_HOT_MIN = 0.05
+DUTY_COOL = 0.2
+"""A hot device pauses below the first duty cycle, and resumes at the second (guess)."""
 
 
 class GpuReading(Struct, frozen=True):
@@ -64,28 +82,6 @@ class Readings(Struct, frozen=True):
     asleep: str | None = None
     disk_used: int | None = None
     disk_free: int | None = None
-
-
-TAKEN_SHARE = 0.3
-"""At this utilisation another program has taken the GPU; desktops and videos use less (guess)."""
-
-TAKEN_S: Seconds = 10.0
-FREE_S: Seconds = 120.0
-"""How long it must be busy, and then idle: games have loading screens and menus (guess)."""
-
-HEAT_PER_S = 0.005
-"""Change in duty cycle per second and °C from the limit. For a card that warms up in 30 or 90 s, four times
-this gain oscillates, and a lower one overshoots more (simulated)."""
-
-ROOM_S: Seconds = 15.0
-"""Grace period after the disk limit is reached, long enough for several more readings."""
-
-DISK_FREE_MIN = 200 * MIB
-"""With less, even small checkpoints fail (guess)."""
-
-DUTY_HOT_MIN = 0.05
-DUTY_COOL = 0.2
-"""A hot device pauses below the first duty cycle, and resumes at the second (guess)."""
 
 
 class Latch:

@@ -1,7 +1,4 @@
-"""Idle time from an X server.
-
-Idle time from a Wayland compositor.
-"""
+"""Time since the last user input, from a Wayland compositor or an X server."""
 
 import ctypes
 import os
@@ -28,6 +25,17 @@ DISPLAY, REGISTRY, DONE, SEAT, NOTIFIER, NOTICE = range(1, 7)
 """This client's Wayland object ids."""
 
 INTERFACES = {"wl_seat": SEAT, "ext_idle_notifier_v1": NOTIFIER}
+
+SOCKETS = Path("/tmp/.X11-unix")  # noqa: S108 - where X servers listen
+COOKIE = b"MIT-MAGIC-COOKIE-1"
+AUTHORITY_BYTES_MAX = 65536
+
+_DISPLAY = re.compile(r":[0-9]+(\.[0-9]+)?")
+
+QUERY_INFO = 1
+"""An opcode of the X extension MIT-SCREEN-SAVER. The reply's fifth word is the idle time."""
+
+CHECKED = 1
 
 
 class Wayland:
@@ -145,18 +153,6 @@ class Wayland:
 def _wayland_string(text: str) -> bytes:
     data = text.encode() + b"\0"
     return struct.pack("=I", len(data)) + data + bytes(-len(data) % 4)
-
-
-SOCKETS = Path("/tmp/.X11-unix")  # noqa: S108 - where X servers listen
-COOKIE = b"MIT-MAGIC-COOKIE-1"
-AUTHORITY_BYTES_MAX = 65536
-
-_DISPLAY = re.compile(r":[0-9]+(\.[0-9]+)?")
-
-QUERY_INFO = 1
-"""An opcode of the X extension MIT-SCREEN-SAVER. The reply's fifth word is the idle time."""
-
-CHECKED = 1
 
 
 def sessions() -> list[tuple[str, bytes]]:

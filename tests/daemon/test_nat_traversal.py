@@ -1,11 +1,11 @@
-"""Which members help a node that others cannot dial: in virtual time, with a written-down transport."""
+"""Relay selection and dial-backs, in virtual time with a fake transport."""
 
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any
 
 from p2ptrain.daemon.config import NetworkSettings
-from p2ptrain.daemon.reachability import HELPERS_MAX, NatTraversal
+from p2ptrain.daemon.reachability import RELAY_CANDIDATES_MAX, NatTraversal
 from p2ptrain.net.addresses import Address
 from p2ptrain.net.reach.dial_back import DialBackOutcome, DialBackResult
 from p2ptrain.net.trust.identity import Identity
@@ -25,10 +25,7 @@ BOOTSTRAP = Contact(b"", ("10.1.0.1:7070",), trains=False)
 
 
 class Stage:
-    """A transport and a book of contacts: what was asked of them, and what they say.
-
-    says: what each member says when it is asked to dial back.
-    """
+    """A fake transport and contact book. `says` holds each member's dial-back result."""
 
     def __init__(
         self, contacts: dict[PeerId, Contact], says: dict[PeerId, DialBackResult] | None = None
@@ -69,14 +66,14 @@ class Stage:
         return [self.says.get(one, DialBackResult(one, DialBackOutcome.NO_ANSWER)) for one in asked]
 
     def live(self, seconds: float, meets: PeerId | None = None) -> None:
-        """Let it find out for so long, and meet somebody at half time."""
+        """Run for some time, optionally connecting a peer halfway through."""
 
         async def live() -> None:
             self.outside.start()
             await asyncio.sleep(seconds / 2)
             if meets is not None:
                 self.connected = [meets]
-                self.outside.greet()
+                self.outside.on_connect()
             await asyncio.sleep(seconds / 2)
             await self.outside.close()
 
@@ -87,37 +84,37 @@ def reached(peer: PeerId, host: str = "5.5.5.5") -> DialBackResult:
     return DialBackResult(peer, DialBackOutcome.REACHED, Address(host, PORT), "9.9.9.9")
 
 
-def test_a_bootstrap_is_the_first_relay_then_who_has_a_public_address_and_nobody_else() -> None:
+def test_relays_are_bootstraps_first_then_public_members() -> None:
     stage = Stage({ANNA: OPEN, BERT: HOME, CARA: CALLED, DORA: BOOTSTRAP})
     assert stage.candidates() == [DORA, ANNA]
 
 
-def test_who_is_connected_comes_before_others() -> None:
+def test_connected_relays_come_first() -> None:
     stage = Stage({ANNA: OPEN, BERT: OPEN, DORA: BOOTSTRAP})
     stage.connected = [BERT]
     assert stage.candidates() == [BERT, DORA, ANNA]
 
 
-def test_of_many_the_connected_are_not_forgotten() -> None:
+def test_a_connected_relay_is_kept_among_many_candidates() -> None:
     stage = Stage({peer(number): OPEN for number in range(100)})
     stage.connected = [peer(99)]
     found = stage.candidates()
     assert found[0] == peer(99)
-    assert len(found) == HELPERS_MAX
+    assert len(found) == RELAY_CANDIDATES_MAX
 
 
-def test_who_is_reached_needs_no_relay_and_says_where_it_can_be_dialled() -> None:
+def test_a_reachable_node_needs_no_relay() -> None:
     stage = Stage({ANNA: OPEN, DORA: BOOTSTRAP}, {ANNA: reached(ANNA), DORA: reached(DORA)})
     stage.live(5.0)
     assert stage.candidates() == []
     assert stage.own() == [PUBLIC]
     assert stage.told == [(PUBLIC, LAN)]
     assert stage.hurries == 1, "links through relays are tried without"
-    assert stage.outside.words == f"members reach this node at {PUBLIC}"
+    assert PUBLIC in stage.outside.summary
 
 
-def test_who_is_reached_by_ipv6_alone_can_be_called_by_those_who_have_none() -> None:
-    """But by relays that have IPv4: else all members of a swarm with IPv6 would wait for each other."""
+def test_an_ipv6_only_node_uses_ipv4_relays() -> None:
+    """Otherwise all IPv6 members of a swarm would reserve relays at each other."""
     modern = Contact(b"", ("[2a00:1450::5]:4001",))
     stage = Stage({ANNA: OPEN, BERT: modern}, {ANNA: reached(ANNA, "2a00:1450::2")})
     stage.live(5.0)
@@ -125,7 +122,7 @@ def test_who_is_reached_by_ipv6_alone_can_be_called_by_those_who_have_none() -> 
     assert stage.candidates() == [ANNA]
 
 
-def test_who_is_not_reached_keeps_its_relays_and_asks_nobody_to_dial() -> None:
+def test_an_unreachable_node_keeps_its_relays() -> None:
     silent = DialBackResult(ANNA, DialBackOutcome.SILENT, Address("5.5.5.5", PORT))
     stage = Stage({ANNA: OPEN}, {ANNA: silent})
     stage.live(5.0)
@@ -141,34 +138,34 @@ def test_a_neighbour_that_gets_through_proves_nothing() -> None:
     assert (stage.own(), stage.told) == ([], [])
 
 
-def test_those_who_see_this_computer_from_outside_are_asked_first() -> None:
+def test_external_peers_are_asked_first() -> None:
     stage = Stage({BERT: HOME, CARA: CALLED, ANNA: OPEN, DORA: BOOTSTRAP})
     stage.connected = [BERT, CARA]
     stage.live(1.5)
     assert stage.asked[0] == [DORA, ANNA]
 
 
-def test_whoever_comes_first_is_asked_at_once() -> None:
-    """The first look is at the start, when nobody is there yet; the next would be after 10 s."""
+def test_the_first_peer_is_asked_at_once() -> None:
+    """The first attempt finds no peers, and the next would come 10 s later."""
     stage = Stage({}, {BERT: reached(BERT)})
     stage.live(5.0, meets=BERT)
     assert stage.asked[:2] == [[], [BERT]]
     assert stage.looks > 0, "it may be a relay too"
 
 
-def test_who_was_alone_lets_members_try_again() -> None:
+def test_reachability_is_verified_again_after_being_alone() -> None:
     """A router that connects anew, as many do at night, has another address; this computer's stays."""
     stage = Stage({ANNA: OPEN}, {ANNA: reached(ANNA)})
     stage.live(20.0, meets=ANNA)
     assert stage.asked == [[ANNA], [ANNA]]
 
 
-def test_on_loopback_nobody_is_asked_for_anything() -> None:
+def test_loopback_needs_no_traversal() -> None:
     stage = Stage({ANNA: BOOTSTRAP})
     outside = NatTraversal(
         NetworkSettings(listen="127.0.0.1"), Identity.create(), PORT, stage, stage, stage.told.append
     )  # type: ignore[arg-type]
     outside.start()
     assert stage.candidates() == []
-    assert outside.words.startswith("only this computer")
+    assert outside.summary.startswith("only this computer")
     assert outside.router == ""

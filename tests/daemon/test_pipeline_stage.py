@@ -1,4 +1,4 @@
-"""Parts of a line in two and three daemons: bytes there and back, and what ends it early."""
+"""Pipeline stages across two and three nodes, and the failures that end them early."""
 
 import asyncio
 import os
@@ -19,11 +19,11 @@ swarm, until = conftest.swarm, conftest.until
 SILENCE_S = 1.0
 ROUNDS = 3
 SIZE = 3_000_000
-"""More than a flow holds back."""
+"""More than a stream buffers."""
 
 
 class Trainer:
-    """Sends some bytes on, waits for as many back, a few times; whoever is last sends them back."""
+    """Sends bytes forwards and waits for as many to return. The last stage sends them back."""
 
     def __init__(self, effect: Stage) -> None:
         self._effect = effect
@@ -31,7 +31,7 @@ class Trainer:
         self._done = 0
         self.has_begun = self.is_over = self.is_stuck = False
 
-    def begin_stage(self, effect: Stage, put: Callable[[object], None]) -> bool:
+    def start_stage(self, effect: Stage, put: Callable[[object], None]) -> bool:
         self._put, self.has_begun = put, True
         if effect.before is None:
             self._give(PipelineSide.AFTER)
@@ -96,45 +96,48 @@ class Line:
 
 
 @pytest.fixture
-def line(swarm):
-    async def make(count: int) -> Line:
+def pipeline(swarm):
+    async def make(count: int) -> Pipeline:
         nodes = [await swarm.node() for _ in range(count)]
         for node in nodes:
             for other in nodes:
                 node.transport.learn(other.peer, other.addresses)
-        return Line(nodes)
+        return Pipeline(nodes)
 
     return make
 
 
-async def test_a_part_that_cannot_be_offered_to_both_sides_is_offered_to_none(line, until, monkeypatch):
-    """Else places for flows are gone for ever, one by one."""
+async def test_a_stage_that_cannot_open_both_streams_releases_the_first(pipeline, until, monkeypatch):
+    """Otherwise stream slots would leak."""
     monkeypatch.setattr(streams, "OFFERS_MAX", 1)
-    them = await line(3)
+    them = await pipeline(3)
     them.effects[1] = replace(them.effects[1], meet_s=0.1, silence_s=0.1)
-    assert "cannot be offered" in (await them.start(1)).reason
-    (writer,) = them.nodes[1].transport.streams._offers.values()
+    registry, writers = them.nodes[1].transport.streams, []
+    offer = registry.offer
+    monkeypatch.setattr(registry, "offer", lambda *args: writers.append(offer(*args)) or writers[-1])
+    assert isinstance(await them.start(1), LearnFailed)
+    (writer,) = writers
     await until(lambda: writer.is_over)
 
 
 @pytest.mark.parametrize("count", [2, 3])
-async def test_bytes_go_there_and_back_until_all_are_done(line, count):
-    them = await line(count)
+async def test_bytes_go_there_and_back_until_all_are_done(pipeline, count):
+    them = await pipeline(count)
     answers = await asyncio.gather(*(them.start(at) for at in range(count)))
     assert [(answer.taken, answer.reason) for answer in answers] == [(ROUNDS, "")] * count
 
 
-async def test_who_never_comes_is_waited_for_so_long_and_no_longer(line):
-    them = await line(3)
+async def test_an_absent_neighbour_times_out(pipeline):
+    them = await pipeline(3)
     answers = await asyncio.gather(them.start(0), them.start(1))
     assert isinstance(answers[1], LearnFailed)
-    assert "did not come together" in answers[1].reason
+    assert "could not be formed" in answers[1].reason
     first = answers[0]
     assert isinstance(first, LearnFailed) or (first.taken == 0 and first.reason)
 
 
-async def test_when_a_trainer_dies_the_others_stop_at_once(line, until):
-    them = await line(3)
+async def test_when_a_trainer_dies_the_others_stop_at_once(pipeline, until):
+    them = await pipeline(3)
     them.trainers[1].is_stuck = True
     tasks = [them.start(at) for at in range(3)]
     await until(lambda: them.has_begun)
@@ -146,8 +149,8 @@ async def test_when_a_trainer_dies_the_others_stop_at_once(line, until):
     assert first.silent is third.silent is None
 
 
-async def test_when_a_daemon_is_gone_its_neighbours_name_it(line, until):
-    them = await line(3)
+async def test_when_a_daemon_is_gone_its_neighbours_name_it(pipeline, until):
+    them = await pipeline(3)
     them.trainers[1].is_stuck = True
     tasks = [them.start(at) for at in range(3)]
     await until(lambda: them.has_begun)
@@ -161,23 +164,23 @@ async def test_when_a_daemon_is_gone_its_neighbours_name_it(line, until):
     assert third.reason
 
 
-async def test_an_owner_who_lets_nothing_in_ends_the_line_and_blames_nobody(line):
-    them = await line(2)
+async def test_blocked_transfers_stop_the_pipeline_and_blame_no_peer(pipeline):
+    them = await pipeline(2)
     them.nodes[0].transport.bandwidth.down.is_blocked = True
     first, _ = await asyncio.gather(them.start(0), them.start(1))
-    assert (first.reason, first.silent) == ("the owner lets no weights travel now", None)
+    assert ("block transfers" in first.reason, first.silent) == (True, None)
 
 
-async def test_an_owner_who_pauses_while_the_line_meets_is_heeded(line):
-    them = await line(2)
+async def test_a_pause_while_connecting_stops_the_stage(pipeline):
+    them = await pipeline(2)
     answers = await asyncio.gather(them.start(0, is_halted=lambda: True), them.start(1))
     assert isinstance(answers[0], LearnFailed)
-    assert answers[0].reason == "stopped by its owner"
+    assert "user" in answers[0].reason
     assert isinstance(answers[1], LearnFailed) or answers[1].reason
 
 
-async def test_a_name_that_is_none_is_refused(line):
-    them = await line(2)
+async def test_an_invalid_name_is_refused(pipeline):
+    them = await pipeline(2)
     them.effects[0] = Stage("s", "../x", (0, 1), None, them.nodes[1].peer, 1, 1, "f32", 1.0, 1.0)
     answer = await them.start(0)
     assert isinstance(answer, LearnFailed)

@@ -1,17 +1,24 @@
-"""Members whose certificates are about to end get new ones while they work, without being asked."""
+"""Certificates are renewed automatically, and a node that members refuse explains why."""
 
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from p2ptrain.daemon.membership import IssuerRole
+import aiohttp
+import pytest
+
+from p2ptrain.daemon.membership import REMEMBERED_MAX, REVOKED, IssuerRole, Rejections
 from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.net.members.state import SwarmState
+from p2ptrain.net.reach.client import explain
 from p2ptrain.net.trust.authority import Issuer
 from p2ptrain.net.trust.certificates import Role, check_member, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import PeerId
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import Home, until
+
+pytestmark = pytest.mark.usefixtures("short_timers")
 
 DAY = timedelta(days=1)
 
@@ -51,7 +58,7 @@ def test_founder_and_member_stay_members(homes: MakeHome) -> None:
     assert root is not None
     founder.folder.save_issuer(root.appoint(wall_clock() - 70 * DAY))
     grow_old(founder, founder.folder.issuer())
-    founder.start()
+    founder.start_paused()
     until(lambda: time_left(founder) > 29 * DAY, "the founder does not renew itself")
     renewed = founder.folder.issuer()
     assert renewed is not None
@@ -60,11 +67,50 @@ def test_founder_and_member_stay_members(homes: MakeHome) -> None:
     assert member.join(founder.invite()).code == 0
     grow_old(member, renewed)
     assert time_left(member) < 6 * DAY
-    member.start()
+    member.start_paused()
     until(lambda: time_left(member) > 29 * DAY, "the member is not renewed")
-    until(lambda: "the certificate was renewed" in member.log, "its owner is not told")
+    until(lambda: "renewed" in member.log, "its owner is not told")
     fresh = member.folder.membership().chain
     until(lambda: any(fresh in raw for raw in founder.folder.contacts()), "others do not hear of it")
     assert founder.terminate() == 0
     replayed = founder.call("replay", founder.folder.journal)
     assert replayed.code == 0, replayed.err
+
+
+ONE, TWO = PeerId(bytes(32)), PeerId(b"x" * 32)
+
+
+def test_an_ordinary_end_is_no_rejection() -> None:
+    rejections = Rejections()
+    for reason in ("no answer", "the connection was lost", "the peer closed the connection: left"):
+        rejections.on_disconnect(ONE, reason)
+    assert rejections.summary == ""
+
+
+@pytest.mark.parametrize("error", [aiohttp.ServerDisconnectedError(), 403], ids=["in TLS", "in HTTP"])
+def test_refused_handshakes_are_counted_by_member(error: aiohttp.ClientError | int) -> None:
+    """The reasons come from the dialling code."""
+    if isinstance(error, int):
+        error = aiohttp.WSServerHandshakeError(None, (), status=error)  # type: ignore[arg-type]
+    rejections = Rejections()
+    for _ in range(3):
+        rejections.on_disconnect(ONE, explain(error))
+    assert "a member refused" in rejections.summary
+    rejections.on_disconnect(TWO, explain(error))
+    assert "2 members" in rejections.summary
+
+
+def test_a_claimed_revocation_is_attributed_to_a_member() -> None:
+    rejections = Rejections()
+    rejections.on_disconnect(ONE, f"the peer closed the connection: {REVOKED}")
+    rejections.on_disconnect(ONE, "the peer refused this computer")
+    assert f"a member says that {REVOKED}" in rejections.summary
+    rejections.on_connect()
+    assert rejections.summary == ""
+
+
+def test_few_are_remembered() -> None:
+    rejections = Rejections()
+    for number in range(10 * REMEMBERED_MAX):
+        rejections.on_disconnect(PeerId(number.to_bytes(32)), "the peer refused this computer")
+    assert f" {REMEMBERED_MAX} members" in rejections.summary

@@ -1,4 +1,4 @@
-"""Two computers in one house: asking to join without an invite, and finding each other afterwards."""
+"""Two computers on one LAN: joining without an invite, and finding each other afterwards."""
 
 import os
 import re
@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import PATIENCE_S, Home, Outcome, until
+from tests.daemon.helpers import PATIENCE_S, Outcome, until
 
 needs_root = pytest.mark.skipif(
     sys.platform != "linux" or os.geteuid() != 0 or shutil.which("ip") is None,
@@ -69,20 +69,7 @@ def houses(tmp_path: Path) -> Iterator[tuple[House, House]]:
     try:
         for house in (first, second):
             ip("netns", "add", house.name)
-        ip(
-            "-n",
-            first.name,
-            "link",
-            "add",
-            "eth0",
-            "type",
-            "veth",
-            "peer",
-            "name",
-            "eth0",
-            "netns",
-            second.name,
-        )
+        ip(*f"-n {first.name} link add eth0 type veth peer name eth0 netns {second.name}".split())
         for last, house in enumerate((first, second), 1):
             ip("-n", house.name, "address", "add", f"10.77.0.{last}/24", "dev", "eth0")
             for link in ("lo", "eth0"):
@@ -100,8 +87,8 @@ def test_asking_to_join_and_finding_each_other_at_new_addresses(houses: tuple[Ho
     assert owner.call("start", "--detach", "--paused").code == 0
     said = guest.call("join", "--yes")
     assert said.code == 6
-    assert "no swarm is shown" in said.err
-    assert "nobody can ask" in owner.call("swarm", "requests").err
+    assert "swarm visible" in said.err
+    assert "swarm visible" in owner.call("swarm", "requests").err
 
     assert owner.call("swarm", "visible").code == 0
     until(lambda: "shown to everyone on eth0" in owner.status()["lan"], "it is not shown")
@@ -110,7 +97,7 @@ def test_asking_to_join_and_finding_each_other_at_new_addresses(houses: tuple[Ho
     code = answer[0]["code"]
     assert owner.status()["asking"] == 1
     assert answer[0]["address"] == "10.77.0.2"
-    assert "nobody who asks shows the code" in owner.call("swarm", "admit", "not", "it").err
+    assert "no join request" in owner.call("swarm", "admit", "not", "it").err
     assert owner.call("swarm", "admit", *code.split()).code == 0
     _, shown = asking.communicate(timeout=PATIENCE_S)
     assert asking.returncode == 0, shown
@@ -128,20 +115,20 @@ def test_asking_to_join_and_finding_each_other_at_new_addresses(houses: tuple[Ho
     until(lambda: owner.status()["lan"] == "announced on eth0; members found there: 1", "it does not say so")
 
 
-def test_only_who_admits_can_show_a_swarm(homes: MakeHome) -> None:
+def test_only_an_issuer_can_make_a_swarm_visible(homes: MakeHome) -> None:
     home = homes()
     home.found(task="digits")
     (home.folder.path / "issuer").unlink()
     said = home.call("swarm", "visible")
     assert said.code == 2
-    assert "admits nobody" in said.err
+    assert "admit" in said.err
 
 
-def test_a_swarm_may_be_shown_from_the_beginning_and_no_more(homes: MakeHome) -> None:
+def test_visibility_can_be_set_at_creation_and_turned_off(homes: MakeHome) -> None:
     home = homes()
     home.found("--visible", task="digits")
     assert home.folder.visible
-    assert "it stays hidden" in home.call("swarm", "visible").err
+    assert "hidden" in home.call("swarm", "visible").err
     assert home.call("swarm", "visible", "--off").code == 0
     assert not home.folder.visible
 
@@ -149,11 +136,7 @@ def test_a_swarm_may_be_shown_from_the_beginning_and_no_more(homes: MakeHome) ->
 def test_a_daemon_for_this_computer_only_does_not_search(homes: MakeHome) -> None:
     home = homes()
     home.found()
-    home.start()
+    home.start_paused()
     assert "lan = false" in home.now().lan
-    assert said_by(home, "requests") == "nobody can ask: `p2ptrain swarm visible` shows the swarm\n"
-    assert "in no local network" in home.call("join").err
-
-
-def said_by(home: Home, *words: str) -> str:
-    return home.call("swarm", *words).err
+    assert "swarm visible" in home.call("swarm", "requests").err
+    assert "local network" in home.call("join").err

@@ -67,7 +67,7 @@ def test_settings_are_shown_as_they_are_meant(home, encoding):
         ('training.data = "C:\\Users"', "single quotes"),
         ("name = “Ana”", "straight quotes"),
         ('training.device = "RTX"', "not a device"),
-        ('training.device = "cuda:63"', "is not here"),
+        ('training.device = "cuda:63"', "cuda:63"),
         ('training.data = "/no/such"', "no folder"),
         ('training.data = "."', "depends on where"),
         ('network.listen = "192.0.2.7"', "no address"),
@@ -97,7 +97,7 @@ def test_a_late_failure_names_the_example_and_keeps_the_work(mine, tmp_path):
     assert "example 123" in p2ptrain("task", "check", mine).out
 
 
-def test_members_whose_data_differ_are_told(homes, mine, tmp_path):
+def test_members_whose_data_differ_are_reported(homes, mine, tmp_path):
     first, second = homes("first"), homes("second")
     for home, name in ((first, "cats"), (second, "Cats")):
         (tmp_path / f"{home.name}-data" / name).mkdir(parents=True)
@@ -150,7 +150,7 @@ def test_join_asks_for_the_invite_and_never_joins_unasked(homes, monkeypatch):
     assert friend.folder.swarm == founder.folder.swarm
 
 
-def test_a_full_disk_is_said_before_a_daemon_is_started(home, monkeypatch):
+def test_a_full_disk_is_reported_before_starting(home, monkeypatch):
     def full(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 

@@ -1,4 +1,4 @@
-"""The owner's rules in a real daemon: a game starts, and ends; a pause outlives a restart."""
+"""Resource rules in a real daemon: a game starts and exits, and a pause survives a restart."""
 
 import hashlib
 import subprocess
@@ -9,6 +9,8 @@ import pytest
 from p2ptrain.cli.local_swarm import CONFIG
 from p2ptrain.daemon.history import read
 from tests.daemon.helpers import Home
+
+pytestmark = pytest.mark.usefixtures("short_timers")
 
 
 def digest(folder: Path) -> str:
@@ -27,7 +29,7 @@ def test_a_game_gets_the_computer_and_no_step_is_lost(home: Home, tmp_path: Path
     home.until(lambda status: status.node.step > 100, "it does not train")
     with subprocess.Popen([game], stdin=subprocess.PIPE) as playing:
         paused = home.until(lambda status: status.node.state == "paused", "it goes on beside the game")
-        assert (paused.manners.reason, paused.node.reason) == ("app_running", "Some-Game.exe runs")
+        assert (paused.manners.reason, paused.node.reason) == ("app_running", "Some-Game.exe is running")
         rests = home.until(lambda status: status.trainer_pid is None, "it keeps its memory")
         step, kept = rests.node.step, digest(home.folder.checkpoint)
         assert step == rests.node.saved_step >= paused.node.saved_step
@@ -39,12 +41,19 @@ def test_a_game_gets_the_computer_and_no_step_is_lost(home: Home, tmp_path: Path
     assert home.call("stop").code == 0
 
 
-def test_a_daemon_that_starts_paused_loads_nothing_and_knows_how_far_it_was(home: Home) -> None:
+def test_a_pause_and_the_history_survive_a_restart(home: Home) -> None:
     home.found()
+    assert home.call("history").code == 2
     home.trains()
     home.until(lambda status: status.node.step > 100, "it does not train")
+    home.until(lambda _: home.call("history").code == 0, "no history while running")
     assert home.call("pause").code == 0
     assert home.terminate() == 0
+    steps = [one["step"] for one in home.call("history", "--json").json["points"]]
+    assert steps == sorted(steps)
+    assert steps[-1] > 0
+    assert home.call("history", "--csv").out.startswith("time,boot,state,step")
+    assert "STEP" in home.call("history").out
     boot = read(home.folder.path)[-1].boot
     home.start()
     again = home.now()
@@ -52,6 +61,7 @@ def test_a_daemon_that_starts_paused_loads_nothing_and_knows_how_far_it_was(home
     assert again.node.step > 100
     home.until(lambda _: read(home.folder.path)[-1].boot > boot, "it measures nothing")
     assert read(home.folder.path)[-1].step > 100, "the curve begins again"
+    assert len({point.boot for point in read(home.folder.path)}) == 2
     assert home.call("resume").code == 0
     home.until(lambda status: status.node.step > again.node.step, "it does not go on")
     assert f"trainer_ready step={again.node.step} " in home.log

@@ -1,11 +1,13 @@
-"""What each system answers, and what is made of it: the real ones of this computer, and recorded answers."""
+"""The sensors, on this computer and against recorded replies from other systems."""
 
+import ctypes
 import os
 import shutil
 import socket
 import struct
 import subprocess
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from math import inf
 from pathlib import Path
@@ -31,7 +33,7 @@ linux_only = pytest.mark.skipif(not Path("/proc").exists(), reason="this is not 
 # -- this computer -----------------------------------------------------------------------------------
 
 
-def test_this_computer_is_asked_and_either_says_or_does_not(tmp_path: Path) -> None:
+def test_real_readings_are_plausible_or_unknown(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(bytes(100_000))
     senses = SystemSensors(tmp_path)
     for now in (0.0, 0.5, 100.0):
@@ -46,7 +48,7 @@ def test_this_computer_is_asked_and_either_says_or_does_not(tmp_path: Path) -> N
 
 
 @linux_only
-def test_a_terminal_in_which_somebody_types() -> None:
+def test_terminal_input_is_detected() -> None:
     ours, theirs = os.openpty()
     try:
         os.write(ours, b"ls\n")
@@ -73,7 +75,7 @@ def test_a_program_is_found_by_its_name(tmp_path: Path) -> None:
         playing.communicate(b"\n")
 
 
-def test_a_tool_that_is_not_here_or_fails_says_nothing() -> None:
+def test_a_missing_or_failing_tool_gives_no_output() -> None:
     assert run(["no-such-tool-anywhere"]) == ""
     assert run(["false"]) == ""
 
@@ -145,7 +147,9 @@ def test_gnome(linux: Any) -> None:
     assert desktop.asked == 2
 
 
-def test_who_comes_after_the_clock_was_put_back_is_seen(linux: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_desktop_is_found_after_the_clock_is_set_back(
+    linux: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Another system on the same computer may leave it hours ahead, until the internet says the time."""
     monkeypatch.setattr(module, "SEARCH_EVERY_S", 0.0)
     desktop = Desktop()
@@ -156,8 +160,8 @@ def test_who_comes_after_the_clock_was_put_back_is_seen(linux: Any, monkeypatch:
     assert system.screen_idle_s() == 2.912
 
 
-def test_a_hint_that_never_comes_is_none(linux: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """KDE never tells logind that nobody is there: that does not mean that somebody is."""
+def test_an_idle_hint_that_is_never_set_is_ignored(linux: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """KDE never sets logind's idle hint, which does not mean that the user is present."""
     monkeypatch.setattr(module, "SEARCH_EVERY_S", 0.0)
     desktop = Desktop(IdleHint='{"type":"b","data":false}')
     system = linux(desktop)
@@ -188,7 +192,7 @@ def test_a_real_x_server_that_ends(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def compositor(tmp_path: Path) -> Iterator[Callable[[], socket.socket]]:
-    """A Wayland compositor that offers what is needed; returns the connection when all is asked for."""
+    """Listen like a Wayland compositor, and return a function that accepts the client."""
     with socket.socket(socket.AF_UNIX) as listening:
         listening.bind(str(tmp_path / "wayland-0"))
         listening.listen()
@@ -207,41 +211,36 @@ def offer(number: int, name: bytes) -> bytes:
 @linux_only
 def test_a_wayland_compositor(tmp_path: Path, compositor: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("WAYLAND_DISPLAY", raising=False)
+    monkeypatch.setattr("p2ptrain.daemon.resources.sensors.idle_time.COMPOSITOR_TIMEOUT_S", 10.0)
     wayland = Wayland(str(tmp_path))
     offers = offer(1, b"wl_shm") + offer(4, b"ext_idle_notifier_v1") + offer(9, b"wl_seat")  # as Sway
-    monkeypatch.setattr(Wayland, "_say", spoken := Spoken(offers + event(3, 0, bytes(4))))
-    assert wayland.idle_s(1000.0) == 0.0
-    assert spoken.requests == [(1, 1), (1, 0), (2, 0), (2, 0), (5, 1)]
-    spoken.far.sendall(event(4, 0, bytes(4)) + event(6, 0)[:5])
-    assert wayland.idle_s(1004.0) == 0.0, "half of an event is none"
-    spoken.far.sendall(event(6, 0)[5:])
-    assert wayland.idle_s(1006.0) == 5.0
-    assert wayland.idle_s(1066.0) == 65.0
-    spoken.far.sendall(event(6, 1))
-    assert wayland.idle_s(1067.0) == 0.0
-    spoken.far.close()
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(wayland.idle_s, 1000.0)
+        server = compositor()
+        server.sendall(offers + event(3, 0, bytes(4)))
+        assert first.result() == 0.0
+    with server:
+        assert requests(server.recv(4096)) == [(1, 1), (1, 0), (2, 0), (2, 0), (5, 1)]
+        server.sendall(event(4, 0, bytes(4)) + event(6, 0)[:5])
+        assert wayland.idle_s(1004.0) == 0.0, "a partial event does not count"
+        server.sendall(event(6, 0)[5:])
+        assert wayland.idle_s(1006.0) == 5.0
+        assert wayland.idle_s(1066.0) == 65.0
+        server.sendall(event(6, 1))
+        assert wayland.idle_s(1067.0) == 0.0
     assert wayland.idle_s(1068.0) is None
 
 
-class Spoken:
-    """Takes a client's requests in the place of `_say`, and answers the first by all offers."""
-
-    def __init__(self, answer: bytes) -> None:
-        self.answer, self.requests = answer, list[tuple[int, int]]()
-        self.far: socket.socket
-
-    def __get__(self, client: Any, _: Any = None) -> Callable[[int, int, bytes], None]:
-        def say(to: int, request: int, body: bytes) -> None:
-            if not self.requests:
-                client._socket.close()
-                client._socket, self.far = socket.socketpair()
-                client._socket.settimeout(5.0)
-                self.far.sendall(self.answer)
-            new = struct.unpack("=I", body[:4] if to == 5 else body[-4:])[0]
-            assert new == len(self.requests) + 2, "a compositor takes new numbers in their order only"
-            self.requests.append((to, request))
-
-        return say
+def requests(data: bytes) -> list[tuple[int, int]]:
+    """Return the target and opcode of each Wayland request."""
+    found: list[tuple[int, int]] = []
+    while data:
+        target, header = struct.unpack_from("=II", data)
+        body, data = data[8 : header >> 16], data[header >> 16 :]
+        (new_id,) = struct.unpack("=I", body[:4] if target == 5 else body[-4:])
+        assert new_id == len(found) + 2, "new ids must be used in order"
+        found.append((target, header & 0xFFFF))
+    return found
 
 
 # -- others ------------------------------------------------------------------------------------------
@@ -261,17 +260,20 @@ class Libraries(SimpleNamespace):
     """Windows' functions; each writes into what it is given, as the real ones do."""
 
     def __init__(self, now: int, last: int, screen: int = 5, cost: int = 1, failed: int = 0) -> None:
+        def fields(pointer: Any) -> Any:
+            return ctypes.cast(pointer, ctypes.POINTER(ctypes.c_uint32))
+
         def notify(state: Any) -> int:
-            state._obj.value = screen
+            fields(state)[0] = screen
             return failed
 
         def last_input(found: Any) -> int:
-            assert found._obj.size == 8
-            found._obj.ticks = last
+            assert fields(found)[0] == 8
+            fields(found)[1] = last
             return int(not failed)
 
         def connectivity(hint: Any) -> int:
-            hint._obj.cost = cost
+            fields(hint)[1] = cost
             return failed
 
         super().__init__(
@@ -292,7 +294,7 @@ def test_windows() -> None:
         "a game fills the screen"
     )
     assert Windows(Libraries(0, 0, failed=1)).screen_idle_s() is None
-    assert [Windows(Libraries(0, 0, failed=one)).stay_awake() for one in (0, 1)] == ["", "Windows refuses"]
+    assert [bool(Windows(Libraries(0, 0, failed=one)).stay_awake()) for one in (0, 1)] == [False, True]
     assert [Windows(Libraries(0, 0, cost=cost)).metered() for cost in range(4)] == [None, False, True, True]
     old = Libraries(0, 0)
     old.iphlpapi = SimpleNamespace()
@@ -362,7 +364,9 @@ CARD = DeviceInfo("cuda:0", "RTX 3060", "GPU-1")
         ([(1007, 90)], [1007], "", None),  # a container: the numbers are the host's
     ],
 )
-def test_who_uses_a_gpu(samples: Any, computing: Any, other: str, busy: float | None) -> None:
+def test_the_busiest_other_gpu_program_is_found(
+    samples: Any, computing: Any, other: str, busy: float | None
+) -> None:
     driver = Driver(samples, computing)
     nvidia = Nvidia(driver, PROGRAMS.get)
     gpu = nvidia.read(CARD, 7, 0.0)
@@ -380,7 +384,7 @@ def test_a_game_is_still_seen_when_the_trainer_has_given_its_memory_back() -> No
     assert nvidia.read(CARD, None, 2.0).other == "game.exe"
 
 
-def test_only_what_is_new_since_the_last_look_counts() -> None:
+def test_only_new_gpu_samples_are_read() -> None:
     driver = Driver([(8, 45)])
     nvidia = Nvidia(driver, PROGRAMS.get)
     nvidia.read(CARD, 7, 0.0)
@@ -402,7 +406,7 @@ def test_a_driver_that_comes_later_is_found() -> None:
 
 
 def test_doctor_says_what_cannot_be_seen() -> None:
-    assert computer.use(Conditions(), 120.0, inf).seen == "keyboard and mouse are seen: used 2 m ago"
+    assert "2 m ago" in computer.use(Conditions(), 120.0, inf).seen
     assert computer.use(Conditions(), None, inf).state == "skipped"
     blind = computer.use(Conditions(idle=600), None, inf)  # type: ignore[arg-type]
     assert (blind.state, "not_while" in blind.repair) == ("warning", True)

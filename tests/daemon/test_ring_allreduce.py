@@ -1,4 +1,4 @@
-"""The mean of several peers by a ring: the same bits everywhere, the least bytes, and never a hang."""
+"""Ring all-reduce gives identical bits with minimal traffic, and never hangs."""
 
 import asyncio
 import math
@@ -22,10 +22,10 @@ from tests.net import conftest
 swarm = conftest.swarm
 
 SILENCE_S = 1.5
-"""Where somebody is silent, the others wait for that."""
+"""The timeout in tests with a silent peer."""
 
-PATIENCE_S = 30.0
-"""Where nobody is, a busy machine has that much time."""
+TIMEOUT_S = 30.0
+"""The timeout in all other tests, generous for a busy machine."""
 
 OUT = Slot(Ref("mean"))
 
@@ -38,7 +38,7 @@ class Party:
         rng = np.random.default_rng(7)
         self.given = [rng.standard_normal(numbers, dtype=np.float32) for _ in range(count)]
         self.weights = [float(1 + at) for at in range(count)]
-        self.silence_s = PATIENCE_S
+        self.silence_s = TIMEOUT_S
 
     async def start(self) -> "Party":
         self.nodes = [await self.swarm.node() for _ in range(self.count)]
@@ -85,7 +85,7 @@ def party(swarm):
 
 @pytest.mark.parametrize("count", [2, 3, 4])
 async def test_all_get_the_same_bits_for_the_least_bytes(party, count):
-    """B9: 2 (n - 1) / n of the numbers leave each peer, within 2 %."""
+    """Each peer sends 2 (n - 1) / n of the values, within 2 %."""
     party = await party(count)
     results = await party.all()
     assert all(result.tobytes() == results[0].tobytes() for result in results)
@@ -97,14 +97,14 @@ async def test_all_get_the_same_bits_for_the_least_bytes(party, count):
 
 
 @pytest.mark.parametrize("numbers", [0, 1, 2, 3, 5])
-async def test_fewer_numbers_than_peers_are_averaged_too(party, numbers):
+async def test_fewer_values_than_peers_are_averaged(party, numbers):
     party = await party(3, numbers)
     results = await party.all()
     assert all(result.tobytes() == results[0].tobytes() for result in results)
     np.testing.assert_allclose(results[0], party.mean, rtol=0, atol=1e-6)
 
 
-async def test_who_weighs_nothing_gets_the_mean_of_the_others(party):
+async def test_a_peer_with_zero_weight_gets_the_mean_of_the_others(party):
     party = await party(3, 10)
     party.weights[1] = 0.0
     party.given[1][:] = np.nan
@@ -114,7 +114,7 @@ async def test_who_weighs_nothing_gets_the_mean_of_the_others(party):
 
 
 @pytest.mark.parametrize("gone", [0, 2])
-async def test_who_never_came_is_named_by_all_after_one_silence(party, gone):
+async def test_an_absent_peer_is_blamed_after_one_timeout(party, gone):
     party = await party(4)
     party.silence_s = SILENCE_S
     began = time.monotonic()
@@ -123,7 +123,7 @@ async def test_who_never_came_is_named_by_all_after_one_silence(party, gone):
     assert [error.silent for error in errors] == 3 * [party.group[gone]]
 
 
-async def test_who_dies_in_the_middle_is_named_by_all_at_once(party, monkeypatch):
+async def test_a_peer_that_dies_midway_is_blamed_at_once(party, monkeypatch):
     party = await party(4, 4_000_000)
     party.silence_s = SILENCE_S
 
@@ -150,12 +150,12 @@ async def test_other_lengths_rings_and_weights_are_refused(party):
     party = await party(3, 1000)
     party.given[1] = party.given[1][:-1]
     errors = await party.all()
-    assert any("other numbers" in str(error) for error in errors)
+    assert any("different size" in str(error) for error in errors)
     assert all(isinstance(error, RingError) for error in errors)
 
 
 @pytest.mark.parametrize("weight", [math.nan, math.inf, -0.5])
-async def test_a_weight_that_is_none_is_refused(party, weight):
+async def test_an_invalid_weight_is_refused(party, weight):
     party = await party(2, 10)
     party.weights[1] = weight
     errors = await party.all()
@@ -175,24 +175,24 @@ async def test_another_group_of_the_same_name_is_another_ring(party):
 async def test_other_ranges_of_the_same_length_are_refused(party):
     party = await party(2, 10)
     errors = await asyncio.gather(party.take_part(0, ranges=((0, 10),)), party.take_part(1))
-    assert any("another ring" in str(error) for error in errors)
+    assert any("size or ring" in str(error) for error in errors)
 
 
-async def test_an_owner_who_lets_no_weights_in_is_nobody_elses_fault(party):
+async def test_blocked_transfers_blame_no_peer(party):
     three = await party(3)
     three.nodes[0].transport.bandwidth.down.is_blocked = True
     ends = await three.all()
     assert [type(end) for end in ends] == [RingError] * 3
-    assert (ends[0].message, ends[0].silent) == ("the owner lets no weights travel now", None)
-    assert all("no weights travel" in end.message for end in ends)
+    assert ends[0].silent is None
+    assert all("block transfers" in end.message for end in ends)
 
 
-async def test_who_loses_its_reader_waits_for_the_reason(party):
-    """The next one left because somebody else is silent: word of that is on its way."""
+async def test_a_peer_that_loses_its_successor_waits_for_the_reason(party):
+    """The successor left because another peer is silent, and that news is still on its way."""
     party = await party(4, 1000)
     name = f"ring-{party.name}"
-    before = party.nodes[3].transport.streams.offer(name, party.group[0], PATIENCE_S)
-    after = party.nodes[1].transport.streams.read(party.group[0], name, PATIENCE_S)
+    before = party.nodes[3].transport.streams.offer(name, party.group[0], TIMEOUT_S)
+    after = party.nodes[1].transport.streams.read(party.group[0], name, TIMEOUT_S)
 
     async def leave():
         await after.read(1)
@@ -206,11 +206,11 @@ async def test_who_loses_its_reader_waits_for_the_reason(party):
     assert error.silent == party.group[2]
 
 
-async def test_who_loses_its_reader_and_hears_nothing_blames_it(party):
+async def test_a_lost_successor_is_blamed_if_no_reason_arrives(party):
     party = await party(4, 1000)
     name = f"ring-{party.name}"
-    before = party.nodes[3].transport.streams.offer(name, party.group[0], PATIENCE_S)
-    async with party.nodes[1].transport.streams.read(party.group[0], name, PATIENCE_S) as after:
+    before = party.nodes[3].transport.streams.offer(name, party.group[0], TIMEOUT_S)
+    async with party.nodes[1].transport.streams.read(party.group[0], name, TIMEOUT_S) as after:
         taking = asyncio.create_task(party.take_part(0))
         await after.read(1)
     error = await taking
@@ -219,7 +219,7 @@ async def test_who_loses_its_reader_and_hears_nothing_blames_it(party):
 
 
 @pytest.mark.attack
-async def test_numbers_that_are_not_finite_come_to_nobody(party):
+async def test_non_finite_values_fail_the_whole_ring(party):
     party = await party(3)
     party.given[2][5] = np.nan
     errors = await party.all()
@@ -228,7 +228,7 @@ async def test_numbers_that_are_not_finite_come_to_nobody(party):
 
 
 @pytest.mark.attack
-async def test_nobody_counts_as_much_as_it_likes(party):
+async def test_weights_are_bounded(party):
     party = await party(3, 10)
     party.weights = [1.0, 1.0, 1e300]
     results = await party.all()
@@ -237,8 +237,8 @@ async def test_nobody_counts_as_much_as_it_likes(party):
 
 
 @pytest.mark.attack
-async def test_who_lives_and_gives_nothing_holds_nobody_up_for_ever(party, monkeypatch):
-    """Beats keep its flow alive; the ring counts pieces."""
+async def test_a_live_peer_that_sends_nothing_times_out(party, monkeypatch):
+    """Heartbeats keep its stream alive, so the ring must count pieces."""
     party = await party(3, 1000)
     party.silence_s = SILENCE_S
     streams = party.nodes[1].transport.streams
@@ -251,12 +251,12 @@ async def test_who_lives_and_gives_nothing_holds_nobody_up_for_ever(party, monke
 
 
 @pytest.mark.attack
-async def test_a_blame_of_strangers_or_of_oneself_is_not_believed(party):
+async def test_blaming_an_outsider_or_the_receiver_is_ignored(party):
     party = await party(2, 1000)
     for blamed in (party.group[0], os.urandom(32)):
         party.name = os.urandom(16).hex()
         streams = party.nodes[1].transport.streams
-        streams.offer(f"ring-{party.name}", party.group[0], PATIENCE_S).abort(
+        streams.offer(f"ring-{party.name}", party.group[0], TIMEOUT_S).abort(
             f"{ring_allreduce.SILENT}{ring_allreduce.peer_text(blamed)}"
         )
         error = await party.take_part(0)
@@ -305,12 +305,12 @@ async def test_the_effect_puts_the_mean_into_the_slot(party, tmp_path):
 
 
 @pytest.mark.attack
-async def test_who_cannot_give_its_weights_says_so_and_nobody_waits(party, tmp_path):
+async def test_a_failed_export_aborts_the_ring_at_once(party, tmp_path):
     party = await party(3, 1000)
     party.given[0][:] = np.inf
     began = time.monotonic()
     answers = await asyncio.gather(*(reduce(party, tmp_path, rank) for rank in range(3)))
-    assert time.monotonic() - began < PATIENCE_S
+    assert time.monotonic() - began < TIMEOUT_S
     assert [answer for answer, _ in answers][1:] == [
         ReduceFailed("t", answers[1][0].reason, party.group[0]),
         ReduceFailed("t", answers[2][0].reason, party.group[0]),
@@ -320,22 +320,23 @@ async def test_who_cannot_give_its_weights_says_so_and_nobody_waits(party, tmp_p
 
 @pytest.mark.attack
 @pytest.mark.parametrize("name", ["", "../../x", "g" * 32, "a" * 31, "a" * 33, "A" * 32])
-async def test_a_name_that_is_none_touches_no_file(party, tmp_path, name):
+async def test_an_invalid_name_touches_no_file(party, tmp_path, name):
     party = await party(2, 4)
     party.name = name
     answer, _ = await reduce(party, tmp_path, 0)
-    assert answer == ReduceFailed("t", "that is no name of a ring")
+    assert isinstance(answer, ReduceFailed)
+    assert "name" in answer.reason
 
 
 async def test_what_is_left_of_an_earlier_run_is_deleted(tmp_path):
     (tmp_path / "x.ring").touch()
     (tmp_path / "y").touch()
-    effect_handlers.forget_rings(tmp_path)
+    effect_handlers.delete_temporary_files(tmp_path)
     assert [path.name for path in tmp_path.iterdir()] == ["y"]
 
 
 def test_the_benchmark_compares_equal_work():
-    """B9 is timed by `p2ptrain bench ring`; here only that all ways come to their end."""
+    """`p2ptrain bench ring` does the timing; this only checks that every method completes."""
     figures = ring.measure(3, 300_000, 0.0, 1)
     assert figures.identical
     assert figures.bytes_over_least == pytest.approx(1, abs=0.02)

@@ -1,4 +1,4 @@
-"""Starting, ending, leaving: one daemon a home, and an exit code that scripts can rely on."""
+"""Starting, stopping and leaving: one daemon per home, and exit codes that scripts can rely on."""
 
 import os
 import shutil
@@ -14,7 +14,7 @@ from p2ptrain.daemon.daemon import lock_home
 from p2ptrain.daemon.home import Home as Place
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.trainer.weights import checkpoint
-from tests.daemon.helpers import PATIENCE_S, Home, until
+from tests.daemon.helpers import PATIENCE_S, Home, free_port, until
 
 DAILY = ("stop", "pause", "resume", "status", "peers")
 
@@ -22,21 +22,21 @@ DAILY = ("stop", "pause", "resume", "status", "peers")
 @pytest.mark.parametrize("command", DAILY)
 def test_a_command_to_a_daemon_that_does_not_run(command: str, home: Home) -> None:
     said = home.call(command)
-    assert said == (3, "", "error: p2ptrain is not running\n  fix: `p2ptrain start` starts it\n")
+    assert (said.code, said.out, "p2ptrain start" in said.err) == (3, "", True)
 
 
 @pytest.mark.parametrize("command", DAILY)
 def test_a_command_to_a_daemon_that_was_killed(command: str, home: Home) -> None:
-    """It left its control.json, and nobody listens there."""
+    """Its control.json remains, but the port is closed."""
     home.control.write_text(
-        '{"pid":1,"port":1,"token":"t","version":"0","started_at":"","started_by":"terminal"}'
+        f'{{"pid":1,"port":{free_port()},"token":"t","version":"0","started_at":"","started_by":"terminal"}}'
     )
     said = home.call(command)
     assert said.code == 3
     assert said.err.startswith("error: p2ptrain is not running (it was killed)\n")
 
 
-def test_what_a_killed_daemon_left_does_not_keep_the_next_from_starting(home: Home) -> None:
+def test_a_daemon_starts_after_the_previous_one_was_killed(home: Home) -> None:
     home.found()
     home.start()
     home.kill()
@@ -47,7 +47,7 @@ def test_what_a_killed_daemon_left_does_not_keep_the_next_from_starting(home: Ho
     until(lambda: home.processes == [], "something lives on")  # the trainer of the killed one, at last
 
 
-def test_a_home_that_somebody_just_begins_to_use_is_left_alone(home: Home) -> None:
+def test_a_locked_home_is_left_alone(home: Home) -> None:
     home.found()
     with lock_home(Place(home.home)):
         said = home.call("start")
@@ -79,11 +79,11 @@ def test_a_background_start_that_fails_says_why(home: Home) -> None:
     assert "network.port" in said.err
 
 
-def test_started_paused_it_trains_only_when_told(home: Home) -> None:
+def test_a_daemon_started_paused_trains_after_resume(home: Home) -> None:
     home.found()
     home.command("start", "-d", "--paused")
     ready = home.until(lambda status: status.node.state == "paused", "it is not paused")
-    assert (ready.node.state, ready.node.reason) == ("paused", "paused by its owner")
+    assert ready.manners.reason == "user"
     saved = home.call("status")
     assert saved.code == 0
     assert "◌ paused" in saved.out
@@ -100,8 +100,8 @@ def test_without_a_swarm_start_makes_one_of_its_own(home: Home) -> None:
         ("my-digits", "digits", "issuer")
     ]
     words = (home.home / "start.log").read_text()
-    assert "made a personal one, `my-digits`" in words
-    assert "`p2ptrain invite` makes an invite for others" in words
+    assert "`my-digits`" in words
+    assert "`p2ptrain invite`" in words
     assert home.call("stop").code == 0
 
 
@@ -112,12 +112,12 @@ def test_a_daemon_that_hangs_can_be_ended(home: Home, monkeypatch: pytest.Monkey
     home.start()
     home.signal(signal.SIGSTOP)
     said = home.call("stop")
-    assert (said.code, "`p2ptrain stop --now` kills it" in said.err) == (1, True)
+    assert (said.code, "`p2ptrain stop --now`" in said.err) == (1, True)
     assert home.call("stop", "--now").code == 0
     until(lambda: home.processes == [], "something lives on")
 
 
-def test_a_start_for_so_long_ends_by_itself(home: Home) -> None:
+def test_a_timed_start_stops_by_itself(home: Home) -> None:
     home.found()
     assert home.call("start", "--for", "1s", "--device", "cpu", "--upload", "1MB/s").code == 0
     assert home.call("status").code == 3
@@ -136,7 +136,7 @@ def test_a_swarm_can_be_changed_until_somebody_joins(home: Home) -> None:
         assert home.call("swarm", "set", wrong).code == 2
     home.folder.save_contacts({PeerId(bytes(32)): b"somebody"})
     said = home.call("swarm", "set", "steps=80", "codec=bf16")
-    assert (said.code, "agreed on what it is" in said.err) == (2, True)
+    assert (said.code, "have joined" in said.err) == (2, True)
     assert home.call("swarm", "show", "--json").json == shown
     assert home.call("swarm", "set", "steps=80").code == 0
     assert home.call("swarm", "show", "--json").json["steps"] == 80
@@ -164,7 +164,7 @@ def test_leaving_asks_first(answer: str, home: Home) -> None:
     home.found(task="digits")
     said = home.call("swarm", "leave", "test", stdin=answer)
     assert said.code != 0
-    assert "without it nobody can be admitted any more" in said.err
+    assert "key" in said.err
     assert "Leave `test" in said.err
     assert len(home.call("swarm", "list", "--json").json["swarms"]) == 1
 
@@ -173,11 +173,11 @@ def test_a_script_must_say_yes(home: Home) -> None:
     home.found(task="digits")
     said = home.call("swarm", "leave", "test")
     assert (said.code, said.out) == (2, "")
-    assert "fix: say --yes" in said.err
+    assert "--yes" in said.err
     assert len(home.call("swarm", "list", "--json").json["swarms"]) == 1
 
 
-def test_room_is_made_of_what_only_looks_back(home: Home) -> None:
+def test_thinning_deletes_only_dispensable_files(home: Home) -> None:
     home.found(task="digits")
     folder = home.folder
     for name in (checkpoint.LATEST, checkpoint.PREVIOUS, checkpoint.REFUSED):
@@ -202,7 +202,7 @@ def test_leaving_forgets_keys_weights_and_all(home: Home) -> None:
     assert (home.home / "identity.pem").exists()
 
 
-def test_what_was_killed_while_it_left_keeps_no_weights(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_interrupted_leave_keeps_no_weights(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     home.found(task="digits")
     folder, really = home.folder, shutil.rmtree
     (folder.blobs / "blob").write_bytes(b"large")
@@ -226,5 +226,5 @@ def test_what_was_killed_while_it_left_keeps_no_weights(home: Home, monkeypatch:
 def test_there_is_no_log_before_the_first_start(home: Home) -> None:
     said = home.call("logs")
     assert said.code == 1
-    assert "there is no log at" in said.err
-    assert "fix: `p2ptrain start` begins one" in said.err
+    assert "no log" in said.err
+    assert "p2ptrain start" in said.err

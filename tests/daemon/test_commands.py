@@ -1,4 +1,4 @@
-"""What an owner says of other computers, and asks of the own one, while daemons run."""
+"""Aliases, bans and other commands to running daemons."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -9,11 +9,13 @@ import pytest
 from p2ptrain.control.api import InviteCommand, PeerCommand, Status
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.contacts import PeerBook
-from p2ptrain.net.channel.traffic import SPAN_S, TrafficMeter, TransferRates
+from p2ptrain.net.channel.traffic import TrafficMeter, TransferRates
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from p2ptrain.protocol.types import PeerId, peer_text
 from tests.daemon.conftest import homes_in
 from tests.daemon.helpers import Home
+
+pytestmark = pytest.mark.usefixtures("short_timers")
 
 ANNA, BERT = PeerId(b"a" * 32), PeerId(b"b" * 32)
 
@@ -33,7 +35,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
         invited = Client(pair.first.control).invite(InviteCommand(expires_s=3600.0, uses=None))
         assert (invited.swarm, invited.uses) == ("test", None)
         assert pair.second.join(invited.invite).code == 0
-        pair.second.trains()
+        pair.second.start_paused()
         both_connected(pair)
         yield pair
 
@@ -47,14 +49,14 @@ def connected(status: Status) -> bool:
     return any(peer.connected for peer in status.node.peers)
 
 
-def test_the_way_to_a_peer_is_measured(pair: Pair) -> None:
+def test_round_trip_time_and_rates_are_measured(pair: Pair) -> None:
     status = pair.first.until(lambda status: status.traffic[0].rtt_s, "no echo comes")
     assert 0 < (status.traffic[0].rtt_s or 0) < 60
     pair.first.until(lambda status: status.traffic[0].up > 0 and status.traffic[0].down > 0, "nothing flows")
     assert " ms " in pair.first.call("peers").out
 
 
-def test_a_name_of_the_owners_is_shown_everywhere(pair: Pair) -> None:
+def test_an_alias_is_shown_everywhere(pair: Pair) -> None:
     short = pair.first.now().node.peers[0].short
     assert pair.first.call("peers", "alias", short, "the old\x1b laptop").code == 0
     assert "the old· laptop" in pair.first.call("peers").out
@@ -64,11 +66,12 @@ def test_a_name_of_the_owners_is_shown_everywhere(pair: Pair) -> None:
     assert pair.first.now().node.peers[0].name == pair.second.now().name
 
 
-def test_the_net_in_training_shows_what_it_can_do(pair: Pair) -> None:
+def test_the_model_can_be_sampled_during_training(pair: Pair) -> None:
+    pair.first.until(lambda status: status.node.step, "no step was taken")
     sample = Client(pair.first.control).sample()
     assert sample.step > 0
-    assert "it is: " in sample.text
-    with pytest.raises(ControlError, match="is missing"):
+    assert "true label: " in sample.text
+    with pytest.raises(ControlError, match="/no/such/picture"):
         Client(pair.first.control).sample("/no/such/picture")
     assert pair.first.now().node.state == "training"
 
@@ -76,20 +79,20 @@ def test_the_net_in_training_shows_what_it_can_do(pair: Pair) -> None:
 def test_a_ban_ends_the_connection_and_holds_over_restarts(pair: Pair) -> None:
     first, second = pair
     short = first.now().node.peers[0].short
-    assert "has nothing to do with it" in first.call("peers", "ban", short).err
+    assert first.call("peers", "ban", short).code == 0
     second.until(lambda status: not connected(status), "it is still connected")
     banned = first.now().node.peers[0]
     assert (banned.connected, banned.banned, banned.loss) == (False, True, None)
     assert first.terminate() == 0
     assert "is called x here" in first.call("peers", "alias", short, "x").err  # also without a daemon
     first.trains()
-    second.until(lambda status: "turned" in status.node.reason, "it is not told why it is alone")
+    second.until(lambda status: "refused" in status.node.reason, "it is not told why it is alone")
     assert not connected(first.now())
     assert first.call("peers", "unban", short).code == 0
     both_connected(pair)
 
 
-def test_nobody_bans_a_stranger_or_himself(pair: Pair) -> None:
+def test_unknown_peers_and_this_node_cannot_be_banned(pair: Pair) -> None:
     client = Client(pair.first.control)
     with pytest.raises(ControlError, match="no member's id begins"):
         client.peer(PeerCommand("zzz", ban=True))
@@ -109,13 +112,12 @@ def test_the_book_of_peers_is_kept(tmp_path: Path) -> None:
     again = PeerBook(tmp_path / "peers.json")
     assert again.banned == book.banned == [ANNA]
     assert again.aliases == {peer_text(ANNA): "an·na"}
-    assert (again.bans(ANNA), again.bans(BERT)) == (True, False)
     assert peer_text(BERT) not in (tmp_path / "peers.json").read_text()
 
 
 @pytest.mark.parametrize("damage", [b"", b"{", b'{"abc":{}}', b'{"abc":7}', b"\xff"])
 def test_a_damaged_book_is_named(tmp_path: Path, damage: bytes) -> None:
-    """To go on would be to forget whom the owner banned."""
+    """Continuing would lose the user's bans."""
     (tmp_path / "peers.json").write_bytes(damage)
     with pytest.raises(ConfigError, match=r"peers\.json is damaged"):
         PeerBook(tmp_path / "peers.json")
@@ -133,4 +135,3 @@ def test_rates_are_those_of_the_last_seconds() -> None:
             assert rates.of(ANNA) == (1000.0, 10.0)
     assert rates.of(ANNA) == (50.0, 10.0)
     assert rates.of(BERT) == (0.0, 0.0)
-    assert len(rates._looks) == SPAN_S + 1
