@@ -14,7 +14,7 @@ from msgspec import Struct
 from p2ptrain.control.api import Done, PeerCommand
 from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.swarms import SwarmFolder
-from p2ptrain.net.members.state import read_state
+from p2ptrain.net.members.swarm_state import read_state
 from p2ptrain.net.trust.certificates import Clock, wall_clock
 from p2ptrain.net.trust.identity import read_private, write_private
 from p2ptrain.protocol import limits

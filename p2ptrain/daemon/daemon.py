@@ -200,6 +200,7 @@ class Daemon:
         self._network.transport.blobs.lasting = folder.files
         self._network.transport.blobs.missed = self._trainer.on_missed
         self._trainer.fetch = lambda wanted: self._background.start(self._shared_files.fetch(wanted))
+        self._trainer.on_hashed = self._network.transport.chunk_lists.remember
         self._trainer.describe_data = self._network.describe_data
         self._rates = TransferRates(self._network.transport.traffic)
         self._enforcer = ResourceEnforcer(

@@ -17,7 +17,7 @@ from msgspec import Meta, Struct
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.addresses import VIA, parse_address
 from p2ptrain.net.members.invite import SEED_BYTES, EntryPoint, Invite, create_invite, decode_invite
-from p2ptrain.net.members.state import read_state
+from p2ptrain.net.members.swarm_state import read_state
 from p2ptrain.net.trust.certificates import Role, SwarmVerifier, wall_clock
 from p2ptrain.net.trust.identity import read_private, write_private
 from p2ptrain.protocol import limits

@@ -17,8 +17,7 @@ from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.addresses import Address
 from p2ptrain.net.channel.sockets import Background
 from p2ptrain.net.lan.interfaces import Interface, usable_interfaces
-from p2ptrain.net.members.admission import Admission, JoinRefusedError, Refusal
-from p2ptrain.net.members.join import Welcome
+from p2ptrain.net.members.admission import Admission, JoinRefusedError, Refusal, Welcome
 from p2ptrain.net.members.join_request import Applicant, JoinRequestServer
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import Role

@@ -19,8 +19,9 @@ from p2ptrain.net.members.join import (
     Renewer,
     ask_for_renewal,
 )
-from p2ptrain.net.members.state import StateGossip, SwarmState, SwarmStateStore
-from p2ptrain.net.reach.client import ask
+from p2ptrain.net.members.state import StateGossip
+from p2ptrain.net.members.swarm_state import SwarmState, SwarmStateStore
+from p2ptrain.net.reach.client import TURNED_AWAY, ask
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import Issuer, Root, is_ahead, is_due
 from p2ptrain.net.trust.certificates import Clock, Membership, Role, read_chain, wall_clock
@@ -31,8 +32,6 @@ from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text, short
 REVOKED = "the swarm revoked this membership"
 """The close reason sent to a revoked peer. Peers match on this text."""
 
-TURNED_AWAY = "refused this computer"
-"""Part of the reason for a refused handshake."""
 
 REMEMBERED_MAX = 64
 

@@ -35,10 +35,9 @@ from filelock import FileLock
 from msgspec import Struct
 
 from p2ptrain.daemon.home import Home
-from p2ptrain.net.members.admission import Admission, AdmissionBook, decode_book
+from p2ptrain.net.members.admission import Admission, AdmissionBook, Welcome, decode_book
 from p2ptrain.net.members.invite import Invite, decode_invite
-from p2ptrain.net.members.join import Welcome
-from p2ptrain.net.members.state import SwarmState, is_newer, read_state, sign_state
+from p2ptrain.net.members.swarm_state import SwarmState, is_newer, read_state, sign_state
 from p2ptrain.net.trust.authority import Issuer, Root, decode_issuer, decode_root
 from p2ptrain.net.trust.certificates import Clock, Membership, Role, decode_membership, wall_clock
 from p2ptrain.net.trust.identity import Identity, read_private, write_private

@@ -58,6 +58,7 @@ class TrainerProcess:
         warning: why a GPU is not being used.
         describe_data: called with the trainer's description of its data.
         fetch: called with each shared file that the trainer lacks.
+        on_hashed: called with the id, size and chunk digests of each blob that the trainer writes.
     """
 
     def __init__(
@@ -67,6 +68,7 @@ class TrainerProcess:
         self.warning = self._gpu = ""
         self.describe_data: Callable[[str], None] = lambda _: None
         self.fetch: Callable[[messages.FileRequest], object] = lambda _: None
+        self.on_hashed: Callable[[BlobId, int, bytes], None] = lambda *_: None
         self._pid = 0
         self._setup = setup
         self._feed = feed
@@ -263,6 +265,8 @@ class TrainerProcess:
                         self._on_devices(reply)
                     case messages.FileRequest():
                         self.fetch(reply)
+                    case messages.Hashed():
+                        self.on_hashed(reply.blob, reply.size_bytes, reply.digests)
                     case messages.TrainerNotice(text=text):
                         self._log(text)
                     case messages.Crashed():

@@ -43,6 +43,8 @@ def main(act: str) -> int:
     if act == "loses its GPU":
         for place, name in (("cuda:0", "RTX"), ("cpu", "CPU"), ("cpu", "CPU"), ("cuda:0", "RTX")):
             say(messages.frame(messages.TrainerInfo((messages.DeviceInfo(place, name),))))
+    if act == "hashes":
+        say(messages.frame(messages.Hashed("0" * 64, 4, b"digests")))
     say(READY)
     while (command := hear()) is not None:
         if isinstance(command, messages.Quit):

@@ -33,7 +33,7 @@ EVERYTHING = [f"{route.method} {route.path}" for route in ROUTES]
 attack = pytest.mark.attack
 
 
-class Owner:
+class FakeCommands:
     """Keeps what was commanded."""
 
     def __init__(self) -> None:
@@ -64,7 +64,7 @@ class Owner:
         return Done("going on")
 
 
-class Door:
+class Control:
     """A control server, and hand-written requests to it."""
 
     def __init__(self, path: Path) -> None:

@@ -6,7 +6,7 @@ import pytest
 
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.members.invite import decode_invite
-from p2ptrain.net.members.state import read_state
+from p2ptrain.net.members.swarm_state import read_state
 from p2ptrain.net.trust.certificates import Role, read_chain, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.types import peer_text

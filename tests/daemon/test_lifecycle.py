@@ -93,6 +93,13 @@ def test_a_daemon_started_paused_trains_after_resume(home: Home) -> None:
     assert home.call("stop").code == 0
 
 
+def test_a_node_that_cannot_pause_saves_no_pause(home: Home) -> None:
+    home.found()
+    home.start("bootstrap")
+    assert "nothing to pause" in home.call("pause").err
+    assert not (home.home / "manners.json").exists()
+
+
 def test_without_a_swarm_start_makes_one_of_its_own(home: Home) -> None:
     home.command("start", "-d", "--task", "digits")
     made = home.call("swarm", "list", "--json").json["swarms"]

@@ -8,7 +8,7 @@ import pytest
 
 from p2ptrain.daemon.membership import REMEMBERED_MAX, REVOKED, IssuerRole, Rejections
 from p2ptrain.daemon.swarms import Swarms
-from p2ptrain.net.members.state import SwarmState
+from p2ptrain.net.members.swarm_state import SwarmState
 from p2ptrain.net.reach.client import explain
 from p2ptrain.net.trust.authority import Issuer
 from p2ptrain.net.trust.certificates import Role, check_member, wall_clock

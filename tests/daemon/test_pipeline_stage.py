@@ -70,7 +70,7 @@ class Trainer:
             self._put(StreamSend("s", side, bytes(SIZE // 3)))
 
 
-class Line:
+class Pipeline:
     def __init__(self, nodes) -> None:
         self.nodes, self.name = nodes, os.urandom(16).hex()
         peers = [None, *(node.peer for node in nodes), None]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.net.members.state import SwarmState, read_state
+from p2ptrain.net.members.swarm_state import SwarmState, read_state
 from p2ptrain.protocol.types import peer_from_text, peer_text
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import Home, until
@@ -21,11 +21,11 @@ def connected(home: Home) -> set[str]:
 def all_connected(homes: MakeHome) -> list[Home]:
     founder, good, bad = made = [homes("founder"), homes("good"), homes("bad")]
     founder.found()
-    founder.start()
+    founder.start_paused()
     invite = founder.invite()
     for home in (good, bad):
         assert home.join(invite).code == 0
-        home.start()
+        home.start_paused()
     until(lambda: all(len(connected(home)) == 2 for home in made), "not all are connected")
     return made
 

@@ -87,6 +87,13 @@ async def test_the_trainer_is_killed_first_when_memory_runs_out(
     assert trainer > own + 100
 
 
+async def test_chunk_digests_bypass_the_node(stage: Callable[[str], Stage]) -> None:
+    on, hashed = stage("hashes"), []
+    on.trainer.on_hashed = lambda *args: hashed.append(args)
+    await on.begin()
+    assert (hashed, len(on.inputs)) == ([(GOOD, 4, b"digests")], 1)
+
+
 async def test_fetched_weights_are_checked(stage: Callable[[str], Stage]) -> None:
     on = stage("acts")
     await on.begin()

@@ -24,7 +24,7 @@ from p2ptrain.daemon.logs import nickname
 from p2ptrain.daemon.resources.sensors.battery import battery as read_battery
 from p2ptrain.daemon.resources.sensors.systems import OperatingSystem, this_system
 from p2ptrain.daemon.swarms import SwarmFolder
-from p2ptrain.net.members.state import read_state
+from p2ptrain.net.members.swarm_state import read_state
 from p2ptrain.net.trust.certificates import Clock, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
