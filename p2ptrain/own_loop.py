@@ -83,7 +83,7 @@ class Attached:
             self._trainer = UserLoopTrainer(loop, self._setup.seed)
             self._engine = Engine(
                 self._setup,
-                FolderBlobs(Path(self._setup.blob_folder)),
+                FolderBlobs(Path(self._setup.blob_folder), self._send),
                 FolderCheckpoints(Path(self._setup.checkpoint_folder)),
                 build=partial(parts_of_loop, loop, self._trainer),
             )

@@ -46,7 +46,7 @@ SILENT_S: Seconds = 300.0
 
 
 class TrainerPort(Protocol):
-    """The methods of `Trainer` that the driver uses."""
+    """The methods of `TrainerProcess` that the driver uses."""
 
     def send(self, command: Command) -> None: ...
 
@@ -62,7 +62,7 @@ class InputRecorder(Protocol):
 
 
 class Driver:
-    """Connects a node to the transport, the trainer and timers. Implements the transport's `Events`.
+    """Connects a node to the transport, the trainer and timers. It receives the transport's events.
 
     Args:
         remember: saves a peer's signed contact for the next start.

@@ -45,7 +45,7 @@ RETRY_MAX_S: Seconds = 5.0
 
 
 class FileMover(Protocol):
-    """See `Trainer.move`."""
+    """See `TrainerProcess.move`."""
 
     async def move(self, command: ExportValues | ImportValues | ExportRowNames) -> int: ...
 

@@ -36,7 +36,7 @@ StageReply = StreamSend | Staged | LearnFailed
 
 
 class StageTrainer(Protocol):
-    """The methods of `Trainer` that a stage uses."""
+    """The methods of `TrainerProcess` that a stage uses."""
 
     def start_stage(self, effect: Stage, put: Callable[[StageReply | None], None]) -> bool: ...
 

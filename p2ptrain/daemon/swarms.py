@@ -7,7 +7,7 @@ membership        this node's certificates
 contacts.msgpack  the other members' signed contacts
 root, issuer      keys, on the founder's computer
 invites           issued invites, on the founder's computer
-state             the state signed by the root key, see `net/members/state.py`
+state             the state signed by the root key, see `net/members/swarm_state.py`
 admissions        the members that this node admitted
 claim             this node's issuer invite, until the founder confirms it
 visible           exists if non-members on the local network may ask to join

@@ -35,7 +35,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
         invited = Client(pair.first.control).invite(InviteCommand(expires_s=3600.0, uses=None))
         assert (invited.swarm, invited.uses) == ("test", None)
         assert pair.second.join(invited.invite).code == 0
-        pair.second.start_paused()
+        pair.second.trains()
         both_connected(pair)
         yield pair
 
@@ -67,7 +67,7 @@ def test_an_alias_is_shown_everywhere(pair: Pair) -> None:
 
 
 def test_the_model_can_be_sampled_during_training(pair: Pair) -> None:
-    pair.first.until(lambda status: status.node.step, "no step was taken")
+    pair.first.until(lambda status: status.node.step and status.node.state == "training", "no step was taken")
     sample = Client(pair.first.control).sample()
     assert sample.step > 0
     assert "true label: " in sample.text
@@ -85,10 +85,11 @@ def test_a_ban_ends_the_connection_and_holds_over_restarts(pair: Pair) -> None:
     assert (banned.connected, banned.banned, banned.loss) == (False, True, None)
     assert first.terminate() == 0
     assert "is called x here" in first.call("peers", "alias", short, "x").err  # also without a daemon
-    first.trains()
+    first.start_paused()
     second.until(lambda status: "refused" in status.node.reason, "it is not told why it is alone")
     assert not connected(first.now())
     assert first.call("peers", "unban", short).code == 0
+    assert first.call("resume").code == 0
     both_connected(pair)
 
 

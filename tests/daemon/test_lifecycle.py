@@ -171,7 +171,7 @@ def test_leaving_asks_first(answer: str, home: Home) -> None:
     home.found(task="digits")
     said = home.call("swarm", "leave", "test", stdin=answer)
     assert said.code != 0
-    assert "key" in said.err
+    assert "admitted" in said.err
     assert "Leave `test" in said.err
     assert len(home.call("swarm", "list", "--json").json["swarms"]) == 1
 

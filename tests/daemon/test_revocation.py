@@ -25,7 +25,8 @@ def all_connected(homes: MakeHome) -> list[Home]:
     invite = founder.invite()
     for home in (good, bad):
         assert home.join(invite).code == 0
-        home.start_paused()
+    good.start_paused()
+    bad.start()  # a paused node would not show why it is alone
     until(lambda: all(len(connected(home)) == 2 for home in made), "not all are connected")
     return made
 

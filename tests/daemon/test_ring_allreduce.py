@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from p2ptrain.cli.bench import ring
+from p2ptrain.cli.bench.ring import measure
 from p2ptrain.daemon import effect_handlers, ring_allreduce
 from p2ptrain.daemon.ring_allreduce import RingError, RingPosition, average
 from p2ptrain.protocol.effects import Reduce
@@ -337,7 +337,7 @@ async def test_what_is_left_of_an_earlier_run_is_deleted(tmp_path):
 
 def test_the_benchmark_compares_equal_work():
     """`p2ptrain bench ring` does the timing; this only checks that every method completes."""
-    figures = ring.measure(3, 300_000, 0.0, 1)
+    figures = measure(3, 300_000, 0.0, 1)
     assert figures.identical
     assert figures.bytes_over_least == pytest.approx(1, abs=0.02)
     assert min(figures.ring_s, figures.server_s, figures.streamed_s) > 0

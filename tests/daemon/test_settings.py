@@ -119,7 +119,7 @@ def test_command_line_overrides_last_until_the_next_start(tmp_path: Path) -> Non
     path, heard = tmp_path / "config.toml", list[Config]()
     started = put(Config(), "limits.upload", "3MB/s", "a flag")
     obeyed = LiveSettings(path, started, heard.append)
-    assert "command line" in obeyed.set(SetCommand("limits.upload", "1MB/s")).message
+    assert "command-line" in obeyed.set(SetCommand("limits.upload", "1MB/s")).message
     assert heard == []
     assert obeyed.set(SetCommand("limits.duty", "50%")).message == 'limits.duty is "50%" from now on'
     assert obeyed.set(SetCommand("network.port", "4711")).message == "network.port is 4711 after a restart"

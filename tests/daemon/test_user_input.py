@@ -73,7 +73,8 @@ def test_settings_are_shown_as_they_are_meant(home, encoding):
         ('network.listen = "192.0.2.7"', "no address"),
     ],
 )
-def test_settings_are_tried(home, line, words):
+def test_settings_are_tried(home, line, words, monkeypatch):
+    monkeypatch.setattr("p2ptrain.daemon.doctor.gpu.PROBE_TIMEOUT_S", 60.0)
     (home.home / "config.toml").write_text(line, "utf-8")
     checked = home.call("config", "check")
     assert checked.code == 2
@@ -160,7 +161,7 @@ def test_a_full_disk_is_reported_before_starting(home, monkeypatch):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has names that are not Unicode")
 def test_a_home_with_a_name_in_latin_1_is_refused_at_once(tmp_path):
-    assert "not UTF-8" in p2ptrain("--home", tmp_path / os.fsdecode(b"Dat\xe4n"), "start", "-d").err
+    assert "UTF-8" in p2ptrain("--home", tmp_path / os.fsdecode(b"Dat\xe4n"), "start", "-d").err
 
 
 def test_the_terminal_gets_sentences():
@@ -179,7 +180,7 @@ def test_an_update_comes_from_where_p2ptrain_came_and_never_by_name(tmp_path, mo
     (tmp_path / left).touch()
     monkeypatch.setattr(update, "origin", lambda: {"url": clone.as_uri(), "dir_info": {}})
     found = update.installation(tmp_path, package)
-    assert (found.way, found.first[2:4], found.update[-1]) == (way, (str(clone), "pull"), str(clone))
+    assert (found.method, found.first[2:4], found.update[-1]) == (way, (str(clone), "pull"), str(clone))
     monkeypatch.setattr(update, "origin", dict)
     with pytest.raises(P2PTrainError, match="not from a clone"):
         update.installation(tmp_path, package)

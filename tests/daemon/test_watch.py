@@ -187,7 +187,7 @@ def test_a_recording_is_read_as_it_was_made(tmp_path: Path) -> None:
 
 def test_a_daemon_is_watched_and_recorded(home: Home, tmp_path: Path) -> None:
     home.found()
-    home.trains()
+    home.start_paused()
     recording = [sys.executable, "-m", "p2ptrain", "--home", str(home.home), "status", "--watch", "--json"]
     with subprocess.Popen(recording, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as into_head:
         assert into_head.stdout is not None

@@ -125,7 +125,7 @@ class Sensors(Protocol):
 
 
 class ThrottledTrainer(Protocol):
-    """The parts of `Trainer` that the enforcer uses."""
+    """The parts of `TrainerProcess` that the enforcer uses."""
 
     @property
     def pid(self) -> int | None: ...

@@ -296,6 +296,7 @@ TrainerReply = (
     Outcome
     | BlobAccepted
     | BlobRefused
+    | Hashed
     | Transferred
     | StreamSend
     | SampleReply

@@ -145,7 +145,9 @@ class TrainerWorker:
         self._checks = ThreadPoolExecutor(1, "checks")
         self._framer: StageFramer | None = None
         self._engine = Engine(
-            setup, FolderBlobs(Path(setup.blob_folder)), FolderCheckpoints(Path(setup.checkpoint_folder))
+            setup,
+            FolderBlobs(Path(setup.blob_folder), send),
+            FolderCheckpoints(Path(setup.checkpoint_folder)),
         )
 
     def run(self) -> None:

@@ -10,7 +10,7 @@ import psutil
 from msgspec import Struct
 
 from p2ptrain.daemon.resources.readings import CpuReading, GpuReading, Readings
-from p2ptrain.daemon.resources.sensors.battery import battery
+from p2ptrain.daemon.resources.sensors.battery import read_battery
 from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
 from p2ptrain.daemon.resources.sensors.systems import OperatingSystem, this_system
 from p2ptrain.protocol.types import Seconds
@@ -168,7 +168,7 @@ class SystemSensors:
             system.may_sleep()
         if not wanted.gpus:
             self._nvidia.release()
-        on_battery, charge = every(1.0, "battery", battery)
+        on_battery, charge = every(1.0, "battery", read_battery)
         return Readings(
             screen_idle_s=every(screen_s, "screen", system.screen_idle_s),
             terminal_idle_s=every(5.0, "terminal", system.terminal_idle_s),

@@ -11,7 +11,7 @@ PERIPHERALS = ("hid", "wacom", "ps-controller", "sony_controller", "nintendo", "
 """Name prefixes of peripherals, since not every driver sets `scope`."""
 
 
-def battery() -> tuple[bool | None, float | None]:
+def read_battery() -> tuple[bool | None, float | None]:
     """Return whether the computer is on battery, and its charge from 0 to 1. None means unknown."""
     return of_linux(SUPPLIES) if sys.platform == "linux" else of_psutil()
 
