@@ -1,4 +1,4 @@
-"""The real transformers, peft, datasets, timm and Lightning, on tiny models that are made here."""
+"""Integration with transformers, peft, datasets, timm and Lightning, on tiny generated models."""
 
 import multiprocessing
 import os
@@ -26,7 +26,7 @@ from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
 from tests.daemon.helpers import MARK, until
 from tests.own_files import own_cache, write_pictures, write_story  # noqa: F401
 
-pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn of each other
+pytestmark = pytest.mark.filterwarnings("ignore")  # the libraries warn about each other
 forks = pytest.mark.skipif(sys.platform != "linux", reason="the examples share one import by fork")
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
@@ -63,7 +63,7 @@ def resnet(tmp_path):
 
 
 def trained(home, task, data, *settings):
-    """Found a swarm and do what its trainer would, in this process; return the net."""
+    """Create a swarm, train it in this process and return the model."""
     home.found("--data", str(data), *(f"--set={one}" for one in settings), task=task)
     swarm_files.use(home.folder.files)
     setup = trainer_setup(home.folder.manifest(), Config(), home.folder)

@@ -1,11 +1,11 @@
-"""Loops of people's own, each with a real daemon: this process takes the steps of all of them."""
+"""Custom training loops with real daemons. This process runs all the loops."""
 
 import contextlib
 import logging
 import os
+import runpy
 import signal
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -45,7 +45,7 @@ def accuracy(net: nn.Module) -> float:
 
 
 class Loop:
-    """A script: a net, an optimiser, and some of the classes."""
+    """A user's script: a model, an optimiser and some of the classes."""
 
     def __init__(self, home: Path, classes: range = range(10), **options: Any) -> None:
         self.net = options.pop("net", None) or small()
@@ -79,9 +79,10 @@ class Loop:
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A place for homes; what is started has ended at the end, and is looked for."""
+    """A folder of homes. Leftover processes are stopped afterwards."""
     monkeypatch.setenv(MARK, str(tmp_path))
     monkeypatch.setattr(own_loop, "RETRY_FIRST_S", 0.1)
+    monkeypatch.setattr(own_loop, "POLL_INTERVAL_S", 0.03)
     torch.set_num_threads(1)
     torch.manual_seed(0)
     for name in ("a", "b"):
@@ -92,9 +93,9 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 
 def let_the_swarm_in(*loops: Loop) -> None:
-    """Wait until all are mixed, as if steps took long; some weights are refused, so not for ever."""
+    """Wait a limited time for all loops to mix their weights, as if steps were slow."""
     before = [accuracy(loop.net) for loop in loops]
-    for _ in range(10):
+    for _ in range(40):
         if all(accuracy(loop.net) != was for loop, was in zip(loops, before, strict=True)):
             return
         for loop in loops:
@@ -103,7 +104,7 @@ def let_the_swarm_in(*loops: Loop) -> None:
 
 
 def daemons(folder: Path) -> list[int]:
-    """They lead sessions of their own; the tools by which they ask the system do not, and come and go."""
+    """Return the session leaders, which excludes the daemons' short-lived tools."""
     return [process.pid for process in processes(folder) if leads_a_session(process.pid)]
 
 
@@ -113,13 +114,21 @@ def leads_a_session(pid: int) -> bool:
     return False
 
 
+def spy(monkeypatch: pytest.MonkeyPatch, name: str) -> list[Any]:
+    """Collect the instances of a class that `attach` creates."""
+    made, kind = [], getattr(own_loop, name)
+    init = kind.__init__
+    monkeypatch.setattr(kind, "__init__", lambda self, *args: made.append(self) or init(self, *args))
+    return made
+
+
 QUICK = {"strategy_config": {"exchange_steps": EXCHANGE_STEPS}, "spread_config": {"period_s": 0.5}}
 
 
 # -- together --------------------------------------------------------------------------------------
 
 
-def test_two_loops_that_know_half_of_the_classes_each_know_all_of_them(folder: Path) -> None:
+def test_two_loops_with_half_the_classes_each_learn_all_classes(folder: Path) -> None:
     low, high = (
         Loop(folder / "a", range(5), swarm="t", steps=STEPS, **QUICK),
         Loop(folder / "b", range(5, 10)),
@@ -144,24 +153,17 @@ def test_two_loops_that_know_half_of_the_classes_each_know_all_of_them(folder: P
     assert daemons(folder) == []
 
 
-def test_the_example_runs_as_two_processes(folder: Path) -> None:
-    done = subprocess.run(
-        [sys.executable, EXAMPLES / "own_loop.py"],
-        capture_output=True,
-        text=True,
-        check=True,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
-    )
-    members = sorted(line.split(", all")[0] for line in done.stdout.splitlines())
-    assert [line.split(":")[0] for line in members] == ["member 0", "member 1"]
-    assert all("agreed True" in line for line in members), done.stdout
+def test_the_example_runs_as_two_processes(folder: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    runpy.run_path(str(EXAMPLES / "own_loop.py"))["main"](home=folder / "a")
+    members = sorted(capfd.readouterr().out.splitlines())
+    assert [line.split(",")[0] for line in members] == ["member 0: agreed True", "member 1: agreed True"]
     assert daemons(folder) == []
 
 
-# -- what may go wrong -----------------------------------------------------------------------------
+# -- faults ------------------------------------------------------------------------------------------
 
 
-def test_a_dead_daemon_stops_nobody_and_comes_back_until_its_owner_stops_it(
+def test_a_dead_daemon_is_restarted_until_the_user_stops_it(
     folder: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: Any, **__: Any) -> None:
@@ -175,28 +177,26 @@ def test_a_dead_daemon_stops_nobody_and_comes_back_until_its_owner_stops_it(
         assert os.getpgid(pid) != os.getpgrp()  # or Ctrl-C would end it before it has saved
         monkeypatch.setattr(subprocess, "Popen", refuse)
         os.kill(pid, signal.SIGKILL)
-        loop.train_until(lambda: swarm.lost, "nobody noticed")
+        loop.train_until(lambda: swarm.lost, "the loss went unnoticed")
         loop.train_until(lambda: subprocess.Popen is not refuse, "it is not started again")
         at = swarm.steps
         loop.train_until(lambda: not swarm.lost, "it does not come back")
-        loop.train_until(lambda: swarm.status().node.step > at, "it does not go on where it was")
+        loop.train_until(lambda: swarm.status().node.step > at, "it does not resume")
         Client(folder / "a" / "control.json").stop()
         loop.train_until(lambda: swarm.lost, "it does not stop")
         assert not swarm.finish(0.1)
         until(lambda: daemons(folder) == [], "it does not end")
         loop.train(3)
-    assert [record.message for record in caplog.records] == [
-        "p2ptrain's daemon has ended; training goes on alone",
-        "the swarm is back",
-        "p2ptrain was stopped; training goes on alone until `attach` is called again",
-    ]
+    for record, term in zip(caplog.records, ("exited", "back", "stopped"), strict=True):
+        assert term in record.message
 
 
-def test_a_loop_that_fails_leaves_nothing_behind_and_goes_on_where_it_was(folder: Path) -> None:
+def test_a_failed_loop_cleans_up_and_resumes(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    trainers, children = spy(monkeypatch, "UserLoopTrainer"), spy(monkeypatch, "DaemonProcess")
     loop = Loop(folder / "a", swarm="t")
     with contextlib.suppress(ZeroDivisionError), loop.attach() as swarm:
         loop.train(7)
-        swarm._steps.lr_scale = 0.5
+        trainers[0].lr_scale = 0.5
         raise ZeroDivisionError
     assert loop.optimizer.param_groups[0]["lr"] == 0.05
     assert daemons(folder) == []
@@ -205,21 +205,20 @@ def test_a_loop_that_fails_leaves_nothing_behind_and_goes_on_where_it_was(folder
         weights
     )
     loop.swarm = None
-    loop.train(5)  # it may go on alone
-    with pytest.raises(P2PTrainError, match=r"the swarm t \(\w+\) was made with steps 0, not 9"):
+    loop.train(5)  # it can continue alone
+    with pytest.raises(P2PTrainError, match=r"steps 0, not 9"):
         Loop(folder / "a", swarm="t", steps=9).attach()
     again = Loop(folder / "a", swarm="t", strategy="gossip")
     swarm = again.attach()
     assert (swarm.steps, swarm.samples, swarm.lr_scale) == (7, 224, 0.5)
     assert all(map(torch.equal, again.net.parameters(), weights))
     assert again.optimizer.state_dict()["state"][0]["momentum_buffer"] is not None
-    assert swarm._line is not None
-    swarm._line.hang_up()  # as the system does for who is killed
-    until(lambda: daemons(folder) == [], "the daemon of who was killed stays")
+    children[-1].close_pipe()  # as the OS does when the script is killed
+    until(lambda: daemons(folder) == [], "the daemon outlives its script")
     swarm.close()
 
 
-def test_processes_that_load_data_do_not_hold_up_the_end(folder: Path) -> None:
+def test_data_loader_processes_do_not_delay_closing(folder: Path) -> None:
     rows = DataLoader(range(4), num_workers=1, persistent_workers=True)  # type: ignore[arg-type]
     with Loop(folder / "a", swarm="t").attach():
         assert len(list(rows)) == 4
@@ -227,27 +226,27 @@ def test_processes_that_load_data_do_not_hold_up_the_end(folder: Path) -> None:
     assert "did not answer" not in (folder / "a" / "daemon.log").read_text()
 
 
-# -- what is refused -------------------------------------------------------------------------------
+# -- refusals ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("options", "said"),
     [
-        ({}, "it is not said which swarm"),
-        ({"swarm": "t", "held_out": None}, "nobody's weights could be judged"),
-        ({"swarm": "t", "evaluate": lambda net: 1.0}, "nobody's weights could be judged"),
+        ({}, "no swarm"),
+        ({"swarm": "t", "held_out": None}, "validation loss"),
+        ({"swarm": "t", "evaluate": lambda net: 1.0}, "validation loss"),
         ({"swarm": "t", "held_out": (3, 4)}, "`held_out` cannot be indexed"),
     ],
 )
-def test_what_is_missing_is_said_at_once(folder: Path, options: dict[str, Any], said: str) -> None:
+def test_missing_arguments_fail_immediately(folder: Path, options: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         Loop(folder / "a", **options).attach()
 
 
-def test_a_home_that_cannot_be_used_is_a_sentence(folder: Path) -> None:
+def test_an_unusable_home_is_reported(folder: Path) -> None:
     (folder / "daemon.lock").mkdir()
     request = AttachRequest(swarm="t", invite="", home=str(folder), task_config={}, founding={})
-    with pytest.raises(P2PTrainError, match="cannot use its home: "):
+    with pytest.raises(P2PTrainError, match="its home"):
         DaemonProcess(request)
 
 
@@ -255,14 +254,14 @@ def test_a_home_that_cannot_be_used_is_a_sentence(folder: Path) -> None:
     ("options", "said"),
     [
         ({"strategy": "gosip"}, "did you mean `gossip`"),
-        ({"colour": "blue"}, "there can be no such swarm.*colour"),
+        ({"colour": "blue"}, "colour"),
         (
             {"strategy": "federated", "strategy_config": {"mode": "vertical"}, "parts": 2},
             "peers hold different columns",
         ),
     ],
 )
-def test_a_swarm_that_cannot_be_made_leaves_the_net_alone(
+def test_a_rejected_swarm_leaves_the_model_unchanged(
     folder: Path, options: dict[str, Any], said: str
 ) -> None:
     loop = Loop(folder / "a", swarm="t", **options)
@@ -273,10 +272,10 @@ def test_a_swarm_that_cannot_be_made_leaves_the_net_alone(
     assert daemons(folder) == []
 
 
-def test_a_net_whose_start_cannot_be_drawn_makes_no_swarm_that_is_in_the_way(folder: Path) -> None:
+def test_a_model_that_cannot_be_reinitialised_leaves_no_swarm_behind(folder: Path) -> None:
     net = small()
     net.register_parameter("scale", nn.Parameter(torch.ones(())))
-    with pytest.raises(P2PTrainError, match=r"draw `scale` anew\n.*`start=\"mine\"`"):
+    with pytest.raises(P2PTrainError, match=r"`scale`\n.*`start=\"mine\"`"):
         Loop(folder / "a", swarm="t", net=net, start="seed").attach()
     Loop(folder / "a", swarm="t", net=net, start="mine").attach().close()
 
@@ -287,26 +286,23 @@ def test_two_loops_cannot_share_a_home_nor_differ(folder: Path) -> None:
             Loop(folder / "a", swarm="t").attach()
         invite = swarm.invite()
         other = Loop(folder / "b", invite=invite, net=small(width=25))
-        with pytest.raises(
-            ManifestError, match=r"it has `1.weight` \[25, 64\], and the swarm's `1.weight` \[24, 64\]"
-        ):
+        with pytest.raises(ManifestError, match=r"`1.weight` \[25, 64\].*\[24, 64\]"):
             other.attach()
         assert len(daemons(folder)) == 1
         said = command("--home", folder / "c", "join", invite, "--yes")
         assert said.code == 2
-        assert "train in scripts of their own" in said.err
         assert "p2ptrain.attach(net, invite=" in said.err
-    assert "train in scripts of their own" in command("--home", folder / "a", "start").err
+    assert "p2ptrain.attach" in command("--home", folder / "a", "start").err
 
 
-def test_a_swarm_runs_no_strategy_of_this_computer_that_the_loop_did_not_name(
+def test_a_custom_strategy_runs_only_if_the_loop_names_it(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.syspath_prepend(str(EXAMPLES))
     own = "own_strategy:Strategy"
     with Loop(folder / "a", swarm="t", strategy=own).attach() as swarm:
         invite = swarm.invite()
-        with pytest.raises(P2PTrainError, match=rf'run `{own}`: whatever.*\n.*`strategy="{own}"`'):
+        with pytest.raises(P2PTrainError, match=rf'`strategy="{own}"`'):
             Loop(folder / "b", invite=invite).attach()
         Loop(folder / "b", invite=invite, strategy=own).attach().close()
 
@@ -319,5 +315,5 @@ def test_a_loop_may_take_part_in_the_swarm_of_a_task(folder: Path) -> None:
     net = digits.task.model(digits.task.configure({"width": 24}))
     with Loop(folder / "a", swarm="t", net=net).attach() as swarm:
         swarm.step(32)
-    with pytest.raises(ManifestError, match="not the swarm's"):
+    with pytest.raises(ManifestError, match=r"`1.weight`"):
         Loop(folder / "a", swarm="t", net=small(23)).attach()

@@ -1,9 +1,8 @@
-"""`python -m tests.trainer.codec_accuracy`: what a codec with feedback costs in accuracy, and saves in bytes.
+"""Measure the accuracy and traffic of codecs with error feedback: `python -m tests.trainer.codec_accuracy`.
 
-Each peer trains on its own part for some steps and publishes how far it is from the common weights; these
-move by the mean of what all have told. What the codec left out, the residual, is either kept in the peer's
-own weights, where training goes on from (`own`), or beside them, and a share of it added to the next
-message (`beside`: SparseLoCo). All of it is done by the effects that strategies have.
+Each peer trains on its part and publishes its delta from the shared weights, which move by the mean delta.
+The codec's residual either stays in the local weights (`own`) or is kept separately and added, decayed, to
+the next delta (`beside`, as in SparseLoCo). Only the effects available to strategies are used.
 """
 
 import argparse
@@ -31,11 +30,7 @@ _T = TypeVar("_T")
 
 @dataclass(frozen=True)
 class Plan:
-    """So many peers train so many steps each, and exchange every `local_steps`.
-
-    feedback: where residuals are kept, `own` or `beside`.
-    decay: the share that is added to the next message, if `beside`.
-    """
+    """An experiment. feedback: `own` or `beside`. decay: the residual's factor for `beside`."""
 
     task: str = "fashion"
     peers: int = 4
@@ -49,7 +44,7 @@ class Plan:
 
 @dataclass(frozen=True)
 class Result:
-    """accuracy: of the common weights, on all test examples. sent_bytes: by one peer, in one copy."""
+    """The test accuracy of the shared weights, and the bytes that one peer published."""
 
     codec: str
     seed: int
@@ -58,8 +53,6 @@ class Result:
 
 
 class Peer:
-    """One engine, and what it remembers from round to round."""
-
     def __init__(self, plan: Plan, seed: int, slot: int) -> None:
         self.blobs = MemoryBlobs()
         self.sent_bytes = 0
@@ -84,7 +77,7 @@ class Peer:
         self._feedback: tuple[tuple[float, Ref], ...] = ()
 
     def work(self, steps: int, codec: str) -> BlobId:
-        """Train, and publish the difference from the common weights by that codec."""
+        """Train, then publish the encoded delta."""
         self._engine.perform(Train(steps))
         self._combine(SUM, (1.0, OWN), *self._feedback)
         published = self._ask(Publish("delta", SUM, self._base, codec), Published)
@@ -94,7 +87,7 @@ class Peer:
         return published.blob
 
     def gather(self, deltas: Sequence[BlobId]) -> None:
-        """Move the common weights by the mean of all, and go on from there."""
+        """Move the shared weights by the mean delta and continue from them."""
         for blob in deltas:
             self._engine.accept(blob)
         self._combine(COMMON, *((1 / len(deltas), blob) for blob in deltas))
@@ -104,7 +97,6 @@ class Peer:
         self._combine(OWN, (1.0, COMMON), *(() if self._beside else ((1.0, RESIDUAL),)))
 
     def accuracy(self) -> float:
-        """Measure the common weights."""
         return self._ask(Evaluate("test", (COMMON,), Split.TEST), Evaluated).accuracies[0]
 
     def _combine(self, out: Slot, *terms: tuple[float, Ref]) -> None:
@@ -117,7 +109,6 @@ class Peer:
 
 
 def train(plan: Plan, codec: str, seed: int) -> Result:
-    """Train all peers to the end."""
     peers = [Peer(plan, seed, slot) for slot in range(plan.peers)]
     for _ in range(plan.steps // plan.local_steps):
         deltas = [peer.work(plan.local_steps, codec) for peer in peers]
@@ -130,7 +121,7 @@ def train(plan: Plan, codec: str, seed: int) -> Result:
 
 
 def report(plan: Plan, codecs: Sequence[str], seeds: Sequence[int]) -> list[Result]:
-    """Train by each codec from each seed, and write a table."""
+    """Train with each codec and seed, and print a table."""
     sys.stdout.write(f"{plan}\n")
     results: list[Result] = []
     for codec in codecs:
@@ -150,18 +141,17 @@ def report(plan: Plan, codecs: Sequence[str], seeds: Sequence[int]) -> list[Resu
 
 
 def main() -> int:
-    """Read the command line."""
     parser = argparse.ArgumentParser(prog="python -m tests.trainer.codec_accuracy", description=__doc__)
     parser.add_argument("--task", default="fashion")
     parser.add_argument("--seeds", type=int, default=3)
     parser.add_argument("--first-seed", type=int, default=0)
     parser.add_argument("--codecs", nargs="+", choices=list(CODECS), default=["f32", "topk"])
     parser.add_argument("--peers", type=int, default=4)
-    parser.add_argument("--steps", type=int, default=1500, help="that each peer trains")
+    parser.add_argument("--steps", type=int, default=1500, help="steps per peer")
     parser.add_argument("--local-steps", type=int, default=2, help="between two exchanges")
     parser.add_argument("--skew", type=float, default=0.0, help="Dirichlet; 0: parts are alike")
     parser.add_argument("--feedback", choices=["own", "beside"], default="own")
-    parser.add_argument("--decay", type=float, default=0.95, help="of feedback kept beside")
+    parser.add_argument("--decay", type=float, default=0.95, help="decay of the residual for `beside`")
     parser.add_argument("--set", nargs="+", default=[], metavar="NAME=NUMBER", help="settings of the task")
     parser.add_argument("--json", metavar="FILE")
     words = parser.parse_args()

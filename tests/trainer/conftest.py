@@ -1,4 +1,4 @@
-"""Small tasks, found by name like anybody's, and engines on one thread."""
+"""Toy tasks, importable as `toys:NAME`, and the `engine` fixture."""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -12,11 +12,11 @@ from torch import nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import Dataset, TensorDataset
 
-from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.losses import classification
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
+from tests.trainer.helpers import InspectedEngine
 
 
 @dataclass(frozen=True)
@@ -83,10 +83,12 @@ def toys() -> Iterator[None]:
 
 
 @pytest.fixture
-def engine() -> Callable[..., Engine]:
-    """Make an engine: `engine("toys:plain", slot=1)`; `blobs` and `checkpoints` are handed on."""
+def engine() -> Callable[..., InspectedEngine]:
+    """Return a factory: `engine("toys:plain", slot=1)`."""
 
-    def make(task: str = "toys:plain", blobs: Any = None, checkpoints: Any = None, **setup: Any) -> Engine:
-        return Engine(Setup(task=task, **setup), blobs or MemoryBlobs(), checkpoints)
+    def make(
+        task: str = "toys:plain", blobs: Any = None, checkpoints: Any = None, **setup: Any
+    ) -> InspectedEngine:
+        return InspectedEngine(Setup(task=task, **setup), blobs or MemoryBlobs(), checkpoints)
 
     return make

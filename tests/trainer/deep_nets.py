@@ -1,4 +1,4 @@
-"""Deep nets as tasks, to train in layers: MNIST by 5 linear ones, or by 3 convolutions and one.
+"""Deep MNIST models for layerwise training: 5 linear layers, or 3 convolutions and a linear layer.
 
     p2ptrain simulate tests.trainer.deep_nets:mlp5 --peers 5 --parts 1 --steps 1600 --strategy layerwise
         --set examples=10000 --strategy-set group=1

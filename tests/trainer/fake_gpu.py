@@ -1,7 +1,7 @@
-"""A stand-in for a GPU: tensors on the CPU that say `cuda:0` or `mps:0`, and obey that device's rules.
+"""A fake GPU: CPU tensors that report `cuda:0` or `mps:0` and follow that device's rules.
 
-It has: mismatches of devices, streams that must wait for each other, pinned memory, graphs, little memory, a
-capability without kernels, a device that vanishes. It lacks a GPU's speed and rounding.
+It simulates device mismatches, stream ordering, pinned memory, graphs, limited memory, unsupported
+capabilities and a vanishing device, but not a GPU's speed or rounding.
 """
 
 import threading
@@ -74,7 +74,7 @@ class Thread(threading.local):
 
 
 class Gpu:
-    """memory, used, taken: bytes in all, of tensors, of other programs. pages: as under Windows."""
+    """memory, used, taken: bytes in total, in tensors and in other programs. pages: as on Windows."""
 
     def __init__(self, kind="cuda", capability=(8, 6), memory=8 << 30, pages=False):
         self.device, self.capability, self.memory, self.pages = (
@@ -174,7 +174,7 @@ class Gpu:
 
 
 class Kernels(TorchDispatchMode):
-    """Sees each operator, those of gradients too."""
+    """Intercepts every operator, including backward ones."""
 
     def __init__(self, gpu):
         super().__init__()
@@ -208,7 +208,7 @@ class Kernels(TorchDispatchMode):
 
 
 class Calls(TorchFunctionMode):
-    """Sees what Python asks for, and keeps the name of the device from torch."""
+    """Intercepts Python calls and hides the device name from torch."""
 
     def __init__(self, gpu):
         super().__init__()
@@ -258,7 +258,7 @@ class Calls(TorchFunctionMode):
 
 @contextmanager
 def plugged_in(gpu):
-    """Let torch have this GPU, in threads that start meanwhile too."""
+    """Install the GPU, including in threads that start meanwhile."""
     import torch._dynamo  # optimisers load it late, and it looks at `torch.cuda`
 
     run = threading.Thread.run

@@ -1,8 +1,7 @@
-"""`python -m tests.trainer.layerwise_speed`: a step on a block of layers beside one on the whole net, by time.
+"""Time steps on blocks of layers against whole steps: `python -m tests.trainer.layerwise_speed`.
 
-One thread; each block is timed on its own, as one peer would train it: a round waits for the dearest.
-`speedup`: of plain training, whole / dearest; `over_sequential`: of layers one after the other, sum / dearest
-(figure B3 of docs/LOG.md). The turns of what is compared alternate, so that a busy computer slows all alike.
+Each block is timed alone on one thread, and a round waits for the slowest. `speedup` is whole / slowest and
+`over_sequential` is sum / slowest. Trials alternate so that other load affects all of them equally.
 """
 
 import argparse
@@ -31,7 +30,7 @@ from tests.trainer import deep_nets
 
 EXAMPLES = 512
 STEPS = 10
-"""Timed at once: more than a clock's grain, less than a computer's moods."""
+"""Steps per trial: longer than the clock's resolution, shorter than changes in load."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,7 +44,7 @@ class Usual(Recipe):
 
 
 def on_noise(name: str, model: Callable[[Any], nn.Module], shape: tuple[int, ...], config: type) -> Task:
-    """Return a task whose data mean nothing: time does not depend on that."""
+    """Return a task on random data, which does not affect timing."""
 
     def data(_: Any, __: str) -> TensorDataset:
         pictures = torch.randn(EXAMPLES, *shape, generator=torch.Generator().manual_seed(1))
@@ -61,7 +60,7 @@ NETS = ("mlp5", "cnn4", "cnn9")
 
 
 def step_s(engine: Engine, guide: Guide | None) -> float:
-    """Train for some steps; return the processor's seconds of one."""
+    """Return the CPU time per step."""
     began = time.thread_time()
     answer = engine.perform(Train(STEPS, 0, guide))
     assert isinstance(answer, Trained), answer
@@ -94,7 +93,6 @@ def measure(net: str, group: int, turns: int, local: bool) -> dict[str, Any]:
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
-    """Measure as asked for, a line each."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--nets", nargs="+", choices=NETS, default=NETS)
     parser.add_argument("--group", type=int, default=1, help="layers in a block")

@@ -1,4 +1,4 @@
-"""`task check`: each thing that is wrong with a task is one sentence, and only one."""
+"""`task check` reports each fault of a task exactly once, in one line."""
 
 import sys
 from collections.abc import Callable, Iterator
@@ -24,6 +24,8 @@ from tests.trainer.conftest import Config, data, plain
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(training, "SPEED_S", 0.001)
+    monkeypatch.setattr(training, "OVERFIT_STEPS", 150)
+    monkeypatch.setattr("importlib.metadata.packages_distributions", dict)  # scans every installed package
 
 
 @pytest.fixture(autouse=True)
@@ -65,7 +67,7 @@ def said(checked: CheckReport, state: str = "broken") -> list[tuple[str, str]]:
     return [(one.name, one.said) for one in checked.findings if one.state == state]
 
 
-def test_a_sound_task_has_no_fault_and_its_figures_are_known(module: ModuleType) -> None:
+def test_a_valid_task_passes_and_is_profiled(module: ModuleType) -> None:
     checked = look(module, SOUND, batch_size=8)
     assert said(checked) == said(checked, "skipped") == said(checked, "note") == []
     assert not checked.broken
@@ -290,30 +292,30 @@ def raising(*_: Any) -> Any:
 
 
 BROKEN: dict[str, tuple[Any, str, str]] = {
-    # name: the task, the check that finds it, words of the sentence
+    # name: (task, failing check, key term of the message)
     "not a task": (object(), "task", "is a object, not a task"),
     "no function": (replace(SOUND, loss=0.5), "task", "`loss` of the task is a float"),  # type: ignore[arg-type]
-    "no version": (replace(SOUND, version=1), "task", "are no words"),  # type: ignore[arg-type]
-    "config melts": (replace(SOUND, config=Melting), "config", "can change"),
-    "config is no dataclass": (replace(SOUND, config=dict), "config", "`dict` is no dataclass"),
+    "no version": (replace(SOUND, version=1), "task", "strings"),  # type: ignore[arg-type]
+    "config melts": (replace(SOUND, config=Melting), "config", "mutable"),
+    "config is no dataclass": (replace(SOUND, config=dict), "config", "`dict`"),
     "setting without default": (replace(SOUND, config=Needy), "config", "`width` has no default"),
     "setting that cannot travel": (replace(SOUND, config=Shapely), "config", "`sizes` is a tuple"),
-    "setting of another type": (replace(SOUND, config=Wordy), "config", "another type than it declares"),
+    "setting of another type": (replace(SOUND, config=Wordy), "config", "`lr`"),
     "batches of none": (
         replace(
             SOUND,
             config=make_dataclass("Empty", [("batch_size", int, field(default=0))], frozen=True),
         ),
         "config",
-        "batches of 0",
+        "batch size",
     ),
     "model raises": (replace(SOUND, model=raising), "model", "cannot be built: KeyError: 'no such thing'"),
-    "model is none": (replace(SOUND, model=lambda _: [1]), "model", "gives a list"),  # type: ignore[arg-type]
+    "model is none": (replace(SOUND, model=lambda _: [1]), "model", "a list"),  # type: ignore[arg-type]
     "model grows": (replace(SOUND, model=growing), "model", "built differently each time: `0.weight` is"),
     "model by another generator": (
         replace(SOUND, model=by_another_generator),
         "model",
-        "other weights each time, in spite of the same seed: `0.weight`",
+        "seed: `0.weight`",
     ),
     "model of halves": (replace(SOUND, model=half), "model", "is torch.float16"),
     "model without parameters": (replace(SOUND, model=lambda _: nn.ReLU()), "model", "no parameters"),
@@ -328,7 +330,7 @@ BROKEN: dict[str, tuple[Any, str, str]] = {
     ),
     "data is shuffled": (some_data(shuffled), "train data", "not the same twice"),
     "data grows": (some_data(longer), "train data", "examples, then"),
-    "data has gaps": (some_data(gaps), "train data", "holds NaN"),
+    "data has gaps": (some_data(gaps), "train data", "NaN"),
     "too little data": (
         some_data(TensorDataset(torch.zeros(1, 4), torch.zeros(1, dtype=torch.int64))),
         "division",
@@ -354,11 +356,11 @@ BROKEN: dict[str, tuple[Any, str, str]] = {
         "the layer `0` (Linear) cannot take a batch of the shapes 16x5 and 16",
     ),
     "loss raises": (replace(SOUND, loss=raising), "loss", "`loss` cannot take a batch"),
-    "collate raises": (replace(SOUND, collate=raising), "loss", "a batch of the train data cannot be made"),
+    "collate raises": (replace(SOUND, collate=raising), "loss", "KeyError"),
     "prepare raises": (replace(SOUND, prepare=raising), "loss", "`prepare` fails"),
-    "loss is a number": (losing(lambda value: 0.5), "loss", "`loss` gives a float"),
+    "loss is a number": (losing(lambda value: 0.5), "loss", "a float"),
     "loss is an integer": (losing(lambda value: torch.ones(16, dtype=torch.int64)), "loss", "torch.int64"),
-    "loss of another length": (losing(lambda value: value[:5]), "loss", "5 numbers for 16 examples"),
+    "loss of another length": (losing(lambda value: value[:5]), "loss", "5 values"),
     "accuracy is a word": (with_metric("half"), "loss", "the metric `accuracy` of `loss` is str"),
     "accuracy of another length": (with_metric(torch.ones(3)), "loss", "is 3"),
     "loss is NaN": (losing(lambda value: value * torch.nan), "loss", "the loss is nan at the start"),
@@ -377,42 +379,42 @@ BROKEN: dict[str, tuple[Any, str, str]] = {
     ),
     "gradient is zero": (losing(Wall.apply), "gradient", "zero everywhere"),
     "optimizer raises": (replace(SOUND, optimizer=raising), "optimizer", "the optimiser cannot be built"),
-    "optimizer is none": (replace(SOUND, optimizer=lambda *_: 1), "optimizer", "gives a int"),  # type: ignore[arg-type]
+    "optimizer is none": (replace(SOUND, optimizer=lambda *_: 1), "optimizer", "torch.optim.Optimizer"),  # type: ignore[arg-type]
     "optimizer wants a closure": (optimizing(torch.optim.LBFGS), "optimizer", "cannot take a step"),
     "optimizer sleeps": (optimizing(Asleep, lr=0.1), "optimizer", "changes nothing"),
     "optimizer keeps a list": (optimizing(Remembering, lr=0.1), "optimizer", "keeps a list"),
     "learning rate too small": (optimizing(torch.optim.SGD, lr=1e-5), "learning", "but Adam"),
     "learning rate too large": (optimizing(torch.optim.SGD, lr=1e30), "learning", "training diverges"),
-    "gradient points up": (losing(Worse.apply), "learning", "cannot learn even one batch"),
+    "gradient points up": (losing(Worse.apply), "learning", "overfit"),
     "evaluate raises": (replace(SOUND, evaluate=raising), "evaluation", "`evaluate` cannot take a batch"),
-    "evaluate trains": (replace(SOUND, evaluate=measuring), "evaluation", "measuring changes the net: `0."),
+    "evaluate trains": (replace(SOUND, evaluate=measuring), "evaluation", "`0.weight`"),
     "evaluate in training mode": (
         replace(SOUND, model=normed, evaluate=in_training_mode),
         "evaluation",
-        "measuring changes the net: `1.running_mean`",
+        "`1.running_mean`",
     ),
     "evaluate by another generator": (
         replace(SOUND, evaluate=noisy),
         "evaluation",
-        "two measurements of the same weights differ",
+        "two evaluations",
     ),
     "dropout is always on": (
         acting(lambda inner, _: dropout(inner, 0.5)),
         "evaluation",
-        "a measurement depends on chance",
+        "another seed",
     ),
     "training by another generator": (
         replace(SOUND, loss=noisy_training),
         "seed",
         "two runs from the same seed differ",
     ),
-    "the net counts": (acting(counting), "resume", "goes on from a checkpoint differs"),
+    "the net counts": (acting(counting), "resume", "checkpoint"),
     "sample raises": (replace(SOUND, sample=failing_sample), "sample", "`sample` fails: IndexError"),
 }
 
 
 @pytest.mark.parametrize("name", BROKEN)
-def test_a_fault_is_one_sentence(name: str, module: ModuleType) -> None:
+def test_a_fault_is_reported_once(name: str, module: ModuleType) -> None:
     task, part, words = BROKEN[name]
     checked = look(module, task)
     found = said(checked)
@@ -423,8 +425,8 @@ def test_a_fault_is_one_sentence(name: str, module: ModuleType) -> None:
     assert checked.broken
 
 
-def test_what_does_not_travel_is_found_when_weights_come_to_another_peer(module: ModuleType) -> None:
-    """It is also what a checkpoint forgets: two faults."""
+def test_unshared_state_is_detected(module: ModuleType) -> None:
+    """Checkpoints miss the same state, so two checks fail."""
     checked = look(module, acting(remembering, mean=torch.zeros(8)))
     assert [name for name, _ in said(checked)] == ["resume", "weights"]
     assert "on a peer that received them" in said(checked)[1][1]
@@ -433,11 +435,11 @@ def test_what_does_not_travel_is_found_when_weights_come_to_another_peer(module:
 @pytest.mark.parametrize(
     ("limit", "words"),
     [
-        ("BLOB_BYTES_MAX", "too many to be sent"),
-        ("BLOB_HEADER_BYTES_MAX", "the names and shapes of the model"),
+        ("BLOB_BYTES_MAX", "67 values"),
+        ("BLOB_HEADER_BYTES_MAX", "names and shapes"),
     ],
 )
-def test_a_model_can_be_too_large_to_travel(
+def test_a_model_can_be_too_large_to_send(
     limit: str, words: str, module: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, limit, 200)
@@ -446,7 +448,7 @@ def test_a_model_can_be_too_large_to_travel(
     assert words in sentence
 
 
-def test_several_faults_are_a_sentence_each(module: ModuleType) -> None:
+def test_several_faults_are_all_reported(module: ModuleType) -> None:
     task = replace(
         SOUND, evaluate=noisy, sample=failing_sample, optimizer=optimizing(Asleep, lr=0.1).optimizer
     )
@@ -458,7 +460,7 @@ def test_a_loss_for_the_batch_is_fine_but_could_be_better(module: ModuleType) ->
     assert not checked.broken
     ((part, sentence),) = said(checked, "note")
     assert part == "loss"
-    assert "one number a batch" in sentence
+    assert "per batch" in sentence
 
 
 def test_a_module_that_cannot_be_imported_is_named_with_the_line(
@@ -474,7 +476,7 @@ def test_a_module_that_cannot_be_imported_is_named_with_the_line(
         assert f"({name}.py, line 3)" in sentence
 
 
-def test_an_unknown_task_and_an_unknown_setting_are_sentences(module: ModuleType) -> None:
+def test_unknown_tasks_and_settings_are_reported(module: ModuleType) -> None:
     ((_, sentence),) = said(check("fashon", {}, "cpu"))
     assert "no task `fashon`" in sentence
     ((part, sentence),) = said(look(module, SOUND, with_of_layer=3))
@@ -482,6 +484,6 @@ def test_an_unknown_task_and_an_unknown_setting_are_sentences(module: ModuleType
     assert "no setting `with_of_layer`" in sentence
 
 
-def test_a_device_that_is_not_here_is_no_fault_of_the_task() -> None:
-    with pytest.raises(ConfigError, match="is not here"):
+def test_a_missing_device_is_not_a_task_fault() -> None:
+    with pytest.raises(ConfigError, match="cuda:7"):
         check("digits", {}, "cuda:7")

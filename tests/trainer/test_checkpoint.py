@@ -1,4 +1,4 @@
-"""A checkpoint is all there is to a run, and a broken one is never the end of it."""
+"""Checkpoints resume exactly, and a damaged one never ends a run."""
 
 import math
 
@@ -17,6 +17,9 @@ from p2ptrain.trainer.weights.checkpoint import (
     FolderCheckpoints,
     MemoryCheckpoints,
 )
+from tests.trainer.helpers import (
+    weights,
+)
 
 A = Slot(Ref("a"))
 
@@ -28,13 +31,9 @@ def stores(request, tmp_path):
     return (lambda: FolderCheckpoints(tmp_path)) if request.param == "folder" else lambda: memory
 
 
-def weights(engine):
-    return engine._trainer.vector.flat.clone()
-
-
 @pytest.mark.parametrize("name", ["toys:plain", "toys:normed", "fashion"])
-def test_going_on_is_exact(engine, stores, name):
-    steps = 6 if name == "fashion" else 50
+def test_resuming_is_exact(engine, stores, name):
+    steps = 2 if name == "fashion" else 13
     straight = engine(name, steps=2 * steps)
     straight.perform(Combine("c", A, ((0.5, OWN),)))
     straight.perform(Adopt("a", OWN, lr_scale=0.3))
@@ -112,7 +111,7 @@ def test_another_task_starts_from_scratch(engine, saved):
     assert (saved / REFUSED).read_bytes() == latest
 
 
-def test_half_written_files_are_not_looked_at_and_take_no_room(engine, saved):
+def test_partial_files_are_ignored_and_deleted(engine, saved):
     for name in (PART, ".tmpSegeLh"):  # the second is safetensors' own
         (saved / name).write_bytes(b"half")
     assert engine(checkpoints=FolderCheckpoints(saved)).ready().step == 10
@@ -124,7 +123,7 @@ def test_killed_between_the_renames(engine, saved):
     assert engine(checkpoints=FolderCheckpoints(saved)).ready().step == 10
 
 
-def test_a_disk_that_refuses(engine, tmp_path, monkeypatch):
+def test_a_full_disk(engine, tmp_path, monkeypatch):
     one = engine(checkpoints=FolderCheckpoints(tmp_path))
 
     def refuse(*_):

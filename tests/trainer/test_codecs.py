@@ -1,4 +1,4 @@
-"""Any finite numbers come back within the bound; any bytes give finite numbers, or are refused."""
+"""Finite values round-trip within the bound. Any bytes decode to finite values or are refused."""
 
 import pytest
 import torch
@@ -37,7 +37,7 @@ def vector_of(count, spread, outliers, seed):
 @example(1, 0.0, [], 0)
 @example(4096, 1e-3, [(5, 1e30), (2000, -1e30)], 0)
 @example(1024, 0.0, [(5, 1e-45)], 0)
-def test_finite_numbers_come_back_within_the_bound(codec, count, spread, outliers, seed):
+def test_finite_values_round_trip_within_the_bound(codec, count, spread, outliers, seed):
     vector = vector_of(count, spread, outliers, seed).clamp_(-LIMITS[codec.name], LIMITS[codec.name])
     before = vector.clone()
     data = codec.encode(vector)
@@ -55,7 +55,7 @@ def test_finite_numbers_come_back_within_the_bound(codec, count, spread, outlier
 @every_codec
 @pytest.mark.parametrize("value", [torch.nan, torch.inf, -torch.inf])
 @pytest.mark.parametrize("count", [1, 4096, 5000])
-def test_numbers_that_are_not_finite_are_refused(codec, value, count):
+def test_values_that_are_not_finite_are_refused(codec, value, count):
     for place in (0, count // 2, count - 1):
         vector = torch.zeros(count)
         vector[place] = value
@@ -64,7 +64,7 @@ def test_numbers_that_are_not_finite_are_refused(codec, value, count):
 
 
 @pytest.mark.parametrize("name", ["bf16", "int8"])
-def test_numbers_out_of_range_are_refused(name):
+def test_values_out_of_range_are_refused(name):
     with pytest.raises(WeightsError, match="out of range"):
         find(name).encode(torch.tensor([1.0, 3.4028e38]))
 
@@ -73,8 +73,8 @@ def test_numbers_out_of_range_are_refused(name):
 @pytest.mark.attack
 @settings(max_examples=30)
 @given(st.sampled_from([1, 2, 99, 101, 1025, 4096, 4097, 9000]), st.integers(0, 2**32), st.booleans())
-def test_any_bytes_give_finite_numbers_or_are_refused(codec, count, seed, mutant):
-    """Pure noise is nearly always refused; so are noise in a few places."""
+def test_any_bytes_give_finite_values_or_are_refused(codec, count, seed, mutant):
+    """Pure noise is nearly always refused, so also try valid data with a few bytes changed."""
     chance = torch.Generator().manual_seed(seed)
     noise = torch.randint(0, 256, (size(codec, count),), dtype=torch.uint8, generator=chance)
     data = noise
@@ -93,7 +93,7 @@ def test_any_bytes_give_finite_numbers_or_are_refused(codec, count, seed, mutant
 @pytest.mark.attack
 @pytest.mark.parametrize("name", ["int8", *SPARSE])
 @pytest.mark.parametrize("scale", [torch.nan, torch.inf, -torch.inf, -1.0])
-def test_scales_that_are_no_sizes_are_refused(name, scale):
+def test_invalid_scales_are_refused(name, scale):
     codec = find(name)
     data = codec.encode(torch.randn(5000))
     scales = data[: codec.parts(5000)[0].size_bytes].view(torch.float32)
@@ -105,7 +105,7 @@ def test_scales_that_are_no_sizes_are_refused(name, scale):
 
 
 @pytest.mark.attack
-def test_a_step_of_nothing_and_of_too_much_is_refused():
+def test_extreme_int8_scales_are_refused():
     for scale in (0.0, 1e-39, 2.0**121):
         data = find("int8").encode(torch.ones(10))
         data[:4] = torch.tensor([scale]).view(torch.uint8)
@@ -115,7 +115,7 @@ def test_a_step_of_nothing_and_of_too_much_is_refused():
 
 @every_sparse_codec
 @pytest.mark.attack
-def test_places_out_of_order_twice_or_outside_are_refused(codec):
+def test_invalid_indices_are_refused(codec):
     count = CHUNK + 200
     data = codec.encode(torch.randn(count))
     scales, places, _ = (part.size_bytes for part in codec.parts(count))
@@ -167,7 +167,7 @@ def test_the_largest_of_each_chunk_are_kept_by_sign_and_nearly_by_size(codec):
 @every_sparse_codec
 @settings(max_examples=15)
 @given(counts, spreads, outliers, st.integers(0, 2**32))
-def test_less_is_left_out_than_there_was(codec, count, spread, outliers, seed):
+def test_the_residual_is_smaller_than_the_input(codec, count, spread, outliers, seed):
     """So feedback cannot grow: of each chunk of n numbers at least 1/n of the squares is sent."""
     vector = vector_of(count, spread, outliers, seed)
     left = (vector.double() - codec.decode(codec.encode(vector), count).double()).square()
@@ -179,7 +179,7 @@ def test_less_is_left_out_than_there_was(codec, count, spread, outliers, seed):
 
 @settings(max_examples=50)
 @given(st.lists(st.integers(0, 4095), min_size=1, max_size=20), st.lists(st.integers(0, 3), min_size=1))
-def test_bits_come_back(places, values):
+def test_bits_round_trip(places, values):
     packed = codecs.pack_indices(torch.tensor(places))
     assert len(packed) == codecs.indices_bytes(len(places))
     assert codecs.unpack_indices(packed, len(places)).tolist() == places

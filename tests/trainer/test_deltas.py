@@ -1,4 +1,4 @@
-"""Differences travel in place of weights, and what a codec leaves out is told later: by today's effects."""
+"""Deltas and error feedback."""
 
 import msgspec
 import pytest
@@ -9,14 +9,14 @@ from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Combined, Evaluated, LearnFailed, Published
 from p2ptrain.protocol.types import OWN, BlobId, Ref, Slot
 from p2ptrain.trainer.weights import packing
+from p2ptrain.trainer.weights.blobs import FolderBlobs
 from tests.trainer.codec_accuracy import Plan, train
+from tests.trainer.helpers import (
+    weights,
+)
 
 DECAY = 0.95
 SUM, RESIDUAL, MOVE = Slot(Ref("sum")), Slot(Ref("residual")), Slot(Ref("move"))
-
-
-def own(engine):
-    return engine._trainer.vector.flat.clone()
 
 
 def slot(engine, name):
@@ -24,34 +24,34 @@ def slot(engine, name):
 
 
 def trained(engine):
-    return engine._trainer.vector.spec.trainable
+    return engine.trainer.vector.spec.trainable
 
 
 @pytest.mark.parametrize("task", ["toys:plain", "toys:normed"])
 @pytest.mark.parametrize("codec", ["f32", "bf16", "int8", "topk", "topk10"])
 def test_two_peers_agree_and_lose_nothing(engine, task, codec):
-    """base + mean of what was told is where both are; told + left out = moved, in each round."""
+    """Both peers reach base + mean delta, and sent + residual = movement in every round."""
     peers = [engine(task, slot=number, parts=2, peer_seed=number) for number in range(2)]
-    left = [torch.zeros_like(own(peers[0])) for _ in peers]
+    left = [torch.zeros_like(weights(peers[0])) for _ in peers]
     feedback = ()
     for _ in range(4):
         base = [peer.perform(Publish("base")).blob for peer in peers]
         assert base[0] == base[1], "the common weights have one name, and need not travel"
-        before, told, moves = own(peers[0]), [], []
+        before, told, moves = weights(peers[0]), [], []
         for peer in peers:
             peer.perform(Train(5))
-            moves.append(own(peer) - before)
+            moves.append(weights(peer) - before)
             assert peer.perform(Combine("c", SUM, ((1.0, OWN), *feedback))) == Combined("c")
             published = peer.perform(Publish("p", SUM, base[0], codec))
-            assert published.size_bytes == packing.blob_bytes(peer._trainer.vector.spec, codec, base[0])
+            assert published.size_bytes == packing.blob_bytes(peer.trainer.vector.spec, codec, base[0])
             assert peer.perform(Combine("c", RESIDUAL, ((1.0, SUM), (-1.0, published.blob)))) == Combined("c")
             told.append(published.blob)
         feedback = ((DECAY, RESIDUAL),)
         for number, peer in enumerate(peers):
-            peer._blobs.take(told[1 - number], peers[1 - number]._blobs)
+            peer.blobs.take(told[1 - number], peers[1 - number].blobs)
             peer.accept(told[1 - number])
             assert peer.perform(Combine("c", OWN, tuple((0.5, blob) for blob in told))) == Combined("c")
-        assert torch.equal(own(peers[0]), own(peers[1]))
+        assert torch.equal(weights(peers[0]), weights(peers[1]))
         count = trained(peers[0])
         for number, peer in enumerate(peers):
             said = slot(peer, told[number]) - before
@@ -67,31 +67,31 @@ def test_a_delta_may_come_before_its_base(engine):
     base = one.perform(Publish("base")).blob
     one.perform(Train(5))
     delta = one.perform(Publish("p", OWN, base)).blob
-    other._blobs.take(delta, one._blobs)
+    other.blobs.take(delta, one.blobs)
     other.accept(delta)
     for effect in (Adopt("x", delta), Combine("x", MOVE, ((1.0, delta),)), Evaluate("x", (delta,))):
         answer = other.perform(effect)
         assert isinstance(answer, LearnFailed)
         assert answer.reason == f"the base {base[:12]} is not here"
-    other._blobs.take(base, one._blobs)
+    other.blobs.take(base, one.blobs)
     assert isinstance(other.perform(Evaluate("x", (delta, base))), Evaluated)
     other.perform(Adopt("a", delta))
-    torch.testing.assert_close(own(other), own(one), atol=1e-6, rtol=0)
+    torch.testing.assert_close(weights(other), weights(one), atol=1e-6, rtol=0)
 
 
 def test_a_difference_is_a_combination(engine):
     """No reference to a bare difference is needed: coefficients that add up to 0 make one."""
     one = engine()
     base = one.perform(Publish("base")).blob
-    start = own(one)
+    start = weights(one)
     one.perform(Train(5))
     delta = one.perform(Publish("p", OWN, base, "f32")).blob
     assert one.perform(Combine("c", MOVE, ((1.0, delta), (-1.0, base)))) == Combined("c")
-    torch.testing.assert_close(slot(one, MOVE), own(one) - start, atol=1e-6, rtol=0)
+    torch.testing.assert_close(slot(one, MOVE), weights(one) - start, atol=1e-6, rtol=0)
 
 
 @pytest.mark.attack
-def test_deltas_do_not_build_on_deltas(engine):
+def test_deltas_do_not_build_on_deltas(engine, tmp_path):
     one, other = engine(), engine()
     base = one.perform(Publish("base")).blob
     one.perform(Train(5))
@@ -99,16 +99,19 @@ def test_deltas_do_not_build_on_deltas(engine):
     answer = one.perform(Publish("x", OWN, delta))
     assert isinstance(answer, LearnFailed)
     assert "cannot build on another delta" in answer.reason
-    spec = one._trainer.vector.spec
-    second, _ = one._blobs.put(packing.encode(own(one), spec, "f32", packing.DeltaBase(delta, own(one))))
-    other._blobs.take(second, one._blobs)
+    spec = one.trainer.vector.spec
+    second, _ = one.blobs.put(
+        packing.encode(weights(one), spec, "f32", packing.DeltaBase(delta, weights(one)))
+    )
+    other.blobs.take(second, one.blobs)
     other.accept(second)
-    other._blobs.take(delta, one._blobs)
+    other.blobs.take(delta, one.blobs)
     for _ in range(2):
         with pytest.raises(WeightsError, match="cannot build on another delta"):
             other.accept(second)
-    itself = packing.encode(own(one), spec, "f32", packing.DeltaBase(BlobId(Ref("7" * 64)), own(one)))
-    one._blobs._held["7" * 64] = b"".join(itself)
+    itself = packing.encode(weights(one), spec, "f32", packing.DeltaBase(BlobId(Ref("7" * 64)), weights(one)))
+    (tmp_path / ("7" * 64)).write_bytes(b"".join(itself))
+    one = engine(blobs=FolderBlobs(tmp_path))
     with pytest.raises(WeightsError, match="cannot build on another delta"):
         one.accept(BlobId(Ref("7" * 64)))
 
@@ -117,7 +120,7 @@ def test_what_cannot_be_published(engine):
     one = engine()
     base = one.perform(Publish("base")).blob
     for effect, reason in (
-        (Publish("x", OWN, None, "topk"), "for differences"),
+        (Publish("x", OWN, None, "topk"), "deltas"),
         (Publish("x", OWN, base, "f8"), "no codec `f8`"),
         (Publish("x", OWN, BlobId(Ref("0" * 64))), "not here"),
     ):
@@ -134,9 +137,9 @@ def test_whole_weights_in_f32_where_the_manifest_says_int8(engine):
     small, exact = one.perform(Publish("p")), one.perform(Publish("p", codec="f32"))
     assert isinstance(small, Published)
     assert small.size_bytes < exact.size_bytes
-    other._blobs.take(exact.blob, one._blobs)
+    other.blobs.take(exact.blob, one.blobs)
     other.perform(Adopt("a", exact.blob))
-    assert torch.equal(own(other), own(one))
+    assert torch.equal(weights(other), weights(one))
 
 
 def test_journals_of_older_versions_have_the_same_effects():
@@ -145,7 +148,7 @@ def test_journals_of_older_versions_have_the_same_effects():
 
 def test_one_percent_with_feedback_is_nearly_as_good_as_everything():
     """A short form of `python -m tests.trainer.codec_accuracy`."""
-    plan = Plan(task="digits", steps=300, local_steps=5)
+    plan = Plan(task="digits", peers=2, steps=300, local_steps=5)
     exact, sparse = train(plan, "f32", seed=0), train(plan, "topk", seed=0)
     assert exact.accuracy > 0.85
     assert sparse.accuracy > exact.accuracy - 0.03

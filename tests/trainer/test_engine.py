@@ -1,4 +1,4 @@
-"""Every effect of learning, and what happens when it cannot be carried out."""
+"""Every training effect, and how it fails."""
 
 import math
 import sys
@@ -9,26 +9,37 @@ import torch
 from torch.utils.data import TensorDataset
 
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.effects import Adopt, Checkpoint, Combine, Drop, Evaluate, Fresh, Publish, Split, Train
+from p2ptrain.protocol.effects import (
+    Adopt,
+    Checkpoint,
+    Combine,
+    Drop,
+    Evaluate,
+    Fresh,
+    OptimizerState,
+    Publish,
+    Split,
+    Train,
+)
 from p2ptrain.protocol.errors import ConfigError, ManifestError, WeightsError
 from p2ptrain.protocol.inputs import Adopted, Combined, LearnFailed, Published, Saved
-from p2ptrain.protocol.types import OWN, BlobId, Ref, Slot
-from p2ptrain.trainer.weights.blobs import MemoryBlobs
+from p2ptrain.protocol.types import OWN, BlobId, Ref, Slot, chunk_digest, hash_blob
+from p2ptrain.trainer.weights.blobs import FolderBlobs, MemoryBlobs
+from tests.trainer.helpers import (
+    weights,
+)
+from tests.trainer.test_loop import LoopRig
 
 A, B = Slot(Ref("a")), Slot(Ref("b"))
 NOWHERE = BlobId(Ref("0" * 64))
 
 
-def weights(engine):
-    return engine._trainer.vector.flat.clone()
-
-
-def test_ready_says_what_was_built(engine):
+def test_ready_describes_the_model(engine):
     one = engine("toys:normed")
     ready = one.ready()
     assert (ready.step, ready.samples, ready.memory) == (0, 0, b"")
     assert ready.parameters == 4 * 8 + 8 + 16 + 8 * 3 + 3
-    assert ready.epoch_steps == len(one._splits.training) // one._trainer.batch_size
+    assert ready.epoch_steps == len(one.splits.training) // one.trainer.batch_size
     assert ready.blob_bytes == one.perform(Publish("p")).size_bytes
 
 
@@ -36,10 +47,10 @@ def test_evaluate_equals_a_plain_computation(engine):
     one = engine()
     one.perform(Train(50))
     answer = one.perform(Evaluate("t", (OWN,), Split.TEST))
-    net = one._trainer.net
+    net = one.trainer.net
     assert net.training
     net.eval()
-    inputs, classes = one._splits.test.take(slice(None))
+    inputs, classes = one.splits.test.take(slice(None))
     with torch.no_grad():
         scores = net(inputs)
     losses = torch.nn.functional.cross_entropy(scores, classes, reduction="none")
@@ -64,8 +75,8 @@ def test_a_loss_for_the_whole_batch_has_an_error_too(engine):
 @pytest.mark.parametrize(
     "names", [torch.arange(25).repeat_interleave(2), [f"{n // 2}.jpg" for n in range(50)]]
 )
-def test_examples_that_belong_together_are_one_to_judge_by(engine, monkeypatch, names):
-    """Each is there twice: that makes nobody surer of the loss, or of the accuracy."""
+def test_a_group_counts_as_one_sample(engine, monkeypatch, names):
+    """Duplicated examples must not shrink the standard errors."""
 
     def doubled(cfg, split):
         inputs = torch.randn(100 if split == "train" else 25, 4).repeat_interleave(2, 0)
@@ -76,7 +87,7 @@ def test_examples_that_belong_together_are_one_to_judge_by(engine, monkeypatch, 
     monkeypatch.setattr(sys.modules["toys"], "plain", replace(sys.modules["toys"].plain, data=doubled))
     one = engine()
     answer = one.perform(Evaluate("t", (OWN,), Split.TEST))
-    score = one._evaluator.score(one._splits.test)
+    score = one.evaluator.score(one.splits.test)
     losses = score.losses
     assert answer.examples == 50
     assert answer.errors[0] == pytest.approx(float(losses.std() / 25**0.5))
@@ -85,8 +96,8 @@ def test_examples_that_belong_together_are_one_to_judge_by(engine, monkeypatch, 
     assert score.accuracy_error == pytest.approx((right * (1 - right) / 24) ** 0.5)
 
 
-def test_groups_must_be_told_of_all_examples(engine, monkeypatch):
-    """Else what is held out could be known from training, and nobody would notice."""
+def test_groups_must_cover_all_examples(engine, monkeypatch):
+    """Otherwise validation data could silently leak into training."""
 
     def data(cfg, split):
         examples = TensorDataset(torch.randn(100, 4), torch.zeros(100, dtype=torch.int64))
@@ -101,7 +112,7 @@ def test_groups_must_be_told_of_all_examples(engine, monkeypatch):
 def test_evaluate_is_repeatable_and_changes_nothing(engine):
     one = engine("toys:normed")
     one.perform(Train(20))
-    before, training = weights(one), [module.training for module in one._trainer.net.modules()]
+    before, training = weights(one), [module.training for module in one.trainer.net.modules()]
     one.perform(Combine("c", A, ((0.5, OWN),)))
     first = one.perform(Evaluate("t", (OWN, A, OWN)))
     again = one.perform(Evaluate("t", (A, OWN)))
@@ -110,7 +121,7 @@ def test_evaluate_is_repeatable_and_changes_nothing(engine):
     assert first.distances[1] == pytest.approx(0.5 * float(before.norm()), rel=1e-6)
     assert first.distances[2] == 0.0
     assert torch.equal(weights(one), before)
-    assert [module.training for module in one._trainer.net.modules()] == training
+    assert [module.training for module in one.trainer.net.modules()] == training
 
 
 def test_evaluate_takes_the_first_examples(engine):
@@ -142,7 +153,7 @@ def test_a_pair_keeps_its_mean(engine):
     sum_before = weights(one) + weights(other)
     blobs = {each: each.perform(Publish("p")).blob for each in (one, other)}
     for here, there in ((one, other), (other, one)):
-        here._blobs.take(blobs[there], there._blobs)
+        here.blobs.take(blobs[there], there.blobs)
         here.perform(Combine("c", A, ((0.5, OWN), (0.5, blobs[there]))))
     for each in (one, other):
         each.perform(Adopt("a", A))
@@ -155,7 +166,7 @@ def test_publish_accept_adopt(engine):
     one.perform(Train(5))
     published = one.perform(Publish("p"))
     assert isinstance(published, Published)
-    assert other._blobs.take(published.blob, one._blobs)
+    assert other.blobs.take(published.blob, one.blobs)
     other.accept(published.blob)
     assert other.perform(Adopt("a", published.blob)) == Adopted("a")
     assert torch.equal(weights(one), weights(other))
@@ -179,14 +190,14 @@ def test_bf16_travels_in_half_the_bytes(engine):
     assert 0 < float(half.weights.refs.get(A).norm()) < 2**-8 * float(weights(half).norm())
 
 
-def test_buffers_travel_and_counters_do_not(engine):
+def test_buffers_are_sent_and_counters_do_not(engine):
     one, other = engine("toys:normed"), engine("toys:normed")
     one.perform(Train(20))
     blob = one.perform(Publish("p")).blob
-    other._blobs.take(blob, one._blobs)
+    other.blobs.take(blob, one.blobs)
     other.perform(Adopt("a", blob))
-    assert torch.equal(other._trainer.net[1].running_mean, one._trainer.net[1].running_mean)
-    assert other._trainer.net[1].num_batches_tracked == 0
+    assert torch.equal(other.trainer.net[1].running_mean, one.trainer.net[1].running_mean)
+    assert other.trainer.net[1].num_batches_tracked == 0
 
 
 @pytest.mark.parametrize("ref", [A, NOWHERE, Ref("../../etc/passwd"), Ref("/" * 64)])
@@ -257,10 +268,11 @@ def test_decoded_blobs_are_bounded(engine, monkeypatch):
     monkeypatch.setattr("p2ptrain.trainer.weights.store.CACHE_BYTES_MAX", 2 * 67 * 4)
     for blob in blobs:
         one.accept(blob)
-    assert list(one.weights.refs._decoded) == blobs[2:]
+    for blob in blobs:
+        one.blobs.drop(blob)  # now only the cache has them
+    assert [one.perform(Adopt("a", blob)) == Adopted("a") for blob in blobs] == [False, False, True, True]
     monkeypatch.setattr("p2ptrain.trainer.weights.store.CACHE_BYTES_MAX", 1)
-    one.accept(blobs[0])
-    assert list(one.weights.refs._decoded) == blobs[:1]
+    assert [one.perform(Adopt("a", blobs[at])) == Adopted("a") for at in (2, 2, 3)] == [True, True, False]
 
 
 def test_checkpoint_without_a_disk(engine):
@@ -268,9 +280,6 @@ def test_checkpoint_without_a_disk(engine):
 
 
 def test_blobs_are_whole_files_named_by_their_id(engine, tmp_path):
-    from p2ptrain.protocol.types import hash_blob
-    from p2ptrain.trainer.weights.blobs import FolderBlobs
-
     (tmp_path / "77.trainer-part").write_bytes(b"left over")
     on_disk, in_memory = engine(blobs=FolderBlobs(tmp_path)), engine()
     published = on_disk.perform(Publish("p"))
@@ -287,6 +296,15 @@ def test_blobs_are_whole_files_named_by_their_id(engine, tmp_path):
         on_disk.accept(NOWHERE)
 
 
+def test_a_written_blob_reports_its_chunk_digests(tmp_path):
+    chunks, reports = [bytes(limits.BLOB_CHUNK_BYTES), b"rest"], []
+    blob, size_bytes = FolderBlobs(tmp_path, reports.append).put(chunks)
+    assert blob == hash_blob(b"".join(chunks))
+    (report,) = reports
+    assert (report.blob, report.size_bytes) == (blob, size_bytes)
+    assert report.digests == b"".join(map(chunk_digest, chunks))
+
+
 def test_a_blob_that_another_does_not_hold(engine):
     assert not MemoryBlobs().take(NOWHERE, MemoryBlobs())
 
@@ -294,7 +312,69 @@ def test_a_blob_that_another_does_not_hold(engine):
 def test_devices(engine):
     with pytest.raises(ConfigError, match="not a device"):
         engine(device="quantum")
-    with pytest.raises(ConfigError, match="is not here; here is: cpu"):
+    with pytest.raises(ConfigError, match=r"cuda:7.*cpu"):
         engine(device="cuda:7")
     assert engine(device="cpu").device.type == "cpu"
     assert engine().perform(Fresh(1)) == Adopted("fresh")
+
+
+def test_random_weights_are_drawn_into_a_slot_and_nothing_else_changes(engine):
+    plain, drawing, other = engine("toys:normed"), engine("toys:normed"), engine("toys:normed")
+    for one in (plain, drawing):
+        one.perform(Train(10))
+    assert drawing.perform(Fresh(7, out=A)) == Combined("fresh")
+    for one in (plain, drawing):
+        one.perform(Train(10))
+    assert torch.equal(plain.trainer.vector.flat, drawing.trainer.vector.flat)
+    other.perform(Fresh(7))
+    assert torch.equal(drawing.weights.refs.get(A), other.trainer.vector.flat)
+
+
+def test_what_is_the_same_at_every_start_cancels_out(engine):
+    """As `restart` adds noise: the gains and variances of normalisation stay."""
+    one = engine("toys:normed")
+    one.perform(Train(5))
+    before = one.trainer.vector.flat.clone()
+    one.perform(Fresh(1, out=A))
+    one.perform(Fresh(2, out=B))
+    fixed = one.weights.refs.get(A) == one.weights.refs.get(B)
+    one.perform(Combine("point", A, ((1.0, OWN), (0.3, A), (-0.3, B))))
+    one.perform(Adopt("adopt", A, OptimizerState.RESET))
+    moved = one.trainer.vector.flat - before
+    assert 0 < int(fixed.sum()) < len(fixed)
+    assert float(moved[fixed].abs().max()) < 1e-6
+    assert float(moved[~fixed].abs().min()) > 0
+
+
+def test_a_paired_difference_has_a_smaller_error(engine):
+    one = engine()
+    one.perform(Train(50))
+    one.perform(Combine("c", A, ((0.98, OWN),)))
+    answer = one.perform(Evaluate("t", (OWN, A), Split.TEST))
+    inputs, classes = one.splits.test.take(slice(None))
+    losses = []
+    for scale in (1.0, 0.98):
+        with torch.no_grad():
+            one.trainer.vector.flat.mul_(scale)
+            scores = one.trainer.net.eval()(inputs)
+        losses.append(torch.nn.functional.cross_entropy(scores, classes, reduction="none"))
+    due = float((losses[1] - losses[0]).std() / 50**0.5)
+    assert answer.differences[0] == 0.0
+    assert answer.differences[1] == pytest.approx(due, rel=1e-3)
+    assert answer.differences[1] < 0.5 * min(answer.errors)
+
+
+def test_a_single_loss_has_no_paired_error(engine):
+    one = engine("toys:normed")  # its loss is for the whole batch
+    answer = one.perform(Evaluate("t", (OWN, OWN), examples_max=3))
+    assert all(map(math.isnan, answer.differences))
+
+
+def test_a_custom_loop_draws_into_a_slot_without_changing():
+    drawing, other = LoopRig(), LoopRig()
+    before = drawing.flat.clone()
+    assert drawing.perform(Fresh(7, out=A)) == Combined("fresh")
+    assert torch.equal(drawing.flat, before)
+    other.perform(Fresh(7))
+    drawing.perform(Adopt("t", A))
+    assert torch.equal(drawing.flat, other.flat)

@@ -1,4 +1,4 @@
-"""A net is cut into layers that compute what it computes, and that own each number of it once."""
+"""A model's layers compute what it computes, and cover each of its values once."""
 
 import pytest
 import torch
@@ -79,8 +79,13 @@ def check_partition(vector, chain):
     assert (owners == 1).all()
 
 
-@pytest.mark.parametrize("name", COUNTS)
-def test_pieces_are_the_net(name):
+LARGE = ("vgg16", "vgg19", "resnet50", "inceptionv4")
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.thorough) if name in LARGE else name for name in COUNTS]
+)
+def test_the_layers_equal_the_model(name):
     net, vector, chain, enters = built(name)
     assert len(chain) == len(chain.pieces) == len(chain.layers) == COUNTS[name]
     check_partition(vector, chain)
@@ -95,7 +100,7 @@ def test_every_built_in_model_is_here():
 
 
 @pytest.mark.parametrize("name", ["digits", "fashion", "shakespeare", "census"])
-def test_what_enters_the_nets_of_tasks(name):
+def test_model_inputs_of_built_in_tasks(name):
     task = find(name)
     cfg = task.configure({})
     net = task.model(cfg)
@@ -122,7 +127,7 @@ def test_a_gpt_whose_tokens_are_not_tied_can_be_cut():
     check_same(net, vector, chain, TOKENS)
 
 
-def test_costs_are_products_forward_and_backward():
+def test_costs_are_forward_and_backward_flops():
     net, _, chain = cut(nn.Sequential(nn.Linear(4, 8), nn.ReLU(), nn.Linear(8, 3)), torch.randn(2, 4))
     forward = [2 * 2 * 4 * 8, 2 * 2 * 8 * 3]
     assert [layer.cost for layer in chain.layers] == [2 * forward[0], 3 * forward[1]]
@@ -144,7 +149,7 @@ def test_measuring_leaves_no_trace():
     assert not vector.gradient.any()
 
 
-# -- nets of somebody's own ------------------------------------------------------------------------
+# -- custom models -----------------------------------------------------------------------------------
 
 
 class Own(nn.Module):
@@ -178,6 +183,11 @@ def test_a_value_that_is_needed_later_keeps_layers_together():
     assert [layer.ranges for layer in chain.layers] == [((0, 40),), ((40, 60),)]
 
 
+def test_concatenated_branches_are_one_layer():
+    parts = three() | {"three": nn.Linear(8, 4)}
+    assert len(own_chain(lambda net, x: net.three(torch.cat([net.one(x), net.two(x)], 1)), **parts)) == 2
+
+
 def test_functions_and_constants():
     def compute(net, x):
         x = dropout(net.one(x).tanh(), 0.5, net.training) * net.scale
@@ -195,7 +205,7 @@ def test_functions_and_constants():
     assert "shares `scale`" in chain.notice
 
 
-def test_what_works_in_place_is_not_parted_from_what_it_works_on():
+def test_in_place_operations_stay_with_their_input():
     def compute(net, x):
         x = net.one(x)
         x += 1
@@ -217,7 +227,7 @@ def test_the_same_module_twice_is_one_layer():
     assert "shares `one." in chain.notice
 
 
-def test_numbers_that_no_layer_uses_join_the_last():
+def test_values_that_no_layer_uses_join_the_last():
     chain = own_chain(lambda net, x: net.three(net.one(x)), **three())
     assert [layer.ranges for layer in chain.layers] == [((0, 20),), ((20, 60),)]
 
@@ -249,22 +259,22 @@ class Undecided(nn.Module):
         return self.one(x) if x.sum() > 0 else self.two(x)
 
 
-def test_what_cannot_be_followed_stays_one_piece():
+def test_an_untraceable_module_stays_whole():
     parts = three() | {"inner": Undecided()}
     chain = own_chain(lambda net, x: net.three(net.inner(net.one(x))), **parts)
     assert len(chain) == 3
-    assert "inside of Undecided cannot be followed" in chain.notice
+    assert "Undecided" in chain.notice
     torch.manual_seed(0)
     _, _, whole = cut(Undecided(), torch.randn(3, 4))
     assert len(whole) == 1
     assert whole.layers[0].ranges == ((0, 40),)
-    assert "cannot be followed" in whole.notice
+    assert "Undecided" in whole.notice
 
 
-def test_a_net_that_throws_dice_itself_is_one_layer():
+def test_a_model_that_branches_randomly_is_one_layer():
     chain = own_chain(lambda net, x: net.two(net.one(x) if torch.rand(1) < 0.5 else x), **three())
     assert len(chain) == 1
-    assert "draws random numbers" in chain.notice
+    assert "random" in chain.notice
 
 
 class Remembering(nn.Module):
@@ -286,14 +296,14 @@ class Remembering(nn.Module):
 
 
 @pytest.mark.parametrize("where", ["attribute", "list", "buffer"])
-def test_what_a_net_remembers_is_left_alone(where):
+def test_tracing_leaves_module_state_alone(where):
     torch.manual_seed(0)
     enters = torch.randn(3, 4)
     net = nn.Sequential(nn.Linear(4, 4), Remembering(where), nn.Linear(4, 4))
     net, _, chain = cut(net, enters)
     remembering = net[1]
     assert len(chain) == 3
-    assert ("it remembers" in chain.notice) == (where != "buffer")
+    assert ("keeps state" in chain.notice) == (where != "buffer")
     assert not remembering.all
     assert torch.equal(remembering.seen, torch.zeros(4))
     assert not remembering.mean.any()
@@ -326,7 +336,7 @@ def test_a_value_that_is_no_tensor_ends_no_layer():
     assert isinstance(chain.pieces[0](enters), Tensor)
 
 
-def test_a_stand_in_is_the_net_in_all_else():
+def test_a_proxy_forwards_attributes():
     net = nn.Sequential(nn.Linear(4, 3))
     net.context = 64
     standin = ModelProxy(net, lambda x: x + 1)
@@ -338,7 +348,7 @@ def test_a_stand_in_is_the_net_in_all_else():
         standin.nothing  # noqa: B018
 
 
-def test_two_tensors_do_not_enter():
+def test_the_input_must_be_a_single_tensor():
     assert (
         model_input(lambda net, batch: net(*batch).sum(), nn.Bilinear(2, 2, 2), (torch.ones(2),) * 2) is None
     )

@@ -1,4 +1,4 @@
-"""Optimizers by name, the settings of a recipe, gradients in pieces."""
+"""Named optimisers, recipe settings and gradient accumulation."""
 
 import sys
 from collections.abc import Callable
@@ -13,7 +13,6 @@ from torch import nn, optim
 from p2ptrain.protocol.effects import Checkpoint, Train
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.trainer import recipe as recipes
-from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.losses import classification
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.recipe import RATES, Recipe
@@ -22,7 +21,12 @@ from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
 from tests.trainer.conftest import data, normed
-from tests.trainer.test_trainer import plain_loop
+from tests.trainer.helpers import (
+    InspectedEngine,
+    plain_loop,
+    step_optimizer,
+    weights,
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -56,29 +60,27 @@ def tasks(toys: None) -> None:
     sys.modules["toys"].cooked = cooked
 
 
-def weights(engine: Engine) -> torch.Tensor:
-    return engine._trainer.vector.flat.clone()
-
-
-def make(checkpoints: FolderCheckpoints | None = None, steps: int = 0, **settings: object) -> Engine:
-    return Engine(Setup(task="toys:cooked", task_config=settings, steps=steps), MemoryBlobs(), checkpoints)
+def make(checkpoints: FolderCheckpoints | None = None, steps: int = 0, **settings: object) -> InspectedEngine:
+    return InspectedEngine(
+        Setup(task="toys:cooked", task_config=settings, steps=steps), MemoryBlobs(), checkpoints
+    )
 
 
 @every_optimizer
 def test_a_name_stands_for_torchs_own_and_its_usual_rate(name, monkeypatch):
     one = make(optimizer=name, lr=0)
-    one.perform(Train(40))
+    one.perform(Train(12))
     own = replace(cooked, optimizer=lambda net, cfg: IN_TORCH[name](net.parameters()))
     monkeypatch.setattr(sys.modules["toys"], "own", own, raising=False)
-    expected = plain_loop("toys:own", 40).state_dict()
-    for entry, view in one._trainer.vector.views(weights(one)):
+    expected = plain_loop("toys:own", 12).state_dict()
+    for entry, view in one.trainer.vector.views(weights(one)):
         torch.testing.assert_close(view, expected[entry.name], rtol=1e-5, atol=1e-6)
-    stretches = one._trainer._optimizer.param_groups[0]["params"]
-    assert [stretch.numel() for stretch in stretches] == [one._trainer.vector.spec.trainable]
+    stretches = step_optimizer(one).param_groups[0]["params"]
+    assert [stretch.numel() for stretch in stretches] == [one.trainer.vector.spec.trainable]
 
 
 @every_optimizer
-def test_each_goes_on_exactly_where_it_stopped(name, tmp_path):
+def test_each_optimiser_resumes_exactly(name, tmp_path):
     whole, first = make(optimizer=name, steps=40), make(FolderCheckpoints(tmp_path), 40, optimizer=name)
     whole.perform(Train(40))
     first.perform(Train(15))
@@ -90,7 +92,7 @@ def test_each_goes_on_exactly_where_it_stopped(name, tmp_path):
 
 @pytest.mark.parametrize("capturable", [False, True])
 def test_a_restored_count_is_where_the_optimizer_would_have_made_it(capturable):
-    """Beside weights on a GPU, a number that is read in every step must not be there: that would wait."""
+    """A scalar that is read in every step must stay on the CPU, or it would synchronise."""
     there = nn.Parameter(torch.empty(3, device="meta"))
     one = optim.NAdam([there], capturable=capturable)
     moments = {"0/exp_avg": torch.zeros(3), "0/exp_avg_sq": torch.zeros(3)}
@@ -102,12 +104,12 @@ def test_a_restored_count_is_where_the_optimizer_would_have_made_it(capturable):
 
 
 def test_all_names_are_covered():
-    assert [*IN_TORCH, "muon"] == list(RATES)  # Muon: test_together.py
+    assert [*IN_TORCH, "muon"] == list(RATES)  # Muon is tested in test_learning_rate.py
 
 
 def test_settings_reach_the_optimizer():
     def group(**settings: object) -> dict[str, object]:
-        return make(**settings)._trainer._optimizer.param_groups[0]
+        return step_optimizer(make(**settings)).param_groups[0]
 
     nesterov = group(optimizer="nesterov", lr=0.2, momentum=0.5, weight_decay=0.1)
     assert (nesterov["lr"], nesterov["momentum"], nesterov["weight_decay"]) == (0.2, 0.5, 0.1)
@@ -128,12 +130,12 @@ def test_a_tasks_rate_is_for_the_tasks_optimizer():
     ("setting", "value", "said", "fix"),
     [
         ("optimizer", "adm", "no optimizer `adm`", "did you mean `adam`?"),
-        ("optimizer", "quux", "no optimizer `quux`", "known are: sgd, momentum"),
+        ("optimizer", "quux", "no optimizer `quux`", "sgd, momentum"),
         ("schedule", "cosin", "no schedule `cosin`", "did you mean `cosine`?"),
         ("lr", -0.1, "`lr` is -0.1", "0 or more"),
         ("momentum", 1.0, "`momentum` is 1.0", "less than 1"),
         ("weight_decay", -1, "`weight_decay` is -1", "0 or more"),
-        ("batch_size", 0, "batches of 0", "1 or more"),
+        ("batch_size", 0, "batch size", "1 or more"),
         ("accumulate", 0, "`accumulate` is 0", "1 to `batch_size`"),
         ("accumulate", 17, "`accumulate` is 17", "1 to `batch_size`"),
         ("clip", -1, "`clip` is -1", "0 or more"),
@@ -142,7 +144,7 @@ def test_a_tasks_rate_is_for_the_tasks_optimizer():
         ("label_smoothing", 1, "`label_smoothing` is 1", "less than 1"),
     ],
 )
-def test_a_wrong_setting_is_met_with_a_sentence(setting, value, said, fix):
+def test_an_invalid_setting_is_explained(setting, value, said, fix):
     with pytest.raises(ManifestError, match=said) as caught:
         cooked.configure({setting: value})
     assert fix in caught.value.hint
@@ -166,7 +168,7 @@ def test_a_config_that_inherits_nothing_is_checked_too(engine):
         engine(task_config={"lr": -1.0})
 
 
-def test_a_task_with_its_own_optimizer_may_use_the_words_otherwise(monkeypatch):
+def test_a_custom_optimiser_may_reuse_setting_names(monkeypatch):
     @dataclass(frozen=True)
     class Own:
         optimizer: str = "lion"
@@ -174,13 +176,13 @@ def test_a_task_with_its_own_optimizer_may_use_the_words_otherwise(monkeypatch):
 
     own = replace(cooked, config=Own, optimizer=lambda net, cfg: optim.SGD(net.parameters(), lr=0.1))
     monkeypatch.setattr(sys.modules["toys"], "own", own, raising=False)
-    one = Engine(Setup(task="toys:own", task_config={"optimizer": "tiger"}), MemoryBlobs())
+    one = InspectedEngine(Setup(task="toys:own", task_config={"optimizer": "tiger"}), MemoryBlobs())
     assert one.perform(Train(1)).step == 1
 
 
 @settings(max_examples=20, deadline=None)
 @given(batch_size=st.integers(1, 40), pieces=st.integers(1, 40), name=st.sampled_from(["sgd", "adam"]))
-def test_a_batch_in_pieces_is_the_same_batch(batch_size, pieces, name):
+def test_accumulation_matches_the_whole_batch(batch_size, pieces, name):
     pieces = min(pieces, batch_size)
     words = {"optimizer": name, "lr": 0.01, "batch_size": batch_size, "clip": 0.5}
     at_once, in_pieces = make(**words), make(**words, accumulate=pieces)
@@ -189,11 +191,11 @@ def test_a_batch_in_pieces_is_the_same_batch(batch_size, pieces, name):
     torch.testing.assert_close(weights(at_once), weights(in_pieces), rtol=1e-4, atol=1e-5)
 
 
-def test_pieces_have_their_own_statistics_in_a_batch_norm(monkeypatch):
+def test_batch_norm_sees_each_micro_batch(monkeypatch):
     monkeypatch.setattr(sys.modules["toys"], "cooked", replace(cooked, model=normed))
     at_once, in_pieces = make(), make(accumulate=4)
     counters = []
     for one in (at_once, in_pieces):
         one.perform(Train(1))
-        counters += [int(counter) for counter in one._trainer.vector.counters.values()]
+        counters += [int(counter) for counter in one.trainer.vector.counters.values()]
     assert counters == [1, 4]

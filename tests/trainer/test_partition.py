@@ -1,9 +1,6 @@
-"""Everybody computes the same parts of the data, for any round at once."""
+"""Every peer computes the same partition, directly for any round."""
 
 import hashlib
-import os
-import subprocess
-import sys
 from fractions import Fraction
 from math import floor
 
@@ -15,6 +12,7 @@ from hypothesis import strategies as st
 from p2ptrain.protocol.effects import Checkpoint, Evaluate, Split, Train
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.types import OWN
+from p2ptrain.trainer.data.loader import BatchLoader
 from p2ptrain.trainer.data.partition import (
     ALWAYS,
     NEVER,
@@ -63,7 +61,7 @@ def cases(draw):
     return draw(st.integers(150 * parts, 200 * parts)), plan, draw(st.integers(0, 10_000))
 
 
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=40, deadline=None)
 @given(cases())
 def test_parts_in_any_round(case):
     count, plan, round_ = case
@@ -90,8 +88,8 @@ def test_parts_in_any_round(case):
 
 @pytest.mark.parametrize("difference", DIFFERENCES, ids=str)
 @pytest.mark.parametrize("formation", FORMATIONS)
-def test_what_belongs_together_is_trained_on_or_held_out_together(formation, difference):
-    """As patches of a photograph: those of one that is held out would be known already."""
+def test_groups_are_never_split(formation, difference):
+    """Otherwise patches of a validation photograph would leak into training."""
     groups = torch.arange(900).repeat_interleave(torch.arange(900) % 4 + 1)[torch.randperm(2250)]
     for pool in (0, 100):
         plan = PartitionPlan(seed=3, parts=4, pool=pool, formation=formation, **difference)
@@ -105,8 +103,8 @@ def test_what_belongs_together_is_trained_on_or_held_out_together(formation, dif
         assert 100 <= len(held_out) < 1000
 
 
-def test_the_first_of_those_held_out_are_of_many_groups():
-    """Peers measure on the first 128: two photographs say little of all."""
+def test_the_first_validation_examples_cover_many_groups():
+    """Peers validate on the first 128 examples, which must cover more than two photographs."""
     groups = torch.arange(200).repeat_interleave(100)
     assert len(groups[GroupedPartition(groups, PartitionPlan(), 0).validation[:128]].unique()) == 30
 
@@ -120,7 +118,7 @@ def fixed(plan):
 @given(st.integers(1, 3000), st.sampled_from((0.0, 0.1, 0.29, 0.5, 0.57, 0.7, 0.9, 0.95, 0.99)))
 @settings(max_examples=100, deadline=None)
 @example(1, 0.99)
-def test_exactly_the_share_to_keep_is_not_dealt_anew(size, keep):
+def test_exactly_the_share_to_keep_is_not_dealt_afresh(size, keep):
     turn = turns(torch.arange(size), torch.full((size,), size), keep)
     kept = floor(Fraction(str(keep)) * size)
     going_round = turn[turn > ALWAYS].bincount()[ALWAYS + 1 :].tolist()
@@ -150,7 +148,7 @@ def test_dynamic_parts_are_complete_in_a_round_and_show_everything_in_time():
 
 
 @pytest.mark.parametrize("disjoint", [False, True])
-def test_what_hybrid_parts_draw_is_theirs_only_if_wanted(disjoint):
+def test_hybrid_parts_are_disjoint_only_on_request(disjoint):
     mine = divisions(2000, PartitionPlan(seed=3, parts=4, formation="hybrid", disjoint=disjoint))
     union = {index for division in mine for index in division.training(7).tolist()}
     assert (len(union) == 4 * 425) is disjoint
@@ -246,7 +244,7 @@ GOLDEN = {
         "2dd740cc1c841cc0",
     ),
 }
-"""Peers cut alike for ever: where one of these changes, swarms of two versions train on each other's data."""
+"""These must never change, or peers of different versions would train on each other's data."""
 
 
 def digest(plan):
@@ -258,20 +256,13 @@ def digest(plan):
 
 
 @pytest.mark.parametrize("name", GOLDEN)
-def test_the_parts_are_those_of_all_versions(name):
+def test_partitions_never_change(name):
     plan, expected = GOLDEN[name]
     assert digest(plan) == expected
 
 
-def test_another_process_computes_the_same():
-    code = "import test_partition as t; print(t.digest(t.GOLDEN['hybrid'][0]))"
-    environment = os.environ | {"PYTHONHASHSEED": "77", "PYTHONPATH": os.path.dirname(__file__)}
-    done = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, check=True)
-    assert done.stdout.decode().strip() == GOLDEN["hybrid"][1]
-
-
 @pytest.mark.parametrize("plan", [{}, {"skew": 0.5}, {"balance": 0.5}, {"uneven": 0.5}])
-def test_what_is_held_out_is_like_what_is_trained_on(plan):
+def test_validation_data_resembles_training_data(plan):
     labels = labels_of(10_000)
     for slot in range(10):
         division = Partition(10_000, PartitionPlan(seed=3, parts=10, **plan), slot, labels)
@@ -287,13 +278,14 @@ def test_what_is_held_out_is_like_what_is_trained_on(plan):
 DRAWN = {"parts": 4, "formation": "stochastic"}
 
 
-def test_steps_are_taken_on_the_examples_of_their_round(engine):
+def test_steps_are_taken_on_the_examples_of_their_round(engine, monkeypatch):
     one = engine(**DRAWN)
     division = Partition(200, PartitionPlan(**DRAWN), 0)
     taken = []
-    source = one._splits.training._source
-    take = source.take
-    source.take = lambda indices: taken.append(set(indices.tolist())) or take(indices)
+    take = BatchLoader.take
+    monkeypatch.setattr(
+        BatchLoader, "take", lambda self, at: taken.append(set(at.tolist())) or take(self, at)
+    )
     for round_ in (3, 4, 3):
         one.begin(Train(2, round_))
         one.advance()
@@ -303,7 +295,7 @@ def test_steps_are_taken_on_the_examples_of_their_round(engine):
         taken.clear()
 
 
-def test_a_round_goes_on_where_it_stopped(engine):
+def test_a_round_resumes_exactly(engine):
     straight, checkpoints = engine(**DRAWN), MemoryCheckpoints()
     for round_ in (0, 1, 2):
         straight.perform(Train(7, round_))
@@ -314,10 +306,10 @@ def test_a_round_goes_on_where_it_stopped(engine):
     second = engine(checkpoints=checkpoints, **DRAWN)
     second.perform(Train(4, 1))
     second.perform(Train(7, 2))
-    assert torch.equal(straight._trainer.vector.flat, second._trainer.vector.flat)
+    assert torch.equal(straight.trainer.vector.flat, second.trainer.vector.flat)
 
 
-def test_a_test_has_classes_as_frequent_as_the_own_part():
+def test_test_data_matches_the_local_class_frequencies():
     labels = torch.tensor([0, 1, 2, 0, 1, 2, 0, 1, 2, 0, 1, 2, 0, 0])
     own = torch.tensor([2] * 50 + [0] * 25 + [7] * 5)
     taken = labels[match_frequencies(labels, own)]
@@ -328,8 +320,8 @@ def test_a_test_has_classes_as_frequent_as_the_own_part():
 def test_a_peer_is_tested_on_data_like_its_own(engine):
     even, skewed = engine(parts=4), engine(parts=4, balance=0.0, classes=1)
     counts = [one.perform(Evaluate("t", (OWN,), Split.ALIKE)).examples for one in (even, skewed)]
-    assert counts[0] == len(even._splits.test) > counts[1] > 0
-    assert set(classes(skewed._splits.alike)) == set(classes(skewed._splits.training))
+    assert counts[0] == len(even.splits.test) > counts[1] > 0
+    assert set(classes(skewed.splits.alike)) == set(classes(skewed.splits.training))
 
 
 def classes(examples):

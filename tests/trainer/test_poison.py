@@ -1,4 +1,4 @@
-"""What a simulated liar writes is what its attack says, whatever the codec."""
+"""A simulated Byzantine peer's attack survives every codec."""
 
 import pytest
 import torch
@@ -8,7 +8,11 @@ from p2ptrain.protocol.inputs import Published
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import OWN, Ref, Slot
 from p2ptrain.sim.faults import Poison
-from p2ptrain.sim.torch_learner import TorchLearner
+from p2ptrain.sim.torch_learner import TorchLearner, setup_of
+from tests.trainer.helpers import (
+    InspectedEngine,
+    weights,
+)
 
 
 @pytest.mark.byzantine
@@ -27,11 +31,13 @@ def test_poison_goes_through_every_codec(codec, delta):
         assert isinstance(published, Published)
         reason = victim.accept(published.blob, liar)
         assert bool(reason) == refused, poison
-    own = liar._engine._trainer.vector.flat
+    twin = InspectedEngine(setup_of(manifest, 0), liar.blobs)  # trains like the liar and reads its blobs
+    twin.perform(Train(3))
+    own = weights(twin)
     trained = liar.blobs.trained
-    turned = victim._engine.weights.refs.get(published.blob)
+    turned = twin.weights.refs.get(published.blob)
     assert 0 < trained < len(own)
-    start = victim._engine.weights.refs.get(base) if base is not None else torch.zeros_like(own)
+    start = twin.weights.refs.get(base) if base is not None else torch.zeros_like(own)
     said = (turned - start)[:trained]
     kept = said != 0
     cosine = torch.cosine_similarity(said[kept], (own - start)[:trained][kept], dim=0)

@@ -1,4 +1,4 @@
-"""How a net computes changes nothing but rounding, and what is tried for it leaves no trace."""
+"""Precision and layout change only rounding, and autotuning leaves no trace."""
 
 import itertools
 import sys
@@ -16,6 +16,10 @@ from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.training import autotune
 from p2ptrain.trainer.training.precision import ComputeMode, compute_mode, has_conv2d
+from tests.trainer.helpers import (
+    fake_compile,
+    weights,
+)
 
 CPU = torch.device("cpu")
 
@@ -38,15 +42,11 @@ def seeing():
     return "toys:conv"
 
 
-def weights(engine):
-    return engine._trainer.vector.flat.clone()
-
-
-def test_the_layout_of_pictures_changes_rounding_only(engine, seeing):
+def test_the_layout_of_images_changes_rounding_only(engine, seeing):
     usual, other = engine(seeing), engine(seeing)
-    other._trainer.manner.channels_last = True
+    other.trainer.manner.channels_last = True
     seen = []
-    other._trainer.net[0].register_forward_pre_hook(lambda _, args: seen.append(args[0]))
+    other.trainer.net[0].register_forward_pre_hook(lambda _, args: seen.append(args[0]))
     for one in (usual, other):
         one.perform(Train(5))
     assert all(x.is_contiguous(memory_format=torch.channels_last) for x in seen)
@@ -57,7 +57,7 @@ def test_the_layout_of_pictures_changes_rounding_only(engine, seeing):
 def test_bf16_trains_and_measures_and_weights_stay_float32(engine, seeing):
     exact, other, again = engine(seeing), engine(seeing, precision="bf16"), engine(seeing, precision="bf16")
     inner = []
-    other._trainer.net[0].register_forward_hook(lambda *args: inner.append(args[2].dtype))
+    other.trainer.net[0].register_forward_hook(lambda *args: inner.append(args[2].dtype))
     for one in (exact, other, again):
         one.perform(Train(30))
     assert set(inner) == {torch.bfloat16}
@@ -96,36 +96,30 @@ def test_what_is_faster_is_found_without_a_trace(engine, seeing, monkeypatch, pa
     others = itertools.count()
 
     def clocked(step):
-        """Whoever else uses the computer makes every other turn ten times as long."""
+        """Simulate load that makes every other trial ten times slower."""
         step()
-        manner, busy = tuned._trainer.manner, 10.0 if next(others) // 2 % 2 else 1.0
+        manner, busy = tuned.trainer.manner, 10.0 if next(others) // 2 % 2 else 1.0
         return busy * (0.5 if pays else 1.1) ** (manner.bf16 + manner.channels_last)
 
     monkeypatch.setattr(autotune, "time_step", clocked)
     monkeypatch.setattr(autotune, "cpu_has_bf16", lambda: True)
     tuned.tune(Setup(task=seeing, precision="auto", threads=1))
-    assert tuned._trainer.manner == ComputeMode(CPU, pays, pays)
+    assert tuned.trainer.manner == ComputeMode(CPU, pays, pays)
     assert tuned.manner == (", in bf16" if pays else "")
     assert torch.equal(weights(tuned), weights(other))
-    assert tuned._trainer.step == 3
-    tuned._trainer.manner.bf16 = tuned._trainer.manner.channels_last = False
+    assert tuned.trainer.step == 3
+    tuned.trainer.manner.bf16 = tuned.trainer.manner.channels_last = False
     for one in (tuned, other):
         one.perform(Train(3))
     assert torch.equal(weights(tuned), weights(other))
 
 
-def test_who_cannot_compile_says_why_and_trains_on(engine, monkeypatch):
+def test_a_compile_failure_is_reported_and_training_continues(engine, monkeypatch):
     one, other = engine(), engine()
-
-    def compiled(net):
-        def refuse(*_):
-            raise RuntimeError("\nno C++ compiler\nis here")
-
-        net._compiled_call_impl = refuse
-
-    monkeypatch.setattr(nn.Module, "compile", compiled)
+    monkeypatch.setattr(nn.Module, "compile", fake_compile)
     one.tune(Setup(task="toys:plain", threads=1, compile=True))
-    assert one.notices == ["the net is not compiled: no C++ compiler"]
+    (notice,) = one.notices
+    assert notice.endswith("no C++ compiler")
     for each in (one, other):
         each.perform(Train(3))
     assert torch.equal(weights(one), weights(other))

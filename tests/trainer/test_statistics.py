@@ -1,4 +1,4 @@
-"""Momentum between peers: what nobody trains, as the variances of batch norm, must stay what it can be."""
+"""Outer momentum must keep untrained values, such as batch norm variances, valid."""
 
 from itertools import count
 
@@ -57,7 +57,7 @@ class Server:
 
     def move(self, do):
         do(Combine("way", WAY, ((1.0, OWN), (-1.0, SERVED))))
-        do(*self.serving._apply(self.serving.seats[0], 1.0, WAY), Combine("take", OWN, ((1.0, SERVED),)))
+        do(*self.serving._apply(self.serving.shards[0], 1.0, WAY), Combine("take", OWN, ((1.0, SERVED),)))
 
 
 @pytest.mark.parametrize(
@@ -75,4 +75,4 @@ def test_variances_stay_above_zero(engine, way):
     for _ in range(3):
         do(Train(50))
         way.move(do)
-        assert one._trainer.net[1].running_var.min() > 0
+        assert one.trainer.net[1].running_var.min() > 0

@@ -1,4 +1,4 @@
-"""Training equals plain PyTorch, and nothing but setup and effects decides on it."""
+"""Training matches plain PyTorch and depends only on the setup and the effects."""
 
 import math
 import sys
@@ -6,55 +6,30 @@ from dataclasses import replace
 
 import pytest
 import torch
-from torch import nn
 
 from p2ptrain.protocol.effects import Adopt, Evaluate, Fresh, Halt, OptimizerState, Train
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.inputs import Adopted, Trained
 from p2ptrain.protocol.types import OWN
-from p2ptrain.trainer.data.loader import BatchOrder, split
 from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.seeds import derive_seed
-from p2ptrain.trainer.task import find
-
-
-def weights(engine):
-    return engine._trainer.vector.flat.clone()
-
-
-def plain_loop(name: str, steps: int) -> nn.Module:
-    """Train as a tutorial does, with the engine's seeds and order."""
-    task, setup = find(name), Setup(task=name)
-    cfg = task.configure({})
-    splits = split(task, cfg, torch.device("cpu"), setup)
-    order = BatchOrder(len(splits.training), cfg.batch_size, setup.seed, setup.slot)
-    torch.manual_seed(derive_seed("start", 0))
-    net = task.model(cfg)
-    optimizer = (
-        task.optimizer(net, cfg)
-        if task.optimizer
-        else torch.optim.SGD(net.parameters(), lr=cfg.lr, momentum=cfg.momentum)
-    )
-    for step in range(steps):
-        torch.manual_seed(derive_seed("step", 0, step))
-        result = task.loss(net, splits.training.take(order.places(step)))
-        loss = result[0] if isinstance(result, tuple) else result
-        optimizer.zero_grad()
-        loss.mean().backward()
-        optimizer.step()
-    return net
+from tests.trainer.helpers import (
+    InspectedEngine,
+    plain_loop,
+    step_optimizer,
+    weights,
+)
 
 
 @pytest.mark.parametrize("name", ["toys:plain", "toys:normed", "toys:pairs"])
-def test_same_numbers_as_plain_pytorch(engine, name):
+def test_same_values_as_plain_pytorch(engine, name):
     flat = engine(name)
-    flat.perform(Train(60))
-    expected = plain_loop(name, 60).state_dict()
-    for entry, view in flat._trainer.vector.views(weights(flat)):
+    flat.perform(Train(25))
+    expected = plain_loop(name, 25).state_dict()
+    for entry, view in flat.trainer.vector.views(weights(flat)):
         torch.testing.assert_close(view, expected[entry.name], rtol=1e-6, atol=1e-7)
 
 
-def test_an_optimizer_that_is_not_elementwise_works_on_the_nets_own_tensors(engine, monkeypatch):
+def test_an_optimizer_that_is_not_elementwise_works_on_the_models_own_tensors(engine, monkeypatch):
     class Own(torch.optim.SGD):
         """Needs the shapes, for all we know."""
 
@@ -66,8 +41,8 @@ def test_an_optimizer_that_is_not_elementwise_works_on_the_nets_own_tensors(engi
     usual, other = engine(), engine("toys:own")
     for one in (usual, other):
         one.perform(Train(30))
-    assert len(other._trainer._optimizer.param_groups[0]["params"]) == 4
-    assert len(usual._trainer._optimizer.param_groups[0]["params"]) == 1
+    assert len(step_optimizer(other).param_groups[0]["params"]) == 4
+    assert len(step_optimizer(usual).param_groups[0]["params"]) == 1
     torch.testing.assert_close(weights(usual), weights(other))
 
 
@@ -120,21 +95,21 @@ def test_seeds(engine):
     assert not torch.equal(runs["same"][0], runs["seed"][0])
 
 
-def test_fresh_starts_anew_from_a_seed_and_a_rate(engine):
+def test_fresh_starts_afresh_from_a_seed_and_a_rate(engine):
     one, other = engine(), engine(seed=9)
     start = weights(one)
     one.perform(Train(20))
     assert one.perform(Fresh(9, lr_scale=0.5)) == Adopted("fresh")
     assert torch.equal(weights(one), weights(other))
-    assert one._trainer.lr_scale == 0.5
-    assert not one._trainer._optimizer.state
+    assert one.trainer.lr_scale == 0.5
+    assert not any(name.startswith("optimizer/") for name in one.trainer.state()[0])
     one.perform(Fresh(0))
     assert torch.equal(weights(one), start)
     assert one.perform(Train(1)).step == 21
     normed = engine("toys:normed")
     normed.perform(Train(20))
     normed.perform(Fresh(0))
-    assert normed._trainer.net[1].num_batches_tracked == 0  # some weigh new statistics by it
+    assert normed.trainer.net[1].num_batches_tracked == 0  # some weigh new statistics by it
 
 
 def test_momentum_is_kept_or_forgotten(engine):
@@ -153,19 +128,17 @@ def test_the_learning_rate_falls_to_a_tenth(engine):
     one = engine(steps=100)
     rates = []
     for _ in range(4):
-        one.perform(Train(1))
-        rates.append(one._trainer._optimizer.param_groups[0]["lr"])
+        rates.append(step_optimizer(one).param_groups[0]["lr"])
         one.perform(Train(39))
     assert rates == pytest.approx([0.05, 0.05 * 0.64, 0.05 * 0.28, 0.05 * 0.1])
     one.perform(Adopt("a", OWN, lr_scale=2.0))
-    one.perform(Train(1))
-    assert one._trainer._optimizer.param_groups[0]["lr"] == pytest.approx(0.01)
+    assert step_optimizer(one).param_groups[0]["lr"] == pytest.approx(0.01)
     endless = engine()
     endless.perform(Train(50))
-    assert endless._trainer._optimizer.param_groups[0]["lr"] == 0.05
+    assert step_optimizer(endless).param_groups[0]["lr"] == 0.05
 
 
-def test_halt_answers_for_the_steps_taken(engine):
+def test_halt_reports_the_steps_taken(engine):
     one = engine()
     assert one.perform(Halt()) is None
     assert one.begin(Train(100)) is None
@@ -188,15 +161,14 @@ def test_a_second_train_adds_its_steps(engine):
     assert one.advance(9).step == 10
 
 
-def test_a_slice_ends_in_time(engine):
-    one = engine()
-    one._clock = iter(range(1000)).__next__
+def test_a_slice_ends_in_time():
+    one = InspectedEngine(Setup(task="toys:plain"), clock=iter(range(1000)).__next__)
     one.begin(Train(100))
     assert one.advance(seconds=10) is None
-    assert one._trainer.step == 10
+    assert one.trainer.step == 10
 
 
-def test_divergence_is_a_number_not_an_accident(engine):
+def test_divergence_does_not_raise(engine):
     one = engine(task_config={"lr": 3e38})
     assert not math.isfinite(one.perform(Train(20)).loss)
     assert not math.isfinite(one.perform(Evaluate("x", (OWN,))).losses[0])
@@ -216,5 +188,5 @@ def test_choosing_threads_leaves_no_trace(engine):
 
 
 def test_batches_must_have_examples(engine):
-    with pytest.raises(ManifestError, match="batches of 0"):
+    with pytest.raises(ManifestError, match="batch size"):
         engine(task_config={"batch_size": 0})

@@ -1,4 +1,4 @@
-"""Nets, optimisers and data as people have them, and not as tutorials do."""
+"""Unusual models, optimisers and datasets."""
 
 import math
 import sys
@@ -18,7 +18,7 @@ from p2ptrain.protocol.effects import Checkpoint, Combine, Evaluate, Split, Trai
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.inputs import Saved
 from p2ptrain.protocol.types import OWN, Ref, Slot
-from p2ptrain.trainer.check.definition import _leaf_bytes
+from p2ptrain.trainer.check import check
 from p2ptrain.trainer.data.loader import BatchLoader
 from p2ptrain.trainer.losses import classification
 from p2ptrain.trainer.process.messages import Setup
@@ -27,14 +27,17 @@ from p2ptrain.trainer.task import find
 from p2ptrain.trainer.training.precision import map_tensors
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints, MemoryCheckpoints
 from tests.trainer.conftest import Config
-from tests.trainer.test_trainer import plain_loop, weights
+from tests.trainer.helpers import (
+    plain_loop,
+    weights,
+)
 
 A = Slot(Ref("a"))
 CPU = torch.device("cpu")
 
 
 class Replacing(nn.Module):
-    """Gives itself new tensors in each forward pass, as nets do that keep rows of weights at length one."""
+    """Replaces its tensors in each forward pass, as models with normalised weights do."""
 
     steps: torch.Tensor
 
@@ -64,7 +67,7 @@ def everything(net: nn.Module, cfg: Config) -> torch.optim.Optimizer:
 
 @pytest.fixture
 def bring():
-    """Make a task of the toys', with something else in it."""
+    """Return a factory for variants of the plain toy task."""
 
     def make(**changes: Any) -> str:
         sys.modules["toys"].own = replace(find("toys:plain"), **changes)
@@ -74,27 +77,27 @@ def bring():
 
 
 @pytest.mark.parametrize("optimizer", [None, everything])
-def test_a_net_that_replaces_its_tensors_learns_as_in_plain_pytorch(engine, bring, optimizer):
+def test_a_model_that_replaces_its_tensors_learns_as_in_plain_pytorch(engine, bring, optimizer):
     name = bring(model=lambda cfg: Replacing(), optimizer=optimizer)
     one = engine(name)
     one.perform(Train(30))
     expected = plain_loop(name, 30).state_dict()
-    for entry, view in one._trainer.vector.views(weights(one)):
+    for entry, view in one.trainer.vector.views(weights(one)):
         torch.testing.assert_close(view, expected[entry.name], rtol=1e-5, atol=1e-6)
-    assert int(one._trainer.vector.counters["steps"]) == 30
+    assert int(one.trainer.vector.counters["steps"]) == 30
 
 
-def test_what_replaces_its_tensors_is_measured_by_the_weights_that_are_named(engine, bring):
+def test_a_model_that_replaces_its_tensors_evaluates_the_named_weights(engine, bring):
     one = engine(bring(model=lambda cfg: Replacing()))
     one.perform(Combine("c", A, ((-1.0, OWN),)))
     losses = one.perform(Evaluate("x", (OWN, A))).losses
-    assert losses[0] == losses[1], "two layers with all signs turned say the same"
+    assert losses[0] == losses[1], "negating both layers leaves the output unchanged"
 
 
-def test_a_net_that_replaces_its_tensors_is_not_recorded(engine, bring):
+def test_a_model_that_replaces_its_tensors_is_not_captured(engine, bring):
     one = engine(bring(model=lambda cfg: Replacing()))
-    with pytest.raises(RuntimeError, match="replaces tensors"):
-        one._trainer.capture()
+    with pytest.raises(RuntimeError, match="replaces"):
+        one.trainer.capture()
 
 
 def test_an_optimizer_may_be_given_frozen_parameters_too(engine, bring):
@@ -102,12 +105,12 @@ def test_an_optimizer_may_be_given_frozen_parameters_too(engine, bring):
     one = engine(name)
     one.perform(Train(30))
     expected = plain_loop(name, 30).state_dict()
-    for entry, view in one._trainer.vector.views(weights(one)):
+    for entry, view in one.trainer.vector.views(weights(one)):
         torch.testing.assert_close(view, expected[entry.name], rtol=1e-5, atol=1e-6)
 
 
 class Doubled(TensorDataset):
-    """Does something to each example, as those who augment pictures do."""
+    """Transforms each example, as augmentation does."""
 
     def __getitem__(self, index: int) -> Any:
         inputs, label = super().__getitem__(index)
@@ -143,7 +146,7 @@ def test_a_dataset_decides_itself_what_an_example_is():
     assert BatchLoader(Rows(), CPU).take(torch.tensor([4, 1]))["x"].tolist() == [4, 1]
 
 
-def test_what_comes_as_a_stream_cannot_be_divided(engine, bring):
+def test_an_iterable_dataset_is_refused(engine, bring):
     with pytest.raises(ManifestError, match="cannot be indexed"):
         engine(bring(data=lambda cfg, split: Stream()))
 
@@ -157,17 +160,20 @@ def test_a_batch_may_be_any_mapping():
     assert batch["ids"].sum() == 2
 
 
-def test_pictures_and_arrays_are_told_apart_by_what_is_in_them():
+def test_images_and_arrays_are_compared_by_content(bring):
+    def digest(example):
+        return check(bring(data=lambda *_: [example]), {}, "cpu").figures.train_digest
+
     pixels = np.zeros((64, 64), np.uint8)
     one, same, other = Image.fromarray(pixels), Image.fromarray(pixels), Image.fromarray(pixels + 1)
-    assert _leaf_bytes(one) == _leaf_bytes(same) == _leaf_bytes(pixels) != _leaf_bytes(other)
+    assert digest(one) == digest(same) == digest(pixels) != digest(other)
     changed = pixels.copy()
     changed[30, 30] = 1
-    assert _leaf_bytes(changed) != _leaf_bytes(pixels)
+    assert digest(changed) != digest(pixels)
 
 
 class Counting(torch.optim.SGD):
-    """Keeps in its groups what it remembers, as optimisers without a schedule do; needs no `lr`."""
+    """Keeps its state in its groups and needs no `lr`, like schedule-free optimisers."""
 
     def __init__(self, parameters: Any) -> None:
         super().__init__(parameters, lr=0.1)
@@ -183,7 +189,7 @@ class Counting(torch.optim.SGD):
 
 
 class Turned(Counting):
-    """What it remembers does not lie row by row, as what torch's `linalg` gives."""
+    """Has non-contiguous state, like the results of `torch.linalg`."""
 
     def step(self, closure: Any = None) -> None:
         super().step()
@@ -211,7 +217,7 @@ def decayed(net: nn.Module, cfg: Config) -> torch.optim.Optimizer:
 
 
 @pytest.mark.parametrize(("before", "after"), [(None, everything), (everything, decayed), (decayed, None)])
-def test_another_optimizer_than_before_begins_anew(engine, bring, before, after):
+def test_a_different_optimiser_starts_afresh(engine, bring, before, after):
     store = MemoryCheckpoints()
     one = engine(bring(optimizer=before), checkpoints=store)
     one.perform(Train(5))
@@ -222,18 +228,19 @@ def test_another_optimizer_than_before_begins_anew(engine, bring, before, after)
 
 
 @pytest.mark.parametrize("noted", [{}, {"optimizer kind/AdamW": True}])
-def test_checkpoints_of_before_say_less_of_the_optimizer(engine, bring, noted):
+def test_older_checkpoints_without_an_optimiser_checksum_resume(engine, bring, noted):
     store = MemoryCheckpoints()
     one = engine(bring(optimizer=everything), checkpoints=store)
     one.perform(Train(5))
     one.perform(Checkpoint(b""))
-    kept = {name: value for name, value in store._state.facts.numbers.items() if "kind" not in name}
-    store.save(replace(store._state, facts=msgspec.structs.replace(store._state.facts, numbers=kept | noted)))
+    state, _ = store.load(one.fingerprint)
+    kept = {name: value for name, value in state.facts.numbers.items() if "kind" not in name}
+    store.save(replace(state, facts=msgspec.structs.replace(state.facts, numbers=kept | noted)))
     other = engine("toys:own", checkpoints=store)
     assert one.perform(Train(5)).loss == other.perform(Train(5)).loss
 
 
-def test_a_mask_that_does_not_lie_row_by_row_is_saved(engine, bring, tmp_path):
+def test_a_non_contiguous_buffer_is_saved(engine, bring, tmp_path):
     def masked(cfg: Config) -> nn.Module:
         net = find("toys:plain").model(cfg)
         net.register_buffer("mask", torch.ones(3, 4).triu().t() == 1)
@@ -248,7 +255,7 @@ def test_a_mask_that_does_not_lie_row_by_row_is_saved(engine, bring, tmp_path):
     assert torch.equal(made.net.mask, masked(Config()).mask)
 
 
-def test_the_share_of_right_answers_may_be_a_plain_number(engine, bring):
+def test_accuracy_may_be_a_float(engine, bring):
     def loss(net: nn.Module, batch: Any) -> Any:
         losses, metrics = classification(net, batch)
         return losses.mean(), {"accuracy": metrics["accuracy"].float().mean().item()}
@@ -260,5 +267,5 @@ def test_the_share_of_right_answers_may_be_a_plain_number(engine, bring):
 
 def test_no_piece_of_a_batch_is_too_small_for_batch_norm(engine):
     one = engine("toys:normed", task_config={"batch_size": 50})
-    one._trainer.pieces.cut(8, "memory is full")
+    one.trainer.pieces.cut(8, "memory is full")
     assert math.isfinite(one.perform(Train(1)).loss)

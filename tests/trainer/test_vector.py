@@ -39,7 +39,7 @@ def test_trained_parameters_first_then_frozen_then_buffers():
     assert list(vector.counters) == ["norm.num_batches_tracked"]
 
 
-def test_net_and_vector_are_the_same_memory():
+def test_model_and_vector_are_the_same_memory():
     torch.manual_seed(0)
     net, same = Tied(), Tied()
     same.load_state_dict(net.state_dict())
@@ -73,7 +73,7 @@ def test_only_float32_is_shared(dtype: torch.dtype):
         Vector(net)
 
 
-def test_layers_that_wait_for_their_first_example():
+def test_lazy_modules_are_refused():
     with pytest.raises(ManifestError, match="has no shape yet"):
         Vector(nn.Sequential(nn.LazyLinear(2), nn.Linear(2, 2)))
 

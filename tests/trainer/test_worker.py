@@ -13,10 +13,14 @@ from p2ptrain.protocol.effects import Checkpoint, Combine, Drop, Evaluate, Guide
 from p2ptrain.protocol.errors import LocalProtocolError
 from p2ptrain.protocol.inputs import Combined, Evaluated, LearnFailed, Published, Saved, Trained, TrainerReady
 from p2ptrain.protocol.types import OWN, Ref, Slot, hash_blob
-from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process import messages
+from p2ptrain.trainer.process.worker import SLICE_S, TICK_S, DutyCycle
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
+from tests.trainer.helpers import (
+    InspectedEngine,
+    start_module,
+)
 
 TASK = """
 import os
@@ -64,17 +68,10 @@ task = Task(
 class Trainer:
     """A worker and our two ends of its pipes."""
 
-    def __init__(self, folder: Path, **setup):
+    def __init__(self, folder: Path, *, fork: bool = True, **setup):
         self.folder = folder
         (folder / "noisy.py").write_text(TASK)
-        path = os.pathsep.join([str(folder), *sys.path])
-        self.process = subprocess.Popen(
-            [sys.executable, "-m", "p2ptrain.trainer.process.worker"],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-            env={**os.environ, "PYTHONPATH": path},
-        )
+        self.process = start_module("p2ptrain.trainer.process.worker", fork=fork)
         folders = {"blob_folder": str(folder / "blobs"), "checkpoint_folder": str(folder / "checkpoints")}
         self.send(messages.Setup(**{"task": "digits", "threads": 1, "costs": False, **folders, **setup}))
 
@@ -95,7 +92,8 @@ class Trainer:
 
 
 @pytest.fixture
-def start(tmp_path):
+def start(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(tmp_path)
     started = []
 
     def make(**setup):
@@ -118,7 +116,7 @@ def test_a_conversation(start):
     trainer.send(Train(10**7), Evaluate("before", (OWN,)), Publish("p"))
     before = trainer.expect(Evaluated)
     published = trainer.expect(Published)
-    time.sleep(0.3)
+    time.sleep(0.2)
     trainer.send(Evaluate("after", (OWN, published.blob)))
     after = trainer.receive()
     assert after.losses[0] < before.losses[0]
@@ -154,7 +152,7 @@ def accept_and_refuse(trainer, content):
         nan: "not finite",
         content[:100] + b"!" + content[101:]: "another model",
         b"": "not here",
-        content[:-1] + b"\x7e": "weights of length",
+        content[:-1] + b"\x7e": "norm",
     }.items():
         blob = hash_blob(data)
         (trainer.folder / "blobs" / blob).write_bytes(data)
@@ -168,7 +166,7 @@ def accept_and_refuse(trainer, content):
 
 
 def test_a_kill_never_leaves_a_broken_checkpoint(start):
-    fingerprint = Engine(messages.Setup(task="digits"), MemoryBlobs())._fingerprint
+    fingerprint = InspectedEngine(messages.Setup(task="digits"), MemoryBlobs()).fingerprint
     saved_step = 0
     for pause_s in (0.0, 0.013):
         trainer = start()
@@ -200,7 +198,7 @@ def test_it_ends_with_its_daemon(start):
     [("memory", "out of memory"), ("error", "the task failed (KeyError: 'no such thing')")],
 )
 def test_a_task_that_fails(start, fault, reason):
-    trainer = start(task="noisy:task", task_config={"fault": fault}, data="my sets")
+    trainer = start(fork=fault != "error", task="noisy:task", task_config={"fault": fault}, data="my sets")
     trainer.expect(TrainerReady)
     trainer.send(Evaluate("e", (OWN,)), Train(5))
     assert trainer.expect(Evaluated).examples == 216
@@ -216,7 +214,7 @@ def test_a_task_that_fails(start, fault, reason):
         assert b"loaded: ['torch']" in said, "torch's compiler costs seconds and is not needed"
 
 
-def test_the_owner_may_have_it_work_less_at_any_time(start):
+def test_the_duty_cycle_can_change_at_any_time(start):
     trainer = start(duty=0.05)
     trainer.expect(TrainerReady)
     steps = []
@@ -226,7 +224,7 @@ def test_the_owner_may_have_it_work_less_at_any_time(start):
         messages.SetLimits(duty=0.05),
     ):
         trainer.send(limits, Train(10**7))
-        time.sleep(1.0)
+        time.sleep(0.5)
         before = sum(steps)
         trainer.send(Halt())
         steps.append(trainer.expect(Trained).step - before)
@@ -261,3 +259,47 @@ assert "torch" not in sys.modules
 """
     path = os.pathsep.join(sys.path)
     subprocess.run([sys.executable, "-c", code], check=True, env={**os.environ, "PYTHONPATH": path})
+
+
+def live(pace: DutyCycle, step_s: float, seconds: float) -> tuple[float, float]:
+    """Simulate the worker's loop. Return the share of time worked and the longest stretch."""
+    now = worked = longest = stretch = 0.0
+    while now < seconds:
+        if pace.owed:
+            now, longest, stretch = now + pace.owed, max(longest, stretch), 0.0
+            pace.rested(pace.owed)
+        steps = max(1, round(pace.slice_s / step_s))
+        now, worked, stretch = now + steps * step_s, worked + steps * step_s, stretch + steps * step_s
+        pace.worked(steps * step_s)
+    return worked / now, max(longest, stretch)
+
+
+@pytest.mark.parametrize("duty", [0.1, 0.5, 0.9])
+@pytest.mark.parametrize("step_s", [0.0005, 0.02, 0.7])
+def test_the_share_is_kept_however_long_steps_are(duty: float, step_s: float) -> None:
+    share, longest = live(DutyCycle(duty), step_s, 1000.0)
+    assert share == pytest.approx(duty, rel=0.05)
+    assert longest <= max(TICK_S + SLICE_S, 2 * step_s)
+
+
+def test_full_duty_never_rests() -> None:
+    pace = DutyCycle(1.0)
+    assert live(pace, 0.01, 10.0)[0] == 1.0
+    assert (pace.owed, pace.slice_s, pace.rests) == (0.0, SLICE_S, False)
+
+
+def test_another_share_holds_at_once() -> None:
+    pace = DutyCycle(0.01)
+    pace.worked(5.0)
+    assert pace.owed > 100
+    pace.rested(1.0)
+    pace.change(0.5)
+    assert pace.owed == 0.0
+    assert live(pace, 0.01, 20.0)[0] == pytest.approx(0.5, rel=0.05)
+
+
+def test_an_interrupted_rest_continues() -> None:
+    pace = DutyCycle(0.5)
+    pace.worked(1.0)
+    pace.rested(0.4)
+    assert pace.owed == pytest.approx(0.6)

@@ -1,4 +1,4 @@
-"""Rules that make one vector out of several: what liars can do to each."""
+"""Averaging rules and their robustness against Byzantine peers."""
 
 import pytest
 import torch
@@ -69,8 +69,8 @@ def test_krum_returns_one_of_the_honest_vectors() -> None:
 
 
 @pytest.mark.parametrize("rule", UNWEIGHTED)
-def test_rules_that_count_refuse_to_weigh(rule: str) -> None:
-    with pytest.raises(WeightsError, match="one voice"):
+def test_unweighted_rules_refuse_weights(rule: str) -> None:
+    with pytest.raises(WeightsError, match="same coefficient"):
         combine(rule, [0.3, 0.7], honest(2))
 
 
@@ -85,7 +85,7 @@ def test_statistics_of_a_difference_may_have_any_sign() -> None:
     assert torch.equal(combine("weighted_sum", [1, -1], [own, base], trained=1), own - base)
 
 
-# -- servers whose steps adapt ---------------------------------------------------------------------
+# -- adaptive server optimisers ----------------------------------------------------------------------
 
 
 def quadratic(rule: str, rounds: int, rate: float = 0.1) -> Tensor:
@@ -101,7 +101,7 @@ def quadratic(rule: str, rounds: int, rate: float = 0.1) -> Tensor:
 
 
 @pytest.mark.parametrize("rule", ["adam_moment", "yogi_moment"])
-def test_adaptive_servers_move_numbers_of_all_scales(rule: str) -> None:
+def test_adaptive_servers_move_values_of_all_scales(rule: str) -> None:
     """Gradients 10,000 times as large move a number not even 5 times as far."""
     after = quadratic(rule, 5, rate=0.01)
     assert float(after.max()) < 1.0
@@ -125,7 +125,7 @@ def test_an_adaptive_step_divides_by_the_root_of_the_moment() -> None:
 
 
 @pytest.mark.parametrize("rule", TERMS)
-def test_terms_with_places_are_counted(rule: str) -> None:
+def test_positional_rules_check_their_terms(rule: str) -> None:
     with pytest.raises(WeightsError, match="terms"):
         combine(rule, [1.0], honest(1))
     with pytest.raises(WeightsError):

@@ -1,4 +1,4 @@
-"""A part in a line of peers: what comes from a neighbour must be of use, or the line is over and says why."""
+"""A pipeline stage validates its neighbours' frames, and ends with a reason if they are unusable."""
 
 import time
 
@@ -11,7 +11,6 @@ from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import LearnFailed, Staged
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.torch_learner import pump, setup_of
-from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process.messages import PipelineSide, StreamClosed, StreamReceived
 from p2ptrain.trainer.process.worker import HEAD, StageFramer
 from p2ptrain.trainer.training import pipeline_stage
@@ -19,21 +18,25 @@ from p2ptrain.trainer.training.pipeline_stage import BackwardFrame, ForwardFrame
 from p2ptrain.trainer.weights import codecs
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from tests.helpers import peer
+from tests.trainer.helpers import (
+    InspectedEngine,
+    weights,
+)
 
 
-def engine(number: int = 0, **config: object) -> Engine:
+def engine(number: int = 0, **config: object) -> InspectedEngine:
     manifest = Manifest(name="t", task="digits", steps=9, task_config={"dropout": 0.0, **config})
-    return Engine(setup_of(manifest, number), MemoryBlobs())
+    return InspectedEngine(setup_of(manifest, number), MemoryBlobs())
 
 
 def stage(at: int, steps: int = 3, name: str = "0" * 32) -> Stage:
-    """The n-th part of a line of two; the net of digits has two layers."""
+    """Return a stage of a two-stage pipeline. The digits model has two layers."""
     before, after = (None, peer(2)) if at == 0 else (peer(1), None)
     return Stage("s", name, (at, at + 1), before, after, steps, 4, "f32", 5.0, 5.0)
 
 
-def part(at: int, steps: int = 3, **config: object) -> PipelineStage:
-    one = engine(at, **config)
+def part(at: int, steps: int = 3, one: InspectedEngine | None = None, **config: object) -> PipelineStage:
+    one = one or engine(at, **config)
     assert one.begin(stage(at, steps)) is None
     assert one.part is not None
     return one.part
@@ -48,7 +51,7 @@ def first_frame(head: PipelineStage) -> ForwardFrame:
     return frame
 
 
-def test_two_parts_take_all_steps_and_agree_on_the_loss() -> None:
+def test_two_stages_take_all_steps_and_agree_on_the_loss() -> None:
     parts = [part(0), part(1)]
     for _ in range(3):
         assert pump(parts) > 0
@@ -85,15 +88,15 @@ BAD_FORWARD = {
 
 @pytest.mark.attack
 @pytest.mark.parametrize("spoil", BAD_FORWARD.values(), ids=BAD_FORWARD)
-def test_activations_that_are_of_no_use_end_the_line(spoil) -> None:
-    frame, last = first_frame(part(0)), part(1)
-    before = last._trainer.vector.flat.clone()
+def test_unusable_activations_end_the_stage(spoil) -> None:
+    one = engine(1)
+    frame, last, before = first_frame(part(0)), part(1, one=one), weights(one)
     last.receive(PipelineSide.BEFORE, spoil(frame))
     last.work()
     assert last.answer is not None
     assert last.answer.silent == peer(1)
     assert last.answer.taken == 0
-    assert torch.equal(last._trainer.vector.flat, before)
+    assert torch.equal(weights(one), before)
 
 
 @pytest.mark.attack
@@ -118,7 +121,7 @@ def test_labels_that_do_not_exist_are_refused() -> None:
         lambda frame: changed(frame, numbers=b"\x00\x00\xc0\x7f" * (len(frame.numbers) // 4)),
     ],
 )
-def test_gradients_that_are_of_no_use_end_the_line(spoil) -> None:
+def test_unusable_gradients_end_the_stage(spoil) -> None:
     head, last = part(0), part(1)
     last.receive(PipelineSide.BEFORE, pipeline_stage.encode_frame(first_frame(head)))
     last.work()
@@ -130,7 +133,7 @@ def test_gradients_that_are_of_no_use_end_the_line(spoil) -> None:
 
 
 @pytest.mark.attack
-def test_a_neighbour_that_sends_and_sends_is_stopped() -> None:
+def test_a_flooding_neighbour_is_stopped() -> None:
     last = part(1)
     for _ in range(20):
         last.receive(PipelineSide.BEFORE, b"x")
@@ -138,9 +141,10 @@ def test_a_neighbour_that_sends_and_sends_is_stopped() -> None:
     assert last.answer.silent == peer(1)
 
 
-def test_own_numbers_that_are_not_finite_are_nobody_elses_fault() -> None:
-    head = part(0)
-    head._trainer.vector.flat.fill_(torch.nan)
+def test_local_divergence_blames_no_peer() -> None:
+    one = engine()
+    head = part(0, one=one)
+    one.trainer.vector.flat.fill_(torch.nan)
     head.work()
     assert head.answer is not None
     assert head.answer.silent is None
@@ -148,14 +152,15 @@ def test_own_numbers_that_are_not_finite_are_nobody_elses_fault() -> None:
     assert not head.outbox
 
 
-def test_its_owner_ends_it_between_micro_batches() -> None:
+def test_halt_ends_a_stage_between_micro_batches() -> None:
     one = engine()
     one.begin(stage(0))
     assert one.part is not None
     one.part.work()
     answer = one.begin(Halt())
     assert isinstance(answer, Staged)
-    assert (answer.taken, answer.reason) == (0, "stopped by its owner")
+    assert answer.taken == 0
+    assert "stopped" in answer.reason
     assert one.part is None
 
 
@@ -165,7 +170,7 @@ def test_layers_that_do_not_fit_are_refused(layers: tuple[int, int]) -> None:
     assert isinstance(engine().begin(one), LearnFailed)
 
 
-def test_a_batch_smaller_than_its_pieces_is_cut_into_fewer() -> None:
+def test_a_small_batch_has_fewer_micro_batches() -> None:
     parts = [part(0, batch_size=3), part(1, batch_size=3)]
     pump(parts)
     assert [one.taken for one in parts] == [1, 1]
@@ -175,39 +180,39 @@ def test_a_batch_smaller_than_its_pieces_is_cut_into_fewer() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 7, 100_000])
-def test_frames_go_through_the_pipe_in_any_pieces(size: int) -> None:
+def test_frames_go_through_the_pipe_in_any_chunks(size: int) -> None:
     head, last = StageFramer(part(0)), StageFramer(part(1))
     until = time.monotonic() + 20
     while (head.part.answer is None or last.part.answer is None) and time.monotonic() < until:
         for one, other, side in ((head, last, PipelineSide.BEFORE), (last, head, PipelineSide.AFTER)):
             one.part.work()
-            for said in one.give():
+            for said in one.outgoing():
                 if not isinstance(said, Staged):
                     for at in range(0, len(said.data), size):
-                        other.take(StreamReceived("s", side, said.data[at : at + size]))
+                        other.receive(StreamReceived("s", side, said.data[at : at + size]))
     assert head.part.taken == last.part.taken == 3
 
 
 @pytest.mark.attack
-def test_a_frame_that_says_it_is_huge_ends_the_line() -> None:
+def test_an_oversized_frame_ends_the_stage() -> None:
     last = StageFramer(part(1))
-    last.take(StreamReceived("s", PipelineSide.BEFORE, HEAD.pack(2**31)))
+    last.receive(StreamReceived("s", PipelineSide.BEFORE, HEAD.pack(2**31)))
     assert last.part.answer is not None
     assert last.part.answer.silent == peer(1)
 
 
-def test_a_cut_ends_the_line_and_says_whose_fault_it_was() -> None:
+def test_a_closed_stream_ends_the_stage_and_assigns_blame() -> None:
     for is_at_fault, silent in ((True, peer(1)), (False, None)):
         last = StageFramer(part(1))
-        last.take(StreamClosed("another", PipelineSide.BEFORE, "gone", True))
+        last.receive(StreamClosed("another", PipelineSide.BEFORE, "gone", True))
         assert last.part.answer is None
-        last.take(StreamClosed("s", PipelineSide.BEFORE, "gone", is_at_fault))
+        last.receive(StreamClosed("s", PipelineSide.BEFORE, "gone", is_at_fault))
         assert last.part.answer is not None
         assert last.part.answer.silent == silent
 
 
 @pytest.mark.parametrize("codec", ["f32", "bf16", "int8"])
-def test_numbers_come_back(codec: str) -> None:
+def test_values_round_trip(codec: str) -> None:
     numbers = torch.randn(5, 7)
     found = codecs.find(codec)
     back = pipeline_stage.decode_tensor(

@@ -1,6 +1,7 @@
-"""Peers that hold different columns: what each knows, how rows are found, and what the nets say together."""
+"""Vertical training: each peer's share, row matching and the joint output."""
 
 import random
+from functools import cache
 from typing import Any, Literal
 
 import pytest
@@ -17,11 +18,13 @@ from p2ptrain.protocol.types import OWN, BlobId
 from p2ptrain.trainer import vertical as columns_task
 from p2ptrain.trainer.data.loader import load
 from p2ptrain.trainer.data.row_names import ABSENT, hashed, match_rows, pack, unpack
-from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.losses import classification
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.vertical import CURVATURE, columns_of, goals, held, is_bounded
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
+from tests.trainer.helpers import (
+    InspectedEngine,
+)
 
 Answers = Literal["one", "all"]
 PARTS = 3
@@ -34,12 +37,12 @@ class Peer:
     def __init__(self, slot: int, blobs: MemoryBlobs, answers: Answers = "all") -> None:
         self.blobs = blobs
         setup = Setup(task="digits", parts=PARTS, slot=slot, peer_seed=slot, columns=True, device="cpu")
-        self.engine = Engine(replace(setup, answers=answers), blobs)
+        self.engine = InspectedEngine(replace(setup, answers=answers), blobs)
         self.ready = self.engine.ready()
         self.own = self.ready.layers[slot].ranges
 
     def find(self, others: "list[Peer]") -> None:
-        """Find the own rows among those of others, whose names and whose own are blinded alike."""
+        """Match the local rows with the other peers'."""
         for other in others:
             if other is not self:
                 blobs = [self.blobs.put(pack(peer.engine.names))[0] for peer in (self, other)]
@@ -70,8 +73,9 @@ def peers() -> list[Peer]:
     return found
 
 
-def trained(blobs: MemoryBlobs, answers: Answers) -> list[Peer]:
-    """Let them train in six rounds."""
+@cache
+def trained(answers: Answers) -> list[Peer]:
+    blobs = MemoryBlobs()
     together = [Peer(slot, blobs, answers) for slot in range(PARTS)]
     for peer in together:
         peer.find(together)
@@ -86,13 +90,13 @@ def trained(blobs: MemoryBlobs, answers: Answers) -> list[Peer]:
 
 
 def table(peer: Peer) -> tuple[Tensor, Tensor]:
-    """What is in the net of a peer: what all said, and where the own rows are in it."""
-    columns = peer.engine._columns
+    """Return a peer's output table and row indices."""
+    columns = peer.engine.columns
     assert columns is not None
     return columns.net.given, columns.net.places
 
 
-# -- what each knows -------------------------------------------------------------------------------
+# -- shares ------------------------------------------------------------------------------------------
 
 
 def test_features_are_held_whole_and_by_one_peer_each() -> None:
@@ -103,10 +107,10 @@ def test_features_are_held_whole_and_by_one_peer_each() -> None:
         columns_of(0, 7, widths)
 
 
-def test_nobody_has_others_columns_or_their_order(peers: list[Peer]) -> None:
+def test_peers_have_disjoint_columns_and_their_own_row_order(peers: list[Peer]) -> None:
     seen = torch.zeros(8)
     for peer in peers:
-        _, pictures, _ = peer.engine._splits.training.take(slice(None))
+        _, pictures, _ = peer.engine.splits.training.take(slice(None))
         seen += pictures.float().sum((0, 1, 2)) > 0
         assert len(peer.engine.names) == held(1437) + held(360) < ROWS
     assert seen.tolist() == [1.0] * 8, "each column is one peer's"
@@ -114,17 +118,17 @@ def test_nobody_has_others_columns_or_their_order(peers: list[Peer]) -> None:
 
 
 def test_all_hold_out_the_same_rows(peers: list[Peer]) -> None:
-    """Else others' nets would have learned the answers that this one is judged by."""
+    """Otherwise other peers would have trained on this peer's validation rows."""
     out, trained = ([], [])  # type: tuple[list[bytes], list[bytes]]
     for peer in peers:
-        names, splits = peer.engine.names, peer.engine._splits
+        names, splits = peer.engine.names, peer.engine.splits
         out += [names[row] for row in splits.validation.take(slice(None))[0].tolist()]
         trained += [names[row] for row in splits.training.take(slice(None))[0].tolist()]
     assert not dict.fromkeys(out).keys() & dict.fromkeys(trained).keys()
     assert 0.1 < len(out) / len(out + trained) < 0.2
 
 
-# -- how rows are found ----------------------------------------------------------------------------
+# -- row matching ------------------------------------------------------------------------------------
 
 
 def test_rows_are_found_by_names_in_any_order() -> None:
@@ -136,7 +140,7 @@ def test_rows_are_found_by_names_in_any_order() -> None:
     assert hashed("1", 7) != hashed("1", 8), "another swarm has other names"
 
 
-def test_what_is_no_list_of_names_is_refused(peers: list[Peer]) -> None:
+def test_malformed_names_are_refused(peers: list[Peer]) -> None:
     good = b"".join(pack(peers[0].engine.names))
     assert unpack(good, len(peers[0].engine.names)) == peers[0].engine.names
     for bad in (good[:-1], good[:-32], good + bytes(32), good[:16]):
@@ -145,8 +149,8 @@ def test_what_is_no_list_of_names_is_refused(peers: list[Peer]) -> None:
             peers[0].engine.accept(blob)
 
 
-def test_who_has_other_rows_is_no_holder_of_columns(peers: list[Peer]) -> None:
-    """Else it would stand in the place of who has them."""
+def test_a_peer_with_different_rows_is_refused(peers: list[Peer]) -> None:
+    """Otherwise it would displace a peer that has the rows."""
     peer, places_before = peers[0], table(peers[0])[1].clone()
     others = [hashed(f"elsewhere {row}", 0) for row in range(len(peer.engine.names))]
     own, other = (peer.blobs.put(pack(names))[0] for names in (peer.engine.names, others))
@@ -155,18 +159,17 @@ def test_who_has_other_rows_is_no_holder_of_columns(peers: list[Peer]) -> None:
     assert torch.equal(table(peer)[1], places_before)
 
 
-# -- what the nets say together --------------------------------------------------------------------
+# -- the joint output --------------------------------------------------------------------------------
 
 
-def test_the_sum_is_what_one_place_with_all_columns_would_compute(peers: list[Peer]) -> None:
-    """Each peer finds, row by row, the sum of what every net says of it."""
+def test_every_peer_computes_the_same_sums(peers: list[Peer]) -> None:
     for peer in peers:
         peer.engine.perform(Train(20, guide=Guide(others=2)))
     for peer in peers:
         peer.hear(peers)
     said = [dict(zip(one.engine.names, table(one)[0][one.ready.part], strict=True)) for one in peers]
     for peer in peers:
-        columns = peer.engine._columns
+        columns = peer.engine.columns
         assert columns is not None
         rows = torch.arange(len(peer.engine.names))
         sums = columns.net.sum_of(rows)
@@ -176,9 +179,9 @@ def test_the_sum_is_what_one_place_with_all_columns_would_compute(peers: list[Pe
             assert torch.allclose(sums[row], due, atol=1e-6)
 
 
-def test_all_know_more_than_each() -> None:
+def test_joint_training_beats_every_single_peer() -> None:
     blobs = MemoryBlobs()
-    alone, together = [Peer(slot, blobs) for slot in range(PARTS)], trained(blobs, "all")
+    alone, together = [Peer(slot, blobs) for slot in range(PARTS)], trained("all")
     for peer in alone:
         peer.engine.perform(Train(240))
     best = max(peer.accuracy() for peer in alone)
@@ -186,18 +189,17 @@ def test_all_know_more_than_each() -> None:
 
 
 def test_without_others_it_is_training_as_usual() -> None:
-    """What a peer alone does is what the same columns would give by themselves."""
     peer = Peer(1, MemoryBlobs())
     peer.engine.perform(Train(30))
     first = table(peer)[0][1].clone()
-    columns = peer.engine._columns
+    columns = peer.engine.columns
     assert columns is not None
     columns.refresh()
     assert torch.equal(table(peer)[0][1], first)
     assert table(peer)[0][0].abs().sum() == 0
 
 
-# -- where one peer has the answers ----------------------------------------------------------------
+# -- only one peer has the labels --------------------------------------------------------------------
 
 
 def test_on_the_way_to_the_goals_the_loss_falls_in_every_row() -> None:
@@ -220,17 +222,17 @@ def test_other_losses_are_known_by_their_gradients() -> None:
     )
 
 
-def test_nobody_is_told_where_rows_should_go_that_are_held_out() -> None:
+def test_only_training_rows_have_goals() -> None:
     peer = Peer(0, MemoryBlobs(), "one")
-    aims, splits = peer.engine._columns.net.goals, peer.engine._splits  # type: ignore[union-attr]
+    aims, splits = peer.engine.columns.net.goals, peer.engine.splits  # type: ignore[union-attr]
     trained_on, held_out = (part.take(slice(None))[0] for part in (splits.training, splits.validation))
     assert bool((aims[trained_on].abs().sum(1) > 0).all())
     assert not aims[held_out].any()
     assert not aims[held(1437) :].any(), "the test"
 
 
-def test_who_has_no_answers_never_reads_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    """With other ones in its data it learns the same, number by number."""
+def test_a_peer_without_labels_never_reads_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Wrong labels in its data make no difference."""
 
     def learned(*, is_honest: bool) -> Tensor:
         blobs = MemoryBlobs()
@@ -256,6 +258,6 @@ def mislabelled(*wanted: Any) -> TensorDataset:
     return TensorDataset(pictures, (classes + 1) % 10)
 
 
-def test_one_with_the_answers_is_nearly_as_good_as_all() -> None:
-    one, every = (trained(MemoryBlobs(), answers)[-1].accuracy() for answers in ("one", "all"))
+def test_one_label_holder_is_nearly_as_good_as_all() -> None:
+    one, every = (trained(answers)[-1].accuracy() for answers in ("one", "all"))
     assert one > every - 0.05

@@ -1,4 +1,4 @@
-"""Some of the numbers travel and change, all others stay as they are; strangers' ranges are refused."""
+"""Partial weights change only their ranges, and invalid ranges are refused."""
 
 from random import Random
 
@@ -16,6 +16,9 @@ from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights import vector as pieces
 from p2ptrain.trainer.weights.codecs import CODECS
 from p2ptrain.trainer.weights.vector import Vector
+from tests.trainer.helpers import (
+    weights,
+)
 
 A = Slot(Ref("a"))
 BASE = BlobId(Ref("5" * 64))
@@ -46,7 +49,7 @@ def inside(spec, ranges):
 
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("is_delta", [False, True])
-def test_pieces_come_back_and_nothing_else(vector, codec, is_delta):
+def test_partial_weights_round_trip(vector, codec, is_delta):
     spec, how = vector.spec, CODECS[codec]
     if not (how.whole or is_delta):
         return
@@ -71,7 +74,7 @@ def test_pieces_come_back_and_nothing_else(vector, codec, is_delta):
             assert (error <= how.bound(sent.contiguous()) + 1e-6).all()
 
 
-def test_pieces_in_f32_come_back_exactly_and_are_small(vector):
+def test_partial_weights_in_f32_round_trip_exactly_and_are_small(vector):
     ranges = ((0, 4), (vector.spec.count - 2, vector.spec.count))
     data = b"".join(packing.encode(vector.flat, vector.spec, "f32", None, ranges))
     assert len(data) - len(packing.header(vector.spec, "f32", None, ranges)) == 4 * 6
@@ -79,7 +82,7 @@ def test_pieces_in_f32_come_back_exactly_and_are_small(vector):
     assert torch.equal(pieces.take_ranges(back, ranges), pieces.take_ranges(vector.flat, ranges))
 
 
-def test_the_format_of_pieces_never_changes():
+def test_the_format_of_partial_weights_never_changes():
     vector = Vector(nn.BatchNorm1d(2))
     vector.flat.copy_(torch.tensor([1.0, -2.0, 3.0, 4.0, 0.5, 0.25, 7.0, 8.0]))
     text = (
@@ -93,8 +96,7 @@ def test_the_format_of_pieces_never_changes():
     assert data == len(text).to_bytes(8, "little") + text + numbers
 
 
-def test_some_numbers_of_others_beside_the_own_ones(engine):
-    """What shares a part of a net measures it, and goes on from it, with the rest of its own."""
+def test_partial_weights_overlay_the_local_ones(engine):
     one = engine("toys:normed")
     ranges = ((3, 40), (45, one.ready().numbers))
     one.perform(Combine("a", A, ((1.0, OWN),)))
@@ -103,7 +105,7 @@ def test_some_numbers_of_others_beside_the_own_ones(engine):
     own = one.weights.numbers(OWN, ()).clone()
     told = one.perform(Evaluate("e", (blob, OWN, A), ranges=ranges))
     assert torch.equal(one.weights.numbers(OWN, ()), own)
-    mask = inside(one._trainer.vector.spec, ranges)
+    mask = inside(one.trainer.vector.spec, ranges)
     mixed = torch.where(mask, one.weights.numbers(A, ()), own)
     assert told.distances[1] == pytest.approx(float((own - mixed).norm()))
     assert isinstance(one.perform(Adopt("x", blob, ranges=ranges)), Adopted)
@@ -186,7 +188,7 @@ def hostile(vector):
 
 
 @pytest.mark.attack
-def test_hostile_pieces_are_refused(vector):
+def test_hostile_partial_weights_are_refused(vector):
     limit = packing.norm_limit(packing.norm(vector.flat))
     (_, good), *bad = hostile(vector)
     packing.decode(good, vector.spec, "f32", limit)
@@ -221,29 +223,25 @@ def test_mutants_are_weights_or_refused(vector, codec):
 # -- by effects ------------------------------------------------------------------------------------
 
 
-def own(engine):
-    return engine._trainer.vector.flat.clone()
-
-
 def test_two_halves_make_a_whole(engine):
     """A sharded server: each half is fetched from elsewhere, and put into its place."""
     one, other = engine("toys:normed"), engine("toys:normed", seed=1)
     one.perform(Train(5))
-    spec = one._trainer.vector.spec
+    spec = one.trainer.vector.spec
     count, middle = spec.count, spec.count // 3
     for ranges in (((0, middle),), ((middle, count),)):
         published = one.perform(Publish("p", ranges=ranges))
         assert isinstance(published, Published)
         assert published.size_bytes == packing.blob_bytes(spec, "f32", None, ranges)
-        other._blobs.take(published.blob, one._blobs)
+        other.blobs.take(published.blob, one.blobs)
         other.accept(published.blob)
         assert other.perform(Combine("c", OWN, ((1.0, published.blob),), ranges=ranges)) == Combined("c")
-    assert torch.equal(own(one), own(other))
+    assert torch.equal(weights(one), weights(other))
 
 
-def test_a_slot_changes_in_these_numbers_only(engine):
+def test_a_slot_changes_in_these_values_only(engine):
     one = engine()
-    start = own(one)
+    start = weights(one)
     assert one.perform(Combine("c", A, ((1.0, OWN),), ranges=((3, 7),))) == Combined("c")
     held = one.weights.refs.get(A)
     assert torch.equal(held[3:7], start[3:7])
@@ -254,41 +252,41 @@ def test_a_slot_changes_in_these_numbers_only(engine):
     assert torch.equal(now[:4], 2 * start[:4])
     assert torch.equal(now[4:7], start[4:7])
     assert torch.equal(now[10:12], 2 * start[10:12])
-    assert not held[10:12].any(), "who was given the old vector keeps it"
+    assert not held[10:12].any(), "the old vector is unchanged"
     one.perform(Combine("c", OWN, ((0.0, OWN),), ranges=((1, 2),)))
-    assert own(one)[1] == 0
-    assert torch.equal(own(one)[2:], start[2:])
+    assert weights(one)[1] == 0
+    assert torch.equal(weights(one)[2:], start[2:])
 
 
 @pytest.mark.parametrize("rule", ["median", "trimmed_mean", "krum", "centered_clip"])
-def test_rules_look_at_these_numbers_only(engine, rule):
+def test_rules_look_at_these_values_only(engine, rule):
     one = engine()
-    start = own(one)
+    start = weights(one)
     blobs = [one.perform(Publish("p", ranges=((0, 4),))).blob for _ in range(3)]
     terms = tuple((1.0, blob) for blob in blobs)
     assert one.perform(Combine("c", OWN, terms, rule, ((0, 4),))) == Combined("c")
-    torch.testing.assert_close(own(one), start)
+    torch.testing.assert_close(weights(one), start)
 
 
 @pytest.mark.parametrize("codec", ["f32", "int8", "topk10"])
-def test_a_delta_of_pieces_stands_for_the_base_with_these_replaced(engine, codec):
+def test_a_delta_of_partial_weights_stands_for_the_base_with_these_replaced(engine, codec):
     one, other = engine("toys:normed"), engine("toys:normed", seed=1)
-    base, start = one.perform(Publish("base")).blob, own(one)
+    base, start = one.perform(Publish("base")).blob, weights(one)
     one.perform(Train(5))
     ranges = ((2, 20), (len(start) - 3, len(start)))
     delta = one.perform(Publish("p", OWN, base, codec, ranges)).blob
     for blob in (base, delta):
-        other._blobs.take(blob, one._blobs)
+        other.blobs.take(blob, one.blobs)
         other.accept(blob)
     assert other.perform(Adopt("a", delta)) == Adopted("a")
     expected = start.clone()
-    expected[2:20], expected[-3:] = own(one)[2:20], own(one)[-3:]
-    torch.testing.assert_close(own(other), expected, atol=0.0 if codec == "f32" else 0.5, rtol=1e-6)
-    untouched = ~inside(one._trainer.vector.spec, ranges)
-    assert torch.equal(own(other)[untouched], start[untouched])
+    expected[2:20], expected[-3:] = weights(one)[2:20], weights(one)[-3:]
+    torch.testing.assert_close(weights(other), expected, atol=0.0 if codec == "f32" else 0.5, rtol=1e-6)
+    untouched = ~inside(one.trainer.vector.spec, ranges)
+    assert torch.equal(weights(other)[untouched], start[untouched])
 
 
-def test_a_delta_may_build_on_pieces(engine):
+def test_a_delta_may_build_on_partial_weights(engine):
     """A worker tells a shard what changed in it."""
     one, other = engine(), engine(seed=1)
     shard = ((5, 25),)
@@ -296,9 +294,9 @@ def test_a_delta_may_build_on_pieces(engine):
     one.perform(Train(5))
     delta = one.perform(Publish("p", OWN, base, "f32", shard)).blob
     for blob in (delta, base):
-        other._blobs.take(blob, one._blobs)
+        other.blobs.take(blob, one.blobs)
         other.accept(blob)
     other.perform(Combine("c", A, ((1.0, delta), (-1.0, base))))
     assert not other.weights.refs.get(A)[25:].any()
     other.perform(Combine("c", OWN, ((1.0, delta),), ranges=shard))
-    torch.testing.assert_close(own(other)[5:25], own(one)[5:25], atol=1e-6, rtol=0)
+    torch.testing.assert_close(weights(other)[5:25], weights(one)[5:25], atol=1e-6, rtol=0)

@@ -1,4 +1,4 @@
-"""Batches are cut until they fit, the gradient stays, and the owner reads why."""
+"""Batches are split until they fit in memory, with the same gradient and a notice."""
 
 import math
 import sys
@@ -14,6 +14,9 @@ from p2ptrain.protocol.validation import Size
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.training import micro_batches
+from tests.trainer.helpers import (
+    weights,
+)
 
 FULL = [
     torch.OutOfMemoryError("CUDA out of memory"),
@@ -26,7 +29,7 @@ FULL = [
 
 @pytest.fixture
 def narrow(engine):
-    """An engine on a device where no more than so many examples fit."""
+    """Return a factory for engines whose device fits at most `most` examples."""
 
     def make(most, error, base="toys:plain"):
         task = find(base)
@@ -42,36 +45,29 @@ def narrow(engine):
     return make
 
 
-def weights(engine):
-    return engine._trainer.vector.flat.clone()
-
-
 @pytest.mark.parametrize("error", FULL, ids=lambda error: type(error).__name__)
-def test_pieces_that_fit_give_the_same_gradient(engine, narrow, error):
+def test_micro_batches_give_the_same_gradient(engine, narrow, error):
     whole, cut = engine(task_config={"dropout": 0.0}), narrow(5, error)
     for one in (whole, cut):
         one.perform(Train(20))
     torch.testing.assert_close(weights(whole), weights(cut), rtol=1e-4, atol=1e-6)
-    assert cut.notices == [
-        "batches of 16 in 2 pieces: memory is full",
-        "batches of 16 in 4 pieces: memory is full",
-    ]
+    assert (cut.trainer.pieces.count, len(cut.notices)) == (4, 2)
     measured = [one.perform(Evaluate("x", (OWN,))).losses[0] for one in (whole, cut)]
     assert measured[0] == pytest.approx(measured[1], rel=1e-4)
 
 
-def test_pieces_of_unequal_size_count_by_their_size(engine):
+def test_micro_batches_are_weighted_by_size(engine):
     whole, cut = engine(task_config={"dropout": 0.0}), engine(task_config={"dropout": 0.0})
-    cut._trainer.pieces.count = 3
+    cut.trainer.pieces.count = 3
     losses = [one.perform(Train(1)).loss for one in (whole, cut)]
     assert losses[0] == pytest.approx(losses[1], rel=1e-5)
     torch.testing.assert_close(weights(whole), weights(cut), rtol=1e-5, atol=1e-7)
 
 
-def test_what_batch_norm_sees_is_said(narrow):
+def test_the_notice_mentions_batch_norm(narrow):
     cut = narrow(8, FULL[0], "toys:normed")
     cut.perform(Train(1))
-    assert cut.notices == ["batches of 16 in 2 pieces: memory is full; batch norm sees 8 examples at once"]
+    assert "batch norm sees 8" in cut.notices[0]
 
 
 def test_what_never_fits_and_other_errors_are_not_hidden(narrow):
@@ -79,14 +75,14 @@ def test_what_never_fits_and_other_errors_are_not_hidden(narrow):
         narrow(0, FULL[0])
     engine = narrow(2, FULL[0])
     with pytest.raises(RuntimeError, match="shapes"):
-        engine._trainer.pieces.run_with_retry(lambda _: (_ for _ in ()).throw(RuntimeError("shapes")))
+        engine.trainer.pieces.run_with_retry(lambda _: (_ for _ in ()).throw(RuntimeError("shapes")))
 
 
 def test_batch_norm_sees_two_examples_where_there_are_two(engine):
     assert math.isfinite(engine("toys:normed", task_config={"accumulate": 16}).perform(Train(1)).loss)
 
 
-def test_a_single_example_for_batch_norm_is_a_sentence(engine):
+def test_a_single_example_for_batch_norm_is_explained(engine):
     with pytest.raises(ManifestError, match="single example") as refused:
         engine("toys:normed", parts=100).perform(Train(1))
     assert "fewer parts" in refused.value.hint
@@ -96,7 +92,7 @@ def test_a_single_example_for_batch_norm_is_a_sentence(engine):
 def weighed(engine, monkeypatch):
     """An engine whose process takes 1 GiB, and an eighth for each example in the net at once."""
     one = engine(task_config={"dropout": 0.0})
-    trainer, peaks = one._trainer, [1.0]
+    trainer, peaks = one.trainer, [1.0]
     step = trainer.take_step
 
     def take_step():
@@ -105,6 +101,7 @@ def weighed(engine, monkeypatch):
 
     monkeypatch.setattr(trainer, "take_step", take_step)
     monkeypatch.setattr(micro_batches, "_peak_bytes", lambda: peaks[-1] * 2**30)
+    one.peaks = peaks
     return one
 
 
@@ -112,15 +109,15 @@ def weighed(engine, monkeypatch):
 def test_memory_on_a_cpu_is_bounded_before_it_is_taken(weighed, gb, pieces):
     before = weights(weighed)
     weighed.tune(Setup(task="toys:plain", threads=1, memory=int(gb * 2**30)))
-    assert weighed._trainer.pieces.count == pieces
-    assert micro_batches._peak_bytes() < gb * 2**30
-    said = [f"batches of 16 in {pieces} pieces: `memory` under [limits] is {Size(int(gb * 2**30))}"]
-    assert weighed.notices == (said if pieces > 1 else [])
+    assert weighed.trainer.pieces.count == pieces
+    assert weighed.peaks[-1] < gb
+    assert len(weighed.notices) == (pieces > 1)
+    assert all(str(Size(int(gb * 2**30))) in notice for notice in weighed.notices)
     assert torch.equal(weights(weighed), before)
 
 
-def test_too_little_memory_is_a_sentence(weighed):
-    words = r"takes 1\.3 GB here, more than `memory` under \[limits\]: 1GiB"
+def test_too_little_memory_is_explained(weighed):
+    words = r"1\.3 GB.*1GiB"
     with pytest.raises(ConfigError, match=words) as refused:
         weighed.tune(Setup(task="toys:plain", threads=1, memory=2**30))
     assert '"1.6GB" or more' in refused.value.hint

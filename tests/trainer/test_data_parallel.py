@@ -1,8 +1,9 @@
-"""Several devices of one computer train as one would; here two processes on a CPU."""
+"""Several devices train like one. Two CPU processes stand in for GPUs."""
 
 import signal
 import subprocess
-import sys
+from contextlib import suppress
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -13,13 +14,34 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Trained
 from p2ptrain.protocol.types import OWN
 from p2ptrain.trainer.device import choose_all
-from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.training import data_parallel
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
+from tests.daemon.helpers import until
+from tests.trainer.helpers import (
+    InspectedEngine,
+    start_module,
+)
 
 TOGETHER = "cpu,cpu"
 NO_CHANCE = {"dropout": 0.0}
+
+
+@pytest.fixture
+def helpers(monkeypatch):
+    """Fork the helper processes, and collect them."""
+    started = []
+
+    def start(command, **_):
+        started.append(start_module(command[-1]))
+        return started[-1]
+
+    fake = SimpleNamespace(**vars(subprocess) | {"Popen": start})
+    monkeypatch.setattr(data_parallel, "subprocess", fake)
+    yield started
+    for process in started:
+        with process:
+            process.kill()
 
 
 @pytest.fixture
@@ -27,7 +49,7 @@ def build():
     engines = []
 
     def make(device, **setup):
-        engine = Engine(
+        engine = InspectedEngine(
             messages.Setup(
                 **{"task": "digits", "task_config": NO_CHANCE, "device": device, "threads": 1, **setup}
             ),
@@ -38,8 +60,8 @@ def build():
 
     yield make
     for engine in engines:
-        if isinstance(engine._trainer.group, data_parallel.PrimaryReplica):
-            engine._trainer.group.close()
+        if isinstance(engine.trainer.group, data_parallel.PrimaryReplica):
+            engine.trainer.group.close()
 
 
 def losses(engine, steps):
@@ -58,27 +80,29 @@ def losses(engine, steps):
     return found
 
 
-def test_two_take_the_steps_of_one_until_one_is_killed(build):
+def test_two_take_the_steps_of_one_until_one_is_killed(build, helpers):
     drawn = {"parts": 3, "formation": "hybrid"}
     alone, together = build("cpu", **drawn), build(TOGETHER, **drawn)
     assert together.notices == ["together with cpu"]
     assert losses(together, 50) == pytest.approx(losses(alone, 50), abs=1e-5)
-    (helper,) = together._trainer.group._helpers
+    (helper,) = helpers
     helper.kill()
     assert losses(together, 5) == pytest.approx(losses(alone, 5), abs=1e-5)
-    assert together.notices[1:] == ["training goes on with cpu alone: the helper for cpu ended with -9"]
-    torch.testing.assert_close(together._trainer.vector.flat, alone._trainer.vector.flat, rtol=0, atol=1e-4)
+    (notice,) = together.notices[1:]
+    assert notice.endswith("-9")
+    torch.testing.assert_close(together.trainer.vector.flat, alone.trainer.vector.flat, rtol=0, atol=1e-4)
 
 
 @pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="this system cannot stop a process")
-def test_who_does_not_answer_is_given_up(build, monkeypatch):
+def test_an_unresponsive_helper_is_dropped(build, helpers, monkeypatch):
     monkeypatch.setattr(data_parallel, "STEP_TIMEOUT_S", 1.0)
     together = build(TOGETHER, task_config={"batch_size": 1})
     together.perform(Train(3))  # the helper's share is empty
-    (helper,) = together._trainer.group._helpers
+    (helper,) = helpers
+    monkeypatch.setattr(data_parallel, "EXIT_TIMEOUT_S", 0.05)
     helper.send_signal(signal.SIGSTOP)
     assert together.perform(Train(3)).step == 6
-    assert "training goes on with cpu alone" in together.notices[-1]
+    assert "alone" in together.notices[-1]
     assert helper.poll() is not None
 
 
@@ -93,8 +117,7 @@ def test_without_helpers_one_trains_alone(build, monkeypatch):
 def test_no_helper_outlives_the_trainer(tmp_path):
     folders = {"blob_folder": str(tmp_path / "b"), "checkpoint_folder": str(tmp_path / "c")}
     setup = messages.Setup(task="digits", device=TOGETHER, threads=1, precision="f32", **folders)
-    command = [sys.executable, "-m", "p2ptrain.trainer.process.worker"]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
+    with start_module("p2ptrain.trainer.process.worker") as worker:
         try:
             worker.stdin.write(messages.frame(setup) + messages.frame(Train(3)))
             worker.stdin.flush()
@@ -103,7 +126,8 @@ def test_no_helper_outlives_the_trainer(tmp_path):
             (helper,) = psutil.Process(worker.pid).children()
         finally:
             worker.kill()
-    assert psutil.wait_procs([helper], timeout=20)[0] == [helper]
+    with suppress(psutil.NoSuchProcess):
+        until(lambda: helper.status() == psutil.STATUS_ZOMBIE, "the helper keeps running")
 
 
 @pytest.mark.parametrize("names", ["cpu,mps", "cuda:0,cpu", "cpu,", ",", "cuda:all"])
@@ -119,10 +143,10 @@ def test_one_name_is_one_device():
     assert choose_all("cpu, cpu") == [torch.device("cpu")] * 2
 
 
-def test_tensors_are_sent_row_by_row(tmp_path):
+def test_broadcast_tensors_are_contiguous(tmp_path):
     turned = torch.arange(12).view(3, 4).t()
     member = data_parallel.Replica(0, 1, torch.device("cpu"), "gloo", str(tmp_path / "meeting"))
     try:
-        assert member.spread(turned).is_contiguous()
+        assert member.broadcast(turned).is_contiguous()
     finally:
         torch.distributed.destroy_process_group()

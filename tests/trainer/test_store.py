@@ -1,4 +1,4 @@
-"""Numbers for rings: written as they are, taken over only if they are usable weights."""
+"""Raw values for ring all-reduce are exported as they are and validated on import."""
 
 import numpy as np
 import pytest
@@ -14,7 +14,7 @@ from p2ptrain.trainer.weights.store import transfer_file
 A, B = Slot(Ref("a")), Slot(Ref("b"))
 
 
-def test_all_numbers_come_back_as_they_were(engine, tmp_path):
+def test_all_values_round_trip_as_they_were(engine, tmp_path):
     one, file = engine("toys:normed"), str(tmp_path / "x")
     one.perform(Train(3))
     count = len(one.weights.numbers(OWN, ()))
@@ -52,21 +52,21 @@ def test_ranges_are_written_and_change_alone(engine, tmp_path):
 
 @pytest.mark.byzantine
 @pytest.mark.parametrize("value", [np.nan, np.inf, -np.inf, 1e30])
-def test_numbers_that_are_no_weights_are_refused(engine, tmp_path, value):
+def test_invalid_values_are_refused(engine, tmp_path, value):
     one, file = engine(), tmp_path / "x"
     numbers = one.weights.numbers(OWN, ()).numpy().copy()
     numbers[3] = value
     numbers.tofile(file)
     moved = transfer_file(one, ImportValues("t", A, str(file)))
     assert moved.numbers == 0
-    assert "length" in moved.reason
+    assert "norm" in moved.reason
     with pytest.raises(WeightsError):
         one.weights.numbers(A, ())
 
 
-def test_own_weights_that_are_not_finite_are_not_given(engine, tmp_path):
+def test_non_finite_local_weights_are_not_exported(engine, tmp_path):
     one = engine()
-    one._trainer.vector.flat[0] = torch.nan
+    one.trainer.vector.flat[0] = torch.nan
     moved = transfer_file(one, ExportValues("t", OWN, str(tmp_path / "x")))
     assert moved.reason == "the weights are not finite"
     assert not (tmp_path / "x").exists()
@@ -75,10 +75,10 @@ def test_own_weights_that_are_not_finite_are_not_given(engine, tmp_path):
 def test_a_file_of_another_length_is_refused(engine, tmp_path):
     one, file = engine(), tmp_path / "x"
     one.weights.numbers(OWN, ()).numpy()[:-1].tofile(file)
-    assert "places" in transfer_file(one, ImportValues("t", A, str(file))).reason
+    assert "66 values" in transfer_file(one, ImportValues("t", A, str(file))).reason
 
 
-def test_what_is_not_there_is_said(engine, tmp_path):
+def test_missing_weights_and_files_are_reported(engine, tmp_path):
     one = engine()
     assert "no weights called" in transfer_file(one, ExportValues("t", A, str(tmp_path / "x"))).reason
-    assert "could not be moved" in transfer_file(one, ImportValues("t", A, str(tmp_path / "none"))).reason
+    assert "transferred" in transfer_file(one, ImportValues("t", A, str(tmp_path / "none"))).reason

@@ -1,4 +1,4 @@
-"""Blobs from strangers: either they are weights of this model, or they are refused with a sentence."""
+"""An untrusted blob either decodes to this model's weights or is refused with a reason."""
 
 import math
 from random import Random
@@ -31,7 +31,7 @@ def blob(vector, codec="f32", flat=None):
 
 
 @pytest.mark.parametrize("codec", WHOLE)
-def test_weights_come_back(vector, codec):
+def test_weights_round_trip(vector, codec):
     data = blob(vector, codec)
     assert len(data) == packing.blob_bytes(vector.spec, codec)
     back = packing.decode(data, vector.spec, codec)
@@ -41,13 +41,13 @@ def test_weights_come_back(vector, codec):
     assert torch.equal(back[len(trained) :], vector.flat[len(trained) :])
 
 
-def test_f32_comes_back_exactly(vector):
+def test_f32_round_trips_exactly(vector):
     assert torch.equal(packing.decode(blob(vector), vector.spec, "f32"), vector.flat)
 
 
 @pytest.mark.parametrize("codec", WHOLE)
 def test_a_variance_stays_above_zero(vector, codec):
-    """It is no trained number: rounded to a share of its neighbours, it would be zero."""
+    """Quantising it with its neighbours' scale would round it to zero."""
     vector.flat[-4:] = torch.tensor([1e-9, 1e3, 1e-30, 1.0])
     back = packing.decode(blob(vector, codec), vector.spec, codec)
     assert torch.equal(back[-4:], vector.flat[-4:])
@@ -69,7 +69,7 @@ def test_a_blob_is_a_safetensors_file(vector, codec):
 
 
 @pytest.mark.parametrize("codec", CODECS)
-def test_a_delta_comes_back_as_weights(vector, codec):
+def test_a_delta_round_trips_as_weights(vector, codec):
     """The net moved a little, and its statistics much."""
     spec, base = vector.spec, packing.DeltaBase(BASE, vector.flat.clone())
     moved = base.vector.clone()
@@ -92,13 +92,13 @@ def test_whole_weights_name_no_base(vector):
 
 
 def test_a_codec_for_differences_takes_no_whole_weights(vector):
-    with pytest.raises(WeightsError, match="for differences"):
+    with pytest.raises(WeightsError, match="deltas"):
         blob(vector, "topk")
 
 
 def test_f32_is_taken_whatever_the_manifest_says(vector):
     assert torch.equal(packing.decode(blob(vector), vector.spec, "bf16"), vector.flat)
-    with pytest.raises(WeightsError, match="`bf16`: not expected"):
+    with pytest.raises(WeightsError, match="`bf16`"):
         packing.decode(blob(vector, "bf16"), vector.spec, "int8")
 
 
@@ -184,7 +184,7 @@ def test_hostile_deltas_are_refused(vector):
 
 @pytest.mark.attack
 def test_a_delta_before_its_base_is_checked_as_far_as_it_can_be(vector):
-    """What is wrong with it is its author's fault; that its base is missing is nobody's."""
+    """An invalid delta is its author's fault, but a missing base is not."""
     spec = vector.spec
     limit = packing.norm_limit(packing.norm(vector.flat))
 
@@ -197,9 +197,9 @@ def test_a_delta_before_its_base_is_checked_as_far_as_it_can_be(vector):
     long = packing.encode(
         vector.flat * 1e6, spec, "f32", packing.DeltaBase(BASE, torch.zeros_like(vector.flat))
     )
-    with pytest.raises(WeightsError, match="of length"):
+    with pytest.raises(WeightsError, match="norm"):
         packing.decode(b"".join(long), spec, "f32", limit, gone)
-    with pytest.raises(WeightsError, match="not expected"):
+    with pytest.raises(WeightsError, match="unexpected delta"):
         packing.decode(b"".join(pieces), spec, "f32", limit)
 
 
@@ -247,11 +247,11 @@ def test_weights_that_are_not_finite_are_not_sent(vector):
         blob(vector, "bf16")
 
 
-def test_models_and_codecs_that_cannot_travel(vector, monkeypatch):
+def test_models_and_codecs_that_cannot_be_sent(vector, monkeypatch):
     with pytest.raises(ManifestError, match="no codec `f8`"):
         packing.header(vector.spec, "f8")
     monkeypatch.setattr(limits, "BLOB_BYTES_MAX", 100)
-    with pytest.raises(ManifestError, match="too many to be sent"):
+    with pytest.raises(ManifestError, match="107 values"):
         packing.header(vector.spec, "f32")
     monkeypatch.setattr(limits, "BLOB_HEADER_BYTES_MAX", 100)
     with pytest.raises(ManifestError, match="names and shapes"):
@@ -290,7 +290,7 @@ def test_the_format_of_deltas_never_changes():
     assert data == len(text).to_bytes(8, "little") + text + numbers
 
 
-def test_the_length_is_that_of_doubles():
+def test_the_norm_uses_double_precision():
     numbers = torch.randn(3 * packing.AT_ONCE + 5)
     assert packing.norm(numbers) == pytest.approx(float(numbers.double().norm()), rel=1e-12)
     assert packing.norm(torch.empty(0)) == 0

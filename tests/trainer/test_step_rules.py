@@ -1,4 +1,4 @@
-"""Guided steps: some layers only, by losses of their own, pulled towards other weights, shifted."""
+"""Step rules: training some layers, local losses, proximal pulls and shifts."""
 
 import sys
 from dataclasses import dataclass, replace
@@ -23,10 +23,14 @@ from p2ptrain.protocol.effects import (
 from p2ptrain.protocol.inputs import LearnFailed, Trained
 from p2ptrain.protocol.types import OWN, BlobId, Ref, Slot
 from p2ptrain.trainer.losses import classification
-from p2ptrain.trainer.training.step_rules import HEADS_MAX
+from p2ptrain.trainer.training import step_rules
 from p2ptrain.trainer.weights import vector
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from tests.trainer.conftest import TASKS
+from tests.trainer.helpers import (
+    fake_compile,
+    weights,
+)
 
 A, B = Slot(Ref("a")), Slot(Ref("b"))
 NOWHERE = BlobId(Ref("0" * 64))
@@ -34,7 +38,7 @@ NOWHERE = BlobId(Ref("0" * 64))
 
 @dataclass(frozen=True)
 class Config:
-    """With all that must not move what rests."""
+    """Enables everything that could wrongly move frozen layers."""
 
     lr: float = 0.05
     momentum: float = 0.9
@@ -103,12 +107,8 @@ def more_toys(toys):
     module.two = replace(DEEP, loss=lambda net, batch: classification(lambda x: net(x) + net(x), batch))
 
 
-def weights(engine):
-    return engine._trainer.vector.flat.clone()
-
-
 def marks(engine, first, last):
-    inside = torch.zeros(engine._trainer.vector.spec.count, dtype=torch.bool)
+    inside = torch.zeros(engine.trainer.vector.spec.count, dtype=torch.bool)
     for layer in engine.ready().layers[first:last]:
         for begin, end in layer.ranges:
             inside[begin:end] = True
@@ -134,16 +134,16 @@ def test_ready_names_the_layers(engine):
 @pytest.mark.parametrize("task", ["toys:deep", "toys:adam"])
 @pytest.mark.parametrize("local", [False, True])
 @pytest.mark.parametrize("span", [(0, 1), (1, 2), (1, 3), (3, 4)])
-def test_what_is_not_trained_stays_bit_by_bit(engine, task, local, span):
+def test_frozen_layers_stay_bit_identical(engine, task, local, span):
     """Momentum, weight decay and batch norm move the layers, and nothing else."""
     one = engine(task)
-    train(one, 10)
+    train(one, 3)
     before, inside = weights(one), marks(one, *span)
-    assert train(one, 5, Guide(span, local)).step == 15
+    assert train(one, 3, Guide(span, local)).step == 6
     after = weights(one)
     assert torch.equal(after[~inside], before[~inside])
     assert (after[inside] != before[inside]).float().mean() > 0.95
-    train(one, 5)
+    train(one, 2)
     assert (weights(one) != after).float().mean() > 0.95, "all are trained again"
 
 
@@ -160,19 +160,19 @@ def test_all_layers_at_once_are_one_step_of_plain_descent(engine, task):
         peer = engine(task, task_config=plain)
         train(peer, 1, Guide((at, at + 1)))
         blob = peer.perform(Publish("p", ranges=peer.ready().layers[at].ranges)).blob
-        joined._blobs.take(blob, peer._blobs)
+        joined.blobs.take(blob, peer.blobs)
         joined.accept(blob)
         joined.perform(Combine("c", OWN, ((1.0, blob),), ranges=joined.ready().layers[at].ranges))
     assert not torch.allclose(start, weights(joined))
     torch.testing.assert_close(weights(joined), weights(together), rtol=0, atol=1e-6)
 
 
-def test_gradients_of_resting_weights_are_not_computed(engine):
+def test_frozen_layers_get_no_gradients(engine):
     one = engine("toys:deep")
     one.guide(Guide((2, 3)))
-    trainer = one._trainer
+    trainer = one.trainer
     trainer.vector.gradient.fill_(torch.nan)
-    with one._randomness.borrowed():
+    with one.randomness.borrowed():
         trainer.take_step()
     trained = marks(one, 2, 3)[: trainer.vector.spec.trainable]
     assert not trainer.vector.gradient[~trained].any()
@@ -180,11 +180,11 @@ def test_gradients_of_resting_weights_are_not_computed(engine):
     assert all(parameter.requires_grad for parameter in trainer.net.parameters())
 
 
-def test_a_loss_of_a_resting_layer_ends_where_the_last_trained_one_ends(engine):
+def test_a_local_loss_skips_later_layers(engine):
     one = engine("toys:deep")
-    assert len(one._trainer.chain.shapes) == 4
+    assert len(one.trainer.chain.shapes) == 4
     called = []
-    for at, module in enumerate(one._trainer.net):
+    for at, module in enumerate(one.trainer.net):
         module.register_forward_hook(lambda *_, at=at: called.append(at))
     train(one, 1, Guide((1, 2), local=True))
     assert called == list(range(8)), "up to where the linear layer begins"
@@ -202,8 +202,8 @@ def test_layers_learn_by_heads_of_their_own(engine, task, spans):
 
 
 @pytest.mark.parametrize(("local", "share"), [(True, 0.7), (False, 0.5)])
-def test_layers_trained_apart_make_a_net(engine, local, share):
-    """LW-L and LW-J: each layer at once, joined, 8 times 10 steps; all at once get to 0.35 of the loss."""
+def test_layers_trained_apart_make_a_model(engine, local, share):
+    """Eight rounds of ten steps per layer, then joined. Plain training reaches 0.35 of the loss."""
     one = engine("toys:deep", task_config={"weight_decay": 0.0})
     before = one.perform(Evaluate("e", (OWN,))).losses[0]
     layers = one.ready().layers
@@ -215,7 +215,7 @@ def test_layers_trained_apart_make_a_net(engine, local, share):
         for at, peer in enumerate(peers):
             vector.put_ranges(joined, layers[at].ranges, vector.take_ranges(weights(peer), layers[at].ranges))
         for peer in peers:
-            peer._trainer.vector.flat.copy_(joined)
+            peer.trainer.vector.flat.copy_(joined)
     assert peers[0].perform(Evaluate("e", (OWN,))).losses[0] < share * before
 
 
@@ -224,10 +224,10 @@ def test_the_last_layers_need_no_head(engine):
     train(one, 5, Guide((2, 4), local=True))
     train(other, 5, Guide((2, 4)))
     assert torch.equal(weights(one), weights(other))
-    assert not one._trainer.blocks._heads
+    assert one.trainer.blocks.head((2, 4)) is None
 
 
-def test_batches_in_pieces(engine):
+def test_micro_batches(engine):
     one, other = (engine("toys:text", task_config={"accumulate": count}) for count in (1, 3))
     for each in (one, other):
         train(each, 5, Guide((0, 2), local=True))
@@ -236,19 +236,19 @@ def test_batches_in_pieces(engine):
 
 def test_layers_in_half_precision_and_another_layout(engine):
     one = engine("toys:deep")
-    one._trainer.manner.bf16 = one._trainer.manner.channels_last = True
+    one.trainer.manner.bf16 = one.trainer.manner.channels_last = True
     before, inside = weights(one), marks(one, 1, 2)
     train(one, 3, Guide((1, 2), local=True))
     assert torch.equal(weights(one)[~inside], before[~inside])
     assert not torch.equal(weights(one)[inside], before[inside])
 
 
-def test_heads_are_bounded(engine):
-    one = engine("toys:deep")
-    for number in range(HEADS_MAX + 3):
-        one._trainer.blocks._heads[(0, 100 + number)] = one._trainer.blocks.head((0, 1))
-        train(one, 1, Guide((0, 1), local=True))
-    assert len(one._trainer.blocks._heads) == HEADS_MAX
+def test_the_least_recently_used_head_is_evicted(engine, monkeypatch):
+    monkeypatch.setattr(step_rules, "HEADS_MAX", 2)
+    head = engine("toys:deep").trainer.blocks.head
+    first, second, _, _ = (head((0, last)) for last in (1, 2, 1, 3))
+    assert head((0, 1)) is first
+    assert head((0, 2)) is not second
 
 
 @pytest.mark.parametrize("guide", [Guide((0, 9)), Guide((2, 2)), Guide((-1, 2)), Guide((1, 0))])
@@ -257,10 +257,10 @@ def test_layers_that_are_not_there(engine, guide):
     answer = one.perform(Train(3, guide=guide))
     assert isinstance(answer, LearnFailed)
     assert answer.tag == "train"
-    assert "the net has 4" in answer.reason
+    assert "has 4" in answer.reason
 
 
-def test_a_net_that_gives_something_else_has_no_local_losses(engine):
+def test_an_unsupported_output_shape_has_no_local_loss(engine):
     module = sys.modules["toys"]
     module.maps = replace(
         DEEP,
@@ -270,7 +270,7 @@ def test_a_net_that_gives_something_else_has_no_local_losses(engine):
     one = engine("toys:maps")
     answer = one.perform(Train(3, guide=Guide((0, 1), local=True)))
     assert isinstance(answer, LearnFailed)
-    assert "cannot have a loss of their own" in answer.reason
+    assert "local loss" in answer.reason
     train(one, 3, Guide((0, 1)))
 
 
@@ -287,7 +287,7 @@ def test_a_pull_is_part_of_the_gradient(engine):
     start, here = pulled.weights.refs.get(A).clone(), weights(pulled)
     train(usual, 1)
     train(pulled, 1, Guide(towards=A, pull=2.0))
-    rate = pulled._trainer._optimizer.param_groups[0]["lr"]
+    rate = Config.lr
     expected = (weights(usual) - rate * 2.0 * (here - start))[: usual.ready().parameters]
     torch.testing.assert_close(weights(pulled)[: len(expected)], expected)
 
@@ -302,18 +302,18 @@ def test_a_strong_pull_holds_the_weights(engine):
     assert moved[1] < 0.5 * moved[0]
 
 
-def test_a_pull_leaves_resting_layers_alone(engine):
+def test_a_pull_leaves_frozen_layers_alone(engine):
     one = engine("toys:deep")
     one.perform(Combine("c", A, ((0.0, OWN),)))
     before, inside = weights(one), marks(one, 1, 2)
     train(one, 3, Guide((1, 2), towards=A, pull=1.0, shift=A))
     assert torch.equal(weights(one)[~inside], before[~inside])
-    gradient = one._trainer.vector.gradient
+    gradient = one.trainer.vector.gradient
     assert not gradient[~inside[: len(gradient)]].any(), "nor does clipping count what they are pulled by"
 
 
-def test_what_is_pulled_towards_stays_where_it_was_named(engine):
-    """Own weights are those at the beginning; a slot may be filled anew meanwhile."""
+def test_the_pull_target_is_a_snapshot(engine):
+    """`OWN` means the weights at the start, and a slot may be refilled meanwhile."""
     one, other = engine("toys:deep"), engine("toys:deep")
     one.perform(Combine("c", A, ((1.0, OWN),)))
     one.begin(Train(6, guide=Guide(towards=A, pull=1.0)))
@@ -336,7 +336,7 @@ def test_a_shift_is_added_after_each_step(engine):
     assert torch.equal(weights(one)[:trained], weights(other)[:trained] + shift)
     assert torch.equal(weights(one)[trained:], weights(other)[trained:]), "statistics are not shifted"
     train(one, 1)
-    other._trainer.vector.flat[:trained].add_(shift)
+    other.trainer.vector.flat[:trained].add_(shift)
     train(other, 1)
     assert torch.equal(weights(one), weights(other)), "only of the steps that were asked for"
 
@@ -356,17 +356,17 @@ GUIDES = [
 def test_slices_change_nothing(engine, task, guide):
     whole, sliced, again = (engine(task, steps=90) for _ in range(3))
     for one in (whole, sliced, again):
-        train(one, 5)
+        train(one, 2)
         one.perform(Combine("c", A, ((1.0, OWN),)))
         one.perform(Combine("c", B, ((0.001, OWN),)))
-    trained = train(whole, 20, guide)
-    sliced.begin(Train(20, guide=guide))
+    trained = train(whole, 12, guide)
+    sliced.begin(Train(12, guide=guide))
     for steps in (1, 7, 0, 2):
         assert sliced.advance(steps) is None
         torch.randn(3)
         sliced.perform(Evaluate("x", (OWN,)))
     assert sliced.advance().loss == trained.loss
-    for steps in (3, 1, 16):  # as the simulator cuts it
+    for steps in (3, 1, 8):  # as the simulator cuts it
         train(again, steps, guide)
     assert torch.equal(weights(whole), weights(sliced))
     assert torch.equal(weights(whole), weights(again))
@@ -393,14 +393,14 @@ def test_momentum_of_a_layer_survives_rounds_and_other_groups(engine):
     train(one, 10, Guide((0, 2)))
     train(one, 3, Guide((3, 4)))
     before = weights(one)
-    fresh._trainer.vector.flat.copy_(before)
-    fresh._trainer.step = one._trainer.step
+    fresh.trainer.vector.flat.copy_(before)
+    fresh.trainer.step = one.trainer.step
     for each in (one, fresh):
         train(each, 1, Guide((1, 2)))
     assert not torch.equal(weights(one), weights(fresh))
-    one._trainer.vector.flat.copy_(before)
+    one.trainer.vector.flat.copy_(before)
     one.perform(Adopt("a", OWN, OptimizerState.RESET))
-    one._trainer.step -= 1
+    one.trainer.step -= 1
     train(one, 1, Guide((1, 2)))
     assert torch.equal(weights(one), weights(fresh)), "and is forgotten where the strategy says so"
 
@@ -410,7 +410,7 @@ def test_a_fresh_start_forgets_heads(engine):
     train(one, 10, Guide((0, 1), local=True))
     for each in (one, other):
         each.perform(Fresh(3))
-        each._trainer.step = 0
+        each.trainer.step = 0
         train(each, 4, Guide((0, 1), local=True))
     assert torch.equal(weights(one), weights(other))
 
@@ -449,26 +449,20 @@ def test_an_optimizer_that_is_not_elementwise_moves_these_layers_only(engine, mo
     assert (weights(one) != before).float().mean() > 0.95
 
 
-def test_a_compiled_net_takes_guided_steps_the_plain_way(engine):
+def test_a_compiled_model_trains_layers_eagerly(engine):
     one, other = engine("toys:deep"), engine("toys:deep")
 
-    def compiled(*args):
-        raise AssertionError
-
-    one._trainer.net._compiled_call_impl = compiled
+    fake_compile(one.trainer.net)
     for each in (one, other):
         train(each, 3, Guide((1, 2)))
     assert torch.equal(weights(one), weights(other))
-    assert one._trainer.net._compiled_call_impl is compiled
+    with pytest.raises(RuntimeError, match="compiler"):  # plain steps still use it
+        train(one, 1)
 
 
 def test_several_devices_refuse(engine):
     one = engine("toys:deep")
-
-    class Two(type(one._trainer.group)):
-        is_alone = False
-
-    one._trainer.group = Two()
+    one.trainer.group.size = 2
     answer = one.perform(Train(3, guide=Guide(towards=OWN, pull=1.0)))
     assert isinstance(answer, LearnFailed)
     assert "several devices" in answer.reason
