@@ -184,7 +184,7 @@ class Attached:
 
     def _is_finished(self, status: Status) -> bool:
         self._has_met |= any(peer.trains and peer.loss is not None for peer in status.node.peers)
-        self._has_met &= not status.node.reason.endswith("trained alone")  # it refused every peer
+        self._has_met &= not status.node.trained_alone  # it refused every peer
         return status.node.state == "finished"
 
     def _restore_result(self) -> None:
