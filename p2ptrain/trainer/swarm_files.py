@@ -60,7 +60,6 @@ def parse(reference: object) -> tuple[BlobId, int]:
 
 
 def pieces_of(file: Path) -> Iterator[bytes]:
-    """Read a file chunk by chunk."""
     with file.open("rb") as stream:
         while chunk := stream.read(limits.BLOB_CHUNK_BYTES):
             yield chunk

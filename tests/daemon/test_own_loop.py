@@ -8,6 +8,7 @@ import signal
 import subprocess
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -85,7 +86,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     monkeypatch.setattr(own_loop, "POLL_INTERVAL_S", 0.03)
     torch.set_num_threads(1)
     torch.manual_seed(0)
-    for name in ("a", "b"):
+    for name in ("a", "b", "c"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "config.toml").write_text("[network]\nlan = false\nmap_port = false\n")
     yield tmp_path
@@ -154,7 +155,15 @@ def test_two_loops_with_half_the_classes_each_learn_all_classes(folder: Path) ->
 
 
 def test_the_example_runs_as_two_processes(folder: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    runpy.run_path(str(EXAMPLES / "own_loop.py"))["main"](home=folder / "a")
+    main = runpy.run_path(str(EXAMPLES / "own_loop.py"))["main"]
+
+    def start_friend(command: list[str]) -> subprocess.Popen[bytes]:
+        """Use a prepared home: with the default settings, its daemon would contact the router."""
+        code = "import runpy, sys; runpy.run_path(sys.argv[1])['main'](*sys.argv[2:])"
+        return subprocess.Popen([command[0], "-c", code, *command[1:], folder / "b"])
+
+    main.__globals__["subprocess"] = SimpleNamespace(Popen=start_friend)
+    main(home=folder / "a")
     members = sorted(capfd.readouterr().out.splitlines())
     assert [line.split(",")[0] for line in members] == ["member 0: agreed True", "member 1: agreed True"]
     assert daemons(folder) == []

@@ -73,7 +73,8 @@ TASKS = {
 
 
 @pytest.fixture(autouse=True)
-def toys() -> Iterator[None]:
+def toys(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr("importlib.metadata.packages_distributions", dict)  # scans every installed package
     torch.set_num_threads(1)
     module = ModuleType("toys")
     module.__dict__.update(TASKS)
@@ -89,6 +90,6 @@ def engine() -> Callable[..., InspectedEngine]:
     def make(
         task: str = "toys:plain", blobs: Any = None, checkpoints: Any = None, **setup: Any
     ) -> InspectedEngine:
-        return InspectedEngine(Setup(task=task, **setup), blobs or MemoryBlobs(), checkpoints)
+        return InspectedEngine(Setup(task=task, costs=False, **setup), blobs or MemoryBlobs(), checkpoints)
 
     return make

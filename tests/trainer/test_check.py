@@ -25,7 +25,6 @@ from tests.trainer.conftest import Config, data, plain
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(training, "SPEED_S", 0.001)
     monkeypatch.setattr(training, "OVERFIT_STEPS", 150)
-    monkeypatch.setattr("importlib.metadata.packages_distributions", dict)  # scans every installed package
 
 
 @pytest.fixture(autouse=True)

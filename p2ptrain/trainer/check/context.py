@@ -11,11 +11,10 @@ from torch import Tensor, nn
 
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Settings
-from p2ptrain.trainer import task as task_errors
 from p2ptrain.trainer.data.loader import Splits
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.seeds import Randomness, derive_seed
-from p2ptrain.trainer.task import Task
+from p2ptrain.trainer.task import Task, user_code
 
 BATCH_SIZE = 32
 """Used if the config has no batch size."""
@@ -93,7 +92,7 @@ class CheckContext:
 def checked_code(what: str | Callable[[], str], fix: str = "") -> Iterator[None]:
     """Run the task's code, turning any exception into a one-line `TaskError`."""
     try:
-        with task_errors.user_code(what, fix):
+        with user_code(what, fix):
             yield
     except P2PTrainError as error:
         raise TaskError(error.message, error.hint or fix) from error

@@ -35,7 +35,7 @@ def unpack(data: bytes | memoryview, count: int | None = None) -> list[bytes]:
     """Parse a blob of names. Raises WeightsError if it is malformed or does not have `count` names."""
     found, rest = divmod(len(data) - len(MAGIC), NAME_BYTES)
     if not are_names(data) or rest or found != (found if count is None else count):
-        raise WeightsError(f"{len(data)} bytes that are not the names of {count or 'some'} rows")
+        raise WeightsError(f"{len(data)} bytes are not the names of {count or 'any'} rows")
     return [bytes(data[at : at + NAME_BYTES]) for at in range(len(MAGIC), len(data), NAME_BYTES)]
 
 

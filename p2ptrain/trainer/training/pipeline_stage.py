@@ -238,7 +238,7 @@ class PipelineStage:
         if self.answer is not None:
             return
         if len(self._inbox[side]) > self._effect.micro:
-            self.end(f"the peer {side} it does not wait for its turn", side)
+            self.end(f"the peer {side} it sent too many frames", side)
         self._inbox[side].append(frame)
 
     @property
@@ -347,7 +347,7 @@ class PipelineStage:
         """Run the previous stage's activations through the local layers."""
         frame = decode_frame(data)
         if not isinstance(frame, ForwardFrame) or (frame.step, frame.index) != (self.taken, self._next):
-            raise WeightsError("a frame out of turn")
+            raise WeightsError("a frame out of order")
         count = frame.count if self._next == 0 else self._count
         if frame.count != count or not frame.index < count <= self._effect.micro:
             raise WeightsError("more micro-batches than agreed")
