@@ -132,8 +132,8 @@ class Client:
         with self._request(routes.WATCH, None, every_s + TIMEOUT_S, f"?every={every_s}") as response:
             yield from response
 
-    def _call(self, route: Route[T], body: Struct | None = None, timeout_s: float = TIMEOUT_S) -> T:
-        with self._request(route, body, timeout_s) as response:
+    def _call(self, route: Route[T], body: Struct | None = None, timeout_s: float | None = None) -> T:
+        with self._request(route, body, timeout_s or TIMEOUT_S) as response:
             return msgspec.json.decode(response.read(), type=route.gives)
 
     @contextlib.contextmanager
