@@ -89,7 +89,7 @@ def _find_or_join(home: Home, invite: str, swarm: str | None, trusted: tuple[str
 
 
 def _describe_role(folder: "SwarmFolder") -> str:
-    from p2ptrain.net.members.state import read_state
+    from p2ptrain.net.members.swarm_state import read_state
     from p2ptrain.net.trust.certificates import Role
 
     membership = folder.membership()

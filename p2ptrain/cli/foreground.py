@@ -81,9 +81,12 @@ def _override(config: Config, options: StartOptions) -> Config:
         config = replace(config, limits=replace(config.limits, upload=Rate(options.upload)))
     try:
         check_limits(config.limits)
+    except ValueError as error:
+        raise ConfigError(f"--upload: {error}") from None
+    try:
         return replace(config, training=checked_training(config.training))
     except ValueError as error:
-        raise ConfigError(f"{'--upload' if 'upload' in str(error) else '--device'}: {error}") from None
+        raise ConfigError(f"--device: {error}") from None
 
 
 def run_bootstrap_node(home: Home, folder: SwarmFolder, overrides: dict[str, Any]) -> None:

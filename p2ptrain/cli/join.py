@@ -21,8 +21,8 @@ from p2ptrain.daemon.home import Home, modules_of, untrusted_module_error
 from p2ptrain.daemon.logs import nickname
 from p2ptrain.daemon.swarms import OwnData, SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.net.addresses import Address, is_dialable
+from p2ptrain.net.members.admission import Welcome
 from p2ptrain.net.members.invite import PREFIX, Invite, decode_invite
-from p2ptrain.net.members.join import Welcome
 from p2ptrain.net.members.join import join as join_by_invite
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity

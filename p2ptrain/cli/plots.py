@@ -69,8 +69,8 @@ def check(path: Path) -> None:
         raise ConfigError(f"{path.parent} is not a folder", "create it, or choose another path for the plot")
 
 
-def draw_variants(path: Path, title: str, names: list[str], panels: list[PlotPanel]) -> None:
-    """Draw the panels side by side, each with one chart per name and a table below."""
+def draw_variants(path: Path, title: str, names: dict[str, bool], panels: list[PlotPanel]) -> None:
+    """Draw the panels side by side, with a table below. `names` maps each chart to whether it is a loss."""
     from matplotlib.figure import Figure
 
     rows = max(len(panel.lines) for panel in panels) + 1
@@ -84,7 +84,7 @@ def draw_variants(path: Path, title: str, names: list[str], panels: list[PlotPan
         _table(axes[-1][column], panel)
     for index, name in enumerate(names):
         for chart_axes in axes[index]:
-            chart_axes.set_ylim(_bounds(name, index, panels))
+            chart_axes.set_ylim(_bounds(index, panels, is_loss=names[name]))
     handles, labels = axes[0][0].get_legend_handles_labels()  # the same lines in every panel
     columns = LEGEND_COLUMNS_PER_PANEL * len(panels)
     figure.legend(handles, labels, loc="outside upper center", ncols=columns, title=title, frameon=False)
@@ -130,13 +130,13 @@ def _chart(axes: "Axes", index: int, name: str, panel: PlotPanel) -> None:
     axes.grid(alpha=0.3)
 
 
-def _bounds(name: str, index: int, panels: list[PlotPanel]) -> tuple[float, float]:
+def _bounds(index: int, panels: list[PlotPanel], *, is_loss: bool) -> tuple[float, float]:
     """Return a shared range for a row of charts. Diverging losses are clipped to keep the rest readable."""
     lines = [line.charts[index] for panel in panels for line in panel.lines]
     drawn = [[value for _, *values in line for value in values if isfinite(value)] for line in lines]
     drawn = [values for values in drawn if values] or [[0.0, 1.0]]
     low, high = min(map(min, drawn)), max(map(max, drawn))
-    if name.startswith("loss"):
+    if is_loss:
         high = min(high, low + LOSS_RANGE_MAX * (median_low(map(max, drawn)) - low))
     margin = MARGIN * (high - low) or MARGIN
     return low - margin, high + margin

@@ -86,7 +86,7 @@ def headline(status: Status) -> str:
 
 def format_status(status: Status) -> str:
     node = status.node
-    admits = "admits, " if node.state == "serving" and status.swarm.issuer else ""
+    admits = "admitting, " if node.state == "serving" and status.swarm.issuer else ""
     lines = [
         ("why", f"{admits}{node.reason}{_until(node.until)}"),
         *(("warning", entry) for entry in status.warnings),

@@ -302,7 +302,7 @@ def delegate(home: Home, peer: str, name: str | None) -> None:
 
 def _details(folder: "SwarmFolder") -> dict[str, Any]:
 
-    from p2ptrain.net.members.state import read_state
+    from p2ptrain.net.members.swarm_state import read_state
 
     manifest, membership = folder.manifest(), folder.membership()
     state = read_state(membership.root_key, folder.state())

@@ -424,8 +424,8 @@ def _title(results: Comparison) -> str:
     return f"{' '.join([results.task, *sorted(common)])}: {results.name}, {runs[0].steps} steps{seeds}"
 
 
-def _panels(results: Comparison) -> "tuple[list[str], list[PlotPanel]]":
-    """Return the names of the charts, and a panel for each combination of the other settings."""
+def _panels(results: Comparison) -> "tuple[dict[str, bool], list[PlotPanel]]":
+    """Return the charts to draw, and a panel for each combination of the other settings."""
     from p2ptrain.cli.plots import PlotPanel
 
     has_accuracy = not all(isnan(summary.held_out_accuracy) for summary in results.variants)
@@ -433,7 +433,8 @@ def _panels(results: Comparison) -> "tuple[list[str], list[PlotPanel]]":
     charts = {f"{first} on held-out data": f"held_out_{first}", "training loss": "loss"}
     head = [results.name, *(word.lower() for word in COLUMNS)]
     titles = dict.fromkeys(summary.panel for summary in results.variants)
-    return list(charts), [
+    is_loss = {name: field.endswith("loss") for name, field in charts.items()}
+    return is_loss, [
         PlotPanel(title, head, _lines(results, title, list(charts.values()))) for title in titles
     ]
 

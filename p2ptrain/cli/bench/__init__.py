@@ -215,11 +215,11 @@ def _throughput_table(figures: ImageThroughput) -> str:
     )
 
 
-@bench.command(epilog="\b\nExample:\n  p2ptrain bench transfer --size 10 --rounds 1")
+@bench.command("transfer", epilog="\b\nExample:\n  p2ptrain bench transfer --size 10 --rounds 1")
 @click.option("--size", type=click.IntRange(1, 4096), default=100, show_default=True, help="MB per transfer.")
 @click.option("--rounds", type=click.IntRange(1, 1000), default=5, show_default=True, help="Timed rounds.")
 @json_option
-def transfer(size: int, rounds: int, json_file: str | None) -> None:
+def bench_transfer(size: int, rounds: int, json_file: str | None) -> None:
     """Compare weight transfers with a plain TLS 1.3 socket, directly and through a relay."""
     from p2ptrain.cli.bench.transfer import measure
 
@@ -238,7 +238,7 @@ def transfer(size: int, rounds: int, json_file: str | None) -> None:
     click.echo(f"ratio         {figures.relay_splice_over_blocking_tls:.2f}")
 
 
-@bench.command(epilog="\b\nExample:\n  p2ptrain bench ring --size 1 --rounds 1")
+@bench.command("ring", epilog="\b\nExample:\n  p2ptrain bench ring --size 1 --rounds 1")
 @click.option("--peers", type=click.IntRange(2, 16), default=4, show_default=True, help="Ring size.")
 @click.option("--size", type=click.IntRange(1, 4096), default=10, show_default=True, help="MB of weights.")
 @click.option(
@@ -250,7 +250,7 @@ def transfer(size: int, rounds: int, json_file: str | None) -> None:
 )
 @click.option("--rounds", type=click.IntRange(1, 1000), default=3, show_default=True, help="Timed rounds.")
 @json_option
-def ring(peers: int, size: int, mbit: float, rounds: int, json_file: str | None) -> None:
+def bench_ring(peers: int, size: int, mbit: float, rounds: int, json_file: str | None) -> None:
     """Compare ring all-reduce with a parameter server, at a given link speed."""
     from p2ptrain.cli.bench.ring import measure
 
@@ -320,12 +320,12 @@ def _training_table(done: "dict[str, TrainingSpeed]") -> str:
     return f"{table([head, *rows], right=' rrrrr')}\non {first.device}, {first.precision}, medians"
 
 
-@bench.command(epilog="\b\nExample:\n  p2ptrain bench codecs --size 20 --rounds 1")
+@bench.command("codecs", epilog="\b\nExample:\n  p2ptrain bench codecs --size 20 --rounds 1")
 @click.option("--size", type=click.IntRange(1, 65536), default=100, show_default=True, help="MB of weights.")
 @click.option("--rounds", type=click.IntRange(1, 1000), default=5, show_default=True, help="Timed rounds.")
 @click.option("--device", default="auto", show_default=True, help="Device that holds the weights.")
 @json_option
-def codecs(size: int, rounds: int, device: str, json_file: str | None) -> None:
+def bench_codecs(size: int, rounds: int, device: str, json_file: str | None) -> None:
     """Compare each codec's speed with plain memory copies."""
     from p2ptrain.cli.bench.codecs import measure
     from p2ptrain.trainer.device import choose
