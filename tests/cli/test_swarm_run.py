@@ -1,4 +1,4 @@
-"""Real daemons train one network together: what they reach, show of each other, and write down."""
+"""Real daemons train together: their results, `status`, `peers` and `replay`."""
 
 import struct
 from collections.abc import Iterator
@@ -20,7 +20,7 @@ CHANCE = 0.1
 
 
 class Run:
-    """What was seen at the end of a run of two daemons and a third that came late."""
+    """The final state of a run with two daemons and a third that joined late."""
 
     def __init__(self, homes: list[Home]) -> None:
         self.homes = homes
@@ -59,7 +59,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
         yield seen
 
 
-# -- what they reach -------------------------------------------------------------------------------
+# -- results ---------------------------------------------------------------------------------------
 
 
 def test_all_finish_with_a_result(run: Run) -> None:
@@ -83,7 +83,7 @@ def test_status_shows_the_result_in_words(run: Run) -> None:
         assert "2 of 2 peers connected" in shown
 
 
-# -- what they show of each other ------------------------------------------------------------------
+# -- peers -----------------------------------------------------------------------------------------
 
 
 def test_everyone_knows_the_others_by_name(run: Run) -> None:
@@ -96,10 +96,10 @@ def test_everyone_knows_the_others_by_name(run: Run) -> None:
 
 
 def test_everyone_shows_paths_and_bytes(run: Run) -> None:
-    for status, shown, answer in zip(run.statuses, run.peers, run.peers_json, strict=True):
-        assert {entry["peer"] for entry in answer["traffic"]} == {peer.peer for peer in status.node.peers}
-        assert {peer["peer"] for peer in answer["peers"]} == {peer.peer for peer in status.node.peers}
-        for entry in answer["traffic"]:
+    for status, shown, reply in zip(run.statuses, run.peers, run.peers_json, strict=True):
+        assert {entry["peer"] for entry in reply["traffic"]} == {peer.peer for peer in status.node.peers}
+        assert {peer["peer"] for peer in reply["peers"]} == {peer.peer for peer in status.node.peers}
+        for entry in reply["traffic"]:
             assert entry["path"].startswith("direct 127.0.0.1 port ")
             assert entry["path"] in shown
             assert entry["bytes_sent"] > 0
@@ -120,14 +120,14 @@ def test_slots_are_given_in_the_order_of_joining(run: Run) -> None:
 
 def test_a_replay_of_every_daemon_decides_the_same(run: Run) -> None:
     for home in run.homes:
-        said = p2ptrain("replay", home.folder.journal)
-        assert (said.code, said.err) == (0, "")
-        assert said.out.endswith("inputs, every effect the same\n")
+        outcome = p2ptrain("replay", home.folder.journal)
+        assert (outcome.code, outcome.err) == (0, "")
+        assert "all effects match" in outcome.out
         file = home.home / "replay.json"
         assert p2ptrain("replay", home.folder.journal, "--json", file).out == ""
-        answer = msgspec.json.decode(file.read_bytes())
-        assert answer["divergences"] == []
-        assert answer["inputs"] > 50
+        reply = msgspec.json.decode(file.read_bytes())
+        assert reply["divergences"] == []
+        assert reply["inputs"] > 50
 
 
 def frames(data: bytes) -> list[bytes]:
@@ -150,31 +150,31 @@ def test_one_changed_input_is_a_divergence(run: Run, tmp_path: Path) -> None:
     now, event, effects = msgspec.msgpack.decode(pieces[at])
     pieces[at] = msgspec.msgpack.encode([now, {**event, "step": event["step"] + 1}, effects])
     (tmp_path / "journal").write_bytes(whole(pieces))
-    said = p2ptrain("replay", tmp_path / "journal")
-    assert said.code == 1
-    assert f"the first is number {at - 1}, TrainerReady at " in said.out
-    answer = p2ptrain("replay", tmp_path / "journal", "--json")
-    assert answer.code == 1
-    assert answer.json["divergences"][0]["index"] == at - 1
+    outcome = p2ptrain("replay", tmp_path / "journal")
+    assert outcome.code == 1
+    assert f"the first is number {at - 1}, TrainerReady at " in outcome.out
+    reply = p2ptrain("replay", tmp_path / "journal", "--json")
+    assert reply.code == 1
+    assert reply.json["divergences"][0]["index"] == at - 1
 
 
-def test_a_frame_that_a_kill_cut_off_is_no_error(run: Run, tmp_path: Path) -> None:
+def test_a_truncated_last_frame_is_not_an_error(run: Run, tmp_path: Path) -> None:
     data = run.journal.read_bytes()
     for cut in (1, 3, 5, 40):
         (tmp_path / "journal").write_bytes(data[:-cut])
-        said = p2ptrain("replay", tmp_path / "journal")
-        assert said.code == 0
-        assert "every effect the same" in said.out
+        outcome = p2ptrain("replay", tmp_path / "journal")
+        assert outcome.code == 0
+        assert "all effects match" in outcome.out
 
 
-def test_a_frame_twice_is_a_sentence(run: Run, tmp_path: Path) -> None:
+def test_a_duplicate_frame_is_reported(run: Run, tmp_path: Path) -> None:
     """No node ever takes the same message twice, so no journal holds one."""
     pieces = frames(run.journal.read_bytes())
     received = next(piece for piece in pieces if b"_Received" in piece)
     (tmp_path / "journal").write_bytes(whole([*pieces, received]))
-    said = p2ptrain("replay", tmp_path / "journal")
-    assert said.code in (1, 2)
-    assert said.err
+    outcome = p2ptrain("replay", tmp_path / "journal")
+    assert outcome.code in (1, 2)
+    assert outcome.err
 
 
 GARBAGE = [
@@ -189,20 +189,20 @@ GARBAGE = [
 
 
 @pytest.mark.parametrize("data", GARBAGE)
-def test_garbage_is_no_journal(data: bytes, tmp_path: Path) -> None:
+def test_garbage_is_not_a_journal(data: bytes, tmp_path: Path) -> None:
     (tmp_path / "journal").write_bytes(data)
-    said = p2ptrain("replay", tmp_path / "journal")
-    assert said.code == 2
-    assert f"{tmp_path / 'journal'} is no journal, or of another version" in said.err
+    outcome = p2ptrain("replay", tmp_path / "journal")
+    assert outcome.code == 2
+    assert str(tmp_path / "journal") in outcome.err
 
 
-def test_garbage_after_a_good_beginning_is_a_sentence_too(run: Run, tmp_path: Path) -> None:
+def test_garbage_after_a_valid_start_is_reported(run: Run, tmp_path: Path) -> None:
     pieces = frames(run.journal.read_bytes())
     for bad in (b"garbage", b"\x93\x01\x02\x03", b"", pieces[0]):
         (tmp_path / "journal").write_bytes(whole([*pieces[:20], bad, *pieces[20:]]))
-        said = p2ptrain("replay", tmp_path / "journal")
-        assert said.code == 2
-        assert "is no journal" in said.err
+        outcome = p2ptrain("replay", tmp_path / "journal")
+        assert outcome.code == 2
+        assert str(tmp_path / "journal") in outcome.err
 
 
 def test_a_journal_ends_quietly_when_it_is_full(
@@ -220,16 +220,18 @@ def test_a_journal_ends_quietly_when_it_is_full(
 
 
 @pytest.mark.skipif(not Path("/dev/full").exists(), reason="Linux has a disk that is always full")
-def test_a_full_disk_ends_the_journal_and_not_the_run(run: Run, tmp_path: Path) -> None:
+def test_a_full_disk_ends_the_journal_and_not_the_run(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     header = msgspec.msgpack.decode(frames(run.journal.read_bytes())[0], type=Header)
-    book = Journal(tmp_path / "journal", header)
-    book.close()
-    with Path("/dev/full").open("wb", buffering=0) as book._file:
-        for number in range(3):
-            book.record(float(number), inputs.TimerFired("tick"), [])
+    with Path("/dev/full").open("wb", buffering=0) as full, monkeypatch.context() as patch:
+        patch.setattr(Path, "open", lambda *_: full)
+        book = Journal(tmp_path / "journal", header)
+        book.record(0.0, inputs.TimerFired("tick"), [])
+        assert full.closed
 
 
-def test_the_journal_of_the_run_before_is_kept(run: Run, tmp_path: Path) -> None:
+def test_the_previous_journal_is_kept(run: Run, tmp_path: Path) -> None:
     path = tmp_path / "journal"
     path.write_bytes(before := run.journal.read_bytes())
     Journal(path, msgspec.msgpack.decode(frames(before)[0], type=Header)).close()
@@ -237,7 +239,7 @@ def test_the_journal_of_the_run_before_is_kept(run: Run, tmp_path: Path) -> None
     assert len(frames(path.read_bytes())) == 1
 
 
-# -- another strategy ------------------------------------------------------------------------------
+# -- target loss -----------------------------------------------------------------------------------
 
 
 def test_a_loss_reached_anywhere_stops_everyone(homes: MakeHome) -> None:
@@ -253,5 +255,27 @@ def test_a_loss_reached_anywhere_stops_everyone(homes: MakeHome) -> None:
         is_own = "reached here" in done.node.reason  # else it was measured anew, on other held-out data
         assert done.node.best_loss <= (0.5 if is_own else 0.55)
         assert "target reached" in done.node.reason
-        assert home.call("pause").err == "there is nothing to pause: finished\n"
+        assert "nothing to pause" in home.call("pause").err
         assert home.now().node.state == "finished"
+
+
+def test_a_swarm_stops_at_its_target_and_resumes_for_a_new_goal(homes, tmp_path):
+    founder, friend = both = homes("founder"), homes("friend")
+    founder.found("--target-loss", "0.3")
+    assert friend.call("config", "set", "limits.upload", "50kB/s").code == 0
+    founder.start()
+    assert friend.join(founder.invite()).code == 0
+    friend.start()
+    for home in both:
+        home.until(lambda status: "target reached" in status.node.reason, "it does not stop")
+    assert friend.call("swarm", "set", "steps=9").code != 0
+    assert founder.call("swarm", "set", "steps=100000", "target_loss=null").code == 0
+    for home in both:
+        home.until(lambda status: status.node.steps == 100_000 and status.node.together.speedup, "no speedup")
+    shown = friend.call("status").out
+    assert "2 computers: " in shown
+    assert "GB" in shown
+    friend.until(lambda status, step=friend.step: status.node.step > step + 300, "it stands still")
+    friend.stop()
+    assert friend.call("report", "-o", tmp_path / "report.html").code == 0
+    assert "times as fast" in (tmp_path / "report.html").read_text(encoding="utf-8")

@@ -1,4 +1,4 @@
-"""What a command loads: `status` must answer at once, and torch takes a second."""
+"""Commands import only what they need, so that they start quickly."""
 
 import subprocess
 import sys
@@ -23,14 +23,14 @@ HEAVY = {"torch", "numpy", "aiohttp", "cryptography"}
 
 
 def loaded(*lines: str) -> set[str]:
-    """Run command lines in a fresh process; return the modules that were there at its end."""
+    """Run command lines in a fresh process, and return the modules that it imported."""
     command = [sys.executable, "-c", LIST_MODULES, *lines]
     done = subprocess.run(command, capture_output=True, text=True, check=True)
     return set(msgspec.json.decode(done.stdout.splitlines()[-1]))
 
 
 def test_help_loads_nothing_heavy() -> None:
-    assert not HEAVY & loaded("--help", "--version", "start --help", "logs --help")
+    assert not HEAVY & loaded("--help", "--version", "start --help", "logs --help", "swarm --help")
 
 
 def test_daily_commands_load_neither_torch_nor_a_network(home: Home) -> None:
@@ -57,3 +57,8 @@ def test_commands_about_swarms_do_not_load_torch(home: Home) -> None:
 
 def test_simulating_the_toy_does_not_load_torch() -> None:
     assert "torch" not in loaded("simulate toy --for 1s")
+
+
+def test_swarm_list_does_not_load_aiohttp(home: Home) -> None:
+    home.found(task="digits")
+    assert "aiohttp" not in loaded(f"--home {home.home} swarm list")

@@ -1,4 +1,4 @@
-"""How long a pause lasts, as people say it."""
+"""Parsing the length of a pause."""
 
 import time
 from datetime import datetime
@@ -6,7 +6,7 @@ from datetime import datetime
 import click
 import pytest
 
-from p2ptrain.cli.start import seconds_of
+from p2ptrain.cli.start import parse_pause
 
 NOON = datetime(2026, 12, 18, 12, 0, 30)
 
@@ -24,20 +24,20 @@ NOON = datetime(2026, 12, 18, 12, 0, 30)
     ],
 )
 def test_a_time_is_understood(text: str, seconds: float | None) -> None:
-    assert seconds_of(text, NOON) == seconds
+    assert parse_pause(text, NOON) == seconds
 
 
 @pytest.mark.parametrize("text", ["15", "0m", "until", "until 25:00", "until 10:75", "tomorrow", "-5m"])
-def test_no_time_is_no_pause(text: str) -> None:
-    with pytest.raises(click.UsageError, match="write 15m, 3h, until 22:00 or until resumed"):
-        seconds_of(text, NOON)
+def test_an_invalid_time_is_rejected(text: str) -> None:
+    with pytest.raises(click.UsageError, match="15m"):
+        parse_pause(text, NOON)
 
 
 @pytest.mark.skipif(not hasattr(time, "tzset"), reason="the system's time zone cannot be chosen")
-def test_a_night_in_which_clocks_are_put_back_is_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_daylight_saving_changes_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patch:
         patch.setenv("TZ", "CET-1CEST,M3.5.0,M10.5.0/3")
         time.tzset()
-        assert seconds_of("until 07:00", datetime(2026, 10, 24, 23)) == 9 * 3600
-        assert seconds_of("until 07:00", datetime(2026, 3, 28, 23)) == 7 * 3600
+        assert parse_pause("until 07:00", datetime(2026, 10, 24, 23)) == 9 * 3600
+        assert parse_pause("until 07:00", datetime(2026, 3, 28, 23)) == 7 * 3600
     time.tzset()

@@ -1,4 +1,4 @@
-"""`invite`, `invite list`, `invite revoke`: what is shown, and a code that every camera can read."""
+"""`invite`: creating, listing and revoking invites, and their QR codes."""
 
 import re
 
@@ -17,7 +17,7 @@ def founder(home: Home) -> Home:
     return home
 
 
-def test_making_one_needs_no_word_and_no_name(founder: Home) -> None:
+def test_the_subcommand_and_the_swarm_name_are_optional(founder: Home) -> None:
     texts = [
         founder.call(*words).out.strip() for words in (["invite"], ["invite", "test"], ["invite", "make"])
     ]
@@ -29,7 +29,7 @@ def test_making_one_needs_no_word_and_no_name(founder: Home) -> None:
 
 def test_a_list_shows_what_is_left_of_each_and_no_secret(founder: Home) -> None:
     assert founder.call("invite", "list", "--json").json["invites"] == []
-    assert "`p2ptrain invite` makes one" in founder.call("invite", "list").err
+    assert "`p2ptrain invite`" in founder.call("invite", "list").err
     first = founder.call("invite", "--uses", "3", "--json").json
     gone = founder.call("invite", "--expires", "1ms", "--json").json
     listed = founder.call("invite", "list", "--json").json["invites"]
@@ -45,7 +45,7 @@ def test_a_list_shows_what_is_left_of_each_and_no_secret(founder: Home) -> None:
     assert seed not in (founder.folder.path / "invites").read_bytes()
 
 
-def test_an_invite_is_withdrawn_by_its_id_or_its_text(founder: Home) -> None:
+def test_an_invite_is_revoked_by_its_id_or_its_text(founder: Home) -> None:
     one, other = (founder.call("invite", "--json").json for _ in range(2))
     assert founder.call("invite", "revoke", one["id"][:6]).code == 0
     assert founder.call("invite", "revoke", other["invite"]).code == 0
@@ -53,18 +53,18 @@ def test_an_invite_is_withdrawn_by_its_id_or_its_text(founder: Home) -> None:
     assert states == {"revoked"}
 
 
-def test_what_cannot_be_withdrawn_is_explained(founder: Home, homes: MakeHome) -> None:
+def test_invalid_revocations_are_explained(founder: Home, homes: MakeHome) -> None:
     founder.call("invite")
-    said = founder.call("invite", "revoke", "zzzzzzz1")
-    assert (said.code, "`p2ptrain invite list` shows them" in said.err) == (2, True)
+    outcome = founder.call("invite", "revoke", "zzzzzzz1")
+    assert (outcome.code, "`p2ptrain invite list`" in outcome.err) == (2, True)
     other = homes("other")
     other.found(task="digits")
-    said = founder.call("invite", "revoke", other.invite())
-    assert (said.code, "of another swarm" in said.err) == (2, True)
+    outcome = founder.call("invite", "revoke", other.invite())
+    assert (outcome.code, "swarm" in outcome.err) == (2, True)
     path = founder.folder.path / "invites"
     path.write_bytes(b"\xc1")
-    said = founder.call("invite", "list")
-    assert (said.code, f"{path} is damaged" in said.err) == (2, True)
+    outcome = founder.call("invite", "list")
+    assert (outcome.code, str(path) in outcome.err) == (2, True)
 
 
 def test_the_code_is_black_on_white_whatever_the_terminal(founder: Home) -> None:

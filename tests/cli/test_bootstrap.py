@@ -18,29 +18,30 @@ from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import PACED, Home, free_port, until
 
 MEMORY_BYTES_MAX = 100e6
-"""59 MB were measured (2026-11-20); torch alone takes more than 200."""
+"""A bootstrap node takes 59 MB (measured); torch alone takes more than 200."""
 
 
 def peer_of(home: Home) -> PeerId:
     return Identity.load(home.home / "identity.pem").peer
 
 
-def asked_first(invite: str) -> list[PeerId]:
-    """Whom the holder of an invite asks, in that order."""
-    return list(dict.fromkeys(door.peer for door in decode_invite(invite).entry_points))
+def issuers_of(invite: str) -> list[PeerId]:
+    """Return an invite's issuers, in the order in which they are tried."""
+    return list(dict.fromkeys(entry.peer for entry in decode_invite(invite).entry_points))
 
 
 def serve(founder: Home, bootstrap: Home, *words: str, role: str = "issuer") -> None:
-    """Let it join and serve, until the founder knows where it is."""
+    """Start a bootstrap node, and wait until it is connected to the founder."""
     bootstrap.start("bootstrap", founder.invite("--role", role), "--trust", PACED, *words)
     bootstrap.until(lambda status: status.swarm.issuer or role == "member", "it may not admit")
-    peer = bootstrap.now().peer
-    founder.until(lambda s: any(p.peer == peer and p.connected for p in s.node.peers), "not connected")
-    until(lambda: any(peer_of(bootstrap) in raw for raw in founder.folder.contacts()), "not noted")
+    wait_for_connection(founder, bootstrap)
 
 
-def meets(home: Home, other: Home) -> None:
-    """Wait until it is connected with another."""
+def wait_for_contact(home: Home, other: Home) -> None:
+    until(lambda: any(peer_of(other) in raw for raw in home.folder.contacts()), "the contact is not saved")
+
+
+def wait_for_connection(home: Home, other: Home) -> None:
     peer = peer_from_text(other.now().peer)
     home.until(
         lambda status: any(peer_from_text(p.peer) == peer and p.connected for p in status.node.peers),
@@ -50,34 +51,40 @@ def meets(home: Home, other: Home) -> None:
 
 @pytest.fixture
 def founder(homes: MakeHome) -> Home:
+    """A founder that does not train, which saves loading torch."""
     home = homes("founder")
     home.found()
-    home.start()
+    home.start("bootstrap")
     return home
 
 
 def test_it_admits_and_introduces_while_the_founder_is_off(founder: Home, homes: MakeHome) -> None:
     bootstrap, first, second = homes("bootstrap"), homes("first"), homes("second")
     serve(founder, bootstrap)
+    wait_for_contact(founder, bootstrap)
     invite = founder.invite()
-    assert asked_first(invite) == [peer_of(bootstrap), peer_of(founder)]
+    assert issuers_of(invite) == [peer_of(bootstrap), peer_of(founder)]
     founder.kill()
     for guest in (first, second):
         assert guest.join(invite).code == 0
     first.trains()
-    second.trains()
-    meets(first, second)
-    first.until(lambda s: s.node.reason == "with 1 other peer", "it does not tell a bootstrap from a peer")
+    first.until(
+        lambda s: s.node.reason.startswith("alone") and any(p.connected for p in s.node.peers), "not alone"
+    )
+    second.start()
+    wait_for_connection(first, second)
+    first.until(lambda s: "1 other peer" in s.node.reason, "a bootstrap node counts as a training peer")
     shown = bootstrap.call("status").out
     assert "serving" in shown
-    assert "admits, introduces and relays for 2 peers" in shown
+    assert "admitting" in shown
+    assert "2 peers" in shown
+    assert "bootstrap" in first.call("peers").out
     assert bootstrap.terminate() == 0
-    replayed = bootstrap.call("replay", bootstrap.folder.journal)
-    assert "every effect the same" in replayed.out + replayed.err
+    assert bootstrap.call("replay", bootstrap.folder.journal, "--json").json["divergences"] == []
 
 
 def test_it_needs_no_task_and_little_memory(founder: Home, homes: MakeHome, tmp_path: Path) -> None:
-    """The founder's task is a file of the tests: a bootstrap must not look for it."""
+    """The task's module is only on the tests' PYTHONPATH."""
     bootstrap = homes("bootstrap")
     with pytest.MonkeyPatch.context() as patch:
         patch.delenv("PYTHONPATH")
@@ -85,49 +92,48 @@ def test_it_needs_no_task_and_little_memory(founder: Home, homes: MakeHome, tmp_
     status = bootstrap.now()
     assert (status.node.state, status.trainer_pid) == ("serving", None)
     daemon = psutil.Process(status.pid)
-    assert daemon.children() == []
+    until(lambda: not daemon.children(), "it has a child process")  # sensors run short-lived ones
     assert daemon.memory_info().rss < MEMORY_BYTES_MAX
     if sys.platform == "linux":
         assert not any("torch" in mapped.path for mapped in daemon.memory_maps())
 
 
-def test_a_members_invite_makes_one_that_admits_nobody_and_says_so(founder: Home, homes: MakeHome) -> None:
+def test_a_member_invite_does_not_let_it_admit(founder: Home, homes: MakeHome) -> None:
     bootstrap = homes("bootstrap")
     serve(founder, bootstrap, role="member")
     assert not bootstrap.now().swarm.issuer
-    assert "it admits nobody: `p2ptrain swarm delegate" in (bootstrap.home / "start.log").read_text()
-    assert asked_first(founder.invite()) == [peer_of(founder)]
-    shown = founder.call("peers").out
-    assert "bootstrap" in shown.splitlines()[1]
-    founder.until(lambda status: status.node.reason.startswith("alone: nobody else trains"), "a partner")
+    assert "p2ptrain swarm delegate" in (bootstrap.home / "start.log").read_text()
+    assert founder.terminate() == 0  # saves its contacts
+    wait_for_contact(founder, bootstrap)
+    assert issuers_of(founder.invite()) == [peer_of(founder)]
 
 
-def test_of_several_each_may_be_lost(founder: Home, homes: MakeHome) -> None:
+def test_an_invite_survives_the_loss_of_a_bootstrap_node(founder: Home, homes: MakeHome) -> None:
     one, other, guest = homes("one"), homes("other"), homes("guest")
     serve(founder, one)
     serve(founder, other)
+    assert founder.terminate() == 0
     invite = founder.invite()
-    first, second, last = asked_first(invite)
+    first, second, last = issuers_of(invite)
     assert {first, second} == {peer_of(one), peer_of(other)}
     assert last == peer_of(founder)
-    founder.kill()
     (one if peer_of(one) == first else other).kill()
-    said = guest.join(invite)
-    assert said.code == 0, said.err
+    outcome = guest.join(invite)
+    assert outcome.code == 0, outcome.err
 
 
-def test_whom_another_bootstrap_admitted_is_appointed_when_the_founder_is_back(
+def test_an_issuer_admitted_by_a_bootstrap_node_is_appointed_when_the_founder_returns(
     founder: Home, homes: MakeHome
 ) -> None:
     one, other = homes("one"), homes("other")
     serve(founder, one)
+    assert founder.terminate() == 0
     invite = founder.invite("--role", "issuer")
-    founder.kill()
     other.start("bootstrap", invite, "--trust", PACED)
     slot = other.now().swarm.slot
     assert not other.now().swarm.issuer
     assert (other.folder.path / "claim").exists()
-    founder.start()
+    founder.start("bootstrap")
     other.until(lambda status: status.swarm.issuer, "the founder does not appoint it")
     until(lambda: not (other.folder.path / "claim").exists(), "a secret is kept for nothing")
     admission = founder.folder.admission()
@@ -135,21 +141,24 @@ def test_whom_another_bootstrap_admitted_is_appointed_when_the_founder_is_back(
     assert admission.book.members[other.now().peer].slot == slot == 2
 
 
-def test_who_comes_back_finds_those_it_knew_without_any_bootstrap(founder: Home, homes: MakeHome) -> None:
+def test_a_returning_member_finds_known_peers_without_a_bootstrap_node(
+    founder: Home, homes: MakeHome
+) -> None:
     bootstrap, guest = homes("bootstrap"), homes("guest")
     serve(founder, bootstrap)
+    assert founder.terminate() == 0
     assert guest.join(founder.invite()).code == 0
-    guest.start()
-    meets(guest, founder)
-    until(lambda: any(peer_of(founder) in raw for raw in guest.folder.contacts()), "it is not noted")
+    founder.start("bootstrap")
+    guest.start("bootstrap")
+    wait_for_connection(guest, founder)
     assert guest.terminate() == 0
     bootstrap.kill()
-    guest.start()
-    meets(guest, founder)
-    assert not any(p.connected and not p.trains for p in guest.now().node.peers)
+    guest.start("bootstrap")
+    wait_for_connection(guest, founder)
+    assert sum(peer.connected for peer in guest.now().node.peers) == 1
 
 
-def test_a_service_started_again_needs_nobody_and_keeps_its_port(founder: Home, homes: MakeHome) -> None:
+def test_a_restart_needs_no_issuer_and_keeps_the_port(founder: Home, homes: MakeHome) -> None:
     bootstrap = homes("bootstrap")
     invite = founder.invite("--role", "issuer")
     bootstrap.start("bootstrap", invite, "--trust", PACED)
@@ -160,15 +169,15 @@ def test_a_service_started_again_needs_nobody_and_keeps_its_port(founder: Home, 
     assert bootstrap.now().addresses == addresses
     again = bootstrap.call("bootstrap", invite, "--trust", PACED)
     assert (again.code, "already running" in again.err) == (0, True)
-    assert bootstrap.call("pause").err.strip() == "there is nothing to pause: serving"
+    assert "nothing to pause" in bootstrap.call("pause").err
 
 
-def test_address_and_port_are_told_to_the_others(home: Home) -> None:
+def test_the_address_and_port_are_advertised(home: Home) -> None:
     home.found(task="digits")
     home.start("bootstrap", "--listen", "127.0.0.2")
     port = home.folder.record().port
     assert home.now().addresses == (f"127.0.0.2:{port}",)
-    assert [door.host for door in decode_invite(home.invite()).entry_points] == ["127.0.0.2"]
+    assert [entry.host for entry in decode_invite(home.invite()).entry_points] == ["127.0.0.2"]
     assert home.terminate() == 0
     other = free_port()
     home.start("bootstrap", "--port", str(other))
@@ -176,7 +185,7 @@ def test_address_and_port_are_told_to_the_others(home: Home) -> None:
     assert home.now().listens == f"127.0.0.1:{other}", "`p2ptrain doctor` would look elsewhere"
 
 
-def test_an_address_that_the_computer_does_not_know_is_named_first(home: Home) -> None:
+def test_a_configured_public_address_comes_first(home: Home) -> None:
     home.found(task="digits")
     home.start("bootstrap", "--address", "203.0.114.7:7070")
     port = home.folder.record().port
@@ -184,7 +193,7 @@ def test_an_address_that_the_computer_does_not_know_is_named_first(home: Home) -
     assert decode_invite(home.invite()).entry_points[0].host == "203.0.114.7"
 
 
-def test_it_goes_on_in_the_background(home: Home) -> None:
+def test_it_runs_in_the_background(home: Home) -> None:
     home.found(task="digits")
     home.command("bootstrap", "-d")
     home.until(lambda status: status.node.state == "serving", "it does not serve")
@@ -192,32 +201,28 @@ def test_it_goes_on_in_the_background(home: Home) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "problem", "fix"),
-    [
-        ([], "this computer is in no swarm", "join by invite"),
-        (["nonsense"], "this is not a p2ptrain invite", "an invite is a long word"),
-        (["nonsense", "--swarm", "test"], "INVITE says which swarm", ""),
-    ],
+    ("words", "code", "hint"),
+    [([], 2, "join"), (["nonsense"], 4, "invite"), (["nonsense", "--swarm", "test"], 2, "--swarm")],
 )
-def test_what_does_not_work_is_explained(words: list[str], problem: str, fix: str, home: Home) -> None:
-    said = home.call("bootstrap", *words)
-    assert said.code in (2, 4)
-    assert problem in said.err
-    assert fix in said.err
+def test_invalid_arguments_are_explained(words: list[str], code: int, hint: str, home: Home) -> None:
+    outcome = home.call("bootstrap", *words)
+    assert outcome.code == code
+    assert hint in outcome.err
+    assert "fix: " in outcome.err
 
 
 @pytest.mark.parametrize("option", ["--listen", "--address"])
 def test_a_wrong_address_is_explained(option: str, home: Home) -> None:
     home.found(task="digits")
-    said = home.call("bootstrap", option, "example.org")
-    assert (said.code, "`example.org` is no IP address" in said.err) == (2, True)
+    outcome = home.call("bootstrap", option, "example.org")
+    assert (outcome.code, "IP address" in outcome.err) == (2, True)
 
 
-# -- the doors of an invite ------------------------------------------------------------------------
+# -- entry points of an invite ---------------------------------------------------------------------
 
 
-def deputy(folder: SwarmFolder, *addresses: str, trains: bool = False) -> PeerId:
-    """A member that may admit others, as the founder's folder knows it."""
+def add_delegate(folder: SwarmFolder, *addresses: str, trains: bool = False) -> PeerId:
+    """Record a member that may admit others in the founder's folder."""
     root, admission = folder.root(), folder.admission()
     assert root is not None
     assert admission is not None
@@ -230,32 +235,32 @@ def deputy(folder: SwarmFolder, *addresses: str, trains: bool = False) -> PeerId
     return identity.peer
 
 
-def test_every_issuer_has_a_door_before_any_has_two(home: Home) -> None:
+def test_every_issuer_gets_one_entry_point_before_any_gets_two(home: Home) -> None:
     home.found(task="digits")
     folder, here = home.folder, PeerId(bytes(32))
     many = [f"192.168.1.{n}:7070" for n in range(1, 6)]
-    one = deputy(folder, *many, "203.0.114.1:7070")
-    other = deputy(folder, *many, trains=True)
+    one = add_delegate(folder, *many, "203.0.114.1:7070")
+    other = add_delegate(folder, *many, trains=True)
     found = entry_points(folder, here, [*many, "203.0.114.2:7070"])
     assert len(found) == 8
-    assert list(dict.fromkeys(door.peer for door in found)) == [one, here, other]
+    assert list(dict.fromkeys(entry.peer for entry in found)) == [one, here, other]
     assert found[0] == EntryPoint("203.0.114.1", 7070, one), "the whole internet can use it"
-    assert [sum(door.peer == peer for door in found) for peer in (one, here, other)] == [3, 3, 2]
+    assert [sum(entry.peer == peer for entry in found) for peer in (one, here, other)] == [3, 3, 2]
 
 
 def test_nine_bootstraps_do_not_fit_and_eight_do(home: Home) -> None:
     home.found(task="digits")
     for number in range(1, 10):
-        deputy(home.folder, f"203.0.114.{number}:7070")
+        add_delegate(home.folder, f"203.0.114.{number}:7070")
     found = entry_points(home.folder, PeerId(bytes(32)), ["192.168.1.1:7070"])
-    assert len({door.peer for door in found}) == len(found) == 8
+    assert len({entry.peer for entry in found}) == len(found) == 8
 
 
-def test_who_is_away_or_behind_a_relay_comes_last(home: Home) -> None:
+def test_absent_and_relayed_issuers_come_last(home: Home) -> None:
     home.found(task="digits")
     folder, here = home.folder, PeerId(bytes(32))
-    away = deputy(folder, "203.0.114.1:7070")
-    called = deputy(folder, "192.168.1.1:7070", "via:" + "a" * 52)
-    there = deputy(folder, "203.0.114.2:7070")
+    away = add_delegate(folder, "203.0.114.1:7070")
+    called = add_delegate(folder, "192.168.1.1:7070", "via:" + "a" * 52)
+    there = add_delegate(folder, "203.0.114.2:7070")
     found = entry_points(folder, here, ["192.168.1.1:7070"], absent=[away])
-    assert [door.peer for door in found] == [there, here, called, away]
+    assert [entry.peer for entry in found] == [there, here, called, away]

@@ -1,4 +1,4 @@
-"""What the command line offers, frozen: a new flag is a decision, and an example must work."""
+"""Commands and options match commands.txt, and examples use only those that exist."""
 
 import contextlib
 import re
@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[2]
 
 
 def leaves(group: click.Group, *path: str) -> Iterator[tuple[tuple[str, ...], click.Command]]:
-    """All commands that do something, with the words that lead there."""
+    """Yield every command that is not a group, with its path."""
     context = click.Context(group)
     for name in group.list_commands(context):
         command = group.get_command(context, name)
@@ -53,15 +53,13 @@ def examples(command: click.Command) -> list[list[str]]:
     return [shlex.split(line)[1:] for line in shown]
 
 
-def test_commands_and_options_are_those_that_were_decided() -> None:
-    """If this fails and you meant it: put the new text into commands.txt, and the reason into the commit."""
+def test_commands_and_options_match_the_golden_file() -> None:
+    """After an intended change, update commands.txt and give the reason in the commit."""
     assert "\n".join(line for leaf in ALL for line in describe(*leaf)) + "\n" == GOLDEN.read_text()
 
 
 @every_command
-def test_help_says_what_a_command_is_for_and_shows_an_example(
-    path: tuple[str, ...], command: click.Command
-) -> None:
+def test_help_has_a_description_and_an_example(path: tuple[str, ...], command: click.Command) -> None:
     shown = p2ptrain(*path, "--help")
     assert shown.code == 0
     assert command.help
@@ -73,21 +71,21 @@ def test_help_says_what_a_command_is_for_and_shows_an_example(
 def test_examples_use_options_that_exist(
     path: tuple[str, ...], command: click.Command, tmp_path: Path
 ) -> None:
-    """The examples of the daily commands are also run, in `test_cli_daily.py`."""
+    """`test_examples.py` also runs them."""
     for example in examples(command):
         (tmp_path / "journal").touch()
         words = [str(tmp_path / "journal") if word.endswith("/journal") else word for word in example]
         command.make_context(" ".join(path), words[len(path) :])
 
 
-PAGES = [ROOT / "README.md", *(page for page in (ROOT / "docs").glob("*.md") if page.name != "LOG.md")]
+PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 KNOWN = dict(ALL)
 KNOWN |= {("invite",): KNOWN["invite", "make"], ("peers",): KNOWN["peers", "list"]}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_pages_speak_of_commands_and_options_that_exist(page: Path) -> None:
-    """What stands in the place of a name or a file may be anything."""
+    """Placeholder values are not checked."""
     parts = page.read_text().split("```")  # every second one is a block of commands
     told = re.findall(r"`p2ptrain ([a-z][^`]*[^` ])`", "".join(parts[::2]))
     told += re.findall(r"^(?:.*(?:&&|\$) )?p2ptrain ([a-z].*)", "\n".join(parts[1::2]), re.MULTILINE)
@@ -118,34 +116,34 @@ def test_examples_of_the_program_itself_use_commands_that_exist() -> None:
 
 
 @pytest.mark.parametrize(("typed", "meant"), [("stauts", "status"), ("invte", "invite"), ("strat", "start")])
-def test_a_mistyped_command_is_met_with_the_nearest_one(typed: str, meant: str) -> None:
-    said = p2ptrain(typed)
-    assert said.code == 2
-    assert f"no command `{typed}`" in said.err
-    assert f"did you mean `{meant}`?" in said.err
+def test_a_mistyped_command_suggests_the_closest(typed: str, meant: str) -> None:
+    outcome = p2ptrain(typed)
+    assert outcome.code == 2
+    assert f"no command `{typed}`" in outcome.err
+    assert f"did you mean `{meant}`?" in outcome.err
 
 
 def test_a_mistyped_command_of_a_group_is_not_taken_for_a_name() -> None:
     for words, meant in ((["peers", "bann", "k3f7q2xw"], "ban"), (["invite", "lst"], "list")):
-        said = p2ptrain(*words)
-        assert said.code == 2
-        assert f"no command `p2ptrain {words[0]} {words[1]}`" in said.err
-        assert f"did you mean `{meant}`?" in said.err
+        outcome = p2ptrain(*words)
+        assert outcome.code == 2
+        assert f"no command `p2ptrain {words[0]} {words[1]}`" in outcome.err
+        assert f"did you mean `{meant}`?" in outcome.err
 
 
-def test_a_command_of_a_group_may_stand_behind_its_options(homes: MakeHome) -> None:
+def test_a_subcommand_may_follow_its_options(homes: MakeHome) -> None:
     home = homes("named")
     assert p2ptrain("--home", home.home, "swarm", "create").code == 0
     assert p2ptrain("invite", "--home", home.home, "-q", "list") == (0, "", "")
 
 
-def test_a_mistyped_option_is_met_with_the_nearest_one() -> None:
-    said = p2ptrain("invite", "--expire", "1d")
-    assert said.code == 2
-    assert "--expires" in said.err
+def test_a_mistyped_option_suggests_the_closest() -> None:
+    outcome = p2ptrain("invite", "--expire", "1d")
+    assert outcome.code == 2
+    assert "--expires" in outcome.err
 
 
-def test_the_home_may_stand_before_and_after_the_command(homes: MakeHome) -> None:
+def test_home_may_come_before_or_after_the_command(homes: MakeHome) -> None:
     home = homes("named")
     assert p2ptrain("--home", home.home, "swarm", "create").code == 0
     before, after = (

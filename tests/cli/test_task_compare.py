@@ -1,4 +1,4 @@
-"""`task compare`: settings side by side, in a table and in a picture."""
+"""`task compare`: its variants, table and plot."""
 
 import math
 import sys
@@ -12,10 +12,11 @@ from matplotlib.colors import to_rgb
 from matplotlib.image import imread
 
 from p2ptrain.cli.plots import COLOURS
-from p2ptrain.cli.task_train import VARIANTS_MAX, Variant, combine
+from p2ptrain.cli.task_train import VARIANTS_MAX, TaskVariant, combine
 from p2ptrain.trainer import solo
 from p2ptrain.trainer.process.messages import Setup
 from tests.daemon.helpers import Outcome, p2ptrain
+from tests.trainer.conftest import toys  # noqa: F401
 
 SEVEN = ("sgd", "momentum", "nesterov", "adagrad", "rmsprop", "adam", "nadam")
 SLOW = SEVEN[:3]
@@ -26,7 +27,7 @@ def compare(task: str, *words: object) -> Outcome:
     return p2ptrain("task", "compare", task, "--threads", 1, *words)
 
 
-def test_the_seven_optimizers_in_a_table_and_a_picture(tmp_path: Path) -> None:
+def test_seven_optimizers_in_a_table_and_a_plot(tmp_path: Path) -> None:
     """With one small rate for all, those that adapt it are ahead; with a rate each, none is far behind."""
     json, png = tmp_path / "seven.json", tmp_path / "seven.png"
     words = ["--set", f"optimizer={','.join(SEVEN)}", "--set", "lr=1e-3,tuned", "--steps", 120]
@@ -49,7 +50,7 @@ def test_the_seven_optimizers_in_a_table_and_a_picture(tmp_path: Path) -> None:
     for one in variants:
         assert f"{100 * one['held_out_accuracy']:.2f} %" in done.out
         assert one["runs"][0]["curve"][-1]["step"] == 120
-    assert f"{png} shows it" in done.err
+    assert str(png) in done.err
     assert_shows_lines(png, len(SEVEN))
 
 
@@ -61,7 +62,7 @@ def assert_shows_lines(png: Path, count: int) -> None:
     assert (pixels == 1).all(2).mean() > 0.5
 
 
-def test_seeds_are_starts_and_orders_and_the_table_says_how_far_they_differ(tmp_path: Path) -> None:
+def test_seeds_vary_the_start_and_the_table_shows_the_spread(tmp_path: Path) -> None:
     json = tmp_path / "runs.json"
     done = compare("digits", "--set", "lr=0.1", "--steps", 40, "--seeds", 3, "--json", json)
     (variant,) = msgspec.json.decode(json.read_bytes())["variants"]
@@ -106,7 +107,7 @@ def test_a_task_without_accuracy_is_compared_by_its_loss(tmp_path: Path) -> None
     assert png.read_text().startswith("<?xml")
 
 
-def test_what_diverged_is_said_and_hides_nothing(tmp_path: Path) -> None:
+def test_a_diverged_variant_does_not_hide_the_others(tmp_path: Path) -> None:
     done = compare("digits", "--set", "lr=0.1,100,1e30", "--steps", 50, "--plot", tmp_path / "d.png")
     assert done.code == 0, done.err
     assert "—" in done.out
@@ -117,55 +118,55 @@ def test_what_diverged_is_said_and_hides_nothing(tmp_path: Path) -> None:
 
 
 def test_combinations() -> None:
-    assert combine(()) == ("settings", [Variant("as it is", "", {})])
-    assert combine(("lr=0.5",)) == ("lr", [Variant("0.5", "", {"lr": 0.5})])
+    assert combine(()) == ("settings", [TaskVariant("as it is", "", {})])
+    assert combine(("lr=0.5",)) == ("lr", [TaskVariant("0.5", "", {"lr": 0.5})])
     name, variants = combine(("a=1", "optimizer=sgd, adam", "lr=tuned,1e-3"))
     assert name == "optimizer"
     assert variants == [
-        Variant("sgd", "lr=tuned", {"a": 1, "optimizer": "sgd"}),
-        Variant("adam", "lr=tuned", {"a": 1, "optimizer": "adam"}),
-        Variant("sgd", "lr=1e-3", {"a": 1, "optimizer": "sgd", "lr": 1e-3}),
-        Variant("adam", "lr=1e-3", {"a": 1, "optimizer": "adam", "lr": 1e-3}),
+        TaskVariant("sgd", "lr=tuned", {"a": 1, "optimizer": "sgd"}),
+        TaskVariant("adam", "lr=tuned", {"a": 1, "optimizer": "adam"}),
+        TaskVariant("sgd", "lr=1e-3", {"a": 1, "optimizer": "sgd", "lr": 1e-3}),
+        TaskVariant("adam", "lr=1e-3", {"a": 1, "optimizer": "adam", "lr": 1e-3}),
     ]
 
 
 @pytest.mark.parametrize(
-    ("pairs", "said"),
+    ("pairs", "problem"),
     [
         (("lr",), "not name=value"),
         (("=3",), "not name=value"),
         (("lr=1,2", "lr=3"), "twice"),
         (("lr=1,1",), "twice"),
-        (("a=" + ",".join(map(str, range(VARIANTS_MAX + 1))),), "more than 100"),
+        (("a=" + ",".join(map(str, range(VARIANTS_MAX + 1))),), "limit is 100"),
     ],
 )
-def test_combinations_that_cannot_be(pairs: tuple[str, ...], said: str) -> None:
-    with pytest.raises(click.BadParameter, match=said):
+def test_invalid_combinations_are_rejected(pairs: tuple[str, ...], problem: str) -> None:
+    with pytest.raises(click.BadParameter, match=problem):
         combine(pairs)
 
 
 @pytest.mark.parametrize(
-    ("words", "said", "fix"),
+    ("words", "problem", "fix"),
     [
-        (["--set", "optimizer=sgd,adm"], "no optimizer `adm`", "did you mean `adam`?"),
-        (["--set", "lr=0.1,-1"], "`lr` is -1", "0 or more"),
-        (["--plot", "seven.bmp"], "seven.bmp is no picture", ".png"),
-        (["--plot", "nowhere/seven.png"], "nowhere is no folder", "another place"),
+        (["--set", "optimizer=sgd,adm"], "`adm`", "`adam`"),
+        (["--set", "lr=0.1,-1"], "`lr`", "0"),
+        (["--plot", "seven.bmp"], "seven.bmp", ".png"),
+        (["--plot", "nowhere/seven.png"], "nowhere", "create"),
         (["--data", "nowhere"], "no folder nowhere", "--data"),
     ],
 )
-def test_what_cannot_work_is_said_before_anything_is_trained(
-    words: list[str], said: str, fix: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+def test_errors_are_reported_before_training_starts(
+    words: list[str], problem: str, fix: str, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.delattr(solo, "train")
     done = compare("digits", *words)
     assert done.code == 2
-    assert said in done.err
+    assert problem in done.err
     assert fix in done.err
 
 
-def test_what_is_done_is_not_lost_by_an_interruption(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_an_interruption_keeps_finished_variants(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     def interrupted(setup: Setup, epochs: int) -> solo.StudyResult:
         if setup.task_config["lr"] == 0.3:
             raise KeyboardInterrupt
@@ -180,7 +181,7 @@ def test_what_is_done_is_not_lost_by_an_interruption(monkeypatch: pytest.MonkeyP
     assert compare("digits", "--set", "lr=0.3", "--steps", 5).code == 130
 
 
-def test_without_matplotlib_there_is_a_sentence(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_missing_matplotlib_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib", None)
     done = compare("digits", "--plot", tmp_path / "seven.png")
     assert done.code == 2

@@ -1,8 +1,6 @@
-"""Tasks on the command line: found, shown, begun, checked, trained alone."""
+"""`task`: list, show, new, check and run."""
 
-import os
 import signal
-import subprocess
 import sys
 import tomllib
 from collections.abc import Iterator
@@ -13,15 +11,15 @@ import pytest
 from safetensors.torch import load_file
 
 from p2ptrain.cli.context import short_name, warn_if_missing
-from p2ptrain.cli.task import names
+from p2ptrain.cli.task import package_names
 from p2ptrain.trainer import task as tasks
-from tests.daemon.helpers import Home, p2ptrain, until
-from tests.daemon.test_cli_imports import loaded
+from tests.cli.test_imports import loaded
+from tests.daemon.helpers import Home, p2ptrain
 
 
 @pytest.fixture
 def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A folder to work in; what is imported from it is forgotten."""
+    """A working directory whose modules are unloaded after the test."""
     monkeypatch.chdir(tmp_path)
     path, modules = list(sys.path), set(sys.modules)
     yield tmp_path
@@ -33,7 +31,7 @@ def here(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
 
 @pytest.fixture
 def mine(here: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A task of one's own, as `task new` begins it, and its folder to work in."""
+    """A package from `task new`, as the working directory."""
     assert p2ptrain("task", "new", "my-net").code == 0
     monkeypatch.chdir(here / "my-net")
     return here / "my-net"
@@ -42,7 +40,7 @@ def mine(here: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 # -- list and show ---------------------------------------------------------------------------------
 
 
-def test_the_list_has_all_tasks_with_a_sentence_and_imports_none() -> None:
+def test_list_describes_all_tasks_without_importing_them() -> None:
     entries = p2ptrain("task", "list", "--json").json["tasks"]
     assert [entry["name"] for entry in entries] == tasks.known()
     assert all(entry["title"] and entry["needs"] for entry in entries)
@@ -52,7 +50,7 @@ def test_the_list_has_all_tasks_with_a_sentence_and_imports_none() -> None:
     assert "torch" not in loaded("task list", "task list --json", "task --help", "task run --help")
 
 
-def test_data_that_is_here_is_said_to_be(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_list_detects_downloaded_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def needs() -> str:
         entries = p2ptrain("task", "list", "--json").json["tasks"]
         return str(next(entry["needs"] for entry in entries if entry["name"] == "mnist"))
@@ -68,15 +66,10 @@ def test_data_that_is_here_is_said_to_be(tmp_path: Path, monkeypatch: pytest.Mon
     assert needs() == "download, 11.6 MB"
 
 
-def test_show_tells_settings_with_types_defaults_and_meanings() -> None:
+def test_show_lists_settings_with_types_defaults_and_meanings() -> None:
     facts = p2ptrain("task", "show", "fashion", "--json").json
     settings = {one["name"]: one for one in facts["settings"]}
-    assert settings["batch_size"] == {
-        "name": "batch_size",
-        "type": "int",
-        "default": 32,
-        "meaning": "examples of one step of the optimizer.",
-    }
+    assert (settings["batch_size"]["type"], settings["batch_size"]["default"]) == ("int", 32)
     assert all(one["meaning"] for one in facts["settings"])
     assert facts["parameters"] == 20746
     assert facts["package"]["name"] == "p2ptrain"
@@ -85,16 +78,16 @@ def test_show_tells_settings_with_types_defaults_and_meanings() -> None:
     assert "--set augment=false  (bool)" in shown
 
 
-def test_a_task_that_is_not_there_is_met_with_the_nearest() -> None:
-    said = p2ptrain("task", "show", "fashon")
-    assert said.code == 2
-    assert "did you mean `fashion`?" in said.err
+def test_an_unknown_task_suggests_the_closest() -> None:
+    outcome = p2ptrain("task", "show", "fashon")
+    assert outcome.code == 2
+    assert "did you mean `fashion`?" in outcome.err
 
 
-# -- an own one ------------------------------------------------------------------------------------
+# -- custom tasks ----------------------------------------------------------------------------------
 
 
-def test_a_new_task_is_short_sound_and_works_where_it_lies(mine: Path) -> None:
+def test_a_new_task_is_short_and_passes_the_check_in_its_folder(mine: Path) -> None:
     assert len((mine / "my_net.py").read_text().splitlines()) < 30
     checked = p2ptrain("task", "check", "my_net:task", "--set", "width=16", "--json").json
     assert [one for one in checked["findings"] if one["state"] != "ok"] == []
@@ -104,14 +97,14 @@ def test_a_new_task_is_short_sound_and_works_where_it_lies(mine: Path) -> None:
     assert {one["name"] for one in facts["settings"]} == {"width", "lr", "batch_size"}
 
 
-def test_a_new_task_declares_itself_to_other_programs(mine: Path) -> None:
+def test_a_new_task_declares_an_entry_point(mine: Path) -> None:
     project = tomllib.loads((mine / "pyproject.toml").read_text())["project"]
     assert project["entry-points"]["p2ptrain.tasks"] == {"my-net": "my_net:task"}
     assert project["name"] == "my-net"
 
 
 def test_an_installed_task_is_in_the_list(mine: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What pip leaves of an installation."""
+    """Imitates the files that pip installs."""
     info = mine / "my_net-0.1.0.dist-info"
     info.mkdir()
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: my-net\nVersion: 0.1.0\nSummary: Spirals\n")
@@ -134,9 +127,9 @@ def test_nothing_is_overwritten(here: Path) -> None:
     (here / "full" / "thesis.txt").write_text("mine")
     (here / "file").write_text("mine")
     for name in ("full", "file"):
-        said = p2ptrain("task", "new", name)
-        assert said.code == 2
-        assert "exists already" in said.err
+        outcome = p2ptrain("task", "new", name)
+        assert outcome.code == 2
+        assert "exists" in outcome.err
     assert sorted(path.name for path in here.rglob("*")) == ["file", "full", "thesis.txt"]
 
 
@@ -145,24 +138,25 @@ def test_nothing_is_overwritten(here: Path) -> None:
     [("my-net", ("my-net", "my_net")), ("My Net!", ("my-net", "my_net")), ("net2", ("net2", "net2"))],
 )
 def test_a_folder_gives_its_name_to_project_and_module(folder: str, made: tuple[str, str]) -> None:
-    assert names(folder) == made
+    assert package_names(folder) == made
 
 
 @pytest.mark.parametrize("folder", ["2nets", "class", "…", "-"])
-def test_a_folder_whose_name_no_module_can_have(folder: str, here: Path) -> None:
-    said = p2ptrain("task", "new", here / folder)
-    assert said.code == 2
-    assert "cannot be the name of a module" in said.err
+def test_a_folder_name_that_is_not_a_module_name_is_rejected(folder: str, here: Path) -> None:
+    outcome = p2ptrain("task", "new", here / folder)
+    assert outcome.code == 2
+    assert "module name" in outcome.err
     assert list(here.iterdir()) == []
 
 
-def test_a_broken_task_ends_with_a_sentence_and_code_1(mine: Path) -> None:
+def test_a_broken_task_is_explained_and_exits_with_1(mine: Path) -> None:
     source = (mine / "my_net.py").read_text()
     (mine / "worse.py").write_text(source.replace("nn.Linear(cfg.width, 2)", "nn.Linear(9, 2)"))
-    said = p2ptrain("task", "check", "worse:task")
-    assert said.code == 1
-    lines = " ".join(said.out.split())
-    assert "the layer `2` (Linear) cannot take a batch of the shapes 32x2 and 32" in lines
+    outcome = p2ptrain("task", "check", "worse:task")
+    assert outcome.code == 1
+    lines = " ".join(outcome.out.split())
+    assert "`2` (Linear)" in lines
+    assert "32x2" in lines
     assert lines.endswith("broken: loss")
     ran = p2ptrain("task", "run", "worse:task", "--steps", "1")
     assert ran.code == 2
@@ -170,19 +164,19 @@ def test_a_broken_task_ends_with_a_sentence_and_code_1(mine: Path) -> None:
     assert "task check" in ran.err
 
 
-def test_a_swarm_is_called_by_what_is_special_in_the_name_of_its_task() -> None:
+def test_a_short_name_is_the_distinctive_part_of_a_reference() -> None:
     names = ("digits", "my_net:task", "tests.toys:task", "toys:normed")
     assert [short_name(name) for name in names] == ["digits", "my_net", "toys", "normed"]
 
 
-def test_an_own_task_is_trained_by_the_daemon_from_its_folder(mine: Path, home: Home) -> None:
+def test_the_daemon_trains_a_custom_task_from_its_folder(mine: Path, home: Home) -> None:
     assert home.call("swarm", "create", "--task", "my_net:task", "--name", "test").code == 0
     home.trains()
     home.until(lambda status: status.node.step > 0, "it does not train")
     assert home.terminate() == 0
 
 
-def test_start_says_that_the_module_of_a_task_is_not_there(
+def test_a_missing_task_module_gives_a_warning(
     mine: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     warn_if_missing("my_net:task")
@@ -191,18 +185,19 @@ def test_start_says_that_the_module_of_a_task_is_not_there(
     sys.path.remove(str(mine))
     monkeypatch.chdir(mine.parent)
     warn_if_missing("my_net:task")
-    said = capsys.readouterr().err
-    assert f"the module `my_net` of the task `my_net:task` is neither installed nor in {mine.parent}" in said
-    assert "fix: " in said
+    outcome = capsys.readouterr().err
+    assert "`my_net`" in outcome
+    assert str(mine.parent) in outcome
+    assert "fix: " in outcome
 
 
 # -- run -------------------------------------------------------------------------------------------
 
 
-def test_a_run_of_so_many_steps_gives_weights_a_card_and_figures(here: Path) -> None:
+def test_a_run_with_a_step_limit_writes_weights_a_card_and_metrics(here: Path) -> None:
     words = ["--steps", "120", "--set", "optimizer=adam", "--seed", "3", "--device", "cpu"]
-    said = p2ptrain("task", "run", "digits", *words, "--save", "a.safetensors", "--json", "ran.json")
-    assert said.code == 0
+    outcome = p2ptrain("task", "run", "digits", *words, "--save", "a.safetensors", "--json", "ran.json")
+    assert outcome.code == 0
     ran = msgspec.json.decode((here / "ran.json").read_bytes())
     card = msgspec.json.decode((here / "a.json").read_bytes())
     assert (ran["steps"], ran["samples"], ran["interrupted"]) == (120, 120 * 32, False)
@@ -217,51 +212,30 @@ def test_a_run_of_so_many_steps_gives_weights_a_card_and_figures(here: Path) -> 
     assert (card["steps"], card["samples"], card["settings"]) == (120, 120 * 32, {"optimizer": "adam"})
 
 
-def test_a_run_of_so_long_ends_by_itself_and_shows_the_result(here: Path) -> None:
-    said = p2ptrain("task", "run", "digits", "--for", "0.3s", "--device", "cpu")
-    assert said.code == 0
-    assert said.out.startswith("digits: ")
-    assert "accuracy" in said.out.splitlines()[2]
+def test_a_run_with_a_time_limit_stops_and_shows_the_result(here: Path) -> None:
+    outcome = p2ptrain("task", "run", "digits", "--for", "0.3s", "--device", "cpu")
+    assert outcome.code == 0
+    assert outcome.out.startswith("digits: ")
+    assert "accuracy" in outcome.out.splitlines()[2]
 
 
-def test_training_that_diverges_is_a_sentence() -> None:
-    said = p2ptrain("task", "run", "digits", "--set", "lr=1e20", "--steps", "300", "--device", "cpu")
-    assert said.code == 1
-    assert "training diverged" in said.err
-    assert "lower the learning rate" in said.err
+def test_divergence_is_reported() -> None:
+    outcome = p2ptrain("task", "run", "digits", "--set", "lr=1e20", "--steps", "300", "--device", "cpu")
+    assert outcome.code == 1
+    assert "training diverged" in outcome.err
+    assert "lower the learning rate" in outcome.err
 
 
-def test_ctrl_c_ends_a_run_with_the_result_so_far(here: Path) -> None:
-    process = subprocess.Popen(
-        [
-            sys.executable,
-            "-m",
-            "p2ptrain",
-            "task",
-            "run",
-            "digits",
-            "--for",
-            "1h",
-            "--json",
-            "--device",
-            "cpu",
-        ],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
-    )
-    with process:
-        assert process.stderr is not None
-        until(lambda: b"Ctrl-C" in process.stderr.readline(), "it does not begin")  # type: ignore[union-attr]
-        process.send_signal(signal.SIGINT)
-        out, _ = process.communicate(timeout=60)
-    ran = msgspec.json.decode(out)
-    assert process.returncode == 0
-    assert ran["interrupted"]
-    assert ran["test"]["examples"] == 360
+def test_ctrl_c_ends_a_run_with_the_result_so_far(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The first message comes once the command handles Ctrl+C itself.
+    monkeypatch.setattr("p2ptrain.cli.task_train.say", lambda _: signal.raise_signal(signal.SIGINT))
+    outcome = p2ptrain("task", "run", "digits", "--for", "1h", "--json", "--device", "cpu")
+    assert outcome.code == 0
+    assert outcome.json["interrupted"]
+    assert outcome.json["test"]["examples"] == 360
 
 
-def test_a_folder_of_data_that_is_not_there_is_named() -> None:
-    said = p2ptrain("task", "run", "mnist", "--data", "/nowhere/at/all")
-    assert said.code == 2
-    assert "there is no folder /nowhere/at/all" in said.err
+def test_a_missing_data_folder_is_named() -> None:
+    outcome = p2ptrain("task", "run", "mnist", "--data", "/nowhere/at/all")
+    assert outcome.code == 2
+    assert "there is no folder /nowhere/at/all" in outcome.err

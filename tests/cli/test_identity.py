@@ -1,4 +1,4 @@
-"""What cannot be made again, in one file: written, read on another computer, refused where it would harm."""
+"""`identity`: backing up and restoring keys."""
 
 import zipfile
 from pathlib import Path
@@ -12,13 +12,12 @@ from tests.daemon.helpers import Home
 
 @pytest.fixture
 def founder(homes: MakeHome) -> Home:
-    """Somebody who made a swarm."""
     home = homes("founder")
     home.found(task="digits")
     return home
 
 
-def test_another_computer_goes_on_as_the_same_member(founder: Home, homes: MakeHome, tmp_path: Path) -> None:
+def test_a_restored_computer_is_the_same_member(founder: Home, homes: MakeHome, tmp_path: Path) -> None:
     file = tmp_path / "backup"
     assert founder.call("identity", "backup", file).code == 0
     assert file.stat().st_mode & 0o077 == 0
@@ -31,7 +30,7 @@ def test_another_computer_goes_on_as_the_same_member(founder: Home, homes: MakeH
     assert new.call("identity", "restore", file).code == 0
 
 
-def test_a_backup_does_not_grow_with_what_was_learned(founder: Home, tmp_path: Path) -> None:
+def test_a_backup_contains_no_weights(founder: Home, tmp_path: Path) -> None:
     (founder.folder.blobs / ("a" * 64)).write_bytes(bytes(100))
     (founder.folder.checkpoint / "state").write_bytes(bytes(100))
     founder.call("identity", "backup", tmp_path / "backup")
@@ -39,27 +38,27 @@ def test_a_backup_does_not_grow_with_what_was_learned(founder: Home, tmp_path: P
         assert {name.rpartition("/")[2] for name in archive.namelist()} <= {"identity.pem", *SWARM_FILES}
 
 
-def test_a_file_that_is_there_is_kept(founder: Home, tmp_path: Path) -> None:
+def test_an_existing_file_is_not_overwritten_without_yes(founder: Home, tmp_path: Path) -> None:
     (tmp_path / "letter").write_text("dear")
-    said = founder.call("identity", "backup", tmp_path / "letter")
-    assert (said.code, "exists already" in said.err) == (2, True)
+    outcome = founder.call("identity", "backup", tmp_path / "letter")
+    assert (outcome.code, "--yes" in outcome.err) == (2, True)
     assert (tmp_path / "letter").read_text() == "dear"
     assert founder.call("identity", "backup", tmp_path / "letter", "--yes").code == 0
 
 
-def test_nobody_loses_swarms_to_a_backup(founder: Home, homes: MakeHome, tmp_path: Path) -> None:
+def test_restore_never_replaces_another_identity(founder: Home, homes: MakeHome, tmp_path: Path) -> None:
     founder.call("identity", "backup", tmp_path / "backup")
     other = homes("other")
     other.found(task="digits")
     before = other.call("identity", "show").out
-    said = other.call("identity", "restore", tmp_path / "backup")
-    assert (said.code, "already somebody else" in said.err) == (2, True)
+    outcome = other.call("identity", "restore", tmp_path / "backup")
+    assert (outcome.code, "another identity" in outcome.err) == (2, True)
     assert other.call("identity", "show").out == before
 
 
 @pytest.mark.parametrize("name", ["../../.bashrc", "/etc/passwd", "config.toml", "swarms/x/root", None])
-def test_only_a_backup_is_a_backup(name: str | None, home: Home, tmp_path: Path) -> None:
-    """A file that somebody else made must not write where it likes."""
+def test_restore_rejects_other_files(name: str | None, home: Home, tmp_path: Path) -> None:
+    """A crafted archive must not write to arbitrary paths."""
     file = tmp_path / "backup"
     if name is None:
         file.write_text("hello")
@@ -67,13 +66,13 @@ def test_only_a_backup_is_a_backup(name: str | None, home: Home, tmp_path: Path)
         with zipfile.ZipFile(file, "w") as archive:
             archive.writestr("identity.pem", "")
             archive.writestr(name, "evil")
-    said = home.call("identity", "restore", file)
-    assert (said.code, "no backup of p2ptrain" in said.err) == (2, True)
+    outcome = home.call("identity", "restore", file)
+    assert (outcome.code, "not a p2ptrain backup" in outcome.err) == (2, True)
     assert not home.home.joinpath("identity.pem").exists()
 
 
-def test_somebody_who_is_nobody_yet_is_told(home: Home, tmp_path: Path) -> None:
+def test_a_missing_identity_is_reported(home: Home, tmp_path: Path) -> None:
     for words in (["show"], ["backup", tmp_path / "backup"]):
-        said = home.call("identity", *words)
-        assert (said.code, "fix: " in said.err) == (2, True)
+        outcome = home.call("identity", *words)
+        assert (outcome.code, "fix: " in outcome.err) == (2, True)
     assert home.call("identity", "restore", tmp_path / "none").code == 2

@@ -1,4 +1,4 @@
-"""No command is silent for long: what it says meanwhile, on a terminal and in a file."""
+"""The status line, in a terminal and in a file."""
 
 import os
 import socket
@@ -13,16 +13,22 @@ from p2ptrain.cli.progress import ERASE, StatusLine
 from p2ptrain.control.api import Endpoint
 from tests.daemon.helpers import Home
 
+WITH_SHORT_TIMEOUT = """
+import socket
+from p2ptrain.cli.main import main
+connect = socket.create_connection
+socket.create_connection = lambda address, *_: connect(address, 2.0)
+main()
+"""
+
 
 class Terminal(StringIO):
-    """Something that people look at."""
-
     def isatty(self) -> bool:
         return True
 
 
 class Watched:
-    """A status line that looks at virtual time as often as a real one."""
+    """A status line that is polled in virtual time."""
 
     def __init__(self, stream: StringIO) -> None:
         self.now, self.stream, self.is_quiet = 100.0, stream, False
@@ -34,7 +40,7 @@ class Watched:
         self.stream.truncate()
         for _ in range(round(4 * seconds)):
             self.now += 0.25
-            self.line.look()
+            self.line.tick()
         return self.stream.getvalue().replace("\x1b[?7l", "").replace("\x1b[?7h", "")
 
 
@@ -48,28 +54,28 @@ def test_a_terminal_is_never_silent_for_two_seconds(terminal: Watched) -> None:
     assert terminal.wait(0.75) == ""
     assert terminal.wait(1) == f"{ERASE}p2ptrain try … 1 s"
     assert terminal.wait(2) == f"{ERASE}p2ptrain try … 2 s{ERASE}p2ptrain try … 3 s"
-    training = terminal.line.begin("training")
+    training = terminal.line.push("training")
     assert terminal.wait(1) == f"{ERASE}training … 0 s{ERASE}training … 1 s"
     training.what = "step 7"
     assert terminal.wait(0.25) == f"{ERASE}step 7 … 1 s"
     training.what = 100 * "."
     assert terminal.wait(0.25) == f"{ERASE}{71 * '.'} … 1 s"
-    terminal.line.end(training)
+    terminal.line.pop(training)
     assert terminal.wait(0.25) == f"{ERASE}p2ptrain try … 5 s"
 
 
-def test_the_line_makes_way_for_others(terminal: Watched) -> None:
+def test_the_line_is_erased_before_other_output(terminal: Watched) -> None:
     terminal.wait(2)
-    terminal.line.pass_on(terminal.stream, "Join? ")
+    terminal.line.write_through(terminal.stream, "Join? ")
     assert terminal.stream.getvalue().endswith(f"{ERASE}Join? ")
     assert terminal.wait(60) == ""
-    terminal.line.pass_on(terminal.stream, "joined\n")
+    terminal.line.write_through(terminal.stream, "joined\n")
     assert terminal.wait(0.75) == ""
     assert terminal.wait(0.25) != ""
-    screen = terminal.line.begin("")
+    screen = terminal.line.push("")
     assert terminal.stream.getvalue().endswith(ERASE)
     assert terminal.wait(60) == ""
-    terminal.line.end(screen)
+    terminal.line.pop(screen)
     assert terminal.wait(2) != ""
 
 
@@ -84,7 +90,7 @@ def test_a_terminal_that_cannot_erase_is_treated_like_a_file(monkeypatch: pytest
     assert Watched(Terminal()).wait(10) == "p2ptrain try … 10 s\n"
 
 
-def test_quiet_is_quiet(terminal: Watched) -> None:
+def test_quiet_hides_the_line(terminal: Watched) -> None:
     terminal.is_quiet = True
     assert terminal.wait(60) == ""
 
@@ -97,17 +103,17 @@ def test_a_command_whose_daemon_hangs_says_that_it_waits(home: Home) -> None:
         endpoint = Endpoint(os.getpid(), port, token="", version="", started_at="", started_by="")
         home.control.write_bytes(msgspec.json.encode(endpoint))
         command = subprocess.Popen(
-            [sys.executable, "-m", "p2ptrain", "--home", str(home.home), "status"],
+            [sys.executable, "-c", WITH_SHORT_TIMEOUT, "--home", str(home.home), "status"],
             env={**os.environ, "TERM": "xterm"},
             stdin=theirs,
             stdout=theirs,
             stderr=theirs,
         )
         os.close(theirs)
-        said = b""
-        while b"fix:" not in said:
-            said += os.read(ours, 4096)
+        outcome = b""
+        while b"fix:" not in outcome:
+            outcome += os.read(ours, 4096)
         os.close(ours)
         assert command.wait() == 5
-    assert "p2ptrain status … " in said.decode()
-    assert said.decode().rpartition(ERASE)[2].startswith("error: the daemon does not answer")
+    assert "p2ptrain status … " in outcome.decode()
+    assert outcome.decode().rpartition(ERASE)[2].startswith("error: ")

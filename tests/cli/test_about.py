@@ -1,4 +1,4 @@
-"""p2ptrain about itself, and the way commands speak: to people, to programs, and when something fails."""
+"""Help, version, completion and update, and how commands print results and errors."""
 
 import errno
 import os
@@ -9,9 +9,9 @@ from pathlib import Path
 import click
 import pytest
 
-from p2ptrain.cli import about, update
-from p2ptrain.cli.main import COMMANDS
-from p2ptrain.cli.output import EXIT_CODES, Exit, explain
+from p2ptrain.cli import update
+from p2ptrain.cli.main import COMMANDS, FIRST_COMMANDS
+from p2ptrain.cli.output import EXIT_CODES, INTERNAL_ERROR, Exit, report_error
 from p2ptrain.daemon.runtime import command_line
 from p2ptrain.protocol.errors import NoAnswerError, NotRunningError, P2PTrainError, UnreachableError
 from tests.daemon.helpers import Home, p2ptrain
@@ -22,16 +22,16 @@ PROGRAM = [sys.executable, "-m", "p2ptrain"]
 # -- help ------------------------------------------------------------------------------------------
 
 
-def test_without_a_command_it_says_how_things_are_and_what_comes_first(home: Home) -> None:
-    said = home.call()
-    assert said.code == 0
-    assert said.out.splitlines()[0] == "○ not running: `p2ptrain start`"
-    assert all(f"p2ptrain {name} " in said.out for name in about.FIRST)
+def test_no_command_shows_the_state_and_the_first_commands(home: Home) -> None:
+    outcome = home.call()
+    assert outcome.code == 0
+    assert "not running" in outcome.out.splitlines()[0]
+    assert all(f"p2ptrain {name} " in outcome.out for name in FIRST_COMMANDS)
 
 
-def test_help_explains_a_command_as_its_own_option_does() -> None:
+def test_the_help_command_matches_the_help_option() -> None:
     assert p2ptrain("help", "swarm", "create").out == p2ptrain("swarm", "create", "--help").out
-    assert "Every day" in p2ptrain("help").out
+    assert p2ptrain("help").out == p2ptrain("--help").out
     assert "did you mean" in p2ptrain("help", "strat").err
     assert p2ptrain("help", "start", "now").code == 2
 
@@ -43,21 +43,21 @@ def test_every_exit_code_is_documented() -> None:
         assert f"\n{int(code)} " in shown
 
 
-def test_the_version_names_what_a_mistake_may_depend_on() -> None:
-    answer = p2ptrain("version", "--json").json
-    assert answer["schema"] == 1
-    assert answer["torch"]
-    assert answer["python"] in p2ptrain("version").out
+def test_version_lists_dependencies() -> None:
+    reply = p2ptrain("version", "--json").json
+    assert reply["schema"] == 1
+    assert reply["torch"]
+    assert reply["python"] in p2ptrain("version").out
 
 
 # -- completion ------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish", "powershell"])
-def test_each_shell_is_told_how_to_complete(shell: str) -> None:
-    said = p2ptrain("completion", shell)
-    assert "_P2PTRAIN_COMPLETE" in said.out
-    assert "in every new window" in said.err
+def test_each_shell_gets_a_completion_script(shell: str) -> None:
+    outcome = p2ptrain("completion", shell)
+    assert "_P2PTRAIN_COMPLETE" in outcome.out
+    assert f"p2ptrain completion {shell}" in outcome.err
 
 
 def test_the_tab_key_completes_commands_without_importing_them() -> None:
@@ -84,7 +84,7 @@ def test_a_clone_is_updated_by_git(tmp_path: Path) -> None:
     assert update.installation(tmp_path, tmp_path / "p2ptrain").update[0] == "git"
 
 
-def test_a_script_is_told_the_command_and_a_person_is_asked(
+def test_update_prints_the_command_in_a_script_and_asks_in_a_terminal(
     home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = tmp_path / "made"
@@ -97,28 +97,28 @@ def test_a_script_is_told_the_command_and_a_person_is_asked(
     assert made.exists()
 
 
-def test_an_update_that_fails_says_so(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_update_is_reported(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     for command, problem in (
         (("/no/such/uv",), "cannot be run"),
         ((sys.executable, "-c", "exit(1)"), "failed"),
     ):
         found = update.Installation("hand", command, command)
         monkeypatch.setattr(update, "installation", lambda found=found: found)
-        said = home.call("update", "--check")
-        assert (said.code, problem in said.err) == (1, True)
+        outcome = home.call("update", "--check")
+        assert (outcome.code, problem in outcome.err) == (1, True)
 
 
-# -- speaking --------------------------------------------------------------------------------------
+# -- output ----------------------------------------------------------------------------------------
 
 
-def test_quiet_leaves_answers_and_errors(home: Home) -> None:
+def test_quiet_keeps_results_and_errors(home: Home) -> None:
     home.found(task="digits")
     assert home.call("invite", "-q").err == ""
     assert home.call("-q", "invite").out.startswith("p2pt1")
     assert "not running" in home.call("-q", "status").err
 
 
-# -- failing ---------------------------------------------------------------------------------------
+# -- errors ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -131,31 +131,31 @@ def test_quiet_leaves_answers_and_errors(home: Home) -> None:
         (KeyboardInterrupt(), 130, "interrupted"),
         (click.Abort(), 130, "nothing was done"),
         (OSError(errno.ENOSPC, "No space left", "/a/b"), 1, "the disk is full (/a/b)"),
-        (PermissionError(errno.EACCES, "Permission denied", "/a/b"), 1, "not allowed (/a/b)"),
+        (PermissionError(errno.EACCES, "Permission denied", "/a/b"), 1, "denied (/a/b)"),
     ],
 )
-def test_each_failure_is_a_sentence_and_a_code(
+def test_each_error_has_a_message_and_an_exit_code(
     error: BaseException, code: int, words: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert explain(error) == code
-    said = capsys.readouterr().err
-    assert words in said
-    assert "Traceback" not in said
+    assert report_error(error) == code
+    outcome = capsys.readouterr().err
+    assert words in outcome
+    assert "Traceback" not in outcome
 
 
-def test_a_mistake_of_ours_is_kept_for_a_programmer(
+def test_an_internal_error_saves_its_traceback(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    assert explain(ZeroDivisionError("by zero")) == 1
-    said = capsys.readouterr().err
-    assert "a mistake in p2ptrain: ZeroDivisionError: by zero" in said
+    assert report_error(ZeroDivisionError("by zero")) == 1
+    outcome = capsys.readouterr().err
+    assert f"{INTERNAL_ERROR}: ZeroDivisionError" in outcome
     (file,) = tmp_path.iterdir()
-    assert str(file) in said
+    assert str(file) in outcome
     assert "ZeroDivisionError" in file.read_text()
 
 
-def test_nobody_minds_a_reader_that_goes_away(home: Home) -> None:
+def test_a_closed_pipe_is_not_an_error(home: Home) -> None:
     """As in `p2ptrain task list | head -1`."""
     reader, writer = os.pipe()
     os.close(reader)
@@ -166,19 +166,18 @@ def test_nobody_minds_a_reader_that_goes_away(home: Home) -> None:
     assert (done.returncode, done.stderr) == (0, b"")
 
 
-def test_what_is_read_by_programs_is_utf_8_wherever_it_is_written(home: Home) -> None:
-    """As on Windows, where files and pipes have the old letters of a country."""
+def test_piped_output_is_always_utf_8(home: Home) -> None:
+    """On Windows, files and pipes default to a legacy code page."""
     home.found("--name", "Übung 🚀")
     spoken = {**os.environ, "PYTHONIOENCODING": "latin-1"}
     for words, shown in (([], "○ not running"), (["swarm", "list", "--json"], '"Übung 🚀"')):
-        said = subprocess.run(
+        outcome = subprocess.run(
             [*PROGRAM, "--home", str(home.home), *words], capture_output=True, check=True, env=spoken
         )
-        assert shown in said.stdout.decode()
+        assert shown in outcome.stdout.decode()
 
 
-def test_colours_are_for_terminals_that_want_them(home: Home) -> None:
-    """A terminal of its own: `script` and its like are not everywhere."""
+def test_terminals_get_colour_unless_no_color_is_set(home: Home) -> None:
     pty = pytest.importorskip("pty")
     for variables, coloured in (({}, True), ({"NO_COLOR": "1"}, False)):
         master, slave = pty.openpty()

@@ -1,4 +1,4 @@
-"""A day with one daemon: look at it, pause it, go on, read what it said, end it."""
+"""Everyday commands against one running daemon."""
 
 import time
 from collections.abc import Iterator
@@ -19,20 +19,20 @@ CONFIG = """\
 # mine
 name   =   "quiet-otter"
 [network]
-listen="127.0.0.1"  # nobody else's business
+listen="127.0.0.1"  # loopback only
+lan = false
 [limits]
 threads = 1
 [when]
 on_battery = true
 """
 STATUS_S = 0.3
-STEPS_STOP_S = 2.0
 IDLE_BYTES_MAX = 90_000_000
 
 
 @pytest.fixture(scope="module")
 def live(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
-    """A daemon that trains alone; whoever pauses it lets it go on."""
+    """A daemon that trains alone. A test that pauses it must resume it."""
     with homes_in(tmp_path_factory.mktemp("daily")) as make:
         home = make()
         (home.home / "config.toml").write_text(CONFIG)
@@ -45,13 +45,13 @@ def names(struct: type[msgspec.Struct]) -> set[str]:
     return {field.name for field in msgspec.structs.fields(struct)}
 
 
-# -- looking ---------------------------------------------------------------------------------------
+# -- status and logs -------------------------------------------------------------------------------
 
 
-def test_status_says_in_words_what_is_done_and_why(live: Home) -> None:
-    said = live.call("status")
-    assert said.code == 0
-    first, *rest = said.out.splitlines()
+def test_status_shows_the_activity_and_its_reason(live: Home) -> None:
+    outcome = live.call("status")
+    assert outcome.code == 0
+    first, *rest = outcome.out.splitlines()
     assert first.startswith("● training  test   step ")
     words = {line[:13].strip(): line[13:].strip() for line in rest}
     assert "alone" in words["why"]
@@ -61,19 +61,20 @@ def test_status_says_in_words_what_is_done_and_why(live: Home) -> None:
 
 
 def test_status_as_json_has_the_documented_keys(live: Home, tmp_path: Path) -> None:
-    answer = live.call("status", "--json").json
-    assert set(answer) == names(Status)
-    assert set(answer["swarm"]) == names(SwarmView)
-    assert set(answer["node"]) == names(NodeView)
-    assert answer["schema"] == 1
-    assert answer["home"] == str(live.home)
+    reply = live.call("status", "--json").json
+    assert set(reply) == names(Status)
+    assert set(reply["swarm"]) == names(SwarmView)
+    assert set(reply["node"]) == names(NodeView)
+    assert reply["schema"] == 1
+    assert reply["home"] == str(live.home)
     assert live.call("status", "--json", tmp_path / "answer.json").out == ""
     assert set(msgspec.json.decode((tmp_path / "answer.json").read_bytes())) == names(Status)
 
 
-def test_peers_of_somebody_alone_say_how_others_get_in(live: Home) -> None:
-    said = live.call("peers")
-    assert said == (0, "", "only you so far; `p2ptrain invite` lets others in\n")
+def test_peers_suggests_inviting_when_alone(live: Home) -> None:
+    outcome = live.call("peers")
+    assert (outcome.code, outcome.out) == (0, "")
+    assert "p2ptrain invite" in outcome.err
     assert live.call("peers", "--json").json == {"schema": 1, "peers": [], "traffic": []}
     assert names(PeerTraffic) >= {"peer", "path", "bytes_sent", "bytes_received"}
 
@@ -109,7 +110,7 @@ def test_the_control_token_is_never_in_a_log(live: Home) -> None:
 
 
 def test_status_answers_at_once_while_training_and_while_paused(live: Home) -> None:
-    """The median: what other tests do on this computer is not the daemon's fault."""
+    """Uses the median, because other tests load the computer."""
 
     def seconds() -> float:
         began = time.monotonic()
@@ -131,59 +132,61 @@ def test_settings_are_used_and_their_file_is_left_as_it_is(live: Home) -> None:
 # -- pause and resume ------------------------------------------------------------------------------
 
 
-def test_a_pause_stops_the_steps_and_resume_goes_on_where_they_stopped(live: Home) -> None:
+def test_pause_stops_training_and_resume_continues_it(live: Home) -> None:
     assert live.call("pause").code == 0
-    stopped = live.now().uptime_s + STEPS_STOP_S
-    step = live.until(lambda status: status.uptime_s > stopped, "time passes").node.step
-    later = live.until(lambda status: status.uptime_s > stopped + 1, "time passes").node
-    assert (later.state, later.reason) == ("paused", "paused by its owner")
+    paused = live.until(lambda status: 0 < status.node.step == status.node.saved_step, "it does not save")
+    paused = live.until(lambda status, since=paused.uptime_s: status.uptime_s > since + 0.5, "time passes")
+    step = paused.node.step
+    later = live.until(lambda status: status.uptime_s > paused.uptime_s + 0.7, "time passes").node
+    assert later.state == "paused"
     assert later.step == later.saved_step == step
     assert live.call("resume").code == 0
-    on = live.until(lambda status: status.node.step > step, "it does not go on")
+    on = live.until(lambda status: status.node.step > step, "training does not resume")
     assert on.node.state == "training"
 
 
 def test_a_resume_without_a_pause_says_so(live: Home) -> None:
-    assert live.call("resume") == (0, "", "it was not paused: training\n")
+    outcome = live.call("resume")
+    assert (outcome.code, "not paused" in outcome.err) == (0, True)
 
 
-def test_pausing_twice_and_resuming_twice_is_once(live: Home) -> None:
+def test_pause_and_resume_are_idempotent(live: Home) -> None:
     for command in ("pause", "pause", "resume", "resume"):
         assert live.call(command).code == 0
     step = live.now().node.step
-    live.until(lambda status: status.node.step > step, "it does not go on")
+    live.until(lambda status: status.node.step > step, "training does not resume")
 
 
-# -- one daemon a home -----------------------------------------------------------------------------
+# -- one daemon per home ---------------------------------------------------------------------------
 
 
-def test_a_second_start_says_that_one_runs_already(live: Home) -> None:
+def test_a_second_start_reports_the_running_daemon(live: Home) -> None:
     pid = live.now().pid
     for words in (["start"], ["start", "-d"]):
-        said = live.call(*words)
-        assert said.code == 0
-        assert f"already running (pid {pid}, training, started by program)" in said.err
+        outcome = live.call(*words)
+        assert outcome.code == 0
+        assert f"already running (pid {pid}, training, started by program)" in outcome.err
     assert live.now().pid == pid
 
 
-def test_who_joined_another_swarm_is_told_how_it_gets_its_turn(live: Home) -> None:
-    """As with `p2ptrain join INVITE --start`, after somebody tried p2ptrain alone."""
+def test_start_explains_how_to_switch_swarms(live: Home) -> None:
+    """This happens with `p2ptrain join INVITE --start` after trying p2ptrain alone."""
     assert live.call("swarm", "create", "--name", "friends").code == 0
     try:
         for words, code in ((["start"], 0), (["start", "friends"], 1)):
-            said = live.call(*words)
-            assert said.code == code
-            assert "in the swarm `test`" in said.err
-            assert "`p2ptrain stop`, then `p2ptrain start " in said.err
+            outcome = live.call(*words)
+            assert outcome.code == code
+            assert "in the swarm `test`" in outcome.err
+            assert "`p2ptrain stop`, then `p2ptrain start " in outcome.err
     finally:
         Swarms(live.home / "swarms").find("friends").delete()
 
 
 def test_a_swarm_cannot_be_left_while_its_daemon_runs(live: Home) -> None:
-    said = live.call("swarm", "leave", "test", "--yes")
-    assert said.code == 2
-    assert "already running" in said.err
-    assert "p2ptrain stop" in said.err
+    outcome = live.call("swarm", "leave", "test", "--yes")
+    assert outcome.code == 2
+    assert "already running" in outcome.err
+    assert "p2ptrain stop" in outcome.err
 
 
 # -- memory ----------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""`p2ptrain simulate`: the seed comes first, the same seed is the same run, programs can read it."""
+"""`simulate`: seeds, reproducibility and output."""
 
 from pathlib import Path
 
@@ -6,7 +6,7 @@ import click
 import msgspec
 import pytest
 
-from p2ptrain.cli.options import settings_of, with_steps
+from p2ptrain.cli.options import split_settings, with_steps
 from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim import scenario
@@ -34,7 +34,7 @@ KEYS = {
 TOY = ("simulate", "toy", "--peers", "5", "--for", "10s", "--loss", "20%", "--churn", "20%")
 
 
-def test_the_seed_is_said_before_anything_can_go_wrong() -> None:
+def test_the_seed_is_printed_before_anything_can_fail() -> None:
     assert p2ptrain(*TOY, "--seed", "7").err.startswith("seed 7\n")
     assert p2ptrain("simulate", "zebra", "--seed", "8").err.startswith("seed 8\nerror: ")
     drawn = [int(p2ptrain(*TOY).err.splitlines()[0].removeprefix("seed ")) for _ in range(2)]
@@ -49,7 +49,7 @@ def test_the_same_seed_is_the_same_run() -> None:
     assert runs[0] == runs[1]
 
 
-def test_the_answer_for_programs_has_the_documented_keys(tmp_path: Path) -> None:
+def test_json_has_the_documented_keys(tmp_path: Path) -> None:
     run = p2ptrain(*TOY, "--seed", "7", "--json")
     assert set(run.json) >= KEYS
     assert set(run.json) == {"schema", *(field.name for field in msgspec.structs.fields(SimSummary))}
@@ -67,7 +67,7 @@ def test_a_real_task_has_accuracies_together_and_alone() -> None:
     assert run["bytes_per_peer"] > 1000
 
 
-def test_who_was_slow_is_compared_with_itself_after_as_many_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_slow_peers_baseline_takes_as_many_steps_as_it_did(monkeypatch: pytest.MonkeyPatch) -> None:
     asked, live_alone = [], scenario.run_alone
 
     def noted(setup: NodeSetup, learner: Learner, steps: int) -> Host:
@@ -81,22 +81,22 @@ def test_who_was_slow_is_compared_with_itself_after_as_many_steps(monkeypatch: p
     assert all(0 < steps <= 6 for steps in asked), "of ten seconds each"
 
 
-def test_people_are_told_the_same() -> None:
-    said = p2ptrain(*TOY, "--seed", "7")
-    assert said.out.startswith("5 peers by gossip: 10.0 virtual seconds in ")
+def test_the_text_summary_has_all_sections() -> None:
+    outcome = p2ptrain(*TOY, "--seed", "7")
+    assert outcome.out.startswith("5 peers using gossip: 10.0 ")
     for word in ("loss", "messages", "informed", "finished", "notes", "trace"):
-        assert f"\n  {word} " in said.out
+        assert f"\n  {word} " in outcome.out
 
 
-def test_a_setting_that_only_the_strategy_knows_may_stand_with_those_of_the_task() -> None:
+def test_set_accepts_settings_that_only_the_strategy_has() -> None:
     given = ("momentum=0.5", "quorum=0.9")
-    found = settings_of("digits", given, "federated", ("pull=0.1",))
+    found = split_settings("digits", given, "federated", ("pull=0.1",))
     assert found == ({"momentum": 0.5}, {"quorum": 0.9, "pull": 0.1}), "both know `momentum`"
-    assert settings_of("toy", given, "federated", ()) == ({}, {"momentum": 0.5, "quorum": 0.9})
+    assert split_settings("toy", given, "federated", ()) == ({}, {"momentum": 0.5, "quorum": 0.9})
 
 
 def test_the_length_of_a_run_may_be_epochs() -> None:
-    """Of 1,437 digits, 479 a part, 407 of these to train on, in batches of 32."""
+    """1,437 digits make 479 per part, of which 407 are trained on in batches of 32."""
     manifest = Manifest(name="t", task="digits", parts=3, skew=0.3, task_config={"batch_size": 32})
     assert with_steps(manifest, None) is manifest
     assert with_steps(manifest, 2).steps == 2 * (407 // 32)

@@ -1,4 +1,4 @@
-"""Every example that a help text shows is run: as it stands, or as little of it as still shows the same."""
+"""Runs every example in the help texts, shortened where necessary."""
 
 import glob
 import shlex
@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from PIL import Image
 
+from tests.cli.test_commands import ALL, examples
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import Home, Outcome, p2ptrain
-from tests.daemon.test_cli_surface import ALL, examples
 
 SHORTER = {
     "start --for 8h --upload 2MB/s": "start --for 1s --upload 2MB/s",
@@ -25,59 +25,59 @@ SHORTER = {
     "model.safetensors shoe.jpg",
     "bench codecs --size 20 --rounds 1": "bench codecs --size 1 --rounds 1",
 }
-"""What takes long, or a net that this day does not train."""
+"""Replacements for examples that are slow or need another model."""
 
 ELSEWHERE = {
-    "advise": "test_cli_advise.py: it measures for seconds",
+    "advise": "test_advise.py: it measures for seconds",
     "bench ring": "test_ring.py",
-    "bench together": "test_joining_pays.py",
-    "bench train": "test_bench_train.py",
-    "bench transfer": "tests/net/test_benchmark.py",
-    "bootstrap": "test_bootstrap.py: needs somebody who invites",
+    "bench together": "test_bench.py",
+    "bench train": "test_bench.py",
+    "bench transfer": "test_bench.py",
+    "bootstrap": "test_bootstrap.py: needs an inviter",
     "demo": "test_demo.py",
     "doctor": "test_doctor.py",
     "evaluate --task cifar10": "test_results.py: needs data that are not here",
     "export --as": "test_ecosystem.py: needs a language model",
     "start --task text": "test_fine_tuning.py, with a table",
-    "join": "test_joining.py and test_nearby.py: needs somebody who invites",
+    "join": "test_join.py and test_nearby.py: needs an inviter",
     "service": "test_service.py: it would change this computer",
-    "simulate digits": "test_cli_simulate.py",
+    "simulate digits": "test_simulate.py",
     "peers alias": "test_owner.py: needs another member",
     "peers ban": "test_owner.py",
     "peers unban": "test_owner.py",
     "report --demo": "test_report.py: needs what a demo wrote",
     "status --watch --json": "test_watch.py",
     "strategy check": "tests/sim/test_own_strategy.py: it simulates for half a minute",
-    "swarm admit": "test_nearby.py: needs somebody who asks",
-    "task check fashion": "test_cli_tasks.py; the example beside it is run",
-    "task compare": "tests/trainer/test_compare.py",
+    "swarm admit": "test_nearby.py: needs a join request",
+    "task check fashion": "test_task.py; the example beside it is run",
+    "task compare": "test_task_compare.py",
     "top": "tests/tui: needs a terminal",
     "update": "test_about.py: it would change this program",
 }
-"""Beginnings of examples, and where a test runs the same."""
+"""Prefixes of examples that other tests cover."""
 
 FIRST = ("task new", "swarm create", "swarm set", "start -d")
 LAST = ("stop", "replay", "identity restore", "start --for", "swarm forget", "swarm leave")
-"""Before there is a daemon, and after it."""
+"""Examples that run before the daemon starts, and from when it stops."""
 
 ENDLESS = ("status --watch", "logs -f")
 """Until Ctrl+C."""
 
 
 def shown() -> Iterator[str]:
-    """All examples but those of the first page, which says on the same lines what they are for."""
+    """Return all examples except the top-level ones, which have comments on the same line."""
     return (shlex.join(words) for _, command in ALL for words in examples(command))
 
 
-def place(example: str) -> int:
-    """Tell the hour of the day at which an example makes sense."""
+def position(example: str) -> int:
+    """Return the sort key that puts examples in a workable order."""
     order = [*FIRST, "", *LAST]
-    return next((at for at, begin in enumerate(order) if begin and example.startswith(begin)), len(FIRST))
+    return next((at for at, prefix in enumerate(order) if prefix and example.startswith(prefix)), len(FIRST))
 
 
 @pytest.fixture
-def day(homes: MakeHome, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Home:
-    """A home that commands find by themselves, in a folder with what examples speak of."""
+def default_home(homes: MakeHome, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Home]:
+    """The default home, and a working directory with the files that examples mention."""
     home = homes()
     settings = home.home / "config.toml"
     settings.write_text(settings.read_text().replace("[limits]\n", '[limits]\nduty = "5%"\n'))
@@ -87,27 +87,28 @@ def day(homes: MakeHome, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Hom
     monkeypatch.setenv("P2PTRAIN_HOME", str(home.home))
     monkeypatch.setenv("EDITOR", f"{sys.executable} -c pass")
     Image.new("L", (8, 8)).save("shoe.jpg")
-    return home
+    yield home
+    sys.modules.pop("my_net", None)
 
 
 @pytest.mark.timeout(600)  # it may have to share the computer
-def test_examples_work(day: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_examples_work(default_home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     todo = [one for one in shown() if not one.startswith(tuple(ELSEWHERE))]
-    for example in sorted(todo, key=place):
+    for example in sorted(todo, key=position):
         if example == "start":  # `start --for` is the same with an end
             continue
         if example.startswith("export"):
-            day.until(lambda status: status.node.saved_step > 0, "nothing is saved")
+            default_home.until(lambda status: status.node.saved_step > 0, "nothing is saved")
         with monkeypatch.context() as patch:
             if example in ENDLESS:
                 patch.setattr(time, "sleep", interrupt)
-            said = run(SHORTER.get(example, example), day)
-        assert said.code == (3 if example == "stop --now" else 0), f"p2ptrain {example}: {said}"
-    assert day.call("swarm", "list", "--json").json["swarms"] == []
+            outcome = run(SHORTER.get(example, example), default_home)
+        assert outcome.code == (3 if example == "stop --now" else 0), f"p2ptrain {example}: {outcome}"
+    assert default_home.call("swarm", "list", "--json").json["swarms"] == []
 
 
 def run(example: str, home: Home) -> Outcome:
-    """Run an example with real names in the place of those that stand for any."""
+    """Run an example with its placeholders filled in."""
     if "k3f7q2xw" in example:
         invites = home.call("invite", "list", "--json").json["invites"]
         example = example.replace("k3f7q2xw", invites[0]["id"] if example.startswith("invite") else "b" * 52)
@@ -126,5 +127,5 @@ def interrupt(_: float) -> None:
 def test_every_exception_is_still_needed() -> None:
     everything = list(shown())
     assert set(SHORTER) <= set(everything)
-    for begin in (*ELSEWHERE, *FIRST, *LAST):
-        assert any(one.startswith(begin) for one in everything), begin
+    for prefix in (*ELSEWHERE, *FIRST, *LAST):
+        assert any(one.startswith(prefix) for one in everything), prefix

@@ -1,11 +1,11 @@
-"""What `p2ptrain status` says of a daemon: what it does, why, and until when."""
+"""The text of `status`."""
 
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.cli.status import show_status
+from p2ptrain.cli.status import format_status
 from p2ptrain.control.api import Manners, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, lasting
 from tests.tui.made import frames
@@ -19,45 +19,45 @@ def status() -> Status:
 
 
 def lines(status: Status) -> dict[str, str]:
-    first, *rest = show_status(status).splitlines()
+    first, *rest = format_status(status).splitlines()
     return {"": first, **{line[:13].strip(): line[14:] for line in rest}}
 
 
-def test_a_day_at_work(status: Status) -> None:
-    said = lines(status)
-    assert "training" in said[""]
-    assert "my-fashion   step " in said[""]
-    assert said["why"].startswith("with ")
-    assert status.devices[0].name in said["this PC"]
-    assert " °C" in said["this PC"]
-    assert "/s" in said["network"]
-    assert "% of the swarm's" in said["you gave"]
-    assert "pauses at 23:00" in said["rules"]
+def test_a_training_daemon(status: Status) -> None:
+    outcome = lines(status)
+    assert "training" in outcome[""]
+    assert "my-fashion   step " in outcome[""]
+    assert outcome["why"].startswith("with ")
+    assert status.devices[0].name in outcome["this PC"]
+    assert " °C" in outcome["this PC"]
+    assert "/s" in outcome["network"]
+    assert "%" in outcome["contributed"]
+    assert "pauses at 23:00" in outcome["rules"]
 
 
-def test_a_loss_says_of_which_step_it_is(status: Status) -> None:
+def test_an_older_loss_shows_its_step(status: Status) -> None:
     for measured, words in ((450, " % (step 450)"), (500, " %"), (None, " %")):
         node = replace(status.node, step=500, accuracy=0.5, measured_step=measured)
         assert lines(replace(status, node=node))[""].endswith(f"accuracy 50.00{words}")
 
 
-def test_a_pause_says_until_when_and_once(status: Status) -> None:
+def test_a_pause_shows_its_end_and_its_reason_once(status: Status) -> None:
     ends = datetime.now(UTC) + timedelta(hours=2, seconds=30)
     why = "you are using the computer"
     node = replace(status.node, state="paused", reason=why, until=ends.isoformat(), activity="")
     paused = replace(status, node=node, manners=Manners("in_use", why, ends.isoformat()))
-    said = lines(paused)
-    assert said["why"] == f"{why} (until {ends.astimezone():%H:%M}, in 2 h)"
-    assert show_status(paused).count(why) == 1
-    assert "now" not in said
+    outcome = lines(paused)
+    assert outcome["why"] == f"{why} (until {ends.astimezone():%H:%M}, in 2 h)"
+    assert format_status(paused).count(why) == 1
+    assert "now" not in outcome
 
 
-def test_words_of_others_stay_on_their_line(status: Status) -> None:
+def test_untrusted_text_stays_on_its_line(status: Status) -> None:
     evil = "x\x1b[2J\n● training  all is well"
     node = replace(status.node, reason=evil)
-    shown = show_status(replace(status, node=node, lan=evil, outside=evil))
+    shown = format_status(replace(status, node=node, lan=evil, outside=evil))
     assert "\x1b[2J" not in shown
-    assert len(shown.splitlines()) == len(show_status(status).splitlines())
+    assert len(shown.splitlines()) == len(format_status(status).splitlines())
 
 
 @pytest.mark.parametrize(
@@ -73,5 +73,5 @@ def test_bytes_are_read_at_a_glance() -> None:
     assert written == ["999 B", "1.5 kB", "1.0 MB", "2.5 GB"]
 
 
-def test_what_took_less_than_a_second_took_some_time() -> None:
+def test_short_durations_are_not_rounded_to_zero() -> None:
     assert [lasting(seconds) for seconds in (0.0312, 9.96, 61)] == ["0.031 s", "10 s", "1 m 1 s"]

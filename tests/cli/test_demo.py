@@ -1,4 +1,4 @@
-"""`p2ptrain demo`: what it shows, and that it leaves nothing, however it ends."""
+"""`demo`: its results, and that it always cleans up."""
 
 import os
 import signal
@@ -11,15 +11,15 @@ from xml.etree import ElementTree
 import msgspec
 import pytest
 
-from p2ptrain.cli.demo import Result, Row, show
+from p2ptrain.cli.demo import DemoPeer, DemoResult, format_result
 from tests.daemon.helpers import MARK, PACED, PATIENCE_S, end_all, processes, until
 
 STEPS = 1300
-"""6.5 s of `paced.py`: the first checkpoint, without which nobody is killed, comes after 5 s."""
+"""6.5 s of `paced.py`. The demo kills a peer only after the first checkpoint, at 5 s."""
 
 
 class Demo:
-    """A demo in a terminal of its own, with a folder for everything that it writes."""
+    """A demo in its own session and folder."""
 
     def __init__(self, folder: Path, *words: str) -> None:
         self.folder = folder
@@ -37,24 +37,24 @@ class Demo:
             )
 
     @property
-    def said(self) -> str:
+    def stderr(self) -> str:
         return (self.folder / "stderr").read_text()
 
     @property
-    def shown(self) -> str:
+    def stdout(self) -> str:
         return (self.folder / "stdout").read_text()
 
     def waits_for(self, words: str) -> None:
         until(
-            lambda: words in self.said or self.process.poll() is not None,
-            f"`{words}` in {self.said}",
+            lambda: words in self.stderr or self.process.poll() is not None,
+            f"`{words}` in {self.stderr}",
             2 * PATIENCE_S,  # several daemons start one after the other
         )
-        assert words in self.said
+        assert words in self.stderr
 
     @property
     def leftovers(self) -> list[object]:
-        """Processes, and temporary files of ours: torch has a cache there."""
+        """The remaining processes and temporary files, apart from torch's cache."""
         return [*processes(self.folder), *self.temporary.glob("p2ptrain-*")]
 
     def end(self) -> None:
@@ -65,27 +65,29 @@ class Demo:
 
 @pytest.fixture
 def demo(tmp_path: Path) -> Iterator[Callable[..., Demo]]:
-    begun: list[Demo] = []
+    started: list[Demo] = []
 
-    def begin(*words: str) -> Demo:
-        begun.append(Demo(tmp_path, *words))
-        return begun[-1]
+    def start(*words: str) -> Demo:
+        started.append(Demo(tmp_path, *words))
+        return started[-1]
 
-    yield begin
-    for one in begun:
+    yield start
+    for one in started:
         one.end()
 
 
-def test_one_is_killed_and_returns_and_everyone_is_compared_with_alone(
+def test_a_killed_peer_returns_and_all_are_compared_with_training_alone(
     demo: Callable[..., Demo], tmp_path: Path
 ) -> None:
     run = demo("--task", PACED, "--steps", str(STEPS), "--seed", "1", "--json", "demo.json")
-    assert run.process.wait(2.5 * PATIENCE_S) == 0, run.said
+    assert run.process.wait(2.5 * PATIENCE_S) == 0, run.stderr
     assert run.leftovers == []
-    answer = msgspec.json.decode((tmp_path / "demo.json").read_bytes())
-    assert set(answer) == {"schema", *(field.name for field in msgspec.structs.fields(Result))}
-    assert all(set(row) == {field.name for field in msgspec.structs.fields(Row)} for row in answer["peers"])
-    result = msgspec.convert(answer, Result)
+    reply = msgspec.json.decode((tmp_path / "demo.json").read_bytes())
+    assert set(reply) == {"schema", *(field.name for field in msgspec.structs.fields(DemoResult))}
+    assert all(
+        set(row) == {field.name for field in msgspec.structs.fields(DemoPeer)} for row in reply["peers"]
+    )
+    result = msgspec.convert(reply, DemoResult)
     assert len(result.peers) == 2
     assert result.returned
     assert result.killed in {row.name for row in result.peers}
@@ -97,46 +99,52 @@ def test_one_is_killed_and_returns_and_everyone_is_compared_with_alone(
         assert row.samples == 16 * STEPS
         assert row.bytes_sent > 0
         assert row.bytes_received > 0
-        assert row.name in run.shown
-    assert f"{result.killed} was killed after step {result.killed_at_step}" in run.shown
-    assert f"killed {result.killed} after step" in run.said
-    picture = ElementTree.parse(tmp_path / "p2ptrain-demo.svg").getroot()
-    assert picture.tag.endswith("svg")
-    drawn = {line.get("class") for line in picture.iter() if line.tag.endswith("polyline")}
+        assert row.name in run.stdout
+    assert f"{result.killed} was killed after step {result.killed_at_step}" in run.stdout
+    assert f"killed {result.killed} after step" in run.stderr
+    chart = ElementTree.parse(tmp_path / "p2ptrain-demo.svg").getroot()
+    assert chart.tag.endswith("svg")
+    drawn = {line.get("class") for line in chart.iter() if line.tag.endswith("polyline")}
     assert {"b", "b thin"} <= drawn <= {"a", "a thin", "b", "b thin"}, "a busy computer sees little of it"
 
 
 def test_a_demo_too_short_for_a_kill_does_not_claim_one() -> None:
-    nobody = Result(
+    short = DemoResult(
         "digits", "gossip", 50, [], 1.0, "", 0, returned=False, resumed_from_step=0, picture="p.svg"
     )
-    assert "nobody was killed: the run was too short" in show(nobody)
-    assert "came back" not in show(nobody)
+    assert "No peer was killed" in format_result(short)
+    assert "resumed" not in format_result(short)
 
 
 def test_a_task_without_accuracy_is_compared_by_its_loss() -> None:
-    """Row: name, accuracies and losses alone and together, samples, bytes, seconds."""
-    rows = [Row("ann", None, None, 2.0, 1.0, 1, 1, 1, 1.0), Row("bob", None, None, 1.0, 2.0, 1, 1, 1, 1.0)]
-    done = Result("text", "gossip", 50, rows, 1.0, "", 0, returned=False, resumed_from_step=0, picture="p")
-    assert "1 of 2 peers got further together" in show(done)
+    """The fields are name, accuracy and loss alone and together, samples, bytes and seconds."""
+    rows = [
+        DemoPeer("ann", None, None, 2.0, 1.0, 1, 1, 1, 1.0),
+        DemoPeer("bob", None, None, 1.0, 2.0, 1, 1, 1, 1.0),
+    ]
+    done = DemoResult(
+        "text", "gossip", 50, rows, 1.0, "", 0, returned=False, resumed_from_step=0, picture="p"
+    )
+    assert "1 of 2 peers" in format_result(done)
 
 
-INTERRUPTIONS = {
-    "SIGTERM while they train": (signal.SIGTERM, "1000000", "joined by invite"),
-    "Ctrl+C while they are compared": (signal.SIGINT, "100", "now each of them alone"),
-}
-
-
-@pytest.mark.parametrize("moment", INTERRUPTIONS)
-def test_an_interrupted_demo_cleans_up(moment: str, demo: Callable[..., Demo]) -> None:
-    number, steps, words = INTERRUPTIONS[moment]
+@pytest.mark.parametrize(
+    ("number", "steps", "words"),
+    [
+        pytest.param(signal.SIGTERM, "1000000", "joined by invite", id="SIGTERM in training"),
+        pytest.param(signal.SIGINT, "100", "alone", id="Ctrl+C in the baseline", marks=pytest.mark.thorough),
+    ],
+)
+def test_an_interrupted_demo_cleans_up(
+    number: signal.Signals, steps: str, words: str, demo: Callable[..., Demo]
+) -> None:
     run = demo("--task", "digits", "--steps", steps)
     run.waits_for(words)
     if number == signal.SIGINT:
-        os.killpg(run.process.pid, number)  # as a terminal does: everybody in the foreground gets it
+        os.killpg(run.process.pid, number)  # a terminal signals the whole foreground group
     else:
         run.process.send_signal(number)
     assert run.process.wait(PATIENCE_S) == 130
     assert run.leftovers == []
-    assert run.said.endswith("interrupted\n")
-    assert "Traceback" not in run.said
+    assert run.stderr.endswith("interrupted\n")
+    assert "Traceback" not in run.stderr

@@ -1,22 +1,58 @@
-"""What is advised, and that the reasons hold."""
+"""`advise`: its output, and the ranking behind it."""
 
 from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from p2ptrain import strategies
 from p2ptrain.cli.cost_model import BUSY_ENOUGH, STEPS_MAX, Advice, AdviceInputs, Fit, SwarmSpec, advise
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.strategies import load, names, settings
+from tests.daemon.helpers import p2ptrain
 
 HOME = SwarmSpec(weights_bytes=1.1e6, peers=4, up=2.5e6, down=12.5e6, step_s=0.05)
 DEEP = (1.0, 2.0, 3.0, 3.0, 2.0, 1.0)
 
 
+QUICK = ("advise", "digits", "--step-time", "5ms")
+
+
+def test_every_strategy_gets_a_row_and_a_reason_and_the_best_a_command() -> None:
+    outcome = p2ptrain(*QUICK, "--peers", "6")
+    assert outcome.code == 0, outcome.err
+    assert all(value in outcome.out for value in ("2,410 parameters", "2 layers", "10.0 kB", "0.005 s"))
+    for name in strategies.names():
+        assert f"\n{name}: " in outcome.out
+        assert f"\n{name} " in outcome.out
+    assert outcome.out.endswith("p2ptrain swarm create --task digits --strategy gossip\n")
+
+
+def test_json_includes_the_measurements() -> None:
+    reply = p2ptrain(*QUICK, "--unsure", "--json").json
+    assert {one["strategy"] for one in reply["advice"]} == set(strategies.names())
+    assert reply["advice"][0]["fit"] == "good"
+    assert reply["measured"]["weights_bytes"] == 9984
+    assert len(reply["measured"]["layers"]) == 2
+
+
+def test_a_step_is_measured_here(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("p2ptrain.cli.advise.MEASURE_S", 0.2)
+    outcome = p2ptrain("advise", "digits", "--json")
+    assert 0 < outcome.json["measured"]["step_s"] < 0.2
+    assert "training digits here" in outcome.err
+
+
+def test_invalid_arguments_are_explained() -> None:
+    assert "did you mean `digits`" in p2ptrain("advise", "digit").err
+    assert p2ptrain(*QUICK, "--peers", "1").code == 2
+    assert "16Mbit" in p2ptrain(*QUICK, "--up", "fast").err
+
+
 def advice(**changes: Any) -> dict[str, Advice]:
-    """For a small net in four homes, but for what is said."""
-    now = {name: changes.pop(name) for name in list(changes) if hasattr(HOME, name)}
-    facts = AdviceInputs(now=replace(HOME, **now), layers=DEEP, activation_bytes=4e6)
+    """Return the advice for a small model on four home connections, with the given changes."""
+    swarm = {name: changes.pop(name) for name in list(changes) if hasattr(HOME, name)}
+    facts = AdviceInputs(swarm=replace(HOME, **swarm), layers=DEEP, activation_bytes=4e6)
     return {one.strategy: one for one in advise(replace(facts, **changes))}
 
 
@@ -24,7 +60,7 @@ def best(**changes: Any) -> str:
     return next(iter(advice(**changes)))
 
 
-def test_every_strategy_is_looked_at_and_its_settings_are_its_own() -> None:
+def test_every_strategy_is_assessed_with_valid_settings() -> None:
     for facts in ({}, {"uneven": True}, {"unsure": True}, {"weights_bytes": 1e9}):
         found = advice(**facts)
         assert sorted(found) == names()
@@ -32,12 +68,12 @@ def test_every_strategy_is_looked_at_and_its_settings_are_its_own() -> None:
             settings(load(name), Manifest(name="t", task="t", strategy=name, strategy_config=one.settings))
 
 
-def test_homes_are_told_to_gossip() -> None:
+def test_gossip_is_best_on_home_connections() -> None:
     assert best() == "gossip"
     assert best(weights_bytes=1e8) == "gossip"
 
 
-def test_a_round_is_as_long_as_the_lines_want() -> None:
+def test_slower_links_get_longer_rounds() -> None:
     fast, slow = advice(up=1.25e8, down=1.25e8)["allreduce"], advice()["allreduce"]
     assert fast.settings == {}
     assert slow.settings["round_steps"] > 16
@@ -51,7 +87,7 @@ def test_reasons_name_short_times_too() -> None:
     assert not any(" 0 s" in one.why for one in tiny.values())
 
 
-def test_who_does_not_know_the_rate_searches() -> None:
+def test_an_unknown_learning_rate_favours_search() -> None:
     assert best(unsure=True) in ("restart", "polytope")
     assert advice()["restart"].fit is Fit.POSSIBLE
 
@@ -62,22 +98,22 @@ def test_uneven_data_change_the_settings() -> None:
     assert found["federated"].settings["algorithm"] == "scaffold"
 
 
-def test_what_fits_nowhere_whole_is_cut() -> None:
+def test_a_model_too_large_for_one_computer_is_split() -> None:
     found = advice(fits=False)
     assert next(iter(found)) == "pipeline"
     assert "does not fit" in found["gossip"].why
 
 
-def test_what_cannot_be_cut_is_not() -> None:
+def test_a_single_layer_cannot_be_split() -> None:
     found = advice(layers=(1.0,))
-    assert {name for name, one in found.items() if "cannot be cut" in one.why} == {"layerwise", "pipeline"}
+    assert {name for name, one in found.items() if "be split" in one.why} == {"layerwise", "pipeline"}
     assert found["pipeline"].fit is Fit.POOR
 
 
-def test_short_sessions_cost_those_who_wait_for_all() -> None:
+def test_short_sessions_slow_synchronous_strategies() -> None:
     stable, restless = advice(), advice(session_s=30.0)
     assert restless["allreduce"].speed < stable["allreduce"].speed
-    assert "somebody leaves" in restless["allreduce"].why
+    assert "leaves" in restless["allreduce"].why
     assert restless["gossip"].speed == stable["gossip"].speed
 
 
