@@ -20,7 +20,7 @@ from p2ptrain.cli.options import (
     strategy_option,
     strategy_set_option,
 )
-from p2ptrain.cli.output import json_option, say, table, write_json
+from p2ptrain.cli.output import json_option, plural, say, table, write_json
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import human_bytes, number, percent
 from p2ptrain.protocol.manifest import AUTO
@@ -229,7 +229,7 @@ def bench_transfer(size: int, rounds: int, json_file: str | None) -> None:
         write_json(figures, json_file)
     if json_file == "-":
         return
-    say(f"{rounds} rounds of {size} MB between processes, medians:")
+    say(f"{plural(rounds, 'round')} of {size} MB between processes, medians:")
     click.echo(f"plain socket  {figures.blocking_tls_mb_s:.0f} MB/s, TLS 1.3, data discarded")
     click.echo(f"GET           {figures.get_mb_s:.0f} MB/s, discarded; {figures.cpu_s_per_gb:.2f} CPU s/GB")
     click.echo(f"ratio         {figures.get_over_blocking_tls:.2f}")
@@ -260,7 +260,7 @@ def bench_ring(peers: int, size: int, mbit: float, rounds: int, json_file: str |
         write_json(figures, json_file)
     if json_file == "-":
         return
-    say(f"{rounds} rounds of {size} MB among {peers} peers, medians:")
+    say(f"{plural(rounds, 'round')} of {size} MB among {peers} peers, medians:")
     click.echo(f"ring      {figures.ring_s:.2f} s, {figures.bytes_over_least:.4f} times the minimum traffic")
     click.echo(f"server    {figures.server_s:.2f} s, {figures.ring_over_server:.2f} times as long")
     click.echo(f"streamed  {figures.streamed_s:.2f} s, {figures.ring_over_streamed:.2f} times as long")
@@ -335,7 +335,7 @@ def bench_codecs(size: int, rounds: int, device: str, json_file: str | None) -> 
     if json_file is not None:
         write_json(figures, json_file)
     if json_file != "-":
-        say(f"{rounds} rounds of {size} MB of f32 on {figures.device}, medians:")
+        say(f"{plural(rounds, 'round')} of {size} MB of f32 on {figures.device}, medians:")
         click.echo(_codec_table(figures.codecs))
         click.echo(f"copy    {figures.copy_gb_s:.2f} GB/s, {figures.new_copy_gb_s:.2f} GB/s into new memory")
 
