@@ -242,6 +242,7 @@ def test_the_previous_journal_is_kept(run: Run, tmp_path: Path) -> None:
 # -- target loss -----------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough  # the `restart` variant of the next test
 def test_a_loss_reached_anywhere_stops_everyone(homes: MakeHome) -> None:
     first, second = homes("first"), homes("second")
     first.found("--strategy", "restart", "--target-loss", "0.5", "--parts", "2", task="digits")
