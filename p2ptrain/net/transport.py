@@ -249,8 +249,6 @@ class Transport:
         link = self._pool.link(peer)
         return link.path if link else None
 
-    way = path_to
-
     def agrees(self, peer: PeerId) -> bool:
         """Return whether a peer had the same swarm state when it connected."""
         link = self._pool.link(peer)
