@@ -9,40 +9,15 @@ import tempfile
 import time
 from pathlib import Path
 
-import msgspec
+from p2ptrain.cli.fleet import CONFIG, Member
+from surface import control_fields, released_names
 
 import p2ptrain
 from p2ptrain import strategies
-from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon
-from p2ptrain.control.routes import ROUTES
-
-
-def fields(kind, path):
-    """Give the path of every JSON field below a type of `msgspec.inspect`."""
-    yield path
-    for field in getattr(kind, "fields", ()):
-        yield from fields(field.type, f"{path}.{field.encode_name}")
-    inner = [getattr(kind, name) for name in ("type", "item_type", "value_type") if hasattr(kind, name)]
-    for one in [*getattr(kind, "types", ()), *inner]:
-        yield from fields(one, path)
-
-
-def control_fields():
-    return {
-        path
-        for route in ROUTES
-        for side in ("takes", "gives")
-        for path in fields(
-            msgspec.inspect.type_info(getattr(route, side)), f"{route.method} {route.path} {side}"
-        )
-    }
 
 
 def record(folder):
-    member, answers = (
-        LocalDaemon(folder / "home", CONFIG.replace("[limits]", "map_port = false\n[limits]")),
-        {},
-    )
+    member, answers = Member(folder / "home", CONFIG.replace("[limits]", "map_port = false\n[limits]")), {}
     for name in strategies.names():
         made = "--task=digits", "--set=width=8", f"--name={name}", f"--strategy={name}", "--steps=200"
         member.command("swarm", "create", *made)
@@ -58,6 +33,7 @@ def record(folder):
     member.command("identity", "backup", str(folder / "backup"))
     for log in member.home.glob("*.log"):
         log.unlink()
+    (folder / "python.json").write_text(json.dumps(released_names()))
     checkout = Path(p2ptrain.__file__).parents[1]
     shutil.copy(checkout / "tests" / "daemon" / "commands.txt", folder)
     shutil.copytree(checkout / "examples", folder / "examples", ignore=shutil.ignore_patterns("__*"))

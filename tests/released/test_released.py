@@ -1,17 +1,22 @@
 """What the release 606ba3a stored still opens, and what it offered is still there. See `record.py`."""
 
+import importlib.util
 import json
+import os
+import pkgutil
 import re
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
-from p2ptrain import strategies
+from p2ptrain import compat, strategies
 from p2ptrain.daemon.journal import events
 from p2ptrain.daemon.swarms import Swarms
 from tests.daemon.helpers import p2ptrain
-from tests.released.record import control_fields
+from tests.released.surface import control_fields, python_names
 
 HERE = Path(__file__).parent
 
@@ -57,10 +62,37 @@ def options(file):
 
 
 def test_its_commands_options_routes_and_fields_are_there(released):
-    assert options(released / "commands.txt") - options(HERE.parent / "daemon" / "commands.txt") == set()
+    assert options(released / "commands.txt") - options(HERE.parent / "cli" / "commands.txt") == set()
     assert set(json.loads((released / "control.json").read_text())) - control_fields() == set()
 
 
-def test_its_task_strategy_and_loop_are_the_examples_that_other_tests_run(released):
-    for old in (released / "examples").iterdir():
-        assert old.read_bytes() == (HERE.parents[1] / "examples" / old.name).read_bytes()
+def test_its_classes_functions_and_arguments_are_there(released):
+    missing = set()
+    for name, parts in json.loads((released / "python.json").read_text()).items():
+        missing |= set(parts) - set(python_names(name, pkgutil.resolve_name(name)))
+    assert sorted(missing) == []
+
+
+def test_every_old_import_path_leads_to_the_module_of_today():
+    for old, new in compat.moved()["modules"].items():
+        assert importlib.import_module(f"p2ptrain.{old}").__spec__.origin is None, f"{old} is a real module"
+        assert importlib.util.find_spec(f"p2ptrain.{new}").origin
+    for old, new in compat.moved()["names"].items():
+        assert pkgutil.resolve_name(f"p2ptrain.{old}") is pkgutil.resolve_name(f"p2ptrain.{new}")
+
+
+def test_its_task_trains_under_its_strategy(released, monkeypatch):
+    for name in ("task", "strategy"):  # today's examples have the same names
+        (released / "examples" / f"own_{name}.py").rename(released / f"released_{name}.py")
+    monkeypatch.syspath_prepend(released)
+    words = "released_task:task --strategy released_strategy:Strategy --peers 2 --steps 300 --seed 1"
+    summary = p2ptrain("simulate", *words.split(), "--no-alone", "--json", "-").json
+    assert summary["notes"]["averaged"] > 0
+    assert summary["notes"]["finished"] == 2
+
+
+def test_its_loop_trains_with_a_partner(released):
+    environment = os.environ | {"P2PTRAIN_NETWORK_LAN": "false", "P2PTRAIN_NETWORK_MAP_PORT": "false"}
+    command = [sys.executable, released / "examples" / "own_loop.py"]
+    printed = subprocess.check_output(command, text=True, env=environment)
+    assert printed.count("agreed True") == 2

@@ -3,8 +3,10 @@
 import ast
 import subprocess
 import sys
+from graphlib import TopologicalSorter
 from pathlib import Path
 
+import grimp
 import pytest
 
 import p2ptrain.strategies
@@ -49,3 +51,11 @@ def test_a_strategy_knows_the_core_and_itself_only(name: str) -> None:
         if module.startswith("p2ptrain"):
             allowed = ("protocol", "swarm", "strategy", f"strategies.{name}")
             assert any(f"{module}.".startswith(f"p2ptrain.{one}.") for one in allowed), module
+
+
+def test_no_files_import_each_other() -> None:
+    """Imports inside functions and imports for type checking count too."""
+    graph = grimp.build_graph("p2ptrain", "p2ptrain_tui", cache_dir=None)
+    modules = graph.modules - {"p2ptrain"}  # it exports `attach` lazily, and every module lies inside it
+    imports = {module: graph.find_modules_directly_imported_by(module) for module in modules}
+    assert set(TopologicalSorter(imports).static_order()) >= modules
