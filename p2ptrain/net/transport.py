@@ -158,12 +158,8 @@ class Transport:
         self._host = ""
         self._leaving = False
         self.dial_back = DialBack(self._context, allow, self._sockets.path, opened=self._sockets.add)
-        routes = [*routes, *self.dial_back.routes(), *SpeedTestServer(self.bandwidth, self.traffic).routes()]
-        routes += AddressReflector(lambda: [one.port for one in self._listeners]).routes()
-        routes += self.rendezvous.routes()
         self.streams = Streams(identity.peer, self, refused)
-        routes += self.streams.routes()
-        routes += [web.get(WS_PATH, self._accept, allow_head=False)]
+        routes = [*routes, *self._standard_routes()]
         if blobs:
             sent = partial(self.traffic.add, "blobs_up")
             self.blobs = BlobServer(blobs, sent, refused, self.bandwidth.up, self.chunk_lists)
@@ -171,6 +167,16 @@ class Transport:
         if reception:
             routes += reception.routes()
         self._runner = make_runner(routes, refused)
+
+    def _standard_routes(self) -> list[web.RouteDef]:
+        return [
+            *self.dial_back.routes(),
+            *SpeedTestServer(self.bandwidth, self.traffic).routes(),
+            *AddressReflector(lambda: [one.port for one in self._listeners]).routes(),
+            *self.rendezvous.routes(),
+            *self.streams.routes(),
+            web.get(WS_PATH, self._accept, allow_head=False),
+        ]
 
     @property
     def port(self) -> int:

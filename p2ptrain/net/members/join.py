@@ -22,8 +22,7 @@ from aiohttp import web
 from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, parse_address, plain_host
 from p2ptrain.net.channel.server import JOIN_PATH, is_member, leaf_of, peer_of
 from p2ptrain.net.channel.sockets import cancel_all, loop_time
-from p2ptrain.net.members.admission import JOIN_REQUEST_BYTES, Admission, JoinRefusedError, Refusal
-from p2ptrain.net.members.admission import Welcome as Welcome
+from p2ptrain.net.members.admission import JOIN_REQUEST_BYTES, Admission, JoinRefusedError, Refusal, Welcome
 from p2ptrain.net.members.invite import EntryPoint, Invite
 from p2ptrain.net.reach.client import Requester, ask, explain, open_session, read_limited
 from p2ptrain.net.reach.connector import PeerConnector, connect

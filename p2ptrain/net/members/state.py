@@ -15,7 +15,6 @@ from aiohttp import web
 from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.channel.sockets import Background
 from p2ptrain.net.members.swarm_state import STATE_BYTES_MAX, SwarmStateStore
-from p2ptrain.net.members.swarm_state import read_state as read_state
 from p2ptrain.net.reach.client import Requester, ask, read_body
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError, UnreachableError
