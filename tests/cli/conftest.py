@@ -1,3 +1,3 @@
 """Command-line tests use the same homes and tasks as the daemon's."""
 
-from tests.daemon.conftest import home, homes, own_tasks  # noqa: F401
+from tests.daemon.conftest import home, homes, own_tasks, short_timers  # noqa: F401

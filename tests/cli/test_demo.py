@@ -14,8 +14,8 @@ import pytest
 from p2ptrain.cli.demo import DemoPeer, DemoResult, format_result
 from tests.daemon.helpers import MARK, PACED, PATIENCE_S, end_all, processes, until
 
-STEPS = 1300
-"""6.5 s of `paced.py`. The demo kills a peer only after the first checkpoint, at 5 s."""
+STEPS = 700
+"""3.5 s of `paced.py`. The demo kills a peer only after the first checkpoint, at 2 s with `short_timers`."""
 
 
 class Demo:
@@ -76,6 +76,7 @@ def demo(tmp_path: Path) -> Iterator[Callable[..., Demo]]:
         one.end()
 
 
+@pytest.mark.usefixtures("short_timers")
 def test_a_killed_peer_returns_and_all_are_compared_with_training_alone(
     demo: Callable[..., Demo], tmp_path: Path
 ) -> None:
