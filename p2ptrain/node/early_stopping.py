@@ -140,9 +140,7 @@ class EarlyStopping:
     # -- a peer that claims the target ---------------------------------------------------------------
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        """Handle an event that the strategy also receives."""
-        if self._target is None:
-            return []
+        """Handle an event that the strategy also receives. Only needed if there is a target loss."""
         if self._claim is None:
             return self._fetch_claim(ctx) if isinstance(event, Learned) or event == TimerFired(TAG) else []
         author, offer = self._claim

@@ -29,7 +29,6 @@ from p2ptrain.protocol.effects import (
     TrainerRequest,
 )
 from p2ptrain.protocol.errors import Offence
-from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Contact, Report
 from p2ptrain.protocol.types import OWN, PeerId
@@ -114,15 +113,16 @@ class StrategyRunner:
 
     # -- the strategy ------------------------------------------------------------------------------
 
-    def _to_strategy(self, event: Event | Input) -> list[Effect]:
-        context, stopping, event = self._context, self._stopping, cast("Event", event)
+    def _to_strategy(self, event: Event) -> list[Effect]:
+        context, stopping = self._context, self._stopping
         if type(event) in TRANSFERRED:
             context.pacing.gauges.on_transferred(context.now, cast("Transferred", event))
         if self._strategy is None or stopping.has_stopped:
             return []
-        effects = self._grant(self._strategy.handle(context, event))
-        if self.state is not State.FINISHED and (requested := stopping.handle(context, event)):
-            effects += self._grant(requested)
+        requested = self._strategy.handle(context, event)
+        effects = self._grant(requested) if requested else []
+        if context.manifest.target_loss is not None and self.state is not State.FINISHED:
+            effects += self._grant(stopping.handle(context, event))
         return effects
 
     def _grant(self, requested: list[Effect]) -> list[Effect]:

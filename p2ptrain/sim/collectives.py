@@ -111,9 +111,9 @@ class SimRings:
             mine = part.host.peer == silent
             self._reply(part, ReduceFailed(part.effect.tag, reason, None if mine else silent))
 
-    def _reply(self, part: RingHost, answer: Input) -> None:
+    def _reply(self, part: RingHost, reply: Input) -> None:
         if part.is_active:
-            part.host.feed_later(0.0, answer)
+            part.host.feed_later(0.0, reply)
 
     def _bytes(self, part: RingHost) -> float:
         """Return the bytes that each participant sends: 2 (n - 1) / n of its contribution."""

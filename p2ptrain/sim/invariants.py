@@ -26,6 +26,8 @@ from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, is_blob, 
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.world import World
 
+FINISHED = State.FINISHED  # looking up an enum member is slow, and this runs for every input
+
 BLOBS_MAX = limits.HELD_BLOBS_MAX + 1 + limits.FETCHES_MAX
 """Held, pinned and just downloaded."""
 
@@ -85,7 +87,8 @@ class InvariantChecker:
         for effect in host.effects:
             if type(effect) in self._rules:
                 self._rules[type(effect)](host, history, effect)
-        history.finished = history.finished or host.node.state is State.FINISHED
+        if host.node.state is FINISHED:
+            history.finished = True
 
     def _check_send(self, host: Host, history: HostHistory, effect: Send) -> None:
         if effect.to == host.peer:

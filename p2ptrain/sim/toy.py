@@ -291,9 +291,8 @@ class ToyLearner:
         return True
 
     def _evaluate(self, effect: Evaluate) -> Input:
-        vectors = [self._find(ref) for ref in effect.refs]
-        found = [cut(vector, self._own, effect.ranges) for vector in vectors if vector is not None]
-        if len(found) < len(vectors):
+        found = [cut(vector, self._own, effect.ranges) for vector in map(self._find, effect.refs) if vector]
+        if len(found) < len(effect.refs):
             return LearnFailed(effect.tag, "no such weights")
         zeros = (0.0,) * len(found)
         none = (math.nan,) * len(found)
@@ -304,9 +303,8 @@ class ToyLearner:
         return Evaluated(effect.tag, losses, zeros, none, distances, examples, differences=zeros)
 
     def _combine(self, effect: Combine) -> Input:
-        vectors = [self._find(ref) for _, ref in effect.terms]
-        found = [vector for vector in vectors if vector is not None]
-        if len(found) < len(vectors):
+        found = [vector for _, ref in effect.terms if (vector := self._find(ref))]
+        if len(found) < len(effect.terms):
             return LearnFailed(effect.tag, "no such weights")
         coefficients = [coefficient for coefficient, _ in effect.terms]
         if effect.rule in ADAPTIVE:

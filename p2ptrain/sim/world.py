@@ -6,7 +6,6 @@ It runs the same `Node` as the daemon. A seed gives the same run on any machine 
 import hashlib
 import math
 import struct
-from bisect import insort
 from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from heapq import heappop, heappush
@@ -38,9 +37,6 @@ HOLD_BACK_S = 1.0
 
 SLOWDOWN = 10.0
 
-PEERS_A_PAGE = 32
-"""This many peers produce a few hundred events per second."""
-
 ONCE = (None,)
 _SENT = struct.Struct(">dI")
 
@@ -50,50 +46,23 @@ Event = tuple[Seconds, int, Callable[..., None], tuple[Any, ...]]
 
 
 class Timeline:
-    """A calendar queue. Events run in time order, and ties run in the order they were scheduled.
+    """An event queue. Events run in time order, and ties run in the order they were scheduled."""
 
-    Each page covers a short interval, and only the current page is kept sorted. A single heap costs a twelfth
-    of a simulation's time. Pages of a few hundred events are fastest.
-    """
-
-    def __init__(self, pages_a_second: float = 1.0) -> None:
+    def __init__(self) -> None:
         self.now: Seconds = 0.0
-        self._pages_a_second = pages_a_second
-        self._planned = count()
-        self._pages: dict[int, list[Event]] = {}
-        self._numbers: list[int] = []
-        self._present: list[Event] = []
-        self._present_number = 0
+        self._order = count()
+        self._events: list[Event] = []
 
     def after(self, delay: Seconds, action: Callable[..., None], *arguments: Any) -> None:
         """Schedule a call."""
-        when = self.now + delay
-        event = (when, next(self._planned), action, arguments)
-        number = int(when * self._pages_a_second)
-        if number <= self._present_number:
-            insort(self._present, event)
-        elif (page := self._pages.get(number)) is not None:
-            page.append(event)
-        else:
-            self._pages[number] = [event]
-            heappush(self._numbers, number)
+        heappush(self._events, (self.now + delay, next(self._order), action, arguments))
 
     def run(self, until: Seconds) -> None:
         """Run all events up to the time `until`."""
-        while True:
-            past = 0
-            for when, _, action, arguments in self._present:  # actions may insert later events
-                if when > until:
-                    break
-                past += 1
-                self.now = when
-                action(*arguments)
-            del self._present[:past]
-            if self._present or not self._numbers or self._numbers[0] > until * self._pages_a_second:
-                break
-            self._present_number = heappop(self._numbers)
-            self._present = self._pages.pop(self._present_number)
-            self._present.sort()
+        events = self._events
+        while events and events[0][0] <= until:
+            self.now, _, action, arguments = heappop(events)
+            action(*arguments)
         self.now = until
 
 
@@ -119,7 +88,7 @@ class World(Timeline):
         step_s: Seconds = 0.1,
         introduce: bool = False,
     ) -> None:
-        super().__init__(len(setups) / PEERS_A_PAGE)
+        super().__init__()
         self.faults = faults
         self.has_duplicates = faults.duplicate > 0
         self.rng = Random(seed)

@@ -22,6 +22,8 @@ TOO_LARGE = "it is larger than anything that this swarm needs"
 class BlobIndex:
     """Blob ids only; the bytes are stored elsewhere. `held` is ordered from least to most recently used."""
 
+    __slots__ = ("_bytes_max", "_eviction_deferred", "_fetching", "_holders", "_pinned", "held")
+
     def __init__(self) -> None:
         self.held: dict[BlobId, None] = {}
         self._bytes_max = limits.BLOB_BYTES_MAX

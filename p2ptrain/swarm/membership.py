@@ -46,6 +46,11 @@ SMALL_PEERS_MAX = broadcast.FLOOD_PEERS_MAX
 class Membership:
     """Members, their contacts and the connections to them."""
 
+    __slots__ = (
+        "_anti_entropy", "_bootstraps", "_compared_at", "_directory", "_down", "_links", "_me", "_members",
+        "_own", "_plumtree", "_reputation", "_rng", "_trainers",
+    )  # fmt: skip
+
     def __init__(self, me: PeerId, rng: Random, reputation: Reputation, members: Members) -> None:
         self._me = me
         self._rng = rng

@@ -110,6 +110,10 @@ class ReportGossipConfig(Struct, frozen=True, forbid_unknown_fields=True):
 class ReportGossip:
     """Sends and receives `News`."""
 
+    __slots__ = (
+        "_config", "_deck", "_limit", "_me", "_membership", "_received_at", "_reports", "_rng", "_turn",
+    )  # fmt: skip
+
     def __init__(
         self,
         config: ReportGossipConfig,

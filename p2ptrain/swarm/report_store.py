@@ -41,6 +41,8 @@ class ReportStore:
     best_rank: the rank of the best report, or `WORST` if no peer offers weights.
     """
 
+    __slots__ = ("_best", "_entries", "_forgotten", "_refuted", "_turn", "best_rank")
+
     def __init__(self) -> None:
         self.best_rank = WORST
         self._entries: dict[PeerId, StoredReport] = {}

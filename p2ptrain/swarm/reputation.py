@@ -62,6 +62,8 @@ CLEAN = OffenceRecord()
 class Reputation:
     """Strikes and bans by peer."""
 
+    __slots__ = ("_records",)
+
     def __init__(self) -> None:
         self._records: dict[PeerId, OffenceRecord] = {}
 
