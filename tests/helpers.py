@@ -19,7 +19,6 @@ from p2ptrain.protocol.types import BlobId, PeerId, Ref
 from p2ptrain.sim.host import SWARM, SimSigner, SimVerifier
 from p2ptrain.strategies import load, settings
 from p2ptrain.strategy.contract import Context, Event, Rules, Strategy
-from p2ptrain.strategy.pacing import Pacing
 from p2ptrain.swarm.membership import Members
 from p2ptrain.swarm.report_gossip import ReportGossipConfig
 from p2ptrain.swarm.report_store import SignedReport
@@ -115,16 +114,6 @@ class Scripted:
 
     def activity(self) -> str:
         return "as written"
-
-
-class Surroundings:
-    """For stand-ins of `Context`: what it derives from `partners`, `is_partner`, `trusts` and `ledger`."""
-
-    pacing = Pacing(Manifest(name="t", task="toy"))
-    trusted_partners = Context.trusted_partners
-    is_trusted_partner = Context.is_trusted_partner
-    can_take_part = Context.can_take_part
-    has_finished = Context.has_finished
 
 
 class Table:
