@@ -1,6 +1,7 @@
 """Federated rounds with slow, absent and returning members."""
 
 import math
+from functools import partial
 from typing import Any
 
 import pytest
@@ -10,7 +11,7 @@ from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.effects import Evaluate
 from p2ptrain.protocol.inputs import Received
 from p2ptrain.protocol.signed_envelope import Verified
-from p2ptrain.protocol.types import short
+from p2ptrain.protocol.types import OWN, short
 from p2ptrain.sim.conformance import SimSwarm
 from p2ptrain.sim.faults import Faults, Poison, draw
 from p2ptrain.sim.host import Host
@@ -220,13 +221,16 @@ def test_a_merge_forgets_the_previous_global_weights() -> None:
     for number in (1, 2):
         newest.set(number, offer(0.0, number))
     outer = OuterStep(Outer.MOMENTUM, None, 0.3)
+    step = partial(outer.step, "step", OWN, None, OWN)
     coordinator = FederatedCoordinator(Config(), outer, downloads, newest, Progress(), lambda *_: math.inf)
     coordinator.take_over(ctx, 0, 0.0)
     assert newest.before == blob(1)
+    without_momentum = step()
     coordinator.on_known(ctx, peer(2), Known(0, 2, blob(3), 64))
     (compare,) = only(Evaluate, coordinator.on_fetched(ctx, downloads.take(blob(3))))
     coordinator.on_evaluated(ctx, measured(compare.tag, 1.0, 0.5, 0.8))
     assert (newest.weights, newest.before) == (offer(0.0, 3), None)
+    assert step() == without_momentum
 
 
 def test_a_coordinator_that_sends_garbage_is_replaced() -> None:

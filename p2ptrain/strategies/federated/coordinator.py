@@ -455,6 +455,7 @@ class FederatedCoordinator:
         if chosen is not None:
             self._newest.set(number, chosen)
             self._newest.before = None  # momentum would overshoot the chosen weights
+            self._outer.forget()
         elif side.round <= number:
             return []
         return self._open(ctx, max(number, side.round) + 1)
