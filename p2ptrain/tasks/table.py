@@ -239,6 +239,13 @@ def model(cfg: Config) -> nn.Module:
     return nn.Sequential(*layers, nn.Linear(cfg.width, len(_schema(cfg).target.categories) or 1))
 
 
+def prepare(cfg: Config, batch: tuple[Tensor, Tensor], training: bool) -> tuple[Tensor, Tensor]:
+    inputs, targets = batch
+    if training and cfg.label_smoothing and cfg.classes:
+        targets = losses.smoothed(targets, len(cfg.classes.split("\n")), cfg.label_smoothing)
+    return inputs, targets
+
+
 def loss(net: nn.Module, batch: tuple[Tensor, Tensor]) -> tuple[Tensor, dict[str, Tensor]]:
     """Return each example's cross-entropy, or its squared error relative to the target's variance."""
     inputs, targets = batch
@@ -282,6 +289,7 @@ task = Task(
     model=model,
     data=data,
     loss=loss,
+    prepare=prepare,
     config=Config,
     sample=sample,
     features=features,

@@ -69,6 +69,8 @@ class Config(PretrainedConfig):
         check_range("context", self.context, 0, 32768)
         if self.lora and not self.model:
             raise ManifestError("`lora` needs a pretrained model", "add `--set model=NAME`")
+        if self.label_smoothing:
+            raise ManifestError("the task `text` does not support `label_smoothing`", "leave it out")
         if self.size and self.model:
             raise ManifestError("`size` is for a GPT from scratch", "leave out `size` or `model`")
 

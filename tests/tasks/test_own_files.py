@@ -257,3 +257,10 @@ def test_cells_parse_to_a_number_or_nan(cents, noise):
         cells.parse_date(noise, day_first=True),
     ):
         assert isnan(value) or abs(value) < 1e100
+
+
+def test_a_table_smooths_labels_in_training_only(tmp_path):
+    cfg = configured(table, write_table(tmp_path / "a.csv"), target="churned", label_smoothing=0.2)
+    batch = table.data(cfg, "train").tensors
+    assert sorted(table.task.prepared(cfg, batch, True)[1][0].tolist()) == pytest.approx([0.1, 0.9])
+    assert torch.equal(table.task.prepared(cfg, batch, False)[1], batch[1])
