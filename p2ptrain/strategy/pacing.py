@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from p2ptrain.protocol.inputs import Trained, TrainerReady
 from p2ptrain.protocol.manifest import AUTO, Manifest
+from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategy.speedup import Gauges, Speedup
 from p2ptrain.swarm.report_store import ReportStore
@@ -92,7 +93,8 @@ class Budget:
 
     def __init__(self) -> None:
         self.per_day, self.upload = PER_DAY, 0.0
-        self._served = self._spent = self._last_bytes = self._at = 0.0
+        self._served = self._spent = self._last_bytes = 0.0
+        self._bucket = TokenBucket(0.0, 0.0)
 
     def add(self, size_bytes: float) -> None:
         """Count bytes served to peers towards the current exchange."""
@@ -101,8 +103,12 @@ class Budget:
     def spend(self, now: Seconds, size_bytes: float) -> None:
         """Record a completed exchange."""
         size_bytes, self._served = size_bytes + self._served, 0.0
-        self._spent = min(self._spent_at(now) + size_bytes, BURST * self.per_day + size_bytes)
-        self._at, self._last_bytes = now, size_bytes
+        if (burst := BURST * self.per_day) != self._bucket.burst:  # the user changed the budget
+            self._bucket = TokenBucket(self._refill, burst)
+            self._bucket.take(now, min(self._spent, burst))
+        if burst:  # earlier debt is forgiven: `interval_s` has waited for it
+            self._bucket.borrow(now, size_bytes + min(0.0, self._bucket.available(now)))
+        self._spent, self._last_bytes = burst - self._bucket.available(now), size_bytes
 
     def is_tight(self) -> bool:
         """Return whether the last exchange used up the burst."""
@@ -116,9 +122,6 @@ class Budget:
     @property
     def _refill(self) -> float:
         return (1 - BURST) * self.per_day / DAY_S
-
-    def _spent_at(self, now: Seconds) -> float:
-        return max(0.0, self._spent - self._refill * (now - self._at))
 
 
 class TogetherView(Struct, frozen=True):
