@@ -13,6 +13,7 @@ from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import (
     Accuse,
     Checkpoint,
+    Combine,
     Drop,
     Effect,
     Evaluate,
@@ -153,6 +154,8 @@ class StrategyRunner:
         self.trainer_lifetime.used_at = self._context.now
         if isinstance(effect, Evaluate):
             self._blobs.use(effect.refs)
+        elif isinstance(effect, Combine) and self._setup.rules.combines_quietly:
+            effect = replace(effect, quiet=True)
         return [effect]
 
     def _fetch(self, effect: Fetch) -> list[Effect]:

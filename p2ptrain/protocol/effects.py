@@ -173,6 +173,7 @@ class Combine(Effect, frozen=True, omit_defaults=True):
     """Write sum(coefficient * weights) to a slot, which may be `OWN`. Reply: `Combined`.
 
     ranges: change only these values. A new slot is zero elsewhere.
+    quiet: reply only on failure. Effects run in order, so later ones see the result anyway.
     """
 
     tag: str
@@ -180,6 +181,8 @@ class Combine(Effect, frozen=True, omit_defaults=True):
     terms: tuple[tuple[float, Ref], ...]
     rule: str = "weighted_sum"
     ranges: Ranges = ()
+
+    quiet: bool = False
 
 
 class Adopt(Effect, frozen=True, omit_defaults=True):

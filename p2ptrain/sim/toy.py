@@ -302,7 +302,7 @@ class ToyLearner:
         losses = tuple(map(toy_loss, found))
         return Evaluated(effect.tag, losses, zeros, none, distances, examples, differences=zeros)
 
-    def _combine(self, effect: Combine) -> Input:
+    def _combine(self, effect: Combine) -> Input | None:
         found = [vector for _, ref in effect.terms if (vector := self._find(ref))]
         if len(found) < len(effect.terms):
             return LearnFailed(effect.tag, "no such weights")
@@ -317,7 +317,7 @@ class ToyLearner:
             self._own = vector
         else:
             self._slots[effect.out] = vector
-        return Combined(effect.tag)
+        return None if effect.quiet else Combined(effect.tag)
 
     def _adopt(self, effect: Adopt) -> Input:
         vector = self._find(effect.ref)

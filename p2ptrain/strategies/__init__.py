@@ -66,7 +66,7 @@ def load(reference: str) -> Rules:
             f"the strategy `{reference}` {fault}", "see docs/OWN.md, or `p2ptrain strategy check`"
         )
     build = getattr(module, "build", module.Strategy)
-    return Rules(reference, module.Config, module.MESSAGES, build)
+    return Rules(reference, module.Config, module.MESSAGES, build, combines_quietly=reference in names())
 
 
 def settings(rules: Rules, manifest: Manifest) -> object:

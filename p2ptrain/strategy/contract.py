@@ -239,12 +239,15 @@ class Rules(Struct, frozen=True):
     config: the type of its settings.
     messages: its message types. The index is the kind on the wire, so only append.
     build: creates a strategy from settings.
+    combines_quietly: every `Combine` is made `quiet`. No built-in strategy waits for the reply.
     """
 
     name: str
     config: Any
     messages: tuple[type[Message], ...]
     build: Callable[[Any], Strategy]
+
+    combines_quietly: bool = False
 
 
 def weighs_layers(settings: object) -> bool:

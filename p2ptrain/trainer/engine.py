@@ -341,7 +341,7 @@ class Engine:
             effect.tag, losses, errors, accuracies, tuple(distances), len(examples), seconds, differences
         )
 
-    def _combine(self, effect: effects.Combine) -> Outcome:
+    def _combine(self, effect: effects.Combine) -> Outcome | None:
         if len(effect.terms) > limits.TERMS_MAX:
             raise WeightsError(f"{len(effect.terms)} terms in one combination, more than {limits.TERMS_MAX}")
         spec = self._trainer.vector.spec
@@ -355,7 +355,7 @@ class Engine:
             vector_ops.put_ranges(self._trainer.vector.flat, ranges, combined)
         else:
             self.weights.refs.change(effect.out, ranges, combined, spec.count)
-        return inputs.Combined(effect.tag)
+        return None if effect.quiet else inputs.Combined(effect.tag)
 
     def _adopt(self, effect: effects.Adopt) -> Outcome:
         flat = self._trainer.vector.flat

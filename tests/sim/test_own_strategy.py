@@ -9,10 +9,11 @@ from typing import Any
 import pytest
 
 from p2ptrain import strategies
-from p2ptrain.protocol.effects import Adopt, Effect, Fetch, Note, Send, Train
+from p2ptrain.protocol.effects import Adopt, Combine, Effect, Fetch, Note, Send, Train
 from p2ptrain.protocol.errors import ManifestError
+from p2ptrain.protocol.inputs import Combined
 from p2ptrain.protocol.messages import Leave
-from p2ptrain.sim.conformance import REQUIREMENTS, FailureReporter, NotMetError, examine
+from p2ptrain.sim.conformance import REQUIREMENTS, FailureReporter, NotMetError, SimSwarm, examine, scenario
 from p2ptrain.strategies import check_known, load
 from tests.daemon.helpers import p2ptrain
 
@@ -275,3 +276,12 @@ def test_check_reports_failures_and_sets_the_exit_code(monkeypatch: pytest.Monke
     monkeypatch.setattr("p2ptrain.sim.conformance.REQUIREMENTS", (good,))
     assert p2ptrain("strategy", "check", "gossip").code == 0
     assert "did you mean `gossip`" in p2ptrain("strategy", "check", "gosip").err
+
+
+@pytest.mark.parametrize(("strategy", "quiet"), [(EXAMPLE, False), ("gossip", True)])
+def test_only_a_users_strategy_gets_replies_to_combine(strategy, quiet) -> None:
+    swarm, effects = SimSwarm(scenario(strategy, peers=2)), []
+    swarm.world.observers.append(lambda host, _: effects.extend(host.effects))
+    swarm.world.run(10)
+    first = next(effect for effect in effects if isinstance(effect, Combine))
+    assert swarm.hosts[0].learner.perform(first) == (None if quiet else Combined(first.tag))
