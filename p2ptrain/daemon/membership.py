@@ -19,7 +19,7 @@ from p2ptrain.net.members.join import (
     Renewer,
     ask_for_renewal,
 )
-from p2ptrain.net.members.state import StateGossip
+from p2ptrain.net.members.state_gossip import StateGossip
 from p2ptrain.net.members.swarm_state import SwarmState, SwarmStateStore
 from p2ptrain.net.reach.client import TURNED_AWAY, ask
 from p2ptrain.net.transport import Transport

@@ -16,7 +16,7 @@ from typing import Any
 
 from p2ptrain.net.addresses import is_dialable
 from p2ptrain.net.blobs.fetch import fetch
-from p2ptrain.net.members.state import StateGossip
+from p2ptrain.net.members.state_gossip import StateGossip
 from p2ptrain.net.members.swarm_state import SwarmStateStore
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import Root

@@ -22,7 +22,7 @@ from p2ptrain.net.channel import link, server
 from p2ptrain.net.members import join
 from p2ptrain.net.members.admission import Admission, AdmissionBook
 from p2ptrain.net.members.join import JoinServer
-from p2ptrain.net.members.state import StateGossip
+from p2ptrain.net.members.state_gossip import StateGossip
 from p2ptrain.net.members.swarm_state import SwarmStateStore
 from p2ptrain.net.reach import client
 from p2ptrain.net.transport import Transport

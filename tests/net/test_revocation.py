@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from p2ptrain.net.members import swarm_state as module
-from p2ptrain.net.members.state import EXCHANGES_BURST, STATE_PATH, StateGossip, tag_of
+from p2ptrain.net.members.state_gossip import EXCHANGES_BURST, STATE_PATH, StateGossip, tag_of
 from p2ptrain.net.members.swarm_state import (
     DELEGATES_MAX,
     REVOKED_INVITES_MAX,

@@ -5,7 +5,7 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-from p2ptrain.net.members.state import COMPARE_EVERY_S, StateGossip
+from p2ptrain.net.members.state_gossip import COMPARE_EVERY_S, StateGossip
 from p2ptrain.net.members.swarm_state import SwarmStateStore
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.types import PeerId

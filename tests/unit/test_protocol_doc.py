@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from p2ptrain.net.channel import preamble
-from p2ptrain.net.members import state, swarm_state
+from p2ptrain.net.members import state_gossip, swarm_state
 from p2ptrain.net.relay import client, reservation, server
 from p2ptrain.net.relay.messages import CALL_BYTES_MAX, CALL_S, PUNCH, RELAY, REVERSE
 from p2ptrain.net.trust.certificates import DELEGATE_PREFIX
@@ -86,7 +86,7 @@ def test_every_offence_is_described_with_its_consequence(offence: Offence) -> No
         f"at most {swarm_state.REVOKED_INVITES_MAX} keys",
         f"at most {swarm_state.DELEGATES_MAX} certificates",
         f"DER, at most {swarm_state.DELEGATE_BYTES_MAX} bytes",
-        f"one peer every {state.COMPARE_EVERY_S:.0f} s",
+        f"one peer every {state_gossip.COMPARE_EVERY_S:.0f} s",
         f"common name `{DELEGATE_PREFIX}`",
     ],
 )
