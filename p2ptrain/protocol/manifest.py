@@ -176,7 +176,9 @@ def read_settings(type_: Any, settings: Settings, where: str) -> Any:
     """
     import difflib
 
-    known = [field.name for field in msgspec.inspect.type_info(type_).fields]  # type: ignore[attr-defined]
+    if (fields := getattr(msgspec.inspect.type_info(type_), "fields", None)) is None:
+        raise ManifestError(f"the settings class of {where} must be a dataclass or a msgspec Struct")
+    known = [field.name for field in fields]
     for name in settings:
         if name not in known:
             near = difflib.get_close_matches(name, known, n=1)

@@ -21,6 +21,9 @@ ENTRY_POINTS = "p2ptrain.strategies"
 METHODS = ("start", "handle", "memory", "activity")
 """The methods that `strategy/contract.py` requires."""
 
+QUIET = ("allreduce", "federated", "gossip", "layerwise", "parameter_server", "pipeline", "polytope")
+"""Strategies that combine often and never wait for `Combined`, so the trainer can skip that reply."""
+
 
 def names() -> list[str]:
     """Return the names of the built-in strategies."""
@@ -61,12 +64,12 @@ def load(reference: str) -> Rules:
         module = importlib.import_module(f"{__name__}.{reference}")
     else:
         module = _import(reference, reference if is_import_path(reference) else installed()[reference])
-    for fault in _faults(module):
+    for fault in _problems(module):
         raise ManifestError(
             f"the strategy `{reference}` {fault}", "see docs/OWN.md, or `p2ptrain strategy check`"
         )
     build = getattr(module, "build", module.Strategy)
-    return Rules(reference, module.Config, module.MESSAGES, build, combines_quietly=reference in names())
+    return Rules(reference, module.Config, module.MESSAGES, build, combines_quietly=reference in QUIET)
 
 
 def settings(rules: Rules, manifest: Manifest) -> object:
@@ -105,7 +108,7 @@ def _import(reference: str, path: str) -> ModuleType:
     return module
 
 
-def _faults(module: ModuleType) -> Iterator[str]:
+def _problems(module: ModuleType) -> Iterator[str]:
     """Yield the ways in which a module breaks the strategy contract."""
     for name in ("Config", "MESSAGES", "Strategy"):
         if not hasattr(module, name):

@@ -239,7 +239,7 @@ class Rules(Struct, frozen=True):
     config: the type of its settings.
     messages: its message types. The index is the kind on the wire, so only append.
     build: creates a strategy from settings.
-    combines_quietly: every `Combine` is made `quiet`. No built-in strategy waits for the reply.
+    combines_quietly: every `Combine` is made `quiet`. Only for strategies that ignore the reply.
     """
 
     name: str

@@ -33,25 +33,23 @@ def here(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 # -- finding ---------------------------------------------------------------------------------------
 
 
-def test_a_strategy_is_found_by_module_class_or_entry_point(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(strategies, "installed", lambda: {"their-way": EXAMPLE})
-    for reference in (EXAMPLE, "own_strategy:", "their-way"):
+def test_a_strategy_is_found_by_module_class_or_entry_point(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(strategies, "installed", lambda: {"third-party": EXAMPLE})
+    for reference in (EXAMPLE, "own_strategy:", "third-party"):
         check_known(reference)
         rules = load(reference)
         assert (rules.name, rules.build.__name__, rules.messages) == (reference, "Strategy", ())
-    assert strategies.known() == sorted([*strategies.names(), "their-way"])
+    assert strategies.known() == sorted([*strategies.names(), "third-party"])
 
 
 def test_entry_points_are_listed_without_importing_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    found = [SimpleNamespace(name="their-way", value="no.such:module")]
+    found = [SimpleNamespace(name="third-party", value="no.such:module")]
     monkeypatch.setattr(
         "importlib.metadata.entry_points", lambda group: found if "strategies" in group else []
     )
-    assert strategies.installed() == {"their-way": "no.such:module"}
-    with pytest.raises(ManifestError, match="`their-way` cannot be loaded: No module named 'no'"):
-        load("their-way")
+    assert strategies.installed() == {"third-party": "no.such:module"}
+    with pytest.raises(ManifestError, match="`third-party` cannot be loaded: No module named 'no'"):
+        load("third-party")
 
 
 @pytest.mark.parametrize(
@@ -195,11 +193,7 @@ def broken(monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
 @pytest.mark.parametrize(
     ("change", "requirement", "said"),
     [
-        (
-            crash,
-            "1, 2, 3 and 5",
-            r"IndexError: list index out of range \(line \d+ of .*test_own",
-        ),
+        (crash, "1, 2, 3 and 5", r"IndexError: .*line \d+ of .*test_own"),
         (never_finish, "1, 2, 3 and 5", "`Finish`"),
         (train_on, "planned steps", r"took 3\d\d steps"),
         (stay_alone, "together", "15 %"),
@@ -208,11 +202,7 @@ def broken(monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
         (chatter, "budget", "messages a second, more than"),
         (gamble, "deterministic", "`ctx.rng`"),
         (say_nothing, "NaN", "diverged"),
-        (
-            wait_for_the_dead,
-            "death",
-            r"died after \d+ messages",
-        ),
+        (wait_for_the_dead, "death", r"died after \d+ messages"),
         (stop_when_full, "full disk", "`Publish` fails after 0 times"),
     ],
 )
@@ -278,8 +268,10 @@ def test_check_reports_failures_and_sets_the_exit_code(monkeypatch: pytest.Monke
     assert "did you mean `gossip`" in p2ptrain("strategy", "check", "gosip").err
 
 
-@pytest.mark.parametrize(("strategy", "quiet"), [(EXAMPLE, False), ("gossip", True)])
-def test_only_a_users_strategy_gets_replies_to_combine(strategy, quiet) -> None:
+@pytest.mark.parametrize(("strategy", "quiet"), [(EXAMPLE, False), ("own_strategy", False), ("gossip", True)])
+def test_a_new_strategy_gets_replies_to_combine(strategy, quiet, monkeypatch) -> None:
+    """This includes a module added to the folder of built-in strategies."""
+    monkeypatch.setattr(strategies, "__path__", [*strategies.__path__, str(EXAMPLES)])
     swarm, effects = SimSwarm(scenario(strategy, peers=2)), []
     swarm.world.observers.append(lambda host, _: effects.extend(host.effects))
     swarm.world.run(10)

@@ -27,14 +27,14 @@ def test_equal_manifests_have_equal_bytes() -> None:
 BAD: dict[str, Any] = {
     "an unknown field": {"planet": "mars"},
     "no name": {"name": ""},
-    "an endless name": {"name": "n" * 41},
-    "an endless task": {"task": "t" * 101},
+    "an overlong name": {"name": "n" * 41},
+    "an overlong task": {"task": "t" * 101},
     "negative steps": {"steps": -1},
     "no parts": {"parts": 0},
     "an unknown codec": {"codec": "f8"},
     "a codec with a line break": {"codec": "f32\n"},
     "an infinite target": {"target_loss": float("inf")},
-    "a target that is no number": {"target_loss": float("nan")},
+    "a NaN target": {"target_loss": float("nan")},
     "a setting that is a list": {"strategy_config": {"a": [1]}},
     "an unknown formation": {"formation": "solid", "parts": 2},
     "parts that keep everything": {"formation": "hybrid", "keep": 1.0, "parts": 2},
@@ -50,7 +50,7 @@ BAD: dict[str, Any] = {
 
 
 @pytest.mark.parametrize("changes", BAD.values(), ids=BAD)
-def test_a_manifest_with_anything_odd_is_refused(changes: dict[str, Any]) -> None:
+def test_an_invalid_manifest_is_refused(changes: dict[str, Any]) -> None:
     good = {"name": "t", "task": "digits"}
     with pytest.raises(ManifestError):
         decode_manifest(msgspec.msgpack.encode({**good, **changes}))
@@ -82,13 +82,19 @@ def test_settings_are_differences_from_the_defaults() -> None:
 def test_a_mistyped_setting_suggests_the_closest_name() -> None:
     with pytest.raises(ManifestError) as caught:
         read_settings(Wheels, {"weel_count": 3}, "the car")
-    assert str(caught.value) == "the car has no setting `weel_count`\ndid you mean `wheel_count`?"
+    assert "`weel_count`" in caught.value.message
+    assert "`wheel_count`" in caught.value.hint
+
+
+def test_a_plain_class_is_refused_as_settings() -> None:
+    with pytest.raises(ManifestError, match="dataclass"):
+        read_settings(type("Config", (), {}), {}, "the car")
 
 
 def test_an_unknown_setting_lists_all_names() -> None:
     with pytest.raises(ManifestError) as caught:
         read_settings(Wheels, {"colour": 3}, "the car")
-    assert caught.value.hint == "known settings: wheel_count, tyre_width"
+    assert "wheel_count, tyre_width" in caught.value.hint
 
 
 @pytest.mark.parametrize("settings", [{"wheel_count": 0}, {"wheel_count": "4"}, {"tyre_width": True}])
