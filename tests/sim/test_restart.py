@@ -11,12 +11,17 @@ from msgspec.structs import replace
 from p2ptrain.protocol.effects import Adopt, Combine, Evaluate, Fresh
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import is_blob
-from p2ptrain.sim import faults as liar
-from p2ptrain.sim import scenario as lineage
 from p2ptrain.sim.conformance import ALL, FAULT_PROFILES, SimSwarm
-from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.faults import CLAIM, Faults
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.scenario import LineageEvent, Scenario, alone_score, starts_of_results
+from p2ptrain.sim.scenario import (
+    LineageEvent,
+    Scenario,
+    alone_score,
+    describe_lineage,
+    lineage,
+    starts_of_results,
+)
 from p2ptrain.strategies.restart import OTHER, POINT
 from tests.helpers import first_of
 from tests.sim.test_fuzz import Watched
@@ -74,9 +79,7 @@ def test_comparing_at_the_end_causes_no_restarts() -> None:
     assert notes(them)["result"] > 0, "the end is a comparison too"
 
 
-def test_good_weights_are_used_despite_a_false_claim(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_good_weights_are_used_despite_a_false_claim(monkeypatch: pytest.MonkeyPatch) -> None:
     """A liar makes a false claim about another peer's weights, which really are the best."""
     them = swarm({"compare": "end"})
     them.world.run(1.0)
@@ -84,9 +87,9 @@ def test_good_weights_are_used_despite_a_false_claim(
 
     def claim(report: Any) -> Any:
         offers = [offer for _, offer in cheat.node.ledger.ranked(them.world.now, math.inf, cheat.peer)]
-        return replace(report, offer=replace(offers[0], loss=liar.CLAIM)) if offers else report
+        return replace(report, offer=replace(offers[0], loss=CLAIM)) if offers else report
 
-    monkeypatch.setattr(liar, "claim", claim)
+    monkeypatch.setattr("p2ptrain.sim.host.claim", claim)
     cheat.lies = True
     assert them.finish()
     assert notes(them)["peer_charged"] >= len(honest)
@@ -175,7 +178,7 @@ def test_a_perturbed_start_adds_unbiased_noise_to_checked_weights() -> None:
 
 def test_a_rate_is_inherited_and_changed_a_little() -> None:
     them = swarm({"explore": 0.0, "lr_spread": 1.0, "compare_s": 4.0})
-    bound = 0.999 * math.e  # no rate leaves what the first ones were drawn from
+    bound = 0.999 * math.e  # rates are capped at the initial range
     offered: dict[tuple[str, float], None] = {}
     ratios: list[list[float]] = []
 
@@ -216,7 +219,7 @@ def test_lineage_is_traced_to_the_starting_points() -> None:
         2: ((3, 1),),
         3: ((3, 1), (0, 2)),
     }
-    assert "3 of 6" in lineage.describe_lineage(taken, 4)
+    assert "3 of 6" in describe_lineage(taken, 4)
 
 
 def test_a_run_records_its_lineage() -> None:
@@ -233,7 +236,7 @@ def test_a_run_records_its_lineage() -> None:
 
     them.world.observers.append(look)
     assert them.finish()
-    steps = lineage.lineage(them.hosts)
+    steps = lineage(them.hosts)
     adopted = [step for step in steps if step.event == "adopted"]
     assert [step.peer for step in adopted] == [peer for peer, _ in taken]
     assert all((step.parents[0], blob) in offered for step, (_, blob) in zip(adopted, taken, strict=True))

@@ -11,10 +11,10 @@ import pytest
     "use",
     [
         socket.socket,
-        lambda: socket.create_connection(("192.0.2.1", 9)),
-        lambda: socket.getaddrinfo("a.invalid", 9),
+        lambda: socket.create_connection(("127.0.0.1", 0)),  # nothing can listen on port 0
+        lambda: socket.getaddrinfo("127.0.0.1", 0),
     ],
-    ids=["a socket", "a connection", "a name"],
+    ids=["a socket", "a connection", "a lookup"],
 )
 def test_a_unit_test_cannot_use_the_network(use: Callable[[], object]) -> None:
     with pytest.raises(AssertionError, match="may not use the network"):
