@@ -41,7 +41,7 @@ def any_of(type_: Any) -> st.SearchStrategy[Any]:
         case inspect.StructType():
             return st.builds(type_.cls, *[any_of(field.type) for field in type_.fields])
         case _:
-            raise TypeError(f"nobody knows how to draw {type_}: is it bounded?")
+            raise TypeError(f"cannot draw {type_}: is it bounded?")
 
 
 def any_message(type_: type[Message]) -> st.SearchStrategy[Message]:

@@ -79,7 +79,7 @@ class Chaos:
             self._contacts,
             self._timer,
             self._network,
-            self._owner,
+            self._interruption,
         ]
         if wild:
             self._makers += [self._learned, self._learned]
@@ -105,7 +105,7 @@ class Chaos:
             elif isinstance(effect, SetTimer):
                 self._due.append(inputs.TimerFired(effect.key))
             elif isinstance(effect, Evaluate | Publish | Train | Stage | Fresh | Fetch):
-                self._due.append(self._answer(effect))
+                self._due.append(self._reply(effect))
             elif isinstance(effect, Reduce):
                 self._due.append(self._reduced(effect))
             elif getattr(effect, "tag", None):
@@ -118,7 +118,7 @@ class Chaos:
 
     # -- replies -------------------------------------------------------------------------------------
 
-    def _answer(self, effect: Evaluate | Publish | Train | Stage | Fresh | Fetch) -> Input:
+    def _reply(self, effect: Evaluate | Publish | Train | Stage | Fresh | Fetch) -> Input:
         rng = self.rng
         match effect:
             case Evaluate():
@@ -193,11 +193,11 @@ class Chaos:
 
     def _news(self) -> Input:
         rng = self.rng
-        said = [self._author().says(self._report()).raw for _ in range(rng.randrange(9))]
+        signed = [self._author().says(self._report()).raw for _ in range(rng.randrange(9))]
         if rng.random() < 0.1:
-            said = [*said[:7], self._me.says(self._echo()).raw]
+            signed = [*signed[:7], self._me.says(self._echo()).raw]
         held = tuple(rng.random() < 0.5 for _ in range(rng.randrange(9)))
-        return self._author().sends(News(tuple(said), held, rng.random() < 0.5, rng.randrange(17)))
+        return self._author().sends(News(tuple(signed), held, rng.random() < 0.5, rng.randrange(17)))
 
     def _private(self) -> Input:
         rng = self.rng
@@ -235,7 +235,7 @@ class Chaos:
             "term": lambda: rng.choice((0, 0, 1, 2, 50, 2**53)),
             "round": lambda: rng.choice(NATURALS),
             "base": lambda: self._blob(),
-            "lines": lambda: tuple(self._line() for _ in range(rng.randrange(4))),
+            "lines": lambda: tuple(self._pipeline() for _ in range(rng.randrange(4))),
             "step": lambda: rng.choice(NATURALS),
             "base_bytes": lambda: rng.choice((0, 1, 64, 2**34)),
             "taken": lambda: rng.choice(NATURALS),
@@ -274,7 +274,7 @@ class Chaos:
         message: Message = type_(**{name: draw[name]() for name in type_.__struct_fields__})
         return self._author().sends(message)
 
-    def _line(self) -> Pipeline:
+    def _pipeline(self) -> Pipeline:
         rng = self.rng
         ends = (0, 0, 1, 1, 2, 4, 2**53)
         places = [
@@ -292,10 +292,10 @@ class Chaos:
 
     def _contacts(self) -> Input:
         rng = self.rng
-        said = [
+        signed = [
             self._author().says(Contact(b"member", ("192.0.2.1:1",) * rng.randrange(3))).raw for _ in range(3)
         ]
-        message = Contacts(tuple(said)) if rng.random() < 0.7 else Leave("bye")
+        message = Contacts(tuple(signed)) if rng.random() < 0.7 else Leave("bye")
         return self._author().sends(message)
 
     def _learned(self) -> Input:
@@ -336,7 +336,7 @@ class Chaos:
             )
         )
 
-    def _owner(self) -> Input:
+    def _interruption(self) -> Input:
         rng = self.rng
         draw = rng.random()
         if draw < 0.45:

@@ -34,7 +34,7 @@ from tests.helpers import Author, offer
 from tests.net.fuzz_live import attack_live
 
 BODY_AT, MESSAGE_AT = 100, 116
-DOOR = EntryPoint("203.0.113.9", 47777, PeerId(bytes(range(32))))
+ENTRY_POINT = EntryPoint("203.0.113.9", 47777, PeerId(bytes(range(32))))
 ALPHABET = "abcdefghijklmnopqrstuvwxyz234567"
 
 
@@ -60,26 +60,26 @@ def mutated(rng: Random, raw: bytes, others: list[bytes]) -> bytes:
 
 
 def honest_envelopes(*authors: Author) -> list[Verified[Message]]:
-    said: list[Verified[Message]] = []
+    signed: list[Verified[Message]] = []
     for author in authors:
         reports = [author.reports(0.5), author.reports(0.25)]
-        said += [
+        signed += [
             author.says(News(tuple(report.raw for report in reports), (True, False), hops=3)),
             author.says(Contacts((author.contact("192.0.2.1:7", name="a").raw,))),
             author.says(Leave("bye")),
             author.says(Report(1, 2, 3.0, 0.5, offer(0.25))),
         ]
-    return said
+    return signed
 
 
-def accepted_forgeries(border: Opener, seed: int, count: int, honest: list[Verified[Message]]) -> int:
+def accepted_forgeries(receiver: Opener, seed: int, count: int, honest: list[Verified[Message]]) -> int:
     """Count accepted mutations. Any exception but RemoteProtocolError propagates."""
     rng, raws, accepted = Random(seed), [message.raw for message in honest], 0
     for _ in range(count):
         message = rng.choice(honest)
         raw = mutated(rng, message.raw, raws)
         try:
-            found = border.receive(raw, message.sender)
+            found = receiver.receive(raw, message.sender)
         except RemoteProtocolError:
             continue
         accepted += found is not None and raw not in raws
@@ -111,8 +111,8 @@ def real_envelopes(seed: int) -> tuple[Opener, list[Verified[Message]]]:
     sealer = Sealer(RealSigner(seed), SWARM, MessageCodec(), 1)
     report = sealer.seal(Report(1, 2, 3.0, 0.5, offer(0.25)))
     contact = sealer.seal(Contact(b"member", ("192.0.2.1:7",)))
-    said = [News((report.raw,), (True,), hops=3), Contacts((contact.raw,)), Leave("bye")]
-    return Opener(RealVerifier(), SWARM, MessageCodec()), [report, *map(sealer.seal, said)]
+    signed = [News((report.raw,), (True,), hops=3), Contacts((contact.raw,)), Leave("bye")]
+    return Opener(RealVerifier(), SWARM, MessageCodec()), [report, *map(sealer.seal, signed)]
 
 
 def accepted_invites(invite: Invite, seed: int, count: int) -> int:
@@ -157,11 +157,11 @@ def main() -> None:
     now = datetime.now(UTC)
     print(f"seed {asked.seed}")  # noqa: T201
     began = time.monotonic()
-    border, honest = real_envelopes(asked.seed % 256)
-    passed = accepted_forgeries(border, asked.seed, asked.envelopes, honest)
+    receiver, honest = real_envelopes(asked.seed % 256)
+    passed = accepted_forgeries(receiver, asked.seed, asked.envelopes, honest)
     print(f"envelopes: {asked.envelopes}, accepted: {passed}, {time.monotonic() - began:.0f} s")  # noqa: T201
     began = time.monotonic()
-    invite = create_invite(Root.create(now), bytes(16), now + timedelta(days=7), entry_points=(DOOR,))
+    invite = create_invite(Root.create(now), bytes(16), now + timedelta(days=7), entry_points=(ENTRY_POINT,))
     read = accepted_invites(invite, asked.seed, asked.invites)
     print(f"invites: {asked.invites}, accepted: {read}, {time.monotonic() - began:.0f} s")  # noqa: T201
     began = time.monotonic()

@@ -26,7 +26,7 @@ from p2ptrain.swarm.report_store import SignedReport
 READY = inputs.TrainerReady(step=0, samples=0, parameters=8, blob_bytes=64)
 TRAINED = inputs.Trained(50, 1600, 0.5, 1.0)
 LOSS = ("own", (0.5,), (0.0,), (0.5,), (0.0,), 128)
-"""Refers to the local weights in `Evaluated`."""
+"""The fields of an `Evaluated` for the local weights."""
 
 NOW = inputs.TimerFired("strategy:now")
 
@@ -41,7 +41,7 @@ def blob(number: int) -> BlobId:
 
 
 def offer(loss: float, number: int | None = None) -> Offer:
-    """Offer weights of that loss."""
+    """Return an offer with this loss."""
     return Offer(blob(round(abs(loss) * 1e6) if number is None else number), 64, loss)
 
 
@@ -49,7 +49,7 @@ codec = cache(MessageCodec)
 
 
 class Author:
-    """A peer that signs, as a simulated one does."""
+    """A peer with a simulated signing key."""
 
     def __init__(self, number: int, *, boot: int = 1, private: tuple[type[Message], ...] = ()) -> None:
         self.peer = peer(number)
@@ -186,7 +186,7 @@ def rng(seed: int = 0) -> Random:
 
 
 def first_of(cases, count):
-    """Return parameters of which the first few always run, and the others with `pytest -m thorough`."""
+    """Return test parameters. All but the first `count` run only with `pytest -m thorough`."""
     rows = [case if isinstance(case, tuple) else (case,) for case in cases]
     return [
         pytest.param(*row, marks=pytest.mark.thorough if at >= count else ()) for at, row in enumerate(rows)

@@ -40,10 +40,10 @@ def write_pictures(folder, colours=("red", "blue"), count=12):
 
 
 def customers(rows=200):
-    chance, table = Random(0), [["customer id", "Plan", "fee", "since", "churned"]]
+    rng, table = Random(0), [["customer id", "Plan", "fee", "since", "churned"]]
     for number in range(rows):
-        plan, fee = chance.choice(["basic", "café", "plus"]), chance.randrange(100, 400_000) / 100
-        since = f"2025-{chance.randint(1, 12):02}-{chance.randint(1, 28):02}"
+        plan, fee = rng.choice(["basic", "café", "plus"]), rng.randrange(100, 400_000) / 100
+        since = f"2025-{rng.randint(1, 12):02}-{rng.randint(1, 28):02}"
         table.append([str(7 * number), plan, f"{fee:.2f}", since, "yes" if plan == "plus" else "no"])
     return table
 

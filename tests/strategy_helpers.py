@@ -94,4 +94,4 @@ def event_count(swarm: SimSwarm, event: str) -> int:
 
 def partition(swarm: SimSwarm, hosts: Iterable[Host]) -> None:
     """Cut these hosts off from the rest. With none, heal the partition."""
-    swarm.world._cut = {host.peer: None for host in hosts}
+    swarm.world.cut_off(host.peer for host in hosts)

@@ -160,10 +160,10 @@ class EarlyStopping:
         if target is None or ctx.ledger.best_rank[0] > target or not self._has_whole_offers:
             return []
         reached = [
-            (stated.sender, offer)
-            for stated, offer in ctx.ledger.ranked(ctx.now, math.inf, ctx.me)
+            (signed.sender, offer)
+            for signed, offer in ctx.ledger.ranked(ctx.now, math.inf, ctx.me)
             if offer.loss <= target
-            and ctx.trusts(stated.sender)
+            and ctx.trusts(signed.sender)
             and self._backoff.may_try(offer.blob, ctx.now)
         ]
         if not reached or self._claim is not None or ctx.paused:

@@ -170,9 +170,9 @@ class Node(StrategyRunner):
     def _on_signed(self, event: inputs.Signed) -> list[Effect]:
         if isinstance(event.message.message, Contact):
             return self._membership.on_own_contact(cast("SignedContact", event.message), self._context.now)
-        stated = cast("SignedReport", event.message)
+        signed = cast("SignedReport", event.message)
         before = self._reports.best_rank
-        self._reports.learn(stated, self._context.now)
+        self._reports.learn(signed, self._context.now)
         must_announce, self._must_announce = self._must_announce, False
         if must_announce:
             return self._announce()

@@ -145,8 +145,8 @@ class StrategyRunner:
         return [effect] if self.state is State.TRAINING else []
 
     def _take_stage(self, effect: Stage) -> list[Effect]:
-        is_now = self.state is State.TRAINING
-        return [effect] if is_now else self._to_strategy(inputs.LearnFailed(effect.tag, self.state))
+        is_training = self.state is State.TRAINING
+        return [effect] if is_training else self._to_strategy(inputs.LearnFailed(effect.tag, self.state))
 
     def _ask_trainer(self, effect: TrainerRequest) -> list[Effect]:
         if not self._has_trainer:

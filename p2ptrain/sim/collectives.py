@@ -54,9 +54,9 @@ class SimRings:
         elif len(ring) == len(effect.group):
             self._world.after(self._duration_s(part), self._finish, key, ring)
         else:
-            self._world.after(effect.silence_s, self._give_up, key, part)
+            self._world.after(effect.silence_s, self._time_out, key, part)
 
-    def _give_up(self, key: Key, part: RingHost) -> None:
+    def _time_out(self, key: Key, part: RingHost) -> None:
         """Fail the ring if it is still incomplete when a participant times out."""
         ring = self._rings.get(key, {})
         missing = self._missing(key[1], ring, part.host.peer)
@@ -87,7 +87,7 @@ class SimRings:
             return
         silent = self._missing(group, ring, first.host.peer)
         if silent is not None:
-            return self._world.after(first.effect.silence_s, self._break_off, key, ring, silent)
+            return self._world.after(first.effect.silence_s, self._abort, key, ring, silent)
         weights = bounded([part.effect.weight for part in parts])
         mean = first.host.learner.mean(list(zip(weights, (part.contribution for part in parts), strict=True)))
         if mean is None:
@@ -100,7 +100,7 @@ class SimRings:
             seconds = self._duration_s(part)
             self._reply(part, ReduceFailed(tag, refusal) if refusal else Reduced(tag, seconds))
 
-    def _break_off(self, key: Key, ring: dict[PeerId, RingHost], silent: PeerId) -> None:
+    def _abort(self, key: Key, ring: dict[PeerId, RingHost], silent: PeerId) -> None:
         if self._rings.get(key) is ring:
             self._fail(key, "a peer dropped out", silent)
 
@@ -178,7 +178,7 @@ class SimPipelines:
                 one.pipeline = pipeline
             self._world.after(self._step_s(pipeline), self._step, pipeline)
         else:
-            self._world.after(effect.meet_s, self._give_up, part)
+            self._world.after(effect.meet_s, self._time_out, part)
 
     def stop(self, host: Host, reason: str) -> None:
         """Stop a host's stage. The other stages notice without waiting for a timeout."""
@@ -215,7 +215,7 @@ class SimPipelines:
     def _reach(self, one: StageHost, other: StageHost) -> bool:
         return self._world.reaches(one.host.peer, other.host.peer)
 
-    def _give_up(self, part: StageHost) -> None:
+    def _time_out(self, part: StageHost) -> None:
         """Time out a stage whose pipeline is still incomplete."""
         if part.pipeline or not part.is_active:
             return

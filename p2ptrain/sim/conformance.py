@@ -16,13 +16,13 @@ from msgspec.structs import replace
 
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import inputs, limits
-from p2ptrain.protocol.effects import Adopt, Checkpoint, Combine, Effect, Fetch, Fresh, Publish, Stage, Train
+from p2ptrain.protocol.effects import Checkpoint, Effect, Fetch, Publish, Train
 from p2ptrain.protocol.errors import Offence, P2PTrainError
 from p2ptrain.protocol.inputs import Input, LearnFailed
 from p2ptrain.protocol.manifest import Manifest, Settings
 from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.signed_envelope import Verified
-from p2ptrain.protocol.types import OWN, PeerId, Seconds
+from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.sim.faults import Faults, Poison, draw
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.invariants import BrokenInvariantError, InvariantChecker
@@ -151,13 +151,6 @@ class SimSwarm:
 
     def loss(self) -> float:
         return fmean(self.losses())
-
-
-def changes_weights(effect: Effect) -> bool:
-    """Return whether an effect changes the local weights."""
-    if isinstance(effect, Combine):
-        return effect.out == OWN
-    return isinstance(effect, Train | Stage | Fresh | Adopt)
 
 
 class DivergingLearner(ToyLearner):

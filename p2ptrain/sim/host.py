@@ -139,15 +139,15 @@ class Host:
         self._replays = ReplayGuard() if world.has_duplicates else None
         ready = self._start_trainer()
         self.feed(inputs.Started(tuple(self._contacts.values()), tuple(self.blobs)))
-        self._look_for_others(self.boot)
+        self._dial_introducer(self.boot)
         self.answer(0.0, ready)  # a trainer's start-up time is not part of the protocol
 
-    def _look_for_others(self, boot: int) -> None:
+    def _dial_introducer(self, boot: int) -> None:
         """Keep dialling the introducer until a contact is known, as when joining with an invite."""
         introducer = self.world.introducer
         if self.alive and boot == self.boot and introducer not in (None, self.peer) and not self._contacts:
             self.world.connect(self, introducer)
-            self.world.after(ASK_INTRODUCER_S, self._look_for_others, boot)
+            self.world.after(ASK_INTRODUCER_S, self._dial_introducer, boot)
 
     def crash(self) -> None:
         """Lose everything that is not on disk."""

@@ -45,7 +45,7 @@ OnProgress = Callable[[str], None]
 
 LINEAGE_EVENTS = ("restarted", "adopted", "result")
 
-STEPS_MAX = 1000
+LINEAGE_MAX = 1000
 """The most lineage events in a summary (guess)."""
 
 Start = tuple[int, int]
@@ -96,7 +96,7 @@ class SimSummary(Struct, frozen=True):
     """The result of a run. Times are virtual except `cpu_s`. Accuracy is the peers' mean on test data.
 
     alone_accuracy, alone_accuracy_best: for the peers that were trained alone.
-    lineage: the first `STEPS_MAX` restarts and adoptions.
+    lineage: the first `LINEAGE_MAX` restarts and adoptions.
     is_personal: whether each peer's result is meant for, and tested on, data like its own part.
     balance: the mean class balance of the parts, from 0 to 1; None if the parts are alike.
     rounds: the local loss and the global loss and accuracy per round, if the strategy has a coordinator.
@@ -298,7 +298,7 @@ def summarise(
         balance=fmean(balances) if balances else None,
         notes=dict(sorted(notes.items())),
         rounds=recorded_rounds(hosts),
-        lineage=lineage(hosts)[:STEPS_MAX],
+        lineage=lineage(hosts)[:LINEAGE_MAX],
     )
 
 
@@ -341,7 +341,7 @@ def lineage(hosts: Sequence[Host]) -> tuple[LineageEvent, ...]:
     """Collect the hosts' lineage events in time order."""
     numbers = {short(host.peer): host.number for host in hosts}
     found = [
-        _step(at, host.number, note, numbers)
+        _lineage_event(at, host.number, note, numbers)
         for host in hosts
         for at, note in host.notes
         if note.event in LINEAGE_EVENTS
@@ -349,7 +349,7 @@ def lineage(hosts: Sequence[Host]) -> tuple[LineageEvent, ...]:
     return tuple(sorted(found, key=lambda step: (step.at, step.peer)))
 
 
-def _step(at: Seconds, peer: int, note: Note, numbers: dict[str, int]) -> LineageEvent:
+def _lineage_event(at: Seconds, peer: int, note: Note, numbers: dict[str, int]) -> LineageEvent:
     fields = note.fields
     named = fields.get("from", ())
     parents = [numbers[name] for name in ((named,) if isinstance(named, str) else named) if name in numbers]

@@ -7,7 +7,7 @@ import hashlib
 import math
 import struct
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from heapq import heappop, heappush
 from itertools import count
 from random import Random
@@ -125,7 +125,7 @@ class World(Timeline):
         if faults.partition > 0:
             self.after(self.rng.expovariate(1 / faults.partition_s), self._partition)
         if math.isfinite(faults.until_s):
-            self.after(faults.until_s, self._clear_up)
+            self.after(faults.until_s, self._end_faults)
 
     @property
     def honest(self) -> list[Host]:
@@ -241,7 +241,7 @@ class World(Timeline):
 
     # -- faults ------------------------------------------------------------------------------------
 
-    def _clear_up(self) -> None:
+    def _end_faults(self) -> None:
         self.faults = self.faults.cleared()
 
     def _plan_liars(self) -> None:
@@ -258,18 +258,22 @@ class World(Timeline):
         host.crash()
         share = min(faults.churn, 0.95)
         away_s = self.rng.expovariate((1 - share) / (share * faults.session_s))
-        self.after(min(away_s, max(0.0, faults.until_s - self.now)), self._return, host)
+        self.after(min(away_s, max(0.0, faults.until_s - self.now)), self._reboot, host)
 
-    def _return(self, host: Host) -> None:
+    def _reboot(self, host: Host) -> None:
         host.start()
         self.after(self.rng.expovariate(1 / self.faults.session_s), self._crash, host)
+
+    def cut_off(self, peers: Iterable[PeerId]) -> None:
+        """Separate these peers from the rest, replacing any earlier partition."""
+        self._cut = dict.fromkeys(peers)
 
     def _partition(self) -> None:
         faults = self.faults
         if not faults.partition:
             return
         share = self.rng.random()
-        self._cut = {peer: None for peer in self.hosts if self.rng.random() < share}
+        self.cut_off(peer for peer in self.hosts if self.rng.random() < share)
         length_s = self.rng.expovariate(1 / faults.partition_s)
         self.after(min(length_s, max(0.0, faults.until_s - self.now)), self._heal)
 

@@ -41,7 +41,7 @@ from p2ptrain.strategy.contract import Context, Event, Told
 from p2ptrain.strategy.deadlines import FailureDetector
 from p2ptrain.swarm import report_gossip
 
-SURE = 0.5
+STANDARD_ERRORS = 0.5
 """A point must be better by this many standard errors of the difference (guess)."""
 
 BASE = Slot(Ref("base"))
@@ -80,7 +80,7 @@ class LinePoints(Struct):
     def is_better(self, t: float) -> bool:
         """Return whether a point is significantly better than the local weights."""
         error = self.errors.get(t, math.nan)
-        needed = max(self.gain, SURE * error) if math.isfinite(error) else self.gain
+        needed = max(self.gain, STANDARD_ERRORS * error) if math.isfinite(error) else self.gain
         return self.losses.get(t, math.inf) < self.losses[0.0] - needed
 
     def next(self, lowest: float) -> tuple[float, ...]:
@@ -402,10 +402,10 @@ class Strategy(BaseStrategy[Phase]):
     def _send(self, ctx: Context, chain: Chain) -> list[Effect]:
         """Forward a chain, preferably to a peer that it has not visited recently."""
         members = ctx.membership.trainers
-        lately = dict.fromkeys(met.peer for met in chain.met[-(len(members) // 2) :])
+        recent = dict.fromkeys(met.peer for met in chain.met[-(len(members) // 2) :])
         self._turn += 1
         usable = ctx.is_trusted_partner
-        to = report_gossip.expo(members, ctx.me, self._turn, lambda peer: usable(peer) and peer not in lately)
+        to = report_gossip.expo(members, ctx.me, self._turn, lambda peer: usable(peer) and peer not in recent)
         to = to or report_gossip.expo(members, ctx.me, self._turn, usable)
         self._seen[chain.origin, chain.number] = chain.hop
         return [Send(to, chain)] if to else []

@@ -107,7 +107,7 @@ PHASES: dict[tuple[Phase, str], Phase] = {
 class Claim(Struct, frozen=True):
     """A peer's offer that is being checked. `noise` is added to the weights if they are adopted."""
 
-    stated: SignedReport
+    signed: SignedReport
     offer: Offer
     noise: float = 0.0
 
@@ -139,7 +139,7 @@ class Strategy(BaseStrategy[Phase]):
 
     def activity(self) -> str:
         if self._claim is not None:
-            return f"checking the weights of {short(self._claim.stated.sender)}"
+            return f"checking the weights of {short(self._claim.signed.sender)}"
         return str(self._phase)
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
@@ -192,8 +192,8 @@ class Strategy(BaseStrategy[Phase]):
         self._diverged = 0
         write = self._own.keep.propose(self._own.loss, self._own.lr_scale)
         if not write:
-            told = [*self._own.tell(), *self._compare_at_once(ctx)]
-            return [*told, *self._train(ctx), *self._settle_if_done(ctx)]
+            reported = [*self._own.tell(), *self._compare_at_once(ctx)]
+            return [*reported, *self._train(ctx), *self._settle_if_done(ctx)]
         return [*write, *self._compare_at_once(ctx), *self._train(ctx)]
 
     def _recover(self, ctx: Context) -> list[Effect]:
@@ -262,19 +262,19 @@ class Strategy(BaseStrategy[Phase]):
     def _others(self, ctx: Context) -> list[tuple[SignedReport, Offer]]:
         """Return the credible offers of other peers, best first."""
         return [
-            (stated, offer)
-            for stated, offer in ctx.ledger.ranked(ctx.now, self._config.fresh_s, ctx.me)
-            if ctx.trusts(stated.sender) and self._backoff.may_try(offer.blob, ctx.now)
+            (signed, offer)
+            for signed, offer in ctx.ledger.ranked(ctx.now, self._config.fresh_s, ctx.me)
+            if ctx.trusts(signed.sender) and self._backoff.may_try(offer.blob, ctx.now)
         ]
 
     def _pick(
         self, ctx: Context, offers: list[tuple[SignedReport, Offer]], noise: float = 0.0
     ) -> list[Effect]:
         """Download a random one of these offers: with liars around, the best claim is always a lie."""
-        stated, offer = ctx.rng.choice(offers)
-        self._claim = Claim(stated, offer, noise)
+        signed, offer = ctx.rng.choice(offers)
+        self._claim = Claim(signed, offer, noise)
         self._tag.advance()
-        return [ctx.fetch(stated.sender, offer)]
+        return [ctx.fetch(signed.sender, offer)]
 
     # -- checking a peer's weights -----------------------------------------------------------------
 
@@ -294,7 +294,7 @@ class Strategy(BaseStrategy[Phase]):
     def _on_claim_measured(self, ctx: Context, claim: Claim, event: inputs.Evaluated) -> list[Effect]:
         own, measured = event.losses[0], event.losses[1]
         if not measured <= claim_limit(claim.offer.loss, self._config.tolerance, event.errors[1]):
-            charged = ctx.refute(claim.stated.sender, claim.offer, measured)
+            charged = ctx.refute(claim.signed.sender, claim.offer, measured)
             if not charged:
                 self._backoff.on_lie(claim.offer.blob)  # if charged, the store ranks it by its true loss
             return charged
@@ -312,7 +312,7 @@ class Strategy(BaseStrategy[Phase]):
         scale = self._own.lr_scale = self._inherit(ctx, claim.offer.lr_scale)
         self._begin_from(measured)
         blob, noise = claim.offer.blob, claim.noise
-        fields = {"from": short(claim.stated.sender), "loss": measured, "step": self._own.step}
+        fields = {"from": short(claim.signed.sender), "loss": measured, "step": self._own.step}
         note = Note("adopted", fields | ({"how": str(RestartFrom.PERTURBED)} if noise else {}))
         if not noise:
             return [note, Adopt("adopt", blob, OptimizerState.KEEP, scale)]

@@ -1,0 +1,1 @@
+"""The strategy contract, and the building blocks that strategies share."""

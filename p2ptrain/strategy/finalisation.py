@@ -201,14 +201,14 @@ class Finalisation:
         """Try the next best result, or adopt the soup if none is left."""
         self._claim = None
         left = [
-            (stated, offer)
-            for stated, offer in ctx.ledger.ranked(ctx.now, math.inf, ctx.me)
-            if ctx.trusts(stated.sender) and offer.blob not in self._evaluated
+            (signed, offer)
+            for signed, offer in ctx.ledger.ranked(ctx.now, math.inf, ctx.me)
+            if ctx.trusts(signed.sender) and offer.blob not in self._evaluated
         ]
         if left and len(self._evaluated) < TRIES:
-            stated, offer = self._claim = left[0]
+            signed, offer = self._claim = left[0]
             self._evaluated[offer.blob] = None
-            return [ctx.fetch(stated.sender, offer)]
+            return [ctx.fetch(signed.sender, offer)]
         soup, adopt = self._soup, Adopt("final", self._soup.ref)
         if not soup.others:
             return [adopt, *self._end()]
@@ -218,12 +218,12 @@ class Finalisation:
     def _on_evaluated(
         self, ctx: Context, claim: tuple[SignedReport, Offer], event: Evaluated
     ) -> list[Effect]:
-        stated, offer = claim
+        signed, offer = claim
         measured = event.losses[1]
         is_true = measured <= claim_limit(offer.loss, self._tolerance, event.errors[1])
-        charged = [] if is_true else ctx.refute(stated.sender, offer, measured)
+        charged = [] if is_true else ctx.refute(signed.sender, offer, measured)
         # Use good weights even if the claim was false: another peer may have trained them.
-        self._soup.judge(offer.blob, short(stated.sender), event.losses)
+        self._soup.judge(offer.blob, short(signed.sender), event.losses)
         return [*charged, *self._next(ctx)]
 
     def _end(self) -> list[Effect]:

@@ -106,8 +106,8 @@ class Progress:
         if self._reported is None:
             self._began = self._reported = now
             return True
-        little_s = min(self._measuring_s / share, self._reported - self._began)
-        if now - self._reported < max(every_s, little_s):
+        affordable_s = min(self._measuring_s / share, self._reported - self._began)
+        if now - self._reported < max(every_s, affordable_s):
             return False
         self._reported = now
         return True

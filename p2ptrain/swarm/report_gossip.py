@@ -111,7 +111,8 @@ class ReportGossip:
     """Sends and receives `News`."""
 
     __slots__ = (
-        "_config", "_deck", "_limit", "_me", "_membership", "_received_at", "_reports", "_rng", "_turn",
+        "_config", "_limit", "_me", "_membership", "_received_at", "_reports", "_rng", "_round_robin",
+        "_turn",
     )  # fmt: skip
 
     def __init__(
@@ -128,7 +129,7 @@ class ReportGossip:
         self._reports = reports
         self._membership = membership
         self._turn = rng.randrange(1 << 16)
-        self._deck = ShuffledRoundRobin()
+        self._round_robin = ShuffledRoundRobin()
         self._received_at = 0.0
         self._limit = TokenBucket(config.rate_max / config.period_s, float(config.rate_max))
 
@@ -198,7 +199,7 @@ class ReportGossip:
             return is_usable(peer, now)
 
         if sampler == "shuffle":
-            return self._deck.draw(membership.members, self._me, self._rng, usable)
+            return self._round_robin.draw(membership.members, self._me, self._rng, usable)
         if sampler == "uniform":
             return uniform(membership.members, self._me, self._rng, usable)
         return expo(membership.members, self._me, turn, usable)

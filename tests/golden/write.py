@@ -58,7 +58,7 @@ def statement_bytes(name: str) -> bytes:
 
 
 def messages() -> dict[str, Message]:
-    """Give an example of each message. Statements come first because other messages carry them."""
+    """Return an example of each message. Statements come first because other messages carry them."""
     return {
         **STATEMENTS,
         "news": News((statement_bytes("report"), statement_bytes("report-shortest")), (True, False), True, 3),

@@ -11,7 +11,7 @@ EXCHANGE = TimerFired("strategy:exchange")
 
 
 def table() -> Table:
-    """Begin the first exchange: a round is over, the snapshot is published."""
+    """Return a node that has published the snapshot for its first exchange."""
     node = Table(strategy="gossip", others=[ANNA], steps=10_000, config={"exchange_steps": 50})
     node.feed(READY, Evaluated("own", (0.6,), (0.0,), (0.5,), (0.0,), 128), Published("keep", blob(9), 64))
     node.feed(Trained(50, 1600, 0.5, 1.0), Published("swap:1", blob(1), 64))
@@ -23,7 +23,7 @@ def timers(effects: list[Effect]) -> list[float]:
 
 
 def meet(node: Table, number: int, took_s: float) -> list[Effect]:
-    """Let Anna answer, and let the mixture be measured after so long."""
+    """Complete an exchange with Anna in `took_s` seconds."""
     (swap,) = [s for s in only(Send, node.feed(EXCHANGE)) if isinstance(s.message, Swap)]
     answer = Author(ANNA, boot=number, private=MESSAGES).sends(Answer(swap.message.number, blob(2), 64))
     assert only(Fetch, node.feed(answer))
@@ -35,7 +35,7 @@ def meet(node: Table, number: int, took_s: float) -> list[Effect]:
 def test_a_timer_that_fires_early_is_set_again() -> None:
     node = table()
     for n in range(1, 9):
-        assert timers(node.feed(EXCHANGE, at=0.5 * n)), "as long as the exchange lasts, something must end it"
+        assert timers(node.feed(EXCHANGE, at=0.5 * n)), "an open exchange must always have a timer"
     assert notes(node.feed(EXCHANGE, at=Config().timeout_s)) == ["exchange_failed"]
 
 

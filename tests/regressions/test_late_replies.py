@@ -3,7 +3,7 @@
 import math
 
 from p2ptrain.node.lifecycle import State
-from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Fetch
+from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fetch, Fresh, Stage, Train
 from p2ptrain.protocol.inputs import (
     Adopted,
     Fetched,
@@ -14,7 +14,7 @@ from p2ptrain.protocol.inputs import (
     TimerFired,
     Trained,
 )
-from p2ptrain.sim.conformance import changes_weights
+from p2ptrain.protocol.types import OWN
 from tests.helpers import READY, Author, Table, blob, offer, only, peer
 from tests.strategy_helpers import measured
 
@@ -22,11 +22,12 @@ ANNA = 2
 
 
 def changes(effects: list[Effect]) -> list[Effect]:
-    return [effect for effect in effects if changes_weights(effect)]
+    combined = [effect for effect in only(Combine, effects) if effect.out == OWN]
+    return combined + only(Train | Stage | Fresh | Adopt, effects)
 
 
 def searching(steps: int, target: float | None = None) -> Table:
-    """A restart node that measured its start, half of its steps, and knows of better weights of Anna's."""
+    """Return a `restart` node at step 50 that knows that Anna has better weights."""
     node = Table(strategy="restart", others=[ANNA], steps=steps, target=target)
     node.feed(READY, Adopted("fresh"), measured("own:1", 5.0), Published("keep", blob(1), 64))
     node.feed(Trained(50, 1600, 5.0, 1.0), measured("own:1", 4.0), Published("keep", blob(2), 64))
@@ -55,7 +56,7 @@ def test_reaching_the_target_ends_a_pending_check() -> None:
     (fetch,) = only(Fetch, node.feed(anna.news(anna.reports(0.4))))
     node.feed(Trained(100, 3200, 0.3, 1.0), measured("own:1", 0.3))
     effects = node.feed(Published("keep", blob(3), 64))
-    assert [effect.ref for effect in only(Adopt, effects)] == [blob(3)], "what was measured is the result"
+    assert [effect.ref for effect in only(Adopt, effects)] == [blob(3)], "the evaluated weights are kept"
     assert node.node.state is State.FINISHED
     assert changes(node.feed(Fetched(fetch.blob, anna.peer), measured("claim:1", 0.3, 0.4))) == []
 
@@ -73,7 +74,7 @@ def test_a_reply_about_one_claim_does_not_apply_to_the_next() -> None:
 
 
 def averaging(*before_the_end: Input) -> Table:
-    """A gossiping node that has taken its steps, is alone by then, and has finished."""
+    """Return a `gossip` node that finished after losing its only peer."""
     node = Table(strategy="gossip", others=[ANNA], steps=50)
     node.feed(READY, *before_the_end, PeerDown(peer(ANNA), "gone"))
     node.feed(Trained(50, 1600, 0.5, 1.0), measured("own", 0.5), Published("keep", blob(1), 64))
@@ -83,7 +84,7 @@ def averaging(*before_the_end: Input) -> Table:
 
 
 def test_weights_fetched_for_joining_are_not_adopted_after_the_end() -> None:
-    """Anna was far ahead, but what she offers came too late."""
+    """Anna was far ahead, but her weights arrived too late."""
     ahead = Author(ANNA).news(Author(ANNA).reports(0.1, step=5000))
     node = averaging(ahead, Trained(10, 320, 0.9, 1.0))
     late = node.feed(Fetched(offer(0.1).blob, peer(ANNA)))

@@ -82,7 +82,7 @@ def test_a_slow_computer_gets_the_result_from_peers_without_a_trainer(strategy: 
     def rest(host: Host, now: Seconds) -> None:
         if host.number not in resting and host.node.trainer_lifetime.can_stop(now):
             resting.append(host.number)
-            host.feed_later(0.0, TrainerLost("it gave its memory back", 0.0))
+            host.feed_later(0.0, TrainerLost("stopped to free memory", 0.0))
 
     them.world.observers.append(rest)
     assert them.finish()

@@ -73,7 +73,7 @@ def test_many_offers_with_no_free_download_slot_do_not_recurse() -> None:
     node.feed(READY)
     for boot, author in enumerate(others, start=2):
         node.feed(Author(10, boot=boot).news(Author(author).reports(1.0 + author / 1000)))
-    for second in range(1, 6):  # what a lost trainer asked for is still on its way
+    for second in range(1, 6):  # a lost trainer's downloads are still running
         effects = node.feed(TrainerLost("killed", 1.0), READY, SEEK, at=float(second))
     assert only(Fetch, effects) == []
     again = [timer for timer in only(SetTimer, effects) if timer.key == SEEK.key]
@@ -109,4 +109,4 @@ def test_a_coordinator_cannot_frame_ring_members() -> None:
     )
     node.feed(mallory.sends(Ready(0, 1, 0, shown=good)), mallory.sends(Ring(9, 1, name, places)))
     effects = node.feed(Reduced(name, 1.0), measured(name, 1.0, 50.0))
-    assert [fetch.blob for fetch in only(Fetch, effects)] == [good.blob], "what it says of itself"
+    assert [fetch.blob for fetch in only(Fetch, effects)] == [good.blob], "only confirmed weights count"

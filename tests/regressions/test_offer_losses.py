@@ -32,7 +32,7 @@ def offers(effects: list[Effect]) -> list[Offer | None]:
 
 
 def searching(steps: int) -> Table:
-    """A restart node that published its start, and knows of better weights of Anna's."""
+    """Return a new `restart` node that knows that Anna has better weights."""
     node, anna = Table(strategy="restart", others=[ANNA], steps=steps), Author(ANNA)
     node.feed(READY, Adopted("fresh"), measured("own:1", 5.0), Published("keep", blob(1), 64))
     node.feed(anna.news(anna.reports(1.0)))
@@ -40,7 +40,7 @@ def searching(steps: int) -> Table:
 
 
 def test_weights_are_offered_with_the_loss_that_was_measured_on_them() -> None:
-    """While they are being written, Anna's are adopted: those have a loss of 1."""
+    """Anna's weights, with a loss of 1, are adopted while the local ones are being published."""
     node = searching(steps=100)
     assert only(Publish, node.feed(Trained(50, 1600, 4.0, 1.0), measured("own:1", 4.0)))
     (fetch,) = only(Fetch, node.feed(COMPARE))
@@ -58,7 +58,7 @@ def test_no_report_is_sent_between_a_restart_and_its_evaluation() -> None:
 
 
 def test_an_evaluation_from_before_a_restart_is_ignored() -> None:
-    """They would be published under the old loss."""
+    """The new weights would be published under the old loss."""
     node = searching(steps=1000)
     node.feed(COMPARE)
     assert only(Publish, node.feed(measured("own:1", 3.0))) == []

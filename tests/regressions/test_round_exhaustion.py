@@ -36,9 +36,9 @@ def assign(term: int, blob: BlobId, _: SimSwarm) -> Message:
 
 
 @pytest.mark.parametrize(
-    ("strategy", "word"), [("pipeline", ready), ("pipeline", plan), ("layerwise", assign)]
+    ("strategy", "forge"), [("pipeline", ready), ("pipeline", plan), ("layerwise", assign)]
 )
-def test_rounds_cannot_be_used_up(strategy: str, word: Callable[[int, BlobId, SimSwarm], Message]) -> None:
+def test_rounds_cannot_be_used_up(strategy: str, forge: Callable[[int, BlobId, SimSwarm], Message]) -> None:
     them = SimSwarm(scenario(strategy, peers=4, steps=200))
     them.world.run(20.0)
     mallory, latest = them.hosts[1], 0
@@ -53,10 +53,10 @@ def test_rounds_cannot_be_used_up(strategy: str, word: Callable[[int, BlobId, Si
     for term in range(3):
         for host in them.hosts:
             if host is not mallory:
-                word_: Verified[Any] = Verified(
-                    mallory.peer, mallory.boot, 10**6 + term, word(term, blob, them), b""
+                forged: Verified[Any] = Verified(
+                    mallory.peer, mallory.boot, 10**6 + term, forge(term, blob, them), b""
                 )
-                host.on_frame(mallory.peer, word_)
+                host.on_frame(mallory.peer, forged)
     assert them.finish()
     assert latest < LAST, "a higher number would not be valid"
 

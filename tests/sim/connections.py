@@ -35,24 +35,24 @@ class ConnectedWorld(World):
         size = ENVELOPE_BYTES + len(frame.raw) if isinstance(frame, Verified) else len(frame)
         source.bytes_sent += size
         source.messages_sent += 1
-        lines = self.arrivals[source.peer]
-        if target not in lines:
+        connections = self.arrivals[source.peer]
+        if target not in connections:
             self.connect(source, target)
-            self.after(HANDSHAKE_TRIPS * self.faults.latency_s, self._send_then, source, target, frame)
+            self.after(HANDSHAKE_TRIPS * self.faults.latency_s, self._send_after_dial, source, target, frame)
             return
-        at = lines[target] = max(lines[target], self.now + self.latency(size))
+        at = connections[target] = max(connections[target], self.now + self.latency(size))
         self.after(at - self.now, self._arrive, source.peer, target, frame)
 
     def connect(self, host: Host, peer: PeerId) -> None:
         """Dial a peer. Both sides are notified after the handshake."""
         if peer not in self.arrivals[host.peer]:
-            self.after(HANDSHAKE_TRIPS * self.latency(0), self._meet, host, host.boot, peer)
+            self.after(HANDSHAKE_TRIPS * self.latency(0), self._complete_dial, host, host.boot, peer)
 
     def hang_up(self, host: Host, peer: PeerId) -> None:
         """Close a connection after the messages in flight have arrived."""
-        lines = self.arrivals[host.peer]
-        if peer in lines:
-            wait_s = max(0.0, lines[peer] - self.now) + self.latency(0)
+        connections = self.arrivals[host.peer]
+        if peer in connections:
+            wait_s = max(0.0, connections[peer] - self.now) + self.latency(0)
             self.after(wait_s, self._disconnect, host.peer, peer, "the other side ended the connection")
 
     def on_crash(self, host: Host) -> None:
@@ -61,7 +61,7 @@ class ConnectedWorld(World):
             del self.arrivals[host.peer][peer]
             self.after(HEARTBEAT_S, self._notice, peer, host.peer)
 
-    def _send_then(self, source: Host, target: PeerId, frame: Verified[Message] | bytes) -> None:
+    def _send_after_dial(self, source: Host, target: PeerId, frame: Verified[Message] | bytes) -> None:
         if source.alive and target in self.arrivals[source.peer]:
             self.after(self.latency(0), self._arrive, source.peer, target, frame)
 
@@ -73,7 +73,7 @@ class ConnectedWorld(World):
                 self.frames[kind] = self.frames.get(kind, 0) + 1
             other.on_frame(source, frame)
 
-    def _meet(self, host: Host, boot: int, peer: PeerId) -> None:
+    def _complete_dial(self, host: Host, boot: int, peer: PeerId) -> None:
         if not host.alive or host.boot != boot or peer in self.arrivals[host.peer]:
             return
         if not self.reaches(host.peer, peer):

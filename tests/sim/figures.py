@@ -43,7 +43,7 @@ def a1(seeds: range) -> Iterator[Line]:
     )
     few = range(seeds.start, seeds.start + 3)
     spoken = [fmean(messages_per_period(n, seed, 10) for seed in few) for n in SIZES]
-    yield "messages a node and period, first ten periods", several(spoken, 2), "1.35"
+    yield "messages per node per period, first ten periods", several(spoken, 2), "1.35"
     yield (
         "push only, at the same turn",
         several(periods_until_all_know(n, seeds, **PUSH_ONLY) for n in SIZES),
@@ -70,7 +70,7 @@ def a2(seeds: range) -> Iterator[Line]:
         many, storm = range(seeds.start, seeds.start + count), Faults(loss=0.6)
         rigid = periods_until_all_know(peers, many, storm, adaptive=False)
         gain = 1 - periods_until_all_know(peers, many, storm) / rigid
-        yield f"60% loss, N = {peers}: gain of speaking more often when silent", f"{gain:.0%}", "12%"
+        yield f"60% loss, N = {peers}: gain from the adaptive rate", f"{gain:.0%}", "12%"
 
 
 def a3(seeds: range) -> Iterator[Line]:
@@ -105,7 +105,7 @@ def a4(seeds: range) -> Iterator[Line]:
 def summary(
     task: str, strategy: str, seed: int, settings: Settings, faults: Faults | None = None, **more: Any
 ) -> SimSummary:
-    """Simulate eight peers, or as many as `peers` says."""
+    """Run a simulation, with eight peers by default."""
     return run(described(task, strategy, seed, settings, faults, **more))
 
 
@@ -236,10 +236,10 @@ FIGURES: dict[str, tuple[Callable[[range], Iterator[Line]], int, int]] = {
 
 
 def main() -> None:
-    """Print the lines as they come."""
+    """Print each measurement as soon as it is ready."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("figures", nargs="+", choices=list(FIGURES))
-    parser.add_argument("--seeds", type=int, default=0, help="0: as many as the figure asks")
+    parser.add_argument("--seeds", type=int, default=0, help="0 uses each figure's default")
     parser.add_argument("--first", type=int, default=-1)
     asked = parser.parse_args()
     for name in asked.figures:

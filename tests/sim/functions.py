@@ -34,7 +34,7 @@ WIDTH = 0.5
 """The initial step size."""
 
 STUCK = 1e-4
-"""A peer alone starts anew when its steps are smaller than this."""
+"""A lone peer restarts when its steps are smaller than this."""
 
 
 class Function(NamedTuple):
@@ -89,7 +89,6 @@ class Searcher(ToyLearner):
         return min(self._best, self._value(self._own)), None
 
     def perform(self, effect: Effect) -> Input | None:
-        """Carry out one effect."""
         match effect:
             case Fresh() if effect.out == OWN:
                 self._own, self._width = self._random_point(Random(effect.seed)), WIDTH

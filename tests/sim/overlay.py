@@ -1,6 +1,6 @@
 """Large swarms of real nodes that know all members and have connections to few.
 
-`python -m tests.sim.overlay --peers 10000 --seed 1` prints what `test_overlay.py` demands.
+`python -m tests.sim.overlay --peers 10000 --seed 1` prints the figures that `test_overlay.py` checks.
 """
 
 import argparse
@@ -37,7 +37,7 @@ SETTLE_S: Seconds = 10.0
 SPREAD_S: Seconds = 4.0
 """Anything later arrives by anti-entropy rather than broadcast."""
 
-MENDED_S: Seconds = 45.0
+REPAIRED_S: Seconds = 45.0
 """Time for every member to run anti-entropy, even one without links."""
 
 NOTICED_S: Seconds = 4.5
@@ -141,7 +141,7 @@ class Overlay:
 
 
 def first_contact(peer: PeerId, contact: Contact) -> Verified[Contact]:
-    """Sign what a host signs first after its first start."""
+    """Return the contact that a host signs on its first boot."""
     return Sealer(SimSigner(peer), SWARM, MessageCodec(), 1).seal(contact)  # type: ignore[return-value]
 
 
@@ -157,7 +157,7 @@ def in_degrees(hosts: Iterable[Host]) -> list[int]:
     return [len(links_of(host)._accepted) for host in hosts]
 
 
-def chance_sd(peers: int) -> float:
+def random_sd(peers: int) -> float:
     """Return the standard deviation of the in-degree if each member dials `DIALLED` random peers."""
     return (DIALLED * (1 - DIALLED / (peers - 1))) ** 0.5
 
@@ -189,18 +189,18 @@ def main() -> None:
     overlay.pass_time(SETTLE_S)
     degrees = [len(links_of(host).neighbours) for host in overlay.hosts]
     spread = pstdev(in_degrees(overlay.hosts))
-    share = spread / chance_sd(options.peers)
-    report.say(f"{fmean(degrees):.2f} links; sd of the accepted ones {spread:.2f}, {share:.2f} of chance")
+    share = spread / random_sd(options.peers)
+    report.say(f"{fmean(degrees):.2f} links; sd of the accepted ones {spread:.2f}, {share:.2f} of random")
     report.broadcast("the first broadcast, which finds the tree")
     for _ in range(3):
         report.broadcast("the next")
     overlay.kill(0.3)
-    report.broadcast("30 % dead, before anybody noticed", NOTICED_S)
-    overlay.pass_time(MENDED_S)
+    report.broadcast("30 % dead, not yet detected", NOTICED_S)
+    overlay.pass_time(REPAIRED_S)
     missed = overlay.missed()
-    report.say(f"after comparing {missed} living peers lack anything of this")
+    report.say(f"after anti-entropy, {missed} live peers still lack a contact")
     for _ in range(2):
-        report.broadcast("mended")
+        report.broadcast("repaired")
 
 
 if __name__ == "__main__":

@@ -22,7 +22,7 @@ from p2ptrain.swarm.report_gossip import ReportGossipConfig
 from tests.helpers import NoConfig
 
 
-class Stater:
+class Reporter:
     """Reports a random loss once."""
 
     def start(self, ctx: Context, ready: TrainerReady) -> list[Effect]:
@@ -36,21 +36,21 @@ class Stater:
         return b""
 
     def activity(self) -> str:
-        return "stating"
+        return "reporting"
 
 
 PERIOD_S = ReportGossipConfig().period_s
 SPAN = 2 * PERIOD_S, 18 * PERIOD_S
 """When arrivals are counted: 16 periods."""
 
-RULES = Rules("stater", NoConfig, (), lambda _: Stater())
+RULES = Rules("reporter", NoConfig, (), lambda _: Reporter())
 PUSH_ONLY = {"law": "expo_sync", "reply": False, "forward_hops": 0, "adaptive": False}
 
 
 def swarm(peers: int, seed: int, faults: Faults | None = None, **spread: Any) -> World:
     """Build a swarm whose peers all start at the same moment."""
     config = msgspec.convert(spread, ReportGossipConfig)
-    manifest = Manifest(name="t", task="toy", strategy="stater")
+    manifest = Manifest(name="t", task="toy", strategy="reporter")
     blobs: ToyBlobs = {}
     setups = [
         NodeSetup(peer_number(number), manifest, RULES, NoConfig(), seed * 1_000_003 + number, spread=config)

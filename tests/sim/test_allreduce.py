@@ -63,7 +63,7 @@ def test_all_continue_from_identical_means(peers: int) -> None:
     assert all(len(group) == peers for group in watched.groups())
 
 
-def test_alone_it_just_trains() -> None:
+def test_a_lone_peer_forms_no_rings() -> None:
     watched = Watched(described(1))
     assert watched.swarm.finish()
     assert watched.rings == []

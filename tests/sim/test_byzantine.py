@@ -88,7 +88,7 @@ def test_liars_cost_at_most_a_point_and_crude_poison_is_refused(strategy: str, a
 
 
 def test_honest_weights_are_rarely_refused() -> None:
-    """Measured 3.7 % refused, 0.3 to 6.6 % a run: some peers' part of the data is of little use to others."""
+    """3.7 % are refused, 0.3 to 6.6 % per run (measured): some peers' data is of little use to others."""
     worlds = [world_of("gossip", 10, attack) for attack in ("mixed", "scale", "shift")]
     averaged, refused = (
         sum(exchanges(world, event)[False] for world in worlds) for event in ("averaged", "refused")

@@ -64,10 +64,10 @@ def test_all_end_with_the_same_weights_that_are_better_than_alone() -> None:
     assert them.finish()
     first, *others = weights(them)
     assert all(other == first for other in others)
-    assert them.loss() < 0.9 * fmean(alone_score(them_described(them), host)[0] for host in them.hosts)
+    assert them.loss() < 0.9 * fmean(alone_score(scenario_of(them), host)[0] for host in them.hosts)
 
 
-def them_described(them: SimSwarm) -> Scenario:
+def scenario_of(them: SimSwarm) -> Scenario:
     return Scenario(manifest=them.hosts[0].setup.manifest, peers=len(them.hosts), seed=1, step_s=STEP_S)
 
 
@@ -98,7 +98,7 @@ def swarm_loss(seed: int, **config: Any) -> float:
 
 
 def size(learner: Any) -> int:
-    """Steps of an epoch, where parts are small or large."""
+    """Return the steps per epoch, which make a part either small or large."""
     return 40 if learner._bias[0] > 0 else 10
 
 
@@ -106,10 +106,10 @@ def size(learner: Any) -> int:
 def uneven(monkeypatch: pytest.MonkeyPatch) -> None:
     ready = ToyLearner.ready
 
-    def told(learner: ToyLearner) -> TrainerReady:
+    def ready_with_size(learner: ToyLearner) -> TrainerReady:
         return replace(ready(learner), epoch_steps=size(learner))
 
-    monkeypatch.setattr(ToyLearner, "ready", told)
+    monkeypatch.setattr(ToyLearner, "ready", ready_with_size)
 
 
 @pytest.mark.parametrize("participation", [0.5, 1.0])

@@ -69,7 +69,7 @@ def test_a_slow_client_submits_partial_work_in_time() -> None:
     slow = [host for host in them.hosts if host.step_s > STEP_S]
     assert 0 < len(slow) < 3
     assert them.world.run_until(lambda: len(rounds(them)) >= 4, 100.0)
-    assert [one["participants"] for one in rounds(them)[1:4]] == [6] * 3, "late ones are in, with fewer steps"
+    assert [one["participants"] for one in rounds(them)[1:4]] == [6] * 3, "slow clients take part too"
     assert them.world.now < 5 * 1.6 * 50 * STEP_S + 20.0
 
 
@@ -211,7 +211,7 @@ def test_a_healed_partition_ends_with_one_result() -> None:
     assert any(sender in coordinators for sender, _ in heard.known), (
         "the yielding coordinator offers its weights"
     )
-    assert event_count(them, "sides") >= 1, "what both reached is compared"
+    assert event_count(them, "sides") >= 1, "both sides' weights are compared"
     assert len(dict.fromkeys(weights(them))) == 1
 
 

@@ -126,7 +126,7 @@ class Watched:
                 assert self._codec.decode(*self._codec.encode(message)) == message
             case Sign(statement=statement):
                 kind, data = self._codec.encode(statement)
-                assert self._codec.decode(kind, data) == statement, "what we say, others believe"
+                assert self._codec.decode(kind, data) == statement, "peers must accept our statements"
             case SetTimer(after_s=after_s):
                 assert 0 <= after_s < math.inf
             case Fetch(sources=sources, timeout_s=timeout_s):
@@ -139,7 +139,7 @@ class Watched:
             case Evaluate(refs=refs):
                 self._measured.update(dict.fromkeys(refs))
             case Adopt(ref=ref) if is_blob(ref) and not self._wild:
-                assert ref in self._measured or ref in self._own, "adopts weights it never measured"
+                assert ref in self._measured or ref in self._own, "adopts unevaluated weights"
             case _:
                 pass
         if self.finished and isinstance(effect, Train | Stage | Fresh | Adopt | Combine):
@@ -150,7 +150,7 @@ class Watched:
             assert effect.steps > 0
             self._trains = True
         if isinstance(effect, Halt):
-            assert self._trains or self.node.state is not State.TRAINING, "halts what is not under way"
+            assert self._trains or self.node.state is not State.TRAINING, "halts while not training"
 
     def _check_bounds(self) -> None:
         node = self.node

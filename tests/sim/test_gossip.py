@@ -34,7 +34,7 @@ def weights(swarm: SimSwarm) -> list[Vector]:
 
 
 @pytest.mark.parametrize("peers", [2, 4, 8, 16])
-def test_a_power_of_two_ends_in_one_point(peers: int, accept_all: None) -> None:
+def test_power_of_two_swarms_reach_exact_consensus(peers: int, accept_all: None) -> None:
     them = swarm(peers)
     assert them.finish()
     first = weights(them)[0]
@@ -42,7 +42,7 @@ def test_a_power_of_two_ends_in_one_point(peers: int, accept_all: None) -> None:
 
 
 @pytest.mark.parametrize("peers", [3, 5, 11])
-def test_any_other_number_ends_close_together(peers: int, accept_all: None) -> None:
+def test_other_swarm_sizes_reach_approximate_consensus(peers: int, accept_all: None) -> None:
     alone, together = swarm(peers), swarm(peers)
     alone.world.run(19.0)  # before the end: training draws them apart
     assert together.finish()

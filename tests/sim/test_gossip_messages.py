@@ -24,7 +24,7 @@ def measured(tag: str, *losses: float) -> Evaluated:
 
 
 def table(others: tuple[int, ...] = (ANNA,), **config: Any) -> Table:
-    """Let a node measure its start and take a round's steps."""
+    """Return a node that has evaluated and published its initial weights."""
     node = Table(strategy="gossip", others=others, steps=STEPS, config=config)
     node.feed(KNOWN, measured("own", 0.6), Published("keep", blob(9), 64))
     return node
@@ -126,7 +126,7 @@ def test_a_repeated_push_is_taken_once() -> None:
     again = node.feed(Anna().sends(Give(4, blob(2), 64, 0.5)))
     assert said(again, Took) == [took]
     assert only(Fetch, again) == []
-    assert only(Fetch, node.feed(Anna().sends(Give(4, blob(3), 64, 0.5)))), "Anna began anew"
+    assert only(Fetch, node.feed(Anna().sends(Give(4, blob(3), 64, 0.5)))), "Anna restarted"
 
 
 def test_a_harmful_push_is_declined() -> None:

@@ -24,7 +24,7 @@ def test_everyone_knows_the_best_after_a_few_periods(peers: int, most: float) ->
 
 
 @pytest.mark.parametrize("peers", [16, 64, 256])
-def test_a_storm_of_improvements_costs_few_messages(peers: int) -> None:
+def test_a_burst_of_improvements_costs_few_messages(peers: int) -> None:
     """Ten periods from the start, when everything is news: measured 1.23, 1.24, 1.34."""
     assert fmean(messages_per_period(peers, seed, 10) for seed in range(3)) <= 1.35
 
@@ -47,11 +47,11 @@ def test_push_only_gossip_takes_logarithmic_time(peers: int, most: float) -> Non
 @pytest.mark.parametrize("peers", [16, 64, 256])
 def test_exponential_sampling_is_more_even_than_uniform(peers: int) -> None:
     """The variation of messages received in 16 periods is at most .012, against about .25 (measured)."""
-    even, chance = ([Arrivals.of(peers, seed, law) for seed in range(3)] for law in ("expo_sync", "uniform"))
+    even, uniform = ([Arrivals.of(peers, seed, law) for seed in range(3)] for law in ("expo_sync", "uniform"))
     assert fmean(a.variation() for a in even) <= 0.05
-    assert 0.2 <= fmean(a.variation() for a in chance) <= 0.3
+    assert 0.2 <= fmean(a.variation() for a in uniform) <= 0.3
     assert max(a.longest_silence() for a in even) <= 2.5 * PERIOD_S
-    assert max(a.longest_silence() for a in chance) >= 5 * PERIOD_S
+    assert max(a.longest_silence() for a in uniform) >= 5 * PERIOD_S
 
 
 # -- message loss ------------------------------------------------------------------------------------
@@ -66,7 +66,7 @@ def test_lost_messages_only_delay(loss: float, peers: int, most: float) -> None:
 
 
 def test_the_adaptive_rate_helps_under_heavy_loss() -> None:
-    """60 % loss: measured 19 % sooner; of 16 peers 14 %, which only a thousand seeds show."""
+    """At 60 % loss it is 19 % faster. With 16 peers it is 14 %, which takes a thousand seeds to show."""
     storm = Faults(loss=0.6)
     adaptive = periods_until_all_know(64, range(40), storm)
     assert adaptive <= 0.88 * periods_until_all_know(64, range(40), storm, adaptive=False)

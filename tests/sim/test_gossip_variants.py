@@ -109,7 +109,7 @@ def together(them: SimSwarm) -> float:
 
 
 def alone(peers: int) -> float:
-    """The width of peers that only train."""
+    """Return the largest distance between peers that never average."""
     learners = [toy_learner(described(peers), number, {}) for number in range(peers)]
     for learner in learners:
         learner.perform(Train(STEPS))
@@ -170,11 +170,14 @@ def met(them: SimSwarm) -> list[int]:
 
 
 def test_random_pairing_meets_more_peers(accept_all: None) -> None:
-    by_law, by_chance = swarm(8, steps=400, consensus=0), swarm(8, steps=400, consensus=0, partners="random")
-    assert by_law.finish()
-    assert by_chance.finish()
-    assert set(met(by_law)) == {3}
-    assert min(met(by_chance)) >= 4
+    scheduled, at_random = (
+        swarm(8, steps=400, consensus=0),
+        swarm(8, steps=400, consensus=0, partners="random"),
+    )
+    assert scheduled.finish()
+    assert at_random.finish()
+    assert set(met(scheduled)) == {3}
+    assert min(met(at_random)) >= 4
 
 
 # -- push-sum --------------------------------------------------------------------------------------
@@ -201,7 +204,7 @@ def test_push_sum_conserves_mass_and_converges(accept_all: None) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_lost_doubled_and_late_messages_lose_no_mass(seed: int) -> None:
+def test_lost_duplicated_and_late_messages_lose_no_mass(seed: int) -> None:
     profile = Faults(latency_s=0.2, loss=0.3, duplicate=0.2, reorder=0.3)
     _, mass = push_sum(replace(described(8, profile, mode="push_sum"), seed=seed))
     assert mass >= 8.0 - 1e-6

@@ -134,15 +134,15 @@ def offers_worse(ctx: Context, event: Event) -> list[Effect]:
 
 
 BUGS: dict[str, tuple[Bug, str]] = {
-    "adopts unmeasured weights": (adopts_what_it_fetched, "weights .* without evaluating"),
-    "mixes in unmeasured weights": (mixes_in_what_it_fetched, "weights .* without evaluating"),
+    "adopts unevaluated weights": (adopts_what_it_fetched, "weights .* without evaluating"),
+    "mixes in unevaluated weights": (mixes_in_what_it_fetched, "weights .* without evaluating"),
     "adopts the mean of a ring": (adopts_the_mean_of_a_ring, "weights 000000000000 without"),
     "adopts it by way of another slot": (
         adopts_it_by_way_of_another_slot,
         "weights 0+ without",
     ),
     "reduces into its own weights": (reduces_into_its_own, "ring without evaluating"),
-    "starts anew after the end": (after_the_end(Fresh(1)), "Fresh after"),
+    "restarts after the end": (after_the_end(Fresh(1)), "Fresh after"),
     "adopts after the end": (after_the_end(Adopt("x", OWN)), "Adopt after"),
     "mixes after the end": (after_the_end(Combine("x", OWN, ((1.0, OWN),))), "Combine after"),
     "offers worse weights than before": (offers_worse, "worse weights than before"),
@@ -166,7 +166,7 @@ def test_a_planted_bug_is_found(bug: Bug, found: str) -> None:
         watched(bug)
 
 
-def test_the_report_of_a_bug_names_the_peer_and_the_moment() -> None:
+def test_a_violation_names_the_peer_and_the_time() -> None:
     with pytest.raises(BrokenInvariantError, match=r"^peer \d \(\w{8}\) at \d+\.\d{3} s: "):
         watched(sends_to_itself)
 

@@ -23,7 +23,7 @@ def without_gc() -> Iterator[None]:
 
 
 def messages_per_s(world: World, until: float) -> float:
-    """Let time pass; return the mean over peers."""
+    """Run until the given time, and return the mean message rate per peer."""
     began, sent = world.now, sum(host.messages_sent for host in world.hosts.values())
     world.run(until)
     more = sum(host.messages_sent for host in world.hosts.values()) - sent

@@ -34,7 +34,7 @@ def swarm(
 
 
 def sent(them: SimSwarm, *kinds: type) -> Sent:
-    """Messages of these kinds, as they are sent."""
+    """Return a list that collects the messages of these kinds."""
     found: Sent = []
 
     def look(host: Host, now: Seconds) -> None:
@@ -100,7 +100,7 @@ def test_a_missing_block_keeps_its_values() -> None:
     kept = [at for at in range(len(LAYERS)) if old[2 * at : 2 * at + 2] == new[2 * at : 2 * at + 2]]
     assert kept == list(range(last.begin, last.end))
     assert them.finish()
-    assert events(them, "joined")[-1]["covered"] == 1.0, "its place went to another"
+    assert events(them, "joined")[-1]["covered"] == 1.0, "another peer took over its block"
 
 
 def test_a_slow_worker_takes_fewer_steps_and_is_in_time() -> None:

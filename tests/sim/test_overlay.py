@@ -14,13 +14,13 @@ from p2ptrain.swarm import neighbours
 from p2ptrain.swarm.directory import SignedContact
 from p2ptrain.swarm.neighbours import DIALLED, IDLE_S, LINKS_MAX, NeighbourSelection
 from tests.sim.overlay import (
-    MENDED_S,
     NOTICED_S,
+    REPAIRED_S,
     SETTLE_S,
     Overlay,
-    chance_sd,
     in_degrees,
     links_of,
+    random_sd,
 )
 
 
@@ -42,7 +42,7 @@ def test_broadcasts_reach_a_large_swarm_even_after_thirty_percent_die() -> None:
     assert max(len(each.neighbours) for each in links) <= LINKS_MAX
     assert max(len(each._dialled) for each in links) <= DIALLED
     assert fmean(len(each.neighbours) for each in links) >= 7.0
-    assert pstdev(in_degrees(overlay.hosts)) <= 1.1 * chance_sd(PEERS)
+    assert pstdev(in_degrees(overlay.hosts)) <= 1.1 * random_sd(PEERS)
 
     rng = overlay.world.rng
     for _ in range(2):  # the first finds the tree
@@ -54,7 +54,7 @@ def test_broadcasts_reach_a_large_swarm_even_after_thirty_percent_die() -> None:
     reached, payloads, _ = overlay.broadcast(rng.choice(overlay.living), NOTICED_S)
     assert reached >= 0.999
     assert payloads <= 1.5
-    overlay.pass_time(MENDED_S)
+    overlay.pass_time(REPAIRED_S)
     assert overlay.missed() == 0
     assert overlay.broadcast(rng.choice(overlay.living))[0] == 1.0
 

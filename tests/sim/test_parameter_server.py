@@ -10,7 +10,7 @@ from p2ptrain.sim.conformance import LATE_MAX_S, SimSwarm, StrategyVariant, gain
 from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.toy import Vector
-from p2ptrain.strategies.parameter_server import PHASES, Phase
+from p2ptrain.strategies.parameter_server import Phase
 from p2ptrain.strategies.parameter_server.messages import Grad
 from p2ptrain.strategies.parameter_server.server import staleness_rate
 from p2ptrain.strategy.robust_mixing import RobustMixing
@@ -138,7 +138,7 @@ def test_async_workers_never_wait() -> None:
     assert waited == []
 
 
-def test_async_keeps_to_the_budget_of_messages() -> None:
+def test_async_stays_within_the_message_budget() -> None:
     limits_messages(ASYNC)
 
 
@@ -282,8 +282,3 @@ def test_serving_does_not_disturb_finalisation() -> None:
     }
     assert len(chosen) > 2
     assert chosen == {number: swarm.hosts[number].node.view(0.0).test_loss for number in chosen}
-
-
-def test_every_phase_but_the_last_is_left() -> None:
-    assert {Phase.TRAIN, *PHASES.values()} == set(Phase)
-    assert {before for before, _ in PHASES} == set(Phase) - {Phase.DONE}

@@ -88,8 +88,8 @@ def test_a_chain_meets_others_before_it_comes_back() -> None:
             assert chain.hop == 0 or chain.hop == hops[name] + 1
             assert chain.hop > 0 or name not in names, "a name is never used again"
             hops[name], names[name] = chain.hop, None
-            lately = [met.peer for met in chain.met[-PEERS // 2 :]]
-            assert len(dict.fromkeys(lately)) == len(lately)
+            recent = [met.peer for met in chain.met[-PEERS // 2 :]]
+            assert len(dict.fromkeys(recent)) == len(recent)
             assert len(chain.met) <= MET_MAX
 
     them.world.observers.append(look)

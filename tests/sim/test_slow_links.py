@@ -16,8 +16,6 @@ NUMBER_BYTES = 20_000_000 // SIZE
 class HeavyLearner(ToyLearner):
     """Reports its weights as 20 MB."""
 
-    __slots__ = ()
-
     def ready(self) -> TrainerReady:
         return replace(super().ready(), blob_bytes=SIZE * NUMBER_BYTES)
 

@@ -69,7 +69,7 @@ def test_halting_reports_the_steps_taken() -> None:
     bench.run(20.0)
     assert bench.trained() == [(2.05, 20)]
     bench.perform(Halt(), at=21.0)
-    assert len(bench.answers) == 1, "who does not train has nothing to say"
+    assert len(bench.answers) == 1, "an idle trainer does not reply"
 
 
 def test_an_interleaved_effect_sees_the_current_weights() -> None:
@@ -121,7 +121,7 @@ def test_a_guided_step_takes_its_share_of_the_time(guide: Guide, seconds: float)
     assert bench.answers[-1][1].seconds == pytest.approx(seconds)  # type: ignore[union-attr]
     bench.perform(Train(10), at=20.0)
     bench.run(30.0)
-    assert bench.trained()[-1] == (21.0, 50), "the next step is of the whole net again"
+    assert bench.trained()[-1] == (21.0, 50), "later steps train the whole model"
 
 
 def test_a_trainer_that_died_takes_no_steps() -> None:

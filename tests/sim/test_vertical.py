@@ -47,7 +47,9 @@ def scenario(loss: float = 0.0, seed: int = 1, answers: str = "one") -> Scenario
     return Scenario(manifest=manifest, peers=PEERS, seed=seed, for_s=0, step_s=0.1, faults=faults)
 
 
-def lived(change: Callable[[list[Host], World], None] = lambda *_: None, answers: str = "one") -> list[Host]:
+def survivors(
+    change: Callable[[list[Host], World], None] = lambda *_: None, answers: str = "one"
+) -> list[Host]:
     """Train under a disturbance, and return the honest survivors."""
     described = scenario(answers=answers)
     world = build(described, torch_learners(described.manifest))
@@ -68,8 +70,8 @@ def accuracy(hosts: list[Host]) -> float:
 
 @pytest.fixture(scope="module")
 def usual() -> float:
-    """The accuracy that they reach if nothing happens."""
-    return accuracy(lived())
+    """Return the accuracy without any disturbance."""
+    return accuracy(survivors())
 
 
 @cache
@@ -80,7 +82,7 @@ def without_one(answers: str) -> float:
         world.run(0.0)
         hosts[3].crash()
 
-    return accuracy(lived(be_away, answers))
+    return accuracy(survivors(be_away, answers))
 
 
 # -- conformance -----------------------------------------------------------------------------------
@@ -134,7 +136,7 @@ def test_a_dead_partys_last_table_stays_in_use(usual: float, number: int) -> Non
         others = [host.node.view(world.now).activity for host in hosts if host.alive]
         assert all("labels" in text for text in others) == (number == 0)
 
-    left = lived(die)
+    left = survivors(die)
     assert len(left) == PEERS - 1
     assert accuracy(left) > usual - 0.06, number
 
@@ -151,7 +153,7 @@ def test_a_liars_tables_are_rejected(answers: str, poison: Poison) -> None:
     def lie(hosts: list[Host], _: World) -> None:
         hosts[3].lies, hosts[3].learner.poison = True, poison
 
-    assert accuracy(lived(lie, answers)) > without_one(answers) - 0.02
+    assert accuracy(survivors(lie, answers)) > without_one(answers) - 0.02
 
 
 def test_parties_wait_for_the_label_holder_and_report_it(usual: float) -> None:
@@ -166,4 +168,4 @@ def test_parties_wait_for_the_label_holder_and_report_it(usual: float) -> None:
             assert "labels" in view.activity
         hosts[0].start()
 
-    assert accuracy(lived(come_late)) > usual - 0.02
+    assert accuracy(survivors(come_late)) > usual - 0.02

@@ -1,4 +1,4 @@
-"""Data flows one way: the direction of imports is a rule that is checked, not a hope."""
+"""Imports follow the layers of the architecture."""
 
 import ast
 import subprocess
@@ -31,7 +31,7 @@ def test_imports_keep_the_contracts_of_pyproject() -> None:
 
 @pytest.mark.parametrize("modules", ["p2ptrain.node.node, p2ptrain.strategies", "p2ptrain.sim.scenario"])
 def test_a_node_in_a_fresh_process_loads_nothing_heavy(modules: str) -> None:
-    """Proof by running: what import-linter cannot see, such as an import in a library, shows here."""
+    """This catches imports that import-linter cannot see, such as those inside libraries."""
     load_all = f"from p2ptrain.strategies import load; [load(name) for name in {names()}]"
     done = python(f"import {modules}, sys; {load_all}; print(*[m for m in {HEAVY} if m in sys.modules])")
     assert done.returncode == 0, done.stderr
@@ -39,8 +39,8 @@ def test_a_node_in_a_fresh_process_loads_nothing_heavy(modules: str) -> None:
 
 
 @pytest.mark.parametrize("name", names())
-def test_a_strategy_knows_the_core_and_itself_only(name: str) -> None:
-    """Also of strategies that came after the contract was written."""
+def test_a_strategy_imports_only_the_core_and_itself(name: str) -> None:
+    """This also covers strategies that pyproject.toml does not list."""
     (folder,) = p2ptrain.strategies.__path__
     files = [*Path(folder).glob(f"{name}.py"), *Path(folder).glob(f"{name}/**/*.py")]
     assert files
@@ -56,6 +56,6 @@ def test_a_strategy_knows_the_core_and_itself_only(name: str) -> None:
 def test_no_files_import_each_other() -> None:
     """Imports inside functions and imports for type checking count too."""
     graph = grimp.build_graph("p2ptrain", "p2ptrain_tui", cache_dir=None)
-    modules = graph.modules - {"p2ptrain"}  # it exports `attach` lazily, and every module lies inside it
+    modules = graph.modules - {"p2ptrain"}  # it exports `attach` lazily, and every module is inside it
     imports = {module: graph.find_modules_directly_imported_by(module) for module in modules}
     assert set(TopologicalSorter(imports).static_order()) >= modules

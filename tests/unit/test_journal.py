@@ -20,6 +20,6 @@ def test_a_ban_does_not_spoil_the_journal(tmp_path: Path) -> None:
     assert list(events(tmp_path / "journal")) == [(1.0, Banned(PEER))]
 
 
-def test_every_input_has_its_place_in_it() -> None:
+def test_the_journal_covers_every_input_type() -> None:
     stored = set(get_args(journal.JournalEntry.__annotations__["event"]))
     assert set(Input.__subclasses__()) - stored == {Received, Signed, Started}, "these are stored packed"

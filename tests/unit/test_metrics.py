@@ -17,7 +17,7 @@ EVIL = 'x" 1\n# TYPE p2ptrain_evil gauge\np2ptrain_evil{a="\\'
 
 
 def families(text: str) -> dict[str, list[str]]:
-    """The samples of each metric; all of one stand together, below what they are."""
+    """Return each metric's samples, which must directly follow its HELP and TYPE lines."""
     found: dict[str, list[str]] = {}
     assert text.endswith("\n")
     for line in text.removesuffix("\n").split("\n"):
@@ -37,7 +37,7 @@ def families(text: str) -> dict[str, list[str]]:
     return found
 
 
-def test_every_line_is_one_of_the_format() -> None:
+def test_every_line_is_valid() -> None:
     *_, frame = frames(peers=3, names=(EVIL,))
     devices = (DeviceView("RTX 3060", "cuda:0", busy=0.5, memory_used=7, temperature_c=61.0),)
     status = replace(
@@ -53,7 +53,7 @@ def test_every_line_is_one_of_the_format() -> None:
     assert len(found["p2ptrain_work_seconds_total"]) == 2
 
 
-def test_what_is_not_known_is_left_out() -> None:
+def test_unknown_values_are_omitted() -> None:
     status = next(frames(peers=0)).status
     status = replace(status, node=replace(status.node, loss=None, test_loss=None), devices=(), disk=None)
     found = families(write(status, None))

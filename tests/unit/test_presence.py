@@ -8,7 +8,7 @@ def peer(name: str, samples: int | None = None, *, connected: bool = True) -> Pe
     return PeerView(peer=name, short=name, name=name, connected=connected, trouble="", samples=samples)
 
 
-def test_coming_going_and_growing_are_kept_and_nothing_else() -> None:
+def test_only_arrivals_departures_and_progress_are_recorded() -> None:
     presence = PresenceTracker(boot=7)
     days = [
         [],

@@ -26,7 +26,7 @@ def test_a_note_is_reported(event: str, fields: dict[str, object], words: str | 
     assert said == (words or "coral-lynx disconnected: {peer.__class__} {0}")
 
 
-def test_sentences_are_sentences() -> None:
+def test_templates_are_lower_case_without_a_full_stop() -> None:
     for forms in SENTENCES.values():
         assert all(form[0].islower() or form[0] == "{" for form in forms)
         assert all(not form.endswith(".") for form in forms)

@@ -1,4 +1,4 @@
-"""The house rules that a machine can check. Whoever breaks one changes it here first, with a reason."""
+"""Project conventions that can be checked automatically. Record any exception here, with a reason."""
 
 import ast
 import re
@@ -31,8 +31,8 @@ CATCHES_ALL: dict[str, int] = {
     "p2ptrain/daemon/runtime.py": 1,
     "p2ptrain/daemon/trainer.py": 1,
 }
-"""Where anything may be caught and not raised again, and how often: tasks, strategies and drivers raise what
-they like, and people who use a command read sentences, not tracebacks, which go into a file."""
+"""The number of catch-all handlers allowed in each file. Tasks, strategies and drivers can raise anything,
+and users should see a message while the traceback goes to a file."""
 
 CORE = ("protocol", "swarm", "strategy", "node", "strategies")
 PURE = (*CORE, "sim")
@@ -93,7 +93,7 @@ def test_a_function_fits_on_a_screen() -> None:
     assert places(sources(), is_long) == []
 
 
-def test_nothing_is_left_for_later_and_nobodys_machine_is_named() -> None:
+def test_there_are_no_leftover_markers_or_local_paths() -> None:
     assert findings(sources(), BANNED_WORDS, MACHINE_PATHS) == []
 
 
@@ -111,7 +111,7 @@ def swallows_all(handler: ast.AST) -> bool:
     return any(name in ("", "Exception", "BaseException") for name in names)
 
 
-def test_errors_are_caught_by_their_names() -> None:
+def test_catch_all_handlers_are_listed() -> None:
     caught = places(sources(), swallows_all)
     assert Counter(place.rpartition(":")[0] for place in caught) == CATCHES_ALL, caught
 
@@ -123,12 +123,12 @@ def test_nothing_depends_on_the_order_of_a_set_or_on_a_hash() -> None:
     assert places(sources(*PURE), unordered) == []
 
 
-def test_nothing_waits() -> None:
+def test_the_core_has_no_async_code() -> None:
     waiting = ast.AsyncFunctionDef | ast.AsyncFor | ast.AsyncWith | ast.Await
     assert places(sources(*PURE), lambda node: isinstance(node, waiting)) == []
 
 
-def test_time_and_randomness_are_given_not_taken() -> None:
+def test_time_and_randomness_are_injected() -> None:
     """Only the processor's time is measured, for the summary of a simulation."""
     time = re.compile(r"\btime\.(?!process_time\b)\w+|\bdatetime\b|^import random", re.MULTILINE)
     chance = re.compile(r"\bRandom\(\)|SystemRandom|urandom|\bsecrets\.|\buuid\b")
@@ -140,7 +140,7 @@ def test_the_core_opens_no_files() -> None:
     assert opened == []
 
 
-def test_every_limit_says_its_reason() -> None:
+def test_every_limit_is_explained() -> None:
     body = ast.parse(text_of(PACKAGE / "protocol" / "limits.py")).body
     unexplained = [
         ast.unparse(limit)

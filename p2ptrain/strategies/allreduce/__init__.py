@@ -54,7 +54,7 @@ SILENCE_MIN_S = 4.0
 ATTEMPTS = 3
 """Rings per round: the first, one without silent members and one without liars (guess)."""
 
-USELESS_MAX = 3
+FAILED_ROUNDS_MAX = 3
 """A coordinator is replaced after this many rounds without a good mean (guess)."""
 
 WAIT_FACTOR = 12
@@ -102,10 +102,10 @@ class Strategy(BaseStrategy[Phase]):
         self._ring: Ring | None = None
         self._mean_turn = 0
         self._lowest = math.inf
-        self._attempts = self._useless = 0
+        self._attempts = self._failed_rounds = 0
         self._round_began: Seconds = 0.0
         self._round_samples = 0
-        self._waits_since: Seconds = 0.0
+        self._waiting_since: Seconds = 0.0
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         self._own.resume(ctx, ready)
@@ -152,9 +152,9 @@ class Strategy(BaseStrategy[Phase]):
         match event:
             case inputs.TimerFired(key="ask") if self._phase is Phase.GATHER:
                 return self._ask(ctx)
-            case inputs.Published() if self._phase is Phase.GATHER and event.tag == self._show_tag:
+            case inputs.Published() if self._phase is Phase.GATHER and event.tag == self._publish_tag:
                 return self._contribute(ctx, ShownWeights(event.blob, event.size_bytes))
-            case inputs.LearnFailed() if self._phase is Phase.GATHER and event.tag == self._show_tag:
+            case inputs.LearnFailed() if self._phase is Phase.GATHER and event.tag == self._publish_tag:
                 return self._contribute(ctx, None)
             case inputs.Reduced() if ring and event.tag == ring.name:
                 self._ring_times.add(event.seconds)
@@ -207,7 +207,7 @@ class Strategy(BaseStrategy[Phase]):
     def _contribute(self, ctx: Context, shown: ShownWeights | None) -> list[Effect]:
         """Announce a new contribution. After a bad ring, show it to all members of that ring."""
         self._ready = replace(self._ready, number=self._ready.number + 1, shown=shown)
-        self._waits_since = self._election.heard = ctx.now
+        self._waiting_since = self._election.heard = ctx.now
         asked = self._ask(ctx)
         group = self._ring.group if self._ring is not None and shown is not None else ()
         others = [peer for peer in group if peer not in (ctx.me, self._election.holder)]
@@ -216,7 +216,7 @@ class Strategy(BaseStrategy[Phase]):
     def _ask(self, ctx: Context) -> list[Effect]:
         """Ask the coordinator for a ring, and schedule a retry in case the message is lost."""
         patience_s = self._config.patience_s
-        if ctx.now - self._waits_since > max(
+        if ctx.now - self._waiting_since > max(
             WAIT_FACTOR * patience_s, 2 * self._coordinator.times.deadline_s
         ):
             return self._give_up(ctx)
@@ -232,9 +232,9 @@ class Strategy(BaseStrategy[Phase]):
 
     def _give_up(self, ctx: Context) -> list[Effect]:
         """End the round without a mean, keeping the local weights."""
-        self._useless += 1
-        if self._useless >= USELESS_MAX:
-            self._useless = 0
+        self._failed_rounds += 1
+        if self._failed_rounds >= FAILED_ROUNDS_MAX:
+            self._failed_rounds = 0
             self._election.watch(ctx, -1.0)
         return self._end_round(ctx)
 
@@ -273,7 +273,7 @@ class Strategy(BaseStrategy[Phase]):
             return [Note("refused", fields), *self._retry(ctx, RingOutcome.REFUSED, None)]
         self._lowest = min(self._lowest, mean)
         self._catch_up.may_join = False
-        self._useless, self._mean_turn = 0, ring.turn
+        self._failed_rounds, self._mean_turn = 0, ring.turn
         self._ready = replace(self._ready, outcome=RingOutcome.WELL, silent=None)
         note = Note("averaged", fields)
         ctx.pacing.on_merged(ctx.now, 2 * F32_BYTES * ctx.pacing.gauges.numbers * (1 - 1 / len(ring.members)))
@@ -308,10 +308,10 @@ class Strategy(BaseStrategy[Phase]):
         self._advance("ring failed or mean rejected")
         if silent is not None:
             return self._contribute(ctx, None)
-        return [*inspections, Publish(self._show_tag), SetTimer("ask", self._config.patience_s)]
+        return [*inspections, Publish(self._publish_tag), SetTimer("ask", self._config.patience_s)]
 
     @property
-    def _show_tag(self) -> str:
+    def _publish_tag(self) -> str:
         return f"show:{self._ready.number}"
 
     def _inspect(self, ctx: Context) -> list[Effect]:

@@ -65,7 +65,7 @@ class Inspection:
     def __init__(self, examples: int) -> None:
         self._examples = examples
         self._downloads: DownloadQueue[None] = DownloadQueue()
-        self._measuring: dict[str, PeerId] = {}
+        self._evaluating: dict[str, PeerId] = {}
         self._losses: dict[PeerId, float] = {}
         self._own, self._noise = math.inf, 0.0
         self._tag = RequestTags()
@@ -73,7 +73,7 @@ class Inspection:
 
     @property
     def is_over(self) -> bool:
-        return self._downloads.is_empty and not self._measuring
+        return self._downloads.is_empty and not self._evaluating
 
     def hear(self, author: PeerId, shown: ShownWeights) -> None:
         """Record a contribution announced by its own author."""
@@ -86,7 +86,7 @@ class Inspection:
     def begin(self, ctx: Context, shown: Sequence[tuple[PeerId, Offer]]) -> list[Effect]:
         """Start a new inspection, discarding the previous one."""
         self._downloads.clear()
-        self._measuring.clear()
+        self._evaluating.clear()
         self._losses.clear()
         effects: list[Effect] = []
         for author, offer in shown:
@@ -98,27 +98,27 @@ class Inspection:
         """Handle an inspection event; return None for any other event."""
         match event:
             case Fetched(blob=blob) if download := self._downloads.take(blob):
-                return [*self._measure(download.author, blob), *self._downloads.go_on(ctx)]
+                return [*self._evaluate(download.author, blob), *self._downloads.go_on(ctx)]
             case FetchFailed(blob=blob) if self._downloads.take(blob):
-                return [*self._downloads.go_on(ctx), *self._judge()]
-            case Evaluated() if event.tag in self._measuring:
-                author = self._measuring.pop(event.tag)
+                return [*self._downloads.go_on(ctx), *self._accuse_outliers()]
+            case Evaluated() if event.tag in self._evaluating:
+                author = self._evaluating.pop(event.tag)
                 self._own, self._losses[author] = event.losses[0], event.losses[1]
                 self._noise = event.errors[0] if math.isfinite(event.errors[0]) else 0.0
-                return self._judge()
-            case LearnFailed() if event.tag in self._measuring:
-                del self._measuring[event.tag]
-                return self._judge()
+                return self._accuse_outliers()
+            case LearnFailed() if event.tag in self._evaluating:
+                del self._evaluating[event.tag]
+                return self._accuse_outliers()
             case _:
                 return None
 
-    def _measure(self, author: PeerId, blob: BlobId) -> list[Effect]:
+    def _evaluate(self, author: PeerId, blob: BlobId) -> list[Effect]:
         self._tag.advance()
         tag = self._tag("inspect")
-        self._measuring[tag] = author
+        self._evaluating[tag] = author
         return [Evaluate(tag, (OWN, blob), examples_max=self._examples)]
 
-    def _judge(self) -> list[Effect]:
+    def _accuse_outliers(self) -> list[Effect]:
         """Accuse the outliers once all contributions are evaluated."""
         if not self.is_over or not math.isfinite(self._own):
             return []

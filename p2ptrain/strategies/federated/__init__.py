@@ -121,9 +121,8 @@ class Strategy:
             self._client.body = body
             self._coordinator.share(body)
         statistics = untrained(self._client.body or ((0, ready.numbers),), ready.parameters)
-        self._outer.statistics = self._client.statistics = self._coordinator.aggregator.statistics = (
-            statistics
-        )
+        self._outer.statistics = self._client.statistics = statistics
+        self._coordinator.aggregator.statistics = statistics
         return [SetTimer("look", START_S if ctx.expects_others() and not ctx.partners() else 0.0)]
 
     def memory(self) -> bytes:
@@ -186,11 +185,11 @@ class Strategy:
                 return [*self._client.handle(ctx, event), *self._coordinator.on_evaluated(ctx, event)]
             case inputs.LearnFailed():
                 failed = [*self._client.handle(ctx, event), *self._coordinator.on_failed(ctx, event)]
-                return [*failed, *self._watch(ctx)]
+                return [*failed, *self._run_election(ctx)]
             case inputs.PeerUp(peer=peer):
                 return self._coordinator.send_task(ctx, peer)
             case inputs.PeerDown():
-                return [*self._watch(ctx), *self._coordinator.try_close(ctx)]
+                return [*self._run_election(ctx), *self._coordinator.try_close(ctx)]
             case inputs.TimerFired(key="look"):
                 return self._tick(ctx)
             case inputs.TimerFired(key="close"):
@@ -215,18 +214,18 @@ class Strategy:
 
     # -- leader election ---------------------------------------------------------------------------
 
-    def _watch(self, ctx: Context) -> list[Effect]:
+    def _run_election(self, ctx: Context) -> list[Effect]:
         """Run the election. The coordinator can time out only while this client is waiting for it."""
         if ctx.paused or self._client.phase is Phase.DONE:
             return []
         waits = self._client.phase is Phase.WAIT
         fit = self._coordinator.is_fit
 
-        def can(peer: PeerId) -> bool:
+        def is_eligible(peer: PeerId) -> bool:
             return fit if peer == ctx.me else not ctx.has_finished(peer)
 
-        mine = self._election.watch(ctx, self._config.silence_s if waits else math.inf, can)
-        if not fit and not any(can(peer) and ctx.trusts(peer) for peer in ctx.partners()):
+        mine = self._election.watch(ctx, self._config.silence_s if waits else math.inf, is_eligible)
+        if not fit and not any(is_eligible(peer) and ctx.trusts(peer) for peer in ctx.partners()):
             self._step_down()
             return self._client.train_alone(ctx) if waits else []
         if not mine:
@@ -251,7 +250,7 @@ class Strategy:
         effects: list[Effect] = [SetTimer("look", self._config.ask_again_s)]
         if ctx.paused:
             return effects
-        effects += [*self._downloads.go_on(ctx), *self._client.review(ctx), *self._watch(ctx)]
+        effects += [*self._downloads.go_on(ctx), *self._client.review(ctx), *self._run_election(ctx)]
         return [*effects, *self._coordinator.try_close(ctx), *self._ask(ctx)]
 
     def _ask(self, ctx: Context) -> list[Effect]:
@@ -259,17 +258,17 @@ class Strategy:
         task, submission = self._task, self._client.submission
         if self._client.phase is not Phase.WAIT or self._election.holder in (None, ctx.me):
             return []
-        has_all = task is not None and (
+        is_acknowledged = task is not None and (
             not task.asked or (submission is not None and task.got == submission.update.number)
         )
-        if has_all and ctx.now - self._election.heard < POLL_FACTOR * self._config.ask_again_s:
+        if is_acknowledged and ctx.now - self._election.heard < POLL_FACTOR * self._config.ask_again_s:
             return []
         return self._submit(ctx)
 
     def _on_job_done(self, ctx: Context) -> list[Effect]:
         """Submit the finished job, or look for another coordinator if its weights were bad."""
         if self._client.submission is None:
-            return self._watch(ctx)
+            return self._run_election(ctx)
         self._election.heard = ctx.now  # the timeout starts now
         return self._submit(ctx)
 
@@ -298,7 +297,7 @@ class Strategy:
             case Known():
                 self._election.redirect(ctx, message.holder, message.term)
                 self._election.follow(message.term)
-                return [*self._watch(ctx), *self._coordinator.on_known(ctx, sender, message)]
+                return [*self._run_election(ctx), *self._coordinator.on_known(ctx, sender, message)]
             case _:
                 return []
 
@@ -376,7 +375,7 @@ class Strategy:
 
     def _on_update(self, ctx: Context, sender: PeerId, update: Update) -> list[Effect]:
         self._election.follow(update.term)
-        effects = self._watch(ctx)
+        effects = self._run_election(ctx)
         if self._coordinator.state is CoordinatorState.IDLE:
             return [*effects, Send(sender, self._known())] if update.term <= self._election.term else effects
         return [*effects, *self._coordinator.on_update(ctx, sender, update)]

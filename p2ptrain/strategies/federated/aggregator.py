@@ -28,7 +28,7 @@ MIX = Slot(Ref("mix"))
 TOLERANCE = 0.10
 """The relative error allowed in a claimed loss, as in `restart`."""
 
-SURE = 0.5
+STANDARD_ERRORS = 0.5
 """A loss must be higher by this many of its standard errors. The error of a paired difference would be
 smaller, but needs the global weights evaluated every time (guess)."""
 
@@ -155,7 +155,7 @@ class Aggregator:
     def _on_mixture(self, part: Contribution, event: Evaluated) -> list[Effect]:
         if len(event.losses) > 1 or self._base_loss is None:
             self._base_loss = event.losses[0]
-        mixed = event.losses[-1] - SURE * event.errors[-1]
+        mixed = event.losses[-1] - STANDARD_ERRORS * event.errors[-1]
         if self.mixing.accepts(peer_text(part.peer), self._base_loss, mixed):
             return [*self._add(part), *self._end()]
         note = Note("refused", {"peer": short(part.peer), "loss": self._base_loss, "mixed": mixed})

@@ -40,10 +40,10 @@ FRESH = Slot(Ref("fresh"))
 SHIFT = Slot(Ref("shift"))
 START = Slot(Ref("start"))
 
-LIMIT_ALIKE = 1.5
-LIMIT_APART = 3.0
-SLACK_ALIKE = 0.05
-SLACK_APART = 1.0
+LIMIT_IID = 1.5
+LIMIT_NON_IID = 3.0
+SLACK_IID = 0.05
+SLACK_NON_IID = 1.0
 """New global weights may have LIMIT times the previous loss plus SLACK. The bound is looser for non-IID
 data, where one round may lose what the next recovers (guess)."""
 
@@ -230,7 +230,7 @@ class FederatedClient:
             note = Note("refused", {"peer": short(job.author), "loss": before, "global": new})
             detail = f"global weights of loss {new:.4g}, before {before:.4g}"
             return [note, Accuse(job.author, Offence.FALSE_CLAIM, detail)] if job.author != ctx.me else [note]
-        if not (ahead and ahead[0] <= LIMIT_APART * abs(new) + SLACK_APART):
+        if not (ahead and ahead[0] <= LIMIT_NON_IID * abs(new) + SLACK_NON_IID):
             self._control = None
         self.adopted = job.offer.blob
         needs_momentum = (ctx.pacing.gain or 1) > 1
@@ -238,23 +238,23 @@ class FederatedClient:
         adopt = Adopt(self._tag("adopt"), self.adopted, state, ranges=self.body)
         if job.is_last:
             self._advance("final weights accepted")
-            return [adopt, *self._measure_result(self.adopted)]
+            return [adopt, *self._evaluate_result(self.adopted)]
         if self.own.is_done(ctx):
             self._advance("no steps are left")
             return self._abandon(ctx)
         self._advance("weights accepted")
         due = self.own.is_due_in(ctx, self._config.report_s)
-        look: list[Effect] = self._measure_result(self.adopted) if due else []
-        return [adopt, *look, *self._train(ctx, job)]
+        evaluation: list[Effect] = self._evaluate_result(self.adopted) if due else []
+        return [adopt, *evaluation, *self._train(ctx, job)]
 
     def loss_limit(self, before: float, error: float) -> float:
         """Return the highest acceptable loss of new global weights, whose standard error is `error`."""
         if not math.isfinite(before):
             return math.inf if math.isnan(before) else before
         if self.alike:
-            limit = LIMIT_ALIKE if self.own.step else 1.0  # good weights are no worse than untrained ones
-            return limit * abs(before) + 3 * error + SLACK_ALIKE
-        return LIMIT_APART * abs(before) + SLACK_APART
+            limit = LIMIT_IID if self.own.step else 1.0  # good weights are no worse than untrained ones
+            return limit * abs(before) + 3 * error + SLACK_IID
+        return LIMIT_NON_IID * abs(before) + SLACK_NON_IID
 
     def has_submission(self, ctx: Context, job: ClientJob) -> bool:
         """Return whether this job's delta is still stored, and make it the current submission again."""
@@ -313,13 +313,13 @@ class FederatedClient:
             case Evaluated(tag=tag) if tag == self._tag("check") and self.phase is Phase.CHECK and job:
                 return self._on_checked(ctx, job, event)
             case Evaluated(tag=tag) if tag == self._tag("own"):
-                return self._on_measured(ctx, event)
+                return self._on_evaluated(ctx, event)
             case Evaluated(tag=tag) if tag == self._tag("local") and self.phase is Phase.SUBMIT and job:
                 return self._on_local(ctx, job, event)
             case Published(tag=tag) if tag == self._tag("way") and self.phase is Phase.SUBMIT:
                 if ctx.pacing.gain is not None:
                     ctx.pacing.on_merged(ctx.now, event.size_bytes)
-                return self._on_written(event)
+                return self._on_published(event)
             case LearnFailed(tag=tag):
                 return self._on_failed(ctx, tag)
             case _:
@@ -331,7 +331,7 @@ class FederatedClient:
             return self._on_stopped(ctx)
         if self.phase is Phase.ALONE:
             self._advance("steps taken")
-            return self._measure_result(OWN)
+            return self._evaluate_result(OWN)
         if self.phase is not Phase.TRAIN or job is None:
             return []
         self._advance("steps taken")
@@ -360,9 +360,9 @@ class FederatedClient:
         update = Update(0, job.number, number, 0, job.offer.blob, 1, steps, samples, loss, self._train_loss)
         self.submission = Submission(job.offer.blob, update)
         written = self._feedback.publish(self._tag("way"), DELTA, ctx.pacing.difference_codec, self.body)
-        return [*self._note_control(steps), *written]
+        return [*self._update_control(steps), *written]
 
-    def _note_control(self, steps: int) -> list[Effect]:
+    def _update_control(self, steps: int) -> list[Effect]:
         """Compute the local control variate: the delta per step, minus the correction applied."""
         if not self._config.has_control or self.submission is None:
             return []
@@ -377,7 +377,7 @@ class FederatedClient:
         self._counted = counted if counted == self._fresh else 0
         return [copy_to(self._tag("control"), CONTROL, FRESH)] if self._counted else []
 
-    def _on_written(self, event: Published) -> list[Effect]:
+    def _on_published(self, event: Published) -> list[Effect]:
         self._advance("delta published")
         if self.submission is not None and self.submission.update.blob is not None:
             update = replace(self.submission.update, blob=event.blob, size_bytes=event.size_bytes)
@@ -424,13 +424,13 @@ class FederatedClient:
         self._advance("no final weights")
         self._tag.advance()
         if self.body or self.adopted is None or not ctx.holds(self.adopted):
-            return self._measure_result(OWN)
-        return [Adopt(self._tag("adopt"), self.adopted), *self._measure_result(self.adopted)]
+            return self._evaluate_result(OWN)
+        return [Adopt(self._tag("adopt"), self.adopted), *self._evaluate_result(self.adopted)]
 
-    def _measure_result(self, ref: Ref) -> list[Effect]:
+    def _evaluate_result(self, ref: Ref) -> list[Effect]:
         return [Evaluate(self._tag("own"), (ref,), ranges=self.body)]
 
-    def _on_measured(self, ctx: Context, event: Evaluated) -> list[Effect]:
+    def _on_evaluated(self, ctx: Context, event: Evaluated) -> list[Effect]:
         """Report the local loss of the global weights, and offer the best of them."""
         best, job = self.own.keep.offer, self.job
         good = self.own.measure(event) and (best is None or self.own.loss < best.loss)

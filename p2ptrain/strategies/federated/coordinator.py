@@ -369,9 +369,9 @@ class FederatedCoordinator:
         ):
             self._next = offer
             refs = (self._newest.weights.blob, offer.blob)
-            look = Evaluate(self._tag("record"), refs, examples_max=RECORD_EXAMPLES, ranges=self._body)
+            evaluate = Evaluate(self._tag("record"), refs, examples_max=RECORD_EXAMPLES, ranges=self._body)
             ctx.pacing.budget.add((self.aggregator.count - 1) * event.size_bytes)
-            return [*self._feedback.on_published(event.blob, self._body), look]
+            return [*self._feedback.on_published(event.blob, self._body), evaluate]
         return [*self._merge.handle(event), *self._take_side(ctx)]
 
     def on_evaluated(self, ctx: Context, event: Evaluated) -> list[Effect]:
@@ -392,8 +392,8 @@ class FederatedCoordinator:
         limit = self._loss_limit(min(before, self._best[0]), event.errors[1])
         if self.can_compare and self.aggregator.count <= self._idle:
             # A few stragglers must not spoil the majority's result, so require a significant improvement.
-            chance = event.differences[1] if event.differences else 0.0
-            limit = min(limit, before - (chance if math.isfinite(chance) else 0.0))
+            error = event.differences[1] if event.differences else 0.0
+            limit = min(limit, before - (error if math.isfinite(error) else 0.0))
         good = loss <= limit
         fields = {
             "round": number,

@@ -136,13 +136,13 @@ class Participants:
     def __init__(self, own: Progress, settle_s: Seconds) -> None:
         self._own, self._settle_s = own, settle_s
         self._since: Seconds = 0.0
-        self._waits_since: Seconds = math.inf
+        self._waiting_since: Seconds = math.inf
         self._taken: dict[PeerId, int] = {}
         self._steps: dict[PeerId, tuple[int, int]] = {}
 
     def begin(self, now: Seconds) -> None:
         """Start a term. Earlier updates went to another coordinator."""
-        self._since, self._waits_since = now, math.inf
+        self._since, self._waiting_since = now, math.inf
         self._taken.clear()
 
     def audience(self, ctx: Context) -> list[PeerId]:
@@ -164,19 +164,17 @@ class Participants:
     def released(self, ctx: Context, working: Collection[PeerId]) -> list[PeerId]:
         """Return the peers that have waited long enough for stragglers and may finish now."""
         waiting = [one for one in ctx.available_peers() if one not in working and not ctx.has_finished(one)]
-        self._waits_since = min(self._waits_since, ctx.now) if waiting else math.inf
+        self._waiting_since = min(self._waiting_since, ctx.now) if waiting else math.inf
         enough_s = settle_s(self._settle_s, ctx.now - self._since)
-        return waiting if ctx.now - self._waits_since >= enough_s else []
+        return waiting if ctx.now - self._waiting_since >= enough_s else []
 
     def hear(self, peer: PeerId, number: int, step: int) -> bool:
         """Record a peer's update, and return whether it is new."""
         is_new = self._taken.get(peer, 0) != number
         self._taken[peer] = number
-        before, again = self._steps.get(peer, (-1, 0))
-        again = (
-            0 if step != before else again + is_new
-        )  # a lower step means that it resumed from a checkpoint
-        self._steps[peer] = step, again
+        before, repeats = self._steps.get(peer, (-1, 0))
+        repeats = 0 if step != before else repeats + is_new  # a resumed peer's step may be lower
+        self._steps[peer] = step, repeats
         return is_new
 
     def taken_of(self, peer: PeerId) -> int:

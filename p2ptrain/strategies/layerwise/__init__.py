@@ -100,8 +100,8 @@ class Strategy:
         return msgspec.msgpack.encode(Memory(own.keep.offer, own.lr_scale, self._election.term, newest))
 
     def activity(self) -> str:
-        joins = "; merging the peers' layers" if self._coordinator.is_active else ""
-        return f"{self._worker.phase}{joins}"
+        suffix = "; merging the peers' layers" if self._coordinator.is_active else ""
+        return f"{self._worker.phase}{suffix}"
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
         worker = self._worker
@@ -238,11 +238,11 @@ class Strategy:
         self._election.heard = self._waiting_since = self._ask_at = ctx.now
         self._hold_until = ctx.now + (config.ask_again_s if self._worker.is_held else 0.0)
         self._asked = 0
-        told: list[Effect] = []
+        submitted: list[Effect] = []
         if before is Phase.PUBLISH and result is not None:
             self._ask_at += max(SLACK * usual, 2 * config.ask_again_s)
-            told = self._submit(ctx)
-        return [*told, *(self._find_work(ctx) if self._worker.phase is Phase.WAIT else [])]
+            submitted = self._submit(ctx)
+        return [*submitted, *(self._find_work(ctx) if self._worker.phase is Phase.WAIT else [])]
 
     def _submit(self, ctx: Context) -> list[Effect]:
         """Send the coordinator the result, or report as idle."""
@@ -272,8 +272,8 @@ class Strategy:
         if worker.next is not None:
             return worker.start_job(ctx, worker.next)
         if self._own.steps_left(ctx, LEFT_MAX) == 0:
-            told = worker.result is not None and peers
-            if told and ctx.now - self._waiting_since <= self._timeout_s():
+            submitted = worker.result is not None and peers
+            if submitted and ctx.now - self._waiting_since <= self._timeout_s():
                 return self._ask(ctx)
             worker.advance("local steps done")
             return self._own.look("last")

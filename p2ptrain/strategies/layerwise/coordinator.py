@@ -78,7 +78,7 @@ class Failover:
             case LearnFailed() if self._candidate and event.tag == self._candidate_tag():
                 return self._next(ctx)
             case Evaluated() if self._candidate and event.tag == self._candidate_tag() and event.losses:
-                return self._on_measured(ctx, *self._candidate, event)
+                return self._on_evaluated(ctx, *self._candidate, event)
             case Evaluated() if event.tag == self._tag and event.losses:
                 self._loss = event.losses[0]
                 self.has_failed = not math.isfinite(self._loss)
@@ -110,7 +110,7 @@ class Failover:
             return []
         return [Evaluate(self._tag, (OWN,), examples_max=self._config.examples)]
 
-    def _on_measured(
+    def _on_evaluated(
         self, ctx: Context, author: PeerId, newest: RoundWeights, event: Evaluated
     ) -> list[Effect]:
         loss, error, claimed = event.losses[0], event.errors[0], newest.offer.loss

@@ -54,7 +54,7 @@ class BlockScheduler:
         self._turns = config.turns or (TURNS if parts > 1 else NEVER)
         # Rounds differ in length, so these times are scaled to `STEPS_MIN` steps.
         self._deadline = AdaptiveDeadline(config.ask_again_s, LONGEST_S, first_s=config.deadline_s)
-        self._answers = 0
+        self._replies = 0
         self._overheads: deque[Seconds] = deque(maxlen=REMEMBERED)
         self._paces: dict[PeerId, Seconds] = {}
         self._late: dict[PeerId, None] = {}
@@ -81,7 +81,7 @@ class BlockScheduler:
         usual = self._deadline.usual_s
         if usual is None:
             return self._first_s
-        least_s = 2 * usual if self._answers < FEW else 0.0
+        least_s = 2 * usual if self._replies < FEW else 0.0
         longer = self._round_steps / STEPS_MIN
         return min(longer * max(self._deadline.deadline_s, least_s) + median(self._overheads), LONGEST_S)
 
@@ -127,7 +127,7 @@ class BlockScheduler:
         if peer in self._assigned:
             took = now - self._assigned[peer][1]
             self._deadline.add(took * STEPS_MIN / self._round_steps)
-            self._answers += 1
+            self._replies += 1
             self._overheads.append(max(0.0, took - seconds))
 
     def record_pace(self, peer: PeerId, steps: int, seconds: Seconds) -> None:
@@ -201,17 +201,17 @@ class BlockRounds:
         self.is_lost = self.cannot_write = False
         self._config, self._tag, self._layers, self._scheduler = config, tag, layers, scheduler
         self._begun = 0
-        self._merge = self._join()
+        self._merge = self._new_merge()
         self._downloads: DownloadQueue[BlockUpdate] = DownloadQueue()
-        self._spare: list[BlockUpdate] = []
-        self._awaits: list[BlockUpdate] = []
+        self._backups: list[BlockUpdate] = []
+        self._requested: list[BlockUpdate] = []
 
     def begin(self, ctx: Context, left: dict[PeerId, int], ended: Iterable[PeerId] = ()) -> list[Effect]:
         """Assign work to the peers with steps `left`, and send the weights to those that have `ended`."""
         self._begun += 1
-        self._merge = self._join()
+        self._merge = self._new_merge()
         self._downloads.clear()
-        self._spare, self._awaits = [], []
+        self._backups, self._requested = [], []
         effects = self._merge.begin()
         self._scheduler.begin(ctx.now, self.newest.number, list(left))
         self.orders += [BlockOrder(peer, self.newest, (0, 0), 0) for peer in ended]
@@ -239,10 +239,10 @@ class BlockRounds:
         self._scheduler.take(part.author, ctx.now, part.steps, seconds)
         if part.author == ctx.me:
             return [*self._merge.add(part), *self._try_merge(ctx)]
-        if sum(part.block[0] in range(*one.block) for one in self._awaits) >= self._config.replicas:
-            self._spare.append(part)
+        if sum(part.block[0] in range(*one.block) for one in self._requested) >= self._config.replicas:
+            self._backups.append(part)
             return self._try_merge(ctx)
-        self._awaits.append(part)
+        self._requested.append(part)
         return [*self._downloads.add(ctx, part.author, part.offer, part), *self._try_merge(ctx)]
 
     def tick(self, ctx: Context) -> list[Effect]:
@@ -260,7 +260,7 @@ class BlockRounds:
                 lost = self._downloads.fail(ctx, blob)
                 return [*self._use_backup(ctx, lost.what), *self._try_merge(ctx)] if lost else []
             case Evaluated() | LearnFailed() if event.tag.startswith(f"{self._name}:"):
-                return self._on_answer(ctx, event)
+                return self._on_trainer_reply(ctx, event)
             case Published() if event.tag == self._name and self.stage is RoundStage.WRITE:
                 return self._on_written(event)
             case LearnFailed() if event.tag == self._name:
@@ -273,7 +273,7 @@ class BlockRounds:
     def _name(self) -> str:
         return f"{self._tag}:{self._begun}"
 
-    def _join(self) -> BlockMerge:
+    def _new_merge(self) -> BlockMerge:
         return BlockMerge(
             self._name,
             self._layers,
@@ -285,9 +285,9 @@ class BlockRounds:
 
     def _use_backup(self, ctx: Context, lost: BlockUpdate) -> list[Effect]:
         """Replace an unavailable block with a backup of the same layers."""
-        for part in self._spare:
+        for part in self._backups:
             if part.block == lost.block:
-                self._spare.remove(part)
+                self._backups.remove(part)
                 return self._downloads.add(ctx, part.author, part.offer, part)
         return []
 
@@ -309,7 +309,7 @@ class BlockRounds:
         self._downloads.clear()
         return merge.judge()
 
-    def _on_answer(self, ctx: Context, event: Evaluated | LearnFailed) -> list[Effect]:
+    def _on_trainer_reply(self, ctx: Context, event: Evaluated | LearnFailed) -> list[Effect]:
         if self.stage is not RoundStage.JUDGE:
             return []
         effects = self._merge.answer(event)

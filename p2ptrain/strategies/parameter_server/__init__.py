@@ -131,7 +131,7 @@ class Strategy(BaseStrategy[Phase]):
         self._build(((),), 0, 0)
         self._began = self._round_began = self._done = 0.0
         self._samples = self._turn = 0
-        self._named_steps = self._steps = 0
+        self._requested_steps = self._steps = 0
 
     def _build(self, ranges: tuple[Ranges, ...], trained: int, shard_bytes: int) -> None:
         """Create the worker and server roles for these shards."""
@@ -142,10 +142,10 @@ class Strategy(BaseStrategy[Phase]):
         self._worker = ShardWorker(
             self._waits, ranges, trained, examples, may_take_s, downloads, self._send_request, self._on_pulled
         )
-        rule = ServerSettings(
+        server_settings = ServerSettings(
             self._waits, config.quorum, config.staleness, config.momentum, examples, trained
         )
-        self._server = ShardServer(rule, downloads, self._workers, self._send_reply, may_take_s)
+        self._server = ShardServer(server_settings, downloads, self._workers, self._send_reply, may_take_s)
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         ranges = shard_ranges(ready.numbers or ready.parameters, self._config.shards)
@@ -202,7 +202,7 @@ class Strategy(BaseStrategy[Phase]):
 
     def _train(self, ctx: Context) -> Effect:
         config = self._config
-        self._steps = config.round_steps or ctx.pacing.follow(ctx, self._named_steps, USUAL_STEPS)
+        self._steps = config.round_steps or ctx.pacing.follow(ctx, self._requested_steps, USUAL_STEPS)
         return self._own.train_together(ctx, self._steps, scales=config.scale_lr and not config.momentum)
 
     def _between_rounds(self, ctx: Context) -> list[Effect]:
@@ -214,10 +214,10 @@ class Strategy(BaseStrategy[Phase]):
         to = report_gossip.expo(
             ctx.membership.trainers, ctx.me, self._turn, lambda peer: self._assignment.usable(ctx, peer)
         )
-        told: list[Effect] = (
+        sent: list[Effect] = (
             [Send(to, self._servers())] if to is not None and self._assignment.servers else []
         )
-        return [*look, *told, *self._coordinate(ctx)]
+        return [*look, *sent, *self._coordinate(ctx)]
 
     def _on_trained(self, ctx: Context) -> list[Effect]:
         """Push the delta. In `async` mode, keep training meanwhile."""
@@ -237,17 +237,17 @@ class Strategy(BaseStrategy[Phase]):
 
     def _on_pulled(self, ctx: Context, step: int, taken: bool) -> list[Effect]:
         """Continue after a pull has completed or failed."""
-        shown = self._worker.sync_server(list(self._server.shards)) if taken else []
+        synced = self._worker.sync_server(list(self._server.shards)) if taken else []
         if self._phase is Phase.LAST:
             self._advance("final weights pulled")
-            return [*shown, *self._own.look("last")]
+            return [*synced, *self._own.look("last")]
         if self._phase is not Phase.WAIT:
-            return [*shown, *self._between_rounds(ctx)]
+            return [*synced, *self._between_rounds(ctx)]
         if not self._own.is_done(ctx):
             self._advance("new weights adopted")
         elif self._own.step > step:
-            return [*shown, *self._ask(ctx)]
-        return [*shown, *self._next_round(ctx)]
+            return [*synced, *self._ask(ctx)]
+        return [*synced, *self._next_round(ctx)]
 
     # -- shard assignment --------------------------------------------------------------------------
 
@@ -273,8 +273,8 @@ class Strategy(BaseStrategy[Phase]):
         if election.holder != ctx.me or ctx.paused or self._phase is Phase.DONE or not assignment.assign(ctx):
             return []
         note = Note("named", {"term": election.term, "servers": [short(peer) for peer in assignment.servers]})
-        told = [Send(peer, self._servers()) for peer in ctx.partners()]
-        return [note, *told, *self._apply_assignment(ctx)]
+        sent = [Send(peer, self._servers()) for peer in ctx.partners()]
+        return [note, *sent, *self._apply_assignment(ctx)]
 
     def _apply_assignment(self, ctx: Context) -> list[Effect]:
         """Start or stop serving after a new assignment, and resend open requests."""
@@ -327,7 +327,7 @@ class Strategy(BaseStrategy[Phase]):
                 request = ShardRequest(sender, message.turn, message.version, incoming, base, weight)
                 return [*self._compare(sender, message), *self._server.take(ctx, shard, request)]
             case Params(shard=shard, turn=turn) if not is_done and assignment.of(shard) == sender:
-                self._named_steps = self._named_steps if shard else message.steps
+                self._requested_steps = self._requested_steps if shard else message.steps
                 reply = ShardReply(sender, message.version, offer_of(message.numbers))
                 return [*self._compare(sender, message), *self._worker.reply(ctx, turn, shard, reply)]
             case Servers(term=term, number=number) if not is_done:
@@ -363,7 +363,7 @@ class Strategy(BaseStrategy[Phase]):
     ) -> list[Effect]:
         steps = max(USUAL_STEPS, ctx.pacing.interval(USUAL_STEPS))  # a silent server delays every round
         if change.sender == ctx.me:
-            self._named_steps = self._named_steps if shard else steps
+            self._requested_steps = self._requested_steps if shard else steps
             return self._worker.reply(ctx, change.turn, shard, ShardReply(ctx.me, version, offer))
         ctx.pacing.budget.add(offer.size_bytes)
         state, piece = self._assignment.state, ShardBlob(offer.blob, offer.size_bytes)
@@ -397,20 +397,19 @@ class Strategy(BaseStrategy[Phase]):
 
     def _resign(self, ctx: Context) -> list[Effect]:
         """Hand the local shards over because the disk is full."""
-        assignment, self._assignment.unfit = self._assignment, True
-        return assignment.election.send(
-            ctx, Silent(*assignment.state, tuple(self._server.shards))
-        ) or self._coordinate(ctx)
+        self._assignment.unfit = True
+        resignation = Silent(*self._assignment.state, tuple(self._server.shards))
+        return self._assignment.election.send(ctx, resignation) or self._coordinate(ctx)
 
     def _on_fetch(self, ctx: Context, event: inputs.Fetched | inputs.FetchFailed) -> list[Effect]:
-        here = isinstance(event, inputs.Fetched)
-        download = self._downloads.take(event.blob) if here else self._downloads.fail(ctx, event.blob)
+        succeeded = isinstance(event, inputs.Fetched)
+        download = self._downloads.take(event.blob) if succeeded else self._downloads.fail(ctx, event.blob)
         if download is None:
-            return [*([] if here else [SetTimer("fetch", POLL_S)]), *self._settle(ctx, event)]
+            return [*([] if succeeded else [SetTimer("fetch", POLL_S)]), *self._settle(ctx, event)]
         if isinstance(download.what, ServerDownload):
-            effects = (self._server.on_fetched if here else self._server.on_missing)(ctx, download.what)
+            effects = (self._server.on_fetched if succeeded else self._server.on_missing)(ctx, download.what)
         else:
-            effects = (self._worker.on_fetched if here else self._worker.on_missing)(ctx, download.what)
+            effects = (self._worker.on_fetched if succeeded else self._worker.on_missing)(ctx, download.what)
         return [*effects, *self._downloads.go_on(ctx)]
 
     def _on_timer(self, ctx: Context, key: str) -> list[Effect]:

@@ -28,7 +28,7 @@ TRIALS = Slot(Ref("trial-a")), Slot(Ref("trial-b"))
 LIE = 0.5
 """A peer that raises the loss by more than this share is accused; less may be bad luck (guess)."""
 
-SURE = 3.0
+STANDARD_ERRORS = 3.0
 """A difference of fewer standard errors counts as noise."""
 
 SUM = Slot(Ref("sum"))
@@ -71,14 +71,14 @@ class ServerDownload(Struct, frozen=True):
     """Marks a server's download: a delta, or a `newer` version of the shard."""
 
     shard: int
-    change: ShardRequest
+    request: ShardRequest
     newer: bool = False
 
 
-def is_worse(event: Evaluated, place: int, share: float) -> bool:
+def is_worse(event: Evaluated, index: int, share: float) -> bool:
     """Return whether a loss significantly exceeds the first one by more than `share`."""
-    before, error = event.losses[0], (event.differences or event.errors)[place]
-    rise = event.losses[place] - before - (SURE * error if math.isfinite(error) else 0.0)
+    before, error = event.losses[0], (event.differences or event.errors)[index]
+    rise = event.losses[index] - before - (STANDARD_ERRORS * error if math.isfinite(error) else 0.0)
     return not rise <= share * (abs(before) + 0.05)
 
 
@@ -148,7 +148,7 @@ class ShardServer:
 
     def __init__(
         self,
-        rule: ServerSettings,
+        settings: ServerSettings,
         downloads: DownloadQueue[Any],
         workers: Callable[[Context], int],
         send_reply: SendReply,
@@ -156,9 +156,9 @@ class ShardServer:
     ) -> None:
         self.mixing = RobustMixing()
         self.codec: str | None = None
-        self._outer = OuterStep(Outer.MOMENTUM, None, rule.momentum)
+        self._outer = OuterStep(Outer.MOMENTUM, None, settings.momentum)
         self.shards: dict[int, ServedShard] = {}
-        self._rule, self._downloads = rule, downloads
+        self._settings, self._downloads = settings, downloads
         self._deadline = AdaptiveDeadline(VERSION_S[0], LONGEST_S, first_s=max(VERSION_S[1], fetch_s))
         self._workers, self._send_reply = workers, send_reply
         self._waiting: list[ServerDownload] = []
@@ -183,57 +183,55 @@ class ShardServer:
 
     # -- requests ----------------------------------------------------------------------------------
 
-    def take(self, ctx: Context, shard: int, change: ShardRequest) -> list[Effect]:
+    def take(self, ctx: Context, shard: int, request: ShardRequest) -> list[Effect]:
         """Handle a worker's request. Repeating one has no further effect."""
         served = self.shards.get(shard)
         if served is None:
             return []
-        sender, offer = change.sender, change.offer
-        ahead = change.version - served.version
-        if 0 < ahead <= AHEAD_MAX and change.base and change.base.blob != served.refused:
-            served.early[sender] = change
-            return self._downloads.add(ctx, sender, change.base, ServerDownload(shard, change, newer=True))
-        if offer is None or self._is_late(ctx, served, change):
-            self._note_arrival(ctx, served, change)
-            return self._reply(ctx, shard, served, change)
-        served.asking[sender] = change
-        if self._rule.sync and (sender in served.heard or sender in served.pending):
+        sender, offer = request.sender, request.offer
+        ahead = request.version - served.version
+        if 0 < ahead <= AHEAD_MAX and request.base and request.base.blob != served.refused:
+            served.early[sender] = request
+            return self._downloads.add(ctx, sender, request.base, ServerDownload(shard, request, newer=True))
+        if offer is None or self._is_late(ctx, served, request):
+            self._note_arrival(ctx, served, request)
+            return self._reply(ctx, shard, served, request)
+        served.asking[sender] = request
+        if self._settings.sync and (sender in served.heard or sender in served.pending):
             return []  # one delta per worker and version
         if served.taken.get(sender) == offer.blob:
-            asks_again = not self._rule.sync and sender not in served.pending
-            return self._reply(ctx, shard, served, change) if asks_again else []
+            asks_again = not self._settings.sync and sender not in served.pending
+            return self._reply(ctx, shard, served, request) if asks_again else []
         served.taken[sender] = offer.blob
         served.pending[sender] = None
-        incoming = ServerDownload(shard, change)
+        incoming = ServerDownload(shard, request)
         if sender == ctx.me:
-            self._note_arrival(
-                ctx, served, change
-            )  # before opening the version, so that it adds no zero sample
-        served.opened.setdefault(change.version, ctx.now)
+            self._note_arrival(ctx, served, request)  # before the version opens, to avoid a zero sample
+        served.opened.setdefault(request.version, ctx.now)
         served.opened = dict(list(served.opened.items())[-VERSIONS_MAX:])
         if sender == ctx.me:
             return [*self._accept(ctx, incoming, 1.0), *self.close(ctx)]
         return [*self._downloads.add(ctx, sender, offer, incoming), *self.close(ctx)]
 
-    def _is_late(self, ctx: Context, served: ServedShard, change: ShardRequest) -> bool:
-        late = served.version - change.version
-        if self._rule.sync or late < 0:
+    def _is_late(self, ctx: Context, served: ServedShard, request: ShardRequest) -> bool:
+        late = served.version - request.version
+        if self._settings.sync or late < 0:
             return late != 0
-        return late > (self._rule.staleness or 2 * self._workers(ctx))
+        return late > (self._settings.staleness or 2 * self._workers(ctx))
 
-    def _note_arrival(self, ctx: Context, served: ServedShard, change: ShardRequest) -> None:
+    def _note_arrival(self, ctx: Context, served: ServedShard, request: ShardRequest) -> None:
         """Record how long after the first delta of its version this one arrived."""
-        first = served.opened.get(change.version)
-        if change.offer is not None and first is not None:
+        first = served.opened.get(request.version)
+        if request.offer is not None and first is not None:
             self._deadline.add(ctx.now - first)
 
     def on_fetched(self, ctx: Context, incoming: ServerDownload) -> list[Effect]:
         served = self.shards.get(incoming.shard)
         if served is not None and not incoming.newer:
-            self._note_arrival(ctx, served, incoming.change)
-        if served is not None and (incoming.newer or incoming.change.sender in served.pending):
+            self._note_arrival(ctx, served, incoming.request)
+        if served is not None and (incoming.newer or incoming.request.sender in served.pending):
             self._waiting.append(incoming)
-        return self._measure() if not self._trial else []
+        return self._evaluate() if not self._trial else []
 
     def on_missing(self, ctx: Context, incoming: ServerDownload) -> list[Effect]:
         """Handle a failed download."""
@@ -241,7 +239,7 @@ class ShardServer:
 
     # -- validation --------------------------------------------------------------------------------
 
-    def _measure(self) -> list[Effect]:
+    def _evaluate(self) -> list[Effect]:
         """Evaluate the two oldest downloads against the served values."""
         self._tag.advance()
         self._waiting = [incoming for incoming in self._waiting if incoming.shard in self.shards]
@@ -250,7 +248,7 @@ class ShardServer:
             return []
         effects: list[Effect] = []
         for slot, incoming in zip(TRIALS, self._trial, strict=False):
-            offer = incoming.change.base if incoming.newer else incoming.change.offer
+            offer = incoming.request.base if incoming.newer else incoming.request.offer
             assert offer is not None
             if incoming.newer:
                 ranges = self.shards[incoming.shard].ranges
@@ -258,11 +256,11 @@ class ShardServer:
                 effects += [copy_to(self._tag("trial"), slot, offer.blob, ranges)]
             else:
                 effects += [Combine(self._tag("trial"), slot, ((1.0, SERVED), (0.5, offer.blob)))]
-                if statistics := untrained(self.shards[incoming.shard].ranges, self._rule.trained):
+                if statistics := untrained(self.shards[incoming.shard].ranges, self._settings.trained):
                     half = (0.5, SERVED), (0.5, offer.blob)
                     effects += [Combine(self._tag("trial"), slot, half, ranges=statistics)]
         refs = (SERVED, *TRIALS[: len(self._trial)])
-        return [*effects, Evaluate(self._tag("trial"), refs, examples_max=self._rule.examples)]
+        return [*effects, Evaluate(self._tag("trial"), refs, examples_max=self._settings.examples)]
 
     def on_measured(self, ctx: Context, event: Evaluated) -> list[Effect]:
         """Apply the downloads that do no harm."""
@@ -270,60 +268,60 @@ class ShardServer:
             return []
         trial, self._trial = self._trial, []
         effects: list[Effect] = []
-        for place, incoming in enumerate(trial, 1):
+        for index, incoming in enumerate(trial, 1):
             if incoming.shard in self.shards:
-                effects += self._judge(ctx, incoming, event, place)
-            offer = incoming.change.offer
+                effects += self._judge(ctx, incoming, event, index)
+            offer = incoming.request.offer
             if offer is not None and not incoming.newer:
                 effects.append(Drop(offer.blob))
-        return [*effects, *self._measure(), *self._proceed(ctx)]
+        return [*effects, *self._evaluate(), *self._proceed(ctx)]
 
     def on_failed(self, ctx: Context, tag: str) -> list[Effect]:
         if tag != self._tag("trial") or not self._trial:
             return []
         trial, self._trial = self._trial, []
         effects = [effect for incoming in trial for effect in self._refuse(ctx, incoming)]
-        return [*effects, *self._measure(), *self._proceed(ctx)]
+        return [*effects, *self._evaluate(), *self._proceed(ctx)]
 
     def _proceed(self, ctx: Context) -> list[Effect]:
         """Close the versions that are due, and publish those that workers are waiting for."""
         return [*self.close(ctx), *self._write()]
 
-    def _judge(self, ctx: Context, incoming: ServerDownload, event: Evaluated, place: int) -> list[Effect]:
-        sender = incoming.change.sender
-        own, loss = event.losses[0], event.losses[place]
+    def _judge(self, ctx: Context, incoming: ServerDownload, event: Evaluated, index: int) -> list[Effect]:
+        sender = incoming.request.sender
+        own, loss = event.losses[0], event.losses[index]
         if incoming.newer:
-            bad = is_worse(event, place, WORSE_MAX)
+            bad = is_worse(event, index, WORSE_MAX)
             return self._refuse(ctx, incoming) if bad else self._renew(ctx, incoming)
         if self.mixing.accepts(peer_text(sender), own, loss):
-            return self._accept(ctx, incoming, self.mixing.share(2 * event.distances[place]))
+            return self._accept(ctx, incoming, self.mixing.share(2 * event.distances[index]))
         note = Note("refused", {"peer": short(sender), "loss": own, "mixed": loss})
         detail = f"a delta for shard {incoming.shard} raises the loss from {own:.4g} to {loss:.4g}"
-        blame = ctx.blame(sender, detail, loss) if is_worse(event, place, LIE) else []
+        blame = ctx.blame(sender, detail, loss) if is_worse(event, index, LIE) else []
         return [note, *blame, *self._refuse(ctx, incoming)]
 
     def _refuse(self, ctx: Context, incoming: ServerDownload) -> list[Effect]:
         """Reject a download. The worker still gets a reply."""
-        served, change = self.shards.get(incoming.shard), incoming.change
+        served, request = self.shards.get(incoming.shard), incoming.request
         if served is None:
             return []
         if incoming.newer:
-            served.refused = change.base.blob if change.base else None
-            return self._take_again(ctx, incoming.shard, served)
-        served.pending.pop(change.sender, None)
-        if not self._rule.sync:
-            return self._reply(ctx, incoming.shard, served, change)
-        if change.version == served.version:
-            served.heard[change.sender] = None
+            served.refused = request.base.blob if request.base else None
+            return self._retry_early(ctx, incoming.shard, served)
+        served.pending.pop(request.sender, None)
+        if not self._settings.sync:
+            return self._reply(ctx, incoming.shard, served, request)
+        if request.version == served.version:
+            served.heard[request.sender] = None
         return []
 
     def _renew(self, ctx: Context, incoming: ServerDownload) -> list[Effect]:
         """Resume from a newer version that a worker got from the previous server."""
-        served, change = self.shards[incoming.shard], incoming.change
-        base = change.base
-        if base is None or change.version <= served.version:
-            return self._take_again(ctx, incoming.shard, served)
-        served.version, served.piece = change.version, base
+        served, request = self.shards[incoming.shard], incoming.request
+        base = request.base
+        if base is None or request.version <= served.version:
+            return self._retry_early(ctx, incoming.shard, served)
+        served.version, served.piece = request.version, base
         served.weight = 0.0
         served.heard.clear()
         note = Note("renewed", {"shard": incoming.shard, "version": served.version})
@@ -331,34 +329,34 @@ class ShardServer:
         effects = [note, *self._reset_to(served.ranges, base.blob)]
         for late in asking.values():
             effects += self._reply(ctx, incoming.shard, served, late)
-        return [*effects, *self._take_again(ctx, incoming.shard, served)]
+        return [*effects, *self._retry_early(ctx, incoming.shard, served)]
 
-    def _take_again(self, ctx: Context, shard: int, served: ServedShard) -> list[Effect]:
+    def _retry_early(self, ctx: Context, shard: int, served: ServedShard) -> list[Effect]:
         early, served.early = served.early, {}
-        return [effect for change in early.values() for effect in self.take(ctx, shard, change)]
+        return [effect for request in early.values() for effect in self.take(ctx, shard, request)]
 
     # -- applying ----------------------------------------------------------------------------------
 
     def _accept(self, ctx: Context, incoming: ServerDownload, share: float) -> list[Effect]:
-        served, change = self.shards[incoming.shard], incoming.change
-        served.pending.pop(change.sender, None)
-        offer, late = change.offer, served.version - change.version
-        if offer is None or late < 0 or (self._rule.sync and late):
-            return self._reply(ctx, incoming.shard, served, change)
+        served, request = self.shards[incoming.shard], incoming.request
+        served.pending.pop(request.sender, None)
+        offer, late = request.offer, served.version - request.version
+        if offer is None or late < 0 or (self._settings.sync and late):
+            return self._reply(ctx, incoming.shard, served, request)
         delta, received = rebase_delta(
-            "serve", offer.blob, SERVED, untrained(served.ranges, self._rule.trained)
+            "serve", offer.blob, SERVED, untrained(served.ranges, self._settings.trained)
         )
-        if self._rule.sync:
-            served.heard[change.sender] = None
+        if self._settings.sync:
+            served.heard[request.sender] = None
             before = ((1.0, SUM),) if served.weight else ()
-            served.weight += change.weight
-            weight = change.weight * share
+            served.weight += request.weight
+            weight = request.weight * share
             return [*received, Combine("serve", SUM, (*before, (weight, delta)), ranges=served.ranges)]
-        rate = change.weight * share * staleness_rate(self._workers(ctx), late)
+        rate = request.weight * share * staleness_rate(self._workers(ctx), late)
         effects = [*received, *self._apply(served, rate, delta)]
         served.version += 1
         served.piece = None
-        return [*effects, *self._reply(ctx, incoming.shard, served, change)]
+        return [*effects, *self._reply(ctx, incoming.shard, served, request)]
 
     def _apply(self, served: ServedShard, rate: float, ref: Ref) -> list[Effect]:
         moved, ranges = ((1.0, SERVED), (rate, ref)), served.ranges
@@ -372,11 +370,11 @@ class ShardServer:
 
     def close(self, ctx: Context) -> list[Effect]:
         """In sync mode, close a version with all deltas, a quorum at the deadline, or any at twice that."""
-        if not self._rule.sync:
+        if not self._settings.sync:
             return []
         effects: list[Effect] = []
         workers = self._workers(ctx)
-        enough = math.ceil(self._rule.quorum * workers)
+        enough = math.ceil(self._settings.quorum * workers)
         deadline_s = self._deadline.deadline_s
         wait_s = math.inf
         for shard, served in self.shards.items():
@@ -401,23 +399,23 @@ class ShardServer:
         served.pending.clear()
         asking, served.asking = served.asking, {}
         effects = [note, *effects]
-        for change in asking.values():
-            effects += self._reply(ctx, shard, served, change)
+        for request in asking.values():
+            effects += self._reply(ctx, shard, served, request)
         return effects
 
     # -- replies -----------------------------------------------------------------------------------
 
-    def _reply(self, ctx: Context, shard: int, served: ServedShard, change: ShardRequest) -> list[Effect]:
+    def _reply(self, ctx: Context, shard: int, served: ServedShard, request: ShardRequest) -> list[Effect]:
         """Reply with the current version or a newer one, publishing it first if necessary."""
-        served.asking.pop(change.sender, None)
+        served.asking.pop(request.sender, None)
         if served.piece is not None and ctx.holds(served.piece.blob):
-            return self._send_reply(ctx, shard, change, served.version, served.piece)
-        served.due[change.sender] = (change, served.version)
+            return self._send_reply(ctx, shard, request, served.version, served.piece)
+        served.due[request.sender] = (request, served.version)
         return self._write()
 
     def _write(self) -> list[Effect]:
         """Publish one awaited shard at a time, unless more deltas are about to be applied to it."""
-        busy = [incoming.shard for incoming in (*self._trial, *self._waiting) if not self._rule.sync]
+        busy = [incoming.shard for incoming in (*self._trial, *self._waiting) if not self._settings.sync]
         for shard, served in self.shards.items():
             if self._writing is None and served.due and shard not in busy:
                 self._writes += 1
@@ -436,9 +434,9 @@ class ShardServer:
             served.piece = offer
         old = [blob for blob in served.written[: 1 - WRITTEN_MAX] if blob != event.blob]
         served.written = [*served.written[1 - WRITTEN_MAX :], event.blob]
-        ready = [change for change, need in served.due.values() if need <= version]
-        served.due = {peer: (change, need) for peer, (change, need) in served.due.items() if need > version}
-        effects = [e for change in ready for e in self._send_reply(ctx, shard, change, version, offer)]
+        ready = [request for request, need in served.due.values() if need <= version]
+        served.due = {peer: (request, need) for peer, (request, need) in served.due.items() if need > version}
+        effects = [e for request in ready for e in self._send_reply(ctx, shard, request, version, offer)]
         return [*map(Drop, old), *effects, *self._write()]
 
     def on_not_written(self, tag: str) -> bool:

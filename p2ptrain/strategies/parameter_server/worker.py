@@ -69,7 +69,7 @@ class Pull(Struct):
     step: the local step at its start.
     weight: the delta's weight in the mean.
     ready, changes: the shards that can be requested, and their published deltas.
-    answers, here: the replies by shard, and the shards already downloaded.
+    replies, downloaded: the replies by shard, and the shards already downloaded.
     joined, is_lie: whether the shards are assembled for evaluation, and whether the result is much worse.
     missed: missing servers were reported to the coordinator.
     suspects, bad: the shards still to be evaluated alone, and those found harmful.
@@ -81,8 +81,8 @@ class Pull(Struct):
     weight: float
     ready: dict[int, None] = {}
     changes: dict[int, Offer] = {}
-    answers: dict[int, ShardReply] = {}
-    here: dict[int, None] = {}
+    replies: dict[int, ShardReply] = {}
+    downloaded: dict[int, None] = {}
     joined: bool = False
     is_lie: bool = False
     missed: bool = False
@@ -222,10 +222,10 @@ class ShardWorker:
         pull, effects = self.pull, list[Effect]()
         for shard in range(len(self._ranges)) if only is None else (only,):
             # A local server replies at once, which can end the pull within this loop.
-            if pull and pull is self.pull and shard in pull.ready and shard not in pull.answers:
+            if pull and pull is self.pull and shard in pull.ready and shard not in pull.replies:
                 version, base, offer = self.versions[shard], self.pieces[shard], pull.changes.get(shard)
-                change = ShardRequest(ctx.me, pull.turn, version, offer, ctx.held(base), pull.weight)
-                effects += self._send_request(ctx, shard, change)
+                request = ShardRequest(ctx.me, pull.turn, version, offer, ctx.held(base), pull.weight)
+                effects += self._send_request(ctx, shard, request)
         return effects
 
     # -- pulling -----------------------------------------------------------------------------------
@@ -234,14 +234,14 @@ class ShardWorker:
     def missing(self) -> list[int]:
         """The shards without a reply."""
         pull = self.pull
-        return [] if pull is None else [s for s in range(len(self._ranges)) if s not in pull.answers]
+        return [] if pull is None else [s for s in range(len(self._ranges)) if s not in pull.replies]
 
     def reply(self, ctx: Context, turn: int, shard: int, reply: ShardReply) -> list[Effect]:
         """Download the shard in a server's reply."""
         pull = self.pull
-        if pull is None or pull.turn != turn or pull.joined or shard in pull.answers:
+        if pull is None or pull.turn != turn or pull.joined or shard in pull.replies:
             return []
-        pull.answers[shard] = reply
+        pull.replies[shard] = reply
         if reply.server != ctx.me:
             self._times.add(ctx.now - pull.began)
         if ctx.holds(reply.offer.blob):
@@ -252,15 +252,15 @@ class ShardWorker:
         pull = self.pull
         if pull is None or pull.turn != received.turn or pull.joined:
             return []
-        pull.here[received.shard] = None
-        return self.join(ctx) if len(pull.here) == len(self._ranges) else []
+        pull.downloaded[received.shard] = None
+        return self.join(ctx) if len(pull.downloaded) == len(self._ranges) else []
 
     def on_missing(self, ctx: Context, received: WorkerDownload) -> list[Effect]:
         """Ask the server again after a failed download."""
         pull = self.pull
         if pull is None or pull.turn != received.turn or pull.joined:
             return []
-        pull.answers.pop(received.shard, None)
+        pull.replies.pop(received.shard, None)
         return self.ask(ctx, received.shard)
 
     def join(self, ctx: Context) -> list[Effect]:
@@ -269,15 +269,15 @@ class ShardWorker:
         if pull is None or pull.joined:
             return []
         pull.joined = True
-        if not pull.here:
+        if not pull.downloaded:
             return self._end(ctx, [])
         tag = self._tag("whole")
         parts = [copy_to(tag, WHOLE, self._mine)]
-        parts += [self._part(tag, WHOLE, pull, shard) for shard in pull.here]
+        parts += [self._part(tag, WHOLE, pull, shard) for shard in pull.downloaded]
         return [*parts, Evaluate(tag, (BASE, WHOLE), examples_max=self._examples)]
 
     def _part(self, tag: str, slot: Slot, pull: Pull, shard: int) -> Combine:
-        return copy_to(tag, slot, pull.answers[shard].offer.blob, self._ranges[shard])
+        return copy_to(tag, slot, pull.replies[shard].offer.blob, self._ranges[shard])
 
     def on_measured(self, ctx: Context, event: Evaluated) -> list[Effect]:
         """Adopt the new weights if they are no worse; otherwise look for the harmful shard."""
@@ -289,13 +289,13 @@ class ShardWorker:
                 self._suspicion.clear()
                 return self._adopt(ctx, pull)
             pull.is_lie = is_worse(event, 1, LIE)
-            pull.suspects = [shard for shard in pull.here if pull.answers[shard].server != ctx.me]
-            return self._measure_each(ctx, pull)
+            pull.suspects = [shard for shard in pull.downloaded if pull.replies[shard].server != ctx.me]
+            return self._evaluate_each(ctx, pull)
         if event.tag == self._tag("each") and len(event.losses) > 1:
-            return self._on_measured_each(ctx, pull, event)
+            return self._on_each_evaluated(ctx, pull, event)
         return []
 
-    def _measure_each(self, ctx: Context, pull: Pull) -> list[Effect]:
+    def _evaluate_each(self, ctx: Context, pull: Pull) -> list[Effect]:
         """Evaluate the next suspect shards, each patched into the base weights."""
         if not pull.suspects and pull.is_lie and not pull.bad:
             return self._end(ctx, [])
@@ -307,27 +307,27 @@ class ShardWorker:
             effects += [copy_to(tag, slot, BASE), self._part(tag, slot, pull, shard)]
         return [*effects, Evaluate(tag, (BASE, *TRIALS[: len(suspects)]), examples_max=self._examples)]
 
-    def _on_measured_each(self, ctx: Context, pull: Pull, event: Evaluated) -> list[Effect]:
+    def _on_each_evaluated(self, ctx: Context, pull: Pull, event: Evaluated) -> list[Effect]:
         before = event.losses[0]
         suspects, pull.suspects = pull.suspects[: len(TRIALS)], pull.suspects[len(TRIALS) :]
         effects: list[Effect] = []
-        for place, (shard, loss) in enumerate(zip(suspects, event.losses[1:], strict=False), 1):
-            if not is_worse(event, place, WORSE_MAX):
+        for index, (shard, loss) in enumerate(zip(suspects, event.losses[1:], strict=False), 1):
+            if not is_worse(event, index, WORSE_MAX):
                 continue
             pull.bad.append(shard)
             if self.pieces[shard] is None and self.has_resumed:
                 continue  # the baseline was trained locally, so the server is not to blame
-            server = pull.answers[shard].server
+            server = pull.replies[shard].server
             suspicion = SUSPICION_DECAY * self._suspicion.get(server, 0.0)
             self._suspicion[server] = suspicion + (loss - before) / (abs(before) + 0.05)
             if not self._suspicion[server] <= LIE:
                 detail = f"served shard {shard}, which raises the loss from {before:.4g} to {loss:.4g}"
                 effects += ctx.blame(server, detail, loss)
-        return [*effects, *self._measure_each(ctx, pull)]
+        return [*effects, *self._evaluate_each(ctx, pull)]
 
     def _adopt(self, ctx: Context, pull: Pull) -> list[Effect]:
         """Adopt the good shards, preserving any training since the push."""
-        shards = [shard for shard in pull.here if shard not in pull.bad]
+        shards = [shard for shard in pull.downloaded if shard not in pull.bad]
         if not shards:
             return self._end(ctx, [])
         ranges = tuple(one for shard in sorted(shards) for one in self._ranges[shard])
@@ -357,7 +357,7 @@ class ShardWorker:
             ctx.pacing.on_merged(ctx.now, sum(offer.size_bytes for offer in pull.changes.values()))
         old = [offer.blob for offer in pull.changes.values()]
         for shard in taken:
-            reply, before = pull.answers[shard], self.pieces[shard]
+            reply, before = pull.replies[shard], self.pieces[shard]
             self.versions[shard], self.pieces[shard] = reply.version, reply.offer
             old += [before.blob] if before is not None and reply.server != ctx.me else []
         now = [piece.blob for piece in self.pieces if piece is not None]

@@ -106,7 +106,7 @@ class Strategy(BaseStrategy[Phase]):
         self._planned = self._idle_since = 0.0
         self._ready = Ready(0)
         self._base: Offer | None = None
-        self._coming: Offer | None = None
+        self._incoming: Offer | None = None
         self._failures = self._refused = self._round = 0
         self._tag = RequestTags()
         self._part: StageJob | None = None
@@ -218,7 +218,7 @@ class Strategy(BaseStrategy[Phase]):
         before, self._plan, self._planned = self._plan, plan, ctx.now
         if self._phase is Phase.FETCH:
             self._advance("another round")
-            self._coming = None
+            self._incoming = None
         if not self._is_idle:
             return []
         if plan.round <= self._ready.round:
@@ -228,7 +228,7 @@ class Strategy(BaseStrategy[Phase]):
             if not self._fits(ctx, plan):
                 return []
             self._advance("stage assigned")
-        self._coming, self._failures = Offer(plan.base, plan.size_bytes, math.inf), 0
+        self._incoming, self._failures = Offer(plan.base, plan.size_bytes, math.inf), 0
         self._tag.advance()
         self._round = plan.round
         return self._fetch(ctx)
@@ -241,17 +241,17 @@ class Strategy(BaseStrategy[Phase]):
         return not 0 < ctx.manifest.steps < self._own.step + part.steps
 
     def _take_part(self, ctx: Context, event: Event) -> list[Effect]:
-        coming = self._coming
+        incoming = self._incoming
         match event:
-            case inputs.Fetched(blob=blob) if coming is not None and coming.blob == blob:
+            case inputs.Fetched(blob=blob) if incoming is not None and incoming.blob == blob:
                 self._failures = 0
                 return self._compare(ctx, blob)
-            case inputs.FetchFailed(blob=blob) if coming is not None and coming.blob == blob:
+            case inputs.FetchFailed(blob=blob) if incoming is not None and incoming.blob == blob:
                 self._failures += 1
                 return [] if self._failures < FETCH_TRIES else self._skip_weights(ctx)
-            case inputs.Evaluated() if event.tag == self._tag("base") and coming is not None:
-                return self._on_compared(ctx, coming, event)
-            case inputs.LearnFailed() if event.tag == self._tag("base") and coming is not None:
+            case inputs.Evaluated() if event.tag == self._tag("base") and incoming is not None:
+                return self._on_compared(ctx, incoming, event)
+            case inputs.LearnFailed() if event.tag == self._tag("base") and incoming is not None:
                 return self._skip_weights(ctx)
             case inputs.Staged() if event.tag == self._tag("stage") and self._phase is Phase.STAGE:
                 return self._on_staged(ctx, event)
@@ -278,11 +278,11 @@ class Strategy(BaseStrategy[Phase]):
 
     def _fetch(self, ctx: Context) -> list[Effect]:
         author = self._link.holder
-        if self._coming is None:
+        if self._incoming is None:
             return []
         if author is None or not (author == ctx.me or ctx.trusts(author)):
             return self._skip_weights(ctx)
-        return [ctx.fetch(author, self._coming)]
+        return [ctx.fetch(author, self._incoming)]
 
     def _compare(self, ctx: Context, blob: BlobId) -> list[Effect]:
         """Compare the new weights with the best checkpoint, or else with the previous ones."""
@@ -290,45 +290,45 @@ class Strategy(BaseStrategy[Phase]):
         refs = (known[0] if known else OWN, blob)
         return [Evaluate(self._tag("base"), refs, examples_max=self._config.examples)]
 
-    def _on_compared(self, ctx: Context, coming: Offer, event: inputs.Evaluated) -> list[Effect]:
+    def _on_compared(self, ctx: Context, incoming: Offer, event: inputs.Evaluated) -> list[Effect]:
         best, now = event.losses[0], event.losses[-1]
         if not is_within(now, best, BAD if self._own.step else NEW):
             self._refused += 1
             refused = self._link.refuse(ctx, now, best, self._own.keep.offer)
             return [*refused, *self._skip_weights(ctx)]
         state = OptimizerState.RESET if self._must_reset else OptimizerState.KEEP
-        effects: list[Effect] = [Adopt(self._tag("adopt"), coming.blob, state, self._own.lr_scale)]
-        self._base, self._coming, self._refused = coming, None, 0
+        effects: list[Effect] = [Adopt(self._tag("adopt"), incoming.blob, state, self._own.lr_scale)]
+        self._base, self._incoming, self._refused = incoming, None, 0
         if self._phase is Phase.LAST:
             self._ready = replace(self._ready, round=self._round)
             return [*effects, *self._own.look("last")]
         effects += self._own.look_if_due(ctx, self._config.report_s)
-        return [*effects, *self._begin_part(ctx)]
+        return [*effects, *self._start_stage(ctx)]
 
     def _skip_weights(self, ctx: Context) -> list[Effect]:
         """Skip a round whose weights are unavailable or bad."""
-        self._coming = None
+        self._incoming = None
         if self._phase is Phase.LAST:
             return self._own.look("last")
         if self._phase is not Phase.FETCH:
             return []
-        self._note_round()
+        self._prepare_report()
         return self._become_idle(ctx, "no weights, or bad ones")
 
-    def _note_round(self, taken: int = 0) -> None:
+    def _prepare_report(self, taken: int = 0) -> None:
         """Prepare the report on this round, in which `taken` steps were completed."""
         base, size_bytes = (self._base.blob, self._base.size_bytes) if self._base else (None, 0)
         self._ready = Ready(0, self._round, self._own.step, base, size_bytes, taken, self._pace)
 
     # -- training the stage ------------------------------------------------------------------------
 
-    def _begin_part(self, ctx: Context) -> list[Effect]:
+    def _start_stage(self, ctx: Context) -> list[Effect]:
         """Start the stage, allowing the others time to download the same weights.
 
         The wait is capped at the longest round, because a clock jump can make this node seem hours late.
         """
         self._advance("good weights")
-        self._note_round()
+        self._prepare_report()
         size_bytes = self._base.size_bytes if self._base else 0
         late_s = max(
             RENDEZVOUS_FACTOR * (ctx.now - self._planned), self._rendezvous_share * fetch_s(size_bytes)
@@ -356,7 +356,7 @@ class Strategy(BaseStrategy[Phase]):
 
     def _on_staged(self, ctx: Context, event: inputs.Staged) -> list[Effect]:
         self._own.take(event)
-        self._note_round()
+        self._prepare_report()
         notes: list[Effect] = []
         if event.reason:
             fields = {"reason": event.reason, "steps": event.taken, "silent": event.silent}
@@ -367,7 +367,7 @@ class Strategy(BaseStrategy[Phase]):
         if not math.isfinite(event.loss):
             return [*notes, *self._diverged(), *self._become_idle(ctx, "no steps taken")]
         self._pace = pace_of(self._layers, self._block, event) or self._pace
-        self._note_round(taken=event.taken)
+        self._prepare_report(taken=event.taken)
         self._must_reset = False
         self._advance("steps taken")
         self._piece = self._piece_loss = None

@@ -67,22 +67,22 @@ def assign_stages(
         turn: the round number.
     """
     shift = turn % max(1, len(workers))
-    turned = [*workers[shift:], *workers[:shift]]
-    usual = median([worker.pace for worker in turned if worker.pace] or [0.0])
-    turned.sort(key=lambda worker: (min(worker.left, steps), _speed_class(worker.pace or usual)))
-    groups = split_evenly(turned, ceil(len(turned) / min(stages, len(costs))))
+    rotated = [*workers[shift:], *workers[:shift]]
+    usual = median([worker.pace for worker in rotated if worker.pace] or [0.0])
+    rotated.sort(key=lambda worker: (min(worker.left, steps), _speed_class(worker.pace or usual)))
+    groups = split_evenly(rotated, ceil(len(rotated) / min(stages, len(costs))))
     paces = [[worker.pace or usual or 1.0 for worker in group] for group in groups]
     cuts = [cut(costs, pace) for pace in paces]
     times = [_slowest(costs, pace, ends) for pace, ends in zip(paces, cuts, strict=True)]
     usual_time = median(times) if times else 0.0
-    lines = []
+    pipelines = []
     for group, ends, time in zip(groups, cuts, times, strict=True):
         share = 1.0 if time <= 2**PACE_STEP * usual_time else max(usual_time / time, SHARE_MIN)
         share = share if all(worker.pace for worker in group) else SHARE_MIN
         most = min(worker.left for worker in group)
         places = [PipelineMember(worker.peer, *end) for worker, end in zip(group, ends, strict=True)]
-        lines.append(Pipeline(max(1, min(most, round(steps * share))), tuple(places)))
-    return lines
+        pipelines.append(Pipeline(max(1, min(most, round(steps * share))), tuple(places)))
+    return pipelines
 
 
 def pace_of(layers: Sequence[Layer], block: Block, staged: Staged) -> Seconds:

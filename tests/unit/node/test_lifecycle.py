@@ -20,7 +20,7 @@ def test_every_state_has_its_row() -> None:
 
 
 def test_every_trigger_is_used() -> None:
-    assert {turn for row in TRANSITIONS.values() for turn in row} == set(Trigger)
+    assert {trigger for row in TRANSITIONS.values() for trigger in row} == set(Trigger)
 
 
 def test_every_state_can_be_reached() -> None:
@@ -38,19 +38,19 @@ def test_an_unfinished_node_can_return_to_training(state: State) -> None:
     assert State.FINISHED in reachable(state)
 
 
-@pytest.mark.parametrize("turn", Trigger)
-def test_having_left_is_final(turn: Trigger) -> None:
-    assert next_state(State.LEFT, turn) is State.LEFT
+@pytest.mark.parametrize("trigger", Trigger)
+def test_having_left_is_final(trigger: Trigger) -> None:
+    assert next_state(State.LEFT, trigger) is State.LEFT
 
 
-@pytest.mark.parametrize("turn", [turn for turn in Trigger if turn is not Trigger.LEAVE])
-def test_having_finished_is_only_followed_by_leaving(turn: Trigger) -> None:
-    assert next_state(State.FINISHED, turn) is State.FINISHED
+@pytest.mark.parametrize("trigger", [trigger for trigger in Trigger if trigger is not Trigger.LEAVE])
+def test_having_finished_is_only_followed_by_leaving(trigger: Trigger) -> None:
+    assert next_state(State.FINISHED, trigger) is State.FINISHED
 
 
 def test_a_pause_lasts_until_resumed() -> None:
-    for turn in (Trigger.TRAINER_READY, Trigger.TRAINER_LOST, Trigger.PAUSE):
-        assert next_state(State.PAUSED, turn) is State.PAUSED
+    for trigger in (Trigger.TRAINER_READY, Trigger.TRAINER_LOST, Trigger.PAUSE):
+        assert next_state(State.PAUSED, trigger) is State.PAUSED
 
 
 @pytest.mark.parametrize("state", State)

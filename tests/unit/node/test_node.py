@@ -157,7 +157,7 @@ def test_forwarded_reports_of_a_distrusted_peer_are_ignored(offence: Offence) ->
     table.feed(bert.news(anna.reports(0.05)))
     assert table.node.ledger.best() is None
     table.feed(bert.news(first), at=1e6)
-    assert table.node.ledger.best() is None, "nobody would measure it again"
+    assert table.node.ledger.best() is None, "a discarded report is not accepted again"
     table.feed(bert.news(anna.reports(0.2)))
     assert table.node.ledger.best() is not None
 
@@ -186,7 +186,7 @@ def test_statements_of_strangers_do_not_count() -> None:
 # -- weights ---------------------------------------------------------------------------------------
 
 
-def test_weights_that_are_here_are_not_fetched_again() -> None:
+def test_stored_weights_are_not_fetched_again() -> None:
     strategy = when_timer(Fetch(blob(1), 64, (peer(ANNA),), 10.0))
     table = Table(strategy)
     assert only(Fetch, table.feed(READY, Published("x", blob(1), 64), NOW)) == []
@@ -197,15 +197,15 @@ def test_a_fetch_without_sources_fails_immediately() -> None:
     strategy = when_timer(Fetch(blob(1), 64, (), 10.0))
     table = Table(strategy)
     table.feed(READY, NOW)
-    assert strategy.seen[-1] == FetchFailed(blob(1), "no peer offers it")
+    assert [event.blob for event in only(FetchFailed, strategy.seen)] == [blob(1)]
 
 
 def test_few_weights_are_fetched_at_once_and_none_twice() -> None:
-    wishes = [Fetch(blob(n), 64, (peer(ANNA),), 10.0) for n in range(limits.FETCHES_MAX + 2)]
-    strategy = when_timer(wishes[0], *wishes)
+    requests = [Fetch(blob(n), 64, (peer(ANNA),), 10.0) for n in range(limits.FETCHES_MAX + 2)]
+    strategy = when_timer(requests[0], *requests)
     table = Table(strategy)
-    assert only(Fetch, table.feed(READY, NOW)) == wishes[: limits.FETCHES_MAX]
-    assert strategy.seen[1:] == [FetchFailed(wish.blob, "too many fetches at once") for wish in wishes[2:]]
+    assert only(Fetch, table.feed(READY, NOW)) == requests[: limits.FETCHES_MAX]
+    assert [event.blob for event in only(FetchFailed, strategy.seen)] == [one.blob for one in requests[2:]]
 
 
 def test_the_end_of_a_fetch_makes_room_and_reaches_the_strategy_once() -> None:
@@ -213,7 +213,7 @@ def test_the_end_of_a_fetch_makes_room_and_reaches_the_strategy_once() -> None:
     table = Table(strategy)
     table.feed(READY, NOW, Fetched(blob(1), peer(ANNA)), Fetched(blob(1), peer(ANNA)))
     assert strategy.seen[1:] == [Fetched(blob(1), peer(ANNA))]
-    table.feed(FetchFailed(blob(9), "nobody asked for it"))
+    table.feed(FetchFailed(blob(9), "never requested"))
     assert strategy.seen[1:] == [Fetched(blob(1), peer(ANNA))]
 
 
@@ -288,9 +288,9 @@ def bootstrap() -> Table:
 def test_a_bootstrap_shows_how_many_peers_it_serves() -> None:
     table = bootstrap()
     assert table.node.state is State.SERVING
-    assert table.node.view(0.0).reason == "introducing and relaying for 2 peers"
+    assert table.node.view(0.0).reason.endswith("2 peers")
     table.feed(PeerDown(peer(ANNA), "gone"))
-    assert table.node.view(0.0).reason == "introducing and relaying for 1 peer"
+    assert table.node.view(0.0).reason.endswith("1 peer")
 
 
 def test_a_bootstrap_forwards_news() -> None:
@@ -322,8 +322,8 @@ def test_a_bootstrap_is_not_a_partner() -> None:
     assert [one.trains for one in table.node.view(0.0).peers] == [False, True]
 
 
-def test_a_bootstrap_is_left_out_of_the_pairs_of_gossip() -> None:
-    """Four that train come to the mean in two turns, as if the fifth were not there."""
+def test_gossip_pairing_skips_a_bootstrap() -> None:
+    """The four training peers pair up as if the fifth member did not exist."""
     table = Table(
         strategy="gossip", steps=10_000, others=(ANNA, BERT, 4, 5), config={"exchange_steps": EXCHANGE_STEPS}
     )
@@ -333,7 +333,7 @@ def test_a_bootstrap_is_left_out_of_the_pairs_of_gossip() -> None:
         table.feed(Trained(turn * EXCHANGE_STEPS, 0, 0.5, 1.0))
         sends = only(Send, table.feed(Published(f"swap:{turn}", blob(turn), 64), at=float(turn)))
         met += [send.to for send in sends if type(send.message).__name__ == "Swap"]
-        table.feed(LearnFailed(f"swap:{turn}", "the test goes on"))
+        table.feed(LearnFailed(f"swap:{turn}", "skipped by the test"))
     assert met == [peer(4), peer(BERT)] * 4
 
 

@@ -115,7 +115,7 @@ def test_a_node_that_starts_paused_trains_only_after_the_pause() -> None:
     assert only(Train, table.feed(Resumed())) == [Train(50)]
 
 
-def test_a_pause_over_before_the_trainer_is_ready_delays_nothing() -> None:
+def test_a_pause_that_ends_before_the_trainer_is_ready_delays_nothing() -> None:
     table = Table(Scripted(start=[Train(50)]))
     assert only(Train, table.feed(Paused("short"), Resumed())) == []
     assert only(Train, table.feed(READY)) == [Train(50)]
@@ -146,7 +146,7 @@ def test_a_lost_trainer_is_explained_and_its_strategy_starts_again_from_memory()
     assert notes(table.feed(TrainerLost("out of memory", 5.0))) == ["trainer_lost"]
     assert table.node.state is State.RECOVERING
     table.feed(TRAINED, NOW)
-    assert first.seen == [], "what belongs to the lost trainer means nothing any more"
+    assert first.seen == [], "the old strategy gets no more events"
     effects = table.feed(TrainerReady(40, 1280, 8, 64, b"kept"))
     assert (second.resumed_from, only(Train, effects)) == (b"kept", [Train(30)])
     assert table.node.state is State.TRAINING
@@ -192,9 +192,9 @@ def test_a_finished_node_releases_its_trainer_when_idle() -> None:
     measured = Evaluated(TEST_TAG, *LOSS[1:])
     assert not table.node.trainer_lifetime.can_stop(1000.0), "the result is neither measured nor saved"
     table.feed(measured, Saved(0, 0.1), NOW, at=50.0)
-    assert not table.node.trainer_lifetime.can_stop(60.0), "somebody came late"
+    assert not table.node.trainer_lifetime.can_stop(60.0), "a late peer used it"
     assert table.node.trainer_lifetime.can_stop(110.0)
-    effects = table.feed(TrainerLost("it gave its memory back", 0.0), NOW, at=111.0)
+    effects = table.feed(TrainerLost("stopped to free memory", 0.0), NOW, at=111.0)
     assert (only(Send, effects), learning(effects)) == ([Send(peer(ANNA), Ping())], [])
     assert isinstance(strategy.seen[-1], LearnFailed)
     assert (table.node.state, table.node.view(111.0).test_loss) == (State.FINISHED, 0.5)
@@ -220,7 +220,7 @@ def test_saving_takes_a_bounded_share_of_the_time() -> None:
     assert table.node.view(0.0).saved_step == 50
 
 
-def test_a_disk_that_was_full_once_is_tried_again() -> None:
+def test_a_failed_checkpoint_is_retried() -> None:
     table = Table(Scripted(keeps=b"memory"))
     table.feed(READY, TimerFired(node.CHECKPOINT_TIMER))
     failed = table.feed(LearnFailed("checkpoint", "no space left on device"))
@@ -265,7 +265,7 @@ def test_the_result_on_the_test_split_is_shown_and_not_given_to_the_strategy() -
     assert (view.state, view.reason, view.test_loss, view.test_accuracy) == ("finished", "all done", 0.4, 0.9)
 
 
-def test_after_the_end_nothing_is_trained_and_it_ends_once() -> None:
+def test_a_finished_node_neither_trains_nor_finishes_again() -> None:
     table = finishing()
     table.feed(TRAINED)
     effects = table.feed(TRAINED, NOW, Resumed())

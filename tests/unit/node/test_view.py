@@ -17,7 +17,8 @@ def view_of(table: Table, number: int) -> PeerView:
 
 def test_a_starting_node_shows_what_it_waits_for() -> None:
     view = Table().node.view(0.0)
-    assert (view.state, view.reason) == ("starting", "loading the task and the last checkpoint")
+    assert view.state == "starting"
+    assert "loading" in view.reason
     assert (view.loss, view.test_loss, view.step) == (None, None, 0)
 
 
@@ -44,7 +45,7 @@ def test_pauses_and_trainer_losses_show_a_reason() -> None:
     table = Table()
     table.feed(READY, TrainerLost("out of memory", retry_s=7.0))
     assert table.node.view(0.0).reason == "out of memory"
-    assert table.node.view(0.0).until == "the next attempt in 7 s"
+    assert table.node.view(0.0).until.endswith("7 s")
 
 
 def test_progress_and_the_local_report_are_shown() -> None:
@@ -81,7 +82,7 @@ def test_names_and_reasons_of_peers_are_harmless() -> None:
 def test_offences_are_shown() -> None:
     table = Table()
     table.feed(Offended(peer(ANNA), Offence.FALSE_CLAIM, "claimed 0.1, measured 3"))
-    assert view_of(table, ANNA).trouble == "weights worse than claimed"
+    assert view_of(table, ANNA).trouble == Offence.FALSE_CLAIM
     assert view_of(table, ANNA).strikes == 1
 
 

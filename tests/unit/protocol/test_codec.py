@@ -100,7 +100,7 @@ BAD: dict[str, tuple[type[Message], Any]] = {
     "step below zero": (Report, [-1, 0, 0.5]),
     "step beyond a double": (Report, [2**53 + 1, 0, 0.5]),
     "step as text": (Report, ["1", 0, 0.5]),
-    "step as truth": (Report, [True, 0, 0.5]),
+    "step as a boolean": (Report, [True, 0, 0.5]),
     "accuracy above one": (Report, [0, 0, 0.5, 1.01]),
     "a field too few": (Report, [0, 0]),
     "a map instead of a list": (Report, {"step": 0, "samples": 0, "loss": 0.5}),
@@ -149,7 +149,7 @@ def test_fields_that_a_newer_version_appended_are_skipped() -> None:
     assert CODEC.decode(1, data) == Report(1, 32, 0.5)
 
 
-def test_kinds_are_never_used_again() -> None:
+def test_kinds_are_never_reused() -> None:
     assert {kind: type_.__name__ for kind, type_ in KINDS.items()} == {
         1: "Report",
         2: "News",

@@ -35,9 +35,9 @@ def opener(swarm: SwarmId = SWARM) -> Opener:
     return Opener(SimVerifier(), swarm, MessageCodec())
 
 
-def offence(raw: bytes, via: int, border: Opener | None = None) -> Offence:
+def offence(raw: bytes, via: int, receiver: Opener | None = None) -> Offence:
     with pytest.raises(RemoteProtocolError) as caught:
-        (border or opener()).receive(raw, peer(via))
+        (receiver or opener()).receive(raw, peer(via))
     return caught.value.offence
 
 
@@ -78,9 +78,9 @@ def test_statements_of_others_arrive_verified_and_as_they_were_signed() -> None:
 
 
 def test_a_statement_may_be_passed_on_again_and_again() -> None:
-    border, report, cara = opener(), Author(ANNA).reports(0.5), Author(CARA)
+    receiver, report, cara = opener(), Author(ANNA).reports(0.5), Author(CARA)
     for _ in range(3):
-        assert border.receive(cara.says(News((report.raw,))).raw, peer(CARA)) is not None
+        assert receiver.receive(cara.says(News((report.raw,))).raw, peer(CARA)) is not None
 
 
 # -- forgery ---------------------------------------------------------------------------------------
@@ -130,10 +130,10 @@ def test_a_statement_for_another_swarm_is_forged() -> None:
 
 
 def test_a_forged_statement_does_not_become_known_by_repetition() -> None:
-    border, cara, report = opener(), Author(CARA), Author(ANNA).reports(0.5).raw
+    receiver, cara, report = opener(), Author(CARA), Author(ANNA).reports(0.5).raw
     forged = report[:-1] + bytes([report[-1] ^ 1])
     for _ in range(3):
-        assert offence(cara.says(News((forged,))).raw, via=CARA, border=border) is Offence.FORGED
+        assert offence(cara.says(News((forged,))).raw, via=CARA, receiver=receiver) is Offence.FORGED
 
 
 def test_a_contact_without_a_certificate_of_this_swarm_does_not_count() -> None:
@@ -159,7 +159,7 @@ def test_a_statement_outside_of_any_message_is_malformed() -> None:
 
 
 def test_only_statements_of_the_right_kind_can_be_carried() -> None:
-    """A contact among reports, or the other way round, would be taken for what it is not."""
+    """A contact among reports, or the reverse, would be misinterpreted."""
     bert = Author(BERT)
     report, contact, leave, news = bert.reports(0.5), bert.contact(), bert.says(Leave()), bert.says(News(()))
     for wrong in (contact, leave, news):
@@ -173,7 +173,7 @@ def test_an_oversized_frame_is_rejected_unread() -> None:
     assert offence(raw + bytes(limits.FRAME_BYTES_MAX), via=ANNA) is Offence.OVERSIZED
 
 
-def test_less_than_an_envelope_is_malformed() -> None:
+def test_a_truncated_envelope_is_malformed() -> None:
     raw = Author(ANNA).says(Leave("bye")).raw
     for length in (0, 1, 2, HEAD_BYTES, BODY_AT, MESSAGE_AT - 1):
         assert offence(raw[:length], via=ANNA) is Offence.MALFORMED
@@ -207,19 +207,19 @@ def test_a_kind_of_a_newer_version_is_ignored_without_blame() -> None:
 
 
 def test_a_replayed_message_is_refused() -> None:
-    border, raw = opener(), Author(ANNA).says(Leave("bye")).raw
-    assert border.receive(raw, peer(ANNA)) is not None
-    assert offence(raw, via=ANNA, border=border) is Offence.REPLAYED
+    receiver, raw = opener(), Author(ANNA).says(Leave("bye")).raw
+    assert receiver.receive(raw, peer(ANNA)) is not None
+    assert offence(raw, via=ANNA, receiver=receiver) is Offence.REPLAYED
 
 
-def test_messages_that_overtook_each_other_all_arrive_once() -> None:
-    border, anna = opener(), Author(ANNA)
+def test_reordered_messages_all_arrive_once() -> None:
+    receiver, anna = opener(), Author(ANNA)
     sent = [anna.says(Leave(str(number))) for number in range(200)]
     Random(5).shuffle(sent)
     for message in sent:
-        assert border.receive(message.raw, peer(ANNA)) is not None
+        assert receiver.receive(message.raw, peer(ANNA)) is not None
     for message in sent:
-        assert offence(message.raw, via=ANNA, border=border) is Offence.REPLAYED
+        assert offence(message.raw, via=ANNA, receiver=receiver) is Offence.REPLAYED
 
 
 def test_a_message_later_than_the_window_is_refused() -> None:
@@ -230,26 +230,26 @@ def test_a_message_later_than_the_window_is_refused() -> None:
 
 
 def test_a_restarted_peer_counts_from_one_again_and_its_old_messages_are_refused() -> None:
-    border = opener()
+    receiver = opener()
     before, after = Author(ANNA, boot=1), Author(ANNA, boot=2)
     early, late = before.says(Leave("early")), before.says(Leave("late"))
     for message in (early, after.says(Leave("again"))):
-        assert border.receive(message.raw, peer(ANNA)) is not None
-    assert offence(late.raw, via=ANNA, border=border) is Offence.REPLAYED
+        assert receiver.receive(message.raw, peer(ANNA)) is not None
+    assert offence(late.raw, via=ANNA, receiver=receiver) is Offence.REPLAYED
 
 
 def test_replay_windows_are_per_peer() -> None:
-    border = opener()
+    receiver = opener()
     for number in (ANNA, BERT):
-        assert border.receive(Author(number).says(Leave()).raw, peer(number)) is not None
+        assert receiver.receive(Author(number).says(Leave()).raw, peer(number)) is not None
 
 
 def test_a_forged_message_does_not_move_the_window() -> None:
-    border, anna = opener(), Author(ANNA)
+    receiver, anna = opener(), Author(ANNA)
     honest = anna.says(Leave()).raw
     far = honest[:BODY_AT] + struct.pack(">QQ", 2**63, 2**63) + honest[MESSAGE_AT:]
-    assert offence(far, via=ANNA, border=border) is Offence.FORGED
-    assert border.receive(honest, peer(ANNA)) is not None
+    assert offence(far, via=ANNA, receiver=receiver) is Offence.FORGED
+    assert receiver.receive(honest, peer(ANNA)) is not None
 
 
 @pytest.mark.parametrize("seed", [3])
@@ -274,21 +274,21 @@ def test_the_window_agrees_with_a_reference_list(seed: int) -> None:
 
 def test_windows_and_opened_statements_are_bounded() -> None:
     opened: StatementCache = StatementCache()
-    border = Opener(SimVerifier(), SWARM, MessageCodec(), opened)
+    receiver = Opener(SimVerifier(), SWARM, MessageCodec(), opened)
     for number in range(limits.SENDERS_MAX + 10):
         author = Author(number)
-        border.open_statement(author.reports(0.5).raw)
-        border.receive(author.says(Leave()).raw, author.peer)
+        receiver.open_statement(author.reports(0.5).raw)
+        receiver.receive(author.says(Leave()).raw, author.peer)
     assert len(opened) == limits.OPENED_MAX
     repeated = Author(0)
-    assert border.receive(repeated.says(Leave()).raw, repeated.peer), "the oldest window was evicted"
+    assert receiver.receive(repeated.says(Leave()).raw, repeated.peer), "the oldest window was evicted"
 
 
 # -- mutations -------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("seed", [11])
-def test_of_a_hundred_thousand_mutated_envelopes_none_is_accepted(seed: int) -> None:
+def test_mutated_envelopes_are_never_accepted(seed: int) -> None:
     honest = honest_envelopes(Author(ANNA), Author(BERT))
     assert accepted_forgeries(opener(), seed, 100_000, honest) == 0, seed
 
@@ -296,28 +296,28 @@ def test_of_a_hundred_thousand_mutated_envelopes_none_is_accepted(seed: int) -> 
 @pytest.mark.parametrize("seed", [12])
 def test_mutated_statements_in_an_attackers_own_message_are_never_accepted(seed: int) -> None:
     """The message around them is signed properly: only the statements inside are forged."""
-    rng, border, cara = Random(seed), opener(), Author(CARA)
-    said = honest_envelopes(Author(ANNA), Author(BERT))
-    honest = [m.raw for m in said if isinstance(m.message, Report)]
-    honest += [raw for m in said for raw in getattr(m.message, "carried", ())]
+    rng, receiver, cara = Random(seed), opener(), Author(CARA)
+    signed = honest_envelopes(Author(ANNA), Author(BERT))
+    honest = [m.raw for m in signed if isinstance(m.message, Report)]
+    honest += [raw for m in signed for raw in getattr(m.message, "carried", ())]
     for _ in range(10_000):
         forged = mutated(rng, rng.choice(honest), honest)
         if forged in honest:
             continue
         with pytest.raises(RemoteProtocolError):
-            border.receive(cara.says(News((forged,))).raw, peer(CARA))
+            receiver.receive(cara.says(News((forged,))).raw, peer(CARA))
 
 
 @pytest.mark.parametrize("seed", [13])
 def test_mutated_contents_that_a_member_signs_itself_give_only_messages_and_offences(seed: int) -> None:
     """A member can sign anything, so these reach the codec."""
-    rng, border = Random(seed), opener()
+    rng, receiver = Random(seed), opener()
     raws = [message.raw for message in honest_envelopes(Author(ANNA))]
     for number in range(20_000):
         data = bytearray(resigned(ANNA, mutated(rng, rng.choice(raws), raws).ljust(MESSAGE_AT, b"\0")))
         data[BODY_AT:MESSAGE_AT] = struct.pack(">QQ", 1, number + 1)
         with suppress(RemoteProtocolError):
-            border.receive(resigned(ANNA, bytes(data)), peer(ANNA))
+            receiver.receive(resigned(ANNA, bytes(data)), peer(ANNA))
 
 
 @pytest.mark.parametrize("seed", [14])
@@ -325,6 +325,6 @@ def test_mutated_envelopes_under_real_signatures_are_never_accepted(seed: int) -
     signer = RealSigner(1)
     sealer = Sealer(signer, SWARM, MessageCodec(), 1)
     honest = [sealer.seal(Leave("bye")), sealer.seal(News((sealer.seal(Report(0, 0, 0.5)).raw,)))]
-    border = Opener(RealVerifier(), SWARM, MessageCodec())
-    assert border.receive(sealer.seal(Leave("honest")).raw, signer.peer) is not None
-    assert accepted_forgeries(border, seed, 2_000, honest) == 0, seed
+    receiver = Opener(RealVerifier(), SWARM, MessageCodec())
+    assert receiver.receive(sealer.seal(Leave("honest")).raw, signer.peer) is not None
+    assert accepted_forgeries(receiver, seed, 2_000, honest) == 0, seed

@@ -25,7 +25,7 @@ Numbers = tuple[float, float, float]
 
 
 class Side:
-    """One of the two."""
+    """One side of an exchange."""
 
     def __init__(self, number: int, blobs: ToyBlobs, abg: Numbers, fragments: int) -> None:
         self.learner = ToyLearner(0, number, blobs)
@@ -68,7 +68,7 @@ def mean(one: Vector, other: Vector) -> Vector:
     "abg", [(0.5, 0.7, 0.7), (0.3, 0.7, 0.5), (0.0, 0.5, 1.0), (0.4, 0.0, 0.3), (0.0, 1.0, 1.0)]
 )
 def test_momentum_matches_the_paper(abg: Numbers) -> None:
-    """m <- a m + b mean(w - phi) + g (mean(phi) - phi), phi <- phi + m, while training goes on."""
+    """m <- a m + b mean(w - phi) + g (mean(phi) - phi), phi <- phi + m, while training continues."""
     a, b, g = abg
     sides = pair(abg)
     phi = [side.own for side in sides]

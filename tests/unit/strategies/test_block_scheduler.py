@@ -94,11 +94,11 @@ def test_the_deadline_follows_round_times() -> None:
     for worker in FOUR:
         one.assign(worker, 0.0, 99)
     one.take(FOUR[0], 4.0, 16, 3.0)
-    assert one.deadline_s == 9.0, "twice as long to begin with, and what comes in between"
+    assert one.deadline_s == 9.0, "initially doubled, plus the overhead"
     assert one.wait_s(5.0) == 4.0
     for worker in FOUR[1:]:
         one.take(worker, 4.0, 16, 3.0)
-    assert one.deadline_s == 6.0, "a little more, where all take the same time"
+    assert one.deadline_s == 6.0, "little slack if all are equally fast"
 
 
 def test_a_longer_round_has_a_longer_deadline() -> None:

@@ -40,7 +40,7 @@ def test_the_simplex_reflects_first_and_then_expands_or_contracts(
         (LineSearch.LINE, {0.5: 0.8, 1.5: 0.7, 2.0: 0.9}, 1.5),
         (LineSearch.LINE, {1.0: 0.1, 0.5: 0.8, 1.5: 0.7, 2.0: 0.9}, 1.0),
         (LineSearch.LINE, {0.5: 1.1, 1.5: 1.2, 2.0: 1.3}, 0.0),
-        (LineSearch.SIMPLEX, {1.0: 0.1, 2.0: 0.9}, 2.0),  # the mean is where all become alike
+        (LineSearch.SIMPLEX, {1.0: 0.1, 2.0: 0.9}, 2.0),  # moving to the mean loses diversity
         (LineSearch.SIMPLEX, {2.0: 0.4, 3.0: 0.3}, 3.0),
         (LineSearch.SIMPLEX, {2.0: 0.4, 3.0: 0.5}, 2.0),
         (LineSearch.SIMPLEX, {2.0: 1.1, 1.5: 0.9, 0.5: 0.2}, 1.5),  # the first that is better
@@ -55,7 +55,7 @@ def test_a_better_point_is_chosen(ladder: LineSearch, losses: dict[float, float]
 @pytest.mark.parametrize("ladder", list(LineSearch))
 @pytest.mark.parametrize(("error", "best"), [(0.0, 2.0), (0.19, 2.0), (0.21, 0.0), (math.nan, 2.0)])
 def test_an_insignificant_gain_is_ignored(ladder: LineSearch, error: float, best: float) -> None:
-    """A tenth lower, by errors of the difference on the same examples."""
+    """A gain of 0.1 must exceed half the standard error of the paired difference."""
     assert line(ladder, {0.5: 1.0, 1.5: 1.0, 2.0: 0.9}, error).best() == best
 
 

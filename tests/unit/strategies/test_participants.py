@@ -86,7 +86,7 @@ def test_the_deadline_follows_reply_times() -> None:
     assert tracker.deadline_s == pytest.approx(10.0)
     assert tracker.until == pytest.approx(GRACE * 10.0 + GRACE_S)
     tracker.answer(math.inf, PEERS[5], in_time=False)
-    assert tracker.deadline_s == pytest.approx(10.0), "late answers say nothing of this round"
+    assert tracker.deadline_s == pytest.approx(10.0), "late replies are not samples"
 
 
 def test_a_successor_inherits_the_deadline() -> None:
@@ -96,7 +96,7 @@ def test_a_successor_inherits_the_deadline() -> None:
     tracker.expect(20.0)
     assert tracker.deadline_s == pytest.approx(20.0)
     tracker.expect(50.0)
-    assert tracker.deadline_s == pytest.approx(20.0), "what was seen here counts"
+    assert tracker.deadline_s == pytest.approx(20.0), "an existing estimate is kept"
 
 
 def test_a_late_reply_does_not_expire_the_extended_deadline() -> None:

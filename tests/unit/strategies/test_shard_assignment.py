@@ -97,11 +97,9 @@ def test_only_newer_assignments_are_adopted() -> None:
     assert not assignment.hear(ctx, peer(5), Servers(0, peer(3), 1, servers))
     assert assignment.hear(ctx, peer(5), Servers(0, peer(3), 2, servers[::-1]))
     assert not assignment.hear(ctx, peer(5), Servers(0, peer(3), 1, servers)), "older"
-    assert not assignment.hear(ctx, peer(5), Servers(0, peer(3), 3, servers[:3])), (
-        "of another number of shards"
-    )
+    assert not assignment.hear(ctx, peer(5), Servers(0, peer(3), 3, servers[:3])), "wrong count"
     assert assignment.hear(ctx, peer(5), Servers(0, peer(3), 3 + ROUNDS_AHEAD_MAX, servers))
-    assert assignment.number == 2 + ROUNDS_AHEAD_MAX, "one message leads no further"
+    assert assignment.number == 2 + ROUNDS_AHEAD_MAX, "the jump is capped"
     ctx.liars.add(peer(3))
     assert not assignment.hear(ctx, peer(5), Servers(0, peer(3), 3, servers)), "from a liar"
     assert assignment.hear(ctx, peer(5), Servers(1, peer(2), 1, servers)), "of the next term"

@@ -16,7 +16,7 @@ WANTED = offer(0.5)
 
 
 def asking(author: int = ANNA, size_bytes: int = 64) -> Scripted:
-    """Ask for the same weights whenever a timer rings."""
+    """Ask for the same weights whenever a timer fires."""
 
     def answer(ctx: Context, event: Event) -> list[Effect]:
         wanted = Offer(WANTED.blob, size_bytes, WANTED.loss)

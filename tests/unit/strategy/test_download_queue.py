@@ -88,7 +88,7 @@ def test_one_peer_cannot_crowd_out_the_others() -> None:
     for n in range(10, 10 + 2 * WAITING_MAX):
         queue.add(ctx, peer(9), offer(1.0, n), "")
     assert all(queue.wants(blob(n)) for n in range(5))
-    assert queue.wants(blob(9 + 2 * WAITING_MAX)), "the newest of its own counts"
+    assert queue.wants(blob(9 + 2 * WAITING_MAX)), "its newest offer is kept"
 
 
 def test_failed_offers_back_off_exponentially() -> None:

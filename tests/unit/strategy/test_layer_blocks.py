@@ -22,11 +22,11 @@ BEFORE: Vector = (0.5,) * SIZE
 GOOD, BAD = 0.2, 5.0
 
 
-def dearest(costs: tuple[float, ...], blocks: tuple[Block, ...], lead: float) -> float:
+def highest_cost(costs: tuple[float, ...], blocks: tuple[Block, ...], lead: float) -> float:
     return max(lead * sum(costs[:first]) + sum(costs[first:last]) for first, last in blocks)
 
 
-def every_way(layers: int, count: int) -> list[tuple[Block, ...]]:
+def all_partitions(layers: int, count: int) -> list[tuple[Block, ...]]:
     return [
         tuple(pairwise((0, *cuts, layers))) for cuts in combinations(range(1, layers), min(count, layers) - 1)
     ]
@@ -38,9 +38,12 @@ def test_blocks_are_an_optimal_partition(seed: int) -> None:
     costs = tuple(rng.choice((0.0, 1.0, rng.uniform(0, 10))) for _ in range(rng.randint(1, 9)))
     count, lead = rng.randint(1, 11), rng.choice((0.0, 1 / 3))
     blocks = balanced(costs, count, lead)
-    ways = every_way(len(costs), count)
-    assert blocks in ways, f"{costs} {count}"
-    found, best = dearest(costs, blocks, lead), min(dearest(costs, way, lead) for way in ways)
+    partitions = all_partitions(len(costs), count)
+    assert blocks in partitions, f"{costs} {count}"
+    found, best = (
+        highest_cost(costs, blocks, lead),
+        min(highest_cost(costs, partition, lead) for partition in partitions),
+    )
     assert found == pytest.approx(best), f"{costs} {count} {lead}"
 
 
@@ -81,7 +84,7 @@ class Bench:
         for part in parts:
             self.perform(self.merge.add(part))
 
-    def perform(self, effects: list[Effect], *, lost: BlobId | None = None) -> None:
+    def perform(self, effects: list[Effect]) -> None:
         for effect in effects:
             answer: Input | None = self.learner.perform(effect)
             self.measured += len(effect.refs) if isinstance(effect, Evaluate) else 0
@@ -103,7 +106,7 @@ def test_only_trained_layers_change() -> None:
 
 
 def test_overlapping_blocks_are_averaged_by_steps() -> None:
-    """Also where blocks overlap, as when coordinators change in the middle of a round."""
+    """Blocks can overlap when the coordinator changes during a round."""
     bench = Bench()
     bench.add(bench.part(1, (0, 2), 0.0, steps=30), bench.part(2, (1, 3), 0.4, steps=10))
     assert bench.judge()[1] == pytest.approx((0.0,) * 2 + (0.1,) * 2 + (0.4,) * 2 + (0.5,) * 2)

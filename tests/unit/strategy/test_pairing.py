@@ -30,7 +30,7 @@ def test_pairing_is_symmetric(count: int) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 2, 4, 8, 64])
-def test_a_power_of_two_comes_to_the_exact_mean(count: int) -> None:
+def test_power_of_two_swarms_reach_the_exact_mean(count: int) -> None:
     them = members(count)
     values = {me: float(number) for number, me in enumerate(them)}
     for turn in range(5, 5 + count.bit_length() - 1):
@@ -39,7 +39,7 @@ def test_a_power_of_two_comes_to_the_exact_mean(count: int) -> None:
 
 
 @pytest.mark.parametrize("count", [3, 5, 13, 100])
-def test_any_other_number_comes_close_to_it(count: int) -> None:
+def test_other_swarm_sizes_approach_the_mean(count: int) -> None:
     them = members(count)
     values = {me: float(number) for number, me in enumerate(them)}
     for turn in range(4 * count.bit_length()):

@@ -44,7 +44,7 @@ def test_the_judgement_is_a_running_average() -> None:
     assert mixing.effects["anna"] == pytest.approx(DECAY * -effect + (1 - DECAY) * effect)
 
 
-def test_one_bad_day_does_not_condemn_an_honest_peer() -> None:
+def test_one_bad_mixture_does_not_exclude_an_honest_peer() -> None:
     mixing = RobustMixing()
     for _ in range(5):
         assert mixing.accepts("anna", own=1.0, mixed=0.9)
@@ -85,7 +85,7 @@ def test_sign_flippers_are_found_and_honest_peers_are_not_refused(seed: int) -> 
     assert refused["honest"] <= 0.03 * 320, (seed, refused)
 
 
-def test_the_first_moves_are_of_any_length() -> None:
+def test_the_first_moves_are_not_clipped() -> None:
     mixing = RobustMixing()
     assert [mixing.share(distance) for distance in (1.0, 100.0, 5.0)] == [1.0, 1.0, 1.0]
 
@@ -98,7 +98,7 @@ def test_a_move_is_not_much_longer_than_usual() -> None:
     assert mixing.share(40.0) * 40.0 == pytest.approx(LENGTH_FACTOR)
 
 
-def test_one_far_exchange_a_round_is_usual_too() -> None:
+def test_regular_long_moves_are_not_clipped() -> None:
     """Half of the exchanges are near, half are far: none is cut."""
     mixing = RobustMixing()
     assert [mixing.share(distance) for distance in (10.0, 1.0) * 20] == [1.0] * 40
@@ -113,7 +113,7 @@ def test_no_move_is_longer_than_the_bound_whatever_came_before(seed: int) -> Non
         assert mixing.share(distance) * distance <= LENGTH_FACTOR * usual * (1 + 1e-9), seed
 
 
-def test_equal_weights_are_no_move() -> None:
+def test_zero_distances_are_handled() -> None:
     mixing = RobustMixing()
     for _ in range(5):
         assert mixing.share(0.0) == 1.0

@@ -30,7 +30,7 @@ def contact(number: int, boot: int = 1, port: int = 1, issuer: str = "") -> Veri
 
 
 def spread_id(number: int) -> PeerId:
-    """Name peers that fall into different buckets."""
+    """Return peer ids that fall into different buckets."""
     return PeerId(bytes([number % 256]) + number.to_bytes(31, "big"))
 
 
@@ -128,7 +128,7 @@ def test_broadcasts_of_changes_are_rate_limited() -> None:
 
     assert urgent(CHANGE_AGAIN_S) == 100
     assert urgent(0.1) == CHANGES_MAX
-    assert urgent(0.1, age=STATED_AGE_MAX_S) == CHANGES_MAX, "a friend says that each is old"
+    assert urgent(0.1, age=STATED_AGE_MAX_S) == CHANGES_MAX, "a stated age earns no credit"
     assert 50 <= urgent(CHANGE_AGAIN_S / 2) <= 55
 
 
@@ -219,7 +219,7 @@ def test_replies_are_rate_limited() -> None:
         return sum(len(send.message.carried) for send in sent)
 
     assert [given_to(1) for _ in range(10)] == [limits.WANTED_MAX, *[0] * 9]
-    assert given_to(2) == 0, "it was told of nothing"
+    assert given_to(2) == 0, "it was sent no tags"
     for number in range(2, 10):
         asked.on_compare(peer(number), request, 1.0)
     assert sum(map(given_to, range(2, 10))) == anti_entropy.ALL_RECORDS_BURST - limits.WANTED_MAX

@@ -85,7 +85,7 @@ def test_an_unreachable_peer_is_not_a_partner_until_it_sends() -> None:
     assert them.trouble(peer(ANNA)) == ""
 
 
-def test_a_reason_from_outside_is_cut() -> None:
+def test_a_long_reason_is_truncated() -> None:
     them = member(known=(ANNA,))
     effects = them.on_down(peer(ANNA), "x" * 10_000, now=0.0)
     assert len(them.trouble(peer(ANNA))) == 200

@@ -255,7 +255,7 @@ def test_outgrowing_the_mesh_triggers_link_requests() -> None:
     effects = selection.on_up(peer(50), 0.0)
     assert not selection.is_mesh
     assert len([send for send in only(Send, effects) if send.message == YES]) == DIALLED
-    assert only(SetTimer, effects), "and it goes on looking"
+    assert only(SetTimer, effects), "maintenance continues"
 
 
 def test_a_link_request_times_out() -> None:

@@ -18,7 +18,7 @@ from tests.helpers import offer, peer
 def stated(
     author: int, loss: float | None, *, boot: int = 1, sequence: int = 1, step: int = 0
 ) -> SignedReport:
-    """State a loss without the cost of signing; equal statements have equal bytes."""
+    """Return a report without the cost of signing. Equal reports have equal bytes."""
     report = Report(step, 0, loss or 0.0, None, None if loss is None else offer(loss))
     raw = repr((author, boot, sequence, loss, step)).encode()
     return Verified(peer(author), boot, sequence, report, raw)
@@ -85,7 +85,7 @@ def test_the_best_is_right_after_every_step(steps: list[SignedReport | int | tup
 
 @given(st.lists(ANY_REPORT, max_size=20), st.randoms(use_true_random=False))
 def test_order_and_duplicates_do_not_matter(reports: list[SignedReport], rng: Random) -> None:
-    """The newest counts, also for an author that signs two reports under one number."""
+    """The newest wins, even if an author signs two reports under one number."""
     one, other = ReportStore(), ReportStore()
     for report in reports:
         one.learn(report, now=0.0)

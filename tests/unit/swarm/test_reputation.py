@@ -103,6 +103,6 @@ def test_a_ban_is_never_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not reputation.admits(peer(0), now=1e9)
 
 
-def test_details_from_outside_are_cut() -> None:
+def test_long_details_are_truncated() -> None:
     (note, _) = Reputation().charge(LIAR, Offence.MALFORMED, "x" * 10_000, now=0.0)
     assert len(note.fields["detail"]) == 200  # type: ignore[attr-defined]

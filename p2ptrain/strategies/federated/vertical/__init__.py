@@ -84,15 +84,13 @@ class VerticalStrategy:
         self._own = Progress()
         self._part = self._round = 0
         self._downloads: DownloadQueue[object] = DownloadQueue()
-        self._rows, self._tables = (
-            RowMatcher(self._downloads),
-            TableValidator(self._downloads, config.examples),
-        )
+        self._rows = RowMatcher(self._downloads)
+        self._tables = TableValidator(self._downloads, config.examples)
         self._parties: dict[PeerId, Party] = {}
         self._labels = LabelSource(self._parties)
         self._waiting = PartyTimeouts(self._parties, self._rows, self._labels, config.silence_s)
-        self._given: Offer | None = None
-        self._old: Offer | None = None
+        self._table: Offer | None = None
+        self._previous_table: Offer | None = None
         self._is_ending = False
         self._began = 0.0
 
@@ -151,7 +149,7 @@ class VerticalStrategy:
             case inputs.Evaluated() | inputs.LearnFailed() if self._tables.awaits(event.tag):
                 return self._on_table_evaluated(ctx, event)
             case inputs.Evaluated(tag="own") if self._phase is Phase.PUBLISH:
-                return self._on_measured(ctx, event)
+                return self._on_evaluated(ctx, event)
             case inputs.Evaluated(tag="last") if self._phase is Phase.LAST:
                 return self._end(ctx, event)
             case inputs.Trained() if self._phase is Phase.TRAIN:
@@ -173,7 +171,7 @@ class VerticalStrategy:
 
     def _state_for(self, party: Party) -> Columns:
         """Return this node's state, addressed to one party."""
-        given, state = self._given, party.state
+        given, state = self._table, party.state
         message = Columns(
             part=self._part,
             matched=state is not None and state.part in self._rows.matched,
@@ -251,10 +249,10 @@ class VerticalStrategy:
             effects = self._rows.on_blinded(ctx.now, offer, peer, party)
             return [*effects, *self._send_state(ctx, peer)]
         if event.tag == "goals" or (event.tag == "given" and self._phase is Phase.PUBLISH):
-            old, self._old, self._given = self._old, self._given, offer
+            old, self._previous_table, self._table = self._previous_table, self._table, offer
             self._round += 1
-            told = self._wait(ctx) if event.tag == "given" else self._send_state(ctx, *ctx.partners())
-            return [*([Drop(old.blob)] if old else []), *told]
+            sent = self._wait(ctx) if event.tag == "given" else self._send_state(ctx, *ctx.partners())
+            return [*([Drop(old.blob)] if old else []), *sent]
         return []
 
     def _on_table_evaluated(self, ctx: Context, event: inputs.Evaluated | inputs.LearnFailed) -> list[Effect]:
@@ -301,7 +299,7 @@ class VerticalStrategy:
     def _publish(self, tag: str) -> Publish:
         return Publish(tag, OWN, ranges=self._tables.ranges[self._part])
 
-    def _on_measured(self, ctx: Context, event: inputs.Evaluated) -> list[Effect]:
+    def _on_evaluated(self, ctx: Context, event: inputs.Evaluated) -> list[Effect]:
         """Publish the new table, after rolling back if training diverged."""
         if not self._labels.measure(ctx, self._own, event):
             note = self._own.diverge()

@@ -23,7 +23,7 @@ from p2ptrain.strategy.robust_mixing import RobustMixing
 LABEL_PART = 0
 """The part of the columns whose holder has the labels."""
 
-SURE = 1.0
+STANDARD_ERRORS = 1.0
 """Extra tolerance for tables, in standard errors, because a rejected party's columns cannot be replaced.
 With 2, noise in the last round cost 0.06 (measured)."""
 
@@ -143,7 +143,7 @@ class TableValidator:
         if event is not None:
             before, after = event.losses
             noise = event.differences[1] if event.differences and isfinite(event.differences[1]) else 0.0
-            is_harmless = self.mixing.accepts(peer_text(given.peer), before, after - SURE * noise)
+            is_harmless = self.mixing.accepts(peer_text(given.peer), before, after - STANDARD_ERRORS * noise)
             is_good = is_harmless or (given.part == self.believed and isfinite(after))
             fields = {"peer": short(given.peer), "round": given.round, "before": before, "after": after}
             effects.append(Note("columns_taken" if is_good else "columns_refused", fields))
