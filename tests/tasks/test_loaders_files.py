@@ -8,6 +8,7 @@ import tarfile
 import zipfile
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -171,7 +172,7 @@ def test_a_local_archive_is_unpacked_into_the_cache(tmp_path, monkeypatch):
     ],
     ids=lambda member: f"{member.name[:9]} {member.type!r}",
 )
-def test_no_archive_reaches_out_of_its_folder(tmp_path, member):
+def test_an_archive_cannot_escape_its_folder(tmp_path, member):
     folder = tmp_path / "in" / "set"
     member = info(member.name.format(tmp=tmp_path), member.type, member.linkname)
     archive = tar(tmp_path, (info("good"), b"1"), (member, b""))
@@ -193,7 +194,7 @@ def test_leftovers_of_a_killed_unpack_are_removed(tmp_path):
     assert {path.name for path in tmp_path.iterdir()} == {"set", archive.name}
 
 
-def test_zips_are_unpacked_with_the_same_care(tmp_path):
+def test_zips_get_the_same_checks(tmp_path):
     folder = archives.unpack(tmp_path / "set", zipped(tmp_path, {"a/b": b"1", "c": b"2"}))
     assert {path.name for path in folder.rglob("*")} == {"a", "b", "c"}
     for name in ("../a", str(tmp_path / "a"), "a:b"):
@@ -202,6 +203,12 @@ def test_zips_are_unpacked_with_the_same_care(tmp_path):
     with pytest.raises(ConfigError, match="link or a device"):
         archives.unpack(folder, zipped(tmp_path, {"a": b"c"}, mode=0o120777))
     assert (folder / "c").read_bytes() == b"2"
+
+
+def test_an_error_without_a_message_gets_one(tmp_path, monkeypatch):
+    monkeypatch.setattr(zipfile.ZipExtFile, "read", Mock(side_effect=EOFError))
+    with pytest.raises(ConfigError, match="truncated"):
+        archives.unpack(tmp_path / "set", zipped(tmp_path, {"a": b"1"}))
 
 
 def test_bombs_are_bounded(tmp_path, monkeypatch):

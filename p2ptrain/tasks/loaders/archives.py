@@ -68,7 +68,7 @@ def unpack(folder: Path, archive: Path) -> Path:
     except ARCHIVE_ERRORS as error:
         is_full = getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT)
         raise ConfigError(
-            f"{archive} cannot be unpacked: {error or 'it is truncated'}",
+            f"{archive} cannot be unpacked: {str(error) or 'it is truncated'}",
             f"free some space in {folder.parent}" if is_full else "download it again",
         ) from error
     finally:
