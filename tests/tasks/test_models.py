@@ -55,7 +55,9 @@ DEEPER_VARIANTS = ("vgg19", "resnet152")
     "name",
     [pytest.param(name, marks=pytest.mark.thorough) if name in DEEPER_VARIANTS else name for name in COUNTS],
 )
-def test_a_model_takes_a_step_at_cifar_size(name):
+def test_a_model_takes_a_step_at_cifar_size(name, monkeypatch):
+    if name.startswith("vgg"):  # the small variant discards this classifier of 120 million parameters
+        monkeypatch.setattr("pytorchcv.models.vgg.VGGOutputBlock", torch.nn.Identity)
     seen = step(name, *CIFAR)
     assert seen.trainable == COUNTS[name][0]
     assert 1 < seen.loss < 8
