@@ -14,7 +14,7 @@ from torchvision.datasets import ImageFolder
 import p2ptrain
 
 parser = argparse.ArgumentParser(description=__doc__)
-parser.add_argument("pictures")
+parser.add_argument("images")
 parser.add_argument("--model", default="hf-hub:timm/resnet18.a1_in1k")
 parser.add_argument("--steps", type=int, default=300)
 parser.add_argument("--size", type=int, default=224)
@@ -37,9 +37,9 @@ class Classifier(lightning.LightningModule):
         return torch.optim.AdamW(self.parameters(), lr=3e-4)
 
 
-pictures = ImageFolder(args.pictures, timm.data.create_transform(args.size))
-train, held_out = random_split(pictures, [0.8, 0.2], torch.Generator().manual_seed(0))
-module = Classifier(len(pictures.classes))
+images = ImageFolder(args.images, timm.data.create_transform(args.size))
+train, held_out = random_split(images, [0.8, 0.2], torch.Generator().manual_seed(0))
+module = Classifier(len(images.classes))
 trainer = lightning.Trainer(
     max_steps=args.steps,
     devices=1,

@@ -47,14 +47,14 @@ class Strategy:
                     self.own.take(event)
                 return [Evaluate("own", (OWN,))]
             case Evaluated(tag="own") if self.own.measure(event):
-                return self.own.keep.propose(self.own.loss) or self.tell(ctx)
+                return self.own.keep.propose(self.own.loss) or self.announce(ctx)
             case Evaluated(tag="own"):  # roll back to the last good weights
                 good = self.own.keep.offer
                 back = Adopt("back", good.blob) if good else Fresh(ctx.rng.getrandbits(32))
                 return [Note("diverged", {"step": self.own.step}), back]
             case Published(tag=progress.TAG) | LearnFailed(tag=progress.TAG):  # fails on a full disk
                 self.own.keep.on_written(event)
-                return self.tell(ctx)
+                return self.announce(ctx)
             case Fetched(blob=blob) if self.theirs == blob:
                 return [Combine("mix", Slot("mix"), ((0.5, OWN), (0.5, blob))), Evaluate("mix", (OWN, "mix"))]
             case Evaluated(tag="mix", losses=(mine, mixed)):
@@ -64,7 +64,7 @@ class Strategy:
                 return self.train(ctx)
         return []
 
-    def tell(self, ctx):
+    def announce(self, ctx):
         if self.own.is_done(ctx):
             return [*self.own.tell(), Finish("all steps done")]
         known = [one for one in ctx.ledger.ranked(ctx.now, math.inf, ctx.me) if ctx.trusts(one[0].sender)]

@@ -43,7 +43,7 @@ class SwarmCallback:
     def _join(
         self, net: nn.Module, processes: int, loader: Any, loss_of: Callable[[Any], Any], **detected: Any
     ) -> Attached:
-        """Attach, validating on a few batches of `loader`. The user's options override `found`."""
+        """Attach, validating on a few batches of `loader`. The user's options override `detected`."""
         if processes > 1:
             raise ConfigError(
                 "a member trains in one process", "run the script once per GPU, each with its own `home`"

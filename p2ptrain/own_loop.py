@@ -95,8 +95,8 @@ class Attached:
             logger.warning("%s", notice)
         self.slot = self._setup.slot
         tunes = loop.start == START_FOUNDER and loop.vector.is_mostly_frozen
-        self._gain, self._has_gained = LoopGain(loop.optimizer if tunes else None), False
-        self._was_done, self._has_met = self.done, False
+        self._gain, self._reported_gain = LoopGain(loop.optimizer if tunes else None), False
+        self._was_done, self._had_peers = self.done, False
         self._result = loop.vector.state(CPU) if self.done else None
         self._result_step = self.steps
         if self.steps:
@@ -178,13 +178,13 @@ class Attached:
         if not self.done or not self._until(self._is_finished, timeout_s):
             return False
         self._restore_result()
-        if not (self._has_met or self._was_done):
+        if not (self._had_peers or self._was_done):
             logger.warning("p2ptrain: no other member took part; the result is this computer's alone")
-        return self._has_met
+        return self._had_peers
 
     def _is_finished(self, status: Status) -> bool:
-        self._has_met |= any(peer.trains and peer.loss is not None for peer in status.node.peers)
-        self._has_met &= not status.node.trained_alone  # it refused every peer
+        self._had_peers |= any(peer.trains and peer.loss is not None for peer in status.node.peers)
+        self._had_peers &= not status.node.trained_alone  # it refused every peer
         return status.node.state == "finished"
 
     def _restore_result(self) -> None:
@@ -286,7 +286,7 @@ class Attached:
                 except WeightsError as error:
                     self._send(messages.BlobRefused(blob, error.message))
                 else:
-                    self._has_met = True
+                    self._had_peers = True
                     self._send(messages.BlobAccepted(blob))
             case messages.ExportValues() | messages.ImportValues():
                 self._send(transfer_file(self._engine, item))
@@ -329,8 +329,8 @@ class Attached:
             return self._send(LearnFailed("train", error.message))
         self._trainer.check_frozen()
         self._gain.gain = effect.gain
-        if (effect.gain or 1) > 1 and not self._has_gained:
-            self._has_gained = True
+        if (effect.gain or 1) > 1 and not self._reported_gain:
+            self._reported_gain = True
             logger.warning(
                 "p2ptrain: the learning rate scales with the swarm's size, unless `scale_lr` is off"
             )

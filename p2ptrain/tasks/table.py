@@ -67,15 +67,15 @@ def predict(table):
             values = (pd.to_datetime(values) - pd.Timestamp(0)).dt.days
         values = (pd.to_numeric(values.replace(r"^\\s*[?-]?\\s*$", None, regex=True)) - column.get("mean", 0))
         inputs += [(values / column.get("std", 1)).fillna(0).clip(-{CLIP}, {CLIP}), values.isna()]
-    numbers = torch.tensor(pd.concat(inputs, axis=1).to_numpy("float32"))
+    x = torch.tensor(pd.concat(inputs, axis=1).to_numpy("float32"))
     weights = load_file(HERE / "model.safetensors")
     for layer in (0, 3, 6):
-        numbers = numbers.relu() if layer else numbers
-        numbers = numbers @ weights[f"{{layer}}.weight"].T + weights[f"{{layer}}.bias"]
+        x = x.relu() if layer else x
+        x = x @ weights[f"{{layer}}.weight"].T + weights[f"{{layer}}.bias"]
     target = schema["target"]
     if target["kind"] == "category":
-        return [target["categories"][at] for at in numbers.argmax(1)]
-    return (numbers[:, 0].double() * target.get("std", 1) + target.get("mean", 0)).tolist()
+        return [target["categories"][at] for at in x.argmax(1)]
+    return (x[:, 0].double() * target.get("std", 1) + target.get("mean", 0)).tolist()
 
 
 if __name__ == "__main__":

@@ -179,7 +179,7 @@ def loss(net: nn.Module, batch: Tensor) -> tuple[Tensor, dict[str, Tensor]]:
 
 
 def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
-    """Continue a text, or reply in a conversation; see `trainer.samples`."""
+    """Continue a text, or reply in a conversation; see `result.generate_text`."""
     if cfg.model:
         return result.generate_text(net, language_model.tokenizer_of(hub.folder_of(cfg)), prompt)
     tokenizer: Tokenizer = read_tokenizer(_tokenizer_file(cfg))

@@ -59,9 +59,9 @@ class PatchGrid:
     channels: 1 for greyscale, 3 for colour.
     contrast: normalise the mean and standard deviation of each patch.
 
-    The source (654 photographs of 2272 x 1074, "rotation, overlap, contrast normalisation") has 6,972 patches
-    per photograph. The defaults give 6,912, or 4.52 million in all. Overlaps of 0.9039 and 0.84 give exactly
-    6,972: 83 x 21 positions in four rotations.
+    The reference data (654 photographs of 2272 x 1074, "rotation, overlap, contrast normalisation") has 6,972
+    patches per photograph. The defaults give 6,912, or 4.52 million in all. Overlaps of 0.9039 and 0.84 give
+    exactly 6,972: 83 x 21 positions in four rotations.
     """
 
     size: int = 256
@@ -252,7 +252,7 @@ class Config(ImageConfig):
     """Settings of the patches.
 
     classes: maximum number of class folders; the Describable Textures Dataset has 47.
-    size: side of a patch, in pixels; the source of this task uses 256.
+    size: side of a patch, in pixels; the reference data uses 256.
     overlap: overlap of neighbouring patches, as a fraction of their side.
     turns: rotations of each patch: 1, 2 or 4.
     colours: use colour instead of greyscale.

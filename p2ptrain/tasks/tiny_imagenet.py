@@ -66,8 +66,8 @@ class _ZipSource:
                 self._zip = zipfile.ZipFile(path)
             except archives.ARCHIVE_ERRORS as error:
                 raise ValueError(f"it is not a complete zip file ({error})") from None
-        places = [name for name in self._zip.namelist() if name.split("/")[-1] == "wnids.txt"]
-        self._top = min(places, key=len, default="wnids.txt").removesuffix("wnids.txt")
+        candidates = [name for name in self._zip.namelist() if name.split("/")[-1] == "wnids.txt"]
+        self._top = min(candidates, key=len, default="wnids.txt").removesuffix("wnids.txt")
         self._folders: dict[str, list[str]] = {}
         for name in self._zip.namelist():
             folder, _, last = name.removeprefix(self._top).rpartition("/")

@@ -73,9 +73,8 @@ def choose(name: str = "auto") -> torch.device:
     if int(number or 0) >= counts[kind]:
         here = ", ".join(kind for kind, count in counts.items() if count)
         raise ConfigError(f"the device `{name}` is not available; this computer has: {here}", "choose `auto`")
-    device = (
-        torch.device(kind) if kind == "cpu" else torch.device(kind, int(number or 0))
-    )  # as tensors name it
+    # Tensors on a GPU report an index, so the device needs one to compare equal.
+    device = torch.device(kind) if kind == "cpu" else torch.device(kind, int(number or 0))
     if problem := device_error(device):
         raise ConfigError(f"the device `{name}` does not work: {problem}", f"choose `auto`; {DOCTOR}")
     return device
@@ -117,15 +116,15 @@ def describe(device: torch.device) -> str:
     return f"CPU, {threads} thread{'s' if threads > 1 else ''}"
 
 
-def set_fastest_threads(step: Callable[[], object], most: int) -> None:
-    """Time a step on 1, 2, 4, ... threads up to `most`, and keep the best count.
+def set_fastest_threads(step: Callable[[], object], threads_max: int) -> None:
+    """Time a step on 1, 2, 4, ... threads up to `threads_max`, and keep the best count.
 
     Small models can be much slower on several threads: a small MLP took 68 times longer on two threads than
     on one when both cores were busy (measured).
     """
     best, best_s = 1, inf
     count = 1
-    while count <= most:
+    while count <= threads_max:
         torch.set_num_threads(count)
         seconds = best_step_time(step)
         if seconds > GAIN * best_s:

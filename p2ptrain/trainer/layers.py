@@ -187,11 +187,8 @@ def _trace(root: _Root, notice: str) -> tuple[fx.Graph, str]:
     """Return the graph and a notice about anything that could not be traced."""
     opaque = {type(root.net)} if notice else set[type[nn.Module]]()
     while True:
-        tracer, rng_state, saved = (
-            _Tracer(opaque),
-            torch.default_generator.get_state(),
-            AttributeSnapshot(root.net),
-        )
+        tracer, saved = _Tracer(opaque), AttributeSnapshot(root.net)
+        rng_state = torch.default_generator.get_state()
         try:
             with user_code("the model cannot be traced"):
                 graph = tracer.trace(root)

@@ -209,12 +209,12 @@ class VerticalTask:
         for split, tensors in data.items():
             rows = shard.rows(split, len(tensors[0]))
             names = shard.names(split, rows)
-            values = torch.arange(len(rows)) + len(self.names)
-            answers = [tensor[rows] for tensor in tensors[1:]]
+            row_ids = torch.arange(len(rows)) + len(self.names)
+            labels = [tensor[rows] for tensor in tensors[1:]]
             if split == "train" and not self.has_answers:
-                answers = [torch.zeros_like(tensor) for tensor in answers]
-            mine = [shard.cut(tensors[0][rows]), *answers]
-            sources.append(BatchLoader(TensorDataset(values, *mine), device))
+                labels = [torch.zeros_like(tensor) for tensor in labels]
+            mine = [shard.cut(tensors[0][rows]), *labels]
+            sources.append(BatchLoader(TensorDataset(row_ids, *mine), device))
             kept.append(is_held_out(names))
             self.names += names
         self._sources = sources
@@ -247,8 +247,8 @@ class VerticalTask:
         sums = _with_rows(net, batch)(net_input)
         joint = _joint(net)
         places = joint.places[0, batch[0]]
-        aims = joint.goals[places.clamp(min=0)]
-        return distance(sums, aims) * (places >= 0)
+        targets = joint.goals[places.clamp(min=0)]
+        return distance(sums, targets) * (places >= 0)
 
     def _evaluate(self, net: nn.Module, batch: Any) -> Any:
         """Evaluate a batch. All peers have the test labels, which are used only for reports."""

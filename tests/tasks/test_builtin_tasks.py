@@ -52,10 +52,10 @@ def test_a_task_loads_its_data_and_takes_a_step(name):
         torch.stack([torch.as_tensor(part) for part in column])
         for column in zip(*map(examples.__getitem__, (0, count // 2, count - 1)), strict=True)
     ]
-    numbers = task.prepared(cfg, tuple(batch), True)
-    assert numbers[0].shape == (3, *shape)
+    prepared = task.prepared(cfg, tuple(batch), True)
+    assert prepared[0].shape == (3, *shape)
     net = task.model(cfg)
-    losses, metrics = task.loss(net, numbers)
+    losses, metrics = task.loss(net, prepared)
     assert losses.shape == metrics["accuracy"].shape == (3,)
     losses.mean().backward()
     assert all(one.grad is not None and one.grad.isfinite().all() for one in net.parameters())

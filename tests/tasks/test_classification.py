@@ -38,10 +38,10 @@ def train(task, steps, **config):
 
 def test_images_are_normalised():
     images, labels = batch()
-    numbers, same = pictures.prepare(ImageConfig(), SPEC, (images, labels), True)
+    prepared, same = pictures.prepare(ImageConfig(), SPEC, (images, labels), True)
     assert same is labels
-    assert numbers.dtype == torch.float32
-    assert torch.allclose(numbers[:, 1], (images[:, 1].double() / 255 - 0.4).float() / 0.2)
+    assert prepared.dtype == torch.float32
+    assert torch.allclose(prepared[:, 1], (images[:, 1].double() / 255 - 0.4).float() / 0.2)
     assert torch.equal(
         pictures.normalised(images, replace(SPEC, white=16, mean=(0.0,), deviation=(1.0,))), images / 16
     )
@@ -51,7 +51,7 @@ def test_random_shift_reaches_every_offset():
     torch.manual_seed(0)
     images, _ = batch(300)
     padded = pad(images, (2, 2, 2, 2))
-    places = set()
+    offsets = set()
     for one, whole in zip(pictures.random_shift(images, 2), padded, strict=True):
         fits = [
             (down, right)
@@ -60,29 +60,29 @@ def test_random_shift_reaches_every_offset():
             if torch.equal(one, whole[:, down : down + 16, right : right + 16])
         ]
         assert len(fits) == 1
-        places.update(fits)
-    assert len(places) == 25
+        offsets.update(fits)
+    assert len(offsets) == 25
 
 
 def test_random_flip_mirrors_half_the_images():
     torch.manual_seed(0)
     images, _ = batch(200)
     results = pictures.random_flip(images)
-    turned = [torch.equal(a, b.flip(2)) for a, b in zip(results, images, strict=True)]
+    flipped = [torch.equal(a, b.flip(2)) for a, b in zip(results, images, strict=True)]
     kept = [torch.equal(a, b) for a, b in zip(results, images, strict=True)]
-    assert sum(turned) + sum(kept) == 200
-    assert 60 < sum(turned) < 140
+    assert sum(flipped) + sum(kept) == 200
+    assert 60 < sum(flipped) < 140
 
 
 def test_augmentation_applies_only_in_training():
     cfg = ImageConfig(augment=True, label_smoothing=0.2)
     images, labels = batch()
     plain = pictures.normalised(images, SPEC)
-    numbers, classes = pictures.prepare(cfg, SPEC, (images, labels), False)
-    assert torch.equal(numbers, plain)
+    prepared, classes = pictures.prepare(cfg, SPEC, (images, labels), False)
+    assert torch.equal(prepared, plain)
     assert torch.equal(classes, labels)
-    numbers, shares = pictures.prepare(cfg, SPEC, (images, labels), True)
-    assert not torch.equal(numbers, plain)
+    prepared, shares = pictures.prepare(cfg, SPEC, (images, labels), True)
+    assert not torch.equal(prepared, plain)
     assert torch.allclose(shares.sum(1), torch.ones(64))
     assert torch.allclose(shares[torch.arange(64), labels], torch.tensor(0.84))
     torch.manual_seed(3)
@@ -201,8 +201,8 @@ def test_the_published_resnet20_reaches_its_accuracy(tmp_path, monkeypatch, coun
     right = 0
     with torch.no_grad():
         for start in range(0, count, 50):
-            numbers = cifar10.task.prepare(cfg, examples[start : start + 50], False)
-            right += int(classification(net, numbers)[1]["accuracy"].sum())
+            prepared = cifar10.task.prepare(cfg, examples[start : start + 50], False)
+            right += int(classification(net, prepared)[1]["accuracy"].sum())
     assert abs(right - expected) <= 2  # rounding differs between computers
 
 

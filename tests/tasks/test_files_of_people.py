@@ -20,9 +20,9 @@ LEVELS = np.arange(240, dtype=np.uint8).reshape(12, 20)
 TEXT = b"To be,\nor not\n"
 
 
-def saved(picture, kind="PNG", **options):
+def saved(image, kind="PNG", **options):
     out = io.BytesIO()
-    picture.save(out, kind, **options)
+    image.save(out, kind, **options)
     return out.getvalue()
 
 
@@ -71,7 +71,7 @@ def photographs(folder, *names):
     return textures.read(folder, "train", textures.PatchGrid(8))
 
 
-def test_classes_are_the_same_on_every_system_and_others_are_told_apart(tmp_path):
+def test_classes_are_the_same_on_every_system_and_case_sensitive(tmp_path):
     clean = photographs(tmp_path / "a", "Äste", "bark", "Mauer")
     litter = ".ipynb_checkpoints", "__MACOSX", "@eaDir"
     mac = photographs(tmp_path / "b", unicodedata.normalize("NFD", "Äste"), "bark", "Mauer", *litter)

@@ -36,9 +36,9 @@ def test_patch_counts_match_the_source(tmp_path):
 
 @given(st.integers(1, 60), st.integers(1, 20), st.floats(0, 0.95))
 def test_patches_span_the_image_and_overlap_enough(extra, size, overlap):
-    places = PatchGrid(size, overlap).across(size + extra)
-    assert (places[0], places[-1]) == (0, extra)
-    gaps = np.diff(places)
+    offsets = PatchGrid(size, overlap).across(size + extra)
+    assert (offsets[0], offsets[-1]) == (0, extra)
+    gaps = np.diff(offsets)
     assert (gaps >= 0).all()
     assert gaps.max(initial=0) <= math.ceil(size * (1 - overlap)) + 1e-6
 
@@ -250,10 +250,10 @@ NOISE = "b5bc38d89d5c0d1e"
 def test_random_images_are_reproducible_and_lazy():
     noise = imagenet_synthetic.RandomImages(imagenet_synthetic.IMAGENET["train"], 224, 1000)
     assert len(noise) == 1_281_167
-    picture, label = noise[1_281_166]
-    assert (picture.shape, picture.dtype, label) == ((3, 224, 224), torch.uint8, 166)
+    image, label = noise[1_281_166]
+    assert (image.shape, image.dtype, label) == ((3, 224, 224), torch.uint8, 166)
     images, labels = noise.batch_at(torch.tensor([5, 1_281_166, 6]))
-    assert torch.equal(images[1], picture)
+    assert torch.equal(images[1], image)
     assert not torch.equal(images[0], images[2])
     assert labels.tolist() == noise.labels[[5, 1_281_166, 6]].tolist() == [5, 166, 6]
     with pytest.raises(IndexError):
@@ -297,11 +297,11 @@ def test_census_rows_are_encoded(tmp_path):
     table = census.read(folder, "train", official=False)
     assert table.labels.tolist() == [0, 1]
     assert table.values[:, table.columns.index("age")].tolist() == [-1, 1]
-    said = [
+    active = [
         {name for name, value in zip(table.columns, row, strict=True) if value == 1} for row in table.values
     ]
-    assert {"workclass=State-gov", "sex=Male", "native-country=United-States"} <= said[0]
-    assert {"workclass=?", "occupation=?", "native-country=?", "sex=Female"} <= said[1]
+    assert {"workclass=State-gov", "sex=Male", "native-country=United-States"} <= active[0]
+    assert {"workclass=?", "occupation=?", "native-country=?", "sex=Female"} <= active[1]
     test = census.read(folder, "test", official=False)
     assert torch.equal(test.values, table.values)
     (folder / "adult.test").write_text((folder / "adult.test").read_text().replace("39,", "61,"))

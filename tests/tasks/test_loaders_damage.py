@@ -112,7 +112,7 @@ def test_damage_is_reported_in_one_line(kind, damage):
             {"empty": b"", "half": content[: len(content) // 2], "noise": b"\xff\x00\x80" * 99}[damage]
         )
     if damage == "half" and name == "text":
-        pytest.skip("half a text is a text")
+        pytest.skip("a truncated text is still valid")
     if name == "texture" and damage == "missing":
         pytest.skip("then the class has another photograph")
     with pytest.raises(ConfigError) as error:
@@ -129,9 +129,9 @@ def test_random_damage_raises_only_config_errors(name, tmp_path_factory):
     folder = make(tmp_path_factory.mktemp("set"))
     file = folder / file_name
     intact = file.read_bytes()
-    place = st.integers(0, len(intact) - 1)
+    offset = st.integers(0, len(intact) - 1)
     changes = st.lists(
-        st.tuples(place, st.sampled_from("xid"), st.binary(min_size=1, max_size=4)), max_size=4
+        st.tuples(offset, st.sampled_from("xid"), st.binary(min_size=1, max_size=4)), max_size=4
     )
 
     for end in {
@@ -144,7 +144,7 @@ def test_random_damage_raises_only_config_errors(name, tmp_path_factory):
             read(folder)
 
     @settings(max_examples=40, database=None, derandomize=True)
-    @given(changes, st.none() | place)
+    @given(changes, st.none() | offset)
     def damage(changes: list[tuple[int, str, bytes]], end: int | None) -> None:
         content = bytearray(intact)
         for at, what, noise in changes:

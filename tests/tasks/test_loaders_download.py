@@ -39,7 +39,7 @@ class Server(ThreadingHTTPServer):
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
-        self.asked: list[str] = []
+        self.requests: list[str] = []
 
     @property
     def url(self) -> str:
@@ -51,7 +51,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         server = self.server
-        server.asked.append(self.headers.get("Range", ""))
+        server.requests.append(self.headers.get("Range", ""))
         if server.busy:
             wait, *server.busy = server.busy
             self.send_response_only(429)
@@ -62,7 +62,7 @@ class Handler(BaseHTTPRequestHandler):
         if server.status != 200:
             self.send_error(server.status)
             return
-        begin = int(server.asked[-1].removeprefix("bytes=").removesuffix("-") or 0) if server.ranges else 0
+        begin = int(server.requests[-1].removeprefix("bytes=").removesuffix("-") or 0) if server.ranges else 0
         begin = begin if self.headers.get("If-Range", server.version) == server.version else 0
         if begin >= len(server.content):
             self.send_error(416)
@@ -119,7 +119,7 @@ def test_a_file_is_downloaded_once(server, monkeypatch, capsys):
     folder = files.find("toy")
     assert (folder / "a").read_bytes() == CONTENT
     assert files.find("toy") == folder
-    assert server.asked == [""]
+    assert server.requests == [""]
     assert "Toy, a: 1.0 of 1.0 MB" in capsys.readouterr().err
     assert [path.name for path in folder.iterdir()] == ["a"]
 
@@ -129,18 +129,18 @@ def test_an_interrupted_download_resumes(server, tmp_path, size):
     server.breaks_after = 400_000
     download.fetch(toy(server, size=size), tmp_path / "toy")
     assert (tmp_path / "toy" / "a").read_bytes() == CONTENT
-    assert server.asked == ["", "bytes=400000-", "bytes=800000-"]
+    assert server.requests == ["", "bytes=400000-", "bytes=800000-"]
 
 
 def test_a_partial_file_is_reused(server, tmp_path):
     (tmp_path / "toy").mkdir()
     (tmp_path / "toy" / "a.part").write_bytes(CONTENT[:1000])
     download.fetch(toy(server), tmp_path / "toy")
-    assert server.asked == ["bytes=1000-"]
+    assert server.requests == ["bytes=1000-"]
     assert (tmp_path / "toy" / "a").read_bytes() == CONTENT
     (tmp_path / "toy" / "a").rename(tmp_path / "toy" / "a.part")
     download.fetch(toy(server), tmp_path / "toy")
-    assert server.asked == ["bytes=1000-"]
+    assert server.requests == ["bytes=1000-"]
 
 
 @pytest.mark.parametrize("left", [b"wrong" * 100, CONTENT + b"too long", CONTENT[:-1] + b"!"])
@@ -176,7 +176,7 @@ def test_a_wrong_range_is_rejected(server, tmp_path):
     (tmp_path / "toy" / "a.part").write_bytes(CONTENT[:1000])
     download.fetch(toy(server), tmp_path / "toy")
     assert (tmp_path / "toy" / "a").read_bytes() == CONTENT
-    assert server.asked == ["bytes=1000-", ""]
+    assert server.requests == ["bytes=1000-", ""]
 
 
 def refused(known: DatasetInfo, folder: Path) -> str:
@@ -190,7 +190,7 @@ def test_wrong_bytes_are_refused_and_not_kept(server, tmp_path):
     server.content = CONTENT[:-1] + b"!"
     assert "checksum" in refused(toy(server), tmp_path / "toy")
     assert list((tmp_path / "toy").iterdir()) == []
-    assert server.asked == [""]
+    assert server.requests == [""]
 
 
 def test_an_oversized_reply_is_not_written(server, tmp_path):
@@ -276,7 +276,7 @@ def test_an_archive_is_unpacked_and_deleted(server, tmp_path):
     assert (tmp_path / "toy" / "a").read_bytes() == b"abc"
     assert not (tmp_path / "toy.tar.gz").exists()
     download.fetch(known, tmp_path / "toy")
-    assert len(server.asked) == 1
+    assert len(server.requests) == 1
 
 
 def fetch_in_another_process(url: str, folder: Path) -> None:
@@ -294,7 +294,7 @@ def test_concurrent_callers_download_once(server, tmp_path):
     for thread in threads:
         thread.join()
     assert (tmp_path / "toy" / "a").read_bytes() == CONTENT
-    assert server.asked == [""]
+    assert server.requests == [""]
 
 
 def test_another_process_is_waited_for(server, tmp_path, capsys):
@@ -308,10 +308,10 @@ def test_another_process_is_waited_for(server, tmp_path, capsys):
         assert b"waiting" in other.stderr.readline()
         with pytest.raises(subprocess.TimeoutExpired):
             other.wait(0.3)
-        assert server.asked == []
+        assert server.requests == []
     other.communicate()
     assert other.returncode == 0
-    assert server.asked == [""]
+    assert server.requests == [""]
 
 
 def test_progress_is_a_bar_on_a_terminal_and_lines_otherwise(monkeypatch, capsys):
@@ -343,9 +343,9 @@ def test_retry_after_is_honoured(server, tmp_path):
 def test_a_changed_file_is_not_resumed(server, tmp_path):
     server.content, server.breaks_after = bytes(len(CONTENT)), 1000
     refused(toy(server), tmp_path / "toy")
-    server.content, server.breaks_after, server.version, server.asked = CONTENT, None, '"b"', []
+    server.content, server.breaks_after, server.version, server.requests = CONTENT, None, '"b"', []
     download.fetch(toy(server), tmp_path / "toy")
-    assert len(server.asked) == 1
+    assert len(server.requests) == 1
 
 
 def test_a_login_page_does_not_overwrite_a_partial_file(server, tmp_path):

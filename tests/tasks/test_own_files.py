@@ -65,7 +65,7 @@ def test_a_folder_gives_its_texts_in_order_and_is_read_again_when_it_changes(tmp
 
 
 @pytest.mark.parametrize(
-    ("name", "content", "said"),
+    ("name", "content", "message"),
     [
         ("a.txt", b"too short", "needs at least"),
         ("a.docx", b"PK\3\4" * 999, "not plain text"),
@@ -76,9 +76,9 @@ def test_a_folder_gives_its_texts_in_order_and_is_read_again_when_it_changes(tmp
     ],
     ids=range(6),
 )
-def test_an_unusable_text_is_reported(tmp_path, name, content, said):
+def test_an_unusable_text_is_reported(tmp_path, name, content, message):
     (tmp_path / name).write_bytes(content)
-    with pytest.raises(ConfigError, match=said):
+    with pytest.raises(ConfigError, match=message):
         read_corpus(tmp_path / name)
 
 
@@ -122,11 +122,11 @@ def test_memory_does_not_grow_with_the_text(tmp_path):
 
 
 @pytest.mark.parametrize("name", SIZES)
-def test_sizes_are_what_they_are_called(name):
+def test_size_names_match_the_parameter_counts(name):
     assert SIZES[name].parameters == pytest.approx(float(name[:-1]) * 1e6, rel=0.05)
 
 
-def test_parameters_are_counted_right():
+def test_the_parameter_count_is_exact():
     assert sum(one.numel() for one in Llama(SIZES["1m"]).parameters()) == SIZES["1m"].parameters
 
 
@@ -215,14 +215,14 @@ def american(rows):
 )
 def test_a_table_is_the_same_however_it_was_saved(tmp_path, capsys, change, separator, encoding):
     cfg = configured(table, write_table(tmp_path / "a.csv"), target="Churned", data="same")
-    said, clean = " ".join(capsys.readouterr().err.split()), table.data(cfg, "train").tensors
-    assert "numbers: fee dates: since categories: Plan left out: customer id (an identifier)" in said
+    message, clean = " ".join(capsys.readouterr().err.split()), table.data(cfg, "train").tensors
+    assert "numbers: fee dates: since categories: Plan left out: customer id (an identifier)" in message
     folders.set_user_data(str(write_table(tmp_path / "b.csv", change(customers()), separator, encoding)))
     assert all(map(torch.equal, table.data(cfg, "train").tensors, clean))
 
 
 @pytest.mark.parametrize(
-    ("column", "cell", "said"),
+    ("column", "cell", "message"),
     [
         (2, "1.23{}", "decimals or thousands"),
         (3, "0{}/02/2024", "day or its month first"),
@@ -230,11 +230,11 @@ def test_a_table_is_the_same_however_it_was_saved(tmp_path, capsys, change, sepa
         (1, "a;b{}", "line 2: it has 6 cells"),
     ],
 )
-def test_an_ambiguous_table_is_reported(tmp_path, column, cell, said):
+def test_an_ambiguous_table_is_reported(tmp_path, column, cell, message):
     rows = customers()
     for at, row in enumerate(rows[1:]):
         row[column] = cell.format(1 + at % 9)
-    with pytest.raises(ConfigError, match=said):
+    with pytest.raises(ConfigError, match=message):
         configured(table, write_table(tmp_path / "a.csv", rows, ";"), target="churned")
 
 

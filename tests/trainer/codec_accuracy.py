@@ -73,14 +73,14 @@ class Peer:
             ),
             self.blobs,
         )
-        self._base = self._ask(Publish("base"), Published).blob
+        self._base = self._perform(Publish("base"), Published).blob
         self._feedback: tuple[tuple[float, Ref], ...] = ()
 
     def work(self, steps: int, codec: str) -> BlobId:
         """Train, then publish the encoded delta."""
         self._engine.perform(Train(steps))
         self._combine(SUM, (1.0, OWN), *self._feedback)
-        published = self._ask(Publish("delta", SUM, self._base, codec), Published)
+        published = self._perform(Publish("delta", SUM, self._base, codec), Published)
         self._combine(RESIDUAL, (1.0, SUM), (-1.0, published.blob))
         self._feedback = ((self._decay, RESIDUAL),) if self._beside else ()
         self.sent_bytes += published.size_bytes
@@ -93,19 +93,19 @@ class Peer:
         self._combine(COMMON, *((1 / len(deltas), blob) for blob in deltas))
         for blob in (*deltas, self._base):
             self._engine.perform(Drop(blob))
-        self._base = self._ask(Publish("base", COMMON), Published).blob
+        self._base = self._perform(Publish("base", COMMON), Published).blob
         self._combine(OWN, (1.0, COMMON), *(() if self._beside else ((1.0, RESIDUAL),)))
 
     def accuracy(self) -> float:
-        return self._ask(Evaluate("test", (COMMON,), Split.TEST), Evaluated).accuracies[0]
+        return self._perform(Evaluate("test", (COMMON,), Split.TEST), Evaluated).accuracies[0]
 
     def _combine(self, out: Slot, *terms: tuple[float, Ref]) -> None:
-        self._ask(Combine("combine", out, terms), Combined)
+        self._perform(Combine("combine", out, terms), Combined)
 
-    def _ask(self, effect: Effect, kind: type[_T]) -> _T:
-        answer = self._engine.perform(effect)  # type: ignore[arg-type]
-        assert isinstance(answer, kind), answer
-        return answer
+    def _perform(self, effect: Effect, kind: type[_T]) -> _T:
+        reply = self._engine.perform(effect)  # type: ignore[arg-type]
+        assert isinstance(reply, kind), reply
+        return reply
 
 
 def train(plan: Plan, codec: str, seed: int) -> Result:
@@ -154,24 +154,24 @@ def main() -> int:
     parser.add_argument("--decay", type=float, default=0.95, help="decay of the residual for `beside`")
     parser.add_argument("--set", nargs="+", default=[], metavar="NAME=NUMBER", help="settings of the task")
     parser.add_argument("--json", metavar="FILE")
-    words = parser.parse_args()
+    args = parser.parse_args()
     torch.set_num_threads(1)
-    pairs = (setting.partition("=") for setting in words.set)
+    pairs = (setting.partition("=") for setting in args.set)
     settings = tuple((name, json.loads(value)) for name, _, value in pairs)
     plan = Plan(
-        words.task,
-        words.peers,
-        words.steps,
-        words.local_steps,
-        words.skew,
-        words.feedback,
-        words.decay,
+        args.task,
+        args.peers,
+        args.steps,
+        args.local_steps,
+        args.skew,
+        args.feedback,
+        args.decay,
         settings,
     )
-    seeds = range(words.first_seed, words.first_seed + words.seeds)
-    results = report(plan, words.codecs, seeds)
-    if words.json:
-        with open(words.json, "w", encoding="utf-8") as file:
+    seeds = range(args.first_seed, args.first_seed + args.seeds)
+    results = report(plan, args.codecs, seeds)
+    if args.json:
+        with open(args.json, "w", encoding="utf-8") as file:
             json.dump({"plan": asdict(plan), "results": [asdict(one) for one in results]}, file, indent=2)
     return 0
 

@@ -31,8 +31,8 @@ def storage(tensor):
         return tensor.untyped_storage()
 
 
-def place(tensor):
-    return torch.device("meta") if tensor.is_meta else getattr(storage(tensor), "place", CPU)
+def device_of(tensor):
+    return torch.device("meta") if tensor.is_meta else getattr(storage(tensor), "fake_device", CPU)
 
 
 class Stream:
@@ -93,7 +93,7 @@ class Gpu:
         return self.thread.stream or self.default
 
     def allocate(self, held):
-        if hasattr(held, "place"):
+        if hasattr(held, "fake_device"):
             return
         size = held.nbytes()
         is_over = self.used + self.taken + size > self.memory
@@ -102,7 +102,7 @@ class Gpu:
             raise torch.OutOfMemoryError("CUDA out of memory")
         self.counts["paged"] += is_over
         self.used += size
-        held.place = self.device
+        held.fake_device = self.device
         weakref.finalize(held, lambda: setattr(self, "used", self.used - size))
 
     def wait(self):
@@ -131,7 +131,7 @@ class Gpu:
         return out
 
     @contextmanager
-    def meanwhile(self, name, value):
+    def overriding(self, name, value):
         before = getattr(self.thread, name)
         setattr(self.thread, name, value)
         try:
@@ -140,7 +140,7 @@ class Gpu:
             setattr(self.thread, name, before)
 
     def functions(self):
-        """What `torch.cuda` or `torch.mps` has."""
+        """Return the replacements for `torch.cuda` or `torch.mps`."""
         shared = {
             "synchronize": lambda *_: self.wait(),
             "empty_cache": lambda: None,
@@ -166,9 +166,9 @@ class Gpu:
             "Stream": lambda *_: Stream(self),
             "current_stream": lambda *_: self.stream,
             "default_stream": lambda *_: self.default,
-            "stream": lambda stream: self.meanwhile("stream", stream),
+            "stream": lambda stream: self.overriding("stream", stream),
             "CUDAGraph": lambda: Graph(self),
-            "graph": lambda graph, **_: self.meanwhile("graph", graph),
+            "graph": lambda graph, **_: self.overriding("graph", graph),
             "is_current_stream_capturing": lambda: self.thread.graph is not None,
         }
 
@@ -183,12 +183,12 @@ class Kernels(TorchDispatchMode):
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         gpu, kwargs, name = self.gpu, kwargs or {}, func.overloadpacket.__name__
         given = tensors(args, kwargs)
-        if gpu.device not in (*map(place, given), gpu.thread.target):
+        if gpu.device not in (*map(device_of, given), gpu.thread.target):
             return func(*args, **kwargs)
         checked = (
             () if name in CROSSING or name.endswith("_like") else given[:1] if name in INDEXING else given
         )
-        if gpu.device in map(place, given) and any(place(one) == CPU and one.ndim for one in checked):
+        if gpu.device in map(device_of, given) and any(device_of(one) == CPU and one.ndim for one in checked):
             raise RuntimeError(f"Expected all tensors to be on the same device ({func})")
         if name in WAITING:
             gpu.wait()
@@ -200,7 +200,7 @@ class Kernels(TorchDispatchMode):
                     raise TypeError("the MPS framework doesn't support float64")
                 gpu.allocate(storage(one))
         for one in tensors(args[:1] if func._schema.is_mutable else () if func.is_view else out):
-            if place(one) != CPU:
+            if device_of(one) != CPU:
                 storage(one).written = gpu.stream, gpu.stream.clock[gpu.stream]
         if gpu.thread.graph is not None and not func.is_view:
             gpu.thread.graph.kernels.append((func, args, kwargs, out))
@@ -218,26 +218,26 @@ class Calls(TorchFunctionMode):
         kwargs, name = dict(kwargs or {}), getattr(func, "__name__", "")
         if name in ("to", "cpu", "pin_memory", "record_stream"):
             return getattr(self, name)(*args, **kwargs)
-        if name == "numpy" and place(args[0]) != CPU:
+        if name == "numpy" and device_of(args[0]) != CPU:
             raise TypeError("can't convert a tensor on a GPU to numpy")
-        target = next((place(one) for one in tensors(args) if place(one) != CPU), None)
+        target = next((device_of(one) for one in tensors(args) if device_of(one) != CPU), None)
         if isinstance(kwargs.get("device"), str | torch.device) and name != "_parse_to":
             target = torch.device(kwargs["device"])
             if target.type == self.gpu.device.type:
                 target, kwargs["device"] = self.gpu.device, CPU
-        with self.gpu.meanwhile("target", target):
+        with self.gpu.overriding("target", target):
             return func(*args, **kwargs)
 
     def to(self, tensor, *args, copy=False, **kwargs):
         device, dtype, non_blocking, layout = torch._C._nn._parse_to(*args, **kwargs)
-        device = place(args[0]) if tensors(args) else device or place(tensor)
+        device = device_of(args[0]) if tensors(args) else device or device_of(tensor)
         if device.type == "meta":
             return tensor.to(device)
         target = CPU if device.type == "cpu" else self.gpu.device
-        moves = target != place(tensor)
+        moves = target != device_of(tensor)
         if moves and not (non_blocking and hasattr(storage(tensor), "pinned")):
             self.gpu.wait()
-        with self.gpu.meanwhile("target", target):
+        with self.gpu.overriding("target", target):
             return tensor.to(
                 dtype or tensor.dtype, copy=copy or moves, memory_format=layout or torch.preserve_format
             )
@@ -246,14 +246,14 @@ class Calls(TorchFunctionMode):
         return self.to(tensor, CPU)
 
     def pin_memory(self, tensor):
-        assert place(tensor) == CPU, "only the CPU's memory can be pinned"
+        assert device_of(tensor) == CPU, "only the CPU's memory can be pinned"
         pinned = tensor.clone()
         storage(pinned).pinned = True
         self.gpu.counts["pinned"] += 1
         return pinned
 
     def record_stream(self, tensor, stream):
-        assert place(tensor) != CPU
+        assert device_of(tensor) != CPU
 
 
 @contextmanager
@@ -271,7 +271,7 @@ def plugged_in(gpu):
         for name, function in gpu.functions().items():
             patch.setattr(getattr(torch, gpu.device.type), name, function)
         patch.setattr(torch.backends.mps, "is_available", lambda: gpu.device.type == "mps")
-        patch.setattr(torch.Tensor, "device", property(place))
+        patch.setattr(torch.Tensor, "device", property(device_of))
         patch.setattr(torch.Tensor, "record_stream", lambda *args: Calls(gpu).record_stream(*args))
         patch.setattr(threading.Thread, "run", run_with_it)
         with Kernels(gpu), Calls(gpu):

@@ -47,8 +47,8 @@ def on_noise(name: str, model: Callable[[Any], nn.Module], shape: tuple[int, ...
     """Return a task on random data, which does not affect timing."""
 
     def data(_: Any, __: str) -> TensorDataset:
-        pictures = torch.randn(EXAMPLES, *shape, generator=torch.Generator().manual_seed(1))
-        return TensorDataset(pictures, torch.arange(EXAMPLES) % 10)
+        images = torch.randn(EXAMPLES, *shape, generator=torch.Generator().manual_seed(1))
+        return TensorDataset(images, torch.arange(EXAMPLES) % 10)
 
     return Task(name, version="1", model=model, data=data, loss=classification, config=config)
 
@@ -61,22 +61,22 @@ NETS = ("mlp5", "cnn4", "cnn9")
 
 def step_s(engine: Engine, guide: Guide | None) -> float:
     """Return the CPU time per step."""
-    began = time.thread_time()
-    answer = engine.perform(Train(STEPS, 0, guide))
-    assert isinstance(answer, Trained), answer
-    return (time.thread_time() - began) / STEPS
+    started = time.thread_time()
+    reply = engine.perform(Train(STEPS, 0, guide))
+    assert isinstance(reply, Trained), reply
+    return (time.thread_time() - started) / STEPS
 
 
 def measure(net: str, group: int, turns: int, local: bool) -> dict[str, Any]:
-    """Compare one step of each block with one of the whole net."""
+    """Compare one step of each block with one of the whole model."""
     setup = Setup(task=f"tests.trainer.layerwise_speed:{net}", device="cpu", threads=1)
     engine = Engine(setup, MemoryBlobs())
     costs = tuple(layer.cost for layer in engine.ready().layers)
     blocks = balanced(costs, max(1, len(costs) // group), 1 / 3 if local else 0.0)
-    ways: list[Guide | None] = [None, *(Guide(layers=block, local=local) for block in blocks)]
-    times: list[list[float]] = [[] for _ in ways]
+    guides: list[Guide | None] = [None, *(Guide(layers=block, local=local) for block in blocks)]
+    times: list[list[float]] = [[] for _ in guides]
     for turn in range(turns + 1):
-        for found, guide in zip(times, ways, strict=True):
+        for found, guide in zip(times, guides, strict=True):
             taken = step_s(engine, guide)
             if turn:  # the first is for warming up
                 found.append(taken)

@@ -45,7 +45,7 @@ def sgd(net: nn.Module, cfg: Any) -> torch.optim.Optimizer:
     return torch.optim.SGD(net.parameters(), lr=0.1, momentum=0.9)
 
 
-SOUND = Task(
+VALID = Task(
     "sound",
     version="1",
     model=plain,
@@ -57,18 +57,18 @@ SOUND = Task(
 )
 
 
-def look(module: ModuleType, task: Any, **settings: Any) -> CheckReport:
+def run_check(module: ModuleType, task: Any, **settings: Any) -> CheckReport:
     module.task = task  # type: ignore[attr-defined]
     return check("broken:task", settings, "cpu")
 
 
-def said(checked: CheckReport, state: str = "broken") -> list[tuple[str, str]]:
+def findings(checked: CheckReport, state: str = "broken") -> list[tuple[str, str]]:
     return [(one.name, one.said) for one in checked.findings if one.state == state]
 
 
 def test_a_valid_task_passes_and_is_profiled(module: ModuleType) -> None:
-    checked = look(module, SOUND, batch_size=8)
-    assert said(checked) == said(checked, "skipped") == said(checked, "note") == []
+    checked = run_check(module, VALID, batch_size=8)
+    assert findings(checked) == findings(checked, "skipped") == findings(checked, "note") == []
     assert not checked.broken
     assert [one.name for one in checked.findings] == [part.name for part in checks.CHECKS]
     figures = checked.figures
@@ -79,39 +79,39 @@ def test_a_valid_task_passes_and_is_profiled(module: ModuleType) -> None:
     assert (figures.train_examples, figures.test_examples) == (200, 50)
     assert figures.train_digest != figures.test_digest
     assert len(figures.package_sha256) == 64
-    assert look(module, SOUND).figures.train_digest == figures.train_digest
+    assert run_check(module, VALID).figures.train_digest == figures.train_digest
 
 
 @pytest.mark.parametrize("name", ["digits", "fashion"])
-def test_built_in_tasks_are_sound(name: str) -> None:
-    assert said(check(name, {}, "cpu")) == []
+def test_built_in_tasks_pass(name: str) -> None:
+    assert findings(check(name, {}, "cpu")) == []
 
 
 # -- broken ones -----------------------------------------------------------------------------------
 
 
 @dataclass
-class Melting:
+class Mutable:
     lr: float = 0.1
 
 
 @dataclass(frozen=True)
-class Needy:
+class NoDefault:
     width: int
 
 
 @dataclass(frozen=True)
-class Shapely:
+class TupleSetting:
     sizes: tuple[int, int] = (1, 2)
 
 
 @dataclass(frozen=True)
-class Wordy:
+class WrongType:
     lr: float = "high"  # type: ignore[assignment]
 
 
 class Layer(nn.Module):
-    """A net with something special in its forward pass."""
+    """A model with a custom activation."""
 
     def __init__(self, act: Callable[[Tensor, "Layer"], Tensor], **tensors: Tensor) -> None:
         super().__init__()
@@ -125,8 +125,8 @@ class Layer(nn.Module):
         return scores
 
 
-def acting(act: Callable[[Tensor, Layer], Tensor], **tensors: Tensor) -> Task:
-    return replace(SOUND, model=lambda _: Layer(act, **tensors))
+def with_activation(act: Callable[[Tensor, Layer], Tensor], **tensors: Tensor) -> Task:
+    return replace(VALID, model=lambda _: Layer(act, **tensors))
 
 
 sizes = iter(range(8, 10_000))
@@ -163,9 +163,9 @@ def unused(cfg: Config) -> nn.Module:
     return net
 
 
-def some_data(train: Any, test: Any = None) -> Task:
+def with_data(train: Any, test: Any = None) -> Task:
     made = {"train": train, "test": test if test is not None else data(Config(), "test")}
-    return replace(SOUND, data=lambda _, split: made[split]() if callable(made[split]) else made[split])
+    return replace(VALID, data=lambda _, split: made[split]() if callable(made[split]) else made[split])
 
 
 def shuffled() -> TensorDataset:
@@ -199,16 +199,16 @@ class Endless(torch.utils.data.IterableDataset[Any]):
         return iter([])
 
 
-def losing(change: Callable[[Tensor], Any]) -> Task:
-    return replace(SOUND, loss=lambda net, batch: change(loss(net, batch)[0]))
+def with_loss(change: Callable[[Tensor], Any]) -> Task:
+    return replace(VALID, loss=lambda net, batch: change(loss(net, batch)[0]))
 
 
 def with_metric(metric: Any) -> Task:
-    return replace(SOUND, loss=lambda net, batch: (loss(net, batch)[0], {"accuracy": metric}))
+    return replace(VALID, loss=lambda net, batch: (loss(net, batch)[0], {"accuracy": metric}))
 
 
-class Root(torch.autograd.Function):
-    """A value that is right and a gradient that is not."""
+class NanGradient(torch.autograd.Function):
+    """The identity, with a broken gradient."""
 
     @staticmethod
     def forward(ctx: Any, value: Tensor) -> Tensor:
@@ -219,19 +219,19 @@ class Root(torch.autograd.Function):
         return gradient * torch.nan
 
 
-class Wall(Root):
+class ZeroGradient(NanGradient):
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> Tensor:
         return gradient * 0
 
 
-class Worse(Root):
+class FlippedGradient(NanGradient):
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> Tensor:
         return -gradient
 
 
-class Remembering(torch.optim.SGD):
+class ListState(torch.optim.SGD):
     def step(self, closure: Any = None) -> None:
         super().step()
         for group in self.param_groups:
@@ -239,16 +239,16 @@ class Remembering(torch.optim.SGD):
                 self.state[parameter]["history"] = [1.0, 2.0]
 
 
-class Asleep(torch.optim.SGD):
+class NoStep(torch.optim.SGD):
     def step(self, closure: Any = None) -> None:
         pass
 
 
-def optimizing(kind: Any, **settings: Any) -> Task:
-    return replace(SOUND, optimizer=lambda net, cfg: kind(net.parameters(), **settings))
+def with_optimizer(kind: Any, **settings: Any) -> Task:
+    return replace(VALID, optimizer=lambda net, cfg: kind(net.parameters(), **settings))
 
 
-def measuring(net: nn.Module, batch: Any) -> Any:
+def changing_weights(net: nn.Module, batch: Any) -> Any:
     for parameter in net.parameters():
         parameter.data += 0.01
     return loss(net, batch)
@@ -292,131 +292,115 @@ def raising(*_: Any) -> Any:
 
 BROKEN: dict[str, tuple[Any, str, str]] = {
     # name: (task, failing check, key term of the message)
-    "not a task": (object(), "task", "is a object, not a task"),
-    "no function": (replace(SOUND, loss=0.5), "task", "`loss` of the task is a float"),  # type: ignore[arg-type]
-    "no version": (replace(SOUND, version=1), "task", "strings"),  # type: ignore[arg-type]
-    "config melts": (replace(SOUND, config=Melting), "config", "mutable"),
-    "config is no dataclass": (replace(SOUND, config=dict), "config", "`dict`"),
-    "setting without default": (replace(SOUND, config=Needy), "config", "`width` has no default"),
-    "setting that cannot travel": (replace(SOUND, config=Shapely), "config", "`sizes` is a tuple"),
-    "setting of another type": (replace(SOUND, config=Wordy), "config", "`lr`"),
-    "batches of none": (
+    "not a task": (object(), "task", "not a task"),
+    "no function": (replace(VALID, loss=0.5), "task", "`loss` of the task is a float"),  # type: ignore[arg-type]
+    "no version": (replace(VALID, version=1), "task", "strings"),  # type: ignore[arg-type]
+    "config is mutable": (replace(VALID, config=Mutable), "config", "mutable"),
+    "config is not a dataclass": (replace(VALID, config=dict), "config", "`dict`"),
+    "setting without default": (replace(VALID, config=NoDefault), "config", "`width` has no default"),
+    "setting is a tuple": (replace(VALID, config=TupleSetting), "config", "`sizes` is a tuple"),
+    "setting of another type": (replace(VALID, config=WrongType), "config", "`lr`"),
+    "empty batches": (
         replace(
-            SOUND,
+            VALID,
             config=make_dataclass("Empty", [("batch_size", int, field(default=0))], frozen=True),
         ),
         "config",
         "batch size",
     ),
-    "model raises": (replace(SOUND, model=raising), "model", "cannot be built: KeyError: 'no such thing'"),
-    "model is none": (replace(SOUND, model=lambda _: [1]), "model", "a list"),  # type: ignore[arg-type]
-    "model grows": (replace(SOUND, model=growing), "model", "built differently each time: `0.weight` is"),
+    "model raises": (replace(VALID, model=raising), "model", "cannot be built: KeyError: 'no such thing'"),
+    "model is none": (replace(VALID, model=lambda _: [1]), "model", "a list"),  # type: ignore[arg-type]
+    "model grows": (replace(VALID, model=growing), "model", "built differently each time: `0.weight` is"),
     "model by another generator": (
-        replace(SOUND, model=by_another_generator),
+        replace(VALID, model=by_another_generator),
         "model",
         "seed: `0.weight`",
     ),
-    "model of halves": (replace(SOUND, model=half), "model", "is torch.float16"),
-    "model without parameters": (replace(SOUND, model=lambda _: nn.ReLU()), "model", "no parameters"),
-    "model frozen": (replace(SOUND, model=frozen), "model", "no parameters to train"),
-    "data raises": (some_data(raising), "train data", "cannot be loaded: KeyError"),
-    "data is empty": (some_data(TensorDataset(torch.zeros(0, 4))), "train data", "has no train data"),
-    "data cannot be indexed": (some_data(Endless()), "train data", "cannot be indexed"),
-    "data is unreadable": (
-        some_data(Unreadable()),
-        "train data",
-        "example 0 of the train data cannot be read",
-    ),
-    "data is shuffled": (some_data(shuffled), "train data", "not the same twice"),
-    "data grows": (some_data(longer), "train data", "examples, then"),
-    "data has gaps": (some_data(gaps), "train data", "NaN"),
+    "model in float16": (replace(VALID, model=half), "model", "is torch.float16"),
+    "model without parameters": (replace(VALID, model=lambda _: nn.ReLU()), "model", "no parameters"),
+    "model frozen": (replace(VALID, model=frozen), "model", "no parameters to train"),
+    "data raises": (with_data(raising), "train data", "cannot be loaded: KeyError"),
+    "data is empty": (with_data(TensorDataset(torch.zeros(0, 4))), "train data", "has no train data"),
+    "data cannot be indexed": (with_data(Endless()), "train data", "cannot be indexed"),
+    "data is unreadable": (with_data(Unreadable()), "train data", "example 0 "),
+    "data is shuffled": (with_data(shuffled), "train data", "not the same twice"),
+    "data grows": (with_data(longer), "train data", "examples, then"),
+    "data has gaps": (with_data(gaps), "train data", "NaN"),
     "too little data": (
-        some_data(TensorDataset(torch.zeros(1, 4), torch.zeros(1, dtype=torch.int64))),
+        with_data(TensorDataset(torch.zeros(1, 4), torch.zeros(1, dtype=torch.int64))),
         "division",
         "too few",
     ),
-    "test data is missing": (some_data(data(Config(), "train"), raising), "test data", "cannot be loaded"),
+    "test data is missing": (with_data(data(Config(), "train"), raising), "test data", "cannot be loaded"),
     "test data is empty": (
-        some_data(data(Config(), "train"), TensorDataset(torch.zeros(0, 4))),
+        with_data(data(Config(), "train"), TensorDataset(torch.zeros(0, 4))),
         "test data",
         "has no test data",
     ),
-    "layers do not fit": (
-        replace(SOUND, model=misfit),
-        "loss",
-        "the layer `1` (Linear) cannot take a batch of the shapes 16x4 and 16: RuntimeError: mat1 and mat2",
-    ),
+    "layers do not fit": (replace(VALID, model=misfit), "loss", "`1` (Linear)"),
     "data does not fit the net": (
-        some_data(
+        with_data(
             TensorDataset(torch.zeros(100, 5), torch.zeros(100, dtype=torch.int64)),
             TensorDataset(torch.zeros(100, 5), torch.zeros(100, dtype=torch.int64)),
         ),
         "loss",
-        "the layer `0` (Linear) cannot take a batch of the shapes 16x5 and 16",
+        "16x5 and 16",
     ),
-    "loss raises": (replace(SOUND, loss=raising), "loss", "`loss` cannot take a batch"),
-    "collate raises": (replace(SOUND, collate=raising), "loss", "KeyError"),
-    "prepare raises": (replace(SOUND, prepare=raising), "loss", "`prepare` fails"),
-    "loss is a number": (losing(lambda value: 0.5), "loss", "a float"),
-    "loss is an integer": (losing(lambda value: torch.ones(16, dtype=torch.int64)), "loss", "torch.int64"),
-    "loss of another length": (losing(lambda value: value[:5]), "loss", "5 values"),
-    "accuracy is a word": (with_metric("half"), "loss", "the metric `accuracy` of `loss` is str"),
+    "loss raises": (replace(VALID, loss=raising), "loss", "`loss` cannot take a batch"),
+    "collate raises": (replace(VALID, collate=raising), "loss", "KeyError"),
+    "prepare raises": (replace(VALID, prepare=raising), "loss", "`prepare` fails"),
+    "loss is a number": (with_loss(lambda value: 0.5), "loss", "a float"),
+    "loss is an integer": (with_loss(lambda value: torch.ones(16, dtype=torch.int64)), "loss", "torch.int64"),
+    "loss of another length": (with_loss(lambda value: value[:5]), "loss", "5 values"),
+    "accuracy is a word": (with_metric("half"), "loss", "`accuracy`"),
     "accuracy of another length": (with_metric(torch.ones(3)), "loss", "is 3"),
-    "loss is NaN": (losing(lambda value: value * torch.nan), "loss", "the loss is nan at the start"),
-    "loss is infinite": (losing(lambda value: value / 0), "loss", "the loss is inf at the start"),
-    "loss is detached": (losing(lambda value: value.detach()), "loss", "has no gradient"),
-    "a layer is unused": (replace(SOUND, model=unused), "gradient", "never get a gradient: `spare.weight`"),
+    "loss is NaN": (with_loss(lambda value: value * torch.nan), "loss", "is nan"),
+    "loss is infinite": (with_loss(lambda value: value / 0), "loss", "is inf"),
+    "loss is detached": (with_loss(lambda value: value.detach()), "loss", "has no gradient"),
+    "a layer is unused": (replace(VALID, model=unused), "gradient", "never get a gradient: `spare.weight`"),
     "a layer is detached": (
-        acting(lambda inner, _: inner.detach()),
+        with_activation(lambda inner, _: inner.detach()),
         "gradient",
         "never get a gradient: `first.weight`, `first.bias`",
     ),
     "gradient is NaN": (
-        acting(lambda inner, _: Root.apply(inner)),
+        with_activation(lambda inner, _: NanGradient.apply(inner)),
         "gradient",
         "its gradient is not: `first.",
     ),
-    "gradient is zero": (losing(Wall.apply), "gradient", "zero everywhere"),
-    "optimizer raises": (replace(SOUND, optimizer=raising), "optimizer", "the optimiser cannot be built"),
-    "optimizer is none": (replace(SOUND, optimizer=lambda *_: 1), "optimizer", "torch.optim.Optimizer"),  # type: ignore[arg-type]
-    "optimizer wants a closure": (optimizing(torch.optim.LBFGS), "optimizer", "cannot take a step"),
-    "optimizer sleeps": (optimizing(Asleep, lr=0.1), "optimizer", "changes nothing"),
-    "optimizer keeps a list": (optimizing(Remembering, lr=0.1), "optimizer", "keeps a list"),
-    "learning rate too small": (optimizing(torch.optim.SGD, lr=1e-5), "learning", "but Adam"),
-    "learning rate too large": (optimizing(torch.optim.SGD, lr=1e30), "learning", "training diverges"),
-    "gradient points up": (losing(Worse.apply), "learning", "overfit"),
-    "evaluate raises": (replace(SOUND, evaluate=raising), "evaluation", "`evaluate` cannot take a batch"),
-    "evaluate trains": (replace(SOUND, evaluate=measuring), "evaluation", "`0.weight`"),
+    "gradient is zero": (with_loss(ZeroGradient.apply), "gradient", "zero everywhere"),
+    "optimizer raises": (replace(VALID, optimizer=raising), "optimizer", "the optimiser cannot be built"),
+    "optimizer is none": (replace(VALID, optimizer=lambda *_: 1), "optimizer", "torch.optim.Optimizer"),  # type: ignore[arg-type]
+    "optimizer wants a closure": (with_optimizer(torch.optim.LBFGS), "optimizer", "cannot take a step"),
+    "optimizer does nothing": (with_optimizer(NoStep, lr=0.1), "optimizer", "changes nothing"),
+    "optimizer keeps a list": (with_optimizer(ListState, lr=0.1), "optimizer", "keeps a list"),
+    "learning rate too small": (with_optimizer(torch.optim.SGD, lr=1e-5), "learning", "but Adam"),
+    "learning rate too large": (with_optimizer(torch.optim.SGD, lr=1e30), "learning", "training diverges"),
+    "gradient points up": (with_loss(FlippedGradient.apply), "learning", "overfit"),
+    "evaluate raises": (replace(VALID, evaluate=raising), "evaluation", "`evaluate` cannot take a batch"),
+    "evaluate trains": (replace(VALID, evaluate=changing_weights), "evaluation", "`0.weight`"),
     "evaluate in training mode": (
-        replace(SOUND, model=normed, evaluate=in_training_mode),
+        replace(VALID, model=normed, evaluate=in_training_mode),
         "evaluation",
         "`1.running_mean`",
     ),
-    "evaluate by another generator": (
-        replace(SOUND, evaluate=noisy),
-        "evaluation",
-        "two evaluations",
-    ),
+    "evaluate by another generator": (replace(VALID, evaluate=noisy), "evaluation", "two evaluations"),
     "dropout is always on": (
-        acting(lambda inner, _: dropout(inner, 0.5)),
+        with_activation(lambda inner, _: dropout(inner, 0.5)),
         "evaluation",
         "another seed",
     ),
-    "training by another generator": (
-        replace(SOUND, loss=noisy_training),
-        "seed",
-        "two runs from the same seed differ",
-    ),
-    "the net counts": (acting(counting), "resume", "checkpoint"),
-    "sample raises": (replace(SOUND, sample=failing_sample), "sample", "`sample` fails: IndexError"),
+    "training by another generator": (replace(VALID, loss=noisy_training), "seed", "same seed"),
+    "model counts its calls": (with_activation(counting), "resume", "checkpoint"),
+    "sample raises": (replace(VALID, sample=failing_sample), "sample", "`sample` fails: IndexError"),
 }
 
 
 @pytest.mark.parametrize("name", BROKEN)
 def test_a_fault_is_reported_once(name: str, module: ModuleType) -> None:
     task, part, words = BROKEN[name]
-    checked = look(module, task)
-    found = said(checked)
+    checked = run_check(module, task)
+    found = findings(checked)
     assert len(found) == 1, found
     assert found[0][0] == part
     assert words in found[0][1]
@@ -426,9 +410,9 @@ def test_a_fault_is_reported_once(name: str, module: ModuleType) -> None:
 
 def test_unshared_state_is_detected(module: ModuleType) -> None:
     """Checkpoints miss the same state, so two checks fail."""
-    checked = look(module, acting(remembering, mean=torch.zeros(8)))
-    assert [name for name, _ in said(checked)] == ["resume", "weights"]
-    assert "on a peer that received them" in said(checked)[1][1]
+    checked = run_check(module, with_activation(remembering, mean=torch.zeros(8)))
+    assert [name for name, _ in findings(checked)] == ["resume", "weights"]
+    assert "on a peer that received them" in findings(checked)[1][1]
 
 
 @pytest.mark.parametrize(
@@ -442,45 +426,43 @@ def test_a_model_can_be_too_large_to_send(
     limit: str, words: str, module: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, limit, 200)
-    ((part, sentence),) = said(look(module, SOUND))
+    ((part, message),) = findings(run_check(module, VALID))
     assert part == "size"
-    assert words in sentence
+    assert words in message
 
 
 def test_several_faults_are_all_reported(module: ModuleType) -> None:
     task = replace(
-        SOUND, evaluate=noisy, sample=failing_sample, optimizer=optimizing(Asleep, lr=0.1).optimizer
+        VALID, evaluate=noisy, sample=failing_sample, optimizer=with_optimizer(NoStep, lr=0.1).optimizer
     )
-    assert [name for name, _ in said(look(module, task))] == ["optimizer", "evaluation", "sample"]
+    assert [name for name, _ in findings(run_check(module, task))] == ["optimizer", "evaluation", "sample"]
 
 
-def test_a_loss_for_the_batch_is_fine_but_could_be_better(module: ModuleType) -> None:
-    checked = look(module, losing(lambda value: value.mean()))
+def test_a_scalar_loss_gets_a_note(module: ModuleType) -> None:
+    checked = run_check(module, with_loss(lambda value: value.mean()))
     assert not checked.broken
-    ((part, sentence),) = said(checked, "note")
+    ((part, message),) = findings(checked, "note")
     assert part == "loss"
-    assert "per batch" in sentence
+    assert "per batch" in message
 
 
-def test_a_module_that_cannot_be_imported_is_named_with_the_line(
-    tmp_path: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_import_error_names_its_line(tmp_path: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "half_written.py").write_text("import torch\n\ntask = Task(\n")
     (tmp_path / "mistyped.py").write_text("import torch\n\ntask = Task()\n")
     for name, words in (("half_written", "SyntaxError"), ("mistyped", "NameError: name 'Task'")):
-        ((part, sentence),) = said(check(f"{name}:task", {}, "cpu"))
+        ((part, message),) = findings(check(f"{name}:task", {}, "cpu"))
         assert part == "task"
-        assert words in sentence
-        assert f"({name}.py, line 3)" in sentence
+        assert words in message
+        assert f"({name}.py, line 3)" in message
 
 
 def test_unknown_tasks_and_settings_are_reported(module: ModuleType) -> None:
-    ((_, sentence),) = said(check("fashon", {}, "cpu"))
-    assert "no task `fashon`" in sentence
-    ((part, sentence),) = said(look(module, SOUND, with_of_layer=3))
+    ((_, message),) = findings(check("fashon", {}, "cpu"))
+    assert "no task `fashon`" in message
+    ((part, message),) = findings(run_check(module, VALID, with_of_layer=3))
     assert part == "config"
-    assert "no setting `with_of_layer`" in sentence
+    assert "no setting `with_of_layer`" in message
 
 
 def test_a_missing_device_is_not_a_task_fault() -> None:

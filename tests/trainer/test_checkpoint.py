@@ -17,16 +17,14 @@ from p2ptrain.trainer.weights.checkpoint import (
     FolderCheckpoints,
     MemoryCheckpoints,
 )
-from tests.trainer.helpers import (
-    weights,
-)
+from tests.trainer.helpers import weights
 
 A = Slot(Ref("a"))
 
 
 @pytest.fixture(params=["folder", "memory"])
 def stores(request, tmp_path):
-    """Return what opens the same store again and again."""
+    """Return a function that reopens the same store."""
     memory = MemoryCheckpoints()
     return (lambda: FolderCheckpoints(tmp_path)) if request.param == "folder" else lambda: memory
 
@@ -130,11 +128,11 @@ def test_a_full_disk(engine, tmp_path, monkeypatch):
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr("os.fsync", refuse)
-    answer = one.perform(Checkpoint(b""))
-    assert isinstance(answer, LearnFailed)
-    assert answer.tag == "checkpoint"
-    assert "No space left" in answer.reason
-    assert not list(tmp_path.iterdir()), "what was written takes no room any more"
+    reply = one.perform(Checkpoint(b""))
+    assert isinstance(reply, LearnFailed)
+    assert reply.tag == "checkpoint"
+    assert "No space left" in reply.reason
+    assert not list(tmp_path.iterdir()), "the partial file is deleted"
 
 
 def test_diverged_runs_are_saved_as_they_are(engine, tmp_path):

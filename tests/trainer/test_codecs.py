@@ -26,8 +26,8 @@ outliers = st.lists(
 
 def vector_of(count, spread, outliers, seed):
     numbers = torch.empty(count).uniform_(-1, 1, generator=torch.Generator().manual_seed(seed)) * spread
-    for place, value in outliers:
-        numbers[place % count] = value
+    for index, value in outliers:
+        numbers[index % count] = value
     return numbers
 
 
@@ -56,9 +56,9 @@ def test_finite_values_round_trip_within_the_bound(codec, count, spread, outlier
 @pytest.mark.parametrize("value", [torch.nan, torch.inf, -torch.inf])
 @pytest.mark.parametrize("count", [1, 4096, 5000])
 def test_values_that_are_not_finite_are_refused(codec, value, count):
-    for place in (0, count // 2, count - 1):
+    for index in (0, count // 2, count - 1):
         vector = torch.zeros(count)
-        vector[place] = value
+        vector[index] = value
         with pytest.raises(WeightsError, match="not finite"):
             codec.encode(vector)
 
@@ -75,13 +75,13 @@ def test_values_out_of_range_are_refused(name):
 @given(st.sampled_from([1, 2, 99, 101, 1025, 4096, 4097, 9000]), st.integers(0, 2**32), st.booleans())
 def test_any_bytes_give_finite_values_or_are_refused(codec, count, seed, mutant):
     """Pure noise is nearly always refused, so also try valid data with a few bytes changed."""
-    chance = torch.Generator().manual_seed(seed)
-    noise = torch.randint(0, 256, (size(codec, count),), dtype=torch.uint8, generator=chance)
+    generator = torch.Generator().manual_seed(seed)
+    noise = torch.randint(0, 256, (size(codec, count),), dtype=torch.uint8, generator=generator)
     data = noise
     if mutant:
-        data = codec.encode(torch.randn(count, generator=chance)).clone()
-        places = torch.randint(0, len(data), (3,), generator=chance)
-        data[places] = noise[places]
+        data = codec.encode(torch.randn(count, generator=generator)).clone()
+        indices = torch.randint(0, len(data), (3,), generator=generator)
+        data[indices] = noise[indices]
     try:
         back = codec.decode(data, count)
     except WeightsError:
@@ -97,9 +97,9 @@ def test_invalid_scales_are_refused(name, scale):
     codec = find(name)
     data = codec.encode(torch.randn(5000))
     scales = data[: codec.parts(5000)[0].size_bytes].view(torch.float32)
-    for place in (0, len(scales) - 1):
+    for index in (0, len(scales) - 1):
         bad = data.clone()
-        bad[4 * place : 4 * place + 4] = torch.tensor([scale]).view(torch.uint8)
+        bad[4 * index : 4 * index + 4] = torch.tensor([scale]).view(torch.uint8)
         with pytest.raises(WeightsError):
             codec.decode(bad, 5000)
 
@@ -118,15 +118,13 @@ def test_extreme_int8_scales_are_refused():
 def test_invalid_indices_are_refused(codec):
     count = CHUNK + 200
     data = codec.encode(torch.randn(count))
-    scales, places, _ = (part.size_bytes for part in codec.parts(count))
-    kept = (size(codec, count) - scales - places) * 4
-    kept -= kept % 2
-    good = codecs.unpack_indices(data[scales : scales + places], places // 3 * 2)
+    scales, indices, _ = (part.size_bytes for part in codec.parts(count))
+    good = codecs.unpack_indices(data[scales : scales + indices], indices // 3 * 2)
 
     def refused(change):
         bad, changed = data.clone(), good.clone()
         change(changed)
-        bad[scales : scales + places] = codecs.pack_indices(changed)
+        bad[scales : scales + indices] = codecs.pack_indices(changed)
         with pytest.raises(WeightsError):
             codec.decode(bad, count)
 
@@ -140,7 +138,7 @@ def test_invalid_indices_are_refused(codec):
         p[1] = p[0]
 
     def outside(p):
-        last = (p[1:] < p[:-1]).nonzero()[0] + 1  # the first place of the second chunk
+        last = (p[1:] < p[:-1]).nonzero()[0] + 1  # the first index of the second chunk
         p[last] = 4095
 
     refused(swap)
@@ -149,7 +147,7 @@ def test_invalid_indices_are_refused(codec):
 
 
 @every_sparse_codec
-def test_the_largest_of_each_chunk_are_kept_by_sign_and_nearly_by_size(codec):
+def test_top_k_keeps_signs_and_approximate_magnitudes(codec):
     torch.manual_seed(1)
     vector = torch.randn(3 * CHUNK + 300)
     back = codec.decode(codec.encode(vector), len(vector))
@@ -168,7 +166,7 @@ def test_the_largest_of_each_chunk_are_kept_by_sign_and_nearly_by_size(codec):
 @settings(max_examples=15)
 @given(counts, spreads, outliers, st.integers(0, 2**32))
 def test_the_residual_is_smaller_than_the_input(codec, count, spread, outliers, seed):
-    """So feedback cannot grow: of each chunk of n numbers at least 1/n of the squares is sent."""
+    """Error feedback stays bounded: a chunk of n values sends at least 1/n of its squared norm."""
     vector = vector_of(count, spread, outliers, seed)
     left = (vector.double() - codec.decode(codec.encode(vector), count).double()).square()
     for begin in range(0, count, CHUNK):
@@ -179,10 +177,10 @@ def test_the_residual_is_smaller_than_the_input(codec, count, spread, outliers, 
 
 @settings(max_examples=50)
 @given(st.lists(st.integers(0, 4095), min_size=1, max_size=20), st.lists(st.integers(0, 3), min_size=1))
-def test_bits_round_trip(places, values):
-    packed = codecs.pack_indices(torch.tensor(places))
-    assert len(packed) == codecs.indices_bytes(len(places))
-    assert codecs.unpack_indices(packed, len(places)).tolist() == places
+def test_bits_round_trip(indices, values):
+    packed = codecs.pack_indices(torch.tensor(indices))
+    assert len(packed) == codecs.indices_bytes(len(indices))
+    assert codecs.unpack_indices(packed, len(indices)).tolist() == indices
     packed = codecs.pack_values(torch.tensor(values))
     assert len(packed) == codecs.values_bytes(len(values))
     assert codecs.unpack_values(packed, len(values)).tolist() == values
@@ -198,12 +196,12 @@ def test_the_bytes_never_change():
     )
     assert find("topk").decode(sparse, 5).tolist() == [0, 0, 0, -3, 0]
     assert torch.equal(find("topk").encode(torch.tensor([0, 1, 0, -2.0, 0]))[8:], sparse[8:])
-    places = torch.tensor([0x123, 0xABC, 0xDEF])
-    assert codecs.pack_indices(places).numpy().tobytes().hex() == "23c1abef0d00"
+    indices = torch.tensor([0x123, 0xABC, 0xDEF])
+    assert codecs.pack_indices(indices).numpy().tobytes().hex() == "23c1abef0d00"
     assert codecs.pack_values(torch.tensor([1, 2, 3, 0, 3])).numpy().tobytes().hex() == "3903"
 
 
-def test_a_codec_that_is_not_known():
+def test_an_unknown_codec_is_refused():
     with pytest.raises(ManifestError, match="no codec `f8`"):
         find("f8")
 

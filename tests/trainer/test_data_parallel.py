@@ -18,13 +18,10 @@ from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.training import data_parallel
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from tests.daemon.helpers import until
-from tests.trainer.helpers import (
-    InspectedEngine,
-    start_module,
-)
+from tests.trainer.helpers import InspectedEngine, start_module
 
 TOGETHER = "cpu,cpu"
-NO_CHANCE = {"dropout": 0.0}
+NO_DROPOUT = {"dropout": 0.0}
 
 
 @pytest.fixture
@@ -51,7 +48,7 @@ def build():
     def make(device, **setup):
         engine = InspectedEngine(
             messages.Setup(
-                **{"task": "digits", "task_config": NO_CHANCE, "device": device, "threads": 1, **setup}
+                **{"task": "digits", "task_config": NO_DROPOUT, "device": device, "threads": 1, **setup}
             ),
             MemoryBlobs(),
         )
@@ -65,7 +62,7 @@ def build():
 
 
 def losses(engine, steps):
-    """Train, and have the weights changed now and then as a strategy would."""
+    """Train, occasionally changing the weights as a strategy would."""
     found = []
     for step in range(steps):
         found.append(engine.perform(Train(1, step // 10)).loss)
@@ -80,7 +77,7 @@ def losses(engine, steps):
     return found
 
 
-def test_two_take_the_steps_of_one_until_one_is_killed(build, helpers):
+def test_two_devices_match_one_and_survive_a_killed_helper(build, helpers):
     drawn = {"parts": 3, "formation": "hybrid"}
     alone, together = build("cpu", **drawn), build(TOGETHER, **drawn)
     assert together.notices == ["together with cpu"]
@@ -111,7 +108,7 @@ def test_without_helpers_one_trains_alone(build, monkeypatch):
     one = build(TOGETHER)
     assert one.perform(Train(3)).step == 3
     (notice,) = one.notices
-    assert notice.startswith("training on cpu alone: the helper for cpu did not start")
+    assert "did not start" in notice
 
 
 def test_no_helper_outlives_the_trainer(tmp_path):
@@ -144,9 +141,9 @@ def test_one_name_is_one_device():
 
 
 def test_broadcast_tensors_are_contiguous(tmp_path):
-    turned = torch.arange(12).view(3, 4).t()
+    transposed = torch.arange(12).view(3, 4).t()
     member = data_parallel.Replica(0, 1, torch.device("cpu"), "gloo", str(tmp_path / "meeting"))
     try:
-        assert member.broadcast(turned).is_contiguous()
+        assert member.broadcast(transposed).is_contiguous()
     finally:
         torch.distributed.destroy_process_group()

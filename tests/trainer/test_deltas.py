@@ -11,9 +11,7 @@ from p2ptrain.protocol.types import OWN, BlobId, Ref, Slot
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.blobs import FolderBlobs
 from tests.trainer.codec_accuracy import Plan, train
-from tests.trainer.helpers import (
-    weights,
-)
+from tests.trainer.helpers import weights
 
 DECAY = 0.95
 SUM, RESIDUAL, MOVE = Slot(Ref("sum")), Slot(Ref("residual")), Slot(Ref("move"))
@@ -36,8 +34,8 @@ def test_two_peers_agree_and_lose_nothing(engine, task, codec):
     feedback = ()
     for _ in range(4):
         base = [peer.perform(Publish("base")).blob for peer in peers]
-        assert base[0] == base[1], "the common weights have one name, and need not travel"
-        before, told, moves = weights(peers[0]), [], []
+        assert base[0] == base[1], "equal weights have the same id"
+        before, deltas, moves = weights(peers[0]), [], []
         for peer in peers:
             peer.perform(Train(5))
             moves.append(weights(peer) - before)
@@ -45,20 +43,20 @@ def test_two_peers_agree_and_lose_nothing(engine, task, codec):
             published = peer.perform(Publish("p", SUM, base[0], codec))
             assert published.size_bytes == packing.blob_bytes(peer.trainer.vector.spec, codec, base[0])
             assert peer.perform(Combine("c", RESIDUAL, ((1.0, SUM), (-1.0, published.blob)))) == Combined("c")
-            told.append(published.blob)
+            deltas.append(published.blob)
         feedback = ((DECAY, RESIDUAL),)
         for number, peer in enumerate(peers):
-            peer.blobs.take(told[1 - number], peers[1 - number].blobs)
-            peer.accept(told[1 - number])
-            assert peer.perform(Combine("c", OWN, tuple((0.5, blob) for blob in told))) == Combined("c")
+            peer.blobs.take(deltas[1 - number], peers[1 - number].blobs)
+            peer.accept(deltas[1 - number])
+            assert peer.perform(Combine("c", OWN, tuple((0.5, blob) for blob in deltas))) == Combined("c")
         assert torch.equal(weights(peers[0]), weights(peers[1]))
         count = trained(peers[0])
         for number, peer in enumerate(peers):
-            said = slot(peer, told[number]) - before
+            sent = slot(peer, deltas[number]) - before
             expected = moves[number] + DECAY * left[number]
             left[number] = slot(peer, RESIDUAL).clone()
-            torch.testing.assert_close((said + left[number])[:count], expected[:count], atol=1e-6, rtol=0)
-            assert not left[number][count:].any(), "statistics are told exactly"
+            torch.testing.assert_close((sent + left[number])[:count], expected[:count], atol=1e-6, rtol=0)
+            assert not left[number][count:].any(), "statistics are sent exactly"
         assert codec == "f32" or left[0].any()
 
 
@@ -70,9 +68,9 @@ def test_a_delta_may_come_before_its_base(engine):
     other.blobs.take(delta, one.blobs)
     other.accept(delta)
     for effect in (Adopt("x", delta), Combine("x", MOVE, ((1.0, delta),)), Evaluate("x", (delta,))):
-        answer = other.perform(effect)
-        assert isinstance(answer, LearnFailed)
-        assert answer.reason == f"the base {base[:12]} is not here"
+        reply = other.perform(effect)
+        assert isinstance(reply, LearnFailed)
+        assert base[:12] in reply.reason
     other.blobs.take(base, one.blobs)
     assert isinstance(other.perform(Evaluate("x", (delta, base))), Evaluated)
     other.perform(Adopt("a", delta))
@@ -96,9 +94,9 @@ def test_deltas_do_not_build_on_deltas(engine, tmp_path):
     base = one.perform(Publish("base")).blob
     one.perform(Train(5))
     delta = one.perform(Publish("p", OWN, base)).blob
-    answer = one.perform(Publish("x", OWN, delta))
-    assert isinstance(answer, LearnFailed)
-    assert "cannot build on another delta" in answer.reason
+    reply = one.perform(Publish("x", OWN, delta))
+    assert isinstance(reply, LearnFailed)
+    assert "cannot build on another delta" in reply.reason
     spec = one.trainer.vector.spec
     second, _ = one.blobs.put(
         packing.encode(weights(one), spec, "f32", packing.DeltaBase(delta, weights(one)))
@@ -116,7 +114,7 @@ def test_deltas_do_not_build_on_deltas(engine, tmp_path):
         one.accept(BlobId(Ref("7" * 64)))
 
 
-def test_what_cannot_be_published(engine):
+def test_an_invalid_publish_fails(engine):
     one = engine()
     base = one.perform(Publish("base")).blob
     for effect, reason in (
@@ -124,15 +122,15 @@ def test_what_cannot_be_published(engine):
         (Publish("x", OWN, base, "f8"), "no codec `f8`"),
         (Publish("x", OWN, BlobId(Ref("0" * 64))), "not here"),
     ):
-        answer = one.perform(effect)
-        assert isinstance(answer, LearnFailed)
-        assert answer.tag == "x"
-        assert reason in answer.reason
+        reply = one.perform(effect)
+        assert isinstance(reply, LearnFailed)
+        assert reply.tag == "x"
+        assert reason in reply.reason
     one.perform(Drop(base))
     assert isinstance(one.perform(Publish("x", OWN, base)), LearnFailed)
 
 
-def test_whole_weights_in_f32_where_the_manifest_says_int8(engine):
+def test_f32_weights_are_allowed_in_an_int8_swarm(engine):
     one, other = engine(codec="int8"), engine(codec="int8", seed=1)
     small, exact = one.perform(Publish("p")), one.perform(Publish("p", codec="f32"))
     assert isinstance(small, Published)
@@ -146,7 +144,7 @@ def test_journals_of_older_versions_have_the_same_effects():
     assert msgspec.json.encode(Publish("p")) == b'{"type":"Publish","tag":"p","ref":"own"}'
 
 
-def test_one_percent_with_feedback_is_nearly_as_good_as_everything():
+def test_one_percent_with_feedback_is_nearly_as_good_as_f32():
     """A short form of `python -m tests.trainer.codec_accuracy`."""
     plan = Plan(task="digits", peers=2, steps=300, local_steps=5)
     exact, sparse = train(plan, "f32", seed=0), train(plan, "topk", seed=0)

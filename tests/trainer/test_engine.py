@@ -25,13 +25,11 @@ from p2ptrain.protocol.errors import ConfigError, ManifestError, WeightsError
 from p2ptrain.protocol.inputs import Adopted, Combined, LearnFailed, Published, Saved
 from p2ptrain.protocol.types import OWN, BlobId, Ref, Slot, chunk_digest, hash_blob
 from p2ptrain.trainer.weights.blobs import FolderBlobs, MemoryBlobs
-from tests.trainer.helpers import (
-    weights,
-)
+from tests.trainer.helpers import weights
 from tests.trainer.test_loop import LoopRig
 
 A, B = Slot(Ref("a")), Slot(Ref("b"))
-NOWHERE = BlobId(Ref("0" * 64))
+MISSING = BlobId(Ref("0" * 64))
 
 
 def test_ready_describes_the_model(engine):
@@ -46,7 +44,7 @@ def test_ready_describes_the_model(engine):
 def test_evaluate_equals_a_plain_computation(engine):
     one = engine()
     one.perform(Train(50))
-    answer = one.perform(Evaluate("t", (OWN,), Split.TEST))
+    reply = one.perform(Evaluate("t", (OWN,), Split.TEST))
     net = one.trainer.net
     assert net.training
     net.eval()
@@ -54,12 +52,12 @@ def test_evaluate_equals_a_plain_computation(engine):
     with torch.no_grad():
         scores = net(inputs)
     losses = torch.nn.functional.cross_entropy(scores, classes, reduction="none")
-    assert answer.tag == "t"
-    assert answer.examples == 50
-    assert answer.losses[0] == pytest.approx(float(losses.mean()), rel=1e-5)
-    assert answer.errors[0] == pytest.approx(float(losses.std() / 50**0.5), rel=1e-5)
-    assert answer.accuracies[0] == pytest.approx(float((scores.argmax(1) == classes).float().mean()))
-    assert answer.distances == (0.0,)
+    assert reply.tag == "t"
+    assert reply.examples == 50
+    assert reply.losses[0] == pytest.approx(float(losses.mean()), rel=1e-5)
+    assert reply.errors[0] == pytest.approx(float(losses.std() / 50**0.5), rel=1e-5)
+    assert reply.accuracies[0] == pytest.approx(float((scores.argmax(1) == classes).float().mean()))
+    assert reply.distances == (0.0,)
 
 
 def test_a_loss_for_the_whole_batch_has_an_error_too(engine):
@@ -69,7 +67,7 @@ def test_a_loss_for_the_whole_batch_has_an_error_too(engine):
     assert 0 < batches.errors[0] < 10 * examples.errors[0]
     assert math.isnan(batches.accuracies[0])
     few = one.perform(Evaluate("t", (OWN,), examples_max=3))
-    assert few.errors[0] == pytest.approx(few.losses[0] / 3**0.5), "a guess: it was one number"
+    assert few.errors[0] == pytest.approx(few.losses[0] / 3**0.5), "estimated from a single value"
 
 
 @pytest.mark.parametrize(
@@ -86,13 +84,13 @@ def test_a_group_counts_as_one_sample(engine, monkeypatch, names):
 
     monkeypatch.setattr(sys.modules["toys"], "plain", replace(sys.modules["toys"].plain, data=doubled))
     one = engine()
-    answer = one.perform(Evaluate("t", (OWN,), Split.TEST))
+    reply = one.perform(Evaluate("t", (OWN,), Split.TEST))
     score = one.evaluator.score(one.splits.test)
     losses = score.losses
-    assert answer.examples == 50
-    assert answer.errors[0] == pytest.approx(float(losses.std() / 25**0.5))
+    assert reply.examples == 50
+    assert reply.errors[0] == pytest.approx(float(losses.std() / 25**0.5))
     assert len(losses) == 25
-    right = answer.accuracies[0]
+    right = reply.accuracies[0]
     assert score.accuracy_error == pytest.approx((right * (1 - right) / 24) ** 0.5)
 
 
@@ -182,7 +180,7 @@ def test_publish_is_a_snapshot(engine):
     assert torch.equal(weights(one), start)
 
 
-def test_bf16_travels_in_half_the_bytes(engine):
+def test_bf16_is_smaller_and_close(engine):
     half, full = engine(codec="bf16"), engine()
     published = half.perform(Publish("p"))
     assert published.size_bytes < full.perform(Publish("p")).size_bytes
@@ -190,7 +188,7 @@ def test_bf16_travels_in_half_the_bytes(engine):
     assert 0 < float(half.weights.refs.get(A).norm()) < 2**-8 * float(weights(half).norm())
 
 
-def test_buffers_are_sent_and_counters_do_not(engine):
+def test_buffers_are_sent_and_counters_are_not(engine):
     one, other = engine("toys:normed"), engine("toys:normed")
     one.perform(Train(20))
     blob = one.perform(Publish("p")).blob
@@ -200,8 +198,8 @@ def test_buffers_are_sent_and_counters_do_not(engine):
     assert other.trainer.net[1].num_batches_tracked == 0
 
 
-@pytest.mark.parametrize("ref", [A, NOWHERE, Ref("../../etc/passwd"), Ref("/" * 64)])
-def test_weights_that_are_gone(engine, ref):
+@pytest.mark.parametrize("ref", [A, MISSING, Ref("../../outside"), Ref("/" * 64)])
+def test_effects_on_missing_weights_fail(engine, ref):
     one = engine()
     before = weights(one)
     for effect in (
@@ -210,9 +208,9 @@ def test_weights_that_are_gone(engine, ref):
         Adopt("x", ref),
         Publish("x", ref),
     ):
-        answer = one.perform(effect)
-        assert isinstance(answer, LearnFailed)
-        assert answer.tag == "x"
+        reply = one.perform(effect)
+        assert isinstance(reply, LearnFailed)
+        assert reply.tag == "x"
     with pytest.raises(WeightsError):
         one.accept(ref)
     assert torch.equal(weights(one), before)
@@ -230,7 +228,7 @@ def test_dropped_blobs_are_gone(engine):
 @pytest.mark.parametrize(
     "effect",
     [
-        Combine("x", Slot(NOWHERE), ((1.0, OWN),)),
+        Combine("x", Slot(MISSING), ((1.0, OWN),)),
         Combine("x", A, ()),
         Combine("x", A, ((1.0, OWN),), rule="magic"),
         Combine("x", A, ((1.0, OWN), (1e39, OWN))),
@@ -238,7 +236,7 @@ def test_dropped_blobs_are_gone(engine):
         Combine("x", A, ((1.0, OWN),) * (limits.TERMS_MAX + 1)),
     ],
 )
-def test_combinations_that_make_no_sense(engine, effect):
+def test_invalid_combinations_fail(engine, effect):
     assert isinstance(engine().perform(effect), LearnFailed)
 
 
@@ -250,7 +248,7 @@ def test_slots_are_bounded(engine):
     assert one.perform(Combine("c", Slot(Ref("s0")), ((2.0, OWN),))) == Combined("c")
 
 
-def test_diverged_weights_are_not_published_and_are_left_by_adopting(engine):
+def test_diverged_weights_are_not_published_but_can_be_replaced(engine):
     one = engine(task_config={"lr": 3e38})
     start = one.perform(Publish("p")).blob
     one.perform(Train(20))
@@ -291,9 +289,9 @@ def test_blobs_are_whole_files_named_by_their_id(engine, tmp_path):
     on_disk.accept(published.blob)
     on_disk.perform(Drop(published.blob))
     assert not list(tmp_path.iterdir())
-    (tmp_path / NOWHERE).write_bytes(b"")
+    (tmp_path / MISSING).write_bytes(b"")
     with pytest.raises(WeightsError, match="not here"):
-        on_disk.accept(NOWHERE)
+        on_disk.accept(MISSING)
 
 
 def test_a_written_blob_reports_its_chunk_digests(tmp_path):
@@ -305,8 +303,8 @@ def test_a_written_blob_reports_its_chunk_digests(tmp_path):
     assert report.digests == b"".join(map(chunk_digest, chunks))
 
 
-def test_a_blob_that_another_does_not_hold(engine):
-    assert not MemoryBlobs().take(NOWHERE, MemoryBlobs())
+def test_taking_a_missing_blob_fails():
+    assert not MemoryBlobs().take(MISSING, MemoryBlobs())
 
 
 def test_devices(engine):
@@ -330,8 +328,8 @@ def test_random_weights_are_drawn_into_a_slot_and_nothing_else_changes(engine):
     assert torch.equal(drawing.weights.refs.get(A), other.trainer.vector.flat)
 
 
-def test_what_is_the_same_at_every_start_cancels_out(engine):
-    """As `restart` adds noise: the gains and variances of normalisation stay."""
+def test_constant_initial_values_cancel_out(engine):
+    """The noise that `restart` adds leaves the gains and variances of normalisation unchanged."""
     one = engine("toys:normed")
     one.perform(Train(5))
     before = one.trainer.vector.flat.clone()
@@ -350,7 +348,7 @@ def test_a_paired_difference_has_a_smaller_error(engine):
     one = engine()
     one.perform(Train(50))
     one.perform(Combine("c", A, ((0.98, OWN),)))
-    answer = one.perform(Evaluate("t", (OWN, A), Split.TEST))
+    reply = one.perform(Evaluate("t", (OWN, A), Split.TEST))
     inputs, classes = one.splits.test.take(slice(None))
     losses = []
     for scale in (1.0, 0.98):
@@ -358,16 +356,16 @@ def test_a_paired_difference_has_a_smaller_error(engine):
             one.trainer.vector.flat.mul_(scale)
             scores = one.trainer.net.eval()(inputs)
         losses.append(torch.nn.functional.cross_entropy(scores, classes, reduction="none"))
-    due = float((losses[1] - losses[0]).std() / 50**0.5)
-    assert answer.differences[0] == 0.0
-    assert answer.differences[1] == pytest.approx(due, rel=1e-3)
-    assert answer.differences[1] < 0.5 * min(answer.errors)
+    expected = float((losses[1] - losses[0]).std() / 50**0.5)
+    assert reply.differences[0] == 0.0
+    assert reply.differences[1] == pytest.approx(expected, rel=1e-3)
+    assert reply.differences[1] < 0.5 * min(reply.errors)
 
 
 def test_a_single_loss_has_no_paired_error(engine):
     one = engine("toys:normed")  # its loss is for the whole batch
-    answer = one.perform(Evaluate("t", (OWN, OWN), examples_max=3))
-    assert all(map(math.isnan, answer.differences))
+    reply = one.perform(Evaluate("t", (OWN, OWN), examples_max=3))
+    assert all(map(math.isnan, reply.differences))
 
 
 def test_a_custom_loop_draws_into_a_slot_without_changing():

@@ -23,11 +23,11 @@ from p2ptrain.trainer.weights.codecs import CODECS
 from tests.trainer.fake_gpu import Gpu, Stream, plugged_in
 from tests.trainer.helpers import InspectedEngine
 
-STEADY = {"dropout": 0.0}
+NO_DROPOUT = {"dropout": 0.0}
 LARGE = {"batch_size": 1024}
 
 
-def test_the_stand_in_has_the_rules_of_a_gpu():
+def test_the_fake_enforces_gpu_rules():
     with plugged_in(Gpu(memory=1000)):
         there = torch.ones(3, device="cuda")
         with pytest.raises(RuntimeError, match="same device"):
@@ -42,7 +42,7 @@ def test_the_stand_in_has_the_rules_of_a_gpu():
 
 
 def every_effect(one):
-    """Return the losses on the way. Files are written by another thread, as in the trainer process."""
+    """Run every effect and return the losses. Another thread writes files, as in the trainer process."""
     with ThreadPoolExecutor(1) as files:
         losses = [one.perform(Train(2, gain=2.0)).loss]
         base = files.submit(one.begin(Publish("p"))).result().blob
@@ -60,7 +60,8 @@ def every_effect(one):
 
 @pytest.mark.parametrize("kind", ["cuda", "mps"])
 @pytest.mark.parametrize(
-    ("task", "settings"), [("toys:pairs", STEADY), ("toys:normed", STEADY), ("digits", {"optimizer": "muon"})]
+    ("task", "settings"),
+    [("toys:pairs", NO_DROPOUT), ("toys:normed", NO_DROPOUT), ("digits", {"optimizer": "muon"})],
 )
 def test_a_gpu_computes_what_the_cpu_does_and_resumes(engine, kind, task, settings):
     expected, kept = every_effect(engine(task, task_config=settings)), MemoryCheckpoints()
@@ -88,7 +89,7 @@ def test_batches_come_through_pinned_memory_and_steps_never_wait(engine):
         assert gpu.counts["waits"] == 1, "for the loss, at the end"
 
 
-def test_a_graph_trains_alike_and_gives_its_memory_back_when_a_game_begins(engine):
+def test_a_graph_matches_eager_mode_and_is_freed_when_memory_runs_out(engine):
     expected = engine("digits", task_config=LARGE).perform(Train(3)).loss
     with plugged_in(Gpu()) as gpu:
         one = engine("digits", task_config=LARGE)
@@ -143,7 +144,7 @@ def test_an_unsupported_gpu_falls_back_to_the_cpu(engine, capability, repair):
             assert repair in graphics.gpu(graphics.GraphicsCards(nvidia=True), found[-1], wanted).repair
 
 
-def test_a_card_that_is_only_full_is_not_given_up():
+def test_a_full_gpu_is_still_chosen():
     with plugged_in(Gpu(memory=0)):
         assert choose().type == "cuda"
 
@@ -165,7 +166,7 @@ def test_generators_of_an_uninitialised_gpu(monkeypatch):
     def begin():
         monkeypatch.setattr(torch.cuda, "default_generators", (None, torch.Generator()))
 
-    monkeypatch.setattr(torch.cuda, "default_generators", ())  # as torch has it before
+    monkeypatch.setattr(torch.cuda, "default_generators", ())  # as before initialisation
     monkeypatch.setattr(torch.cuda, "init", begin)
     randomness = Randomness(torch.device("cuda:1"))
     with randomness.borrowed():

@@ -51,7 +51,7 @@ def prefixed(prefix: str) -> dict[str, Tensor]:
     ids=range(7),
 )
 @pytest.mark.parametrize("zipped", [True, False])
-def test_checkpoints_of_torch_in_all_their_wrappings(content: Any, zipped: bool, tmp_path: Path) -> None:
+def test_nested_and_prefixed_checkpoints_load(content: Any, zipped: bool, tmp_path: Path) -> None:
     torch.save(content, tmp_path / "x.pt", _use_new_zipfile_serialization=zipped)
     own = net(0)
     load_into(read(tmp_path / "x.pt"), own)
@@ -72,7 +72,7 @@ def test_a_prefix_that_only_the_model_has_is_added() -> None:
     assert equal(own, net(1, inner=True))
 
 
-def test_counters_may_be_missing_and_halves_are_read() -> None:
+def test_counters_may_be_missing_and_float16_is_converted() -> None:
     own, other = net(0), net(1)
     found = {name: value for name, value in state().items() if "num_batches" not in name}
     load_into({name: value.half() for name, value in found.items()}, own)
@@ -80,7 +80,7 @@ def test_counters_may_be_missing_and_halves_are_read() -> None:
     assert own[2].weight.dtype == torch.float32
 
 
-def test_a_tensor_with_two_names_may_have_one_in_the_file() -> None:
+def test_a_tied_tensor_needs_only_one_name() -> None:
     def tied(seed: int) -> nn.Module:
         torch.manual_seed(seed)
         made = nn.Sequential(nn.Embedding(5, 3), nn.Linear(3, 5, bias=False))
@@ -109,9 +109,7 @@ def without(name: str) -> dict[str, Tensor]:
     ],
     ids=range(6),
 )
-def test_what_does_not_fit_is_refused_by_name_and_changes_nothing(
-    found: dict[str, Tensor], words: str
-) -> None:
+def test_a_mismatch_is_named_and_changes_nothing(found: dict[str, Tensor], words: str) -> None:
     own = net(0)
     with pytest.raises(WeightsError) as caught:
         load_into(found, own)
@@ -145,7 +143,7 @@ def test_a_whole_model_is_code_too(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [{}, {"epoch": 3}, [1, 2], torch.zeros(3), {"state_dict": {"a": 1}}])
-def test_a_checkpoint_without_weights_says_so(content: Any, tmp_path: Path) -> None:
+def test_a_checkpoint_without_weights_is_refused(content: Any, tmp_path: Path) -> None:
     torch.save(content, tmp_path / "x.pt")
     with pytest.raises(WeightsError, match="holds no weights"):
         read(tmp_path / "x.pt")
@@ -163,7 +161,7 @@ def test_other_files_are_named(content: bytes, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["zip.pt", "old.pt", "x.safetensors"])
 def test_damaged_files_raise_nothing_else(name: str, tmp_path: Path) -> None:
-    """Cut anywhere, or with bytes changed anywhere; whatever can still be read is tensors."""
+    """A truncated or corrupted file yields either tensors or an error that names it."""
     path = tmp_path / name
     if name == "x.safetensors":
         save_file(state(), path)
@@ -178,10 +176,10 @@ def test_damaged_files_raise_nothing_else(name: str, tmp_path: Path) -> None:
             content[place] ^= 1 + number
         path.write_bytes(content[: places[0]] if number % 3 == 0 else content)
         try:
-            said = "" if all(isinstance(value, Tensor) for value in read(path).values()) else "no tensor"
+            messages = "" if all(isinstance(value, Tensor) for value in read(path).values()) else "no tensor"
         except WeightsError as error:
-            said = error.message.removeprefix(str(path)) if str(path) in error.message else "no name"
-        assert not said.startswith("no "), number
+            messages = error.message.removeprefix(str(path)) if str(path) in error.message else "no name"
+        assert not messages.startswith("no "), number
 
 
 NET = nn.Sequential(nn.Linear(2, 3))
@@ -189,10 +187,10 @@ STATE = NET.state_dict()
 
 
 def loaded(path):
-    net, said = nn.Sequential(nn.Linear(2, 3)), []
-    importing.load_into(importing.read(path, said.append), net)
+    net, messages = nn.Sequential(nn.Linear(2, 3)), []
+    importing.load_into(importing.read(path, messages.append), net)
     assert torch.equal(net[0].weight, NET[0].weight)
-    return said
+    return messages
 
 
 @pytest.mark.parametrize(
@@ -236,7 +234,7 @@ def test_safetensors_may_begin_like_a_pickle(tmp_path):
     loaded(tmp_path / "x")
 
 
-def test_other_kinds_are_called_by_their_names(tmp_path):
+def test_other_file_types_are_identified(tmp_path):
     with warnings.catch_warnings(action="ignore"):
         torch.jit.trace(NET, torch.zeros(2)).save(tmp_path / "1")
     (tmp_path / "2").write_text("version https://git-lfs.github.com/spec/v1\n")

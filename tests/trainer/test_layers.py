@@ -10,7 +10,7 @@ from p2ptrain.trainer.layers import LayerChain, ModelProxy, model_input
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.weights.vector import Vector
 
-PICTURES = torch.randn(2, 3, 32, 32, generator=torch.Generator().manual_seed(1))
+IMAGES = torch.randn(2, 3, 32, 32, generator=torch.Generator().manual_seed(1))
 TOKENS = torch.randint(0, 20, (2, 16), generator=torch.Generator().manual_seed(1))
 
 COUNTS = {
@@ -25,7 +25,7 @@ COUNTS = {
     "mobilenetv3": 32,
     "gpt": 1,
 }
-"""`resnet152`: as `resnet50`, and slow."""
+"""Layers per model. `resnet152` is omitted: it is slow, and built like `resnet50`."""
 
 SMALL = ("gpt", "resnet50", "inceptionv4", "mobilenetv3")
 """Inputs of 16 tokens or pixels a side; others have 32."""
@@ -44,25 +44,25 @@ def built(name):
         classes=20 if is_text else 10,
         **SETTINGS.get(name, {}),
     )
-    enters = TOKENS if is_text else PICTURES[..., :size, :size]
-    return *cut(net, enters), enters
+    net_input = TOKENS if is_text else IMAGES[..., :size, :size]
+    return *cut(net, net_input), net_input
 
 
-def cut(net: nn.Module, enters: Tensor | None):
+def cut(net: nn.Module, net_input: Tensor | None):
     net.train()
     vector = Vector(net)
-    return net, vector, LayerChain(net, vector.spec, enters)
+    return net, vector, LayerChain(net, vector.spec, net_input)
 
 
-def check_same(net, vector, chain, enters):
-    """The pieces give the same result, gradient, statistics and random numbers as the net."""
+def check_same(net, vector, chain, net_input):
+    """The layers give the same result, gradient, statistics and random numbers as the model."""
     found = []
     start = vector.flat.clone()
     for compute in (net, chain.run):
         vector.flat.copy_(start)
         vector.gradient.zero_()
         torch.manual_seed(7)
-        result = compute(enters)
+        result = compute(net_input)
         result.square().mean().backward()
         vector.settle()
         found.append((result.detach(), vector.gradient.clone(), vector.flat.clone(), torch.rand(1)))
@@ -86,10 +86,10 @@ LARGE = ("vgg16", "vgg19", "resnet50", "inceptionv4")
     "name", [pytest.param(name, marks=pytest.mark.thorough) if name in LARGE else name for name in COUNTS]
 )
 def test_the_layers_equal_the_model(name):
-    net, vector, chain, enters = built(name)
+    net, vector, chain, net_input = built(name)
     assert len(chain) == len(chain.pieces) == len(chain.layers) == COUNTS[name]
     check_partition(vector, chain)
-    check_same(net, vector, chain, enters)
+    check_same(net, vector, chain, net_input)
     assert all(layer.cost > 0 for layer in chain.layers)
     trained = vector.spec.trainable
     assert all(layer.ranges[0][0] < trained for layer in chain.layers)
@@ -109,15 +109,15 @@ def test_model_inputs_of_built_in_tasks(name):
     shape = {"digits": (2, 1, 8, 8), "fashion": (2, 1, 28, 28), "census": (2, 105)}.get(name)
     inputs = torch.zeros(2, 64, dtype=torch.long) if shape is None else torch.randn(shape)
     batch = inputs, inputs if shape is None else torch.zeros(2, dtype=torch.long)
-    enters = model_input(task.loss, net, batch)
-    assert enters is not None
-    assert not entered, "the net was not even called"
-    if shape is None or name != "census":
+    net_input = model_input(task.loss, net, batch)
+    assert net_input is not None
+    assert not entered, "the model was not called"
+    if name != "census":
         task.loss(net, batch)
-        assert entered[0] is enters
+        assert entered[0] is net_input
 
 
-def test_a_gpt_whose_tokens_are_not_tied_can_be_cut():
+def test_an_untied_gpt_can_be_split():
     torch.manual_seed(0)
     made = models.build("gpt", in_channels=1, size=16, classes=20, layers=3, width=16, heads=2, tied=False)
     net, vector, chain = cut(made, TOKENS)
@@ -142,7 +142,7 @@ def test_measuring_leaves_no_trace():
     net = models.build("resnet20", in_channels=3, size=32, classes=10)
     before = {name: tensor.clone() for name, tensor in net.state_dict().items()}
     drawn = torch.default_generator.get_state()
-    _, vector, chain = cut(net, PICTURES)
+    _, vector, chain = cut(net, IMAGES)
     assert chain.shapes
     assert torch.equal(drawn, torch.default_generator.get_state())
     assert all(torch.equal(tensor, before[name]) for name, tensor in net.state_dict().items())
@@ -152,8 +152,8 @@ def test_measuring_leaves_no_trace():
 # -- custom models -----------------------------------------------------------------------------------
 
 
-class Own(nn.Module):
-    """A net whose forward pass is given."""
+class Custom(nn.Module):
+    """A model with the given forward pass."""
 
     def __init__(self, compute, **parts: nn.Module) -> None:
         super().__init__()
@@ -161,8 +161,8 @@ class Own(nn.Module):
         for name, part in parts.items():
             self.add_module(name, part)
 
-    def forward(self, numbers: Tensor) -> Tensor:
-        return self._compute(self, numbers)
+    def forward(self, x: Tensor) -> Tensor:
+        return self._compute(self, x)
 
 
 def three() -> dict[str, nn.Module]:
@@ -171,10 +171,10 @@ def three() -> dict[str, nn.Module]:
 
 def own_chain(compute, **parts: nn.Module):
     torch.manual_seed(0)
-    enters = torch.randn(3, 4)
-    net, vector, chain = cut(Own(compute, **parts), enters)
+    net_input = torch.randn(3, 4)
+    net, vector, chain = cut(Custom(compute, **parts), net_input)
     check_partition(vector, chain)
-    check_same(net, vector, chain, enters)
+    check_same(net, vector, chain, net_input)
     return chain
 
 
@@ -194,13 +194,13 @@ def test_functions_and_constants():
         return net.two(x) + net.scale.sum()
 
     torch.manual_seed(0)
-    net = Own(compute, one=nn.Linear(4, 4), two=nn.Linear(4, 4))
+    net = Custom(compute, one=nn.Linear(4, 4), two=nn.Linear(4, 4))
     net.scale = nn.Parameter(torch.ones(4))
     net.register_buffer("unused", torch.zeros(2))
-    enters = torch.randn(3, 4)
-    net, vector, chain = cut(net, enters)
+    net_input = torch.randn(3, 4)
+    net, vector, chain = cut(net, net_input)
     check_partition(vector, chain)
-    check_same(net, vector, chain, enters)
+    check_same(net, vector, chain, net_input)
     assert len(chain) == 1
     assert "shares `scale`" in chain.notice
 
@@ -232,7 +232,7 @@ def test_values_that_no_layer_uses_join_the_last():
     assert [layer.ranges for layer in chain.layers] == [((0, 20),), ((20, 60),)]
 
 
-def test_scales_belong_to_what_comes_before_them():
+def test_normalisation_joins_the_previous_layer():
     chain = own_chain(
         lambda net, x: net.two(net.norm(net.one(net.first(x)))),
         first=nn.BatchNorm1d(4),
@@ -250,7 +250,7 @@ def test_frozen_weights_begin_no_layer():
     assert [layer.ranges for layer in chain.layers] == [((0, 20),), ((20, 40),)]
 
 
-class Undecided(nn.Module):
+class Branching(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.one, self.two = nn.Linear(4, 4), nn.Linear(4, 4)
@@ -260,15 +260,15 @@ class Undecided(nn.Module):
 
 
 def test_an_untraceable_module_stays_whole():
-    parts = three() | {"inner": Undecided()}
+    parts = three() | {"inner": Branching()}
     chain = own_chain(lambda net, x: net.three(net.inner(net.one(x))), **parts)
     assert len(chain) == 3
-    assert "Undecided" in chain.notice
+    assert "Branching" in chain.notice
     torch.manual_seed(0)
-    _, _, whole = cut(Undecided(), torch.randn(3, 4))
+    _, _, whole = cut(Branching(), torch.randn(3, 4))
     assert len(whole) == 1
     assert whole.layers[0].ranges == ((0, 40),)
-    assert "Undecided" in whole.notice
+    assert "Branching" in whole.notice
 
 
 def test_a_model_that_branches_randomly_is_one_layer():
@@ -277,8 +277,8 @@ def test_a_model_that_branches_randomly_is_one_layer():
     assert "random" in chain.notice
 
 
-class Remembering(nn.Module):
-    """Keeps what it saw: as attributes, in a list, or in a buffer."""
+class Stateful(nn.Module):
+    """Stores its inputs in an attribute, a list or a buffer."""
 
     def __init__(self, where: str) -> None:
         super().__init__()
@@ -298,26 +298,24 @@ class Remembering(nn.Module):
 @pytest.mark.parametrize("where", ["attribute", "list", "buffer"])
 def test_tracing_leaves_module_state_alone(where):
     torch.manual_seed(0)
-    enters = torch.randn(3, 4)
-    net = nn.Sequential(nn.Linear(4, 4), Remembering(where), nn.Linear(4, 4))
-    net, _, chain = cut(net, enters)
-    remembering = net[1]
+    net_input = torch.randn(3, 4)
+    net = nn.Sequential(nn.Linear(4, 4), Stateful(where), nn.Linear(4, 4))
+    net, _, chain = cut(net, net_input)
+    stateful = net[1]
     assert len(chain) == 3
     assert ("keeps state" in chain.notice) == (where != "buffer")
-    assert not remembering.all
-    assert torch.equal(remembering.seen, torch.zeros(4))
-    assert not remembering.mean.any()
+    assert not stateful.all
+    assert torch.equal(stateful.seen, torch.zeros(4))
+    assert not stateful.mean.any()
     for compute in (net, chain.run):
-        compute(enters)
-    seen = {"attribute": remembering.seen, "list": remembering.all[-1:] or None, "buffer": remembering.mean}[
-        where
-    ]
+        compute(net_input)
+    seen = {"attribute": stateful.seen, "list": stateful.all[-1:] or None, "buffer": stateful.mean}[where]
     assert seen is not None
     assert where == "list" or seen.any()
-    assert len(remembering.all) == (2 if where == "list" else 0)
+    assert len(stateful.all) == (2 if where == "list" else 0)
 
 
-def test_a_value_that_is_no_tensor_ends_no_layer():
+def test_a_layer_ends_only_at_a_tensor():
     class Pair(nn.Module):
         def __init__(self) -> None:
             super().__init__()
@@ -329,23 +327,23 @@ def test_a_value_that_is_no_tensor_ends_no_layer():
             return self.out(found)
 
     torch.manual_seed(0)
-    enters = torch.randn(3, 2, 4)
-    net, vector, chain = cut(Pair(), enters)
-    check_same(net, vector, chain, enters)
+    net_input = torch.randn(3, 2, 4)
+    net, vector, chain = cut(Pair(), net_input)
+    check_same(net, vector, chain, net_input)
     assert len(chain) == 2
-    assert isinstance(chain.pieces[0](enters), Tensor)
+    assert isinstance(chain.pieces[0](net_input), Tensor)
 
 
 def test_a_proxy_forwards_attributes():
     net = nn.Sequential(nn.Linear(4, 3))
     net.context = 64
-    standin = ModelProxy(net, lambda x: x + 1)
-    assert standin.context == 64
-    assert standin.training
-    assert torch.equal(standin(torch.zeros(2)), torch.ones(2))
-    assert len(list(standin.parameters())) == 2
+    proxy = ModelProxy(net, lambda x: x + 1)
+    assert proxy.context == 64
+    assert proxy.training
+    assert torch.equal(proxy(torch.zeros(2)), torch.ones(2))
+    assert len(list(proxy.parameters())) == 2
     with pytest.raises(AttributeError):
-        standin.nothing  # noqa: B018
+        proxy.nothing  # noqa: B018
 
 
 def test_the_input_must_be_a_single_tensor():

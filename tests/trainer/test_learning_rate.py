@@ -34,13 +34,13 @@ def test_each_schedule_has_its_form():
     assert shares("step", 0, 49, 50, 74, 75, 100, final=0.01) == pytest.approx([1, 1, 0.1, 0.1, 0.01, 0.01])
 
 
-def test_the_rate_rises_first():
+def test_the_rate_rises_during_warm_up():
     assert shares("constant", 0, 4, 9, 10, warmup=10) == pytest.approx([0.1, 0.5, 1, 1])
     assert shares("linear", 50, warmup=100) == pytest.approx([0.51 * 0.55])
 
 
 @pytest.mark.parametrize("schedule", SCHEDULES)
-def test_without_a_planned_end_the_rate_stays(schedule):
+def test_without_a_planned_end_the_rate_is_constant(schedule):
     recipe = Recipe(schedule=schedule)
     assert [schedule_factor(recipe, step, 0) for step in (0, 10, 10**9)] == [1, 1, 1]
 
@@ -62,13 +62,13 @@ def test_the_rate_never_rises_after_the_warm_up_and_ends_where_it_should(schedul
 
 
 @given(st.lists(st.floats(-1e3, 1e3, width=32), min_size=1, max_size=20), st.floats(1e-3, 1e4))
-def test_clipping_is_that_of_torch(numbers, longest):
-    own, theirs = torch.tensor(numbers), torch.nn.Parameter(torch.zeros(len(numbers)))
+def test_clipping_matches_torch(values, max_norm):
+    own, theirs = torch.tensor(values), torch.nn.Parameter(torch.zeros(len(values)))
     theirs.grad = own.clone()
-    torch.nn.utils.clip_grad_norm_([theirs], longest)
-    clip(own, longest)
+    torch.nn.utils.clip_grad_norm_([theirs], max_norm)
+    clip(own, max_norm)
     torch.testing.assert_close(own, theirs.grad)
-    assert torch.linalg.vector_norm(own) <= longest * (1 + 1e-5)
+    assert torch.linalg.vector_norm(own) <= max_norm * (1 + 1e-5)
 
 
 def test_clipping_propagates_nan():
@@ -133,14 +133,14 @@ def test_the_share_of_signal_is_measured(share):
 @pytest.mark.parametrize(("codec", "error"), [("int8", 0.0005), ("topk10", 0.2)])
 @pytest.mark.parametrize("ranges", [(), ((10, 50),)])
 def test_error_feedback_delivers_what_the_codec_left_out(engine, codec, error, ranges):
-    sender, feedback, told = engine(codec="auto"), ErrorFeedback("residual"), 0
-    sender.perform(Fresh(1, out="way"))
+    sender, feedback, sent = engine(codec="auto"), ErrorFeedback("residual"), 0
+    sender.perform(Fresh(1, out="update"))
     for _ in range(60):
-        *_, published = map(sender.perform, feedback.publish("way", "way", codec, ranges))
+        *_, published = map(sender.perform, feedback.publish("update", "update", codec, ranges))
         sender.perform(*feedback.on_published(published.blob, ranges))
-        told += sender.weights.numbers(published.blob, ranges) / 60
-    way = sender.weights.numbers("way", ranges)
-    assert (told - way).norm() < error * way.norm()
+        sent += sender.weights.numbers(published.blob, ranges) / 60
+    update = sender.weights.numbers("update", ranges)
+    assert (sent - update).norm() < error * update.norm()
 
 
 @pytest.mark.parametrize(

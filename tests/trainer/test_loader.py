@@ -23,9 +23,9 @@ CPU = torch.device("cpu")
 class Recorded(Dataset[Any]):
     """Records the thread that loads each example, and adds optional noise."""
 
-    def __init__(self, count: int, chance: float = 0.0) -> None:
+    def __init__(self, count: int, noise_scale: float = 0.0) -> None:
         self.threads: list[str] = []
-        self._count, self._chance = count, chance
+        self._count, self._noise_scale = count, noise_scale
 
     def __len__(self) -> int:
         return self._count
@@ -35,7 +35,7 @@ class Recorded(Dataset[Any]):
             raise IndexError
         self.threads.append(threading.current_thread().name)
         value = torch.tensor([index / 10, 1.0, -1.0, 0.5])
-        noise = self._chance * torch.rand(4) if self._chance else 0.0
+        noise = self._noise_scale * torch.rand(4) if self._noise_scale else 0.0
         return value + noise, index % 3
 
 
@@ -43,17 +43,17 @@ def ahead(threads: list[str]) -> int:
     return sum("examples" in name for name in threads)
 
 
-def trained(engine, monkeypatch, chance: float, *, comes: bool):
+def trained(engine, monkeypatch, noise_scale: float, *, prefetch: bool):
     """Train with or without prefetching."""
     made = {}
 
     def data(cfg, split):
-        made[split] = Recorded(200 if split == "train" else 50, chance)
+        made[split] = Recorded(200 if split == "train" else 50, noise_scale)
         return made[split]
 
-    sys.modules["toys"].recorded = replace(find("toys:plain"), data=data, version=f"{chance} {comes}")
+    sys.modules["toys"].recorded = replace(find("toys:plain"), data=data, version=f"{noise_scale} {prefetch}")
     with monkeypatch.context() as patched:
-        if not comes:
+        if not prefetch:
             patched.setattr(BatchLoader, "prefetch", lambda *_: None)
         one = engine("toys:recorded")
         losses = [one.perform(Train(9)).loss]
@@ -62,14 +62,14 @@ def trained(engine, monkeypatch, chance: float, *, comes: bool):
     return losses, one.trainer.vector.flat, made["train"].threads
 
 
-@pytest.mark.parametrize("chance", [0.0, 0.5])
-def test_prefetching_changes_nothing(engine, monkeypatch, chance):
-    losses, weights, threads = trained(engine, monkeypatch, chance, comes=True)
-    others, alone, main_only = trained(engine, monkeypatch, chance, comes=False)
+@pytest.mark.parametrize("noise_scale", [0.0, 0.5])
+def test_prefetching_changes_nothing(engine, monkeypatch, noise_scale):
+    losses, weights, threads = trained(engine, monkeypatch, noise_scale, prefetch=True)
+    others, alone, main_only = trained(engine, monkeypatch, noise_scale, prefetch=False)
     assert losses == others
     assert torch.equal(weights, alone)
     assert ahead(main_only) == 0
-    if chance:
+    if noise_scale:
         assert ahead(threads) == 0, "random draws would depend on timing"
     else:
         assert ahead(threads) > 300
@@ -145,8 +145,8 @@ def test_tensors_and_single_examples_give_the_same_batch():
     named = BatchLoader([{"x": torch.tensor(i), "name": str(i)} for i in range(5)], CPU).take(indices)
     assert named["x"].tolist() == [3, 1, 4]
     assert named["name"] == ["3", "1", "4"]
-    places = namedtuple("places", "x y")
-    pairs = BatchLoader([places(i, -i) for i in range(5)], CPU).take(indices)
+    point = namedtuple("point", "x y")
+    pairs = BatchLoader([point(i, -i) for i in range(5)], CPU).take(indices)
     assert pairs.y.tolist() == [-3, -1, -4]
     own = BatchLoader(tensors, CPU, collate=len)
     assert own.take(indices) == 3

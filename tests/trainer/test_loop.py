@@ -29,9 +29,7 @@ from p2ptrain.trainer.seeds import derive_seed
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from p2ptrain.trainer.weights.vector import Vector
-from tests.trainer.helpers import (
-    InspectedEngine,
-)
+from tests.trainer.helpers import InspectedEngine
 
 
 def net_of(seed: int = 0, width: int = 8) -> nn.Sequential:
@@ -40,7 +38,7 @@ def net_of(seed: int = 0, width: int = 8) -> nn.Sequential:
 
 
 class Eager(torch.optim.SGD):
-    """Makes its state at once, as some do, and needs it."""
+    """Creates its state in the constructor and fails without it."""
 
     def __init__(self, parameters: Any) -> None:
         super().__init__(parameters, lr=0.1)
@@ -55,7 +53,7 @@ class Eager(torch.optim.SGD):
 
 
 class LoopRig:
-    """A net, its optimiser, and an engine for both."""
+    """A model, its optimiser, and an engine for both."""
 
     def __init__(self, kind: Any = None, checkpoints: Any = None, **loop: Any) -> None:
         self.net = loop.pop("net", None) or net_of()
@@ -105,7 +103,7 @@ def test_what_the_loop_trains_is_what_the_swarm_sees() -> None:
     assert torch.equal(rig.flat[: first.numel()].view_as(first), first)
 
 
-def test_the_seed_of_the_swarm_decides_on_the_start_and_mine_keeps_it() -> None:
+def test_the_swarms_seed_sets_the_initial_weights_unless_they_are_kept() -> None:
     one, other = LoopRig(net=net_of(1), keeps_start=False), LoopRig(net=net_of(2), keeps_start=False)
     assert torch.equal(one.flat, other.flat)
     assert not torch.equal(LoopRig(net=net_of(1)).flat, one.flat)
@@ -121,7 +119,7 @@ def test_a_swarm_with_a_task_uses_its_initialisation() -> None:
     torch.manual_seed(derive_seed("start", 0))
     loop.restart(rig.net)
     assert torch.equal(rig.flat, InspectedEngine(task, MemoryBlobs()).trainer.vector.flat)
-    assert rig.net[1].num_batches_tracked == 0  # some weigh new statistics by it
+    assert rig.net[1].num_batches_tracked == 0  # a cumulative average depends on it
 
 
 def test_the_loops_generator_is_left_alone() -> None:
@@ -144,23 +142,23 @@ def test_the_loops_generator_is_left_alone() -> None:
     ],
     ids=["sgd", "adam", "adagrad", "eager"],
 )
-def test_momentum_is_kept_or_forgotten_as_the_strategy_says(kind: Any) -> None:
+def test_momentum_is_kept_or_reset_on_request(kind: Any) -> None:
     rig = LoopRig(kind)
     rig.train()
     own = rig.perform(Publish("t"))
     assert isinstance(own, Published)
 
-    def remembered() -> float:
+    def state_norm() -> float:
         state = rig.optimizer.state_dict()["state"]
         return sum(float(v.abs().sum()) for one in state.values() for v in one.values() if v is not None)
 
-    before = remembered()
+    before = state_norm()
     rig.perform(Adopt("t", own.blob, OptimizerState.KEEP))
-    assert remembered() == before > 0
+    assert state_norm() == before > 0
     rig.perform(Adopt("t", own.blob, OptimizerState.RESET))
-    assert remembered() == 0
+    assert state_norm() == 0
     rig.train(1)  # the optimiser must still work after a reset
-    assert remembered() > 0
+    assert state_norm() > 0
 
 
 def test_the_rate_follows_the_swarm() -> None:
@@ -215,9 +213,9 @@ def test_a_custom_evaluate_function(result: Any, loss: float, error: float, accu
         return result
 
     rig = LoopRig(evaluate=evaluate, held_out=None)
-    answer = rig.perform(Evaluate("t", (OWN,)))
-    assert isinstance(answer, Evaluated)
-    found = (answer.losses[0], answer.errors[0], answer.accuracies[0])
+    reply = rig.perform(Evaluate("t", (OWN,)))
+    assert isinstance(reply, Evaluated)
+    found = (reply.losses[0], reply.errors[0], reply.accuracies[0])
     assert found == pytest.approx((loss, error, accuracy), nan_ok=True)
     assert modes == [(False, False)]
     assert rig.net.training
@@ -242,17 +240,17 @@ def test_release_detaches_the_model() -> None:
 
 
 @pytest.mark.parametrize(
-    ("theirs", "ours", "said"),
+    ("theirs", "ours", "term"),
     [
         (["`a` [2]", "`b` [3]"], ["`a` [2]", "`b` [4]"], "`b` [4]"),
         (["`a` [2]"], ["`a` [2]", "`b` [4]"], "2 tensors"),
         ([f"`{i}` [2]" for i in range(2000)], ["`a` [2]"], "2000"),
     ],
 )
-def test_a_different_model_is_refused(theirs: list[str], ours: list[str], said: str) -> None:
+def test_a_different_model_is_refused(theirs: list[str], ours: list[str], term: str) -> None:
     with pytest.raises(ManifestError) as caught:
         check_same(describe(theirs, "seed"), describe(ours, "seed"))
-    assert said in caught.value.message
+    assert term in caught.value.message
     check_same(describe(ours, "seed"), describe(ours, "seed"))
 
 

@@ -14,9 +14,7 @@ from p2ptrain.protocol.validation import Size
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.training import micro_batches
-from tests.trainer.helpers import (
-    weights,
-)
+from tests.trainer.helpers import weights
 
 FULL = [
     torch.OutOfMemoryError("CUDA out of memory"),
@@ -29,13 +27,13 @@ FULL = [
 
 @pytest.fixture
 def narrow(engine):
-    """Return a factory for engines whose device fits at most `most` examples."""
+    """Return a factory for engines whose device fits at most `limit` examples."""
 
-    def make(most, error, base="toys:plain"):
+    def make(limit, error, base="toys:plain"):
         task = find(base)
 
         def loss(net, batch):
-            if len(batch[0]) > most:
+            if len(batch[0]) > limit:
                 raise error
             return task.loss(net, batch)
 
@@ -70,7 +68,7 @@ def test_the_notice_mentions_batch_norm(narrow):
     assert "batch norm sees 8" in cut.notices[0]
 
 
-def test_what_never_fits_and_other_errors_are_not_hidden(narrow):
+def test_unrecoverable_errors_propagate(narrow):
     with pytest.raises(torch.OutOfMemoryError):
         narrow(0, FULL[0])
     engine = narrow(2, FULL[0])
@@ -78,7 +76,7 @@ def test_what_never_fits_and_other_errors_are_not_hidden(narrow):
         engine.trainer.pieces.run_with_retry(lambda _: (_ for _ in ()).throw(RuntimeError("shapes")))
 
 
-def test_batch_norm_sees_two_examples_where_there_are_two(engine):
+def test_batch_norm_gets_at_least_two_examples(engine):
     assert math.isfinite(engine("toys:normed", task_config={"accumulate": 16}).perform(Train(1)).loss)
 
 
@@ -89,8 +87,8 @@ def test_a_single_example_for_batch_norm_is_explained(engine):
 
 
 @pytest.fixture
-def weighed(engine, monkeypatch):
-    """An engine whose process takes 1 GiB, and an eighth for each example in the net at once."""
+def metered(engine, monkeypatch):
+    """An engine whose process takes 1 GiB, plus an eighth per example in a micro-batch."""
     one = engine(task_config={"dropout": 0.0})
     trainer, peaks = one.trainer, [1.0]
     step = trainer.take_step
@@ -106,18 +104,18 @@ def weighed(engine, monkeypatch):
 
 
 @pytest.mark.parametrize(("gb", "pieces"), [(4.0, 1), (3.0, 2), (2.1, 2), (1.9, 4), (1.3, 8)])
-def test_memory_on_a_cpu_is_bounded_before_it_is_taken(weighed, gb, pieces):
-    before = weights(weighed)
-    weighed.tune(Setup(task="toys:plain", threads=1, memory=int(gb * 2**30)))
-    assert weighed.trainer.pieces.count == pieces
-    assert weighed.peaks[-1] < gb
-    assert len(weighed.notices) == (pieces > 1)
-    assert all(str(Size(int(gb * 2**30))) in notice for notice in weighed.notices)
-    assert torch.equal(weights(weighed), before)
+def test_the_cpu_memory_limit_is_never_exceeded(metered, gb, pieces):
+    before = weights(metered)
+    metered.tune(Setup(task="toys:plain", threads=1, memory=int(gb * 2**30)))
+    assert metered.trainer.pieces.count == pieces
+    assert metered.peaks[-1] < gb
+    assert len(metered.notices) == (pieces > 1)
+    assert all(str(Size(int(gb * 2**30))) in notice for notice in metered.notices)
+    assert torch.equal(weights(metered), before)
 
 
-def test_too_little_memory_is_explained(weighed):
+def test_too_little_memory_is_explained(metered):
     words = r"1\.3 GB.*1GiB"
     with pytest.raises(ConfigError, match=words) as refused:
-        weighed.tune(Setup(task="toys:plain", threads=1, memory=2**30))
+        metered.tune(Setup(task="toys:plain", threads=1, memory=2**30))
     assert '"1.6GB" or more' in refused.value.hint

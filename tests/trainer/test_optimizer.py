@@ -21,12 +21,7 @@ from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
 from tests.trainer.conftest import data, normed
-from tests.trainer.helpers import (
-    InspectedEngine,
-    plain_loop,
-    step_optimizer,
-    weights,
-)
+from tests.trainer.helpers import InspectedEngine, plain_loop, step_optimizer, weights
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -40,7 +35,7 @@ def net(cfg: Config) -> nn.Module:
     return nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 3))
 
 
-cooked = Task("cooked", version="1", model=net, data=data, loss=classification, config=Config)
+recipe_task = Task("recipe_task", version="1", model=net, data=data, loss=classification, config=Config)
 
 IN_TORCH: dict[str, Callable[..., optim.Optimizer]] = {
     "sgd": lambda trained: optim.SGD(trained, lr=0.05),
@@ -57,26 +52,26 @@ every_optimizer = pytest.mark.parametrize("name", IN_TORCH)
 
 @pytest.fixture(autouse=True)
 def tasks(toys: None) -> None:
-    sys.modules["toys"].cooked = cooked
+    sys.modules["toys"].recipe_task = recipe_task
 
 
 def make(checkpoints: FolderCheckpoints | None = None, steps: int = 0, **settings: object) -> InspectedEngine:
     return InspectedEngine(
-        Setup(task="toys:cooked", task_config=settings, steps=steps), MemoryBlobs(), checkpoints
+        Setup(task="toys:recipe_task", task_config=settings, steps=steps), MemoryBlobs(), checkpoints
     )
 
 
 @every_optimizer
-def test_a_name_stands_for_torchs_own_and_its_usual_rate(name, monkeypatch):
+def test_a_named_optimiser_matches_torch_at_its_default_rate(name, monkeypatch):
     one = make(optimizer=name, lr=0)
     one.perform(Train(12))
-    own = replace(cooked, optimizer=lambda net, cfg: IN_TORCH[name](net.parameters()))
+    own = replace(recipe_task, optimizer=lambda net, cfg: IN_TORCH[name](net.parameters()))
     monkeypatch.setattr(sys.modules["toys"], "own", own, raising=False)
     expected = plain_loop("toys:own", 12).state_dict()
     for entry, view in one.trainer.vector.views(weights(one)):
         torch.testing.assert_close(view, expected[entry.name], rtol=1e-5, atol=1e-6)
-    stretches = step_optimizer(one).param_groups[0]["params"]
-    assert [stretch.numel() for stretch in stretches] == [one.trainer.vector.spec.trainable]
+    slices = step_optimizer(one).param_groups[0]["params"]
+    assert [part.numel() for part in slices] == [one.trainer.vector.spec.trainable]
 
 
 @every_optimizer
@@ -91,7 +86,7 @@ def test_each_optimiser_resumes_exactly(name, tmp_path):
 
 
 @pytest.mark.parametrize("capturable", [False, True])
-def test_a_restored_count_is_where_the_optimizer_would_have_made_it(capturable):
+def test_restored_scalars_are_on_the_right_device(capturable):
     """A scalar that is read in every step must stay on the CPU, or it would synchronise."""
     there = nn.Parameter(torch.empty(3, device="meta"))
     one = optim.NAdam([there], capturable=capturable)
@@ -120,14 +115,14 @@ def test_settings_reach_the_optimizer():
 
 
 def test_a_tasks_rate_is_for_the_tasks_optimizer():
-    assert cooked.configure({}).lr == cooked.configure({"optimizer": "momentum"}).lr == 0.05
-    assert recipes.of(cooked, cooked.configure({"optimizer": "adam"})).rate == 1e-3
-    assert recipes.of(cooked, cooked.configure({"optimizer": "adam", "lr": 0.05})).rate == 0.05
-    assert recipes.of(cooked, cooked.configure({"lr": 0})).rate == 0.01
+    assert recipe_task.configure({}).lr == recipe_task.configure({"optimizer": "momentum"}).lr == 0.05
+    assert recipes.of(recipe_task, recipe_task.configure({"optimizer": "adam"})).rate == 1e-3
+    assert recipes.of(recipe_task, recipe_task.configure({"optimizer": "adam", "lr": 0.05})).rate == 0.05
+    assert recipes.of(recipe_task, recipe_task.configure({"lr": 0})).rate == 0.01
 
 
 @pytest.mark.parametrize(
-    ("setting", "value", "said", "fix"),
+    ("setting", "value", "term", "fix"),
     [
         ("optimizer", "adm", "no optimizer `adm`", "did you mean `adam`?"),
         ("optimizer", "quux", "no optimizer `quux`", "sgd, momentum"),
@@ -144,9 +139,9 @@ def test_a_tasks_rate_is_for_the_tasks_optimizer():
         ("label_smoothing", 1, "`label_smoothing` is 1", "less than 1"),
     ],
 )
-def test_an_invalid_setting_is_explained(setting, value, said, fix):
-    with pytest.raises(ManifestError, match=said) as caught:
-        cooked.configure({setting: value})
+def test_an_invalid_setting_is_explained(setting, value, term, fix):
+    with pytest.raises(ManifestError, match=term) as caught:
+        recipe_task.configure({setting: value})
     assert fix in caught.value.hint
 
 
@@ -157,9 +152,9 @@ def test_an_invalid_setting_is_explained(setting, value, said, fix):
         ("lr_final", {"schedule": "step", "lr_final": 0}),
     ],
 )
-def test_settings_that_do_not_fit_each_other(name, settings):
+def test_conflicting_settings_are_refused(name, settings):
     with pytest.raises(ManifestError, match=f"`{name}` is 0") as caught:
-        cooked.configure(settings)
+        recipe_task.configure(settings)
     assert "more than 0 for" in caught.value.hint
 
 
@@ -174,7 +169,7 @@ def test_a_custom_optimiser_may_reuse_setting_names(monkeypatch):
         optimizer: str = "lion"
         lr: str = "high"
 
-    own = replace(cooked, config=Own, optimizer=lambda net, cfg: optim.SGD(net.parameters(), lr=0.1))
+    own = replace(recipe_task, config=Own, optimizer=lambda net, cfg: optim.SGD(net.parameters(), lr=0.1))
     monkeypatch.setattr(sys.modules["toys"], "own", own, raising=False)
     one = InspectedEngine(Setup(task="toys:own", task_config={"optimizer": "tiger"}), MemoryBlobs())
     assert one.perform(Train(1)).step == 1
@@ -184,15 +179,15 @@ def test_a_custom_optimiser_may_reuse_setting_names(monkeypatch):
 @given(batch_size=st.integers(1, 40), pieces=st.integers(1, 40), name=st.sampled_from(["sgd", "adam"]))
 def test_accumulation_matches_the_whole_batch(batch_size, pieces, name):
     pieces = min(pieces, batch_size)
-    words = {"optimizer": name, "lr": 0.01, "batch_size": batch_size, "clip": 0.5}
-    at_once, in_pieces = make(**words), make(**words, accumulate=pieces)
+    options = {"optimizer": name, "lr": 0.01, "batch_size": batch_size, "clip": 0.5}
+    at_once, in_pieces = make(**options), make(**options, accumulate=pieces)
     losses = [one.perform(Train(5)).loss for one in (at_once, in_pieces)]
     assert losses[0] == pytest.approx(losses[1], rel=1e-5)
     torch.testing.assert_close(weights(at_once), weights(in_pieces), rtol=1e-4, atol=1e-5)
 
 
 def test_batch_norm_sees_each_micro_batch(monkeypatch):
-    monkeypatch.setattr(sys.modules["toys"], "cooked", replace(cooked, model=normed))
+    monkeypatch.setattr(sys.modules["toys"], "recipe_task", replace(recipe_task, model=normed))
     at_once, in_pieces = make(), make(accumulate=4)
     counters = []
     for one in (at_once, in_pieces):

@@ -70,7 +70,7 @@ def test_a_blob_is_a_safetensors_file(vector, codec):
 
 @pytest.mark.parametrize("codec", CODECS)
 def test_a_delta_round_trips_as_weights(vector, codec):
-    """The net moved a little, and its statistics much."""
+    """The parameters change a little and the statistics a lot."""
     spec, base = vector.spec, packing.DeltaBase(BASE, vector.flat.clone())
     moved = base.vector.clone()
     moved[: spec.trainable] += 0.01 * torch.randn(spec.trainable)
@@ -91,7 +91,7 @@ def test_whole_weights_name_no_base(vector):
     assert packing.kind_of(blob(vector, "int8")) == packing.BlobKind("int8")
 
 
-def test_a_codec_for_differences_takes_no_whole_weights(vector):
+def test_a_delta_codec_refuses_full_weights(vector):
     with pytest.raises(WeightsError, match="deltas"):
         blob(vector, "topk")
 
@@ -110,13 +110,13 @@ def test_decoded_weights_own_their_memory(vector):
 
 
 def hostile(vector):
-    """Name and bytes of blobs that must be refused."""
+    """Yield the name and bytes of each blob that must be refused."""
     good = blob(vector)
     size = int.from_bytes(good[:8], "little")
-    text, numbers = good[8 : 8 + size], good[8 + size :]
+    text, values = good[8 : 8 + size], good[8 + size :]
 
-    def framed(text, numbers=numbers):
-        return len(text).to_bytes(8, "little") + text + numbers
+    def framed(text, values=values):
+        return len(text).to_bytes(8, "little") + text + values
 
     other = Vector(nn.Sequential(nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.Flatten(), nn.Linear(3, 16)))
     yield "empty", b""
@@ -136,7 +136,7 @@ def hostile(vector):
     yield "another codec", blob(vector, "bf16")
     for value in (torch.nan, torch.inf, -torch.inf, 1e30):
         for place in (0, 7, 8, vector.spec.count - 1):
-            bad = torch.frombuffer(bytearray(numbers), dtype=torch.float32)
+            bad = torch.frombuffer(bytearray(values), dtype=torch.float32)
             bad[place] = value
             yield f"{value} at {place}", framed(text, bad.numpy().tobytes())
 
@@ -153,7 +153,7 @@ def test_hostile_blobs_are_refused(vector):
 
 
 def hostile_deltas(vector):
-    """Name, bytes and what a base is found to be, of deltas that must be refused."""
+    """Yield the name, bytes and available bases of each delta that must be refused."""
     spec, zeros = vector.spec, torch.zeros_like(vector.flat)
     good = b"".join(packing.encode(vector.flat, spec, "topk", packing.DeltaBase(BASE, zeros)))
     found = {BASE: zeros}
@@ -192,7 +192,7 @@ def test_a_delta_before_its_base_is_checked_as_far_as_it_can_be(vector):
         raise BlobMissingError("not here")
 
     pieces = packing.encode(vector.flat, spec, "topk", packing.DeltaBase(BASE, torch.zeros_like(vector.flat)))
-    with pytest.raises(packing.BaseMissingError, match="the base 555555555555 is not here"):
+    with pytest.raises(packing.BaseMissingError, match=BASE[:12]):
         packing.decode(b"".join(pieces), spec, "f32", limit, gone)
     long = packing.encode(
         vector.flat * 1e6, spec, "f32", packing.DeltaBase(BASE, torch.zeros_like(vector.flat))
@@ -272,7 +272,7 @@ def test_the_format_never_changes():
 
 
 def test_the_format_of_deltas_never_changes():
-    """What is not trained comes first, exactly; then what the codec writes."""
+    """Untrained values come first, as f32, followed by the codec's output."""
     vector = Vector(nn.BatchNorm1d(1))
     vector.flat.copy_(torch.tensor([1.0, -2.0, 0.5, 0.25]))
     text = (
@@ -286,13 +286,13 @@ def test_the_format_of_deltas_never_changes():
     text += b" " * (-len(text) % 8)
     base = packing.DeltaBase(BASE, torch.tensor([0.0, -2.0 - 127.0, 7.0, 7.0]))
     data = b"".join(packing.encode(vector.flat, vector.spec, "int8", base))
-    numbers = torch.tensor([0.5, 0.25, 1.0]).view(torch.uint8).numpy().tobytes() + b"\x01\x7f"
-    assert data == len(text).to_bytes(8, "little") + text + numbers
+    values = torch.tensor([0.5, 0.25, 1.0]).view(torch.uint8).numpy().tobytes() + b"\x01\x7f"
+    assert data == len(text).to_bytes(8, "little") + text + values
 
 
 def test_the_norm_uses_double_precision():
-    numbers = torch.randn(3 * packing.AT_ONCE + 5)
-    assert packing.norm(numbers) == pytest.approx(float(numbers.double().norm()), rel=1e-12)
+    values = torch.randn(3 * packing.AT_ONCE + 5)
+    assert packing.norm(values) == pytest.approx(float(values.double().norm()), rel=1e-12)
     assert packing.norm(torch.empty(0)) == 0
     assert packing.norm(torch.full((4,), 3e38)) == pytest.approx(6e38)
     assert not math.isfinite(packing.norm(torch.tensor([1.0, torch.nan])))

@@ -16,9 +16,7 @@ from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights import vector as pieces
 from p2ptrain.trainer.weights.codecs import CODECS
 from p2ptrain.trainer.weights.vector import Vector
-from tests.trainer.helpers import (
-    weights,
-)
+from tests.trainer.helpers import weights
 
 A = Slot(Ref("a"))
 BASE = BlobId(Ref("5" * 64))
@@ -30,8 +28,8 @@ def vector():
     return Vector(nn.Sequential(nn.Conv2d(1, 4, 3), nn.BatchNorm2d(4), nn.Flatten(), nn.Linear(16, 3)))
 
 
-def some(spec):
-    """Ranges of every kind: inside of a tensor, across tensors, across the border, and one number."""
+def sample_ranges(spec):
+    """Ranges of every kind: within a tensor, across tensors, into the buffers, and a single value."""
     border, count = spec.trainable, spec.count
     yield ((0, count),)
     yield ((3, 40), (41, 42), (border - 2, border + 3), (count - 1, count))
@@ -50,12 +48,12 @@ def inside(spec, ranges):
 @pytest.mark.parametrize("codec", CODECS)
 @pytest.mark.parametrize("is_delta", [False, True])
 def test_partial_weights_round_trip(vector, codec, is_delta):
-    spec, how = vector.spec, CODECS[codec]
-    if not (how.whole or is_delta):
+    spec, encoding = vector.spec, CODECS[codec]
+    if not (encoding.whole or is_delta):
         return
     base = packing.DeltaBase(BASE, vector.flat + 0.01 * torch.randn(spec.count)) if is_delta else None
     outside = torch.zeros(spec.count) if base is None else base.vector
-    for ranges in some(spec):
+    for ranges in sample_ranges(spec):
         parts = packing.encode(vector.flat, spec, codec, base, ranges)
         data = b"".join(parts)
         assert len(data) == packing.blob_bytes(spec, codec, base and BASE, ranges)
@@ -71,7 +69,7 @@ def test_partial_weights_round_trip(vector, codec, is_delta):
         if trained.any():
             sent = (vector.flat - outside)[trained]
             error = (back - vector.flat)[trained].abs()
-            assert (error <= how.bound(sent.contiguous()) + 1e-6).all()
+            assert (error <= encoding.bound(sent.contiguous()) + 1e-6).all()
 
 
 def test_partial_weights_in_f32_round_trip_exactly_and_are_small(vector):
@@ -103,15 +101,15 @@ def test_partial_weights_overlay_the_local_ones(engine):
     blob = one.perform(Publish("p", A, ranges=ranges)).blob
     one.perform(Train(20))
     own = one.weights.numbers(OWN, ()).clone()
-    told = one.perform(Evaluate("e", (blob, OWN, A), ranges=ranges))
+    reply = one.perform(Evaluate("e", (blob, OWN, A), ranges=ranges))
     assert torch.equal(one.weights.numbers(OWN, ()), own)
     mask = inside(one.trainer.vector.spec, ranges)
     mixed = torch.where(mask, one.weights.numbers(A, ()), own)
-    assert told.distances[1] == pytest.approx(float((own - mixed).norm()))
+    assert reply.distances[1] == pytest.approx(float((own - mixed).norm()))
     assert isinstance(one.perform(Adopt("x", blob, ranges=ranges)), Adopted)
     assert torch.equal(one.weights.numbers(OWN, ()), mixed)
     after = one.perform(Evaluate("e", (OWN,)))
-    assert told.losses[0] == told.losses[2] == after.losses[0] != told.losses[1]
+    assert reply.losses[0] == reply.losses[2] == after.losses[0] != reply.losses[1]
 
 
 @pytest.mark.parametrize(
@@ -126,7 +124,7 @@ def test_partial_weights_overlay_the_local_ones(engine):
         tuple((at, at + 1) for at in range(limits.RANGES_MAX + 1)),
     ],
 )
-def test_ranges_that_make_no_sense(engine, vector, ranges):
+def test_invalid_ranges_are_refused(engine, vector, ranges):
     with pytest.raises(WeightsError):
         packing.encode(vector.flat, vector.spec, "f32", None, ranges)
     one = engine()
@@ -136,20 +134,20 @@ def test_ranges_that_make_no_sense(engine, vector, ranges):
         Evaluate("x", (OWN,), ranges=ranges),
         Adopt("x", OWN, ranges=ranges),
     ):
-        answer = one.perform(effect)
-        assert isinstance(answer, LearnFailed)
-        assert answer.tag == "x"
+        reply = one.perform(effect)
+        assert isinstance(reply, LearnFailed)
+        assert reply.tag == "x"
 
 
 def hostile(vector):
-    """Name and bytes of pieces that must be refused."""
+    """Yield the name and bytes of a valid partial blob, then of invalid ones."""
     ranges = ((0, 4), (6, 8))
     good = b"".join(packing.encode(vector.flat, vector.spec, "f32", None, ranges))
     size = int.from_bytes(good[:8], "little")
     numbers = good[8 + size :]
     text = good[8 : 8 + size].rstrip()
 
-    def told(ranges, numbers=numbers):
+    def with_ranges(ranges, numbers=numbers):
         changed = text.replace(b'"0-4,6-8"', b'"' + ranges + b'"')
         changed += b" " * (-len(changed) % 8)
         return len(changed).to_bytes(8, "little") + changed + numbers
@@ -174,17 +172,17 @@ def hostile(vector):
         b"-",
         b",",
     ):
-        yield str(ranges[:40]), told(ranges)
-    yield "other ranges of that size", told(b"0-4,7-9").replace(b".numbers", b".other00")
-    yield "ranges of no numbers", told(b"")
-    yield "all numbers", told(b"0-%d" % vector.spec.count)
+        yield str(ranges[:40]), with_ranges(ranges)
+    yield "other ranges of that size", with_ranges(b"0-4,7-9").replace(b".numbers", b".other00")
+    yield "ranges of no numbers", with_ranges(b"")
+    yield "all numbers", with_ranges(b"0-%d" % vector.spec.count)
     yield "truncated", good[:-1]
     yield "longer", good + b"\0"
     yield "a codec for differences", good.replace(b'"f32"', b'"topk"')
     for value in (torch.nan, torch.inf, 1e30):
         bad = torch.frombuffer(bytearray(numbers), dtype=torch.float32)
         bad[2] = value
-        yield f"{value}", told(b"0-4,6-8", bad.numpy().tobytes())
+        yield f"{value}", with_ranges(b"0-4,6-8", bad.numpy().tobytes())
 
 
 @pytest.mark.attack
@@ -224,7 +222,7 @@ def test_mutants_are_weights_or_refused(vector, codec):
 
 
 def test_two_halves_make_a_whole(engine):
-    """A sharded server: each half is fetched from elsewhere, and put into its place."""
+    """A sharded server: the halves are fetched separately and reassembled."""
     one, other = engine("toys:normed"), engine("toys:normed", seed=1)
     one.perform(Train(5))
     spec = one.trainer.vector.spec
@@ -239,7 +237,7 @@ def test_two_halves_make_a_whole(engine):
     assert torch.equal(weights(one), weights(other))
 
 
-def test_a_slot_changes_in_these_values_only(engine):
+def test_a_slot_changes_only_within_the_ranges(engine):
     one = engine()
     start = weights(one)
     assert one.perform(Combine("c", A, ((1.0, OWN),), ranges=((3, 7),))) == Combined("c")
@@ -259,7 +257,7 @@ def test_a_slot_changes_in_these_values_only(engine):
 
 
 @pytest.mark.parametrize("rule", ["median", "trimmed_mean", "krum", "centered_clip"])
-def test_rules_look_at_these_values_only(engine, rule):
+def test_rules_use_only_the_ranges(engine, rule):
     one = engine()
     start = weights(one)
     blobs = [one.perform(Publish("p", ranges=((0, 4),))).blob for _ in range(3)]
@@ -269,7 +267,7 @@ def test_rules_look_at_these_values_only(engine, rule):
 
 
 @pytest.mark.parametrize("codec", ["f32", "int8", "topk10"])
-def test_a_delta_of_partial_weights_stands_for_the_base_with_these_replaced(engine, codec):
+def test_a_partial_delta_takes_the_rest_from_its_base(engine, codec):
     one, other = engine("toys:normed"), engine("toys:normed", seed=1)
     base, start = one.perform(Publish("base")).blob, weights(one)
     one.perform(Train(5))
@@ -287,7 +285,7 @@ def test_a_delta_of_partial_weights_stands_for_the_base_with_these_replaced(engi
 
 
 def test_a_delta_may_build_on_partial_weights(engine):
-    """A worker tells a shard what changed in it."""
+    """A worker sends its update to one shard."""
     one, other = engine(), engine(seed=1)
     shard = ((5, 25),)
     base = one.perform(Publish("base", ranges=shard)).blob

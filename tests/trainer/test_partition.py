@@ -40,7 +40,7 @@ def labels_of(count, classes=10):
     return torch.arange(count) * 7 % classes
 
 
-def divisions(count, plan):
+def partitions(count, plan):
     labels = labels_of(count) if plan.by_class else None
     return [Partition(count, plan, slot, labels) for slot in range(plan.parts)]
 
@@ -65,16 +65,16 @@ def cases(draw):
 @given(cases())
 def test_parts_in_any_round(case):
     count, plan, round_ = case
-    mine = divisions(count, plan)
-    before = [division.training(round_).tolist() for division in mine]
-    after = [division.training(round_ + 1).tolist() for division in mine]
-    held_out = [set(division.validation.tolist()) for division in mine]
-    nobodys = set().union(*held_out)
+    mine = partitions(count, plan)
+    before = [partition.training(round_).tolist() for partition in mine]
+    after = [partition.training(round_ + 1).tolist() for partition in mine]
+    held_out = [set(partition.validation.tolist()) for partition in mine]
+    all_held_out = set().union(*held_out)
     static = [Partition(count, fixed(plan), slot, labels_of(count)) for slot in range(plan.parts)]
     for slot, (old, new) in enumerate(zip(before, after, strict=True)):
         assert len(set(old)) == len(old) == len(new) == len(static[slot].training())
         assert held_out[slot] == set(static[slot].validation.tolist())
-        assert not nobodys & set(old)
+        assert not all_held_out & set(old)
         assert set(old) <= set(range(count))
         if plan.formation == "hybrid":
             kept = sum(a == b for a, b in zip(old, new, strict=True))
@@ -83,7 +83,7 @@ def test_parts_in_any_round(case):
         together = [index for part in before for index in part]
         assert len(set(together)) == len(together)
     if plan.pool == 0:
-        assert sum(map(len, held_out)) == len(nobodys)
+        assert sum(map(len, held_out)) == len(all_held_out)
 
 
 @pytest.mark.parametrize("difference", DIFFERENCES, ids=str)
@@ -96,8 +96,8 @@ def test_groups_are_never_split(formation, difference):
         mine = [
             GroupedPartition(groups, plan, slot, groups % 10 if plan.by_class else None) for slot in range(4)
         ]
-        trained = [division.training(round_) for division in mine for round_ in (0, 5)]
-        held_out = torch.cat([division.validation for division in mine])
+        trained = [partition.training(round_) for partition in mine for round_ in (0, 5)]
+        held_out = torch.cat([partition.validation for partition in mine])
         assert not set(groups[torch.cat(trained)].tolist()) & set(groups[held_out].tolist())
         assert [len(part) for part in trained[::2]] == [len(part) for part in trained[1::2]]
         assert 100 <= len(held_out) < 1000
@@ -118,45 +118,45 @@ def fixed(plan):
 @given(st.integers(1, 3000), st.sampled_from((0.0, 0.1, 0.29, 0.5, 0.57, 0.7, 0.9, 0.95, 0.99)))
 @settings(max_examples=100, deadline=None)
 @example(1, 0.99)
-def test_exactly_the_share_to_keep_is_not_dealt_afresh(size, keep):
+def test_exactly_the_requested_share_is_kept(size, keep):
     turn = turns(torch.arange(size), torch.full((size,), size), keep)
     kept = floor(Fraction(str(keep)) * size)
-    going_round = turn[turn > ALWAYS].bincount()[ALWAYS + 1 :].tolist()
-    for count in going_round or [0]:
+    rotating = turn[turn > ALWAYS].bincount()[ALWAYS + 1 :].tolist()
+    for count in rotating or [0]:
         assert size - int((turn == ALWAYS).sum()) - count == kept
-    assert int((turn == NEVER).sum()) < max(2, len(going_round)) or not going_round
+    assert int((turn == NEVER).sum()) < max(2, len(rotating)) or not rotating
 
 
 @pytest.mark.parametrize(("count", "parts"), [(1000, 1), (1000, 7), (64, 32)])
 def test_static_parts_are_complete(count, parts):
-    mine = divisions(count, PartitionPlan(seed=3, parts=parts))
+    mine = partitions(count, PartitionPlan(seed=3, parts=parts))
     size = count // parts
-    for division in mine:
-        assert len(division.validation) == max(1, round(0.15 * size))
-        assert len(division.training()) + len(division.validation) == size
-    seen = torch.cat([torch.cat([division.training(), division.validation]) for division in mine]).tolist()
+    for partition in mine:
+        assert len(partition.validation) == max(1, round(0.15 * size))
+        assert len(partition.training()) + len(partition.validation) == size
+    seen = torch.cat([torch.cat([partition.training(), partition.validation]) for partition in mine]).tolist()
     assert len(seen) == len(set(seen)) == count // parts * parts
 
 
-def test_dynamic_parts_are_complete_in_a_round_and_show_everything_in_time():
-    mine = divisions(1003, PartitionPlan(seed=3, parts=4, formation="dynamic"))
-    nobodys = {index for division in mine for index in division.validation.tolist()}
-    union = {index for division in mine for index in division.training(7).tolist()}
+def test_dynamic_parts_are_complete_in_a_round_and_eventually_cover_everything():
+    mine = partitions(1003, PartitionPlan(seed=3, parts=4, formation="dynamic"))
+    all_held_out = {index for partition in mine for index in partition.validation.tolist()}
+    union = {index for partition in mine for index in partition.training(7).tolist()}
     assert len(union) == 4 * (250 - 38)  # three are left out, others in another round
     seen = {index for round_ in range(40) for index in mine[0].training(round_).tolist()}
-    assert seen == set(range(1003)) - nobodys
+    assert seen == set(range(1003)) - all_held_out
 
 
 @pytest.mark.parametrize("disjoint", [False, True])
 def test_hybrid_parts_are_disjoint_only_on_request(disjoint):
-    mine = divisions(2000, PartitionPlan(seed=3, parts=4, formation="hybrid", disjoint=disjoint))
-    union = {index for division in mine for index in division.training(7).tolist()}
+    mine = partitions(2000, PartitionPlan(seed=3, parts=4, formation="hybrid", disjoint=disjoint))
+    union = {index for partition in mine for index in partition.training(7).tolist()}
     assert (len(union) == 4 * 425) is disjoint
     seen = {index for round_ in range(120) for index in mine[0].training(round_).tolist()}
     assert len(seen) == 1700
 
 
-def test_members_with_one_part_draw_on_their_own():
+def test_members_that_share_a_part_sample_independently():
     plan = PartitionPlan(parts=4, formation="stochastic")
     first, fifth = (Partition(1000, plan, slot) for slot in (0, 4))
     assert torch.equal(first.validation, fifth.validation)
@@ -172,29 +172,27 @@ def test_balance_is_what_was_asked_for(balance, formation):
     plan = PartitionPlan(parts=10, balance=balance, formation=formation)
     labels = labels_of(20_000)
     for slot in range(3):
-        division = Partition(20_000, plan, slot, labels)
-        for examples in (division.training(3), division.validation):
+        partition = Partition(20_000, plan, slot, labels)
+        for examples in (partition.training(3), partition.validation):
             assert balance_of(labels, examples, plan) == pytest.approx(balance, abs=0.12)
     many = torch.arange(20_000) % 200
     few = PartitionPlan(parts=5, balance=balance, formation=formation)
     measured = balance_of(many, Partition(20_000, few, 1, many).training(3), few)
-    assert measured == pytest.approx(
-        balance, abs=0.12
-    )  # two classes of 200 could not fill a fifth of the data
+    assert measured == pytest.approx(balance, abs=0.12)  # two of 200 classes cannot fill a fifth of the data
 
 
-def test_one_main_class_is_the_pathological_division():
+def test_one_main_class_is_the_pathological_partition():
     plan = PartitionPlan(parts=10, balance=0.0, classes=1)
     labels = labels_of(1000)
-    held = [set(labels[division.training()].tolist()) for division in divisions(1000, plan)]
+    held = [set(labels[partition.training()].tolist()) for partition in partitions(1000, plan)]
     assert sorted(label for classes in held for label in classes) == list(range(10))
 
 
 def test_class_shares_stay_while_examples_change():
     plan = PartitionPlan(parts=5, skew=0.3, formation="hybrid", disjoint=True)
     labels = labels_of(3000)
-    division = Partition(3000, plan, 2, labels)
-    counts = [labels[division.training(round_)].bincount(minlength=10) for round_ in (0, 1, 8)]
+    partition = Partition(3000, plan, 2, labels)
+    counts = [labels[partition.training(round_)].bincount(minlength=10) for round_ in (0, 1, 8)]
     assert torch.equal(counts[0], counts[1])
     assert torch.equal(counts[0], counts[2])
     assert len(counts[0].unique()) > 3
@@ -204,12 +202,12 @@ def test_class_shares_stay_while_examples_change():
 def test_uneven_parts_have_their_minimum(difference):
     for seed in range(5):
         plan = PartitionPlan(seed=seed, parts=8, **difference)
-        sizes = [len(d.training()) + len(d.validation) for d in divisions(1600, plan)]
+        sizes = [len(d.training()) + len(d.validation) for d in partitions(1600, plan)]
         assert min(sizes) >= PART_MIN
         assert sum(sizes) == 1600
         assert max(sizes) > 1.5 * min(sizes)
     with pytest.raises(ManifestError, match="enough"):
-        divisions(100, PartitionPlan(parts=6, **difference))
+        partitions(100, PartitionPlan(parts=6, **difference))
 
 
 def test_labels_may_have_gaps():
@@ -248,10 +246,10 @@ GOLDEN = {
 
 
 def digest(plan):
-    division = Partition(1237, PartitionPlan(seed=11, parts=5, **plan), 8, labels_of(1237))
-    total = hashlib.sha256(division.validation.numpy().astype("<i8").tobytes())
+    partition = Partition(1237, PartitionPlan(seed=11, parts=5, **plan), 8, labels_of(1237))
+    total = hashlib.sha256(partition.validation.numpy().astype("<i8").tobytes())
     for round_ in (0, 1, 2, 5000):
-        total.update(division.training(round_).numpy().astype("<i8").tobytes())
+        total.update(partition.training(round_).numpy().astype("<i8").tobytes())
     return total.hexdigest()[:16]
 
 
@@ -265,10 +263,10 @@ def test_partitions_never_change(name):
 def test_validation_data_resembles_training_data(plan):
     labels = labels_of(10_000)
     for slot in range(10):
-        division = Partition(10_000, PartitionPlan(seed=3, parts=10, **plan), slot, labels)
+        partition = Partition(10_000, PartitionPlan(seed=3, parts=10, **plan), slot, labels)
         trained, held = (
             labels[part].bincount(minlength=10) / len(part)
-            for part in (division.training(0), division.validation)
+            for part in (partition.training(0), partition.validation)
         )
         assert 0.5 * float((trained - held).abs().sum()) < 0.35, (slot, trained, held)
 
@@ -280,7 +278,7 @@ DRAWN = {"parts": 4, "formation": "stochastic"}
 
 def test_steps_are_taken_on_the_examples_of_their_round(engine, monkeypatch):
     one = engine(**DRAWN)
-    division = Partition(200, PartitionPlan(**DRAWN), 0)
+    partition = Partition(200, PartitionPlan(**DRAWN), 0)
     taken = []
     take = BatchLoader.take
     monkeypatch.setattr(
@@ -289,7 +287,7 @@ def test_steps_are_taken_on_the_examples_of_their_round(engine, monkeypatch):
     for round_ in (3, 4, 3):
         one.begin(Train(2, round_))
         one.advance()
-        examples = set(division.training(round_).tolist())
+        examples = set(partition.training(round_).tolist())
         assert all(indices <= examples for indices in taken)
         assert len(taken) == 2
         taken.clear()
@@ -313,7 +311,7 @@ def test_test_data_matches_the_local_class_frequencies():
     labels = torch.tensor([0, 1, 2, 0, 1, 2, 0, 1, 2, 0, 1, 2, 0, 0])
     own = torch.tensor([2] * 50 + [0] * 25 + [7] * 5)
     taken = labels[match_frequencies(labels, own)]
-    assert sorted(taken.tolist()) == [0, 0, 2, 2, 2, 2]  # all there are of 2, and half as many of 0
+    assert sorted(taken.tolist()) == [0, 0, 2, 2, 2, 2]  # all of class 2, and half as many of class 0
     assert match_frequencies(labels, torch.tensor([7])).all()
 
 

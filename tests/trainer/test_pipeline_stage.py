@@ -18,10 +18,7 @@ from p2ptrain.trainer.training.pipeline_stage import BackwardFrame, ForwardFrame
 from p2ptrain.trainer.weights import codecs
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from tests.helpers import peer
-from tests.trainer.helpers import (
-    InspectedEngine,
-    weights,
-)
+from tests.trainer.helpers import InspectedEngine, weights
 
 
 def engine(number: int = 0, **config: object) -> InspectedEngine:
@@ -101,7 +98,7 @@ def test_unusable_activations_end_the_stage(spoil) -> None:
 
 @pytest.mark.attack
 def test_labels_that_do_not_exist_are_refused() -> None:
-    """A CUDA device would be lost with all that it holds."""
+    """An invalid index would make a CUDA device unusable."""
     frame, last = first_frame(part(0)), part(1)
     packed = msgspec.msgpack.decode(frame.batch)
     packed[1][2] = (10_000).to_bytes(8, "little") * packed[1][1][0]
@@ -186,10 +183,10 @@ def test_frames_go_through_the_pipe_in_any_chunks(size: int) -> None:
     while (head.part.answer is None or last.part.answer is None) and time.monotonic() < until:
         for one, other, side in ((head, last, PipelineSide.BEFORE), (last, head, PipelineSide.AFTER)):
             one.part.work()
-            for said in one.outgoing():
-                if not isinstance(said, Staged):
-                    for at in range(0, len(said.data), size):
-                        other.receive(StreamReceived("s", side, said.data[at : at + size]))
+            for message in one.outgoing():
+                if not isinstance(message, Staged):
+                    for at in range(0, len(message.data), size):
+                        other.receive(StreamReceived("s", side, message.data[at : at + size]))
     assert head.part.taken == last.part.taken == 3
 
 

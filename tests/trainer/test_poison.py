@@ -9,10 +9,7 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import OWN, Ref, Slot
 from p2ptrain.sim.faults import Poison
 from p2ptrain.sim.torch_learner import TorchLearner, setup_of
-from tests.trainer.helpers import (
-    InspectedEngine,
-    weights,
-)
+from tests.trainer.helpers import InspectedEngine, weights
 
 
 @pytest.mark.byzantine
@@ -35,12 +32,12 @@ def test_poison_goes_through_every_codec(codec, delta):
     twin.perform(Train(3))
     own = weights(twin)
     trained = liar.blobs.trained
-    turned = twin.weights.refs.get(published.blob)
+    flipped = twin.weights.refs.get(published.blob)
     assert 0 < trained < len(own)
     start = twin.weights.refs.get(base) if base is not None else torch.zeros_like(own)
-    said = (turned - start)[:trained]
-    kept = said != 0
-    cosine = torch.cosine_similarity(said[kept], (own - start)[:trained][kept], dim=0)
+    sent = (flipped - start)[:trained]
+    kept = sent != 0
+    cosine = torch.cosine_similarity(sent[kept], (own - start)[:trained][kept], dim=0)
     assert float(cosine) < -0.9
-    torch.testing.assert_close(turned[trained:], -4 * own[trained:])
+    torch.testing.assert_close(flipped[trained:], -4 * own[trained:])
     victim.perform(Combine("c", Slot(Ref("a")), ((1.0, published.blob),)))

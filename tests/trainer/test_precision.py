@@ -16,15 +16,12 @@ from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.training import autotune
 from p2ptrain.trainer.training.precision import ComputeMode, compute_mode, has_conv2d
-from tests.trainer.helpers import (
-    fake_compile,
-    weights,
-)
+from tests.trainer.helpers import fake_compile, weights
 
 CPU = torch.device("cpu")
 
 
-def pictures(cfg, split):
+def image_data(cfg, split):
     images = torch.randn(120 if split == "train" else 40, 3, 8, 8)
     return TensorDataset(images, (images[:, 0].mean((1, 2)) > 0).long())
 
@@ -36,14 +33,14 @@ def conv(cfg):
 
 
 @pytest.fixture
-def seeing():
+def conv_task():
     """A task with convolutions."""
-    sys.modules["toys"].conv = replace(find("toys:plain"), model=conv, data=pictures)
+    sys.modules["toys"].conv = replace(find("toys:plain"), model=conv, data=image_data)
     return "toys:conv"
 
 
-def test_the_layout_of_images_changes_rounding_only(engine, seeing):
-    usual, other = engine(seeing), engine(seeing)
+def test_the_layout_of_images_changes_rounding_only(engine, conv_task):
+    usual, other = engine(conv_task), engine(conv_task)
     other.trainer.manner.channels_last = True
     seen = []
     other.trainer.net[0].register_forward_pre_hook(lambda _, args: seen.append(args[0]))
@@ -51,11 +48,15 @@ def test_the_layout_of_images_changes_rounding_only(engine, seeing):
         one.perform(Train(5))
     assert all(x.is_contiguous(memory_format=torch.channels_last) for x in seen)
     torch.testing.assert_close(weights(usual), weights(other), rtol=1e-4, atol=1e-5)
-    assert not torch.equal(weights(usual), weights(engine(seeing)))
+    assert not torch.equal(weights(usual), weights(engine(conv_task)))
 
 
-def test_bf16_trains_and_measures_and_weights_stay_float32(engine, seeing):
-    exact, other, again = engine(seeing), engine(seeing, precision="bf16"), engine(seeing, precision="bf16")
+def test_bf16_trains_and_evaluates_and_weights_stay_float32(engine, conv_task):
+    exact, other, again = (
+        engine(conv_task),
+        engine(conv_task, precision="bf16"),
+        engine(conv_task, precision="bf16"),
+    )
     inner = []
     other.trainer.net[0].register_forward_hook(lambda *args: inner.append(args[2].dtype))
     for one in (exact, other, again):
@@ -71,17 +72,17 @@ def test_bf16_trains_and_measures_and_weights_stay_float32(engine, seeing):
 
 def test_batches_of_any_form_are_laid_out():
     pair = namedtuple("pair", "x y")
-    images, numbers = torch.rand(2, 3, 4, 4), torch.arange(2)
-    batch = pair({"a": [images, images.byte()]}, (numbers, "name"))
+    images, labels = torch.rand(2, 3, 4, 4), torch.arange(2)
+    batch = pair({"a": [images, images.byte()]}, (labels, "name"))
     seen = ComputeMode(CPU, channels_last=True).apply(lambda net, batch: batch, nn.Identity(), batch)
     assert isinstance(seen, pair)
     assert seen.x["a"][0].is_contiguous(memory_format=torch.channels_last)
     assert seen.x["a"][1].is_contiguous()
     assert seen.y[1] == "name"
-    assert seen.y[0] is numbers
+    assert seen.y[0] is labels
 
 
-def test_what_is_safe_comes_first_on_a_cpu():
+def test_a_cpu_starts_in_the_safe_mode():
     assert compute_mode(CPU, conv(None), "auto") == ComputeMode(CPU)
     assert compute_mode(CPU, conv(None), "bf16").bf16
     assert has_conv2d(conv(None))
@@ -89,8 +90,8 @@ def test_what_is_safe_comes_first_on_a_cpu():
 
 
 @pytest.mark.parametrize("pays", [True, False])
-def test_what_is_faster_is_found_without_a_trace(engine, seeing, monkeypatch, pays):
-    tuned, other = engine(seeing, precision="auto"), engine(seeing)
+def test_autotuning_finds_the_faster_mode_without_side_effects(engine, conv_task, monkeypatch, pays):
+    tuned, other = engine(conv_task, precision="auto"), engine(conv_task)
     for one in (tuned, other):
         one.perform(Train(3))
     others = itertools.count()
@@ -103,7 +104,7 @@ def test_what_is_faster_is_found_without_a_trace(engine, seeing, monkeypatch, pa
 
     monkeypatch.setattr(autotune, "time_step", clocked)
     monkeypatch.setattr(autotune, "cpu_has_bf16", lambda: True)
-    tuned.tune(Setup(task=seeing, precision="auto", threads=1))
+    tuned.tune(Setup(task=conv_task, precision="auto", threads=1))
     assert tuned.trainer.manner == ComputeMode(CPU, pays, pays)
     assert tuned.manner == (", in bf16" if pays else "")
     assert torch.equal(weights(tuned), weights(other))

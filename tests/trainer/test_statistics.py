@@ -1,7 +1,5 @@
 """Outer momentum must keep untrained values, such as batch norm variances, valid."""
 
-from itertools import count
-
 import pytest
 
 from p2ptrain.protocol.effects import Combine, Publish, Train
@@ -11,7 +9,7 @@ from p2ptrain.strategies.gossip.averaging import SlowWeights
 from p2ptrain.strategies.parameter_server.server import SERVED, ServerSettings, ShardServer
 from p2ptrain.strategy.outer_step import Outer, OuterStep
 
-WAY = Slot(Ref("way"))
+UPDATE = Slot(Ref("update"))
 
 
 class Federated:
@@ -24,14 +22,14 @@ class Federated:
         self.known.append(do(Publish("p")).blob)
 
     def move(self, do):
-        do(Combine("way", MEAN, ((1.0, OWN),)))
+        do(Combine("update", MEAN, ((1.0, OWN),)))
         do(*self.step.step("s", self.known[-1], self.known[-2], MEAN))
         self.known.append(do(Publish("p", MEAN)).blob)
         do(Combine("take", OWN, ((1.0, MEAN),)))
 
 
 class Gossip:
-    """Of a peer that meets itself."""
+    """A peer that averages with itself."""
 
     def __init__(self):
         self.slow = SlowWeights(0.8, 0.7, 0.7)
@@ -40,39 +38,38 @@ class Gossip:
         do(*self.slow.begin())
 
     def move(self, do):
-        do(Combine("mix", WAY, self.slow.target(((1.0, OWN),))))
-        do(*self.slow.move(1.0, OWN, WAY, (), plainly=False), Combine("take", OWN, ((1.0, WAY),)))
+        do(Combine("mix", UPDATE, self.slow.target(((1.0, OWN),))))
+        do(*self.slow.move(1.0, OWN, UPDATE, (), plainly=False), Combine("take", OWN, ((1.0, UPDATE),)))
 
 
 class Server:
-    """Of one worker."""
+    """A server with a single worker."""
 
     def __init__(self):
         rule = ServerSettings(sync=True, quorum=1.0, staleness=0, momentum=0.9, examples=1, trained=10**6)
         self.serving = ShardServer(rule, None, None, None, 1.0)
-        self.turns = count(1)
 
     def begin(self, do):
         do(*self.serving.begin(None, 0, (), OWN, 0, None)[1:])  # without the note
 
     def move(self, do):
-        do(Combine("way", WAY, ((1.0, OWN), (-1.0, SERVED))))
-        do(*self.serving._apply(self.serving.shards[0], 1.0, WAY), Combine("take", OWN, ((1.0, SERVED),)))
+        do(Combine("update", UPDATE, ((1.0, OWN), (-1.0, SERVED))))
+        do(*self.serving._apply(self.serving.shards[0], 1.0, UPDATE), Combine("take", OWN, ((1.0, SERVED),)))
 
 
 @pytest.mark.parametrize(
-    "way",
+    "rule",
     [Federated(Outer.AVERAGE, 1.5), Federated(Outer.MOMENTUM, None), Gossip(), Server()],
     ids=["beyond the mean", "federated", "gossip", "server"],
 )
-def test_variances_stay_above_zero(engine, way):
+def test_variances_stay_above_zero(engine, rule):
     one = engine("toys:normed")
 
     def do(*effects):
         return [one.perform(effect) for effect in effects][-1]
 
-    way.begin(do)
+    rule.begin(do)
     for _ in range(3):
         do(Train(50))
-        way.move(do)
+        rule.move(do)
         assert one.trainer.net[1].running_var.min() > 0

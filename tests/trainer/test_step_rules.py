@@ -22,18 +22,14 @@ from p2ptrain.protocol.effects import (
 )
 from p2ptrain.protocol.inputs import LearnFailed, Trained
 from p2ptrain.protocol.types import OWN, BlobId, Ref, Slot
-from p2ptrain.trainer.losses import classification
 from p2ptrain.trainer.training import step_rules
 from p2ptrain.trainer.weights import vector
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 from tests.trainer.conftest import TASKS
-from tests.trainer.helpers import (
-    fake_compile,
-    weights,
-)
+from tests.trainer.helpers import fake_compile, weights
 
 A, B = Slot(Ref("a")), Slot(Ref("b"))
-NOWHERE = BlobId(Ref("0" * 64))
+MISSING = BlobId(Ref("0" * 64))
 
 
 @dataclass(frozen=True)
@@ -57,11 +53,9 @@ def deep(cfg):
     )
 
 
-def pictures(cfg, split):
-    numbers = torch.randn(240 if split == "train" else 60, 1, 4, 4)
-    return TensorDataset(
-        numbers, (numbers[:, 0, :2].sum((1, 2)) > 0).long() + (numbers[:, 0, 3, 3] > 1).long()
-    )
+def image_data(cfg, split):
+    images = torch.randn(240 if split == "train" else 60, 1, 4, 4)
+    return TensorDataset(images, (images[:, 0, :2].sum((1, 2)) > 0).long() + (images[:, 0, 3, 3] > 1).long())
 
 
 def adam(net, cfg):
@@ -72,11 +66,11 @@ def whole_loss(net, batch):
     return cross_entropy(net(batch[0]), batch[1])
 
 
-DEEP = replace(TASKS["plain"], name="deep", model=deep, data=pictures, config=Config)
+DEEP = replace(TASKS["plain"], name="deep", model=deep, data=image_data, config=Config)
 
 
 class Sentences(nn.Module):
-    """Three layers for the places of a sequence."""
+    """A three-layer sequence model."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -93,7 +87,7 @@ def sentences(cfg, split):
 
 def tokens_loss(net, batch):
     scores = net(batch[0])
-    assert net.inner.out_features == 6, "what stands in for a net has all that the net has"
+    assert net.inner.out_features == 6, "a proxy forwards the model's attributes"
     return cross_entropy(scores.flatten(0, 1), batch[1].flatten())
 
 
@@ -104,10 +98,9 @@ def more_toys(toys):
     module.adam = replace(DEEP, optimizer=adam)
     module.whole = replace(DEEP, loss=whole_loss)
     module.text = replace(DEEP, model=lambda cfg: Sentences(), data=sentences, loss=tokens_loss)
-    module.two = replace(DEEP, loss=lambda net, batch: classification(lambda x: net(x) + net(x), batch))
 
 
-def marks(engine, first, last):
+def layer_mask(engine, first, last):
     inside = torch.zeros(engine.trainer.vector.spec.count, dtype=torch.bool)
     for layer in engine.ready().layers[first:last]:
         for begin, end in layer.ranges:
@@ -116,9 +109,9 @@ def marks(engine, first, last):
 
 
 def train(engine, steps, guide=None):
-    answer = engine.perform(Train(steps, guide=guide))
-    assert isinstance(answer, Trained), answer
-    return answer
+    reply = engine.perform(Train(steps, guide=guide))
+    assert isinstance(reply, Trained), reply
+    return reply
 
 
 def test_ready_names_the_layers(engine):
@@ -138,7 +131,7 @@ def test_frozen_layers_stay_bit_identical(engine, task, local, span):
     """Momentum, weight decay and batch norm move the layers, and nothing else."""
     one = engine(task)
     train(one, 3)
-    before, inside = weights(one), marks(one, *span)
+    before, inside = weights(one), layer_mask(one, *span)
     assert train(one, 3, Guide(span, local)).step == 6
     after = weights(one)
     assert torch.equal(after[~inside], before[~inside])
@@ -149,7 +142,7 @@ def test_frozen_layers_stay_bit_identical(engine, task, local, span):
 
 @pytest.mark.parametrize("task", ["toys:deep", "toys:whole"])
 def test_all_layers_at_once_are_one_step_of_plain_descent(engine, task):
-    """Each on a peer of its own, from a common start, then joined."""
+    """Each layer trains on a separate peer from the same weights, and the results are merged."""
     plain = {"optimizer": "sgd", "clip": 0.0}
     together = engine(task, task_config=plain)
     count = len(together.ready().layers)
@@ -174,7 +167,7 @@ def test_frozen_layers_get_no_gradients(engine):
     trainer.vector.gradient.fill_(torch.nan)
     with one.randomness.borrowed():
         trainer.take_step()
-    trained = marks(one, 2, 3)[: trainer.vector.spec.trainable]
+    trained = layer_mask(one, 2, 3)[: trainer.vector.spec.trainable]
     assert not trainer.vector.gradient[~trained].any()
     assert trainer.vector.gradient[trained].any()
     assert all(parameter.requires_grad for parameter in trainer.net.parameters())
@@ -193,7 +186,7 @@ def test_a_local_loss_skips_later_layers(engine):
 @pytest.mark.parametrize(
     ("task", "spans"), [("toys:deep", [(0, 1), (1, 2), (0, 3)]), ("toys:text", [(0, 1), (1, 2)])]
 )
-def test_layers_learn_by_heads_of_their_own(engine, task, spans):
+def test_layers_learn_with_auxiliary_heads(engine, task, spans):
     one = engine(task, task_config={"weight_decay": 0.0})
     for span in spans:
         first = train(one, 3, Guide(span, local=True)).loss
@@ -237,7 +230,7 @@ def test_micro_batches(engine):
 def test_layers_in_half_precision_and_another_layout(engine):
     one = engine("toys:deep")
     one.trainer.manner.bf16 = one.trainer.manner.channels_last = True
-    before, inside = weights(one), marks(one, 1, 2)
+    before, inside = weights(one), layer_mask(one, 1, 2)
     train(one, 3, Guide((1, 2), local=True))
     assert torch.equal(weights(one)[~inside], before[~inside])
     assert not torch.equal(weights(one)[inside], before[inside])
@@ -252,12 +245,12 @@ def test_the_least_recently_used_head_is_evicted(engine, monkeypatch):
 
 
 @pytest.mark.parametrize("guide", [Guide((0, 9)), Guide((2, 2)), Guide((-1, 2)), Guide((1, 0))])
-def test_layers_that_are_not_there(engine, guide):
+def test_invalid_layers_are_refused(engine, guide):
     one = engine("toys:deep")
-    answer = one.perform(Train(3, guide=guide))
-    assert isinstance(answer, LearnFailed)
-    assert answer.tag == "train"
-    assert "has 4" in answer.reason
+    reply = one.perform(Train(3, guide=guide))
+    assert isinstance(reply, LearnFailed)
+    assert reply.tag == "train"
+    assert "has 4" in reply.reason
 
 
 def test_an_unsupported_output_shape_has_no_local_loss(engine):
@@ -268,9 +261,9 @@ def test_an_unsupported_output_shape_has_no_local_loss(engine):
         loss=lambda net, batch: net(batch[0]).square().mean(),
     )
     one = engine("toys:maps")
-    answer = one.perform(Train(3, guide=Guide((0, 1), local=True)))
-    assert isinstance(answer, LearnFailed)
-    assert "local loss" in answer.reason
+    reply = one.perform(Train(3, guide=Guide((0, 1), local=True)))
+    assert isinstance(reply, LearnFailed)
+    assert "local loss" in reply.reason
     train(one, 3, Guide((0, 1)))
 
 
@@ -305,11 +298,11 @@ def test_a_strong_pull_holds_the_weights(engine):
 def test_a_pull_leaves_frozen_layers_alone(engine):
     one = engine("toys:deep")
     one.perform(Combine("c", A, ((0.0, OWN),)))
-    before, inside = weights(one), marks(one, 1, 2)
+    before, inside = weights(one), layer_mask(one, 1, 2)
     train(one, 3, Guide((1, 2), towards=A, pull=1.0, shift=A))
     assert torch.equal(weights(one)[~inside], before[~inside])
     gradient = one.trainer.vector.gradient
-    assert not gradient[~inside[: len(gradient)]].any(), "nor does clipping count what they are pulled by"
+    assert not gradient[~inside[: len(gradient)]].any(), "their pull must not affect clipping"
 
 
 def test_the_pull_target_is_a_snapshot(engine):
@@ -338,7 +331,7 @@ def test_a_shift_is_added_after_each_step(engine):
     train(one, 1)
     other.trainer.vector.flat[:trained].add_(shift)
     train(other, 1)
-    assert torch.equal(weights(one), weights(other)), "only of the steps that were asked for"
+    assert torch.equal(weights(one), weights(other)), "later steps are not shifted"
 
 
 # -- all of them -----------------------------------------------------------------------------------
@@ -402,7 +395,7 @@ def test_momentum_of_a_layer_survives_rounds_and_other_groups(engine):
     one.perform(Adopt("a", OWN, OptimizerState.RESET))
     one.trainer.step -= 1
     train(one, 1, Guide((1, 2)))
-    assert torch.equal(weights(one), weights(fresh)), "and is forgotten where the strategy says so"
+    assert torch.equal(weights(one), weights(fresh)), "a reset clears it"
 
 
 def test_a_fresh_start_forgets_heads(engine):
@@ -415,20 +408,20 @@ def test_a_fresh_start_forgets_heads(engine):
     assert torch.equal(weights(one), weights(other))
 
 
-@pytest.mark.parametrize("guide", [Guide(towards=NOWHERE, pull=1.0), Guide(shift=B)])
+@pytest.mark.parametrize("guide", [Guide(towards=MISSING, pull=1.0), Guide(shift=B)])
 def test_a_guide_whose_weights_are_gone_ends_training(engine, guide):
     one = engine("toys:deep")
     one.begin(Train(5))
-    answer = one.begin(Train(5, guide=guide))
-    assert isinstance(answer, LearnFailed)
-    assert answer.tag == "train"
+    reply = one.begin(Train(5, guide=guide))
+    assert isinstance(reply, LearnFailed)
+    assert reply.tag == "train"
     assert not one.is_training
     assert train(one, 5).step == 5
 
 
 def test_an_optimizer_that_is_not_elementwise_moves_these_layers_only(engine, monkeypatch):
     class Own(torch.optim.SGD):
-        """Needs the shapes, and more than parameters."""
+        """Not known to be elementwise, and needs an extra argument."""
 
         def __init__(self, parameters, size, **settings) -> None:
             super().__init__(parameters, lr=0.01 * size, **settings)
@@ -440,7 +433,7 @@ def test_an_optimizer_that_is_not_elementwise_moves_these_layers_only(engine, mo
     one = engine("toys:own")
     train(one, 5)
     for local in (False, True):
-        before, inside = weights(one), marks(one, 1, 2)
+        before, inside = weights(one), layer_mask(one, 1, 2)
         train(one, 5, Guide((1, 2), local))
         assert torch.equal(weights(one)[~inside], before[~inside])
         assert (weights(one)[inside] != before[inside]).float().mean() > 0.95
@@ -460,10 +453,10 @@ def test_a_compiled_model_trains_layers_eagerly(engine):
         train(one, 1)
 
 
-def test_several_devices_refuse(engine):
+def test_step_rules_need_a_single_device(engine):
     one = engine("toys:deep")
     one.trainer.group.size = 2
-    answer = one.perform(Train(3, guide=Guide(towards=OWN, pull=1.0)))
-    assert isinstance(answer, LearnFailed)
-    assert "several devices" in answer.reason
+    reply = one.perform(Train(3, guide=Guide(towards=OWN, pull=1.0)))
+    assert isinstance(reply, LearnFailed)
+    assert "several devices" in reply.reason
     train(one, 3)

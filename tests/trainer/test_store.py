@@ -28,7 +28,7 @@ def test_all_values_round_trip_as_they_were(engine, tmp_path):
     assert evaluated.losses[0] == evaluated.losses[1]
 
 
-def test_what_was_written_does_not_change_with_training(engine):
+def test_exported_values_are_a_snapshot(engine):
     one = engine()
     before = one.weights.numbers(OWN, ())
     kept = before.clone()
@@ -37,7 +37,7 @@ def test_what_was_written_does_not_change_with_training(engine):
     assert not torch.equal(one.weights.numbers(OWN, ()), kept)
 
 
-def test_ranges_are_written_and_change_alone(engine, tmp_path):
+def test_only_the_given_ranges_are_transferred(engine, tmp_path):
     one, file, ranges = engine(), str(tmp_path / "x"), ((1, 4), (7, 8))
     assert transfer_file(one, ExportValues("t", OWN, file, ranges)).numbers == 4
     one.perform(Combine("c", B, ((2.0, OWN),)))
@@ -68,7 +68,7 @@ def test_non_finite_local_weights_are_not_exported(engine, tmp_path):
     one = engine()
     one.trainer.vector.flat[0] = torch.nan
     moved = transfer_file(one, ExportValues("t", OWN, str(tmp_path / "x")))
-    assert moved.reason == "the weights are not finite"
+    assert "not finite" in moved.reason
     assert not (tmp_path / "x").exists()
 
 

@@ -23,7 +23,7 @@ EXAMPLES = Path(__file__).parents[2] / "examples"
 
 def test_known():
     assert {"digits", "fashion", "mnist"} <= set(tasks.known())
-    assert {"data", "loaders", "models", "shared"}.isdisjoint(tasks.known())
+    assert {"data", "loaders", "models", "classification", "own_files"}.isdisjoint(tasks.known())
     assert p2ptrain.Task is tasks.Task
     with pytest.raises(AttributeError, match="no attribute 'Tusk'"):
         _ = p2ptrain.Tusk
@@ -41,7 +41,7 @@ def test_known():
         ("", "digits"),
     ],
 )
-def test_tasks_that_are_not_here(reference, message):
+def test_an_unknown_task_is_explained(reference, message):
     with pytest.raises(ManifestError, match=message):
         tasks.find(reference)
 
@@ -62,7 +62,7 @@ def test_settings_are_strict():
 
 
 @pytest.mark.parametrize(("task", "train", "test"), [(fashion.task, 4000, 1000), (digits.task, 1437, 360)])
-def test_the_data_that_is_shipped(task, train, test):
+def test_the_bundled_data_is_complete(task, train, test):
     for split, count in (("train", train), ("test", test)):
         inputs, labels = load(task, task.config(), split).tensors
         assert len(inputs) == len(labels) == count
@@ -71,7 +71,7 @@ def test_the_data_that_is_shipped(task, train, test):
             assert labels.bincount().tolist() == [count // 10] * 10
 
 
-def test_fashion_has_the_size_that_it_says(engine):
+def test_fashion_has_its_documented_size(engine):
     assert engine("fashion").ready().parameters == 20_746
 
 
@@ -118,7 +118,7 @@ def test_images_and_labels_must_fit_together(tmp_path):
         read_images(tmp_path, "train")
 
 
-def test_mnist_says_what_is_missing(engine, tmp_path, monkeypatch):
+def test_missing_mnist_files_are_named(engine, tmp_path, monkeypatch):
     monkeypatch.setenv("P2PTRAIN_OFFLINE", "1")
     monkeypatch.setenv("P2PTRAIN_DATA", str(tmp_path))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))

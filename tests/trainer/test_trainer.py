@@ -12,12 +12,7 @@ from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.inputs import Adopted, Trained
 from p2ptrain.protocol.types import OWN
 from p2ptrain.trainer.process.messages import Setup
-from tests.trainer.helpers import (
-    InspectedEngine,
-    plain_loop,
-    step_optimizer,
-    weights,
-)
+from tests.trainer.helpers import InspectedEngine, plain_loop, step_optimizer, weights
 
 
 @pytest.mark.parametrize("name", ["toys:plain", "toys:normed", "toys:pairs"])
@@ -31,7 +26,7 @@ def test_same_values_as_plain_pytorch(engine, name):
 
 def test_an_optimizer_that_is_not_elementwise_works_on_the_models_own_tensors(engine, monkeypatch):
     class Own(torch.optim.SGD):
-        """Needs the shapes, for all we know."""
+        """A subclass is not known to be elementwise."""
 
     def optimizer(net, cfg):
         return Own(net.parameters(), lr=cfg.lr, momentum=cfg.momentum)
@@ -51,17 +46,17 @@ def test_slices_and_other_engines_change_nothing(engine, name):
     whole, sliced, other = engine(name, steps=90), engine(name, steps=90), engine(name, seed=5)
     trained = whole.perform(Train(90))
     sliced.begin(Train(90))
-    answer = None
+    reply = None
     for steps in (1, 7, 0, 30, 2, 100):
-        assert answer is None
+        assert reply is None
         torch.manual_seed(steps)
         torch.randn(3)
         other.perform(Train(3))
-        answer = sliced.advance(steps)
+        reply = sliced.advance(steps)
         if steps < 30:
             sliced.perform(Evaluate("x", (OWN,)))
     assert torch.equal(weights(whole), weights(sliced))
-    assert (answer.step, answer.samples, answer.loss) == (90, 90 * 16, trained.loss)
+    assert (reply.step, reply.samples, reply.loss) == (90, 90 * 16, trained.loss)
 
 
 def test_the_callers_randomness_is_left_alone(engine):
@@ -109,10 +104,10 @@ def test_fresh_starts_afresh_from_a_seed_and_a_rate(engine):
     normed = engine("toys:normed")
     normed.perform(Train(20))
     normed.perform(Fresh(0))
-    assert normed.trainer.net[1].num_batches_tracked == 0  # some weigh new statistics by it
+    assert normed.trainer.net[1].num_batches_tracked == 0  # a cumulative average depends on it
 
 
-def test_momentum_is_kept_or_forgotten(engine):
+def test_momentum_is_kept_or_reset(engine):
     kept, reset, alone = engine(), engine(), engine()
     for one in (kept, reset, alone):
         one.perform(Train(20))
@@ -143,9 +138,9 @@ def test_halt_reports_the_steps_taken(engine):
     assert one.perform(Halt()) is None
     assert one.begin(Train(100)) is None
     assert one.advance(30) is None
-    answer = one.perform(Halt())
-    assert isinstance(answer, Trained)
-    assert answer.step == 30
+    reply = one.perform(Halt())
+    assert isinstance(reply, Trained)
+    assert reply.step == 30
     assert one.advance(30) is None
     assert not one.is_training
     nothing = one.perform(Train(0))

@@ -27,10 +27,7 @@ from p2ptrain.trainer.task import find
 from p2ptrain.trainer.training.precision import map_tensors
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints, MemoryCheckpoints
 from tests.trainer.conftest import Config
-from tests.trainer.helpers import (
-    plain_loop,
-    weights,
-)
+from tests.trainer.helpers import plain_loop, weights
 
 A = Slot(Ref("a"))
 CPU = torch.device("cpu")
@@ -54,19 +51,19 @@ class Replacing(nn.Module):
 
 
 class HalfFrozen(nn.Sequential):
-    """What is trained surrounds what is not."""
+    """A frozen layer between two trained ones."""
 
     def __init__(self) -> None:
         super().__init__(nn.Linear(4, 8), nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 3))
         self[1].requires_grad_(False)
 
 
-def everything(net: nn.Module, cfg: Config) -> torch.optim.Optimizer:
+def adamw(net: nn.Module, cfg: Config) -> torch.optim.Optimizer:
     return torch.optim.AdamW(net.parameters(), lr=0.01, weight_decay=0.1)
 
 
 @pytest.fixture
-def bring():
+def variant():
     """Return a factory for variants of the plain toy task."""
 
     def make(**changes: Any) -> str:
@@ -76,9 +73,9 @@ def bring():
     return make
 
 
-@pytest.mark.parametrize("optimizer", [None, everything])
-def test_a_model_that_replaces_its_tensors_learns_as_in_plain_pytorch(engine, bring, optimizer):
-    name = bring(model=lambda cfg: Replacing(), optimizer=optimizer)
+@pytest.mark.parametrize("optimizer", [None, adamw])
+def test_a_model_that_replaces_its_tensors_learns_as_in_plain_pytorch(engine, variant, optimizer):
+    name = variant(model=lambda cfg: Replacing(), optimizer=optimizer)
     one = engine(name)
     one.perform(Train(30))
     expected = plain_loop(name, 30).state_dict()
@@ -87,21 +84,21 @@ def test_a_model_that_replaces_its_tensors_learns_as_in_plain_pytorch(engine, br
     assert int(one.trainer.vector.counters["steps"]) == 30
 
 
-def test_a_model_that_replaces_its_tensors_evaluates_the_named_weights(engine, bring):
-    one = engine(bring(model=lambda cfg: Replacing()))
+def test_a_model_that_replaces_its_tensors_evaluates_the_named_weights(engine, variant):
+    one = engine(variant(model=lambda cfg: Replacing()))
     one.perform(Combine("c", A, ((-1.0, OWN),)))
     losses = one.perform(Evaluate("x", (OWN, A))).losses
     assert losses[0] == losses[1], "negating both layers leaves the output unchanged"
 
 
-def test_a_model_that_replaces_its_tensors_is_not_captured(engine, bring):
-    one = engine(bring(model=lambda cfg: Replacing()))
+def test_a_model_that_replaces_its_tensors_is_not_captured(engine, variant):
+    one = engine(variant(model=lambda cfg: Replacing()))
     with pytest.raises(RuntimeError, match="replaces"):
         one.trainer.capture()
 
 
-def test_an_optimizer_may_be_given_frozen_parameters_too(engine, bring):
-    name = bring(model=lambda cfg: HalfFrozen(), optimizer=everything)
+def test_an_optimizer_may_be_given_frozen_parameters_too(engine, variant):
+    name = variant(model=lambda cfg: HalfFrozen(), optimizer=adamw)
     one = engine(name)
     one.perform(Train(30))
     expected = plain_loop(name, 30).state_dict()
@@ -131,7 +128,7 @@ class Rows(Dataset[Any]):
 
 
 class Stream(IterableDataset[Any]):
-    """Knows how many there are, and cannot be asked for one."""
+    """Has a length but cannot be indexed."""
 
     def __iter__(self) -> Any:
         return iter(range(9))
@@ -140,15 +137,15 @@ class Stream(IterableDataset[Any]):
         return 9
 
 
-def test_a_dataset_decides_itself_what_an_example_is():
+def test_a_custom_getitem_is_used():
     inputs = BatchLoader(Doubled(torch.ones(5, 2), torch.arange(5)), CPU).take(torch.tensor([4, 1]))[0]
     assert inputs.tolist() == [[2, 2], [2, 2]]
     assert BatchLoader(Rows(), CPU).take(torch.tensor([4, 1]))["x"].tolist() == [4, 1]
 
 
-def test_an_iterable_dataset_is_refused(engine, bring):
+def test_an_iterable_dataset_is_refused(engine, variant):
     with pytest.raises(ManifestError, match="cannot be indexed"):
-        engine(bring(data=lambda cfg, split: Stream()))
+        engine(variant(data=lambda cfg, split: Stream()))
 
 
 def test_a_batch_may_be_any_mapping():
@@ -160,9 +157,9 @@ def test_a_batch_may_be_any_mapping():
     assert batch["ids"].sum() == 2
 
 
-def test_images_and_arrays_are_compared_by_content(bring):
+def test_images_and_arrays_are_compared_by_content(variant):
     def digest(example):
-        return check(bring(data=lambda *_: [example]), {}, "cpu").figures.train_digest
+        return check(variant(data=lambda *_: [example]), {}, "cpu").figures.train_digest
 
     pixels = np.zeros((64, 64), np.uint8)
     one, same, other = Image.fromarray(pixels), Image.fromarray(pixels), Image.fromarray(pixels + 1)
@@ -188,7 +185,7 @@ class Counting(torch.optim.SGD):
                 parameter.sub_(parameter.grad, alpha=0.3 / group["taken"])
 
 
-class Turned(Counting):
+class Transposed(Counting):
     """Has non-contiguous state, like the results of `torch.linalg`."""
 
     def step(self, closure: Any = None) -> None:
@@ -197,9 +194,9 @@ class Turned(Counting):
             self.state[parameter]["turned"] = torch.eye(3, 2).t()
 
 
-@pytest.mark.parametrize("kind", [Counting, Turned])
-def test_what_an_optimizer_keeps_in_its_groups_is_saved(engine, bring, tmp_path, kind):
-    name = bring(optimizer=lambda net, cfg: kind(net.parameters()))
+@pytest.mark.parametrize("kind", [Counting, Transposed])
+def test_what_an_optimizer_keeps_in_its_groups_is_saved(engine, variant, tmp_path, kind):
+    name = variant(optimizer=lambda net, cfg: kind(net.parameters()))
     straight, first = engine(name), engine(name, checkpoints=FolderCheckpoints(tmp_path))
     first.tune(Setup(task=name))  # takes as many steps as the clock allows
     first.perform(Train(5))
@@ -216,21 +213,21 @@ def decayed(net: nn.Module, cfg: Config) -> torch.optim.Optimizer:
     return torch.optim.AdamW([{"params": matrices, "weight_decay": 0.5}, {"params": others, "lr": 0.001}])
 
 
-@pytest.mark.parametrize(("before", "after"), [(None, everything), (everything, decayed), (decayed, None)])
-def test_a_different_optimiser_starts_afresh(engine, bring, before, after):
+@pytest.mark.parametrize(("before", "after"), [(None, adamw), (adamw, decayed), (decayed, None)])
+def test_a_different_optimiser_starts_afresh(engine, variant, before, after):
     store = MemoryCheckpoints()
-    one = engine(bring(optimizer=before), checkpoints=store)
+    one = engine(variant(optimizer=before), checkpoints=store)
     one.perform(Train(5))
     one.perform(Checkpoint(b""))
-    other = engine(bring(optimizer=after), checkpoints=store)
+    other = engine(variant(optimizer=after), checkpoints=store)
     assert torch.equal(weights(one), weights(other))
     assert other.perform(Train(5)).step == 10
 
 
 @pytest.mark.parametrize("noted", [{}, {"optimizer kind/AdamW": True}])
-def test_older_checkpoints_without_an_optimiser_checksum_resume(engine, bring, noted):
+def test_older_checkpoints_without_an_optimiser_checksum_resume(engine, variant, noted):
     store = MemoryCheckpoints()
-    one = engine(bring(optimizer=everything), checkpoints=store)
+    one = engine(variant(optimizer=adamw), checkpoints=store)
     one.perform(Train(5))
     one.perform(Checkpoint(b""))
     state, _ = store.load(one.fingerprint)
@@ -240,13 +237,13 @@ def test_older_checkpoints_without_an_optimiser_checksum_resume(engine, bring, n
     assert one.perform(Train(5)).loss == other.perform(Train(5)).loss
 
 
-def test_a_non_contiguous_buffer_is_saved(engine, bring, tmp_path):
+def test_a_non_contiguous_buffer_is_saved(engine, variant, tmp_path):
     def masked(cfg: Config) -> nn.Module:
         net = find("toys:plain").model(cfg)
         net.register_buffer("mask", torch.ones(3, 4).triu().t() == 1)
         return net
 
-    one = engine(bring(model=masked), checkpoints=FolderCheckpoints(tmp_path))
+    one = engine(variant(model=masked), checkpoints=FolderCheckpoints(tmp_path))
     assert isinstance(one.perform(Checkpoint(b"")), Saved)
     made = build(Setup(task="toys:own"))
     made.load_checkpoint(tmp_path)
@@ -255,17 +252,17 @@ def test_a_non_contiguous_buffer_is_saved(engine, bring, tmp_path):
     assert torch.equal(made.net.mask, masked(Config()).mask)
 
 
-def test_accuracy_may_be_a_float(engine, bring):
+def test_accuracy_may_be_a_float(engine, variant):
     def loss(net: nn.Module, batch: Any) -> Any:
         losses, metrics = classification(net, batch)
         return losses.mean(), {"accuracy": metrics["accuracy"].float().mean().item()}
 
-    usual, other = engine(), engine(bring(loss=loss))
+    usual, other = engine(), engine(variant(loss=loss))
     accuracies = [one.perform(Evaluate("x", (OWN,), Split.TEST)).accuracies[0] for one in (usual, other)]
     assert accuracies[0] == pytest.approx(accuracies[1]), "the last batch has fewer examples"
 
 
-def test_no_piece_of_a_batch_is_too_small_for_batch_norm(engine):
+def test_no_micro_batch_is_too_small_for_batch_norm(engine):
     one = engine("toys:normed", task_config={"batch_size": 50})
     one.trainer.pieces.cut(8, "memory is full")
     assert math.isfinite(one.perform(Train(1)).loss)

@@ -22,9 +22,7 @@ from p2ptrain.trainer.losses import classification
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.vertical import CURVATURE, columns_of, goals, held, is_bounded
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
-from tests.trainer.helpers import (
-    InspectedEngine,
-)
+from tests.trainer.helpers import InspectedEngine
 
 Answers = Literal["one", "all"]
 PARTS = 3
@@ -48,20 +46,20 @@ class Peer:
                 blobs = [self.blobs.put(pack(peer.engine.names))[0] for peer in (self, other)]
                 assert self.engine.perform(Match("m", other.ready.part, *blobs)) == Combined("m")
 
-    def say(self) -> BlobId:
+    def publish(self) -> BlobId:
         published = self.engine.perform(Publish("given", OWN, ranges=self.own))
         assert isinstance(published, Published)
         return published.blob
 
-    def hear(self, others: "list[Peer]") -> None:
+    def receive(self, others: "list[Peer]") -> None:
         for other in others:
             if other is not self:
-                self.engine.perform(Combine("take", OWN, ((1.0, other.say()),), ranges=other.own))
+                self.engine.perform(Combine("take", OWN, ((1.0, other.publish()),), ranges=other.own))
 
     def accuracy(self) -> float:
-        answer = self.engine.perform(Evaluate("e", (OWN,), Split.TEST))
-        assert isinstance(answer, Evaluated)
-        return answer.accuracies[0]
+        reply = self.engine.perform(Evaluate("e", (OWN,), Split.TEST))
+        assert isinstance(reply, Evaluated)
+        return reply.accuracies[0]
 
 
 @pytest.fixture(scope="module")
@@ -81,11 +79,11 @@ def trained(answers: Answers) -> list[Peer]:
         peer.find(together)
     for _ in range(6):
         for peer in together:
-            peer.hear(together)
+            peer.receive(together)
         for peer in together:
             peer.engine.perform(Train(40, guide=Guide(others=PARTS - 1)))
     for peer in together:
-        peer.hear(together)
+        peer.receive(together)
     return together
 
 
@@ -110,8 +108,8 @@ def test_features_are_held_whole_and_by_one_peer_each() -> None:
 def test_peers_have_disjoint_columns_and_their_own_row_order(peers: list[Peer]) -> None:
     seen = torch.zeros(8)
     for peer in peers:
-        _, pictures, _ = peer.engine.splits.training.take(slice(None))
-        seen += pictures.float().sum((0, 1, 2)) > 0
+        _, images, _ = peer.engine.splits.training.take(slice(None))
+        seen += images.float().sum((0, 1, 2)) > 0
         assert len(peer.engine.names) == held(1437) + held(360) < ROWS
     assert seen.tolist() == [1.0] * 8, "each column is one peer's"
     assert peers[0].engine.names[:9] != peers[1].engine.names[:9]
@@ -119,7 +117,7 @@ def test_peers_have_disjoint_columns_and_their_own_row_order(peers: list[Peer]) 
 
 def test_all_hold_out_the_same_rows(peers: list[Peer]) -> None:
     """Otherwise other peers would have trained on this peer's validation rows."""
-    out, trained = ([], [])  # type: tuple[list[bytes], list[bytes]]
+    out, trained = [], []
     for peer in peers:
         names, splits = peer.engine.names, peer.engine.splits
         out += [names[row] for row in splits.validation.take(slice(None))[0].tolist()]
@@ -154,8 +152,8 @@ def test_a_peer_with_different_rows_is_refused(peers: list[Peer]) -> None:
     peer, places_before = peers[0], table(peers[0])[1].clone()
     others = [hashed(f"elsewhere {row}", 0) for row in range(len(peer.engine.names))]
     own, other = (peer.blobs.put(pack(names))[0] for names in (peer.engine.names, others))
-    answer = peer.engine.perform(Match("m", 1, own, other))
-    assert isinstance(answer, LearnFailed)
+    reply = peer.engine.perform(Match("m", 1, own, other))
+    assert isinstance(reply, LearnFailed)
     assert torch.equal(table(peer)[1], places_before)
 
 
@@ -166,8 +164,8 @@ def test_every_peer_computes_the_same_sums(peers: list[Peer]) -> None:
     for peer in peers:
         peer.engine.perform(Train(20, guide=Guide(others=2)))
     for peer in peers:
-        peer.hear(peers)
-    said = [dict(zip(one.engine.names, table(one)[0][one.ready.part], strict=True)) for one in peers]
+        peer.receive(peers)
+    outputs = [dict(zip(one.engine.names, table(one)[0][one.ready.part], strict=True)) for one in peers]
     for peer in peers:
         columns = peer.engine.columns
         assert columns is not None
@@ -175,8 +173,8 @@ def test_every_peer_computes_the_same_sums(peers: list[Peer]) -> None:
         sums = columns.net.sum_of(rows)
         for row in range(0, len(rows), 97):
             name = peer.engine.names[row]
-            due = torch.stack([one[name] for one in said if name in one]).sum(0)
-            assert torch.allclose(sums[row], due, atol=1e-6)
+            expected = torch.stack([one[name] for one in outputs if name in one]).sum(0)
+            assert torch.allclose(sums[row], expected, atol=1e-6)
 
 
 def test_joint_training_beats_every_single_peer() -> None:
@@ -188,7 +186,7 @@ def test_joint_training_beats_every_single_peer() -> None:
     assert min(peer.accuracy() for peer in together) > best + 0.015
 
 
-def test_without_others_it_is_training_as_usual() -> None:
+def test_a_lone_peer_fills_only_its_own_table() -> None:
     peer = Peer(1, MemoryBlobs())
     peer.engine.perform(Train(30))
     first = table(peer)[0][1].clone()
@@ -202,19 +200,19 @@ def test_without_others_it_is_training_as_usual() -> None:
 # -- only one peer has the labels --------------------------------------------------------------------
 
 
-def test_on_the_way_to_the_goals_the_loss_falls_in_every_row() -> None:
-    """By at least the square of the gradient, as far as the bound of the curvature allows."""
-    chance = torch.Generator().manual_seed(5)
-    sums = 4 * torch.randn(500, 3, generator=chance)
-    classes = torch.randint(3, (500,), generator=chance)
-    aims = goals(classification, nn.Identity(), (sums, classes), sums)
-    moved = sums + 2 * CURVATURE * (aims - sums)
+def test_moving_towards_the_goals_lowers_every_rows_loss() -> None:
+    """The curvature bound guarantees a decrease of at least the squared gradient."""
+    generator = torch.Generator().manual_seed(5)
+    sums = 4 * torch.randn(500, 3, generator=generator)
+    classes = torch.randint(3, (500,), generator=generator)
+    targets = goals(classification, nn.Identity(), (sums, classes), sums)
+    moved = sums + 2 * CURVATURE * (targets - sums)
     gradients = sums.softmax(1) - one_hot(classes, 3)
     before, after = (cross_entropy(one, classes, reduction="none") for one in (sums, moved))
     assert bool((after <= before - gradients.square().sum(1) + 1e-5).all())
 
 
-def test_other_losses_are_known_by_their_gradients() -> None:
+def test_other_losses_are_detected_by_their_gradients() -> None:
     sums, classes = torch.randn(2, 3, generator=torch.Generator().manual_seed(1)), torch.tensor([0, 2])
     assert is_bounded(classification, nn.Identity(), (sums, classes), sums)
     assert not is_bounded(
@@ -224,11 +222,11 @@ def test_other_losses_are_known_by_their_gradients() -> None:
 
 def test_only_training_rows_have_goals() -> None:
     peer = Peer(0, MemoryBlobs(), "one")
-    aims, splits = peer.engine.columns.net.goals, peer.engine.splits  # type: ignore[union-attr]
+    targets, splits = peer.engine.columns.net.goals, peer.engine.splits  # type: ignore[union-attr]
     trained_on, held_out = (part.take(slice(None))[0] for part in (splits.training, splits.validation))
-    assert bool((aims[trained_on].abs().sum(1) > 0).all())
-    assert not aims[held_out].any()
-    assert not aims[held(1437) :].any(), "the test"
+    assert bool((targets[trained_on].abs().sum(1) > 0).all())
+    assert not targets[held_out].any()
+    assert not targets[held(1437) :].any(), "test rows have no goals"
 
 
 def test_a_peer_without_labels_never_reads_them(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -243,7 +241,7 @@ def test_a_peer_without_labels_never_reads_them(monkeypatch: pytest.MonkeyPatch)
             peer = Peer(1, blobs, "one")
         assert (holder.ready.has_answers, peer.ready.has_answers) == (True, False)
         peer.find([holder])
-        peer.hear([holder])
+        peer.receive([holder])
         peer.engine.perform(Train(20, guide=Guide(others=1)))
         return peer.engine.weights.numbers(OWN, ())
 
@@ -254,8 +252,8 @@ def test_a_peer_without_labels_never_reads_them(monkeypatch: pytest.MonkeyPatch)
 def mislabelled(*wanted: Any) -> TensorDataset:
     data = load(*wanted)
     assert isinstance(data, TensorDataset)
-    pictures, classes = data.tensors
-    return TensorDataset(pictures, (classes + 1) % 10)
+    images, classes = data.tensors
+    return TensorDataset(images, (classes + 1) % 10)
 
 
 def test_one_label_holder_is_nearly_as_good_as_all() -> None:

@@ -117,8 +117,8 @@ class ImageFolder(Dataset[tuple[Tensor, Tensor]]):
 
     def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
         """Return an example, substituting the next image for a damaged one."""
-        for place in range(range(len(self))[index], index + len(self)):
-            at = place % len(self)
+        for position in range(range(len(self))[index], index + len(self)):
+            at = position % len(self)
             try:
                 if at not in self._damaged:
                     return self._pixels(self._files[at]), self.labels[at]

@@ -233,9 +233,8 @@ def _overfit(ctx: CheckContext, own: bool) -> tuple[tuple[float, float], int]:
             optimizer.step()
         vector.settle()
         losses.append(float(loss.detach()))
-        enough = len(losses) >= 2 * SMOOTHING_STEPS and losses[0] - max(
-            losses[-SMOOTHING_STEPS:]
-        ) >= FALL_ENOUGH * abs(losses[0])
+        fall = losses[0] - max(losses[-SMOOTHING_STEPS:])
+        enough = len(losses) >= 2 * SMOOTHING_STEPS and fall >= FALL_ENOUGH * abs(losses[0])
         late = time.thread_time() - started > OVERFIT_S and len(losses) >= OVERFIT_STEPS_MIN
         if not math.isfinite(losses[-1]) or enough or late:
             break

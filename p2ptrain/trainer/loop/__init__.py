@@ -94,23 +94,23 @@ def eval_batch_size(batch: Any) -> int:
 def implied_loss(net: nn.Module, batch: Any) -> Any:
     """Return the model's own loss if it has one, as in transformers and nanoGPT, or else cross-entropy."""
     inner = getattr(net, "get_base_model", lambda: net)()  # unwrap peft
-    takes = (
+    accepted = (
         [] if isinstance(inner, torch.jit.ScriptModule) else list(inspect.signature(inner.forward).parameters)
     )
     if isinstance(batch, Mapping):
         given = {name: value for name, value in batch.items() if isinstance(value, Tensor)}
         labels = next((given.pop(name) for name in LABELS if name in given), None)
-        named = {name: value for name, value in given.items() if name in takes}
+        named = {name: value for name, value in given.items() if name in accepted}
         if not named and len(given) != 1:
             raise ConfigError(
-                f"`held_out` has {', '.join(batch)}, but the model takes {', '.join(takes[:3])}",
+                f"`held_out` has {', '.join(batch)}, but the model takes {', '.join(accepted[:3])}",
                 "tokenise it like the training data, or pass `loss=function(net, batch)`",
             )
         inputs = [] if named else list(given.values())
     else:
         first, labels = (batch, None) if isinstance(batch, Tensor) else (*batch, None)[:2]
         inputs, named = [first], {}
-    if "labels" in takes and hasattr(inner, "config"):
+    if "labels" in accepted and hasattr(inner, "config"):
         tokens = inputs[0] if inputs else named.get("input_ids")
         if labels is None and tokens is not None:
             labels = tokens.masked_fill(named.get("attention_mask", torch.ones_like(tokens)) == 0, IGNORED)
@@ -120,7 +120,9 @@ def implied_loss(net: nn.Module, batch: Any) -> Any:
         raise ConfigError(
             "`held_out` has no labels", "add a column `labels`, or pass `loss=function(net, batch)`"
         )
-    output = net(*inputs, **named, **({"targets": labels} if "targets" in takes and labels.ndim > 1 else {}))
+    output = net(
+        *inputs, **named, **({"targets": labels} if "targets" in accepted and labels.ndim > 1 else {})
+    )
     scores = output[0] if isinstance(output, tuple) else getattr(output, "logits", output)
     if scores.ndim == 0:
         return scores
@@ -168,8 +170,8 @@ class UserLoopTrainer:
         self._net, self._optimizer = loop.net, loop.optimizer
         self._restart = loop.restart or reset_parameters
         self._seed, self._warns = seed, loop.start == attach.START_FOUNDER
-        returns = loop.restart is None and (self._warns or bool(self.vector.frozen))
-        self._first = self.vector.state(CPU) if returns else None
+        restores_start = loop.restart is None and (self._warns or bool(self.vector.frozen))
+        self._first = self.vector.state(CPU) if restores_start else None
         self._still_frozen = dict(self.vector.frozen)
         self._lr_scale = 1.0
         state = loop.optimizer.state if loop.optimizer is not None else {}

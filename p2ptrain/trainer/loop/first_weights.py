@@ -78,17 +78,17 @@ def _match_task(loop: UserLoop, setup: Setup) -> UserLoop:
     cfg = task.configure(setup.task_config)
     loop = _rebuild_vector(loop, with_frozen=setup.format == 1)
 
-    def drawn() -> Vector:
+    def initialised() -> Vector:
         return Vector(task.model(cfg), gradients=False, with_frozen=setup.format == 1)
 
     randomness = Randomness(loop.vector.flat.device)
     with randomness.borrowed():
         randomness.reseed(derive_seed("start", setup.seed))
-        first = drawn()
+        first = initialised()
     attach.check_same(description(first, START_SEED), description(loop.vector, loop.start or START_SEED))
     for name, tensor in first.frozen.items():
         loop.vector.frozen[name].data.copy_(tensor)
-    return loop._replace(restart=lambda _: loop.vector.restore(drawn().state()), keeps_start=False)
+    return loop._replace(restart=lambda _: loop.vector.restore(initialised().state()), keeps_start=False)
 
 
 def _rebuild_vector(loop: UserLoop, *, with_frozen: bool) -> UserLoop:

@@ -161,10 +161,7 @@ class DaemonProcess:
                 [sys.executable, "-m", "p2ptrain.daemon.attached"],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
-                env={
-                    **os.environ,
-                    "PYTHONPATH": os.pathsep.join(paths),
-                },  # finds strategies next to the script
+                env=os.environ | {"PYTHONPATH": os.pathsep.join(paths)},  # finds the script's strategies
                 start_new_session=True,  # Ctrl+C goes to the loop, which stops the daemon cleanly
             )
         except OSError as error:

@@ -47,13 +47,13 @@ def _devices(found: ProbeResult, request: str) -> ProbeResult:
 
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
-        cards = () if request == "cpu" else tuple(map(_gpu, gpus()))
+        infos = () if request == "cpu" else tuple(map(_gpu, gpus()))
         try:
             chosen, trouble = describe(choose_all(request)[0]), ""
         except P2PTrainError as error:
             chosen, trouble = "", error.message
     trouble = trouble or "; ".join(str(one.message) for one in caught)[:ERROR_CHARS_MAX]
-    return replace(found, stage=ProbeStage.DEVICES, gpus=cards, chosen=chosen, trouble=trouble)
+    return replace(found, stage=ProbeStage.DEVICES, gpus=infos, chosen=chosen, trouble=trouble)
 
 
 def _gpu(device: "torch.device") -> GpuInfo:

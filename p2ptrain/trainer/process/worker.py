@@ -91,7 +91,7 @@ class StageFramer:
 
     def __init__(self, part: PipelineStage) -> None:
         self.part = part
-        self._most = part.frame_bytes_max
+        self._frame_bytes_max = part.frame_bytes_max
         self._streams = {side: bytearray() for side in messages.PipelineSide}
 
     def receive(self, event: messages.StreamEvent) -> None:
@@ -105,7 +105,7 @@ class StageFramer:
         stream += event.data
         while len(stream) >= HEAD.size:
             (size,) = HEAD.unpack_from(stream)
-            if size > self._most:
+            if size > self._frame_bytes_max:
                 self.part.end(f"the peer {event.side} it sent a frame of {size} bytes", event.side)
                 return
             if len(stream) < HEAD.size + size:

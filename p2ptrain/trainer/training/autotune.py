@@ -26,22 +26,22 @@ def tune(trainer: Trainer, setup: Setup) -> list[str]:
 
     This takes training steps, which the caller must undo. Raises ConfigError if the memory limit is too low.
     """
-    manner = trainer.manner
-    if manner.device.type == "cpu":
+    mode = trainer.manner
+    if mode.device.type == "cpu":
         if setup.memory:
             fit_to_memory(trainer.pieces, trainer.take_step, setup.memory)
         if trainer.is_large and not (setup.compile or cpu_has_bf16()):  # trials would take a minute
-            manner.channels_last = has_conv2d(trainer.net)
+            mode.channels_last = has_conv2d(trainer.net)
             return []
         if setup.threads == 0 and not trainer.is_large:
             set_fastest_threads(trainer.take_step, torch.get_num_threads())
         if has_conv2d(trainer.net):
-            manner.channels_last = _is_faster(trainer, "channels_last", 1.0)
+            mode.channels_last = _is_faster(trainer, "channels_last", 1.0)
         if setup.precision == "auto" and cpu_has_bf16():
-            manner.bf16 = _is_faster(trainer, "bf16", GAIN)
+            mode.bf16 = _is_faster(trainer, "bf16", GAIN)
     if setup.compile:
         return _compile(trainer)
-    if manner.device.type == "cuda" and trainer.pieces.count == 1:
+    if mode.device.type == "cuda" and trainer.pieces.count == 1:
         return _capture(trainer)
     return []
 
@@ -51,10 +51,10 @@ def _is_faster(trainer: Trainer, name: str, gain: float) -> bool:
     seconds = {False: inf, True: inf}
     started, turns = time.perf_counter(), -1  # the first turn only warms up
     while turns < 1 or _needs_more_trials(turns, time.perf_counter() - started):
-        for with_it in seconds:
-            setattr(trainer.manner, name, with_it)
+        for enabled in seconds:
+            setattr(trainer.manner, name, enabled)
             step_s = time_step(trainer.take_step)
-            seconds[with_it] = min(seconds[with_it], step_s) if turns >= 0 else inf
+            seconds[enabled] = min(seconds[enabled], step_s) if turns >= 0 else inf
         turns += 1
     return seconds[True] < gain * seconds[False]
 

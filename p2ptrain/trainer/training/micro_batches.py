@@ -53,18 +53,18 @@ def pages_gpu_memory() -> bool:
     return sys.platform == "win32" or "microsoft" in platform.release().lower()
 
 
-def limit_gpu_memory(device: torch.device, most: int) -> None:
-    """Limit torch to `most` bytes of GPU memory; 0 for no limit. For CPUs, see `fit_to_memory`."""
+def limit_gpu_memory(device: torch.device, max_bytes: int) -> None:
+    """Limit torch to `max_bytes` of GPU memory; 0 for no limit. For CPUs, see `fit_to_memory`."""
     if device.type == "cuda":
         total = torch.cuda.get_device_properties(device).total_memory
-        share = min(1.0, most / total) if most else 1.0
+        share = min(1.0, max_bytes / total) if max_bytes else 1.0
         if pages_gpu_memory():
             room = torch.cuda.mem_get_info(device)[0] + torch.cuda.memory_reserved(device)
             share = min(share, UNPAGED * room / total)
         torch.cuda.set_per_process_memory_fraction(share, device)
     elif device.type == "mps":
         total = torch.mps.recommended_max_memory()
-        torch.mps.set_per_process_memory_fraction(min(1.0, most / total) if most else 1.0)
+        torch.mps.set_per_process_memory_fraction(min(1.0, max_bytes / total) if max_bytes else 1.0)
 
 
 def free_bytes(device: torch.device) -> float:
@@ -140,8 +140,8 @@ class MicroBatches:
         self._notify(f"batches of {self._batch_size} in {self.count} micro-batches: {reason}{seen}")
 
 
-def fit_to_memory(pieces: MicroBatches, step: Callable[[], object], most: int) -> None:
-    """Shrink the micro-batches so that CPU training stays below `most` bytes.
+def fit_to_memory(batches: MicroBatches, step: Callable[[], object], max_bytes: int) -> None:
+    """Shrink the micro-batches so that CPU training stays below `max_bytes`.
 
     Memory use is extrapolated from small micro-batches, so the limit is never tested. An OS limit would kill
     the process instead, and would count memory that is only mapped.
@@ -149,25 +149,25 @@ def fit_to_memory(pieces: MicroBatches, step: Callable[[], object], most: int) -
     Raises:
         ConfigError: even the smallest micro-batch needs more.
     """
-    least = pieces.count
-    count = pieces.count = pieces.count_max
+    least = batches.count
+    count = batches.count = batches.count_max
     _reset_peak()
     before = _peak_bytes()
     step()
     peak = _peak_bytes()
-    if peak > most:
+    if peak > max_bytes:
         raise ConfigError(
-            f"training takes {peak / 1e9:.1f} GB here, more than `memory` under [limits]: {Size(most)}",
+            f"training takes {peak / 1e9:.1f} GB here, more than `memory` under [limits]: {Size(max_bytes)}",
             f'set it to "{1.2 * peak / 1e9:.1f}GB" or more, or to 0',
         )
     expected = peak - before
-    while count > least and peak + expected < most:
-        count = pieces.count = max(least, count // 2)
+    while count > least and peak + expected < max_bytes:
+        count = batches.count = max(least, count // 2)
         step()
         before, peak = peak, _peak_bytes()
         expected = 2 * (peak - before)
     if count > least:
-        pieces.cut(count, f"`memory` under [limits] is {Size(most)}")
+        batches.cut(count, f"`memory` under [limits] is {Size(max_bytes)}")
 
 
 def _reset_peak() -> None:

@@ -174,9 +174,9 @@ class BatchUnpacker:
         elif tensor.dtype == torch.bool or not tensor.numel():
             fits = True
         else:
-            most = max(self._classes - 1, int(like.max()) if like.numel() else 0)
-            least = min(0, int(like.min()) if like.numel() else 0)
-            fits = bool((((tensor >= least) & (tensor <= most)) | (tensor == IGNORED)).all())
+            high = max(self._classes - 1, int(like.max()) if like.numel() else 0)
+            low = min(0, int(like.min()) if like.numel() else 0)
+            fits = bool((((tensor >= low) & (tensor <= high)) | (tensor == IGNORED)).all())
         if not fits:
             raise WeightsError("a batch with values out of range")
 
@@ -255,12 +255,12 @@ class PipelineStage:
     def end(self, reason: str, side: PipelineSide | None = None) -> inputs.Staged:
         """End the stage early. `side` is the neighbour at fault, if any."""
         if self.answer is None:
-            silent = {
+            at_fault = {
                 None: None,
                 PipelineSide.BEFORE: self._effect.before,
                 PipelineSide.AFTER: self._effect.after,
             }[side]
-            self._finish(reason, silent)
+            self._finish(reason, at_fault)
         assert self.answer is not None
         return self.answer
 
@@ -322,26 +322,26 @@ class PipelineStage:
             return self._finish(str(error), None)
         self.end(f"the peer {side} it sent unusable data: {error}", side)
 
-    def _finish(self, reason: str, silent: Any) -> None:
+    def _finish(self, reason: str, at_fault: Any) -> None:
         trainer = self._trainer
         trainer.vector.settle()
         loss = self.loss_sum / self.taken if self.taken else math.nan
         tag, step, samples = self._effect.tag, trainer.step, trainer.samples
-        self.answer = inputs.Staged(tag, step, samples, self.taken, loss, self._seconds, reason, silent)
+        self.answer = inputs.Staged(tag, step, samples, self.taken, loss, self._seconds, reason, at_fault)
         self._pending = {}
 
     # -- forward -----------------------------------------------------------------------------------
 
     def _begin_batch(self, index: int, batch: Any, share: float) -> None:
-        entering = self._trainer.entering(batch)
-        if entering is None:
+        net_input = self._trainer.entering(batch)
+        if net_input is None:
             raise WeightsError("this task's loss does not call the model with a single tensor")
         self._next = index + 1
         if self._is_last:
             return self._compute_loss(index, None, batch, share, self._compute)
-        output = self._compute(entering)
+        output = self._compute(net_input)
         self._pending[index] = PendingMicroBatch(None, output)
-        self._send_forward(index, share, output, pack_batch(batch, entering))
+        self._send_forward(index, share, output, pack_batch(batch, net_input))
 
     def _forward(self, data: bytes) -> None:
         """Run the previous stage's activations through the local layers."""
@@ -365,9 +365,9 @@ class PipelineStage:
             self._pending[frame.index] = PendingMicroBatch(stage_input, output)
             self._send_forward(frame.index, frame.share, output, frame.batch)
 
-    def _compute(self, numbers: Tensor) -> Tensor:
+    def _compute(self, stage_input: Tensor) -> Tensor:
         trainer, (first, last) = self._trainer, self._effect.layers
-        return trainer.manner.apply(lambda _, x: trainer.chain.run(x, first, last), trainer.net, numbers)
+        return trainer.manner.apply(lambda _, x: trainer.chain.run(x, first, last), trainer.net, stage_input)
 
     def _send_forward(self, index: int, share: float, output: Tensor, batch: bytes) -> None:
         numbers = self._encode(output)
@@ -417,9 +417,9 @@ class PipelineStage:
         frame = BackwardFrame(self.taken, index, loss, tuple(stage_input.shape), self._encode(gradient))
         self.outbox.append((PipelineSide.BEFORE, encode_frame(frame)))
 
-    def _encode(self, numbers: Tensor) -> bytes:
+    def _encode(self, tensor: Tensor) -> bytes:
         try:
-            return encode_tensor(numbers, self._codec)
+            return encode_tensor(tensor, self._codec)
         except WeightsError:
             raise _DivergedError("its values are not finite") from None
 

@@ -111,20 +111,20 @@ class LayerwiseState:
 
     def state(self) -> TrainingState:
         tensors: dict[str, Tensor] = {}
-        numbers: dict[str, Number] = {}
+        scalars: dict[str, Number] = {}
         for prefix, optimizer in self._optimizers():
             saved, plain = optimizers.state(optimizer)
             tensors |= {prefix + name: tensor for name, tensor in saved.items()}
-            numbers |= {prefix + name: number for name, number in plain.items()}
+            scalars |= {prefix + name: number for name, number in plain.items()}
         for span, head in self._heads.items():
             state = head.module.state_dict()
             tensors |= {f"{_prefix(span)}weights/{name}": tensor.clone() for name, tensor in state.items()}
-        return tensors, numbers
+        return tensors, scalars
 
-    def restore(self, tensors: Mapping[str, Tensor], numbers: Mapping[str, Number]) -> None:
+    def restore(self, tensors: Mapping[str, Tensor], scalars: Mapping[str, Number]) -> None:
         """Load what `state` returned, ignoring other keys."""
         self.forget()
-        names = [*tensors, *numbers]
+        names = [*tensors, *scalars]
         spans = dict.fromkeys(_span(name) for name in names if name.startswith(_HEAD))
         if spans or any(name.startswith(_OPTIMIZER) for name in names):
             self._ready()
@@ -132,7 +132,7 @@ class LayerwiseState:
             if (head := self.head(span)) is not None:
                 head.module.load_state_dict(strip_prefix(f"{_prefix(span)}weights/", tensors))
         for prefix, optimizer in self._optimizers():
-            optimizers.restore(optimizer, strip_prefix(prefix, tensors), strip_prefix(prefix, numbers))
+            optimizers.restore(optimizer, strip_prefix(prefix, tensors), strip_prefix(prefix, scalars))
 
     def _ready(self) -> optim.Optimizer:
         if self._optimizer is None:
@@ -157,8 +157,8 @@ def strip_prefix(prefix: str, values: Mapping[str, T]) -> dict[str, T]:
 class _Mean(nn.Module):
     """Averages over a sequence's positions."""
 
-    def forward(self, numbers: Tensor) -> Tensor:
-        return numbers.mean(1)
+    def forward(self, x: Tensor) -> Tensor:
+        return x.mean(1)
 
 
 def _head(input_shape: Size, output_shape: Size) -> nn.Module:
@@ -303,10 +303,10 @@ class LayerRule(StepRule):
         if self._head is not None:
             self._head.step(rate, self._clip)
 
-    def _compute(self, numbers: Tensor) -> Tensor:
+    def _compute(self, x: Tensor) -> Tensor:
         """Run up to the span's end, then its head. Autograd records nothing for the frozen layers below."""
-        numbers = self._chain.run(numbers, 0, self._span[1])
-        return numbers if self._head is None else self._head.module(numbers)
+        x = self._chain.run(x, 0, self._span[1])
+        return x if self._head is None else self._head.module(x)
 
 
 def resolve_guide(guide: Guide, find: Callable[[Ref], Tensor]) -> Guidance:

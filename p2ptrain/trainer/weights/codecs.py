@@ -122,9 +122,9 @@ class BF16:
         return ()
 
     def encode(self, vector: Tensor) -> Tensor:
-        numbers = vector.to(torch.bfloat16)
-        check_finite(numbers)
-        return numbers.view(torch.uint8)
+        rounded = vector.to(torch.bfloat16)
+        check_finite(rounded)
+        return rounded.view(torch.uint8)
 
     def decode(self, data: Tensor, count: int) -> Tensor:
         vector = data.view(torch.bfloat16).float()
@@ -174,13 +174,13 @@ class Int8:
     def encode(self, vector: Tensor) -> Tensor:
         data = torch.empty(size(self, len(vector)), dtype=torch.uint8, device=vector.device)
         scales, steps = _cut(data, len(vector))
-        for numbers, blocks, width in _groups(len(vector), vector.device):
-            group = vector[numbers].view(-1, width)
+        for span, blocks, width in _groups(len(vector), vector.device):
+            group = vector[span].view(-1, width)
             sizes = group.abs()
             scale = sizes.amax(1).div_(STEPS).clamp_min_(SCALE_MIN)
             scales[blocks] = scale
             torch.mul(group, scale.reciprocal_().unsqueeze(1), out=sizes)
-            steps[numbers].copy_(sizes.add_(ROUNDING).sub_(ROUNDING).view(-1))
+            steps[span].copy_(sizes.add_(ROUNDING).sub_(ROUNDING).view(-1))
         check(scales <= SCALE_MAX)  # also fails for NaN
         return data
 
@@ -188,17 +188,17 @@ class Int8:
         scales, steps = _cut(data, count)
         check((scales >= SCALE_MIN) & (scales <= SCALE_MAX))
         vector = torch.empty(count, device=data.device)
-        for numbers, blocks, width in _groups(count, data.device):
-            group = vector[numbers].view(-1, width)
-            group.copy_(steps[numbers].view(-1, width)).mul_(scales[blocks].unsqueeze(1))
+        for span, blocks, width in _groups(count, data.device):
+            group = vector[span].view(-1, width)
+            group.copy_(steps[span].view(-1, width)).mul_(scales[blocks].unsqueeze(1))
         return vector
 
     def bound(self, vector: Tensor) -> Tensor:
         bound = torch.empty_like(vector)
-        for numbers, _, width in _groups(len(vector), vector.device):
-            group = vector[numbers].view(-1, width)
+        for span, _, width in _groups(len(vector), vector.device):
+            group = vector[span].view(-1, width)
             scale = group.abs().amax(1, keepdim=True).div_(STEPS).clamp_min_(SCALE_MIN)
-            bound[numbers].view(-1, width).copy_(scale * (0.5 + SLACK))
+            bound[span].view(-1, width).copy_(scale * (0.5 + SLACK))
         return bound
 
 
@@ -287,9 +287,9 @@ def _sketch(chunks: Tensor, kept: int) -> tuple[Tensor, Tensor, Tensor]:
     """Return each chunk's two magnitudes and the kept indices and values, all flattened."""
     at_once = AT_ONCE // CHUNK if chunks.device.type == "cpu" else len(chunks)
     indices = torch.cat([_largest(some.abs(), kept) for some in torch.split(chunks, at_once)]).sort(1).values
-    numbers = chunks.gather(1, indices)
-    peak = numbers.abs().amax(1, keepdim=True).clamp_min_(TINY)
-    sizes = numbers.abs() / peak
+    selected = chunks.gather(1, indices)
+    peak = selected.abs().amax(1, keepdim=True).clamp_min_(TINY)
+    sizes = selected.abs() / peak
     threshold = sizes.mean(1, keepdim=True)
     for _ in range(2):  # the threshold barely moves in the second pass
         large = sizes > threshold
@@ -297,7 +297,7 @@ def _sketch(chunks: Tensor, kept: int) -> tuple[Tensor, Tensor, Tensor]:
         upper = (sizes * large).sum(1, keepdim=True) / counts.clamp_min(1)
         lower = (sizes * ~large).sum(1, keepdim=True) / (kept - counts).clamp_min(1)
         threshold = (upper + lower) / 2
-    values = (numbers < 0) * NEGATIVE + large * LARGE
+    values = (selected < 0) * NEGATIVE + large * LARGE
     return torch.cat([lower, upper], 1).mul_(peak).view(-1), indices.view(-1), values.view(-1)
 
 
@@ -359,8 +359,8 @@ def pack_values(values: Tensor) -> Tensor:
 
 def unpack_values(data: Tensor, count: int) -> Tensor:
     """Unpack `count` values as int64, ignoring the padding."""
-    numbers = data.long()
-    return torch.stack([numbers >> shift & 3 for shift in (0, 2, 4, 6)], 1).view(-1)[:count]
+    packed = data.long()
+    return torch.stack([packed >> shift & 3 for shift in (0, 2, 4, 6)], 1).view(-1)[:count]
 
 
 TOP = (TopK("topk", 1), TopK("topk3", 3), TopK("topk10", 10))

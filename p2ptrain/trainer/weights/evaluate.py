@@ -57,10 +57,10 @@ class Evaluator:
     """
 
     def __init__(
-        self, net: nn.Module, task: Task, cfg: Any, probe: Any, manner: ComputeMode | None = None
+        self, net: nn.Module, task: Task, cfg: Any, probe: Any, mode: ComputeMode | None = None
     ) -> None:
         self._net, self._task, self._cfg = net, task, cfg
-        self._manner = manner or ComputeMode(torch.device("cpu"))
+        self._mode = mode or ComputeMode(torch.device("cpu"))
         self._loss_fn = task.evaluate or task.loss
         with evaluating(net):
             loss, _ = self._results(probe)
@@ -90,7 +90,7 @@ class Evaluator:
 
     def _results(self, batch: Any) -> tuple[Tensor, dict[str, Any]]:
         batch = self._task.prepared(self._cfg, batch, False)
-        result = self._manner.apply(self._loss_fn, self._net, batch)
+        result = self._mode.apply(self._loss_fn, self._net, batch)
         return result if isinstance(result, tuple) else (result, {})
 
 

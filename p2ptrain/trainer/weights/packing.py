@@ -300,7 +300,7 @@ def _diverged() -> WeightsError:
 
 
 def raw_pieces(tensors: Iterable[Tensor]) -> Iterator[memoryview]:
-    """Yield the tensors' raw bytes, copying one at a time from its device."""
+    """Iterate over the tensors' raw bytes, copying one at a time from its device."""
     return map(raw_bytes, tensors)
 
 

@@ -71,14 +71,14 @@ class WeightCache:
             raise WeightsError(f"all {limits.SLOTS_MAX} slots are in use, so none is left for `{slot}`")
         self.slots[slot] = vector
 
-    def change(self, slot: Slot, ranges: Ranges, numbers: Tensor, count: int) -> None:
+    def change(self, slot: Slot, ranges: Ranges, values: Tensor, count: int) -> None:
         """Like `put`, but write only these ranges. A new slot has `count` zeros to start with."""
         held = self.slots.get(slot)
-        if len(numbers) == count:
-            vector = numbers
+        if len(values) == count:
+            vector = values
         else:  # copy on write: the old vector may still be in use
-            vector = torch.zeros(count, device=numbers.device) if held is None else held.clone()
-            vector_ops.put_ranges(vector, ranges, numbers)
+            vector = torch.zeros(count, device=values.device) if held is None else held.clone()
+            vector_ops.put_ranges(vector, ranges, values)
         self.put(slot, vector)
 
     def forget(self, blob: BlobId) -> None:
@@ -123,17 +123,17 @@ class WeightStore:
             self.own() if ref == OWN else self.refs.get(ref), ranges or ((0, count),)
         )
 
-    def fill(self, out: Slot, ranges: Ranges, numbers: Tensor) -> None:
+    def fill(self, out: Slot, ranges: Ranges, values: Tensor) -> None:
         """Write a peer's values into a slot. Raises WeightsError if their count or norm is invalid."""
         count = self._vector.spec.count
         vector_ops.check_ranges(ranges, count)
         ranges = ranges or ((0, count),)
-        if len(numbers) != vector_ops.count_values(ranges):
-            raise WeightsError(f"{len(numbers)} values instead of {vector_ops.count_values(ranges)}")
-        length = packing.norm(numbers)
+        if len(values) != vector_ops.count_values(ranges):
+            raise WeightsError(f"{len(values)} values instead of {vector_ops.count_values(ranges)}")
+        length = packing.norm(values)
         if not length <= self._norm_limit():
             raise WeightsError(f"weights with norm {length:.3g}")
-        self.refs.change(out, ranges, numbers.to(self.home), count)
+        self.refs.change(out, ranges, values.to(self.home), count)
 
     def accept(self, blob: BlobId) -> None:
         """See `Engine.accept`."""
@@ -194,18 +194,18 @@ def transfer_file(
             Path(command.path).write_bytes(b"".join(pack(engine.names)))
             return messages.Transferred(command.tag, len(engine.names))
         if isinstance(command, messages.ExportValues):
-            numbers = engine.weights.numbers(command.ref, command.ranges).cpu().contiguous()
-            if not math.isfinite(float(numbers.double().square().sum())):
+            values = engine.weights.numbers(command.ref, command.ranges).cpu().contiguous()
+            if not math.isfinite(float(values.double().square().sum())):
                 raise WeightsError("the weights are not finite")
-            Path(command.path).write_bytes(numbers.numpy().data.cast("B"))
+            Path(command.path).write_bytes(values.numpy().data.cast("B"))
         else:
             size = Path(command.path).stat().st_size
-            numbers = torch.empty(size // 4)
+            values = torch.empty(size // 4)
             with Path(command.path).open("rb") as file:
-                file.readinto(numbers.numpy().data.cast("B"))
-            engine.weights.fill(command.out, command.ranges, numbers)
+                file.readinto(values.numpy().data.cast("B"))
+            engine.weights.fill(command.out, command.ranges, values)
     except WeightsError as error:
         return messages.Transferred(command.tag, 0, error.message)
     except OSError as error:
         return messages.Transferred(command.tag, 0, f"the values could not be transferred: {error.strerror}")
-    return messages.Transferred(command.tag, len(numbers))
+    return messages.Transferred(command.tag, len(values))
