@@ -178,6 +178,7 @@ async def test_transfers_can_be_blocked_and_resumed(swarm, tmp_path):
     reader.transport.bound(0.0, 0.0, is_blocked=True)
     with pytest.raises(UnreachableError, match="block transfers"):
         await deliver()
+    assert source.transport.traffic.total.blobs_up <= 32, "a blocked reader must not request the weights"
     reader.transport.bound(0.0, 0.0, is_blocked=False)
     await deliver()
     assert (tmp_path / blob).read_bytes() == data

@@ -6,7 +6,7 @@ import os
 import random
 import ssl
 from types import SimpleNamespace
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -121,9 +121,11 @@ async def test_a_wrong_size_for_a_small_blob_is_not_blamed_on_the_source(store, 
 async def test_a_request_for_a_missing_small_blob_is_reported(store):
     missed = []
     store.source.transport.blobs.missed = missed.append
+    get = store.reader.transport.get = Mock(wraps=store.reader.transport.get)
     with pytest.raises(RefusedError):
         await store.fetch(hash_blob(b"x"), 1)
-    assert missed == [hash_blob(b"x")]
+    assert set(missed) == {hash_blob(b"x")}
+    assert get.call_args.args[1].endswith("/chunks"), "older peers report only this request"
 
 
 @pytest.fixture

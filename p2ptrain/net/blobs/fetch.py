@@ -204,7 +204,7 @@ class _BlobDownload:
 
         Only the headers are awaited, so a slow link does not cause a second download from the next source.
         """
-        if not self._single_chunk:
+        if not self._single_chunk or self._cap.is_blocked:  # if blocked, fail before any weights are sent
             return await self._request_chunk_list(source)
         self._unread[source] = await self._request_range(source, range(self._size_bytes))
         return []
@@ -216,8 +216,8 @@ class _BlobDownload:
             request = self._transport.get(source, f"/v1/blob/{self._blob}", {"Range": f"bytes={wanted}"})
             response = await on_error.enter_async_context(request)
             same_size = response.headers.get("Content-Range") == f"bytes {wanted}/{self._size_bytes}"
-            if self._single_chunk and response.status == 206 and not same_size:
-                # Either the offer or the source is wrong about the size. The chunk list proves which.
+            if self._single_chunk and response.status in (206, 404) and not same_size:
+                # The chunk list proves whose size is wrong, and prompts older peers to write frozen weights.
                 await self._request_chunk_list(source)
             _check_response(response, 206, len(span), source)
             on_error.pop_all()
