@@ -2,12 +2,14 @@
 
 import asyncio
 import contextlib
-import importlib.util
+import importlib
 import os
-from collections.abc import AsyncIterator, Callable, Mapping
+import shutil
+import socket
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from datetime import timedelta
 from functools import partial
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -24,6 +26,7 @@ from p2ptrain.net.trust.certificates import Membership, Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.types import PeerId
+from tests.net.namespaces import Computer, inside
 
 LOOPBACK = partial(is_dialable, loopback=True)
 
@@ -141,6 +144,28 @@ async def other_swarm() -> AsyncIterator[Swarm]:
 
 
 @pytest.fixture
+def closed_port() -> Iterator[int]:
+    """A loopback port that refuses connections. A fixed number could belong to a real service."""
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        port = reserved.getsockname()[1]
+        if sys.platform != "linux":  # BSD ignores connections to a bound port instead of refusing them
+            reserved.close()
+        yield port
+
+
+@pytest.fixture
+async def private_network() -> AsyncIterator[None]:
+    """Run a test in its own network namespace, so that its multicast DNS reaches no other program."""
+    if sys.platform != "linux" or os.geteuid() != 0 or shutil.which("ip") is None:
+        pytest.skip("network namespaces need Linux, root and `ip`")
+    computer = Computer(f"p2pt-lab-{os.getpid()}-lan")
+    with inside(computer.name):
+        yield
+    await computer.end()
+
+
+@pytest.fixture
 def until() -> Callable[..., Any]:
     async def until(condition: Callable[[], object], timeout_s: float = 5.0) -> None:
         async with asyncio.timeout(timeout_s):
@@ -191,10 +216,4 @@ def reception(swarm: Swarm) -> Reception:
 
 @pytest.fixture
 def attacks() -> ModuleType:
-    """Return `attacks.py`, beside this file."""
-    spec = importlib.util.spec_from_file_location("attacks", Path(__file__).with_name("attacks.py"))
-    assert spec
-    assert spec.loader
-    module = importlib.util.module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
+    return importlib.import_module("tests.net.attacks")

@@ -186,30 +186,30 @@ def test_a_call_leads_to_no_private_network(text):
 
 @pytest.mark.attack
 @pytest.mark.parametrize("wanted", [REVERSE, PUNCH])
-async def test_a_token_cannot_contain_a_command(three, wanted):
+async def test_a_token_cannot_contain_a_command(three, wanted, closed_port):
     """Tokens are sent without TLS, so line-based services must never see a newline in one."""
     caller, middle, called = three
     observe_own_port(called)
-    ask_it = CallRequest(wanted, b"\nFLUSHALL\nQUIT!\n", ("127.0.0.1:1025",))
+    ask_it = CallRequest(wanted, b"\nFLUSHALL\nQUIT!\n", (f"127.0.0.1:{closed_port}",))
     assert (await asked(caller, middle, called.peer, ask_it))[0] == 403
     assert not any(b"\n" in make_token() for _ in range(1000))
 
 
 @pytest.mark.attack
-async def test_the_relay_limits_the_call_rate(three, monkeypatch):
+async def test_the_relay_limits_the_call_rate(three, monkeypatch, closed_port):
     monkeypatch.setattr(called_side, "DIAL_S", 0.05)
     caller, middle, called = three
-    wanted = CallRequest(REVERSE, TOKEN, ("127.0.0.1:1024",))
+    wanted = CallRequest(REVERSE, TOKEN, (f"127.0.0.1:{closed_port}",))
     statuses = [(await asked(caller, middle, called.peer, wanted))[0] for _ in range(relay.CALLS_BURST + 3)]
     assert statuses == [200] * relay.CALLS_BURST + [429] * 3
 
 
 @pytest.mark.attack
-async def test_the_callee_limits_the_call_rate(three, monkeypatch):
+async def test_the_callee_limits_the_call_rate(three, monkeypatch, closed_port):
     """A relay may let everything through."""
     caller, middle, called = three
     monkeypatch.setattr(relay, "throttle", lambda *_: None)
-    wanted = CallRequest(REVERSE, TOKEN, ("127.0.0.1:1024",))
+    wanted = CallRequest(REVERSE, TOKEN, (f"127.0.0.1:{closed_port}",))
     statuses = [(await asked(caller, middle, called.peer, wanted))[0] for _ in range(20)]
     assert statuses == [200] * called_side.CALLS_BURST + [403] * (20 - called_side.CALLS_BURST)
 

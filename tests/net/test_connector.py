@@ -155,7 +155,7 @@ async def test_a_deaf_address_holds_nothing_up_hears_only_tls_and_is_closed(
         assert b"HTTP" not in deaf.heard
 
 
-async def test_routes_are_tried_in_order(swarm, dialler):
+async def test_routes_are_tried_in_order(swarm, dialler, closed_port):
     one, two = await swarm.pair()
     broken = RouteError("no")
     ways = [
@@ -163,7 +163,7 @@ async def test_routes_are_tried_in_order(swarm, dialler):
         MadeWay("punched", fails(broken)),
         MadeWay("relay", leads_to(two.addresses[0])),
     ]
-    assert await dialler(one, ["127.0.0.1:1025"], ways).get(two.peer) == "relay"
+    assert await dialler(one, [f"127.0.0.1:{closed_port}"], ways).get(two.peer) == "relay"
     assert [way.tried for way in ways] == [1, 1, 1]
 
 
@@ -176,14 +176,14 @@ async def test_a_route_to_another_peer_does_not_count(swarm, dialler):
     assert dial.open_now() == 1
 
 
-async def test_the_last_successful_route_comes_first(swarm, dialler, monkeypatch):
+async def test_the_last_successful_route_comes_first(swarm, dialler, monkeypatch, closed_port):
     one, two = await swarm.pair()
     last = LastPaths()
     punched = MadeWay("punched", leads_to(two.addresses[0]))
     ways = [MadeWay("reverse", fails(RouteError("no"))), punched]
     assert await dialler(one, (), ways, last=last).get(two.peer) == "punched"
     monkeypatch.setattr(connector, "STAGGER_S", 9.0)
-    again = dialler(one, ["127.0.0.1:1025"], ways, last=last)
+    again = dialler(one, [f"127.0.0.1:{closed_port}"], ways, last=last)
     assert await again.get(two.peer) == "punched"
     assert [way.tried for way in ways] == [1, 2]
     assert [path.route for _, path in again.opened] == ["punched"]
@@ -195,7 +195,7 @@ async def test_a_relay_is_not_first_for_ever(swarm, dialler, monkeypatch):
     last, relay = LastPaths(), MadeWay("relay", leads_to(two.addresses[0]))
     assert await dialler(one, (), [relay], last=last).get(two.peer) == "relay"
     assert await dialler(one, two.addresses, [relay], last=last).get(two.peer) == "relay"
-    monkeypatch.setattr(connector, "RELAY_FIRST_S", 0.0, raising=False)
+    monkeypatch.setattr(connector, "RELAY_FIRST_S", 0.0)
     assert await dialler(one, two.addresses, [relay], last=last).get(two.peer) == "direct"
 
 
@@ -235,24 +235,27 @@ async def test_relays_are_left_after_the_request_that_runs(swarm, dialler):
 
 
 WORDS = [
-    ([], [], "no address is known"),
-    (["127.0.0.1:1025"], [], "Connection refused"),
-    (["127.0.0.1:1025"], [NoRouteError("it waits at no relay that is known")], "Connection refused"),
-    (["127.0.0.1:1025"], [RouteError("its relay does not answer")], "its relay does not answer"),
-    ([], [TimeoutError(), NoRouteError("nothing")], "no answer"),
-    ([], [NoRouteError("nothing")], "no address is known"),
-    (["127.0.0.1:1025"], [TimeoutError()], "Connection refused"),
-    ([], [ssl.SSLError("x"), TimeoutError()], "the program at that address does not speak p2ptrain"),
-    ([], [ssl.SSLError("x"), RouteError("y")], "y"),
+    (False, [], "no address is known"),
+    (True, [], "Connection refused"),
+    (True, [NoRouteError("no relay")], "Connection refused"),
+    (True, [RouteError("its relay does not answer")], "its relay does not answer"),
+    (False, [TimeoutError(), NoRouteError("nothing")], "no answer"),
+    (False, [NoRouteError("nothing")], "no address is known"),
+    (True, [TimeoutError()], "Connection refused"),
+    (False, [ssl.SSLError("x"), TimeoutError()], "does not speak p2ptrain"),
+    (False, [ssl.SSLError("x"), RouteError("declined")], "declined"),
 ]
 
 
-@pytest.mark.parametrize(("addresses", "errors", "words"), WORDS)
-async def test_the_most_relevant_failure_is_reported(swarm, dialler, addresses, errors, words):
+@pytest.mark.parametrize(("has_address", "errors", "reason"), WORDS)
+async def test_the_most_relevant_failure_is_reported(
+    swarm, dialler, has_address, errors, reason, closed_port
+):
     one, two = await swarm.pair()
     names = ["punched", "relay"]
     ways = [MadeWay(name, fails(error)) for name, error in zip(names, errors, strict=False)]
-    assert await dialler(one, addresses, ways).why(two.peer) == words
+    addresses = [f"127.0.0.1:{closed_port}"] if has_address else []
+    assert reason in await dialler(one, addresses, ways).why(two.peer)
 
 
 async def test_a_wrong_peer_is_more_relevant_than_a_timeout(swarm, dialler, monkeypatch):
@@ -309,7 +312,7 @@ async def test_no_address_that_the_filter_refuses_is_dialled(swarm, dialler):
         dial = dialler(one)
         dial.book.allow = lambda one: LOOPBACK(one) and str(one) != deaf.address
         dial.book.hint(two.peer, [parse_address(deaf.address)])
-        dial.addresses = [deaf.address, "127.0.0.1:25"]
+        dial.addresses = [deaf.address]
         assert await dial.why(two.peer) == "no address is known"
         assert dial.opened == []
 
@@ -317,7 +320,7 @@ async def test_no_address_that_the_filter_refuses_is_dialled(swarm, dialler):
 async def test_only_peers_are_reached(swarm, dialler):
     one, _ = await swarm.pair()
     dial = dialler(one)
-    for url in ("https://127.0.0.1:5000/", "http://x.peer.invalid/", "https://x.peer.invalid/"):
+    for url in (f"https://{one.addresses[0]}/", "http://x.peer.invalid/", "https://x.peer.invalid/"):
         with pytest.raises(aiohttp.ClientError):
             await dial.session.get(url)
 

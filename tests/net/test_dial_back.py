@@ -50,12 +50,6 @@ async def told(node, other, question: bytes):
     return await ask(node.transport, "POST", other.peer, DIAL_BACK_PATH, data=question, bytes_max=1000)
 
 
-def free_port() -> int:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        return taken.getsockname()[1]
-
-
 # -- what is found out -----------------------------------------------------------------------------
 
 
@@ -67,9 +61,9 @@ async def test_an_open_port_is_reached_and_proven(swarm):
     assert abs(seen.offset_s) < 1
 
 
-async def test_a_closed_port_is_refused(swarm):
+async def test_a_closed_port_is_refused(swarm, closed_port):
     one, other = await swarm.pair()
-    assert (await asked(one, other, free_port())).outcome is DialBackOutcome.REFUSED
+    assert (await asked(one, other, closed_port)).outcome is DialBackOutcome.REFUSED
 
 
 async def test_a_port_that_swallows_everything_is_silent(swarm):
@@ -251,7 +245,7 @@ async def test_a_relay_is_never_dialled_back_and_only_what_came_in_at_the_port_p
 @pytest.mark.attack
 @pytest.mark.parametrize("port", [0, 22, 1023, 65536, -1])
 async def test_system_ports_are_never_dialled(swarm, port):
-    one, other = await swarm.pair()
+    one, other = await swarm.node(), await swarm.node(allow=lambda _: False)
     question = msgspec.msgpack.encode((port, bytes(16)))
     assert (await told(one, other, question)).status == 400
 
@@ -273,10 +267,9 @@ async def test_what_may_not_be_dialled_is_not_dialled_back(swarm):
 
 
 @pytest.mark.attack
-async def test_dial_backs_are_rate_limited(swarm):
+async def test_dial_backs_are_rate_limited(swarm, closed_port):
     one, other = await swarm.pair()
-    port = free_port()
-    seen = [await asked(one, other, port) for _ in range(TRIES_BURST + 2)]
+    seen = [await asked(one, other, closed_port) for _ in range(TRIES_BURST + 2)]
     assert [each.outcome for each in seen] == [DialBackOutcome.REFUSED] * TRIES_BURST + [
         DialBackOutcome.BUSY
     ] * 2
@@ -312,13 +305,13 @@ async def test_pending_requests_are_limited_and_released(swarm):
         assert results[-1].outcome is DialBackOutcome.BUSY
 
 
-async def test_no_socket_is_left(swarm, monkeypatch):
+async def test_no_socket_is_left(swarm, monkeypatch, closed_port):
     one, other = await swarm.pair()
     made = []
     monkeypatch.setattr(module, "reach", lambda *args: reach(*args[:4], made.append))
     with socket.create_server(("127.0.0.1", 0)) as mute:
         await asked(one, other, mute.getsockname()[1])
-    await asked(one, other, free_port())
+    await asked(one, other, closed_port)
     await asked(one, other)
     await asyncio.sleep(0.05)
     assert [each.fileno() for each in made] == [-1, -1, -1]

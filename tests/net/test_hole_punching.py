@@ -68,13 +68,13 @@ async def test_it_retries_until_the_peer_listens(here):
         opened.close()
 
 
-async def test_the_target_that_answers_is_taken(here, there):
-    opened, path = await punch(here, [Address(HOST, 1025), where(there)], LOOPBACK)
+async def test_the_target_that_answers_is_taken(here, there, closed_port):
+    opened, path = await punch(here, [Address(HOST, closed_port), where(there)], LOOPBACK)
     opened.close()
     assert path.address == where(there)
 
 
-async def test_it_gives_up_and_leaves_nothing_open(here, monkeypatch):
+async def test_it_gives_up_and_leaves_nothing_open(here, monkeypatch, closed_port):
     made = []
 
     def watched(*words: Address) -> socket.socket:
@@ -82,8 +82,10 @@ async def test_it_gives_up_and_leaves_nothing_open(here, monkeypatch):
         return made[-1]
 
     monkeypatch.setattr(punching, "bound", watched)
-    with pytest.raises(RouteError, match="hole punching"):
-        await punch(here, [Address(HOST, 1025), Address(HOST, 1026)], LOOPBACK, 0.2)
+    with socket.socket() as second:
+        second.bind((HOST, 0))
+        with pytest.raises(RouteError, match="hole punching"):
+            await punch(here, [Address(HOST, closed_port), where(second)], LOOPBACK, 0.2)
     assert len(made) > 2
     assert {one.fileno() for one in made} == {-1}
 

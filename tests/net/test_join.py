@@ -118,13 +118,13 @@ def no_names(monkeypatch):
 
 
 @pytest.mark.usefixtures("no_names")
-async def test_every_address_is_tried(reception, swarm):
+async def test_every_address_is_tried(reception, swarm, closed_port):
     """A non-issuer, an unknown name, a closed port, another peer's port, and finally the issuer."""
     host, member = await reception.start(), await swarm.node()
     entry_points = (
         door(member),
         EntryPoint("nowhere.invalid", 5000, host.peer),
-        EntryPoint("127.0.0.1", 1025, host.peer),
+        EntryPoint("127.0.0.1", closed_port, host.peer),
         EntryPoint("127.0.0.1", member.transport.port, host.peer),
         door(host),
     )
@@ -132,13 +132,13 @@ async def test_every_address_is_tried(reception, swarm):
     assert welcome.membership.member.slot == 1
 
 
-async def test_a_silent_issuer_is_asked_last(reception, monkeypatch):
+async def test_a_silent_issuer_is_asked_last(reception, monkeypatch, closed_port):
     """Asking it takes 10 s."""
     host = await reception.start()
     there, question, asked = joining.connect, Invite.request, []
 
     async def connect(address):
-        if address.host == "127.0.0.2":
+        if address.port == closed_port:
             await asyncio.Event().wait()
         return await there(address)
 
@@ -149,7 +149,7 @@ async def test_a_silent_issuer_is_asked_last(reception, monkeypatch):
     monkeypatch.setattr(joining, "connect", connect)
     monkeypatch.setattr(Invite, "request", request)
     monkeypatch.setattr(joining, "PROBE_S", 0.5)
-    silent = EntryPoint("127.0.0.2", 5000, Identity.create().peer)
+    silent = EntryPoint("127.0.0.1", closed_port, Identity.create().peer)
     welcome = await ask(reception.invite(silent, door(host)))
     assert welcome.membership.member.slot == 1
     assert asked == [host.peer]
@@ -163,7 +163,7 @@ async def test_a_name_server_that_is_silent_costs_only_the_names(reception, monk
         return answered.wait() and [] if host == "home.invalid" else look_up(host, *rest, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", wait_for_names)
-    monkeypatch.setattr(joining, "LOOKUP_S", 0.1, raising=False)
+    monkeypatch.setattr(joining, "LOOKUP_S", 0.1)
     monkeypatch.setattr(joining, "PROBE_S", 0.2)
     host = await reception.start()
     try:
@@ -173,21 +173,21 @@ async def test_a_name_server_that_is_silent_costs_only_the_names(reception, monk
 
 
 @pytest.mark.usefixtures("no_names")
-async def test_no_issuer_replies(reception, swarm):
+async def test_no_issuer_replies(reception, swarm, closed_port):
     member = await swarm.node()
     one, two = Identity.create().peer, Identity.create().peer
     entry_points = (
-        EntryPoint("127.0.0.1", 1025, one),
-        EntryPoint("127.0.0.1", 1026, one),
-        EntryPoint("127.0.0.1", 25, two),
+        EntryPoint("127.0.0.1", closed_port, one),
+        EntryPoint("127.0.0.1", member.transport.port, one),
+        EntryPoint("127.0.0.1", member.transport.port, two),
         EntryPoint("nowhere.invalid", 5000, member.peer),
         EntryPoint("no..where", 5000, PeerId(bytes(32))),  # anybody may have written that into an invite
     )
     with pytest.raises(UnreachableError) as error:
-        await ask(reception.invite(*entry_points), allow=lambda address: address.port >= 1024)
+        await ask(reception.invite(*entry_points), allow=lambda address: address.port == closed_port)
     assert error.value.message.endswith(
-        "127.0.0.1 port 1025, 127.0.0.1 port 1026: Connection refused; "
-        "127.0.0.1 port 25: no address that can be dialled; "
+        f"127.0.0.1 port {closed_port}, 127.0.0.1 port {member.transport.port}: Connection refused; "
+        f"127.0.0.1 port {member.transport.port}: no address that can be dialled; "
         "nowhere.invalid port 5000: no address that can be dialled; "
         "no..where port 5000: no address that can be dialled"
     )

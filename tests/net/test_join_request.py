@@ -186,8 +186,8 @@ async def test_the_swarm_must_be_the_one_that_was_shown(house, until):
         await asking
 
 
-async def test_an_unreachable_issuer_is_reported(house):
-    house.address = Address("127.0.0.1", 9)
+async def test_an_unreachable_issuer_is_reported(house, closed_port):
+    house.address = Address("127.0.0.1", closed_port)
     with pytest.raises(UnreachableError, match="that computer does not answer"):
         await house.knock()
 
@@ -246,7 +246,7 @@ def test_codes_depend_on_both_keys_and_both_numbers():
 HERE = (Interface("lo", ("127.0.0.1",), ("127.0.0.0/8",)),)
 
 
-async def test_only_swarms_that_are_shown_can_be_read():
+async def test_only_swarms_that_are_shown_can_be_read(private_network):
     from zeroconf import ServiceInfo
     from zeroconf.asyncio import AsyncZeroconf
 

@@ -13,6 +13,7 @@ from random import Random
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock, patch
 
+import msgspec
 import pytest
 from zeroconf import RecordUpdate, ServiceInfo
 from zeroconf.asyncio import AsyncZeroconf
@@ -39,7 +40,6 @@ NOW = wall_clock()
 
 
 def fresh_swarm() -> SwarmId:
-    """Tests run side by side on one loopback network."""
     return SwarmId(os.urandom(32))
 
 
@@ -146,7 +146,6 @@ def test_a_members_malformed_record_is_ignored(monkeypatch):
 
 
 def sealed_bytes(content: Any) -> bytes:
-    import msgspec
 
     return content if isinstance(content, bytes) else msgspec.msgpack.Encoder().encode(content)
 
@@ -226,7 +225,7 @@ async def test_a_copied_identity_is_noticed_but_an_old_own_record_is_not():
     assert member.lan.twin is None
 
 
-async def test_a_member_nearby_is_handed_over_again(monkeypatch, until):
+async def test_a_member_nearby_is_handed_over_again(monkeypatch, until, private_network):
     monkeypatch.setattr(lan_module, "AGAIN_S", 0.05)
     swarm = fresh_swarm()
     one, two = Member(swarm, ME, 5001), Member(swarm, OTHER, 5002)
@@ -238,7 +237,7 @@ async def test_a_member_nearby_is_handed_over_again(monkeypatch, until):
 # -- on a real network: loopback -------------------------------------------------------------------
 
 
-async def test_members_find_only_each_other(until):
+async def test_members_find_only_each_other(until, private_network):
     swarm = fresh_swarm()
     one, two, stranger = Member(swarm, ME, 5001), Member(swarm, OTHER, 5002), Member(fresh_swarm(), THIRD)
     async with running(stranger.lan, one.lan, two.lan):
@@ -251,7 +250,7 @@ async def test_members_find_only_each_other(until):
     assert one.said == ["announced on lo"]
 
 
-async def test_found_members_connect_without_knowing_anything_of_each_other(swarm, until):
+async def test_found_members_connect_without_knowing_anything_of_each_other(swarm, until, private_network):
     one, two = await swarm.pair()
     lans = [
         LanDiscovery(
@@ -280,7 +279,7 @@ async def test_a_record_that_names_a_peer_at_anothers_port_is_refused(swarm, unt
 
 
 @pytest.mark.attack
-async def test_malformed_and_foreign_records_are_harmless(until):
+async def test_malformed_and_foreign_records_are_harmless(until, private_network):
     swarm, random = fresh_swarm(), Random(1)
     good = RecordCipher(swarm).seal(THIRD, 5003, ["127.0.0.1"], NOW)
     texts = [
@@ -319,7 +318,7 @@ def answer(text: bytes) -> bytes:
     return head + name + struct.pack(">HHIH", 16, 1, 120, len(text)) + text
 
 
-async def test_nothing_can_be_read_in_what_is_sent(until):
+async def test_nothing_can_be_read_in_what_is_sent(until, private_network):
     swarm = fresh_swarm()
     heard: list[bytes] = []
     names: list[set[bytes]] = []
@@ -340,7 +339,7 @@ async def test_nothing_can_be_read_in_what_is_sent(until):
 
 
 def ours(packets: list[bytes], swarm: SwarmId) -> list[bytes]:
-    """The packets with a record of this swarm: other tests are on the same network."""
+    """Return the packets that contain a record of this swarm."""
     seal = RecordCipher(swarm)
     found = []
     for packet in packets:
@@ -373,7 +372,7 @@ async def listening(heard: Callable[[bytes], object]) -> AsyncIterator[None]:
         transport.close()
 
 
-async def test_interfaces_may_come_and_go(until):
+async def test_interfaces_may_come_and_go(until, private_network):
     swarm = fresh_swarm()
     now: list[tuple[Interface, ...]] = [()]
     one, two = Member(swarm, ME, 5001, interfaces=lambda: now[0]), Member(swarm, OTHER, 5002)
@@ -400,7 +399,7 @@ async def test_hints_of_a_departed_member_are_dropped(swarm, until):
     assert [reason for _, reason in one.events.downs] == ["enough", "no address is known"]
 
 
-async def test_a_member_is_found_at_once_after_a_sleep(until):
+async def test_a_member_is_found_at_once_after_a_sleep(until, private_network):
     """Timers were suspended for hours, and peers reject a record that old."""
     swarm, now = fresh_swarm(), [NOW]
     one, late = (

@@ -64,8 +64,7 @@ async def router(monkeypatch, *answers: bytes):
     transport, one = await loop.create_datagram_endpoint(
         lambda: Router(*answers), local_addr=("127.0.0.1", 0)
     )
-    for module in (pcp, pcp):
-        monkeypatch.setattr(module, "PORT", transport.get_extra_info("sockname")[1])
+    monkeypatch.setattr(pcp, "PORT", transport.get_extra_info("sockname")[1])
     try:
         yield one
     finally:
@@ -233,8 +232,9 @@ async def test_an_unsupported_protocol_fails_at_once(monkeypatch):
 
 
 async def test_a_foreign_source_address_is_reported(monkeypatch):
-    with pytest.raises(MappingError, match="not sent"):
-        await NatPmp(Gateway("127.0.0.1", "192.0.2.200")).probe()
+    async with router(monkeypatch):
+        with pytest.raises(MappingError, match="not sent"):
+            await NatPmp(Gateway("127.0.0.1", "192.0.2.200")).probe()
 
 
 @pytest.mark.attack

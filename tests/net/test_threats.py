@@ -4,6 +4,7 @@ import ast
 import asyncio
 import contextlib
 import re
+import socket
 import ssl
 import time
 from collections.abc import Iterator
@@ -31,8 +32,9 @@ class Bystander:
         self.touched: list[object] = []
 
     async def __aenter__(self) -> "Bystander":
-        self._server = await asyncio.start_server(self._serve, ["0.0.0.0", "::"], 0)
-        self.ports = sorted({one.getsockname()[1] for one in self._server.sockets})
+        both = {"family": socket.AF_INET6, "dualstack_ipv6": True} if socket.has_dualstack_ipv6() else {}
+        self._server = await asyncio.start_server(self._serve, sock=socket.create_server(("", 0), **both))
+        self.port = self._server.sockets[0].getsockname()[1]
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -88,7 +90,7 @@ async def test_no_advertised_address_leads_to_a_service_of_this_computer(swarm):
     node = Transport(identity, swarm.certify(identity), Recorder())
     await node.start("127.0.0.1")
     async with Bystander() as bystander:
-        addresses = [f"{host}:{port}" for host in HOSTS for port in bystander.ports]
+        addresses = [f"{host}:{bystander.port}" for host in HOSTS]
         for address in addresses:
             peer = Identity.create().peer
             assert not await node.dial(peer, [address])

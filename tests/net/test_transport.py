@@ -126,16 +126,16 @@ async def test_a_new_dial_replaces_the_connection(swarm, until):
     await until(lambda: one.events.downs)
 
 
-async def test_an_address_that_is_wrong(swarm):
+async def test_an_address_that_is_wrong(swarm, closed_port):
     one, two = await swarm.pair()
     third = await swarm.node()
-    assert not await one.transport.dial(two.peer, ["127.0.0.1:1025"])
+    assert not await one.transport.dial(two.peer, [f"127.0.0.1:{closed_port}"])
     assert not await one.transport.dial(two.peer, third.addresses)
     assert [reason for _, reason in one.events.downs] == [
         "Connection refused",
         "the computer at that address is not the expected peer (another peer answers there)",
     ]
-    assert await one.transport.dial(two.peer, [*third.addresses, "127.0.0.1:1025", *two.addresses])
+    assert await one.transport.dial(two.peer, [*third.addresses, f"127.0.0.1:{closed_port}", *two.addresses])
 
 
 @pytest.mark.attack

@@ -75,9 +75,9 @@ async def test_both_sides_upgrade_at_once(swarm, until, monkeypatch):
         assert (node.events.ups, node.events.downs) == ([other.peer], [])
 
 
-async def test_a_relayed_connection_stays_where_there_is_nothing_better(swarm, until):
+async def test_a_relayed_connection_stays_where_there_is_nothing_better(swarm, until, closed_port):
     one, two, relay = await relayed(swarm, until)
-    one.transport.learn(two.peer, ["127.0.0.1:1025", f"via:{peer_text(relay.peer)}"])
+    one.transport.learn(two.peer, [f"127.0.0.1:{closed_port}", f"via:{peer_text(relay.peer)}"])
     one.transport.address_changed()
     await asyncio.sleep(0.2)
     one.transport.send(two.peer, b"still here")
@@ -187,9 +187,9 @@ async def test_a_frame_to_an_unknown_peer_is_dropped(swarm):
     assert (one.events.ups, one.events.downs) == ([], [])
 
 
-async def test_a_frame_does_not_redial_right_after_a_failure(swarm, until):
+async def test_a_frame_does_not_redial_right_after_a_failure(swarm, until, closed_port):
     one, two = await swarm.pair()
-    one.transport.learn(two.peer, ["127.0.0.1:1025"])
+    one.transport.learn(two.peer, [f"127.0.0.1:{closed_port}"])
     one.transport.send(two.peer, b"x")
     await until(lambda: one.events.downs)
     one.transport.send(two.peer, b"y")

@@ -19,8 +19,8 @@ def test_elements_are_found_without_their_name_spaces():
     [
         (BOMB.encode(), "document type"),
         (BOMB.encode("utf-16"), "invalid XML"),
-        (b'<!DOCTYPE a SYSTEM "http://127.0.0.1/x"><a/>', "document type"),
-        (b'<!DOCTYPE a [<!ENTITY b SYSTEM "file:///etc/passwd">]><a>&b;</a>', "document type"),
+        (b'<!DOCTYPE a SYSTEM "http://x.invalid/"><a/>', "document type"),
+        (b'<!DOCTYPE a [<!ENTITY b SYSTEM "file:///nonexistent">]><a>&b;</a>', "document type"),
         (b"<a>" * (DEPTH_MAX + 1) + b"</a>" * (DEPTH_MAX + 1), "too much XML"),
         (b"<a>" + b"<b/>" * ELEMENTS_MAX + b"</a>", "too much XML"),
         (b"<a>" + b"b" * XML_BYTES_MAX + b"</a>", "too much XML"),
