@@ -5,7 +5,7 @@ GET  /v1/blob/{id}[/chunks]   weights and their chunk hashes, see `blobs`
 GET  /v1/flow/{name}          a byte stream, see `streams`
 POST /v1/join, /v1/knock      admission, the only routes open to non-members; see `members`
 POST /v1/renew                certificate renewal, see `members.join`
-GET, PUT /v1/state            the root's signed decisions, see `members.state`
+GET, PUT /v1/state            the root's signed decisions, see `members.state_gossip`
 POST, PUT /v1/dial-back       reachability check, see `reach.dial_back`
 GET, PUT /v1/speed            see `speed_test`
 GET  /v1/where                the caller's observed address, see `reach.hole_punching`
@@ -35,7 +35,7 @@ from p2ptrain.net.channel.link import (
     TransportEvents,
     WebSocket,
 )
-from p2ptrain.net.channel.server import Listener, accept_websocket, make_runner, peer_of
+from p2ptrain.net.channel.server import Listener, accept_websocket, make_runner, peer_of, throttle
 from p2ptrain.net.channel.sockets import Background, Sockets, loop_time
 from p2ptrain.net.channel.traffic import Bandwidth, TrafficMeter
 from p2ptrain.net.members.join import JoinServer
@@ -403,8 +403,7 @@ class Transport:
 
     async def _accept(self, request: web.Request) -> web.StreamResponse:
         peer = peer_of(request)
-        if not self._accept_rates.take(peer, loop_time()):
-            raise web.HTTPTooManyRequests
+        throttle(self._accept_rates, request)
         websocket = await accept_websocket(
             request, limits.FRAME_BYTES_MAX, protocols=self._protocols(), autoping=False
         )

@@ -142,7 +142,7 @@ def cooperation(system: str, rank: int, first: str, net: nn.Module, steps: int) 
             optimizer.step()
             if (number := next(taken)) % steps == 0:
                 with torch.no_grad():
-                    weights = parameters_to_vector(net.parameters())  # at once: each mean costs round trips
+                    weights = parameters_to_vector(net.parameters())  # one call, to save round trips
                     mean(weights)
                     vector_to_parameters(weights, net.parameters())
                 done.append(number)

@@ -40,7 +40,7 @@ async def pair(mbit: float, ms: float) -> AsyncIterator[Pair]:
         ends.push_async_callback(line.wait)
         ends.callback(line.kill)
         assert line.stdout is not None
-        assert await line.stdout.readline(), "there is no line"
+        assert await line.stdout.readline(), "the emulated link did not start"
         for computer, address in zip(computers, ADDRESSES, strict=True):
             computer.ip(f"address add {address}/24 dev {INTERFACE}", f"link set {INTERFACE} up")
         yield computers

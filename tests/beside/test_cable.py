@@ -14,7 +14,7 @@ def test_packets_leave_one_after_the_other_and_arrive_later() -> None:
     assert way.next_at == 20.026
 
 
-def test_what_would_wait_too_long_is_dropped() -> None:
+def test_a_full_queue_drops_packets() -> None:
     way = Direction(8, delay_s=0.0, queue_s=0.05)
     for _ in range(100):
         way.put(PACKET, 10.0)

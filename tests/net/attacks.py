@@ -1,4 +1,4 @@
-"""Tools of an attacker: TLS that checks nothing, an impostor, and a wire that can be tapped and cut."""
+"""Test doubles for hostile peers: unverified TLS, an impostor, and a proxy that can tap and cut."""
 
 import asyncio
 import contextlib
@@ -33,8 +33,10 @@ def careless(
     return context
 
 
-async def knock(port: int, context: ssl.SSLContext | None, peer: PeerId, request: bytes = REQUESTS) -> bytes:
-    """Connect, ask, and return every byte of an answer."""
+async def exchange(
+    port: int, context: ssl.SSLContext | None, peer: PeerId, request: bytes = REQUESTS
+) -> bytes:
+    """Send a raw request and return the raw reply."""
     name = host_name(peer) if context else None
     answer = bytearray()
     with contextlib.suppress(OSError, TimeoutError):
@@ -87,7 +89,7 @@ class Impostor:
 
 
 class Wire:
-    """A TCP relay between a dialler and a port: it can listen, go silent, get stuck, flip a bit, be cut."""
+    """A TCP proxy that can record, drop, stall, corrupt or cut traffic."""
 
     def __init__(self, port: int) -> None:
         self.upstream = b""

@@ -34,7 +34,7 @@ LOOPBACK = partial(is_dialable, loopback=True)
 def pytest_asyncio_loop_factories(
     config: pytest.Config, item: pytest.Item
 ) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
-    """Run what is marked `asyncio(loop_factories=("asyncio", "uvloop"))` on both, all else on asyncio."""
+    """Run tests marked `asyncio(loop_factories=("asyncio", "uvloop"))` on both loops, others on asyncio."""
     loops: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {"asyncio": asyncio.new_event_loop}
     if any("loop_factories" in mark.kwargs for mark in item.iter_markers("asyncio")):
         with contextlib.suppress(ImportError):  # there is none for Windows
@@ -121,7 +121,7 @@ class Swarm:
         return node
 
     async def pair(self, **options: Any) -> tuple[Node, Node]:
-        """Two nodes, the first of smaller id, not connected."""
+        """Return two unconnected nodes, ordered by id."""
         first, second = sorted((Identity.create(), Identity.create()), key=lambda one: one.peer)
         return await self.node(first, **options), await self.node(second, **options)
 

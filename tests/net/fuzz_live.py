@@ -1,4 +1,4 @@
-"""Mutated requests, frames, names and chunks against a live member: nothing may come out but refusals.
+"""Fuzzes a live member with mutated requests, frames, names and chunks. It must refuse them cleanly.
 
 `python -m tests.fuzz --live 200000 --seed 1` takes minutes; a sample runs with the tests.
 """
@@ -79,7 +79,7 @@ STEPS = (
 
 
 class Live:
-    """A member that is attacked, and what went wrong in it."""
+    """A member under attack. `wrong` collects its failures."""
 
     def __init__(self, folder: Path, seed: int) -> None:
         self._seed = seed
@@ -139,7 +139,7 @@ class Live:
                 await writer.wait_closed()
 
     async def names(self, rng: Random) -> None:
-        """Names of blobs that are none, as many as one connection takes."""
+        """Request invalid blob names over one connection."""
         async with self.line(rng) as (reader, writer):
             for _ in range(NAMES_A_LINE):
                 self.done["names"] += 1
@@ -183,7 +183,7 @@ class Live:
             await self._listen(reader)
 
     async def chunks(self, rng: Random) -> None:
-        """A source with something wrong in its hashes or chunks: the file is right or is not there."""
+        """Download from a corrupt source. The file must be correct or absent."""
         self.done["chunks"] += 1
         await asyncio.to_thread(lie_about_chunks, rng.getrandbits(32), self._blobs.parent, self.wrong)
 
@@ -206,7 +206,7 @@ class Live:
                 await rng.choices(kinds, (1, 12, 2, 6))[0](rng)
 
     async def run(self, count: int) -> None:
-        """Attack so often, and then see that an honest member is served."""
+        """Run `count` cases, then check that an honest member is still served."""
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(lambda _, context: self.wrong.append(str(context)))
         listening = Listening(self.wrong)
@@ -228,11 +228,11 @@ class Live:
             writer.write(f"GET /v1/blob/{hash_blob(data)} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
             await reader.readuntil(b"\r\n\r\n")
             if await reader.readexactly(len(data)) != data:
-                self.wrong.append("it serves no more")
+                self.wrong.append("it no longer serves blobs")
 
 
 class Listening(logging.Handler):
-    """Whatever the node reports as an error was not foreseen."""
+    """Records every logged error as a failure."""
 
     def __init__(self, wrong: list[str]) -> None:
         super().__init__(logging.ERROR)
@@ -243,7 +243,7 @@ class Listening(logging.Handler):
 
 
 def frame(rng: Random) -> bytes:
-    """A WebSocket frame of a client, good as far as it goes."""
+    """Return a client's WebSocket frame with random flags, opcode and length."""
     body = rng.randbytes(rng.choice((0, 1, 125, 126, 1000, 70_000)))
     size, first = len(body), rng.choice((0x80, 0, 0xC0, 0xF0)) | rng.choice((0, 1, 2, 2, 2, 8, 9, 10, 3, 15))
     if rng.random() < 0.1:
@@ -256,7 +256,7 @@ def frame(rng: Random) -> bytes:
 
 
 def damage(rng: Random, raw: bytearray) -> None:
-    """Change some bytes, take some out, put some in."""
+    """Replace, delete and insert random bytes."""
     for _ in range(rng.randrange(3)):
         at = rng.randrange(len(raw) + 1)
         raw[at : at + rng.randrange(4)] = rng.randbytes(rng.randrange(4))
@@ -288,7 +288,7 @@ def lie_about_chunks(seed: int, folder: Path, wrong: list[str]) -> None:
 
 
 def attack_live(folder: Path, seed: int, count: int) -> Live:
-    """Attack a live member so often; what it should not have done is in `wrong`."""
+    """Run `count` cases against a live member. Failures are in `wrong`."""
     live = Live(folder, seed)
     asyncio.run(live.run(count))
     return live

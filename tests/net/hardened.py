@@ -1,7 +1,7 @@
-"""A member that is also an issuer, alone in a process, so that what an attack costs it can be measured.
+"""An issuer in its own process, so that the cost of an attack can be measured.
 
 Run as: python -m tests.net.hardened asyncio|uvloop FOLDER; the folder holds `identity.pem` and `issuer`.
-Each line of input asks something, and gets one line of JSON.
+It reads one JSON request per line and prints one JSON reply.
 """
 
 import asyncio
@@ -47,7 +47,7 @@ SHORTER = (
     (join, "REQUEST_S"),
     (blob_server, "STALLED_S"),
 )
-PATIENCE_S = 1.0
+TIMEOUT_S = 1.0
 """In place of 5 to 30 s."""
 
 
@@ -64,18 +64,18 @@ class Victim:
         (folder / self.blob).write_bytes(blob)
         admission = Admission(issuer, AdmissionBook(), lambda _: None, lambda _: False)
         reception = JoinServer(admission, self.identity.peer, b"manifest", bytes(64), lambda: [])
-        keeper = SwarmStateStore(issuer.root_key, b"", lambda _: None)
-        spreading = StateGossip(keeper, self.offended)
+        store = SwarmStateStore(issuer.root_key, b"", lambda _: None)
+        gossip = StateGossip(store, self.offended)
         self.offences: list[str] = []
         self.ups = 0
         self.base = self.first_base = 0
-        self.transport = spreading.line = Transport(
+        self.transport = gossip.line = Transport(
             self.identity,
             membership,
             self,
             blobs=self.folder,
             reception=reception,
-            routes=spreading.routes(),
+            routes=gossip.routes(),
             allow=partial(is_dialable, loopback=True),
         )
 
@@ -95,10 +95,10 @@ class Victim:
 
     # -- questions ---------------------------------------------------------------------------------
 
-    async def count_from_here(self) -> dict[str, object]:
-        """What was needed until now does not count."""
+    async def reset_baseline(self) -> dict[str, object]:
+        """Measure memory use from now on."""
         gc.collect()
-        Path("/proc/self/clear_refs").write_text("5")  # the peak begins anew
+        Path("/proc/self/clear_refs").write_text("5")  # resets the peak
         self.base = psutil.Process().memory_info().rss
         self.first_base = self.first_base or self.base
         return {}
@@ -143,16 +143,16 @@ def tell(**what: object) -> None:
 
 async def main() -> None:
     for module, name in SHORTER:
-        assert getattr(module, name) >= PATIENCE_S
-        setattr(module, name, PATIENCE_S)
+        assert getattr(module, name) >= TIMEOUT_S
+        setattr(module, name, TIMEOUT_S)
     link.CLOSE_S = server.CLOSE_S = server.SHUTDOWN_S = 0.2
     loop = asyncio.get_running_loop()
     victim = Victim(Path(sys.argv[2]))
     await victim.transport.start("127.0.0.1")
     tell(port=victim.transport.port, blob=victim.blob)
     while line := await loop.run_in_executor(None, sys.stdin.readline):
-        question = json.loads(line)
-        tell(**await getattr(victim, question.pop("do"))(**question))
+        request = json.loads(line)
+        tell(**await getattr(victim, request.pop("do"))(**request))
     await victim.transport.close()
 
 

@@ -1,8 +1,9 @@
-"""Kill -9 of a process that fetches weights, at random points: the next one ends with the right file, and
-little travels twice.
+"""Kills a downloading process at random points.
 
-By hand, because it takes minutes: python -m tests.net.kill_fetch --kills 100 --seed 1; a sample runs with the
-tests. Without a bound (`--mbit 0`) some MB more wait in the buffers of loopback than on any home line.
+The next process must finish the file without downloading much of it again.
+
+The full run takes minutes: python -m tests.net.kill_fetch --kills 100 --seed 1. A sample runs with the
+tests. Without a limit (`--mbit 0`), loopback buffers a few MB more than a home connection would.
 """
 
 import argparse
@@ -25,23 +26,25 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import BlobId, PeerId, Ref, hash_blob
 
 FETCH_S = 120.0
-LOOK_S = 0.001
+POLL_S = 0.001
 TIMES_MAX = 1.1
 
 
-class Deaf:
-    """Wants to hear nothing of a transport."""
+class IgnoreEvents:
+    """Ignores all transport events."""
 
     def __getattr__(self, _: str) -> object:
         return lambda *_: None
 
 
 def transport(identity: Identity, membership: Membership, **options: object) -> Transport:
-    return Transport(identity, membership, Deaf(), allow=partial(is_dialable, loopback=True), **options)  # type: ignore[arg-type]
+    return Transport(
+        identity, membership, IgnoreEvents(), allow=partial(is_dialable, loopback=True), **options
+    )  # type: ignore[arg-type]
 
 
 async def reader(issuer: Path, source: str, address: str, blob: str, size: int, folder: Path) -> None:
-    """Be the process that is killed."""
+    """Download a blob. This runs in the process that gets killed."""
     identity = Identity.create()
     membership = decode_issuer(issuer.read_bytes()).certify(identity.peer, Role.MEMBER, 0, wall_clock())
     node = transport(identity, membership)
@@ -52,7 +55,7 @@ async def reader(issuer: Path, source: str, address: str, blob: str, size: int, 
     await node.close()
 
 
-class Giver:
+class BlobSource:
     """One source of weights, and readers of it that can be killed."""
 
     def __init__(self, folder: Path, mbit: float) -> None:
@@ -72,7 +75,7 @@ class Giver:
         return self.node.traffic.total.blobs_up
 
     async def kill_once(self, data: bytes, share: float) -> float:
-        """Kill a reader when that share was sent, have another one finish; return bytes sent for each byte.
+        """Kill a reader after `share` of the data and let another finish. Return bytes sent per blob byte.
 
         Raises:
             AssertionError: the file is not right.
@@ -81,7 +84,7 @@ class Giver:
         (self._given / blob).write_bytes(data)
         first = await self._read(blob, len(data))
         while self.sent - before < share * len(data) and first.returncode is None:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         if first.returncode is None:
             first.kill()
         await first.wait()
@@ -102,18 +105,18 @@ class Giver:
 
 
 async def kill_many(folder: Path, kills: int, seed: int, size: int, mbit: float) -> list[float]:
-    """Kill as often; return bytes sent for each byte, of each blob."""
-    dice = Random(seed)
-    giver = Giver(folder, mbit)
-    await giver.node.start("127.0.0.1")
+    """Return the result of `kill_once` for each of `kills` random blobs."""
+    rng = Random(seed)
+    source = BlobSource(folder, mbit)
+    await source.node.start("127.0.0.1")
     try:
-        return [await giver.kill_once(dice.randbytes(size), dice.random()) for _ in range(kills)]
+        return [await source.kill_once(rng.randbytes(size), rng.random()) for _ in range(kills)]
     finally:
-        await giver.node.close()
+        await source.node.close()
 
 
 def main() -> int:
-    """Read the options, kill, and show."""
+    """Run the experiment and print a summary."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").split("\n", 1)[0])
     parser.add_argument("--kills", type=int, default=100)
     parser.add_argument("--seed", type=int, default=1)

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 T = TypeVar("T")
 
-PATIENCE_S = 30.0
+TIMEOUT_S = 30.0
 CLONE_NEWNET = 0x40000000
 
 
@@ -26,7 +26,7 @@ def _command(*words: str, given: str = "") -> str:
 
 @contextlib.contextmanager
 def inside(namespace: str) -> Iterator[None]:
-    """Let this thread, and no other, see a namespace's network; sockets that it makes stay there."""
+    """Move this thread into a network namespace. Sockets created there stay there."""
     libc = ctypes.CDLL(None, use_errno=True)
     with open("/proc/thread-self/ns/net") as outside, open(f"/run/netns/{namespace}") as inside:
         assert libc.setns(inside.fileno(), CLONE_NEWNET) == 0, os.strerror(ctypes.get_errno())
@@ -51,12 +51,12 @@ class Computer:
             Path("/proc/sys/net", name).write_text(str(value))
 
     def ip(self, *lines: str) -> None:
-        """Carry out commands of `ip`."""
+        """Run `ip` commands."""
         with inside(self.name):
             _command("ip", "-batch", "-", given="\n".join(lines))
 
     def nft(self, rules: str) -> str:
-        """Carry out commands of `nft`."""
+        """Run `nft` commands."""
         with inside(self.name):
             return _command("nft", "-f", "-", given=rules)
 
@@ -65,7 +65,7 @@ class Computer:
         return _command("ip", "netns", "exec", self.name, *command, given=given)
 
     def forward(self) -> None:
-        """Pass on what is for others."""
+        """Enable IP forwarding."""
         self.sysctl("ipv4/ip_forward", 1)
         self.sysctl("ipv6/conf/all/forwarding", 1)
 
@@ -76,7 +76,7 @@ class Computer:
         self._processes.append(process)
         return process
 
-    async def run(self, *command: str, given: str = "", timeout_s: float = PATIENCE_S) -> str:
+    async def run(self, *command: str, given: str = "", timeout_s: float = TIMEOUT_S) -> str:
         """Run a command to its end and return what it printed; it must succeed."""
         process = await self.start(*command)
         async with asyncio.timeout(timeout_s):
@@ -84,10 +84,10 @@ class Computer:
         assert process.returncode == 0, f"{' '.join(command)} in {self.name}: {err.decode()}"
         return out.decode()
 
-    async def call(self, work: Coroutine[Any, Any, T], timeout_s: float = PATIENCE_S) -> T:
-        """Run a coroutine here, on a thread and an event loop of its own; cancelled, it is cancelled too.
+    async def call(self, work: Coroutine[Any, Any, T], timeout_s: float = TIMEOUT_S) -> T:
+        """Run a coroutine in this namespace, on its own thread and event loop. Cancellation propagates.
 
-        What it uses of asyncio must have been made inside it.
+        It must create its own asyncio objects.
         """
         running: list[Callable[[], object]] = []
         started = threading.Event()
@@ -109,7 +109,7 @@ class Computer:
             try:
                 return await asyncio.shield(done)
             except asyncio.CancelledError:
-                started.wait(PATIENCE_S)
+                started.wait(TIMEOUT_S)
                 for cancel in running:
                     with contextlib.suppress(RuntimeError):  # it has just ended
                         cancel()
@@ -136,11 +136,11 @@ class Computer:
         return made
 
     def kill(self) -> None:
-        """End all that runs here, as where the power fails."""
+        """Kill all processes, as in a power cut."""
         _kill_all(self.name)
 
     async def end(self) -> None:
-        """End what runs here, and the namespace."""
+        """Kill all processes and delete the namespace."""
         _remove(self.name)
         for process in self._processes:
             await process.communicate()

@@ -1,7 +1,7 @@
 """A laboratory of home networks: namespaces behind routers of all kinds, on an internet of their own.
 
 `async with Lab() as lab: home = lab.home("a", "symmetric")`. All homes use the same private addresses, as in
-the world outside. Labs do not see each other, nor this computer's network; nothing of them is left behind.
+real life. A lab is isolated from other labs and from the host's network, and cleans up after itself.
 """
 
 import contextlib
@@ -18,12 +18,12 @@ from typing import Self, TypeVar
 
 import pytest
 
-from tests.net.namespaces import PATIENCE_S, Computer, remove_left_behind
+from tests.net.namespaces import TIMEOUT_S, Computer, remove_left_behind
 
 KINDS = ("open", "port-preserving", "symmetric", "resets", "mapper")
-"""open: no router. port-preserving: keeps the port where it can, drops what comes from outside unasked.
+"""open: no router. port-preserving: keeps the source port if possible and drops unsolicited packets.
 symmetric: a random port for each destination. resets: port-preserving, but answers strangers with RST.
-mapper: port-preserving, and opens ports for who asks by one of `PROTOCOLS`."""
+mapper: port-preserving, and maps ports on request by one of `PROTOCOLS`."""
 
 PROTOCOLS = ("pcp", "nat-pmp", "upnp")
 
@@ -42,9 +42,7 @@ def missing() -> str:
     return ", ".join(f"the command `{tool}`" for tool in TOOLS if shutil.which(tool) is None)
 
 
-needs_lab = pytest.mark.skipif(
-    bool(missing()), reason=f"makes homes behind routers of network namespaces: needs {missing()}"
-)
+needs_lab = pytest.mark.skipif(bool(missing()), reason=f"the NAT lab needs {missing()}")
 
 
 class Home(Computer):
@@ -90,7 +88,7 @@ class Router(Computer):
         self._mapper: subprocess.Popen[bytes] | None = None
 
     def work(self) -> None:
-        """Begin to route; `wan` is there. What comes from outside by IPv6 unasked is dropped."""
+        """Start routing once `wan` exists. Unsolicited IPv6 packets are dropped."""
         self.ip(
             "link add lan type bridge",
             f"address add {self.GATEWAY}/24 dev lan",
@@ -172,7 +170,7 @@ class Router(Computer):
             self._mapper = subprocess.Popen(
                 ["ip", "netns", "exec", self.name, *command], stdout=output, stderr=output
             )
-        waited = time.monotonic() + PATIENCE_S
+        waited = time.monotonic() + TIMEOUT_S
         wanted = ["PCP" if has_port_5351 else "", "HTTP listening" if "upnp" in self._protocols else ""]
         while not all(word in log.read_text() for word in wanted):
             assert self._mapper.poll() is None, log.read_text()
@@ -187,7 +185,7 @@ class Router(Computer):
         """End the mapper too."""
         await super().end()
         if self._mapper is not None:
-            self._mapper.wait(PATIENCE_S)
+            self._mapper.wait(TIMEOUT_S)
         self._folder.cleanup()
 
 
@@ -208,7 +206,7 @@ class Internet(Computer):
         self._count = 1
 
     def connect(self, other: Computer, interface: str, *, ipv6: bool) -> tuple[str, str]:
-        """Give a computer an interface here, and return its public addresses, the second of IPv6 or empty."""
+        """Attach a computer and return its public IPv4 and IPv6 addresses. The latter may be empty."""
         self._count += 1
         port, address, address6 = f"port{self._count}", f"5.5.5.{self._count}", ""
         self.ip(
@@ -229,7 +227,7 @@ class Internet(Computer):
         return address, address6
 
     def give_network6(self, router: Router, address6: str) -> None:
-        """Give a router a public network of IPv6 for its home."""
+        """Delegate a public IPv6 prefix to a router."""
         router.prefix6 = f"2a00:5:{address6.rpartition(':')[2]}"
         self.ip(f"route add {router.prefix6}::/64 via {address6}")
 
@@ -260,7 +258,7 @@ class Lab:
             name: unique in this lab.
             kind: one of `KINDS`.
             protocols: those of `PROTOCOLS` that a `mapper` speaks.
-            ipv6: give it a public IPv6 address too; a router lets nothing in there that was not asked for.
+            ipv6: also assign a public IPv6 address, behind the router's firewall.
         """
         assert kind in KINDS, kind
         assert set(protocols) <= set(PROTOCOLS), protocols

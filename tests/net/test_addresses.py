@@ -44,7 +44,7 @@ def test_addresses(text, address):
         "2130706433:80",
     ],
 )
-def test_what_is_no_address(text):
+def test_invalid_addresses_are_rejected(text):
     with pytest.raises(ValueError):
         parse_address(text)
 
@@ -79,7 +79,7 @@ def test_diallable_addresses(text, dialable):
 @pytest.mark.parametrize(
     "text", ["127.0.0.1:5000", "127.9.9.9:5000", "[::1]:5000", "[::ffff:127.0.0.1]:5000"]
 )
-def test_this_computer_only_if_allowed(text):
+def test_loopback_is_dialled_only_if_allowed(text):
     assert not is_dialable(parse_address(text))
     assert is_dialable(parse_address(text), loopback=True)
 
@@ -89,7 +89,7 @@ def test_hosts_are_normalised():
     assert plain_host("::ffff:1.2.3.4") == "1.2.3.4"
 
 
-def test_the_book_knows_what_can_be_dialled():
+def test_the_book_keeps_only_diallable_addresses():
     book = AddressBook(is_dialable)
     book.learn(PEER, ["203.0.113.9:5000", "nonsense", "127.0.0.1:5000", "203.0.113.9:5000"])
     assert book.addresses_of(PEER) == (Address("203.0.113.9", 5000),)

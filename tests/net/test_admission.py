@@ -1,4 +1,4 @@
-"""An issuer counts, and is not talked into anything."""
+"""An issuer counts the uses of invites and rejects invalid requests."""
 
 from datetime import timedelta
 
@@ -19,7 +19,7 @@ ISSUER = ROOT.appoint(NOW)
 HERE = Identity.create().peer
 
 
-class Desk:
+class FakeIssuer:
     """An admission whose book is kept in a list, and whose clock can be set."""
 
     def __init__(self, book: AdmissionBook | None = None) -> None:
@@ -45,37 +45,37 @@ def invite(seed: int = 0, root: Root = ROOT, **options):
 
 
 def test_uses_are_counted_and_slots_given_in_order():
-    desk = Desk()
-    founder = desk.admission.enroll(HERE, Role.ISSUER)
+    admitter = FakeIssuer()
+    founder = admitter.admission.enroll(HERE, Role.ISSUER)
     assert (founder.member.slot, founder.member.role) == (0, Role.ISSUER)
     three = invite(uses=3)
     for slot in (1, 2, 3):
         identity = Identity.create()
-        membership = desk.admit(three, identity)
+        membership = admitter.admit(three, identity)
         member = check_member(ROOT.certificate, membership.chain, NOW)
         assert (member.peer, member.role, member.slot) == (identity.peer, Role.MEMBER, slot)
-    desk.refuse(Refusal.USED_UP, three)
-    assert desk.admission.book.uses(three.key) == 3
-    desk.admit(invite(seed=1), Identity.create())
+    admitter.refuse(Refusal.USED_UP, three)
+    assert admitter.admission.book.uses(three.key) == 3
+    admitter.admit(invite(seed=1), Identity.create())
 
 
 def test_a_retry_counts_once():
-    desk = Desk()
+    admitter = FakeIssuer()
     identity = Identity.create()
     once = invite()
-    slots = {desk.admit(once, identity).member.slot for _ in range(3)}
+    slots = {admitter.admit(once, identity).member.slot for _ in range(3)}
     assert slots == {0}
-    assert len(desk.saved) == 1
-    desk.refuse(Refusal.USED_UP, once)
+    assert len(admitter.saved) == 1
+    admitter.refuse(Refusal.USED_UP, once)
 
 
 def test_a_member_renews_by_an_expired_invite():
-    desk = Desk()
+    admitter = FakeIssuer()
     identity = Identity.create()
-    desk.admit(invite(), identity)
-    desk.now = NOW + timedelta(days=60)
-    assert desk.admit(invite(), identity).member.expires > desk.now
-    desk.refuse(Refusal.EXPIRED, invite())
+    admitter.admit(invite(), identity)
+    admitter.now = NOW + timedelta(days=60)
+    assert admitter.admit(invite(), identity).member.expires > admitter.now
+    admitter.refuse(Refusal.EXPIRED, invite())
 
 
 def test_the_book_is_saved_before_the_answer():
@@ -89,10 +89,10 @@ def test_the_book_is_saved_before_the_answer():
 
 
 def test_the_book_survives_a_restart():
-    desk = Desk()
+    admitter = FakeIssuer()
     once, identity = invite(), Identity.create()
-    desk.admit(once, identity)
-    again = Desk(decode_book(desk.saved[-1].encode()))
+    admitter.admit(once, identity)
+    again = FakeIssuer(decode_book(admitter.saved[-1].encode()))
     assert again.admit(once, identity).member.slot == 0
     again.refuse(Refusal.USED_UP, once)
     with pytest.raises(ConfigError, match="damaged"):
@@ -100,81 +100,81 @@ def test_the_book_survives_a_restart():
 
 
 def test_a_freed_slot_is_given_again():
-    desk = Desk()
+    admitter = FakeIssuer()
     for seed in range(3):
-        desk.admit(invite(seed), Identity.create())
-    members = dict(desk.admission.book.members)
+        admitter.admit(invite(seed), Identity.create())
+    members = dict(admitter.admission.book.members)
     del members[next(name for name, entry in members.items() if entry.slot == 1)]
-    again = Desk(AdmissionBook(members))
+    again = FakeIssuer(AdmissionBook(members))
     assert again.admit(invite(9), Identity.create()).member.slot == 1
 
 
 def test_a_swapped_key():
     """A peer that forwards a request cannot substitute its own key."""
-    desk = Desk()
+    admitter = FakeIssuer()
     request = invite().request(Identity.create(), HERE)
     with pytest.raises(JoinRefusedError) as error:
-        desk.admission.admit(request[:136] + Identity.create().peer + request[168:], HERE)
+        admitter.admission.admit(request[:136] + Identity.create().peer + request[168:], HERE)
     assert error.value.refusal is Refusal.FORGED
 
 
 def test_replayed_at_another_issuer():
-    Desk().refuse(Refusal.FORGED, invite(), issuer=Identity.create().peer)
+    FakeIssuer().refuse(Refusal.FORGED, invite(), issuer=Identity.create().peer)
 
 
 def test_expired():
-    desk = Desk()
-    desk.now = NOW + timedelta(days=8)
-    desk.refuse(Refusal.EXPIRED, invite())
+    admitter = FakeIssuer()
+    admitter.now = NOW + timedelta(days=8)
+    admitter.refuse(Refusal.EXPIRED, invite())
 
 
-def test_of_another_swarm():
-    Desk().refuse(Refusal.FORGED, invite(root=Root.create(NOW)))
+def test_another_swarms_invite_is_refused():
+    FakeIssuer().refuse(Refusal.FORGED, invite(root=Root.create(NOW)))
 
 
 def test_stretched_terms():
     """More uses or a better role than the root signed."""
-    desk = Desk()
+    admitter = FakeIssuer()
     request = invite().request(Identity.create(), HERE)
     for at, value in ((1, 0x20), (7, 99), (2, 0xFF)):
         with pytest.raises(JoinRefusedError) as error:
-            desk.admission.admit(request[:at] + bytes([value]) + request[at + 1 :], HERE)
+            admitter.admission.admit(request[:at] + bytes([value]) + request[at + 1 :], HERE)
         assert error.value.refusal is Refusal.FORGED
 
 
 def test_revoked():
-    desk = Desk()
-    desk.admission.book = AdmissionBook(revoked=(invite().key,))
-    desk.refuse(Refusal.REVOKED, invite())
+    admitter = FakeIssuer()
+    admitter.admission.book = AdmissionBook(revoked=(invite().key,))
+    admitter.refuse(Refusal.REVOKED, invite())
     banned = Identity.create()
-    desk.banned.add(banned.peer)
-    desk.refuse(Refusal.REVOKED, invite(1), banned)
+    admitter.banned.add(banned.peer)
+    admitter.refuse(Refusal.REVOKED, invite(1), banned)
 
 
 def test_full(monkeypatch):
     monkeypatch.setattr(limits, "PEERS_MAX", 1)
-    desk = Desk()
-    desk.admit(invite(), Identity.create())
-    desk.refuse(Refusal.FULL, invite(1))
+    admitter = FakeIssuer()
+    admitter.admit(invite(), Identity.create())
+    admitter.refuse(Refusal.FULL, invite(1))
 
 
-def test_an_issuer_past_its_time():
-    desk = Desk()
+def test_an_expired_issuer_refuses():
+    admitter = FakeIssuer()
     identity = Identity.create()
-    desk.admit(invite(), identity)
-    desk.now = NOW + timedelta(days=91)
-    desk.refuse(Refusal.CLOSED, invite(), identity)
+    admitter.admit(invite(), identity)
+    admitter.now = NOW + timedelta(days=91)
+    admitter.refuse(Refusal.CLOSED, invite(), identity)
 
 
 @pytest.mark.parametrize("size", [0, 1, 231, 233])
 def test_malformed(size):
     with pytest.raises(JoinRefusedError) as error:
-        Desk().admission.admit(bytes(size), HERE)
+        FakeIssuer().admission.admit(bytes(size), HERE)
     assert error.value.refusal is Refusal.MALFORMED
 
 
-def test_the_book_names_members_as_people_do():
-    desk = Desk()
+def test_the_book_is_keyed_by_peer_text():
+    admitter = FakeIssuer()
     identity = Identity.create()
-    desk.admit(invite(), identity)
-    assert list(desk.saved[-1].members) == [peer_text(identity.peer)]
+    admitter.admit(invite(), identity)
+    assert list(admitter.saved[-1].members) == [peer_text(identity.peer)]

@@ -1,6 +1,6 @@
 """Non-members cannot read any message: one test for each attack.
 
-`pytest -k case_` runs the 22 cases that were found before the code was written, on asyncio and on uvloop.
+`pytest -k case_` runs the 22 numbered cases on asyncio and on uvloop.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ async def victim(swarm):
 
 async def read_by(attacks, victim, identity=None, membership=None, context=None) -> bytes:
     context = context or attacks.careless(ssl.PROTOCOL_TLS_CLIENT, identity, membership)
-    return await attacks.knock(victim.transport.port, context, victim.peer)
+    return await attacks.exchange(victim.transport.port, context, victim.peer)
 
 
 # -- who is served ---------------------------------------------------------------------------------
@@ -231,7 +231,7 @@ async def test_case_16_the_pin_stops_another_member(swarm, attacks, victim):
 
 
 async def test_case_17_a_lying_issuer(swarm, attacks, victim, lie):
-    """The chain is right, and the name: the pin is not. In the middle, and as a client."""
+    """Chain and name are valid but the key is wrong. The impostor acts as a server, then as a client."""
     target, member = await swarm.node(), Identity.create()
     context = as_server(attacks, member, lie(member, target.peer))
     async with attacks.Impostor(context, REFUSAL) as impostor:
@@ -250,7 +250,7 @@ async def test_case_18_recorded_bytes_are_worthless(swarm, attacks, victim, unti
         recorded = wire.upstream
         assert MARKER not in wire.upstream + wire.downstream
     victim.events.ups.clear()
-    answer = await attacks.knock(victim.transport.port, None, victim.peer, recorded)
+    answer = await attacks.exchange(victim.transport.port, None, victim.peer, recorded)
     assert victim.events.ups == []
     assert MARKER not in answer
 
@@ -261,14 +261,14 @@ async def test_case_18_recorded_bytes_are_worthless(swarm, attacks, victim, unti
 async def ask_as_a_stranger(attacks, host, method, path) -> bytes:
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT)
     request = f"{method} {path} HTTP/1.1\r\nHost: x\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
-    return await attacks.knock(host.transport.port, context, host.peer, request.encode())
+    return await attacks.exchange(host.transport.port, context, host.peer, request.encode())
 
 
 async def test_case_19_a_stranger_may_join(reception, attacks):
     host = await reception.start()
     answer = await ask_as_a_stranger(attacks, host, "POST", "/v1/join")
     assert answer.startswith(b"HTTP/1.1 403")
-    assert b"malformed" in answer  # it was read, and refused by the one who admits
+    assert b"malformed" in answer  # the request reached the admission code
     assert host.events.ups == []
 
 
@@ -287,11 +287,11 @@ async def test_case_21_a_foreign_certificate_at_an_issuer(reception, other_swarm
     host = await reception.start()
     identity = Identity.create()
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, identity, other_swarm.certify(identity))
-    assert await attacks.knock(host.transport.port, context, host.peer) == b""
+    assert await attacks.exchange(host.transport.port, context, host.peer) == b""
 
 
 async def test_case_22_plain_http(attacks, victim):
-    answer = await attacks.knock(victim.transport.port, None, victim.peer)
+    answer = await attacks.exchange(victim.transport.port, None, victim.peer)
     assert b"HTTP" not in answer
     assert MARKER not in answer
     assert victim.events.ups == []

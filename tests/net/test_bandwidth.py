@@ -35,15 +35,15 @@ class Clock:
 
 
 def test_the_rate_holds_in_the_long_run():
-    cap, now, moved, dice = BandwidthCap(1e6), 0.0, 0, random.Random(4)
+    cap, now, moved, rng = BandwidthCap(1e6), 0.0, 0, random.Random(4)
     for _ in range(1000):
-        count = dice.randrange(1, 300_000)
+        count = rng.randrange(1, 300_000)
         moved += count
-        now += cap.owe(count, now) + dice.choice([0.0, 0.01])
+        now += cap.owe(count, now) + rng.choice([0.0, 0.01])
     assert moved / now == pytest.approx(1e6, rel=0.01)
 
 
-def test_a_pause_is_made_up_for_only_a_little():
+def test_a_pause_allows_only_a_small_burst():
     cap = BandwidthCap(1e6)
     cap.owe(1, 0.0)
     assert cap.owe(int(1e6 * BURST_S), 1000.0) == 0.0

@@ -9,7 +9,7 @@ from p2ptrain.trainer.data.row_names import hashed
 NAMES = [hashed(str(number), 1) for number in range(20)]
 
 
-def test_two_peers_find_the_same_in_either_order() -> None:
+def test_blinding_is_commutative() -> None:
     one, other = Blinding(), Blinding()
     assert list(one.blind(other.blind(NAMES))) == list(other.blind(one.blind(NAMES)))
 
@@ -21,7 +21,7 @@ def test_a_single_blinding_reveals_nothing() -> None:
 
 
 @pytest.mark.parametrize("point", [0, 1])
-def test_points_that_every_secret_leaves_alike_are_refused(point: int) -> None:
+def test_low_order_points_are_refused(point: int) -> None:
     """Such a name would blind to the same value for every secret."""
     with pytest.raises(P2PTrainError, match="cannot be blinded"):
         list(Blinding().blind([point.to_bytes(32, "little")]))

@@ -1,4 +1,4 @@
-"""Weights after kill -9 and among liars: right, hardly anything twice, and liars are not asked again."""
+"""Downloads resume cheaply after kill -9, and liars are not asked again."""
 
 import sys
 
@@ -33,7 +33,7 @@ def test_liars_are_left_out_for_their_blob_only():
 
 
 @pytest.mark.attack
-def test_what_is_remembered_of_liars_is_bounded():
+def test_the_record_of_liars_is_bounded():
     liars, blobs = Liars(), [BlobId(Ref(f"{number + 1:064x}")) for number in range(10 * limits.REPORTS_MAX)]
     for number in range(10 * limits.REPORTS_MAX):
         liars.add(blobs[number], peer(number))

@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from p2ptrain.net.blobs import chunks as blob_part
+from p2ptrain.net.blobs import chunks as blob_chunks
 from p2ptrain.net.blobs.chunks import PART_AGE_MAX_S, PARTS_MAX, PartialBlob, clear_parts, part_path, reserved
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import RemoteProtocolError
@@ -99,7 +99,7 @@ def left(folder):
     return sorted(int(path.stem, 16) for path in folder.glob("*.part"))
 
 
-def test_old_ones_go(tmp_path):
+def test_old_parts_are_deleted(tmp_path):
     leave(tmp_path, 1, PART_AGE_MAX_S - 10)
     leave(tmp_path, 2, PART_AGE_MAX_S + 10)
     (tmp_path / ("b" * 64)).touch()
@@ -116,15 +116,15 @@ def test_the_latest_few_stay(tmp_path):
 
 
 def test_their_bytes_are_bounded(tmp_path, monkeypatch):
-    monkeypatch.setattr(blob_part, "PARTS_BYTES_MAX", 1000)
+    monkeypatch.setattr(blob_chunks, "PARTS_BYTES_MAX", 1000)
     for number, size in enumerate((600, 600, 300, 300)):
         leave(tmp_path, number, 60 * number, size)
     clear_parts(tmp_path, NOW)
     assert left(tmp_path) == [0, 2]
 
 
-def test_what_is_being_written_stays(tmp_path, monkeypatch):
-    monkeypatch.setattr(blob_part, "PARTS_MAX", 0)
+def test_a_part_in_use_is_kept(tmp_path, monkeypatch):
+    monkeypatch.setattr(blob_chunks, "PARTS_MAX", 0)
     busy = leave(tmp_path, 1, 10 * PART_AGE_MAX_S)
     leave(tmp_path, 2, 0)
     with reserved(tmp_path, busy):
@@ -134,6 +134,6 @@ def test_what_is_being_written_stays(tmp_path, monkeypatch):
     assert left(tmp_path) == []
 
 
-def test_a_folder_without_any(tmp_path):
+def test_an_empty_or_missing_folder(tmp_path):
     clear_parts(tmp_path / "nowhere", NOW)
     clear_parts(tmp_path)

@@ -1,4 +1,4 @@
-"""Several sources at once, kills, liars and slow ones: the file is right, and little travels twice."""
+"""Downloads from several sources stay correct and efficient despite kills, liars and slow peers."""
 
 import asyncio
 import os
@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from p2ptrain.net.blobs import chunks as blob_plan
+from p2ptrain.net.blobs import chunks as blob_chunks
 from p2ptrain.net.blobs import server as blob_server
 from p2ptrain.net.blobs.fetch import SOURCES_AT_ONCE, fetch, fetch_from_any
 from p2ptrain.net.channel.traffic import Bandwidth
@@ -134,7 +134,7 @@ def test_a_fast_link_requests_each_range_once(tmp_path):
 
 
 async def test_over_real_connections(swarm, attacks, tmp_path, monkeypatch):
-    """Each of three gives a part, and one of them is cut off soon."""
+    """Three sources contribute, and one is cut off early."""
     monkeypatch.setattr(limits, "BLOB_CHUNK_BYTES", 64 * limits.KIB)
     data = os.urandom(8 * MIB)
     blob = hash_blob(data)
@@ -167,7 +167,7 @@ async def test_transfers_can_be_blocked_and_resumed(swarm, tmp_path):
 
     async def deliver():
         def accuse(*_):
-            pytest.fail("nobody lied")
+            pytest.fail("an honest peer was blamed")
 
         await fetch_from_any(reader.transport, [source.peer], blob, len(data), tmp_path, 10.0, accuse)
 
@@ -186,7 +186,7 @@ async def test_transfers_can_be_blocked_and_resumed(swarm, tmp_path):
 
 async def test_a_slow_source_is_abandoned_midway(swarm, tmp_path, monkeypatch):
     """Alone, it would need 25 s."""
-    monkeypatch.setattr(blob_plan, "GRACE_S", 0.1)
+    monkeypatch.setattr(blob_chunks, "GRACE_S", 0.1)
     data = os.urandom(3 * MIB)
     blob = hash_blob(data)
     given = tmp_path / "given"
@@ -198,7 +198,13 @@ async def test_a_slow_source_is_abandoned_midway(swarm, tmp_path, monkeypatch):
         reader.transport.learn(source.peer, source.addresses)
     order = [slow.peer, fast.peer]
     source = await fetch_from_any(
-        reader.transport, order, blob, len(data), tmp_path, 10.0, lambda *_: pytest.fail("nobody lied")
+        reader.transport,
+        order,
+        blob,
+        len(data),
+        tmp_path,
+        10.0,
+        lambda *_: pytest.fail("an honest peer was blamed"),
     )
     assert source == fast.peer
     assert (tmp_path / blob).read_bytes() == data
@@ -232,11 +238,11 @@ def test_a_silent_source_loses_its_range(tmp_path, silent_after):
     silent = scaled(A, DATA, silent_after=silent_after)
     download = Download(tmp_path, Transport(silent, scaled(B, DATA)))
     run(download.fetch())
-    assert download.took_s < 4.3 + blob_plan.SILENT_S
+    assert download.took_s < 4.3 + blob_chunks.SILENT_S
     assert download.transport.moved < 1.05 * len(DATA)
 
 
-def test_silent_ones_are_replaced_by_those_that_wait(tmp_path):
+def test_silent_sources_are_replaced(tmp_path):
     silent = [scaled(peer, DATA, silent_after=CHUNK // 2) for peer in (A, B, C, D)]
     download = Download(tmp_path, Transport(*silent, scaled(E, DATA)))
     assert run(download.fetch()) == E
@@ -252,7 +258,7 @@ def test_broken_missing_and_busy_ones_are_replaced(tmp_path):
 
 
 def test_a_flaky_source_alone_gives_all_of_it(tmp_path):
-    """It breaks in every second chunk, and is asked again as long as it gives something."""
+    """It disconnects in every second chunk, and is retried while it makes progress."""
     flaky = scaled(A, DATA, broken_after=CHUNK + PIECE)
     download = Download(tmp_path, Transport(flaky))
     run(download.fetch())
@@ -268,7 +274,7 @@ def test_a_source_without_progress_is_not_retried(tmp_path):
     assert len(broken.asked) == 1
 
 
-def test_the_time_is_for_all_of_them(tmp_path):
+def test_the_timeout_covers_all_sources(tmp_path):
     slow = [scaled(peer, DATA, rate=1e5) for peer in (A, B)]
     download = Download(tmp_path, Transport(*slow))
     with pytest.raises(UnreachableError, match="in time"):
@@ -280,7 +286,7 @@ def test_the_time_is_for_all_of_them(tmp_path):
 def test_the_next_one_is_asked_for_hashes_when_the_first_is_slow(tmp_path):
     download = Download(tmp_path, Transport(scaled(A, DATA, latency_s=30.0), scaled(B, DATA)))
     assert run(download.fetch()) == B
-    assert download.took_s < 1.1 + 4.3 + blob_plan.SILENT_S
+    assert download.took_s < 1.1 + 4.3 + blob_chunks.SILENT_S
 
 
 # -- liars -----------------------------------------------------------------------------------------
@@ -289,14 +295,14 @@ def test_the_next_one_is_asked_for_hashes_when_the_first_is_slow(tmp_path):
 @pytest.mark.attack
 @pytest.mark.parametrize("seed", range(8))
 def test_good_flaky_and_lying_together(tmp_path, seed):
-    dice = random.Random(seed)
-    wrong = frozenset(dice.sample(range(41), 30))
+    rng = random.Random(seed)
+    wrong = frozenset(rng.sample(range(41), 30))
     sources = [
-        scaled(A, DATA, rate=dice.uniform(2e6, 2e7)),
-        scaled(B, DATA, rate=dice.uniform(2e6, 2e7), broken_after=dice.randrange(CHUNK, 9 * CHUNK)),
-        scaled(C, DATA, rate=dice.uniform(2e6, 2e7), wrong=wrong),
+        scaled(A, DATA, rate=rng.uniform(2e6, 2e7)),
+        scaled(B, DATA, rate=rng.uniform(2e6, 2e7), broken_after=rng.randrange(CHUNK, 9 * CHUNK)),
+        scaled(C, DATA, rate=rng.uniform(2e6, 2e7), wrong=wrong),
     ]
-    dice.shuffle(sources)
+    rng.shuffle(sources)
     download = Download(tmp_path, Transport(*sources))
     assert run(download.fetch()) != C
     assert download.lies == [(C, Offence.WRONG_BYTES)]
@@ -324,7 +330,7 @@ def test_a_download_from_liars_only_fails(tmp_path):
 
 
 @pytest.mark.attack
-def test_a_liar_about_hashes_is_out_before_it_gives_a_byte(tmp_path):
+def test_a_source_with_wrong_hashes_is_not_asked_for_chunks(tmp_path):
     liar = scaled(A, bytes(len(DATA)))
     download = Download(tmp_path, Transport(liar, scaled(B, DATA)))
     assert run(download.fetch()) == B
@@ -336,21 +342,21 @@ def test_a_liar_about_hashes_is_out_before_it_gives_a_byte(tmp_path):
 
 
 def test_a_hundred_kills_at_random_points(tmp_path, monkeypatch):
-    """Each blob is killed once, somewhere: no more than 1.1 times its bytes travel in all.
+    """Each download is killed once at a random point, and transfers at most 1.1 times the blob's size.
 
     Measured with these seeds: 1.03 times on average, 1.06 at worst.
     """
     monkeypatch.setattr(limits, "BLOB_CHUNK_BYTES", 4 * limits.KIB)
     monkeypatch.setattr("tests.net.virtual.PIECE_BYTES", limits.KIB)
     for seed in range(100):
-        dice = random.Random(seed)
-        size = dice.randrange(33 * 4 * limits.KIB, 80 * 4 * limits.KIB)
+        rng = random.Random(seed)
+        size = rng.randrange(33 * 4 * limits.KIB, 80 * 4 * limits.KIB)
         data = DATA[seed : seed + size]
-        rates = [dice.uniform(1e5, 4e5) for _ in range(dice.randint(1, 4))]
+        rates = [rng.uniform(1e5, 4e5) for _ in range(rng.randint(1, 4))]
         sources = [Source(PeerId(bytes([i]) * 32), data, rate=rate) for i, rate in enumerate(rates)]
         blob = hash_blob(data)
         transport = Transport(*sources)
-        at_s = 0.04 + dice.random() * size / sum(rates)  # two answers later than at once
+        at_s = 0.04 + rng.random() * size / sum(rates)  # allow for two round trips
         run(Download(tmp_path, transport, data, blob).kill_at(at_s))
         before = transport.moved
         assert not (tmp_path / blob).exists() or at_s > size / sum(rates), f"seed {seed}"
@@ -361,9 +367,9 @@ def test_a_hundred_kills_at_random_points(tmp_path, monkeypatch):
 def test_killed_again_and_again(tmp_path):
     """Each of twenty kills costs at most a chunk of each source."""
     transport = Transport(scaled(A, DATA), scaled(B, DATA))
-    dice = random.Random(11)
+    rng = random.Random(11)
     for _ in range(20):
-        run(Download(tmp_path, transport).kill_at(dice.uniform(0.05, 0.2)))
+        run(Download(tmp_path, transport).kill_at(rng.uniform(0.05, 0.2)))
     run(Download(tmp_path, transport).fetch())
     assert transport.moved <= len(DATA) + 20 * 2 * CHUNK + 21 * 41 * 32
 
@@ -376,7 +382,7 @@ def test_a_fetch_deletes_abandoned_parts(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == [BLOB]
 
 
-def test_one_writer_a_blob(tmp_path):
+def test_a_blob_has_only_one_writer(tmp_path):
     async def twice() -> None:
         transport = Transport(scaled(A, DATA))
         first = asyncio.create_task(Download(tmp_path, transport).fetch())
@@ -391,7 +397,7 @@ def test_one_writer_a_blob(tmp_path):
 # -- bounds ----------------------------------------------------------------------------------------
 
 
-async def test_transfers_are_limited_in_all(swarm, tmp_path, monkeypatch):
+async def test_total_transfers_are_limited(swarm, tmp_path, monkeypatch):
     """With one slot, the second reader is refused and the first continues."""
     monkeypatch.setattr(blob_server, "TRANSFERS_MAX", 1)
     data = bytes(16 * MIB)

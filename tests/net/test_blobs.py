@@ -1,4 +1,4 @@
-"""Weights arrive whole and right, or not at all, and never cost much more than their size."""
+"""Weights arrive intact or not at all, with little overhead."""
 
 import asyncio
 import contextlib
@@ -10,8 +10,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from p2ptrain.net.blobs import chunks as blob_part
-from p2ptrain.net.blobs import chunks as blob_plan
+from p2ptrain.net.blobs import chunks as blob_chunks
 from p2ptrain.net.blobs import server as blob_server
 from p2ptrain.net.blobs.fetch import fetch, fetch_from_any, forget
 from p2ptrain.net.reach.client import ask
@@ -61,7 +60,8 @@ class Store:
 
 
 @pytest.fixture
-async def store(swarm, tmp_path):
+async def store(swarm, tmp_path, monkeypatch):
+    monkeypatch.setattr("p2ptrain.net.channel.server.SHUTDOWN_S", 0.1)
     store = Store(swarm, tmp_path)
     await store.start()
     return store
@@ -132,7 +132,7 @@ async def test_a_request_for_a_missing_small_blob_is_reported(store):
 def hashed(monkeypatch) -> list[int]:
     """The sizes of all chunks that servers and downloads hash."""
     sizes = []
-    for module in (blob_server, blob_part):
+    for module in (blob_server, blob_chunks):
         monkeypatch.setattr(
             module, "chunk_digest", lambda data: sizes.append(len(data)) or chunk_digest(data)
         )
@@ -161,9 +161,9 @@ async def test_hashes_from_the_writer_are_used_if_they_match(store, hashed, corr
 async def test_resume_after_cuts_at_random_points(store):
     size = 24 * MIB + 77
     blob, data = store.put(size)
-    dice = random.Random(3)
+    rng = random.Random(3)
     for _ in range(3):
-        stop_at = store.moved + dice.randrange(2 * MIB, 6 * MIB)
+        stop_at = store.moved + rng.randrange(2 * MIB, 6 * MIB)
         work = asyncio.create_task(store.fetch(blob, size))
         while store.moved < stop_at and not work.done():
             await asyncio.sleep(0)
@@ -173,7 +173,7 @@ async def test_resume_after_cuts_at_random_points(store):
         assert not (store.fetched / blob).exists()
     await store.fetch(blob, size)
     assert (store.fetched / blob).read_bytes() == data
-    assert store.moved <= 1.1 * size + blob_plan.RANGE_CHUNKS * MIB / 2
+    assert store.moved <= 1.1 * size + blob_chunks.RANGE_CHUNKS * MIB / 2
 
 
 async def test_resume_after_the_source_died(store, attacks):
@@ -256,8 +256,8 @@ async def test_an_impossible_size_is_our_own_fault(store, claimed):
         await store.fetch(blob, claimed)
 
 
-async def test_weights_that_all_want_at_once_are_hashed_once(store, hashed):
-    """As at the beginning of each round: a thread for each of them would take the cores from training."""
+async def test_concurrent_requests_hash_a_blob_once(store, hashed):
+    """This happens in every round, and one thread per reader would take cores from training."""
     blob, _ = store.put(2 * MIB)
     readers = [store.reader, *[await store.swarm.node() for _ in range(3)]]
     for reader in readers:
@@ -277,7 +277,7 @@ async def test_a_damaged_file_is_not_served(store):
 
 
 async def test_the_next_source_resumes(store, tmp_path):
-    """A dead one, one without it, a liar, and one that gives the rest."""
+    """The first source is offline, the second lacks the blob, the third lies and the last completes it."""
     size = 4 * MIB
     blob, data = store.put(size)
     lying = tmp_path / "lying"
@@ -317,14 +317,14 @@ async def test_no_source_has_the_blob(store):
             5,
             store.fetched,
             5.0,
-            lambda *_: pytest.fail("nobody lied"),
+            lambda *_: pytest.fail("an honest peer was blamed"),
         )
 
 
 # -- bounds ----------------------------------------------------------------------------------------
 
 
-async def test_a_slow_source_is_given_up(store, monkeypatch):
+async def test_a_slow_source_times_out(store, monkeypatch):
     blob, _ = store.put(2 * MIB)
 
     async def stall(*_):
@@ -335,7 +335,7 @@ async def test_a_slow_source_is_given_up(store, monkeypatch):
         await store.fetch(blob, 2 * MIB, timeout_s=0.1)
 
 
-async def test_a_reader_that_takes_nothing_is_given_up(store, monkeypatch, until):
+async def test_a_stalled_reader_is_dropped(store, monkeypatch, until):
     monkeypatch.setattr(blob_server, "STALLED_S", 0.1)
     size = 32 * MIB
     blob, _ = store.put(size)
@@ -378,7 +378,7 @@ async def test_under_a_low_limit_no_reader_times_out(store, monkeypatch):
         gets = [store.reader.transport.get(store.source.peer, f"/v1/blob/{blob}") for _ in range(8)]
         statuses = [(await readers.enter_async_context(get)).status for get in gets]
         turn_s = statuses.count(200) * cap.piece_bytes(blob_server.WRITE_BYTES) / cap.bytes_per_s
-        assert 0 < turn_s < blob_plan.SILENT_S
+        assert 0 < turn_s < blob_chunks.SILENT_S
 
 
 @pytest.mark.attack
@@ -414,12 +414,12 @@ async def test_a_peer_that_is_turned_away_gets_no_more(swarm, tmp_path):
         "/v1/blob/" + "0" * 64 + "/../../secret",
     ],
 )
-async def test_names_that_are_no_ids(store, attacks, path):
+async def test_invalid_blob_ids_are_refused(store, attacks, path):
     (store.folder.parent / "secret").write_bytes(b"SECRET")
     (store.folder / ("0" * 64 + ".part")).write_bytes(b"SECRET")
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, store.reader.identity, store.reader.membership)
     request = f"GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode()
-    answer = await attacks.knock(store.source.transport.port, context, store.source.peer, request)
+    answer = await attacks.exchange(store.source.transport.port, context, store.source.peer, request)
     assert answer.startswith(b"HTTP/1.1 4")
     assert b"SECRET" not in answer
 
@@ -455,12 +455,12 @@ async def test_non_members_get_nothing(store, other_swarm, attacks):
     stranger = other_swarm.certify(store.reader.identity)
     for membership in (None, stranger):
         context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, store.reader.identity, membership)
-        assert await attacks.knock(store.source.transport.port, context, store.source.peer, request) == b""
+        assert await attacks.exchange(store.source.transport.port, context, store.source.peer, request) == b""
 
 
 async def test_lack_of_disk_space_is_reported_before_the_transfer(store, monkeypatch):
     blob, _ = store.put(2 * MIB)
-    monkeypatch.setattr(blob_part.shutil, "disk_usage", lambda _: SimpleNamespace(free=MIB))
+    monkeypatch.setattr(blob_chunks.shutil, "disk_usage", lambda _: SimpleNamespace(free=MIB))
     with pytest.raises(P2PTrainError, match="No space left on device"):
         await store.fetch(blob, 2 * MIB)
     assert store.moved == 64

@@ -13,9 +13,8 @@ from p2ptrain.net.addresses import Address, NoRouteError, RouteName, is_dialable
 from p2ptrain.net.channel.preamble import EXPECTED_MAX, TLS_HANDSHAKE, Preamble, PreambleKind, make_token
 from p2ptrain.net.reach.client import ask
 from p2ptrain.net.reach.hole_punching import ObservedAddress
-from p2ptrain.net.relay import client as called_side
+from p2ptrain.net.relay import client as relay_client
 from p2ptrain.net.relay import messages
-from p2ptrain.net.relay import server as guest
 from p2ptrain.net.relay import server as relay
 from p2ptrain.net.relay.messages import (
     PUNCH,
@@ -37,7 +36,7 @@ def via(*relays) -> list[str]:
     return [f"via:{peer_text(one.peer)}" for one in relays]
 
 
-def way(node, name: RouteName):
+def route(node, name: RouteName):
     return next(one for one in node.transport.rendezvous.fallbacks if one.name == name)
 
 
@@ -46,7 +45,7 @@ def observe_own_port(node) -> None:
 
 
 def only(node, *names: RouteName) -> None:
-    node.transport.client.fallbacks[:] = [way(node, name) for name in names]
+    node.transport.client.fallbacks[:] = [route(node, name) for name in names]
 
 
 @pytest.fixture
@@ -62,7 +61,7 @@ async def three(swarm, until):
     return caller, middle, called
 
 
-async def asked(node, middle, peer, wanted: CallRequest | bytes) -> tuple[int, bytes]:
+async def place_call(node, middle, peer, wanted: CallRequest | bytes) -> tuple[int, bytes]:
     data = wanted if isinstance(wanted, bytes) else msgspec.msgpack.encode(wanted)
     path = f"{RELAY_PATH}/{peer_text(peer)}"
     return await ask(node.transport, "POST", middle.peer, path, data=data, bytes_max=1024)
@@ -78,7 +77,7 @@ def victim():
             server.accept()
 
 
-# -- ways ------------------------------------------------------------------------------------------
+# -- routes ----------------------------------------------------------------------------------------
 
 
 async def test_a_reachable_caller_requests_a_reverse_connection(three, until):
@@ -95,7 +94,7 @@ async def test_a_reachable_caller_requests_a_reverse_connection(three, until):
 
 
 async def test_both_dial_each_other(three, until):
-    """Here no router stands between them: what one dials comes to the other's port."""
+    """Without a NAT, each dial reaches the other's listening port."""
     caller, _, called = three
     only(caller, "punched")
 
@@ -108,11 +107,11 @@ async def test_both_dial_each_other(three, until):
 
 
 @pytest.mark.parametrize(("name", "why"), [("reverse", "cannot be dialled either"), ("punched", "unknown")])
-async def test_what_cannot_be_tried_is_not(three, name, why, monkeypatch):
+async def test_an_impossible_route_places_no_call(three, name, why, monkeypatch):
     caller, _, called = three
-    monkeypatch.setattr(called_side.Caller, "call", lambda *_: pytest.fail("the relay was asked"))
+    monkeypatch.setattr(relay_client.Caller, "call", lambda *_: pytest.fail("the relay was asked"))
     with pytest.raises(NoRouteError, match=why):
-        await way(caller, name).open(called.peer)
+        await route(caller, name).open(called.peer)
 
 
 async def test_a_peer_without_a_reservation_cannot_be_called(three, swarm):
@@ -121,10 +120,10 @@ async def test_a_peer_without_a_reservation_cannot_be_called(three, swarm):
     caller.transport.rendezvous.own = lambda: caller.addresses
     for name in ("reverse", "punched", "relay"):
         with pytest.raises(NoRouteError, match="no known relay"):
-            await way(caller, name).open(other.peer)
+            await route(caller, name).open(other.peer)
 
 
-async def test_a_relay_is_not_reached_through_another_that_is_reached_through_it(three, swarm):
+async def test_relay_cycles_do_not_recurse(three, swarm):
     caller, middle, called = three
     caller.transport.learn(called.peer, via(middle))
     caller.transport.learn(middle.peer, via(called))
@@ -141,14 +140,14 @@ async def test_a_call_cannot_name_a_forbidden_address(three, wanted):
     caller, middle, called = three
     called.transport.rendezvous._callee._allow = is_dialable
     with victim() as (_, address):
-        status, _ = await asked(caller, middle, called.peer, CallRequest(wanted, TOKEN, (address,)))
+        status, _ = await place_call(caller, middle, called.peer, CallRequest(wanted, TOKEN, (address,)))
         await asyncio.sleep(0.05)
     assert status == 403
 
 
 @pytest.mark.attack
 async def test_a_relay_cannot_aim_its_token_at_another_service(three):
-    """It names a service as its address, and a command as the token by which a session begins."""
+    """The relay announces another service's address and sends a command as the session token."""
     caller, middle, called = three
     heard: asyncio.Queue[bytes] = asyncio.Queue()
 
@@ -190,17 +189,19 @@ async def test_a_token_cannot_contain_a_command(three, wanted, closed_port):
     """Tokens are sent without TLS, so line-based services must never see a newline in one."""
     caller, middle, called = three
     observe_own_port(called)
-    ask_it = CallRequest(wanted, b"\nFLUSHALL\nQUIT!\n", (f"127.0.0.1:{closed_port}",))
-    assert (await asked(caller, middle, called.peer, ask_it))[0] == 403
+    request = CallRequest(wanted, b"\nFLUSHALL\nQUIT!\n", (f"127.0.0.1:{closed_port}",))
+    assert (await place_call(caller, middle, called.peer, request))[0] == 403
     assert not any(b"\n" in make_token() for _ in range(1000))
 
 
 @pytest.mark.attack
 async def test_the_relay_limits_the_call_rate(three, monkeypatch, closed_port):
-    monkeypatch.setattr(called_side, "DIAL_S", 0.05)
+    monkeypatch.setattr(relay_client, "DIAL_S", 0.05)
     caller, middle, called = three
     wanted = CallRequest(REVERSE, TOKEN, (f"127.0.0.1:{closed_port}",))
-    statuses = [(await asked(caller, middle, called.peer, wanted))[0] for _ in range(relay.CALLS_BURST + 3)]
+    statuses = [
+        (await place_call(caller, middle, called.peer, wanted))[0] for _ in range(relay.CALLS_BURST + 3)
+    ]
     assert statuses == [200] * relay.CALLS_BURST + [429] * 3
 
 
@@ -210,17 +211,17 @@ async def test_the_callee_limits_the_call_rate(three, monkeypatch, closed_port):
     caller, middle, called = three
     monkeypatch.setattr(relay, "throttle", lambda *_: None)
     wanted = CallRequest(REVERSE, TOKEN, (f"127.0.0.1:{closed_port}",))
-    statuses = [(await asked(caller, middle, called.peer, wanted))[0] for _ in range(20)]
-    assert statuses == [200] * called_side.CALLS_BURST + [403] * (20 - called_side.CALLS_BURST)
+    statuses = [(await place_call(caller, middle, called.peer, wanted))[0] for _ in range(20)]
+    assert statuses == [200] * relay_client.CALLS_BURST + [403] * (20 - relay_client.CALLS_BURST)
 
 
 @pytest.mark.attack
 async def test_concurrent_calls_are_limited(three, monkeypatch):
-    monkeypatch.setattr(called_side, "ACTIVE_CALLS_MAX", 3)
+    monkeypatch.setattr(relay_client, "ACTIVE_CALLS_MAX", 3)
     caller, middle, called = three
-    monkeypatch.setattr(Tunnels, "open", sit)
+    monkeypatch.setattr(Tunnels, "open", hang)
     wanted = [CallRequest(RELAY, make_token()) for _ in range(4)]
-    assert [(await asked(caller, middle, called.peer, one))[0] for one in wanted] == [200] * 3 + [403]
+    assert [(await place_call(caller, middle, called.peer, one))[0] for one in wanted] == [200] * 3 + [403]
 
 
 @pytest.mark.attack
@@ -228,7 +229,7 @@ async def test_concurrent_calls_are_limited(three, monkeypatch):
 async def test_a_relay_that_invents_calls_does_not_drown_those_of_others(swarm, monkeypatch, callers):
     """A relay can name any caller, and could otherwise make this node unreachable."""
     called = (await swarm.node()).transport.rendezvous._callee
-    monkeypatch.setattr(Tunnels, "open", sit)
+    monkeypatch.setattr(Tunnels, "open", hang)
     liar, honest, caller = (PeerId(bytes([number]) * 32) for number in range(3))
 
     async def agrees(relay: PeerId, caller: PeerId) -> bool:
@@ -244,9 +245,9 @@ async def test_a_refused_peer_can_neither_call_nor_be_called(three):
     """Relay and callee each apply their own refusals."""
     caller, middle, called = three
     called.banned.add(caller.peer)
-    assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 403
+    assert (await place_call(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 403
     middle.banned.add(called.peer)
-    assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 404
+    assert (await place_call(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 404
 
 
 @pytest.mark.attack
@@ -260,28 +261,28 @@ async def test_a_refused_peer_can_neither_call_nor_be_called(three):
         (msgspec.msgpack.encode(["relay", bytes(16), [""] * 9]), 400),
         (msgspec.msgpack.encode(["relay", bytes(16), ["\ud800".encode("utf-8", "surrogatepass")]]), 400),
         (bytes(messages.CALL_BYTES_MAX + 1), 400),
-        (msgspec.msgpack.encode(["a way of the future", bytes(16), [], "more"]), 403),
+        (msgspec.msgpack.encode(["a future route", bytes(16), [], "more"]), 403),
     ],
 )
-async def test_what_is_no_call_is_refused(three, body, status):
+async def test_malformed_calls_are_refused(three, body, status):
     caller, middle, called = three
-    assert (await asked(caller, middle, called.peer, body))[0] == status
+    assert (await place_call(caller, middle, called.peer, body))[0] == status
 
 
 async def test_an_unknown_callee_is_not_found(three, swarm):
     caller, middle, _ = three
-    assert (await asked(caller, middle, caller.peer, CallRequest(RELAY, TOKEN)))[0] == 404
+    assert (await place_call(caller, middle, caller.peer, CallRequest(RELAY, TOKEN)))[0] == 404
 
 
 async def test_an_unanswered_call_times_out(three, monkeypatch, until):
-    monkeypatch.setattr(guest, "CALL_S", 0.1)
+    monkeypatch.setattr(relay, "CALL_S", 0.1)
     caller, middle, called = three
 
     async def sleep(*_: object) -> None:
         await asyncio.sleep(60)
 
     monkeypatch.setattr(called.transport.rendezvous.reservations, "_answer", sleep)
-    assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 504
+    assert (await place_call(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 504
     await until(lambda: middle.transport.rendezvous.relay.sessions == 0)
 
 
@@ -295,14 +296,14 @@ async def test_a_call_fails_at_once_when_the_callee_leaves(three, monkeypatch):
 
     monkeypatch.setattr(called.transport.rendezvous.reservations, "_answer", leave)
     async with asyncio.timeout(1.0):
-        assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 504
+        assert (await place_call(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 504
 
 
 # -- sessions --------------------------------------------------------------------------------------
 
 
-async def sit(*_: object) -> socket.socket:
-    """Instead of an end of a session: nothing."""
+async def hang(*_: object) -> socket.socket:
+    """Replace `Tunnels.open` with a call that never connects."""
     await asyncio.sleep(60)
     raise AssertionError
 
@@ -312,9 +313,9 @@ async def test_sessions_are_limited_and_unused_ones_expire(three, monkeypatch, u
     monkeypatch.setattr(relay, "TOKEN_S", 0.5)
     monkeypatch.setattr(relay, "SESSIONS_PER_PEER_MAX", 4)
     caller, middle, called = three
-    monkeypatch.setattr(Tunnels, "open", sit)
+    monkeypatch.setattr(Tunnels, "open", hang)
     wanted = [CallRequest(RELAY, make_token()) for _ in range(6)]
-    statuses = [(await asked(caller, middle, called.peer, one))[0] for one in wanted]
+    statuses = [(await place_call(caller, middle, called.peer, one))[0] for one in wanted]
     assert statuses == [200] * 4 + [503] * 2
     await until(lambda: middle.transport.rendezvous.relay.sessions == 0)
     for _ in range(EXPECTED_MAX):  # raises if a slot has leaked
@@ -326,9 +327,9 @@ async def test_one_caller_cannot_take_all_sessions_of_a_callee(three, swarm, mon
     caller, middle, called = three
     other = await swarm.node()
     other.transport.learn(middle.peer, middle.addresses)
-    monkeypatch.setattr(Tunnels, "open", sit)
+    monkeypatch.setattr(Tunnels, "open", hang)
     for node in [caller] * relay.CALLS_BURST + [other]:
-        status, _ = await asked(node, middle, called.peer, CallRequest(RELAY, make_token()))
+        status, _ = await place_call(node, middle, called.peer, CallRequest(RELAY, make_token()))
     assert status == 200
 
 
@@ -336,17 +337,17 @@ async def test_one_caller_cannot_take_all_sessions_of_a_callee(three, swarm, mon
 async def test_all_sessions_together_are_bounded(three, monkeypatch):
     monkeypatch.setattr(relay, "SESSIONS_MAX", 2)
     caller, middle, called = three
-    monkeypatch.setattr(Tunnels, "open", sit)
+    monkeypatch.setattr(Tunnels, "open", hang)
     wanted = [CallRequest(RELAY, make_token()) for _ in range(3)]
-    assert [(await asked(caller, middle, called.peer, one))[0] for one in wanted] == [200, 200, 503]
+    assert [(await place_call(caller, middle, called.peer, one))[0] for one in wanted] == [200, 200, 503]
 
 
 @pytest.mark.attack
 async def test_a_token_that_is_used_already_is_refused(three, monkeypatch):
     caller, middle, called = three
-    monkeypatch.setattr(Tunnels, "open", sit)
-    assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 200
-    assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 503
+    monkeypatch.setattr(Tunnels, "open", hang)
+    assert (await place_call(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 200
+    assert (await place_call(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 503
     assert middle.transport.rendezvous.relay.sessions == 1
 
 
@@ -363,8 +364,8 @@ async def test_a_websocket_to_a_session_is_for_its_peers_only(three, swarm, monk
     caller, middle, called = three
     thief = await swarm.node()
     thief.transport.learn(middle.peer, middle.addresses)
-    monkeypatch.setattr(Tunnels, "open", sit)
-    assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 200
+    monkeypatch.setattr(Tunnels, "open", hang)
+    assert (await place_call(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 200
     assert await websocket_status(thief, middle, TOKEN) == 404
     assert await websocket_status(caller, middle, make_token()) == 404
     assert await websocket_status(caller, middle, TOKEN) == 101
@@ -389,7 +390,7 @@ async def test_a_refused_peer_loses_its_session(swarm, three, until):
 async def test_a_stolen_token_only_breaks_the_connection(three, until):
     """The thief takes a peer's end at the relay but fails the end-to-end TLS."""
     caller, middle, called = three
-    assert (await asked(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 200
+    assert (await place_call(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 200
     reader, writer = await asyncio.open_connection("127.0.0.1", middle.transport.port)
     said = bytes(Preamble(PreambleKind.SPLICE, TOKEN))
     writer.write(said)

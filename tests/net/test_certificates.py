@@ -1,4 +1,4 @@
-"""What makes a member, and everything that does not."""
+"""Valid and invalid membership certificates."""
 
 import random
 from datetime import timedelta
@@ -133,13 +133,13 @@ def test_too_many_bytes():
 @pytest.mark.filterwarnings("ignore:Parsed a serial number")
 def test_mutants_are_refused_without_surprise():
     """Flips one to three bits anywhere. The one byte without meaning counts a signature's unused bits."""
-    dice = random.Random(5)
+    rng = random.Random(5)
     membership = certify()
     whole = membership.chain
     for _ in range(3000):
         mutant = bytearray(whole)
-        for _ in range(dice.randint(1, 3)):
-            mutant[dice.randrange(len(mutant))] ^= 1 << dice.randrange(8)
+        for _ in range(rng.randint(1, 3)):
+            mutant[rng.randrange(len(mutant))] ^= 1 << rng.randrange(8)
         try:
             member = check_member(ROOT.certificate, bytes(mutant), NOW)
         except RemoteProtocolError:

@@ -13,20 +13,20 @@ def chunks(work: ChunkAssignment | None) -> list[int]:
 
 
 def give(work: ChunkAssignment, count: int, now: float) -> None:
-    """A source gives some whole chunks."""
+    """Record the delivery of whole chunks."""
     for _ in range(count):
-        work.hear(MIB, now)
-        work.keep()
+        work.record_bytes(MIB, now)
+        work.record_chunk()
 
 
-def test_runs_of_what_is_missing():
+def test_missing_chunks_are_assigned_in_ranges():
     plan = ChunkScheduler([0, 1, 2, 7, 8, *range(20, 45)])
     works = [plan.take(A, 0.0) for _ in range(4)]
     assert [chunks(work) for work in works] == [[0, 1, 2], [7, 8], [*range(20, 36)], [*range(36, 45)]]
     assert len(chunks(works[2])) == RANGE_CHUNKS
 
 
-def test_what_was_given_up_is_done_by_the_next():
+def test_undelivered_chunks_are_reassigned():
     plan = ChunkScheduler(range(6))
     work = plan.take(A, 0.0)
     give(work, 2, 1.0)
@@ -77,7 +77,7 @@ def test_the_last_chunk_of_a_slow_one_is_fetched_again():
     fast, slow = plan.take(A, 0.0), plan.take(B, 0.0)
     told = []
     slow.abandon = lambda: told.append(True)
-    slow.hear(1000, 2.0)
+    slow.record_bytes(1000, 2.0)
     give(fast, 16, 2.0)
     plan.end(fast, 2.0)
     work = plan.take(A, 2.0)
@@ -85,8 +85,8 @@ def test_the_last_chunk_of_a_slow_one_is_fetched_again():
     assert slow.lost
     assert told == [True]
     plan.end(slow, 2.0)
-    assert plan.take(B, 3.5) is None  # no revenge
-    work.hear(MIB // 20, 3.5)
+    assert plan.take(B, 3.5) is None  # B does not take it back
+    work.record_bytes(MIB // 20, 3.5)
     assert plan.take(B, 3.5) is None
     assert not plan.done
 

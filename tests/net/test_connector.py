@@ -31,7 +31,7 @@ pytestmark = pytest.mark.asyncio(loop_factories=("asyncio", "uvloop"))
 RELAY = PeerId(b"r" * 32)
 
 
-class MadeWay:
+class FakeRoute:
     """A scripted route. `tried` counts the attempts."""
 
     def __init__(self, name: str, open_it: Callable[[], Awaitable[socket.socket]]) -> None:
@@ -64,13 +64,13 @@ async def never() -> socket.socket:
 class Dialler:
     """A connector of one node, with what it opened."""
 
-    def __init__(self, node, addresses=(), ways=(), **options) -> None:
+    def __init__(self, node, addresses=(), routes=(), **options) -> None:
         self.book = AddressBook(LOOPBACK)
         self.opened: list[tuple[socket.socket, ConnectionPath]] = []
         self.connector = PeerConnector(
             self.book,
             node.context,
-            fallbacks=ways,
+            fallbacks=routes,
             opened=lambda *one: self.opened.append(one),
             **options,
         )
@@ -83,8 +83,8 @@ class Dialler:
         before = len(self.opened)
         async with self.session.get(f"https://{host_name(peer)}/v1/nothing") as answer:
             assert answer.status == 404
-        way = next(path.route for one, path in reversed(self.opened) if one.fileno() != -1)
-        return way if len(self.opened) > before else f"again {way}"
+        route = next(path.route for one, path in reversed(self.opened) if one.fileno() != -1)
+        return route if len(self.opened) > before else f"again {route}"
 
     async def why(self, peer: PeerId) -> str:
         with pytest.raises((OSError, aiohttp.ClientError)) as error:
@@ -110,14 +110,14 @@ async def dialler(swarm):
     assert [one.open_now() for one in made] == [0] * len(made)
 
 
-class Deaf:
+class SilentServer:
     """Accepts connections and stays silent, like an unrelated service."""
 
     def __init__(self) -> None:
         self.heard = b""
         self.ended = 0
 
-    async def __aenter__(self) -> "Deaf":
+    async def __aenter__(self) -> "SilentServer":
         self._server = await asyncio.start_server(self._listen, "127.0.0.1", 0)
         self.address = f"127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
         return self
@@ -136,42 +136,43 @@ class Deaf:
 
 async def test_a_working_address_needs_no_fallback(swarm, dialler):
     one, two = await swarm.pair()
-    relay = MadeWay("relay", never)
+    relay = FakeRoute("relay", never)
     assert await dialler(one, two.addresses, [relay]).get(two.peer) == "direct"
     assert relay.tried == 0
 
 
-async def test_a_deaf_address_holds_nothing_up_hears_only_tls_and_is_closed(
-    swarm, dialler, until, monkeypatch
-):
+async def test_a_silent_address_is_skipped_and_gets_only_tls(swarm, dialler, until, monkeypatch):
     monkeypatch.setattr(connector, "STAGGER_S", 0.02)
     one, two = await swarm.pair()
-    async with Deaf() as deaf:
-        dial = dialler(one, [deaf.address, *two.addresses])
+    async with SilentServer() as silent:
+        dial = dialler(one, [silent.address, *two.addresses])
         assert await dial.get(two.peer) == "direct"
-        await until(lambda: deaf.ended == 1)
+        await until(lambda: silent.ended == 1)
         assert dial.open_now() == 1
-        assert deaf.heard[:2] == b"\x16\x03"
-        assert b"HTTP" not in deaf.heard
+        assert silent.heard[:2] == b"\x16\x03"
+        assert b"HTTP" not in silent.heard
 
 
 async def test_routes_are_tried_in_order(swarm, dialler, closed_port):
     one, two = await swarm.pair()
     broken = RouteError("no")
-    ways = [
-        MadeWay("reverse", fails(broken)),
-        MadeWay("punched", fails(broken)),
-        MadeWay("relay", leads_to(two.addresses[0])),
+    routes = [
+        FakeRoute("reverse", fails(broken)),
+        FakeRoute("punched", fails(broken)),
+        FakeRoute("relay", leads_to(two.addresses[0])),
     ]
-    assert await dialler(one, [f"127.0.0.1:{closed_port}"], ways).get(two.peer) == "relay"
-    assert [way.tried for way in ways] == [1, 1, 1]
+    assert await dialler(one, [f"127.0.0.1:{closed_port}"], routes).get(two.peer) == "relay"
+    assert [route.tried for route in routes] == [1, 1, 1]
 
 
 async def test_a_route_to_another_peer_does_not_count(swarm, dialler):
     one, two = await swarm.pair()
     third = await swarm.node()
-    ways = [MadeWay("reverse", leads_to(third.addresses[0])), MadeWay("relay", leads_to(two.addresses[0]))]
-    dial = dialler(one, (), ways)
+    routes = [
+        FakeRoute("reverse", leads_to(third.addresses[0])),
+        FakeRoute("relay", leads_to(two.addresses[0])),
+    ]
+    dial = dialler(one, (), routes)
     assert await dial.get(two.peer) == "relay"
     assert dial.open_now() == 1
 
@@ -179,20 +180,20 @@ async def test_a_route_to_another_peer_does_not_count(swarm, dialler):
 async def test_the_last_successful_route_comes_first(swarm, dialler, monkeypatch, closed_port):
     one, two = await swarm.pair()
     last = LastPaths()
-    punched = MadeWay("punched", leads_to(two.addresses[0]))
-    ways = [MadeWay("reverse", fails(RouteError("no"))), punched]
-    assert await dialler(one, (), ways, last=last).get(two.peer) == "punched"
+    punched = FakeRoute("punched", leads_to(two.addresses[0]))
+    routes = [FakeRoute("reverse", fails(RouteError("no"))), punched]
+    assert await dialler(one, (), routes, last=last).get(two.peer) == "punched"
     monkeypatch.setattr(connector, "STAGGER_S", 9.0)
-    again = dialler(one, [f"127.0.0.1:{closed_port}"], ways, last=last)
+    again = dialler(one, [f"127.0.0.1:{closed_port}"], routes, last=last)
     assert await again.get(two.peer) == "punched"
-    assert [way.tried for way in ways] == [1, 2]
+    assert [route.tried for route in routes] == [1, 2]
     assert [path.route for _, path in again.opened] == ["punched"]
 
 
 async def test_a_relay_is_not_first_for_ever(swarm, dialler, monkeypatch):
     """With its head start the relay would keep winning long after a better route appears."""
     one, two = await swarm.pair()
-    last, relay = LastPaths(), MadeWay("relay", leads_to(two.addresses[0]))
+    last, relay = LastPaths(), FakeRoute("relay", leads_to(two.addresses[0]))
     assert await dialler(one, (), [relay], last=last).get(two.peer) == "relay"
     assert await dialler(one, two.addresses, [relay], last=last).get(two.peer) == "relay"
     monkeypatch.setattr(connector, "RELAY_FIRST_S", 0.0)
@@ -202,9 +203,9 @@ async def test_a_relay_is_not_first_for_ever(swarm, dialler, monkeypatch):
 async def test_the_last_good_address_is_first(swarm, dialler, monkeypatch):
     one, two = await swarm.pair()
     last = LastPaths()
-    async with Deaf() as deaf:
+    async with SilentServer() as silent:
         monkeypatch.setattr(connector, "STAGGER_S", 0.01)
-        addresses = [deaf.address, *two.addresses]
+        addresses = [silent.address, *two.addresses]
         await dialler(one, addresses, last=last).get(two.peer)
         monkeypatch.setattr(connector, "STAGGER_S", 9.0)
         again = dialler(one, addresses, last=last)
@@ -212,29 +213,29 @@ async def test_the_last_good_address_is_first(swarm, dialler, monkeypatch):
         assert [path.address for _, path in again.opened] == [parse_address(two.addresses[0])]
 
 
-async def test_no_relay_where_none_will_do(swarm, dialler):
+async def test_relayed_routes_can_be_excluded(swarm, dialler):
     one, two = await swarm.pair()
-    relay = MadeWay("relay", leads_to(two.addresses[0]))
+    relay = FakeRoute("relay", leads_to(two.addresses[0]))
     last = LastPaths()
     assert await dialler(one, (), [relay], last=last).get(two.peer) == "relay"
     assert await dialler(one, (), [relay], relayed=False, last=last).why(two.peer) == "no address is known"
     assert relay.tried == 1
 
 
-async def test_relays_are_left_after_the_request_that_runs(swarm, dialler):
+async def test_relays_are_left_after_the_current_request(swarm, dialler):
     one, two = await swarm.pair()
-    ways = [MadeWay("relay", leads_to(two.addresses[0]))]
-    dial = dialler(one, (), ways)
+    routes = [FakeRoute("relay", leads_to(two.addresses[0]))]
+    dial = dialler(one, (), routes)
     assert await dial.get(two.peer) == "relay"
     assert await dial.get(two.peer) == "again relay"
     dial.connector.leave_relays(two.peer)
     dial.addresses = two.addresses
     assert await dial.get(two.peer) == "again relay"
-    ways.clear()
+    routes.clear()
     assert await dial.get(two.peer) == "direct"
 
 
-WORDS = [
+FAILURES = [
     (False, [], "no address is known"),
     (True, [], "Connection refused"),
     (True, [NoRouteError("no relay")], "Connection refused"),
@@ -247,15 +248,15 @@ WORDS = [
 ]
 
 
-@pytest.mark.parametrize(("has_address", "errors", "reason"), WORDS)
+@pytest.mark.parametrize(("has_address", "errors", "reason"), FAILURES)
 async def test_the_most_relevant_failure_is_reported(
     swarm, dialler, has_address, errors, reason, closed_port
 ):
     one, two = await swarm.pair()
     names = ["punched", "relay"]
-    ways = [MadeWay(name, fails(error)) for name, error in zip(names, errors, strict=False)]
+    routes = [FakeRoute(name, fails(error)) for name, error in zip(names, errors, strict=False)]
     addresses = [f"127.0.0.1:{closed_port}"] if has_address else []
-    assert reason in await dialler(one, addresses, ways).why(two.peer)
+    assert reason in await dialler(one, addresses, routes).why(two.peer)
 
 
 async def test_a_wrong_peer_is_more_relevant_than_a_timeout(swarm, dialler, monkeypatch):
@@ -263,19 +264,19 @@ async def test_a_wrong_peer_is_more_relevant_than_a_timeout(swarm, dialler, monk
     monkeypatch.setattr(connector, "HANDSHAKE_S", 0.3)
     one, two = await swarm.pair()
     third = await swarm.node()
-    async with Deaf() as deaf:
-        dial = dialler(one, [*third.addresses, deaf.address], [MadeWay("relay", never)])
+    async with SilentServer() as silent:
+        dial = dialler(one, [*third.addresses, silent.address], [FakeRoute("relay", never)])
         assert "not the expected peer" in await dial.why(two.peer)
-        assert await dialler(one, [deaf.address]).why(two.peer) == "no answer"
+        assert await dialler(one, [silent.address]).why(two.peer) == "no answer"
 
 
 async def test_cancellation_leaves_nothing_open(swarm, dialler, until):
-    """At whatever moment: uvloop forgets a handshake that is cancelled before its first step."""
+    """Cancel at every step: uvloop leaks a handshake that is cancelled before it starts."""
     one, two = await swarm.pair()
-    async with Deaf() as deaf:
-        dial = dialler(one, [deaf.address], [MadeWay("relay", leads_to(deaf.address))])
+    async with SilentServer() as silent:
+        dial = dialler(one, [silent.address], [FakeRoute("relay", leads_to(silent.address))])
         steps = 0
-        while steps < 150 or len(dial.opened) <= 10:  # a busy computer connects after more of them
+        while steps < 150 or len(dial.opened) <= 10:  # a busy computer needs more steps to connect
             task = asyncio.create_task(dial.get(two.peer))
             for _ in range(steps):
                 await asyncio.sleep(0)
@@ -285,34 +286,32 @@ async def test_cancellation_leaves_nothing_open(swarm, dialler, until):
         await until(lambda: dial.open_now() == 0, timeout_s=1)
 
 
-async def test_nothing_is_asked_in_the_moment_in_which_the_other_side_ends_an_unused_connection(
-    swarm, dialler
-):
-    """aiohttp asks again only where that is harmless: a call to a relay would be lost."""
+async def test_the_client_drops_idle_connections_before_the_server(swarm, dialler):
+    """aiohttp retries only idempotent requests, so a call to a relay would be lost."""
     assert dialler(await swarm.node()).connector._keepalive_timeout <= server.IDLE_S - 1.0
 
 
 async def test_connections_to_a_peer_are_bounded(swarm, dialler, until):
     one, two = await swarm.pair()
-    way = MadeWay("relay", never)
-    dial = dialler(one, (), [way])
+    route = FakeRoute("relay", never)
+    dial = dialler(one, (), [route])
     tries = [asyncio.create_task(dial.get(two.peer)) for _ in range(connector.CONNECTIONS_PER_PEER_MAX + 3)]
-    await until(lambda: way.tried >= connector.CONNECTIONS_PER_PEER_MAX)
+    await until(lambda: route.tried >= connector.CONNECTIONS_PER_PEER_MAX)
     await asyncio.sleep(0.05)
-    assert way.tried == connector.CONNECTIONS_PER_PEER_MAX
+    assert route.tried == connector.CONNECTIONS_PER_PEER_MAX
     for task in tries:
         task.cancel()
     await asyncio.wait(tries)
 
 
 async def test_no_address_that_the_filter_refuses_is_dialled(swarm, dialler):
-    """Not even if a book of hints or of contacts names it."""
+    """This holds for hints and for announced addresses."""
     one, two = await swarm.pair()
-    async with Deaf() as deaf:
+    async with SilentServer() as silent:
         dial = dialler(one)
-        dial.book.allow = lambda one: LOOPBACK(one) and str(one) != deaf.address
-        dial.book.hint(two.peer, [parse_address(deaf.address)])
-        dial.addresses = [deaf.address]
+        dial.book.allow = lambda one: LOOPBACK(one) and str(one) != silent.address
+        dial.book.hint(two.peer, [parse_address(silent.address)])
+        dial.addresses = [silent.address]
         assert await dial.why(two.peer) == "no address is known"
         assert dial.opened == []
 

@@ -4,6 +4,7 @@ import asyncio
 import socket
 import ssl
 from datetime import timedelta
+from functools import partial
 
 import msgspec
 import pytest
@@ -31,11 +32,11 @@ from p2ptrain.protocol.types import PeerId
 
 PEERS = [PeerId(bytes([number]) * 32) for number in range(4)]
 HERE, THERE = Address("198.51.100.1", 5000), Address("203.0.113.9", 5000)
-SIXTH = Address("2001:db8::9", 5000)
+IPV6 = Address("2001:db8::9", 5000)
 
 
 @pytest.fixture(autouse=True)
-def briefly(monkeypatch):
+def short_timeout(monkeypatch):
     monkeypatch.setattr(module, "TRY_S", 0.5)
 
 
@@ -44,10 +45,10 @@ async def asked(node, other, port=None):
     return await node.transport.dial_back.ask(node.transport, other.peer, port or node.transport.port)
 
 
-async def told(node, other, question: bytes):
-    """What a member answers to those bytes."""
+async def told(node, other, body: bytes):
+    """Send a raw dial-back request and return the reply."""
     node.transport.learn(other.peer, other.addresses)
-    return await ask(node.transport, "POST", other.peer, DIAL_BACK_PATH, data=question, bytes_max=1000)
+    return await ask(node.transport, "POST", other.peer, DIAL_BACK_PATH, data=body, bytes_max=1000)
 
 
 # -- what is found out -----------------------------------------------------------------------------
@@ -124,9 +125,11 @@ async def test_a_member_that_cannot_be_asked_gives_no_answer(swarm):
     assert seen == DialBackResult(other.peer, DialBackOutcome.NO_ANSWER)
 
 
-async def test_clocks_are_compared(swarm):
-    one, other = await swarm.pair()
-    other.transport.dial_back._clock = lambda: wall_clock() + timedelta(hours=1)
+async def test_clocks_are_compared(swarm, monkeypatch):
+    one = await swarm.node()
+    ahead = partial(DialBack, clock=lambda: wall_clock() + timedelta(hours=1))
+    monkeypatch.setattr("p2ptrain.net.transport.DialBack", ahead)
+    other = await swarm.node()
     assert abs((await asked(one, other)).offset_s - 3600) < 1
 
 
@@ -146,7 +149,7 @@ async def test_two_are_asked_and_no_more(swarm):
 
 
 class Liar:
-    """A member's answer, whatever it is."""
+    """Sends a fixed reply."""
 
     def __init__(self, *told: object) -> None:
         self.told = told
@@ -199,7 +202,7 @@ def test_an_address_needs_two_reports_or_no_contradiction():
 
     assert named(HERE) == named(HERE, None) == named(HERE, HERE) == (HERE,)
     assert named(HERE, THERE) == named() == named(None) == ()
-    assert named(HERE, SIXTH) == (HERE, SIXTH)
+    assert named(HERE, IPV6) == (HERE, IPV6)
 
 
 def test_an_address_is_proven_where_a_member_got_through():
@@ -226,7 +229,7 @@ async def test_a_token_counts_only_from_the_expected_peer(swarm, monkeypatch):
 
 
 @pytest.mark.attack
-async def test_a_relay_is_never_dialled_back_and_only_what_came_in_at_the_port_proves_it(swarm, monkeypatch):
+async def test_relays_are_not_dialled_back_and_tokens_must_arrive_directly(swarm, monkeypatch):
     monkeypatch.setattr(module, "TRIES_BURST", 100)
     paths, real = {}, Sockets.path
     monkeypatch.setattr(Sockets, "path", lambda self, request: paths.get(request.method, real(self, request)))
@@ -246,22 +249,22 @@ async def test_a_relay_is_never_dialled_back_and_only_what_came_in_at_the_port_p
 @pytest.mark.parametrize("port", [0, 22, 1023, 65536, -1])
 async def test_system_ports_are_never_dialled(swarm, port):
     one, other = await swarm.node(), await swarm.node(allow=lambda _: False)
-    question = msgspec.msgpack.encode((port, bytes(16)))
-    assert (await told(one, other, question)).status == 400
+    body = msgspec.msgpack.encode((port, bytes(16)))
+    assert (await told(one, other, body)).status == 400
 
 
 @pytest.mark.attack
 @pytest.mark.parametrize(
-    "question",
+    "body",
     [b"", b"\xc1", bytes(1000), msgspec.msgpack.encode((5000, b"short")), msgspec.msgpack.encode({"a": 1})],
 )
-async def test_malformed_requests_are_refused(swarm, question):
+async def test_malformed_requests_are_refused(swarm, body):
     one, other = await swarm.pair()
-    assert (await told(one, other, question)).status == 400
+    assert (await told(one, other, body)).status == 400
 
 
 @pytest.mark.attack
-async def test_what_may_not_be_dialled_is_not_dialled_back(swarm):
+async def test_a_forbidden_address_is_not_dialled_back(swarm):
     one, other = await swarm.node(), await swarm.node(allow=lambda _: False)
     assert (await asked(one, other)).outcome is DialBackOutcome.FORBIDDEN
 
@@ -293,7 +296,7 @@ async def test_a_stranger_is_not_answered(swarm, reception, attacks):
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT)
     body = msgspec.msgpack.encode(DialBackRequest(5000, bytes(16)))
     head = f"POST {DIAL_BACK_PATH} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n\r\n"
-    answer = await attacks.knock(issuer.transport.port, context, issuer.peer, head.encode() + body)
+    answer = await attacks.exchange(issuer.transport.port, context, issuer.peer, head.encode() + body)
     assert answer.startswith(b"HTTP/1.1 401")
 
 

@@ -1,4 +1,4 @@
-"""The gateway is read from what three systems print."""
+"""Parsing the default gateway on Linux, macOS and Windows."""
 
 import pytest
 
@@ -84,12 +84,12 @@ def test_the_best_default_route_counts_and_tunnels_do_not():
         (read_linux6, ""),
     ],
 )
-def test_no_gateway_is_no_gateway(read, text):
+def test_a_missing_gateway_is_empty(read, text):
     assert read(text) == ""
 
 
 @pytest.mark.parametrize("table", ["head\neth0 00000000", "head\neth0 x x x x x x x"])
-def test_a_table_of_another_form_is_not_guessed_at(table, monkeypatch):
+def test_an_unknown_table_format_is_rejected(table, monkeypatch):
     for version, read in ((4, read_linux), (6, read_linux6)):
         with pytest.raises(ValueError):
             read(table)
@@ -97,7 +97,7 @@ def test_a_table_of_another_form_is_not_guessed_at(table, monkeypatch):
         assert find_gateway(version) is None
 
 
-def test_public_is_what_the_whole_internet_knows():
+def test_only_global_addresses_are_public():
     public = ["5.5.5.5", "2a00:1450::1"]
     other = [
         "10.0.0.1",

@@ -18,17 +18,19 @@ HELLO = b"\x16\x03\x01\x01\xfc\x01\x00\x01\xf8\x03\x03"
 
 @pytest.fixture
 def idle() -> Iterator[list[socket.socket]]:
-    lines: list[socket.socket] = []
-    yield lines
-    for line in lines:
-        line.close()
+    connections: list[socket.socket] = []
+    yield connections
+    for connection in connections:
+        connection.close()
 
 
-def connect(lines: list[socket.socket], port: int, count: int, said: bytes = b"") -> None:
+def connect(connections: list[socket.socket], port: int, count: int, data: bytes = b"") -> None:
     for number in range(count):
-        line = socket.create_connection(("127.0.0.1", port), source_address=(f"127.0.0.{2 + number % 8}", 0))
-        line.sendall(said)
-        lines.append(line)
+        connection = socket.create_connection(
+            ("127.0.0.1", port), source_address=(f"127.0.0.{2 + number % 8}", 0)
+        )
+        connection.sendall(data)
+        connections.append(connection)
 
 
 async def test_idle_connections_are_evicted_when_slots_run_out(swarm, until, idle, monkeypatch):
@@ -45,28 +47,28 @@ async def test_idle_connections_are_evicted_when_slots_run_out(swarm, until, idl
     assert member.events.downs == []
 
 
-async def test_a_computer_with_many_addresses_is_one(swarm, until, idle, monkeypatch):
+async def test_an_ipv6_prefix_shares_one_quota(swarm, until, idle, monkeypatch):
     """An IPv6 host has unlimited addresses and could evict every other handshake."""
     addresses = (f"2001:db8::{number:x}" for number in itertools.count())
     monkeypatch.setattr(server, "plain_host", lambda _: next(addresses))
     monkeypatch.setattr(server, "CONNECTIONS_PER_ADDRESS_MAX", 4)
     host = await swarm.node()
     connect(idle, host.transport.port, 12)
-    for line in idle:
-        line.setblocking(False)
+    for connection in idle:
+        connection.setblocking(False)
 
-    def is_open(line: socket.socket) -> bool:
+    def is_open(connection: socket.socket) -> bool:
         try:
-            return line.recv(1) != b""
+            return connection.recv(1) != b""
         except BlockingIOError:
             return True
         except ConnectionError:
             return False
 
-    await until(lambda: [is_open(line) for line in idle] == 4 * [True] + 8 * [False])
+    await until(lambda: [is_open(connection) for connection in idle] == 4 * [True] + 8 * [False])
 
 
-async def test_members_behind_one_router_are_many(swarm, monkeypatch):
+async def test_members_behind_one_router_have_separate_quotas(swarm, monkeypatch):
     monkeypatch.setattr(server, "CONNECTIONS_PER_ADDRESS_MAX", 2)
     host, *members = [await swarm.node() for _ in range(6)]
     assert all([await member.dial(host) for member in members])
@@ -90,23 +92,23 @@ async def test_slow_handshakes_are_evicted(swarm, idle, monkeypatch):
         assert await member.dial(host)
 
 
-async def test_many_that_come_at_once_wait_for_their_turn(swarm, monkeypatch):
+async def test_surplus_handshakes_wait_for_a_slot(swarm, monkeypatch):
     most = 0
-    place = server.Handshakes.place
+    acquire_slot = server.Handshakes.acquire_slot
 
     async def watched(self, connection):
         nonlocal most
-        await place(self, connection)
+        await acquire_slot(self, connection)
         most = max(most, len(self._handshaking))
 
     monkeypatch.setattr(server, "HANDSHAKES_MAX", 3)
-    monkeypatch.setattr(server.Handshakes, "place", watched)
+    monkeypatch.setattr(server.Handshakes, "acquire_slot", watched)
     host, *members = [await swarm.node() for _ in range(13)]
     assert all(await asyncio.gather(*(member.dial(host) for member in members)))
     assert most == 3
 
 
-async def test_nothing_is_left_of_those_that_went(swarm, until, idle, monkeypatch):
+async def test_closed_connections_release_their_slots(swarm, until, idle, monkeypatch):
     made = []
     create = server.Handshakes.__init__
 
@@ -119,7 +121,7 @@ async def test_nothing_is_left_of_those_that_went(swarm, until, idle, monkeypatc
     connect(idle, host.transport.port, 4)
     connect(idle, host.transport.port, 4, HELLO)
     await until(lambda: len(made[0]._handshaking) == 4)
-    for line in idle:
+    for connection in idle:
         with contextlib.suppress(OSError):
-            line.shutdown(socket.SHUT_RDWR)
+            connection.shutdown(socket.SHUT_RDWR)
     await until(lambda: not made[0]._handshaking and not made[0]._unauthenticated)

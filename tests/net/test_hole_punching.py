@@ -1,4 +1,4 @@
-"""Dialling from the port that is listened on. What routers do to it: `test_nat_matrix.py`."""
+"""Dialling from the listening port. `test_nat_matrix.py` covers the effect of routers."""
 
 import asyncio
 import socket
@@ -43,7 +43,7 @@ def where(one: socket.socket) -> Address:
 
 
 @pytest.mark.parametrize("host", [HOST, "", "::", "0.0.0.0"])
-async def test_it_comes_from_the_port_that_is_listened_on(there, host):
+async def test_it_dials_from_the_listening_port(there, host):
     dual = host in ("", "::") and socket.has_dualstack_ipv6()
     family = socket.AF_INET6 if dual else socket.AF_INET
     with socket.create_server((host, 0), family=family, dualstack_ipv6=dual) as made:
@@ -90,13 +90,13 @@ async def test_it_gives_up_and_leaves_nothing_open(here, monkeypatch, closed_por
     assert {one.fileno() for one in made} == {-1}
 
 
-async def test_what_may_not_be_dialled_is_not(here, there):
+async def test_a_forbidden_target_is_not_dialled(here, there):
     targets = [where(there)]
     with pytest.raises(NoRouteError):
         await punch(here, targets, lambda one: LOOPBACK(one) and one != where(there))
 
 
-async def test_a_system_that_cannot(here, there, monkeypatch):
+async def test_a_system_without_port_sharing(here, there, monkeypatch):
     monkeypatch.setattr(punching, "CAN_SHARE", False)
     with pytest.raises(NoRouteError, match="cannot dial from the port"):
         await punch(here, [where(there)], LOOPBACK)

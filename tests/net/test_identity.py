@@ -19,7 +19,7 @@ def test_round_trip(tmp_path):
 
 
 @pytest.mark.skipif(os.name != "posix", reason="modes are POSIX")
-def test_the_file_is_the_owners_alone_and_stays_so(tmp_path):
+def test_the_file_stays_private(tmp_path):
     path = tmp_path / "identity.pem"
     Identity.create().save(path)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600

@@ -80,7 +80,7 @@ def test_the_format_is_fixed():
     )
 
 
-def test_people_copy_badly():
+def test_badly_pasted_invites_are_accepted():
     text = invite(IPV4).encode()
     broken = "\n  ".join(text[at : at + 40] for at in range(0, len(text), 40))
     for copied in (
@@ -107,7 +107,7 @@ def test_people_copy_badly():
         ("p2pt1" + "a" * 100_000, "damaged invite"),
     ],
 )
-def test_sentences(text, sentence):
+def test_error_messages(text, sentence):
     with pytest.raises(InviteError, match=sentence) as error:
         decode_invite(text)
     assert error.value.hint

@@ -22,7 +22,7 @@ from p2ptrain.protocol.errors import RefusedError, UnreachableError
 from p2ptrain.protocol.types import PeerId
 
 
-def door(host, port: int | None = None) -> EntryPoint:
+def entry_point(host, port: int | None = None) -> EntryPoint:
     return EntryPoint("127.0.0.1", port or host.transport.port, host.peer)
 
 
@@ -34,7 +34,7 @@ async def test_join_and_talk(reception, swarm, until):
     host = await reception.start()
     reception.contacts = [b"contact one", b"contact two"]
     identity = Identity.create()
-    welcome = await ask(reception.invite(door(host)), identity)
+    welcome = await ask(reception.invite(entry_point(host)), identity)
     member = check_member(swarm.root.certificate, welcome.membership.chain, wall_clock())
     assert (member.peer, member.slot) == (identity.peer, 1)
     assert (welcome.manifest, welcome.contacts) == (b"manifest", (b"contact one", b"contact two"))
@@ -47,7 +47,7 @@ async def test_join_and_talk(reception, swarm, until):
 
 async def test_joining_again_renews(reception):
     host = await reception.start()
-    identity, once = Identity.create(), reception.invite(door(host))
+    identity, once = Identity.create(), reception.invite(entry_point(host))
     first, second = await ask(once, identity), await ask(once, identity)
     assert first.membership.leaf != second.membership.leaf
     assert first.membership.member.slot == second.membership.member.slot == 1
@@ -56,16 +56,16 @@ async def test_joining_again_renews(reception):
 
 async def test_refusals_have_reasons(reception):
     host = await reception.start()
-    once = reception.invite(door(host))
+    once = reception.invite(entry_point(host))
     await ask(once)
     with pytest.raises(JoinRefusedError, match="no uses") as error:
         await ask(once)
     assert error.value.refusal is Refusal.USED_UP
     with pytest.raises(JoinRefusedError, match="has expired"):
-        await ask(reception.invite(door(host), days=-1))
+        await ask(reception.invite(entry_point(host), days=-1))
     with pytest.raises(JoinRefusedError, match="does not recognise"):
-        await ask(reception.invite(door(host), root=Root.create(wall_clock())))
-    revoked = reception.invite(door(host))
+        await ask(reception.invite(entry_point(host), root=Root.create(wall_clock())))
+    revoked = reception.invite(entry_point(host))
     reception.admission.book = AdmissionBook(revoked=(revoked.key,))
     with pytest.raises(JoinRefusedError, match="revoked"):
         await ask(revoked)
@@ -80,7 +80,7 @@ async def test_idle_non_members_do_not_block_joins(reception, attacks, monkeypat
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT)
     idle = [await asyncio.open_connection("127.0.0.1", host.transport.port, ssl=context) for _ in range(6)]
     async with asyncio.timeout(3.0):
-        await ask(reception.invite(door(host)))
+        await ask(reception.invite(entry_point(host)))
         for reader, _ in idle[:2]:
             assert await reader.read() == b""
     for _, writer in idle:
@@ -100,7 +100,7 @@ async def test_an_unknown_refusal_is_not_shown(reception, monkeypatch):
     answers(monkeypatch, web.Response(status=403, text="because \x1b[2J"))
     host = await reception.start()
     with pytest.raises(RefusedError, match="does not know") as error:
-        await ask(reception.invite(door(host)))
+        await ask(reception.invite(entry_point(host)))
     assert "\x1b" not in str(error.value)
 
 
@@ -122,11 +122,11 @@ async def test_every_address_is_tried(reception, swarm, closed_port):
     """A non-issuer, an unknown name, a closed port, another peer's port, and finally the issuer."""
     host, member = await reception.start(), await swarm.node()
     entry_points = (
-        door(member),
+        entry_point(member),
         EntryPoint("nowhere.invalid", 5000, host.peer),
         EntryPoint("127.0.0.1", closed_port, host.peer),
         EntryPoint("127.0.0.1", member.transport.port, host.peer),
-        door(host),
+        entry_point(host),
     )
     welcome = await ask(reception.invite(*entry_points))
     assert welcome.membership.member.slot == 1
@@ -150,13 +150,13 @@ async def test_a_silent_issuer_is_asked_last(reception, monkeypatch, closed_port
     monkeypatch.setattr(Invite, "request", request)
     monkeypatch.setattr(joining, "PROBE_S", 0.5)
     silent = EntryPoint("127.0.0.1", closed_port, Identity.create().peer)
-    welcome = await ask(reception.invite(silent, door(host)))
+    welcome = await ask(reception.invite(silent, entry_point(host)))
     assert welcome.membership.member.slot == 1
     assert asked == [host.peer]
 
 
-async def test_a_name_server_that_is_silent_costs_only_the_names(reception, monkeypatch):
-    """An invite names a computer by its address too, and on a network without internet only that leads on."""
+async def test_a_dns_timeout_does_not_block_ip_addresses(reception, monkeypatch):
+    """An invite also contains IP addresses, which work on a network without internet access."""
     look_up, answered = socket.getaddrinfo, threading.Event()
 
     def wait_for_names(host, *rest, **options):
@@ -167,7 +167,7 @@ async def test_a_name_server_that_is_silent_costs_only_the_names(reception, monk
     monkeypatch.setattr(joining, "PROBE_S", 0.2)
     host = await reception.start()
     try:
-        await ask(reception.invite(EntryPoint("home.invalid", 5000, host.peer), door(host)))
+        await ask(reception.invite(EntryPoint("home.invalid", 5000, host.peer), entry_point(host)))
     finally:
         answered.set()
 
@@ -181,7 +181,7 @@ async def test_no_issuer_replies(reception, swarm, closed_port):
         EntryPoint("127.0.0.1", member.transport.port, one),
         EntryPoint("127.0.0.1", member.transport.port, two),
         EntryPoint("nowhere.invalid", 5000, member.peer),
-        EntryPoint("no..where", 5000, PeerId(bytes(32))),  # anybody may have written that into an invite
+        EntryPoint("no..where", 5000, PeerId(bytes(32))),  # entry points are unsigned
     )
     with pytest.raises(UnreachableError) as error:
         await ask(reception.invite(*entry_points), allow=lambda address: address.port == closed_port)
@@ -212,7 +212,7 @@ async def test_an_impostor_hears_nothing(reception, attacks):
     "lie", ["another root", "unsigned manifest", "somebody else's", "expired", "garbage", "endless"]
 )
 async def test_a_lying_issuer(reception, other_swarm, monkeypatch, lie):
-    """The right peer answers, but what it gives does not lead to the invite's root."""
+    """The expected peer replies, but its reply does not match the invite's root."""
     identity = Identity.create()
     swarm = reception.swarm
     now = wall_clock()
@@ -232,7 +232,7 @@ async def test_a_lying_issuer(reception, other_swarm, monkeypatch, lie):
     answers(monkeypatch, web.Response(body=body))
     host = await reception.start()
     with pytest.raises(UnreachableError, match=r"its reply|its certificate|certificate expired|more than"):
-        await ask(reception.invite(door(host)), identity)
+        await ask(reception.invite(entry_point(host)), identity)
 
 
 async def test_requests_are_bounded(reception, attacks, monkeypatch):
@@ -242,7 +242,7 @@ async def test_requests_are_bounded(reception, attacks, monkeypatch):
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT)
     head = b"POST /v1/join HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: %d\r\n\r\n"
     for length, body in ((3, b"abc"), (233, bytes(233)), (10**9, bytes(300)), (232, bytes(100))):
-        answer = await attacks.knock(host.transport.port, context, host.peer, head % length + body)
+        answer = await attacks.exchange(host.transport.port, context, host.peer, head % length + body)
         assert answer.startswith(b"HTTP/1.1 403")
         assert answer.endswith(b"malformed")
     assert len(reception.admission.book.members) == 1
@@ -252,7 +252,7 @@ async def test_requests_are_bounded(reception, attacks, monkeypatch):
 async def test_joins_are_rate_limited(reception, monkeypatch):
     monkeypatch.setattr(joining, "JOINS_BURST", 2)
     host = await reception.start()
-    invite = reception.invite(door(host), uses=9)
+    invite = reception.invite(entry_point(host), uses=9)
     await ask(invite)
     await ask(invite)
     with pytest.raises(JoinRefusedError, match="busy"):
@@ -261,6 +261,6 @@ async def test_joins_are_rate_limited(reception, monkeypatch):
 
 async def test_a_class_room_joins_at_once(reception):
     host = await reception.start()
-    invite = reception.invite(door(host), uses=12)
+    invite = reception.invite(entry_point(host), uses=12)
     welcomes = await asyncio.gather(*(ask(invite) for _ in range(12)))
     assert sorted(welcome.membership.member.slot for welcome in welcomes) == list(range(1, 13))

@@ -10,8 +10,7 @@ from p2ptrain.net.addresses import Address, AddressBook
 from p2ptrain.net.channel.server import JOIN_REQUEST_PATH
 from p2ptrain.net.lan.discovery import OpenSwarm, SwarmListing, search
 from p2ptrain.net.lan.interfaces import Interface
-from p2ptrain.net.members import join_request
-from p2ptrain.net.members import join_request as knock_module
+from p2ptrain.net.members import join, join_request
 from p2ptrain.net.members.admission import JoinRefusedError, Refusal, Welcome
 from p2ptrain.net.members.join_request import (
     HELLOS_BURST,
@@ -33,7 +32,7 @@ from p2ptrain.protocol.errors import RefusedError, RemoteProtocolError, Unreacha
 from p2ptrain.protocol.types import SwarmId
 
 
-class House:
+class Scene:
     """An issuer that strangers may ask, and one stranger."""
 
     def __init__(self, reception: Any) -> None:
@@ -44,8 +43,8 @@ class House:
         self.asked: list[str] = []
         self.guest = Identity.create()
         self.here = reception.identity.peer
-        self.visitors = JoinRequestServer(
-            self.here, self._welcome, lambda: self.open, lambda visitor: self.asked.append(visitor.code)
+        self.server = JoinRequestServer(
+            self.here, self._welcome, lambda: self.open, lambda applicant: self.asked.append(applicant.code)
         )
 
     def _welcome(self, peer: Any) -> Welcome:
@@ -57,22 +56,22 @@ class House:
 
     async def build(self) -> None:
         membership = self.reception.admission.enroll(self.here, Role.ISSUER)
-        reception = knock_reception(self.reception)
+        reception = join_server(self.reception)
         self.node = await self.reception.swarm.node(
-            self.reception.identity, membership, reception=reception, routes=self.visitors.routes()
+            self.reception.identity, membership, reception=reception, routes=self.server.routes()
         )
         self.address = Address("127.0.0.1", self.node.transport.port)
 
-    def knock(self, swarm: SwarmId | None = None) -> asyncio.Task[Welcome]:
+    def apply(self, swarm: SwarmId | None = None) -> asyncio.Task[Welcome]:
         here = swarm or self.reception.swarm.root.swarm
         allow = lambda _: True  # noqa: E731
         asking = request_to_join(self.here, [self.address], here, self.guest, self.codes.append, allow)
         return asyncio.create_task(asking)
 
-    async def post(self, question: object) -> tuple[int, bytes]:
+    async def post(self, message: object) -> tuple[int, bytes]:
         book = AddressBook(lambda _: True)
         book.learn(self.here, [str(self.address)])
-        data = question if isinstance(question, bytes) else msgspec.msgpack.encode(question)
+        data = message if isinstance(message, bytes) else msgspec.msgpack.encode(message)
         async with (
             open_session(PeerConnector(book, tls.joining_context())) as session,
             session.post(f"https://{host_name(self.here)}{JOIN_REQUEST_PATH}", data=data) as answer,
@@ -84,13 +83,12 @@ class House:
         assert status == 200
         return msgspec.msgpack.decode(body, type=JoinChallenge)
 
-    def signed(self, greeting: JoinChallenge, nonce: bytes) -> JoinPoll:
-        stated = statement(self.here, self.guest.peer, nonce, greeting.nonce)
-        return JoinPoll(greeting.ticket, nonce, self.guest.sign(stated))
+    def signed(self, challenge: JoinChallenge, nonce: bytes) -> JoinPoll:
+        stated = statement(self.here, self.guest.peer, nonce, challenge.nonce)
+        return JoinPoll(challenge.ticket, nonce, self.guest.sign(stated))
 
 
-def knock_reception(reception: Any) -> Any:
-    from p2ptrain.net.members import join
+def join_server(reception: Any) -> Any:
 
     signature = reception.swarm.root.sign_manifest(reception.manifest)
     return join.JoinServer(
@@ -99,33 +97,33 @@ def knock_reception(reception: Any) -> Any:
 
 
 @pytest.fixture
-async def house(reception: Any, monkeypatch: pytest.MonkeyPatch) -> House:
-    monkeypatch.setattr(knock_module, "POLL_S", 0.02)
-    house = House(reception)
-    await house.build()
-    return house
+async def scene(reception: Any, monkeypatch: pytest.MonkeyPatch) -> Scene:
+    monkeypatch.setattr(join_request, "POLL_S", 0.02)
+    scene = Scene(reception)
+    await scene.build()
+    return scene
 
 
-async def test_an_approved_applicant_becomes_a_member(house, until):
-    asking = house.knock()
-    await until(lambda: house.visitors.waiting)
-    assert house.codes == house.asked == [house.visitors.waiting[0].code]
-    assert len(house.codes[0]) == 7
+async def test_an_approved_applicant_becomes_a_member(scene, until):
+    asking = scene.apply()
+    await until(lambda: scene.server.waiting)
+    assert scene.codes == scene.asked == [scene.server.waiting[0].code]
+    assert len(scene.codes[0]) == 7
     await asyncio.sleep(0.1)
     assert not asking.done()
-    admitted = house.visitors.admit(house.codes[0].replace(" ", ""))
+    admitted = scene.server.admit(scene.codes[0].replace(" ", ""))
     assert admitted is not None
-    assert admitted.peer == house.guest.peer
+    assert admitted.peer == scene.guest.peer
     welcome = await asking
-    member = await house.reception.swarm.node(house.guest, welcome.membership)
-    assert await member.dial(house.node)
+    member = await scene.reception.swarm.node(scene.guest, welcome.membership)
+    assert await member.dial(scene.node)
 
 
 async def test_waiting_outlasts_the_connection_timeout(reception, until, monkeypatch):
     """A non-member's connection is cut after a while, which would lose a request in flight."""
-    monkeypatch.setattr(knock_module, "POLL_S", 0.02)
-    house, used = House(reception), set()
-    answer = house.visitors.reply
+    monkeypatch.setattr(join_request, "POLL_S", 0.02)
+    scene, used = Scene(reception), set()
+    answer = scene.server.reply
 
     async def answer_once(request):
         if request.transport in used:
@@ -133,101 +131,101 @@ async def test_waiting_outlasts_the_connection_timeout(reception, until, monkeyp
         used.add(request.transport)
         return await answer(request)
 
-    monkeypatch.setattr(house.visitors, "reply", answer_once)
-    await house.build()
-    asking = house.knock()
+    monkeypatch.setattr(scene.server, "reply", answer_once)
+    await scene.build()
+    asking = scene.apply()
     await until(lambda: len(used) > 4 or asking.done())
-    assert house.visitors.admit(house.codes[0])
+    assert scene.server.admit(scene.codes[0])
     await asking
 
 
-async def test_a_wrong_code_is_not_approved(house, until):
-    asking = house.knock()
-    await until(lambda: house.visitors.waiting)
-    wrong = f"{(int(house.codes[0].replace(' ', '')) + 1) % 10**6:06d}"
-    for code in (wrong, "", "x", house.codes[0][:-1]):
-        assert house.visitors.admit(code) is None
+async def test_a_wrong_code_is_not_approved(scene, until):
+    asking = scene.apply()
+    await until(lambda: scene.server.waiting)
+    wrong = f"{(int(scene.codes[0].replace(' ', '')) + 1) % 10**6:06d}"
+    for code in (wrong, "", "x", scene.codes[0][:-1]):
+        assert scene.server.admit(code) is None
     await asyncio.sleep(0.1)
     assert not asking.done()
     asking.cancel()
 
 
-async def test_two_with_one_code_are_both_not_admitted(house, until):
-    asking = [house.knock(), house.knock()]
-    await until(lambda: len(house.visitors.waiting) == 2)
-    for visitor in house.visitors.waiting:
-        visitor.code = "123 456"
-    assert house.visitors.admit("123 456") is None
+async def test_a_duplicate_code_admits_neither_applicant(scene, until):
+    asking = [scene.apply(), scene.apply()]
+    await until(lambda: len(scene.server.waiting) == 2)
+    for applicant in scene.server.waiting:
+        applicant.code = "123 456"
+    assert scene.server.admit("123 456") is None
     for one in asking:
         one.cancel()
 
 
-async def test_a_hidden_swarm_takes_no_requests(house):
-    house.open = False
+async def test_a_hidden_swarm_takes_no_requests(scene):
+    scene.open = False
     with pytest.raises(RefusedError, match="no longer open"):
-        await house.knock()
-    assert (await house.post(b"x"))[0] == 404
+        await scene.apply()
+    assert (await scene.post(b"x"))[0] == 404
 
 
-async def test_an_ineligible_applicant_is_refused(house, until):
-    house.refusal = Refusal.REVOKED
-    asking = house.knock()
-    await until(lambda: house.visitors.waiting)
-    house.visitors.admit(house.codes[0])
+async def test_an_ineligible_applicant_is_refused(scene, until):
+    scene.refusal = Refusal.REVOKED
+    asking = scene.apply()
+    await until(lambda: scene.server.waiting)
+    scene.server.admit(scene.codes[0])
     with pytest.raises(RefusedError, match="refused"):
         await asking
 
 
-async def test_the_swarm_must_be_the_one_that_was_shown(house, until):
-    asking = house.knock(SwarmId(bytes(32)))
-    await until(lambda: house.visitors.waiting)
-    house.visitors.admit(house.codes[0])
+async def test_the_swarm_must_be_the_one_that_was_shown(scene, until):
+    asking = scene.apply(SwarmId(bytes(32)))
+    await until(lambda: scene.server.waiting)
+    scene.server.admit(scene.codes[0])
     with pytest.raises(RemoteProtocolError, match="another swarm"):
         await asking
 
 
-async def test_an_unreachable_issuer_is_reported(house, closed_port):
-    house.address = Address("127.0.0.1", closed_port)
+async def test_an_unreachable_issuer_is_reported(scene, closed_port):
+    scene.address = Address("127.0.0.1", closed_port)
     with pytest.raises(UnreachableError, match="that computer does not answer"):
-        await house.knock()
+        await scene.apply()
 
 
-async def test_an_absent_applicant_is_forgotten(house, until, monkeypatch):
-    asking = house.knock()
-    await until(lambda: house.visitors.waiting)
+async def test_an_absent_applicant_is_forgotten(scene, until, monkeypatch):
+    asking = scene.apply()
+    await until(lambda: scene.server.waiting)
     asking.cancel()
     monkeypatch.setattr(join_request, "FORGOTTEN_S", 0.05)
-    await until(lambda: not house.visitors.waiting)
-    assert house.visitors.admit(house.codes[0]) is None
+    await until(lambda: not scene.server.waiting)
+    assert scene.server.admit(scene.codes[0]) is None
 
 
-async def test_the_random_number_was_chosen_before(house):
+async def test_the_nonce_must_match_its_commitment(scene):
     """Choosing the nonce after the challenge would allow a search for any code."""
     nonce, other = bytes(32), b"x" * 32
-    greeting = await house.greet(nonce)
-    assert (await house.post(house.signed(greeting, other)))[0] == 403
-    assert (await house.post(house.signed(greeting, nonce)))[0] == 202
+    challenge = await scene.greet(nonce)
+    assert (await scene.post(scene.signed(challenge, other)))[0] == 403
+    assert (await scene.post(scene.signed(challenge, nonce)))[0] == 202
 
 
-async def test_an_applicant_must_hold_its_key(house):
+async def test_an_applicant_must_hold_its_key(scene):
     nonce = bytes(32)
-    greeting = await house.greet(nonce)
-    stated = statement(house.here, house.guest.peer, nonce, greeting.nonce)
-    assert (await house.post(JoinPoll(greeting.ticket, nonce, Identity.create().sign(stated))))[0] == 403
-    assert (await house.post(JoinPoll(bytes(16), nonce, house.guest.sign(stated))))[0] == 403
-    assert house.visitors.waiting == []
+    challenge = await scene.greet(nonce)
+    stated = statement(scene.here, scene.guest.peer, nonce, challenge.nonce)
+    assert (await scene.post(JoinPoll(challenge.ticket, nonce, Identity.create().sign(stated))))[0] == 403
+    assert (await scene.post(JoinPoll(bytes(16), nonce, scene.guest.sign(stated))))[0] == 403
+    assert scene.server.waiting == []
 
 
-async def test_malformed_requests_are_refused(house):
+async def test_malformed_requests_are_refused(scene):
     for rubbish in (b"", b"\xc1", bytes(512), b"x" * 10_000, msgspec.msgpack.encode([0, b"a", b"b"])):
-        assert (await house.post(rubbish))[0] == 400
+        assert (await scene.post(rubbish))[0] == 400
 
 
-async def test_requests_are_rate_limited(house):
+async def test_requests_are_rate_limited(scene):
     for _ in range(HELLOS_BURST):
-        await house.greet(bytes(32))
+        await scene.greet(bytes(32))
     with pytest.raises(RefusedError, match="too many"):
-        await house.knock()
+        await scene.apply()
 
 
 def test_codes_depend_on_both_keys_and_both_numbers():
@@ -238,7 +236,7 @@ def test_codes_depend_on_both_keys_and_both_numbers():
         for at in range(4)
     ]
     codes = {code_of(stated) for stated in (statement(*base), *others)}
-    assert len(codes) == 5  # less: once in 100,000
+    assert len(codes) == 5  # fails by collision once in 100,000 runs
 
 
 # -- which swarms are shown ------------------------------------------------------------------------

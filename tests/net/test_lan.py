@@ -1,4 +1,4 @@
-"""Members on one local network find each other, strangers learn nothing, and nothing there breaks a node."""
+"""Members discover each other on a local network. Outsiders can neither read nor disrupt this."""
 
 import asyncio
 import getpass
@@ -137,7 +137,7 @@ def test_any_change_invalidates_a_record():
 
 
 def test_a_members_malformed_record_is_ignored(monkeypatch):
-    """Its seal is good, but what is inside is not."""
+    """The encryption is valid but the content is not."""
     seal = RecordCipher(fresh_swarm())
     short_peer, low_port, no_host = [ME[1:], 0, 5000, []], [ME, 0, 25, []], [ME, 0, 5000, [b"12345"]]
     for content in (b"", b"\x90", short_peer, low_port, no_host, ["x"]):
@@ -175,7 +175,7 @@ def update(text: bytes, name: str = f"x.{SERVICE}", ttl: int = 4500) -> RecordUp
     return RecordUpdate(DNSText(name, 16, 1, ttl, text), None)
 
 
-async def test_however_many_members_announce_a_bounded_number_is_tried():
+async def test_announcements_are_rate_limited():
     swarm = fresh_swarm()
     member, seal = Member(swarm), RecordCipher(swarm)
     await member.visit(HERE)
@@ -186,7 +186,7 @@ async def test_however_many_members_announce_a_bounded_number_is_tried():
 
 
 async def test_only_addresses_of_a_shared_network_count():
-    """Others' containers and VPNs have addresses that mean something else here, or lead out."""
+    """A peer's container and VPN addresses would lead to unrelated hosts from here."""
     swarm = fresh_swarm()
     member, seal = Member(swarm), RecordCipher(swarm)
     await member.visit((Interface("eth0", ("192.168.1.2",), ("192.168.1.0/24", "fd00::/64")),))
@@ -225,7 +225,7 @@ async def test_a_copied_identity_is_noticed_but_an_old_own_record_is_not():
     assert member.lan.twin is None
 
 
-async def test_a_member_nearby_is_handed_over_again(monkeypatch, until, private_network):
+async def test_a_nearby_member_is_reported_again(monkeypatch, until, private_network):
     monkeypatch.setattr(lan_module, "AGAIN_S", 0.05)
     swarm = fresh_swarm()
     one, two = Member(swarm, ME, 5001), Member(swarm, OTHER, 5002)
@@ -245,12 +245,12 @@ async def test_members_find_only_each_other(until, private_network):
         assert (one.lan.near, two.lan.near, stranger.lan.near) == (1, 1, 0)
     assert one.found[0] == (OTHER, ["127.0.0.1:5002"])
     assert two.found[0] == (ME, ["127.0.0.1:5001"])
-    assert len(one.found + two.found) <= 4  # and then, that the other is gone
+    assert len(one.found + two.found) <= 4  # including the two departures
     assert stranger.found == []
     assert one.said == ["announced on lo"]
 
 
-async def test_found_members_connect_without_knowing_anything_of_each_other(swarm, until, private_network):
+async def test_discovered_members_connect(swarm, until, private_network):
     one, two = await swarm.pair()
     lans = [
         LanDiscovery(
@@ -308,7 +308,7 @@ async def test_malformed_and_foreign_records_are_harmless(until, private_network
             await until(lambda: one.found and two.found)
     assert one.found[0] == (OTHER, ["127.0.0.1:5002"])
     assert two.found[0] == (ME, ["127.0.0.1:5001"])
-    assert len(one.found + two.found) <= 4  # and then, that the other is gone
+    assert len(one.found + two.found) <= 4  # including the two departures
 
 
 def answer(text: bytes) -> bytes:
@@ -318,7 +318,7 @@ def answer(text: bytes) -> bytes:
     return head + name + struct.pack(">HHIH", 16, 1, 120, len(text)) + text
 
 
-async def test_nothing_can_be_read_in_what_is_sent(until, private_network):
+async def test_announcements_reveal_no_identity(until, private_network):
     swarm = fresh_swarm()
     heard: list[bytes] = []
     names: list[set[bytes]] = []
@@ -382,7 +382,7 @@ async def test_interfaces_may_come_and_go(until, private_network):
         await until(lambda: one.lan.near and two.lan.near)
         now[0] = ()
         await until(lambda: one.lan.near == 0 and two.lan.near == 0)
-        assert one.found[-1] == (OTHER, [])  # on another network its address may be somebody else's
+        assert one.found[-1] == (OTHER, [])  # on another network, the address may belong to another host
         now[0] = HERE
         await until(lambda: one.lan.near and two.lan.near)
     assert one.said == 2 * ["no local network", "announced on lo"]

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 MEMBER = Path(__file__).with_name("lan_member.py")
-PATIENCE_S = 15.0
+TIMEOUT_S = 15.0
 
 needs_root = pytest.mark.skipif(
     sys.platform != "linux" or os.geteuid() != 0 or shutil.which("ip") is None,
@@ -46,16 +46,16 @@ class Computer:
     async def until(self, condition: Callable[["Computer"], object]) -> None:
         assert self._process is not None
         assert self._process.stdout is not None
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while not condition(self):
                 line = await self._process.stdout.readline()
                 assert line, f"{self.name} ended: {self.told}"
                 self.told.append(json.loads(line))
 
     async def stop(self) -> None:
-        """End it in order, and see that it did."""
+        """Stop the member and check that it exits cleanly."""
         assert self._process is not None
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             out, _ = await self._process.communicate(b"")
         assert self._process.returncode == 0
         self.told += map(json.loads, out.splitlines())
@@ -69,7 +69,7 @@ class Computer:
         return next((one["state"] for one in reversed(self.told) if "state" in one), "")
 
     async def end(self) -> None:
-        """Leave nothing behind, whatever became of the test."""
+        """Kill the member and delete the namespace."""
         if self._process is not None:
             with contextlib.suppress(ProcessLookupError):
                 self._process.kill()
@@ -79,7 +79,7 @@ class Computer:
 
 @pytest.fixture
 async def computers() -> AsyncIterator[tuple[Computer, Computer]]:
-    """Two computers with a cable between them, each with all that computers have besides."""
+    """Two connected computers, each with typical virtual and unused interfaces."""
     first, second = (Computer(f"p2pt-{os.getpid()}-{number}", number) for number in (1, 2))
     try:
         for computer in (first, second):

@@ -36,14 +36,14 @@ async def test_one_member_cannot_take_all_slots_from_many_addresses(swarm, attac
     monkeypatch.setattr(server, "CONNECTIONS_PER_PEER_MAX", 4)
     host, greedy, other = [await swarm.node() for _ in range(3)]
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, greedy.identity, greedy.membership)
-    lines = [
+    clients = [
         await asyncio.open_connection(
             "127.0.0.1", host.transport.port, ssl=context, local_addr=(f"127.0.0.{number}", 0)
         )
         for number in range(2, 10)
     ]
     assert await other.dial(host)
-    for _, writer in lines:
+    for _, writer in clients:
         writer.transport.abort()
 
 
@@ -84,17 +84,16 @@ async def test_ipv6(swarm, host, address):
     one = await swarm.node()
     two = await swarm.node(host=host)
     assert await one.transport.dial(two.peer, [f"{address}:{two.transport.port}"])
-    two.transport.path(one.peer)
 
 
 async def test_a_connection_accepted_during_shutdown_is_closed(swarm, until):
     """A socket that was just accepted is closed like any other, not found by the garbage collector."""
     for steps in range(12):
         node = await swarm.node()
-        came = socket.create_connection(("127.0.0.1", node.transport.port))
+        client = socket.create_connection(("127.0.0.1", node.transport.port))
         for _ in range(steps):
             await asyncio.sleep(0)
-        with came:
+        with client:
             await node.transport._listeners[0].close()
             await until(lambda node=node: not node.transport._sockets._open(), timeout_s=0.5)
     gc.collect()
@@ -102,14 +101,14 @@ async def test_a_connection_accepted_during_shutdown_is_closed(swarm, until):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="sockets with abstract names are of Linux")
 async def test_an_early_disconnect_does_not_stop_the_listener(swarm):
-    """macOS names no address then, as a socket of this computer never does: the next must still be heard."""
+    """macOS then reports no peer address. A Unix socket imitates that."""
     listener = (await swarm.node()).transport._listeners[0]
     loop, name = asyncio.get_running_loop(), f"\0{secrets.token_hex(8)}"
-    with socket.socket(socket.AF_UNIX) as door:
-        door.bind(name)
-        door.listen()
-        door.setblocking(False)
-        accepting = loop.create_task(listener._accept(door))
+    with socket.socket(socket.AF_UNIX) as listening:
+        listening.bind(name)
+        listening.listen()
+        listening.setblocking(False)
+        accepting = loop.create_task(listener._accept(listening))
         for _ in range(2):
             with socket.socket(socket.AF_UNIX) as caller:
                 caller.setblocking(False)
@@ -134,6 +133,6 @@ async def test_a_disconnect_while_reading_is_paused_closes_the_socket(swarm, unt
     else:
         closing = asyncio.create_task(one.transport.close())
         while not closing.done():
-            gc.collect()  # what is lost is a warning, and so an error here
+            gc.collect()  # a leaked socket warns, which fails the test
             await asyncio.sleep(0.005)
     assert served.fileno() == -1

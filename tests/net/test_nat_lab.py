@@ -59,7 +59,7 @@ async def seen_from(home: Home, *others: Home) -> list[tuple[str, int]]:
 
 
 async def open_together(first: Home, second: Home, *, ipv6: bool = False) -> str:
-    """Let two homes dial each other from the ports that they dial to, and talk."""
+    """Attempt a TCP simultaneous open and exchange a greeting."""
     loop = asyncio.get_running_loop()
 
     async def one_side(home: Home, other: Home) -> str:
@@ -81,9 +81,12 @@ async def test_an_open_home_is_reached_and_one_behind_a_router_is_not(lab):
     homes = {kind: lab.home(kind[0], kind) for kind in ("open", "port-preserving", "symmetric", "resets")}
     stranger = lab.home("stranger")
     seen = {}
-    for kind, home in homes.items():
+
+    async def probe(kind: str, home: Home) -> None:
         with listening(home):
             seen[kind] = await dial(stranger, home.outside, PORT), await dial(home, stranger.outside, PORT)
+
+    await asyncio.gather(*(probe(*item) for item in homes.items()))
     assert seen == {
         "open": ("connected", "refused"),
         "port-preserving": ("silence", "refused"),
@@ -155,7 +158,7 @@ async def test_a_coroutine_runs_in_a_home_and_ends_with_its_caller(lab):
         finally:
             ended.append(socket.if_nameindex())
 
-    async def knock():
+    async def connect():
         while True:
             with contextlib.suppress(ConnectionRefusedError):
                 reader, writer = await asyncio.open_connection(home.outside, PORT)
@@ -165,7 +168,7 @@ async def test_a_coroutine_runs_in_a_home_and_ends_with_its_caller(lab):
                 return heard
 
     serving = asyncio.create_task(home.call(serve()))
-    assert await friend.call(knock()) == b""
+    assert await friend.call(connect()) == b""
     serving.cancel()
     await asyncio.wait([serving])
     assert [name for _, name in ended[0]] == ["lo", "eth0"]

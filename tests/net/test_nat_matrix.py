@@ -30,10 +30,10 @@ pytestmark = [pytest.mark.nat, needs_lab]
 PORT = 4001
 BLOB = random.Random(5).randbytes(1_100_000)
 AT_ONCE = 5
-PATIENCE_S = 40.0
+TIMEOUT_S = 40.0
 
 STAGGER_S = 1.0
-"""A busy computer must not let a worse way win."""
+"""A busy computer must not let a worse route win."""
 
 KINDS = ("open", "port-preserving", "symmetric", "resets")
 
@@ -52,8 +52,8 @@ def expected(caller: str, callee: str) -> set[str]:
     return {"punched"} if caller == callee == "port-preserving" else {"punched", "relay"}
 
 
-async def true(condition: Callable[[], object]) -> None:
-    """Wait for what another thread does."""
+async def until(condition: Callable[[], object]) -> None:
+    """Poll a condition that another thread will make true."""
     while not condition():
         await asyncio.sleep(0.02)
 
@@ -72,7 +72,7 @@ class World:
     async def run_relay(self) -> None:
         async with self.member(self.relay, self.public, second=True):
             self.relay_up = True
-            await true(lambda: self.over)
+            await until(lambda: self.over)
 
     @contextlib.asynccontextmanager
     async def member(self, identity: Identity, home: Home, *, second: bool = False) -> AsyncIterator[Node]:
@@ -109,17 +109,17 @@ class Pair:
         return self.identities[0].peer, self.identities[1].peer
 
     async def run(self, turn: asyncio.Semaphore) -> str:
-        """Return what went wrong; empty: nothing."""
+        """Return a description of the failure, or an empty string."""
         async with turn:
             caller, callee = self.homes
             try:
                 await asyncio.gather(
-                    callee.call(self._be_called(), PATIENCE_S), caller.call(self._call(), PATIENCE_S)
+                    callee.call(self._be_called(), TIMEOUT_S), caller.call(self._call(), TIMEOUT_S)
                 )
             except (AssertionError, OSError, P2PTrainError) as error:  # a time-out is an OSError
                 return f"{self.name}: {error!r}, {self.paths}"
-        ways = {path.partition(" ")[0] for path in self.paths}
-        if len(ways) == 1 and ways <= self.expected and self.relayed.startswith("relay"):
+        routes = {path.partition(" ")[0] for path in self.paths}
+        if len(routes) == 1 and routes <= self.expected and self.relayed.startswith("relay"):
             return ""
         return f"{self.name}: {self.paths}, through a relay: {self.relayed or 'no'}"
 
@@ -128,22 +128,22 @@ class Pair:
         async with self.world.member(self.identities[1], home) as node:
             node.transport.rendezvous.candidates = lambda: [relay]
             node.transport.rendezvous.reservations.look()
-            await true(lambda: node.transport.rendezvous.reservations.relays)
+            await until(lambda: node.transport.rendezvous.reservations.relays)
             addresses = [f"{home.address}:{PORT}", f"via:{peer_text(relay)}"]
             if home.kind == "mapper":
                 mapper = PortMapper("", b"secret", lambda: None)
                 mapper.start(PORT)
-                await true(lambda: mapper.state.address)
+                await until(lambda: mapper.state.address)
                 addresses.insert(0, str(mapper.state.address))
             self.addresses = addresses
-            await true(lambda: self.peers[0] in node.transport.connected)
+            await until(lambda: self.peers[0] in node.transport.connected)
             self.paths[1] = node.transport.path(self.peers[0])
-            await true(lambda: self.over)
+            await until(lambda: self.over)
             if home.kind == "mapper":
                 await mapper.close()
 
     async def _call(self) -> None:
-        await true(lambda: self.world.relay_up and self.addresses)
+        await until(lambda: self.world.relay_up and self.addresses)
         async with self.world.member(self.identities[0], self.homes[0]) as node:
             if self.homes[0].router:
                 node.transport.rendezvous.candidates = lambda: [self.world.relay.peer]
@@ -160,13 +160,13 @@ class Pair:
                 self.over = True
 
     async def _relay(self, node: Node, peer: PeerId) -> str:
-        """Ask something through the relay, and return by which path."""
-        ways = [way for way in node.transport.client.fallbacks if way.name == "relay"]
+        """Send a request through the relay and return its path."""
+        routes = [route for route in node.transport.client.fallbacks if route.name == "relay"]
         paths = []
         dialler = PeerConnector(
             AddressBook(lambda _: False),
             node.context,
-            fallbacks=ways,
+            fallbacks=routes,
             opened=lambda _, path: paths.append(str(path)),
         )
         url = f"https://{host_name(peer)}/v1/where"

@@ -1,4 +1,4 @@
-"""How others see this node's port, and whether its router is one that cannot be punched."""
+"""Observing this node's external address and detecting a symmetric NAT."""
 
 import asyncio
 import socket
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.skipif(not hole_punching.CAN_SHARE, reason="this system
 
 
 async def seen_by(swarm, *others, **options):
-    """Return what a new node sees of itself in others."""
+    """Return a new node and its address as observed by `others`."""
     node = await swarm.node(**options)
     for other in others:
         node.transport.learn(other.peer, other.addresses)
@@ -47,7 +47,7 @@ async def test_a_single_observer(swarm):
     assert await node.transport.observer.observed() == (seen.outer,)
 
 
-async def test_one_with_two_ports_is_two(swarm):
+async def test_an_observer_with_two_ports_counts_twice(swarm):
     other = await swarm.node(second=True)
     node, seen = await seen_by(swarm, other)
     assert seen == ObservedAddress(Address("127.0.0.1", node.transport.port), symmetric=False)
@@ -90,7 +90,7 @@ async def test_it_is_remembered_until_the_address_changes(swarm, monkeypatch):
     assert len(looks) == 2
 
 
-async def test_what_was_asked_on_the_old_network_does_not_count_on_the_new_one(swarm, monkeypatch):
+async def test_a_network_change_discards_a_pending_result(swarm, monkeypatch):
     observer, looks = (await swarm.node()).transport.observer, []
 
     async def look() -> ObservedAddress:
@@ -107,7 +107,7 @@ async def test_what_was_asked_on_the_old_network_does_not_count_on_the_new_one(s
     "answer",
     [b"", b"\xc1", b"x" * 1000, b"\x91\xa0", b"\x91\xa9127.0.0.1", b"\x91\xa2\xff\xff", b"\x92\xa0\x01"],
 )
-async def test_nonsense_is_no_answer(swarm, monkeypatch, answer):
+async def test_malformed_replies_are_ignored(swarm, monkeypatch, answer):
     async def say(*_: object) -> web.Response:
         return web.Response(body=answer)
 
@@ -132,7 +132,7 @@ async def test_a_relayed_peer_does_not_get_the_relays_address(swarm, until):
     for node in (one, two):
         node.transport.learn(relay.peer, relay.addresses)
         node.transport.client.fallbacks[:] = [
-            way for way in node.transport.client.fallbacks if way.name == "relay"
+            route for route in node.transport.client.fallbacks if route.name == "relay"
         ]
     two.transport.rendezvous.candidates = lambda: [relay.peer]
     two.transport.rendezvous.reservations.look()

@@ -35,7 +35,7 @@ PMP_MAP = (
 )
 PMP_ADDRESS = bytes((0, 128, 0, 0)) + bytes(4) + bytes((5, 5, 5, 5))
 WRONG_VERSION = bytes((0, 128, 0, 1)) + bytes(4)
-"""What a router answers to PCP that speaks only NAT-PMP."""
+"""A NAT-PMP-only router's reply to a PCP request."""
 
 
 class Router:
@@ -72,20 +72,20 @@ async def router(monkeypatch, *answers: bytes):
 
 
 @pytest.fixture
-def impatient(monkeypatch):
+def short_timeouts(monkeypatch):
     monkeypatch.setattr(pcp, "TIMEOUT_S", 0.2)
     monkeypatch.setattr(pcp, "SECOND_TRY_S", 0.04)
 
 
 async def test_the_bytes_that_pcp_sends(monkeypatch):
     async with router(monkeypatch) as one:
-        asking = Pcp(HERE, b"secret")
+        client = Pcp(HERE, b"secret")
         nonce = hashlib.sha256(b"p2ptrain-pcp-v1\0secret").digest()[:12]  # stable across restarts
         one.answers = [bytes((2, 0x80, 0, 0)) + bytes(20)]
-        await asking.probe()
+        await client.probe()
         one.answers = [pcp_answer(nonce=nonce)]
-        assert await asking.open(4001, 5001) == PortMapping(Address("5.5.5.5", 5001), 7200)
-        await asking.close(4001, 5001)
+        assert await client.open(4001, 5001) == PortMapping(Address("5.5.5.5", 5001), 7200)
+        await client.close(4001, 5001)
     own = FOUR_IN_SIX + bytes((127, 0, 0, 1))
     inside = nonce + bytes((6, 0, 0, 0)) + (4001).to_bytes(2, "big")
     assert one.heard == [
@@ -104,23 +104,23 @@ async def test_the_bytes_that_pcp_sends(monkeypatch):
 async def test_with_ipv6_pcp_requests_a_pinhole(monkeypatch):
     heard = []
 
-    async def ask(gateway: Gateway, port: int, question: bytes, read) -> PortMapping:
-        heard.append(question)
-        return read(pcp_answer(nonce=question[24:36])[:44] + own)
+    async def ask(gateway: Gateway, port: int, request: bytes, read) -> PortMapping:
+        heard.append(request)
+        return read(pcp_answer(nonce=request[24:36])[:44] + own)
 
     monkeypatch.setattr(pcp, "ask", ask)
     own = bytes.fromhex("2a001450") + bytes(11) + b"\x02"
-    asking = Pcp(Gateway("fe80::1%eth0", "2a00:1450::2"), b"secret")
-    assert await asking.open(4001, 5001) == PortMapping(Address("2a00:1450::2", 5001), 7200)
+    client = Pcp(Gateway("fe80::1%eth0", "2a00:1450::2"), b"secret")
+    assert await client.open(4001, 5001) == PortMapping(Address("2a00:1450::2", 5001), 7200)
     assert (heard[0][8:24], heard[0][44:]) == (own, bytes(16))
 
 
 async def test_the_bytes_that_nat_pmp_sends(monkeypatch):
     async with router(monkeypatch, PMP_ADDRESS, PMP_MAP) as one:
-        asking = NatPmp(HERE)
-        await asking.probe()
-        assert await asking.open(4001, 5001) == PortMapping(Address("5.5.5.5", 5001), 7200)
-        await asking.close(4001, 5001)
+        client = NatPmp(HERE)
+        await client.probe()
+        assert await client.open(4001, 5001) == PortMapping(Address("5.5.5.5", 5001), 7200)
+        await client.close(4001, 5001)
     inside = bytes((0, 2, 0, 0)) + (4001).to_bytes(2, "big")
     assert one.heard == [
         bytes(2),
@@ -131,7 +131,7 @@ async def test_the_bytes_that_nat_pmp_sends(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("asking", "answer", "said"),
+    ("client", "answer", "expected"),
     [
         (Pcp(HERE, b""), WRONG_VERSION, "unsupported version"),
         (Pcp(HERE, b""), bytes((2, 0x80, 0, 2)) + bytes(20), "not allowed"),
@@ -141,10 +141,10 @@ async def test_the_bytes_that_nat_pmp_sends(monkeypatch):
         (NatPmp(HERE), bytes((0, 128, 1, 0)), "error 256"),
     ],
 )
-async def test_a_refusal_is_reported_at_once(monkeypatch, asking, answer, said):
+async def test_a_refusal_is_reported_at_once(monkeypatch, client, answer, expected):
     async with router(monkeypatch, answer) as one:
-        with pytest.raises(MappingError, match=said):
-            await asking.probe()
+        with pytest.raises(MappingError, match=expected):
+            await client.probe()
     assert len(one.heard) == 1
 
 
@@ -188,7 +188,7 @@ def test_unrelated_nat_pmp_replies_are_ignored(data):
 
 
 @pytest.mark.attack
-def test_random_bytes_are_an_answer_or_a_no_or_nothing():
+def test_mutated_replies_raise_only_mapping_errors():
     rng = random.Random(7)
     for _ in range(20_000):
         base = rng.choice((pcp_answer(), PMP_MAP, PMP_ADDRESS, WRONG_VERSION))
@@ -206,7 +206,7 @@ def test_random_bytes_are_an_answer_or_a_no_or_nothing():
                 read(bytes(data))
 
 
-async def test_a_lost_request_is_retransmitted(monkeypatch, impatient):
+async def test_a_lost_request_is_retransmitted(monkeypatch, short_timeouts):
     async with router(monkeypatch) as one:
         asked = asyncio.create_task(NatPmp(HERE).probe())
         while len(one.heard) < 2:
@@ -216,7 +216,7 @@ async def test_a_lost_request_is_retransmitted(monkeypatch, impatient):
     assert len(one.heard) == 3
 
 
-async def test_a_silent_router_times_out(monkeypatch, impatient):
+async def test_a_silent_router_times_out(monkeypatch, short_timeouts):
     async with router(monkeypatch) as one:
         with pytest.raises(MappingError, match="no answer"):
             await NatPmp(HERE).probe()
@@ -238,7 +238,7 @@ async def test_a_foreign_source_address_is_reported(monkeypatch):
 
 
 @pytest.mark.attack
-async def test_only_the_gateway_may_answer(monkeypatch, impatient):
+async def test_only_the_gateway_may_answer(monkeypatch, short_timeouts):
     """Another computer answers sooner; the system drops it."""
     async with router(monkeypatch) as one:
         loop = asyncio.get_running_loop()

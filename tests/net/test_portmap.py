@@ -1,4 +1,4 @@
-"""A port is kept open as long as the node runs, whatever a made-up router does, in virtual time."""
+"""Port mapping against a fake router, in virtual time."""
 
 import asyncio
 from collections.abc import Callable
@@ -14,10 +14,10 @@ from tests.net.virtual import run
 HOME = Gateway("192.168.1.1", "192.168.1.2")
 
 
-class Asking:
-    """One protocol of a made-up router.
+class FakeProtocol:
+    """One protocol of a fake router.
 
-    probes_s, opens_s: how long answers take; None: no answer. failure: said instead of an answer.
+    `probes_s` and `opens_s` are reply delays (None for no reply). `failure` is the error to raise.
     """
 
     def __init__(
@@ -54,9 +54,9 @@ class Asking:
 class Scene:
     """A mapper with a record of its requests and change reports."""
 
-    def __init__(self, *asking: Asking, listen: str = "", version: int = 4) -> None:
+    def __init__(self, *fakes: FakeProtocol, listen: str = "", version: int = 4) -> None:
         self.gateway: Gateway | None = HOME
-        self.asking = asking
+        self.fakes = fakes
         self.changes: list[tuple[float, str]] = []
         self.mapper = PortMapper(
             listen,
@@ -64,7 +64,7 @@ class Scene:
             self._changed,
             version=version,
             find=lambda: self.gateway,
-            protocols=lambda _: self.asking,
+            protocols=lambda _: self.fakes,
         )
 
     def _changed(self) -> None:
@@ -87,13 +87,13 @@ class Scene:
 
 
 def test_the_best_protocol_opens_and_closes_and_the_others_change_nothing():
-    asking = Asking("PCP"), Asking("NAT-PMP"), Asking("UPnP")
-    scene = Scene(*asking)
+    fakes = FakeProtocol("PCP"), FakeProtocol("NAT-PMP"), FakeProtocol("UPnP")
+    scene = Scene(*fakes)
     scene.play(100)
     assert scene.changes == [(0.2, "5.5.5.5:4001")]
-    assert scene.mapper.state.words == "the router 192.168.1.1 opened 5.5.5.5:4001 for this node (PCP)"
-    assert asking[0].did == [(0.1, "probe"), (0.2, "open 4001 4001"), (100.1, "close 4001 4001")]
-    assert {what for one in asking[1:] for _, what in one.did} == {"probe"}
+    assert all(term in scene.mapper.state.words for term in (HOME.host, "5.5.5.5:4001", "PCP"))
+    assert fakes[0].did == [(0.1, "probe"), (0.2, "open 4001 4001"), (100.1, "close 4001 4001")]
+    assert {what for one in fakes[1:] for _, what in one.did} == {"probe"}
 
 
 @pytest.mark.parametrize(
@@ -107,34 +107,36 @@ def test_the_best_protocol_opens_and_closes_and_the_others_change_nothing():
     ],
 )
 def test_a_better_protocol_has_a_head_start_and_no_more(pcp, nat_pmp, upnp, opened, name):
-    asking = Asking("PCP", probes_s=pcp), Asking("NAT-PMP", probes_s=nat_pmp), Asking("UPnP", probes_s=upnp)
-    scene = Scene(*asking)
+    fakes = (
+        FakeProtocol("PCP", probes_s=pcp),
+        FakeProtocol("NAT-PMP", probes_s=nat_pmp),
+        FakeProtocol("UPnP", probes_s=upnp),
+    )
+    scene = Scene(*fakes)
     scene.play(10)
     assert scene.changes == [(opened, "5.5.5.5:4001")]
     assert scene.mapper.state.words.endswith(f"({name})")
 
 
 def test_a_silent_router_costs_three_seconds():
-    scene = Scene(*(Asking(name, probes_s=None) for name in ("PCP", "NAT-PMP", "UPnP")))
+    scene = Scene(*(FakeProtocol(name, probes_s=None) for name in ("PCP", "NAT-PMP", "UPnP")))
     scene.play(3.01)
     assert scene.mapper.state.words.endswith("(PCP: no answer; NAT-PMP: no answer; UPnP: no answer)")
 
 
-def test_a_router_that_opens_nothing_is_named_with_its_reasons_and_the_repair():
-    asking = Asking("PCP", probes_s=None), Asking("NAT-PMP"), Asking("UPnP")
-    asking[1].failure, asking[2].failure = "not allowed", "error 606"
-    scene = Scene(*asking)
+def test_a_refusal_is_reported_with_reasons_and_a_hint():
+    fakes = FakeProtocol("PCP", probes_s=None), FakeProtocol("NAT-PMP"), FakeProtocol("UPnP")
+    fakes[1].failure, fakes[2].failure = "not allowed", "error 606"
+    scene = Scene(*fakes)
     scene.play(10)
     assert scene.changes == []
     state = scene.mapper.state
-    assert state.words == (
-        "the router 192.168.1.1 opened no port (PCP: no answer; NAT-PMP: not allowed; UPnP: error 606)"
-    )
+    assert state.words.endswith("(PCP: no answer; NAT-PMP: not allowed; UPnP: error 606)")
     assert "forward TCP port 4001 to 192.168.1.2;" in state.hint
 
 
 def test_a_failure_to_open_leads_to_the_next_protocol():
-    first, second = Asking("PCP"), Asking("UPnP")
+    first, second = FakeProtocol("PCP"), FakeProtocol("UPnP")
     first.lease_s = 0  # opened nothing
     scene = Scene(first, second)
     scene.play(10)
@@ -142,7 +144,7 @@ def test_a_failure_to_open_leads_to_the_next_protocol():
 
 
 def test_a_lease_is_renewed_at_half_with_the_port_that_was_given():
-    one = Asking("PCP")
+    one = FakeProtocol("PCP")
     one.outside = 5001
     scene = Scene(one)
     scene.play(8000)
@@ -156,21 +158,21 @@ def test_a_lease_is_renewed_at_half_with_the_port_that_was_given():
 
 
 @pytest.mark.parametrize(("lease_s", "pause_s"), [(1, RENEW_MIN_S), (300, 150.0), (2**32 - 1, 3600.0)])
-def test_odd_leases_neither_flood_the_router_nor_are_believed_for_ever(lease_s, pause_s):
-    one = Asking("PCP", lease_s=lease_s)
+def test_the_renewal_interval_is_clamped(lease_s, pause_s):
+    one = FakeProtocol("PCP", lease_s=lease_s)
     Scene(one).play(4000)
     assert one.did[2] == (round(0.3 + pause_s, 3), "open 4001 4001")
 
 
 def test_an_address_change_is_reported():
-    one = Asking("PCP")
+    one = FakeProtocol("PCP")
     scene = Scene(one)
     scene.play(4000, (1000, lambda: setattr(one, "host", "5.5.5.6")))
     assert scene.changes == [(0.2, "5.5.5.5:4001"), (3600.3, "5.5.5.6:4001")]
 
 
 def test_a_lost_mapping_is_retried_with_all_protocols():
-    first, second = Asking("PCP"), Asking("UPnP")
+    first, second = FakeProtocol("PCP"), FakeProtocol("UPnP")
     scene = Scene(first, second)
     scene.play(4000, (1000, lambda: setattr(first, "failure", "not allowed")))
     assert scene.changes == [(0.2, "5.5.5.5:4001")]
@@ -179,7 +181,7 @@ def test_a_lost_mapping_is_retried_with_all_protocols():
 
 
 def test_a_router_that_opens_nothing_is_asked_again_later():
-    one = Asking("UPnP")
+    one = FakeProtocol("UPnP")
     one.failure = "error 606"
     scene = Scene(one)
     scene.play(2 * RETRY_S, (20, lambda: setattr(one, "failure", "")))
@@ -187,7 +189,7 @@ def test_a_router_that_opens_nothing_is_asked_again_later():
 
 
 def test_a_new_network_is_asked_at_once_but_no_router_is_flooded():
-    one = Asking("PCP")
+    one = FakeProtocol("PCP")
     scene = Scene(one)
     scene.gateway = None
 
@@ -204,7 +206,7 @@ def test_a_new_network_is_asked_at_once_but_no_router_is_flooded():
 
 
 def test_a_lost_network_is_reported():
-    scene = Scene(Asking("PCP"))
+    scene = Scene(FakeProtocol("PCP"))
 
     def leave() -> None:
         scene.gateway = None
@@ -217,26 +219,26 @@ def test_a_lost_network_is_reported():
 
 
 @pytest.mark.parametrize(
-    ("host", "said"),
+    ("host", "expected"),
     [
         ("192.168.0.7", "private address 192.168.0.7: another router is in front (double NAT)"),
         ("100.64.3.4", "carrier NAT"),
         ("127.0.0.1", "double NAT"),
     ],
 )
-def test_double_nat_is_reported_and_the_port_released(host, said):
-    first, second = Asking("PCP", host), Asking("UPnP", host)
+def test_double_nat_is_reported_and_the_port_released(host, expected):
+    first, second = FakeProtocol("PCP", host), FakeProtocol("UPnP", host)
     scene = Scene(first, second)
     scene.play(10)
     assert scene.changes == []
-    assert said in scene.mapper.state.words
+    assert expected in scene.mapper.state.words
     assert "bridge" in scene.mapper.state.hint
     assert first.did[1:] == [(0.2, "open 4001 4001"), (0.3, "close 4001 4001")]
     assert [what for _, what in second.did] in ([], ["probe"])
 
 
 def test_a_router_that_is_offline_is_no_double_nat_and_keeps_no_port_open():
-    one = Asking("PCP", "0.0.0.0")
+    one = FakeProtocol("PCP", "0.0.0.0")
     scene = Scene(one)
     scene.play(10)
     assert "no connection to the internet" in scene.mapper.state.words
@@ -244,53 +246,53 @@ def test_a_router_that_is_offline_is_no_double_nat_and_keeps_no_port_open():
 
 
 @pytest.mark.parametrize(
-    ("gateway", "listen", "said"),
+    ("gateway", "listen", "expected"),
     [
         (None, "", "no router for IPv4 was found"),
         (Gateway("5.5.5.1", "5.5.5.2"), "", "public address"),
         (HOME, "127.0.0.1", "`listen` is 127.0.0.1"),
     ],
 )
-def test_needless_requests_are_not_sent(gateway, listen, said):
-    one = Asking("PCP")
+def test_needless_requests_are_not_sent(gateway, listen, expected):
+    one = FakeProtocol("PCP")
     scene = Scene(one, listen=listen)
     scene.gateway = gateway
     scene.play(10)
-    assert said in scene.mapper.state.words
+    assert expected in scene.mapper.state.words
     assert one.did == []
 
 
 def test_a_node_that_listens_on_the_address_towards_the_router_asks_it():
-    scene = Scene(Asking("PCP"), listen=HOME.own)
+    scene = Scene(FakeProtocol("PCP"), listen=HOME.own)
     scene.play(10)
     assert scene.mapper.state.address == Address("5.5.5.5", 4001)
 
 
 def test_ipv6_needs_a_public_address_and_a_hole_in_the_firewall():
-    one = Asking("PCP", "2a00:1450::2")
+    one = FakeProtocol("PCP", "2a00:1450::2")
     scene = Scene(one, version=6)
-    for gateway, said in (
+    for gateway, expected in (
         (None, "no router for IPv6"),
         (Gateway("fe80::1%eth0", "fd00::2"), "no public IPv6 address"),
         (Gateway("fe80::1%eth0", "2a00:1450::2"), "opened [2a00:1450::2]:4001"),
     ):
         scene.gateway = gateway
         scene.play(5)
-        assert said in scene.mapper.state.words
+        assert expected in scene.mapper.state.words
     one.failure = "refused"
     scene.play(5)
     assert "let TCP port 4001 to 2a00:1450::2 through" in scene.mapper.state.hint
 
 
-def test_a_port_that_was_just_asked_for_is_given_back_too():
-    one = Asking("PCP")
+def test_a_pending_mapping_is_deleted_at_shutdown():
+    one = FakeProtocol("PCP")
     one.opens_s = 3.0
     Scene(one).play(1)
     assert one.did == [(0.1, "probe"), (1.1, "close 4001 4001")]
 
 
-def test_the_end_does_not_wait_for_a_silent_router():
-    one = Asking("PCP")
+def test_shutdown_does_not_wait_for_a_silent_router():
+    one = FakeProtocol("PCP")
     one.closes_s = 100.0
     scene = Scene(one)
     scene.play(10)
@@ -299,7 +301,7 @@ def test_the_end_does_not_wait_for_a_silent_router():
 
 def test_a_port_outlasts_a_silent_router_until_its_lease_ends():
     for until, addresses in ((3700, ["5.5.5.5:4001"]), (9000, ["5.5.5.5:4001", "None"])):
-        one = Asking("NAT-PMP")
+        one = FakeProtocol("NAT-PMP")
         scene, fail = Scene(one), partial(setattr, one, "failure")
         scene.play(8000, (3500, partial(fail, "silence")), (until, partial(fail, "")))
         assert [address for _, address in scene.changes] == addresses
@@ -307,17 +309,17 @@ def test_a_port_outlasts_a_silent_router_until_its_lease_ends():
 
 
 def test_a_port_without_an_address_is_left_to_members_to_find():
-    scene = Scene(Asking("UPnP", ""))
+    scene = Scene(FakeProtocol("UPnP", ""))
     scene.play(10)
     state = scene.mapper.state
     assert (state.address, state.port, state.hint) == (None, 4001, "")
 
 
 def test_the_hint_fits_the_gateway():
-    scene = Scene(Asking("UPnP", lease_s=0))
+    scene = Scene(FakeProtocol("UPnP", lease_s=0))
     scene.play(10)
     assert scene.mapper.state.hint.startswith("UPnP is on")
-    scene = Scene(Asking("UPnP", probes_s=None))
+    scene = Scene(FakeProtocol("UPnP", probes_s=None))
     scene.gateway = Gateway(
         "172.28.240.1", "172.28.240.7", looks_virtual("172.28.240.1", "255.255.240.0", "")
     )

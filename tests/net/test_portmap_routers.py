@@ -38,7 +38,7 @@ async def keep_open(
     crash: bool = False,
     version: int = 4,
 ) -> None:
-    """Keep a port open at home while something is done outside, from this loop."""
+    """Keep a port mapped in `home` while `meanwhile` runs on the current loop."""
     here = asyncio.get_running_loop()
 
     async def inside() -> None:

@@ -28,7 +28,7 @@ async def dialled(port: int, *pieces: bytes):
 
 
 async def ended(reader: asyncio.StreamReader) -> bytes:
-    """Everything until the end, which must come."""
+    """Read until the connection closes."""
     async with asyncio.timeout(20.0):
         try:
             return await reader.read()
@@ -116,14 +116,14 @@ async def test_preambles_count_like_all_connections(swarm, monkeypatch, until):
         connection = await arrival.wait()
         reader, _ = await stack.enter_async_context(dialled(node.transport.port, MAGIC))
         fourth, _ = await stack.enter_async_context(dialled(node.transport.port, MAGIC))
-        assert await ended(fourth) == b"", "three are counted; who was awaited is not"
+        assert await ended(fourth) == b"", "an expected connection does not count"
         connection.close()
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(reader.read(1), 0.05)
     arrival.close()
 
 
-async def test_what_came_and_was_not_taken_is_closed():
+async def test_an_uncollected_connection_is_closed():
     arrivals = Arrivals()
     arrival = arrivals.expect(PreambleKind.SPLICE, peer=b"somebody")
     ours, theirs = socket.socketpair()
@@ -135,7 +135,7 @@ async def test_what_came_and_was_not_taken_is_closed():
     theirs.close()
 
 
-async def test_what_is_awaited_is_bounded(monkeypatch):
+async def test_expected_connections_are_limited(monkeypatch):
     monkeypatch.setattr(preamble, "EXPECTED_MAX", 2)
     arrivals = Arrivals()
     first, _ = arrivals.expect(PreambleKind.SPLICE, TOKEN), arrivals.expect(PreambleKind.PUNCH, TOKEN)

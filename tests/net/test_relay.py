@@ -28,17 +28,17 @@ def via(*relays) -> list[str]:
 
 def only(node, *names: RouteName) -> None:
     """Restrict a node to these routes."""
-    ways = node.transport.client.fallbacks
-    ways[:] = [way for way in ways if way.name in names]
+    routes = node.transport.client.fallbacks
+    routes[:] = [route for route in routes if route.name in names]
 
 
 def by_websocket(node) -> None:
-    """Let a node know no port where a relay splices."""
+    """Force a node to tunnel through WebSockets."""
     node.transport.rendezvous._tunnels._where = lambda _: None
 
 
 async def wait_at(node, *relays, until) -> None:
-    """Let a node be called at relays, and nowhere else."""
+    """Make reservations at these relays."""
     for one in relays:
         node.transport.learn(one.peer, one.addresses)
     node.transport.rendezvous.candidates = lambda: [one.peer for one in relays]
@@ -67,9 +67,9 @@ def blob_of(tmp_path, size: int):
 
 
 class Tap:
-    """A relay that looks at what it passes on, and may do worse.
+    """A relay that records traffic and can tamper with it.
 
-    flip_at: changes one bit of that byte. stop_at: passes nothing on from that byte on, and says nothing.
+    It flips a bit at offset `flip_at`, and silently stops forwarding at offset `stop_at`.
     """
 
     def __init__(self, flip_at: int = -1, stop_at: int = -1) -> None:
@@ -78,10 +78,10 @@ class Tap:
 
     async def splice(self, one, two, pay, idle_s, piece_bytes) -> None:
         async with asyncio.timeout(idle_s), asyncio.TaskGroup() as both:
-            both.create_task(self._pour(one, two))
-            both.create_task(self._pour(two, one))
+            both.create_task(self._copy(one, two))
+            both.create_task(self._copy(two, one))
 
-    async def _pour(self, source, sink) -> None:
+    async def _copy(self, source, sink) -> None:
         loop = asyncio.get_running_loop()
         while piece := bytearray(await loop.sock_recv(source, 1 << 16)):
             before = len(self.seen)
@@ -121,7 +121,7 @@ async def test_messages_and_weights_travel_through_a_relay(three, until, tmp_pat
 @pytest.mark.asyncio(loop_factories=("asyncio", "uvloop"))
 @pytest.mark.parametrize("forced", [False, True], ids=["splices", "by WebSocket"])
 async def test_a_relay_reaches_its_own_guests(three, until, tmp_path, forced):
-    """Of two computers one can be dialled: it gets the weights of the other all the same."""
+    """If only one of two peers is reachable, it can still download from the other."""
     _, middle, called = three
     if forced:
         by_websocket(called)
@@ -136,7 +136,7 @@ async def test_a_relay_reaches_its_own_guests(three, until, tmp_path, forced):
 
 
 async def test_a_whole_mesh_fits_through_one_relay_where_only_https_gets_through(three, swarm, until):
-    """Each end is a connection to the relay then, and so is each call."""
+    """Every tunnel and every call then takes a connection to the relay."""
     caller, middle, called = three
     by_websocket(caller)
     others = [called, *[await swarm.node() for _ in range(MESH_PEERS_MAX - 2)]]
@@ -147,12 +147,12 @@ async def test_a_whole_mesh_fits_through_one_relay_where_only_https_gets_through
     assert all([await caller.transport.dial(node.peer) for node in others])
 
 
-async def test_a_relay_that_carries_all_it_may_is_still_reached(three, swarm, until, monkeypatch):
+async def test_a_full_relay_stays_reachable(three, swarm, until, monkeypatch):
     """Sessions have a separate limit, since their ends take half of a node's connections."""
     caller, middle, called = three
     assert await caller.transport.dial(called.peer)
     await until(lambda: called.events.ups)
-    monkeypatch.setattr(server, "CONNECTIONS_MAX", 4)  # who waits, who called, and the two ends
+    monkeypatch.setattr(server, "CONNECTIONS_MAX", 4)  # the reservation, the call and the two ends
     assert await (await swarm.node()).dial(middle)
 
 
@@ -188,8 +188,8 @@ async def test_a_relay_cannot_redirect_a_call_to_another_peer(three, swarm, unti
     caller, middle, called = three
     other = await swarm.node()
     await wait_at(other, middle, until=until)
-    places = middle.transport.rendezvous.relay._guests
-    places[called.peer], places[other.peer] = places[other.peer], places[called.peer]
+    guests = middle.transport.rendezvous.relay._guests
+    guests[called.peer], guests[other.peer] = guests[other.peer], guests[called.peer]
     session = middle.transport.rendezvous.relay._open
     middle.transport.rendezvous.relay._open = lambda one, _, token: session(one, other.peer, token)
     assert not await caller.transport.dial(called.peer)
@@ -205,18 +205,18 @@ async def test_a_transfer_resumes_through_another_relay(swarm, three, until, tmp
     await wait_at(called, first, second, until=until)
     monkeypatch.setattr(called.transport.bandwidth.up, "bytes_per_s", 10_000_000)
     blob = blob_of(tmp_path, 6_000_000)
-    bringing = asyncio.create_task(fetch(caller.transport, called.peer, blob, 6_000_000, tmp_path, 20.0))
+    download = asyncio.create_task(fetch(caller.transport, called.peer, blob, 6_000_000, tmp_path, 20.0))
     await until(lambda: first.transport.rendezvous.relay.carried_bytes > 1_000_000)
     await first.transport.close()
     async with asyncio.timeout(15.0):
-        await bringing
+        await download
     assert second.transport.rendezvous.relay.carried_bytes > 1_000_000
     assert caller.transport.traffic.total.blobs_down < 1.5 * 6_000_000
 
 
 @pytest.mark.parametrize("websockets", [False, True], ids=["spliced", "by WebSocket"])
 async def test_a_silent_relay_times_out(swarm, three, tmp_path, monkeypatch, websockets):
-    """As when its computer loses power: nothing comes any more, not even an end."""
+    """As in a power cut, the connection is not even closed."""
     caller, _, called = three
     if websockets:
         by_websocket(caller)

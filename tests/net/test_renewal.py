@@ -95,7 +95,7 @@ async def test_an_issuer_that_is_off_is_asked_less_and_less_often_and_nothing_is
     assert waits[0] == timedelta(seconds=RETRY_FIRST_S)
     assert waits[1] == 2 * waits[0]
     assert max(waits) == timedelta(seconds=RETRY_MAX_S)
-    assert len(world.asked) < 5 * 24 + 10  # one an hour, once it is that rare
+    assert len(world.asked) < 5 * 24 + 10  # hourly once the backoff is at its maximum
     assert "could not be renewed yet" in world.told[-1]
     world.up = True
     await world.live(DAY / 12)
@@ -114,7 +114,7 @@ async def test_it_waits_an_hour_at_most_because_computers_sleep():
 
 
 @pytest.mark.parametrize("seed", [20261120])
-async def test_any_moment_of_being_switched_off_and_on(seed):
+async def test_renewal_survives_random_downtime(seed):
     rng = Random(seed)
     for _ in range(20):
         world = World()
@@ -154,7 +154,7 @@ async def test_a_certificate_for_another_peer_or_swarm_is_rejected():
         assert world.kept == []
 
 
-async def test_an_issuer_at_its_own_end_gives_nothing_that_lasts_longer():
+async def test_an_expiring_issuer_cannot_extend_a_certificate():
     world = World()
     world.now = NOW + 85 * DAY
     short = world.admission.issuer.certify(ME, Role.MEMBER, 0, world.now)
@@ -176,7 +176,7 @@ def test_an_issuer_takes_role_and_slot_from_the_certificate_and_remembers_them()
 
 
 @pytest.mark.parametrize("days", [31, 91])
-def test_what_has_expired_is_not_renewed(days):
+def test_an_expired_certificate_is_not_renewed(days):
     world = World()
     member = world.renewer.membership.member
     world.now = NOW + days * DAY
@@ -188,13 +188,13 @@ def test_what_has_expired_is_not_renewed(days):
 # -- over TLS --------------------------------------------------------------------------------------
 
 
-def make_desk(swarm, banned=frozenset()):
+def make_server(swarm, banned=frozenset()):
     return RenewalServer(Admission(swarm.issuer, AdmissionBook(), lambda _: None, banned.__contains__))
 
 
 async def test_renewal_over_mutual_tls(swarm, until):
-    desk = make_desk(swarm)
-    issuer = await swarm.node(routes=desk.routes())
+    server = make_server(swarm)
+    issuer = await swarm.node(routes=server.routes())
     identity = Identity.create()
     old = swarm.issuer.certify(identity.peer, Role.MEMBER, 3, wall_clock() - 25 * DAY)
     member = await swarm.node(identity, old)
@@ -211,8 +211,8 @@ async def test_renewal_over_mutual_tls(swarm, until):
 
 
 async def test_a_non_issuer_refuses(swarm):
-    plain, desk = await swarm.pair(), RenewalServer(None)
-    closed = await swarm.node(routes=desk.routes())
+    plain, server = await swarm.pair(), RenewalServer(None)
+    closed = await swarm.node(routes=server.routes())
     one, other = plain
     await one.dial(other)
     await one.dial(closed)
@@ -223,7 +223,7 @@ async def test_a_non_issuer_refuses(swarm):
 
 async def test_revoked_and_frequent_requests_are_refused(swarm):
     banned: set[bytes] = set()
-    issuer = await swarm.node(routes=make_desk(swarm, banned).routes())
+    issuer = await swarm.node(routes=make_server(swarm, banned).routes())
     member = await swarm.node()
     await member.dial(issuer)
     for _ in range(3):

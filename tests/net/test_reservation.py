@@ -1,4 +1,4 @@
-"""A peer that may be out of reach waits at two relays, and finds others when one is lost."""
+"""An unreachable node keeps reservations at two relays and replaces lost ones."""
 
 import asyncio
 import contextlib
@@ -30,7 +30,7 @@ PEERS = [PeerId(bytes([number]) * 32) for number in range(1, 5)]
 A, B, C, D = PEERS
 
 
-class Lines:
+class FakeRelays:
     """Fake relays. `down` do not reply, `asked` holds the dial times, and `said` what they received."""
 
     def __init__(self, *down: PeerId) -> None:
@@ -67,105 +67,105 @@ async def agree(relay: PeerId, call: IncomingCall) -> CallReply:
 
 
 @contextlib.asynccontextmanager
-async def waiting(lines, candidates, answer=agree):
-    told: list[tuple[PeerId, ...]] = []
-    one = Reservations(lines, answer, lambda: candidates, told.append, Random(3))
+async def waiting(relays, candidates, answer=agree):
+    changes: list[tuple[PeerId, ...]] = []
+    one = Reservations(relays, answer, lambda: candidates, changes.append, Random(3))
     running = asyncio.create_task(one.run())
     try:
-        yield one, told
+        yield one, changes
     finally:
         running.cancel()
         await one.close()
 
 
 def test_the_first_two_relays_are_kept_and_reported():
-    async def story():
-        lines = Lines(A)
-        async with waiting(lines, [A, B, C, D]) as (one, told):
+    async def scenario():
+        relays = FakeRelays(A)
+        async with waiting(relays, [A, B, C, D]) as (one, changes):
             await asyncio.sleep(1.0)
             assert set(one.relays) == {B, C}
-            assert told == [(B,), (B, C)]
+            assert changes == [(B,), (B, C)]
 
-    run(story())
+    run(scenario())
 
 
 def test_a_lost_relay_is_replaced_at_once_and_not_asked_again_soon():
-    async def story():
-        lines = Lines()
-        async with waiting(lines, [A, B, C]) as (one, told):
+    async def scenario():
+        relays = FakeRelays()
+        async with waiting(relays, [A, B, C]) as (one, changes):
             await asyncio.sleep(1.0)
-            lines.end(A)
+            relays.end(A)
             await asyncio.sleep(0.2)
             assert set(one.relays) == {B, C}
-            assert told[-2:] == [(B,), (B, C)]
+            assert changes[-2:] == [(B,), (B, C)]
             await asyncio.sleep(60.0)
             assert set(one.relays) == {B, C}
 
-    run(story())
+    run(scenario())
 
 
 def test_a_relay_that_forwards_no_calls_is_replaced():
-    async def story():
-        lines, call = Lines(), msgspec.msgpack.encode(IncomingCall(1, D, CallRequest(RELAY, bytes(16))))
-        async with waiting(lines, [A, B, C]) as (_, told):
+    async def scenario():
+        relays, call = FakeRelays(), msgspec.msgpack.encode(IncomingCall(1, D, CallRequest(RELAY, bytes(16))))
+        async with waiting(relays, [A, B, C]) as (_, changes):
             for _ in range(10):
                 await asyncio.sleep(600.0)
-                lines.say(A, call)
-            assert told == [(A,), (A, B), (A, C)]
+                relays.say(A, call)
+            assert changes == [(A,), (A, B), (A, C)]
 
-    run(story())
+    run(scenario())
 
 
 def test_a_network_change_renews_all_reservations():
     """The old connections are dead, which would go unnoticed for half a minute."""
 
-    async def story():
-        lines = Lines()
-        async with waiting(lines, [A, B, C]) as (one, _):
+    async def scenario():
+        relays = FakeRelays()
+        async with waiting(relays, [A, B, C]) as (one, _):
             await asyncio.sleep(1.0)
             one.renew()
             await asyncio.sleep(0.5)
             assert set(one.relays) == {A, B}
-            assert Counter(peer for peer, _ in lines.asked) == {A: 2, B: 2}
+            assert Counter(peer for peer, _ in relays.asked) == {A: 2, B: 2}
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.parametrize("greets", [False, True], ids=["down", "ends at once"])
 def test_relays_that_fail_are_asked_ever_less_often(greets):
     """Every change of reservations is announced to the whole swarm."""
 
-    async def story():
-        lines = Lines() if greets else Lines(A, B)
-        async with waiting(lines, [A, B]):
+    async def scenario():
+        relays = FakeRelays() if greets else FakeRelays(A, B)
+        async with waiting(relays, [A, B]):
             while asyncio.get_running_loop().time() < 3600.0:
                 await asyncio.sleep(1.0)
-                for relay in lines.open:
-                    lines.end(relay)
-        times = [at for peer, at in lines.asked if peer == A]
+                for relay in relays.open:
+                    relays.end(relay)
+        times = [at for peer, at in relays.asked if peer == A]
         gaps = [later - earlier for earlier, later in pairwise(times)]
         assert 14 <= len(times) <= 24
         assert min(gaps) > 3.0
         assert max(gaps) <= 1.25 * RETRY_MAX_S + 6.0
-        assert max(Counter(peer for peer, _ in lines.asked).values()) == len(times)
+        assert max(Counter(peer for peer, _ in relays.asked).values()) == len(times)
 
-    run(story())
+    run(scenario())
 
 
 def test_needless_reservations_are_released():
-    async def story():
-        lines, candidates = Lines(), [A, B]
-        async with waiting(lines, candidates) as (one, told):
+    async def scenario():
+        relays, candidates = FakeRelays(), [A, B]
+        async with waiting(relays, candidates) as (one, changes):
             await asyncio.sleep(1.0)
             candidates.clear()
             one.look()
             await asyncio.sleep(0.1)
-            assert (one.relays, told[-1], lines.open) == ((), (), {})
+            assert (one.relays, changes[-1], relays.open) == ((), (), {})
             candidates += [C]
             await asyncio.sleep(6.0)
             assert one.relays == (C,)
 
-    run(story())
+    run(scenario())
 
 
 @pytest.mark.attack
@@ -175,17 +175,17 @@ def test_needless_reservations_are_released():
     ids=["nonsense", "nothing", "a flood"],
 )
 def test_a_relay_that_breaks_rules_is_left(said):
-    async def story():
-        lines = Lines()
-        async with waiting(lines, [A]) as (one, _):
+    async def scenario():
+        relays = FakeRelays()
+        async with waiting(relays, [A]) as (one, _):
             await asyncio.sleep(1.0)
             for data in said:
-                lines.say(A, data)
+                relays.say(A, data)
             await asyncio.sleep(0.5)
             assert one.relays == ()
-            assert len(lines.said) <= 72
+            assert len(relays.said) <= 72
 
-    run(story())
+    run(scenario())
 
 
 def test_a_slow_answer_holds_up_no_other():
@@ -193,23 +193,23 @@ def test_a_slow_answer_holds_up_no_other():
         await asyncio.sleep(100.0 if call.number == 1 else 0.1)
         return CallReply(call.number, agreed=False)
 
-    async def story():
-        lines = Lines()
-        async with waiting(lines, [A], answer):
+    async def scenario():
+        relays = FakeRelays()
+        async with waiting(relays, [A], answer):
             await asyncio.sleep(1.0)
             for number in (1, 2):
                 data = msgspec.msgpack.encode(IncomingCall(number, B, CallRequest(RELAY, bytes(16))))
-                lines.say(A, data)
+                relays.say(A, data)
             await asyncio.sleep(1.0)
-            assert [msgspec.msgpack.decode(one, type=CallReply).number for one in lines.said] == [2]
+            assert [msgspec.msgpack.decode(one, type=CallReply).number for one in relays.said] == [2]
 
-    run(story())
+    run(scenario())
 
 
 # -- with real relays --------------------------------------------------------------------------------
 
 
-async def test_members_that_are_no_relays_are_passed_over(swarm, until):
+async def test_members_that_do_not_relay_are_skipped(swarm, until):
     one, none, good = await swarm.node(), await swarm.node(relay=None), await swarm.node()
     for other in (none, good):
         one.transport.learn(other.peer, other.addresses)
@@ -272,7 +272,7 @@ async def test_reservations_are_limited_and_a_new_one_replaces_the_old(swarm, un
     ],
     ids=["noise", "too long", "text", "a flood"],
 )
-async def test_a_guest_that_breaks_rules_is_shown_out(swarm, until, said):
+async def test_a_misbehaving_guest_is_dropped(swarm, until, said):
     middle, guest = await swarm.node(), await swarm.node()
     guest.transport.learn(middle.peer, middle.addresses)
     async with guest.transport.client.websocket(middle.peer, RELAY_PATH, CALL_BYTES_MAX) as websocket:

@@ -1,8 +1,8 @@
 """No attack exhausts a node: its cost is bounded, members are still served, and nothing leaks.
 
-The victim is a process of its own with short time-outs (`hardened.py`), the same one for all attacks: each
-may take 20 MB of its memory, all together twice that. `pytest -k resource_` runs the 12 cases that were found
-before the code was written, on asyncio and, with `-m thorough`, on uvloop.
+All tests share one victim process with short timeouts (`hardened.py`). Each attack
+may cost it 20 MB of memory, and all together twice that. `pytest -k resource_` runs the 12 numbered cases
+on asyncio and, with `-m thorough`, on uvloop.
 """
 
 import asyncio
@@ -28,6 +28,7 @@ import pytest
 from p2ptrain.net.trust.certificates import host_name
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol import limits
+from tests.net.attacks import REQUESTS
 from tests.net.conftest import Node, Swarm
 
 pytestmark = [
@@ -43,15 +44,11 @@ ANSWER_S = 3.0
 DRIP_S = 0.2
 
 GONE_S = 8.0
-"""Eight times the victim's patience."""
+"""Eight times the victim's timeout."""
 
-Line = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 ROOT = Path(__file__).parents[2]
-UPGRADE = (
-    b"GET /v1/ws HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
-    b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
-)
 
 
 class Victim:
@@ -117,7 +114,7 @@ class Attack:
 
     # -- the honest --------------------------------------------------------------------------------
 
-    async def somebody_comes(self) -> None:
+    async def add_member(self) -> None:
         """An honest member connects."""
         identity = Identity.create()
         node = Node(identity, self.victim.swarm.certify(identity))
@@ -126,7 +123,7 @@ class Attack:
         async with asyncio.timeout(ANSWER_S):
             assert await node.transport.dial(self.victim.identity.peer, [self.victim.address])
 
-    async def all_are_answered(self) -> None:
+    async def check_echo(self) -> None:
         """Every honest member gets a frame back."""
         frame = os.urandom(8)
         for node in self._nodes:
@@ -143,20 +140,20 @@ class Attack:
     # -- attackers ---------------------------------------------------------------------------------
 
     def tcp(self, host: str) -> socket.socket:
-        """Only TCP, from an address of this computer."""
+        """Open a plain TCP connection from a loopback address."""
         line = socket.create_connection(("127.0.0.1", self.victim.port), source_address=(host, 0))
         self._sockets.append(line)
         time.sleep(0.0003)  # overflowing the listen backlog would cost a retransmission of 1 s
         return line
 
-    async def stream(self, host: str) -> Line:
-        """Only TCP, to be read and written."""
+    async def stream(self, host: str) -> Connection:
+        """Open a plain TCP connection as a stream."""
         line = await asyncio.open_connection(sock=self.tcp(host))
         self._sockets.pop()
         self._writers.append(line[1])
         return line
 
-    async def tls(self, identity: Identity | None = None, *, member: bool = True) -> Line:
+    async def tls(self, identity: Identity | None = None, *, member: bool = True) -> Connection:
         """Connect as a member (a new one by default) or as a non-member."""
         identity = identity or Identity.create()
         shown = (identity, self.victim.swarm.certify(identity)) if member else ()
@@ -168,10 +165,10 @@ class Attack:
         self._writers.append(writer)
         return reader, writer
 
-    async def neighbour(self) -> Line:
-        """As a member with a connection for messages."""
+    async def neighbour(self) -> Connection:
+        """Open a message connection as a member."""
         reader, writer = await self.tls()
-        writer.write(UPGRADE)
+        writer.write(REQUESTS)
         head = await reader.readuntil(b"\r\n\r\n")
         assert b" 101 " in head
         assert b"deflate" not in head
@@ -185,7 +182,7 @@ class Attack:
         await asyncio.gather(*(node.transport.close() for node in self._nodes))
 
 
-async def push(line: Line, pieces: Iterable[bytes]) -> None:
+async def push(line: Connection, pieces: Iterable[bytes]) -> None:
     """Send until the data or the connection ends, and wait for the close."""
     reader, writer = line
     with contextlib.suppress(OSError):
@@ -198,10 +195,10 @@ async def push(line: Line, pieces: Iterable[bytes]) -> None:
                 pass
 
 
-async def drip(line: Line, data: bytes) -> None:
+async def drip(line: Connection, data: bytes) -> None:
     """Send single bytes, each within the timeout, until the victim disconnects."""
     reader, writer = line
-    with contextlib.suppress(OSError, RuntimeError):  # uvloop's word for a connection that is gone
+    with contextlib.suppress(OSError, RuntimeError):  # uvloop raises RuntimeError on a closed connection
         async with asyncio.timeout(GONE_S):
             end = asyncio.create_task(reader.read())
             for at in itertools.count():
@@ -217,7 +214,7 @@ def deflated_zeros(megabytes: int) -> bytes:
 
 
 def frame(length: int, opcode: int = 2, first: int = 0x80) -> bytes:
-    """Begin a WebSocket frame under a mask of zeros."""
+    """Return a WebSocket frame header with a zero mask."""
     size = struct.pack(">BQ", 0xFF, length) if length > 125 else bytes([0x80 | length])
     return bytes([first | opcode]) + size + bytes(4)
 
@@ -234,14 +231,14 @@ async def victim(
 
 @pytest.fixture
 async def attack(victim: Victim, attacks: Any) -> AsyncIterator[Attack]:
-    """Look before and after: others are answered, memory is bounded, nothing stays."""
+    """Check that members are served, memory stays bounded and no connection leaks."""
     attack = Attack(victim, attacks.careless)
-    await attack.somebody_comes()
-    await attack.all_are_answered()
-    await victim.ask("count_from_here")
+    await attack.add_member()
+    await attack.check_echo()
+    await victim.ask("reset_baseline")
     yield attack
-    await attack.somebody_comes()
-    await attack.all_are_answered()
+    await attack.add_member()
+    await attack.check_echo()
     async with asyncio.timeout(GONE_S):
         while (costs := await victim.ask("costs"))["connections"] > attack.honest:
             await asyncio.sleep(0.05)
@@ -345,19 +342,19 @@ async def test_resource_06_a_body_without_end(victim, attack):
 
 
 async def test_resource_07_five_hundred_idle_connections(attack):
-    """Of one address: those beyond its share are refused, the others dropped."""
+    """Connections beyond one address's quota are refused, and the rest time out."""
     for _ in range(500):
         attack.tcp("127.0.0.2")
-    await attack.somebody_comes()
-    await attack.all_are_answered()
+    await attack.add_member()
+    await attack.check_echo()
 
 
 async def test_idle_connections_of_many_addresses(attack):
     """When all slots are taken, unauthenticated connections are evicted."""
     for number in range(512):
         attack.tcp(f"127.0.0.{2 + number % 8}")
-    await attack.somebody_comes()
-    await attack.all_are_answered()
+    await attack.add_member()
+    await attack.check_echo()
 
 
 async def test_resource_08_half_a_header(attack):
@@ -390,7 +387,7 @@ async def test_resource_10_a_slow_handshake(attack):
         attack.tcp("127.0.0.2").send(said[:-1])
     lines = [await attack.stream("127.0.0.2") for _ in range(30)]
     async with asyncio.timeout(GONE_S):
-        await asyncio.gather(*(drip(line, said) for line in lines), attack.somebody_comes())
+        await asyncio.gather(*(drip(line, said) for line in lines), attack.add_member())
 
 
 # -- floods ----------------------------------------------------------------------------------------
@@ -416,11 +413,11 @@ async def test_requests_without_waiting_for_answers(attack):
             while True:
                 writer.write(request * 1000)
                 await writer.drain()
-    writer.transport.abort()  # what it did not get back was kept for it, up to here
+    writer.transport.abort()  # the victim has buffered the unread replies until now
 
 
 async def test_a_peer_that_reads_no_replies(victim, attack):
-    """Small ones and weights; a member gets no more than four transfers at once."""
+    """Covers small replies and weights. A member gets at most four transfers at once."""
     member = Identity.create()
     for path, times in (("/v1/nothing", 2000), *[(f"/v1/blob/{victim.blob}", 1)] * 8):
         _, writer = await attack.tls(member)
@@ -429,7 +426,7 @@ async def test_a_peer_that_reads_no_replies(victim, attack):
 
 
 async def test_unknown_blob_ids(victim, attack):
-    """What is remembered of each is bounded."""
+    """They must not accumulate in a cache."""
     reader, writer = await attack.tls()
     for number in range(500):
         writer.write(b"GET /v1/blob/%064x/chunks HTTP/1.1\r\nHost: x\r\n\r\n" % number)

@@ -20,7 +20,7 @@ from p2ptrain.net.members.swarm_state import (
     read_state,
     sign_state,
 )
-from p2ptrain.net.reach import client as asking
+from p2ptrain.net.reach import client as reach_client
 from p2ptrain.net.reach.client import ask
 from p2ptrain.net.trust.authority import Issuer, Root
 from p2ptrain.net.trust.certificates import Role, SwarmVerifier, check_member, wall_clock
@@ -41,7 +41,7 @@ def successor(raw: bytes, peer: bytes, root: Root = ROOT) -> bytes:
     return signed(before.revoke(peer), before, root)
 
 
-def keeper() -> tuple[SwarmStateStore, list[bytes]]:
+def store() -> tuple[SwarmStateStore, list[bytes]]:
     saved: list[bytes] = []
     return SwarmStateStore(ROOT.public_key, b"", saved.append), saved
 
@@ -64,7 +64,7 @@ def test_only_newer_ones_are_taken_whatever_the_order(seed):
         states.append(successor(states[-1], Identity.create().peer))
     for _ in range(30):
         rng.shuffle(states)
-        kept, saved = keeper()
+        kept, saved = store()
         for raw in states:
             kept.take(raw)
         assert len(kept.revoked) == 8
@@ -77,7 +77,7 @@ def test_two_states_of_one_version_are_ordered_alike_by_everyone():
     one, other = signed(SwarmState().revoke(PEERS[0])), signed(SwarmState().revoke(PEERS[1]))
     ends = set()
     for order in ((one, other), (other, one)):
-        kept, _ = keeper()
+        kept, _ = store()
         for raw in order:
             kept.take(raw)
         ends.add(kept.raw)
@@ -109,8 +109,8 @@ def test_a_full_disk_does_not_keep_the_revoked_in():
     ],
     ids=["garbage", "long", "another root", "changed", "unreadable", "no peers", "another purpose"],
 )
-def test_what_is_no_state_of_this_swarm_is_an_offence(raw, offence):
-    kept, saved = keeper()
+def test_an_invalid_state_is_an_offence(raw, offence):
+    kept, saved = store()
     with pytest.raises(RemoteProtocolError) as error:
         kept.take(raw)
     assert error.value.offence is offence
@@ -119,7 +119,7 @@ def test_what_is_no_state_of_this_swarm_is_an_offence(raw, offence):
 
 def test_every_bit_flip_and_truncation_is_rejected():
     good = signed(SwarmState().revoke(PEERS[0]))
-    kept, saved = keeper()
+    kept, saved = store()
     flipped = [(int.from_bytes(good) ^ 1 << bit).to_bytes(len(good)) for bit in range(8 * len(good))]
     for wrong in flipped + [good[:length] for length in range(1, len(good))]:
         with pytest.raises(RemoteProtocolError):
@@ -130,7 +130,7 @@ def test_every_bit_flip_and_truncation_is_rejected():
 def test_fields_of_newer_versions_are_passed_on_unread():
     data = msgspec.msgpack.encode([5, [PEERS[0]], [], [], None, ["new"], {"more": 1}])
     raw = ROOT.sign(STATE_DOMAIN + data) + data
-    kept, saved = keeper()
+    kept, saved = store()
     assert kept.take(raw)
     assert kept.revokes(PEERS[0])
     assert saved == [raw]
@@ -153,7 +153,7 @@ def test_all_lists_are_limited(monkeypatch):
 def test_a_revoked_member_is_not_vouched_for():
     peer = PEERS[0]
     chain = ROOT.appoint(NOW).certify(peer, Role.MEMBER, 0, NOW).chain
-    kept, _ = keeper()
+    kept, _ = store()
     verifier = SwarmVerifier(ROOT.certificate, kept.revokes)
     assert verifier.vouch(peer, chain)
     kept.take(successor(b"", peer))
@@ -170,26 +170,24 @@ class Party:
         self.swarm = swarm
         self.saved: list[bytes] = []
         self.offences: list[tuple[bytes, Offence]] = []
-        self.keeper = SwarmStateStore(swarm.root.public_key, b"", self.saved.append, self._changed)
-        self.spreading = StateGossip(
-            self.keeper, lambda peer, offence, _: self.offences.append((peer, offence))
-        )
+        self.store = SwarmStateStore(swarm.root.public_key, b"", self.saved.append, self._changed)
+        self.gossip = StateGossip(self.store, lambda peer, offence, _: self.offences.append((peer, offence)))
 
     async def start(self) -> "Party":
-        self.node = await self.swarm.node(routes=self.spreading.routes(), refused=self.keeper.revokes)
+        self.node = await self.swarm.node(routes=self.gossip.routes(), refused=self.store.revokes)
         self.peer = self.node.peer
-        self.transport = self.spreading.line = self.node.transport
+        self.transport = self.gossip.line = self.node.transport
         told = self.node.events.peer_up
 
         def peer_up(peer):
             told(peer)
-            self.spreading.greet(peer)
+            self.gossip.greet(peer)
 
         self.node.events.peer_up = peer_up
         return self
 
     def _changed(self) -> None:
-        for peer in self.keeper.revoked:
+        for peer in self.store.revoked:
             self.transport.hangup(peer, "revoked")
 
     async def dial(self, other: "Party") -> bool:
@@ -200,15 +198,15 @@ class Party:
             self.transport.learn(other.peer, other.node.addresses)
 
     def decide(self, raw: bytes) -> None:
-        assert self.keeper.take(raw)
-        self.spreading.tell_all()
+        assert self.store.take(raw)
+        self.gossip.tell_all()
 
 
 @pytest.fixture
 async def parties(swarm):
     made = [await Party(swarm).start() for _ in range(4)]
     yield made
-    await asyncio.gather(*(one.spreading.close() for one in made))
+    await asyncio.gather(*(one.gossip.close() for one in made))
 
 
 async def test_a_decision_reaches_members_that_are_connected_only_through_others(swarm, parties, until):
@@ -218,14 +216,14 @@ async def test_a_decision_reaches_members_that_are_connected_only_through_others
         other.knows(one)
     raw = successor(b"", bad.peer, swarm.root)
     founder.decide(raw)
-    await until(lambda: all(one.keeper.raw == raw for one in (founder, middle, far)))
+    await until(lambda: all(one.store.raw == raw for one in (founder, middle, far)))
     assert far.saved == [raw]
     await until(lambda: bad.peer not in far.transport.connected)
     await until(lambda: bad.node.events.downs)
     assert (far.peer, "the peer closed the connection: revoked") in bad.node.events.downs
 
 
-async def test_the_revoked_gets_in_nowhere_in_neither_direction(swarm, parties, until):
+async def test_a_revoked_member_is_refused_in_both_directions(swarm, parties, until):
     good, bad = parties[0], parties[1]
     assert await good.dial(bad)
     good.decide(successor(b"", bad.peer, swarm.root))
@@ -241,14 +239,14 @@ async def test_the_revoked_gets_in_nowhere_in_neither_direction(swarm, parties, 
         await ask(good.transport, "GET", bad.peer, STATE_PATH, bytes_max=STATE_BYTES_MAX)
 
 
-async def test_a_request_on_a_connection_of_before_is_refused_too(swarm, parties):
+async def test_revocation_applies_to_existing_connections(swarm, parties):
     good, bad = parties[0], parties[1]
     await bad.dial(good)
     one = await ask(bad.transport, "GET", good.peer, STATE_PATH, bytes_max=STATE_BYTES_MAX)
     assert one.status == 200
     good.knows(bad)
     await ask(good.transport, "GET", bad.peer, STATE_PATH, bytes_max=STATE_BYTES_MAX)
-    good.keeper.take(successor(b"", bad.peer, swarm.root))
+    good.store.take(successor(b"", bad.peer, swarm.root))
     two = await ask(bad.transport, "GET", good.peer, STATE_PATH, bytes_max=STATE_BYTES_MAX)
     assert two.status == 403
     with pytest.raises(UnreachableError):
@@ -258,20 +256,20 @@ async def test_a_request_on_a_connection_of_before_is_refused_too(swarm, parties
 async def test_a_returning_member_catches_up_whichever_side_dials(swarm, parties, until):
     knowing, dialled, dialling, bad = parties
     raw = successor(b"", bad.peer, swarm.root)
-    assert knowing.keeper.take(raw)
+    assert knowing.store.take(raw)
     await knowing.dial(dialled)
     await dialling.dial(knowing)
-    await until(lambda: dialled.keeper.raw == raw and dialling.keeper.raw == raw)
+    await until(lambda: dialled.store.raw == raw and dialling.store.raw == raw)
 
 
 async def test_an_older_state_is_answered_with_the_newer_one(swarm, parties, until):
     one, other = parties[:2]
     old = successor(b"", PEERS[0], swarm.root)
     new = successor(old, PEERS[1], swarm.root)
-    one.keeper.take(old)
-    other.keeper.take(new)
+    one.store.take(old)
+    other.store.take(new)
     await one.dial(other)
-    await until(lambda: one.keeper.raw == new)
+    await until(lambda: one.store.raw == new)
     assert other.saved == [new]
 
 
@@ -282,24 +280,24 @@ async def test_a_forged_state_is_charged_to_its_sender(swarm, parties, until):
     answer = await ask(bad.transport, "PUT", good.peer, STATE_PATH, data=forged, bytes_max=STATE_BYTES_MAX)
     assert answer.status == 400
     assert good.offences == [(bad.peer, Offence.FORGED)]
-    bad.keeper.raw = forged
+    bad.store.raw = forged
     good.knows(bad)
-    await good.spreading.compare(bad.peer)
+    await good.gossip.compare(bad.peer)
     assert good.offences[1:] == [(bad.peer, Offence.FORGED)]
-    assert good.keeper.raw == b""
+    assert good.store.raw == b""
 
 
 async def test_a_stalled_connection_is_no_offence(parties, attacks, monkeypatch):
-    monkeypatch.setattr(asking, "BODY_S", 0.1)
+    monkeypatch.setattr(reach_client, "BODY_S", 0.1)
     one, other = parties[:2]
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, one.node.identity, one.node.membership)
     head = f"PUT {STATE_PATH} HTTP/1.1\r\nHost: x\r\nContent-Length: 500\r\n\r\n".encode()
-    answer = await attacks.knock(other.transport.port, context, other.peer, head + bytes(100))
+    answer = await attacks.exchange(other.transport.port, context, other.peer, head + bytes(100))
     assert answer.startswith(b"HTTP/1.1 408")
     assert other.offences == []
 
 
-async def test_floods_and_giants_are_refused(swarm, parties):
+async def test_floods_and_oversized_states_are_refused(swarm, parties):
     good, bad = parties[:2]
     await bad.dial(good)
     answer = await ask(
@@ -318,7 +316,7 @@ async def test_the_same_state_costs_no_bytes(swarm, parties):
     one, other = parties[:2]
     raw = successor(b"", PEERS[0], swarm.root)
     for party in (one, other):
-        party.keeper.take(raw)
+        party.store.take(raw)
     one.knows(other)
     answer = await ask(
         one.transport,
@@ -348,15 +346,15 @@ async def test_what_a_deputy_issued_is_good_until_it_is_revoked(swarm, parties, 
     identity = Identity.create()
     membership = swarm.by_deputy.certify(identity.peer, Role.MEMBER, 5, wall_clock())
     assert membership.member.issuer == deputy.peer
-    verifier = SwarmVerifier(swarm.root.certificate, lambda _: False, distrusted=good.keeper.revokes)
+    verifier = SwarmVerifier(swarm.root.certificate, lambda _: False, distrusted=good.store.revokes)
     assert verifier.vouch(identity.peer, membership.chain)
-    node = await swarm.node(distrusted=good.keeper.revokes)
+    node = await swarm.node(distrusted=good.store.revokes)
     guest = await swarm.node(identity, membership)
     assert await guest.dial(node)
     await until(lambda: guest.peer in node.transport.connected)
     node.transport.hangup(guest.peer, "again")
     await until(lambda: not node.transport.connected)
-    good.keeper.take(successor(b"", deputy.peer, swarm.root))
+    good.store.take(successor(b"", deputy.peer, swarm.root))
     assert not verifier.vouch(identity.peer, membership.chain)
     assert not await node.dial(guest)
     await guest.dial(node)

@@ -1,4 +1,4 @@
-"""A connection can be cut from the inside, whatever loop it runs on."""
+"""Cutting connections and detecting dead ones, on both event loops."""
 
 import asyncio
 import os
@@ -14,7 +14,7 @@ from tests.net.namespaces import Computer
 pytestmark = pytest.mark.asyncio(loop_factories=("asyncio", "uvloop"))
 
 
-async def test_what_a_loop_shows_as_a_socket_can_be_cut():
+async def test_a_loops_socket_wrapper_can_be_cut():
     served: list[asyncio.StreamWriter] = []
     async with await asyncio.start_server(lambda _, writer: served.append(writer), "127.0.0.1", 0) as server:
         reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
@@ -27,7 +27,7 @@ async def test_what_a_loop_shows_as_a_socket_can_be_cut():
         for one in (writer, served[0]):
             one.close()
             await one.wait_closed()
-        cut(shown)  # its number may be another's by now
+        cut(shown)  # its descriptor may have been reused
 
 
 @pytest.mark.skipif(

@@ -31,7 +31,7 @@ async def test_both_directions_and_the_round_trip_are_measured(swarm):
     assert speed.up > 0
     assert speed.down > 0
     assert 0 < speed.moved <= 2 * sum(PIECES_BYTES)
-    assert sum(other.transport.moved) == speed.moved  # counts for what its owner allows a day
+    assert sum(other.transport.moved) == speed.moved  # counts towards the daily quota
     assert await round_trip(one.transport, other.peer) < 1
 
 
@@ -82,7 +82,7 @@ async def test_an_upload_is_limited_to_one_piece(swarm, monkeypatch):
 
 @pytest.mark.attack
 async def test_speed_tests_do_not_starve_transfers(swarm):
-    """What comes at once must be waited for later: one member could keep this node from any weights."""
+    """A burst creates bandwidth debt, with which one member could block all downloads."""
     one, other = await pair(swarm, bandwidth=Bandwidth(0, 4))
     data = bytes(PIECE_BYTES_MAX)
     questions = [ask(one.transport, "PUT", other.peer, SPEED_PATH, data=data, bytes_max=99) for _ in range(8)]
@@ -104,7 +104,7 @@ async def test_speed_tests_are_rate_limited(swarm):
     assert await round_trip(other.transport, one.peer) < 1
 
 
-async def test_a_piece_that_does_not_come_whole_is_no_measurement(swarm, monkeypatch):
+async def test_a_truncated_piece_fails_the_measurement(swarm, monkeypatch):
     one, other = await pair(swarm)
     monkeypatch.setattr(module, "PIECE_BYTES_MAX", 1000)
     with pytest.raises(UnreachableError, match="speed test"):

@@ -14,7 +14,7 @@ from tests.net.virtual import run
 ANNA, BERT, CARA = (PeerId(bytes([number]) * 32) for number in (1, 2, 3))
 
 
-class Line:
+class FakeTransport:
     """Neighbours that never reply, with a record of the requests."""
 
     def __init__(self, *connected: PeerId) -> None:
@@ -27,55 +27,55 @@ class Line:
     @contextlib.asynccontextmanager
     async def request(self, method: str, peer: PeerId, *_: Any) -> AsyncIterator[Any]:
         self.asked.append((asyncio.get_running_loop().time(), peer))
-        raise UnreachableError("nobody answers")
+        raise UnreachableError("no answer")
         yield
 
 
-def spreading(line: Line) -> StateGossip:
+def gossip(transport: FakeTransport) -> StateGossip:
     made = StateGossip(SwarmStateStore(bytes(32), b"", lambda _: None), lambda *_: None)
-    made.line = line  # type: ignore[assignment]
+    made.line = transport  # type: ignore[assignment]
     return made
 
 
-async def minutes(line: Line, count: int) -> None:
-    task = asyncio.create_task(spreading(line).run())
+async def minutes(transport: FakeTransport, count: int) -> None:
+    task = asyncio.create_task(gossip(transport).run())
     await asyncio.sleep(count * COMPARE_EVERY_S + 1)
     task.cancel()
 
 
 def test_one_a_minute_and_each_in_turn() -> None:
-    line = Line(ANNA, BERT, CARA)
-    run(minutes(line, 6))
-    assert [peer for _, peer in line.asked] == [ANNA, BERT, CARA] * 2
-    assert [at for at, _ in line.asked] == [COMPARE_EVERY_S * turn for turn in range(1, 7)]
+    transport = FakeTransport(ANNA, BERT, CARA)
+    run(minutes(transport, 6))
+    assert [peer for _, peer in transport.asked] == [ANNA, BERT, CARA] * 2
+    assert [at for at, _ in transport.asked] == [COMPARE_EVERY_S * turn for turn in range(1, 7)]
 
 
 def test_only_current_neighbours_are_asked() -> None:
-    async def change(line: Line) -> None:
-        task = asyncio.create_task(spreading(line).run())
+    async def change(transport: FakeTransport) -> None:
+        task = asyncio.create_task(gossip(transport).run())
         await asyncio.sleep(COMPARE_EVERY_S + 1)
-        line.connected = [CARA]
+        transport.connected = [CARA]
         await asyncio.sleep(2 * COMPARE_EVERY_S)
         task.cancel()
 
-    line = Line(ANNA, BERT)
-    run(change(line))
-    assert [peer for _, peer in line.asked] == [ANNA, CARA, CARA]
+    transport = FakeTransport(ANNA, BERT)
+    run(change(transport))
+    assert [peer for _, peer in transport.asked] == [ANNA, CARA, CARA]
 
 
 def test_an_isolated_node_sends_no_requests() -> None:
-    line = Line()
-    run(minutes(line, 2))
-    assert line.asked == []
+    transport = FakeTransport()
+    run(minutes(transport, 2))
+    assert transport.asked == []
 
 
 def test_a_new_peer_with_the_same_state_is_not_asked() -> None:
-    async def greet(line: Line) -> None:
-        one = spreading(line)
-        for peer in line.connected:
+    async def greet(transport: FakeTransport) -> None:
+        one = gossip(transport)
+        for peer in transport.connected:
             one.greet(peer)
         await asyncio.sleep(1)
 
-    line = Line(ANNA, CARA)
-    run(greet(line))
-    assert [peer for _, peer in line.asked] == [ANNA]
+    transport = FakeTransport(ANNA, CARA)
+    run(greet(transport))
+    assert [peer for _, peer in transport.asked] == [ANNA]

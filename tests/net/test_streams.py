@@ -112,7 +112,7 @@ async def test_a_reader_waits_for_an_offer_that_comes_late(pair):
     await saying
 
 
-async def test_a_reader_waits_for_a_peer_that_is_not_there_yet_and_not_for_ever(pair):
+async def test_waiting_for_an_offline_peer_times_out(pair):
     await pair.there.transport.close()
     began = time.monotonic()
     async with pair.read() as reader:
@@ -128,7 +128,7 @@ async def test_an_offer_that_never_comes_ends_the_wait(pair):
 
 
 def test_an_unreachable_writer_is_retried_with_backoff():
-    """Each time may cost three calls at a relay, which takes one in 2 s: none would be left for others."""
+    """Each attempt may cost three relay calls, and a relay allows only one every 2 s."""
     line = virtual.Transport()
     asked = []
 
@@ -163,7 +163,7 @@ async def test_a_quiet_writer_is_not_a_silent_one(pair, monkeypatch):
 
 
 async def test_a_slow_reader_slows_the_writer_down(pair):
-    """What waits in between is bounded: no more than the buffers of this node and of two systems."""
+    """Data in flight is limited to the writer's buffer and the two kernel buffers."""
     writer, given = pair.offer(), 0
 
     async def pour():
@@ -195,7 +195,7 @@ async def test_a_closed_reader_is_noticed_at_once(pair):
     assert time.monotonic() - began < SILENCE_S
 
 
-async def test_a_reader_that_takes_nothing_is_given_up(pair):
+async def test_a_stalled_reader_is_dropped(pair):
     writer = pair.offer()
     with pytest.raises(StreamLostError, match="stalled"):
         await say(writer, bytes(2 * MIB))
@@ -306,7 +306,7 @@ async def test_a_stream_is_read_once(pair):
 
 @pytest.mark.attack
 @pytest.mark.parametrize("name", ["../../blob", "a" * 15, "A" * 32, "a" * 81, "%2e%2e%2f" + "a" * 20])
-async def test_names_that_are_none_lead_nowhere(pair, name):
+async def test_invalid_names_are_not_found(pair, name):
     async with pair.here.transport.get(pair.there.peer, f"/v1/flow/{name}") as answer:
         assert answer.status == 404
 

@@ -85,7 +85,7 @@ def test_special_addresses_never_enter_the_address_book(host):
 
 
 async def test_no_advertised_address_leads_to_a_service_of_this_computer(swarm):
-    """Dialled, learned, hinted at, in every writing of an address: not one connection is made."""
+    """No spelling of a local address results in a connection."""
     identity = Identity.create()
     node = Transport(identity, swarm.certify(identity), Recorder())
     await node.start("127.0.0.1")
@@ -103,7 +103,7 @@ async def test_no_advertised_address_leads_to_a_service_of_this_computer(swarm):
 
 
 async def test_a_peer_cannot_make_this_node_scan_a_network(swarm):
-    """Forty contacts of eight new addresses each: no more are kept than a computer on the move has."""
+    """Of 320 announced addresses, only as many are accepted as a roaming computer needs."""
     identity, peer = Identity.create(), Identity.create().peer
     node = Transport(identity, swarm.certify(identity), Recorder())
     named: dict[Address, None] = {}
@@ -111,13 +111,13 @@ async def test_a_peer_cannot_make_this_node_scan_a_network(swarm):
         node.learn(peer, [f"192.168.{number}.{last}:8080" for last in range(1, 9)])
         named.update(dict.fromkeys(node._book.addresses_of(peer)))
     assert len(named) == NEW_ADDRESSES_BURST
-    node.learn(peer, [str(next(reversed(named)))] * 8)  # what was named before costs nothing
+    node.learn(peer, [str(next(reversed(named)))] * 8)  # known addresses do not count
     node.learn(other := Identity.create().peer, ["192.168.1.1:8080"])
     assert node._book.addresses_of(other) == (Address("192.168.1.1", 8080),)
 
 
 async def test_a_handshake_does_not_amplify_traffic(swarm, attacks):
-    """Per byte that a stranger sends, whatever it sends: TCP keeps it from asking in another's name."""
+    """Replies are at most a small multiple of the request. TCP also prevents spoofed senders."""
     victim = await swarm.node()
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     name = host_name(victim.peer)
@@ -126,20 +126,20 @@ async def test_a_handshake_does_not_amplify_traffic(swarm, attacks):
         hello.do_handshake()
     greeting = outgoing.read()
     requests = (b"", b"\x16", b"P2cn", b"P2cn" + bytes(17), attacks.REQUESTS, bytes(5000), greeting[:-1])
-    replies = [attacks.knock(victim.transport.port, None, victim.peer, said) for said in requests]
+    replies = [attacks.exchange(victim.transport.port, None, victim.peer, said) for said in requests]
     for said, heard in zip(requests, await asyncio.gather(*replies), strict=True):
         assert len(heard) <= AMPLIFICATION_MAX * len(said)
-    heard = await attacks.knock(victim.transport.port, None, victim.peer, greeting)
+    heard = await attacks.exchange(victim.transport.port, None, victim.peer, greeting)
     assert 0 < len(heard) <= AMPLIFICATION_MAX * len(greeting)
 
 
 async def test_a_flood_is_cut_before_it_costs_signatures(swarm, attacks, until):
-    """Frames are counted when they come: what is beyond the rate is never looked at."""
+    """Frames beyond the rate limit are never processed."""
     victim, identity = await swarm.node(), Identity.create()
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, identity, swarm.certify(identity))
     flood = attacks.REQUESTS + (b"\x82\x84" + bytes(4) + b"junk") * 20_000
     began = time.monotonic()
-    await attacks.knock(victim.transport.port, context, victim.peer, flood)
+    await attacks.exchange(victim.transport.port, context, victim.peer, flood)
     await until(lambda: victim.events.offences)
     seconds = time.monotonic() - began
     assert [offence.name for _, offence in victim.events.offences] == ["FLOODING"]
@@ -171,18 +171,18 @@ async def test_no_path_leads_out_of_the_blobs_nor_lists_them(swarm, attacks, tmp
     victim, identity = await swarm.node(blobs=folder), Identity.create()
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, identity, swarm.certify(identity))
     request = f"GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode()
-    answer = await attacks.knock(victim.transport.port, context, victim.peer, request)
+    answer = await attacks.exchange(victim.transport.port, context, victim.peer, request)
     assert answer.startswith(b"HTTP/1.1 404")
     assert b"secret" not in answer
     assert b"AAAA" not in answer
 
 
 async def test_garbage_in_a_header_leaves_no_traceback_in_the_log(swarm, attacks, caplog):
-    """aiohttp shows an unknown `Expect` in its answer, and fails if that is no text: found by the fuzz."""
+    """aiohttp echoes an unknown `Expect` header and fails if it is not valid text."""
     victim, identity = await swarm.node(), Identity.create()
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, identity, swarm.certify(identity))
     request = b"GET /v1/ws HTTP/1.1\r\nHost: x\r\nExpect: \xff\xfe\r\n\r\n"
-    answer = await attacks.knock(victim.transport.port, context, victim.peer, request)
+    answer = await attacks.exchange(victim.transport.port, context, victim.peer, request)
     assert answer.startswith((b"HTTP/1.1 417", b"HTTP/1.1 500"))
     assert caplog.records == []
 
@@ -215,7 +215,7 @@ CODE |= {
 
 
 OWN_FILES = {"importing.py": {"torch.load", "pickle"}, "loaders/images.py": {"np.load"}}
-"""Read files that the owner names, or that were written here, by loaders told to run no code."""
+"""These modules read only local files, with code execution disabled."""
 
 
 def test_no_bytes_become_code():

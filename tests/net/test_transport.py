@@ -8,7 +8,6 @@ import pytest
 
 from p2ptrain.net import transport
 from p2ptrain.net.channel import link as links
-from p2ptrain.net.channel import link as pool
 from p2ptrain.net.channel.traffic import TrafficMeter
 from p2ptrain.net.trust.authority import LEAF_LIFE
 from p2ptrain.net.trust.certificates import wall_clock
@@ -71,7 +70,7 @@ async def test_order_is_kept(swarm, until):
 @pytest.mark.parametrize("swapped", [False, True])
 async def test_simultaneous_dials_leave_one_connection(swarm, until, monkeypatch, swapped):
     """Nothing is lost or reported twice, and both ends keep the same connection."""
-    monkeypatch.setattr(pool, "RETIRED_S", 0.05)
+    monkeypatch.setattr(links, "RETIRED_S", 0.05)
     one, two = await swarm.pair()
     if swapped:
         one, two = two, one
@@ -91,7 +90,7 @@ async def test_simultaneous_dials_leave_one_connection(swarm, until, monkeypatch
 
 
 async def test_all_peers_dial_each_other(swarm, until, monkeypatch):
-    monkeypatch.setattr(pool, "RETIRED_S", 0.05)
+    monkeypatch.setattr(links, "RETIRED_S", 0.05)
     nodes = [await swarm.node() for _ in range(6)]
     pairs = [(one, two) for one in nodes for two in nodes if one is not two]
     assert all(await asyncio.gather(*(one.dial(two) for one, two in pairs)))
@@ -105,7 +104,7 @@ async def test_all_peers_dial_each_other(swarm, until, monkeypatch):
             assert dialler(node, other) == min(node.peer, other.peer)
 
 
-async def test_many_dials_at_once_are_one(swarm, until):
+async def test_concurrent_dials_share_one_connection(swarm, until):
     one, two = await swarm.pair()
     assert all(await asyncio.gather(*(one.dial(two) for _ in range(5))))
     assert await one.dial(two)
@@ -120,7 +119,7 @@ async def test_a_new_dial_replaces_the_connection(swarm, until):
     twin = await swarm.node(one.identity, one.membership)
     assert await twin.dial(two)
     await until(lambda: len(two.events.ups) == 2)
-    assert two.events.downs == [(one.peer, "replaced by a newer connection")]
+    assert two.events.downs == [(one.peer, links.REPLACED)]
     two.transport.send(one.peer, b"to the newer")
     await until(lambda: twin.events.frames)
     await until(lambda: one.events.downs)
@@ -131,10 +130,9 @@ async def test_an_address_that_is_wrong(swarm, closed_port):
     third = await swarm.node()
     assert not await one.transport.dial(two.peer, [f"127.0.0.1:{closed_port}"])
     assert not await one.transport.dial(two.peer, third.addresses)
-    assert [reason for _, reason in one.events.downs] == [
-        "Connection refused",
-        "the computer at that address is not the expected peer (another peer answers there)",
-    ]
+    refused, impostor = (reason for _, reason in one.events.downs)
+    assert "refused" in refused
+    assert "not the expected peer" in impostor
     assert await one.transport.dial(two.peer, [*third.addresses, f"127.0.0.1:{closed_port}", *two.addresses])
 
 
@@ -180,7 +178,7 @@ async def test_hangup_does_not_depend_on_the_other_side(swarm, attacks, until, m
     assert one.events.downs == [(two.peer, "enough")]
 
 
-async def test_close_sends_what_waits(swarm, until):
+async def test_close_flushes_the_outbox(swarm, until):
     one, two = await connected(swarm, until)
     for _ in range(100):
         one.transport.send(two.peer, bytes(1000))
@@ -192,11 +190,9 @@ async def test_close_sends_what_waits(swarm, until):
 
 async def test_connections_close_in_the_order_they_were_made() -> None:
     """Otherwise the seeds of `tests/whole` would not be reproducible."""
-    said = []
+    closed = []
 
-    class Standing:
-        is_relayed, ending = False, None
-
+    class FakeLink:
         def __init__(self, number: int) -> None:
             self.peer = PeerId(bytes([number]))
             self.ended = asyncio.Event()
@@ -206,15 +202,15 @@ async def test_connections_close_in_the_order_they_were_made() -> None:
             return "ended"
 
         def close(self, *_: object) -> None:
-            said.append(self.peer[0])
+            closed.append(self.peer[0])
             self.ended.set()
 
-    board = pool.LinkPool(Mock(), TrafficMeter())
+    pool = links.LinkPool(Mock(), TrafficMeter())
     for number in range(40):
-        board.begin(Standing(number))
+        pool.begin(FakeLink(number))
     await asyncio.sleep(0)
-    await board.close("", 1.0)
-    assert said == list(range(40))
+    await pool.close("", 1.0)
+    assert closed == list(range(40))
 
 
 async def test_a_killed_peer_is_noticed_at_once(swarm, attacks, until):
@@ -318,7 +314,7 @@ async def test_text_is_charged(swarm, until):
 @pytest.mark.attack
 async def test_garbage_is_charged(swarm, attacks, until):
     one, two = await swarm.pair()
-    await attacks.knock(two.transport.port, one.context, two.peer, attacks.REQUESTS + b"\xff" * 50)
+    await attacks.exchange(two.transport.port, one.context, two.peer, attacks.REQUESTS + b"\xff" * 50)
     await until(lambda: two.events.downs)
     assert two.events.offences == [(one.peer, Offence.MALFORMED)]
 

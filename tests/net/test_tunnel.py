@@ -16,7 +16,7 @@ async def free(count: int) -> None:
 
 
 def ends() -> tuple[socket.socket, ...]:
-    """Two pairs: an outer end, the relay's end of it; the relay's other end, and its outer end."""
+    """Return two socket pairs: left peer, relay's left end, relay's right end, right peer."""
     made = (*socket.socketpair(), *socket.socketpair())
     for one in made:
         one.setblocking(False)
@@ -57,7 +57,7 @@ async def test_all_bytes_go_both_ways_and_one_side_may_end_first():
         await passing
 
 
-def test_silence_ends_it_and_speaking_does_not():
+def test_traffic_resets_the_idle_timeout():
     async def story() -> tuple[float, bytes]:
         left, inner_left, inner_right, right = ends()
         loop = asyncio.get_running_loop()

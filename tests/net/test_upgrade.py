@@ -24,7 +24,7 @@ async def relayed(swarm, until, **options):
     for node in (one, two):
         node.transport.learn(relay.peer, relay.addresses)
         node.transport.client.fallbacks[:] = [
-            way for way in node.transport.client.fallbacks if way.name == "relay"
+            route for route in node.transport.client.fallbacks if route.name == "relay"
         ]
     two.transport.rendezvous.candidates = lambda: [relay.peer]
     two.transport.rendezvous.reservations.look()
@@ -95,7 +95,7 @@ async def test_a_restart_is_distinguished_from_an_upgrade(swarm, until):
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_it_is_tried_now_and_then_and_when_the_address_changed(seed):
+def test_upgrades_run_periodically_and_after_an_address_change(seed):
     tried: list[tuple[float, PeerId]] = []
 
     async def attempt(peer: PeerId) -> None:
@@ -116,7 +116,7 @@ def test_it_is_tried_now_and_then_and_when_the_address_changed(seed):
     run(watch())
 
 
-def test_a_change_while_they_are_tried_is_not_forgotten():
+def test_a_change_during_an_upgrade_triggers_another():
     tried: list[float] = []
 
     async def attempt(_: PeerId) -> None:
@@ -199,7 +199,7 @@ async def test_a_frame_does_not_redial_right_after_a_failure(swarm, until, close
     assert await one.dial(two)
 
 
-def test_what_waits_is_bounded():
+def test_pending_frames_are_limited():
     frames = PendingFrames()
     for index in range(2 * PENDING_FRAMES_MAX):
         assert frames.put(A, b"%d" % index, 0.0)

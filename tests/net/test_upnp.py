@@ -40,7 +40,7 @@ def chunked(status, body):
     return b"HTTP/1.1 %d X\r\nTransfer-Encoding: chunked\r\n\r\n%b" % (status, chunks)
 
 
-def said(status=200, **fields):
+def soap(status=200, **fields):
     inside = "".join(f"<{name}>{value}</{name}>" for name, value in fields.items())
     return status, f'<s:Envelope xmlns:s="x"><s:Body>{inside}</s:Body></s:Envelope>'.encode()
 
@@ -56,11 +56,11 @@ class Router(asyncio.DatagramProtocol):
         self.lacks = ()
 
     def connection_made(self, transport):
-        self.voice = transport
+        self.transport = transport
 
     def datagram_received(self, data, addr):
         for root in self.roots if self.hears.encode() in data else ():
-            self.voice.sendto(found(f"http://{self.host}:{self.port}{root}", self.hears), addr)
+            self.transport.sendto(found(f"http://{self.host}:{self.port}{root}", self.hears), addr)
 
     async def serve(self, reader, writer):
         try:
@@ -81,40 +81,42 @@ class Router(asyncio.DatagramProtocol):
     def command(self, path, action, given):
         port = int(given.get("NewExternalPort", 0))
         if action in self.lacks:
-            return said(500, errorCode=401)
+            return soap(500, errorCode=401)
         if action == "GetExternalIPAddress":
-            return said(NewExternalIPAddress={"/up": "5.5.5.5", "/tv": "10.1.1.1"}.get(path, "0.0.0.0"))
+            return soap(NewExternalIPAddress={"/up": "5.5.5.5", "/tv": "10.1.1.1"}.get(path, "0.0.0.0"))
         if action == "GetStatusInfo":
-            return said(NewConnectionStatus="Disconnected" if path == "/down" else "Connected")
+            return soap(NewConnectionStatus="Disconnected" if path == "/down" else "Connected")
         if action == "GetSpecificPortMappingEntry":
-            return said(NewInternalClient=self.table[port], NewInternalPort=4001)
+            return soap(NewInternalClient=self.table[port], NewInternalPort=4001)
         if action == "DeletePortMapping":
             del self.table[port]
-            return said()
+            return soap()
         code = {OURS: self.renewals, THEIRS: self.taken}.get(self.table.get(port))
         if code := code or (self.leases if given["NewLeaseDuration"] != "0" else 0):
-            return said(500, errorCode=code)
+            return soap(500, errorCode=code)
         self.table[port] = given["NewInternalClient"]
-        return said()
+        return soap()
 
 
 @pytest.fixture
 async def router(monkeypatch):
-    ear, one = await asyncio.get_running_loop().create_datagram_endpoint(Router, local_addr=("127.0.0.1", 0))
-    monkeypatch.setattr(upnp_transport, "PORT", ear.get_extra_info("sockname")[1])
+    endpoint, one = await asyncio.get_running_loop().create_datagram_endpoint(
+        Router, local_addr=("127.0.0.1", 0)
+    )
+    monkeypatch.setattr(upnp_transport, "PORT", endpoint.get_extra_info("sockname")[1])
     monkeypatch.setattr(upnp_transport, "ROUND_S", 0.1)
     monkeypatch.setitem(upnp_transport.GROUPS, 4, "127.0.0.1")
     async with await asyncio.start_server(one.serve, "127.0.0.1", 0) as server:
         one.port = server.sockets[0].getsockname()[1]
         yield one
         await asyncio.sleep(0.01)
-    ear.close()
+    endpoint.close()
 
 
 async def probed():
-    asking = Upnp(HERE)
-    await asking.probe()
-    return asking
+    client = Upnp(HERE)
+    await client.probe()
+    return client
 
 
 QUIRKS = {
@@ -148,30 +150,30 @@ QUIRKS = {
 @pytest.mark.parametrize("quirk", QUIRKS)
 async def test_a_port_is_opened_renewed_and_closed(router, quirk):
     vars(router).update(QUIRKS[quirk])
-    asking = await probed()
-    assert [await asking.open(4001, 5001), await asking.open(4001, 5001)] == [GRANT, GRANT]
+    client = await probed()
+    assert [await client.open(4001, 5001), await client.open(4001, 5001)] == [GRANT, GRANT]
     assert router.table == {5001: OURS}
-    await asking.close(4001, 5001)
+    await client.close(4001, 5001)
     assert router.table == {}
 
 
 async def test_a_slow_router_is_waited_for(router, monkeypatch):
-    asking, loop = await probed(), asyncio.get_running_loop()
+    client, loop = await probed(), asyncio.get_running_loop()
     clock = loop.time
     monkeypatch.setattr(loop, "time", lambda: clock() + 20 * len(router.asked))  # 20 s for each command
     router.delay_s = 0.01
-    assert await asking.open(4001, 5001) == GRANT
+    assert await client.open(4001, 5001) == GRANT
 
 
 @pytest.mark.parametrize("code", [718, 729, 501, 606])
 async def test_a_taken_port_is_left_to_its_owner(router, code):
     router.table, router.taken = {5001: THEIRS}, code
-    asking = await probed()
-    grant = await asking.open(4001, 5001)
+    client = await probed()
+    grant = await client.open(4001, 5001)
     assert router.table == {5001: THEIRS, grant.address.port: OURS}
     router.table = dict.fromkeys(range(65536), THEIRS)
     with pytest.raises(MappingError, match=f"error {code}"):
-        await asking.open(4001, grant.address.port)
+        await client.open(4001, grant.address.port)
     assert len(router.table) == 65536
 
 
@@ -245,7 +247,7 @@ def test_only_plain_urls_are_asked(rest):
 
 
 @pytest.mark.attack
-def test_other_answers_to_a_search_are_not_heard():
+def test_unrelated_search_replies_are_ignored():
     url = "http://192.168.1.3:5000/root.xml"
     good = found(url)
     assert upnp_transport.read_location(good, from_gateway=False) == url

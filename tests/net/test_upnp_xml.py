@@ -1,4 +1,4 @@
-"""XML is read as far as routers use it; what could grow or reach out is refused."""
+"""Routers' XML is parsed, but entities and oversized documents are refused."""
 
 import pytest
 

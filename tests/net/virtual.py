@@ -29,7 +29,7 @@ class _Selector(selectors.DefaultSelector):
     def select(self, timeout: float | None = None) -> list[Any]:
         if ready := super().select(0):
             return ready
-        assert timeout is not None, "everything waits, and for nothing"
+        assert timeout is not None, "deadlock: no timer is pending"
         self.now += timeout
         return super().select(0)
 
@@ -61,8 +61,8 @@ def run(work: Coroutine[Any, Any, Any]) -> Any:
 class Source:
     """A simulated source of a blob.
 
-    rate: bytes a second. latency_s: before each answer. silent_after, broken_after: bytes of each answer.
-    broken_times: how often. wrong: chunks that are given wrong. asked: the ranges, in order.
+    `rate` is in bytes per second. A reply stalls after `silent_after` bytes, or breaks after `broken_after`
+    bytes up to `broken_times` times. `wrong` holds the chunks to corrupt; `asked` records the ranges.
     """
 
     peer: PeerId
@@ -85,8 +85,8 @@ class Source:
         return bytes(given)
 
 
-class Answer:
-    """What a source answers, as far as a reader looks at it."""
+class FakeResponse:
+    """The part of an HTTP response that a download uses."""
 
     def __init__(self, source: Source, status: int, body: bytes) -> None:
         self.status = source.status or status
@@ -97,7 +97,7 @@ class Answer:
         self._body = body
         self._at = 0
 
-    async def __aenter__(self) -> "Answer":
+    async def __aenter__(self) -> "FakeResponse":
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -125,7 +125,7 @@ class Answer:
 
 
 class Transport:
-    """What a fetch needs of a transport. `moved`: bytes that came in."""
+    """The part of a transport that a download uses. `moved` counts the bytes received."""
 
     def __init__(self, *sources: Source, down_mbit: float = 0.0) -> None:
         self.sources = {source.peer: source for source in sources}
@@ -140,7 +140,7 @@ class Transport:
     @contextlib.asynccontextmanager
     async def get(
         self, peer: PeerId, path: str, headers: dict[str, str] | None = None
-    ) -> AsyncIterator[SimpleNamespace | Answer]:
+    ) -> AsyncIterator[SimpleNamespace | FakeResponse]:
         source = self.sources.get(peer)
         if source is None:
             raise UnreachableError("no address is known")
@@ -148,11 +148,11 @@ class Transport:
         if path.endswith("/chunks"):
             step = limits.BLOB_CHUNK_BYTES
             parts = (source.data[at : at + step] for at in range(0, len(source.data), step))
-            yield Answer(source, 200, b"".join(map(chunk_digest, parts)))
+            yield FakeResponse(source, 200, b"".join(map(chunk_digest, parts)))
             return
         first, last = map(int, re.findall(r"\d+", (headers or {})["Range"]))
         span = range(first, last + 1)
         source.asked.append(span)
-        answer = Answer(source, 206, source.lie(span))
+        answer = FakeResponse(source, 206, source.lie(span))
         answer.headers["Content-Range"] = f"bytes {first}-{last}/{len(source.data)}"
         yield answer

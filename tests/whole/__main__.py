@@ -19,7 +19,7 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=60, help="how many")
     parser.add_argument("--first", type=int, default=1, help="the first of them")
     parser.add_argument("--peers", type=int, default=16)
-    parser.add_argument("--minutes", type=float, default=20.0, help="virtual ones, each")
+    parser.add_argument("--minutes", type=float, default=20.0, help="virtual minutes per seed")
     parser.add_argument("--real", action="store_true", help="TLS and signatures by OpenSSL")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="processes")
     asked = parser.parse_args()

@@ -35,7 +35,7 @@ from p2ptrain.daemon.resources.readings import Readings
 from p2ptrain.daemon.resources.sensors import SensorQuery
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms
 from p2ptrain.net.addresses import is_dialable
-from p2ptrain.net.blobs import chunks as blob_part
+from p2ptrain.net.blobs import chunks as blob_chunks
 from p2ptrain.net.members.invite import EntryPoint, create_invite
 from p2ptrain.net.members.join import join
 from p2ptrain.net.trust import certificates
@@ -151,8 +151,8 @@ class Computer(network.Host):
         network.kill(self.process, power=power)
         self.world.dead.append(self.process)
         self.on = not power
-        for path in [path for path in blob_part._in_use if path.is_relative_to(self.home.path)]:
-            blob_part._in_use.discard(path)  # of a process that is gone
+        for path in [path for path in blob_chunks._in_use if path.is_relative_to(self.home.path)]:
+            blob_chunks._in_use.discard(path)  # reserved by the killed process
 
     async def stop(self) -> None:
         """Stop the daemon cleanly and wait for it to exit."""
@@ -257,9 +257,9 @@ class World:
         folder = first.folder
         root = folder.root()
         assert root is not None
-        door = EntryPoint(first.ip, folder.record().port, first.peer)
+        entry_point = EntryPoint(first.ip, folder.record().port, first.peer)
         expires = certificates.wall_clock() + timedelta(days=1)
-        invite = create_invite(root, computer.rng.randbytes(16), expires, 1, entry_points=(door,))
+        invite = create_invite(root, computer.rng.randbytes(16), expires, 1, entry_points=(entry_point,))
         welcome = await join(invite, computer.identity, partial(is_dialable, loopback=False))
         joined = Swarms(computer.home.swarms).add(welcome, self._peer_seed(number))
         joined.save_contacts({PeerId(raw): raw for raw in welcome.contacts})

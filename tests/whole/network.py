@@ -106,7 +106,7 @@ class Network:
                 now if now > host.uplink_free_at else host.uplink_free_at
             ) + size / host.upload
         arrives = leaves + self.latency(host, target.host)
-        if arrives > source.arrival:  # else it comes with what was sent before
+        if arrives > source.arrival:  # otherwise it arrives with the previous segment
             source.arrival = arrives
         self.loop.bring(source.arrival, target.arrive, segment)
 
@@ -239,7 +239,7 @@ class MemorySocket:
     def accept(self) -> "tuple[MemorySocket, tuple[str, int]]":
         self._raise_error()
         if not self._queue:
-            raise BlockingIOError(errno.EAGAIN, "nobody called")
+            raise BlockingIOError(errno.EAGAIN, "no pending connection")
         made = self._queue.popleft()
         self._changed()
         return made, made.getpeername()
@@ -327,7 +327,7 @@ class MemorySocket:
             self._raise_error()
             if self._ended:
                 return b""
-            raise BlockingIOError(errno.EAGAIN, "nothing came")
+            raise BlockingIOError(errno.EAGAIN, "no data")
         if len(self._inbox) > 1:
             joined = b"".join(self._inbox)
             self._inbox.clear()
@@ -432,7 +432,7 @@ class MemorySocket:
         return 0.0
 
     def detach(self) -> int:
-        raise OSError(errno.EINVAL, "a socket in memory has no number of its own")
+        raise OSError(errno.EINVAL, "an in-memory socket has no descriptor")
 
     def __enter__(self) -> "MemorySocket":
         return self

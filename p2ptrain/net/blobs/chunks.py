@@ -173,12 +173,12 @@ class ChunkAssignment:
         self._bytes = 0
         self._stored = 0
 
-    def hear(self, count: int, now: Seconds) -> None:
+    def record_bytes(self, count: int, now: Seconds) -> None:
         """Record that `count` bytes arrived."""
         self._bytes += count
         self._heard = now
 
-    def keep(self) -> None:
+    def record_chunk(self) -> None:
         """Record that the chunk in flight was stored."""
         self.next += 1
         self._stored += 1

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import aiohttp
 
+from p2ptrain.net.addresses import store_recent
 from p2ptrain.net.blobs.chunks import (
     ChunkAssignment,
     ChunkScheduler,
@@ -134,7 +135,7 @@ class _BlobDownload:
         self._single_chunk = chunk_count(size_bytes) == 1
         self._unread: dict[PeerId, aiohttp.ClientResponse] = {}
         self._partial: PartialBlob
-        self._plan: ChunkScheduler
+        self._scheduler: ChunkScheduler
 
     async def run(self, timeout_s: Seconds) -> PeerId | None:
         """Return the source that sent the most, or None if the download failed."""
@@ -165,9 +166,9 @@ class _BlobDownload:
             PartialBlob, self._folder, self._blob, self._size_bytes, digests
         )
         try:
-            self._plan = ChunkScheduler(self._partial.missing)
+            self._scheduler = ChunkScheduler(self._partial.missing)
             await self._download_chunks()
-            if not self._plan.done:
+            if not self._scheduler.done:
                 return None
             await asyncio.to_thread(self._partial.finish)
         finally:
@@ -245,22 +246,22 @@ class _BlobDownload:
         workers = {asyncio.create_task(self._use_sources()) for _ in range(count)}
         pending = workers
         try:
-            while pending and not self._plan.done:
+            while pending and not self._scheduler.done:
                 done, pending = await asyncio.wait(pending, timeout=1.0, return_when=asyncio.FIRST_COMPLETED)
                 for worker in done:
                     worker.result()
                 if self._waiting:
-                    self._plan.drop_silent(loop_time())
+                    self._scheduler.drop_silent(loop_time())
         finally:
             await cancel_all(workers)
 
     async def _use_sources(self) -> None:
         """Download from one source, and move on to the next when it fails."""
-        while self._waiting and not self._plan.done:
+        while self._waiting and not self._scheduler.done:
             source = self._waiting.popleft()
             with self._recording_failure(source):
-                while not self._plan.done:
-                    assignment = self._plan.take(source, loop_time())
+                while not self._scheduler.done:
+                    assignment = self._scheduler.take(source, loop_time())
                     await (self._run_assignment(assignment) if assignment else asyncio.sleep(TICK_S))
 
     async def _run_assignment(self, assignment: ChunkAssignment) -> None:
@@ -275,7 +276,7 @@ class _BlobDownload:
                     f"{short(assignment.source)} stopped sending weights: no answer"
                 ) from None
         finally:
-            self._plan.end(assignment, loop_time())
+            self._scheduler.end(assignment, loop_time())
 
     async def _download_range(self, assignment: ChunkAssignment) -> None:
         span = self._partial.span(range(assignment.next, assignment.stop))
@@ -286,7 +287,7 @@ class _BlobDownload:
             while assignment.next < assignment.stop:
                 chunk = await self._read_chunk(response, assignment)
                 await asyncio.to_thread(self._partial.write, assignment.next, chunk)
-                assignment.keep()
+                assignment.record_chunk()
                 self._delivered[assignment.source] += 1
                 self._delivered_since_failure[assignment.source] += 1
 
@@ -298,10 +299,10 @@ class _BlobDownload:
             if not piece:
                 raise ConnectionError("the reply ended early")
             chunk += piece
-            assignment.hear(len(piece), float("inf"))  # waiting for the local limit is not silence
+            assignment.record_bytes(len(piece), float("inf"))  # waiting for the local limit is not silence
             self._transport.traffic.add("blobs_down", assignment.source, len(piece))
             await self._cap.pay(len(piece))
-            assignment.hear(0, loop_time())
+            assignment.record_bytes(0, loop_time())
         return chunk
 
     @contextmanager
@@ -351,13 +352,11 @@ class Liars:
         self._liars: OrderedDict[BlobId, OrderedDict[PeerId, None]] = OrderedDict()
 
     def add(self, blob: BlobId, peer: PeerId) -> None:
-        liars = self._liars.setdefault(blob, OrderedDict())
-        self._liars.move_to_end(blob)
+        liars = self._liars.get(blob, OrderedDict())
+        store_recent(self._liars, blob, liars, limits.REPORTS_MAX)
         liars[peer] = None
         if len(liars) > LIARS_MAX:
             liars.popitem(last=False)
-        if len(self._liars) > limits.REPORTS_MAX:
-            self._liars.popitem(last=False)
 
     def without(self, blob: BlobId, sources: Iterable[PeerId]) -> tuple[PeerId, ...]:
         """Return the sources that have not lied about this blob, in order."""

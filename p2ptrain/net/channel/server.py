@@ -8,7 +8,6 @@ import logging
 import socket
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
 from typing import Any
 
 from aiohttp import web
@@ -83,7 +82,7 @@ class Handshakes:
         self._unauthenticated: dict[socket.socket, None] = {}
         self._handshaking: dict[socket.socket, Seconds] = {}
 
-    @contextmanager
+    @contextlib.contextmanager
     def watch(self, connection: socket.socket) -> Iterator[None]:
         """Count a connection as unauthenticated for the duration of the block."""
         self._unauthenticated[connection] = None
@@ -93,7 +92,7 @@ class Handshakes:
             self._unauthenticated.pop(connection, None)
             self._handshaking.pop(connection, None)
 
-    async def place(self, connection: socket.socket) -> None:
+    async def acquire_slot(self, connection: socket.socket) -> None:
         """Wait for a handshake slot, cutting slow handshakes. The caller sets the timeout."""
         loop = asyncio.get_running_loop()
         while len(self._handshaking) >= HANDSHAKES_MAX:
@@ -210,7 +209,7 @@ class Listener:
             async with asyncio.timeout_at(deadline):
                 preamble = await read_preamble(connection)
                 if preamble is None:
-                    await self._handshakes.place(connection)
+                    await self._handshakes.acquire_slot(connection)
         except OSError:  # includes TimeoutError
             connection.close()
             return

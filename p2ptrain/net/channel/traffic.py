@@ -31,7 +31,7 @@ SPAN_S: Seconds = 5.0
 APART_S: Seconds = 0.5
 """Minimum time between samples, since several front ends may be watching."""
 
-NOTHING = 0, 0
+NO_TRAFFIC = 0, 0
 
 
 class BandwidthCap:
@@ -139,15 +139,15 @@ class TrafficMeter:
 class TransferRates:
     """Recent transfer rates per peer, from samples of the traffic counters."""
 
-    def __init__(self, book: TrafficMeter) -> None:
-        self._book = book
+    def __init__(self, meter: TrafficMeter) -> None:
+        self._meter = meter
         self._samples: deque[tuple[Seconds, dict[PeerId, tuple[int, int]]]] = deque()
 
     def look(self, at: Seconds) -> None:
         """Take a sample."""
         if self._samples and at - self._samples[-1][0] < APART_S:
             return
-        self._samples.append((at, {peer: (one.up, one.down) for peer, one in self._book.peers()}))
+        self._samples.append((at, {peer: (one.up, one.down) for peer, one in self._meter.peers()}))
         while len(self._samples) > 2 and self._samples[1][0] <= at - SPAN_S:
             self._samples.popleft()
 
@@ -158,5 +158,5 @@ class TransferRates:
         (since, first), (until, last) = self._samples[0], self._samples[-1]
         if until == since:
             return 0.0, 0.0
-        (old_up, old_down), (up, down) = first.get(peer, NOTHING), last.get(peer, NOTHING)
+        (old_up, old_down), (up, down) = first.get(peer, NO_TRAFFIC), last.get(peer, NO_TRAFFIC)
         return (up - old_up) / (until - since), (down - old_down) / (until - since)

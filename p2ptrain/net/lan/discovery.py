@@ -141,14 +141,14 @@ async def search(interfaces: Sequence[Interface], seconds: Seconds = SEARCH_S) -
     """Find the open swarms on the local networks. Raises UnreachableError if they cannot be searched."""
     names: dict[str, None] = {}
 
-    def heard(zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
+    def on_change(zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
         if state_change is not ServiceStateChange.Removed and len(names) < SHOWN_MAX:
             names[name] = None
 
     try:
         async with AsyncZeroconf(interfaces=groups(interfaces)) as network:
             browser = AsyncServiceBrowser(
-                network.zeroconf, OPEN_SERVICE, handlers=[heard], question_type=DNSQuestionType.QM
+                network.zeroconf, OPEN_SERVICE, handlers=[on_change], question_type=DNSQuestionType.QM
             )
             await asyncio.sleep(seconds)
             await browser.async_cancel()
@@ -270,7 +270,7 @@ class LanDiscovery(RecordUpdateListener):
         self._own: set[Address] = set()
         self._swarm = swarm
         self._visible = visible
-        self._seal = RecordCipher(swarm)
+        self._cipher = RecordCipher(swarm)
         self._peer = peer
         self._port = port
         self._found = found
@@ -347,7 +347,7 @@ class LanDiscovery(RecordUpdateListener):
             SERVICE,
             f"{secrets.token_hex(NAME_BYTES)}.{SERVICE}",
             port=DUMMY_PORT,
-            properties=self._seal.seal(self._peer, self._port, hosts, self._clock()),
+            properties=self._cipher.seal(self._peer, self._port, hosts, self._clock()),
             server=f"{secrets.token_hex(NAME_BYTES)}.local.",
         )
 
@@ -360,7 +360,7 @@ class LanDiscovery(RecordUpdateListener):
                 self._on_record(text, gone=record.is_expired(now))
 
     def _on_record(self, text: bytes, *, gone: bool) -> None:
-        record = self._seal.open(text, self._clock())
+        record = self._cipher.open(text, self._clock())
         if record is None:
             return
         if record.peer == self._peer:

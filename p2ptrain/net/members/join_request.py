@@ -133,7 +133,7 @@ async def request_to_join(
         try:
             challenge = msgspec.msgpack.decode(body, type=JoinChallenge)
         except (msgspec.DecodeError, UnicodeDecodeError):
-            raise RemoteProtocolError(Offence.MALFORMED, "its greeting cannot be read") from None
+            raise RemoteProtocolError(Offence.MALFORMED, "its challenge cannot be read") from None
         transcript = statement(here, identity.peer, nonce, challenge.nonce)
         show(code_of(transcript))
         message = JoinPoll(challenge.ticket, nonce, identity.sign(transcript))

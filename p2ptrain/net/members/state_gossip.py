@@ -45,9 +45,9 @@ class GossipTransport(Requester, Protocol):
 class StateGossip:
     """Spreads the swarm state. Set `line` to the transport first. `offended` reports protocol violations."""
 
-    def __init__(self, keeper: SwarmStateStore, offended: Callable[[PeerId, Offence, str], None]) -> None:
+    def __init__(self, store: SwarmStateStore, offended: Callable[[PeerId, Offence, str], None]) -> None:
         self.line: GossipTransport
-        self._keeper = keeper
+        self._store = store
         self._offended = offended
         self._rates = Buckets(EXCHANGES_PER_S, EXCHANGES_BURST, limits.PEERS_MAX)
         self._background = Background()
@@ -57,10 +57,10 @@ class StateGossip:
 
     async def _serve_get(self, request: web.Request) -> web.StreamResponse:
         throttle(self._rates, request)
-        tag = tag_of(self._keeper.raw)
+        tag = tag_of(self._store.raw)
         if request.headers.get("If-None-Match") == tag:
             return web.Response(status=304, headers={"ETag": tag})
-        return web.Response(body=self._keeper.raw, headers={"ETag": tag})
+        return web.Response(body=self._store.raw, headers={"ETag": tag})
 
     async def _serve_put(self, request: web.Request) -> web.StreamResponse:
         throttle(self._rates, request)
@@ -80,7 +80,7 @@ class StateGossip:
     @property
     def name(self) -> str:
         """The tag of this node's state."""
-        return tag_of(self._keeper.raw).strip('"')
+        return tag_of(self._store.raw).strip('"')
 
     def tell_all(self, source: PeerId | None = None) -> None:
         """Push the state to all connected peers except its source."""
@@ -103,10 +103,10 @@ class StateGossip:
 
     async def compare(self, peer: PeerId) -> None:
         """Exchange states with a peer, so that both have the newer one."""
-        headers = {"If-None-Match": tag_of(self._keeper.raw)}
+        headers = {"If-None-Match": tag_of(self._store.raw)}
         try:
             reply = await ask(self.line, "GET", peer, STATE_PATH, headers=headers, bytes_max=STATE_BYTES_MAX)
-            if reply.status == 200 and not self._take(reply.body, peer) and reply.body != self._keeper.raw:
+            if reply.status == 200 and not self._take(reply.body, peer) and reply.body != self._store.raw:
                 await self._push(peer)
         except RemoteProtocolError as error:
             self._offended(peer, error.offence, error.detail)
@@ -115,14 +115,14 @@ class StateGossip:
 
     async def _push(self, peer: PeerId) -> None:
         try:
-            await ask(self.line, "PUT", peer, STATE_PATH, data=self._keeper.raw, bytes_max=STATE_BYTES_MAX)
+            await ask(self.line, "PUT", peer, STATE_PATH, data=self._store.raw, bytes_max=STATE_BYTES_MAX)
         except RemoteProtocolError as error:
             self._offended(peer, error.offence, error.detail)
         except UnreachableError:
             pass  # the peer will poll
 
     def _take(self, raw: bytes, source: PeerId) -> bool:
-        newer = self._keeper.take(raw)
+        newer = self._store.take(raw)
         if newer:
             self.tell_all(source)
         return newer

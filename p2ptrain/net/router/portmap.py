@@ -156,7 +156,7 @@ class PortMapper:
     async def _run(self) -> None:
         while True:
             self._again.clear()
-            self._tell(await self._look())
+            self._set_state(await self._refresh())
             await asyncio.sleep(PAUSE_S)
             await wait_for_event(self._again, self._pause() - PAUSE_S)
 
@@ -165,12 +165,12 @@ class PortMapper:
             return backoff(self._failures - 1, RETRY_FIRST_S, RETRY_S)
         return max(min(self._held.grant.lease_s, LEASE_S) / 2, RENEW_MIN_S)
 
-    def _tell(self, state: PortState) -> None:
+    def _set_state(self, state: PortState) -> None:
         before, self.state = self.state, state
         if (before.address, before.port) != (state.address, state.port):
             self._changed()
 
-    async def _look(self) -> PortState:
+    async def _refresh(self) -> PortState:
         """Create or renew the mapping and return the new state."""
         gateway = await asyncio.to_thread(self._find)
         self._failures += 1  # until a port is opened
