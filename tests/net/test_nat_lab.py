@@ -24,11 +24,11 @@ async def lab() -> AsyncIterator[Lab]:
         yield lab
 
 
-async def dial(home: Home, address: str, port: int, own_port: int = 0) -> str:
-    """Return the outcome of a dial."""
-    with home.socket(own_port, ipv6=":" in address) as one:
+async def dial(home: Home, address: str, port: int, timeout_s: float = 10.0) -> str:
+    """Return the outcome of a dial. A new link may lose the first packet, so the default allows retries."""
+    with home.socket(ipv6=":" in address) as one:
         try:
-            async with asyncio.timeout(SOON_S):
+            async with asyncio.timeout(timeout_s):
                 await asyncio.get_running_loop().sock_connect(one, (address, port))
         except TimeoutError:
             return "silence"
@@ -84,7 +84,9 @@ async def test_an_open_home_is_reached_and_one_behind_a_router_is_not(lab):
 
     async def probe(kind: str, home: Home) -> None:
         with listening(home):
-            seen[kind] = await dial(stranger, home.outside, PORT), await dial(home, stranger.outside, PORT)
+            outgoing = await dial(home, stranger.outside, PORT)  # first, to prove that the link is up
+            timeout_s = 10.0 if kind in ("open", "resets") else SOON_S
+            seen[kind] = await dial(stranger, home.outside, PORT, timeout_s), outgoing
 
     await asyncio.gather(*(probe(*item) for item in homes.items()))
     assert seen == {
@@ -100,7 +102,7 @@ async def test_an_outgoing_connection_does_not_open_the_port_to_others(lab):
     with listening(home):
         [(address, port)] = await seen_from(home, friend)
         assert (address, port) == (home.outside, PORT)
-        assert await dial(stranger, address, port) == "silence"
+        assert await dial(stranger, address, port, SOON_S) == "silence"
 
 
 @pytest.mark.parametrize("kind", ["port-preserving", "resets", "mapper"])
@@ -135,8 +137,8 @@ async def test_ipv6_has_a_firewall_but_no_translation(lab, kind):
     home, friend = lab.home("home", kind, ipv6=True), lab.home("friend", "resets", ipv6=True)
     stranger = lab.home("stranger", ipv6=True)
     with listening(home, ipv6=True), listening(stranger, ipv6=True):
-        assert await dial(stranger, home.address6, PORT) == "silence"
         assert await dial(home, stranger.address6, PORT) == "connected"
+        assert await dial(stranger, home.address6, PORT, SOON_S) == "silence"
     assert await open_together(home, friend, ipv6=True) == "hello hello"
 
 
