@@ -9,6 +9,7 @@ import click
 
 from p2ptrain import __version__
 from p2ptrain.cli.output import EXIT_CODES, json_option, say, table, write_json
+from p2ptrain.protocol.errors import P2PTrainError
 
 PACKAGES = ("torch", "numpy", "aiohttp", "cryptography", "textual")
 """The dependencies that matter most in a bug report."""
@@ -49,14 +50,18 @@ def help_(ctx: click.Context, words: tuple[str, ...]) -> None:
 @json_option
 def version(json_file: str | None) -> None:
     """Show the versions of p2ptrain and its dependencies, and how it was installed."""
-    from p2ptrain.cli.update import installation
+    from p2ptrain.cli.update import installation, installer
 
+    try:
+        method = installation().method
+    except P2PTrainError:  # only `update` needs to know the source
+        method, _ = installer()
     facts = {
         "p2ptrain": __version__,
         "python": platform.python_version(),
         **{name: package_version(name) for name in PACKAGES},
         "system": platform.platform(),
-        "installed": installation().method,
+        "installed": method,
         "executable": sys.executable,
     }
     if json_file is not None:

@@ -12,10 +12,10 @@ from pathlib import Path
 import click
 import msgspec
 
-from p2ptrain.cli.context import find_swarm, pass_home
+from p2ptrain.cli.context import POLL_INTERVAL_S, find_swarm, pass_home
 from p2ptrain.cli.options import NATURAL
 from p2ptrain.cli.output import json_option, say, table, write_json
-from p2ptrain.cli.progress import POLL_INTERVAL_S, status_line_hidden
+from p2ptrain.cli.progress import status_line_hidden
 from p2ptrain.control.api import SCHEMA, Point, Turn
 from p2ptrain.control.formatting import human_bytes, number, percent
 from p2ptrain.daemon.home import Home

@@ -25,7 +25,7 @@ SILENCE_S = 1.0
 LOG_INTERVAL_S = 10.0
 """The time between status lines in a file or pipe."""
 
-POLL_INTERVAL_S = 0.25
+REDRAW_INTERVAL_S = 0.25
 
 STATUS_LINE = "p2ptrain.status_line"
 """The key of the `StatusLine` in click's `Context.meta`."""
@@ -179,7 +179,7 @@ def status_line(context: click.Context) -> Iterator[None]:
         with suppress(OSError, ValueError):  # the stream was closed
             while not done.is_set():
                 line.tick()
-                line.changed.wait(None if line.is_idle else POLL_INTERVAL_S)
+                line.changed.wait(None if line.is_idle else REDRAW_INTERVAL_S)
                 line.changed.clear()
 
     watcher = Thread(target=watch, daemon=True)

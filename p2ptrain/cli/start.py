@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2ptrain.cli.context import connect, daemon_status, find_swarm, pass_home, starter
+from p2ptrain.cli.context import POLL_INTERVAL_S, connect, daemon_status, find_swarm, pass_home, starter
 from p2ptrain.cli.options import DURATION, RATE, remembered_data_option, set_option
 from p2ptrain.cli.output import say, warn
-from p2ptrain.cli.progress import POLL_INTERVAL_S, waiting
+from p2ptrain.cli.progress import waiting
 from p2ptrain.cli.top import require_terminal, show_top
 from p2ptrain.control.api import Status
 from p2ptrain.control.formatting import seconds_until

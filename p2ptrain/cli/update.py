@@ -21,6 +21,8 @@ from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.runtime import command_line
 from p2ptrain.protocol.errors import P2PTrainError
 
+NAME = "p2ptrain"
+
 
 class Installation(Struct, frozen=True):
     """How p2ptrain was installed, and the commands that check for an update and apply it.
@@ -37,31 +39,35 @@ class Installation(Struct, frozen=True):
 def origin() -> dict[str, Any]:
     """Return the installer's record of where p2ptrain came from (PEP 610), or an empty dict."""
     try:
-        return dict(json.loads(distribution("p2ptrain").read_text("direct_url.json") or "{}"))
+        return dict(json.loads(distribution(NAME).read_text("direct_url.json") or "{}"))
     except (PackageNotFoundError, ValueError):
         return {}
+
+
+def installer(environment: Path = Path(sys.prefix)) -> tuple[str, list[str]]:
+    """Return the environment's installer and its install command. uv and pipx leave a marker file."""
+    if (environment / "uv-receipt.toml").exists():
+        return "uv tool", ["uv", "pip", "install", "--python", sys.executable, "--reinstall-package", NAME]
+    if (environment / "pipx_metadata.json").exists():
+        return "pipx", ["pipx", "runpip", NAME, "install"]
+    return "pip", [sys.executable, "-m", "pip", "install"]
 
 
 def installation(
     environment: Path = Path(sys.prefix), package: Path = Path(p2ptrain.__file__).parent
 ) -> Installation:
-    """Detect how p2ptrain was installed: uv and pipx leave a marker file, and a clone has `.git`.
+    """Detect how p2ptrain was installed, and from where.
 
     Updates always come from the original source, because the name on PyPI does not belong to this project.
 
     Raises:
         P2PTrainError: the source is unknown or no longer exists.
     """
-    python, name = sys.executable, "p2ptrain"
     clone = package.parent
     if (clone / ".git").exists() and (clone / "pyproject.toml").exists():
         git = ("git", "-C", str(clone))
         return Installation(f"clone in {clone}", (*git, "fetch", "--dry-run"), (*git, "pull", "--ff-only"))
-    method, install = "pip", [python, "-m", "pip", "install"]
-    if (environment / "uv-receipt.toml").exists():
-        method, install = "uv tool", ["uv", "pip", "install", "--python", python, "--reinstall-package", name]
-    elif (environment / "pipx_metadata.json").exists():
-        method, install = "pipx", ["pipx", "runpip", name, "install"]
+    method, install = installer(environment)
     source = origin()
     url, vcs = str(source.get("url", "")), source.get("vcs_info", {})
     if vcs.get("vcs") == "git":

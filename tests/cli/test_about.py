@@ -4,6 +4,7 @@ import errno
 import os
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import click
@@ -43,9 +44,12 @@ def test_every_exit_code_is_documented() -> None:
         assert f"\n{int(code)} " in shown
 
 
-def test_version_lists_dependencies() -> None:
+def test_version_works_without_a_clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert p2ptrain("version").code == 0
+    monkeypatch.setattr(update, "origin", dict)
+    monkeypatch.setattr(update, "installation", partial(update.installation, tmp_path, tmp_path / "p2ptrain"))
     reply = p2ptrain("version", "--json").json
-    assert reply["schema"] == 1
+    assert (reply["schema"], reply["installed"]) == (1, "pip")
     assert reply["torch"]
     assert reply["python"] in p2ptrain("version").out
 

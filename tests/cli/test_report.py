@@ -200,6 +200,7 @@ def test_the_command_writes_html_png_and_json(with_history: Home, tmp_path: Path
     assert png.read_bytes().startswith(b"\x89PNG")
     numbers = with_history.call("report", "--json").json
     assert numbers["story"]["moments"][-1]["samples"] == 32 * 980
+    assert {"steps of each member", "weights travel as"} <= dict(numbers["facts"]["card"]).keys()
     assert with_history.call("report", "--since", "1h").code == 2
     wrong = tmp_path / "wrong.json"
     wrong.write_bytes(msgspec.json.encode({"task": 1}))

@@ -73,6 +73,9 @@ class FakeNode:
         self.asked.append(code)
         return Done("admitted coral-lynx")
 
+    def log_tail(self, lines: int) -> list[str]:
+        return []
+
     def command(self, *words: str) -> str:
         self.asked.append(words)
         return "done"

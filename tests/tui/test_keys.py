@@ -207,12 +207,15 @@ async def test_peer_names_cannot_inject_markup_or_escapes() -> None:
         assert pilot.app.return_code is None
 
 
-async def test_q_quits_without_a_daemon() -> None:
+async def test_without_a_daemon_the_user_can_join_or_quit() -> None:
     async def silent() -> AsyncIterator[Disconnected]:
         yield Disconnected("p2ptrain is not running", "try later")
 
-    app = Top(silent())
+    app = Top(silent(), node := FakeNode())
     async with app.run_test(size=(80, 24)) as pilot:
         assert "try later" in await press(pilot)
-        await pilot.press("q")
+        assert "IP address" in await press(pilot, "j")
+        assert "start training" in await press(pilot, "x", "enter")
+        assert node.asked == [("join", "--yes", "x")]
+        await pilot.press("n", "q")
         assert app.return_code == 0

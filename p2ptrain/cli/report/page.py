@@ -28,6 +28,13 @@ if TYPE_CHECKING:
     from p2ptrain.daemon.swarms import SwarmFolder
 
 PARTITION_FIELDS = ("parts", "formation", "pool", "skew", "balance", "uneven")
+CARD_LABELS = {
+    "settings of the task": "task settings",
+    "settings of the strategy": "strategy settings",
+    "steps of each member": "steps per member",
+    "weights travel as": "codec",
+}
+"""Display text for the row names in `card`, which scripts read."""
 
 
 class ReportMetadata(Struct, frozen=True):
@@ -75,7 +82,7 @@ def render(data: ReportData, metadata: ReportMetadata, demo: DemoResult | None, 
             _contributions(data, metadata),
             _time(data),
         ],
-        card=metadata.card,
+        card=[(CARD_LABELS.get(name, name), text) for name, text in metadata.card],
         date=f"{now:%Y-%m-%d %H:%M} UTC",
     )
 
@@ -212,15 +219,15 @@ def links(traffic: Iterable[PeerTraffic], names: Mapping[str, str]) -> list[Repo
 def _settings(manifest: Manifest) -> dict[str, str]:
     return {
         "task": f"{manifest.task}, version {manifest.task_version}",
-        "task settings": _format_settings(manifest.task_config),
+        "settings of the task": _format_settings(manifest.task_config),
         "strategy": manifest.strategy,
-        "strategy settings": _format_settings(manifest.strategy_config),
-        "steps per member": f"{manifest.steps:,}" if manifest.steps else "until nothing improves",
+        "settings of the strategy": _format_settings(manifest.strategy_config),
+        "steps of each member": f"{manifest.steps:,}" if manifest.steps else "until nothing improves",
         "training data": _format_settings(
             {name: value for name in PARTITION_FIELDS if (value := getattr(manifest, name))}
         ),
         "seed": str(manifest.seed),
-        "codec": manifest.codec,
+        "weights travel as": manifest.codec,
     }
 
 

@@ -54,11 +54,13 @@ class NotRunningDialog(Dialog):
         self.app.post_message(DaemonCall(start, lambda _: None, self.show_error))
 
     def action_join(self) -> None:
-        self.app.push_screen(InputDialog("paste an invite", "", self._join, "it starts with p2pt1"))
+        hint = "it starts with p2pt1\nmembers will see your IP address and training results"
+        self.app.push_screen(InputDialog("paste an invite", "", self._join, hint))
 
     def _join(self, invite: str) -> DaemonCall:
         self.show(Text("checking the invite …", GOOD))
-        return DaemonCall(lambda node: node.command("join", *invite.split()), self._joined, self.show_error)
+        args = ("join", "--yes", *invite.split())  # the command has no terminal to ask in
+        return DaemonCall(lambda node: node.command(*args), self._joined, self.show_error)
 
     def _joined(self, description: str) -> None:
         text = Text("\n").join(safe_text(row) for row in description.splitlines())
