@@ -51,7 +51,7 @@ def connect(home: Home) -> Client:
 def daemon_status(home: Home, folder: "SwarmFolder | None" = None) -> Status | None:
     """Return the daemon's status, or None if it does not reply or runs a swarm other than `folder`."""
     try:
-        status = Client(home.control).status()
+        status = connect(home).status()
     except ControlError:
         return None
     return status if folder is None or status.swarm.id == folder.swarm.hex() else None
@@ -62,7 +62,7 @@ def notify_daemon(home: Home, folder: "SwarmFolder") -> None:
     if daemon_status(home, folder) is None:
         say(f"members will be notified when you run `p2ptrain start {folder.path.name[:8]}`")
         return
-    Client(home.control).reload()
+    connect(home).reload()
     say("online members are being notified; the rest will be when they reconnect")
 
 

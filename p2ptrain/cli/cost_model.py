@@ -91,12 +91,6 @@ class RoundCost(Struct, frozen=True):
         return self.train_s / self.round_s if self.round_s else 1.0
 
 
-def central_server(swarm: SwarmSpec) -> RoundCost:
-    """Model a dedicated server that receives and returns all weights: `2 N M / B`."""
-    through = swarm.peers * swarm.weights_bytes
-    return RoundCost(swarm.train_s, through / swarm.down + through / swarm.up + 4 * swarm.latency_s, through)
-
-
 def parameter_server(swarm: SwarmSpec, shards: int = 4, *, waits: bool = True) -> RoundCost:
     """Model workers of which up to `shards` also serve one shard each.
 
@@ -341,7 +335,7 @@ def _search(inputs: AdviceInputs, name: str, cost: RoundCost, why: str) -> Advic
 
 def _layerwise(inputs: AdviceInputs) -> Advice:
     blocks = balanced(inputs.layers, inputs.swarm.peers, FORWARD_SHARE)
-    share = max(_with_lead(inputs.layers, block) for block in blocks) / sum(inputs.layers)
+    share = max(_block_cost(inputs.layers, block) for block in blocks) / sum(inputs.layers)
     steps, cost = _choose_steps(inputs, 16, lambda swarm: layerwise(swarm, share))
     speed = cost.busy / share
     if len(blocks) < 2:
@@ -376,7 +370,7 @@ def _unsplittable(inputs: AdviceInputs, name: str, cost: RoundCost) -> Advice:
     return _advice(name, Fit.POOR, 1.0, cost, why, {})
 
 
-def _with_lead(layers: tuple[float, ...], block: tuple[int, int]) -> float:
+def _block_cost(layers: tuple[float, ...], block: tuple[int, int]) -> float:
     first, last = block
     return FORWARD_SHARE * sum(layers[:first]) + sum(layers[first:last])
 

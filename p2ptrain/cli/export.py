@@ -140,11 +140,7 @@ def _check_folder(out: Path) -> None:
     """Raise ConfigError unless the folder is new, empty or an earlier export."""
     card = out / "README.md"
     is_ours = card.is_file() and MARK.encode() in card.read_bytes()
-    if (
-        out.exists()
-        and not is_ours
-        and (out.is_file() or any(entry.name[0] != "." for entry in out.iterdir()))
-    ):
+    if not is_ours and out.exists() and (out.is_file() or any(f.name[0] != "." for f in out.iterdir())):
         raise ConfigError(f"{out} already exists and is not an earlier export", "choose another path with -o")
 
 
@@ -186,7 +182,7 @@ def _card(
         metadata |= {"base_model": str(settings["model"])} if settings.get("revision") else {}
         facts["base model"] = f"{settings['model']} {settings.get('revision', '')}".strip()
         facts["licence of the base model"] = settings.get("licence")
-    facts |= {"trained parameters": f"{result.parameters:,}", "steps of this member": f"{result.step:,}"}
+    facts |= {"trained parameters": f"{result.parameters:,}", "steps trained here": f"{result.step:,}"}
     if measured is not None:
         facts["loss on this member's test data"] = f"{number(measured.loss)} ± {measured.error:.2g}"
         facts["accuracy"] = None if measured.accuracy is None else percent(measured.accuracy)

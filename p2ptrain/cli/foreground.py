@@ -101,7 +101,7 @@ def run_bootstrap_node(home: Home, folder: SwarmFolder, overrides: dict[str, Any
 
 
 def _run_locked(
-    home: Home, config: Config, choose: Callable[[], SwarmFolder], work: StartMode, options: StartOptions
+    home: Home, config: Config, choose: Callable[[], SwarmFolder], mode: StartMode, options: StartOptions
 ) -> None:
     try:
         with lock_home(home):
@@ -109,7 +109,7 @@ def _run_locked(
             allow_local_import(folder.manifest().strategy)
             open_log(home.log, console=_console_level(options.verbose))
             try:
-                asyncio.run(_run(home, folder, config, work, options))
+                asyncio.run(_run(home, folder, config, mode, options))
             finally:
                 close_log()
     except AlreadyRunningError:
@@ -123,10 +123,10 @@ def _console_level(verbose: bool) -> int:
 
 
 async def _run(
-    home: Home, folder: SwarmFolder, config: Config, work: StartMode, options: StartOptions
+    home: Home, folder: SwarmFolder, config: Config, mode: StartMode, options: StartOptions
 ) -> None:
     make = partial(Daemon, home, folder, started_by=options.started_by or starter())
-    daemon = make(config, work)
+    daemon = make(config, mode)
     if options.for_s is not None:
         asyncio.get_running_loop().call_later(options.for_s, lambda: daemon.stop(now=False))
     with _live_status(home):

@@ -191,9 +191,8 @@ class RootGroup(LazyGroup):
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete command names without importing the commands."""
         found = [CompletionItem(name, help=text) for name, (_, text) in COMMANDS.items()]
-        return [item for item in found if item.value.startswith(incomplete)] or super().shell_complete(
-            ctx, incomplete
-        )
+        matches = [item for item in found if item.value.startswith(incomplete)]
+        return matches or super().shell_complete(ctx, incomplete)
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run a command with a status line."""

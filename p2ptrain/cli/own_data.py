@@ -43,16 +43,10 @@ def swarm_for(
     """
     swarms, path = Swarms(home.swarms), resolve_data_path(data)
     if swarm is None and task is not None:
-        matches = [
-            other
-            for other in swarms.all()
-            if other.manifest().task == task and _matches(other, path, settings)
-        ]
-        folder = (
-            max(matches, key=lambda other: other.record().joined_at)
-            if matches
-            else _create(home, task, settings, path)
-        )
+        same_task = [other for other in swarms.all() if other.manifest().task == task]
+        matches = [other for other in same_task if _matches(other, path, settings)]
+        latest = max(matches, key=lambda other: other.record().joined_at, default=None)
+        folder = latest or _create(home, task, settings, path)
     elif swarm is None and not swarms.all():
         raise ConfigError("no task was given", "add `--task text`, `--task pictures` or `--task table`")
     else:

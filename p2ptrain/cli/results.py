@@ -202,7 +202,7 @@ def _loop_sampler(home: Home, folder: "SwarmFolder", setup: "Setup") -> tuple[Sa
     if not layout.talks and layout.form != "timm":
         raise ConfigError(
             "this model can be tried only while its script is running",
-            "give `attach` or the callback `sample=function(net, prompt)`, or `tokenizer=` for transformers",
+            "pass `sample=function(net, prompt)` to `attach` or the callback (`tokenizer=` for transformers)",
         )
     with waiting("building the model"):
         net, tokenizer = loop_result.LoopResult(setup).rebuild()

@@ -139,7 +139,7 @@ class TaskSetting(Struct, frozen=True):
 
 
 class TaskDetails(Struct, frozen=True):
-    """The result of `task show`. `parameters` is for the default settings, or 0 if the data decides."""
+    """The result of `task show`. `parameters` is for the default settings, or 0 if data-dependent."""
 
     name: str
     version: str
@@ -343,10 +343,10 @@ def _needs(tree: ast.Module) -> str:
     from p2ptrain.tasks.loaders.files import choose, folders
 
     constants = {node.value for node in ast.walk(tree) if isinstance(node, ast.Constant)}
-    named = [SETS[name] for name in SETS if name in constants]
+    named = [name for name in SETS if name in constants]
     if not named or "p2ptrain.tasks" in constants:
         return SHIPPED if "p2ptrain.tasks" in constants else SYNTHETIC
-    dataset, name = named[0], next(name for name in SETS if name in constants)
+    dataset, name = SETS[named[0]], named[0]
     try:
         for folder in folders(name):
             if any(all(choose(folder, file).is_file() for file in files) for files in dataset.layouts):

@@ -82,10 +82,8 @@ def installation(
             f"p2ptrain was installed by {method}, but not from a clone that still exists",
             f"get a newer version from the same source, then run: {command_line(*install, 'FOLDER')}",
         )
-    git = ("git", "-C", str(clone))
-    return Installation(
-        method, (*git, "fetch", "--dry-run"), (*install, str(clone)), (*git, "pull", "--ff-only")
-    )
+    git, update = ("git", "-C", str(clone)), (*install, str(clone))
+    return Installation(method, (*git, "fetch", "--dry-run"), update, (*git, "pull", "--ff-only"))
 
 
 @click.command(epilog="\b\nExamples:\n  p2ptrain update --check\n  p2ptrain update --yes")

@@ -68,9 +68,9 @@ def test_the_tab_key_completes_commands_without_importing_them() -> None:
     code = (
         "import sys; from p2ptrain.cli.main import main\ntry: main()\nfinally: print('torch' in sys.modules)"
     )
-    asked = {"_P2PTRAIN_COMPLETE": "bash_complete", "COMP_WORDS": "p2ptrain st", "COMP_CWORD": "1"}
+    env = {"_P2PTRAIN_COMPLETE": "bash_complete", "COMP_WORDS": "p2ptrain st", "COMP_CWORD": "1"}
     done = subprocess.run(
-        [sys.executable, "-c", code], env={**os.environ, **asked}, capture_output=True, text=True, check=True
+        [sys.executable, "-c", code], env={**os.environ, **env}, capture_output=True, text=True, check=True
     )
     *found, torch = done.stdout.split()
     assert {one.removeprefix("plain,") for one in found} == {
@@ -173,10 +173,10 @@ def test_a_closed_pipe_is_not_an_error(home: Home) -> None:
 def test_piped_output_is_always_utf_8(home: Home) -> None:
     """On Windows, files and pipes default to a legacy code page."""
     home.found("--name", "Übung 🚀")
-    spoken = {**os.environ, "PYTHONIOENCODING": "latin-1"}
+    env = {**os.environ, "PYTHONIOENCODING": "latin-1"}
     for words, shown in (([], "○ not running"), (["swarm", "list", "--json"], '"Übung 🚀"')):
         outcome = subprocess.run(
-            [*PROGRAM, "--home", str(home.home), *words], capture_output=True, check=True, env=spoken
+            [*PROGRAM, "--home", str(home.home), *words], capture_output=True, check=True, env=env
         )
         assert shown in outcome.stdout.decode()
 

@@ -36,7 +36,7 @@ def test_json_includes_the_measurements() -> None:
     assert len(reply["measured"]["layers"]) == 2
 
 
-def test_a_step_is_measured_here(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_step_time_is_measured_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2ptrain.cli.advise.MEASURE_S", 0.2)
     outcome = p2ptrain("advise", "digits", "--json")
     assert 0 < outcome.json["measured"]["step_s"] < 0.2
@@ -81,7 +81,7 @@ def test_slower_links_get_longer_rounds() -> None:
     assert advice(weights_bytes=1e11)["allreduce"].settings == {"round_steps": STEPS_MAX}
 
 
-def test_reasons_name_short_times_too() -> None:
+def test_reasons_do_not_round_short_times_to_zero() -> None:
     tiny = advice(weights_bytes=1e4, step_s=1e-4, peers=2, latency_s=0.15)
     assert tiny["federated"].fit is Fit.POOR
     assert not any(" 0 s" in one.why for one in tiny.values())
@@ -111,14 +111,14 @@ def test_a_single_layer_cannot_be_split() -> None:
 
 
 def test_short_sessions_slow_synchronous_strategies() -> None:
-    stable, restless = advice(), advice(session_s=30.0)
-    assert restless["allreduce"].speed < stable["allreduce"].speed
-    assert "leaves" in restless["allreduce"].why
-    assert restless["gossip"].speed == stable["gossip"].speed
+    stable, churning = advice(), advice(session_s=30.0)
+    assert churning["allreduce"].speed < stable["allreduce"].speed
+    assert "leaves" in churning["allreduce"].why
+    assert churning["gossip"].speed == stable["gossip"].speed
 
 
 @pytest.mark.parametrize("peers", [2, 3, 16, 1000])
-def test_nothing_is_faster_than_all_together(peers: int) -> None:
+def test_the_speedup_is_bounded_by_the_swarm_size(peers: int) -> None:
     for one in advice(peers=peers).values():
         assert 0 <= one.busy <= 1
         assert one.speed <= peers * 1.5 or one.strategy == "pipeline"

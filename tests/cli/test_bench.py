@@ -74,14 +74,14 @@ def test_the_ratio_is_the_median_of_turns_and_both_members_count() -> None:
         name="any", settings=(), steps=10, device="cpu", precision="f32", seconds=1.0, rounds=3
     )
     turns = [(window, window), (slow, window), (window, window)]
-    pace = summarise(workload, 1, [built, built], [loops] * 3, turns, [(0.1, 1.9)] * 3, [4, 10, 11])
-    assert (pace.samples_per_s, pace.plain_samples_per_s) == (180.0, 200.0)
-    assert pace.over_plain_loop == pytest.approx(0.9)
-    assert pace.ratios == pytest.approx([0.9, 0.7, 0.9])
-    assert pace.cpu_over_plain_loop == pytest.approx((500 / 6) / (450 / 4.5))
-    assert (pace.peak_flops, pace.utilisation) == (2000.0, 0.9)
-    assert pace.rounds_trained == pytest.approx(5.0)
-    assert pace.daemon_cpu == pytest.approx(0.05)
+    speed = summarise(workload, 1, [built, built], [loops] * 3, turns, [(0.1, 1.9)] * 3, [4, 10, 11])
+    assert (speed.samples_per_s, speed.plain_samples_per_s) == (180.0, 200.0)
+    assert speed.over_plain_loop == pytest.approx(0.9)
+    assert speed.ratios == pytest.approx([0.9, 0.7, 0.9])
+    assert speed.cpu_over_plain_loop == pytest.approx((500 / 6) / (450 / 4.5))
+    assert (speed.peak_flops, speed.utilisation) == (2000.0, 0.9)
+    assert speed.rounds_trained == pytest.approx(5.0)
+    assert speed.daemon_cpu == pytest.approx(0.05)
     with pytest.raises(P2PTrainError, match="every turn"):
         summarise(workload, 1, [built, built], [loops] * 2, turns, [(0.1, 1.9)] * 3, [4, 10, 11])
 
@@ -132,7 +132,7 @@ def test_bench_together_counts_images_where_there_is_nothing_to_learn():
 
 
 @pytest.mark.parametrize("peers", ["", "0", "two", "1,100000"])
-def test_bench_together_refuses_other_sizes(peers):
+def test_bench_together_rejects_invalid_swarm_sizes(peers):
     assert "from 1 to 256" in p2ptrain("bench", "together", "digits", "--peers", peers).err
 
 
@@ -145,7 +145,7 @@ def test_every_transfer_method_moves_the_whole_blob(tmp_path: Path) -> None:
     assert list((tmp_path / "parties" / "reader").iterdir()) == [tmp_path / "parties/reader/identity.pem"]
 
 
-def test_every_codec_is_measured_beside_copies():
+def test_every_codec_is_measured_against_plain_copies():
     figures = codecs.measure(50_000, torch.device("cpu"), rounds=1)
     assert (figures.numbers, figures.rounds, list(figures.codecs)) == (50_000, 1, list(CODECS))
     assert min(figures.copy_gb_s, figures.new_copy_gb_s) > 0

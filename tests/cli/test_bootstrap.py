@@ -33,7 +33,7 @@ def issuers_of(invite: str) -> list[PeerId]:
 def serve(founder: Home, bootstrap: Home, *words: str, role: str = "issuer") -> None:
     """Start a bootstrap node, and wait until it is connected to the founder."""
     bootstrap.start("bootstrap", founder.invite("--role", role), "--trust", PACED, *words)
-    bootstrap.until(lambda status: status.swarm.issuer or role == "member", "it may not admit")
+    bootstrap.until(lambda status: status.swarm.issuer or role == "member", "not an issuer")
     wait_for_connection(founder, bootstrap)
 
 
@@ -45,7 +45,7 @@ def wait_for_connection(home: Home, other: Home) -> None:
     peer = peer_from_text(other.now().peer)
     home.until(
         lambda status: any(peer_from_text(p.peer) == peer and p.connected for p in status.node.peers),
-        f"it does not meet {other.name}",
+        f"not connected to {other.name}",
     )
 
 
@@ -135,7 +135,7 @@ def test_an_issuer_admitted_by_a_bootstrap_node_is_appointed_when_the_founder_re
     assert (other.folder.path / "claim").exists()
     founder.start("bootstrap")
     other.until(lambda status: status.swarm.issuer, "the founder does not appoint it")
-    until(lambda: not (other.folder.path / "claim").exists(), "a secret is kept for nothing")
+    until(lambda: not (other.folder.path / "claim").exists(), "the used invite is still on disk")
     admission = founder.folder.admission()
     assert admission is not None
     assert admission.book.members[other.now().peer].slot == slot == 2
@@ -244,11 +244,11 @@ def test_every_issuer_gets_one_entry_point_before_any_gets_two(home: Home) -> No
     found = entry_points(folder, here, [*many, "203.0.114.2:7070"])
     assert len(found) == 8
     assert list(dict.fromkeys(entry.peer for entry in found)) == [one, here, other]
-    assert found[0] == EntryPoint("203.0.114.1", 7070, one), "the whole internet can use it"
+    assert found[0] == EntryPoint("203.0.114.1", 7070, one), "public addresses come first"
     assert [sum(entry.peer == peer for entry in found) for peer in (one, here, other)] == [3, 3, 2]
 
 
-def test_nine_bootstraps_do_not_fit_and_eight_do(home: Home) -> None:
+def test_an_invite_holds_at_most_eight_issuers(home: Home) -> None:
     home.found(task="digits")
     for number in range(1, 10):
         add_delegate(home.folder, f"203.0.114.{number}:7070")
@@ -260,7 +260,7 @@ def test_absent_and_relayed_issuers_come_last(home: Home) -> None:
     home.found(task="digits")
     folder, here = home.folder, PeerId(bytes(32))
     away = add_delegate(folder, "203.0.114.1:7070")
-    called = add_delegate(folder, "192.168.1.1:7070", "via:" + "a" * 52)
-    there = add_delegate(folder, "203.0.114.2:7070")
+    relayed = add_delegate(folder, "192.168.1.1:7070", "via:" + "a" * 52)
+    online = add_delegate(folder, "203.0.114.2:7070")
     found = entry_points(folder, here, ["192.168.1.1:7070"], absent=[away])
-    assert [entry.peer for entry in found] == [there, here, called, away]
+    assert [entry.peer for entry in found] == [online, here, relayed, away]

@@ -84,12 +84,12 @@ KNOWN |= {("invite",): KNOWN["invite", "make"], ("peers",): KNOWN["peers", "list
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
-def test_pages_speak_of_commands_and_options_that_exist(page: Path) -> None:
+def test_docs_mention_only_commands_and_options_that_exist(page: Path) -> None:
     """Placeholder values are not checked."""
     parts = page.read_text().split("```")  # every second one is a block of commands
-    told = re.findall(r"`p2ptrain ([a-z][^`]*[^` ])`", "".join(parts[::2]))
-    told += re.findall(r"^(?:.*(?:&&|\$) )?p2ptrain ([a-z].*)", "\n".join(parts[1::2]), re.MULTILINE)
-    for line in told:
+    mentioned = re.findall(r"`p2ptrain ([a-z][^`]*[^` ])`", "".join(parts[::2]))
+    mentioned += re.findall(r"^(?:.*(?:&&|\$) )?p2ptrain ([a-z].*)", "\n".join(parts[1::2]), re.MULTILINE)
+    for line in mentioned:
         words = re.split(r"\s{2,}|\s#| && | \| ", line)[0].split()
         named = next((n for n in range(len(words), 0, -1) if tuple(words[:n]) in KNOWN), 0)
         if not named:
@@ -102,14 +102,14 @@ def test_pages_speak_of_commands_and_options_that_exist(page: Path) -> None:
                 pytest.fail(f"`p2ptrain {line}`: {error}")
 
 
-def test_every_command_is_in_the_list_of_help_with_its_own_summary() -> None:
+def test_help_lists_every_command_with_its_summary() -> None:
     shown = p2ptrain("--help").out
     for name, (_, summary) in COMMANDS.items():
         assert f"{name} " in shown
         assert summary in shown
 
 
-def test_examples_of_the_program_itself_use_commands_that_exist() -> None:
+def test_top_level_examples_use_commands_that_exist() -> None:
     named = [words[0] for words in examples(cli)]
     assert named
     assert set(named) <= set(COMMANDS)

@@ -6,7 +6,6 @@ from msgspec.structs import replace
 from p2ptrain.cli.cost_model import (
     RoundCost,
     SwarmSpec,
-    central_server,
     federated,
     gossip,
     layerwise,
@@ -21,15 +20,8 @@ WEIGHTS = 10e6
 SWARM = SwarmSpec(weights_bytes=WEIGHTS, peers=4, up=MBIT_50, down=MBIT_50, latency_s=0.0, step_s=0.0)
 
 
-def test_a_ring_of_four_is_five_times_as_fast_as_a_server() -> None:
-    """2 N M / B against 2 (N - 1) / N M / B at 50 Mbit/s."""
-    server, round_ = central_server(SWARM), ring(SWARM)
-    assert server.round_s == pytest.approx(2 * 4 * WEIGHTS / MBIT_50)
-    assert round_.round_s == pytest.approx(1.5 * WEIGHTS / MBIT_50)
-    assert server.round_s / round_.round_s == pytest.approx(5.3, abs=0.05)
-
-
 def test_a_ring_sends_its_share_and_waits_for_each_hop() -> None:
+    assert ring(SWARM).round_s == pytest.approx(1.5 * WEIGHTS / MBIT_50)
     assert ring(SWARM).sent_bytes == 2 * 3 / 4 * WEIGHTS
     assert ring(replace(SWARM, latency_s=0.1)).round_s - ring(SWARM).round_s == pytest.approx(0.6)
 
@@ -55,9 +47,9 @@ def test_a_slow_upload_is_the_bottleneck() -> None:
 
 def test_vgg_small_needs_120_steps_to_be_busy_half_the_time() -> None:
     """11.2 MB at 20 Mbit/s, and 38 ms per step."""
-    line = 20e6 / 8
+    link = 20e6 / 8
     vgg = SwarmSpec(
-        weights_bytes=11.2e6, peers=2, up=line, down=line, latency_s=0.0, step_s=0.038, round_steps=120
+        weights_bytes=11.2e6, peers=2, up=link, down=link, latency_s=0.0, step_s=0.038, round_steps=120
     )
     assert gossip(vgg).exchange_s == pytest.approx(4.5, abs=0.05)
     waits = RoundCost(vgg.train_s, gossip(vgg).exchange_s, 0.0)

@@ -44,7 +44,7 @@ class Demo:
     def stdout(self) -> str:
         return (self.folder / "stdout").read_text()
 
-    def waits_for(self, words: str) -> None:
+    def wait_for(self, words: str) -> None:
         until(
             lambda: words in self.stderr or self.process.poll() is not None,
             f"`{words}` in {self.stderr}",
@@ -106,7 +106,9 @@ def test_a_killed_peer_returns_and_all_are_compared_with_training_alone(
     chart = ElementTree.parse(tmp_path / "p2ptrain-demo.svg").getroot()
     assert chart.tag.endswith("svg")
     drawn = {line.get("class") for line in chart.iter() if line.tag.endswith("polyline")}
-    assert {"b", "b thin"} <= drawn <= {"a", "a thin", "b", "b thin"}, "a busy computer sees little of it"
+    assert {"b", "b thin"} <= drawn <= {"a", "a thin", "b", "b thin"}, (
+        "swarm curves may be missing under load"
+    )
 
 
 def test_a_demo_too_short_for_a_kill_does_not_claim_one() -> None:
@@ -140,7 +142,7 @@ def test_an_interrupted_demo_cleans_up(
     number: signal.Signals, steps: str, words: str, demo: Callable[..., Demo]
 ) -> None:
     run = demo("--task", "digits", "--steps", steps)
-    run.waits_for(words)
+    run.wait_for(words)
     if number == signal.SIGINT:
         os.killpg(run.process.pid, number)  # a terminal signals the whole foreground group
     else:

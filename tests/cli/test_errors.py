@@ -81,9 +81,9 @@ def test_a_fault_rate_of_100_percent_is_valid(option: str) -> None:
     assert not math.isnan(done.json["virtual_s"])
 
 
-@pytest.mark.parametrize("nothing", ["--latency=0s", "--upload=0", "--step-time=0s", "--for=0s"])
-def test_a_quantity_of_zero_is_valid(nothing: str) -> None:
-    assert p2ptrain("simulate", "toy", "--peers", "3", "--for", "5s", "--steps", "10", nothing).code == 0
+@pytest.mark.parametrize("option", ["--latency=0s", "--upload=0", "--step-time=0s", "--for=0s"])
+def test_a_quantity_of_zero_is_valid(option: str) -> None:
+    assert p2ptrain("simulate", "toy", "--peers", "3", "--for", "5s", "--steps", "10", option).code == 0
 
 
 @pytest.mark.parametrize("impossible", ["--liars=100%", "--session=0s", "--peers=0"])

@@ -36,7 +36,7 @@ ELSEWHERE = {
     "bootstrap": "test_bootstrap.py: needs an inviter",
     "demo": "test_demo.py",
     "doctor": "test_doctor.py",
-    "evaluate --task cifar10": "test_results.py: needs data that are not here",
+    "evaluate --task cifar10": "test_results.py: needs a download",
     "export --as": "test_ecosystem.py: needs a language model",
     "start --task text": "test_fine_tuning.py, with a table",
     "join": "test_join.py and test_lan.py: needs an inviter",
@@ -45,7 +45,7 @@ ELSEWHERE = {
     "peers alias": "tests/daemon/test_commands.py: needs another member",
     "peers ban": "tests/daemon/test_commands.py",
     "peers unban": "tests/daemon/test_commands.py",
-    "report --demo": "test_report.py: needs what a demo wrote",
+    "report --demo": "test_report.py: needs a demo result",
     "status --watch --json": "test_watch.py",
     "strategy check": "tests/sim/test_own_strategy.py: it simulates for half a minute",
     "swarm admit": "test_lan.py: needs a join request",
@@ -61,7 +61,7 @@ LAST = ("stop", "replay", "identity restore", "start --for", "swarm forget", "sw
 """Examples that run before the daemon starts, and from when it stops."""
 
 ENDLESS = ("status --watch", "logs -f")
-"""Until Ctrl+C."""
+"""Examples that run until Ctrl+C."""
 
 
 def shown() -> Iterator[str]:
@@ -95,7 +95,7 @@ def default_home(homes: MakeHome, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 def test_examples_work(default_home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     todo = [one for one in shown() if not one.startswith(tuple(ELSEWHERE))]
     for example in sorted(todo, key=position):
-        if example == "start":  # `start --for` is the same with an end
+        if example == "start":  # `start --for` is the same with a time limit
             continue
         if example.startswith("export"):
             default_home.until(lambda status: status.node.saved_step > 0, "nothing is saved")

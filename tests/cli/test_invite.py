@@ -27,7 +27,7 @@ def test_the_subcommand_and_the_swarm_name_are_optional(founder: Home) -> None:
     assert decode_invite(made["invite"]).id == made["id"]
 
 
-def test_a_list_shows_what_is_left_of_each_and_no_secret(founder: Home) -> None:
+def test_the_list_shows_remaining_uses_and_stores_no_secret(founder: Home) -> None:
     assert founder.call("invite", "list", "--json").json["invites"] == []
     assert "`p2ptrain invite`" in founder.call("invite", "list").err
     first = founder.call("invite", "--uses", "3", "--json").json

@@ -62,7 +62,7 @@ def test_a_truncated_invite_is_noticed(left: float, issuer: Home, guest: Home) -
     assert_refused(guest, guest.join(invite[: int(left * len(invite))]), 4, "damaged")
 
 
-def test_a_chat_may_break_an_invite_into_lines_and_blanks(issuer: Home, guest: Home) -> None:
+def test_whitespace_in_an_invite_is_ignored(issuer: Home, guest: Home) -> None:
     invite = issuer.invite()
     pieces = [invite[at : at + 40] for at in range(0, len(invite), 40)]
     assert guest.join(" ".join(pieces)).code == 0
@@ -77,7 +77,7 @@ def test_other_text_is_not_an_invite(text: str, guest: Home) -> None:
     assert guest.call("swarm", "list", "--json").json["swarms"] == []
 
 
-def test_an_expired_invite_says_so_without_asking_anyone(issuer: Home, guest: Home) -> None:
+def test_an_expired_invite_is_rejected_locally(issuer: Home, guest: Home) -> None:
     invite = issuer.call("invite", "--expires", "1ms", "--json").json["invite"]
     assert_refused(guest, guest.join(invite), 4, "expired")
 
@@ -140,7 +140,7 @@ def test_another_service_on_the_port_counts_as_unreachable(homes: MakeHome, gues
 # -- after joining ---------------------------------------------------------------------------------
 
 
-def test_joining_says_what_it_means_and_what_comes_next(issuer: Home, guest: Home) -> None:
+def test_joining_explains_the_terms_and_the_next_step(issuer: Home, guest: Home) -> None:
     outcome = guest.join(issuer.invite())
     assert outcome.code == 0
     assert outcome.out == ""

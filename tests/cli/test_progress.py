@@ -27,7 +27,7 @@ class Terminal(StringIO):
         return True
 
 
-class Watched:
+class PolledLine:
     """A status line that is polled in virtual time."""
 
     def __init__(self, stream: StringIO) -> None:
@@ -45,12 +45,12 @@ class Watched:
 
 
 @pytest.fixture
-def terminal(monkeypatch: pytest.MonkeyPatch) -> Watched:
+def terminal(monkeypatch: pytest.MonkeyPatch) -> PolledLine:
     monkeypatch.setenv("TERM", "xterm")
-    return Watched(Terminal())
+    return PolledLine(Terminal())
 
 
-def test_a_terminal_is_never_silent_for_two_seconds(terminal: Watched) -> None:
+def test_a_terminal_is_never_silent_for_two_seconds(terminal: PolledLine) -> None:
     assert terminal.wait(0.75) == ""
     assert terminal.wait(1) == f"{ERASE}p2ptrain try … 1 s"
     assert terminal.wait(2) == f"{ERASE}p2ptrain try … 2 s{ERASE}p2ptrain try … 3 s"
@@ -64,7 +64,7 @@ def test_a_terminal_is_never_silent_for_two_seconds(terminal: Watched) -> None:
     assert terminal.wait(0.25) == f"{ERASE}p2ptrain try … 5 s"
 
 
-def test_the_line_is_erased_before_other_output(terminal: Watched) -> None:
+def test_the_line_is_erased_before_other_output(terminal: PolledLine) -> None:
     terminal.wait(2)
     terminal.line.write_through(terminal.stream, "Join? ")
     assert terminal.stream.getvalue().endswith(f"{ERASE}Join? ")
@@ -80,25 +80,25 @@ def test_the_line_is_erased_before_other_output(terminal: Watched) -> None:
 
 
 def test_a_file_gets_a_plain_line_now_and_then() -> None:
-    file = Watched(StringIO())
+    file = PolledLine(StringIO())
     assert file.wait(9.75) == ""
     assert file.wait(20) == "p2ptrain try … 10 s\np2ptrain try … 20 s\n"
 
 
 def test_a_terminal_that_cannot_erase_is_treated_like_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TERM", "dumb")
-    assert Watched(Terminal()).wait(10) == "p2ptrain try … 10 s\n"
+    assert PolledLine(Terminal()).wait(10) == "p2ptrain try … 10 s\n"
 
 
-def test_quiet_hides_the_line(terminal: Watched) -> None:
+def test_quiet_hides_the_line(terminal: PolledLine) -> None:
     terminal.is_quiet = True
     assert terminal.wait(60) == ""
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has no pseudo-terminals for Python")
-def test_a_command_whose_daemon_hangs_says_that_it_waits(home: Home) -> None:
+def test_the_line_appears_while_the_daemon_hangs(home: Home) -> None:
     ours, theirs = os.openpty()
-    with socket.create_server(("127.0.0.1", 0)) as daemon:  # takes connections, and never answers
+    with socket.create_server(("127.0.0.1", 0)) as daemon:  # accepts connections but never replies
         port = daemon.getsockname()[1]
         endpoint = Endpoint(os.getpid(), port, token="", version="", started_at="", started_by="")
         home.control.write_bytes(msgspec.json.encode(endpoint))

@@ -24,7 +24,7 @@ STEPS = 300
 
 @pytest.fixture(scope="module")
 def trained(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
-    """A home whose swarm has finished, and whose daemon has ended."""
+    """A home whose swarm has finished, and whose daemon has stopped."""
     with homes_in(tmp_path_factory.mktemp("results")) as make:
         home = make()
         home.found("--steps", str(STEPS), task="digits")
@@ -99,7 +99,7 @@ def test_a_personalised_model_is_evaluated_on_matching_data_and_marked(
     assert msgspec.json.decode((tmp_path / "a.json").read_bytes())["is_personal"]
     result = build(Setup(task="digits", device="cpu", parts=5, balance=0.0))
     result.is_personal = True
-    assert result.measure().examples < 200, "of the classes of one part"
+    assert result.measure().examples < 200, "only one part's classes"
 
 
 def test_try_classifies_an_image(trained: Home, tmp_path: Path) -> None:
@@ -110,7 +110,7 @@ def test_try_classifies_an_image(trained: Home, tmp_path: Path) -> None:
         outcome = trained.call("try", *words)
         assert outcome.code == 0
         assert "%" in outcome.out
-    assert "true label" in trained.call("try").out  # any of the test set
+    assert "true label" in trained.call("try").out  # a random test example
 
 
 def test_a_short_id_prefix_is_part_of_the_prompt(trained: Home, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -79,7 +79,7 @@ def test_peers_suggests_inviting_when_alone(live: Home) -> None:
     assert names(PeerTraffic) >= {"peer", "path", "bytes_sent", "bytes_received"}
 
 
-def test_invites_swarms_and_files_are_json_too(live: Home, tmp_path: Path) -> None:
+def test_invite_and_swarm_commands_write_json(live: Home, tmp_path: Path) -> None:
     file = tmp_path / "answer.json"
     for words, keys in (
         (["invite"], {"invite", "expires", "uses", "addresses"}),
@@ -109,7 +109,7 @@ def test_the_control_token_is_never_in_a_log(live: Home) -> None:
             assert token.encode() not in file.read_bytes(), file
 
 
-def test_status_answers_at_once_while_training_and_while_paused(live: Home) -> None:
+def test_status_replies_quickly_while_training_and_while_paused(live: Home) -> None:
     """Uses the median, because other tests load the computer."""
 
     def seconds() -> float:
@@ -123,7 +123,7 @@ def test_status_answers_at_once_while_training_and_while_paused(live: Home) -> N
     live.call("resume")
 
 
-def test_settings_are_used_and_their_file_is_left_as_it_is(live: Home) -> None:
+def test_settings_are_used_and_their_file_is_not_rewritten(live: Home) -> None:
     assert live.now().name == "quiet-otter"
     assert live.now().addresses[0].startswith("127.0.0.1:")
     assert (live.home / "config.toml").read_text() == CONFIG
@@ -196,7 +196,4 @@ def test_an_idle_daemon_takes_little_memory(live: Home) -> None:
     live.call("pause")
     used = psutil.Process(live.now().pid).memory_info().rss
     live.call("resume")
-    assert used < IDLE_BYTES_MAX, (
-        f"{used / 1e6:.0f} MB: a daemon that waits all day on a home PC must not be noticed; "
-        "something heavy (torch?) is imported outside of the trainer"
-    )
+    assert used < IDLE_BYTES_MAX, "does the daemon import something heavy, such as torch?"

@@ -41,7 +41,7 @@ def test_the_seed_is_printed_before_anything_can_fail() -> None:
     assert drawn[0] != drawn[1]
 
 
-def test_the_same_seed_is_the_same_run() -> None:
+def test_the_same_seed_gives_the_same_run() -> None:
     runs = [p2ptrain(*TOY, "--seed", seed, "--json").json for seed in ("7", "7", "8")]
     assert runs[0]["trace_digest"] == runs[1]["trace_digest"] != runs[2]["trace_digest"]
     for run in runs[:2]:
@@ -68,17 +68,17 @@ def test_a_real_task_has_accuracies_together_and_alone() -> None:
 
 
 def test_a_slow_peers_baseline_takes_as_many_steps_as_it_did(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked, live_alone = [], scenario.run_alone
+    asked, run_alone = [], scenario.run_alone
 
     def noted(setup: NodeSetup, learner: Learner, steps: int) -> Host:
         asked.append(steps)
-        return live_alone(setup, learner, steps)
+        return run_alone(setup, learner, steps)
 
     monkeypatch.setattr(scenario, "run_alone", noted)
     world = ["--peers", "2", "--slow", "100%", "--step-time", "1s", "--for", "60s"]
     assert p2ptrain("simulate", "toy", *world).code == 0
     assert len(asked) == 2
-    assert all(0 < steps <= 6 for steps in asked), "of ten seconds each"
+    assert all(0 < steps <= 6 for steps in asked), "each step takes ten seconds"
 
 
 def test_the_text_summary_has_all_sections() -> None:
@@ -91,7 +91,7 @@ def test_the_text_summary_has_all_sections() -> None:
 def test_set_accepts_settings_that_only_the_strategy_has() -> None:
     given = ("momentum=0.5", "quorum=0.9")
     found = split_settings("digits", given, "federated", ("pull=0.1",))
-    assert found == ({"momentum": 0.5}, {"quorum": 0.9, "pull": 0.1}), "both know `momentum`"
+    assert found == ({"momentum": 0.5}, {"quorum": 0.9, "pull": 0.1}), "both have `momentum`"
     assert split_settings("toy", given, "federated", ()) == ({}, {"momentum": 0.5, "quorum": 0.9})
 
 

@@ -64,11 +64,11 @@ def test_untrusted_text_stays_on_its_line(status: Status) -> None:
     ("seconds", "words"),
     [(0, "0 s"), (59.9, "59 s"), (61, "1 m 1 s"), (7229, "2 h"), (90_061, "1 d 1 h"), (864_000, "10 d")],
 )
-def test_durations_are_read_at_a_glance(seconds: float, words: str) -> None:
+def test_durations_use_at_most_two_units(seconds: float, words: str) -> None:
     assert human_seconds(seconds) == words
 
 
-def test_bytes_are_read_at_a_glance() -> None:
+def test_byte_counts_use_decimal_units() -> None:
     written = [human_bytes(count) for count in (999, 1500, 999_960, 2.5e9)]
     assert written == ["999 B", "1.5 kB", "1.0 MB", "2.5 GB"]
 

@@ -44,7 +44,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
         invite = first.invite()
         assert second.join(invite).code == 0
         second.start()
-        first.until(lambda status: status.node.step, "it does not begin")
+        first.until(lambda status: status.node.step, "training does not start")
         assert late.join(invite).code == 0
         late.start()
         homes = [first, second, late]
@@ -52,7 +52,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
             home.until(lambda status: status.node.test_loss is not None, "it does not finish")
         for home in homes:
             home.until(
-                lambda status: all(peer.finished for peer in status.node.peers), "who finished is news"
+                lambda status: all(peer.finished for peer in status.node.peers), "peers are unfinished"
             )
         seen = Run(homes)
         end_in_order(homes)
@@ -75,7 +75,7 @@ def test_they_exchanged_weights(run: Run) -> None:
     assert not any(status.notes.get("peer_charged") for status in run.statuses)
 
 
-def test_status_shows_the_result_in_words(run: Run) -> None:
+def test_status_shows_the_result(run: Run) -> None:
     for status, shown in zip(run.statuses, run.shown, strict=True):
         assert shown.startswith("● finished")
         assert f"step {STEPS} of {STEPS}" in shown
@@ -118,7 +118,7 @@ def test_slots_are_given_in_the_order_of_joining(run: Run) -> None:
 # -- the journal -----------------------------------------------------------------------------------
 
 
-def test_a_replay_of_every_daemon_decides_the_same(run: Run) -> None:
+def test_every_journal_replays_without_divergence(run: Run) -> None:
     for home in run.homes:
         outcome = p2ptrain("replay", home.folder.journal)
         assert (outcome.code, outcome.err) == (0, "")
@@ -139,7 +139,7 @@ def frames(data: bytes) -> list[bytes]:
     return found
 
 
-def whole(pieces: list[bytes]) -> bytes:
+def join_frames(pieces: list[bytes]) -> bytes:
     return b"".join(struct.pack(">I", len(piece)) + piece for piece in pieces)
 
 
@@ -149,7 +149,7 @@ def test_one_changed_input_is_a_divergence(run: Run, tmp_path: Path) -> None:
     at = next(n for n, piece in enumerate(pieces) if b"TrainerReady" in piece)
     now, event, effects = msgspec.msgpack.decode(pieces[at])
     pieces[at] = msgspec.msgpack.encode([now, {**event, "step": event["step"] + 1}, effects])
-    (tmp_path / "journal").write_bytes(whole(pieces))
+    (tmp_path / "journal").write_bytes(join_frames(pieces))
     outcome = p2ptrain("replay", tmp_path / "journal")
     assert outcome.code == 1
     assert f"the first is number {at - 1}, TrainerReady at " in outcome.out
@@ -168,10 +168,10 @@ def test_a_truncated_last_frame_is_not_an_error(run: Run, tmp_path: Path) -> Non
 
 
 def test_a_duplicate_frame_is_reported(run: Run, tmp_path: Path) -> None:
-    """No node ever takes the same message twice, so no journal holds one."""
+    """No node accepts a message twice, so a valid journal has no duplicates."""
     pieces = frames(run.journal.read_bytes())
     received = next(piece for piece in pieces if b"_Received" in piece)
-    (tmp_path / "journal").write_bytes(whole([*pieces, received]))
+    (tmp_path / "journal").write_bytes(join_frames([*pieces, received]))
     outcome = p2ptrain("replay", tmp_path / "journal")
     assert outcome.code in (1, 2)
     assert outcome.err
@@ -182,8 +182,8 @@ GARBAGE = [
     b"\x00",
     b"garbage" * 100,
     b"\xff" * 50,
-    whole([b"garbage"]),
-    whole([b"\x81\xa1a\x01"]),
+    join_frames([b"garbage"]),
+    join_frames([b"\x81\xa1a\x01"]),
     bytes(64),
 ]
 
@@ -199,7 +199,7 @@ def test_garbage_is_not_a_journal(data: bytes, tmp_path: Path) -> None:
 def test_garbage_after_a_valid_start_is_reported(run: Run, tmp_path: Path) -> None:
     pieces = frames(run.journal.read_bytes())
     for bad in (b"garbage", b"\x93\x01\x02\x03", b"", pieces[0]):
-        (tmp_path / "journal").write_bytes(whole([*pieces[:20], bad, *pieces[20:]]))
+        (tmp_path / "journal").write_bytes(join_frames([*pieces[:20], bad, *pieces[20:]]))
         outcome = p2ptrain("replay", tmp_path / "journal")
         assert outcome.code == 2
         assert str(tmp_path / "journal") in outcome.err
@@ -210,10 +210,10 @@ def test_a_journal_ends_quietly_when_it_is_full(
 ) -> None:
     header = msgspec.msgpack.decode(frames(run.journal.read_bytes())[0], type=Header)
     monkeypatch.setattr(limits, "JOURNAL_BYTES_MAX", 8000)
-    book = Journal(tmp_path / "journal", header)
+    writer = Journal(tmp_path / "journal", header)
     for number in range(1000):
-        book.record(float(number), inputs.TimerFired("tick"), [])
-    book.close()
+        writer.record(float(number), inputs.TimerFired("tick"), [])
+    writer.close()
     assert 7000 < (tmp_path / "journal").stat().st_size <= 8000
     count, _ = journal.replay(tmp_path / "journal")
     assert 50 < count < 1000
@@ -226,8 +226,8 @@ def test_a_full_disk_ends_the_journal_and_not_the_run(
     header = msgspec.msgpack.decode(frames(run.journal.read_bytes())[0], type=Header)
     with Path("/dev/full").open("wb", buffering=0) as full, monkeypatch.context() as patch:
         patch.setattr(Path, "open", lambda *_: full)
-        book = Journal(tmp_path / "journal", header)
-        book.record(0.0, inputs.TimerFired("tick"), [])
+        writer = Journal(tmp_path / "journal", header)
+        writer.record(0.0, inputs.TimerFired("tick"), [])
         assert full.closed
 
 
@@ -253,7 +253,7 @@ def test_a_loss_reached_anywhere_stops_everyone(homes: MakeHome) -> None:
         done = home.until(lambda status: status.node.test_loss is not None, "it does not stop")
         assert done.node.state == "finished"
         assert done.node.best_loss is not None
-        is_own = "reached here" in done.node.reason  # else it was measured anew, on other held-out data
+        is_own = "reached here" in done.node.reason  # otherwise re-evaluated on other held-out data
         assert done.node.best_loss <= (0.5 if is_own else 0.55)
         assert "target reached" in done.node.reason
         assert "nothing to pause" in home.call("pause").err
@@ -276,7 +276,7 @@ def test_a_swarm_stops_at_its_target_and_resumes_for_a_new_goal(homes, tmp_path)
     shown = friend.call("status").out
     assert "2 computers: " in shown
     assert "GB" in shown
-    friend.until(lambda status, step=friend.step: status.node.step > step + 300, "it stands still")
+    friend.until(lambda status, step=friend.step: status.node.step > step + 300, "training has stalled")
     friend.stop()
     assert friend.call("report", "-o", tmp_path / "report.html").code == 0
     assert "times as fast" in (tmp_path / "report.html").read_text(encoding="utf-8")

@@ -28,7 +28,7 @@ def compare(task: str, *words: object) -> Outcome:
 
 
 def test_seven_optimizers_in_a_table_and_a_plot(tmp_path: Path) -> None:
-    """With one small rate for all, those that adapt it are ahead; with a rate each, none is far behind."""
+    """Adaptive optimisers lead at a small shared learning rate. Tuned rates narrow the gap."""
     json, png = tmp_path / "seven.json", tmp_path / "seven.png"
     words = ["--set", f"optimizer={','.join(SEVEN)}", "--set", "lr=1e-3,tuned", "--steps", 120]
     done = compare("digits", *words, "--json", json, "--plot", png)
@@ -37,7 +37,7 @@ def test_seven_optimizers_in_a_table_and_a_plot(tmp_path: Path) -> None:
     assert [(one["label"], one["panel"]) for one in variants] == [
         (name, panel) for panel in ("lr=1e-3", "lr=tuned") for name in SEVEN
     ]
-    assert len({one["runs"][0]["curve"][0]["test_loss"] for one in variants}) == 1, "one start for all"
+    assert len({one["runs"][0]["curve"][0]["test_loss"] for one in variants}) == 1, "same initial weights"
     same, tuned = (
         {one["label"]: one for one in variants if one["panel"] == panel} for panel in ("lr=1e-3", "lr=tuned")
     )
@@ -55,7 +55,7 @@ def test_seven_optimizers_in_a_table_and_a_plot(tmp_path: Path) -> None:
 
 
 def assert_shows_lines(png: Path, count: int) -> None:
-    """A line and its name in the legend, twice or more, take hundreds of pixels."""
+    """Each colour must cover hundreds of pixels, on a mostly white background."""
     pixels = imread(png)[:, :, :3]
     seen = [(np.abs(pixels - to_rgb(colour)).max(2) < 0.02).sum() for colour in COLOURS[:count]]
     assert min(seen) > 300
@@ -84,7 +84,7 @@ def test_the_same_settings_are_trained_once(monkeypatch: pytest.MonkeyPatch, tmp
     json = tmp_path / "runs.json"
     words = ["--set", "optimizer=adam,sgd", "--set", "lr=1e-3,tuned", "--steps", 5, "--seeds", 2]
     assert compare("digits", *words, "--json", json).code == 0
-    assert len(trained) == 6, "a thousandth is what suits Adam"
+    assert len(trained) == 6, "Adam's tuned rate is 1e-3"
     variants = msgspec.json.decode(json.read_bytes())["variants"]
     assert variants[0]["test_loss"] == variants[2]["test_loss"]
     assert [run["settings"] for run in variants[2]["runs"]] == [{"optimizer": "adam"}] * 2
@@ -188,7 +188,7 @@ def test_missing_matplotlib_is_reported(monkeypatch: pytest.MonkeyPatch, tmp_pat
     assert "'.[report]'" in done.err
 
 
-def test_check_names_the_rate_and_leaves_it_to_a_task_with_its_own_optimizer() -> None:
+def test_check_returns_the_rate_unless_the_task_has_its_own_optimizer() -> None:
     assert solo.check("digits", {"optimizer": "nesterov"}) == 0.01
     assert solo.check("toys:normed", {}) is None
     assert math.isclose(solo.check("digits", {}) or 0, 0.1)

@@ -81,7 +81,7 @@ TOURS = {
 }
 
 
-async def travel(name: str, size: tuple[int, int]) -> dict[Path, str]:
+async def run_tour(name: str, size: tuple[int, int]) -> dict[Path, str]:
     """Return the screen of each scene, keyed by its golden file."""
     tour = TOURS[name]
     async with opened(tour.frames(), size, graph=tour.graph, node=tour.node) as pilot:
@@ -97,7 +97,7 @@ async def write() -> None:
         old.unlink()
     for name in TOURS:
         for size in SIZES:
-            for path, shown in (await travel(name, size)).items():
+            for path, shown in (await run_tour(name, size)).items():
                 path.write_text(shown)
 
 

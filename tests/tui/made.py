@@ -26,7 +26,7 @@ from p2ptrain.control.api import (
 from p2ptrain.node.view import NodeView, PeerView
 from p2ptrain.strategy.pacing import TogetherView
 
-BEGAN = 1_766_000_000.0
+STARTED = 1_766_000_000.0
 """17 December 2025, 19:33:20 UTC."""
 
 HOSTILE = (
@@ -90,35 +90,35 @@ def accuracy(step: int, shift: float = 0.0) -> float:
 
 def frames(peers: int = 3, seconds: int = 6, seed: int = 0, names: tuple[str, ...] = ()) -> Iterator[Frame]:
     """Yield one frame per second. The first carries ten minutes of history."""
-    draw = random.Random(seed)
-    ids = ["".join(draw.choices("abcdefghijklmnopqrstuvwxyz234567", k=52)) for _ in range(peers)]
-    called = [*names, *(f"{draw.choice(FIRST)}-{draw.choice(SECOND)}" for _ in ids)][:peers]
-    strength = [draw.uniform(-0.06, 0.02) for _ in ids]
+    rng = random.Random(seed)
+    ids = ["".join(rng.choices("abcdefghijklmnopqrstuvwxyz234567", k=52)) for _ in range(peers)]
+    labels = [*names, *(f"{rng.choice(FIRST)}-{rng.choice(SECOND)}" for _ in ids)][:peers]
+    strength = [rng.uniform(-0.06, 0.02) for _ in ids]
     history = 600
     for second in range(seconds):
-        now = BEGAN + history + second
+        now = STARTED + history + second
         fresh = range(history + 1) if second == 0 else [history + second]
-        points = tuple(_point(t, draw, peers) for t in fresh if t >= 4)
+        points = tuple(_point(t, rng, peers) for t in fresh if t >= 4)
         yield Frame(
             time=now,
-            status=_status(history + second, points[-1], draw, list(zip(ids, called, strength, strict=True))),
-            events=tuple(_events(second, now, called)),
+            status=_status(history + second, points[-1], rng, list(zip(ids, labels, strength, strict=True))),
+            events=tuple(_events(second, now, labels)),
             points=points,
-            turns=_turns(called) if second == 0 else (),
+            turns=_turns(labels) if second == 0 else (),
         )
 
 
-def _point(t: int, draw: random.Random, peers: int) -> Point:
+def _point(t: int, rng: random.Random, peers: int) -> Point:
     step = 3 * t
     seen = step // 30 * 30
     return Point(
-        time=BEGAN + t,
+        time=STARTED + t,
         boot=1,
         state="training",
         step=step,
         samples=step * 64,
         peers=peers,
-        train_loss=0.4 + 2 * math.exp(-step / 250) + draw.gauss(0, 0.04),
+        train_loss=0.4 + 2 * math.exp(-step / 250) + rng.gauss(0, 0.04),
         loss=0.38 + 2 * math.exp(-seen / 250),
         accuracy=accuracy(seen),
         bytes_sent=t * 40_000,
@@ -129,49 +129,49 @@ def _point(t: int, draw: random.Random, peers: int) -> Point:
     )
 
 
-def _turns(called: list[str]) -> tuple[Turn, ...]:
-    if not called:
+def _turns(labels: list[str]) -> tuple[Turn, ...]:
+    if not labels:
         return ()
     return (
-        Turn(time=BEGAN + 60, boot=1, step=180, event="caught_up", parents=called[0][:8], loss=1.31),
-        Turn(time=BEGAN + 200, boot=1, step=600, event="restarted", how="perturbed", loss=0.92),
-        Turn(time=BEGAN + 420, boot=1, step=1260, event="adopted", parents=called[-1][:8], loss=0.47),
+        Turn(time=STARTED + 60, boot=1, step=180, event="caught_up", parents=labels[0][:8], loss=1.31),
+        Turn(time=STARTED + 200, boot=1, step=600, event="restarted", how="perturbed", loss=0.92),
+        Turn(time=STARTED + 420, boot=1, step=1260, event="adopted", parents=labels[-1][:8], loss=0.47),
     )
 
 
-def _events(second: int, now: float, called: list[str]) -> Iterator[Event]:
+def _events(second: int, now: float, labels: list[str]) -> Iterator[Event]:
     if second == 0:
         yield Event(1, now - 580, "info", "trainer_ready", "the trainer is ready: 206922 parameters")
-        for number, name in enumerate(called[:6], 2):
+        for number, name in enumerate(labels[:6], 2):
             yield Event(number, now - 500 + 40 * number, "info", "peer_up", f"{name} is connected")
         yield Event(
             8, now - 90, "warning", "exchange_failed", "the exchange with dusk-finch failed: too late"
         )
         yield Event(9, now - 30, "info", "saved", "saved step 1740")
-    elif second % 5 == 0 and called:
-        yield Event(10 + second, now, "info", "averaged", f"averaged with {called[second % len(called)]}")
+    elif second % 5 == 0 and labels:
+        yield Event(10 + second, now, "info", "averaged", f"averaged with {labels[second % len(labels)]}")
 
 
-def _peer(place: int, peer: tuple[str, str, float], t: int, draw: random.Random) -> PeerView:
+def _peer(index: int, peer: tuple[str, str, float], t: int) -> PeerView:
     key, name, strength = peer
-    step = 3 * t - 10 * place % 200
+    step = 3 * t - 10 * index % 200
     return PeerView(
         peer=key,
         short=key[:8],
         name=name,
-        connected=place % 7 != 6,
-        trouble="no answer" if place % 7 == 6 else "",
+        connected=index % 7 != 6,
+        trouble="no answer" if index % 7 == 6 else "",
         step=step,
         samples=64 * step,
         loss=0.4 - strength,
         accuracy=accuracy(step // 30 * 30, strength),
-        age_s=(t + place) % 9 + 0.4,
-        trains=place % 11 != 10,
+        age_s=(t + index) % 9 + 0.4,
+        trains=index % 11 != 10,
     )
 
 
-def _status(t: int, point: Point, draw: random.Random, peers: list[tuple[str, str, float]]) -> Status:
-    up, down = draw.uniform(20e3, 60e3), draw.uniform(20e3, 70e3)
+def _status(t: int, point: Point, rng: random.Random, peers: list[tuple[str, str, float]]) -> Status:
+    up, down = rng.uniform(20e3, 60e3), rng.uniform(20e3, 70e3)
     return Status(
         schema=1,
         version="0.1.0",
@@ -200,22 +200,22 @@ def _status(t: int, point: Point, draw: random.Random, peers: list[tuple[str, st
             saved_step=1740,
             parameters=206_922,
             together=TogetherView(1 + len(peers), 0.6 * (1 + len(peers))),
-            peers=tuple(_peer(place, peer, t, draw) for place, peer in enumerate(peers)),
+            peers=tuple(_peer(index, peer, t) for index, peer in enumerate(peers)),
         ),
         bytes_sent=point.bytes_sent,
         bytes_received=point.bytes_received,
         traffic=tuple(
             PeerTraffic(
                 peer[0],
-                ROUTES[place % 4],
+                ROUTES[index % 4],
                 9000 * t,
                 8000 * t,
                 up / len(peers),
                 down / len(peers),
-                0.004 * (place + 1),
+                0.004 * (index + 1),
             )
-            for place, peer in enumerate(peers)
-            if place % 7 != 6
+            for index, peer in enumerate(peers)
+            if index % 7 != 6
         ),
         notes={"averaged": t // 5},
         log="/home/me/.p2ptrain/daemon.log",

@@ -22,12 +22,12 @@ async def pilot() -> AsyncIterator[Pilot[None]]:
         yield pilot
 
 
-def framed(shown: str) -> str:
+def title_row(shown: str) -> str:
     """Return the row with the first panel's title."""
     return shown.splitlines()[3]
 
 
-async def test_digits_and_clicks_lead_to_screens(pilot: Pilot[None]) -> None:
+async def test_digits_and_clicks_switch_screens(pilot: Pilot[None]) -> None:
     for number, name in enumerate(SCREEN_NAMES, 1):
         await press(pilot, str(number))
         assert pilot.app.current_mode == name
@@ -36,13 +36,13 @@ async def test_digits_and_clicks_lead_to_screens(pilot: Pilot[None]) -> None:
 
 
 async def test_peers_are_sorted_reversed_and_filtered(pilot: Pilot[None]) -> None:
-    assert "31 of 31, by state ▲" in framed(await press(pilot, "2"))
-    assert "by peer ▲" in framed(await press(pilot, "s"))
+    assert "31 of 31, by state ▲" in title_row(await press(pilot, "2"))
+    assert "by peer ▲" in title_row(await press(pilot, "s"))
     shown = await press(pilot, "s", "r")
-    assert "by accuracy ▼" in framed(shown)
-    assert "3 of 31" in framed(await press(pilot, "slash", *"lynx", "enter"))
+    assert "by accuracy ▼" in title_row(shown)
+    assert "3 of 31" in title_row(await press(pilot, "slash", *"lynx", "enter"))
     assert pilot.app.focused is pilot.app.screen.query_one(PeerTable)
-    assert "31 of 31" in framed(await press(pilot, "escape"))
+    assert "31 of 31" in title_row(await press(pilot, "escape"))
 
 
 async def test_the_cursor_stays_with_its_peer(pilot: Pilot[None]) -> None:
@@ -59,7 +59,7 @@ async def test_the_cursor_stays_with_its_peer(pilot: Pilot[None]) -> None:
     assert selected.peer not in await press(pilot, "enter")
 
 
-async def test_rows_that_come_into_view_are_written(pilot: Pilot[None]) -> None:
+async def test_rows_that_scroll_into_view_are_rendered(pilot: Pilot[None]) -> None:
     shown = await press(pilot, "2", "ctrl+end")
     rows = [row for row in shown.splitlines() if "%" in row and "│" in row]
     assert len(rows) >= 20
@@ -74,18 +74,18 @@ async def test_only_peers_can_be_renamed(pilot: Pilot[None]) -> None:
 
 
 async def test_charts_switch_metric_and_time_range(pilot: Pilot[None]) -> None:
-    assert "accuracy" in framed(await press(pilot, "3"))
-    assert "─ loss 0" in framed(await press(pilot, "l"))
-    assert "last 6 h" in framed(await press(pilot, "t"))
+    assert "accuracy" in title_row(await press(pilot, "3"))
+    assert "─ loss 0" in title_row(await press(pilot, "l"))
+    assert "last 6 h" in title_row(await press(pilot, "t"))
     shown = await press(pilot, "v")
     assert "try the model" in shown
     assert RECORDING in shown
 
 
 async def test_logs_are_filtered_by_level_and_words(pilot: Pilot[None]) -> None:
-    assert "info" in framed(await press(pilot, "5"))
+    assert "info" in title_row(await press(pilot, "5"))
     shown = await press(pilot, "l")
-    assert "warning" in framed(shown)
+    assert "warning" in title_row(shown)
     assert "too late" in shown
     assert "saved" not in shown
     assert "saved" in await press(pilot, "l", "l", "l")
@@ -93,7 +93,7 @@ async def test_logs_are_filtered_by_level_and_words(pilot: Pilot[None]) -> None:
     assert "too late" in await press(pilot, "escape", "w", "f")
 
 
-async def test_a_panel_fills_the_screen_and_goes_back(pilot: Pilot[None]) -> None:
+async def test_a_panel_is_maximised_and_restored(pilot: Pilot[None]) -> None:
     assert "events" not in await press(pilot, "z")
     assert "events" in await press(pilot, "z")
     assert "this computer" not in await press(pilot, "z")
@@ -118,26 +118,26 @@ async def test_other_dialogs_open_and_close(pilot: Pilot[None]) -> None:
     assert "Search for commands" in await press(pilot, "ctrl+p")
 
 
-class Slow:
+class SlowNode:
     """A fake node that blocks until the test releases it."""
 
     def __init__(self) -> None:
-        self.asked, self.answers = Event(), Event()
+        self.asked, self.released = Event(), Event()
 
     def command(self, *_: str) -> str:
         self.asked.set()
-        self.answers.wait()
+        self.released.wait()
         return '{"findings": []}'
 
 
 async def test_a_reply_to_a_closed_dialog_is_ignored() -> None:
     """The doctor takes ten seconds, and users may not wait."""
-    node = Slow()
+    node = SlowNode()
     async with opened(frames(seconds=2), node=node) as pilot:
         await pilot.press("d")
         await asyncio.to_thread(node.asked.wait)
         await pilot.press("escape")
-        node.answers.set()
+        node.released.set()
         assert "doctor" not in (await press(pilot)).splitlines()[3]
         assert pilot.app.is_running
 
@@ -188,10 +188,10 @@ async def test_the_view_closes(key: str) -> None:
         assert pilot.app.return_code == 0
 
 
-@pytest.mark.parametrize("way", [("p",), ("S",), ("2", "slash"), ("2", "j", "n")], ids=" ".join)
-async def test_ctrl_c_closes_it_from_whatever_is_open(way: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("keys", [("p",), ("S",), ("2", "slash"), ("2", "j", "n")], ids=" ".join)
+async def test_ctrl_c_closes_it_from_whatever_is_open(keys: tuple[str, ...]) -> None:
     async with opened(frames(seconds=1)) as pilot:
-        await press(pilot, *way)
+        await press(pilot, *keys)
         await pilot.press("ctrl+c")
         assert pilot.app.return_code == 0
 

@@ -5,7 +5,7 @@
 
 import pytest
 
-from tests.tui.golden import TOURS, travel
+from tests.tui.golden import TOURS, run_tour
 from tests.tui.pictures import draw
 from tests.tui.showing import SIZES
 
@@ -24,7 +24,7 @@ CASES = [
 
 @pytest.mark.parametrize(("tour", "size"), CASES)
 async def test_screens_match_the_golden_files(tour: str, size: tuple[int, int]) -> None:
-    for path, shown in (await travel(tour, size)).items():
+    for path, shown in (await run_tour(tour, size)).items():
         assert shown == path.read_text(), f"{path.name}: regenerate with `python -m tests.tui.golden`"
 
 

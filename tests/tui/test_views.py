@@ -30,10 +30,10 @@ from tests.tui.made import frames
 @pytest.fixture(scope="module")
 def model() -> ViewModel:
     made = list(frames(peers=20, seconds=3))
-    told = ViewModel(made[0])
+    view = ViewModel(made[0])
     for frame in made[1:]:
-        told.add(frame)
-    return told
+        view.add(frame)
+    return view
 
 
 def test_a_straight_line_is_drawn_straight() -> None:
@@ -81,9 +81,9 @@ def test_values_are_plotted_at_the_evaluated_step() -> None:
 def test_the_final_headline_shows_test_metrics(model: ViewModel) -> None:
     """This matches `status` and `evaluate`. Validation data only guides decisions during training."""
     ended = replace(model.status.node, state="finished", accuracy=0.9444, test_accuracy=0.9361, test_loss=0.4)
-    told = ViewModel(Frame(model.time, replace(model.status, node=ended)))
-    assert "test accuracy 93.61 %" in headline(told, 120).plain
-    assert "94.44" not in headline(told, 120).plain
+    view = ViewModel(Frame(model.time, replace(model.status, node=ended)))
+    assert "test accuracy 93.61 %" in headline(view, 120).plain
+    assert "94.44" not in headline(view, 120).plain
 
 
 def test_bars_and_sparklines_fill_their_width() -> None:
@@ -142,6 +142,6 @@ def test_symbols_translate_to_one_ascii_character() -> None:
 
 def test_a_distant_end_time_includes_the_day() -> None:
     friday = datetime(2026, 12, 18, 21, 30).astimezone()
-    said = [end_time((friday + timedelta(days=days)).isoformat(), friday.timestamp()) for days in (0, 3, 30)]
-    assert said == ["21:30", "21:30 on Monday", "21:30 on 2027-01-17"]
+    shown = [end_time((friday + timedelta(days=days)).isoformat(), friday.timestamp()) for days in (0, 3, 30)]
+    assert shown == ["21:30", "21:30 on Monday", "21:30 on 2027-01-17"]
     assert end_time("you resume", friday.timestamp()) == "you resume"

@@ -145,7 +145,7 @@ class Top(App[None]):
         else:
             self.call_from_thread(self._deliver, request.on_result or self._notify_result, result)
 
-    def _deliver(self, callback: Callable[..., None], *result: object) -> None:
+    def _deliver(self, callback: Callable[..., object], *result: object) -> None:
         """Call back with a result, unless the callback belongs to a dialog that has since closed."""
         receiver = getattr(callback, "__self__", None)
         if not isinstance(receiver, Dialog) or receiver in self.screen_stack:

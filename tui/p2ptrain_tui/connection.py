@@ -77,7 +77,7 @@ class DaemonCall(Message):
     """
 
     call: Callable[[Node], Any]
-    on_result: Callable[[Any], None] | None = None
+    on_result: Callable[[Any], object] | None = None
     on_error: Callable[[str, str], None] | None = None
 
 

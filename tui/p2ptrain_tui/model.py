@@ -23,7 +23,7 @@ class Throughput(NamedTuple):
 
 
 class ViewModel:
-    """Accumulates the frames of one watch."""
+    """Accumulates the frames of one connection to the daemon."""
 
     def __init__(self, first: Frame) -> None:
         self.points: list[Point] = []

@@ -111,8 +111,8 @@ class _Testbed:
         name, local = self._next_name(), [values.copy() for values in self._weights]
 
         async def participate(rank: int) -> None:
-            place = RingPosition(self.group, rank, name, TIMEOUT_S)
-            await average(self.transports[rank].streams, place, local[rank], 1.0)
+            position = RingPosition(self.group, rank, name, TIMEOUT_S)
+            await average(self.transports[rank].streams, position, local[rank], 1.0)
 
         took = await _timed(participate, len(self.group))
         self.moved += [

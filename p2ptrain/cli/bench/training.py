@@ -77,7 +77,7 @@ class TrainingSpeed(Struct, frozen=True, kw_only=True):
     cpu_over_plain_loop: the same per CPU second, daemons included. Other programs do not affect it.
     training_share, measuring_share: the share of the turns spent on steps and on evaluation.
     daemon_cpu: a daemon's CPU seconds per second of its turns.
-    exchanges: the total number of averagings, in `rounds_trained` rounds.
+    exchanges: the total number of weight exchanges, in `rounds_trained` rounds.
     utilisation, plain_utilisation: the model's operations as a share of `peak_flops`, which is the speed of
         matrix multiplication in the loops' processes.
     """
@@ -283,8 +283,8 @@ def _loop(workload: Workload, threads: int, part: int) -> "Iterator[subprocess.P
         part=part,
         parts=MEMBERS,
     )
-    line = [sys.executable, "-m", "p2ptrain.cli.bench.plain_loop"]
-    with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+    argv = [sys.executable, "-m", "p2ptrain.cli.bench.plain_loop"]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         try:
             _write(process, msgspec.json.encode(job))
             yield process
@@ -332,10 +332,8 @@ def summarise(
     ours_cpu = sum(item.samples for item in daemon_turns) / sum(map(sum, cpu))
     loop_turns = [item for turn in plain for item in turn]
     loops_cpu = sum(item.samples for item in loop_turns) / sum(item.cpu for item in loop_turns)
-    on_cpu = workload.device == "cpu"
-    peak = (
-        sum(item.peak for item in profiles) if on_cpu else max(item.peak for item in profiles)
-    )  # a GPU is shared
+    peaks = [profile.peak for profile in profiles]
+    peak = sum(peaks) if workload.device == "cpu" else max(peaks)  # a GPU is shared
     flops = profiles[0].flops
     return TrainingSpeed(
         over_plain_loop=median(ratios),

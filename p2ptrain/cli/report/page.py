@@ -94,16 +94,12 @@ def _mark_code(text: str) -> Markup:
 
 def _key_figures(data: ReportData, metadata: ReportMetadata) -> list[tuple[str, str]]:
     moments, last = data.moments, since_last_step(data.moments)
-    loss, accuracy = (
-        last_known([item.test_loss for item in last]),
-        last_known([item.test_accuracy for item in last]),
-    )
+    loss = last_known([item.test_loss for item in last])
+    accuracy = last_known([item.test_accuracy for item in last])
     where = "test data like this node's" if metadata.is_personal else "test data"
     if loss is None and accuracy is None:
-        loss, accuracy = (
-            last_known([item.loss for item in moments]),
-            last_known([item.accuracy for item in moments]),
-        )
+        loss = last_known([item.loss for item in moments])
+        accuracy = last_known([item.accuracy for item in moments])
         where = "held-out data"
     return [
         (f"accuracy, {where}", percent(accuracy)),

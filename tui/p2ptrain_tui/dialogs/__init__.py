@@ -151,9 +151,7 @@ class KeysDialog(Dialog):
         self._shortcuts = shortcuts
 
     def body(self) -> ComposeResult:
-        rows = [_row(*shortcut) for shortcut in self._shortcuts] + [
-            _row(key, label) for key, label in NAVIGATION_KEYS
-        ]
+        rows = [_row(*shortcut) for shortcut in (*self._shortcuts, *NAVIGATION_KEYS)]
         yield Static(lines(*rows, width=self.app.size.width - MARGIN))
 
 

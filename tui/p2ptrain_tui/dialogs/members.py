@@ -23,23 +23,13 @@ QR_MARGIN_ROWS, TEXT_COLUMNS = 4, 50
 
 def join_requests(show: Callable[[Dialog], object]) -> DaemonCall:
     """Fetch the pending join requests, and pass the matching dialog to `show`."""
-
-    def answered(requests: Requests) -> None:
-        show(_requests_dialog(requests))
-
-    return DaemonCall(lambda node: node.client.requests(), answered)
+    return DaemonCall(lambda node: node.client.requests(), lambda found: show(_requests_dialog(found)))
 
 
 def _requests_dialog(found: Requests) -> Dialog:
     if found.requests:
-        asking = [
-            (
-                f"{safe_text(asker.name).plain}   {safe_text(asker.code).plain}",
-                _admit(asker),
-            )
-            for asker in found.requests
-        ]
-        return ChoiceDialog("join requests", asking)
+        options = [(f"{safe_text(r.name)}   {safe_text(r.code)}", _admit(r)) for r in found.requests]
+        return ChoiceDialog("join requests", options)
     if found.visible:
         text = "The swarm is visible on the local network. Anyone who runs `p2ptrain join` appears here."
         return ConfirmDialog("no join requests: hide the swarm?", safe_text(text), _set_visibility("--off"))
@@ -47,17 +37,19 @@ def _requests_dialog(found: Requests) -> Dialog:
     return ConfirmDialog("show the swarm on the local network?", safe_text(text), _set_visibility())
 
 
-def _admit(asker: JoinRequest) -> ConfirmDialog:
-    text = f"{asker.name} at {asker.address}. If the codes differ, someone is intercepting the connection."
+def _admit(request: JoinRequest) -> ConfirmDialog:
+    text = (
+        f"{request.name} at {request.address}. If the codes differ, someone is intercepting the connection."
+    )
     return ConfirmDialog(
-        f"does the other screen show {safe_text(asker.code).plain}?",
+        f"does the other screen show {safe_text(request.code).plain}?",
         safe_text(text),
-        DaemonCall(lambda node: node.client.admit(asker.code)),
+        DaemonCall(lambda node: node.client.admit(request.code)),
     )
 
 
-def _set_visibility(*more: str) -> DaemonCall:
-    return DaemonCall(lambda node: "; ".join(node.command("swarm", "visible", *more).splitlines()))
+def _set_visibility(*flags: str) -> DaemonCall:
+    return DaemonCall(lambda node: "; ".join(node.command("swarm", "visible", *flags).splitlines()))
 
 
 class InviteDialog(Dialog):

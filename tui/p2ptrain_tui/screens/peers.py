@@ -45,11 +45,11 @@ class PeersScreen(FilteredScreen):
         column = COLUMNS[self._column].name
         peers = rows(model)
         found = filter_and_sort(peers, column, reverse=self._reverse, search=self.search)
-        roster = self.query_one(PeerTable)
-        roster.show(found)
+        table = self.query_one(PeerTable)
+        table.show(found)
         symbol = "▼" if self._reverse else "▲"
-        roster.border_title = f"{len(found)} of {len(peers)}, by {column} {symbol}"
-        roster.border_subtitle = "esc shows all" if self.search else ""
+        table.border_title = f"{len(found)} of {len(peers)}, by {column} {symbol}"
+        table.border_subtitle = "esc shows all" if self.search else ""
         super().show(model)
 
     def on_data_table_row_highlighted(self) -> None:

@@ -43,8 +43,8 @@ class TrainingScreen(BaseScreen):
 
     def body(self) -> ComposeResult:
         with Vertical(id="curves"):
-            yield Panel(self._first, self._titled, id="first")
-            yield Panel(self._second, self._loss, id="second")
+            yield Panel(self._first, self._first_title, id="first")
+            yield Panel(self._second, self._second_title, id="second")
         with Vertical(id="facts"):
             yield Panel(run_details, "run", id="card")
             yield Panel(time_spent, "time spent", id="work")
@@ -69,11 +69,11 @@ class TrainingScreen(BaseScreen):
     def _second(self, model: ViewModel, width: int, height: int) -> Text:
         return progress(model, width, height, metric=TRAINING, window_s=self._seconds)
 
-    def _titled(self, model: ViewModel, width: int) -> Text:
+    def _first_title(self, model: ViewModel, width: int) -> Text:
         window = Text(f"  last {list(WINDOWS)[self._window]}" if self._window else "", DIM)
         return trend(model, width - window.cell_len, self._shown(model)).append_text(window)
 
-    def _loss(self, model: ViewModel, width: int) -> Text:
+    def _second_title(self, model: ViewModel, width: int) -> Text:
         return trend(model, width, TRAINING)
 
     @property

@@ -103,11 +103,8 @@ def recent_events(model: ViewModel, width: int, height: int) -> Text:
             last = times[-1]
             style = "" if is_exchange else STYLES[last.level]
             text = Text().append(f"{time_of(last.time)[:5]} ", DIM).append(f"{SYMBOLS[last.level]} ", style)
-            rows.append(
-                text.append_text(safe_text(with_names(message, model), style)).append(
-                    repeat_count(times), DIM
-                )
-            )
+            text.append_text(safe_text(with_names(message, model), style))
+            rows.append(text.append(repeat_count(times), DIM))
     return lines(*rows[-height:], width=width)
 
 
