@@ -58,8 +58,11 @@ def founder(homes: MakeHome) -> Home:
     return home
 
 
-def test_it_admits_and_introduces_while_the_founder_is_off(founder: Home, homes: MakeHome) -> None:
-    bootstrap, first, second = homes("bootstrap"), homes("first"), homes("second")
+@pytest.mark.usefixtures("short_timers")
+def test_it_admits_and_introduces_while_the_founder_is_off(homes: MakeHome) -> None:
+    founder, bootstrap, first, second = map(homes, ("founder", "bootstrap", "first", "second"))
+    founder.found()
+    founder.start_paused()
     serve(founder, bootstrap)
     wait_for_contact(founder, bootstrap)
     invite = founder.invite()
