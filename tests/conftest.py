@@ -1,4 +1,4 @@
-"""Rules for all tests: unit tests and simulations open no socket and read no clock; torch takes one core."""
+"""Shared rules: unit tests and simulations use no sockets or clocks, and torch uses one core."""
 
 import gc
 import os
@@ -20,7 +20,7 @@ os.environ.setdefault("P2PTRAIN_OFFLINE", "1")
 HERE = Path(__file__).parent
 OURS = (HERE, HERE.parent / "p2ptrain")
 SEALED = (HERE / "unit", HERE / "sim", HERE / "regressions", HERE / "golden")
-"""Tests in these folders see neither network nor time."""
+"""Tests in these folders may not use the network or a clock."""
 
 NETWORK = ("socket.__new__", "socket.connect", "socket.bind", "socket.getaddrinfo")
 CLOCKS = ("time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "sleep")
@@ -37,12 +37,12 @@ sys.addaudithook(_no_network)
 
 
 def _no_clock(name: str, real: Callable[..., Any]) -> Callable[..., Any]:
-    """Refuse a clock to our own code; pytest and its plugins go on using it."""
+    """Wrap a clock so that it fails in this project's code, but works for pytest and its plugins."""
 
     def guarded(*arguments: Any) -> Any:
-        asking = Path(sys._getframe(1).f_code.co_filename)
-        if any(asking.is_relative_to(folder) for folder in OURS):
-            raise AssertionError(f"a unit test or a simulation may not use time.{name} ({asking.name})")
+        caller = Path(sys._getframe(1).f_code.co_filename)
+        if any(caller.is_relative_to(folder) for folder in OURS):
+            raise AssertionError(f"a unit test or a simulation may not use time.{name} ({caller.name})")
         return real(*arguments)
 
     return guarded
@@ -64,13 +64,13 @@ def sealed(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> I
 
 @pytest.fixture(autouse=True)
 def one_core() -> None:
-    """Keep torch from taking all cores: several tests run side by side."""
+    """Limit torch to one core, because tests run in parallel."""
     torch = sys.modules.get("torch")
     if torch is not None and torch.get_num_threads() != 1:
         torch.set_num_threads(1)
 
 
 def pytest_collection_finish() -> None:
-    """Torch and thousands of tests live to the end: no garbage collection has to walk over them again."""
+    """Exempt long-lived objects, such as torch and the collected tests, from garbage collection."""
     gc.freeze()
     gc.set_threshold(20_000)

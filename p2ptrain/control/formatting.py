@@ -63,9 +63,9 @@ def times_as_fast(computers: int, speedup: float) -> str:
 def speed(node: NodeView) -> str:
     """Describe the swarm's current or final speed-up; empty until it has been measured."""
     together = node.together
-    has_company = any(peer.connected and peer.trains and not peer.finished for peer in node.peers)
+    has_partners = any(peer.connected and peer.trains and not peer.finished for peer in node.peers)
     if together.speedup is None or not (
-        node.state == "finished" or (node.state == "training" and has_company)
+        node.state == "finished" or (node.state == "training" and has_partners)
     ):
         return ""
     return times_as_fast(together.computers, together.speedup)
@@ -75,8 +75,8 @@ def limit(together: TogetherView) -> str:
     """Explain why more computers would not help; usually empty."""
     if together.speedup is None or together.critical is None or together.critical >= together.computers / 2:
         return ""
-    whose = "one computer's batch" if together.critical < 1 else "the joint batch"
-    return f"more computers add little: {whose} is already larger than this task needs"
+    batch = "one computer's batch" if together.critical < 1 else "the joint batch"
+    return f"more computers add little: {batch} is already larger than this task needs"
 
 
 def exchanges(node: NodeView) -> str:

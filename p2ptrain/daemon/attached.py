@@ -88,8 +88,8 @@ class LoopTrainer(TrainerProcess):
     """Uses the parent process as the trainer instead of starting a child.
 
     Args:
-        begun: builds the first message, which is sent once the daemon is listening.
-        gone: called when the parent has exited.
+        first_reply: builds the first message, which is sent once the daemon is listening.
+        on_exit: called when the parent has exited.
     """
 
     def __init__(
@@ -99,11 +99,11 @@ class LoopTrainer(TrainerProcess):
         log: Callable[[str], None],
         *,
         pipes: LoopPipes,
-        begun: Callable[[messages.Setup], AttachReply],
-        gone: Callable[[], None],
+        first_reply: Callable[[messages.Setup], AttachReply],
+        on_exit: Callable[[], None],
     ) -> None:
         super().__init__(setup, feed, log)
-        self._pipes, self._on_exit, self._begun = pipes, gone, begun
+        self._pipes, self._on_exit, self._first_reply = pipes, on_exit, first_reply
         self._is_alive, self._has_shared = True, False
         self._ended = asyncio.Event()
 
@@ -124,7 +124,7 @@ class LoopTrainer(TrainerProcess):
 
     async def run(self) -> None:
         """Announce that the daemon is ready, then handle replies until the loop exits."""
-        self._pipes.send(self._begun(self._setup))
+        self._pipes.send(self._first_reply(self._setup))
         reason = await self._read(self._pipes.listen())
         self._is_alive = False
         self._fail_pending("the loop exited before replying")
@@ -179,14 +179,14 @@ def main() -> int:
 
 
 async def _run(home: Home, folder: SwarmFolder, config: Config, pipes: LoopPipes) -> None:
-    def begun(setup: messages.Setup) -> AttachReply:
+    def first_reply(setup: messages.Setup) -> AttachReply:
         where = {"control": str(home.control), "home": str(home.path)}
         return AttachReply(setup=setup, swarm=folder.swarm.hex(), **where)
 
-    def gone() -> None:
+    def on_exit() -> None:
         daemon.stop(now=True)
 
-    trainer = partial(LoopTrainer, pipes=pipes, begun=begun, gone=gone)
+    trainer = partial(LoopTrainer, pipes=pipes, first_reply=first_reply, on_exit=on_exit)
     daemon = Daemon(home, folder, without_training_rules(config), StartMode.TRAIN, "own loop", trainer)
     await daemon.run()
 

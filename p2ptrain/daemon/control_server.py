@@ -32,7 +32,7 @@ BODY_S = 5.0
 UNAUTHENTICATED_MAX = 64
 """Limits connections without a token, so that they cannot use up file descriptors (guess)."""
 
-FOUND_EVERY_S = 60.0
+FILE_CHECK_EVERY_S = 60.0
 """How often to check that `control.json` still points to this daemon."""
 
 EVERY_MIN_S, EVERY_MAX_S = 0.1, 60.0
@@ -80,7 +80,7 @@ class ControlServer:
     async def lost(self) -> None:
         """Wait until `control.json` is gone or replaced. Some users delete the home to stop the daemon."""
         while True:
-            await asyncio.sleep(FOUND_EVERY_S)
+            await asyncio.sleep(FILE_CHECK_EVERY_S)
             if not self._owns_file:
                 return
 

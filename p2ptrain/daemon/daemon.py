@@ -102,7 +102,7 @@ class Daemon:
         home: Home,
         folder: SwarmFolder,
         config: Config,
-        work: StartMode,
+        mode: StartMode,
         started_by: str = "terminal",
         trainer: Callable[
             [Setup, Callable[[Input], None], Callable[[str], None]], TrainerProcess
@@ -112,7 +112,7 @@ class Daemon:
         self._home = home
         self._folder = folder
         self._config = config
-        self._work = work
+        self._mode = mode
         self._make_trainer = trainer
         self._sensors = senses or SystemSensors(home.path)
         self._identity = Identity.load(home.identity)
@@ -138,7 +138,7 @@ class Daemon:
             await self._control.start()
             logger.info("started as %s in the swarm %s", self.name, self._manifest.name)
             self._driver.feed(inputs.Started(self._network.known(), self._held_blobs()))
-            if self._work is StartMode.PAUSED:
+            if self._mode is StartMode.PAUSED:
                 self._enforcer.pause(PauseCommand())
             self._enforcer.start()
             has_started = True
@@ -147,7 +147,7 @@ class Daemon:
             self._recorder.start()
             self._background.start(self._stop_when_lost())
             # Only the user can restart an attached loop.
-            if self._make_trainer is TrainerProcess and self._work is not StartMode.SERVE:
+            if self._make_trainer is TrainerProcess and self._mode is not StartMode.SERVE:
                 self._background.start(self._restart_on_new_goal())
             await self._stopping.wait()
         finally:
@@ -171,7 +171,7 @@ class Daemon:
         folder, network, peer = self._folder, self._config.network, self._identity.peer
         membership, record = folder.membership(), folder.count_boot()
         addresses = given_addresses(network, network.port or record.port)
-        trains = self._work is not StartMode.SERVE
+        trains = self._mode is not StartMode.SERVE
         name = self.name[: limits.NAME_CHARS_MAX]
         contact = Contact(membership.chain, addresses, name, __version__, trains)
         seed = secrets.randbits(62)
@@ -228,7 +228,7 @@ class Daemon:
     def _make_room(self) -> None:
         """Delete dispensable files in every swarm of this home."""
         for folder in Swarms(self._home.swarms).all():
-            folder.thin(rests=folder.path != self._folder.path)
+            folder.thin(inactive=folder.path != self._folder.path)
         self._driver.feed(inputs.Crowded())
 
     def _build_control(self) -> None:
@@ -260,14 +260,12 @@ class Daemon:
 
     def _enforced_config(self, config: Config) -> Config:
         """Return the settings to enforce. A bootstrap node only has network rules."""
-        return without_training_rules(config) if self._work is StartMode.SERVE else config
+        return without_training_rules(config) if self._mode is StartMode.SERVE else config
 
     async def _listen(self) -> None:
         try:
             await self._network.listen()
-        except (
-            P2PTrainError
-        ) as error:  # not a ConfigError: a service should retry, as the network may come up
+        except P2PTrainError as error:  # not a ConfigError, so a service retries until the network is up
             hint = f"set `listen` or `port` under [network] in {self._home.config}"
             raise P2PTrainError(error.message, hint) from None
 

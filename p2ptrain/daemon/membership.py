@@ -89,7 +89,7 @@ class IssuerRole:
         else:
             self.admission.issuer = issuer
 
-    def keep_fresh(self) -> None:
+    def renew_due(self) -> None:
         """Renew the issuer certificates that are due. This needs the root key."""
         root = self._folder.root()
         if root is None:
@@ -199,7 +199,7 @@ class MembershipManager:
         clock: Clock = wall_clock,
     ) -> None:
         self._transport: Transport
-        self._reception: JoinServer
+        self._join_server: JoinServer
         self._folder = folder
         self._identity = identity
         self._me = identity.peer
@@ -212,14 +212,16 @@ class MembershipManager:
             own, self._issuers, self._request_renewal, self._on_renewal, logger.info, clock
         )
         self._on_revoked = on_revoked
-        self._keeper = SwarmStateStore(own.root_key, folder.state(), self._save_state, self._state_changed)
-        self._known_revoked = self._keeper.revoked
-        self._state_gossip = StateGossip(self._keeper, offended)
+        self._state_store = SwarmStateStore(
+            own.root_key, folder.state(), self._save_state, self._state_changed
+        )
+        self._known_revoked = self._state_store.revoked
+        self._state_gossip = StateGossip(self._state_store, offended)
         self._issuer_role = IssuerRole(
-            folder, identity, lambda: self._keeper.state, self._slots, refused, clock
+            folder, identity, lambda: self._state_store.state, self._slots, refused, clock
         )
         self._issuer_role.decided = self.reload
-        self._desk = RenewalServer(self.admission)
+        self._renewal_server = RenewalServer(self.admission)
         self._wake = asyncio.Event()
         self.changed = asyncio.Event()
         self._rejections = Rejections()
@@ -230,17 +232,17 @@ class MembershipManager:
         return self._issuer_role.admission
 
     def routes(self) -> list[web.RouteDef]:
-        return [*self._desk.routes(), *self._state_gossip.routes()]
+        return [*self._renewal_server.routes(), *self._state_gossip.routes()]
 
-    def attach(self, transport: Transport, reception: JoinServer) -> None:
+    def attach(self, transport: Transport, join_server: JoinServer) -> None:
         """Finish construction. Call this before using the network."""
         self._transport = self._state_gossip.line = transport
         transport.state_name = lambda: self._state_gossip.name
-        self._reception = reception
+        self._join_server = join_server
 
     async def run(self) -> None:
         """Keep certificates and the swarm state up to date until cancelled."""
-        if self._keeper.revokes(self._me):
+        if self._state_store.revokes(self._me):
             self._warn_revoked()
         await asyncio.gather(self._renew_periodically(), self._state_gossip.run())
 
@@ -250,7 +252,7 @@ class MembershipManager:
     # -- the swarm's state ---------------------------------------------------------------------------
 
     def revokes(self, peer: PeerId) -> bool:
-        return self._keeper.revokes(peer)
+        return self._state_store.revokes(peer)
 
     def on_connect(self, peer: PeerId) -> None:
         """Compare swarm states with a newly connected peer, and renew through it if needed."""
@@ -267,15 +269,15 @@ class MembershipManager:
     @property
     def refusal_warning(self) -> str:
         """Why members refuse this node, or an empty string if none is known to."""
-        if self._keeper.revokes(self._me):
+        if self._state_store.revokes(self._me):
             return BY_ROOT
         return "" if self._transport.connected else self._rejections.summary
 
     def reload(self) -> str:
         """Load and broadcast a swarm state that a command has written, and return its description."""
-        if self._keeper.take(self._folder.state()):
+        if self._state_store.take(self._folder.state()):
             self._state_gossip.tell_all()
-        return self._keeper.describe()
+        return self._state_store.describe()
 
     def _save_state(self, raw: bytes) -> None:
         try:
@@ -284,8 +286,8 @@ class MembershipManager:
             logger.error("the state of the swarm could not be saved: %s", error.strerror)
 
     def _state_changed(self) -> None:
-        logger.info("%s", self._keeper.describe())
-        revoked = self._keeper.revoked
+        logger.info("%s", self._state_store.describe())
+        revoked = self._state_store.revoked
         for peer in self._expelled(revoked - self._known_revoked):
             self._transport.hangup(peer, REVOKED)
             self._on_revoked(peer)
@@ -294,7 +296,7 @@ class MembershipManager:
         self._known_revoked = revoked
         self.changed.set()
         self._issuer_role.refresh()
-        self._desk.admission = self._reception.admission = self.admission
+        self._renewal_server.admission = self._join_server.admission = self.admission
         self._transport.accept_non_members(self.admission is not None)
         self._wake.set()
 
@@ -319,7 +321,7 @@ class MembershipManager:
     async def _renew_periodically(self) -> None:
         while True:
             try:
-                self._issuer_role.keep_fresh()
+                self._issuer_role.renew_due()
                 await self._present_claim()
                 delay_s = await self._renewer.step()
             except (OSError, P2PTrainError) as error:  # from local files
@@ -341,7 +343,7 @@ class MembershipManager:
 
     def _founders(self) -> list[PeerId]:
         """Return the issuers that are not delegates. The founder, who holds the root key, is among them."""
-        return [peer for peer in self._issuers() if peer not in self._keeper.state.delegates]
+        return [peer for peer in self._issuers() if peer not in self._state_store.state.delegates]
 
     async def _present_claim(self) -> None:
         """Present this node's issuer invite to the founder, if it was a delegate that admitted this node."""
@@ -359,7 +361,7 @@ class MembershipManager:
                 )
 
     def _may_issue(self, peer: PeerId, chain: bytes) -> bool:
-        may = read_chain(chain).role is Role.ISSUER or peer in self._keeper.state.delegates
+        may = read_chain(chain).role is Role.ISSUER or peer in self._state_store.state.delegates
         return may and peer != self._me
 
     async def _request_renewal(self, issuer: PeerId) -> Membership:

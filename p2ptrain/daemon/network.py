@@ -211,8 +211,8 @@ class SwarmNetwork:
         """Ask members how they see this node. See `CloneEvidence` for the arguments."""
         members = [peer for peer in self._driver.node.members if peer != self._identity.peer]
         router, lan = self.nat.port_state, self.discovery.finding()
-        signs = CloneEvidence(signed, self.discovery.twin, replaced)
-        return await examine(CheckupContext(self.transport, len(members), self._name, router, lan, signs))
+        evidence = CloneEvidence(signed, self.discovery.twin, replaced)
+        return await examine(CheckupContext(self.transport, len(members), self._name, router, lan, evidence))
 
     # -- helpers -------------------------------------------------------------------------------------
 

@@ -24,7 +24,7 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.types import PeerId, Seconds, count, peer_text
 
-LOOK_EVERY_S: Seconds = 30.0
+POLL_EVERY_S: Seconds = 30.0
 """Polling detects network changes portably; each system has its own notifications (guess)."""
 
 SLEPT_S: Seconds = 60.0
@@ -36,10 +36,10 @@ SETTLE_S: Seconds = 1.0
 ASK_AGAIN_S: Seconds = 10.0
 """Retry delay when no member could be asked, as at startup (guess)."""
 
-DOUBT_S: Seconds = 60.0
+RECHECK_S: Seconds = 60.0
 """Retry delay after a failed dial-back. A second failure in a row is believed (guess)."""
 
-TRUST_S: Seconds = 1800.0
+RESULT_VALID_S: Seconds = 1800.0
 """How long a dial-back result stays valid; routers restart at night (guess)."""
 
 OWN_PUBLIC_MAX = 3
@@ -92,6 +92,7 @@ def _hosts(names: list[str]) -> list[str]:
 
 
 def is_only_here(addresses: tuple[str, ...]) -> bool:
+    """Return whether all addresses are loopback addresses."""
     return all(address.startswith(("127.", "[::1]")) for address in addresses)
 
 
@@ -206,10 +207,10 @@ class Reachability:
 
     async def _watch(self) -> None:
         while True:
-            self._look()
-            await _wait(LOOK_EVERY_S, self._soon)
+            self._check_addresses()
+            await _wait(POLL_EVERY_S, self._soon)
 
-    def _look(self) -> None:
+    def _check_addresses(self) -> None:
         local, slept = self._own(), self._has_slept()
         if is_only_here(local) and not is_only_here(self._local):
             self._is_offline = True  # no peer can be notified
@@ -238,7 +239,7 @@ class Reachability:
         self._checked_at = self._clock().timestamp(), asyncio.get_running_loop().time()
         passed, ticked = self._checked_at[0] - before[0], self._checked_at[1] - before[1]
         # On Windows the loop's clock keeps running during sleep, so the check appears late instead.
-        return passed - min(max(ticked, 0.0), LOOK_EVERY_S) > SLEPT_S
+        return passed - min(max(ticked, 0.0), POLL_EVERY_S) > SLEPT_S
 
     def _ordered(self) -> tuple[str, ...]:
         """Return public addresses first, then mapped ones, LAN addresses and relays."""
@@ -268,10 +269,10 @@ class Reachability:
         self._was_reached = bool(proven)
         self._check_soon()
         if proven:
-            return TRUST_S
+            return RESULT_VALID_S
         if mapped:
             self._ask_router()  # routers lose mappings
-        return DOUBT_S if self._proven else TRUST_S
+        return RECHECK_S if self._proven else RESULT_VALID_S
 
 
 async def _wait(pause_s: Seconds, early: asyncio.Event) -> None:
@@ -376,11 +377,7 @@ class NatTraversal:
         if not self._reachability.is_reachable:
             return self._relay_candidates()
         # Peers without IPv6 can reach neither an IPv6-only node nor an IPv6-only relay.
-        return (
-            []
-            if _has_ipv4(addresses)
-            else [one for one in self._relay_candidates() if self._serves_ipv4(one)]
-        )
+        return [] if _has_ipv4(addresses) else list(filter(self._serves_ipv4, self._relay_candidates()))
 
     def _relay_candidates(self) -> list[PeerId]:
         """Return directly reachable members, preferring connected ones and then bootstrap nodes."""
@@ -389,9 +386,8 @@ class NatTraversal:
         found |= {
             peer: one for peer in connected if (one := self._contacts.of(peer)) and _accepts_connections(one)
         }
-        return sorted(found, key=lambda peer: (peer not in connected, found[peer].trains))[
-            :RELAY_CANDIDATES_MAX
-        ]
+        ranked = sorted(found, key=lambda peer: (peer not in connected, found[peer].trains))
+        return ranked[:RELAY_CANDIDATES_MAX]
 
     def _serves_ipv4(self, relay: PeerId) -> bool:
         contact = self._contacts.of(relay)
@@ -406,9 +402,8 @@ class NatTraversal:
         if not replies:
             return None
         found = tuple(str(address) for address in proven(replies) if is_public(address.host))
-        asyncio.get_running_loop().call_soon(
-            self._update_relays, bool(found) and not self._reachability.is_reachable
-        )
+        became_reachable = bool(found) and not self._reachability.is_reachable
+        asyncio.get_running_loop().call_soon(self._update_relays, became_reachable)
         return found
 
     def _update_relays(self, became_reachable: bool) -> None:

@@ -58,11 +58,11 @@ T = TypeVar("T", Point, Turn)
 class TrainingMeter:
     """Measures progress from the inputs and effects that it passes from the driver to the journal.
 
-    It calls `noticed` when the next point may differ from the last.
+    It calls `on_change` when the next point may differ from the last.
     """
 
     def __init__(self, boot: int, journal: InputRecorder) -> None:
-        self.noticed: Callable[[], None] = lambda: None
+        self.on_change: Callable[[], None] = lambda: None
         self._boot = boot
         self._journal = journal
         self._losses: list[tuple[float, int]] = []
@@ -82,7 +82,7 @@ class TrainingMeter:
         turns = [one for one in effects if isinstance(one, Note) and one.event in LINEAGE_EVENTS]
         self._turns += turns
         if turns or kind not in _UNSEEN:
-            self.noticed()
+            self.on_change()
         match event:
             case inputs.TrainerReady(step=step, samples=samples):
                 self._step, self._samples = step, samples
@@ -221,7 +221,7 @@ class WatchFeed:
         old_points, old_turns = await asyncio.to_thread(_read_history, self._folder)
         event_count, new_events = events.since(events.count - EVENTS_FIRST)
         (point_count, points), (turn_count, turns) = self._points.since(0), self._turns.since(0)
-        points, turns = _downsampled(_joined(old_points, points)), _downsampled(_joined(old_turns, turns))
+        points, turns = _downsampled(_merged(old_points, points)), _downsampled(_merged(old_turns, turns))
         while True:
             closing = self._closing.is_set()
             yield Frame(wall_clock().timestamp(), self._status(), new_events, points, turns)
@@ -231,10 +231,8 @@ class WatchFeed:
                 async with asyncio.timeout(every_s):
                     await self._closing.wait()
             event_count, new_events = events.since(event_count)
-            (point_count, points), (turn_count, turns) = (
-                self._points.since(point_count),
-                self._turns.since(turn_count),
-            )
+            point_count, points = self._points.since(point_count)
+            turn_count, turns = self._turns.since(turn_count)
 
 
 def _read_history(folder: Path) -> tuple[list[Point], list[Turn]]:
@@ -245,7 +243,7 @@ def _read_history(folder: Path) -> tuple[list[Point], list[Turn]]:
         return [], []
 
 
-def _joined(old: Sequence[T], new: Sequence[T]) -> Sequence[T]:
+def _merged(old: Sequence[T], new: Sequence[T]) -> Sequence[T]:
     """Append new entries to the stored ones, without duplicates."""
     keys = {(one.boot, one.time) for one in new}
     return [one for one in old if (one.boot, one.time) not in keys] + list(new)
@@ -291,7 +289,7 @@ class ProgressRecorder:
         self._peers_checked_at: Seconds = -PEERS_EVERY_S
 
     def start(self) -> None:
-        self._meter.noticed = self._write_soon
+        self._meter.on_change = self._write_soon
         self._write()
 
     def close(self) -> None:

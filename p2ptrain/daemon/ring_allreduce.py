@@ -182,11 +182,8 @@ class _Ring:
             peer = peer_from_text(reason.removeprefix(SILENT))
         except ValueError:
             return None
-        return (
-            peer
-            if peer in self._position.group and peer != self._position.group[self._position.rank]
-            else None
-        )
+        group, rank = self._position.group, self._position.rank
+        return peer if peer in group and peer != group[rank] else None
 
     # -- receiving -----------------------------------------------------------------------------------
 

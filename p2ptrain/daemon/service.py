@@ -134,7 +134,7 @@ class Launchd:
     def text(self) -> str:
         """Return the property list.
 
-        Under any `ProcessType` but `Interactive`, or none, launchd throttles processor and disk.
+        launchd throttles CPU and disk use unless `ProcessType` is `Interactive`.
         """
         program, log = self._program, str(self._program.home / "start.log")
         return plistlib.dumps(

@@ -143,13 +143,10 @@ class StatusReporter:
             node = _with_saved_progress(node, self._last_point)
         if problem and node.state in (State.STARTING, State.TRAINING, State.SERVING):
             node = replace(node, reason=problem)
+        is_cut_off = node.peers and not any(one.connected for one in node.peers)
         if node.reason.startswith(("alone: no", "with ")) and self._parts.network.is_offline:
             node = replace(node, reason="alone: this computer has no network; check cable or Wi-Fi")
-        elif (
-            node.reason.startswith("alone: no")
-            and node.peers
-            and not any(one.connected for one in node.peers)
-        ):
+        elif node.reason.startswith("alone: no") and is_cut_off:
             node = replace(node, reason="alone: no other member can be reached; see `p2ptrain peers`")
         return replace(node, peers=tuple(map(self._peer, node.peers)))
 
@@ -171,7 +168,7 @@ class StatusReporter:
 
 
 def _with_saved_progress(node: NodeView, last: Point) -> NodeView:
-    """Show the previous run's progress until the trainer reports, which a pause can delay for long."""
+    """Show the previous run's progress until the trainer reports, which it does not do while paused."""
     known = {"step": last.step, "saved_step": last.step, "samples": last.samples}
     measured = {"loss": last.loss, "accuracy": last.accuracy, "measured_step": last.measured_step}
     return replace(node, **known, **measured)

@@ -298,14 +298,14 @@ class SwarmFolder:
             path.unlink(missing_ok=True)
         self.prepare()
 
-    def thin(self, *, rests: bool) -> int:
+    def thin(self, *, inactive: bool) -> int:
         """Delete set-aside files and the previous journal, and return the number of files.
 
-        If the swarm is not being trained (`rests`), delete the previous checkpoint too.
+        If the swarm is `inactive`, delete the previous checkpoint too.
         """
         spare = ["checkpoint/checkpoint.refused.*", "journal.1", "history.damaged.*"]
         before = "checkpoint/checkpoint.previous.*"
-        found = [path for name in [*spare, *([before] if rests else [])] for path in self.path.glob(name)]
+        found = [path for name in [*spare, *([before] if inactive else [])] for path in self.path.glob(name)]
         for path in found:
             with contextlib.suppress(OSError):  # Windows cannot delete an open file
                 path.unlink()

@@ -34,7 +34,7 @@ HANGS_S: Seconds = 120.0
 """Time to save and exit when unloading, after which it is killed. Large models save slowly (guess)."""
 
 LINE_BYTES_MAX = 4096
-"""Longer lines are cut to their end."""
+"""Only the end of a longer line is kept."""
 
 STDERR_LINES = 20
 

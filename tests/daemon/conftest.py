@@ -33,7 +33,7 @@ def short_timers() -> Iterator[None]:
 
 @contextmanager
 def homes_in(folder: Path) -> Iterator[MakeHome]:
-    """Make homes, and end what was started in them, whatever became of the test."""
+    """Create homes, and kill their processes afterwards even if the test fails."""
     made: list[Home] = []
 
     def make(name: str = "home") -> Home:
@@ -56,5 +56,5 @@ def homes(tmp_path: Path) -> Iterator[MakeHome]:
 
 @pytest.fixture
 def home(homes: MakeHome) -> Home:
-    """One home, nothing in it yet."""
+    """A home without a swarm."""
     return homes()

@@ -26,29 +26,29 @@ from p2ptrain.daemon.swarms import SwarmFolder, Swarms
 from p2ptrain.protocol.errors import ControlError
 
 PACED = "paced:task"
-"""See `paced.py`: 200 steps a second, and all the rest of the computer for others."""
+"""A task that takes 200 steps a second and uses almost no CPU."""
 
 PATIENCE_S = 60.0
-"""Nothing here takes a tenth of that on an idle computer."""
+"""Ten times longer than any wait takes on an idle computer."""
 
-LOOK_EVERY_S = 0.05
+POLL_EVERY_S = 0.05
 MARK = "P2PTRAIN_TEST_HOME"
 """An environment variable that marks every process a test starts, and their children."""
 
 T = TypeVar("T")
 
 
-def until(question: Callable[[], T], what: str, patience_s: float = PATIENCE_S) -> T:
+def until(condition: Callable[[], T], what: str, patience_s: float = PATIENCE_S) -> T:
     """Poll until the result is truthy, and return it."""
-    ends = time.monotonic() + patience_s
-    while not (answer := question()):
-        assert time.monotonic() < ends, f"waited {patience_s:.0f} s: {what}"
-        Event().wait(LOOK_EVERY_S)
-    return answer
+    deadline = time.monotonic() + patience_s
+    while not (result := condition()):
+        assert time.monotonic() < deadline, f"waited {patience_s:.0f} s: {what}"
+        Event().wait(POLL_EVERY_S)
+    return result
 
 
 class Outcome(NamedTuple):
-    """What a command did."""
+    """A command's exit code and output."""
 
     code: int
     out: str
@@ -59,17 +59,17 @@ class Outcome(NamedTuple):
         return msgspec.json.decode(self.out)
 
 
-class Person(StringIO):
+class TerminalInput(StringIO):
     """Input typed at a terminal."""
 
     def isatty(self) -> bool:
         return True
 
 
-def p2ptrain(*words: object, stdin: str = "") -> Outcome:
-    """Run a command line in this process, for a script or, with `stdin`, for a person."""
+def p2ptrain(*args: object, stdin: str = "") -> Outcome:
+    """Run a command in this process. With `stdin`, it behaves as if run from a terminal."""
     argv, keyboard = sys.argv, sys.stdin
-    sys.argv, sys.stdin = ["p2ptrain", *map(str, words)], Person(stdin) if stdin else StringIO()
+    sys.argv, sys.stdin = ["p2ptrain", *map(str, args)], TerminalInput(stdin) if stdin else StringIO()
     out, err = StringIO(), StringIO()
     try:
         with redirect_stdout(out), redirect_stderr(err):
@@ -83,7 +83,7 @@ def p2ptrain(*words: object, stdin: str = "") -> Outcome:
 
 
 def processes(mark: object) -> list[psutil.Process]:
-    """Find what was started under a mark and still runs."""
+    """Return the running processes with this mark."""
     found = []
     for process in psutil.process_iter():
         with contextlib.suppress(psutil.Error, OSError):
@@ -93,7 +93,7 @@ def processes(mark: object) -> list[psutil.Process]:
 
 
 def end_all(mark: object) -> None:
-    """Kill what was started under a mark, until nothing is left of it."""
+    """Kill all processes with this mark, and wait until they have exited."""
 
     def kill() -> bool:
         left = processes(mark)
@@ -102,7 +102,7 @@ def end_all(mark: object) -> None:
                 process.kill()
         return not left
 
-    until(kill, "killed processes live on")
+    until(kill, "killed processes are still running")
 
 
 class Home(LocalDaemon):
@@ -114,35 +114,34 @@ class Home(LocalDaemon):
 
     # -- commands ----------------------------------------------------------------------------------
 
-    def call(self, *words: object, stdin: str = "") -> Outcome:
-        """Run a command of this home in the test's own process."""
-        return p2ptrain("--home", self.home, *words, stdin=stdin)
+    def call(self, *args: object, stdin: str = "") -> Outcome:
+        """Run a command for this home in the test process."""
+        return p2ptrain("--home", self.home, *args, stdin=stdin)
 
-    def command(self, *words: str) -> str:
-        """Run a command of this home in a process; it must succeed."""
+    def command(self, *args: str) -> str:
+        """Run a command for this home in a child process. It must succeed."""
         with self._marked():
-            return super().command(*words)
+            return super().command(*args)
 
-    def found(self, *words: str, task: str = PACED, seed: int = 1) -> None:
-        """Make a swarm whose members hear of each other quickly."""
+    def found(self, *args: str, task: str = PACED, seed: int = 1) -> None:
+        """Create a swarm with fast report gossip."""
         create = ["swarm", "create", "--name", "test", "--task", task, "--seed", str(seed)]
-        made = self.call(*create, "--spread-set", "period_s=0.5", *words)
+        made = self.call(*create, "--spread-set", "period_s=0.5", *args)
         assert made.code == 0, made.err
 
-    def invite(self, *words: str) -> str:
-        """Make an invite."""
-        return str(self.call("invite", "--json", *words).json["invite"])
+    def invite(self, *args: str) -> str:
+        return str(self.call("invite", "--json", *args).json["invite"])
 
     def join(self, invite: str) -> Outcome:
-        """Join by an invite, to a swarm that was made by `found`."""
+        """Join a swarm that `found` created."""
         return self.call("join", invite, "--yes", "--trust", PACED)
 
-    # -- life --------------------------------------------------------------------------------------
+    # -- lifecycle ---------------------------------------------------------------------------------
 
-    def start(self, *words: str) -> None:
-        """Start the daemon, by another command than `start` if one is given, and wait until it answers."""
+    def start(self, *args: str) -> None:
+        """Start the daemon with the given command, by default `start`, and wait until it responds."""
         with self._marked():
-            super().start(*words)
+            super().start(*args)
 
     def start_paused(self) -> None:
         """Start the daemon without a trainer, which saves importing torch."""
@@ -154,41 +153,39 @@ class Home(LocalDaemon):
         self.until(lambda status: status.node.state == "training", "it does not train")
 
     def until(
-        self, question: Callable[[Status], object], what: str, patience_s: float = PATIENCE_S
+        self, condition: Callable[[Status], object], what: str, patience_s: float = PATIENCE_S
     ) -> Status:
-        """Wait until the status is as wanted, and return it."""
-        until(lambda: self.look() and question(self._status), f"{self.name}: {what}", patience_s)
+        """Return the first status that meets the condition."""
+        until(lambda: self.look() and condition(self._status), f"{self.name}: {what}", patience_s)
         return self._status
 
     def kill_trainer(self) -> None:
-        """SIGKILL to the trainer, none to the daemon."""
         pid = self.now().trainer_pid
         assert pid is not None
         os.kill(pid, signal.SIGKILL)
 
     def terminate(self) -> int:
-        """SIGTERM; return the exit code."""
+        """Send SIGTERM and return the exit code."""
         self.signal(signal.SIGTERM)
         return self.wait()
 
     def signal(self, number: signal.Signals) -> None:
-        """Send a signal to the daemon."""
         assert self._process is not None
         self._process.send_signal(number)
 
     def wait(self) -> int:
-        """Wait for the daemon's end; return the exit code."""
+        """Wait for the daemon to exit, and return its exit code."""
         assert self._process is not None
         return self._process.wait(PATIENCE_S)
 
     def end(self) -> None:
-        """Leave nothing behind."""
+        """Kill all processes of this home."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
         end_all(self.home)
 
-    # -- looking -----------------------------------------------------------------------------------
+    # -- inspection --------------------------------------------------------------------------------
 
     def now(self) -> Status:
         """Return the current status; the daemon must respond."""
@@ -197,17 +194,15 @@ class Home(LocalDaemon):
 
     @property
     def processes(self) -> list[psutil.Process]:
-        """The daemon, its trainer, and whatever else runs."""
+        """The daemon and all its descendants."""
         return processes(self.home)
 
     @property
     def log(self) -> str:
-        """The daemon's log."""
         return (self.home / "daemon.log").read_text()
 
     @property
     def folder(self) -> SwarmFolder:
-        """The files of its swarm."""
         return Swarms(self.home / "swarms").find(None)
 
     @property
@@ -237,30 +232,29 @@ SAMPLE_EVERY_S = 0.1
 
 
 @dataclass
-class Pace:
-    """One daemon's progress. `crowded_s` is the time it spent waiting for a CPU."""
+class Progress:
+    """One daemon's progress. `cpu_wait_s` is the time it spent waiting for a CPU."""
 
     step: int = -1
     since: float = 0.0
-    crowded_s: float = 0.0
+    cpu_wait_s: float = 0.0
     waits: dict[int, float] | None = None
     longest_s: float = 0.0
     longest_wall_s: float = 0.0
 
 
-class Pulse(Thread):
+class StallMonitor(Thread):
     """Watches daemons ten times a second for their longest pause in progress.
 
-    Time that a process spent in the queue for a processor is not counted: that the computer is busy
-    with other tests is nothing that a daemon could do better.
+    Time spent waiting for a CPU is excluded, because it is caused by other tests.
     """
 
     def __init__(self, *members: LocalDaemon) -> None:
         super().__init__(daemon=True)
-        self._paces = {member: Pace() for member in members}
+        self._progress = {member: Progress() for member in members}
         self._over = Event()
 
-    def __enter__(self) -> "Pulse":
+    def __enter__(self) -> "StallMonitor":
         self.start()
         return self
 
@@ -269,39 +263,39 @@ class Pulse(Thread):
         self.join()
 
     def longest_s(self, member: LocalDaemon) -> float:
-        """Seconds without a step, but for those in which the computer was busy."""
-        return self._paces[member].longest_s
+        """Return the longest time without a step, excluding waits for a CPU."""
+        return self._progress[member].longest_s
 
     def longest_wall_s(self, member: LocalDaemon) -> float:
-        """Seconds without a step."""
-        return self._paces[member].longest_wall_s
+        """Return the longest time without a step."""
+        return self._progress[member].longest_wall_s
 
     def run(self) -> None:
         while not self._over.wait(SAMPLE_EVERY_S):
-            for member, pace in self._paces.items():
-                self._look(member, pace)
+            for member, progress in self._progress.items():
+                self._sample(member, progress)
 
-    def _look(self, member: LocalDaemon, pace: Pace) -> None:
+    def _sample(self, member: LocalDaemon, progress: Progress) -> None:
         try:
             status = Client(member.home / "control.json").status()
         except ControlError:
-            step, waits, done = pace.step, None, False
+            step, waits, done = progress.step, None, False
         else:
             step, done = status.node.step, 0 < status.node.steps <= status.node.step
             waits = {pid: queued_s(pid) for pid in (status.pid, status.trainer_pid) if pid}
         now = time.monotonic()
         for pid, queued in (waits or {}).items():
-            pace.crowded_s += queued - (pace.waits or {}).get(pid, queued)
-        pace.waits = waits or pace.waits
-        if pace.step >= 0:
-            pace.longest_s = max(pace.longest_s, now - pace.since - pace.crowded_s)
-            pace.longest_wall_s = max(pace.longest_wall_s, now - pace.since)
-        if step != pace.step or done:
-            pace.step, pace.since, pace.crowded_s = step, now, 0.0
+            progress.cpu_wait_s += queued - (progress.waits or {}).get(pid, queued)
+        progress.waits = waits or progress.waits
+        if progress.step >= 0:
+            progress.longest_s = max(progress.longest_s, now - progress.since - progress.cpu_wait_s)
+            progress.longest_wall_s = max(progress.longest_wall_s, now - progress.since)
+        if step != progress.step or done:
+            progress.step, progress.since, progress.cpu_wait_s = step, now, 0.0
 
 
 def queued_s(pid: int) -> float:
-    """Seconds that a process was ready to run and did not; 0 where the system does not say."""
+    """Return how long a process has waited for a CPU, or 0 if the system does not report it."""
     try:
         return int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9
     except (OSError, IndexError):
@@ -309,6 +303,6 @@ def queued_s(pid: int) -> float:
 
 
 def free_port() -> int:
-    """Return a port that nothing listened at just now."""
+    """Return a port that is currently free."""
     with socket.create_server(("", 0)) as server:
         return int(server.getsockname()[1])

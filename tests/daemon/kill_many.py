@@ -15,11 +15,11 @@ from threading import Event
 import click
 
 from p2ptrain.cli.output import say, table
-from tests.daemon.helpers import Home, Pulse, until
+from tests.daemon.helpers import Home, StallMonitor, until
 
 PEERS = 3
 WAIT_S = (1.0, 8.0)
-"""Checkpoints come every 5 s: some kills hit soon after one, some long after, some while one is written."""
+"""Checkpoints are saved every 5 s, so kills fall before, during and after a save."""
 
 PAUSE_MAX_S = 2.0
 ORPHAN_MAX_S = 5.0
@@ -43,18 +43,16 @@ class Kill:
 
     @property
     def violations(self) -> list[str]:
-        """What should not have happened."""
         found = {
             f"survivors paused {self.pause_s:.1f} s": self.pause_s > PAUSE_MAX_S,
             f"resumed at {self.resumed_at}, though {self.saved} was saved": self.resumed_at < self.saved,
-            "began again": self.resumed_at <= 0,
+            "restarted from step 0": self.resumed_at <= 0,
             f"its trainer outlived it by {self.orphan_s:.1f} s": self.orphan_s > ORPHAN_MAX_S,
         }
-        return [words for words, is_so in found.items() if is_so]
+        return [message for message, failed in found.items() if failed]
 
     @property
     def row(self) -> list[str]:
-        """A line of the table."""
         seconds = [f"{value:.2f}" for value in (self.away_s, self.orphan_s, self.pause_s, self.pause_wall_s)]
         steps = [str(value) for value in (self.at_step, self.saved, self.resumed_at)]
         return [str(self.number), self.name, self.what, *steps, *seconds, "; ".join(self.violations)]
@@ -73,18 +71,18 @@ HEAD = [
     "WALL s",
     "WRONG",
 ]
-"""PAUSE: the longest of a survivor without a step, WALL: with the time in which the computer was busy."""
+"""PAUSE is a survivor's longest time without a step. WALL includes waits for a CPU."""
 
 
 def kill(number: int, victim: Home, what: str) -> Kill:
     """Kill a daemon or a trainer, and wait until it trains again."""
     node, trainer = victim.now().node, victim.now().trainer_pid
     done = Kill(number, victim.name, what, node.step, node.saved_step)
-    began = time.monotonic()
+    started = time.monotonic()
     if what == DAEMON:
         victim.kill()
-        until(lambda: not victim.processes, "its trainer lives on")
-        done.orphan_s = time.monotonic() - began
+        until(lambda: not victim.processes, "its trainer is still running")
+        done.orphan_s = time.monotonic() - started
         victim.start()
     else:
         victim.kill_trainer()
@@ -93,12 +91,11 @@ def kill(number: int, victim: Home, what: str) -> Kill:
         "it does not come back",
     )
     done.resumed_at = back.node.saved_step
-    done.away_s = time.monotonic() - began
+    done.away_s = time.monotonic() - started
     return done
 
 
 def run(folder: Path, kills: int, seed: int) -> list[Kill]:
-    """Train with three daemons, and kill."""
     rng = Random(seed)
     homes = [Home(folder / name) for name in ("first", "second", "third")]
     try:
@@ -114,11 +111,11 @@ def run(folder: Path, kills: int, seed: int) -> list[Kill]:
         for number in range(1, kills + 1):
             victim, what = rng.choice(homes), rng.choice((DAEMON, TRAINER))
             survivors = [home for home in homes if home is not victim]
-            with Pulse(*survivors) as pulse:
+            with StallMonitor(*survivors) as monitor:
                 one = kill(number, victim, what)
                 Event().wait(rng.uniform(*WAIT_S))
-            one.pause_s = max(map(pulse.longest_s, survivors))
-            one.pause_wall_s = max(map(pulse.longest_wall_s, survivors))
+            one.pause_s = max(map(monitor.longest_s, survivors))
+            one.pause_wall_s = max(map(monitor.longest_wall_s, survivors))
             say("  ".join(one.row))
             done.append(one)
         return done
@@ -128,7 +125,6 @@ def run(folder: Path, kills: int, seed: int) -> list[Kill]:
 
 
 def main() -> int:
-    """Read the options, kill, and show."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--kills", type=int, default=20)
     parser.add_argument("--seed", type=int, default=1)

@@ -1,4 +1,4 @@
-"""A task that takes its time: as many steps a second on every computer, and next to no work."""
+"""A task that uses almost no CPU and runs at the same speed on every computer."""
 
 import sys
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from p2ptrain.trainer.task import Task
 
 STEP_S = 0.005
 IN_DAEMON = "p2ptrain.trainer.process.worker" in sys.orig_argv
-"""Elsewhere, as in the simulator, time is another."""
+"""Steps are not slowed down elsewhere, such as in the simulator."""
 
 
 @dataclass(frozen=True)

@@ -42,7 +42,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
 
 def both_connected(pair: Pair) -> None:
     for home in pair:
-        home.until(connected, "it finds nobody")
+        home.until(connected, "no peer is connected")
 
 
 def connected(status: Status) -> bool:
@@ -50,9 +50,9 @@ def connected(status: Status) -> bool:
 
 
 def test_round_trip_time_and_rates_are_measured(pair: Pair) -> None:
-    status = pair.first.until(lambda status: status.traffic[0].rtt_s, "no echo comes")
+    status = pair.first.until(lambda status: status.traffic[0].rtt_s, "no round-trip time")
     assert 0 < (status.traffic[0].rtt_s or 0) < 60
-    pair.first.until(lambda status: status.traffic[0].up > 0 and status.traffic[0].down > 0, "nothing flows")
+    pair.first.until(lambda status: status.traffic[0].up > 0 and status.traffic[0].down > 0, "no traffic")
     assert " ms " in pair.first.call("peers").out
 
 
@@ -76,7 +76,7 @@ def test_the_model_can_be_sampled_during_training(pair: Pair) -> None:
     assert pair.first.now().node.state == "training"
 
 
-def test_a_ban_ends_the_connection_and_holds_over_restarts(pair: Pair) -> None:
+def test_a_ban_closes_the_connection_and_survives_a_restart(pair: Pair) -> None:
     first, second = pair
     short = first.now().node.peers[0].short
     assert first.call("peers", "ban", short).code == 0
@@ -86,7 +86,7 @@ def test_a_ban_ends_the_connection_and_holds_over_restarts(pair: Pair) -> None:
     assert first.terminate() == 0
     assert "is called x here" in first.call("peers", "alias", short, "x").err  # also without a daemon
     first.start_paused()
-    second.until(lambda status: "refused" in status.node.reason, "it is not told why it is alone")
+    second.until(lambda status: "refused" in status.node.reason, "the refusal is not reported")
     assert not connected(first.now())
     assert first.call("peers", "unban", short).code == 0
     assert first.call("resume").code == 0
@@ -104,7 +104,7 @@ def test_unknown_peers_and_this_node_cannot_be_banned(pair: Pair) -> None:
 # -- without daemons -------------------------------------------------------------------------------
 
 
-def test_the_book_of_peers_is_kept(tmp_path: Path) -> None:
+def test_aliases_and_bans_are_saved(tmp_path: Path) -> None:
     book = PeerBook(tmp_path / "peers.json")
     book.change(ANNA, ban=True)
     book.change(ANNA, alias="  an\nna ")
@@ -124,7 +124,7 @@ def test_a_damaged_book_is_named(tmp_path: Path, damage: bytes) -> None:
         PeerBook(tmp_path / "peers.json")
 
 
-def test_rates_are_those_of_the_last_seconds() -> None:
+def test_rates_cover_the_last_few_seconds() -> None:
     traffic = TrafficMeter()
     rates = TransferRates(traffic)
     assert rates.of(ANNA) == (0.0, 0.0)

@@ -23,18 +23,18 @@ def book_in(path: Path) -> ContactBook:
 def test_a_failed_save_is_retried(tmp_path: Path) -> None:
     path = tmp_path / "swarm"
 
-    async def live() -> None:
+    async def scenario() -> None:
         book = book_in(path)
         work = asyncio.create_task(book.run())
         book.remember(peer(1), b"one")
         await asyncio.sleep(2.5 * SAVE_EVERY_S)
-        book.save()  # as at the end, where nothing may fail either
+        book.save()  # must not raise at shutdown either
         path.mkdir()
         await asyncio.sleep(SAVE_EVERY_S)
         assert SwarmFolder(path).contacts() == [b"one"]
         work.cancel()
 
-    run(live())
+    run(scenario())
 
 
 def test_a_slow_disk_does_not_block_the_event_loop(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -42,7 +42,7 @@ def test_a_slow_disk_does_not_block_the_event_loop(monkeypatch: pytest.MonkeyPat
     monkeypatch.setattr("p2ptrain.daemon.contacts.SAVE_EVERY_S", 0.0)
     monkeypatch.setattr("os.fsync", lambda _: waited.append(others.wait(2.0)))
 
-    async def live() -> None:
+    async def scenario() -> None:
         book = book_in(tmp_path)
         work = asyncio.create_task(book.run())
         book.remember(peer(1), b"one")
@@ -51,8 +51,8 @@ def test_a_slow_disk_does_not_block_the_event_loop(monkeypatch: pytest.MonkeyPat
             await asyncio.sleep(0.01)
         work.cancel()
 
-    asyncio.run(live())
-    assert waited[0], "nothing else went on"
+    asyncio.run(scenario())
+    assert waited[0], "the event loop was blocked"
 
 
 def test_introductions_prefer_current_members(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -79,19 +79,19 @@ def test_the_oldest_contacts_are_evicted(monkeypatch: pytest.MonkeyPatch, tmp_pa
 
 
 def test_members_are_dialled_once_the_clock_is_corrected() -> None:
-    """The battery is empty: it is 1970 for a minute."""
-    begins, tried = datetime(2026, 12, 1, tzinfo=UTC), list[float]()
+    """With a flat clock battery, the date is 1970 for the first minute."""
+    begins, attempts = datetime(2026, 12, 1, tzinfo=UTC), list[float]()
 
     def clock() -> datetime:
         now = asyncio.get_running_loop().time()
         return (begins if now > 60 else datetime.fromtimestamp(0, UTC)) + timedelta(seconds=now)
 
-    async def meet() -> bool:
-        tried.append(asyncio.get_running_loop().time())
-        return len(tried) == 3
+    async def connect() -> bool:
+        attempts.append(asyncio.get_running_loop().time())
+        return len(attempts) == 3
 
-    run(connect_when_clock_is_set(begins, meet, clock))
-    assert tried == [70, 80, 90]
-    tried.clear()
-    run(connect_when_clock_is_set(datetime.fromtimestamp(0, UTC), meet, clock))
-    assert tried == []
+    run(connect_when_clock_is_set(begins, connect, clock))
+    assert attempts == [70, 80, 90]
+    attempts.clear()
+    run(connect_when_clock_is_set(datetime.fromtimestamp(0, UTC), connect, clock))
+    assert attempts == []

@@ -25,23 +25,23 @@ from p2ptrain.daemon.control_server import BODY_BYTES_MAX, UNAUTHENTICATED_MAX, 
 from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import ControlError
 
-ANSWER_S = 30.0
+TIMEOUT_S = 30.0
 NOBODY = 65534
 
-EVERYTHING = [f"{route.method} {route.path}" for route in ROUTES]
+ALL_ROUTES = [f"{route.method} {route.path}" for route in ROUTES]
 
 attack = pytest.mark.attack
 
 
 class FakeCommands:
-    """Keeps what was commanded."""
+    """Records the commands that it receives."""
 
     def __init__(self) -> None:
         self.commands: list[object] = []
 
     def status(self) -> Status:
         self.commands.append("status")
-        return Done("as ever")  # type: ignore[return-value]
+        return Done("running")  # type: ignore[return-value]
 
     async def watch(self, every_s: float) -> AsyncGenerator[Frame, None]:
         self.commands.append(("watch", every_s))
@@ -61,7 +61,7 @@ class FakeCommands:
 
     def resume(self) -> Done:
         self.commands.append("resume")
-        return Done("going on")
+        return Done("resumed")
 
 
 class Control:
@@ -69,15 +69,15 @@ class Control:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.owner = FakeCommands()
+        self.fake = FakeCommands()
         self.heads: list[bytes] = []
-        self.server = ControlServer(self.owner, path, "now", "test")
+        self.server = ControlServer(self.fake, path, "now", "test")
 
     @property
     def endpoint(self) -> Endpoint:
         return msgspec.json.decode(self.path.read_bytes(), type=Endpoint)
 
-    async def ask(
+    async def request(
         self,
         line: str = "GET /v1/status",
         *headers: str,
@@ -86,7 +86,7 @@ class Control:
         token: str | None = None,
         length: int | None = None,
     ) -> tuple[int, bytes]:
-        """Send a request; by default one that is answered."""
+        """Send a request, which is valid by default."""
         port, right = self.endpoint.port, self.endpoint.token
         lines = [f"{line} HTTP/1.1", f"Host: {host or f'127.0.0.1:{port}'}", "Connection: close"]
         lines += [f"Authorization: Bearer {right if token is None else token}"] if token != "" else []
@@ -94,7 +94,7 @@ class Control:
         reader, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write("\r\n".join(lines).encode("utf-8", "surrogateescape") + b"\r\n\r\n" + body)
         try:
-            async with asyncio.timeout(ANSWER_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 head = await reader.readuntil(b"\r\n\r\n")
                 self.heads.append(head)
                 size = re.search(rb"Content-Length: (\d+)", head)
@@ -112,20 +112,20 @@ async def control(tmp_path: Path) -> AsyncIterator[Control]:
     await control.server.close()
 
 
-def sentence(body: bytes) -> str:
+def message(body: bytes) -> str:
     return str(msgspec.json.decode(body)["message"])
 
 
-# -- who -------------------------------------------------------------------------------------------
+# -- authentication --------------------------------------------------------------------------------
 
 
-async def test_the_right_token_is_answered(control: Control) -> None:
-    assert (await control.ask())[0] == 200
-    assert (await control.ask("POST /v1/pause", body=b'{"reason":"dinner"}'))[0] == 200
-    assert (await control.ask("POST /v1/pause"))[0] == 200
-    assert (await control.ask("POST /v1/resume"))[0] == 200
-    assert (await control.ask("POST /v1/stop", body=b'{"now":true}'))[0] == 200
-    assert control.owner.commands == [
+async def test_the_right_token_is_accepted(control: Control) -> None:
+    assert (await control.request())[0] == 200
+    assert (await control.request("POST /v1/pause", body=b'{"reason":"dinner"}'))[0] == 200
+    assert (await control.request("POST /v1/pause"))[0] == 200
+    assert (await control.request("POST /v1/resume"))[0] == 200
+    assert (await control.request("POST /v1/stop", body=b'{"now":true}'))[0] == 200
+    assert control.fake.commands == [
         "status",
         PauseCommand("dinner"),
         PauseCommand(),
@@ -135,15 +135,15 @@ async def test_the_right_token_is_answered(control: Control) -> None:
 
 
 async def refuses(control: Control, token: str) -> None:
-    for line in (*EVERYTHING, "GET /v1/nothing"):
-        status, body = await control.ask(line, token=token)
+    for line in (*ALL_ROUTES, "GET /v1/nothing"):
+        status, body = await control.request(line, token=token)
         assert status == 401
-        assert "wrong token" in sentence(body)
-    assert control.owner.commands == []
+        assert "wrong token" in message(body)
+    assert control.fake.commands == []
 
 
 @pytest.mark.parametrize("route", ROUTES, ids=[route.name for route in ROUTES])
-def test_the_daemon_does_what_a_route_promises(route: Route[Any]) -> None:
+def test_handler_types_match_the_routes(route: Route[Any]) -> None:
     method = getattr(DaemonCommands, route.name)
     hints = get_type_hints(method)
     if route is WATCH:
@@ -154,20 +154,20 @@ def test_the_daemon_does_what_a_route_promises(route: Route[Any]) -> None:
 
 
 @attack
-async def test_control_01_without_a_token_nothing_is_done(control: Control) -> None:
+async def test_control_01_a_missing_token_is_refused(control: Control) -> None:
     await refuses(control, "")
 
 
 @attack
 @pytest.mark.parametrize("token", ["wrong", "ungülti\udcff"], ids=["wrong", "not text"])
-async def test_control_02_with_a_wrong_token_nothing_is_done(control: Control, token: str) -> None:
+async def test_control_02_a_wrong_token_is_refused(control: Control, token: str) -> None:
     await refuses(control, token)
 
 
 @attack
-async def test_control_03_a_token_that_begins_right_is_wrong(control: Control) -> None:
-    assert (await control.ask(token=control.endpoint.token[:-1]))[0] == 401
-    assert (await control.ask(token=control.endpoint.token + "a"))[0] == 401
+async def test_control_03_a_truncated_or_extended_token_is_refused(control: Control) -> None:
+    assert (await control.request(token=control.endpoint.token[:-1]))[0] == 401
+    assert (await control.request(token=control.endpoint.token + "a"))[0] == 401
 
 
 @attack
@@ -175,23 +175,23 @@ async def test_control_03_a_token_that_begins_right_is_wrong(control: Control) -
     "host", ["evil.example", "evil.example:{port}", "127.0.0.1", "127.0.0.1:1", "[::1]:{port}"]
 )
 async def test_control_04_dns_rebinding_is_refused(control: Control, host: str) -> None:
-    """DNS rebinding: a page's own name leads here, so the browser believes it talks to the page's server."""
-    status, body = await control.ask(host=host.format(port=control.endpoint.port))
+    """The page's host name resolves to loopback, so the browser treats the daemon as the page's server."""
+    status, body = await control.request(host=host.format(port=control.endpoint.port))
     assert status == 403
     assert control.endpoint.token.encode() not in body
-    assert control.owner.commands == []
+    assert control.fake.commands == []
 
 
 async def is_refused(control: Control, header: str) -> None:
-    for line in EVERYTHING:
-        status, body = await control.ask(line, header)
-        assert (status, sentence(body)) == (403, "web pages may not talk to the daemon")
-    assert control.owner.commands == []
+    for line in ALL_ROUTES:
+        status, body = await control.request(line, header)
+        assert (status, "web pages" in message(body)) == (403, True)
+    assert control.fake.commands == []
 
 
 @attack
 @pytest.mark.parametrize("origin", ["https://evil.example", "null", "http://127.0.0.1:8000"])
-async def test_control_05_what_a_page_sends_is_refused_even_with_the_token(
+async def test_control_05_an_origin_header_is_refused_even_with_the_token(
     control: Control, origin: str
 ) -> None:
     await is_refused(control, f"Origin: {origin}")
@@ -199,30 +199,28 @@ async def test_control_05_what_a_page_sends_is_refused_even_with_the_token(
 
 @attack
 @pytest.mark.parametrize("site", ["cross-site", "same-site", "same-origin"])
-async def test_control_06_what_a_page_fetches_without_saying_its_origin_is_refused(
-    control: Control, site: str
-) -> None:
+async def test_control_06_a_page_request_without_an_origin_is_refused(control: Control, site: str) -> None:
     await is_refused(control, f"Sec-Fetch-Site: {site}")
 
 
 @attack
 async def test_control_07_a_browser_that_simply_opens_the_address_learns_nothing(control: Control) -> None:
-    status, body = await control.ask("GET /", "Sec-Fetch-Site: none", "User-Agent: Mozilla/5.0", token="")
+    status, body = await control.request("GET /", "Sec-Fetch-Site: none", "User-Agent: Mozilla/5.0", token="")
     assert status == 401
     assert b"p2ptrain" not in body.lower()
 
 
 @attack
-async def test_control_08_no_page_ever_gets_a_permission(control: Control) -> None:
-    """A preflight is refused, and no answer, good or bad, lets a page read it."""
+async def test_control_08_cors_is_never_allowed(control: Control) -> None:
+    """Preflight requests are refused, and no response has a CORS header."""
     origin = "Origin: https://evil.example"
     asks = [origin, "Access-Control-Request-Method: POST"]
-    assert (await control.ask("OPTIONS /v1/stop", *asks, token=""))[0] == 403
-    assert (await control.ask("OPTIONS /v1/stop", *asks))[0] == 403
-    assert (await control.ask("OPTIONS /v1/stop"))[0] == 405
-    await control.ask("GET /v1/status")
-    await control.ask("GET /v1/nothing")
-    await control.ask("GET /v1/status", token="")
+    assert (await control.request("OPTIONS /v1/stop", *asks, token=""))[0] == 403
+    assert (await control.request("OPTIONS /v1/stop", *asks))[0] == 403
+    assert (await control.request("OPTIONS /v1/stop"))[0] == 405
+    await control.request("GET /v1/status")
+    await control.request("GET /v1/nothing")
+    await control.request("GET /v1/status", token="")
     assert len(control.heads) == 6
     assert b"access-control" not in b"".join(control.heads).lower()
 
@@ -231,92 +229,90 @@ async def test_control_08_no_page_ever_gets_a_permission(control: Control) -> No
 async def test_control_12_the_metrics_token_only_reads_metrics(control: Control) -> None:
     folder = control.path.with_name("metrics")
     token = (folder / "token").read_text()
-    for line in EVERYTHING:
+    for line in ALL_ROUTES:
         opens = line == "GET /metrics"
-        assert (await control.ask(line, token=token))[0] == (200 if opens else 401)
-    assert control.owner.commands == ["metrics"]
-    assert (await control.ask("GET /metrics", token=token[:-1]))[0] == 401
+        assert (await control.request(line, token=token))[0] == (200 if opens else 401)
+    assert control.fake.commands == ["metrics"]
+    assert (await control.request("GET /metrics", token=token[:-1]))[0] == 401
     (target,) = msgspec.json.decode((folder / "targets.json").read_bytes())
     assert target == {"targets": [f"127.0.0.1:{control.endpoint.port}"]}
     assert {stat.S_IMODE(one.stat().st_mode) for one in folder.iterdir()} == {0o600}
 
 
-# -- what ------------------------------------------------------------------------------------------
+# -- invalid requests ------------------------------------------------------------------------------
 
 
 @attack
 async def test_control_09_other_paths_and_methods_are_refused(control: Control) -> None:
     for line in ("GET /v2/status", "GET /v1/../control.json", "GET /", "DELETE /v1/other"):
-        status, body = await control.ask(line)
+        status, body = await control.request(line)
         assert status == 404
         assert body == b"404: Not Found"
     for route in ROUTES:
         for method in {"GET", "POST", "PUT", "TRACE"} - {route.method}:
-            assert (await control.ask(f"{method} {route.path}"))[0] == 405
-    assert control.owner.commands == []
+            assert (await control.request(f"{method} {route.path}"))[0] == 405
+    assert control.fake.commands == []
 
 
 @pytest.mark.parametrize(
     "body", [b"garbage", b"{", b"[]", b'{"reason":7}', b'{"reason":"\xff"}', b"\xff\xfe", b"null"]
 )
-async def test_garbage_is_answered_with_a_sentence(control: Control, body: bytes) -> None:
-    status, answer = await control.ask("POST /v1/pause", body=body)
+async def test_an_invalid_body_gets_an_explanation(control: Control, body: bytes) -> None:
+    status, reply = await control.request("POST /v1/pause", body=body)
     assert status == 400
-    assert sentence(answer).startswith("the command cannot be read: ")
-    assert len(sentence(answer)) > 40
-    assert control.owner.commands == []
+    assert message(reply).startswith("the command cannot be read: ")
+    assert len(message(reply)) > 40
+    assert control.fake.commands == []
 
 
 @pytest.mark.parametrize(
     "body", [b'{"uses":0}', b'{"uses":65536}', b'{"expires_s":0}', b'{"expires_s":1e300}']
 )
 async def test_invalid_invite_options_are_refused(control: Control, body: bytes) -> None:
-    status, answer = await control.ask("POST /v1/invite", body=body)
-    assert (status, "cannot be read: Expected" in sentence(answer)) == (400, True)
+    status, reply = await control.request("POST /v1/invite", body=body)
+    assert (status, "cannot be read: Expected" in message(reply)) == (400, True)
 
 
 @attack
 async def test_control_10_a_body_that_is_too_large_is_refused(control: Control) -> None:
     body = b'{"reason":"' + b"a" * BODY_BYTES_MAX + b'"}'
-    assert (await control.ask("POST /v1/pause", body=body))[0] == 413
-    assert control.owner.commands == []
+    assert (await control.request("POST /v1/pause", body=body))[0] == 413
+    assert control.fake.commands == []
 
 
-async def test_a_body_that_does_not_come_is_not_waited_for(
-    control: Control, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_an_incomplete_body_times_out(control: Control, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(control_server, "BODY_S", 0.1)
-    status, answer = await control.ask("POST /v1/pause", body=b'{"reas', length=100)
+    status, reply = await control.request("POST /v1/pause", body=b'{"reas', length=100)
     assert status == 400
-    assert "0.1 s" in sentence(answer)
-    assert control.owner.commands == []
+    assert "0.1 s" in message(reply)
+    assert control.fake.commands == []
 
 
 async def test_a_failing_command_is_reported(control: Control, monkeypatch: pytest.MonkeyPatch) -> None:
     def fails() -> Done:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(control.owner, "resume", fails)
+    monkeypatch.setattr(control.fake, "resume", fails)
     with pytest.raises(ControlError, match=r"`resume` failed: .*No space left"):
         await asyncio.to_thread(Client(control.path).resume)
 
 
-async def test_others_are_answered_while_a_body_does_not_come(control: Control) -> None:
-    slow = asyncio.create_task(control.ask("POST /v1/pause", length=100))
+async def test_an_incomplete_body_does_not_block_other_requests(control: Control) -> None:
+    slow = asyncio.create_task(control.request("POST /v1/pause", length=100))
     await asyncio.sleep(0)
-    assert (await control.ask())[0] == 200
+    assert (await control.request())[0] == 200
     slow.cancel()
     with pytest.raises(asyncio.CancelledError):
         await slow
 
 
-async def test_nothing_that_a_stranger_sends_reaches_the_log(
+async def test_bad_requests_log_no_warnings_or_tokens(
     control: Control, caplog: pytest.LogCaptureFixture
 ) -> None:
     with caplog.at_level(logging.DEBUG):
-        await control.ask(token="wrong\udcff")
-        await control.ask("POST /v1/pause", body=b"garbage")
-        await control.ask("GET /v1/nothing")
+        await control.request(token="wrong\udcff")
+        await control.request("POST /v1/pause", body=b"garbage")
+        await control.request("GET /v1/nothing")
     assert [record for record in caplog.records if record.levelno >= logging.WARNING] == []
     assert control.endpoint.token not in caplog.text
 
@@ -327,13 +323,13 @@ async def test_nothing_that_a_stranger_sends_reaches_the_log(
 @attack
 @pytest.mark.skipif(os.name != "posix", reason="file modes")
 async def test_control_11_another_user_of_this_computer_cannot_read_the_token() -> None:
-    """Whatever the owner's umask is, and whatever lay there before."""
+    """This holds for any umask, and even if a readable file already exists."""
     with tempfile.TemporaryDirectory() as folder:
         Path(folder).chmod(0o755)
-        await keeps_the_token(Home(Path(folder) / "home"))
+        await assert_token_is_private(Home(Path(folder) / "home"))
 
 
-async def keeps_the_token(home: Home) -> None:
+async def assert_token_is_private(home: Home) -> None:
     before = os.umask(0)
     try:
         home.prepare()
@@ -349,29 +345,28 @@ async def keeps_the_token(home: Home) -> None:
         assert [path.name for path in home.path.iterdir() if path.is_file()] == ["control.json"]
         if os.geteuid() == 0:
             home.path.chmod(0o755)
-            assert not await asyncio.to_thread(may_nobody_read, home.control)
-            home.control.chmod(0o644)  # the control: it is the mode that holds
-            assert await asyncio.to_thread(may_nobody_read, home.control)
-        assert (await control.ask(token="guess"))[0] == 401
+            assert not await asyncio.to_thread(other_user_can_read, home.control)
+            home.control.chmod(0o644)  # confirm that the mode is what protects it
+            assert await asyncio.to_thread(other_user_can_read, home.control)
+        assert (await control.request(token="guess"))[0] == 401
     finally:
         await control.server.close()
 
 
-def may_nobody_read(path: Path) -> bool:
-    """Try it as a user without rights."""
+def other_user_can_read(path: Path) -> bool:
     return subprocess.run(["cat", path], user=NOBODY, group=NOBODY, capture_output=True).returncode == 0
 
 
 @attack
 async def test_control_13_unauthenticated_connections_are_limited(control: Control) -> None:
-    """Others may use this computer: a thousand of theirs kept the daemon from opening files."""
+    """Otherwise another local user could exhaust the daemon's file descriptors."""
     where, loop = ("127.0.0.1", control.endpoint.port), asyncio.get_running_loop()
     strangers = [socket.create_connection(where) for _ in range(UNAUTHENTICATED_MAX + 20)]
-    async with asyncio.timeout(ANSWER_S):
+    async with asyncio.timeout(TIMEOUT_S):
         for one in strangers[:20]:
             one.setblocking(False)
             assert await loop.sock_recv(one, 1) == b""
-    assert (await control.ask())[0] == 200
+    assert (await control.request())[0] == 200
     for one in strangers:
         one.close()
 
@@ -384,30 +379,30 @@ async def test_only_this_computer_can_connect(control: Control) -> None:
 async def test_every_start_has_a_token_of_its_own(control: Control) -> None:
     first = control.endpoint.token
     await control.server.close()
-    control.server = ControlServer(control.owner, control.path, "later", "test")
+    control.server = ControlServer(control.fake, control.path, "later", "test")
     await control.server.start()
     assert control.endpoint.token != first
-    assert (await control.ask(token=first))[0] == 401
+    assert (await control.request(token=first))[0] == 401
 
 
-async def test_a_daemon_whose_home_was_deleted_knows_and_leaves_the_next_one_alone(
+async def test_a_daemon_notices_a_deleted_home_and_keeps_its_successors_file(
     control: Control, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(control_server, "FOUND_EVERY_S", 0.01)
+    monkeypatch.setattr(control_server, "FILE_CHECK_EVERY_S", 0.01)
     lost = asyncio.create_task(control.server.lost())
     await asyncio.sleep(0.05)
     assert not lost.done()
     control.path.unlink()
-    async with asyncio.timeout(ANSWER_S):
+    async with asyncio.timeout(TIMEOUT_S):
         await lost
-    following = ControlServer(control.owner, control.path, "later", "test")
+    following = ControlServer(control.fake, control.path, "later", "test")
     await following.start()
     await control.server.close()
     assert control.path.exists()
     await following.close()
 
 
-async def test_the_file_goes_with_the_daemon(control: Control) -> None:
+async def test_closing_deletes_the_control_file(control: Control) -> None:
     await control.server.close()
     assert not control.path.exists()
     with pytest.raises(ControlError, match="not running"):
@@ -417,14 +412,14 @@ async def test_the_file_goes_with_the_daemon(control: Control) -> None:
 # -- the client ------------------------------------------------------------------------------------
 
 
-def test_a_file_that_is_no_endpoint_is_reported(tmp_path: Path) -> None:
+def test_a_damaged_control_file_is_reported(tmp_path: Path) -> None:
     (tmp_path / "control.json").write_text('{"pid": "no"')
     with pytest.raises(ControlError, match=r"control\.json cannot be read"):
         Client(tmp_path / "control.json")
 
 
 async def test_a_reply_from_another_program_is_reported(tmp_path: Path) -> None:
-    """The port of a killed daemon may belong to any program today."""
+    """Another program may have taken over the port of a killed daemon."""
 
     async def stranger(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")

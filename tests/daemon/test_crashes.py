@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.daemon.conftest import MakeHome, homes_in
-from tests.daemon.helpers import Home, Pulse, until
+from tests.daemon.helpers import Home, StallMonitor, until
 
 pytestmark = pytest.mark.usefixtures("short_timers")
 
@@ -39,7 +39,7 @@ def test_peers_outlast_a_killed_daemon_and_it_resumes_from_its_checkpoint(homes:
     survivors, victim = [homes("first"), homes("second")], homes("victim")
     swarm(*survivors, victim, steps=STEPS)
     saved = victim.now().node.saved_step
-    with Pulse(*survivors) as pulse:
+    with StallMonitor(*survivors) as monitor:
         victim.kill()
         until(lambda: not victim.processes, "its trainer outlives it")
         assert victim.control.exists()
@@ -53,14 +53,14 @@ def test_peers_outlast_a_killed_daemon_and_it_resumes_from_its_checkpoint(homes:
         for home in survivors:
             home.until(lambda status: all(peer.connected for peer in status.node.peers), "not back")
     for home in survivors:
-        assert pulse.longest_s(home) < PAUSE_MAX_S
+        assert monitor.longest_s(home) < PAUSE_MAX_S
     for home in (*survivors, victim):
         done = home.until(lambda status: status.node.test_loss is not None, "it does not finish")
         assert done.node.step == STEPS
 
 
 def resumed_at(home: Home) -> int:
-    """The step that the last trainer began at, by the log."""
+    """Return the step at which the latest trainer started, according to the log."""
     return int(home.log.rpartition("trainer_ready step=")[2].split()[0])
 
 
@@ -77,21 +77,21 @@ def test_a_killed_trainer_restarts_without_affecting_peers(pair: tuple[Home, Hom
     victim, other = pair
     downs = other.log.count("peer_down")
     before = victim.now()
-    with Pulse(other) as pulse:
+    with StallMonitor(other) as monitor:
         victim.kill_trainer()
-        lost = victim.until(lambda status: status.node.state == "recovering", "it is not missed")
-        said = victim.call("status")
+        lost = victim.until(lambda status: status.node.state == "recovering", "the crash went unnoticed")
+        outcome = victim.call("status")
         if victim.now().node.state == "recovering":
-            assert said.code == 5
+            assert outcome.code == 5
         assert "signal 9" in lost.node.reason
         assert "1 s" in lost.node.until
         back = victim.until(lambda status: status.node.state == "training", "it does not come back")
         step = resumed_at(victim)
-        victim.until(lambda status: status.node.step > step, "it does not go on")
+        victim.until(lambda status: status.node.step > step, "training does not resume")
     assert back.pid == before.pid
     assert back.trainer_pid != before.trainer_pid
     assert step >= before.node.saved_step > 0
-    assert pulse.longest_s(other) < PAUSE_MAX_S
+    assert monitor.longest_s(other) < PAUSE_MAX_S
     assert other.log.count("peer_down") == downs
     assert not other.now().notes.get("peer_charged")
 
@@ -99,12 +99,12 @@ def test_a_killed_trainer_restarts_without_affecting_peers(pair: tuple[Home, Hom
 def test_sigterm_saves_notifies_peers_and_cleans_up(pair: tuple[Home, Home]) -> None:
     leaver, other = pair
     step = leaver.now().node.step
-    began = time.monotonic()
+    started = time.monotonic()
     assert leaver.terminate() == 0
-    assert time.monotonic() - began < STOP_MAX_S
+    assert time.monotonic() - started < STOP_MAX_S
     assert not leaver.control.exists()
     assert leaver.processes == []
-    other.until(lambda status: not status.node.peers[0].connected, "it is still there")
+    other.until(lambda status: not status.node.peers[0].connected, "it is still connected")
     assert "left: stopped" in other.log
     assert leaver.call("status").code == 3
     leaver.trains()
@@ -129,7 +129,7 @@ def default_sighup() -> Iterator[None]:
     signal.signal(signal.SIGHUP, before)
 
 
-@pytest.mark.skipif(not hasattr(signal, "SIGHUP"), reason="this system does not tell")
+@pytest.mark.skipif(not hasattr(signal, "SIGHUP"), reason="this system has no SIGHUP")
 def test_closing_the_terminal_stops_the_daemon_gracefully(home: Home, default_sighup: None) -> None:
     home.found()
     home.trains()

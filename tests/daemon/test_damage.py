@@ -10,7 +10,7 @@ from tests.daemon.helpers import Home
 
 pytestmark = pytest.mark.filterwarnings("ignore::cryptography.utils.CryptographyDeprecationWarning")
 
-KEPT = ("swarm.msgpack", "membership", "root", "issuer", "admissions", "contacts.msgpack")
+SWARM_FILES = ("swarm.msgpack", "membership", "root", "issuer", "admissions", "contacts.msgpack")
 
 DAMAGE: dict[str, Callable[[bytes], bytes]] = {
     "empty": lambda data: b"",
@@ -23,31 +23,31 @@ DAMAGE: dict[str, Callable[[bytes], bytes]] = {
 
 @pytest.fixture
 def member(home: Home) -> Home:
-    """A home with a swarm, and every file that one may have."""
+    """A home with a swarm and all its optional files."""
     home.found(task="digits")
     home.folder.save_contacts({})
     return home
 
 
 @pytest.mark.parametrize("damage", DAMAGE)
-@pytest.mark.parametrize("name", KEPT)
+@pytest.mark.parametrize("name", SWARM_FILES)
 def test_a_damaged_file_of_a_swarm_is_named(name: str, damage: str, member: Home) -> None:
     path = member.folder.path / name
     path.write_bytes(DAMAGE[damage](path.read_bytes()))
-    said = member.call("invite" if name == "root" else "start")
-    assert said.code == 2
-    assert str(path) in said.err
-    assert "damaged" in said.err
-    assert "fix: " in said.err
+    outcome = member.call("invite" if name == "root" else "start")
+    assert outcome.code == 2
+    assert str(path) in outcome.err
+    assert "damaged" in outcome.err
+    assert "fix: " in outcome.err
 
 
 def test_a_missing_membership_is_named(member: Home) -> None:
     path = member.folder.path / "membership"
     path.unlink()
-    said = member.call("start")
-    assert said.code == 2
-    assert f"{path} cannot be read: No such file" in said.err
-    assert "fix: join the swarm again" in said.err
+    outcome = member.call("start")
+    assert outcome.code == 2
+    assert f"{path} cannot be read: No such file" in outcome.err
+    assert "fix: join the swarm again" in outcome.err
 
 
 @pytest.mark.parametrize("damage", DAMAGE)
@@ -55,9 +55,9 @@ def test_a_damaged_identity_is_named(damage: str, member: Home) -> None:
     path = member.home / "identity.pem"
     path.write_bytes(DAMAGE[damage](path.read_bytes()))
     for command in ("start", "invite"):
-        said = member.call(command)
-        assert said.code == 2
-        assert f"the identity file {path} is damaged" in said.err
+        outcome = member.call(command)
+        assert outcome.code == 2
+        assert f"the identity file {path} is damaged" in outcome.err
 
 
 @pytest.mark.parametrize("name", ["swarm.msgpack", "membership", "admissions", "issuer", "root"])
@@ -77,8 +77,8 @@ def test_a_damaged_swarm_can_still_be_left(member: Home) -> None:
     path = member.folder.path
     for name in ("membership", "root", "swarm.msgpack"):
         (path / name).write_bytes(b"")
-    said = member.call("swarm", "leave", path.name, "--yes")
-    assert said.code == 0, said.err
+    outcome = member.call("swarm", "leave", path.name, "--yes")
+    assert outcome.code == 0, outcome.err
     assert not path.exists()
 
 

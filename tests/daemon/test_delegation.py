@@ -1,4 +1,4 @@
-"""`swarm delegate` and invites for issuers: others are admitted and renewed while the founder is off."""
+"""Delegates and invited issuers admit and renew members while the founder is offline."""
 
 from datetime import timedelta
 
@@ -23,7 +23,7 @@ def delegates(folder: SwarmFolder) -> int:
 
 
 def test_a_delegate_admits_and_renews_while_the_founder_is_offline(homes: MakeHome) -> None:
-    founder, delegate, guest = homes("founder"), homes("deputy"), homes("guest")
+    founder, delegate, guest = homes("founder"), homes("delegate"), homes("guest")
     founder.found()
     founder.start_paused()
     assert delegate.join(founder.invite()).code == 0
@@ -31,16 +31,16 @@ def test_a_delegate_admits_and_renews_while_the_founder_is_offline(homes: MakeHo
     delegate.until(lambda status: status.node.peers and status.node.peers[0].connected, "not connected")
     assert not delegate.now().swarm.issuer
     assert founder.call("swarm", "delegate", delegate.now().peer[:8]).code == 0
-    delegate.until(lambda status: status.swarm.issuer, "it was not told")
+    delegate.until(lambda status: status.swarm.issuer, "it does not become an issuer")
     assert founder.call("swarm", "show", "--json").json["delegates"] == [delegate.now().peer]
-    until(founder.folder.contacts, "the founder does not note the deputy's address")
+    until(founder.folder.contacts, "the founder does not save the delegate's address")
     founder.kill()
     invite = founder.invite()
     assert delegate.now().peer in {peer_text(entry.peer) for entry in decode_invite(invite).entry_points}
-    said = guest.join(invite)
-    assert said.code == 0, said.err
+    outcome = guest.join(invite)
+    assert outcome.code == 0, outcome.err
     member = guest.folder.membership().member
-    assert member.slot == 2, "0 and 1 are the founder's and the deputy's"
+    assert member.slot == 2, "0 and 1 are the founder's and the delegate's"
     assert member.issuer == delegate.folder.membership().member.peer
     root = founder.folder.root()
     assert root is not None
@@ -50,8 +50,8 @@ def test_a_delegate_admits_and_renews_while_the_founder_is_offline(homes: MakeHo
     until(lambda: guest.folder.membership().member.expires > wall_clock() + 29 * DAY, "it was not renewed")
 
 
-def test_an_invite_for_issuers_makes_one_and_its_right_is_renewed_by_the_founder(homes: MakeHome) -> None:
-    founder, delegate = homes("founder"), homes("deputy")
+def test_the_founder_appoints_invited_issuers_and_renews_delegates(homes: MakeHome) -> None:
+    founder, delegate = homes("founder"), homes("delegate")
     founder.found()
     root = founder.folder.root()
     assert root is not None
@@ -68,12 +68,12 @@ def test_an_invite_for_issuers_makes_one_and_its_right_is_renewed_by_the_founder
 
 def test_a_revoked_member_cannot_be_a_delegate(home: Home) -> None:
     home.found(task="digits")
-    somebody = "a" * 52
-    assert home.call("swarm", "revoke", somebody, "--yes").code == 0
-    said = home.call("swarm", "delegate", "aaaa")
-    assert said.code == 2
-    assert "was revoked" in said.err
-    assert home.call("swarm", "revoke", somebody, "--undo").code == 0
-    assert home.call("swarm", "delegate", somebody).code == 0
-    assert home.call("swarm", "revoke", somebody, "--yes").code == 0
+    peer = "a" * 52
+    assert home.call("swarm", "revoke", peer, "--yes").code == 0
+    outcome = home.call("swarm", "delegate", "aaaa")
+    assert outcome.code == 2
+    assert "was revoked" in outcome.err
+    assert home.call("swarm", "revoke", peer, "--undo").code == 0
+    assert home.call("swarm", "delegate", peer).code == 0
+    assert home.call("swarm", "revoke", peer, "--yes").code == 0
     assert delegates(home.folder) == 0

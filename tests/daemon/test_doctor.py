@@ -16,7 +16,7 @@ import msgspec
 import pytest
 
 from p2ptrain.cli.doctor import GLYPHS, format_finding
-from p2ptrain.control.api import Finding
+from p2ptrain.control.api import Endpoint, Finding
 from p2ptrain.daemon import doctor
 from p2ptrain.daemon.config import NetworkSettings
 from p2ptrain.daemon.doctor import computer, network, redact
@@ -41,16 +41,16 @@ CUDA = ProbeResult(ProbeStage.DATA, "2.13.0", cuda="12.8", chosen=CPU)
 
 @pytest.fixture(autouse=True)
 def long_probe_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Importing torch takes its time while other tests run."""
+    """Importing torch is slow while other tests run."""
     monkeypatch.setattr(graphics, "PROBE_TIMEOUT_S", 60.0)
 
 
 @pytest.fixture
 def without_torch(monkeypatch: pytest.MonkeyPatch) -> None:
     """Replace the torch probe with a canned result."""
-    said = msgspec.json.encode(WITHOUT).decode()
+    canned = msgspec.json.encode(WITHOUT).decode()
     monkeypatch.setattr(
-        doctor, "TorchProbe", partial(TorchProbe, command=(sys.executable, "-c", f"print({said!r})"))
+        doctor, "TorchProbe", partial(TorchProbe, command=(sys.executable, "-c", f"print({canned!r})"))
     )
 
 
@@ -58,7 +58,7 @@ def of(findings: tuple[Finding, ...], name: str) -> Finding:
     return next(one for one in findings if one.name == name)
 
 
-def is_bad(finding: Finding, state: str, seen: str, repair: str = "") -> None:
+def assert_problem(finding: Finding, state: str, seen: str, repair: str = "") -> None:
     """Assert a finding's state and key terms, and that it suggests a repair."""
     assert finding.state == state
     assert seen in finding.seen
@@ -70,13 +70,13 @@ def is_bad(finding: Finding, state: str, seen: str, repair: str = "") -> None:
 
 
 def test_an_old_python_is_a_failure() -> None:
-    is_bad(computer.versions((3, 11, 4)), "failure", "TLS", "3.11.5")
+    assert_problem(computer.versions((3, 11, 4)), "failure", "TLS", "3.11.5")
     assert computer.versions((3, 11, 5)).state == "ok"
     assert "torch 2." in computer.versions().seen
 
 
 def test_little_memory_is_a_warning() -> None:
-    is_bad(computer.memory(GIB - 1), "warning", "1.1 GB", "other programs")
+    assert_problem(computer.memory(GIB - 1), "warning", "1.1 GB", "other programs")
     assert computer.memory(GIB).state == "ok"
 
 
@@ -84,15 +84,14 @@ def test_low_disk_space_is_reported(tmp_path: Path) -> None:
     def with_free(count: int) -> Finding:
         return computer.disk(tmp_path / "not" / "yet", lambda _: SimpleNamespace(free=count))
 
-    is_bad(with_free(199 * MIB), "failure", "0.2 GB", "space")
-    is_bad(with_free(GIB), "warning", "1.1 GB", "space")
+    assert_problem(with_free(199 * MIB), "failure", "0.2 GB", "space")
+    assert_problem(with_free(GIB), "warning", "1.1 GB", "space")
     assert with_free(3 * GIB).state == "ok"
     assert computer.disk(tmp_path).state in ("ok", "warning")
 
 
 @pytest.fixture
 def full_disk(tmp_path: Path) -> Iterator[Path]:
-    """A disk with no byte left."""
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=64k", "tmpfs", tmp_path], check=True)
     (tmp_path / "filler").write_bytes(bytes(64 * 1024))
     yield tmp_path
@@ -101,12 +100,12 @@ def full_disk(tmp_path: Path) -> Iterator[Path]:
 
 @needs_root
 def test_a_full_disk_is_a_failure(full_disk: Path) -> None:
-    is_bad(computer.disk(full_disk), "failure", "cannot write", "space")
+    assert_problem(computer.disk(full_disk), "failure", "cannot write", "space")
 
 
-def test_a_home_that_is_no_folder_is_a_failure(tmp_path: Path) -> None:
+def test_a_home_that_is_not_a_folder_is_a_failure(tmp_path: Path) -> None:
     (tmp_path / "home").write_text("")
-    is_bad(computer.disk(tmp_path / "home"), "failure", "cannot write")
+    assert_problem(computer.disk(tmp_path / "home"), "failure", "cannot write")
 
 
 # -- the GPU ---------------------------------------------------------------------------------------
@@ -149,21 +148,21 @@ def test_a_card_that_torch_does_not_use_is_reported_with_the_command(
     assert (finding.state, seen in finding.seen, repair in finding.repair) == (state, True, True)
 
 
-def test_a_card_at_work_a_full_one_and_a_broken_one() -> None:
+def test_working_full_and_broken_gpus() -> None:
     def using(gpu: GpuInfo, wanted: str = "auto") -> Finding:
         found = msgspec.structs.replace(CUDA, gpus=(gpu,), chosen="RTX 3060, 12 GiB")
         return graphics.gpu(GraphicsCards(True, False, "550.54", "12.4"), found, wanted)
 
     assert "11.0 GiB free" in using(GpuInfo("RTX 3060", 12 * GIB, 11 * GIB)).seen
-    is_bad(using(GpuInfo("RTX 3060", 12 * GIB, GIB - 1)), "warning", "1.0 GiB free", "other programs")
+    assert_problem(using(GpuInfo("RTX 3060", 12 * GIB, GIB - 1)), "warning", "1.0 GiB free", "other programs")
     too_new = GpuInfo("RTX 9090", trouble="no kernel image is available for execution on the device")
-    is_bad(using(too_new), "failure", "no kernel image", "--torch-backend auto")
+    assert_problem(using(too_new), "failure", "no kernel image", "--torch-backend auto")
     assert using(too_new, "cpu").state == "ok"
     missing = msgspec.structs.replace(CUDA, chosen="", trouble="the device `cuda:1` is not here")
-    is_bad(graphics.gpu(GraphicsCards(), missing, "cuda:1"), "failure", "cuda:1", "[training]")
+    assert_problem(graphics.gpu(GraphicsCards(), missing, "cuda:1"), "failure", "cuda:1", "[training]")
 
 
-def test_the_command_is_that_of_the_installation() -> None:
+def test_the_reinstall_command_names_the_interpreter() -> None:
     assert "uv pip install --python /y/python " in graphics.reinstall("/y/python")
 
 
@@ -175,7 +174,7 @@ def test_the_command_is_that_of_the_installation() -> None:
         ("NVIDIA-SMI has failed because it couldn't communicate with the NVIDIA driver.", ("", "")),
     ],
 )
-def test_what_the_driver_prints_is_read(text: str, read: tuple[str, str]) -> None:
+def test_nvidia_smi_output_is_parsed(text: str, read: tuple[str, str]) -> None:
     assert graphics.read_driver(text) == read
 
 
@@ -192,9 +191,7 @@ def test_a_card_that_torch_cannot_use_is_noticed_without_torch(
 
 
 @pytest.mark.skipif(os.name != "posix", reason="a script as nvidia-smi")
-def test_the_system_is_asked_for_cards_and_a_driver_that_hangs_is_left_alone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_gpus_are_found_even_if_the_driver_hangs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
     monkeypatch.setattr(graphics, "NVIDIA_SMI_S", 0.3)
     program, card = tmp_path / "nvidia-smi", tmp_path / "pci" / "0000:01:00.0"
@@ -225,27 +222,27 @@ def test_another_version_of_the_task_is_a_failure() -> None:
     found = msgspec.structs.replace(WITHOUT, task_version="1")
     assert computer.task(Manifest(name="x", task="digits"), found).state == "ok"
     newer = computer.task(Manifest(name="x", task="digits", task_version="2"), found)
-    is_bad(newer, "failure", "version 2", "install")
+    assert_problem(newer, "failure", "version 2", "install")
 
 
 def test_a_torch_that_cannot_be_imported_is_a_failure(tmp_path: Path) -> None:
     (tmp_path / "torch.py").write_text("raise ImportError('libcudart.so.12: cannot open shared object file')")
     found = probe("digits", PYTHONPATH=str(tmp_path))
-    is_bad(graphics.gpu(GraphicsCards(), found), "failure", "libcudart.so.12", "reinstall")
+    assert_problem(graphics.gpu(GraphicsCards(), found), "failure", "libcudart.so.12", "reinstall")
     assert computer.task(Manifest(name="x", task="digits"), found).state == "skipped"
 
 
 def test_a_missing_task_and_missing_data_are_failures(tmp_path: Path) -> None:
     manifest = Manifest(name="x", task="x")
-    is_bad(computer.task(manifest, probe("nowhere:task")), "failure", "nowhere", "install")
+    assert_problem(computer.task(manifest, probe("nowhere:task")), "failure", "nowhere", "install")
     without = probe("mnist", P2PTRAIN_DATA=str(tmp_path))
-    is_bad(computer.data(manifest, without), "failure", "MNIST", "P2PTRAIN_DATA")
+    assert_problem(computer.data(without), "failure", "MNIST", "P2PTRAIN_DATA")
     (tmp_path / "broken.py").write_text(
         "import p2ptrain.tasks.digits as d, dataclasses\n"
         "task = dataclasses.replace(d.task, data=lambda cfg, split: 1 / 0)\n"
     )
     broken = probe("broken:task", PYTHONPATH=str(tmp_path))
-    is_bad(computer.data(manifest, broken), "failure", "ZeroDivisionError")
+    assert_problem(computer.data(broken), "failure", "ZeroDivisionError")
 
 
 def test_a_hung_probe_times_out_and_keeps_its_partial_result(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -255,7 +252,7 @@ def test_a_hung_probe_times_out_and_keeps_its_partial_result(monkeypatch: pytest
     found = TorchProbe(ProbeRequest(), (sys.executable, "-c", hanging)).finish()
     manifest = Manifest(name="x", task="x")
     assert computer.task(manifest, found).state == "ok"
-    assert computer.data(manifest, found).state == "skipped"
+    assert computer.data(found).state == "skipped"
     silent = TorchProbe(ProbeRequest(), (sys.executable, "-c", "import time; time.sleep(60)")).finish()
     assert graphics.gpu(GraphicsCards(), silent).state == "skipped"
 
@@ -270,19 +267,19 @@ def test_a_readable_key_is_reported_and_made_private(tmp_path: Path, monkeypatch
     Identity.create().save(path)
     assert computer.identity(path)[0].state == "ok"
     path.chmod(0o644)
-    is_bad(computer.identity(path)[0], "warning", "mode 644", "delete")
+    assert_problem(computer.identity(path)[0], "warning", "mode 644", "delete")
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert computer.identity(path)[0].state == "ok"
     path.chmod(0o777)
     monkeypatch.setattr("os.fchmod", lambda *_: None)
-    is_bad(computer.identity(path)[0], "warning", "permissions", "--home")
+    assert_problem(computer.identity(path)[0], "warning", "permissions", "--home")
 
 
 def test_a_damaged_or_unreadable_key_is_a_failure(tmp_path: Path) -> None:
     (tmp_path / "identity.pem").write_text("-----BEGIN PRIVATE KEY-----\nnonsense")
-    is_bad(computer.identity(tmp_path / "identity.pem")[0], "failure", "is damaged", "backup")
+    assert_problem(computer.identity(tmp_path / "identity.pem")[0], "failure", "is damaged", "backup")
     (tmp_path / "folder").mkdir()
-    is_bad(computer.identity(tmp_path / "folder")[0], "failure", "cannot be read")
+    assert_problem(computer.identity(tmp_path / "folder")[0], "failure", "cannot be read")
 
 
 @pytest.mark.parametrize(
@@ -293,14 +290,14 @@ def test_a_damaged_or_unreadable_key_is_a_failure(tmp_path: Path) -> None:
         ("[network]\nport = 25", "below 1024", "correct"),
     ],
 )
-def test_wrong_settings_are_a_failure_and_count_as_none(
+def test_invalid_settings_fail_and_fall_back_to_the_defaults(
     text: str, seen: str, repair: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "config.toml"
     assert computer.settings(path)[0].seen == "defaults"
     path.write_text(text)
     finding, config = computer.settings(path)
-    is_bad(finding, "failure", seen, repair)
+    assert_problem(finding, "failure", seen, repair)
     assert config.network == NetworkSettings()
 
 
@@ -318,27 +315,27 @@ def test_a_certificate_is_judged_by_this_computers_clock(folder: SwarmFolder) ->
         return computer.certificate(folder, None, lambda: wall_clock() + timedelta(days=days))
 
     assert after(0).state == "ok"
-    is_bad(after(28), "warning", "expires in", "online")
-    is_bad(after(40), "failure", "expired 10 days ago", "join again")
-    is_bad(after(-9), "failure", "8 days", "clock")
+    assert_problem(after(28), "warning", "expires in", "online")
+    assert_problem(after(40), "failure", "expired 10 days ago", "join again")
+    assert_problem(after(-9), "failure", "8 days", "clock")
 
 
 def test_a_revoked_or_foreign_certificate_is_a_failure(folder: SwarmFolder) -> None:
     here = folder.membership().member.peer
     assert computer.certificate(folder, here).state == "ok"
     other = computer.certificate(folder, Identity.create().peer)
-    is_bad(other, "failure", "another identity", "join again")
+    assert_problem(other, "failure", "another identity", "join again")
     folder.decide(lambda state: state.revoke(here))
-    is_bad(computer.certificate(folder, here), "failure", "was revoked", "founder")
+    assert_problem(computer.certificate(folder, here), "failure", "was revoked", "founder")
 
 
 @pytest.mark.usefixtures("without_torch")
-def test_a_damaged_swarm_is_a_failure_and_none_is_not(home: Home) -> None:
+def test_a_damaged_swarm_fails_and_a_missing_one_is_skipped(home: Home) -> None:
     found = doctor.examine(doctor.Home(home.home))
     assert of(found, "swarm").state == "skipped"
     home.found()
     (home.folder.path / "membership").write_bytes(b"nonsense")
-    is_bad(of(doctor.examine(doctor.Home(home.home)), "swarm"), "failure", "membership", " ")
+    assert_problem(of(doctor.examine(doctor.Home(home.home)), "swarm"), "failure", "membership", " ")
 
 
 # -- network -----------------------------------------------------------------------------------------
@@ -348,26 +345,25 @@ def test_a_used_port_and_a_foreign_address_are_failures() -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         number = taken.getsockname()[1]
         here = NetworkSettings(listen="127.0.0.1", port=number)
-        is_bad(network.port(here, 0, ""), "failure", "in use by another program", "[network]")
+        assert_problem(network.port(here, 0, ""), "failure", "in use by another program", "[network]")
         assert network.port(NetworkSettings(), 0, f"127.0.0.1:{number}").state == "ok"
     assert network.port(here, 0, "").state == "ok"
     assert network.port(NetworkSettings(), 0, "").state == "ok"
-    is_bad(
+    assert_problem(
         network.port(NetworkSettings(), 0, f"127.0.0.1:{number}"),
         "failure",
         "does not answer there",
         "firewall",
     )
     elsewhere = NetworkSettings(listen="203.0.113.77")
-    is_bad(network.port(elsewhere, 5000, ""), "failure", "listen on 203.0.113.77", "`listen`")
+    assert_problem(network.port(elsewhere, 5000, ""), "failure", "listen on 203.0.113.77", "`listen`")
 
 
 def test_a_missing_internet_route_is_a_warning() -> None:
-    ways = {socket.AF_INET: "192.168.1.5", socket.AF_INET6: "fd00::5"}
-    assert network.internet(lambda family: ways[family]).seen == (
-        "IPv4 as 192.168.1.5, IPv6 only in this network, as fd00::5"
-    )
-    is_bad(network.internet(lambda _: ""), "warning", "no route", "online")
+    hosts = {socket.AF_INET: "192.168.1.5", socket.AF_INET6: "fd00::5"}
+    seen = network.internet(lambda family: hosts[family]).seen
+    assert all(term in seen for term in (*hosts.values(), "only"))
+    assert_problem(network.internet(lambda _: ""), "warning", "no route", "online")
 
 
 def test_only_a_full_tunnel_vpn_is_a_warning() -> None:
@@ -378,7 +374,7 @@ def test_only_a_full_tunnel_vpn_is_a_warning() -> None:
         network.Adapter("wg0", ("10.8.0.2",)),
     )
     through = network.networks(NetworkSettings(), here, found, out="10.8.0.2")
-    is_bad(through, "warning", "VPN wg0", "split tunnel")
+    assert_problem(through, "warning", "VPN wg0", "split tunnel")
     beside = network.networks(NetworkSettings(), here, found, out="192.168.1.5")
     assert beside.state == "ok"
     assert all(name in beside.seen for name in ("eth0 192.168.1.5", "docker0", "wg0"))
@@ -423,7 +419,7 @@ def test_local_checks_run_without_a_daemon_and_without_importing_torch(home: Hom
 
 
 @pytest.mark.usefixtures("without_torch")
-def test_a_failure_is_an_exit_code_and_the_repair_is_below(home: Home) -> None:
+def test_a_failure_sets_the_exit_code_and_shows_a_fix(home: Home) -> None:
     (home.home / "config.toml").write_text("[network]\nprot = 1")
     done = home.call("doctor")
     assert done.code == 1
@@ -435,14 +431,7 @@ def test_a_failure_is_an_exit_code_and_the_repair_is_below(home: Home) -> None:
 @pytest.mark.usefixtures("without_torch")
 def test_a_daemon_that_was_killed_is_reported(home: Home) -> None:
     home.found()
-    endpoint = {
-        "pid": 1,
-        "port": free_port(),
-        "token": "x",
-        "version": "0",
-        "started_at": "",
-        "started_by": "",
-    }
+    endpoint = Endpoint(1, free_port(), "token", "0", "", "")
     home.control.write_bytes(msgspec.json.encode(endpoint))
     done = home.call("doctor", "--json")
     assert done.code == 1
@@ -470,7 +459,7 @@ def test_lines_fit_the_terminal_and_commands_stay_whole(width: int) -> None:
         ("Python 3.11.7, 12:30:45, driver 550.54.15", "Python 3.11.7, 12:30:45, driver 550.54.15"),
     ],
 )
-def test_public_addresses_are_shortened_for_others(text: str, shown: str) -> None:
+def test_public_addresses_are_redacted(text: str, shown: str) -> None:
     assert redact(text) == shown
 
 

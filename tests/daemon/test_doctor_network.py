@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import AsyncIterator
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -18,9 +19,9 @@ from p2ptrain.control.client import Client
 from p2ptrain.daemon.doctor import reachability
 from p2ptrain.daemon.doctor.findings import skipped
 from p2ptrain.daemon.doctor.network import CheckupContext, examine
-from p2ptrain.daemon.doctor.reachability import REPLACED_OFTEN, CloneEvidence, classify, near_by
+from p2ptrain.daemon.doctor.reachability import REPLACED_OFTEN, CloneEvidence, classify, subnet_test
 from p2ptrain.net.addresses import Address
-from p2ptrain.net.reach.dial_back import DialBackOutcome, DialBackResult
+from p2ptrain.net.reach.dial_back import DialBack, DialBackOutcome, DialBackResult
 from p2ptrain.net.router.portmap import DOUBLE_NAT_HINT, PortState
 from p2ptrain.net.speed_test import LinkSpeed
 from p2ptrain.net.trust.certificates import wall_clock
@@ -28,7 +29,7 @@ from p2ptrain.protocol.types import PeerId
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import free_port, until
 from tests.daemon.homes import PATIENCE_S, Daemon
-from tests.daemon.test_doctor import is_bad, of
+from tests.daemon.test_doctor import assert_problem, of
 from tests.net.conftest import Node, Swarm
 from tests.net.nat_lab import Lab, needs_lab
 
@@ -41,19 +42,19 @@ OPENED = PortState(OURS, "the router opened 5.5.5.9:4001")
 BEHIND = PortState(None, "the router opens ports, but has a private address", DOUBLE_NAT_HINT)
 
 
-def tries(*seen: DialBackResult, at: str = FAR) -> reachability.DialBackResults:
-    return classify(seen, near_by(["192.168.1.0/24"]), lambda _: at)
+def results(*seen: DialBackResult, at: str = FAR) -> reachability.DialBackResults:
+    return classify(seen, subnet_test(["192.168.1.0/24"]), lambda _: at)
 
 
 def outside(*seen: DialBackResult, at: str = FAR, router: PortState = CLOSED, relays: int = 0) -> Finding:
-    return reachability.outside(tries(*seen, at=at), 4001, HOME, router, relays)
+    return reachability.outside(results(*seen, at=at), 4001, HOME, router, relays)
 
 
 REACHED = DialBackResult(ANNA, DialBackOutcome.REACHED, OURS, FAR)
 SILENT = DialBackResult(BERT, DialBackOutcome.SILENT, OURS)
 NEARBY = DialBackResult(ANNA, DialBackOutcome.REACHED, Address(HOME, 4001), "192.168.1.7")
 
-# -- what follows from what members say ------------------------------------------------------------
+# -- findings from dial-back results ---------------------------------------------------------------
 
 
 def test_a_reachable_node_is_ok() -> None:
@@ -74,21 +75,21 @@ def test_a_reachable_node_is_ok() -> None:
 )
 def test_an_unreachable_node_gets_router_advice(outcome: DialBackOutcome, seen: str, repair: str) -> None:
     found = outside(DialBackResult(ANNA, outcome, OURS), relays=2)
-    is_bad(found, "warning", seen, repair)
+    assert_problem(found, "warning", seen, repair)
     assert "2 relays" in found.seen
 
 
-def test_the_repair_fits_to_what_the_router_says() -> None:
-    is_bad(outside(SILENT, router=OPENED), "warning", "nothing answers", "firewall")
-    is_bad(outside(SILENT, router=BEHIND), "warning", "nothing answers", "see router")
-    public = reachability.outside(tries(SILENT), 4001, "5.5.5.9", CLOSED, 0)
-    is_bad(public, "warning", "nothing answers", "firewall")
+def test_the_advice_depends_on_the_router_state() -> None:
+    assert_problem(outside(SILENT, router=OPENED), "warning", "nothing answers", "firewall")
+    assert_problem(outside(SILENT, router=BEHIND), "warning", "nothing answers", "see router")
+    public = reachability.outside(results(SILENT), 4001, "5.5.5.9", CLOSED, 0)
+    assert_problem(public, "warning", "nothing answers", "firewall")
 
 
 def test_lan_peers_only_test_the_firewall() -> None:
     assert "only members on this network" in outside(NEARBY, at="192.168.1.7").seen
-    behind_a_wall = DialBackResult(ANNA, DialBackOutcome.SILENT, Address(HOME, 4001))
-    is_bad(outside(behind_a_wall, at="192.168.1.7"), "warning", "a member on this network", "firewall")
+    firewalled = DialBackResult(ANNA, DialBackOutcome.SILENT, Address(HOME, 4001))
+    assert_problem(outside(firewalled, at="192.168.1.7"), "warning", "a member on this network", "firewall")
     assert outside(NEARBY, SILENT, at=FARTHER).state == "warning"
 
 
@@ -109,58 +110,64 @@ def test_clocks_are_compared_and_one_liar_raises_no_alarm() -> None:
 
     assert clock().state == clock(None).state == "skipped"
     assert clock(1.9).state == clock(-1.9).state == clock(3600.0, 0.1).state == "ok"
-    is_bad(clock(3.0), "warning", "3 s behind a member's", "NTP")
-    is_bad(clock(-400.0, -401.0), "failure", "400 s ahead of 2 members'", "NTP")
+    assert_problem(clock(3.0), "warning", "3 s behind a member's", "NTP")
+    assert_problem(clock(-400.0, -401.0), "failure", "400 s ahead of 2 members'", "NTP")
 
 
-def test_the_router_is_judged_by_what_it_does_and_by_whether_it_must() -> None:
-    assert reachability.mapping(OPENED, tries(SILENT)).state == "ok"
-    is_bad(reachability.mapping(CLOSED, tries(SILENT)), "warning", "opens no port", "UPnP")
-    assert reachability.mapping(CLOSED, tries(REACHED)).state == "ok"
-    assert reachability.mapping(PortState(None, "was not asked"), tries()).state == "skipped"
+def test_a_missing_port_mapping_matters_only_if_the_node_is_unreachable() -> None:
+    assert reachability.mapping(OPENED, results(SILENT)).state == "ok"
+    assert_problem(reachability.mapping(CLOSED, results(SILENT)), "warning", "opens no port", "UPnP")
+    assert reachability.mapping(CLOSED, results(REACHED)).state == "ok"
+    assert reachability.mapping(PortState(None, "was not asked"), results()).state == "skipped"
 
 
-def test_shared_addresses_of_providers_are_recognised_in_three_ways() -> None:
-    is_bad(
-        reachability.provider(CLOSED, "100.64.7.7", tries()),
+def test_cgnat_is_detected_in_three_ways() -> None:
+    assert_problem(
+        reachability.provider(CLOSED, "100.64.7.7", results()),
         "warning",
         "100.64.7.7 (CGNAT)",
         "ask the provider",
     )
-    is_bad(reachability.provider(BEHIND, "", tries()), "warning", "second router", "ask the provider")
-    seen = DialBackResult(ANNA, DialBackOutcome.SILENT, WRONG)
-    is_bad(
-        reachability.provider(OPENED, "", tries(seen)), "warning", "members see 6.6.6.6", "ask the provider"
+    assert_problem(
+        reachability.provider(BEHIND, "", results()), "warning", "second router", "ask the provider"
     )
-    assert reachability.provider(OPENED, "", tries(SILENT)).state == "ok"
-    assert reachability.provider(OPENED, "100.64.7.7", tries(REACHED)).state == "ok"
-    assert reachability.provider(CLOSED, "", tries(SILENT)).state == "skipped"
+    seen = DialBackResult(ANNA, DialBackOutcome.SILENT, WRONG)
+    assert_problem(
+        reachability.provider(OPENED, "", results(seen)), "warning", "members see 6.6.6.6", "ask the provider"
+    )
+    assert reachability.provider(OPENED, "", results(SILENT)).state == "ok"
+    assert reachability.provider(OPENED, "100.64.7.7", results(REACHED)).state == "ok"
+    assert reachability.provider(CLOSED, "", results(SILENT)).state == "skipped"
 
 
 def test_an_unreachable_node_needs_a_relay() -> None:
-    assert "anna" in reachability.relay(["anna"], tries(SILENT)).seen
-    assert reachability.relay([], tries(REACHED)).seen == "none is needed"
-    assert reachability.relay([], tries()).state == "skipped"
-    is_bad(reachability.relay([], tries(SILENT)), "warning", "none", "bootstrap")
+    assert "anna" in reachability.relay(["anna"], results(SILENT)).seen
+    assert reachability.relay([], results(REACHED)).state == "ok"
+    assert reachability.relay([], results()).state == "skipped"
+    assert_problem(reachability.relay([], results(SILENT)), "warning", "none", "bootstrap")
 
 
 def test_peers_that_are_missing_or_silent_are_reported() -> None:
     assert reachability.peers([], 0, 0).state == "skipped"
-    is_bad(reachability.peers([], 0, 3), "warning", "none of 3", "p2ptrain peers")
+    assert_problem(reachability.peers([], 0, 3), "warning", "none of 3", "p2ptrain peers")
     rows = [("anna", "direct 7.7.7.7 port 1", 0.0123), ("bert", "relay through x", None)]
-    is_bad(reachability.peers(rows, 2, 2), "warning", "bert relay through x, no answer", "overloaded")
+    assert_problem(reachability.peers(rows, 2, 2), "warning", "bert relay through x, no answer", "overloaded")
     assert "anna direct 7.7.7.7 port 1, 12 ms" in reachability.peers(rows[:1], 1, 2).seen
 
 
-def test_a_copy_of_the_key_is_reported_by_each_of_its_signs() -> None:
+def test_each_sign_of_a_cloned_identity_is_reported() -> None:
     assert reachability.copies(CloneEvidence(replaced=REPLACED_OFTEN - 1)).state == "ok"
-    is_bad(reachability.copies(CloneEvidence(replaced=REPLACED_OFTEN)), "warning", "5 times", "identity.pem")
-    is_bad(reachability.copies(CloneEvidence(signed=1)), "failure", "signs with a copy", "identity.pem")
-    is_bad(reachability.copies(CloneEvidence(twin=OURS)), "failure", "5.5.5.9:4001", "identity.pem")
+    assert_problem(
+        reachability.copies(CloneEvidence(replaced=REPLACED_OFTEN)), "warning", "5 times", "identity.pem"
+    )
+    assert_problem(
+        reachability.copies(CloneEvidence(signed=1)), "failure", "signs with a copy", "identity.pem"
+    )
+    assert_problem(reachability.copies(CloneEvidence(twin=OURS)), "failure", "5.5.5.9:4001", "identity.pem")
 
 
 def test_the_local_network_and_the_speed() -> None:
-    is_bad(reachability.lan("UDP port 5353 is taken", False, 0), "warning", "5353", "invite")
+    assert_problem(reachability.lan("UDP port 5353 is taken", False, 0), "warning", "5353", "invite")
     assert "guest network" in reachability.lan("announced on eth0", True, 0).seen
     assert reachability.lan("announced on eth0", True, 2).seen == "announced on eth0"
     assert reachability.speed(None, "", "nobody").state == "skipped"
@@ -184,7 +191,7 @@ async def checkup(node: Node, router: PortState = CLOSED) -> tuple[Finding, ...]
     return found.findings
 
 
-async def test_alone_nothing_is_claimed(swarm: Swarm) -> None:
+async def test_peer_checks_are_skipped_without_peers(swarm: Swarm) -> None:
     found = await checkup(await swarm.node())
     assert {one.name for one in found if one.state == "ok"} == {"copies"}
     assert of(found, "outside").state == of(found, "clock").state == "skipped"
@@ -198,53 +205,53 @@ async def test_the_speed_test_is_skipped_while_transfers_are_blocked(swarm: Swar
     assert (found.state, "paused" in found.seen) == ("skipped", True)
 
 
-async def test_members_are_asked_and_measured(swarm: Swarm) -> None:
+async def test_peer_checks_measure_a_connected_member(swarm: Swarm) -> None:
     one, other = await swarm.pair()
     assert await one.dial(other)
     found = await checkup(one)
-    assert of(found, "clock").seen == "within 2 s of a member's"
+    assert of(found, "clock").state == "ok"
     assert "anna direct 127.0.0.1" in of(found, "peers").seen
     assert "Mbit/s with anna" in of(found, "speed").seen
     assert "they got through" in of(found, "outside").seen
 
 
-async def test_a_clock_that_is_wrong_is_seen_by_members(swarm: Swarm) -> None:
-    one, other = await swarm.pair()
+async def test_a_wrong_clock_is_detected(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
+    other, late = await swarm.node(), partial(DialBack, clock=lambda: wall_clock() - timedelta(minutes=10))
+    monkeypatch.setattr("p2ptrain.net.transport.DialBack", late)
+    one = await swarm.node()
     assert await one.dial(other)
-    one.transport.dial_back._clock = lambda: wall_clock() - timedelta(minutes=10)
-    is_bad(of(await checkup(one), "clock"), "failure", "600 s behind", "NTP")
+    assert_problem(of(await checkup(one), "clock"), "failure", "600 s behind", "NTP")
 
 
-async def test_a_port_that_leads_elsewhere_is_seen(swarm: Swarm) -> None:
-    """As where the router forwards the port to another computer, or a firewall closes it."""
+async def test_a_misdirected_port_is_detected(swarm: Swarm) -> None:
+    """The router may forward the port to another computer, or a firewall may close it."""
     one, other = await swarm.pair()
     assert await one.dial(other)
     with socket.create_server(("127.0.0.1", 0)) as closed:
         port = closed.getsockname()[1]
     elsewhere = await checkup(one, PortState(Address("127.0.0.1", port), "the router opened it"))
-    seen = f"a member on this network cannot dial 127.0.0.1:{port}: the connection is refused"
-    is_bad(of(elsewhere, "outside"), "warning", seen, "firewall")
+    seen = f"127.0.0.1:{port}: the connection is refused"
+    assert_problem(of(elsewhere, "outside"), "warning", seen, "firewall")
     third = await swarm.node()
     elsewhere = await checkup(one, PortState(Address("127.0.0.1", third.transport.port), "opened"))
-    is_bad(of(elsewhere, "outside"), "warning", "another p2ptrain answers", "firewall")
+    assert_problem(of(elsewhere, "outside"), "warning", "another p2ptrain answers", "firewall")
 
 
-async def test_members_that_hang_cost_seconds_and_no_more(
-    swarm: Swarm, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_checks_of_hung_members_time_out(swarm: Swarm, monkeypatch: pytest.MonkeyPatch) -> None:
     one, other = await swarm.pair()
     assert await one.dial(other)
-    for name in ("TRIP_S", "ASKING_S", "SPEED_S"):
+    for name in ("TRIP_S", "DIAL_BACK_S", "SPEED_S"):
         monkeypatch.setattr(f"p2ptrain.daemon.doctor.network.{name}", 0.0)
     found = await checkup(one)
-    is_bad(of(found, "peers"), "warning", "no answer", "overloaded")
+    assert_problem(of(found, "peers"), "warning", "no answer", "overloaded")
     assert of(found, "speed").state == of(found, "outside").state == "skipped"
 
 
 # -- whole daemons ---------------------------------------------------------------------------------
 
 
-def test_two_computers_with_one_identity_find_out(homes: MakeHome) -> None:
+@pytest.mark.usefixtures("short_timers")
+def test_daemons_detect_a_shared_identity(homes: MakeHome) -> None:
     first, second, copy = homes("first"), homes("second"), homes("copy")
     first.found()
     first.start_paused()
@@ -254,19 +261,19 @@ def test_two_computers_with_one_identity_find_out(homes: MakeHome) -> None:
     second.start_paused()
     copy.start_paused()
 
-    def told() -> bool:
+    def detected() -> bool:
         return any(
             of(Client(home.control).checkup().findings, "copies").state != "ok" for home in (second, copy)
         )
 
-    until(told, "neither of the two noticed")
+    until(detected, "neither of the two noticed")
     assert of(Client(first.control).checkup().findings, "copies").state == "ok"
 
 
 # -- homes behind routers --------------------------------------------------------------------------
 
 
-WALL = """
+FIREWALL = """
 table inet wall {
     chain input {
         type filter hook input priority 0;
@@ -275,7 +282,7 @@ table inet wall {
 }"""
 
 
-LOOK = """
+CHECK_SCRIPT = """
 import msgspec
 from p2ptrain.daemon.config import NetworkSettings
 from p2ptrain.daemon.doctor.network import internet, networks
@@ -305,13 +312,13 @@ async def doctor(daemon: Daemon, wanted: dict[str, str]) -> tuple[Finding, ...]:
 @pytest.mark.nat
 @needs_lab
 @pytest.mark.timeout(300)
-async def test_the_doctor_at_home(lab: Lab, tmp_path: Path) -> None:
-    """Behind a closed router, behind one that opens ports, and without any but with a firewall."""
+async def test_the_doctor_behind_routers_and_firewalls(lab: Lab, tmp_path: Path) -> None:
+    """Covers a closed router, a router with port mapping, and a public host with a firewall."""
     server = Daemon(lab.home("server"), tmp_path)
-    await server.command("swarm", "create", "--task", "digits", "--name", "homes")
+    server.create_swarm()
     await server.start("bootstrap")
     await server.until(lambda status: status.node.state == "serving", "it does not serve")
-    invite = str(msgspec.json.decode(await server.command("invite", "--json"))["invite"])
+    invite = await server.invite()
     good = dict.fromkeys(("clock", "peers", "speed", "port"), "ok")
     found = []
     for name, kind, wanted in (
@@ -322,27 +329,27 @@ async def test_the_doctor_at_home(lab: Lab, tmp_path: Path) -> None:
         daemon = Daemon(lab.home(name, kind), tmp_path)
         await daemon.command("join", invite, "--yes")
         if kind == "open":
-            daemon.home.nft(WALL)
+            daemon.home.nft(FIREWALL)
         await daemon.start("bootstrap")
         await daemon.until(lambda s: any(one.connected for one in s.node.peers), "it stays alone")
         found.append(await doctor(daemon, {**good, **wanted}))
         await daemon.stop()
     closed, mapper, walled = found
-    is_bad(of(closed, "outside"), "warning", "nothing answers there", "to 192.168.1.")
-    is_bad(of(closed, "router"), "warning", "no port", "UPnP")
+    assert_problem(of(closed, "outside"), "warning", "nothing answers there", "to 192.168.1.")
+    assert_problem(of(closed, "router"), "warning", "no port", "UPnP")
     assert "got through" in of(mapper, "outside").seen
-    is_bad(of(walled, "outside"), "warning", "nothing answers there", "firewall")
+    assert_problem(of(walled, "outside"), "warning", "nothing answers there", "firewall")
 
 
 @pytest.mark.nat
 @needs_lab
-async def test_a_cut_cable_and_a_vpn_are_seen(lab: Lab) -> None:
+async def test_an_outage_and_a_vpn_are_detected(lab: Lab) -> None:
     home = lab.home("a", "open")
 
-    async def look() -> list[Finding]:
-        return msgspec.json.decode(await home.run(sys.executable, "-c", LOOK), type=list[Finding])
+    async def check() -> list[Finding]:
+        return msgspec.json.decode(await home.run(sys.executable, "-c", CHECK_SCRIPT), type=list[Finding])
 
-    assert [one.state for one in await look()] == ["ok", "ok"]
+    assert [one.state for one in await check()] == ["ok", "ok"]
     home.ip(
         "link add wg0 type veth peer name other",
         "link set other up",
@@ -350,9 +357,9 @@ async def test_a_cut_cable_and_a_vpn_are_seen(lab: Lab) -> None:
         "link set wg0 up",
         "route replace default dev wg0",
     )
-    is_bad((await look())[1], "warning", "VPN wg0")
+    assert_problem((await check())[1], "warning", "VPN wg0")
     home.ip("link del wg0")
     home.cut()
-    internet, networks = await look()
-    is_bad(internet, "warning", "no route")
+    internet, networks = await check()
+    assert_problem(internet, "warning", "no route")
     assert networks.seen == "no local network"

@@ -34,22 +34,22 @@ Accept = Callable[[BlobId], Awaitable[str]]
 
 
 class Node:
-    """Answers each input with the effects that a test prepared, and remembers it."""
+    """Records inputs and returns prepared effects."""
 
     def __init__(self) -> None:
         self.seen: list[Input] = []
-        self.answers: dict[type[Input], list[Effect]] = {}
+        self.effects: dict[type[Input], list[Effect]] = {}
 
     def handle(self, now: float, event: Input) -> list[Effect]:
         self.seen.append(event)
-        return self.answers.pop(type(event), [])
+        return self.effects.pop(type(event), [])
 
     def kinds(self) -> list[str]:
         return [type(event).__name__ for event in self.seen]
 
 
 class Trainer:
-    """Takes commands; checks weights as a test says."""
+    """Records commands, and validates weights with the given function."""
 
     def __init__(self, accept: Accept) -> None:
         self.commands: list[Any] = []
@@ -60,14 +60,14 @@ class Trainer:
 
 
 class Signer:
-    """Signs by doing nothing."""
+    """Returns statements unsigned."""
 
     def seal(self, statement: Any) -> Any:
         return statement
 
 
 class Transport:
-    """Hangs up."""
+    """Records the reasons for hanging up."""
 
     def __init__(self) -> None:
         self.hung_up: list[str] = []
@@ -77,7 +77,7 @@ class Transport:
 
 
 class Journal:
-    """Keeps the order."""
+    """Records the order of inputs."""
 
     def __init__(self) -> None:
         self.entries: list[str] = []
@@ -86,8 +86,8 @@ class Journal:
         self.entries.append(type(event).__name__)
 
 
-class Scene:
-    """A driver, and all that is around it."""
+class Harness:
+    """A driver with fakes for all its collaborators."""
 
     def __init__(self, blobs: Path, accept: Accept) -> None:
         self.node, self.trainer, self.journal = Node(), Trainer(accept), Journal()
@@ -108,7 +108,7 @@ class Scene:
 
     async def fetch(self, effect: Fetch = FETCH) -> None:
         """Have the node request weights, and wait for the result."""
-        self.node.answers[inputs.Resumed] = [effect]
+        self.node.effects[inputs.Resumed] = [effect]
         self.driver.feed(inputs.Resumed())
         async with asyncio.timeout(10):
             while not {"Fetched", "FetchFailed"} & set(self.node.kinds()):
@@ -116,14 +116,15 @@ class Scene:
 
 
 @pytest.fixture
-def brings(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every fetch brings its blob."""
+def fetch_succeeds(monkeypatch: pytest.MonkeyPatch) -> None:
 
-    async def bring(transport: Any, sources: Any, blob: BlobId, size: int, folder: Path, *_: Any) -> PeerId:
+    async def download(
+        transport: Any, sources: Any, blob: BlobId, size: int, folder: Path, *_: Any
+    ) -> PeerId:
         (folder / blob).write_bytes(b"data")
         return SOURCE
 
-    monkeypatch.setattr(drivers, "fetch_from_any", bring)
+    monkeypatch.setattr(drivers, "fetch_from_any", download)
 
 
 async def approve(_: BlobId) -> str:
@@ -138,53 +139,53 @@ async def die(_: BlobId) -> str:
     raise P2PTrainError("the trainer died while it checked them")
 
 
-@pytest.mark.usefixtures("brings")
+@pytest.mark.usefixtures("fetch_succeeds")
 async def test_weights_reach_the_node_only_after_validation(tmp_path: Path) -> None:
-    scene = Scene(tmp_path, approve)
-    await scene.fetch()
-    assert scene.node.seen[-1] == inputs.Fetched(BLOB, SOURCE)
+    harness = Harness(tmp_path, approve)
+    await harness.fetch()
+    assert harness.node.seen[-1] == inputs.Fetched(BLOB, SOURCE)
     assert (tmp_path / BLOB).exists()
 
 
-@pytest.mark.usefixtures("brings")
+@pytest.mark.usefixtures("fetch_succeeds")
 async def test_bad_weights_are_deleted_and_blamed_on_their_author(tmp_path: Path) -> None:
-    scene = Scene(tmp_path, refuse)
-    await scene.fetch()
-    assert inputs.Offended(SOURCE, Offence.BAD_WEIGHTS, "not finite") in scene.node.seen
-    assert scene.node.seen[-1] == inputs.FetchFailed(BLOB, "not finite", SOURCE)
+    harness = Harness(tmp_path, refuse)
+    await harness.fetch()
+    assert inputs.Offended(SOURCE, Offence.BAD_WEIGHTS, "not finite") in harness.node.seen
+    assert harness.node.seen[-1] == inputs.FetchFailed(BLOB, "not finite", SOURCE)
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.usefixtures("brings")
+@pytest.mark.usefixtures("fetch_succeeds")
 async def test_no_peer_is_blamed_when_the_local_trainer_dies(tmp_path: Path) -> None:
-    scene = Scene(tmp_path, die)
-    await scene.fetch()
-    assert scene.node.kinds() == ["Resumed", "FetchFailed"]
+    harness = Harness(tmp_path, die)
+    await harness.fetch()
+    assert harness.node.kinds() == ["Resumed", "FetchFailed"]
     assert list(tmp_path.iterdir()) == []  # a file there would count as checked after the next start
 
 
-@pytest.mark.usefixtures("brings")
+@pytest.mark.usefixtures("fetch_succeeds")
 async def test_no_peer_is_blamed_for_weights_dropped_meanwhile(tmp_path: Path) -> None:
-    """The trainer deletes on `Drop` too: a late one takes away what was fetched again since."""
+    """A `Drop` that reaches the trainer late deletes a blob that has been fetched again."""
 
     async def drop(blob: BlobId) -> str:
         (tmp_path / blob).unlink()
         return "the weights are not here"
 
-    scene = Scene(tmp_path, drop)
-    await scene.fetch()
-    assert scene.node.seen[-1] == inputs.FetchFailed(BLOB, "the weights are not here")
-    assert scene.node.kinds() == ["Resumed", "FetchFailed"]
+    harness = Harness(tmp_path, drop)
+    await harness.fetch()
+    assert harness.node.seen[-1] == inputs.FetchFailed(BLOB, "the weights are not here")
+    assert harness.node.kinds() == ["Resumed", "FetchFailed"]
 
 
 async def test_a_failed_fetch_blames_no_peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def fail(*_: Any) -> PeerId:
-        raise UnreachableError("nobody answers")
+        raise UnreachableError("no reply")
 
     monkeypatch.setattr(drivers, "fetch_from_any", fail)
-    scene = Scene(tmp_path, approve)
-    await scene.fetch()
-    assert scene.node.seen[-1] == inputs.FetchFailed(BLOB, "nobody answers")
+    harness = Harness(tmp_path, approve)
+    await harness.fetch()
+    assert harness.node.seen[-1] == inputs.FetchFailed(BLOB, "no reply")
 
 
 @pytest.mark.attack
@@ -195,17 +196,17 @@ async def test_a_wrong_size_is_blamed_on_the_author_of_the_offer(
         raise WeightsError("another size")
 
     monkeypatch.setattr(drivers, "fetch_from_any", prove)
-    scene = Scene(tmp_path, approve)
-    await scene.fetch(Fetch(BLOB, 4, (LIAR, SOURCE), 5.0))
-    assert inputs.Offended(LIAR, Offence.BAD_WEIGHTS, "another size") in scene.node.seen
-    assert scene.node.seen[-1] == inputs.FetchFailed(BLOB, "another size", LIAR)
+    harness = Harness(tmp_path, approve)
+    await harness.fetch(Fetch(BLOB, 4, (LIAR, SOURCE), 5.0))
+    assert inputs.Offended(LIAR, Offence.BAD_WEIGHTS, "another size") in harness.node.seen
+    assert harness.node.seen[-1] == inputs.FetchFailed(BLOB, "another size", LIAR)
 
 
 @pytest.mark.attack
 async def test_a_peer_that_sent_wrong_bytes_is_not_asked_for_that_blob_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """However many fetches later, and after its ban has ended; other blobs are another matter."""
+    """This outlasts the peer's penalty, but does not affect other blobs."""
     asked: list[tuple[BlobId, tuple[PeerId, ...]]] = []
 
     async def lie(
@@ -214,14 +215,14 @@ async def test_a_peer_that_sent_wrong_bytes_is_not_asked_for_that_blob_again(
         asked.append((blob, sources))
         if LIAR in sources:
             lied(LIAR, RemoteProtocolError(Offence.WRONG_BYTES, "chunk 2 does not match"))
-        raise UnreachableError("nobody answers")
+        raise UnreachableError("no reply")
 
     monkeypatch.setattr(drivers, "fetch_from_any", lie)
-    scene = Scene(tmp_path, approve)
+    harness = Harness(tmp_path, approve)
     other = BlobId(Ref("b" * 64))
     for blob in (BLOB, BLOB, other, BLOB, other):
-        scene.node.seen.clear()
-        await scene.fetch(Fetch(blob, 4, (LIAR, SOURCE), 5.0))
+        harness.node.seen.clear()
+        await harness.fetch(Fetch(blob, 4, (LIAR, SOURCE), 5.0))
     assert asked == [
         (BLOB, (LIAR, SOURCE)),
         (BLOB, (SOURCE,)),
@@ -232,61 +233,61 @@ async def test_a_peer_that_sent_wrong_bytes_is_not_asked_for_that_blob_again(
 
 
 async def test_a_hung_trainer_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is asked for checkpoints all the time, and answers in between other work."""
-    scene, clock = Scene(tmp_path, approve), [0.0]
+    """A healthy trainer replies to periodic checkpoint requests even while it is busy."""
+    harness, clock = Harness(tmp_path, approve), [0.0]
     monkeypatch.setattr(drivers, "now", lambda: clock[0])
-    scene.node.answers[inputs.Resumed] = [Checkpoint(b"")]
-    scene.driver.feed(inputs.Resumed())
-    assert not scene.driver.hang_warning
+    harness.node.effects[inputs.Resumed] = [Checkpoint(b"")]
+    harness.driver.feed(inputs.Resumed())
+    assert not harness.driver.hang_warning
     clock[0] = 720.0
-    assert "12 m" in scene.driver.hang_warning
-    scene.driver.feed(inputs.Saved(1, 0.1))
-    assert not scene.driver.hang_warning
+    assert "12 m" in harness.driver.hang_warning
+    harness.driver.feed(inputs.Saved(1, 0.1))
+    assert not harness.driver.hang_warning
 
 
 async def test_shutdown_waits_until_the_checkpoint_succeeds_or_fails(tmp_path: Path) -> None:
-    scene = Scene(tmp_path, approve)
+    harness = Harness(tmp_path, approve)
     ends = inputs.Saved(1, 0.1), inputs.TrainerLost("died", 1.0), inputs.LearnFailed("checkpoint", "full")
     for end in ends:
-        scene.node.answers[inputs.Leaving] = [Checkpoint(b"")]
-        scene.driver.feed(inputs.Leaving())
-        scene.driver.feed(inputs.LearnFailed("mix", "weights are gone"))
-        assert not await scene.driver.saved(0.001)
-        asyncio.get_running_loop().call_soon(scene.driver.feed, end)
-        assert await scene.driver.saved(60.0) == isinstance(end, inputs.Saved)
-        assert await scene.driver.saved(60.0), "nothing is being written"
+        harness.node.effects[inputs.Leaving] = [Checkpoint(b"")]
+        harness.driver.feed(inputs.Leaving())
+        harness.driver.feed(inputs.LearnFailed("mix", "weights are gone"))
+        assert not await harness.driver.saved(0.001)
+        asyncio.get_running_loop().call_soon(harness.driver.feed, end)
+        assert await harness.driver.saved(60.0) == isinstance(end, inputs.Saved)
+        assert await harness.driver.saved(60.0), "nothing is being written"
 
 
 async def test_an_input_from_within_an_effect_waits_for_its_turn(tmp_path: Path) -> None:
-    scene = Scene(tmp_path, approve)
+    harness = Harness(tmp_path, approve)
     statements: list[Any] = ["first", "second"]
-    scene.node.answers[inputs.Resumed] = [*map(Sign, statements), Note("said")]
-    scene.driver.feed(inputs.Resumed())
-    assert scene.notes == ["said"]
-    assert scene.journal.entries == ["Resumed", "Signed", "Signed"]
-    assert scene.node.seen[1:] == [*map(inputs.Signed, statements)]
+    harness.node.effects[inputs.Resumed] = [*map(Sign, statements), Note("said")]
+    harness.driver.feed(inputs.Resumed())
+    assert harness.notes == ["said"]
+    assert harness.journal.entries == ["Resumed", "Signed", "Signed"]
+    assert harness.node.seen[1:] == [*map(inputs.Signed, statements)]
 
 
 async def test_a_timer_set_again_fires_once(tmp_path: Path) -> None:
-    scene = Scene(tmp_path, approve)
+    harness = Harness(tmp_path, approve)
     for _ in range(3):
-        scene.node.answers[inputs.Resumed] = [SetTimer("tick", 0.01)]
-        scene.driver.feed(inputs.Resumed())
+        harness.node.effects[inputs.Resumed] = [SetTimer("tick", 0.01)]
+        harness.driver.feed(inputs.Resumed())
     async with asyncio.timeout(10):
-        while "TimerFired" not in scene.node.kinds():
+        while "TimerFired" not in harness.node.kinds():
             await asyncio.sleep(0.01)
     await asyncio.sleep(0.05)
-    assert scene.node.kinds().count("TimerFired") == 1
+    assert harness.node.kinds().count("TimerFired") == 1
 
 
 async def test_no_effects_run_after_close(tmp_path: Path) -> None:
-    scene = Scene(tmp_path, approve)
-    scene.node.answers[inputs.Resumed] = [SetTimer("tick", 0.01)]
-    scene.driver.feed(inputs.Resumed())
-    await scene.driver.close()
-    scene.driver.feed(inputs.Resumed())
+    harness = Harness(tmp_path, approve)
+    harness.node.effects[inputs.Resumed] = [SetTimer("tick", 0.01)]
+    harness.driver.feed(inputs.Resumed())
+    await harness.driver.close()
+    harness.driver.feed(inputs.Resumed())
     await asyncio.sleep(0.05)
-    assert scene.node.kinds() == ["Resumed"]
+    assert harness.node.kinds() == ["Resumed"]
 
 
 async def test_an_offender_is_refused_until_its_penalty_expires_or_is_lifted(
@@ -294,88 +295,90 @@ async def test_an_offender_is_refused_until_its_penalty_expires_or_is_lifted(
 ) -> None:
     clock = 100.0
     monkeypatch.setattr(drivers, "now", lambda: clock)
-    scene, rude = Scene(tmp_path, approve), inputs.Offended(SOURCE, Offence.FORGED, "")
-    scene.driver.node = Table().node
-    assert scene.driver.node.admits(SOURCE, clock)
-    scene.driver.feed(rude)
-    assert scene.transport.hung_up == [Offence.FORGED]
-    assert not scene.driver.node.admits(SOURCE, clock)
+    harness, offence = Harness(tmp_path, approve), inputs.Offended(SOURCE, Offence.FORGED, "")
+    harness.driver.node = Table().node
+    assert harness.driver.node.admits(SOURCE, clock)
+    harness.driver.feed(offence)
+    assert harness.transport.hung_up == [Offence.FORGED]
+    assert not harness.driver.node.admits(SOURCE, clock)
     clock += REFUSE_S
-    assert scene.driver.node.admits(SOURCE, clock)
-    scene.driver.feed(rude)
-    scene.driver.feed(inputs.Banned(SOURCE, lifted=True))
-    assert scene.driver.node.admits(SOURCE, clock)
+    assert harness.driver.node.admits(SOURCE, clock)
+    harness.driver.feed(offence)
+    harness.driver.feed(inputs.Banned(SOURCE, lifted=True))
+    assert harness.driver.node.admits(SOURCE, clock)
 
 
 async def test_another_protocol_version_is_reported_and_not_blamed(tmp_path: Path) -> None:
-    scene = Scene(tmp_path, approve)
+    harness = Harness(tmp_path, approve)
     frame = bytearray(Author(2).reports(0.5).raw)
     for version, words in ((VERSION + 1, "newer"), (VERSION - 1, "older")):
         frame[2] = version
-        scene.driver.received(SOURCE, bytes(frame))
-        scene.driver.received(SOURCE, bytes(frame))
-        assert words in scene.driver.version_warning
-        scene.driver.peer_down(SOURCE, "left")
-    assert scene.notes == ["other_version"] * 2
-    assert scene.node.kinds() == ["PeerDown"] * 2
+        harness.driver.received(SOURCE, bytes(frame))
+        harness.driver.received(SOURCE, bytes(frame))
+        assert words in harness.driver.version_warning
+        harness.driver.peer_down(SOURCE, "left")
+    assert harness.notes == ["other_version"] * 2
+    assert harness.node.kinds() == ["PeerDown"] * 2
 
 
 def test_a_signature_flood_is_an_offence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It needs no more frames for that than it may send."""
+    """A peer can do this while staying within the frame rate limit."""
     clock = 0.0
     monkeypatch.setattr(drivers, "now", lambda: clock)
-    scene, mallory = Scene(tmp_path, approve), Author(2)
+    harness, mallory = Harness(tmp_path, approve), Author(2)
 
-    def tell(times: int, count: int = limits.REPORTS_PER_NEWS_MAX) -> None:
+    def send_news(times: int, count: int = limits.REPORTS_PER_NEWS_MAX) -> None:
         for _ in range(times):
             news = News(tuple(mallory.reports(0.5).raw for _ in range(count)))
-            scene.driver.received(mallory.peer, mallory.says(news).raw)
+            harness.driver.received(mallory.peer, mallory.says(news).raw)
 
-    tell(200)
+    send_news(200)
     clock += 20.0
-    tell(200)
-    assert set(scene.node.kinds()) == {"Received"}
-    tell(200)
-    assert scene.node.kinds()[-1] == "Offended"
+    send_news(200)
+    assert set(harness.node.kinds()) == {"Received"}
+    send_news(200)
+    assert harness.node.kinds()[-1] == "Offended"
 
 
-async def test_a_file_that_cannot_be_deleted_yet_stops_nothing_and_goes_later(tmp_path: Path) -> None:
-    """Windows keeps what is being sent; here a folder of that name stands for it."""
-    scene = Scene(tmp_path, approve)
+async def test_a_failed_deletion_is_retried(tmp_path: Path) -> None:
+    """Windows cannot delete a file that is being sent. A folder imitates that here."""
+    harness = Harness(tmp_path, approve)
     (tmp_path / BLOB).mkdir()
-    scene.node.answers[inputs.Resumed] = [Drop(BLOB), Note("after")]
-    scene.driver.feed(inputs.Resumed())
-    assert scene.notes == ["after"]
+    harness.node.effects[inputs.Resumed] = [Drop(BLOB), Note("after")]
+    harness.driver.feed(inputs.Resumed())
+    assert harness.notes == ["after"]
     (tmp_path / BLOB).rmdir()
     (tmp_path / BLOB).write_bytes(b"data")
-    scene.node.answers[inputs.Resumed] = [Drop(BlobId(Ref("b" * 64)))]
-    scene.driver.feed(inputs.Resumed())
+    harness.node.effects[inputs.Resumed] = [Drop(BlobId(Ref("b" * 64)))]
+    harness.driver.feed(inputs.Resumed())
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_the_node_hears_of_bad_weights_that_cannot_be_deleted_yet(
+async def test_bad_weights_are_reported_even_if_deletion_fails(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def bring(transport: Any, sources: Any, blob: BlobId, size: int, folder: Path, *_: Any) -> PeerId:
+    async def download(
+        transport: Any, sources: Any, blob: BlobId, size: int, folder: Path, *_: Any
+    ) -> PeerId:
         (folder / blob).mkdir()
         return SOURCE
 
-    monkeypatch.setattr(drivers, "fetch_from_any", bring)
-    scene = Scene(tmp_path, refuse)
-    await scene.fetch()
-    assert scene.node.seen[-1] == inputs.FetchFailed(BLOB, "not finite", SOURCE)
+    monkeypatch.setattr(drivers, "fetch_from_any", download)
+    harness = Harness(tmp_path, refuse)
+    await harness.fetch()
+    assert harness.node.seen[-1] == inputs.FetchFailed(BLOB, "not finite", SOURCE)
 
 
 async def test_an_error_aborts_only_the_effect_that_raised_it(tmp_path: Path) -> None:
     """Otherwise one bad message would also cancel the timer that its strategy needs to continue."""
-    scene = Scene(tmp_path, approve)
+    harness = Harness(tmp_path, approve)
     drop = Drop(BLOB)
-    scene.node.answers = {inputs.TimerFired: [Sign(None), Hangup(SOURCE, ""), drop], inputs.Signed: [drop]}  # type: ignore[arg-type]
-    scene.transport.hangup = lambda *_: {}["loss"]
+    harness.node.effects = {inputs.TimerFired: [Sign(None), Hangup(SOURCE, ""), drop], inputs.Signed: [drop]}  # type: ignore[arg-type]
+    harness.transport.hangup = lambda *_: {}["loss"]
     with pytest.raises(KeyError, match="loss"):
-        scene.driver.feed(inputs.TimerFired("strategy:turn"))
-    assert scene.trainer.commands == [drop, drop]
-    assert scene.node.kinds() == ["TimerFired", "Signed"]
-    assert "KeyError('loss')" in scene.driver.error_warning
-    scene.driver.feed(inputs.Trained(50, 1600, 0.5, 1.0))
-    assert scene.driver.error_warning == "", "it went on all the same"
+        harness.driver.feed(inputs.TimerFired("strategy:turn"))
+    assert harness.trainer.commands == [drop, drop]
+    assert harness.node.kinds() == ["TimerFired", "Signed"]
+    assert "KeyError('loss')" in harness.driver.error_warning
+    harness.driver.feed(inputs.Trained(50, 1600, 0.5, 1.0))
+    assert harness.driver.error_warning == "", "training continued despite the error"

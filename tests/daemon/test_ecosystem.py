@@ -76,8 +76,8 @@ def trained(home, task, data, *settings):
 
 
 def exported(home, form):
-    said = home.call("export", "--as", form, "-o", folder := home.home.with_name("exported"))
-    assert said.code == 0, said.err
+    outcome = home.call("export", "--as", form, "-o", folder := home.home.with_name("exported"))
+    assert outcome.code == 0, outcome.err
     assert f'library_name: "{form}"' in (folder / "README.md").read_text(encoding="utf-8")
     return folder
 
@@ -97,7 +97,7 @@ def test_a_gpt_from_scratch_gives_the_same_scores_in_transformers(home, story):
     assert (talk.err.count(">>> "), len(talk.out) > 10) == (4, True)
 
 
-def test_lora_costs_its_adapters_and_opens_in_peft_and_merged(homes, story, gpt2):
+def test_lora_stores_only_adapters_and_exports_to_peft_and_transformers(homes, story, gpt2):
     (gpt2 / "chat_template.jinja").write_text("{% for one in messages %}<{{ one.content }}>{% endfor %}")
     net = trained(home := homes("a"), "text", story, f"model={gpt2}", "lora=2", "lr=0.02")
     assert len(load_file(home.folder.checkpoint / "checkpoint.safetensors")["weights"]) == 2 * 32 * 16

@@ -47,7 +47,7 @@ def test_members_start_from_the_founders_weights_and_fetch_frozen_ones_only_if_n
         with p2ptrain.attach(nets[1], swarm="t", home=b.home, held_out=HELD_OUT) as friend:
             assert torch.equal(nets[1].head, first)
             assert "replace" in caplog.text
-            until(lambda: all([founder.wait_for(1, 0.1), friend.wait_for(1, 0.1)]), "they do not meet")
+            until(lambda: all([founder.wait_for(1, 0.1), friend.wait_for(1, 0.1)]), "they do not connect")
             nets[1].head.data *= 0.99
             for _ in range(60):
                 founder.step()
@@ -59,7 +59,7 @@ def test_members_start_from_the_founders_weights_and_fetch_frozen_ones_only_if_n
             p2ptrain.attach(Adapted(dtype=torch.float16), home=b.home, held_out=HELD_OUT)
         with ThreadPoolExecutor(1) as pool:
             joining = pool.submit(p2ptrain.attach, nets[2], home=b.home, held_out=HELD_OUT)
-            until(lambda: founder.wait_for(9, 0.1) or joining.done(), "the base does not come")
+            until(lambda: founder.wait_for(9, 0.1) or joining.done(), "the base model does not arrive")
             joining.result().close()
     assert torch.equal(nets[2].base, nets[0].base)
 
@@ -96,7 +96,7 @@ def test_work_survives_without_close_and_a_finished_swarm_is_not_trained_again(h
         assert (swarm.finish(), net.bias.tolist()) == (False, [7, 7])
 
 
-def test_a_table_from_start_to_a_friend_and_into_pandas(homes, tmp_path):
+def test_a_table_is_trained_by_two_peers_and_exported_for_pandas(homes, tmp_path):
     a, b, file = homes("a"), homes("b"), write_table(tmp_path / "a.csv")
     assert "--data" in a.call("start", "--task", "table").err
     words = "start", "--task", "table", "--data", str(file), "--set", "target=churned"
@@ -105,9 +105,10 @@ def test_a_table_from_start_to_a_friend_and_into_pandas(homes, tmp_path):
     assert str(tmp_path).encode() not in a.folder.record().manifest
     rows = customers()
     rows[0][2], rows[1][4] = "price", "maybe"
-    for said in ("this table lacks fee", "only here: maybe; the swarm has no, yes"):
+    for expected in ("this table lacks fee", "only here: maybe; the swarm has no, yes"):
         assert (
-            said in b.call("join", a.invite(), "--yes", "--data", write_table(tmp_path / "b.csv", rows)).err
+            expected
+            in b.call("join", a.invite(), "--yes", "--data", write_table(tmp_path / "b.csv", rows)).err
         )
         rows[0][2] = "fee"
     assert "start --data" in b.call("join", a.invite(), "--yes").err

@@ -1,4 +1,4 @@
-"""The history of a daemon: bounded, readable while it is written, and never in the way."""
+"""The history is bounded, readable while it is written, and never stops the daemon."""
 
 import math
 import os
@@ -35,24 +35,24 @@ def point(step: int, **more: object) -> Point:
 
 
 def write(folder: Path, *points: HistoryEntry, points_max: int = history.POINTS_MAX) -> list[str]:
-    said: list[str] = []
-    writer = History(folder, said.append, points_max)
+    warnings: list[str] = []
+    writer = History(folder, warnings.append, points_max)
     for one in points:
         writer.add(one)
     writer.close()
-    return said
+    return warnings
 
 
-def test_points_come_back_as_they_were_also_from_several_runs(tmp_path: Path) -> None:
+def test_points_from_several_runs_round_trip(tmp_path: Path) -> None:
     first, second = point(1, loss=0.5, accuracy=0.25, peers=3), point(2, train_loss=0.125, bytes_sent=7)
     assert write(tmp_path, first) == write(tmp_path, second) == []
     assert read(tmp_path) == [first, second]
 
 
-def test_members_are_kept_beside_the_points(tmp_path: Path) -> None:
-    came = Sighting(time=1.0, boot=1, peer="a" * 52, name="ann", connected=True, samples=3)
-    write(tmp_path, point(1), came)
-    assert read_sightings(tmp_path) == [came]
+def test_sightings_are_stored(tmp_path: Path) -> None:
+    sighting = Sighting(time=1.0, boot=1, peer="a" * 52, name="ann", connected=True, samples=3)
+    write(tmp_path, point(1), sighting)
+    assert read_sightings(tmp_path) == [sighting]
 
 
 def test_non_finite_values_are_stored_as_null(tmp_path: Path) -> None:
@@ -74,12 +74,12 @@ def test_a_long_history_is_thinned_in_its_older_half(tmp_path: Path) -> None:
 def test_a_damaged_file_is_set_aside(tmp_path: Path, damage: bytes) -> None:
     write(tmp_path, *map(point, range(50)))
     (tmp_path / FILE).write_bytes(damage)
-    said = write(tmp_path, point(1), point(2))
+    warnings = write(tmp_path, point(1), point(2))
     assert read(tmp_path)[-1] == point(2)
     if damage:
         assert (tmp_path / DAMAGED).read_bytes() == damage
-        assert len(said) == 1
-        assert DAMAGED in said[0]
+        assert len(warnings) == 1
+        assert DAMAGED in warnings[0]
 
 
 def test_pages_that_were_overwritten_are_noticed(tmp_path: Path) -> None:
@@ -106,23 +106,21 @@ def test_a_folder_that_cannot_be_written_stops_nothing(tmp_path: Path) -> None:
     assert len(write(tmp_path, *map(point, range(10)))) == 1
 
 
-def test_another_program_that_holds_the_file_costs_a_gap_and_not_the_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_locked_file_leaves_a_gap_and_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write(tmp_path, point(1))
     monkeypatch.setattr(history, "BUSY_S", 0.01)
     with sqlite3.connect(tmp_path / FILE) as other:
         other.execute("BEGIN EXCLUSIVE")
-        (said,) = write(tmp_path, point(2), point(3))
+        (warning,) = write(tmp_path, point(2), point(3))
     other.close()
-    assert "locked" in said
+    assert "locked" in warning
     assert write(tmp_path, point(4)) == []
     assert read(tmp_path) == [point(1), point(4)]
     assert not (tmp_path / DAMAGED).exists()
 
 
 def test_a_full_disk_leaves_a_gap_and_harms_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A file that may not grow ends with the same error as a disk that is full."""
+    """SQLite reports its page limit with the same error as a full disk."""
     write(tmp_path, point(1))
     pages, connect = 1, sqlite3.connect
 
@@ -132,8 +130,8 @@ def test_a_full_disk_leaves_a_gap_and_harms_nothing(tmp_path: Path, monkeypatch:
         return connection
 
     monkeypatch.setattr(sqlite3, "connect", full)
-    (said,) = write(tmp_path, *map(point, range(2, 1000)))
-    assert "disk is full" in said
+    (warning,) = write(tmp_path, *map(point, range(2, 1000)))
+    assert "disk is full" in warning
     pages = 10_000
     assert write(tmp_path, point(1000)) == []
     assert (read(tmp_path)[0], read(tmp_path)[-1]) == (point(1), point(1000))
@@ -227,22 +225,22 @@ def test_merging_the_weights_of_peers_counts_as_a_round() -> None:
 def test_time_is_split_into_training_and_exchange() -> None:
     meter, blob = TrainingMeter(1, Journal()), BlobId(Ref("a" * 64))
 
-    def live(at: float, event: Input, *effects: Effect) -> tuple[float, float]:
+    def record(at: float, event: Input, *effects: Effect) -> tuple[float, float]:
         meter.record(at, event, list(effects))
         latest = measure(meter)
         return latest.compute_s, latest.exchange_s
 
-    live(100.0, inputs.Resumed(), Train(10))
-    live(101.0, inputs.TimerFired("any"), Fetch(blob, 64, (), 9.0))  # on its way while steps are taken
-    assert live(104.0, inputs.Trained(10, 320, 1.0, 3.5), Publish("own")) == (3.5, 0.0)
-    assert live(105.0, inputs.Published("own", blob, 64)) == (3.5, 1.0)
-    assert live(107.0, inputs.Fetched(blob, PeerId(b"")), Evaluate("look", (blob,))) == (3.5, 3.0)
-    assert live(108.0, inputs.LearnFailed("look", "gone")) == (3.5, 4.0)
-    assert live(200.0, inputs.TimerFired("any"), Train(10), Evaluate("look", (blob,))) == (3.5, 4.0)
-    assert live(201.0, inputs.Evaluated("look", (), (), (), (), 0, 0.25)) == (3.5, 4.25)
-    assert live(202.0, inputs.TrainerLost("killed", 1.0), Evaluate("look", (blob,))) == (3.5, 4.25)
-    assert live(203.0, inputs.TrainerLost("killed", 1.0)) == (3.5, 5.25)
-    assert live(300.0, inputs.TimerFired("any")) == (3.5, 5.25)
+    record(100.0, inputs.Resumed(), Train(10))
+    record(101.0, inputs.TimerFired("any"), Fetch(blob, 64, (), 9.0))  # on its way while steps are taken
+    assert record(104.0, inputs.Trained(10, 320, 1.0, 3.5), Publish("own")) == (3.5, 0.0)
+    assert record(105.0, inputs.Published("own", blob, 64)) == (3.5, 1.0)
+    assert record(107.0, inputs.Fetched(blob, PeerId(b"")), Evaluate("look", (blob,))) == (3.5, 3.0)
+    assert record(108.0, inputs.LearnFailed("look", "gone")) == (3.5, 4.0)
+    assert record(200.0, inputs.TimerFired("any"), Train(10), Evaluate("look", (blob,))) == (3.5, 4.0)
+    assert record(201.0, inputs.Evaluated("look", (), (), (), (), 0, 0.25)) == (3.5, 4.25)
+    assert record(202.0, inputs.TrainerLost("killed", 1.0), Evaluate("look", (blob,))) == (3.5, 4.25)
+    assert record(203.0, inputs.TrainerLost("killed", 1.0)) == (3.5, 5.25)
+    assert record(300.0, inputs.TimerFired("any")) == (3.5, 5.25)
 
 
 def test_lineage_notes_are_stored(tmp_path: Path) -> None:
@@ -266,10 +264,10 @@ def test_lineage_notes_are_stored(tmp_path: Path) -> None:
     assert "own, abcd, efgh" in shown
 
 
-def test_a_loss_stands_beside_the_step_at_which_it_was_measured() -> None:
-    """Points repeat it until the next one, which says nothing of their weights."""
-    told = [point(50, accuracy=0.1, measured_step=0), point(400, accuracy=0.1, measured_step=0)]
-    rows = format_history([*told, point(450, accuracy=0.7, measured_step=450)]).splitlines()[1:]
+def test_an_evaluation_is_shown_only_once() -> None:
+    """Later points repeat the last evaluation, although their weights have changed."""
+    earlier = [point(50, accuracy=0.1, measured_step=0), point(400, accuracy=0.1, measured_step=0)]
+    rows = format_history([*earlier, point(450, accuracy=0.7, measured_step=450)]).splitlines()[1:]
     assert [("10.00 %" in row, "70.00 %" in row) for row in rows] == [
         (True, False),
         (False, False),
@@ -284,7 +282,7 @@ def test_turns_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     assert read_turns(tmp_path) == turns[-5:]
 
 
-def test_a_history_from_before_turns_were_kept_has_none(tmp_path: Path) -> None:
+def test_a_history_without_a_turns_table_can_be_read_and_extended(tmp_path: Path) -> None:
     write(tmp_path, point(1))
     with sqlite3.connect(tmp_path / FILE) as older:
         older.execute("DROP TABLE turns")

@@ -1,6 +1,5 @@
 """Real daemons find each other through a bootstrap, behind several kinds of router."""
 
-import asyncio
 import sys
 import time
 from collections.abc import AsyncIterator
@@ -10,7 +9,7 @@ import msgspec
 import pytest
 
 from p2ptrain.control.api import Status
-from p2ptrain.daemon.contacts import SAVE_EVERY_S
+from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.net.members.invite import Invite, decode_invite
 from tests.daemon.homes import Daemon
 from tests.net.nat_lab import Lab, needs_lab
@@ -94,6 +93,7 @@ async def invite_of(daemon: Daemon, *words: str) -> Invite:
     return decode_invite(made["invite"])
 
 
+@pytest.mark.usefixtures("short_timers")
 async def test_a_bootstrap_admits_members_while_the_founder_is_offline(lab: Lab, tmp_path: Path) -> None:
     """The founder's router maps a port. The guest is behind a symmetric NAT."""
     founder, bootstrap, guest = (
@@ -101,19 +101,21 @@ async def test_a_bootstrap_admits_members_while_the_founder_is_offline(lab: Lab,
         for name, kind in (("founder", "mapper"), ("bootstrap", "open"), ("guest", "symmetric"))
     )
     founder.create_swarm()
-    await founder.start("start")
+    await founder.start("start", "--paused")
     outside = founder.home.outside
     await founder.until(lambda s: s.addresses[0].startswith(f"{outside}:"), "its router opens no port")
     await bootstrap.start("bootstrap", (await invite_of(founder, "--role", "issuer")).encode())
     appointed = await bootstrap.until(lambda s: s.swarm.issuer, "the founder does not appoint it")
     await founder.until(lambda s: outside in s.outside, "the dial-back failed")
-    await asyncio.sleep(SAVE_EVERY_S + 1)  # `invite` reads the bootstrap's contact from disk
+    saved = Swarms(founder.folder / "swarms").find(None)  # `invite` reads contacts from disk
+    await founder.until(lambda _: saved.contacts(), "the bootstrap's contact is not saved")
     invite = await invite_of(founder)
-    assert [door.host for door in invite.entry_points][:2] == [bootstrap.home.address, outside]
+    assert [entry.host for entry in invite.entry_points][:2] == [bootstrap.home.address, outside]
     await founder.stop()
-    await guest.start("join", invite.encode(), "--yes", "--start")
+    await guest.command("join", invite.encode(), "--yes")
+    await guest.start("start", "--paused")
     await guest.until(lambda s: paths(s, appointed.peer).startswith("direct"), "it does not join")
-    await founder.start("start")
+    await founder.start("start", "--paused")
     founded = await founder.until(lambda s: len(s.node.peers) == 2, "it does not know both")
     status = await guest.until(lambda s: is_direct(paths(s, founded.peer)), "the route stays relayed")
     assert any(address.startswith("via:") for address in status.addresses)

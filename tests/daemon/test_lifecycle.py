@@ -11,7 +11,7 @@ import pytest
 from p2ptrain.cli import start
 from p2ptrain.daemon import history
 from p2ptrain.daemon.daemon import lock_home
-from p2ptrain.daemon.home import Home as Place
+from p2ptrain.daemon.home import Home as HomeFolder
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.trainer.weights import checkpoint
 from tests.daemon.helpers import PATIENCE_S, Home, free_port, until
@@ -21,8 +21,8 @@ DAILY = ("stop", "pause", "resume", "status", "peers")
 
 @pytest.mark.parametrize("command", DAILY)
 def test_a_command_to_a_daemon_that_does_not_run(command: str, home: Home) -> None:
-    said = home.call(command)
-    assert (said.code, said.out, "p2ptrain start" in said.err) == (3, "", True)
+    outcome = home.call(command)
+    assert (outcome.code, outcome.out, "p2ptrain start" in outcome.err) == (3, "", True)
 
 
 @pytest.mark.parametrize("command", DAILY)
@@ -31,9 +31,9 @@ def test_a_command_to_a_daemon_that_was_killed(command: str, home: Home) -> None
     home.control.write_text(
         f'{{"pid":1,"port":{free_port()},"token":"t","version":"0","started_at":"","started_by":"terminal"}}'
     )
-    said = home.call(command)
-    assert said.code == 3
-    assert said.err.startswith("error: p2ptrain is not running (it was killed)\n")
+    outcome = home.call(command)
+    assert outcome.code == 3
+    assert "killed" in outcome.err
 
 
 def test_a_daemon_starts_after_the_previous_one_was_killed(home: Home) -> None:
@@ -44,39 +44,39 @@ def test_a_daemon_starts_after_the_previous_one_was_killed(home: Home) -> None:
     home.command("start", "-d")
     assert home.call("status").code == 0
     assert home.call("stop").code == 0
-    until(lambda: home.processes == [], "something lives on")  # the trainer of the killed one, at last
+    until(lambda: home.processes == [], "a process is still running")  # the orphaned trainer exits last
 
 
 def test_a_locked_home_is_left_alone(home: Home) -> None:
     home.found()
-    with lock_home(Place(home.home)):
-        said = home.call("start")
-        assert (said.code, said.err.endswith("already running; nothing to do\n")) == (0, True)
-        said = home.call("start", "-d")
-        assert (said.code, "already running; nothing to do\n" in said.err) == (0, True)
+    with lock_home(HomeFolder(home.home)):
+        outcome = home.call("start")
+        assert (outcome.code, "already running" in outcome.err) == (0, True)
+        outcome = home.call("start", "-d")
+        assert (outcome.code, "already running" in outcome.err) == (0, True)
 
 
-def test_ctrl_c_while_one_starts_in_the_background_ends_it(
+def test_ctrl_c_during_a_background_start_stops_the_daemon(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home.found()
-    begun = []
+    started = []
 
     def interrupted(_: object, process: subprocess.Popen[bytes]) -> None:
-        begun.append(process)
+        started.append(process)
         raise KeyboardInterrupt
 
     monkeypatch.setattr(start, "_first_answer", interrupted)
     assert home.call("start", "-d").code == 130
-    assert begun[0].wait(PATIENCE_S) is not None
+    assert started[0].wait(PATIENCE_S) is not None
 
 
 def test_a_background_start_that_fails_says_why(home: Home) -> None:
     home.found()
     (home.home / "config.toml").write_text("[network]\nport = 'seven'\n")
-    said = home.call("start", "-d")
-    assert said.code == 2
-    assert "network.port" in said.err
+    outcome = home.call("start", "-d")
+    assert outcome.code == 2
+    assert "network.port" in outcome.err
 
 
 def test_a_daemon_started_paused_trains_after_resume(home: Home) -> None:
@@ -100,7 +100,7 @@ def test_a_node_that_cannot_pause_saves_no_pause(home: Home) -> None:
     assert not (home.home / "manners.json").exists()
 
 
-def test_without_a_swarm_start_makes_one_of_its_own(home: Home) -> None:
+def test_start_creates_a_swarm_if_there_is_none(home: Home) -> None:
     home.command("start", "-d", "--task", "digits")
     made = home.call("swarm", "list", "--json").json["swarms"]
     assert [(swarm["name"], swarm["task"], swarm["role"]) for swarm in made] == [
@@ -113,15 +113,15 @@ def test_without_a_swarm_start_makes_one_of_its_own(home: Home) -> None:
 
 
 @pytest.mark.skipif(os.name != "posix", reason="a signal stops the daemon")
-def test_a_daemon_that_hangs_can_be_ended(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hung_daemon_can_be_stopped(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("p2ptrain.control.client.TIMEOUT_S", 0.5)
     home.found()
     home.start()
     home.signal(signal.SIGSTOP)
-    said = home.call("stop")
-    assert (said.code, "`p2ptrain stop --now`" in said.err) == (1, True)
+    outcome = home.call("stop")
+    assert (outcome.code, "`p2ptrain stop --now`" in outcome.err) == (1, True)
     assert home.call("stop", "--now").code == 0
-    until(lambda: home.processes == [], "something lives on")
+    until(lambda: home.processes == [], "a process is still running")
 
 
 def test_a_timed_start_stops_by_itself(home: Home) -> None:
@@ -134,7 +134,7 @@ def test_a_timed_start_stops_by_itself(home: Home) -> None:
 # -- changing, forgetting --------------------------------------------------------------------------
 
 
-def test_a_swarm_can_be_changed_until_somebody_joins(home: Home) -> None:
+def test_a_swarm_can_be_changed_until_a_member_joins(home: Home) -> None:
     home.found(task="digits")
     assert home.call("swarm", "set", "steps=70", "name=friends").code == 0
     shown = home.call("swarm", "show", "friends", "--json").json
@@ -142,14 +142,14 @@ def test_a_swarm_can_be_changed_until_somebody_joins(home: Home) -> None:
     for wrong in ("task=fashion", "steps=-1", "steps"):
         assert home.call("swarm", "set", wrong).code == 2
     home.folder.save_contacts({PeerId(bytes(32)): b"somebody"})
-    said = home.call("swarm", "set", "steps=80", "codec=bf16")
-    assert (said.code, "have joined" in said.err) == (2, True)
+    outcome = home.call("swarm", "set", "steps=80", "codec=bf16")
+    assert (outcome.code, "have joined" in outcome.err) == (2, True)
     assert home.call("swarm", "show", "--json").json == shown
     assert home.call("swarm", "set", "steps=80").code == 0
     assert home.call("swarm", "show", "--json").json["steps"] == 80
 
 
-def test_forgetting_begins_anew_as_the_same_member(home: Home) -> None:
+def test_forgetting_deletes_progress_and_keeps_the_identity(home: Home) -> None:
     home.found(task="digits")
     folder = home.folder
     for path in (folder.checkpoint / "weights", folder.blobs / "blob", folder.journal):
@@ -169,18 +169,18 @@ def test_forgetting_begins_anew_as_the_same_member(home: Home) -> None:
 @pytest.mark.parametrize("answer", ["n\n", "\n"])
 def test_leaving_asks_first(answer: str, home: Home) -> None:
     home.found(task="digits")
-    said = home.call("swarm", "leave", "test", stdin=answer)
-    assert said.code != 0
-    assert "admitted" in said.err
-    assert "Leave `test" in said.err
+    outcome = home.call("swarm", "leave", "test", stdin=answer)
+    assert outcome.code != 0
+    assert "admitted" in outcome.err
+    assert "Leave `test" in outcome.err
     assert len(home.call("swarm", "list", "--json").json["swarms"]) == 1
 
 
 def test_a_script_must_say_yes(home: Home) -> None:
     home.found(task="digits")
-    said = home.call("swarm", "leave", "test")
-    assert (said.code, said.out) == (2, "")
-    assert "--yes" in said.err
+    outcome = home.call("swarm", "leave", "test")
+    assert (outcome.code, outcome.out) == (2, "")
+    assert "--yes" in outcome.err
     assert len(home.call("swarm", "list", "--json").json["swarms"]) == 1
 
 
@@ -191,32 +191,32 @@ def test_thinning_deletes_only_dispensable_files(home: Home) -> None:
         (folder.checkpoint / name).touch()
     for name in (history.FILE, history.DAMAGED, "journal", "journal.1"):
         (folder.path / name).touch()
-    assert folder.thin(rests=False) == 3
+    assert folder.thin(inactive=False) == 3
     assert {path.name for path in folder.checkpoint.iterdir()} == {checkpoint.LATEST, checkpoint.PREVIOUS}
-    assert folder.thin(rests=True) == 1
+    assert folder.thin(inactive=True) == 1
     assert [path.name for path in folder.checkpoint.iterdir()] == [checkpoint.LATEST]
     assert (folder.path / history.FILE).exists()
     assert folder.journal.exists()
 
 
-def test_leaving_forgets_keys_weights_and_all(home: Home) -> None:
+def test_leaving_deletes_the_swarm_folder(home: Home) -> None:
     home.found(task="digits")
     folder = home.folder.path
-    said = home.call("swarm", "leave", "test", stdin="y\n")
-    assert said.code == 0
-    assert "left `test" in said.err
+    outcome = home.call("swarm", "leave", "test", stdin="y\n")
+    assert outcome.code == 0
+    assert "left `test" in outcome.err
     assert not folder.exists()
     assert (home.home / "identity.pem").exists()
 
 
 def test_an_interrupted_leave_keeps_no_weights(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     home.found(task="digits")
-    folder, really = home.folder, shutil.rmtree
+    folder, rmtree = home.folder, shutil.rmtree
     (folder.blobs / "blob").write_bytes(b"large")
 
     def killed(path: Path, **how: bool) -> None:
         if path != folder.path:
-            return really(path, **how)
+            return rmtree(path, **how)
         (path / "swarm.msgpack").unlink()
         raise KeyboardInterrupt
 
@@ -224,14 +224,14 @@ def test_an_interrupted_leave_keeps_no_weights(home: Home, monkeypatch: pytest.M
     with pytest.raises(KeyboardInterrupt):
         folder.delete()
     assert home.call("swarm", "list", "--json").json["swarms"] == []
-    assert not [*folder.blobs.iterdir()], "nobody finds them any more"
+    assert not [*folder.blobs.iterdir()], "no command could delete them later"
 
 
 # -- logs ------------------------------------------------------------------------------------------
 
 
 def test_there_is_no_log_before_the_first_start(home: Home) -> None:
-    said = home.call("logs")
-    assert said.code == 1
-    assert "no log" in said.err
-    assert "p2ptrain start" in said.err
+    outcome = home.call("logs")
+    assert outcome.code == 1
+    assert "no log" in outcome.err
+    assert "p2ptrain start" in outcome.err

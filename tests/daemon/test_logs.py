@@ -47,21 +47,21 @@ def log(tmp_path: Path, terminal: io.StringIO) -> Iterator[Path]:
     logger.propagate = before[1]
 
 
-@pytest.mark.parametrize("said", HOSTILE, ids=range(len(HOSTILE)))
-def test_an_event_is_a_line(said: str, log: Path, terminal: io.StringIO) -> None:
-    logger.info("%s", describe(Note("peer_down", {"peer": "k3f7q2xw", "reason": said})))
-    logger.info("a peer called %s came", said)
-    logging.getLogger("p2ptrain.net.http").error("Error handling request from %s", said)
+@pytest.mark.parametrize("text", HOSTILE, ids=range(len(HOSTILE)))
+def test_each_event_takes_one_line(text: str, log: Path, terminal: io.StringIO) -> None:
+    logger.info("%s", describe(Note("peer_down", {"peer": "k3f7q2xw", "reason": text})))
+    logger.info("a peer called %s came", text)
+    logging.getLogger("p2ptrain.net.http").error("Error handling request from %s", text)
     for written in (log.read_text(encoding="utf-8"), terminal.getvalue()):
         assert len(written.splitlines()) == written.count("\n") == 3
         assert all(one.isprintable() for one in written.replace("\n", ""))
     assert all(LINE.match(line) for line in log.read_text(encoding="utf-8").splitlines())
 
 
-@pytest.mark.parametrize("said", HOSTILE, ids=range(len(HOSTILE)))
-def test_a_traceback_cannot_look_like_an_event(said: str, log: Path) -> None:
+@pytest.mark.parametrize("text", HOSTILE, ids=range(len(HOSTILE)))
+def test_a_traceback_cannot_look_like_an_event(text: str, log: Path) -> None:
     try:
-        raise ValueError(said)
+        raise ValueError(text)
     except ValueError:
         logger.exception("it failed")
     first, *others = log.read_text(encoding="utf-8").splitlines()
@@ -70,9 +70,9 @@ def test_a_traceback_cannot_look_like_an_event(said: str, log: Path) -> None:
     assert all(line.startswith("    ") and line.isprintable() for line in others)
 
 
-@pytest.mark.skipif(not Path("/dev/full").exists(), reason="no disk is full here")
+@pytest.mark.skipif(not Path("/dev/full").exists(), reason="needs /dev/full")
 @pytest.mark.usefixtures("log")
-def test_a_full_disk_fails_nothing_at_the_end() -> None:
+def test_closing_the_log_tolerates_a_full_disk() -> None:
     """A failure here would make the service restart a daemon that the user stopped."""
     open_log(Path("/dev/full"), console=None)
     logger.info("stopped")
@@ -88,21 +88,21 @@ logger.info("a peer called %s came", "\\u540d\\u524d")
 """
 
 
-def test_a_system_that_does_not_write_unicode_loses_no_line(tmp_path: Path) -> None:
-    """As Windows, whose own encoding knows the letters of one part of the world."""
+def test_the_log_is_utf8_in_any_locale(tmp_path: Path) -> None:
+    """The default encoding on Windows covers only one region's characters."""
     plain = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}
     subprocess.run([sys.executable, "-c", WRITES, tmp_path / "log"], env=os.environ | plain, check=True)
     assert "a peer called 名前 came" in (tmp_path / "log").read_text(encoding="utf-8")
 
 
 def test_failed_rotation_loses_no_lines(log: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """On Windows an open file keeps its name, for example while `p2ptrain logs -f` reads it."""
-    really = os.rename
+    """On Windows an open file cannot be renamed, for example while `p2ptrain logs -f` reads it."""
+    real_rename = os.rename
 
     def rename(source: str, target: str) -> None:
         if Path(source) == log:
             raise PermissionError(13, "another process uses it")
-        really(source, target)
+        real_rename(source, target)
 
     monkeypatch.setattr(logs, "FILE_BYTES_MAX", 1000)
     monkeypatch.setattr(logger.handlers[0], "maxBytes", 1000)
@@ -115,7 +115,7 @@ def test_failed_rotation_loses_no_lines(log: Path, monkeypatch: pytest.MonkeyPat
     assert "before" in [path.read_text() for path in log.parent.glob("daemon.log.*")]
     for number in range(50, 75):
         logger.info("line %d", number)
-    assert log.stat().st_size <= 1000, "it goes on to grow"
+    assert log.stat().st_size <= 1000, "rotation did not resume"
 
 
 def test_lone_surrogates_are_escaped() -> None:

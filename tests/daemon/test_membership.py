@@ -23,8 +23,8 @@ pytestmark = pytest.mark.usefixtures("short_timers")
 DAY = timedelta(days=1)
 
 
-def grow_old(home: Home, issuer: Issuer | None) -> None:
-    """Put a certificate there that is 25 of its 30 days old."""
+def age_certificate(home: Home, issuer: Issuer | None) -> None:
+    """Install a certificate that has used 25 of its 30 days."""
     assert issuer is not None
     member = home.folder.membership().member
     then = wall_clock() - 25 * DAY
@@ -39,16 +39,16 @@ def test_a_founder_whose_clock_was_ahead_for_a_while_admits_members_again(tmp_pa
     now, identity = wall_clock(), Identity.create()
     folder = Swarms(tmp_path).create(Manifest(name="t", task="digits"), identity, 1)
 
-    def look(time: datetime) -> Issuer:
-        IssuerRole(folder, identity, SwarmState, tuple, lambda _: False, lambda: time).keep_fresh()
+    def renew_at(time: datetime) -> Issuer:
+        IssuerRole(folder, identity, SwarmState, tuple, lambda _: False, lambda: time).renew_due()
         issuer = folder.issuer()
         assert issuer is not None
         return issuer
 
-    assert look(now + 400 * DAY).expires > now + 400 * DAY
-    issuer = look(now + DAY)
+    assert renew_at(now + 400 * DAY).expires > now + 400 * DAY
+    issuer = renew_at(now + DAY)
     check_member(issuer.root, issuer.certify(identity.peer, Role.MEMBER, 1, now + DAY).chain, now + DAY)
-    assert look(datetime(1970, 1, 1, tzinfo=UTC)).expires == issuer.expires, "that clock is wrong"
+    assert renew_at(datetime(1970, 1, 1, tzinfo=UTC)).expires == issuer.expires, "that clock is wrong"
 
 
 def test_founder_and_member_stay_members(homes: MakeHome) -> None:
@@ -57,7 +57,7 @@ def test_founder_and_member_stay_members(homes: MakeHome) -> None:
     root = founder.folder.root()
     assert root is not None
     founder.folder.save_issuer(root.appoint(wall_clock() - 70 * DAY))
-    grow_old(founder, founder.folder.issuer())
+    age_certificate(founder, founder.folder.issuer())
     founder.start_paused()
     until(lambda: time_left(founder) > 29 * DAY, "the founder does not renew itself")
     renewed = founder.folder.issuer()
@@ -65,13 +65,13 @@ def test_founder_and_member_stay_members(homes: MakeHome) -> None:
     assert renewed.expires > wall_clock() + 89 * DAY
 
     assert member.join(founder.invite()).code == 0
-    grow_old(member, renewed)
+    age_certificate(member, renewed)
     assert time_left(member) < 6 * DAY
     member.start_paused()
     until(lambda: time_left(member) > 29 * DAY, "the member is not renewed")
-    until(lambda: "renewed" in member.log, "its owner is not told")
+    until(lambda: "renewed" in member.log, "the renewal is not logged")
     fresh = member.folder.membership().chain
-    until(lambda: any(fresh in raw for raw in founder.folder.contacts()), "others do not hear of it")
+    until(lambda: any(fresh in raw for raw in founder.folder.contacts()), "the founder lacks the new contact")
     assert founder.terminate() == 0
     replayed = founder.call("replay", founder.folder.journal)
     assert replayed.code == 0, replayed.err
@@ -80,7 +80,7 @@ def test_founder_and_member_stay_members(homes: MakeHome) -> None:
 ONE, TWO = PeerId(bytes(32)), PeerId(b"x" * 32)
 
 
-def test_an_ordinary_end_is_no_rejection() -> None:
+def test_an_ordinary_disconnect_is_not_a_rejection() -> None:
     rejections = Rejections()
     for reason in ("no answer", "the connection was lost", "the peer closed the connection: left"):
         rejections.on_disconnect(ONE, reason)
@@ -109,7 +109,7 @@ def test_a_claimed_revocation_is_attributed_to_a_member() -> None:
     assert rejections.summary == ""
 
 
-def test_few_are_remembered() -> None:
+def test_rejections_are_bounded() -> None:
     rejections = Rejections()
     for number in range(10 * REMEMBERED_MAX):
         rejections.on_disconnect(PeerId(number.to_bytes(32)), "the peer refused this computer")

@@ -31,7 +31,7 @@ STEPS = 200
 EXCHANGE_STEPS = 10
 
 
-def pictures(split: str) -> tuple[Tensor, Tensor]:
+def dataset(split: str) -> tuple[Tensor, Tensor]:
     images, classes = digits.data(digits.Config(), split).tensors
     return images.float() / 16, classes
 
@@ -41,7 +41,7 @@ def small(width: int = 24) -> nn.Module:
 
 
 def accuracy(net: nn.Module) -> float:
-    images, classes = pictures("test")
+    images, classes = dataset("test")
     return float((net(images).argmax(1) == classes).float().mean())
 
 
@@ -51,11 +51,11 @@ class Loop:
     def __init__(self, home: Path, classes: range = range(10), **options: Any) -> None:
         self.net = options.pop("net", None) or small()
         self.optimizer = torch.optim.SGD(self.net.parameters(), lr=0.05, momentum=0.9)
-        images, labels = pictures("train")
+        images, labels = dataset("train")
         mine = torch.isin(labels, torch.tensor(list(classes)))
         self.images, self.labels = images[mine], labels[mine]
         self.swarm: Attached | None = None
-        self.options = {"held_out": pictures("test"), "home": home, "optimizer": self.optimizer, **options}
+        self.options = {"held_out": dataset("test"), "home": home, "optimizer": self.optimizer, **options}
 
     def attach(self) -> Attached:
         self.swarm = p2ptrain.attach(self.net, **self.options)
@@ -70,12 +70,12 @@ class Loop:
             if self.swarm is not None:
                 self.swarm.step(32)
 
-    def train_until(self, question: Callable[[], object], what: str) -> None:
-        def step_and_ask() -> object:
+    def train_until(self, condition: Callable[[], object], what: str) -> None:
+        def step_and_check() -> object:
             self.train()
-            return question()
+            return condition()
 
-        until(step_and_ask, what)
+        until(step_and_check, what)
 
 
 @pytest.fixture
@@ -88,12 +88,14 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     torch.manual_seed(0)
     for name in ("a", "b", "c"):
         (tmp_path / name).mkdir()
-        (tmp_path / name / "config.toml").write_text("[network]\nlan = false\nmap_port = false\n")
+        (tmp_path / name / "config.toml").write_text(
+            '[network]\nlisten = "127.0.0.1"\nlan = false\nmap_port = false\n'
+        )
     yield tmp_path
     end_all(tmp_path)
 
 
-def let_the_swarm_in(*loops: Loop) -> None:
+def wait_for_mixing(*loops: Loop) -> None:
     """Wait a limited time for all loops to mix their weights, as if steps were slow."""
     before = [accuracy(loop.net) for loop in loops]
     for _ in range(40):
@@ -141,11 +143,11 @@ def test_two_loops_with_half_the_classes_each_learn_all_classes(folder: Path) ->
     high.options["invite"] = first.invite()
     with first, high.attach() as second:
         assert (first.slot, second.slot) == (0, 1)
-        until(lambda: all([first.wait_for(1, 0.1), second.wait_for(1, 0.1)]), "they do not meet")
+        until(lambda: all([first.wait_for(1, 0.1), second.wait_for(1, 0.1)]), "they do not connect")
         while not (first.done and second.done):
             for loop in (low, high):
                 loop.train(EXCHANGE_STEPS)
-            let_the_swarm_in(low, high)
+            wait_for_mixing(low, high)
         until(lambda: all([first.finish(0.1), second.finish(0.1)]), "they do not agree")
     assert first.steps == STEPS
     assert min(accuracy(low.net), accuracy(high.net)) > 0.7
@@ -177,7 +179,7 @@ def test_a_dead_daemon_is_restarted_until_the_user_stops_it(
 ) -> None:
     def refuse(*_: Any, **__: Any) -> None:
         monkeypatch.undo()
-        raise BlockingIOError("no process can be had")
+        raise BlockingIOError("cannot fork")
 
     loop = Loop(folder / "a", swarm="t", **QUICK)
     with caplog.at_level(logging.WARNING, "p2ptrain.attach"), loop.attach() as swarm:
@@ -239,7 +241,7 @@ def test_data_loader_processes_do_not_delay_closing(folder: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected"),
     [
         ({}, "no swarm"),
         ({"swarm": "t", "held_out": None}, "validation loss"),
@@ -247,8 +249,8 @@ def test_data_loader_processes_do_not_delay_closing(folder: Path) -> None:
         ({"swarm": "t", "held_out": (3, 4)}, "`held_out` cannot be indexed"),
     ],
 )
-def test_missing_arguments_fail_immediately(folder: Path, options: dict[str, Any], said: str) -> None:
-    with pytest.raises(ConfigError, match=said):
+def test_missing_arguments_fail_immediately(folder: Path, options: dict[str, Any], expected: str) -> None:
+    with pytest.raises(ConfigError, match=expected):
         Loop(folder / "a", **options).attach()
 
 
@@ -260,7 +262,7 @@ def test_an_unusable_home_is_reported(folder: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "expected"),
     [
         ({"strategy": "gosip"}, "did you mean `gossip`"),
         ({"colour": "blue"}, "colour"),
@@ -271,11 +273,11 @@ def test_an_unusable_home_is_reported(folder: Path) -> None:
     ],
 )
 def test_a_rejected_swarm_leaves_the_model_unchanged(
-    folder: Path, options: dict[str, Any], said: str
+    folder: Path, options: dict[str, Any], expected: str
 ) -> None:
     loop = Loop(folder / "a", swarm="t", **options)
     before = [parameter.clone() for parameter in loop.net.parameters()]
-    with pytest.raises(P2PTrainError, match=said):
+    with pytest.raises(P2PTrainError, match=expected):
         loop.attach()
     assert all(map(torch.equal, loop.net.parameters(), before))
     assert daemons(folder) == []
@@ -289,7 +291,7 @@ def test_a_model_that_cannot_be_reinitialised_leaves_no_swarm_behind(folder: Pat
     Loop(folder / "a", swarm="t", net=net, start="mine").attach().close()
 
 
-def test_two_loops_cannot_share_a_home_nor_differ(folder: Path) -> None:
+def test_a_shared_home_or_a_different_model_is_refused(folder: Path) -> None:
     with Loop(folder / "a", swarm="t").attach() as swarm:
         with pytest.raises(P2PTrainError, match=r"already running.*\n.*another `home`"):
             Loop(folder / "a", swarm="t").attach()
@@ -298,9 +300,9 @@ def test_two_loops_cannot_share_a_home_nor_differ(folder: Path) -> None:
         with pytest.raises(ManifestError, match=r"`1.weight` \[25, 64\].*\[24, 64\]"):
             other.attach()
         assert len(daemons(folder)) == 1
-        said = command("--home", folder / "c", "join", invite, "--yes")
-        assert said.code == 2
-        assert "p2ptrain.attach(net, invite=" in said.err
+        outcome = command("--home", folder / "c", "join", invite, "--yes")
+        assert outcome.code == 2
+        assert "p2ptrain.attach(net, invite=" in outcome.err
     assert "p2ptrain.attach" in command("--home", folder / "a", "start").err
 
 

@@ -29,12 +29,12 @@ class Trainer:
         self._effect = effect
         self._got = dict.fromkeys(PipelineSide, 0)
         self._done = 0
-        self.has_begun = self.is_over = self.is_stuck = False
+        self.has_started = self.is_over = self.is_stuck = False
 
     def start_stage(self, effect: Stage, put: Callable[[object], None]) -> bool:
-        self._put, self.has_begun = put, True
+        self._put, self.has_started = put, True
         if effect.before is None:
-            self._give(PipelineSide.AFTER)
+            self._forward(PipelineSide.AFTER)
         return True
 
     def send(self, command: StreamReceived | StreamClosed) -> None:
@@ -48,14 +48,14 @@ class Trainer:
             return
         self._got[command.side] = 0
         if command.side is PipelineSide.BEFORE and self._effect.after is not None:
-            return self._give(PipelineSide.AFTER)
+            return self._forward(PipelineSide.AFTER)
         if self._effect.before is not None:
-            self._give(PipelineSide.BEFORE)
+            self._forward(PipelineSide.BEFORE)
         self._done += 1
         if self._done == ROUNDS:
             self.end()
         elif self._effect.before is None:
-            self._give(PipelineSide.AFTER)
+            self._forward(PipelineSide.AFTER)
 
     def end(self, reason: str = "", silent: object = None) -> None:
         self.is_over = True
@@ -65,7 +65,7 @@ class Trainer:
         self.is_over = True
         self._put(None)
 
-    def _give(self, side: PipelineSide) -> None:
+    def _forward(self, side: PipelineSide) -> None:
         for _ in range(3):
             self._put(StreamSend("s", side, bytes(SIZE // 3)))
 
@@ -84,15 +84,15 @@ class Pipeline:
         return asyncio.create_task(self._run(at, **options))
 
     @property
-    def has_begun(self) -> bool:
-        return all(trainer.has_begun for trainer in self.trainers)
+    def has_started(self) -> bool:
+        return all(trainer.has_started for trainer in self.trainers)
 
     async def _run(self, at: int, **options) -> object:
-        answers: list[object] = []
+        replies: list[object] = []
         streams = self.nodes[at].transport.streams
         async with asyncio.timeout(20):
-            await stage(self.effects[at], streams, self.trainers[at], answers.append, **options)
-        return answers[0] if answers else None
+            await stage(self.effects[at], streams, self.trainers[at], replies.append, **options)
+        return replies[0] if replies else None
 
 
 @pytest.fixture
@@ -110,52 +110,52 @@ def pipeline(swarm):
 async def test_a_stage_that_cannot_open_both_streams_releases_the_first(pipeline, until, monkeypatch):
     """Otherwise stream slots would leak."""
     monkeypatch.setattr(streams, "OFFERS_MAX", 1)
-    them = await pipeline(3)
-    them.effects[1] = replace(them.effects[1], meet_s=0.1, silence_s=0.1)
-    registry, writers = them.nodes[1].transport.streams, []
+    stages = await pipeline(3)
+    stages.effects[1] = replace(stages.effects[1], meet_s=0.1, silence_s=0.1)
+    registry, writers = stages.nodes[1].transport.streams, []
     offer = registry.offer
     monkeypatch.setattr(registry, "offer", lambda *args: writers.append(offer(*args)) or writers[-1])
-    assert isinstance(await them.start(1), LearnFailed)
+    assert isinstance(await stages.start(1), LearnFailed)
     (writer,) = writers
     await until(lambda: writer.is_over)
 
 
 @pytest.mark.parametrize("count", [2, 3])
-async def test_bytes_go_there_and_back_until_all_are_done(pipeline, count):
-    them = await pipeline(count)
-    answers = await asyncio.gather(*(them.start(at) for at in range(count)))
-    assert [(answer.taken, answer.reason) for answer in answers] == [(ROUNDS, "")] * count
+async def test_bytes_flow_both_ways_until_all_stages_finish(pipeline, count):
+    stages = await pipeline(count)
+    replies = await asyncio.gather(*(stages.start(at) for at in range(count)))
+    assert [(reply.taken, reply.reason) for reply in replies] == [(ROUNDS, "")] * count
 
 
 async def test_an_absent_neighbour_times_out(pipeline):
-    them = await pipeline(3)
-    answers = await asyncio.gather(them.start(0), them.start(1))
-    assert isinstance(answers[1], LearnFailed)
-    assert "could not be formed" in answers[1].reason
-    first = answers[0]
+    stages = await pipeline(3)
+    replies = await asyncio.gather(stages.start(0), stages.start(1))
+    assert isinstance(replies[1], LearnFailed)
+    assert "could not be formed" in replies[1].reason
+    first = replies[0]
     assert isinstance(first, LearnFailed) or (first.taken == 0 and first.reason)
 
 
 async def test_when_a_trainer_dies_the_others_stop_at_once(pipeline, until):
-    them = await pipeline(3)
-    them.trainers[1].is_stuck = True
-    tasks = [them.start(at) for at in range(3)]
-    await until(lambda: them.has_begun)
-    them.trainers[1].die()
+    stages = await pipeline(3)
+    stages.trainers[1].is_stuck = True
+    tasks = [stages.start(at) for at in range(3)]
+    await until(lambda: stages.has_started)
+    stages.trainers[1].die()
     first, second, third = await asyncio.gather(*tasks)
-    assert second is None  # the daemon says that its trainer died
+    assert second is None  # the supervisor reports the death instead
     assert first.reason
     assert third.reason
     assert first.silent is third.silent is None
 
 
-async def test_when_a_daemon_is_gone_its_neighbours_name_it(pipeline, until):
-    them = await pipeline(3)
-    them.trainers[1].is_stuck = True
-    tasks = [them.start(at) for at in range(3)]
-    await until(lambda: them.has_begun)
+async def test_neighbours_stop_soon_after_a_daemon_disappears(pipeline, until):
+    stages = await pipeline(3)
+    stages.trainers[1].is_stuck = True
+    tasks = [stages.start(at) for at in range(3)]
+    await until(lambda: stages.has_started)
     began = asyncio.get_running_loop().time()
-    await them.nodes[1].transport.close()
+    await stages.nodes[1].transport.close()
     tasks[1].cancel()
     first, third = await asyncio.gather(tasks[0], tasks[2])
     assert asyncio.get_running_loop().time() - began < 3 * SILENCE_S
@@ -165,22 +165,22 @@ async def test_when_a_daemon_is_gone_its_neighbours_name_it(pipeline, until):
 
 
 async def test_blocked_transfers_stop_the_pipeline_and_blame_no_peer(pipeline):
-    them = await pipeline(2)
-    them.nodes[0].transport.bandwidth.down.is_blocked = True
-    first, _ = await asyncio.gather(them.start(0), them.start(1))
+    stages = await pipeline(2)
+    stages.nodes[0].transport.bandwidth.down.is_blocked = True
+    first, _ = await asyncio.gather(stages.start(0), stages.start(1))
     assert ("block transfers" in first.reason, first.silent) == (True, None)
 
 
 async def test_a_pause_while_connecting_stops_the_stage(pipeline):
-    them = await pipeline(2)
-    answers = await asyncio.gather(them.start(0, is_halted=lambda: True), them.start(1))
-    assert isinstance(answers[0], LearnFailed)
-    assert "user" in answers[0].reason
-    assert isinstance(answers[1], LearnFailed) or answers[1].reason
+    stages = await pipeline(2)
+    replies = await asyncio.gather(stages.start(0, is_halted=lambda: True), stages.start(1))
+    assert isinstance(replies[0], LearnFailed)
+    assert "user" in replies[0].reason
+    assert isinstance(replies[1], LearnFailed) or replies[1].reason
 
 
 async def test_an_invalid_name_is_refused(pipeline):
-    them = await pipeline(2)
-    them.effects[0] = Stage("s", "../x", (0, 1), None, them.nodes[1].peer, 1, 1, "f32", 1.0, 1.0)
-    answer = await them.start(0)
-    assert isinstance(answer, LearnFailed)
+    stages = await pipeline(2)
+    stages.effects[0] = Stage("s", "../x", (0, 1), None, stages.nodes[1].peer, 1, 1, "f32", 1.0, 1.0)
+    reply = await stages.start(0)
+    assert isinstance(reply, LearnFailed)

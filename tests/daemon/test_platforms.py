@@ -1,4 +1,4 @@
-"""Windows, macOS and desktops, with their rules faked as far as that goes."""
+"""Behaviour on Windows, macOS and Linux desktops, imitated as far as possible."""
 
 import ctypes
 import plistlib
@@ -26,7 +26,7 @@ from tests.daemon.test_sensors import CARD, PROGRAMS, Driver
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the stand-in reads /proc")
-def test_two_daemons_train_to_the_end_under_the_rules_of_windows(homes, tmp_path, monkeypatch):
+def test_two_daemons_train_under_windows_restrictions(homes, tmp_path, monkeypatch):
     launcher = tmp_path / "python"
     launcher.write_text(f'#!/bin/sh\nsetpriv --pdeathsig KILL "{sys.executable}" "$@"\nexit $?\n')
     launcher.chmod(0o755)
@@ -97,12 +97,13 @@ def test_on_windows_a_game_is_suspected_and_a_quiet_program_cleared():
     assert [other(150, 99, 6), other(152, 99, 6, 8)] == ["", "game.exe"]
 
 
-def test_a_gpu_that_is_not_asked_may_sleep(tmp_path):
+def test_an_unpolled_gpu_may_sleep(tmp_path):
     driver = Driver()
     driver.nvmlShutdown = Mock()
-    senses = SystemSensors(tmp_path, nvidia=Nvidia(driver, PROGRAMS.get))
+    sensors = SystemSensors(tmp_path, nvidia=Nvidia(driver, PROGRAMS.get))
     busy = [
-        senses.read(SensorQuery(gpus=gpus), 5.0 * n).gpus for n, gpus in enumerate([(CARD,), (), (), (CARD,)])
+        sensors.read(SensorQuery(gpus=gpus), 5.0 * n).gpus
+        for n, gpus in enumerate([(CARD,), (), (), (CARD,)])
     ]
     assert (driver.nvmlShutdown.call_count, busy[-1][0].busy) == (1, 0.74)
 
@@ -125,7 +126,7 @@ def test_a_service_finds_the_x_session_of_its_user(tmp_path, monkeypatch):
             server.terminate()
 
 
-def test_launchd_is_given_its_time_and_does_not_throttle(tmp_path, monkeypatch):
+def test_install_waits_for_launchd_and_disables_throttling(tmp_path, monkeypatch):
     clock, job = [], {"gone at": float("inf"), "started": False}
 
     def launchctl(_, verb, *rest):

@@ -11,10 +11,10 @@ import pytest
 
 from p2ptrain.daemon.reachability import (
     ASK_AGAIN_S,
-    DOUBT_S,
-    LOOK_EVERY_S,
+    POLL_EVERY_S,
+    RECHECK_S,
+    RESULT_VALID_S,
     SETTLE_S,
-    TRUST_S,
     Reachability,
     own_addresses,
 )
@@ -33,36 +33,36 @@ VIA = tuple(f"via:{peer_text(peer)}" for peer in RELAYS)
 
 
 class Mapper:
-    """A router's port, opened when the test says so."""
+    """A port mapper that the test controls."""
 
     def __init__(self, changed: Callable[[], None]) -> None:
         self.changed = changed
         self.state = PortState(None, "asked")
-        self.did: list[str] = []
+        self.calls: list[str] = []
 
     def start(self, port: int) -> None:
-        self.did.append(f"start {port}")
+        self.calls.append(f"start {port}")
 
     def look_again(self) -> None:
-        self.did.append("again")
+        self.calls.append("again")
 
     async def close(self) -> None:
-        self.did.append("close")
+        self.calls.append("close")
 
     def open(self, address: Address | None) -> None:
         self.state = PortState(address, "opened")
         self.changed()
 
 
-class Scene:
-    """A node in a changing network. `answers` are successive dial-back results; the last one repeats."""
+class Harness:
+    """A node in a changing network. `results` are successive dial-back results; the last one repeats."""
 
-    def __init__(self, *own: str, answers: tuple[tuple[str, ...] | None, ...] = (None,)) -> None:
-        self.own, self.answers = own or (LAN,), list(answers)
-        self.told: list[tuple[float, tuple[str, ...]]] = []
+    def __init__(self, *own: str, results: tuple[tuple[str, ...] | None, ...] = (None,)) -> None:
+        self.own, self.results = own or (LAN,), list(results)
+        self.announced: list[tuple[float, tuple[str, ...]]] = []
         self.asked: list[tuple[float, int]] = []
         self.moves: list[float] = []
-        self.patience_s = 0.0
+        self.delay_s = 0.0
         self.mapper: Mapper
         self.slept_s = 0.0
         self.reachability = Reachability(
@@ -85,16 +85,16 @@ class Scene:
         return datetime.fromtimestamp(self._now() + self.slept_s, UTC)
 
     def changed(self, addresses: tuple[str, ...]) -> None:
-        self.told.append((self._now(), addresses))
+        self.announced.append((self._now(), addresses))
 
     def _moved(self) -> None:
         self.moves.append(self._now())
 
     async def prove(self, port: int) -> tuple[str, ...] | None:
         self.asked.append((self._now(), port))
-        answer = self.answers.pop(0) if len(self.answers) > 1 else self.answers[0]
-        await asyncio.sleep(self.patience_s)
-        return answer
+        result = self.results.pop(0) if len(self.results) > 1 else self.results[0]
+        await asyncio.sleep(self.delay_s)
+        return result
 
     def play(self, for_s: float, *events: tuple[float, Callable[[], object]]) -> None:
         async def play() -> None:
@@ -112,157 +112,170 @@ class Scene:
 
 
 def test_nothing_is_announced_without_a_change():
-    scene = Scene(LAN, PUBLIC)
-    scene.play(1000)
-    assert scene.reachability.addresses == (PUBLIC, LAN)
-    assert scene.told == []
-    assert scene.moves == []
-    assert scene.mapper.did == ["start 4001", "close"]
+    harness = Harness(LAN, PUBLIC)
+    harness.play(1000)
+    assert harness.reachability.addresses == (PUBLIC, LAN)
+    assert harness.announced == []
+    assert harness.moves == []
+    assert harness.mapper.calls == ["start 4001", "close"]
 
 
 def test_public_comes_first_then_the_router_then_the_lan_then_relays():
-    scene = Scene(LAN, PUBLIC)
-    scene.play(
-        30, (5, lambda: scene.mapper.open(MAPPED)), (5.5, lambda: scene.reachability.set_relays(RELAYS[:2]))
+    harness = Harness(LAN, PUBLIC)
+    harness.play(
+        30,
+        (5, lambda: harness.mapper.open(MAPPED)),
+        (5.5, lambda: harness.reachability.set_relays(RELAYS[:2])),
     )
-    assert scene.told == [(5 + SETTLE_S, (PUBLIC, str(MAPPED), LAN, *VIA[:2]))]
+    assert harness.announced == [(5 + SETTLE_S, (PUBLIC, str(MAPPED), LAN, *VIA[:2]))]
 
 
 def test_a_lost_mapping_is_announced():
-    scene = Scene()
-    scene.play(30, (5, lambda: scene.mapper.open(MAPPED)), (15, lambda: scene.mapper.open(None)))
-    assert [addresses for _, addresses in scene.told] == [(str(MAPPED), LAN), (LAN,)]
+    harness = Harness()
+    harness.play(30, (5, lambda: harness.mapper.open(MAPPED)), (15, lambda: harness.mapper.open(None)))
+    assert [addresses for _, addresses in harness.announced] == [(str(MAPPED), LAN), (LAN,)]
 
 
 def test_ipv4_and_ipv6_are_opened_side_by_side():
-    scene = Scene(LAN, PUBLIC)
+    harness = Harness(LAN, PUBLIC)
     second: list[Mapper] = []
 
     def build(changed: Callable[[], None]) -> Mapper:
         second.append(Mapper(changed))
         return second[0]
 
-    scene.reachability = Reachability(
-        lambda: scene.own, scene.changed, scene.prove, mappers=[scene.build_mapper, build]
+    harness.reachability = Reachability(
+        lambda: harness.own, harness.changed, harness.prove, mappers=[harness.build_mapper, build]
     )
-    scene.mapper.state = PortState(None, "behind another router")
-    assert scene.reachability.router.words == "behind another router"
-    scene.play(10, (5, lambda: second[0].open(Address("2a00:1450::2", PORT))))
-    assert scene.told == []  # it is the address that the computer has
-    assert scene.asked == [(0, PORT), (5 + 2 * SETTLE_S, PORT)]
-    assert scene.reachability.router.words == "opened"
-    assert second[0].did == ["start 4001", "close"]
+    harness.mapper.state = PortState(None, "behind another router")
+    assert harness.reachability.router.words == "behind another router"
+    harness.play(10, (5, lambda: second[0].open(Address("2a00:1450::2", PORT))))
+    assert harness.announced == []  # this address is already advertised
+    assert harness.asked == [(0, PORT), (5 + 2 * SETTLE_S, PORT)]
+    assert harness.reachability.router.words == "opened"
+    assert second[0].calls == ["start 4001", "close"]
 
 
-def test_however_many_addresses_there_are_each_kind_has_its_place():
+def test_every_kind_of_address_fits_within_the_limit():
     public = [f"[2a00:1450::{number}]:4001" for number in range(1, 8)]
     lan = [f"192.168.{number}.2:4001" for number in range(8)]
-    scene = Scene(*lan, *public, answers=(("6.6.6.6:4001", "7.7.7.7:4001"),))
-    scene.play(30, (5, lambda: scene.mapper.open(MAPPED)), (5, lambda: scene.reachability.set_relays(RELAYS)))
+    harness = Harness(*lan, *public, results=(("6.6.6.6:4001", "7.7.7.7:4001"),))
+    harness.play(
+        30, (5, lambda: harness.mapper.open(MAPPED)), (5, lambda: harness.reachability.set_relays(RELAYS))
+    )
     expected = (*public[:3], "6.6.6.6:4001", str(MAPPED), lan[0], *VIA[:2])
-    assert scene.reachability.addresses == expected
+    assert harness.reachability.addresses == expected
     assert len(expected) == limits.ADDRESSES_MAX
     assert all(len(address) <= limits.ADDRESS_CHARS_MAX for address in expected)
 
 
 def test_a_new_network_is_announced_and_its_router_asked():
-    scene = Scene(answers=(("6.6.6.6:4001",), None))
+    harness = Harness(results=(("6.6.6.6:4001",), None))
     moved = "192.168.7.9:4001"
-    scene.play(100, (45, scene.set(own=(moved,))))
-    assert scene.told == [(SETTLE_S, ("6.6.6.6:4001", LAN)), (2 * LOOK_EVERY_S + SETTLE_S, (moved,))]
-    assert scene.moves == [2 * LOOK_EVERY_S + SETTLE_S]
-    assert scene.mapper.did == ["start 4001", "again", "close"]
+    harness.play(100, (45, harness.set(own=(moved,))))
+    assert harness.announced == [(SETTLE_S, ("6.6.6.6:4001", LAN)), (2 * POLL_EVERY_S + SETTLE_S, (moved,))]
+    assert harness.moves == [2 * POLL_EVERY_S + SETTLE_S]
+    assert harness.mapper.calls == ["start 4001", "again", "close"]
 
 
 def test_nothing_is_announced_while_offline():
     """No peer could receive it, and it would soon be out of date."""
-    scene = Scene(LAN)
+    harness = Harness(LAN)
     nowhere = ("127.0.0.1:4001",)
-    scene.play(200, (45, scene.set(own=nowhere)), (100, scene.set(own=(LAN,))))
-    assert (scene.told, scene.reachability.addresses) == ([], (LAN,))
-    assert scene.moves == [4 * LOOK_EVERY_S], "but what was connected is lost"
+    harness.play(200, (45, harness.set(own=nowhere)), (100, harness.set(own=(LAN,))))
+    assert (harness.announced, harness.reachability.addresses) == ([], (LAN,))
+    assert harness.moves == [4 * POLL_EVERY_S], "connections must be reopened"
 
 
 def test_after_a_sleep_router_and_members_are_asked_again():
-    """No address changed, and timers stood still; but the router forgot its promise hours ago."""
-    scene = Scene(answers=(("6.6.6.6:4001",),))
-    scene.play(200, (100, scene.set(slept_s=3 * 3600.0)))
-    woke = 4 * LOOK_EVERY_S + SETTLE_S
-    assert scene.mapper.did == ["start 4001", "again", "close"]
-    assert scene.moves == [woke]
-    assert scene.asked == [(0, PORT), (woke + SETTLE_S, PORT)]
-    assert [addresses for _, addresses in scene.told] == [("6.6.6.6:4001", LAN)]
+    """Addresses and timers are unchanged, but the port mapping expired hours ago."""
+    harness = Harness(results=(("6.6.6.6:4001",),))
+    harness.play(200, (100, harness.set(slept_s=3 * 3600.0)))
+    woke = 4 * POLL_EVERY_S + SETTLE_S
+    assert harness.mapper.calls == ["start 4001", "again", "close"]
+    assert harness.moves == [woke]
+    assert harness.asked == [(0, PORT), (woke + SETTLE_S, PORT)]
+    assert [addresses for _, addresses in harness.announced] == [("6.6.6.6:4001", LAN)]
 
 
-def test_members_are_asked_until_there_are_some_and_then_seldom():
-    scene = Scene(answers=(None, None, ("6.6.6.6:4001",)))
-    scene.play(TRUST_S + 100)
-    assert scene.asked == [
+def test_dial_backs_are_retried_until_one_succeeds():
+    harness = Harness(results=(None, None, ("6.6.6.6:4001",)))
+    harness.play(RESULT_VALID_S + 100)
+    assert harness.asked == [
         (0, PORT),
         (ASK_AGAIN_S, PORT),
         (2 * ASK_AGAIN_S, PORT),
-        (2 * ASK_AGAIN_S + TRUST_S, PORT),
+        (2 * ASK_AGAIN_S + RESULT_VALID_S, PORT),
     ]
-    assert scene.reachability.is_reachable
-    assert "6.6.6.6:4001" in scene.reachability.summary
-    assert [addresses for _, addresses in scene.told] == [("6.6.6.6:4001", LAN)]
+    assert harness.reachability.is_reachable
+    assert "6.6.6.6:4001" in harness.reachability.summary
+    assert [addresses for _, addresses in harness.announced] == [("6.6.6.6:4001", LAN)]
 
 
 def test_members_try_the_port_that_the_router_opened():
-    scene = Scene(answers=((), (str(MAPPED),)))
-    scene.play(30, (5, lambda: scene.mapper.open(MAPPED)))
-    assert scene.asked == [(0, PORT), (5 + 2 * SETTLE_S, MAPPED.port)]
-    assert scene.reachability.addresses == (str(MAPPED), LAN)
-    assert scene.reachability.is_reachable
+    harness = Harness(results=((), (str(MAPPED),)))
+    harness.play(30, (5, lambda: harness.mapper.open(MAPPED)))
+    assert harness.asked == [(0, PORT), (5 + 2 * SETTLE_S, MAPPED.port)]
+    assert harness.reachability.addresses == (str(MAPPED), LAN)
+    assert harness.reachability.is_reachable
 
 
 def test_only_a_second_failed_dial_back_is_believed():
     reached = ("6.6.6.6:4001",)
-    scene = Scene(answers=(reached, (), reached, (), ()))
+    harness = Harness(results=(reached, (), reached, (), ()))
     seen = []
-    times = (1, TRUST_S + 5, TRUST_S + DOUBT_S + 5, 2 * TRUST_S + DOUBT_S + 5, 2 * TRUST_S + 2 * DOUBT_S + 5)
-    scene.play(3 * TRUST_S, *((when, lambda: seen.append(scene.reachability.is_reachable)) for when in times))
+    times = (
+        1,
+        RESULT_VALID_S + 5,
+        RESULT_VALID_S + RECHECK_S + 5,
+        2 * RESULT_VALID_S + RECHECK_S + 5,
+        2 * RESULT_VALID_S + 2 * RECHECK_S + 5,
+    )
+    harness.play(
+        3 * RESULT_VALID_S,
+        *((when, lambda: seen.append(harness.reachability.is_reachable)) for when in times),
+    )
     assert seen == [True, True, True, True, False]
-    assert scene.reachability.addresses == (LAN,)
-    assert "cannot reach" in scene.reachability.summary
+    assert harness.reachability.addresses == (LAN,)
+    assert "cannot reach" in harness.reachability.summary
 
 
-def test_a_router_whose_port_leads_nowhere_is_asked_again():
-    scene = Scene(answers=((),))
-    scene.play(30, (5, lambda: scene.mapper.open(MAPPED)))
-    assert scene.mapper.did == ["start 4001", "again", "close"]
+def test_a_failed_dial_back_renews_the_mapping():
+    harness = Harness(results=((),))
+    harness.play(30, (5, lambda: harness.mapper.open(MAPPED)))
+    assert harness.mapper.calls == ["start 4001", "again", "close"]
 
 
-def test_being_reached_on_the_lan_is_not_being_reached():
-    scene = Scene(answers=((LAN,),))
-    scene.play(30, (5, lambda: scene.reachability.set_relays(RELAYS[:1])))
-    assert not scene.reachability.is_reachable
-    assert scene.reachability.summary.endswith("only through 1 relay")
+def test_a_lan_dial_back_does_not_prove_reachability():
+    harness = Harness(results=((LAN,),))
+    harness.play(30, (5, lambda: harness.reachability.set_relays(RELAYS[:1])))
+    assert not harness.reachability.is_reachable
+    assert harness.reachability.summary.endswith("only through 1 relay")
 
 
 def test_a_result_from_the_previous_network_is_discarded():
-    scene = Scene(answers=(("6.6.6.6:4001",), None))
-    scene.patience_s = 40.0
-    scene.play(60, (5, scene.set(own=("192.168.7.9:4001",))))
-    assert not scene.reachability.is_reachable
+    harness = Harness(results=(("6.6.6.6:4001",), None))
+    harness.delay_s = 40.0
+    harness.play(60, (5, harness.set(own=("192.168.7.9:4001",))))
+    assert not harness.reachability.is_reachable
 
 
 def test_requests_to_verify_are_batched():
-    scene = Scene(answers=((),))
-    scene.play(100, *((50 + i / 1000, scene.reachability.verify_soon) for i in range(100)))
-    assert [when for when, _ in scene.asked] == [0, 50 + SETTLE_S]
+    harness = Harness(results=((),))
+    harness.play(100, *((50 + i / 1000, harness.reachability.verify_soon) for i in range(100)))
+    assert [when for when, _ in harness.asked] == [0, 50 + SETTLE_S]
 
 
-def test_what_was_not_asked_is_not_claimed():
-    scene = Scene()
-    assert "not yet known" in scene.reachability.summary
-    off = Reachability(lambda: (LAN,), lambda _: None, scene.prove)
+def test_untested_reachability_is_reported_as_unknown():
+    harness = Harness()
+    assert "not yet known" in harness.reachability.summary
+    off = Reachability(lambda: (LAN,), lambda _: None, harness.prove)
     assert "map_port = false" in off.router.words
     assert off.addresses == (LAN,)
 
 
 def computer(monkeypatch, **interfaces: list[str] | None) -> None:
-    """Make up interfaces; None: it is down."""
+    """Fake the network interfaces. None means that one is down."""
     addresses = {
         name: [
             SimpleNamespace(family=socket.AF_INET6 if ":" in host else socket.AF_INET, address=host)
@@ -304,30 +317,30 @@ def test_own_addresses_where_there_is_no_network(monkeypatch, interfaces, expect
 
 
 def test_an_error_while_polling_is_reported():
-    scene, reported = Scene(), []
+    harness, reported = Harness(), []
 
     async def play() -> None:
         asyncio.get_running_loop().set_exception_handler(
             lambda _, context: reported.append(context["exception"])
         )
-        scene.reachability.start(PORT)
+        harness.reachability.start(PORT)
         await asyncio.sleep(1)
-        del scene.own
-        await asyncio.sleep(LOOK_EVERY_S)
+        del harness.own
+        await asyncio.sleep(POLL_EVERY_S)
         assert list(map(type, reported)) == [AttributeError]
-        await scene.reachability.close()
+        await harness.reachability.close()
 
     run(play())
 
 
 def test_sleep_is_noticed_when_the_loop_clock_keeps_running(monkeypatch):
     """As on Windows."""
-    scene = Scene()
+    harness = Harness()
 
     def sleep() -> None:
         loop = asyncio.get_running_loop()
         time = loop.time
         monkeypatch.setattr(loop, "time", lambda: time() + 8000)
 
-    scene.play(8100, (45, sleep))
-    assert scene.moves == [8045]
+    harness.play(8100, (45, sleep))
+    assert harness.moves == [8045]

@@ -28,12 +28,12 @@ GPU = GpuReading("cuda:0", "RTX 3060", busy=0.9, temperature_c=60.0, other="", o
 GB = 10**9
 
 
-class House:
+class Harness:
     """An enforcer with a fake clock, sensors, trainer and transport."""
 
     pid = 7
     devices: tuple[messages.DeviceInfo, ...] = ()
-    rests = is_loading = is_done = False
+    is_unloaded = is_loading = is_done = False
     thinned = 0
     readings = FREE
 
@@ -41,13 +41,13 @@ class House:
         self.time, self.at = time, 0.0
         self.file, self.settings = folder / "manners.json", settings
         self.inputs: list[Input] = []
-        self.told: list[messages.Command] = []
+        self.sent: list[messages.Command] = []
         self.moved = (0, 0)
         self.caps: tuple[float, float, bool] = (0.0, 0.0, False)
         self.start()
 
     def start(self) -> None:
-        """Start the daemon, again perhaps."""
+        """Create the enforcer, as a daemon does at each start."""
         config, feed = read_config(self.settings.encode(), "here"), self.inputs.append
         done, thin = lambda: self.is_done, self.make_room
         self.enforcer = ResourceEnforcer(config, self.file, self, feed, self, self, done, thin)  # type: ignore[arg-type]
@@ -61,51 +61,50 @@ class House:
         return self.readings
 
     def send(self, command: messages.Command) -> None:
-        self.told.append(command)
+        self.sent.append(command)
 
     def unload(self) -> None:
-        self.rests = True
+        self.is_unloaded = True
 
     def wake(self) -> None:
-        self.rests = False
+        self.is_unloaded = False
 
     def bound(self, up: float, down: float, *, is_blocked: bool) -> None:
         self.caps = up, down, is_blocked
 
     def wait(self, seconds: float, readings: Readings = FREE) -> None:
-        """Let time pass."""
         for _ in range(max(1, round(seconds))):
             self.time += timedelta(seconds=1)
             self.at += 1
             self.enforcer.update(readings, self.at)
 
     @property
-    def works(self) -> bool:
-        """Whether the node was told so last."""
-        told = [one for one in self.inputs if not isinstance(one, inputs.Budgeted)]
-        return not told or isinstance(told[-1], inputs.Resumed)
+    def trains(self) -> bool:
+        """Whether the node is currently allowed to train."""
+        sent = [one for one in self.inputs if not isinstance(one, inputs.Budgeted)]
+        return not sent or isinstance(sent[-1], inputs.Resumed)
 
     @property
     def reason(self) -> str:
-        """Why it does not, or does less."""
+        """Why training is paused or throttled."""
         return self.enforcer.manners.reason
 
     @property
     def duty(self) -> float:
-        """What the trainer was told last."""
-        return next(told.duty for told in reversed(self.told) if isinstance(told, messages.SetLimits))
+        """The duty cycle last sent to the trainer."""
+        return next(sent.duty for sent in reversed(self.sent) if isinstance(sent, messages.SetLimits))
 
 
-Build = Callable[..., House]
+Build = Callable[..., Harness]
 
 
 @pytest.fixture
-def house(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Build:
-    """Build a house; it begins on a Monday, at that hour of local time."""
+def harness(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Build:
+    """Build a harness whose clock starts on a Monday, at the given local hour."""
 
-    def build(settings: str = "", hour: int = 12) -> House:
+    def build(settings: str = "", hour: int = 12) -> Harness:
         local = datetime(2026, 12, 14, hour)
-        made = House.__new__(House)
+        made = Harness.__new__(Harness)
         monkeypatch.setattr(module, "wall_clock", lambda: made.time)
         made.__init__(tmp_path, settings, local.astimezone(UTC))  # type: ignore[misc]
         return made
@@ -125,23 +124,23 @@ def house(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Build:
     ],
 )
 def test_a_rule_pauses_at_once_gives_its_reason_and_resumes(
-    house: Build, settings: str, change: dict[str, Any], reason: str, words: str
+    harness: Build, settings: str, change: dict[str, Any], reason: str, words: str
 ) -> None:
-    home = house(settings)
-    home.wait(5)
-    assert home.works
-    home.wait(1, replace(FREE, **change))
-    assert not home.works
-    assert home.reason == reason
-    assert words in home.enforcer.manners.sentence
-    stop = home.inputs[-1]
+    node = harness(settings)
+    node.wait(5)
+    assert node.trains
+    node.wait(1, replace(FREE, **change))
+    assert not node.trains
+    assert node.reason == reason
+    assert words in node.enforcer.manners.sentence
+    stop = node.inputs[-1]
     assert isinstance(stop, inputs.Paused)
-    assert stop.reason == home.enforcer.manners.sentence
-    home.wait(30, replace(FREE, **change))
-    assert len(home.inputs) == 1, "it is said once"
-    home.wait(1)
-    assert home.works
-    assert home.reason == ""
+    assert stop.reason == node.enforcer.manners.sentence
+    node.wait(30, replace(FREE, **change))
+    assert len(node.inputs) == 1, "the pause is sent only once"
+    node.wait(1)
+    assert node.trains
+    assert node.reason == ""
 
 
 @pytest.mark.parametrize(
@@ -156,366 +155,368 @@ def test_a_rule_pauses_at_once_gives_its_reason_and_resumes(
     ],
 )
 def test_allowed_conditions_do_not_restrict_training(
-    house: Build, settings: str, change: dict[str, Any]
+    harness: Build, settings: str, change: dict[str, Any]
 ) -> None:
-    home = house(settings)
-    home.wait(5, replace(FREE, **change))
-    assert home.works
-    assert (home.reason, home.duty) == ("", 1.0)
+    node = harness(settings)
+    node.wait(5, replace(FREE, **change))
+    assert node.trains
+    assert (node.reason, node.duty) == ("", 1.0)
 
 
-def test_unknown_readings_are_reported_and_restrict_nothing(house: Build) -> None:
-    home = house('[when]\nidle = "10m"\n[limits]\ncpu_temperature = 80')
-    home.devices = (CARD,)
+def test_unknown_readings_are_reported_and_restrict_nothing(harness: Build) -> None:
+    node = harness('[when]\nidle = "10m"\n[limits]\ncpu_temperature = 80')
+    node.devices = (CARD,)
     unknown = Readings(running=None, gpus=(GpuReading("cuda:0", "RTX 3060"),))
-    home.wait(600, unknown)
-    assert home.works
-    rules = home.enforcer.manners.rules
+    node.wait(600, unknown)
+    assert node.trains
+    rules = node.enforcer.manners.rules
     assert {rule.reason for rule in rules} == {"battery", "metered", "in_use", "gpu_busy", "thermal"}
     assert {rule.verdict for rule in rules} == {"unknown"}
 
 
-def test_training_is_throttled_while_the_computer_is_in_use(house: Build) -> None:
-    home = house(
+def test_training_is_throttled_while_the_computer_is_in_use(harness: Build) -> None:
+    node = harness(
         '[limits]\nduty = 0.8\nupload = "2MB/s"\n[limits.in_use]\nduty = 0.3\nupload = "500kB/s"\nthreads = 2'
     )
-    home.wait(1)
-    assert (home.duty, home.caps) == (0.8, (2e6, 0.0, False))
-    home.wait(1, replace(FREE, screen_idle_s=3.0))
-    assert home.told[-1] == messages.SetLimits(duty=0.3, threads=2)
-    assert home.caps == (5e5, 0.0, False)
-    assert (home.works, home.reason) == (True, "in_use")
-    home.wait(1, replace(FREE, screen_idle_s=61.0))
-    assert (home.duty, home.caps) == (0.8, (2e6, 0.0, False))
+    node.wait(1)
+    assert (node.duty, node.caps) == (0.8, (2e6, 0.0, False))
+    node.wait(1, replace(FREE, screen_idle_s=3.0))
+    assert node.sent[-1] == messages.SetLimits(duty=0.3, threads=2)
+    assert node.caps == (5e5, 0.0, False)
+    assert (node.trains, node.reason) == (True, "in_use")
+    node.wait(1, replace(FREE, screen_idle_s=61.0))
+    assert (node.duty, node.caps) == (0.8, (2e6, 0.0, False))
 
 
-def test_hours(house: Build) -> None:
+def test_hours(harness: Build) -> None:
     """A whole week, minute by minute."""
-    home = house('[when]\nhours = ["mon-fri 23:00-07:00", "sat-sun"]', hour=0)
+    node = harness('[when]\nhours = ["mon-fri 23:00-07:00", "sat-sun"]', hour=0)
     for _ in range(7 * 24 * 60):
-        home.time += timedelta(minutes=1)
-        home.enforcer.enforce()
-        local = home.time.astimezone()
+        node.time += timedelta(minutes=1)
+        node.enforcer.enforce()
+        local = node.time.astimezone()
         night = local.hour >= 23 and local.weekday() < 5
         morning = local.hour < 7 and 1 <= local.weekday() <= 5
-        assert home.works == (night or morning or local.weekday() >= 5), local
+        assert node.trains == (night or morning or local.weekday() >= 5), local
 
 
-def test_hours_say_when_they_change(house: Build) -> None:
-    home = house('[when]\nhours = ["23:00-07:00"]')
-    manners = home.enforcer.manners
+def test_the_schedule_reports_its_next_change(harness: Build) -> None:
+    node = harness('[when]\nhours = ["23:00-07:00"]')
+    manners = node.enforcer.manners
     assert (manners.reason, manners.next) == ("schedule", "resumes at 23:00")
     assert datetime.fromisoformat(manners.until).astimezone().hour == 23
-    home.time += timedelta(hours=12)
-    home.enforcer.enforce()
-    assert (home.enforcer.manners.reason, home.enforcer.manners.next) == ("", "pauses at 07:00")
+    node.time += timedelta(hours=12)
+    node.enforcer.enforce()
+    assert (node.enforcer.manners.reason, node.enforcer.manners.next) == ("", "pauses at 07:00")
 
 
-def test_a_pause_past_the_schedule_resumes_in_the_next_period(house: Build) -> None:
-    home = house('[when]\nhours = ["08:00-14:00"]')
-    home.enforcer.pause(PauseCommand(seconds=3 * 3600))
-    assert home.enforcer.manners.next == "resumes at 08:00"
-    home.enforcer.pause(PauseCommand(seconds=3 * 86400))
-    assert home.enforcer.manners.next == "resumes at 12:00 on Thursday"
+def test_a_pause_past_the_schedule_resumes_in_the_next_period(harness: Build) -> None:
+    node = harness('[when]\nhours = ["08:00-14:00"]')
+    node.enforcer.pause(PauseCommand(seconds=3 * 3600))
+    assert node.enforcer.manners.next == "resumes at 08:00"
+    node.enforcer.pause(PauseCommand(seconds=3 * 86400))
+    assert node.enforcer.manners.next == "resumes at 12:00 on Thursday"
 
 
-def test_a_timed_pause_returns_to_the_rules(house: Build) -> None:
-    home = house()
-    until = home.enforcer.pause(PauseCommand(seconds=900))
-    assert until == home.time + timedelta(minutes=15)
-    home.wait(600)
-    home.start()  # a restart does not end it
-    assert (home.works, home.reason) == (False, "user")
-    home.wait(290, replace(FREE, on_battery=True))
-    assert home.reason == "user"
-    home.wait(20, replace(FREE, on_battery=True))
-    assert (home.works, home.reason) == (False, "battery")
-    home.wait(1)
-    assert home.works
+def test_a_timed_pause_returns_to_the_rules(harness: Build) -> None:
+    node = harness()
+    until = node.enforcer.pause(PauseCommand(seconds=900))
+    assert until == node.time + timedelta(minutes=15)
+    node.wait(600)
+    node.start()  # a restart does not end it
+    assert (node.trains, node.reason) == (False, "user")
+    node.wait(290, replace(FREE, on_battery=True))
+    assert node.reason == "user"
+    node.wait(20, replace(FREE, on_battery=True))
+    assert (node.trains, node.reason) == (False, "battery")
+    node.wait(1)
+    assert node.trains
 
 
-def test_an_indefinite_pause_lasts_until_resume(house: Build) -> None:
-    home = house()
-    home.enforcer.pause(PauseCommand())
-    home.time += timedelta(days=400)
-    home.start()
-    home.wait(5)
-    assert (home.works, home.enforcer.manners.until) == (False, "")
-    assert "p2ptrain resume" in home.enforcer.manners.next
-    assert home.enforcer.resume()
-    assert home.works
-    assert not home.enforcer.resume()
+def test_an_indefinite_pause_lasts_until_resume(harness: Build) -> None:
+    node = harness()
+    node.enforcer.pause(PauseCommand())
+    node.time += timedelta(days=400)
+    node.start()
+    node.wait(5)
+    assert (node.trains, node.enforcer.manners.until) == (False, "")
+    assert "p2ptrain resume" in node.enforcer.manners.next
+    assert node.enforcer.resume()
+    assert node.trains
+    assert not node.enforcer.resume()
 
 
-def test_a_long_pause_gives_memory_back(house: Build) -> None:
-    home = house()
-    home.wait(60)
-    home.enforcer.pause(PauseCommand())
-    home.wait(9)
-    assert not home.rests
-    home.wait(2)
-    assert home.rests
-    home.enforcer.resume()
-    assert not home.rests
-    home.enforcer.pause(PauseCommand(stays_loaded=True))
-    home.wait(60)
-    assert not home.rests
+def test_a_long_pause_unloads_the_trainer(harness: Build) -> None:
+    node = harness()
+    node.wait(60)
+    node.enforcer.pause(PauseCommand())
+    node.wait(9)
+    assert not node.is_unloaded
+    node.wait(2)
+    assert node.is_unloaded
+    node.enforcer.resume()
+    assert not node.is_unloaded
+    node.enforcer.pause(PauseCommand(stays_loaded=True))
+    node.wait(60)
+    assert not node.is_unloaded
 
 
-def test_a_finished_trainer_stays_unloaded(house: Build) -> None:
-    home = house()
-    home.wait(60)
-    home.is_done = True
-    home.wait(11)
-    assert home.rests
-    home.enforcer.pause(PauseCommand())
-    home.enforcer.resume()
-    assert home.rests, "there is nothing to wake for"
+def test_a_finished_trainer_stays_unloaded(harness: Build) -> None:
+    node = harness()
+    node.wait(60)
+    node.is_done = True
+    node.wait(11)
+    assert node.is_unloaded
+    node.enforcer.pause(PauseCommand())
+    node.enforcer.resume()
+    assert node.is_unloaded, "there is nothing to wake for"
 
 
-def test_a_trainer_that_still_loads_does_not_finish_that_first(house: Build) -> None:
+def test_a_loading_trainer_is_unloaded_at_once(harness: Build) -> None:
     """It is autotuning on a GPU that a game may need."""
-    home = house()
-    home.is_loading = True
-    home.wait(5)
-    assert not home.rests
-    home.wait(1, replace(FREE, on_battery=True))
-    assert home.rests
+    node = harness()
+    node.is_loading = True
+    node.wait(5)
+    assert not node.is_unloaded
+    node.wait(1, replace(FREE, on_battery=True))
+    assert node.is_unloaded
 
 
-def test_another_program_on_the_gpu(house: Build) -> None:
-    """A game loads for a minute, and shows a menu: that is no reason to begin in between."""
-    home = house()
-    home.devices = (CARD,)
+def test_another_program_on_the_gpu(harness: Build) -> None:
+    """Training must not resume during a game's loading screens and menus."""
+    node = harness()
+    node.devices = (CARD,)
     alone, game = (
-        replace(FREE, gpus=(replace(GPU, other=who, other_busy=busy),))
-        for who, busy in (("", 0.1), ("game", 0.7))
+        replace(FREE, gpus=(replace(GPU, other=program, other_busy=busy),))
+        for program, busy in (("", 0.1), ("game", 0.7))
     )
-    home.wait(60, alone)
-    home.wait(5, game)
-    home.wait(60, alone)
-    assert home.inputs == [], "a moment is nothing"
-    home.wait(12, game)
-    assert (home.works, home.reason) == (False, "gpu_busy")
-    assert "game" in home.enforcer.manners.sentence
+    node.wait(60, alone)
+    node.wait(5, game)
+    node.wait(60, alone)
+    assert node.inputs == [], "brief use is ignored"
+    node.wait(12, game)
+    assert (node.trains, node.reason) == (False, "gpu_busy")
+    assert "game" in node.enforcer.manners.sentence
     for _ in range(5):
-        home.wait(60, alone)
-        home.wait(10, game)
-    assert len(home.inputs) == 1
-    home.wait(122, alone)
-    assert home.works
+        node.wait(60, alone)
+        node.wait(10, game)
+    assert len(node.inputs) == 1
+    node.wait(122, alone)
+    assert node.trains
 
 
 @pytest.mark.parametrize(
     ("hottest", "least", "most"), [(70.0, 1.0, 1.0), (95.0, 0.6, 0.95), (130.0, 0.3, 0.65)]
 )
-def test_throttling_holds_the_temperature(house: Build, hottest: float, least: float, most: float) -> None:
-    """A card that would get so hot at full work, with a time constant of 30 s, in a room of 25 °C."""
-    home = house()
-    home.devices = (CARD,)
+def test_throttling_holds_the_temperature(harness: Build, hottest: float, least: float, most: float) -> None:
+    """The GPU tends to `hottest` at full load, with a time constant of 30 s, in a room at 25 °C."""
+    node = harness()
+    node.devices = (CARD,)
     degrees, hottest_yet, late = 40.0, 0.0, []
     for second in range(1800):
-        home.wait(1, replace(FREE, gpus=(replace(GPU, temperature_c=round(degrees)),)))
-        degrees += (25 + (hottest - 25) * home.duty * home.works - degrees) / 30
+        node.wait(1, replace(FREE, gpus=(replace(GPU, temperature_c=round(degrees)),)))
+        degrees += (25 + (hottest - 25) * node.duty * node.trains - degrees) / 30
         hottest_yet = max(hottest_yet, degrees)
         if second > 900:
-            late.append((degrees, home.duty))
+            late.append((degrees, node.duty))
     assert hottest_yet < 97
     assert max(heat for heat, _ in late) < 87
     assert least <= min(duty for _, duty in late) <= max(duty for _, duty in late) <= most
 
 
-def test_a_device_that_stays_too_hot_pauses(house: Build) -> None:
-    home = house("[limits]\ncpu_temperature = 70")
+def test_a_device_that_stays_too_hot_pauses(harness: Build) -> None:
+    node = harness("[limits]\ncpu_temperature = 70")
     hot, cool = (replace(FREE, cpu=CpuReading(temperature_c=degrees)) for degrees in (100.0, 65.0))
-    home.wait(60, hot)
-    assert (home.works, home.reason) == (False, "thermal")
-    home.wait(5, cool)
-    assert not home.works, "it has not cooled down enough to do much"
-    home.wait(5, cool)
-    assert home.works
+    node.wait(60, hot)
+    assert (node.trains, node.reason) == (False, "thermal")
+    node.wait(5, cool)
+    assert not node.trains, "it has not cooled down enough to do much"
+    node.wait(5, cool)
+    assert node.trains
 
 
-def test_the_temperature_of_an_unused_device_is_ignored(house: Build) -> None:
+def test_the_temperature_of_an_unused_device_is_ignored(harness: Build) -> None:
     """While torch loads, it is not yet known that training will use a GPU."""
-    home = house("[limits]\ncpu_temperature = 70")
+    node = harness("[limits]\ncpu_temperature = 70")
     hot = replace(FREE, cpu=CpuReading(temperature_c=90.0))
-    home.wait(5, hot)
-    assert home.duty < 1
-    home.devices = (CARD,)
-    home.wait(1, replace(hot, gpus=(GPU,)))
-    assert (home.duty, home.reason) == (1.0, "")
+    node.wait(5, hot)
+    assert node.duty < 1
+    node.devices = (CARD,)
+    node.wait(1, replace(hot, gpus=(GPU,)))
+    assert (node.duty, node.reason) == (1.0, "")
 
 
 class Faulty:
     """A driver that fails for some time."""
 
     def __init__(self, times: int) -> None:
-        self.left, self.looks = times, 0
+        self.left, self.reads = times, 0
 
     def read(self, *_: object) -> Readings:
-        self.looks += 1
-        if self.looks <= self.left:
+        self.reads += 1
+        if self.reads <= self.left:
             raise OSError("no such device")
         return FREE
 
 
-async def test_training_pauses_while_the_sensors_fail(house: Build, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_training_pauses_while_the_sensors_fail(
+    harness: Build, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(module, "POLL_EVERY_S", 0)
-    home = house()
+    node = harness()
     faulty = Faulty(module.MISSES_MAX)
-    monkeypatch.setattr(home, "read", faulty.read)
-    home.enforcer.start()
+    monkeypatch.setattr(node, "read", faulty.read)
+    node.enforcer.start()
     async with asyncio.timeout(30):
-        while faulty.looks <= module.MISSES_MAX + 1:
+        while faulty.reads <= module.MISSES_MAX + 1:
             await asyncio.sleep(0)
-    await home.enforcer.close()
-    assert [type(event) for event in home.inputs] == [inputs.Paused, inputs.Resumed]
+    await node.enforcer.close()
+    assert [type(event) for event in node.inputs] == [inputs.Paused, inputs.Resumed]
 
 
-def test_a_computer_stays_awake_while_it_has_work_and_is_on_mains(house: Build) -> None:
-    assert not house().enforcer.keeps_awake
-    home = house("[when]\nkeep_awake = true\non_battery = true")
-    home.wait(1, replace(FREE, asleep=""))
-    assert home.enforcer.keeps_awake
-    assert "kept awake" in [rule.seen for rule in home.enforcer.manners.rules]
-    home.wait(1, replace(FREE, asleep="tool: denied"))
-    assert home.works
-    assert "may fall asleep: tool: denied" in [rule.seen for rule in home.enforcer.manners.rules]
-    home.wait(1, replace(FREE, on_battery=True))
-    assert not home.enforcer.keeps_awake
-    home.wait(1)
-    home.enforcer.pause(PauseCommand())
-    assert not home.enforcer.keeps_awake
-    home.enforcer.resume()
-    assert home.enforcer.keeps_awake
-    home.is_done = True
-    assert not home.enforcer.keeps_awake
+def test_a_computer_stays_awake_while_it_has_work_and_is_on_mains(harness: Build) -> None:
+    assert not harness().enforcer.keeps_awake
+    node = harness("[when]\nkeep_awake = true\non_battery = true")
+    node.wait(1, replace(FREE, asleep=""))
+    assert node.enforcer.keeps_awake
+    assert "kept awake" in [rule.seen for rule in node.enforcer.manners.rules]
+    node.wait(1, replace(FREE, asleep="tool: denied"))
+    assert node.trains
+    assert "may fall asleep: tool: denied" in [rule.seen for rule in node.enforcer.manners.rules]
+    node.wait(1, replace(FREE, on_battery=True))
+    assert not node.enforcer.keeps_awake
+    node.wait(1)
+    node.enforcer.pause(PauseCommand())
+    assert not node.enforcer.keeps_awake
+    node.enforcer.resume()
+    assert node.enforcer.keeps_awake
+    node.is_done = True
+    assert not node.enforcer.keeps_awake
 
 
-def test_over_the_disk_limit_it_deletes_files_before_pausing(house: Build) -> None:
-    home = house('[limits]\ndisk = "20GB"')
+def test_over_the_disk_limit_it_deletes_files_before_pausing(harness: Build) -> None:
+    node = harness('[limits]\ndisk = "20GB"')
     much, less = replace(FREE, disk_used=21 * GB), replace(FREE, disk_used=19 * GB)
-    home.wait(10, much)
-    assert (home.thinned, home.works) == (1, True)
-    home.wait(60, less)
-    assert home.works
-    home.wait(30, much)
-    assert (home.thinned, home.works, home.reason) == (2, False, "disk_full")
-    assert "21.0 GB of 20.0 GB" in home.enforcer.manners.sentence
-    home.wait(1, less)
-    assert home.works
+    node.wait(10, much)
+    assert (node.thinned, node.trains) == (1, True)
+    node.wait(60, less)
+    assert node.trains
+    node.wait(30, much)
+    assert (node.thinned, node.trains, node.reason) == (2, False, "disk_full")
+    assert "21.0 GB of 20.0 GB" in node.enforcer.manners.sentence
+    node.wait(1, less)
+    assert node.trains
 
 
-def test_unchanged_state_is_not_written_again(house: Build, monkeypatch: pytest.MonkeyPatch) -> None:
-    home, written = house(), list[object]()
+def test_unchanged_state_is_not_written_again(harness: Build, monkeypatch: pytest.MonkeyPatch) -> None:
+    node, written = harness(), list[object]()
     monkeypatch.setattr(module, "write_private", lambda _, kept: written.append(kept))
 
-    async def live() -> None:
-        home.enforcer.start()
+    async def scenario() -> None:
+        node.enforcer.start()
         await asyncio.sleep(600)
 
-    run(live())
-    assert len(written) <= 1, "the day, once"
+    run(scenario())
+    assert len(written) <= 1, "only the date is saved"
 
 
-def test_a_driver_that_hangs_stops_the_work_but_not_the_daemon(
-    house: Build, monkeypatch: pytest.MonkeyPatch
+def test_a_hung_sensor_pauses_training_without_blocking_the_daemon(
+    harness: Build, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The hung thread must not block shutdown either."""
-    home, hangs = house(), threading.Event()
-    monkeypatch.setattr(home, "read", lambda *_: hangs.wait(30.0), raising=False)
+    node, hangs = harness(), threading.Event()
+    monkeypatch.setattr(node, "read", lambda *_: hangs.wait(30.0), raising=False)
     for name in ("LATE_S", "POLL_EVERY_S"):
         monkeypatch.setattr(module, name, 0.01)
 
-    async def live() -> None:
-        home.enforcer.start()
+    async def scenario() -> None:
+        node.enforcer.start()
         async with asyncio.timeout(5.0):
-            while home.works:
+            while node.trains:
                 await asyncio.sleep(0.01)
 
-    asyncio.run(live())
-    assert isinstance(home.inputs[-1], inputs.Paused)
+    asyncio.run(scenario())
+    assert isinstance(node.inputs[-1], inputs.Paused)
     assert [thread.name for thread in threading.enumerate() if thread.name.startswith("asyncio")] == []
 
 
-def test_traffic_of_a_day_is_counted_over_restarts(house: Build) -> None:
-    home = house('[limits]\nper_day = "20GB"', hour=22)
-    home.moved = (9 * GB, 4 * GB)
+def test_daily_traffic_is_counted_across_restarts(harness: Build) -> None:
+    node = harness('[limits]\nper_day = "20GB"', hour=22)
+    node.moved = (9 * GB, 4 * GB)
 
-    async def live() -> None:
-        home.enforcer.start()
+    async def scenario() -> None:
+        node.enforcer.start()
         await asyncio.sleep(61)  # then it is on disk
 
-    run(live())
-    home.moved = (0, 0)
-    home.start()
-    home.wait(1)
-    assert home.works
-    home.moved = (7 * GB, 0)
-    home.wait(1)
-    assert (home.works, home.reason, home.caps[2]) == (False, "quota", True)
-    assert home.enforcer.line.today == home.enforcer.line.month == 20 * GB
-    assert home.enforcer.manners.next == "resumes at 00:00"
-    home.time += timedelta(hours=2)
-    home.wait(1)
-    assert (home.works, home.caps[2]) == (True, False)
-    assert (home.enforcer.line.today, home.enforcer.line.month) == (0, 20 * GB)
+    run(scenario())
+    node.moved = (0, 0)
+    node.start()
+    node.wait(1)
+    assert node.trains
+    node.moved = (7 * GB, 0)
+    node.wait(1)
+    assert (node.trains, node.reason, node.caps[2]) == (False, "quota", True)
+    assert node.enforcer.line.today == node.enforcer.line.month == 20 * GB
+    assert node.enforcer.manners.next == "resumes at 00:00"
+    node.time += timedelta(hours=2)
+    node.wait(1)
+    assert (node.trains, node.caps[2]) == (True, False)
+    assert (node.enforcer.line.today, node.enforcer.line.month) == (0, 20 * GB)
 
 
-def test_peers_are_served_unless_the_network_forbids_it(house: Build) -> None:
-    home = house()
-    home.wait(1, replace(FREE, on_battery=True))
-    assert (home.works, home.caps[2]) == (False, False)
-    home.wait(1, replace(FREE, metered=True))
-    assert (home.works, home.caps[2]) == (False, True)
+def test_peers_are_served_unless_the_network_forbids_it(harness: Build) -> None:
+    node = harness()
+    node.wait(1, replace(FREE, on_battery=True))
+    assert (node.trains, node.caps[2]) == (False, False)
+    node.wait(1, replace(FREE, metered=True))
+    assert (node.trains, node.caps[2]) == (False, True)
 
 
-def test_transfer_rates_are_measured(house: Build) -> None:
-    home = house()
+def test_transfer_rates_are_measured(harness: Build) -> None:
+    node = harness()
     for second in range(20):
-        home.moved = (second * 1000, second * 3000)
-        home.wait(1)
-    assert (home.enforcer.line.up, home.enforcer.line.down) == (1000, 3000)
+        node.moved = (second * 1000, second * 3000)
+        node.wait(1)
+    assert (node.enforcer.line.up, node.enforcer.line.down) == (1000, 3000)
 
 
-def test_limits_reach_a_new_trainer_and_changes_apply_at_once(house: Build) -> None:
-    home = house("[limits]\nduty = 0.5")
-    home.wait(3)
-    assert home.told == [messages.SetLimits(duty=0.5)]
-    home.pid = 8
-    home.wait(3)
-    assert home.told == 2 * [messages.SetLimits(duty=0.5)]
-    home.enforcer.configure(read_config(b'[limits]\nduty = 0.9\ngpu_memory = "1GB"', "here"))
-    assert home.told[-1] == messages.SetLimits(duty=0.9, gpu_memory=GB)
+def test_limits_reach_a_new_trainer_and_changes_apply_at_once(harness: Build) -> None:
+    node = harness("[limits]\nduty = 0.5")
+    node.wait(3)
+    assert node.sent == [messages.SetLimits(duty=0.5)]
+    node.pid = 8
+    node.wait(3)
+    assert node.sent == 2 * [messages.SetLimits(duty=0.5)]
+    node.enforcer.configure(read_config(b'[limits]\nduty = 0.9\ngpu_memory = "1GB"', "here"))
+    assert node.sent[-1] == messages.SetLimits(duty=0.9, gpu_memory=GB)
 
 
-def test_the_strictest_reason_is_given(house: Build) -> None:
-    home = house('[when]\nhours = ["23:00-07:00"]')
+def test_the_strictest_reason_is_given(harness: Build) -> None:
+    node = harness('[when]\nhours = ["23:00-07:00"]')
     both = replace(FREE, on_battery=True, screen_idle_s=0.0)
-    home.wait(1, both)
-    assert home.reason == "schedule"
-    assert home.enforcer.manners.next == "", "nobody knows when the battery rests"
-    home.enforcer.pause(PauseCommand())
-    assert home.reason == "user"
+    node.wait(1, both)
+    assert node.reason == "schedule"
+    assert node.enforcer.manners.next == "", "the end of battery use is unknown"
+    node.enforcer.pause(PauseCommand())
+    assert node.reason == "user"
 
 
-def test_a_damaged_state_file_is_ignored(house: Build, tmp_path: Path) -> None:
+def test_a_damaged_state_file_is_ignored(harness: Build, tmp_path: Path) -> None:
     (tmp_path / "manners.json").write_bytes(b'{"pause": \xff')
-    assert house().works
+    assert harness().trains
 
 
-def test_the_gpu_is_not_polled_while_paused_on_battery(house: Build) -> None:
-    home = house()
-    home.devices, home.pid = (CARD,), None
+def test_the_gpu_is_not_polled_while_paused_on_battery(harness: Build) -> None:
+    node = harness()
+    node.devices, node.pid = (CARD,), None
 
-    async def live() -> None:
-        home.readings = replace(FREE, gpus=(replace(GPU, other="game", other_busy=0.9),))
-        home.enforcer.start()
+    async def scenario() -> None:
+        node.readings = replace(FREE, gpus=(replace(GPU, other="game", other_busy=0.9),))
+        node.enforcer.start()
         await asyncio.sleep(20)
-        assert (home.reason, home.query.gpus) == ("gpu_busy", (CARD,)), "to see the game end"
-        home.readings = replace(FREE, on_battery=True)
+        assert (node.reason, node.query.gpus) == ("gpu_busy", (CARD,)), "to see the game end"
+        node.readings = replace(FREE, on_battery=True)
         await asyncio.sleep(3)
-        assert home.query.gpus == ()
+        assert node.query.gpus == ()
 
-    run(live())
+    run(scenario())

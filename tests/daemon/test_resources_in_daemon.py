@@ -14,11 +14,11 @@ pytestmark = pytest.mark.usefixtures("short_timers")
 
 
 def digest(folder: Path) -> str:
-    """Of all files of a folder."""
+    """Hash all files in a folder."""
     return hashlib.sha256(b"".join(path.read_bytes() for path in sorted(folder.iterdir()))).hexdigest()
 
 
-@pytest.mark.skipif(not Path("/proc").exists(), reason="a script is called like its interpreter here")
+@pytest.mark.skipif(not Path("/proc").exists(), reason="scripts take their interpreter's name here")
 def test_a_game_gets_the_computer_and_no_step_is_lost(home: Home, tmp_path: Path) -> None:
     game = tmp_path / "some-game"
     game.write_text("#!/bin/sh\nread answer\n")
@@ -28,15 +28,15 @@ def test_a_game_gets_the_computer_and_no_step_is_lost(home: Home, tmp_path: Path
     home.trains()
     home.until(lambda status: status.node.step > 100, "it does not train")
     with subprocess.Popen([game], stdin=subprocess.PIPE) as playing:
-        paused = home.until(lambda status: status.node.state == "paused", "it goes on beside the game")
+        paused = home.until(lambda status: status.node.state == "paused", "it does not pause")
         assert (paused.manners.reason, paused.node.reason) == ("app_running", "Some-Game.exe is running")
-        rests = home.until(lambda status: status.trainer_pid is None, "it keeps its memory")
-        step, kept = rests.node.step, digest(home.folder.checkpoint)
-        assert step == rests.node.saved_step >= paused.node.saved_step
+        unloaded = home.until(lambda status: status.trainer_pid is None, "it keeps its memory")
+        step, kept = unloaded.node.step, digest(home.folder.checkpoint)
+        assert step == unloaded.node.saved_step >= paused.node.saved_step
         assert home.now().node.step == step
         assert digest(home.folder.checkpoint) == kept
         playing.communicate(b"\n")
-    home.until(lambda status: status.node.step > step, "it does not go on")
+    home.until(lambda status: status.node.step > step, "training does not resume")
     assert f"trainer_ready step={step} " in home.log
     assert home.call("stop").code == 0
 
@@ -60,8 +60,8 @@ def test_a_pause_and_the_history_survive_a_restart(home: Home) -> None:
     assert (again.node.state, again.trainer_pid) == ("paused", None)
     assert again.node.step > 100
     home.until(lambda _: read(home.folder.path)[-1].boot > boot, "it measures nothing")
-    assert read(home.folder.path)[-1].step > 100, "the curve begins again"
+    assert read(home.folder.path)[-1].step > 100, "the curve restarted"
     assert len({point.boot for point in read(home.folder.path)}) == 2
     assert home.call("resume").code == 0
-    home.until(lambda status: status.node.step > again.node.step, "it does not go on")
+    home.until(lambda status: status.node.step > again.node.step, "training does not resume")
     assert f"trainer_ready step={again.node.step} " in home.log

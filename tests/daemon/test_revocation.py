@@ -1,7 +1,8 @@
-"""`swarm revoke` among real daemons: out at once, everywhere, and not let in again."""
+"""A revoked member is disconnected from all daemons at once, and cannot rejoin."""
 
 import pytest
 
+from p2ptrain.daemon.membership import REVOKED
 from p2ptrain.net.members.swarm_state import SwarmState, read_state
 from p2ptrain.protocol.types import peer_from_text, peer_text
 from tests.daemon.conftest import MakeHome
@@ -31,35 +32,35 @@ def all_connected(homes: MakeHome) -> list[Home]:
     return made
 
 
-def test_among_daemons(homes: MakeHome) -> None:
-    """One story, because three daemons take seconds to start."""
+def test_revocation_reaches_all_daemons(homes: MakeHome) -> None:
+    """These checks share one test, because three daemons take seconds to start."""
     founder, good, bad = all_connected(homes)
     revoked = bad.now().peer
     assert founder.call("swarm", "revoke", revoked[:8], "--yes").code == 0
 
     # The revoked member is disconnected at once.
-    until(lambda: connected(bad) == set(), "the revoked is still connected")
-    until(lambda: connected(founder) == {good.now().peer}, "the good are not connected")
-    until(lambda: connected(good) == {founder.now().peer}, "the good are not connected")
-    assert "the swarm revoked this membership" in bad.log
-    until(lambda: "the swarm revoked this membership" in bad.now().node.reason, "it is not said why")
+    until(lambda: connected(bad) == set(), "the revoked member is still connected")
+    until(lambda: connected(founder) == {good.now().peer}, "the other members are not connected")
+    until(lambda: connected(good) == {founder.now().peer}, "the other members are not connected")
+    assert REVOKED in bad.log
+    until(lambda: REVOKED in bad.now().node.reason, "the reason is not shown")
     assert "revoked" in bad.call("status").out
     assert all("revoked" not in home.now().node.reason for home in (founder, good))
 
-    # Everyone keeps it and shows it.
+    # The other members save and show the revocation.
     for home in (founder, good):
         assert state_of(home).revoked == {peer_from_text(revoked)}
         assert home.call("swarm", "show", "--json").json["revoked"] == [revoked]
         assert "revoked members" in home.log
 
     # No invite brings it back.
-    said = bad.join(founder.invite())
-    assert said.code == 4
+    outcome = bad.join(founder.invite())
+    assert outcome.code == 4
 
     # Only the founder can revoke.
-    said = good.call("swarm", "revoke", founder.now().peer[:8], "--yes")
-    assert said.code == 2
-    assert "did not create `test`" in said.err
+    outcome = good.call("swarm", "revoke", founder.now().peer[:8], "--yes")
+    assert outcome.code == 2
+    assert "did not create `test`" in outcome.err
 
     withdraws_an_invite(founder, homes)
 
@@ -73,8 +74,8 @@ def withdraws_an_invite(founder: Home, homes: MakeHome) -> None:
     assert (listed["state"], listed["used"], listed["left"]) == ("open", 1, 1)
     assert founder.call("invite", "revoke", made["id"]).code == 0
     assert f"{made['id']}  revoked" in founder.call("invite", "list").out
-    said = homes("two").join(made["invite"])
-    assert said.code == 4
+    outcome = homes("two").join(made["invite"])
+    assert outcome.code == 4
 
 
 # -- without a daemon --------------------------------------------------------------------------------
@@ -86,16 +87,16 @@ def founder(home: Home) -> Home:
     return home
 
 
-SOMEBODY = "a" * 52
+PEER = "a" * 52
 
 
 def test_revoking_without_a_daemon_is_saved_and_can_be_undone(founder: Home) -> None:
-    said = founder.call("swarm", "revoke", SOMEBODY, "--yes")
-    assert said.code == 0
-    assert "`p2ptrain start" in said.err
-    assert state_of(founder).revoked == {peer_from_text(SOMEBODY)}
+    outcome = founder.call("swarm", "revoke", PEER, "--yes")
+    assert outcome.code == 0
+    assert "`p2ptrain start" in outcome.err
+    assert state_of(founder).revoked == {peer_from_text(PEER)}
     before = state_of(founder).version
-    assert founder.call("swarm", "revoke", SOMEBODY, "--yes").code == 0
+    assert founder.call("swarm", "revoke", PEER, "--yes").code == 0
     assert state_of(founder).version == before
     assert founder.call("swarm", "revoke", "aaaa", "--undo").code == 0
     assert state_of(founder).revoked == set()
@@ -103,31 +104,31 @@ def test_revoking_without_a_daemon_is_saved_and_can_be_undone(founder: Home) -> 
 
 
 def test_revoking_needs_confirmation(founder: Home) -> None:
-    assert founder.call("swarm", "revoke", SOMEBODY, stdin="n\n").code == 130
+    assert founder.call("swarm", "revoke", PEER, stdin="n\n").code == 130
     assert state_of(founder) == SwarmState()
-    assert founder.call("swarm", "revoke", SOMEBODY, stdin="y\n").code == 0
+    assert founder.call("swarm", "revoke", PEER, stdin="y\n").code == 0
 
 
-@pytest.mark.parametrize("text", ["1", "", "zzzz", "ä", SOMEBODY[1:] + "1"])
+@pytest.mark.parametrize("text", ["1", "", "zzzz", "ä", PEER[1:] + "1"])
 def test_an_unknown_member_is_reported(text: str, founder: Home) -> None:
-    said = founder.call("swarm", "revoke", text, "--yes")
-    assert said.code == 2
-    assert "no member's id begins with" in said.err
-    assert "fix: known members: " in said.err
+    outcome = founder.call("swarm", "revoke", text, "--yes")
+    assert outcome.code == 2
+    assert "no member's id begins with" in outcome.err
+    assert "fix: known members: " in outcome.err
 
 
 def test_the_founder_cannot_revoke_itself(founder: Home) -> None:
     own = founder.folder.membership().member.peer
-    said = founder.call("swarm", "revoke", peer_text(own), "--yes")
-    assert said.code == 2
-    assert "cannot be revoked" in said.err
+    outcome = founder.call("swarm", "revoke", peer_text(own), "--yes")
+    assert outcome.code == 2
+    assert "cannot be revoked" in outcome.err
 
 
-def test_a_damaged_state_is_named_with_what_to_do(founder: Home) -> None:
+def test_a_damaged_state_is_reported_with_a_fix(founder: Home) -> None:
     path = founder.folder.path / "state"
     path.write_bytes(b"garbage")
-    for command in (("start",), ("swarm", "show"), ("swarm", "revoke", SOMEBODY, "--yes")):
-        said = founder.call(*command)
-        assert said.code == 2
-        assert f"{path} is damaged" in said.err
-        assert "delete it" in said.err
+    for command in (("start",), ("swarm", "show"), ("swarm", "revoke", PEER, "--yes")):
+        outcome = founder.call(*command)
+        assert outcome.code == 2
+        assert f"{path} is damaged" in outcome.err
+        assert "delete it" in outcome.err

@@ -35,9 +35,9 @@ linux_only = pytest.mark.skipif(not Path("/proc").exists(), reason="this is not 
 
 def test_real_readings_are_plausible_or_unknown(tmp_path: Path) -> None:
     (tmp_path / "file").write_bytes(bytes(100_000))
-    senses = SystemSensors(tmp_path)
+    reader = SystemSensors(tmp_path)
     for now in (0.0, 0.5, 100.0):
-        found = senses.read(SensorQuery(("no such program", Path(os.sys.executable).name)), now)  # type: ignore[attr-defined]
+        found = reader.read(SensorQuery(("no such program", Path(os.sys.executable).name)), now)  # type: ignore[attr-defined]
         assert found.screen_idle_s is None or found.screen_idle_s >= 0
         assert found.metered in (None, False, True)
         assert found.on_battery in (None, False, True)
@@ -82,11 +82,11 @@ def test_a_missing_or_failing_tool_gives_no_output() -> None:
 
 @linux_only
 def test_a_tool_keeps_the_computer_awake_until_it_is_released_or_this_process_ends() -> None:
-    holder = SleepInhibitor("sh", "-c", "cat; exit 1")
-    assert [holder.hold(), holder.hold()] == ["", ""]
+    inhibitor = SleepInhibitor("sh", "-c", "cat; exit 1")
+    assert [inhibitor.hold(), inhibitor.hold()] == ["", ""]
     held = [child for child in psutil.Process().children() if "cat; exit 1" in child.cmdline()]
     assert len(held) == 1
-    holder.release()
+    inhibitor.release()
     assert not held[0].is_running()
 
 
@@ -98,18 +98,18 @@ def test_a_tool_keeps_the_computer_awake_until_it_is_released_or_this_process_en
     ],
 )
 def test_a_tool_that_cannot_keep_the_computer_awake_says_why(command: tuple[str, ...], why: str) -> None:
-    holder = SleepInhibitor(*command)
-    while not holder.hold():  # it ends when it gets the time to
+    inhibitor = SleepInhibitor(*command)
+    while not inhibitor.hold():  # the tool may be slow to exit
         pass
-    assert holder.hold().startswith(why)
-    holder.release()
+    assert inhibitor.hold().startswith(why)
+    inhibitor.release()
 
 
 # -- Linux -------------------------------------------------------------------------------------------
 
 
 class Desktop:
-    """Answers `busctl` as recorded from a real one."""
+    """Replays `busctl` replies recorded on real desktops."""
 
     def __init__(self, **answers: str) -> None:
         self.answers, self.asked = answers, 0
@@ -127,12 +127,12 @@ def linux(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Callable[[Desktop]
     return lambda desktop: Linux(desktop.run, Wayland(), SimpleNamespace(idle_s=lambda: None), tmp_path)
 
 
-@pytest.mark.parametrize(("said", "metered"), [(0, None), (1, True), (2, False), (3, True), (4, False)])
-def test_network_manager(linux: Any, said: int, metered: bool | None) -> None:
-    assert linux(Desktop(Metered=f'{{"type":"u","data":{said}}}')).metered() is metered
+@pytest.mark.parametrize(("value", "metered"), [(0, None), (1, True), (2, False), (3, True), (4, False)])
+def test_network_manager(linux: Any, value: int, metered: bool | None) -> None:
+    assert linux(Desktop(Metered=f'{{"type":"u","data":{value}}}')).metered() is metered
 
 
-def test_without_a_desktop_nothing_is_known_and_it_is_not_asked_all_the_time(linux: Any) -> None:
+def test_a_missing_desktop_is_not_polled_repeatedly(linux: Any) -> None:
     desktop = Desktop()
     system = linux(desktop)
     assert [system.screen_idle_s() for _ in range(50)] == 50 * [None]
@@ -150,7 +150,7 @@ def test_gnome(linux: Any) -> None:
 def test_a_new_desktop_is_found_after_the_clock_is_set_back(
     linux: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another system on the same computer may leave it hours ahead, until the internet says the time."""
+    """On a dual-boot computer the clock can be hours ahead until it is synchronised."""
     monkeypatch.setattr(module, "SEARCH_EVERY_S", 0.0)
     desktop = Desktop()
     system = linux(desktop)
@@ -247,7 +247,7 @@ def requests(data: bytes) -> list[tuple[int, int]]:
 
 
 def test_macos(tmp_path: Path) -> None:
-    """The line is of `ioreg -c IOHIDSystem -d 4`."""
+    """The sample is output from `ioreg -c IOHIDSystem -d 4`."""
     answer = '    |   "HIDServiceSupport" = Yes\n    |   "HIDIdleTime" = 4166916541\n'
     system = MacOS(lambda _: answer, tmp_path)
     assert system.screen_idle_s() == pytest.approx(4.167, abs=0.001)
@@ -257,7 +257,7 @@ def test_macos(tmp_path: Path) -> None:
 
 
 class Libraries(SimpleNamespace):
-    """Windows' functions; each writes into what it is given, as the real ones do."""
+    """Fake Windows APIs, which write to their output arguments like the real ones."""
 
     def __init__(self, now: int, last: int, screen: int = 5, cost: int = 1, failed: int = 0) -> None:
         def fields(pointer: Any) -> Any:
@@ -288,7 +288,7 @@ class Libraries(SimpleNamespace):
 
 def test_windows() -> None:
     assert Windows(Libraries(now=90_000, last=30_000)).screen_idle_s() == 60.0
-    assert Windows(Libraries(now=1_000, last=2**32 - 1_000)).screen_idle_s() == 2.0, "its count began again"
+    assert Windows(Libraries(now=1_000, last=2**32 - 1_000)).screen_idle_s() == 2.0, "the counter wrapped"
     assert Windows(Libraries(now=-1_000, last=2**32 - 3_000)).screen_idle_s() == 2.0, "ctypes reads it signed"
     assert Windows(Libraries(now=90_000, last=30_000, screen=2)).screen_idle_s() == 0.0, (
         "a game fills the screen"
@@ -305,7 +305,7 @@ def test_windows() -> None:
 
 
 class Driver:
-    """The functions of `pynvml` that are used, for one GPU; here in small letters."""
+    """A fake `pynvml` with one GPU. Its methods are defined in lower case."""
 
     def __getattr__(self, name: str) -> Any:
         return object.__getattribute__(self, name.lower())
@@ -361,7 +361,7 @@ CARD = DeviceInfo("cuda:0", "RTX 3060", "GPU-1")
         ([(7, 50), (8, 45)], [7], "game.exe", 0.45),
         ([(7, 50), (9, 45)], [7, 9], "", 0.0),  # another daemon's trainer
         ([(7, 50), (404, 45)], [7], "", 0.0),  # gone already
-        ([(1007, 90)], [1007], "", None),  # a container: the numbers are the host's
+        ([(1007, 90)], [1007], "", None),  # a container: these are host pids
     ],
 )
 def test_the_busiest_other_gpu_program_is_found(
@@ -374,7 +374,7 @@ def test_the_busiest_other_gpu_program_is_found(
     assert (gpu.busy, gpu.temperature_c, gpu.power_w, gpu.memory_total) == (0.74, 61.0, None, 12 * 10**9)
 
 
-def test_a_game_is_still_seen_when_the_trainer_has_given_its_memory_back() -> None:
+def test_a_game_is_still_detected_after_the_trainer_is_unloaded() -> None:
     driver = Driver([(8, 45)], computing=[8])
     nvidia = Nvidia(driver, PROGRAMS.get)
     assert nvidia.read(CARD, None, 0.0).other_busy is None
@@ -392,20 +392,20 @@ def test_only_new_gpu_samples_are_read() -> None:
     assert driver.since == 1008
 
 
-def test_a_driver_that_comes_later_is_found() -> None:
+def test_a_driver_loaded_later_is_found() -> None:
     driver = Driver()
     driver.works = False
     nvidia = Nvidia(driver, PROGRAMS.get)
     assert nvidia.read(CARD, 7, 0.0).busy is None
     driver.works = True
-    assert nvidia.read(CARD, 7, 1.0).busy is None, "it is not tried all the time"
+    assert nvidia.read(CARD, 7, 1.0).busy is None, "retries are rate-limited"
     assert nvidia.read(CARD, 7, 301.0).busy == 0.74
 
 
 # -- doctor ------------------------------------------------------------------------------------------
 
 
-def test_doctor_says_what_cannot_be_seen() -> None:
+def test_doctor_reports_unavailable_sensors() -> None:
     assert "2 m ago" in computer.use(Conditions(), 120.0, inf).seen
     assert computer.use(Conditions(), None, inf).state == "skipped"
     blind = computer.use(Conditions(idle=600), None, inf)  # type: ignore[arg-type]

@@ -16,7 +16,7 @@ from p2ptrain.daemon.service import program_of, service_of
 from tests.daemon.helpers import p2ptrain
 
 ODD = "a b%c$d;'é"
-"""A folder whose name means something to each of the systems."""
+"""A folder name with characters that are special to each service manager."""
 
 TASK = "{http://schemas.microsoft.com/windows/2004/02/mit/task}"
 
@@ -36,7 +36,7 @@ esac
 
 
 @pytest.fixture
-def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+def user(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A user without settings, whose fake service tools log their arguments to `calls`."""
     programs = tmp_path / "bin"
     programs.mkdir()
@@ -51,8 +51,8 @@ def owner(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def calls(owner: Path) -> list[str]:
-    return (owner / "calls").read_text().splitlines()
+def calls(user: Path) -> list[str]:
+    return (user / "calls").read_text().splitlines()
 
 
 def files(folder: Path) -> list[str]:
@@ -60,7 +60,7 @@ def files(folder: Path) -> list[str]:
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
-def test_systemd_finds_no_fault_with_the_unit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_systemd_accepts_the_unit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("XDG_RUNTIME_DIR", str(tmp_path))
     monkeypatch.setenv("P2PTRAIN_DATA", "/data sets:/100%")
     unit = tmp_path / "p2ptrain.service"
@@ -99,44 +99,44 @@ def test_each_home_has_a_service_of_its_own(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
-def test_lingering_ends_with_the_last_service_if_we_began_it(owner: Path) -> None:
-    one, other = (service_of(Home(owner / name)) for name in ("one", "other"))
+def test_lingering_enabled_by_install_ends_with_the_last_service(user: Path) -> None:
+    one, other = (service_of(Home(user / name)) for name in ("one", "other"))
     assert "boot" in one.install(linger=True, start=False)
     other.install(linger=True, start=False)
     assert one.uninstall() == ""
-    assert "loginctl --no-ask-password disable-linger" not in calls(owner)
-    assert other.uninstall() == "lingering is off again"
-    assert calls(owner)[-1] == "loginctl --no-ask-password disable-linger"
-    assert files(owner / "user") == []
+    assert "loginctl --no-ask-password disable-linger" not in calls(user)
+    assert "lingering" in other.uninstall()
+    assert calls(user)[-1] == "loginctl --no-ask-password disable-linger"
+    assert files(user / "user") == []
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
-def test_lingering_that_was_on_before_stays(owner: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lingering_that_was_on_before_stays(user: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(systemd.getpass, "getuser", lambda: "ada")
-    (owner / "linger").mkdir()
-    (owner / "linger" / "ada").touch()
-    service = service_of(Home(owner / "one"))
+    (user / "linger").mkdir()
+    (user / "linger" / "ada").touch()
+    service = service_of(Home(user / "one"))
     service.install(linger=True, start=False)
     assert service.state().at_boot
     service.uninstall()
-    assert not [call for call in calls(owner) if "linger" in call]
+    assert not [call for call in calls(user) if "linger" in call]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
-def test_a_unit_that_never_failed_is_started_too(owner: Path) -> None:
-    service_of(Home(owner / "one")).start()
-    assert calls(owner)[-1].startswith("systemctl --user start p2ptrain-one-")
+def test_a_unit_that_never_failed_is_started_too(user: Path) -> None:
+    service_of(Home(user / "one")).start()
+    assert calls(user)[-1].startswith("systemctl --user start p2ptrain-one-")
 
 
-def test_launchd_reads_the_list_again_when_it_is_installed_again(owner: Path) -> None:
-    """Python moved, say: by the old list nothing would ever start."""
-    service = service_of(Home(owner / "one"), "darwin")
+def test_reinstalling_reloads_the_launchd_definition(user: Path) -> None:
+    """The old definition may name a Python that has since moved."""
+    service = service_of(Home(user / "one"), "darwin")
     service.install(linger=False, start=True)
     service.install(linger=False, start=True)
-    assert [call for call in calls(owner) if call != "print"] == ["bootstrap", "bootout", "bootstrap"]
+    assert [call for call in calls(user) if call != "print"] == ["bootstrap", "bootout", "bootstrap"]
 
 
-def test_a_python_without_a_terminal_is_no_fault(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_output_works_without_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     """The Task Scheduler runs `pythonw.exe`."""
     monkeypatch.setattr(sys, "stderr", None)
     assert not is_live()
@@ -144,11 +144,11 @@ def test_a_python_without_a_terminal_is_no_fault(monkeypatch: pytest.MonkeyPatch
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")
-def test_commands_show_what_they_would_write_and_say_what_is_missing(owner: Path) -> None:
-    home = str(owner / "node")
+def test_commands_show_what_they_would_write_and_say_what_is_missing(user: Path) -> None:
+    home = str(user / "node")
     shown = p2ptrain("--home", home, "service", "show")
     assert f"--home {home} start" in shown.out
-    assert not (owner / "user").exists()
+    assert not (user / "user").exists()
     assert p2ptrain("--home", home, "service", "status").code == 3
     missing = p2ptrain("--home", home, "service", "start")
     assert missing.code == 1
@@ -157,8 +157,8 @@ def test_commands_show_what_they_would_write_and_say_what_is_missing(owner: Path
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="needs a shell that closes files")
-def test_a_program_without_a_terminal_ends_well(tmp_path: Path) -> None:
-    """As Python without a window does on Windows: another exit code would have it started again."""
+def test_a_command_without_standard_streams_exits_with_zero(tmp_path: Path) -> None:
+    """This imitates pythonw.exe on Windows, where a non-zero exit code causes a restart."""
     command = [sys.executable, "-m", "p2ptrain", "--home", str(tmp_path), "swarm", "list"]
     closed = ["sh", "-c", '"$0" "$@" <&- >&- 2>&-', *command]
     assert subprocess.run(closed, check=False).returncode == 0

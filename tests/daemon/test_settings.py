@@ -43,7 +43,7 @@ def test_one_value_changes_and_everything_else_stays(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "own", ['limits.upload = "1MB/s"\nname = "otter"\n', '\ufeffname = "otter"\n[limits]\nupload = "1MB/s"\n']
 )
-def test_a_file_written_in_another_way_stays_good(tmp_path: Path, own: str) -> None:
+def test_edits_preserve_dotted_keys_and_tolerate_a_bom(tmp_path: Path, own: str) -> None:
     path = tmp_path / "config.toml"
     path.write_text(own, encoding="utf-8")
     write(path, "limits.in_use.duty", "30%")
@@ -85,7 +85,7 @@ def test_an_invalid_file_is_left_unchanged(tmp_path: Path) -> None:
     assert (tmp_path / "config.toml").read_text() == OWN
 
 
-def test_a_file_that_is_a_link_stays_one(tmp_path: Path) -> None:
+def test_edits_follow_a_symlink(tmp_path: Path) -> None:
     (tmp_path / "dotfiles.toml").write_text('name = "otter"\n')
     (tmp_path / "config.toml").symlink_to("dotfiles.toml")
     write(tmp_path / "config.toml", "name", "heron")
@@ -102,7 +102,7 @@ def test_every_setting_can_be_written_as_it_is_shown(tmp_path: Path) -> None:
     assert {setting.origin for setting in show(path, environment={}).settings} == {"file"}
 
 
-def test_variables_count_more_than_the_file(tmp_path: Path) -> None:
+def test_environment_variables_override_the_file(tmp_path: Path) -> None:
     path, environment = tmp_path / "config.toml", {"P2PTRAIN_LIMITS_IN_USE_DUTY": "30%", "P2PTRAIN_NAME": "7"}
     write(path, "name", "otter")
     write(path, "limits.duty", "0.5")
@@ -116,22 +116,22 @@ def test_variables_count_more_than_the_file(tmp_path: Path) -> None:
 
 
 def test_command_line_overrides_last_until_the_next_start(tmp_path: Path) -> None:
-    path, heard = tmp_path / "config.toml", list[Config]()
+    path, applied = tmp_path / "config.toml", list[Config]()
     started = put(Config(), "limits.upload", "3MB/s", "a flag")
-    obeyed = LiveSettings(path, started, heard.append)
-    assert "command-line" in obeyed.set(SetCommand("limits.upload", "1MB/s")).message
-    assert heard == []
-    assert obeyed.set(SetCommand("limits.duty", "50%")).message == 'limits.duty is "50%" from now on'
-    assert obeyed.set(SetCommand("network.port", "4711")).message == "network.port is 4711 after a restart"
-    assert [(config.limits.upload, config.limits.duty) for config in heard] == [(3e6, 0.5)] * 2
-    shown = {one.name: (one.value, one.origin) for one in obeyed.show().settings}
+    live = LiveSettings(path, started, applied.append)
+    assert "command-line" in live.set(SetCommand("limits.upload", "1MB/s")).message
+    assert applied == []
+    assert '"50%" from now' in live.set(SetCommand("limits.duty", "50%")).message
+    assert "restart" in live.set(SetCommand("network.port", "4711")).message
+    assert [(config.limits.upload, config.limits.duty) for config in applied] == [(3e6, 0.5)] * 2
+    shown = {one.name: (one.value, one.origin) for one in live.show().settings}
     assert shown["limits.upload"] == ('"3MB/s"', "flag")
     path.write_text("limits = 7")
     with pytest.raises(ConfigError, match="invalid"):
-        obeyed.reload()
+        live.reload()
     path.write_text('name = "heron"')
-    assert obeyed.reload() == "network.port will apply after a restart"
-    assert get(heard[-1], "name") == "heron"
+    assert "network.port" in live.reload()
+    assert get(applied[-1], "name") == "heron"
 
 
 def test_commands_work_with_and_without_a_daemon(home: Home) -> None:

@@ -1,4 +1,4 @@
-"""Settings and invites as people type and paste them, and what commands say when something is amiss."""
+"""Settings and invites as people type and paste them, and the resulting error messages."""
 
 import errno
 import json
@@ -53,7 +53,7 @@ def test_bits_and_bytes(text):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_settings_are_shown_as_they_are_meant(home, encoding):
+def test_settings_from_windows_editors_are_read_correctly(home, encoding):
     text = "name = 'Ana \"J\"'\r\n[training]\r\ndata = 'D:\\new'\r\ndevice = 'GPU 1'\r\n"
     (home.home / "config.toml").write_bytes(text.encode(encoding))
     shown = [home.call("config", "get", name).out for name in ("name", "training.data", "training.device")]
@@ -73,7 +73,7 @@ def test_settings_are_shown_as_they_are_meant(home, encoding):
         ('network.listen = "192.0.2.7"', "no address"),
     ],
 )
-def test_settings_are_tried(home, line, words, monkeypatch):
+def test_config_check_finds_unusable_settings(home, line, words, monkeypatch):
     monkeypatch.setattr("p2ptrain.daemon.doctor.gpu.PROBE_TIMEOUT_S", 60.0)
     (home.home / "config.toml").write_text(line, "utf-8")
     checked = home.call("config", "check")
@@ -81,7 +81,7 @@ def test_settings_are_tried(home, line, words, monkeypatch):
     assert words in checked.err
 
 
-def test_a_wrong_setting_can_be_replaced_and_a_path_holds_from_anywhere(home, tmp_path, monkeypatch):
+def test_an_invalid_setting_can_be_replaced_and_paths_become_absolute(home, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (home.home / "config.toml").write_text('[training]\ndata = "D:\\new"')
     assert "no folder" in home.call("config", "set", "training.data", '"my photos"').err
@@ -109,7 +109,7 @@ def test_members_whose_data_differ_are_reported(homes, mine, tmp_path):
     assert second.call("join", first.invite(), "--yes", "--trust", mine).code == 0
     second.start()
     for home in (first, second):
-        (warning,) = home.until(lambda status: status.warnings, "it is not told").warnings
+        (warning,) = home.until(lambda status: status.warnings, "there is no warning").warnings
         assert "cats" in warning
         assert "Cats" in warning
         assert "its data differ" in home.call("peers").out
@@ -133,21 +133,21 @@ def test_members_whose_data_differ_are_reported(homes, mine, tmp_path):
 )
 def test_an_invite_survives_chats_and_mails(home, form):
     home.found()
-    word = home.invite()
-    assert decode_invite(form.format(word[:99], word[99:])) == decode_invite(word)
+    invite = home.invite()
+    assert decode_invite(form.format(invite[:99], invite[99:])) == decode_invite(invite)
 
 
 def test_join_asks_for_the_invite_and_never_joins_unasked(homes, monkeypatch):
     founder, friend = homes("founder"), homes("friend")
     founder.found()
     founder.start("bootstrap")
-    word = founder.invite("--uses", "1")
-    unasked = friend.call("join", word)
+    invite = founder.invite("--uses", "1")
+    unasked = friend.call("join", invite)
     assert (unasked.code, "--yes" in unasked.err) == (2, True)
     monkeypatch.setattr(sys, "stdin", StringIO("n\n"))
     with pytest.raises(click.Abort):
-        join.confirm_without_terminal(decode_invite(word))
-    assert friend.call("join", "--trust", PACED, stdin=f"{word[:80]}\n{word[80:]}\ny\n").code == 0
+        join.confirm_without_terminal(decode_invite(invite))
+    assert friend.call("join", "--trust", PACED, stdin=f"{invite[:80]}\n{invite[80:]}\ny\n").code == 0
     assert friend.folder.swarm == founder.folder.swarm
 
 
@@ -172,15 +172,15 @@ def test_the_terminal_gets_sentences():
 
 
 @pytest.mark.parametrize(
-    ("left", "way"), [("uv-receipt.toml", "uv tool"), ("pipx_metadata.json", "pipx"), ("x", "pip")]
+    ("marker", "method"), [("uv-receipt.toml", "uv tool"), ("pipx_metadata.json", "pipx"), ("x", "pip")]
 )
-def test_an_update_comes_from_where_p2ptrain_came_and_never_by_name(tmp_path, monkeypatch, left, way):
+def test_updates_use_the_original_source_and_never_a_package_name(tmp_path, monkeypatch, marker, method):
     clone, package = tmp_path / "my clone", tmp_path / "site-packages" / "p2ptrain"
     (clone / ".git").mkdir(parents=True)
-    (tmp_path / left).touch()
+    (tmp_path / marker).touch()
     monkeypatch.setattr(update, "origin", lambda: {"url": clone.as_uri(), "dir_info": {}})
     found = update.installation(tmp_path, package)
-    assert (found.method, found.first[2:4], found.update[-1]) == (way, (str(clone), "pull"), str(clone))
+    assert (found.method, found.first[2:4], found.update[-1]) == (method, (str(clone), "pull"), str(clone))
     monkeypatch.setattr(update, "origin", dict)
     with pytest.raises(P2PTrainError, match="not from a clone"):
         update.installation(tmp_path, package)

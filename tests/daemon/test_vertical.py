@@ -1,4 +1,4 @@
-"""Two real daemons hold different columns of `digits`: rows are found by blinded names, both know more."""
+"""Two real daemons with different columns of `digits` match rows privately and beat training alone."""
 
 from pathlib import Path
 
@@ -7,7 +7,7 @@ from tests.daemon.helpers import end_in_order
 
 STEPS = 400
 BEST_ALONE = 0.83
-"""With the columns of one of them, in as many steps."""
+"""The accuracy with one peer's columns after the same number of steps."""
 
 
 def test_two_halves_of_each_digit_are_learned_together(tmp_path: Path) -> None:
@@ -25,7 +25,7 @@ def test_two_halves_of_each_digit_are_learned_together(tmp_path: Path) -> None:
         seen = [home.now() for home in homes]
         left = [file.name for home in homes for file in home.folder.blobs.glob("*.names")]
         end_in_order(homes)
-    assert not left, "names that anybody could read stay where they are for a moment"
+    assert not left, "unblinded row names were left on disk"
     for status in seen:
         assert status.notes.get("columns_taken", 0) > 0
         assert not status.notes.get("peer_charged")

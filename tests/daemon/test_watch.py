@@ -40,11 +40,11 @@ def status() -> Status:
 
 
 class Watched:
-    """A control server with nothing but a watch behind it."""
+    """A control server that serves only the watch feed."""
 
     def __init__(self, folder: Path) -> None:
-        self.watching = WatchFeed(status, folder)
-        self.watch = self.watching.frames
+        self.feed = WatchFeed(status, folder)
+        self.watch = self.feed.frames
         self.path = folder / "control.json"
         self.server = ControlServer(self, self.path, "now", "test")  # type: ignore[arg-type]
 
@@ -58,7 +58,7 @@ async def watched(tmp_path: Path) -> AsyncIterator[Watched]:
     watched = Watched(tmp_path)
     await watched.server.start()
     yield watched
-    watched.watching.close()
+    watched.feed.close()
     await watched.server.close()
 
 
@@ -72,29 +72,31 @@ def log(tmp_path: Path) -> Iterator[None]:
     logger.propagate = before[1]
 
 
-async def test_the_first_frame_brings_the_past_and_later_ones_news(watched: Watched, tmp_path: Path) -> None:
+async def test_the_first_frame_has_the_history_and_later_ones_have_updates(
+    watched: Watched, tmp_path: Path
+) -> None:
     history = History(tmp_path, lambda _: None)
     for step in range(5):
         history.add(point(step))
     history.add(turn(2))
     history.close()
-    watched.watching.add(point(4))  # is on disk already
-    watched.watching.add(point(5))  # is not yet
+    watched.feed.add(point(4))  # is on disk already
+    watched.feed.add(point(5))  # is not yet
     async with contextlib.aclosing(watch(watched.endpoint, 0.1)) as frames:
         first = await anext(frames)
         assert [one.step for one in first.points] == [0, 1, 2, 3, 4, 5]
         assert first.turns == (turn(2),)
-        watched.watching.add(point(6))
-        watched.watching.add(turn(6))
+        watched.feed.add(point(6))
+        watched.feed.add(turn(6))
         second = await anext(frames)
         assert (second.points, second.turns) == ((point(6),), (turn(6),))
         assert (await anext(frames)).points == ()
 
 
-async def test_a_long_past_is_thinned(watched: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_long_history_is_downsampled(watched: Watched, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recorder, "PAST_MAX", 10)
     for step in range(101):
-        watched.watching.add(point(step))
+        watched.feed.add(point(step))
     frame = await anext(watched.watch(1.0))
     steps = [one.step for one in frame.points]
     assert len(steps) == 10
@@ -106,10 +108,10 @@ async def test_a_slow_reader_misses_frames_but_no_points(watched: Watched) -> No
     frames = watched.watch(0.0)
     await anext(frames)
     for step in range(50):
-        watched.watching.add(point(step))
+        watched.feed.add(point(step))
     assert [one.step for one in (await anext(frames)).points] == list(range(50))
     for step in range(recorder.KEPT + 50):
-        watched.watching.add(point(step))
+        watched.feed.add(point(step))
     late = (await anext(frames)).points
     assert [one.step for one in late] == list(range(50, recorder.KEPT + 50))
 
@@ -132,30 +134,30 @@ async def test_lines_of_the_log_are_events(watched: Watched, log: None) -> None:
     assert events.count == first.number + 2002
 
 
-async def test_several_watch_and_all_hear_the_end(watched: Watched) -> None:
-    loop, heard = asyncio.get_running_loop(), asyncio.Queue[Frame]()
+async def test_all_watchers_get_a_final_frame(watched: Watched) -> None:
+    loop, received = asyncio.get_running_loop(), asyncio.Queue[Frame]()
 
     async def follow() -> int:
-        return len([heard.put_nowait(frame) async for frame in watch(watched.endpoint, 60.0)])
+        return len([received.put_nowait(frame) async for frame in watch(watched.endpoint, 60.0)])
 
     def follow_blocking() -> int:
         frames = Client(watched.path).watch(60.0)
-        return len([loop.call_soon_threadsafe(heard.put_nowait, frame) for frame in frames])
+        return len([loop.call_soon_threadsafe(received.put_nowait, frame) for frame in frames])
 
     readers = [asyncio.create_task(follow()) for _ in range(3)]
     readers.append(asyncio.create_task(asyncio.to_thread(follow_blocking)))
     for _ in readers:
-        await heard.get()
-    watched.watching.close()
+        await received.get()
+    watched.feed.close()
     assert await asyncio.gather(*readers) == [2, 2, 2, 2]
 
 
-async def test_a_reader_that_leaves_is_forgotten_in_silence(
+async def test_a_disconnecting_reader_logs_nothing(
     watched: Watched, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with contextlib.aclosing(watch(watched.endpoint, 0.1)) as frames:
         await anext(frames)
-    for _ in range(3):  # the server writes into nothing
+    for _ in range(3):  # the server writes to a closed connection
         await anext(watch(watched.endpoint, 0.1))
         await asyncio.sleep(0.1)
     assert caplog.records == []
@@ -172,7 +174,7 @@ async def test_invalid_watch_requests_are_reported(watched: Watched) -> None:
         await anext(watch(endpoint))
 
 
-def test_a_recording_is_read_as_it_was_made(tmp_path: Path) -> None:
+def test_a_recording_round_trips(tmp_path: Path) -> None:
     frames = [Frame(float(at), status(), points=(point(at),)) for at in range(3)]
     lines = [msgspec.json.encode(frame) + b"\n" for frame in frames]
     path = tmp_path / "day.jsonl"

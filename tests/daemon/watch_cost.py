@@ -1,4 +1,4 @@
-"""What a watch costs a daemon that knows many members: `python -m tests.daemon.watch_cost --peers 100`."""
+"""Measures the cost of watching a daemon in a large swarm: `python -m tests.daemon.watch_cost`."""
 
 import argparse
 import os
@@ -20,7 +20,7 @@ from tests.daemon.helpers import Home
 
 
 def fill(folder: SwarmFolder, peers: int) -> None:
-    """Have a swarm of members that are off."""
+    """Add offline members to a swarm."""
     admission, contacts = folder.admission(), {}
     assert admission is not None
     for number in range(peers):
@@ -34,7 +34,7 @@ def fill(folder: SwarmFolder, peers: int) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--peers", type=int, default=100)
-    parser.add_argument("--seconds", type=float, default=40.0, help="of each measurement")
+    parser.add_argument("--seconds", type=float, default=40.0, help="duration of each measurement")
     given = parser.parse_args()
     os.environ["PYTHONPATH"] = os.pathsep.join([str(Path(__file__).parent), os.environ.get("PYTHONPATH", "")])
     with tempfile.TemporaryDirectory() as folder:
@@ -50,7 +50,7 @@ def main() -> None:
 
 
 def show(client: Client, watchers: int, seconds: float) -> None:
-    """Print the daemon's share of a core, and its memory, while so many follow it."""
+    """Print the daemon's CPU and memory use with this many watchers."""
     daemon, over = psutil.Process(client.endpoint.pid), threading.Event()
 
     def follow() -> None:

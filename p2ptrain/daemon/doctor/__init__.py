@@ -66,8 +66,8 @@ def examine(home: Home) -> tuple[Finding, ...]:
         ]
         outside = _peer_checks(client, status)
     finally:
-        equipment = probe.finish() if probe else None
-    return (*found[:2], *_training_checks(config, manifest, equipment), *found[2:], *outside)
+        probed = probe.finish() if probe else None
+    return (*found[:2], *_training_checks(config, manifest, probed), *found[2:], *outside)
 
 
 def diagnose(findings: tuple[Finding, ...]) -> Diagnosis:
@@ -145,7 +145,7 @@ def _training_checks(
     gpu = graphics.gpu(graphics.find_cards(), found, config.training.device)
     if manifest is None:
         return (gpu,)
-    return gpu, computer.task(manifest, found), computer.data(manifest, found)
+    return gpu, computer.task(manifest, found), computer.data(found)
 
 
 def _peer_checks(client: Client | None, status: Status | None) -> tuple[Finding, ...]:

@@ -223,7 +223,7 @@ def task(manifest: Manifest, found: ProbeResult) -> Finding:
     return ok("task", f"{manifest.task}, version {found.task_version}")
 
 
-def data(manifest: Manifest, found: ProbeResult) -> Finding:
+def data(found: ProbeResult) -> Finding:
     if found.data_error:
         seen, _, repair = found.data_error.partition("\n")
         return failure("data", seen, repair)

@@ -88,7 +88,7 @@ def read_driver(text: str) -> tuple[str, str]:
 def gpu(cards: GraphicsCards, found: ProbeResult, wanted: str = "auto") -> Finding:
     """Check that training uses the best available device. `wanted` is the device setting."""
     if found.stage < ProbeStage.DEVICES:
-        return _probe_failed(cards, found)
+        return _probe_failed(found)
     if not found.chosen and not any(one.trouble for one in found.gpus):
         return failure(
             "gpu", found.trouble, "set `device` under [training] to an available device, or to auto"
@@ -120,7 +120,7 @@ def reinstall(python: str = sys.executable, backend: str = "auto") -> str:
     return f"{uv}`{command_line(*words, '--torch-backend', backend, 'torch')}` installs the right torch"
 
 
-def _probe_failed(cards: GraphicsCards, found: ProbeResult) -> Finding:
+def _probe_failed(found: ProbeResult) -> Finding:
     if found.trouble:
         return failure("gpu", f"torch does not run: {found.trouble}", reinstall())
     what = "torch" if found.stage is ProbeStage.BEGUN else "the GPU's driver"

@@ -41,7 +41,7 @@ _CONTAINERS = re.compile(r"(docker|podman|virbr|lxcbr|lxdbr|cni|vmnet|vboxnet|br
 
 PEERS_MAX = 3
 TRIP_S: Seconds = 2.0
-ASKING_S: Seconds = 4.5
+DIAL_BACK_S: Seconds = 4.5
 """A dial-back takes up to 3 s, and the reply may come over a slow connection."""
 
 SPEED_S: Seconds = 15.0
@@ -173,13 +173,13 @@ class CheckupContext(NamedTuple):
     name: Callable[[PeerId], str]
     router: PortState
     lan: Finding
-    signs: reachability.CloneEvidence
+    evidence: reachability.CloneEvidence
 
 
 async def examine(here: CheckupContext) -> Checkup:
     """Run the checks that need other members. This takes 7 s, or 17 s if they are distant."""
     transport = here.transport
-    near = reachability.near_by([network for one in usable_interfaces() for network in one.networks])
+    near = reachability.subnet_test([network for one in usable_interfaces() for network in one.networks])
     connected = sorted(transport.connected, key=lambda peer: _witness_rank(transport, peer, near))
     trips = await _trips(transport, connected[:PEERS_MAX])
     port = here.router.address.port if here.router.address else transport.port
@@ -191,7 +191,7 @@ async def examine(here: CheckupContext) -> Checkup:
     return Checkup(
         (
             reachability.clock(seen),
-            reachability.copies(here.signs),
+            reachability.copies(here.evidence),
             reachability.peers(rows, len(connected), here.known),
             speed,
             here.lan,
@@ -203,7 +203,7 @@ async def examine(here: CheckupContext) -> Checkup:
     )
 
 
-def _witness_rank(transport: Transport, peer: PeerId, near: reachability.Near) -> tuple[bool, bool]:
+def _witness_rank(transport: Transport, peer: PeerId, near: reachability.IsLocal) -> tuple[bool, bool]:
     """Sort peers that see this node from outside first, then local ones, then relayed ones."""
     host = _host(transport, peer)
     return not host or near(host), not host
@@ -228,7 +228,7 @@ async def _trips(transport: Transport, peers: Sequence[PeerId]) -> list[tuple[Pe
 
 async def _dial_back(transport: Transport, peers: Sequence[PeerId], port: int) -> list[DialBackResult]:
     try:
-        async with asyncio.timeout(ASKING_S):
+        async with asyncio.timeout(DIAL_BACK_S):
             return await transport.dial_back.ask_some(transport, peers, port)
     except TimeoutError:
         return []

@@ -21,7 +21,7 @@ CLOCK_WRONG_S: Seconds = 300.0
 REPLACED_OFTEN = 5
 """Two computers with one identity replace each other within seconds; otherwise it is rare (guess)."""
 
-Near = Callable[[str], bool]
+IsLocal = Callable[[str], bool]
 """Returns whether an IP address is on one of this computer's subnets."""
 
 NO_MEMBER = "no member is connected"
@@ -82,22 +82,24 @@ class DialBackResults(NamedTuple):
 
     Attributes:
         seen: all results.
-        beyond: the results from outside this computer's subnets.
+        external: the results from outside this computer's subnets.
         reached: whether any of those connected.
     """
 
     seen: Sequence[DialBackResult]
-    beyond: Sequence[DialBackResult]
+    external: Sequence[DialBackResult]
     reached: bool
 
 
-def classify(seen: Sequence[DialBackResult], near: Near, where: Callable[[PeerId], str]) -> DialBackResults:
+def classify(
+    seen: Sequence[DialBackResult], near: IsLocal, where: Callable[[PeerId], str]
+) -> DialBackResults:
     """Separate external results from local ones.
 
     `where` returns the IP address, if known, of a member whose dial did not arrive.
     """
-    beyond = [one for one in seen if (host := one.via or where(one.peer)) and not near(host)]
-    return DialBackResults(seen, beyond, any(one.outcome is DialBackOutcome.REACHED for one in beyond))
+    external = [one for one in seen if (host := one.via or where(one.peer)) and not near(host)]
+    return DialBackResults(seen, external, any(one.outcome is DialBackOutcome.REACHED for one in external))
 
 
 def outside(results: DialBackResults, port: int, host: str, router: PortState, relays: int) -> Finding:
@@ -111,13 +113,13 @@ def outside(results: DialBackResults, port: int, host: str, router: PortState, r
         where = " and ".join(map(str, proven(results.seen))) or f"port {port}"
         return ok("outside", f"a member outside this network dialled {where} and got through")
     failed = [one for one in results.seen if one.outcome in _CONCLUSIVE]
-    first = next((one for one in failed if one in results.beyond), failed[0] if failed else None)
+    first = next((one for one in failed if one in results.external), failed[0] if failed else None)
     if first is None and any(one.outcome is DialBackOutcome.REACHED for one in results.seen):
         return skipped("outside", "only members on this network could try, and they got through")
     if first is None:
         return skipped("outside", f"inconclusive: {_OUTCOMES[results.seen[0].outcome]}")
     where = f"{first.address or f'port {port}'}: {_OUTCOMES[first.outcome]}"
-    if first not in results.beyond:
+    if first not in results.external:
         return warning("outside", f"a member on this network cannot dial {where}", open_firewall(port))
     fallback = f"using {relays} relays, which is slower" if relays else "outgoing connections still work"
     return warning(
@@ -162,7 +164,7 @@ def provider(router: PortState, carrier: str, results: DialBackResults) -> Findi
         return warning(
             "provider", "the router is behind the provider's NAT or a second router: see router", hint
         )
-    outer = [one.host for one in agreed(results.beyond) if ":" not in one.host]
+    outer = [one.host for one in agreed(results.external) if ":" not in one.host]
     if router.address is None or not outer:
         return skipped("provider", "CGNAT unknown: no address from both the router and a member")
     if outer[0] != router.address.host:
@@ -176,7 +178,7 @@ def relay(names: Sequence[str], results: DialBackResults) -> Finding:
         return ok("relay", f"peers can reach this node through {' and '.join(names)}")
     if results.reached:
         return ok("relay", "none is needed")
-    if not results.beyond:
+    if not results.external:
         return skipped("relay", "none; whether one is needed is not known: see outside")
     repair = "run a publicly reachable member (`p2ptrain bootstrap`), or open a port: see outside"
     return warning("relay", "none: this node can only connect to peers that it can dial", repair)
@@ -206,14 +208,14 @@ def speed(found: LinkSpeed | None, name: str, why: str) -> Finding:
     )
 
 
-def copies(signs: CloneEvidence) -> Finding:
+def copies(evidence: CloneEvidence) -> Finding:
     repair = "stop the copy, or delete identity.pem here and join again: each computer needs its own"
-    if signs.signed:
+    if evidence.signed:
         return failure("copies", "another p2ptrain signs with a copy of this identity.pem", repair)
-    if signs.twin:
-        return failure("copies", f"a p2ptrain with a copy of this identity.pem is at {signs.twin}", repair)
-    if signs.replaced >= REPLACED_OFTEN:
-        seen = f"members replaced this node's connection {signs.replaced} times with a newer one"
+    if evidence.twin:
+        return failure("copies", f"a p2ptrain with a copy of this identity.pem is at {evidence.twin}", repair)
+    if evidence.replaced >= REPLACED_OFTEN:
+        seen = f"members replaced this node's connection {evidence.replaced} times with a newer one"
         return warning("copies", seen, f"if a copy of identity.pem is in use elsewhere: {repair}")
     return ok("copies", "no other computer was seen with this identity")
 
@@ -227,7 +229,7 @@ def lan(state: str, working: bool, found: int) -> Finding:
     return ok("lan", state)
 
 
-def near_by(networks: Iterable[str]) -> Near:
+def subnet_test(networks: Iterable[str]) -> IsLocal:
     """Return a test for loopback and the given subnets, such as `192.168.1.0/24`."""
     here = [ipaddress.ip_network(network) for network in networks]
 

@@ -130,13 +130,8 @@ def schedule_rule(now: PolicyInput) -> Iterator[RuleResult]:
     if is_within(hours, now.time):
         yield RuleResult("schedule", "allows", schedule)
     else:
-        yield RuleResult(
-            "schedule",
-            "pauses",
-            schedule,
-            f"training is scheduled for {schedule}",
-            next_change(hours, now.time),
-        )
+        sentence = f"training is scheduled for {schedule}"
+        yield RuleResult("schedule", "pauses", schedule, sentence, next_change(hours, now.time))
 
 
 def battery_rule(now: PolicyInput) -> Iterator[RuleResult]:

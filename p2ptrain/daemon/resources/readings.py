@@ -17,7 +17,7 @@ HEAT_PER_S = 0.005
 """Change in duty cycle per second and °C from the limit. For a card that warms up in 30 or 90 s, four times
 this gain oscillates, and a lower one overshoots more (simulated)."""
 
-ROOM_S: Seconds = 15.0
+DISK_GRACE_S: Seconds = 15.0
 """Grace period after the disk limit is reached, long enough for several more readings."""
 
 DISK_FREE_MIN = 200 * MIB
@@ -118,9 +118,7 @@ class ThermalThrottle:
             return
         self._share = min(1.0, max(0.0, self._share + (limit - temperature) * HEAT_PER_S * elapsed))
         pauses = self._share < (DUTY_HOT_MIN if self.duty else DUTY_COOL)
-        self.duty = (
-            0.0 if pauses else round(self._share, 2)
-        )  # rounding avoids constant updates to the trainer
+        self.duty = 0.0 if pauses else round(self._share, 2)  # rounded, so the trainer gets fewer updates
 
 
 class Trends:
@@ -130,14 +128,14 @@ class Trends:
         taken_by: the program that has taken the GPU, if any.
         heat: the duty cycle allowed for the hottest device.
         disk_is_full: whether the disk is full or over the user's limit.
-        disk_stays_full: whether that has lasted for ROOM_S.
+        disk_stays_full: whether that has lasted for DISK_GRACE_S.
     """
 
     def __init__(self) -> None:
         self.taken_by = ""
         self.heat = 1.0
         self.disk_is_full = self.disk_stays_full = False
-        self._full = Latch(ROOM_S, 0.0)
+        self._full = Latch(DISK_GRACE_S, 0.0)
         self._taken = Latch(TAKEN_S, FREE_S)
         self._throttles: dict[str, ThermalThrottle] = {}
 

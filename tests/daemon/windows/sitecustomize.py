@@ -1,7 +1,7 @@
-"""Windows' rules for every Python that has this folder in its path.
+"""Imitates Windows in every Python process that has this folder on its path.
 
 Its `python` starts the real one as a child; a file that is open or mapped cannot be replaced or deleted; TCP
-has no user timeout; no port is shared; the loop takes no signals.
+has no user timeout; ports cannot be shared; the event loop has no signal handlers.
 """
 
 import asyncio

@@ -97,7 +97,7 @@ def used_bytes(folder: Path) -> int:
             try:
                 status = (Path(directory) / name).lstat()
             except OSError:
-                continue  # gone meanwhile
+                continue  # deleted in the meantime
             total += getattr(status, "st_blocks", 0) * 512 or status.st_size
     return total
 
@@ -110,9 +110,8 @@ def free_bytes(folder: Path) -> int | None:
 
 
 def _normalise(name: str) -> str:
-    return (
-        PureWindowsPath(name).name.lower().removesuffix(".exe").removesuffix(".app")
-    )  # accepts both slashes
+    file = PureWindowsPath(name).name  # accepts both kinds of slash
+    return file.lower().removesuffix(".exe").removesuffix(".app")
 
 
 def _hottest() -> float | None:

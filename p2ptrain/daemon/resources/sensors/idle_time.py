@@ -52,7 +52,7 @@ class Wayland:
         self._idle_since: Seconds | None = None
 
     @property
-    def is_here(self) -> bool:
+    def is_running(self) -> bool:
         """Whether a compositor is running, even one without idle notifications."""
         return self._socket_path() is not None
 
@@ -92,12 +92,8 @@ class Wayland:
             offered = self._globals()
             if offered.keys() >= INTERFACES.keys():
                 for name, object_id in INTERFACES.items():  # new ids must be used in order
-                    body = (
-                        struct.pack("=I", offered[name])
-                        + _wayland_string(name)
-                        + struct.pack("=II", 1, object_id)
-                    )
-                    self._send(REGISTRY, 0, body)
+                    interface = struct.pack("=I", offered[name]) + _wayland_string(name)
+                    self._send(REGISTRY, 0, interface + struct.pack("=II", 1, object_id))
                 self._send(NOTIFIER, 1, struct.pack("=III", NOTICE, IDLE_MS, SEAT))
                 return True
         except (OSError, struct.error):

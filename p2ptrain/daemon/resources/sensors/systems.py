@@ -173,8 +173,8 @@ class Linux:
     # -- desktops ------------------------------------------------------------------------------------
 
     def _ask_gnome(self) -> Seconds | None:
-        name, place = "org.gnome.Mutter.IdleMonitor", "/org/gnome/Mutter/IdleMonitor/Core"
-        reply = self._ask_bus("--user", "call", name, place, name, "GetIdletime")
+        name, path = "org.gnome.Mutter.IdleMonitor", "/org/gnome/Mutter/IdleMonitor/Core"
+        reply = self._ask_bus("--user", "call", name, path, name, "GetIdletime")
         return reply[0] / 1000 if isinstance(reply, list) and reply else None
 
     def _ask_wayland(self) -> Seconds | None:
@@ -182,12 +182,12 @@ class Linux:
 
     def _ask_x11(self) -> Seconds | None:
         """Query X11, unless it is Xwayland, which sees only its own windows."""
-        return None if self._wayland.is_here else self._x11.idle_s()
+        return None if self._wayland.is_running else self._x11.idle_s()
 
     def _ask_logind(self) -> Seconds | None:
         """Query logind. Many desktops never set its hint, so "not idle" counts only after one "idle"."""
-        name, place = "org.freedesktop.login1", "/org/freedesktop/login1/session/auto"
-        read = "--system", "get-property", name, place, f"{name}.Session"
+        name, path = "org.freedesktop.login1", "/org/freedesktop/login1/session/auto"
+        read = "--system", "get-property", name, path, f"{name}.Session"
         if self._ask_bus(*read, "IdleHint") is not True:
             return 0.0 if self._hinted else None
         since = self._ask_bus(*read, "IdleSinceHint")
