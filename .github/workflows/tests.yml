@@ -51,5 +51,5 @@ jobs:
           PYTHONUTF8: "1"
         run: >-
           pytest tests/unit tests/sim tests/regressions
-          tests/tasks/test_files_of_people.py tests/trainer/test_weights_of_others.py
+          tests/tasks/test_files_of_people.py tests/trainer/test_importing.py
           tests/net/test_upnp.py tests/net/test_long_queue.py tests/daemon/test_platforms.py
