@@ -141,12 +141,16 @@ class Train(Effect, frozen=True, omit_defaults=True):
     round: selects the examples if the data is divided anew in each round.
     gain: step as if the batch were this many times larger, and measure gradient noise. None steps as a single
         computer would. See `Pacing`.
+    ahead: the learning rate decays as if this many more steps had been taken, by peers whose work is in the
+        weights.
     """
 
     steps: int
     round: int = 0
     guide: Guide | None = None
     gain: float | None = None
+
+    ahead: int = 0
 
 
 class Halt(Effect, frozen=True):

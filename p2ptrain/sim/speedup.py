@@ -8,17 +8,19 @@ import math
 from collections.abc import Callable, Sequence
 from functools import partial
 from statistics import fmean, median, median_high
+from typing import cast
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.node.lifecycle import State
-from p2ptrain.protocol.effects import Effect, Evaluate
+from p2ptrain.protocol.effects import Effect, Evaluate, Train
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import OnProgress, Scenario, build, silent, time_limit
 from p2ptrain.sim.torch_learner import SCORE, TorchLearner, use_one_thread
 from p2ptrain.trainer import recipe
@@ -91,10 +93,19 @@ class SpeedupResults(Struct, frozen=True):
 
 
 class _Learner(TorchLearner):
+    ahead = 0
+
     def perform(self, effect: Effect) -> Input | None:
+        if isinstance(effect, Train):
+            self.ahead = effect.ahead
         if isinstance(effect, Evaluate) and effect.tag != SCORE and not effect.examples_max:
             effect = replace(effect, examples_max=REPORT_EXAMPLES)
         return super().perform(effect)
+
+
+def _position(host: Host) -> int:
+    """Return how far a member is in the learning rate schedule, in steps."""
+    return host.learner.step + cast("_Learner", host.learner).ahead
 
 
 def run(scenario: Scenario, seed: int, steps: int, target: float = -math.inf) -> TimedRun:
@@ -104,8 +115,8 @@ def run(scenario: Scenario, seed: int, steps: int, target: float = -math.inf) ->
     use_one_thread()
     world = build(scenario, lambda number: _Learner(manifest, number))
     hosts, most_s = [host for host in world.hosts.values() if not host.lies], time_limit(scenario)
-    world.run_until(lambda: any(host.learner.step >= steps for host in hosts), most_s, scenario.step_s)
-    first = max(hosts, key=lambda host: host.learner.step)
+    world.run_until(lambda: max(map(_position, hosts)) >= steps, most_s, scenario.step_s)
+    first = max(hosts, key=_position)
 
     def has_ended() -> bool:
         return first.node.state is State.FINISHED or world.now >= most_s

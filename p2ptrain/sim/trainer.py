@@ -124,6 +124,7 @@ class SimTrainer:
         self._since: Seconds = 0.0
         self._job = 0
         self._gain: float | None = None
+        self._ahead = 0
         self._mixing_s: Seconds = 0.0
         self._signals: list[tuple[int, float]] = []
         self._losses: list[tuple[int, float]] = []
@@ -137,6 +138,7 @@ class SimTrainer:
             self._since = self._since if self._todo else now
             self._todo += effect.steps
             self._round, self._guide, self._gain = effect.round, effect.guide, effect.gain
+            self._ahead = effect.ahead
             self._step_s = self._whole_step_s * share_of(effect.guide, self._layers)
             self._schedule(now)
         elif type(effect) is Halt:
@@ -181,7 +183,7 @@ class SimTrainer:
         due = min(self._todo, int((now - self._since) / self._step_s))
         if due <= 0:  # an evaluation may have postponed the next step
             return
-        result = self._learner.perform(Train(due, self._round, self._guide, self._gain))
+        result = self._learner.perform(Train(due, self._round, self._guide, self._gain, self._ahead))
         if not isinstance(result, Trained):
             self._todo = 0
             if result is not None:

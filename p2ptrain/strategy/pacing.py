@@ -6,6 +6,7 @@ allow. `gossip`, `federated`, `allreduce` and `parameter_server` all use this mo
 """
 
 import math
+from statistics import median_high
 from typing import Protocol
 
 from msgspec import Struct
@@ -24,11 +25,20 @@ PER_DAY = 5 * 10**9
 BURST = 0.25
 """The share of the daily budget that may be spent at once: exchanges help most early in a run."""
 
-LINE_SHARE = 0.8
+UPLOAD_SHARE = 0.8
 """The share of an upload limit for exchanges. The rest serves newcomers and results (guess)."""
 
 RISE_STEPS, FALL_STEPS = 300, 20
 """Steps for the gain to reach its target, and to halve. A faster rise ends worse (measured)."""
+
+LATE_RISE_STEPS = 50
+"""The same rise for a member that joins or returns later, when training is stable (guess)."""
+
+STALE = 3.0
+"""Weights are stale if they lag a partner's by this many exchange intervals (guess)."""
+
+AGE_SLACK = 1.5
+"""Ages are claims. They advance the schedule to at most this multiple of the median member's steps."""
 
 TUNING_RISE_STEPS, TUNING_APART = 10, 30
 """The rise and the exchange interval on a frozen base, where runs are short and stable."""
@@ -43,7 +53,7 @@ UNLIKE, WEIGHT_MAX = 3.0, 9.0
 """Partners over 3 times as fast or slow are weighted by speed, up to a factor of 9. Reports are too coarse
 for smaller differences (guess)."""
 
-SURE_S = 18.0
+SPEED_WINDOW_S = 18.0
 """Speed weighting needs reports this far apart, because each may be delayed by seconds."""
 
 FADE = 0.1
@@ -71,7 +81,7 @@ ALONE_S = 2.0
 STEPS_MAX = 100_000
 """The longest round that a coordinator can request."""
 
-SLOW_LINE_STEPS = 50
+SLOW_LINK_STEPS = 50
 """A link is slow if sending an int8 delta takes longer than this many steps (guess)."""
 
 
@@ -116,8 +126,8 @@ class Budget:
 
     def interval_s(self) -> Seconds:
         """Return the minimum time between the last exchange and another of the same size."""
-        by_line = self._last_bytes / (LINE_SHARE * self.upload) if self.upload else 0.0
-        return max(by_line, self._last_bytes / self._refill if self.is_tight() else 0.0)
+        by_upload = self._last_bytes / (UPLOAD_SHARE * self.upload) if self.upload else 0.0
+        return max(by_upload, self._last_bytes / self._refill if self.is_tight() else 0.0)
 
     @property
     def _refill(self) -> float:
@@ -156,13 +166,14 @@ class Pacing:
         self._manifest = manifest
         self.gauges, self.budget, self.speedup = Gauges(), Budget(), Speedup()
         self.gain: float | None = None
-        self.members, self._stall = 1, 0.0
+        self.members, self.ahead, self._stall = 1, 0, 0.0
+        self._first_step = 0
         self._caution, self._scales, self._is_asked = 1.0, False, False
         self._unlike: dict[PeerId, float] = {}
 
     def begin(self, ready: TrainerReady) -> None:
         """Reset the measurements: the trainer may have restarted on another device."""
-        self.gauges, self.gain = Gauges(ready), None
+        self.gauges, self.gain, self._first_step = Gauges(ready), None, ready.step
 
     def view(self) -> TogetherView:
         gauges, budget = self.gauges, self.budget
@@ -193,10 +204,11 @@ class Pacing:
             gauges.on_alone()
         if not self._scales:
             return
-        rise = TUNING_RISE_STEPS if self._manifest.fine_tunes else RISE_STEPS
+        rise = RISE_STEPS if self._first_step + self.ahead < RISE_STEPS else LATE_RISE_STEPS
+        rise = TUNING_RISE_STEPS if self._manifest.fine_tunes else rise
         apart = TUNING_APART if apart is None and self._manifest.fine_tunes else apart
         usable = 1.0 if apart is None else max(1.0, DRIFT / math.sqrt(apart))
-        rates = gauges.rates(working, SURE_S)
+        rates = gauges.rates(working, SPEED_WINDOW_S)
         speeds = {
             one.report.sender: rate * gauges.step_s for one, rate in zip(working, rates, strict=True) if rate
         }
@@ -209,7 +221,7 @@ class Pacing:
         )
         aim = max(1.0, aim / self._caution)
         if planned := self._manifest.steps:
-            aim = 1 + (aim - 1) * min(1.0, max(0, planned - event.step) / (FADE * planned))
+            aim = 1 + (aim - 1) * min(1.0, max(0, planned - event.step - self.ahead) / (FADE * planned))
         most = self.gain + (min(self.members, 16) - 1) * steps / rise
         self.gain = min(max(aim, self.gain * 0.5 ** (steps / FALL_STEPS)), most)
 
@@ -222,6 +234,27 @@ class Pacing:
         if self.gain is None:
             self.speedup.interrupt()
         return self.gain
+
+    def align(self, ctx: PacingContext, age: int) -> int:
+        """Set and return `ahead`, given the steps behind the local weights.
+
+        A member that was away, or is slow, has taken few steps. At the high learning rate of its own step
+        count it would undo what its partners gain from their lower one.
+        """
+        step = self.gauges.step
+        reported = median_high([entry.report.message.step for entry in ctx.ledger.entries()] or [0])
+        self.ahead = max(0, min(age, round(AGE_SLACK * reported)) - step) if self._is_interchangeable else 0
+        return self.ahead
+
+    @property
+    def stale_steps(self) -> float:
+        """The lag, in steps, from which weights hardly count."""
+        return STALE * (self.gauges.steps_apart or FALL_STEPS) if self._is_interchangeable else math.inf
+
+    @property
+    def _is_interchangeable(self) -> bool:
+        """Whether one member's steps can replace another's. If their data differ, all of it must count."""
+        return self._scales and not self._manifest.has_own_data
 
     def weight_of(self, peer: PeerId) -> float:
         """Return a partner's mixing weight relative to this node. A much slower one would hold it back."""
@@ -300,5 +333,5 @@ class Pacing:
         """The codec for weight deltas; None uses the manifest's."""
         gauges = self.gauges
         line = min(self.budget.upload or math.inf, gauges.bandwidth or math.inf)
-        is_slow = gauges.numbers / line > max(SLOW_LINE_STEPS * gauges.step_s, 1.0)
+        is_slow = gauges.numbers / line > max(SLOW_LINK_STEPS * gauges.step_s, 1.0)
         return "topk10" if self.weights_codec and is_slow else self.weights_codec

@@ -15,6 +15,7 @@ from p2ptrain.sim.scenario import Scenario, own_seed
 from p2ptrain.sim.speedup import TimedRun, best_rate, run, shortest
 from p2ptrain.sim.toy import ToyLearner
 from p2ptrain.strategies import names
+from p2ptrain.strategies.gossip.averaging import Staleness
 from tests.helpers import first_of
 
 averaging = pytest.mark.parametrize("strategy", ["gossip", "federated", "allreduce", "parameter_server"])
@@ -171,3 +172,37 @@ def test_a_slow_partner_does_not_change_the_result_of_a_fast_one():
     result = fast.learner.score()
     assert them.finish()
     assert fast.learner.score() == result
+
+
+def return_after_absence(**agreed):
+    them = swarm(**agreed)
+    them.world.run(40)
+    them.hosts[0].crash()
+    them.world.run(55)
+    them.hosts[0].start()
+    return them, effects(them, Train, 75)[-1]
+
+
+def test_a_returning_member_resumes_at_its_partners_learning_rate():
+    them, train = return_after_absence()
+    missed = them.hosts[1].learner.step - them.hosts[0].learner.step
+    assert missed > 100
+    assert train.ahead == pytest.approx(missed, rel=0.3)
+    assert train.gain == 4
+
+
+def test_a_member_with_different_data_keeps_its_own_schedule():
+    assert return_after_absence(skew=0.1, parts=4)[1].ahead == 0
+
+
+def test_a_false_age_cannot_end_the_schedule(monkeypatch):
+    monkeypatch.setattr(Staleness, "at", lambda self, step: 10**6)
+    them = swarm()
+    assert 0 < effects(them, Train, 30)[-1].ahead <= 0.6 * them.hosts[0].learner.step
+
+
+def test_members_agree_at_the_end_despite_an_absence():
+    them, _ = return_after_absence(steps=1600)
+    assert them.finish()
+    losses = [host.learner.score()[0] for host in them.hosts]
+    assert max(losses) == pytest.approx(min(losses), rel=0.01)

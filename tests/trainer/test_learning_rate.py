@@ -176,3 +176,9 @@ def test_checkpoints_of_the_release_still_belong_to_their_task(name, settings, r
     """The fingerprints were computed by 606ba3a."""
     task = find(name, 1)
     assert fingerprint(task, task.configure(settings), 0, None).startswith(released)
+
+
+def test_steps_of_peers_advance_the_decay_but_not_the_warmup() -> None:
+    recipe = Recipe(warmup=10)
+    assert schedule_factor(recipe, 20, 100, ahead=50) == schedule_factor(recipe, 70, 100)
+    assert schedule_factor(recipe, 1, 100, ahead=69) < schedule_factor(recipe, 70, 100) / 4

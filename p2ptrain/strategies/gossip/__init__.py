@@ -203,7 +203,11 @@ class Strategy:
         config = self._config
         steps = config.round_steps if self._timing is None else self._timing.steps(ctx)
         train = self._own.train_together(ctx, steps, scales=config.scale_lr and not config.outer)
-        return [*effects, train if self._timing is None else replace(train, round=0)]
+        if self._timing is not None:
+            train = replace(
+                train, round=0, ahead=ctx.pacing.align(ctx, self._averaging.age.at(self._own.step))
+            )
+        return [*effects, train]
 
     def _on_own_loss(self, ctx: Context, event: inputs.Evaluated) -> list[Effect]:
         if not self._own.measure(event):
@@ -340,6 +344,9 @@ class Strategy:
         self, ctx: Context, exchange: Exchange, meeting: Meeting, *, quick: bool = False
     ) -> list[Effect]:
         meeting.until = math.inf  # no timeout during evaluation
+        # The final averaging must end with equal weights, so nothing is stale there.
+        is_paced = self._timing is not None and self._phase is not Phase.CONSENSUS
+        self._averaging.age.stale_steps = ctx.pacing.stale_steps if is_paced else math.inf
         ratio = self._averaging.age.ratio(meeting.age, meeting.their_age)
         ratio = ctx.pacing.weight_of(meeting.partner) if ratio == 1 else ratio
         meeting.share = (
@@ -359,7 +366,8 @@ class Strategy:
             notes, look = [Note("refused", fields)], list[Effect]()
             if not math.isfinite(event.losses[0]):
                 notes.append(Note("diverged", {"step": self._own.step}))
-            if averaging.moves_all(meeting.turn):
+            is_stale = averaging.age.is_stale(meeting.their_age, meeting.age)
+            if averaging.moves_all(meeting.turn) and not is_stale:
                 look = self._catch_up.measure(meeting.theirs, self._config.examples(ctx), meeting.their_age)
             return [*notes, *look, *self._end(ctx, exchange)]
         share, told = averaging.usual_share(meeting, event), list[Effect]()

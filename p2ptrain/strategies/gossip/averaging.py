@@ -16,6 +16,9 @@ from p2ptrain.strategy.bookkeeping import copy_to
 from p2ptrain.strategy.outer_step import Terms, heavy_ball
 from p2ptrain.strategy.robust_mixing import RobustMixing, is_harmless
 
+STALE_RATIO = 30.0
+"""Current weights count this many times as much as stale ones (measured)."""
+
 RATIO_MAX = 9.0
 """Keeps a partner's share between 0.1 and 0.9 (guess)."""
 
@@ -46,19 +49,26 @@ class Staleness:
 
     Attributes:
         offset: the age of the local weights minus the local steps.
+        stale_steps: see `Pacing.stale_steps`.
     """
 
     def __init__(self, slack: int, alike_from: float) -> None:
         self._slack, self._alike_from = slack, alike_from
-        self.offset = 0.0
+        self.offset, self.stale_steps = 0.0, math.inf
 
     def at(self, step: int) -> int:
         """Return the age at a local step."""
         return min(max(0, round(step + self.offset)), AGE_MAX)
 
+    def is_stale(self, age: int, other: int) -> bool:
+        """Return whether weights of this age have missed several exchanges that the others had."""
+        return bool(self._alike_from) and other - age > self.stale_steps
+
     def ratio(self, own: int, theirs: int) -> float:
         """Return the partner's weight relative to this node's. Both sides agree on it."""
         young, old = sorted((own, theirs))
+        if self.is_stale(young, old):
+            return STALE_RATIO if theirs > own else 1 / STALE_RATIO
         if old - young <= self._slack or young >= self._alike_from * old:
             return 1.0
         return min(max(theirs / max(own, 1), 1 / RATIO_MAX), RATIO_MAX)

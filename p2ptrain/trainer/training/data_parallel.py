@@ -65,6 +65,7 @@ class ReplicaStep(Struct, frozen=True, tag=True):
     step: int
     lr_scale: float
     gain: float | None
+    ahead: int
     round: int
     bf16: bool
     channels_last: bool

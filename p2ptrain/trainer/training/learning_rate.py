@@ -127,14 +127,14 @@ class LoopGain:
             group["lr"] = rate
 
 
-def schedule_factor(recipe: Recipe, step: int, steps: int) -> float:
+def schedule_factor(recipe: Recipe, step: int, steps: int, ahead: int = 0) -> float:
     """Return the learning rate factor, from 0 to 1, after `step` of `steps` steps.
 
-    The schedule decays from 1 to `lr_final` and is multiplied by the warm-up. It does not decay if `steps` is
-    0.
+    The schedule decays from 1 to `lr_final` and is multiplied by the warm-up. If `steps` is 0, it does not
+    decay. `ahead` advances the decay but not the warm-up, which a new optimiser still needs.
     """
     return _warmup_factor(step, recipe.warmup) * _decay_factor(
-        recipe, min(1.0, step / steps) if steps else 0.0
+        recipe, min(1.0, (step + ahead) / steps) if steps else 0.0
     )
 
 

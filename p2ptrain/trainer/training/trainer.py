@@ -58,7 +58,7 @@ class Trainer:
         find_gradient: accumulates a prepared batch's gradient, possibly through a CUDA graph.
         step: optimiser steps this node has taken in total.
         lr_scale: multiplies the task's learning rate.
-        gain: see `Train`.
+        gain, ahead: see `Train`.
         signal: the gradients' signal share, measured while a gain is set.
     """
 
@@ -91,6 +91,7 @@ class Trainer:
         self.step = 0
         self.lr_scale = 1.0
         self.gain: float | None = None
+        self.ahead = 0
         self.signal = learning_rate.GradientSignal()
         self._version = -1
         self.blocks = LayerwiseState(
@@ -158,7 +159,13 @@ class Trainer:
     def _start_replicas(self) -> None:
         mode, has_changed = self.manner, self.vector.flat._version != self._version
         step = ReplicaStep(
-            self.step, self.lr_scale, self.gain, self._examples.round, mode.bf16, mode.channels_last
+            self.step,
+            self.lr_scale,
+            self.gain,
+            self.ahead,
+            self._examples.round,
+            mode.bf16,
+            mode.channels_last,
         )
         self.group.begin(step, self.state if has_changed else None)
 
@@ -168,7 +175,10 @@ class Trainer:
             self.signal.see(self.vector.gradient)
         if self._recipe.clip:
             learning_rate.clip(self.vector.gradient, self._recipe.clip)
-        step(self.lr_scale * learning_rate.schedule_factor(self._recipe, self.step, self._setup.steps))
+        step(
+            self.lr_scale
+            * learning_rate.schedule_factor(self._recipe, self.step, self._setup.steps, self.ahead)
+        )
         self.step += 1
         self._prefetch()
 
