@@ -302,7 +302,9 @@ class Pacing:
         # Members with different validation data reject each other more after short rounds (measured).
         if gauges.signal is not None and self._manifest.has_common_measure:
             cost, members = max(1.0, gauges.exchange_cost or 0.0), min(max(2, self.members), 16)
-            affordable = cost / (COST_SHARE * math.log2(members)) if overlaps else 2 * cost
+            # Transfers of seconds also cost time outside the trainer, and soon use up the budget.
+            share = COST_SHARE if gauges.bandwidth else COST_SHARE * math.log2(members)
+            affordable = cost / share if overlaps else 2 * cost
             best = math.sqrt(cost * max(PATIENCE_STEPS, gauges.step) / members)
             steps = max(best, affordable, INTERVAL_MIN_S / gauges.step_s) * STALLED**self._stall
         return min(round(max(steps, least_s / gauges.step_s)), STEPS_MAX)

@@ -34,9 +34,10 @@ def deal(text, folder, count):
 @click.argument("text", type=Path)
 @click.option("--members", "count", default=2, help="1: one computer with all the data.")
 @click.option("--steps", default=100, help="Of each member.")
+@click.option("--seed", default=1)
 @click.option("--kill", is_flag=True, help="The last member is killed half way, and started again.")
 @click.argument("words", nargs=-1)
-def train(text, count, steps, kill, words):
+def train(text, count, steps, seed, kill, words):
     """Each member has its own share of TEXT, and 20 Mbit/s; WORDS are for `swarm create`."""
     with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
         deal(text.read_text(encoding="utf-8"), folder := Path(name), count)
@@ -44,7 +45,7 @@ def train(text, count, steps, kill, words):
         for member in members:
             stack.callback(member.stop)
         # The tokeniser is made of all the data, so that losses of different runs can be compared.
-        made = ["--task=text", f"--data={folder}/all.txt", f"--steps={steps}", "--seed=1", *words]
+        made = ["--task=text", f"--data={folder}/all.txt", f"--steps={steps}", f"--seed={seed}", *words]
         first.command("swarm", "create", *made)
         first.start("start", "--paused", f"--data={first.home}.txt")
         for member in others:
