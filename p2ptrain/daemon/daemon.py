@@ -91,7 +91,7 @@ class Daemon:
     Args:
         started_by: what started the daemon, as shown by `status`.
         trainer: builds the trainer; by default it is a child process.
-        senses: the sensors for the resource policy; by default they read this computer.
+        sensors: the sensors for the resource policy; by default they read this computer.
 
     Attributes:
         has_new_goal: whether the daemon stopped in order to restart with the swarm's new goal.
@@ -107,14 +107,14 @@ class Daemon:
         trainer: Callable[
             [Setup, Callable[[Input], None], Callable[[str], None]], TrainerProcess
         ] = TrainerProcess,
-        senses: Sensors | None = None,
+        sensors: Sensors | None = None,
     ) -> None:
         self._home = home
         self._folder = folder
         self._config = config
         self._mode = mode
         self._make_trainer = trainer
-        self._sensors = senses or SystemSensors(home.path)
+        self._sensors = sensors or SystemSensors(home.path)
         self._identity = Identity.load(home.identity)
         self._manifest = folder.manifest()
         self._notes = NoteLog()

@@ -207,10 +207,10 @@ class Reachability:
 
     async def _watch(self) -> None:
         while True:
-            self._check_addresses()
+            self._look()
             await _wait(POLL_EVERY_S, self._soon)
 
-    def _check_addresses(self) -> None:
+    def _look(self) -> None:
         local, slept = self._own(), self._has_slept()
         if is_only_here(local) and not is_only_here(self._local):
             self._is_offline = True  # no peer can be notified

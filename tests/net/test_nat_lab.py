@@ -58,12 +58,12 @@ async def seen_from(home: Home, *others: Home) -> list[tuple[str, int]]:
     return seen
 
 
-async def open_together(first: Home, second: Home, *, ipv6: bool = False) -> str:
+async def open_together(first: Home, second: Home, *, ipv6: bool = False, tries: int = 20) -> str:
     """Attempt a TCP simultaneous open and exchange a greeting."""
     loop = asyncio.get_running_loop()
 
     async def one_side(home: Home, other: Home) -> str:
-        for _ in range(3):
+        for _ in range(tries):
             with home.socket(PORT, ipv6=ipv6) as one:
                 try:
                     async with asyncio.timeout(SOON_S):
@@ -129,7 +129,8 @@ async def test_a_symmetric_router_gives_another_port_for_each_destination(lab):
     ],
 )
 async def test_two_homes_dial_each_other_at_once(lab, kind, other, expected):
-    assert await open_together(lab.home("a", kind), lab.home("b", other)) == expected
+    tries = 3 if "failed" in expected else 20  # a new link can lose its first packets
+    assert await open_together(lab.home("a", kind), lab.home("b", other), tries=tries) == expected
 
 
 @pytest.mark.parametrize("kind", ["port-preserving", "symmetric"])

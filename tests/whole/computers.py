@@ -128,7 +128,7 @@ class Computer(network.Host):
         self.process.run(self._live(self.process))
 
     async def _live(self, process: Process) -> None:
-        self.daemon = Daemon(self.home, self.folder, self._config, StartMode.TRAIN, senses=NoSensors())
+        self.daemon = Daemon(self.home, self.folder, self._config, StartMode.TRAIN, sensors=NoSensors())
         try:
             await self.daemon.run()
         finally:

@@ -330,7 +330,7 @@ class Strategy:
         """Start an exchange by taking a snapshot."""
         timer, tag = exchange.begin(meeting), exchange.tag("swap")
         meeting.age = self._averaging.age.at(self._own.step)
-        if meeting.shows:
+        if meeting.publishes:
             return [*self._averaging.write(tag, meeting.turn, ctx.pacing.weights_codec), *timer]
         return [*self._averaging.keep(tag), *timer, *exchange.show(ctx)]
 

@@ -82,7 +82,7 @@ class Meeting(Struct):
     number, turn: as counted by the initiator.
     age, their_age: the steps behind each snapshot.
     mass: the push-sum mass that the initiator sends.
-    mine: the published local snapshot, if this node `shows` one.
+    mine: the published local snapshot, if this node `publishes` one.
     fetched, failures: whether the partner's snapshot was requested, and how often that failed.
     until: the timeout starts only then, because a transfer or the local trainer is busy.
     share: the partner's share in the mixture.
@@ -96,7 +96,7 @@ class Meeting(Struct):
     age: int = 0
     their_age: int = 0
     mass: float = 0.0
-    shows: bool = True
+    publishes: bool = True
     mine: BlobId | None = None
     mine_bytes: int = 0
     theirs: Offer | None = None
@@ -108,7 +108,7 @@ class Meeting(Struct):
     @property
     def is_prepared(self) -> bool:
         """Whether the local snapshot is published or not needed."""
-        return self.mine is not None or not self.shows
+        return self.mine is not None or not self.publishes
 
 
 def announce_swap(meeting: Meeting) -> list[Effect]:
@@ -137,7 +137,7 @@ class Exchange:
 
     Args:
         ask_again_s, timeout_s: see `Config`. A partner whose snapshot is downloading is not silent.
-        say: announces the local snapshot once it is published.
+        announce: announces the local snapshot once it is published.
         prefix: separates the tags and timers of several instances.
     """
 
@@ -145,11 +145,16 @@ class Exchange:
         self,
         ask_again_s: Seconds,
         timeout_s: Seconds,
-        say: Callable[[Meeting], list[Effect]],
+        announce: Callable[[Meeting], list[Effect]],
         prefix: str = "",
     ) -> None:
         self.meeting: Meeting | None = None
-        self._ask_again_s, self._timeout_s, self._say, self._prefix = ask_again_s, timeout_s, say, prefix
+        self._ask_again_s, self._timeout_s, self._announce, self._prefix = (
+            ask_again_s,
+            timeout_s,
+            announce,
+            prefix,
+        )
         self.tag = RequestTags(prefix)
         self._durations: list[Seconds] = []
 
@@ -165,7 +170,7 @@ class Exchange:
         """Start an exchange. The caller publishes the snapshot under the tag `swap`."""
         self.meeting = meeting
         self.tag.advance()
-        meeting.until = math.inf if meeting.shows else meeting.begun
+        meeting.until = math.inf if meeting.publishes else meeting.begun
         return [SetTimer(f"{self._prefix}exchange", self._ask_again_s)]
 
     def hear(self, me: PeerId, request: Meeting) -> RequestKind:
@@ -224,7 +229,7 @@ class Exchange:
         """Announce the local snapshot, if it is ready, and download the partner's."""
         if self.meeting is None or not self.meeting.is_prepared:
             return []
-        return [*self._say(self.meeting), *self._fetch(ctx)]
+        return [*self._announce(self.meeting), *self._fetch(ctx)]
 
     def is_complete(self, blob: BlobId) -> bool:
         """Return whether this blob completes the pair of snapshots."""

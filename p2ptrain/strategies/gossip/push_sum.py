@@ -126,7 +126,7 @@ class PushSum:
         if took is not None and (blob, took.number) == (give.blob, give.number):
             return [Send(sender, took)]  # the acknowledgement was lost
         push = Meeting(sender, give.number, give.turn, False, ctx.now, their_age=give.age, mass=give.mass)
-        push.theirs, push.shows = offer_of(give), False
+        push.theirs, push.publishes = offer_of(give), False
         kind = self.incoming.hear(ctx.me, push)
         if kind is RequestKind.BUSY or not ctx.trusts(sender):
             return [Send(sender, Busy(give.number))]

@@ -294,7 +294,7 @@ class ParsedColumn:
             )
         if count and not quietly:
             what = "rare or unknown categories" if column.kind == "category" else f"not {column.kind}s"
-            notify(f"`{self.name}`: {count:,} cells are {what} and count as empty: {shown}")
+            notify(f"`{self.name}`: treating {count:,} of its cells as empty ({what}): {shown}")
         return (np.array(found, np.float64)[self._codes] - column.mean) / column.std
 
     def labels(self) -> set[str]:

@@ -333,7 +333,7 @@ class PipelineStage:
     # -- forward -----------------------------------------------------------------------------------
 
     def _begin_batch(self, index: int, batch: Any, share: float) -> None:
-        net_input = self._trainer.entering(batch)
+        net_input = self._trainer.model_input(batch)
         if net_input is None:
             raise WeightsError("this task's loss does not call the model with a single tensor")
         self._next = index + 1

@@ -105,7 +105,7 @@ class Trainer:
 
     @cached_property
     def chain(self) -> LayerChain:
-        net_input = self.entering(self.prepared(EXAMPLES_MIN))
+        net_input = self.model_input(self.prepared(EXAMPLES_MIN))
         closed = "" if net_input is not None else "its loss does not call it with a single tensor"
         return LayerChain(self.net, self.vector.spec, net_input, closed)
 
@@ -200,7 +200,7 @@ class Trainer:
         """Return the first `count` examples as a prepared batch."""
         return self._prepared(slice(count))
 
-    def entering(self, batch: Any) -> Tensor | None:
+    def model_input(self, batch: Any) -> Tensor | None:
         """Return the model's input for a prepared batch, or None if it is not a single tensor."""
         return model_input(self._task.loss, self.net, batch)
 
