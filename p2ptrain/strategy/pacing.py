@@ -34,8 +34,8 @@ RISE_STEPS, FALL_STEPS = 300, 20
 LATE_RISE_STEPS = 50
 """The same rise for a member that joins or returns later, when training is stable (guess)."""
 
-STALE = 3.0
-"""Weights are stale if they lag a partner's by this many exchange intervals (guess)."""
+STALE, STALE_INTERVAL_MIN = 3.0, 15
+"""Weights are stale if they lag a partner's by 3 exchange intervals of at least 15 steps each (guess)."""
 
 AGE_SLACK = 1.5
 """Ages are claims. They advance the schedule to at most this multiple of the median member's steps."""
@@ -243,18 +243,16 @@ class Pacing:
         """
         step = self.gauges.step
         reported = median_high([entry.report.message.step for entry in ctx.ledger.entries()] or [0])
-        self.ahead = max(0, min(age, round(AGE_SLACK * reported)) - step) if self._is_interchangeable else 0
+        lag = min(age, round(AGE_SLACK * reported)) - step
+        self.ahead = lag if lag > self.stale_steps else 0  # a smaller lag is normal between exchanges
         return self.ahead
 
     @property
     def stale_steps(self) -> float:
         """The lag, in steps, from which weights hardly count."""
-        return STALE * (self.gauges.steps_apart or FALL_STEPS) if self._is_interchangeable else math.inf
-
-    @property
-    def _is_interchangeable(self) -> bool:
-        """Whether one member's steps can replace another's. If their data differ, all of it must count."""
-        return self._scales and not self._manifest.has_own_data
+        if not self._scales or self._manifest.has_own_data:
+            return math.inf  # members' data differ, so one member's steps cannot replace another's
+        return STALE * max(self.gauges.steps_apart or 0.0, STALE_INTERVAL_MIN)
 
     def weight_of(self, peer: PeerId) -> float:
         """Return a partner's mixing weight relative to this node. A much slower one would hold it back."""
