@@ -31,7 +31,7 @@ from p2ptrain.strategies.federated.messages import Columns, Known, Task, Update
 from p2ptrain.strategies.gossip import Answer, Busy, Give, Swap, Took
 from p2ptrain.strategies.layerwise.messages import Assign, Here, Lead, Result
 from p2ptrain.strategies.parameter_server.messages import Grad, Params, Servers, ShardBlob, Silent
-from p2ptrain.strategies.pipeline.coordinator import Elsewhere, Ready, Round
+from p2ptrain.strategies.pipeline.messages import Elsewhere, Ready, Round
 from p2ptrain.strategies.pipeline.stage_assignment import Pipeline, PipelineMember
 from p2ptrain.strategies.polytope import Chain, Met
 

@@ -37,13 +37,10 @@ from p2ptrain.strategies.pipeline.coordinator import (
     DEADLINE_S,
     NEW,
     CoordinatorLink,
-    Elsewhere,
     PipelineCoordinator,
-    Ready,
-    Round,
-    StageJob,
     is_within,
 )
+from p2ptrain.strategies.pipeline.messages import Elsewhere, Ready, Round, StageJob
 from p2ptrain.strategies.pipeline.stage_assignment import pace_of
 from p2ptrain.strategy import progress
 from p2ptrain.strategy.base import RESULT_CHOSEN, BaseStrategy

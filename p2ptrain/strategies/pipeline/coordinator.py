@@ -1,4 +1,4 @@
-"""Coordinates the pipelines: the messages, the rounds, and each member's link to the coordinator.
+"""Coordinates the pipelines: the rounds and each member's link to the coordinator.
 
 Every idle member gets a stage. The trained layers are merged and evaluated (`strategy/layer_blocks.py`) and
 published as the start of the next round. One message describes a whole round, so any member can take it over.
@@ -6,26 +6,22 @@ published as the start of the next round. One message describes a whole round, s
 
 import math
 from collections.abc import Callable
-from hashlib import sha256
-from typing import Annotated
 
-import msgspec
-from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Effect, Evaluate, Note, Publish, Send
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published
-from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, Offer, PeerName
+from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Seconds
 from p2ptrain.strategies.pipeline.config import Config
-from p2ptrain.strategies.pipeline.stage_assignment import IdlePeer, Pipeline, assign_stages
+from p2ptrain.strategies.pipeline.messages import PIPELINES_MAX, Elsewhere, Ready, Round
+from p2ptrain.strategies.pipeline.stage_assignment import IdlePeer, assign_stages
 from p2ptrain.strategy.bookkeeping import offer_of, offered
 from p2ptrain.strategy.catch_up import ROUND_MAX
 from p2ptrain.strategy.contract import Context, Event
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
 from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.layer_blocks import JOINT, Block, BlockMerge, BlockUpdate
+from p2ptrain.strategy.layer_blocks import JOINT, BlockMerge, BlockUpdate
 from p2ptrain.strategy.leader_election import LeaderElection, within_reach
 
 BROKEN = (3.0, 1.0)
@@ -43,13 +39,11 @@ DEADLINE_S = (60.0, 600.0)
 SLACK = 3.0
 """The deadline is at least this multiple of the expected compute time (guess)."""
 
-PIPELINES_MAX = 512
 WAITS_MAX = 3
 """Retry intervals for which a new coordinator waits for unheard members (guess)."""
 
 BASE, FOUND, JOINED = "lead:base", "lead:found", "lead:joint"
 
-Size = Annotated[int, Meta(ge=0, le=limits.BLOB_BYTES_MAX)]
 
 TIMEOUT_S = 15.0
 """The coordinator's timeout. It covers 15 requests, of which half may be lost (guess)."""
@@ -59,69 +53,6 @@ def is_within(now: float, best: float, limit: tuple[float, float]) -> bool:
     """Return whether a loss is finite and within a limit of the best, if that is known."""
     most = limit[0] * abs(best) + limit[1] if math.isfinite(best) else math.inf
     return math.isfinite(now) and now <= most
-
-
-class StageJob(Struct, frozen=True):
-    """A member's arguments for `Stage`. `name` identifies the pipeline, so that only its stages connect."""
-
-    name: str
-    steps: int
-    block: Block
-    before: PeerId | None
-    after: PeerId | None
-
-
-class Round(Message, frozen=True):
-    """The coordinator's plan for a round. Without `lines` (pipelines) it only announces the weights."""
-
-    term: Natural
-    round: Natural
-    base: BlobName
-    size_bytes: BlobBytes
-    lines: Annotated[tuple[Pipeline, ...], Meta(max_length=PIPELINES_MAX)] = ()
-
-    def part(self, peer: PeerId) -> StageJob | None:
-        for pipeline in self.lines:
-            peers = [place.peer for place in pipeline.places]
-            if peer in peers:
-                at, around = peers.index(peer), [None, *peers, None]
-                name = sha256(msgspec.msgpack.encode((self.round, self.base, pipeline))).hexdigest()[:32]
-                block = (pipeline.places[at].first, pipeline.places[at].last)
-                return StageJob(name, pipeline.steps, block, around[at], around[at + 2])
-        return None
-
-    @property
-    def peers(self) -> list[PeerId]:
-        return [place.peer for pipeline in self.lines for place in pipeline.places]
-
-
-class Ready(Message, frozen=True):
-    """The sender is idle and reports the result of its last round, if any.
-
-    round, base: the last round that the sender knows, and its weights.
-    step: the sender's total optimiser steps.
-    taken: its steps in that round.
-    pace: its seconds per step with all layers; 0 if unknown.
-    piece, piece_bytes, loss: its trained layers, and the loss of the model with them.
-    """
-
-    term: Natural
-    round: Natural = 0
-    step: Natural = 0
-    base: BlobName | None = None
-    base_bytes: Size = 0
-    taken: Natural = 0
-    pace: Number = 0.0
-    piece: BlobName | None = None
-    piece_bytes: Size = 0
-    loss: Number = 0.0
-
-
-class Elsewhere(Message, frozen=True):
-    """Redirects the recipient to the coordinator of a later term."""
-
-    term: Natural
-    holder: PeerName
 
 
 class PipelineCoordinator:

@@ -1,0 +1,80 @@
+"""The messages between pipeline members and their coordinator."""
+
+from hashlib import sha256
+from typing import Annotated
+
+import msgspec
+from msgspec import Meta, Struct
+
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, PeerName
+from p2ptrain.protocol.types import PeerId
+from p2ptrain.strategies.pipeline.stage_assignment import Pipeline
+from p2ptrain.strategy.layer_blocks import Block
+
+PIPELINES_MAX = 512
+
+Size = Annotated[int, Meta(ge=0, le=limits.BLOB_BYTES_MAX)]
+
+
+class StageJob(Struct, frozen=True):
+    """A member's arguments for `Stage`. `name` identifies the pipeline, so that only its stages connect."""
+
+    name: str
+    steps: int
+    block: Block
+    before: PeerId | None
+    after: PeerId | None
+
+
+class Round(Message, frozen=True):
+    """The coordinator's plan for a round. Without `lines` (pipelines) it only announces the weights."""
+
+    term: Natural
+    round: Natural
+    base: BlobName
+    size_bytes: BlobBytes
+    lines: Annotated[tuple[Pipeline, ...], Meta(max_length=PIPELINES_MAX)] = ()
+
+    def part(self, peer: PeerId) -> StageJob | None:
+        for pipeline in self.lines:
+            peers = [place.peer for place in pipeline.places]
+            if peer in peers:
+                at, around = peers.index(peer), [None, *peers, None]
+                name = sha256(msgspec.msgpack.encode((self.round, self.base, pipeline))).hexdigest()[:32]
+                block = (pipeline.places[at].first, pipeline.places[at].last)
+                return StageJob(name, pipeline.steps, block, around[at], around[at + 2])
+        return None
+
+    @property
+    def peers(self) -> list[PeerId]:
+        return [place.peer for pipeline in self.lines for place in pipeline.places]
+
+
+class Ready(Message, frozen=True):
+    """The sender is idle and reports the result of its last round, if any.
+
+    round, base: the last round that the sender knows, and its weights.
+    step: the sender's total optimiser steps.
+    taken: its steps in that round.
+    pace: its seconds per step with all layers; 0 if unknown.
+    piece, piece_bytes, loss: its trained layers, and the loss of the model with them.
+    """
+
+    term: Natural
+    round: Natural = 0
+    step: Natural = 0
+    base: BlobName | None = None
+    base_bytes: Size = 0
+    taken: Natural = 0
+    pace: Number = 0.0
+    piece: BlobName | None = None
+    piece_bytes: Size = 0
+    loss: Number = 0.0
+
+
+class Elsewhere(Message, frozen=True):
+    """Redirects the recipient to the coordinator of a later term."""
+
+    term: Natural
+    holder: PeerName
