@@ -122,6 +122,8 @@ async def test_two_computers_find_each_other_on_every_network_that_they_share(co
         await computer.start()
     await first.until(lambda one: sorted(one.found) == ["10.77.0.2:5002", "10.78.0.2:5002"])
     await second.until(lambda one: sorted(one.found) == ["10.77.0.1:5001", "10.78.0.1:5001"])
+    for computer in computers:  # a member can find its peer before it reports its own state
+        await computer.until(lambda one: one.state)
     assert first.state == "announced on br0, eth0"
     assert second.state == "announced on eth0, eth1"
 
