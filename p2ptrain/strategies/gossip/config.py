@@ -35,7 +35,8 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     unlike: if members bring their own data, a mixture may raise the local loss by a further this * (loss +
         1). It lets dissimilar texts mix, but lets liars do more harm (measured on two texts).
     alike_from: two peers count equally if one has at least this share of the other's steps or is at most
-        four rounds behind; otherwise they are weighted by steps. With 0 all count equally (guess).
+        four rounds behind; otherwise they are weighted by steps. Stale weights count far less; see
+        docs/SPEED.md. With 0 all count equally (guess).
     """
 
     exchange_steps: Annotated[int, Meta(ge=0)] = 0
