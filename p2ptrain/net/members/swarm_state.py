@@ -40,6 +40,26 @@ _SIGNATURE_BYTES = 64
 Key = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
+class Profile(Struct, frozen=True, array_like=True):
+    """What a swarm tells the public about itself. Fields may only be appended.
+
+    Attributes:
+        about: what is trained, and why.
+        licence: the licence of the result, such as `Apache-2.0`.
+        pages: the base URLs of the bootstraps that serve its page.
+        invite: the invite that pages and lists may show to anyone; empty if a link is needed to join.
+        listed: whether it asks to appear in lists of swarms.
+        samples: whether pages may show the model's output, which can reveal training data.
+    """
+
+    about: Annotated[str, Meta(max_length=600)] = ""
+    licence: Annotated[str, Meta(max_length=60)] = ""
+    pages: Annotated[tuple[Annotated[str, Meta(max_length=200)], ...], Meta(max_length=4)] = ()
+    invite: Annotated[str, Meta(max_length=1500)] = ""
+    listed: bool = False
+    samples: bool = False
+
+
 class SwarmState(Struct, frozen=True, array_like=True):
     """The root's decisions. Fields may only be appended.
 
@@ -49,6 +69,7 @@ class SwarmState(Struct, frozen=True, array_like=True):
         invites: the keys of revoked invites.
         issuers: certificates (DER) that let members issue with their own keys.
         aim: steps and target loss that override the manifest's, if any.
+        profile: the swarm's public description, if it has one.
     """
 
     version: Annotated[int, Meta(ge=0, le=1 << 53)] = 0
@@ -59,6 +80,7 @@ class SwarmState(Struct, frozen=True, array_like=True):
     ] = ()
     aim: tuple[Natural, Number | None] | None = None
 
+    profile: Profile | None = None
     @property
     def revoked(self) -> frozenset[PeerId]:
         return frozenset(PeerId(peer) for peer in self.peers)
