@@ -81,6 +81,7 @@ class SwarmState(Struct, frozen=True, array_like=True):
     aim: tuple[Natural, Number | None] | None = None
 
     profile: Profile | None = None
+
     @property
     def revoked(self) -> frozenset[PeerId]:
         return frozenset(PeerId(peer) for peer in self.peers)

@@ -1,0 +1,1 @@
+"""Credit for members' work, counted and signed by other members. CREDIT.md explains the rules."""
