@@ -49,7 +49,7 @@ def attach(
         net: the model, on its final device. Trainable parameters must be float32; until `close` they are
             views into one tensor. Frozen parameters may have any dtype and are not exchanged.
         swarm: name or id of a swarm on this computer. It is created if it does not exist.
-        invite: an invite to a swarm. Defaults to the variable P2PTRAIN_INVITE.
+        invite: an invite to a swarm, or its link. Defaults to the variable P2PTRAIN_INVITE.
         evaluate: `evaluate(net)` returns the validation loss, as a scalar or preferably per example, or
             (loss, {"accuracy": ...}). It is called in evaluation mode, without gradients.
         held_out: validation data, instead of `evaluate`: a tuple or dict of tensors, or a dataset.

@@ -1,29 +1,38 @@
-"""`join`: become a member by invite, or by request on the local network."""
+"""`join`: become a member by link or invite, or by request on the local network."""
 
 import asyncio
+import re
+import select
 import sys
+import time
 from collections.abc import Collection
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
 import click
+from msgspec.structs import replace
 
 from p2ptrain import strategies
 from p2ptrain.cli import own_data
-from p2ptrain.cli.context import pass_home, warn_if_missing
+from p2ptrain.cli.context import daemon_status, pass_home, warn_if_missing
+from p2ptrain.cli.list_sources import ListSources
 from p2ptrain.cli.options import remembered_data_option, trust_option, yes_option
 from p2ptrain.cli.output import LINE_CHARS_MAX, plural, say, table, warn
 from p2ptrain.cli.progress import waiting
-from p2ptrain.cli.start import start
+from p2ptrain.cli.start import STOP_TIMEOUT_S, start, stop
 from p2ptrain.cli.task import catalogue, data_label
+from p2ptrain.control.api import Status
+from p2ptrain.daemon.config import Config, load_config
 from p2ptrain.daemon.home import Home, modules_of, untrusted_module_error
 from p2ptrain.daemon.logs import nickname
 from p2ptrain.daemon.swarms import OwnData, SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.net.addresses import Address, is_dialable
 from p2ptrain.net.members.admission import Welcome
-from p2ptrain.net.members.invite import PREFIX, Invite, decode_invite
+from p2ptrain.net.members.invite import Invite
+from p2ptrain.net.members.invite_link import ID_CHARS, TEXT_CHARS_MAX, Invitation, read_invitation
 from p2ptrain.net.members.join import join as join_by_invite
+from p2ptrain.net.members.web import resolve
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError, InviteError, UnreachableError
@@ -38,16 +47,25 @@ if TYPE_CHECKING:
 
 INVITE_HINT = "ask the swarm's founder to run `p2ptrain invite` and send you the invite"
 
+PASTE_GAP_S = 0.1
+"""Lines that arrive within this time belong to one paste (guess)."""
+
+ADDRESSES_SHOWN = 3
+
 
 class NothingNearbyError(UnreachableError):
     """No swarm is visible on the local network."""
 
 
-@click.command(epilog="\b\nExamples:\n  p2ptrain join p2pt1aaaa… --start\n  p2ptrain join")
+@click.command(
+    epilog='\b\nExamples:\n  p2ptrain join "https://example.org/j/73f2…#p2pt1aaaa…"\n'
+    "  p2ptrain join p2pt1aaaa… --start\n  p2ptrain join"
+)
 @click.argument("invite", nargs=-1)
 @yes_option
 @click.option("--start", "start_now", is_flag=True, help="Start training right away, in this terminal.")
 @click.option("-d", "--detach", is_flag=True, help="Start training right away, in the background.")
+@click.option("--no-start", is_flag=True, help="Only join; train later with `p2ptrain start`.")
 @remembered_data_option
 @trust_option
 @pass_home
@@ -57,51 +75,202 @@ def join(
     yes: bool,
     start_now: bool,
     detach: bool,
+    no_start: bool,
     data: str | None,
     trusted: tuple[str, ...],
 ) -> None:
-    """Join a swarm with INVITE.
+    """Join a swarm, and train in the background.
 
-    Without INVITE, this searches the local network, and prompts for an invite if it finds no swarm.
+    INVITE is a link, a word that starts with p2pt1, a message that holds either, or an ID from `p2ptrain
+    swarms`. Without it, this searches the local network, and prompts for an invite if it finds no swarm.
+    With --yes, only a link or an ID starts training; otherwise add -d.
+
     Nothing received from the network is ever run as code.
     """
-    path = own_data.resolve_data_path(data)
-    parsed = decode_invite(" ".join(invite)) if invite else None
+    explicit = start_now or detach
+    if no_start and explicit:
+        raise click.UsageError("--no-start contradicts --start and --detach.")
+    path, text = own_data.resolve_data_path(data), " ".join(invite)
+    invitation = find_invitation(home, text) if invite else None
     ask = not yes and sys.stdin.isatty()
-    if parsed is not None and not (yes or ask):
-        confirm_without_terminal(parsed)
+    # Scripts that pass a bare word start the daemon themselves, or attach their own loop.
+    starts = not no_start and (ask or _is_listed_id(text) or bool(invitation and invitation.pages))
+    running = daemon_status(home) if starts else None
+    if invitation is not None and not (yes or ask):
+        confirm_without_terminal(invitation.invite, _plan(running) if starts else "")
+    if starts and invitation and not path and _is_settled(home, invitation, running):
+        return
     identity = own_identity(home)
-    try:
-        welcome = redeem_invite(parsed, identity) if parsed else join_nearby(home, identity, ask=ask)
-    except NothingNearbyError as error:
-        if not ask:
-            raise
-        say(error.message)
-        parsed = prompt_for_invite()
-        welcome = redeem_invite(parsed, identity)
-    path = confirm_membership(welcome, identity, ask=ask and parsed is not None, data=path)
-    folder = save_membership(home, welcome, parsed, trusted, ask=ask)
+    welcome, redeemed = _request_membership(home, identity, invitation, ask=ask)
+    plan = _plan(running, here=start_now and not detach) if starts else ""
+    path = confirm_membership(welcome, identity, ask=ask, data=path, config=_settings(home), plan=plan)
+    folder = save_membership(home, welcome, redeemed, trusted, ask=ask)
     if path:
         folder.save_own_data(OwnData(path))
-    if start_now or detach:
-        click.get_current_context().invoke(start, swarm=folder.swarm.hex(), detach=detach)
-    else:
-        lacks_data = folder.manifest().reads_files and not folder.own_data().path
-        say(f"next: `p2ptrain start{' --data FILE_OR_FOLDER' * lacks_data}`")
+    obstacle = _obstacle(folder, running)
+    if not explicit and (obstacle or not starts):
+        say(f"next: {obstacle or '`p2ptrain start`'}")
+        return
+    context, background = click.get_current_context(), detach or not start_now
+    if running and not obstacle and daemon_status(home):
+        context.invoke(stop, timeout_s=STOP_TIMEOUT_S)
+    context.invoke(start, swarm=folder.swarm.hex(), detach=background)
+    if background:
+        say("p2ptrain now runs in the background, even if you close this terminal; watch it: `p2ptrain top`")
 
 
-def prompt_for_invite() -> Invite:
-    """Prompt for an invite, which may span several lines. Raise InviteError if it is invalid."""
+def join_once(home: Home, text: str, trusted: Collection[str]) -> SwarmFolder:
+    """Return an invite's swarm, redeeming the invite only if this node is not a member yet.
+
+    A service passes the same invite at every start, whether or not an issuer is online.
+    """
+    invitation = find_invitation(home, text)
+    if folder := _current_membership(home, invitation):
+        return folder
+    welcome, invite = _request_membership(home, own_identity(home), invitation, ask=False)
+    return save_membership(home, welcome, invite, trusted, ask=sys.stdin.isatty())
+
+
+def find_invitation(home: Home, text: str) -> Invitation:
+    """Read what the user gave as an invite, without using the network. Raise InviteError if it is none."""
+    if not _is_listed_id(text):
+        return read_invitation(text)
+    found = [one for one in ListSources(home).swarms() if one.swarm.hex().startswith(text.lower())]
+    if len(found) != 1:
+        raise InviteError(f"{text} is not an invite or the ID of one listed swarm", "see `p2ptrain swarms`")
+    return found[0].invitation()
+
+
+def _is_listed_id(text: str) -> bool:
+    return re.fullmatch(f"[0-9a-f]{{{ID_CHARS},64}}", text.lower()) is not None
+
+
+def _current_membership(home: Home, invitation: Invitation) -> SwarmFolder | None:
+    for folder in Swarms(home.swarms).all():
+        with suppress(ConfigError):  # joining again repairs a damaged membership
+            if (
+                folder.path.name == invitation.swarm_prefix
+                and folder.membership().member.expires > wall_clock()
+            ):
+                return folder
+    return None
+
+
+def _is_settled(home: Home, invitation: Invitation, running: Status | None) -> bool:
+    """Return whether there is nothing to join, and say so. A member without peers needs fresh contacts."""
+    folder = _current_membership(home, invitation)
+    if folder is None:
+        return False
+    peers = running.node.peers if running and running.swarm.id == folder.swarm.hex() else ()
+    if any(peer.connected for peer in peers):
+        say(f"already a member of `{folder.title}`, and running; see `p2ptrain status`")
+        return True
+    if folder.membership().member.role is Role.ISSUER and folder.root() is not None:
+        say(f"`{folder.title}` is your own swarm; run it with `p2ptrain start {folder.path.name[:8]}`")
+        return True
+    return False
+
+
+def _may_stop(running: Status) -> bool:
+    """Others rely on a bootstrap, and a service or a user's own loop is not this command's to end."""
+    return running.started_by in ("terminal", "program") and running.node.state != "serving"
+
+
+def _plan(running: Status | None, *, here: bool = False) -> str:
+    """Say what follows the user's consent."""
+    begins = "training starts " + ("in this terminal" if here else "in the background, until `p2ptrain stop`")
+    if running is None:
+        return begins
+    if _may_stop(running):
+        return f"the current run in `{running.swarm.name}` is saved and stopped; {begins}"
+    return f"p2ptrain keeps running in `{running.swarm.name}` until you switch"
+
+
+def _obstacle(folder: SwarmFolder, running: Status | None) -> str:
+    """Return what the user must do before training can start, if anything."""
+    manifest, name = folder.manifest(), folder.path.name[:8]
+    if manifest.is_attached:
+        return f'run the swarm\'s training script, with `swarm="{name}"`'
+    if manifest.reads_files and not folder.own_data().path:
+        return "`p2ptrain start --data FILE_OR_FOLDER`"
+    if running is not None and not _may_stop(running):
+        return f"to switch from `{running.swarm.name}`, run `p2ptrain stop`, then `p2ptrain start {name} -d`"
+    return ""
+
+
+def _settings(home: Home) -> Config:
+    try:
+        return load_config(home.config)
+    except ConfigError:  # joining needs no settings, and `start` reports the error
+        return Config()
+
+
+def _request_membership(
+    home: Home, identity: Identity, invitation: Invitation | None, *, ask: bool
+) -> tuple[Welcome, Invite | None]:
+    """Return an issuer's reply, and the invite that was used, if any."""
+    if invitation is None:
+        try:
+            return join_nearby(home, identity, ask=ask), None
+        except NothingNearbyError as error:
+            if not ask:
+                raise
+            say(error.message)
+        invitation = prompt_for_invite()
+    if invitation.invite is not None:
+        invitation.invite.check_expiry(wall_clock())
+    with waiting("looking up the swarm's addresses"):
+        invite, entry_points = resolve(invitation)
+    if invitation.invite is None:
+        say("this link holds no complete invite: using the swarm's public one")
+    return redeem_invite(replace(invite, entry_points=entry_points), identity), invite
+
+
+def prompt_for_invite() -> Invitation:
+    """Prompt for a link, an invite or a whole message. Raise InviteError if it is invalid."""
     text = line = click.prompt("Paste the invite", err=True)
-    while line.strip() and PREFIX in text.lower():
+    while len(text) < TEXT_CHARS_MAX:
         with suppress(InviteError):
-            return decode_invite(text)
-        line = click.prompt("Paste the rest, or press Enter", default="", show_default=False, err=True)
+            if read_invitation(text).invite is not None:
+                break
+        if not line.strip() and not _is_input_waiting():
+            break
+        if _is_input_waiting():
+            line = sys.stdin.readline()
+        else:
+            line = click.prompt("Paste the rest, or press Enter", default="", show_default=False, err=True)
         text += f"\n{line}"
-    return decode_invite(text)
+    _discard_input()
+    return read_invitation(text)
 
 
-def confirm_without_terminal(invite: Invite) -> None:
+def _is_input_waiting() -> bool:
+    if sys.platform == "win32":
+        import msvcrt
+
+        time.sleep(PASTE_GAP_S)
+        return bool(msvcrt.kbhit())
+    with suppress(OSError):
+        return bool(select.select([sys.stdin], [], [], PASTE_GAP_S)[0])
+    return False
+
+
+def _discard_input() -> None:
+    """Drop the rest of a paste, which would otherwise answer the next question or reach the shell."""
+    time.sleep(PASTE_GAP_S)
+    if sys.platform == "win32":
+        import msvcrt
+
+        while msvcrt.kbhit():
+            msvcrt.getwch()
+    else:
+        import termios
+
+        with suppress(OSError, termios.error):
+            termios.tcflush(sys.stdin, termios.TCIFLUSH)
+
+
+def confirm_without_terminal(invite: Invite | None, plan: str = "") -> None:
     """Read a confirmation from a pipe, before contacting any peer.
 
     Raises:
@@ -109,8 +278,9 @@ def confirm_without_terminal(invite: Invite) -> None:
         ConfigError: stdin is empty.
         click.Abort: the user declined.
     """
-    invite.check_expiry(wall_clock())
-    warn("Members will see your IP address and training results. Join? [y/N]")
+    if invite is not None:
+        invite.check_expiry(wall_clock())
+    warn(f"Members will see your IP address and training results{plan and '; '}{plan}. Join? [y/N]")
     answer = sys.stdin.readline()
     if not answer:
         raise ConfigError("cannot ask for confirmation without a terminal", "add --yes to join")
@@ -125,15 +295,26 @@ def redeem_invite(invite: Invite, identity: Identity) -> Welcome:
         P2PTrainError: the invite has expired, no issuer replied, or the request was refused.
     """
     invite.check_expiry(wall_clock())
-    where = ", ".join(dict.fromkeys(str(Address(entry.host, entry.port)) for entry in invite.entry_points))
-    say(f"  contacting   {where}")
+    where = list(dict.fromkeys(str(Address(entry.host, entry.port)) for entry in invite.entry_points))
+    more = f" and {len(where) - ADDRESSES_SHOWN} more" if len(where) > ADDRESSES_SHOWN else ""
+    say(f"  contacting   {', '.join(where[:ADDRESSES_SHOWN])}{more}")
     say(f"  valid until  {invite.expires_at:%Y-%m-%d %H:%M} UTC, for {plural(invite.uses, 'computer')}")
     with waiting("asking to join"):
         return asyncio.run(join_by_invite(invite, identity, partial(is_dialable, loopback=True)))
 
 
-def confirm_membership(welcome: Welcome, identity: Identity, *, ask: bool, data: str = "") -> str:
+def confirm_membership(
+    welcome: Welcome,
+    identity: Identity,
+    *,
+    ask: bool,
+    data: str = "",
+    config: Config | None = None,
+    plan: str = "",
+) -> str:
     """Explain what joining means and let the user decide. Return the data path, prompting for it if needed.
+
+    `plan` says what happens after joining.
 
     Raises:
         ManifestError: the task or the strategy is not installed.
@@ -151,11 +332,10 @@ def confirm_membership(welcome: Welcome, identity: Identity, *, ask: bool, data:
     for line in own_data.describe(manifest):
         show(line)
     show(f"  strategy     {strategy}: see `p2ptrain strategy show {strategy}`")
-    show("  you give     computing time, within your own limits: see `p2ptrain config list`")
-    show(
-        f"  others see   your IP address, the name {nickname(identity.peer)}, your training results; "
-        "never files or programs"
-    )
+    for line in _terms(config or Config(), identity):
+        show(line)
+    if plan and not manifest.is_attached:
+        show(f"  then         {plan}")
     warn_if_missing(manifest.task)
     if ask:
         click.confirm("Join?", default=True, abort=True, err=True)
@@ -165,6 +345,30 @@ def confirm_membership(welcome: Welcome, identity: Identity, *, ask: bool, data:
         )
     own_data.check_compatible(manifest, data)
     return data
+
+
+def _terms(config: Config, identity: Identity) -> list[str]:
+    """Describe what membership takes and gives, under this computer's own limits."""
+    limits = config.limits
+    duty = min(limits.duty, limits.in_use.duty)
+    battery = "" if config.when.on_battery else ", none on battery"
+    traffic = (
+        f"about {limits.budget} of weights a day at most" if limits.budget else "weights without a limit"
+    )
+    if config.network.relay:
+        traffic += (
+            f", and {f'up to {limits.relay_per_day}' if limits.relay_per_day else 'any amount'} as a relay"
+        )
+    if limits.per_day:
+        traffic = f"at most {limits.per_day} a day"
+    name = config.name or nickname(identity.peer)
+    return [
+        f"  you give     computing time: at most {duty} while you use this computer{battery}",
+        f"               traffic: {traffic}; see `p2ptrain config list`",
+        "  you get      the model that all members train: `p2ptrain try`, `p2ptrain export`",
+        f"  others see   your IP address, the name {name}, your training results; never files or programs",
+        "               a public swarm's page shows that name and your contribution to anyone",
+    ]
 
 
 def save_membership(
@@ -199,7 +403,6 @@ def join_nearby(home: Home, identity: Identity, *, ask: bool) -> Welcome:
     Raises:
         P2PTrainError: no swarm was found, or the request was refused.
     """
-    from p2ptrain.daemon.config import load_config
     from p2ptrain.daemon.lan import interfaces_of
     from p2ptrain.net.lan.discovery import search
     from p2ptrain.net.members.join_request import request_to_join

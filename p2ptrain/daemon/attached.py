@@ -24,8 +24,9 @@ from p2ptrain.daemon.logs import close_log, open_log
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.daemon.trainer import QUIT_S, TrainerProcess
 from p2ptrain.net.addresses import is_dialable
-from p2ptrain.net.members.invite import decode_invite
+from p2ptrain.net.members.invite_link import read_invitation
 from p2ptrain.net.members.join import join
+from p2ptrain.net.members.web import resolve
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
@@ -237,10 +238,12 @@ def _reject_vertical(manifest: Manifest) -> None:
 
 
 def _join(swarms: Swarms, identity: Identity, request: AttachRequest) -> SwarmFolder:
-    invite = decode_invite(request.invite)
+    invitation = read_invitation(request.invite)
     for folder in swarms.all():
-        if folder.path.name == invite.swarm.hex()[:16]:
+        if folder.path.name == invitation.swarm_prefix:
             return folder
+    invite, entry_points = resolve(invitation)
+    invite = msgspec.structs.replace(invite, entry_points=entry_points)
     invite.check_expiry(wall_clock())
     welcome = asyncio.run(join(invite, identity, partial(is_dialable, loopback=True)))
     for name, module in modules_of(decode_manifest(welcome.manifest)).items():

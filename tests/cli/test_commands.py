@@ -46,6 +46,10 @@ def describe(path: tuple[str, ...], command: click.Command) -> list[str]:
     return lines
 
 
+def describe_all() -> str:
+    return "".join(f"{line}\n" for leaf in ALL for line in describe(*leaf))
+
+
 def examples(command: click.Command) -> list[list[str]]:
     """The command lines that a help text shows, without `p2ptrain` and what they are piped into."""
     lines = [line.strip() for line in (command.epilog or "").splitlines()]
@@ -54,8 +58,8 @@ def examples(command: click.Command) -> list[list[str]]:
 
 
 def test_commands_and_options_match_the_golden_file() -> None:
-    """After an intended change, update commands.txt and give the reason in the commit."""
-    assert "\n".join(line for leaf in ALL for line in describe(*leaf)) + "\n" == GOLDEN.read_text()
+    """After an intended change, run this module to update commands.txt."""
+    assert describe_all() == GOLDEN.read_text()
 
 
 @every_command
@@ -159,3 +163,7 @@ def test_the_home_may_come_from_the_environment(homes: MakeHome, monkeypatch: py
     monkeypatch.setenv("P2PTRAIN_HOME", str(home.home))
     assert p2ptrain("swarm", "create").code == 0
     assert (home.home / "identity.pem").exists()
+
+
+if __name__ == "__main__":
+    GOLDEN.write_text(describe_all())
