@@ -142,6 +142,33 @@ class PeerTraffic(Struct, frozen=True):
     rtt_s: float | None = None
 
 
+class RoleView(Struct, frozen=True):
+    """How this computer helps the swarm.
+
+    name: `trainer`, `light`, `evaluator`, `keeper` or `relay`; empty for a bootstrap or an attached loop.
+    why: what it does in that role, and the measurement or setting behind it.
+    advice: what would help, if its work is not reaching the swarm; usually empty.
+    """
+
+    name: str = ""
+    why: str = ""
+    advice: str = ""
+
+
+class Milestone(Struct, frozen=True):
+    """A mark that the run has passed.
+
+    key: a stable name, such as `accuracy:90`.
+    time: when this node first saw it, as Unix time in seconds.
+    quote: the model's output that earned it, if any.
+    """
+
+    key: str
+    time: float
+    text: str
+    quote: str = ""
+
+
 class Status(Struct, frozen=True):
     """The state of a running daemon. Times are UTC, ISO 8601. Bytes are counted from its start.
 
@@ -150,6 +177,8 @@ class Status(Struct, frozen=True):
     asking: the number of pending join requests; see `Requests`.
     listens: the address at which local programs reach this node, such as `127.0.0.1:7070`.
     warnings: problems that do not stop training, such as an unused GPU or mismatched data.
+    milestones: oldest first.
+    away: what has happened since the last `POST /v1/seen`; empty if that was recent or nothing has.
     """
 
     schema: int
@@ -180,6 +209,9 @@ class Status(Struct, frozen=True):
     asking: int = 0
     listens: str = ""
     warnings: tuple[str, ...] = ()
+    role: RoleView = RoleView()
+    milestones: tuple[Milestone, ...] = ()
+    away: str = ""
 
 
 class Done(Struct, frozen=True):
@@ -220,12 +252,13 @@ class InviteCommand(Struct, frozen=True):
 
 
 class Invited(Struct, frozen=True):
-    """A new invite. `expires` is in UTC, ISO 8601."""
+    """A new invite. `expires` is in UTC, ISO 8601. `link` is empty unless the swarm has a public page."""
 
     invite: str
     swarm: str
     expires: str
     uses: int | None
+    link: str = ""
 
 
 class Setting(Struct, frozen=True):
