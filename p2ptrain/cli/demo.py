@@ -31,8 +31,8 @@ from p2ptrain.cli.options import (
 )
 from p2ptrain.cli.output import check_writable, json_option, say, table, write_json
 from p2ptrain.cli.progress import waiting
-from p2ptrain.cli.report.svg import SHARE, TIMES, XY, Chart, ChartCurve, choose_scale, draw
 from p2ptrain.control.formatting import human_bytes, percent
+from p2ptrain.control.svg import SHARE, TIMES, XY, Chart, ChartCurve, choose_scale, draw
 from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest, decode_manifest

@@ -10,7 +10,7 @@ from msgspec import Struct
 
 from p2ptrain.cli.output import writing
 from p2ptrain.cli.report.charts import curves
-from p2ptrain.cli.report.svg import Chart, bounds, runs
+from p2ptrain.control.svg import Chart, bounds, runs
 from p2ptrain.protocol.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -9,7 +9,8 @@ from markupsafe import Markup
 from msgspec import Struct
 
 from p2ptrain.cli.report.data import PeerActivity, ReportPoint, TimeSpent, since_last_step
-from p2ptrain.cli.report.svg import (
+from p2ptrain.control.formatting import lasting
+from p2ptrain.control.svg import (
     BYTES,
     PLAIN,
     SAMPLES,
@@ -25,7 +26,6 @@ from p2ptrain.cli.report.svg import (
     ticks,
     truncate,
 )
-from p2ptrain.control.formatting import lasting
 
 ROWS_MAX = 16
 """Members beyond this number are grouped together."""

@@ -15,12 +15,13 @@ from p2ptrain import __version__
 from p2ptrain.cli.about import package_version
 from p2ptrain.cli.demo import DemoResult, comparison_chart
 from p2ptrain.cli.output import plural
-from p2ptrain.cli.report import charts, svg
+from p2ptrain.cli.report import charts
 from p2ptrain.cli.report.charts import ReportLink, curves
 from p2ptrain.cli.report.data import PeerActivity, ReportData, last_known, since_last_step
-from p2ptrain.cli.report.svg import STYLE
+from p2ptrain.control import svg
 from p2ptrain.control.api import PeerTraffic, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, lasting, number, percent, times_as_fast
+from p2ptrain.control.svg import STYLE
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.strategies import is_personal
 
