@@ -151,6 +151,17 @@ class Conditions(Struct, frozen=True, forbid_unknown_fields=True):
     ] = False
 
 
+class PageSettings(Struct, frozen=True, forbid_unknown_fields=True):
+    """The swarm's public web page."""
+
+    serve: Annotated[bool, Meta(description="serve the swarm's page to anyone, over plain HTTP")] = False
+    listen: Annotated[str, Meta(description="local IP address of the page; empty: as `network.listen`")] = ""
+    port: Annotated[int, Meta(ge=1, le=65535, description="TCP port of the page")] = 8080
+    own_samples: Annotated[
+        bool, Meta(description="let public pages show samples from your own files or code, such as photos")
+    ] = False
+
+
 class Config(Struct, frozen=True, forbid_unknown_fields=True):
     """All of the user's settings."""
 
@@ -158,10 +169,14 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
         str,
         Meta(max_length=limits.NAME_CHARS_MAX, description="the name peers see; empty: a generated nickname"),
     ] = ""
+    credit: Annotated[
+        bool, Meta(description="collect credit for your work; false also hides you on the swarm's pages")
+    ] = True
     limits: LimitSettings = LimitSettings()
     when: Conditions = Conditions()
     network: NetworkSettings = NetworkSettings()
     training: TrainingSettings = TrainingSettings()
+    page: PageSettings = PageSettings()
 
 
 def without_training_rules(config: Config) -> Config:
@@ -178,6 +193,12 @@ def check_network(network: NetworkSettings) -> None:
         raise ValueError(f"network.address: `{network.address}` is not an IP address that peers can dial")
     if network.port and not is_peer_port(network.port):
         raise ValueError(f"network.port: peers do not dial ports below {PORT_MIN}, except 80 and 443")
+
+
+def check_page(page: PageSettings) -> None:
+    """Raise a ValueError that names any invalid setting of the page."""
+    if page.listen and not _is_address(page.listen):
+        raise ValueError(f"page.listen: `{page.listen}` is not an IP address")
 
 
 def checked_training(training: TrainingSettings) -> TrainingSettings:
@@ -272,6 +293,7 @@ def _read_tree(tree: dict[str, Any], what: str) -> Config:
     try:
         config = msgspec.convert(tree, Config, dec_hook=_read_value)
         check_network(config.network)
+        check_page(config.page)
         check_limits(config.limits)
         config = msgspec.structs.replace(config, training=checked_training(config.training))
     except ValueError as error:  # includes msgspec's errors

@@ -34,7 +34,15 @@ from p2ptrain.trainer.data import folders
 
 HEAD = "# Settings of p2ptrain. `p2ptrain config list` explains them.\n"
 
-NEED_RESTART = ("network.", "training.", "limits.memory", "limits.relay")
+NEED_RESTART = (
+    "network.",
+    "training.",
+    "limits.memory",
+    "limits.relay",
+    "page.serve",
+    "page.listen",
+    "page.port",
+)
 """Name prefixes of the settings that a running daemon cannot apply."""
 
 Overrides = Mapping[str, Any]

@@ -144,7 +144,7 @@ class Listener:
 
     def start(self, host: str, port: int) -> None:
         """Start listening. See `Transport.start` for arguments and errors."""
-        self._socket = _listen(host, port)
+        self._socket = listening_socket(host, port)
         share(self._socket)
         self._socket.setblocking(False)
         self._accepting = self._background.start(self._accept(self._socket))
@@ -246,7 +246,8 @@ class Listener:
         self._open[connection] = tls.peer
 
 
-def _listen(host: str, port: int) -> socket.socket:
+def listening_socket(host: str, port: int) -> socket.socket:
+    """Listen on `host`, or on all addresses if it is empty. Raises P2PTrainError."""
     try:
         if host:
             return socket.create_server((host, port), family=family_of(host))
