@@ -129,15 +129,20 @@ class TrainerProcess:
 
     async def sample(self, prompt: str) -> tuple[int, str]:
         """Return the current step and the model's output for a prompt, or raise P2PTrainError."""
+        shown = await self.request_sample(messages.SampleRequest(prompt))
+        return shown.step, shown.text
+
+    async def request_sample(self, request: messages.SampleRequest) -> messages.SampleReply:
+        """Return the trainer's whole reply, or raise P2PTrainError."""
         if self.pid is None:
             raise P2PTrainError("no trainer is running", "see `p2ptrain status`")
         future: asyncio.Future[messages.SampleReply] = asyncio.get_running_loop().create_future()
         self._sampling.append(future)
-        self.send(messages.SampleRequest(prompt))
+        self.send(request)
         shown = await future
         if shown.reason:
             raise P2PTrainError(shown.reason, shown.hint)
-        return shown.step, shown.text
+        return shown
 
     def start_stage(self, effect: Stage, put: Callable[[StageReply | None], None]) -> bool:
         """Start a pipeline stage if a trainer is running. `put` gets its replies, or None if it dies."""

@@ -74,7 +74,7 @@ class Engine:
         part: the active pipeline stage. The caller drives it and clears it when it has finished.
         balance: see `partition.balance_of`; None if classes are ignored.
         notices: messages for the user. The caller removes those it has shown.
-        show, data: see `LearnerParts`.
+        show, data, gallery: see `LearnerParts`.
 
     Raises:
         ManifestError: the task is not installed or cannot be trained with this setup.
@@ -109,7 +109,7 @@ class Engine:
             self.weights.usual_norm = self._columns.usual_norm
         self._memory = b""
         self.notices = parts.notices
-        self.show, self.data = parts.show, parts.data
+        self.show, self.data, self.gallery = parts.show, parts.data, parts.gallery
         self.notices += self._resume()
 
     def ready(self) -> inputs.TrainerReady:

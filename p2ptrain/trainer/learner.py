@@ -10,8 +10,8 @@ from torch import Tensor
 from p2ptrain.protocol.inputs import Layer
 from p2ptrain.trainer import device
 from p2ptrain.trainer.data.loader import Selection, Splits, load, split, summary
-from p2ptrain.trainer.process.messages import Setup
-from p2ptrain.trainer.result import sample
+from p2ptrain.trainer.process.messages import SampleReply, Setup
+from p2ptrain.trainer.result import gallery_reply, sample
 from p2ptrain.trainer.seeds import Randomness
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.training.data_parallel import HelperProcesses
@@ -73,6 +73,7 @@ class LearnerParts:
     columns: set in vertical training.
     home: the device for stored weights. None means the GPU if it has room.
     data: returns the `summary` that members compare; empty if their data is meant to differ.
+    gallery: returns images with predictions, or None if the task has none.
     """
 
     device: torch.device
@@ -86,6 +87,7 @@ class LearnerParts:
     columns: VerticalTask | None = None
     home: torch.device | None = None
     data: Callable[[], str] = str
+    gallery: Callable[[], SampleReply | None] = lambda: None
 
 
 def parts_of_task(setup: Setup) -> LearnerParts:
@@ -120,6 +122,10 @@ def parts_of_task(setup: Setup) -> LearnerParts:
         with randomness.borrowed():
             return trainer.step, sample(task, cfg, trainer.net, prompt)
 
+    def gallery() -> SampleReply | None:
+        with randomness.borrowed():
+            return gallery_reply(task, cfg, trainer.net, trainer.step)
+
     def data() -> str:
         if setup.columns or task.inspect is not None:  # such a task does its own comparison
             return ""
@@ -128,5 +134,15 @@ def parts_of_task(setup: Setup) -> LearnerParts:
             return summary(load(task, cfg, "train"), packing.reference(fixed)[5:13] if fixed else "")
 
     return LearnerParts(
-        primary, randomness, splits, trainer, evaluator, digest, show, notices, columns, data=data
+        primary,
+        randomness,
+        splits,
+        trainer,
+        evaluator,
+        digest,
+        show,
+        notices,
+        columns,
+        data=data,
+        gallery=gallery,
     )

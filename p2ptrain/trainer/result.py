@@ -23,7 +23,7 @@ from p2ptrain.trainer import export_formats
 from p2ptrain.trainer.data import loader
 from p2ptrain.trainer.data.loader import BatchLoader, Selection
 from p2ptrain.trainer.device import choose_all
-from p2ptrain.trainer.process.messages import SampleReply, Setup
+from p2ptrain.trainer.process.messages import IMAGES_MAX, SampleReply, Setup
 from p2ptrain.trainer.seeds import Randomness, derive_seed
 from p2ptrain.trainer.task import Task, find, user_code
 from p2ptrain.trainer.training.precision import compute_mode
@@ -79,6 +79,17 @@ def sample(task: Task, cfg: Any, net: nn.Module, prompt: str) -> str:
         raise ConfigError(f"the task {task.name} has nothing to show", "give it a `sample` function")
     with evaluating(net), user_code("`sample` fails"):
         return str(task.sample(net, cfg, prompt))
+
+
+def gallery_reply(task: Task, cfg: Any, net: nn.Module, step: int) -> SampleReply | None:
+    """Reply with the task's gallery. Return None if it has none."""
+    if task.gallery is None:
+        return None
+    try:
+        with evaluating(net), user_code("`gallery` fails"):
+            return SampleReply(step, images=tuple(task.gallery(net, cfg))[:IMAGES_MAX])
+    except P2PTrainError as error:
+        return SampleReply(0, reason=error.message, hint=error.hint)
 
 
 def sample_reply(show: Callable[[str], tuple[int, str]], prompt: str) -> SampleReply:

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from torch.optim import Optimizer
     from torch.utils.data import Dataset
 
+    from p2ptrain.trainer.process.messages import LabelledImage
+
     Loss = Tensor | tuple[Tensor, dict[str, Tensor]]
 
 ENTRY_POINTS = "p2ptrain.tasks"
@@ -74,6 +76,7 @@ class Task:
         compare: `compare(cfg)` raises if a member's files do not match those settings.
         export: `export(net, cfg, form, folder)` writes the model for another library (see
             `trainer/export_formats.py`) and returns Markdown for the model card.
+        gallery: `gallery(net, cfg)` returns a few images with predictions, for the swarm's page.
     """
 
     name: str
@@ -92,6 +95,7 @@ class Task:
     inspect: Callable[[Any], Settings] | None = None
     compare: Callable[[Any], object] | None = None
     export: "Callable[[nn.Module, Any, str, Path], str] | None" = None
+    gallery: "Callable[[nn.Module, Any], Sequence[LabelledImage]] | None" = None
 
     def completed(self, settings: Settings) -> Settings:
         """Add the results of `inspect` to the settings, unless they already have a schema."""

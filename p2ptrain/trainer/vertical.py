@@ -230,6 +230,7 @@ class VerticalTask:
             model=lambda cfg: JointModel(task.model(cfg), self.part, shape, has_goals=self._has_goals),
             loss=self._loss if self.has_answers else self._distance,
             sample=None,
+            gallery=None,
             evaluate=self._evaluate,
             prepare=lambda cfg, batch, training: (
                 batch[0],

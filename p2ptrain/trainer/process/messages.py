@@ -183,9 +183,10 @@ class SetLimits(Struct, frozen=True, tag=True):
 
 
 class SampleRequest(Struct, frozen=True, tag=True):
-    """Run the task's `sample` on the current weights."""
+    """Run the task's `sample` on the current weights. `wants_images` prefers its `gallery`, if it has one."""
 
     prompt: str
+    wants_images: bool = False
 
 
 class ShareFrozen(Struct, frozen=True, tag=True):
@@ -233,6 +234,19 @@ class StreamSend(Struct, frozen=True, tag=True):
     data: bytes
 
 
+IMAGES_MAX, IMAGE_SIDE_MAX, IMAGE_BYTES_MAX, LABEL_CHARS_MAX = 8, 96, 4096, 40
+"""The limits of a gallery, which members pass on to each other: two rows of thumbnails."""
+
+
+class LabelledImage(Struct, frozen=True):
+    """A thumbnail with the model's prediction and the true label."""
+
+    jpeg: Annotated[bytes, Meta(max_length=IMAGE_BYTES_MAX)]
+    predicted: Annotated[str, Meta(max_length=LABEL_CHARS_MAX)]
+    probability: Annotated[float, Meta(ge=0, le=1)]
+    label: Annotated[str, Meta(max_length=LABEL_CHARS_MAX)]
+
+
 class SampleReply(Struct, frozen=True, tag=True):
     """The model's output at `step`, or the `reason` and `hint` for a failure."""
 
@@ -240,6 +254,7 @@ class SampleReply(Struct, frozen=True, tag=True):
     text: str = ""
     reason: str = ""
     hint: str = ""
+    images: tuple[LabelledImage, ...] = ()
 
 
 class DeviceInfo(Struct, frozen=True):

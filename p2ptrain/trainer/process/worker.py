@@ -236,7 +236,8 @@ class TrainerWorker:
         if isinstance(item, messages.ExportValues | messages.ImportValues | messages.ExportRowNames):
             return self._send(transfer_file(self._engine, item))
         if isinstance(item, messages.SampleRequest):
-            return self._send(sample_reply(self._engine.show, item.prompt))
+            images = self._engine.gallery() if item.wants_images else None
+            return self._send(images or sample_reply(self._engine.show, item.prompt))
         if isinstance(item, messages.StreamReceived | messages.StreamClosed):
             if self._framer is not None:
                 self._framer.receive(item)
