@@ -78,7 +78,8 @@ class BlobServer:
 
     Attributes:
         lasting: a second folder, for files that are never dropped.
-        missed: called with a requested id that is in neither folder.
+        kept: a third, for the swarm's best weights.
+        missed: called with a requested id that is in none of them.
     """
 
     def __init__(
@@ -90,7 +91,7 @@ class BlobServer:
         lists: ChunkLists,
     ) -> None:
         self._folder = folder
-        self.lasting = folder
+        self.lasting = self.kept = folder
         self.missed: Callable[[str], None] = lambda _: None
         self._sent = sent
         self._refused = refused
@@ -105,7 +106,7 @@ class BlobServer:
         ]
 
     def _path(self, blob: str) -> Path:
-        for folder in (self.lasting, self._folder):
+        for folder in (self.lasting, self.kept, self._folder):
             if (folder / blob).exists():
                 return folder / blob
         self.missed(blob)
