@@ -71,6 +71,7 @@ class Driver:
     Attributes:
         on_connect: called when a peer connects.
         on_disconnect: called with the reason when a connection closes or a dial fails.
+        observe: called with each input and its effects.
     """
 
     def __init__(
@@ -88,6 +89,7 @@ class Driver:
         self.trainer: TrainerPort
         self.on_connect: Callable[[PeerId], None] = lambda _: None
         self.on_disconnect: Callable[[PeerId, str], None] = lambda *_: None
+        self.observe: Callable[[Seconds, Input, list[Effect]], None] = lambda *_: None
         self._sealer = sealer
         self._opener = opener
         self._journal = journal
@@ -160,6 +162,7 @@ class Driver:
         at = now()
         effects = self.node.handle(at, event)
         self._journal.record(at, event, effects)
+        self.observe(at, event, effects)
         return effects
 
     def received(self, peer: PeerId, frame: bytes) -> None:

@@ -178,6 +178,10 @@ class Transport:
             web.get(WS_PATH, self._accept, allow_head=False),
         ]
 
+    def add_routes(self, routes: Iterable[web.RouteDef]) -> None:
+        """Serve more routes to members. Call it before `start`."""
+        self._runner.app.add_routes(routes)
+
     @property
     def port(self) -> int:
         return self._listeners[0].port if self._listeners else 0

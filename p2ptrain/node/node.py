@@ -59,9 +59,22 @@ class Node(StrategyRunner):
         return self._membership.members
 
     @property
+    def bootstraps(self) -> list[PeerId]:
+        """The members that do not train, sorted."""
+        return [peer for peer in self.members if not self._membership.trains(peer)]
+
+    @property
+    def setup(self) -> NodeSetup:
+        return self._setup
+
+    @property
     def own_contact(self) -> bytes | None:
         """This node's signed contact, or None until it is signed."""
         return self._membership.own_contact
+
+    def reachable(self, now: Seconds) -> list[PeerId]:
+        """Return the other members that are not known to be offline, sorted."""
+        return self._membership.others(now)
 
     def admits(self, peer: PeerId, now: Seconds) -> bool:
         """Return whether a peer may connect: it is neither banned nor serving a penalty."""

@@ -1,4 +1,4 @@
-"""Identifiers for peers, swarms and weights, and helpers for displaying text."""
+"""Identifiers for peers, swarms and weights, and small helpers for text and dictionaries."""
 
 import base64
 import hashlib
@@ -6,9 +6,12 @@ import struct
 import unicodedata
 from collections.abc import Iterable
 from functools import lru_cache
-from typing import NewType
+from typing import NewType, TypeVar
 
 from p2ptrain.protocol import limits
+
+K = TypeVar("K")
+V = TypeVar("V")
 
 PeerId = NewType("PeerId", bytes)
 """A peer's 32-byte Ed25519 public key."""
@@ -94,6 +97,14 @@ def clean(text: str, chars_max: int = limits.NAME_CHARS_MAX) -> str:
     """Sanitise untrusted text: replace escapes, bidi marks, zero-width and other unprintable characters."""
     normal = unicodedata.normalize("NFC", text[: 4 * chars_max])[:chars_max]
     return "".join(c if c.isprintable() else "·" for c in normal)
+
+
+def remember(recent: dict[K, V], key: K, value: V, limit: int) -> None:
+    """Store a value as the newest entry, and evict the oldest beyond `limit`."""
+    recent.pop(key, None)
+    recent[key] = value
+    if len(recent) > limit:
+        del recent[next(iter(recent))]
 
 
 def count(number: int, noun: str) -> str:

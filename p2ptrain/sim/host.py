@@ -88,7 +88,7 @@ class Host:
     # Slots on the classes that handle every message speed up large simulations (measured).
     __slots__ = (
         "_contacts", "_feeding", "_inbox", "_members", "_replays", "_sealer", "_timers", "ahead_s", "alive",
-        "blobs", "boot", "bytes_sent", "downloads", "effects", "frames_received", "learner", "lies",
+        "blobs", "boot", "bytes_sent", "downloads", "effects", "event", "frames_received", "learner", "lies",
         "messages_sent", "node", "note_counts", "notes", "number", "opener", "peer", "setup", "step_s",
         "trainer", "world",
     )  # fmt: skip
@@ -113,8 +113,9 @@ class Host:
         self.note_counts: dict[str, int] = {}
         self.bytes_sent = self.messages_sent = self.frames_received = 0
         self.downloads = 0
+        self.event: Input = inputs.Started()
         self.effects: list[Effect] = []
-        """The effects of the last input, for observers."""
+        """The last input and its effects, for observers."""
         self.setup = setup
         self._members = members
         self.learner = learner
@@ -168,6 +169,7 @@ class Host:
         self._feeding = True
         world, inbox, handlers = self.world, self._inbox, self.world.handlers
         while True:
+            self.event = event
             self.effects = self.node.handle(world.now + self.ahead_s, event)
             for effect in self.effects:
                 handlers[type(effect)](self, effect)

@@ -91,6 +91,11 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     tolerance: NonNegative = 0.10
     settle_s: NonNegative = 20.0
 
+    @property
+    def is_search(self) -> bool:
+        """A trial earns credit when peers learn its loss, even if none adopts its weights."""
+        return True
+
 
 class Phase(StrEnum):
     RUN = "searching"

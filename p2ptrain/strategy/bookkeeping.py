@@ -8,8 +8,8 @@ from typing import Protocol, TypeVar
 from p2ptrain.protocol.effects import Combine
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, Ranges, Ref, Slot
+from p2ptrain.protocol.types import remember as remember
 
-K = TypeVar("K")
 V = TypeVar("V")
 
 
@@ -55,14 +55,6 @@ def finite_or_inf(losses: Iterable[float]) -> list[float]:
 
 def describe_claim(claimed: float, measured: float) -> str:
     return f"claimed {claimed:.4g}, measured {measured:.4g}"
-
-
-def remember(recent: dict[K, V], key: K, value: V, limit: int) -> None:
-    """Store a value as the newest entry, and evict the oldest beyond `limit`."""
-    recent.pop(key, None)
-    recent[key] = value
-    if len(recent) > limit:
-        del recent[next(iter(recent))]
 
 
 def even_ranges(length: int, count: int) -> Ranges:

@@ -1,0 +1,214 @@
+"""`credit`: show what members have contributed, draw a badge, and move credit to another computer."""
+
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from p2ptrain.cli.context import find_swarm, node_identity, pass_home
+from p2ptrain.cli.output import confirm, json_option, say, table, warn, write_json, writing
+from p2ptrain.control.formatting import human_bytes, human_seconds
+from p2ptrain.daemon.home import Home
+from p2ptrain.protocol.errors import ConfigError, RemoteProtocolError
+from p2ptrain.protocol.types import peer_from_text
+from p2ptrain.swarm.credit.views import CARDS, CreditRow, CreditTable, Figures, OwnCredit
+
+if TYPE_CHECKING:
+    from p2ptrain.daemon.credit_files import CreditFiles
+    from p2ptrain.daemon.swarms import SwarmFolder
+
+ROWS_SHOWN = 20
+COLUMNS = ["examples", "on line", "served"]
+TURN_ON = "`p2ptrain config set credit true` turns it on"
+
+swarm_option = click.option("--swarm", metavar="NAME", help="The swarm; by default the one joined last.")
+
+
+@click.group(
+    invoke_without_command=True,
+    epilog="\b\nExamples:\n  p2ptrain credit\n  p2ptrain credit --week --card cpu",
+)
+@swarm_option
+@click.option("--week", is_flag=True, help="Rank by this week instead of the total.")
+@click.option("--card", type=click.Choice(CARDS), help="List only this card class.")
+@click.option("--all", "show_all", is_flag=True, help=f"List more than the first {ROWS_SHOWN} members.")
+@json_option
+@pass_home
+def credit(
+    home: Home, swarm: str | None, week: bool, card: str | None, show_all: bool, json_file: str | None
+) -> None:
+    """Show what members have contributed.
+
+    Other members count and sign these figures, every five minutes during training. To opt out, run
+    `p2ptrain config set credit false`.
+    """
+    if click.get_current_context().invoked_subcommand:
+        return
+    own, everyone = _read(home, _swarm(home, swarm))
+
+    def figures(row: CreditRow) -> Figures:
+        return row.weeks.get(everyone.week, Figures()) if week else row.total
+
+    rows = [row for row in everyone.rows if card in (None, row.card)]
+    rows.sort(key=lambda row: -figures(row).examples)
+    if json_file is not None:
+        write_json({"week": everyone.week, "own": own, "rows": rows}, json_file)
+        return
+    _show_own(own)
+    lines = [
+        [str(place), row.name + " (you)" * (row == own.row), row.id[:8], row.card, *_cells(figures(row))]
+        for place, row in enumerate(rows, start=1)
+        if show_all or place <= ROWS_SHOWN or row == own.row
+    ]
+    title = f"members in {everyone.week}" if week else "members in total"
+    click.echo(
+        "\n"
+        + (table([["", title, "id", "card", *COLUMNS], *lines], "r   rrr") if rows else "no members to list")
+    )
+    if len(lines) < len(rows):
+        say(f"{len(rows) - len(lines)} more; --all lists them")
+    if not all(row.confirmed for row in everyone.rows):
+        click.echo("\nunconfirmed: confirming a figure takes three other members that train")
+
+
+@credit.command("badge", epilog="\b\nExample:\n  p2ptrain credit badge me.svg")
+@click.argument("file", type=click.Path(path_type=Path), required=False)
+@swarm_option
+@pass_home
+def draw_badge(home: Home, file: Path | None, swarm: str | None) -> None:
+    """Write your credit as an SVG badge to FILE or stdout."""
+    from p2ptrain.control.badge import badge
+
+    folder = _swarm(home, swarm)
+    row = _read(home, folder)[0].row
+    if row is None:
+        raise ConfigError("credit is off, so there is no badge", TURN_ON)
+    image = badge(row, folder.manifest().name).encode()
+    if file is None:
+        click.echo(image, nl=False)
+        return
+    with writing(file):
+        file.write_bytes(image)
+    say(f"wrote {file}; the swarm's page, if it has one, keeps it current at /badge/{row.id}.svg")
+
+
+@credit.command("transfer", epilog="\b\nExample:\n  p2ptrain credit transfer ID my.credit")
+@click.argument("heir", metavar="ID")
+@click.argument("file", type=click.Path(path_type=Path))
+@swarm_option
+@pass_home
+def transfer(home: Home, heir: str, file: Path, swarm: str | None) -> None:
+    """Let the computer with this ID continue your credit.
+
+    `p2ptrain identity show` prints the ID there. Only that computer can use FILE. Once it has accepted, this
+    one collects no more credit.
+    """
+    from p2ptrain.daemon.credit_files import write_checked
+    from p2ptrain.swarm.credit.receipts import TRANSFERS_MAX
+
+    hint = "run `p2ptrain identity show` on the new computer"
+    try:
+        peer = peer_from_text(heir.strip())
+    except ValueError:
+        raise ConfigError("that is not a full id of 52 letters", hint) from None
+    book = _files(home, _swarm(home, swarm)).book()
+    if peer == book.codec.me:
+        raise ConfigError("that is this computer's own id", hint)
+    if len(book.saved.transfers) == TRANSFERS_MAX:
+        raise ConfigError(f"credit can move only {TRANSFERS_MAX} times", "use `p2ptrain identity backup`")
+    with writing(file):
+        if file.exists():
+            raise ConfigError(f"{file} already exists", "choose another file")
+        write_checked(file, book.transfer(peer))
+    say(f"wrote {file}; next, on the new computer: `p2ptrain credit accept {file.name}`")
+
+
+@credit.command("accept", epilog="\b\nExample:\n  p2ptrain credit accept my.credit")
+@click.argument("file", type=click.Path(path_type=Path))
+@swarm_option
+@click.option("--yes", is_flag=True, help="Replace this computer's credit without asking.")
+@pass_home
+def accept(home: Home, file: Path, swarm: str | None, yes: bool) -> None:
+    """Continue the credit in FILE on this computer. Stop the daemon first.
+
+    It replaces this computer's credit. The two are not added, or friends could pool theirs.
+    """
+    from p2ptrain.daemon.credit_files import read_checked
+    from p2ptrain.daemon.daemon import lock_home
+    from p2ptrain.swarm.credit.book import ReceiptBook, SavedCredit
+    from p2ptrain.swarm.credit.store import row_of
+
+    folder = _swarm(home, swarm)
+    files, hint = _files(home, folder), "`p2ptrain credit transfer` on the old computer writes it"
+    try:
+        book = ReceiptBook(files.codec, read_checked(file, SavedCredit))
+    except (OSError, RemoteProtocolError) as error:
+        reason = error.strerror if isinstance(error, OSError) else error.detail
+        raise ConfigError(f"{file} cannot be accepted: {reason}", hint) from None
+    if not book.saved.transfers:
+        raise ConfigError(f"{file} is not a transfer", hint)
+    with lock_home(home), writing(folder.path):
+        old = files.book()
+        if old.saved.transfers == book.saved.transfers:
+            raise ConfigError(f"{file} was already accepted", "`p2ptrain credit` shows the result")
+        had, gets = (row_of(one.record(b"", 0, ""), confirmed=False).total.examples for one in (old, book))
+        if had:
+            confirm(f"Replace this computer's {had:,} examples with the {gets:,} in the file?", yes)
+        book.saved.serial += old.saved.serial
+        book.saved.pace, book.saved.card = old.saved.pace, old.saved.card
+        files.save_book(book)
+    say(f"this computer continues from {gets:,} examples; next: `p2ptrain start`")
+
+
+def _swarm(home: Home, name: str | None) -> "SwarmFolder":
+    """Find the swarm that `--swarm` names, before or after the subcommand."""
+    parent = click.get_current_context().parent
+    return find_swarm(home, name or (parent.params.get("swarm") if parent else None))
+
+
+def _files(home: Home, folder: "SwarmFolder") -> "CreditFiles":
+    from p2ptrain.daemon.credit_files import CreditFiles
+    from p2ptrain.net.trust.identity import Identity
+
+    return CreditFiles(folder, Identity.load(home.identity), warn)
+
+
+def _read(home: Home, folder: "SwarmFolder") -> tuple[OwnCredit, CreditTable]:
+    """Read what the daemon last saved, so that the command also works without it."""
+    from p2ptrain.daemon.config import load_config
+    from p2ptrain.net.members.swarm_state import read_state
+    from p2ptrain.net.trust.certificates import wall_clock
+    from p2ptrain.swarm.credit.collector import CreditCollector
+    from p2ptrain.swarm.credit.store import BOOTSTRAP_BYTES_MAX, CreditStore
+
+    files, unix_s = _files(home, folder), wall_clock().timestamp()
+    store = CreditStore(BOOTSTRAP_BYTES_MAX, saved=files.records())
+    collector = CreditCollector(files.book(), store, 0, None, lambda: unix_s)
+    collector.name, collector.enabled = node_identity(home)[0], load_config(home.config).credit
+    collector.record()
+    raw = folder.state()
+    revoked = set(read_state(folder.membership().root_key, raw).peers if raw else ())
+    return collector.view(0.0), store.table(unix_s, revoked.__contains__)
+
+
+def _show_own(own: OwnCredit) -> None:
+    row = own.row
+    if own.moved_to:
+        click.echo(f"your credit has moved to the computer {own.moved_to[:8]}")
+    elif row is None:
+        click.echo(f"credit is off, and pages do not show you; {TURN_ON}")
+    elif not row.weeks and row.total == Figures():
+        click.echo("no credit yet: it starts when this computer trains with another member")
+    else:
+        periods = [*row.weeks.items(), ("total", row.total)]
+        click.echo(
+            table([["your credit", *COLUMNS], *([name, *_cells(one)] for name, one in periods)], " rrr")
+        )
+        if row.unconfirmed_examples:
+            say(f"{row.unconfirmed_examples:,} more examples have fewer than three witnesses")
+        if own.trained > row.total.examples + row.unconfirmed_examples:
+            say(f"you trained on {own.trained:,}; peers count those that they took in, up to their own speed")
+
+
+def _cells(figures: Figures) -> list[str]:
+    return [f"{figures.examples:,}", human_seconds(figures.online_s), human_bytes(figures.served_bytes)]

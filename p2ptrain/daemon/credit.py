@@ -1,0 +1,295 @@
+"""Carries credit between members. Older members reply with 404, and are simply not witnesses.
+
+POST /v1/credit/notice     whether the receiver's work was taken in -> nil
+POST /v1/credit/receipt    the sender's record -> `ReceiptReply`
+POST /v1/credit/changes    the last `StoreChanges`, without versions -> the next
+POST /v1/credit/records    authors -> their records
+"""
+
+import asyncio
+import math
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from itertools import count
+from typing import Any, TypeVar
+
+import msgspec
+from aiohttp import web
+
+from p2ptrain.control.api import DeviceView
+from p2ptrain.daemon.credit_files import CreditFiles
+from p2ptrain.daemon.driver import Driver
+from p2ptrain.daemon.logs import logger
+from p2ptrain.daemon.network import SwarmNetwork
+from p2ptrain.daemon.runtime import now
+from p2ptrain.daemon.swarms import SwarmFolder
+from p2ptrain.net.channel.server import peer_of, throttle
+from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.reach.client import ask, read_body
+from p2ptrain.net.trust.certificates import wall_clock
+from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import RemoteProtocolError, UnreachableError
+from p2ptrain.protocol.rate_limit import Buckets, TokenBucket, backoff
+from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text, remember
+from p2ptrain.swarm.credit.collector import ROUND_S, CreditCollector, ReceiptReply
+from p2ptrain.swarm.credit.receipts import RECORD_BYTES_MAX, decode_as
+from p2ptrain.swarm.credit.store import (
+    BOOTSTRAP_BYTES_MAX,
+    CHANGES_MAX,
+    MEMBER_BYTES_MAX,
+    CreditStore,
+    StoreChanges,
+)
+from p2ptrain.swarm.credit.views import CreditRow, CreditTable, OwnCredit
+
+PATH = "/v1/credit/"
+TICK_S: Seconds = 1.0
+CLOSE_S: Seconds = 2.0
+
+BATCH = 32
+"""Records in one reply. One batch is requested per tick."""
+
+PUBLISH_S_PER_MEMBER: Seconds = 5.0
+"""Bootstraps then receive about 17,000 records a day, whatever the size of the swarm."""
+
+BOOTSTRAP_PULL_S: Seconds = 30.0
+MEMBER_PULL_S: Seconds = 3600.0
+SMALL_PEERS_MAX = 128
+"""In larger swarms, only bootstraps fetch the whole table."""
+
+SAVED_BYTES_PER_S = 20_000
+"""Spaces out writes of the table: the largest is saved about hourly. Peers have what a crash loses."""
+
+T = TypeVar("T")
+FAILURES = (UnreachableError, RemoteProtocolError, TimeoutError)
+
+
+def card_class(devices: Sequence[DeviceView]) -> str:
+    """Return the class of the training devices, by their total memory."""
+    cards = [device for device in devices if device.place != "cpu"]
+    if not cards or cards[0].place.startswith("mps"):
+        return "apple" if cards else "cpu"
+    gib = round(sum(card.memory_total or 0 for card in cards) / limits.GIB)
+    return "gpu" if not gib else "gpu-small" if gib <= 8 else "gpu-medium" if gib <= 16 else "gpu-large"
+
+
+class CreditService:
+    """Collects this node's credit, witnesses others' and keeps the table. Build it before listening.
+
+    Attributes:
+        enabled: the user's setting. A node that opts out still signs receipts for others.
+    """
+
+    def __init__(
+        self,
+        folder: SwarmFolder,
+        identity: Identity,
+        network: SwarmNetwork,
+        driver: Driver,
+        *,
+        trains: bool,
+        devices: Callable[[], Sequence[DeviceView]],
+    ) -> None:
+        self.enabled = True
+        self._me, self._network, self._node = identity.peer, network, driver.node
+        self._trains, self._devices = trains, devices
+        self._files = CreditFiles(folder, identity, logger.warning)
+        bytes_max, setup = MEMBER_BYTES_MAX if trains else BOOTSTRAP_BYTES_MAX, driver.node.setup
+        self._store = CreditStore(bytes_max, folder.record().boots, self._files.records())
+        self._collector = CreditCollector(
+            self._files.book(), self._store, setup.manifest.steps, setup.settings, _unix_s
+        )
+        self._refresh()
+        self._background = Background()
+        self._requests = Buckets(2.0, 32, limits.PEERS_MAX)
+        self._uploads = TokenBucket(0.1 if trains else 2 * BATCH, 16 * BATCH)
+        self._cursors: dict[PeerId, StoreChanges] = {}
+        self._published_at = -math.inf
+        self._saved_at, self._saved_cursor = now(), self._store.cursor
+        self._table, self._table_until = CreditTable(""), -math.inf
+        driver.observe = self._collector.observe
+        network.transport.add_routes(
+            [
+                self._route("notice", bool, lambda peer, it: self._collector.on_notice(now(), peer, it)),
+                self._route("receipt", bytes, self._serve_receipt),
+                self._route("changes", StoreChanges, lambda _, last: self._store.changes(last)),
+                self._route("records", list[PeerId], self._serve_records),
+            ]
+        )
+
+    # -- views ---------------------------------------------------------------------------------------
+
+    def own(self) -> OwnCredit:
+        return self._collector.view(now())
+
+    def table(self) -> CreditTable:
+        """Return all rows. The result is cached for a millisecond per row."""
+        if now() >= self._table_until:
+            self._table = self._store.table(_unix_s(), self._network.manager.revokes)
+            self._table_until = now() + len(self._table.rows) / 1000
+        return self._table
+
+    def row(self, credit_id: str) -> CreditRow | None:
+        return self._store.row(credit_id, self._network.manager.revokes)
+
+    def gives_receipts(self, peer: PeerId) -> bool:
+        """Return whether a connected peer is known to say so when it takes in this node's work."""
+        return self._collector.has_replied(peer)
+
+    def is_hidden(self, peer: str) -> bool:
+        """Return whether the member with this full id has opted out."""
+        author = peer_from_text(peer)
+        stored = self._store.records.get(author)
+        return not self.enabled if author == self._me else stored is not None and stored.hidden
+
+    # -- lifecycle -----------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Run until `close`."""
+        self._background.start(self._pull_in_turn())
+        await asyncio.wait([self._background.start(self._tick())])
+
+    async def close(self) -> None:
+        """Collect the last receipts, and save."""
+        await self._background.cancel()
+        self._published_at = -math.inf
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_S):
+                await self._collect()
+        self._save(self._files.save_records, self._store.records.values())
+
+    async def _tick(self) -> None:
+        collector, store = self._collector, self._store
+        collecting: asyncio.Task[None] | None = None
+        while True:
+            while collector.notices:
+                self._background.start(self._notify(*collector.notices.popitem()))
+            is_free = collecting is None or collecting.done()
+            if is_free and (self._refresh() or collector.is_due(now(), self._network.transport.connected)):
+                collecting = self._background.start(self._collect())
+            may_save = now() - self._saved_at > max(5.0, store.size_bytes / SAVED_BYTES_PER_S)
+            if may_save and store.cursor != self._saved_cursor:
+                self._saved_at, self._saved_cursor = now(), store.cursor
+                self._save(self._files.save_records, store.records.values())
+            await asyncio.sleep(TICK_S)
+
+    def _refresh(self) -> bool:
+        """Pass on the user's settings, and return whether they changed."""
+        collector, wanted = self._collector, (self._network.name, self.enabled)
+        collector.certificate = self._network.membership.chain
+        if (collector.name, collector.enabled) == wanted:
+            return False
+        collector.name, collector.enabled = wanted
+        self._published_at = -math.inf
+        return True
+
+    def _save(self, write: Callable[[T], None], value: T) -> None:
+        try:
+            write(value)
+        except OSError as error:
+            logger.warning("credit cannot be saved: %s", error.strerror)
+
+    # -- requests ------------------------------------------------------------------------------------
+
+    async def _ask(self, peer: PeerId, name: str, value: object, kind: type[T]) -> T:
+        data, bytes_max = msgspec.msgpack.encode(value), (BATCH + 1) * RECORD_BYTES_MAX
+        reply = await ask(self._network.transport, "POST", peer, PATH + name, data=data, bytes_max=bytes_max)
+        if reply.status != 200:
+            raise UnreachableError(f"status {reply.status}")
+        return decode_as(reply.body, kind)
+
+    async def _notify(self, peer: PeerId, is_taken_in: bool) -> None:
+        with suppress(*FAILURES):
+            await self._ask(peer, "notice", is_taken_in, object)
+
+    async def _collect(self) -> None:
+        collector = self._collector
+        if self._trains and (devices := self._devices()):
+            collector.book.saved.card = card_class(devices)
+        try:
+            for peer in collector.round(now(), self._network.transport.connected):
+                await self._present(peer)
+            if now() - self._published_at >= PUBLISH_S_PER_MEMBER * len(self._node.members):
+                await self._publish()
+        finally:
+            collector.record()
+            self._save(self._files.save_book, collector.book)
+
+    async def _present(self, peer: PeerId) -> bool:
+        """Show this node's record to a peer, and return whether the peer stored it."""
+        with suppress(*FAILURES):
+            for _ in range(2):
+                reply = await self._ask(peer, "receipt", self._collector.record(), ReceiptReply)
+                self._collector.on_reply(peer, reply)
+                if not reply.newer:
+                    return True
+        return False
+
+    async def _publish(self) -> None:
+        """Give the record to one bootstrap, another each time. The rest fetch it from there."""
+        for peer in self._bootstraps(self._collector.book.saved.serial):
+            if await self._present(peer):
+                self._published_at = now()
+                return
+
+    def _bootstraps(self, turn: int) -> list[PeerId]:
+        """Return up to three other bootstraps, in rotation."""
+        found = [peer for peer in self._node.bootstraps if peer != self._me]
+        return [found[(turn + at) % len(found)] for at in range(min(3, len(found)))]
+
+    async def _pull_in_turn(self) -> None:
+        """Fetch new records. Bootstraps ask members too, who may know those that left before they came."""
+        transport = self._network.transport
+        for turn in count():
+            await asyncio.sleep(backoff(turn, 15.0, MEMBER_PULL_S if self._trains else BOOTSTRAP_PULL_S))
+            connected, bootstraps = sorted(transport.connected), self._bootstraps(turn)
+            neighbour = [connected[self._store.cursor % len(connected)]] if connected else []
+            if not self._trains:
+                sources = bootstraps + (neighbour if turn % 20 == 0 else [])
+            else:
+                sources = (bootstraps[:1] or neighbour) if len(self._node.members) <= SMALL_PEERS_MAX else []
+            for peer in () if transport.bandwidth.down.is_blocked else sources:
+                with suppress(*FAILURES):
+                    async with asyncio.timeout(ROUND_S):
+                        await self._pull(peer)
+
+    async def _pull(self, peer: PeerId) -> None:
+        while True:
+            changes = await self._ask(peer, "changes", self._cursors.get(peer, StoreChanges()), StoreChanges)
+            wanted = [version.author for version in changes.versions if self._store.lacks(version)]
+            for at in range(0, len(wanted), BATCH):
+                for raw in (await self._ask(peer, "records", wanted[at : at + BATCH], list[bytes]))[:BATCH]:
+                    with suppress(RemoteProtocolError):  # one bad record must not hold back the rest
+                        self._store.learn(self._files.codec.open_record(raw))
+                    await asyncio.sleep(TICK_S / BATCH)
+            remember(self._cursors, peer, StoreChanges(changes.boot, changes.cursor), SMALL_PEERS_MAX)
+            if len(changes.versions) < CHANGES_MAX or self._trains:
+                return
+            await asyncio.sleep(TICK_S)
+
+    # -- replies -------------------------------------------------------------------------------------
+
+    def _route(self, name: str, kind: type[T], handle: Callable[[PeerId, T], Any]) -> web.RouteDef:
+        async def serve(request: web.Request) -> web.StreamResponse:
+            throttle(self._requests, request)
+            try:
+                value = decode_as(await read_body(request, RECORD_BYTES_MAX), kind)
+                return web.Response(body=msgspec.msgpack.encode(handle(peer_of(request), value)))
+            except RemoteProtocolError:
+                raise web.HTTPBadRequest from None  # not an offence: a wrong clock is enough to cause it
+
+        return web.post(PATH + name, serve)
+
+    def _serve_receipt(self, peer: PeerId, raw: bytes) -> ReceiptReply:
+        return self._collector.reply(now(), peer, raw, is_connected=peer in self._network.transport.connected)
+
+    def _serve_records(self, _: PeerId, authors: list[PeerId]) -> list[bytes]:
+        found = [stored.raw for stored in map(self._store.records.get, authors[:BATCH]) if stored]
+        if self._network.transport.bandwidth.up.is_blocked or not self._uploads.take(now(), len(found)):
+            raise web.HTTPTooManyRequests
+        return found
+
+
+def _unix_s() -> float:
+    return wall_clock().timestamp()
