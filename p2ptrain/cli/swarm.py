@@ -33,6 +33,7 @@ from p2ptrain.cli.options import (
     yes_option,
 )
 from p2ptrain.cli.output import LINE_CHARS_MAX, confirm, json_option, say, table, write_json
+from p2ptrain.cli.succession import owner, succession, vote
 from p2ptrain.control.formatting import human_seconds
 from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import ConfigError
@@ -52,6 +53,10 @@ FOUNDER_HINT = "run this on the computer that created the swarm"
 @click.group()
 def swarm() -> None:
     """Manage swarms and their members."""
+
+
+for _command in (succession, owner, vote):
+    swarm.add_command(_command)
 
 
 @swarm.command(epilog="\b\nExample:\n  p2ptrain swarm create --task digits --strategy restart --name friends")
@@ -180,7 +185,12 @@ def leave(home: Home, name: str, yes: bool) -> None:
     title = folder.title
     with lock_home(home):
         if (folder.path / "root").exists():
-            say(f"this computer created `{title}`: if it leaves, no new members can be admitted")
+            lost = (
+                "its rules can never be changed"
+                if (folder.path / "standby").exists()
+                else "no new members can be admitted"
+            )
+            say(f"this computer created `{title}`: if it leaves, {lost}")
         confirm(f"Leave `{title}` and delete {folder.path}?", yes)
         folder.delete()
     say(f"left `{title}`")
@@ -260,17 +270,26 @@ def admit(home: Home, code: tuple[str, ...]) -> None:
 def revoke(home: Home, peer: str, name: str | None, undo: bool, yes: bool) -> None:
     """Remove PEER from the swarm. A prefix of its id is enough.
 
-    Members stop connecting to it, and its certificate is not renewed.
+    Members stop connecting to it, and its certificate is not renewed. On an owner's computer, this is a vote.
     """
     from p2ptrain.daemon.contacts import find_member
+    from p2ptrain.daemon.owners import cast_vote, confirm_votes, is_owner
+    from p2ptrain.net.members.votes import Motion, VoteAction
     from p2ptrain.net.trust.identity import Identity
 
     folder = find_swarm(home, name)
+    if is_owner(folder):
+        member = find_member(folder, peer)
+        confirm(f"Vote to remove {peer_text(member)} from {folder.title}?", yes or undo)
+        say(cast_vote(folder, Motion(VoteAction.READMIT if undo else VoteAction.REVOKE, member)))
+        return notify_daemon(home, folder)
     folder.need_root(FOUNDER_HINT)
     member = find_member(folder, peer)
     if member == Identity.load(home.identity).peer:
         raise ConfigError("this computer created the swarm and cannot be revoked", "`p2ptrain swarm leave`")
     confirm(f"Remove {peer_text(member)} from {folder.title}?", yes or undo)
+    if undo:
+        confirm_votes(folder)
     folder.decide(lambda state: state.readmit(member) if undo else state.revoke(member))
     say(f"{short(member)} {'is a member again' if undo else 'was revoked'}")
     notify_daemon(home, folder)

@@ -25,6 +25,10 @@ SWARM_FILES = (
     "state",
     "admissions",
     "claim",
+    "credit",
+    "standby",
+    "votes",
+    "own-votes",
 )
 """The files saved from each swarm's folder."""
 

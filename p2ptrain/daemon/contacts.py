@@ -14,13 +14,12 @@ from msgspec import Struct
 from p2ptrain.control.api import Done, PeerCommand
 from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.swarms import SwarmFolder
-from p2ptrain.net.members.swarm_state import read_state
-from p2ptrain.net.trust.certificates import Clock, wall_clock
+from p2ptrain.net.trust.certificates import Clock, SwarmVerifier, wall_clock
 from p2ptrain.net.trust.identity import read_private, write_private
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, RemoteProtocolError
 from p2ptrain.protocol.messages import Contact, Message
-from p2ptrain.protocol.signed_envelope import Opener, Verified, sender_of
+from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Verified, sender_of
 from p2ptrain.protocol.types import PeerId, Seconds, clean, peer_from_text, peer_text, short
 
 CLOCK_CHECK_EVERY_S: Seconds = 10.0
@@ -28,6 +27,25 @@ CLOCK_CHECK_EVERY_S: Seconds = 10.0
 
 SAVE_EVERY_S: Seconds = 5.0
 """Contacts lost in a power cut are simply received again."""
+
+FORMER_MAX = 64
+"""Contacts of departed members that are kept in a swarm where strangers come and go (guess)."""
+
+
+class _FormerMemberVerifier(SwarmVerifier):
+    def vouch(self, peer: PeerId, certificate: bytes) -> bool:
+        return True
+
+
+def former_contacts(folder: SwarmFolder) -> dict[PeerId, Contact]:
+    """Read the saved contacts even if they have expired. They are only addresses: TLS checks membership."""
+    own, found = folder.membership(), {}
+    opener = Opener(_FormerMemberVerifier(own.root, lambda _: False), own.swarm, MessageCodec())
+    for raw in folder.contacts():
+        with suppress(RemoteProtocolError):
+            if isinstance(contact := opener.open_statement(raw).message, Contact):
+                found[sender_of(raw)] = contact
+    return found
 
 
 class ContactBook:
@@ -62,6 +80,13 @@ class ContactBook:
     def forget(self, peer: PeerId) -> None:
         if self._raw.pop(peer, None) is not None:
             self._changed.set()
+
+    def forget_departed(self, current: Collection[PeerId]) -> None:
+        """Keep only `FORMER_MAX` contacts besides the current ones: bootstraps first, then the newest."""
+        departed = [peer for peer in self._raw if peer not in current]
+        departed.sort(key=lambda peer: (contact := self.of(peer)) is not None and not contact.trains)
+        for peer in departed[:-FORMER_MAX]:
+            self.forget(peer)
 
     def of(self, peer: PeerId) -> Contact | None:
         """Return a peer's contact if it is currently valid."""
@@ -214,7 +239,8 @@ def find_member(folder: SwarmFolder, text: str) -> PeerId:
     admission = folder.admission()
     known = set(admission.book.members) if admission else set()
     known |= {peer_text(sender_of(raw)) for raw in folder.contacts()}
-    known |= {peer_text(peer) for peer in read_state(folder.membership().root_key, folder.state()).revoked}
+    tally = folder.tally()
+    known |= {peer_text(peer) for peer in (*folder.swarm_state().revoked, *tally.revoked, *tally.owners)}
     found = sorted(one for one in known if text and one.startswith(text.lower()))
     if len(found) == 1:
         return peer_from_text(found[0])

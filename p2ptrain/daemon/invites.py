@@ -5,7 +5,7 @@ The list is stored next to the root key, without the invites' secrets. Use count
 
 import ipaddress
 import secrets
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from itertools import zip_longest
@@ -14,10 +14,22 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
+from p2ptrain.daemon.owners import cast_vote, is_owner
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.addresses import VIA, parse_address
-from p2ptrain.net.members.invite import SEED_BYTES, EntryPoint, Invite, create_invite, decode_invite
-from p2ptrain.net.members.swarm_state import read_state
+from p2ptrain.net.members.invite import (
+    NO_COUNT,
+    NO_END,
+    OWNERS_VERSION,
+    SEED_BYTES,
+    EntryPoint,
+    Invite,
+    create_invite,
+    decode_invite,
+    invite_digest,
+)
+from p2ptrain.net.members.swarm_state import SwarmState
+from p2ptrain.net.members.votes import Motion, VoteAction
 from p2ptrain.net.trust.certificates import Role, SwarmVerifier, wall_clock
 from p2ptrain.net.trust.identity import read_private, write_private
 from p2ptrain.protocol import limits
@@ -39,6 +51,7 @@ class InviteRecord(Struct, frozen=True):
     key: Annotated[bytes, Meta(min_length=32, max_length=32)]
     expires: int
     uses: int
+    uncounted: bool = False
 
 
 class InviteView(Struct, frozen=True):
@@ -50,12 +63,15 @@ class InviteView(Struct, frozen=True):
     used: int
     left: int
     expires: str
+    endless: bool = False
+    uncounted: bool = False
 
 
 class Invites:
-    """The invites of one swarm."""
+    """The invites of one swarm. On an owner's computer, `notice` describes the vote that was last cast."""
 
     def __init__(self, folder: SwarmFolder) -> None:
+        self.notice = ""
         self._folder = folder
         self._path = folder.path / "invites"
 
@@ -64,31 +80,46 @@ class Invites:
         here: PeerId,
         addresses: Sequence[str],
         absent: Collection[PeerId],
-        life: timedelta,
-        uses: int,
+        life: timedelta | None,
+        uses: int | None,
         role: Role = Role.MEMBER,
     ) -> Invite:
         """Create and record an invite. See `entry_points` for the first three arguments.
 
+        Without `life` it never ends. Without `uses` it is public, and limited only by rate.
+
         Raises:
-            ConfigError: the root key is on another computer.
+            ConfigError: this computer is neither the founder's nor an owner's.
         """
-        root, now = self._folder.need_root("ask the swarm's founder for an invite"), wall_clock()
-        points = entry_points(self._folder, here, addresses, absent)
-        invite = create_invite(root, secrets.token_bytes(SEED_BYTES), now + life, uses, role, points)
+        folder, now, seed = self._folder, wall_clock(), secrets.token_bytes(SEED_BYTES)
+        if uses is None and role is not Role.MEMBER:
+            raise ConfigError("a public invite can admit only ordinary members")
+        ends = datetime.fromtimestamp(NO_END, UTC) if life is None else now + life
+        points, public, uses = entry_points(folder, here, addresses, absent), uses is None, uses or NO_COUNT
+        if role is Role.MEMBER and is_owner(folder):
+            terms = folder.membership().root_key, role, public, int(ends.timestamp()), uses
+            invite = Invite(*terms, seed, bytes(64), points, OWNERS_VERSION)
+            self.notice = cast_vote(
+                folder, Motion(VoteAction.INVITE, invite_digest(invite.terms, invite.key))
+            )
+        else:
+            root = folder.need_root("ask the swarm's founder for an invite")
+            invite = create_invite(root, seed, ends, uses, role, points, public=public)
         self.remember(invite, now)
         return invite
 
     def remember(self, invite: Invite, now: datetime) -> None:
         """Record an invite, and forget those that expired long ago."""
         since = int((now - FORGET_AFTER).timestamp())
-        kept = [record for record in self._all() if record.expires > since][1 - INVITES_MAX :]
-        kept.append(InviteRecord(invite.key, invite.expires, invite.uses))
+        kept = [record for record in self._all() if record.expires > since]
+        while len(kept) >= INVITES_MAX:
+            kept.remove(min(kept, key=lambda record: record.expires == NO_END))
+        kept.append(InviteRecord(invite.key, invite.expires, invite.uses, invite.is_uncounted))
         write_private(self._path, msgspec.msgpack.encode(kept))
 
     def listed(self, now: datetime) -> list[InviteView]:
         """Return all invites, newest first."""
-        admission = self._folder.admission()
+        admission = self._folder.admission(issuer=self._folder.standby())
         used = {record.key: admission.book.uses(record.key) if admission else 0 for record in self._all()}
         revoked = self._revoked()
         return [
@@ -103,7 +134,11 @@ class Invites:
             InviteError: the text is a damaged invite.
         """
         key = self._find(text)
-        self._folder.decide(lambda state: state.revoke_invite(key))
+        if is_owner(self._folder):
+            self.notice = cast_vote(self._folder, Motion(VoteAction.WITHDRAW_INVITE, key))
+        else:
+            endless = {record.key for record in self._all() if record.expires == NO_END}
+            self._folder.decide(lambda state: state.revoke_invite(key, endless))
         return short(PeerId(key))
 
     def _find(self, text: str) -> bytes:
@@ -120,7 +155,7 @@ class Invites:
         raise ConfigError(f"{problem} id begins with `{text}`", "`p2ptrain invite list` shows them")
 
     def _revoked(self) -> frozenset[bytes]:
-        return frozenset(read_state(self._folder.membership().root_key, self._folder.state()).invites)
+        return frozenset((*self._folder.swarm_state().invites, *self._folder.tally().withdrawn))
 
     def _all(self) -> list[InviteRecord]:
         if not self._path.exists():
@@ -141,8 +176,30 @@ def entry_points(
     Every issuer gets one address before any gets a second, so the invite survives the loss of any issuer.
     `here` and `addresses` describe this node. Issuers in `absent` are known to be offline and come last.
     """
+    own = here, Contact(b"", tuple(addresses))
+    return choose_entry_points(folder.swarm_state(), own, _saved_contacts(folder), absent)
+
+
+def choose_entry_points(
+    state: SwarmState,
+    own: tuple[PeerId, Contact],
+    others: Iterable[tuple[PeerId, Contact]],
+    absent: Collection[PeerId] = (),
+) -> tuple[EntryPoint, ...]:
+    """Choose among the members that admit or forward: issuers, bootstraps and, under succession, all."""
+    named = {*state.delegates, *(state.succession.owners if state.succession else ())}
+    issuers = [_Issuer(own[0], own[1].addresses, own[1].trains, mine=True)]
+    issuers += [
+        _Issuer(peer, contact.addresses, contact.trains)
+        for peer, contact in others
+        if (state.succession or peer in named or not contact.trains) and peer not in (own[0], *state.peers)
+    ]
+    # Any member can claim to be a bootstrap, which must not crowd out this node and those the founder named.
+    issuers.sort(
+        key=lambda one: (not one.mine, one.peer in absent, one.is_relayed, one.peer not in named, one.trains)
+    )
     issuers = sorted(
-        [_Issuer(here, tuple(addresses), trains=True, mine=True), *_delegates(folder)],
+        issuers[: limits.ADDRESSES_MAX],
         key=lambda one: (one.peer in absent, one.is_relayed, one.trains, not one.mine),
     )
     found = [_entry_points_of(issuer) for issuer in issuers]
@@ -163,15 +220,15 @@ class _Issuer(Struct, frozen=True):
         return any(text.startswith(VIA) for text in self.addresses)
 
 
-def _delegates(folder: SwarmFolder) -> Iterator[_Issuer]:
+def _saved_contacts(folder: SwarmFolder) -> Iterator[tuple[PeerId, Contact]]:
+    """Yield the valid contacts, newest first."""
     membership = folder.membership()
-    delegates = read_state(membership.root_key, folder.state()).delegates
     opener = Opener(SwarmVerifier(membership.root, lambda _: False), membership.swarm, MessageCodec())
-    for raw in folder.contacts():
+    for raw in reversed(folder.contacts()):
         with suppress(RemoteProtocolError):
             contact = opener.open_statement(raw)
-            if contact.sender in delegates and isinstance(contact.message, Contact):
-                yield _Issuer(contact.sender, contact.message.addresses, contact.message.trains)
+            if isinstance(contact.message, Contact):
+                yield contact.sender, contact.message
 
 
 def _entry_points_of(issuer: _Issuer) -> list[EntryPoint]:
@@ -186,7 +243,7 @@ def _entry_points_of(issuer: _Issuer) -> list[EntryPoint]:
 
 def _view(record: InviteRecord, used: int, revoked: bool, now: datetime) -> InviteView:
     until = datetime.fromtimestamp(record.expires, UTC)
-    left = max(0, record.uses - used)
+    left = record.uses if record.uncounted else max(0, record.uses - used)
     state = "revoked" if revoked else "expired" if now >= until else "open" if left else "used up"
     return InviteView(
         id=short(PeerId(record.key)),
@@ -195,4 +252,6 @@ def _view(record: InviteRecord, used: int, revoked: bool, now: datetime) -> Invi
         used=used,
         left=left if state == "open" else 0,
         expires=f"{until:%Y-%m-%dT%H:%M:%SZ}",
+        endless=record.expires == NO_END,
+        uncounted=record.uncounted,
     )

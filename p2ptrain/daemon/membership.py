@@ -3,14 +3,18 @@
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from itertools import islice
 from operator import methodcaller
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from p2ptrain.daemon.logs import logger
+from p2ptrain.daemon.stewardship import Stewardship
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.channel.server import JOIN_PATH
-from p2ptrain.net.members.admission import Admission, AdmissionBook
+from p2ptrain.net.members.admission import Admission, AdmissionBook, JoinRefusedError, Refusal, check_request
+from p2ptrain.net.members.forwarding import ISSUERS_MAX, forward_request
 from p2ptrain.net.members.join import (
     RENEWAL_CHECK_S,
     WELCOME_BYTES_MAX,
@@ -24,7 +28,7 @@ from p2ptrain.net.members.swarm_state import SwarmState, SwarmStateStore
 from p2ptrain.net.reach.client import TURNED_AWAY, ask
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import Issuer, Root, is_ahead, is_due
-from p2ptrain.net.trust.certificates import Clock, Membership, Role, read_chain, wall_clock
+from p2ptrain.net.trust.certificates import Clock, Membership, Role, check_member, read_chain, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError, Offence, P2PTrainError
 from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text, short
@@ -50,6 +54,7 @@ class IssuerRole:
 
     Args:
         slots: returns the slots of known members.
+        stewardship: supplies the standby issuer and the owners' decisions.
 
     Attributes:
         admission: None while this node cannot admit members.
@@ -64,7 +69,9 @@ class IssuerRole:
         slots: Callable[[], Iterable[int]],
         refused: Callable[[PeerId], bool],
         clock: Clock,
+        stewardship: Stewardship | None = None,
     ) -> None:
+        self._stewardship = stewardship
         self.admission: Admission | None = None
         self.decided: Callable[[], object] = lambda: None
         self._folder = folder
@@ -80,12 +87,17 @@ class IssuerRole:
     def refresh(self) -> None:
         """Apply the current swarm state."""
         issuer = self._own or self._delegated()
+        standby = self._stewardship.issuer if self._stewardship and not self._own else None
+        if standby and (issuer is None or is_due(issuer.certificate, self._clock())):
+            issuer = standby
         if issuer is None:
             self.admission = None
         elif self.admission is None:
             self.admission = self._folder.admission(
-                self._refused, self._is_withdrawn, self._slots, issuer, self._promote
+                self._refused, self.is_withdrawn, self._slots, issuer, self._promote
             )
+            assert self.admission is not None
+            self.admission.voted = self.is_voted
         else:
             self.admission.issuer = issuer
 
@@ -108,12 +120,16 @@ class IssuerRole:
         self._delegate(root, [peer for peer, one in self._state().delegates.items() if needs_renewal(one)])
 
     def _promote(self, book: AdmissionBook) -> None:
-        """Delegate to members that joined with an issuer invite."""
+        """Delegate to members that joined with an issuer invite. A certificate's role is no proof of one."""
         root = self._folder.root()
         if root is None:
             return
         state = self._state()
-        named = {peer_from_text(name) for name, entry in book.members.items() if entry.role is Role.ISSUER}
+        named = {
+            peer_from_text(name)
+            for name, entry in book.members.items()
+            if entry.role is Role.ISSUER and entry.invite
+        }
         self._delegate(root, named - {self._identity.peer} - state.delegates.keys() - state.revoked)
 
     def _delegate(self, root: Root, peers: Iterable[PeerId]) -> None:
@@ -133,8 +149,12 @@ class IssuerRole:
             return None
         return Issuer.delegated(self._identity, certificate, self._folder.membership().root)
 
-    def _is_withdrawn(self, invite: bytes) -> bool:
-        return invite in self._state().invites
+    def is_withdrawn(self, invite: bytes) -> bool:
+        by_owners = self._stewardship is not None and invite in self._stewardship.tally.withdrawn
+        return by_owners or invite in self._state().invites
+
+    def is_voted(self, digest: bytes) -> bool:
+        return self._stewardship is not None and digest in self._stewardship.tally.invites
 
     def _warn(self) -> None:
         admission = self.admission
@@ -215,10 +235,13 @@ class MembershipManager:
         self._state_store = SwarmStateStore(
             own.root_key, folder.state(), self._save_state, self._state_changed
         )
-        self._known_revoked = self._state_store.revoked
+        self.stewardship = Stewardship(folder, identity, lambda: self.state, offended, clock)
+        self.stewardship.changed, self.stewardship.decided = self._apply_decisions, self.reload
+        self._known_revoked = self._state_store.revoked | self.stewardship.tally.revoked
+        self._is_bootstrap = False
         self._state_gossip = StateGossip(self._state_store, offended)
         self._issuer_role = IssuerRole(
-            folder, identity, lambda: self._state_store.state, self._slots, refused, clock
+            folder, identity, lambda: self.state, self._slots, refused, clock, self.stewardship
         )
         self._issuer_role.decided = self.reload
         self._renewal_server = RenewalServer(self.admission)
@@ -232,32 +255,44 @@ class MembershipManager:
         return self._issuer_role.admission
 
     def routes(self) -> list[web.RouteDef]:
-        return [*self._renewal_server.routes(), *self._state_gossip.routes()]
+        return [*self._renewal_server.routes(), *self._state_gossip.routes(), *self.stewardship.routes()]
 
-    def attach(self, transport: Transport, join_server: JoinServer) -> None:
+    def attach(self, transport: Transport, join_server: JoinServer, *, is_bootstrap: bool) -> None:
         """Finish construction. Call this before using the network."""
-        self._transport = self._state_gossip.line = transport
+        self._transport = self._state_gossip.line = self.stewardship.line = transport
         transport.state_name = lambda: self._state_gossip.name
-        self._join_server = join_server
+        self._join_server, self._is_bootstrap = join_server, is_bootstrap
+        join_server.state = lambda: self._state_store.raw
+        self._update_admission()
 
     async def run(self) -> None:
         """Keep certificates and the swarm state up to date until cancelled."""
-        if self._state_store.revokes(self._me):
+        if self.revokes(self._me):
             self._warn_revoked()
-        await asyncio.gather(self._renew_periodically(), self._state_gossip.run())
+        await asyncio.gather(self._renew_periodically(), self._state_gossip.run(), self.stewardship.run())
 
     async def close(self) -> None:
         await self._state_gossip.close()
+        await self.stewardship.close()
 
     # -- the swarm's state ---------------------------------------------------------------------------
 
     def revokes(self, peer: PeerId) -> bool:
-        return self._state_store.revokes(peer)
+        return self._state_store.revokes(peer) or peer in self.stewardship.tally.revoked
+
+    def withdraws(self, invite: bytes) -> bool:
+        """Return whether the founder or the owners have revoked the invite with this key."""
+        return self._issuer_role.is_withdrawn(invite)
+
+    @property
+    def state(self) -> SwarmState:
+        return self._state_store.state
 
     def on_connect(self, peer: PeerId) -> None:
         """Compare swarm states with a newly connected peer, and renew through it if needed."""
         self._rejections.on_connect()
         self._state_gossip.greet(peer)
+        self.stewardship.greet(peer)
         if self._claim is not None and peer in self._founders():
             self._wake.set()
         if is_due(self._renewer.membership.leaf, self._clock()) and peer in self._issuers():
@@ -269,7 +304,7 @@ class MembershipManager:
     @property
     def refusal_warning(self) -> str:
         """Why members refuse this node, or an empty string if none is known to."""
-        if self._state_store.revokes(self._me):
+        if self.revokes(self._me):
             return BY_ROOT
         return "" if self._transport.connected else self._rejections.summary
 
@@ -277,6 +312,7 @@ class MembershipManager:
         """Load and broadcast a swarm state that a command has written, and return its description."""
         if self._state_store.take(self._folder.state()):
             self._state_gossip.tell_all()
+        self.stewardship.reload()
         return self._state_store.describe()
 
     def _save_state(self, raw: bytes) -> None:
@@ -287,23 +323,49 @@ class MembershipManager:
 
     def _state_changed(self) -> None:
         logger.info("%s", self._state_store.describe())
-        revoked = self._state_store.revoked
+        self.stewardship.on_state()
+        self._apply_decisions()
+        self.changed.set()
+
+    def _apply_decisions(self) -> None:
+        revoked = self._state_store.revoked | self.stewardship.tally.revoked
         for peer in self._expelled(revoked - self._known_revoked):
             self._transport.hangup(peer, REVOKED)
             self._on_revoked(peer)
         if self._me in revoked - self._known_revoked:
             self._warn_revoked()
         self._known_revoked = revoked
-        self.changed.set()
+        self._update_admission()
+        self._wake.set()
+
+    def _update_admission(self) -> None:
         self._issuer_role.refresh()
         self._renewal_server.admission = self._join_server.admission = self.admission
-        self._transport.accept_non_members(self.admission is not None)
-        self._wake.set()
+        self._join_server.forward = self._forward if self._is_bootstrap or self.state.succession else None
+        self._transport.accept_non_members(self._join_server.admits)
+
+    async def _forward(self, request: bytes) -> Membership:
+        """Get a certificate for a stranger, troubling issuers only if its invite is genuine."""
+        own, state = self._renewer.membership, self.state
+        asked = check_request(request, own.root_key, self._me, self._issuer_role.is_voted)
+        if self.withdraws(asked.key) or self.revokes(asked.peer):
+            raise JoinRefusedError(Refusal.REVOKED)
+
+        def fits(membership: Membership) -> bool:
+            member = check_member(own.root, membership.chain, self._clock())
+            return (
+                membership.root == own.root and member.peer == asked.peer and member.issuer not in state.peers
+            )
+
+        issuers = list(self._issuers())
+        named = [*state.delegates, *self.stewardship.tally.owners, *self._founders()]
+        trusted = named if asked.uses is None else issuers  # asking on would multiply the invite's uses
+        return await forward_request(self._transport, issuers, request, fits, trusted)
 
     def _expelled(self, revoked: frozenset[PeerId]) -> Iterator[PeerId]:
         """Yield the revoked peers and those whose certificates they issued."""
         yield from revoked - {self._me}
-        for peer, chain in list(self._certificates()):
+        for peer, chain in list(self._certificates()) if revoked else ():
             if peer not in revoked and read_chain(chain).issuer in revoked:
                 yield peer
 
@@ -322,6 +384,7 @@ class MembershipManager:
         while True:
             try:
                 self._issuer_role.renew_due()
+                self._update_admission()
                 await self._present_claim()
                 delay_s = await self._renewer.step()
             except (OSError, P2PTrainError) as error:  # from local files
@@ -334,22 +397,27 @@ class MembershipManager:
             self._wake.clear()
 
     def _issuers(self) -> Iterator[PeerId]:
-        """Yield issuers by preference: this node, connected peers, then the rest."""
+        """Yield issuers by preference: this node, connected peers, the rest, then likely stewards."""
         if self.admission is not None:
             yield self._me
         issuers = [peer for peer, chain in self._certificates() if self._may_issue(peer, chain)]
         up = set(self._transport.connected)
         yield from sorted(issuers, key=lambda peer: (peer not in up, peer))
+        yield from islice(
+            (one for one in self.stewardship.likely_stewards() if one not in issuers), ISSUERS_MAX
+        )
 
     def _founders(self) -> list[PeerId]:
         """Return the issuers that are not delegates. The founder, who holds the root key, is among them."""
+        if self.state.succession is not None:
+            return [PeerId(self.state.succession.founder)]
         return [peer for peer in self._issuers() if peer not in self._state_store.state.delegates]
 
     async def _present_claim(self) -> None:
         """Present this node's issuer invite to the founder, if it was a delegate that admitted this node."""
         if self._claim is None:
             return
-        if self.admission is not None:
+        if self._me in self.state.delegates or self._folder.issuer() is not None:
             self._folder.save_claim(None)
             self._claim = None
             return
@@ -361,14 +429,18 @@ class MembershipManager:
                 )
 
     def _may_issue(self, peer: PeerId, chain: bytes) -> bool:
-        may = read_chain(chain).role is Role.ISSUER or peer in self._state_store.state.delegates
-        return may and peer != self._me
+        rules = self.state.succession  # a steward could write any role into a certificate
+        may = peer == rules.founder if rules else read_chain(chain).role is Role.ISSUER
+        return (may or peer in self.state.delegates) and peer != self._me
 
     async def _request_renewal(self, issuer: PeerId) -> Membership:
         if issuer != self._me:
             return await ask_for_renewal(self._transport, issuer)
         assert self.admission is not None
-        return self.admission.renew(self._renewer.membership.member)
+        # An issuer that returns after its own certificate has expired needs no invite.
+        return self.admission.renew(
+            replace(self._renewer.membership.member, expires=self.admission.issuer.expires)
+        )
 
     def _on_renewal(self, membership: Membership) -> None:
         self._folder.save_membership(membership)

@@ -1,32 +1,55 @@
 """Assembles this node's networking, and decides which peers it refuses."""
 
 import asyncio
+from collections.abc import Callable
 
+from aiohttp import web
 from msgspec.structs import replace
 
 from p2ptrain.control.api import Checkup
 from p2ptrain.daemon import runtime
 from p2ptrain.daemon.config import LimitSettings, NetworkSettings
-from p2ptrain.daemon.contacts import ContactBook, PeerBook, clock_warning, connect_when_clock_is_set
+from p2ptrain.daemon.contacts import (
+    FORMER_MAX,
+    ContactBook,
+    PeerBook,
+    clock_warning,
+    connect_when_clock_is_set,
+    former_contacts,
+)
 from p2ptrain.daemon.doctor.network import CheckupContext, examine
 from p2ptrain.daemon.doctor.reachability import CloneEvidence
 from p2ptrain.daemon.driver import Driver
+from p2ptrain.daemon.invites import choose_entry_points
 from p2ptrain.daemon.lan import JoinApproval, LanService
 from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.membership import MembershipManager
 from p2ptrain.daemon.reachability import NatTraversal, is_only_here, own_addresses
 from p2ptrain.daemon.swarms import SwarmFolder
+from p2ptrain.daemon.weight_keeper import WeightKeeper
 from p2ptrain.net.addresses import Address, is_dialable, is_link_local
 from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.members.custody import OnlineMember
+from p2ptrain.net.members.invite import EntryPoint
 from p2ptrain.net.members.join import JoinServer
 from p2ptrain.net.relay.server import RelayLimits
 from p2ptrain.net.transport import Transport
-from p2ptrain.net.trust.certificates import Membership, SwarmVerifier, wall_clock
+from p2ptrain.net.trust.certificates import Membership, SwarmVerifier, read_chain, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.messages import Contact, Message
+from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Verified
 from p2ptrain.protocol.types import PeerId, short
+
+REDIAL_FIRST_S, REDIAL_MAX_S = 5.0, 600.0
+"""Delays between attempts to find the swarm again after a long absence (guess)."""
+
+CANDIDATES_MAX = 256
+"""Members among which to look for eight that strangers can reach (guess)."""
+
+INTRODUCTIONS_MIN = 4
+"""Under succession, departed members fill a welcome only up to this: a newcomer would dial them in vain."""
 
 
 class SwarmNetwork:
@@ -39,6 +62,8 @@ class SwarmNetwork:
 
     Attributes:
         membership: this node's current certificates.
+        extra_routes: further routes for members; add them before `attach`.
+        on_connect: each is called when a peer connects.
     """
 
     def __init__(
@@ -75,6 +100,11 @@ class SwarmNetwork:
         self.join_requests = JoinApproval(
             identity.peer, folder, lambda: self.manager.admission, self.is_refused, self._introductions
         )
+        self.keeper = WeightKeeper(folder, lambda: self.manager.state.succession, trains=contact.trains)
+        self.manager.stewardship.online = self._online
+        self._seen_online: dict[PeerId, OnlineMember] = {}
+        self.extra_routes: list[web.RouteDef] = []
+        self.on_connect: list[Callable[[PeerId], None]] = []
         self._background = Background()
         self._driver: Driver
         self.transport: Transport
@@ -86,14 +116,19 @@ class SwarmNetwork:
         admission = self.manager.admission
         signed = record.manifest, record.manifest_signature
         reception = JoinServer(admission, self._identity.peer, *signed, self._introductions)
-        self._driver = driver
+        self._driver = self.keeper.driver = driver
         self.transport = Transport(
             self._identity,
             self.membership,
             driver,
             blobs=self._folder.blobs,
             reception=reception,
-            routes=[*self.manager.routes(), *self.join_requests.routes()],
+            routes=[
+                *self.manager.routes(),
+                *self.join_requests.routes(),
+                *self.keeper.routes(),
+                *self.extra_routes,
+            ],
             refused=self.is_refused,
             distrusted=self.manager.revokes,
             allow=self._may_dial,
@@ -110,7 +145,8 @@ class SwarmNetwork:
             (manifest.name, manifest.task),
             self.join_requests.is_open,
         )
-        self.manager.attach(self.transport, reception)
+        self.manager.attach(self.transport, reception, is_bootstrap=not self._contact.trains)
+        self.transport.blobs.kept = self._folder.kept
         driver.transport = self.transport
         driver.on_connect = self._on_connect
         driver.on_disconnect = self.manager.on_disconnect
@@ -142,6 +178,9 @@ class SwarmNetwork:
         """Start the background tasks. The node must already have started."""
         self._background.start(self.contacts.run())
         self._background.start(self.manager.run())
+        self._background.start(self.keeper.run())
+        if self.manager.state.succession is not None:
+            self._background.start(self._dial_former())
         self._background.start(connect_when_clock_is_set(self._valid_from, self._dial_known))
         self.nat.start()
 
@@ -202,6 +241,12 @@ class SwarmNetwork:
             clock_warning(now) if (now := wall_clock()) < self._valid_from else self.manager.refusal_warning
         )
 
+    def entry_points(self) -> tuple[EntryPoint, ...]:
+        """Return up to eight addresses at which a stranger can join now."""
+        oldest = sorted(self._online(), key=lambda one: (one.trains, one.expires))[:CANDIDATES_MAX]
+        others = ((one.peer, contact) for one in oldest if (contact := self.contacts.of(one.peer)))
+        return choose_entry_points(self.manager.state, (self._identity.peer, self._contact), others)
+
     async def state_changed(self) -> None:
         """Wait until the swarm's signed state changes."""
         await self.manager.changed.wait()
@@ -245,9 +290,33 @@ class SwarmNetwork:
                 break
         return bool(self.transport.connected)
 
+    async def _dial_former(self) -> None:
+        """Until a peer connects, dial members whose saved contacts have expired: they may have renewed."""
+        former = [one for one in former_contacts(self._folder).items() if self.contacts.of(one[0]) is None]
+        former, retries = sorted(former, key=lambda one: one[1].trains)[:FORMER_MAX], 0
+        while former and not self.transport.connected:
+            await asyncio.sleep(backoff(retries, REDIAL_FIRST_S, REDIAL_MAX_S))
+            await asyncio.gather(*(self.transport.dial(peer, one.addresses) for peer, one in former))
+            retries += 1
+
+    def _online(self) -> list[OnlineMember]:
+        """Return this node and the members that are not known to be unreachable."""
+        me, before, self._seen_online = self._identity.peer, self._seen_online, {}
+        for peer in (me, *self._driver.node.reachable(runtime.now())):
+            if peer in before:  # reading thousands of certificates again would take seconds
+                self._seen_online[peer] = before[peer]
+            elif contact := (self._contact if peer == me else self.contacts.of(peer)):
+                expires = read_chain(contact.certificate).expires.timestamp()
+                self._seen_online[peer] = OnlineMember(peer, expires, contact.trains)
+        return [one for one in self._seen_online.values() if not self.manager.revokes(one.peer)]
+
     def _on_connect(self, peer: PeerId) -> None:
         self.manager.on_connect(peer)
         self.nat.on_connect()
+        if (rules := self.manager.state.succession) is not None:
+            self.contacts.forget_departed({*self._driver.node.members, PeerId(rules.founder)})
+        for notify in self.on_connect:
+            notify(peer)
 
     def _on_new_addresses(self, addresses: tuple[str, ...]) -> None:
         logger.info("advertising this computer at %s", ", ".join(addresses))
@@ -268,4 +337,10 @@ class SwarmNetwork:
         self._driver.introduce(contact)
 
     def _introductions(self) -> list[bytes]:
-        return self.contacts.introductions(self._driver.node.own_contact, self._driver.node.members)
+        node = self._driver.node
+        if self.manager.state.succession is None:
+            return self.contacts.introductions(node.own_contact, node.members)
+        online = node.reachable(runtime.now())
+        return self.contacts.introductions(node.own_contact, online)[
+            : max(INTRODUCTIONS_MIN, 1 + len(online))
+        ]

@@ -10,6 +10,9 @@ invites           issued invites, on the founder's computer
 state             the state signed by the root key, see `net/members/swarm_state.py`
 admissions        the members that this node admitted
 claim             this node's issuer invite, until the founder confirms it
+standby           the key that admits members while the founder is away, on stewards' computers
+votes, own-votes  the founder's heartbeat and the owners' votes, see `net/members/votes.py`
+kept/             the swarm's best weights, see `weight_keeper.py`
 visible           exists if non-members on the local network may ask to join
 blobs/            weights that peers may fetch
 files/            files shared by all members, see `trainer/swarm_files.py`
@@ -38,7 +41,8 @@ from p2ptrain.daemon.home import Home
 from p2ptrain.net.members.admission import Admission, AdmissionBook, Welcome, decode_book
 from p2ptrain.net.members.invite import Invite, decode_invite
 from p2ptrain.net.members.swarm_state import SwarmState, is_newer, read_state, sign_state
-from p2ptrain.net.trust.authority import Issuer, Root, decode_issuer, decode_root
+from p2ptrain.net.members.votes import OwnerVote, VoteTally, decode_votes
+from p2ptrain.net.trust.authority import Issuer, Root, decode_issuer, decode_root, decode_standby
 from p2ptrain.net.trust.certificates import Clock, Membership, Role, decode_membership, wall_clock
 from p2ptrain.net.trust.identity import Identity, read_private, write_private
 from p2ptrain.protocol.errors import ConfigError, InviteError, P2PTrainError, RemoteProtocolError
@@ -46,6 +50,9 @@ from p2ptrain.protocol.manifest import Manifest, decode_manifest
 from p2ptrain.protocol.types import PeerId, SwarmId, clean
 
 T = TypeVar("T")
+
+VOTES, OWN_VOTES = "votes", "own-votes"
+"""The daemon writes the first file and commands the second, so that neither loses the other's votes."""
 
 PORT_FIRST = 10_000
 """The first of 16384 ports. Systems use ports from 32768 for outgoing connections, which could collide."""
@@ -94,6 +101,7 @@ class SwarmFolder:
         self.blobs = path / "blobs"
         self.checkpoint = path / "checkpoint"
         self.files = path / "files"
+        self.kept = path / "kept"
         self.journal = path / "journal"
 
     # -- reading -------------------------------------------------------------------------------------
@@ -110,7 +118,7 @@ class SwarmFolder:
     def aim(self) -> tuple[int, float | None] | None:
         """Read the steps and the target loss that the founder set later; None if there are none."""
         try:
-            return read_state(self.membership().root_key, self.state()).aim
+            return self.swarm_state().aim
         except ConfigError:  # reported by the callers that need these files
             return None
 
@@ -201,6 +209,31 @@ class SwarmFolder:
             ) from None
         return raw
 
+    def swarm_state(self) -> SwarmState:
+        return read_state(self.membership().root_key, self.state())
+
+    def identity(self) -> Identity:
+        """Read the identity of the home that holds this folder."""
+        return Identity.load(Home(self.path.parents[1]).identity)
+
+    def standby(self) -> Issuer | None:
+        """Read the standby key, if this node was ever given one."""
+        path = self.path / "standby"
+        try:
+            return decode_standby(_read(path), self.membership().root) if path.exists() else None
+        except ConfigError:
+            raise ConfigError(f"{path} is damaged", "delete it: other stewards hold a copy") from None
+
+    def tally(self, now: float = 0.0) -> VoteTally:
+        """Count the saved votes at a Unix time, by default now."""
+        paths = [self.path / name for name in (VOTES, OWN_VOTES) if (self.path / name).exists()]
+        try:
+            votes = [vote for path in paths for vote in decode_votes(_read(path))]
+            return VoteTally(self.swarm, self.swarm_state(), votes, now or wall_clock().timestamp())
+        except RemoteProtocolError:
+            names = " or ".join(map(str, paths))
+            raise ConfigError(f"{names} is damaged", "delete it: other members will send it again") from None
+
     def claim(self) -> Invite | None:
         """Read this node's issuer invite, if the founder has not confirmed it yet."""
         path = self.path / "claim"
@@ -245,6 +278,12 @@ class SwarmFolder:
 
     def save_issuer(self, issuer: Issuer) -> None:
         write_private(self.path / "issuer", issuer.encode())
+
+    def save_standby(self, standby: Issuer) -> None:
+        write_private(self.path / "standby", standby.encode())
+
+    def save_votes(self, votes: list[OwnerVote], name: str = VOTES) -> None:
+        write_private(self.path / name, msgspec.msgpack.encode(votes))
 
     def save_state(self, raw: bytes) -> None:
         """Save a signed state, unless a newer one is already on disk."""
@@ -292,7 +331,7 @@ class SwarmFolder:
 
     def forget(self) -> None:
         """Delete what was learned: weights, checkpoints, history."""
-        for folder in (self.blobs, self.checkpoint):
+        for folder in (self.blobs, self.checkpoint, self.kept):
             shutil.rmtree(folder, ignore_errors=True)
         for path in [*self.path.glob("journal*"), *self.path.glob("history.*")]:
             path.unlink(missing_ok=True)
@@ -371,6 +410,9 @@ class Swarms:
         """Save a joined swarm, replacing its record if that is damaged."""
         folder = self._make(welcome.membership.swarm)
         folder.save_membership(welcome.membership)
+        if welcome.state:
+            with contextlib.suppress(ConfigError):  # a damaged file is reported when it is needed
+                folder.save_state(welcome.state)
         try:
             folder.record()
         except ConfigError:

@@ -3,25 +3,44 @@
 import itertools
 import struct
 from collections.abc import Callable, Iterable
-from datetime import UTC, datetime
+from datetime import datetime
 from enum import StrEnum
 from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Struct
 
-from p2ptrain.net.members.invite import INVITE_DOMAIN, JOIN_DOMAIN, TERMS, VERSION
-from p2ptrain.net.trust.authority import Issuer
+from p2ptrain.net.members.invite import (
+    INVITE_DOMAIN,
+    JOIN_DOMAIN,
+    NO_COUNT,
+    OWNERS_VERSION,
+    TERMS,
+    VERSION,
+    invite_digest,
+)
+from p2ptrain.net.members.swarm_state import STATE_BYTES_MAX
+from p2ptrain.net.trust.authority import LEAF_LIFE, Issuer
 from p2ptrain.net.trust.certificates import Clock, MemberCertificate, Membership, Role, wall_clock
 from p2ptrain.net.trust.identity import verify
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, RefusedError
+from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.types import PeerId, peer_text
 
 _REQUEST = struct.Struct(f">{TERMS.size}s32s64s32s64s")
 JOIN_REQUEST_BYTES = _REQUEST.size
 MANIFEST_BYTES_MAX = 64 * limits.KIB
 _ROLES = tuple(Role)
+
+PUBLIC_PER_S, PUBLIC_BURST = 1 / 6, 120
+"""Newcomers that one issuer admits by invites without a count (guess)."""
+
+PUBLIC_ENTRIES_MAX = 256
+"""How many of them the book remembers. It only has to reserve a slot until the member is online."""
+
+COUNTS_MAX = 1024
+"""Invites whose forgotten members are still counted: as many as the founder's list holds."""
 
 
 class Refusal(StrEnum):
@@ -59,7 +78,10 @@ class JoinRefusedError(RefusedError):
 
 
 class Welcome(Struct, frozen=True):
-    """An issuer's reply to a new member. `contacts` are signed contacts of other members."""
+    """An issuer's reply to a new member. `contacts` are signed contacts of other members.
+
+    `state` is the signed swarm state, if the issuer sends it.
+    """
 
     membership: Membership
     manifest: Annotated[bytes, Meta(max_length=MANIFEST_BYTES_MAX)]
@@ -68,25 +90,47 @@ class Welcome(Struct, frozen=True):
         tuple[Annotated[bytes, Meta(max_length=limits.FRAME_BYTES_MAX)], ...],
         Meta(max_length=limits.CONTACTS_PER_MESSAGE_MAX),
     ] = ()
+    state: Annotated[bytes, Meta(max_length=STATE_BYTES_MAX)] = b""
 
 
 class Admitted(Struct, frozen=True):
-    """An admitted member. `invite` is its invite's key, or empty if it joined without one."""
+    """An admitted member. `invite` is its invite's key, or empty if it joined without one.
+
+    `until` is the Unix time at which its certificate ends, and `public` marks an invite without a count.
+    """
 
     slot: int
     role: Role
     invite: bytes = b""
+    until: int = 0
+    public: bool = False
 
 
 class AdmissionBook(Struct, frozen=True):
-    """The members an issuer has admitted, keyed by peer text, and the invites it no longer accepts."""
+    """The members an issuer has admitted, keyed by peer text, and the invites it no longer accepts.
+
+    `forgotten` counts, for each invite, the members that were dropped to make room.
+    """
 
     members: dict[str, Admitted] = {}
     revoked: tuple[bytes, ...] = ()
+    forgotten: dict[bytes, int] = {}
 
     def uses(self, invite: bytes) -> int:
         """Return how many peers an invite admitted."""
-        return sum(entry.invite == invite for entry in self.members.values())
+        return self.forgotten.get(invite, 0) + sum(entry.invite == invite for entry in self.members.values())
+
+    def with_room(self, now: float) -> "AdmissionBook":
+        """Return the book without its oldest public entries and, if it is full, without expired members."""
+        public = [name for name, entry in self.members.items() if entry.public]
+        gone = public[: 1 - PUBLIC_ENTRIES_MAX]
+        if len(self.members) - len(gone) >= limits.PEERS_MAX:
+            gone = [name for name, entry in self.members.items() if entry.public or 0 < entry.until <= now]
+        members, counts = dict(self.members), dict(self.forgotten)
+        for name in gone:
+            invite = members.pop(name).invite
+            counts[invite] = counts.pop(invite, 0) + 1
+        return AdmissionBook(members, self.revoked, dict(list(counts.items())[-COUNTS_MAX:]))
 
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)
@@ -100,6 +144,43 @@ def decode_book(data: bytes) -> AdmissionBook:
         raise ConfigError("the list of admitted peers is damaged", "restore it from a backup") from None
 
 
+class ProvedRequest(Struct, frozen=True):
+    """A join request whose sender holds a genuine invite. `uses` is None for an invite without a count."""
+
+    peer: PeerId
+    key: bytes
+    role: Role
+    expires: int
+    uses: int | None
+
+
+def check_request(
+    request: bytes, root_key: bytes, here: PeerId, voted: Callable[[bytes], bool]
+) -> ProvedRequest:
+    """Verify a request that was made for `here`, or raise JoinRefusedError. For `voted`, see `Admission`."""
+    try:
+        terms, key, signature, joiner, proof = _REQUEST.unpack(request)
+    except struct.error:
+        raise JoinRefusedError(Refusal.MALFORMED) from None
+    version, flags, expires, uses, named_root = TERMS.unpack(terms)
+    if version not in (VERSION, OWNERS_VERSION) or flags >> 4 >= len(_ROLES):
+        raise JoinRefusedError(Refusal.MALFORMED)
+    role = _ROLES[flags >> 4]
+    if version == OWNERS_VERSION:
+        is_genuine = role is Role.MEMBER and voted(invite_digest(terms, key))
+    else:
+        is_genuine = verify(root_key, signature, INVITE_DOMAIN + terms + key)
+    if named_root != root_key or not is_genuine or not verify(key, proof, JOIN_DOMAIN + here + joiner):
+        raise JoinRefusedError(Refusal.FORGED)
+    return ProvedRequest(PeerId(joiner), key, role, expires, None if flags & 1 and uses == NO_COUNT else uses)
+
+
+def is_public_request(request: bytes) -> bool:
+    """Return whether a request of the right size claims an invite without a count."""
+    _, flags, _, uses, _ = TERMS.unpack_from(request)
+    return bool(flags & 1 and uses == NO_COUNT)
+
+
 class Admission:
     """Admits peers, counts the uses of invites and gives each new member the lowest free slot.
 
@@ -109,6 +190,9 @@ class Admission:
         save: persists the book; called before any reply.
         withdrawn: whether the root has revoked an invite, given its key.
         taken: returns the known slots of members admitted by other issuers.
+
+    Attributes:
+        voted: whether the owners made an invite, given its digest.
     """
 
     def __init__(
@@ -128,40 +212,34 @@ class Admission:
         self._clock = clock
         self._withdrawn = withdrawn
         self._taken = taken
+        self.voted: Callable[[bytes], bool] = lambda _: False
+        self._public_rate = TokenBucket(PUBLIC_PER_S, PUBLIC_BURST)
 
     def admit(self, request: bytes, here: PeerId, known: MemberCertificate | None = None) -> Membership:
         """Handle a join request. A returning peer gets a new certificate without using up the invite.
 
         Args:
             request: untrusted bytes.
-            here: this node. A request signed for another issuer is rejected.
+            here: this node, or the member that forwarded it. A request signed for another is rejected.
             known: the sender's current certificate, if it is already a member.
         """
-        try:
-            terms, key, signature, joiner, proof = _REQUEST.unpack(request)
-        except struct.error:
-            raise JoinRefusedError(Refusal.MALFORMED) from None
-        version, flags, expires, uses, root_key = TERMS.unpack(terms)
-        if version != VERSION or flags >> 4 >= len(_ROLES):
-            raise JoinRefusedError(Refusal.MALFORMED)
-        if (
-            root_key != self.issuer.root_key
-            or not verify(root_key, signature, INVITE_DOMAIN + terms + key)
-            or not verify(key, proof, JOIN_DOMAIN + here + joiner)
-        ):
-            raise JoinRefusedError(Refusal.FORGED)
-        peer = PeerId(joiner)
+        asked, now = check_request(request, self.issuer.root_key, here, self.voted), self._clock().timestamp()
+        peer, key = asked.peer, asked.key
         if key in self.book.revoked or self._withdrawn(key) or self._refused(peer):
             raise JoinRefusedError(Refusal.REVOKED)
-        if peer_text(peer) not in self.book.members:
-            if self._clock() >= datetime.fromtimestamp(expires, UTC):
+        if self._entry(peer, asked.role, key) is None:
+            if now >= asked.expires:
                 raise JoinRefusedError(Refusal.EXPIRED)
-            if self.book.uses(key) >= uses:
+            if asked.uses is None and not self._public_rate.take(now):
+                raise JoinRefusedError(Refusal.BUSY)
+            if asked.uses is not None and self.book.uses(key) >= asked.uses:
                 raise JoinRefusedError(Refusal.USED_UP)
         slot = known.slot if known is not None and known.peer == peer else None
-        return self.enroll(peer, _ROLES[flags >> 4], key, slot)
+        return self.enroll(peer, asked.role, key, slot, public=asked.uses is None)
 
-    def enroll(self, peer: PeerId, role: Role, invite: bytes = b"", slot: int | None = None) -> Membership:
+    def enroll(
+        self, peer: PeerId, role: Role, invite: bytes = b"", slot: int | None = None, *, public: bool = False
+    ) -> Membership:
         """Certify a peer, unless the swarm is full or this issuer has expired.
 
         A known peer keeps its slot and role. `invite` is the key of the invite it used, if any.
@@ -169,13 +247,11 @@ class Admission:
         now = self._clock()
         if now >= self.issuer.expires:
             raise JoinRefusedError(Refusal.CLOSED)
-        name = peer_text(peer)
-        entry = self.book.members.get(name)
+        entry = self._entry(peer, role, invite)
         if entry is None:
-            if len(self.book.members) >= limits.PEERS_MAX:
-                raise JoinRefusedError(Refusal.FULL)
-            entry = Admitted(self._free_slot() if slot is None else slot, role, invite)
-            self._store(AdmissionBook({**self.book.members, name: entry}, self.book.revoked))
+            entry = Admitted(self._free_slot() if slot is None else slot, role, invite, public=public)
+        if not self._record(peer, entry, now):
+            raise JoinRefusedError(Refusal.FULL)
         return self.issuer.certify(peer, entry.role, entry.slot, now)
 
     def renew(self, member: MemberCertificate) -> Membership:
@@ -185,11 +261,26 @@ class Admission:
             raise JoinRefusedError(Refusal.REVOKED)
         if now >= min(self.issuer.expires, member.expires):
             raise JoinRefusedError(Refusal.CLOSED)
-        name = peer_text(member.peer)
-        if name not in self.book.members and len(self.book.members) < limits.PEERS_MAX:
-            entry = Admitted(member.slot, member.role)
-            self._store(AdmissionBook({**self.book.members, name: entry}, self.book.revoked))
+        entry = self.book.members.get(peer_text(member.peer)) or Admitted(member.slot, member.role)
+        self._record(member.peer, entry, now)
         return self.issuer.certify(member.peer, member.role, member.slot, now)
+
+    def _entry(self, peer: PeerId, role: Role, invite: bytes) -> Admitted | None:
+        """Return a peer's entry. An issuer that was only renewed here has yet to use its invite."""
+        entry = self.book.members.get(peer_text(peer))
+        is_claim = entry is not None and entry.role is role is Role.ISSUER and invite and not entry.invite
+        return None if is_claim else entry
+
+    def _record(self, peer: PeerId, entry: Admitted, now: datetime) -> bool:
+        """Note that a peer gets a certificate now, and return whether there was room."""
+        name = peer_text(peer)
+        book = self.book if name in self.book.members else self.book.with_room(now.timestamp())
+        if name not in book.members and len(book.members) >= limits.PEERS_MAX:
+            return False
+        entry = msgspec.structs.replace(entry, until=int((now + LEAF_LIFE).timestamp()))
+        if entry != book.members.get(name):
+            self._store(msgspec.structs.replace(book, members={**book.members, name: entry}))
+        return True
 
     def _free_slot(self) -> int:
         taken = {entry.slot for entry in self.book.members.values()} | set(self._taken())

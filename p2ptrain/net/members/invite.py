@@ -8,6 +8,8 @@
 
 The root signs the fields before the seed, and a key derived from the seed. The joiner never sends the seed.
 It signs with the derived key, binding its request to one issuer and to its own identity.
+
+An owner's invite has the version 129 and zeros for a signature. The owners' votes make it valid instead.
 """
 
 import base64
@@ -38,6 +40,10 @@ TERMS = struct.Struct(">BBIH32s")
 """Version, flags, expiry, uses and root key. The root signs these, followed by the invite's key."""
 
 VERSION = 1
+OWNERS_VERSION = 129
+NO_END, NO_COUNT = (1 << 32) - 1, (1 << 16) - 1
+"""The largest expiry and uses. A public invite with these uses is limited only by rate."""
+
 SEED_BYTES = 16
 INVITE_CHARS_MAX = 4096
 """Eight addresses with the longest names take 1,400 characters, plus line breaks and spaces."""
@@ -53,7 +59,7 @@ _ROLES = tuple(Role)
 
 
 class EntryPoint(Struct, frozen=True):
-    """An unsigned hint at an issuer's address. `host` is an IP address or a DNS name."""
+    """An unsigned hint at a member's address. `host` is an IP address or a DNS name."""
 
     host: str
     port: int
@@ -71,6 +77,15 @@ class Invite(Struct, frozen=True):
     seed: bytes
     signature: bytes
     entry_points: tuple[EntryPoint, ...] = ()
+    version: int = VERSION
+
+    @property
+    def is_endless(self) -> bool:
+        return self.expires == NO_END
+
+    @property
+    def is_uncounted(self) -> bool:
+        return self.public and self.uses == NO_COUNT
 
     @property
     def swarm(self) -> SwarmId:
@@ -80,7 +95,7 @@ class Invite(Struct, frozen=True):
     def terms(self) -> bytes:
         """The signed fields, without the invite's key."""
         flags = int(self.public) | _ROLES.index(self.role) << 4
-        return TERMS.pack(VERSION, flags, self.expires, self.uses, self.root_key)
+        return TERMS.pack(self.version, flags, self.expires, self.uses, self.root_key)
 
     @property
     def key(self) -> bytes:
@@ -150,6 +165,11 @@ def create_invite(
     return Invite(unsigned.root_key, role, public, unsigned.expires, uses, seed, signature, entry_points)
 
 
+def invite_digest(terms: bytes, key: bytes) -> bytes:
+    """Return what owners vote for to make an invite valid."""
+    return hashlib.sha256(INVITE_DOMAIN + terms + key).digest()
+
+
 def decode_invite(text: str) -> Invite:
     """Parse an invite, ignoring case and whatever links, chats and emails add. Expiry is not checked.
 
@@ -157,12 +177,14 @@ def decode_invite(text: str) -> Invite:
         InviteError: it is missing, damaged, forged or from a newer version.
     """
     data = _unpack_text(text)
-    if data[0] != VERSION:
+    if data[0] not in (VERSION, OWNERS_VERSION):
         raise _newer()
     try:
         invite = _decode(data)
     except (ValueError, IndexError, struct.error):
         raise _damaged() from None
+    if invite.version == OWNERS_VERSION and not any(invite.signature):
+        return invite
     if not verify(invite.root_key, invite.signature, INVITE_DOMAIN + invite.terms + invite.key):
         raise InviteError(
             "forged invite: the swarm that it names did not sign it",
@@ -203,7 +225,7 @@ def _checked(body: str) -> bytes:
 
 def _decode(data: bytes) -> Invite:
     terms, seed, signature = _SIGNED.unpack_from(data)
-    _, flags, expires, uses, root_key = TERMS.unpack(terms)
+    version, flags, expires, uses, root_key = TERMS.unpack(terms)
     if flags & 0b1110 or uses < 1:
         raise ValueError("unknown flags")
     at = _SIGNED.size + 1
@@ -214,7 +236,9 @@ def _decode(data: bytes) -> Invite:
     if at != len(data) or len(entry_points) > limits.ADDRESSES_MAX:
         raise ValueError("wrong length")
     role = _ROLES[flags >> 4]
-    return Invite(root_key, role, bool(flags & 1), expires, uses, seed, signature, tuple(entry_points))
+    return Invite(
+        root_key, role, bool(flags & 1), expires, uses, seed, signature, tuple(entry_points), version
+    )
 
 
 def _encode_entry_point(entry: EntryPoint) -> bytes:

@@ -1,6 +1,7 @@
 """Obtaining a certificate from an issuer: joining with an invite, and renewal.
 
 POST /v1/join     a 232-byte request -> an encoded `Welcome`, or 403 and a `Refusal`
+POST /v1/admit    a request that a member forwards -> an encoded `Membership`, or 403 and a `Refusal`
 POST /v1/renew    no body -> an encoded `Membership`, or 403 and a `Refusal`
 
 A member that a deputy admitted with an issuer invite joins again, to present it to the founder. Renewal needs
@@ -22,8 +23,16 @@ from aiohttp import web
 from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, parse_address, plain_host
 from p2ptrain.net.channel.server import JOIN_PATH, is_member, leaf_of, peer_of
 from p2ptrain.net.channel.sockets import cancel_all, loop_time
-from p2ptrain.net.members.admission import JOIN_REQUEST_BYTES, Admission, JoinRefusedError, Refusal, Welcome
+from p2ptrain.net.members.admission import (
+    JOIN_REQUEST_BYTES,
+    Admission,
+    JoinRefusedError,
+    Refusal,
+    Welcome,
+    is_public_request,
+)
 from p2ptrain.net.members.invite import EntryPoint, Invite
+from p2ptrain.net.members.swarm_state import read_state
 from p2ptrain.net.reach.client import Requester, ask, explain, open_session, read_limited
 from p2ptrain.net.reach.connector import PeerConnector, connect
 from p2ptrain.net.trust import tls
@@ -60,15 +69,29 @@ JOIN_S: Seconds = 45.0
 PROBE_S: Seconds = 2.0
 """Three round trips around the world. An issuer that stays silent is asked last (guess)."""
 
+LATE_S: Seconds = 10.0
+"""A second probe allows for a slow name server and two lost packets."""
+
 LOOKUP_S: Seconds = 6.0
 """DNS timeout. Systems try the next name server after 5 s. The rest of `JOIN_S` is for dialling."""
 
 WELCOME_BYTES_MAX = 256 * limits.KIB
-"""24 contacts of 1.3 KiB, a manifest, three certificates."""
+"""24 contacts of 1.3 KiB, a manifest, three certificates and the swarm state."""
 
 JOINS_PER_S = 1.0
 JOINS_BURST = 64
 """Lets a classroom behind one router join at once, while guessing invites stays hopeless."""
+
+PUBLIC_JOINS_PER_S, PUBLIC_JOINS_BURST = 1 / 60, 40
+"""One network's share of the newcomers by public invite, so that it cannot keep others out (guess)."""
+
+FORWARDED_PER_S, FORWARDED_BURST = 1 / 12, 60
+"""One forwarding member's share: half of what an issuer admits."""
+
+FORWARD_PATH = "/v1/admit"
+
+ENTRY_POINTS_MAX = 40
+"""Those of an invite, and of four pages."""
 
 NETWORKS_MAX = 1024
 """Networks whose rates are remembered."""
@@ -96,6 +119,10 @@ class JoinServer:
         admission: None while this node is not an issuer.
         here: this node.
         contacts: returns the signed contacts for a new member, the most reachable first.
+
+    Attributes:
+        forward: gets a certificate from an issuer; None if this node does not forward requests.
+        state: returns the signed swarm state.
     """
 
     def __init__(
@@ -112,29 +139,55 @@ class JoinServer:
         self._manifest_signature = manifest_signature
         self._contacts = contacts
         self._rates = Buckets(JOINS_PER_S, JOINS_BURST, NETWORKS_MAX)
+        self._public_rates = Buckets(PUBLIC_JOINS_PER_S, PUBLIC_JOINS_BURST, NETWORKS_MAX)
+        self._forwarded_rates = Buckets(FORWARDED_PER_S, FORWARDED_BURST, limits.PEERS_MAX)
+        self.forward: Callable[[bytes], Awaitable[Membership]] | None = None
+        self.state: Callable[[], bytes] = bytes
 
     @property
     def admits(self) -> bool:
-        """Whether this node is an issuer."""
-        return self.admission is not None
+        """Whether non-members can join here."""
+        return self.admission is not None or self.forward is not None
 
     def routes(self) -> list[web.RouteDef]:
-        return [web.post(JOIN_PATH, self.reply)]
+        return [web.post(JOIN_PATH, self.reply), web.post(FORWARD_PATH, self._reply_to_member)]
 
     async def reply(self, request: web.Request) -> web.StreamResponse:
         """Read a request of exactly the right size, and admit or refuse."""
-        if self.admission is None:
+        if not self.admits:
             raise web.HTTPNotFound
         try:
-            if not self._rates.take(_network(request.remote), loop_time()):
-                raise JoinRefusedError(Refusal.BUSY)
-            known = read_leaf(leaf_of(request)) if is_member(request) else None
-            membership = self.admission.admit(await _read_request(request), self._here, known)
+            membership = await self._admit(request)
         except JoinRefusedError as error:
             return web.Response(status=403, text=error.refusal)
         contacts = tuple(self._contacts())[: limits.CONTACTS_PER_MESSAGE_MAX]
-        welcome = Welcome(membership, self._manifest, self._manifest_signature, contacts)
+        welcome = Welcome(membership, self._manifest, self._manifest_signature, contacts, self.state())
         return web.Response(body=msgspec.msgpack.encode(welcome))
+
+    async def _admit(self, request: web.Request) -> Membership:
+        network = network_of(request.remote)
+        if not self._rates.take(network, loop_time()):
+            raise JoinRefusedError(Refusal.BUSY)
+        known = read_leaf(leaf_of(request)) if is_member(request) else None
+        body = await _read_request(request)
+        if is_public_request(body) and not self._public_rates.take(network, loop_time()):
+            raise JoinRefusedError(Refusal.BUSY)
+        if self.admission is not None:
+            return self.admission.admit(body, self._here, known)
+        if self.forward is None or known is not None:
+            raise web.HTTPNotFound
+        return await self.forward(body)
+
+    async def _reply_to_member(self, request: web.Request) -> web.StreamResponse:
+        try:
+            body = await _read_request(request)
+            if self.admission is None:
+                raise web.HTTPNotFound
+            if not self._forwarded_rates.take(peer_of(request), loop_time()):
+                raise JoinRefusedError(Refusal.BUSY)
+            return web.Response(body=self.admission.admit(body, peer_of(request)).encode())
+        except JoinRefusedError as error:
+            return web.Response(status=403, text=error.refusal)
 
 
 async def join(
@@ -151,7 +204,7 @@ async def join(
     """
     refused: RefusedError | None = None
     failures = []
-    async with aclosing(_reachable_first(invite.entry_points, allow)) as turns:
+    async with aclosing(_reachable_first(invite.entry_points[:ENTRY_POINTS_MAX], allow)) as turns:
         async for issuer, entry_points in turns:
             try:
                 async with asyncio.timeout(JOIN_S):
@@ -184,17 +237,19 @@ def check_welcome(reply: bytes, swarm: SwarmId, peer: PeerId, clock: Clock) -> W
         membership.root_key, welcome.manifest_signature, welcome.manifest
     ):
         raise RemoteProtocolError(Offence.FOREIGN, "its reply is for another swarm")
+    read_state(membership.root_key, welcome.state)
     return welcome
 
 
 async def _reachable_first(
     entry_points: Sequence[EntryPoint], allow: AddressFilter
 ) -> AsyncGenerator[tuple[PeerId, list[EntryPoint]]]:
-    """Yield issuers and their entry points in order, but silent ones last: each can cost `JOIN_S`."""
+    """Yield issuers and their entry points in order, but silent ones last."""
     issuers: dict[PeerId, list[EntryPoint]] = {}
     for entry in entry_points:
         issuers.setdefault(entry.peer, []).append(entry)
     probes = {issuer: asyncio.create_task(_is_reachable(those, allow)) for issuer, those in issuers.items()}
+    late: dict[asyncio.Task[bool], PeerId] = {}
     try:
         silent = []
         for issuer, probe in probes.items():
@@ -202,22 +257,28 @@ async def _reachable_first(
                 yield issuer, issuers[issuer]
             else:
                 silent.append(issuer)
+        if len(silent) > 2:  # each could cost `JOIN_S`, so wait for all of them together
+            late = {asyncio.create_task(_is_reachable(issuers[one], allow, LATE_S)): one for one in silent}
+            await asyncio.wait(late)
+            silent = [issuer for probe, issuer in late.items() if probe.result()] or silent[:1]
         for issuer in silent:
             yield issuer, issuers[issuer]
     finally:
-        for probe in probes.values():
+        for probe in (*probes.values(), *late):
             probe.cancel()
 
 
-async def _is_reachable(entry_points: Sequence[EntryPoint], allow: AddressFilter) -> bool:
-    """Return whether any entry point accepts a TCP connection within `PROBE_S`."""
+async def _is_reachable(
+    entry_points: Sequence[EntryPoint], allow: AddressFilter, wait_s: Seconds = PROBE_S
+) -> bool:
+    """Return whether any entry point accepts a TCP connection within `wait_s`."""
 
     async def probe(address: Address) -> None:
         (await connect(address)).close()
 
     probes: list[asyncio.Task[None]] = []
     try:
-        async with asyncio.timeout(PROBE_S):
+        async with asyncio.timeout(wait_s):
             found = await asyncio.gather(*(_resolve(entry) for entry in entry_points))
             addresses = [one for one in map(parse_address, itertools.chain(*found)) if allow(one)]
             probes += [asyncio.create_task(probe(one)) for one in addresses[: limits.ADDRESSES_MAX]]
@@ -256,6 +317,8 @@ async def _ask(issuer: PeerId, entry_points: list[EntryPoint], request: bytes, a
         data = await read_limited(reply.content, WELCOME_BYTES_MAX)
         if reply.status == 403:
             raise _refusal(data)
+        if reply.status == 503:
+            raise UnreachableError("it is online, but no member that can admit is; try again later")
         if reply.status != 200:
             raise UnreachableError("it does not admit members")
         return data
@@ -281,7 +344,7 @@ async def _resolve(entry: EntryPoint) -> list[str]:
     return [str(Address(plain_host(str(where[0])), entry.port)) for *_, where in found]
 
 
-def _network(remote: str | None) -> str:
+def network_of(remote: str | None) -> str:
     """Return an address's /24 or /64, the range one household or attacker controls."""
     if not remote:
         return ""

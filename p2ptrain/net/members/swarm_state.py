@@ -4,17 +4,20 @@
 64   … a `SwarmState` as msgpack
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
+from contextlib import suppress
 from datetime import datetime
 from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Struct
 
+from p2ptrain.net.members.invite import decode_invite
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import read_delegate
 from p2ptrain.net.trust.identity import verify
-from p2ptrain.protocol.errors import ConfigError, Offence, RemoteProtocolError
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import ConfigError, InviteError, Offence, RemoteProtocolError
 from p2ptrain.protocol.messages import Natural, Number
 from p2ptrain.protocol.types import PeerId, short
 
@@ -27,7 +30,9 @@ REVOKED_INVITES_MAX = 512
 """Enough for all that have not expired yet (guess)."""
 
 STATE_BYTES_MAX = 64 * 1024
-"""A state with all lists full takes 62 KiB."""
+"""Full lists of revocations and delegates take 62 KiB, so a profile and rules leave room for fewer."""
+
+OWNERS_MAX = OWNER_INVITES_MAX = 16
 
 DELEGATES_MAX = 16
 """More than a swarm needs to always have an issuer online (guess)."""
@@ -50,6 +55,7 @@ class Profile(Struct, frozen=True, array_like=True):
         invite: the invite that pages and lists may show to anyone; empty if a link is needed to join.
         listed: whether it asks to appear in lists of swarms.
         samples: whether pages may show the model's output, which can reveal training data.
+        source: the URL of a repository from which p2ptrain can be installed.
     """
 
     about: Annotated[str, Meta(max_length=600)] = ""
@@ -58,6 +64,35 @@ class Profile(Struct, frozen=True, array_like=True):
     invite: Annotated[str, Meta(max_length=1500)] = ""
     listed: bool = False
     samples: bool = False
+    source: Annotated[str, Meta(max_length=200)] = ""
+
+
+class SuccessionRules(Struct, frozen=True, array_like=True):
+    """What members may do while the founder is away. Fields may only be appended.
+
+    Attributes:
+        founder: the member whose heartbeats show that the founder is present.
+        standby: the public key of the issuer that stewards use.
+        since: when these rules were signed, in Unix seconds. Earlier votes are void.
+        absence_s: how long after the last heartbeat the founder counts as away.
+        stewards: how many of the longest-serving trainers get the standby key.
+        owners: the members that may vote. They get the key too.
+        threshold: the number of votes that pass a motion.
+        in_order: each owner waits one absence longer than the one before, and cannot overrule that one.
+        weights_bytes: the size of the largest weights that members keep.
+        invites: the digests of the invites that owners made during earlier absences.
+    """
+
+    founder: Key
+    standby: Key
+    since: Annotated[int, Meta(ge=0, lt=1 << 36)]
+    absence_s: Natural = 900
+    stewards: Natural = 5
+    owners: Annotated[tuple[Key, ...], Meta(max_length=OWNERS_MAX)] = ()
+    threshold: Natural = 1
+    in_order: bool = False
+    weights_bytes: Natural = limits.GIB
+    invites: Annotated[tuple[Key, ...], Meta(max_length=OWNER_INVITES_MAX)] = ()
 
 
 class SwarmState(Struct, frozen=True, array_like=True):
@@ -70,6 +105,8 @@ class SwarmState(Struct, frozen=True, array_like=True):
         issuers: certificates (DER) that let members issue with their own keys.
         aim: steps and target loss that override the manifest's, if any.
         profile: the swarm's public description, if it has one.
+        listing: its signed entry for lists of swarms, or the withdrawal of that entry.
+        succession: the rules for the founder's absence, if there are any.
     """
 
     version: Annotated[int, Meta(ge=0, le=1 << 53)] = 0
@@ -79,8 +116,9 @@ class SwarmState(Struct, frozen=True, array_like=True):
         tuple[Annotated[bytes, Meta(max_length=DELEGATE_BYTES_MAX)], ...], Meta(max_length=DELEGATES_MAX)
     ] = ()
     aim: tuple[Natural, Number | None] | None = None
-
     profile: Profile | None = None
+    listing: Annotated[bytes, Meta(max_length=4096)] = b""
+    succession: SuccessionRules | None = None
 
     @property
     def revoked(self) -> frozenset[PeerId]:
@@ -115,17 +153,37 @@ class SwarmState(Struct, frozen=True, array_like=True):
             raise ConfigError(f"{DELEGATES_MAX} members may issue: no more fit", "revoke one of them first")
         return msgspec.structs.replace(self, issuers=(*others, certificate))
 
-    def revoke_invite(self, key: bytes) -> "SwarmState":
-        """Revoke an invite by its key. A full list drops its oldest entry, which has long expired."""
-        return msgspec.structs.replace(self, invites=_with(self.invites, key)[-REVOKED_INVITES_MAX:])
+    def revoke_invite(self, key: bytes, lasting: Collection[bytes] = ()) -> "SwarmState":
+        """Revoke an invite by its key, and take it out of the profile.
+
+        A full list drops its oldest entry, which has long expired, unless that is one of the `lasting` keys.
+        """
+        keys, profile = list(_with(self.invites, key)), self.profile
+        if len(keys) > REVOKED_INVITES_MAX:
+            expired = next((one for one in self.invites if one not in lasting), None)
+            if expired is None:
+                raise ConfigError(f"this swarm has revoked {REVOKED_INVITES_MAX} invites: no more fit")
+            keys.remove(expired)
+        with suppress(InviteError):
+            if profile is not None and decode_invite(profile.invite).key == key:
+                profile = msgspec.structs.replace(profile, invite="")
+        return msgspec.structs.replace(self, invites=tuple(keys), profile=profile)
 
 
 def sign_state(root: Root, state: SwarmState, before: SwarmState, now: datetime) -> bytes:
-    """Sign `state` as the successor of `before`. The version also follows `now`, in case `before` is lost."""
+    """Sign `state` as the successor of `before`. The version also follows `now`, in case `before` is lost.
+
+    Raises:
+        ConfigError: it is too large.
+    """
     version = max(before.version + 1, int(now.timestamp()))
     data = msgspec.msgpack.encode(msgspec.structs.replace(state, version=version))
     raw = root.sign(STATE_DOMAIN + data) + data
-    assert len(raw) <= STATE_BYTES_MAX
+    if len(raw) > STATE_BYTES_MAX:
+        raise ConfigError(
+            f"the swarm's state would take {len(raw):,} bytes, and only {STATE_BYTES_MAX:,} fit",
+            "shorten its description, or undo old revocations with `p2ptrain swarm revoke PEER --undo`",
+        )
     return raw
 
 

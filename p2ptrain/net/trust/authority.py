@@ -4,6 +4,7 @@ from datetime import datetime, timedelta
 
 import msgspec
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
@@ -16,6 +17,7 @@ from p2ptrain.net.trust.certificates import (
     Role,
     delegate_name,
     host_name,
+    is_issuer_of,
     public_key_of,
     swarm_id,
 )
@@ -80,6 +82,18 @@ class Root:
         root = x509.load_der_x509_certificate(self.certificate)
         life = (now, min(now + ISSUER_LIFE, root.not_valid_after_utc))
         name = _name("issuer", key.public_key())
+        certificate = _authority(name, key.public_key(), root.subject, self._key, life, path_length=0)
+        return Issuer(key, certificate, self.certificate)
+
+    def appoint_standby(self, now: datetime) -> "Issuer":
+        """Create the issuer for the founder's absence, which lasts as long as the root.
+
+        It is named like a delegate, so revoking its key as a member voids its certificates in every version.
+        """
+        key = Ed25519PrivateKey.generate()
+        root = x509.load_der_x509_certificate(self.certificate)
+        name = delegate_name(PeerId(key.public_key().public_bytes_raw()))
+        life = (now, root.not_valid_after_utc)
         certificate = _authority(name, key.public_key(), root.subject, self._key, life, path_length=0)
         return Issuer(key, certificate, self.certificate)
 
@@ -183,6 +197,14 @@ def decode_issuer(data: bytes) -> Issuer:
     return Issuer(key, secret.certificate, secret.root)
 
 
+def decode_standby(data: bytes, root: bytes) -> Issuer:
+    """Decode an untrusted issuer file. Raises ConfigError unless this root (DER) appointed the issuer."""
+    issuer = decode_issuer(data)
+    if issuer.root != root or not is_issuer_of(root, issuer.certificate):
+        raise ConfigError("the standby key is not this swarm's")
+    return issuer
+
+
 def _decode(data: bytes, kind: str) -> tuple[Ed25519PrivateKey, _Secret]:
     try:
         secret = msgspec.msgpack.decode(data, type=_Secret)
@@ -190,7 +212,7 @@ def _decode(data: bytes, kind: str) -> tuple[Ed25519PrivateKey, _Secret]:
         intact = public_key_of(secret.certificate) == key.public_key().public_bytes_raw()
         if kind == "issuer":
             public_key_of(secret.root)
-    except (msgspec.DecodeError, ValueError):
+    except (msgspec.DecodeError, ValueError, x509.InvalidVersion, UnsupportedAlgorithm):
         intact = False
     if not intact:
         raise ConfigError(f"the {kind} file of this swarm is damaged", "restore it from a backup")

@@ -236,6 +236,15 @@ def _authorities(root_der: bytes, issuer_der: bytes) -> tuple[x509.Certificate, 
     return root, issuer
 
 
+def is_issuer_of(root: bytes, issuer: bytes) -> bool:
+    """Return whether the root signed this issuer's certificate. Both are DER."""
+    try:
+        _authorities(root, issuer)
+    except _UNREADABLE:
+        return False
+    return True
+
+
 def _check_validity(certificate: x509.Certificate, now: datetime) -> None:
     if now < certificate.not_valid_before_utc:
         begins = f"{certificate.not_valid_before_utc:%Y-%m-%d}"
