@@ -89,6 +89,7 @@ FORWARDED_PER_S, FORWARDED_BURST = 1 / 12, 60
 """One forwarding member's share: half of what an issuer admits."""
 
 FORWARD_PATH = "/v1/admit"
+NO_ISSUER = "it is online, but no member that can admit is; try again later"
 
 ENTRY_POINTS_MAX = 40
 """Those of an invite, and of four pages."""
@@ -203,8 +204,12 @@ async def join(
         UnreachableError: no issuer replied.
     """
     refused: RefusedError | None = None
-    failures = []
-    async with aclosing(_reachable_first(invite.entry_points[:ENTRY_POINTS_MAX], allow)) as turns:
+    failures: list[str] = []
+
+    def has_reply() -> bool:
+        return refused is not None or any(NO_ISSUER in one for one in failures)
+
+    async with aclosing(_reachable_first(invite.entry_points[:ENTRY_POINTS_MAX], allow, has_reply)) as turns:
         async for issuer, entry_points in turns:
             try:
                 async with asyncio.timeout(JOIN_S):
@@ -242,9 +247,9 @@ def check_welcome(reply: bytes, swarm: SwarmId, peer: PeerId, clock: Clock) -> W
 
 
 async def _reachable_first(
-    entry_points: Sequence[EntryPoint], allow: AddressFilter
+    entry_points: Sequence[EntryPoint], allow: AddressFilter, has_reply: Callable[[], bool]
 ) -> AsyncGenerator[tuple[PeerId, list[EntryPoint]]]:
-    """Yield issuers and their entry points in order, but silent ones last."""
+    """Yield issuers and their entry points in order; silent ones come last, if no other replied."""
     issuers: dict[PeerId, list[EntryPoint]] = {}
     for entry in entry_points:
         issuers.setdefault(entry.peer, []).append(entry)
@@ -257,12 +262,16 @@ async def _reachable_first(
                 yield issuer, issuers[issuer]
             else:
                 silent.append(issuer)
+        if has_reply():
+            return
+        deadline = loop_time() + JOIN_S
         if len(silent) > 2:  # each could cost `JOIN_S`, so wait for all of them together
             late = {asyncio.create_task(_is_reachable(issuers[one], allow, LATE_S)): one for one in silent}
             await asyncio.wait(late)
-            silent = [issuer for probe, issuer in late.items() if probe.result()] or silent[:1]
+            silent = [late[probe] for probe in sorted(late, key=lambda probe: not probe.result())]
         for issuer in silent:
-            yield issuer, issuers[issuer]
+            if loop_time() <= deadline or not late:
+                yield issuer, issuers[issuer]
     finally:
         for probe in (*probes.values(), *late):
             probe.cancel()
@@ -318,7 +327,7 @@ async def _ask(issuer: PeerId, entry_points: list[EntryPoint], request: bytes, a
         if reply.status == 403:
             raise _refusal(data)
         if reply.status == 503:
-            raise UnreachableError("it is online, but no member that can admit is; try again later")
+            raise UnreachableError(NO_ISSUER)
         if reply.status != 200:
             raise UnreachableError("it does not admit members")
         return data
