@@ -15,11 +15,13 @@ from torch.nn.functional import affine_grid, grid_sample
 
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import Settings
+from p2ptrain.tasks.classification.gallery import random_gallery
 from p2ptrain.tasks.own_files import hub, image_folder, settings
 from p2ptrain.tasks.own_files.settings import PretrainedConfig, listed, notify
 from p2ptrain.trainer import export_formats, losses, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import check_installed, require
+from p2ptrain.trainer.process.messages import LabelledImage
 from p2ptrain.trainer.task import Task
 
 VALIDATION_MAX, TEST_MAX = 256, 2048
@@ -193,6 +195,14 @@ def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
     return _format_predictions(net(prepare(cfg, (pixels, torch.zeros(1)), False)[0]), cfg.names)
 
 
+def gallery(net: nn.Module, cfg: Config) -> list[LabelledImage]:
+    def predict(images: Tensor) -> Tensor:
+        batch = images.to(next(net.parameters()).device), torch.zeros(len(images))
+        return torch.softmax(net(prepare(cfg, batch, False)[0]).float(), 1)
+
+    return random_gallery(data(cfg, "validation"), predict, cfg.names.__getitem__)
+
+
 @torch.no_grad()
 def classify_by_timm(net: Any, prompt: str) -> str:
     """Classify an image file with the timm model of a custom training loop."""
@@ -238,6 +248,7 @@ task = Task(
     loss=losses.classification,
     config=Config,
     sample=sample,
+    gallery=gallery,
     prepare=prepare,
     validation=lambda cfg: data(cfg, "validation"),
     inspect=inspect,

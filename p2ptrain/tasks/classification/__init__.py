@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 import torch
@@ -12,10 +12,12 @@ from torch.utils.data import Dataset, TensorDataset
 
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks import models
+from p2ptrain.tasks.classification.gallery import random_gallery
 from p2ptrain.tasks.loaders import files
 from p2ptrain.tasks.loaders.images import decode
 from p2ptrain.trainer.data.folders import parse_path
 from p2ptrain.trainer.losses import classification, smoothed
+from p2ptrain.trainer.process.messages import LabelledImage
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.weights import importing
@@ -115,6 +117,12 @@ def image_task(
             else classify_random_example(net, spec(cfg), test_set(cfg))
         )
 
+    def gallery(net: nn.Module, cfg: Any) -> list[LabelledImage]:
+        form = spec(cfg)
+        return random_gallery(
+            test_set(cfg), partial(class_probabilities, net, form), partial(_name, form.names()), form.white
+        )
+
     return Task(
         name,
         version="1",
@@ -123,6 +131,7 @@ def image_task(
         loss=classification,
         config=config,
         sample=sample,
+        gallery=gallery,
         prepare=lambda cfg, batch, training: prepare(cfg, spec(cfg), batch, training),
     )
 
