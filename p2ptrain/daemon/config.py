@@ -172,6 +172,13 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
     credit: Annotated[
         bool, Meta(description="collect credit for your work; false also hides you on the swarm's pages")
     ] = True
+    role: Annotated[
+        Literal["auto", "trainer", "light", "evaluator", "keeper"],
+        Meta(description="how this computer helps; `auto` chooses by speed and memory"),
+    ] = "auto"
+    notify: Annotated[
+        bool, Meta(description="show milestones and a summary on your return as desktop notifications")
+    ] = False
     limits: LimitSettings = LimitSettings()
     when: Conditions = Conditions()
     network: NetworkSettings = NetworkSettings()
