@@ -1,6 +1,5 @@
 """`bootstrap`: run a node that helps peers find and reach each other, but does not train."""
 
-import sys
 from typing import TYPE_CHECKING
 
 import click
@@ -17,7 +16,7 @@ if TYPE_CHECKING:
 
 
 @click.command(
-    epilog="\b\nExamples:\n  p2ptrain bootstrap p2pt1aaaa… --port 7070 -d\n  p2ptrain bootstrap\n\n"
+    epilog="\b\nExamples:\n  p2ptrain bootstrap p2pt1aaaa… --port 7070 -d\n  p2ptrain bootstrap --page\n\n"
     "With an invite from `p2ptrain invite --role issuer`, this node can also admit new members."
 )
 @click.argument("invite", nargs=-1)
@@ -29,6 +28,9 @@ if TYPE_CHECKING:
     help="TCP port: 80, 443, or 1024 and above.  [default: chosen once, then kept]",
 )
 @click.option("--address", metavar="ADDRESS", help="Public address, if it cannot be detected.")
+@click.option("--page", is_flag=True, help="Serve the swarm's web page to anyone, over plain HTTP.")
+@click.option("--page-port", type=click.IntRange(1, 65535), help="TCP port of the page.  [default: 8080]")
+@click.option("--page-listen", metavar="ADDRESS", help="Local IP address of the page.  [default: --listen]")
 @click.option("-d", "--detach", is_flag=True, help="Run in the background.")
 @trust_option
 @pass_home
@@ -39,53 +41,64 @@ def bootstrap(
     listen: str | None,
     port: int | None,
     address: str | None,
+    page: bool,
+    page_port: int | None,
+    page_listen: str | None,
     detach: bool,
     trusted: tuple[str, ...],
 ) -> None:
     """Admit, introduce and relay for a swarm, without training.
 
     Run this on a computer that is always on. It needs neither the swarm's task nor a GPU. With INVITE, it
-    joins the swarm first.
+    joins the swarm first. `p2ptrain service install` keeps it running with the same options.
     """
     if invite and swarm is not None:
         raise click.UsageError("INVITE already identifies the swarm; leave out --swarm.")
+    if (page_port or page_listen) and not page:
+        raise click.UsageError("--page-port and --page-listen need --page.")
     home.prepare()
     running = daemon_status(home)
     if running is not None:
-        hint = "" if running.node.state == "serving" else "; run `p2ptrain stop` first"
+        hint = "" if running.node.state == "serving" and not page else "; run `p2ptrain stop` first"
         say(f"already running (pid {running.pid}, {running.node.state}){hint}")
         return
     folder = _find_or_join(home, " ".join(invite), swarm, trusted)
     say(_describe_role(folder))
-    network = {"listen": listen, "port": port, "address": address}
+    network = _given(listen=listen, port=port, address=address)
+    place = _given(listen=page_listen, port=page_port)
+    if page:
+        say(_describe_page(home, folder, page_port))
     if detach:
-        flags = [f"--{name}={value}" for name, value in network.items() if value]
-        start_detached(home, ["bootstrap", "--swarm", folder.swarm.hex()[:16], *flags])
+        flags = [f"--{name}={value}" for name, value in network.items()] + (["--page"] if page else [])
+        flags += [f"--page-{name}={value}" for name, value in place.items()]
+        start_detached(home, ["bootstrap", "--swarm", folder.path.name, *flags])
         return
-    from p2ptrain.cli.foreground import run_bootstrap_node
+    from p2ptrain.cli.foreground import BootstrapOptions, run_bootstrap_node
 
-    run_bootstrap_node(home, folder, {name: value for name, value in network.items() if value is not None})
+    run_bootstrap_node(
+        home, BootstrapOptions(folder.path.name, network, {"serve": True, **place} if page else {})
+    )
+
+
+def _given(**options: object) -> dict[str, object]:
+    return {name: value for name, value in options.items() if value is not None}
 
 
 def _find_or_join(home: Home, invite: str, swarm: str | None, trusted: tuple[str, ...]) -> "SwarmFolder":
-    """Return the swarm to serve, redeeming the invite only if this node is not a member yet.
+    from p2ptrain.cli.join import join_once
+    from p2ptrain.daemon.swarms import own_identity
 
-    A service passes the same invite at every start, whether or not an issuer is online.
-    """
-    from p2ptrain.cli.join import redeem_invite, save_membership
-    from p2ptrain.daemon.swarms import Swarms, own_identity
-    from p2ptrain.net.members.invite import decode_invite
-    from p2ptrain.net.trust.certificates import wall_clock
+    own_identity(home)
+    return join_once(home, invite, trusted) if invite else find_swarm(home, swarm)
 
-    identity = own_identity(home)
-    if not invite:
-        return find_swarm(home, swarm)
-    parsed = decode_invite(invite)
-    for folder in Swarms(home.swarms).all():
-        matches = folder.path.name == parsed.swarm.hex()[:16]
-        if matches and folder.membership().member.expires > wall_clock():
-            return folder
-    return save_membership(home, redeem_invite(parsed, identity), parsed, trusted, ask=sys.stdin.isatty())
+
+def _describe_page(home: Home, folder: "SwarmFolder", port: int | None) -> str:
+    from p2ptrain.daemon.config import load_config
+
+    port = port or load_config(home.config).page.port
+    profile = folder.swarm_state().profile
+    hint = f"; for links to it, the founder runs `p2ptrain publish --page http://ADDRESS:{port}`"
+    return f"its page is on port {port}{'' if profile and profile.pages else hint}"
 
 
 def _describe_role(folder: "SwarmFolder") -> str:
@@ -97,6 +110,7 @@ def _describe_role(folder: "SwarmFolder") -> str:
     if member.role is Role.ISSUER or member.peer in delegates:
         return f"this computer admits, introduces and relays for `{folder.manifest().name}`"
     return (
-        f"this computer introduces and relays for `{folder.manifest().name}`; to let it admit members, "
+        f"this computer introduces and relays for `{folder.manifest().name}`, and forwards join requests; "
+        "to let it admit members, "
         f"run `p2ptrain swarm delegate {short(member.peer)}` on the computer that created the swarm"
     )

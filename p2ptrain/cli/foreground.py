@@ -3,13 +3,14 @@
 import asyncio
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import partial
 from typing import Any
 
+import msgspec
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from p2ptrain.cli.context import allow_local_import, short_name, starter, warn_if_gpu_idles, warn_if_missing
 from p2ptrain.cli.output import is_live, is_quiet, warn
@@ -18,11 +19,19 @@ from p2ptrain.cli.progress import Activity, status_line_hidden, waiting
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
 from p2ptrain.control.formatting import number, percent
-from p2ptrain.daemon.config import Config, check_limits, check_network, checked_training, load_config
+from p2ptrain.daemon.config import (
+    Config,
+    check_limits,
+    check_network,
+    check_page,
+    checked_training,
+    load_config,
+)
 from p2ptrain.daemon.daemon import AlreadyRunningError, Daemon, StartMode, lock_home
 from p2ptrain.daemon.doctor.computer import certificate
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.logs import close_log, open_log
+from p2ptrain.daemon.settings import replace_file
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError, ControlError
@@ -31,6 +40,9 @@ from p2ptrain.protocol.validation import Rate
 from p2ptrain.trainer.task import check_known, is_file_task, refuse_attached
 
 POLL_INTERVAL_S = 2.0
+
+BOOTSTRAP_FILE = "bootstrap.json"
+SERVICE_MANAGERS = ("systemd", "launchd", "task-scheduler")
 
 DEFAULT_TASK = "fashion"
 DEFAULT_SETTINGS: Settings = {"augment": True, "width": 32, "dropout": 0.2, "weight_decay": 5e-4, "lr": 0.01}
@@ -54,8 +66,19 @@ class StartOptions(Struct, frozen=True):
     started_by: str = ""
 
 
+class BootstrapOptions(Struct, frozen=True):
+    """The swarm's folder name, and overrides for [network] and [page]. They are saved for the service."""
+
+    swarm: str
+    network: dict[str, Any]
+    page: dict[str, Any]
+
+
 def run_trainer_node(home: Home, swarm: str | None, options: StartOptions) -> None:
-    """Train until stopped."""
+    """Train until stopped. A service runs a bootstrap instead, if that is what the user ran last."""
+    if options.started_by in SERVICE_MANAGERS and (bootstrap := _last_bootstrap(home)):
+        run_bootstrap_node(home, bootstrap, options.started_by)
+        return
     identity = own_identity(home)
     config = _override(load_config(home.config), options)
 
@@ -68,6 +91,7 @@ def run_trainer_node(home: Home, swarm: str | None, options: StartOptions) -> No
         warn_if_missing(folder.manifest().task)
         if config.training.device != "cpu":
             warn_if_gpu_idles()
+        (home.path / BOOTSTRAP_FILE).unlink(missing_ok=True)
         return folder
 
     _run_locked(home, config, choose, StartMode.PAUSED if options.paused else StartMode.TRAIN, options)
@@ -89,15 +113,36 @@ def _override(config: Config, options: StartOptions) -> Config:
         raise ConfigError(f"--device: {error}") from None
 
 
-def run_bootstrap_node(home: Home, folder: SwarmFolder, overrides: dict[str, Any]) -> None:
-    """Admit, introduce and relay until stopped. `overrides` replaces settings under [network]."""
+def run_bootstrap_node(home: Home, options: BootstrapOptions, started_by: str = "") -> None:
+    """Admit, introduce and relay until stopped."""
     config = load_config(home.config)
-    network = replace(config.network, **overrides)
     try:
+        network = msgspec.convert(asdict(config.network) | options.network, type(config.network))
+        page = msgspec.convert(asdict(config.page) | options.page, type(config.page))
         check_network(network)
+        check_page(page)
     except ValueError as error:
         raise ConfigError(f"invalid setting: {error}", "see `p2ptrain bootstrap --help`") from None
-    _run_locked(home, replace(config, network=network), lambda: folder, StartMode.SERVE, StartOptions())
+
+    def choose() -> SwarmFolder:
+        with suppress(ConfigError):  # a full disk must not stop a relay
+            replace_file(home.path / BOOTSTRAP_FILE, msgspec.json.encode(options))
+        return Swarms(home.swarms).find(options.swarm)
+
+    config = replace(config, network=network, page=page)
+    _run_locked(home, config, choose, StartMode.SERVE, StartOptions(started_by=started_by))
+
+
+def _last_bootstrap(home: Home) -> BootstrapOptions | None:
+    """Return the options of this home's last run, if that was a bootstrap of a swarm that it still has."""
+    path = home.path / BOOTSTRAP_FILE
+    try:
+        options = msgspec.json.decode(path.read_bytes(), type=BootstrapOptions)
+    except FileNotFoundError:
+        return None
+    except (OSError, ValueError, RecursionError) as error:
+        raise ConfigError(f"{path} cannot be read: {error}", "run `p2ptrain bootstrap` again") from None
+    return options if any(one.path.name == options.swarm for one in Swarms(home.swarms).all()) else None
 
 
 def _run_locked(

@@ -38,6 +38,7 @@ COMMANDS = {
     "evaluate": ("results", "Evaluate weights on a task's data."),
     "try": ("results", "Try the model on an image or a prompt."),
     "report": ("report", "Write an HTML report on a swarm."),
+    "page": ("page", "Open the swarm's web page in your browser."),
     "history": ("logs", "Show the training history."),
     "task": ("task", "List, create, check and run tasks."),
     "strategies": ("strategy", "Describe the built-in strategies and their settings."),

@@ -119,6 +119,10 @@ class Client:
         """Run the current model on a prompt."""
         return self._call(routes.SAMPLE, SampleCommand(prompt), SAMPLE_S)
 
+    def page(self) -> Done:
+        """Serve the swarm's page on this computer. The reply's message is its URL."""
+        return self._call(routes.PAGE)
+
     def watch(self, every_s: float = 1.0) -> Iterator[Frame]:
         """Yield a frame every `every_s` seconds until the daemon stops. The first carries the history.
 

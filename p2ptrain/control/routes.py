@@ -46,6 +46,7 @@ SET = Route("POST", "/v1/set", api.SetCommand, api.Done, "Changes a setting.")
 INVITE = Route("POST", "/v1/invite", api.InviteCommand, api.Invited, "Creates an invite.")
 PEER = Route("POST", "/v1/peer", api.PeerCommand, api.Done, "Bans, unbans or renames a peer.")
 SAMPLE = Route("POST", "/v1/sample", api.SampleCommand, api.Sample, "Runs the current model on a prompt.")
+PAGE = Route("POST", "/v1/page", None, api.Done, "Serves the swarm's page locally; the message is its URL.")
 METRICS = Route("GET", "/metrics", None, str, "Returns metrics in the Prometheus text format.")
 
 ROUTES: tuple[Route[Any], ...] = (
@@ -63,5 +64,6 @@ ROUTES: tuple[Route[Any], ...] = (
     INVITE,
     PEER,
     SAMPLE,
+    PAGE,
     METRICS,
 )

@@ -75,6 +75,7 @@ class Chart(Struct, frozen=True):
     x: AxisScale
     y: AxisScale
     note: str = ""
+    shows_warmup: bool = False
 
 
 def choose_scale(scales: Sequence[AxisScale], highest: float, suffix: str = "") -> AxisScale:
@@ -153,7 +154,8 @@ def bounds(chart: Chart) -> tuple[float, float, float]:
     """Return the end of the x-axis, and the lowest and highest value to show."""
     known = [point for line in chart.lines for point in line.points if not math.isnan(point[1])]
     first, last = min(at for at, _ in known), max(at for at, _ in known)
-    values = [value for at, value in known if at >= first + WARMUP_SHARE * (last - first)]
+    warmup = 0.0 if chart.shows_warmup else WARMUP_SHARE * (last - first)
+    values = [value for at, value in known if at >= first + warmup]
     low, high = min(values), max(values)
     margin = 0.04 * (high - low) or abs(high) * 0.1 or 1.0
     return last or 1.0, max(0.0, low - margin) if low >= 0 else low - margin, high + margin

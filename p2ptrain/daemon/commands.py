@@ -26,10 +26,12 @@ from p2ptrain.control.formatting import clock
 from p2ptrain.daemon import metrics
 from p2ptrain.daemon.contacts import apply_peer_command
 from p2ptrain.daemon.invites import Invites
+from p2ptrain.daemon.page.service import SwarmPage
 from p2ptrain.daemon.recorder import WatchFeed
 from p2ptrain.daemon.runtime import now
 from p2ptrain.daemon.settings import LiveSettings
 from p2ptrain.daemon.status import Components, StatusReporter
+from p2ptrain.net.members.invite_link import make_link, valid_pages
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.node.lifecycle import State, Trigger, next_state
 from p2ptrain.protocol import inputs
@@ -53,7 +55,9 @@ class DaemonCommands:
         watch_feed: WatchFeed,
         settings: LiveSettings,
         stop: StopCallback,
+        page: SwarmPage,
     ) -> None:
+        self._page = page
         self._parts = parts
         self._driver, self._network, self._enforcer = parts.driver, parts.network, parts.enforcer
         self._reporter, self._watch_feed, self._settings, self._stop = reporter, watch_feed, settings, stop
@@ -103,6 +107,9 @@ class DaemonCommands:
     def set(self, command: SetCommand) -> Done:
         return self._settings.set(command)
 
+    def page(self) -> Done:
+        return Done(self._page.preview())
+
     def requests(self) -> Requests:
         return self._network.join_requests.requests()
 
@@ -120,7 +127,9 @@ class DaemonCommands:
         lifetime = timedelta(seconds=command.expires_s)
         invite = Invites(parts.folder).make(parts.here, self._network.addresses, away, lifetime, uses)
         expires = f"{invite.expires_at:%Y-%m-%dT%H:%M:%SZ}"
-        return Invited(invite.encode(), parts.folder.manifest().name, expires, command.uses)
+        profile = self._network.manager.state.profile
+        link = next((make_link(base, invite) for base in valid_pages(profile.pages if profile else ())), "")
+        return Invited(invite.encode(), parts.folder.manifest().name, expires, command.uses, link=link)
 
     def peer(self, command: PeerCommand) -> Done:
         peer, done = apply_peer_command(self._parts.folder, self._parts.book, self._parts.here, command)

@@ -173,7 +173,7 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
         bool, Meta(description="collect credit for your work; false also hides you on the swarm's pages")
     ] = True
     role: Annotated[
-        Literal["auto", "trainer", "light", "evaluator", "keeper"],
+        Literal["auto", "trainer", "evaluator", "keeper"],
         Meta(description="how this computer helps; `auto` chooses by speed and memory"),
     ] = "auto"
     notify: Annotated[

@@ -19,6 +19,7 @@ from p2ptrain.daemon.commands import DaemonCommands
 from p2ptrain.daemon.config import Config, without_training_rules
 from p2ptrain.daemon.contacts import PeerBook
 from p2ptrain.daemon.control_server import ControlServer
+from p2ptrain.daemon.credit import CreditService
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.effect_handlers import SharedFileFetcher
 from p2ptrain.daemon.history import History, PresenceTracker
@@ -26,6 +27,7 @@ from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.journal import Header, Journal, setup_of
 from p2ptrain.daemon.logs import log_loop_error, logger, nickname
 from p2ptrain.daemon.network import SwarmNetwork
+from p2ptrain.daemon.page.service import SwarmPage
 from p2ptrain.daemon.reachability import given_addresses
 from p2ptrain.daemon.recorder import NoteLog, ProgressRecorder, TrainingMeter, WatchFeed
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Sensors
@@ -135,6 +137,7 @@ class Daemon:
             for peer in self._book.banned:  # before the first connection can arrive
                 self._driver.feed(inputs.Banned(peer))
             await self._listen()
+            self._page.listen(self._config)
             await self._control.start()
             logger.info("started as %s in the swarm %s", self.name, self._manifest.name)
             self._driver.feed(inputs.Started(self._network.known(), self._held_blobs()))
@@ -145,6 +148,8 @@ class Daemon:
             self._background.start(self._trainer.run())
             self._network.start()
             self._recorder.start()
+            self._background.start(self._credit.run())
+            self._background.start(self._page.run())
             self._background.start(self._stop_when_lost())
             # Only the user can restart an attached loop.
             if self._make_trainer is TrainerProcess and self._mode is not StartMode.SERVE:
@@ -180,6 +185,7 @@ class Daemon:
         header = Header(membership.swarm, peer, record.manifest, seed, contact)
         caps, book = self._config.limits, self._book
         self._network = SwarmNetwork(network, caps, folder, self._identity, contact, codec, book)
+        self._page = SwarmPage(folder, self._identity, self._network)
         self._journal = Journal(folder.journal, header)
         meter = TrainingMeter(record.boots, self._journal)
         self._driver = Driver(
@@ -193,9 +199,35 @@ class Daemon:
         )
         options = trainer_setup(self._manifest, self._config, folder)
         options = replace(options, costs=weighs_layers(setup.settings))
-        self._trainer = (self._make_trainer if trains else NoTrainer)(options, self._driver.feed, logger.info)
+        self._trainer = (self._make_trainer if trains else NoTrainer)(
+            options, self._network.keeper.feed, logger.info
+        )
         self._driver.trainer = self._trainer
         self._network.attach(self._driver)
+        self._credit = CreditService(
+            folder,
+            self._identity,
+            self._network,
+            self._driver,
+            trains=trains,
+            devices=lambda: self._enforcer.devices,
+        )
+        self._credit.enabled = self._config.credit
+        self._build_resources()
+        self._build_control()
+        self._recorder = ProgressRecorder(
+            self._reporter.node,
+            self._network.transport,
+            meter,
+            PresenceTracker(record.boots),
+            self._rates,
+            self._watch_feed,
+            History(folder.path, logger.warning) if trains else None,
+        )
+        clear_parts(folder.blobs)
+
+    def _build_resources(self) -> None:
+        folder = self._folder
         self._shared_files = SharedFileFetcher(self._network.transport, folder.files, self._driver.offended)
         self._network.transport.blobs.lasting = folder.files
         self._network.transport.blobs.missed = self._trainer.on_missed
@@ -213,17 +245,6 @@ class Daemon:
             lambda: self._driver.node.trainer_lifetime.can_stop(runtime.now()),
             self._make_room,
         )
-        self._build_control()
-        self._recorder = ProgressRecorder(
-            self._reporter.node,
-            self._network.transport,
-            meter,
-            PresenceTracker(record.boots),
-            self._rates,
-            self._watch_feed,
-            History(folder.path, logger.warning) if trains else None,
-        )
-        clear_parts(folder.blobs)
 
     def _make_room(self) -> None:
         """Delete dispensable files in every swarm of this home."""
@@ -247,15 +268,19 @@ class Daemon:
             enforcer=self._enforcer,
             shared_files=self._shared_files,
         )
+        self._page.attach(parts, self._credit)
+        self._page.configure(self._config)
         self._notes.name_of = self._network.name_of
         self._reporter = StatusReporter(parts)
         self._watch_feed = WatchFeed(self._reporter.status, self._folder.path)
         settings = LiveSettings(self._home.config, self._config, self._apply_config)
-        commands = DaemonCommands(parts, self._reporter, self._watch_feed, settings, self.stop)
+        commands = DaemonCommands(parts, self._reporter, self._watch_feed, settings, self.stop, self._page)
         self._control = ControlServer(commands, self._home.control, parts.started_at, self._started_by)
 
     def _apply_config(self, config: Config) -> None:
         self._network.rename(config.name or nickname(self._identity.peer))
+        self._credit.enabled = config.credit
+        self._page.configure(config)
         self._enforcer.configure(self._enforced_config(config))
 
     def _enforced_config(self, config: Config) -> Config:
@@ -271,6 +296,8 @@ class Daemon:
 
     async def _shut_down(self, has_started: bool) -> None:
         """Stop training, save, and then disconnect."""
+        if has_started:
+            await self._credit.close()
         self._network.stop()
         await self._enforcer.close()
         if has_started and not self._skip_checkpoint:
@@ -281,6 +308,7 @@ class Daemon:
             await self._trainer.quit()
         self._trainer.kill()
         await self._background.cancel()
+        await self._page.close()
         self._recorder.close()
         await self._driver.close()
         await self._network.close()

@@ -1,0 +1,157 @@
+"""Turns what a node knows into HTML and JSON. The template escapes all text."""
+
+import base64
+import hashlib
+import math
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from functools import cache
+from importlib.resources import files
+from io import BytesIO
+
+import jinja2
+import msgspec
+from markupsafe import Markup
+from msgspec import Struct
+from PIL.JpegImagePlugin import JpegImageFile
+
+from p2ptrain.control import formatting, install, svg
+from p2ptrain.control.milestones import sentence_of
+from p2ptrain.daemon.page.consensus import AgreedProgress
+from p2ptrain.daemon.page.server import WebResource
+from p2ptrain.daemon.page.summary import CurvePoint
+from p2ptrain.protocol.types import clean
+from p2ptrain.swarm.credit.views import CreditTable
+from p2ptrain.trainer.process.messages import IMAGE_SIDE_MAX
+
+SCRIPTS = ("page.js", "lean-qr.js")
+
+LIVE_SECTIONS = ("intro", "figures", "sample", "progress", "members", "model")
+"""The template's blocks that the stream keeps up to date."""
+
+
+class PageFacts(Struct, frozen=True, kw_only=True):
+    """Everything that the page shows, and the body of `/page.json`.
+
+    id: the start of the swarm's id, as in links.
+    invite: the public invite, if there is one. `invite_mark` is part of every invite to this swarm.
+    url: where the swarm's links lead, if its profile names a page.
+    credit: the leading members of the `credited` ones.
+    sample_by: the short id of the member that sent the sample, so that an owner can revoke it.
+    """
+
+    id: str
+    name: str
+    task: str
+    strategy: str
+    about: str = ""
+    licence: str = ""
+    source: str = ""
+    url: str = ""
+    invite: str = ""
+    invite_mark: str = ""
+    needs_files: bool = False
+    needs_code: bool = False
+    online: int = 0
+    credited: int = 0
+    credit: CreditTable = CreditTable("")
+    progress: AgreedProgress = AgreedProgress()
+    sample_by: str = ""
+
+
+def invite_mark(root_key: bytes) -> str:
+    """Return characters 21 to 28 of the swarm's invites. The whole key would decrypt LAN announcements."""
+    return base64.b32encode(root_key[2:7]).decode().lower()
+
+
+def render(facts: PageFacts, *, is_preview: bool = False) -> tuple[dict[str, WebResource], tuple[bytes, ...]]:
+    """Return the replies by path, and the stream's events. Links are relative, to work behind a proxy."""
+    template, values = _template(), {**msgspec.structs.asdict(facts), "is_preview": is_preview}
+    replies = {"/page.json": WebResource(msgspec.json.encode(facts), "application/json")}
+    for path, root in (("/", "./"), (f"/j/{facts.id}", "../")):
+        replies[path] = WebResource(template.render(values, root=root).encode(), "text/html")
+    replies |= {f"/{name}": WebResource(_static(name).encode(), "text/javascript") for name in SCRIPTS}
+    context = template.new_context(values | {"root": "./"})
+    events = [{"section": name, "html": "".join(template.blocks[name](context))} for name in LIVE_SECTIONS]
+    return replies, tuple(map(msgspec.json.encode, [*events, {"invite": facts.invite}]))
+
+
+@cache
+def security_headers() -> dict[str, str]:
+    digest = base64.b64encode(hashlib.sha256(_style().encode()).digest()).decode()
+    return {
+        "Content-Security-Policy": f"default-src 'none'; script-src 'self'; style-src 'sha256-{digest}'; "
+        "img-src data:; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+        "X-Content-Type-Options": "nosniff",
+        "Referrer-Policy": "no-referrer",
+        "Cache-Control": "no-cache",
+        "Server": "p2ptrain",
+    }
+
+
+@cache
+def _static(name: str) -> str:
+    return (files("p2ptrain.daemon.page") / "static" / name).read_text(encoding="utf-8")
+
+
+def _style() -> Markup:
+    """Return the style sheet. It is inline, so that the first reply is enough to paint the page."""
+    return Markup(svg.STYLE + _static("page.css"))  # noqa: S704 - constants
+
+
+@cache
+def _template() -> jinja2.Template:
+    environment = jinja2.Environment(
+        autoescape=True, undefined=jinja2.StrictUndefined, trim_blocks=True, lstrip_blocks=True
+    )
+    environment.filters.update(
+        text=_text,
+        rounded=_rounded,
+        image_url=_image_url,
+        milestone=sentence_of,
+        date=lambda time: f"{datetime.fromtimestamp(time, UTC):%d %b %Y, %H:%M} UTC",
+        percent=lambda share: f"{100 * share:.1f} %",
+        number=formatting.number,
+        size=formatting.human_bytes,
+        duration=formatting.human_seconds,
+    )
+    return environment.from_string(
+        _static("page.html"), {"style": _style(), "install": install, "chart": _chart}
+    )
+
+
+def _text(text: str) -> str:
+    return "\n".join(clean(line.replace("\t", " "), len(line)) for line in text.splitlines())
+
+
+def _rounded(count: int) -> str:
+    value = float(f"{count:.3g}")
+    for size, word in ((1e12, "trillion"), (1e9, "billion"), (1e6, "million")):
+        if value >= size:
+            return f"{value / size:g} {word}"
+    return f"{count:,}"
+
+
+def _image_url(jpeg: bytes) -> str:
+    """Return a data URL, or nothing unless the header is that of a small JPEG. No pixel is decoded here."""
+    try:
+        side = max(JpegImageFile(BytesIO(jpeg)).size)
+    except (OSError, SyntaxError, ValueError):
+        return ""
+    return f"data:image/jpeg;base64,{base64.b64encode(jpeg).decode()}" if side <= IMAGE_SIDE_MAX else ""
+
+
+def _chart(curve: Sequence[CurvePoint], metric: str) -> Markup:
+    """Draw `loss` or `accuracy`. A spike is cut off, because it would flatten the rest of the curve."""
+    known = [(one.time - curve[0].time, getattr(one, metric)) for one in curve]
+    # Rounded, since an axis cannot be divided between values that are almost equal.
+    points = [(at, float(f"{round(value, 9):.5g}")) for at, value in known if value is not None]
+    first, last = points[0][1], points[-1][1]
+    limit = (3 * abs(first) or 1.0) if metric == "loss" else math.inf
+    points = [(at, min(value, limit)) for at, value in points]
+    write, y, style = (
+        (formatting.number, svg.PLAIN, "b") if metric == "loss" else (formatting.percent, svg.SHARE, "a")
+    )
+    title = f"Validation {metric} went from {write(first)} to {write(last)}"
+    x = svg.choose_scale(svg.TIMES, points[-1][0], "since the start")
+    return svg.draw(svg.Chart(title, [svg.ChartCurve(points, style, write(last))], x, y, shows_warmup=True))

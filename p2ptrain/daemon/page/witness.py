@@ -1,0 +1,145 @@
+"""Writes this member's summary, while it is among the most senior members online."""
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+
+import psutil
+
+from p2ptrain.control.formatting import human_bytes
+from p2ptrain.daemon import history, runtime
+from p2ptrain.daemon.page.consensus import absent_after_s, agree, extend, sign_every_s
+from p2ptrain.daemon.page.summary import (
+    DEVICE_CHARS_MAX,
+    MILESTONES_MAX,
+    SAMPLE_CHARS_MAX,
+    WITNESSES_MAX,
+    CurvePoint,
+    PublicSample,
+    SummaryStore,
+    TrainingSummary,
+    seniority,
+    sign_summary,
+)
+from p2ptrain.daemon.status import Components
+from p2ptrain.net.trust.identity import Identity
+from p2ptrain.node.lifecycle import State
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import ConfigError, P2PTrainError
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import Seconds
+from p2ptrain.trainer.process.messages import SampleRequest
+
+PUBLIC_DATA_TASKS = ("cifar10", "cifar100", "digits", "fashion", "mnist", "shakespeare", "tiny_imagenet")
+"""These train on published data sets. Any other task may read a member's private files."""
+
+SAMPLE_S: Seconds = 60.0
+"""How long to wait for a busy trainer's sample (guess)."""
+
+
+def may_sample(manifest: Manifest, *, consents: bool) -> bool:
+    """Return whether a member may publish samples, provided that the swarm wants them.
+
+    Where members bring different data, generated text could quote a member that has not consented.
+    """
+    if manifest.task in PUBLIC_DATA_TASKS:
+        return True
+    return consents and (manifest.task == "pictures" or not manifest.has_own_data)
+
+
+class Witness:
+    """Summarises the training from this member's history and the consensus so far.
+
+    Attributes:
+        consents: whether the user allows samples from their own files.
+        latest: this member's newest summary, which may not have been signed.
+    """
+
+    def __init__(self, parts: Components, identity: Identity, store: SummaryStore) -> None:
+        self.consents = False
+        self.latest = next((one.summary for one in store.held if one.author.peer == identity.peer), None)
+        self._parts = parts
+        self._identity = identity
+        self._store = store
+        self._manifest = parts.folder.manifest()
+        self._occasion: object = None
+
+    async def update(self, now: int, *, may_sign: bool) -> None:
+        """Write a new summary if one is due. `now` is Unix time."""
+        held, membership = self._store.held, self._parts.network.membership
+        state, place = self._parts.driver.node.state, seniority(membership.member)
+        agreed = agree([one.summary for one in held], now)
+        curve = agreed.curve or (self.latest.curve if self.latest else ())
+        age_s = now - curve[0].time if curve else 0
+        since = now - absent_after_s(age_s)
+        seniors = [one.summary for one in held if seniority(one.author) < place and one.summary.time >= since]
+        wants_sample = self._may_sample() and not any(one.sample for one in seniors)
+        # Witnesses sign at the same moments, so that summaries travel together. A paused one has no news.
+        period = now // sign_every_s(age_s) if state in (State.TRAINING, State.FINISHED) else None
+        has_result = self._parts.driver.node.view(runtime.now(), with_peers=False).loss is not None
+        occasion = period, state, has_result, wants_sample, may_sign
+        if occasion == self._occasion or len(seniors) >= WITNESSES_MAX:
+            return
+        self._occasion = occasion
+        measured = await asyncio.to_thread(_measurements, self._parts.folder.path)
+        node = self._parts.driver.node.view(runtime.now(), with_peers=False)
+        if node.loss is not None and (state is State.TRAINING or not measured):  # the history lags behind
+            measured.append(CurvePoint(now, node.loss, node.accuracy))
+        own = [point for point in measured if self._store.founded <= point.time <= now]
+        if not own:
+            return
+        milestones = dict(agreed.milestones)
+        speedup = node.together.speedup
+        self.latest = TrainingSummary(
+            chain=membership.chain,
+            time=now,
+            curve=extend([point for point in agreed.curve if point.time <= now], own),
+            parameters=node.parameters or agreed.parameters,
+            speedup=speedup and min(speedup, limits.PEERS_MAX),
+            is_finished=state is State.FINISHED,
+            device=self._device()[:DEVICE_CHARS_MAX] or (self.latest.device if self.latest else ""),
+            milestones=dict(list(milestones.items())[-MILESTONES_MAX:]),
+            sample=await self._sample(now) if wants_sample else None,
+        )
+        if may_sign:
+            self._store.merge([sign_summary(self._identity, membership.swarm, self.latest)], now)
+
+    def _may_sample(self) -> bool:
+        profile = self._parts.network.manager.state.profile
+        return profile is not None and profile.samples and may_sample(self._manifest, consents=self.consents)
+
+    async def _sample(self, now: int) -> PublicSample | None:
+        """Return a new sample, or the previous one if the trainer cannot make one now."""
+        if self._parts.driver.node.state in (State.TRAINING, State.FINISHED):
+            with suppress(P2PTrainError, TimeoutError):
+                async with asyncio.timeout(SAMPLE_S):
+                    reply = await self._parts.trainer.request_sample(SampleRequest("", wants_images=True))
+                return PublicSample(now, reply.text.strip()[:SAMPLE_CHARS_MAX], reply.images)
+        return self.latest.sample if self.latest else None
+
+    def _device(self) -> str:
+        devices, pid = self._parts.enforcer.devices, self._parts.trainer.pid
+        if not devices or pid is None:
+            return ""
+        if (device := devices[0]).place != "cpu":
+            return device.name + (
+                f", {device.memory_total / limits.GIB:.0f} GB" if device.memory_total else ""
+            )
+        with suppress(psutil.Error):
+            used = float(f"{psutil.Process(pid).memory_info().rss:.1g}")
+            return f"a CPU alone, using about {human_bytes(used)} of memory"
+        return "a CPU alone"
+
+
+def _measurements(folder: Path) -> list[CurvePoint]:
+    """Return each evaluation in the history once, the oldest first."""
+    try:
+        points = history.read(folder)
+    except ConfigError:
+        return []
+    first = {
+        (one.measured_step, one.loss): CurvePoint(int(one.time), one.loss, one.accuracy)
+        for one in reversed(points)
+        if one.loss is not None
+    }
+    return sorted(first.values(), key=lambda point: point.time)

@@ -1,0 +1,122 @@
+"""A page full of hostile text, and a minimal WebDriver client."""
+
+import json
+import os
+import shutil
+import socket
+import subprocess
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, closing, contextmanager
+from http.client import HTTPConnection
+from io import BytesIO
+from typing import Any
+
+from PIL import Image
+
+from p2ptrain.daemon.page.consensus import AgreedProgress
+from p2ptrain.daemon.page.content import PageFacts, render, security_headers
+from p2ptrain.daemon.page.server import PageServer, WebSite
+from p2ptrain.daemon.page.service import NOT_FOUND
+from p2ptrain.daemon.page.summary import CurvePoint, PublicSample
+from p2ptrain.swarm.credit.views import CreditRow, CreditTable
+from p2ptrain.trainer.process.messages import LabelledImage
+from tests.daemon.helpers import free_port, until
+
+ID = "0123456789abcdef"
+HOSTILE = (
+    '"><img src=x onerror=document.title=1>',
+    "</title></style><script>alert(1)</script>",
+    "' autofocus onfocus='alert(1)",
+    "<!-- {{ 7 * 7 }} %s &lt;",
+    '\n\ndata: {"invite": "x"}\n\n\u202e\x00\x1b[2J',
+    "W" * 40,
+)
+
+
+def jpeg(side: int = 8) -> bytes:
+    Image.new("L", (side, side)).save(file := BytesIO(), "JPEG")
+    return file.getvalue()
+
+
+def facts_with(text: str, *, image: bytes | None = None, **others: Any) -> PageFacts:
+    """Return a page with this text wherever a member or the founder chooses the words."""
+    sample = PublicSample(60, text, () if image is None else (LabelledImage(image, text, 0.5, f"{text}."),))
+    curve = CurvePoint(0, 2.0, 0.1), CurvePoint(60, 1.0, 0.7)
+    return PageFacts(
+        id=ID,
+        credit=CreditTable("2026-W01", (CreditRow("a" * 52, "a" * 52, text, text),)),
+        progress=AgreedProgress(curve, 1000, 2.5, sample=sample, devices=(text,)),
+        **dict.fromkeys(("name", "task", "strategy", "about", "licence"), text),
+        **others,
+    )
+
+
+@asynccontextmanager
+async def serving(facts: Callable[[], PageFacts], room: int = 16, prefix: str = "") -> AsyncIterator[int]:
+    def build() -> WebSite:
+        replies, events = render(facts())
+        return WebSite(lambda path: replies.get(path, NOT_FOUND), events, security_headers())
+
+    server = PageServer(build, room, prefix)
+    server.start("127.0.0.1", 0)
+    try:
+        yield server.port
+    finally:
+        await server.close()
+
+
+def fetch(port: int, path: str, method: str = "GET", body: str | None = None) -> tuple[int, bytes]:
+    with closing(HTTPConnection("127.0.0.1", port, timeout=90)) as connection:
+        connection.request(method, path, body)
+        with connection.getresponse() as response:
+            return response.status, response.read()
+
+
+class Browser:
+    """Headless Chromium. It resolves only `page.test`, which unlike localhost is not a secure context."""
+
+    def __init__(self, port: int) -> None:
+        self._port, self._path = port, "/session"
+        args = ["--headless", "--disable-gpu", "--disable-dev-shm-usage", "--disable-component-update"]
+        args += ["--no-proxy-server", "--host-resolver-rules=MAP page.test 127.0.0.1, MAP * ~NOTFOUND"]
+        args += ["--no-sandbox"] if hasattr(os, "geteuid") and os.geteuid() == 0 else []
+        phone = {"deviceMetrics": {"width": 360, "height": 800, "touch": False}, "userAgent": "Windows"}
+        options = {"binary": shutil.which("chromium"), "args": args, "mobileEmulation": phone}
+        self._path += (
+            "/" + self.call("", capabilities={"alwaysMatch": {"goog:chromeOptions": options}})["sessionId"]
+        )
+
+    def call(self, path: str, method: str = "POST", **body: Any) -> Any:
+        status, reply = fetch(self._port, self._path + path, method, json.dumps(body))
+        assert status == 200, reply
+        return json.loads(reply)["value"]
+
+    def value(self, expression: str) -> Any:
+        return self.call("/execute/sync", script=f"return {expression}", args=[])
+
+    def text(self, selector: str) -> str:
+        return self.value(f"document.querySelector('{selector}').textContent")
+
+    def act(self, selector: str, action: str, **body: Any) -> None:
+        (element,) = self.call("/element", using="css selector", value=selector).values()
+        self.call(f"/element/{element}/{action}", **body)
+
+
+@contextmanager
+def chromium() -> Iterator[Browser]:
+    port = free_port()
+
+    def listens() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    with subprocess.Popen(["chromedriver", f"--port={port}", "--silent"]) as driver:
+        try:
+            until(listens, "chromedriver does not start")
+            browser = Browser(port)
+            try:
+                yield browser
+            finally:
+                browser.call("", "DELETE")
+        finally:
+            driver.terminate()

@@ -1,0 +1,99 @@
+"""The page's HTML, and its server with crowds and idle connections."""
+
+import asyncio
+import re
+import socket
+from contextlib import ExitStack
+from html.parser import HTMLParser
+from random import Random
+
+import aiohttp
+import pytest
+from msgspec.structs import replace
+
+from p2ptrain.daemon.page import server
+from p2ptrain.daemon.page.consensus import AgreedProgress
+from p2ptrain.daemon.page.content import PageFacts, render
+from p2ptrain.daemon.page.summary import CurvePoint
+from tests.page.helpers import HOSTILE, facts_with, fetch, jpeg, serving
+
+PLAIN = facts_with("plain")
+
+
+def html(facts: PageFacts) -> str:
+    return render(facts)[0]["/"].body.decode()
+
+
+def structure(page: str) -> list[object]:
+    found, parser = [], HTMLParser()
+    parser.handle_starttag = lambda tag, attributes: found.append((tag, [name for name, _ in attributes]))
+    parser.handle_endtag = found.append
+    parser.feed(page)
+    return found
+
+
+@pytest.mark.parametrize("image", [None, jpeg()], ids=["text", "images"])
+@pytest.mark.parametrize("text", HOSTILE)
+def test_hostile_text_changes_no_element(text: str, image: bytes | None) -> None:
+    facts = facts_with(text, image=image)
+    assert structure(html(facts)) == structure(html(facts_with("plain", image=image)))
+    assert not re.search("[\u202e\x00\x1b]", html(facts))
+    assert not any(b"\n" in event for event in render(facts)[1])
+
+
+def test_only_small_jpegs_are_shown() -> None:
+    assert "<img" in html(facts_with("plain", image=jpeg()))
+    for image in (b"", b"<svg onload=alert(1)>", jpeg(400), jpeg()[:40]):
+        assert "<img" not in html(facts_with("plain", image=image))
+
+
+def test_any_valid_curve_can_be_drawn() -> None:
+    rng, losses = Random(1), (0.0, 5e-324, 1e-9, 1.0, 1 + 1e-15, -1e30, 1e30)
+    for _ in range(60):
+        curve = tuple(CurvePoint(at, rng.choice(losses), rng.choice((None, 0.0, 1.0))) for at in range(2))
+        assert "<polyline" in html(replace(PLAIN, progress=AgreedProgress(curve)))
+
+
+def test_a_public_invite_needs_no_script() -> None:
+    assert "p2ptrain join p2pt1abc<" in html(replace(PLAIN, invite="p2pt1abc"))
+
+
+async def test_visitors_can_only_read_the_page() -> None:
+    async with serving(lambda: PLAIN, prefix="/secret") as port:
+        for method, path, status in (
+            ("HEAD", "/secret/", 200),
+            ("HEAD", "/secret/events", 200),
+            ("POST", "/secret/", 405),
+            ("PUT", "/secret/events", 405),
+            ("GET", "/", 404),
+            ("GET", "/events", 404),
+            ("GET", "/secret/../content.py", 404),
+            ("GET", "/secret/j/%ff%00", 404),
+        ):
+            assert (await asyncio.to_thread(fetch, port, path, method))[0] == status, path
+
+
+async def test_a_crowd_shares_one_build_and_streams_leave_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "REFRESH_S", 600)
+    async with (
+        serving([PLAIN].pop, room=16) as port,  # a second build would fail
+        aiohttp.ClientSession(f"http://127.0.0.1:{port}") as session,
+    ):
+        streams = await asyncio.gather(*(session.get("/events") for _ in range(60)))
+        for stream in streams:
+            assert b"plain" in await stream.content.readuntil(b"</h1>")
+        async with session.get("/") as page:
+            assert await page.text() == html(PLAIN)
+            assert "default-src 'none'" in page.headers["Content-Security-Policy"]
+        assert sum(not stream.content.is_eof() for stream in streams) == 8
+        for stream in streams:
+            stream.close()
+
+
+async def test_silent_connections_make_way(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(server, "CROWDED_REQUEST_S", 0.2)
+    async with serving(lambda: PLAIN, room=4) as port:
+        with ExitStack() as stack:
+            silent = [stack.enter_context(socket.create_connection(("127.0.0.1", port), 5)) for _ in range(8)]
+            assert (await asyncio.to_thread(fetch, port, "/"))[0] == 200
+            assert silent[0].recv(1) == b""
