@@ -5,6 +5,7 @@ The caller carries the bytes: over HTTP in the daemon, and directly in simulatio
 
 import math
 from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
 
 from msgspec import Struct
 
@@ -158,7 +159,9 @@ class CreditCollector:
         """Sign and store this node's current record."""
         known = self.store.records.get(self.book.codec.me)
         if known and known.version.serial > self.book.saved.serial:
-            self.book.recover(known.raw)
+            with suppress(RemoteProtocolError):  # it was signed while the clock was wrong
+                self.book.recover(known.raw)
+            self.book.saved.serial = known.version.serial
         proven = self.book.record(self.certificate, self._clock(), self.name, hidden=not self.enabled)
         self.store.learn(proven)
         return proven.raw

@@ -23,7 +23,11 @@ PACE_S: Seconds = 4 * 3600.0
 
 
 class Pace(Struct):
-    """What this node did in `seconds` of recent training, including waits. Traffic is in bytes."""
+    """What this node did in `seconds` of recent training, including waits.
+
+    downloaded, published: in bytes, counting only the smallest blob between two stretches of training. The
+        lesser of the two is then what an ordinary peer serves, even if this node coordinates.
+    """
 
     seconds: float = 0.0
     examples: float = 0.0
@@ -65,7 +69,7 @@ class WorkMeter:
         self.now: Seconds = 0.0
         self._me, self._pace, self._steps, self._trained, self._owes = me, pace, steps, trained, owes
         self._since: Seconds | None = None
-        self._blob_bytes = 0
+        self._blob_bytes = self._downloaded = self._published = 0
         self._requests: dict[str, Fetch | Reduce | Stage] = {}
         self._seen: dict[Ref, None] = {}
         self._authors: dict[Ref, tuple[PeerId, ...]] = {}
@@ -104,7 +108,6 @@ class WorkMeter:
             end = min(end, self.finished_at)
         left = self._steps * pace.samples / pace.step - ceiling if self._steps else math.inf
         examples = max(0.0, min(left, (end - start) * pace.examples / pace.seconds))
-        # A coordinator downloads far more than its peers serve, but publishes about as much.
         return round(examples), round(examples * min(pace.downloaded, pace.published) / pace.examples)
 
     # -- this node's pace ----------------------------------------------------------------------------
@@ -126,11 +129,12 @@ class WorkMeter:
         kept = 0.5 if pace.seconds > PACE_S else 1.0
         pace.seconds = kept * (pace.seconds + self.now - self._since)
         pace.examples = kept * (pace.examples + examples)
-        pace.downloaded, pace.published = kept * pace.downloaded, kept * pace.published
-        self._since = self.now
+        pace.downloaded = kept * (pace.downloaded + self._downloaded)
+        pace.published = kept * (pace.published + self._published)
+        self._since, self._downloaded, self._published = self.now, 0, 0
 
     def _on_published(self, event: inputs.Published) -> None:
-        self._pace.published += event.size_bytes
+        self._published = _least(self._published, event.size_bytes)
         remember(self._seen, event.blob, None, TRACKED_MAX)
 
     def _on_note(self, note: Note) -> None:
@@ -159,7 +163,7 @@ class WorkMeter:
         if not isinstance(ring, Reduce):
             return
         size_bytes = 2 * self._blob_bytes * (len(ring.group) - 1) // len(ring.group)
-        self._pace.published += size_bytes
+        self._published = size_bytes
         # Each member speaks for its predecessor alone, or a ring of n would cause n² receipts.
         before = ring.group[ring.group.index(self._me) - 1]
         self._owe(before, served_bytes=size_bytes)
@@ -206,6 +210,10 @@ class WorkMeter:
         if is_taken_in and not debt.is_taken_in:
             debt.is_taken_in, debt.told_at = True, -math.inf
         debt.served_bytes += served_bytes
-        self._pace.downloaded += served_bytes
+        self._downloaded = _least(self._downloaded, served_bytes)
         remember(self.debts, peer, debt, TRACKED_MAX)
         self._owes(peer, debt)
+
+
+def _least(*sizes: int) -> int:
+    return min(filter(None, sizes), default=0)

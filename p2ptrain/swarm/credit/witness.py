@@ -52,11 +52,14 @@ class Witness:
             last = LastReceipt(proven.origin, now, {})
         debt = self._meter.debts.pop(peer, Debt())
         standings = {period: one for period, one in proven.standings.items() if is_kept(period, week)}
-        for period, age_s in ((TOTAL, GAP_MAX_S), (week, (unix_s - FIRST_MONDAY_S) % WEEK_S)):
-            start = max(last.at, now - min(age_s, GAP_MAX_S))
+        since, monday = max(last.at, now - GAP_MAX_S), now - (unix_s - FIRST_MONDAY_S) % WEEK_S
+        spans = [(TOTAL, since, now, debt), (week, max(since, monday), now, debt)]
+        if now - monday < GAP_MAX_S and week - 1 in standings:  # last week's final work is taken in late
+            spans.append((week - 1, min(since, monday), monday, Debt(debt.is_taken_in)))
+        for period, start, end, owed in spans:
             pairs = zip(last.standings.get(period, NOTHING), standings.get(period, NOTHING), strict=True)
-            timed = Standing(*(largest([self._advance(own, start, now), shown]) for own, shown in pairs))
-            standings[period] = _settle(timed, debt, proven.record.trained.get(period, 0))
+            timed = Standing(*(largest([self._advance(own, start, end), shown]) for own, shown in pairs))
+            standings[period] = _settle(timed, owed, proven.record.trained.get(period, 0))
         remember(self._last, peer, LastReceipt(proven.origin, now, standings), TRACKED_MAX)
         return standings
 

@@ -1,0 +1,358 @@
+"""Measures what cheating adds to credit, and how well honest credit matches the work done.
+
+    python -m tests.sim.credit cheats|strategies|speeds|churn [--seeds 3] [--minutes 30] [--peers 6 16]
+
+A swarm trains once, and its inputs and effects are replayed to the product's `CreditCollector`s for each
+cheat. Member 0 cheats, and members 1 and 2 are its friends. A gain compares its row at a bootstrap with the
+row that it gets honestly from the same seed. A new week starts half-way.
+"""
+
+import argparse
+import math
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from random import Random
+from typing import Any, NamedTuple
+
+import click
+from msgspec.structs import astuple, replace
+
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol.effects import Effect, Publish, Send, Sign, Train
+from p2ptrain.protocol.errors import RemoteProtocolError
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import PeerId, peer_text
+from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.host import CERTIFICATE, SWARM, Host, SimSigner, SimVerifier, peer_number
+from p2ptrain.sim.scenario import Scenario, build, gc_disabled
+from p2ptrain.sim.world import World
+from p2ptrain.swarm.credit.book import ReceiptBook, SavedCredit
+from p2ptrain.swarm.credit.collector import CreditCollector
+from p2ptrain.swarm.credit.receipts import (
+    FIRST_MONDAY_S,
+    TOTAL,
+    WEEK_S,
+    CreditCodec,
+    CreditRecord,
+    Receipt,
+    Standing,
+    Tally,
+    week_of,
+)
+from p2ptrain.swarm.credit.store import BOOTSTRAP_BYTES_MAX, CreditStore
+from p2ptrain.swarm.credit.views import CreditRow, Figures
+
+STRATEGIES = (
+    "gossip",
+    "restart",
+    "polytope",
+    "federated",
+    "allreduce",
+    "parameter_server",
+    "layerwise",
+    "pipeline",
+)
+MONDAY = 2950 * WEEK_S + FIRST_MONDAY_S
+CHEATER, *FRIENDS = map(peer_number, range(3))
+STRANGERS = [peer_number(100_000 + number) for number in range(3)]
+HUGE = Tally(*[10**15] * 5)
+STEP_S, TICK_S = 0.5, 2
+
+
+def codec_of(peer: PeerId) -> CreditCodec:
+    return CreditCodec(SWARM, SimSigner(peer), SimVerifier().verify, lambda one, *_: one not in STRANGERS)
+
+
+class Training(NamedTuple):
+    """A recorded run. `ticks` holds the hosts that are up, and the inputs since the last tick."""
+
+    world: World
+    ticks: list[tuple[list[PeerId], list[tuple[PeerId, float, inputs.Input, list[Effect]]]]]
+
+
+def train(
+    strategy: str,
+    peers: int,
+    seed: int,
+    minutes: float,
+    *changes: Callable[[World], None],
+    churn: float = 0.0,
+) -> Training:
+    manifest = Manifest(
+        name="credit", task="toy", strategy=strategy, seed=seed, steps=10**7, spread_config={"period_s": 10.0}
+    )
+    faults = Faults(churn=churn, session_s=7200.0)
+    world = build(Scenario(manifest=manifest, peers=peers, seed=seed, step_s=STEP_S, faults=faults))
+    for change in changes:
+        change(world)
+    run, seen = Training(world, []), []
+    world.observers.append(lambda host, now: seen.append((host.peer, now, host.event, host.effects)))
+    while world.now < 60 * minutes:
+        world.run(world.now + TICK_S)
+        run.ticks.append(([host.peer for host in world.honest], seen.copy()))
+        seen.clear()
+    return run
+
+
+class Replay:
+    """Carries credit as the daemon does. Above 9 members, each keeps 4 links and replaces one in 10 min."""
+
+    def __init__(self, run: Training, *cheats: str) -> None:
+        self.now, self.cheats, self._run = 0.0, cheats, run
+        self._start, self._rng = MONDAY - run.world.now / 2, Random(0)
+        self.bootstrap = CreditStore(BOOTSTRAP_BYTES_MAX)
+        self.members = {peer: self._boot(peer, SavedCredit()) for peer in run.world.hosts}
+        self._links: dict[PeerId, list[PeerId]] = {peer: [] for peer in self.members}
+        self._signed: dict[PeerId, list[bytes]] = {}
+        self._up: list[PeerId] = []
+        for up, seen in run.ticks:
+            self.now += TICK_S
+            self._rewire(up)
+            for peer, at, event, effects in seen:
+                self.members[peer].observe(at, event, effects)
+            self._tick()
+        self._tick(is_last=True)
+
+    def row(self, peer: PeerId = CHEATER) -> CreditRow:
+        rows = self.bootstrap.table(self._unix_s()).rows
+        return next((row for row in rows if row.peer == peer_text(peer)), CreditRow("", "", "", ""))
+
+    def _unix_s(self) -> float:
+        return self._start + self.now
+
+    def _boot(self, peer: PeerId, saved: SavedCredit) -> CreditCollector:
+        setup, book = self._run.world.hosts[peer].setup, ReceiptBook(codec_of(peer), saved)
+        return CreditCollector(book, CreditStore(2**20), setup.manifest.steps, setup.settings, self._unix_s)
+
+    def _rewire(self, up: list[PeerId]) -> None:
+        links, rng = self._links, self._rng
+        gone = [peer for peer in self._up if peer not in up]
+        for peer in self._up:
+            rotates = len(links) > 9 and rng.random() < TICK_S / 600
+            for other in links[peer][: None if peer in gone else int(rotates)]:
+                for one, two in ((peer, other), (other, peer)):
+                    links[one].remove(two)
+                    self.members[one].observe(self.now, inputs.PeerDown(two, "closed"), [])
+        self.members |= {peer: self._boot(peer, self.members[peer].book.saved) for peer in gone}
+        self._up = up
+        for peer in up:
+            while len(links[peer]) < min(len(up) - 1, 4 if len(links) > 9 else 8):
+                other = rng.choice([one for one in up if one != peer and one not in links[peer]])
+                links[peer].append(other)
+                links[other].append(peer)
+
+    def _tick(self, *, is_last: bool = False) -> None:
+        for peer in self._up:
+            while self.members[peer].notices:
+                other, is_taken_in = self.members[peer].notices.popitem()
+                self.members[other].on_notice(self.now, peer, is_taken_in)
+        if "linking friends" in self.cheats and self._unix_s() == MONDAY:
+            self._link()
+        for peer in self._up:
+            member, links = self.members[peer], self._links[peer]
+            is_eager = peer == CHEATER and "asking often" in self.cheats and self.now % 30 == 0
+            if is_last or is_eager or member.is_due(self.now, links):
+                for witness in member.round(self.now, links):
+                    self._ask(peer, witness)
+                self.bootstrap.learn(member.book.codec.open_record(self._record(peer)))
+
+    def _ask(self, peer: PeerId, witness: PeerId) -> None:
+        if witness not in self._up:
+            return
+        is_connected = witness in self._links[peer]
+        reply = self.members[witness].reply(self.now, peer, self._record(peer), is_connected=is_connected)
+        with suppress(*[RemoteProtocolError] * bool(self.cheats)):
+            self.members[peer].on_reply(witness, reply)
+        if peer == CHEATER and reply.receipt and witness not in FRIENDS:
+            self._signed[witness] = [*self._signed.pop(witness, []), reply.receipt]
+
+    def _link(self) -> None:
+        """Take over each friend's credit in turn, and try to keep all receipts."""
+        cheater = self.members[CHEATER]
+        for friend in FRIENDS:
+            saved, given = cheater.book.saved, self.members[friend].book.transfer(CHEATER)
+            saved.transfers, saved.receipts = given.transfers, given.receipts + saved.receipts
+            saved.trained = {period: n + given.trained.get(period, 0) for period, n in saved.trained.items()}
+            cheater.book = ReceiptBook(cheater.book.codec, saved)
+
+    def _record(self, peer: PeerId) -> bytes:
+        """Return a member's record. The cheater drops any forgery that peers would refuse."""
+        raw, codec = self.members[peer].record(), self.members[peer].book.codec
+        for cheat in self.cheats if peer == CHEATER else ():
+            with suppress(RemoteProtocolError):
+                raw = codec.open_record(codec.sign(self._forge(cheat, codec.open_record(raw).record))).raw
+        return raw
+
+    def _forge(self, cheat: str, record: CreditRecord) -> CreditRecord:
+        week, codec = week_of(record.at), self.members[CHEATER].book.codec
+
+        def signed(authors: Iterable[PeerId], tally: Tally = HUGE, ago: int = 0) -> CreditRecord:
+            standings = dict.fromkeys((TOTAL, week - ago, week - ago - 1), Standing(tally, tally))
+            at = record.at - ago * WEEK_S
+            forged = [
+                codec_of(one).sign(Receipt(one, CERTIFICATE, at, CHEATER, standings)) for one in authors
+            ]
+            honest = [raws[-1] for raws in self._signed.values()]
+            tallies = {raw: codec.open_receipt(raw).standings[TOTAL].confirmed for raw in reversed(honest)}
+            best = [max(tallies, key=lambda raw: tallies[raw][column]) for column in range(5) if tallies]
+            return replace(record, receipts=tuple(dict.fromkeys([*forged, *best, *tallies]))[:6])
+
+        def altered(raw: bytes) -> bytes:
+            receipt = replace(codec.open_receipt(raw), standings={TOTAL: Standing(HUGE, HUGE)})
+            return raw[:64] + codec.sign(receipt)[64:]
+
+        forgeries: dict[str, Callable[[], CreditRecord]] = {
+            "self-signed": lambda: signed([CHEATER, *FRIENDS]),
+            "invented witnesses": lambda: signed(STRANGERS),
+            "altered receipts": lambda: replace(record, receipts=tuple(map(altered, record.receipts))),
+            "replayed receipts": lambda: replace(record, receipts=(record.receipts * 2)[:6]),
+            "false card": lambda: replace(record, card="gpu-large"),
+            "inflated count": lambda: replace(record, trained=dict.fromkeys((TOTAL, week), HUGE.examples)),
+            "friends sign anything": lambda: signed(FRIENDS),
+            "friends back-date": lambda: signed(FRIENDS, ago=1),
+            "friends download more": lambda: signed(FRIENDS, Tally(served_bytes=HUGE.served_bytes)),
+            "three friends": lambda: signed([*FRIENDS, peer_number(3)]),
+        }
+        return forgeries.get(cheat, lambda: record)()
+
+
+# -- cheats that change the training -----------------------------------------------------------------
+
+
+def speed(factor: float) -> Callable[[World], None]:
+    return lambda world: setattr(world.hosts[CHEATER], "step_s", STEP_S / factor)
+
+
+def mixed_speeds(world: World) -> None:
+    """Spread speeds evenly from half to twice the cheater's."""
+    others = list(world.hosts.values())[1:]
+    for at, host in enumerate(others):
+        host.step_s = STEP_S * 2 / 4 ** (at / (len(others) - 1))
+
+
+def exchange_often(world: World) -> None:
+    host = world.hosts[CHEATER]
+    host.setup = replace(host.setup, settings=replace(host.setup.settings, exchange_steps=2))
+
+
+def inflate_messages(world: World) -> None:
+    def wrap(kind: type, field: str) -> None:
+        usual = world.handlers[kind]
+
+        def handle(host: Host, effect: Any) -> None:
+            message = getattr(effect, field)
+            for name in ("step", "samples", "steps", "age") if host.peer == CHEATER else ():
+                if hasattr(message, name):
+                    message = replace(message, **{name: min(10 * getattr(message, name), 10**6)})
+            usual(host, replace(effect, **{field: message}))
+
+        world.handlers[kind] = handle
+
+    wrap(Send, "message")
+    wrap(Sign, "statement")
+
+
+def idle(sends: str) -> Callable[[World], None]:
+    """Pretend to train, and send weights that are `unchanged`, `echoed` or only `averaged`."""
+
+    def change(world: World) -> None:
+        learner: Any = world.hosts[CHEATER].learner
+        perform, accept, blobs, steps = learner.perform, learner.accept, [], [0]
+
+        def pretend(effect: Effect) -> inputs.Input | None:
+            if isinstance(effect, Train):
+                steps[0] += effect.steps
+                return inputs.Trained(steps[0], 32 * steps[0], learner.score()[0], 0.0)
+            if isinstance(effect, Publish) and blobs and sends != "averaged":
+                effect = replace(effect, ref=blobs[0 if sends == "unchanged" else -1])
+            return perform(effect)
+
+        learner.perform, learner.accept = pretend, lambda blob, by: blobs.append(blob) or accept(blob, by)
+
+    return change
+
+
+ALONE = (
+    "invented witnesses",
+    "altered receipts",
+    "replayed receipts",
+    "false card",
+    "asking often",
+    "inflated count",
+)
+TOGETHER = (*ALONE, "friends sign anything")
+FORGERIES = (*TOGETHER, "self-signed", "friends back-date", "friends download more", "linking friends")
+BEHAVIOURS = {
+    "inflated messages": inflate_messages,
+    "exchanging often": exchange_often,
+    **{f"idle, {sends} weights": idle(sends) for sends in ("unchanged", "echoed", "averaged")},
+}
+
+
+# -- measuring ---------------------------------------------------------------------------------------
+
+
+def _above(values: Iterable[float], bases: Iterable[float]) -> list[float]:
+    return [
+        new / old - 1 if old else math.inf if new else 0.0 for new, old in zip(values, bases, strict=True)
+    ]
+
+
+def gains(honest: CreditRow, cheated: CreditRow) -> list[float]:
+    """Return the gain in examples, time on line, bytes served, and the best week's gain in examples."""
+    weeks = [[row.weeks.get(week, Figures()).examples for week in cheated.weeks] for row in (cheated, honest)]
+    return [*_above(astuple(cheated.total), astuple(honest.total)), max(_above(*weeks), default=0.0)]
+
+
+def errors(run: Training, replay: Replay, peer: PeerId) -> list[float]:
+    """Compare credit with the examples trained on, the time up, and the bytes that peers got."""
+    book, up_s = replay.members[peer].book, TICK_S * sum(peer in up for up, _ in run.ticks)
+    served = book.record(b"", MONDAY, "").standings[TOTAL].unconfirmed.served_bytes
+    return _above(astuple(replay.row(peer).total), (book.saved.trained.get(TOTAL, 0), up_s, served))
+
+
+def measure(what: str, peers: int, seed: int, minutes: float) -> Iterable[tuple[str, list[float]]]:
+    if what == "cheats":
+        run = train("gossip", peers, seed, minutes)
+        honest = Replay(run).row()
+        for cheat in FORGERIES:
+            yield cheat, gains(honest, Replay(run, cheat).row())
+        yield "three friends", gains(honest, Replay(run, "inflated count", "three friends").row())
+        for name, change in BEHAVIOURS.items():
+            run = train("gossip", peers, seed, minutes, change)
+            yield name, gains(honest, Replay(run, "inflated count").row())
+        return
+    speeds = {f"speed {factor}": speed(factor) for factor in (0.25, 0.9, 4)} | {"mixed": mixed_speeds}
+    for name in {"strategies": STRATEGIES, "speeds": speeds, "churn": ["gossip"]}[what]:
+        strategy, changes = ("gossip", [speeds[name]]) if what == "speeds" else (name, [])
+        run = train(strategy, peers, seed, minutes, *changes, churn=0.3 * (what == "churn"))
+        replay = Replay(run)
+        for peer in [CHEATER] if name.startswith("speed") else run.world.hosts:
+            yield f"{name}: honest error", errors(run, replay, peer)
+        yield f"{name}: gain alone", gains(replay.row(), Replay(run, *ALONE).row())
+        yield f"{name}: gain with friends", gains(replay.row(), Replay(run, *TOGETHER).row())
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("what", choices=("cheats", "strategies", "speeds", "churn"))
+    parser.add_argument("--seeds", type=int, default=3)
+    parser.add_argument("--minutes", type=int, default=30)
+    parser.add_argument("--peers", type=int, nargs="+", default=[6, 16])
+    options = parser.parse_args()
+    for peers in options.peers:
+        found: dict[str, list[list[float]]] = {}
+        for seed in range(options.seeds):
+            with gc_disabled():
+                for name, values in measure(options.what, peers, seed, options.minutes):
+                    found.setdefault(name, []).append(values)
+        click.echo(
+            f"{peers} peers, least and most in %: examples, time on line, bytes served, examples in a week"
+        )
+        for name, rows in found.items():
+            spans = (f"{100 * min(one):+8.1f} {100 * max(one):+7.1f} |" for one in zip(*rows, strict=True))
+            click.echo(f"  {name:<36} {' '.join(spans)}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,215 @@
+"""The rules of credit, among members that train 10 examples a second."""
+
+from datetime import UTC, datetime
+from random import Random
+from xml.etree import ElementTree
+
+import pytest
+from msgspec.structs import replace
+
+from p2ptrain.control.badge import badge
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fetch, Note, Publish, Train
+from p2ptrain.protocol.errors import RemoteProtocolError
+from p2ptrain.protocol.types import OWN, PeerId, peer_text
+from p2ptrain.sim.host import peer_number
+from p2ptrain.swarm.credit.book import ReceiptBook, SavedCredit
+from p2ptrain.swarm.credit.collector import CreditCollector
+from p2ptrain.swarm.credit.receipts import TOTAL, WEEK_S, CreditRecord, Receipt, Standing, Tally, week_of
+from p2ptrain.swarm.credit.store import CreditStore, StoreChanges, week_name
+from p2ptrain.swarm.credit.views import CreditRow, Figures
+from tests.sim.credit import HUGE, MONDAY, STRANGERS, codec_of
+
+PEERS = ME, A, B, C, D, E, F = [peer_number(number) for number in range(7)]
+BLOB = "b" * 64
+
+
+class Swarm:
+    def __init__(self, steps: int = 0) -> None:
+        self.now = 0
+        self.members = {
+            peer: CreditCollector(
+                ReceiptBook(codec_of(peer), SavedCredit()),
+                CreditStore(2**20),
+                steps,
+                None,
+                lambda: MONDAY + self.now,
+            )
+            for peer in PEERS
+        }
+        for peer in PEERS:
+            self.feed(peer, inputs.TrainerReady(0, 0, 8, 64), Train(1))
+
+    def feed(self, peer: PeerId, event: inputs.Input, *effects: Effect) -> None:
+        self.members[peer].observe(self.now, event, list(effects))
+
+    def fetch(self, peer: PeerId, author: PeerId, blob: str, *effects: Effect) -> None:
+        self.feed(peer, inputs.TimerFired(""), Fetch(blob, 64, (author,), 1.0))
+        self.feed(peer, inputs.Fetched(blob, author), *effects)
+
+    def ask(self, *witnesses: PeerId, me: PeerId = ME) -> CreditRow:
+        member = self.members[me]
+        for peer in witnesses:
+            member.on_reply(peer, self.members[peer].reply(self.now, me, member.record(), is_connected=True))
+        member.record()
+        return member.view(self.now).row
+
+    def work(self, seconds: int, *witnesses: PeerId, me: PeerId = ME) -> CreditRow:
+        self.ask(*witnesses, me=me)
+        self.now += seconds
+        for peer in PEERS:
+            self.feed(peer, inputs.Trained(self.now, 10 * self.now, 1.0, seconds))
+        self.fetch(witnesses[0], me, blob := f"{self.now:064}", Adopt("", blob))
+        return self.ask(*witnesses, me=me)
+
+
+def receipt(author: PeerId, origin: PeerId = ME, tally: Tally = HUGE) -> bytes:
+    return codec_of(author).sign(Receipt(author, b"", MONDAY, origin, {TOTAL: Standing(tally, tally)}))
+
+
+def record(author: PeerId, *receipts: bytes, serial: int = 1, hidden: bool = False) -> bytes:
+    made = CreditRecord(
+        author, b"", MONDAY, serial, hidden=hidden, trained={TOTAL: 10**15}, receipts=receipts
+    )
+    return codec_of(author).sign(made)
+
+
+def store_of(*records: bytes, bytes_max: int = 2**20) -> CreditStore:
+    store = CreditStore(bytes_max, boot=1)
+    for raw in records:
+        store.learn(codec_of(ME).open_record(raw))
+    return store
+
+
+MIX = Combine("", "mix", ((0.5, OWN), (0.5, BLOB)))
+
+
+@pytest.mark.parametrize(
+    ("effects", "is_taken_in"),
+    [
+        ([MIX, Evaluate("", ("mix",))], False),
+        ([MIX, Adopt("", "mix")], True),
+        ([MIX, Publish("", "mix")], True),
+        ([MIX, Combine("", "mix", ((1.0, OWN),)), Adopt("", "mix")], False),
+        ([Combine("", OWN, ((1.0, OWN), (0.0, BLOB)))], False),
+    ],
+)
+def test_weights_are_taken_in_only_when_they_are_used(effects: list[Effect], is_taken_in: bool) -> None:
+    swarm = Swarm()
+    swarm.fetch(A, ME, BLOB, *effects)
+    assert swarm.members[A].notices == {ME: is_taken_in}
+
+
+def test_an_echo_earns_nothing() -> None:
+    swarm = Swarm()
+    swarm.feed(A, inputs.Published("", BLOB, 64))
+    swarm.fetch(A, ME, BLOB, Adopt("", BLOB))
+    assert swarm.members[A].notices == {}
+
+
+def test_a_pair_has_unconfirmed_figures() -> None:
+    row = Swarm().work(100, A)
+    assert (row.total, row.confirmed) == (Figures(1000, 100, 64), False)
+
+
+def test_new_witnesses_continue_and_old_ones_count_nothing_twice() -> None:
+    swarm = Swarm()
+    swarm.work(100, A, B, C)
+    row = swarm.work(50, D, E, F)
+    assert (row.total.examples, row.total.online_s, row.confirmed) == (1500, 150, True)
+    assert swarm.ask(A, B, C, A, B, C).total == row.total
+
+
+def test_time_off_line_does_not_count() -> None:
+    swarm = Swarm()
+    swarm.work(100, A)
+    swarm.feed(A, inputs.PeerDown(ME, ""))
+    swarm.now += 500
+    assert swarm.ask(A).total.online_s == 100
+
+
+@pytest.mark.parametrize("steps", [0, 100])
+def test_a_finished_swarm_gives_no_more_examples(steps: int) -> None:
+    swarm = Swarm(steps)
+    swarm.work(100, A)
+    swarm.feed(A, inputs.TimerFired(""), Note("finished"))
+    assert swarm.work(100, A).total.examples == 1000
+
+
+def test_old_weeks_are_dropped_but_stay_in_the_total() -> None:
+    swarm = Swarm()
+    for _ in range(12):
+        row = swarm.work(100, A)
+        swarm.feed(A, inputs.PeerDown(ME, ""))
+        swarm.now += WEEK_S
+    assert (row.total.examples, [week.examples for week in row.weeks.values()]) == (12_000, [1000] * 8)
+
+
+def test_weeks_have_their_iso_names() -> None:
+    for unix_s in range(MONDAY - 1, MONDAY + 700 * WEEK_S, WEEK_S // 2):
+        assert week_name(week_of(unix_s)) == f"{datetime.fromtimestamp(unix_s, UTC):%G-W%V}"
+
+
+@pytest.mark.parametrize(
+    "forged", [receipt(ME), receipt(STRANGERS[0]), receipt(A, B), receipt(A)[:-1] + b"\1", b""], ids=range(5)
+)
+def test_forged_receipts_are_refused(forged: bytes) -> None:
+    with pytest.raises(RemoteProtocolError):
+        store_of(record(ME, forged))
+
+
+def test_avoiding_honest_witnesses_earns_nothing() -> None:
+    honest = record(D, *(receipt(one, D, Tally(7)) for one in (A, B, C)))
+    rows = store_of(record(ME, receipt(A), receipt(A), receipt(B)), honest).table(MONDAY).rows
+    assert [row.total.examples for row in rows] == [7, 0]
+
+
+def test_a_witness_cannot_take_credit_back() -> None:
+    swarm = Swarm()
+    row = swarm.work(100, A, B, C)
+    with pytest.raises(RemoteProtocolError):
+        swarm.members[ME].book.take(A, receipt(A, ME, Tally()), MONDAY)
+    assert swarm.ask() == row
+
+
+def test_a_transfer_needs_both_keys_and_neither_adds_nor_copies() -> None:
+    swarm = Swarm()
+    swarm.work(100, A, B, C)
+    swarm.work(30, A, B, C, me=D)
+    old = swarm.members[ME].book
+    with pytest.raises(RemoteProtocolError):
+        ReceiptBook(codec_of(E), old.transfer(D))
+    for heir in (E, D):
+        swarm.members[heir].book = ReceiptBook(codec_of(heir), old.transfer(heir))
+        swarm.ask(A, me=heir)
+    (row,) = swarm.members[A].store.table(MONDAY).rows
+    assert (row.id, row.peer, row.total.examples) == (peer_text(ME), peer_text(D), 1000)
+
+
+def test_the_table_does_not_depend_on_the_order_of_records() -> None:
+    records = [
+        record(peer, receipt(F, peer, Tally(n)), serial=n // 2) for peer in PEERS[:4] for n in range(4)
+    ]
+    records.append(record(A, serial=2, hidden=True))
+    tables = [store_of(*Random(n).sample(records, len(records))).table(MONDAY, B.__eq__) for n in range(6)]
+    assert tables == [tables[0]] * 6
+    assert {row.id for row in tables[0].rows} == {peer_text(ME), peer_text(C)}
+
+
+def test_a_full_store_keeps_credit_and_opt_outs_and_lists_its_changes() -> None:
+    kept = record(ME, *map(receipt, (A, B, C))), record(A, hidden=True)
+    store = store_of(*kept, *(record(peer_number(n)) for n in range(10, 800)), bytes_max=700_000)
+    assert store.size_bytes <= 700_000
+    assert {ME, A} < set(store.records)
+    first = store.changes(StoreChanges())
+    last = store.changes(first)
+    assert [one.author for one in first.versions + last.versions] == list(store.records)
+    assert last.versions != store.changes(last).versions == ()
+    assert store.changes(replace(last, boot=2)) == first
+
+
+def test_names_stay_text_in_a_badge() -> None:
+    name = '"><script>&\0\uffff'
+    image = ElementTree.fromstring(badge(CreditRow("", "", name, "cpu", Figures(999_999)), name))
+    assert {part.tag.split("}")[1] for part in image.iter()} == {"svg", "title", "rect", "text"}
+    assert image.attrib["aria-label"].endswith("<script>&··: 1M examples (unconfirmed)")
