@@ -1,21 +1,34 @@
 """`invite`: create, list and revoke invites."""
 
 import shutil
+import sys
 from datetime import timedelta
-from ipaddress import ip_address
-from typing import TYPE_CHECKING
 
 import click
+from click.core import ParameterSource
+from msgspec.structs import replace
 
 from p2ptrain.cli.context import daemon_status, find_swarm, notify_daemon, pass_home
 from p2ptrain.cli.main import DefaultGroup
 from p2ptrain.cli.options import DURATION, swarm_option
-from p2ptrain.cli.output import json_option, plural, say, table, write_json
-from p2ptrain.daemon.home import Home
-from p2ptrain.protocol.types import PeerId, peer_from_text
+from p2ptrain.cli.output import LINE_CHARS_MAX, is_quiet, json_option, plural, say, table, warn, write_json
+from p2ptrain.control.api import Status
+from p2ptrain.control.install import install_command, install_note, join_command
+from p2ptrain.daemon.home import Home, modules_of
+from p2ptrain.daemon.invites import Invites
+from p2ptrain.daemon.owners import ensure_succession
+from p2ptrain.daemon.swarms import SwarmFolder, own_identity
+from p2ptrain.net.addresses import Address, is_public
+from p2ptrain.net.members.invite import Invite
+from p2ptrain.net.members.invite_link import make_link, read_invitation, valid_pages
+from p2ptrain.net.members.swarm_list import withdraw_listing
+from p2ptrain.net.members.swarm_state import Profile
+from p2ptrain.net.trust.certificates import Role, wall_clock
+from p2ptrain.protocol.errors import InviteError
+from p2ptrain.protocol.types import PeerId, clean, peer_from_text, peer_text
 
-if TYPE_CHECKING:
-    from p2ptrain.daemon.swarms import SwarmFolder
+ID_CHARS_MAX = 52
+"""Any longer text is taken for an invite."""
 
 
 @click.group(
@@ -30,7 +43,7 @@ def invite() -> None:
 
 @invite.command(
     epilog="\b\nExamples:\n  p2ptrain invite\n  p2ptrain invite --expires 2d --uses 5\n"
-    "  p2ptrain invite make friends --qr"
+    "  p2ptrain invite make friends --qr\n  p2ptrain invite --public --message"
 )
 @click.argument("name", required=False)
 @click.option("--expires", type=DURATION, default="7d", show_default=True, help="How long it is valid.")
@@ -48,45 +61,127 @@ def invite() -> None:
     show_default=True,
     help="Role of the new members. An issuer can also admit others.",
 )
+@click.option("--public", is_flag=True, help="For anyone: no expiry and no count, until you revoke it.")
+@click.option("--message", is_flag=True, help="Print the whole message even into a pipe or a file.")
 @click.option("--qr", is_flag=True, help="Also show a QR code.")
 @json_option
 @pass_home
 def make(
-    home: Home, name: str | None, expires: float, uses: int, role: str, qr: bool, json_file: str | None
+    home: Home,
+    name: str | None,
+    expires: float,
+    uses: int,
+    role: str,
+    public: bool,
+    message: bool,
+    qr: bool,
+    json_file: str | None,
 ) -> None:
-    """Create an invite. NAME is the swarm (default: the one joined last)."""
-    from p2ptrain.daemon.invites import Invites
-    from p2ptrain.daemon.reachability import is_only_here
-    from p2ptrain.net.trust.certificates import Role
-    from p2ptrain.net.trust.identity import Identity
+    """Create an invite. NAME is the swarm (default: the one joined last).
 
+    In a terminal, this prints a message that is ready to send. A pipe or a file gets only the invite.
+    """
     if expires <= 0:
         raise click.BadParameter("must be greater than zero", param_hint="--expires")
+    if public and role != "member":
+        raise click.UsageError("a public invite cannot make issuers.")
+    source = click.get_current_context().get_parameter_source
+    if public and source("uses") is not ParameterSource.DEFAULT:
+        raise click.UsageError("a public invite has no count; leave out --uses or --public.")
+    lifetime = None if public and source("expires") is ParameterSource.DEFAULT else timedelta(seconds=expires)
     folder = find_swarm(home, name)
-    addresses, absent = _reachability(home, folder)
-    node, lifetime = Identity.load(home.identity).peer, timedelta(seconds=expires)
-    created = Invites(folder).make(node, addresses, absent, lifetime, uses, Role(role))
-    until = created.expires_at
+    addresses, absent = reachability(home, folder)
+    before, invites = folder.state(), Invites(folder)
+    if public and folder.root() is not None:
+        say(ensure_succession(folder))
+    node = own_identity(home).peer
+    created = invites.make(node, addresses, absent, lifetime, None if public else uses, Role(role))
+    if invites.notice:
+        warn(invites.notice)
+    if invites.notice or folder.state() != before:
+        notify_daemon(home, folder)
+    status = daemon_status(home, folder)
+    text, link = invite_message(folder, created, status), link_of(folder, created)
     if json_file is not None:
-        result = {"invite": created.encode(), "expires": f"{until:%Y-%m-%dT%H:%M:%SZ}", "uses": uses}
-        write_json({**result, "addresses": list(addresses), "id": created.id}, json_file)
+        until = None if created.is_endless else f"{created.expires_at:%Y-%m-%dT%H:%M:%SZ}"
+        result = {"invite": created.encode(), "expires": until, "uses": None if public else uses}
+        write_json(
+            {**result, "addresses": addresses, "id": created.id, "link": link, "message": text}, json_file
+        )
         return
-    click.echo(created.encode())
+    if message or (sys.stdout.isatty() and not is_quiet()):
+        click.echo(f"{text}\n")
+    else:
+        click.echo(created.encode())
+        say(f"{validity(created)}\n{_reach(created, status)}\nfor a message to send, add --message")
     if qr:
-        _show_qr(created.encode())
-    say(f"valid for {plural(uses, 'computer')} until {until:%Y-%m-%d %H:%M} UTC")
-    say("to use it, run: p2ptrain join INVITE --start")
-    if created.role is Role.ISSUER:
-        say("or, on an always-on computer that should not train: p2ptrain bootstrap INVITE")
-    if is_only_here(addresses):
-        say("this invite works only on this computer: no network address is known")
-    elif not any(ip_address(entry.host).is_global for entry in created.entry_points):
-        say("this invite works only on your local network: no public address is known")
-    if daemon_status(home) is None and len({entry.peer for entry in created.entry_points}) == 1:
+        _show_qr(link or created.encode().upper())
+    say(f"to withdraw it: p2ptrain invite revoke {created.id}")
+    if status is None and {entry.peer for entry in created.entry_points} == {node}:
         say("others can join only while p2ptrain is running here: `p2ptrain start`")
 
 
-def _reachability(home: Home, folder: "SwarmFolder") -> tuple[tuple[str, ...], list[PeerId]]:
+def link_of(folder: SwarmFolder, invite: Invite) -> str | None:
+    """Return an invite's link, if the swarm has a page. A page's scripts must not see an issuer invite."""
+    pages = valid_pages((folder.swarm_state().profile or Profile()).pages)
+    return make_link(pages[0], invite) if pages and invite.role is Role.MEMBER else None
+
+
+def invite_message(folder: SwarmFolder, invite: Invite, status: Status | None) -> str:
+    """Write a message for someone who has never heard of p2ptrain. `join` accepts all of it."""
+    manifest, profile = folder.manifest(), folder.swarm_state().profile or Profile()
+    link = link_of(folder, invite)
+    how, command = "Join. You will see what it takes before you agree.", join_command(link or invite.encode())
+    if invite.role is Role.ISSUER:
+        how = (
+            "Admit and relay for the swarm, on a computer that is always on. To train too, use join instead."
+        )
+        command = f"p2ptrain bootstrap {invite.encode()} -d"
+    elif manifest.is_attached:
+        how = "Join, then run the training script. Ask the sender for it."
+    elif modules := modules_of(manifest):
+        how += f" Ask the sender for the code of {' and '.join(modules.values())}."
+    lines = [
+        f"Help train {manifest.name} (task: {manifest.task}) with p2ptrain: home computers train one model "
+        "together, and every member gets the result.",
+        *([profile.about] if profile.about else []),
+        "",
+        f"1. {install_note(*valid_pages([profile.source]))}",
+        f"   Linux, Windows:  {install_command('linux')}",
+        f"   macOS:           {install_command('macos')}",
+        f"2. {how}{' To look first, open the link in a browser.' if link else ''}",
+        f"   {command}",
+        "",
+        f"This invite is {validity(invite)}. {_reach(invite, status)}",
+    ]
+    return "\n".join(clean(line, LINE_CHARS_MAX) for line in lines)
+
+
+def validity(invite: Invite) -> str:
+    until = "it is withdrawn" if invite.is_endless else f"{invite.expires_at:%Y-%m-%d %H:%M} UTC"
+    return f"valid until {until}, for {'anyone' if invite.is_uncounted else plural(invite.uses, 'computer')}"
+
+
+def _reach(invite: Invite, status: Status | None) -> str:
+    """Say from where an invite works. A public address alone proves nothing: a firewall may block it."""
+    from p2ptrain.daemon.reachability import is_only_here
+
+    places = {str(Address(entry.host, entry.port)): entry for entry in invite.entry_points}
+    public = {place: peer_text(entry.peer) for place, entry in places.items() if is_public(entry.host)}
+    if not public:
+        where = "computer that made it" if is_only_here(tuple(places)) else "local network where it was made"
+        return f"It works only on the {where}: no public address is known."
+    if status is not None:
+        bootstraps = {peer.peer for peer in status.node.peers if peer.connected and not peer.trains}
+        for place, peer in public.items():
+            if status.outside.endswith(f" {place}"):
+                return f"It works over the internet, through {place}."
+            if peer in bootstraps:
+                return f"It should work over the internet: the bootstrap at {place} is online."
+    return f"It works over the internet only if {next(iter(public))} can be reached, which is not confirmed."
+
+
+def reachability(home: Home, folder: SwarmFolder) -> tuple[tuple[str, ...], list[PeerId]]:
     """Return this node's addresses and the unreachable peers, from the daemon if it is running."""
     from p2ptrain.daemon.config import load_config
     from p2ptrain.daemon.reachability import given_addresses
@@ -102,7 +197,7 @@ def _reachability(home: Home, folder: "SwarmFolder") -> tuple[tuple[str, ...], l
 def _show_qr(text: str) -> None:
     from p2ptrain.control.qr import draw_qr, width
 
-    drawn = draw_qr(text.upper())
+    drawn = draw_qr(text)
     click.echo(drawn, color=True)
     if shutil.get_terminal_size().columns < width(drawn):
         say(f"widen the window to {width(drawn)} columns so that the code can be scanned")
@@ -114,9 +209,6 @@ def _show_qr(text: str) -> None:
 @pass_home
 def list_(home: Home, name: str | None, json_file: str | None) -> None:
     """List the invites created on this computer. NAME is the swarm (default: the one joined last)."""
-    from p2ptrain.daemon.invites import Invites
-    from p2ptrain.net.trust.certificates import wall_clock
-
     invites = Invites(find_swarm(home, name)).listed(wall_clock())
     if json_file is not None:
         write_json({"invites": invites}, json_file)
@@ -127,7 +219,10 @@ def list_(home: Home, name: str | None, json_file: str | None) -> None:
     rows = [["ID", "STATE", "USED", "LEFT", "EXPIRES"]]
     for entry in invites:
         expires = entry.expires.replace("T", " ").replace("Z", " UTC")
-        rows.append([entry.id, entry.state, f"{entry.used} of {entry.uses}", str(entry.left), expires])
+        counts = [f"{entry.used} of {entry.uses}", str(entry.left)]
+        if entry.uncounted:
+            counts = [str(entry.used), "any" if entry.state == "open" else "0"]
+        rows.append([entry.id, entry.state, *counts, "never" if entry.endless else expires])
     click.echo(table(rows, right="  rr"))
 
 
@@ -136,9 +231,19 @@ def list_(home: Home, name: str | None, json_file: str | None) -> None:
 @swarm_option
 @pass_home
 def revoke(home: Home, id_: str, name: str | None) -> None:
-    """Revoke an invite by its ID or full text. Members that already used it remain."""
-    from p2ptrain.daemon.invites import Invites
-
+    """Revoke an invite by its ID, link or full text. Members that already used it remain."""
     folder = find_swarm(home, name)
-    say(f"revoked the invite {Invites(folder).revoke(id_)}")
+    if len(id_) > ID_CHARS_MAX or "/" in id_:
+        invitation = read_invitation(id_)
+        if invitation.invite is None:
+            raise InviteError("this link holds no complete invite", "use its ID from `p2ptrain invite list`")
+        id_ = invitation.invite.encode()
+    invites, before = Invites(folder), folder.swarm_state().profile
+    revoked = invites.revoke(id_)
+    say(invites.notice or f"revoked the invite {revoked}")
+    if (root := folder.root()) and folder.swarm_state().profile != before:
+        folder.decide(
+            lambda state: replace(state, listing=withdraw_listing(root, state.listing, wall_clock()))
+        )
+        say("the page and the lists no longer offer an invite; `p2ptrain publish --open` creates a new one")
     notify_daemon(home, folder)

@@ -16,9 +16,10 @@ from msgspec.structs import replace
 from p2ptrain import strategies
 from p2ptrain.cli import own_data
 from p2ptrain.cli.context import daemon_status, pass_home, warn_if_missing
+from p2ptrain.cli.invite import validity
 from p2ptrain.cli.list_sources import ListSources
 from p2ptrain.cli.options import remembered_data_option, trust_option, yes_option
-from p2ptrain.cli.output import LINE_CHARS_MAX, plural, say, table, warn
+from p2ptrain.cli.output import LINE_CHARS_MAX, say, table, warn
 from p2ptrain.cli.progress import waiting
 from p2ptrain.cli.start import STOP_TIMEOUT_S, start, stop
 from p2ptrain.cli.task import catalogue, data_label
@@ -32,6 +33,7 @@ from p2ptrain.net.members.admission import Welcome
 from p2ptrain.net.members.invite import Invite
 from p2ptrain.net.members.invite_link import ID_CHARS, TEXT_CHARS_MAX, Invitation, read_invitation
 from p2ptrain.net.members.join import join as join_by_invite
+from p2ptrain.net.members.swarm_state import Profile, read_state
 from p2ptrain.net.members.web import resolve
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
@@ -298,7 +300,7 @@ def redeem_invite(invite: Invite, identity: Identity) -> Welcome:
     where = list(dict.fromkeys(str(Address(entry.host, entry.port)) for entry in invite.entry_points))
     more = f" and {len(where) - ADDRESSES_SHOWN} more" if len(where) > ADDRESSES_SHOWN else ""
     say(f"  contacting   {', '.join(where[:ADDRESSES_SHOWN])}{more}")
-    say(f"  valid until  {invite.expires_at:%Y-%m-%d %H:%M} UTC, for {plural(invite.uses, 'computer')}")
+    say(f"  invite       {validity(invite)}")
     with waiting("asking to join"):
         return asyncio.run(join_by_invite(invite, identity, partial(is_dialable, loopback=True)))
 
@@ -328,11 +330,14 @@ def confirm_membership(
     about = f": {listed.title}; data: {data_label(listed.needs)}" if listed else ", a module you must install"
     show = warn if ask else say  # users must see what they agree to, even with `-q`
     show(f"  swarm        {clean(manifest.name)} ({welcome.membership.swarm.hex()[:8]})")
+    profile = read_state(welcome.membership.root_key, welcome.state).profile
+    if profile and profile.about:
+        show(f"  about        {clean(profile.about, LINE_CHARS_MAX)}")
     show(f"  trains       {task}{about}")
     for line in own_data.describe(manifest):
         show(line)
     show(f"  strategy     {strategy}: see `p2ptrain strategy show {strategy}`")
-    for line in _terms(config or Config(), identity):
+    for line in _terms(config or Config(), identity, profile):
         show(line)
     if plan and not manifest.is_attached:
         show(f"  then         {plan}")
@@ -347,7 +352,7 @@ def confirm_membership(
     return data
 
 
-def _terms(config: Config, identity: Identity) -> list[str]:
+def _terms(config: Config, identity: Identity, profile: Profile | None) -> list[str]:
     """Describe what membership takes and gives, under this computer's own limits."""
     limits = config.limits
     duty = min(limits.duty, limits.in_use.duty)
@@ -362,13 +367,19 @@ def _terms(config: Config, identity: Identity) -> list[str]:
     if limits.per_day:
         traffic = f"at most {limits.per_day} a day"
     name = config.name or nickname(identity.peer)
-    return [
+    licence = f" ({clean(profile.licence, LINE_CHARS_MAX)})" if profile and profile.licence else ""
+    lines = [
         f"  you give     computing time: at most {duty} while you use this computer{battery}",
         f"               traffic: {traffic}; see `p2ptrain config list`",
-        "  you get      the model that all members train: `p2ptrain try`, `p2ptrain export`",
+        f"  you get      the model that all members train{licence}: `p2ptrain try`, `p2ptrain export`",
         f"  others see   your IP address, the name {name}, your training results; never files or programs",
-        "               a public swarm's page shows that name and your contribution to anyone",
     ]
+    if profile is not None:
+        lines.append(
+            "  in public    that name and your contribution, unless: `p2ptrain config set credit false`"
+        )
+        lines.append("               your IP address, if new members can join through this computer")
+    return lines
 
 
 def save_membership(

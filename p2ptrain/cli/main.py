@@ -30,8 +30,11 @@ COMMANDS = {
     "status": ("status", "Show what the daemon is doing, and why."),
     "top": ("top", "Open the dashboard: curves, peers, network and settings."),
     "logs": ("logs", "Show the daemon's log."),
-    "join": ("join", "Join a swarm by invite or on the local network."),
+    "join": ("join", "Join a swarm by link, by invite or on the local network."),
+    "swarms": ("swarms", "Find public swarms."),
     "invite": ("invite", "Invite others to your swarm."),
+    "publish": ("publish", "Describe your swarm in public, and let anyone join."),
+    "unpublish": ("publish", "Make your swarm private again."),
     "peers": ("peers", "List, ban or rename peers."),
     "swarm": ("swarm", "Manage swarms and their members."),
     "export": ("export", "Export the trained weights with a model card."),
@@ -40,6 +43,7 @@ COMMANDS = {
     "report": ("report", "Write an HTML report on a swarm."),
     "page": ("page", "Open the swarm's web page in your browser."),
     "history": ("logs", "Show the training history."),
+    "credit": ("credit", "Show what members have contributed."),
     "task": ("task", "List, create, check and run tasks."),
     "strategies": ("strategy", "Describe the built-in strategies and their settings."),
     "strategy": ("strategy", "Inspect a strategy, or check your own."),
@@ -76,7 +80,7 @@ EPILOG = """\b
 Examples:
   p2ptrain demo                     watch three local daemons train together
   p2ptrain start                    train; `p2ptrain invite` lets others join
-  p2ptrain join p2pt1… --start      join a swarm that you were invited to
+  p2ptrain join LINK                join a swarm that you were invited to
 
 Run `p2ptrain help COMMAND` for details, or `p2ptrain help exit-codes`.
 """
@@ -115,6 +119,8 @@ def summary(text: str) -> str:
 
 def _leaves(command: click.Command) -> Iterator[click.Command]:
     if isinstance(command, click.Group):
+        if command.invoke_without_command:
+            yield command
         for inner in command.commands.values():
             yield from _leaves(inner)
     else:

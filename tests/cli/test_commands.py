@@ -18,12 +18,14 @@ ROOT = Path(__file__).parents[2]
 
 
 def leaves(group: click.Group, *path: str) -> Iterator[tuple[tuple[str, ...], click.Command]]:
-    """Yield every command that is not a group, with its path."""
+    """Yield every command that runs by itself, with its path."""
     context = click.Context(group)
     for name in group.list_commands(context):
         command = group.get_command(context, name)
         assert command is not None
         if isinstance(command, click.Group):
+            if command.invoke_without_command:
+                yield (*path, name), command
             yield from leaves(command, *path, name)
         else:
             yield (*path, name), command
@@ -94,7 +96,7 @@ def test_docs_mention_only_commands_and_options_that_exist(page: Path) -> None:
     mentioned = re.findall(r"`p2ptrain ([a-z][^`]*[^` ])`", "".join(parts[::2]))
     mentioned += re.findall(r"^(?:.*(?:&&|\$) )?p2ptrain ([a-z].*)", "\n".join(parts[1::2]), re.MULTILINE)
     for line in mentioned:
-        words = re.split(r"\s{2,}|\s#| && | \| ", line)[0].split()
+        words = shlex.split(re.split(r"\s{2,}|\s#| && | \| ", line)[0])
         named = next((n for n in range(len(words), 0, -1) if tuple(words[:n]) in KNOWN), 0)
         if not named:
             assert any(path[:-1] == tuple(words) for path in KNOWN), f"there is no `p2ptrain {line}`"

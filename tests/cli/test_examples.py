@@ -49,6 +49,7 @@ ELSEWHERE = {
     "status --watch --json": "test_watch.py",
     "strategy check": "tests/sim/test_own_strategy.py: it simulates for half a minute",
     "swarm admit": "test_lan.py: needs a join request",
+    "swarms --from": "test_swarms.py: needs a web server",
     "task check fashion": "test_task.py; the example beside it is run",
     "task compare": "test_task_compare.py",
     "top": "tests/tui: needs a terminal",

@@ -23,7 +23,7 @@ def test_the_subcommand_and_the_swarm_name_are_optional(founder: Home) -> None:
     ]
     assert len({decode_invite(text).key for text in texts}) == 3
     made = founder.call("invite", "--expires", "2h", "--uses", "3", "--json").json
-    assert {"schema", "invite", "expires", "uses", "addresses", "id"} == set(made)
+    assert {"schema", "invite", "expires", "uses", "addresses", "id", "link", "message"} == set(made)
     assert decode_invite(made["invite"]).id == made["id"]
 
 

@@ -12,16 +12,18 @@ import pytest
 from click.testing import CliRunner
 
 from p2ptrain import strategies
-from p2ptrain.cli.join import confirm_membership, save_membership
+from p2ptrain.cli.join import confirm_membership, prompt_for_invite, save_membership
 from p2ptrain.daemon.home import find_home
 from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.net.members.admission import Welcome
-from p2ptrain.net.members.invite import EntryPoint, create_invite
+from p2ptrain.net.members.invite import EntryPoint, create_invite, decode_invite
+from p2ptrain.net.members.invite_link import encode_entry_points, make_link, page_url
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import peer_from_text
 from tests.daemon.conftest import MakeHome, homes_in
 from tests.daemon.helpers import PACED, Home, Outcome
+from tests.net.web_site import WebSite
 
 
 @pytest.fixture(scope="module")
@@ -226,3 +228,92 @@ def test_a_missing_strategy_is_reported(issuer: Home, guest: Home, monkeypatch: 
     monkeypatch.setattr(strategies, "names", lambda: ["restart"])
     outcome = guest.join(issuer.invite())
     assert_refused(guest, outcome, 2, "`gossip`")
+
+
+# -- links, and starting ---------------------------------------------------------------------------
+
+
+@pytest.fixture
+def started(monkeypatch: pytest.MonkeyPatch) -> list[list[str]]:
+    """The commands that would run in the background. `first_contribution.py` runs a real one."""
+    commands: list[list[str]] = []
+    monkeypatch.setattr("p2ptrain.cli.start.start_detached", lambda _, args: commands.append(args))
+    return commands
+
+
+@pytest.fixture
+def link(issuer: Home, site: WebSite) -> str:
+    """A link whose entry points only its page knows."""
+    invite = decode_invite(issuer.invite())
+    site.replies[f"{page_url('', invite.swarm)}/entry-points"] = encode_entry_points(invite.entry_points)
+    return make_link(site.url, msgspec.structs.replace(invite, entry_points=()))
+
+
+def test_a_link_starts_training_but_a_scripts_word_does_not(
+    issuer: Home, guest: Home, link: str, started: list[list[str]]
+) -> None:
+    assert guest.join(issuer.invite()).code == 0
+    assert guest.call("join", link, "--yes", "--no-start", "--trust", PACED).code == 0
+    assert started == []
+    assert "runs in the background" in guest.join(link).err
+    assert [args[:2] for args in started] == [["start", issuer.folder.swarm.hex()]]
+
+
+def test_one_question_states_the_users_own_limits(
+    issuer: Home, guest: Home, started: list[list[str]]
+) -> None:
+    guest.call("config", "set", "limits.duty", "20%")
+    args = ("join", issuer.invite(), "--trust", PACED)
+    assert (guest.call(*args, stdin="n\n").code, started) == (130, [])
+    before, _ = guest.call(*args, stdin="\n").err.split("?")
+    assert all(words in before for words in ("20%", "you get", "background"))
+    assert len(started) == 1
+
+
+def test_a_pasted_message_does_not_answer_the_question(issuer: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    message = issuer.call("invite", "--message").out
+    ours, theirs = pytest.importorskip("pty").openpty()
+    with open(ours, "wb", buffering=0) as keyboard, open(theirs) as terminal:
+        monkeypatch.setattr("sys.stdin", terminal)
+        keyboard.write(message.encode())
+        assert prompt_for_invite().invite == decode_invite(message)
+        keyboard.write(b"n\n")
+        assert terminal.readline() == "n\n"
+
+
+def test_a_running_daemon_is_switched_only_with_consent(
+    guest: Home, link: str, started: list[list[str]]
+) -> None:
+    guest.found("--name", "mine")
+    guest.start_paused()
+    assert "`mine` is saved and stopped" in guest.call("join", link, stdin="n\n").err
+    assert guest.now().swarm.name == "mine"
+    assert guest.join(link).code == 0
+    assert (guest.wait(), len(started)) == (0, 1)
+
+
+@pytest.mark.thorough
+def test_a_running_bootstrap_is_left_alone(guest: Home, link: str, started: list[list[str]]) -> None:
+    guest.found("--name", "mine")
+    guest.start("bootstrap")
+    assert "`p2ptrain stop`, then" in guest.join(link).err
+    assert (guest.now().swarm.name, started) == ("mine", [])
+
+
+def test_a_founders_own_link_changes_nothing(issuer: Home, link: str) -> None:
+    before = issuer.folder.membership()
+    assert issuer.join(link).code == 0
+    assert issuer.folder.membership() == before
+
+
+def test_a_listed_swarm_admits_by_its_id_until_it_is_unpublished(
+    issuer: Home, guest: Home, tmp_path: Path, started: list[list[str]]
+) -> None:
+    issuer.call("publish", "--list", "--yes", "--about", "for science")
+    issuer.call("swarms", "--write", tmp_path / "list")
+    id_ = guest.call("swarms", "--from", tmp_path / "list").out.splitlines()[1].split()[0]
+    assert "for science" in guest.join(id_).err
+    assert len(started) == 1
+    guest.call("swarm", "leave", id_, "--yes")
+    issuer.call("unpublish", "--yes")
+    assert_refused(guest, guest.join(id_), 4, "revoked")

@@ -87,8 +87,13 @@ class ListedSwarm(Struct, frozen=True):
     listing: Listing
     entry: ListEntry
 
+    @property
+    def seen(self) -> int:
+        """The last sign of life. Signing the listing was one."""
+        return max(self.entry.seen, self.listing.version)
+
     def is_stale(self, now: datetime) -> bool:
-        return self.entry.seen < (now - STALE_AFTER).timestamp()
+        return self.seen < (now - STALE_AFTER).timestamp()
 
     def invitation(self) -> Invitation:
         """Return the way into this swarm. Raises InviteError if it has withdrawn."""
@@ -118,6 +123,12 @@ def sign_listing(root: Root, listing: Listing, before: bytes, now: datetime) -> 
     if len(signed) > LISTING_BYTES_MAX:
         raise ConfigError("the swarm's description is too long for a list", "shorten --about")
     return signed
+
+
+def withdraw_listing(root: Root, before: bytes, now: datetime) -> bytes:
+    """Return the withdrawal of a listing. A swarm that was never listed needs none."""
+    previous = verify_entry(ListEntry(before))
+    return sign_listing(root, Listing(), before, now) if previous and previous.listing.profile else before
 
 
 def verify_entry(entry: ListEntry) -> ListedSwarm | None:
@@ -181,7 +192,7 @@ def read_list(data: bytes, now: datetime) -> SwarmList:
     for raw in body.swarms:
         with suppress(*UNREADABLE):
             found = verify_entry(msgspec.json.decode(raw, type=ListEntry))
-            if found is not None and found.entry.seen <= latest:
+            if found is not None and found.seen <= latest:
                 swarms.append(found)
     return SwarmList(peer_text(writer), body.written, merge(swarms), len(body.swarms) - len(swarms))
 
@@ -194,4 +205,4 @@ def merge(swarms: Iterable[ListedSwarm]) -> list[ListedSwarm]:
         return listing.version, listing.profile is None, swarm.entry.seen, msgspec.json.encode(swarm.entry)
 
     newest = {swarm.swarm: swarm for swarm in sorted(swarms, key=rank)}
-    return sorted(newest.values(), key=lambda one: (-(one.entry.seen or one.listing.version), one.swarm))
+    return sorted(newest.values(), key=lambda one: (-one.seen, one.swarm))
