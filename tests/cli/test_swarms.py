@@ -139,7 +139,7 @@ def test_a_withdrawn_listing_cannot_be_replayed(how: str, founder: Home, home: H
         file.write_bytes(own_list(WRITER, listing, wall_clock(), 1, ()))
         assert abouts(home, "--from", file) == []
     assert "withdrawn" in home.call("join", founder.folder.path.name, "--yes").err
-    publish(founder, "--open", "--list")
+    publish(founder, "--open", "--list", "--about", "first")
     file.write_bytes(served(founder))
     assert abouts(home) == ["first"]
 
