@@ -181,6 +181,9 @@ class SwarmNetwork:
         self._background.start(self.keeper.run())
         if self.manager.state.succession is not None:
             self._background.start(self._dial_former())
+            # Many members may have left, but the one that admitted this node and the bootstraps rarely have.
+            for peer, _ in (*self.contacts.some(bool, 1), *self.contacts.some(lambda one: not one.trains, 2)):
+                self._background.start(self.transport.dial(peer))
         self._background.start(connect_when_clock_is_set(self._valid_from, self._dial_known))
         self.nat.start()
 

@@ -99,8 +99,9 @@ class WeightKeeper:
 
     @property
     def offers(self) -> tuple[Offer, ...]:
-        """The weights that are kept here, newest first."""
-        return tuple({one.offer.blob: one.offer for one in reversed(self._copies)}.values())
+        """The weights that are kept here, each with its lowest claim, so that no liar can talk them down."""
+        offers = sorted((one.offer for one in self._copies), key=lambda one: -one.loss)
+        return tuple({one.blob: one for one in offers}.values())
 
     def routes(self) -> list[web.RouteDef]:
         return [web.get(KEPT_PATH, self._serve, allow_head=False)]

@@ -78,7 +78,7 @@ class Computer(network.Host):
     def __init__(self, world: "World", number: int) -> None:
         rng = Random(f"{world.seed} computer {number}")
         upload = 10 ** rng.uniform(5.3, 7.0)  # 1.6 to 80 Mbit/s
-        super().__init__(world.network, f"pc{number}", f"{20 + number}.0.0.2", upload)
+        super().__init__(world.network, f"pc{number}", f"{20 + number % 64}.{number // 64}.0.2", upload)
         self.world = world
         self.rng = rng
         self.home = Home(world.folder / self.name)
@@ -91,6 +91,7 @@ class Computer(network.Host):
         self.node: Node | None = None
         self.signed: dict[tuple[int, int], Seconds] = {}
         self.starts = 0
+        self.mode = StartMode.TRAIN
         self._config = Config(
             name=self.name,
             network=NetworkSettings(listen=self.ip, lan=False),
@@ -128,7 +129,7 @@ class Computer(network.Host):
         self.process.run(self._live(self.process))
 
     async def _live(self, process: Process) -> None:
-        self.daemon = Daemon(self.home, self.folder, self._config, StartMode.TRAIN, sensors=NoSensors())
+        self.daemon = Daemon(self.home, self.folder, self._config, self.mode, sensors=NoSensors())
         try:
             await self.daemon.run()
         finally:
@@ -212,12 +213,14 @@ class World:
 
     trace: a hash of every node's inputs and effects.
     notes: event counts by name.
+    skipped_s, speed: the calendar shows the loop's time, multiplied by `speed`, plus `skipped_s`.
     """
 
     def __init__(self, seed: int, peers: int, folder: Path, *, real: bool = False) -> None:
         self.seed = seed
         self.folder = folder
         self.real = real
+        self.skipped_s, self.speed = 0.0, 1.0
         self.loop = VirtualLoop()
         self.network = network.Network(self.loop, Random(f"{seed} network"), (0.004, 0.12))
         self.trace = hashlib.blake2b(digest_size=8)
@@ -335,7 +338,7 @@ def _clock(world: World, base: datetime) -> type[datetime]:
     class Clock(datetime):
         @classmethod
         def now(cls, tz: Any = None) -> datetime:
-            return base + timedelta(seconds=world.loop.time())
+            return base + timedelta(seconds=world.skipped_s + world.speed * world.loop.time())
 
     return Clock
 

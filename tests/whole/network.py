@@ -38,7 +38,10 @@ Segment = bytes | str
 
 
 class Host:
-    """A computer on the network. `upload` is in bytes per second; `side` is its network partition."""
+    """A computer on the network. `upload` is in bytes per second; `side` is its network partition.
+
+    A host `behind_nat` drops all incoming connections, so not even hole punching reaches it.
+    """
 
     def __init__(self, network: "Network", name: str, ip: str, upload: float) -> None:
         self.network = network
@@ -47,6 +50,7 @@ class Host:
         self.upload = upload
         self.on = True
         self.side = 0
+        self.behind_nat = False
         self.listening: dict[int, MemorySocket] = {}
         self.uplink_free_at = 0.0
         self._ports = itertools.count(EPHEMERAL_FIRST)
@@ -272,7 +276,11 @@ class MemorySocket:
             return
         local = address[0].startswith("127.") or address[0] == self.host.ip
         there = self.host if local else self.network.hosts.get(address[0])
-        if there is not None and not self.network.blocked(self.host, there):
+        if (
+            there is not None
+            and (local or not there.behind_nat)
+            and not self.network.blocked(self.host, there)
+        ):
             loop.bring(now + self.network.latency(self.host, there), self._reach, (there, address))
         loop.bring(now + wait_s, self._send_syn, (address, 2 * wait_s))
 
