@@ -215,6 +215,15 @@ class SwarmNetwork:
         """The description of this node's data that peers see."""
         return self._contact.data
 
+    def set_trains(self, trains: bool) -> None:
+        if trains != self._contact.trains:
+            self._announce(replace(self._contact, trains=trains))
+
+    @property
+    def can_relay(self) -> bool:
+        """Whether the user allows relaying, and members have reached this node directly."""
+        return self._config.relay and self.nat.is_reachable
+
     def describe_data(self, data: str) -> None:
         if data != self._contact.data:
             self._announce(replace(self._contact, data=data))

@@ -344,6 +344,10 @@ class NatTraversal:
         return "" if self._is_loopback else self._reachability.router.words
 
     @property
+    def is_reachable(self) -> bool:
+        return self._reachability.is_reachable
+
+    @property
     def port_state(self) -> PortState:
         return self._reachability.router
 

@@ -84,7 +84,7 @@ class WeightKeeper:
         self, folder: SwarmFolder, rules: Callable[[], SuccessionRules | None], *, trains: bool
     ) -> None:
         self.driver: Driver
-        self._folder, self._rules, self._trains = folder, rules, trains
+        self._folder, self._rules, self.trains = folder, rules, trains
         self._me, self._manifest = folder.membership().member.peer, folder.manifest()
         self._copies = kept_copies(folder)
         self._ready: inputs.TrainerReady | None = None
@@ -102,6 +102,11 @@ class WeightKeeper:
         """The weights that are kept here, each with its lowest claim, so that no liar can talk them down."""
         offers = sorted((one.offer for one in self._copies), key=lambda one: -one.loss)
         return tuple({one.blob: one for one in offers}.values())
+
+    @property
+    def is_enabled(self) -> bool:
+        """Whether this swarm keeps weights at all."""
+        return bool(self._bytes_max)
 
     def routes(self) -> list[web.RouteDef]:
         return [web.get(KEPT_PATH, self._serve, allow_head=False)]
@@ -127,8 +132,7 @@ class WeightKeeper:
 
     async def run(self) -> None:
         try:
-            if not self._trains:
-                self._background.start(self._keep_shared_files())
+            self._background.start(self._keep_shared_files())
             while True:
                 await asyncio.sleep(ROUND_S)
                 if self._bytes_max:
@@ -152,7 +156,7 @@ class WeightKeeper:
 
     @property
     def _loss(self) -> float:
-        return min((one.offer.loss for one in self._copies), default=math.inf)
+        return min((one.offer.loss for one in self._copies if one.is_evaluated), default=math.inf)
 
     def _reported(self, peer: PeerId) -> Offer | None:
         entry = self.driver.node.ledger.of(peer)
@@ -166,22 +170,22 @@ class WeightKeeper:
     # -- copying -------------------------------------------------------------------------------------
 
     def _keep_own(self) -> None:
-        offer = self._reported(self._me)
+        offer = self._reported(self._me) if self.trains else None
         if offer is not None and offer.loss < self._loss and offer.size_bytes <= self._bytes_max:
             with suppress(OSError):  # it was dropped meanwhile, or the disk is full
                 swarm_files.link(self._folder.blobs / offer.blob, self._folder.kept / offer.blob)
-                self._store([KeptCopy(offer)])
+                self._store_best(offer)
 
     def _next_peer(self) -> PeerId | None:
         """Return the due peer that has waited longest. Ranking by claims would let a liar take every turn."""
         if now() < self._rest_until or len(self._fetching) >= DOWNLOADS_MAX:
             return None
-        if self._trains and (self._ready is None or self.driver.node.state in (State.PAUSED, State.STARTING)):
+        if self.trains and (self._ready is None or self.driver.node.state in (State.PAUSED, State.STARTING)):
             return None
         due = []
         for peer in self.driver.transport.connected:
             (at, before), offer = self._asked.get(peer, (-math.inf, None)), self._reported(peer)
-            has_news = offer is not None and offer != before and (not self._trains or offer.loss < self._loss)
+            has_news = offer is not None and offer != before and (not self.trains or offer.loss < self._loss)
             if (has_news or now() - at >= ASK_AGAIN_S) and peer not in self._fetching.values():
                 due.append((at, peer))
         return min(due)[1] if due else None
@@ -198,11 +202,11 @@ class WeightKeeper:
         return sorted((one for one in offers if one.size_bytes <= self._bytes_max), key=lambda one: one.loss)
 
     async def _copy_from(self, peer: PeerId) -> None:
-        for offer in (await self._offers_of(peer))[: None if self._trains else 1]:
+        for offer in (await self._offers_of(peer))[: None if self.trains else 1]:
             await self._consider(peer, offer)
 
     async def _consider(self, peer: PeerId, offer: Offer) -> None:
-        is_useless = self._trains and (offer.loss >= self._loss or offer.blob in self._evaluated)
+        is_useless = self.trains and (offer.loss >= self._loss or offer.blob in self._evaluated)
         if is_useless or offer.blob in self._fetching:
             return
         path, file = self.driver.transport.path_to(peer), self._folder.kept / offer.blob
@@ -213,11 +217,11 @@ class WeightKeeper:
                 self._rest_until = now() + min(REST_MAX_S, offer.size_bytes / BYTES_PER_S)
             if file.stat().st_size != offer.size_bytes or _is_partial(file):
                 raise WeightsError("they are not the full weights that were offered")
-            if not self._trains:
+            if not self.trains:
                 network = network_of(path.address.host if path and path.address else None)
                 self._store(with_copy(self._copies, KeptCopy(offer, peer, network)))
             elif (loss := (await self._evaluate(offer.blob))[0]) < self._loss:
-                self._store([KeptCopy(replace(offer, loss=loss), peer)])
+                self._store_best(replace(offer, loss=loss), peer)
         except (OSError, P2PTrainError) as error:
             logger.debug("the best weights were not copied: %s", error)
         finally:
@@ -240,6 +244,14 @@ class WeightKeeper:
             lambda liar, error: self.driver.offended(liar, error.offence, error.detail),
         )
 
+    def _store_best(self, offer: Offer, sponsor: bytes = b"") -> None:
+        """Replace the evaluated copy. Those from a time without a trainer stay until they are evaluated."""
+        self._store([*self._unevaluated[1 - COPIES_MAX :], KeptCopy(offer, sponsor, is_evaluated=True)])
+
+    @property
+    def _unevaluated(self) -> list[KeptCopy]:
+        return [one for one in self._copies if not one.is_evaluated and one.offer.blob not in self._evaluated]
+
     def _store(self, copies: list[KeptCopy]) -> None:
         write_private(self._folder.kept / "index", msgspec.msgpack.encode(copies))
         self._copies = copies
@@ -258,7 +270,7 @@ class WeightKeeper:
         wanted = _references(msgspec.json.encode(self._manifest.task_config))
         while wanted:
             await asyncio.sleep(ROUND_S)
-            for blob, size_bytes in [one for one in wanted if one[1] <= self._bytes_max]:
+            for blob, size_bytes in [one for one in wanted if one[1] <= self._bytes_max and not self.trains]:
                 with suppress(OSError, P2PTrainError):
                     await self._fetch(
                         list(self.driver.transport.connected), blob, size_bytes, self._folder.files
@@ -273,10 +285,11 @@ class WeightKeeper:
         """Adopt the best kept weights if they beat the local ones, and then let the strategy start."""
         with suppress(OSError, P2PTrainError):
             await self._collect()
-            if self._copies and not 0 < self._manifest.steps <= ready.step:
-                best = self._copies[0].offer
+            copy = next((one for one in self._copies if one.is_evaluated), None)
+            if copy and not 0 < self._manifest.steps <= ready.step:
+                best = copy.offer
                 kept, own = await self._evaluate(best.blob, OWN)
-                is_own = ready.step > 0 and not self._copies[0].sponsor
+                is_own = ready.step > 0 and not copy.sponsor
                 if not is_own and kept + (BEHIND * abs(kept) if ready.step else 0.0) < own:
                     await self._request(best.blob, lambda tag, ref: Adopt(tag, ref, OptimizerState.RESET))
                     logger.info(
@@ -291,7 +304,7 @@ class WeightKeeper:
     async def _collect(self) -> None:
         """Try the offers of the first peers that connect, the lowest claim first."""
         transport, deadline = self.driver.transport, now() + MEET_S
-        offers: list[tuple[PeerId, Offer]] = []
+        offers = [(self._me, one.offer) for one in self._unevaluated]
 
         async def add(peer: PeerId) -> None:
             offers.extend([(peer, offer) for offer in await self._offers_of(peer)])

@@ -108,7 +108,7 @@ def test_a_member_invite_does_not_let_it_admit(founder: Home, homes: MakeHome) -
     assert "p2ptrain swarm delegate" in (bootstrap.home / "start.log").read_text()
     assert founder.terminate() == 0  # saves its contacts
     wait_for_contact(founder, bootstrap)
-    assert issuers_of(founder.invite()) == [peer_of(founder)]
+    assert issuers_of(founder.invite()) == [peer_of(bootstrap), peer_of(founder)], "it forwards requests"
 
 
 def test_an_invite_survives_the_loss_of_a_bootstrap_node(founder: Home, homes: MakeHome) -> None:

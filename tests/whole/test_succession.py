@@ -47,7 +47,7 @@ def plant(computer: Computer, value: float, claim: float) -> None:
     """Make a running member offer the point (value, value, …) with any claim."""
     computer.folder.kept.mkdir(exist_ok=True)
     blob = _Blobs(computer.folder.kept).put((value,) * SIZE)
-    computer.daemon._network.keeper._store([KeptCopy(Offer(blob, BLOB_BYTES, claim))])
+    computer.daemon._network.keeper._store([KeptCopy(Offer(blob, BLOB_BYTES, claim), is_evaluated=True)])
 
 
 def test_a_plain_bootstrap_forwards_to_a_founder_behind_nat_after_dead_addresses() -> None:

@@ -51,6 +51,7 @@ class KeptCopy(Struct, frozen=True):
     offer: Offer
     sponsor: bytes = b""
     network: str = ""
+    is_evaluated: bool = False
 
 
 def with_copy(copies: Iterable[KeptCopy], new: KeptCopy) -> list[KeptCopy]:
