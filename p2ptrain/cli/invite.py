@@ -2,13 +2,14 @@
 
 import shutil
 import sys
+import time
 from datetime import timedelta
 
 import click
 from click.core import ParameterSource
 from msgspec.structs import replace
 
-from p2ptrain.cli.context import daemon_status, find_swarm, notify_daemon, pass_home
+from p2ptrain.cli.context import POLL_INTERVAL_S, daemon_status, find_swarm, notify_daemon, pass_home
 from p2ptrain.cli.main import DefaultGroup
 from p2ptrain.cli.options import DURATION, swarm_option
 from p2ptrain.cli.output import LINE_CHARS_MAX, is_quiet, json_option, plural, say, table, warn, write_json
@@ -25,6 +26,7 @@ from p2ptrain.net.members.swarm_list import withdraw_listing
 from p2ptrain.net.members.swarm_state import Profile
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.protocol.errors import InviteError
+from p2ptrain.protocol.signed_envelope import sender_of
 from p2ptrain.protocol.types import PeerId, clean, peer_from_text, peer_text
 
 ID_CHARS_MAX = 52
@@ -113,7 +115,9 @@ def make(
         click.echo(f"{text}\n")
     else:
         click.echo(created.encode())
-        say(f"{validity(created)}\n{_reach(created, status)}\nfor a message to send, add --message")
+        say(f"This invite is {validity(created)}. {_reach(created, status)}")
+        command = "bootstrap INVITE" if created.role is Role.ISSUER else "join INVITE"
+        say(f"to use it, run: p2ptrain {command}; for a message to send, add --message")
     if qr:
         _show_qr(link or created.encode().upper())
     say(f"to withdraw it: p2ptrain invite revoke {created.id}")
@@ -188,10 +192,21 @@ def reachability(home: Home, folder: SwarmFolder) -> tuple[tuple[str, ...], list
 
     status = daemon_status(home, folder)
     if status is not None:
+        _await_bootstraps(folder, status)
         unreachable = [peer.peer for peer in status.node.peers if peer.trouble and not peer.connected]
         return status.addresses, [peer_from_text(peer) for peer in unreachable]
     config = load_config(home.config).network
     return given_addresses(config, config.port or folder.record().port), []
+
+
+def _await_bootstraps(folder: SwarmFolder, status: Status) -> None:
+    """Wait until the daemon has saved a bootstrap that has just connected: the invite would lack it."""
+    from p2ptrain.daemon.contacts import SAVE_EVERY_S
+
+    wanted = {peer_from_text(peer.peer) for peer in status.node.peers if peer.connected and not peer.trains}
+    deadline = time.monotonic() + SAVE_EVERY_S + 1
+    while wanted and wanted - set(map(sender_of, folder.contacts())) and time.monotonic() < deadline:
+        time.sleep(POLL_INTERVAL_S)
 
 
 def _show_qr(text: str) -> None:

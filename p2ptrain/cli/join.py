@@ -119,6 +119,9 @@ def join(
     context.invoke(start, swarm=folder.swarm.hex(), detach=background)
     if background:
         say("p2ptrain now runs in the background, even if you close this terminal; watch it: `p2ptrain top`")
+        status = daemon_status(home)
+        if status is not None and status.node.state == "paused":
+            warn(f"not training yet: {status.node.reason}; see `p2ptrain status`")
 
 
 def join_once(home: Home, text: str, trusted: Collection[str]) -> SwarmFolder:

@@ -70,6 +70,8 @@ def publish(
     notify_daemon(home, folder)
     if not profile.pages:
         say("for a page and links: run `p2ptrain bootstrap --page` on a server, and add --page URL here")
+    if not profile.source:
+        say("to tell strangers where to get p2ptrain, add --source URL")
     if profile.listed:
         lists = f"{profile.pages[0]}/swarms.json" if profile.pages else "`p2ptrain swarms --write FILE`"
         say(f"keepers of lists get its entry from {lists}")
@@ -99,13 +101,13 @@ def unpublish(home: Home, name: str | None, yes: bool) -> None:
     _set_profile(folder, None)
     for id_ in public:
         invites.revoke(id_)
-    say(f"`{folder.title}` is no longer public; what others have copied cannot be recalled")
+    say(f"`{folder.title}` is unpublished; what others have copied cannot be recalled")
     if rules := folder.swarm_state().succession:
         if not rules.owners:
             end_succession(folder)
         outcome = "stays on, since you named owners" if rules.owners else "is off"
         say(f"succession {outcome}: see `p2ptrain swarm succession --help`")
-    say("members and private invites stay")
+    say("members and private invites stay; a bootstrap serves its page until it is restarted without --page")
     notify_daemon(home, folder)
 
 

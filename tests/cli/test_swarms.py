@@ -1,5 +1,6 @@
 """`publish`, `unpublish` and `swarms`: from a founder's decision to a stranger's list."""
 
+import json
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -153,6 +154,12 @@ def test_a_listing_outlives_its_founder_while_members_see_the_swarm(
     assert (abouts(home, "--from", file), abouts(home, "--all")) == ([], ["first"])
     file.write_bytes(served(founder, days=999))
     assert abouts(home) == ["first"]
+
+
+def test_a_reformatted_list_stays_valid(founder: Home) -> None:
+    data, now = served(founder), wall_clock()
+    formatted = json.dumps(json.loads(data), indent=2, sort_keys=True).encode("utf-8-sig")
+    assert read_list(formatted, now) == read_list(data, now)
 
 
 def test_forged_entries_spoil_no_others(founder: Home) -> None:

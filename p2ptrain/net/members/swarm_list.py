@@ -4,9 +4,9 @@ A swarm's root signs its listing, which never expires and so outlives the founde
 
      0  32 root key   32  64 its signature over `LISTING_DOMAIN` and the rest   96  … a `Listing` as msgpack
 
-A list is the JSON object {"format": 1, "writer", "signature", "list"}. Its writer signs `LIST_DOMAIN` and the
-exact bytes of "list", a `ListBody`. A writer can thus choose swarms and say when they were seen, but can
-neither alter a listing nor list a swarm that did not ask for it.
+A list is the JSON object {"format": 1, "writer", "signature", "list"}. Its writer signs `LIST_DOMAIN` and
+"list", a `ListBody`, with sorted keys and no spaces. A writer can thus choose swarms and say when they were
+seen, but can neither alter a listing nor list a swarm that did not ask for it.
 """
 
 from collections.abc import Iterable, Sequence
@@ -167,7 +167,7 @@ def write_list(identity: Identity, swarms: Sequence[ListedSwarm], now: datetime)
     """Sign a list of the first `ENTRIES_MAX` swarms."""
     entries = [msgspec.Raw(msgspec.json.encode(swarm.entry)) for swarm in swarms[:ENTRIES_MAX]]
     body = msgspec.json.encode(ListBody(int(now.timestamp()), entries))
-    signature = identity.sign(LIST_DOMAIN + body)
+    signature = identity.sign(LIST_DOMAIN + _canonical(body))
     return msgspec.json.encode(ListFile(FORMAT, peer_text(identity.peer), signature, msgspec.Raw(body)))
 
 
@@ -179,12 +179,12 @@ def read_list(data: bytes, now: datetime) -> SwarmList:
         file = msgspec.json.decode(data.removeprefix(b"\xef\xbb\xbf"), type=ListFile)
         if file.format > FORMAT:
             raise ConfigError("it needs a newer p2ptrain", "run `p2ptrain update`")
-        writer = peer_from_text(file.writer)
-        if not verify(writer, file.signature, LIST_DOMAIN + bytes(file.body)):
+        writer, signed = peer_from_text(file.writer), _canonical(bytes(file.body))
+        if not verify(writer, file.signature, LIST_DOMAIN + signed):
             raise ConfigError("it was changed after it was signed", "get an unedited copy")
-        body = msgspec.json.decode(file.body, type=ListBody)
+        body = msgspec.json.decode(signed, type=ListBody)
     except UNREADABLE:
-        raise ConfigError(f"it is not a list of up to {ENTRIES_MAX} swarms") from None
+        raise ConfigError(f"it is damaged, or not a list of up to {ENTRIES_MAX} swarms") from None
     latest = (now + CLOCK_SKEW).timestamp()
     if body.written > latest:
         raise ConfigError("it is dated in the future", "check this computer's clock")
@@ -195,6 +195,11 @@ def read_list(data: bytes, now: datetime) -> SwarmList:
             if found is not None and found.seen <= latest:
                 swarms.append(found)
     return SwarmList(peer_text(writer), body.written, merge(swarms), len(body.swarms) - len(swarms))
+
+
+def _canonical(body: bytes) -> bytes:
+    """Undo what formatters and site generators do to JSON."""
+    return msgspec.json.encode(msgspec.json.decode(body), order="sorted")
 
 
 def merge(swarms: Iterable[ListedSwarm]) -> list[ListedSwarm]:
