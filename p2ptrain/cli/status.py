@@ -2,6 +2,7 @@
 
 import contextlib
 import sys
+import textwrap
 import time
 from datetime import datetime
 
@@ -15,6 +16,7 @@ from p2ptrain.control.api import DeviceView, Status
 from p2ptrain.control.client import Client
 from p2ptrain.control.formatting import clock, human_bytes, human_seconds, number, percent
 from p2ptrain.daemon.home import Home
+from p2ptrain.protocol.errors import ControlError
 from p2ptrain.protocol.types import clean
 
 GLYPHS = {"starting": "◌", "paused": "◌", "recovering": "✖"}
@@ -24,6 +26,7 @@ COLOURS = {"starting": "warning", "paused": "warning", "recovering": "failure"}
 UNHEALTHY_REASONS = ("disk_full",)
 """Pause reasons that need the user's attention."""
 
+AWAY_WIDTH = 79
 WATCH_EVERY_S = 1.0
 CLEAR_SCREEN = "\x1b[H\x1b[J"
 
@@ -52,6 +55,9 @@ def status(home: Home, watch: bool, json_file: str | None) -> None:
         write_json(current, json_file)
     else:
         click.echo(format_status(current))
+        if sys.stdout.isatty():  # a script must not use up the user's summary
+            with contextlib.suppress(ControlError):  # older daemons have none
+                client.seen()
     if current.node.state == "recovering" or current.manners.reason in UNHEALTHY_REASONS:
         raise click.exceptions.Exit(Exit.UNHEALTHY)
 
@@ -73,7 +79,7 @@ def headline(status: Status) -> str:
     """Return the state and the training progress in one line."""
     node = status.node
     glyph = paint(GLYPHS.get(node.state, "●"), COLOURS.get(node.state, "ok"))
-    state = f"{node.state} ".ljust(10)
+    state = f"{formatting.state(status)} ".ljust(10)
     if node.state == "serving":
         return f"{glyph} {state}{status.swarm.name}"
     of = f" of {node.steps}" if node.steps else ""
@@ -91,6 +97,8 @@ def format_status(status: Status) -> str:
         ("why", f"{admits}{node.reason}{_until(node.until)}"),
         *(("warning", entry) for entry in status.warnings),
         ("this PC", "   ".join([status.name, *map(_device, status.devices)])),
+        ("role", status.role.why and f"{status.role.name}: {status.role.why}"),
+        ("advice", status.role.advice),
         ("rules", _rules(status)),
         ("network", _network(status)),
         ("LAN", status.lan or "unknown"),
@@ -111,8 +119,11 @@ def format_status(status: Status) -> str:
         like = " like this node's" if node.is_personal else ""
         measured = f"loss {number(node.test_loss)}, {percent(node.test_accuracy)} on test data{like}"
         lines.append(("result", measured))
+    lines.append(("credit", formatting.credit(status.credit)))
+    lines += [("milestone", formatting.milestone(one)) for one in status.milestones[-1:]]
+    away = ["", *textwrap.wrap(clean(status.away, LINE_CHARS_MAX), AWAY_WIDTH)] if status.away else []
     rest = [f"  {name:<11} {clean(text, LINE_CHARS_MAX)}" for name, text in lines if text]
-    return "\n".join([headline(status), *rest])
+    return "\n".join([headline(status), *rest, *away])
 
 
 def _device(device: DeviceView) -> str:

@@ -5,6 +5,7 @@ from typing import Annotated, Literal
 from msgspec import Meta, Struct
 
 from p2ptrain.node.view import NodeView
+from p2ptrain.swarm.credit.views import OwnCredit
 
 SCHEMA = 1
 TOKEN_BYTES = 32
@@ -212,6 +213,7 @@ class Status(Struct, frozen=True):
     role: RoleView = RoleView()
     milestones: tuple[Milestone, ...] = ()
     away: str = ""
+    credit: OwnCredit | None = None
 
 
 class Done(Struct, frozen=True):

@@ -88,6 +88,10 @@ class Client:
         """Make the daemon reread its swarm folder."""
         return self._call(routes.RELOAD)
 
+    def seen(self) -> Done:
+        """Record that a person has read the status, which restarts `Status.away`."""
+        return self._call(routes.SEEN)
+
     def requests(self) -> Requests:
         """Return the pending join requests."""
         return self._call(routes.REQUESTS)

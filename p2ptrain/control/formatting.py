@@ -2,8 +2,10 @@
 
 from datetime import datetime, timedelta
 
+from p2ptrain.control.api import Milestone, Status
 from p2ptrain.node.view import NodeView
 from p2ptrain.strategy.pacing import TogetherView
+from p2ptrain.swarm.credit.views import OwnCredit
 
 
 def human_bytes(count: float) -> str:
@@ -63,7 +65,9 @@ def times_as_fast(computers: int, speedup: float) -> str:
 def speed(node: NodeView) -> str:
     """Describe the swarm's current or final speed-up; empty until it has been measured."""
     together = node.together
-    has_partners = any(peer.connected and peer.trains and not peer.finished for peer in node.peers)
+    has_partners = any(
+        peer.connected and peer.trains and not (peer.finished or peer.paused) for peer in node.peers
+    )
     if together.speedup is None or not (
         node.state == "finished" or (node.state == "training" and has_partners)
     ):
@@ -77,6 +81,32 @@ def limit(together: TogetherView) -> str:
         return ""
     batch = "one computer's batch" if together.critical < 1 else "the joint batch"
     return f"more computers add little: {batch} is already larger than this task needs"
+
+
+def state(status: Status) -> str:
+    """Return the state as users see it. To the node, an evaluator is training."""
+    return (
+        "evaluating"
+        if (status.node.state, status.role.name) == ("training", "evaluator")
+        else status.node.state
+    )
+
+
+def milestone(one: Milestone) -> str:
+    return f'{one.text}: "{one.quote}"' if one.quote else one.text
+
+
+def credit(own: OwnCredit | None) -> str:
+    """Describe what peers have credited this node with; empty if there is nothing to say."""
+    if own is None or not own.enabled or own.moved_to:
+        return ""
+    if own.row is None:
+        return "peers have taken in your work; figures follow" if own.taken_in else ""
+    total = own.row.total
+    facts = [f"{total.examples:,} examples"] if total.examples else []
+    facts += [f"{human_bytes(total.served_bytes)} served"] if total.served_bytes else []
+    facts.append(f"{human_seconds(total.online_s)} on line")
+    return ", ".join(facts) + ("" if own.row.confirmed else " (unconfirmed)")
 
 
 def exchanges(node: NodeView) -> str:

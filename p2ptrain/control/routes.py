@@ -47,6 +47,7 @@ INVITE = Route("POST", "/v1/invite", api.InviteCommand, api.Invited, "Creates an
 PEER = Route("POST", "/v1/peer", api.PeerCommand, api.Done, "Bans, unbans or renames a peer.")
 SAMPLE = Route("POST", "/v1/sample", api.SampleCommand, api.Sample, "Runs the current model on a prompt.")
 PAGE = Route("POST", "/v1/page", None, api.Done, "Serves the swarm's page locally; the message is its URL.")
+SEEN = Route("POST", "/v1/seen", None, api.Done, "Restarts the summary of what the user has missed.")
 METRICS = Route("GET", "/metrics", None, str, "Returns metrics in the Prometheus text format.")
 
 ROUTES: tuple[Route[Any], ...] = (
@@ -65,5 +66,6 @@ ROUTES: tuple[Route[Any], ...] = (
     PEER,
     SAMPLE,
     PAGE,
+    SEEN,
     METRICS,
 )

@@ -101,6 +101,10 @@ class DaemonCommands:
             return Done(f"{swarm.message}; the settings are unchanged: {error.message}")
         return Done(f"the settings changed: {changed}") if changed else swarm
 
+    def seen(self) -> Done:
+        self._parts.highlights.mark_seen()
+        return Done("the next summary starts now")
+
     def settings(self) -> Settings:
         return self._settings.show()
 

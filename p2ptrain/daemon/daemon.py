@@ -22,6 +22,7 @@ from p2ptrain.daemon.control_server import ControlServer
 from p2ptrain.daemon.credit import CreditService
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.effect_handlers import SharedFileFetcher
+from p2ptrain.daemon.highlights import Highlights
 from p2ptrain.daemon.history import History, PresenceTracker
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.journal import Header, Journal, setup_of
@@ -32,6 +33,7 @@ from p2ptrain.daemon.reachability import given_addresses
 from p2ptrain.daemon.recorder import NoteLog, ProgressRecorder, TrainingMeter, WatchFeed
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Sensors
 from p2ptrain.daemon.resources.sensors import SystemSensors
+from p2ptrain.daemon.roles import RoleManager
 from p2ptrain.daemon.settings import LiveSettings
 from p2ptrain.daemon.status import Components, StatusReporter
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, oldest_first
@@ -149,11 +151,14 @@ class Daemon:
             self._network.start()
             self._recorder.start()
             self._background.start(self._credit.run())
+            self._background.start(self._highlights.run())
             self._background.start(self._page.run())
             self._background.start(self._stop_when_lost())
             # Only the user can restart an attached loop.
             if self._make_trainer is TrainerProcess and self._mode is not StartMode.SERVE:
                 self._background.start(self._restart_on_new_goal())
+                self._roles.start()
+                self._background.start(self._roles.run())
             await self._stopping.wait()
         finally:
             await self._shut_down(has_started)
@@ -214,6 +219,7 @@ class Daemon:
         )
         self._credit.enabled = self._config.credit
         self._build_resources()
+        self._build_roles()
         self._build_control()
         self._recorder = ProgressRecorder(
             self._reporter.node,
@@ -242,9 +248,19 @@ class Daemon:
             self._driver.feed,
             self._trainer,
             self._network.transport,
-            lambda: self._driver.node.trainer_lifetime.can_stop(runtime.now()),
+            lambda: self._roles.is_keeper or self._driver.node.trainer_lifetime.can_stop(runtime.now()),
             self._make_room,
         )
+
+    def _build_roles(self) -> None:
+        manifest, driver, trainer, enforcer = self._manifest, self._driver, self._trainer, self._enforcer
+        self._roles: RoleManager = RoleManager(
+            manifest, self._config, driver, trainer, self._network, enforcer, self._credit
+        )
+        self._highlights = Highlights(
+            self._folder.path, manifest.name, driver.node, trainer, self._credit.own, lambda: enforcer.idle_s
+        )
+        self._highlights.notifies = self._config.notify
 
     def _make_room(self) -> None:
         """Delete dispensable files in every swarm of this home."""
@@ -267,6 +283,9 @@ class Daemon:
             book=self._book,
             enforcer=self._enforcer,
             shared_files=self._shared_files,
+            credit=self._credit,
+            roles=self._roles,
+            highlights=self._highlights,
         )
         self._page.attach(parts, self._credit)
         self._page.configure(self._config)
@@ -282,6 +301,8 @@ class Daemon:
         self._credit.enabled = config.credit
         self._page.configure(config)
         self._enforcer.configure(self._enforced_config(config))
+        self._roles.configure(config)
+        self._highlights.configure(notifies=config.notify)
 
     def _enforced_config(self, config: Config) -> Config:
         """Return the settings to enforce. A bootstrap node only has network rules."""

@@ -82,6 +82,7 @@ _Plain = (
     | inputs.Paused
     | inputs.Resumed
     | inputs.Budgeted
+    | inputs.Assigned
     | inputs.Crowded
     | inputs.Leaving
 )

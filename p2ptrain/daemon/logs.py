@@ -31,10 +31,10 @@ EVENT_CHARS_MAX = 500
 
 logger = logging.getLogger("p2ptrain")
 
-QUIET = ("saved", "averaged", "exchange_failed", "peer_down", "fetch_failed")
+QUIET = ("saved", "averaged", "exchange_failed", "peer_down", "fetch_failed", "checked")
 """Routine events, which are logged but not shown in the terminal."""
 
-ACTIVITY = ("saved", "averaged", "peer_down")
+ACTIVITY = ("saved", "averaged", "peer_down", "checked")
 """Routine events that front ends still show, as signs of activity."""
 
 PEER_FIELDS = ("peer", "from", "silent")
@@ -192,6 +192,7 @@ SENTENCES: Mapping[str, tuple[str, ...]] = {
     "averaged": ("averaged with {peer}: loss {loss}", "averaged across {peers} peers: loss {loss}"),
     "refused": ("rejected {peer}'s weights: loss {mixed}", "rejected an average: loss {loss}, was {before}"),
     "caught_up": ("caught up with the swarm: loss {loss}, was {before}",),
+    "checked": ("checked {peer}'s weights: loss {loss}, claimed {claimed}",),
     "restarted": ("restarted ({how}) at step {step}",),
     "adopted": ("adopted the weights of {from}: loss {loss}",),
     "moved": ("moved through the mean of {from}'s chain: loss {loss}, was {before}",),

@@ -9,13 +9,16 @@ from msgspec.structs import replace
 from p2ptrain import __version__
 from p2ptrain.control.api import SCHEMA, PeerTraffic, Point, Status, SwarmView
 from p2ptrain.daemon.contacts import PeerBook
+from p2ptrain.daemon.credit import CreditService
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.effect_handlers import SharedFileFetcher
+from p2ptrain.daemon.highlights import Highlights
 from p2ptrain.daemon.history import read
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.network import SwarmNetwork
 from p2ptrain.daemon.recorder import NoteLog
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer
+from p2ptrain.daemon.roles import RoleManager
 from p2ptrain.daemon.runtime import now
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.daemon.trainer import TrainerProcess
@@ -24,6 +27,7 @@ from p2ptrain.node.lifecycle import State
 from p2ptrain.node.view import NodeView, PeerView
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import PeerId, count, peer_text
+from p2ptrain.strategy.pacing import TogetherView
 
 
 @dataclass(frozen=True)
@@ -49,6 +53,9 @@ class Components:
     book: PeerBook
     enforcer: ResourceEnforcer
     shared_files: SharedFileFetcher
+    credit: CreditService
+    roles: RoleManager
+    highlights: Highlights
 
 
 class StatusReporter:
@@ -63,6 +70,7 @@ class StatusReporter:
     def status(self) -> Status:
         parts, network, total = self._parts, self._parts.network, self._parts.network.transport.traffic.total
         node = self.node()
+        warnings = parts.trainer.warning, self._other_data(node), self._refusals(), parts.highlights.warning
         return Status(
             schema=SCHEMA,
             version=__version__,
@@ -91,7 +99,11 @@ class StatusReporter:
             disk=parts.enforcer.disk,
             asking=len(network.join_requests.requests().requests),
             listens=network.listens,
-            warnings=tuple(filter(None, (parts.trainer.warning, self._other_data(node), self._refusals()))),
+            warnings=tuple(filter(None, warnings)),
+            role=parts.roles.view,
+            milestones=parts.highlights.milestones,
+            away=parts.highlights.away,
+            credit=parts.credit.own(),
         )
 
     def _refusals(self) -> str:
@@ -131,7 +143,7 @@ class StatusReporter:
     def node(self, *, with_peers: bool = True) -> NodeView:
         """Return the node's view, with the daemon's problems and the user's aliases filled in."""
         driver = self._parts.driver
-        node = driver.node.view(now(), with_peers=with_peers)
+        node = self._with_role(driver.node.view(now(), with_peers=with_peers))
         problem = (
             driver.error_warning
             or driver.hang_warning
@@ -142,13 +154,23 @@ class StatusReporter:
         if self._last_point is not None and not node.step:
             node = _with_saved_progress(node, self._last_point)
         if problem and node.state in (State.STARTING, State.TRAINING, State.SERVING):
-            node = replace(node, reason=problem)
+            node = replace(node, reason=problem, partners=None)
         is_cut_off = node.peers and not any(one.connected for one in node.peers)
-        if node.reason.startswith(("alone: no", "with ")) and self._parts.network.is_offline:
+        if node.partners is not None and self._parts.network.is_offline:
             node = replace(node, reason="alone: this computer has no network; check cable or Wi-Fi")
-        elif node.reason.startswith("alone: no") and is_cut_off:
+        elif node.partners == 0 and is_cut_off:
             node = replace(node, reason="alone: no other member can be reached; see `p2ptrain peers`")
         return replace(node, peers=tuple(map(self._peer, node.peers)))
+
+    def _with_role(self, node: NodeView) -> NodeView:
+        """A trainer that is absent because of the role is not a failure."""
+        if self._parts.roles.is_keeper and node.state in (State.STARTING, State.RECOVERING):
+            return replace(node, state=str(State.SERVING), reason="helping without training", until="")
+        if node.state == State.RECOVERING and self._parts.trainer.was_unloaded:
+            return replace(node, state=str(State.STARTING), reason="reloading the trainer", until="")
+        if self._parts.driver.node.roles.role == "evaluator":
+            return replace(node, together=TogetherView())
+        return node
 
     def _peer(self, peer: PeerView) -> PeerView:
         if peer.connected and not peer.trouble and self._has_other_data(peer):

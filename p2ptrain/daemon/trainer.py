@@ -15,7 +15,7 @@ from p2ptrain.daemon.runtime import be_nice, kill, now, start
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.protocol.effects import Stage
 from p2ptrain.protocol.errors import LocalProtocolError, P2PTrainError
-from p2ptrain.protocol.inputs import Input, LearnFailed, Staged, TrainerLost
+from p2ptrain.protocol.inputs import Input, LearnFailed, Staged, Trained, TrainerLost
 from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.rate_limit import backoff
@@ -38,6 +38,9 @@ LINE_BYTES_MAX = 4096
 
 STDERR_LINES = 20
 
+KILLED = -9
+"""The exit code after SIGKILL, which is all that a process sees of the out-of-memory killer."""
+
 T = TypeVar("T")
 
 MALLOC_ENVIRONMENT = {"MALLOC_MMAP_THRESHOLD_": str(32 * MIB), "MALLOC_TRIM_THRESHOLD_": str(16 * GIB)}
@@ -56,6 +59,9 @@ class TrainerProcess:
     Attributes:
         devices: the model's devices, once reported.
         warning: why a GPU is not being used.
+        writes_text: whether the model can be asked for a whole sentence.
+        memory_failures: how often the process ran out of memory since the last training step.
+        was_unloaded: whether the last process exited because it was asked to.
         describe_data: called with the trainer's description of its data.
         fetch: called with each shared file that the trainer lacks.
         on_hashed: called with the id, size and chunk digests of each blob that the trainer writes.
@@ -69,7 +75,8 @@ class TrainerProcess:
         self.describe_data: Callable[[str], None] = lambda _: None
         self.fetch: Callable[[messages.FileRequest], object] = lambda _: None
         self.on_hashed: Callable[[BlobId, int, bytes], None] = lambda *_: None
-        self._pid = 0
+        self.writes_text = self.was_unloaded = False
+        self._pid = self.memory_failures = 0
         self._setup = setup
         self._feed = feed
         self._log = log
@@ -161,6 +168,7 @@ class TrainerProcess:
             reason = await self._run_once()
             if self._quitting:
                 return
+            self.was_unloaded = self._unloading
             if self._unloading:
                 self._unloading = False
                 self._feed(TrainerLost("unloaded to free its memory", 0.0))
@@ -243,6 +251,7 @@ class TrainerProcess:
         finally:
             stderr.cancel()
             self._fail_pending("the trainer died before replying")
+        self.memory_failures += code == KILLED and not (reason or self._unloading)
         return reason or self._describe_exit(code)
 
     async def _read(self, stream: asyncio.StreamReader) -> str:
@@ -261,6 +270,7 @@ class TrainerProcess:
                     case messages.StreamSend(tag=tag) if tag in self._staging:
                         self._staging[tag](reply)
                     case Staged(tag=tag) | LearnFailed(tag=tag) if tag in self._staging:
+                        self.memory_failures = 0
                         self._staging.pop(tag)(reply)
                     case messages.StreamSend():
                         pass  # its stage has finished
@@ -275,9 +285,12 @@ class TrainerProcess:
                     case messages.TrainerNotice(text=text):
                         self._log(text)
                     case messages.Crashed():
+                        self.memory_failures += reply.lacks_memory
                         return f"{reply.reason}; {reply.hint}" if reply.hint else reply.reason
                     case _:
                         self._is_ready = True  # the first input is `TrainerReady`
+                        if isinstance(reply, Trained):
+                            self.memory_failures = 0
                         self._feed(reply)
         except asyncio.IncompleteReadError:
             return ""
@@ -292,6 +305,7 @@ class TrainerProcess:
 
     def _on_devices(self, report: messages.TrainerInfo) -> None:
         self.devices, self._pid, self.warning = report.devices, report.pid, report.warning
+        self.writes_text = report.writes_text
         if report.pid and self._process is not None and report.pid != self._process.pid:
             be_nice(report.pid)
         gpu = next((one.name for one in report.devices if one.place != "cpu"), "")

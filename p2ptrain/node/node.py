@@ -4,13 +4,14 @@ from collections.abc import Callable
 from itertools import compress
 from typing import Any, cast
 
+from p2ptrain.node.evaluator import OfferEvaluator
 from p2ptrain.node.lifecycle import TEST_TAG, State, Trigger, default_reason
 from p2ptrain.node.runner import STRATEGY_TIMER, NodeSetup, StrategyRunner
 from p2ptrain.node.view import NodeView, PeerView
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Effect, Evaluate, Halt, Note, Send, SetTimer, Sign, Split
 from p2ptrain.protocol.inputs import Input
-from p2ptrain.protocol.messages import Contact, Leave, News
+from p2ptrain.protocol.messages import Contact, Leave, News, Report
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import OWN, PeerId, Seconds, clean, peer_text, short
 from p2ptrain.strategy.contract import Learned, Told
@@ -89,6 +90,7 @@ class Node(StrategyRunner):
         last, tested, me = self._last_report, self._tested, self._setup.me
         others = (peer for peer in self.members if peer != me) if with_peers else ()
         is_idle = self.state is State.PAUSED or self._stopping.has_stopped
+        is_plain = with_peers and not self._reason and self.state is State.TRAINING
         return NodeView(
             state=str(self.state),
             reason=self._reason_now(now) if with_peers else self._reason,
@@ -109,6 +111,7 @@ class Node(StrategyRunner):
             measured_step=last.step if last else None,
             together=self._context.pacing.view(),
             trained_alone=self._trained_alone,
+            partners=len(self._membership.partners(now)) if is_plain else None,
         )
 
     def _view_peer(self, peer: PeerId, now: Seconds) -> PeerView:
@@ -134,6 +137,7 @@ class Node(StrategyRunner):
             age_s=max(0.0, now - entry.seen) if entry else None,
             strikes=record.strikes,
             trains=self._membership.trains(peer),
+            paused=report is not None and report.paused,
             banned=record.is_banned,
             data=clean(contact.data, limits.SUMMARY_CHARS_MAX) if contact else "",
         )
@@ -234,7 +238,7 @@ class Node(StrategyRunner):
             return [note, *([Evaluate(TEST_TAG, (OWN,), self._tested_on)] if self._tested is None else [])]
         self._has_trainer = True
         self._context.pacing.begin(event)
-        self._strategy = self._setup.rules.build(self._setup.settings)
+        self._strategy = self._setup.rules.build(self._setup.settings) if self._trains else OfferEvaluator()
         self._transition(Trigger.TRAINER_READY)
         event = self._stopping.resume(event)
         initial = self._strategy.start(self._context, event)  # even after a stop, to load its memory
@@ -302,6 +306,17 @@ class Node(StrategyRunner):
         postponed, self._postponed = self._postponed, None
         return [Note("resumed"), *(self._train(postponed) if postponed else []), *self._repeat_report()]
 
+    def _on_assigned(self, event: inputs.Assigned) -> list[Effect]:
+        """Tell peers whether to count on this node. To them, one that does not train is paused."""
+        has_changed, self._trains = event.trains != self._trains, event.trains
+        self._context.pacing.share = event.share
+        effects = [Halt(), *self._checkpoint(), *self._repeat_report()] if has_changed else []
+        needs_report = self._last_report is None and (has_changed or not event.trains)
+        if needs_report and (best := self._reports.best()) is not None:
+            self._must_announce = True  # a report must have a loss, and this node has measured none
+            effects.append(Sign(Report(*self._position, best.message.loss, paused=not event.trains)))
+        return effects
+
     def _on_budgeted(self, event: inputs.Budgeted) -> list[Effect]:
         budget = self._context.pacing.budget
         budget.per_day, budget.upload = event.per_day, event.upload
@@ -354,6 +369,7 @@ ROUTES: dict[type[Input], Callable[[Node, Any], list[Effect]]] = {
     inputs.Paused: Node._on_paused,
     inputs.Resumed: Node._on_resumed,
     inputs.Crowded: lambda node, _: node._blobs.make_room(now=node._strategy is not None),
+    inputs.Assigned: Node._on_assigned,
     inputs.Budgeted: Node._on_budgeted,
     inputs.Leaving: Node._on_leaving,
 }

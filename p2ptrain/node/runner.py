@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from p2ptrain.node.early_stopping import EarlyStopping
 from p2ptrain.node.lifecycle import TEST_TAG, TRAINER_STOPPED, State, TrainerLifetime, Trigger, next_state
+from p2ptrain.node.roles import RoleChooser
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import (
     Accuse,
@@ -92,6 +93,7 @@ class StrategyRunner:
         self._tested_on = tested_on(setup.settings)
         self._stopping = EarlyStopping(setup.manifest, setup.settings)
         self._saved_step = 0
+        self._trains, self.roles = True, RoleChooser(self._context)
         self._trained_alone = False
 
     def _on_offended(self, event: inputs.Offended) -> list[Effect]:
@@ -142,6 +144,7 @@ class StrategyRunner:
             self._postponed = effect
             return []
         self._context.pacing.gauges.on_train(self._context.now)
+        self.roles.on_train(effect.steps)
         return [effect] if self.state is State.TRAINING else []
 
     def _take_stage(self, effect: Stage) -> list[Effect]:
@@ -183,7 +186,12 @@ class StrategyRunner:
     def _sign_report(self, report: Report) -> list[Effect]:
         state = self.state
         is_idle = state is State.PAUSED or self._stopping.has_stopped  # peers should ask elsewhere
-        report = replace(report, finished=state is State.FINISHED, paused=is_idle)
+        report = replace(
+            report,
+            finished=state is State.FINISHED,
+            paused=is_idle or not self._trains,
+            step_us=self.roles.step_us,
+        )
         if self._last_report is not None:
             self._must_announce |= self._flags(report) != self._flags(self._last_report)
         self._last_report = report

@@ -24,6 +24,7 @@ class PeerView(Struct, frozen=True):
     trains: bool = True
     banned: bool = False
     data: str = ""
+    paused: bool = False
 
 
 class NodeView(Struct, frozen=True):
@@ -32,6 +33,7 @@ class NodeView(Struct, frozen=True):
     loss, accuracy: on validation data, after `measured_step` steps.
     is_personal: whether the result is meant for, and tested on, data like this node's part.
     trained_alone: whether it finished without any peer's weights in its result.
+    partners: the reachable members that train, if `reason` only describes them; otherwise None.
     """
 
     state: str
@@ -53,3 +55,4 @@ class NodeView(Struct, frozen=True):
     measured_step: int | None = None
     together: TogetherView = TogetherView()
     trained_alone: bool = False
+    partners: int | None = None

@@ -271,6 +271,17 @@ class Budgeted(Input, frozen=True):
     upload: float
 
 
+class Assigned(Input, frozen=True):
+    """This node has a new role. If `trains` changes, the trainer must be restarted or unloaded next.
+
+    trains: whether to run the strategy. If not, a trainer only evaluates peers' weights.
+    share: the fraction of a round's steps to take.
+    """
+
+    trains: bool = True
+    share: float = 1.0
+
+
 class Crowded(Input, frozen=True):
     """The disk quota is used up."""
 

@@ -53,6 +53,7 @@ class Report(Message, frozen=True):
     loss: the loss of the author's current weights on its validation data.
     offer: its best weights so far. The loss is only a claim until the receiver has evaluated them.
     finished, paused: the author has stopped training, for good or for now. Its offer remains valid.
+    step_us: microseconds per step, without waiting for peers; 0 if not known, or if its strategy never waits.
     """
 
     step: Natural
@@ -62,6 +63,7 @@ class Report(Message, frozen=True):
     offer: Offer | None = None
     finished: bool = False
     paused: bool = False
+    step_us: Natural = 0
 
 
 class News(Message, frozen=True):

@@ -160,6 +160,7 @@ class Pacing:
 
     gain: the number of members' batches behind a step, at least 1; None without a partner to average with.
     members: the number of members training now, including this one.
+    share: the fraction of the requested steps to take, so that a slow member ends its round on time.
     """
 
     def __init__(self, manifest: Manifest) -> None:
@@ -167,7 +168,7 @@ class Pacing:
         self.gauges, self.budget, self.speedup = Gauges(), Budget(), Speedup()
         self.gain: float | None = None
         self.members, self.ahead, self._stall = 1, 0, 0.0
-        self._first_step = 0
+        self._first_step, self.share = 0, 1.0
         self._caution, self._scales, self._is_asked = 1.0, False, False
         self._unlike: dict[PeerId, float] = {}
 
@@ -313,7 +314,8 @@ class Pacing:
         step_s, self._is_asked = self.gauges.step_s, True
         if ctx.is_alone() or not step_s:
             return self.round_steps(ctx, named or usual)
-        return min(max(named or usual, round(self.budget.interval_s() / step_s)), STEPS_MAX)
+        steps = math.ceil(self.share * (named or usual))
+        return min(max(steps, round(self.budget.interval_s() / step_s)), STEPS_MAX)
 
     def round_steps(self, ctx: PacingContext, usual: int) -> int:
         """Lengthen the rounds of a lone node, for which the work between rounds is wasted."""

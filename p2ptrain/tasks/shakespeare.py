@@ -168,6 +168,11 @@ def sample(net: nn.Module, cfg: Any, prompt: str) -> str:
     return vocabulary.decode(torch.cat([tokens, torch.tensor(added)]))
 
 
+def text(cfg: Config) -> str:
+    tokens, vocabulary = read(files.find("shakespeare"), "train", "shakespeare")
+    return vocabulary.decode(tokens)
+
+
 task = Task(
     "shakespeare",
     version="1",
@@ -176,6 +181,7 @@ task = Task(
     loss=loss,
     config=Config,
     sample=sample,
+    text=text,
     prepare=prepare,
 )
 

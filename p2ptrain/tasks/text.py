@@ -17,6 +17,7 @@ from p2ptrain.protocol.types import TURN
 from p2ptrain.tasks.models.gpt import SIZES, Llama
 from p2ptrain.tasks.own_files import hub, language_model
 from p2ptrain.tasks.own_files.corpus import (
+    BYTES_PER_TOKEN,
     END_TOKEN,
     Corpus,
     TokenCache,
@@ -29,6 +30,7 @@ from p2ptrain.tasks.own_files.settings import PretrainedConfig, check_choice, ch
 from p2ptrain.trainer import export_formats, result, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import check_installed
+from p2ptrain.trainer.sentences import TEXT_CHARS_MAX
 from p2ptrain.trainer.task import Task
 
 SHORT_BYTES = 5 * 10**6
@@ -191,6 +193,14 @@ def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
     return ("" if prompt.startswith(TURN) else prompt) + str(tokenizer.decode(tokens[given:]))
 
 
+def text(cfg: Config) -> str:
+    if cfg.model:
+        return ""
+    windows, tokenizer = data(cfg, "train"), read_tokenizer(_tokenizer_file(cfg))
+    count = min(len(windows), TEXT_CHARS_MAX // (BYTES_PER_TOKEN * cfg.context))
+    return "\n".join(tokenizer.decode(windows[index].tolist()) for index in range(count))
+
+
 def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
     if isinstance(net, Llama):
         export_formats.check_form(form, "transformers")
@@ -217,6 +227,7 @@ task = Task(
     loss=loss,
     config=Config,
     sample=sample,
+    text=text,
     validation=lambda cfg: data(cfg, "validation"),
     inspect=inspect,
     compare=compare,

@@ -74,7 +74,7 @@ class Engine:
         part: the active pipeline stage. The caller drives it and clears it when it has finished.
         balance: see `partition.balance_of`; None if classes are ignored.
         notices: messages for the user. The caller removes those it has shown.
-        show, data, gallery: see `LearnerParts`.
+        show, data, gallery, sentence: see `LearnerParts`.
 
     Raises:
         ManifestError: the task is not installed or cannot be trained with this setup.
@@ -108,7 +108,7 @@ class Engine:
         if self._columns is not None:
             self.weights.usual_norm = self._columns.usual_norm
         self._memory = b""
-        self.notices = parts.notices
+        self.notices, self.sentence = parts.notices, parts.sentence
         self.show, self.data, self.gallery = parts.show, parts.data, parts.gallery
         self.notices += self._resume()
 

@@ -13,7 +13,8 @@ from p2ptrain.trainer.data.loader import Selection, Splits, load, split, summary
 from p2ptrain.trainer.process.messages import SampleReply, Setup
 from p2ptrain.trainer.result import gallery_reply, sample
 from p2ptrain.trainer.seeds import Randomness
-from p2ptrain.trainer.task import find
+from p2ptrain.trainer.sentences import whole_sentence
+from p2ptrain.trainer.task import find, user_code
 from p2ptrain.trainer.training.data_parallel import HelperProcesses
 from p2ptrain.trainer.training.micro_batches import limit_gpu_memory
 from p2ptrain.trainer.training.optimizer import Number, TrainingState
@@ -74,6 +75,7 @@ class LearnerParts:
     home: the device for stored weights. None means the GPU if it has room.
     data: returns the `summary` that members compare; empty if their data is meant to differ.
     gallery: returns images with predictions, or None if the task has none.
+    sentence: like `show`, but keeps only the first whole sentence. None unless the task has a `text`.
     """
 
     device: torch.device
@@ -88,6 +90,7 @@ class LearnerParts:
     home: torch.device | None = None
     data: Callable[[], str] = str
     gallery: Callable[[], SampleReply | None] = lambda: None
+    sentence: Callable[[str], tuple[int, str]] | None = None
 
 
 def parts_of_task(setup: Setup) -> LearnerParts:
@@ -126,6 +129,13 @@ def parts_of_task(setup: Setup) -> LearnerParts:
         with randomness.borrowed():
             return gallery_reply(task, cfg, trainer.net, trainer.step)
 
+    def text() -> str:
+        with randomness.borrowed(), user_code("`text` fails"):
+            return task.text(cfg) if task.text else ""
+
+    def sentence(prompt: str) -> tuple[int, str]:
+        return trainer.step, whole_sentence(show(prompt)[1], text)
+
     def data() -> str:
         if setup.columns or task.inspect is not None:  # such a task does its own comparison
             return ""
@@ -145,4 +155,5 @@ def parts_of_task(setup: Setup) -> LearnerParts:
         columns,
         data=data,
         gallery=gallery,
+        sentence=sentence if task.text else None,
     )

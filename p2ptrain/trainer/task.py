@@ -77,6 +77,8 @@ class Task:
         export: `export(net, cfg, form, folder)` writes the model for another library (see
             `trainer/export_formats.py`) and returns Markdown for the model card.
         gallery: `gallery(net, cfg)` returns a few images with predictions, for the swarm's page.
+        text: `text(cfg)` returns some of a language model's training text, by which its first whole sentence
+            is recognised; empty for a pretrained model.
     """
 
     name: str
@@ -96,6 +98,7 @@ class Task:
     compare: Callable[[Any], object] | None = None
     export: "Callable[[nn.Module, Any, str, Path], str] | None" = None
     gallery: "Callable[[nn.Module, Any], Sequence[LabelledImage]] | None" = None
+    text: Callable[[Any], str] | None = None
 
     def completed(self, settings: Settings) -> Settings:
         """Add the results of `inspect` to the settings, unless they already have a schema."""

@@ -1,14 +1,16 @@
 """The text of `status`."""
 
+import sys
 from datetime import UTC, datetime, timedelta
 
 import pytest
 from msgspec.structs import replace
 
+from p2ptrain.cli import status as command
 from p2ptrain.cli.status import format_status
-from p2ptrain.control.api import Manners, Status
+from p2ptrain.control.api import Manners, RoleView, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, lasting
-from tests.tui.made import frames
+from tests.tui.made import FakeNode, frames
 
 
 @pytest.fixture
@@ -75,3 +77,18 @@ def test_byte_counts_use_decimal_units() -> None:
 
 def test_short_durations_are_not_rounded_to_zero() -> None:
     assert [lasting(seconds) for seconds in (0.0312, 9.96, 61)] == ["0.031 s", "10 s", "1 m 1 s"]
+
+
+@pytest.mark.parametrize(("is_terminal", "as_json"), [(True, False), (True, True), (False, False)])
+def test_only_a_person_uses_up_the_summary(status, monkeypatch, capfd, tmp_path, is_terminal, as_json):
+    node = FakeNode()
+    node.status = lambda: replace(
+        status, away="While you were away: much", role=RoleView("evaluator", "slow")
+    )
+    monkeypatch.setattr(command, "connect", lambda _: node)
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: is_terminal)
+    monkeypatch.setenv("P2PTRAIN_HOME", str(tmp_path))
+    command.status.main(["--json"] * as_json, standalone_mode=False)
+    shown = capfd.readouterr().out
+    assert ("away: much" in shown, "evaluator" in shown) == (True, True)
+    assert node.looks == (is_terminal and not as_json)

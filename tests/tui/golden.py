@@ -9,7 +9,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from p2ptrain.control.api import Frame, Manners
+from p2ptrain.control.api import Frame, Manners, Milestone, RoleView
+from p2ptrain.control.milestones import sentence_of
+from p2ptrain.daemon.highlights import Tally, summarise
+from p2ptrain.daemon.roles import DUTIES
+from p2ptrain.swarm.credit.views import CreditRow, Figures, OwnCredit
 from tests.tui.made import GUEST, HOSTILE, FakeNode, frames
 from tests.tui.showing import SIZES, opened, press
 
@@ -52,7 +56,24 @@ def paused() -> list[Frame]:
     return [*usual()[:-1], replace(last, status=replace(last.status, node=node, manners=why))]
 
 
+def back() -> list[Frame]:
+    """An evaluator whose user has been away."""
+    *earlier, last = usual()
+    quotes = {"computers:10": "", "solo:86400": "", "sentence:1": "I will not be [b]so[/b] long."}
+    milestones = tuple(Milestone(key, last.time, sentence_of(key), quote) for key, quote in quotes.items())
+    earned = Figures(1_204_000, 30_000, 210_000_000)
+    status = replace(
+        last.status,
+        role=RoleView("evaluator", f"{DUTIES['evaluator']}; most others are 14 times as fast"),
+        milestones=milestones,
+        away=summarise(Tally(last.time - 29_000, 0, 1.0, 0.7), Tally(last.time, 0, 0.3, 0.9), milestones),
+        credit=OwnCredit(row=CreditRow("", "", "", "cpu", earned, confirmed=True)),
+    )
+    return [*earlier, replace(last, status=status)]
+
+
 TOURS = {
+    "back": Tour(back, {"back": (), "milestones": ("3",)}),
     "usual": Tour(
         usual,
         {

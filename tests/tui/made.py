@@ -51,8 +51,12 @@ class FakeNode:
 
     def __init__(self, *asking: JoinRequest, visible: bool = True) -> None:
         self.client = self
+        self.looks = 0
         self.asked: list[object] = []
         self._requests = Requests(visible, asking)
+
+    def seen(self) -> None:
+        self.looks += 1
 
     def settings(self) -> Settings:
         duty = Setting("limits.duty", "0.8", "file", "share of the time that the device works")

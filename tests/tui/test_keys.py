@@ -5,9 +5,11 @@ from collections.abc import AsyncIterator
 from threading import Event
 
 import pytest
+from msgspec.structs import replace
 from p2ptrain_tui.app import Top
 from p2ptrain_tui.connection import Disconnected
 from p2ptrain_tui.widgets import SCREEN_NAMES, PeerTable
+from textual.events import Paste
 from textual.pilot import Pilot
 
 from tests.tui.made import GUEST, HOSTILE, FakeNode, frames
@@ -118,10 +120,11 @@ async def test_other_dialogs_open_and_close(pilot: Pilot[None]) -> None:
     assert "Search for commands" in await press(pilot, "ctrl+p")
 
 
-class SlowNode:
+class SlowNode(FakeNode):
     """A fake node that blocks until the test releases it."""
 
     def __init__(self) -> None:
+        super().__init__()
         self.asked, self.released = Event(), Event()
 
     def command(self, *_: str) -> str:
@@ -215,7 +218,18 @@ async def test_without_a_daemon_the_user_can_join_or_quit() -> None:
     async with app.run_test(size=(80, 24)) as pilot:
         assert "try later" in await press(pilot)
         assert "IP address" in await press(pilot, "j")
-        assert "start training" in await press(pilot, "x", "enter")
-        assert node.asked == [("join", "--yes", "x")]
+        app.post_message(Paste("join us:\nx"))
+        assert "start training" in await press(pilot, "enter")
+        assert node.asked == [("join", "--yes", "--no-start", "--", "join us: x")]
         await pilot.press("n", "q")
         assert app.return_code == 0
+
+
+async def test_the_summary_stays_until_a_key_and_an_open_window_does_not_use_it_up() -> None:
+    (first, *_, last), node = frames(seconds=2), FakeNode()
+    away = replace(first.status, away="While you were away: [b]much\x1b")
+    async with opened(
+        [replace(first, status=away), replace(last, time=last.time + 9000)], node=node
+    ) as pilot:
+        assert ("away: [b]much·" in await press(pilot), node.looks) == (True, 1)
+        assert ("away:" in await press(pilot, "x"), node.looks) == (False, 2)

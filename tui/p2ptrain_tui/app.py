@@ -4,6 +4,7 @@ from collections.abc import AsyncIterable, Callable, Iterable, Sequence
 from functools import partial
 from typing import ClassVar, cast
 
+from textual import events
 from textual.app import App, SystemCommand
 from textual.binding import Binding, BindingType
 from textual.filter import LineFilter
@@ -31,6 +32,9 @@ from p2ptrain_tui.widgets import SCREEN_NAMES, shortcuts_of
 INTERVALS_S = (0.25, 0.5, 1.0, 2.0, 5.0, 10.0)
 DEFAULT_INTERVAL = 2
 """The refresh intervals, and the index of the default one."""
+
+SEEN_EVERY_S = 60.0
+"""Keys tell the daemon at most this often that its user is here. An open window alone does not."""
 
 RECORDING = "this is a recording", "`p2ptrain top` shows the running daemon"
 
@@ -83,6 +87,7 @@ class Top(App[None]):
         self._interval = DEFAULT_INTERVAL
         self._glyphs = GlyphFilter(graph)
         self._model: ViewModel | None = None
+        self._seen_at = 0.0
         points = list(alone)
         screens = (
             partial(OverviewScreen, points),
@@ -118,7 +123,24 @@ class Top(App[None]):
             self._model = ViewModel(frame)
         else:
             self._model.add(frame)
+        if not self._seen_at:
+            self._mark_seen(frame.time)
         self.show()
+
+    async def on_event(self, event: events.Event) -> None:
+        """Dismiss the summary at any key."""
+        if isinstance(event, events.Key) and self._model is not None:
+            self._mark_seen(self._model.time)
+            if self._model.away:
+                self._model.away = ""
+                self.show()
+        await super().on_event(event)
+
+    def _mark_seen(self, time: float) -> None:
+        if self._node is not None and time - self._seen_at >= SEEN_EVERY_S:
+            self._seen_at = time
+            # Older daemons have no summary, and refuse.
+            self.post_message(DaemonCall(lambda node: node.client.seen(), lambda _: None, lambda *_: None))
 
     def show(self) -> None:
         """Redraw the active screen, even if a dialog covers it."""

@@ -30,11 +30,13 @@ class ViewModel:
         self.turns: deque[Turn] = deque(maxlen=TURNS_MAX)
         self.events: deque[Event] = deque(maxlen=EVENTS_MAX)
         self.rates: deque[Throughput] = deque(maxlen=RATES_MAX)
+        self.away = ""  # outlasts the daemon's summary until a key is pressed
         self.add(first)
 
     def add(self, frame: Frame) -> None:
         self.time = frame.time
         self.status = frame.status
+        self.away = frame.status.away or self.away
         self.points += frame.points
         if len(self.points) > POINTS_MAX:
             middle = POINTS_MAX // 2

@@ -319,6 +319,11 @@ class ResourceEnforcer:
         return self.decision.manners
 
     @property
+    def idle_s(self) -> Seconds | None:
+        """The time since the last keyboard or mouse input, if that is known."""
+        return self._readings.screen_idle_s
+
+    @property
     def devices(self) -> tuple[DeviceView, ...]:
         return devices(self._trainer.devices, self._readings, self.decision, self._config.limits)
 

@@ -183,10 +183,14 @@ class SetLimits(Struct, frozen=True, tag=True):
 
 
 class SampleRequest(Struct, frozen=True, tag=True):
-    """Run the task's `sample` on the current weights. `wants_images` prefers its `gallery`, if it has one."""
+    """Run the task's `sample` on the current weights. `wants_images` prefers its `gallery`, if it has one.
+
+    With `wants_sentence`, the reply's text is the sample's first whole sentence, or empty.
+    """
 
     prompt: str
     wants_images: bool = False
+    wants_sentence: bool = False
 
 
 class ShareFrozen(Struct, frozen=True, tag=True):
@@ -269,13 +273,14 @@ class TrainerInfo(Struct, frozen=True, tag=True):
     """Where the trainer runs. Sent before `TrainerReady`.
 
     pid: the process that computes, which on Windows is not the one that was started.
-    warning: why a GPU is unused. data: the dataset's `summary`.
+    warning: why a GPU is unused. data: the dataset's `summary`. writes_text: the task has a `text`.
     """
 
     devices: tuple[DeviceInfo, ...]
     pid: int = 0
     warning: str = ""
     data: str = ""
+    writes_text: bool = False
 
 
 class FileRequest(Struct, frozen=True, tag=True):
@@ -305,6 +310,7 @@ class Crashed(Struct, frozen=True, tag=True):
 
     reason: str
     hint: str = ""
+    lacks_memory: bool = False
 
 
 TrainerReply = (

@@ -30,7 +30,7 @@ from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.messages import ignore_signals, take_pipes
 from p2ptrain.trainer.result import sample_reply
-from p2ptrain.trainer.training.micro_batches import is_out_of_memory, limit_gpu_memory
+from p2ptrain.trainer.training.micro_batches import MemoryLimitError, is_out_of_memory, limit_gpu_memory
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage
 from p2ptrain.trainer.weights.blobs import FolderBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
@@ -159,7 +159,7 @@ class TrainerWorker:
         self._send_notices()
         wanted = self._setup.device
         devices, warning = tuple(map(identify, choose_all(wanted))), unused_gpu(wanted, engine.device)
-        self._send(messages.TrainerInfo(devices, os.getpid(), warning, engine.data()))
+        self._send(messages.TrainerInfo(devices, os.getpid(), warning, engine.data(), bool(engine.sentence)))
         self._send(engine.ready())
         threading.Thread(target=self._read, daemon=True).start()
         while True:
@@ -237,7 +237,8 @@ class TrainerWorker:
             return self._send(transfer_file(self._engine, item))
         if isinstance(item, messages.SampleRequest):
             images = self._engine.gallery() if item.wants_images else None
-            return self._send(images or sample_reply(self._engine.show, item.prompt))
+            show = (self._engine.sentence if item.wants_sentence else None) or self._engine.show
+            return self._send(images or sample_reply(show, item.prompt))
         if isinstance(item, messages.StreamReceived | messages.StreamClosed):
             if self._framer is not None:
                 self._framer.receive(item)
@@ -297,7 +298,9 @@ def main() -> int:
         gc.set_threshold(700)  # Python's default
         worker.run()
     except P2PTrainError as error:
-        send(messages.Crashed(error.message, error.hint))
+        cause = error.__cause__ or error.__context__  # errors in a task's code are wrapped
+        is_full = isinstance(cause, Exception) and is_out_of_memory(cause)
+        send(messages.Crashed(error.message, error.hint, is_full or isinstance(error, MemoryLimitError)))
         return 1
     except Exception as error:
         send(_crashed(error))
@@ -310,7 +313,9 @@ def _crashed(error: Exception) -> messages.Crashed:
     detail = f"{type(error).__name__}: {lines[0][:300]}" if lines else type(error).__name__
     if is_out_of_memory(error):
         return messages.Crashed(
-            f"out of memory ({detail})", "use smaller batches, a smaller model or another device"
+            f"out of memory ({detail})",
+            "use smaller batches, a smaller model or another device",
+            lacks_memory=True,
         )
     if isinstance(error, OSError):
         return messages.Crashed(f"the trainer cannot use a file or folder ({detail})")

@@ -34,6 +34,10 @@ OOM_MESSAGES = (
 """Out-of-memory messages from GPUs, CPUs, CPUs on Windows, and CUDA libraries."""
 
 
+class MemoryLimitError(ConfigError):
+    """Training needs more memory than the user allows."""
+
+
 def is_out_of_memory(error: Exception) -> bool:
     """Return whether an error means out of memory. Torch has a dedicated type only for GPUs."""
     text = str(error)
@@ -147,7 +151,7 @@ def fit_to_memory(batches: MicroBatches, step: Callable[[], object], max_bytes: 
     the process instead, and would count memory that is only mapped.
 
     Raises:
-        ConfigError: even the smallest micro-batch needs more.
+        MemoryLimitError: even the smallest micro-batch needs more.
     """
     least = batches.count
     count = batches.count = batches.count_max
@@ -156,7 +160,7 @@ def fit_to_memory(batches: MicroBatches, step: Callable[[], object], max_bytes: 
     step()
     peak = _peak_bytes()
     if peak > max_bytes:
-        raise ConfigError(
+        raise MemoryLimitError(
             f"training takes {peak / 1e9:.1f} GB here, more than `memory` under [limits]: {Size(max_bytes)}",
             f'set it to "{1.2 * peak / 1e9:.1f}GB" or more, or to 0',
         )

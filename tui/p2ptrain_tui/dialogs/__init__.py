@@ -79,6 +79,13 @@ class ConfirmDialog(Dialog):
         self.dismiss()
 
 
+class PasteInput(Input):
+    """Keeps every line of a paste, such as a whole invitation. Textual keeps only the first."""
+
+    def on_paste(self, event: events.Paste) -> None:
+        event.text = " ".join(event.text.splitlines())
+
+
 class InputDialog(Dialog):
     """Asks for a line of text, which `make` turns into a request or an error message."""
 
@@ -94,7 +101,7 @@ class InputDialog(Dialog):
         self._hint = hint
 
     def body(self) -> ComposeResult:
-        yield Input(self._value, compact=True)
+        yield PasteInput(self._value, compact=True)
         yield Static(Text(self._hint, DIM), id="text")
 
     def on_mount(self) -> None:

@@ -54,12 +54,14 @@ class NotRunningDialog(Dialog):
         self.app.post_message(DaemonCall(start, lambda _: None, self.show_error))
 
     def action_join(self) -> None:
-        hint = "it starts with p2pt1\nmembers will see your IP address and training results"
+        hint = (
+            "a link, or a word that starts with p2pt1\nmembers will see your IP address and training results"
+        )
         self.app.push_screen(InputDialog("paste an invite", "", self._join, hint))
 
     def _join(self, invite: str) -> DaemonCall:
         self.show(Text("checking the invite …", GOOD))
-        args = ("join", "--yes", *invite.split())  # the command has no terminal to ask in
+        args = ("join", "--yes", "--no-start", "--", invite)  # the command has no terminal to ask in
         return DaemonCall(lambda node: node.command(*args), self._joined, self.show_error)
 
     def _joined(self, description: str) -> None:

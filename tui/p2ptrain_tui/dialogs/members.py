@@ -79,16 +79,17 @@ class InviteDialog(Dialog):
             self.notify("copied, if your terminal allows it", markup=False)
 
     def _show_invite(self, invited: Invited) -> None:
-        self._invite = invited.invite
-        drawn = Text.from_ansi(draw_qr(invited.invite.upper()))
+        self._invite = invited.link or invited.invite
+        drawn = Text.from_ansi(draw_qr(invited.link or invited.invite.upper()))
         rows = drawn.plain.splitlines()
         width, height = self.app.size
         if len(rows) + QR_MARGIN_ROWS <= height and len(rows[0]) + TEXT_COLUMNS <= width:
             self.query_one("#code", Static).update(drawn)
         until = end_time(invited.expires, datetime.now().timestamp())
         uses = "any number of" if invited.uses is None else invited.uses
+        argument = f'"{invited.link}"' if invited.link else invited.invite
         text = Text.assemble(
-            ("p2ptrain join ", DIM), (invited.invite, GOOD), ("\n\n", ""),
+            ("p2ptrain join ", DIM), (argument, GOOD), ("\n\n", ""),
             (f"admits {uses} computers to {invited.swarm} until {until}   ", DIM),
             ("y", "bold"), (" copy", DIM),
         )  # fmt: skip

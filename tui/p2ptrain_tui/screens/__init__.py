@@ -9,7 +9,7 @@ from textual.screen import Screen
 from textual.widgets import Input
 
 from p2ptrain_tui.model import ViewModel
-from p2ptrain_tui.views.computer import headline, notice
+from p2ptrain_tui.views.computer import greeting, headline, notice
 from p2ptrain_tui.widgets import KeyBar, Panel, TabBar
 
 
@@ -30,6 +30,7 @@ class BaseScreen(Screen[None]):
     def compose(self) -> ComposeResult:
         yield Panel(lambda model, width, _: headline(model, width), id="headline")
         yield Panel(lambda model, width, _: notice(model, width), id="notice")
+        yield Panel(greeting, rows_max=6, id="greeting")
         yield TabBar(self.NAME)
         with Container(id="body"):
             yield from self.body()
@@ -40,6 +41,7 @@ class BaseScreen(Screen[None]):
 
     def show(self, model: ViewModel) -> None:
         self.model = model
+        self.query_one("#greeting").display = bool(model.away or model.status.role.advice)
         for panel in self.query(Panel):
             panel.show(model)
 

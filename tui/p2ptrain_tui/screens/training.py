@@ -19,6 +19,7 @@ from p2ptrain_tui.views.training import (
     ChartMetric,
     default_metric,
     lineage,
+    milestones,
     progress,
     run_details,
     time_spent,
@@ -48,7 +49,14 @@ class TrainingScreen(BaseScreen):
         with Vertical(id="facts"):
             yield Panel(run_details, "run", id="card")
             yield Panel(time_spent, "time spent", id="work")
+            yield Panel(milestones, "milestones", rows_max=5, id="milestones")
             yield Panel(lineage, "where the weights come from", id="lineage")
+
+    def show(self, model: ViewModel) -> None:
+        self.query_one("#milestones").display = bool(model.status.milestones) and not self.has_class(
+            "-narrow"
+        )
+        super().show(model)
 
     def action_window(self) -> None:
         self._window = (self._window + 1) % len(WINDOWS)

@@ -1,5 +1,7 @@
 """Views of this computer: the status lines above every screen, resource use and resource rules."""
 
+import textwrap
+
 from rich.text import Text
 
 from p2ptrain.control import formatting
@@ -17,6 +19,7 @@ VERDICTS = {"allows": ("✔", GOOD), "lowers": ("▲", WARN), "pauses": ("‖", 
 STATES = {
     "starting": ("◌ STARTING", WARN),
     "training": ("● TRAINING", GOOD),
+    "evaluating": ("● EVALUATING", GOOD),
     "paused": ("‖ PAUSED", WARN),
     "recovering": ("▲ RECOVERING", BAD),
     "serving": ("● SERVING", GOOD),
@@ -39,6 +42,18 @@ def computer(model: ViewModel, width: int, height: int) -> Text:
     if status.disk is not None:
         rows.append(labelled("disk", human_bytes(status.disk.used)))
     rows.append(labelled("trained", f"{count(status.node.samples)} samples"))
+    earned = [labelled("credit", credit)] if (credit := formatting.credit(status.credit)) else []
+    return lines(*rows[: max(1, height - len(earned))], *earned, width=width)
+
+
+def computer_title(model: ViewModel, width: int) -> Text:
+    return truncated(safe_text(": ".join(filter(None, ("this computer", model.status.role.name)))), width)
+
+
+def greeting(model: ViewModel, width: int, height: int) -> Text:
+    """Show what happened while the user was away, and any advice."""
+    texts = (model.away, GOOD), (model.status.role.advice, WARN)
+    rows = [safe_text(row, style) for text, style in texts for row in textwrap.wrap(text, max(10, width))]
     return lines(*rows[:height], width=width)
 
 
@@ -117,7 +132,7 @@ def _rule(rule: RuleView) -> Text:
 def headline(model: ViewModel, width: int) -> Text:
     """Show the state, progress, metrics and peer count in one line."""
     status, node = model.status, model.status.node
-    label, style = STATES.get(node.state, (f"● {node.state.upper()}", DIM))
+    label, style = STATES.get(formatting.state(status), (f"● {node.state.upper()}", DIM))
     badge = Text(f" {label} ", f"bold {BACKGROUND} on {style}")
     connected = sum(peer.connected for peer in node.peers)
     pieces = [(0, badge), (3, safe_text(status.swarm.name, "bold"))]
@@ -163,6 +178,8 @@ def _explanation(status: Status, now: float) -> tuple[str, str]:
         return "no peers yet; training is faster with others", "i invite"
     if node.state == "training" and not any(peer.connected for peer in node.peers):
         return "no other member is reachable; training continues alone", "d doctor"
+    if status.role.why and status.role.name != "trainer":
+        return status.role.why, ""
     if node.state == "training" and (speed := formatting.speed(node)):
         more = policy.sentence if policy.reason else formatting.limit(node.together)
         return f"{speed}; {more}" if more else speed, ""

@@ -28,7 +28,7 @@ ROUTINE_EVENTS = ("exchange_failed", "refused", "saved")
 
 EXCHANGE_EVENTS = (
     "averaged", "given", "moved", "chain_begun", "chain_met", "chain_broken", "joined", "round", "applied",
-    "pulled", "caught_up", "adopted",
+    "pulled", "caught_up", "adopted", "checked",
 )  # fmt: skip
 """These events are summarised without their figures, which remain in the log."""
 

@@ -1,5 +1,6 @@
 """Views of training: run details, time spent, lineage and learning curves."""
 
+import textwrap
 from collections.abc import Callable
 from itertools import groupby, pairwise
 from typing import NamedTuple
@@ -7,7 +8,7 @@ from typing import NamedTuple
 from rich.text import Text
 
 from p2ptrain.control.api import Event, Point, Turn
-from p2ptrain.control.formatting import human_seconds, number
+from p2ptrain.control.formatting import human_seconds, milestone, number
 from p2ptrain_tui.model import ViewModel
 from p2ptrain_tui.theme import ALONE, DIM, FAINT, GOOD, OTHER, SHADE, WARN
 from p2ptrain_tui.views.charts import ChartLine, bar, chart
@@ -64,6 +65,19 @@ def time_spent(model: ViewModel, width: int, height: int) -> Text:
     for name, seconds, style in (*parts, ("waiting", waits, WARN)):
         share = seconds / total
         rows.append(labelled(name, bar(share, max(4, width - 18), style).append(f" {100 * share:3.0f} %")))
+    return lines(*rows[:height], width=width)
+
+
+def milestones(model: ViewModel, width: int, height: int) -> Text:
+    """Show as many of the latest milestones as fit, newest last."""
+    rows: list[Text] = []
+    for one in reversed(model.status.milestones):
+        wrapped = textwrap.wrap(milestone(one), max(10, width - 2))
+        if rows and len(rows) + len(wrapped) > height:
+            break
+        rows[:0] = [
+            Text.assemble(("  " if at else "✔ ", GOOD), safe_text(row)) for at, row in enumerate(wrapped)
+        ]
     return lines(*rows[:height], width=width)
 
 

@@ -1,0 +1,179 @@
+"""Chooses how a computer can help its swarm most, from measurements; see docs/ROLES.md."""
+
+import math
+from statistics import median_low
+from typing import Literal
+
+from msgspec import Struct
+
+from p2ptrain.node.evaluator import has_run_ended
+from p2ptrain.protocol.inputs import Assigned
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.rate_limit import backoff
+from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.strategy.contract import Context
+from p2ptrain.strategy.pacing import SPEED_WINDOW_S, UNLIKE
+from p2ptrain.strategy.speedup import Gauges
+
+WorkRole = Literal["trainer", "light", "evaluator", "keeper"]
+
+WAITING = ("federated", "allreduce", "parameter_server")
+"""Strategies whose rounds wait for slow members."""
+
+DISPENSING = (*WAITING, "gossip", "layerwise", "polytope", "restart")
+"""Strategies that can do without any one member. A pipeline cannot, and a user's own strategy may not."""
+
+SLOW_IF_AWAITED = 0.4
+"""Below this speed, waiting for a member costs more steps than it adds (simulated)."""
+
+WAIT_FACTOR = 1.5
+"""A peer that reports no step time would be about this much faster if it did not wait (simulated)."""
+
+TOO_SLOW = 0.1
+"""Below this speed a member adds nothing measurable, even if nobody waits for it (simulated)."""
+
+HYSTERESIS = 1.5
+"""A member moves back up at this multiple of the speed at which it moved down (guess)."""
+
+STEADY_S: Seconds = 120.0
+"""A change of role must be called for this long without a break (guess)."""
+
+RETRY_FIRST_S: Seconds = 3600.0
+RETRY_MAX_S: Seconds = 86_400.0
+"""A member that does not train tries again after this time: another program may have been the cause."""
+
+HEADROOM = 0.8
+"""A light member fills this much of a round with steps, because it also evaluates more slowly (guess)."""
+
+SHORTENS_FROM = 0.2
+"""Shorter rounds help in `allreduce` from this speed. Slower members, and those of other strategies, are
+better cut off by the round's deadline (simulated)."""
+
+
+class Circumstances(Struct, frozen=True):
+    """What the node itself cannot measure.
+
+    setting: the role that the user chose, if any.
+    fits: whether the model fits into memory.
+    has_trainer: false while the trainer loads or keeps failing, when speeds mean nothing.
+    is_ignored: whether peers have long taken none of this node's work.
+    data: see `Contact`.
+    """
+
+    setting: WorkRole | None = None
+    fits: bool = True
+    has_trainer: bool = True
+    is_ignored: bool = False
+    data: str = ""
+
+
+def has_one_model(manifest: Manifest) -> bool:
+    """Return whether a member can use the weights of another as they are."""
+    return not manifest.by_columns and manifest.strategy_config.get("mode") != "transfer"
+
+
+class RoleChooser:
+    """Follows one node's measurements.
+
+    speed: the steps that this node can take per step of the median working peer; None if not known.
+    partners: the working peers.
+    step_s: this node's step time when it last trained.
+    """
+
+    def __init__(self, ctx: Context) -> None:
+        self._ctx = ctx
+        self.role: WorkRole = "trainer"
+        self.speed: float | None = None
+        self.partners: list[PeerId] = []
+        self._retries = 0
+        self._peers = Gauges()
+        self.step_s: Seconds = 0.0
+        self._steady_at: Seconds = 0.0
+        self._retry_at: Seconds = math.inf
+        self._is_set, self._data = False, ""
+        self._round: tuple[Seconds, int] = math.inf, 1
+
+    @property
+    def assignment(self) -> Assigned:
+        """The input that makes the node act on its role."""
+        speed = self.speed or 0.0
+        if self.role == "light" and self._ctx.manifest.strategy == "allreduce" and speed >= SHORTENS_FROM:
+            return Assigned(share=min(1.0, round(HEADROOM * speed, 2)))
+        return Assigned(trains=self.role in ("trainer", "light"))
+
+    @property
+    def step_us(self) -> int:
+        """The step time to report. Where members wait for each other, their progress does not show it."""
+        return round(1e6 * self._ctx.pacing.gauges.step_s) if self._ctx.manifest.strategy in WAITING else 0
+
+    def on_train(self, steps: int) -> None:
+        """Record the start of a round. On a very slow computer, the first one can take hours."""
+        self._round = self._ctx.now, max(1, steps)
+
+    def update(self, now: Seconds, given: Circumstances) -> None:
+        """Reconsider the role. Call this every few seconds."""
+        ctx, was_set, self._is_set = self._ctx, self._is_set, given.setting is not None
+        self._data = given.data
+        self._measure(now)
+        if given.setting is not None:
+            is_possible = given.setting != "evaluator" or has_one_model(ctx.manifest)
+            self.role = given.setting if is_possible else "keeper"
+        elif was_set or (now >= self._retry_at and not has_run_ended(ctx)):
+            self._change(now, "trainer")
+            self._peers, self.speed = Gauges(), None
+        elif self.role == "keeper":
+            return
+        elif not given.fits and len(ctx.membership.members) > 1:  # alone, the error is more useful
+            self._change(now, "keeper")
+        elif ctx.paused or not given.has_trainer or (wanted := self._wanted(given)) == self.role:
+            self._steady_at = now
+        elif now - self._steady_at >= STEADY_S:
+            self._change(now, wanted)
+
+    def retry_soon(self) -> None:
+        """Try training again at the next update, because the user changed a limit."""
+        if not self.assignment.trains:
+            self._retry_at, self._retries = -math.inf, 0
+
+    def has_other_data(self) -> bool:
+        """Return whether the working peers that describe their data all have other data than this node."""
+        contacts = filter(None, map(self._ctx.membership.contact, self.partners))
+        digests = [one.data.partition(":")[0] for one in contacts if one.data]
+        return bool(self._data and digests) and self._data.partition(":")[0] not in digests
+
+    def _change(self, now: Seconds, role: WorkRole) -> None:
+        self.role, self._steady_at, self._retry_at = role, now, math.inf
+        if not self.assignment.trains:
+            self._retry_at = now + backoff(self._retries, RETRY_FIRST_S, RETRY_MAX_S)
+            self._retries += 1
+
+    def _measure(self, now: Seconds) -> None:
+        ctx = self._ctx
+        working = [entry for entry in ctx.ledger.entries() if ctx.is_working(entry.report.sender)]
+        if self.assignment.trains:
+            began, steps = self._round
+            self.step_s = ctx.pacing.gauges.step_s or max(0.0, now - began) / steps
+        # Speeds are claims, so most peers must agree. One that has just arrived makes no claim yet.
+        rates, factor = [], WAIT_FACTOR if ctx.manifest.strategy in WAITING else 1.0
+        for entry, rate in zip(working, self._peers.rates(working, SPEED_WINDOW_S), strict=True):
+            if step_us := entry.report.message.step_us:
+                rates.append(1e6 / step_us)
+            elif rate is not None:
+                rates.append(factor * rate)
+        self.partners, self.speed = [entry.report.sender for entry in working], None
+        if rates and self.step_s:
+            self.speed = 1 / max(median_low(rates) * self.step_s, 1e-3)
+
+    def _wanted(self, given: Circumstances) -> WorkRole:
+        manifest, speed = self._ctx.manifest, self.speed
+        if speed is None:
+            return self.role if self.partners or has_run_ended(self._ctx) else "trainer"
+        is_awaited = manifest.strategy in WAITING
+        slow = SLOW_IF_AWAITED if is_awaited else 1 / UNLIKE
+        has_unique_data = manifest.parts > 1 or manifest.has_own_data or self.has_other_data()
+        if manifest.strategy in DISPENSING and has_one_model(manifest) and not has_unique_data:
+            if self.role == "evaluator":
+                return "evaluator" if speed < HYSTERESIS * slow else "trainer"
+            if speed < (slow if is_awaited or given.is_ignored else TOO_SLOW):
+                return "evaluator"
+        return "light" if speed < slow * (HYSTERESIS if self.role == "light" else 1) else "trainer"
