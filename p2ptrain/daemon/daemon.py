@@ -287,7 +287,7 @@ class Daemon:
             roles=self._roles,
             highlights=self._highlights,
         )
-        self._page.attach(parts, self._credit)
+        self._page.attach(parts)
         self._page.configure(self._config)
         self._notes.name_of = self._network.name_of
         self._reporter = StatusReporter(parts)

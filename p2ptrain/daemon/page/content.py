@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from functools import cache
 from importlib.resources import files
 from io import BytesIO
+from itertools import groupby
 
 import jinja2
 import msgspec
@@ -146,6 +147,8 @@ def _chart(curve: Sequence[CurvePoint], metric: str) -> Markup:
     known = [(one.time - curve[0].time, getattr(one, metric)) for one in curve]
     # Rounded, since an axis cannot be divided between values that are almost equal.
     points = [(at, float(f"{round(value, 9):.5g}")) for at, value in known if value is not None]
+    # A value repeats until the next evaluation, which would draw a staircase.
+    points = [*(next(run) for _, run in groupby(points[:-1], lambda point: point[1])), points[-1]]
     first, last = points[0][1], points[-1][1]
     limit = (3 * abs(first) or 1.0) if metric == "loss" else math.inf
     points = [(at, min(value, limit)) for at, value in points]

@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from p2ptrain.control.badge import badge
 from p2ptrain.daemon.config import Config
-from p2ptrain.daemon.credit import CreditService
 from p2ptrain.daemon.home import modules_of
 from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.network import SwarmNetwork
@@ -57,8 +56,7 @@ class SwarmPage:
         network.extra_routes.extend(self._gossip.routes())
         network.on_connect.append(self._gossip.greet)
 
-    def attach(self, parts: Components, credit: CreditService) -> None:
-        self._credit = credit
+    def attach(self, parts: Components) -> None:
         self._parts = parts
         self._witness = Witness(parts, self._identity, self._store)
 
@@ -102,6 +100,7 @@ class SwarmPage:
         self._store.save()
 
     def _start(self, server: PageServer, host: str, port: int) -> None:
+        self._site()  # the first build is slow, and no visitor should wait for it
         server.start(host, port)
         self._servers.append(server)
         self._gossip.shows_page = True
@@ -110,7 +109,7 @@ class SwarmPage:
         from p2ptrain.daemon.page import content  # most daemons never need Jinja and Pillow
 
         manifest, membership, state = self._manifest, self._network.membership, self._network.manager.state
-        profile, credit = state.profile or Profile(), self._credit.table()
+        profile, credit = state.profile or Profile(), self._parts.credit.table()
         progress = self._progress(profile)
         senders = (one.author.peer for one in self._store.held if one.summary.sample is progress.sample)
         facts = content.PageFacts(
@@ -162,5 +161,5 @@ class SwarmPage:
 
     def _badge(self, path: str) -> WebResource:
         name = path.removeprefix("/badge/").removesuffix(".svg")
-        row = self._credit.row(name) if path == f"/badge/{name}.svg" else None
+        row = self._parts.credit.row(name) if path == f"/badge/{name}.svg" else None
         return WebResource(badge(row, self._manifest.name).encode(), "image/svg+xml") if row else NOT_FOUND

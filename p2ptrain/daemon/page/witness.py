@@ -89,6 +89,8 @@ class Witness:
         if not own:
             return
         milestones = dict(agreed.milestones)
+        for one in self._parts.highlights.milestones:
+            milestones[one.key] = min(int(one.time), milestones.get(one.key, now))
         speedup = node.together.speedup
         self.latest = TrainingSummary(
             chain=membership.chain,
