@@ -96,7 +96,7 @@ def milestone(one: Milestone) -> str:
     return f'{one.text}: "{one.quote}"' if one.quote else one.text
 
 
-def credit(own: OwnCredit | None) -> str:
+def credit(own: OwnCredit | None, facts_max: int = 3) -> str:
     """Describe what peers have credited this node with; empty if there is nothing to say."""
     if own is None or not own.enabled or own.moved_to:
         return ""
@@ -106,7 +106,7 @@ def credit(own: OwnCredit | None) -> str:
     facts = [f"{total.examples:,} examples"] if total.examples else []
     facts += [f"{human_bytes(total.served_bytes)} served"] if total.served_bytes else []
     facts.append(f"{human_seconds(total.online_s)} on line")
-    return ", ".join(facts) + ("" if own.row.confirmed else " (unconfirmed)")
+    return ", ".join(facts[:facts_max]) + ("" if own.row.confirmed else " (unconfirmed)")
 
 
 def exchanges(node: NodeView) -> str:

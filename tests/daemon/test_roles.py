@@ -12,7 +12,7 @@ from p2ptrain.daemon.owners import ensure_succession
 from p2ptrain.daemon.weight_keeper import kept_copies
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.strategies.gossip.averaging import Averaging
-from p2ptrain.trainer.process.messages import Crashed
+from p2ptrain.trainer.process.messages import Crashed, TrainerInfo
 from tests.helpers import first_of
 from tests.whole.computers import World, simulated
 from tests.whole.loop import HERE
@@ -66,6 +66,18 @@ def test_a_slow_computer_evaluates_until_its_user_says_otherwise(play):
         await command(slow, "set", SetCommand("role", "trainer"))
         assert (await status_after(0.5, slow)).node.state == "starting"
         assert (await status_after(120, slow)).node.step > status.node.step
+
+    play(story, "federated")
+
+
+@pytest.mark.thorough
+def test_a_slow_computer_with_other_data_keeps_training(play):
+    async def story(fast, slow):
+        slow.step_s = 10 * fast.step_s
+        await asyncio.sleep(5)
+        for one in (fast, slow):
+            one.process.children[0]._say(TrainerInfo((), data=f"{one.name}: 9 examples"))
+        assert (await status_after(300, slow)).role.name == "light"
 
     play(story, "federated")
 

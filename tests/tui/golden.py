@@ -65,6 +65,9 @@ def back() -> list[Frame]:
     status = replace(
         last.status,
         role=RoleView("evaluator", f"{DUTIES['evaluator']}; most others are 14 times as fast"),
+        node=replace(
+            last.status.node, peers=tuple(replace(one, paused=True) for one in last.status.node.peers[:3])
+        ),
         milestones=milestones,
         away=summarise(Tally(last.time - 29_000, 0, 1.0, 0.7), Tally(last.time, 0, 0.3, 0.9), milestones),
         credit=OwnCredit(row=CreditRow("", "", "", "cpu", earned, confirmed=True)),

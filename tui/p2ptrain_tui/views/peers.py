@@ -19,7 +19,7 @@ from p2ptrain_tui.views.text import count, labelled, lines, paragraph, safe_text
 QUIET_S = 60.0
 """A peer is shown as quiet after this long without a report."""
 
-ORDER = ("you", "training", "relayed", "done", "helping", "quiet", "away", "refused")
+ORDER = ("you", "training", "relayed", "done", "helping", "standby", "quiet", "away", "refused")
 """Peer states in sort order."""
 
 GAP = "  "
@@ -130,6 +130,8 @@ def _state(peer: PeerView, path: str) -> tuple[str, str, str]:
         return "✔", "done", GOOD
     if not peer.trains:
         return "◆", "helping", OTHER
+    if peer.paused:
+        return "‖", "standby", DIM
     if peer.age_s is not None and peer.age_s > QUIET_S:
         return "▲", "quiet", WARN
     return ("◆", "relayed", OTHER) if path.startswith("relay") else ("●", "training", GOOD)

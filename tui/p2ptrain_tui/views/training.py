@@ -5,6 +5,7 @@ from collections.abc import Callable
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
+from msgspec.structs import replace
 from rich.text import Text
 
 from p2ptrain.control.api import Event, Point, Turn
@@ -161,7 +162,11 @@ def progress(
     """Plot a metric against steps. `alone` adds a solo run for comparison."""
     metric = metric or default_metric(model)
     since = model.time - window_s if window_s else 0.0
-    local = series([point for point in model.points if point.time >= since], metric)
+    points = [point for point in model.points if point.time >= since]
+    if _is_by_minute(model, metric):
+        points = [replace(one, measured_step=int(one.time - points[0].time) // 60) for one in points]
+        alone = None
+    local = series(points, metric)
     if len(local) < 2:
         return _placeholder(model, width, height)
     other = series(alone or [], metric)
@@ -172,6 +177,11 @@ def progress(
         ChartLine(ALONE, other, name="alone"),
     ]
     return chart(curves, width, height, metric.format)
+
+
+def _is_by_minute(model: ViewModel, metric: ChartMetric) -> bool:
+    """An evaluator takes no steps to plot against."""
+    return model.status.role.name == "evaluator" and metric is not TRAINING
 
 
 def series(points: list[Point], metric: ChartMetric) -> list[tuple[float, float]]:
@@ -194,6 +204,7 @@ def trend(model: ViewModel, width: int, metric: ChartMetric | None = None) -> Te
     if not known:
         return Text(metric.title)
     now = Text.assemble(f"{metric.title} ", (_exact(known[-1], metric), "bold"))
+    now.append(" by minute" if _is_by_minute(model, metric) else "", DIM)
     best = max(known) if metric.higher_is_better else min(known)
     return fit([(0, now), (1, Text(f"best {_exact(best, metric)}", DIM))], width, "  ")
 
