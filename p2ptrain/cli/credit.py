@@ -83,9 +83,9 @@ def draw_badge(home: Home, file: Path | None, swarm: str | None) -> None:
     row = _read(home, folder)[0].row
     if row is None:
         raise ConfigError("credit is off, so there is no badge", TURN_ON)
-    image = badge(row, folder.manifest().name).encode()
+    image = badge(row, folder.manifest().name).encode("ascii", "xmlcharrefreplace")  # for any console
     if file is None:
-        click.echo(image, nl=False)
+        click.echo(image.decode(), nl=False)
         return
     with writing(file):
         file.write_bytes(image)
@@ -104,6 +104,7 @@ def transfer(home: Home, heir: str, file: Path, swarm: str | None) -> None:
     one collects no more credit.
     """
     from p2ptrain.daemon.credit_files import write_checked
+    from p2ptrain.net.trust.certificates import wall_clock
     from p2ptrain.swarm.credit.receipts import TRANSFERS_MAX
 
     hint = "run `p2ptrain identity show` on the new computer"
@@ -111,7 +112,9 @@ def transfer(home: Home, heir: str, file: Path, swarm: str | None) -> None:
         peer = peer_from_text(heir.strip())
     except ValueError:
         raise ConfigError("that is not a full id of 52 letters", hint) from None
-    book = _files(home, _swarm(home, swarm)).book()
+    folder = _swarm(home, swarm)
+    book, membership = _files(home, folder).book(), folder.membership()
+    valid_at = min(wall_clock(), membership.member.expires).timestamp() - 1  # it may have been off for months
     if peer == book.codec.me:
         raise ConfigError("that is this computer's own id", hint)
     if len(book.saved.transfers) == TRANSFERS_MAX:
@@ -119,7 +122,7 @@ def transfer(home: Home, heir: str, file: Path, swarm: str | None) -> None:
     with writing(file):
         if file.exists():
             raise ConfigError(f"{file} already exists", "choose another file")
-        write_checked(file, book.transfer(peer))
+        write_checked(file, book.transfer(peer, membership.chain, valid_at))
     say(f"wrote {file}; next, on the new computer: `p2ptrain credit accept {file.name}`")
 
 
@@ -176,7 +179,6 @@ def _files(home: Home, folder: "SwarmFolder") -> "CreditFiles":
 def _read(home: Home, folder: "SwarmFolder") -> tuple[OwnCredit, CreditTable]:
     """Read what the daemon last saved, so that the command also works without it."""
     from p2ptrain.daemon.config import load_config
-    from p2ptrain.net.members.swarm_state import read_state
     from p2ptrain.net.trust.certificates import wall_clock
     from p2ptrain.swarm.credit.collector import CreditCollector
     from p2ptrain.swarm.credit.store import BOOTSTRAP_BYTES_MAX, CreditStore
@@ -186,8 +188,7 @@ def _read(home: Home, folder: "SwarmFolder") -> tuple[OwnCredit, CreditTable]:
     collector = CreditCollector(files.book(), store, 0, None, lambda: unix_s)
     collector.name, collector.enabled = node_identity(home)[0], load_config(home.config).credit
     collector.record()
-    raw = folder.state()
-    revoked = set(read_state(folder.membership().root_key, raw).peers if raw else ())
+    revoked = {*folder.swarm_state().peers, *folder.tally().revoked}
     return collector.view(0.0), store.table(unix_s, revoked.__contains__)
 
 

@@ -170,7 +170,10 @@ class Replay:
         """Take over each friend's credit in turn, and try to keep all receipts."""
         cheater = self.members[CHEATER]
         for friend in FRIENDS:
-            saved, given = cheater.book.saved, self.members[friend].book.transfer(CHEATER)
+            saved, given = (
+                cheater.book.saved,
+                self.members[friend].book.transfer(CHEATER, CERTIFICATE, MONDAY),
+            )
             saved.transfers, saved.receipts = given.transfers, given.receipts + saved.receipts
             saved.trained = {period: n + given.trained.get(period, 0) for period, n in saved.trained.items()}
             cheater.book = ReceiptBook(cheater.book.codec, saved)

@@ -30,7 +30,7 @@ from p2ptrain.swarm.credit.receipts import (
 )
 
 HELD_MAX = 16
-"""Receipts kept. Spare ones matter when credit moves to a computer that was one of its witnesses."""
+"""Receipts kept. One that proves nothing yet may do so when two more agree."""
 
 
 class SavedCredit(Struct):
@@ -95,9 +95,11 @@ class ReceiptBook:
         standings = proven_by(self._held[raw] for raw in record.receipts)
         return ProvenRecord(self.codec.sign(record), record, self.holders[0], standings)
 
-    def transfer(self, heir: PeerId) -> SavedCredit:
+    def transfer(self, heir: PeerId, certificate: bytes, unix_s: float) -> SavedCredit:
         """Return the state from which only `heir` can continue this credit."""
-        consent = self.codec.sign(CreditTransfer(self.codec.me, self.holders[0], heir))
+        consent = self.codec.sign(
+            CreditTransfer(self.codec.me, certificate, int(unix_s), self.holders[0], heir)
+        )
         return msgspec.structs.replace(self.saved, transfers=(*self.saved.transfers, consent), pace=Pace())
 
     def _raise_counts(self, counts: Counts) -> None:
@@ -112,7 +114,7 @@ class ReceiptBook:
         for raw, receipt in reversed(
             [*self._held.items(), *((one, self.codec.open_receipt(one)) for one in raws)]
         ):
-            if receipt.origin == self.holders[0] and receipt.author not in self.holders:
+            if receipt.origin == self.holders[0] and receipt.author != receipt.origin:
                 newest.setdefault(receipt.author, (raw, receipt))
         held = dict(newest.values())
         self._best = _best_of(held)

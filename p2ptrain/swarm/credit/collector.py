@@ -144,6 +144,8 @@ class CreditCollector:
         """
         self._round_at, self._wait_s = now, min(3 * self._wait_s, IDLE_S)
         watching = [peer for peer, replied in self._asked.items() if replied]
+        if len(watching) < QUORUM and any(peer not in self._asked for peer in connected):
+            self._wait_s = 3 * FIRST_S  # show the first figures, or the first confirmed ones, soon
         others = sorted(connected, key=lambda peer: peer in self._asked)
         witnesses = list(dict.fromkeys([*watching, *others]))[:WITNESSES_MAX]
         debtors, self._debtors = self._debtors if self.enabled else {}, {}

@@ -19,13 +19,13 @@ from p2ptrain.protocol.types import PeerId, SwarmId
 
 QUORUM = 3
 RECEIPTS_MAX = 2 * QUORUM
-TRANSFERS_MAX = 16
+TRANSFERS_MAX = 8
 WEEKS_MAX = 8
 SIGNATURE_BYTES = 64
 FIGURE_MAX = 2**53
 
 RECEIPT_BYTES_MAX = 4 * limits.KIB
-RECORD_BYTES_MAX = 32 * limits.KIB
+RECORD_BYTES_MAX = 40 * limits.KIB
 """Room for the most receipts, transfers and certificates, so that no witness can make a record too large."""
 
 TOTAL = 0
@@ -64,20 +64,25 @@ Counts = Annotated[dict[Period, Natural], Meta(max_length=1 + WEEKS_MAX)]
 
 
 class CreditStatement(Struct, frozen=True, array_like=True):
+    """`certificate` shows that the author was a member at the Unix time `at`."""
+
     author: PeerName
+    certificate: Chain
+    at: UnixTime
 
 
 class Receipt(CreditStatement, frozen=True):
     """A witness's totals for the credit that began with the identity `origin`."""
 
-    certificate: Chain
-    at: UnixTime
     origin: PeerName
     standings: Standings
 
 
 class CreditTransfer(CreditStatement, frozen=True):
-    """Lets another identity continue a credit. That one consents by putting this in its record."""
+    """Lets another identity continue a credit. That one consents by putting this in its record.
+
+    The heir's receipts stay valid: with the origin, a member that is never a witness, it still takes four.
+    """
 
     origin: PeerName
     heir: PeerName
@@ -86,8 +91,6 @@ class CreditTransfer(CreditStatement, frozen=True):
 class CreditRecord(CreditStatement, frozen=True):
     """A member's best receipts. The highest `serial` wins. `trained` is the member's own count."""
 
-    certificate: Chain
-    at: UnixTime
     serial: Natural
     transfers: Annotated[tuple[bytes, ...], Meta(max_length=TRANSFERS_MAX)] = ()
     hidden: bool = False
@@ -181,7 +184,7 @@ class CreditCodec:
         record = self._open(raw, CreditRecord, RECORD_BYTES_MAX)
         holders = self.holders(record.transfers, record.author)
         receipts = {receipt.author: receipt for receipt in map(self.open_receipt, record.receipts)}
-        if any(one.origin != holders[0] or one.author in holders for one in receipts.values()):
+        if any(one.origin != holders[0] or one.author == holders[0] for one in receipts.values()):
             raise RemoteProtocolError(Offence.MALFORMED, "a receipt is self-signed or another member's")
         return ProvenRecord(raw, record, holders[0], proven_by(receipts.values()))
 
@@ -203,8 +206,6 @@ class CreditCodec:
         found = decode_as(body, kind)
         if not self._verify(found.author, signature, DOMAINS[kind] + self._swarm + body):
             raise RemoteProtocolError(Offence.FOREIGN, "it was altered, or signed for another swarm")
-        if isinstance(found, Receipt | CreditRecord) and not self._was_member(
-            found.author, found.certificate, found.at
-        ):
+        if not self._was_member(found.author, found.certificate, found.at):
             raise RemoteProtocolError(Offence.FOREIGN, "its author was not a member")
         return found

@@ -178,12 +178,23 @@ def test_a_transfer_needs_both_keys_and_neither_adds_nor_copies() -> None:
     swarm.work(30, A, B, C, me=D)
     old = swarm.members[ME].book
     with pytest.raises(RemoteProtocolError):
-        ReceiptBook(codec_of(E), old.transfer(D))
+        ReceiptBook(codec_of(E), old.transfer(D, b"", MONDAY))
     for heir in (E, D):
-        swarm.members[heir].book = ReceiptBook(codec_of(heir), old.transfer(heir))
+        swarm.members[heir].book = ReceiptBook(codec_of(heir), old.transfer(heir, b"", MONDAY))
         swarm.ask(A, me=heir)
     (row,) = swarm.members[A].store.table(MONDAY).rows
     assert (row.id, row.peer, row.total.examples) == (peer_text(ME), peer_text(D), 1000)
+
+
+def test_credit_can_move_to_a_witness_but_not_from_an_invented_identity() -> None:
+    swarm = Swarm()
+    row = swarm.work(100, A, B, C)
+    swarm.members[A].book = ReceiptBook(codec_of(A), swarm.members[ME].book.transfer(A, b"", MONDAY))
+    moved = swarm.ask(me=A)
+    assert (moved.total, moved.confirmed) == (row.total, True)
+    invented = ReceiptBook(codec_of(STRANGERS[0]), SavedCredit())
+    with pytest.raises(RemoteProtocolError):
+        ReceiptBook(codec_of(A), invented.transfer(A, b"", MONDAY))
 
 
 def test_the_table_does_not_depend_on_the_order_of_records() -> None:
