@@ -385,6 +385,7 @@ class MembershipManager:
             try:
                 self._issuer_role.renew_due()
                 self._update_admission()
+                self._certify_founder()
                 await self._present_claim()
                 delay_s = await self._renewer.step()
             except (OSError, P2PTrainError) as error:  # from local files
@@ -395,6 +396,12 @@ class MembershipManager:
                 async with asyncio.timeout(delay_s):
                     await self._wake.wait()
             self._wake.clear()
+
+    def _certify_founder(self) -> None:
+        """Replace the certificate of a founder that joined again: voiding its issuer would lock it out."""
+        if self._renewer.membership.member.issuer and self.admission and self._folder.root():
+            self._renewer.membership = self.admission.enroll(self._me, Role.ISSUER)
+            self._on_renewal(self._renewer.membership)
 
     def _issuers(self) -> Iterator[PeerId]:
         """Yield issuers by preference: this node, connected peers, the rest, then likely stewards."""

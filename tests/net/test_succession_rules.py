@@ -103,12 +103,11 @@ def test_a_standby_key_of_another_swarm_is_refused():
         decode_standby(foreign.encode(), ROOT.certificate)
 
 
-def test_any_number_of_liars_in_two_networks_leave_the_newest_honest_copy():
-    copies = honest = [
-        KeptCopy(Offer(f"{at}", 1, 9.0 - at), bytes([at]), f"{at}") for at in range(COPIES_MAX)
-    ]
+@pytest.mark.parametrize("count", [1, COPIES_MAX])
+def test_any_number_of_liars_in_two_networks_leave_the_newest_honest_copy(count):
+    copies = honest = [KeptCopy(Offer(f"{at}", 1, 9.0 - at), bytes([at]), f"{at}") for at in range(count)]
     for at in range(100, 200):
-        copies = with_copy(copies, KeptCopy(Offer(f"{at}", 1, -at), bytes([at]), f"bad {at % 2}"))
+        copies = with_copy(copies, KeptCopy(Offer(f"{at}", 1, -at), bytes([at]), f"bad {at // 10 % 2}"))
     assert honest[-1] in copies
     assert len(copies) == COPIES_MAX
 

@@ -1,4 +1,4 @@
-"""Whole daemons outlive their founder: `python -m tests.whole.generations --days 32 --hours 3 --speed 10`.
+"""Whole daemons outlive their founder: `python -m tests.whole.generations --days 32 --hours 2 --speed 12`.
 
 The founder loses power after an hour. Sessions last two hours on average, half of the members are behind NAT,
 and a quarter of all sessions end in a power cut. Strangers only ever use one link.
@@ -10,6 +10,7 @@ and a quarter of all sessions end in a power cut. Strangers only ever use one li
 
 With `--speed`, the calendar and the sessions run that much faster than the daemons' timers and the network.
 With `--hours`, only that much of each day is played, and the calendar skips the rest.
+Credit and the history are switched off to save CPU time.
 """
 
 import argparse
@@ -23,6 +24,8 @@ from random import Random
 from unittest.mock import patch
 
 from p2ptrain.daemon import reachability
+from p2ptrain.daemon.credit import CreditService
+from p2ptrain.daemon.recorder import ProgressRecorder
 from p2ptrain.net.members.invite import Invite
 from p2ptrain.protocol.errors import P2PTrainError
 from tests.whole.__main__ import say
@@ -167,7 +170,11 @@ def run(
         swarm.world.speed = speed
         return await Generations(swarm, case, peers, days, hours).run()
 
-    with patch.object(reachability, "SLEPT_S", math.inf):  # a fast calendar looks like waking from sleep
+    with (
+        patch.object(reachability, "SLEPT_S", math.inf),  # a fast calendar looks like waking from sleep
+        patch.multiple(CreditService, run=lambda _: asyncio.sleep(0), close=lambda _: asyncio.sleep(0)),
+        patch.object(ProgressRecorder, "start", lambda _: None),
+    ):
         return play(story, seed)
 
 

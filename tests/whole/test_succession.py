@@ -141,6 +141,19 @@ def test_owners_behind_nat_renew_invite_and_revoke_and_the_founder_confirms() ->
         check(story, "the swarm revoked it")
 
 
+def test_a_founder_that_joined_again_does_not_depend_on_the_standby_key() -> None:
+    async def story(swarm: PublicSwarm) -> None:
+        await swarm.found({})
+        founder, folder = swarm.founder, swarm.founder.folder
+        await founder.stop()
+        folder.save_membership(folder.standby().certify(founder.peer, Role.MEMBER, 9, wall_clock()))
+        founder.start()
+        await asyncio.sleep(1)
+        assert (folder.membership().member.issuer, folder.membership().member.slot) == (None, 0)
+
+    check(story)
+
+
 def test_a_steward_cannot_make_itself_a_delegate() -> None:
     async def story(swarm: PublicSwarm) -> None:
         await swarm.found({})

@@ -1,5 +1,6 @@
 """Decides which members hold the standby key, and which weights a bootstrap keeps. It does no I/O."""
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 
 from msgspec import Struct
@@ -62,8 +63,8 @@ def with_copy(copies: Iterable[KeptCopy], new: KeptCopy) -> list[KeptCopy]:
     """
     kept = [one for one in copies if one.sponsor != new.sponsor]
     if len(kept) >= COPIES_MAX:
-        same = [one for one in kept if one.network == new.network]
-        spare = same if len(same) >= COPIES_PER_NETWORK else kept
+        shares = Counter(one.network for one in (*kept, new))
+        spare = [one for one in kept if shares[one.network] > COPIES_PER_NETWORK] or kept
         best = min(reversed(kept), key=lambda one: one.offer.loss)
         kept.remove(next(one for one in spare if one is not best))
     return [*kept, new]
