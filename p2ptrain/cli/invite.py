@@ -142,7 +142,8 @@ def invite_message(folder: SwarmFolder, invite: Invite, status: Status | None) -
         )
         command = f"p2ptrain bootstrap {invite.encode()} -d"
     elif manifest.is_attached:
-        how = "Join, then run the training script. Ask the sender for it."
+        how = "Ask the sender for the training script, and run it with this environment variable."
+        command = f'P2PTRAIN_INVITE="{link or invite.encode()}"'
     elif modules := modules_of(manifest):
         how += f" Ask the sender for the code of {' and '.join(modules.values())}."
     lines = [

@@ -194,8 +194,6 @@ def _plan(running: Status | None, *, here: bool = False) -> str:
 def _obstacle(folder: SwarmFolder, running: Status | None) -> str:
     """Return what the user must do before training can start, if anything."""
     manifest, name = folder.manifest(), folder.path.name[:8]
-    if manifest.is_attached:
-        return f'run the swarm\'s training script, with `swarm="{name}"`'
     if manifest.reads_files and not folder.own_data().path:
         return "`p2ptrain start --data FILE_OR_FOLDER`"
     if running is not None and not _may_stop(running):
@@ -342,7 +340,7 @@ def confirm_membership(
     show(f"  strategy     {strategy}: see `p2ptrain strategy show {strategy}`")
     for line in _terms(config or Config(), identity, profile):
         show(line)
-    if plan and not manifest.is_attached:
+    if plan:
         show(f"  then         {plan}")
     warn_if_missing(manifest.task)
     if ask:

@@ -53,7 +53,6 @@ async def time_newcomer(user: Daemon, member: str, link: str) -> dict[str, float
                 "relayed": path.startswith("relay"),
                 "trainer ready": status.node.parameters,
                 "first steps": status.node.step,
-                "caught up": status.notes.get("caught_up"),
                 "accepted": status.credit and status.credit.taken_in,
             }
             for stage in filter(stages.get, stages):

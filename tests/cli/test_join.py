@@ -21,8 +21,10 @@ from p2ptrain.net.members.invite_link import encode_entry_points, make_link, pag
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import peer_from_text
+from tests.cli.first_contribution import measure
 from tests.daemon.conftest import MakeHome, homes_in
 from tests.daemon.helpers import PACED, Home, Outcome
+from tests.net.nat_lab import needs_lab
 from tests.net.web_site import WebSite
 
 
@@ -317,3 +319,30 @@ def test_a_listed_swarm_admits_by_its_id_until_it_is_unpublished(
     guest.call("swarm", "leave", id_, "--yes")
     issuer.call("unpublish", "--yes")
     assert_refused(guest, guest.join(id_), 4, "revoked")
+
+
+@needs_lab
+@pytest.mark.nat
+@pytest.mark.thorough
+@pytest.mark.timeout(300)
+async def test_a_link_leads_to_an_accepted_contribution_through_a_relay(tmp_path: Path) -> None:
+    assert await measure(tmp_path, ["--task", "digits", "--steps", "1000000"], [0])
+
+
+@pytest.mark.thorough
+def test_a_script_joins_by_a_link_in_the_environment(
+    homes: MakeHome, guest: Home, site: WebSite, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import torch
+
+    from p2ptrain import attach
+
+    founder, net = homes("founder"), torch.nn.Linear(2, 1)
+    with attach(net, swarm="loop", home=founder.home, evaluate=lambda _: 1.0):
+        published = founder.call("publish", "--page", site.url, "--yes", "--json").json
+        path = f"{page_url('', founder.folder.swarm)}/entry-points"
+        site.replies[path] = encode_entry_points([], published["invite"])
+        monkeypatch.setenv("P2PTRAIN_INVITE", f"<{published['link'].partition('#')[0]}>")
+        with attach(torch.nn.Linear(2, 1), home=guest.home, evaluate=lambda _: 1.0):
+            assert guest.folder.swarm == founder.folder.swarm
+    assert "P2PTRAIN_INVITE" in published["message"]

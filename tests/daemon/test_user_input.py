@@ -147,7 +147,10 @@ def test_join_asks_for_the_invite_and_never_joins_unasked(homes, monkeypatch):
     monkeypatch.setattr(sys, "stdin", StringIO("n\n"))
     with pytest.raises(click.Abort):
         join.confirm_without_terminal(decode_invite(invite))
-    assert friend.call("join", "--trust", PACED, stdin=f"{invite[:80]}\n{invite[80:]}\ny\n").code == 0
+    assert (
+        friend.call("join", "--no-start", "--trust", PACED, stdin=f"{invite[:80]}\n{invite[80:]}\ny\n").code
+        == 0
+    )
     assert friend.folder.swarm == founder.folder.swarm
 
 
