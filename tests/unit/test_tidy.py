@@ -77,7 +77,7 @@ def findings(paths: Iterable[Path], *words: re.Pattern[str]) -> list[str]:
 
 
 def is_name(node: ast.AST, *names: str) -> bool:
-    return isinstance(node, ast.Name) and node.id in names
+    return isinstance(node, ast.Name) and node.id in names and isinstance(node.ctx, ast.Load)
 
 
 def test_a_file_can_be_read_in_one_sitting() -> None:
