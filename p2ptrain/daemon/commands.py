@@ -130,6 +130,7 @@ class DaemonCommands:
         away = [peer_from_text(one.peer) for one in view.peers if one.trouble and not one.connected]
         lifetime = timedelta(seconds=command.expires_s)
         invite = Invites(parts.folder).make(parts.here, self._network.addresses, away, lifetime, uses)
+        self._network.manager.reload()  # on an owner's computer, the invite is a vote
         expires = f"{invite.expires_at:%Y-%m-%dT%H:%M:%SZ}"
         profile = self._network.manager.state.profile
         link = next((make_link(base, invite) for base in valid_pages(profile.pages if profile else ())), "")

@@ -7,14 +7,12 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 from functools import cache
 from importlib.resources import files
-from io import BytesIO
 from itertools import groupby
 
 import jinja2
 import msgspec
 from markupsafe import Markup
 from msgspec import Struct
-from PIL.JpegImagePlugin import JpegImageFile
 
 from p2ptrain.control import formatting, install, svg
 from p2ptrain.control.milestones import sentence_of
@@ -26,6 +24,9 @@ from p2ptrain.swarm.credit.views import CreditTable
 from p2ptrain.trainer.process.messages import IMAGE_SIDE_MAX
 
 SCRIPTS = ("page.js", "lean-qr.js")
+
+JPEG_START, JPEG_PREAMBLE, JPEG_FRAME = b"\xff\xd8", (b"\xff\xe0", b"\xff\xdb"), b"\xff\xc0"
+"""The markers SOI, APP0 and DQT, and SOF0, whose segment holds the height and width."""
 
 LIVE_SECTIONS = ("intro", "figures", "sample", "progress", "members", "model")
 """The template's blocks that the stream keeps up to date."""
@@ -134,12 +135,15 @@ def _rounded(count: int) -> str:
 
 
 def _image_url(jpeg: bytes) -> str:
-    """Return a data URL, or nothing unless the header is that of a small JPEG. No pixel is decoded here."""
-    try:
-        side = max(JpegImageFile(BytesIO(jpeg)).size)
-    except (OSError, SyntaxError, ValueError):
-        return ""
-    return f"data:image/jpeg;base64,{base64.b64encode(jpeg).decode()}" if side <= IMAGE_SIDE_MAX else ""
+    """Return a data URL, or nothing unless this is a small baseline JPEG. No image library sees the bytes."""
+    at = len(JPEG_START)
+    while jpeg[at : at + 2] in JPEG_PREAMBLE:
+        at += 2 + int.from_bytes(jpeg[at + 2 : at + 4])
+    sides = (int.from_bytes(jpeg[at + offset : at + offset + 2]) for offset in (5, 7))
+    is_baseline = jpeg.startswith(JPEG_START) and jpeg.startswith(JPEG_FRAME, at)
+    if is_baseline and all(0 < side <= IMAGE_SIDE_MAX for side in sides):
+        return f"data:image/jpeg;base64,{base64.b64encode(jpeg).decode()}"
+    return ""
 
 
 def _chart(curve: Sequence[CurvePoint], metric: str) -> Markup:

@@ -106,7 +106,7 @@ class SwarmPage:
         self._gossip.shows_page = True
 
     def _site(self, *, is_preview: bool = False) -> WebSite:
-        from p2ptrain.daemon.page import content  # most daemons never need Jinja and Pillow
+        from p2ptrain.daemon.page import content  # most daemons never need Jinja
 
         manifest, membership, state = self._manifest, self._network.membership, self._network.manager.state
         profile, credit = state.profile or Profile(), self._parts.credit.table()

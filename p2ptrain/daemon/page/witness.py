@@ -36,6 +36,9 @@ PUBLIC_DATA_TASKS = ("cifar10", "cifar100", "digits", "fashion", "mnist", "shake
 SAMPLE_S: Seconds = 60.0
 """How long to wait for a busy trainer's sample (guess)."""
 
+SAMPLING_SHARE = 0.02
+"""Samples take at most this share of the trainer's time. A large model writes slowly."""
+
 
 def may_sample(manifest: Manifest, *, consents: bool) -> bool:
     """Return whether a member may publish samples, provided that the swarm wants them.
@@ -63,6 +66,8 @@ class Witness:
         self._store = store
         self._manifest = parts.folder.manifest()
         self._occasion: object = None
+        self._sample: PublicSample | None = self.latest.sample if self.latest else None
+        self._sample_at: Seconds = 0.0
 
     async def update(self, now: int, *, may_sign: bool) -> None:
         """Write a new summary if one is due. `now` is Unix time."""
@@ -101,7 +106,7 @@ class Witness:
             is_finished=state is State.FINISHED,
             device=self._device()[:DEVICE_CHARS_MAX] or (self.latest.device if self.latest else ""),
             milestones=dict(list(milestones.items())[-MILESTONES_MAX:]),
-            sample=await self._sample(now) if wants_sample else None,
+            sample=await self._newest_sample(now) if wants_sample else None,
         )
         if may_sign:
             self._store.merge([sign_summary(self._identity, membership.swarm, self.latest)], now)
@@ -110,14 +115,16 @@ class Witness:
         profile = self._parts.network.manager.state.profile
         return profile is not None and profile.samples and may_sample(self._manifest, consents=self.consents)
 
-    async def _sample(self, now: int) -> PublicSample | None:
+    async def _newest_sample(self, now: int) -> PublicSample | None:
         """Return a new sample, or the previous one if the trainer cannot make one now."""
-        if self._parts.driver.node.state in (State.TRAINING, State.FINISHED):
+        began = runtime.now()
+        if began >= self._sample_at and self._parts.driver.node.state in (State.TRAINING, State.FINISHED):
             with suppress(P2PTrainError, TimeoutError):
                 async with asyncio.timeout(SAMPLE_S):
                     reply = await self._parts.trainer.request_sample(SampleRequest("", wants_images=True))
-                return PublicSample(now, reply.text.strip()[:SAMPLE_CHARS_MAX], reply.images)
-        return self.latest.sample if self.latest else None
+                self._sample = PublicSample(now, reply.text.strip()[:SAMPLE_CHARS_MAX], reply.images)
+            self._sample_at = began + (runtime.now() - began) / SAMPLING_SHARE
+        return self._sample
 
     def _device(self) -> str:
         devices, pid = self._parts.enforcer.devices, self._parts.trainer.pid
