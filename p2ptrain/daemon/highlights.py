@@ -203,10 +203,13 @@ class Highlights:
             return
         try:
             reply = await self._trainer.request_sample(SampleRequest("", wants_sentence=True))
-        except P2PTrainError:
+        except P2PTrainError as error:
+            logger.debug("no longer looking for a first sentence: %s", error.message)
             self._trainer.writes_text = False  # until the next trainer starts
             return
-        self._sample_at = began + min(AWAY_S, (now() - began) / SAMPLING_SHARE)
+        # The first sample also reads the training text, so its duration says nothing about the next.
+        took_s = now() - began if math.isfinite(self._sample_at) else 0.0
+        self._sample_at = began + min(AWAY_S, took_s / SAMPLING_SHARE)
         if reply.text:
             self._reach("sentence:1", clean(reply.text, 200))
 
