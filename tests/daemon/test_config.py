@@ -24,7 +24,7 @@ def write(home: Home, text: str | bytes) -> None:
         ('nmae = "a"', ["`nmae`", "did you mean `name`?"]),
         ("[network]\nprot = 1", ["`network.prot`", "did you mean `network.port`?"]),
         ("[training]\ndevise = 1", ["`training.devise`", "did you mean `training.device`?"]),
-        ("[zebra]\na = 1", ["`zebra`", "name, limits, when, network, training"]),
+        ("[zebra]\na = 1", ["`zebra`", "name, credit, role, notify, limits, when, network, training, page"]),
         ('[network]\nport = "many"', ["`network.port`", "whole number"]),
         ("[network]\nport = 99999", ["`network.port`", "65535"]),
         ("[network]\nport = 22", ["invalid", "network.port", "1024"]),

@@ -100,7 +100,10 @@ async def crowd(port: int, visitors: int, process: psutil.Process) -> str:
         took_s = time.monotonic() - began
         await asyncio.sleep(PHASE_S - took_s)
         cpu_s = sum(process.cpu_times()[:2]) - cpu_s
-        return f"{len(streams)} visitors in {took_s:.1f} s, {cpu_s:.1f} CPU s, {process.num_fds()} files"
+        files = process.num_fds()
+        for stream in streams:
+            stream.close()
+        return f"{len(streams)} visitors in {took_s:.1f} s, {cpu_s:.1f} CPU s, {files} open files"
 
 
 async def measure(folder: SwarmFolder, port: int, visitors: int, process: psutil.Process) -> None:

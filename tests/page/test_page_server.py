@@ -4,6 +4,7 @@ import asyncio
 import re
 import socket
 from contextlib import ExitStack
+from html import unescape
 from html.parser import HTMLParser
 from random import Random
 
@@ -55,7 +56,9 @@ def test_any_valid_curve_can_be_drawn() -> None:
 
 
 def test_a_public_invite_needs_no_script() -> None:
-    assert "p2ptrain join p2pt1abc<" in html(replace(PLAIN, invite="p2pt1abc"))
+    facts = replace(PLAIN, invite="p2pt1abc")
+    assert 'p2ptrain join "p2pt1abc"<' in unescape(html(facts))
+    assert 'P2PTRAIN_INVITE="p2pt1abc"<' in unescape(html(replace(facts, is_attached=True)))
 
 
 async def test_visitors_can_only_read_the_page() -> None:

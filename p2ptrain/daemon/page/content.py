@@ -54,6 +54,7 @@ class PageFacts(Struct, frozen=True, kw_only=True):
     invite_mark: str = ""
     needs_files: bool = False
     needs_code: bool = False
+    is_attached: bool = False
     online: int = 0
     credited: int = 0
     credit: CreditTable = CreditTable("")

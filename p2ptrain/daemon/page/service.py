@@ -125,6 +125,7 @@ class SwarmPage:
             invite_mark=content.invite_mark(membership.root_key),
             needs_files=manifest.reads_files,
             needs_code=manifest.is_attached or bool(modules_of(manifest)),
+            is_attached=manifest.is_attached,
             online=len(self._parts.driver.node.members),
             credited=len(credit.rows),
             credit=replace(credit, rows=credit.rows[:ROWS_MAX]),

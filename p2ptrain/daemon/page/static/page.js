@@ -23,7 +23,8 @@ function showInvite() {
   byId("bad-invite").hidden = isValid || !given.startsWith("p2pt");
   byId("no-invite").hidden = Boolean(invite);
   byId("share").hidden = !invite;
-  byId("join-command").textContent = `p2ptrain join "${invitation || "LINK"}"`;
+  const command = byId("join-command");
+  command.textContent = command.dataset.form.replace("/", invitation || "LINK"); // the slash marks its place
   if (invite) generate(invitation).toCanvas(join.querySelector("canvas"), { off: [255, 255, 255] });
 }
 
