@@ -120,7 +120,7 @@ def _with_derived_settings(manifest: Manifest, own: OwnData) -> Manifest:
         return manifest  # nothing to derive or check, so avoid importing torch
     if is_file_task(manifest.task) and (manifest.parts > 1 or manifest.pool):  # splitting needs equal data
         settings = {"data": "same", **settings}
-    task = find(manifest.task)
+    task = find(manifest.task, manifest.format)
     settings = task.completed(settings)
     task.configure(settings)
     return replace(manifest, task_config=settings)

@@ -37,6 +37,7 @@ from p2ptrain.cli.succession import owner, succession, vote
 from p2ptrain.control.formatting import human_seconds
 from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.protocol.types import clean, peer_text, short
 
 if TYPE_CHECKING:
@@ -74,12 +75,13 @@ for _command in (succession, owner, vote):
 @codec_option
 @click.option("--seed", type=NATURAL, help="Seed for the initial weights.  [default: random]")
 @click.option("--visible", is_flag=True, help="Let anyone on the local network see it and ask to join.")
+@click.option("--compatible", is_flag=True, help="Let the first release join, by using its slower defaults.")
 @pass_home
 def create(home: Home, /, task: str, strategy: str, name: str | None, **options: Any) -> None:
     """Create a swarm. This computer admits its members."""
     from p2ptrain.cli.own_data import create_swarm, resolve_data_path
     from p2ptrain.daemon.swarms import OwnData, own_identity
-    from p2ptrain.trainer.task import check_known
+    from p2ptrain.trainer.task import check_known, is_file_task
 
     identity = own_identity(home)
     allow_local_import(task)
@@ -97,6 +99,10 @@ def create(home: Home, /, task: str, strategy: str, name: str | None, **options:
         steps=options["steps"],
         **manifest_fields(options),
     )
+    if options["compatible"]:
+        if is_file_task(task):
+            raise ConfigError(f"the first release has no task `{task}`", "leave out --compatible")
+        manifest = replace(manifest, format=1, codec="f32" if manifest.codec == AUTO else manifest.codec)
     own = OwnData(resolve_data_path(options["data"]), options["task_set"])
     folder = create_swarm(home, identity, manifest, own, options["epochs"])
     folder.show(options["visible"])

@@ -122,7 +122,10 @@ class Manifest(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     def encode(self) -> bytes:
         """Return the bytes that the root signs."""
-        return msgspec.msgpack.encode(self)
+        fields = msgspec.structs.asdict(self)
+        if self.format == 1:
+            del fields["format"]  # readers of that format reject unknown fields
+        return msgspec.msgpack.encode(fields)
 
     def check(self) -> None:
         """Raise ManifestError if the settings contradict each other."""

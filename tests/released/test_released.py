@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from msgspec.msgpack import decode
 
 from p2ptrain import compat, strategies
 from p2ptrain.daemon.journal import events
@@ -46,6 +47,13 @@ def test_its_swarms_give_the_same_answers(released, name):
             answer, p2ptrain("--home", released / "home", *command.split(), name, "--json", "-").json
         )
     assert len(list(events(Swarms(released / "home" / "swarms").find(name).journal))) > 5
+
+
+def test_a_compatible_swarm_has_a_manifest_that_it_can_read(released):
+    home = released / "home"
+    assert p2ptrain("--home", home, "swarm", "create", "--name", "new", "--compatible").code == 0
+    old, new = (decode(Swarms(home / "swarms").find(name).record().manifest) for name in ("gossip", "new"))
+    assert (list(new), new["codec"]) == (list(old), "f32")
 
 
 def test_its_backup_is_restored(released):
