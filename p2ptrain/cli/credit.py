@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from p2ptrain.daemon.swarms import SwarmFolder
 
 ROWS_SHOWN = 20
-COLUMNS = ["examples", "on line", "served"]
+COLUMNS = ["examples", "online", "served"]
 TURN_ON = "`p2ptrain config set credit true` turns it on"
 
 swarm_option = click.option("--swarm", metavar="NAME", help="The swarm; by default the one joined last.")

@@ -105,7 +105,7 @@ def credit(own: OwnCredit | None, facts_max: int = 3) -> str:
     total = own.row.total
     facts = [f"{total.examples:,} examples"] if total.examples else []
     facts += [f"{human_bytes(total.served_bytes)} served"] if total.served_bytes else []
-    facts.append(f"{human_seconds(total.online_s)} on line")
+    facts.append(f"{human_seconds(total.online_s)} online")
     return ", ".join(facts[:facts_max]) + ("" if own.row.confirmed else " (unconfirmed)")
 
 

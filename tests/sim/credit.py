@@ -302,7 +302,7 @@ def _above(values: Iterable[float], bases: Iterable[float]) -> list[float]:
 
 
 def gains(honest: CreditRow, cheated: CreditRow) -> list[float]:
-    """Return the gain in examples, time on line, bytes served, and the best week's gain in examples."""
+    """Return the gain in examples, time online, bytes served, and the best week's gain in examples."""
     weeks = [[row.weeks.get(week, Figures()).examples for week in cheated.weeks] for row in (cheated, honest)]
     return [*_above(astuple(cheated.total), astuple(honest.total)), max(_above(*weeks), default=0.0)]
 
@@ -350,7 +350,7 @@ def main() -> None:
                 for name, values in measure(options.what, peers, seed, options.minutes):
                     found.setdefault(name, []).append(values)
         click.echo(
-            f"{peers} peers, least and most in %: examples, time on line, bytes served, examples in a week"
+            f"{peers} peers, least and most in %: examples, time online, bytes served, examples in a week"
         )
         for name, rows in found.items():
             spans = (f"{100 * min(one):+8.1f} {100 * max(one):+7.1f} |" for one in zip(*rows, strict=True))

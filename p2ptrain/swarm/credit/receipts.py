@@ -42,7 +42,7 @@ Chain = Annotated[bytes, Meta(max_length=limits.CERTIFICATE_BYTES_MAX)]
 
 
 class Tally(NamedTuple):
-    """Running totals. The ceilings are what witnesses managed themselves while the member was on line."""
+    """Running totals. The ceilings are what witnesses managed themselves while the member was online."""
 
     examples: Natural = 0
     online_ms: Natural = 0

@@ -7,7 +7,7 @@ CARDS = ("none", "cpu", "apple", "gpu", "gpu-small", "gpu-medium", "gpu-large")
 
 
 class Figures(Struct, frozen=True, gc=False):
-    """Examples that peers took in, time on line, and bytes of weights that peers downloaded."""
+    """Examples that peers took in, time online, and bytes of weights that peers downloaded."""
 
     examples: int = 0
     online_s: int = 0
