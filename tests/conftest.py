@@ -5,6 +5,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -17,10 +18,22 @@ settings.load_profile("house")
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("P2PTRAIN_OFFLINE", "1")
 
+gc.set_threshold(50_000)  # the default wastes a quarter of the time that imports take
+
 HERE = Path(__file__).parent
 OURS = (HERE, HERE.parent / "p2ptrain")
 SEALED = (HERE / "unit", HERE / "sim", HERE / "regressions", HERE / "golden")
 """Tests in these folders may not use the network or a clock."""
+
+TURNS = {
+    "sim": (0.0, 0.9),
+    "whole": (0.0, 0.5),
+    "trainer": (0.6, 0.95),
+    "tasks": (0.7, 0.95),
+    "unit": (0.9, 1.0),
+}
+WAITING_TURN = (0.0, 0.7)
+"""The part of a run over which each folder's files are spread. The folders not named spend time waiting."""
 
 NETWORK = ("socket.__new__", "socket.connect", "socket.bind", "socket.getaddrinfo")
 CLOCKS = ("time", "time_ns", "monotonic", "monotonic_ns", "perf_counter", "perf_counter_ns", "sleep")
@@ -70,7 +83,19 @@ def one_core() -> None:
         torch.set_num_threads(1)
 
 
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Mix tests that wait with tests that compute, and end with short ones, so that no core is idle."""
+    turns = {}
+    for folder, group in groupby(sorted({item.path for item in items}), _top_folder):
+        files, (start, end) = list(group), TURNS.get(folder, WAITING_TURN)
+        turns |= {file: start + (end - start) * at / len(files) for at, file in enumerate(files)}
+    items.sort(key=lambda item: turns[item.path])
+
+
+def _top_folder(file: Path) -> str:
+    return file.relative_to(HERE).parts[0]
+
+
 def pytest_collection_finish() -> None:
     """Exempt long-lived objects, such as torch and the collected tests, from garbage collection."""
     gc.freeze()
-    gc.set_threshold(20_000)

@@ -101,6 +101,7 @@ def test_a_table_is_trained_by_two_peers_and_exported_for_pandas(homes, tmp_path
     assert "--data" in a.call("start", "--task", "table").err
     words = "start", "--task", "table", "--data", str(file), "--set", "target=churned"
     a.start(*words)
+    a.call("config", "set", "limits.duty", "25%")  # it trains while its friend gets ready
     assert "nothing to do" in a.call(*words).err
     assert str(tmp_path).encode() not in a.folder.record().manifest
     rows = customers()

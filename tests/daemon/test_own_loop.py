@@ -156,6 +156,7 @@ def test_two_loops_with_half_the_classes_each_learn_all_classes(folder: Path) ->
     assert daemons(folder) == []
 
 
+@pytest.mark.thorough  # tests/released runs the same example
 def test_the_example_runs_as_two_processes(folder: Path, capfd: pytest.CaptureFixture[str]) -> None:
     main = runpy.run_path(str(EXAMPLES / "own_loop.py"))["main"]
 

@@ -10,6 +10,7 @@ from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario, gc_disabled, run
 from p2ptrain.sim.world import World
 from p2ptrain.swarm.report_gossip import ReportGossipConfig
+from tests.helpers import first_of
 from tests.sim.spreading import Knowledge, swarm
 
 LOSS = Faults(loss=0.2)
@@ -30,10 +31,11 @@ def messages_per_s(world: World, until: float) -> float:
     return more / len(world.hosts) / (until - began)
 
 
-def test_news_spreads_in_fifteen_seconds_at_a_constant_cost_per_peer() -> None:
+@pytest.mark.parametrize("large", first_of([1_000, 5_000], 1))
+def test_news_spreads_in_fifteen_seconds_at_a_constant_cost_per_peer(large: int) -> None:
     """The initial rate grows at most logarithmically, and the idle rate not at all."""
     stormy, quiet = [], []
-    for peers in (100, 1_000, 5_000):
+    for peers in (100, large):
         knowledge = Knowledge(world := swarm(peers, 1, LOSS))
         stormy.append(messages_per_s(world, until=15.0))
         assert knowledge.share() >= 0.999

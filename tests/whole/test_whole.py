@@ -23,8 +23,10 @@ ROOT = Path(__file__).parents[2]
 SEEDS = {1: 20.0, 2: 20.0, 3: 20.0, 4: 20.0, 5: 20.0, 6: 10.0}
 """Virtual minutes per seed. Seed 6 uses gossip, which costs twice as much."""
 
-PEERS = 16
+QUICK = [(6, 10, 8.0), (5, 10, 12.0)]
+"""Seed, peers and minutes. Ten is the smallest swarm that is not a full mesh."""
 
+FULL = [(seed, 16, minutes) for seed, minutes in SEEDS.items()]
 REAL_MINUTES = 3.0
 """Length of the runs with real TLS and signatures."""
 
@@ -47,9 +49,9 @@ def check_recovery(seed: int, peers: int, minutes: float, *, real: bool = False)
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(("seed", "minutes"), first_of(reversed(SEEDS.items()), 2))
-def test_every_node_hears_from_every_other_soon_after_a_storm(seed: int, minutes: float) -> None:
-    result = check_recovery(seed, PEERS, minutes)
+@pytest.mark.parametrize(("seed", "peers", "minutes"), first_of([*QUICK, *FULL], len(QUICK)))
+def test_every_node_hears_from_every_other_soon_after_a_storm(seed: int, peers: int, minutes: float) -> None:
+    result = check_recovery(seed, peers, minutes)
     assert sum(result.faults.values()) > minutes
     assert "peer_charged" not in result.notes
 

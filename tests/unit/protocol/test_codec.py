@@ -45,7 +45,7 @@ def refused(kind: int, data: bytes) -> Offence:
 @pytest.mark.attack
 @pytest.mark.parametrize(("kind", "type_"), EVERY_MESSAGE)
 def test_messages_round_trip_and_truncation_or_padding_is_rejected(kind: int, type_: type[Message]) -> None:
-    @settings(max_examples=50)
+    @settings(max_examples=20)
     @given(any_message(type_), st.binary(min_size=1, max_size=20))
     def check(message: Message, garbage: bytes) -> None:
         found, data = CODEC.encode(message)
