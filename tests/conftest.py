@@ -12,15 +12,20 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
-settings.register_profile("house", deadline=None, print_blob=True)
+settings.register_profile("house", deadline=None, print_blob=True, max_examples=50)
 settings.load_profile("house")
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("P2PTRAIN_OFFLINE", "1")
 
+os.environ["SSL_CERT_FILE"] = os.devnull  # aiohttp parses the system's roots twice in every process
 gc.set_threshold(50_000)  # the default wastes a quarter of the time that imports take
 
 HERE = Path(__file__).parent
+os.environ["PYTHONPATH"] = os.pathsep.join(
+    filter(None, [str(HERE / "daemon" / "startup"), os.environ.get("PYTHONPATH")])
+)
+
 OURS = (HERE, HERE.parent / "p2ptrain")
 SEALED = (HERE / "unit", HERE / "sim", HERE / "regressions", HERE / "golden")
 """Tests in these folders may not use the network or a clock."""

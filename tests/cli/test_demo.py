@@ -14,6 +14,8 @@ import pytest
 from p2ptrain.cli.demo import DemoPeer, DemoResult, format_result
 from tests.daemon.helpers import MARK, PACED, PATIENCE_S, end_all, processes, until
 
+pytestmark = pytest.mark.usefixtures("forked_trainers")
+
 STEPS = 700
 """3.5 s of `paced.py`. The demo kills a peer only after the first checkpoint, at 2 s with `short_timers`."""
 

@@ -19,6 +19,8 @@ from p2ptrain.trainer.task import find
 from tests.daemon.conftest import homes_in
 from tests.daemon.helpers import Home, p2ptrain
 
+pytestmark = pytest.mark.usefixtures("forked_trainers")
+
 STEPS = 300
 
 

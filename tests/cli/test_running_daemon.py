@@ -15,6 +15,8 @@ from p2ptrain.node.view import NodeView
 from tests.daemon.conftest import homes_in
 from tests.daemon.helpers import Home
 
+pytestmark = pytest.mark.usefixtures("forked_trainers")
+
 CONFIG = """\
 # mine
 name   =   "quiet-otter"

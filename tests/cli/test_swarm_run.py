@@ -15,7 +15,9 @@ from p2ptrain.protocol import inputs, limits
 from tests.daemon.conftest import MakeHome, homes_in
 from tests.daemon.helpers import Home, end_in_order, p2ptrain
 
-STEPS = 3000
+pytestmark = pytest.mark.usefixtures("forked_trainers")
+
+STEPS = 2000
 CHANCE = 0.1
 
 

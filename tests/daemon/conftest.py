@@ -1,8 +1,15 @@
 """Fixtures that create homes and stop their daemons afterwards."""
 
+import atexit
 import os
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -17,7 +24,7 @@ def own_tasks() -> Iterator[None]:
     """Make the tasks in this folder importable, and hide the user's real home."""
     here = str(Path(__file__).parent)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", here)
+        patch.setenv("PYTHONPATH", here, prepend=os.pathsep)
         patch.syspath_prepend(here)
         patch.delenv("P2PTRAIN_HOME", raising=False)
         yield
@@ -27,7 +34,30 @@ def own_tasks() -> Iterator[None]:
 def short_timers() -> Iterator[None]:
     """Shorten the waits of the daemons that a test module starts."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", str(Path(__file__).with_name("short_timers")), prepend=os.pathsep)
+        patch.setenv("TEST_SHORT_TIMERS", "1")
+        yield
+
+
+@cache
+def fork_server() -> str:
+    """Start this process's fork server, and return its address."""
+    folder = tempfile.mkdtemp()
+    atexit.register(shutil.rmtree, folder)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        listener.bind(address := f"{folder}/socket")
+        listener.listen()
+        command = [sys.executable, "-m", "tests.daemon.startup.fork_server"]
+        server = subprocess.Popen(command, stdin=listener, cwd=Path(__file__).parents[2])
+    atexit.register(lambda: (server.kill(), server.wait()))
+    return address
+
+
+@pytest.fixture(scope="module")
+def forked_trainers() -> Iterator[None]:
+    """Start trainers quickly on Linux. Not for tests of how a trainer starts or dies."""
+    with pytest.MonkeyPatch.context() as patch:
+        if sys.platform == "linux":
+            patch.setenv("TEST_FORK_SERVER", fork_server())
         yield
 
 

@@ -31,7 +31,7 @@ PACED = "paced:task"
 PATIENCE_S = 60.0
 """Ten times longer than any wait takes on an idle computer."""
 
-POLL_EVERY_S = 0.05
+POLL_FIRST_S, POLL_MAX_S = 0.02, 0.2
 MARK = "P2PTRAIN_TEST_HOME"
 """An environment variable that marks every process a test starts, and their children."""
 
@@ -40,10 +40,10 @@ T = TypeVar("T")
 
 def until(condition: Callable[[], T], what: str, patience_s: float = PATIENCE_S) -> T:
     """Poll until the result is truthy, and return it."""
-    deadline = time.monotonic() + patience_s
+    deadline, pause_s = time.monotonic() + patience_s, POLL_FIRST_S
     while not (result := condition()):
         assert time.monotonic() < deadline, f"waited {patience_s:.0f} s: {what}"
-        Event().wait(POLL_EVERY_S)
+        Event().wait(pause_s := min(1.3 * pause_s, POLL_MAX_S))
     return result
 
 

@@ -16,6 +16,8 @@ from p2ptrain.trainer.training.learning_rate import LoopGain
 from tests.daemon.helpers import until
 from tests.own_files import customers, own_cache, write_table  # noqa: F401
 
+pytestmark = pytest.mark.usefixtures("forked_trainers")
+
 HELD_OUT = {"x": torch.eye(8), "label": torch.arange(8) % 2}
 
 

@@ -14,7 +14,12 @@ from p2ptrain.net.members.invite import Invite, decode_invite
 from tests.daemon.homes import Daemon
 from tests.net.nat_lab import Lab, needs_lab
 
-pytestmark = [pytest.mark.nat, needs_lab, pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.usefixtures("forked_trainers"),
+    pytest.mark.nat,
+    needs_lab,
+    pytest.mark.timeout(300),
+]
 
 ACCEPTED = ("caught_up", "averaged", "adopted")
 """Events that show that a peer's weights were accepted."""
@@ -94,6 +99,7 @@ async def invite_of(daemon: Daemon, *words: str) -> Invite:
 
 
 @pytest.mark.usefixtures("short_timers")
+@pytest.mark.thorough  # cli/test_bootstrap.py covers this without routers
 async def test_a_bootstrap_admits_members_while_the_founder_is_offline(lab: Lab, tmp_path: Path) -> None:
     """The founder's router maps a port. The guest is behind a symmetric NAT."""
     founder, bootstrap, guest = (

@@ -10,7 +10,7 @@ from p2ptrain.cli.local_swarm import CONFIG
 from p2ptrain.daemon.history import read
 from tests.daemon.helpers import Home
 
-pytestmark = pytest.mark.usefixtures("short_timers")
+pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers")
 
 
 def digest(folder: Path) -> str:

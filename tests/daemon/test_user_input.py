@@ -18,6 +18,8 @@ from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.validation import Rate
 from tests.daemon.helpers import PACED, p2ptrain
 
+pytestmark = pytest.mark.usefixtures("forked_trainers")
+
 TASK = """
 import os, torch
 from p2ptrain import Task

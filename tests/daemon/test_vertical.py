@@ -2,8 +2,12 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.daemon.conftest import homes_in
 from tests.daemon.helpers import end_in_order
+
+pytestmark = pytest.mark.usefixtures("forked_trainers")
 
 STEPS = 400
 BEST_ALONE = 0.83

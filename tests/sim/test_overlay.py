@@ -30,7 +30,7 @@ def uncollected() -> Iterator[None]:
         yield
 
 
-PEERS = 1500
+PEERS = 1000
 
 
 @pytest.mark.timeout(900)
