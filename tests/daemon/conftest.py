@@ -54,7 +54,7 @@ def fork_server() -> str:
 
 @pytest.fixture(scope="module")
 def forked_trainers() -> Iterator[None]:
-    """Start trainers quickly on Linux. Not for tests of how a trainer starts or dies."""
+    """Start trainers quickly on Linux. `test_lifecycle.py` covers the usual start."""
     with pytest.MonkeyPatch.context() as patch:
         if sys.platform == "linux":
             patch.setenv("TEST_FORK_SERVER", fork_server())

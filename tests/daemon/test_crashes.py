@@ -13,7 +13,7 @@ import pytest
 from tests.daemon.conftest import MakeHome, homes_in
 from tests.daemon.helpers import Home, StallMonitor, until
 
-pytestmark = pytest.mark.usefixtures("short_timers")
+pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers")
 
 PAUSE_MAX_S = 2.0
 STOP_MAX_S = 20.0

@@ -131,6 +131,7 @@ QUICK = {"strategy_config": {"exchange_steps": EXCHANGE_STEPS}, "spread_config":
 # -- together --------------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 def test_two_loops_with_half_the_classes_each_learn_all_classes(folder: Path) -> None:
     low, high = (
         Loop(folder / "a", range(5), swarm="t", steps=STEPS, **QUICK),

@@ -19,7 +19,9 @@ pytestmark = pytest.mark.byzantine
 CRUDE = ("flip", "nan", "scale")
 ATTACKS = [
     *first_of([("gossip", attack) for attack in ("mixed", "scale", "shift", "flip", "claim", "nan")], 3),
-    *first_of([("restart", attack) for attack in ("mixed", "shift", "scale")], 2),
+    *first_of(
+        [("restart", attack) for attack in ("mixed", "shift", "scale")], 0
+    ),  # conformance has liars too
 ]
 """`mixed` has one liar each of `flip`, `claim` and `nan`."""
 

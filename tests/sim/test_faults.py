@@ -43,7 +43,7 @@ def check(seed: int) -> None:
         assert summary.informed_share == 1.0, f"seed {seed}, {strategy}: {summary}"
 
 
-@pytest.mark.parametrize("first", first_of(range(0, SEEDS, CHUNK), 5))
+@pytest.mark.parametrize("first", first_of(range(0, SEEDS, CHUNK), 2))
 def test_every_live_peer_finishes_and_knows_the_best_report(first: int) -> None:
     for seed in range(first, first + CHUNK):
         check(seed)

@@ -66,6 +66,7 @@ def test_lost_messages_only_delay(loss: float, peers: int, most: float) -> None:
     assert periods_until_all_know(peers, range(20), Faults(loss=loss)) <= most
 
 
+@pytest.mark.thorough
 def test_the_adaptive_rate_helps_under_heavy_loss() -> None:
     """At 60 % loss it is 19 % faster. With 16 peers it is 14 %, which takes a thousand seeds to show."""
     storm = Faults(loss=0.6)

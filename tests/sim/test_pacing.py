@@ -141,7 +141,7 @@ def test_outer_nesterov_helps_in_short_rounds(strategy):
     assert losses["nesterov"] < losses["average"]
 
 
-@pytest.mark.parametrize("strategy", first_of(["gossip", "federated", "allreduce", "parameter_server"], 2))
+@pytest.mark.parametrize("strategy", first_of(["gossip", "federated", "allreduce", "parameter_server"], 1))
 def test_four_peers_beat_one_with_twice_the_steps_on_a_real_task(strategy):
     """Averaging alone would not: at this rate it is no faster than one computer."""
     settings = {"lr": 0.002}

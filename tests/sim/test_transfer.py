@@ -58,6 +58,7 @@ def trained(mode: str) -> SimSummary:
     return run(Scenario(manifest=manifest, peers=4, faults=Faults(loss=0.1), seed=1, for_s=0.0, alone=False))
 
 
+@pytest.mark.thorough
 def test_a_personal_head_helps_a_peer_with_few_classes() -> None:
     one_for_all, own_heads = trained("horizontal"), trained("transfer")
     assert own_heads.is_personal

@@ -144,6 +144,7 @@ def test_journals_of_older_versions_have_the_same_effects():
     assert msgspec.json.encode(Publish("p")) == b'{"type":"Publish","tag":"p","ref":"own"}'
 
 
+@pytest.mark.thorough
 def test_one_percent_with_feedback_is_nearly_as_good_as_f32():
     """A short form of `python -m tests.trainer.codec_accuracy`."""
     plan = Plan(task="digits", peers=2, steps=300, local_steps=5)

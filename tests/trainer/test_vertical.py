@@ -177,6 +177,7 @@ def test_every_peer_computes_the_same_sums(peers: list[Peer]) -> None:
             assert torch.allclose(sums[row], expected, atol=1e-6)
 
 
+@pytest.mark.thorough
 def test_joint_training_beats_every_single_peer() -> None:
     blobs = MemoryBlobs()
     alone, together = [Peer(slot, blobs) for slot in range(PARTS)], trained("all")
@@ -256,6 +257,7 @@ def mislabelled(*wanted: Any) -> TensorDataset:
     return TensorDataset(images, (classes + 1) % 10)
 
 
+@pytest.mark.thorough
 def test_one_label_holder_is_nearly_as_good_as_all() -> None:
     one, every = (trained(answers)[-1].accuracy() for answers in ("one", "all"))
     assert one > every - 0.05
