@@ -13,6 +13,8 @@ from typing import Any
 
 import pytest
 
+from tests.daemon.helpers import until
+
 MEMBER = Path(__file__).with_name("lan_member.py")
 TIMEOUT_S = 15.0
 
@@ -36,6 +38,9 @@ class Computer:
 
     def ip(self, *words: str) -> None:
         ip("-n", self.name, *words)
+
+    def is_up(self, link: str) -> bool:
+        return b"state UP" in subprocess.check_output(["ip", "-n", self.name, "link", "show", link])
 
     async def start(self, *words: str) -> None:
         command = ["ip", "netns", "exec", self.name, sys.executable, str(MEMBER)]
@@ -109,6 +114,9 @@ async def computers() -> AsyncIterator[tuple[Computer, Computer]]:
                 if name != "eth9":
                     computer.ip("link", "set", name, "up")
             computer.ip("link", "set", "lo", "up")
+        # The kernel reports a carrier up to a second late, and a member can start faster than that.
+        links = ((first, "br0"), (first, "eth0"), (second, "eth0"), (second, "eth1"))
+        until(lambda: all(one.is_up(name) for one, name in links), "a link stays down")
         yield first, second
     finally:
         for computer in (first, second):
