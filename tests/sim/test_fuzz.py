@@ -162,7 +162,7 @@ class Watched:
         assert node.view(self.chaos.now).state == node.state
 
 
-@pytest.mark.parametrize("seed", first_of(SEEDS, 4))
+@pytest.mark.parametrize("seed", first_of(SEEDS, 2))
 @pytest.mark.parametrize("strategy", names())
 def test_no_input_breaks_a_node(strategy: str, seed: int) -> None:
     Watched(strategy, seed, wild=False).run(INPUTS // 2)

@@ -30,10 +30,11 @@ def uncollected() -> Iterator[None]:
         yield
 
 
-PEERS = 1000
+PEERS = 1500
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.thorough
 def test_broadcasts_reach_a_large_swarm_even_after_thirty_percent_die() -> None:
     """Ten thousand: `python -m tests.sim.overlay --peers 10000`."""
     overlay = Overlay(PEERS, seed=1)

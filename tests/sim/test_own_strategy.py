@@ -93,6 +93,7 @@ def test_an_incomplete_module_is_explained(
 # -- checking --------------------------------------------------------------------------------------
 
 
+@pytest.mark.thorough
 def test_the_example_meets_all_requirements() -> None:
     assert [fault for fault in examine(EXAMPLE) if fault[1]] == []
 

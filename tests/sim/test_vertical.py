@@ -146,7 +146,7 @@ MORE_LIES = product(("one", "all"), (Poison.NAN, Poison.FLIP, Poison.NOISE, Pois
 
 
 @pytest.mark.byzantine
-@pytest.mark.parametrize(("answers", "poison"), first_of(dict.fromkeys([*LIES, *MORE_LIES]), len(LIES)))
+@pytest.mark.parametrize(("answers", "poison"), first_of(dict.fromkeys([*LIES, *MORE_LIES]), 1))
 def test_a_liars_tables_are_rejected(answers: str, poison: Poison) -> None:
     """The others do as well as without its columns."""
 

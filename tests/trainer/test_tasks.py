@@ -128,6 +128,7 @@ def test_missing_mnist_files_are_named(engine, tmp_path, monkeypatch):
         (tmp_path / FILES["train"][0]).write_bytes(idx(bytes(784), 1, 28, 28))
 
 
+@pytest.mark.thorough
 def test_the_example_runs(capsys, monkeypatch):
     monkeypatch.syspath_prepend(EXAMPLES)
     with pytest.raises(SystemExit) as stopped:

@@ -61,6 +61,7 @@ def test_recovery_with_real_tls_and_signatures(seed: int) -> None:
     check_recovery(seed, 8, REAL_MINUTES, real=True)
 
 
+@pytest.mark.thorough
 def test_a_run_depends_only_on_its_seed() -> None:
     """Spawn the processes: forked ones share memory addresses, and therefore the order of sets."""
     apart = get_context("spawn")
