@@ -14,6 +14,7 @@ from p2ptrain.cli.swarm import FOUNDER_HINT
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.invites import Invites, entry_points
 from p2ptrain.daemon.owners import end_succession, ensure_succession
+from p2ptrain.daemon.page.summary_writer import PUBLIC_DATA_TASKS
 from p2ptrain.daemon.swarms import SwarmFolder, own_identity
 from p2ptrain.net.members.invite import Invite, decode_invite
 from p2ptrain.net.members.invite_link import check_base
@@ -112,11 +113,7 @@ def unpublish(home: Home, name: str | None, yes: bool) -> None:
 
 
 def _has_public_data(folder: SwarmFolder) -> bool:
-    from importlib.util import find_spec
-
-    manifest = folder.manifest()
-    is_built_in = manifest.task.isidentifier() and find_spec(f"p2ptrain.tasks.{manifest.task}") is not None
-    return is_built_in and not manifest.reads_files and not folder.own_data().path
+    return folder.manifest().task in PUBLIC_DATA_TASKS and not folder.own_data().path
 
 
 def _changed(profile: Profile, given: dict[str, Any]) -> Profile:

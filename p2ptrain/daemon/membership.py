@@ -15,14 +15,8 @@ from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.channel.server import JOIN_PATH
 from p2ptrain.net.members.admission import Admission, AdmissionBook, JoinRefusedError, Refusal, check_request
 from p2ptrain.net.members.forwarding import ISSUERS_MAX, forward_request
-from p2ptrain.net.members.join import (
-    RENEWAL_CHECK_S,
-    WELCOME_BYTES_MAX,
-    JoinServer,
-    RenewalServer,
-    Renewer,
-    ask_for_renewal,
-)
+from p2ptrain.net.members.join import WELCOME_BYTES_MAX, JoinServer
+from p2ptrain.net.members.renewal import RENEWAL_CHECK_S, RenewalServer, Renewer, ask_for_renewal
 from p2ptrain.net.members.state_gossip import StateGossip
 from p2ptrain.net.members.swarm_state import SwarmState, SwarmStateStore
 from p2ptrain.net.reach.client import TURNED_AWAY, ask

@@ -37,6 +37,7 @@ from p2ptrain.net.members.swarm_state import SuccessionRules
 from p2ptrain.net.reach.client import ask
 from p2ptrain.net.trust.identity import read_private, write_private
 from p2ptrain.node.lifecycle import State
+from p2ptrain.node.roles import has_one_model
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Adopt, Drop, Evaluate, OptimizerState
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
@@ -146,7 +147,7 @@ class WeightKeeper:
     def _bytes_max(self) -> int:
         """The largest weights to keep; 0 if there are no rules, or each member has a model of its own."""
         rules = self._rules()
-        if rules is None or self._manifest.strategy_config.get("mode") in ("vertical", "transfer"):
+        if rules is None or not has_one_model(self._manifest):
             return 0
         if self._ready is None:
             return rules.weights_bytes

@@ -8,7 +8,7 @@ import pytest
 
 from p2ptrain.net.addresses import AddressBook, is_dialable
 from p2ptrain.net.members.admission import Admission, AdmissionBook, JoinRefusedError, Refusal
-from p2ptrain.net.members.join import (
+from p2ptrain.net.members.renewal import (
     RENEWAL_CHECK_S,
     RETRY_FIRST_S,
     RETRY_MAX_S,

@@ -16,7 +16,7 @@ from p2ptrain.daemon.page.summary import (
     TrainingSummary,
     sign_summary,
 )
-from p2ptrain.daemon.page.witness import may_sample
+from p2ptrain.daemon.page.summary_writer import may_sample
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.manifest import Manifest

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from p2ptrain.daemon import owners
 from p2ptrain.daemon.invites import Invites
 from p2ptrain.daemon.weight_keeper import kept_copies
-from p2ptrain.net.members import join
+from p2ptrain.net.members import renewal
 from p2ptrain.net.members.custody import KeptCopy
 from p2ptrain.net.members.invite import EntryPoint
 from p2ptrain.net.members.votes import Motion, VoteAction
@@ -94,7 +94,7 @@ def test_stewards_take_over_for_months_until_the_founder_returns() -> None:
         await asyncio.sleep(5)
         assert bootstrap.name not in swarm.connected(founder)
 
-    with patch.object(join, "RENEWAL_CHECK_S", 10.0):
+    with patch.object(renewal, "RENEWAL_CHECK_S", 10.0):
         check(story, "the swarm revoked it")
 
 
@@ -137,7 +137,7 @@ def test_owners_behind_nat_renew_invite_and_revoke_and_the_founder_confirms() ->
         assert (state.peers, state.invites) == ((pest.peer,), (first.key,))
         assert (await swarm.enter(second)).folder.membership().member.issuer is None
 
-    with patch.object(join, "RENEWAL_CHECK_S", 10.0):
+    with patch.object(renewal, "RENEWAL_CHECK_S", 10.0):
         check(story, "the swarm revoked it")
 
 

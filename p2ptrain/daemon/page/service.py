@@ -16,7 +16,7 @@ from p2ptrain.daemon.page.consensus import AgreedProgress, agree
 from p2ptrain.daemon.page.gossip import SummaryGossip
 from p2ptrain.daemon.page.server import VISITORS_MIN, PageServer, WebResource, WebSite, room_for_visitors
 from p2ptrain.daemon.page.summary import SummaryStore
-from p2ptrain.daemon.page.witness import Witness
+from p2ptrain.daemon.page.summary_writer import SummaryWriter
 from p2ptrain.daemon.status import Components
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.members.invite import decode_invite
@@ -58,10 +58,10 @@ class SwarmPage:
 
     def attach(self, parts: Components) -> None:
         self._parts = parts
-        self._witness = Witness(parts, self._identity, self._store)
+        self._writer = SummaryWriter(parts, self._identity, self._store)
 
     def configure(self, config: Config) -> None:
-        self._witness.consents = config.page.own_samples
+        self._writer.consents = config.page.own_samples
 
     def listen(self, config: Config) -> None:
         """Serve the page to the public if the settings say so, or raise P2PTrainError."""
@@ -89,7 +89,7 @@ class SwarmPage:
         while True:
             await asyncio.sleep(TICK_S)
             if self._gossip.is_active:
-                await self._witness.update(int(wall_clock().timestamp()), may_sign=self._gossip.has_exchanged)
+                await self._writer.update(int(wall_clock().timestamp()), may_sign=self._gossip.has_exchanged)
                 await self._gossip.exchange(self._network.transport)
                 if not self._store.is_saved:
                     await asyncio.to_thread(self._store.save)
@@ -146,8 +146,8 @@ class SwarmPage:
 
     def _progress(self, profile: Profile) -> AgreedProgress:
         summaries = [one.summary for one in self._store.held]
-        if self._witness.latest and not self._gossip.has_exchanged:  # this node trains alone
-            summaries = [self._witness.latest]
+        if self._writer.latest and not self._gossip.has_exchanged:  # this node trains alone
+            summaries = [self._writer.latest]
         progress = agree(summaries, wall_clock().timestamp())
         return progress if profile.samples else replace(progress, sample=None)
 

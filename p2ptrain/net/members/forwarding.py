@@ -12,7 +12,8 @@ from p2ptrain.net.members.admission import (
     JoinRefusedError,
     Refusal,
 )
-from p2ptrain.net.members.join import FORWARD_PATH, MEMBERSHIP_BYTES_MAX
+from p2ptrain.net.members.join import FORWARD_PATH
+from p2ptrain.net.members.renewal import MEMBERSHIP_BYTES_MAX
 from p2ptrain.net.reach.client import Requester, ask
 from p2ptrain.net.trust.certificates import (
     Membership,

@@ -1,20 +1,16 @@
-"""Obtaining a certificate from an issuer: joining with an invite, and renewal.
+"""Obtaining a certificate from an issuer, with an invite.
 
 POST /v1/join     a 232-byte request -> an encoded `Welcome`, or 403 and a `Refusal`
 POST /v1/admit    a request that a member forwards -> an encoded `Membership`, or 403 and a `Refusal`
-POST /v1/renew    no body -> an encoded `Membership`, or 403 and a `Refusal`
-
-A member that a deputy admitted with an issuer invite joins again, to present it to the founder. Renewal needs
-no invite, because mutual TLS has already proved the membership.
+A member that a deputy admitted with an issuer invite joins again, to present it to the founder.
 """
 
 import asyncio
 import ipaddress
 import itertools
 import socket
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing, suppress
-from datetime import datetime
 
 import aiohttp
 import msgspec
@@ -33,15 +29,13 @@ from p2ptrain.net.members.admission import (
 )
 from p2ptrain.net.members.invite import EntryPoint, Invite
 from p2ptrain.net.members.swarm_state import read_state
-from p2ptrain.net.reach.client import Requester, ask, explain, open_session, read_limited
+from p2ptrain.net.reach.client import explain, open_session, read_limited
 from p2ptrain.net.reach.connector import PeerConnector, connect
 from p2ptrain.net.trust import tls
-from p2ptrain.net.trust.authority import renewal_due
 from p2ptrain.net.trust.certificates import (
     Clock,
     Membership,
     check_member,
-    decode_membership,
     host_name,
     manifest_is_signed,
     read_leaf,
@@ -50,15 +44,14 @@ from p2ptrain.net.trust.certificates import (
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import (
-    ConfigError,
     Offence,
     P2PTrainError,
     RefusedError,
     RemoteProtocolError,
     UnreachableError,
 )
-from p2ptrain.protocol.rate_limit import Buckets, backoff
-from p2ptrain.protocol.types import PeerId, Seconds, SwarmId, short
+from p2ptrain.protocol.rate_limit import Buckets
+from p2ptrain.protocol.types import PeerId, Seconds, SwarmId
 
 REQUEST_S: Seconds = 15.0
 """A request of 232 bytes takes one packet."""
@@ -96,21 +89,6 @@ ENTRY_POINTS_MAX = 40
 
 NETWORKS_MAX = 1024
 """Networks whose rates are remembered."""
-
-RENEW_PATH = "/v1/renew"
-MEMBERSHIP_BYTES_MAX = 16 * 1024
-"""Three certificates of 0.5 KiB each (measured), with room to spare."""
-
-RENEWALS_PER_S = 1 / 60
-RENEWALS_BURST = 4
-"""A member needs one renewal in twenty days, plus retries for lost replies (guess)."""
-
-RENEWAL_CHECK_S: Seconds = 3600.0
-"""Computers sleep, so a timer of several days could fire days late (guess)."""
-
-RETRY_FIRST_S: Seconds = 30.0
-RETRY_MAX_S: Seconds = 3600.0
-"""Ten days remain after the first failure, so hourly retries are enough (guess)."""
 
 
 class JoinServer:
@@ -360,119 +338,3 @@ def network_of(remote: str | None) -> str:
     ip = ipaddress.ip_address(plain_host(remote))
     prefix = 24 if ip.version == 4 else 64
     return str(ipaddress.ip_network((ip, prefix), strict=False))
-
-
-class RenewalServer:
-    """Serves renewal requests. `admission` is None while this node is not an issuer."""
-
-    def __init__(self, admission: Admission | None) -> None:
-        self.admission = admission
-        self._rates = Buckets(RENEWALS_PER_S, RENEWALS_BURST, limits.PEERS_MAX)
-
-    def routes(self) -> list[web.RouteDef]:
-        return [web.post(RENEW_PATH, self.reply)]
-
-    async def reply(self, request: web.Request) -> web.StreamResponse:
-        if self.admission is None:
-            raise web.HTTPNotFound
-        try:
-            if not self._rates.take(peer_of(request), loop_time()):
-                raise JoinRefusedError(Refusal.BUSY)
-            membership = self.admission.renew(read_leaf(leaf_of(request)))
-        except JoinRefusedError as error:
-            return web.Response(status=403, text=error.refusal)
-        return web.Response(body=membership.encode())
-
-
-async def ask_for_renewal(requester: Requester, issuer: PeerId) -> Membership:
-    """Request a new certificate from one issuer. The caller verifies it.
-
-    Raises:
-        RefusedError: the issuer refused.
-        UnreachableError: it did not reply.
-        RemoteProtocolError: its reply is malformed.
-    """
-    status, body = await ask(requester, "POST", issuer, RENEW_PATH, bytes_max=MEMBERSHIP_BYTES_MAX)
-    if status == 200:
-        try:
-            return decode_membership(body)
-        except ConfigError:
-            raise RemoteProtocolError(Offence.MALFORMED, "its reply cannot be read") from None
-    if status == 403:
-        raise RefusedError(f"it refused: {_refusal_reason(body)}")
-    raise RefusedError("it does not renew certificates")
-
-
-class Renewer:
-    """Renews `membership` when a third of its life is left, backing off after failures.
-
-    Args:
-        issuers: returns the peers to ask, the most promising first.
-        ask: asks one of them; raises P2PTrainError.
-        keep: stores a new membership and starts presenting it.
-        notify: shows the user a message.
-    """
-
-    def __init__(
-        self,
-        membership: Membership,
-        issuers: Callable[[], Iterable[PeerId]],
-        ask: Callable[[PeerId], Awaitable[Membership]],
-        keep: Callable[[Membership], None],
-        notify: Callable[[str], None],
-        clock: Clock = wall_clock,
-    ) -> None:
-        self.membership = membership
-        self._issuers = issuers
-        self._ask = ask
-        self._keep = keep
-        self._notify = notify
-        self._clock = clock
-        self._failures = 0
-
-    async def step(self) -> Seconds:
-        """Renew if due, and return the delay until the next check."""
-        now = self._clock()
-        due = renewal_due(self.membership.leaf)
-        if now < due:
-            return min(RENEWAL_CHECK_S, max(1.0, (due - now).total_seconds()))
-        failures = []
-        for issuer in self._issuers():
-            try:
-                fresh = await self._ask(issuer)
-                self._check(fresh)
-            except P2PTrainError as error:
-                failures.append(f"{short(issuer)}: {error.message}")
-                continue
-            self._keep(fresh)
-            self.membership = fresh
-            self._failures = 0
-            self._notify(f"the certificate was renewed: it is valid until {fresh.member.expires:%Y-%m-%d}")
-            return RENEWAL_CHECK_S
-        self._failures += 1
-        self._notify(_failure_message(self.membership.member.expires, now, failures))
-        return backoff(self._failures - 1, RETRY_FIRST_S, RETRY_MAX_S)
-
-    def _check(self, fresh: Membership) -> None:
-        """Raise RemoteProtocolError unless swarm, peer and slot are unchanged and it expires later."""
-        old = self.membership.member
-        new = check_member(self.membership.root, fresh.chain, self._clock())
-        if fresh.root != self.membership.root or (new.peer, new.slot) != (old.peer, old.slot):
-            raise RemoteProtocolError(Offence.FOREIGN, "its certificate is for another peer")
-        if new.expires <= old.expires:
-            raise RemoteProtocolError(Offence.FOREIGN, "its certificate would not last longer")
-
-
-def _failure_message(expires: datetime, now: datetime, failures: list[str]) -> str:
-    why = "; ".join(failures) or "no issuer is known to be online"
-    if now >= expires:
-        return f"the certificate expired on {expires:%Y-%m-%d}: join again with an invite ({why})"
-    return f"the certificate expires on {expires:%Y-%m-%d %H:%M} UTC and could not be renewed yet ({why})"
-
-
-def _refusal_reason(body: bytes) -> str:
-    """Return a known refusal reason. A peer's own text is never shown."""
-    try:
-        return Refusal(body.decode()).value
-    except ValueError:
-        return "for a reason that this version does not know"

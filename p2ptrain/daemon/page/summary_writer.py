@@ -50,7 +50,7 @@ def may_sample(manifest: Manifest, *, consents: bool) -> bool:
     return consents and (manifest.task == "pictures" or not manifest.has_own_data)
 
 
-class Witness:
+class SummaryWriter:
     """Summarises the training from this member's history and the consensus so far.
 
     Attributes:
