@@ -1,10 +1,15 @@
-"""`bootstrap`: run a node that helps peers find and reach each other, but does not train."""
+"""`page`: look at the swarm's web page on this computer.
 
+`bootstrap`: run a node that helps peers find and reach each other, but does not train.
+"""
+
+import os
+import sys
 from typing import TYPE_CHECKING
 
 import click
 
-from p2ptrain.cli.context import daemon_status, find_swarm, pass_home
+from p2ptrain.cli.context import connect, daemon_status, find_swarm, pass_home
 from p2ptrain.cli.options import trust_option
 from p2ptrain.cli.output import say
 from p2ptrain.cli.start import start_detached
@@ -114,3 +119,19 @@ def _describe_role(folder: "SwarmFolder") -> str:
         "to let it admit members, "
         f"run `p2ptrain swarm delegate {short(member.peer)}` on the computer that created the swarm"
     )
+
+
+@click.command(epilog="\b\nExamples:\n  p2ptrain page\n  p2ptrain page --no-open")
+@click.option("--no-open", is_flag=True, help="Only print the address.")
+@pass_home
+def page(home: Home, no_open: bool) -> None:
+    """Open the swarm's web page in your browser.
+
+    Only this computer can see it. To show it to everyone, use `p2ptrain bootstrap --page`.
+    """
+    url = connect(home).page().message
+    click.echo(url)
+    say("this address works on this computer only, until the daemon stops")
+    has_desktop = sys.platform != "linux" or os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
+    if has_desktop and sys.stdout.isatty() and not no_open:
+        click.launch(url)

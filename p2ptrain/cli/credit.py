@@ -11,10 +11,10 @@ from p2ptrain.control.formatting import human_bytes, human_seconds
 from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import ConfigError, RemoteProtocolError
 from p2ptrain.protocol.types import peer_from_text
-from p2ptrain.swarm.credit.views import CARDS, CreditRow, CreditTable, Figures, OwnCredit
+from p2ptrain.swarm.credit import CARDS, CreditRow, CreditTable, Figures, OwnCredit
 
 if TYPE_CHECKING:
-    from p2ptrain.daemon.credit_files import CreditFiles
+    from p2ptrain.daemon.credit import CreditFiles
     from p2ptrain.daemon.swarms import SwarmFolder
 
 ROWS_SHOWN = 20
@@ -77,7 +77,7 @@ def credit(
 @pass_home
 def draw_badge(home: Home, file: Path | None, swarm: str | None) -> None:
     """Write your credit as an SVG badge to FILE or stdout."""
-    from p2ptrain.control.badge import badge
+    from p2ptrain.control.svg import badge
 
     folder = _swarm(home, swarm)
     row = _read(home, folder)[0].row
@@ -103,7 +103,7 @@ def transfer(home: Home, heir: str, file: Path, swarm: str | None) -> None:
     `p2ptrain identity show` prints the ID there. Only that computer can use FILE. Once it has accepted, this
     one collects no more credit.
     """
-    from p2ptrain.daemon.credit_files import write_checked
+    from p2ptrain.daemon.credit import write_checked
     from p2ptrain.net.trust.certificates import wall_clock
     from p2ptrain.swarm.credit.receipts import TRANSFERS_MAX
 
@@ -136,9 +136,9 @@ def accept(home: Home, file: Path, swarm: str | None, yes: bool) -> None:
 
     It replaces this computer's credit. The two are not added, or friends could pool theirs.
     """
-    from p2ptrain.daemon.credit_files import read_checked
+    from p2ptrain.daemon.credit import read_checked
     from p2ptrain.daemon.daemon import lock_home
-    from p2ptrain.swarm.credit.book import ReceiptBook, SavedCredit
+    from p2ptrain.swarm.credit.collector import ReceiptBook, SavedCredit
     from p2ptrain.swarm.credit.store import row_of
 
     folder = _swarm(home, swarm)
@@ -170,7 +170,7 @@ def _swarm(home: Home, name: str | None) -> "SwarmFolder":
 
 
 def _files(home: Home, folder: "SwarmFolder") -> "CreditFiles":
-    from p2ptrain.daemon.credit_files import CreditFiles
+    from p2ptrain.daemon.credit import CreditFiles
     from p2ptrain.net.trust.identity import Identity
 
     return CreditFiles(folder, Identity.load(home.identity), warn)

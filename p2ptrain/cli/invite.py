@@ -14,7 +14,7 @@ from p2ptrain.cli.main import DefaultGroup
 from p2ptrain.cli.options import DURATION, swarm_option
 from p2ptrain.cli.output import LINE_CHARS_MAX, is_quiet, json_option, plural, say, table, warn, write_json
 from p2ptrain.control.api import Status
-from p2ptrain.control.install import install_command, install_note, join_command
+from p2ptrain.control.invites import install_command, install_note, join_command
 from p2ptrain.daemon.home import Home, modules_of
 from p2ptrain.daemon.invites import Invites
 from p2ptrain.daemon.owners import ensure_succession
@@ -211,7 +211,7 @@ def _await_bootstraps(folder: SwarmFolder, status: Status) -> None:
 
 
 def _show_qr(text: str) -> None:
-    from p2ptrain.control.qr import draw_qr, width
+    from p2ptrain.control.invites import draw_qr, width
 
     drawn = draw_qr(text)
     click.echo(drawn, color=True)

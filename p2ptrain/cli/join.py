@@ -44,7 +44,7 @@ from p2ptrain.protocol.types import clean
 from p2ptrain.trainer.task import check_known
 
 if TYPE_CHECKING:
-    from p2ptrain.net.lan.discovery import OpenSwarm
+    from p2ptrain.net.lan import OpenSwarm
 
 
 INVITE_HINT = "ask the swarm's founder to run `p2ptrain invite` and send you the invite"
@@ -416,7 +416,7 @@ def join_nearby(home: Home, identity: Identity, *, ask: bool) -> Welcome:
         P2PTrainError: no swarm was found, or the request was refused.
     """
     from p2ptrain.daemon.lan import interfaces_of
-    from p2ptrain.net.lan.discovery import search
+    from p2ptrain.net.lan import search
     from p2ptrain.net.members.join_request import request_to_join
 
     interfaces = interfaces_of(load_config(home.config).network)

@@ -13,7 +13,7 @@ from p2ptrain.cli.context import POLL_INTERVAL_S, connect, daemon_status, find_s
 from p2ptrain.cli.options import DURATION, RATE, remembered_data_option, set_option
 from p2ptrain.cli.output import say, warn
 from p2ptrain.cli.progress import waiting
-from p2ptrain.cli.top import require_terminal, show_top
+from p2ptrain.cli.status import require_terminal, show_top
 from p2ptrain.control.api import Status
 from p2ptrain.control.formatting import seconds_until
 from p2ptrain.daemon.home import Home

@@ -1,23 +1,31 @@
-"""`status`: what the daemon is doing, why, and until when."""
+"""`top`: the terminal UI.
+
+`status`: what the daemon is doing, why, and until when.
+"""
 
 import contextlib
 import sys
 import textwrap
 import time
 from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
 from p2ptrain.cli.context import connect, pass_home
-from p2ptrain.cli.output import LINE_CHARS_MAX, Exit, json_option, paint, write_json, writing
+from p2ptrain.cli.output import LINE_CHARS_MAX, Exit, json_option, paint, say, write_json, writing
 from p2ptrain.cli.progress import status_line_hidden, waiting
 from p2ptrain.control import formatting
 from p2ptrain.control.api import DeviceView, Status
 from p2ptrain.control.client import Client
 from p2ptrain.control.formatting import clock, human_bytes, human_seconds, number, percent
 from p2ptrain.daemon.home import Home
-from p2ptrain.protocol.errors import ControlError
+from p2ptrain.protocol.errors import ConfigError, ControlError
 from p2ptrain.protocol.types import clean
+
+if TYPE_CHECKING:
+    from p2ptrain_tui.theme import Graph
 
 GLYPHS = {"starting": "◌", "paused": "◌", "recovering": "✖"}
 """All other states are healthy."""
@@ -188,3 +196,59 @@ def _until(when: str) -> str:
     left = (moment.astimezone() - now).total_seconds()
     more = f", in {human_seconds(left)}" if left > 0 else ""
     return f" (until {clock(moment.astimezone(), now)}{more})"
+
+
+FILE = click.Path(dir_okay=False, path_type=Path)
+
+
+@click.command(
+    epilog="\b\nExamples:\n  p2ptrain top\n  p2ptrain top --graph ascii\n  p2ptrain top --recorded run.jsonl"
+)
+@click.option(
+    "--graph",
+    type=click.Choice(["braille", "block", "ascii"]),
+    default="braille",
+    show_default=True,
+    envvar="P2PTRAIN_GRAPH",
+    help="Characters for graphs, if your font lacks braille (env: P2PTRAIN_GRAPH).",
+)
+@click.option("--recorded", type=FILE, metavar="FILE", help="Show a recording instead of the daemon.")
+@click.option("--alone", type=FILE, metavar="FILE", help="Recording to plot next to this node's curve.")
+@pass_home
+def top(home: Home, graph: "Graph", recorded: Path | None, alone: Path | None) -> None:
+    """Open a live dashboard of training, peers and resource use."""
+    show_top(home, graph, recorded, alone)
+
+
+def show_top(
+    home: Home, graph: "Graph" = "braille", recorded: Path | None = None, alone: Path | None = None
+) -> None:
+    """Run the terminal UI until the user closes it.
+
+    Raises:
+        ConfigError: a recording does not exist, or there is no terminal.
+        ControlError: a recording comes from an incompatible version.
+    """
+    require_terminal()
+
+    from p2ptrain_tui.app import Top
+    from p2ptrain_tui.connection import Node, live, play
+
+    from p2ptrain.control.recording import read_recording
+
+    points = [point for frame in read_recording(alone) for point in frame.points] if alone else []
+    if recorded is not None:
+        played = Top(play(list(read_recording(recorded))), None, graph, points)
+        with status_line_hidden():
+            played.run()
+        return
+    node = Node(home.path, home.control)
+    with status_line_hidden():
+        Top(live(node), node, graph, points).run()
+    if home.control.exists():
+        say("p2ptrain is still running in the background; stop it with `p2ptrain stop`")
+
+
+def require_terminal() -> None:
+    if not sys.stdout.isatty():
+        raise ConfigError("the dashboard needs a terminal", "in scripts, use `p2ptrain status --json`")

@@ -164,7 +164,7 @@ def owner(home: Home, peer: str, name: str | None, undo: bool) -> None:
     """Let PEER invite, revoke and name owners while the founder is away."""
     from p2ptrain.daemon import owners
     from p2ptrain.daemon.contacts import find_member
-    from p2ptrain.net.members.votes import Motion, VoteAction
+    from p2ptrain.net.members.succession import Motion, VoteAction
 
     folder = find_swarm(home, name)
     member, tally = find_member(folder, peer), folder.tally()

@@ -280,7 +280,7 @@ def revoke(home: Home, peer: str, name: str | None, undo: bool, yes: bool) -> No
     """
     from p2ptrain.daemon.contacts import find_member
     from p2ptrain.daemon.owners import cast_vote, confirm_votes, is_owner
-    from p2ptrain.net.members.votes import Motion, VoteAction
+    from p2ptrain.net.members.succession import Motion, VoteAction
     from p2ptrain.net.trust.identity import Identity
 
     folder = find_swarm(home, name)

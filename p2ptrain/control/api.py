@@ -4,8 +4,8 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from p2ptrain.node.view import NodeView
-from p2ptrain.swarm.credit.views import OwnCredit
+from p2ptrain.node.lifecycle import NodeView
+from p2ptrain.swarm.credit import OwnCredit
 
 SCHEMA = 1
 TOKEN_BYTES = 32

@@ -3,9 +3,9 @@
 from datetime import datetime, timedelta
 
 from p2ptrain.control.api import Milestone, Status
-from p2ptrain.node.view import NodeView
+from p2ptrain.node.lifecycle import NodeView
 from p2ptrain.strategy.pacing import TogetherView
-from p2ptrain.swarm.credit.views import OwnCredit
+from p2ptrain.swarm.credit import OwnCredit
 
 
 def human_bytes(count: float) -> str:

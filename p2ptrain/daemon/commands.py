@@ -23,7 +23,7 @@ from p2ptrain.control.api import (
     StopCommand,
 )
 from p2ptrain.control.formatting import clock
-from p2ptrain.daemon import metrics
+from p2ptrain.daemon import status
 from p2ptrain.daemon.contacts import apply_peer_command
 from p2ptrain.daemon.invites import Invites
 from p2ptrain.daemon.page.service import SwarmPage
@@ -69,7 +69,7 @@ class DaemonCommands:
         return self._watch_feed.frames(every_s)
 
     def metrics(self) -> str:
-        return metrics.write(self.status(), self._watch_feed.last)
+        return status.write(self.status(), self._watch_feed.last)
 
     def stop(self, command: StopCommand) -> Done:
         self._stop(now=command.now)

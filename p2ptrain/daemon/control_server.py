@@ -20,7 +20,7 @@ from aiohttp import web
 from p2ptrain import __version__
 from p2ptrain.control.api import TOKEN_BYTES, Endpoint, Refused
 from p2ptrain.control.routes import METRICS, ROUTES, WATCH, Route
-from p2ptrain.daemon import metrics
+from p2ptrain.daemon import status as metrics
 from p2ptrain.daemon.logs import logger
 from p2ptrain.net.trust.identity import write_private
 from p2ptrain.protocol.errors import P2PTrainError

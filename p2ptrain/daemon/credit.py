@@ -4,20 +4,24 @@ POST /v1/credit/notice     whether the receiver's work was taken in -> nil
 POST /v1/credit/receipt    the sender's record -> `ReceiptReply`
 POST /v1/credit/changes    the last `StoreChanges`, without versions -> the next
 POST /v1/credit/records    authors -> their records
+
+Reads and writes a swarm's credit: `credit` holds this node's receipts, and `credit-table` all records.
 """
 
 import asyncio
+import hashlib
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 from itertools import count
+from pathlib import Path
 from typing import Any, TypeVar
 
 import msgspec
 from aiohttp import web
 
 from p2ptrain.control.api import DeviceView
-from p2ptrain.daemon.credit_files import CreditFiles
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.network import SwarmNetwork
@@ -26,22 +30,84 @@ from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.channel.sockets import Background
 from p2ptrain.net.reach.client import ask, read_body
-from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.net.trust.identity import Identity
+from p2ptrain.net.trust.certificates import SwarmVerifier, check_member, wall_clock
+from p2ptrain.net.trust.identity import Identity, write_private
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.errors import RemoteProtocolError, UnreachableError
+from p2ptrain.protocol.errors import Offence, RemoteProtocolError, UnreachableError
 from p2ptrain.protocol.rate_limit import Buckets, TokenBucket, backoff
 from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text, remember
-from p2ptrain.swarm.credit.collector import ROUND_S, CreditCollector, ReceiptReply
-from p2ptrain.swarm.credit.receipts import RECORD_BYTES_MAX, decode_as
+from p2ptrain.swarm.credit import CreditRow, CreditTable, OwnCredit
+from p2ptrain.swarm.credit.collector import ROUND_S, CreditCollector, ReceiptBook, ReceiptReply, SavedCredit
+from p2ptrain.swarm.credit.receipts import RECORD_BYTES_MAX, CreditCodec, decode_as
 from p2ptrain.swarm.credit.store import (
     BOOTSTRAP_BYTES_MAX,
     CHANGES_MAX,
     MEMBER_BYTES_MAX,
     CreditStore,
     StoreChanges,
+    StoredRecord,
 )
-from p2ptrain.swarm.credit.views import CreditRow, CreditTable, OwnCredit
+
+CHECKSUM_BYTES = 32
+"""Lets a table of 10,000 load without verifying its signatures again."""
+
+T = TypeVar("T")
+
+
+def write_checked(path: Path, value: object) -> None:
+    """Write msgpack and its checksum atomically. May raise OSError."""
+    body = msgspec.msgpack.encode(value)
+    write_private(path, hashlib.sha256(body).digest() + body)
+
+
+def read_checked(path: Path, kind: type[T]) -> T:
+    """Read the output of `write_checked`. Raises OSError, or RemoteProtocolError if it is damaged."""
+    with path.open("rb") as file:
+        checksum, body = file.read(CHECKSUM_BYTES), file.read(2 * BOOTSTRAP_BYTES_MAX)
+    if hashlib.sha256(body).digest() != checksum:
+        raise RemoteProtocolError(Offence.MALFORMED, "it is damaged, or not a credit file")
+    return decode_as(body, kind)
+
+
+class CreditFiles:
+    """A file that cannot be read counts as empty, after a call to `warn`: members have copies."""
+
+    def __init__(self, folder: SwarmFolder, identity: Identity, warn: Callable[[str], None]) -> None:
+        self._own, self._table, self._warn = folder.path / "credit", folder.path / "credit-table", warn
+        membership = folder.membership()
+        self._root = membership.root
+        verify = SwarmVerifier(self._root, lambda _: False).verify
+        self.codec = CreditCodec(membership.swarm, identity, verify, self._was_member)
+
+    def book(self) -> ReceiptBook:
+        found = self._load(self._own, lambda: ReceiptBook(self.codec, read_checked(self._own, SavedCredit)))
+        return found or ReceiptBook(self.codec, SavedCredit())
+
+    def records(self) -> list[StoredRecord]:
+        return self._load(self._table, lambda: read_checked(self._table, list[StoredRecord])) or []
+
+    def save_book(self, book: ReceiptBook) -> None:
+        write_checked(self._own, book.saved)
+
+    def save_records(self, records: Iterable[StoredRecord]) -> None:
+        write_checked(self._table, list(records))
+
+    def _load(self, path: Path, read: Callable[[], T]) -> T | None:
+        try:
+            return read()
+        except FileNotFoundError:
+            return None
+        except (OSError, RemoteProtocolError) as error:
+            reason = error.strerror if isinstance(error, OSError) else error.detail
+            self._warn(f"{path} cannot be read ({reason}); the daemon recovers credit from other members")
+            return None
+
+    def _was_member(self, peer: PeerId, certificate: bytes, unix_s: int) -> bool:
+        try:
+            return check_member(self._root, certificate, datetime.fromtimestamp(unix_s, UTC)).peer == peer
+        except RemoteProtocolError:
+            return False
+
 
 PATH = "/v1/credit/"
 TICK_S: Seconds = 1.0
@@ -61,7 +127,7 @@ SMALL_PEERS_MAX = 128
 SAVED_BYTES_PER_S = 20_000
 """Spaces out writes of the table: the largest is saved about hourly. Peers have what a crash loses."""
 
-T = TypeVar("T")
+
 FAILURES = (UnreachableError, RemoteProtocolError, TimeoutError)
 
 

@@ -17,7 +17,7 @@ import msgspec
 from msgspec import Struct
 
 from p2ptrain.control.api import Point, Sighting, Turn
-from p2ptrain.node.view import PeerView
+from p2ptrain.node.lifecycle import PeerView
 from p2ptrain.protocol.effects import Note
 from p2ptrain.protocol.errors import ConfigError
 

@@ -28,8 +28,8 @@ from p2ptrain.net.members.invite import (
     decode_invite,
     invite_digest,
 )
+from p2ptrain.net.members.succession import Motion, VoteAction
 from p2ptrain.net.members.swarm_state import SwarmState
-from p2ptrain.net.members.votes import Motion, VoteAction
 from p2ptrain.net.trust.certificates import Role, SwarmVerifier, wall_clock
 from p2ptrain.net.trust.identity import read_private, write_private
 from p2ptrain.protocol import limits

@@ -14,9 +14,8 @@ from p2ptrain.daemon.doctor.findings import skipped
 from p2ptrain.daemon.doctor.reachability import lan
 from p2ptrain.daemon.logs import logger, nickname
 from p2ptrain.daemon.swarms import SwarmFolder
-from p2ptrain.net.addresses import Address
+from p2ptrain.net.addresses import Address, Interface, usable_interfaces
 from p2ptrain.net.channel.sockets import Background
-from p2ptrain.net.lan.interfaces import Interface, usable_interfaces
 from p2ptrain.net.members.admission import Admission, JoinRefusedError, Refusal, Welcome
 from p2ptrain.net.members.join_request import Applicant, JoinRequestServer
 from p2ptrain.net.transport import Transport
@@ -26,7 +25,7 @@ from p2ptrain.protocol.errors import ControlError, P2PTrainError
 from p2ptrain.protocol.types import PeerId, SwarmId, peer_text
 
 if TYPE_CHECKING:
-    from p2ptrain.net.lan.discovery import LanDiscovery, SwarmListing
+    from p2ptrain.net.lan import LanDiscovery, SwarmListing
 
 
 class JoinApproval:
@@ -155,7 +154,7 @@ class LanService:
         """Start discovery. The transport must already be listening."""
         if not self._config.lan or self._is_loopback:
             return
-        from p2ptrain.net.lan.discovery import LanDiscovery  # zeroconf takes 4 MB
+        from p2ptrain.net.lan import LanDiscovery  # zeroconf takes 4 MB
 
         self._lan = LanDiscovery(
             self._swarm,
@@ -177,7 +176,7 @@ class LanService:
         await self._background.cancel()
 
     def _announcement(self) -> "SwarmListing | None":
-        from p2ptrain.net.lan.discovery import SwarmListing
+        from p2ptrain.net.lan import SwarmListing
 
         return SwarmListing(*self._title) if self._is_visible() else None
 

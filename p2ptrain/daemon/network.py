@@ -29,9 +29,9 @@ from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.daemon.weight_keeper import WeightKeeper
 from p2ptrain.net.addresses import Address, is_dialable, is_link_local
 from p2ptrain.net.channel.sockets import Background
-from p2ptrain.net.members.custody import OnlineMember
 from p2ptrain.net.members.invite import EntryPoint
 from p2ptrain.net.members.join import JoinServer
+from p2ptrain.net.members.succession import OnlineMember
 from p2ptrain.net.relay.server import RelayLimits
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import Membership, SwarmVerifier, read_chain, wall_clock

@@ -12,9 +12,16 @@ import psutil
 
 from p2ptrain.daemon.config import NetworkSettings, named_address
 from p2ptrain.daemon.contacts import ContactBook
-from p2ptrain.net.addresses import VIA, Address, is_link_local, is_peer_host, is_public, parse_address
+from p2ptrain.net.addresses import (
+    VIA,
+    Address,
+    is_link_local,
+    is_peer_host,
+    is_public,
+    is_virtual,
+    parse_address,
+)
 from p2ptrain.net.channel.sockets import Background
-from p2ptrain.net.lan.interfaces import is_virtual
 from p2ptrain.net.reach.dial_back import DialBackOutcome, proven
 from p2ptrain.net.router.portmap import PortMapper, PortState
 from p2ptrain.net.transport import Transport

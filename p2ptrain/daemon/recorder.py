@@ -16,7 +16,7 @@ from p2ptrain.daemon.runtime import now
 from p2ptrain.net.channel.link import REPLACED
 from p2ptrain.net.channel.traffic import TrafficMeter, TransferRates
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.node.view import NodeView
+from p2ptrain.node.lifecycle import NodeView
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.effects import Effect, Note
 from p2ptrain.protocol.errors import ConfigError

@@ -17,18 +17,20 @@ from p2ptrain.daemon.owners import confirm_votes
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.channel.sockets import Background, loop_time
-from p2ptrain.net.members.custody import OnlineMember, Seniority, choose_stewards
 from p2ptrain.net.members.state_gossip import EXCHANGES_BURST, EXCHANGES_PER_S, GossipTransport, tag_of
-from p2ptrain.net.members.swarm_state import SwarmState
-from p2ptrain.net.members.votes import (
+from p2ptrain.net.members.succession import (
     VOTES_BYTES_MAX,
     Motion,
+    OnlineMember,
     OwnerVote,
+    Seniority,
     VoteAction,
     VoteTally,
+    choose_stewards,
     decode_votes,
     sign_vote,
 )
+from p2ptrain.net.members.swarm_state import SwarmState
 from p2ptrain.net.reach.client import ask, read_body
 from p2ptrain.net.trust.authority import Issuer, decode_standby
 from p2ptrain.net.trust.certificates import Clock, public_key_of

@@ -11,7 +11,7 @@ state             the state signed by the root key, see `net/members/swarm_state
 admissions        the members that this node admitted
 claim             this node's issuer invite, until the founder confirms it
 standby           the key that admits members while the founder is away, on stewards' computers
-votes, own-votes  the founder's heartbeat and the owners' votes, see `net/members/votes.py`
+votes, own-votes  the founder's heartbeat and the owners' votes, see `net/members/succession.py`
 kept/             the swarm's best weights, see `weight_keeper.py`
 visible           exists if non-members on the local network may ask to join
 blobs/            weights that peers may fetch
@@ -40,8 +40,8 @@ from msgspec import Struct
 from p2ptrain.daemon.home import Home
 from p2ptrain.net.members.admission import Admission, AdmissionBook, Welcome, decode_book
 from p2ptrain.net.members.invite import Invite, decode_invite
+from p2ptrain.net.members.succession import OwnerVote, VoteTally, decode_votes
 from p2ptrain.net.members.swarm_state import SwarmState, is_newer, read_state, sign_state
-from p2ptrain.net.members.votes import OwnerVote, VoteTally, decode_votes
 from p2ptrain.net.trust.authority import Issuer, Root, decode_issuer, decode_root, decode_standby
 from p2ptrain.net.trust.certificates import Clock, Membership, Role, decode_membership, wall_clock
 from p2ptrain.net.trust.identity import Identity, read_private, write_private

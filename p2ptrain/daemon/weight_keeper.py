@@ -30,9 +30,9 @@ from p2ptrain.net.blobs.chunks import clear_parts
 from p2ptrain.net.blobs.fetch import fetch_from_any
 from p2ptrain.net.channel.server import throttle
 from p2ptrain.net.channel.sockets import Background
-from p2ptrain.net.members.custody import COPIES_MAX, KeptCopy, with_copy
 from p2ptrain.net.members.join import network_of
 from p2ptrain.net.members.state_gossip import EXCHANGES_BURST, EXCHANGES_PER_S
+from p2ptrain.net.members.succession import COPIES_MAX, KeptCopy, with_copy
 from p2ptrain.net.members.swarm_state import SuccessionRules
 from p2ptrain.net.reach.client import ask
 from p2ptrain.net.trust.identity import read_private, write_private

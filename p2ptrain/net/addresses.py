@@ -1,10 +1,17 @@
-"""Peer addresses, the rules for dialling them, and the routes by which a connection can be made."""
+"""The network interfaces that lead to other computers nearby.
+
+Peer addresses, the rules for dialling them, and the routes by which a connection can be made.
+"""
 
 import ipaddress
+import re
 import socket
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import Literal, NamedTuple, Protocol, TypeVar
+
+import psutil
+from msgspec import Struct
 
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import PeerId, peer_from_text, short
@@ -243,3 +250,82 @@ class PeerRoute(Protocol):
             OSError: the attempt failed. A `RouteError` explains why.
             NoRouteError: at once, if the route does not apply.
         """
+
+
+INTERFACES_MAX = 16
+"""A PC has two or three; any more are usually virtual (guess)."""
+
+_VIRTUAL = re.compile(r"(docker|podman|virbr|lxcbr|lxdbr|cni|vmnet|vboxnet|flannel|veth)|br-[0-9a-f]{12}$")
+"""Bridges to containers and virtual machines: every computer has the same addresses there."""
+
+_NO_NEIGHBOURS = ("loopback", "pointopoint")
+"""Flags of interfaces without neighbours: loopback, VPNs and modems."""
+
+_IpInterface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
+
+
+class Interface(Struct, frozen=True, order=True):
+    """An interface that is up.
+
+    addresses: its IP addresses without scope, IPv4 first.
+    networks: what can be reached there without a router, as `192.168.1.0/24`.
+    """
+
+    name: str
+    addresses: tuple[str, ...]
+    networks: tuple[str, ...]
+
+    def reaches(self, host: str) -> bool:
+        """Return whether an IP address is in one of its networks."""
+        ip = ipaddress.ip_address(host)
+        return any(ip in ipaddress.ip_network(network) for network in self.networks)
+
+
+def usable_interfaces(only: str = "") -> tuple[Interface, ...]:
+    """Return the interfaces that may have neighbours, sorted by name, optionally for one IP address."""
+    stats = psutil.net_if_stats()
+    found = []
+    for name, addresses in sorted(psutil.net_if_addrs().items()):
+        status = stats.get(name)
+        if status is None or not status.isup or not _has_neighbours(name, status.flags):
+            continue
+        assigned = [
+            _with_netmask(one.address, one.netmask) for one in addresses if one.netmask and _is_ip(one.family)
+        ]
+        good = sorted(
+            {entry for entry in assigned if is_peer_host(str(entry.ip)) and only in ("", str(entry.ip))},
+            key=_order,
+        )
+        if good:
+            hosts = tuple(str(entry.ip) for entry in good)
+            networks = tuple(str(entry.network) for entry in good)
+            found.append(Interface(name, hosts, networks))
+    return tuple(found[:INTERFACES_MAX])
+
+
+def _has_neighbours(name: str, flags: str) -> bool:
+    """Judge by the name alone if the system reports no flags (Windows)."""
+    words = flags.split(",") if flags else ["multicast"]
+    return "multicast" in words and not any(flag in words for flag in _NO_NEIGHBOURS) and not is_virtual(name)
+
+
+def is_virtual(name: str) -> bool:
+    """Return whether an interface leads only to containers and virtual machines of this computer."""
+    return _VIRTUAL.match(name) is not None
+
+
+def _with_netmask(address: str, netmask: str) -> _IpInterface:
+    """Join an address and its mask; IPv6 masks are written as addresses."""
+    ip = ipaddress.ip_address(address.partition("%")[0])
+    if ip.version == 6 and ":" in netmask:
+        prefix = int(ipaddress.IPv6Address(netmask)).bit_count()
+        return ipaddress.IPv6Interface((ip, prefix))
+    return ipaddress.ip_interface(f"{ip}/{netmask}")
+
+
+def _is_ip(family: int) -> bool:
+    return family in (socket.AF_INET, socket.AF_INET6)
+
+
+def _order(entry: _IpInterface) -> tuple[int, bool, int]:
+    return entry.version, entry.ip.is_link_local, int(entry.ip)

@@ -1,8 +1,14 @@
-"""A node's state machine, and the rule for when its trainer can be shut down."""
+"""Immutable status snapshots for front ends. They hold no secrets, and text from peers is sanitised.
+
+A node's state machine, and the rule for when its trainer can be shut down.
+"""
 
 from enum import StrEnum
 
+from msgspec import Struct
+
 from p2ptrain.protocol.types import Seconds, count
+from p2ptrain.strategy.pacing import TogetherView
 
 TEST_TAG = "node:test"
 TRAINER_STOPPED = "the trainer has stopped because this node has finished"
@@ -101,3 +107,56 @@ def default_reason(state: State, others: int, partners: int) -> str:
         return f"with {count(partners, 'other peer')}"
     alone = "no other peer is training" if others else "no other peer is connected"
     return f"alone: {alone}; add peers with `p2ptrain invite`"
+
+
+class PeerView(Struct, frozen=True):
+    """What this node knows about a member. `age_s` is the age of its report; for `data`, see `Contact`."""
+
+    peer: str
+    short: str
+    name: str
+    connected: bool
+    trouble: str
+    step: int | None = None
+    samples: int | None = None
+    loss: float | None = None
+    accuracy: float | None = None
+    best_loss: float | None = None
+    finished: bool = False
+    age_s: float | None = None
+    strikes: int = 0
+    trains: bool = True
+    banned: bool = False
+    data: str = ""
+    paused: bool = False
+
+
+class NodeView(Struct, frozen=True):
+    """This node's status. `state` is one word, `reason` explains it, and `until` is its end, if known.
+
+    loss, accuracy: on validation data, after `measured_step` steps.
+    is_personal: whether the result is meant for, and tested on, data like this node's part.
+    trained_alone: whether it finished without any peer's weights in its result.
+    partners: the reachable members that train, if `reason` only describes them; otherwise None.
+    """
+
+    state: str
+    reason: str
+    until: str
+    activity: str
+    step: int
+    samples: int
+    steps: int
+    loss: float | None
+    accuracy: float | None
+    best_loss: float | None
+    test_loss: float | None
+    test_accuracy: float | None
+    saved_step: int
+    parameters: int
+    peers: tuple[PeerView, ...]
+    is_personal: bool = False
+    measured_step: int | None = None
+    together: TogetherView = TogetherView()
+    trained_alone: bool = False
+    partners: int | None = None

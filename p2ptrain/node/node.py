@@ -4,10 +4,9 @@ from collections.abc import Callable
 from itertools import compress
 from typing import Any, cast
 
-from p2ptrain.node.evaluator import OfferEvaluator
-from p2ptrain.node.lifecycle import TEST_TAG, State, Trigger, default_reason
+from p2ptrain.node.lifecycle import TEST_TAG, NodeView, PeerView, State, Trigger, default_reason
+from p2ptrain.node.roles import OfferEvaluator
 from p2ptrain.node.runner import STRATEGY_TIMER, NodeSetup, StrategyRunner
-from p2ptrain.node.view import NodeView, PeerView
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Effect, Evaluate, Halt, Note, Send, SetTimer, Sign, Split
 from p2ptrain.protocol.inputs import Input

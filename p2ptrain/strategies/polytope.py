@@ -35,10 +35,17 @@ from p2ptrain.protocol.effects import (
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, Offer, PeerName
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, Slot, short
 from p2ptrain.strategy import progress
-from p2ptrain.strategy.base import RESULT_CHOSEN, BaseStrategy, NonNegative, Positive, PositiveInt, Share
 from p2ptrain.strategy.bookkeeping import RequestTags, copy_to, finite_or_inf, remember
 from p2ptrain.strategy.contract import Context, Event, Told
 from p2ptrain.strategy.deadlines import FailureDetector
+from p2ptrain.strategy.finalisation import (
+    RESULT_CHOSEN,
+    BaseStrategy,
+    NonNegative,
+    Positive,
+    PositiveInt,
+    Share,
+)
 from p2ptrain.swarm import report_gossip
 
 STANDARD_ERRORS = 0.5

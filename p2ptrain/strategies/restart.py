@@ -26,11 +26,18 @@ from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fresh, N
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import OWN, Ref, Slot, peer_text, short
 from p2ptrain.strategy import progress
-from p2ptrain.strategy.base import RESULT_CHOSEN, BaseStrategy, NonNegative, Positive, PositiveInt, Share
 from p2ptrain.strategy.bookkeeping import RequestTags
 from p2ptrain.strategy.contract import Context, Event, Learned
 from p2ptrain.strategy.download_queue import OfferBackoff
-from p2ptrain.strategy.finalisation import claim_limit
+from p2ptrain.strategy.finalisation import (
+    RESULT_CHOSEN,
+    BaseStrategy,
+    NonNegative,
+    Positive,
+    PositiveInt,
+    Share,
+    claim_limit,
+)
 from p2ptrain.strategy.progress import LR_SCALE_MIN
 from p2ptrain.swarm.report_store import SignedReport
 

@@ -6,7 +6,7 @@ from importlib.resources import files
 from torch.utils.data import TensorDataset
 
 from p2ptrain.tasks.classification import ImageConfig, ImageSpec, image_task
-from p2ptrain.tasks.loaders.idx import read_images
+from p2ptrain.tasks.loaders.images import read_images
 
 SPEC = ImageSpec(8, 10, lambda: "0123456789", mean=(0.0,), deviation=(1.0,), flips=False, white=16)
 

@@ -7,7 +7,7 @@ from torch.utils.data import TensorDataset
 
 from p2ptrain.tasks.classification import ImageConfig, ImageSpec, image_task
 from p2ptrain.tasks.loaders.files import find
-from p2ptrain.tasks.loaders.idx import read_images
+from p2ptrain.tasks.loaders.images import read_images
 
 NAMES = (
     "T-shirt",

@@ -6,7 +6,7 @@ from torch.utils.data import TensorDataset
 
 from p2ptrain.tasks.classification import ImageConfig, ImageSpec, first_examples, image_task
 from p2ptrain.tasks.loaders.files import find
-from p2ptrain.tasks.loaders.idx import read_images
+from p2ptrain.tasks.loaders.images import read_images
 
 SPEC = ImageSpec(28, 10, lambda: "0123456789", mean=(0.0,), deviation=(1.0,), flips=False)
 

@@ -1,28 +1,163 @@
-"""Your own images, one folder per class: a small model from scratch, or a pretrained timm model."""
+"""Your own images, one folder per class: a small model from scratch, or a pretrained timm model.
 
+A data set with one folder of images per class. Images are decoded on first use and then cached.
+"""
+
+import hashlib
 from collections import Counter
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
+import numpy as np
 import torch
 from msgspec import Meta, Struct
+from PIL import Image, ImageOps
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn.functional import affine_grid, grid_sample
+from torch.utils.data import Dataset
 
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import Settings
-from p2ptrain.tasks.classification.gallery import random_gallery
-from p2ptrain.tasks.own_files import hub, image_folder, settings
-from p2ptrain.tasks.own_files.settings import PretrainedConfig, listed, notify
-from p2ptrain.trainer import export_formats, losses, swarm_files
+from p2ptrain.protocol.types import clean
+from p2ptrain.tasks.classification import FILE_BYTES_MAX, random_gallery
+from p2ptrain.tasks.loaders import files, images
+from p2ptrain.tasks.loaders.files import walk
+from p2ptrain.tasks.own_files import hub, settings
+from p2ptrain.tasks.own_files.settings import PretrainedConfig, listed, notify, split_of
+from p2ptrain.trainer import losses, result, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import check_installed, require
 from p2ptrain.trainer.process.messages import LabelledImage
 from p2ptrain.trainer.task import Task
+
+SPLITS = {
+    "train": "train",
+    "val": "validation",
+    "valid": "validation",
+    "validation": "validation",
+    "test": "test",
+}
+LAYOUT_HINT = "use one folder of images per class, such as photos/cats and photos/dogs"
+IMAGES_MIN = 8
+
+ImageIndex = list[tuple[Path, str, str]]
+"""The file, class and split of each image."""
+
+
+def find(root: Path) -> ImageIndex:
+    """List the images in class folders, which may be inside `train`, `val` and `test` folders.
+
+    Raises:
+        ConfigError: there are too few images.
+    """
+    if not root.is_dir():
+        raise ConfigError(f"{root} is a file, not a folder of classes", LAYOUT_HINT)
+    paths = [one for one in walk(root) if one.suffix.lower() in images.SUFFIXES]
+    return _build_index(root, tuple(paths))
+
+
+@lru_cache(maxsize=2)
+def _build_index(root: Path, paths: tuple[Path, ...]) -> ImageIndex:
+    parents = {one: one.relative_to(root).parts[:-1] for one in paths if one.parent != root}
+    while (
+        parents
+        and all(len(at) > 1 for at in parents.values())
+        and len({at[0] for at in parents.values()}) == 1
+    ):
+        parents = {one: at[1:] for one, at in parents.items()}  # strip a folder added by unpacking
+    tops = {at[0].lower() for at in parents.values()}
+    has_splits = "train" in tops and tops <= SPLITS.keys()
+    parents = {one: at for one, at in parents.items() if len(at) > has_splits}
+    given = {SPLITS[at[0].lower()] for at in parents.values()} if has_splits else set()
+    if len(parents) < len(paths):
+        notify(f"left out {len(paths) - len(parents):,} images that are not in a class folder")
+    index, unreadable, counts, spelt = ImageIndex(), list[str](), dict[str, int](), dict[str, str]()
+    for file, at in parents.items():
+        try:
+            with files.reading(file):
+                images.size_of(file)
+        except ConfigError as error:
+            unreadable.append(f"{error.message}; {error.hint}")
+            continue
+        name = clean(files.portable_name(Path(at[has_splits])), 255).strip()
+        name = spelt.setdefault(name.casefold(), name)
+        split = SPLITS[at[0].lower()] if has_splits else "train"
+        if split == "train":
+            counts[name] = counts.get(name, -1) + 1
+            split = "train" if split_of(counts[name]) in given else split_of(counts[name])
+        index.append((file, name, split))
+    if unreadable:
+        notify(f"left out {len(unreadable):,} images; the first: {unreadable[0]}")
+    if len(index) < IMAGES_MIN or len({split for *_, split in index}) < 3:
+        raise ConfigError(
+            f"{root} has {len(index)} images in class folders, but needs {IMAGES_MIN}, with 3 in one class",
+            unreadable[0] if unreadable else LAYOUT_HINT,
+        )
+    return index
+
+
+def digest(index: ImageIndex) -> str:
+    """Hash the classes, splits and contents of the images."""
+    whole = hashlib.sha256()
+    for file, name, split in index:
+        with files.reading(file), file.open("rb") as stream:
+            whole.update(
+                f"{name.casefold()}/{split}/".encode() + hashlib.file_digest(stream, "sha256").digest()
+            )
+    return whole.hexdigest()[:32]
+
+
+def load_square(file: Path, side: int) -> Tensor:
+    """Centre-crop and resize an image to uint8 of shape (3, side, side). Raises ConfigError."""
+    content = files.read(file, bytes_max=FILE_BYTES_MAX)
+    with files.reading(file):
+        image = Image.fromarray(images.decode(content, 3, side))
+    return torch.from_numpy(np.array(ImageOps.fit(image, (side, side)))).permute(2, 0, 1).contiguous()
+
+
+class ImageFolder(Dataset[tuple[Tensor, Tensor]]):
+    """Labelled square images of `side` pixels."""
+
+    def __init__(self, examples: list[tuple[Path, int]], side: int) -> None:
+        self._files, self._side = [file for file, _ in examples], side
+        self.labels = torch.tensor([label for _, label in examples])
+        self._cache = files.cache() / "pictures"
+        self._damaged: set[int] = set()
+
+    def __len__(self) -> int:
+        return len(self._files)
+
+    def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
+        """Return an example, substituting the next image for a damaged one."""
+        for position in range(range(len(self))[index], index + len(self)):
+            at = position % len(self)
+            try:
+                if at not in self._damaged:
+                    return self._pixels(self._files[at]), self.labels[at]
+            except ConfigError as error:
+                self._damaged.add(at)
+                notify(f"left out: {error.message}")
+        raise ConfigError(f"none of the images can be read, for example {self._files[index]}")
+
+    def _pixels(self, file: Path) -> Tensor:
+        with files.reading(file):
+            stat, shape = file.stat(), (3, self._side, self._side)
+        cache_file = self._cache / f"{images.cache_key(str(file), stat.st_size, stat.st_mtime_ns, shape)}.npy"
+        if (cached := images.load_cached(cache_file, shape)) is not None:
+            return torch.from_numpy(np.array(cached))
+        pixels = load_square(file, self._side)
+        with suppress(OSError):
+            self._cache.mkdir(parents=True, exist_ok=True)
+            # A file that is smaller than its pixels is quick to decode.
+            if stat.st_size > pixels.numel() and images.fits_on_disk(self._cache, (10**4, *shape)):
+                images.write_cached(cache_file, shape, [pixels.numpy()])
+        return pixels
+
 
 VALIDATION_MAX, TEST_MAX = 256, 2048
 AREA_MIN = 0.35
@@ -76,12 +211,10 @@ class Preprocessing(Struct, frozen=True):
 
 
 def inspect(cfg: Config) -> Settings:
-    images = image_folder.find(folders.user_data())
+    images = find(folders.user_data())
     counts = Counter(name for _, name, _ in images)
     if len(counts) < 2:
-        raise ConfigError(
-            f"{folders.user_data()} has only one class: {listed(counts)}", image_folder.LAYOUT_HINT
-        )
+        raise ConfigError(f"{folders.user_data()} has only one class: {listed(counts)}", LAYOUT_HINT)
     found: dict[str, Any] = {}
     preprocessing: dict[str, Any] = {"input_size": [64]}
     if cfg.model:
@@ -97,13 +230,13 @@ def inspect(cfg: Config) -> Settings:
         "classes": settings.joined(names, "classes"),
         "size": size,
         "lr": cfg.lr or ((3e-3 if cfg.freeze else 3e-4) if cfg.model else 0.0),
-        "digest": image_folder.digest(images) if cfg.data == "same" else "",
+        "digest": digest(images) if cfg.data == "same" else "",
     }
 
 
 def compare(cfg: Config) -> None:
     check_installed(*["timm"] * bool(cfg.model))
-    images = image_folder.find(folders.user_data())
+    images = find(folders.user_data())
     own = {name.casefold(): name for _, name, _ in images}
     known = {name.casefold(): name for name in cfg.names}
     lacking = listed(known[one] for one in known if one not in own)
@@ -115,7 +248,7 @@ def compare(cfg: Config) -> None:
     if lacking:
         notify(f"the classes differ: you have no images of {lacking}, so other members must supply them")
     if cfg.data == "same":
-        settings.check_same(cfg, image_folder.digest(images))
+        settings.check_same(cfg, digest(images))
 
 
 @lru_cache(maxsize=4)
@@ -134,20 +267,14 @@ def _timm_config(cfg: Config) -> dict[str, Any]:
     return config
 
 
-def data(cfg: Config, split: str) -> image_folder.ImageFolder:
+def data(cfg: Config, split: str) -> ImageFolder:
     if split == "train":
         compare(cfg)
     numbers = {name.casefold(): number for number, name in enumerate(cfg.names)}
-    found = [
-        (file, name.casefold())
-        for file, name, role in image_folder.find(folders.user_data())
-        if role == split
-    ]
+    found = [(file, name.casefold()) for file, name, role in find(folders.user_data()) if role == split]
     examples = [(file, numbers[name]) for file, name in found if name in numbers]
     limit = {"validation": VALIDATION_MAX, "test": TEST_MAX}.get(split)
-    return image_folder.ImageFolder(
-        examples[:: 1 + len(examples) // limit] if limit else examples, _side(cfg)
-    )
+    return ImageFolder(examples[:: 1 + len(examples) // limit] if limit else examples, _side(cfg))
 
 
 def model(cfg: Config) -> nn.Module:
@@ -215,7 +342,7 @@ def classify_by_timm(net: Any, prompt: str) -> str:
 def _load_prompt(prompt: str, side: int) -> Tensor:
     if not prompt:
         raise ConfigError("no image was given", "give the path of an image file")
-    return image_folder.load_square(folders.parse_path(prompt), side)[None]
+    return load_square(folders.parse_path(prompt), side)[None]
 
 
 def _format_predictions(scores: Tensor, names: list[str]) -> str:
@@ -224,8 +351,8 @@ def _format_predictions(scores: Tensor, names: list[str]) -> str:
 
 
 def export(net: Any, cfg: Config, form: str, folder: Path) -> str:
-    export_formats.check_form(form, *["timm"] * bool(cfg.model))
-    export_formats.write_weights(net.state_dict(), folder)
+    result.check_form(form, *["timm"] * bool(cfg.model))
+    result.write_weights(net.state_dict(), folder)
     schema, shape = _schema(cfg.schema), [3, cfg.size, cfg.size]
     image_format = msgspec.to_builtins(schema) | {
         "input_size": shape,
@@ -233,10 +360,10 @@ def export(net: Any, cfg: Config, form: str, folder: Path) -> str:
         "crop_mode": "center",
     }
     if not cfg.model:
-        export_formats.write_json(image_format | {"label_names": cfg.names}, folder / "config.json")
+        result.write_json(image_format | {"label_names": cfg.names}, folder / "config.json")
         return f"`config.json` lists the classes and the image format. The model:\n\n```\n{net}\n```"
     net.pretrained_cfg |= image_format | {"test_input_size": shape, "test_crop_pct": schema.crop_pct}
-    export_formats.write_timm_config(net, folder, cfg.names)
+    result.write_timm_config(net, folder, cfg.names)
     return "`label_names` in `config.json` lists the classes."
 
 

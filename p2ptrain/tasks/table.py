@@ -27,7 +27,7 @@ from p2ptrain.tasks.own_files.table import (
     TableSchema,
     encode_rows,
 )
-from p2ptrain.trainer import export_formats, losses, swarm_files
+from p2ptrain.trainer import losses, result, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.task import Task
 
@@ -276,9 +276,9 @@ def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
 
 
 def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
-    export_formats.check_form(form)
-    export_formats.write_weights(net.state_dict(), folder)
-    export_formats.write_json(_schema(cfg), folder / "columns.json")
+    result.check_form(form)
+    result.write_weights(net.state_dict(), folder)
+    result.write_json(_schema(cfg), folder / "columns.json")
     (folder / "predict.py").write_text(PREDICT, encoding="utf-8")
     return "`predict(frame)` in `predict.py` takes a pandas DataFrame; `columns.json` describes the encoding."
 

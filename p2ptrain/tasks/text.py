@@ -27,7 +27,7 @@ from p2ptrain.tasks.own_files.corpus import (
     train_tokenizer,
 )
 from p2ptrain.tasks.own_files.settings import PretrainedConfig, check_choice, check_range, check_same, notify
-from p2ptrain.trainer import export_formats, result, swarm_files
+from p2ptrain.trainer import result, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import check_installed
 from p2ptrain.trainer.sentences import TEXT_CHARS_MAX
@@ -203,11 +203,11 @@ def text(cfg: Config) -> str:
 
 def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
     if isinstance(net, Llama):
-        export_formats.check_form(form, "transformers")
-        export_formats.write_weights(
+        result.check_form(form, "transformers")
+        result.write_weights(
             dict(net.named_parameters()) if form == "transformers" else net.state_dict(), folder
         )
-        export_formats.write_json(net.transformers_config(), folder / "config.json")
+        result.write_json(net.transformers_config(), folder / "config.json")
     else:
         language_model.export(net, cfg, form, folder)
     shutil.copyfile(_tokenizer_file(cfg), folder / "tokenizer.json")
@@ -215,7 +215,7 @@ def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
         "tokenizer_class": "PreTrainedTokenizerFast",
         "model_input_names": ["input_ids", "attention_mask"],
     }
-    export_formats.write_json(usual | _special_tokens(cfg), folder / "tokenizer_config.json")
+    result.write_json(usual | _special_tokens(cfg), folder / "tokenizer_config.json")
     return ""
 
 

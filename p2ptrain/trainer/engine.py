@@ -20,12 +20,11 @@ from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.protocol.types import OWN, BlobId, Ref, Seconds, Slot
 from p2ptrain.trainer.data.loader import Selection
 from p2ptrain.trainer.data.row_names import are_names, unpack
-from p2ptrain.trainer.device import set_fastest_threads
+from p2ptrain.trainer.device import SideStream, set_fastest_threads
 from p2ptrain.trainer.learner import LearnerParts, parts_of_task
 from p2ptrain.trainer.process.messages import Outcome, Setup, TrainerEffect
 from p2ptrain.trainer.seeds import derive_seed
 from p2ptrain.trainer.training.autotune import tune
-from p2ptrain.trainer.training.cuda import SideStream
 from p2ptrain.trainer.training.pipeline_stage import PipelineStage, start_stage
 from p2ptrain.trainer.training.step_rules import resolve_guide
 from p2ptrain.trainer.training.trainer import Trainer

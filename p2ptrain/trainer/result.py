@@ -1,25 +1,28 @@
-"""A trained model: evaluating it, sampling from it and exporting it."""
+"""A trained model: evaluating it, sampling from it and exporting it.
+
+Writes models as transformers, peft and timm store them: a folder with a config and safetensors.
+"""
 
 import hashlib
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
+import msgspec
 import safetensors
 import torch
 from msgspec import Struct
 from msgspec.structs import replace
 from safetensors.torch import save_file
-from torch import nn
+from torch import Tensor, nn
 
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import TURN, Seconds
-from p2ptrain.trainer import export_formats
 from p2ptrain.trainer.data import loader
 from p2ptrain.trainer.data.loader import BatchLoader, Selection
 from p2ptrain.trainer.device import choose_all
@@ -31,6 +34,47 @@ from p2ptrain.trainer.weights import importing
 from p2ptrain.trainer.weights.checkpoint import CheckpointState, fingerprint, peek
 from p2ptrain.trainer.weights.evaluate import Evaluator, evaluating
 from p2ptrain.trainer.weights.vector import Vector
+
+STATE_DICT = "state_dict"
+
+
+def check_form(form: str, *possible: str) -> None:
+    """Raise ConfigError unless `form` is `state_dict` or one of `possible`."""
+    if form not in (*possible, STATE_DICT):
+        choices = " or ".join(f"`--as {one}`" for one in dict.fromkeys((*possible, STATE_DICT)))
+        raise ConfigError(f"this model cannot be exported as {form}", f"choose {choices}")
+
+
+def cpu_copies(state: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Return a state dict's tensors as safetensors needs them: contiguous and without shared storage."""
+    return {
+        name: value.detach().cpu().clone(memory_format=torch.contiguous_format)
+        for name, value in state.items()
+        if isinstance(value, Tensor)
+    }
+
+
+def write_weights(tensors: Mapping[str, Any], folder: Path, form: str = STATE_DICT) -> None:
+    """Write tensors under the file name that the library expects."""
+    name = "adapter_model.safetensors" if form == "peft" else "model.safetensors"
+    save_file(cpu_copies(tensors), folder / name, {"format": "pt"})
+
+
+def write_json(value: object, file: Path) -> None:
+    file.write_bytes(msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n")
+
+
+def write_timm_config(net: Any, folder: Path, labels: list[str] | None = None) -> None:
+    """Write the `config.json` of a timm model."""
+    elsewhere = ("url", "file", "hf_hub_id", "hf_hub_filename", "source", "label_names", "label_descriptions")
+    known = {name: value for name, value in net.pretrained_cfg.items() if name not in elsewhere}
+    config = {
+        "architecture": known.pop("architecture"),
+        "num_classes": net.num_classes,
+        "pretrained_cfg": known | {"num_classes": net.num_classes},
+    }
+    write_json(config | ({"label_names": labels} if labels else {}), folder / "config.json")
+
 
 NEW_TOKENS = 80
 TEMPERATURE, TOP_K = 0.8, 40
@@ -209,13 +253,13 @@ class TrainedModel:
         """Write the model to an empty folder; see `Task.export`."""
         if self.task.export is not None:
             return self.task.export(self.net, self.cfg, form, folder)
-        export_formats.check_form(form)
-        export_formats.write_weights(self.net.state_dict(), folder)
+        check_form(form)
+        write_weights(self.net.state_dict(), folder)
         return ""
 
     def save(self, path: Path) -> str:
         """Write the state dict and return the file's SHA-256. Raises ConfigError on failure."""
-        tensors = export_formats.cpu_copies(self.net.state_dict())
+        tensors = cpu_copies(self.net.state_dict())
         part = path.with_name(f"{path.name}.part")
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -235,7 +279,7 @@ class TrainedModel:
 def write_card(card: ModelCard, path: Path) -> None:
     """Write a model card as JSON. Raises ConfigError on failure."""
     try:
-        export_formats.write_json(card, path)
+        write_json(card, path)
     except OSError as error:
         raise ConfigError(
             f"{path} cannot be written: {error.strerror}", "choose another path with -o"

@@ -75,7 +75,7 @@ class Task:
             manifest, including `schema`, a file reference (see `trainer/swarm_files.py`).
         compare: `compare(cfg)` raises if a member's files do not match those settings.
         export: `export(net, cfg, form, folder)` writes the model for another library (see
-            `trainer/export_formats.py`) and returns Markdown for the model card.
+            `trainer/result.py`) and returns Markdown for the model card.
         gallery: `gallery(net, cfg)` returns a few images with predictions, for the swarm's page.
         text: `text(cfg)` returns some of a language model's training text, by which its first whole sentence
             is recognised; empty for a pretrained model.

@@ -5,7 +5,7 @@ import re
 import pytest
 import segno
 
-from p2ptrain.control.qr import BLACK_ON_WHITE, BORDER, PLAIN, draw_qr, width
+from p2ptrain.control.invites import BLACK_ON_WHITE, BORDER, PLAIN, draw_qr, width
 from p2ptrain.net.members.invite import decode_invite
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import Home

@@ -9,9 +9,9 @@ import pytest
 
 from p2ptrain.cli.demo import DemoPeer, DemoResult, comparison_chart, mean_curve
 from p2ptrain.cli.local_swarm import AccuracyPoint
+from p2ptrain.cli.report import ReportMetadata, links, render
 from p2ptrain.cli.report.charts import ReportLink
 from p2ptrain.cli.report.data import ReportData, TimeSpent, build_report_data
-from p2ptrain.cli.report.page import ReportMetadata, links, render
 from p2ptrain.control.api import PeerTraffic, Point, Sighting
 from p2ptrain.daemon.history import History
 from tests.daemon.helpers import Home

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.control.install import SYSTEMS, install_command
+from p2ptrain.control.invites import SYSTEMS, install_command
 from p2ptrain.net.members import swarm_list
 from p2ptrain.net.members.invite import decode_invite
 from p2ptrain.net.members.invite_link import read_invitation

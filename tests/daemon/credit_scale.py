@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import psutil
 
-from p2ptrain.daemon.credit_files import CreditFiles
+from p2ptrain.daemon.credit import CreditFiles
 from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity

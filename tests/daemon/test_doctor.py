@@ -23,7 +23,7 @@ from p2ptrain.daemon.doctor import computer, network, redact
 from p2ptrain.daemon.doctor import gpu as graphics
 from p2ptrain.daemon.doctor.gpu import GraphicsCards, TorchProbe
 from p2ptrain.daemon.swarms import SwarmFolder
-from p2ptrain.net.lan.interfaces import Interface
+from p2ptrain.net.addresses import Interface
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.limits import GIB, MIB

@@ -17,7 +17,8 @@ from p2ptrain.daemon.config import Config
 from p2ptrain.daemon.trainer import trainer_setup
 from p2ptrain.protocol import effects
 from p2ptrain.tasks.own_files.corpus import END_TOKEN, read_corpus, train_tokenizer
-from p2ptrain.trainer import export_formats, loop, swarm_files
+from p2ptrain.trainer import loop, swarm_files
+from p2ptrain.trainer import result as export_formats
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.result import build

@@ -10,12 +10,11 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.daemon import highlights
-from p2ptrain.daemon.highlights import FILE, Highlights
-from p2ptrain.daemon.notifications import show_notification
-from p2ptrain.node.view import NodeView
+from p2ptrain.daemon.highlights import FILE, Highlights, show_notification
+from p2ptrain.node.lifecycle import NodeView
 from p2ptrain.protocol.inputs import Assigned
 from p2ptrain.strategy.pacing import TogetherView
-from p2ptrain.swarm.credit.views import OwnCredit
+from p2ptrain.swarm.credit import OwnCredit
 from p2ptrain.swarm.report_store import ReportStore
 from p2ptrain.trainer.process.messages import SampleReply
 from p2ptrain.trainer.sentences import whole_sentence

@@ -11,7 +11,7 @@ import sys
 from collections.abc import Sequence
 
 from p2ptrain.net.addresses import Address
-from p2ptrain.net.lan.discovery import LanDiscovery
+from p2ptrain.net.lan import LanDiscovery
 from p2ptrain.protocol.types import PeerId, SwarmId
 
 LOOK_EVERY_S = 0.1

@@ -6,10 +6,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from p2ptrain.net.addresses import Address, AddressBook
+from p2ptrain.net.addresses import Address, AddressBook, Interface
 from p2ptrain.net.channel.server import JOIN_REQUEST_PATH
-from p2ptrain.net.lan.discovery import OpenSwarm, SwarmListing, search
-from p2ptrain.net.lan.interfaces import Interface
+from p2ptrain.net.lan import OpenSwarm, SwarmListing, search
 from p2ptrain.net.members import join, join_request
 from p2ptrain.net.members.admission import JoinRefusedError, Refusal, Welcome
 from p2ptrain.net.members.join_request import (
@@ -248,7 +247,7 @@ async def test_only_swarms_that_are_shown_can_be_read(private_network):
     from zeroconf import ServiceInfo
     from zeroconf.asyncio import AsyncZeroconf
 
-    from p2ptrain.net.lan.discovery import OPEN_SERVICE, LanDiscovery
+    from p2ptrain.net.lan import OPEN_SERVICE, LanDiscovery
 
     swarm, hidden, peer = (Identity.create().peer for _ in range(3))
     options = {"interfaces": lambda: HERE, "look_every_s": 0.02}

@@ -18,17 +18,9 @@ import pytest
 from zeroconf import RecordUpdate, ServiceInfo
 from zeroconf.asyncio import AsyncZeroconf
 
-from p2ptrain.net.addresses import NEAR_MAX, Address, AddressBook, is_dialable
-from p2ptrain.net.lan import discovery as lan_module
-from p2ptrain.net.lan.discovery import (
-    AGE_MAX_S,
-    HINTS_BURST,
-    SERVICE,
-    TEXT_BYTES_MAX,
-    LanDiscovery,
-    RecordCipher,
-)
-from p2ptrain.net.lan.interfaces import Interface, usable_interfaces
+from p2ptrain.net import lan as lan_module
+from p2ptrain.net.addresses import NEAR_MAX, Address, AddressBook, Interface, is_dialable, usable_interfaces
+from p2ptrain.net.lan import AGE_MAX_S, HINTS_BURST, SERVICE, TEXT_BYTES_MAX, LanDiscovery, RecordCipher
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import PeerId, SwarmId, peer_text
@@ -59,7 +51,7 @@ class Member:
         zeroconf = MagicMock()
         zeroconf().__aenter__.return_value.zeroconf = MagicMock()
         fakes = {"AsyncZeroconf": zeroconf, "AsyncServiceBrowser": lambda *_, **__: AsyncMock()}
-        with patch.multiple("p2ptrain.net.lan.discovery", **fakes):
+        with patch.multiple("p2ptrain.net.lan", **fakes):
             async with running(self.lan):
                 await asyncio.sleep(0)
                 assert self.lan.announced

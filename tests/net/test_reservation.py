@@ -12,6 +12,7 @@ import msgspec
 import pytest
 
 from p2ptrain.net import transport
+from p2ptrain.net.relay import RETRY_MAX_S, Reservations
 from p2ptrain.net.relay import server as relay
 from p2ptrain.net.relay.messages import (
     CALL_BYTES_MAX,
@@ -21,7 +22,6 @@ from p2ptrain.net.relay.messages import (
     CallRequest,
     IncomingCall,
 )
-from p2ptrain.net.relay.reservation import RETRY_MAX_S, Reservations
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.types import PeerId
 from tests.net.virtual import run

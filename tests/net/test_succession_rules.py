@@ -6,20 +6,22 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.net.members import admission, votes
+from p2ptrain.net.members import admission, succession
 from p2ptrain.net.members.admission import Refusal, decode_book
-from p2ptrain.net.members.custody import (
+from p2ptrain.net.members.invite import NO_COUNT, OWNERS_VERSION, create_invite, invite_digest
+from p2ptrain.net.members.succession import (
     COPIES_MAX,
     KeptCopy,
+    Motion,
     OnlineMember,
     Seniority,
+    VoteTally,
     choose_stewards,
+    sign_vote,
     with_copy,
 )
-from p2ptrain.net.members.invite import NO_COUNT, OWNERS_VERSION, create_invite, invite_digest
+from p2ptrain.net.members.succession import VoteAction as Do
 from p2ptrain.net.members.swarm_state import Profile, SuccessionRules, SwarmState, sign_state
-from p2ptrain.net.members.votes import Motion, VoteTally, sign_vote
-from p2ptrain.net.members.votes import VoteAction as Do
 from p2ptrain.net.trust.authority import Root, decode_standby
 from p2ptrain.net.trust.certificates import Role
 from p2ptrain.net.trust.identity import Identity
@@ -43,7 +45,7 @@ def tally(*cast, now=10**7, **rules):
 
 def test_a_motion_needs_recent_votes_of_different_owners():
     assert tally(vote(ANNA, 100), vote(BERT, 101), threshold=2).revoked == {PEST.peer}
-    for second in (vote(ANNA, 101), vote(CARL, 101), vote(BERT, 99), vote(BERT, 101 + votes.MOTION_S)):
+    for second in (vote(ANNA, 101), vote(CARL, 101), vote(BERT, 99), vote(BERT, 101 + succession.MOTION_S)):
         assert not tally(vote(ANNA, 100), second, threshold=2).revoked
 
 
@@ -84,7 +86,7 @@ def test_ownership_passes_through_300_generations_in_any_order_of_arrival():
 
 
 def test_one_owner_cannot_use_up_the_room_for_votes(monkeypatch):
-    monkeypatch.setattr(votes, "VOTES_PER_OWNER_MAX", 3)
+    monkeypatch.setattr(succession, "VOTES_PER_OWNER_MAX", 3)
     assert len(tally(*(vote(ANNA, at) for at in range(100, 110)), vote(BERT, 200)).votes) == 4
 
 

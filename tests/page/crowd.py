@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 import aiohttp
 import psutil
 
-from p2ptrain.daemon.credit_files import CreditFiles
+from p2ptrain.daemon.credit import CreditFiles
 from p2ptrain.daemon.page.server import room_for_visitors
 from p2ptrain.daemon.page.summary import (
     WITNESSES_MAX,

@@ -13,12 +13,11 @@ from typing import Any
 
 from PIL import Image
 
-from p2ptrain.daemon.page.consensus import AgreedProgress
 from p2ptrain.daemon.page.content import PageFacts, render, security_headers
 from p2ptrain.daemon.page.server import PageServer, WebSite
 from p2ptrain.daemon.page.service import NOT_FOUND
-from p2ptrain.daemon.page.summary import CurvePoint, PublicSample
-from p2ptrain.swarm.credit.views import CreditRow, CreditTable
+from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint, PublicSample
+from p2ptrain.swarm.credit import CreditRow, CreditTable
 from p2ptrain.trainer.process.messages import LabelledImage
 from tests.daemon.helpers import free_port, until
 

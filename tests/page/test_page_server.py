@@ -13,9 +13,8 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.daemon.page import server
-from p2ptrain.daemon.page.consensus import AgreedProgress
 from p2ptrain.daemon.page.content import PageFacts, render
-from p2ptrain.daemon.page.summary import CurvePoint
+from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint
 from tests.page.helpers import HOSTILE, facts_with, fetch, jpeg, serving
 
 PLAIN = facts_with("plain")

@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 
-from p2ptrain.daemon.page.consensus import agree, extend
 from p2ptrain.daemon.page.summary import (
     CURVE_POINTS_MAX,
     WITNESSES_MAX,
@@ -14,6 +13,8 @@ from p2ptrain.daemon.page.summary import (
     PublicSample,
     SummaryStore,
     TrainingSummary,
+    agree,
+    extend,
     sign_summary,
 )
 from p2ptrain.daemon.page.summary_writer import may_sample

@@ -26,8 +26,8 @@ from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import CERTIFICATE, SWARM, Host, SimSigner, SimVerifier, peer_number
 from p2ptrain.sim.scenario import Scenario, build, gc_disabled
 from p2ptrain.sim.world import World
-from p2ptrain.swarm.credit.book import ReceiptBook, SavedCredit
-from p2ptrain.swarm.credit.collector import CreditCollector
+from p2ptrain.swarm.credit import CreditRow, Figures
+from p2ptrain.swarm.credit.collector import CreditCollector, ReceiptBook, SavedCredit
 from p2ptrain.swarm.credit.receipts import (
     FIRST_MONDAY_S,
     TOTAL,
@@ -40,7 +40,6 @@ from p2ptrain.swarm.credit.receipts import (
     week_of,
 )
 from p2ptrain.swarm.credit.store import BOOTSTRAP_BYTES_MAX, CreditStore
-from p2ptrain.swarm.credit.views import CreditRow, Figures
 
 STRATEGIES = (
     "gossip",

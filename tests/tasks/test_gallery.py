@@ -7,7 +7,7 @@ import torch
 from PIL import Image
 
 from p2ptrain.tasks import digits
-from p2ptrain.tasks.classification.gallery import random_gallery
+from p2ptrain.tasks.classification import random_gallery
 from p2ptrain.trainer.process.messages import LabelledImage
 from p2ptrain.trainer.result import gallery_reply
 

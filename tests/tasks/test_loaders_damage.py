@@ -12,7 +12,8 @@ from hypothesis import strategies as st
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import census, shakespeare, textures, tiny_imagenet
-from p2ptrain.tasks.loaders import cifar, files, idx
+from p2ptrain.tasks.loaders import cifar, files
+from p2ptrain.tasks.loaders import images as idx
 from p2ptrain.tasks.loaders.images import decode
 from tests.tasks import small
 

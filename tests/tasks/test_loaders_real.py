@@ -11,7 +11,8 @@ import torch
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.tasks import census, shakespeare, textures, tiny_imagenet
-from p2ptrain.tasks.loaders import cifar, files, idx
+from p2ptrain.tasks.loaders import cifar, files
+from p2ptrain.tasks.loaders import images as idx
 from tests.tasks.conftest import FASHION
 
 MNIST = {

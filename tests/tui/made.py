@@ -23,7 +23,7 @@ from p2ptrain.control.api import (
     SwarmView,
     Turn,
 )
-from p2ptrain.node.view import NodeView, PeerView
+from p2ptrain.node.lifecycle import NodeView, PeerView
 from p2ptrain.strategy.pacing import TogetherView
 
 STARTED = 1_766_000_000.0

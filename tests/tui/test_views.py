@@ -4,8 +4,9 @@ from datetime import datetime, timedelta
 
 import pytest
 from msgspec.structs import replace
-from p2ptrain_tui.model import EVENTS_MAX, POINTS_MAX, ViewModel
+from p2ptrain_tui.connection import EVENTS_MAX, POINTS_MAX, ViewModel
 from p2ptrain_tui.theme import GlyphFilter
+from p2ptrain_tui.views import end_time, fit
 from p2ptrain_tui.views.charts import ChartLine, bar, chart, resample, sparkline, tick_values
 from p2ptrain_tui.views.computer import headline
 from p2ptrain_tui.views.peers import (
@@ -17,7 +18,6 @@ from p2ptrain_tui.views.peers import (
     leaderboard,
     rows,
 )
-from p2ptrain_tui.views.text import end_time, fit
 from p2ptrain_tui.views.training import ACCURACY, LOSS, series, trend
 from rich.segment import Segment
 from rich.text import Text

@@ -1,7 +1,7 @@
 """The history records only as much peer presence as a chart needs."""
 
 from p2ptrain.daemon.history import FOLLOWED_MAX, PresenceTracker
-from p2ptrain.node.view import PeerView
+from p2ptrain.node.lifecycle import PeerView
 
 
 def peer(name: str, samples: int | None = None, *, connected: bool = True) -> PeerView:

@@ -5,9 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from p2ptrain.net import relay
 from p2ptrain.net.channel import preamble
 from p2ptrain.net.members import state_gossip, swarm_state
-from p2ptrain.net.relay import client, reservation, server
+from p2ptrain.net.relay import client, server
 from p2ptrain.net.relay.messages import CALL_BYTES_MAX, CALL_S, PUNCH, RELAY, REVERSE
 from p2ptrain.net.trust.certificates import DELEGATE_PREFIX
 from p2ptrain.protocol import limits
@@ -73,7 +74,7 @@ def test_every_offence_is_described_with_its_consequence(offence: Offence) -> No
         f"{server.RESERVATIONS_MAX} reservations and {server.SESSIONS_MAX} sessions",
         f"{server.SESSIONS_PER_PEER_MAX} per peer and {server.SESSIONS_PER_PAIR_MAX} per pair",
         f"after {server.IDLE_S:.0f} s of silence",
-        f"up to {reservation.RELAYS_MAX} relays",
+        f"up to {relay.RELAYS_MAX} relays",
         f"arrays of at most {CALL_BYTES_MAX:,} bytes",
         f"relay, within {CALL_S:.0f} s",
         f"ports for {client.MEET_S:.0f} s",

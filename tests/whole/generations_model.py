@@ -14,11 +14,17 @@ from random import Random
 
 from p2ptrain.daemon.invites import choose_entry_points
 from p2ptrain.net.members.admission import Admission, AdmissionBook, JoinRefusedError
-from p2ptrain.net.members.custody import KeptCopy, OnlineMember, Seniority, choose_stewards, with_copy
 from p2ptrain.net.members.forwarding import ISSUERS_MAX
 from p2ptrain.net.members.invite import NO_COUNT, create_invite
+from p2ptrain.net.members.succession import (
+    KeptCopy,
+    OnlineMember,
+    Seniority,
+    VoteTally,
+    choose_stewards,
+    with_copy,
+)
 from p2ptrain.net.members.swarm_state import SuccessionRules, SwarmState
-from p2ptrain.net.members.votes import VoteTally
 from p2ptrain.net.trust.authority import Issuer, Root, renewal_due
 from p2ptrain.net.trust.certificates import Membership, check_member, public_key_of
 from p2ptrain.net.trust.identity import Identity

@@ -21,7 +21,7 @@ from unittest.mock import patch
 
 import msgspec
 
-from p2ptrain.net.members import votes
+from p2ptrain.net.members import succession
 from p2ptrain.net.trust import certificates, tls
 from p2ptrain.net.trust.certificates import CertificateChain, check_member, wall_clock
 from p2ptrain.net.trust.identity import Identity
@@ -244,7 +244,7 @@ def cheap(loop: VirtualLoop) -> Iterator[None]:
         patch.object(tls, "PeerContext", _Context),
         patch.object(Identity, "sign", _sign),
         patch.object(certificates.SwarmVerifier, "verify", staticmethod(_verify)),
-        patch.object(votes, "verify", _verify),
+        patch.object(succession, "verify", _verify),
         patch.object(tls, "read_leaf", read_leaf),
         patch.object(certificates, "read_leaf", read_leaf),
         patch.object(certificates, "_verify_chain", lru_cache(maxsize=4096)(certificates._verify_chain)),

@@ -12,9 +12,8 @@ from p2ptrain.daemon import owners
 from p2ptrain.daemon.invites import Invites
 from p2ptrain.daemon.weight_keeper import kept_copies
 from p2ptrain.net.members import renewal
-from p2ptrain.net.members.custody import KeptCopy
 from p2ptrain.net.members.invite import EntryPoint
-from p2ptrain.net.members.votes import Motion, VoteAction
+from p2ptrain.net.members.succession import KeptCopy, Motion, VoteAction
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.protocol.errors import ConfigError, RefusedError, UnreachableError
 from p2ptrain.protocol.messages import Offer

@@ -12,12 +12,18 @@ from textual.screen import Screen
 
 from p2ptrain.control.api import Frame, Point
 from p2ptrain.protocol.errors import ControlError
-from p2ptrain_tui.connection import DaemonCall, Disconnected, Node, live
-from p2ptrain_tui.dialogs import ConfirmDialog, Dialog, KeysDialog
-from p2ptrain_tui.dialogs.daemon import LOG_LINES, DoctorDialog, NotRunningDialog
-from p2ptrain_tui.dialogs.members import InviteDialog, join_requests
+from p2ptrain_tui.connection import DaemonCall, Disconnected, Node, ViewModel, live
+from p2ptrain_tui.dialogs import (
+    LOG_LINES,
+    ConfirmDialog,
+    Dialog,
+    DoctorDialog,
+    InviteDialog,
+    KeysDialog,
+    NotRunningDialog,
+    join_requests,
+)
 from p2ptrain_tui.dialogs.schedule import pause_menu
-from p2ptrain_tui.model import ViewModel
 from p2ptrain_tui.screens import BaseScreen
 from p2ptrain_tui.screens.logs import LogsScreen
 from p2ptrain_tui.screens.network import NetworkScreen
@@ -26,7 +32,7 @@ from p2ptrain_tui.screens.peers import PeersScreen
 from p2ptrain_tui.screens.settings import SettingsScreen
 from p2ptrain_tui.screens.training import TrainingScreen
 from p2ptrain_tui.theme import THEME, GlyphFilter, Graph
-from p2ptrain_tui.views.text import safe_text
+from p2ptrain_tui.views import safe_text
 from p2ptrain_tui.widgets import SCREEN_NAMES, shortcuts_of
 
 INTERVALS_S = (0.25, 0.5, 1.0, 2.0, 5.0, 10.0)

@@ -12,7 +12,7 @@ from textual.screen import Screen
 from textual.widget import Widget
 from textual.widgets import DataTable
 
-from p2ptrain_tui.model import ViewModel
+from p2ptrain_tui.connection import ViewModel
 from p2ptrain_tui.theme import DIM, GOOD
 from p2ptrain_tui.views.peers import PeerColumn, PeerRow, columns_for, format_header, format_row
 

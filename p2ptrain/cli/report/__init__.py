@@ -1,20 +1,43 @@
-"""`report`: summarise a swarm's training in one HTML page."""
+"""Assembles the report page from text and charts.
 
-from datetime import UTC, timedelta
+`report`: summarise a swarm's training in one HTML page.
+"""
+
+import platform
+import re
+from collections.abc import Iterable, Mapping
+from datetime import UTC, datetime, timedelta
+from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 import msgspec
+from jinja2 import Environment, PackageLoader, StrictUndefined
+from markupsafe import Markup, escape
+from msgspec import Struct
 
+from p2ptrain import __version__
+from p2ptrain.cli.about import package_version
 from p2ptrain.cli.context import daemon_status, find_swarm, node_identity, pass_home
+from p2ptrain.cli.demo import DemoResult, comparison_chart
 from p2ptrain.cli.options import DURATION
-from p2ptrain.cli.output import json_option, say, write_json, writing
+from p2ptrain.cli.output import json_option, plural, say, write_json, writing
+from p2ptrain.cli.report import charts
+from p2ptrain.cli.report.charts import ReportLink, curves
+from p2ptrain.cli.report.data import PeerActivity, ReportData, last_known, since_last_step
+from p2ptrain.control import svg
+from p2ptrain.control.api import PeerTraffic, Status
+from p2ptrain.control.formatting import human_bytes, human_seconds, lasting, number, percent, times_as_fast
+from p2ptrain.control.svg import STYLE
 from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.strategies import is_personal
 
 if TYPE_CHECKING:
     from p2ptrain.cli.demo import DemoResult
+    from p2ptrain.daemon.swarms import SwarmFolder
 
 
 @click.command(
@@ -39,7 +62,8 @@ def report(
 ) -> None:
     """Write a self-contained HTML report on SWARM (default: the one joined last)."""
     from p2ptrain.cli.report.data import build_report_data
-    from p2ptrain.cli.report.page import collect_metadata, render
+
+    pass
     from p2ptrain.daemon.history import read, read_sightings
     from p2ptrain.net.trust.certificates import wall_clock
 
@@ -79,3 +103,207 @@ def _read_demo(file: str) -> "DemoResult":
         raise ConfigError(
             f"{file} is not a demo result: {error}", "`p2ptrain demo --json demo.json`"
         ) from None
+
+
+PARTITION_FIELDS = ("parts", "formation", "pool", "skew", "balance", "uneven")
+CARD_LABELS = {
+    "settings of the task": "task settings",
+    "settings of the strategy": "strategy settings",
+    "steps of each member": "steps per member",
+    "weights travel as": "codec",
+}
+"""Display text for the row names in `card`, which scripts read."""
+
+
+class ReportMetadata(Struct, frozen=True):
+    """The description of a run.
+
+    title: the swarm's name.
+    task, strategy: their names on the command line.
+    card: the rows of the configuration table.
+    links: the current connections, or None if the daemon is not running.
+    is_personal: see `strategies.is_personal`.
+    """
+
+    title: str
+    task: str
+    strategy: str
+    card: list[tuple[str, str]]
+    links: list[ReportLink] | None = None
+    is_personal: bool = False
+
+
+class ReportSection(Struct, frozen=True):
+    title: str
+    sentences: list[str]
+    figures: list[tuple[str, Markup]] = []
+
+
+def render(data: ReportData, metadata: ReportMetadata, demo: DemoResult | None, now: datetime) -> str:
+    """Return the page as self-contained HTML without scripts."""
+    pages = Environment(
+        loader=PackageLoader("p2ptrain.cli.report", ""), autoescape=True, undefined=StrictUndefined
+    )
+    pages.filters["coded"] = _mark_code
+    started = datetime.fromtimestamp(data.began, UTC)
+    others = len(data.peers) - 1
+    with_ = f"with {plural(others, 'peer')}" if others > 0 else "alone so far"
+    return pages.get_template("page.html").render(
+        title=metadata.title,
+        subtitle=f"{metadata.task} using {metadata.strategy}, {with_}; {human_seconds(data.seconds)}, "
+        f"started {started:%Y-%m-%d %H:%M} UTC",
+        style=Markup(STYLE),  # noqa: S704 - a constant
+        numbers=_key_figures(data, metadata),
+        sections=[
+            _progress(data, metadata),
+            _comparison(data, metadata, demo),
+            _contributions(data, metadata),
+            _time(data),
+        ],
+        card=[(CARD_LABELS.get(name, name), text) for name, text in metadata.card],
+        date=f"{now:%Y-%m-%d %H:%M} UTC",
+    )
+
+
+def _mark_code(text: str) -> Markup:
+    """Escape text, and format the parts between backticks as code."""
+    return Markup(re.sub("`([^`]+)`", r"<code>\1</code>", str(escape(text))))  # noqa: S704 - escaped
+
+
+def _key_figures(data: ReportData, metadata: ReportMetadata) -> list[tuple[str, str]]:
+    moments, last = data.moments, since_last_step(data.moments)
+    loss = last_known([item.test_loss for item in last])
+    accuracy = last_known([item.test_accuracy for item in last])
+    where = "test data like this node's" if metadata.is_personal else "test data"
+    if loss is None and accuracy is None:
+        loss = last_known([item.loss for item in moments])
+        accuracy = last_known([item.accuracy for item in moments])
+        where = "held-out data"
+    return [
+        (f"accuracy, {where}", percent(accuracy)),
+        (f"loss, {where}", number(loss)),
+        ("samples trained here", f"{moments[-1].samples:,}"),
+        ("sent and received", human_bytes(moments[-1].bytes)),
+        ("exchanges with peers", f"{data.rounds:,}"),
+    ]
+
+
+def _progress(data: ReportData, metadata: ReportMetadata) -> ReportSection:
+    sentence = (
+        "Held-out examples are never trained on, but are often too few to show small differences. The test "
+        "result is measured at the end, on the task's test data. Gaps show when p2ptrain was not running."
+    )
+    if metadata.is_personal:
+        sentence += " Each member has its own model, trained for and tested on data like its own."
+    figures = [(chart.title, svg.draw(chart)) for chart in curves(data.moments)]
+    return ReportSection("Training progress", [sentence], figures)
+
+
+def _comparison(data: ReportData, metadata: ReportMetadata, demo: DemoResult | None) -> ReportSection:
+    title = "Alone and together"
+    speed = [f"{times_as_fast(*data.speed)}, from measured speeds and gradient noise."] if data.speed else []
+    if demo is None:
+        command = f"p2ptrain demo --task {metadata.task} --strategy {metadata.strategy} --json demo.json"
+        return ReportSection(
+            title,
+            [
+                *speed,
+                "There is no solo run to compare with, so the effect on model quality is unknown.",
+                f"To find out, run `{command}`, then create this report again with `--demo demo.json`.",
+            ],
+        )
+    chart, sentence = comparison_chart(demo)
+    return ReportSection(
+        title, [*speed, sentence], [(f"Accuracy in a demo: {demo.task} using {demo.strategy}", chart)]
+    )
+
+
+def _contributions(data: ReportData, metadata: ReportMetadata) -> ReportSection:
+    own, peers = data.peers[0], data.peers
+    total = sum(peer.samples for peer in peers)
+    sentences = []
+    if total:
+        sentences.append(
+            f"This computer did {100 * own.samples / total:.0f} % of the work: it trained on "
+            f"{own.samples:,} of the {total:,} samples reported by all members."
+        )
+    came, went = sum(peer.came for peer in peers), sum(peer.went for peer in peers)
+    if came:
+        sentences.append(f"Peers joined {_times(came)} and {f'left {_times(went)}' if went else 'stayed'}.")
+    figures = [
+        ("Samples per member", charts.samples(peers)),
+        ("Time online", charts.presence(peers, data.seconds)),
+    ]
+    if metadata.links:
+        figures.append(("Current connections", charts.topology(own.name, metadata.links)))
+    elif metadata.links is None:
+        sentences.append("Connections are not shown because p2ptrain is not running.")
+    else:
+        sentences.append("No peers are connected; run `p2ptrain invite` to let others join.")
+    return ReportSection("Contributions", sentences, figures)
+
+
+def _time(data: ReportData) -> ReportSection:
+    spent, sentences = data.spent, []
+    if data.rounds:
+        each = [lasting(part / data.rounds) for part in (spent.training, spent.exchange, spent.waiting)]
+        sentences.append(
+            "In an average round, this computer trained for {}, exchanged weights for {} "
+            "and waited for {}.".format(*each)
+        )
+    figures = [("This computer", charts.time_spent(spent))] if spent.total else []
+    return ReportSection("Where the time went", sentences, figures)
+
+
+def _times(count: int) -> str:
+    return ("", "once", "twice")[count] if count < 3 else f"{count:,} times"
+
+
+def collect_metadata(folder: "SwarmFolder", status: Status | None, own: PeerActivity) -> ReportMetadata:
+    """Describe a run from the swarm's folder and the daemon's status, if any. `own` is this node."""
+    manifest = folder.manifest()
+    names = {peer.peer: peer.name for peer in status.node.peers} if status else {}
+    environment = {
+        "parameters": f"{status.node.parameters:,}" if status and status.node.parameters else "",
+        "swarm": folder.swarm.hex(),
+        "manifest, SHA-256": sha256(folder.record().manifest).hexdigest(),
+        "this computer": f"{own.name} ({own.peer})",
+        "programs": f"p2ptrain {__version__}, torch {package_version('torch') or 'missing'}, "
+        f"Python {platform.python_version()}, {platform.system()} {platform.machine()}",
+    }
+    return ReportMetadata(
+        title=manifest.name,
+        task=manifest.task,
+        strategy=manifest.strategy,
+        card=[(name, text) for name, text in (_settings(manifest) | environment).items() if text],
+        links=links(status.traffic, names) if status else None,
+        is_personal=is_personal(manifest),
+    )
+
+
+def links(traffic: Iterable[PeerTraffic], names: Mapping[str, str]) -> list[ReportLink]:
+    """Return the current connections without their addresses, because users share reports."""
+    return [
+        ReportLink(names.get(item.peer) or item.peer[:8], item.path.partition(" ")[0], item.rtt_s)
+        for item in traffic
+        if item.path
+    ]
+
+
+def _settings(manifest: Manifest) -> dict[str, str]:
+    return {
+        "task": f"{manifest.task}, version {manifest.task_version}",
+        "settings of the task": _format_settings(manifest.task_config),
+        "strategy": manifest.strategy,
+        "settings of the strategy": _format_settings(manifest.strategy_config),
+        "steps of each member": f"{manifest.steps:,}" if manifest.steps else "until nothing improves",
+        "training data": _format_settings(
+            {name: value for name in PARTITION_FIELDS if (value := getattr(manifest, name))}
+        ),
+        "seed": str(manifest.seed),
+        "weights travel as": manifest.codec,
+    }
+
+
+def _format_settings(settings: Mapping[str, object]) -> str:
+    return ", ".join(f"{name}={value}" for name, value in settings.items())

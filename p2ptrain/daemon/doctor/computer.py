@@ -21,7 +21,7 @@ from p2ptrain.daemon.doctor import network
 from p2ptrain.daemon.doctor.findings import broken, failure, ok, skipped, warning
 from p2ptrain.daemon.doctor.gpu import TorchProbe
 from p2ptrain.daemon.logs import nickname
-from p2ptrain.daemon.resources.sensors.battery import read_battery
+from p2ptrain.daemon.resources.sensors import read_battery
 from p2ptrain.daemon.resources.sensors.systems import OperatingSystem, this_system
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.members.swarm_state import read_state

@@ -17,8 +17,7 @@ from p2ptrain.daemon.config import NetworkSettings
 from p2ptrain.daemon.doctor import reachability
 from p2ptrain.daemon.doctor.findings import failure, ok, warning
 from p2ptrain.net import speed_test
-from p2ptrain.net.addresses import Address, parse_address
-from p2ptrain.net.lan.interfaces import Interface, usable_interfaces
+from p2ptrain.net.addresses import Address, Interface, parse_address, usable_interfaces
 from p2ptrain.net.reach.dial_back import DialBackResult
 from p2ptrain.net.router.portmap import PortState
 from p2ptrain.net.transport import Transport

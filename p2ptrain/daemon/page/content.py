@@ -14,13 +14,12 @@ import msgspec
 from markupsafe import Markup
 from msgspec import Struct
 
-from p2ptrain.control import formatting, install, svg
+from p2ptrain.control import formatting, invites, svg
 from p2ptrain.control.milestones import sentence_of
-from p2ptrain.daemon.page.consensus import AgreedProgress
 from p2ptrain.daemon.page.server import WebResource
-from p2ptrain.daemon.page.summary import CurvePoint
+from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint
 from p2ptrain.protocol.types import clean
-from p2ptrain.swarm.credit.views import CreditTable
+from p2ptrain.swarm.credit import CreditTable
 from p2ptrain.trainer.process.messages import IMAGE_SIDE_MAX
 
 SCRIPTS = ("page.js", "lean-qr.js")
@@ -119,7 +118,7 @@ def _template() -> jinja2.Template:
         duration=formatting.human_seconds,
     )
     return environment.from_string(
-        _static("page.html"), {"style": _style(), "install": install, "chart": _chart}
+        _static("page.html"), {"style": _style(), "install": invites, "chart": _chart}
     )
 
 

@@ -8,7 +8,6 @@ import psutil
 
 from p2ptrain.control.formatting import human_bytes
 from p2ptrain.daemon import history, runtime
-from p2ptrain.daemon.page.consensus import absent_after_s, agree, extend, sign_every_s
 from p2ptrain.daemon.page.summary import (
     DEVICE_CHARS_MAX,
     MILESTONES_MAX,
@@ -18,7 +17,11 @@ from p2ptrain.daemon.page.summary import (
     PublicSample,
     SummaryStore,
     TrainingSummary,
+    absent_after_s,
+    agree,
+    extend,
     seniority,
+    sign_every_s,
     sign_summary,
 )
 from p2ptrain.daemon.status import Components

@@ -2,23 +2,185 @@
 
 Such a peer holds reservations at relays. A caller sends it a call through one of them, and the two then
 connect in reverse, by hole punching, or through the relay.
+
+Holds reservations at relays while this node may be unreachable.
 """
 
+import asyncio
+import contextlib
 import socket
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from random import Random
 
-from aiohttp import web
+import aiohttp
+import msgspec
+from aiohttp import WSMsgType, web
+from msgspec import Struct
 
 from p2ptrain.net.addresses import AddressBook, ConnectionPath, PeerRoute
 from p2ptrain.net.channel.preamble import Arrivals
-from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.channel.sockets import Background, loop_time, wait_for_event
 from p2ptrain.net.reach.client import PeerClient
 from p2ptrain.net.relay.client import Callee, Caller, Observed, Punch, PunchRoute, RelayRoute, ReverseRoute
-from p2ptrain.net.relay.reservation import RelaysChanged, Reservations
+from p2ptrain.net.relay.messages import CALL_BYTES_MAX, RELAY_PATH, CallReply, IncomingCall, decode
 from p2ptrain.net.relay.server import Relay, RelayLimits
-from p2ptrain.net.relay.tunnel import Tunnels
-from p2ptrain.protocol.types import PeerId
+from p2ptrain.net.relay.tunnel import Tunnels, WebSocketOpener
+from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.protocol.rate_limit import TokenBucket, backoff
+from p2ptrain.protocol.types import PeerId, Seconds
+
+RELAYS_MAX = 2
+"""Two, because either may stop at any time."""
+
+POLL_S: Seconds = 5.0
+"""How often to check for new relays and whether any is needed (guess)."""
+
+RETRY_S: Seconds = 5.0
+RETRY_MAX_S: Seconds = 300.0
+"""Backoff after a failure, with 25 % jitter (guess)."""
+
+SILENT_S: Seconds = 3600.0
+"""A relay that forwards no call for this long is replaced if possible. It may be dropping calls, and two such
+relays would leave a node unreachable for ever (guess)."""
+
+HEARTBEAT_S: Seconds = 25.0
+"""The same as the relay's, so that each side detects a dead connection itself."""
+
+CALLS_PER_S = 8.0
+CALLS_BURST = 64
+"""Per relay. `Callee` also limits each caller."""
+
+RelaysChanged = Callable[[tuple[PeerId, ...]], None]
+
+
+class _RelayRetry(Struct):
+    """When a failed relay may be tried again, and how often it has been retried."""
+
+    until: Seconds
+    retries: int
+
+
+class Reservations:
+    """Maintains this node's reservations.
+
+    Args:
+        answer: handles a call that a relay forwarded.
+        candidates: returns possible relays, best first, or none if no relay is needed.
+        changed: called with the current relays whenever they change.
+        rng: the source of retry jitter.
+    """
+
+    def __init__(
+        self,
+        client: WebSocketOpener,
+        answer: Callable[[PeerId, IncomingCall], Awaitable[CallReply]],
+        candidates: Callable[[], Sequence[PeerId]],
+        changed: RelaysChanged,
+        rng: Random,
+    ) -> None:
+        self._client = client
+        self._answer = answer
+        self._candidates = candidates
+        self._changed = changed
+        self._rng = rng
+        self._tasks: dict[PeerId, asyncio.Task[None]] = {}
+        self._held: dict[PeerId, Seconds] = {}
+        self._called: dict[PeerId, Seconds] = {}  # time of the latest call, or of the reservation
+        self._retries: dict[PeerId, _RelayRetry] = {}
+        self._awake = asyncio.Event()
+        self._background = Background()
+
+    @property
+    def relays(self) -> tuple[PeerId, ...]:
+        """The relays that currently hold a reservation."""
+        return tuple(self._held)
+
+    def look(self) -> None:
+        """Check the candidates now."""
+        self._awake.set()
+
+    def renew(self) -> None:
+        """Replace all reservations, which do not survive a change of network or a sleep."""
+        for task in self._tasks.values():
+            task.cancel()
+
+    async def run(self) -> None:
+        while True:
+            self._fill()
+            self._awake.clear()
+            await wait_for_event(self._awake, POLL_S)
+
+    async def close(self) -> None:
+        """Leave all relays."""
+        await self._background.cancel()
+
+    def _fill(self) -> None:
+        now, candidates = loop_time(), self._candidates()
+        self._retries = {peer: one for peer, one in self._retries.items() if peer in candidates}
+        if not candidates:
+            self.renew()
+        is_silent = len(self._held) == RELAYS_MAX and now - min(self._called.values()) >= SILENT_S
+        for relay in candidates:
+            retry = self._retries.get(relay)
+            if len(self._tasks) >= RELAYS_MAX + is_silent:
+                return
+            if relay not in self._tasks and (retry is None or retry.until <= now):
+                task = self._tasks[relay] = self._background.start(self._hold(relay))
+                task.add_done_callback(partial(self._left, relay))
+
+    async def _hold(self, relay: PeerId) -> None:
+        answers = Background()
+        try:
+            async with self._client.websocket(relay, RELAY_PATH, CALL_BYTES_MAX, HEARTBEAT_S) as websocket:
+                self._held[relay] = self._called[relay] = loop_time()
+                if len(self._held) > RELAYS_MAX:
+                    self._leave_silent(self._held[relay])
+                self._changed(self.relays)
+                await self._serve(relay, websocket, answers)
+        except (OSError, aiohttp.ClientError, P2PTrainError):
+            pass  # the relay is gone, full or misbehaving; `_left` schedules a retry
+        finally:
+            await answers.cancel()
+
+    def _leave_silent(self, now: Seconds) -> None:
+        """Drop the longest-silent relay. At most one goes per hour, so that peers can keep up."""
+        silent = min(self._called, key=self._called.__getitem__)
+        self._tasks[silent].cancel()
+        self._retries[silent] = _RelayRetry(now + SILENT_S, 0)
+        del self._held[silent]
+        self._called = dict.fromkeys(self._held, now)
+
+    def _left(self, relay: PeerId, task: asyncio.Task[None]) -> None:
+        del self._tasks[relay]
+        self._called.pop(relay, None)
+        now = since = loop_time()
+        if relay in self._held:
+            since = self._held.pop(relay)
+            self._changed(self.relays)
+        if not task.cancelled():
+            before = self._retries.get(relay) if now - since < RETRY_MAX_S else None
+            retries = before.retries + 1 if before else 0
+            delay_s = backoff(retries, RETRY_S, RETRY_MAX_S) * self._rng.uniform(0.75, 1.25)
+            self._retries[relay] = _RelayRetry(now + delay_s, retries)
+        self.look()
+
+    async def _serve(
+        self, relay: PeerId, websocket: aiohttp.ClientWebSocketResponse[bool], answers: Background
+    ) -> None:
+        rate, loop = TokenBucket(CALLS_PER_S, CALLS_BURST), asyncio.get_running_loop()
+
+        async def answer(call: IncomingCall) -> None:
+            reply = await self._answer(relay, call)
+            with contextlib.suppress(OSError):  # the relay is gone
+                await websocket.send_bytes(msgspec.msgpack.encode(reply))
+
+        while (message := await websocket.receive()).type is WSMsgType.BINARY:
+            if not rate.take(loop.time()):
+                return
+            call = decode(message.data, IncomingCall)
+            self._called[relay] = loop.time()
+            answers.start(answer(call))
 
 
 class Rendezvous:

@@ -36,12 +36,11 @@ from p2ptrain.strategies.allreduce.messages import (
     ShownWeights,
 )
 from p2ptrain.strategy import progress
-from p2ptrain.strategy.base import RESULT_CHOSEN, BaseStrategy
 from p2ptrain.strategy.bookkeeping import copy_to, offer_of
 from p2ptrain.strategy.catch_up import AHEAD_ROUNDS, CatchUp
 from p2ptrain.strategy.contract import Context, Event, Told
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
-from p2ptrain.strategy.finalisation import claim_limit
+from p2ptrain.strategy.finalisation import RESULT_CHOSEN, BaseStrategy, claim_limit
 from p2ptrain.strategy.outer_step import Outer, OuterStep
 
 F32_BYTES = 4

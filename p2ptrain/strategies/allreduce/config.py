@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 from msgspec import Meta, Struct
 
 from p2ptrain.strategies.allreduce.messages import RING_MAX
-from p2ptrain.strategy.base import NonNegative, Positive, PositiveInt, PositiveShare
+from p2ptrain.strategy.finalisation import NonNegative, Positive, PositiveInt, PositiveShare
 
 USUAL_STEPS = 16
 

@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from p2ptrain.strategy.base import NonNegative, Positive, PositiveInt, PositiveShare, Share
+from p2ptrain.strategy.finalisation import NonNegative, Positive, PositiveInt, PositiveShare, Share
 from p2ptrain.strategy.outer_step import Outer
 
 USUAL_STEPS = 50

@@ -4,8 +4,8 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from p2ptrain.strategy.base import PositiveInt
 from p2ptrain.strategy.contract import Context
+from p2ptrain.strategy.finalisation import PositiveInt
 
 USUAL_STEPS = 50
 

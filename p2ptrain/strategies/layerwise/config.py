@@ -5,7 +5,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from p2ptrain.strategy.base import NonNegative, Positive, PositiveInt, Share
+from p2ptrain.strategy.finalisation import NonNegative, Positive, PositiveInt, Share
 
 STEPS_MIN, STEPS_MAX = 16, 64
 """The bounds of an automatic round length (measured)."""

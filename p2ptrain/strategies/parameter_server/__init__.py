@@ -39,18 +39,19 @@ from p2ptrain.strategies.parameter_server.worker import (
     shard_ranges,
 )
 from p2ptrain.strategy import progress
-from p2ptrain.strategy.base import (
+from p2ptrain.strategy.bookkeeping import copy_to, offer_of
+from p2ptrain.strategy.contract import Context, Event, Learned, Told, fetch_s
+from p2ptrain.strategy.download_queue import DownloadQueue
+from p2ptrain.strategy.finalisation import (
     RESULT_CHOSEN,
     BaseStrategy,
     NonNegative,
     Positive,
     PositiveInt,
     PositiveShare,
+    Stragglers,
+    settle_s,
 )
-from p2ptrain.strategy.bookkeeping import copy_to, offer_of
-from p2ptrain.strategy.contract import Context, Event, Learned, Told, fetch_s
-from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.finalisation import Stragglers, settle_s
 from p2ptrain.strategy.robust_mixing import RobustMixing
 from p2ptrain.swarm import report_gossip
 

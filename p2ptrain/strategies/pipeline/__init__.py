@@ -43,9 +43,9 @@ from p2ptrain.strategies.pipeline.coordinator import (
 from p2ptrain.strategies.pipeline.messages import Elsewhere, Ready, Round, StageJob
 from p2ptrain.strategies.pipeline.stage_assignment import pace_of
 from p2ptrain.strategy import progress
-from p2ptrain.strategy.base import RESULT_CHOSEN, BaseStrategy
 from p2ptrain.strategy.bookkeeping import RequestTags, offer_of
 from p2ptrain.strategy.contract import Context, Event, Told, fetch_s
+from p2ptrain.strategy.finalisation import RESULT_CHOSEN, BaseStrategy
 from p2ptrain.strategy.layer_blocks import Block, is_block, ranges_of
 
 POLL_FACTOR = 5

@@ -5,7 +5,7 @@ from typing import Annotated, Literal
 from msgspec import Meta, Struct
 
 from p2ptrain.strategies.pipeline.stage_assignment import STAGES_MAX
-from p2ptrain.strategy.base import NonNegative, Positive, PositiveInt
+from p2ptrain.strategy.finalisation import NonNegative, Positive, PositiveInt
 
 
 class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -1,1 +1,62 @@
-"""Credit for members' work, counted and signed by other members. CREDIT.md explains the rules."""
+"""Credit as front ends see it. Text from peers is sanitised, but not escaped.
+
+Credit for members' work, counted and signed by other members. CREDIT.md explains the rules.
+"""
+
+from msgspec import Struct
+
+CARDS = ("none", "cpu", "apple", "gpu", "gpu-small", "gpu-medium", "gpu-large")
+"""Card classes. `none` does not train, and `gpu` is a card whose memory is unknown."""
+
+
+class Figures(Struct, frozen=True, gc=False):
+    """Examples that peers took in, time online, and bytes of weights that peers downloaded."""
+
+    examples: int = 0
+    online_s: int = 0
+    served_bytes: int = 0
+
+
+class CreditRow(Struct, frozen=True, gc=False):
+    """One member's credit.
+
+    id: names the credit, whatever the member's name or computer. `peer` is its present computer.
+    card: the card class that the member declares. It affects no figure.
+    weeks: recent ISO weeks in UTC, such as `2026-W52`.
+    confirmed: whether the figures have three witnesses. In a swarm too small for that, they have one.
+    unconfirmed_examples: examples beyond a confirmed `total` that have fewer witnesses.
+    """
+
+    id: str
+    peer: str
+    name: str
+    card: str
+    total: Figures = Figures()
+    weeks: dict[str, Figures] = {}
+    confirmed: bool = False
+    unconfirmed_examples: int = 0
+
+
+class CreditTable(Struct, frozen=True):
+    """The current week, and the members' credit with the most examples first."""
+
+    week: str
+    rows: tuple[CreditRow, ...] = ()
+
+
+class OwnCredit(Struct, frozen=True):
+    """This node's credit.
+
+    trained: examples by this node's own count.
+    taken_in: how often, since the daemon started, a peer said that it took in this node's work.
+    taken_by, taken_age_s: the short id of the last such peer, and the time since.
+    moved_to: the id of the computer that the credit was transferred to, if any.
+    """
+
+    enabled: bool = True
+    row: CreditRow | None = None
+    trained: int = 0
+    taken_in: int = 0
+    taken_by: str = ""
+    taken_age_s: float | None = None
+    moved_to: str = ""

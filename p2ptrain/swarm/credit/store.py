@@ -12,8 +12,8 @@ from msgspec import Meta, Struct
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.messages import Natural, PeerName
 from p2ptrain.protocol.types import PeerId, clean, peer_text
+from p2ptrain.swarm.credit import CARDS, CreditRow, CreditTable, Figures
 from p2ptrain.swarm.credit.receipts import NOTHING, TOTAL, ProvenRecord, is_kept, week_of
-from p2ptrain.swarm.credit.views import CARDS, CreditRow, CreditTable, Figures
 
 BOOTSTRAP_BYTES_MAX = 96 * limits.MIB
 MEMBER_BYTES_MAX = limits.MIB

@@ -9,8 +9,18 @@ from torch import nn
 
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.tasks.models.gpt import gpt
-from p2ptrain.tasks.models.small import cnn2, cnn3, mlp, resnet20
-from p2ptrain.tasks.models.zoo import inceptionv4, mobilenetv3, resnet50, resnet152, vgg16, vgg19
+from p2ptrain.tasks.models.images import (
+    cnn2,
+    cnn3,
+    inceptionv4,
+    mlp,
+    mobilenetv3,
+    resnet20,
+    resnet50,
+    resnet152,
+    vgg16,
+    vgg19,
+)
 
 MODELS: dict[str, Callable[..., nn.Module]] = {
     "cnn2": cnn2,

@@ -12,7 +12,7 @@ from p2ptrain.protocol.types import clean
 from p2ptrain.tasks.own_files import hub
 from p2ptrain.tasks.own_files.corpus import read_tokenizer
 from p2ptrain.tasks.own_files.settings import PretrainedConfig, listed
-from p2ptrain.trainer import export_formats
+from p2ptrain.trainer import result
 from p2ptrain.trainer.libraries import require
 
 F32_BYTES_MAX = 10**9
@@ -106,14 +106,14 @@ def tokenizer_of(folder: Path) -> Any:
 def export(net: Any, cfg: PretrainedConfig, form: str, folder: Path) -> None:
     """Write the adapters, or the whole model. The latter merges any adapters into `net`."""
     has_adapters = hasattr(net, "merge_and_unload")
-    export_formats.check_form(form, "transformers", *(["peft"] if has_adapters else []))
+    result.check_form(form, "transformers", *(["peft"] if has_adapters else []))
     if form == "peft":
         if not cfg.revision:  # the base model is not on the hub, so point peft to the local copy
             net.active_peft_config.base_model_name_or_path = str(hub.folder_of(cfg))
         net.save_pretrained(folder, save_embedding_layers=False)
         return
     whole = net.merge_and_unload() if has_adapters else net
-    if form == export_formats.STATE_DICT:
-        export_formats.write_weights(whole.state_dict(), folder)
+    if form == result.STATE_DICT:
+        result.write_weights(whole.state_dict(), folder)
     else:
         whole.save_pretrained(folder)

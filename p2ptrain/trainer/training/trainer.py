@@ -12,13 +12,13 @@ from p2ptrain.protocol.inputs import Layer
 from p2ptrain.protocol.types import Ranges
 from p2ptrain.trainer import recipe as recipes
 from p2ptrain.trainer.data.loader import BatchOrder, Selection
+from p2ptrain.trainer.device import CapturedGradient, FindGradient
 from p2ptrain.trainer.layers import LayerChain, model_input
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.seeds import Randomness, derive_seed
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.training import learning_rate
 from p2ptrain.trainer.training import optimizer as optimizers
-from p2ptrain.trainer.training.cuda import CapturedGradient, FindGradient
 from p2ptrain.trainer.training.data_parallel import DeviceGroup, ReplicaStep
 from p2ptrain.trainer.training.micro_batches import (
     EXAMPLES_MIN,

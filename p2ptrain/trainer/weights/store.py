@@ -14,8 +14,8 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Slot, is_blob
 from p2ptrain.trainer.data.row_names import pack
+from p2ptrain.trainer.device import SideStream
 from p2ptrain.trainer.process import messages
-from p2ptrain.trainer.training.cuda import SideStream
 from p2ptrain.trainer.training.micro_batches import free_bytes
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights import vector as vector_ops

@@ -1,6 +1,6 @@
 """A node's status view is complete and safe to display."""
 
-from p2ptrain.node.view import PeerView
+from p2ptrain.node.lifecycle import PeerView
 from p2ptrain.protocol.effects import Tell
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Offended, Paused, PeerDown, PeerUp, Started, Trained, TrainerLost

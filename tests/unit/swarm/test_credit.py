@@ -7,17 +7,16 @@ from xml.etree import ElementTree
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.control.badge import badge
+from p2ptrain.control.svg import badge
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fetch, Note, Publish, Train
 from p2ptrain.protocol.errors import RemoteProtocolError
 from p2ptrain.protocol.types import OWN, PeerId, peer_text
 from p2ptrain.sim.host import peer_number
-from p2ptrain.swarm.credit.book import ReceiptBook, SavedCredit
-from p2ptrain.swarm.credit.collector import CreditCollector
+from p2ptrain.swarm.credit import CreditRow, Figures
+from p2ptrain.swarm.credit.collector import CreditCollector, ReceiptBook, SavedCredit
 from p2ptrain.swarm.credit.receipts import TOTAL, WEEK_S, CreditRecord, Receipt, Standing, Tally, week_of
 from p2ptrain.swarm.credit.store import CreditStore, StoreChanges, week_name
-from p2ptrain.swarm.credit.views import CreditRow, Figures
 from tests.sim.credit import HUGE, MONDAY, STRANGERS, codec_of
 
 PEERS = ME, A, B, C, D, E, F = [peer_number(number) for number in range(7)]

@@ -1,19 +1,30 @@
-"""The dialog base class, and generic dialogs for confirmation, text input, choices and key help."""
+"""Dialogs for invites and join requests.
+
+Dialogs for starting the daemon, running the doctor, and trying the model.
+
+The dialog base class, and generic dialogs for confirmation, text input, choices and key help.
+"""
 
 from collections.abc import Callable, Sequence
+from datetime import datetime
 from typing import ClassVar
 
+import msgspec
+from msgspec import Struct
 from rich.text import Text
 from textual import events
 from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
-from textual.containers import VerticalScroll
+from textual.containers import Horizontal, VerticalScroll
 from textual.screen import ModalScreen
 from textual.widgets import Input, OptionList, Static
 
-from p2ptrain_tui.connection import DaemonCall
-from p2ptrain_tui.theme import BAD, DIM, GOOD
-from p2ptrain_tui.views.text import lines, safe_text
+from p2ptrain.control.api import Finding, InviteCommand, Invited, JoinRequest, Requests, Sample
+from p2ptrain.control.client import NOT_RUNNING, START_HINT
+from p2ptrain.control.invites import draw_qr
+from p2ptrain_tui.connection import DaemonCall, Disconnected, Node
+from p2ptrain_tui.theme import BAD, DIM, GOOD, WARN
+from p2ptrain_tui.views import end_time, lines, safe_text
 from p2ptrain_tui.widgets import Shortcut
 
 MARGIN = 12
@@ -164,3 +175,194 @@ class KeysDialog(Dialog):
 
 def _row(key: str, label: str, _: str = "", more: str = "") -> Text:
     return Text.assemble((f"{key:>8}  ", GOOD), f"{label:<{0 if not more else 12}}", (more, DIM))
+
+
+LOG_LINES = 5
+
+SYMBOLS = {"failure": ("✖", BAD), "warning": ("▲", WARN), "ok": ("✔", GOOD), "skipped": ("–", DIM)}
+"""The states of a finding, most severe first."""
+
+
+class NotRunningDialog(Dialog):
+    """Shown while the daemon is unreachable. Offers to start it or to join a swarm."""
+
+    TITLE = NOT_RUNNING
+    HINT = ""
+    BINDINGS: ClassVar[list[BindingType]] = [
+        Binding("enter", "start", "Start"),
+        Binding("j", "join", "Join"),
+        Binding("escape,q", "app.quit", "Quit"),
+    ]
+
+    def __init__(self, disconnected: Disconnected, log_lines: list[str]) -> None:
+        super().__init__()
+        self._why = (
+            "this computer is not training" if disconnected.message == NOT_RUNNING else disconnected.message
+        )
+        if disconnected.hint != START_HINT:
+            self._why += f"; {disconnected.hint}"
+        self._log_lines = log_lines
+
+    def body(self) -> ComposeResult:
+        yield Static(safe_text(self._why), id="text")
+        if self._log_lines:
+            yield Static(Text("\nend of the log", DIM))
+            yield Static(Text("\n").join(safe_text(line, DIM, 160) for line in self._log_lines), id="log")
+        yield key_hints({"enter": "start", "j": "join with an invite", "q": "quit"})
+
+    def action_start(self) -> None:
+        self.show(Text("starting …", GOOD))
+        self.app.post_message(DaemonCall(start, lambda _: None, self.show_error))
+
+    def action_join(self) -> None:
+        hint = (
+            "a link, or a word that starts with p2pt1\nmembers will see your IP address and training results"
+        )
+        self.app.push_screen(InputDialog("paste an invite", "", self._join, hint))
+
+    def _join(self, invite: str) -> DaemonCall:
+        self.show(Text("checking the invite …", GOOD))
+        args = ("join", "--yes", "--no-start", "--", invite)  # the command has no terminal to ask in
+        return DaemonCall(lambda node: node.command(*args), self._joined, self.show_error)
+
+    def _joined(self, description: str) -> None:
+        text = Text("\n").join(safe_text(row) for row in description.splitlines())
+        self.app.push_screen(ConfirmDialog("start training with this swarm?", text, DaemonCall(start)))
+
+
+def start(node: Node) -> str:
+    """Start the daemon in the most recently used swarm, or in a new one."""
+    return node.command("start", "-d")
+
+
+class _DoctorOutput(Struct):
+    findings: tuple[Finding, ...]
+
+
+class DoctorDialog(Dialog):
+    """Runs `p2ptrain doctor` and lists its findings, most severe first."""
+
+    TITLE = "doctor"
+
+    def body(self) -> ComposeResult:
+        yield Static(Text("checking torch, files and network; this takes up to 10 s …", DIM), id="text")
+
+    def on_mount(self) -> None:
+        self.app.post_message(DaemonCall(run_doctor, self._show_findings, self.show_error))
+
+    def _show_findings(self, findings: tuple[Finding, ...]) -> None:
+        rows = []
+        for finding in sorted(findings, key=lambda finding: list(SYMBOLS).index(finding.state)):
+            symbol, style = SYMBOLS[finding.state]
+            name = (f"{finding.name:<10} ", "bold" if style in (BAD, WARN) else "")
+            rows.append(Text.assemble((f"{symbol} ", style), name, safe_text(finding.seen)))
+            if finding.repair:
+                rows.append(Text("  ").append_text(safe_text(f"→ {finding.repair}", GOOD)))
+        self.show(Text("\n").join(rows))
+
+
+def run_doctor(node: Node) -> tuple[Finding, ...]:
+    """Run the doctor as a command, which works even without a daemon."""
+    return msgspec.json.decode(node.command("doctor", "--json"), type=_DoctorOutput).findings
+
+
+class SampleDialog(Dialog):
+    """Shows the current model's output for an example."""
+
+    TITLE = "try the model"
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("v", "again", "Another")]
+
+    def body(self) -> ComposeResult:
+        yield Static(id="text")
+
+    def on_mount(self) -> None:
+        self.action_again()
+
+    def action_again(self) -> None:
+        self.show(Text("running the model …", DIM))
+        self.app.post_message(
+            DaemonCall(lambda node: node.client.sample(), self._show_sample, self.show_error)
+        )
+
+    def _show_sample(self, sample: Sample) -> None:
+        rows = [safe_text(row) for row in sample.text.splitlines()]
+        self.show(Text("\n").join([*rows, Text(f"\nat step {sample.step}   v another", DIM)]))
+
+
+QR_MARGIN_ROWS, TEXT_COLUMNS = 4, 50
+"""The rows around a QR code and the columns beside it. The code is omitted if it does not fit."""
+
+
+def join_requests(show: Callable[[Dialog], object]) -> DaemonCall:
+    """Fetch the pending join requests, and pass the matching dialog to `show`."""
+    return DaemonCall(lambda node: node.client.requests(), lambda found: show(_requests_dialog(found)))
+
+
+def _requests_dialog(found: Requests) -> Dialog:
+    if found.requests:
+        options = [(f"{safe_text(r.name)}   {safe_text(r.code)}", _admit(r)) for r in found.requests]
+        return ChoiceDialog("join requests", options)
+    if found.visible:
+        text = "The swarm is visible on the local network. Anyone who runs `p2ptrain join` appears here."
+        return ConfirmDialog("no join requests: hide the swarm?", safe_text(text), _set_visibility("--off"))
+    text = "Anyone on the network can then see its name and task, and ask to join. You decide who gets in."
+    return ConfirmDialog("show the swarm on the local network?", safe_text(text), _set_visibility())
+
+
+def _admit(request: JoinRequest) -> ConfirmDialog:
+    text = (
+        f"{request.name} at {request.address}. If the codes differ, someone is intercepting the connection."
+    )
+    return ConfirmDialog(
+        f"does the other screen show {safe_text(request.code).plain}?",
+        safe_text(text),
+        DaemonCall(lambda node: node.client.admit(request.code)),
+    )
+
+
+def _set_visibility(*flags: str) -> DaemonCall:
+    return DaemonCall(lambda node: "; ".join(node.command("swarm", "visible", *flags).splitlines()))
+
+
+class InviteDialog(Dialog):
+    """Creates an invite and shows it as text and as a QR code."""
+
+    TITLE = "invite others"
+    BINDINGS: ClassVar[list[BindingType]] = [Binding("y", "copy", "Copy")]
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._invite = ""
+
+    def body(self) -> ComposeResult:
+        with Horizontal():
+            yield Static(id="code")
+            yield Static(Text("creating an invite …", DIM), id="text")
+
+    def on_mount(self) -> None:
+        request = DaemonCall(
+            lambda node: node.client.invite(InviteCommand()), self._show_invite, self.show_error
+        )
+        self.app.post_message(request)
+
+    def action_copy(self) -> None:
+        if self._invite:
+            self.app.copy_to_clipboard(self._invite)
+            self.notify("copied, if your terminal allows it", markup=False)
+
+    def _show_invite(self, invited: Invited) -> None:
+        self._invite = invited.link or invited.invite
+        drawn = Text.from_ansi(draw_qr(invited.link or invited.invite.upper()))
+        rows = drawn.plain.splitlines()
+        width, height = self.app.size
+        if len(rows) + QR_MARGIN_ROWS <= height and len(rows[0]) + TEXT_COLUMNS <= width:
+            self.query_one("#code", Static).update(drawn)
+        until = end_time(invited.expires, datetime.now().timestamp())
+        uses = "any number of" if invited.uses is None else invited.uses
+        argument = f'"{invited.link}"' if invited.link else invited.invite
+        text = Text.assemble(
+            ("p2ptrain join ", DIM), (argument, GOOD), ("\n\n", ""),
+            (f"admits {uses} computers to {invited.swarm} until {until}   ", DIM),
+            ("y", "bold"), (" copy", DIM),
+        )  # fmt: skip
+        self.show(text)

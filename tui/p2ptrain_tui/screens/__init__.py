@@ -8,7 +8,7 @@ from textual.containers import Container
 from textual.screen import Screen
 from textual.widgets import Input
 
-from p2ptrain_tui.model import ViewModel
+from p2ptrain_tui.connection import ViewModel
 from p2ptrain_tui.views.computer import greeting, headline, notice
 from p2ptrain_tui.widgets import KeyBar, Panel, TabBar
 

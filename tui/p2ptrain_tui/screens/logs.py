@@ -7,9 +7,9 @@ from textual.binding import Binding, BindingType
 from textual.widgets import RichLog
 
 from p2ptrain.control.api import Event
-from p2ptrain_tui.model import EVENTS_MAX, ViewModel
+from p2ptrain_tui.connection import EVENTS_MAX, ViewModel
 from p2ptrain_tui.screens import FilteredScreen
-from p2ptrain_tui.views.text import LEVELS, log_line
+from p2ptrain_tui.views import LEVELS, log_line
 
 
 class LogsScreen(FilteredScreen):

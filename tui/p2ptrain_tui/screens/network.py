@@ -8,11 +8,11 @@ from textual.containers import Horizontal
 from textual.widgets import Tree
 from textual.widgets.tree import TreeNode
 
-from p2ptrain_tui.model import ViewModel
+from p2ptrain_tui.connection import ViewModel
 from p2ptrain_tui.screens import BaseScreen
 from p2ptrain_tui.theme import DIM, GOOD
+from p2ptrain_tui.views import safe_text
 from p2ptrain_tui.views.peers import BRANCHES, branches, reachability, traffic
-from p2ptrain_tui.views.text import safe_text
 from p2ptrain_tui.widgets import Panel
 
 

@@ -7,9 +7,9 @@ from textual.containers import Vertical
 
 from p2ptrain.control.api import Point
 from p2ptrain_tui.screens import BaseScreen
+from p2ptrain_tui.views import recent_events
 from p2ptrain_tui.views.computer import computer, computer_title, rules
 from p2ptrain_tui.views.peers import leaderboard
-from p2ptrain_tui.views.text import recent_events
 from p2ptrain_tui.views.training import progress, trend
 from p2ptrain_tui.widgets import Panel
 

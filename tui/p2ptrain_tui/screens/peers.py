@@ -7,12 +7,11 @@ from textual.app import ComposeResult
 from textual.binding import Binding, BindingType
 
 from p2ptrain.control.api import PeerCommand
-from p2ptrain_tui.connection import DaemonCall
+from p2ptrain_tui.connection import DaemonCall, ViewModel
 from p2ptrain_tui.dialogs import ConfirmDialog, InputDialog
-from p2ptrain_tui.model import ViewModel
 from p2ptrain_tui.screens import FilteredScreen
+from p2ptrain_tui.views import lines, safe_text
 from p2ptrain_tui.views.peers import COLUMNS, PeerRow, details, filter_and_sort, rows
-from p2ptrain_tui.views.text import lines, safe_text
 from p2ptrain_tui.widgets import Panel, PeerTable
 
 DETAILS_HEIGHT_MIN = 32

@@ -9,14 +9,13 @@ from textual.binding import Binding, BindingType
 from textual.widgets import DataTable
 
 from p2ptrain.control.api import Done, Setting, Settings
-from p2ptrain_tui.connection import DaemonCall
+from p2ptrain_tui.connection import DaemonCall, ViewModel
 from p2ptrain_tui.dialogs import ChoiceDialog, InputDialog
 from p2ptrain_tui.dialogs.schedule import ScheduleDialog
-from p2ptrain_tui.model import ViewModel
 from p2ptrain_tui.screens import BaseScreen
 from p2ptrain_tui.theme import DIM, GOOD
+from p2ptrain_tui.views import lines, safe_text
 from p2ptrain_tui.views.computer import all_rules
-from p2ptrain_tui.views.text import lines, safe_text
 from p2ptrain_tui.widgets import Panel
 
 HOURS = "when.hours"

@@ -8,8 +8,8 @@ from textual.binding import Binding, BindingType
 from textual.containers import Vertical
 
 from p2ptrain.control.api import Point
-from p2ptrain_tui.dialogs.daemon import SampleDialog
-from p2ptrain_tui.model import ViewModel
+from p2ptrain_tui.connection import ViewModel
+from p2ptrain_tui.dialogs import SampleDialog
 from p2ptrain_tui.screens import BaseScreen
 from p2ptrain_tui.theme import DIM
 from p2ptrain_tui.views.training import (

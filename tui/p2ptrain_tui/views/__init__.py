@@ -1,4 +1,131 @@
-"""Pure functions that render the view model as Rich text, without Textual.
+"""Text helpers for all views, and the rendering of events.
+
+Pure functions that render the view model as Rich text, without Textual.
 
 A panel's function takes the model, a width and a height in cells, and returns text that fits.
 """
+
+import re
+import textwrap
+from collections.abc import Iterable, Sequence
+from datetime import datetime
+from itertools import groupby
+
+from rich.text import Text
+
+from p2ptrain.control.api import Event
+from p2ptrain.control.formatting import clock
+from p2ptrain.protocol.types import clean
+from p2ptrain_tui.connection import ViewModel
+from p2ptrain_tui.theme import BAD, DIM, WARN
+
+LINE_CHARS_MAX = 1000
+LABEL_WIDTH = 10
+
+PEER = re.compile(r"\b[a-z2-7]{8}\b")
+
+STYLES = {"debug": DIM, "info": "", "warning": WARN, "error": BAD}
+SYMBOLS = {"debug": " ", "info": " ", "warning": "▲", "error": "✖"}
+LEVELS = tuple(STYLES)
+
+ROUTINE_EVENTS = ("exchange_failed", "refused", "saved")
+"""These events are too frequent to be useful on the overview."""
+
+EXCHANGE_EVENTS = (
+    "averaged", "given", "moved", "chain_begun", "chain_met", "chain_broken", "joined", "round", "applied",
+    "pulled", "caught_up", "adopted", "checked",
+)  # fmt: skip
+"""These events are summarised without their figures, which remain in the log."""
+
+
+def safe_text(text: str, style: str = "", chars_max: int = LINE_CHARS_MAX) -> Text:
+    """Wrap an untrusted string, removing control characters and never parsing markup."""
+    return Text().append(clean(text, chars_max), style)
+
+
+def truncated(text: Text, width: int) -> Text:
+    short = text.copy()
+    short.truncate(max(0, width), overflow="ellipsis")
+    return short
+
+
+def lines(*rows: Text, width: int) -> Text:
+    """Stack rows, truncating each to `width`."""
+    return Text("\n", no_wrap=True).join(truncated(row, width) for row in rows)
+
+
+def fit(pieces: list[tuple[int, Text]], width: int, gap: str = "   ") -> Text:
+    """Join (rank, text) pieces in order, dropping the highest ranks until the rest fit."""
+    kept = list(pieces)
+    while len(kept) > 1 and sum(piece.cell_len + len(gap) for _, piece in kept) - len(gap) > width:
+        kept.remove(max(kept, key=lambda piece: piece[0]))
+    return truncated(Text(gap).join(piece for _, piece in kept), width)
+
+
+def with_names(text: str, model: ViewModel) -> str:
+    """Replace short peer ids with names."""
+    return PEER.sub(lambda found: model.names.get(found[0], found[0]), text)
+
+
+def count(number: float) -> str:
+    return f"{number:,.0f}"
+
+
+def end_time(moment: str, now: float) -> str:
+    """Format an ISO 8601 end time as local time. `now` is Unix time."""
+    try:
+        at = datetime.fromisoformat(moment).astimezone()
+    except ValueError:
+        return clean(moment)
+    return clock(at, datetime.fromtimestamp(now).astimezone())
+
+
+def time_of(seconds: float) -> str:
+    """Format Unix time as a local time of day."""
+    return f"{datetime.fromtimestamp(seconds).astimezone():%H:%M:%S}"
+
+
+def labelled(label: str, value: Text | str) -> Text:
+    return Text().append(f"{label:<{LABEL_WIDTH}}", DIM).append(value)
+
+
+def paragraph(label: str, message: str, width: int) -> list[Text]:
+    """Like `labelled`, but wrap a long value over several rows."""
+    rows = textwrap.wrap(clean(message, LINE_CHARS_MAX), max(10, width - LABEL_WIDTH))
+    return [labelled("" if number else label, row) for number, row in enumerate(rows)]
+
+
+def recent_events(model: ViewModel, width: int, height: int) -> Text:
+    """Show the latest events, newest last, collapsing repeats."""
+    listed = [
+        event
+        for event in model.events
+        if event.name not in ROUTINE_EVENTS and (event.level != "debug" or event.name in EXCHANGE_EVENTS)
+    ]
+    rows = []
+    for is_exchange, group in groupby(listed, key=lambda event: event.name in EXCHANGE_EVENTS):
+        for message, times in tally(group) if is_exchange else ((event.text, [event]) for event in group):
+            last = times[-1]
+            style = "" if is_exchange else STYLES[last.level]
+            text = Text().append(f"{time_of(last.time)[:5]} ", DIM).append(f"{SYMBOLS[last.level]} ", style)
+            text.append_text(safe_text(with_names(message, model), style))
+            rows.append(text.append(repeat_count(times), DIM))
+    return lines(*rows[-height:], width=width)
+
+
+def tally(events: Iterable[Event]) -> list[tuple[str, list[Event]]]:
+    """Group events by their text without figures. The most recent group comes last."""
+    found: dict[str, list[Event]] = {}
+    for event in events:
+        found.setdefault(event.text.partition(":")[0], []).append(event)
+    return sorted(found.items(), key=lambda one: one[1][-1].number)
+
+
+def repeat_count(times: Sequence[object]) -> str:
+    return f" ×{len(times)}" if len(times) > 1 else ""
+
+
+def log_line(event: Event) -> Text:
+    style = STYLES[event.level]
+    text = Text().append(f"{time_of(event.time)} ", DIM).append(f"{SYMBOLS[event.level]} ", style)
+    return text.append_text(safe_text(event.text, style))

@@ -7,10 +7,10 @@ from rich.text import Text
 from p2ptrain.control import formatting
 from p2ptrain.control.api import DeviceView, LineView, RuleView, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent
-from p2ptrain_tui.model import ViewModel
+from p2ptrain_tui.connection import ViewModel
 from p2ptrain_tui.theme import BACKGROUND, BAD, DIM, GOOD, OTHER, WARN
+from p2ptrain_tui.views import count, end_time, fit, labelled, lines, safe_text, truncated, with_names
 from p2ptrain_tui.views.charts import bar, sparkline
-from p2ptrain_tui.views.text import count, end_time, fit, labelled, lines, safe_text, truncated, with_names
 
 BAR_WIDTH = 16
 HOT_C = 85.0

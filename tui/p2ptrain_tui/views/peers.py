@@ -8,13 +8,13 @@ from rich.text import Text
 
 from p2ptrain.control.api import PeerTraffic
 from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent
-from p2ptrain.node.view import PeerView
+from p2ptrain.node.lifecycle import PeerView
 from p2ptrain.protocol.types import clean
-from p2ptrain_tui.model import ViewModel
+from p2ptrain_tui.connection import ViewModel
 from p2ptrain_tui.theme import BAD, DIM, GOOD, OTHER, WARN
+from p2ptrain_tui.views import count, labelled, lines, paragraph, safe_text
 from p2ptrain_tui.views.charts import bar
 from p2ptrain_tui.views.computer import quota
-from p2ptrain_tui.views.text import count, labelled, lines, paragraph, safe_text
 
 QUIET_S = 60.0
 """A peer is shown as quiet after this long without a report."""

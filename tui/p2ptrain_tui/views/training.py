@@ -10,10 +10,9 @@ from rich.text import Text
 
 from p2ptrain.control.api import Event, Point, Turn
 from p2ptrain.control.formatting import human_seconds, milestone, number
-from p2ptrain_tui.model import ViewModel
+from p2ptrain_tui.connection import ViewModel
 from p2ptrain_tui.theme import ALONE, DIM, FAINT, GOOD, OTHER, SHADE, WARN
-from p2ptrain_tui.views.charts import ChartLine, bar, chart
-from p2ptrain_tui.views.text import (
+from p2ptrain_tui.views import (
     EXCHANGE_EVENTS,
     count,
     fit,
@@ -25,6 +24,7 @@ from p2ptrain_tui.views.text import (
     time_of,
     with_names,
 )
+from p2ptrain_tui.views.charts import ChartLine, bar, chart
 
 SYMBOLS = {"restarted": "○", "adopted": "◆", "caught_up": "▲", "result": "✔"}
 TEMPLATES = {
