@@ -246,7 +246,8 @@ def normalised(images: Tensor, spec: ImageSpec) -> Tensor:
         values.sub_(_per_channel(spec.mean, images.device))
     if any(one != 1 for one in spec.deviation):
         values.div_(_per_channel(spec.deviation, images.device))
-    return values
+    # With one channel, both layouts hold the same bytes, and channels-last selects faster CPU kernels.
+    return values.to(memory_format=torch.channels_last) if spec.channels == 1 else values
 
 
 def random_shift(images: Tensor, pixels_max: int) -> Tensor:
