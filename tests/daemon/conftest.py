@@ -1,20 +1,14 @@
 """Fixtures that create homes and stop their daemons afterwards."""
 
-import atexit
 import os
-import shutil
-import socket
-import subprocess
 import sys
-import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache
 from pathlib import Path
 
 import pytest
 
-from tests.daemon.helpers import Home
+from tests.daemon.helpers import Home, fork_server
 
 MakeHome = Callable[..., Home]
 
@@ -38,26 +32,20 @@ def short_timers() -> Iterator[None]:
         yield
 
 
-@cache
-def fork_server() -> str:
-    """Start this process's fork server, and return its address."""
-    folder = tempfile.mkdtemp()
-    atexit.register(shutil.rmtree, folder)
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
-        listener.bind(address := f"{folder}/socket")
-        listener.listen()
-        command = [sys.executable, "-m", "tests.daemon.startup.fork_server"]
-        server = subprocess.Popen(command, stdin=listener, cwd=Path(__file__).parents[2])
-    atexit.register(lambda: (server.kill(), server.wait()))
-    return address
-
-
 @pytest.fixture(scope="module")
 def forked_trainers() -> Iterator[None]:
-    """Start trainers quickly on Linux. `test_lifecycle.py` covers the usual start."""
+    """Start trainers and torch probes quickly on Linux. `test_lifecycle.py` covers the usual start."""
     with pytest.MonkeyPatch.context() as patch:
         if sys.platform == "linux":
-            patch.setenv("TEST_FORK_SERVER", fork_server())
+            patch.setenv("TEST_FORK_SERVER", fork_server("p2ptrain.trainer.engine"))
+        yield
+
+
+@pytest.fixture(autouse=True, scope="module")
+def forked_daemons() -> Iterator[None]:
+    """Make `Home.start` quick on Linux. `start -d`, the demo and the NAT lab cover the usual start."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Home, "is_forked", sys.platform == "linux")
         yield
 
 

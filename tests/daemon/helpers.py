@@ -1,14 +1,19 @@
 """Real daemons for tests: homes, commands in them, and polling instead of sleeping."""
 
+import atexit
 import contextlib
 import os
+import shutil
 import signal
 import socket
+import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import dataclass
+from functools import cache
 from io import StringIO
 from pathlib import Path
 from threading import Event, Thread
@@ -23,7 +28,7 @@ from p2ptrain.cli.output import INTERNAL_ERROR
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms
-from p2ptrain.protocol.errors import ControlError
+from p2ptrain.protocol.errors import ControlError, P2PTrainError
 
 PACED = "paced:task"
 """A task that takes 200 steps a second and uses almost no CPU."""
@@ -34,6 +39,8 @@ PATIENCE_S = 60.0
 POLL_FIRST_S, POLL_MAX_S = 0.02, 0.2
 MARK = "P2PTRAIN_TEST_HOME"
 """An environment variable that marks every process a test starts, and their children."""
+
+DAEMON_MODULES = "p2ptrain.cli.main", "p2ptrain.cli.start", "p2ptrain.cli.foreground"
 
 T = TypeVar("T")
 
@@ -105,8 +112,25 @@ def end_all(mark: object) -> None:
     until(kill, "killed processes are still running")
 
 
+@cache
+def fork_server(*modules: str) -> str:
+    """Start a fork server that has imported the modules, and return its address."""
+    folder = tempfile.mkdtemp()
+    atexit.register(shutil.rmtree, folder)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        listener.bind(address := f"{folder}/socket")
+        listener.listen()
+        command = [sys.executable, "-m", "tests.daemon.startup.fork_server", *modules]
+        server = subprocess.Popen(command, stdin=listener, cwd=Path(__file__).parents[2])
+    atexit.register(lambda: (server.kill(), server.wait()))
+    return address
+
+
 class Home(LocalDaemon):
     """A local daemon, as in the demo, with extra methods for testing."""
+
+    is_forked = False
+    """See `forked_daemons`. Clear it on a home whose daemon's memory or interpreter matters."""
 
     def __init__(self, home: Path) -> None:
         super().__init__(home)
@@ -140,8 +164,26 @@ class Home(LocalDaemon):
 
     def start(self, *args: str) -> None:
         """Start the daemon with the given command, by default `start`, and wait until it responds."""
+        if self.is_forked:
+            return self._fork(*args or ["start"])
         with self._marked():
             super().start(*args)
+
+    def _fork(self, *args: str) -> None:
+        from tests.daemon.startup.fork_server import ForkedDaemon
+
+        address, output = fork_server(*DAEMON_MODULES), self.home / "start.log"
+        argv = [sys.executable, "-m", "p2ptrain", "--home", str(self.home), *map(str, args)]
+        with self._marked(), output.open("ab") as log:
+            self._process = daemon = ForkedDaemon(address, argv, log)
+
+        def responds() -> bool:
+            if daemon.poll() is not None:
+                raise P2PTrainError(f"the daemon in {self.home} did not start: {output.read_text()[-500:]}")
+            return self.look() and self._status.pid == daemon.pid
+
+        until(responds, f"the daemon in {self.home} does not respond")
+        self.name = self._status.name
 
     def start_paused(self) -> None:
         """Start the daemon without a trainer, which saves importing torch."""
@@ -195,7 +237,12 @@ class Home(LocalDaemon):
     @property
     def processes(self) -> list[psutil.Process]:
         """The daemon and all its descendants."""
-        return processes(self.home)
+        found = processes(self.home)
+        if self.is_forked and self._process is not None and self._process.poll() is None:
+            with contextlib.suppress(psutil.Error):  # /proc shows the server's environment, without the mark
+                if (daemon := psutil.Process(self._process.pid)).status() != psutil.STATUS_ZOMBIE:
+                    found.insert(0, daemon)
+        return found
 
     @property
     def log(self) -> str:

@@ -214,7 +214,7 @@ def test_gpus_are_found_even_if_the_driver_hangs(tmp_path: Path, monkeypatch: py
 def probe(task: str = "", **environment: str) -> ProbeResult:
     with pytest.MonkeyPatch.context() as patch:
         for name, value in environment.items():
-            patch.setenv(name, value)
+            patch.setenv(name, value, prepend=os.pathsep if name == "PYTHONPATH" else None)
         return TorchProbe(ProbeRequest("cpu", task)).finish()
 
 
@@ -227,11 +227,12 @@ def test_another_version_of_the_task_is_a_failure() -> None:
 
 def test_a_torch_that_cannot_be_imported_is_a_failure(tmp_path: Path) -> None:
     (tmp_path / "torch.py").write_text("raise ImportError('libcudart.so.12: cannot open shared object file')")
-    found = probe("digits", PYTHONPATH=str(tmp_path))
+    found = probe("digits", PYTHONPATH=str(tmp_path), TEST_FORK_SERVER="")
     assert_problem(graphics.gpu(GraphicsCards(), found), "failure", "libcudart.so.12", "reinstall")
     assert computer.task(Manifest(name="x", task="digits"), found).state == "skipped"
 
 
+@pytest.mark.usefixtures("forked_trainers")
 def test_a_missing_task_and_missing_data_are_failures(tmp_path: Path) -> None:
     manifest = Manifest(name="x", task="x")
     assert_problem(computer.task(manifest, probe("nowhere:task")), "failure", "nowhere", "install")
@@ -407,8 +408,9 @@ finally:
 
 def test_local_checks_run_without_a_daemon_and_without_importing_torch(home: Home) -> None:
     home.found("--name", "test", task="digits")
+    unforked = os.environ | {"TEST_FORK_SERVER": ""}
     command = [sys.executable, "-c", DOCTOR, "--home", home.home, "doctor"]
-    done = subprocess.run(command, capture_output=True, encoding="utf-8")
+    done = subprocess.run(command, capture_output=True, encoding="utf-8", env=unforked)
     assert done.returncode == 0, done.stdout + done.stderr
     lines_ = done.stdout.splitlines()
     assert all(line[0] in {*GLYPHS.values(), " "} for line in lines_[:-1])

@@ -35,6 +35,7 @@ def test_two_daemons_train_under_windows_restrictions(homes, tmp_path, monkeypat
     monkeypatch.setenv("WINDOWS_FOLDER", str(tmp_path))
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("windows")), prepend=":")
     first, second = homes("first"), homes("second")
+    first.is_forked = False
     first.found("--strategy-set", "exchange_steps=50")
     first.start()  # as `demo` does
     second.command("join", first.invite(), "--yes", "--trust", PACED, "-d")

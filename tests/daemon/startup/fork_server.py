@@ -1,69 +1,140 @@
-"""Forks real trainers from a process that has imported torch, which saves two CPU seconds each.
+"""Forks real trainers and daemons from a process that has already imported their modules.
 
-The process that the daemon starts only hands over its pipes and waits, like the launcher on Windows.
+Run it with a listening socket as stdin and the modules to import as arguments.
 """
 
 import gc
 import json
 import os
 import runpy
+import select
 import signal
 import socket
 import sys
+import time
 import traceback
+from contextlib import suppress
+from importlib import import_module
 from threading import Thread
 
-WORKER = "p2ptrain.trainer.process.worker"
+SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
+
+
+def request(address, argv, pipes):
+    """Ask for `python -m MODULE ...` in this process's environment, and return the connection."""
+    server = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    server.connect(address)
+    ignored = [number for number in SIGNALS if signal.getsignal(number) is signal.SIG_IGN]
+    socket.send_fds(server, [json.dumps((dict(os.environ), os.getcwd(), ignored, argv)).encode()], pipes)
+    return server
 
 
 def launch(address):
-    """Have the server run the trainer in place of this process, and exit as the trainer does."""
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    """Have the server run in place of this process, which only waits, like the launcher on Windows."""
+    server = request(address, sys.orig_argv, [0, 1, 2])
+    for number in SIGNALS:
         signal.signal(number, signal.SIG_IGN)
-    server = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    server.connect(address)
-    context = dict(os.environ), os.getcwd(), sys.path, sys.orig_argv
-    socket.send_fds(server, [json.dumps(context).encode()], [0, 1, 2])
     if code := server.recv(1):
         os._exit(code[0])
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def serve(listener):
-    gc.disable()
-    import p2ptrain.trainer.engine  # noqa: F401
+class ForkedDaemon:
+    """The part of `subprocess.Popen` that tests use, for a daemon in a session of its own."""
 
+    def __init__(self, address, argv, log):
+        with open(os.devnull) as nothing:
+            self._server = request(address, argv, [nothing.fileno(), log.fileno(), log.fileno()])
+        self.pid, self.returncode = int(self._server.recv(16)), None
+
+    def poll(self, timeout=0):
+        if self.returncode is None and select.select([self._server], [], [], timeout)[0]:
+            with self._server:
+                self.returncode = int(self._server.recv(16))
+        return self.returncode
+
+    def wait(self, timeout=None):
+        if self.poll(timeout) is None:
+            raise import_module("subprocess").TimeoutExpired("p2ptrain", timeout)
+        return self.returncode
+
+    def send_signal(self, number):
+        if self.poll() is None:
+            with suppress(ProcessLookupError):
+                os.kill(self.pid, number)
+
+    def terminate(self):
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self):
+        self.send_signal(signal.SIGKILL)
+
+
+def serve(listener, modules):
+    """Fork for each client. Only the children return, with their connection."""
+    gc.disable()
+    for module in modules:
+        import_module(module)
     gc.freeze()
     gc.enable()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
     while True:
-        with listener.accept()[0] as launcher:
-            if not os.fork():
-                try:
-                    launcher.send(bytes([train(launcher)]))
-                finally:
-                    os._exit(0)
+        client = listener.accept()[0]
+        if not os.fork():
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+            listener.detach()
+            return client
+        client.close()
 
 
-def train(launcher):
+def impersonate(client):
+    """Take on the pipes, environment and arguments that the client asks for."""
     os.setsid()
-    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    context, pipes, *_ = socket.recv_fds(launcher, 1 << 18, 3)
+    context, pipes, *_ = socket.recv_fds(client, 1 << 18, 3)
     for number, pipe in enumerate(pipes):
         os.dup2(pipe, number)
         os.close(pipe)
-    environment, folder, path, sys.orig_argv = json.loads(context)
+    environment, folder, ignored, sys.orig_argv = json.loads(context)
+    sys.argv = sys.orig_argv[2:]
+    own = sys.path[0], *os.environ["PYTHONPATH"].split(os.pathsep)
+    standard = [one for one in sys.path if one not in own]
+    sys.path[:] = [folder, *environment["PYTHONPATH"].split(os.pathsep), *standard]
     os.environ.clear()
     os.environ.update(environment)
     os.chdir(folder)
-    sys.path[:] = [folder, *path]
+    time.tzset()
+    for number in SIGNALS:
+        usual = signal.default_int_handler if number == signal.SIGINT else signal.SIG_DFL
+        signal.signal(number, signal.SIG_IGN if number in ignored else usual)
+
+
+def run_for_launcher(launcher):
     Thread(target=lambda: launcher.recv(1) or os._exit(1), daemon=True).start()  # dies with its launcher
     try:
-        return runpy.run_module(WORKER)["main"]()
+        return runpy.run_module(sys.argv[0])["main"]() or 0
     except Exception:  # noqa: BLE001 - as the interpreter would
         traceback.print_exc()
         return 1
 
 
+def main():
+    client = serve(socket.socket(fileno=0), sys.argv[1:])
+    impersonate(client)
+    is_daemon = sys.argv[0] == "p2ptrain"
+    if is_daemon and not (pid := os.fork()):
+        client.close()
+        os.setsid()
+        import_module("sitecustomize").shorten_timers()
+        runpy.run_module("p2ptrain", run_name="__main__")  # exits
+    try:
+        if is_daemon:
+            client.send(b"%d" % pid)
+            client.send(b"%d" % os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+        else:
+            client.send(bytes([run_for_launcher(client)]))
+    finally:
+        os._exit(0)
+
+
 if __name__ == "__main__":
-    serve(socket.socket(fileno=0))
+    main()
