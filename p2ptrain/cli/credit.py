@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from p2ptrain.daemon.swarms import SwarmFolder
 
 ROWS_SHOWN = 20
-COLUMNS = ["examples", "online", "served"]
+COLUMNS = ["training", "online", "examples*", "served*"]
 TURN_ON = "`p2ptrain config set credit true` turns it on"
 
 swarm_option = click.option("--swarm", metavar="NAME", help="The swarm; by default the one joined last.")
@@ -39,7 +39,7 @@ def credit(
 ) -> None:
     """Show what members have contributed.
 
-    Other members count and sign these figures, every five minutes during training. To opt out, run
+    Other members time how long they keep taking in your work, and sign for it. To opt out, run
     `p2ptrain config set credit false`.
     """
     if click.get_current_context().invoked_subcommand:
@@ -50,7 +50,7 @@ def credit(
         return row.weeks.get(everyone.week, Figures()) if week else row.total
 
     rows = [row for row in everyone.rows if card in (None, row.card)]
-    rows.sort(key=lambda row: -figures(row).examples)
+    rows.sort(key=lambda row: -figures(row).training_s)
     if json_file is not None:
         write_json({"week": everyone.week, "own": own, "rows": rows}, json_file)
         return
@@ -61,14 +61,14 @@ def credit(
         if show_all or place <= ROWS_SHOWN or row == own.row
     ]
     title = f"members in {everyone.week}" if week else "members in total"
-    click.echo(
-        "\n"
-        + (table([["", title, "id", "card", *COLUMNS], *lines], "r   rrr") if rows else "no members to list")
-    )
+    heading = ["", title, "id", "card", *COLUMNS]
+    click.echo("\n" + (table([heading, *lines], "r   rrrr") if rows else "no members to list"))
     if len(lines) < len(rows):
         say(f"{len(rows) - len(lines)} more; --all lists them")
+    if everyone.rows:
+        click.echo("\n* unverified: members count their own examples, and any peer can sign for bytes")
     if not all(row.confirmed for row in everyone.rows):
-        click.echo("\nunconfirmed: confirming a figure takes three other members that train")
+        click.echo("unconfirmed: confirming a time takes three other members that train")
 
 
 @credit.command("badge", epilog="\b\nExample:\n  p2ptrain credit badge me.svg")
@@ -154,13 +154,15 @@ def accept(home: Home, file: Path, swarm: str | None, yes: bool) -> None:
         old = files.book()
         if old.saved.transfers == book.saved.transfers:
             raise ConfigError(f"{file} was already accepted", "`p2ptrain credit` shows the result")
-        had, gets = (row_of(one.record(b"", 0, ""), confirmed=False).total.examples for one in (old, book))
+        had, gets = (row_of(one.record(b"", 0, ""), confirmed=False).total.training_s for one in (old, book))
         if had:
-            confirm(f"Replace this computer's {had:,} examples with the {gets:,} in the file?", yes)
+            confirm(
+                f"Replace this computer's {human_seconds(had)} of training with {human_seconds(gets)}?", yes
+            )
         book.saved.serial += old.saved.serial
-        book.saved.pace, book.saved.card = old.saved.pace, old.saved.card
+        book.saved.card = old.saved.card
         files.save_book(book)
-    say(f"this computer continues from {gets:,} examples; next: `p2ptrain start`")
+    say(f"this computer continues from {human_seconds(gets)} of training; next: `p2ptrain start`")
 
 
 def _swarm(home: Home, name: str | None) -> "SwarmFolder":
@@ -185,7 +187,7 @@ def _read(home: Home, folder: "SwarmFolder") -> tuple[OwnCredit, CreditTable]:
 
     files, unix_s = _files(home, folder), wall_clock().timestamp()
     store = CreditStore(BOOTSTRAP_BYTES_MAX, saved=files.records())
-    collector = CreditCollector(files.book(), store, 0, None, lambda: unix_s)
+    collector = CreditCollector(files.book(), store, None, lambda: unix_s)
     collector.name, collector.enabled = node_identity(home)[0], load_config(home.config).credit
     collector.record()
     revoked = {*folder.swarm_state().peers, *folder.tally().revoked}
@@ -203,13 +205,12 @@ def _show_own(own: OwnCredit) -> None:
     else:
         periods = [*row.weeks.items(), ("total", row.total)]
         click.echo(
-            table([["your credit", *COLUMNS], *([name, *_cells(one)] for name, one in periods)], " rrr")
+            table([["your credit", *COLUMNS], *([name, *_cells(one)] for name, one in periods)], " rrrr")
         )
-        if row.unconfirmed_examples:
-            say(f"{row.unconfirmed_examples:,} more examples have fewer than three witnesses")
-        if own.trained > row.total.examples + row.unconfirmed_examples:
-            say(f"you trained on {own.trained:,}; peers count those that they took in, up to their own speed")
+        if row.unconfirmed_s:
+            say(f"another {human_seconds(row.unconfirmed_s)} of training has fewer than three witnesses")
 
 
 def _cells(figures: Figures) -> list[str]:
-    return [f"{figures.examples:,}", human_seconds(figures.online_s), human_bytes(figures.served_bytes)]
+    times = map(human_seconds, (figures.training_s, figures.online_s))
+    return [*times, f"{figures.examples:,}", human_bytes(figures.served_bytes)]

@@ -103,7 +103,7 @@ def credit(own: OwnCredit | None, facts_max: int = 3) -> str:
     if own.row is None:
         return "peers have taken in your work; figures follow" if own.taken_in else ""
     total = own.row.total
-    facts = [f"{total.examples:,} examples"] if total.examples else []
+    facts = [f"{human_seconds(total.training_s)} of training"] if total.training_s else []
     facts += [f"{human_bytes(total.served_bytes)} served"] if total.served_bytes else []
     facts.append(f"{human_seconds(total.online_s)} online")
     return ", ".join(facts[:facts_max]) + ("" if own.row.confirmed else " (unconfirmed)")

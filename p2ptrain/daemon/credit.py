@@ -1,11 +1,9 @@
-"""Carries credit between members. Older members reply with 404, and are simply not witnesses.
+"""Saves credit and carries it between members. Older members reply with 404, and are not witnesses.
 
 POST /v1/credit/notice     whether the receiver's work was taken in -> nil
 POST /v1/credit/receipt    the sender's record -> `ReceiptReply`
 POST /v1/credit/changes    the last `StoreChanges`, without versions -> the next
 POST /v1/credit/records    authors -> their records
-
-Reads and writes a swarm's credit: `credit` holds this node's receipts, and `credit-table` all records.
 """
 
 import asyncio
@@ -35,7 +33,7 @@ from p2ptrain.net.trust.identity import Identity, write_private
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError, UnreachableError
 from p2ptrain.protocol.rate_limit import Buckets, TokenBucket, backoff
-from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text, remember
+from p2ptrain.protocol.types import PeerId, Seconds, remember
 from p2ptrain.swarm.credit import CreditRow, CreditTable, OwnCredit
 from p2ptrain.swarm.credit.collector import ROUND_S, CreditCollector, ReceiptBook, ReceiptReply, SavedCredit
 from p2ptrain.swarm.credit.receipts import RECORD_BYTES_MAX, CreditCodec, decode_as
@@ -47,6 +45,28 @@ from p2ptrain.swarm.credit.store import (
     StoreChanges,
     StoredRecord,
 )
+
+PATH = "/v1/credit/"
+TICK_S: Seconds = 1.0
+CLOSE_S: Seconds = 2.0
+
+BATCH = 32
+"""Records in one reply. One batch is requested per tick."""
+
+PUBLISH_S_PER_MEMBER: Seconds = 5.0
+"""Bootstraps then receive about 17,000 records a day, whatever the size of the swarm."""
+
+BOOTSTRAP_PULL_S: Seconds = 30.0
+MEMBER_PULL_S: Seconds = 3600.0
+SMALL_PEERS_MAX = 128
+"""In larger swarms, only bootstraps fetch the whole table."""
+
+SAVED_BYTES_PER_S = 20_000
+"""Spaces out writes of the table: the largest is saved about hourly. Peers have what a crash loses."""
+
+
+FAILURES = (UnreachableError, RemoteProtocolError, TimeoutError)
+
 
 CHECKSUM_BYTES = 32
 """Lets a table of 10,000 load without verifying its signatures again."""
@@ -70,10 +90,13 @@ def read_checked(path: Path, kind: type[T]) -> T:
 
 
 class CreditFiles:
-    """A file that cannot be read counts as empty, after a call to `warn`: members have copies."""
+    """The file `credit` holds this node's receipts, and `credit-records` all members' records.
+
+    A file that cannot be read counts as empty, after a call to `warn`: members have copies.
+    """
 
     def __init__(self, folder: SwarmFolder, identity: Identity, warn: Callable[[str], None]) -> None:
-        self._own, self._table, self._warn = folder.path / "credit", folder.path / "credit-table", warn
+        self._own, self._table, self._warn = folder.path / "credit", folder.path / "credit-records", warn
         membership = folder.membership()
         self._root = membership.root
         verify = SwarmVerifier(self._root, lambda _: False).verify
@@ -109,28 +132,6 @@ class CreditFiles:
             return False
 
 
-PATH = "/v1/credit/"
-TICK_S: Seconds = 1.0
-CLOSE_S: Seconds = 2.0
-
-BATCH = 32
-"""Records in one reply. One batch is requested per tick."""
-
-PUBLISH_S_PER_MEMBER: Seconds = 5.0
-"""Bootstraps then receive about 17,000 records a day, whatever the size of the swarm."""
-
-BOOTSTRAP_PULL_S: Seconds = 30.0
-MEMBER_PULL_S: Seconds = 3600.0
-SMALL_PEERS_MAX = 128
-"""In larger swarms, only bootstraps fetch the whole table."""
-
-SAVED_BYTES_PER_S = 20_000
-"""Spaces out writes of the table: the largest is saved about hourly. Peers have what a crash loses."""
-
-
-FAILURES = (UnreachableError, RemoteProtocolError, TimeoutError)
-
-
 def card_class(devices: Sequence[DeviceView]) -> str:
     """Return the class of the training devices, by their total memory."""
     cards = [device for device in devices if device.place != "cpu"]
@@ -163,15 +164,13 @@ class CreditService:
         self._files = CreditFiles(folder, identity, logger.warning)
         bytes_max, setup = MEMBER_BYTES_MAX if trains else BOOTSTRAP_BYTES_MAX, driver.node.setup
         self._store = CreditStore(bytes_max, folder.record().boots, self._files.records())
-        self._collector = CreditCollector(
-            self._files.book(), self._store, setup.manifest.steps, setup.settings, _unix_s
-        )
+        self._collector = CreditCollector(self._files.book(), self._store, setup.settings, _unix_s)
         self._refresh()
         self._background = Background()
         self._requests = Buckets(2.0, 32, limits.PEERS_MAX)
         self._uploads = TokenBucket(0.1 if trains else 2 * BATCH, 16 * BATCH)
         self._cursors: dict[PeerId, StoreChanges] = {}
-        self._published_at = -math.inf
+        self._published_at, self._sent_bytes = -math.inf, 0
         self._saved_at, self._saved_cursor = now(), self._store.cursor
         self._table, self._table_until = CreditTable(""), -math.inf
         driver.observe = self._collector.observe
@@ -203,12 +202,6 @@ class CreditService:
         """Return whether a connected peer is known to say so when it takes in this node's work."""
         return self._collector.has_replied(peer)
 
-    def is_hidden(self, peer: str) -> bool:
-        """Return whether the member with this full id has opted out."""
-        author = peer_from_text(peer)
-        stored = self._store.records.get(author)
-        return not self.enabled if author == self._me else stored is not None and stored.hidden
-
     # -- lifecycle -----------------------------------------------------------------------------------
 
     async def run(self) -> None:
@@ -222,7 +215,7 @@ class CreditService:
         self._published_at = -math.inf
         with suppress(TimeoutError):
             async with asyncio.timeout(CLOSE_S):
-                await self._collect()
+                await self._collect(is_full=True)
         self._save(self._files.save_records, self._store.records.values())
 
     async def _tick(self) -> None:
@@ -231,9 +224,10 @@ class CreditService:
         while True:
             while collector.notices:
                 self._background.start(self._notify(*collector.notices.popitem()))
-            is_free = collecting is None or collecting.done()
-            if is_free and (self._refresh() or collector.is_due(now(), self._network.transport.connected)):
-                collecting = self._background.start(self._collect())
+            if collecting is None or collecting.done():
+                has_changed = self._refresh()
+                if has_changed or collector.is_due(now(), self._network.transport.connected):
+                    collecting = self._background.start(self._collect(is_full=has_changed))
             may_save = now() - self._saved_at > max(5.0, store.size_bytes / SAVED_BYTES_PER_S)
             if may_save and store.cursor != self._saved_cursor:
                 self._saved_at, self._saved_cursor = now(), store.cursor
@@ -269,12 +263,14 @@ class CreditService:
         with suppress(*FAILURES):
             await self._ask(peer, "notice", is_taken_in, object)
 
-    async def _collect(self) -> None:
+    async def _collect(self, *, is_full: bool) -> None:
         collector = self._collector
         if self._trains and (devices := self._devices()):
             collector.book.saved.card = card_class(devices)
+        before, self._sent_bytes = self._sent_bytes, self._network.transport.traffic.total.blobs_up
+        collector.book.count(_unix_s(), sent_bytes=self._sent_bytes - before)
         try:
-            for peer in collector.round(now(), self._network.transport.connected):
+            for peer in collector.round(now(), self._network.transport.connected, is_full=is_full):
                 await self._present(peer)
             if now() - self._published_at >= PUBLISH_S_PER_MEMBER * len(self._node.members):
                 await self._publish()
@@ -286,7 +282,7 @@ class CreditService:
         """Show this node's record to a peer, and return whether the peer stored it."""
         with suppress(*FAILURES):
             for _ in range(2):
-                reply = await self._ask(peer, "receipt", self._collector.record(), ReceiptReply)
+                reply = await self._ask(peer, "receipt", self._collector.sign().raw, ReceiptReply)
                 self._collector.on_reply(peer, reply)
                 if not reply.newer:
                     return True

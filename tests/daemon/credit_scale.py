@@ -15,7 +15,7 @@ from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.host import peer_number
-from p2ptrain.swarm.credit.receipts import TOTAL, WEEKS_MAX, CreditRecord, Receipt, Standing, Tally, week_of
+from p2ptrain.swarm.credit.receipts import TOTAL, WEEKS_MAX, CreditRecord, Receipt, Tally, week_of
 from p2ptrain.swarm.credit.store import BOOTSTRAP_BYTES_MAX, CreditStore
 from tests.sim.credit import codec_of
 
@@ -35,17 +35,19 @@ def main(path: Path) -> None:
         folder.membership().chain,
         CreditStore(BOOTSTRAP_BYTES_MAX),
     )
-    tally = Tally(10**8, 10**8, 10**10, 10**8, 10**10)
+    tally = Tally(10**8, 10**8, 10**8, 10**10)
     periods = [TOTAL, *(week_of(at) - ago for ago in range(WEEKS_MAX))]
-    standings, trained = dict.fromkeys(periods, Standing(tally, tally)), dict.fromkeys(periods, 10**9)
-    signed = [files.codec.sign(Receipt(me.peer, chain, at, peer_number(n), standings)) for n in range(1000)]
+    tallies, trained = dict.fromkeys(periods, tally), dict.fromkeys(periods, 10**9)
+    signed = [files.codec.sign(Receipt(me.peer, chain, at, peer_number(n), tallies)) for n in range(1000)]
     with timed("verifying 1,000 real receipts (a record costs four)"):
         for raw in signed:
             files.codec.open_receipt(raw)
     witnesses, before = [codec_of(peer_number(n)) for n in range(3)], psutil.Process().memory_info().rss
     for peer in map(peer_number, range(3, 10_003)):
-        receipts = tuple(one.sign(Receipt(one.me, chain, at, peer, standings)) for one in witnesses)
-        raw = codec_of(peer).sign(CreditRecord(peer, chain, at, 1, trained=trained, receipts=receipts))
+        receipts = tuple(one.sign(Receipt(one.me, chain, at, peer, tallies)) for one in witnesses)
+        raw = codec_of(peer).sign(
+            CreditRecord(peer, chain, at, 1, trained=trained, sent=trained, receipts=receipts)
+        )
         store.learn(witnesses[0].open_record(raw))
     grown = psutil.Process().memory_info().rss - before
     click.echo(f"{len(store.records)} records of {len(raw)} bytes take {grown / 1e6:.0f} MB of memory")

@@ -28,7 +28,9 @@ def call(computer: Computer, *arguments: object) -> Outcome:
 
 def rows(computer: Computer) -> dict[str, Any]:
     return {
-        row["id"]: row for row in call(computer, "credit", "--json").json["rows"] if row["total"]["examples"]
+        row["id"]: row
+        for row in call(computer, "credit", "--json").json["rows"]
+        if row["total"]["training_s"]
     }
 
 
@@ -65,7 +67,7 @@ async def life(world: World) -> None:
     assert "another computer" in call(shy, "credit", "accept", file).err
     assert call(new, "credit", "accept", file, "--yes").code == 0
     assert call(restored, "identity", "restore", backup).code == 0
-    (restored.folder.path / "credit-table").write_bytes(b"damaged")
+    (restored.folder.path / "credit-records").write_bytes(b"damaged")
     assert "cannot be read" in call(restored, "credit").err
     for computer in (new, shy, restored):
         computer.start()
@@ -80,7 +82,7 @@ async def life(world: World) -> None:
     assert after == rows(first)
     assert set(before) - set(after) == {peer_text(new.peer), peer_text(shy.peer)}
     assert after[peer_text(old.peer)]["name"] == new.name
-    assert all(row["total"]["examples"] >= before[key]["total"]["examples"] for key, row in after.items())
+    assert all(row["total"]["training_s"] >= before[key]["total"]["training_s"] for key, row in after.items())
     assert "(you)" in call(new, "credit", "--week", "--card", "none").out
     assert call(new, "credit", "badge").out.startswith("<svg")
     assert "credit is off" in call(shy, "credit", "badge").err

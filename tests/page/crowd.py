@@ -34,7 +34,7 @@ from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
-from p2ptrain.swarm.credit.receipts import TOTAL, CreditRecord, ProvenRecord, Standing, Tally
+from p2ptrain.swarm.credit.receipts import TOTAL, CreditRecord, ProvenRecord, Tally
 from p2ptrain.swarm.credit.store import BOOTSTRAP_BYTES_MAX, CreditStore
 from p2ptrain.trainer.process.messages import LabelledImage
 from tests.daemon.helpers import Home, free_port, until
@@ -53,11 +53,11 @@ def populate(folder: SwarmFolder, members: int) -> None:
     images = tuple(LabelledImage(jpeg(96) + os.urandom(3000), HOSTILE[0], 0.5, "x") for _ in range(8))
     for slot in range(1, members):
         identity, name = Identity.create(), HOSTILE[slot % len(HOSTILE)][:40]
-        peer, tally = identity.peer, Tally(1000 * slot, 1000 * slot, slot)
+        peer, tally = identity.peer, Tally(*[1000 * slot] * 4)
         chain = issuer.certify(peer, Role.MEMBER, slot, wall_clock()).chain
         contacts[peer] = Sealer(identity, folder.swarm, codec, 1).seal(Contact(chain, name=name)).raw
-        record = CreditRecord(peer, chain, now, 1, name=name, card="gpu", trained={TOTAL: tally.examples})
-        credit.learn(ProvenRecord(bytes(6000), record, peer, {TOTAL: Standing(tally, tally)}))
+        record = CreditRecord(peer, chain, now, 1, name=name, card="gpu", trained={TOTAL: 1000 * slot})
+        credit.learn(ProvenRecord(bytes(6000), record, peer, {bytes([n]): {TOTAL: tally} for n in range(3)}))
         if slot <= WITNESSES_MAX:
             summary = TrainingSummary(chain, now, curve, sample=PublicSample(now, images=images))
             summaries.merge([sign_summary(identity, folder.swarm, summary)], now)

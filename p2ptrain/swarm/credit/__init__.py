@@ -1,6 +1,6 @@
-"""Credit as front ends see it. Text from peers is sanitised, but not escaped.
+"""Credit for members' work, timed and signed by other members. CREDIT.md explains the rules.
 
-Credit for members' work, counted and signed by other members. CREDIT.md explains the rules.
+This module holds what front ends see. Text from peers is sanitised, but not escaped.
 """
 
 from msgspec import Struct
@@ -10,11 +10,17 @@ CARDS = ("none", "cpu", "apple", "gpu", "gpu-small", "gpu-medium", "gpu-large")
 
 
 class Figures(Struct, frozen=True, gc=False):
-    """Examples that peers took in, time online, and bytes of weights that peers downloaded."""
+    """The two times are credit. The two amounts cannot be verified, and affect no rank.
+
+    examples: trained on, by the member's own count.
+    served_bytes: the weights that peers say they downloaded.
+    training_s: the part of `online_s` in which peers kept taking in new weights from the member.
+    """
 
     examples: int = 0
     online_s: int = 0
     served_bytes: int = 0
+    training_s: int = 0
 
 
 class CreditRow(Struct, frozen=True, gc=False):
@@ -23,8 +29,8 @@ class CreditRow(Struct, frozen=True, gc=False):
     id: names the credit, whatever the member's name or computer. `peer` is its present computer.
     card: the card class that the member declares. It affects no figure.
     weeks: recent ISO weeks in UTC, such as `2026-W52`.
-    confirmed: whether the figures have three witnesses. In a swarm too small for that, they have one.
-    unconfirmed_examples: examples beyond a confirmed `total` that have fewer witnesses.
+    confirmed: whether the times have three witnesses. In a swarm too small for that, they have one.
+    unconfirmed_s: training time beyond a confirmed `total` that has fewer witnesses.
     """
 
     id: str
@@ -34,11 +40,11 @@ class CreditRow(Struct, frozen=True, gc=False):
     total: Figures = Figures()
     weeks: dict[str, Figures] = {}
     confirmed: bool = False
-    unconfirmed_examples: int = 0
+    unconfirmed_s: int = 0
 
 
 class CreditTable(Struct, frozen=True):
-    """The current week, and the members' credit with the most examples first."""
+    """The current week, and the members' credit with the most training time first."""
 
     week: str
     rows: tuple[CreditRow, ...] = ()
@@ -47,7 +53,6 @@ class CreditTable(Struct, frozen=True):
 class OwnCredit(Struct, frozen=True):
     """This node's credit.
 
-    trained: examples by this node's own count.
     taken_in: how often, since the daemon started, a peer said that it took in this node's work.
     taken_by, taken_age_s: the short id of the last such peer, and the time since.
     moved_to: the id of the computer that the credit was transferred to, if any.
@@ -55,7 +60,6 @@ class OwnCredit(Struct, frozen=True):
 
     enabled: bool = True
     row: CreditRow | None = None
-    trained: int = 0
     taken_in: int = 0
     taken_by: str = ""
     taken_age_s: float | None = None

@@ -1,17 +1,15 @@
 """One node's part in credit: when it asks whom for receipts, and how it replies to others.
 
 The caller carries the bytes: over HTTP in the daemon, and directly in simulations.
-
-This node's own receipts, and the record that it makes of them.
 """
 
 import math
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Annotated
 
 import msgspec
-from msgspec import Meta, Struct, field
+from msgspec import Meta, Struct
 
 from p2ptrain.protocol.effects import Effect
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError
@@ -23,6 +21,7 @@ from p2ptrain.swarm.credit.receipts import (
     NOTHING,
     QUORUM,
     RECEIPTS_MAX,
+    SIGNERS,
     TOTAL,
     TRANSFERS_MAX,
     WEEKS_MAX,
@@ -32,27 +31,43 @@ from p2ptrain.swarm.credit.receipts import (
     CreditTransfer,
     ProvenRecord,
     Receipt,
-    Tally,
+    Tallies,
+    baseline,
     is_kept,
-    proven_by,
     week_of,
 )
 from p2ptrain.swarm.credit.store import CreditStore
-from p2ptrain.swarm.credit.witness import TRACKED_MAX, Debt, Pace, Witness, WorkMeter
+from p2ptrain.swarm.credit.witness import TRACKED_MAX, Debt, Witness, WorkMeter
 
 HELD_MAX = 16
 """Receipts kept. One that proves nothing yet may do so when two more agree."""
 
 
+WITNESSES_MAX = 8
+"""As many as a node has overlay links."""
+
+DEBTORS_MAX = 28
+"""Peers asked in one round because they received something: all gossip partners in the largest swarm."""
+
+FIRST_S: Seconds = 2.0
+BUSY_S: Seconds = 75.0
+IDLE_S: Seconds = 1800.0
+"""The time between rounds grows from the first value to the second, or to the third without exchanges.
+A crash loses the time since the last round, which a member could otherwise gain by asking more often."""
+
+ROUND_S: Seconds = 300.0
+"""The time between full rounds. Those in between ask only the deciding witnesses and new ones."""
+
+
 class SavedCredit(Struct):
-    """What survives a restart. `receipts` are oldest first."""
+    """What survives a restart. `held` has the receipts, oldest first. See `CreditRecord`."""
 
     serial: Natural = 0
     card: str = "none"
     trained: Counts = {}
+    sent: Counts = {}
     transfers: Annotated[tuple[bytes, ...], Meta(max_length=TRANSFERS_MAX)] = ()
-    receipts: Annotated[tuple[bytes, ...], Meta(max_length=HELD_MAX)] = ()
-    pace: Pace = field(default_factory=Pace)
+    held: Annotated[tuple[bytes, ...], Meta(max_length=HELD_MAX)] = ()
 
 
 class ReceiptBook:
@@ -63,21 +78,21 @@ class ReceiptBook:
         self.holders = codec.holders(saved.transfers, codec.me)
         self._held: dict[bytes, Receipt] = {}
         self._best: list[bytes] = []
-        self._add(saved.receipts)
+        self._add(saved.held)
 
-    def count(self, examples: int, unix_s: float) -> None:
-        """Add to this node's own count, which witnesses take as an upper limit."""
-        trained = self.saved.trained
-        self._raise_counts({one: trained.get(one, 0) + examples for one in (TOTAL, week_of(unix_s))})
+    def count(self, unix_s: float, *, examples: int = 0, sent_bytes: int = 0) -> None:
+        """Add to this node's own counts."""
+        for counts, more in ((self.saved.trained, examples), (self.saved.sent, sent_bytes)):
+            if more:
+                _raise(counts, {one: counts.get(one, 0) + more for one in (TOTAL, week_of(unix_s))})
 
     def take(self, witness: PeerId, raw: bytes, unix_s: float) -> None:
         """Keep a witness's new receipt, unless it takes back what is already proven."""
         receipt = self.codec.open_receipt(raw)
-        proven = proven_by(self._held[one] for one in self._best).get(TOTAL, NOTHING)
-        pairs = zip(_figures(receipt, TOTAL), (*proven.confirmed, *proven.unconfirmed), strict=True)
+        pairs = zip(receipt.tallies.get(TOTAL, NOTHING), baseline(self.signed(), witness, TOTAL), strict=True)
         if receipt.author != witness or any(new < old for new, old in pairs):
             raise RemoteProtocolError(Offence.MALFORMED, "the receipt ignores earlier ones")
-        if not is_kept(max(receipt.standings, default=TOTAL), week_of(unix_s) + 1):
+        if not is_kept(max(receipt.tallies, default=TOTAL), week_of(unix_s) + 1):
             raise RemoteProtocolError(Offence.MALFORMED, "the witness has another date")
         self._add([raw])
 
@@ -88,37 +103,32 @@ class ReceiptBook:
             return
         saved.serial = record.serial
         if len(record.transfers) > len(saved.transfers):
-            saved.transfers, saved.trained = record.transfers, {}
+            saved.transfers, saved.trained, saved.sent = record.transfers, {}, {}
             self.holders = self.codec.holders(record.transfers, record.author)
         if record.transfers == saved.transfers:
-            self._raise_counts(record.trained)
+            _raise(saved.trained, record.trained)
+            _raise(saved.sent, record.sent)
             self._add(record.receipts)
 
     def record(self, certificate: bytes, unix_s: float, name: str, *, hidden: bool = False) -> ProvenRecord:
         """Sign a new record. A hidden one has no name and no figures."""
         saved = self.saved
         saved.serial += 1
-        record = CreditRecord(self.codec.me, certificate, int(unix_s), saved.serial, saved.transfers, hidden)
-        if not hidden:
-            record = msgspec.structs.replace(
-                record, name=name, card=saved.card, trained=dict(saved.trained), receipts=tuple(self._best)
-            )
-        standings = proven_by(self._held[raw] for raw in record.receipts)
-        return ProvenRecord(self.codec.sign(record), record, self.holders[0], standings)
+        head = self.codec.me, certificate, int(unix_s), saved.serial, saved.transfers, hidden
+        shown = name, saved.card, dict(saved.trained), dict(saved.sent), tuple(self._best)
+        record, signed = (CreditRecord(*head), {}) if hidden else (CreditRecord(*head, *shown), self.signed())
+        return ProvenRecord(self.codec.sign(record), record, self.holders[0], signed)
 
     def transfer(self, heir: PeerId, certificate: bytes, unix_s: float) -> SavedCredit:
         """Return the state from which only `heir` can continue this credit."""
         consent = self.codec.sign(
             CreditTransfer(self.codec.me, certificate, int(unix_s), self.holders[0], heir)
         )
-        return msgspec.structs.replace(self.saved, transfers=(*self.saved.transfers, consent), pace=Pace())
+        return msgspec.structs.replace(self.saved, transfers=(*self.saved.transfers, consent))
 
-    def _raise_counts(self, counts: Counts) -> None:
-        trained = self.saved.trained
-        for period, examples in counts.items():
-            trained[period] = max(examples, trained.get(period, 0))
-        for week in sorted(filter(None, trained))[:-WEEKS_MAX]:
-            del trained[week]
+    def signed(self) -> dict[PeerId, Tallies]:
+        """Return the totals in the best receipts, by witness."""
+        return {self._held[raw].author: self._held[raw].tallies for raw in self._best}
 
     def _add(self, raws: Iterable[bytes]) -> None:
         newest: dict[PeerId, tuple[bytes, Receipt]] = {}
@@ -131,39 +141,30 @@ class ReceiptBook:
         self._best = _best_of(held)
         kept = list(dict.fromkeys([*self._best, *held]))[:HELD_MAX]
         self._held = {raw: held[raw] for raw in reversed(held) if raw in kept}
-        self.saved.receipts = tuple(self._held)
+        self.saved.held = tuple(self._held)
 
 
-def _figures(receipt: Receipt, period: int) -> tuple[int, ...]:
-    confirmed, unconfirmed = receipt.standings.get(period, NOTHING)
-    return (*confirmed, *unconfirmed)
+def _raise(counts: Counts, to: Counts) -> None:
+    for period, count in to.items():
+        counts[period] = max(count, counts.get(period, 0))
+    for week in sorted(filter(None, counts))[:-WEEKS_MAX]:
+        del counts[week]
 
 
 def _best_of(newest_first: dict[bytes, Receipt]) -> list[bytes]:
     """Choose few receipts that prove as much as all. Later ones carry past weeks along."""
     raws, receipts = list(newest_first), list(newest_first.values())
-    chosen: list[int] = []
-    week = max((period for receipt in receipts for period in receipt.standings), default=TOTAL)
+    chosen = [0] if raws else []  # the newest continues every total that needs one signer
+    week = max((period for receipt in receipts for period in receipt.tallies), default=TOTAL)
     for period in (TOTAL, week, week - 1):
-        for at, values in enumerate(zip(*[_figures(receipt, period) for receipt in receipts], strict=True)):
-            needed = min(len(values), QUORUM if at < len(Tally._fields) else 1)
+        columns = zip(*[receipt.tallies.get(period, NOTHING) for receipt in receipts], strict=True)
+        for values, signers in zip(columns, SIGNERS, strict=False):
+            needed = min(signers, len(values) - values.count(0))
             least = sorted(values)[-needed]
             if (missing := needed - sum(values[one] >= least for one in chosen)) > 0:
                 others = [one for one, value in enumerate(values) if value >= least and one not in chosen]
                 chosen += others[:missing]
     return [raws[one] for one in chosen[:RECEIPTS_MAX]]
-
-
-WITNESSES_MAX = 8
-"""As many as a node has overlay links."""
-
-DEBTORS_MAX = 28
-"""Peers asked in one round because they received something: all gossip partners in the largest swarm."""
-
-FIRST_S: Seconds = 2.0
-ROUND_S: Seconds = 300.0
-IDLE_S: Seconds = 1800.0
-"""The time between rounds triples from the first value to the second, or to the third without exchanges."""
 
 
 class ReceiptReply(Struct, frozen=True, array_like=True):
@@ -177,7 +178,7 @@ class CreditCollector:
     """Joins the receipt book, the witness and the store.
 
     Args:
-        steps, settings: the planned steps per member, and the strategy's settings.
+        settings: the strategy's settings.
         clock: returns the Unix time.
 
     Attributes:
@@ -186,25 +187,20 @@ class CreditCollector:
     """
 
     def __init__(
-        self, book: ReceiptBook, store: CreditStore, steps: int, settings: object, clock: Callable[[], float]
+        self, book: ReceiptBook, store: CreditStore, settings: object, clock: Callable[[], float]
     ) -> None:
         self.book, self.store, self._clock = book, store, clock
         self.certificate, self.name, self.enabled = b"", "", True
         self.notices: dict[PeerId, bool] = {}
         is_search = bool(getattr(settings, "is_search", False))
         self._meter = WorkMeter(
-            book.codec.me,
-            book.saved.pace,
-            steps,
-            is_search,
-            lambda count: book.count(count, clock()),
-            self._owe,
+            book.codec.me, is_search, lambda n: book.count(clock(), examples=n), self._owe
         )
         self._witness = Witness(self._meter)
         self._asked: dict[PeerId, bool] = {}
         """Whether each peer that has stayed connected gave a receipt when it was last asked."""
         self._debtors: dict[PeerId, None] = {}
-        self._round_at, self._wait_s = -math.inf, FIRST_S
+        self._round_at, self._full_at, self._wait_s = -math.inf, -math.inf, FIRST_S
         self._taken_in, self._taken_by, self._taken_at = 0, "", 0.0
 
     def observe(self, now: Seconds, event: Input, effects: list[Effect]) -> None:
@@ -213,12 +209,12 @@ class CreditCollector:
             self._witness.forget(event.peer)
             self._asked.pop(event.peer, None)
         if self._meter.finished_at == now:
-            self._wait_s = FIRST_S
+            self._full_at, self._wait_s = -math.inf, FIRST_S
 
     def view(self, now: Seconds) -> OwnCredit:
         row, age_s = self.store.row(peer_text(self.book.holders[0])), now - self._taken_at
         taken = self._taken_in, self._taken_by, age_s if self._taken_in else None
-        return OwnCredit(self.enabled, row, self.book.saved.trained.get(TOTAL, 0), *taken, self.moved_to)
+        return OwnCredit(self.enabled, row, *taken, self.moved_to)
 
     @property
     def moved_to(self) -> str:
@@ -240,11 +236,11 @@ class CreditCollector:
         if proven.record.hidden:
             self._witness.forget(peer)
             return ReceiptReply()
-        standings = self._witness.count(now, unix_s, proven)
+        tallies = self._witness.count(now, unix_s, proven)
         if not is_connected:
             self._witness.forget(peer)
         return ReceiptReply(
-            codec.sign(Receipt(codec.me, self.certificate, int(unix_s), proven.origin, standings))
+            codec.sign(Receipt(codec.me, self.certificate, int(unix_s), proven.origin, tallies))
         )
 
     def _owe(self, peer: PeerId, debt: Debt) -> None:
@@ -258,7 +254,8 @@ class CreditCollector:
         """Note that a peer has received weights from this node."""
         remember(self._debtors, peer, None, DEBTORS_MAX)
         if is_taken_in:
-            self._wait_s = self._wait_s if self._taken_in else FIRST_S
+            if not self._taken_in:
+                self._full_at, self._wait_s = -math.inf, FIRST_S
             self._taken_in, self._taken_by, self._taken_at = self._taken_in + 1, short(peer), now
 
     def has_replied(self, peer: PeerId) -> bool:
@@ -266,41 +263,45 @@ class CreditCollector:
 
     def is_due(self, now: Seconds, connected: Collection[PeerId]) -> bool:
         """Return whether to start a round. Only watched time counts, so new witnesses are asked early."""
-        wait_s = min(self._wait_s, ROUND_S) if self._debtors else self._wait_s
+        wait_s = min(self._wait_s, BUSY_S) if self._debtors else self._wait_s
         if sum(self._asked.values()) <= QUORUM + 1 and any(peer not in self._asked for peer in connected):
             wait_s = min(wait_s, FIRST_S if len(self._asked) <= QUORUM else ROUND_S / 10)
         return now - self._round_at >= wait_s
 
-    def round(self, now: Seconds, connected: Collection[PeerId]) -> Iterator[PeerId]:
-        """Yield the peers to ask. Send each one `record()`, and call `on_reply` before taking the next.
+    def round(self, now: Seconds, connected: Collection[PeerId], *, is_full: bool = False) -> list[PeerId]:
+        """Return the peers to ask. Send each one `sign()`, and call `on_reply` before taking the next.
 
         Witnesses that have been watching come first, so that the others start from current totals.
         """
-        self._round_at, self._wait_s = now, min(3 * self._wait_s, IDLE_S)
+        self._round_at, self._wait_s = now, min(5 * self._wait_s, IDLE_S)
         watching = [peer for peer, replied in self._asked.items() if replied]
         if len(watching) < QUORUM and any(peer not in self._asked for peer in connected):
             self._wait_s = 3 * FIRST_S  # show the first figures, or the first confirmed ones, soon
         others = sorted(connected, key=lambda peer: peer in self._asked)
         witnesses = list(dict.fromkeys([*watching, *others]))[:WITNESSES_MAX]
-        debtors, self._debtors = self._debtors if self.enabled else {}, {}
-        self._asked = {peer: False for peer in (*witnesses, *self._asked) if peer in connected}
-        if self.moved_to:
-            return
-        yield from dict.fromkeys([*witnesses, *debtors])
-        replied = [peer for peer in witnesses if self._asked.get(peer)]
-        if debtors and len(replied) >= QUORUM:
-            yield from replied[:QUORUM]  # to confirm what the later ones added
+        signed = self.book.signed()
+        deciding = [peer for peer in watching if signed.get(peer, {}).get(TOTAL, NOTHING).training_ms]
+        if is_full or len(deciding) < QUORUM or now - self._full_at >= ROUND_S:
+            peers = list(dict.fromkeys([*witnesses, *(self._debtors if self.enabled else ())]))
+            self._full_at, self._debtors, resting = now, {}, []
+        else:
+            peers = [peer for peer in witnesses if peer in deciding or peer not in self._asked]
+            resting = [peer for peer in watching if peer not in peers]
+        self._asked = {peer: peer in resting for peer in (*witnesses, *self._asked) if peer in connected}
+        return [] if self.moved_to else peers
 
     def record(self) -> bytes:
-        """Sign and store this node's current record."""
+        """Sign this node's current record, and show it in the local table."""
+        self.store.learn(proven := self.sign())
+        return proven.raw
+
+    def sign(self) -> ProvenRecord:
         known = self.store.records.get(self.book.codec.me)
         if known and known.version.serial > self.book.saved.serial:
             with suppress(RemoteProtocolError):  # it was signed while the clock was wrong
                 self.book.recover(known.raw)
             self.book.saved.serial = known.version.serial
-        proven = self.book.record(self.certificate, self._clock(), self.name, hidden=not self.enabled)
-        self.store.learn(proven)
-        return proven.raw
+        return self.book.record(self.certificate, self._clock(), self.name, hidden=not self.enabled)
 
     def on_reply(self, peer: PeerId, reply: ReceiptReply) -> None:
         """Take a witness's reply. Raises RemoteProtocolError if it is invalid."""

@@ -1,7 +1,7 @@
 """The signed statements behind credit, and what a set of them proves.
 
 A receipt states running totals, never increments, so repeating one adds nothing. The third-largest decides
-each figure, so two dishonest witnesses cannot lift it above what an honest one signed.
+each time, so two dishonest witnesses cannot lift it above what an honest one signed.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -18,14 +18,14 @@ from p2ptrain.protocol.signed_envelope import Signer
 from p2ptrain.protocol.types import PeerId, SwarmId
 
 QUORUM = 3
-RECEIPTS_MAX = 2 * QUORUM
+RECEIPTS_MAX = 2 * QUORUM + 1
 TRANSFERS_MAX = 8
 WEEKS_MAX = 8
 SIGNATURE_BYTES = 64
 FIGURE_MAX = 2**53
 
 RECEIPT_BYTES_MAX = 4 * limits.KIB
-RECORD_BYTES_MAX = 40 * limits.KIB
+RECORD_BYTES_MAX = 44 * limits.KIB
 """Room for the most receipts, transfers and certificates, so that no witness can make a record too large."""
 
 TOTAL = 0
@@ -42,24 +42,19 @@ Chain = Annotated[bytes, Meta(max_length=limits.CERTIFICATE_BYTES_MAX)]
 
 
 class Tally(NamedTuple):
-    """Running totals. The ceilings are what witnesses managed themselves while the member was online."""
+    """One period's running totals. `allowed_ms` is how far `training_ms` may run, and is 0 for a week."""
 
-    examples: Natural = 0
+    training_ms: Natural = 0
     online_ms: Natural = 0
+    allowed_ms: Natural = 0
     served_bytes: Natural = 0
-    examples_ceiling: Natural = 0
-    served_ceiling: Natural = 0
 
 
-class Standing(NamedTuple):
-    """One period's totals, continued from what three witnesses signed and from what any one signed."""
+SIGNERS = Tally(QUORUM, QUORUM, 1, 1)
+"""The witnesses needed for each total. Under a coordinator, only one peer receives a member's weights."""
 
-    confirmed: Tally = Tally()
-    unconfirmed: Tally = Tally()
-
-
-NOTHING = Standing()
-Standings = Annotated[dict[Period, Standing], Meta(max_length=1 + WEEKS_MAX)]
+NOTHING = Tally()
+Tallies = Annotated[dict[Period, Tally], Meta(max_length=1 + WEEKS_MAX)]
 Counts = Annotated[dict[Period, Natural], Meta(max_length=1 + WEEKS_MAX)]
 
 
@@ -75,7 +70,7 @@ class Receipt(CreditStatement, frozen=True):
     """A witness's totals for the credit that began with the identity `origin`."""
 
     origin: PeerName
-    standings: Standings
+    tallies: Tallies
 
 
 class CreditTransfer(CreditStatement, frozen=True):
@@ -89,7 +84,10 @@ class CreditTransfer(CreditStatement, frozen=True):
 
 
 class CreditRecord(CreditStatement, frozen=True):
-    """A member's best receipts. The highest `serial` wins. `trained` is the member's own count."""
+    """A member's best receipts. The highest `serial` wins.
+
+    trained, sent: its own counts of examples and uploaded bytes. The latter limit what peers can sign for.
+    """
 
     serial: Natural
     transfers: Annotated[tuple[bytes, ...], Meta(max_length=TRANSFERS_MAX)] = ()
@@ -97,22 +95,23 @@ class CreditRecord(CreditStatement, frozen=True):
     name: Label = ""
     card: Label = ""
     trained: Counts = {}
+    sent: Counts = {}
     receipts: Annotated[tuple[bytes, ...], Meta(max_length=RECEIPTS_MAX)] = ()
 
 
 class ProvenRecord(NamedTuple):
-    """A verified record, with the totals that its receipts prove."""
+    """A verified record, with the totals that each witness signed."""
 
     raw: bytes
     record: CreditRecord
     origin: PeerId
-    standings: Standings
+    signed: dict[PeerId, Tallies]
 
 
 DOMAINS: dict[type[CreditStatement], bytes] = {
-    Receipt: b"p2ptrain-receipt-v1\0",
+    Receipt: b"p2ptrain-receipt-v2\0",
     CreditTransfer: b"p2ptrain-transfer-v1\0",
-    CreditRecord: b"p2ptrain-credit-v1\0",
+    CreditRecord: b"p2ptrain-credit-v2\0",
 }
 
 T = TypeVar("T")
@@ -136,25 +135,19 @@ def decode_as(data: bytes, kind: type[T]) -> T:
         raise RemoteProtocolError(Offence.MALFORMED, "it is damaged") from None
 
 
-def largest(tallies: Sequence[Tally], place: int = 1) -> Tally:
-    """Return each figure's largest value, or its second-largest and so on. Missing tallies count as zero."""
-    if len(tallies) < place:
-        return Tally()
-    return Tally(*[sorted(column)[-place] for column in zip(*tallies, strict=True)])
+def largest(*tallies: Tally) -> Tally:
+    return Tally(*map(max, zip(*tallies, strict=True)))
 
 
-def proven_by(receipts: Iterable[Receipt]) -> Standings:
-    """Return the totals that the receipts of distinct witnesses prove."""
-    periods: dict[int, list[Standing]] = {}
-    for receipt in receipts:
-        for period, standing in receipt.standings.items():
-            periods.setdefault(period, []).append(standing)
-    return {
-        period: Standing(
-            largest([one.confirmed for one in signed], QUORUM), largest([one.unconfirmed for one in signed])
-        )
-        for period, signed in sorted(periods.items())
-    }
+def confirmed_by(signed: Iterable[Tallies], period: int) -> Tally:
+    """Return the totals that have enough signers among distinct witnesses."""
+    columns = zip(*[NOTHING] * QUORUM, *[one.get(period, NOTHING) for one in signed], strict=True)
+    return Tally(*[sorted(column)[-place] for column, place in zip(columns, SIGNERS, strict=True)])
+
+
+def baseline(signed: dict[PeerId, Tallies], witness: PeerId, period: int) -> Tally:
+    """Return the totals that a witness continues from: what is confirmed, or what it signed itself."""
+    return largest(confirmed_by(signed.values(), period), signed.get(witness, {}).get(period, NOTHING))
 
 
 class CreditCodec:
@@ -183,10 +176,10 @@ class CreditCodec:
     def open_record(self, raw: bytes) -> ProvenRecord:
         record = self._open(raw, CreditRecord, RECORD_BYTES_MAX)
         holders = self.holders(record.transfers, record.author)
-        receipts = {receipt.author: receipt for receipt in map(self.open_receipt, record.receipts)}
-        if any(one.origin != holders[0] or one.author == holders[0] for one in receipts.values()):
+        receipts = list(map(self.open_receipt, record.receipts))
+        if any(one.origin != holders[0] or one.author == holders[0] for one in receipts):
             raise RemoteProtocolError(Offence.MALFORMED, "a receipt is self-signed or another member's")
-        return ProvenRecord(raw, record, holders[0], proven_by(receipts.values()))
+        return ProvenRecord(raw, record, holders[0], {one.author: one.tallies for one in receipts})
 
     def holders(self, transfers: Sequence[bytes], last: PeerId) -> list[PeerId]:
         """Return the identities that have held a credit, from its origin to `last`."""

@@ -13,7 +13,15 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.messages import Natural, PeerName
 from p2ptrain.protocol.types import PeerId, clean, peer_text
 from p2ptrain.swarm.credit import CARDS, CreditRow, CreditTable, Figures
-from p2ptrain.swarm.credit.receipts import NOTHING, TOTAL, ProvenRecord, is_kept, week_of
+from p2ptrain.swarm.credit.receipts import (
+    NOTHING,
+    TOTAL,
+    ProvenRecord,
+    confirmed_by,
+    is_kept,
+    largest,
+    week_of,
+)
 
 BOOTSTRAP_BYTES_MAX = 96 * limits.MIB
 MEMBER_BYTES_MAX = limits.MIB
@@ -60,21 +68,25 @@ def week_name(week: int) -> str:
 
 
 def row_of(proven: ProvenRecord, *, confirmed: bool) -> CreditRow:
-    record = proven.record
+    record, signed = proven.record, proven.signed.values()
+    furthest = largest(*(one.get(TOTAL, NOTHING) for one in signed))
+    claimed_s = furthest.training_ms // 1000 if furthest.allowed_ms else 0
 
-    def figures(period: int, examples_max: int, confirmed: bool = confirmed) -> Figures:
-        standing = proven.standings.get(period, NOTHING)
-        tally = standing.confirmed if confirmed else standing.unconfirmed
-        return Figures(min(tally.examples, examples_max), tally.online_ms // 1000, tally.served_bytes)
+    def figures(period: int, training_s_max: int) -> Figures:
+        tallies = (one.get(period, NOTHING) for one in signed)
+        tally = confirmed_by(signed, period) if confirmed else largest(*tallies)
+        return Figures(
+            examples=record.trained.get(period, 0),
+            online_s=tally.online_ms // 1000,
+            served_bytes=min(tally.served_bytes, record.sent.get(period, 0)),
+            training_s=min(tally.training_ms // 1000, training_s_max),
+        )
 
-    claimed = record.trained.get(TOTAL, 0)
-    total, weeks = figures(TOTAL, claimed), {}
-    left = total.examples
-    for week in proven.standings:
+    total, weeks = figures(TOTAL, claimed_s), {}
+    for week in sorted({period for one in signed for period in one}):
         if week != TOTAL and is_kept(week, week_of(record.at)):
-            weeks[week_name(week)] = found = figures(week, left)
-            left -= found.examples
-    more = max(0, figures(TOTAL, claimed, confirmed=False).examples - total.examples)
+            weeks[week_name(week)] = figures(week, total.training_s)
+    more = claimed_s - total.training_s
     card = record.card if record.card in CARDS else "none"
     origin, peer = peer_text(proven.origin), peer_text(record.author)
     return CreditRow(origin, peer, clean(record.name) or peer[:8], card, total, weeks, confirmed, more)
@@ -135,7 +147,7 @@ class CreditStore:
         self.records[author], self._changed[author] = stored, self.cursor
         self._holders.setdefault(stored.confirmed.id, {})[author] = stored
         self.size_bytes += len(stored.raw) + ENTRY_BYTES
-        self._confirmed += stored.confirmed.total.examples > 0
+        self._confirmed += stored.confirmed.total.training_s > 0
         if self.size_bytes > self._bytes_max:
             self._shrink()
 
@@ -146,7 +158,7 @@ class CreditStore:
         if not self._holders[origin]:
             del self._holders[origin]
         self.size_bytes -= len(stored.raw) + ENTRY_BYTES
-        self._confirmed -= stored.confirmed.total.examples > 0
+        self._confirmed -= stored.confirmed.total.training_s > 0
 
     def _shrink(self) -> None:
         """Evict those with the least credit. Opt-outs have none, so they get half the room to themselves."""
@@ -158,4 +170,4 @@ class CreditStore:
 
 
 def _rank(row: CreditRow) -> tuple[int, int, str]:
-    return -row.total.examples, -row.total.online_s, row.id
+    return -row.total.training_s, -row.total.online_s, row.id

@@ -1,6 +1,4 @@
-"""Counts other members' credit, by this node's own clock and pace.
-
-Measures, from a node's inputs and effects, its own pace and what it receives from each peer.
+"""Times other members by this node's clock, and records what it receives from each.
 
 Downloaded weights are followed through every `Combine`. They are taken in once they reach the local weights
 or are published as part of a result, so strategies need no code for credit.
@@ -13,8 +11,8 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 from p2ptrain.protocol import inputs, limits
-from p2ptrain.protocol.effects import Adopt, Combine, Effect, Fetch, Note, Publish, Reduce, Stage, Train
-from p2ptrain.protocol.messages import Natural, News
+from p2ptrain.protocol.effects import Adopt, Combine, Effect, Fetch, Note, Publish, Reduce, Stage
+from p2ptrain.protocol.messages import News
 from p2ptrain.protocol.types import OWN, PeerId, Ref, Seconds, remember
 from p2ptrain.swarm.credit.receipts import (
     FIGURE_MAX,
@@ -23,9 +21,9 @@ from p2ptrain.swarm.credit.receipts import (
     TOTAL,
     WEEK_S,
     ProvenRecord,
-    Standing,
-    Standings,
+    Tallies,
     Tally,
+    baseline,
     is_kept,
     largest,
     week_of,
@@ -34,23 +32,14 @@ from p2ptrain.swarm.credit.receipts import (
 TRACKED_MAX = 1024
 """Blobs, and peers, that are followed at once."""
 
-PACE_S: Seconds = 4 * 3600.0
-"""Older measurements fade. A noisy pace would favour members who pick each interval's highest (guess)."""
+GAP_MAX_S: Seconds = 3600.0
+"""The most time that one receipt adds. Members ask at least twice as often."""
 
+GRANT_MS = 900_000
+"""How long a member's training time runs on after its work is taken in: three full rounds of receipts."""
 
-class Pace(Struct):
-    """What this node did in `seconds` of recent training, including waits.
-
-    downloaded, published: in bytes, counting only the smallest blob between two stretches of training. The
-        lesser of the two is then what an ordinary peer serves, even if this node coordinates.
-    """
-
-    seconds: float = 0.0
-    examples: float = 0.0
-    downloaded: float = 0.0
-    published: float = 0.0
-    step: Natural = 0
-    samples: Natural = 0
+SLOWEST_BYTES_PER_MS = 25
+"""A large model gets the time to send it at this rate instead, which is under half of the default budget."""
 
 
 class Debt(Struct):
@@ -65,27 +54,26 @@ class WorkMeter:
     """Observes a node without changing it.
 
     Args:
-        steps: the planned steps per member, or 0.
         is_search: whether a peer's report counts as its work.
         trained: called with each number of examples that this node trains on.
         owes: called whenever a peer's `Debt` grows.
+
+    Attributes:
+        finished_at: when this node's run ended. Without a trainer it cannot tell, and times no training.
     """
 
     def __init__(
         self,
         me: PeerId,
-        pace: Pace,
-        steps: int,
         is_search: bool,
         trained: Callable[[int], None],
         owes: Callable[[PeerId, Debt], None],
     ) -> None:
         self.debts: dict[PeerId, Debt] = {}
-        self.finished_at = math.inf
+        self.finished_at = -math.inf
         self.now: Seconds = 0.0
-        self._me, self._pace, self._steps, self._trained, self._owes = me, pace, steps, trained, owes
-        self._since: Seconds | None = None
-        self._blob_bytes = self._downloaded = self._published = 0
+        self.me, self._trained, self._owes = me, trained, owes
+        self._blob_bytes = self._samples = 0
         self._requests: dict[str, Fetch | Reduce | Stage] = {}
         self._seen: dict[Ref, None] = {}
         self._authors: dict[Ref, tuple[PeerId, ...]] = {}
@@ -94,14 +82,12 @@ class WorkMeter:
         self._reported: dict[PeerId, float] = {}
         self._handlers: dict[type, Callable[[Any], None]] = {
             inputs.TrainerReady: self._on_ready,
-            inputs.Paused: self._interrupt,
-            inputs.Resumed: self._interrupt,
             inputs.Trained: self._on_trained,
             inputs.Staged: self._on_staged,
             inputs.Fetched: self._on_fetched,
-            inputs.Published: self._on_published,
+            inputs.Published: lambda event: remember(self._seen, event.blob, None, TRACKED_MAX),
             inputs.Reduced: self._on_reduced,
-            **dict.fromkeys((Fetch, Reduce, Stage, Train), self._on_request),
+            **dict.fromkeys((Fetch, Reduce, Stage), self._on_request),
             **dict.fromkeys((Adopt, Publish), lambda effect: self._use(self._sources_of([effect.ref]))),
             Combine: self._on_combine,
             Note: self._on_note,
@@ -115,56 +101,26 @@ class WorkMeter:
             if handler := self._handlers.get(type(one)):
                 handler(one)
 
-    def allowance(self, start: Seconds, end: Seconds, ceiling: int) -> tuple[int, int]:
-        """Return the examples and served bytes that are believable between two times, on top of `ceiling`."""
-        pace = self._pace
-        if not (pace.seconds > 0 and pace.examples > 0 and pace.step):
-            return 0, 0
-        if not 0 < self._steps <= pace.step:  # otherwise, slower peers may still have steps left
-            end = min(end, self.finished_at)
-        left = self._steps * pace.samples / pace.step - ceiling if self._steps else math.inf
-        examples = max(0.0, min(left, (end - start) * pace.examples / pace.seconds))
-        return round(examples), round(examples * min(pace.downloaded, pace.published) / pace.examples)
-
-    # -- this node's pace ----------------------------------------------------------------------------
+    @property
+    def grant_ms(self) -> int:
+        return max(GRANT_MS, self._blob_bytes // SLOWEST_BYTES_PER_MS)
 
     def _on_ready(self, event: inputs.TrainerReady) -> None:
-        self._pace.step, self._pace.samples = event.step, event.samples
-        self._blob_bytes, self._since = event.blob_bytes, None
-
-    def _interrupt(self, _: inputs.Input) -> None:
-        self._since = None
+        self._blob_bytes, self._samples = event.blob_bytes, event.samples
+        if self.finished_at == -math.inf:  # a finished node also loads a trainer, to serve late peers
+            self.finished_at = math.inf
 
     def _on_trained(self, event: inputs.Trained | inputs.Staged) -> None:
-        pace = self._pace
-        examples = max(0, event.samples - pace.samples)
-        pace.step, pace.samples = event.step, event.samples
-        self._trained(examples)
-        if self._since is None or not examples:
-            return
-        kept = 0.5 if pace.seconds > PACE_S else 1.0
-        pace.seconds = kept * (pace.seconds + self.now - self._since)
-        pace.examples = kept * (pace.examples + examples)
-        pace.downloaded = kept * (pace.downloaded + self._downloaded)
-        pace.published = kept * (pace.published + self._published)
-        self._since, self._downloaded, self._published = self.now, 0, 0
-
-    def _on_published(self, event: inputs.Published) -> None:
-        self._published = _least(self._published, event.size_bytes)
-        remember(self._seen, event.blob, None, TRACKED_MAX)
+        self._trained(max(0, event.samples - self._samples))
+        self._samples = event.samples
 
     def _on_note(self, note: Note) -> None:
         if note.event == "finished":
             self.finished_at = self.now
 
-    # -- what peers give -----------------------------------------------------------------------------
-
-    def _on_request(self, effect: Fetch | Reduce | Stage | Train) -> None:
-        if self._since is None and isinstance(effect, Train | Stage):
-            self._since = self.now
-        if not isinstance(effect, Train):
-            key = effect.blob if isinstance(effect, Fetch) else effect.tag
-            remember(self._requests, key, effect, TRACKED_MAX)
+    def _on_request(self, effect: Fetch | Reduce | Stage) -> None:
+        key = effect.blob if isinstance(effect, Fetch) else effect.tag
+        remember(self._requests, key, effect, TRACKED_MAX)
 
     def _on_fetched(self, event: inputs.Fetched) -> None:
         fetch = self._requests.pop(event.blob, None)
@@ -179,9 +135,8 @@ class WorkMeter:
         if not isinstance(ring, Reduce):
             return
         size_bytes = 2 * self._blob_bytes * (len(ring.group) - 1) // len(ring.group)
-        self._published = size_bytes
         # Each member speaks for its predecessor alone, or a ring of n would cause n² receipts.
-        before = ring.group[ring.group.index(self._me) - 1]
+        before = ring.group[ring.group.index(self.me) - 1]
         self._owe(before, served_bytes=size_bytes)
         remember(self._authors, Ref(ring.name), (before,), TRACKED_MAX)
         self._write(ring.out, [Ref(ring.name)])
@@ -220,29 +175,20 @@ class WorkMeter:
                 self._owe(author, is_taken_in=True)
 
     def _owe(self, peer: PeerId, *, is_taken_in: bool = False, served_bytes: int = 0) -> None:
-        if peer == self._me:
+        if peer == self.me:
             return
         debt = self.debts.get(peer) or Debt()
         if is_taken_in and not debt.is_taken_in:
             debt.is_taken_in, debt.told_at = True, -math.inf
         debt.served_bytes += served_bytes
-        self._downloaded = _least(self._downloaded, served_bytes)
         remember(self.debts, peer, debt, TRACKED_MAX)
         self._owes(peer, debt)
-
-
-def _least(*sizes: int) -> int:
-    return min(filter(None, sizes), default=0)
-
-
-GAP_MAX_S: Seconds = 3600.0
-"""The most time that one receipt adds. Members ask at least twice as often."""
 
 
 class LastReceipt(NamedTuple):
     origin: PeerId
     at: Seconds
-    standings: Standings
+    tallies: Tallies
 
 
 class Witness:
@@ -260,40 +206,39 @@ class Witness:
         """Stop the clock for a peer that is not connected."""
         self._last.pop(peer, None)
 
-    def count(self, now: Seconds, unix_s: float, proven: ProvenRecord) -> Standings:
+    def count(self, now: Seconds, unix_s: float, proven: ProvenRecord) -> Tallies:
         """Return the totals for a member's next receipt."""
-        peer, week = proven.record.author, week_of(unix_s)
+        meter, peer, week = self._meter, proven.record.author, week_of(unix_s)
         last = self._last.get(peer)
         if last is None or last.origin != proven.origin:
             last = LastReceipt(proven.origin, now, {})
-        debt = self._meter.debts.pop(peer, Debt())
-        standings = {period: one for period, one in proven.standings.items() if is_kept(period, week)}
+        debt = meter.debts.pop(peer, Debt())
+        periods = sorted({TOTAL, week}.union(*proven.signed.values()))
+        tallies = {one: baseline(proven.signed, meter.me, one) for one in periods if is_kept(one, week)}
+        own = last.tallies.get(TOTAL, NOTHING)
+        allowed_ms = max(own.allowed_ms, tallies[TOTAL].allowed_ms)
+        if debt.is_taken_in:
+            furthest = largest(own, *(one.get(TOTAL, NOTHING) for one in proven.signed.values()))
+            allowed_ms = max(allowed_ms, min(FIGURE_MAX, furthest.training_ms + meter.grant_ms))
         since, monday = max(last.at, now - GAP_MAX_S), now - (unix_s - FIRST_MONDAY_S) % WEEK_S
-        spans = [(TOTAL, since, now, debt), (week, max(since, monday), now, debt)]
-        if now - monday < GAP_MAX_S and week - 1 in standings:  # last week's final work is taken in late
-            spans.append((week - 1, min(since, monday), monday, Debt(debt.is_taken_in)))
-        for period, start, end, owed in spans:
-            pairs = zip(last.standings.get(period, NOTHING), standings.get(period, NOTHING), strict=True)
-            timed = Standing(*(largest([self._advance(own, start, end), shown]) for own, shown in pairs))
-            standings[period] = _settle(timed, owed, proven.record.trained.get(period, 0))
-        remember(self._last, peer, LastReceipt(proven.origin, now, standings), TRACKED_MAX)
-        return standings
+        # The time before the first exchange is granted in advance. Tables show it once work is taken in.
+        stop = min(meter.finished_at, since + ((allowed_ms or meter.grant_ms) - own.training_ms) / 1000)
 
-    def _advance(self, tally: Tally, start: Seconds, end: Seconds) -> Tally:
-        examples, served_bytes = self._meter.allowance(start, end, tally.examples_ceiling)
-        gains = (0, int(1000 * (end - start)), 0, examples, served_bytes)
-        return Tally(*[min(FIGURE_MAX, value + gain) for value, gain in zip(tally, gains, strict=True)])
+        def advance(
+            period: int, start: Seconds, end: Seconds, served_bytes: int, allowed_ms: int = 0
+        ) -> None:
+            before, shown = last.tallies.get(period, NOTHING), tallies.get(period, NOTHING)
+            totals = (
+                max(shown.training_ms, before.training_ms + int(1000 * max(0, min(end, stop) - start))),
+                max(shown.online_ms, before.online_ms + int(1000 * (end - start))),
+                allowed_ms,
+                max(shown.served_bytes, before.served_bytes) + served_bytes,
+            )
+            tallies[period] = Tally(*[min(FIGURE_MAX, total) for total in totals])
 
-
-def _settle(standing: Standing, debt: Debt, claimed: int) -> Standing:
-    """Add what this node received, and confirm what any peer received as far as the ceilings allow."""
-    confirmed, unconfirmed = standing
-    taken = max(unconfirmed.examples, min(claimed, unconfirmed.examples_ceiling) if debt.is_taken_in else 0)
-    served = min(FIGURE_MAX, unconfirmed.served_bytes + debt.served_bytes)
-    return Standing(
-        confirmed._replace(
-            examples=max(confirmed.examples, min(taken, claimed, confirmed.examples_ceiling)),
-            served_bytes=max(confirmed.served_bytes, min(served, confirmed.served_ceiling)),
-        ),
-        unconfirmed._replace(examples=taken, served_bytes=served),
-    )
+        advance(TOTAL, since, now, debt.served_bytes, allowed_ms)
+        advance(week, max(since, monday), now, debt.served_bytes)
+        if since < monday:
+            advance(week - 1, since, monday, 0)
+        remember(self._last, peer, LastReceipt(proven.origin, now, tallies), TRACKED_MAX)
+        return tallies

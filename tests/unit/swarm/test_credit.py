@@ -4,18 +4,19 @@ from datetime import UTC, datetime
 from random import Random
 from xml.etree import ElementTree
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from p2ptrain.control.svg import badge
 from p2ptrain.protocol import inputs
-from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fetch, Note, Publish, Train
+from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fetch, Note, Publish
 from p2ptrain.protocol.errors import RemoteProtocolError
 from p2ptrain.protocol.types import OWN, PeerId, peer_text
 from p2ptrain.sim.host import peer_number
 from p2ptrain.swarm.credit import CreditRow, Figures
 from p2ptrain.swarm.credit.collector import CreditCollector, ReceiptBook, SavedCredit
-from p2ptrain.swarm.credit.receipts import TOTAL, WEEK_S, CreditRecord, Receipt, Standing, Tally, week_of
+from p2ptrain.swarm.credit.receipts import TOTAL, WEEK_S, CreditRecord, Receipt, Tally, week_of
 from p2ptrain.swarm.credit.store import CreditStore, StoreChanges, week_name
 from tests.sim.credit import HUGE, MONDAY, STRANGERS, codec_of
 
@@ -24,20 +25,20 @@ BLOB = "b" * 64
 
 
 class Swarm:
-    def __init__(self, steps: int = 0) -> None:
+    def __init__(self, blob_bytes: int = 64) -> None:
         self.now = 0
         self.members = {
             peer: CreditCollector(
                 ReceiptBook(codec_of(peer), SavedCredit()),
                 CreditStore(2**20),
-                steps,
                 None,
                 lambda: MONDAY + self.now,
             )
             for peer in PEERS
         }
         for peer in PEERS:
-            self.feed(peer, inputs.TrainerReady(0, 0, 8, 64), Train(1))
+            self.feed(peer, inputs.TrainerReady(0, 0, 8, blob_bytes))
+            self.members[peer].book.count(MONDAY, sent_bytes=1000)
 
     def feed(self, peer: PeerId, event: inputs.Input, *effects: Effect) -> None:
         self.members[peer].observe(self.now, event, list(effects))
@@ -63,7 +64,7 @@ class Swarm:
 
 
 def receipt(author: PeerId, origin: PeerId = ME, tally: Tally = HUGE) -> bytes:
-    return codec_of(author).sign(Receipt(author, b"", MONDAY, origin, {TOTAL: Standing(tally, tally)}))
+    return codec_of(author).sign(Receipt(author, b"", MONDAY, origin, {TOTAL: tally}))
 
 
 def record(author: PeerId, *receipts: bytes, serial: int = 1, hidden: bool = False) -> bytes:
@@ -108,14 +109,14 @@ def test_an_echo_earns_nothing() -> None:
 
 def test_a_pair_has_unconfirmed_figures() -> None:
     row = Swarm().work(100, A)
-    assert (row.total, row.confirmed) == (Figures(1000, 100, 64), False)
+    assert (row.total, row.confirmed) == (Figures(1000, 100, 64, 100), False)
 
 
 def test_new_witnesses_continue_and_old_ones_count_nothing_twice() -> None:
     swarm = Swarm()
     swarm.work(100, A, B, C)
     row = swarm.work(50, D, E, F)
-    assert (row.total.examples, row.total.online_s, row.confirmed) == (1500, 150, True)
+    assert (row.total.training_s, row.total.online_s, row.confirmed) == (150, 150, True)
     assert swarm.ask(A, B, C, A, B, C).total == row.total
 
 
@@ -127,12 +128,52 @@ def test_time_off_line_does_not_count() -> None:
     assert swarm.ask(A).total.online_s == 100
 
 
-@pytest.mark.parametrize("steps", [0, 100])
-def test_a_finished_swarm_gives_no_more_examples(steps: int) -> None:
-    swarm = Swarm(steps)
+def test_a_finished_swarm_gives_no_more_training_time() -> None:
+    swarm = Swarm()
     swarm.work(100, A)
     swarm.feed(A, inputs.TimerFired(""), Note("finished"))
-    assert swarm.work(100, A).total.examples == 1000
+    swarm.feed(A, inputs.TrainerReady(0, 0, 8, 64))
+    assert swarm.work(100, A).total.training_s == 100
+
+
+def test_work_that_no_peer_takes_in_gives_no_training_time() -> None:
+    swarm = Swarm()
+    swarm.ask(A, B, C)
+    swarm.now += 100
+    swarm.feed(ME, inputs.Trained(1, 10**9, 1.0, 100))
+    assert swarm.ask(A, B, C).total == Figures(examples=10**9, online_s=100)
+
+
+@pytest.mark.parametrize(("blob_bytes", "granted_s"), [(64, 900), (50_000_000, 2000)])
+def test_training_time_stops_after_the_last_exchange_and_grants_do_not_add_up(
+    blob_bytes: int, granted_s: int
+) -> None:
+    swarm = Swarm(blob_bytes)
+    for peer in (A, B, C):
+        swarm.work(0, peer)
+    swarm.now += 3000
+    assert swarm.ask(A, B, C).total.training_s == granted_s
+    assert swarm.work(100, A, B, C).total.training_s == granted_s + 100
+
+
+def test_a_lying_witness_neither_stops_the_clock_nor_adds_more_than_was_seen_or_sent() -> None:
+    swarm = Swarm()
+    swarm.work(100, A, B, C)
+    swarm.members[ME].book.take(D, receipt(D, ME, Tally(*[2**53] * 4)), MONDAY)
+    total = swarm.work(2000, A, B, C).total
+    assert (total.training_s, total.online_s, total.served_bytes) == (2100, 2100, 1000)
+
+
+def test_a_pair_continues_after_a_reconnection() -> None:
+    swarm = Swarm()
+    swarm.work(100, A)
+    swarm.feed(A, inputs.PeerDown(ME, ""))
+    assert swarm.work(50, A).total.training_s == 150
+
+
+def test_a_saved_book_with_other_fields_opens() -> None:
+    saved = msgspec.convert({"serial": 7, "receipts": [b"another format"], "pace": {}}, SavedCredit)
+    assert ReceiptBook(codec_of(ME), saved).record(b"", MONDAY, "").record.serial == 8
 
 
 def test_old_weeks_are_dropped_but_stay_in_the_total() -> None:
@@ -141,7 +182,7 @@ def test_old_weeks_are_dropped_but_stay_in_the_total() -> None:
         row = swarm.work(100, A)
         swarm.feed(A, inputs.PeerDown(ME, ""))
         swarm.now += WEEK_S
-    assert (row.total.examples, [week.examples for week in row.weeks.values()]) == (12_000, [1000] * 8)
+    assert (row.total.training_s, [week.training_s for week in row.weeks.values()]) == (1200, [100] * 8)
 
 
 def test_weeks_have_their_iso_names() -> None:
@@ -158,9 +199,9 @@ def test_forged_receipts_are_refused(forged: bytes) -> None:
 
 
 def test_avoiding_honest_witnesses_earns_nothing() -> None:
-    honest = record(D, *(receipt(one, D, Tally(7)) for one in (A, B, C)))
+    honest = record(D, *(receipt(one, D, Tally(7000, 7000, 7000)) for one in (A, B, C)))
     rows = store_of(record(ME, receipt(A), receipt(A), receipt(B)), honest).table(MONDAY).rows
-    assert [row.total.examples for row in rows] == [7, 0]
+    assert [row.total.training_s for row in rows] == [7, 0]
 
 
 def test_a_witness_cannot_take_credit_back() -> None:
@@ -182,7 +223,7 @@ def test_a_transfer_needs_both_keys_and_neither_adds_nor_copies() -> None:
         swarm.members[heir].book = ReceiptBook(codec_of(heir), old.transfer(heir, b"", MONDAY))
         swarm.ask(A, me=heir)
     (row,) = swarm.members[A].store.table(MONDAY).rows
-    assert (row.id, row.peer, row.total.examples) == (peer_text(ME), peer_text(D), 1000)
+    assert (row.id, row.peer, row.total.training_s) == (peer_text(ME), peer_text(D), 100)
 
 
 def test_credit_can_move_to_a_witness_but_not_from_an_invented_identity() -> None:
@@ -198,7 +239,9 @@ def test_credit_can_move_to_a_witness_but_not_from_an_invented_identity() -> Non
 
 def test_the_table_does_not_depend_on_the_order_of_records() -> None:
     records = [
-        record(peer, receipt(F, peer, Tally(n)), serial=n // 2) for peer in PEERS[:4] for n in range(4)
+        record(peer, receipt(F, peer, Tally(0, 1000 * n)), serial=n // 2)
+        for peer in PEERS[:4]
+        for n in range(4)
     ]
     records.append(record(A, serial=2, hidden=True))
     tables = [store_of(*Random(n).sample(records, len(records))).table(MONDAY, B.__eq__) for n in range(6)]
@@ -220,6 +263,6 @@ def test_a_full_store_keeps_credit_and_opt_outs_and_lists_its_changes() -> None:
 
 def test_names_stay_text_in_a_badge() -> None:
     name = '"><script>&\0\uffff'
-    image = ElementTree.fromstring(badge(CreditRow("", "", name, "cpu", Figures(999_999)), name))
+    image = ElementTree.fromstring(badge(CreditRow("", "", name, "cpu", Figures(training_s=7200)), name))
     assert {part.tag.split("}")[1] for part in image.iter()} == {"svg", "title", "rect", "text"}
-    assert image.attrib["aria-label"].endswith("<script>&··: 1M examples (unconfirmed)")
+    assert image.attrib["aria-label"].endswith("<script>&··: 2 h of training (unconfirmed)")
