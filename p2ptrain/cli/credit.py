@@ -105,7 +105,7 @@ def transfer(home: Home, heir: str, file: Path, swarm: str | None) -> None:
     """
     from p2ptrain.daemon.credit import write_checked
     from p2ptrain.net.trust.certificates import wall_clock
-    from p2ptrain.swarm.credit.receipts import TRANSFERS_MAX
+    from p2ptrain.swarm.credit.records import TRANSFERS_MAX
 
     hint = "run `p2ptrain identity show` on the new computer"
     try:
@@ -139,7 +139,7 @@ def accept(home: Home, file: Path, swarm: str | None, yes: bool) -> None:
     from p2ptrain.daemon.credit import read_checked
     from p2ptrain.daemon.daemon import lock_home
     from p2ptrain.swarm.credit.collector import ReceiptBook, SavedCredit
-    from p2ptrain.swarm.credit.store import row_of
+    from p2ptrain.swarm.credit.records import row_of
 
     folder = _swarm(home, swarm)
     files, hint = _files(home, folder), "`p2ptrain credit transfer` on the old computer writes it"
@@ -183,7 +183,7 @@ def _read(home: Home, folder: "SwarmFolder") -> tuple[OwnCredit, CreditTable]:
     from p2ptrain.daemon.config import load_config
     from p2ptrain.net.trust.certificates import wall_clock
     from p2ptrain.swarm.credit.collector import CreditCollector
-    from p2ptrain.swarm.credit.store import BOOTSTRAP_BYTES_MAX, CreditStore
+    from p2ptrain.swarm.credit.records import BOOTSTRAP_BYTES_MAX, CreditStore
 
     files, unix_s = _files(home, folder), wall_clock().timestamp()
     store = CreditStore(BOOTSTRAP_BYTES_MAX, saved=files.records())

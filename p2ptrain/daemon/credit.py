@@ -36,14 +36,16 @@ from p2ptrain.protocol.rate_limit import Buckets, TokenBucket, backoff
 from p2ptrain.protocol.types import PeerId, Seconds, remember
 from p2ptrain.swarm.credit import CreditRow, CreditTable, OwnCredit
 from p2ptrain.swarm.credit.collector import ROUND_S, CreditCollector, ReceiptBook, ReceiptReply, SavedCredit
-from p2ptrain.swarm.credit.receipts import RECORD_BYTES_MAX, CreditCodec, decode_as
-from p2ptrain.swarm.credit.store import (
+from p2ptrain.swarm.credit.records import (
     BOOTSTRAP_BYTES_MAX,
     CHANGES_MAX,
     MEMBER_BYTES_MAX,
+    RECORD_BYTES_MAX,
+    CreditCodec,
     CreditStore,
     StoreChanges,
     StoredRecord,
+    decode_as,
 )
 
 PATH = "/v1/credit/"

@@ -1,6 +1,6 @@
-"""Immutable status snapshots for front ends. They hold no secrets, and text from peers is sanitised.
+"""A node's states, the rule for when its trainer can be shut down, and the status that front ends see.
 
-A node's state machine, and the rule for when its trainer can be shut down.
+Status snapshots hold no secrets, and text from peers is sanitised.
 """
 
 from enum import StrEnum
@@ -15,25 +15,6 @@ TRAINER_STOPPED = "the trainer has stopped because this node has finished"
 
 QUIET_S: Seconds = 60.0
 """How long the trainer stays up for requests from late peers (guess)."""
-
-
-class TrainerLifetime:
-    """Keeps the trainer up after the last step, to test and save the result and to serve late peers.
-
-    must_test, must_save: whether the final evaluation and the final checkpoint are still pending.
-    """
-
-    def __init__(self) -> None:
-        self._finished = self.must_test = self.must_save = False
-        self.used_at: Seconds = 0.0
-
-    def on_finished(self, now: Seconds) -> None:
-        self._finished = self.must_test = self.must_save = True
-        self.used_at = now
-
-    def can_stop(self, now: Seconds) -> bool:
-        """Return whether the trainer can be shut down to free its memory."""
-        return self._finished and not (self.must_test or self.must_save) and now - self.used_at >= QUIET_S
 
 
 class State(StrEnum):
@@ -107,6 +88,25 @@ def default_reason(state: State, others: int, partners: int) -> str:
         return f"with {count(partners, 'other peer')}"
     alone = "no other peer is training" if others else "no other peer is connected"
     return f"alone: {alone}; add peers with `p2ptrain invite`"
+
+
+class TrainerLifetime:
+    """Keeps the trainer up after the last step, to test and save the result and to serve late peers.
+
+    must_test, must_save: whether the final evaluation and the final checkpoint are still pending.
+    """
+
+    def __init__(self) -> None:
+        self._finished = self.must_test = self.must_save = False
+        self.used_at: Seconds = 0.0
+
+    def on_finished(self, now: Seconds) -> None:
+        self._finished = self.must_test = self.must_save = True
+        self.used_at = now
+
+    def can_stop(self, now: Seconds) -> bool:
+        """Return whether the trainer can be shut down to free its memory."""
+        return self._finished and not (self.must_test or self.must_save) and now - self.used_at >= QUIET_S
 
 
 class PeerView(Struct, frozen=True):

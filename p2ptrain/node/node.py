@@ -114,11 +114,8 @@ class Node(StrategyRunner):
         )
 
     def _view_peer(self, peer: PeerId, now: Seconds) -> PeerView:
-        contact, entry, record = (
-            self._membership.contact(peer),
-            self._reports.of(peer),
-            self._reputation.of(peer),
-        )
+        contact, entry = self._membership.contact(peer), self._reports.of(peer)
+        record = self._reputation.of(peer)
         error = "" if record.is_banned else self._membership.trouble(peer)
         report = entry.report.message if entry else None
         return PeerView(
@@ -330,13 +327,8 @@ class Node(StrategyRunner):
 
     def _on_checkpoint_timer(self) -> list[Effect]:
         """Save a checkpoint if anything may have changed."""
-        if (
-            self.state is State.TRAINING
-            or self.trainer_lifetime.must_save
-            or self._position[0] != self._saved_step
-        ):
-            return self._checkpoint()
-        return [schedule_checkpoint()]
+        is_unsaved = self.trainer_lifetime.must_save or self._position[0] != self._saved_step
+        return self._checkpoint() if is_unsaved or self.state is State.TRAINING else [schedule_checkpoint()]
 
     def _reason_now(self, now: Seconds) -> str:
         if self._reason:

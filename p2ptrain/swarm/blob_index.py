@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Drop, Effect, Fetch, Note
 from p2ptrain.protocol.inputs import TrainerReady
-from p2ptrain.protocol.types import BlobId, PeerId, Ref
+from p2ptrain.protocol.types import BlobId, PeerId, Ref, remember
 
 HOLDERS_MAX = 8
 """Sources remembered per blob. Only two are used at a time."""
@@ -79,9 +79,7 @@ class BlobIndex:
     def add_holder(self, blob: BlobId, peer: PeerId) -> None:
         holders = self._holders.get(blob)
         if holders is None:
-            self._holders[blob] = [peer]
-            if len(self._holders) > limits.REPORTS_MAX:
-                del self._holders[next(iter(self._holders))]
+            remember(self._holders, blob, [peer], limits.REPORTS_MAX)
         elif len(holders) < HOLDERS_MAX and peer not in holders:
             holders.append(peer)
 

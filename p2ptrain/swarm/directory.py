@@ -16,7 +16,7 @@ from msgspec import Struct
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.messages import BUCKETS_MAX, ID_BYTES, TAG_BYTES, Contact
 from p2ptrain.protocol.signed_envelope import Verified
-from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.protocol.types import PeerId, Seconds, remember
 
 RENEW_S: Seconds = 300.0
 """The interval at which members sign their contacts again, before 20 % jitter."""
@@ -242,9 +242,7 @@ class Directory:
     def _retire(self, record: ContactRecord) -> None:
         self._uncount(record)
         self._places = None
-        self._former[record.contact.sender] = record.contact
-        if len(self._former) > limits.PEERS_MAX:
-            del self._former[next(iter(self._former))]
+        remember(self._former, record.contact.sender, record.contact, limits.PEERS_MAX)
 
     def _uncount(self, record: ContactRecord) -> None:
         self._count -= 1

@@ -254,11 +254,7 @@ class Membership:
         if not new:
             return self._plumtree.on_duplicate(via) if message.carried else []
         records, effects = self._introduce(new, now)
-        return [
-            *effects,
-            *self._broadcast(records, via, now),
-            *(self._maintain_links(now) if effects else []),
-        ]
+        return effects + self._broadcast(records, via, now) + (self._maintain_links(now) if effects else [])
 
     def _on_graft(self, via: PeerId, graft: Graft, now: Seconds) -> list[Effect]:
         subjects = self._plumtree.on_graft(via, anti_entropy.split(graft.ids, ID_BYTES))

@@ -25,7 +25,7 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Dial, Effect, Hangup, Send, SetTimer
 from p2ptrain.protocol.messages import Link
 from p2ptrain.protocol.rate_limit import backoff
-from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.protocol.types import PeerId, Seconds, remember
 from p2ptrain.swarm.directory import Directory, SignedContact
 from p2ptrain.swarm.reputation import Reputation
 
@@ -403,10 +403,7 @@ class NeighbourSelection:
         return Dial(contact.sender, contact.message.addresses)
 
     def _wait(self, peer: PeerId, attempt: DialAttempt) -> None:
-        self._attempts.pop(peer, None)
-        self._attempts[peer] = attempt
-        if len(self._attempts) > limits.PEERS_MAX:
-            del self._attempts[next(iter(self._attempts))]
+        remember(self._attempts, peer, attempt, limits.PEERS_MAX)
 
     def _update_neighbours(self) -> None:
         linked = self.connected if self.is_mesh else {**self._dialled, **self._accepted}

@@ -11,7 +11,7 @@ from msgspec import Struct
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.messages import Offer, Report
 from p2ptrain.protocol.signed_envelope import Verified
-from p2ptrain.protocol.types import BlobId, PeerId, Seconds
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds, remember
 
 SignedReport = Verified[Report]
 BY_RANK, BY_AGE = attrgetter("rank"), attrgetter("seen")
@@ -87,19 +87,13 @@ class ReportStore:
         self._turn.pop(peer, None)
         if entry is None:
             return
-        self._forgotten.pop(peer, None)
-        self._forgotten[peer] = entry.report
-        if len(self._forgotten) > limits.REPORTS_MAX:
-            del self._forgotten[next(iter(self._forgotten))]
+        remember(self._forgotten, peer, entry.report, limits.REPORTS_MAX)
         if entry.report is self._best:
             self._find_best()
 
     def refute(self, blob: BlobId, loss: float) -> None:
         """Rank these weights no better than `loss`, whatever any present or future report claims."""
-        self._refuted.pop(blob, None)
-        self._refuted[blob] = loss
-        if len(self._refuted) > limits.REPORTS_MAX:
-            del self._refuted[next(iter(self._refuted))]
+        remember(self._refuted, blob, loss, limits.REPORTS_MAX)
         for author, entry in self._entries.items():
             if (offer := entry.report.message.offer) is not None and offer.blob == blob:
                 self._entries[author] = StoredReport(entry.report, entry.seen, self._rank(entry.report))

@@ -39,9 +39,11 @@ def test_the_page_survives_detaching_and_the_service(home: Home) -> None:
     assert home.call("unpublish", "--yes").code == 0
     home.start("start", "--started-by", "systemd")
     assert home.now().node.state == "serving"
-    assert json.loads(fetch(port, "/page.json")[1])["invite"] == ""
+    assert {fetch(port, path)[0] for path in ("/", "/page.json", f"/j/{facts['id']}")} == {410}
+    assert {fetch(port, path)[0] for path in ("/swarms.json", f"/j/{facts['id']}/entry-points")} == {200}
     local = urlsplit(home.call("page").out.splitlines()[0])
     assert [fetch(local.port, path)[0] for path in (local.path, "/")] == [200, 404]
+    assert json.loads(fetch(local.port, f"{local.path}page.json")[1])["invite"] == ""
 
 
 def test_errors_say_what_to_change(home: Home) -> None:

@@ -15,8 +15,16 @@ from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.host import peer_number
-from p2ptrain.swarm.credit.receipts import TOTAL, WEEKS_MAX, CreditRecord, Receipt, Tally, week_of
-from p2ptrain.swarm.credit.store import BOOTSTRAP_BYTES_MAX, CreditStore
+from p2ptrain.swarm.credit.records import (
+    BOOTSTRAP_BYTES_MAX,
+    TOTAL,
+    WEEKS_MAX,
+    CreditRecord,
+    CreditStore,
+    Receipt,
+    Tally,
+    week_of,
+)
 from tests.sim.credit import codec_of
 
 

@@ -34,8 +34,14 @@ from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
-from p2ptrain.swarm.credit.receipts import TOTAL, CreditRecord, ProvenRecord, Tally
-from p2ptrain.swarm.credit.store import BOOTSTRAP_BYTES_MAX, CreditStore
+from p2ptrain.swarm.credit.records import (
+    BOOTSTRAP_BYTES_MAX,
+    TOTAL,
+    CreditRecord,
+    CreditStore,
+    ProvenRecord,
+    Tally,
+)
 from p2ptrain.trainer.process.messages import LabelledImage
 from tests.daemon.helpers import Home, free_port, until
 from tests.net.conftest import Node

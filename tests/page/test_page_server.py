@@ -41,6 +41,13 @@ def test_hostile_text_changes_no_element(text: str, image: bytes | None) -> None
     assert not any(b"\n" in event for event in render(facts)[1])
 
 
+def test_visitors_learn_that_training_has_finished_before_they_join() -> None:
+    facts = facts_with("plain")
+    assert "finished" not in html(facts)
+    finished = html(replace(facts, progress=replace(facts.progress, is_finished=True)))
+    assert all("finished" in part for part in finished.split('id="join"'))
+
+
 def test_only_small_jpegs_are_shown() -> None:
     assert "<img" in html(facts_with("plain", image=jpeg()))
     for image in (b"", b"<svg onload=alert(1)>", jpeg(400), jpeg()[:40]):

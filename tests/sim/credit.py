@@ -29,7 +29,8 @@ from p2ptrain.sim.scenario import Scenario, build, gc_disabled
 from p2ptrain.sim.world import World
 from p2ptrain.swarm.credit import CreditRow, Figures
 from p2ptrain.swarm.credit.collector import CreditCollector, ReceiptBook, SavedCredit
-from p2ptrain.swarm.credit.receipts import (
+from p2ptrain.swarm.credit.records import (
+    BOOTSTRAP_BYTES_MAX,
     FIRST_MONDAY_S,
     NOTHING,
     RECEIPTS_MAX,
@@ -37,11 +38,11 @@ from p2ptrain.swarm.credit.receipts import (
     WEEK_S,
     CreditCodec,
     CreditRecord,
+    CreditStore,
     Receipt,
     Tally,
     week_of,
 )
-from p2ptrain.swarm.credit.store import BOOTSTRAP_BYTES_MAX, CreditStore
 
 STRATEGIES = (
     "gossip",

@@ -27,7 +27,7 @@ SCRIPTS = ("page.js", "lean-qr.js")
 JPEG_START, JPEG_PREAMBLE, JPEG_FRAME = b"\xff\xd8", (b"\xff\xe0", b"\xff\xdb"), b"\xff\xc0"
 """The markers SOI, APP0 and DQT, and SOF0, whose segment holds the height and width."""
 
-LIVE_SECTIONS = ("intro", "figures", "sample", "progress", "members", "model")
+LIVE_SECTIONS = ("intro", "figures", "sample", "progress", "members", "terms", "model")
 """The template's blocks that the stream keeps up to date."""
 
 

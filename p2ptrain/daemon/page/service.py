@@ -1,6 +1,4 @@
-"""Connects the page to a daemon.
-
-Spreads summaries between neighbours.
+"""Connects the page to a daemon, and spreads summaries between neighbours.
 
 POST /v1/summaries    a `SummaryExchange` -> another, with what the sender lacks; 404 if there is no page
 """
@@ -44,7 +42,7 @@ from p2ptrain.net.members.swarm_list import own_list
 from p2ptrain.net.members.swarm_state import Profile
 from p2ptrain.net.reach.client import ask, read_body
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.net.trust.identity import Identity
+from p2ptrain.net.trust.identity import Identity, write_private
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import InviteError, P2PTrainError, RemoteProtocolError, UnreachableError
 from p2ptrain.protocol.rate_limit import Buckets
@@ -58,6 +56,22 @@ REQUESTS_PER_S, REQUESTS_BURST = 0.5, 8
 
 AGAIN_S: Seconds = 600.0
 """A neighbour is asked this often even if nothing has changed here (guess)."""
+
+FILE = "summaries"
+PUBLISHED_FILE = "published"
+"""Marks a swarm that has had a profile. If it has none now, its founder has unpublished it."""
+
+TICK_S: Seconds = 5.0
+"""A node starts at most one exchange of summaries in this time."""
+
+ROWS_MAX = 50
+"""More members would make the page long and slow. Every member still has a badge."""
+
+NOT_FOUND = WebResource(b"There is no such page here. Is the link complete?\n", "text/plain", 404)
+UNPUBLISHED = WebResource(
+    b"This swarm is no longer public. A private invite still works.\n", "text/plain", 410
+)
+
 
 _INVALID = (msgspec.DecodeError, RecursionError, RemoteProtocolError)
 Digests = tuple[Annotated[bytes, Meta(max_length=DIGEST_BYTES)], ...]
@@ -153,17 +167,6 @@ class SummaryGossip:
         return SummaryExchange(self._digests(), lacking, self.shows_page)
 
 
-FILE = "summaries"
-
-TICK_S: Seconds = 5.0
-"""A node starts at most one exchange of summaries in this time."""
-
-ROWS_MAX = 50
-"""More members would make the page long and slow. Every member still has a badge."""
-
-NOT_FOUND = WebResource(b"There is no such page here. Is the link complete?\n", "text/plain", 404)
-
-
 class SwarmPage:
     """Keeps and spreads the summaries, and serves the page if the user wants it.
 
@@ -176,6 +179,8 @@ class SwarmPage:
         self._manifest = folder.manifest()
         self._store = SummaryStore(folder.path / FILE, network.membership, network.manager.revokes)
         self._gossip = SummaryGossip(self._store, lambda: network.manager.state.profile is not None)
+        self._marker = folder.path / PUBLISHED_FILE
+        self._was_published = self._marker.exists()
         self._servers: list[PageServer] = []
         self._preview_url = ""
         network.extra_routes.extend(self._gossip.routes())
@@ -213,6 +218,7 @@ class SwarmPage:
         """Keep the summaries up to date until cancelled."""
         while True:
             await asyncio.sleep(TICK_S)
+            self._note_profile()
             if self._gossip.is_active:
                 await self._writer.update(int(wall_clock().timestamp()), may_sign=self._gossip.has_exchanged)
                 await self._gossip.exchange(self._network.transport)
@@ -224,6 +230,12 @@ class SwarmPage:
             await server.close()
         self._store.save()
 
+    def _note_profile(self) -> None:
+        if self._network.manager.state.profile is not None and not self._was_published:
+            self._was_published = True
+            with suppress(OSError):  # the resource policy reports a full disk
+                write_private(self._marker, b"")
+
     def _start(self, server: PageServer, host: str, port: int) -> None:
         self._site()  # the first build is slow, and no visitor should wait for it
         server.start(host, port)
@@ -233,6 +245,7 @@ class SwarmPage:
     def _site(self, *, is_preview: bool = False) -> WebSite:
         from p2ptrain.daemon.page import content  # most daemons never need Jinja
 
+        self._note_profile()
         manifest, membership, state = self._manifest, self._network.membership, self._network.manager.state
         profile, credit = state.profile or Profile(), self._parts.credit.table()
         progress = self._progress(profile)
@@ -257,17 +270,20 @@ class SwarmPage:
             progress=progress,
             sample_by=next(map(short, senders), "") if progress.sample else "",
         )
-        replies, events = content.render(facts, is_preview=is_preview)
         entry_points = self._network.entry_points()
         bodies = {f"/j/{facts.id}/entry-points": encode_entry_points(entry_points, facts.invite)}
         if state.listing:
             bodies["/swarms.json"] = own_list(
                 self._identity, state.listing, wall_clock(), facts.online, entry_points
             )
-        replies |= {path: WebResource(body, "application/json") for path, body in bodies.items()}
-        return WebSite(
-            lambda path: replies.get(path) or self._badge(path), events, content.security_headers()
-        )
+        replies = {path: WebResource(body, "application/json") for path, body in bodies.items()}
+        headers = content.security_headers()
+        if self._was_published and state.profile is None and not is_preview:
+            # Private links still need the entry points, and lists need the withdrawal.
+            return WebSite(lambda path: replies.get(path, UNPUBLISHED), (b'{"gone":true}',), headers)
+        pages, events = content.render(facts, is_preview=is_preview)
+        replies |= pages
+        return WebSite(lambda path: replies.get(path) or self._badge(path), events, headers)
 
     def _progress(self, profile: Profile) -> AgreedProgress:
         summaries = [one.summary for one in self._store.held]

@@ -1,6 +1,6 @@
-"""Combines the witnesses' summaries by taking medians. All lists hold the most senior witness first.
+"""Members' signed accounts of the training, the few that every node keeps, and their consensus.
 
-A member's signed account of the swarm's training, and the few such accounts that every node keeps.
+All lists hold the most senior witness first. A signed summary is:
 
 0  64 the author's signature over `SUMMARY_DOMAIN`, the swarm id and the rest
 64   … a `TrainingSummary` as msgpack
@@ -47,6 +47,13 @@ EPOCH_S = 2048
 
 CLOCK_AHEAD_S = 300
 """How far an author's clock may be ahead (guess)."""
+
+SIGN_EVERY_S = (16, 512)
+"""A young swarm changes quickly, while an old one should cost little traffic (guess)."""
+
+SPREAD_S = 60
+"""The time for a summary to cross the swarm (guess)."""
+
 
 DIGEST_BYTES = 8
 UnixTime = Annotated[int, Meta(ge=0, lt=1 << 34)]
@@ -178,12 +185,6 @@ class SummaryStore:
             return SignedSummary(author, summary, raw)
         return None
 
-
-SIGN_EVERY_S = (16, 512)
-"""A young swarm changes quickly, while an old one should cost little traffic (guess)."""
-
-SPREAD_S = 60
-"""The time for a summary to cross the swarm (guess)."""
 
 N = TypeVar("N", int, float)
 Curve = Sequence[CurvePoint]

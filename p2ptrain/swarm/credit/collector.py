@@ -17,7 +17,7 @@ from p2ptrain.protocol.inputs import Input, PeerDown
 from p2ptrain.protocol.messages import Natural
 from p2ptrain.protocol.types import PeerId, Seconds, peer_text, remember, short
 from p2ptrain.swarm.credit import OwnCredit
-from p2ptrain.swarm.credit.receipts import (
+from p2ptrain.swarm.credit.records import (
     NOTHING,
     QUORUM,
     RECEIPTS_MAX,
@@ -28,6 +28,7 @@ from p2ptrain.swarm.credit.receipts import (
     Counts,
     CreditCodec,
     CreditRecord,
+    CreditStore,
     CreditTransfer,
     ProvenRecord,
     Receipt,
@@ -36,7 +37,6 @@ from p2ptrain.swarm.credit.receipts import (
     is_kept,
     week_of,
 )
-from p2ptrain.swarm.credit.store import CreditStore
 from p2ptrain.swarm.credit.witness import TRACKED_MAX, Debt, Witness, WorkMeter
 
 HELD_MAX = 16

@@ -6,6 +6,7 @@ or are published as part of a result, so strategies need no code for credit.
 
 import math
 from collections.abc import Callable, Iterable
+from itertools import chain
 from typing import Any, NamedTuple
 
 from msgspec import Struct
@@ -14,7 +15,7 @@ from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Adopt, Combine, Effect, Fetch, Note, Publish, Reduce, Stage
 from p2ptrain.protocol.messages import News
 from p2ptrain.protocol.types import OWN, PeerId, Ref, Seconds, remember
-from p2ptrain.swarm.credit.receipts import (
+from p2ptrain.swarm.credit.records import (
     FIGURE_MAX,
     FIRST_MONDAY_S,
     NOTHING,
@@ -213,7 +214,7 @@ class Witness:
         if last is None or last.origin != proven.origin:
             last = LastReceipt(proven.origin, now, {})
         debt = meter.debts.pop(peer, Debt())
-        periods = sorted({TOTAL, week}.union(*proven.signed.values()))
+        periods = sorted(dict.fromkeys(chain((TOTAL, week), *proven.signed.values())))
         tallies = {one: baseline(proven.signed, meter.me, one) for one in periods if is_kept(one, week)}
         own = last.tallies.get(TOTAL, NOTHING)
         allowed_ms = max(own.allowed_ms, tallies[TOTAL].allowed_ms)

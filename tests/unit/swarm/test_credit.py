@@ -16,8 +16,17 @@ from p2ptrain.protocol.types import OWN, PeerId, peer_text
 from p2ptrain.sim.host import peer_number
 from p2ptrain.swarm.credit import CreditRow, Figures
 from p2ptrain.swarm.credit.collector import CreditCollector, ReceiptBook, SavedCredit
-from p2ptrain.swarm.credit.receipts import TOTAL, WEEK_S, CreditRecord, Receipt, Tally, week_of
-from p2ptrain.swarm.credit.store import CreditStore, StoreChanges, week_name
+from p2ptrain.swarm.credit.records import (
+    TOTAL,
+    WEEK_S,
+    CreditRecord,
+    CreditStore,
+    Receipt,
+    StoreChanges,
+    Tally,
+    week_name,
+    week_of,
+)
 from tests.sim.credit import HUGE, MONDAY, STRANGERS, codec_of
 
 PEERS = ME, A, B, C, D, E, F = [peer_number(number) for number in range(7)]
@@ -162,6 +171,15 @@ def test_a_lying_witness_neither_stops_the_clock_nor_adds_more_than_was_seen_or_
     swarm.members[ME].book.take(D, receipt(D, ME, Tally(*[2**53] * 4)), MONDAY)
     total = swarm.work(2000, A, B, C).total
     assert (total.training_s, total.online_s, total.served_bytes) == (2100, 2100, 1000)
+
+
+def test_rounds_between_full_ones_ask_only_the_deciding_witnesses() -> None:
+    swarm, connected = Swarm(), [A, B, C, D, E]
+    member = swarm.members[ME]
+    swarm.work(100, *member.round(0, connected))
+    member.on_notice(100, F, False)
+    assert len(member.round(100, connected)) == 3
+    assert set(member.round(300, connected)) == {*connected, F}
 
 
 def test_a_pair_continues_after_a_reconnection() -> None:

@@ -58,7 +58,8 @@ function enableCopy(button, text) {
   });
 }
 
-function update({ section, html, invite }) {
+function update({ section, html, invite, gone }) {
+  if (gone) location.reload();
   if (invite !== undefined && invite !== join.dataset.invite) {
     join.dataset.invite = invite;
     showInvite();
