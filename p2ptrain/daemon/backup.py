@@ -5,6 +5,7 @@ Weights are not included: other members have them, and `p2ptrain export` saves t
 
 import re
 import zipfile
+import zlib
 from collections.abc import Iterator
 from io import BytesIO
 from pathlib import Path
@@ -75,7 +76,7 @@ def restore(home: Home, file: Path) -> int:
     try:
         files = dict(_read_archive(file))
         identity = files[IDENTITY]
-    except (zipfile.BadZipFile, KeyError, OSError, ValueError) as error:
+    except (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, KeyError, OSError, ValueError) as error:
         raise ConfigError(
             f"{file} is not a p2ptrain backup: {error}", "`p2ptrain identity backup` creates one"
         ) from None

@@ -20,7 +20,7 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, RemoteProtocolError
 from p2ptrain.protocol.messages import Contact, Message
 from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Verified, sender_of
-from p2ptrain.protocol.types import PeerId, Seconds, clean, peer_from_text, peer_text, short
+from p2ptrain.protocol.types import PeerId, Seconds, clean, peer_from_text, peer_text, remember, short
 
 CLOCK_CHECK_EVERY_S: Seconds = 10.0
 """How often to recheck a wrong clock, and then to retry known members (guess)."""
@@ -37,10 +37,11 @@ class _FormerMemberVerifier(SwarmVerifier):
         return True
 
 
-def former_contacts(folder: SwarmFolder) -> dict[PeerId, Contact]:
-    """Read the saved contacts even if they have expired. They are only addresses: TLS checks membership."""
+def saved_contacts(folder: SwarmFolder, *, expired: bool = False) -> dict[PeerId, Contact]:
+    """Read the contacts, oldest first. Even `expired` ones are safe to dial, since TLS checks membership."""
     own, found = folder.membership(), {}
-    opener = Opener(_FormerMemberVerifier(own.root, lambda _: False), own.swarm, MessageCodec())
+    verifier = _FormerMemberVerifier if expired else SwarmVerifier
+    opener = Opener(verifier(own.root, lambda _: False), own.swarm, MessageCodec())
     for raw in folder.contacts():
         with suppress(RemoteProtocolError):
             if isinstance(contact := opener.open_statement(raw).message, Contact):
@@ -71,10 +72,7 @@ class ContactBook:
 
     def remember(self, peer: PeerId, raw: bytes) -> None:
         """Store a peer's contact. If the book is full, evict the least recently updated one."""
-        self._raw.pop(peer, None)
-        self._raw[peer] = raw
-        if len(self._raw) > limits.PEERS_MAX:
-            del self._raw[next(iter(self._raw))]
+        remember(self._raw, peer, raw, limits.PEERS_MAX)
         self._changed.set()
 
     def forget(self, peer: PeerId) -> None:
@@ -107,10 +105,7 @@ class ContactBook:
 
     def all(self) -> Iterator[tuple[PeerId, Contact]]:
         """Yield the contacts that are currently valid."""
-        for peer in list(self._raw):
-            contact = self.of(peer)
-            if contact is not None:
-                yield peer, contact
+        return ((peer, contact) for peer in list(self._raw) if (contact := self.of(peer)))
 
     def some(self, wanted: Callable[[Contact], bool], limit: int) -> list[tuple[PeerId, Contact]]:
         """Return up to `limit` matching contacts."""
@@ -236,8 +231,7 @@ class PeerBook:
 
 def find_member(folder: SwarmFolder, text: str) -> PeerId:
     """Return the known peer with this id prefix. Raise ConfigError if there is no unique match."""
-    admission = folder.admission()
-    known = set(admission.book.members) if admission else set()
+    known = set(folder.admitted().members)
     known |= {peer_text(sender_of(raw)) for raw in folder.contacts()}
     tally = folder.tally()
     known |= {peer_text(peer) for peer in (*folder.swarm_state().revoked, *tally.revoked, *tally.owners)}

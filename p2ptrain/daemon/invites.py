@@ -3,10 +3,8 @@
 The list is stored next to the root key, without the invites' secrets. Use counts are in the admission book.
 """
 
-import ipaddress
 import secrets
-from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Sequence
 from datetime import UTC, datetime, timedelta
 from itertools import zip_longest
 from typing import Annotated
@@ -14,9 +12,10 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, Struct
 
+from p2ptrain.daemon.contacts import saved_contacts
 from p2ptrain.daemon.owners import cast_vote, is_owner
 from p2ptrain.daemon.swarms import SwarmFolder
-from p2ptrain.net.addresses import VIA, parse_address
+from p2ptrain.net.addresses import VIA, address_or_none, is_public
 from p2ptrain.net.members.invite import (
     NO_COUNT,
     NO_END,
@@ -30,12 +29,11 @@ from p2ptrain.net.members.invite import (
 )
 from p2ptrain.net.members.succession import Motion, VoteAction
 from p2ptrain.net.members.swarm_state import SwarmState
-from p2ptrain.net.trust.certificates import Role, SwarmVerifier, wall_clock
+from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import read_private, write_private
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.errors import ConfigError, RemoteProtocolError
+from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.messages import Contact
-from p2ptrain.protocol.signed_envelope import MessageCodec, Opener
 from p2ptrain.protocol.types import PeerId, short
 
 INVITES_MAX = 1024
@@ -119,12 +117,9 @@ class Invites:
 
     def listed(self, now: datetime) -> list[InviteView]:
         """Return all invites, newest first."""
-        admission = self._folder.admission(issuer=self._folder.standby())
-        used = {record.key: admission.book.uses(record.key) if admission else 0 for record in self._all()}
-        revoked = self._revoked()
-        return [
-            _view(record, used[record.key], record.key in revoked, now) for record in reversed(self._all())
-        ]
+        book = self._folder.admitted()
+        revoked = {*self._folder.swarm_state().invites, *self._folder.tally().withdrawn}
+        return [_view(one, book.uses(one.key), one.key in revoked, now) for one in reversed(self._all())]
 
     def revoke(self, text: str) -> str:
         """Revoke an invite, given its id prefix or full text, and return its id.
@@ -154,9 +149,6 @@ class Invites:
         problem = "more than one invite's" if found else "no invite's"
         raise ConfigError(f"{problem} id begins with `{text}`", "`p2ptrain invite list` shows them")
 
-    def _revoked(self) -> frozenset[bytes]:
-        return frozenset((*self._folder.swarm_state().invites, *self._folder.tally().withdrawn))
-
     def _all(self) -> list[InviteRecord]:
         if not self._path.exists():
             return []
@@ -177,7 +169,7 @@ def entry_points(
     `here` and `addresses` describe this node. Issuers in `absent` are known to be offline and come last.
     """
     own = here, Contact(b"", tuple(addresses))
-    return choose_entry_points(folder.swarm_state(), own, _saved_contacts(folder), absent)
+    return choose_entry_points(folder.swarm_state(), own, reversed(saved_contacts(folder).items()), absent)
 
 
 def choose_entry_points(
@@ -188,57 +180,32 @@ def choose_entry_points(
 ) -> tuple[EntryPoint, ...]:
     """Choose among the members that admit or forward: issuers, bootstraps and, under succession, all."""
     named = {*state.delegates, *(state.succession.owners if state.succession else ())}
-    issuers = [_Issuer(own[0], own[1].addresses, own[1].trains, mine=True)]
-    issuers += [
-        _Issuer(peer, contact.addresses, contact.trains)
+    me, contacts = own[0], dict([own])
+    contacts |= {
+        peer: contact
         for peer, contact in others
-        if (state.succession or peer in named or not contact.trains) and peer not in (own[0], *state.peers)
-    ]
+        if (state.succession or peer in named or not contact.trains) and peer not in (me, *state.peers)
+    }
+
+    def obstacles(peer: PeerId) -> tuple[bool, bool]:
+        """Return whether it is offline, and whether it needs a relay, which non-members cannot use."""
+        return peer in absent, any(text.startswith(VIA) for text in contacts[peer].addresses)
+
     # Any member can claim to be a bootstrap, which must not crowd out this node and those the founder named.
-    issuers.sort(
-        key=lambda one: (not one.mine, one.peer in absent, one.is_relayed, one.peer not in named, one.trains)
+    peers = sorted(
+        contacts, key=lambda one: (one != me, obstacles(one), one not in named, contacts[one].trains)
     )
-    issuers = sorted(
-        issuers[: limits.ADDRESSES_MAX],
-        key=lambda one: (one.peer in absent, one.is_relayed, one.trains, not one.mine),
-    )
-    found = [_entry_points_of(issuer) for issuer in issuers]
+    peers = sorted(peers[: limits.ADDRESSES_MAX], key=lambda one: (obstacles(one), contacts[one].trains))
+    found = [_entry_points_of(peer, contacts[peer]) for peer in peers]
     interleaved = [entry for turn in zip_longest(*found) for entry in turn if entry is not None]
     chosen = interleaved[: limits.ADDRESSES_MAX]
     return tuple(entry for entries in found for entry in entries if entry in chosen)
 
 
-class _Issuer(Struct, frozen=True):
-    peer: PeerId
-    addresses: tuple[str, ...]
-    trains: bool
-    mine: bool = False
-
-    @property
-    def is_relayed(self) -> bool:
-        """Whether it is reachable only through a relay, which non-members cannot use."""
-        return any(text.startswith(VIA) for text in self.addresses)
-
-
-def _saved_contacts(folder: SwarmFolder) -> Iterator[tuple[PeerId, Contact]]:
-    """Yield the valid contacts, newest first."""
-    membership = folder.membership()
-    opener = Opener(SwarmVerifier(membership.root, lambda _: False), membership.swarm, MessageCodec())
-    for raw in reversed(folder.contacts()):
-        with suppress(RemoteProtocolError):
-            contact = opener.open_statement(raw)
-            if isinstance(contact.message, Contact):
-                yield contact.sender, contact.message
-
-
-def _entry_points_of(issuer: _Issuer) -> list[EntryPoint]:
-    """Return an issuer's addresses, public ones first."""
-    found = []
-    for text in issuer.addresses:
-        with suppress(ValueError):
-            found.append(parse_address(text))
-    found.sort(key=lambda address: not ipaddress.ip_address(address.host).is_global)
-    return [EntryPoint(*address, issuer.peer) for address in found]
+def _entry_points_of(peer: PeerId, contact: Contact) -> list[EntryPoint]:
+    """Return a member's addresses, public ones first."""
+    found = [EntryPoint(*address, peer) for address in map(address_or_none, contact.addresses) if address]
+    return sorted(found, key=lambda entry: not is_public(entry.host))
 
 
 def _view(record: InviteRecord, used: int, revoked: bool, now: datetime) -> InviteView:

@@ -2,7 +2,7 @@
 
 import asyncio
 import ipaddress
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -16,38 +16,27 @@ from p2ptrain.daemon.logs import logger, nickname
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.addresses import Address, Interface, usable_interfaces
 from p2ptrain.net.channel.sockets import Background
-from p2ptrain.net.members.admission import Admission, JoinRefusedError, Refusal, Welcome
+from p2ptrain.net.members.admission import JoinRefusedError, Refusal, Welcome
+from p2ptrain.net.members.join import JoinServer
 from p2ptrain.net.members.join_request import Applicant, JoinRequestServer
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import Role
-from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ControlError, P2PTrainError
 from p2ptrain.protocol.types import PeerId, SwarmId, peer_text
 
 if TYPE_CHECKING:
-    from p2ptrain.net.lan import LanDiscovery, SwarmListing
+    from p2ptrain.net.lan import LanDiscovery
 
 
 class JoinApproval:
-    """Holds join requests until the user approves them.
-
-    Args:
-        admission: returns None while this node cannot admit members.
-        introductions: returns signed contacts for a new member, most likely to be online first.
-    """
+    """Holds join requests until the user approves them."""
 
     def __init__(
-        self,
-        here: PeerId,
-        folder: SwarmFolder,
-        admission: Callable[[], Admission | None],
-        refused: Callable[[PeerId], bool],
-        introductions: Callable[[], Sequence[bytes]],
+        self, here: PeerId, folder: SwarmFolder, server: JoinServer, refused: Callable[[PeerId], bool]
     ) -> None:
         self._folder = folder
-        self._admission = admission
+        self._server = server
         self._refused = refused
-        self._introductions = introductions
         self._applicants = JoinRequestServer(here, self._welcome, self.is_open, self._log_request)
 
     def routes(self) -> list[web.RouteDef]:
@@ -55,7 +44,7 @@ class JoinApproval:
 
     def is_open(self) -> bool:
         """Return whether the swarm is visible to non-members and this node can admit them."""
-        return self._folder.visible and self._admission() is not None
+        return self._folder.visible and self._server.admission is not None
 
     def requests(self) -> Requests:
         now = asyncio.get_running_loop().time()
@@ -85,22 +74,20 @@ class JoinApproval:
         )
 
     def _welcome(self, peer: PeerId) -> Welcome:
-        admission = self._admission()
+        admission = self._server.admission
         if admission is None or self._refused(peer):
             raise JoinRefusedError(Refusal.REVOKED)
-        record = self._folder.record()
-        contacts = tuple(self._introductions())[: limits.CONTACTS_PER_MESSAGE_MAX]
         try:
-            membership = admission.enroll(peer, Role.MEMBER)
+            return self._server.welcome(admission.enroll(peer, Role.MEMBER))
         except P2PTrainError as error:
             logger.warning("%s could not be admitted: %s", nickname(peer), error.message)
             raise
-        return Welcome(membership, record.manifest, record.manifest_signature, contacts)
 
 
 def interfaces_of(config: NetworkSettings) -> tuple[Interface, ...]:
     """Return the interfaces that the settings allow for local discovery."""
-    return usable_interfaces(str(ipaddress.ip_address(config.listen)) if config.listen else "")
+    ip = ipaddress.ip_address(config.listen or "::")
+    return usable_interfaces("" if ip.is_unspecified else str(ip))
 
 
 class LanService:
@@ -121,6 +108,7 @@ class LanService:
         is_visible: Callable[[], bool],
     ) -> None:
         self._config = config
+        self._is_loopback = bool(config.listen) and ipaddress.ip_address(config.listen).is_loopback
         self._title = title
         self._is_visible = is_visible
         self._swarm = swarm
@@ -154,7 +142,7 @@ class LanService:
         """Start discovery. The transport must already be listening."""
         if not self._config.lan or self._is_loopback:
             return
-        from p2ptrain.net.lan import LanDiscovery  # zeroconf takes 4 MB
+        from p2ptrain.net.lan import LanDiscovery, SwarmListing  # zeroconf takes 4 MB
 
         self._lan = LanDiscovery(
             self._swarm,
@@ -163,7 +151,7 @@ class LanService:
             self._transport.meet,
             partial(logger.info, "local network: %s"),
             interfaces=partial(interfaces_of, self._config),
-            visible=self._announcement,
+            visible=lambda: SwarmListing(*self._title) if self._is_visible() else None,
         )
         self._background.start(self._lan.run())
 
@@ -174,13 +162,3 @@ class LanService:
     async def close(self) -> None:
         """Wait until the announcement is withdrawn, which takes 0.3 s."""
         await self._background.cancel()
-
-    def _announcement(self) -> "SwarmListing | None":
-        from p2ptrain.net.lan import SwarmListing
-
-        return SwarmListing(*self._title) if self._is_visible() else None
-
-    @property
-    def _is_loopback(self) -> bool:
-        listen = self._config.listen
-        return bool(listen) and ipaddress.ip_address(listen).is_loopback

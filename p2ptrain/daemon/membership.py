@@ -13,10 +13,18 @@ from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.stewardship import Stewardship
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.channel.server import JOIN_PATH
-from p2ptrain.net.members.admission import Admission, AdmissionBook, JoinRefusedError, Refusal, check_request
-from p2ptrain.net.members.forwarding import ISSUERS_MAX, forward_request
-from p2ptrain.net.members.join import WELCOME_BYTES_MAX, JoinServer
-from p2ptrain.net.members.renewal import RENEWAL_CHECK_S, RenewalServer, Renewer, ask_for_renewal
+from p2ptrain.net.channel.sockets import wait_for_event
+from p2ptrain.net.members.admission import (
+    Admission,
+    AdmissionBook,
+    JoinRefusedError,
+    ProvedRequest,
+    Refusal,
+    check_request,
+    is_public_request,
+)
+from p2ptrain.net.members.join import ISSUERS_MAX, WELCOME_BYTES_MAX, JoinServer, ask_issuer, forward_request
+from p2ptrain.net.members.renewal import RENEWAL_CHECK_S, Renewer
 from p2ptrain.net.members.state_gossip import StateGossip
 from p2ptrain.net.members.swarm_state import SwarmState, SwarmStateStore
 from p2ptrain.net.reach.client import TURNED_AWAY, ask
@@ -24,8 +32,8 @@ from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.authority import Issuer, Root, is_ahead, is_due
 from p2ptrain.net.trust.certificates import Clock, Membership, Role, check_member, read_chain, wall_clock
 from p2ptrain.net.trust.identity import Identity
-from p2ptrain.protocol.errors import ConfigError, Offence, P2PTrainError
-from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text, short
+from p2ptrain.protocol.errors import ConfigError, Offence, P2PTrainError, RemoteProtocolError
+from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text, remember, short
 
 REVOKED = "the swarm revoked this membership"
 """The close reason sent to a revoked peer. Peers match on this text."""
@@ -63,10 +71,11 @@ class IssuerRole:
         slots: Callable[[], Iterable[int]],
         refused: Callable[[PeerId], bool],
         clock: Clock,
-        stewardship: Stewardship | None = None,
+        stewardship: Stewardship,
     ) -> None:
         self._stewardship = stewardship
         self.admission: Admission | None = None
+        self._admission: Admission | None = None
         self.decided: Callable[[], object] = lambda: None
         self._folder = folder
         self._identity = identity
@@ -81,19 +90,24 @@ class IssuerRole:
     def refresh(self) -> None:
         """Apply the current swarm state."""
         issuer = self._own or self._delegated()
-        standby = self._stewardship.issuer if self._stewardship and not self._own else None
+        standby = self._stewardship.issuer if not self._own else None
         if standby and (issuer is None or is_due(issuer.certificate, self._clock())):
             issuer = standby
-        if issuer is None:
-            self.admission = None
-        elif self.admission is None:
-            self.admission = self._folder.admission(
-                self._refused, self.is_withdrawn, self._slots, issuer, self._promote
-            )
-            assert self.admission is not None
-            self.admission.voted = self.is_voted
-        else:
-            self.admission.issuer = issuer
+        self.admission = self.admission_by(issuer) if issuer else None
+
+    def admission_by(self, issuer: Issuer) -> Admission:
+        """Return this node's admission with this issuer. Its book and rates outlast a change of issuer."""
+        self._admission = self._admission or Admission(
+            issuer,
+            self._folder.admitted(),
+            self._save_book,
+            self._refused,
+            withdrawn=self.is_withdrawn,
+            taken=self._slots,
+            voted=self.is_voted,
+        )
+        self._admission.issuer = issuer
+        return self._admission
 
     def renew_due(self) -> None:
         """Renew the issuer certificates that are due. This needs the root key."""
@@ -113,8 +127,9 @@ class IssuerRole:
             logger.info("the right to admit members was renewed until %s", f"{self._own.expires:%Y-%m-%d}")
         self._delegate(root, [peer for peer, one in self._state().delegates.items() if needs_renewal(one)])
 
-    def _promote(self, book: AdmissionBook) -> None:
-        """Delegate to members that joined with an issuer invite. A certificate's role is no proof of one."""
+    def _save_book(self, book: AdmissionBook) -> None:
+        """Also delegate to members that used an issuer invite. A certificate's role is no proof of one."""
+        self._folder.save_admitted(book)
         root = self._folder.root()
         if root is None:
             return
@@ -144,11 +159,10 @@ class IssuerRole:
         return Issuer.delegated(self._identity, certificate, self._folder.membership().root)
 
     def is_withdrawn(self, invite: bytes) -> bool:
-        by_owners = self._stewardship is not None and invite in self._stewardship.tally.withdrawn
-        return by_owners or invite in self._state().invites
+        return invite in self._stewardship.tally.withdrawn or invite in self._state().invites
 
     def is_voted(self, digest: bytes) -> bool:
-        return self._stewardship is not None and digest in self._stewardship.tally.invites
+        return digest in self._stewardship.tally.invites
 
     def _warn(self) -> None:
         admission = self.admission
@@ -170,12 +184,9 @@ class Rejections:
         self._claims_revoked.clear()
 
     def on_disconnect(self, peer: PeerId, reason: str) -> None:
-        if REVOKED in reason:
-            self._claims_revoked[peer] = True
-        elif TURNED_AWAY in reason:
-            self._claims_revoked.setdefault(peer, False)
-        if len(self._claims_revoked) > REMEMBERED_MAX:
-            del self._claims_revoked[next(iter(self._claims_revoked))]
+        if REVOKED in reason or TURNED_AWAY in reason:
+            claims = REVOKED in reason or self._claims_revoked.get(peer, False)
+            remember(self._claims_revoked, peer, claims, REMEMBERED_MAX)
 
     @property
     def summary(self) -> str:
@@ -210,7 +221,6 @@ class MembershipManager:
         on_revoked: Callable[[PeerId], None],
         offended: Callable[[PeerId, Offence, str], None],
         refused: Callable[[PeerId], bool],
-        clock: Clock = wall_clock,
     ) -> None:
         self._transport: Transport
         self._join_server: JoinServer
@@ -220,25 +230,21 @@ class MembershipManager:
         self._claim = folder.claim()
         self._certificates = certificates
         self._renewed = renewed
-        self._clock = clock
         own = folder.membership()
-        self._renewer = Renewer(
-            own, self._issuers, self._request_renewal, self._on_renewal, logger.info, clock
-        )
+        self._renewer = Renewer(own, self._issuers, self._request_renewal, self._on_renewal, logger.info)
         self._on_revoked = on_revoked
         self._state_store = SwarmStateStore(
             own.root_key, folder.state(), self._save_state, self._state_changed
         )
-        self.stewardship = Stewardship(folder, identity, lambda: self.state, offended, clock)
+        self.stewardship = Stewardship(folder, identity, lambda: self.state, offended)
         self.stewardship.changed, self.stewardship.decided = self._apply_decisions, self.reload
         self._known_revoked = self._state_store.revoked | self.stewardship.tally.revoked
         self._is_bootstrap = False
         self._state_gossip = StateGossip(self._state_store, offended)
         self._issuer_role = IssuerRole(
-            folder, identity, lambda: self.state, self._slots, refused, clock, self.stewardship
+            folder, identity, lambda: self.state, self._slots, refused, wall_clock, self.stewardship
         )
         self._issuer_role.decided = self.reload
-        self._renewal_server = RenewalServer(self.admission)
         self._wake = asyncio.Event()
         self.changed = asyncio.Event()
         self._rejections = Rejections()
@@ -249,20 +255,21 @@ class MembershipManager:
         return self._issuer_role.admission
 
     def routes(self) -> list[web.RouteDef]:
-        return [*self._renewal_server.routes(), *self._state_gossip.routes(), *self.stewardship.routes()]
+        return [*self._state_gossip.routes(), *self.stewardship.routes()]
 
     def attach(self, transport: Transport, join_server: JoinServer, *, is_bootstrap: bool) -> None:
         """Finish construction. Call this before using the network."""
-        self._transport = self._state_gossip.line = self.stewardship.line = transport
+        self._transport = self._state_gossip.transport = self.stewardship.transport = transport
         transport.state_name = lambda: self._state_gossip.name
         self._join_server, self._is_bootstrap = join_server, is_bootstrap
+        join_server.stand_in = self._stand_in
         join_server.state = lambda: self._state_store.raw
         self._update_admission()
 
     async def run(self) -> None:
         """Keep certificates and the swarm state up to date until cancelled."""
         if self.revokes(self._me):
-            self._warn_revoked()
+            logger.warning("this computer was revoked and members no longer accept it; %s", CONTACT_HINT)
         await asyncio.gather(self._renew_periodically(), self._state_gossip.run(), self.stewardship.run())
 
     async def close(self) -> None:
@@ -289,7 +296,7 @@ class MembershipManager:
         self.stewardship.greet(peer)
         if self._claim is not None and peer in self._founders():
             self._wake.set()
-        if is_due(self._renewer.membership.leaf, self._clock()) and peer in self._issuers():
+        if is_due(self._renewer.membership.leaf, wall_clock()) and peer in self._issuers():
             self._wake.set()  # the issuer may be online only briefly
 
     def on_disconnect(self, peer: PeerId, reason: str) -> None:
@@ -327,34 +334,50 @@ class MembershipManager:
             self._transport.hangup(peer, REVOKED)
             self._on_revoked(peer)
         if self._me in revoked - self._known_revoked:
-            self._warn_revoked()
+            logger.warning("this computer was revoked and members no longer accept it; %s", CONTACT_HINT)
         self._known_revoked = revoked
         self._update_admission()
         self._wake.set()
 
     def _update_admission(self) -> None:
         self._issuer_role.refresh()
-        self._renewal_server.admission = self._join_server.admission = self.admission
+        self._join_server.admission = self.admission
         self._join_server.forward = self._forward if self._is_bootstrap or self.state.succession else None
         self._transport.accept_non_members(self._join_server.admits)
 
-    async def _forward(self, request: bytes) -> Membership:
-        """Get a certificate for a stranger, troubling issuers only if its invite is genuine."""
-        own, state = self._renewer.membership, self.state
-        asked = check_request(request, own.root_key, self._me, self._issuer_role.is_voted)
+    def _check_request(self, request: bytes, here: PeerId) -> ProvedRequest:
+        asked = check_request(request, self._renewer.membership.root_key, here, self._issuer_role.is_voted)
         if self.withdraws(asked.key) or self.revokes(asked.peer):
             raise JoinRefusedError(Refusal.REVOKED)
+        return asked
 
-        def fits(membership: Membership) -> bool:
-            member = check_member(own.root, membership.chain, self._clock())
-            return (
-                membership.root == own.root and member.peer == asked.peer and member.issuer not in state.peers
-            )
+    async def _stand_in(self, request: bytes, here: PeerId) -> Admission | None:
+        """Let a steward admit by a public invite as soon as the founder is unreachable.
 
-        issuers = list(self._issuers())
-        named = [*state.delegates, *self.stewardship.tally.owners, *self._founders()]
-        trusted = named if asked.uses is None else issuers  # asking on would multiply the invite's uses
-        return await forward_request(self._transport, issuers, request, fits, trusted)
+        Other invites wait for the stated absence, because each issuer would count their uses afresh.
+        """
+        if self.stewardship.standby is None or not is_public_request(request):
+            return None
+        self._check_request(request, here)
+        if await self.stewardship.reaches(self._founders()[0]):
+            return None
+        standby = self.stewardship.standby  # the rules may have changed meanwhile
+        return self.admission or (self._issuer_role.admission_by(standby) if standby else None)
+
+    async def _forward(self, request: bytes) -> Membership:
+        """Get a certificate for a stranger. Issuers are asked only if its invite is genuine."""
+        asked, issuers = self._check_request(request, self._me), list(self._issuers())
+        named = [*self.state.delegates, *self.stewardship.tally.owners, *self._founders()]
+        trusted = named if asked.uses is None else issuers  # asking others would multiply the invite's uses
+        return await forward_request(lambda one: self._ask(one, asked.peer, request), issuers, trusted)
+
+    async def _ask(self, issuer: PeerId, peer: PeerId, request: bytes | None = None) -> Membership:
+        """Like `ask_issuer`, but accept only a certificate for `peer` that members will accept too."""
+        membership, root = await ask_issuer(self._transport, issuer, request), self._renewer.membership.root
+        member = check_member(root, membership.chain, wall_clock())
+        if membership.root != root or member.peer != peer or (member.issuer and self.revokes(member.issuer)):
+            raise RemoteProtocolError(Offence.FOREIGN, "its certificate is void or for another peer")
+        return membership
 
     def _expelled(self, revoked: frozenset[PeerId]) -> Iterator[PeerId]:
         """Yield the revoked peers and those whose certificates they issued."""
@@ -366,11 +389,6 @@ class MembershipManager:
     def _slots(self) -> Iterator[int]:
         yield self._renewer.membership.member.slot
         yield from (read_chain(chain).slot for _, chain in self._certificates())
-
-    def _warn_revoked(self) -> None:
-        logger.warning(
-            "this computer was revoked and members no longer accept it; contact the swarm's founder"
-        )
 
     # -- certificates --------------------------------------------------------------------------------
 
@@ -386,9 +404,7 @@ class MembershipManager:
                 logger.error("certificates could not be renewed: %s", error)
                 delay_s = RENEWAL_CHECK_S
             delay_s = delay_s if self._claim is None else min(delay_s, CLAIM_EVERY_S)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(delay_s):
-                    await self._wake.wait()
+            await wait_for_event(self._wake, delay_s)
             self._wake.clear()
 
     def _certify_founder(self) -> None:
@@ -436,7 +452,7 @@ class MembershipManager:
 
     async def _request_renewal(self, issuer: PeerId) -> Membership:
         if issuer != self._me:
-            return await ask_for_renewal(self._transport, issuer)
+            return await self._ask(issuer, self._me)
         assert self.admission is not None
         # An issuer that returns after its own certificate has expired needs no invite.
         return self.admission.renew(

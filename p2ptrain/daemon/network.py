@@ -15,7 +15,7 @@ from p2ptrain.daemon.contacts import (
     PeerBook,
     clock_warning,
     connect_when_clock_is_set,
-    former_contacts,
+    saved_contacts,
 )
 from p2ptrain.daemon.doctor.network import CheckupContext, examine
 from p2ptrain.daemon.doctor.reachability import CloneEvidence
@@ -97,9 +97,12 @@ class SwarmNetwork:
         verifier = SwarmVerifier(root, self.is_refused, distrusted=self.manager.revokes)
         self.opener = Opener(verifier, self.membership.swarm, codec)
         self.contacts = ContactBook(folder, self.opener)
-        self.join_requests = JoinApproval(
-            identity.peer, folder, lambda: self.manager.admission, self.is_refused, self._introductions
+        record = folder.record()
+        self._join_server = JoinServer(
+            None, identity.peer, record.manifest, record.manifest_signature, self._introductions
         )
+        self._join_server.finished = self._has_finished
+        self.join_requests = JoinApproval(identity.peer, folder, self._join_server, self.is_refused)
         self.keeper = WeightKeeper(folder, lambda: self.manager.state.succession, trains=contact.trains)
         self.manager.stewardship.online = self._online
         self._seen_online: dict[PeerId, OnlineMember] = {}
@@ -112,17 +115,14 @@ class SwarmNetwork:
 
     def attach(self, driver: Driver) -> None:
         """Build the transport and connect it to the driver."""
-        record, manifest = self._folder.record(), self._folder.manifest()
-        admission = self.manager.admission
-        signed = record.manifest, record.manifest_signature
-        reception = JoinServer(admission, self._identity.peer, *signed, self._introductions)
+        manifest = self._folder.manifest()
         self._driver = self.keeper.driver = driver
         self.transport = Transport(
             self._identity,
             self.membership,
             driver,
             blobs=self._folder.blobs,
-            reception=reception,
+            reception=self._join_server,
             routes=[
                 *self.manager.routes(),
                 *self.join_requests.routes(),
@@ -145,7 +145,7 @@ class SwarmNetwork:
             (manifest.name, manifest.task),
             self.join_requests.is_open,
         )
-        self.manager.attach(self.transport, reception, is_bootstrap=not self._contact.trains)
+        self.manager.attach(self.transport, self._join_server, is_bootstrap=not self._contact.trains)
         self.transport.blobs.kept = self._folder.kept
         driver.transport = self.transport
         driver.on_connect = self._on_connect
@@ -215,6 +215,10 @@ class SwarmNetwork:
         """The description of this node's data that peers see."""
         return self._contact.data
 
+    def describe_data(self, data: str) -> None:
+        if data != self._contact.data:
+            self._announce(replace(self._contact, data=data))
+
     def set_trains(self, trains: bool) -> None:
         if trains != self._contact.trains:
             self._announce(replace(self._contact, trains=trains))
@@ -222,11 +226,7 @@ class SwarmNetwork:
     @property
     def can_relay(self) -> bool:
         """Whether the user allows relaying, and members have reached this node directly."""
-        return self._config.relay and self.nat.is_reachable
-
-    def describe_data(self, data: str) -> None:
-        if data != self._contact.data:
-            self._announce(replace(self._contact, data=data))
+        return self._config.relay and self.nat.reachability.is_reachable
 
     @property
     def is_offline(self) -> bool:
@@ -267,7 +267,7 @@ class SwarmNetwork:
     async def checkup(self, signed: int, replaced: int) -> Checkup:
         """Ask members how they see this node. See `CloneEvidence` for the arguments."""
         members = [peer for peer in self._driver.node.members if peer != self._identity.peer]
-        router, lan = self.nat.port_state, self.discovery.finding()
+        router, lan = self.nat.reachability.router, self.discovery.finding()
         evidence = CloneEvidence(signed, self.discovery.twin, replaced)
         return await examine(CheckupContext(self.transport, len(members), self._name, router, lan, evidence))
 
@@ -304,7 +304,8 @@ class SwarmNetwork:
 
     async def _dial_former(self) -> None:
         """Until a peer connects, dial members whose saved contacts have expired: they may have renewed."""
-        former = [one for one in former_contacts(self._folder).items() if self.contacts.of(one[0]) is None]
+        saved = saved_contacts(self._folder, expired=True)
+        former = [one for one in saved.items() if self.contacts.of(one[0]) is None]
         former, retries = sorted(former, key=lambda one: one[1].trains)[:FORMER_MAX], 0
         while former and not self.transport.connected:
             await asyncio.sleep(backoff(retries, REDIAL_FIRST_S, REDIAL_MAX_S))
@@ -348,11 +349,19 @@ class SwarmNetwork:
         self._contact = contact
         self._driver.introduce(contact)
 
+    def _has_finished(self) -> bool:
+        """Return whether this node or a connected peer has finished, and none of them still trains."""
+        node = self._driver.node.view(runtime.now())
+        ended = [
+            one.finished for one in node.peers if one.connected and one.step is not None and not one.paused
+        ]
+        ended += [] if node.state in ("serving", "paused") else [node.state == "finished"]
+        return bool(ended) and all(ended)
+
     def _introductions(self) -> list[bytes]:
         node = self._driver.node
         if self.manager.state.succession is None:
             return self.contacts.introductions(node.own_contact, node.members)
         online = node.reachable(runtime.now())
-        return self.contacts.introductions(node.own_contact, online)[
-            : max(INTRODUCTIONS_MIN, 1 + len(online))
-        ]
+        found = self.contacts.introductions(node.own_contact, online)
+        return found[: max(INTRODUCTIONS_MIN, 1 + len(online))]

@@ -6,7 +6,6 @@ import ipaddress
 import socket
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Protocol
 
 import psutil
 
@@ -15,13 +14,13 @@ from p2ptrain.daemon.contacts import ContactBook
 from p2ptrain.net.addresses import (
     VIA,
     Address,
+    address_or_none,
     is_link_local,
     is_peer_host,
     is_public,
     is_virtual,
-    parse_address,
 )
-from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.channel.sockets import Background, wait_for_event
 from p2ptrain.net.reach.dial_back import DialBackOutcome, proven
 from p2ptrain.net.router.portmap import PortMapper, PortState
 from p2ptrain.net.transport import Transport
@@ -103,18 +102,6 @@ def is_only_here(addresses: tuple[str, ...]) -> bool:
     return all(address.startswith(("127.", "[::1]")) for address in addresses)
 
 
-class Mapper(Protocol):
-    """Keeps a port open on the router, see `net/router/portmap.py`."""
-
-    state: PortState
-
-    def start(self, port: int) -> None: ...
-
-    def look_again(self) -> None: ...
-
-    async def close(self) -> None: ...
-
-
 class Reachability:
     """Combines local addresses, port mappings, dial-backs and relays into the addresses to advertise.
 
@@ -133,7 +120,7 @@ class Reachability:
         prove: Prove,
         *,
         moved: Callable[[], None] = lambda: None,
-        mappers: Iterable[Callable[[Callable[[], None]], Mapper]] = (),
+        mappers: Iterable[Callable[[Callable[[], None]], PortMapper]] = (),
         clock: Clock = wall_clock,
     ) -> None:
         self._own = own
@@ -143,14 +130,14 @@ class Reachability:
         self._clock = clock
         self._checked_at = float("inf"), float("inf")
         self._is_offline = False
-        self._mappers = [build(self._check_soon) for build in mappers]
+        self._soon = asyncio.Event()
+        self._mappers = [build(self._soon.set) for build in mappers]
         self._local = own()
         self._mapped: tuple[Address, ...] = ()
         self._proven: tuple[str, ...] = ()
         self._asked = self._was_reached = False
         self._relays: tuple[PeerId, ...] = ()
         self._port = 0
-        self._soon = asyncio.Event()
         self._reverify = asyncio.Event()
         self._background = Background()
         self.addresses = self._ordered()
@@ -197,16 +184,13 @@ class Reachability:
     def set_relays(self, relays: tuple[PeerId, ...]) -> None:
         """Set the relays through which this node can be reached."""
         self._relays = relays
-        self._check_soon()
+        self._soon.set()
 
     def verify_soon(self) -> None:
         """Request a dial-back soon, because a member has connected or failed to reach this node."""
         self._reverify.set()
 
     # -- address changes -----------------------------------------------------------------------------
-
-    def _check_soon(self) -> None:
-        self._soon.set()
 
     def _ask_router(self) -> None:
         for mapper in self._mappers:
@@ -274,7 +258,7 @@ class Reachability:
         if proven or not self._was_reached:
             self._proven = proven
         self._was_reached = bool(proven)
-        self._check_soon()
+        self._soon.set()
         if proven:
             return RESULT_VALID_S
         if mapped:
@@ -284,20 +268,13 @@ class Reachability:
 
 async def _wait(pause_s: Seconds, early: asyncio.Event) -> None:
     """Wait for the timeout, or until shortly after the event is set."""
-    try:
-        async with asyncio.timeout(pause_s):
-            await early.wait()
-    except TimeoutError:
-        return
-    await asyncio.sleep(SETTLE_S)
-    early.clear()
+    if await wait_for_event(early, pause_s):
+        await asyncio.sleep(SETTLE_S)
+        early.clear()
 
 
-def is_public_address(address: str) -> bool:
-    try:
-        return is_public(parse_address(address).host)
-    except ValueError:
-        return False
+def is_public_address(text: str) -> bool:
+    return (address := address_or_none(text)) is not None and is_public(address.host)
 
 
 class NatTraversal:
@@ -322,7 +299,7 @@ class NatTraversal:
         self._is_unverified = True
         secret = hashlib.sha256(identity.sign(SECRET_DOMAIN)).digest()
         asks_router = config.map_port and not self._is_loopback
-        self._reachability = Reachability(
+        self.reachability = Reachability(
             partial(given_addresses, config, port),
             changed,
             self._prove,
@@ -334,7 +311,7 @@ class NatTraversal:
             ],
         )
         rendezvous = transport.rendezvous
-        rendezvous.changed = self._reachability.set_relays
+        rendezvous.changed = self.reachability.set_relays
         rendezvous.own = self._dialable
         rendezvous.candidates = self._relays
 
@@ -343,24 +320,16 @@ class NatTraversal:
         """A description of how peers reach this node."""
         if self._is_loopback:
             return "only this computer reaches this node: `listen` under [network]"
-        return self._reachability.summary
+        return self.reachability.summary
 
     @property
     def router(self) -> str:
         """A description of the port mapping."""
-        return "" if self._is_loopback else self._reachability.router.words
-
-    @property
-    def is_reachable(self) -> bool:
-        return self._reachability.is_reachable
-
-    @property
-    def port_state(self) -> PortState:
-        return self._reachability.router
+        return "" if self._is_loopback else self.reachability.router.words
 
     def start(self) -> None:
         if not self._is_loopback:
-            self._reachability.start(self._port)
+            self.reachability.start(self._port)
 
     def on_connect(self) -> None:
         """Handle a new peer, which may offer a dial-back or a relay.
@@ -369,23 +338,23 @@ class NatTraversal:
         """
         self._transport.rendezvous.reservations.look()
         if self._is_unverified or len(self._transport.connected) == 1:
-            self._reachability.verify_soon()
+            self.reachability.verify_soon()
 
     async def close(self) -> None:
-        await self._reachability.close()
+        await self.reachability.close()
 
     def _dialable(self) -> list[str]:
         """Return the addresses at which a peer can dial this node directly."""
-        if not self._reachability.is_reachable:
+        if not self.reachability.is_reachable:
             return []
-        return [text for text in self._reachability.addresses if is_public_address(text)]
+        return [text for text in self.reachability.addresses if is_public_address(text)]
 
     def _relays(self) -> list[PeerId]:
         """Return relay candidates, or none if this node is, or may soon prove to be, directly reachable."""
-        addresses = self._reachability.addresses
+        addresses = self.reachability.addresses
         if self._is_loopback or (self._is_unverified and any(map(is_public_address, addresses))):
             return []
-        if not self._reachability.is_reachable:
+        if not self.reachability.is_reachable:
             return self._relay_candidates()
         # Peers without IPv6 can reach neither an IPv6-only node nor an IPv6-only relay.
         return [] if _has_ipv4(addresses) else list(filter(self._serves_ipv4, self._relay_candidates()))
@@ -413,7 +382,7 @@ class NatTraversal:
         if not replies:
             return None
         found = tuple(str(address) for address in proven(replies) if is_public(address.host))
-        became_reachable = bool(found) and not self._reachability.is_reachable
+        became_reachable = bool(found) and not self.reachability.is_reachable
         asyncio.get_running_loop().call_soon(self._update_relays, became_reachable)
         return found
 

@@ -7,6 +7,7 @@ PUT /v1/standby   the standby issuer with its key -> 204, or 409 if the swarm's 
 import asyncio
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from random import Random
 
 import msgspec
@@ -17,7 +18,14 @@ from p2ptrain.daemon.owners import confirm_votes
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.channel.server import peer_of, throttle
 from p2ptrain.net.channel.sockets import Background, loop_time
-from p2ptrain.net.members.state_gossip import EXCHANGES_BURST, EXCHANGES_PER_S, GossipTransport, tag_of
+from p2ptrain.net.members.state_gossip import (
+    EXCHANGES_BURST,
+    EXCHANGES_PER_S,
+    GossipTransport,
+    Offended,
+    exchange_with,
+    tag_of,
+)
 from p2ptrain.net.members.succession import (
     VOTES_BYTES_MAX,
     Motion,
@@ -33,16 +41,10 @@ from p2ptrain.net.members.succession import (
 from p2ptrain.net.members.swarm_state import SwarmState
 from p2ptrain.net.reach.client import ask, read_body
 from p2ptrain.net.trust.authority import Issuer, decode_standby
-from p2ptrain.net.trust.certificates import Clock, public_key_of
+from p2ptrain.net.trust.certificates import public_key_of, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.errors import (
-    ConfigError,
-    Offence,
-    P2PTrainError,
-    RemoteProtocolError,
-    UnreachableError,
-)
+from p2ptrain.protocol.errors import ConfigError, P2PTrainError, RemoteProtocolError
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
 
@@ -58,11 +60,14 @@ REPEAT_S: Seconds = 300.0
 LISTEN_S: Seconds = 30.0
 """A returning founder collects votes for this long before its heartbeat voids them (guess)."""
 
+PROBE_S: Seconds = 4.0
+"""Time for the founder to reply. Together with forwarding, it fits into a stranger's connection (guess)."""
+
 HEARTBEATS_PER_ABSENCE = 3
 
 
 class Stewardship:
-    """This node's part in succession. It is idle in a swarm without rules. Set `line` to the transport.
+    """This node's part in succession. It is idle in a swarm without rules. Set `transport` first.
 
     Attributes:
         online: returns the members that seem to be online, including this node.
@@ -71,20 +76,15 @@ class Stewardship:
     """
 
     def __init__(
-        self,
-        folder: SwarmFolder,
-        identity: Identity,
-        state: Callable[[], SwarmState],
-        offended: Callable[[PeerId, Offence, str], None],
-        clock: Clock,
+        self, folder: SwarmFolder, identity: Identity, state: Callable[[], SwarmState], offended: Offended
     ) -> None:
-        self.line: GossipTransport
+        self.transport: GossipTransport
         self.online: Callable[[], list[OnlineMember]] = list
         self.changed: Callable[[], None] = lambda: None
         self.decided: Callable[[], object] = lambda: None
         self.tally = folder.tally()
         self._folder, self._identity, self._state = folder, identity, state
-        self._offended, self._clock = offended, clock
+        self._offended = offended
         self._swarm, self._root = folder.swarm, folder.membership().root
         self._standby = folder.standby()
         self._seniority = Seniority()
@@ -96,9 +96,23 @@ class Stewardship:
         self._state_changed = asyncio.Event()
 
     @property
+    def standby(self) -> Issuer | None:
+        """The standby issuer, if this node holds the one that the rules name."""
+        rules, held = self.tally.rules, self._standby
+        return held if rules and held and public_key_of(held.certificate) == rules.standby else None
+
+    @property
     def issuer(self) -> Issuer | None:
-        """The standby issuer, if this node holds it and the founder is away."""
-        return self._standby if self._holds_key and self.tally.is_founder_away(self._now) else None
+        """The standby issuer while the founder is away."""
+        return self.standby if self.tally.is_founder_away(self._now) else None
+
+    async def reaches(self, founder: PeerId) -> bool:
+        """Return whether the founder replies now, with any status. A connection outlives a power cut."""
+        with suppress(P2PTrainError, TimeoutError):
+            async with asyncio.timeout(PROBE_S):
+                await ask(self.transport, "HEAD", founder, VOTES_PATH, bytes_max=0)
+                return True
+        return False
 
     def likely_stewards(self) -> list[PeerId]:
         """Return the other members, those most likely to hold the standby key first."""
@@ -117,7 +131,7 @@ class Stewardship:
         self._handed.clear()
         self._state_changed.set()
         self._merge(())
-        for peer in self.line.connected:
+        for peer in self.transport.connected:
             self.greet(peer)
 
     def reload(self) -> None:
@@ -136,7 +150,7 @@ class Stewardship:
                 await self._state_changed.wait()
                 self._state_changed.clear()
             await asyncio.sleep(TICK_S)
-            up = list(self.line.connected)
+            up = list(self.transport.connected)
             if up and loop_time() - repeated_at >= REPEAT_S:
                 repeated_at = loop_time()
                 self._handed = {peer: True for peer in up if self._handed.get(peer)}
@@ -152,12 +166,7 @@ class Stewardship:
 
     @property
     def _now(self) -> float:
-        return self._clock().timestamp()
-
-    @property
-    def _holds_key(self) -> bool:
-        rules, standby = self.tally.rules, self._standby
-        return bool(rules and standby and public_key_of(standby.certificate) == rules.standby)
+        return wall_clock().timestamp()
 
     def _tick(self) -> None:
         rules = self.tally.rules
@@ -176,7 +185,7 @@ class Stewardship:
 
     def _beat(self, absence_s: Seconds) -> None:
         """Sign a heartbeat when it is due. A founder that no member can hear counts as away."""
-        if not self.line.connected:
+        if not self.transport.connected:
             self._compared_at = None
         if (
             self._compared_at is None
@@ -202,7 +211,7 @@ class Stewardship:
         except OSError as error:  # they still apply, and peers will send them again
             logger.error("the owners' votes could not be saved: %s", error.strerror)
         self.changed()
-        for peer in self.line.connected:
+        for peer in self.transport.connected:
             if peer != source:
                 self.greet(peer)
 
@@ -211,21 +220,15 @@ class Stewardship:
         return msgspec.msgpack.encode(self.tally.votes)
 
     async def _compare(self, peer: PeerId) -> None:
-        headers = {"If-None-Match": tag_of(self._encoded)}
-        try:
-            reply = await ask(self.line, "POST", peer, VOTES_PATH, headers=headers, bytes_max=VOTES_BYTES_MAX)
+        post = partial(ask, self.transport, "POST", peer, VOTES_PATH, bytes_max=VOTES_BYTES_MAX)
+        with exchange_with(peer, self._offended):
+            reply = await post(headers={"If-None-Match": tag_of(self._encoded)})
             if reply.status in (200, 304) and self._compared_at is None:
                 self._compared_at = loop_time()
             if reply.status == 200:
                 self._merge(decode_votes(reply.body), peer)
                 if reply.body != self._encoded:
-                    await ask(
-                        self.line, "POST", peer, VOTES_PATH, data=self._encoded, bytes_max=VOTES_BYTES_MAX
-                    )
-        except RemoteProtocolError as error:
-            self._offended(peer, error.offence, error.detail)
-        except UnreachableError:
-            pass  # one side will try again
+                    await post(data=self._encoded)
 
     async def _serve_votes(self, request: web.Request) -> web.StreamResponse:
         throttle(self._rates, request)
@@ -244,17 +247,19 @@ class Stewardship:
     def _hand_on(self, count: int) -> None:
         """Send the key to the stewards that may lack it, passing over members that did not take it."""
         ranked = self._seniority.rank(self.online(), loop_time())
-        if self._standby is None or not self._holds_key:
+        if (standby := self.standby) is None:
             return
         willing = [one for one in ranked if self._handed.get(one.peer, True)]
         for peer in choose_stewards(willing, self.tally.owners, count):
             if peer != self._identity.peer and peer not in self._handed:
                 self._handed[peer] = False
-                self._background.start(self._hand_to(peer, self._standby.encode()))
+                self._background.start(self._hand_to(peer, standby.encode()))
 
     async def _hand_to(self, peer: PeerId, key: bytes) -> None:
         with suppress(P2PTrainError):
-            reply = await ask(self.line, "PUT", peer, STANDBY_PATH, data=key, bytes_max=STANDBY_BYTES_MAX)
+            reply = await ask(
+                self.transport, "PUT", peer, STANDBY_PATH, data=key, bytes_max=STANDBY_BYTES_MAX
+            )
             self._handed[peer] = reply.status == 204
 
     async def _serve_standby(self, request: web.Request) -> web.StreamResponse:
@@ -265,7 +270,7 @@ class Stewardship:
             raise web.HTTPBadRequest from None
         if self.tally.rules is None or public_key_of(standby.certificate) != self.tally.rules.standby:
             raise web.HTTPConflict
-        if not self._holds_key:
+        if self.standby is None:
             try:
                 self._folder.save_standby(standby)
             except OSError:

@@ -27,7 +27,7 @@ import difflib
 import secrets
 import shutil
 import socket
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
@@ -127,8 +127,7 @@ class SwarmFolder:
 
     def has_others(self) -> bool:
         """Return whether any other member is known."""
-        admission = self.admission()
-        return bool(self.contacts()) or (admission is not None and len(admission.book.members) > 1)
+        return bool(self.contacts()) or len(self.admitted().members) > 1
 
     def membership(self) -> Membership:
         return _load(self.path / "membership", decode_membership)
@@ -173,29 +172,14 @@ class SwarmFolder:
         path = self.path / "issuer"
         return _load(path, decode_issuer) if path.exists() else None
 
-    def admission(
-        self,
-        refused: Callable[[PeerId], bool] = lambda _: False,
-        withdrawn: Callable[[bytes], bool] = lambda _: False,
-        taken: Callable[[], Iterable[int]] = lambda: (),
-        issuer: Issuer | None = None,
-        saved: Callable[[AdmissionBook], None] = lambda _: None,
-    ) -> Admission | None:
-        """Build an `Admission`, or return None if no issuer is given or stored.
+    def admission(self) -> Admission | None:
+        """Build an `Admission` that knows of no revocations, or return None without an issuer's key."""
+        issuer = self.issuer()
+        return Admission(issuer, self.admitted(), self.save_admitted, lambda _: False) if issuer else None
 
-        `saved` is called after each change to the admission book has been written.
-        """
-        issuer = issuer or self.issuer()
-        if issuer is None:
-            return None
+    def admitted(self) -> AdmissionBook:
         path = self.path / "admissions"
-        book = _load(path, decode_book) if path.exists() else AdmissionBook()
-
-        def save(changed: AdmissionBook) -> None:
-            write_private(path, changed.encode())
-            saved(changed)
-
-        return Admission(issuer, book, save, refused, withdrawn=withdrawn, taken=taken)
+        return _load(path, decode_book) if path.exists() else AdmissionBook()
 
     def state(self) -> bytes:
         """Read the swarm's signed state, which is empty until the root key signs one."""
@@ -276,6 +260,9 @@ class SwarmFolder:
     def save_membership(self, membership: Membership) -> None:
         write_private(self.path / "membership", membership.encode())
 
+    def save_admitted(self, book: AdmissionBook) -> None:
+        write_private(self.path / "admissions", book.encode())
+
     def save_issuer(self, issuer: Issuer) -> None:
         write_private(self.path / "issuer", issuer.encode())
 
@@ -299,7 +286,7 @@ class SwarmFolder:
             ConfigError: the root key is on another computer, or the state is full.
         """
         root = self.need_root("do this on the computer that did")
-        before = read_state(root.public_key, self.state())
+        before = self.swarm_state()
         after = change(before)
         if after != before:
             self.save_state(sign_state(root, after, before, clock()))

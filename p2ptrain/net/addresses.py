@@ -1,20 +1,17 @@
-"""The network interfaces that lead to other computers nearby.
-
-Peer addresses, the rules for dialling them, and the routes by which a connection can be made.
-"""
+"""Addresses of peers and of local interfaces, the rules for dialling them, and the routes to a peer."""
 
 import ipaddress
 import re
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from functools import lru_cache
-from typing import Literal, NamedTuple, Protocol, TypeVar
+from typing import Literal, NamedTuple
 
 import psutil
 from msgspec import Struct
 
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.types import PeerId, peer_from_text, short
+from p2ptrain.protocol.types import PeerId, peer_from_text, remember, short
 
 PORT_MIN = 1024
 """Lower ports belong to mail, web and print services, which a peer must not make this node dial."""
@@ -34,8 +31,18 @@ RELAYS_MAX = 4
 NEAR_MAX = 64
 """Local-network members to remember: two classrooms (guess)."""
 
-K = TypeVar("K")
-V = TypeVar("V")
+INTERFACES_MAX = 16
+"""A PC has two or three; any more are usually virtual (guess)."""
+
+_VIRTUAL = re.compile(r"(docker|podman|virbr|lxcbr|lxdbr|cni|vmnet|vboxnet|flannel|veth)|br-[0-9a-f]{12}$")
+"""Bridges to containers and virtual machines: every computer has the same addresses there."""
+
+_NO_NEIGHBOURS = ("loopback", "pointopoint")
+"""Flags of interfaces without neighbours: loopback, VPNs and modems."""
+
+_FAMILIES = (socket.AF_INET, socket.AF_INET6)
+_IpInterface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
+
 
 RouteName = Literal["direct", "reverse", "punched", "relay"]
 """In order of preference."""
@@ -53,14 +60,6 @@ class Address(NamedTuple):
 
 AddressFilter = Callable[[Address], bool]
 """Returns whether an address may be dialled."""
-
-
-def store_recent(table: dict[K, V], key: K, value: V, size_max: int) -> None:
-    """Store an entry as the newest, and evict the oldest if the table grows beyond `size_max`."""
-    table.pop(key, None)
-    table[key] = value
-    if len(table) > size_max:
-        del table[next(iter(table))]
 
 
 @lru_cache(maxsize=limits.PEERS_MAX)
@@ -108,6 +107,13 @@ def is_peer_host(host: str) -> bool:
     return not (ip.is_loopback or ip.is_multicast or ip.is_unspecified or ip.is_reserved)
 
 
+@lru_cache(maxsize=limits.PEERS_MAX)
+def is_public(host: str) -> bool:
+    """Return whether an IP address is globally routable, unlike private and carrier NAT addresses."""
+    ip = ipaddress.ip_address(host)
+    return ip.is_global and not ip.is_multicast
+
+
 def is_link_local(text: str) -> bool:
     """Return whether an IPv4 address, with or without a port, is self-assigned."""
     return text.startswith("169.254.")
@@ -126,13 +132,6 @@ class Announced(NamedTuple):
 
     addresses: tuple[Address, ...] = ()
     relays: tuple[PeerId, ...] = ()
-
-
-@lru_cache(maxsize=limits.PEERS_MAX)
-def is_public(host: str) -> bool:
-    """Return whether an IP address is globally routable, unlike private and carrier NAT addresses."""
-    ip = ipaddress.ip_address(host)
-    return ip.is_global and not ip.is_multicast
 
 
 class AddressBook:
@@ -168,14 +167,14 @@ class AddressBook:
             ordered = sorted(addresses, key=_rank)[: limits.ADDRESSES_MAX]
             self._known[peer] = Announced(tuple(ordered), tuple(relays)[:RELAYS_MAX])
         if peer in self._known:
-            store_recent(self._known, peer, self._known[peer], limits.PEERS_MAX)
+            remember(self._known, peer, self._known[peer], limits.PEERS_MAX)
         return self._known.get(peer, Announced()).addresses
 
     def hint(self, peer: PeerId, addresses: Iterable[Address]) -> None:
         """Replace a peer's local-network addresses, which are tried before those it announces."""
         self._near.pop(peer, None)
         if allowed := tuple(address for address in addresses if self.allow(address))[: limits.ADDRESSES_MAX]:
-            store_recent(self._near, peer, allowed, NEAR_MAX)
+            remember(self._near, peer, allowed, NEAR_MAX)
 
     def addresses_of(self, peer: PeerId) -> tuple[Address, ...]:
         """Return where to dial a peer: nearby, then public IPv6, public IPv4 and private addresses."""
@@ -237,31 +236,15 @@ class NoRouteError(RouteError):
     """A route could not even be tried, which implies nothing about the peer."""
 
 
-class PeerRoute(Protocol):
-    """A method of connecting to peers."""
+class PeerRoute(NamedTuple):
+    """A method of connecting to peers.
 
-    @property
-    def name(self) -> RouteName: ...
+    `open` raises OSError on failure, and NoRouteError at once if the route does not apply. The caller owns
+    the socket; failure or cancellation leaves none open.
+    """
 
-    async def open(self, peer: PeerId) -> OpenSocket:
-        """Connect to a peer. The caller owns the socket; failure or cancellation leaves none open.
-
-        Raises:
-            OSError: the attempt failed. A `RouteError` explains why.
-            NoRouteError: at once, if the route does not apply.
-        """
-
-
-INTERFACES_MAX = 16
-"""A PC has two or three; any more are usually virtual (guess)."""
-
-_VIRTUAL = re.compile(r"(docker|podman|virbr|lxcbr|lxdbr|cni|vmnet|vboxnet|flannel|veth)|br-[0-9a-f]{12}$")
-"""Bridges to containers and virtual machines: every computer has the same addresses there."""
-
-_NO_NEIGHBOURS = ("loopback", "pointopoint")
-"""Flags of interfaces without neighbours: loopback, VPNs and modems."""
-
-_IpInterface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
+    name: RouteName
+    open: Callable[[PeerId], Awaitable[OpenSocket]]
 
 
 class Interface(Struct, frozen=True, order=True):
@@ -290,7 +273,9 @@ def usable_interfaces(only: str = "") -> tuple[Interface, ...]:
         if status is None or not status.isup or not _has_neighbours(name, status.flags):
             continue
         assigned = [
-            _with_netmask(one.address, one.netmask) for one in addresses if one.netmask and _is_ip(one.family)
+            _with_netmask(one.address, one.netmask)
+            for one in addresses
+            if one.netmask and one.family in _FAMILIES
         ]
         good = sorted(
             {entry for entry in assigned if is_peer_host(str(entry.ip)) and only in ("", str(entry.ip))},
@@ -321,10 +306,6 @@ def _with_netmask(address: str, netmask: str) -> _IpInterface:
         prefix = int(ipaddress.IPv6Address(netmask)).bit_count()
         return ipaddress.IPv6Interface((ip, prefix))
     return ipaddress.ip_interface(f"{ip}/{netmask}")
-
-
-def _is_ip(family: int) -> bool:
-    return family in (socket.AF_INET, socket.AF_INET6)
 
 
 def _order(entry: _IpInterface) -> tuple[int, bool, int]:

@@ -19,7 +19,7 @@ import math
 import struct
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AsyncExitStack
 from typing import Protocol
 
 import aiohttp
@@ -28,7 +28,7 @@ from aiohttp import web
 from p2ptrain.net.channel.server import peer_of, request_slot, write_within
 from p2ptrain.net.channel.sockets import loop_time, wait_for_event
 from p2ptrain.net.channel.traffic import Bandwidth, TrafficMeter
-from p2ptrain.net.reach.client import explain
+from p2ptrain.net.reach.client import CONNECTION_ERRORS, Headers, PendingResponse, explain
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import (
     LocalProtocolError,
@@ -109,9 +109,7 @@ class StreamTransport(Protocol):
     bandwidth: Bandwidth
     traffic: TrafficMeter
 
-    def get(
-        self, peer: PeerId, path: str, headers: dict[str, str] | None = None
-    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+    def get(self, peer: PeerId, path: str, headers: Headers = None) -> PendingResponse:
         """Send a GET request to a peer."""
 
 
@@ -131,8 +129,8 @@ class StreamReader:
         self._transport = transport
         self._path = f"{PATH}/{name}"
         self.silence_s = silence_s
-        self._request: AbstractAsyncContextManager[aiohttp.ClientResponse] | None = None
-        self._stream: aiohttp.StreamReader | None = None
+        self._request = AsyncExitStack()
+        self._response: aiohttp.ClientResponse | None = None
         self._left = 0
         self._ended = False
 
@@ -147,10 +145,10 @@ class StreamReader:
         reason, failures = "it does not offer it", 0
         try:
             async with asyncio.timeout(self.silence_s):
-                while self._stream is None:
+                while self._response is None:
                     answered, why = await self._try_open()
                     reason, failures = why or reason, 0 if answered else failures + 1
-                    if self._stream is None:
+                    if self._response is None:
                         await asyncio.sleep(backoff(failures, RETRY_S, math.inf))
         except TimeoutError:
             raise StreamLostError(f"no stream from {short(self.peer)}: {reason}") from None
@@ -185,30 +183,27 @@ class StreamReader:
             yield piece
 
     async def close(self) -> None:
-        pending, self._request = self._request, None
-        if pending is not None:
-            if self._stream is not None and not self._ended:
-                self._response.close()
-            await pending.__aexit__(None, None, None)
+        if self._response is not None and not self._ended:
+            self._response.close()
+        await self._request.aclose()
 
     async def _try_open(self) -> tuple[bool, str]:
         """Request the stream once. Return whether the peer replied, and the reason for any failure."""
-        pending = self._transport.get(self.peer, self._path)
         try:
-            response = await pending.__aenter__()
-        except (OSError, aiohttp.ClientError, P2PTrainError) as error:
+            response = await self._request.enter_async_context(self._transport.get(self.peer, self._path))
+        except CONNECTION_ERRORS as error:
             return False, explain(error)
         if response.status != 200:
-            await pending.__aexit__(None, None, None)
+            await self._request.aclose()
             if response.status in (401, 403):
                 raise RefusedError(f"{short(self.peer)} refused this computer")
             return True, "it does not offer it" if response.status == 404 else "it is busy"
-        self._request, self._response, self._stream = pending, response, response.content
+        self._response = response
         return True, ""
 
     async def _next(self) -> bool:
         """Wait for unread payload. Return False at the end of the stream."""
-        if self._stream is None:
+        if self._response is None:
             await self.open()
         while not self._left and not self._ended:
             length = checked_length(await self._exactly(HEAD.size), PIECE_BYTES)
@@ -221,38 +216,34 @@ class StreamReader:
         return not self._ended
 
     async def _some(self, most: int) -> bytes:
-        data = await self._with_timeout(self._content.read(most))
+        data = await self._receive(self._content.read(most))
         if not data:
             raise StreamLostError(f"{short(self.peer)} disconnected")
         self._left -= len(data)
-        await self._count(len(data))
         return data
 
     async def _exactly(self, count: int) -> bytes:
-        data = await self._with_timeout(self._content.readexactly(count))
-        await self._count(count)
-        return data
+        return await self._receive(self._content.readexactly(count))
 
     @property
     def _content(self) -> aiohttp.StreamReader:
-        assert self._stream is not None
-        return self._stream
+        assert self._response is not None
+        return self._response.content
 
-    async def _count(self, count: int) -> None:
-        self._transport.traffic.add("blobs_down", self.peer, count)
-        try:
-            await self._transport.bandwidth.down.pay(count)
-        except ConnectionError as error:
-            raise TransfersBlockedError(str(error)) from None
-
-    async def _with_timeout(self, reading: Awaitable[bytes]) -> bytes:
+    async def _receive(self, reading: Awaitable[bytes]) -> bytes:
         try:
             async with asyncio.timeout(self.silence_s):
-                return await reading
+                data = await reading
         except TimeoutError:
             raise StreamLostError(f"{short(self.peer)} was silent for {self.silence_s:g} s") from None
         except (OSError, aiohttp.ClientError, asyncio.IncompleteReadError) as error:
             raise StreamLostError(f"{short(self.peer)} disconnected: {explain(error)}") from None
+        self._transport.traffic.add("blobs_down", self.peer, len(data))
+        try:
+            await self._transport.bandwidth.down.pay(len(data))
+        except ConnectionError as error:
+            raise TransfersBlockedError(str(error)) from None
+        return data
 
 
 class StreamWriter:

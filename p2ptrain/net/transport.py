@@ -4,7 +4,7 @@ GET  /v1/ws                   messages in both directions; `?instead` replaces a
 GET  /v1/blob/{id}[/chunks]   weights and their chunk hashes, see `blobs`
 GET  /v1/flow/{name}          a byte stream, see `streams`
 POST /v1/join, /v1/knock      admission, the only routes open to non-members; see `members`
-POST /v1/renew                certificate renewal, see `members.join`
+POST /v1/admit, /v1/renew     forwarded join requests and renewals, see `members.join`
 GET, PUT /v1/state            the root's signed decisions, see `members.state_gossip`
 POST, PUT /v1/dial-back       reachability check, see `reach.dial_back`
 GET, PUT /v1/speed            see `speed_test`
@@ -15,8 +15,8 @@ GET  /v1/where                the caller's observed address, see `reach.hole_pun
 import asyncio
 import random
 import socket
-from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager, suppress
+from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -39,7 +39,7 @@ from p2ptrain.net.channel.server import Listener, accept_websocket, make_runner,
 from p2ptrain.net.channel.sockets import Background, Sockets, loop_time
 from p2ptrain.net.channel.traffic import Bandwidth, TrafficMeter
 from p2ptrain.net.members.join import JoinServer
-from p2ptrain.net.reach.client import DIAL_S, PeerClient, explain
+from p2ptrain.net.reach.client import CONNECTION_ERRORS, DIAL_S, Headers, PeerClient, PendingResponse, explain
 from p2ptrain.net.reach.dial_back import DialBack
 from p2ptrain.net.reach.hole_punching import (
     FIRST_UPGRADE_S,
@@ -56,7 +56,7 @@ from p2ptrain.net.trust import tls
 from p2ptrain.net.trust.certificates import Membership
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.errors import LocalProtocolError, P2PTrainError, UnreachableError
+from p2ptrain.protocol.errors import LocalProtocolError, UnreachableError
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
 
@@ -124,8 +124,8 @@ class Transport:
         self._events = events
         self._refused = refused
         self._heartbeat_s = heartbeat_s
-        self._new_addresses = Buckets(NEW_ADDRESSES_PER_S, NEW_ADDRESSES_BURST, limits.PEERS_MAX)
-        self._book = AddressBook(allow, self._may_add_address)
+        new_addresses = Buckets(NEW_ADDRESSES_PER_S, NEW_ADDRESSES_BURST, limits.PEERS_MAX)
+        self._book = AddressBook(allow, lambda peer: new_addresses.take(peer, loop_time()))
         self._sockets = Sockets()
         self._context = tls.client_context(identity, membership, refused, distrusted)
         self.client = PeerClient(self._book, self._context, refused, self._sockets.add)
@@ -307,20 +307,12 @@ class Transport:
         if self._refused(peer):
             asyncio.get_running_loop().call_later(2 * CLOSE_S, self._cut_off, peer)
 
-    def get(
-        self, peer: PeerId, path: str, headers: dict[str, str] | None = None
-    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-        """Send a GET request; see `request`."""
+    def get(self, peer: PeerId, path: str, headers: Headers = None) -> PendingResponse:
         return self.request("GET", peer, path, headers)
 
     def request(
-        self,
-        method: str,
-        peer: PeerId,
-        path: str,
-        headers: Mapping[str, str] | None = None,
-        data: bytes | None = None,
-    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        self, method: str, peer: PeerId, path: str, headers: Headers = None, data: bytes | None = None
+    ) -> PendingResponse:
         """Send an HTTP request to a peer, at the addresses last given to `dial` or `learn`.
 
         Raises:
@@ -339,7 +331,7 @@ class Transport:
     async def _dial(self, peer: PeerId) -> bool:
         try:
             websocket = await self._connect(peer)
-        except (OSError, aiohttp.ClientError, P2PTrainError) as error:
+        except CONNECTION_ERRORS as error:
             if self._is_up(peer):  # the peer dialled this node meanwhile
                 return True
             lost = self._pending.give_up(peer, loop_time())
@@ -350,9 +342,6 @@ class Transport:
             del self._dials[peer]
         self._start_link(peer, websocket, self._identity.peer)
         return True
-
-    def _may_add_address(self, peer: PeerId) -> bool:
-        return self._new_addresses.take(peer, loop_time())
 
     def _listen_address(self) -> Address:
         return Address(self._host, self.port)
@@ -381,17 +370,14 @@ class Transport:
 
     async def _redial(self, peer: PeerId) -> None:
         """Try to replace a silent connection."""
-        with suppress(OSError, aiohttp.ClientError, P2PTrainError):
+        with suppress(*CONNECTION_ERRORS):
             self._start_link(peer, await self._connect(peer), self._identity.peer)
 
     async def _upgrade(self, peer: PeerId) -> None:
         """Try to replace a relayed connection with a direct one."""
-        try:
-            websocket = await self._connect(peer, instead=True)
-        except (OSError, aiohttp.ClientError, P2PTrainError):
-            return
-        self._start_link(peer, websocket, self._identity.peer, instead=True)
-        self.client.leave_relays(peer)
+        with suppress(*CONNECTION_ERRORS):
+            self._start_link(peer, await self._connect(peer, instead=True), self._identity.peer, instead=True)
+            self.client.leave_relays(peer)
 
     async def _connect(self, peer: PeerId, *, instead: bool = False) -> aiohttp.ClientWebSocketResponse[bool]:
         self.client.drop_idle(peer)

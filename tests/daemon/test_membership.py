@@ -1,5 +1,6 @@
 """Certificates are renewed automatically, and a node that members refuse explains why."""
 
+import zipfile
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -7,6 +8,7 @@ import aiohttp
 import pytest
 
 from p2ptrain.daemon.membership import REMEMBERED_MAX, REVOKED, IssuerRole, Rejections
+from p2ptrain.daemon.stewardship import Stewardship
 from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.net.members.swarm_state import SwarmState
 from p2ptrain.net.reach.client import explain
@@ -38,9 +40,12 @@ def time_left(home: Home) -> timedelta:
 def test_a_founder_whose_clock_was_ahead_for_a_while_admits_members_again(tmp_path: Path) -> None:
     now, identity = wall_clock(), Identity.create()
     folder = Swarms(tmp_path).create(Manifest(name="t", task="digits"), identity, 1)
+    stewardship = Stewardship(folder, identity, SwarmState, lambda *_: None)
 
     def renew_at(time: datetime) -> Issuer:
-        IssuerRole(folder, identity, SwarmState, tuple, lambda _: False, lambda: time).renew_due()
+        IssuerRole(
+            folder, identity, SwarmState, tuple, lambda _: False, lambda: time, stewardship
+        ).renew_due()
         issuer = folder.issuer()
         assert issuer is not None
         return issuer
@@ -75,6 +80,16 @@ def test_founder_and_member_stay_members(homes: MakeHome) -> None:
     assert founder.terminate() == 0
     replayed = founder.call("replay", founder.folder.journal)
     assert replayed.code == 0, replayed.err
+
+
+def test_a_backup_with_damaged_compression_is_refused(homes: MakeHome, tmp_path: Path) -> None:
+    home, file = homes("founder"), tmp_path / "backup.zip"
+    with zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED) as archive:
+        archive.writestr("identity.pem", "key")
+    data = bytearray(file.read_bytes())
+    data[data.index(b".pem") + 4] = 0xFF
+    file.write_bytes(data)
+    assert "not a p2ptrain backup" in home.call("identity", "restore", file).err
 
 
 ONE, TWO = PeerId(bytes(32)), PeerId(b"x" * 32)

@@ -2,12 +2,13 @@
 
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 from p2ptrain.daemon.config import LimitSettings, NetworkSettings
 from p2ptrain.daemon.contacts import PeerBook
+from p2ptrain.daemon.lan import interfaces_of
 from p2ptrain.daemon.network import SwarmNetwork
 from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.net.addresses import Address
@@ -37,3 +38,12 @@ async def test_loopback_is_no_longer_dialled_once_there_is_a_network(
     assert may_dial(Address("127.0.0.1", 5000))
     addresses_changed(("192.168.1.2:4001",))
     assert not may_dial(Address("127.0.0.1", 5000))
+
+
+@pytest.mark.parametrize(
+    ("listen", "only"), [("", ""), ("0.0.0.0", ""), ("::", ""), ("10.0.0.2", "10.0.0.2")]
+)
+def test_local_discovery_uses_every_interface_that_is_listened_on(listen: str, only: str) -> None:
+    with patch("p2ptrain.daemon.lan.usable_interfaces") as usable:
+        interfaces_of(NetworkSettings(listen=listen))
+    usable.assert_called_once_with(only)

@@ -94,7 +94,7 @@ class Live:
         (self._blobs / f"{'0' * 64}.part").write_bytes(SECRET)
         keeper = SwarmStateStore(self._issuer.root_key, b"", lambda _: None)
         spreading = StateGossip(keeper, self.offended)
-        self.node = spreading.line = Transport(
+        self.node = spreading.transport = Transport(
             self._me,
             self._issuer.certify(self._me.peer, Role.MEMBER, 0, wall_clock()),
             self,

@@ -69,7 +69,7 @@ class Victim:
         self.offences: list[str] = []
         self.ups = 0
         self.base = self.first_base = 0
-        self.transport = gossip.line = Transport(
+        self.transport = gossip.transport = Transport(
             self.identity,
             membership,
             self,

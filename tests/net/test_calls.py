@@ -11,21 +11,22 @@ import pytest
 
 from p2ptrain.net.addresses import Address, NoRouteError, RouteName, is_dialable, parse_address
 from p2ptrain.net.channel.preamble import EXPECTED_MAX, TLS_HANDSHAKE, Preamble, PreambleKind, make_token
-from p2ptrain.net.reach.client import ask
+from p2ptrain.net.reach.client import ask, decode
 from p2ptrain.net.reach.hole_punching import ObservedAddress
 from p2ptrain.net.relay import client as relay_client
-from p2ptrain.net.relay import messages
+from p2ptrain.net.relay import protocol
 from p2ptrain.net.relay import server as relay
-from p2ptrain.net.relay.messages import (
+from p2ptrain.net.relay.protocol import (
     PUNCH,
     RELAY,
     RELAY_PATH,
     REVERSE,
+    SESSION_PATH,
     CallAccepted,
     CallRequest,
     IncomingCall,
+    Tunnels,
 )
-from p2ptrain.net.relay.tunnel import SESSION_PATH, Tunnels
 from p2ptrain.protocol.types import PeerId, peer_text
 from tests.net.conftest import LOOPBACK
 
@@ -138,7 +139,8 @@ async def test_relay_cycles_do_not_recurse(three, swarm):
 @pytest.mark.parametrize("wanted", [REVERSE, PUNCH])
 async def test_a_call_cannot_name_a_forbidden_address(three, wanted):
     caller, middle, called = three
-    called.transport.rendezvous._callee._allow = is_dialable
+    callee = called.transport.rendezvous._callee
+    callee._context = callee._context._replace(allow=is_dialable)
     with victim() as (_, address):
         status, _ = await place_call(caller, middle, called.peer, CallRequest(wanted, TOKEN, (address,)))
         await asyncio.sleep(0.05)
@@ -179,8 +181,8 @@ async def test_a_relay_cannot_aim_its_token_at_another_service(three):
     ],
 )
 def test_a_call_leads_to_no_private_network(text):
-    assert messages.usable([text, "5.5.5.5:4001"], LOOPBACK) == [Address("5.5.5.5", 4001)]
-    assert messages.usable(["127.0.0.1:4001"], is_dialable) == []
+    assert protocol.usable([text, "5.5.5.5:4001"], LOOPBACK) == [Address("5.5.5.5", 4001)]
+    assert protocol.usable(["127.0.0.1:4001"], is_dialable) == []
 
 
 @pytest.mark.attack
@@ -260,7 +262,7 @@ async def test_a_refused_peer_can_neither_call_nor_be_called(three):
         (msgspec.msgpack.encode(["relay", bytes(16), ["x" * 65]]), 400),
         (msgspec.msgpack.encode(["relay", bytes(16), [""] * 9]), 400),
         (msgspec.msgpack.encode(["relay", bytes(16), ["\ud800".encode("utf-8", "surrogatepass")]]), 400),
-        (bytes(messages.CALL_BYTES_MAX + 1), 400),
+        (bytes(protocol.CALL_BYTES_MAX + 1), 400),
         (msgspec.msgpack.encode(["a future route", bytes(16), [], "more"]), 403),
     ],
 )
@@ -403,5 +405,5 @@ async def test_a_stolen_token_only_breaks_the_connection(three, until):
 
 
 async def test_the_caller_receives_the_callees_reply():
-    told = messages.decode(msgspec.msgpack.encode([["1.2.3.4:5678"], "of a newer version"]), CallAccepted)
+    told = decode(msgspec.msgpack.encode([["1.2.3.4:5678"], "of a newer version"]), CallAccepted)
     assert told.addresses == ("1.2.3.4:5678",)

@@ -7,7 +7,8 @@ import msgspec
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from p2ptrain.net.trust import authority
+from p2ptrain.net.members.join import check_welcome
+from p2ptrain.net.trust import authority, certificates
 from p2ptrain.net.trust.authority import Issuer, Root, decode_issuer, decode_root
 from p2ptrain.net.trust.certificates import (
     CertificateChain,
@@ -171,10 +172,23 @@ def test_the_verifier_vouches_for_members_only():
     assert not verifier.vouch(PEER, chain)
 
 
-def test_the_verifier_forgets(monkeypatch):
-    monkeypatch.setattr(limits, "PEERS_MAX", 4)
-    verifier = SwarmVerifier(ROOT.certificate, lambda _: False)
-    for _ in range(9):
-        peer = Identity.create().peer
-        assert verifier.vouch(peer, certify(peer=peer).chain)
-    assert len(verifier._vouched) == 4
+def test_the_caches_are_bounded():
+    caches = [one for one in vars(certificates).values() if hasattr(one, "cache_info")]
+    assert max(one.cache_info().maxsize for one in caches) <= 2 * limits.PEERS_MAX
+
+
+def test_a_verified_chain_is_valid_only_in_its_own_swarm_and_time():
+    membership = certify()
+    check_member(ROOT.certificate, membership.chain, NOW)
+    refuse(membership, "not valid before", NOW - timedelta(days=2))
+    refuse(membership, "expired", NOW + timedelta(days=31))
+    with pytest.raises(RemoteProtocolError):
+        check_member(Root.create(NOW).certificate, membership.chain, NOW)
+
+
+def test_deep_nesting_is_malformed():
+    nested = b"\x91" * 4000 + b"\0"
+    chain = b"\x93\xc4\0\xc4\0" + nested
+    assert not SwarmVerifier(ROOT.certificate, lambda _: False).vouch(PEER, chain)
+    with pytest.raises(RemoteProtocolError):
+        check_welcome(b"\x81\xa1x" + nested, ROOT.swarm, PEER, wall_clock)

@@ -93,7 +93,7 @@ def answers(monkeypatch, response: web.Response) -> None:
     async def answer(*_) -> web.Response:
         return response
 
-    monkeypatch.setattr(joining.JoinServer, "reply", answer)
+    monkeypatch.setattr(joining.JoinServer, "routes", lambda _: [web.post(joining.JOIN_PATH, answer)])
 
 
 async def test_an_unknown_refusal_is_not_shown(reception, monkeypatch):
@@ -231,7 +231,9 @@ async def test_a_lying_issuer(reception, other_swarm, monkeypatch, lie):
         body = b"\xc1" if lie == "garbage" else bytes(joining.WELCOME_BYTES_MAX + 1)
     answers(monkeypatch, web.Response(body=body))
     host = await reception.start()
-    with pytest.raises(UnreachableError, match=r"its reply|its certificate|certificate expired|more than"):
+    with pytest.raises(
+        UnreachableError, match=r"cannot be read|its reply|its certificate|certificate expired|more than"
+    ):
         await ask(reception.invite(entry_point(host)), identity)
 
 

@@ -34,7 +34,7 @@ def only(node, *names: RouteName) -> None:
 
 def by_websocket(node) -> None:
     """Force a node to tunnel through WebSockets."""
-    node.transport.rendezvous._tunnels._where = lambda _: None
+    node.transport.client.where = lambda _: None
 
 
 async def wait_at(node, *relays, until) -> None:

@@ -8,13 +8,12 @@ import pytest
 
 from p2ptrain.net.addresses import AddressBook, is_dialable
 from p2ptrain.net.members.admission import Admission, AdmissionBook, JoinRefusedError, Refusal
+from p2ptrain.net.members.join import JoinServer, ask_issuer
 from p2ptrain.net.members.renewal import (
     RENEWAL_CHECK_S,
     RETRY_FIRST_S,
     RETRY_MAX_S,
-    RenewalServer,
     Renewer,
-    ask_for_renewal,
 )
 from p2ptrain.net.reach.client import open_session
 from p2ptrain.net.reach.connector import PeerConnector
@@ -189,7 +188,8 @@ def test_an_expired_certificate_is_not_renewed(days):
 
 
 def make_server(swarm, banned=frozenset()):
-    return RenewalServer(Admission(swarm.issuer, AdmissionBook(), lambda _: None, banned.__contains__))
+    admission = Admission(swarm.issuer, AdmissionBook(), lambda _: None, banned.__contains__)
+    return JoinServer(admission, ISSUER, b"", b"", list)
 
 
 async def test_renewal_over_mutual_tls(swarm, until):
@@ -199,7 +199,7 @@ async def test_renewal_over_mutual_tls(swarm, until):
     old = swarm.issuer.certify(identity.peer, Role.MEMBER, 3, wall_clock() - 25 * DAY)
     member = await swarm.node(identity, old)
     assert await member.dial(issuer)
-    fresh = await ask_for_renewal(member.transport, issuer.peer)
+    fresh = await ask_issuer(member.transport, issuer.peer)
     now = wall_clock()
     assert check_member(old.root, fresh.chain, now).slot == 3
     assert fresh.member.expires > old.member.expires + 20 * DAY
@@ -211,14 +211,14 @@ async def test_renewal_over_mutual_tls(swarm, until):
 
 
 async def test_a_non_issuer_refuses(swarm):
-    plain, server = await swarm.pair(), RenewalServer(None)
+    plain, server = await swarm.pair(), JoinServer(None, ISSUER, b"", b"", list)
     closed = await swarm.node(routes=server.routes())
     one, other = plain
     await one.dial(other)
     await one.dial(closed)
     for peer in (other.peer, closed.peer):
         with pytest.raises(RefusedError, match="does not renew"):
-            await ask_for_renewal(one.transport, peer)
+            await ask_issuer(one.transport, peer)
 
 
 async def test_revoked_and_frequent_requests_are_refused(swarm):
@@ -227,12 +227,12 @@ async def test_revoked_and_frequent_requests_are_refused(swarm):
     member = await swarm.node()
     await member.dial(issuer)
     for _ in range(3):
-        await ask_for_renewal(member.transport, issuer.peer)
+        await ask_issuer(member.transport, issuer.peer)
     banned.add(member.peer)
     with pytest.raises(RefusedError, match="revoked"):
-        await ask_for_renewal(member.transport, issuer.peer)
+        await ask_issuer(member.transport, issuer.peer)
     with pytest.raises(RefusedError, match="busy"):
-        await ask_for_renewal(member.transport, issuer.peer)
+        await ask_issuer(member.transport, issuer.peer)
 
 
 async def test_a_stranger_gets_no_certificate_here(reception):

@@ -14,7 +14,7 @@ import pytest
 from p2ptrain.net import transport
 from p2ptrain.net.relay import RETRY_MAX_S, Reservations
 from p2ptrain.net.relay import server as relay
-from p2ptrain.net.relay.messages import (
+from p2ptrain.net.relay.protocol import (
     CALL_BYTES_MAX,
     RELAY,
     RELAY_PATH,

@@ -176,7 +176,7 @@ class Party:
     async def start(self) -> "Party":
         self.node = await self.swarm.node(routes=self.gossip.routes(), refused=self.store.revokes)
         self.peer = self.node.peer
-        self.transport = self.gossip.line = self.node.transport
+        self.transport = self.gossip.transport = self.node.transport
         told = self.node.events.peer_up
 
         def peer_up(peer):

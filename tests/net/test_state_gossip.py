@@ -33,7 +33,7 @@ class FakeTransport:
 
 def gossip(transport: FakeTransport) -> StateGossip:
     made = StateGossip(SwarmStateStore(bytes(32), b"", lambda _: None), lambda *_: None)
-    made.line = transport  # type: ignore[assignment]
+    made.transport = transport  # type: ignore[assignment]
     return made
 
 

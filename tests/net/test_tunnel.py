@@ -7,7 +7,7 @@ import socket
 
 import pytest
 
-from p2ptrain.net.relay.tunnel import splice
+from p2ptrain.net.relay.protocol import splice
 from tests.net.virtual import run
 
 

@@ -9,7 +9,7 @@ from p2ptrain.net import relay
 from p2ptrain.net.channel import preamble
 from p2ptrain.net.members import state_gossip, swarm_state
 from p2ptrain.net.relay import client, server
-from p2ptrain.net.relay.messages import CALL_BYTES_MAX, CALL_S, PUNCH, RELAY, REVERSE
+from p2ptrain.net.relay.protocol import CALL_BYTES_MAX, CALL_S, PUNCH, RELAY, REVERSE
 from p2ptrain.net.trust.certificates import DELEGATE_PREFIX
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence

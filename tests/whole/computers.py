@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime, timedelta
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -315,6 +315,7 @@ def simulated(world: World) -> Iterator[World]:
             (x509, "random_serial_number", lambda: _rng(world).getrandbits(150) | 1 << 150),
             (Ed25519PrivateKey, "generate", lambda: _key(_rng(world))),
             (certificates, "datetime", _clock(world, base)),
+            (certificates, "verify", lru_cache(4096)(certificates.verify)),  # many check the same signature
             (enforcer, "POLL_EVERY_S", 60.0),  # there is nothing to see
             (Node, "handle", _observed(Node.handle)),
         ):

@@ -27,6 +27,7 @@ from p2ptrain.daemon import reachability
 from p2ptrain.daemon.credit import CreditService
 from p2ptrain.daemon.recorder import ProgressRecorder
 from p2ptrain.net.members.invite import Invite
+from p2ptrain.net.members.join import NoIssuerError
 from p2ptrain.protocol.errors import P2PTrainError
 from tests.whole.__main__ import say
 from tests.whole.computers import Computer
@@ -145,7 +146,7 @@ class Generations:
         try:
             await swarm.enter(self._link, stranger)
         except P2PTrainError as error:
-            result.refusals["no issuer" if "try again later" in error.message else error.message[:24]] += 1
+            result.refusals["no issuer" if isinstance(error, NoIssuerError) else error.message[:24]] += 1
             if stranger.up:
                 await stranger.stop()
             swarm.discard(stranger)

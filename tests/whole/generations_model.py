@@ -14,8 +14,8 @@ from random import Random
 
 from p2ptrain.daemon.invites import choose_entry_points
 from p2ptrain.net.members.admission import Admission, AdmissionBook, JoinRefusedError
-from p2ptrain.net.members.forwarding import ISSUERS_MAX
 from p2ptrain.net.members.invite import NO_COUNT, create_invite
+from p2ptrain.net.members.join import ISSUERS_MAX
 from p2ptrain.net.members.succession import (
     KeptCopy,
     OnlineMember,
@@ -132,10 +132,10 @@ class LightSwarm:
             [other.seen for other in (*self._online.values(), *self._unnoticed)], self.now
         )
 
-    def _issuer_for(self, one: LightPeer) -> Admission | None:
+    def _issuer_for(self, one: LightPeer, *, renewal: bool = False) -> Admission | None:
         if self._founder.peer in self._online:
             return self._founder.admission
-        if not self._tally.is_founder_away(self._clock().timestamp()):
+        if renewal and not self._tally.is_founder_away(self._clock().timestamp()):
             return None
         asked = (
             [one] if one.admission else [self._online.get(it.peer) for it in self._ranked(one)[:ISSUERS_MAX]]
@@ -169,7 +169,7 @@ class LightSwarm:
                 steward.admission = steward.admission or self._admission(self._standby)
         today = self._clock()
         for one in self._online.values():
-            if one.due <= today and (admission := self._issuer_for(one)):
+            if one.due <= today and (admission := self._issuer_for(one, renewal=True)):
                 self._certify(one, admission.renew(one.member))
 
     def _train(self) -> None:

@@ -114,6 +114,25 @@ class _Task(asyncio.Task):  # type: ignore[type-arg]
         return self.number  # type: ignore[no-any-return, attr-defined]
 
 
+class _Handle:
+    """A callback or a timer, without the costly debugging aids of asyncio's. The loop fills in the fields."""
+
+    __slots__ = ("_args", "_callback", "_cancelled", "_context", "_when")
+
+    def cancel(self) -> None:
+        self._cancelled = True
+        self._callback = self._args = None
+
+    def cancelled(self) -> bool:
+        return self._cancelled
+
+    def when(self) -> float:
+        return self._when
+
+    def __repr__(self) -> str:
+        return repr(self._callback)
+
+
 class VirtualLoop(BaseSelectorEventLoop):
     """An event loop that jumps to the next timer when idle.
 
@@ -140,17 +159,22 @@ class VirtualLoop(BaseSelectorEventLoop):
     def time(self) -> float:
         return self.readiness.now
 
-    def call_soon(self, callback: Any, *args: Any, context: Any = None) -> asyncio.Handle:
-        handle = asyncio.Handle(callback, args, self, context)
+    def call_soon(self, callback: Any, *args: Any, context: Any = None) -> _Handle:
+        handle = _Handle()
+        handle._callback, handle._args, handle._cancelled = callback, args, False
+        handle._context = copy_context() if context is None else context
         self._ready.append(handle)  # type: ignore[attr-defined]
         return handle
 
-    def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> asyncio.TimerHandle:
-        timer = asyncio.TimerHandle(when, callback, args, self, context)
+    def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> _Handle:
+        timer = _Handle()
+        timer._callback, timer._args, timer._cancelled = callback, args, False
+        timer._context = copy_context() if context is None else context
+        timer._when = when
         heappush(self._timers, (when, next(self._numbers), timer, self))
         return timer
 
-    def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> asyncio.TimerHandle:
+    def call_later(self, delay: float, callback: Any, *args: Any, context: Any = None) -> _Handle:
         return self.call_at(self.readiness.now + delay, callback, *args, context=context)
 
     def bring(self, when: float, arrive: Callable[[Any], None], what: Any) -> None:
@@ -222,8 +246,6 @@ class VirtualLoop(BaseSelectorEventLoop):
         """No thread ever has to wake this loop."""
 
     def _close_self_pipe(self) -> None: ...
-
-    def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None: ...
 
 
 def _settle(future: "asyncio.Future[Any]", settle: Callable[[Any], None], value: Any) -> None:

@@ -75,10 +75,10 @@ class PublicSwarm:
 
         return await computer.process.run(run())
 
-    async def invite(self, computer: Computer) -> Invite:
+    async def invite(self, computer: Computer, uses: int | None = None) -> Invite:
         addresses = computer.daemon._network.addresses
         made = await self.command(
-            computer, lambda folder: Invites(folder).make(computer.peer, addresses, (), None, None)
+            computer, lambda folder: Invites(folder).make(computer.peer, addresses, (), None, uses)
         )
         return decode_invite(made.encode())
 

@@ -15,7 +15,6 @@ import struct
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import lru_cache
 from typing import Any
 from unittest.mock import patch
 
@@ -239,15 +238,11 @@ def _open_once(open_: Any) -> Any:
 def cheap(loop: VirtualLoop) -> Iterator[None]:
     """Install the stubs for TLS and message signatures."""
     loop.tls = make_transport(loop)
-    read_leaf = lru_cache(maxsize=4096)(certificates.read_leaf)
     with (
         patch.object(tls, "PeerContext", _Context),
         patch.object(Identity, "sign", _sign),
         patch.object(certificates.SwarmVerifier, "verify", staticmethod(_verify)),
         patch.object(succession, "verify", _verify),
-        patch.object(tls, "read_leaf", read_leaf),
-        patch.object(certificates, "read_leaf", read_leaf),
-        patch.object(certificates, "_verify_chain", lru_cache(maxsize=4096)(certificates._verify_chain)),
         patch.object(Opener, "_open", _open_once(Opener._open)),
     ):
         yield

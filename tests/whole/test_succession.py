@@ -12,10 +12,12 @@ from p2ptrain.daemon import owners
 from p2ptrain.daemon.invites import Invites
 from p2ptrain.daemon.weight_keeper import kept_copies
 from p2ptrain.net.members import renewal
+from p2ptrain.net.members.admission import Admission, JoinRefusedError, Refusal
 from p2ptrain.net.members.invite import EntryPoint
+from p2ptrain.net.members.join import NoIssuerError
 from p2ptrain.net.members.succession import KeptCopy, Motion, VoteAction
-from p2ptrain.net.trust.certificates import Role, wall_clock
-from p2ptrain.protocol.errors import ConfigError, RefusedError, UnreachableError
+from p2ptrain.net.trust.certificates import MemberCertificate, Membership, Role, wall_clock
+from p2ptrain.protocol.errors import ConfigError, RefusedError
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.sim.toy import SIZE
 from p2ptrain.trainer.swarm_files import SwarmFileStore, reference_of
@@ -74,9 +76,9 @@ def test_stewards_take_over_for_months_until_the_founder_returns() -> None:
     async def story(swarm: PublicSwarm) -> None:
         founder, bootstrap = swarm.founder, await swarm.enter(await swarm.found({}), trains=False)
         await asyncio.sleep(15)
-        invite, standby = await swarm.invite(founder), founder.folder.swarm_state().succession.standby
+        invite, standby = await swarm.invite(founder, 9), founder.folder.swarm_state().succession.standby
         await founder.stop()
-        with pytest.raises(UnreachableError, match="try again later"):
+        with pytest.raises(NoIssuerError):
             await swarm.enter(invite)
         for _ in range(5):
             await swarm.skip(21 * DAY_S)
@@ -95,6 +97,54 @@ def test_stewards_take_over_for_months_until_the_founder_returns() -> None:
 
     with patch.object(renewal, "RENEWAL_CHECK_S", 10.0):
         check(story, "the swarm revoked it")
+
+
+@pytest.mark.parametrize("forwarded", [False, True])
+def test_a_public_invite_works_as_soon_as_the_founder_is_unreachable(forwarded: bool) -> None:
+    async def story(swarm: PublicSwarm) -> None:
+        founder, first = swarm.founder, await swarm.found({"stewards": 0})
+        steward = await swarm.enter(first, trains=False)
+        entry = await swarm.enter(first, trains=False) if forwarded else steward
+        rules = await swarm.command(founder, partial(owners.set_rules, owners=(steward.peer,)))
+        await swarm.command(founder, lambda folder: Invites(folder).revoke(first.id))
+        await asyncio.sleep(15)
+        points = (EntryPoint(entry.ip, entry.folder.record().port, entry.peer),)
+        invite = replace(await swarm.invite(founder), entry_points=points)
+        admission = founder.daemon._network.manager.admission
+        with (
+            patch.object(admission, "admit", side_effect=JoinRefusedError(Refusal.BUSY)),
+            pytest.raises(RefusedError, match="busy"),
+        ):
+            await swarm.enter(invite)
+        founder.crash(power=True)
+        with pytest.raises(RefusedError, match="revoked"):
+            await swarm.enter(replace(first, entry_points=points))
+        assert (await swarm.enter(invite)).folder.membership().member.issuer == rules.standby
+
+    check(story)
+
+
+def test_a_renewal_by_a_void_key_is_not_accepted() -> None:
+    async def story(swarm: PublicSwarm) -> None:
+        member = await swarm.enter(await swarm.found({}), trains=False)
+        void, before = swarm.founder.folder.standby(), member.folder.membership()
+        await swarm.command(swarm.founder, owners.revoke_standby)
+        await asyncio.sleep(2)
+
+        def renew(admission: Admission, old: MemberCertificate) -> Membership:
+            issuer = void if old.peer == member.peer else admission.issuer
+            return issuer.certify(old.peer, old.role, old.slot, wall_clock())
+
+        await swarm.command(swarm.founder, owners.end_succession)
+        await asyncio.sleep(2)
+        with patch.object(Admission, "renew", renew):
+            await swarm.skip(21 * DAY_S)
+        assert member.folder.membership() == before
+        await asyncio.sleep(60)
+        assert member.folder.membership().member.expires > before.member.expires
+
+    with patch.object(renewal, "RENEWAL_CHECK_S", 10.0):
+        check(story)
 
 
 def test_owners_behind_nat_renew_invite_and_revoke_and_the_founder_confirms() -> None:

@@ -6,14 +6,13 @@ takes a single request. An interrupted download resumes from its partial file.
 
 import asyncio
 import re
-from collections import Counter, OrderedDict, deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, contextmanager
 from pathlib import Path
 
 import aiohttp
 
-from p2ptrain.net.addresses import store_recent
 from p2ptrain.net.blobs.chunks import (
     ChunkAssignment,
     ChunkScheduler,
@@ -36,7 +35,16 @@ from p2ptrain.protocol.errors import (
     UnreachableError,
     WeightsError,
 )
-from p2ptrain.protocol.types import DIGEST_BYTES, BlobId, PeerId, Seconds, blob_id, chunk_count, short
+from p2ptrain.protocol.types import (
+    DIGEST_BYTES,
+    BlobId,
+    PeerId,
+    Seconds,
+    blob_id,
+    chunk_count,
+    remember,
+    short,
+)
 
 SOURCES_AT_ONCE = 4
 """More connections do not fill a home link any better (measured)."""
@@ -349,14 +357,12 @@ class Liars:
     """Remembers which peers sent wrong bytes for a blob, so they are not asked again after a ban ends."""
 
     def __init__(self) -> None:
-        self._liars: OrderedDict[BlobId, OrderedDict[PeerId, None]] = OrderedDict()
+        self._liars: dict[BlobId, dict[PeerId, None]] = {}
 
     def add(self, blob: BlobId, peer: PeerId) -> None:
-        liars = self._liars.get(blob, OrderedDict())
-        store_recent(self._liars, blob, liars, limits.REPORTS_MAX)
-        liars[peer] = None
-        if len(liars) > LIARS_MAX:
-            liars.popitem(last=False)
+        liars = self._liars.get(blob, {})
+        remember(self._liars, blob, liars, limits.REPORTS_MAX)
+        remember(liars, peer, None, LIARS_MAX)
 
     def without(self, blob: BlobId, sources: Iterable[PeerId]) -> tuple[PeerId, ...]:
         """Return the sources that have not lied about this blob, in order."""

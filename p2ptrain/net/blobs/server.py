@@ -14,11 +14,10 @@ from typing import BinaryIO
 
 from aiohttp import web
 
-from p2ptrain.net.addresses import store_recent
 from p2ptrain.net.channel.server import peer_of, request_slot, write_within
 from p2ptrain.net.channel.traffic import BandwidthCap
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.types import BlobId, PeerId, Seconds, blob_id, chunk_digest
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds, blob_id, chunk_digest, remember
 
 WRITE_BYTES = 256 * limits.KIB
 """asyncio repeatedly copies the remainder of a larger write (measured)."""
@@ -54,13 +53,13 @@ class ChunkLists:
     def remember(self, blob: BlobId, size_bytes: int, digests: bytes) -> None:
         """Keep the hashes computed while a blob was written, provided they match its id."""
         if blob_id(size_bytes, [digests]) == blob:
-            store_recent(self._lists, blob, asyncio.get_running_loop().create_future(), LISTS_MAX)
+            remember(self._lists, blob, asyncio.get_running_loop().create_future(), LISTS_MAX)
             self._lists[blob].set_result((size_bytes, digests))
 
     async def of(self, path: Path) -> tuple[int, bytes] | None:
         """Return size and hashes, reading the file if necessary. None if it is missing or damaged."""
         hashing = self._lists.get(path.name) or asyncio.create_task(asyncio.to_thread(_digests, path))
-        store_recent(self._lists, path.name, hashing, LISTS_MAX)
+        remember(self._lists, path.name, hashing, LISTS_MAX)
         known = await asyncio.shield(hashing)
         if known is None:
             self._lists.pop(path.name, None)

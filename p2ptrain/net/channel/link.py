@@ -11,14 +11,14 @@ from typing import NamedTuple, Protocol
 import aiohttp
 from aiohttp import WSCloseCode, WSMsgType, web
 
-from p2ptrain.net.addresses import ConnectionPath, store_recent
+from p2ptrain.net.addresses import ConnectionPath
 from p2ptrain.net.channel.sockets import Background, cut, extra
 from p2ptrain.net.channel.traffic import TrafficMeter
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError
 from p2ptrain.protocol.rate_limit import TokenBucket
-from p2ptrain.protocol.types import PeerId, Seconds, clean
+from p2ptrain.protocol.types import PeerId, Seconds, clean, remember
 
 FRAMES_PER_S = 200
 """Several times what the largest swarm sends to a neighbour. Verifying them takes 1.3 % of a core."""
@@ -421,5 +421,5 @@ class PendingFrames:
 
     def give_up(self, peer: PeerId, now: Seconds) -> int:
         """Record a failed dial and return the number of dropped frames."""
-        store_recent(self._retry_at, peer, now + REDIAL_AFTER_S, limits.PEERS_MAX)
+        remember(self._retry_at, peer, now + REDIAL_AFTER_S, limits.PEERS_MAX)
         return len(self._frames.pop(peer, ()))

@@ -8,6 +8,7 @@ This lets one port serve ordinary dials, both ends of relay sessions, and revers
 import asyncio
 import secrets
 import socket
+from collections.abc import Callable
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -105,11 +106,10 @@ async def _readable(connection: socket.socket) -> None:
 class Arrival:
     """An expected connection, identified by `token` and optionally by `peer`. Its creator must close it."""
 
-    def __init__(self, arrivals: "Arrivals", kind: PreambleKind, token: bytes, peer: PeerId | None) -> None:
+    def __init__(self, token: bytes, peer: PeerId | None, forget: Callable[[], object]) -> None:
         self.token = token
         self.peer = peer
-        self._key = kind, token
-        self._arrivals = arrivals
+        self._forget = forget
         self._arrived: asyncio.Future[socket.socket] = asyncio.get_running_loop().create_future()
         self._taken = False
 
@@ -121,7 +121,7 @@ class Arrival:
 
     def close(self) -> None:
         """Stop waiting, and close a connection that arrived but was not collected."""
-        self._arrivals.forget(self._key)
+        self._forget()
         if not self._arrived.done():
             self._arrived.cancel()
         elif not self._taken and not self._arrived.cancelled():
@@ -142,17 +142,16 @@ class Arrivals:
         token = token or make_token()
         if len(self._expected) >= EXPECTED_MAX or (kind, token) in self._expected:
             raise ConnectionError("too many connections are expected")
-        arrival = self._expected[kind, token] = Arrival(self, kind, token, peer)
+        arrival = self._expected[kind, token] = Arrival(
+            token, peer, lambda: self._expected.pop((kind, token), None)
+        )
         return arrival
 
     def deliver(self, preamble: Preamble, connection: socket.socket, peer: PeerId | None = None) -> bool:
         """Hand over a connection, from `peer` if known. On False it was unexpected: the caller keeps it."""
-        arrival = self._expected.get((preamble.kind, preamble.token))
+        arrival = self._expected.get(preamble)
         if arrival is None or (peer is not None and arrival.peer not in (None, peer)):
             return False
-        self.forget((preamble.kind, preamble.token))
+        del self._expected[preamble]
         arrival.deliver(connection)
         return True
-
-    def forget(self, key: tuple[PreambleKind, bytes]) -> None:
-        self._expected.pop(key, None)

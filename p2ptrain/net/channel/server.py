@@ -17,7 +17,7 @@ from aiohttp.typedefs import Handler, Middleware
 from p2ptrain.net.addresses import WEB_PORTS, ConnectionPath, family_of, plain_host
 from p2ptrain.net.channel.link import CLOSE_S
 from p2ptrain.net.channel.preamble import Arrivals, read_preamble
-from p2ptrain.net.channel.sockets import Background, cut, extra, loop_time, share
+from p2ptrain.net.channel.sockets import Background, close_on_error, cut, extra, loop_time, share
 from p2ptrain.net.trust.tls import PeerContext, PeerObject
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.rate_limit import Buckets
@@ -184,11 +184,7 @@ class Listener:
             if not where:  # macOS, if the peer disconnected at once
                 connection.close()
             elif self._admit(connection, _quota_key(plain_host(where[0]))):
-                self._background.start(self._watch(connection))
-
-    async def _watch(self, connection: socket.socket) -> None:
-        with self._handshakes.watch(connection):
-            await self._dispatch(connection)
+                self._background.start(self._dispatch(connection))
 
     def _admit(self, connection: socket.socket, host: str, path: ConnectionPath | None = None) -> bool:
         """Count a connection, or close it if there are too many."""
@@ -203,25 +199,19 @@ class Listener:
         return True
 
     async def _dispatch(self, connection: socket.socket) -> None:
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + HANDSHAKE_S
-        try:
-            async with asyncio.timeout_at(deadline):
-                preamble = await read_preamble(connection)
-                if preamble is None:
-                    await self._handshakes.acquire_slot(connection)
-        except OSError:  # includes TimeoutError
-            connection.close()
-            return
-        except asyncio.CancelledError:
-            connection.close()
-            raise
-        if preamble is None:
-            await self._serve(connection, deadline - loop.time())
-        elif self._arrivals.deliver(preamble, connection):
-            self._open.pop(connection, None)  # `Arrivals` has its own limit
-        else:
-            connection.close()
+        deadline = loop_time() + HANDSHAKE_S
+        with self._handshakes.watch(connection), contextlib.suppress(OSError):  # includes TimeoutError
+            with close_on_error(connection):
+                async with asyncio.timeout_at(deadline):
+                    preamble = await read_preamble(connection)
+                    if preamble is None:
+                        await self._handshakes.acquire_slot(connection)
+            if preamble is None:
+                await self._serve(connection, deadline - loop_time())
+            elif self._arrivals.deliver(preamble, connection):
+                self._open.pop(connection, None)  # `Arrivals` has its own limit
+            else:
+                connection.close()
 
     async def _serve(self, connection: socket.socket, handshake_s: Seconds) -> None:
         loop = asyncio.get_running_loop()

@@ -29,6 +29,18 @@ CAN_SHARE = hasattr(socket, "SO_REUSEPORT")
 """Whether this system can dial from a port it listens on."""
 
 
+class HasFileno(Protocol):
+    """A socket or a wrapper around one."""
+
+    def fileno(self) -> int: ...
+
+
+class HasExtraInfo(Protocol):
+    """A transport, a request or a WebSocket."""
+
+    def get_extra_info(self, name: str, /) -> Any: ...
+
+
 def loop_time() -> Seconds:
     return asyncio.get_running_loop().time()
 
@@ -106,16 +118,16 @@ class Sockets:
         _limit_unsent(sock)
         self._sockets[sock] = path
 
-    def path(self, connection: "HasExtraInfo") -> ConnectionPath | None:
+    def path(self, connection: HasExtraInfo) -> ConnectionPath | None:
         """Return a connection's path, or None if it is closed."""
-        descriptor = raw.fileno() if (raw := extra(connection, "socket")) else -1
-        if descriptor == -1:
+        raw = extra(connection, "socket")
+        if not raw or (descriptor := raw.fileno()) == -1:
             return None
         known = next((path for sock, path in self._sockets.items() if sock.fileno() == descriptor), None)
         name = extra(connection, "peername")
         return known or (ConnectionPath("direct", Address(plain_host(name[0]), name[1])) if name else None)
 
-    def watch(self, connection: "HasExtraInfo") -> bool:
+    def watch(self, connection: HasExtraInfo) -> bool:
         """Let the kernel detect a dead peer without waking either process. Return False if it cannot.
 
         Only Linux can limit how long sent bytes stay unacknowledged.
@@ -139,32 +151,14 @@ class Sockets:
         Sockets still open after that belong to tasks that never started, and are closed here.
         """
         for end in (cut, socket.socket.close):
-            await self._wait(timeout_s)
+            deadline = loop_time() + timeout_s
+            while self._open() and loop_time() < deadline:  # noqa: ASYNC110
+                await asyncio.sleep(POLL_S)
             for sock in self._open():
                 end(sock)
 
-    async def _wait(self, timeout_s: Seconds) -> None:
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + timeout_s
-        while self._open():
-            if loop.time() >= deadline:
-                return
-            await asyncio.sleep(POLL_S)
-
     def _open(self) -> list[socket.socket]:
         return [sock for sock in self._sockets if sock.fileno() != -1]
-
-
-class HasFileno(Protocol):
-    """A socket or a wrapper around one."""
-
-    def fileno(self) -> int: ...
-
-
-class HasExtraInfo(Protocol):
-    """A transport, a request or a WebSocket."""
-
-    def get_extra_info(self, name: str, /) -> Any: ...
 
 
 def extra(connection: HasExtraInfo, name: str) -> Any:

@@ -1,7 +1,7 @@
 """Bandwidth limits, byte counters and recent transfer rates."""
 
 import asyncio
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Literal
 
@@ -10,7 +10,7 @@ from msgspec import Struct
 from p2ptrain.net.channel.sockets import loop_time
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.rate_limit import TokenBucket
-from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.protocol.types import PeerId, Seconds, remember
 
 BYTES_PER_MBIT = 125_000
 
@@ -115,7 +115,7 @@ class TrafficMeter:
 
     def __init__(self) -> None:
         self.total = TrafficCounts()
-        self._peers: OrderedDict[PeerId, TrafficCounts] = OrderedDict()
+        self._peers: dict[PeerId, TrafficCounts] = {}
 
     def of(self, peer: PeerId) -> TrafficCounts:
         return self._peers.get(peer, TrafficCounts())
@@ -125,13 +125,8 @@ class TrafficMeter:
 
     def add(self, kind: Kind, peer: PeerId, count: int) -> None:
         """Count bytes, or frames that were dropped."""
-        one, total = self._peers.get(peer), self.total
-        if one is None:
-            one = self._peers[peer] = TrafficCounts()
-            if len(self._peers) > limits.PEERS_MAX:
-                self._peers.popitem(last=False)
-        else:
-            self._peers.move_to_end(peer)
+        one, total = self.of(peer), self.total
+        remember(self._peers, peer, one, limits.PEERS_MAX)
         setattr(one, kind, getattr(one, kind) + count)
         setattr(total, kind, getattr(total, kind) + count)
 
@@ -153,10 +148,8 @@ class TransferRates:
 
     def of(self, peer: PeerId) -> tuple[float, float]:
         """Return bytes per second, up and down. Both are 0 until there are two samples."""
-        if not self._samples:
+        if len(self._samples) < 2:
             return 0.0, 0.0
         (since, first), (until, last) = self._samples[0], self._samples[-1]
-        if until == since:
-            return 0.0, 0.0
         (old_up, old_down), (up, down) = first.get(peer, NO_TRAFFIC), last.get(peer, NO_TRAFFIC)
         return (up - old_up) / (until - since), (down - old_down) / (until - since)

@@ -10,8 +10,6 @@ A member's record is encrypted, so outsiders learn only that p2ptrain runs here.
 The key is derived from the swarm id, which members and invite holders know. A fresh nonce makes records
 unlinkable. Port and addresses are encrypted too: a long-lived port identifies a computer, and a copy with a
 forged address would reveal who dials it. An open swarm adds a readable record, so people can ask to join.
-
-Discovery of members and open swarms on the local network.
 """
 
 import asyncio
@@ -40,14 +38,15 @@ from zeroconf import (
 )
 from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
-from p2ptrain.net.addresses import NEAR_MAX, Address, Interface, is_peer_port, store_recent, usable_interfaces
+from p2ptrain.net.addresses import NEAR_MAX, Address, Interface, is_peer_port, usable_interfaces
 from p2ptrain.net.channel.sockets import loop_time
 from p2ptrain.net.trust.certificates import Clock, wall_clock
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.rate_limit import TokenBucket
-from p2ptrain.protocol.types import PeerId, Seconds, SwarmId, clean
+from p2ptrain.protocol.types import PeerId, Seconds, SwarmId, clean, remember
 
+SERVICE = "_p2ptrain._tcp.local."
 OPEN_SERVICE = "_p2ptrain-open._tcp.local."
 NAME_BYTES = 8
 
@@ -69,8 +68,6 @@ AGE_MAX_S: Seconds = 25 * 3600.0
 """Records are renewed hourly; a dual-boot PC's clock is off by its time zone. Older ones are replays."""
 
 _Host = Annotated[bytes, Meta(min_length=4, max_length=16)]
-
-SERVICE = "_p2ptrain._tcp.local."
 
 HINTS_PER_S = 1.0
 HINTS_BURST = 32
@@ -309,7 +306,7 @@ class LanDiscovery(RecordUpdateListener):
 
     async def _announce(self) -> None:
         """Announce one record until the interfaces change or it is old by the wall clock."""
-        loop, created = asyncio.get_running_loop(), self._clock()
+        created, hosts = self._clock(), [host for one in self._current for host in one.addresses]
         async with AsyncZeroconf(interfaces=groups(self._current)) as network:
             network.zeroconf.async_add_listener(self, None)
             browser = AsyncServiceBrowser(
@@ -317,12 +314,11 @@ class LanDiscovery(RecordUpdateListener):
             )
             try:
                 # The name is random, so there is no need to probe for conflicts.
-                await network.async_register_service(self._record(), cooperating_responders=True)
+                await network.async_register_service(self._record(hosts), cooperating_responders=True)
                 shown = self._visible()
                 if shown is not None:
-                    await network.async_register_service(
-                        self._open_record(shown), cooperating_responders=True
-                    )
+                    record = describe(shown, self._swarm, self._peer, self._port, hosts)
+                    await network.async_register_service(record, cooperating_responders=True)
                 names = ", ".join(one.name for one in self._current)
                 self.announced = True
                 self._set_state(f"{'shown to everyone' if shown else 'announced'} on {names}")
@@ -331,18 +327,13 @@ class LanDiscovery(RecordUpdateListener):
                 same = True
                 while same and 0 <= (self._clock() - created).total_seconds() < lasts_s:
                     await asyncio.sleep(self._look_every_s)
-                    self._report_again(loop.time())
+                    self._report_again(loop_time())
                     same = self._interfaces() == self._current and self._visible() == shown
             finally:
                 self.announced = False
                 await browser.async_cancel()
 
-    def _open_record(self, shown: SwarmListing) -> ServiceInfo:
-        hosts = [host for one in self._current for host in one.addresses]
-        return describe(shown, self._swarm, self._peer, self._port, hosts)
-
-    def _record(self) -> ServiceInfo:
-        hosts = [host for one in self._current for host in one.addresses]
+    def _record(self, hosts: list[str]) -> ServiceInfo:
         self._own |= {Address(host, self._port) for host in hosts}  # an old record may be heard late
         return ServiceInfo(
             SERVICE,
@@ -376,7 +367,7 @@ class LanDiscovery(RecordUpdateListener):
         now = loop_time()
         if not here or (known and known.addresses == here) or not self._hints.take(now):
             return
-        store_recent(self._near, record.peer, _Near(here, now), NEAR_MAX)
+        remember(self._near, record.peer, _Near(here, now), NEAR_MAX)
         self._found(record.peer, here)
 
     def _forget(self, peer: PeerId) -> None:

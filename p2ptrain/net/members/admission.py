@@ -80,7 +80,7 @@ class JoinRefusedError(RefusedError):
 class Welcome(Struct, frozen=True):
     """An issuer's reply to a new member. `contacts` are signed contacts of other members.
 
-    `state` is the signed swarm state, if the issuer sends it.
+    `state` is the signed swarm state, if the issuer sends it, and `finished` its word that training is over.
     """
 
     membership: Membership
@@ -91,6 +91,7 @@ class Welcome(Struct, frozen=True):
         Meta(max_length=limits.CONTACTS_PER_MESSAGE_MAX),
     ] = ()
     state: Annotated[bytes, Meta(max_length=STATE_BYTES_MAX)] = b""
+    finished: bool = False
 
 
 class Admitted(Struct, frozen=True):
@@ -172,7 +173,7 @@ def check_request(
         is_genuine = verify(root_key, signature, INVITE_DOMAIN + terms + key)
     if named_root != root_key or not is_genuine or not verify(key, proof, JOIN_DOMAIN + here + joiner):
         raise JoinRefusedError(Refusal.FORGED)
-    return ProvedRequest(PeerId(joiner), key, role, expires, None if flags & 1 and uses == NO_COUNT else uses)
+    return ProvedRequest(PeerId(joiner), key, role, expires, None if is_public_request(request) else uses)
 
 
 def is_public_request(request: bytes) -> bool:
@@ -190,8 +191,6 @@ class Admission:
         save: persists the book; called before any reply.
         withdrawn: whether the root has revoked an invite, given its key.
         taken: returns the known slots of members admitted by other issuers.
-
-    Attributes:
         voted: whether the owners made an invite, given its digest.
     """
 
@@ -204,6 +203,7 @@ class Admission:
         clock: Clock = wall_clock,
         withdrawn: Callable[[bytes], bool] = lambda _: False,
         taken: Callable[[], Iterable[int]] = lambda: (),
+        voted: Callable[[bytes], bool] = lambda _: False,
     ) -> None:
         self.issuer = issuer
         self.book = book
@@ -212,7 +212,7 @@ class Admission:
         self._clock = clock
         self._withdrawn = withdrawn
         self._taken = taken
-        self.voted: Callable[[bytes], bool] = lambda _: False
+        self.voted = voted
         self._public_rate = TokenBucket(PUBLIC_PER_S, PUBLIC_BURST)
 
     def admit(self, request: bytes, here: PeerId, known: MemberCertificate | None = None) -> Membership:
@@ -223,7 +223,10 @@ class Admission:
             here: this node, or the member that forwarded it. A request signed for another is rejected.
             known: the sender's current certificate, if it is already a member.
         """
-        asked, now = check_request(request, self.issuer.root_key, here, self.voted), self._clock().timestamp()
+        asked, now = (
+            check_request(request, self.issuer.root_key, here, self.voted),
+            self._clock().timestamp(),
+        )
         peer, key = asked.peer, asked.key
         if key in self.book.revoked or self._withdrawn(key) or self._refused(peer):
             raise JoinRefusedError(Refusal.REVOKED)
@@ -279,13 +282,11 @@ class Admission:
             return False
         entry = msgspec.structs.replace(entry, until=int((now + LEAF_LIFE).timestamp()))
         if entry != book.members.get(name):
-            self._store(msgspec.structs.replace(book, members={**book.members, name: entry}))
+            book = msgspec.structs.replace(book, members={**book.members, name: entry})
+            self._save(book)
+            self.book = book
         return True
 
     def _free_slot(self) -> int:
         taken = {entry.slot for entry in self.book.members.values()} | set(self._taken())
         return next(slot for slot in itertools.count() if slot not in taken)
-
-    def _store(self, book: AdmissionBook) -> None:
-        self._save(book)
-        self.book = book

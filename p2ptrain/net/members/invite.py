@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from msgspec import Struct
+from msgspec.structs import replace
 
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import Role, swarm_id
@@ -129,9 +130,7 @@ class Invite(Struct, frozen=True):
     def encode(self) -> str:
         """Return the text to share."""
         data = _SIGNED.pack(self.terms, self.seed, self.signature)
-        data += bytes([len(self.entry_points)]) + b"".join(
-            _encode_entry_point(entry) for entry in self.entry_points
-        )
+        data += bytes([len(self.entry_points)]) + b"".join(map(_encode_entry_point, self.entry_points))
         data += _checksum(data)
         return PREFIX + _base32(data)
 
@@ -146,23 +145,13 @@ def create_invite(
     *,
     public: bool = False,
 ) -> Invite:
-    """Sign a new invite.
-
-    Args:
-        root: the swarm's root.
-        seed: 16 fresh random bytes.
-        expires: timezone-aware, before the year 2106.
-        uses: 1 to 65,535.
-        role: the role of the peers it admits.
-        entry_points: at most 8, the likeliest first.
-        public: anyone who finds it may use it.
-    """
+    """Sign an invite with a fresh random `seed`. It must expire before 2106. Likely entry points go first."""
     assert len(seed) == SEED_BYTES
     assert 1 <= uses < 1 << 16
     assert len(entry_points) <= limits.ADDRESSES_MAX
     unsigned = Invite(root.public_key, role, public, int(expires.timestamp()), uses, seed, b"", entry_points)
     signature = root.sign(INVITE_DOMAIN + unsigned.terms + unsigned.key)
-    return Invite(unsigned.root_key, role, public, unsigned.expires, uses, seed, signature, entry_points)
+    return replace(unsigned, signature=signature)
 
 
 def invite_digest(terms: bytes, key: bytes) -> bytes:

@@ -1,24 +1,29 @@
-"""Obtaining a certificate from an issuer, with an invite.
+"""Obtaining a certificate from an issuer.
 
 POST /v1/join     a 232-byte request -> an encoded `Welcome`, or 403 and a `Refusal`
 POST /v1/admit    a request that a member forwards -> an encoded `Membership`, or 403 and a `Refusal`
-A member that a deputy admitted with an issuer invite joins again, to present it to the founder.
+POST /v1/renew    no body -> likewise
+
+A member that cannot admit forwards requests, because it can reach issuers behind NAT. If none replies, the
+joiner gets 503.
+
+A member that a delegate admitted with an issuer invite joins again, to present it to the founder.
 """
 
 import asyncio
 import ipaddress
 import itertools
 import socket
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
 from contextlib import aclosing, suppress
+from functools import partial
 
-import aiohttp
 import msgspec
 from aiohttp import web
 
 from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, parse_address, plain_host
 from p2ptrain.net.channel.server import JOIN_PATH, is_member, leaf_of, peer_of
-from p2ptrain.net.channel.sockets import cancel_all, loop_time
+from p2ptrain.net.channel.sockets import loop_time
 from p2ptrain.net.members.admission import (
     JOIN_REQUEST_BYTES,
     Admission,
@@ -29,14 +34,13 @@ from p2ptrain.net.members.admission import (
 )
 from p2ptrain.net.members.invite import EntryPoint, Invite
 from p2ptrain.net.members.swarm_state import read_state
-from p2ptrain.net.reach.client import explain, open_session, read_limited
-from p2ptrain.net.reach.connector import PeerConnector, connect
+from p2ptrain.net.reach.client import CONNECTION_ERRORS, Requester, ask, ask_once, decode, explain
+from p2ptrain.net.reach.connector import PeerConnector, connect, race
 from p2ptrain.net.trust import tls
 from p2ptrain.net.trust.certificates import (
     Clock,
     Membership,
     check_member,
-    host_name,
     manifest_is_signed,
     read_leaf,
     wall_clock,
@@ -52,6 +56,8 @@ from p2ptrain.protocol.errors import (
 )
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds, SwarmId
+
+FORWARD_PATH, RENEW_PATH = "/v1/admit", "/v1/renew"
 
 REQUEST_S: Seconds = 15.0
 """A request of 232 bytes takes one packet."""
@@ -81,8 +87,14 @@ PUBLIC_JOINS_PER_S, PUBLIC_JOINS_BURST = 1 / 60, 40
 FORWARDED_PER_S, FORWARDED_BURST = 1 / 12, 60
 """One forwarding member's share: half of what an issuer admits."""
 
-FORWARD_PATH = "/v1/admit"
-NO_ISSUER = "it is online, but no member that can admit is; try again later"
+FORWARD_S, NEXT_ISSUER_S, ISSUERS_MAX = 15.0, 1.5, 16
+"""Forwarding must end before the stranger is disconnected, so a silent issuer is not waited for."""
+
+RENEWALS_PER_S, RENEWALS_BURST = 1 / 60, 4
+"""A member needs one renewal in twenty days, plus retries for lost replies (guess)."""
+
+MEMBERSHIP_BYTES_MAX = 16 * limits.KIB
+"""Three certificates of 0.5 KiB each (measured), with room to spare."""
 
 ENTRY_POINTS_MAX = 40
 """Those of an invite, and of four pages."""
@@ -91,8 +103,12 @@ NETWORKS_MAX = 1024
 """Networks whose rates are remembered."""
 
 
+class NoIssuerError(UnreachableError):
+    """A member replied, but could not reach an issuer."""
+
+
 class JoinServer:
-    """Serves join requests.
+    """Serves join and renewal requests.
 
     Args:
         admission: None while this node is not an issuer.
@@ -101,7 +117,9 @@ class JoinServer:
 
     Attributes:
         forward: gets a certificate from an issuer; None if this node does not forward requests.
+        stand_in: returns a steward's admission if it may handle a request made for the given member.
         state: returns the signed swarm state.
+        finished: returns whether training is over.
     """
 
     def __init__(
@@ -114,14 +132,16 @@ class JoinServer:
     ) -> None:
         self.admission = admission
         self._here = here
-        self._manifest = manifest
-        self._manifest_signature = manifest_signature
+        self._signed_manifest = manifest, manifest_signature
         self._contacts = contacts
         self._rates = Buckets(JOINS_PER_S, JOINS_BURST, NETWORKS_MAX)
         self._public_rates = Buckets(PUBLIC_JOINS_PER_S, PUBLIC_JOINS_BURST, NETWORKS_MAX)
         self._forwarded_rates = Buckets(FORWARDED_PER_S, FORWARDED_BURST, limits.PEERS_MAX)
+        self._renewal_rates = Buckets(RENEWALS_PER_S, RENEWALS_BURST, limits.PEERS_MAX)
+        self.stand_in: Callable[[bytes, PeerId], Awaitable[Admission | None]] | None = None
         self.forward: Callable[[bytes], Awaitable[Membership]] | None = None
         self.state: Callable[[], bytes] = bytes
+        self.finished: Callable[[], bool] = bool
 
     @property
     def admits(self) -> bool:
@@ -129,44 +149,114 @@ class JoinServer:
         return self.admission is not None or self.forward is not None
 
     def routes(self) -> list[web.RouteDef]:
-        return [web.post(JOIN_PATH, self.reply), web.post(FORWARD_PATH, self._reply_to_member)]
+        handlers = {JOIN_PATH: self._serve_join, FORWARD_PATH: self._serve_forwarded, RENEW_PATH: self._renew}
+        return [web.post(path, partial(_reply, handler)) for path, handler in handlers.items()]
 
-    async def reply(self, request: web.Request) -> web.StreamResponse:
-        """Read a request of exactly the right size, and admit or refuse."""
+    def welcome(self, membership: Membership) -> Welcome:
+        contacts = tuple(self._contacts())[: limits.CONTACTS_PER_MESSAGE_MAX]
+        return Welcome(membership, *self._signed_manifest, contacts, self.state(), self.finished())
+
+    async def _serve_join(self, request: web.Request) -> Welcome:
         if not self.admits:
             raise web.HTTPNotFound
-        try:
-            membership = await self._admit(request)
-        except JoinRefusedError as error:
-            return web.Response(status=403, text=error.refusal)
-        contacts = tuple(self._contacts())[: limits.CONTACTS_PER_MESSAGE_MAX]
-        welcome = Welcome(membership, self._manifest, self._manifest_signature, contacts, self.state())
-        return web.Response(body=msgspec.msgpack.encode(welcome))
-
-    async def _admit(self, request: web.Request) -> Membership:
         network = network_of(request.remote)
-        if not self._rates.take(network, loop_time()):
-            raise JoinRefusedError(Refusal.BUSY)
+        _limit(self._rates, network)
         known = read_leaf(leaf_of(request)) if is_member(request) else None
         body = await _read_request(request)
-        if is_public_request(body) and not self._public_rates.take(network, loop_time()):
-            raise JoinRefusedError(Refusal.BUSY)
-        if self.admission is not None:
-            return self.admission.admit(body, self._here, known)
+        if is_public_request(body):
+            _limit(self._public_rates, network)
+        if admission := await self._admission_for(body, self._here):
+            return self.welcome(admission.admit(body, self._here, known))
         if self.forward is None or known is not None:
             raise web.HTTPNotFound
-        return await self.forward(body)
+        return self.welcome(await self.forward(body))
 
-    async def _reply_to_member(self, request: web.Request) -> web.StreamResponse:
-        try:
-            body = await _read_request(request)
-            if self.admission is None:
-                raise web.HTTPNotFound
-            if not self._forwarded_rates.take(peer_of(request), loop_time()):
-                raise JoinRefusedError(Refusal.BUSY)
-            return web.Response(body=self.admission.admit(body, peer_of(request)).encode())
-        except JoinRefusedError as error:
-            return web.Response(status=403, text=error.refusal)
+    async def _serve_forwarded(self, request: web.Request) -> Membership:
+        body, member = await _read_request(request), peer_of(request)
+        _limit(self._forwarded_rates, member)
+        if admission := await self._admission_for(body, member):
+            return admission.admit(body, member)
+        raise web.HTTPNotFound
+
+    async def _renew(self, request: web.Request) -> Membership:
+        if self.admission is None:
+            raise web.HTTPNotFound
+        _limit(self._renewal_rates, peer_of(request))
+        return self.admission.renew(read_leaf(leaf_of(request)))
+
+    async def _admission_for(self, request: bytes, here: PeerId) -> Admission | None:
+        return self.admission or (await self.stand_in(request, here) if self.stand_in else None)
+
+
+async def _reply(handler: Callable[[web.Request], Awaitable[object]], request: web.Request) -> web.Response:
+    try:
+        return web.Response(body=msgspec.msgpack.encode(await handler(request)))
+    except JoinRefusedError as error:
+        return web.Response(status=403, text=error.refusal)
+
+
+def _limit(rates: Buckets, key: str | PeerId) -> None:
+    if not rates.take(key, loop_time()):
+        raise JoinRefusedError(Refusal.BUSY)
+
+
+async def _read_request(request: web.Request) -> bytes:
+    try:
+        async with asyncio.timeout(REQUEST_S):
+            data = await request.content.readexactly(JOIN_REQUEST_BYTES)
+            rest = await request.content.read(1)
+    except (asyncio.IncompleteReadError, TimeoutError):
+        raise JoinRefusedError(Refusal.MALFORMED) from None
+    if rest:
+        raise JoinRefusedError(Refusal.MALFORMED)
+    return data
+
+
+async def ask_issuer(requester: Requester, issuer: PeerId, request: bytes | None = None) -> Membership:
+    """Forward a join request or, without one, ask for a renewal. The caller verifies the certificate.
+
+    Raises:
+        RefusedError: the peer refused, or is not an issuer.
+        UnreachableError: it did not reply.
+        RemoteProtocolError: its reply is malformed.
+    """
+    path = FORWARD_PATH if request else RENEW_PATH
+    status, body = await ask(requester, "POST", issuer, path, data=request, bytes_max=MEMBERSHIP_BYTES_MAX)
+    if status != 200:
+        raise _refusal(body) if status == 403 else RefusedError("it does not renew or issue certificates")
+    return decode(body, Membership)
+
+
+async def forward_request(
+    ask_one: Callable[[PeerId], Awaitable[Membership]], issuers: Sequence[PeerId], trusted: Collection[PeerId]
+) -> Membership:
+    """Ask issuers in turn to certify a stranger, and return the first certificate.
+
+    Only the `trusted` can end the search by refusing: any other might be keeping newcomers out.
+
+    Raises:
+        JoinRefusedError: an issuer refused, and none agreed.
+        web.HTTPServiceUnavailable: no issuer replied.
+    """
+    refusals: list[JoinRefusedError] = []
+    final: list[JoinRefusedError] = []
+
+    async def attempt(issuer: PeerId) -> Membership:
+        with suppress(P2PTrainError):
+            try:
+                if not final:
+                    return await ask_one(issuer)
+            except JoinRefusedError as error:
+                lasts = error.refusal in (Refusal.USED_UP, Refusal.EXPIRED, Refusal.REVOKED)
+                (final if lasts and issuer in trusted else refusals).append(error)
+        raise ConnectionError("no certificate")
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(FORWARD_S):
+            if found := await race([partial(attempt, one) for one in issuers[:ISSUERS_MAX]], NEXT_ISSUER_S):
+                return found
+    refusals = final or refusals
+    raise refusals[-1] if refusals else web.HTTPServiceUnavailable()
 
 
 async def join(
@@ -179,13 +269,14 @@ async def join(
 
     Raises:
         RefusedError: an issuer refused.
-        UnreachableError: no issuer replied.
+        UnreachableError: no issuer replied. It is a NoIssuerError if another member did.
     """
     refused: RefusedError | None = None
     failures: list[str] = []
+    lacks_issuer = False
 
     def has_reply() -> bool:
-        return refused is not None or any(NO_ISSUER in one for one in failures)
+        return refused is not None or lacks_issuer
 
     async with aclosing(_reachable_first(invite.entry_points[:ENTRY_POINTS_MAX], allow, has_reply)) as turns:
         async for issuer, entry_points in turns:
@@ -195,12 +286,13 @@ async def join(
                 return check_welcome(reply, invite.swarm, identity.peer, clock)
             except RefusedError as error:
                 refused = refused or error
-            except (OSError, aiohttp.ClientError, P2PTrainError) as error:
+            except CONNECTION_ERRORS as error:
+                lacks_issuer |= isinstance(error, NoIssuerError)
                 where = ", ".join(f"{entry.host} port {entry.port}" for entry in entry_points)
                 failures.append(f"{where}: {explain(error)}")
     if refused is not None:
         raise refused
-    raise UnreachableError(
+    raise (NoIssuerError if lacks_issuer else UnreachableError)(
         "could not reach a member that can admit this computer: "
         + "; ".join(failures or ["no address is known"]),
         "check the internet connection, or ask for a fresh invite while the inviting computer is on",
@@ -209,10 +301,7 @@ async def join(
 
 def check_welcome(reply: bytes, swarm: SwarmId, peer: PeerId, clock: Clock) -> Welcome:
     """Decode an issuer's reply. Raises RemoteProtocolError unless it admits this peer to this swarm."""
-    try:
-        welcome = msgspec.msgpack.decode(reply, type=Welcome)
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        raise RemoteProtocolError(Offence.MALFORMED, "its reply cannot be read") from None
+    welcome = decode(reply, Welcome)
     membership = welcome.membership
     if check_member(membership.root, membership.chain, clock()).peer != peer:
         raise RemoteProtocolError(Offence.FOREIGN, "its certificate is for another peer")
@@ -259,37 +348,16 @@ async def _is_reachable(
     entry_points: Sequence[EntryPoint], allow: AddressFilter, wait_s: Seconds = PROBE_S
 ) -> bool:
     """Return whether any entry point accepts a TCP connection within `wait_s`."""
-
-    async def probe(address: Address) -> None:
-        (await connect(address)).close()
-
-    probes: list[asyncio.Task[None]] = []
-    try:
+    with suppress(TimeoutError):
         async with asyncio.timeout(wait_s):
-            found = await asyncio.gather(*(_resolve(entry) for entry in entry_points))
-            addresses = [one for one in map(parse_address, itertools.chain(*found)) if allow(one)]
-            probes += [asyncio.create_task(probe(one)) for one in addresses[: limits.ADDRESSES_MAX]]
-            for done in asyncio.as_completed(probes):
-                with suppress(OSError):
-                    await done
-                    return True
-    except TimeoutError:
-        pass
-    finally:
-        await cancel_all(probes)
+            found = await asyncio.gather(*map(_resolve, entry_points))
+            dials = [
+                partial(connect, one) for one in map(parse_address, itertools.chain(*found)) if allow(one)
+            ]
+            if opened := await race(dials[: limits.ADDRESSES_MAX], 0.0, discard=lambda one: one.close()):
+                opened.close()
+                return True
     return False
-
-
-async def _read_request(request: web.Request) -> bytes:
-    try:
-        async with asyncio.timeout(REQUEST_S):
-            data = await request.content.readexactly(JOIN_REQUEST_BYTES)
-            rest = await request.content.read(1)
-    except (asyncio.IncompleteReadError, TimeoutError):
-        raise JoinRefusedError(Refusal.MALFORMED) from None
-    if rest:
-        raise JoinRefusedError(Refusal.MALFORMED)
-    return data
 
 
 async def _ask(issuer: PeerId, entry_points: list[EntryPoint], request: bytes, allow: AddressFilter) -> bytes:
@@ -297,18 +365,15 @@ async def _ask(issuer: PeerId, entry_points: list[EntryPoint], request: bytes, a
     found = await asyncio.gather(*(_resolve(entry) for entry in entry_points))
     if not book.learn(issuer, itertools.chain(*found)):
         raise UnreachableError("no address that can be dialled")
-    async with (
-        open_session(PeerConnector(book, tls.joining_context())) as session,
-        session.post(f"https://{host_name(issuer)}{JOIN_PATH}", data=request, allow_redirects=False) as reply,
-    ):
-        data = await read_limited(reply.content, WELCOME_BYTES_MAX)
-        if reply.status == 403:
-            raise _refusal(data)
-        if reply.status == 503:
-            raise UnreachableError(NO_ISSUER)
-        if reply.status != 200:
-            raise UnreachableError("it does not admit members")
-        return data
+    connector = PeerConnector(book, tls.joining_context())
+    status, body = await ask_once(connector, issuer, JOIN_PATH, WELCOME_BYTES_MAX, request)
+    if status == 403:
+        raise _refusal(body)
+    if status == 503:
+        raise NoIssuerError("it is online, but cannot reach a member that admits; try again later")
+    if status != 200:
+        raise UnreachableError("it does not admit members")
+    return body
 
 
 def _refusal(word: bytes) -> RefusedError:

@@ -12,7 +12,7 @@ import hashlib
 import hmac
 import os
 from collections.abc import Callable, Iterable
-from typing import Annotated
+from typing import Annotated, cast
 
 import aiohttp
 import msgspec
@@ -24,12 +24,12 @@ from p2ptrain.net.channel.server import JOIN_REQUEST_PATH
 from p2ptrain.net.channel.sockets import loop_time
 from p2ptrain.net.members.admission import Welcome
 from p2ptrain.net.members.join import WELCOME_BYTES_MAX, check_welcome
-from p2ptrain.net.reach.client import explain, open_session, read_body, read_limited
+from p2ptrain.net.reach.client import decode, explain, open_session, read_limited, read_message
 from p2ptrain.net.reach.connector import PeerConnector
 from p2ptrain.net.trust import tls
-from p2ptrain.net.trust.certificates import Clock, host_name, wall_clock
+from p2ptrain.net.trust.certificates import host_name, wall_clock
 from p2ptrain.net.trust.identity import Identity, verify
-from p2ptrain.protocol.errors import Offence, RefusedError, RemoteProtocolError, UnreachableError
+from p2ptrain.protocol.errors import RefusedError, UnreachableError
 from p2ptrain.protocol.rate_limit import Buckets, TokenBucket
 from p2ptrain.protocol.types import PeerId, Seconds, SwarmId
 
@@ -116,7 +116,6 @@ async def request_to_join(
     identity: Identity,
     show: Callable[[str], None],
     allow: AddressFilter,
-    clock: Clock = wall_clock,
 ) -> Welcome:
     """Ask the issuer `here` for admission to `swarm`, pass the code to `show`, and wait for approval.
 
@@ -130,19 +129,15 @@ async def request_to_join(
     nonce = os.urandom(NONCE_BYTES)
     async with open_session(PeerConnector(book, tls.joining_context())) as session:
         _, body = await _post(session, here, JoinHello(identity.peer, commit(identity.peer, nonce)))
-        try:
-            challenge = msgspec.msgpack.decode(body, type=JoinChallenge)
-        except (msgspec.DecodeError, UnicodeDecodeError):
-            raise RemoteProtocolError(Offence.MALFORMED, "its challenge cannot be read") from None
+        challenge = decode(body, JoinChallenge)
         transcript = statement(here, identity.peer, nonce, challenge.nonce)
         show(code_of(transcript))
         message = JoinPoll(challenge.ticket, nonce, identity.sign(transcript))
-        loop = asyncio.get_running_loop()
-        ends = loop.time() + WAIT_S
-        while loop.time() < ends:
+        ends = loop_time() + WAIT_S
+        while loop_time() < ends:
             status, body = await _post(session, here, message)
             if status == 200:
-                return check_welcome(body, swarm, identity.peer, clock)
+                return check_welcome(body, swarm, identity.peer, wall_clock)
             await asyncio.sleep(POLL_S)
     raise RefusedError(
         "the request was not approved in time", "ask again when someone is at the other computer"
@@ -216,17 +211,11 @@ class JoinRequestServer:
     def waiting(self) -> list[Applicant]:
         """The applicants awaiting approval, oldest first."""
         self._forget(loop_time())
-        return [
-            applicant for applicant in self._applicants.values() if applicant.code and not applicant.admitted
-        ]
+        return [one for one in self._applicants.values() if one.code and not one.admitted]
 
     def admit(self, code: str) -> Applicant | None:
         """Approve and return the applicant with this code, if any. It finds out at its next poll."""
-        matches = [
-            applicant
-            for applicant in self.waiting
-            if applicant.code.replace(" ", "") == code.replace(" ", "")
-        ]
+        matches = [one for one in self.waiting if one.code.replace(" ", "") == code.replace(" ", "")]
         if len(matches) != 1:  # if two share a code, one may be an impostor
             return None
         matches[0].admitted = True
@@ -236,10 +225,7 @@ class JoinRequestServer:
         """Challenge a new applicant, or report a known one's status."""
         if not self._is_open():
             raise web.HTTPNotFound
-        try:
-            message = msgspec.msgpack.decode(await read_body(request, REQUEST_BYTES_MAX), type=JoinMessage)
-        except (RemoteProtocolError, msgspec.DecodeError, UnicodeDecodeError):
-            raise web.HTTPBadRequest from None
+        message = await read_message(request, cast("type[JoinMessage]", JoinMessage), REQUEST_BYTES_MAX)
         now = loop_time()
         self._forget(now)
         if isinstance(message, JoinHello):
@@ -278,6 +264,6 @@ class JoinRequestServer:
             raise web.HTTPForbidden from None
 
     def _forget(self, now: Seconds) -> None:
-        gone = [ticket for ticket, one in self._applicants.items() if now - one.seen > FORGOTTEN_S]
-        for ticket in gone:
-            del self._applicants[ticket]
+        self._applicants = {
+            key: one for key, one in self._applicants.items() if now - one.seen <= FORGOTTEN_S
+        }

@@ -1,48 +1,13 @@
-"""Renews a member's certificate. No invite is needed, because mutual TLS has proved the membership.
-
-POST /v1/renew    no body -> an encoded `Membership`, or 403 and a `Refusal`
-"""
+"""Renews a member's certificate. No invite is needed, because mutual TLS has proved the membership."""
 
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime
 
-from aiohttp import web
-
-from p2ptrain.net.channel.server import leaf_of, peer_of
-from p2ptrain.net.channel.sockets import loop_time
-from p2ptrain.net.members.admission import (
-    Admission,
-    JoinRefusedError,
-    Refusal,
-)
-from p2ptrain.net.reach.client import Requester, ask
 from p2ptrain.net.trust.authority import renewal_due
-from p2ptrain.net.trust.certificates import (
-    Clock,
-    Membership,
-    check_member,
-    decode_membership,
-    read_leaf,
-    wall_clock,
-)
-from p2ptrain.protocol import limits
-from p2ptrain.protocol.errors import (
-    ConfigError,
-    Offence,
-    P2PTrainError,
-    RefusedError,
-    RemoteProtocolError,
-)
-from p2ptrain.protocol.rate_limit import Buckets, backoff
+from p2ptrain.net.trust.certificates import Clock, Membership, check_member, wall_clock
+from p2ptrain.protocol.errors import Offence, P2PTrainError, RemoteProtocolError
+from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import PeerId, Seconds, short
-
-RENEW_PATH = "/v1/renew"
-MEMBERSHIP_BYTES_MAX = 16 * 1024
-"""Three certificates of 0.5 KiB each (measured), with room to spare."""
-
-RENEWALS_PER_S = 1 / 60
-RENEWALS_BURST = 4
-"""A member needs one renewal in twenty days, plus retries for lost replies (guess)."""
 
 RENEWAL_CHECK_S: Seconds = 3600.0
 """Computers sleep, so a timer of several days could fire days late (guess)."""
@@ -50,47 +15,6 @@ RENEWAL_CHECK_S: Seconds = 3600.0
 RETRY_FIRST_S: Seconds = 30.0
 RETRY_MAX_S: Seconds = 3600.0
 """Ten days remain after the first failure, so hourly retries are enough (guess)."""
-
-
-class RenewalServer:
-    """Serves renewal requests. `admission` is None while this node is not an issuer."""
-
-    def __init__(self, admission: Admission | None) -> None:
-        self.admission = admission
-        self._rates = Buckets(RENEWALS_PER_S, RENEWALS_BURST, limits.PEERS_MAX)
-
-    def routes(self) -> list[web.RouteDef]:
-        return [web.post(RENEW_PATH, self.reply)]
-
-    async def reply(self, request: web.Request) -> web.StreamResponse:
-        if self.admission is None:
-            raise web.HTTPNotFound
-        try:
-            if not self._rates.take(peer_of(request), loop_time()):
-                raise JoinRefusedError(Refusal.BUSY)
-            membership = self.admission.renew(read_leaf(leaf_of(request)))
-        except JoinRefusedError as error:
-            return web.Response(status=403, text=error.refusal)
-        return web.Response(body=membership.encode())
-
-
-async def ask_for_renewal(requester: Requester, issuer: PeerId) -> Membership:
-    """Request a new certificate from one issuer. The caller verifies it.
-
-    Raises:
-        RefusedError: the issuer refused.
-        UnreachableError: it did not reply.
-        RemoteProtocolError: its reply is malformed.
-    """
-    status, body = await ask(requester, "POST", issuer, RENEW_PATH, bytes_max=MEMBERSHIP_BYTES_MAX)
-    if status == 200:
-        try:
-            return decode_membership(body)
-        except ConfigError:
-            raise RemoteProtocolError(Offence.MALFORMED, "its reply cannot be read") from None
-    if status == 403:
-        raise RefusedError(f"it refused: {_refusal_reason(body)}")
-    raise RefusedError("it does not renew certificates")
 
 
 class Renewer:
@@ -158,11 +82,3 @@ def _failure_message(expires: datetime, now: datetime, failures: list[str]) -> s
     if now >= expires:
         return f"the certificate expired on {expires:%Y-%m-%d}: join again with an invite ({why})"
     return f"the certificate expires on {expires:%Y-%m-%d %H:%M} UTC and could not be renewed yet ({why})"
-
-
-def _refusal_reason(body: bytes) -> str:
-    """Return a known refusal reason. A peer's own text is never shown."""
-    try:
-        return Refusal(body.decode()).value
-    except ValueError:
-        return "for a reason that this version does not know"

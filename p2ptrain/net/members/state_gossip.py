@@ -7,7 +7,8 @@ PUT /v1/state     the signed state -> 204, or 400 if the root did not sign it
 import asyncio
 import hashlib
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
 from typing import Protocol
 
 from aiohttp import web
@@ -31,6 +32,9 @@ EXCHANGES_BURST = 16
 """One request per new connection and one per change (guess)."""
 
 
+Offended = Callable[[PeerId, Offence, str], None]
+
+
 class GossipTransport(Requester, Protocol):
     """The part of the transport that state gossip uses."""
 
@@ -43,10 +47,10 @@ class GossipTransport(Requester, Protocol):
 
 
 class StateGossip:
-    """Spreads the swarm state. Set `line` to the transport first. `offended` reports protocol violations."""
+    """Spreads the swarm state. Set `transport` first. `offended` reports protocol violations."""
 
-    def __init__(self, store: SwarmStateStore, offended: Callable[[PeerId, Offence, str], None]) -> None:
-        self.line: GossipTransport
+    def __init__(self, store: SwarmStateStore, offended: Offended) -> None:
+        self.transport: GossipTransport
         self._store = store
         self._offended = offended
         self._rates = Buckets(EXCHANGES_PER_S, EXCHANGES_BURST, limits.PEERS_MAX)
@@ -74,7 +78,7 @@ class StateGossip:
 
     def greet(self, peer: PeerId) -> None:
         """Compare states with a new peer, unless the handshake showed that they match."""
-        if not self.line.agrees(peer):
+        if not self.transport.agrees(peer):
             self._background.start(self.compare(peer))
 
     @property
@@ -84,7 +88,7 @@ class StateGossip:
 
     def tell_all(self, source: PeerId | None = None) -> None:
         """Push the state to all connected peers except its source."""
-        for peer in self.line.connected:
+        for peer in self.transport.connected:
             if peer != source:
                 self._background.start(self._push(peer))
 
@@ -93,7 +97,7 @@ class StateGossip:
         turns: deque[PeerId] = deque()
         while True:
             await asyncio.sleep(COMPARE_EVERY_S)
-            up = self.line.connected
+            up = self.transport.connected
             turns = deque(peer for peer in turns if peer in up) or deque(up)
             if turns:
                 await self.compare(turns.popleft())
@@ -104,28 +108,34 @@ class StateGossip:
     async def compare(self, peer: PeerId) -> None:
         """Exchange states with a peer, so that both have the newer one."""
         headers = {"If-None-Match": tag_of(self._store.raw)}
-        try:
-            reply = await ask(self.line, "GET", peer, STATE_PATH, headers=headers, bytes_max=STATE_BYTES_MAX)
+        with exchange_with(peer, self._offended):
+            reply = await ask(
+                self.transport, "GET", peer, STATE_PATH, headers=headers, bytes_max=STATE_BYTES_MAX
+            )
             if reply.status == 200 and not self._take(reply.body, peer) and reply.body != self._store.raw:
                 await self._push(peer)
-        except RemoteProtocolError as error:
-            self._offended(peer, error.offence, error.detail)
-        except UnreachableError:
-            pass  # one side will try again
 
     async def _push(self, peer: PeerId) -> None:
-        try:
-            await ask(self.line, "PUT", peer, STATE_PATH, data=self._store.raw, bytes_max=STATE_BYTES_MAX)
-        except RemoteProtocolError as error:
-            self._offended(peer, error.offence, error.detail)
-        except UnreachableError:
-            pass  # the peer will poll
+        with exchange_with(peer, self._offended):
+            await ask(
+                self.transport, "PUT", peer, STATE_PATH, data=self._store.raw, bytes_max=STATE_BYTES_MAX
+            )
 
     def _take(self, raw: bytes, source: PeerId) -> bool:
         newer = self._store.take(raw)
         if newer:
             self.tell_all(source)
         return newer
+
+
+@contextmanager
+def exchange_with(peer: PeerId, offended: Offended) -> Iterator[None]:
+    """Report a protocol violation in the block. A lost connection is ignored: one side will try again."""
+    try:
+        with suppress(UnreachableError):
+            yield
+    except RemoteProtocolError as error:
+        offended(peer, error.offence, error.detail)
 
 
 def tag_of(raw: bytes) -> str:

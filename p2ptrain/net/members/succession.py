@@ -1,9 +1,7 @@
-"""What the owners decide while the founder is away. This module does no I/O.
+"""Decisions in the founder's absence: stewards, kept weights and owners' votes. This module does no I/O.
 
 Members merge their sets of signed votes and replay them in order of time, so all reach the same outcome. The
 founder's heartbeat is a vote too. It voids the votes cast before it, and those within the stated absence.
-
-Decides which members hold the standby key, and which weights a bootstrap keeps. It does no I/O.
 """
 
 import hashlib
@@ -28,6 +26,21 @@ BOOTSTRAP_STEWARDS = 2
 
 COPIES_MAX, COPIES_PER_NETWORK = 5, 2
 """It takes liars in three networks to displace every honest copy."""
+
+
+VOTE_DOMAIN = b"p2ptrain-vote-v1\0"
+
+VOTES_MAX, VOTES_PER_OWNER_MAX = 4096, 512
+"""During one absence of the founder. One owner cannot use up the room of the others (guess)."""
+
+VOTES_BYTES_MAX = 160 * (VOTES_MAX + 1)
+"""A vote takes 141 bytes."""
+
+MOTION_S = 30 * 86_400
+"""The votes for one motion must be cast within this time (guess)."""
+
+SKEW_SHARE = 1 / 3
+"""A vote may be dated ahead by this share of the stated absence, which cannot outrun the next heartbeat."""
 
 
 class OnlineMember(Struct, frozen=True):
@@ -85,21 +98,6 @@ def with_copy(copies: Iterable[KeptCopy], new: KeptCopy) -> list[KeptCopy]:
     return [*kept, new]
 
 
-VOTE_DOMAIN = b"p2ptrain-vote-v1\0"
-
-VOTES_MAX, VOTES_PER_OWNER_MAX = 4096, 512
-"""During one absence of the founder. One owner cannot use up the room of the others (guess)."""
-
-VOTES_BYTES_MAX = 160 * (VOTES_MAX + 1)
-"""A vote takes 141 bytes."""
-
-MOTION_S = 30 * 86_400
-"""The votes for one motion must be cast within this time (guess)."""
-
-SKEW_SHARE = 1 / 3
-"""A vote may be dated ahead by this share of the stated absence, which cannot outrun the next heartbeat."""
-
-
 class VoteAction(IntEnum):
     """What a vote is for. The values are part of the wire format: append only."""
 
@@ -141,7 +139,7 @@ def decode_votes(data: bytes) -> list[OwnerVote]:
     """Decode votes without verifying them. Raises RemoteProtocolError if they are malformed."""
     try:
         return _DECODER.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         raise RemoteProtocolError(Offence.MALFORMED, "votes that cannot be read") from None
 
 

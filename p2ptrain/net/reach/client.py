@@ -8,9 +8,10 @@ import socket
 import sys
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, TypeVar
 
 import aiohttp
+import msgspec
 from aiohttp import web
 
 from p2ptrain.net.addresses import Address, AddressBook, ConnectionPath, PeerRoute, RouteError
@@ -38,6 +39,14 @@ DIAL_S: Seconds = 45.0
 """Time for TCP, TLS and the first reply, each queued behind a saturated uplink."""
 
 GET_TIMEOUT = aiohttp.ClientTimeout(total=None, connect=DIAL_S, sock_read=60.0)
+
+
+CONNECTION_ERRORS = (OSError, aiohttp.ClientError, P2PTrainError)
+"""What a request to a peer can raise. `explain` describes them."""
+
+T = TypeVar("T")
+Headers = Mapping[str, str] | None
+PendingResponse = AbstractAsyncContextManager[aiohttp.ClientResponse]
 
 
 def open_session(connector: PeerConnector) -> aiohttp.ClientSession:
@@ -105,13 +114,8 @@ class Requester(Protocol):
     """The part of the transport that sends requests."""
 
     def request(
-        self,
-        method: str,
-        peer: PeerId,
-        path: str,
-        headers: Mapping[str, str] | None = None,
-        data: bytes | None = None,
-    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        self, method: str, peer: PeerId, path: str, headers: Headers = None, data: bytes | None = None
+    ) -> PendingResponse:
         """Send an HTTP request to a peer."""
 
 
@@ -126,7 +130,7 @@ async def ask(
     peer: PeerId,
     path: str,
     *,
-    headers: Mapping[str, str] | None = None,
+    headers: Headers = None,
     data: bytes | None = None,
     bytes_max: int,
 ) -> HttpReply:
@@ -144,6 +148,34 @@ async def ask(
             return HttpReply(response.status, await read_limited(response.content, bytes_max))
     except (OSError, aiohttp.ClientError) as error:
         raise UnreachableError(explain(error)) from None
+
+
+async def ask_once(
+    connector: PeerConnector, peer: PeerId, path: str, bytes_max: int, data: bytes | None = None
+) -> HttpReply:
+    """Send a GET, or a POST of `data`, and close the connector. The caller sets the timeout."""
+    method, url = "GET" if data is None else "POST", f"https://{host_name(peer)}{path}"
+    async with (
+        open_session(connector) as session,
+        session.request(method, url, data=data, allow_redirects=False) as response,
+    ):
+        return HttpReply(response.status, await read_limited(response.content, bytes_max))
+
+
+def decode(data: bytes, kind: type[T]) -> T:
+    """Decode a peer's msgpack. Raises RemoteProtocolError if it is malformed."""
+    try:
+        return msgspec.msgpack.decode(data, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        raise RemoteProtocolError(Offence.MALFORMED, "its message cannot be read") from None
+
+
+async def read_message(request: web.Request, kind: type[T], bytes_max: int) -> T:
+    """Read and decode a request body, or reply with 400."""
+    try:
+        return decode(await read_body(request, bytes_max), kind)
+    except RemoteProtocolError:
+        raise web.HTTPBadRequest from None
 
 
 async def read_body(request: web.Request, bytes_max: int) -> bytes:
@@ -228,13 +260,8 @@ class PeerClient:
             connector.leave_relays(peer)
 
     def request(
-        self,
-        method: str,
-        peer: PeerId,
-        path: str,
-        headers: Mapping[str, str] | None = None,
-        data: bytes | None = None,
-    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
+        self, method: str, peer: PeerId, path: str, headers: Headers = None, data: bytes | None = None
+    ) -> PendingResponse:
         """Send an HTTP request. Raises UnreachableError if this node is stopping or refuses the peer."""
         url = f"https://{host_name(peer)}{path}"
         return self._session(peer).request(

@@ -3,14 +3,14 @@
 import asyncio
 import socket
 import ssl
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn, TypeVar
 from weakref import WeakKeyDictionary
 
 import aiohttp
 from aiohttp.client_proto import ResponseHandler
+from aiohttp.tracing import Trace
 
 from p2ptrain.net.addresses import (
     Address,
@@ -26,10 +26,7 @@ from p2ptrain.net.channel.sockets import close_on_error, cut, loop_time
 from p2ptrain.net.trust.certificates import HOST_SUFFIX, host_name
 from p2ptrain.net.trust.tls import OtherPeerError, PeerContext
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text
-
-if TYPE_CHECKING:
-    from aiohttp.tracing import Trace
+from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text, remember
 
 T = TypeVar("T")
 Attempt = Callable[[], Coroutine[Any, Any, T]]
@@ -58,8 +55,8 @@ HANDSHAKE_S: Seconds = 25.0
 async def race(
     attempts: Iterable[Attempt[T]],
     stagger_s: Seconds,
-    failed: Callable[[OSError], None],
-    discard: Callable[[T], None],
+    failed: Callable[[OSError], None] = lambda _: None,
+    discard: Callable[[T], None] = lambda _: None,
 ) -> T | None:
     """Return the first successful result, or None if all attempts fail. No attempt outlives the call.
 
@@ -99,7 +96,7 @@ class LastPaths:
     """The latest successful path to each recent peer."""
 
     def __init__(self) -> None:
-        self._paths: OrderedDict[PeerId, tuple[ConnectionPath, Seconds]] = OrderedDict()
+        self._paths: dict[PeerId, tuple[ConnectionPath, Seconds]] = {}
 
     def of(self, peer: PeerId) -> ConnectionPath | None:
         """Return the latest path to a peer. A relayed one expires after `RELAY_FIRST_S`."""
@@ -109,11 +106,13 @@ class LastPaths:
 
     def remember(self, peer: PeerId, path: ConnectionPath) -> None:
         before = self.of(peer)
-        if before is None or not (before.is_relayed and path.is_relayed):
-            self._paths[peer] = path, loop_time()
-        self._paths.move_to_end(peer)
-        if len(self._paths) > limits.PEERS_MAX:
-            self._paths.popitem(last=False)
+        is_still_relayed = before is not None and before.is_relayed and path.is_relayed
+        remember(
+            self._paths,
+            peer,
+            self._paths[peer] if is_still_relayed else (path, loop_time()),
+            limits.PEERS_MAX,
+        )
 
 
 class _Connection(NamedTuple):
@@ -179,7 +178,7 @@ class PeerConnector(aiohttp.BaseConnector):
     async def _create_connection(
         self,
         req: aiohttp.ClientRequest,
-        traces: "list[Trace]",
+        traces: list[Trace],
         timeout: aiohttp.ClientTimeout,  # noqa: ASYNC109
     ) -> ResponseHandler:
         """Implement aiohttp's connector hook, raising aiohttp's usual errors."""
@@ -221,6 +220,8 @@ class PeerConnector(aiohttp.BaseConnector):
         if not addresses:
             raise NoRouteError("no address is known")
         attempts = [partial(self.__connect, partial(_open, address), host) for address in addresses]
+        if len(attempts) == 1:
+            return await attempts[0]()
         connection = await race(attempts, STAGGER_S, errors.append, _drop)
         if connection is None:
             raise max(errors, key=_relevance)

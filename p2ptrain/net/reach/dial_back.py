@@ -30,7 +30,7 @@ from p2ptrain.net.addresses import (
 )
 from p2ptrain.net.channel.server import peer_of
 from p2ptrain.net.channel.sockets import cut, loop_time
-from p2ptrain.net.reach.client import Requester, ask, read_body
+from p2ptrain.net.reach.client import Requester, ask, decode, read_body, read_message
 from p2ptrain.net.trust.certificates import Clock, host_name, wall_clock
 from p2ptrain.net.trust.tls import PeerContext
 from p2ptrain.protocol import limits
@@ -165,8 +165,7 @@ class DialBack:
         context: PeerContext,
         allow: AddressFilter,
         path: Callable[[web.Request], ConnectionPath | None],
-        *,
-        opened: Callable[[socket.socket], None] = lambda _: None,
+        opened: Callable[[socket.socket], None],
         clock: Clock = wall_clock,
     ) -> None:
         self._context = context
@@ -183,12 +182,7 @@ class DialBack:
         return [web.post(DIAL_BACK_PATH, self._serve_request), web.put(DIAL_BACK_PATH, self._serve_token)]
 
     async def _serve_request(self, request: web.Request) -> web.StreamResponse:
-        try:
-            message = msgspec.msgpack.decode(
-                await read_body(request, REQUEST_BYTES_MAX), type=DialBackRequest
-            )
-        except (RemoteProtocolError, msgspec.DecodeError):
-            raise web.HTTPBadRequest from None
+        message = await read_message(request, DialBackRequest, REQUEST_BYTES_MAX)
         peer, path = peer_of(request), self._path(request)
         seen = path.address if path and not path.is_relayed else None
         address = Address(seen.host, message.port) if seen else None
@@ -224,12 +218,8 @@ class DialBack:
         try:
             data = msgspec.msgpack.encode(DialBackRequest(port, token))
             reply = await ask(requester, "POST", peer, DIAL_BACK_PATH, data=data, bytes_max=REPLY_BYTES_MAX)
-            report = (
-                msgspec.msgpack.decode(reply.body, type=DialBackReply)
-                if reply.status == 200
-                else DialBackReply("")
-            )
-        except (UnreachableError, RemoteProtocolError, msgspec.DecodeError, UnicodeDecodeError):
+            report = decode(reply.body, DialBackReply) if reply.status == 200 else DialBackReply("")
+        except (UnreachableError, RemoteProtocolError):
             report = DialBackReply("")
         finally:
             del self._awaited[token]

@@ -17,12 +17,10 @@ import ipaddress
 import random
 import socket
 import struct
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
-from contextlib import AbstractAsyncContextManager
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from functools import partial
-from typing import Annotated, Literal, NamedTuple
+from typing import Annotated, NamedTuple
 
-import aiohttp
 import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
@@ -34,6 +32,7 @@ from p2ptrain.net.addresses import (
     ConnectionPath,
     NoRouteError,
     OpenSocket,
+    PeerRoute,
     RouteError,
     address_or_none,
     family_of,
@@ -41,12 +40,10 @@ from p2ptrain.net.addresses import (
 )
 from p2ptrain.net.channel.server import throttle
 from p2ptrain.net.channel.sockets import CAN_SHARE, close_on_error, extra, loop_time, wait_for_event
-from p2ptrain.net.reach.client import ask, open_session
+from p2ptrain.net.reach.client import CONNECTION_ERRORS, REQUEST_S, ask_once, decode
 from p2ptrain.net.reach.connector import PeerConnector, connect, race
-from p2ptrain.net.trust.certificates import host_name
 from p2ptrain.net.trust.tls import PeerContext
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.errors import RemoteProtocolError, UnreachableError
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
 
@@ -208,19 +205,11 @@ class AddressReflector:
         return web.Response(body=msgspec.msgpack.encode(WhereReply(address, more[0] if more else 0)))
 
 
-class _FromPort:
-    """A route from the listening port to one address."""
-
-    name: Literal["direct"] = "direct"
-
-    def __init__(self, here: Address, there: Address) -> None:
-        self._here, self._there = here, there
-
-    async def open(self, peer: PeerId) -> OpenSocket:
-        sock = bound(self._here, self._there)
-        # Close with a reset, so that the next request need not wait a minute for TIME_WAIT.
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-        return OpenSocket(await connect(self._there, sock), ConnectionPath("direct", self._there))
+async def _dial_from(here: Address, there: Address) -> OpenSocket:
+    sock = bound(here, there)
+    # Close with a reset, so that the next request need not wait a minute for TIME_WAIT.
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    return OpenSocket(await connect(there, sock), ConnectionPath("direct", there))
 
 
 class AddressObserver:
@@ -286,37 +275,11 @@ class AddressObserver:
         return ObservedAddress(named[0], len(set(named)) > 1 if len(named) > 1 else None)
 
     async def _ask(self, here: Address, peer: PeerId, there: Address) -> WhereReply | None:
-        connector = PeerConnector(
-            AddressBook(self._book.allow),
-            self._context,
-            fallbacks=[_FromPort(here, there)],
-            opened=self._opened,
-        )
-        async with open_session(connector) as session:
-            with contextlib.suppress(
-                UnreachableError, RemoteProtocolError, msgspec.DecodeError, UnicodeDecodeError
-            ):
-                reply = await ask(
-                    _SessionRequester(session), "GET", peer, WHERE_PATH, bytes_max=WHERE_BYTES_MAX
-                )
-                if reply.status == 200:
-                    return msgspec.msgpack.decode(reply.body, type=WhereReply)
+        book, route = AddressBook(self._book.allow), PeerRoute("direct", lambda _: _dial_from(here, there))
+        connector = PeerConnector(book, self._context, fallbacks=[route], opened=self._opened)
+        with contextlib.suppress(*CONNECTION_ERRORS):
+            async with asyncio.timeout(REQUEST_S):
+                reply = await ask_once(connector, peer, WHERE_PATH, WHERE_BYTES_MAX)
+            if reply.status == 200:
+                return decode(reply.body, WhereReply)
         return None
-
-
-class _SessionRequester:
-    """A `Requester` on a dedicated session."""
-
-    def __init__(self, session: aiohttp.ClientSession) -> None:
-        self._session = session
-
-    def request(
-        self,
-        method: str,
-        peer: PeerId,
-        path: str,
-        headers: Mapping[str, str] | None = None,
-        data: bytes | None = None,
-    ) -> AbstractAsyncContextManager[aiohttp.ClientResponse]:
-        url = f"https://{host_name(peer)}{path}"
-        return self._session.request(method, url, headers=headers, data=data, allow_redirects=False)

@@ -2,8 +2,6 @@
 
 Such a peer holds reservations at relays. A caller sends it a call through one of them, and the two then
 connect in reverse, by hole punching, or through the relay.
-
-Holds reservations at relays while this node may be unreachable.
 """
 
 import asyncio
@@ -18,15 +16,13 @@ import msgspec
 from aiohttp import WSMsgType, web
 from msgspec import Struct
 
-from p2ptrain.net.addresses import AddressBook, ConnectionPath, PeerRoute
+from p2ptrain.net.addresses import AddressBook, ConnectionPath
 from p2ptrain.net.channel.preamble import Arrivals
 from p2ptrain.net.channel.sockets import Background, loop_time, wait_for_event
-from p2ptrain.net.reach.client import PeerClient
-from p2ptrain.net.relay.client import Callee, Caller, Observed, Punch, PunchRoute, RelayRoute, ReverseRoute
-from p2ptrain.net.relay.messages import CALL_BYTES_MAX, RELAY_PATH, CallReply, IncomingCall, decode
+from p2ptrain.net.reach.client import CONNECTION_ERRORS, PeerClient, decode
+from p2ptrain.net.relay.client import CallContext, Callee, Caller, Observed, Punch
+from p2ptrain.net.relay.protocol import CALL_BYTES_MAX, RELAY_PATH, CallReply, IncomingCall, Tunnels
 from p2ptrain.net.relay.server import Relay, RelayLimits
-from p2ptrain.net.relay.tunnel import Tunnels, WebSocketOpener
-from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.rate_limit import TokenBucket, backoff
 from p2ptrain.protocol.types import PeerId, Seconds
 
@@ -73,7 +69,7 @@ class Reservations:
 
     def __init__(
         self,
-        client: WebSocketOpener,
+        client: PeerClient,
         answer: Callable[[PeerId, IncomingCall], Awaitable[CallReply]],
         candidates: Callable[[], Sequence[PeerId]],
         changed: RelaysChanged,
@@ -138,7 +134,7 @@ class Reservations:
                     self._leave_silent(self._held[relay])
                 self._changed(self.relays)
                 await self._serve(relay, websocket, answers)
-        except (OSError, aiohttp.ClientError, P2PTrainError):
+        except CONNECTION_ERRORS:
             pass  # the relay is gone, full or misbehaving; `_left` schedules a retry
         finally:
             await answers.cancel()
@@ -217,30 +213,17 @@ class Rendezvous:
         self.changed: RelaysChanged = lambda _: None
         self.arrivals = Arrivals()
         self.relay = None if bounds is None else Relay(self.arrivals, refused, bounds, opened)
-        self._tunnels = Tunnels(client, client.where, opened)
-        self._callee = Callee(
-            self.arrivals,
-            self._tunnels,
-            adopt,
-            allow=book.allow,
-            refused=refused,
-            punch=punch,
-            observed=observed,
-            opened=opened,
-        )
+        self._tunnels = Tunnels(client, opened)
+        context = CallContext(self.arrivals, self._tunnels, book.allow, punch, observed, opened)
+        self._callee = Callee(context, adopt, refused)
         self.reservations = Reservations(
-            client,
-            self._callee.answer,
-            lambda: self.candidates(),
-            lambda relays: self.changed(relays),
-            rng,
+            client, self._callee.answer, lambda: self.candidates(), lambda relays: self.changed(relays), rng
         )
-        caller = Caller(client, lambda peer: [relay for relay in book.relays_of(peer) if relay != me])
-        self.fallbacks: tuple[PeerRoute, ...] = (
-            ReverseRoute(caller, self.arrivals, lambda: self.own(), self._guest),
-            PunchRoute(caller, self.arrivals, book.allow, punch, observed),
-            RelayRoute(caller, self._tunnels),
-        )
+
+        def relays_of(peer: PeerId) -> list[PeerId]:
+            return [relay for relay in book.relays_of(peer) if relay != me]
+
+        self.fallbacks = Caller(context, client, relays_of, lambda: self.own(), self._guest).routes
         self._background = Background()
 
     def routes(self) -> list[web.RouteDef]:

@@ -2,10 +2,10 @@
 
 import asyncio
 import socket
-from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import closing
 from functools import partial
-from typing import Any, Literal
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -15,6 +15,7 @@ from p2ptrain.net.addresses import (
     ConnectionPath,
     NoRouteError,
     OpenSocket,
+    PeerRoute,
     RouteError,
 )
 from p2ptrain.net.channel.preamble import (
@@ -27,9 +28,9 @@ from p2ptrain.net.channel.preamble import (
     make_token,
 )
 from p2ptrain.net.channel.sockets import Background, close_on_error, loop_time
-from p2ptrain.net.reach.client import Requester, ask
+from p2ptrain.net.reach.client import Requester, ask, decode
 from p2ptrain.net.reach.connector import race
-from p2ptrain.net.relay.messages import (
+from p2ptrain.net.relay.protocol import (
     CALL_BYTES_MAX,
     PUNCH,
     RELAY,
@@ -39,10 +40,12 @@ from p2ptrain.net.relay.messages import (
     CallReply,
     CallRequest,
     IncomingCall,
-    decode,
+    Tunnels,
+    confirm,
+    dial,
+    remote_address,
     usable,
 )
-from p2ptrain.net.relay.tunnel import Tunnels, confirm, dial, remote_address
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import RemoteProtocolError, UnreachableError
 from p2ptrain.protocol.rate_limit import Buckets
@@ -92,6 +95,17 @@ _REFUSALS = {
 }
 
 
+class CallContext(NamedTuple):
+    """What both sides of a call need to connect. `opened` is called with every socket."""
+
+    arrivals: Arrivals
+    tunnels: Tunnels
+    allow: AddressFilter
+    punch: Punch
+    observed: Observed
+    opened: Callable[[socket.socket], None]
+
+
 async def meet(arrival: Arrival, punch: Punch, targets: Sequence[Address]) -> socket.socket:
     """Punch a hole and return the connection, or raise OSError within `MEET_S`.
 
@@ -100,13 +114,9 @@ async def meet(arrival: Arrival, punch: Punch, targets: Sequence[Address]) -> so
     """
     preamble = Preamble(PreambleKind.PUNCH, arrival.token)
     errors: list[OSError] = []
+    attempts = [partial(_outward, punch, targets, preamble), partial(_inward, arrival, preamble)]
     async with asyncio.timeout(MEET_S):
-        met = await race(
-            [partial(_outward, punch, targets, preamble), partial(_inward, arrival, preamble)],
-            0.0,
-            errors.append,
-            socket.socket.close,
-        )
+        met = await race(attempts, 0.0, errors.append, socket.socket.close)
     if met is None:
         raise RouteError(f"hole punching failed ({errors[0]})")
     return met
@@ -132,24 +142,13 @@ class Callee:
 
     def __init__(
         self,
-        arrivals: Arrivals,
-        tunnels: Tunnels,
+        context: CallContext,
         adopt: Callable[[socket.socket, ConnectionPath], None],
-        *,
-        allow: AddressFilter,
         refused: Callable[[PeerId], bool],
-        punch: Punch,
-        observed: Observed,
-        opened: Callable[[socket.socket], None],
     ) -> None:
-        self._arrivals = arrivals
-        self._tunnels = tunnels
+        self._context = context
         self._adopt = adopt
-        self._allow = allow
         self._refused = refused
-        self._punch = punch
-        self._observed = observed
-        self._opened = opened
         self._rates = Buckets(CALLS_PER_S, CALLS_BURST, CALLERS_MAX)
         self._active: list[PeerId] = []
         self._background = Background()
@@ -166,7 +165,7 @@ class Callee:
         # The relay could invent callers, so it may only exhaust its own buckets.
         if not self._rates.take((relay, caller), loop_time()):
             return declined
-        targets = usable(call.ask.addresses, self._allow)[:ADDRESSES_MAX]
+        targets = usable(call.ask.addresses, self._context.allow)[:ADDRESSES_MAX]
         match call.ask.way:
             case "relay":
                 self._start(relay, self._join(relay, caller, call.ask.token))
@@ -186,10 +185,10 @@ class Callee:
         self, relay: PeerId, call: IncomingCall, targets: Sequence[Address]
     ) -> CallReply | None:
         """Start hole punching if this node knows its external address."""
-        if not (here := await self._observed()):
+        if not (here := await self._context.observed()):
             return None
         try:
-            arrival = self._arrivals.expect(PreambleKind.PUNCH, call.ask.token)
+            arrival = self._context.arrivals.expect(PreambleKind.PUNCH, call.ask.token)
         except OSError:
             return None
         self._start(relay, self._meet(arrival, targets)).add_done_callback(lambda _: arrival.close())
@@ -207,7 +206,7 @@ class Callee:
             raise error
 
     async def _join(self, relay: PeerId, caller: PeerId, token: bytes) -> None:
-        connection = await self._tunnels.open(relay, token)
+        connection = await self._context.tunnels.open(relay, token)
         there = remote_address(connection)
         self._adopt(
             connection,
@@ -216,28 +215,48 @@ class Callee:
 
     async def _dial(self, targets: Sequence[Address], preamble: Preamble) -> None:
         async with asyncio.timeout(DIAL_S):
-            dials = [partial(dial, target, preamble, self._opened) for target in targets]
-            connection = await race(dials, ADDRESS_STAGGER_S, lambda _: None, socket.socket.close)
+            dials = [partial(dial, target, preamble, self._context.opened) for target in targets]
+            connection = await race(dials, ADDRESS_STAGGER_S, discard=socket.socket.close)
         if connection:
             self._adopt(connection, ConnectionPath("reverse", remote_address(connection)))
 
     async def _meet(self, arrival: Arrival, targets: Sequence[Address]) -> None:
-        connection = await meet(arrival, self._punch, targets)
+        connection = await meet(arrival, self._context.punch, targets)
         self._adopt(connection, ConnectionPath("punched", remote_address(connection)))
 
 
 class Caller:
-    """Calls peers through the relays that `relays_of` returns."""
+    """Calls peers through the relays that `relays_of` returns, and connects by one of `routes`.
 
-    def __init__(self, requester: Requester, relays_of: Callable[[PeerId], Sequence[PeerId]]) -> None:
+    Args:
+        own: returns this node's diallable addresses.
+        guest: calls a peer that holds a reservation at this node; returns None for other peers.
+    """
+
+    def __init__(
+        self,
+        context: CallContext,
+        requester: Requester,
+        relays_of: Callable[[PeerId], Sequence[PeerId]],
+        own: Callable[[], Sequence[str]],
+        guest: Callable[[PeerId], Awaitable[socket.socket] | None],
+    ) -> None:
+        self._context = context
         self._requester = requester
         self._relays_of = relays_of
-        self._asked: Counter[PeerId] = Counter()
+        self._own = own
+        self._guest = guest
+        self._asked: list[PeerId] = []
+        self.routes = (
+            PeerRoute("reverse", self._open_reverse),
+            PeerRoute("punched", self._open_punched),
+            PeerRoute("relay", self._open_relayed),
+        )
 
     def relays(self, peer: PeerId) -> Sequence[PeerId]:
         """Return a peer's relays. Raises NoRouteError if there are none."""
         # A peer in use as a relay must be reached directly, or calls would recurse.
-        relays = [] if self._asked[peer] else self._relays_of(peer)[:RELAYS_MAX]
+        relays = [] if peer in self._asked else self._relays_of(peer)[:RELAYS_MAX]
         if not relays:
             raise NoRouteError("it has no known relay")
         return relays
@@ -246,13 +265,13 @@ class Caller:
         """Call a peer and return the relay used and the peer's acceptance, or raise RouteError."""
         errors: list[OSError] = []
         calls = [partial(self._call, relay, peer, request) for relay in self.relays(peer)]
-        answer = await race(calls, RELAY_STAGGER_S, errors.append, lambda _: None)
+        answer = await race(calls, RELAY_STAGGER_S, errors.append)
         if answer is None:
             raise errors[0]
         return answer
 
     async def _call(self, relay: PeerId, peer: PeerId, request: CallRequest) -> tuple[PeerId, CallAccepted]:
-        self._asked[relay] += 1
+        self._asked.append(relay)
         path, data = f"{RELAY_PATH}/{peer_text(peer)}", msgspec.msgpack.encode(request)
         try:
             async with asyncio.timeout(CALL_S):
@@ -268,94 +287,41 @@ class Caller:
         except RemoteProtocolError:
             raise RouteError(f"its relay {short(relay)} sent a malformed reply") from None
         finally:
-            self._asked[relay] -= 1
-            if not self._asked[relay]:
-                del self._asked[relay]
+            self._asked.remove(relay)
 
-
-class ReverseRoute:
-    """Asks the peer to dial this node, which still acts as the TLS client.
-
-    Args:
-        own: returns this node's diallable addresses.
-        guest: calls a peer that holds a reservation at this node; returns None for other peers.
-    """
-
-    name: Literal["reverse"] = "reverse"
-
-    def __init__(
-        self,
-        caller: Caller,
-        arrivals: Arrivals,
-        own: Callable[[], Sequence[str]],
-        guest: Callable[[PeerId], Awaitable[socket.socket] | None],
-    ) -> None:
-        self._caller = caller
-        self._arrivals = arrivals
-        self._own = own
-        self._guest = guest
-
-    async def open(self, peer: PeerId) -> OpenSocket:
-        connection = await (self._guest(peer) or self._call(peer))
+    async def _open_reverse(self, peer: PeerId) -> OpenSocket:
+        """Have the peer dial this node, which still acts as the TLS client."""
+        connection = await (self._guest(peer) or self._ask_to_dial(peer))
         return OpenSocket(connection, ConnectionPath("reverse", remote_address(connection)))
 
-    async def _call(self, peer: PeerId) -> socket.socket:
+    async def _ask_to_dial(self, peer: PeerId) -> socket.socket:
         own = tuple(self._own())[: limits.ADDRESSES_MAX]
         if not own:
             raise NoRouteError("this computer cannot be dialled either")
-        arrival = self._arrivals.expect(PreambleKind.REVERSE)
-        try:
-            await self._caller.call(peer, CallRequest(REVERSE, arrival.token, own))
-            async with asyncio.timeout(TOKEN_S):
-                return await arrival.wait()
-        except TimeoutError:
-            raise RouteError("it accepted the call but could not reach this computer") from None
-        finally:
-            arrival.close()
+        with closing(self._context.arrivals.expect(PreambleKind.REVERSE)) as arrival:
+            await self.call(peer, CallRequest(REVERSE, arrival.token, own))
+            try:
+                async with asyncio.timeout(TOKEN_S):
+                    return await arrival.wait()
+            except TimeoutError:
+                raise RouteError("it accepted the call but could not reach this computer") from None
 
-
-class PunchRoute:
-    """Dials the peer while the peer dials this node."""
-
-    name: Literal["punched"] = "punched"
-
-    def __init__(
-        self, caller: Caller, arrivals: Arrivals, allow: AddressFilter, punch: Punch, observed: Observed
-    ) -> None:
-        self._caller = caller
-        self._arrivals = arrivals
-        self._allow = allow
-        self._punch = punch
-        self._observed = observed
-
-    async def open(self, peer: PeerId) -> OpenSocket:
-        self._caller.relays(peer)  # fail before asking members for the external address
-        here = tuple(map(str, await self._observed()))[: limits.ADDRESSES_MAX]
+    async def _open_punched(self, peer: PeerId) -> OpenSocket:
+        """Dial the peer while the peer dials this node."""
+        self.relays(peer)  # fail before asking members for the external address
+        here = tuple(map(str, await self._context.observed()))[: limits.ADDRESSES_MAX]
         if not here:
             raise NoRouteError("this computer's public address is unknown or unstable")
-        arrival = self._arrivals.expect(PreambleKind.PUNCH)
-        try:
-            _, accepted = await self._caller.call(peer, CallRequest(PUNCH, arrival.token, here))
-            targets = usable(accepted.addresses, self._allow)
+        with closing(self._context.arrivals.expect(PreambleKind.PUNCH)) as arrival:
+            _, accepted = await self.call(peer, CallRequest(PUNCH, arrival.token, here))
+            targets = usable(accepted.addresses, self._context.allow)
             if not targets:
                 raise RouteError("its addresses may not be dialled")
-            connection = await meet(arrival, self._punch, targets)
-        finally:
-            arrival.close()
+            connection = await meet(arrival, self._context.punch, targets)
         return OpenSocket(connection, ConnectionPath("punched", remote_address(connection)))
 
-
-class RelayRoute:
-    """Connects through a relay, which then forwards all traffic."""
-
-    name: Literal["relay"] = "relay"
-
-    def __init__(self, caller: Caller, tunnels: Tunnels) -> None:
-        self._caller = caller
-        self._tunnels = tunnels
-
-    async def open(self, peer: PeerId) -> OpenSocket:
+    async def _open_relayed(self, peer: PeerId) -> OpenSocket:
         token = make_token()
-        relay, _ = await self._caller.call(peer, CallRequest(RELAY, token))
-        connection = await self._tunnels.open(relay, token)
+        relay, _ = await self.call(peer, CallRequest(RELAY, token))
+        connection = await self._context.tunnels.open(relay, token)
         return OpenSocket(connection, ConnectionPath("relay", remote_address(connection), relay))

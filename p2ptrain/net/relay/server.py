@@ -1,9 +1,5 @@
 """The relay: forwards calls, and carries the traffic of peers that cannot connect any other way.
 
-GET  /v1/relay                     a reservation, see `messages`
-POST /v1/relay/{peer}              a call to a peer with a reservation
-GET  /v1/relay/session/{token}     one end of a session as a WebSocket, see `tunnel`
-
 Sessions use end-to-end TLS, so a relay can only count or drop bytes.
 """
 
@@ -22,22 +18,19 @@ from p2ptrain.net.channel.preamble import TOKEN_S, Arrival, Arrivals, Preamble, 
 from p2ptrain.net.channel.server import accept_websocket, peer_of, throttle
 from p2ptrain.net.channel.sockets import Background, cut, loop_time
 from p2ptrain.net.channel.traffic import BandwidthCap
-from p2ptrain.net.reach.client import read_body
-from p2ptrain.net.relay.messages import (
+from p2ptrain.net.reach.client import decode, read_message
+from p2ptrain.net.relay.protocol import (
     CALL_BYTES_MAX,
     CALL_S,
     RELAY,
     RELAY_PATH,
+    SESSION_PATH,
+    SPLICE_PIECE_BYTES,
+    WEBSOCKET_PIECE_BYTES,
     CallAccepted,
     CallReply,
     CallRequest,
     IncomingCall,
-    decode,
-)
-from p2ptrain.net.relay.tunnel import (
-    SESSION_PATH,
-    SPLICE_PIECE_BYTES,
-    WEBSOCKET_PIECE_BYTES,
     pair,
     pump,
     splice,
@@ -86,12 +79,11 @@ class Guest:
     async def call(self, caller: PeerId, ask: CallRequest) -> CallReply:
         """Forward a call and return the reply. Raises OSError if none arrives within `CALL_S`."""
         number = self._number = self._number + 1
-        reply = self._calls[number] = asyncio.get_running_loop().create_future()
+        self._calls[number] = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(CALL_S):
                 await self.websocket.send_bytes(msgspec.msgpack.encode(IncomingCall(number, caller, ask)))
-                result: CallReply = await reply
-                return result
+                return await self._calls[number]
         finally:
             del self._calls[number]
 
@@ -209,10 +201,7 @@ class Relay:
     async def _call(self, request: web.Request) -> web.StreamResponse:
         caller, callee = peer_of(request), peer_from_text(request.match_info["peer"])
         throttle(self._rates, request)
-        try:
-            ask = decode(await read_body(request, CALL_BYTES_MAX), CallRequest)
-        except RemoteProtocolError:
-            raise web.HTTPBadRequest from None
+        ask = await read_message(request, CallRequest, CALL_BYTES_MAX)
         guest = self._guests.get(callee)
         if guest is None or self._refused(callee):
             raise web.HTTPNotFound

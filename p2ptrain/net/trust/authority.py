@@ -79,11 +79,8 @@ class Root:
     def appoint(self, now: datetime) -> "Issuer":
         """Create an issuer with a new key."""
         key = Ed25519PrivateKey.generate()
-        root = x509.load_der_x509_certificate(self.certificate)
-        life = (now, min(now + ISSUER_LIFE, root.not_valid_after_utc))
         name = _name("issuer", key.public_key())
-        certificate = _authority(name, key.public_key(), root.subject, self._key, life, path_length=0)
-        return Issuer(key, certificate, self.certificate)
+        return Issuer(key, self._certify(name, key.public_key(), now, ISSUER_LIFE), self.certificate)
 
     def appoint_standby(self, now: datetime) -> "Issuer":
         """Create the issuer for the founder's absence, which lasts as long as the root.
@@ -91,18 +88,17 @@ class Root:
         It is named like a delegate, so revoking its key as a member voids its certificates in every version.
         """
         key = Ed25519PrivateKey.generate()
-        root = x509.load_der_x509_certificate(self.certificate)
         name = delegate_name(PeerId(key.public_key().public_bytes_raw()))
-        life = (now, root.not_valid_after_utc)
-        certificate = _authority(name, key.public_key(), root.subject, self._key, life, path_length=0)
-        return Issuer(key, certificate, self.certificate)
+        return Issuer(key, self._certify(name, key.public_key(), now, ROOT_LIFE), self.certificate)
 
     def delegate(self, peer: PeerId, now: datetime) -> bytes:
         """Return a certificate (DER) that lets a member issue with its own key, so no secret is sent."""
-        key = Ed25519PublicKey.from_public_bytes(peer)
+        return self._certify(delegate_name(peer), Ed25519PublicKey.from_public_bytes(peer), now, ISSUER_LIFE)
+
+    def _certify(self, name: x509.Name, key: Ed25519PublicKey, now: datetime, life: timedelta) -> bytes:
         root = x509.load_der_x509_certificate(self.certificate)
-        life = (now, min(now + ISSUER_LIFE, root.not_valid_after_utc))
-        return _authority(delegate_name(peer), key, root.subject, self._key, life, path_length=0)
+        ends = min(now + life, root.not_valid_after_utc)
+        return _authority(name, key, root.subject, self._key, (now, ends), path_length=0)
 
     def encode(self) -> bytes:
         """Return the content of the root file, which is secret."""

@@ -9,7 +9,6 @@ A member holds a chain of three:
 
 import hashlib
 import re
-from collections import OrderedDict
 from collections.abc import Callable
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -38,6 +37,8 @@ DELEGATE_PREFIX = "p2ptrain by "
 _SLOT = re.compile(r"0|[1-9][0-9]{0,6}")
 
 _UNREADABLE = (
+    msgspec.DecodeError,
+    RecursionError,
     ValueError,
     TypeError,
     InvalidSignature,
@@ -47,7 +48,7 @@ _UNREADABLE = (
     x509.ExtensionNotFound,
     x509.UnsupportedGeneralNameType,
 )
-"""Everything `cryptography` raises for a malformed certificate."""
+"""Everything that msgspec and `cryptography` raise for a malformed chain."""
 
 _UNDERSTOOD = frozenset(
     {
@@ -134,13 +135,14 @@ class Membership(Struct, frozen=True, forbid_unknown_fields=True):
         return msgspec.msgpack.encode(self)
 
 
+@lru_cache(maxsize=16)
 def decode_membership(data: bytes) -> Membership:
     """Decode a membership file. Raises ConfigError if it is damaged."""
     try:
         membership = msgspec.msgpack.decode(data, type=Membership)
         _verify_chain(membership.root, membership.issuer, membership.leaf)
         read_leaf(membership.leaf)
-    except (msgspec.DecodeError, RemoteProtocolError, *_UNREADABLE):
+    except (RemoteProtocolError, *_UNREADABLE):
         raise ConfigError("the membership file is damaged", "join again with the same invite") from None
     return membership
 
@@ -172,24 +174,38 @@ def check_member(root: bytes, chain: bytes, now: datetime) -> MemberCertificate:
     """
     if len(chain) > limits.CERTIFICATE_BYTES_MAX:
         raise _foreign(f"{len(chain)} bytes of certificates")
+    member, begins, ends = _verified(root, chain)
+    if now < begins:
+        raise _foreign(
+            f"a certificate is not valid before {begins:%Y-%m-%d}: is this computer's clock right?"
+        )
+    if now >= ends:
+        raise _foreign(f"a certificate expired on {ends:%Y-%m-%d}")
+    return member
+
+
+@lru_cache(maxsize=limits.PEERS_MAX)
+def _verified(root: bytes, chain: bytes) -> tuple[MemberCertificate, datetime, datetime]:
+    """Return a genuine chain's leaf, and the period in which all its certificates are valid."""
     try:
         carried = msgspec.msgpack.decode(chain, type=CertificateChain)
-        for certificate in _verify_chain(root, carried.issuer, carried.leaf):
-            _check_validity(certificate, now)
-    except (msgspec.DecodeError, *_UNREADABLE):
+        certificates = _verify_chain(root, carried.issuer, carried.leaf)
+        begins = max(one.not_valid_before_utc for one in certificates)
+        ends = min(one.not_valid_after_utc for one in certificates)
+    except _UNREADABLE:
         raise _foreign("the certificates do not lead to the root of this swarm") from None
-    return read_leaf(carried.leaf)
+    return read_leaf(carried.leaf), begins, ends
 
 
-@lru_cache(maxsize=1024)
 def read_chain(chain: bytes) -> MemberCertificate:
     """Return the leaf of an encoded chain without verifying it. Raises RemoteProtocolError if malformed."""
     try:
         return read_leaf(msgspec.msgpack.decode(chain, type=CertificateChain).leaf)
-    except msgspec.DecodeError:
+    except _UNREADABLE:
         raise _foreign("the certificates cannot be read") from None
 
 
+@lru_cache(maxsize=1024)
 def read_leaf(der: bytes) -> MemberCertificate:
     """Parse a leaf and check that its key, name and host name agree. The signature is not verified.
 
@@ -197,6 +213,8 @@ def read_leaf(der: bytes) -> MemberCertificate:
         RemoteProtocolError: it is not a p2ptrain leaf.
     """
     try:
+        if len(der) > limits.CERTIFICATE_BYTES_MAX:
+            raise ValueError("too large")
         leaf = x509.load_der_x509_certificate(der)
         peer = PeerId(_ed25519(leaf))
         names = leaf.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
@@ -243,14 +261,6 @@ def is_issuer_of(root: bytes, issuer: bytes) -> bool:
     except _UNREADABLE:
         return False
     return True
-
-
-def _check_validity(certificate: x509.Certificate, now: datetime) -> None:
-    if now < certificate.not_valid_before_utc:
-        begins = f"{certificate.not_valid_before_utc:%Y-%m-%d}"
-        raise _foreign(f"a certificate is not valid before {begins}: is this computer's clock right?")
-    if now >= certificate.not_valid_after_utc:
-        raise _foreign(f"a certificate expired on {certificate.not_valid_after_utc:%Y-%m-%d}")
 
 
 def _check_leaf_use(leaf: x509.Certificate) -> None:
@@ -337,7 +347,6 @@ class SwarmVerifier:
         self._refused = refused
         self._clock = clock
         self._distrusted = distrusted
-        self._vouched: OrderedDict[bytes, MemberCertificate] = OrderedDict()
 
     def verify(self, peer: PeerId, signature: bytes, data: bytes) -> bool:
         """Return whether the peer signed the data."""
@@ -347,15 +356,8 @@ class SwarmVerifier:
         """Return whether the certificate makes the peer a member of this swarm now."""
         if self._refused(peer):
             return False
-        now = self._clock()
-        known = self._vouched.get(certificate)
-        if known is None or now >= known.expires:
-            try:
-                known = check_member(self._root, certificate, now)
-            except RemoteProtocolError:
-                return False
-            self._vouched[certificate] = known
-            if len(self._vouched) > limits.PEERS_MAX:
-                self._vouched.popitem(last=False)
-        self._vouched.move_to_end(certificate)
+        try:
+            known = check_member(self._root, certificate, self._clock())
+        except RemoteProtocolError:
+            return False
         return known.peer == peer and not (known.issuer and self._distrusted(known.issuer))

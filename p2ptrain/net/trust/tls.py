@@ -19,6 +19,8 @@ from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError
 from p2ptrain.protocol.types import PeerId
 
+PeerTest = Callable[[PeerId], bool]
+
 
 class OtherPeerError(ssl.SSLCertVerificationError):
     """The certificate is valid but belongs to another member."""
@@ -27,8 +29,8 @@ class OtherPeerError(ssl.SSLCertVerificationError):
 class PeerContext(ssl.SSLContext):
     """A TLS context that pins peers. A handshake fails for a `refused` peer or a `distrusted` issuer."""
 
-    refused: Callable[[PeerId], bool]
-    distrusted: Callable[[PeerId], bool]
+    refused: PeerTest
+    distrusted: PeerTest
 
     def wrap_bio(self, *args: Any, server_hostname: str | None = None, **more: Any) -> "PeerObject":  # type: ignore[override]
         """Wrap as usual, but keep the host name from OpenSSL."""
@@ -85,10 +87,7 @@ PeerContext.sslsocket_class = PeerSocket
 
 
 def client_context(
-    identity: Identity,
-    membership: Membership,
-    refused: Callable[[PeerId], bool],
-    distrusted: Callable[[PeerId], bool] = lambda _: False,
+    identity: Identity, membership: Membership, refused: PeerTest, distrusted: PeerTest = lambda _: False
 ) -> PeerContext:
     """Create the context for dialling members."""
     context = _context(ssl.PROTOCOL_TLS_CLIENT, refused, distrusted)
@@ -101,8 +100,8 @@ def client_context(
 def server_context(
     identity: Identity,
     membership: Membership,
-    refused: Callable[[PeerId], bool],
-    distrusted: Callable[[PeerId], bool] = lambda _: False,
+    refused: PeerTest,
+    distrusted: PeerTest = lambda _: False,
     *,
     admits: bool,
 ) -> PeerContext:
@@ -140,9 +139,7 @@ def allow_non_members(context: PeerContext, admits: bool) -> None:
     context.verify_mode = ssl.CERT_OPTIONAL if admits else ssl.CERT_REQUIRED
 
 
-def _context(
-    protocol: int, refused: Callable[[PeerId], bool], distrusted: Callable[[PeerId], bool]
-) -> PeerContext:
+def _context(protocol: int, refused: PeerTest, distrusted: PeerTest) -> PeerContext:
     if sys.version_info[:3] < (3, 11, 5):
         raise P2PTrainError(
             f"Python {sys.version.split()[0]} has a TLS vulnerability (CVE-2023-40217)",

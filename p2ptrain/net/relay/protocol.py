@@ -1,4 +1,10 @@
-"""The data path of a relayed connection.
+"""The relay protocol: the messages of a call, and the data path of a session.
+
+GET  /v1/relay                  a reservation: a WebSocket that receives `IncomingCall` and sends `CallReply`
+POST /v1/relay/{peer}           `CallRequest` -> `CallAccepted`; 403 declined, 404 unknown, 503 full, 504 late
+GET  /v1/relay/session/{token}  one end of a session as a WebSocket
+
+Messages are msgpack arrays whose fields may only be appended.
 
 Each peer connects to the relay with a plain socket or, failing that, a WebSocket. Either way it gets a socket
 for the end-to-end TLS. The plain one takes half the CPU (measured); the WebSocket works wherever HTTPS does.
@@ -6,23 +12,45 @@ for the end-to-end TLS. The plain one takes half the CPU (measured); the WebSock
 
 import asyncio
 import contextlib
+import ipaddress
 import socket
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager
-from typing import Protocol
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Annotated, Final
 
 import aiohttp
 from aiohttp import WSMsgType
+from msgspec import Meta, Struct
 
-from p2ptrain.net.addresses import Address, plain_host
+from p2ptrain.net.addresses import PORT_MIN, Address, AddressFilter, is_public, parse_address, plain_host
 from p2ptrain.net.channel.link import WebSocket
-from p2ptrain.net.channel.preamble import TOKEN_S, Preamble, PreambleKind, receive_preamble
+from p2ptrain.net.channel.preamble import TOKEN_BYTES, TOKEN_S, Preamble, PreambleKind, receive_preamble
 from p2ptrain.net.channel.sockets import Background, close_on_error, cut
-from p2ptrain.net.reach.client import explain
+from p2ptrain.net.reach.client import PeerClient, explain
 from p2ptrain.net.reach.connector import connect
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.types import PeerId, Seconds
+
+RELAY_PATH = "/v1/relay"
+
+REVERSE: Final = "reverse"
+PUNCH: Final = "punch"
+RELAY: Final = "relay"
+"""The routes a caller can request."""
+
+CALL_S: Seconds = 3.0
+"""Timeout for the callee's reply, which it sends before dialling (guess)."""
+
+CALL_BYTES_MAX = 1024
+"""Eight addresses are 520 bytes; the rest is for fields of newer versions."""
+
+Text = Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)]
+Token = Annotated[bytes, Meta(min_length=TOKEN_BYTES, max_length=TOKEN_BYTES)]
+Addresses = Annotated[
+    tuple[Annotated[str, Meta(max_length=limits.ADDRESS_CHARS_MAX)], ...],
+    Meta(max_length=limits.ADDRESSES_MAX),
+]
+
 
 SESSION_PATH = "/v1/relay/session/"
 
@@ -39,39 +67,72 @@ Pay = Callable[[int], Awaitable[None]]
 """Called with the size of each piece before it is forwarded. It may wait, or raise OSError to stop."""
 
 
-class WebSocketOpener(Protocol):
-    """The part of the client that opens WebSockets."""
+class CallRequest(Struct, frozen=True, array_like=True):
+    """A caller's request.
 
-    def websocket(
-        self, peer: PeerId, path: str, bytes_max: int, heartbeat_s: Seconds | None = None
-    ) -> AbstractAsyncContextManager[aiohttp.ClientWebSocketResponse[bool]]:
-        """See `PeerClient.websocket`."""
+    Attributes:
+        way: the route. Newer versions may send unknown ones.
+        token: identifies the connection; for a relay session, the recipient's end of it.
+        addresses: the caller's addresses, for dialling or hole punching.
+    """
+
+    way: Text
+    token: Token
+    addresses: Addresses = ()
+
+
+class IncomingCall(Struct, frozen=True, array_like=True):
+    """A forwarded request. `number` counts the calls of one reservation."""
+
+    number: Annotated[int, Meta(ge=0, le=1 << 53)]
+    caller: Annotated[bytes, Meta(min_length=32, max_length=32)]
+    ask: CallRequest
+
+
+class CallReply(Struct, frozen=True, array_like=True):
+    """The callee's reply, with its addresses for hole punching."""
+
+    number: Annotated[int, Meta(ge=0, le=1 << 53)]
+    agreed: bool
+    addresses: Addresses = ()
+
+
+class CallAccepted(Struct, frozen=True, array_like=True):
+    """The acceptance as forwarded to the caller."""
+
+    addresses: Addresses = ()
+
+
+def usable(texts: Iterable[str], allow: AddressFilter) -> list[Address]:
+    """Return the addresses that a call may make this node dial.
+
+    Private addresses are excluded: a local peer needs no call, and a remote one could reach this network's
+    printers and cameras. Loopback addresses pass if `allow` permits them.
+    """
+    found: dict[Address, None] = {}
+    for text in texts:
+        with contextlib.suppress(ValueError):
+            address = parse_address(text)
+            if address.port < PORT_MIN:
+                continue  # a call begins without TLS
+            if allow(address) and (is_public(address.host) or ipaddress.ip_address(address.host).is_loopback):
+                found[address] = None
+    return list(found)
 
 
 class Tunnels:
-    """Opens this node's end of relayed connections.
+    """Opens this node's end of relayed connections. `opened` is called with every socket."""
 
-    Args:
-        where: returns the address at which TLS authenticated a relay, if any. A session starts in the clear
-            with a token the relay chose, which could act as a command at an unverified address.
-        opened: called with every socket.
-    """
-
-    def __init__(
-        self,
-        client: WebSocketOpener,
-        where: Callable[[PeerId], Address | None],
-        opened: Callable[[socket.socket], None],
-    ) -> None:
+    def __init__(self, client: PeerClient, opened: Callable[[socket.socket], None]) -> None:
         self._client = client
-        self._where = where
         self._opened = opened
         self._pumps = Background()
 
     async def open(self, relay: PeerId, token: bytes) -> socket.socket:
         """Open a session. Raises OSError if the relay is unreachable or does not know the token."""
         preamble = Preamble(PreambleKind.SPLICE, token)
-        if address := self._where(relay):
+        # The relay's token is sent in the clear, and could act as a command at an unauthenticated address.
+        if address := self._client.where(relay):
             with contextlib.suppress(OSError):
                 async with asyncio.timeout(SPLICE_S):
                     return await confirm(await dial(address, preamble, self._opened), preamble)
