@@ -1,6 +1,6 @@
 """A trained model: evaluating it, sampling from it and exporting it.
 
-Writes models as transformers, peft and timm store them: a folder with a config and safetensors.
+An export is a folder with a config and safetensors, as transformers, peft and timm store their models.
 """
 
 import hashlib
@@ -36,44 +36,6 @@ from p2ptrain.trainer.weights.evaluate import Evaluator, evaluating
 from p2ptrain.trainer.weights.vector import Vector
 
 STATE_DICT = "state_dict"
-
-
-def check_form(form: str, *possible: str) -> None:
-    """Raise ConfigError unless `form` is `state_dict` or one of `possible`."""
-    if form not in (*possible, STATE_DICT):
-        choices = " or ".join(f"`--as {one}`" for one in dict.fromkeys((*possible, STATE_DICT)))
-        raise ConfigError(f"this model cannot be exported as {form}", f"choose {choices}")
-
-
-def cpu_copies(state: Mapping[str, Any]) -> dict[str, Tensor]:
-    """Return a state dict's tensors as safetensors needs them: contiguous and without shared storage."""
-    return {
-        name: value.detach().cpu().clone(memory_format=torch.contiguous_format)
-        for name, value in state.items()
-        if isinstance(value, Tensor)
-    }
-
-
-def write_weights(tensors: Mapping[str, Any], folder: Path, form: str = STATE_DICT) -> None:
-    """Write tensors under the file name that the library expects."""
-    name = "adapter_model.safetensors" if form == "peft" else "model.safetensors"
-    save_file(cpu_copies(tensors), folder / name, {"format": "pt"})
-
-
-def write_json(value: object, file: Path) -> None:
-    file.write_bytes(msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n")
-
-
-def write_timm_config(net: Any, folder: Path, labels: list[str] | None = None) -> None:
-    """Write the `config.json` of a timm model."""
-    elsewhere = ("url", "file", "hf_hub_id", "hf_hub_filename", "source", "label_names", "label_descriptions")
-    known = {name: value for name, value in net.pretrained_cfg.items() if name not in elsewhere}
-    config = {
-        "architecture": known.pop("architecture"),
-        "num_classes": net.num_classes,
-        "pretrained_cfg": known | {"num_classes": net.num_classes},
-    }
-    write_json(config | ({"label_names": labels} if labels else {}), folder / "config.json")
 
 
 NEW_TOKENS = 80
@@ -131,7 +93,9 @@ def gallery_reply(task: Task, cfg: Any, net: nn.Module, step: int) -> SampleRepl
         return None
     try:
         with evaluating(net), user_code("`gallery` fails"):
-            return SampleReply(step, images=tuple(task.gallery(net, cfg))[:IMAGES_MAX])
+            reply = SampleReply(step, images=tuple(task.gallery(net, cfg))[:IMAGES_MAX])
+            # Only decoding checks the limits, and the daemon treats an invalid reply as a broken trainer.
+            return msgspec.msgpack.decode(msgspec.msgpack.encode(reply), type=SampleReply)
     except P2PTrainError as error:
         return SampleReply(0, reason=error.message, hint=error.hint)
 
@@ -296,3 +260,41 @@ def build(setup: Setup) -> TrainedModel:
         randomness.reseed(derive_seed("start", setup.seed))
         net = task.model(cfg).to(device)
     return TrainedModel(task, cfg, setup, device, net, Vector(net, with_frozen=setup.format == 1))
+
+
+def check_form(form: str, *possible: str) -> None:
+    """Raise ConfigError unless `form` is `state_dict` or one of `possible`."""
+    if form not in (*possible, STATE_DICT):
+        choices = " or ".join(f"`--as {one}`" for one in dict.fromkeys((*possible, STATE_DICT)))
+        raise ConfigError(f"this model cannot be exported as {form}", f"choose {choices}")
+
+
+def cpu_copies(state: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Return a state dict's tensors as safetensors needs them: contiguous and without shared storage."""
+    return {
+        name: value.detach().cpu().clone(memory_format=torch.contiguous_format)
+        for name, value in state.items()
+        if isinstance(value, Tensor)
+    }
+
+
+def write_weights(tensors: Mapping[str, Any], folder: Path, form: str = STATE_DICT) -> None:
+    """Write tensors under the file name that the library expects."""
+    name = "adapter_model.safetensors" if form == "peft" else "model.safetensors"
+    save_file(cpu_copies(tensors), folder / name, {"format": "pt"})
+
+
+def write_json(value: object, file: Path) -> None:
+    file.write_bytes(msgspec.json.format(msgspec.json.encode(value), indent=2) + b"\n")
+
+
+def write_timm_config(net: Any, folder: Path, labels: list[str] | None = None) -> None:
+    """Write the `config.json` of a timm model."""
+    elsewhere = ("url", "file", "hf_hub_id", "hf_hub_filename", "source", "label_names", "label_descriptions")
+    known = {name: value for name, value in net.pretrained_cfg.items() if name not in elsewhere}
+    config = {
+        "architecture": known.pop("architecture"),
+        "num_classes": net.num_classes,
+        "pretrained_cfg": known | {"num_classes": net.num_classes},
+    }
+    write_json(config | ({"label_names": labels} if labels else {}), folder / "config.json")

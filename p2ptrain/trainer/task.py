@@ -8,7 +8,7 @@ import importlib.metadata
 import pkgutil
 import sys
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import lru_cache
@@ -152,8 +152,9 @@ def is_file_task(reference: str) -> bool:
 def check_known(reference: str) -> None:
     """Raise ManifestError for an unknown task name. Import paths are not checked until they are loaded."""
     refuse_attached(reference)
-    if ":" not in reference and reference not in known():
-        raise ManifestError(f"there is no task `{reference}` here", _suggest(reference))
+    if ":" not in reference and reference not in _built_in() and reference not in _installed():
+        hint = suggest(reference, known(), "; or install a package that provides it")
+        raise ManifestError(f"there is no task `{reference}` here", hint)
 
 
 def find(reference: str, manifest_format: int = 2) -> Task:
@@ -162,17 +163,15 @@ def find(reference: str, manifest_format: int = 2) -> Task:
     Raises:
         ManifestError: it does not exist or cannot be imported.
     """
-    refuse_attached(reference)
+    check_known(reference)
     try:
         if ":" in reference:
             found = pkgutil.resolve_name(reference)
         elif reference in _built_in() and (reference not in FILE_TASKS or is_file_task(reference)):
             module = importlib.import_module(f"p2ptrain.tasks.{reference}")
             found = getattr(module, f"task_of_format_{manifest_format}", module.task)
-        elif (entry := _installed().get(reference)) is not None:
-            found = entry.load()
         else:
-            raise ManifestError(f"there is no task `{reference}` here", _suggest(reference))
+            found = _installed()[reference].load()
     except (ImportError, AttributeError, ValueError) as error:
         raise ManifestError(
             f"the task `{reference}` cannot be loaded: {error}",
@@ -201,11 +200,10 @@ def _installed() -> dict[str, EntryPoint]:
     return {entry.name: entry for entry in entry_points(group=ENTRY_POINTS)}
 
 
-def _suggest(reference: str) -> str:
-    near = difflib.get_close_matches(reference, known(), n=1)
-    if near:
-        return f"did you mean `{near[0]}`?"
-    return f"choose from: {', '.join(known())}; or install a package that provides it"
+def suggest(name: str, names: Collection[str], otherwise: str = "") -> str:
+    """Return a hint with the closest of `names`, or else with all of them followed by `otherwise`."""
+    near = difflib.get_close_matches(name, names, n=1)
+    return f"did you mean `{near[0]}`?" if near else f"choose from: {', '.join(names)}{otherwise}"
 
 
 class TaskPackage(Struct, frozen=True):
@@ -222,7 +220,7 @@ class TaskPackage(Struct, frozen=True):
 
 def package_of(reference: str) -> TaskPackage:
     """Find the package of a task that has already been loaded."""
-    entry = next((entry for entry in entry_points(group=ENTRY_POINTS) if entry.name == reference), None)
+    entry = _installed().get(reference)
     name = reference if ":" in reference else entry.value if entry else "p2ptrain"
     top = name.partition(":")[0].partition(".")[0]
     module = sys.modules.get(top)
@@ -247,6 +245,11 @@ def _digest(files: list[tuple[Path, Path]]) -> str:
         content = hashlib.sha256(path.read_bytes().replace(b"\r\n", b"\n")).hexdigest()
         digest.update(f"{name.as_posix()} {content}\n".encode())
     return digest.hexdigest()
+
+
+def first_line(error: BaseException) -> str:
+    """Return the start of an error's message, or else its type. Driver errors can run to pages."""
+    return (str(error).strip().splitlines() or [type(error).__name__])[0][:LINE_CHARS_MAX]
 
 
 def summarise_error(error: BaseException) -> str:
@@ -280,6 +283,5 @@ def user_code(what: str | Callable[[], str], fix: str = CHECK_HINT) -> Iterator[
     except P2PTrainError:
         raise
     except Exception as error:
-        raise ManifestError(
-            f"{what if isinstance(what, str) else what()}: {summarise_error(error)}", fix
-        ) from error
+        failure = what if isinstance(what, str) else what()
+        raise ManifestError(f"{failure}: {summarise_error(error)}", fix) from error

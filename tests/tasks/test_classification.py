@@ -36,6 +36,11 @@ def train(task, steps, **config):
     return engine, engine.perform(Train(steps))
 
 
+def test_greyscale_batches_suit_models_that_flatten_with_view():
+    images = pictures.normalised(torch.ones(2, 1, 8, 8), replace(SPEC, mean=(0.5,), deviation=(1.0,)))
+    assert torch.nn.Conv2d(1, 2, 3)(images).view(2, -1).shape == (2, 72)
+
+
 def test_images_are_normalised():
     images, labels = batch()
     prepared, same = pictures.prepare(ImageConfig(), SPEC, (images, labels), True)

@@ -51,6 +51,20 @@ def test_the_layout_of_images_changes_rounding_only(engine, conv_task):
     assert not torch.equal(weights(usual), weights(engine(conv_task)))
 
 
+class Viewing(nn.Conv2d):
+    def forward(self, images):
+        return super().forward(images).view(len(images), -1)
+
+
+def test_a_model_that_flattens_with_view_keeps_the_usual_layout(engine, conv_task):
+    sys.modules["toys"].conv = replace(find(conv_task), model=lambda cfg: Viewing(3, 2, 7))
+    tuned, as_on_gpu = engine(conv_task), engine(conv_task)
+    tuned.tune(Setup(task=conv_task, threads=1))
+    assert not tuned.trainer.manner.channels_last
+    as_on_gpu.trainer.manner.channels_last = True
+    assert tuned.perform(Train(3)).loss == as_on_gpu.perform(Train(3)).loss
+
+
 def test_bf16_trains_and_evaluates_and_weights_stay_float32(engine, conv_task):
     exact, other, again = (
         engine(conv_task),

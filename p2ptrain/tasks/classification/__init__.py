@@ -1,7 +1,4 @@
-"""Code shared by the image classification tasks: settings, preprocessing and prediction.
-
-Thumbnails with the model's predictions, for the swarm's page.
-"""
+"""Code shared by the image classification tasks: settings, preprocessing, predictions and thumbnails."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -21,49 +18,15 @@ from p2ptrain.tasks.loaders import files
 from p2ptrain.tasks.loaders.images import decode
 from p2ptrain.trainer.data.folders import parse_path
 from p2ptrain.trainer.losses import classification, smoothed
-from p2ptrain.trainer.process.messages import (
-    IMAGE_BYTES_MAX,
-    IMAGE_SIDE_MAX,
-    IMAGES_MAX,
-    LABEL_CHARS_MAX,
-    LabelledImage,
-)
+from p2ptrain.trainer.process import messages
+from p2ptrain.trainer.process.messages import LabelledImage
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
 from p2ptrain.trainer.weights import importing
+from p2ptrain.trainer.weights.evaluate import evaluating
 
 QUALITIES = (95, 80, 50, 10)
 """JPEG qualities to try. At the last, even noise fits into `IMAGE_BYTES_MAX`."""
-
-
-def random_gallery(
-    examples: Any, predict: Callable[[Tensor], Tensor], name_of: Callable[[int], str], white: int = 255
-) -> list[LabelledImage]:
-    """Classify a few random examples.
-
-    Args:
-        examples: a data set of uint8 images of shape (1 or 3, height, width), with labels.
-        predict: maps a batch of those images to class probabilities.
-        name_of: returns the name of a class.
-        white: the largest pixel value.
-    """
-    gallery = []
-    for index in torch.randperm(len(examples))[:IMAGES_MAX].tolist():
-        image, label = examples[index]
-        probability, best = predict(image[None])[0].detach().nan_to_num().max(0)
-        predicted, true = (name_of(int(one))[:LABEL_CHARS_MAX] for one in (best, label))
-        gallery.append(LabelledImage(_thumbnail(image, white), predicted, float(probability), true))
-    return gallery
-
-
-def _thumbnail(pixels: Tensor, white: int) -> bytes:
-    image = Image.fromarray((pixels * (255 / white)).byte().permute(1, 2, 0).squeeze(2).cpu().numpy())
-    image.thumbnail((IMAGE_SIDE_MAX, IMAGE_SIDE_MAX))
-    for quality in QUALITIES:
-        image.save(file := BytesIO(), "JPEG", quality=quality, optimize=True)
-        if file.tell() <= IMAGE_BYTES_MAX:
-            break
-    return file.getvalue()
 
 
 SHADES = " .:-=+*#%@"
@@ -125,8 +88,8 @@ class ImageSpec:
     size: int
     classes: int
     names: Callable[[], Sequence[str]]
-    mean: tuple[float, ...]
-    deviation: tuple[float, ...]
+    mean: tuple[float, ...] = IMAGENET_MEAN
+    deviation: tuple[float, ...] = IMAGENET_STD
     flips: bool = True
     white: int = 255
 
@@ -141,25 +104,16 @@ def image_task(
     data: Callable[[Any, str], "Dataset[Any]"],
     config: type[ImageConfig],
 ) -> Task:
-    """Build an image classification task.
-
-    Args:
-        name: the task's name in manifests.
-        spec: returns the image format for a config.
-        data: returns uint8 images of shape (channels, size, size) with int64 labels.
-        config: the task's settings and their defaults.
-    """
+    """Build a task whose `data` returns uint8 images of shape (channels, size, size) with int64 labels."""
 
     @lru_cache(maxsize=1)
     def test_set(cfg: Any) -> "Dataset[Any]":
         return data(cfg, "test")
 
     def sample(net: nn.Module, cfg: Any, prompt: str) -> str:
-        return (
-            classify_file(net, spec(cfg), prompt)
-            if prompt
-            else classify_random_example(net, spec(cfg), test_set(cfg))
-        )
+        if prompt:
+            return classify_file(net, spec(cfg), prompt)
+        return classify_random_example(net, spec(cfg), test_set(cfg))
 
     def gallery(net: nn.Module, cfg: Any) -> list[LabelledImage]:
         form = spec(cfg)
@@ -188,14 +142,8 @@ def first_examples(count: int, images: Tensor, labels: Tensor) -> TensorDataset:
 def build(cfg: ImageConfig, spec: ImageSpec) -> nn.Module:
     wanted = {"width": cfg.width} if cfg.width > 0 else {}
     settings: dict[str, Any] = wanted | ({"dropout": cfg.dropout} if cfg.dropout >= 0 else {})
-    known = models.settings_of(cfg.model)
-    net = models.build(
-        cfg.model,
-        in_channels=spec.channels,
-        size=spec.size,
-        classes=spec.classes,
-        **{name: value for name, value in settings.items() if name in known},
-    )
+    settings = {name: value for name, value in settings.items() if name in models.settings_of(cfg.model)}
+    net = models.build(cfg.model, in_channels=spec.channels, size=spec.size, classes=spec.classes, **settings)
     if isinstance(cfg, PhotoConfig) and cfg.pretrained:
         load_pretrained(net, cfg.model)
     return net
@@ -246,8 +194,7 @@ def normalised(images: Tensor, spec: ImageSpec) -> Tensor:
         values.sub_(_per_channel(spec.mean, images.device))
     if any(one != 1 for one in spec.deviation):
         values.div_(_per_channel(spec.deviation, images.device))
-    # With one channel, both layouts hold the same bytes, and channels-last selects faster CPU kernels.
-    return values.to(memory_format=torch.channels_last) if spec.channels == 1 else values
+    return values
 
 
 def random_shift(images: Tensor, pixels_max: int) -> Tensor:
@@ -308,13 +255,10 @@ def classify_random_example(net: nn.Module, spec: ImageSpec, examples: "Dataset[
     return f"{ascii_art(image)}\n{predictions}\ntrue label: {_name(spec.names(), int(label))}"
 
 
-@torch.no_grad()
 def class_probabilities(net: nn.Module, spec: ImageSpec, images: Tensor) -> Tensor:
     """Return class probabilities: float32 of shape (examples, classes), on the CPU."""
-    was_training = net.training
-    net.eval()
-    scores: Tensor = net(normalised(images.to(next(net.parameters()).device), spec))
-    net.train(was_training)
+    with evaluating(net):
+        scores: Tensor = net(normalised(images.to(next(net.parameters()).device), spec))
     return scores.float().softmax(1).cpu()
 
 
@@ -323,6 +267,36 @@ def format_predictions(probabilities: Tensor, names: Sequence[str]) -> str:
     best = probabilities.topk(min(TOP_K, len(names)))
     lines = zip(best.values.tolist(), best.indices.tolist(), strict=True)
     return "\n".join(f"{share:6.1%}  {_name(names, index)}" for share, index in lines)
+
+
+def random_gallery(
+    examples: Any, predict: Callable[[Tensor], Tensor], name_of: Callable[[int], str], white: int = 255
+) -> list[LabelledImage]:
+    """Classify a few random examples.
+
+    Args:
+        examples: a data set of uint8 images of shape (1 or 3, height, width), with labels.
+        predict: maps a batch of those images to class probabilities.
+        name_of: returns the name of a class.
+        white: the largest pixel value.
+    """
+    gallery = []
+    for index in torch.randperm(len(examples))[: messages.IMAGES_MAX].tolist():
+        image, label = examples[index]
+        probability, best = predict(image[None])[0].detach().nan_to_num().max(0)
+        predicted, true = (name_of(int(one))[: messages.LABEL_CHARS_MAX] for one in (best, label))
+        gallery.append(LabelledImage(_thumbnail(image, white), predicted, float(probability), true))
+    return gallery
+
+
+def _thumbnail(pixels: Tensor, white: int) -> bytes:
+    image = Image.fromarray((pixels * (255 / white)).byte().permute(1, 2, 0).squeeze(2).cpu().numpy())
+    image.thumbnail((messages.IMAGE_SIDE_MAX, messages.IMAGE_SIDE_MAX))
+    for quality in QUALITIES:
+        image.save(file := BytesIO(), "JPEG", quality=quality, optimize=True)
+        if file.tell() <= messages.IMAGE_BYTES_MAX:
+            break
+    return file.getvalue()
 
 
 def _name(names: Sequence[str], index: int) -> str:

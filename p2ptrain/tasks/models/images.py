@@ -1,22 +1,29 @@
-"""Large published models from pytorchcv (the extra `zoo`). See `models.build` for the common arguments.
+"""Image models. See `models.build` for the common arguments.
 
-They are VGG (Simonyan 2014), ResNet (He 2015), Inception-v4 (Szegedy 2016) and MobileNetV3-Large
-(Howard 2019). Each has a small variant for small images.
-
-Small models: two CNNs, an MLP and ResNet-20. See `models.build` for the common arguments.
-
-In the convolutional models, `width` is the channel count of the first stage, and each later stage doubles it.
+In the two CNNs and ResNet-20, `width` is the channel count of the first stage; each later stage doubles it.
+VGG (Simonyan 2014), ResNet-50 and -152 (He 2015), Inception-v4 (Szegedy 2016) and MobileNetV3-Large
+(Howard 2019) come from pytorchcv (the extra `zoo`), and each has a variant for small images.
 """
 
 import importlib
 from typing import Any
 
-from torch import Tensor, nn
+from torch import Tensor, channels_last, nn
 from torch.nn.functional import pad, relu
 
 from p2ptrain.protocol.errors import ConfigError
 
 BLOCKS_PER_STAGE = 3
+
+
+SMALL_SIDE_MAX = 64
+"""The largest image side that gets the small variant. CIFAR has 32 pixels, Tiny-ImageNet 64."""
+
+INCEPTION_SIDE_MIN = 75
+"""The smallest image side that survives the standard Inception-v4."""
+
+VGG_MAP_SIDE = 7
+"""The side of the feature map that VGG's classifier expects."""
 
 
 def cnn2(*, in_channels: int, size: int, classes: int, width: int = 16, dropout: float = 0.5) -> nn.Module:
@@ -49,11 +56,17 @@ def _with_head(
     layers: list[nn.Module], channels: int, side: int, side_max: int, dropout: float, classes: int
 ) -> nn.Module:
     """Append a classifier head. A feature map larger than `side_max` is average-pooled first."""
+    layers[0].register_forward_pre_hook(_greyscale_channels_last)
     if side > side_max:
         layers.append(nn.AdaptiveAvgPool2d(side_max))
         side = side_max
     scores = nn.Linear(channels * side * side, classes)
     return nn.Sequential(*layers, nn.Flatten(), nn.Dropout(dropout), scores)
+
+
+def _greyscale_channels_last(_: nn.Module, inputs: tuple[Tensor]) -> Tensor | None:
+    """Select the faster CPU kernels. `ComputeMode` does not, as one channel counts as either layout."""
+    return inputs[0].to(memory_format=channels_last) if inputs[0].shape[1] == 1 else None
 
 
 def mlp(
@@ -127,16 +140,6 @@ class ResidualBlock(nn.Module):
 def _stage(in_channels: int, channels: int) -> nn.Sequential:
     first = ResidualBlock(in_channels, channels)
     return nn.Sequential(first, *(ResidualBlock(channels, channels) for _ in range(BLOCKS_PER_STAGE - 1)))
-
-
-SMALL_SIDE_MAX = 64
-"""The largest image side that gets the small variant. CIFAR has 32 pixels, Tiny-ImageNet 64."""
-
-INCEPTION_SIDE_MIN = 75
-"""The smallest image side that survives the standard Inception-v4."""
-
-VGG_MAP_SIDE = 7
-"""The side of the feature map that VGG's classifier expects."""
 
 
 def _import_family(family: str) -> Any:

@@ -9,6 +9,7 @@ import torch
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer.device import GAIN, TRIAL_S, best_step_time, set_fastest_threads, time_step
 from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.task import first_line
 from p2ptrain.trainer.training.micro_batches import fit_to_memory
 from p2ptrain.trainer.training.precision import cpu_has_bf16, has_conv2d
 from p2ptrain.trainer.training.trainer import Trainer
@@ -17,8 +18,6 @@ TURNS = 4
 TRIAL_MAX_S = 5.0
 """Repeats per comparison, and their time limit (guess). With one trial on a busy PC, one of two peers chose
 the slower layout for ResNet-20 and lost a fifth of its speed (measured)."""
-
-REASON_CHARS_MAX = 200
 
 
 def tune(trainer: Trainer, setup: Setup) -> list[str]:
@@ -54,6 +53,8 @@ def _is_faster(trainer: Trainer, name: str, gain: float) -> bool:
         for enabled in seconds:
             setattr(trainer.manner, name, enabled)
             step_s = time_step(trainer.take_step)
+            if getattr(trainer.manner, name) != enabled:  # the model does not support it
+                return False
             seconds[enabled] = min(seconds[enabled], step_s) if turns >= 0 else inf
         turns += 1
     return seconds[True] < gain * seconds[False]
@@ -90,6 +91,5 @@ def _failure(step: Callable[[], object]) -> str:
     try:
         step()
     except RuntimeError as error:  # includes all compiler errors
-        lines = [line.strip() for line in str(error).splitlines() if line.strip()]
-        return (lines[0] if lines else type(error).__name__)[:REASON_CHARS_MAX]
+        return first_line(error)
     return ""

@@ -29,7 +29,15 @@ class ComputeMode:
     def apply(self, function: Callable[[nn.Module, Any], T], net: nn.Module, batch: Any) -> T:
         """Call a task's `loss` or `evaluate` with a prepared batch on the device."""
         if self.channels_last:
-            batch = map_tensors(batch, _channels_last)
+            try:
+                return self._call(function, net, map_tensors(batch, _channels_last))
+            except RuntimeError as error:
+                if "view size is not compatible" not in str(error):
+                    raise
+            self.channels_last = False  # the model flattens with `view`, which needs the usual layout
+        return self._call(function, net, batch)
+
+    def _call(self, function: Callable[[nn.Module, Any], T], net: nn.Module, batch: Any) -> T:
         if not self.bf16:
             return function(net, batch)
         with torch.autocast(self.device.type, torch.bfloat16):
