@@ -3,8 +3,6 @@
 from torch.utils.data import TensorDataset
 
 from p2ptrain.tasks.classification import (
-    IMAGENET_MEAN,
-    IMAGENET_STD,
     ImageSpec,
     PhotoConfig,
     first_examples,
@@ -14,8 +12,8 @@ from p2ptrain.tasks.loaders import cifar, files
 
 NAMES = ("airplane", "automobile", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck")
 
-SPEC = ImageSpec(32, 10, lambda: NAMES, IMAGENET_MEAN, IMAGENET_STD)
-"""The published ResNet-20 weights expect this normalisation."""
+SPEC = ImageSpec(32, 10, lambda: NAMES)
+"""The published ResNet-20 weights expect the default normalisation."""
 
 
 def data(cfg: PhotoConfig, split: str) -> TensorDataset:

@@ -3,8 +3,6 @@
 from torch.utils.data import TensorDataset
 
 from p2ptrain.tasks.classification import (
-    IMAGENET_MEAN,
-    IMAGENET_STD,
     ImageSpec,
     PhotoConfig,
     first_examples,
@@ -12,7 +10,7 @@ from p2ptrain.tasks.classification import (
 )
 from p2ptrain.tasks.loaders import cifar, files
 
-SPEC = ImageSpec(32, 100, lambda: cifar.class_names(files.find("cifar100")), IMAGENET_MEAN, IMAGENET_STD)
+SPEC = ImageSpec(32, 100, lambda: cifar.class_names(files.find("cifar100")))
 
 
 def data(cfg: PhotoConfig, split: str) -> TensorDataset:

@@ -8,7 +8,7 @@ from torch import Tensor
 from torch.utils.data import Dataset, TensorDataset
 
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.tasks.classification import IMAGENET_MEAN, IMAGENET_STD, ImageConfig, ImageSpec, image_task
+from p2ptrain.tasks.classification import ImageConfig, ImageSpec, image_task
 
 IMAGENET = {"train": 1_281_167, "test": 50_000}
 """The number of images in the 2012 ImageNet challenge."""
@@ -71,7 +71,7 @@ class Config(ImageConfig):
 
 def spec(cfg: Config) -> ImageSpec:
     names = [f"class {number}" for number in range(cfg.classes)]
-    return ImageSpec(cfg.size, cfg.classes, lambda: names, IMAGENET_MEAN, IMAGENET_STD)
+    return ImageSpec(cfg.size, cfg.classes, lambda: names)
 
 
 def data(cfg: Config, split: str) -> "Dataset[tuple[torch.Tensor, ...]] | RandomImages":

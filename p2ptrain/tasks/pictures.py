@@ -1,13 +1,10 @@
-"""Your own images, one folder per class: a small model from scratch, or a pretrained timm model.
-
-A data set with one folder of images per class. Images are decoded on first use and then cached.
-"""
+"""Your own images, one folder per class: a small model from scratch, or a pretrained timm model."""
 
 import hashlib
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -24,11 +21,11 @@ from torch.utils.data import Dataset
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import clean
+from p2ptrain.tasks import own_files
 from p2ptrain.tasks.classification import FILE_BYTES_MAX, random_gallery
 from p2ptrain.tasks.loaders import files, images
 from p2ptrain.tasks.loaders.files import walk
-from p2ptrain.tasks.own_files import hub, settings
-from p2ptrain.tasks.own_files.settings import PretrainedConfig, listed, notify, split_of
+from p2ptrain.tasks.own_files import PretrainedConfig, hub, listed, notify, split_of
 from p2ptrain.trainer import losses, result, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import check_installed, require
@@ -49,6 +46,52 @@ ImageIndex = list[tuple[Path, str, str]]
 """The file, class and split of each image."""
 
 
+VALIDATION_MAX, TEST_MAX = 256, 2048
+AREA_MIN = 0.35
+"""A random crop covers at least this fraction of the image."""
+
+Colours = tuple[float, float, float]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Config(PretrainedConfig):
+    """Settings of the model.
+
+    size: side length in pixels; 0 uses the size that `model` was trained on, or 64 from scratch.
+    freeze: train only the head of `model`, which is faster and sends far less data.
+    classes: the class names, one per line; taken from the founder's folders.
+    """
+
+    size: int = 0
+    freeze: bool = False
+    classes: str = ""
+    optimizer: str = "adamw"
+    batch_size: int = 16
+    augment: bool = True
+    warmup: int = 10
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        own_files.check_range("size", self.size or 16, 16, 1024)
+        if self.freeze and not self.model:
+            raise ManifestError(
+                "`freeze` needs a pretrained model", "add `--set model=timm/resnet18.a1_in1k`"
+            )
+
+    @property
+    def names(self) -> list[str]:
+        """The class names in label order."""
+        return self.classes.split("\n")
+
+
+class Preprocessing(Struct, frozen=True):
+    """The model's preprocessing, with timm's field names. `crop_pct` is the centre crop's relative side."""
+
+    mean: Colours = (0.5, 0.5, 0.5)
+    std: Colours = (0.25, 0.25, 0.25)
+    crop_pct: Annotated[float, Meta(ge=0.5)] = 0.875
+
+
 def find(root: Path) -> ImageIndex:
     """List the images in class folders, which may be inside `train`, `val` and `test` folders.
 
@@ -64,11 +107,7 @@ def find(root: Path) -> ImageIndex:
 @lru_cache(maxsize=2)
 def _build_index(root: Path, paths: tuple[Path, ...]) -> ImageIndex:
     parents = {one: one.relative_to(root).parts[:-1] for one in paths if one.parent != root}
-    while (
-        parents
-        and all(len(at) > 1 for at in parents.values())
-        and len({at[0] for at in parents.values()}) == 1
-    ):
+    while len({at[0] for at in parents.values()}) == 1 and all(len(at) > 1 for at in parents.values()):
         parents = {one: at[1:] for one, at in parents.items()}  # strip a folder added by unpacking
     tops = {at[0].lower() for at in parents.values()}
     has_splits = "train" in tops and tops <= SPLITS.keys()
@@ -121,7 +160,7 @@ def load_square(file: Path, side: int) -> Tensor:
 
 
 class ImageFolder(Dataset[tuple[Tensor, Tensor]]):
-    """Labelled square images of `side` pixels."""
+    """Labelled square images of `side` pixels, decoded on first use and then cached."""
 
     def __init__(self, examples: list[tuple[Path, int]], side: int) -> None:
         self._files, self._side = [file for file, _ in examples], side
@@ -159,60 +198,9 @@ class ImageFolder(Dataset[tuple[Tensor, Tensor]]):
         return pixels
 
 
-VALIDATION_MAX, TEST_MAX = 256, 2048
-AREA_MIN = 0.35
-"""A random crop covers at least this fraction of the image."""
-
-Colours = tuple[float, float, float]
-
-
-@dataclass(frozen=True, kw_only=True)
-class Config(PretrainedConfig):
-    """Settings of the model.
-
-    size: side length in pixels; 0 uses the size that `model` was trained on, or 64 from scratch.
-    freeze: train only the head of `model`, which is faster and sends far less data.
-    classes: the class names, one per line; taken from the founder's folders.
-    """
-
-    size: int = 0
-    freeze: bool = False
-    classes: str = ""
-    optimizer: str = "adamw"
-    batch_size: int = 16
-    augment: bool = True
-    warmup: int = 10
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        settings.check_range("size", self.size or 16, 16, 1024)
-        if self.freeze and not self.model:
-            raise ManifestError(
-                "`freeze` needs a pretrained model", "add `--set model=timm/resnet18.a1_in1k`"
-            )
-
-    @property
-    def evaluated_at_once(self) -> int:
-        """The batch size for evaluation."""
-        return self.batch_size
-
-    @property
-    def names(self) -> list[str]:
-        """The class names in label order."""
-        return self.classes.split("\n")
-
-
-class Preprocessing(Struct, frozen=True):
-    """The model's preprocessing, with timm's field names. `crop_pct` is the centre crop's relative side."""
-
-    mean: Colours = (0.5, 0.5, 0.5)
-    std: Colours = (0.25, 0.25, 0.25)
-    crop_pct: Annotated[float, Meta(ge=0.5)] = 0.875
-
-
 def inspect(cfg: Config) -> Settings:
-    images = find(folders.user_data())
-    counts = Counter(name for _, name, _ in images)
+    index = find(folders.user_data())
+    counts = Counter(name for _, name, _ in index)
     if len(counts) < 2:
         raise ConfigError(f"{folders.user_data()} has only one class: {listed(counts)}", LAYOUT_HINT)
     found: dict[str, Any] = {}
@@ -223,21 +211,21 @@ def inspect(cfg: Config) -> Settings:
         preprocessing = _timm_config(replace(cfg, **found))["pretrained_cfg"]
     names, size = sorted(counts), cfg.size or preprocessing["input_size"][-1]
     counted = listed(f"{one} ({counts[one]})" for one in names)
-    notify(f"{len(images):,} images in {len(names)} classes: {counted}")
+    notify(f"{len(index):,} images in {len(names)} classes: {counted}")
     return found | {
         "schema": swarm_files.current().put_json(msgspec.convert(preprocessing, Preprocessing)),
         "about": f"{len(names)} classes at {size} pixels: {listed(names)}",
-        "classes": settings.joined(names, "classes"),
+        "classes": own_files.joined(names, "classes"),
         "size": size,
         "lr": cfg.lr or ((3e-3 if cfg.freeze else 3e-4) if cfg.model else 0.0),
-        "digest": digest(images) if cfg.data == "same" else "",
+        "digest": digest(index) if cfg.data == "same" else "",
     }
 
 
 def compare(cfg: Config) -> None:
     check_installed(*["timm"] * bool(cfg.model))
-    images = find(folders.user_data())
-    own = {name.casefold(): name for _, name, _ in images}
+    index = find(folders.user_data())
+    own = {name.casefold(): name for _, name, _ in index}
     known = {name.casefold(): name for name in cfg.names}
     lacking = listed(known[one] for one in known if one not in own)
     if extra := listed(own[one] for one in own if one not in known):
@@ -248,7 +236,7 @@ def compare(cfg: Config) -> None:
     if lacking:
         notify(f"the classes differ: you have no images of {lacking}, so other members must supply them")
     if cfg.data == "same":
-        settings.check_same(cfg, digest(images))
+        own_files.check_same(cfg, digest(index))
 
 
 @lru_cache(maxsize=4)
@@ -318,16 +306,16 @@ def prepare(cfg: Config, batch: tuple[Tensor, Tensor], training: bool) -> tuple[
 
 def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
     """List the most likely classes for an image file."""
-    pixels = _load_prompt(prompt, _side(cfg)).to(next(net.parameters()).device)
-    return _format_predictions(net(prepare(cfg, (pixels, torch.zeros(1)), False)[0]), cfg.names)
+    return _format_predictions(_predict(net, cfg, _load_prompt(prompt, _side(cfg))), cfg.names)
 
 
 def gallery(net: nn.Module, cfg: Config) -> list[LabelledImage]:
-    def predict(images: Tensor) -> Tensor:
-        batch = images.to(next(net.parameters()).device), torch.zeros(len(images))
-        return torch.softmax(net(prepare(cfg, batch, False)[0]).float(), 1)
+    return random_gallery(data(cfg, "validation"), partial(_predict, net, cfg), cfg.names.__getitem__)
 
-    return random_gallery(data(cfg, "validation"), predict, cfg.names.__getitem__)
+
+def _predict(net: nn.Module, cfg: Config, pixels: Tensor) -> Tensor:
+    batch = pixels.to(next(net.parameters()).device), torch.zeros(len(pixels))
+    return torch.softmax(net(prepare(cfg, batch, False)[0]).float(), 1)
 
 
 @torch.no_grad()
@@ -336,7 +324,7 @@ def classify_by_timm(net: Any, prompt: str) -> str:
     preprocessing = net.pretrained_cfg
     mean, std = torch.tensor([preprocessing["mean"], preprocessing["std"]]).view(2, 3, 1, 1)
     scores = net((_load_prompt(prompt, preprocessing["input_size"][-1]) / 255 - mean) / std)
-    return _format_predictions(scores, [f"class {number}" for number in range(net.num_classes)])
+    return _format_predictions(scores.softmax(1), [f"class {number}" for number in range(net.num_classes)])
 
 
 def _load_prompt(prompt: str, side: int) -> Tensor:
@@ -345,8 +333,8 @@ def _load_prompt(prompt: str, side: int) -> Tensor:
     return load_square(folders.parse_path(prompt), side)[None]
 
 
-def _format_predictions(scores: Tensor, names: list[str]) -> str:
-    best = scores[0].softmax(0).topk(min(3, len(names)))
+def _format_predictions(probabilities: Tensor, names: list[str]) -> str:
+    best = probabilities[0].topk(min(3, len(names)))
     return "\n".join(f"{names[at]}: {100 * share:.0f} %" for share, at in zip(*best, strict=True))
 
 

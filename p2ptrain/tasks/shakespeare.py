@@ -12,12 +12,12 @@ from torch.utils.data import TensorDataset
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.tasks import models
 from p2ptrain.tasks.loaders import files
 from p2ptrain.tasks.models.gpt import Gpt, generate
 from p2ptrain.trainer.losses import smoothed
 from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.task import Task
+from p2ptrain.trainer.weights.evaluate import evaluating
 
 CHARACTERS = "\n !$&',-.3:;?ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
 SAMPLE_LENGTH = 400
@@ -117,17 +117,7 @@ class Config(Recipe):
 
 
 def model(cfg: Config) -> nn.Module:
-    return models.build(
-        "gpt",
-        in_channels=1,
-        size=cfg.context,
-        classes=len(CHARACTERS),
-        width=cfg.width,
-        layers=cfg.layers,
-        heads=cfg.heads,
-        dropout=cfg.dropout,
-        tied=cfg.tied,
-    )
+    return Gpt(cfg.context, len(CHARACTERS), cfg.width, cfg.layers, cfg.heads, cfg.dropout, cfg.tied)
 
 
 def data(cfg: Config, split: str) -> TensorDataset:
@@ -161,10 +151,8 @@ def sample(net: nn.Module, cfg: Any, prompt: str) -> str:
     tokens = vocabulary.encode(prompt)
     if not len(tokens):
         tokens = vocabulary.encode("\n")
-    was_training = net.training
-    net.eval()
-    added = generate(cast(Gpt, net), tokens.tolist(), SAMPLE_LENGTH)
-    net.train(was_training)
+    with evaluating(net):
+        added = generate(cast(Gpt, net), tokens.tolist(), SAMPLE_LENGTH)
     return vocabulary.decode(torch.cat([tokens, torch.tensor(added)]))
 
 

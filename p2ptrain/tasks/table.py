@@ -16,17 +16,10 @@ from torch.utils.data import TensorDataset
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.manifest import Settings
-from p2ptrain.tasks.own_files import settings
+from p2ptrain.tasks import own_files
+from p2ptrain.tasks.own_files import OwnFilesConfig, listed, notify
 from p2ptrain.tasks.own_files import table as sheet
-from p2ptrain.tasks.own_files.settings import OwnFilesConfig, listed, notify
-from p2ptrain.tasks.own_files.table import (
-    CLIP,
-    SAMPLE_CELLS,
-    ColumnSpec,
-    ParsedColumn,
-    TableSchema,
-    encode_rows,
-)
+from p2ptrain.tasks.own_files.table import CLIP, ColumnSpec, ParsedColumn, TableSchema, column_key
 from p2ptrain.trainer import losses, result, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.task import Task
@@ -107,9 +100,9 @@ class Config(OwnFilesConfig):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        settings.check_choice("predict", self.predict, ("auto", "classes", "number"))
-        settings.check_range("width", self.width, 1, 8192)
-        settings.check_range("dropout", self.dropout, 0, 0.9)
+        own_files.check_choice("predict", self.predict, ("auto", "classes", "number"))
+        own_files.check_range("width", self.width, 1, 8192)
+        own_files.check_range("dropout", self.dropout, 0, 0.9)
 
 
 def _own_table(cfg: Config) -> dict[str, ParsedColumn]:
@@ -119,20 +112,22 @@ def _own_table(cfg: Config) -> dict[str, ParsedColumn]:
 @lru_cache(maxsize=1)
 def _read(file: Path, target: str, _changed: int) -> dict[str, ParsedColumn]:
     columns, separator = sheet.read(file, target)
-    if (rows := len(columns[sheet.column_key(target)].codes)) < ROWS_MIN:
+    if (rows := len(columns[column_key(target)].codes)) < ROWS_MIN:
         raise ConfigError(
             f"{file} has {rows} rows, but training needs at least {ROWS_MIN}", "use a longer table"
         )
     texts = (
-        sheet.normalise_cell(text) for one in columns.values() for text in islice(one.texts, SAMPLE_CELLS)
+        sheet.normalise_cell(text)
+        for one in columns.values()
+        for text in islice(one.texts, sheet.SAMPLE_CELLS)
     )
     decimal = sheet.decimal_mark(texts) or ("." if separator == "," else "")
     return {name: ParsedColumn(one, decimal) for name, one in columns.items()}
 
 
 def inspect(cfg: Config) -> Settings:
-    table, target_key = _own_table(cfg), sheet.column_key(str(cfg.target))
-    ignored = {sheet.column_key(name) for name in cfg.ignore.split(",")} - {""}
+    table, target_key = _own_table(cfg), column_key(str(cfg.target))
+    ignored = {column_key(name) for name in cfg.ignore.split(",")} - {""}
     if unknown := listed(sorted(ignored - table.keys())):
         raise ConfigError(f"the table has no column {unknown}", "correct `ignore`")
     target = table[target_key].describe(predict=cfg.predict)
@@ -159,21 +154,20 @@ def inspect(cfg: Config) -> Settings:
             notify(f"  {title + ':':<12}{listed(names, 30)}")
     if left_out:
         notify(f"  left out:   {listed(left_out, 30)}")
+    names = [one.name for one in schema.inputs]
     return {
         "schema": swarm_files.current().put_json(schema),
-        "about": f"{about} from {listed(one.name for one in schema.inputs)}",
-        "columns": settings.joined((one.name for one in schema.inputs), "columns"),
-        "classes": settings.joined(target.categories, "classes"),
+        "about": f"{about} from {listed(names)}",
+        "columns": own_files.joined(names, "columns"),
+        "classes": own_files.joined(target.categories, "classes"),
         "weight_decay": cfg.weight_decay or min(0.03, DECAY_ROWS / len(rows)),
-        "digest": _digest(table, [one.name for one in schema.inputs], target_key)
-        if cfg.data == "same"
-        else "",
+        "digest": _digest(table, names, target_key) if cfg.data == "same" else "",
     }
 
 
 def compare(cfg: Config) -> None:
-    table, target_key, names = _own_table(cfg), sheet.column_key(str(cfg.target)), cfg.columns.split("\n")
-    if lacking := listed(name for name in names if sheet.column_key(name) not in table):
+    table, target_key, names = _own_table(cfg), column_key(str(cfg.target)), cfg.columns.split("\n")
+    if lacking := listed(name for name in names if column_key(name) not in table):
         raise ConfigError(f"the columns differ: this table lacks {lacking}", "add or rename them")
     if cfg.classes and (
         extra := listed(sorted(table[target_key].labels() - set(cfg.classes.casefold().split("\n"))))
@@ -183,13 +177,13 @@ def compare(cfg: Config) -> None:
             f"rename them in the column `{table[target_key].name}`, or delete those rows",
         )
     if cfg.data == "same":
-        settings.check_same(cfg, _digest(table, names, target_key))
+        own_files.check_same(cfg, _digest(table, names, target_key))
 
 
 def _digest(table: dict[str, ParsedColumn], names: list[str], target_key: str) -> str:
     """Hash the parsed values, so that the digest does not depend on how the table was saved."""
     digest = hashlib.sha256()
-    for values in (table[name] for name in (*map(sheet.column_key, names), target_key)):
+    for values in (table[name] for name in (*map(column_key, names), target_key)):
         found = values.describe()
         kind = found.kind if isinstance(found, ColumnSpec) else "category"
         labels = tuple(sorted(values.labels())) if kind == "category" else ()
@@ -204,10 +198,7 @@ def _schema(cfg: Config) -> TableSchema:
 
 def _rows(table: dict[str, ParsedColumn], schema: TableSchema, *, quietly: bool = False) -> Tensor:
     """Return the rows that have a target: float32 of shape (rows, columns), with the target last."""
-    read = (
-        table[sheet.column_key(one.name)].read(one, quietly=quietly)
-        for one in (*schema.inputs, schema.target)
-    )
+    read = (table[column_key(one.name)].read(one, quietly=quietly) for one in (*schema.inputs, schema.target))
     rows = torch.stack([torch.from_numpy(one).float() for one in read], 1)
     if 4 * len(rows) * sum(one.width for one in schema.inputs) > INPUT_BYTES_MAX:
         raise ConfigError("the table would take over 4 GiB of memory", sheet.SUBSET_HINT)
@@ -221,10 +212,10 @@ def data(cfg: Config, split: str) -> TensorDataset:
     compare(cfg)
     schema = _schema(cfg)
     rows = _rows(_own_table(cfg), schema, quietly=split != "train" or swarm_files.ask_daemon is None)
-    rows = rows[[at for at in range(len(rows)) if settings.split_of(at) == split]]
+    rows = rows[[at for at in range(len(rows)) if own_files.split_of(at) == split]]
     rows = rows[:: 1 + len(rows) // VALIDATION_MAX] if split == "validation" else rows
     return TensorDataset(
-        encode_rows(schema, rows[:, :-1]), rows[:, -1].long() if cfg.classes else rows[:, -1].clone()
+        sheet.encode_rows(schema, rows[:, :-1]), rows[:, -1].long() if cfg.classes else rows[:, -1].clone()
     )
 
 
@@ -258,17 +249,18 @@ def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
     """Predict a row such as `age=31, plan=basic`. Omitted columns count as empty."""
     schema = _schema(cfg)
     pairs = [pair.partition("=") for pair in re.split(r"[,;](?=[^,;=]*=)", prompt)]
-    given = {sheet.column_key(name): value for name, _, value in pairs}
-    if not given.keys() <= {sheet.column_key(one.name) for one in schema.inputs}:
+    given = {column_key(name): value for name, _, value in pairs}
+    if not given.keys() <= {column_key(one.name) for one in schema.inputs}:
         names = listed((one.name for one in schema.inputs), 30)
         raise ConfigError("a row is written as `name=value, name=value`", f"the columns are: {names}")
     row = []
     for column in schema.inputs:
-        cell = sheet.RawColumn(
-            column.name, {given.get(sheet.column_key(column.name), ""): 0}, array("i", [0])
-        )
+        cell = sheet.RawColumn(column.name, {given.get(column_key(column.name), ""): 0}, array("i", [0]))
         row.append(ParsedColumn(cell, ".").read(column)[0])
-    scores, target = net(encode_rows(schema, next(net.parameters()).new_tensor([row])))[0], schema.target
+    scores, target = (
+        net(sheet.encode_rows(schema, next(net.parameters()).new_tensor([row])))[0],
+        schema.target,
+    )
     if not target.categories:
         return f"{target.name} = {float(scores[0]) * target.std + target.mean:.6g}"
     best = zip(*scores.softmax(0).topk(min(3, len(scores))), strict=True)

@@ -1,6 +1,7 @@
 """Your own texts: a GPT from scratch, or a pretrained language model with LoRA."""
 
 import shutil
+import warnings
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
@@ -11,11 +12,19 @@ from tokenizers import Tokenizer
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
-from p2ptrain.protocol.errors import ManifestError
+from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.manifest import Settings
-from p2ptrain.protocol.types import TURN
+from p2ptrain.protocol.types import TURN, clean
 from p2ptrain.tasks.models.gpt import SIZES, Llama
-from p2ptrain.tasks.own_files import hub, language_model
+from p2ptrain.tasks.own_files import (
+    PretrainedConfig,
+    check_choice,
+    check_range,
+    check_same,
+    hub,
+    listed,
+    notify,
+)
 from p2ptrain.tasks.own_files.corpus import (
     BYTES_PER_TOKEN,
     END_TOKEN,
@@ -26,16 +35,22 @@ from p2ptrain.tasks.own_files.corpus import (
     read_tokenizer,
     train_tokenizer,
 )
-from p2ptrain.tasks.own_files.settings import PretrainedConfig, check_choice, check_range, check_same, notify
 from p2ptrain.trainer import result, swarm_files
 from p2ptrain.trainer.data import folders
-from p2ptrain.trainer.libraries import check_installed
+from p2ptrain.trainer.libraries import check_installed, require
 from p2ptrain.trainer.sentences import TEXT_CHARS_MAX
 from p2ptrain.trainer.task import Task
 
 SHORT_BYTES = 5 * 10**6
 VALIDATION_BATCHES, TEST_BATCHES = 4, 16
 """These are small because evaluating an example costs a third as much as training on it."""
+
+
+F32_BYTES_MAX = 10**9
+"""A larger base model keeps its stored dtype. A smaller one becomes float32, which is fast on CPUs."""
+
+UNSAFE = ("implementation", "auto_map", "kernel", "transformers_weights", "quantization", "custom_")
+"""Config keys containing these words can make transformers load other code or files."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,11 +91,6 @@ class Config(PretrainedConfig):
         if self.size and self.model:
             raise ManifestError("`size` is for a GPT from scratch", "leave out `size` or `model`")
 
-    @property
-    def evaluated_at_once(self) -> int:
-        """The batch size for evaluation."""
-        return self.batch_size
-
 
 def inspect(cfg: Config) -> Settings:
     """Pin the model, or train a tokeniser; either way the tokeniser is the schema."""
@@ -90,7 +100,7 @@ def inspect(cfg: Config) -> Settings:
         found: dict[str, Any] = hub.pin(cfg)
         cfg = replace(cfg, **found)
         folder = hub.folder_of(cfg)
-        config, corpus = language_model.config_of(folder), _corpus(cfg)
+        config, corpus = config_of(folder), _corpus(cfg)
         context_max = config.get("max_position_embeddings") or config.get("n_positions") or 32768
         check_range("context", cfg.context, 0, context_max)
         found |= {
@@ -126,13 +136,11 @@ def _plain_corpus(cfg: Config) -> Corpus:
 
 
 def _corpus(cfg: Config) -> Corpus:
-    if not cfg.model or "chat_template" not in language_model.tokenizer_settings(
-        folder := hub.folder_of(cfg)
-    ):
+    if not cfg.model or "chat_template" not in tokenizer_settings(folder := hub.folder_of(cfg)):
         return _plain_corpus(cfg)
 
     def chat(turns: list[dict[str, str]]) -> str:
-        return str(language_model.tokenizer_of(folder).apply_chat_template(turns, tokenize=False))
+        return str(tokenizer_of(folder).apply_chat_template(turns, tokenize=False))
 
     return read_corpus(folders.user_data(), cfg.field, chat, cfg.base)
 
@@ -143,7 +151,7 @@ def _tokenizer_file(cfg: Config) -> Path:
 
 def _special_tokens(cfg: Config) -> dict[str, str]:
     own = dict.fromkeys(("bos_token", "eos_token"), END_TOKEN)
-    return language_model.tokenizer_settings(hub.folder_of(cfg)) if cfg.model else own
+    return tokenizer_settings(hub.folder_of(cfg)) if cfg.model else own
 
 
 @lru_cache(maxsize=2)
@@ -165,7 +173,7 @@ def data(cfg: Config, split: str) -> TokenWindows:
 
 def model(cfg: Config) -> nn.Module:
     if cfg.model:
-        net: nn.Module = language_model.load(cfg, cfg.lora)
+        net: nn.Module = _load_pretrained(cfg)
         return net
     vocabulary = read_tokenizer(_tokenizer_file(cfg)).get_vocab_size()
     return Llama(SIZES[cfg.size]._replace(vocabulary=vocabulary, context=cfg.context), tied=cfg.tied)
@@ -183,7 +191,7 @@ def loss(net: nn.Module, batch: Tensor) -> tuple[Tensor, dict[str, Tensor]]:
 def sample(net: nn.Module, cfg: Config, prompt: str) -> str:
     """Continue a text, or reply in a conversation; see `result.generate_text`."""
     if cfg.model:
-        return result.generate_text(net, language_model.tokenizer_of(hub.folder_of(cfg)), prompt)
+        return result.generate_text(net, tokenizer_of(hub.folder_of(cfg)), prompt)
     tokenizer: Tokenizer = read_tokenizer(_tokenizer_file(cfg))
     tokens, device = tokenizer.encode(prompt.replace(TURN, "") or "\n").ids, next(net.parameters()).device
     given = len(tokens)
@@ -209,7 +217,7 @@ def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
         )
         result.write_json(net.transformers_config(), folder / "config.json")
     else:
-        language_model.export(net, cfg, form, folder)
+        _export_pretrained(net, cfg, form, folder)
     shutil.copyfile(_tokenizer_file(cfg), folder / "tokenizer.json")
     usual = {
         "tokenizer_class": "PreTrainedTokenizerFast",
@@ -217,6 +225,106 @@ def export(net: nn.Module, cfg: Config, form: str, folder: Path) -> str:
     }
     result.write_json(usual | _special_tokens(cfg), folder / "tokenizer_config.json")
     return ""
+
+
+# -- pretrained models -----------------------------------------------------------------------------
+
+
+def config_of(folder: Path) -> dict[str, Any]:
+    """Read a model's config without its unsafe keys. Raises ConfigError if the model is unsupported."""
+    config = hub.read_json(folder / "config.json")
+    kinds = [str(one) for one in config.get("architectures") or []]
+    if "model_type" not in config or not all(one.endswith(("ForCausalLM", "LMHeadModel")) for one in kinds):
+        raise ConfigError(
+            f"this is not a causal language model: {listed(kinds)}", "try HuggingFaceTB/SmolLM2-135M"
+        )
+    if config.get("quantization_config"):
+        raise ConfigError("this model is quantised", "use the unquantised original")
+    if not (folder / "tokenizer.json").exists():
+        raise ConfigError("this model has no tokenizer.json", "save its tokeniser with `save_pretrained`")
+    return dict(_without_unsafe_keys(config))
+
+
+def _without_unsafe_keys(value: Any) -> Any:
+    if not isinstance(value, dict):
+        return value
+    return {
+        name: _without_unsafe_keys(one)
+        for name, one in value.items()
+        if not name.startswith("_") and (type(one) is int or not any(word in name for word in UNSAFE))
+    }
+
+
+def _load_pretrained(cfg: Config) -> Any:
+    """Load the swarm's model. A non-zero `lora` freezes it and adds adapters to all linear layers.
+
+    Raises:
+        ConfigError: a library is missing, or transformers does not support the architecture.
+    """
+    folder, transformers = hub.folder_of(cfg), require("transformers")
+    settings, rank = config_of(folder), cfg.lora
+    if settings["model_type"] not in transformers.CONFIG_MAPPING:
+        raise ConfigError(
+            f"transformers lacks `{clean(str(settings['model_type']))}`, and a model's own code is never run",
+            "update transformers, or choose another model",
+        )
+    transformers.logging.disable_progress_bar()
+    net = transformers.AutoModelForCausalLM.from_pretrained(
+        folder,
+        config=transformers.CONFIG_MAPPING[settings["model_type"]].from_dict(settings),
+        dtype="auto" if rank and cfg.base_bytes > F32_BYTES_MAX else torch.float32,
+        use_safetensors=True,
+        trust_remote_code=False,
+        local_files_only=True,
+    )
+    net.name_or_path = net.config.name_or_path = cfg.model
+    if not rank:
+        return net
+    peft = require("peft")
+    lora = peft.LoraConfig(r=rank, lora_alpha=2 * rank, target_modules="all-linear", task_type="CAUSAL_LM")
+    with warnings.catch_warnings(action="ignore"):  # peft warns when it adjusts to GPT-2's layers
+        return peft.get_peft_model(net, lora, revision=cfg.revision or None)
+
+
+@lru_cache(maxsize=2)
+def tokenizer_settings(folder: Path) -> dict[str, str]:
+    """Return the special tokens, always including `eos_token`, and the `chat_template` if there is one."""
+    given, found = hub.read_json(folder / "tokenizer_config.json"), dict[str, str]()
+    if (folder / "chat_template.jinja").exists():
+        given["chat_template"] = (folder / "chat_template.jinja").read_text("utf-8", "replace")
+    for name in ("bos_token", "eos_token", "unk_token", "pad_token", "chat_template"):
+        value = given[name].get("content") if isinstance(given.get(name), dict) else given.get(name)
+        found |= {name: value} if isinstance(value, str) else {}
+    if "eos_token" not in found:
+        number = config_of(folder).get("eos_token_id") or 0
+        tokenizer = read_tokenizer(folder / "tokenizer.json")
+        found["eos_token"] = tokenizer.id_to_token(number[0] if isinstance(number, list) else number) or "\n"
+    return found
+
+
+@lru_cache(maxsize=2)
+def tokenizer_of(folder: Path) -> Any:
+    """Return the model's tokeniser, wrapped for transformers."""
+    inner = read_tokenizer(folder / "tokenizer.json")
+    return require("transformers").PreTrainedTokenizerFast(
+        tokenizer_object=inner, **tokenizer_settings(folder)
+    )
+
+
+def _export_pretrained(net: Any, cfg: PretrainedConfig, form: str, folder: Path) -> None:
+    """Write the adapters, or the whole model. The latter merges any adapters into `net`."""
+    has_adapters = hasattr(net, "merge_and_unload")
+    result.check_form(form, "transformers", *(["peft"] if has_adapters else []))
+    if form == "peft":
+        if not cfg.revision:  # the base model is not on the hub, so point peft to the local copy
+            net.active_peft_config.base_model_name_or_path = str(hub.folder_of(cfg))
+        net.save_pretrained(folder, save_embedding_layers=False)
+        return
+    whole = net.merge_and_unload() if has_adapters else net
+    if form == result.STATE_DICT:
+        result.write_weights(whole.state_dict(), folder)
+    else:
+        whole.save_pretrained(folder)
 
 
 task = Task(

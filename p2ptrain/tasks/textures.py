@@ -115,7 +115,8 @@ class Patches(Dataset[tuple[Tensor, int]]):
         self.classes = classes
         self.photographs = photographs
         self.grid = grid
-        self._ends = list(accumulate(grid.count(photo.width, photo.height) for photo in photographs))
+        self._counts = [grid.count(photo.width, photo.height) for photo in photographs]
+        self._ends = list(accumulate(self._counts))
         self._cache: OrderedDict[int, images.Bytes] = OrderedDict()
         self._cache_bytes = 0
         pixels = sum(photo.width * photo.height for photo in photographs)
@@ -150,8 +151,7 @@ class Patches(Dataset[tuple[Tensor, int]]):
     @property
     def groups(self) -> Tensor:
         """The photograph index of each patch, as int64. Patches in one group share pixels."""
-        counts = [self.grid.count(photo.width, photo.height) for photo in self.photographs]
-        return torch.arange(len(counts)).repeat_interleave(torch.tensor(counts))
+        return torch.repeat_interleave(torch.tensor(self._counts))
 
     def _photograph(self, number: int) -> images.Bytes:
         """Return a decoded photograph of shape (height, width, channels), through an LRU cache."""

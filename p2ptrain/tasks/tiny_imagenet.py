@@ -15,7 +15,7 @@ from torch.utils.data import TensorDataset
 
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import MIB
-from p2ptrain.tasks.classification import IMAGENET_MEAN, IMAGENET_STD, ImageConfig, ImageSpec, image_task
+from p2ptrain.tasks.classification import ImageConfig, ImageSpec, image_task
 from p2ptrain.tasks.loaders import archives, download, files, images
 from p2ptrain.tasks.loaders.download import StderrProgress
 from p2ptrain.tasks.loaders.images import LabelledImages, decode
@@ -30,7 +30,7 @@ ZIP = "tiny-imagenet-200.zip"
 WNID = re.compile(r"n\d{8}")
 NUMBER = re.compile(r"(\d+)\.JPEG")
 
-SPEC = ImageSpec(SIDE, 200, lambda: class_names(files.find("tiny_imagenet")), IMAGENET_MEAN, IMAGENET_STD)
+SPEC = ImageSpec(SIDE, 200, lambda: class_names(files.find("tiny_imagenet")))
 
 
 class _FolderSource:
@@ -115,13 +115,11 @@ def read(folder: Path, split: str) -> LabelledImages:
     shape = (len(entries), 3, SIDE, SIDE)
     key = images.cache_key(source.fingerprint(names), shape)
     cache_file = files.cache() / f"tiny_imagenet-{split}-{key}.npy"
-    pixels = images.load_cached(cache_file, shape)
-    if pixels is None:
+    if images.load_cached(cache_file, shape) is None:
         with download.locked(cache_file, "Tiny-ImageNet"):
-            pixels = images.load_cached(cache_file, shape)
-            if pixels is None:
+            if images.load_cached(cache_file, shape) is None:  # another process may have just done it
                 _decode(source, names, cache_file, f"tiny_imagenet-{split}-*")
-                pixels = images.load_cached(cache_file, shape)
+    pixels = images.load_cached(cache_file, shape)
     assert pixels is not None
     labels = torch.tensor([label for _, label in entries], dtype=torch.int64)
     return LabelledImages(torch.from_numpy(pixels), labels)

@@ -1,7 +1,4 @@
-"""CUDA side streams and CUDA graphs, following torch's documentation.
-
-Chooses the device and the number of CPU threads.
-"""
+"""Chooses the device and the number of CPU threads, and wraps CUDA side streams and graphs."""
 
 import time
 from collections.abc import Callable, Iterator
@@ -16,11 +13,9 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.trainer.process.hardware import CHOICES, torch_names
 from p2ptrain.trainer.process.messages import DeviceInfo
+from p2ptrain.trainer.task import first_line
 from p2ptrain.trainer.training.micro_batches import is_out_of_memory
 from p2ptrain.trainer.training.precision import map_tensors, tensors_in
-
-ERROR_CHARS_MAX = 300
-"""Driver errors can run to pages; the start is enough."""
 
 DOCTOR = "run `p2ptrain doctor` for help"
 
@@ -31,6 +26,13 @@ GAIN = 0.9
 """More threads must cut the step time to this share, since the user needs the CPU too (guess)."""
 
 
+WARM_UP = 3
+"""Warm-up runs before capture. Torch requires them on a separate stream."""
+
+FindGradient = Callable[[Any], Tensor]
+"""Accumulates a prepared batch's gradient and returns its mean loss as a scalar."""
+
+
 def device_error(device: torch.device) -> str:
     """Try a computation and return its error, if any. `is_available()` is true of unusable GPUs too."""
     try:
@@ -39,7 +41,7 @@ def device_error(device: torch.device) -> str:
     except (RuntimeError, AssertionError) as error:
         if is_out_of_memory(error):
             return ""  # another program is using it for now
-        return (str(error).strip().partition("\n")[0] or type(error).__name__)[:ERROR_CHARS_MAX]
+        return first_line(error)
 
 
 def gpus() -> list[torch.device]:
@@ -159,13 +161,6 @@ def time_step(step: Callable[[], object]) -> float:
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         torch.cuda.synchronize()
     return time.perf_counter() - started
-
-
-WARM_UP = 3
-"""Warm-up runs before capture. Torch requires them on a separate stream."""
-
-FindGradient = Callable[[Any], Tensor]
-"""Accumulates a prepared batch's gradient and returns its mean loss as a scalar."""
 
 
 class SideStream:

@@ -1,15 +1,12 @@
 """The training settings that every built-in task shares."""
 
-import difflib
-from collections.abc import Iterable
+from collections.abc import Collection
 from dataclasses import dataclass, fields
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.manifest import read_settings
-
-if TYPE_CHECKING:
-    from p2ptrain.trainer.task import Task
+from p2ptrain.trainer.task import Task, suggest
 
 RATES = {
     "sgd": 0.05,
@@ -88,7 +85,7 @@ class Recipe:
         return self.lr or RATES[self.optimizer]
 
 
-def of(task: "Task", cfg: Any) -> Recipe:
+def of(task: Task, cfg: Any) -> Recipe:
     """Extract the recipe from a config, with defaults for the rest. Raises ManifestError if invalid."""
     theirs = OWN_OPTIMIZERS if task.optimizer is not None else ()
     names = [field.name for field in fields(Recipe) if field.name not in theirs]
@@ -97,11 +94,9 @@ def of(task: "Task", cfg: Any) -> Recipe:
     return recipe
 
 
-def _check_choice(name: str, value: str, known: Iterable[str]) -> None:
+def _check_choice(name: str, value: str, known: Collection[str]) -> None:
     if value not in known:
-        near = difflib.get_close_matches(value, known, n=1)
-        meant = f"did you mean `{near[0]}`?" if near else f"choose from: {', '.join(known)}"
-        raise ManifestError(f"there is no {name} `{value}`", meant)
+        raise ManifestError(f"there is no {name} `{value}`", suggest(value, known))
 
 
 def _check(name: str, value: float, holds: bool, range_: str) -> None:

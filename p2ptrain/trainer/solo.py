@@ -170,6 +170,7 @@ def measure(setup: Setup, seconds: Seconds) -> TaskCost:
     batch_size = last.samples // last.step
     widest = max((math.prod(shape[1:]) for shape in chain.shapes[:-1]), default=0)
     memory = COPIES * F32_BYTES * spec.count + sum(one.nbytes for one in parts.trainer.vector.frozen.values())
+    available = free_bytes(parts.device) if parts.device.type == "cuda" else psutil.virtual_memory().total
     return TaskCost(
         device=run.device,
         step_s=step_s,
@@ -178,14 +179,8 @@ def measure(setup: Setup, seconds: Seconds) -> TaskCost:
         layers=tuple(layer.cost for layer in chain.layers),
         activation_bytes=F32_BYTES * batch_size * widest,
         memory_bytes=memory,
-        fits=memory < _memory_bytes(parts.device),
+        fits=memory < available,
     )
-
-
-def _memory_bytes(device: torch.device) -> float:
-    if device.type == "cuda":
-        return free_bytes(device)
-    return float(psutil.virtual_memory().total)
 
 
 class StudyPoint(Struct, frozen=True):

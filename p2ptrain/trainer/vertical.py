@@ -16,7 +16,7 @@ Nothing else may rely on this: rows are matched as if each peer had brought its 
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from itertools import accumulate, pairwise
+from itertools import accumulate
 from typing import Any, NamedTuple
 
 import torch
@@ -127,9 +127,7 @@ def columns_of(part: int, parts: int, widths: Sequence[int]) -> slice:
             "create the swarm with fewer parts",
         )
     ends = [0, *accumulate(widths)]
-    borders = [ends[len(widths) * one // parts] for one in range(parts + 1)]
-    begin, end = list(pairwise(borders))[part]
-    return slice(begin, end)
+    return slice(ends[len(widths) * part // parts], ends[len(widths) * (part + 1) // parts])
 
 
 class JointModel(nn.Module):
@@ -199,7 +197,7 @@ class VerticalTask:
     def __init__(self, task: Task, cfg: Any, device: torch.device, setup: Setup) -> None:
         self._original, self._cfg = task, cfg
         data = {split: _tensors(task, cfg, split) for split in ("train", "test")}
-        widths = _widths(task, cfg, data["train"][0])
+        widths = task.features(cfg) if task.features else [1] * data["train"][0].shape[-1]
         self.part = setup.slot % setup.parts
         self._has_goals = setup.answers == "one"
         self.has_answers = self.part == 0 or not self._has_goals
@@ -224,13 +222,14 @@ class VerticalTask:
         if not self.has_answers:
             held_out = trained[: len(held_out)]  # only training rows have goals
         self.splits = Splits(Selection(train, trained), Selection(train, held_out), everything, everything)
-        shape = (setup.parts, sum(held(len(tensors[0])) for tensors in data.values()), self._outputs())
+        shape = (setup.parts, len(self.names), self._outputs())
         self.task = replace(
             task,
             model=lambda cfg: JointModel(task.model(cfg), self.part, shape, has_goals=self._has_goals),
             loss=self._loss if self.has_answers else self._distance,
             sample=None,
             gallery=None,
+            text=None,
             evaluate=self._evaluate,
             prepare=lambda cfg, batch, training: (
                 batch[0],
@@ -283,10 +282,7 @@ class VerticalTask:
         net, given = self.net, self.net.given[self.part]
         with evaluating(net):
             for source in self._sources:
-                for begin in range(0, len(source), BATCH_ROWS):
-                    some = torch.arange(
-                        begin, min(begin + BATCH_ROWS, len(source)), device=source.index_device
-                    )
+                for some in torch.split(torch.arange(len(source), device=source.index_device), BATCH_ROWS):
                     batch = self.task.prepared(self._cfg, source.take(some), False)
                     net_input = model_input(self.task.loss, net, batch)
                     assert net_input is not None
@@ -357,10 +353,6 @@ def _tensors(task: Task, cfg: Any, split: str) -> tuple[Tensor, ...]:
     if tensors is None or task.collate is not None or len(tensors) < 2:
         raise _unsplittable(task, "its data is not a table of labelled rows")
     return tensors
-
-
-def _widths(task: Task, cfg: Any, values: Tensor) -> Sequence[int]:
-    return [1] * values.shape[-1] if task.features is None else task.features(cfg)
 
 
 def _unsplittable(task: Task, why: str) -> ManifestError:

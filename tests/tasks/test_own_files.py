@@ -14,9 +14,10 @@ from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.types import hash_blob
 from p2ptrain.tasks import pictures, table, text
 from p2ptrain.tasks.models.gpt import SIZES, Llama
-from p2ptrain.tasks.own_files import hub, language_model
+from p2ptrain.tasks.own_files import hub
 from p2ptrain.tasks.own_files import table as cells
 from p2ptrain.tasks.own_files.corpus import END_TOKEN, TokenCache, TokenWindows, read_corpus, train_tokenizer
+from p2ptrain.tasks.text import config_of
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from tests.daemon.helpers import p2ptrain
@@ -153,7 +154,7 @@ def test_a_manifest_cannot_load_code_or_other_files(tmp_path):
     asks = {"auto_map": {}, "_attn_implementation_internal": "a/b", "inner": {"attn_implementation": "a/b"}}
     (tmp_path / "config.json").write_text(json.dumps({"model_type": "gpt2", **asks}))
     (tmp_path / "tokenizer.json").touch()
-    assert language_model.config_of(tmp_path) == {"model_type": "gpt2", "inner": {}}
+    assert config_of(tmp_path) == {"model_type": "gpt2", "inner": {}}
 
 
 def test_texts_that_must_be_equal_are_compared(tmp_path):

@@ -180,32 +180,32 @@ def test_a_small_batch_has_fewer_micro_batches() -> None:
 def test_frames_go_through_the_pipe_in_any_chunks(size: int) -> None:
     head, last = StageFramer(part(0)), StageFramer(part(1))
     until = time.monotonic() + 20
-    while (head.part.answer is None or last.part.answer is None) and time.monotonic() < until:
+    while (head.stage.answer is None or last.stage.answer is None) and time.monotonic() < until:
         for one, other, side in ((head, last, PipelineSide.BEFORE), (last, head, PipelineSide.AFTER)):
-            one.part.work()
+            one.stage.work()
             for message in one.outgoing():
                 if not isinstance(message, Staged):
                     for at in range(0, len(message.data), size):
                         other.receive(StreamReceived("s", side, message.data[at : at + size]))
-    assert head.part.taken == last.part.taken == 3
+    assert head.stage.taken == last.stage.taken == 3
 
 
 @pytest.mark.attack
 def test_an_oversized_frame_ends_the_stage() -> None:
     last = StageFramer(part(1))
     last.receive(StreamReceived("s", PipelineSide.BEFORE, HEAD.pack(2**31)))
-    assert last.part.answer is not None
-    assert last.part.answer.silent == peer(1)
+    assert last.stage.answer is not None
+    assert last.stage.answer.silent == peer(1)
 
 
 def test_a_closed_stream_ends_the_stage_and_assigns_blame() -> None:
     for is_at_fault, silent in ((True, peer(1)), (False, None)):
         last = StageFramer(part(1))
         last.receive(StreamClosed("another", PipelineSide.BEFORE, "gone", True))
-        assert last.part.answer is None
+        assert last.stage.answer is None
         last.receive(StreamClosed("s", PipelineSide.BEFORE, "gone", is_at_fault))
-        assert last.part.answer is not None
-        assert last.part.answer.silent == silent
+        assert last.stage.answer is not None
+        assert last.stage.answer.silent == silent
 
 
 @pytest.mark.parametrize("codec", ["f32", "bf16", "int8"])

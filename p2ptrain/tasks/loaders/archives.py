@@ -30,7 +30,6 @@ ARCHIVE_ERRORS = (
     EOFError,
     ValueError,
     RuntimeError,
-    NotImplementedError,
     zlib.error,
     lzma.LZMAError,
     tarfile.TarError,

@@ -78,7 +78,7 @@ class StderrProgress:
 
     def __exit__(self, *_: object) -> None:
         if self._live and self._shown >= 0:
-            self._write("\n")
+            write_stderr("\n")
 
     def at(self, done: int) -> None:
         """Show the amount done. The time estimate ignores what was already done at the first call."""
@@ -91,10 +91,10 @@ class StderrProgress:
                 self._shown = now
                 filled = round(BAR_WIDTH * min(share, 1.0))
                 bar = "#" * filled + "." * (BAR_WIDTH - filled)
-                self._write(f"\r{self._what} [{bar}] {self._amount(done)}{self._remaining(done)}\x1b[K")
+                write_stderr(f"\r{self._what} [{bar}] {self._amount(done)}{self._remaining(done)}\x1b[K")
         elif int(share * LOG_LINES) > self._shown:
             self._shown = int(share * LOG_LINES)
-            self._write(f"{self._what}: {self._amount(done)}\n")
+            write_stderr(f"{self._what}: {self._amount(done)}\n")
 
     def _amount(self, done: int) -> str:
         if self._unit:
@@ -107,11 +107,11 @@ class StderrProgress:
             return ""
         return f", {(time.monotonic() - self._started) * (self._total - done) / worked:.0f} s left"
 
-    @staticmethod
-    def _write(text: str) -> None:
-        if sys.stderr is not None:
-            sys.stderr.write(text)
-            sys.stderr.flush()
+
+def write_stderr(text: str) -> None:
+    if sys.stderr is not None:
+        sys.stderr.write(text)
+        sys.stderr.flush()
 
 
 class _TransientError(Exception):
@@ -179,8 +179,7 @@ def locked(folder: Path, title: str) -> Iterator[None]:
         try:
             lock.acquire(timeout=0)
         except Timeout:
-            with StderrProgress(f"waiting for another process to prepare {title}", 0) as waiting:
-                waiting.at(0)
+            write_stderr(f"waiting for another process to prepare {title}\n")
             lock.acquire()
     try:
         yield
@@ -218,8 +217,7 @@ def get(file: Download, target: Path, title: str) -> None:
 
 def _wait(seconds: float, url: str) -> None:
     if seconds > 0:
-        if sys.stderr is not None:
-            sys.stderr.write(f"{urlsplit(url).hostname} is busy; retrying in {seconds:.0f} s\n")
+        write_stderr(f"{urlsplit(url).hostname} is busy; retrying in {seconds:.0f} s\n")
         time.sleep(seconds)
 
 

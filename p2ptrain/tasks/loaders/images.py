@@ -1,7 +1,4 @@
-"""Reads MNIST's IDX format, gzipped or not: a magic number, big-endian dimensions, then bytes.
-
-Finds and decodes untrusted images, and caches the pixels in memory-mapped files.
-"""
+"""Reads untrusted images, as single files or in MNIST's IDX format, and caches decoded pixels on disk."""
 
 import hashlib
 import io
@@ -66,6 +63,12 @@ PILLOW_ERRORS = (
     struct.error,
 )
 """The errors that Pillow raises on damaged input."""
+
+
+FILES = {
+    "train": ("train-images-idx3-ubyte.gz", "train-labels-idx1-ubyte.gz"),
+    "test": ("t10k-images-idx3-ubyte.gz", "t10k-labels-idx1-ubyte.gz"),
+}
 
 
 class LabelledImages(NamedTuple):
@@ -185,12 +188,6 @@ def write_cached(file: Path, shape: Sequence[int], pieces: Iterable[Bytes]) -> N
         temporary.unlink(missing_ok=True)
 
 
-FILES = {
-    "train": ("train-images-idx3-ubyte.gz", "train-labels-idx1-ubyte.gz"),
-    "test": ("t10k-images-idx3-ubyte.gz", "t10k-labels-idx1-ubyte.gz"),
-}
-
-
 def read_images(folder: Traversable, split: str, dataset: str = "") -> LabelledImages:
     """Read `train` or `test` as images of shape (count, height, width). For `dataset`, see `files.read`.
 
@@ -207,7 +204,7 @@ def read_images(folder: Traversable, split: str, dataset: str = "") -> LabelledI
 
 
 def read_idx(file: Traversable, dataset: str = "") -> Tensor:
-    """Read one IDX file as a uint8 tensor. Raises ConfigError."""
+    """Read an IDX file (a magic number, big-endian dimensions, then bytes) as uint8. Raises ConfigError."""
     content = files.read(file, dataset)
     with files.reading(file):
         if content[:3] != b"\0\0\x08" or content[3:4] not in (b"\1", b"\2", b"\3", b"\4"):

@@ -1,6 +1,5 @@
 """Models by name. To add one, write a builder function and list it in `MODELS`."""
 
-import difflib
 import inspect
 from collections.abc import Callable
 from typing import Any
@@ -8,31 +7,21 @@ from typing import Any
 from torch import nn
 
 from p2ptrain.protocol.errors import ManifestError
+from p2ptrain.tasks.models import images
 from p2ptrain.tasks.models.gpt import gpt
-from p2ptrain.tasks.models.images import (
-    cnn2,
-    cnn3,
-    inceptionv4,
-    mlp,
-    mobilenetv3,
-    resnet20,
-    resnet50,
-    resnet152,
-    vgg16,
-    vgg19,
-)
+from p2ptrain.trainer.task import suggest
 
 MODELS: dict[str, Callable[..., nn.Module]] = {
-    "cnn2": cnn2,
-    "cnn3": cnn3,
-    "mlp": mlp,
-    "resnet20": resnet20,
-    "vgg16": vgg16,
-    "vgg19": vgg19,
-    "resnet50": resnet50,
-    "resnet152": resnet152,
-    "inceptionv4": inceptionv4,
-    "mobilenetv3": mobilenetv3,
+    "cnn2": images.cnn2,
+    "cnn3": images.cnn3,
+    "mlp": images.mlp,
+    "resnet20": images.resnet20,
+    "vgg16": images.vgg16,
+    "vgg19": images.vgg19,
+    "resnet50": images.resnet50,
+    "resnet152": images.resnet152,
+    "inceptionv4": images.inceptionv4,
+    "mobilenetv3": images.mobilenetv3,
     "gpt": gpt,
 }
 """Each builder takes the arguments of `build`. Its arguments with defaults are the model's settings."""
@@ -72,8 +61,6 @@ def build(name: str, *, in_channels: int, size: int, classes: int, **settings: A
 def settings_of(name: str) -> tuple[str, ...]:
     """Return the names of a model's settings. Raises ManifestError for an unknown model."""
     if name not in MODELS:
-        near = difflib.get_close_matches(name, MODELS, n=1)
-        hint = f"did you mean `{near[0]}`?" if near else f"choose from: {', '.join(MODELS)}"
-        raise ManifestError(f"there is no model `{name}`", hint)
+        raise ManifestError(f"there is no model `{name}`", suggest(name, MODELS))
     parameters = inspect.signature(MODELS[name]).parameters.values()
     return tuple(one.name for one in parameters if one.default is not one.empty)

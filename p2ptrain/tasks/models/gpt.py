@@ -33,12 +33,7 @@ def gpt(
     """Build a `Gpt` with a context of `size` tokens and a vocabulary of `classes`.
 
     `tied` shares the input and output embeddings (Press 2017). Only an untied model can be split into layers.
-
-    Raises:
-        ManifestError: the width is not a multiple of the number of heads.
     """
-    if heads < 1 or width % heads:
-        raise ManifestError(f"{heads} heads cannot share a width of {width}", "make it a multiple of `heads`")
     return Gpt(size, classes, width, layers, heads, dropout, tied)
 
 
@@ -56,6 +51,10 @@ class Gpt(nn.Module):
         tied: bool = True,
     ) -> None:
         super().__init__()
+        if context < 1:
+            raise ManifestError(f"the setting `context` is {context}", "it must be 1 or more")
+        if heads < 1 or width % heads:
+            raise ManifestError(f"{heads} heads cannot share a width of {width}", "use a multiple of `heads`")
         self.context = context
         self.tokens = nn.Embedding(classes, width)
         self.places = nn.Embedding(context, width)

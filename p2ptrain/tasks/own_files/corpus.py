@@ -31,7 +31,7 @@ from p2ptrain.protocol.limits import KIB, MIB
 from p2ptrain.tasks.loaders import files, images
 from p2ptrain.tasks.loaders.download import StderrProgress
 from p2ptrain.tasks.loaders.files import open_text, walk
-from p2ptrain.tasks.own_files.settings import listed, notify
+from p2ptrain.tasks.own_files import listed, notify
 from p2ptrain.trainer.libraries import require
 
 END = "\0"

@@ -15,7 +15,7 @@ import msgspec
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.tasks.loaders import files
 from p2ptrain.tasks.loaders.download import OFFLINE
-from p2ptrain.tasks.own_files.settings import PretrainedConfig, notify
+from p2ptrain.tasks.own_files import PretrainedConfig, notify
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data.folders import parse_path
 

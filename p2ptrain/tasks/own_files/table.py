@@ -28,7 +28,7 @@ from torch import Tensor
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.limits import GIB, MIB
 from p2ptrain.tasks.loaders.files import UnusableFileError, open_text, walk
-from p2ptrain.tasks.own_files.settings import listed, notify
+from p2ptrain.tasks.own_files import listed, notify
 
 BYTES_MAX, CELLS_MAX, COLUMNS_MAX = GIB, 10**8, 2000
 SEPARATORS = "\t;,|"

@@ -1,6 +1,7 @@
 """`task check`: finds what is wrong with a task and measures what it costs."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import NamedTuple
 
 from msgspec import Struct
@@ -31,8 +32,8 @@ CHECKS = (
     TaskCheck("config", definition.check_config, ("task",)),
     TaskCheck("model", definition.check_model, ("config",)),
     TaskCheck("size", definition.check_size, ("model",)),
-    TaskCheck("train data", definition.check_train_data, ("config",)),
-    TaskCheck("test data", definition.check_test_data, ("config",)),
+    TaskCheck("train data", partial(definition.check_split, split="train"), ("config",)),
+    TaskCheck("test data", partial(definition.check_split, split="test"), ("config",)),
     TaskCheck("division", definition.check_partition, ("train data", "test data")),
     TaskCheck("loss", training.check_loss, ("model", "division")),
     TaskCheck("layers", training.check_layers, ("loss",)),

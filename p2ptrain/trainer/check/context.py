@@ -106,7 +106,7 @@ def track_layers(net: nn.Module) -> Iterator[Callable[[], str]]:
     hooks = []
     for module in names:
         hooks.append(module.register_forward_pre_hook(lambda layer, _: inside.append(layer)))
-        hooks.append(module.register_forward_hook(lambda *_: _leave(inside)))
+        hooks.append(module.register_forward_hook(lambda layer, *_: inside.remove(layer)))
 
     def where() -> str:
         if not inside:
@@ -119,10 +119,6 @@ def track_layers(net: nn.Module) -> Iterator[Callable[[], str]]:
     finally:
         for hook in hooks:
             hook.remove()
-
-
-def _leave(inside: list[nn.Module]) -> None:
-    inside.pop()
 
 
 def shapes(batch: Any) -> str:

@@ -16,7 +16,7 @@ from p2ptrain.protocol.validation import explain
 from p2ptrain.trainer.check.context import BATCH_SIZE, CheckContext, TaskError, checked_code
 from p2ptrain.trainer.data.loader import Examples, load, load_cached, split, tensors_of
 from p2ptrain.trainer.seeds import derive_seed
-from p2ptrain.trainer.task import find
+from p2ptrain.trainer.task import Task, find
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.codecs import CODECS
 from p2ptrain.trainer.weights.importing import abbreviate
@@ -28,11 +28,6 @@ SAMPLED = 16
 READ_S = 10.0
 """Time spent reading the remaining examples: one broken file can end a run after hours."""
 
-FUNCTIONS = {"model": True, "data": True, "loss": True} | dict.fromkeys(
-    ("optimizer", "evaluate", "sample", "collate", "prepare"), False
-)
-"""A task's functions, and whether each is required."""
-
 
 def check_task(ctx: CheckContext) -> str:
     with checked_code(f"`{ctx.reference}` cannot be imported", "fix its module"):
@@ -42,10 +37,12 @@ def check_task(ctx: CheckContext) -> str:
             f"the name and version of `{ctx.reference}` must be strings",
             'write Task("name", version="1", …',
         )
-    for name, needed in FUNCTIONS.items():
-        value = getattr(task, name)
-        if not callable(value) and (needed or value is not None):
-            raise TaskError(f"`{name}` of the task is a {type(value).__name__}, not a function")
+    for field in dataclasses.fields(Task):
+        value = getattr(task, field.name)
+        if field.name not in ("name", "version", "config") and not (
+            callable(value) or value is field.default
+        ):
+            raise TaskError(f"`{field.name}` of the task is a {type(value).__name__}, not a function")
     ctx.task = task
     return f"{task.name}, version {task.version}"
 
@@ -99,11 +96,7 @@ def check_model(ctx: CheckContext) -> str:
             f"the model is built differently each time: {_difference(first.spec, second.spec)}",
             "derive names and shapes from the config alone",
         )
-    unequal = [
-        entry.name
-        for (entry, one), (_, other) in zip(first.views(first.flat), second.views(second.flat), strict=True)
-        if not torch.equal(one, other)
-    ]
+    unequal = [entry.name for entry, one in first.views(first.flat) if not one.equal(entry.view(second.flat))]
     if unequal:
         raise TaskError(
             f"the initial weights differ despite the same seed: {abbreviate(unequal)}",
@@ -111,7 +104,7 @@ def check_model(ctx: CheckContext) -> str:
         )
     ctx.net = nets[0]
     spec = first.spec
-    ctx.figures |= {"parameters": spec.trainable, "numbers": spec.count}
+    ctx.figures["parameters"] = spec.trainable
     frozen = spec.count - spec.trainable + sum(one.numel() for one in first.frozen.values())
     return f"{spec.trainable:,} parameters" + (f", and {frozen:,} frozen ones and buffers" if frozen else "")
 
@@ -122,8 +115,6 @@ def _flat(ctx: CheckContext, net: nn.Module) -> Vector:
     except ManifestError as error:
         fix = error.hint or "the parameters must be in net.parameters() with requires_grad on"
         raise TaskError(error.message, fix) from None
-    except StopIteration:
-        raise TaskError("the model has no parameters to train", "give it layers with parameters") from None
 
 
 def _difference(first: VectorSpec, second: VectorSpec) -> str:
@@ -145,14 +136,6 @@ def check_size(ctx: CheckContext) -> str:
     return f"a round sends {sizes['f32'] / 1e3:,.4g} kB as f32, {min(sizes.values()) / 1e3:,.3g} kB at least"
 
 
-def check_train_data(ctx: CheckContext) -> str:
-    return _check_split(ctx, "train")
-
-
-def check_test_data(ctx: CheckContext) -> str:
-    return _check_split(ctx, "test")
-
-
 def check_partition(ctx: CheckContext) -> str:
     with checked_code("the data cannot be partitioned"):
         ctx.splits = split(ctx.task, ctx.cfg, ctx.device, ctx.setup())
@@ -160,7 +143,7 @@ def check_partition(ctx: CheckContext) -> str:
     return f"alone, a peer trains on {len(training):,} and validates on {len(validation):,}"
 
 
-def _check_split(ctx: CheckContext, split: str) -> str:
+def check_split(ctx: CheckContext, split: str) -> str:
     """Load a split twice: peers partition it, so it must be deterministic."""
     with checked_code(f"the {split} data cannot be loaded"):
         examples = load(ctx.task, ctx.cfg, split)

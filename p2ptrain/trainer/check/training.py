@@ -155,15 +155,14 @@ def check_gradient(ctx: CheckContext) -> str:
             f"these parameters never get a gradient: {abbreviate(without)}",
             "use them in the forward pass, leave them out, or set requires_grad=False",
         )
-    non_finite = [
-        name for name, value in trained.items() if value.grad is not None and not value.grad.isfinite().all()
-    ]
+    gradients = {name: value.grad for name, value in trained.items() if value.grad is not None}
+    non_finite = [name for name, gradient in gradients.items() if not gradient.isfinite().all()]
     if non_finite:
         raise TaskError(
             f"the loss is finite but its gradient is not: {abbreviate(non_finite)}",
             "look for sqrt(0), log(0), 0/0 and torch.where over them",
         )
-    if not any(float(value.grad.abs().max()) > 0 for value in trained.values() if value.grad is not None):
+    if not any(gradient.any() for gradient in gradients.values()):
         raise TaskError("the gradient is zero everywhere", "look for rounding, sign(), argmax or dead layers")
     return f"reaches all {len(trained)} tensors"
 
@@ -262,11 +261,8 @@ def check_evaluation(ctx: CheckContext) -> str:
         for seed in (0, 0, 1):
             ctx.randomness.reseed(seed)
             scores.append(evaluator.score(examples))
-    changed = [
-        key
-        for key, value in net.state_dict().items()
-        if isinstance(value, Tensor) and not torch.equal(value.cpu(), before[key].cpu())
-    ]
+    after = net.state_dict()
+    changed = [key for key, value in before.items() if not torch.equal(value.cpu(), after[key].cpu())]
     if changed:
         raise TaskError(
             f"evaluation changes the model: {abbreviate(changed)}",
@@ -313,9 +309,6 @@ class TrialPeer:
             raise TaskError(outcome.reason)
         return outcome
 
-    def train(self, steps: int) -> None:
-        self.do(Train(steps))
-
     def publish(self) -> BlobId:
         """Publish the local weights. Equal weights have equal ids."""
         blob: BlobId = self.do(Publish("check")).blob
@@ -338,7 +331,7 @@ def check_seed(ctx: CheckContext) -> str:
     """Train twice from the same seed."""
     first, second = TrialPeer(ctx), TrialPeer(ctx)
     for peer in (first, second):
-        peer.train(2 * STEPS)
+        peer.do(Train(2 * STEPS))
     own, other = first.publish(), second.publish()
     if first.differs(own, second, other):
         raise TaskError(
@@ -352,11 +345,11 @@ def check_seed(ctx: CheckContext) -> str:
 def check_resume(ctx: CheckContext) -> str:
     """Check that resuming from a checkpoint matches an uninterrupted run."""
     first = TrialPeer(ctx)
-    first.train(STEPS)
+    first.do(Train(STEPS))
     first.do(Checkpoint(b""))
     second = TrialPeer(ctx, first.checkpoints)
     for peer in (first, second):
-        peer.train(STEPS)
+        peer.do(Train(STEPS))
     if first.differs(first.publish(), second, second.publish()):
         raise TaskError(
             "a run resumed from a checkpoint differs from an uninterrupted one",

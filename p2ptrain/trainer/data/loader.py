@@ -148,7 +148,7 @@ class _Prefetcher:
         self._fetch = fetch
         self._is_random: bool | None = None
         self._lock = Lock()
-        self._thread: ThreadPoolExecutor | None = None
+        self._thread = ThreadPoolExecutor(1, "examples")  # starts on first use
         self._pending: deque[tuple[Tensor, Future[Any]]] = deque()
 
     def prefetch(self, indices: Tensor) -> None:
@@ -157,8 +157,6 @@ class _Prefetcher:
             return
         while len(self._pending) >= PREFETCH_MAX:
             self._pending.popleft()[1].cancel()
-        if self._thread is None:
-            self._thread = ThreadPoolExecutor(1, "examples")
         self._pending.append((indices, self._thread.submit(self._guarded, indices)))
 
     def take(self, indices: Tensor) -> Any:

@@ -1,7 +1,6 @@
 """Checks a custom loop's model against the swarm's and gives it the same initial weights."""
 
 import hashlib
-import logging
 import time
 from collections.abc import Callable, Collection
 from pathlib import Path
@@ -12,7 +11,7 @@ from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer import swarm_files
-from p2ptrain.trainer.loop import UserLoop
+from p2ptrain.trainer.loop import UserLoop, logger
 from p2ptrain.trainer.process import attach
 from p2ptrain.trainer.process.attach import START_FOUNDER, START_MINE, START_SEED
 from p2ptrain.trainer.process.messages import FileRequest, Setup
@@ -20,9 +19,7 @@ from p2ptrain.trainer.seeds import Randomness, derive_seed
 from p2ptrain.trainer.swarm_files import SwarmFileStore
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.weights import packing
-from p2ptrain.trainer.weights.vector import Vector
-
-logger = logging.getLogger("p2ptrain.attach")
+from p2ptrain.trainer.weights.vector import Vector, raw_bytes
 
 STALL_TIMEOUT_S: Seconds = 120.0
 """`attach` gives up if the download of the swarm's weights stalls for this long."""
@@ -67,7 +64,7 @@ def match_swarm(
     if swarm.get("weights") != local.get("weights"):
         _replace(store, str(swarm.get("weights")), "the founder's first weights", [vector.flat])
     elif start == START_FOUNDER and not store.path(str(swarm["weights"])).exists():
-        store.put(packing.raw_pieces([vector.flat]))
+        store.put([raw_bytes(vector.flat)])
     return loop._replace(start=start, keeps_start=start != START_SEED)
 
 
@@ -134,4 +131,4 @@ def _layout(vector: Vector) -> list[str]:
 
 
 def _digest(flat: Tensor) -> str:
-    return hashlib.sha256(flat.detach().cpu().numpy().data).hexdigest()[:32]
+    return hashlib.sha256(raw_bytes(flat)).hexdigest()[:32]

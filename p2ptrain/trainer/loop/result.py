@@ -26,7 +26,7 @@ from p2ptrain.trainer.swarm_files import SwarmFileStore, parse
 from p2ptrain.trainer.task import summarise_error, user_code
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.checkpoint import peek
-from p2ptrain.trainer.weights.vector import VectorSpec
+from p2ptrain.trainer.weights.vector import VectorSpec, raw_bytes
 
 LAYOUT, SCORE, CONFIGS = "layout.json", "score.json", "configs"
 
@@ -101,7 +101,7 @@ def write_frozen(loop: UserLoop, setup: Setup) -> None:
     """Add the frozen weights to the swarm's files if they are missing."""
     store = SwarmFileStore(Path(setup.file_folder))
     if not store.path(str(setup.task_config["frozen"])).exists():
-        store.put(packing.raw_pieces(loop.vector.frozen.values()))
+        store.put(map(raw_bytes, loop.vector.frozen.values()))
 
 
 def write_score(setup: Setup, step: int, event: Evaluated) -> None:

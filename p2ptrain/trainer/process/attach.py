@@ -25,12 +25,13 @@ from p2ptrain.trainer.process import messages
 TASK = ATTACHED
 """The task name prefix of swarms whose members bring their own loops."""
 
+DAEMON_ARGUMENTS = ("-m", "p2ptrain.daemon.attached")
+
 LAYOUT_CHARS_MAX = 8192
 """Longer layouts are represented by their hash alone, to keep the manifest small."""
 
 START_SEED, START_FOUNDER, START_MINE = "seed", "founder", "mine"
 
-_incoming: msgspec.msgpack.Decoder[messages.Command | messages.Crashed]
 _incoming = msgspec.msgpack.Decoder(messages.Command | messages.Crashed)
 
 
@@ -65,16 +66,10 @@ class AttachReply(Struct, frozen=True, tag=True, kw_only=True):
     home: str
 
 
-_reply: msgspec.msgpack.Decoder[AttachReply | messages.Crashed] = msgspec.msgpack.Decoder(
-    AttachReply | messages.Crashed
-)
-_request = msgspec.msgpack.Decoder(AttachRequest)
-
-
 def read_request(stream: BinaryIO) -> AttachRequest | None:
     """Wait for the request. Return None if the loop has exited."""
     body = messages.read_body(stream)
-    return None if body is None else _request.decode(body)
+    return None if body is None else msgspec.msgpack.decode(body, type=AttachRequest)
 
 
 def read_reply(stream: BinaryIO) -> AttachReply:
@@ -82,7 +77,7 @@ def read_reply(stream: BinaryIO) -> AttachReply:
     body = messages.read_body(stream)
     if body is None:
         raise P2PTrainError("the daemon exited during startup", "see its output above")
-    first = _reply.decode(body)
+    first: AttachReply | messages.Crashed = msgspec.msgpack.decode(body, type=AttachReply | messages.Crashed)
     if isinstance(first, messages.Crashed):
         raise P2PTrainError(first.reason, first.hint)
     return first
@@ -158,7 +153,7 @@ class DaemonProcess:
         paths = [path for path in sys.path if path]
         try:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "p2ptrain.daemon.attached"],
+                [sys.executable, *DAEMON_ARGUMENTS],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 env=os.environ | {"PYTHONPATH": os.pathsep.join(paths)},  # finds the script's strategies

@@ -51,6 +51,9 @@ FRAME_BYTES_MAX = limits.MIB
 STREAM_CHUNK_BYTES = 512 * limits.KIB
 """Pipeline streams are sent in chunks of this size, so that other frames can interleave."""
 
+IMAGES_MAX, IMAGE_SIDE_MAX, IMAGE_BYTES_MAX, LABEL_CHARS_MAX = 8, 96, 4096, 40
+"""The limits of a gallery, which members pass on to each other: two rows of thumbnails."""
+
 Duty = Annotated[float, Meta(gt=0, le=1)]
 
 TrainerEffect = (
@@ -236,10 +239,6 @@ class StreamSend(Struct, frozen=True, tag=True):
     tag: str
     side: PipelineSide
     data: bytes
-
-
-IMAGES_MAX, IMAGE_SIDE_MAX, IMAGE_BYTES_MAX, LABEL_CHARS_MAX = 8, 96, 4096, 40
-"""The limits of a gallery, which members pass on to each other: two rows of thumbnails."""
 
 
 class LabelledImage(Struct, frozen=True):

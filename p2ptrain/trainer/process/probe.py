@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.process.hardware import GpuInfo, ProbeRequest, ProbeResult, ProbeStage
+from p2ptrain.trainer.task import LINE_CHARS_MAX, find
 
 if TYPE_CHECKING:
     import torch
@@ -24,17 +25,11 @@ if TYPE_CHECKING:
 
 def probe(request: ProbeRequest, report: Callable[[ProbeResult], None]) -> None:
     """Report after each stage. A broken installation or task may raise any exception in between."""
-    found = ProbeResult()
-    report(found)
+    report(ProbeResult())
     import torch
 
-    found = replace(
-        found,
-        stage=ProbeStage.TORCH,
-        torch=str(torch.__version__),
-        cuda=torch.version.cuda or "",
-        hip=getattr(torch.version, "hip", None) or "",
-    )
+    cuda, hip = torch.version.cuda or "", getattr(torch.version, "hip", None) or ""
+    found = ProbeResult(ProbeStage.TORCH, str(torch.__version__), cuda, hip)
     report(found)
     found = _devices(found, request.device)
     report(found)
@@ -43,17 +38,17 @@ def probe(request: ProbeRequest, report: Callable[[ProbeResult], None]) -> None:
 
 
 def _devices(found: ProbeResult, request: str) -> ProbeResult:
-    from p2ptrain.trainer.device import ERROR_CHARS_MAX, choose_all, describe, gpus
+    from p2ptrain.trainer.device import choose_all, describe, gpus
 
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         infos = () if request == "cpu" else tuple(map(_gpu, gpus()))
         try:
-            chosen, trouble = describe(choose_all(request)[0]), ""
+            chosen, problem = describe(choose_all(request)[0]), ""
         except P2PTrainError as error:
-            chosen, trouble = "", error.message
-    trouble = trouble or "; ".join(str(one.message) for one in caught)[:ERROR_CHARS_MAX]
-    return replace(found, stage=ProbeStage.DEVICES, gpus=infos, chosen=chosen, trouble=trouble)
+            chosen, problem = "", error.message
+    problem = problem or "; ".join(str(one.message) for one in caught)[:LINE_CHARS_MAX]
+    return replace(found, stage=ProbeStage.DEVICES, gpus=infos, chosen=chosen, trouble=problem)
 
 
 def _gpu(device: "torch.device") -> GpuInfo:
@@ -72,7 +67,6 @@ def _gpu(device: "torch.device") -> GpuInfo:
 
 def _task(found: ProbeResult, request: ProbeRequest, report: Callable[[ProbeResult], None]) -> None:
     from p2ptrain.trainer.data.loader import load
-    from p2ptrain.trainer.task import find
 
     folders.use(request.data)
     try:

@@ -44,16 +44,6 @@ SLICE_S: Seconds = 0.03
 TICK_S: Seconds = 0.1
 """The period of the duty cycle. A screen that stutters this briefly stays usable (guess)."""
 
-Item = (
-    messages.FileCommand
-    | messages.StreamEvent
-    | messages.TrainerEffect
-    | messages.SetLimits
-    | messages.SampleRequest
-    | Future[Any]
-)
-"""Work that is handled between steps."""
-
 
 class DutyCycle:
     """Alternates work and rest so that the device is busy for the fraction `duty` of the time."""
@@ -89,39 +79,39 @@ class DutyCycle:
 class StageFramer:
     """Converts between a stage's frames and byte streams. Each frame has a big-endian u32 length."""
 
-    def __init__(self, part: PipelineStage) -> None:
-        self.part = part
-        self._frame_bytes_max = part.frame_bytes_max
+    def __init__(self, stage: PipelineStage) -> None:
+        self.stage = stage
+        self._frame_bytes_max = stage.frame_bytes_max
         self._streams = {side: bytearray() for side in messages.PipelineSide}
 
     def receive(self, event: messages.StreamEvent) -> None:
         """Pass a neighbour's data, or the end of its stream, to the stage."""
-        if event.tag != self.part.tag:
+        if event.tag != self.stage.tag:
             return
         if isinstance(event, messages.StreamClosed):
-            self.part.end(event.reason, event.side if event.is_at_fault else None)
+            self.stage.end(event.reason, event.side if event.is_at_fault else None)
             return
         stream = self._streams[event.side]
         stream += event.data
         while len(stream) >= HEAD.size:
             (size,) = HEAD.unpack_from(stream)
             if size > self._frame_bytes_max:
-                self.part.end(f"the peer {event.side} it sent a frame of {size} bytes", event.side)
+                self.stage.end(f"the peer {event.side} it sent a frame of {size} bytes", event.side)
                 return
             if len(stream) < HEAD.size + size:
                 return
-            self.part.receive(event.side, bytes(stream[HEAD.size : HEAD.size + size]))
+            self.stage.receive(event.side, bytes(stream[HEAD.size : HEAD.size + size]))
             del stream[: HEAD.size + size]
 
     def outgoing(self) -> Iterator[messages.StreamSend | Staged]:
         """Yield the stage's outgoing chunks, and its result once it has finished."""
-        while self.part.outbox:
-            side, frame = self.part.outbox.popleft()
+        while self.stage.outbox:
+            side, frame = self.stage.outbox.popleft()
             data = HEAD.pack(len(frame)) + frame
             for at in range(0, len(data), messages.STREAM_CHUNK_BYTES):
-                yield messages.StreamSend(self.part.tag, side, data[at : at + messages.STREAM_CHUNK_BYTES])
-        if self.part.answer is not None:
-            yield self.part.answer
+                yield messages.StreamSend(self.stage.tag, side, data[at : at + messages.STREAM_CHUNK_BYTES])
+        if self.stage.answer is not None:
+            yield self.stage.answer
 
 
 def _send(stream: BinaryIO, reply: messages.TrainerReply) -> None:
@@ -169,14 +159,14 @@ class TrainerWorker:
                 return self._finish_writing()
             if item is None:
                 self._train()
-            elif not isinstance(item, messages.ShareFrozen):  # only sent to custom loops
+            else:
                 self._handle(item)
             self._duty.worked(time.perf_counter() - started)
 
     def _next(self) -> messages.Command | Future[Any] | None:
         """Return the next item, or None to keep training. Rests as the duty cycle requires."""
-        owed = self._duty.owed
-        if not self._engine.is_training and not self._stage_has_work():
+        owed, stage = self._duty.owed, self._engine.part
+        if not self._engine.is_training and not (stage and stage.has_work):
             return self._items.get()
         if owed == 0 and self._items.empty():
             return None
@@ -188,22 +178,18 @@ class TrainerWorker:
         finally:
             self._duty.rested(time.perf_counter() - started)
 
-    def _stage_has_work(self) -> bool:
-        part = self._engine.part
-        return part is not None and part.has_work
-
     def _run_stage(self) -> None:
         """Process one micro-batch of the pipeline stage and send its output."""
-        part = self._engine.part
-        if part is None:
+        stage = self._engine.part
+        if stage is None:
             self._framer = None
             return
-        if self._framer is None or self._framer.part is not part:
-            self._framer = StageFramer(part)
-        part.work()
+        if self._framer is None or self._framer.stage is not stage:
+            self._framer = StageFramer(stage)
+        stage.work()
         for message in self._framer.outgoing():
             self._send(message)
-        if part.answer is not None:
+        if stage.answer is not None:
             self._engine.part = self._framer = None
 
     def _train(self) -> None:
@@ -228,31 +214,33 @@ class TrainerWorker:
         finally:
             self._items.put(messages.Quit())
 
-    def _handle(self, item: Item) -> None:
-        if isinstance(item, Future):
-            return self._send(item.result())
-        if isinstance(item, messages.CheckBlob):
-            return self._accept(item.blob)
-        if isinstance(item, messages.ExportValues | messages.ImportValues | messages.ExportRowNames):
-            return self._send(transfer_file(self._engine, item))
-        if isinstance(item, messages.SampleRequest):
-            images = self._engine.gallery() if item.wants_images else None
-            show = (self._engine.sentence if item.wants_sentence else None) or self._engine.show
-            return self._send(images or sample_reply(show, item.prompt))
-        if isinstance(item, messages.StreamReceived | messages.StreamClosed):
-            if self._framer is not None:
-                self._framer.receive(item)
-            return self._run_stage()
-        if isinstance(item, messages.SetLimits):
-            self._duty.change(item.duty)
-            torch.set_num_threads(item.threads or self._threads)
-            return limit_gpu_memory(self._engine.device, item.gpu_memory)
-        outcome = self._engine.begin(item)
-        self._run_stage()
-        if callable(outcome):
-            self._files.submit(outcome).add_done_callback(self._items.put)
-        elif outcome is not None:
-            self._send(outcome)
+    def _handle(self, item: messages.Command | Future[Any]) -> None:
+        match item:
+            case Future():
+                self._send(item.result())
+            case messages.CheckBlob():
+                self._accept(item.blob)
+            case messages.ExportValues() | messages.ImportValues() | messages.ExportRowNames():
+                self._send(transfer_file(self._engine, item))
+            case messages.SampleRequest():
+                images = self._engine.gallery() if item.wants_images else None
+                show = (self._engine.sentence if item.wants_sentence else None) or self._engine.show
+                self._send(images or sample_reply(show, item.prompt))
+            case messages.StreamReceived() | messages.StreamClosed():
+                if self._framer is not None:
+                    self._framer.receive(item)
+                self._run_stage()
+            case messages.SetLimits():
+                self._duty.change(item.duty)
+                torch.set_num_threads(item.threads or self._threads)
+                limit_gpu_memory(self._engine.device, item.gpu_memory)
+            case _ if isinstance(item, messages.TrainerEffect):
+                outcome = self._engine.begin(item)
+                self._run_stage()
+                if callable(outcome):
+                    self._files.submit(outcome).add_done_callback(self._items.put)
+                elif outcome is not None:
+                    self._send(outcome)
 
     def _accept(self, blob: BlobId) -> None:
         try:
@@ -312,11 +300,8 @@ def _crashed(error: Exception) -> messages.Crashed:
     lines = str(error).strip().splitlines()
     detail = f"{type(error).__name__}: {lines[0][:300]}" if lines else type(error).__name__
     if is_out_of_memory(error):
-        return messages.Crashed(
-            f"out of memory ({detail})",
-            "use smaller batches, a smaller model or another device",
-            lacks_memory=True,
-        )
+        hint = "use smaller batches, a smaller model or another device"
+        return messages.Crashed(f"out of memory ({detail})", hint, lacks_memory=True)
     if isinstance(error, OSError):
         return messages.Crashed(f"the trainer cannot use a file or folder ({detail})")
     return messages.Crashed(f"the task failed ({detail})", "the trainer's log has the details")

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import Any, BinaryIO
+from typing import Any
 
 import msgspec
 import torch
@@ -29,6 +29,7 @@ from msgspec import Struct
 from torch import Tensor
 
 from p2ptrain.trainer.process.messages import HEAD_BYTES, Setup
+from p2ptrain.trainer.task import first_line
 from p2ptrain.trainer.training.optimizer import Number, TrainingState
 
 START_TIMEOUT_S = 300.0
@@ -74,16 +75,15 @@ class ReplicaStep(Struct, frozen=True, tag=True):
 ReplicaCommand = SyncState | ReplicaStep
 
 decode_replica_setup = msgspec.msgpack.Decoder(ReplicaSetup).decode
-decode_replica_command: Callable[[bytes], ReplicaCommand] = msgspec.msgpack.Decoder(
-    SyncState | ReplicaStep
-).decode
+decode_replica_command: Callable[[bytes], ReplicaCommand] = msgspec.msgpack.Decoder(ReplicaCommand).decode
 
 
-def send(stream: BinaryIO, value: ReplicaSetup | ReplicaCommand) -> None:
+def _send(helper: "subprocess.Popen[bytes]", value: ReplicaSetup | ReplicaCommand) -> None:
     """Write a frame in the format of `process/messages.py`."""
     body = msgspec.msgpack.encode(value)
-    stream.write(len(body).to_bytes(HEAD_BYTES, "big") + body)
-    stream.flush()
+    assert helper.stdin is not None
+    helper.stdin.write(len(body).to_bytes(HEAD_BYTES, "big") + body)
+    helper.stdin.flush()
 
 
 class DeviceGroup:
@@ -189,7 +189,10 @@ class PrimaryReplica(Replica):
             _stop(helper)
         if dist.is_initialized():
             with contextlib.suppress(Exception):  # the group may be broken in any way
-                _leave(self._is_nccl)
+                if self._is_nccl:
+                    dist.distributed_c10d._abort_process_group()
+                else:
+                    dist.destroy_process_group()
 
     def _sync(self, tensors: dict[str, Tensor], numbers: dict[str, Number]) -> None:
         kinds = tuple(
@@ -202,8 +205,7 @@ class PrimaryReplica(Replica):
 
     def _send(self, command: ReplicaCommand) -> None:
         for helper in self._helpers:
-            assert helper.stdin is not None
-            send(helper.stdin, command)  # type: ignore[arg-type]
+            _send(helper, command)
 
     def _all_alive(self) -> bool:
         return all(helper.poll() is None for helper in self._helpers)
@@ -213,8 +215,7 @@ class PrimaryReplica(Replica):
         for helper, device in zip(self._helpers, self._devices, strict=True):
             with contextlib.suppress(subprocess.TimeoutExpired):
                 reasons.append(f"the helper for {device} exited with {helper.wait(EXIT_TIMEOUT_S)}")
-        lines = str(error).strip().splitlines() or [type(error).__name__]
-        self._notify(f"training continues on {self._device} alone: {'; '.join(reasons) or lines[0][:200]}")
+        self._notify(f"training continues on {self._device} alone: {'; '.join(reasons) or first_line(error)}")
         self.close()
 
 
@@ -249,8 +250,8 @@ class HelperProcesses:
                 self._replicas[0], self._devices[0], self._processes, others, self._notify
             )
         except (RuntimeError, OSError, Empty) as error:
-            reason = str(error) or "the helpers did not start in time"
-            self._notify(f"training on {self._devices[0]} alone: {reason.splitlines()[0][:200]}")
+            reason = "the helpers did not start in time" if isinstance(error, Empty) else first_line(error)
+            self._notify(f"training on {self._devices[0]} alone: {reason}")
             self._stop()
             return DeviceGroup()
         finally:
@@ -267,9 +268,8 @@ class HelperProcesses:
 def _start(replica: ReplicaSetup) -> "subprocess.Popen[bytes]":
     command = [sys.executable, "-m", "p2ptrain.trainer.training.data_parallel_worker"]
     process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
-    assert process.stdin is not None
     with contextlib.suppress(OSError):  # an immediate exit is noticed in `connect`
-        send(process.stdin, replica)  # type: ignore[arg-type]
+        _send(process, replica)
     return process
 
 
@@ -297,10 +297,3 @@ def _configure_backend() -> None:
         os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo")
         os.environ.setdefault("NCCL_SOCKET_IFNAME", "lo")
     os.environ.setdefault("TORCH_NCCL_ASYNC_ERROR_HANDLING", "0")
-
-
-def _leave(is_nccl: bool) -> None:
-    if is_nccl:
-        dist.distributed_c10d._abort_process_group()
-    else:
-        dist.destroy_process_group()

@@ -229,9 +229,7 @@ class PipelineStage:
 
     @property
     def has_work(self) -> bool:
-        if self.answer is not None:
-            return False
-        return bool(self._inbox[PipelineSide.AFTER] or self._inbox[PipelineSide.BEFORE] or self._batches)
+        return self.answer is None and any([*self._inbox.values(), self._batches])
 
     def receive(self, side: PipelineSide, frame: bytes) -> None:
         """Queue a neighbour's frame. Sending more than one step's worth ends the stage."""
@@ -255,12 +253,8 @@ class PipelineStage:
     def end(self, reason: str, side: PipelineSide | None = None) -> inputs.Staged:
         """End the stage early. `side` is the neighbour at fault, if any."""
         if self.answer is None:
-            at_fault = {
-                None: None,
-                PipelineSide.BEFORE: self._effect.before,
-                PipelineSide.AFTER: self._effect.after,
-            }[side]
-            self._finish(reason, at_fault)
+            neighbour = self._effect.before if side == PipelineSide.BEFORE else self._effect.after
+            self._finish(reason, None if side is None else neighbour)
         assert self.answer is not None
         return self.answer
 
@@ -339,9 +333,7 @@ class PipelineStage:
         self._next = index + 1
         if self._is_last:
             return self._compute_loss(index, None, batch, share, self._compute)
-        output = self._compute(net_input)
-        self._pending[index] = PendingMicroBatch(None, output)
-        self._send_forward(index, share, output, pack_batch(batch, net_input))
+        self._send_forward(index, share, net_input, pack_batch(batch, net_input))
 
     def _forward(self, data: bytes) -> None:
         """Run the previous stage's activations through the local layers."""
@@ -361,15 +353,15 @@ class PipelineStage:
                 frame.index, stage_input, batch, frame.share, lambda _: self._compute(stage_input)
             )
         else:
-            output = self._compute(stage_input)
-            self._pending[frame.index] = PendingMicroBatch(stage_input, output)
-            self._send_forward(frame.index, frame.share, output, frame.batch)
+            self._send_forward(frame.index, frame.share, stage_input, frame.batch)
 
     def _compute(self, stage_input: Tensor) -> Tensor:
         trainer, (first, last) = self._trainer, self._effect.layers
         return trainer.manner.apply(lambda _, x: trainer.chain.run(x, first, last), trainer.net, stage_input)
 
-    def _send_forward(self, index: int, share: float, output: Tensor, batch: bytes) -> None:
+    def _send_forward(self, index: int, share: float, stage_input: Tensor, batch: bytes) -> None:
+        output = self._compute(stage_input)
+        self._pending[index] = PendingMicroBatch(None if self._is_first else stage_input, output)
         numbers = self._encode(output)
         frame = ForwardFrame(self.taken, index, self._count, share, tuple(output.shape), numbers, batch)
         self.outbox.append((PipelineSide.AFTER, encode_frame(frame)))

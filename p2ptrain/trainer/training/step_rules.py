@@ -261,21 +261,13 @@ class LayerRule(StepRule):
             )
         ranges = chain.ranges(first, last)
         self._trained = vector_ops.clip_ranges(ranges, 0, spec.trainable)
-        offsets = {entry.name: entry.offset for entry in spec.entries}
-        self._frozen = [
-            parameter
-            for name, parameter in net.named_parameters()
-            if parameter.requires_grad
-            and not vector_ops.clip_ranges(ranges, offsets[name], offsets[name] + 1)
-        ]
-        buffers = dict(net.named_buffers())
-        self._frozen_buffers: Ranges = tuple(
-            (one.offset, one.offset + one.count)
+        outside = {
+            one.name: (one.offset, one.offset + one.count)
             for one in spec.entries
-            if one.name in buffers
-            and one.count
-            and not vector_ops.clip_ranges(ranges, one.offset, one.offset + 1)
-        )
+            if not vector_ops.clip_ranges(ranges, one.offset, one.offset + 1)
+        }
+        self._frozen = [one for name, one in net.named_parameters() if one.requires_grad and name in outside]
+        self._frozen_buffers = tuple(outside[name] for name, _ in net.named_buffers() if name in outside)
         self._head = blocks.head(self._span) if guidance.local else None
         self.net = ModelProxy(net, self._compute) if guidance.local else net
 

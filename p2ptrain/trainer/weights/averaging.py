@@ -106,10 +106,10 @@ def adaptive_step(coefficients: Sequence[float], vectors: Sequence[Tensor]) -> T
 def _mean_of_middle(vectors: Sequence[Tensor], cut: int) -> Tensor:
     """Average each coordinate without its `cut` lowest and highest values, in chunks to save memory."""
     count, width = len(vectors), max(1, SORT_CHUNK // len(vectors))
-    pieces = [
+    pieces = (
         torch.stack([vector[begin : begin + width] for vector in vectors]).sort(dim=0).values
         for begin in range(0, len(vectors[0]), width)
-    ]
+    )
     return torch.cat([piece[cut : count - cut].mean(dim=0) for piece in pieces])
 
 

@@ -209,20 +209,12 @@ def _are_weights(value: Any) -> bool:
 
 def _rename(found: Mapping[str, Tensor], wanted: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Add or remove the prefix that makes the most names match, preferring no change."""
-    prefixes = {""}
-    for name in wanted:
-        prefixes |= {other[: -len(name)] for other in found if other.endswith(f".{name}")}
-    added = {name[: -len(other)] for other in found for name in wanted if name.endswith(f".{other}")}
-    best, known = dict(found), sum(name in wanted for name in found)
-    for prefix in sorted(prefixes):
-        renamed = {name.removeprefix(prefix): value for name, value in found.items()}
-        if len(renamed) == len(found) and (count := sum(name in wanted for name in renamed)) > known:
-            best, known = renamed, count
-    for prefix in sorted(added):
-        renamed = {prefix + name: value for name, value in found.items()}
-        if (count := sum(name in wanted for name in renamed)) > known:
-            best, known = renamed, count
-    return best
+    extra = {other[: -len(name)] for other in found for name in wanted if other.endswith(f".{name}")}
+    missing = {name[: -len(other)] for other in found for name in wanted if name.endswith(f".{other}")}
+    options = [[name.removeprefix(prefix) for name in found] for prefix in ("", *sorted(extra))]
+    options += [[prefix + name for name in found] for prefix in sorted(missing)]
+    distinct = (names for names in options if len(set(names)) == len(names))
+    return dict(zip(max(distinct, key=lambda names: len(wanted.keys() & names)), found.values(), strict=True))
 
 
 def abbreviate(names: list[str]) -> str:

@@ -148,7 +148,7 @@ def encode(
         data = encoding.encode(trained.contiguous()) if len(trained) else trained
     except WeightsError:
         raise _diverged() from None
-    return begin, _bytes(fixed.contiguous().view(torch.uint8)), _bytes(data)
+    return begin, raw_bytes(fixed), raw_bytes(data)
 
 
 def kind_of(data: Buffer) -> BlobKind | None:
@@ -284,10 +284,6 @@ def _partial_tensors(spec: VectorSpec, codec: Codec, ranges: Ranges) -> Iterator
         yield ".numbers", codec.tag, (trained,), codec.width * trained
 
 
-def _bytes(tensor: Tensor) -> memoryview:
-    return memoryview(tensor.cpu().numpy().data).cast("B") if len(tensor) else memoryview(b"")
-
-
 def _tensor(data: Buffer) -> Tensor:
     """Copy bytes into a uint8 tensor."""
     tensor = torch.empty(len(data), dtype=torch.uint8)
@@ -299,14 +295,9 @@ def _diverged() -> WeightsError:
     return WeightsError("the weights are not finite: training diverged", "lower the learning rate")
 
 
-def raw_pieces(tensors: Iterable[Tensor]) -> Iterator[memoryview]:
-    """Iterate over the tensors' raw bytes, copying one at a time from its device."""
-    return map(raw_bytes, tensors)
-
-
 def reference(tensors: Iterable[Tensor]) -> str:
     """Return the swarm file reference of these tensors."""
-    return reference_of(raw_pieces(tensors))
+    return reference_of(map(raw_bytes, tensors))
 
 
 def load_raw(file: Path, tensors: Iterable[Tensor]) -> None:
