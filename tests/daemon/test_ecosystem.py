@@ -24,6 +24,7 @@ from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.result import build
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
+from tests.daemon.forked_attach import forked_attach  # noqa: F401
 from tests.daemon.helpers import MARK, until
 from tests.own_files import own_cache, write_pictures, write_story  # noqa: F401
 

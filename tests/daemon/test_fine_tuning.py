@@ -13,6 +13,7 @@ from torch import nn
 import p2ptrain
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.trainer.training.learning_rate import LoopGain
+from tests.daemon.forked_attach import forked_attach  # noqa: F401
 from tests.daemon.helpers import until
 from tests.own_files import customers, own_cache, write_table  # noqa: F401
 

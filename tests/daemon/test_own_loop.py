@@ -23,6 +23,7 @@ from p2ptrain.control.client import Client
 from p2ptrain.protocol.errors import ConfigError, ManifestError, P2PTrainError
 from p2ptrain.tasks import digits
 from p2ptrain.trainer.process.attach import AttachRequest, DaemonProcess
+from tests.daemon.forked_attach import forked_attach, usual_start  # noqa: F401
 from tests.daemon.helpers import MARK, end_all, processes, until
 from tests.daemon.helpers import p2ptrain as command
 
@@ -176,6 +177,7 @@ def test_the_example_runs_as_two_processes(folder: Path, capfd: pytest.CaptureFi
 # -- faults ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("usual_start")
 def test_a_dead_daemon_is_restarted_until_the_user_stops_it(
     folder: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -204,6 +206,7 @@ def test_a_dead_daemon_is_restarted_until_the_user_stops_it(
         assert term in record.message
 
 
+@pytest.mark.usefixtures("usual_start")
 def test_a_failed_loop_cleans_up_and_resumes(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     trainers, children = spy(monkeypatch, "UserLoopTrainer"), spy(monkeypatch, "DaemonProcess")
     loop = Loop(folder / "a", swarm="t")
@@ -231,6 +234,7 @@ def test_a_failed_loop_cleans_up_and_resumes(folder: Path, monkeypatch: pytest.M
     swarm.close()
 
 
+@pytest.mark.usefixtures("usual_start")
 def test_data_loader_processes_do_not_delay_closing(folder: Path) -> None:
     rows = DataLoader(range(4), num_workers=1, persistent_workers=True)  # type: ignore[arg-type]
     with Loop(folder / "a", swarm="t").attach():

@@ -2,12 +2,10 @@
 
 import importlib.util
 import json
-import os
 import pkgutil
 import re
+import runpy
 import shutil
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -99,8 +97,9 @@ def test_its_task_trains_under_its_strategy(released, monkeypatch):
     assert summary["notes"]["finished"] == 2
 
 
-def test_its_loop_trains_with_a_partner(released):
-    environment = os.environ | {"P2PTRAIN_NETWORK_LAN": "false", "P2PTRAIN_NETWORK_MAP_PORT": "false"}
-    command = [sys.executable, released / "examples" / "own_loop.py"]
-    printed = subprocess.check_output(command, text=True, env=environment)
-    assert printed.count("agreed True") == 2
+def test_its_loop_trains_with_a_partner(released, monkeypatch, capfd):
+    """The script starts its partner as a fresh process."""
+    for name in ("LAN", "MAP_PORT"):
+        monkeypatch.setenv(f"P2PTRAIN_NETWORK_{name}", "false")
+    runpy.run_path(str(released / "examples" / "own_loop.py"))["main"](home=released / "founder")
+    assert capfd.readouterr().out.count("agreed True") == 2
