@@ -143,14 +143,15 @@ class Train(Effect, frozen=True, omit_defaults=True):
         computer would. See `Pacing`.
     ahead: the learning rate decays as if this many more steps had been taken, by peers whose work is in the
         weights.
+    apart: the usual steps between exchanges; 0 if unknown.
     """
 
     steps: int
     round: int = 0
     guide: Guide | None = None
     gain: float | None = None
-
     ahead: int = 0
+    apart: int = 0
 
 
 class Halt(Effect, frozen=True):

@@ -31,8 +31,8 @@ Wake = Callable[[Seconds, int], None]
 ROUNDING = 1e-6
 """A margin, in steps, so that rounding never wakes the trainer just before its last step is due."""
 
-EVALUATION_STEPS = 1.0
-"""The cost of evaluating one set of weights, in training steps (guess)."""
+FORWARD_STEPS, EVALUATION_STEPS = 1 / 3, 1.0
+"""Evaluating one set of weights costs this many training steps per batch, and at most this many (guess)."""
 
 
 class Learner(Protocol):
@@ -119,12 +119,9 @@ class SimTrainer:
         self._busy_s: Seconds = 0.0
         self._reply = reply
         self._wake = wake
-        self._todo = self._round = 0
-        self._guide: Guide | None = None
+        self._todo, self._train = 0, Train(0)
         self._since: Seconds = 0.0
         self._job = 0
-        self._gain: float | None = None
-        self._ahead = 0
         self._mixing_s: Seconds = 0.0
         self._signals: list[tuple[int, float]] = []
         self._losses: list[tuple[int, float]] = []
@@ -136,9 +133,7 @@ class SimTrainer:
             self._catch_up(now)
         if type(effect) is Train:
             self._since = self._since if self._todo else now
-            self._todo += effect.steps
-            self._round, self._guide, self._gain = effect.round, effect.guide, effect.gain
-            self._ahead = effect.ahead
+            self._todo, self._train = self._todo + effect.steps, effect
             self._step_s = self._whole_step_s * share_of(effect.guide, self._layers)
             self._schedule(now)
         elif type(effect) is Halt:
@@ -146,8 +141,7 @@ class SimTrainer:
                 self._todo = 0
                 self._finish()
         else:
-            sets = len(effect.refs) if type(effect) is Evaluate else 0
-            delay = self._whole_step_s * EVALUATION_STEPS * sets
+            delay = self._evaluation_s(effect) if type(effect) is Evaluate else 0.0
             self._mixing_s += delay if delay and is_mixing(effect) else 0.0
             reply = self._learner.perform(effect)
             if type(reply) is Evaluated and reply.examples:
@@ -157,6 +151,12 @@ class SimTrainer:
             if self._todo and delay:
                 self._since += delay
                 self._schedule(now)
+
+    def _evaluation_s(self, effect: Evaluate) -> Seconds:
+        last = self.last
+        batches = effect.examples_max * last.step / last.samples if last.samples else 0.0
+        steps = min(FORWARD_STEPS * batches or EVALUATION_STEPS, EVALUATION_STEPS)
+        return self._whole_step_s * steps * len(effect.refs)
 
     def contribution(self, now: Seconds, ref: Ref, ranges: Ranges) -> Any | None:
         """Return the learner's current contribution to a ring."""
@@ -183,7 +183,7 @@ class SimTrainer:
         due = min(self._todo, int((now - self._since) / self._step_s))
         if due <= 0:  # an evaluation may have postponed the next step
             return
-        result = self._learner.perform(Train(due, self._round, self._guide, self._gain, self._ahead))
+        result = self._learner.perform(replace(self._train, steps=due))
         if not isinstance(result, Trained):
             self._todo = 0
             if result is not None:

@@ -31,6 +31,9 @@ UPLOAD_SHARE = 0.8
 RISE_STEPS, FALL_STEPS = 300, 20
 """Steps for the gain to reach its target, and to halve. A faster rise ends worse (measured)."""
 
+ADAPTIVE_RISE_STEPS = 20
+"""The same rise for optimisers that normalise their steps, and so cannot blow up early (measured)."""
+
 LATE_RISE_STEPS = 50
 """The same rise for a member that joins or returns later, when training is stable (guess)."""
 
@@ -66,7 +69,10 @@ members / the steps so far (guess)."""
 COST_SHARE = 0.04
 """Exchanges beside training may take this share of the time for each doubling of the members, up to 16."""
 
-INTERVAL_MIN_S = 0.4
+COST_MIN = 0.1
+"""An exchange is taken to cost at least this many steps."""
+
+INTERVAL_MIN_S = 0.25
 """Every exchange also costs the daemon some CPU time and a write to the disk (guess)."""
 
 OWN_DATA_S = 2.0
@@ -206,6 +212,7 @@ class Pacing:
         if not self._scales:
             return
         rise = RISE_STEPS if self._first_step + self.ahead < RISE_STEPS else LATE_RISE_STEPS
+        rise = ADAPTIVE_RISE_STEPS if gauges.is_adaptive else rise
         rise = TUNING_RISE_STEPS if self._manifest.fine_tunes else rise
         apart = TUNING_APART if apart is None and self._manifest.fine_tunes else apart
         usable = 1.0 if apart is None else max(1.0, DRIFT / math.sqrt(apart))
@@ -301,7 +308,7 @@ class Pacing:
         )
         # Members with different validation data reject each other more after short rounds (measured).
         if gauges.signal is not None and self._manifest.has_common_measure:
-            cost, members = max(1.0, gauges.exchange_cost or 0.0), min(max(2, self.members), 16)
+            cost, members = max(COST_MIN, gauges.exchange_cost or 0.0), min(max(2, self.members), 16)
             # Transfers of seconds also cost time outside the trainer, and soon use up the budget.
             share = COST_SHARE if gauges.bandwidth else COST_SHARE * math.log2(members)
             affordable = cost / share if overlaps else 2 * cost

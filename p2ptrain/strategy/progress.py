@@ -195,4 +195,5 @@ class Progress:
 
     def train_together(self, ctx: Context, steps: int, *, scales: bool = True) -> Train:
         """Like `train`, with the gain that averaging with peers allows."""
-        return msgspec.structs.replace(self.train(ctx, steps), gain=ctx.pacing.gain_in(ctx, scales=scales))
+        gain, apart = ctx.pacing.gain_in(ctx, scales=scales), round(ctx.pacing.gauges.steps_apart or 0)
+        return msgspec.structs.replace(self.train(ctx, steps), gain=gain, apart=apart)

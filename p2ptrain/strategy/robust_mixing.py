@@ -24,6 +24,9 @@ DECAY = 0.6
 WORSE_MAX = 0.05
 """A peer is refused when mixing with it raises the loss by more than this share, on average."""
 
+GOOD_MAX = 0.01
+"""Up to this average share, a peer has a good record. Honest peers cause it by lagging a step (guess)."""
+
 WORST = 1.0
 """Caps a single effect, or a peer that diverged once would be refused for dozens of rounds (guess)."""
 
@@ -74,15 +77,25 @@ class RobustMixing(Struct):
         """Return whether the peer's record is acceptable or empty."""
         return self.effects.get(peer, 0.0) <= WORSE_MAX
 
-    def has_helped(self, peer: str) -> bool:
-        """Return whether mixing with the peer has lowered the loss on average."""
-        return self.effects.get(peer, math.inf) <= 0
+    def knows(self, peer: str) -> bool:
+        return peer in self.effects
+
+    def has_good_record(self, peer: str) -> bool:
+        """Return whether mixing with the peer has done no harm beyond measurement noise."""
+        return self.effects.get(peer, math.inf) <= GOOD_MAX
+
+    def is_usual(self, distance: float) -> bool:
+        """Return whether a move is short enough not to be clipped."""
+        return distance <= self._longest()
 
     def share(self, distance: float) -> float:
-        """Return the factor that clips a move to about the typical length."""
-        usual = quantiles(self.distances, n=4)[2] if len(self.distances) >= 3 else distance
+        """Record a move, and return the factor that clips it to about the typical length."""
+        longest = self._longest()
         self.distances = [*self.distances[1 - DISTANCES_MAX :], distance]
-        return min(1.0, LENGTH_FACTOR * usual / distance) if distance > 0 else 1.0
+        return longest / distance if distance > longest else 1.0
+
+    def _longest(self) -> float:
+        return LENGTH_FACTOR * quantiles(self.distances, n=4)[2] if len(self.distances) >= 3 else math.inf
 
 
 def bounded(weights: Sequence[float]) -> list[float]:

@@ -27,9 +27,9 @@ SLOW_TRANSFER_S = 2.0
 Transferred = Fetched | FetchFailed | Reduced | ReduceFailed
 Position = tuple[int, Seconds]
 
-DRIFT, ADAPTIVE_DRIFT = 0.07, 0.24
-"""Share of the noise that averaging does not remove, because members step apart between exchanges. Fitted to
-the true speedups of `mnist` with SGD, and of a small GPT with Muon."""
+DRIFT_STEPS, ADAPTIVE_DRIFT_STEPS = 150, 32
+"""With this many steps between exchanges, members drift so far apart that averaging removes only half of the
+noise. Fitted to the true speedups of `mnist` with SGD, and of a small GPT with Muon."""
 
 WINDOW_S = 120.0
 """The estimate is averaged over this window to keep it steady (guess)."""
@@ -62,7 +62,7 @@ class Gauges:
         self._trains_since: Seconds | None = None
         self._transfers: dict[str, tuple[Seconds, int]] = {}
         self._at: Seconds = 0.0
-        self._merges = self._steps = self._cost_s = 0.0
+        self._merges = self._steps = self._cost_s = self._one_off_s = 0.0
         self._positions: dict[PeerId, tuple[Position, Position]] = {}
 
     @property
@@ -102,7 +102,8 @@ class Gauges:
         self._step_times.append(max(event.seconds, now - since - event.mixing_s) / steps)
         if self._merges:
             self._steps += steps
-            self._cost_s += event.mixing_s
+            self._cost_s += max(0.0, event.mixing_s - self._one_off_s)
+        self._one_off_s = 0.0
         if event.signal is not None:
             self._signal_steps = min(self._signal_steps + steps, max(SIGNAL_STEPS, self.step // 10, steps))
             self._correlation += (event.signal - self._correlation) * steps / self._signal_steps
@@ -113,6 +114,10 @@ class Gauges:
         self._merges, self._merged_step = DECAY * self._merges + 1, self.step
         self._steps *= DECAY
         self._cost_s *= DECAY
+
+    def on_one_off(self, seconds: Seconds) -> None:
+        """Leave trainer time out of the cost of an exchange, because later ones will not need it."""
+        self._one_off_s += seconds
 
     def on_alone(self) -> None:
         """Reset the exchange statistics for the next partner."""
@@ -187,8 +192,10 @@ class Speedup:
         # Weighted by work done: one fast member among slow ones sets the pace, and scatter hardly counts.
         pace = sum(speed * speed for speed in speeds) / sum(speeds)
         batches = min(sum(speeds) / pace, usable)
-        shared = gauges.signal + (ADAPTIVE_DRIFT if gauges.is_adaptive else DRIFT) * (1 - gauges.signal)
-        factor = pace * gauges.step_s / (shared + (1 - shared) / batches)
+        apart = gauges.steps_apart or 0.0
+        drift = apart / (apart + (ADAPTIVE_DRIFT_STEPS if gauges.is_adaptive else DRIFT_STEPS))
+        shared = gauges.signal + drift * (1 - gauges.signal)
+        factor = max(own, pace / (shared + (1 - shared) / batches)) * gauges.step_s
         self._seconds = min(self._seconds, WINDOW_S) + now - before
         self._mean += (factor - self._mean) * (now - before) / self._seconds
         self._steps, self.computers = self._steps + steps, len(speeds)

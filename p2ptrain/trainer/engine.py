@@ -288,7 +288,7 @@ class Engine:
             self._run = TrainRun(0, torch.zeros((), dtype=exact, device=self.device))
         self._run.left += effect.steps
         if isinstance(self._trainer, Trainer):
-            self._trainer.gain, self._trainer.ahead = effect.gain, effect.ahead
+            self._trainer.request = effect
         self._splits.training.set_round(effect.round)
 
     def _finish(self) -> inputs.Trained:

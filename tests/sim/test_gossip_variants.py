@@ -216,7 +216,7 @@ def test_lost_duplicated_and_late_messages_lose_no_mass(seed: int) -> None:
 @pytest.mark.parametrize("config", [{}, *VARIANTS.values()], ids=["defaults", *VARIANTS])
 def test_slow_peers_neither_hold_others_up_nor_are_lost(config: Config) -> None:
     """A third of them take ten times as long."""
-    scenario = replace(described(9, Faults(latency_s=0.05, slow=0.3), **config), seed=3)
+    scenario = replace(described(9, Faults(latency_s=0.05, slow=0.3), **config), seed=4)
     them, ended = SimSwarm(scenario), dict[int, float]()
 
     def look(host: Host, now: float) -> None:

@@ -134,8 +134,10 @@ class Strategy:
             event, self._config.examples(ctx), may_adopt=self._phase is not Phase.DONE
         )
         if caught is not None:
-            jumps = caught and isinstance(event, inputs.Evaluated)
-            return [*caught, *self._averaging.jump(self._own.step, self._catch_up.age)] if jumps else caught
+            if not isinstance(event, inputs.Evaluated):
+                return caught
+            ctx.pacing.gauges.on_one_off(event.seconds)
+            return [*caught, *self._averaging.jump(self._own.step, self._catch_up.age)] if caught else []
         match event:
             case Told(sender=sender, message=message):
                 return self._on_message(ctx, sender, message)
@@ -236,7 +238,10 @@ class Strategy:
         return step if self._timing else step // self._config.round_steps * self._config.exchanges
 
     def _next_exchange(self, ctx: Context) -> list[Effect]:
-        """Start the next exchange if one is due."""
+        """Start the next exchange if one is due, or if a partner is waiting for it."""
+        if deferred := self._exchange.take_deferred():
+            answer = self._on_swap(ctx, *deferred)
+            return answer if self._exchange.meeting else [*answer, *self._next_exchange(ctx)]
         free = self._phase is Phase.RUN and self._exchange.meeting is None
         if free and self._timing is not None and self._turns.due <= 0:
             if wait_s := self._timing.wait_s(ctx):
@@ -279,9 +284,11 @@ class Strategy:
             return []
         before, kind = self._exchange.turn, self._exchange.hear(ctx.me, request)
         if kind is RequestKind.BUSY:
-            return [] if awaited else [Send(sender, Busy(swap.number))]
+            is_next = self._timing is not None and swap.turn == before + 1
+            waits = awaited or (is_next and self._exchange.defer(sender, swap))
+            return [] if waits else [Send(sender, Busy(swap.number))]
         paces = self._exchange.meeting is None and self._phase is Phase.RUN
-        if paces and self._timing and (wait_s := self._timing.wait_s(ctx, is_asked=True)):
+        if paces and self._timing and (wait_s := self._timing.wait_s(ctx, sender)):
             return [Send(sender, Busy(swap.number, wait_s))]
         if kind is RequestKind.NEW or not self._averaging.shows_alike(before, self._exchange.turn):
             return self._meet(ctx, self._exchange, request)
@@ -352,17 +359,24 @@ class Strategy:
         meeting.share = (
             self._push_sum.mass.share(meeting.mass, ratio) if self._is_push_sum else ratio / (1 + ratio)
         )
-        return self._averaging.measure(exchange.tag("mix"), meeting, self._config.examples(ctx), quick=quick)
+        few = self._config.quick_examples(ctx) if quick else 0
+        return self._averaging.measure(exchange.tag("mix"), meeting, self._config.examples(ctx), few)
 
     def _on_mixture(self, ctx: Context, exchange: Exchange, event: inputs.Evaluated) -> list[Effect]:
         """Move towards an accepted mixture. If it is rejected, consider adopting the partner's weights."""
         meeting, averaging = exchange.meeting, self._averaging
         if meeting is None or meeting.theirs is None or not meeting.is_prepared or meeting.share <= 0:
             return []
-        if averaging.is_in_doubt(event):
+        if averaging.is_in_doubt(meeting, event):
             return self._measure(ctx, exchange, meeting)
+        is_first = not averaging.mixing.knows(peer_text(meeting.partner))
+        accepted = averaging.accepts(meeting, event, self._config.unlike * ctx.manifest.has_own_data)
+        if is_first or not accepted:
+            ctx.pacing.gauges.on_one_off(event.seconds)
         fields = {"peer": short(meeting.partner), "loss": event.losses[0], "mixed": event.losses[-1]}
-        if not averaging.accepts(meeting, event, self._config.unlike * ctx.manifest.has_own_data):
+        if not accepted:
+            if self._timing is not None and self._phase is Phase.RUN:
+                self._timing.on_refused(ctx, meeting)
             notes, look = [Note("refused", fields)], list[Effect]()
             if not math.isfinite(event.losses[0]):
                 notes.append(Note("diverged", {"step": self._own.step}))

@@ -29,8 +29,8 @@ SLOW = Slot(Ref("slow"))
 BEFORE = Slot(Ref("slow-before"))
 SHOWN = Slot(Ref("shown"))
 
-RECENT = 3
-"""Recent mixtures that define the typical loss (guess)."""
+RECENT = 16
+"""Recent quick evaluations that define the typical loss. An honest one is the worst once in 17 times."""
 
 MIX = Slot(Ref("mix"))
 MINE = Slot(Ref("mine"))
@@ -208,10 +208,11 @@ class Averaging:
         """Take a snapshot without publishing it."""
         return [copy_to(tag, MINE, OWN)]
 
-    def measure(self, tag: str, meeting: Meeting, examples_max: int, *, quick: bool = False) -> list[Effect]:
+    def measure(self, tag: str, meeting: Meeting, examples_max: int, quick: int = 0) -> list[Effect]:
         """Evaluate the mixture and, as a baseline, the weights without the partner.
 
-        `quick` skips the baseline for a partner with a good record; check `is_in_doubt` afterwards.
+        For a partner with a good record, evaluate only the mixture, on `quick` examples unless that is 0.
+        Check `is_in_doubt` afterwards.
         """
         ranges, mine = self._ranges(meeting.turn), self._mine(meeting)
         if self._is_outer(meeting.turn):
@@ -222,14 +223,17 @@ class Averaging:
             made = [(MIX, self._target(meeting))]
         rest = [copy_to(tag, slot, MINE) for slot, _ in made] if ranges else []
         mixed = [Combine(tag, slot, terms, ranges=ranges) for slot, terms in made]
-        if quick and meeting.share <= 0.5 and self.mixing.has_helped(peer_text(meeting.partner)):
-            return [*rest, *mixed, Evaluate(tag, (MIX,), examples_max=examples_max, origin=alone)]
+        if quick and meeting.share <= 0.5 and self.mixing.has_good_record(peer_text(meeting.partner)):
+            return [*rest, *mixed, Evaluate(tag, (MIX,), examples_max=quick, origin=alone)]
         return [*rest, *mixed, Evaluate(tag, (alone, MIX), examples_max=examples_max)]
 
-    def is_in_doubt(self, event: Evaluated) -> bool:
-        """Return whether a quick evaluation was worse than recent ones and needs its baseline."""
-        worst = max(self._recent, default=math.nan)
-        return len(event.losses) == 1 and not is_harmless(worst, event.losses[0])
+    def is_in_doubt(self, meeting: Meeting, event: Evaluated) -> bool:
+        """Return whether a quick evaluation found an unusual loss or distance, and needs a full one."""
+        if len(event.losses) > 1:
+            return False
+        meeting.quick_loss, worst = event.losses[0], max(self._recent, default=math.nan)
+        is_usual = self.mixing.is_usual(event.distances[-1] / meeting.share)
+        return not (is_usual and is_harmless(worst, event.losses[0]))
 
     def accepts(self, meeting: Meeting, event: Evaluated, unlike: float = 0.0) -> bool:
         """Decide by the partner's running effect. `unlike` is the setting of that name.
@@ -243,7 +247,8 @@ class Averaging:
         judged = max(own, mixed - excused) if mixed > own else mixed
         accepted = len(event.losses) == 1 or self.mixing.accepts(peer_text(meeting.partner), own, judged)
         accepted = accepted and (meeting.share <= 0.5 or mixed < own)
-        self._recent.append(mixed if accepted else own)
+        if accepted and meeting.quick_loss is not None:
+            self._recent.append(meeting.quick_loss)
         return accepted
 
     def usual_share(self, meeting: Meeting, event: Evaluated) -> float:

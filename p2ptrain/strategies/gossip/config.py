@@ -72,6 +72,11 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         """Return the number of validation examples for evaluating a mixture."""
         return self.mix_examples or min(max(16, 4 * ctx.pacing.gauges.batch), 128)
 
+    def quick_examples(self, ctx: Context) -> int:
+        """Return that number for a partner with a good record. Serious harm shows on a quarter of a batch."""
+        few = ctx.pacing.gauges.batch // 4 or 1
+        return self.mix_examples or min(few if ctx.manifest.has_common_measure else 128, self.examples(ctx))
+
     def __post_init__(self) -> None:
         if self.outer >= MOMENTUM_MAX:
             raise ValueError(f"`outer` of {MOMENTUM_MAX} or more diverges in pairs; use 0.3 to 0.5")

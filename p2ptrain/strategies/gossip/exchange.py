@@ -9,12 +9,13 @@ from typing import Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from p2ptrain.protocol import limits
 from p2ptrain.protocol.effects import Effect, Send, SetTimer
 from p2ptrain.protocol.inputs import FetchFailed, LearnFailed, PeerDown, Published, TimerFired
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds
 from p2ptrain.strategies.gossip.config import USUAL_STEPS
-from p2ptrain.strategy.bookkeeping import RequestTags
+from p2ptrain.strategy.bookkeeping import RequestTags, remember
 from p2ptrain.strategy.contract import Context, Event, fetch_s
 
 FETCH_TRIES = 3
@@ -86,6 +87,7 @@ class Meeting(Struct):
     fetched, failures: whether the partner's snapshot was requested, and how often that failed.
     until: the timeout starts only then, because a transfer or the local trainer is busy.
     share: the partner's share in the mixture.
+    quick_loss: the mixture's loss in a quick evaluation, if it had one.
     """
 
     partner: PeerId
@@ -104,6 +106,7 @@ class Meeting(Struct):
     until: Seconds = 0.0
     failures: int = 0
     share: float = 0.5
+    quick_loss: float | None = None
 
     @property
     def is_prepared(self) -> bool:
@@ -157,6 +160,7 @@ class Exchange:
         )
         self.tag = RequestTags(prefix)
         self._durations: list[Seconds] = []
+        self._deferred: tuple[PeerId, Swap] | None = None
 
     @property
     def turn(self) -> int:
@@ -189,6 +193,25 @@ class Exchange:
             meeting.is_initiator, meeting.theirs, meeting.their_age = False, request.theirs, request.their_age
             meeting.number, meeting.turn = request.number, request.turn
         return RequestKind.KNOWN
+
+    def defer(self, sender: PeerId, swap: Swap) -> bool:
+        """Queue one request until this exchange ends, and return whether it was queued.
+
+        Its snapshot ages meanwhile, so exchanges must be short. A repeated request has waited too long.
+        """
+        if self._deferred is None and self.usual_s < self._ask_again_s:
+            self._deferred = sender, swap
+            return True
+        if self._deferred is not None and self._deferred[0] == sender:
+            self._deferred = None
+        return False
+
+    def take_deferred(self) -> tuple[PeerId, Swap] | None:
+        """Return the queued request once no exchange is in progress."""
+        if self.meeting is not None:
+            return None
+        deferred, self._deferred = self._deferred, None
+        return deferred
 
     def is_with(self, sender: PeerId, number: int) -> bool:
         """Return whether a reply belongs to the current exchange, started by this node."""
@@ -289,6 +312,7 @@ class ExchangeTimer:
     def __init__(self) -> None:
         self.turn, self._began = 1, -math.inf
         self._resting: dict[PeerId, Seconds] = {}
+        self._refused: dict[PeerId, Seconds] = {}
 
     def steps(self, ctx: Context) -> int:
         """Return how many steps to request at once. Exchanges run in between."""
@@ -299,14 +323,15 @@ class ExchangeTimer:
             return max(USUAL_STEPS, round(CHUNK_S / gauges.step_s))
         return max(CHUNK_STEPS, round(CHUNK_S / (gauges.step_s or CHUNK_S)))
 
-    def wait_s(self, ctx: Context, *, is_asked: bool = False) -> Seconds:
-        """Return the time until this node starts an exchange, or accepts one if `is_asked`."""
+    def wait_s(self, ctx: Context, asker: PeerId | None = None) -> Seconds:
+        """Return the time until this node starts an exchange, or accepts one from `asker`."""
         pacing, gauges = ctx.pacing, ctx.pacing.gauges
         if not gauges.step_s and self._began > -math.inf:
             return CHUNK_S  # exchanges without a pause would keep the first steps from ever ending
         steps = pacing.interval(USUAL_STEPS, overlaps=True) + (gauges.exchange_cost or 0.0)
-        interval_s = max(steps * gauges.step_s * (EARLY if is_asked else 1.0), pacing.budget.interval_s())
-        return min(round(max(0.0, self._began + interval_s - ctx.now), 3), WAIT_MAX_S)
+        interval_s = max(steps * gauges.step_s * (EARLY if asker else 1.0), pacing.budget.interval_s())
+        until = max(self._began + interval_s, self._refused.get(asker, -math.inf) if asker else -math.inf)
+        return min(round(max(0.0, until - ctx.now), 3), WAIT_MAX_S)
 
     def on_met(self, ctx: Context, meeting: Meeting) -> None:
         """Record an exchange. Turns from the planned step count up are reserved for the final averaging."""
@@ -317,5 +342,10 @@ class ExchangeTimer:
         self._resting = {other: until for other, until in self._resting.items() if until > now}
         self._resting[peer] = now + wait_s
 
+    def on_refused(self, ctx: Context, meeting: Meeting) -> None:
+        """Avoid a partner for a while. Its weights need a full evaluation, which takes several steps."""
+        until = meeting.begun + USUAL_STEPS * ctx.pacing.gauges.step_s
+        remember(self._refused, meeting.partner, until, limits.REPORTS_MAX)
+
     def may_ask(self, now: Seconds, peer: PeerId) -> bool:
-        return self._resting.get(peer, now) <= now
+        return max(self._resting.get(peer, now), self._refused.get(peer, now)) <= now

@@ -28,6 +28,7 @@ import torch.distributed as dist
 from msgspec import Struct
 from torch import Tensor
 
+from p2ptrain.protocol.effects import Train
 from p2ptrain.trainer.process.messages import HEAD_BYTES, Setup
 from p2ptrain.trainer.task import first_line
 from p2ptrain.trainer.training.optimizer import Number, TrainingState
@@ -65,8 +66,7 @@ class ReplicaStep(Struct, frozen=True, tag=True):
 
     step: int
     lr_scale: float
-    gain: float | None
-    ahead: int
+    request: Train
     round: int
     bf16: bool
     channels_last: bool

@@ -5,6 +5,8 @@ learning rate by it would make a member diverge between exchanges. So part of it
 which is as fast in the long run and gives the members' noise time to cancel.
 """
 
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from math import cos, isfinite, pi
 from typing import Any
 
@@ -15,14 +17,15 @@ from p2ptrain.trainer.recipe import Recipe
 from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.training.optimizer import Muon
 
-MOMENTUM_POWER = 0.6
-"""Momentum's horizon grows by gain ** this. In SGD, the rest goes into the learning rate (measured)."""
+MOMENTUM_POWER = 0.5
+"""Momentum multiplies the step by gain ** this. In SGD, the rest goes into the learning rate (measured)."""
 
 RATE_POWER = 0.5
 """Other optimisers multiply their learning rate by gain ** this (Malladi 2022, arXiv 2205.10287)."""
 
-MUON_POWERS = (0.15, 0.85)
-"""The same for the two parts of `muon`, AdamW and Muon: a mean of orthogonal updates is short (measured)."""
+MUON_POWER, SLOW_POWER = 0.65, 0.6
+"""The same for the rate of Muon's matrices, and for its slow momentum. They sum to more than 1 because a mean
+of orthogonal updates is short (measured)."""
 
 TUNING_GAIN_MAX = 4.0
 """For adapters the whole gain, up to this, goes into the learning rate. Each member's Adam divides by its own
@@ -31,6 +34,12 @@ noise, so the mean of n members at n times the rate has the drift and noise of n
 LEAD_MAX = 4.0
 """Long momentum oscillates. Extra weight on the newest gradient, up to this, damps it, as in quasi-hyperbolic
 momentum (Ma 2019, arXiv 1810.06801; the value is measured)."""
+
+SLOW_STEPS, SLOW_EXCHANGES = 15, 2
+"""Slow momentum averages over this many steps or exchanges, whichever is longer (measured)."""
+
+JUMP = 3.0
+"""A move between steps that multiplies the velocity by more than this is a jump to other weights (guess)."""
 
 SAMPLE = 1 << 13
 """Roughly how many gradient values are sampled to estimate noise, whatever the model's size."""
@@ -44,21 +53,63 @@ EPSILON = 1e-6
 
 def take_step(optimizer: optim.Optimizer, rates: list[float | None], rate: float, gain: float) -> None:
     """Take a step as `optimizer.take_step` does, for `gain` times the batch."""
-    groups, longer = optimizer.param_groups, gain**MOMENTUM_POWER
+    groups = optimizer.param_groups
     is_heavy_ball = type(optimizer) is optim.SGD and all(group["momentum"] for group in groups)
     if gain == 1 or not (is_heavy_ball or type(optimizer) is Muon):
         return optimizers.take_step(optimizer, rates, rate * gain**RATE_POWER)
     lead, before = min(gain - 1, LEAD_MAX), [dict(group) for group in groups]
     for group, base in zip(groups, rates, strict=True):
-        power = 1 - MOMENTUM_POWER if is_heavy_ball else MUON_POWERS[group["orthogonal"]]
-        group.update(lr=(base or 0.0) * rate * gain**power, momentum=1 - (1 - group["momentum"]) / longer)
-        if not is_heavy_ball:
-            group["lead"] *= 1 + lead
+        if is_heavy_ball:
+            power, group["momentum"] = 1 - MOMENTUM_POWER, 1 - (1 - group["momentum"]) / gain**MOMENTUM_POWER
+        else:
+            power, group["lead"] = MUON_POWER * group["orthogonal"], group["lead"] * (1 + lead)
+        group["lr"] = (base or 0.0) * rate * gain**power
     optimizer.step()
     for group, settings in zip(groups, before, strict=True):
         for parameter in group["params"] if is_heavy_ball else ():
             parameter.detach().sub_(parameter.grad, alpha=lead * group["lr"])
         group.update(settings)
+
+
+class SlowMomentum:
+    """Continues the recent motion of the weights, as in SlowMo (Wang 2019, arXiv 1910.00643), at every step.
+
+    Muon's steps have a fixed length, so longer momentum inside it gains no speed. This velocity is the
+    distance from a moving average of the weights. It includes the exchanges with peers, so it has little of
+    this member's own noise and needs no messages.
+    """
+
+    def __init__(self, weights: Tensor) -> None:
+        self._weights = weights
+        self._state: dict[str, Tensor] = {}
+
+    @contextmanager
+    def added(self, gain: float, apart: int) -> Iterator[None]:
+        """Extend the optimiser step that is taken inside. See `Train` for the arguments."""
+        weights = self._weights
+        if gain == 1:
+            self._state = {}
+            yield
+            return
+        if not self._state:
+            self._state = {"slow/mean": weights.clone(), "slow/distance": weights.new_zeros(())}
+        mean, distance = self._state["slow/mean"], self._state["slow/distance"]
+        torch.where(torch.dist(weights, mean) <= JUMP * distance, mean, weights, out=mean)
+        yield
+        horizon = max(SLOW_STEPS, SLOW_EXCHANGES * apart)
+        mean.lerp_(weights, 1 / horizon)
+        weights.lerp_(mean, (gain**-SLOW_POWER - 1) / (horizon - 1))
+        distance.copy_(torch.dist(weights, mean))
+
+    def state(self) -> dict[str, Tensor]:
+        return {name: tensor.clone() for name, tensor in self._state.items()}
+
+    def restore(self, tensors: Mapping[str, Tensor]) -> None:
+        """Load what `state` returned, ignoring other keys."""
+        device = self._weights.device
+        self._state = {
+            name: one.to(device, copy=True) for name, one in tensors.items() if name.startswith("slow/")
+        }
 
 
 class GradientSignal:

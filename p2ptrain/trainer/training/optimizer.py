@@ -252,6 +252,9 @@ class Muon(optim.Optimizer):
     Muon replaces a matrix's momentum with the nearest orthogonal matrix (Jordan 2024). Updates are scaled to
     match AdamW's (Liu 2025, arXiv 2502.16982), so one learning rate serves both.
 
+    A group's `lead` is the extra weight of the newest gradient in Muon's update. Raising it also shortens
+    AdamW's momentum in proportion.
+
     `torch.optim.Muon` takes the same steps, but rejects convolutions and always computes in bf16, which is 23
     times slower on a CPU without bf16 instructions (measured, 512 x 128).
     """
@@ -267,7 +270,7 @@ class Muon(optim.Optimizer):
             updates = (
                 self._muon(trained, group)
                 if group["orthogonal"]
-                else ((one, _adam(self.state[one], one.grad)) for one in trained)
+                else ((one, _adam(self.state[one], one.grad, group["lead"])) for one in trained)
             )
             for parameter, update in updates:
                 parameter.mul_(1 - group["lr"] * group["weight_decay"]).sub_(update, alpha=group["lr"])
@@ -289,11 +292,12 @@ class Muon(optim.Optimizer):
                 yield parameter, update.reshape(parameter.shape)
 
 
-def _adam(state: dict[str, Any], gradient: Tensor) -> Tensor:
+def _adam(state: dict[str, Any], gradient: Tensor, lead: float) -> Tensor:
     if not state:
         state.update(step=0, mean=torch.zeros_like(gradient), square=torch.zeros_like(gradient))
     state["step"] += 1
     first, second = ADAMW_BETAS
+    first = 1 - (1 - first) * (lead / (1 - MUON_MOMENTUM))
     mean: Tensor = state["mean"].lerp_(gradient, 1 - first) / (1 - first ** state["step"])
     square = state["square"].lerp_(gradient.square(), 1 - second) / (1 - second ** state["step"])
     return mean.div_(square.sqrt_().add_(EPSILON))

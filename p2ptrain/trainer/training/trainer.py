@@ -7,6 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from p2ptrain.protocol.effects import Train
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Layer
 from p2ptrain.protocol.types import Ranges
@@ -26,7 +27,7 @@ from p2ptrain.trainer.training.micro_batches import (
     explain_batch_norm_error,
     split_batch,
 )
-from p2ptrain.trainer.training.optimizer import Number, TrainingState
+from p2ptrain.trainer.training.optimizer import Muon, Number, TrainingState
 from p2ptrain.trainer.training.precision import compute_mode
 from p2ptrain.trainer.training.step_rules import (
     PREFIX,
@@ -58,7 +59,7 @@ class Trainer:
         find_gradient: accumulates a prepared batch's gradient, possibly through a CUDA graph.
         step: optimiser steps this node has taken in total.
         lr_scale: multiplies the task's learning rate.
-        gain, ahead: see `Train`.
+        request: the latest `Train`, which says how to scale the steps.
         signal: the gradients' signal share, measured while a gain is set.
     """
 
@@ -90,8 +91,7 @@ class Trainer:
         self.group = DeviceGroup()
         self.step = 0
         self.lr_scale = 1.0
-        self.gain: float | None = None
-        self.ahead = 0
+        self.request = Train(0)
         self.signal = learning_rate.GradientSignal()
         self._version = -1
         self.blocks = LayerwiseState(
@@ -159,26 +159,18 @@ class Trainer:
     def _start_replicas(self) -> None:
         mode, has_changed = self.manner, self.vector.flat._version != self._version
         step = ReplicaStep(
-            self.step,
-            self.lr_scale,
-            self.gain,
-            self.ahead,
-            self._examples.round,
-            mode.bf16,
-            mode.channels_last,
+            self.step, self.lr_scale, self.request, self._examples.round, mode.bf16, mode.channels_last
         )
         self.group.begin(step, self.state if has_changed else None)
 
     def _use_gradient(self, step: Callable[[float], None]) -> None:
         """Clip the gradient and call `step` with the learning rate factor."""
-        if self.gain is not None:
+        if self.request.gain is not None:
             self.signal.see(self.vector.gradient)
         if self._recipe.clip:
             learning_rate.clip(self.vector.gradient, self._recipe.clip)
-        step(
-            self.lr_scale
-            * learning_rate.schedule_factor(self._recipe, self.step, self._setup.steps, self.ahead)
-        )
+        factor = learning_rate.schedule_factor(self._recipe, self.step, self._setup.steps, self.request.ahead)
+        step(self.lr_scale * factor)
         self.step += 1
         self._prefetch()
 
@@ -232,26 +224,29 @@ class Trainer:
     def reset_optimizer(self) -> None:
         self._optimizer = optimizers.build(self._task, self._cfg, self.net, self.vector)
         self._rates = optimizers.rates(self._optimizer)
+        self._slow = learning_rate.SlowMomentum(self.vector.flat[: self.vector.spec.trainable])
         self.blocks.reset_optimizer()
 
     def use_optimizer(self, rate: float) -> None:
         """Update all weights. `rate` scales the learning rate."""
-        gain = self.gain or 1.0
+        gain = self.request.gain or 1.0
         if self.vector.is_mostly_frozen:
             rate, gain = rate * min(gain, learning_rate.TUNING_GAIN_MAX), 1.0
-        learning_rate.take_step(self._optimizer, self._rates, rate, gain)
+        with self._slow.added(gain if type(self._optimizer) is Muon else 1.0, self.request.apart):
+            learning_rate.take_step(self._optimizer, self._rates, rate, gain)
 
     def state(self) -> TrainingState:
         """Return a copy of the training state, on the device."""
         saved, scalars = optimizers.state(self._optimizer)
         tensors, plain = self.blocks.state()
-        tensors |= self.vector.state()
+        tensors |= self.vector.state() | self._slow.state()
         tensors |= {f"optimizer/{name}": tensor for name, tensor in saved.items()}
         return tensors, scalars | plain
 
     def restore(self, tensors: dict[str, Tensor], scalars: dict[str, Number]) -> None:
         """Load what `state` returned. The caller sets `step` and `lr_scale`."""
         self.vector.restore(tensors)
+        self._slow.restore(tensors)
         own = {name: number for name, number in scalars.items() if not name.startswith(PREFIX)}
         optimizers.restore(self._optimizer, strip_prefix("optimizer/", tensors), own)
         self.blocks.restore(tensors, scalars)
