@@ -99,7 +99,7 @@ class TrainerReady(Input, frozen=True, omit_defaults=True):
     part: in vertical training, the index of this node's set of columns.
     has_answers: whether this node has labels. Without them, its loss is the distance to the target weights
         that another peer supplies.
-    is_adaptive: whether the optimiser normalises its steps, as all but SGD do.
+    is_muon: whether the optimiser is Muon, whose steps have a fixed length.
     """
 
     step: int
@@ -112,7 +112,7 @@ class TrainerReady(Input, frozen=True, omit_defaults=True):
     epoch_steps: int = 0
     part: int = 0
     has_answers: bool = True
-    is_adaptive: bool = False
+    is_muon: bool = False
 
 
 class TrainerLost(Input, frozen=True):

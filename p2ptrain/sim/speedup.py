@@ -4,6 +4,7 @@ The learning rate decays over a planned number of steps, so a run is only good n
 therefore the time of the shortest plan found to reach the loss. Nothing is interpolated.
 """
 
+import gc
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -113,6 +114,7 @@ def run(scenario: Scenario, seed: int, steps: int, target: float = -math.inf) ->
     manifest = replace(scenario.manifest, seed=seed, steps=steps)
     scenario = replace(scenario, manifest=manifest, seed=seed)
     use_one_thread()
+    gc.collect()  # the last run's world is a cycle that holds every member's data
     world = build(scenario, lambda number: _Learner(manifest, number))
     hosts, most_s = [host for host in world.hosts.values() if not host.lies], time_limit(scenario)
     world.run_until(lambda: max(map(_position, hosts)) >= steps, most_s, scenario.step_s)

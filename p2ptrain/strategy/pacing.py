@@ -31,8 +31,8 @@ UPLOAD_SHARE = 0.8
 RISE_STEPS, FALL_STEPS = 300, 20
 """Steps for the gain to reach its target, and to halve. A faster rise ends worse (measured)."""
 
-ADAPTIVE_RISE_STEPS = 20
-"""The same rise for optimisers that normalise their steps, and so cannot blow up early (measured)."""
+MUON_RISE_STEPS = 20
+"""The same rise for Muon, whose steps cannot blow up early (measured)."""
 
 LATE_RISE_STEPS = 50
 """The same rise for a member that joins or returns later, when training is stable (guess)."""
@@ -212,7 +212,7 @@ class Pacing:
         if not self._scales:
             return
         rise = RISE_STEPS if self._first_step + self.ahead < RISE_STEPS else LATE_RISE_STEPS
-        rise = ADAPTIVE_RISE_STEPS if gauges.is_adaptive else rise
+        rise = MUON_RISE_STEPS if gauges.is_muon else rise
         rise = TUNING_RISE_STEPS if self._manifest.fine_tunes else rise
         apart = TUNING_APART if apart is None and self._manifest.fine_tunes else apart
         usable = 1.0 if apart is None else max(1.0, DRIFT / math.sqrt(apart))

@@ -27,7 +27,7 @@ SLOW_TRANSFER_S = 2.0
 Transferred = Fetched | FetchFailed | Reduced | ReduceFailed
 Position = tuple[int, Seconds]
 
-DRIFT_STEPS, ADAPTIVE_DRIFT_STEPS = 150, 32
+DRIFT_STEPS, MUON_DRIFT_STEPS = 150, 32
 """With this many steps between exchanges, members drift so far apart that averaging removes only half of the
 noise. Fitted to the true speedups of `mnist` with SGD, and of a small GPT with Muon."""
 
@@ -54,7 +54,7 @@ class Gauges:
     def __init__(self, ready: TrainerReady | None = None) -> None:
         self.step = self._merged_step = ready.step if ready else 0
         self.numbers = ready.numbers or ready.parameters if ready else 0
-        self.is_adaptive = ready is not None and ready.is_adaptive
+        self.is_muon = ready is not None and ready.is_muon
         self.batch = self._signal_steps = self._last_steps = 0
         self.signal: float | None = None
         self.bandwidth = self._correlation = 0.0
@@ -193,7 +193,7 @@ class Speedup:
         pace = sum(speed * speed for speed in speeds) / sum(speeds)
         batches = min(sum(speeds) / pace, usable)
         apart = gauges.steps_apart or 0.0
-        drift = apart / (apart + (ADAPTIVE_DRIFT_STEPS if gauges.is_adaptive else DRIFT_STEPS))
+        drift = apart / (apart + (MUON_DRIFT_STEPS if gauges.is_muon else DRIFT_STEPS))
         shared = gauges.signal + drift * (1 - gauges.signal)
         factor = max(own, pace / (shared + (1 - shared) / batches)) * gauges.step_s
         self._seconds = min(self._seconds, WINDOW_S) + now - before

@@ -124,8 +124,8 @@ class Engine:
             step, samples, spec.trainable, size_bytes, self._memory, spec.count, layers, epoch, part
         )
         lacks_labels = self._columns is not None and not self._columns.has_answers
-        is_adaptive = isinstance(self._trainer, Trainer) and self._trainer.is_adaptive
-        return msgspec.structs.replace(ready, has_answers=not lacks_labels, is_adaptive=is_adaptive)
+        is_muon = isinstance(self._trainer, Trainer) and self._trainer.is_muon
+        return msgspec.structs.replace(ready, has_answers=not lacks_labels, is_muon=is_muon)
 
     def perform(self, effect: TrainerEffect) -> Outcome | None:
         """Run an effect to completion. Return None if it has no reply."""

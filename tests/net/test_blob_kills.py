@@ -16,7 +16,7 @@ BLOB = BlobId(Ref("0" * 64))
 @pytest.mark.parametrize("seed", [7, pytest.param(8, marks=pytest.mark.thorough)])
 async def test_a_reader_killed_at_random_points(tmp_path, seed):
     """A sample of `python -m tests.net.kill_fetch` at 100 Mbit/s."""
-    times = await kill_many(tmp_path, kills=1, seed=seed, size=24 * limits.MIB + 5, mbit=100.0)
+    times = await kill_many(tmp_path, kills=1, seed=seed, size=36 * limits.MIB + 5, mbit=100.0)
     assert max(times) <= TIMES_MAX
 
 

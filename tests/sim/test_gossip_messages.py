@@ -76,6 +76,34 @@ def test_a_claimed_age_counts_only_if_it_lowers_the_loss() -> None:
     assert only(Combine, then) == []
 
 
+# -- requests during an exchange -------------------------------------------------------------------
+
+
+def in_exchange() -> tuple[Table, Anna, Anna, int]:
+    """Return a node that is downloading one peer's weights, that peer, another one, and the turn."""
+    node, peers = table((ANNA, BERT)), [Anna(), Anna(BERT)]
+    asked = node.feed(Trained(10, 320, 0.5, 1.0), Published("swap:1", blob(1), 64))
+    (send,) = [send for send in only(Send, asked) if isinstance(send.message, Swap)]
+    partner, other = sorted(peers, key=lambda one: one.peer != send.to)
+    node.feed(partner.sends(Answer(1, blob(2), 64, 10)))
+    return node, partner, other, send.message.turn
+
+
+def test_a_request_for_the_next_turn_is_answered_after_the_exchange() -> None:
+    node, partner, other, turn = in_exchange()
+    assert not only(Send, node.feed(other.sends(Swap(7, blob(3), 64, turn + 1, 10))))
+    node.feed(Fetched(blob(2), partner.peer), at=3.0)
+    then = node.feed(measured("mix:1", 0.6, 0.5), Published("swap:2", blob(4), 64))
+    assert [(answer.number, answer.blob) for answer in said(then, Answer)] == [(7, blob(4))]
+
+
+def test_a_repeated_request_or_one_for_another_turn_is_declined() -> None:
+    node, _, other, turn = in_exchange()
+    assert said(node.feed(other.sends(Swap(6, blob(3), 64, turn + 2, 10))), Busy)
+    swap = Swap(7, blob(3), 64, turn + 1, 10)
+    assert [len(said(node.feed(other.sends(swap)), Busy)) for _ in range(2)] == [0, 1]
+
+
 # -- fragments -------------------------------------------------------------------------------------
 
 

@@ -10,7 +10,7 @@ from p2ptrain.protocol.effects import Publish, Train
 from p2ptrain.protocol.inputs import Budgeted, Trained
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.conformance import ALL, FAULT_PROFILES, SimSwarm, StrategyVariant, scenario, solo_loss
-from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.scenario import Scenario, own_seed
 from p2ptrain.sim.speedup import TimedRun, best_rate, run, shortest
 from p2ptrain.sim.toy import ToyLearner
@@ -85,6 +85,28 @@ def test_slow_members_count_by_their_speed():
         them.world.run(120)
     assert view(uneven).together.gain == pytest.approx(1.3, abs=0.1)
     assert 0.9 < view(uneven).together.speedup < 1.3 < 2.4 < view(even).together.speedup < 4
+
+
+def test_a_small_model_is_averaged_every_few_steps_at_little_cost():
+    them = swarm(peers=8, faults=Faults(latency_s=0.05))
+    them.world.run(40)
+    for host in them.hosts:
+        assert host.learner.step > 0.9 * 400
+        assert host.note_counts["averaged"] > host.learner.step / 5
+
+
+@pytest.mark.parametrize("poison", [Poison.FLIP, Poison.SCALE, Poison.NOISE])
+def test_a_good_record_does_not_let_poison_in(poison):
+    them = swarm(peers=2)
+    honest, liar = them.hosts
+    them.world.run(30)
+    liar.learner.poison = poison
+    them.world.run(31)  # the last honest snapshot may be under way
+    averaged, step = honest.note_counts["averaged"], honest.learner.step
+    them.world.run(91)
+    assert honest.note_counts["averaged"] == averaged > 10
+    assert 3 <= honest.note_counts["refused"] <= 13, "a refused partner is avoided for 50 steps"
+    assert honest.learner.step - step > 0.9 * 600
 
 
 @averaging

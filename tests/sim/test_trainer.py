@@ -91,6 +91,15 @@ def test_evaluation_delays_training_in_proportion_to_its_size() -> None:
     assert bench.trained() == [(5.2, 50)]
 
 
+@pytest.mark.parametrize(("examples", "steps"), [(8, 1 / 12), (48, 0.5), (128, 1.0)])
+def test_a_small_evaluation_costs_a_third_of_a_step_per_batch(examples: int, steps: float) -> None:
+    bench = Bench()
+    bench.perform(Train(10), 0.0)
+    bench.perform(Evaluate("e", (OWN,), examples_max=examples), 5 * STEP_S)
+    bench.run(100.0)
+    assert bench.trained() == [((10 + steps) * STEP_S, 10)]
+
+
 def test_adopting_does_not_stop_training() -> None:
     bench = Bench()
     bench.perform(Train(50), at=0.0)

@@ -120,6 +120,31 @@ def test_on_a_steady_slope_momentum_moves_gain_times_as_fast(gain):
     assert optimizer.param_groups[0]["momentum"] == 0.9
 
 
+def slide(slow, weights, steps, gain, apart=0):
+    """Take steps of length 1, and return the last move."""
+    for _ in range(steps):
+        before = weights.clone()
+        with slow.added(gain, apart):
+            weights += 1
+    return (weights - before).item()
+
+
+@pytest.mark.parametrize("apart", [0, 20])
+@pytest.mark.parametrize("gain", [1.0, 4.0, 16.0])
+def test_slow_momentum_multiplies_a_steady_speed(gain, apart):
+    slow = learning_rate.SlowMomentum(weights := torch.zeros(1))
+    assert slide(slow, weights, 1500, gain, apart) == pytest.approx(gain**learning_rate.SLOW_POWER, rel=0.01)
+
+
+def test_slow_momentum_continues_an_exchange_but_not_a_jump():
+    slow = learning_rate.SlowMomentum(weights := torch.zeros(1))
+    steady = slide(slow, weights, 300, 4.0)
+    weights += 10
+    assert slide(slow, weights, 1, 4.0) > 1.1 * steady
+    weights += 1000
+    assert slide(slow, weights, 1, 4.0) == pytest.approx(1, abs=0.1)
+
+
 @pytest.mark.parametrize("share", [0.0, 0.2, 1.0])
 def test_the_share_of_signal_is_measured(share):
     torch.manual_seed(1)

@@ -61,7 +61,7 @@ def back() -> list[Frame]:
     *earlier, last = usual()
     quotes = {"computers:10": "", "solo:86400": "", "sentence:1": "I will not be [b]so[/b] long."}
     milestones = tuple(Milestone(key, last.time, sentence_of(key), quote) for key, quote in quotes.items())
-    earned = Figures(1_204_000, 30_000, 210_000_000)
+    earned = Figures(1_204_000, 30_000, 210_000_000, training_s=27_000)
     status = replace(
         last.status,
         role=RoleView("evaluator", f"{DUTIES['evaluator']}; most others are 14 times as fast"),

@@ -239,7 +239,7 @@ class Strategy:
 
     def _next_exchange(self, ctx: Context) -> list[Effect]:
         """Start the next exchange if one is due, or if a partner is waiting for it."""
-        if deferred := self._exchange.take_deferred():
+        if (deferred := self._exchange.take_deferred()) and not ctx.paused:
             answer = self._on_swap(ctx, *deferred)
             return answer if self._exchange.meeting else [*answer, *self._next_exchange(ctx)]
         free = self._phase is Phase.RUN and self._exchange.meeting is None

@@ -173,6 +173,7 @@ class Exchange:
     def begin(self, meeting: Meeting) -> list[Effect]:
         """Start an exchange. The caller publishes the snapshot under the tag `swap`."""
         self.meeting = meeting
+        self._forget_deferred(meeting.partner)
         self.tag.advance()
         meeting.until = math.inf if meeting.publishes else meeting.begun
         return [SetTimer(f"{self._prefix}exchange", self._ask_again_s)]
@@ -202,9 +203,12 @@ class Exchange:
         if self._deferred is None and self.usual_s < self._ask_again_s:
             self._deferred = sender, swap
             return True
+        self._forget_deferred(sender)
+        return False
+
+    def _forget_deferred(self, sender: PeerId) -> None:
         if self._deferred is not None and self._deferred[0] == sender:
             self._deferred = None
-        return False
 
     def take_deferred(self) -> tuple[PeerId, Swap] | None:
         """Return the queued request once no exchange is in progress."""

@@ -1,7 +1,7 @@
 """Decides the step size: learning rate schedules, gradient clipping and scaling for the swarm's size.
 
 The gain is the number of members' batches behind a step (`strategy/pacing.py` decides it). Multiplying the
-learning rate by it would make a member diverge between exchanges. So part of it goes into longer momentum,
+learning rate by it would make a member diverge between exchanges. So part of it goes into more momentum,
 which is as fast in the long run and gives the members' noise time to cancel.
 """
 

@@ -114,9 +114,8 @@ class Trainer:
         return self.chain.layers if self._setup.costs else self.chain.counted
 
     @property
-    def is_adaptive(self) -> bool:
-        """See `TrainerReady`."""
-        return not isinstance(self._optimizer, torch.optim.SGD)
+    def is_muon(self) -> bool:
+        return type(self._optimizer) is Muon
 
     @property
     def is_large(self) -> bool:
@@ -232,7 +231,7 @@ class Trainer:
         gain = self.request.gain or 1.0
         if self.vector.is_mostly_frozen:
             rate, gain = rate * min(gain, learning_rate.TUNING_GAIN_MAX), 1.0
-        with self._slow.added(gain if type(self._optimizer) is Muon else 1.0, self.request.apart):
+        with self._slow.added(gain if self.is_muon else 1.0, self.request.apart):
             learning_rate.take_step(self._optimizer, self._rates, rate, gain)
 
     def state(self) -> TrainingState:
