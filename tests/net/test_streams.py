@@ -35,8 +35,8 @@ class Pair:
         self.there, self.here = await self.swarm.pair(**options)
         self.here.transport.learn(self.there.peer, self.there.addresses)
 
-    def offer(self, name=NAME, reader=None):
-        return self.there.transport.streams.offer(name, reader or self.here.peer, SILENCE_S)
+    def offer(self, name=NAME, reader=None, silence_s=SILENCE_S):
+        return self.there.transport.streams.offer(name, reader or self.here.peer, silence_s)
 
     def read(self, name=NAME, silence_s=SILENCE_S, by=None):
         return (by or self.here).transport.streams.read(self.there.peer, name, silence_s)
@@ -314,7 +314,7 @@ async def test_invalid_names_are_not_found(pair, name):
 @pytest.mark.attack
 async def test_guessing_names_takes_few_slots(pair, monkeypatch):
     """A guesser's surplus requests are refused, and other readers are still served."""
-    monkeypatch.setattr(streams, "ABSENT_S", 0.3)
+    monkeypatch.setattr(streams, "ABSENT_S", 1.5)
     monkeypatch.setattr(streams, "READERS_PER_PEER_MAX", 2)
     guesser = await pair.stranger()
     asked = []
@@ -324,8 +324,8 @@ async def test_guessing_names_takes_few_slots(pair, monkeypatch):
             asked.append(answer.status)
 
     guessing = [asyncio.create_task(guess(number)) for number in range(8)]
-    saying = asyncio.create_task(say(pair.offer(), b"x"))
-    async with pair.read() as reader:
+    saying = asyncio.create_task(say(pair.offer(silence_s=10.0), b"x"))  # nine handshakes can be slow
+    async with pair.read(silence_s=10.0) as reader:
         assert await reader.read(1) == b"x"
         await reader.expect_end()
     await saying

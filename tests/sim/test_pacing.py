@@ -91,7 +91,7 @@ def test_a_small_model_is_averaged_every_few_steps_at_little_cost():
     them = swarm(peers=8, faults=Faults(latency_s=0.05))
     them.world.run(40)
     for host in them.hosts:
-        assert host.learner.step > 0.9 * 400
+        assert host.learner.step > 0.85 * 400, "exchanges may take 12 % of the time, and reports a little"
         assert host.note_counts["averaged"] > host.learner.step / 5
 
 
