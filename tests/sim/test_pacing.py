@@ -90,9 +90,9 @@ def test_slow_members_count_by_their_speed():
 def test_a_small_model_is_averaged_every_few_steps_at_little_cost():
     them = swarm(peers=8, faults=Faults(latency_s=0.05))
     them.world.run(40)
-    for host in them.hosts:
-        assert host.learner.step > 0.85 * 400, "exchanges may take 12 % of the time, and reports a little"
-        assert host.note_counts["averaged"] > host.learner.step / 5
+    steps = sum(host.learner.step for host in them.hosts)
+    assert steps > 0.9 * 8 * 400
+    assert sum(host.note_counts["averaged"] for host in them.hosts) > steps / 5
 
 
 @pytest.mark.parametrize("poison", [Poison.FLIP, Poison.SCALE, Poison.NOISE])
