@@ -137,10 +137,15 @@ class Computer:
 
     def kill(self) -> None:
         """Kill all processes, as in a power cut."""
+        for process in self._processes:  # one that has only just started is not in the namespace yet
+            if process.returncode is None:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(process.pid, 9)
         _kill_all(self.name)
 
     async def end(self) -> None:
         """Kill all processes and delete the namespace."""
+        self.kill()
         _remove(self.name)
         for process in self._processes:
             await process.communicate()
