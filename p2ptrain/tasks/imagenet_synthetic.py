@@ -30,10 +30,9 @@ class RandomImages(Dataset[tuple[Tensor, int]]):
         self._count = count
         self._classes = classes
         bytes_each = 3 * size * size
-        total = max(BLOCK_BYTES, 2 * bytes_each)
-        generator = torch.Generator().manual_seed(seed)
+        different = min(count, (max(BLOCK_BYTES, 2 * bytes_each) - bytes_each) // STEP_BYTES + 1)
+        total, generator = different * STEP_BYTES + bytes_each, torch.Generator().manual_seed(seed)
         block = torch.randint(0, 256, (total,), dtype=torch.uint8, generator=generator)
-        different = (total - bytes_each) // STEP_BYTES + 1
         self._windows = block.as_strided((different, 3, size, size), (STEP_BYTES, size * size, size, 1))
 
     def __len__(self) -> int:

@@ -5,6 +5,7 @@ from importlib.resources.abc import Traversable
 from pathlib import Path
 from typing import Any, NamedTuple, cast
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
@@ -37,12 +38,16 @@ class Vocabulary:
 
     def __init__(self, characters: str) -> None:
         self.characters = characters
-        self._numbers = {character: number for number, character in enumerate(characters)}
+        codes = list(map(ord, characters))
+        self._tokens = np.full(max(codes) + 2, -1, np.int64)  # by code point; the last is for all higher ones
+        self._tokens[codes] = range(len(codes))
 
     def encode(self, text: str) -> Tensor:
         """Return int64 tokens, skipping unknown characters."""
-        known = (self._numbers[character] for character in text if character in self._numbers)
-        return torch.tensor(list(known), dtype=torch.int64)
+        tokens = self._tokens.take(
+            np.frombuffer(text.encode("utf-32-le", "surrogatepass"), "<i4"), mode="clip"
+        )
+        return torch.from_numpy(tokens[tokens >= 0])
 
     def decode(self, tokens: Tensor) -> str:
         return "".join(self.characters[token] for token in tokens.tolist())

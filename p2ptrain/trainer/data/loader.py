@@ -14,7 +14,6 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
-from msgspec.structs import replace
 from torch import Tensor
 from torch.utils.data import IterableDataset, TensorDataset, default_collate
 
@@ -270,7 +269,8 @@ def split(task: Task, cfg: Any, device: torch.device, setup: Setup) -> Splits:
     """Return a peer's splits. Raises ManifestError if the data is too small or cannot be indexed."""
     train = BatchLoader(load(task, cfg, "train"), device, task.collate)
     test = BatchLoader(load(task, cfg, "test"), device, task.collate)
-    plan = replace(plan_of(setup), holds_out=task.validation is None)
+    shared = {name: getattr(setup, name) for name in PartitionPlan.__struct_fields__ if name != "holds_out"}
+    plan = PartitionPlan(holds_out=task.validation is None, **shared)
     labels = train.labels() if plan.by_class else None
     groups = train.groups
     partition = (
@@ -287,12 +287,6 @@ def split(task: Task, cfg: Any, device: torch.device, setup: Setup) -> Splits:
         validation = Selection(held, permutation(len(held), "validation", setup.seed))
     return Splits(
         TrainingSelection(train, partition), validation, Selection(test, everything), Selection(test, alike)
-    )
-
-
-def plan_of(setup: Setup) -> PartitionPlan:
-    return PartitionPlan(
-        **{name: getattr(setup, name) for name in PartitionPlan.__struct_fields__ if name != "holds_out"}
     )
 
 

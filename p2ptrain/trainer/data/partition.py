@@ -15,7 +15,6 @@ halves alternate.
 import math
 from collections.abc import Iterator
 from functools import cached_property
-from math import ceil
 
 import numpy as np
 import torch
@@ -89,29 +88,26 @@ class ExampleDealer:
     def __init__(
         self, key: tuple[int, ...], kinds: Tensor, turns: Tensor, is_requested: Tensor, universe: Tensor
     ) -> None:
-        self._key, self._universe, self._is_requested = key, universe, is_requested
+        self._key, self._is_requested = key, is_requested
         self._rotating = max(0, int(turns.max()) + 1 - FIRST)
-        pools = _assign_pools(key, universe, kinds, turns)
-        self._decks: dict[int, tuple[Tensor, Tensor, Tensor]] = {}
-        for turn in turns.bincount().nonzero().flatten().tolist():
-            positions = (turns == turn).nonzero().squeeze(1)
-            positions = positions[kinds[positions].argsort(stable=True)]
-            wanted = kinds[positions].bincount(minlength=int(universe.max()) + 1)
-            self._decks[turn] = (pools == turn).nonzero().squeeze(1), positions, wanted
-        self._round = -1
-        self._filled = torch.empty(0)
+        pools, classes = _assign_pools(key, universe, kinds, turns), int(universe.max()) + 1
+        self._pools = torch.split(pools.argsort(stable=True), pools.bincount().tolist())
+        # A deck is the examples of one class in one pool. Its top cards fill the positions of that kind.
+        self._deck, wanted = pools * classes + universe, turns * classes + kinds
+        self._positions, decks = wanted.argsort(stable=True), self._deck.sort().values
+        self._is_top = ranks(decks) < wanted.bincount(minlength=len(self._pools) * classes)[decks]
 
     def filled(self, round_: int) -> Tensor:
         """Return the distinct examples (int64) in the requested positions for a round."""
-        if round_ != self._round:
-            held = torch.empty(len(self._is_requested), dtype=torch.int64)
-            for turn, (pool, positions, wanted) in self._decks.items():
-                dealt = pool[permutation(len(pool), "deal", *self._key, turn, self._dealt(turn, round_))]
-                kinds = self._universe[dealt]
-                dealt = dealt[ranks(kinds) < wanted[kinds]]
-                held[positions] = dealt[self._universe[dealt].argsort(stable=True)]
-            self._round, self._filled = round_, held[self._is_requested]
-        return self._filled
+        shuffled = torch.cat(
+            [
+                pool[permutation(len(pool), "deal", *self._key, turn, self._dealt(turn, round_))]
+                for turn, pool in enumerate(self._pools)
+            ]
+        )
+        held = torch.empty_like(self._positions)
+        held[self._positions] = shuffled[self._deck[shuffled].argsort(stable=True)][self._is_top]
+        return held[self._is_requested]
 
     def _dealt(self, turn: int, round_: int) -> int:
         """Return the last round in which this turn was dealt."""
@@ -184,9 +180,8 @@ class Partition:
                 f"{count} examples are too few for {plan.parts} parts",
                 "create the swarm with fewer parts",
             )
-        labels = torch.zeros_like(order) if labels is None else labels
-        labels = labels[self._rest]
-        self._kinds = _renumber(labels)
+        labels = torch.zeros_like(self._rest) if labels is None else labels[self._rest]
+        self._kinds = _renumber(labels) if labels.any() else labels
         self._part = initial_parts(labels, plan)
         sizes = self._part[self._part != UNASSIGNED].bincount(minlength=plan.parts)
         held_out = (VALIDATION_SHARE * sizes.double()).round().long().clamp(min=1)
@@ -351,7 +346,7 @@ class GroupedPartition:
         self._sizes = groups.bincount()
         self._begins = self._sizes.cumsum(0) - self._sizes
         count = len(self._sizes)
-        plan = replace(plan, pool=ceil(plan.pool * count / len(groups)))
+        plan = replace(plan, pool=math.ceil(plan.pool * count / len(groups)))
         kinds = None if labels is None else labels[self._order[self._begins]]
         self._partition = Partition(count, plan, slot, kinds)
         self.balance = self._partition.balance
@@ -361,7 +356,7 @@ class GroupedPartition:
     def training(self, round_: int = 0) -> Tensor:
         """Return the training indices. Some repeat if groups are uneven, to keep the count constant."""
         members = self._members(self._partition.training(round_))
-        return members.repeat(ceil(self._count / len(members)))[: self._count]
+        return members.repeat(math.ceil(self._count / len(members)))[: self._count]
 
     def _members(self, groups: Tensor) -> Tensor:
         """Return the examples of these groups, shuffled so that any prefix covers many groups."""
