@@ -25,7 +25,6 @@ TRIAL_S = 0.1
 GAIN = 0.9
 """More threads must cut the step time to this share, since the user needs the CPU too (guess)."""
 
-
 WARM_UP = 3
 """Warm-up runs before capture. Torch requires them on a separate stream."""
 
@@ -131,8 +130,9 @@ def set_fastest_threads(step: Callable[[], object], threads_max: int) -> None:
     Small models can be much slower on several threads: a small MLP took 68 times longer on two threads than
     on one when both cores were busy (measured).
     """
-    best, best_s = 1, inf
-    count = 1
+    if threads_max == 1:
+        return torch.set_num_threads(1)
+    best, best_s, count = 1, inf, 1
     while count <= threads_max:
         torch.set_num_threads(count)
         seconds = best_step_time(step)

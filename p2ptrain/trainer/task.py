@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, fields, is_dataclass, replace
-from functools import lru_cache
+from functools import cache, lru_cache
 from importlib.metadata import EntryPoint, entry_points
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -167,7 +167,7 @@ def find(reference: str, manifest_format: int = 2) -> Task:
     try:
         if ":" in reference:
             found = pkgutil.resolve_name(reference)
-        elif reference in _built_in() and (reference not in FILE_TASKS or is_file_task(reference)):
+        elif _is_built_in(reference):
             module = importlib.import_module(f"p2ptrain.tasks.{reference}")
             found = getattr(module, f"task_of_format_{manifest_format}", module.task)
         else:
@@ -191,9 +191,14 @@ def refuse_attached(reference: str) -> None:
         )
 
 
+@cache
 def _built_in() -> list[str]:
     package = importlib.import_module("p2ptrain.tasks")
     return [module.name for module in pkgutil.iter_modules(package.__path__) if not module.ispkg]
+
+
+def _is_built_in(reference: str) -> bool:
+    return reference in _built_in() and (reference not in FILE_TASKS or is_file_task(reference))
 
 
 def _installed() -> dict[str, EntryPoint]:
@@ -220,8 +225,8 @@ class TaskPackage(Struct, frozen=True):
 
 def package_of(reference: str) -> TaskPackage:
     """Find the package of a task that has already been loaded."""
-    entry = _installed().get(reference)
-    name = reference if ":" in reference else entry.value if entry else "p2ptrain"
+    is_installed = ":" not in reference and not _is_built_in(reference)
+    name = _installed()[reference].value if is_installed else reference if ":" in reference else "p2ptrain"
     top = name.partition(":")[0].partition(".")[0]
     module = sys.modules.get(top)
     folders = [Path(folder) for folder in getattr(module, "__path__", ())]

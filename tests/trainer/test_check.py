@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, make_dataclass, replace
+from importlib.metadata import EntryPoint
 from types import ModuleType
 from typing import Any
 
@@ -17,7 +18,7 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.trainer import check as checks
 from p2ptrain.trainer.check import CheckReport, check, training
-from p2ptrain.trainer.task import Task
+from p2ptrain.trainer.task import Task, package_of
 from tests.trainer.conftest import Config, data, plain
 
 
@@ -463,6 +464,14 @@ def test_unknown_tasks_and_settings_are_reported(module: ModuleType) -> None:
     ((part, message),) = findings(run_check(module, VALID, with_of_layer=3))
     assert part == "config"
     assert "no setting `with_of_layer`" in message
+
+
+def test_an_installed_task_does_not_replace_the_package_of_a_built_in_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    installed = [EntryPoint(name, "broken:task", "p2ptrain.tasks") for name in ("digits", "text")]
+    monkeypatch.setattr("p2ptrain.trainer.task.entry_points", lambda group: installed)
+    assert [package_of(one.name).name for one in installed] == ["p2ptrain", "broken"]
 
 
 def test_a_missing_device_is_not_a_task_fault() -> None:

@@ -171,14 +171,17 @@ def test_divergence_does_not_raise(engine):
     assert math.isfinite(one.perform(Train(20)).loss)
 
 
-def test_choosing_threads_leaves_no_trace(engine):
+def test_choosing_threads_leaves_no_trace(engine, monkeypatch):
+    chosen = []
     one, other = engine(), engine()
     for each in (one, other):
         each.perform(Train(5))
+    monkeypatch.setattr(torch, "get_num_threads", lambda: 2)
+    monkeypatch.setattr(torch, "set_num_threads", chosen.append)
     one.choose_threads()
     for each in (one, other):
         each.perform(Train(5))
-    assert torch.get_num_threads() == 1
+    assert chosen[:2] == [1, 2]
     assert torch.equal(weights(one), weights(other))
 
 

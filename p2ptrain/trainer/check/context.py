@@ -59,9 +59,9 @@ class CheckContext:
         size: int = getattr(self.cfg, "batch_size", BATCH_SIZE)
         return min(size, len(self.splits.training))
 
-    def setup(self, **changes: Any) -> Setup:
-        defaults = {"task": self.reference, "task_config": self.settings, "device": str(self.device)}
-        return Setup(**(defaults | changes))
+    @property
+    def setup(self) -> Setup:
+        return Setup(task=self.reference, task_config=self.settings, device=str(self.device), costs=False)
 
     def build(self, seed: int) -> nn.Module:
         """Build the model, initialised from `seed`."""

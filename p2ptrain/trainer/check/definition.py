@@ -138,7 +138,7 @@ def check_size(ctx: CheckContext) -> str:
 
 def check_partition(ctx: CheckContext) -> str:
     with checked_code("the data cannot be partitioned"):
-        ctx.splits = split(ctx.task, ctx.cfg, ctx.device, ctx.setup())
+        ctx.splits = split(ctx.task, ctx.cfg, ctx.device, ctx.setup)
     training, validation = ctx.splits.training, ctx.splits.validation
     return f"alone, a peer trains on {len(training):,} and validates on {len(validation):,}"
 

@@ -300,7 +300,7 @@ class TrialPeer:
         self.blobs = MemoryBlobs()
         self.checkpoints = checkpoints or MemoryCheckpoints()
         with checked_code("the trainer cannot be built"):
-            self.engine = Engine(ctx.setup(codec="f32"), self.blobs, self.checkpoints)
+            self.engine = Engine(ctx.setup, self.blobs, self.checkpoints)
 
     def do(self, effect: TrainerEffect) -> Any:
         with checked_code("training fails"):
