@@ -18,6 +18,7 @@ from p2ptrain.trainer.learner import parts_of_task
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.seeds import derive_seed
 from p2ptrain.trainer.task import find
+from p2ptrain.trainer.weights import codecs
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 
 
@@ -41,6 +42,16 @@ def step_optimizer(engine):
     with register_optimizer_step_post_hook(lambda optimizer, *_: seen.append(optimizer)):
         engine.perform(Train(1))
     return seen[-1]
+
+
+def error_bound(codec, vector):
+    """Return each value's maximum round-trip error."""
+    sizes = vector.abs()
+    if codec.name in ("f32", "bf16"):
+        return sizes * 2.0**-8 + 2.0**-133 if codec.name == "bf16" else torch.zeros_like(sizes)
+    blocks = sizes.split(codecs.BLOCK if codec.name == "int8" else codecs.CHUNK)
+    peaks = torch.cat([block.max().expand_as(block) for block in blocks])
+    return (peaks / 127).clamp_min(codecs.SCALE_MIN) * 0.5001 if codec.name == "int8" else peaks
 
 
 def fake_compile(net):

@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from p2ptrain.protocol.errors import ManifestError, WeightsError
 from p2ptrain.trainer.weights import codecs
 from p2ptrain.trainer.weights.codecs import CHUNK, CODECS, find, size
+from tests.trainer.helpers import error_bound
 
 LIMITS = {"f32": 3.4e38, "bf16": 3.38e38, "int8": 1.6e38, "topk": 3.4e38, "topk3": 3.4e38, "topk10": 3.4e38}
 SPARSE = [name for name, codec in CODECS.items() if not codec.whole]
@@ -15,9 +16,8 @@ SPARSE = [name for name, codec in CODECS.items() if not codec.whole]
 every_codec = pytest.mark.parametrize("codec", CODECS.values(), ids=list(CODECS))
 every_sparse_codec = pytest.mark.parametrize("codec", [find(name) for name in SPARSE], ids=SPARSE)
 
-counts = st.one_of(
-    st.integers(1, 50), st.sampled_from([1023, 1024, 1025, 2048, 4095, 4096, 4097, 9000, 64 * 4096 + 1])
-)
+counts = st.one_of(st.integers(1, 50), st.sampled_from([1023, 1024, 1025, 2048, 4095, 4096, 4097, 9000]))
+LARGE = 64 * 4096 + 1
 spreads = st.sampled_from([0.0, 1e-45, 1e-40, 1e-3, 1.0, 1e30, 3e37])
 outliers = st.lists(
     st.tuples(st.integers(0, 10**6), st.floats(allow_nan=False, allow_infinity=False, width=32)), max_size=5
@@ -35,6 +35,7 @@ def vector_of(count, spread, outliers, seed):
 @settings(max_examples=30)
 @given(counts, spreads, outliers, st.integers(0, 2**32))
 @example(1, 0.0, [], 0)
+@example(LARGE, 1.0, [(5, 1e30)], 0)
 @example(4096, 1e-3, [(5, 1e30), (2000, -1e30)], 0)
 @example(1024, 0.0, [(5, 1e-45)], 0)
 def test_finite_values_round_trip_within_the_bound(codec, count, spread, outliers, seed):
@@ -46,7 +47,7 @@ def test_finite_values_round_trip_within_the_bound(codec, count, spread, outlier
     back = codec.decode(data, count)
     assert (back.shape, back.dtype) == ((count,), torch.float32)
     assert bool(torch.isfinite(back).all())
-    exact, bound = vector.double(), codec.bound(vector).double()
+    exact, bound = vector.double(), error_bound(codec, vector).double()
     assert bool(((back.double() - exact).abs() <= bound).all())
     assert torch.equal(vector, before)
     assert torch.equal(codec.encode(vector), data)
@@ -165,6 +166,7 @@ def test_top_k_keeps_signs_and_approximate_magnitudes(codec):
 @every_sparse_codec
 @settings(max_examples=15)
 @given(counts, spreads, outliers, st.integers(0, 2**32))
+@example(LARGE, 1.0, [], 0)
 def test_the_residual_is_smaller_than_the_input(codec, count, spread, outliers, seed):
     """Error feedback stays bounded: a chunk of n values sends at least 1/n of its squared norm."""
     vector = vector_of(count, spread, outliers, seed)

@@ -15,6 +15,7 @@ from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.blobs import BlobMissingError
 from p2ptrain.trainer.weights.codecs import CODECS
 from p2ptrain.trainer.weights.vector import Vector
+from tests.trainer.helpers import error_bound
 
 WHOLE = [name for name, codec in CODECS.items() if codec.whole]
 BASE = BlobId(Ref("5" * 64))
@@ -36,7 +37,7 @@ def test_weights_round_trip(vector, codec):
     assert len(data) == packing.blob_bytes(vector.spec, codec)
     back = packing.decode(data, vector.spec, codec)
     trained = vector.flat[: vector.spec.trainable]
-    bound = CODECS[codec].bound(trained)
+    bound = error_bound(CODECS[codec], trained)
     assert ((back[: len(trained)] - trained).abs() <= bound).all()
     assert torch.equal(back[len(trained) :], vector.flat[len(trained) :])
 
@@ -81,7 +82,7 @@ def test_a_delta_round_trips_as_weights(vector, codec):
     back = packing.decode(data, spec, "f32", find={BASE: base.vector}.__getitem__)
     difference = (moved - base.vector)[: spec.trainable]
     error = (back - moved)[: spec.trainable].abs()
-    assert (error <= CODECS[codec].bound(difference) + 1e-6).all()
+    assert (error <= error_bound(CODECS[codec], difference) + 1e-6).all()
     assert torch.equal(back[spec.trainable :], moved[spec.trainable :])
     assert torch.equal(base.vector, vector.flat)
 

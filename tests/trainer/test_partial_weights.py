@@ -16,7 +16,7 @@ from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights import vector as pieces
 from p2ptrain.trainer.weights.codecs import CODECS
 from p2ptrain.trainer.weights.vector import Vector
-from tests.trainer.helpers import weights
+from tests.trainer.helpers import error_bound, weights
 
 A = Slot(Ref("a"))
 BASE = BlobId(Ref("5" * 64))
@@ -69,7 +69,7 @@ def test_partial_weights_round_trip(vector, codec, is_delta):
         if trained.any():
             sent = (vector.flat - outside)[trained]
             error = (back - vector.flat)[trained].abs()
-            assert (error <= encoding.bound(sent.contiguous()) + 1e-6).all()
+            assert (error <= error_bound(encoding, sent) + 1e-6).all()
 
 
 def test_partial_weights_in_f32_round_trip_exactly_and_are_small(vector):

@@ -16,12 +16,6 @@ from torch.nn.functional import pad
 from p2ptrain.protocol.errors import ManifestError, WeightsError
 from p2ptrain.protocol.manifest import AUTO
 
-PRECISION = 2.0**-8
-"""The largest relative error of a normal bf16 value."""
-
-TINIEST = 2.0**-133
-"""The smallest positive bf16 value."""
-
 BLOCK = 1024
 """Values that share an int8 scale. This confines the damage of an outlier, for 0.4 % more bytes."""
 
@@ -37,14 +31,8 @@ threads, which would synchronise after each operation, taking 20 ms on a busy co
 ROUNDING = 1.5 * 2.0**23
 """Adding and subtracting this rounds to an integer. `round` would use several threads."""
 
-SLACK = 1e-4
-"""Floating-point error adds at most this fraction of a step to the quantisation error."""
-
 CHUNK = 4096
 """Top-k selects within chunks of this size, so an index takes 12 bits."""
-
-TINY = torch.finfo(torch.float32).tiny
-"""Division by anything smaller is inexact."""
 
 NEGATIVE, LARGE = 2, 1
 """The two bits of a top-k value."""
@@ -90,9 +78,6 @@ class Codec(Protocol):
             WeightsError: the data is invalid.
         """
 
-    def bound(self, vector: Tensor) -> Tensor:
-        """Return each value's maximum round-trip error."""
-
 
 def size(codec: Codec, count: int) -> int:
     """Return the encoded size of `count` values in bytes."""
@@ -110,53 +95,26 @@ def check(fits: Tensor) -> None:
         raise WeightsError("weights that are not finite, or out of range")
 
 
-class BF16:
-    """2 bytes per value, with 8 bits of precision and a range up to 3.39e38."""
+class Floats:
+    """Plain floats. f32 is exact and zero-copy; bf16 has 8 bits of precision and a range up to 3.39e38."""
 
-    name = "bf16"
     whole = True
-    tag = "BF16"
-    width = 2
+
+    def __init__(self, name: str, dtype: torch.dtype) -> None:
+        self.name, self.tag, self.width, self._dtype = name, name.upper(), dtype.itemsize, dtype
 
     def parts(self, count: int) -> tuple[CodecSection, ...]:
         return ()
 
     def encode(self, vector: Tensor) -> Tensor:
-        rounded = vector.to(torch.bfloat16)
+        rounded = vector.to(self._dtype)
         check_finite(rounded)
         return rounded.view(torch.uint8)
 
     def decode(self, data: Tensor, count: int) -> Tensor:
-        vector = data.view(torch.bfloat16).float()
+        vector = data.view(self._dtype).float()
         check_finite(vector)
         return vector
-
-    def bound(self, vector: Tensor) -> Tensor:
-        return vector.abs() * PRECISION + TINIEST
-
-
-class F32:
-    """4 bytes per value, exact and zero-copy."""
-
-    name = "f32"
-    whole = True
-    tag = "F32"
-    width = 4
-
-    def parts(self, count: int) -> tuple[CodecSection, ...]:
-        return ()
-
-    def encode(self, vector: Tensor) -> Tensor:
-        check_finite(vector)
-        return vector.view(torch.uint8)
-
-    def decode(self, data: Tensor, count: int) -> Tensor:
-        vector = data.view(torch.float32)
-        check_finite(vector)
-        return vector
-
-    def bound(self, vector: Tensor) -> Tensor:
-        return torch.zeros_like(vector)
 
 
 class Int8:
@@ -192,14 +150,6 @@ class Int8:
             group = vector[span].view(-1, width)
             group.copy_(steps[span].view(-1, width)).mul_(scales[blocks].unsqueeze(1))
         return vector
-
-    def bound(self, vector: Tensor) -> Tensor:
-        bound = torch.empty_like(vector)
-        for span, _, width in _groups(len(vector), vector.device):
-            group = vector[span].view(-1, width)
-            scale = group.abs().amax(1, keepdim=True).div_(STEPS).clamp_min_(SCALE_MIN)
-            bound[span].view(-1, width).copy_(scale * (0.5 + SLACK))
-        return bound
 
 
 def _cut(data: Tensor, count: int) -> tuple[Tensor, Tensor]:
@@ -267,11 +217,6 @@ class TopK:
             _scatter(*sketch)
         return vector
 
-    def bound(self, vector: Tensor) -> Tensor:
-        return torch.cat(
-            [some.abs().amax(1, keepdim=True).expand_as(some).flatten() for some in _chunks(vector)]
-        )
-
     def _kept(self, width: int) -> int:
         return -(-width * self._percent // 100)
 
@@ -288,7 +233,7 @@ def _sketch(chunks: Tensor, kept: int) -> tuple[Tensor, Tensor, Tensor]:
     at_once = AT_ONCE // CHUNK if chunks.device.type == "cpu" else len(chunks)
     indices = torch.cat([_largest(some.abs(), kept) for some in torch.split(chunks, at_once)]).sort(1).values
     selected = chunks.gather(1, indices)
-    peak = selected.abs().amax(1, keepdim=True).clamp_min_(TINY)
+    peak = selected.abs().amax(1, keepdim=True).clamp_min_(SCALE_MIN)
     sizes = selected.abs() / peak
     threshold = sizes.mean(1, keepdim=True)
     for _ in range(2):  # the threshold barely moves in the second pass
@@ -366,7 +311,10 @@ def unpack_values(data: Tensor, count: int) -> Tensor:
 TOP = (TopK("topk", 1), TopK("topk3", 3), TopK("topk10", 10))
 """1 % matches the accuracy of f32 on IID data; 3 and 10 % are for skewed data."""
 
-CODECS: dict[str, Codec] = {codec.name: codec for codec in (F32(), BF16(), Int8(), *TOP)}
+CODECS: dict[str, Codec] = {
+    codec.name: codec
+    for codec in (Floats("f32", torch.float32), Floats("bf16", torch.bfloat16), Int8(), *TOP)
+}
 
 
 def find(name: str) -> Codec:

@@ -112,8 +112,7 @@ def header(spec: VectorSpec, codec: str, base: BlobId | None = None, ranges: Ran
 
 def blob_bytes(spec: VectorSpec, codec: str, base: BlobId | None = None, ranges: Ranges = ()) -> int:
     """Return the size of every blob of this model."""
-    trained, fixed = map(count_values, _split(spec, ranges))
-    return len(header(spec, codec, base, ranges)) + 4 * fixed + _trained_bytes(codecs.find(codec), trained)
+    return len(header(spec, codec, base, ranges)) + _body_bytes(spec, codecs.find(codec), ranges)
 
 
 def encode(
@@ -191,7 +190,7 @@ def decode(
     if (find is None and base is not None) or (base is None and not expects):
         raise WeightsError(f"unexpected {'delta' if base else 'weights'} with the codec `{kind.codec}`")
     expected = header(spec, *kind)
-    size_bytes = blob_bytes(spec, *kind)
+    size_bytes = len(expected) + _body_bytes(spec, encoding, kind.ranges)
     if len(data) != size_bytes:
         raise WeightsError(f"weights of {len(data)} bytes instead of {size_bytes}")
     if bytes(data[: len(expected)]) != expected:
@@ -257,8 +256,9 @@ def _split(spec: VectorSpec, ranges: Ranges) -> tuple[Ranges, Ranges]:
     return clip_ranges(ranges, 0, spec.trainable), clip_ranges(ranges, spec.trainable, spec.count)
 
 
-def _trained_bytes(codec: Codec, count: int) -> int:
-    return codecs.size(codec, count) if count else 0
+def _body_bytes(spec: VectorSpec, codec: Codec, ranges: Ranges) -> int:
+    trained, fixed = map(count_values, _split(spec, ranges))
+    return 4 * fixed + (codecs.size(codec, trained) if trained else 0)
 
 
 def _tensors(spec: VectorSpec, codec: Codec) -> Iterator[_HeaderEntry]:

@@ -195,7 +195,7 @@ def transfer_file(
             return messages.Transferred(command.tag, len(engine.names))
         if isinstance(command, messages.ExportValues):
             values = engine.weights.numbers(command.ref, command.ranges).cpu().contiguous()
-            if not math.isfinite(float(values.double().square().sum())):
+            if not math.isfinite(packing.norm(values)):
                 raise WeightsError("the weights are not finite")
             Path(command.path).write_bytes(values.numpy().data.cast("B"))
         else:
