@@ -49,7 +49,7 @@ def main() -> None:
     torch.set_num_threads(1)
     write = sys.stdout.write
     write(f"{'model':12} pixels classes{'parameters':>13}{'blob MB':>9}{'build s':>9}{'step s':>8}\n")
-    for name in (name for name in models.MODELS if name != "gpt"):
+    for name in models.MODELS:
         for size, classes in (CIFAR, TINY, imagenet(name)):
             seen = step(name, size, classes)
             assert seen.gradient > 0, name

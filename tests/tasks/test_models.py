@@ -9,7 +9,7 @@ from torch.nn.functional import cross_entropy
 from p2ptrain.protocol.errors import ConfigError, ManifestError
 from p2ptrain.protocol.limits import BLOB_BYTES_MAX
 from p2ptrain.tasks import models
-from p2ptrain.tasks.models.gpt import generate, gpt
+from p2ptrain.tasks.models.gpt import Gpt, generate
 from p2ptrain.trainer.weights.packing import blob_bytes, header
 from p2ptrain.trainer.weights.vector import Vector
 from tests.tasks.sizes import CIFAR, imagenet, step
@@ -37,6 +37,16 @@ def zoo(request):
         pytest.importorskip("pytorchcv", reason="the extra `zoo` is not installed")
 
 
+def hollow(name, size, classes):
+    """Build a large model for checking shapes: it is not initialised, and its features get empty batches."""
+    with torch.device("meta"):
+        net = models.build(name, in_channels=1, size=size, classes=classes)
+    features = net[0] if isinstance(net, torch.nn.Sequential) else net.features
+    features.register_forward_pre_hook(lambda _, images: images[0][:0])
+    features.register_forward_hook(lambda _, __, maps: maps.new_zeros(1, *maps.shape[1:]))
+    return net.to_empty(device="cpu").eval()
+
+
 @pytest.mark.parametrize("name", COUNTS)
 def test_a_model_has_the_published_number_of_parameters_and_fits_into_a_blob(name):
     for (size, classes), expected in zip((CIFAR, imagenet(name)), COUNTS[name], strict=True):
@@ -48,12 +58,12 @@ def test_a_model_has_the_published_number_of_parameters_and_fits_into_a_blob(nam
         assert blob_bytes(spec, "f32") < BLOB_BYTES_MAX / 16
 
 
-DEEPER_VARIANTS = ("vgg19", "resnet152")
+LARGEST = ("vgg19", "resnet152", "inceptionv4")
 
 
 @pytest.mark.parametrize(
     "name",
-    [pytest.param(name, marks=pytest.mark.thorough) if name in DEEPER_VARIANTS else name for name in COUNTS],
+    [pytest.param(name, marks=pytest.mark.thorough) if name in LARGEST else name for name in COUNTS],
 )
 def test_a_model_takes_a_step_at_cifar_size(name, monkeypatch):
     if name.startswith("vgg"):  # the small variant discards this classifier of 120 million parameters
@@ -73,31 +83,30 @@ def test_small_models_accept_any_image_size(name, channels, size):
 
 @pytest.mark.parametrize(("name", "side"), [("resnet50", 4), ("inceptionv4", 3), ("mobilenetv3", 4)])
 def test_small_images_are_downsampled_less(name, side):
-    with torch.device("meta"):
-        net = models.build(name, in_channels=3, size=32, classes=10)
-        seen = []
-        net.features.final_pool.register_forward_hook(lambda _, inputs, out: seen.append(inputs[0].shape))
-        net(torch.empty(1, 3, 32, 32))
+    net, seen = hollow(name, 32, 10), []
+    net.features.final_pool.register_forward_hook(lambda _, inputs, out: seen.append(inputs[0].shape))
+    net(torch.empty(1, 1, 32, 32))
     assert seen[0][2:] == (side, side)
 
 
 @pytest.mark.parametrize("name", ["mobilenetv3", "resnet50"])
 def test_large_models_accept_other_image_sizes(name):
-    net = models.build(name, in_channels=1, size=96, classes=7).eval()
-    with torch.no_grad():
-        assert net(torch.randn(1, 1, 96, 96)).shape == (1, 7)
+    assert hollow(name, 96, 7)(torch.randn(1, 1, 96, 96)).shape == (1, 7)
 
 
 @pytest.mark.parametrize("name", ["cnn2", "cnn3", "mlp", "resnet20", "vgg16", "inceptionv4", "mobilenetv3"])
 def test_the_minimum_image_size_is_enforced(name):
     least = models.PIXELS_MIN.get(name, 1)
-    with torch.device("meta"):
-        for size in (least, 74, 75) if name == "inceptionv4" else (least,):
-            net = models.build(name, in_channels=1, size=size, classes=2).eval()
-            assert net(torch.empty(1, 1, size, size)).shape == (1, 2)
-        if least > 1:
-            with pytest.raises(ManifestError, match=f"{least} pixels"):
-                models.build(name, in_channels=1, size=least - 1, classes=2)
+    for size in (least, 74, 75) if name == "inceptionv4" else (least,):
+        net = (
+            hollow(name, size, 2) if name in ZOO else models.build(name, in_channels=1, size=size, classes=2)
+        )
+        assert net.eval()(torch.zeros(1, 1, size, size)).shape == (1, 2)
+    if least > 1:
+        with pytest.raises(RuntimeError, match=r"too small|greater than"):
+            (hollow(name, least, 2) if name in ZOO else net)(torch.zeros(1, 1, least - 1, least - 1))
+        with pytest.raises(ManifestError, match=f"{least} pixels"):
+            models.build(name, in_channels=1, size=least - 1, classes=2)
 
 
 def test_unknown_models_and_settings_are_reported():
@@ -106,7 +115,9 @@ def test_unknown_models_and_settings_are_reported():
     with pytest.raises(ManifestError, match=r"`heads`\n.*width, dropout"):
         models.build("cnn3", in_channels=3, size=32, classes=10, heads=2)
     with pytest.raises(ManifestError, match="3 heads"):
-        models.build("gpt", in_channels=1, size=32, classes=10, heads=3)
+        Gpt(32, 10, width=128, layers=1, heads=3, dropout=0.0)
+    with pytest.raises(ManifestError, match="no model `gpt`"):  # it cannot read images
+        models.build("gpt", in_channels=3, size=32, classes=10)
 
 
 def test_a_missing_extra_is_reported(monkeypatch):
@@ -117,7 +128,7 @@ def test_a_missing_extra_is_reported(monkeypatch):
 
 def test_the_gpt_is_causal_and_ties_its_embeddings():
     torch.manual_seed(0)
-    net = gpt(size=8, classes=11, width=16, layers=2, heads=2)
+    net = Gpt(8, 11, width=16, layers=2, heads=2, dropout=0.0)
     net.eval()
     tokens = torch.randint(11, (1, 8))
     later = tokens.clone()
@@ -132,7 +143,7 @@ def test_the_gpt_is_causal_and_ties_its_embeddings():
 
 def test_the_gpt_learns_and_generates_a_sequence():
     torch.manual_seed(0)
-    net = gpt(size=12, classes=5, width=16, layers=1, heads=2)
+    net = Gpt(12, 5, width=16, layers=1, heads=2, dropout=0.0)
     song = torch.tensor([0, 1, 2, 3, 4] * 5)
     optimizer = torch.optim.Adam(net.parameters(), lr=1e-2)
     for _ in range(150):

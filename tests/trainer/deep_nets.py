@@ -12,7 +12,7 @@ from typing import Any
 from torch import nn
 
 from p2ptrain.tasks import mnist
-from p2ptrain.tasks.models.images import perceptron
+from p2ptrain.tasks.models import perceptron
 from p2ptrain.trainer.task import Task
 
 

@@ -6,6 +6,7 @@ from torch import Tensor, nn
 from torch.nn.functional import dropout
 
 from p2ptrain.tasks import models
+from p2ptrain.tasks.models.gpt import Gpt
 from p2ptrain.trainer.layers import LayerChain, ModelProxy, model_input
 from p2ptrain.trainer.task import find
 from p2ptrain.trainer.weights.vector import Vector
@@ -27,24 +28,19 @@ COUNTS = {
 }
 """Layers per model. `resnet152` is omitted: it is slow, and built like `resnet50`."""
 
-SMALL = ("gpt", "resnet50", "inceptionv4", "mobilenetv3")
-"""Inputs of 16 tokens or pixels a side; others have 32."""
-
-SETTINGS = {"mlp": {"layers": 2, "dropout": 0.2}, "gpt": {"layers": 2, "width": 32, "dropout": 0.2}}
+SMALL = ("resnet50", "inceptionv4", "mobilenetv3")
+"""Inputs of 16 pixels a side; others have 32."""
 
 
 def built(name):
     torch.manual_seed(0)
-    is_text = name == "gpt"
-    size = 16 if name in SMALL else 32
-    net = models.build(
-        name,
-        in_channels=1 if is_text else 3,
-        size=size,
-        classes=20 if is_text else 10,
-        **SETTINGS.get(name, {}),
+    if name == "gpt":
+        return *cut(Gpt(16, 20, width=32, layers=2, heads=4, dropout=0.2), TOKENS), TOKENS
+    size, settings = 16 if name in SMALL else 32, {"layers": 2, "dropout": 0.2} if name == "mlp" else {}
+    net, net_input = (
+        models.build(name, in_channels=3, size=size, classes=10, **settings),
+        IMAGES[..., :size, :size],
     )
-    net_input = TOKENS if is_text else IMAGES[..., :size, :size]
     return *cut(net, net_input), net_input
 
 
@@ -96,7 +92,7 @@ def test_the_layers_equal_the_model(name):
 
 
 def test_every_built_in_model_is_here():
-    assert {*COUNTS, "resnet152"} == set(models.MODELS)
+    assert {*COUNTS, "resnet152"} == {*models.MODELS, "gpt"}
 
 
 @pytest.mark.parametrize("name", ["digits", "fashion", "shakespeare", "census"])
@@ -119,7 +115,7 @@ def test_model_inputs_of_built_in_tasks(name):
 
 def test_an_untied_gpt_can_be_split():
     torch.manual_seed(0)
-    made = models.build("gpt", in_channels=1, size=16, classes=20, layers=3, width=16, heads=2, tied=False)
+    made = Gpt(16, 20, width=16, layers=3, heads=2, dropout=0.0, tied=False)
     net, vector, chain = cut(made, TOKENS)
     assert len(chain) == 8, "tokens, two halves of each block, scores"
     assert chain.notice == ""

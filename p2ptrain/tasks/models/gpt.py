@@ -19,26 +19,11 @@ INIT_STD = 0.02
 HEAD_WIDTH, THETA, EPSILON = 64, 10_000.0, 1e-5
 
 
-def gpt(
-    *,
-    in_channels: int = 1,
-    size: int,
-    classes: int,
-    width: int = 128,
-    layers: int = 4,
-    heads: int = 4,
-    dropout: float = 0.0,
-    tied: bool = True,
-) -> nn.Module:
-    """Build a `Gpt` with a context of `size` tokens and a vocabulary of `classes`.
+class Gpt(nn.Module):
+    """Maps int64 tokens (examples, at most `context`) to next-token logits (examples, tokens, classes).
 
     `tied` shares the input and output embeddings (Press 2017). Only an untied model can be split into layers.
     """
-    return Gpt(size, classes, width, layers, heads, dropout, tied)
-
-
-class Gpt(nn.Module):
-    """Maps int64 tokens (examples, at most `context`) to next-token logits (examples, tokens, classes)."""
 
     def __init__(
         self,
