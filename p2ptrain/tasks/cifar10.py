@@ -2,12 +2,7 @@
 
 from torch.utils.data import TensorDataset
 
-from p2ptrain.tasks.classification import (
-    ImageSpec,
-    PhotoConfig,
-    first_examples,
-    image_task,
-)
+from p2ptrain.tasks.classification import ImageSpec, PhotoConfig, first_examples, image_task
 from p2ptrain.tasks.loaders import cifar, files
 
 NAMES = ("airplane", "automobile", "bird", "cat", "deer", "dog", "frog", "horse", "ship", "truck")

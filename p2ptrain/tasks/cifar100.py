@@ -2,12 +2,7 @@
 
 from torch.utils.data import TensorDataset
 
-from p2ptrain.tasks.classification import (
-    ImageSpec,
-    PhotoConfig,
-    first_examples,
-    image_task,
-)
+from p2ptrain.tasks.classification import ImageSpec, PhotoConfig, first_examples, image_task
 from p2ptrain.tasks.loaders import cifar, files
 
 SPEC = ImageSpec(32, 100, lambda: cifar.class_names(files.find("cifar100")))

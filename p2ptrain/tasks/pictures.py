@@ -45,7 +45,6 @@ IMAGES_MIN = 8
 ImageIndex = list[tuple[Path, str, str]]
 """The file, class and split of each image."""
 
-
 VALIDATION_MAX, TEST_MAX = 256, 2048
 AREA_MIN = 0.35
 """A random crop covers at least this fraction of the image."""

@@ -38,13 +38,11 @@ from p2ptrain.tasks.own_files.corpus import (
 from p2ptrain.trainer import result, swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.libraries import check_installed, require
-from p2ptrain.trainer.sentences import TEXT_CHARS_MAX
 from p2ptrain.trainer.task import Task
 
 SHORT_BYTES = 5 * 10**6
 VALIDATION_BATCHES, TEST_BATCHES = 4, 16
 """These are small because evaluating an example costs a third as much as training on it."""
-
 
 F32_BYTES_MAX = 10**9
 """A larger base model keeps its stored dtype. A smaller one becomes float32, which is fast on CPUs."""
@@ -205,7 +203,7 @@ def text(cfg: Config) -> str:
     if cfg.model:
         return ""
     windows, tokenizer = data(cfg, "train"), read_tokenizer(_tokenizer_file(cfg))
-    count = min(len(windows), TEXT_CHARS_MAX // (BYTES_PER_TOKEN * cfg.context))
+    count = min(len(windows), result.TEXT_CHARS_MAX // (BYTES_PER_TOKEN * cfg.context))
     return "\n".join(tokenizer.decode(windows[index].tolist()) for index in range(count))
 
 

@@ -383,8 +383,11 @@ class Engine:
         return lambda: _or_failed(effect, write)
 
     def _checkpoint(self, effect: effects.Checkpoint) -> Job:
-        started, self._memory = self._clock(), effect.memory
-        facts, tensors, event = *self._state(effect.memory), self._side_stream.now()
+        started, trainer, self._memory = self._clock(), self._trainer, effect.memory
+        tensors, numbers = trainer.state()
+        tensors |= {f"{_SLOT}{name}": vector for name, vector in self.weights.refs.slots.items()}
+        facts = CheckpointInfo(self._fingerprint, trainer.step, trainer.lr_scale, effect.memory, numbers)
+        event = self._side_stream.now()
 
         def save() -> Outcome:
             with self._side_stream.after(event):
@@ -393,19 +396,6 @@ class Engine:
             return inputs.Saved(facts.step, self._clock() - started)
 
         return lambda: _or_failed(effect, save)
-
-    def _state(self, memory: bytes) -> tuple[CheckpointInfo, dict[str, Tensor]]:
-        trainer = self._trainer
-        tensors, numbers = trainer.state()
-        tensors |= {f"{_SLOT}{name}": vector for name, vector in self.weights.refs.slots.items()}
-        facts = CheckpointInfo(
-            fingerprint=self._fingerprint,
-            step=trainer.step,
-            lr_scale=trainer.lr_scale,
-            memory=memory,
-            numbers=numbers,
-        )
-        return facts, tensors
 
     def _resume(self) -> list[str]:
         state, notices = self._checkpoints.load(self._fingerprint)

@@ -11,9 +11,8 @@ from p2ptrain.protocol.inputs import Layer
 from p2ptrain.trainer import device
 from p2ptrain.trainer.data.loader import Selection, Splits, load, split, summary
 from p2ptrain.trainer.process.messages import SampleReply, Setup
-from p2ptrain.trainer.result import gallery_reply, sample
+from p2ptrain.trainer.result import gallery_reply, sample, whole_sentence
 from p2ptrain.trainer.seeds import Randomness
-from p2ptrain.trainer.sentences import whole_sentence
 from p2ptrain.trainer.task import find, user_code
 from p2ptrain.trainer.training.data_parallel import HelperProcesses
 from p2ptrain.trainer.training.micro_batches import limit_gpu_memory

@@ -17,7 +17,7 @@ from p2ptrain.strategy.pacing import TogetherView
 from p2ptrain.swarm.credit import OwnCredit
 from p2ptrain.swarm.report_store import ReportStore
 from p2ptrain.trainer.process.messages import SampleReply
-from p2ptrain.trainer.sentences import whole_sentence
+from p2ptrain.trainer.result import whole_sentence
 from tests.whole.loop import VirtualLoop
 
 

@@ -28,7 +28,6 @@ from p2ptrain.trainer.weights.evaluate import evaluating
 QUALITIES = (95, 80, 50, 10)
 """JPEG qualities to try. At the last, even noise fits into `IMAGE_BYTES_MAX`."""
 
-
 SHADES = " .:-=+*#%@"
 """From dark to bright, on a dark screen."""
 

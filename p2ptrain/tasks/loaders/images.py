@@ -64,7 +64,6 @@ PILLOW_ERRORS = (
 )
 """The errors that Pillow raises on damaged input."""
 
-
 FILES = {
     "train": ("train-images-idx3-ubyte.gz", "train-labels-idx1-ubyte.gz"),
     "test": ("t10k-images-idx3-ubyte.gz", "t10k-labels-idx1-ubyte.gz"),

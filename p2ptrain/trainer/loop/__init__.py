@@ -28,7 +28,7 @@ from p2ptrain.trainer.task import Task, user_code
 from p2ptrain.trainer.training import optimizer as optimizers
 from p2ptrain.trainer.training.optimizer import Number, TrainingState
 from p2ptrain.trainer.training.step_rules import Guidance, strip_prefix
-from p2ptrain.trainer.weights.evaluate import Evaluator, Score, accuracy_of, evaluating, score_of
+from p2ptrain.trainer.weights.evaluate import Evaluator, Score, evaluating, mean_and_error
 from p2ptrain.trainer.weights.vector import Vector, VectorSpec
 
 IGNORED = -100
@@ -294,7 +294,9 @@ class FunctionEvaluator:
             result = self._evaluate(self._net)
         loss, metrics = result if isinstance(result, tuple) else (result, {})
         losses = torch.as_tensor(loss).detach().reshape(-1).cpu().double()
-        return score_of(losses, torch.ones_like(losses), accuracy_of(metrics))
+        accuracy = torch.as_tensor(metrics.get("accuracy", math.nan)).detach().cpu().double().mean()
+        weights = torch.ones_like(losses)
+        return Score(*mean_and_error(losses, weights), float(accuracy), losses, weights)
 
 
 def parts_of_loop(loop: UserLoop, steps: UserLoopTrainer, setup: Setup) -> LearnerParts:

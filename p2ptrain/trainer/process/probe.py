@@ -4,12 +4,9 @@ It reads a JSON `ProbeRequest` from stdin and writes a `ProbeResult` line after 
 times out knows how far it got.
 """
 
-import contextlib
-import os
-import sys
 import warnings
 from collections.abc import Callable
-from typing import TYPE_CHECKING, BinaryIO
+from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
@@ -17,6 +14,7 @@ from msgspec.structs import replace
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.process.hardware import GpuInfo, ProbeRequest, ProbeResult, ProbeStage
+from p2ptrain.trainer.process.messages import take_pipes
 from p2ptrain.trainer.task import LINE_CHARS_MAX, find
 
 if TYPE_CHECKING:
@@ -86,15 +84,13 @@ def _task(found: ProbeResult, request: ProbeRequest, report: Callable[[ProbeResu
 
 def main() -> None:
     """Reply on the real stdout. Anything that tasks print goes to stderr."""
-    request = msgspec.json.decode(sys.stdin.buffer.read(), type=ProbeRequest)
-    with os.fdopen(os.dup(1), "wb") as out, contextlib.redirect_stdout(sys.stderr):
-        os.dup2(2, 1)
-        probe(request, lambda found: _write(out, found))
+    reading, writing = take_pipes()
 
+    def report(found: ProbeResult) -> None:
+        writing.write(msgspec.json.encode(found) + b"\n")
+        writing.flush()
 
-def _write(out: BinaryIO, found: ProbeResult) -> None:
-    out.write(msgspec.json.encode(found) + b"\n")
-    out.flush()
+    probe(msgspec.json.decode(reading.read(), type=ProbeRequest), report)
 
 
 if __name__ == "__main__":

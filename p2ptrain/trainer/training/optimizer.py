@@ -31,20 +31,18 @@ _WITH_MATRIX = (nn.Linear, nn.Conv1d, nn.Conv2d, nn.Conv3d)
 ADAMW_DECAY = 0.01
 """As in torch and Loshchilov 2019. Without decay, AdamW is Adam."""
 
-_ELEMENTWISE: frozenset[type[optim.Optimizer]] = frozenset(
-    {
-        optim.SGD,
-        optim.Adam,
-        optim.AdamW,
-        optim.NAdam,
-        optim.RAdam,
-        optim.Adamax,
-        optim.Adagrad,
-        optim.Adadelta,
-        optim.RMSprop,
-        optim.Rprop,
-    }
-)
+_ELEMENTWISE: set[type[optim.Optimizer]] = {
+    optim.SGD,
+    optim.Adam,
+    optim.AdamW,
+    optim.NAdam,
+    optim.RAdam,
+    optim.Adamax,
+    optim.Adagrad,
+    optim.Adadelta,
+    optim.RMSprop,
+    optim.Rprop,
+}
 """These treat each value independently, so several tensors can be passed as one."""
 
 Number = bool | int | float | None
@@ -109,27 +107,15 @@ def _without_gradients(step: Callable[..., Any]) -> Callable[..., Any]:
 
 def _from_recipe(recipe: Recipe, net: nn.Module) -> optim.Optimizer:
     """Build a recipe's optimiser, with torch's defaults for everything else."""
-    lr, decay, momentum = recipe.rate, recipe.weight_decay, recipe.momentum
-    trained = [parameter for parameter in net.parameters() if parameter.requires_grad]
-    match recipe.optimizer:
-        case "muon":
-            return Muon(muon_groups(net), lr=lr, weight_decay=decay or ADAMW_DECAY)
-        case "sgd":
-            return optim.SGD(trained, lr=lr, weight_decay=decay)
-        case "nesterov":
-            return optim.SGD(trained, lr=lr, momentum=momentum, nesterov=True, weight_decay=decay)
-        case "rmsprop":
-            return optim.RMSprop(trained, lr=lr, weight_decay=decay)
-        case "adam":
-            return optim.Adam(trained, lr=lr, weight_decay=decay)
-        case "adagrad":
-            return optim.Adagrad(trained, lr=lr, weight_decay=decay)
-        case "nadam":
-            return optim.NAdam(trained, lr=lr, weight_decay=decay)
-        case "adamw":
-            return optim.AdamW(trained, lr=lr, weight_decay=decay or ADAMW_DECAY)
-        case _:
-            return optim.SGD(trained, lr=lr, momentum=momentum, weight_decay=decay)
+    name = recipe.optimizer
+    decay = recipe.weight_decay or (ADAMW_DECAY if name in ("adamw", "muon") else 0.0)
+    settings: dict[str, Any] = {"lr": recipe.rate, "weight_decay": decay}
+    if name == "muon":
+        return Muon(muon_groups(net), **settings)
+    if name in ("momentum", "nesterov"):
+        settings |= {"momentum": recipe.momentum, "nesterov": name == "nesterov"}
+    kind = next((one for one in _ELEMENTWISE if one.__name__.lower() == name), optim.SGD)
+    return kind([parameter for parameter in net.parameters() if parameter.requires_grad], **settings)
 
 
 def rates(optimizer: optim.Optimizer) -> list[float | None]:

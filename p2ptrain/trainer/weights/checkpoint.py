@@ -31,7 +31,7 @@ UNFINISHED = ".tmp*"
 """Temporary files of safetensors, as large as a checkpoint, which a killed process leaves behind."""
 
 
-class CheckpointInfo(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class CheckpointInfo(Struct, frozen=True, forbid_unknown_fields=True):
     """A checkpoint's metadata. memory: the strategy's state. numbers: the optimiser's scalar state."""
 
     fingerprint: str

@@ -1,6 +1,6 @@
 """Evaluates a model's current weights: loss and accuracy with their standard errors."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import contextmanager
 from math import inf, nan, sqrt
 from typing import Any, NamedTuple
@@ -109,15 +109,6 @@ def _concatenate(batches: list[_Weighted], groups: Tensor | None) -> _Weighted:
     members = torch.unique(groups, return_inverse=True)[1]
     sizes = members.bincount().double()
     return members.bincount(values) / sizes, sizes
-
-
-def accuracy_of(metrics: Mapping[str, Any]) -> float:
-    """Return the mean accuracy, or NaN if there is none."""
-    return float(torch.as_tensor(metrics.get("accuracy", nan)).detach().cpu().double().mean())
-
-
-def score_of(losses: Tensor, weights: Tensor, accuracy: float) -> Score:
-    return Score(*mean_and_error(losses, weights), accuracy, losses, weights)
 
 
 def difference_error(one: Score, other: Score) -> float:
