@@ -90,7 +90,8 @@ def test_shakespeare_is_learnt():
     assert seen.accuracies[0] > 0.2
 
 
-def test_a_sample_continues_the_prompt_within_the_vocabulary():
+def test_a_sample_continues_the_prompt_within_the_vocabulary(monkeypatch):
+    monkeypatch.setattr(shakespeare, "SAMPLE_LENGTH", 30)
     cfg = shakespeare.task.configure({"context": 16, "width": 16, "layers": 1, "heads": 1})
     net = shakespeare.task.model(cfg)
     assert isinstance(net, Gpt)

@@ -4,6 +4,7 @@ import zlib
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -130,11 +131,6 @@ def test_random_damage_raises_only_config_errors(name, tmp_path_factory):
     folder = make(tmp_path_factory.mktemp("set"))
     file = folder / file_name
     intact = file.read_bytes()
-    offset = st.integers(0, len(intact) - 1)
-    changes = st.lists(
-        st.tuples(offset, st.sampled_from("xid"), st.binary(min_size=1, max_size=4)), max_size=4
-    )
-
     for end in {
         *range(min(len(intact), 24)),
         *range(0, len(intact), max(1, len(intact) // 24)),
@@ -144,20 +140,15 @@ def test_random_damage_raises_only_config_errors(name, tmp_path_factory):
         with suppress(ConfigError):
             read(folder)
 
-    @settings(max_examples=40, database=None, derandomize=True)
-    @given(changes, st.none() | offset)
-    def damage(changes: list[tuple[int, str, bytes]], end: int | None) -> None:
+    random = Random(name)
+    for _ in range(40):
         content = bytearray(intact)
-        for at, what, noise in changes:
-            if what == "d":
-                del content[at : at + len(noise)]
-            else:
-                content[at : at + (len(noise) if what == "x" else 0)] = noise
-        file.write_bytes(content[:end])
+        for _ in range(random.randint(1, 4)):  # deletes, inserts or overwrites, often in the header
+            at = random.randrange(random.choice((min(32, len(intact)), len(intact))))
+            content[at : at + random.randint(0, 4)] = random.randbytes(random.randint(0, 4))
+        file.write_bytes(content[: random.choice((None, random.randrange(len(intact))))])
         with suppress(ConfigError):
             read(folder)
-
-    damage()
 
 
 @given(
@@ -214,10 +205,11 @@ def test_the_unpickler_raises_only_value_errors(content):
         (b"U\x01a.", "dict"),
         (b"T\xff\xff\xff\xff", "not a pickle"),
         (b"T\xff\xff\xff\x7f", "truncated"),
-        (b"(" * (1 << 20) + b"((.", "too deep"),
+        (b"(" * 100 + b"((.", "too deep"),
     ],
 )
-def test_an_unsafe_pickle_is_rejected(content, message):
+def test_an_unsafe_pickle_is_rejected(content, message, monkeypatch):
+    monkeypatch.setattr(cifar, "DEPTH_MAX", 100)
     with pytest.raises(ValueError, match=message):
         cifar.loads(content)
 

@@ -14,7 +14,8 @@ import pytest
 import torch
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_leaves
+
+from p2ptrain.trainer.training.precision import tensors_in
 
 CPU = torch.device("cpu")
 CROSSING = {"copy_", "_to_copy", "_foreach_copy_", "set_"}
@@ -23,7 +24,8 @@ WAITING = {"_local_scalar_dense", "nonzero", "equal", "masked_select"}
 
 
 def tensors(*values):
-    return [one for one in tree_leaves(values) if isinstance(one, torch.Tensor) and not one.is_meta]
+    with torch._C.DisableTorchFunction():
+        return [one for one in tensors_in(values) if not one.is_meta]
 
 
 def storage(tensor):
@@ -32,7 +34,10 @@ def storage(tensor):
 
 
 def device_of(tensor):
-    return torch.device("meta") if tensor.is_meta else getattr(storage(tensor), "fake_device", CPU)
+    with torch._C.DisableTorchFunction():
+        return (
+            torch.device("meta") if tensor.is_meta else getattr(tensor.untyped_storage(), "fake_device", CPU)
+        )
 
 
 class Stream:

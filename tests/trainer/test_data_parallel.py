@@ -84,6 +84,7 @@ def test_two_devices_match_one_and_survive_a_killed_helper(build, helpers):
     assert losses(together, 50) == pytest.approx(losses(alone, 50), abs=1e-5)
     (helper,) = helpers
     helper.kill()
+    helper.wait()
     assert losses(together, 5) == pytest.approx(losses(alone, 5), abs=1e-5)
     (notice,) = together.notices[1:]
     assert notice.endswith("-9")
@@ -92,7 +93,7 @@ def test_two_devices_match_one_and_survive_a_killed_helper(build, helpers):
 
 @pytest.mark.skipif(not hasattr(signal, "SIGSTOP"), reason="this system cannot stop a process")
 def test_an_unresponsive_helper_is_dropped(build, helpers, monkeypatch):
-    monkeypatch.setattr(data_parallel, "STEP_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(data_parallel, "STEP_TIMEOUT_S", 4.0)  # it also limits the start
     together = build(TOGETHER, task_config={"batch_size": 1})
     together.perform(Train(3))  # the helper's share is empty
     (helper,) = helpers

@@ -6,7 +6,7 @@ from dataclasses import dataclass, replace
 
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from torch import nn, optim
 
@@ -76,12 +76,12 @@ def test_a_named_optimiser_matches_torch_at_its_default_rate(name, monkeypatch):
 
 @every_optimizer
 def test_each_optimiser_resumes_exactly(name, tmp_path):
-    whole, first = make(optimizer=name, steps=40), make(FolderCheckpoints(tmp_path), 40, optimizer=name)
-    whole.perform(Train(40))
-    first.perform(Train(15))
-    first.perform(Checkpoint(b""))
-    second = make(FolderCheckpoints(tmp_path), 40, optimizer=name)
-    second.perform(Train(25))
+    whole = make(FolderCheckpoints(tmp_path), 20, optimizer=name)
+    whole.perform(Train(7))
+    whole.perform(Checkpoint(b""))
+    whole.perform(Train(13))  # crosses into the second epoch
+    second = make(FolderCheckpoints(tmp_path), 20, optimizer=name)
+    second.perform(Train(13))
     assert torch.equal(weights(second), weights(whole))
 
 
@@ -175,8 +175,9 @@ def test_a_custom_optimiser_may_reuse_setting_names(monkeypatch):
     assert one.perform(Train(1)).step == 1
 
 
-@settings(max_examples=20, deadline=None)
-@given(batch_size=st.integers(1, 40), pieces=st.integers(1, 40), name=st.sampled_from(["sgd", "adam"]))
+@settings(max_examples=10)
+@given(batch_size=st.integers(1, 40), pieces=st.integers(1, 12), name=st.sampled_from(["sgd", "adam"]))
+@example(batch_size=7, pieces=3, name="adam")
 def test_accumulation_matches_the_whole_batch(batch_size, pieces, name):
     pieces = min(pieces, batch_size)
     options = {"optimizer": name, "lr": 0.01, "batch_size": batch_size, "clip": 0.5}

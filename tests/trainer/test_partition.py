@@ -166,8 +166,16 @@ def test_members_that_share_a_part_sample_independently():
     assert torch.equal(first.training(1), fifth.training(1))
 
 
-@pytest.mark.parametrize("formation", FORMATIONS)
-@pytest.mark.parametrize("balance", [0.0, 0.3, 0.8, 0.9, 1.0])
+@pytest.mark.parametrize(
+    ("balance", "formation"),
+    [
+        pytest.param(
+            balance, formation, marks=() if formation == "static" or balance == 0.8 else pytest.mark.thorough
+        )
+        for balance in (0.0, 0.3, 0.8, 0.9, 1.0)
+        for formation in FORMATIONS
+    ],
+)
 def test_balance_is_what_was_asked_for(balance, formation):
     plan = PartitionPlan(parts=10, balance=balance, formation=formation)
     labels = labels_of(20_000)

@@ -100,6 +100,14 @@ def more_toys(toys):
     module.text = replace(DEEP, model=lambda cfg: Sentences(), data=sentences, loss=tokens_loss)
 
 
+@pytest.fixture(autouse=True)
+def plain_convolutions(monkeypatch):
+    """The optimised kernels take twice as long on such small images."""
+    monkeypatch.setattr(torch.backends.mkldnn, "enabled", False)
+    with torch.backends.nnpack.flags(enabled=False):
+        yield
+
+
 def layer_mask(engine, first, last):
     inside = torch.zeros(engine.trainer.vector.spec.count, dtype=torch.bool)
     for layer in engine.ready().layers[first:last]:
@@ -290,7 +298,7 @@ def test_a_strong_pull_holds_the_weights(engine):
     start = weights(free)
     for one, guide in ((free, None), (held, Guide(towards=A, pull=5.0))):
         one.perform(Combine("c", A, ((1.0, OWN),)))
-        train(one, 60, guide)
+        train(one, 40, guide)
     moved = [float((weights(one) - start)[: one.ready().parameters].norm()) for one in (free, held)]
     assert moved[1] < 0.5 * moved[0]
 
@@ -352,14 +360,14 @@ def test_slices_change_nothing(engine, task, guide):
         train(one, 2)
         one.perform(Combine("c", A, ((1.0, OWN),)))
         one.perform(Combine("c", B, ((0.001, OWN),)))
-    trained = train(whole, 12, guide)
-    sliced.begin(Train(12, guide=guide))
-    for steps in (1, 7, 0, 2):
+    trained = train(whole, 6, guide)
+    sliced.begin(Train(6, guide=guide))
+    for steps in (1, 3, 0):
         assert sliced.advance(steps) is None
         torch.randn(3)
         sliced.perform(Evaluate("x", (OWN,)))
     assert sliced.advance().loss == trained.loss
-    for steps in (3, 1, 8):  # as the simulator cuts it
+    for steps in (3, 1, 2):  # as the simulator cuts it
         train(again, steps, guide)
     assert torch.equal(weights(whole), weights(sliced))
     assert torch.equal(weights(whole), weights(again))

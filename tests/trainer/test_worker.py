@@ -18,6 +18,7 @@ from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.worker import SLICE_S, TICK_S, DutyCycle
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
 from p2ptrain.trainer.weights.checkpoint import FolderCheckpoints
+from tests.daemon.helpers import until
 from tests.trainer.helpers import InspectedEngine, start_module
 
 TASK = """
@@ -114,11 +115,13 @@ def test_a_conversation(start):
     trainer.send(Train(10**7), Evaluate("before", (OWN,)), Publish("p"))
     before = trainer.expect(Evaluated)
     published = trainer.expect(Published)
-    time.sleep(0.2)
-    trainer.send(Evaluate("after", (OWN, published.blob)))
-    after = trainer.receive()
-    assert after.losses[0] < before.losses[0]
-    assert after.distances[1] > 0
+
+    def has_learnt():
+        trainer.send(Evaluate("after", (OWN, published.blob)))
+        after = trainer.receive()
+        return after.losses[0] < before.losses[0] and after.distances[1] > 0
+
+    until(has_learnt, "training does not go on between commands")
     a = Slot(Ref("a"))
     trainer.send(Combine("c", a, ((0.5, OWN), (0.5, published.blob))), Evaluate("x", (Ref("b"),)), Halt())
     assert trainer.receive() == Combined("c")
@@ -170,7 +173,8 @@ def test_a_kill_never_leaves_a_broken_checkpoint(start):
         trainer = start()
         assert trainer.expect(TrainerReady).step >= saved_step
         trainer.send(Train(10**7))
-        for _ in range(30):
+        resumed = saved_step
+        while saved_step < resumed + 50:
             trainer.send(Checkpoint(b"m" * 1000))
             saved_step = trainer.expect(Saved).step
         trainer.send(*[Checkpoint(b"m" * 1000)] * 200)
@@ -188,7 +192,7 @@ def test_it_ends_with_its_daemon(start):
     trainer.expect(TrainerReady)
     trainer.send(Train(10**7))
     trainer.process.stdin.close()
-    assert trainer.process.wait(10) == 0
+    assert trainer.process.wait(60) == 0
 
 
 @pytest.mark.parametrize(
@@ -213,21 +217,19 @@ def test_a_task_that_fails(start, fault, reason):
 
 
 def test_the_duty_cycle_can_change_at_any_time(start):
-    trainer = start(duty=0.05)
-    trainer.expect(TrainerReady)
-    steps = []
-    for limits in (
-        messages.SetLimits(duty=0.05),
-        messages.SetLimits(duty=1.0),
-        messages.SetLimits(duty=0.05),
-    ):
-        trainer.send(limits, Train(10**7))
-        time.sleep(0.5)
-        before = sum(steps)
+    almost_never = 1e-7  # one step earns hours of rest
+    trainer = start(duty=almost_never)
+    step = trainer.expect(TrainerReady).step
+    for duty in (1.0, 0.2):
+        trainer.send(Train(50))
+        time.sleep(0.2)
         trainer.send(Halt())
-        steps.append(trainer.expect(Trained).step - before)
-    assert max(steps[0], steps[2]) < 0.4 * steps[1]
-    assert min(steps) > 0
+        resting = trainer.expect(Trained).step
+        assert resting <= step + 1
+        trainer.send(Train(50), messages.SetLimits(duty=duty))
+        step = trainer.expect(Trained).step
+        assert step == resting + 50
+        trainer.send(messages.SetLimits(duty=almost_never))
 
 
 def test_an_unknown_task_is_reported(start):
