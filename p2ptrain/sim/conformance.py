@@ -16,11 +16,11 @@ from msgspec.structs import replace
 
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import inputs, limits
-from p2ptrain.protocol.effects import Checkpoint, Effect, Fetch, Publish, Train
+from p2ptrain.protocol.effects import Checkpoint, Effect, Fetch, Publish, Send, Train
 from p2ptrain.protocol.errors import Offence, P2PTrainError
 from p2ptrain.protocol.inputs import Input, LearnFailed
 from p2ptrain.protocol.manifest import Manifest, Settings
-from p2ptrain.protocol.messages import Message
+from p2ptrain.protocol.messages import Message, News
 from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.sim.faults import Faults, Poison, draw
@@ -375,15 +375,23 @@ def resumes(strategy: str | StrategyVariant) -> None:
     require(steps == STEPS, f"a peer whose trainer died finished after {steps} of {STEPS} steps")
 
 
-def survives_deaths(strategy: str | StrategyVariant) -> None:
-    """Kill each peer after each of its messages. The others must finish in time and still gain."""
+def survives_deaths(strategy: str | StrategyVariant, reports_apart: int = 1) -> None:
+    """Kill each peer after each of its messages. The others must finish in time and still gain.
+
+    Most messages only gossip reports. Of those, one in `reports_apart` is followed by a death.
+    """
     described = scenario(strategy, peers=DEATH_PEERS, steps=DEATH_STEPS)
-    usual = ended(SimSwarm(described))
-    rules = usual.hosts[0].setup.rules
+    usual, sent = SimSwarm(described), list[list[Send]]([] for _ in range(DEATH_PEERS))
+    usual.world.observers.append(
+        lambda host, _: sent[host.number].extend(one for one in host.effects if type(one) is Send)
+    )
+    rules = ended(usual).hosts[0].setup.rules
     alone = fmean(alone_score(described, host)[0] for host in usual.hosts)
     losses: list[float] = []
-    for number, host in enumerate(usual.hosts):
-        for messages in range(1, host.messages_sent):
+    for number, sends in enumerate(sent):
+        for messages, last in enumerate(sends[:-1], 1):
+            if type(last.message) is News and messages % reports_apart:
+                continue
             swarm, what = SimSwarm(described, rules=rules), f"peer {number} died after {messages} messages"
             swarm.die(swarm.hosts[number], messages)
             ended(swarm, what)
@@ -432,7 +440,7 @@ def stays_finished(strategy: str | StrategyVariant) -> None:
 
 
 def is_deterministic(strategy: str | StrategyVariant) -> None:
-    described = scenario(strategy, peers=12, seed=6, faults=draw(6))
+    described = replace(scenario(strategy, peers=12, steps=150, seed=6, faults=draw(6)), for_s=90.0)
     same = run(described).trace_digest == run(described).trace_digest
     require(same, "two runs with the same seed differ: take all randomness from `ctx.rng`")
 

@@ -8,7 +8,7 @@ import pytest
 
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import short
-from p2ptrain.sim.faults import Faults, Poison
+from p2ptrain.sim.faults import Faults, Poison, poison_of
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario, build, run_to_end, torch_learners
 from p2ptrain.sim.world import World
@@ -18,12 +18,10 @@ pytestmark = pytest.mark.byzantine
 
 CRUDE = ("flip", "nan", "scale")
 ATTACKS = [
-    *first_of([("gossip", attack) for attack in ("mixed", "scale", "shift", "flip", "claim", "nan")], 3),
-    *first_of(
-        [("restart", attack) for attack in ("mixed", "shift", "scale")], 0
-    ),  # conformance has liars too
+    *first_of([("gossip", attack) for attack in ("crude", "shift", "mixed", "claim", *CRUDE)], 2),
+    *first_of([("restart", attack) for attack in ("mixed", "shift", "scale")], 0),  # see conformance
 ]
-"""`mixed` has one liar each of `flip`, `claim` and `nan`."""
+"""`crude` has one liar of each kind in `CRUDE`, and `mixed` one each of `flip`, `claim` and `nan`."""
 
 SETTINGS: dict[str, dict[str, object]] = {
     "gossip": {"exchange_steps": 25, "mix_examples": 256},
@@ -44,9 +42,11 @@ def world_of(strategy: str, peers: int, attack: str) -> World:
         pool=256,
         strategy_config=SETTINGS[strategy],
     )
-    faults = Faults(liars=0.0 if attack == "none" else 0.3, attack=attack if attack != "none" else "mixed")
+    faults = Faults(liars=0.0 if attack == "none" else 0.3)
     scenario = Scenario(manifest=manifest, peers=peers, faults=faults, seed=1, for_s=0.0, step_s=0.05)
     world = build(scenario, torch_learners(manifest))
+    for number, liar in enumerate(host for host in world.hosts.values() if host.lies):
+        liar.learner.poison = Poison(CRUDE[number]) if attack == "crude" else poison_of(attack, number)
     run_to_end(world, scenario)
     return world
 
@@ -78,7 +78,7 @@ def test_liars_cost_at_most_a_point_and_crude_poison_is_refused(strategy: str, a
     world = world_of(strategy, 10, attack)
     lost = accuracy(world_of(strategy, 7, "none")) - accuracy(world)
     assert lost <= (2.5 if attack == "shift" else 1.0) * POINT
-    if attack in (*CRUDE, "mixed"):
+    if attack in (*CRUDE, "crude", "mixed"):
         averaged, adopted, refused, charged = (
             exchanges(world, event, CRUDE)[True]
             for event in ("averaged", "adopted", "refused", "peer_charged")
@@ -90,8 +90,8 @@ def test_liars_cost_at_most_a_point_and_crude_poison_is_refused(strategy: str, a
 
 
 def test_honest_weights_are_rarely_refused() -> None:
-    """3.7 % are refused, 0.3 to 6.6 % per run (measured): some peers' data is of little use to others."""
-    worlds = [world_of("gossip", 10, attack) for attack in ("mixed", "scale", "shift")]
+    """A few are, because some peers' data is of little use to others."""
+    worlds = [world_of("gossip", 10, attack) for attack in ("crude", "shift")]
     averaged, refused = (
         sum(exchanges(world, event)[False] for world in worlds) for event in ("averaged", "refused")
     )

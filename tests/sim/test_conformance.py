@@ -7,9 +7,10 @@ import pytest
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.signed_envelope import Verified
-from p2ptrain.sim.conformance import REQUIREMENTS, Requirement, SimSwarm, scenario
+from p2ptrain.sim.conformance import REQUIREMENTS, Requirement, SimSwarm, scenario, survives_deaths
 from p2ptrain.sim.scenario import alone_score
 from p2ptrain.strategies import load, names
+from tests.helpers import first_of
 
 every_strategy = pytest.mark.parametrize("strategy", names())
 
@@ -20,10 +21,18 @@ every_strategy = pytest.mark.parametrize("strategy", names())
     [
         pytest.param(one, marks=pytest.mark.byzantine if "liars" in one.name else (), id=one.name)
         for one in REQUIREMENTS
+        if one.try_ is not survives_deaths
     ],
 )
 def test_requirement(strategy: str, requirement: Requirement) -> None:
     requirement.try_(strategy)
+
+
+@every_strategy
+@pytest.mark.parametrize("reports_apart", first_of([4, 1], 1))
+def test_any_peer_may_die_after_any_message(strategy: str, reports_apart: int) -> None:
+    works_by_reports = strategy in ("polytope", "restart")
+    survives_deaths(strategy, 1 if works_by_reports else reports_apart)
 
 
 # -- joining -----------------------------------------------------------------------------------------

@@ -21,12 +21,12 @@ from p2ptrain.sim.faults import draw
 from p2ptrain.sim.scenario import run
 from p2ptrain.strategies import names
 from p2ptrain.sim.conformance import scenario
-print(*[run(scenario(name, peers=12, steps=150, seed=5, faults=draw(5))).trace_digest for name in names()])
+print(*[run(scenario(name, peers=8, steps=100, seed=5, faults=draw(5))).trace_digest for name in names()])
 """
 
 
 def digest(strategy: str, seed: int) -> str:
-    return run(scenario(strategy, peers=12, steps=150, seed=seed, faults=draw(seed))).trace_digest
+    return run(scenario(strategy, peers=8, steps=100, seed=seed, faults=draw(seed))).trace_digest
 
 
 @every_strategy

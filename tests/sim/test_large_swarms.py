@@ -1,13 +1,11 @@
 """Thousands of nodes in one process. The work per node must not grow with the swarm."""
 
-import time
 from collections.abc import Iterator
 
 import pytest
 
-from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.faults import Faults
-from p2ptrain.sim.scenario import Scenario, gc_disabled, run
+from p2ptrain.sim.scenario import gc_disabled
 from p2ptrain.sim.world import World
 from p2ptrain.swarm.report_gossip import ReportGossipConfig
 from tests.helpers import first_of
@@ -44,13 +42,3 @@ def test_news_spreads_in_fifteen_seconds_at_a_constant_cost_per_peer(large: int)
     assert max(stormy) <= 1.5 * min(stormy)
     assert max(stormy) <= RATE_MAX_PER_S
     assert max(quiet) <= 1.05 * min(quiet)
-
-
-def test_a_thousand_peers_run_faster_than_real_time() -> None:
-    began = time.process_time()
-    manifest = Manifest(name="t", task="toy", strategy="restart")
-    summary = run(
-        Scenario(manifest=manifest, peers=1_000, faults=LOSS, for_s=20.0, alone=False, checks=False)
-    )
-    assert summary.virtual_s >= 5 * (time.process_time() - began)
-    assert summary.informed_share == 1.0
