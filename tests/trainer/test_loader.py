@@ -128,6 +128,13 @@ def test_an_epoch_shows_every_example_once():
     assert not torch.equal(BatchOrder(50, 10, seed=1, slot=1).positions(0), epochs[0][0])
 
 
+@pytest.mark.parametrize("members", [2, 4, 16])
+def test_members_together_see_every_example_once_before_any_twice(members):
+    orders = [BatchOrder(160, 5, seed=1, slot=slot) for slot in range(members)]
+    seen = [order.positions(step) for order in orders for step in range(32 // members)]
+    assert sorted(torch.cat(seen).tolist()) == list(range(160))
+
+
 def test_the_last_smaller_batch_is_left_out():
     order = BatchOrder(25, 10, seed=1, slot=0)
     assert {len(order.positions(step)) for step in range(10)} == {10}

@@ -318,6 +318,9 @@ def load_cached(task: Task, cfg: Any, split: str, _own_files: object = None) -> 
 class BatchOrder:
     """Reshuffles the examples every epoch and drops a final partial batch.
 
+    All members follow the same shuffle, each from its own starting point, so together they see all examples
+    about equally often. With a shuffle each, some would be seen many times and others never.
+
     Two epochs are cached so that prefetching can cross their boundary.
     """
 
@@ -327,7 +330,9 @@ class BatchOrder:
         self._device = index_device
         self.batch_size = min(batch_size, count)
         self._count = count
-        self._key = (seed, slot)
+        self._seed = seed
+        # Slots 0, 1, 2, 3 ... start at 0, 1/2, 1/4, 3/4 ..., which spreads any number of members evenly.
+        self._start = count * int(f"{slot:b}"[::-1], 2) >> slot.bit_length()
         self._epochs: dict[int, Tensor] = {}
 
     @property
@@ -339,7 +344,8 @@ class BatchOrder:
         epoch, batch = divmod(step, self.epoch_steps)
         if epoch not in self._epochs:
             self._epochs = dict(list(self._epochs.items())[-1:])
-            self._epochs[epoch] = permutation(self._count, "epoch", *self._key, epoch).to(self._device)
+            shuffled = permutation(self._count, "epoch", self._seed, 0, epoch)
+            self._epochs[epoch] = shuffled.roll(-self._start).to(self._device)
         return self._epochs[epoch][batch * self.batch_size : (batch + 1) * self.batch_size]
 
 
