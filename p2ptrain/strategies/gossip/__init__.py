@@ -29,13 +29,13 @@ from p2ptrain.strategies.gossip.exchange import (
     Answer,
     Busy,
     Exchange,
-    ExchangeTimer,
     Meeting,
     RequestKind,
     Swap,
     announce_swap,
 )
 from p2ptrain.strategies.gossip.push_sum import Give, PushSum, Took, announce_push
+from p2ptrain.strategies.gossip.timer import ExchangeTimer
 from p2ptrain.strategy import progress
 from p2ptrain.strategy.bookkeeping import offer_of
 from p2ptrain.strategy.catch_up import AHEAD_ROUNDS, CatchUp

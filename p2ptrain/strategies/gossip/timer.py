@@ -1,0 +1,67 @@
+"""Decides when the next exchange starts, if the settings fix no interval."""
+
+import math
+
+from p2ptrain.protocol import limits
+from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.strategies.gossip.config import USUAL_STEPS
+from p2ptrain.strategies.gossip.exchange import WAIT_MAX_S, Meeting
+from p2ptrain.strategy.bookkeeping import remember
+from p2ptrain.strategy.contract import Context
+
+CHUNK_STEPS, CHUNK_S = 10, 0.25
+"""The gain is updated after this many steps, or this many seconds if that is longer."""
+
+EARLY = 0.5
+"""Requests are accepted after this share of the interval."""
+
+TURNS_MAX = 2**32
+
+
+class ExchangeTimer:
+    """Schedules the next exchange, `turn`.
+
+    Both partners count from the start of their exchange and continue with the following turn. Peers of
+    similar speed therefore fall into step and pick each other, whenever they joined.
+    """
+
+    def __init__(self) -> None:
+        self.turn, self._began = 1, -math.inf
+        self._resting: dict[PeerId, Seconds] = {}
+        self._refused: dict[PeerId, Seconds] = {}
+
+    def steps(self, ctx: Context) -> int:
+        """Return how many steps to request at once. Exchanges run in between."""
+        gauges = ctx.pacing.gauges
+        if ctx.manifest.reads_files and not 0 < gauges.step_s < CHUNK_S:  # a step may take seconds
+            return max(1, round(CHUNK_STEPS * CHUNK_S / gauges.step_s)) if gauges.step_s else 1
+        if gauges.signal is None and gauges.step_s and not ctx.manifest.fine_tunes:
+            return max(USUAL_STEPS, round(CHUNK_S / gauges.step_s))
+        return max(CHUNK_STEPS, round(CHUNK_S / (gauges.step_s or CHUNK_S)))
+
+    def wait_s(self, ctx: Context, asker: PeerId | None = None) -> Seconds:
+        """Return the time until this node starts an exchange, or accepts one from `asker`."""
+        pacing, gauges = ctx.pacing, ctx.pacing.gauges
+        if not gauges.step_s and self._began > -math.inf:
+            return CHUNK_S  # exchanges without a pause would keep the first steps from ever ending
+        steps = pacing.interval(USUAL_STEPS, overlaps=True) + (gauges.exchange_cost or 0.0)
+        interval_s = max(steps * gauges.step_s * (EARLY if asker else 1.0), pacing.budget.interval_s())
+        until = max(self._began + interval_s, self._refused.get(asker, -math.inf) if asker else -math.inf)
+        return min(round(max(0.0, until - ctx.now), 3), WAIT_MAX_S)
+
+    def on_met(self, ctx: Context, meeting: Meeting) -> None:
+        """Record an exchange. Turns from the planned step count up are reserved for the final averaging."""
+        self._began, self.turn = meeting.begun, (meeting.turn + 1) % (ctx.manifest.steps or TURNS_MAX)
+
+    def on_busy(self, now: Seconds, peer: PeerId, wait_s: Seconds) -> None:
+        """Record a partner's request to wait."""
+        self._resting = {other: until for other, until in self._resting.items() if until > now}
+        self._resting[peer] = now + wait_s
+
+    def on_refused(self, ctx: Context, meeting: Meeting) -> None:
+        """Avoid a partner for a while. Its weights need a full evaluation, which takes several steps."""
+        until = meeting.begun + USUAL_STEPS * ctx.pacing.gauges.step_s
+        remember(self._refused, meeting.partner, until, limits.REPORTS_MAX)
+
+    def may_ask(self, now: Seconds, peer: PeerId) -> bool:
+        return max(self._resting.get(peer, now), self._refused.get(peer, now)) <= now
