@@ -39,6 +39,9 @@ RATES_MAX = 7
 POLL_STEPS = 20
 """The final averaging is first checked after the time of this many steps. The interval then doubles."""
 
+ENDING_SHARE = 0.1
+"""The final averaging may add this share to a run's time. Beyond that, a longer plan would be faster."""
+
 REPORT_EXAMPLES = 256
 """Validation examples per report. This cuts real time to a third and does not change virtual time."""
 
@@ -116,16 +119,16 @@ def run(scenario: Scenario, seed: int, steps: int, target: float = -math.inf) ->
     use_one_thread()
     gc.collect()  # the last run's world is a cycle that holds every member's data
     world = build(scenario, lambda number: _Learner(manifest, number))
-    hosts, most_s = [host for host in world.hosts.values() if not host.lies], time_limit(scenario)
-    world.run_until(lambda: max(map(_position, hosts)) >= steps, most_s, scenario.step_s)
-    first = max(hosts, key=_position)
+    hosts = [host for host in world.hosts.values() if not host.lies]
+    world.run_until(lambda: max(map(_position, hosts)) >= steps, time_limit(scenario), scenario.step_s)
+    first, wait_s = max(hosts, key=_position), POLL_STEPS * scenario.step_s
+    most_s = world.now + max(wait_s, ENDING_SHARE * world.now)
 
     def has_ended() -> bool:
         return first.node.state is State.FINISHED or world.now >= most_s
 
     loss, busy = first.learner.score()[0], first.learner.step * first.step_s / world.now
     shown = first.node.view(world.now, with_peers=False).together.speedup
-    wait_s = POLL_STEPS * scenario.step_s
     while len(hosts) > 1 and not (loss <= target or has_ended()):
         world.run_until(has_ended, world.now + wait_s, scenario.step_s)
         loss, wait_s = first.learner.score()[0], 2 * wait_s
