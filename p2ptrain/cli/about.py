@@ -8,7 +8,7 @@ from importlib.metadata import version as installed
 import click
 
 from p2ptrain import __version__
-from p2ptrain.cli.output import EXIT_CODES, json_option, say, table, write_json
+from p2ptrain.cli.output import EXIT_CODES, json_option, print_result, say, table
 from p2ptrain.protocol.errors import P2PTrainError
 
 PACKAGES = ("torch", "numpy", "aiohttp", "cryptography", "textual")
@@ -64,11 +64,8 @@ def version(json_file: str | None) -> None:
         "installed": method,
         "executable": sys.executable,
     }
-    if json_file is not None:
-        write_json(facts, json_file)
-        return
-    for name, value in facts.items():
-        click.echo(f"{name:<13} {value or 'missing'}")
+    text = "\n".join(f"{name:<13} {value or 'missing'}" for name, value in facts.items())
+    print_result(facts, text, json_file)
 
 
 def package_version(package: str) -> str:

@@ -11,10 +11,12 @@ from p2ptrain.cli import cost_model
 from p2ptrain.cli.context import allow_local_import, load_torch, use_data
 from p2ptrain.cli.cost_model import Advice, AdviceInputs, SwarmSpec
 from p2ptrain.cli.options import DURATION, RATE, data_option, device_option, parse_settings, set_option
-from p2ptrain.cli.output import json_option, say, table, write_json
+from p2ptrain.cli.output import json_option, print_result, say, table, write_json
 from p2ptrain.control.formatting import human_bytes, lasting, percent
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.strategies.gossip.config import USUAL_STEPS
+from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.task import is_file_task
 
 if TYPE_CHECKING:
@@ -97,16 +99,13 @@ def advise(task: str, json_file: str | None, **options: Any) -> None:
         session_s=options["session"] or math.inf,
     )
     found = cost_model.advise(facts)
-    if json_file is not None:
-        plain = [{**asdict(advice), "fit": advice.fit.name.lower()} for advice in found]
-        write_json({"measured": profile, "advice": plain, **extra}, json_file)
-    if json_file != "-":
-        click.echo(_format_advice(task, profile, step_s, found))
+    plain = [{**asdict(advice), "fit": advice.fit.name.lower()} for advice in found]
+    text = _format_advice(task, profile, step_s, found)
+    print_result({"measured": profile, "advice": plain, **extra}, text, json_file, is_costly=True)
 
 
 def _measure(task: str, options: dict[str, Any]) -> "TaskCost":
     load_torch()
-    from p2ptrain.trainer.process.messages import Setup
     from p2ptrain.trainer.solo import measure
 
     setup = Setup(
@@ -154,7 +153,6 @@ def _estimate_gpt_sizes(device: str, bandwidth: float) -> list[GptEstimate]:
     load_torch()
     import torch
 
-    from p2ptrain.strategies.gossip.config import USUAL_STEPS
     from p2ptrain.tasks.models.gpt import SIZES, Llama
     from p2ptrain.tasks.text import Config
     from p2ptrain.trainer.device import best_step_time, choose_all
@@ -174,8 +172,6 @@ def _estimate_gpt_sizes(device: str, bandwidth: float) -> list[GptEstimate]:
 
 
 def _format_gpt_sizes(estimates: list[GptEstimate]) -> str:
-    from p2ptrain.strategies.gossip.config import USUAL_STEPS
-
     rows = [
         [
             row.size,

@@ -1,23 +1,16 @@
-"""`page`: look at the swarm's web page on this computer.
-
-`bootstrap`: run a node that helps peers find and reach each other, but does not train.
-"""
-
-import os
-import sys
-from typing import TYPE_CHECKING
+"""`bootstrap`: run a node that helps peers find and reach each other, but does not train."""
 
 import click
 
-from p2ptrain.cli.context import connect, daemon_status, find_swarm, pass_home
+from p2ptrain.cli.context import daemon_status, find_swarm, pass_home
 from p2ptrain.cli.options import trust_option
 from p2ptrain.cli.output import say
 from p2ptrain.cli.start import start_detached
+from p2ptrain.daemon.config import load_config
 from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.swarms import SwarmFolder, own_identity
+from p2ptrain.net.trust.certificates import Role
 from p2ptrain.protocol.types import short
-
-if TYPE_CHECKING:
-    from p2ptrain.daemon.swarms import SwarmFolder
 
 
 @click.command(
@@ -67,7 +60,13 @@ def bootstrap(
         hint = "" if running.node.state == "serving" and not page else "; run `p2ptrain stop` first"
         say(f"already running (pid {running.pid}, {running.node.state}){hint}")
         return
-    folder = _find_or_join(home, " ".join(invite), swarm, trusted)
+    own_identity(home)
+    if invite:
+        from p2ptrain.cli.join import join_once
+
+        folder = join_once(home, " ".join(invite), trusted)
+    else:
+        folder = find_swarm(home, swarm)
     say(_describe_role(folder))
     network = _given(listen=listen, port=port, address=address)
     place = _given(listen=page_listen, port=page_port)
@@ -89,29 +88,15 @@ def _given(**options: object) -> dict[str, object]:
     return {name: value for name, value in options.items() if value is not None}
 
 
-def _find_or_join(home: Home, invite: str, swarm: str | None, trusted: tuple[str, ...]) -> "SwarmFolder":
-    from p2ptrain.cli.join import join_once
-    from p2ptrain.daemon.swarms import own_identity
-
-    own_identity(home)
-    return join_once(home, invite, trusted) if invite else find_swarm(home, swarm)
-
-
-def _describe_page(home: Home, folder: "SwarmFolder", port: int | None) -> str:
-    from p2ptrain.daemon.config import load_config
-
+def _describe_page(home: Home, folder: SwarmFolder, port: int | None) -> str:
     port = port or load_config(home.config).page.port
     profile = folder.swarm_state().profile
     hint = f"; for links to it, the founder runs `p2ptrain publish --page http://ADDRESS:{port}`"
     return f"its page is on port {port}{'' if profile and profile.pages else hint}"
 
 
-def _describe_role(folder: "SwarmFolder") -> str:
-    from p2ptrain.net.members.swarm_state import read_state
-    from p2ptrain.net.trust.certificates import Role
-
-    membership = folder.membership()
-    member, delegates = membership.member, read_state(membership.root_key, folder.state()).delegates
+def _describe_role(folder: SwarmFolder) -> str:
+    member, delegates = folder.membership().member, folder.swarm_state().delegates
     if member.role is Role.ISSUER or member.peer in delegates:
         return f"this computer admits, introduces and relays for `{folder.manifest().name}`"
     return (
@@ -119,19 +104,3 @@ def _describe_role(folder: "SwarmFolder") -> str:
         "to let it admit members, "
         f"run `p2ptrain swarm delegate {short(member.peer)}` on the computer that created the swarm"
     )
-
-
-@click.command(epilog="\b\nExamples:\n  p2ptrain page\n  p2ptrain page --no-open")
-@click.option("--no-open", is_flag=True, help="Only print the address.")
-@pass_home
-def page(home: Home, no_open: bool) -> None:
-    """Open the swarm's web page in your browser.
-
-    Only this computer can see it. To show it to everyone, use `p2ptrain bootstrap --page`.
-    """
-    url = connect(home).page().message
-    click.echo(url)
-    say("this address works on this computer only, until the daemon stops")
-    has_desktop = sys.platform != "linux" or os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
-    if has_desktop and sys.stdout.isatty() and not no_open:
-        click.launch(url)

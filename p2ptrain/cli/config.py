@@ -1,15 +1,19 @@
 """`config`: show and change settings, with or without a running daemon."""
 
+import tomllib
 from contextlib import suppress
 
 import click
 import msgspec
 
 from p2ptrain.cli.context import connect, pass_home
-from p2ptrain.cli.output import json_option, say, table, warn, write_json
+from p2ptrain.cli.output import json_option, print_result, say, table, warn
 from p2ptrain.cli.progress import status_line_hidden
 from p2ptrain.control.api import Setting, Settings
+from p2ptrain.daemon.config import find, load_config, read_config, read_file
 from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.settings import HEAD, in_toml, replace_file, show, write
+from p2ptrain.daemon.settings import check as check_setting
 from p2ptrain.protocol.errors import ConfigError, NotRunningError
 
 ORIGINS = {"default": "", "file": "file", "environment": "variable", "flag": "command line"}
@@ -31,14 +35,11 @@ def config() -> None:
 def list_(home: Home, origin: bool, json_file: str | None) -> None:
     """List all settings with their values and descriptions."""
     found = _settings(home)
-    if json_file is not None:
-        write_json(found, json_file)
-        return
     rows = [
         [entry.name, _display_value(entry), ORIGINS[entry.origin] if origin else entry.help]
         for entry in found.settings
     ]
-    click.echo(table([["SETTING", "VALUE", "FROM" if origin else "DESCRIPTION"], *rows]))
+    print_result(found, table([["SETTING", "VALUE", "FROM" if origin else "DESCRIPTION"], *rows]), json_file)
 
 
 @config.command(epilog="\b\nExample:\n  p2ptrain config get limits.upload")
@@ -74,9 +75,6 @@ def unset(home: Home, setting: str) -> None:
 @pass_home
 def edit(home: Home) -> None:
     """Open the config file in your editor. Changes are checked and applied when you close it."""
-    from p2ptrain.daemon.config import read_config, read_file
-    from p2ptrain.daemon.settings import HEAD, replace_file
-
     path = home.config
     text = read_file(path).decode(errors="replace") or HEAD
     while (edited := _open_editor(text)) is not None:
@@ -106,7 +104,6 @@ def _open_editor(text: str) -> str | None:
 @pass_home
 def check(home: Home) -> None:
     """Check that the settings are valid."""
-    from p2ptrain.daemon.config import load_config
     from p2ptrain.daemon.doctor.computer import try_settings
 
     if problems := try_settings(load_config(home.config)):
@@ -123,17 +120,12 @@ def path(home: Home, json_file: str | None) -> None:
 
     paths = {"home": home.path, "settings": home.config, "log": home.log, "swarms": home.swarms}
     paths["data"] = cache()
-    if json_file is not None:
-        write_json({name: str(entry) for name, entry in paths.items()}, json_file)
-        return
-    for name, entry in paths.items():
-        click.echo(f"{name:<10}{entry}")
+    text = "\n".join(f"{name:<10}{entry}" for name, entry in paths.items())
+    print_result({name: str(entry) for name, entry in paths.items()}, text, json_file)
 
 
 def _display_value(setting: Setting) -> str:
     """Return a value without TOML's quotes and escapes, unless that would make it unprintable."""
-    import tomllib
-
     with suppress(tomllib.TOMLDecodeError):
         value = tomllib.loads(f"value = {setting.value}")["value"]
         if isinstance(value, str) and value.isprintable():
@@ -146,8 +138,6 @@ def _settings(home: Home) -> Settings:
     try:
         return connect(home).settings()
     except NotRunningError:
-        from p2ptrain.daemon.settings import show
-
         return show(home.config)
 
 
@@ -155,19 +145,15 @@ def _find_setting(found: Settings, name: str) -> Setting:
     for entry in found.settings:
         if entry.name == name:
             return entry
-    from p2ptrain.daemon.config import find
-
     find(name)
     raise ConfigError(f"the daemon does not know `{name}`", "restart it: it is running a different version")
 
 
 def _change(home: Home, name: str, value: str | None) -> None:
-    from p2ptrain.daemon.config import read_config, read_file
     from p2ptrain.daemon.doctor.computer import try_settings
-    from p2ptrain.daemon.settings import check, in_toml, write
 
     path = home.config
-    parsed = check(path, name, value)
+    parsed = check_setting(path, name, value)
     value = None if parsed is None else in_toml(parsed)  # resolve paths here, not in the daemon
     try:
         say(connect(home).set(name, value).message)

@@ -23,7 +23,6 @@ from p2ptrain.trainer.data import folders
 
 if TYPE_CHECKING:
     from p2ptrain.daemon.swarms import SwarmFolder
-POLL_INTERVAL_S = 0.1
 
 
 def pass_home(command: Callable[..., None]) -> Callable[..., None]:

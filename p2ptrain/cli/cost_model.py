@@ -233,8 +233,9 @@ def _demote_if_slow(advice: Advice, best: float) -> Advice:
 
 def _gossip(inputs: AdviceInputs) -> Advice:
     exchanges = turns(inputs.swarm.peers) if inputs.uneven else 1
-    steps, cost = _choose_steps(inputs, 50, lambda swarm: gossip(swarm, exchanges))
-    settings = _changed("exchange_steps", steps, 50) | _changed("exchanges", exchanges, 1)
+    settings, cost = _choose_steps(inputs, 50, lambda swarm: gossip(swarm, exchanges), "exchange_steps")
+    if exchanges != 1:
+        settings["exchanges"] = exchanges
     why = "pairs of peers exchange weights while they train; peers can join and leave freely"
     if inputs.uneven:
         why += "; uneven data needs several exchanges per round"
@@ -242,9 +243,8 @@ def _gossip(inputs: AdviceInputs) -> Advice:
 
 
 def _federated(inputs: AdviceInputs) -> Advice:
-    steps, cost = _choose_steps(inputs, 50, federated)
+    settings, cost = _choose_steps(inputs, 50, federated)
     why = "an elected coordinator collects each round's weights and distributes their mean"
-    settings = _changed("round_steps", steps, 50)
     if inputs.uneven:
         why += "; SCAFFOLD keeps members with uneven data from drifting apart"
         settings |= {"algorithm": "scaffold"}
@@ -252,17 +252,15 @@ def _federated(inputs: AdviceInputs) -> Advice:
 
 
 def _allreduce(inputs: AdviceInputs) -> Advice:
-    steps, cost = _choose_steps(inputs, 16, ring)
+    settings, cost = _choose_steps(inputs, 16, ring)
     why = "all peers continue from exactly the same mean with minimal traffic, but wait for the slowest"
-    return _data_parallel(inputs, "allreduce", cost, why, _changed("round_steps", steps, 16), waits=True)
+    return _data_parallel(inputs, "allreduce", cost, why, settings, waits=True)
 
 
 def _parameter_server(inputs: AdviceInputs) -> Advice:
-    steps, cost = _choose_steps(inputs, 8, parameter_server)
+    settings, cost = _choose_steps(inputs, 8, parameter_server)
     why = "a few members aggregate all updates, so their connections carry all the traffic"
-    return _data_parallel(
-        inputs, "parameter_server", cost, why, _changed("round_steps", steps, 8), waits=True
-    )
+    return _data_parallel(inputs, "parameter_server", cost, why, settings, waits=True)
 
 
 def _data_parallel(
@@ -292,14 +290,14 @@ def _data_parallel(
 
 
 def _choose_steps(
-    inputs: AdviceInputs, default: int, cost_of: Callable[[SwarmSpec], RoundCost]
-) -> tuple[int, RoundCost]:
-    """Return the number of steps between exchanges that keeps peers busy, and the resulting cost."""
+    inputs: AdviceInputs, default: int, cost_of: Callable[[SwarmSpec], RoundCost], name: str = "round_steps"
+) -> tuple[dict[str, Any], RoundCost]:
+    """Lengthen rounds until peers are busy. Return the setting, unless it is the default, and the cost."""
     steps = default
     while True:
         cost = cost_of(replace(inputs.swarm, round_steps=steps))
         if cost.busy >= BUSY_ENOUGH or steps >= STEPS_MAX:
-            return steps, cost
+            return ({} if steps == default else {name: steps}), cost
         steps = min(STEPS_MAX, 2 * steps)
 
 
@@ -336,7 +334,7 @@ def _search(inputs: AdviceInputs, name: str, cost: RoundCost, why: str) -> Advic
 def _layerwise(inputs: AdviceInputs) -> Advice:
     blocks = balanced(inputs.layers, inputs.swarm.peers, FORWARD_SHARE)
     share = max(_block_cost(inputs.layers, block) for block in blocks) / sum(inputs.layers)
-    steps, cost = _choose_steps(inputs, 16, lambda swarm: layerwise(swarm, share))
+    settings, cost = _choose_steps(inputs, 16, lambda swarm: layerwise(swarm, share))
     speed = cost.busy / share
     if len(blocks) < 2:
         return _unsplittable(inputs, "layerwise", cost)
@@ -344,7 +342,7 @@ def _layerwise(inputs: AdviceInputs) -> Advice:
     why = f"{len(blocks)} groups of layers train in parallel, each with its own loss"
     if speed <= 1:
         why = f"no faster than one computer: {_slow(cost)}"
-    return _advice("layerwise", fit, speed, cost, why, _changed("round_steps", steps, 16))
+    return _advice("layerwise", fit, speed, cost, why, settings)
 
 
 def _pipeline(inputs: AdviceInputs) -> Advice:
@@ -392,10 +390,6 @@ def _advice(name: str, fit: Fit, speed: float, cost: RoundCost, why: str, settin
 def _slow(cost: RoundCost) -> str:
     took, trained = lasting(cost.exchange_s), lasting(cost.train_s)
     return f"sending {human_bytes(cost.sent_bytes)} takes {took} for every {trained} of training"
-
-
-def _changed(name: str, value: int, default: int) -> dict[str, Any]:
-    return {} if value == default else {name: value}
 
 
 STRATEGIES: tuple[Callable[[AdviceInputs], Advice], ...] = (

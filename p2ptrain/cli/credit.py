@@ -1,21 +1,24 @@
 """`credit`: show what members have contributed, draw a badge, and move credit to another computer."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from p2ptrain.cli.context import find_swarm, node_identity, pass_home
 from p2ptrain.cli.output import confirm, json_option, say, table, warn, write_json, writing
 from p2ptrain.control.formatting import human_bytes, human_seconds
+from p2ptrain.control.svg import badge
+from p2ptrain.daemon.config import load_config
+from p2ptrain.daemon.credit import CreditFiles, read_checked, write_checked
+from p2ptrain.daemon.daemon import lock_home
 from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.swarms import SwarmFolder
+from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.errors import ConfigError, RemoteProtocolError
 from p2ptrain.protocol.types import peer_from_text
 from p2ptrain.swarm.credit import CARDS, CreditRow, CreditTable, Figures, OwnCredit
-
-if TYPE_CHECKING:
-    from p2ptrain.daemon.credit import CreditFiles
-    from p2ptrain.daemon.swarms import SwarmFolder
+from p2ptrain.swarm.credit.collector import CreditCollector, ReceiptBook, SavedCredit
+from p2ptrain.swarm.credit.records import BOOTSTRAP_BYTES_MAX, TRANSFERS_MAX, CreditStore, row_of
 
 ROWS_SHOWN = 20
 COLUMNS = ["training", "online", "examples*", "served*"]
@@ -77,8 +80,6 @@ def credit(
 @pass_home
 def draw_badge(home: Home, file: Path | None, swarm: str | None) -> None:
     """Write your credit as an SVG badge to FILE or stdout."""
-    from p2ptrain.control.svg import badge
-
     folder = _swarm(home, swarm)
     row = _read(home, folder)[0].row
     if row is None:
@@ -103,17 +104,13 @@ def transfer(home: Home, heir: str, file: Path, swarm: str | None) -> None:
     `p2ptrain identity show` prints the ID there. Only that computer can use FILE. Once it has accepted, this
     one collects no more credit.
     """
-    from p2ptrain.daemon.credit import write_checked
-    from p2ptrain.net.trust.certificates import wall_clock
-    from p2ptrain.swarm.credit.records import TRANSFERS_MAX
-
     hint = "run `p2ptrain identity show` on the new computer"
     try:
         peer = peer_from_text(heir.strip())
     except ValueError:
         raise ConfigError("that is not a full id of 52 letters", hint) from None
     folder = _swarm(home, swarm)
-    book, membership = _files(home, folder).book(), folder.membership()
+    book, membership = _files(folder).book(), folder.membership()
     valid_at = min(wall_clock(), membership.member.expires).timestamp() - 1  # it may have been off for months
     if peer == book.codec.me:
         raise ConfigError("that is this computer's own id", hint)
@@ -136,13 +133,8 @@ def accept(home: Home, file: Path, swarm: str | None, yes: bool) -> None:
 
     It replaces this computer's credit. The two are not added, or friends could pool theirs.
     """
-    from p2ptrain.daemon.credit import read_checked
-    from p2ptrain.daemon.daemon import lock_home
-    from p2ptrain.swarm.credit.collector import ReceiptBook, SavedCredit
-    from p2ptrain.swarm.credit.records import row_of
-
     folder = _swarm(home, swarm)
-    files, hint = _files(home, folder), "`p2ptrain credit transfer` on the old computer writes it"
+    files, hint = _files(folder), "`p2ptrain credit transfer` on the old computer writes it"
     try:
         book = ReceiptBook(files.codec, read_checked(file, SavedCredit))
     except (OSError, RemoteProtocolError) as error:
@@ -165,27 +157,19 @@ def accept(home: Home, file: Path, swarm: str | None, yes: bool) -> None:
     say(f"this computer continues from {human_seconds(gets)} of training; next: `p2ptrain start`")
 
 
-def _swarm(home: Home, name: str | None) -> "SwarmFolder":
+def _swarm(home: Home, name: str | None) -> SwarmFolder:
     """Find the swarm that `--swarm` names, before or after the subcommand."""
     parent = click.get_current_context().parent
     return find_swarm(home, name or (parent.params.get("swarm") if parent else None))
 
 
-def _files(home: Home, folder: "SwarmFolder") -> "CreditFiles":
-    from p2ptrain.daemon.credit import CreditFiles
-    from p2ptrain.net.trust.identity import Identity
-
-    return CreditFiles(folder, Identity.load(home.identity), warn)
+def _files(folder: SwarmFolder) -> CreditFiles:
+    return CreditFiles(folder, folder.identity(), warn)
 
 
-def _read(home: Home, folder: "SwarmFolder") -> tuple[OwnCredit, CreditTable]:
+def _read(home: Home, folder: SwarmFolder) -> tuple[OwnCredit, CreditTable]:
     """Read what the daemon last saved, so that the command also works without it."""
-    from p2ptrain.daemon.config import load_config
-    from p2ptrain.net.trust.certificates import wall_clock
-    from p2ptrain.swarm.credit.collector import CreditCollector
-    from p2ptrain.swarm.credit.records import BOOTSTRAP_BYTES_MAX, CreditStore
-
-    files, unix_s = _files(home, folder), wall_clock().timestamp()
+    files, unix_s = _files(folder), wall_clock().timestamp()
     store = CreditStore(BOOTSTRAP_BYTES_MAX, saved=files.records())
     collector = CreditCollector(files.book(), store, None, lambda: unix_s)
     collector.name, collector.enabled = node_identity(home)[0], load_config(home.config).credit

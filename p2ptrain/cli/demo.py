@@ -1,9 +1,10 @@
 """`demo`: train with several local daemons, kill and restart one, and compare with training alone.
 
-Run as a module, this file trains one baseline: it reads a `BaselineJob` and writes a `Baseline`.
+Run as a module, this file trains baselines: it reads a list of `BaselineJob` and writes one of `Baseline`.
 """
 
 import contextlib
+import math
 import shutil
 import subprocess
 import sys
@@ -29,11 +30,12 @@ from p2ptrain.cli.options import (
     parse_settings,
     strategy_option,
 )
-from p2ptrain.cli.output import check_writable, json_option, say, table, write_json
-from p2ptrain.cli.progress import waiting
+from p2ptrain.cli.output import check_writable, json_option, print_result, say, table
+from p2ptrain.cli.progress import poll, waiting
 from p2ptrain.control.formatting import human_bytes, percent
 from p2ptrain.control.svg import SHARE, TIMES, XY, Chart, ChartCurve, choose_scale, draw
 from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest, decode_manifest
 from p2ptrain.protocol.types import PeerId, peer_from_text
@@ -45,6 +47,7 @@ DOWNTIME_S = 3.0
 POLL_INTERVAL_S = 0.5
 TIMEOUT_S = 600.0
 PARALLEL_BASELINES = 2
+BASELINE_ARGUMENTS = ("-m", "p2ptrain.cli.demo")
 
 SETTINGS: dict[str, tuple[str, ...]] = {"restart": ("explore=0", "compare_s=2", "lr_spread=1")}
 """Strategy settings for a half-minute run. With `restart`, each peer tries its own learning rate."""
@@ -139,10 +142,7 @@ def demo(picture: str, keep: bool, json_file: str | None, **options: Any) -> Non
         picture=picture,
     )
     Path(picture).write_text(comparison_chart(result, standalone=True)[0], encoding="utf-8")
-    if json_file is not None:
-        write_json(result, json_file)
-    if json_file != "-":
-        click.echo(format_result(result))
+    print_result(result, format_result(result), json_file, is_costly=True)
 
 
 # -- the swarm -------------------------------------------------------------------------------------
@@ -217,12 +217,10 @@ def _watch(members: list[LocalDaemon], killed: LocalDaemon) -> tuple[int, int]:
 
 def _resumed_step(member: LocalDaemon) -> int:
     """Wait for the trainer to restart, and return the step that it resumes from."""
-    deadline = time.monotonic() + TIMEOUT_S
-    while time.monotonic() < deadline:
-        if member.look() and member.status is not None and member.status.node.parameters:
-            return member.status.node.saved_step
-        time.sleep(POLL_INTERVAL_S / 5)
-    raise P2PTrainError(f"{member.name} did not come back")
+    is_back = poll(lambda: member.look() and member.status and member.status.node.parameters, TIMEOUT_S)
+    if not is_back or member.status is None:
+        raise P2PTrainError(f"{member.name} did not come back")
+    return member.status.node.saved_step
 
 
 def _progress(members: list[LocalDaemon], steps: int) -> str:
@@ -241,8 +239,6 @@ def _member_progress(member: LocalDaemon, steps: int) -> str:
 
 
 def _train_alone(members: list[LocalDaemon]) -> tuple[Manifest, list[Baseline]]:
-    from p2ptrain.daemon.swarms import Swarms
-
     statuses = [member.status for member in members if member.status is not None]
     with waiting("stopping the daemons"):
         for member in members:
@@ -250,39 +246,33 @@ def _train_alone(members: list[LocalDaemon]) -> tuple[Manifest, list[Baseline]]:
     say("now training each peer alone: same steps, same data, no exchange")
     manifest = Swarms(Home(members[0].home).swarms).find(None).manifest()
     jobs = [BaselineJob(manifest.encode(), peer_from_text(s.peer), s.swarm.slot) for s in statuses]
-    baselines = []
     with waiting("training alone"):
-        for first in range(0, len(jobs), PARALLEL_BASELINES):
-            baselines += _run_baselines(jobs[first : first + PARALLEL_BASELINES])
-    return manifest, baselines
+        return manifest, _run_baselines(jobs)
 
 
 def _run_baselines(jobs: list[BaselineJob]) -> list[Baseline]:
-    """Run the jobs in parallel, in subprocesses that never outlive this call."""
-    running: list[subprocess.Popen[bytes]] = []
-    try:
-        for item in jobs:
+    """Share the jobs among a few subprocesses, which load torch once and never outlive this call."""
+    share, running = math.ceil(len(jobs) / PARALLEL_BASELINES), []
+    with contextlib.ExitStack() as stack:
+        for first in range(0, len(jobs), share):
             process = subprocess.Popen(
-                [sys.executable, "-m", "p2ptrain.cli.demo"],
+                [sys.executable, *BASELINE_ARGUMENTS],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 start_new_session=True,  # the demo handles Ctrl+C and stops them
             )
-            running.append(process)
+            running.append(stack.enter_context(process))
+            stack.callback(process.kill)
             assert process.stdin is not None
-            process.stdin.write(msgspec.msgpack.encode(item))
+            process.stdin.write(msgspec.msgpack.encode(jobs[first : first + share]))
             process.stdin.close()
-        return [_read_baseline(process) for process in running]
-    finally:
-        for process in running:
-            with process:
-                process.kill()
+        return [baseline for process in running for baseline in _read_baselines(process)]
 
 
-def _read_baseline(process: subprocess.Popen[bytes]) -> Baseline:
+def _read_baselines(process: subprocess.Popen[bytes]) -> list[Baseline]:
     assert process.stdout is not None
     try:
-        return msgspec.msgpack.decode(process.stdout.read(), type=Baseline)
+        return msgspec.msgpack.decode(process.stdout.read(), type=list[Baseline])
     except msgspec.DecodeError:
         raise P2PTrainError("training alone failed, so there is nothing to compare with") from None
 
@@ -416,6 +406,13 @@ def _mean_percent(accuracies: list[float]) -> str:
     return f"{100 * mean(accuracies):.1f} %" if accuracies else "an unknown share"
 
 
-if __name__ == "__main__" and (request := sys.stdin.buffer.read()):  # empty if the demo has exited
-    baseline = _train_baseline(msgspec.msgpack.decode(request, type=BaselineJob))
-    sys.stdout.buffer.write(msgspec.msgpack.encode(baseline))
+def main() -> None:
+    """Train the baselines that stdin asks for. It is empty if the demo has exited."""
+    if request := sys.stdin.buffer.read():
+        jobs = msgspec.msgpack.decode(request, type=list[BaselineJob])
+        sys.stdout.buffer.write(msgspec.msgpack.encode([_train_baseline(job) for job in jobs]))
+        sys.stdout.buffer.flush()
+
+
+if __name__ == "__main__":
+    main()

@@ -40,11 +40,11 @@ def doctor(home: Home, json_file: str | None) -> None:
 
 def format_finding(finding: Finding, width: int) -> list[str]:
     """Format a finding, with its fix below it."""
-    head = f"{GLYPHS[finding.state]} {finding.state:<{STATE_CHARS}}  {finding.name:<{NAME_CHARS}} "
+    glyph = GLYPHS[finding.state]
+    head = f"{glyph} {finding.state:<{STATE_CHARS}}  {finding.name:<{NAME_CHARS}} "
     fix = f"{' ' * len(head)}fix: "
     lines = wrap(finding.seen, head, max(width, len(head) + 20))
     lines += wrap(finding.repair, fix, max(width, len(fix) + 20))
-    glyph = GLYPHS[finding.state]
     colour = paint(glyph, finding.state) if finding.state in COLOURS else glyph
     return [lines[0].replace(glyph, colour, 1), *lines[1:]]
 

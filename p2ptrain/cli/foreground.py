@@ -12,12 +12,18 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
-from p2ptrain.cli.context import allow_local_import, short_name, starter, warn_if_gpu_idles, warn_if_missing
+from p2ptrain.cli.context import (
+    allow_local_import,
+    daemon_status,
+    short_name,
+    starter,
+    warn_if_gpu_idles,
+    warn_if_missing,
+)
 from p2ptrain.cli.output import is_live, is_quiet, warn
 from p2ptrain.cli.own_data import require_data
 from p2ptrain.cli.progress import Activity, status_line_hidden, waiting
 from p2ptrain.control.api import Status
-from p2ptrain.control.client import Client
 from p2ptrain.control.formatting import number, percent
 from p2ptrain.daemon.config import (
     Config,
@@ -34,7 +40,7 @@ from p2ptrain.daemon.logs import close_log, open_log
 from p2ptrain.daemon.settings import replace_file
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.net.trust.identity import Identity
-from p2ptrain.protocol.errors import ConfigError, ControlError
+from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import AUTO, Manifest, Settings
 from p2ptrain.protocol.validation import Rate
 from p2ptrain.trainer.task import check_known, is_file_task, refuse_attached
@@ -228,10 +234,8 @@ def _live_status(home: Home) -> Iterator[None]:
 async def _poll_status(home: Home, activity: Activity) -> None:
     while True:
         await asyncio.sleep(POLL_INTERVAL_S)
-        try:
-            activity.what = _status_text(await asyncio.to_thread(lambda: Client(home.control).status()))
-        except ControlError:
-            continue
+        if status := await asyncio.to_thread(daemon_status, home):
+            activity.what = _status_text(status)
 
 
 def _status_text(status: Status) -> str:

@@ -5,8 +5,10 @@ from pathlib import Path
 import click
 
 from p2ptrain.cli.context import node_identity, pass_home
-from p2ptrain.cli.output import json_option, plural, say, write_json
+from p2ptrain.cli.output import json_option, plural, print_result, say
+from p2ptrain.daemon import backup as backups
 from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.protocol.errors import ConfigError
 
 
@@ -20,18 +22,13 @@ def identity() -> None:
 @pass_home
 def show(home: Home, json_file: str | None) -> None:
     """Show the name and id that peers know this computer by."""
-    from p2ptrain.daemon.swarms import Swarms
-
     if not home.identity.exists():
         raise ConfigError("no identity yet", "`p2ptrain start` or `p2ptrain join` creates one")
     name, peer = node_identity(home)
     swarms = [folder.title for folder in Swarms(home.swarms).all()]
     facts = {"name": name, "id": peer, "file": str(home.identity), "swarms": swarms}
-    if json_file is not None:
-        write_json(facts, json_file)
-        return
-    for name, value in facts.items():
-        click.echo(f"{name:<8} {', '.join(value) or 'none' if isinstance(value, list) else value}")
+    shown = facts | {"swarms": ", ".join(swarms) or "none"}
+    print_result(facts, "\n".join(f"{key:<8} {value}" for key, value in shown.items()), json_file)
 
 
 @identity.command("backup", epilog="\b\nExample:\n  p2ptrain identity backup p2ptrain.backup")
@@ -43,11 +40,9 @@ def backup(home: Home, file: Path, yes: bool) -> None:
 
     Anyone with this file can impersonate this computer, so treat it like a password. It contains no weights.
     """
-    from p2ptrain.daemon.backup import back_up
-
     if file.exists() and not yes:
         raise ConfigError(f"{file} already exists", "choose another file, or add --yes to overwrite it")
-    swarms = back_up(home, file)
+    swarms = backups.back_up(home, file)
     say(f"wrote {file}: this identity and {plural(swarms, 'swarm')}")
     say("treat it like a password; restore it on any computer with `p2ptrain identity restore FILE`")
 
@@ -57,7 +52,6 @@ def backup(home: Home, file: Path, yes: bool) -> None:
 @pass_home
 def restore(home: Home, file: Path) -> None:
     """Restore an identity and its swarms from FILE. Stop the daemon first."""
-    from p2ptrain.daemon import backup as backups
     from p2ptrain.daemon.daemon import lock_home
 
     home.prepare()

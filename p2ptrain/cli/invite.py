@@ -2,22 +2,25 @@
 
 import shutil
 import sys
-import time
 from datetime import timedelta
 
 import click
 from click.core import ParameterSource
 from msgspec.structs import replace
 
-from p2ptrain.cli.context import POLL_INTERVAL_S, daemon_status, find_swarm, notify_daemon, pass_home
+from p2ptrain.cli.context import daemon_status, find_swarm, notify_daemon, pass_home
 from p2ptrain.cli.main import DefaultGroup
 from p2ptrain.cli.options import DURATION, swarm_option
 from p2ptrain.cli.output import LINE_CHARS_MAX, is_quiet, json_option, plural, say, table, warn, write_json
+from p2ptrain.cli.progress import poll
 from p2ptrain.control.api import Status
-from p2ptrain.control.invites import install_command, install_note, join_command
+from p2ptrain.control.invites import draw_qr, install_command, install_note, join_command, width
+from p2ptrain.daemon.config import load_config
+from p2ptrain.daemon.contacts import SAVE_EVERY_S
 from p2ptrain.daemon.home import Home, modules_of
 from p2ptrain.daemon.invites import Invites
 from p2ptrain.daemon.owners import ensure_succession
+from p2ptrain.daemon.reachability import given_addresses, is_only_here
 from p2ptrain.daemon.swarms import SwarmFolder, own_identity
 from p2ptrain.net.addresses import Address, is_public
 from p2ptrain.net.members.invite import Invite
@@ -169,8 +172,6 @@ def validity(invite: Invite) -> str:
 
 def _reach(invite: Invite, status: Status | None) -> str:
     """Say from where an invite works. A public address alone proves nothing: a firewall may block it."""
-    from p2ptrain.daemon.reachability import is_only_here
-
     places = {str(Address(entry.host, entry.port)): entry for entry in invite.entry_points}
     public = {place: peer_text(entry.peer) for place, entry in places.items() if is_public(entry.host)}
     if not public:
@@ -188,9 +189,6 @@ def _reach(invite: Invite, status: Status | None) -> str:
 
 def reachability(home: Home, folder: SwarmFolder) -> tuple[tuple[str, ...], list[PeerId]]:
     """Return this node's addresses and the unreachable peers, from the daemon if it is running."""
-    from p2ptrain.daemon.config import load_config
-    from p2ptrain.daemon.reachability import given_addresses
-
     status = daemon_status(home, folder)
     if status is not None:
         _await_bootstraps(folder, status)
@@ -202,17 +200,11 @@ def reachability(home: Home, folder: SwarmFolder) -> tuple[tuple[str, ...], list
 
 def _await_bootstraps(folder: SwarmFolder, status: Status) -> None:
     """Wait until the daemon has saved a bootstrap that has just connected: the invite would lack it."""
-    from p2ptrain.daemon.contacts import SAVE_EVERY_S
-
     wanted = {peer_from_text(peer.peer) for peer in status.node.peers if peer.connected and not peer.trains}
-    deadline = time.monotonic() + SAVE_EVERY_S + 1
-    while wanted and wanted - set(map(sender_of, folder.contacts())) and time.monotonic() < deadline:
-        time.sleep(POLL_INTERVAL_S)
+    poll(lambda: not wanted or wanted <= set(map(sender_of, folder.contacts())), SAVE_EVERY_S + 1)
 
 
 def _show_qr(text: str) -> None:
-    from p2ptrain.control.invites import draw_qr, width
-
     drawn = draw_qr(text)
     click.echo(drawn, color=True)
     if shutil.get_terminal_size().columns < width(drawn):

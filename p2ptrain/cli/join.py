@@ -21,7 +21,7 @@ from p2ptrain.cli.list_sources import ListSources
 from p2ptrain.cli.options import remembered_data_option, trust_option, yes_option
 from p2ptrain.cli.output import LINE_CHARS_MAX, say, table, warn
 from p2ptrain.cli.progress import waiting
-from p2ptrain.cli.start import STOP_TIMEOUT_S, start, stop
+from p2ptrain.cli.start import start, stop
 from p2ptrain.cli.task import catalogue, data_label
 from p2ptrain.control.api import Status
 from p2ptrain.daemon.config import Config, load_config
@@ -115,7 +115,7 @@ def join(
         return
     context, background = click.get_current_context(), detach or not start_now
     if running and not obstacle and daemon_status(home):
-        context.invoke(stop, timeout_s=STOP_TIMEOUT_S)
+        context.invoke(stop)
     context.invoke(start, swarm=folder.swarm.hex(), detach=background)
     if background:
         say("p2ptrain now runs in the background, even if you close this terminal; watch it: `p2ptrain top`")
@@ -153,10 +153,8 @@ def _is_listed_id(text: str) -> bool:
 def _current_membership(home: Home, invitation: Invitation) -> SwarmFolder | None:
     for folder in Swarms(home.swarms).all():
         with suppress(ConfigError):  # joining again repairs a damaged membership
-            if (
-                folder.path.name == invitation.swarm_prefix
-                and folder.membership().member.expires > wall_clock()
-            ):
+            is_named = folder.path.name == invitation.swarm_prefix
+            if is_named and folder.membership().member.expires > wall_clock():
                 return folder
     return None
 

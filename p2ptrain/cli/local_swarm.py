@@ -9,11 +9,11 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
 import psutil
 from msgspec import Struct
 
-from p2ptrain.control.api import Status
+from p2ptrain.cli.progress import poll
+from p2ptrain.control.api import InviteCommand, Status
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.runtime import is_started_by
 from p2ptrain.protocol.errors import ControlError, P2PTrainError
@@ -23,7 +23,6 @@ START_S = 120.0
 """Both normally take a second, but half a minute on a computer overloaded tenfold (measured)."""
 
 STOP_S = 15.0
-POLL_INTERVAL_S = 0.1
 
 CONFIG = """\
 [network]
@@ -78,27 +77,29 @@ class LocalDaemon:
     def start(self, *args: str) -> None:
         """Start the daemon with the given command (default: `start`), and wait until it replies."""
         with (self.home / "start.log").open("ab") as log:
-            self._process = subprocess.Popen(
+            self._process = process = subprocess.Popen(
                 [sys.executable, "-m", "p2ptrain", "--home", str(self.home), *(args or ("start",))],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
             )
-        deadline = time.monotonic() + START_S
-        while time.monotonic() < deadline:
-            if self._process.poll() is not None:
-                break
-            if self.look() and self.status is not None and is_started_by(self.status.pid, self._process.pid):
-                self.name = self.status.name
-                return
-            time.sleep(POLL_INTERVAL_S)
-        output = (self.home / "start.log").read_text(encoding="utf-8", errors="replace").strip()
-        raise P2PTrainError(f"the daemon in {self.home} did not start: {output[-500:]}")
+
+        def replies() -> bool:
+            return self.look() and self.status is not None and is_started_by(self.status.pid, process.pid)
+
+        if not poll(lambda: process.poll() is not None or replies(), START_S) or process.poll() is not None:
+            output = (self.home / "start.log").read_text(encoding="utf-8", errors="replace").strip()
+            raise P2PTrainError(f"the daemon in {self.home} did not start: {output[-500:]}")
+        assert self.status is not None
+        self.name = self.status.name
+
+    @property
+    def client(self) -> Client:
+        return Client(self.home / "control.json")
 
     def invite(self) -> str:
-        created: dict[str, object] = msgspec.json.decode(self.command("invite", "--json"))
-        return str(created["invite"])
+        return self.client.invite(InviteCommand()).invite
 
     def kill(self) -> int:
         """Kill the daemon with SIGKILL, and return its last known step."""
@@ -128,7 +129,7 @@ class LocalDaemon:
     def look(self) -> bool:
         """Refresh `status` and the curve. Return whether the daemon replied."""
         try:
-            self.status = Client(self.home / "control.json").status()
+            self.status = self.client.status()
         except ControlError:
             return False
         node = self.status.node

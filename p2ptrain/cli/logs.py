@@ -12,10 +12,10 @@ from pathlib import Path
 import click
 import msgspec
 
-from p2ptrain.cli.context import POLL_INTERVAL_S, find_swarm, pass_home
+from p2ptrain.cli.context import find_swarm, pass_home
 from p2ptrain.cli.options import NATURAL
 from p2ptrain.cli.output import json_option, say, table, write_json
-from p2ptrain.cli.progress import status_line_hidden
+from p2ptrain.cli.progress import POLL_INTERVAL_S, status_line_hidden
 from p2ptrain.control.api import SCHEMA, Point, Turn
 from p2ptrain.control.formatting import human_bytes, number, percent
 from p2ptrain.daemon.home import Home
@@ -65,22 +65,23 @@ def _follow(path: Path) -> Iterator[str]:
     """Yield new lines as they are written, across log rotations."""
     end = path.stat().st_size
     while True:
-        with path.open(encoding="utf-8", errors="replace") as file:
+        # A rotation leaves a moment without a file.
+        with contextlib.suppress(FileNotFoundError), path.open(encoding="utf-8", errors="replace") as file:
             file.seek(end)
-            while path.exists() and path.stat().st_size >= file.tell():
+            while path.stat().st_size >= file.tell():
                 if line := file.readline():
                     yield line.rstrip("\n")
                 else:
                     time.sleep(POLL_INTERVAL_S)
         end = 0
+        time.sleep(POLL_INTERVAL_S)
 
 
 def _json(line: str) -> str:
-    head = LOG_LINE.match(line)
-    if head is None:
-        return msgspec.json.encode({"schema": SCHEMA, "time": None, "level": "", "text": line}).decode()
-    at = datetime.strptime(head[1], "%Y-%m-%d %H:%M:%S,%f").astimezone(UTC)
-    entry = {"schema": SCHEMA, "time": at.isoformat(), "level": head[2].lower(), "text": head[3]}
+    entry = {"schema": SCHEMA, "time": None, "level": "", "text": line}
+    if head := LOG_LINE.match(line):
+        at = datetime.strptime(head[1], "%Y-%m-%d %H:%M:%S,%f").astimezone(UTC)
+        entry |= {"time": at.isoformat(), "level": head[2].lower(), "text": head[3]}
     return msgspec.json.encode(entry).decode()
 
 
@@ -100,9 +101,7 @@ def history(home: Home, swarm: str | None, as_csv: bool, json_file: str | None) 
     elif as_csv:
         writer = csv.writer(sys.stdout, lineterminator="\n")
         writer.writerow(Point.__struct_fields__)
-        writer.writerows(
-            ["" if value is None else value for value in msgspec.structs.astuple(p)] for p in points
-        )
+        writer.writerows(map(msgspec.structs.astuple, points))
     else:
         click.echo(format_history(points))
         if points and points[-1].test_loss is not None:

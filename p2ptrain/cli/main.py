@@ -41,7 +41,7 @@ COMMANDS = {
     "evaluate": ("results", "Evaluate weights on a task's data."),
     "try": ("results", "Try the model on an image or a prompt."),
     "report": ("report", "Write an HTML report on a swarm."),
-    "page": ("bootstrap", "Open the swarm's web page in your browser."),
+    "page": ("status", "Open the swarm's web page in your browser."),
     "history": ("logs", "Show the training history."),
     "credit": ("credit", "Show what members have contributed."),
     "task": ("task", "List, create, check and run tasks."),
@@ -88,7 +88,7 @@ Run `p2ptrain help COMMAND` for details, or `p2ptrain help exit-codes`.
 SUMMARY_CHARS = 62
 """The space left in 80 columns next to the longest command name."""
 
-HELP = ("-h", "--help")
+HELP = ["-h", "--help"]
 
 TYPO_SIMILARITY = 0.75
 """A word this similar to a command is taken for a typo rather than a swarm name (guess)."""
@@ -127,43 +127,6 @@ def _leaves(command: click.Command) -> Iterator[click.Command]:
         yield command
 
 
-class LazyGroup(click.Group):
-    """A group that imports its commands on use.
-
-    Args:
-        locations: each command's module in this package and its attribute there, in display order.
-    """
-
-    def __init__(self, *args: Any, locations: dict[str, tuple[str, str]], **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        self._locations = locations
-
-    def list_commands(self, ctx: click.Context) -> list[str]:
-        return list(self._locations)
-
-    def get_command(self, ctx: click.Context, name: str) -> click.Command | None:
-        """Import a command and add `--quiet` to it."""
-        if name not in self._locations:
-            return None
-        module, attribute = self._locations[name]
-        command: click.Command = getattr(importlib.import_module(f"p2ptrain.cli.{module}"), attribute)
-        for leaf in _leaves(command):
-            if not any(option.name == "quiet" for option in leaf.params):
-                quiet_option(leaf)
-                leaf.short_help = summary(leaf.help or "")
-        return command
-
-    def resolve_command(
-        self, ctx: click.Context, args: list[str]
-    ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Find a command, or suggest the closest match."""
-        if args and args[0] not in self._locations and not args[0].startswith("-"):
-            near = difflib.get_close_matches(args[0], self._locations, n=1)
-            hint = f"did you mean `{near[0]}`?" if near else f"`{ctx.command_path} --help` lists the commands"
-            raise ConfigError(f"there is no command `{args[0]}`", hint)
-        return super().resolve_command(ctx, args)
-
-
 class DefaultGroup(click.Group):
     """A group with a default command: `p2ptrain invite friends` means `p2ptrain invite make friends`."""
 
@@ -187,13 +150,34 @@ class DefaultGroup(click.Group):
         return super().parse_args(ctx, args)
 
 
-def _function_name(name: str) -> str:
-    """Return the name of a command's function, avoiding Python's keywords and built-ins."""
-    return f"{name}_" if keyword.iskeyword(name) or hasattr(builtins, name) else name
+class RootGroup(click.Group):
+    """The top-level `p2ptrain` group, which imports its commands on use."""
 
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return list(COMMANDS)
 
-class RootGroup(LazyGroup):
-    """The top-level `p2ptrain` group."""
+    def get_command(self, ctx: click.Context, name: str) -> click.Command | None:
+        """Import a command and add `--quiet` to it."""
+        if name not in COMMANDS:
+            return None
+        function = f"{name}_" if keyword.iskeyword(name) or hasattr(builtins, name) else name
+        module = importlib.import_module(f"p2ptrain.cli.{COMMANDS[name][0]}")
+        command: click.Command = getattr(module, function)
+        for leaf in _leaves(command):
+            if not any(option.name == "quiet" for option in leaf.params):
+                quiet_option(leaf)
+                leaf.short_help = summary(leaf.help or "")
+        return command
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find a command, or suggest the closest match."""
+        if args and args[0] not in COMMANDS and not args[0].startswith("-"):
+            near = difflib.get_close_matches(args[0], COMMANDS, n=1)
+            hint = f"did you mean `{near[0]}`?" if near else f"`{ctx.command_path} --help` lists the commands"
+            raise ConfigError(f"there is no command `{args[0]}`", hint)
+        return super().resolve_command(ctx, args)
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete command names without importing the commands."""
@@ -222,11 +206,7 @@ class RootGroup(LazyGroup):
 
 
 @click.group(
-    cls=RootGroup,
-    locations={name: (module, _function_name(name)) for name, (module, _) in COMMANDS.items()},
-    epilog=EPILOG,
-    context_settings={"help_option_names": ["-h", "--help"]},
-    invoke_without_command=True,
+    cls=RootGroup, epilog=EPILOG, context_settings={"help_option_names": HELP}, invoke_without_command=True
 )
 @click.option("--home", metavar="DIR", help=HOME_HELP)
 @quiet_option

@@ -1,8 +1,8 @@
 """Options shared by several commands, and the settings and manifests built from them."""
 
 from collections.abc import Callable
-from functools import partial
-from typing import Any, TypeVar
+from functools import partial, reduce
+from typing import Any
 
 import click
 import msgspec
@@ -13,8 +13,6 @@ from p2ptrain.protocol.manifest import CLASSES, KEEP, Manifest
 from p2ptrain.protocol.validation import Duration, Quantity, Rate, Share, explain
 
 HOME_HELP = "Folder for p2ptrain's files (env: P2PTRAIN_HOME)."
-
-_F = TypeVar("_F", bound=Callable[..., Any])
 
 FORMATIONS = ["static", "dynamic", "stochastic", "hybrid"]
 PARTITION_FIELDS = ("pool", "skew", "balance", "classes", "uneven", "formation", "keep", "disjoint")
@@ -123,7 +121,6 @@ def split_settings(
 
 
 def _field_names(config: Any) -> set[str]:
-
     return {field.name for field in msgspec.inspect.type_info(config).fields}  # type: ignore[attr-defined]
 
 
@@ -149,7 +146,12 @@ def manifest_fields(options: dict[str, Any]) -> dict[str, Any]:
     return fields | {"spread_config": parse_settings(options["spread_set"])}
 
 
-_PARTITION_OPTIONS = (
+def option_group(*options: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Combine options into one decorator, which lists them in this order."""
+    return lambda command: reduce(lambda decorated, option: option(decorated), reversed(options), command)
+
+
+partition_options = option_group(
     click.option("--epochs", type=POSITIVE, help="Passes over each peer's data, instead of --steps."),
     click.option("--pool", type=NATURAL, default=0, help="Size of a validation set shared by all peers."),
     click.option("--skew", type=float, default=0.0, help="Split classes by Dirichlet(SKEW); 0: evenly."),
@@ -170,13 +172,7 @@ _PARTITION_OPTIONS = (
     ),
     click.option("--disjoint", is_flag=True, help="Keep resampled parts from overlapping."),
 )
-
-
-def partition_options(command: _F) -> _F:
-    """Add the options that control how the training data is split among peers."""
-    for option in reversed(_PARTITION_OPTIONS):
-        command = option(command)
-    return command
+"""The options that control how the training data is split among peers."""
 
 
 def with_steps(manifest: Manifest, epochs: int | None) -> Manifest:

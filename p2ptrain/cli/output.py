@@ -14,13 +14,13 @@ from contextlib import contextmanager
 from enum import IntEnum
 from pathlib import Path
 from typing import Any
-from unicodedata import east_asian_width
 
 import click
 import msgspec
 
 from p2ptrain import __version__
 from p2ptrain.control.api import SCHEMA
+from p2ptrain.control.formatting import display_width
 from p2ptrain.protocol.errors import (
     ConfigError,
     InviteError,
@@ -138,6 +138,14 @@ def write_json(value: Any, json_file: str) -> None:
         Path(json_file).write_bytes(data)
 
 
+def print_result(value: Any, text: str, json_file: str | None, *, is_costly: bool = False) -> None:
+    """Print a result as text, or write it as JSON. A costly one is still printed if JSON goes to a file."""
+    if json_file is not None:
+        write_json(value, json_file)
+    if json_file is None or (is_costly and json_file != "-"):
+        click.echo(text)
+
+
 def is_quiet() -> bool:
     context = click.get_current_context(silent=True)
     return context is not None and bool(context.meta.get(QUIET))
@@ -197,20 +205,15 @@ def plural(count: int, noun: str) -> str:
 def table(rows: list[list[str]], right: str = "") -> str:
     """Format rows as a table. `right` has an `r` at the position of each right-aligned column."""
     rows = [[clean(cell, LINE_CHARS_MAX) for cell in row] for row in rows]
-    widths = [max(map(_display_width, column)) for column in zip(*rows, strict=True)]
+    widths = [max(map(display_width, column)) for column in zip(*rows, strict=True)]
     lines = []
     for row in rows:
         cells = []
         for index, (cell, width) in enumerate(zip(row, widths, strict=True)):
-            space = " " * (width - _display_width(cell))
+            space = " " * (width - display_width(cell))
             cells.append(space + cell if right[index : index + 1] == "r" else cell + space)
         lines.append("  ".join(cells).rstrip())
     return "\n".join(lines)
-
-
-def _display_width(text: str) -> int:
-    """Return the width in terminal cells. East Asian characters and emoji take two."""
-    return sum(2 if east_asian_width(char) in "WF" else 1 for char in text)
 
 
 def report_error(error: BaseException) -> int:

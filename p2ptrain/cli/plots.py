@@ -9,15 +9,12 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 from p2ptrain.cli.output import writing
-from p2ptrain.cli.report.charts import curves
 from p2ptrain.control.svg import Chart, bounds, runs
 from p2ptrain.protocol.errors import ConfigError
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
-
-    from p2ptrain.cli.report.data import ReportData
 
 FORMATS = (".png", ".svg", ".pdf")
 COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
@@ -157,14 +154,14 @@ def _table(axes: "Axes", panel: PlotPanel) -> None:
             cell.set_text_props(color=COLOURS[(row - 1) % len(COLOURS)])
 
 
-def draw_report(path: Path, title: str, data: "ReportData") -> None:
+def draw_report(path: Path, title: str, charts: list[Chart]) -> None:
     """Plot a report's loss and accuracy curves."""
     check(path)
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(13, 7), layout="constrained")
     figure.suptitle(title.replace("$", r"\$"))  # a dollar sign would start a formula
-    for axes, chart in zip(figure.subplots(2, 3).flat, curves(data.moments), strict=True):
+    for axes, chart in zip(figure.subplots(2, 3).flat, charts, strict=True):
         _draw(axes, chart)
     _save(figure, path)
 

@@ -1,7 +1,7 @@
-"""The status line, which shows that a slow command is still working.
+"""Waiting, and the status line, which shows that a slow command is still working.
 
-In a terminal it sits below the other output, counts seconds, and is erased before anything else is written.
-Elsewhere it is printed periodically. Every command has one; `waiting` gives it a more specific text.
+In a terminal the line sits below the other output, counts seconds, and is erased before anything else is
+written. Elsewhere it is printed periodically. Every command has one; `waiting` gives it a more specific text.
 """
 
 import os
@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from threading import Event, RLock, Thread
-from typing import Any, TextIO, cast
+from typing import Any, TextIO, TypeVar, cast
 
 import click
 from msgspec import Struct
@@ -26,6 +26,7 @@ LOG_INTERVAL_S = 10.0
 """The time between status lines in a file or pipe."""
 
 REDRAW_INTERVAL_S = 0.25
+POLL_INTERVAL_S = 0.1
 
 STATUS_LINE = "p2ptrain.status_line"
 """The key of the `StatusLine` in click's `Context.meta`."""
@@ -38,6 +39,8 @@ DEFAULT_COLUMNS = 80
 
 DUMB = ("dumb", "unknown")
 """TERM values of terminals that cannot erase a line."""
+
+T = TypeVar("T")
 
 
 class Activity(Struct):
@@ -222,3 +225,11 @@ def waiting(what: str, *, at_once: bool = False) -> Iterator[Activity]:
 def status_line_hidden() -> AbstractContextManager[Activity]:
     """Leave the terminal to another program or a full-screen UI."""
     return waiting("")
+
+
+def poll(condition: Callable[[], T], timeout_s: float) -> T:
+    """Call `condition` until its result is true or the time is up, and return the last result."""
+    deadline = time.monotonic() + timeout_s
+    while not (result := condition()) and time.monotonic() < deadline:
+        time.sleep(POLL_INTERVAL_S)
+    return result

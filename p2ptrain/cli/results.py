@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 import click
 from msgspec.structs import replace
@@ -17,8 +17,8 @@ from p2ptrain.cli.context import (
     pass_home,
     use_data,
 )
-from p2ptrain.cli.options import data_option, device_option, parse_settings, set_option
-from p2ptrain.cli.output import LINE_CHARS_MAX, json_option, say, warn, write_json
+from p2ptrain.cli.options import data_option, device_option, option_group, parse_settings, set_option
+from p2ptrain.cli.output import LINE_CHARS_MAX, json_option, print_result, say, warn
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import lasting, number, percent
 from p2ptrain.daemon.home import Home
@@ -26,11 +26,11 @@ from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import TURN, clean
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.data.folders import parse_path
+from p2ptrain.trainer.process.messages import Setup
 
 if TYPE_CHECKING:
     from p2ptrain.daemon.swarms import SwarmFolder
     from p2ptrain.trainer.loop.result import LoopResult
-    from p2ptrain.trainer.process.messages import Setup
     from p2ptrain.trainer.result import TrainedModel
 
 LINES_MAX = 200
@@ -39,17 +39,13 @@ SHORT_ID = 8
 
 Sampler = Callable[[str], str]
 
-
-def weights_options(command: Any) -> Any:
-    """Add the options that select a model: its task, settings and weights."""
-    for option in (
-        click.option("--weights", metavar="FILE", help="A safetensors file or torch checkpoint to load."),
-        data_option,
-        set_option,
-        click.option("--task", metavar="TASK", help="Use this task instead of a swarm."),
-    ):
-        command = option(command)
-    return command
+weights_options = option_group(
+    click.option("--task", metavar="TASK", help="Use this task instead of a swarm."),
+    set_option,
+    data_option,
+    click.option("--weights", metavar="FILE", help="A safetensors file or torch checkpoint to load."),
+)
+"""The options that select a model."""
 
 
 @click.command(
@@ -106,17 +102,15 @@ def evaluate(
         "step": result.step,
         "is_personal": measured.is_personal,
     }
-    if json_file is not None:
-        write_json(metrics, json_file)
-        return
     examples = f"{measured.examples:,} {split} examples".removeprefix("0 ")
     examples += personal_suffix(measured.is_personal)
     step = "" if result.step is None else f"step {result.step:,}: "
     error = "" if measured.accuracy_error is None else f" ± {100 * measured.accuracy_error:.2g}"
-    click.echo(
+    text = (
         f"{step}loss {number(measured.loss)} ± {measured.error:.2g}, accuracy {percent(measured.accuracy)}"
         f"{error} on {examples} ({lasting(measured.seconds)}), {result.parameters:,} parameters"
     )
+    print_result(metrics, text, json_file)
 
 
 @click.command(
@@ -188,7 +182,7 @@ def chat(sample: Sampler) -> None:
         _print_sample(sample, "")
 
 
-def _loop_sampler(home: Home, folder: "SwarmFolder", setup: "Setup") -> tuple[Sampler, bool]:
+def _loop_sampler(home: Home, folder: "SwarmFolder", setup: Setup) -> tuple[Sampler, bool]:
     """Return a sampler for the model of an attached training loop, and whether it is a language model.
 
     Raises:
@@ -250,8 +244,6 @@ def _load_model(
     weights: str | None,
     device: str,
 ) -> "TrainedModel":
-    from p2ptrain.trainer.process.messages import Setup
-
     if task is not None and swarm is not None:
         raise ConfigError(f"both a swarm (`{swarm}`) and a task were given", "give only one of them")
     if task is None:
@@ -271,7 +263,7 @@ def _load_model(
     return result
 
 
-def _build(setup: "Setup") -> "TrainedModel":
+def _build(setup: Setup) -> "TrainedModel":
     load_torch()
     from p2ptrain.trainer.result import build
 
@@ -292,7 +284,7 @@ def personal_suffix(is_personal: bool) -> str:
     return " (data like this node's)" if is_personal else ""
 
 
-def _setup(home: Home, folder: "SwarmFolder", device: str) -> "Setup":
+def _setup(home: Home, folder: "SwarmFolder", device: str) -> Setup:
     """Return the same setup that the swarm's trainer gets."""
     from p2ptrain.daemon.config import load_config
     from p2ptrain.daemon.trainer import trainer_setup
@@ -300,10 +292,10 @@ def _setup(home: Home, folder: "SwarmFolder", device: str) -> "Setup":
 
     manifest = folder.manifest()
     swarm_files.use(folder.files)
-    if folder.own_data().path and not click.get_current_context().params.get("data"):
-        folders.set_user_data(folder.own_data().path)
-        if Path(folder.own_data().path).exists():
-            use_data(folder.own_data().path)
+    if (path := folder.own_data().path) and not click.get_current_context().params.get("data"):
+        folders.set_user_data(path)
+        if Path(path).exists():
+            use_data(path)
     allow_local_import(manifest.task)
     config = load_config(home.config)
     return replace(trainer_setup(manifest, config, folder), device=device)

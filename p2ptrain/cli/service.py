@@ -1,22 +1,16 @@
 """`service`: have the operating system start the daemon."""
 
-import time
-from typing import TYPE_CHECKING
-
 import click
 
 from p2ptrain.cli.context import daemon_status, pass_home
 from p2ptrain.cli.output import Exit, json_option, say, write_json
-from p2ptrain.cli.progress import waiting
+from p2ptrain.cli.progress import poll, waiting
 from p2ptrain.cli.start import stop as stop_daemon
 from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.service import ServiceManager, service_of
 from p2ptrain.protocol.errors import P2PTrainError
 
-if TYPE_CHECKING:
-    from p2ptrain.daemon.service import ServiceManager
-
 START_TIMEOUT_S = 30.0
-POLL_INTERVAL_S = 0.2
 
 
 @click.group(epilog="\b\nExamples:\n  p2ptrain service show\n  p2ptrain service install")
@@ -29,7 +23,7 @@ def service() -> None:
 @pass_home
 def install(home: Home, no_linger: bool) -> None:
     """Install the service and start it. No administrator rights are needed."""
-    system = _service(home)
+    system = service_of(home)
     home.prepare()
     running = daemon_status(home)
     note = system.install(linger=not no_linger, start=running is None)
@@ -47,7 +41,7 @@ def install(home: Home, no_linger: bool) -> None:
 @pass_home
 def uninstall(home: Home) -> None:
     """Remove the service. Swarms and weights are kept."""
-    system = _service(home)
+    system = service_of(home)
     _stop_service(home, system)
     note = system.uninstall()
     say("uninstalled" + (f"; {note}" if note else ""))
@@ -57,7 +51,7 @@ def uninstall(home: Home) -> None:
 @pass_home
 def start(home: Home) -> None:
     """Start the service now."""
-    system = _service(home)
+    system = service_of(home)
     running = daemon_status(home)
     if running is not None:
         say(f"already running (pid {running.pid}, started by {running.started_by}); nothing to do")
@@ -71,7 +65,7 @@ def start(home: Home) -> None:
 @pass_home
 def stop(home: Home) -> None:
     """Stop the service until the next login or boot."""
-    system = _service(home)
+    system = service_of(home)
     _require_installed(system)
     _stop_service(home, system)
 
@@ -81,7 +75,7 @@ def stop(home: Home) -> None:
 @pass_home
 def status(home: Home, json_file: str | None) -> None:
     """Show whether the service is installed and running."""
-    state = _service(home).state()
+    state = service_of(home).state()
     if json_file is not None:
         write_json(state, json_file)
     elif not state.installed:
@@ -97,25 +91,17 @@ def status(home: Home, json_file: str | None) -> None:
 @pass_home
 def show(home: Home) -> None:
     """Print the service definition that `install` would write."""
-    click.echo(_service(home).text(), nl=False)
+    click.echo(service_of(home).text(), nl=False)
 
 
-def _service(home: Home) -> "ServiceManager":
-    from p2ptrain.daemon.service import service_of
-
-    return service_of(home)
-
-
-def _require_installed(system: "ServiceManager") -> None:
+def _require_installed(system: ServiceManager) -> None:
     if not system.state().installed:
         raise P2PTrainError("the service is not installed", "`p2ptrain service install`")
 
 
-def _wait_for_daemon(home: Home, system: "ServiceManager") -> None:
-    deadline = time.monotonic() + START_TIMEOUT_S
+def _wait_for_daemon(home: Home, system: ServiceManager) -> None:
     with waiting("starting"):
-        while (running := daemon_status(home)) is None and time.monotonic() < deadline:
-            time.sleep(POLL_INTERVAL_S)
+        running = poll(lambda: daemon_status(home), START_TIMEOUT_S)
     if running is None:
         raise P2PTrainError(
             f"{system.name} started the daemon, but it is not responding", "see `p2ptrain logs`"
@@ -123,7 +109,7 @@ def _wait_for_daemon(home: Home, system: "ServiceManager") -> None:
     say(f"started, pid {running.pid}; check it with `p2ptrain status`, stop it with `p2ptrain service stop`")
 
 
-def _stop_service(home: Home, system: "ServiceManager") -> None:
+def _stop_service(home: Home, system: ServiceManager) -> None:
     """Let the daemon save first, because not every service manager waits for that."""
     running = daemon_status(home)
     if running is not None and running.started_by == system.name:

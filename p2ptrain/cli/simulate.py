@@ -4,7 +4,7 @@ import os
 import secrets
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -27,12 +27,11 @@ from p2ptrain.cli.options import (
     trust_option,
     with_steps,
 )
-from p2ptrain.cli.output import Exit, json_option, say, write_json
+from p2ptrain.cli.output import Exit, json_option, print_result, say
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import human_bytes, number, percent
-
-if TYPE_CHECKING:
-    from p2ptrain.sim.scenario import Scenario, SimSummary
+from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.scenario import TOY, Scenario, SimSummary, describe_lineage, run
 
 TOY_DURATION_S = 60.0
 TOY_STEP_S = 0.2
@@ -97,23 +96,15 @@ def simulate(task: str, json_file: str | None, **options: Any) -> None:
     """Simulate a swarm that trains TASK (or `toy`) in virtual time. The same seed gives the same run."""
     if not options["native"] and "torch" not in sys.modules:  # torch reads these variables on import
         os.environ.update(PORTABLE)
-    from p2ptrain.sim.scenario import run
-
     seed = options["seed"] if options["seed"] is not None else secrets.randbits(32)
     say(f"seed {seed}")
     scenario = _scenario(task, seed, options)
     with waiting(f"simulating {scenario.peers} peers") as activity:
         summary = run(scenario, lambda text: setattr(activity, "what", f"simulating: {text}"))
-    if json_file is not None:
-        write_json(summary, json_file)
-    else:
-        click.echo(_format_summary(summary))
+    print_result(summary, _format_summary(summary), json_file)
 
 
-def _scenario(task: str, seed: int, options: dict[str, Any]) -> "Scenario":
-    from p2ptrain.sim.faults import Faults
-    from p2ptrain.sim.scenario import TOY, Scenario
-
+def _scenario(task: str, seed: int, options: dict[str, Any]) -> Scenario:
     toy = task == TOY
     for_s, steps = options["for_s"], options["steps"]
     if round(options["liars"] * options["peers"]) >= options["peers"]:
@@ -145,7 +136,7 @@ def _scenario(task: str, seed: int, options: dict[str, Any]) -> "Scenario":
     )
 
 
-def _format_summary(summary: "SimSummary") -> str:
+def _format_summary(summary: SimSummary) -> str:
     speed = summary.virtual_s / summary.cpu_s if summary.cpu_s else float("inf")
     lines = [
         f"{summary.peers} peers using {summary.strategy}: {summary.virtual_s:.1f} virtual seconds "
@@ -165,8 +156,6 @@ def _format_summary(summary: "SimSummary") -> str:
     if summary.balance is not None:
         lines.append(f"  balance    {summary.balance:.2f} (1: each part has the class mix of the whole data)")
     if any(step.event != "result" for step in summary.lineage):
-        from p2ptrain.sim.scenario import describe_lineage
-
         lines.append(f"  lineage    {describe_lineage(summary.lineage, summary.peers)}")
     lines += [
         f"  messages   {summary.messages_per_peer:.1f} per peer, {human_bytes(summary.bytes_per_peer)} sent",
@@ -192,15 +181,13 @@ def replay(journal: Path, trusted: tuple[str, ...], json_file: str | None) -> No
 
     with waiting("replaying"):
         count, divergences = replay_journal(journal, trusted)
-    if json_file is not None:
-        write_json({"inputs": count, "divergences": divergences}, json_file)
-    elif divergences:
+    text = f"{count} inputs replayed, all effects match"
+    if divergences:
         first = divergences[0]
-        click.echo(
+        text = (
             f"{len(divergences)} of {count} inputs produced different effects; "
             f"the first is number {first.index}, {first.event} at {first.now:.3f} s"
         )
-    else:
-        click.echo(f"{count} inputs replayed, all effects match")
+    print_result({"inputs": count, "divergences": divergences}, text, json_file)
     if divergences:
         raise click.exceptions.Exit(Exit.FAILED)

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from p2ptrain.cli.context import POLL_INTERVAL_S, connect, daemon_status, find_swarm, pass_home, starter
+from p2ptrain.cli.context import connect, daemon_status, find_swarm, pass_home, starter
 from p2ptrain.cli.options import DURATION, RATE, remembered_data_option, set_option
 from p2ptrain.cli.output import say, warn
-from p2ptrain.cli.progress import waiting
+from p2ptrain.cli.progress import POLL_INTERVAL_S, poll, waiting
 from p2ptrain.cli.status import require_terminal, show_top
 from p2ptrain.control.api import Status
 from p2ptrain.control.formatting import seconds_until
@@ -94,7 +94,7 @@ def start(
         _report_running(running, find_swarm(home, swarm), is_explicit=swarm is not None)
     elif detach or top:
         flags = {"--task": task, "--device": device, "--started-by": started_by or starter()}
-        flags["--for"] = None if for_s is None else f"{for_s:g}s"
+        flags["--for"] = None if for_s is None else f"{for_s:f}s"
         flags["--upload"] = None if upload is None else f"{upload:.0f}"
         args = ["start", *([swarm] if swarm else []), *(["--paused"] if paused else [])]
         start_detached(
@@ -206,16 +206,13 @@ def _wait_for_exit(pid: int, timeout_s: float) -> bool:
     """Return whether the process exited within the timeout."""
     import psutil
 
-    deadline = time.monotonic() + timeout_s
-    while True:
+    def has_exited() -> bool:
         try:
-            if psutil.Process(pid).status() == psutil.STATUS_ZOMBIE:
-                return True
+            return psutil.Process(pid).status() == psutil.STATUS_ZOMBIE
         except psutil.NoSuchProcess:
             return True
-        if time.monotonic() >= deadline:
-            return False
-        time.sleep(POLL_INTERVAL_S)
+
+    return poll(has_exited, timeout_s)
 
 
 def _kill(pid: int) -> None:

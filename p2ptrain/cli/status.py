@@ -1,9 +1,7 @@
-"""`top`: the terminal UI.
-
-`status`: what the daemon is doing, why, and until when.
-"""
+"""`status`, `top` and `page`: what the daemon is doing, as text, as a dashboard and in a browser."""
 
 import contextlib
+import os
 import sys
 import textwrap
 import time
@@ -20,6 +18,7 @@ from p2ptrain.control import formatting
 from p2ptrain.control.api import DeviceView, Status
 from p2ptrain.control.client import Client
 from p2ptrain.control.formatting import clock, human_bytes, human_seconds, number, percent
+from p2ptrain.control.recording import read_recording
 from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from p2ptrain.protocol.types import clean
@@ -36,6 +35,7 @@ UNHEALTHY_REASONS = ("disk_full",)
 
 AWAY_WIDTH = 79
 WATCH_EVERY_S = 1.0
+FILE = click.Path(dir_okay=False, path_type=Path)
 CLEAR_SCREEN = "\x1b[H\x1b[J"
 
 
@@ -198,9 +198,6 @@ def _until(when: str) -> str:
     return f" (until {clock(moment.astimezone(), now)}{more})"
 
 
-FILE = click.Path(dir_okay=False, path_type=Path)
-
-
 @click.command(
     epilog="\b\nExamples:\n  p2ptrain top\n  p2ptrain top --graph ascii\n  p2ptrain top --recorded run.jsonl"
 )
@@ -234,8 +231,6 @@ def show_top(
     from p2ptrain_tui.app import Top
     from p2ptrain_tui.connection import Node, live, play
 
-    from p2ptrain.control.recording import read_recording
-
     points = [point for frame in read_recording(alone) for point in frame.points] if alone else []
     if recorded is not None:
         played = Top(play(list(read_recording(recorded))), None, graph, points)
@@ -252,3 +247,19 @@ def show_top(
 def require_terminal() -> None:
     if not sys.stdout.isatty():
         raise ConfigError("the dashboard needs a terminal", "in scripts, use `p2ptrain status --json`")
+
+
+@click.command(epilog="\b\nExamples:\n  p2ptrain page\n  p2ptrain page --no-open")
+@click.option("--no-open", is_flag=True, help="Only print the address.")
+@pass_home
+def page(home: Home, no_open: bool) -> None:
+    """Open the swarm's web page in your browser.
+
+    Only this computer can see it. To show it to everyone, use `p2ptrain bootstrap --page`.
+    """
+    url = connect(home).page().message
+    click.echo(url)
+    say("this address works on this computer only, until the daemon stops")
+    has_desktop = sys.platform != "linux" or os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY")
+    if has_desktop and sys.stdout.isatty() and not no_open:
+        click.launch(url)

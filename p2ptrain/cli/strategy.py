@@ -25,7 +25,7 @@ from msgspec.inspect import (
 )
 
 from p2ptrain.cli.context import allow_local_import
-from p2ptrain.cli.output import Exit, json_option, say, table, write_json
+from p2ptrain.cli.output import Exit, json_option, print_result, say, table, write_json
 from p2ptrain.cli.progress import waiting
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.messages import STRATEGY_KIND_FIRST
@@ -66,10 +66,8 @@ def list_(json_file: str | None) -> None:
     """List the built-in and installed strategies."""
     found = [{"name": name, "from": BUILT_IN, "what": summary_of(load(name))} for name in built_in_names()]
     found += [{"name": name, "from": source, "what": ""} for name, source in installed().items()]
-    if json_file is not None:
-        write_json({"strategies": found}, json_file)
-        return
-    click.echo(table([["NAME", "FROM", "DESCRIPTION"], *(list(row.values()) for row in found)]))
+    rows = [["NAME", "FROM", "DESCRIPTION"], *(list(row.values()) for row in found)]
+    print_result({"strategies": found}, table(rows), json_file)
 
 
 @strategy.command("show", epilog="\b\nExample:\n  p2ptrain strategy show gossip")
@@ -85,7 +83,7 @@ def show(name: str, as_page: bool, json_file: str | None) -> None:
     elif as_page:
         click.echo(page(rules), nl=False)
     else:
-        click.echo(f"{inspect.getdoc(module_of(rules)) or ''}\n\n{_settings(rules)}")
+        click.echo(f"{_document(rules)}\n\n{_settings(rules)}")
         messages = ", ".join(message.__name__ for message in rules.messages)
         click.echo(f"\nmessages: {messages or 'none'}")
 
@@ -138,8 +136,7 @@ def _details(rules: Rules) -> dict[str, Any]:
         for item in fields_of(rules.config)
     ]
     messages = [message.__name__ for message in rules.messages]
-    document = inspect.getdoc(module_of(rules)) or ""
-    return {"name": rules.name, "document": document, "settings": settings, "messages": messages}
+    return {"name": rules.name, "document": _document(rules), "settings": settings, "messages": messages}
 
 
 def _settings(rules: Rules) -> str:
@@ -156,9 +153,10 @@ def describe(obj: Any) -> ParsedDocstring:
     text: list[str] = []
     fields: dict[str, str] = {}
     names: list[str] = []
+    known = {*getattr(obj, "__struct_fields__", ()), *getattr(obj, "__dataclass_fields__", ())}
     for line in (inspect.getdoc(obj) or "").splitlines():
         found = FIELDS.fullmatch(line)
-        if found and set(found[1].split(", ")) <= set(getattr(obj, "__struct_fields__", ())):
+        if found and set(found[1].split(", ")) <= known:
             names = found[1].split(", ")
             fields |= dict.fromkeys(names, found[2])
         elif names and line.startswith(" "):
@@ -191,10 +189,10 @@ def range_of(kind: Any) -> str:
         case BoolType():
             return "yes or no"
         case IntType():
-            return _bounds(kind, "natural" if kind.le == NATURAL_MAX else "")
+            return "natural" if (kind.ge, kind.le) == (0, NATURAL_MAX) else _bounds(kind)
         case FloatType():
             huge = kind.le is not None and kind.le >= limits.ABSOLUTE_NUMBER_MAX
-            return "number" if huge else "share" if (kind.ge, kind.le) == (0, 1) else _bounds(kind, "")
+            return "number" if huge else "share" if (kind.ge, kind.le) == (0, 1) else _bounds(kind)
         case StrType():
             return (
                 "64 hex digits" if "64" in (kind.pattern or "") else f"at most {kind.max_length} characters"
@@ -217,9 +215,7 @@ def range_of(kind: Any) -> str:
             return type(kind).__name__.removesuffix("Type").lower()
 
 
-def _bounds(kind: Any, known: str) -> str:
-    if known and kind.ge == 0:
-        return known
+def _bounds(kind: Any) -> str:
     if kind.ge is not None and kind.le is not None:
         return f"{kind.ge:g} to {kind.le:g}"
     bounds = {"above": kind.gt, "from": kind.ge, "below": kind.lt, "to": kind.le}
@@ -240,14 +236,18 @@ def module_of(rules: Rules) -> ModuleType:
     return sys.modules[rules.build.__module__]
 
 
+def _document(rules: Rules) -> str:
+    return inspect.getdoc(module_of(rules)) or ""
+
+
 def summary_of(rules: Rules) -> str:
     """Return the first paragraph of the strategy's module docstring."""
-    return (inspect.getdoc(module_of(rules)) or "").split("\n\n")[0].replace("\n", " ")
+    return _document(rules).split("\n\n")[0].replace("\n", " ")
 
 
 def page(rules: Rules) -> str:
     """Return a strategy's reference page in Markdown."""
-    lines = [f"# {rules.name}", "", inspect.getdoc(module_of(rules)) or "", "", "## Settings", ""]
+    lines = [f"# {rules.name}", "", _document(rules), "", "## Settings", ""]
     lines += [describe(rules.config).text, "", *_table("setting", fields_of(rules.config)), ""]
     lines += ["## Messages", ""]
     for kind, message in enumerate(rules.messages, start=STRATEGY_KIND_FIRST):

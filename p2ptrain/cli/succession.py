@@ -7,7 +7,7 @@ import click
 
 from p2ptrain.cli.context import find_swarm, notify_daemon, pass_home
 from p2ptrain.cli.options import DURATION, swarm_option, yes_option
-from p2ptrain.cli.output import confirm, json_option, say, table, write_json
+from p2ptrain.cli.output import confirm, json_option, print_result, say, table
 from p2ptrain.control.formatting import human_seconds
 from p2ptrain.daemon.home import Home
 from p2ptrain.protocol import limits
@@ -78,10 +78,8 @@ def succession(
                 confirm(STEWARDS_QUESTION, yes)
             owners.set_rules(folder, **changes)
         notify_daemon(home, folder)
-    if json_file is not None:
-        write_json(_details(folder), json_file)
-    else:
-        _show(_details(folder))
+    details = _details(folder)
+    print_result(details, _format(details), json_file)
 
 
 def _changes(
@@ -130,10 +128,9 @@ def _details(folder: "SwarmFolder") -> dict[str, Any]:
     }
 
 
-def _show(details: dict[str, Any]) -> None:
+def _format(details: dict[str, Any]) -> str:
     if not details["on"]:
-        click.echo("succession is off; the founder can turn it on with `p2ptrain swarm succession --on`")
-        return
+        return "succession is off; the founder can turn it on with `p2ptrain swarm succession --on`"
     seen = details["founder_seen"].replace("T", " ").replace("Z", " UTC")
     stewards = f"the {details['stewards']} longest-serving members" if details["stewards"] else "the owners"
     rule = "in this order" if details["in_order"] else f"{details['threshold']} must agree"
@@ -150,7 +147,7 @@ def _show(details: dict[str, Any]) -> None:
         ),
         *(["kept here", f"weights with loss {one['loss']:.4g}"] for one in details["kept"]),
     ]
-    click.echo(table(rows))
+    return table(rows)
 
 
 @click.command(
@@ -171,11 +168,8 @@ def owner(home: Home, peer: str, name: str | None, undo: bool) -> None:
     if (member in tally.owners) != undo:
         return say(f"{short(member)} is {'not' if undo else 'already'} an owner")
     if owners.is_owner(folder):
-        say(
-            owners.cast_vote(
-                folder, Motion(VoteAction.REMOVE_OWNER if undo else VoteAction.ADD_OWNER, member)
-            )
-        )
+        action = VoteAction.REMOVE_OWNER if undo else VoteAction.ADD_OWNER
+        say(owners.cast_vote(folder, Motion(action, member)))
         return notify_daemon(home, folder)
     folder.need_root(owners.FOUNDER_HINT)
     if member in (folder.identity().peer, *folder.swarm_state().peers, *tally.revoked):

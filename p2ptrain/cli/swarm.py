@@ -32,7 +32,7 @@ from p2ptrain.cli.options import (
     swarm_option,
     yes_option,
 )
-from p2ptrain.cli.output import LINE_CHARS_MAX, confirm, json_option, say, table, write_json
+from p2ptrain.cli.output import LINE_CHARS_MAX, confirm, json_option, print_result, say, table, write_json
 from p2ptrain.cli.succession import owner, succession, vote
 from p2ptrain.control.formatting import human_seconds
 from p2ptrain.daemon.home import Home
@@ -51,13 +51,9 @@ CHANGEABLE = ("name", "steps", "target_loss", "codec")
 FOUNDER_HINT = "run this on the computer that created the swarm"
 
 
-@click.group()
+@click.group(commands=[succession, owner, vote])
 def swarm() -> None:
     """Manage swarms and their members."""
-
-
-for _command in (succession, owner, vote):
-    swarm.add_command(_command)
 
 
 @swarm.command(epilog="\b\nExample:\n  p2ptrain swarm create --task digits --strategy restart --name friends")
@@ -140,11 +136,8 @@ def list_(home: Home, json_file: str | None) -> None:
 def show(home: Home, name: str | None, json_file: str | None) -> None:
     """Show a swarm's settings and your membership."""
     details = _details(find_swarm(home, name))
-    if json_file is not None:
-        write_json(details, json_file)
-        return
-    for key, value in details.items():
-        click.echo(f"{key:<16} {clean(str(value), LINE_CHARS_MAX)}")
+    lines = [f"{key:<16} {clean(str(value), LINE_CHARS_MAX)}" for key, value in details.items()]
+    print_result(details, "\n".join(lines), json_file)
 
 
 @swarm.command(
@@ -281,7 +274,6 @@ def revoke(home: Home, peer: str, name: str | None, undo: bool, yes: bool) -> No
     from p2ptrain.daemon.contacts import find_member
     from p2ptrain.daemon.owners import cast_vote, confirm_votes, is_owner
     from p2ptrain.net.members.succession import Motion, VoteAction
-    from p2ptrain.net.trust.identity import Identity
 
     folder = find_swarm(home, name)
     if is_owner(folder):
@@ -291,7 +283,7 @@ def revoke(home: Home, peer: str, name: str | None, undo: bool, yes: bool) -> No
         return notify_daemon(home, folder)
     folder.need_root(FOUNDER_HINT)
     member = find_member(folder, peer)
-    if member == Identity.load(home.identity).peer:
+    if member == folder.identity().peer:
         raise ConfigError("this computer created the swarm and cannot be revoked", "`p2ptrain swarm leave`")
     confirm(f"Remove {peer_text(member)} from {folder.title}?", yes or undo)
     if undo:
@@ -312,12 +304,11 @@ def delegate(home: Home, peer: str, name: str | None) -> None:
     """
     from p2ptrain.daemon.contacts import find_member
     from p2ptrain.net.trust.certificates import wall_clock
-    from p2ptrain.net.trust.identity import Identity
 
     folder = find_swarm(home, name)
     root = folder.need_root(FOUNDER_HINT)
     member = find_member(folder, peer)
-    if member == Identity.load(home.identity).peer:
+    if member == folder.identity().peer:
         raise ConfigError("this computer created the swarm and can already admit members")
     certificate = root.delegate(member, wall_clock())
     folder.decide(lambda state: state.delegate(certificate))
@@ -326,11 +317,7 @@ def delegate(home: Home, peer: str, name: str | None) -> None:
 
 
 def _details(folder: "SwarmFolder") -> dict[str, Any]:
-
-    from p2ptrain.net.members.swarm_state import read_state
-
-    manifest, membership = folder.manifest(), folder.membership()
-    state = read_state(membership.root_key, folder.state())
+    manifest, membership, state = folder.manifest(), folder.membership(), folder.swarm_state()
     return {
         "id": membership.swarm.hex(),
         **asdict(manifest),

@@ -15,13 +15,13 @@ import click
 from msgspec import Struct
 
 from p2ptrain.cli.context import allow_local_import, load_torch, use_data
-from p2ptrain.cli.main import LazyGroup
 from p2ptrain.cli.options import data_option, device_option, parse_settings, set_option
 from p2ptrain.cli.output import (
     WRAP_WIDTH_MAX,
     Exit,
     json_option,
     plural,
+    print_result,
     say,
     table,
     wrap,
@@ -29,6 +29,8 @@ from p2ptrain.cli.output import (
     writing,
 )
 from p2ptrain.cli.progress import waiting
+from p2ptrain.cli.strategy import describe as parse_docstring
+from p2ptrain.cli.task_train import compare, run
 from p2ptrain.control.formatting import human_bytes
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.trainer.task import ENTRY_POINTS, FILE_TASKS, TaskPackage, find, known, package_of
@@ -50,17 +52,6 @@ DATA_LABELS = {
     USER_FILES: "your files",
 }
 """Display text for the values of `needs`, which scripts read."""
-
-_MEANING = re.compile(r"^(\w+(?:, \w+)*): (.*)$")
-
-COMMANDS = {
-    "list": ("task", "list_"),
-    "show": ("task", "show"),
-    "new": ("task", "new"),
-    "check": ("task", "check"),
-    "run": ("task_train", "run"),
-    "compare": ("task_train", "compare"),
-}
 
 GLYPHS = {"ok": "✔", "note": "▲", "broken": "✖", "skipped": "–"}
 
@@ -152,24 +143,21 @@ class TaskDetails(Struct, frozen=True):
     settings: tuple[TaskSetting, ...]
 
 
-@click.group(cls=LazyGroup, locations=COMMANDS)
+@click.group(commands=[run, compare])
 def task() -> None:
     """List, create, check and run tasks."""
 
 
-@click.command("list", epilog="\b\nExample:\n  p2ptrain task list")
+@task.command("list", epilog="\b\nExample:\n  p2ptrain task list")
 @json_option
 def list_(json_file: str | None) -> None:
     """List the built-in and installed tasks."""
     entries = catalogue()
-    if json_file is not None:
-        write_json({"tasks": entries}, json_file)
-        return
     rows = [[entry.name, entry.title, entry.source, data_label(entry.needs)] for entry in entries]
-    click.echo(table([["NAME", "DESCRIPTION", "FROM", "DATA"], *rows]))
+    print_result({"tasks": entries}, table([["NAME", "DESCRIPTION", "FROM", "DATA"], *rows]), json_file)
 
 
-@click.command(
+@task.command(
     "show", epilog="\b\nExamples:\n  p2ptrain task show fashion\n  p2ptrain task show my_net:task --json"
 )
 @click.argument("name", metavar="TASK")
@@ -200,7 +188,7 @@ def show(name: str, json_file: str | None) -> None:
     say(f"try it: `p2ptrain task run {name}`, or `p2ptrain start --task {name}`")
 
 
-@click.command(
+@task.command(
     "check",
     epilog="\b\nExamples:\n  p2ptrain task check fashion\n  p2ptrain task check my_net:task --set width=128",
 )
@@ -219,16 +207,13 @@ def check(name: str, task_set: tuple[str, ...], data: str | None, device: str, j
     on_finding = show_finding if json_file is None else lambda _: None
     with waiting("checking the task"):
         checked = check_task(name, parse_settings(task_set), device, on_finding)
-    if json_file is not None:
-        result = {"task": name, "broken": checked.broken, "findings": checked.findings}
-        write_json({**result, "figures": checked.figures}, json_file)
-    else:
-        click.echo(summary(checked))
+    result = {"task": name, "broken": checked.broken, "findings": checked.findings}
+    print_result({**result, "figures": checked.figures}, summary(checked), json_file)
     if checked.broken:
         raise click.exceptions.Exit(Exit.FAILED)
 
 
-@click.command("new", epilog="\b\nExample:\n  p2ptrain task new ./my-net")
+@task.command("new", epilog="\b\nExample:\n  p2ptrain task new ./my-net")
 @click.argument("path")
 def new(path: str) -> None:
     """Create a starter package for your own task in the folder PATH."""
@@ -362,7 +347,9 @@ def _first_sentence(text: str) -> str:
 
 
 def _settings(config: type) -> tuple[TaskSetting, ...]:
-    meanings = _meanings(config)
+    meanings: dict[str, str] = {}
+    for base in reversed(config.__mro__):
+        meanings |= parse_docstring(base).fields
     return tuple(
         TaskSetting(
             field.name,
@@ -372,20 +359,3 @@ def _settings(config: type) -> tuple[TaskSetting, ...]:
         )
         for field in dataclasses.fields(config)
     )
-
-
-def _meanings(config: type) -> dict[str, str]:
-    """Parse `name: meaning` lines from the docstrings of a config class and its bases."""
-    found: dict[str, str] = {}
-    for kind in reversed(config.__mro__):
-        current: tuple[str, ...] = ()
-        for line in inspect.cleandoc(kind.__doc__ or "").splitlines():
-            match = _MEANING.match(line)
-            if match is not None:
-                current = tuple(match[1].split(", "))
-                found |= dict.fromkeys(current, match[2])
-            elif line.startswith(" ") and current:
-                found |= {name: f"{found[name]} {line.strip()}" for name in current}
-            else:
-                current = ()
-    return found

@@ -14,6 +14,7 @@ import click
 from msgspec import Struct
 from msgspec.structs import replace
 
+from p2ptrain.cli import plots
 from p2ptrain.cli.context import allow_local_import, load_torch, use_data
 from p2ptrain.cli.export import save_with_card
 from p2ptrain.cli.options import (
@@ -25,14 +26,15 @@ from p2ptrain.cli.options import (
     parse_settings,
     set_option,
 )
-from p2ptrain.cli.output import check_writable, json_option, say, table, warn, write_json
+from p2ptrain.cli.output import check_writable, json_option, print_result, say, table, warn
+from p2ptrain.cli.plots import PlotPanel, VariantCurves
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import human_seconds, lasting, number, percent
 from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.manifest import Settings
+from p2ptrain.trainer.process.messages import Setup
 
 if TYPE_CHECKING:
-    from p2ptrain.cli.plots import PlotPanel, VariantCurves
     from p2ptrain.trainer.result import Evaluation
     from p2ptrain.trainer.solo import SoloProgress, SoloRun, StudyResult
 
@@ -59,7 +61,7 @@ CurvePoint = tuple[int, float, float | None]
 
 
 class RunResult(Struct, frozen=True, kw_only=True):
-    """The result of `task run`. `test` is None if the weights could not be evaluated."""
+    """The result of `task run`."""
 
     task: str
     settings: dict[str, bool | int | float | str | None]
@@ -72,7 +74,7 @@ class RunResult(Struct, frozen=True, kw_only=True):
     samples_per_s: float
     interrupted: bool
     train_loss: float | None
-    test: "Evaluation | None"
+    test: "Evaluation"
     curve: list[CurvePoint]
     file: str
 
@@ -106,7 +108,6 @@ def run(
     if save is not None:
         check_writable(Path(save))
     load_torch()
-    from p2ptrain.trainer.process.messages import Setup
     from p2ptrain.trainer.solo import SoloRun
 
     allow_local_import(name)
@@ -141,10 +142,7 @@ def run(
     )
     if save is not None:
         say(save_with_card(result, Path(save), outcome.test, samples=outcome.samples))
-    if json_file is not None:
-        write_json(outcome, json_file)
-    else:
-        click.echo(_format_run(outcome))
+    print_result(outcome, _format_run(outcome), json_file)
 
 
 @contextmanager
@@ -181,17 +179,13 @@ def _train_with_progress(
 
 
 def _format_run(outcome: RunResult) -> str:
-    lines = [
+    return (
         f"{outcome.task}: {outcome.steps:,} steps, {outcome.samples:,} samples in {lasting(outcome.seconds)} "
-        f"({outcome.samples_per_s:,.0f} samples/s), {outcome.parameters:,} parameters",
-        f"  training  loss {number(outcome.train_loss)}",
-    ]
-    if outcome.test is not None:
-        lines.append(
-            f"  test      loss {number(outcome.test.loss)} ± {outcome.test.error:.2g}, accuracy "
-            f"{percent(outcome.test.accuracy)}, {outcome.test.examples:,} examples"
-        )
-    return "\n".join(lines)
+        f"({outcome.samples_per_s:,.0f} samples/s), {outcome.parameters:,} parameters\n"
+        f"  training  loss {number(outcome.train_loss)}\n"
+        f"  test      loss {number(outcome.test.loss)} ± {outcome.test.error:.2g}, accuracy "
+        f"{percent(outcome.test.accuracy)}, {outcome.test.examples:,} examples"
+    )
 
 
 def _format_progress(state: "SoloProgress", steps: int | None) -> str:
@@ -279,8 +273,6 @@ def compare(
     Choose by the results shown, which are on held-out training data. Test results are only in the --json
     output: look at them after you have chosen.
     """
-    from p2ptrain.cli import plots
-
     load_torch()
     allow_local_import(task)
     use_data(data)
@@ -288,13 +280,10 @@ def compare(
     if plot is not None:
         plots.check(plot)
     results = Comparison(task, name, _train_variants(task, variants, **options))
-    if json_file is not None:
-        write_json(results, json_file)
+    print_result(results, _table(results), json_file, is_costly=True)
     if plot is not None:
         plots.draw_variants(plot, _title(results), *_panels(results))
         say(f"wrote {plot}")
-    if json_file != "-":
-        click.echo(_table(results))
 
 
 def combine(pairs: tuple[str, ...]) -> tuple[str, list[TaskVariant]]:
@@ -342,7 +331,6 @@ def _train_variants(
 ) -> list[VariantResult]:
     """Check all variants, then train each with every seed. Equivalent variants are trained only once."""
     from p2ptrain.trainer import solo
-    from p2ptrain.trainer.process.messages import Setup
 
     cache: dict[Any, StudyResult] = {}
 
@@ -424,10 +412,8 @@ def _title(results: Comparison) -> str:
     return f"{' '.join([results.task, *sorted(common)])}: {results.name}, {runs[0].steps} steps{seeds}"
 
 
-def _panels(results: Comparison) -> "tuple[dict[str, bool], list[PlotPanel]]":
+def _panels(results: Comparison) -> tuple[dict[str, bool], list[PlotPanel]]:
     """Return the charts to draw, and a panel for each combination of the other settings."""
-    from p2ptrain.cli.plots import PlotPanel
-
     has_accuracy = not all(isnan(summary.held_out_accuracy) for summary in results.variants)
     first = "accuracy" if has_accuracy else "loss"
     charts = {f"{first} on held-out data": f"held_out_{first}", "training loss": "loss"}
@@ -439,9 +425,7 @@ def _panels(results: Comparison) -> "tuple[dict[str, bool], list[PlotPanel]]":
     ]
 
 
-def _lines(results: Comparison, title: str, fields: list[str]) -> "list[VariantCurves]":
-    from p2ptrain.cli.plots import VariantCurves
-
+def _lines(results: Comparison, title: str, fields: list[str]) -> list[VariantCurves]:
     return [
         VariantCurves(summary.label, [_points(summary.runs, field) for field in fields], _row(summary))
         for summary in results.variants

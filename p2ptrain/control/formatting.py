@@ -1,11 +1,17 @@
 """Formatting of sizes, times and speed-ups, shared by all front ends."""
 
 from datetime import datetime, timedelta
+from unicodedata import east_asian_width
 
 from p2ptrain.control.api import Milestone, Status
 from p2ptrain.node.lifecycle import NodeView
 from p2ptrain.strategy.pacing import TogetherView
 from p2ptrain.swarm.credit import OwnCredit
+
+
+def display_width(text: str) -> int:
+    """Return the width in terminal cells. East Asian characters and emoji take two."""
+    return sum(2 if east_asian_width(char) in "WF" else 1 for char in text)
 
 
 def human_bytes(count: float) -> str:

@@ -1,11 +1,17 @@
-"""QR codes for terminals.
-
-The commands that a new member runs, as invites and pages show them. They follow the README.
-"""
+"""How invites are shown: the commands that a new member runs, as in the README, and QR codes."""
 
 import segno
 
 SYSTEMS = {"linux": "Linux", "windows": "Windows", "macos": "macOS"}
+
+BORDER = 4
+"""Width of the quiet zone, in modules (ISO/IEC 18004)."""
+
+BLACK_ON_WHITE = "\x1b[38;5;16;48;5;231m"
+"""Fixed palette colours, because many cameras cannot read a light code on a dark background."""
+
+PLAIN = "\x1b[0m"
+HALVES = {(0, 0): " ", (1, 0): "▀", (0, 1): "▄", (1, 1): "█"}
 
 
 def install_command(system: str) -> str:
@@ -25,16 +31,6 @@ def install_note(source: str = "") -> str:
 def join_command(invite: str) -> str:
     """Return the command that joins by a link or a word. Double quotes protect `#` in every shell."""
     return f'p2ptrain join "{invite}"' if "/" in invite else f"p2ptrain join {invite}"
-
-
-BORDER = 4
-"""Width of the quiet zone, in modules (ISO/IEC 18004)."""
-
-BLACK_ON_WHITE = "\x1b[38;5;16;48;5;231m"
-"""Fixed palette colours, because many cameras cannot read a light code on a dark background."""
-
-PLAIN = "\x1b[0m"
-HALVES = {(0, 0): " ", (1, 0): "▀", (0, 1): "▄", (1, 1): "█"}
 
 
 def draw_qr(text: str) -> str:

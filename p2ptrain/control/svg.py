@@ -4,12 +4,11 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from html import escape
 from itertools import groupby
-from unicodedata import east_asian_width
 
 from markupsafe import Markup
 from msgspec import Struct
 
-from p2ptrain.control.formatting import human_seconds
+from p2ptrain.control.formatting import display_width, human_seconds
 from p2ptrain.protocol.types import clean
 from p2ptrain.swarm.credit import CreditRow
 
@@ -230,5 +229,4 @@ def _field(text: str, x: int, colour: str) -> str:
 
 
 def _width(text: str) -> int:
-    letters = sum(2 if east_asian_width(letter) in "WF" else 1 for letter in text)
-    return round(letters * LETTER_PX) + 2 * MARGIN_PX
+    return round(display_width(text) * LETTER_PX) + 2 * MARGIN_PX

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import click
 import pytest
@@ -120,6 +121,20 @@ def test_quiet_keeps_results_and_errors(home: Home) -> None:
     assert home.call("invite", "-q").err == ""
     assert home.call("-q", "invite").out.startswith("p2pt1")
     assert "not running" in home.call("-q", "status").err
+
+
+def test_logs_are_followed_across_a_rotation(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    log = home.home / "daemon.log"
+    log.write_text("the old file\n")
+    changes = [log.unlink, lambda: None, lambda: log.write_text("the new one\n")]
+
+    def sleep(_: float) -> None:
+        if not changes:
+            raise KeyboardInterrupt
+        changes.pop(0)()
+
+    monkeypatch.setattr("p2ptrain.cli.logs.time", SimpleNamespace(sleep=sleep))
+    assert home.call("logs", "-f").out == "the old file\nthe new one\n"
 
 
 # -- errors ----------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""Parsing the length of a pause."""
+"""Arguments that give a time: `pause` and `start --for`."""
 
 import time
 from datetime import datetime
@@ -6,7 +6,10 @@ from datetime import datetime
 import click
 import pytest
 
+from p2ptrain.cli import start
 from p2ptrain.cli.start import parse_pause
+from p2ptrain.protocol.validation import Duration
+from tests.daemon.helpers import Home
 
 NOON = datetime(2026, 12, 18, 12, 0, 30)
 
@@ -41,3 +44,10 @@ def test_daylight_saving_changes_are_counted(monkeypatch: pytest.MonkeyPatch) ->
         assert parse_pause("until 07:00", datetime(2026, 10, 24, 23)) == 9 * 3600
         assert parse_pause("until 07:00", datetime(2026, 3, 28, 23)) == 7 * 3600
     time.tzset()
+
+
+def test_a_long_time_limit_reaches_the_background_daemon(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    args: list[str] = []
+    monkeypatch.setattr(start, "start_detached", lambda _, given: args.extend(given))
+    assert home.call("start", "-d", "--for", "30d").code == 0
+    assert Duration.read(args[args.index("--for") + 1]) == 30 * 86_400

@@ -8,7 +8,8 @@ from typing import TYPE_CHECKING, Any
 import click
 from msgspec import Struct
 
-from p2ptrain.cli import plots
+from p2ptrain import strategies
+from p2ptrain.cli import cost_model, plots
 from p2ptrain.cli.context import simulation_manifest
 from p2ptrain.cli.options import (
     DURATION,
@@ -20,15 +21,18 @@ from p2ptrain.cli.options import (
     strategy_option,
     strategy_set_option,
 )
-from p2ptrain.cli.output import json_option, plural, say, table, write_json
+from p2ptrain.cli.output import json_option, plural, print_result, say, table
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import human_bytes, number, percent
 from p2ptrain.protocol.manifest import AUTO
+from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.scenario import Scenario
+from p2ptrain.trainer.process.messages import Setup
+from p2ptrain.trainer.task import find
 
 if TYPE_CHECKING:
     from p2ptrain.cli.bench.codecs import CodecSpeed
     from p2ptrain.cli.bench.training import TrainingSpeed
-    from p2ptrain.sim.scenario import Scenario
     from p2ptrain.sim.speedup import SpeedupResults
 
 SYNTHETIC = "imagenet_synthetic"
@@ -130,19 +134,12 @@ def together(task: str, peers: list[int], plot: Path | None, json_file: str | No
             lines = {"ideal": peers, options["strategy"]: [row.speedup for row in figures.rows]}
             lines["synchronous, no network"] = [row.synchronous for row in figures.rows]
             title, axis = f"{task}: time to the same test loss", "times as fast as one computer"
-    if json_file != "-":
-        click.echo(text)
-    if json_file is not None:
-        write_json(figures, json_file)
+    print_result(figures, text, json_file, is_costly=True)
     if plot is not None:
         plots.draw_scaling(plot, title, axis, peers, lines)
 
 
-def _scenario(task: str, options: dict[str, Any]) -> "Scenario":
-    from p2ptrain import strategies
-    from p2ptrain.sim.faults import Faults
-    from p2ptrain.sim.scenario import Scenario
-
+def _scenario(task: str, options: dict[str, Any]) -> Scenario:
     manifest = simulation_manifest(task, options, codec=AUTO, steps=options["steps"])
     strategies.settings(strategies.load(manifest.strategy), manifest)  # report typos before the baseline runs
     faults = Faults(
@@ -153,7 +150,6 @@ def _scenario(task: str, options: dict[str, Any]) -> "Scenario":
 
 
 def _speedup_table(figures: "SpeedupResults") -> str:
-
     def times(factor: float | None) -> str:
         return "—" if factor is None else f"{factor:.2f}"
 
@@ -174,11 +170,8 @@ def _speedup_table(figures: "SpeedupResults") -> str:
     )
 
 
-def _throughput(scenario: "Scenario", peers: list[int], step_s: float | None) -> ImageThroughput:
-    from p2ptrain.cli import cost_model
-    from p2ptrain.trainer.process.messages import Setup
+def _throughput(scenario: Scenario, peers: list[int], step_s: float | None) -> ImageThroughput:
     from p2ptrain.trainer.solo import measure
-    from p2ptrain.trainer.task import find
 
     settings, faults = scenario.manifest.task_config, scenario.faults
     cfg = find(SYNTHETIC).configure(settings)
@@ -225,17 +218,21 @@ def bench_transfer(size: int, rounds: int, json_file: str | None) -> None:
 
     with waiting("measuring"), tempfile.TemporaryDirectory(prefix="p2ptrain-bench-") as folder:
         figures = measure(Path(folder), size * MB, rounds)
-    if json_file is not None:
-        write_json(figures, json_file)
-    if json_file == "-":
-        return
-    say(f"{plural(rounds, 'round')} of {size} MB between processes, medians:")
-    click.echo(f"plain socket  {figures.blocking_tls_mb_s:.0f} MB/s, TLS 1.3, data discarded")
-    click.echo(f"GET           {figures.get_mb_s:.0f} MB/s, discarded; {figures.cpu_s_per_gb:.2f} CPU s/GB")
-    click.echo(f"ratio         {figures.get_over_blocking_tls:.2f}")
-    click.echo(f"fetch         {figures.fetch_mb_s:.0f} MB/s, verified chunk by chunk and written to disk")
-    click.echo(f"relay         {figures.relay_mb_s:.0f} MB/s, a GET through a relay in a third process")
-    click.echo(f"ratio         {figures.relay_splice_over_blocking_tls:.2f}")
+    lines = [
+        f"plain socket  {figures.blocking_tls_mb_s:.0f} MB/s, TLS 1.3, data discarded",
+        f"GET           {figures.get_mb_s:.0f} MB/s, discarded; {figures.cpu_s_per_gb:.2f} CPU s/GB",
+        f"ratio         {figures.get_over_blocking_tls:.2f}",
+        f"fetch         {figures.fetch_mb_s:.0f} MB/s, verified chunk by chunk and written to disk",
+        f"relay         {figures.relay_mb_s:.0f} MB/s, a GET through a relay in a third process",
+        f"ratio         {figures.relay_splice_over_blocking_tls:.2f}",
+    ]
+    _print_medians(figures, rounds, f"{size} MB between processes", lines, json_file)
+
+
+def _print_medians(figures: Struct, rounds: int, what: str, lines: list[str], json_file: str | None) -> None:
+    if json_file != "-":
+        say(f"{plural(rounds, 'round')} of {what}, medians:")
+    print_result(figures, "\n".join(lines), json_file, is_costly=True)
 
 
 @bench.command("ring", epilog="\b\nExample:\n  p2ptrain bench ring --size 1 --rounds 1")
@@ -256,15 +253,13 @@ def bench_ring(peers: int, size: int, mbit: float, rounds: int, json_file: str |
 
     with waiting("measuring"):
         figures = measure(peers, size * MB, mbit, rounds)
-    if json_file is not None:
-        write_json(figures, json_file)
-    if json_file == "-":
-        return
-    say(f"{plural(rounds, 'round')} of {size} MB among {peers} peers, medians:")
-    click.echo(f"ring      {figures.ring_s:.2f} s, {figures.bytes_over_least:.4f} times the minimum traffic")
-    click.echo(f"server    {figures.server_s:.2f} s, {figures.ring_over_server:.2f} times as long")
-    click.echo(f"streamed  {figures.streamed_s:.2f} s, {figures.ring_over_streamed:.2f} times as long")
-    click.echo(f"bit-identical results: {'yes' if figures.identical else 'NO'}")
+    lines = [
+        f"ring      {figures.ring_s:.2f} s, {figures.bytes_over_least:.4f} times the minimum traffic",
+        f"server    {figures.server_s:.2f} s, {figures.ring_over_server:.2f} times as long",
+        f"streamed  {figures.streamed_s:.2f} s, {figures.ring_over_streamed:.2f} times as long",
+        f"bit-identical results: {'yes' if figures.identical else 'NO'}",
+    ]
+    _print_medians(figures, rounds, f"{size} MB among {peers} peers", lines, json_file)
 
 
 @bench.command(epilog="\b\nExample:\n  p2ptrain bench train --model cnn --seconds 10 --rounds 1")
@@ -295,10 +290,8 @@ def train(json_file: str | None, models: tuple[str, ...], **options: Any) -> Non
         say(f"{workload.name}: {workload.rounds} turns of {workload.seconds:.0f} s for daemons and for loops")
         with waiting("measuring"), tempfile.TemporaryDirectory(prefix="p2ptrain-bench-") as folder:
             done[workload.name] = measure(Path(folder), workload)
-    if json_file is not None:
-        write_json(TrainingBenchmark(min(speed.over_plain_loop for speed in done.values()), done), json_file)
-    if json_file != "-":
-        click.echo(_training_table(done))
+    figures = TrainingBenchmark(min(speed.over_plain_loop for speed in done.values()), done)
+    print_result(figures, _training_table(done), json_file, is_costly=True)
 
 
 def _training_table(done: "dict[str, TrainingSpeed]") -> str:
@@ -332,12 +325,9 @@ def bench_codecs(size: int, rounds: int, device: str, json_file: str | None) -> 
 
     with waiting("measuring"):
         figures = measure(size * MB // 4, choose(device), rounds)
-    if json_file is not None:
-        write_json(figures, json_file)
-    if json_file != "-":
-        say(f"{plural(rounds, 'round')} of {size} MB of f32 on {figures.device}, medians:")
-        click.echo(_codec_table(figures.codecs))
-        click.echo(f"copy    {figures.copy_gb_s:.2f} GB/s, {figures.new_copy_gb_s:.2f} GB/s into new memory")
+    copy = f"copy    {figures.copy_gb_s:.2f} GB/s, {figures.new_copy_gb_s:.2f} GB/s into new memory"
+    lines = [_codec_table(figures.codecs), copy]
+    _print_medians(figures, rounds, f"{size} MB of f32 on {figures.device}", lines, json_file)
 
 
 def _codec_table(speeds: "dict[str, CodecSpeed]") -> str:

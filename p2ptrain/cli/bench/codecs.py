@@ -82,16 +82,17 @@ def _error(codec: Codec, vector: Tensor, encoded: Tensor) -> float:
 
 
 def _seconds(operation: Callable[[], Tensor], device: torch.device) -> Seconds:
-    _synchronise(device)
+    synchronise(device)
     started = time.perf_counter()
     result = operation()
-    _synchronise(device)
+    synchronise(device)
     taken = time.perf_counter() - started
     del result  # freeing memory is not timed
     return taken
 
 
-def _synchronise(device: torch.device) -> None:
+def synchronise(device: torch.device) -> None:
+    """Wait until a device has finished its queued work."""
     if device.type == "cuda":
         torch.cuda.synchronize(device)
     elif device.type == "mps":

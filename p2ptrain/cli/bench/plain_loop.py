@@ -6,20 +6,20 @@ seconds that it reads, and replies with a `LoopTurn`. Every message is one line 
 
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterator
 
 import msgspec
 import psutil
+import torch
 from msgspec import Struct
+from torch import Tensor, nn
+from torch.utils.flop_counter import FlopCounterMode
 
+from p2ptrain.cli.bench.codecs import synchronise
 from p2ptrain.protocol.manifest import Settings
 from p2ptrain.protocol.types import Seconds
-
-if TYPE_CHECKING:
-    import torch
-    from torch import Tensor, nn
+from p2ptrain.trainer import device
+from p2ptrain.trainer.task import find
 
 LR, MOMENTUM = 0.01, 0.9
 TRIAL_STEPS = 3
@@ -70,11 +70,6 @@ class PlainLoop:
     """Trains a model on data that is held on the device."""
 
     def __init__(self, job: LoopJob) -> None:
-        import torch
-
-        from p2ptrain.trainer import device
-        from p2ptrain.trainer.task import find
-
         torch.set_num_threads(job.threads)
         torch.backends.cudnn.benchmark = True
         torch.backends.cuda.matmul.allow_tf32 = torch.backends.cudnn.allow_tf32 = True
@@ -84,9 +79,6 @@ class PlainLoop:
         self.device = device.choose(job.device)
         self.net: nn.Module = self._task.model(self._cfg).to(self.device)
         self._optimizer = torch.optim.SGD(self.net.parameters(), lr=LR, momentum=MOMENTUM)
-        self._autocast: Callable[[], AbstractContextManager[Any]] = lambda: torch.autocast(
-            self.device.type, torch.bfloat16, enabled=job.precision == "bf16"
-        )
         self.dtype = torch.bfloat16 if job.precision == "bf16" else torch.float32
         tensors: list[Tensor] = list(self._task.data(self._cfg, "train").tensors)  # type: ignore[attr-defined]
         self._tensors = [tensor[job.part :: job.parts].to(self.device) for tensor in tensors]
@@ -102,15 +94,13 @@ class PlainLoop:
         if inputs.ndim == 4:
             inputs = inputs.contiguous(memory_format=self._format)
         self._optimizer.zero_grad()
-        with self._autocast():
+        with torch.autocast(self.device.type, torch.bfloat16, enabled=self.dtype == torch.bfloat16):
             loss = self._task.loss(self.net, (inputs, labels))
         loss = loss[0] if isinstance(loss, tuple) else loss
         loss.mean().backward()  # type: ignore[no-untyped-call]
         self._optimizer.step()
 
-    def _order(self) -> "Iterator[Tensor]":
-        import torch
-
+    def _order(self) -> Iterator[Tensor]:
         while True:
             order = torch.randperm(len(self._tensors[0]), device=self.device)
             for start in range(0, len(order) - self.batch_size + 1, self.batch_size):
@@ -122,32 +112,23 @@ class PlainLoop:
         while steps == 0 or time.perf_counter() - started < seconds:
             self.step()
             steps += 1
-        self.wait()
+        synchronise(self.device)
         took = time.perf_counter() - started
         return LoopTurn(steps * self.batch_size, took, time.process_time() - cpu)
 
-    def wait(self) -> None:
-        """Wait until the device has finished its queued work."""
-        import torch
-
-        if self.device.type == "cuda":
-            torch.cuda.synchronize(self.device)
-
     def choose_layout(self) -> tuple[Seconds, str]:
         """Switch to the faster memory layout. Return its step time and name."""
-        import torch
-
         layouts = {"NCHW": torch.contiguous_format, "NHWC": torch.channels_last}
         times = []
         for name, layout in layouts.items():
             self._set_layout(layout)
             self.step()
-            self.wait()
+            synchronise(self.device)
             times.append((min(self.run(0.0).seconds for _ in range(TRIAL_STEPS)), name))
         self._set_layout(layouts[min(times)[1]])
         return min(times)
 
-    def _set_layout(self, layout: "torch.memory_format") -> None:
+    def _set_layout(self, layout: torch.memory_format) -> None:
         self._format = layout
         for parameter in self.net.parameters():
             if parameter.ndim == 4:
@@ -156,23 +137,19 @@ class PlainLoop:
 
     def flops(self) -> float:
         """Count the floating-point operations per example."""
-        from torch.utils.flop_counter import FlopCounterMode
-
         with FlopCounterMode(display=False) as counter:
             self.step()
         return float(counter.get_total_flops()) / self.batch_size
 
     def peak(self) -> float:
         """Measure the device's peak operations per second."""
-        import torch
-
         size = PEAK_SIZE.get(self.device.type, PEAK_SIZE["cpu"])
         matrix = torch.randn(size, size, device=self.device, dtype=self.dtype)
         shortest, deadline = float("inf"), time.perf_counter() + PEAK_S
         while time.perf_counter() < deadline:
             started = time.perf_counter()
             matrix @ matrix
-            self.wait()
+            synchronise(self.device)
             shortest = min(shortest, time.perf_counter() - started)
         return float(2 * size**3 / shortest)
 

@@ -22,17 +22,17 @@ from msgspec.structs import replace
 from p2ptrain.cli.bench.plain_loop import LoopJob, LoopProfile, LoopTurn
 from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon, sigterm_as_interrupt
 from p2ptrain.cli.options import parse_settings
-from p2ptrain.control.client import Client
+from p2ptrain.cli.progress import poll
 from p2ptrain.daemon.journal import events
 from p2ptrain.daemon.runtime import NICENESS
 from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.types import Seconds
+from p2ptrain.trainer.device import choose
 
 MEMBERS = 2
 TIMEOUT_S: Seconds = 900.0
-POLL_INTERVAL_S: Seconds = 0.5
 ROUNDS_MIN = 3
 """A turn lasts at least this many training rounds, so that per-round overhead counts in full."""
 
@@ -129,8 +129,6 @@ def workloads(
     names: tuple[str, ...], seconds: Seconds, rounds: int, device: str, precision: str | None
 ) -> list[Workload]:
     """Return the named workloads, or the device's defaults. Raise ConfigError if the device is missing."""
-    from p2ptrain.trainer.device import choose
-
     chosen = choose(device)
     on_gpu = chosen.type == "cuda"
     return [
@@ -162,7 +160,7 @@ def measure(folder: Path, workload: Workload) -> TrainingSpeed:
         turn_s = max(workload.seconds, min(TURN_MAX_S, rounds_s))
         before, plain, cpu = _counts(members), [], []
         for turn in range(workload.rounds):
-            if turn % 2:
+            if turn % 2:  # alternate, so that neither side always goes first
                 cpu.append(_train(members, turn_s))
             plain.append(_loops(loops, turn_s))
             if turn % 2 == 0:
@@ -194,11 +192,8 @@ def _start_swarm(members: list[LocalDaemon], workload: Workload) -> None:
     for member in members[1:]:
         member.command("join", invite, "--yes")
         member.start()
-    deadline = time.monotonic() + TIMEOUT_S
-    while not all(member.look() and _exchanges(member) for member in members):
-        if time.monotonic() > deadline:
-            raise P2PTrainError("the daemons did not exchange weights in time")
-        time.sleep(POLL_INTERVAL_S)
+    if not poll(lambda: all(member.look() and _exchanges(member) for member in members), TIMEOUT_S):
+        raise P2PTrainError("the daemons did not exchange weights in time")
 
 
 def _exchanges(member: LocalDaemon) -> int:
@@ -217,7 +212,7 @@ def _train(members: list[LocalDaemon], seconds: Seconds) -> tuple[Seconds, Secon
     """Let the members train. Return the CPU time of the daemons and of the trainers."""
     before = _cpu(members)
     for member in members:
-        Client(member.home / "control.json").resume()
+        member.client.resume()
     time.sleep(seconds)
     _pause(members)
     after = _cpu(members)
@@ -237,7 +232,7 @@ def _cpu(members: list[LocalDaemon]) -> tuple[Seconds, Seconds]:
 
 def _pause(members: list[LocalDaemon]) -> None:
     for member in members:
-        Client(member.home / "control.json").pause("a plain loop is being measured", stays_loaded=True)
+        member.client.pause("a plain loop is being measured", stays_loaded=True)
     time.sleep(SETTLE_S)
 
 

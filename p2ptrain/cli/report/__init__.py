@@ -1,7 +1,4 @@
-"""Assembles the report page from text and charts.
-
-`report`: summarise a swarm's training in one HTML page.
-"""
+"""`report`: summarise a swarm's training in one HTML page."""
 
 import platform
 import re
@@ -9,7 +6,6 @@ from collections.abc import Iterable, Mapping
 from datetime import UTC, datetime, timedelta
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -23,21 +19,30 @@ from p2ptrain.cli.context import daemon_status, find_swarm, node_identity, pass_
 from p2ptrain.cli.demo import DemoResult, comparison_chart
 from p2ptrain.cli.options import DURATION
 from p2ptrain.cli.output import json_option, plural, say, write_json, writing
+from p2ptrain.cli.plots import draw_report
 from p2ptrain.cli.report import charts
 from p2ptrain.cli.report.charts import ReportLink, curves
-from p2ptrain.cli.report.data import PeerActivity, ReportData, last_known, since_last_step
+from p2ptrain.cli.report.data import PeerActivity, ReportData, build_report_data, last_known, since_last_step
 from p2ptrain.control import svg
 from p2ptrain.control.api import PeerTraffic, Status
 from p2ptrain.control.formatting import human_bytes, human_seconds, lasting, number, percent, times_as_fast
 from p2ptrain.control.svg import STYLE
+from p2ptrain.daemon.history import read, read_sightings
 from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.swarms import SwarmFolder
+from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.strategies import is_personal
 
-if TYPE_CHECKING:
-    from p2ptrain.cli.demo import DemoResult
-    from p2ptrain.daemon.swarms import SwarmFolder
+PARTITION_FIELDS = ("parts", "formation", "pool", "skew", "balance", "uneven")
+CARD_LABELS = {
+    "settings of the task": "task settings",
+    "settings of the strategy": "strategy settings",
+    "steps of each member": "steps per member",
+    "weights travel as": "codec",
+}
+"""Display text for the row names in `card`, which scripts read."""
 
 
 @click.command(
@@ -61,12 +66,6 @@ def report(
     json_file: str | None,
 ) -> None:
     """Write a self-contained HTML report on SWARM (default: the one joined last)."""
-    from p2ptrain.cli.report.data import build_report_data
-
-    pass
-    from p2ptrain.daemon.history import read, read_sightings
-    from p2ptrain.net.trust.certificates import wall_clock
-
     now = wall_clock()
     folder = find_swarm(home, swarm)
     demo = _read_demo(demo_file) if demo_file else None
@@ -83,9 +82,7 @@ def report(
         write_json({"swarm": folder.swarm.hex(), "facts": metadata, "story": data}, json_file)
         return
     if png:
-        from p2ptrain.cli.plots import draw_report
-
-        draw_report(Path(png), metadata.title, data)
+        draw_report(Path(png), metadata.title, curves(data.moments))
         say(f"wrote {png}")
     page = render(data, metadata, demo, now.astimezone(UTC))
     with writing(output):
@@ -93,26 +90,13 @@ def report(
     say(f"wrote {output} ({len(page.encode()) / 1000:.0f} kB)")
 
 
-def _read_demo(file: str) -> "DemoResult":
-
-    from p2ptrain.cli.demo import DemoResult
-
+def _read_demo(file: str) -> DemoResult:
     try:
         return msgspec.json.decode(Path(file).read_bytes(), type=DemoResult)
     except (OSError, msgspec.DecodeError) as error:
         raise ConfigError(
             f"{file} is not a demo result: {error}", "`p2ptrain demo --json demo.json`"
         ) from None
-
-
-PARTITION_FIELDS = ("parts", "formation", "pool", "skew", "balance", "uneven")
-CARD_LABELS = {
-    "settings of the task": "task settings",
-    "settings of the strategy": "strategy settings",
-    "steps of each member": "steps per member",
-    "weights travel as": "codec",
-}
-"""Display text for the row names in `card`, which scripts read."""
 
 
 class ReportMetadata(Struct, frozen=True):
@@ -259,7 +243,7 @@ def _times(count: int) -> str:
     return ("", "once", "twice")[count] if count < 3 else f"{count:,} times"
 
 
-def collect_metadata(folder: "SwarmFolder", status: Status | None, own: PeerActivity) -> ReportMetadata:
+def collect_metadata(folder: SwarmFolder, status: Status | None, own: PeerActivity) -> ReportMetadata:
     """Describe a run from the swarm's folder and the daemon's status, if any. `own` is this node."""
     manifest = folder.manifest()
     names = {peer.peer: peer.name for peer in status.node.peers} if status else {}
