@@ -26,11 +26,9 @@ from p2ptrain_tui.dialogs import (
 from p2ptrain_tui.dialogs.schedule import pause_menu
 from p2ptrain_tui.screens import BaseScreen
 from p2ptrain_tui.screens.logs import LogsScreen
-from p2ptrain_tui.screens.network import NetworkScreen
-from p2ptrain_tui.screens.overview import OverviewScreen
-from p2ptrain_tui.screens.peers import PeersScreen
+from p2ptrain_tui.screens.peers import NetworkScreen, PeersScreen
 from p2ptrain_tui.screens.settings import SettingsScreen
-from p2ptrain_tui.screens.training import TrainingScreen
+from p2ptrain_tui.screens.training import OverviewScreen, TrainingScreen
 from p2ptrain_tui.theme import THEME, GlyphFilter, Graph
 from p2ptrain_tui.views import safe_text
 from p2ptrain_tui.widgets import SCREEN_NAMES, shortcuts_of

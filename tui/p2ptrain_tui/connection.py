@@ -1,7 +1,4 @@
-"""The state that the screens display: the latest status and a bounded history.
-
-The link to the daemon: live or recorded frames come in, and requests go out.
-"""
+"""The link to the daemon: requests go out, and live or recorded frames come in and build the view model."""
 
 import asyncio
 import subprocess
@@ -25,6 +22,14 @@ RECONNECT_S = 0.5
 
 GAP_MAX_S = 5.0
 """Longer gaps in a recording are shortened to this."""
+
+POINTS_MAX = 4_000
+"""More than any chart has columns. Beyond this, the older half is downsampled."""
+
+TURNS_MAX = 500
+EVENTS_MAX = 2_000
+RATES_MAX = 240
+"""Frames of throughput history, for sparklines."""
 
 
 class Node:
@@ -112,15 +117,6 @@ async def play(frames: Iterable[Frame], speed: float = 1.0) -> AsyncIterator[Fra
             await asyncio.sleep(min(GAP_MAX_S, max(0.0, frame.time - before.time)) / speed)
         before = frame
         yield frame
-
-
-POINTS_MAX = 4_000
-"""More than any chart has columns. Beyond this, the older half is downsampled."""
-
-TURNS_MAX = 500
-EVENTS_MAX = 2_000
-RATES_MAX = 240
-"""Frames of throughput history, for sparklines."""
 
 
 class Throughput(NamedTuple):

@@ -1,9 +1,4 @@
-"""Dialogs for invites and join requests.
-
-Dialogs for starting the daemon, running the doctor, and trying the model.
-
-The dialog base class, and generic dialogs for confirmation, text input, choices and key help.
-"""
+"""The generic dialogs, and those for starting the daemon, the doctor, samples, join requests and invites."""
 
 from collections.abc import Callable, Sequence
 from datetime import datetime
@@ -34,6 +29,14 @@ NAVIGATION_KEYS = (
     ("↑ ↓ j k", "move"),
     ("ctrl+p", "find a command"),
 )
+
+LOG_LINES = 5
+
+SYMBOLS = {"failure": ("✖", BAD), "warning": ("▲", WARN), "ok": ("✔", GOOD), "skipped": ("–", DIM)}
+"""The states of a finding, most severe first."""
+
+QR_MARGIN_ROWS, TEXT_COLUMNS = 4, 50
+"""The rows around a QR code and the columns beside it. The code is omitted if it does not fit."""
 
 
 def key_hints(labels: dict[str, str]) -> Static:
@@ -177,12 +180,6 @@ def _row(key: str, label: str, _: str = "", more: str = "") -> Text:
     return Text.assemble((f"{key:>8}  ", GOOD), f"{label:<{0 if not more else 12}}", (more, DIM))
 
 
-LOG_LINES = 5
-
-SYMBOLS = {"failure": ("✖", BAD), "warning": ("▲", WARN), "ok": ("✔", GOOD), "skipped": ("–", DIM)}
-"""The states of a finding, most severe first."""
-
-
 class NotRunningDialog(Dialog):
     """Shown while the daemon is unreachable. Offers to start it or to join a swarm."""
 
@@ -287,10 +284,6 @@ class SampleDialog(Dialog):
     def _show_sample(self, sample: Sample) -> None:
         rows = [safe_text(row) for row in sample.text.splitlines()]
         self.show(Text("\n").join([*rows, Text(f"\nat step {sample.step}   v another", DIM)]))
-
-
-QR_MARGIN_ROWS, TEXT_COLUMNS = 4, 50
-"""The rows around a QR code and the columns beside it. The code is omitted if it does not fit."""
 
 
 def join_requests(show: Callable[[Dialog], object]) -> DaemonCall:

@@ -1,4 +1,4 @@
-"""Base classes for the screens, each of which has its own module."""
+"""Base classes for the screens."""
 
 from typing import ClassVar
 

@@ -15,7 +15,7 @@ from p2ptrain_tui.dialogs.schedule import ScheduleDialog
 from p2ptrain_tui.screens import BaseScreen
 from p2ptrain_tui.theme import DIM, GOOD
 from p2ptrain_tui.views import lines, safe_text
-from p2ptrain_tui.views.computer import all_rules
+from p2ptrain_tui.views.computer import rules
 from p2ptrain_tui.widgets import Panel
 
 HOURS = "when.hours"
@@ -40,7 +40,7 @@ class SettingsScreen(BaseScreen):
     def body(self) -> ComposeResult:
         yield SettingsTable(cursor_type="row")
         yield Panel(self._help, "this setting", id="help")
-        yield Panel(all_rules, "your rules", id="rules")
+        yield Panel(partial(rules, with_unknown=True), "your rules", id="rules")
 
     def on_mount(self) -> None:
         table = self.query_one(DataTable)

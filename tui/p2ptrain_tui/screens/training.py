@@ -1,5 +1,6 @@
-"""The training screen: learning curves, run details and the lineage of the weights."""
+"""The screens with learning curves: training in detail, and the overview with peers and resource use."""
 
+from functools import partial
 from typing import ClassVar
 
 from rich.text import Text
@@ -12,6 +13,9 @@ from p2ptrain_tui.connection import ViewModel
 from p2ptrain_tui.dialogs import SampleDialog
 from p2ptrain_tui.screens import BaseScreen
 from p2ptrain_tui.theme import DIM
+from p2ptrain_tui.views import recent_events
+from p2ptrain_tui.views.computer import computer, computer_title, rules
+from p2ptrain_tui.views.peers import leaderboard
 from p2ptrain_tui.views.training import (
     METRICS,
     TRAINING,
@@ -91,3 +95,19 @@ class TrainingScreen(BaseScreen):
     def _shown(self, model: ViewModel) -> ChartMetric:
         first = METRICS.index(default_metric(model))
         return METRICS[(first + self._metric) % len(METRICS)]
+
+
+class OverviewScreen(BaseScreen):
+    NAME = "overview"
+
+    def __init__(self, alone: list[Point]) -> None:
+        super().__init__()
+        self._draw = partial(progress, alone=alone)
+
+    def body(self) -> ComposeResult:
+        yield Panel(self._draw, trend, id="progress")
+        with Vertical(id="own"):
+            yield Panel(computer, computer_title, rows_max=12, id="computer")
+            yield Panel(rules, "your rules", rows_max=10, id="rules")
+            yield Panel(recent_events, "events", id="events")
+        yield Panel(leaderboard, "peers", rows_max=9, id="leaderboard")

@@ -1,6 +1,4 @@
-"""Text helpers for all views, and the rendering of events.
-
-Pure functions that render the view model as Rich text, without Textual.
+"""Pure functions that render the view model as Rich text. This module has the helpers and the events.
 
 A panel's function takes the model, a width and a height in cells, and returns text that fits.
 """

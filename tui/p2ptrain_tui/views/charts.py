@@ -7,9 +7,8 @@ from typing import NamedTuple
 
 from rich.text import Text
 
-from p2ptrain_tui.theme import DIM, FAINT
+from p2ptrain_tui.theme import BRAILLE, DIM, FAINT
 
-BLANK = 0x2800
 _DOTS = ((0x01, 0x02, 0x04, 0x40), (0x08, 0x10, 0x20, 0x80))
 """The bits of a braille character, by column and then from the top."""
 
@@ -52,9 +51,10 @@ class BrailleCanvas:
                 continue
             y = round((1 - min(1.0, max(0.0, level))) * bottom)
             end = bottom if filled else y if before is None else before + (y > before) - (y < before)
-            for dot in range(min(y, end), max(y, end) + 1):
-                self._bits[dot // 4][x // 2] |= _DOTS[x % 2][dot % 4]
-                self._styles[dot // 4][x // 2] = style
+            first, last = sorted((y, end))
+            for row in range(first // 4, last // 4 + 1):
+                self._bits[row][x // 2] |= sum(_DOTS[x % 2][max(0, first - 4 * row) : last + 1 - 4 * row])
+                self._styles[row][x // 2] = style
             before = y
 
     def row(self, number: int, empty: str = " ") -> Text:
@@ -62,7 +62,7 @@ class BrailleCanvas:
         cells = zip(self._styles[number], self._bits[number], strict=True)
         text = Text()
         for style, run in groupby(cells, key=lambda cell: cell[0] if cell[1] else FAINT):
-            text.append("".join(chr(BLANK + bits) if bits else empty for _, bits in run), style)
+            text.append("".join(chr(BRAILLE + bits) if bits else empty for _, bits in run), style)
         return text
 
 

@@ -34,11 +34,13 @@ def computer(model: ViewModel, width: int, height: int) -> Text:
     bar_width = max(4, min(BAR_WIDTH, width - 31))
     rows = [safe_text(warning, WARN) for warning in status.warnings]
     rows += [row for device in status.devices for row in _device(device, bar_width)]
-    speeds = [rate.samples for rate in model.rates]
-    rows.append(
-        labelled("samples", _sparkline_with_label(speeds, bar_width, GOOD, f"{count(now.samples)} /s"))
-    )
-    rows += _bandwidth(model, bar_width)
+    for label, field, style, value in (
+        ("samples", "samples", GOOD, f"{count(now.samples)} /s"),
+        ("upload", "up", OTHER, _rate(now.up, status.line.up_max)),
+        ("download", "down", OTHER, _rate(now.down, status.line.down_max)),
+    ):
+        history = [getattr(rate, field) for rate in model.rates]
+        rows.append(labelled(label, sparkline(history, bar_width, style).append(f" {value}")))
     if status.disk is not None:
         rows.append(labelled("disk", human_bytes(status.disk.used)))
     rows.append(labelled("trained", f"{count(status.node.samples)} samples"))
@@ -57,18 +59,10 @@ def greeting(model: ViewModel, width: int, height: int) -> Text:
     return lines(*rows[:height], width=width)
 
 
-def rules(model: ViewModel, width: int, height: int) -> Text:
-    """Show the next scheduled change and each rule's verdict, omitting rules that have no reading."""
-    known = [rule for rule in model.status.manners.rules if rule.verdict != "unknown"]
-    return _rules(model, known, width, height)
-
-
-def all_rules(model: ViewModel, width: int, height: int) -> Text:
-    return _rules(model, list(model.status.manners.rules), width, height)
-
-
-def _rules(model: ViewModel, shown: list[RuleView], width: int, height: int) -> Text:
+def rules(model: ViewModel, width: int, height: int, *, with_unknown: bool = False) -> Text:
+    """Show the next scheduled change and each rule's verdict, by default only of rules with a reading."""
     policy = model.status.manners
+    shown = [rule for rule in policy.rules if with_unknown or rule.verdict != "unknown"]
     rows = [_rule(rule) for rule in shown] or [Text("no limits; press 6 for settings", DIM)]
     if policy.next:
         rows.insert(0, safe_text(policy.next))
@@ -103,20 +97,6 @@ def _device(device: DeviceView, bar_width: int) -> list[Text]:
             labelled("memory", used.append(f" {human_bytes(device.memory_used)} of {human_bytes(total)}"))
         )
     return rows
-
-
-def _bandwidth(model: ViewModel, bar_width: int) -> list[Text]:
-    line = model.status.line
-    up = [rate.up for rate in model.rates]
-    down = [rate.down for rate in model.rates]
-    return [
-        labelled("upload", _sparkline_with_label(up, bar_width, OTHER, _rate(up[-1], line.up_max))),
-        labelled("download", _sparkline_with_label(down, bar_width, OTHER, _rate(down[-1], line.down_max))),
-    ]
-
-
-def _sparkline_with_label(values: list[float], bar_width: int, style: str, label: str) -> Text:
-    return sparkline(values, bar_width, style).append(f" {label}")
 
 
 def _rate(value: float, limit: float | None) -> str:
