@@ -91,6 +91,7 @@ def test_it_admits_and_introduces_while_the_founder_is_off(homes: MakeHome) -> N
 def test_it_needs_no_task_and_little_memory(founder: Home, homes: MakeHome, tmp_path: Path) -> None:
     """The task's module is only on the tests' PYTHONPATH."""
     bootstrap = homes("bootstrap")
+    bootstrap.is_forked = False
     with pytest.MonkeyPatch.context() as patch:
         patch.delenv("PYTHONPATH")
         serve(founder, bootstrap)

@@ -12,12 +12,22 @@ import msgspec
 import pytest
 
 from p2ptrain.cli.demo import DemoPeer, DemoResult, format_result
+from tests.daemon.forked_attach import LAUNCHER
 from tests.daemon.helpers import MARK, PACED, PATIENCE_S, end_all, processes, until
 
 pytestmark = pytest.mark.usefixtures("forked_trainers")
 
 STEPS = 700
 """3.5 s of `paced.py`. The demo kills a peer only after the first checkpoint, at 2 s with `short_timers`."""
+
+PROGRAM = f"""
+import os
+from p2ptrain.cli import demo, main
+if server := os.environ.get("TEST_FORK_SERVER"):
+    demo.BASELINE_ARGUMENTS = "-c", {LAUNCHER!r}, server, *demo.BASELINE_ARGUMENTS
+main.main()
+"""
+"""`p2ptrain`, with baselines that start like `forked_trainers`."""
 
 
 class Demo:
@@ -29,7 +39,7 @@ class Demo:
         self.temporary.mkdir()
         with (folder / "stdout").open("wb") as out, (folder / "stderr").open("wb") as err:
             self.process = subprocess.Popen(
-                [sys.executable, "-m", "p2ptrain", "demo", "--peers", "2", *words],
+                [sys.executable, "-c", PROGRAM, "demo", "--peers", "2", *words],
                 cwd=folder,
                 env={**os.environ, MARK: str(folder), "TMPDIR": str(self.temporary)},
                 stdin=subprocess.DEVNULL,

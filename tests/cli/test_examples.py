@@ -99,6 +99,7 @@ def default_home(homes: MakeHome, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
     sys.modules.pop("my_net", None)
 
 
+@pytest.mark.usefixtures("forked_trainers")
 @pytest.mark.timeout(600)  # it may have to share the computer
 def test_examples_work(default_home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     todo = [one for one in shown() if not one.startswith(tuple(ELSEWHERE))]

@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from statistics import median
 
@@ -37,6 +38,7 @@ def live(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Home]:
     """A daemon that trains alone. A test that pauses it must resume it."""
     with homes_in(tmp_path_factory.mktemp("daily")) as make:
         home = make()
+        home.is_forked = False  # its memory is measured
         (home.home / "config.toml").write_text(CONFIG)
         home.found()
         home.trains()
@@ -96,11 +98,13 @@ def test_invite_and_swarm_commands_write_json(live: Home, tmp_path: Path) -> Non
         assert keys <= set(msgspec.json.decode(file.read_bytes()))
 
 
-def test_logs_show_the_last_lines(live: Home) -> None:
+def test_logs_show_the_last_lines(live: Home, home: Home) -> None:
+    """Reads a copy, because the daemon's log keeps growing."""
     lines = live.log.splitlines()
-    assert live.call("logs", "-n", 2).out.splitlines() == lines[-2:]
-    assert live.call("logs").out.splitlines() == lines
-    assert live.call("logs", "-n", 0).out == ""
+    (home.home / "daemon.log").write_text("\n".join(lines))
+    assert home.call("logs", "-n", 2).out.splitlines() == lines[-2:]
+    assert home.call("logs").out.splitlines() == lines
+    assert home.call("logs", "-n", 0).out == ""
 
 
 def test_the_control_token_is_never_in_a_log(live: Home) -> None:
@@ -108,7 +112,8 @@ def test_the_control_token_is_never_in_a_log(live: Home) -> None:
     assert len(token) > 40
     for file in live.home.rglob("*"):
         if file.is_file() and file != live.control:
-            assert token.encode() not in file.read_bytes(), file
+            with suppress(FileNotFoundError):  # a temporary file
+                assert token.encode() not in file.read_bytes(), file
 
 
 def test_status_replies_quickly_while_training_and_while_paused(live: Home) -> None:

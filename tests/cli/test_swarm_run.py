@@ -17,7 +17,7 @@ from tests.daemon.helpers import Home, end_in_order, p2ptrain
 
 pytestmark = pytest.mark.usefixtures("forked_trainers")
 
-STEPS = 2000
+STEPS = 1000
 CHANCE = 0.1
 
 
@@ -42,10 +42,14 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
     with homes_in(tmp_path_factory.mktemp("together")) as make:
         first, second, late = make("first"), make("second"), make("late")
         first.found("--steps", str(STEPS), "--parts", "3", task="digits")
-        first.start()
+        first.start_paused()
         invite = first.invite()
         assert second.join(invite).code == 0
-        second.start()
+        second.start_paused()
+        for home in (first, second):  # otherwise one could finish before they meet
+            home.until(lambda status: any(peer.connected for peer in status.node.peers), "not connected")
+        for home in (first, second):
+            assert home.call("resume").code == 0
         first.until(lambda status: status.node.step, "training does not start")
         assert late.join(invite).code == 0
         late.start()

@@ -169,6 +169,7 @@ def test_a_short_name_is_the_distinctive_part_of_a_reference() -> None:
     assert [short_name(name) for name in names] == ["digits", "my_net", "toys", "normed"]
 
 
+@pytest.mark.usefixtures("forked_trainers")
 def test_the_daemon_trains_a_custom_task_from_its_folder(mine: Path, home: Home) -> None:
     assert home.call("swarm", "create", "--task", "my_net:task", "--name", "test").code == 0
     home.trains()

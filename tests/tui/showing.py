@@ -5,7 +5,6 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from p2ptrain_tui.app import Top
-from p2ptrain_tui.connection import play
 from textual.pilot import Pilot
 
 from p2ptrain.control.api import Frame
@@ -17,8 +16,13 @@ SIZES = ((120, 36), (80, 24), (60, 20))
 async def opened(
     frames: Iterable[Frame], size: tuple[int, int] = (80, 24), **settings: Any
 ) -> AsyncIterator[Pilot[None]]:
-    """Start the UI and play all frames."""
-    app = Top(play(frames, speed=1e9), **settings)
+    """Start the UI with all frames. They arrive at once, so that only the last is drawn."""
+
+    async def at_once() -> AsyncIterator[Frame]:
+        for frame in frames:
+            yield frame
+
+    app = Top(at_once(), **settings)
     async with app.run_test(size=size, notifications=True) as pilot:
         await app.workers.wait_for_complete()
         await pilot.pause()

@@ -10,7 +10,7 @@ from p2ptrain_tui.app import Top
 from p2ptrain_tui.connection import Node, live
 from textual.pilot import Pilot
 
-from tests.daemon.conftest import homes_in
+from tests.daemon.conftest import forked_trainers, homes_in, own_tasks  # noqa: F401
 from tests.daemon.helpers import MARK, PATIENCE_S
 from tests.tui.showing import seen
 
@@ -20,10 +20,11 @@ async def shows(pilot: Pilot[None], words: str) -> str:
     ends = time.monotonic() + PATIENCE_S
     while words not in (shown := seen(pilot)):
         assert time.monotonic() < ends, f"waited for `{words}`:\n{shown}"
-        await pilot.pause(0.1)
+        await pilot.pause(0.25)
     return shown
 
 
+@pytest.mark.usefixtures("forked_trainers")
 @pytest.mark.timeout(400)  # two daemons start, one after the other
 async def test_a_daemon_is_watched_paused_killed_and_started_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -31,7 +32,7 @@ async def test_a_daemon_is_watched_paused_killed_and_started_again(
     with homes_in(tmp_path) as make:
         home = make()
         monkeypatch.setenv(MARK, str(home.home))
-        home.found("--parts", "1", task="digits")
+        home.found()
         node = Node(home.home, home.control)
         app = Top(live(node, 0.2), node)
         async with app.run_test(size=(120, 36), notifications=True) as pilot:

@@ -7,34 +7,30 @@ from threading import Event
 import pytest
 from msgspec.structs import replace
 from p2ptrain_tui.app import Top
-from p2ptrain_tui.connection import Disconnected
+from p2ptrain_tui.connection import Disconnected, play
 from p2ptrain_tui.widgets import SCREEN_NAMES, PeerTable
 from textual.events import Paste
 from textual.pilot import Pilot
 
 from tests.tui.made import GUEST, HOSTILE, FakeNode, frames
-from tests.tui.showing import opened, press, seen
+from tests.tui.showing import SIZES, opened, press, seen
 
 RECORDING = "this is a recording"
+LARGE, _, SMALL = SIZES
 
 
 @pytest.fixture
-async def pilot() -> AsyncIterator[Pilot[None]]:
-    async with opened(frames(peers=30, seconds=2), (120, 36)) as pilot:
+async def pilot(request: pytest.FixtureRequest) -> AsyncIterator[Pilot[None]]:
+    async with opened(frames(peers=30, seconds=2), getattr(request, "param", SMALL)) as pilot:
         yield pilot
+
+
+large = pytest.mark.parametrize("pilot", [LARGE], indirect=True, ids=["large"])
 
 
 def title_row(shown: str) -> str:
     """Return the row with the first panel's title."""
     return shown.splitlines()[3]
-
-
-async def test_digits_and_clicks_switch_screens(pilot: Pilot[None]) -> None:
-    for number, name in enumerate(SCREEN_NAMES, 1):
-        await press(pilot, str(number))
-        assert pilot.app.current_mode == name
-    await pilot.click("TabBar", offset=(2, 0))
-    assert pilot.app.current_mode == "overview"
 
 
 async def test_peers_are_sorted_reversed_and_filtered(pilot: Pilot[None]) -> None:
@@ -47,6 +43,7 @@ async def test_peers_are_sorted_reversed_and_filtered(pilot: Pilot[None]) -> Non
     assert "31 of 31" in title_row(await press(pilot, "escape"))
 
 
+@large
 async def test_the_cursor_stays_with_its_peer(pilot: Pilot[None]) -> None:
     await press(pilot, "2", "j", "j", "down", "k")
     table = pilot.app.screen.query_one(PeerTable)
@@ -61,6 +58,7 @@ async def test_the_cursor_stays_with_its_peer(pilot: Pilot[None]) -> None:
     assert selected.peer not in await press(pilot, "enter")
 
 
+@large
 async def test_rows_that_scroll_into_view_are_rendered(pilot: Pilot[None]) -> None:
     shown = await press(pilot, "2", "ctrl+end")
     rows = [row for row in shown.splitlines() if "%" in row and "│" in row]
@@ -95,6 +93,7 @@ async def test_logs_are_filtered_by_level_and_words(pilot: Pilot[None]) -> None:
     assert "too late" in await press(pilot, "escape", "w", "f")
 
 
+@large
 async def test_a_panel_is_maximised_and_restored(pilot: Pilot[None]) -> None:
     assert "events" not in await press(pilot, "z")
     assert "events" in await press(pilot, "z")
@@ -147,7 +146,7 @@ async def test_a_reply_to_a_closed_dialog_is_ignored() -> None:
 
 async def test_a_join_request_is_admitted_after_comparing_codes() -> None:
     node = FakeNode(GUEST)
-    async with opened(frames(), node=node) as pilot:
+    async with opened(frames(seconds=1), SMALL, node=node) as pilot:
         assert "coral-lynx   417 093" in await press(pilot, "a")
         assert "does the other screen show 417 093?" in await press(pilot, "1")
         assert "admitted coral-lynx" in await press(pilot, "y")
@@ -157,14 +156,14 @@ async def test_a_join_request_is_admitted_after_comparing_codes() -> None:
 async def test_without_requests_admit_toggles_visibility() -> None:
     for visible, words in ((False, ("swarm", "visible")), (True, ("swarm", "visible", "--off"))):
         node = FakeNode(visible=visible)
-        async with opened(frames(), node=node) as pilot:
+        async with opened(frames(seconds=1), SMALL, node=node) as pilot:
             await press(pilot, "a", "y")
         assert node.asked == [words]
 
 
 async def test_hours_are_marked_by_keys_and_by_the_mouse() -> None:
     node = FakeNode()
-    async with opened(frames(), node=node) as pilot:
+    async with opened(frames(seconds=1), SMALL, node=node) as pilot:
         assert "sat-sun" in await press(pilot, "6", "down", "enter")
         shown = await press(pilot, "left", "space", "left", "a")  # Sunday's last hour, then all like Sunday
         assert "00:00-23:00" in shown
@@ -178,7 +177,7 @@ async def test_hours_are_marked_by_keys_and_by_the_mouse() -> None:
 
 async def test_an_empty_schedule_is_not_saved() -> None:
     node = FakeNode()
-    async with opened(frames(), node=node) as pilot:
+    async with opened(frames(seconds=1), SMALL, node=node) as pilot:
         await press(pilot, "6", "down", "enter", "down", "left", "space")  # clear Monday's only hour
         assert "never" in await press(pilot, "up", "a", "enter")
     assert node.asked == []
@@ -186,24 +185,27 @@ async def test_an_empty_schedule_is_not_saved() -> None:
 
 @pytest.mark.parametrize("key", ["q", "ctrl+c", "ctrl+q"])
 async def test_the_view_closes(key: str) -> None:
-    async with opened(frames(seconds=1)) as pilot:
+    async with opened(frames(seconds=1), SMALL) as pilot:
         await pilot.press(key)
         assert pilot.app.return_code == 0
 
 
 @pytest.mark.parametrize("keys", [("p",), ("S",), ("2", "slash"), ("2", "j", "n")], ids=" ".join)
 async def test_ctrl_c_closes_it_from_whatever_is_open(keys: tuple[str, ...]) -> None:
-    async with opened(frames(seconds=1)) as pilot:
+    async with opened(frames(seconds=1), SMALL) as pilot:
         await press(pilot, *keys)
         await pilot.press("ctrl+c")
         assert pilot.app.return_code == 0
 
 
-async def test_peer_names_cannot_inject_markup_or_escapes() -> None:
-    async with opened(frames(peers=8, names=HOSTILE), (120, 36)) as pilot:
-        for key in "123456":
-            shown = await press(pilot, key)
+async def test_digits_and_clicks_switch_screens_and_peer_names_inject_nothing() -> None:
+    async with opened(frames(peers=8, names=HOSTILE), LARGE) as pilot:
+        for number, name in enumerate(SCREEN_NAMES, 1):
+            shown = await press(pilot, str(number))
+            assert pilot.app.current_mode == name
             assert not set(shown) & {"\x1b", "\x07", "\u202e"}
+        await pilot.click("TabBar", offset=(2, 0))
+        assert pilot.app.current_mode == "overview"
         await press(pilot, "2")
         row = next(at for at, line in enumerate(seen(pilot).splitlines()) if "[@click=app.quit" in line)
         await pilot.click(offset=(20, row))
@@ -228,8 +230,7 @@ async def test_without_a_daemon_the_user_can_join_or_quit() -> None:
 async def test_the_summary_stays_until_a_key_and_an_open_window_does_not_use_it_up() -> None:
     (first, *_, last), node = frames(seconds=2), FakeNode()
     away = replace(first.status, away="While you were away: [b]much\x1b")
-    async with opened(
-        [replace(first, status=away), replace(last, time=last.time + 9000)], node=node
-    ) as pilot:
+    recording = play([replace(first, status=away), replace(last, time=last.time + 9000)], speed=1e9)
+    async with Top(recording, node).run_test(size=SMALL) as pilot:
         assert ("away: [b]much·" in await press(pilot), node.looks) == (True, 1)
         assert ("away:" in await press(pilot, "x"), node.looks) == (False, 2)
