@@ -25,8 +25,8 @@ from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Contact, Contacts, Leave, Message, News, Offer, Report
 from p2ptrain.protocol.types import BlobId
-from p2ptrain.strategies.allreduce import messages
-from p2ptrain.strategies.parameter_server.messages import SHARDS_MAX, ShardBlob
+from p2ptrain.strategies.allreduce.protocol import RingMember, RingOutcome, ShownWeights
+from p2ptrain.strategies.parameter_server.protocol import SHARDS_MAX, ShardBlob
 from p2ptrain.strategies.pipeline.stage_assignment import Pipeline, PipelineMember
 from p2ptrain.strategies.polytope import Met
 from p2ptrain.strategy.contract import Rules
@@ -220,13 +220,13 @@ class Chaos:
             "known": lambda: rng.choice((None, ShardBlob(self._blob(), 64))),
             "change": lambda: rng.choice((None, ShardBlob(self._blob(), 64))),
             "numbers": lambda: ShardBlob(self._blob(), rng.choice((1, 64, 2**34))),
-            "outcome": lambda: rng.choice(tuple(messages.RingOutcome)),
+            "outcome": lambda: rng.choice(tuple(RingOutcome)),
             "silent": lambda: rng.choice((None, peer(rng.randrange(1, 20)))),
             "shown": lambda: self._shown(),
             "avoids": lambda: tuple(peer(rng.randrange(1, 20)) for _ in range(rng.randrange(17))),
             "name": lambda: f"{rng.getrandbits(128):032x}",
             "members": lambda: tuple(
-                messages.RingMember(peer(rng.randrange(1, 20)), rng.choice(NATURALS), self._shown())
+                RingMember(peer(rng.randrange(1, 20)), rng.choice(NATURALS), self._shown())
                 for _ in range(rng.randint(1, 16))
             ),
             "mass": lambda: rng.choice((0.0, 1e-300, 0.5, 1.0, 1e4)),
@@ -283,11 +283,9 @@ class Chaos:
         ]
         return Pipeline(rng.choice((1, 2, 50, 300, 2**53)), tuple(places[: rng.randint(1, 3)]))
 
-    def _shown(self) -> messages.ShownWeights | None:
+    def _shown(self) -> ShownWeights | None:
         return (
-            messages.ShownWeights(self._blob(), self.rng.choice((1, 64, 2**34)))
-            if self.rng.random() < 0.5
-            else None
+            ShownWeights(self._blob(), self.rng.choice((1, 64, 2**34))) if self.rng.random() < 0.5 else None
         )
 
     def _contacts(self) -> Input:

@@ -26,12 +26,12 @@ from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
 from p2ptrain.protocol.types import BlobId, PeerId, Ref
 from p2ptrain.sim.host import SWARM, SimSigner
 from p2ptrain.strategies import load, names
-from p2ptrain.strategies.allreduce import messages as words
-from p2ptrain.strategies.federated.messages import Columns, Known, Task, Update
+from p2ptrain.strategies.allreduce import protocol as words
+from p2ptrain.strategies.federated.protocol import Columns, Known, Task, Update
 from p2ptrain.strategies.gossip import Answer, Busy, Give, Swap, Took
-from p2ptrain.strategies.layerwise.messages import Assign, Here, Lead, Result
-from p2ptrain.strategies.parameter_server.messages import Grad, Params, Servers, ShardBlob, Silent
-from p2ptrain.strategies.pipeline.messages import Elsewhere, Ready, Round
+from p2ptrain.strategies.layerwise.protocol import Assign, Here, Lead, Result
+from p2ptrain.strategies.parameter_server.protocol import Grad, Params, Servers, ShardBlob, Silent
+from p2ptrain.strategies.pipeline.protocol import Elsewhere, Ready, Round
 from p2ptrain.strategies.pipeline.stage_assignment import Pipeline, PipelineMember
 from p2ptrain.strategies.polytope import Chain, Met
 

@@ -12,8 +12,8 @@ from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.sim.conformance import SimSwarm, scenario
 from p2ptrain.sim.host import Host
-from p2ptrain.strategies.federated.messages import Update
-from p2ptrain.strategies.parameter_server.messages import Grad, ShardBlob
+from p2ptrain.strategies.federated.protocol import Update
+from p2ptrain.strategies.parameter_server.protocol import Grad, ShardBlob
 from p2ptrain.strategy.robust_mixing import RobustMixing
 
 pytestmark = pytest.mark.attack

@@ -11,8 +11,8 @@ from p2ptrain.protocol.signed_envelope import Verified
 from p2ptrain.protocol.types import BlobId
 from p2ptrain.sim.conformance import SimSwarm, StrategyVariant, scenario
 from p2ptrain.sim.host import Host
-from p2ptrain.strategies.layerwise.messages import Assign, Result
-from p2ptrain.strategies.pipeline.messages import Ready, Round
+from p2ptrain.strategies.layerwise.protocol import Assign, Result
+from p2ptrain.strategies.pipeline.protocol import Ready, Round
 from p2ptrain.strategies.pipeline.stage_assignment import Pipeline, PipelineMember
 from p2ptrain.strategy import leader_election
 from tests.strategy_helpers import Observed

@@ -8,7 +8,7 @@ from p2ptrain.sim.conformance import SimSwarm, StrategyVariant, scenario
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.toy import Vector
-from p2ptrain.strategies.federated.messages import Known, Task
+from p2ptrain.strategies.federated.protocol import Known, Task
 from tests.strategy_helpers import Observed, events, vector
 
 STEPS, STEP_S = 300, 0.1

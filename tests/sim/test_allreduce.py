@@ -15,8 +15,7 @@ from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.toy import Vector
 from p2ptrain.strategies.allreduce import MEAN, SILENCE_MIN_S, Config, Phase
-from p2ptrain.strategies.allreduce.config import USUAL_STEPS
-from p2ptrain.strategies.allreduce.messages import Ready, Ring
+from p2ptrain.strategies.allreduce.protocol import USUAL_STEPS, Ready, Ring
 from tests.strategy_helpers import Observed, activity, vector
 
 ROUNDS = -(-STEPS // USUAL_STEPS)

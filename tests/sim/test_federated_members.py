@@ -17,7 +17,7 @@ from p2ptrain.sim.faults import Faults, Poison, draw
 from p2ptrain.sim.host import Host
 from p2ptrain.strategies.federated import Config
 from p2ptrain.strategies.federated.coordinator import FederatedCoordinator
-from p2ptrain.strategies.federated.messages import Known, Task, Update
+from p2ptrain.strategies.federated.protocol import Known, Task, Update
 from p2ptrain.strategy.catch_up import NewestWeights
 from p2ptrain.strategy.download_queue import DownloadQueue
 from p2ptrain.strategy.leader_election import ROUNDS_AHEAD_MAX

@@ -13,7 +13,7 @@ from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.toy import LAYERS, ToyBlobs, ToyLearner
-from p2ptrain.strategies.layerwise.messages import Assign, Result
+from p2ptrain.strategies.layerwise.protocol import Assign, Result
 from tests.strategy_helpers import activity, events, partition, vector
 
 STEP_S = 0.2

@@ -11,7 +11,7 @@ from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.toy import Vector
 from p2ptrain.strategies.parameter_server import Phase
-from p2ptrain.strategies.parameter_server.messages import Grad
+from p2ptrain.strategies.parameter_server.protocol import Grad
 from p2ptrain.strategies.parameter_server.server import staleness_rate
 from p2ptrain.strategy.robust_mixing import RobustMixing
 from tests.helpers import first_of

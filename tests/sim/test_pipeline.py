@@ -17,7 +17,7 @@ from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.sim.toy import toy_loss
-from p2ptrain.strategies.pipeline.messages import Round
+from p2ptrain.strategies.pipeline.protocol import Round
 from p2ptrain.strategy.layer_blocks import ranges_of
 from tests.helpers import only, peer
 from tests.strategy_helpers import activity, vector

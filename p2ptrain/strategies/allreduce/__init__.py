@@ -24,12 +24,13 @@ from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Note, Publish, Reduce, Send, SetTimer
 from p2ptrain.protocol.messages import Message
 from p2ptrain.protocol.types import OWN, PeerId, Ref, Seconds, Slot, short
-from p2ptrain.strategies.allreduce.config import USUAL_STEPS, Config
 from p2ptrain.strategies.allreduce.coordinator import RingCoordinator
-from p2ptrain.strategies.allreduce.messages import (
+from p2ptrain.strategies.allreduce.protocol import (
     AVOIDS_MAX,
     COUNT_BITS,
+    USUAL_STEPS,
     Call,
+    Config,
     Ready,
     Ring,
     RingOutcome,

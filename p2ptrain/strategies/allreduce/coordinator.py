@@ -18,11 +18,12 @@ from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, LearnFailed, TimerFired
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Seconds
-from p2ptrain.strategies.allreduce.config import USUAL_STEPS, Config
-from p2ptrain.strategies.allreduce.messages import (
+from p2ptrain.strategies.allreduce.protocol import (
     COUNT_BITS,
     RING_MAX,
+    USUAL_STEPS,
     Call,
+    Config,
     Ready,
     Ring,
     RingMember,

@@ -35,9 +35,8 @@ from p2ptrain.protocol.effects import Effect, Finish, Send, SetTimer
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import BlobId, PeerId, short
 from p2ptrain.strategies.federated.client import PHASES, ClientJob, FederatedClient, Phase
-from p2ptrain.strategies.federated.config import USUAL_STEPS, Config
 from p2ptrain.strategies.federated.coordinator import CoordinatorState, FederatedCoordinator
-from p2ptrain.strategies.federated.messages import Columns, Known, Task, Update
+from p2ptrain.strategies.federated.protocol import USUAL_STEPS, Columns, Config, Known, Task, Update
 from p2ptrain.strategies.federated.vertical import VerticalStrategy
 from p2ptrain.strategy import contract
 from p2ptrain.strategy.bookkeeping import offer_of, offered

@@ -15,7 +15,7 @@ from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Ref, Slot, peer_text, short
-from p2ptrain.strategies.federated.messages import Known
+from p2ptrain.strategies.federated.protocol import Known
 from p2ptrain.strategy import outer_step
 from p2ptrain.strategy.bookkeeping import RequestTags, describe_claim, finite_or_inf, offer_of
 from p2ptrain.strategy.finalisation import claim_limit

@@ -24,8 +24,7 @@ from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, TimerFir
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Ref, Seconds, Slot, short
 from p2ptrain.strategies.federated.aggregator import MIX
-from p2ptrain.strategies.federated.config import Algorithm, Config
-from p2ptrain.strategies.federated.messages import Update
+from p2ptrain.strategies.federated.protocol import Algorithm, Config, Update
 from p2ptrain.strategy import outer_step
 from p2ptrain.strategy.bookkeeping import RequestTags, copy_to
 from p2ptrain.strategy.contract import Context, Event

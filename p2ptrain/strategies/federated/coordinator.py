@@ -15,9 +15,8 @@ from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Seconds
 from p2ptrain.strategies.federated.aggregator import MEAN, SPEEDS, Aggregator, Contribution, PartitionMerge
-from p2ptrain.strategies.federated.config import USUAL_STEPS, Config
-from p2ptrain.strategies.federated.messages import Known, Task, Update
 from p2ptrain.strategies.federated.participants import Participants, RoundTracker
+from p2ptrain.strategies.federated.protocol import USUAL_STEPS, Config, Known, Task, Update
 from p2ptrain.strategy.bookkeeping import RequestTags, offer_of
 from p2ptrain.strategy.catch_up import NewestWeights
 from p2ptrain.strategy.contract import Context, fetch_s

@@ -5,7 +5,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from hashlib import sha256
 
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.strategies.federated.config import Config
+from p2ptrain.strategies.federated.protocol import Config
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.deadlines import SLACK, AdaptiveDeadline
 from p2ptrain.strategy.finalisation import settle_s

@@ -26,9 +26,8 @@ from p2ptrain.protocol.effects import Effect, Send, SetTimer
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.strategies.layerwise.config import LEFT_MAX, Config
 from p2ptrain.strategies.layerwise.coordinator import BlockCoordinator
-from p2ptrain.strategies.layerwise.messages import Assign, Here, Lead, Result
+from p2ptrain.strategies.layerwise.protocol import LEFT_MAX, Assign, Config, Here, Lead, Result
 from p2ptrain.strategies.layerwise.worker import PHASES, BlockJob, BlockWorker, Phase
 from p2ptrain.strategy import progress
 from p2ptrain.strategy.catch_up import RoundWeights

@@ -5,8 +5,7 @@ import math
 from p2ptrain.protocol.effects import Effect, Evaluate, Publish
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published
 from p2ptrain.protocol.types import OWN, PeerId, Seconds
-from p2ptrain.strategies.layerwise.config import LEFT_MAX, STEPS_MAX, Config
-from p2ptrain.strategies.layerwise.messages import Result
+from p2ptrain.strategies.layerwise.protocol import LEFT_MAX, STEPS_MAX, Config, Result
 from p2ptrain.strategies.layerwise.rounds import BlockOrder, BlockRounds, BlockScheduler, RoundStage
 from p2ptrain.strategy.bookkeeping import describe_claim, offer_of
 from p2ptrain.strategy.catch_up import NewestWeights, RoundWeights

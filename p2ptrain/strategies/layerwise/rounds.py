@@ -14,7 +14,7 @@ from typing import NamedTuple
 from p2ptrain.protocol.effects import Effect, Note, Publish
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published
 from p2ptrain.protocol.types import PeerId, Seconds, short
-from p2ptrain.strategies.layerwise.config import STEPS_MAX, STEPS_MIN, Config, LossMode
+from p2ptrain.strategies.layerwise.protocol import STEPS_MAX, STEPS_MIN, Config, LossMode
 from p2ptrain.strategy.bookkeeping import offer_of, remember
 from p2ptrain.strategy.catch_up import RoundWeights
 from p2ptrain.strategy.contract import Context, Event

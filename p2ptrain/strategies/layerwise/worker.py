@@ -9,8 +9,7 @@ from p2ptrain.protocol.effects import Adopt, Effect, Evaluate, Guide, Note, Opti
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published, Trained
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, PeerId, Seconds
-from p2ptrain.strategies.layerwise.config import LEFT_MAX, STEPS_MAX, Config, LossMode
-from p2ptrain.strategies.layerwise.messages import Assign, Result
+from p2ptrain.strategies.layerwise.protocol import LEFT_MAX, STEPS_MAX, Assign, Config, LossMode, Result
 from p2ptrain.strategy.bookkeeping import RequestTags, describe_claim, offer_of
 from p2ptrain.strategy.catch_up import NewestWeights
 from p2ptrain.strategy.contract import Context, Event

@@ -6,7 +6,7 @@ There are no heartbeats: the coordinator can time out only while a peer needs it
 from hashlib import sha256
 
 from p2ptrain.protocol.types import PeerId, Seconds
-from p2ptrain.strategies.parameter_server.messages import Servers
+from p2ptrain.strategies.parameter_server.protocol import Servers
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.leader_election import LeaderElection, within_reach
 

@@ -31,7 +31,6 @@ from p2ptrain.protocol.effects import (
 )
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import OWN, BlobId, Seconds
-from p2ptrain.strategies.pipeline.config import Config
 from p2ptrain.strategies.pipeline.coordinator import (
     BAD,
     DEADLINE_S,
@@ -40,7 +39,7 @@ from p2ptrain.strategies.pipeline.coordinator import (
     PipelineCoordinator,
     is_within,
 )
-from p2ptrain.strategies.pipeline.messages import Elsewhere, Ready, Round, StageJob
+from p2ptrain.strategies.pipeline.protocol import Config, Elsewhere, Ready, Round, StageJob
 from p2ptrain.strategies.pipeline.stage_assignment import pace_of
 from p2ptrain.strategy import progress
 from p2ptrain.strategy.bookkeeping import RequestTags, offer_of

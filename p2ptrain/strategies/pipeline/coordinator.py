@@ -13,8 +13,7 @@ from p2ptrain.protocol.effects import Effect, Evaluate, Note, Publish, Send
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Seconds
-from p2ptrain.strategies.pipeline.config import Config
-from p2ptrain.strategies.pipeline.messages import PIPELINES_MAX, Elsewhere, Ready, Round
+from p2ptrain.strategies.pipeline.protocol import PIPELINES_MAX, Config, Elsewhere, Ready, Round
 from p2ptrain.strategies.pipeline.stage_assignment import IdlePeer, assign_stages
 from p2ptrain.strategy.bookkeeping import offer_of, offered
 from p2ptrain.strategy.catch_up import ROUND_MAX

@@ -3,7 +3,7 @@
 import pytest
 
 from p2ptrain.protocol.inputs import Layer
-from p2ptrain.strategies.layerwise.config import Config, LossMode
+from p2ptrain.strategies.layerwise.protocol import Config, LossMode
 from p2ptrain.strategies.layerwise.rounds import SPACE_S, STEPS_MAX, STEPS_MIN, BlockScheduler
 from tests.helpers import peer
 

@@ -7,8 +7,8 @@ import pytest
 from p2ptrain.protocol.effects import Accuse, Effect, Evaluate, Fetch, Publish
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Published
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.strategies.layerwise.config import Config
 from p2ptrain.strategies.layerwise.coordinator import Failover
+from p2ptrain.strategies.layerwise.protocol import Config
 from p2ptrain.strategy.catch_up import NewestWeights, RoundWeights
 from p2ptrain.strategy.contract import Event
 from p2ptrain.strategy.finalisation import is_acceptable

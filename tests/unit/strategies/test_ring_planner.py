@@ -5,7 +5,7 @@ import pytest
 from p2ptrain.protocol.effects import Send
 from p2ptrain.strategies.allreduce import Config
 from p2ptrain.strategies.allreduce.coordinator import CALL_EVERY_S, LATE_MAX, RingPlanner
-from p2ptrain.strategies.allreduce.messages import COUNT_BITS, Call, Ready, Ring, RingOutcome, ShownWeights
+from p2ptrain.strategies.allreduce.protocol import COUNT_BITS, Call, Ready, Ring, RingOutcome, ShownWeights
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
 from p2ptrain.strategy.robust_mixing import bounded
 from tests.helpers import blob, peer

@@ -5,7 +5,7 @@ import pytest
 from p2ptrain.protocol.effects import Fetch
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId
-from p2ptrain.strategies.federated.messages import Columns
+from p2ptrain.strategies.federated.protocol import Columns
 from p2ptrain.strategies.federated.vertical.row_matching import Party, RowMatcher
 from p2ptrain.strategy.download_queue import DownloadQueue
 from tests.helpers import peer

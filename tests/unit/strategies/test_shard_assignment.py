@@ -4,7 +4,7 @@ from itertools import pairwise
 
 import pytest
 
-from p2ptrain.strategies.parameter_server.messages import Servers
+from p2ptrain.strategies.parameter_server.protocol import Servers
 from p2ptrain.strategies.parameter_server.shard_assignment import COMPLAINT_S, PASSED_OVER_S, ShardAssignment
 from p2ptrain.strategies.parameter_server.worker import shard_ranges
 from p2ptrain.strategy.leader_election import ROUNDS_AHEAD_MAX

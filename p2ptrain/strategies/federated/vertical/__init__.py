@@ -27,8 +27,7 @@ from p2ptrain.protocol.effects import (
 )
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Slot, peer_from_text, short
-from p2ptrain.strategies.federated.config import USUAL_STEPS, Config
-from p2ptrain.strategies.federated.messages import Columns, checksum
+from p2ptrain.strategies.federated.protocol import USUAL_STEPS, Columns, Config, checksum
 from p2ptrain.strategies.federated.vertical.partners import (
     LABEL_PART,
     LabelSource,

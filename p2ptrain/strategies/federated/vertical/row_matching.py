@@ -13,7 +13,7 @@ from msgspec import Struct
 from p2ptrain.protocol.effects import Blind, Drop, Effect, Match
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, peer_text
-from p2ptrain.strategies.federated.messages import Columns, checksum
+from p2ptrain.strategies.federated.protocol import Columns, checksum
 from p2ptrain.strategy.bookkeeping import offered
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.download_queue import DownloadQueue
