@@ -40,6 +40,7 @@ from p2ptrain.strategy.contract import Context, Event, Told
 from p2ptrain.strategy.deadlines import FailureDetector
 from p2ptrain.strategy.finalisation import (
     RESULT_CHOSEN,
+    STEPS_DONE,
     BaseStrategy,
     NonNegative,
     Positive,
@@ -104,12 +105,12 @@ class LinePoints(Struct):
 
     def best(self) -> float:
         """Return the t to move to; 0 means stay."""
-        far = self.losses.get(3.0, math.inf) < self.losses.get(2.0, math.inf)
-        order = (3.0 if far else 2.0, 1.5, 0.5) if self.ladder is LineSearch.SIMPLEX else self._by_loss()
+        if self.ladder is LineSearch.LINE:
+            order = [min(self.losses, key=lambda t: (self.losses[t], t))]
+        else:
+            far = self.losses.get(3.0, math.inf) < self.losses.get(2.0, math.inf)
+            order = [3.0 if far else 2.0, 1.5, 0.5]
         return next(filter(self.is_better, order), 0.0)
-
-    def _by_loss(self) -> tuple[float, ...]:
-        return (min(self.losses, key=lambda t: (self.losses[t], t)),)
 
 
 def slot_at(t: float) -> Slot:
@@ -185,7 +186,7 @@ class Phase(StrEnum):
 
 
 PHASES: dict[tuple[Phase, str], Phase] = {
-    (Phase.RUN, "local steps done"): Phase.SETTLE,
+    (Phase.RUN, STEPS_DONE): Phase.SETTLE,
     (Phase.SETTLE, RESULT_CHOSEN): Phase.DONE,
 }
 
@@ -202,6 +203,13 @@ class Visit(Struct):
     line: LinePoints
     asked: tuple[float, ...] = ()
     taken: float = 0.0
+
+    def awaits(self, blob: BlobId) -> bool:
+        return self.chain.mean == blob and not self.asked
+
+    def at(self, t: float) -> Ref:
+        """Return the weights at a point of the line."""
+        return {0.0: BASE, 1.0: self.chain.mean}.get(t, slot_at(t))
 
 
 class Strategy(BaseStrategy[Phase]):
@@ -247,17 +255,13 @@ class Strategy(BaseStrategy[Phase]):
                 return self._own.on_kept(event)
             case Told(sender=sender, message=Chain() as chain) if self._phase is Phase.RUN:
                 return self._on_chain(ctx, sender, chain)
-            case inputs.Fetched(blob=blob) if self._awaits(blob):
-                return self._evaluate((0.0, 1.0), first=True)
-            case inputs.FetchFailed(blob=blob) if self._awaits(blob):
+            case inputs.Fetched(blob=blob) if self._visit is not None and self._visit.awaits(blob):
+                return [copy_to(self._tag("look"), BASE, OWN), *self._evaluate(self._visit, (0.0, 1.0))]
+            case inputs.FetchFailed(blob=blob) if self._visit is not None and self._visit.awaits(blob):
                 return self._end_visit(ctx)
             case inputs.Evaluated() if event.tag == self._tag("look") and self._visit is not None:
                 return self._on_evaluated(ctx, self._visit, event)
-            case inputs.LearnFailed() if event.tag in (
-                self._tag("look"),
-                self._tag("move"),
-                self._tag("mean"),
-            ):
+            case inputs.LearnFailed() if event.tag in map(self._tag, ("look", "move", "mean")):
                 return self._end_visit(ctx)
             case inputs.Published() if event.tag == self._tag("mean") and self._visit is not None:
                 return self._forward(ctx, self._visit, event)
@@ -279,9 +283,8 @@ class Strategy(BaseStrategy[Phase]):
     def _next_round(self, ctx: Context) -> list[Effect]:
         """Visit a queued chain or start one, then keep training."""
         if self._own.is_done(ctx):
-            self._advance("local steps done")
             self._visit = None
-            return self._own.look("last")
+            return self._end_training()
         round_s, self._round_began = ctx.now - self._round_began, ctx.now
         self._may_visit = True
         effects = self._own.look_if_due(ctx, self._config.report_s)
@@ -315,24 +318,14 @@ class Strategy(BaseStrategy[Phase]):
         chain = self._visit.chain
         return [ctx.fetch(self._visit.sender, Offer(chain.mean, chain.size_bytes, 0.0))]
 
-    def _awaits(self, blob: BlobId) -> bool:
-        return self._visit is not None and self._visit.chain.mean == blob and not self._visit.asked
-
     # -- line search -------------------------------------------------------------------------------
 
-    def _evaluate(self, ts: tuple[float, ...], *, first: bool = False) -> list[Effect]:
+    def _evaluate(self, visit: Visit, ts: tuple[float, ...]) -> list[Effect]:
         """Evaluate points on the line from the snapshot taken at the start of this visit."""
-        visit = self._visit
-        assert visit is not None
         visit.asked, mean, tag = ts, visit.chain.mean, self._tag("look")
-        effects: list[Effect] = [copy_to(tag, BASE, OWN)] if first else []
-        effects += [Combine(tag, slot_at(t), ((1 - t, BASE), (t, mean))) for t in ts if t not in (0.0, 1.0)]
-        refs = (BASE, *(self._at(t) for t in ts if t))
-        return [*effects, Evaluate(tag, refs, examples_max=self._config.examples)]
-
-    def _at(self, t: float) -> Ref:
-        assert self._visit is not None
-        return {0.0: BASE, 1.0: self._visit.chain.mean}.get(t, slot_at(t))
+        points = [Combine(tag, slot_at(t), ((1 - t, BASE), (t, mean))) for t in ts if t not in (0.0, 1.0)]
+        refs = (BASE, *(visit.at(t) for t in ts if t))
+        return [*points, Evaluate(tag, refs, examples_max=self._config.examples)]
 
     def _on_evaluated(self, ctx: Context, visit: Visit, event: inputs.Evaluated) -> list[Effect]:
         asked = [t for t in visit.asked if t]
@@ -351,7 +344,7 @@ class Strategy(BaseStrategy[Phase]):
         if better < math.ceil(self._worse_than * len(others)):
             return self._extend(visit)
         if more := visit.line.next(min(others.values(), default=math.inf)):
-            return self._evaluate(more)
+            return self._evaluate(visit, more)
         return [*self._move(visit), *self._extend(visit)]
 
     def _loss_limit(self, loss: float) -> float:
@@ -387,7 +380,7 @@ class Strategy(BaseStrategy[Phase]):
         """Add the local weights to the mean, reusing the snapshot's slot."""
         chain = visit.chain
         share = max(1 / (chain.count + 1), self._newest)
-        mean = Combine(self._tag("mean"), BASE, ((1 - share, chain.mean), (share, self._at(visit.taken))))
+        mean = Combine(self._tag("mean"), BASE, ((1 - share, chain.mean), (share, visit.at(visit.taken))))
         return [mean, Publish(self._tag("mean"), BASE)]
 
     def _forward(self, ctx: Context, visit: Visit, event: inputs.Published) -> list[Effect]:
@@ -414,7 +407,7 @@ class Strategy(BaseStrategy[Phase]):
         usable = ctx.is_trusted_partner
         to = report_gossip.expo(members, ctx.me, self._turn, lambda peer: usable(peer) and peer not in recent)
         to = to or report_gossip.expo(members, ctx.me, self._turn, usable)
-        self._seen[chain.origin, chain.number] = chain.hop
+        remember(self._seen, (chain.origin, chain.number), chain.hop, SEEN_MAX)
         return [Send(to, chain)] if to else []
 
     def _begin_chain(self, ctx: Context) -> list[Effect]:

@@ -31,6 +31,7 @@ from p2ptrain.strategy.contract import Context, Event, Learned
 from p2ptrain.strategy.download_queue import OfferBackoff
 from p2ptrain.strategy.finalisation import (
     RESULT_CHOSEN,
+    STEPS_DONE,
     BaseStrategy,
     NonNegative,
     Positive,
@@ -38,7 +39,6 @@ from p2ptrain.strategy.finalisation import (
     Share,
     claim_limit,
 )
-from p2ptrain.strategy.progress import LR_SCALE_MIN
 from p2ptrain.swarm.report_store import SignedReport
 
 MESSAGES: tuple[type[Message], ...] = ()
@@ -46,6 +46,8 @@ MESSAGES: tuple[type[Message], ...] = ()
 
 POINT, OTHER = Slot(Ref("point")), Slot(Ref("other"))
 """Slots for assembling a new starting point."""
+
+Offers = list[tuple[SignedReport, Offer]]
 
 
 class CompareWhen(StrEnum):
@@ -111,7 +113,7 @@ class Phase(StrEnum):
 
 
 PHASES: dict[tuple[Phase, str], Phase] = {
-    (Phase.RUN, "local steps done"): Phase.SETTLE,
+    (Phase.RUN, STEPS_DONE): Phase.SETTLE,
     (Phase.SETTLE, RESULT_CHOSEN): Phase.DONE,
 }
 
@@ -223,7 +225,7 @@ class Strategy(BaseStrategy[Phase]):
     def _settle_if_done(self, ctx: Context) -> list[Effect]:
         if self._trains or self._own.keep.is_writing or not self._own.is_done(ctx):
             return []
-        self._advance("local steps done")
+        self._advance(STEPS_DONE)
         self._claim = None
         return self._finalisation.begin(ctx, self._own)
 
@@ -242,13 +244,13 @@ class Strategy(BaseStrategy[Phase]):
             return []
         if ctx.manifest.steps and self._own.step < self._config.explore * ctx.manifest.steps:
             return self._start_again(ctx, others)
-        return self._pick(ctx, best_of(others))
+        return self._pick(ctx, others)
 
-    def _start_again(self, ctx: Context, others: list[tuple[SignedReport, Offer]]) -> list[Effect]:
+    def _start_again(self, ctx: Context, others: Offers) -> list[Effect]:
         """Restart from a point that may lead to another minimum."""
         config, own = self._config, self._own
         if config.again is RestartFrom.PERTURBED:
-            return self._pick(ctx, best_of(others), config.noise)
+            return self._pick(ctx, others, config.noise)
         note = Note("restarted", {"step": own.step, "loss": own.loss, "how": str(config.again)})
         if config.again is RestartFrom.FRESH:
             return [note, self._fresh(ctx.rng)]
@@ -271,7 +273,7 @@ class Strategy(BaseStrategy[Phase]):
         better = sum([loss < own for loss in losses])
         return bool(losses) and better >= math.ceil((1 - self._config.worst) * len(losses))
 
-    def _others(self, ctx: Context) -> list[tuple[SignedReport, Offer]]:
+    def _others(self, ctx: Context) -> Offers:
         """Return the credible offers of other peers, best first."""
         return [
             (signed, offer)
@@ -279,11 +281,9 @@ class Strategy(BaseStrategy[Phase]):
             if ctx.trusts(signed.sender) and self._backoff.may_try(offer.blob, ctx.now)
         ]
 
-    def _pick(
-        self, ctx: Context, offers: list[tuple[SignedReport, Offer]], noise: float = 0.0
-    ) -> list[Effect]:
-        """Download a random one of these offers: with liars around, the best claim is always a lie."""
-        signed, offer = ctx.rng.choice(offers)
+    def _pick(self, ctx: Context, offers: Offers, noise: float = 0.0) -> list[Effect]:
+        """Download a random offer of the best quarter: with liars around, the best claim is always a lie."""
+        signed, offer = ctx.rng.choice(offers[: max(1, len(offers) // 4)])
         self._claim = Claim(signed, offer, noise)
         self._tag.advance()
         return [ctx.fetch(signed.sender, offer)]
@@ -318,7 +318,7 @@ class Strategy(BaseStrategy[Phase]):
         """Return the parent's learning rate factor, slightly perturbed if `lr_spread` is set."""
         jitter = ctx.rng.choice((0.8, 1.0, 1.25)) if self._config.lr_spread else 1.0
         most = math.exp(self._config.lr_spread)  # a liar's rate must not stop or blow up the training
-        return max(LR_SCALE_MIN / most, min(most, lr_scale * jitter))
+        return max(progress.LR_SCALE_MIN / most, min(most, lr_scale * jitter))
 
     def _adopt(self, ctx: Context, claim: Claim, measured: float) -> list[Effect]:
         scale = self._own.lr_scale = self._inherit(ctx, claim.offer.lr_scale)
@@ -332,8 +332,3 @@ class Strategy(BaseStrategy[Phase]):
         # The difference of two random points cancels whatever all initialisations share.
         noisy = Combine("point", POINT, ((1.0, blob), (noise, POINT), (-noise, OTHER)))
         return [note, *draws, noisy, Adopt("adopt", POINT, OptimizerState.RESET, scale)]
-
-
-def best_of(offers: list[tuple[SignedReport, Offer]]) -> list[tuple[SignedReport, Offer]]:
-    """Return the first quarter."""
-    return offers[: max(1, len(offers) // 4)]

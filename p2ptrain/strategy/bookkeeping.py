@@ -1,13 +1,13 @@
 """Request tags, bounded dictionaries and other small tools that most strategies need."""
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import pairwise
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
-from p2ptrain.protocol.effects import Combine
+from p2ptrain.protocol.effects import Combine, Effect, Send
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.protocol.types import BlobId, Ranges, Ref, Slot
+from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Ref, Slot
 from p2ptrain.protocol.types import remember as remember
 
 V = TypeVar("V")
@@ -46,6 +46,17 @@ def offered(blob: BlobId | None, size_bytes: int, loss: float = 0.0) -> Offer | 
 def copy_to(tag: str, slot: Slot, source: Ref, ranges: Ranges = ()) -> Combine:
     """Return the effect that copies weights, or only `ranges` of them, into a slot."""
     return Combine(tag, slot, ((1.0, source),), ranges=ranges)
+
+
+def deliver_own(me: PeerId, effects: list[Effect], receive: Callable[[Any], list[Effect]]) -> list[Effect]:
+    """Replace each message to this node by the effects of receiving it.
+
+    A coordinator can then address its own node like any other member.
+    """
+    delivered: list[Effect] = []
+    for effect in effects:
+        delivered += receive(effect.message) if type(effect) is Send and effect.to == me else [effect]
+    return delivered
 
 
 def finite_or_inf(losses: Iterable[float]) -> list[float]:

@@ -127,6 +127,10 @@ class Context:
         """Return whether a peer is available for a round and has not finished."""
         return self.is_available(peer) and not self.has_finished(peer)
 
+    def active_partners(self) -> list[PeerId]:
+        """Return the partners that can take part in a round, sorted."""
+        return list(filter(self.can_take_part, self.partners()))
+
     def is_working(self, peer: PeerId) -> bool:
         """Return whether a peer is a trusted partner with steps left."""
         return self.is_trusted_partner(peer) and self.still_trains(peer)
@@ -192,8 +196,7 @@ class Context:
         The last reported offer competes with `saved`, because the checkpoint may be older.
         """
         entry = self.ledger.of(self.me)
-        offers = (saved, entry.report.message.offer if entry else None)
-        held = [offer for offer in offers if offer is not None and self.holds(offer.blob)]
+        held = filter(None, map(self.held, (saved, entry.report.message.offer if entry else None)))
         best = min(held, key=lambda offer: offer.loss, default=None)
         if best is not None:
             self._blobs.pin(best.blob)
@@ -246,7 +249,6 @@ class Rules(Struct, frozen=True):
     config: Any
     messages: tuple[type[Message], ...]
     build: Callable[[Any], Strategy]
-
     combines_quietly: bool = False
 
 

@@ -1,10 +1,10 @@
-"""A base class for strategies that end with `Finalisation`, and common types for their settings.
-
-Ends a run: waits for stragglers, then keeps the best of all results.
+"""Ends a run: waits for stragglers, then keeps the best of all results.
 
 Peers' results are only claims, so each is downloaded and evaluated. They form a greedy model soup (Wortsman
 2022): a result is averaged in only if that lowers the validation loss. The soup is therefore never worse than
 the best single result on that data. It helps when the results share a lineage.
+
+`BaseStrategy` is a base class for strategies that end this way.
 """
 
 import math
@@ -244,8 +244,8 @@ NonNegative = Annotated[float, Meta(ge=0.0)]
 Share = Annotated[float, Meta(ge=0.0, le=1.0)]
 PositiveShare = Annotated[float, Meta(gt=0.0, le=1.0)]
 
-RESULT_CHOSEN = "best result chosen"
-"""The cause of a strategy's last transition."""
+STEPS_DONE, RESULT_CHOSEN = "local steps done", "best result chosen"
+"""The causes of the transitions into the finalisation and out of it."""
 
 P = TypeVar("P", bound=StrEnum)
 
@@ -268,6 +268,11 @@ class BaseStrategy(Generic[P]):
 
     def _advance(self, cause: str) -> None:
         self._phase = self._phases[self._phase, cause]
+
+    def _end_training(self) -> list[Effect]:
+        """Enter the finalisation, which starts by evaluating the local weights."""
+        self._advance(STEPS_DONE)
+        return self._own.look("last")
 
     def _settle(self, ctx: Context, event: Event) -> list[Effect]:
         """Pass an event to the finalisation. In any other phase, ignore it."""

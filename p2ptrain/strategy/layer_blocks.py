@@ -230,11 +230,8 @@ class BlockMerge:
         return effects or self._decide(0.0, self._before)
 
     def _on_alone(self, number: int, event: Evaluated | LearnFailed) -> list[Effect]:
-        if (
-            not self._tried_alone
-            or number in self._alone
-            or (isinstance(event, Evaluated) and len(event.losses) != 1)
-        ):
+        is_malformed = isinstance(event, Evaluated) and len(event.losses) != 1
+        if not self._tried_alone or number in self._alone or is_malformed:
             return []
         part, self._alone[number] = self.parts[number], math.inf
         if isinstance(event, Evaluated):

@@ -38,12 +38,18 @@ class LeaderElection:
     term: starts at 0.
     holder: the coordinator; None before `renew` or `watch`.
     heard: when the coordinator was last heard, or when the term started here.
+    is_fit: whether this node can coordinate. A strategy clears it when publishing weights fails.
     """
 
     def __init__(self) -> None:
         self.term = 0
         self.holder: PeerId | None = None
         self.heard: Seconds = 0.0
+        self.is_fit = True
+
+    def is_eligible(self, ctx: Context, peer: PeerId) -> bool:
+        """Return whether a peer can coordinate; a `fit` for `watch`."""
+        return self.is_fit if peer == ctx.me else ctx.can_take_part(peer)
 
     def renew(self, ctx: Context, sender: PeerId, term: int) -> bool:
         """Accept a trusted peer as the coordinator of a term, unless it is outranked."""
@@ -106,9 +112,10 @@ class LeaderElection:
 
 
 def _rank(ctx: Context, term: int, peer: PeerId) -> bytes:
-    return _hash(ctx.manifest.seed, term, peer)
+    return seeded_rank(ctx.manifest.seed, term, peer)
 
 
 @lru_cache(maxsize=4096)
-def _hash(seed: int, term: int, peer: PeerId) -> bytes:
+def seeded_rank(seed: int, term: int, peer: PeerId) -> bytes:
+    """Return a sort key that shuffles peers in the same way on every node."""
     return sha256(b"%d %d " % (seed, term) + peer).digest()

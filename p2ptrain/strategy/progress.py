@@ -190,8 +190,7 @@ class Progress:
 
     def train(self, ctx: Context, steps: int) -> Train:
         """Train for a round of `steps`, or for the steps that remain."""
-        left = ctx.manifest.steps - self.step if ctx.manifest.steps else steps
-        return Train(min(steps, left), self.step // steps)
+        return Train(min(steps, self.steps_left(ctx, steps)), self.step // steps)
 
     def train_together(self, ctx: Context, steps: int, *, scales: bool = True) -> Train:
         """Like `train`, with the gain that averaging with peers allows."""

@@ -222,13 +222,13 @@ def test_a_merge_forgets_the_previous_global_weights() -> None:
         newest.set(number, offer(0.0, number))
     outer = OuterStep(Outer.MOMENTUM, None, 0.3)
     step = partial(outer.step, "step", OWN, None, OWN)
-    coordinator = FederatedCoordinator(Config(), outer, downloads, newest, Progress(), lambda *_: math.inf)
+    coordinator = FederatedCoordinator(Config(), outer, downloads, newest, Progress())
     coordinator.take_over(ctx, 0, 0.0)
     assert newest.before == blob(1)
     without_momentum = step()
     coordinator.on_known(ctx, peer(2), Known(0, 2, blob(3), 64))
     (compare,) = only(Evaluate, coordinator.on_fetched(ctx, downloads.take(blob(3))))
-    coordinator.on_evaluated(ctx, measured(compare.tag, 1.0, 0.5, 0.8))
+    coordinator.handle(ctx, measured(compare.tag, 1.0, 0.5, 0.8))
     assert (newest.weights, newest.before) == (offer(0.0, 3), None)
     assert step() == without_momentum
 

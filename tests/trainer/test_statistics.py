@@ -6,7 +6,8 @@ from p2ptrain.protocol.effects import Combine, Publish, Train
 from p2ptrain.protocol.types import OWN, Ref, Slot
 from p2ptrain.strategies.federated.aggregator import MEAN
 from p2ptrain.strategies.gossip.averaging import SlowWeights
-from p2ptrain.strategies.parameter_server.server import SERVED, ServerSettings, ShardServer
+from p2ptrain.strategies.parameter_server.protocol import Config
+from p2ptrain.strategies.parameter_server.server import SERVED, ShardServer
 from p2ptrain.strategy.outer_step import Outer, OuterStep
 
 UPDATE = Slot(Ref("update"))
@@ -46,8 +47,7 @@ class Server:
     """A server with a single worker."""
 
     def __init__(self):
-        rule = ServerSettings(sync=True, quorum=1.0, staleness=0, momentum=0.9, examples=1, trained=10**6)
-        self.serving = ShardServer(rule, None, None, None, 1.0)
+        self.serving = ShardServer(Config(momentum=0.9), 10**6, None, None, None, 1.0)
 
     def begin(self, do):
         do(*self.serving.begin(None, 0, (), OWN, 0, None)[1:])  # without the note

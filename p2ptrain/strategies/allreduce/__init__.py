@@ -37,11 +37,11 @@ from p2ptrain.strategies.allreduce.protocol import (
     ShownWeights,
 )
 from p2ptrain.strategy import progress
-from p2ptrain.strategy.bookkeeping import copy_to, offer_of
+from p2ptrain.strategy.bookkeeping import copy_to, deliver_own, offer_of
 from p2ptrain.strategy.catch_up import AHEAD_ROUNDS, CatchUp
 from p2ptrain.strategy.contract import Context, Event, Told
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
-from p2ptrain.strategy.finalisation import RESULT_CHOSEN, BaseStrategy, claim_limit
+from p2ptrain.strategy.finalisation import RESULT_CHOSEN, STEPS_DONE, BaseStrategy, claim_limit
 from p2ptrain.strategy.outer_step import Outer, OuterStep
 
 F32_BYTES = 4
@@ -76,12 +76,12 @@ class Phase(StrEnum):
 
 PHASES: dict[tuple[Phase, str], Phase] = {
     (Phase.TRAIN, "steps of the round done"): Phase.GATHER,
-    (Phase.TRAIN, "local steps done"): Phase.SETTLE,
+    (Phase.TRAIN, STEPS_DONE): Phase.SETTLE,
     (Phase.GATHER, "a ring was formed"): Phase.REDUCE,
     (Phase.GATHER, "next round"): Phase.TRAIN,
-    (Phase.GATHER, "local steps done"): Phase.SETTLE,
+    (Phase.GATHER, STEPS_DONE): Phase.SETTLE,
     (Phase.REDUCE, "next round"): Phase.TRAIN,
-    (Phase.REDUCE, "local steps done"): Phase.SETTLE,
+    (Phase.REDUCE, STEPS_DONE): Phase.SETTLE,
     (Phase.REDUCE, "ring failed or mean rejected"): Phase.GATHER,
     (Phase.SETTLE, RESULT_CHOSEN): Phase.DONE,
 }
@@ -124,10 +124,9 @@ class Strategy(BaseStrategy[Phase]):
         if coordinated is None:
             return self._handle_member(ctx, event)
         # The member may be waiting for the same blob as the coordinator.
-        own = (
-            self._handle_member(ctx, event) if isinstance(event, inputs.Fetched | inputs.FetchFailed) else []
-        )
-        return [*coordinated, *self._enter_own_ring(ctx), *own]
+        is_shared = isinstance(event, inputs.Fetched | inputs.FetchFailed)
+        own = self._handle_member(ctx, event) if is_shared else []
+        return [*self._enter_own_ring(ctx, coordinated), *own]
 
     def _handle_member(self, ctx: Context, event: Event) -> list[Effect]:
         match event:
@@ -173,26 +172,21 @@ class Strategy(BaseStrategy[Phase]):
 
     def _end_round(self, ctx: Context) -> list[Effect]:
         self._attempts = 0
-        cause = "local steps done" if self._own.is_done(ctx) else "next round"
-        self._advance(cause)
-        return self._own.look("last") if self._phase is Phase.SETTLE else self._train(ctx)
+        if not self._own.is_done(ctx):
+            self._advance("next round")
+        return self._train(ctx)
 
     def _train(self, ctx: Context) -> list[Effect]:
         if self._own.is_done(ctx):
             return self._end_training()
         self._round_began, self._round_samples = ctx.now, self._own.samples
-        steps = self._config.round_steps or ctx.pacing.follow(
-            ctx, self._ring.steps if self._ring else 0, USUAL_STEPS
-        )
+        requested = self._ring.steps if self._ring else 0
+        steps = self._config.round_steps or ctx.pacing.follow(ctx, requested, USUAL_STEPS)
         effects = self._own.look_if_due(ctx, self._config.report_s)
         effects += self._catch_up.look(ctx, self._own.step + AHEAD_ROUNDS * steps)
         is_plain = self._outer.is_plain
         effects += [] if is_plain else [copy_to("base", BASE, OWN)]
         return [*effects, self._own.train_together(ctx, steps, scales=self._config.scale_lr and is_plain)]
-
-    def _end_training(self) -> list[Effect]:
-        self._advance("local steps done")
-        return self._own.look("last")
 
     # -- waiting for a ring ------------------------------------------------------------------------
 
@@ -200,7 +194,7 @@ class Strategy(BaseStrategy[Phase]):
         """Report the round's steps as done, if there is a peer to average with."""
         self._coordinator.times.add(ctx.now - self._round_began)
         if ctx.is_alone():
-            return self._end_training() if self._own.is_done(ctx) else self._train(ctx)
+            return self._train(ctx)
         self._advance("steps of the round done")
         return self._contribute(ctx, None)
 
@@ -216,9 +210,8 @@ class Strategy(BaseStrategy[Phase]):
     def _ask(self, ctx: Context) -> list[Effect]:
         """Ask the coordinator for a ring, and schedule a retry in case the message is lost."""
         patience_s = self._config.patience_s
-        if ctx.now - self._waiting_since > max(
-            WAIT_FACTOR * patience_s, 2 * self._coordinator.times.deadline_s
-        ):
+        longest_s = max(WAIT_FACTOR * patience_s, 2 * self._coordinator.times.deadline_s)
+        if ctx.now - self._waiting_since > longest_s:
             return self._give_up(ctx)
         again = SetTimer("ask", self._config.ask_again_s)
         if ctx.paused:
@@ -227,7 +220,7 @@ class Strategy(BaseStrategy[Phase]):
         avoided = [peer for peer in ctx.membership.trainers if not ctx.trusts(peer)]
         self._ready = replace(self._ready, term=self._election.term, avoids=tuple(avoided[:AVOIDS_MAX]))
         if is_me:
-            return [again, *self._coordinator.on_ready(ctx, ctx.me, self._ready), *self._enter_own_ring(ctx)]
+            return [again, *self._enter_own_ring(ctx, self._coordinator.on_ready(ctx, ctx.me, self._ready))]
         return [again, *self._election.send(ctx, self._ready)]
 
     def _give_up(self, ctx: Context) -> list[Effect]:
@@ -258,10 +251,8 @@ class Strategy(BaseStrategy[Phase]):
         silence_s = self._ring_times.deadline_s
         return [Reduce(ring.name, MEAN, OWN, weight, group, ring.name, silence_s)]
 
-    def _enter_own_ring(self, ctx: Context) -> list[Effect]:
-        """Join the ring that this node has just formed for itself, if any."""
-        ring = self._coordinator.take_own()
-        return self._on_ring(ctx, ctx.me, ring) if ring is not None else []
+    def _enter_own_ring(self, ctx: Context, coordinated: list[Effect]) -> list[Effect]:
+        return deliver_own(ctx.me, coordinated, lambda ring: self._on_ring(ctx, ctx.me, ring))
 
     def _on_mean(self, ctx: Context, ring: Ring, event: inputs.Evaluated) -> list[Effect]:
         """Adopt the mean unless it is harmful."""
@@ -275,14 +266,9 @@ class Strategy(BaseStrategy[Phase]):
         self._catch_up.may_join = False
         self._failed_rounds, self._mean_turn = 0, ring.turn
         self._ready = replace(self._ready, outcome=RingOutcome.WELL, silent=None)
-        note = Note("averaged", fields)
         ctx.pacing.on_merged(ctx.now, 2 * F32_BYTES * ctx.pacing.gauges.numbers * (1 - 1 / len(ring.members)))
-        return [
-            note,
-            *self._outer.step("outer", BASE, None, MEAN),
-            Adopt("mean", MEAN),
-            *self._end_round(ctx),
-        ]
+        step = self._outer.step("outer", BASE, None, MEAN)
+        return [Note("averaged", fields), *step, Adopt("mean", MEAN), *self._end_round(ctx)]
 
     def _limit(self, loss: float, event: inputs.Evaluated) -> float:
         """Return the highest acceptable loss of a mean, relative to `loss`.
@@ -317,11 +303,11 @@ class Strategy(BaseStrategy[Phase]):
     def _inspect(self, ctx: Context) -> list[Effect]:
         """Inspect a few contributions to a bad mean, starting with the coordinator's."""
         inspection, places = self._coordinator.inspection, self._ring.members if self._ring else ()
-        shown = [(PeerId(place.peer), place.shown) for place in places if place.shown is not None]
         shown = [
-            (peer, what) for peer, what in shown if peer != ctx.me and inspection.is_confirmed(peer, what)
+            (place.peer, offer_of(place.shown))
+            for place in places
+            if place.shown and place.peer != ctx.me and inspection.is_confirmed(place.peer, place.shown)
         ]
         ctx.rng.shuffle(shown)
         shown.sort(key=lambda one: one[0] != self._election.holder)
-        offers = [(peer, offer_of(one)) for peer, one in shown[:INSPECTIONS]]
-        return inspection.begin(ctx, offers) if inspection.is_over else []
+        return inspection.begin(ctx, shown[:INSPECTIONS]) if inspection.is_over else []

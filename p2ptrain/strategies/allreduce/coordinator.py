@@ -17,7 +17,7 @@ from p2ptrain.protocol.effects import Accuse, Effect, Evaluate, Send, SetTimer
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, LearnFailed, TimerFired
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.protocol.types import OWN, BlobId, PeerId, Seconds
+from p2ptrain.protocol.types import OWN, PeerId, Seconds
 from p2ptrain.strategies.allreduce.protocol import (
     COUNT_BITS,
     RING_MAX,
@@ -99,7 +99,10 @@ class Inspection:
         """Handle an inspection event; return None for any other event."""
         match event:
             case Fetched(blob=blob) if download := self._downloads.take(blob):
-                return [*self._evaluate(download.author, blob), *self._downloads.go_on(ctx)]
+                self._tag.advance()
+                tag = self._tag("inspect")
+                self._evaluating[tag] = download.author
+                return [Evaluate(tag, (OWN, blob), examples_max=self._examples), *self._downloads.go_on(ctx)]
             case FetchFailed(blob=blob) if self._downloads.take(blob):
                 return [*self._downloads.go_on(ctx), *self._accuse_outliers()]
             case Evaluated() if event.tag in self._evaluating:
@@ -112,12 +115,6 @@ class Inspection:
                 return self._accuse_outliers()
             case _:
                 return None
-
-    def _evaluate(self, author: PeerId, blob: BlobId) -> list[Effect]:
-        self._tag.advance()
-        tag = self._tag("inspect")
-        self._evaluating[tag] = author
-        return [Evaluate(tag, (OWN, blob), examples_max=self._examples)]
 
     def _accuse_outliers(self) -> list[Effect]:
         """Accuse the outliers once all contributions are evaluated."""
@@ -304,9 +301,8 @@ class RingPlanner:
     def _make(self, ctx: Context, group: list[PeerId], term: int) -> Ring:
         places = ((peer, self._ready[peer]) for peer in group)
         members = tuple(RingMember(peer, ready.number, ready.shown) for peer, ready in places)
-        return Ring(
-            term, self._turn, f"{ctx.rng.getrandbits(128):032x}", members, ctx.pacing.interval(USUAL_STEPS)
-        )
+        name = f"{ctx.rng.getrandbits(128):032x}"
+        return Ring(term, self._turn, name, members, ctx.pacing.interval(USUAL_STEPS))
 
 
 def _is_older(one: int, other: int) -> bool:
@@ -315,7 +311,7 @@ def _is_older(one: int, other: int) -> bool:
 
 
 class RingCoordinator:
-    """A member's coordinator role, active while it is elected.
+    """A member's coordinator role, active while it is elected. It also sends rings to its own node.
 
     times: the duration of rounds. The member adds its own.
     inspection: shared with the member role.
@@ -329,10 +325,9 @@ class RingCoordinator:
         self.trains = True
         self._planner = RingPlanner(config, self.times)
         self._has_timer = self._is_inspecting = False
-        self._own: Ring | None = None
 
     def handle(self, ctx: Context, event: Event) -> list[Effect] | None:
-        """Handle a coordinator event, or return None for any other. Call `take_own` afterwards."""
+        """Handle a coordinator event, or return None for any other."""
         seen = self.inspection.handle(ctx, event)
         if seen is not None:
             return [*seen, *self._coordinate(ctx)]
@@ -347,11 +342,6 @@ class RingCoordinator:
                 return self._coordinate(ctx)
             case _:
                 return None
-
-    def take_own(self) -> Ring | None:
-        """Return the ring that this node put itself into, once."""
-        own, self._own = self._own, None
-        return own
 
     def on_ready(self, ctx: Context, sender: PeerId, ready: Ready) -> list[Effect]:
         """Handle a request for a ring from a peer or from this node."""
@@ -387,8 +377,5 @@ class RingCoordinator:
         if not self.inspection.is_over:
             return tick
         self._is_inspecting = False
-        return [*tick, *self._send(ctx, planner.form(ctx, training, term))]
-
-    def _send(self, ctx: Context, rings: list[Ring]) -> list[Effect]:
-        self._own = next((ring for ring in rings if ctx.me in ring.group), None)
-        return [Send(peer, ring) for ring in rings for peer in ring.group if peer != ctx.me]
+        rings = planner.form(ctx, training, term)
+        return [*tick, *(Send(peer, ring) for ring in rings for peer in ring.group)]

@@ -25,6 +25,7 @@ control variates expressed as delta per step; personal heads, FedPer, Arivazhaga
 """
 
 import math
+from functools import partial
 
 import msgspec
 from msgspec import Struct
@@ -33,18 +34,17 @@ from msgspec.structs import replace
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect, Finish, Send, SetTimer
 from p2ptrain.protocol.messages import Message, Offer
-from p2ptrain.protocol.types import BlobId, PeerId, short
+from p2ptrain.protocol.types import PeerId, short
 from p2ptrain.strategies.federated.client import PHASES, ClientJob, FederatedClient, Phase
-from p2ptrain.strategies.federated.coordinator import CoordinatorState, FederatedCoordinator
+from p2ptrain.strategies.federated.coordinator import FederatedCoordinator
 from p2ptrain.strategies.federated.protocol import USUAL_STEPS, Columns, Config, Known, Task, Update
 from p2ptrain.strategies.federated.vertical import VerticalStrategy
 from p2ptrain.strategy import contract
-from p2ptrain.strategy.bookkeeping import offer_of, offered
+from p2ptrain.strategy.bookkeeping import deliver_own, offer_of
 from p2ptrain.strategy.catch_up import NewestWeights
 from p2ptrain.strategy.contract import Context, Event, Told
 from p2ptrain.strategy.download_queue import DownloadQueue
 from p2ptrain.strategy.layer_blocks import ranges_of
-from p2ptrain.strategy.leader_election import LeaderElection
 from p2ptrain.strategy.outer_step import OuterStep, untrained
 from p2ptrain.strategy.robust_mixing import RobustMixing
 
@@ -84,44 +84,34 @@ class Strategy:
         self._config = config
         self._downloads: DownloadQueue[object] = DownloadQueue()
         self._newest = NewestWeights()
-        self._election = LeaderElection()
         self._client = client = FederatedClient(config, self._downloads)
-        self._outer = OuterStep(config.outer, config.outer_rate, config.momentum)
-        self._coordinator = FederatedCoordinator(
-            config, self._outer, self._downloads, self._newest, client.own, client.loss_limit
-        )
+        outer = OuterStep(config.outer, config.outer_rate, config.momentum)
+        self._coordinator = FederatedCoordinator(config, outer, self._downloads, self._newest, client.own)
+        self._election = self._coordinator.election
         self._task: Task | None = None
         self._tries = 0
         self._has_led = False
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
-        own, manifest = self._client.own, ctx.manifest
-        own.take(ready)
+        config, client, aggregator = self._config, self._client, self._coordinator.aggregator
+        client.own.take(ready)
         if ready.memory:
             memory = msgspec.msgpack.decode(ready.memory, type=Memory)
-            own.restore(ctx, memory.keep, memory.lr_scale)
-            self._election.term, self._coordinator.aggregator.mixing = memory.term, memory.mixing
-            if memory.weights is not None and ctx.holds(memory.weights.blob):
-                self._newest.set(memory.round, memory.weights)
-                self._client.adopted = memory.weights.blob  # the baseline for later weights
-        self._client.round_steps = (
-            self._config.epochs * ready.epoch_steps or self._config.round_steps or USUAL_STEPS
-        )
-        is_personal = self._config.is_personal  # then other peers' losses cannot be checked here
-        alike = manifest.has_alike_parts
-        self._client.alike, self._coordinator.aggregator.alike = alike, alike and not is_personal
-        self._coordinator.can_compare = manifest.has_common_measure and not is_personal
-        if is_personal:
-            body = ranges_of(ready.layers, (0, max(0, len(ready.layers) - self._config.head)))
-            if not body:
-                return [
-                    Finish(f"the model has only {len(ready.layers)} layers, which leaves no body to share")
-                ]
-            self._client.body = body
-            self._coordinator.share(body)
-        statistics = untrained(self._client.body or ((0, ready.numbers),), ready.parameters)
-        self._outer.statistics = self._client.statistics = statistics
-        self._coordinator.aggregator.statistics = statistics
+            client.own.restore(ctx, memory.keep, memory.lr_scale)
+            self._election.term, aggregator.mixing = memory.term, memory.mixing
+            if weights := ctx.held(memory.weights):
+                self._newest.set(memory.round, weights)
+                client.adopted = weights.blob  # the baseline for later weights
+        client.round_steps = config.epochs * ready.epoch_steps or config.round_steps or USUAL_STEPS
+        # With personal heads, other peers' losses cannot be checked here.
+        aggregator.alike = ctx.manifest.has_alike_parts and not config.is_personal
+        if config.is_personal:
+            layers = len(ready.layers)
+            client.body = ranges_of(ready.layers, (0, max(0, layers - config.head)))
+            if not client.body:
+                return [Finish(f"the model has only {layers} layers, which leaves no body to share")]
+        client.statistics = untrained(client.body or ((0, ready.numbers),), ready.parameters)
+        self._coordinator.share(client.body, client.statistics)
         return [SetTimer("look", START_S if ctx.expects_others() and not ctx.partners() else 0.0)]
 
     def memory(self) -> bytes:
@@ -135,81 +125,51 @@ class Strategy:
         phase, coordinator = self._client.phase, self._coordinator
         if phase is not Phase.WAIT:
             return str(phase)
-        if coordinator.state is CoordinatorState.IDLE:
+        if not coordinator.is_active:
             holder = self._election.holder
             return f"waiting for the coordinator {short(holder)}" if holder else str(phase)
         names = [short(peer) for peer in coordinator.awaited]
         others = f" and {len(names) - 3} others" if len(names) > 3 else ""
-        return f"coordinating: {coordinator.state}" + (
-            f", waiting for {', '.join(names[:3])}{others}" if names else ""
-        )
+        waiting = f", waiting for {', '.join(names[:3])}{others}" if names else ""
+        return f"coordinating: {coordinator.state}{waiting}"
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
         before = self._client.phase
         effects = self._dispatch(ctx, event)
         job, phase = self._client.job, self._client.phase
-        if (
-            self._coordinator.state is CoordinatorState.IDLE
-            and job is not None
-            and self._client.adopted == job.offer.blob
-        ):
-            self._newest.set(max(job.number, self._newest.round), job.offer)
+        if not self._coordinator.is_active and job is not None and self._client.adopted == job.task.blob:
+            self._newest.set(max(job.task.round, self._newest.round), offer_of(job.task))
         if phase is Phase.WAIT and before is not phase:
             effects += self._on_job_done(ctx)
         if phase is Phase.DONE and before is not phase:
             shared = "these are the global weights of the last round"
             personal = "the body was trained together, the head locally"
             effects.append(Finish(f"all steps done; {personal if self._config.is_personal else shared}"))
-        heard: list[Effect] = []
-        for effect in effects:
-            if isinstance(effect, Send) and effect.to == ctx.me:
-                heard += self.handle(ctx, Told(ctx.me, effect.message))
-            else:
-                heard.append(effect)
-        return heard
+        return deliver_own(ctx.me, effects, lambda message: self.handle(ctx, Told(ctx.me, message)))
 
     def _dispatch(self, ctx: Context, event: Event) -> list[Effect]:
+        client, coordinator = self._client, self._coordinator
         match event:
             case Told(sender=sender, message=message):
                 return self._on_message(ctx, sender, message)
-            case _ if self._client.phase is Phase.DONE:
+            case _ if client.phase is Phase.DONE:
                 return []
             case inputs.Fetched(blob=blob):
-                return self._on_fetched(ctx, blob)
+                download = self._downloads.take(blob)
+                effects = coordinator.on_fetched(ctx, download) if download is not None else []
+                return [*effects, *client.on_fetched(ctx), *self._downloads.go_on(ctx)]
             case inputs.FetchFailed(blob=blob):
-                return self._on_lost(ctx, blob)
-            case inputs.Published():
-                return [*self._client.handle(ctx, event), *self._coordinator.on_published(ctx, event)]
-            case inputs.Evaluated():
-                return [*self._client.handle(ctx, event), *self._coordinator.on_evaluated(ctx, event)]
-            case inputs.LearnFailed():
-                failed = [*self._client.handle(ctx, event), *self._coordinator.on_failed(ctx, event)]
-                return [*failed, *self._run_election(ctx)]
-            case inputs.PeerUp(peer=peer):
-                return self._coordinator.send_task(ctx, peer)
+                lost = self._downloads.fail(ctx, blob)  # None if the queue retries it
+                return [*coordinator.on_lost(ctx, lost), *client.on_lost(ctx, blob)] if lost else []
             case inputs.PeerDown():
-                return [*self._run_election(ctx), *self._coordinator.try_close(ctx)]
+                return [*self._run_election(ctx), *coordinator.try_close(ctx)]
             case inputs.TimerFired(key="look"):
                 return self._tick(ctx)
-            case inputs.TimerFired(key="close"):
-                return self._coordinator.on_deadline(ctx)
-            case inputs.TimerFired(key="end"):
-                return self._coordinator.on_end(ctx)
             case _:
-                return self._client.handle(ctx, event)
-
-    # -- downloads ---------------------------------------------------------------------------------
-
-    def _on_fetched(self, ctx: Context, blob: BlobId) -> list[Effect]:
-        download = self._downloads.take(blob)
-        effects = self._coordinator.on_fetched(ctx, download) if download is not None else []
-        return [*effects, *self._client.on_fetched(ctx), *self._downloads.go_on(ctx)]
-
-    def _on_lost(self, ctx: Context, blob: BlobId) -> list[Effect]:
-        download = self._downloads.fail(ctx, blob)
-        if download is None:
-            return []  # the queue retries it
-        return [*self._coordinator.on_lost(ctx, download), *self._client.on_lost(ctx, blob)]
+                effects = [*client.handle(ctx, event), *coordinator.handle(ctx, event)]
+                return (
+                    [*effects, *self._run_election(ctx)] if isinstance(event, inputs.LearnFailed) else effects
+                )
 
     # -- leader election ---------------------------------------------------------------------------
 
@@ -217,30 +177,21 @@ class Strategy:
         """Run the election. The coordinator can time out only while this client is waiting for it."""
         if ctx.paused or self._client.phase is Phase.DONE:
             return []
-        waits = self._client.phase is Phase.WAIT
-        fit = self._coordinator.is_fit
-
-        def is_eligible(peer: PeerId) -> bool:
-            return fit if peer == ctx.me else not ctx.has_finished(peer)
-
-        mine = self._election.watch(ctx, self._config.silence_s if waits else math.inf, is_eligible)
-        if not fit and not any(is_eligible(peer) and ctx.trusts(peer) for peer in ctx.partners()):
+        election, coordinator, waits = self._election, self._coordinator, self._client.phase is Phase.WAIT
+        patience_s = self._config.silence_s if waits else math.inf
+        mine = election.watch(ctx, patience_s, partial(election.is_eligible, ctx))
+        if not election.is_fit and not ctx.active_partners():
             self._step_down()
             return self._client.train_alone(ctx) if waits else []
         if not mine:
             self._step_down()
             return []
-        if (
-            self._coordinator.state is not CoordinatorState.IDLE
-            and self._coordinator.term == self._election.term
-        ):
+        if coordinator.is_active and coordinator.term == election.term:
             return []
-        return self._coordinator.take_over(
-            ctx, self._election.term, self._task.deadline_s if self._task else 0.0
-        )
+        return coordinator.take_over(ctx, election.term, self._task.deadline_s if self._task else 0.0)
 
     def _step_down(self) -> None:
-        if self._coordinator.state is not CoordinatorState.IDLE:
+        if self._coordinator.is_active:
             self._coordinator.step_down()
             self._has_led = True
 
@@ -308,7 +259,7 @@ class Strategy:
 
     def _on_task(self, ctx: Context, sender: PeerId, task: Task) -> list[Effect]:
         if not self._election.renew(ctx, sender, task.term):
-            if self._coordinator.state is not CoordinatorState.IDLE:
+            if self._coordinator.is_active:
                 return self._coordinator.send_task(ctx, sender) if sender != ctx.me else []
             return [Send(sender, self._known())] if task.term <= self._election.term else []
         if sender != ctx.me:
@@ -330,18 +281,13 @@ class Strategy:
         waits = client.phase is Phase.WAIT
         done = client.own.is_done(ctx)
         is_over = task.last and (done or ctx.manifest.steps == 0 or self._coordinator.is_over(task.round))
-        job = self._job(sender, task, is_last=is_over)
+        job = ClientJob(sender, task, is_last=is_over)
         if is_over:
             return self._take_result(ctx, job) if waits else []
         if not (task.asked or task.last):  # a latecomer continues from the others' final weights
             return []
         buffered = self._config.is_buffered and task.asked
-        if (
-            waits
-            and buffered
-            and client.submission is not None
-            and task.got != client.submission.update.number
-        ):
+        if waits and buffered and self._is_unacknowledged(task):
             return self._submit(ctx)
         if waits and not buffered and client.has_submission(ctx, job):
             return self._resubmit(ctx, task)
@@ -352,19 +298,11 @@ class Strategy:
 
     def _resubmit(self, ctx: Context, task: Task) -> list[Effect]:
         """Resubmit an unacknowledged delta if the round still wants it."""
-        submission = self._client.submission
-        return (
-            self._submit(ctx)
-            if task.asked and submission is not None and task.got != submission.update.number
-            else []
-        )
+        return self._submit(ctx) if task.asked and self._is_unacknowledged(task) else []
 
-    def _job(self, sender: PeerId, task: Task, *, is_last: bool) -> ClientJob:
-        control = offered(task.control, task.control_bytes)
-        offer = offer_of(task)
-        return ClientJob(
-            sender, task.round, offer, control, task.counted, task.deadline_s, is_last, task.steps
-        )
+    def _is_unacknowledged(self, task: Task) -> bool:
+        submission = self._client.submission
+        return submission is not None and task.got != submission.update.number
 
     def _take_result(self, ctx: Context, job: ClientJob) -> list[Effect]:
         self._tries += 1
@@ -375,6 +313,6 @@ class Strategy:
     def _on_update(self, ctx: Context, sender: PeerId, update: Update) -> list[Effect]:
         self._election.follow(update.term)
         effects = self._run_election(ctx)
-        if self._coordinator.state is CoordinatorState.IDLE:
+        if not self._coordinator.is_active:
             return [*effects, Send(sender, self._known())] if update.term <= self._election.term else effects
         return [*effects, *self._coordinator.on_update(ctx, sender, update)]

@@ -4,6 +4,7 @@ A delta is accepted if its author's deltas do not harm the global weights on ave
 (`strategy/robust_mixing.py`). Only the running mean is kept, so memory does not grow with the clients.
 """
 
+import math
 from collections import deque
 from collections.abc import Callable, Collection
 from statistics import fmean, median_low
@@ -18,12 +19,18 @@ from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Ref, Slot, peer_text
 from p2ptrain.strategies.federated.protocol import Known
 from p2ptrain.strategy import outer_step
 from p2ptrain.strategy.bookkeeping import RequestTags, describe_claim, finite_or_inf, offer_of
+from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.finalisation import claim_limit
 from p2ptrain.strategy.robust_mixing import RobustMixing
 
 MEAN = Slot(Ref("mean"))
 SPEEDS = Slot(Ref("speeds"))
 MIX = Slot(Ref("mix"))
+
+LIMIT_IID, SLACK_IID = 1.5, 0.05
+LIMIT_NON_IID, SLACK_NON_IID = 3.0, 1.0
+"""New global weights may have LIMIT times the previous loss plus SLACK. The bound is looser for non-IID
+data, where one round may lose what the next recovers (guess)."""
 
 TOLERANCE = 0.10
 """The relative error allowed in a claimed loss, as in `restart`."""
@@ -34,6 +41,16 @@ smaller, but needs the global weights evaluated every time (guess)."""
 
 SAMPLES_FACTOR = 8.0
 """A client's claimed examples are capped at this multiple of the median (guess)."""
+
+
+def loss_limit(ctx: Context, step: int, before: float, error: float) -> float:
+    """Return the highest acceptable loss of new global weights, whose standard error is `error`."""
+    if not math.isfinite(before):
+        return math.inf if math.isnan(before) else before
+    if ctx.manifest.has_alike_parts:
+        limit = LIMIT_IID if step else 1.0  # good weights are no worse than untrained ones
+        return limit * abs(before) + 3 * error + SLACK_IID
+    return LIMIT_NON_IID * abs(before) + SLACK_NON_IID
 
 
 class Contribution(Struct, frozen=True):
@@ -111,9 +128,6 @@ class Aggregator:
     def announce(self, blob: BlobId) -> None:
         """Expect a delta that is being downloaded."""
         self._expected[blob] = None
-
-    def lose(self, blob: BlobId) -> None:
-        self._expected.pop(blob, None)
 
     def review(self, is_wanted: Callable[[BlobId], bool]) -> None:
         """Stop expecting deltas that the download queue has dropped."""

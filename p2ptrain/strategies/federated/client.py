@@ -23,13 +23,12 @@ from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published, TimerFired, Trained
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Ref, Seconds, Slot, short
-from p2ptrain.strategies.federated.aggregator import MIX
-from p2ptrain.strategies.federated.protocol import Algorithm, Config, Update
-from p2ptrain.strategy import outer_step
-from p2ptrain.strategy.bookkeeping import RequestTags, copy_to
+from p2ptrain.strategies.federated.aggregator import LIMIT_NON_IID, MIX, SLACK_NON_IID, loss_limit
+from p2ptrain.strategies.federated.protocol import Algorithm, Config, Task, Update
+from p2ptrain.strategy.bookkeeping import RequestTags, copy_to, offer_of, offered
 from p2ptrain.strategy.contract import Context, Event
 from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.outer_step import ErrorFeedback
+from p2ptrain.strategy.outer_step import ErrorFeedback, compute_delta
 from p2ptrain.strategy.pacing import STEPS_MAX
 from p2ptrain.strategy.progress import Progress
 
@@ -38,13 +37,6 @@ CONTROL = Slot(Ref("control"))
 FRESH = Slot(Ref("fresh"))
 SHIFT = Slot(Ref("shift"))
 START = Slot(Ref("start"))
-
-LIMIT_IID = 1.5
-LIMIT_NON_IID = 3.0
-SLACK_IID = 0.05
-SLACK_NON_IID = 1.0
-"""New global weights may have LIMIT times the previous loss plus SLACK. The bound is looser for non-IID
-data, where one round may lose what the next recovers (guess)."""
 
 
 class Phase(StrEnum):
@@ -85,20 +77,15 @@ PHASES: dict[tuple[Phase, str], Phase] = {
 
 
 class ClientJob(Struct, frozen=True):
-    """A client's work for one round. See `Task` for the other fields.
+    """A client's work for one round.
 
     author: the coordinator, which holds the weights and is accountable for them.
     is_last: the weights are the final result and are not trained further.
     """
 
     author: PeerId
-    number: int
-    offer: Offer
-    control: Offer | None = None
-    counted: int = 0
-    deadline_s: Seconds = 0.0
-    is_last: bool = False
-    steps: int = 0
+    task: Task
+    is_last: bool
 
 
 class Submission(Struct, frozen=True):
@@ -108,13 +95,12 @@ class Submission(Struct, frozen=True):
     update: Update
 
     def is_for(self, job: ClientJob) -> bool:
-        return (self.update.round, self.base) == (job.number, job.offer.blob)
+        return (self.update.round, self.base) == (job.task.round, job.task.blob)
 
 
 class FederatedClient:
     """Runs one job at a time. The strategy owns the download queue and forwards its results.
 
-    alike: whether the data are IID.
     body: the shared ranges; empty means all.
     statistics: the shared ranges that are not trained.
     adopted: the last global weights that passed the check.
@@ -125,7 +111,6 @@ class FederatedClient:
         self._config, self._downloads = config, downloads
         self.round_steps = config.round_steps
         self._feedback = ErrorFeedback("way-residual")
-        self.alike = True
         self.body: Ranges = ()
         self.statistics: Ranges = ()
         self.phase = Phase.WAIT
@@ -151,11 +136,11 @@ class FederatedClient:
     def take(self, ctx: Context, job: ClientJob) -> list[Effect]:
         """Start a job. Work already running from the same weights continues."""
         before, busy = self.job, self.phase not in (Phase.WAIT, Phase.ALONE)
-        if busy and before is not None and before.author == job.author and before.number > job.number:
+        if busy and before is not None and before.author == job.author and before.task.round > job.task.round:
             return []  # a delayed message
         self.job = job
         busy = busy and self.phase is not Phase.HALT
-        if busy and before is not None and before.offer.blob == job.offer.blob and not job.is_last:
+        if busy and before is not None and before.task.blob == job.task.blob and not job.is_last:
             return self._apply_deadline(ctx, job)
         if self.phase in (Phase.TRAIN, Phase.ALONE):
             self._advance("task received")
@@ -167,20 +152,20 @@ class FederatedClient:
 
     def _apply_deadline(self, ctx: Context, job: ClientJob) -> list[Effect]:
         """Apply a deadline that may have been unknown when training started."""
-        if self.phase is not Phase.TRAIN or not job.deadline_s:
+        if self.phase is not Phase.TRAIN or not job.task.deadline_s:
             return []
-        return [SetTimer("deadline", max(0.0, self._began + job.deadline_s - ctx.now))]
+        return [SetTimer("deadline", max(0.0, self._began + job.task.deadline_s - ctx.now))]
 
     def _begin(self, ctx: Context, job: ClientJob) -> list[Effect]:
         self._tag.advance()
-        control = job.control if self._config.has_control else None
+        control = offered(job.task.control, job.task.control_bytes) if self._config.has_control else None
         self._control = control.blob if control else None
-        effects = self._downloads.add(ctx, job.author, job.offer, job)
+        effects = self._downloads.add(ctx, job.author, offer_of(job.task), job)
         return effects + (self._downloads.add(ctx, job.author, control, job) if control else [])
 
     def on_fetched(self, ctx: Context) -> list[Effect]:
         job = self.job
-        if self.phase is not Phase.FETCH or job is None or not ctx.holds(job.offer.blob):
+        if self.phase is not Phase.FETCH or job is None or not ctx.holds(job.task.blob):
             return []
         if self._control is not None and not ctx.holds(self._control):
             return []
@@ -192,7 +177,7 @@ class FederatedClient:
         job = self.job
         if self.phase is not Phase.FETCH or job is None:
             return []
-        for blob in filter(None, (self._control, job.offer.blob)):
+        for blob in filter(None, (self._control, job.task.blob)):
             if not (ctx.holds(blob) or self._downloads.wants(blob)):
                 return self.on_lost(ctx, blob)
         return self.on_fetched(ctx)
@@ -205,14 +190,13 @@ class FederatedClient:
         if blob == self._control:
             self._control = None
             return self.on_fetched(ctx)
-        if blob != job.offer.blob:
+        if blob != job.task.blob:
             return []
-        self._advance("download failed")
-        return self._abandon(ctx)
+        return self._abandon(ctx, "download failed")
 
     def _check(self, ctx: Context, job: ClientJob) -> list[Effect]:
         """Evaluate the new and previous global weights, and the effect of the control variate if any."""
-        tag, new = self._tag("check"), job.offer.blob
+        tag, new = self._tag("check"), job.task.blob
         before = self.adopted if self.adopted is not None and ctx.holds(self.adopted) else OWN
         evaluate = Evaluate(tag, (before, new), examples_max=self._config.examples, ranges=self.body)
         if self._control is None:
@@ -223,7 +207,7 @@ class FederatedClient:
     def _on_checked(self, ctx: Context, job: ClientJob, event: Evaluated) -> list[Effect]:
         before, new, *ahead = event.losses
         is_own = job.author == ctx.me and math.isfinite(new)  # already checked as coordinator
-        if not (is_own or new <= self.loss_limit(before, event.errors[1])):
+        if not (is_own or new <= loss_limit(ctx, self.own.step, before, event.errors[1])):
             self._advance("weights rejected")
             self.submission = None
             note = Note("refused", {"peer": short(job.author), "loss": before, "global": new})
@@ -231,7 +215,7 @@ class FederatedClient:
             return [note, Accuse(job.author, Offence.FALSE_CLAIM, detail)] if job.author != ctx.me else [note]
         if not (ahead and ahead[0] <= LIMIT_NON_IID * abs(new) + SLACK_NON_IID):
             self._control = None
-        self.adopted = job.offer.blob
+        self.adopted = job.task.blob
         needs_momentum = (ctx.pacing.gain or 1) > 1
         state = OptimizerState.KEEP if needs_momentum else OptimizerState.RESET
         adopt = Adopt(self._tag("adopt"), self.adopted, state, ranges=self.body)
@@ -239,21 +223,11 @@ class FederatedClient:
             self._advance("final weights accepted")
             return [adopt, *self._evaluate_result(self.adopted)]
         if self.own.is_done(ctx):
-            self._advance("no steps are left")
-            return self._abandon(ctx)
+            return self._abandon(ctx, "no steps are left")
         self._advance("weights accepted")
         due = self.own.is_due_in(ctx, self._config.report_s)
         evaluation: list[Effect] = self._evaluate_result(self.adopted) if due else []
         return [adopt, *evaluation, *self._train(ctx, job)]
-
-    def loss_limit(self, before: float, error: float) -> float:
-        """Return the highest acceptable loss of new global weights, whose standard error is `error`."""
-        if not math.isfinite(before):
-            return math.inf if math.isnan(before) else before
-        if self.alike:
-            limit = LIMIT_IID if self.own.step else 1.0  # good weights are no worse than untrained ones
-            return limit * abs(before) + 3 * error + SLACK_IID
-        return LIMIT_NON_IID * abs(before) + SLACK_NON_IID
 
     def has_submission(self, ctx: Context, job: ClientJob) -> bool:
         """Return whether this job's delta is still stored, and make it the current submission again."""
@@ -265,14 +239,10 @@ class FederatedClient:
 
     def skip(self, ctx: Context, job: ClientJob) -> None:
         """Submit an empty update for a job. A repeated one keeps its number."""
-        if (
-            self.submission is None
-            or self.submission.update.blob is not None
-            or not self.submission.is_for(job)
-        ):
-            self.submission = Submission(
-                job.offer.blob, Update(0, job.number, ctx.rng.getrandbits(48) + 1, 0)
-            )
+        last = self.submission
+        if last is None or last.update.blob is not None or not last.is_for(job):
+            update = Update(0, job.task.round, ctx.rng.getrandbits(48) + 1, 0)
+            self.submission = Submission(job.task.blob, update)
 
     # -- training ----------------------------------------------------------------------------------
 
@@ -280,7 +250,7 @@ class FederatedClient:
         self._since = self.own.step, self.own.samples
         self._began = ctx.now
         effects: list[Effect] = []
-        guide, self._start = None, job.offer.blob
+        guide, self._start = None, job.task.blob
         if self.body:
             self._start = START
             effects.append(copy_to(self._tag("begin"), START, OWN))
@@ -288,62 +258,61 @@ class FederatedClient:
             guide = Guide(towards=self._start, pull=self._config.pull)
         self._has_shift = self._control is not None
         if self._control is not None:
-            effects += self._sync_control(job.counted)
+            effects += self._sync_control(job.task.counted)
             terms: tuple[tuple[float, Ref], ...] = ((1.0, self._control), (-1.0, CONTROL))
             terms = terms if self._counted else terms[:1]
             effects.append(Combine(self._tag("shift"), SHIFT, terms))
             guide = Guide(shift=SHIFT)
-        if job.deadline_s:
-            effects.append(SetTimer("deadline", job.deadline_s))
+        if job.task.deadline_s:
+            effects.append(SetTimer("deadline", job.task.deadline_s))
         scales = self._config.scale_lr and self._config.is_plain
-        train = self.own.train_together(ctx, min(job.steps, STEPS_MAX) or self.round_steps, scales=scales)
-        return [*effects, replace(train, round=job.number, guide=guide)]
+        train = self.own.train_together(
+            ctx, min(job.task.steps, STEPS_MAX) or self.round_steps, scales=scales
+        )
+        return [*effects, replace(train, round=job.task.round, guide=guide)]
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
-        job = self.job
-        match event:
-            case Trained():
+        job, tag = self.job, self._tag
+        match event, self.phase:
+            case Trained(), _:
                 self.own.take(event)
                 return self._on_trained(ctx, event)
-            case TimerFired(key="deadline") if self.phase is Phase.TRAIN:
+            case TimerFired(key="deadline"), Phase.TRAIN:
                 return [Halt()]
-            case LearnFailed(tag="train") if self.phase in (Phase.TRAIN, Phase.HALT):
+            case LearnFailed(tag="train"), Phase.TRAIN:
+                return self._abandon(ctx, "failed")
+            case LearnFailed(tag="train"), Phase.HALT:
                 return self._on_stopped(ctx)
-            case Evaluated(tag=tag) if tag == self._tag("check") and self.phase is Phase.CHECK and job:
+            case Evaluated(), Phase.CHECK if event.tag == tag("check") and job:
                 return self._on_checked(ctx, job, event)
-            case Evaluated(tag=tag) if tag == self._tag("own"):
-                return self._on_evaluated(ctx, event)
-            case Evaluated(tag=tag) if tag == self._tag("local") and self.phase is Phase.SUBMIT and job:
+            case LearnFailed(), Phase.CHECK if event.tag == tag("check"):
+                return self._abandon(ctx, "weights rejected")
+            case Evaluated(), Phase.SUBMIT if event.tag == tag("local") and job:
                 return self._on_local(ctx, job, event)
-            case Published(tag=tag) if tag == self._tag("way") and self.phase is Phase.SUBMIT:
-                if ctx.pacing.gain is not None:
-                    ctx.pacing.on_merged(ctx.now, event.size_bytes)
-                return self._on_published(event)
-            case LearnFailed(tag=tag):
-                return self._on_failed(ctx, tag)
-            case _:
-                return []
+            case Published(), Phase.SUBMIT if event.tag == tag("way"):
+                return self._on_published(ctx, event)
+            case LearnFailed(), Phase.SUBMIT if event.tag in (tag("way"), tag("local")):
+                return self._abandon(ctx, "failed")
+            case Evaluated(), _ if event.tag == tag("own"):
+                return self._on_evaluated(ctx, event)
+            case LearnFailed(), Phase.END if event.tag == tag("own"):
+                self._advance("evaluated")
+        return []
 
     def _on_trained(self, ctx: Context, event: Trained) -> list[Effect]:
-        job = self.job
         if self.phase is Phase.HALT:
             return self._on_stopped(ctx)
         if self.phase is Phase.ALONE:
             self._advance("steps taken")
             return self._evaluate_result(OWN)
-        if self.phase is not Phase.TRAIN or job is None:
+        if self.phase is not Phase.TRAIN:
             return []
         self._advance("steps taken")
         self._train_loss = event.loss if abs(event.loss) <= limits.ABSOLUTE_NUMBER_MAX else 0.0
-        delta = outer_step.compute_delta(
-            self._tag("way"), DELTA, self._start, OWN, self.statistics, self.body
-        )
+        delta = compute_delta(self._tag("way"), DELTA, self._start, OWN, self.statistics, self.body)
         return [*delta, Evaluate(self._tag("local"), (OWN,), examples_max=self._config.examples)]
 
     def _on_stopped(self, ctx: Context) -> list[Effect]:
-        if self.phase is Phase.TRAIN:
-            self._advance("failed")
-            return self._abandon(ctx)
         self._advance("stopped")
         assert self.job is not None
         return self._begin(ctx, self.job)
@@ -352,12 +321,13 @@ class FederatedClient:
         steps = self.own.step - self._since[0]
         loss = event.losses[0]
         if steps <= 0 or not math.isfinite(loss):
-            self._advance("failed")
-            return [*(self._recover(job) if steps > 0 else []), *self._abandon(ctx)]
+            return [*(self._recover(job) if steps > 0 else []), *self._abandon(ctx, "failed")]
         number, samples = ctx.rng.getrandbits(48) + 1, max(1, self.own.samples - self._since[1])
         # The base stands in for the delta's blob until that is published.
-        update = Update(0, job.number, number, 0, job.offer.blob, 1, steps, samples, loss, self._train_loss)
-        self.submission = Submission(job.offer.blob, update)
+        update = Update(
+            0, job.task.round, number, 0, job.task.blob, 1, steps, samples, loss, self._train_loss
+        )
+        self.submission = Submission(job.task.blob, update)
         written = self._feedback.publish(self._tag("way"), DELTA, ctx.pacing.difference_codec, self.body)
         return [*self._update_control(steps), *written]
 
@@ -376,7 +346,9 @@ class FederatedClient:
         self._counted = counted if counted == self._fresh else 0
         return [copy_to(self._tag("control"), CONTROL, FRESH)] if self._counted else []
 
-    def _on_published(self, event: Published) -> list[Effect]:
+    def _on_published(self, ctx: Context, event: Published) -> list[Effect]:
+        if ctx.pacing.gain is not None:
+            ctx.pacing.on_merged(ctx.now, event.size_bytes)
         self._advance("delta published")
         if self.submission is not None and self.submission.update.blob is not None:
             update = replace(self.submission.update, blob=event.blob, size_bytes=event.size_bytes)
@@ -386,25 +358,15 @@ class FederatedClient:
     def _recover(self, job: ClientJob) -> list[Effect]:
         """Roll back to the global weights after divergence, at half the learning rate."""
         note = self.own.diverge()
-        if self.adopted != job.offer.blob:
+        if self.adopted != job.task.blob:
             return [note]
         return [note, Adopt(self._tag("back"), self._start, OptimizerState.RESET, self.own.lr_scale)]
 
-    def _abandon(self, ctx: Context) -> list[Effect]:
+    def _abandon(self, ctx: Context, cause: str) -> list[Effect]:
         """End the job with an empty update, so that the coordinator stops waiting."""
+        self._advance(cause)
         if self.job is not None:
             self.skip(ctx, self.job)
-        return []
-
-    def _on_failed(self, ctx: Context, tag: str) -> list[Effect]:
-        if self.phase is Phase.CHECK and tag == self._tag("check"):
-            self._advance("weights rejected")
-            return self._abandon(ctx)
-        if self.phase is Phase.SUBMIT and tag in (self._tag("way"), self._tag("local")):
-            self._advance("failed")
-            return self._abandon(ctx)
-        if self.phase is Phase.END and tag == self._tag("own"):
-            self._advance("evaluated")
         return []
 
     # -- finishing ---------------------------------------------------------------------------------
@@ -433,8 +395,8 @@ class FederatedClient:
         """Report the local loss of the global weights, and offer the best of them."""
         best, job = self.own.keep.offer, self.job
         good = self.own.measure(event) and (best is None or self.own.loss < best.loss)
-        if good and job is not None and job.offer.blob == self.adopted and ctx.holds(self.adopted):
-            offer = Offer(self.adopted, job.offer.size_bytes, self.own.loss, self.own.lr_scale)
+        if good and job is not None and job.task.blob == self.adopted and ctx.holds(self.adopted):
+            offer = Offer(self.adopted, job.task.size_bytes, self.own.loss, self.own.lr_scale)
             self.own.keep.offer = offer
         if self.phase is Phase.END:
             self._advance("evaluated")

@@ -4,24 +4,30 @@ The coordinator also sends its messages to itself, so its node is a client like 
 """
 
 import math
-from collections.abc import Callable
 from enum import StrEnum
 from statistics import fmean
 
 from msgspec.structs import replace
 
 from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Note, Publish, Send, SetTimer
-from p2ptrain.protocol.inputs import Evaluated, LearnFailed, Published
+from p2ptrain.protocol.inputs import Evaluated, LearnFailed, PeerUp, Published, TimerFired
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Seconds
-from p2ptrain.strategies.federated.aggregator import MEAN, SPEEDS, Aggregator, Contribution, PartitionMerge
+from p2ptrain.strategies.federated.aggregator import (
+    MEAN,
+    SPEEDS,
+    Aggregator,
+    Contribution,
+    PartitionMerge,
+    loss_limit,
+)
 from p2ptrain.strategies.federated.participants import Participants, RoundTracker
 from p2ptrain.strategies.federated.protocol import USUAL_STEPS, Config, Known, Task, Update
 from p2ptrain.strategy.bookkeeping import RequestTags, offer_of
 from p2ptrain.strategy.catch_up import NewestWeights
-from p2ptrain.strategy.contract import Context, fetch_s
+from p2ptrain.strategy.contract import Context, Event, fetch_s
 from p2ptrain.strategy.download_queue import DownloadQueue, QueuedDownload
-from p2ptrain.strategy.leader_election import within_reach
+from p2ptrain.strategy.leader_election import LeaderElection, within_reach
 from p2ptrain.strategy.outer_step import ErrorFeedback, OuterStep
 from p2ptrain.strategy.progress import Progress
 
@@ -59,14 +65,8 @@ class CoordinatorState(StrEnum):
 class FederatedCoordinator:
     """A member's coordinator role. It shares `downloads`, `newest` and `own` with the client.
 
-    Args:
-        loss_limit: maps the previous loss and a standard error to the highest acceptable loss.
-
-    Attributes:
-        can_compare: whether the local validation data are representative enough to pick the best weights.
-        control: the global control variate, for SCAFFOLD.
-        awaited: the clients that were missing at the last check.
-        is_fit: False once publishing has failed, so that another member takes over.
+    control: the global control variate, for SCAFFOLD.
+    awaited: the clients that were missing at the last check.
     """
 
     def __init__(
@@ -76,18 +76,16 @@ class FederatedCoordinator:
         downloads: DownloadQueue[object],
         newest: NewestWeights,
         own: Progress,
-        loss_limit: Callable[[float, float], float],
     ) -> None:
         self._config, self._outer, self._downloads, self._newest = config, outer, downloads, newest
-        self._peers, self._loss_limit = Participants(own, config.settle_s), loss_limit
+        self.election = LeaderElection()
+        self._peers = Participants(own, config.settle_s)
         misses_max = MISSES_BUFFERED_MAX if config.is_buffered else MISSES_MAX
         self._round = RoundTracker(config.quorum, misses_max, uneven=config.epochs > 0)
         self.aggregator = Aggregator(config.examples, speeds=config.has_control)
         self._own, self._feedback = own, ErrorFeedback("global-residual")
         self.state = CoordinatorState.IDLE
-        self.is_fit = True
         self.awaited: list[PeerId] = []
-        self.can_compare = True
         self.control: Offer | None = None
         self._best: tuple[float, Offer | None] = math.inf, None
         self._last_loss = -math.inf
@@ -104,9 +102,55 @@ class FederatedCoordinator:
         self._released: list[PeerId] = []
         self._body: Ranges = ()
 
-    def share(self, body: Ranges) -> None:
-        """Restrict the global weights to these ranges."""
+    def share(self, body: Ranges, statistics: Ranges) -> None:
+        """Restrict the global weights to `body`, unless it is empty. Its `statistics` are not trained."""
         self._body = self.aggregator.body = self._merge.body = body
+        self._outer.statistics = self.aggregator.statistics = statistics
+
+    @property
+    def is_active(self) -> bool:
+        return self.state is not CoordinatorState.IDLE
+
+    @property
+    def _is_collecting(self) -> bool:
+        """Whether a round is open. The first opens only once its weights are published."""
+        return self.state is CoordinatorState.OPEN and self._newest.weights is not None
+
+    def handle(self, ctx: Context, event: Event) -> list[Effect]:
+        """Handle a timer, a new peer or a reply from the trainer."""
+        tag, newest = self._tag, self._newest
+        match event, self.state:
+            case PeerUp(peer=peer), _:
+                return self.send_task(ctx, peer)
+            case TimerFired(key="close"), _:
+                return self._on_deadline(ctx)
+            case TimerFired(key="end"), CoordinatorState.CONCLUDE:
+                return self._on_end(ctx)
+            case Published(), CoordinatorState.OPEN if event.tag == tag("start") and not ctx.held(
+                newest.weights
+            ):
+                newest.set(max(1, newest.round), offer_of(event))
+                return self._open(ctx, newest.round)
+            case Published(), CoordinatorState.MOVE if event.tag == tag("control"):
+                self.control = offer_of(event)
+                return self._move(ctx)
+            case Published(), CoordinatorState.MOVE if event.tag == tag("global") and newest.weights:
+                return self._on_moved(ctx, newest.weights, offer_of(event))
+            case Evaluated(), CoordinatorState.MOVE if event.tag == tag("record") and self._next:
+                return self._record(ctx, self._next, event)
+            case LearnFailed(), _ if self.is_active and event.tag in map(tag, ("start", "control", "global")):
+                self.election.is_fit = False
+                return [Note("resigned", {"reason": event.reason[:200]})]
+            case LearnFailed(), CoordinatorState.MOVE if event.tag in map(tag, ("speeds", "step", "record")):
+                self._outer.forget()
+                return self._open(ctx, newest.round + 1)
+            case Evaluated() | LearnFailed(), _ if effects := self.aggregator.handle(event):
+                return [*effects, *self.try_close(ctx)]
+            case Evaluated() | LearnFailed() | Published(), _:
+                closed = self.try_close(ctx) if isinstance(event, LearnFailed) else []
+                return [*closed, *self._merge.handle(event), *self._take_side(ctx)]
+            case _:
+                return []
 
     # -- taking over -------------------------------------------------------------------------------
 
@@ -184,10 +228,8 @@ class FederatedCoordinator:
         self._round.open(ctx.now, ())
         return [*self._broadcast(ctx, without=ctx.me), SetTimer("end", GRACE_S)]
 
-    def on_end(self, ctx: Context) -> list[Effect]:
+    def _on_end(self, ctx: Context) -> list[Effect]:
         """Finish, unless a peer's weights are still being downloaded or compared."""
-        if self.state is not CoordinatorState.CONCLUDE:
-            return []
         is_idle = self._downloads.is_empty and self._merge.other is None
         if is_idle or ctx.now >= self._end_by:
             return [Send(ctx.me, self.task_for(ctx.me))]
@@ -216,7 +258,7 @@ class FederatedCoordinator:
 
     def send_task(self, ctx: Context, peer: PeerId) -> list[Effect]:
         """Send the current task to a peer that joined, polled or believes that it coordinates."""
-        if self.state is CoordinatorState.IDLE or self._newest.weights is None:
+        if not self.is_active or self._newest.weights is None:
             return []
         takes_all = self._config.participation == 1 or self._config.is_buffered
         is_open = takes_all and self.state is not CoordinatorState.CONCLUDE and not self._round.is_asked(peer)
@@ -229,16 +271,18 @@ class FederatedCoordinator:
     def on_update(self, ctx: Context, peer: PeerId, update: Update) -> list[Effect]:
         is_new = self._peers.hear(peer, update.number, update.step)
         number = self._newest.round
-        works = self._peers.has_steps(ctx, peer) and not self._round.is_absent(peer)
-        if self.state is CoordinatorState.CONCLUDE and works and not self.is_over(number):
+        if (
+            self.state is CoordinatorState.CONCLUDE
+            and self._is_working(ctx, peer)
+            and not self.is_over(number)
+        ):
             return self._open(ctx, number)
         stale = number - update.round
         in_time = 0 <= stale <= (STALE_MAX if self._config.is_buffered else 0)
         if is_new:
             self._round.answer(ctx.now, peer, in_time=in_time and self.state is CoordinatorState.OPEN)
-        effects = (
-            self._download_delta(ctx, peer, update) if is_new and in_time and update.blob is not None else []
-        )
+        has_delta = is_new and in_time and update.blob is not None
+        effects = self._download_delta(ctx, peer, update) if has_delta else []
         late = self._config.is_buffered or not in_time or not self._round.is_asked(peer)
         answer = self.send_task(ctx, peer) if late or not is_new else []
         return [*effects, *answer, *self.try_close(ctx)]
@@ -246,11 +290,8 @@ class FederatedCoordinator:
     def _download_delta(self, ctx: Context, peer: PeerId, update: Update) -> list[Effect]:
         if self.state is CoordinatorState.MOVE and self._config.is_buffered:
             self._early = [*self._early[1 - EARLY_MAX :], (peer, update)]
-        if (
-            self.state is not CoordinatorState.OPEN
-            or update.blob is None
-            or not (update.samples and update.steps)
-        ):
+        has_work = update.samples and update.steps
+        if self.state is not CoordinatorState.OPEN or update.blob is None or not has_work:
             return []
         once = update.blob if self._config.is_buffered else peer
         if once in self._received:
@@ -274,7 +315,6 @@ class FederatedCoordinator:
     def on_lost(self, ctx: Context, download: QueuedDownload[object]) -> list[Effect]:
         """Handle a download that failed despite retries."""
         if isinstance(download.what, Contribution):
-            self.aggregator.lose(download.offer.blob)
             return self.try_close(ctx)
         if isinstance(download.what, Known) and self._merge.other is None:
             self._merge.give_up(download.what)
@@ -286,17 +326,10 @@ class FederatedCoordinator:
     def try_close(self, ctx: Context) -> list[Effect]:
         """Close the round if all deltas are in, or if a quorum is and the deadline has passed."""
         self.aggregator.review(self._downloads.wants)
-        if (
-            self.state is not CoordinatorState.OPEN
-            or self._newest.weights is None
-            or not self.aggregator.is_idle
-        ):
+        if not self._is_collecting or not self.aggregator.is_idle:
             return []
         if self._config.is_buffered:
-            working = sum(
-                self._peers.has_steps(ctx, peer) and not self._round.is_absent(peer)
-                for peer in ctx.available_peers()
-            )
+            working = sum(self._is_working(ctx, peer) for peer in ctx.available_peers())
             size = self._config.buffer or max(BUFFER_MIN, math.ceil(BUFFER_SHARE * working))
             full = self.aggregator.count >= max(1, min(size, working))
             return self._close(ctx) if full or not working else []
@@ -306,19 +339,17 @@ class FederatedCoordinator:
             return self._close(ctx)
         return [SetTimer("close", self._wait_s(ctx))]
 
+    def _is_working(self, ctx: Context, peer: PeerId) -> bool:
+        return self._peers.has_steps(ctx, peer) and not self._round.is_absent(peer)
+
     def _wait_s(self, ctx: Context) -> Seconds:
         return max(0.0, self._round.until - ctx.now)
 
-    def on_deadline(self, ctx: Context) -> list[Effect]:
+    def _on_deadline(self, ctx: Context) -> list[Effect]:
         """Close without the late clients, or ask them again if there is no quorum."""
-        if (
-            self.state is not CoordinatorState.OPEN
-            or self._newest.weights is None
-            or ctx.now < self._round.until
-        ):
-            return self.try_close(ctx)
+        is_late = self._is_collecting and ctx.now >= self._round.until
         effects = self.try_close(ctx)
-        if self.state is not CoordinatorState.OPEN or not self.aggregator.is_idle or not self.missing(ctx):
+        if not (is_late and self.aggregator.is_idle and self.missing(ctx)):
             return effects
         missing = self._round.expire(ctx.now, lambda peer: peer != ctx.me and ctx.can_take_part(peer))
         again: list[Effect] = [Send(peer, self.task_for(peer)) for peer in (*missing, ctx.me)]
@@ -349,47 +380,20 @@ class FederatedCoordinator:
         codec = None if is_last else ctx.pacing.weights_codec
         return [mean, *step, *self._feedback.publish(self._tag("global"), MEAN, codec, self._body)]
 
-    def on_published(self, ctx: Context, event: Published) -> list[Effect]:
-        offer = offer_of(event)
-        if (
-            event.tag == self._tag("start")
-            and self.state is CoordinatorState.OPEN
-            and ctx.held(self._newest.weights) is None
-        ):
-            self._newest.set(max(1, self._newest.round), offer)
-            return self._open(ctx, self._newest.round)
-        if event.tag == self._tag("control") and self.state is CoordinatorState.MOVE:
-            self.control = offer
-            return self._move(ctx)
-        if (
-            event.tag == self._tag("global")
-            and self.state is CoordinatorState.MOVE
-            and self._newest.weights is not None
-        ):
-            self._next = offer
-            refs = (self._newest.weights.blob, offer.blob)
-            evaluate = Evaluate(self._tag("record"), refs, examples_max=RECORD_EXAMPLES, ranges=self._body)
-            ctx.pacing.budget.add((self.aggregator.count - 1) * event.size_bytes)
-            return [*self._feedback.on_published(event.blob, self._body), evaluate]
-        return [*self._merge.handle(event), *self._take_side(ctx)]
-
-    def on_evaluated(self, ctx: Context, event: Evaluated) -> list[Effect]:
-        if (
-            event.tag == self._tag("record")
-            and self.state is CoordinatorState.MOVE
-            and self._next is not None
-        ):
-            return self._record(ctx, self._next, event)
-        effects = self.aggregator.handle(event)
-        if effects:
-            return [*effects, *self.try_close(ctx)]
-        return [*self._merge.handle(event), *self._take_side(ctx)]
+    def _on_moved(self, ctx: Context, old: Offer, new: Offer) -> list[Effect]:
+        self._next = new
+        refs = (old.blob, new.blob)
+        evaluate = Evaluate(self._tag("record"), refs, examples_max=RECORD_EXAMPLES, ranges=self._body)
+        ctx.pacing.budget.add((self.aggregator.count - 1) * new.size_bytes)
+        return [*self._feedback.on_published(new.blob, self._body), evaluate]
 
     def _record(self, ctx: Context, new: Offer, event: Evaluated) -> list[Effect]:
         (before, loss), accuracy, number = event.losses, event.accuracies[1], self._newest.round
         # Clients compare with the weights they hold, which may be the best so far.
-        limit = self._loss_limit(min(before, self._best[0]), event.errors[1])
-        if self.can_compare and self.aggregator.count <= self._idle:
+        limit = loss_limit(ctx, self._own.step, min(before, self._best[0]), event.errors[1])
+        # Only representative validation data can pick the best weights.
+        can_compare = ctx.manifest.has_common_measure and not self._config.is_personal
+        if can_compare and self.aggregator.count <= self._idle:
             # A few stragglers must not spoil the majority's result, so require a significant improvement.
             error = event.differences[1] if event.differences else 0.0
             limit = min(limit, before - (error if math.isfinite(error) else 0.0))
@@ -406,28 +410,18 @@ class FederatedCoordinator:
         if good:
             self._newest.set(number, new)
             self._last_loss = loss
-        if good and self.can_compare and loss < self._best[0]:
+        if good and can_compare and loss < self._best[0]:
             self._best = loss, new
-        note = Note("round", fields)
-        return [note, *self._open(ctx, number + 1, is_announced=not self._config.is_buffered)]
-
-    def on_failed(self, ctx: Context, event: LearnFailed) -> list[Effect]:
-        if self.state is not CoordinatorState.IDLE and event.tag in map(
-            self._tag, ("start", "control", "global")
-        ):
-            self.is_fit = False
-            return [Note("resigned", {"reason": event.reason[:200]})]
-        if self.state is CoordinatorState.MOVE and event.tag in map(self._tag, ("speeds", "step", "record")):
-            self._outer.forget()
-            return self._open(ctx, self._newest.round + 1)
-        effects = [*self.aggregator.handle(event), *self.try_close(ctx)]
-        return [*effects, *self._merge.handle(event), *self._take_side(ctx)]
+        return [
+            Note("round", fields),
+            *self._open(ctx, number + 1, is_announced=not self._config.is_buffered),
+        ]
 
     # -- merging partitions ------------------------------------------------------------------------
 
     def on_known(self, ctx: Context, peer: PeerId, known: Known) -> list[Effect]:
         """Fetch a peer's global weights if they are from a later round or another lineage."""
-        if self.state is CoordinatorState.IDLE or self._newest.weights is None or known.blob is None:
+        if not self.is_active or self._newest.weights is None or known.blob is None:
             return []
         number = within_reach(known.round, self._newest.round)
         if number <= self._newest.round and not self._newest.is_new(known.blob):

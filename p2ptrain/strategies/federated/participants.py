@@ -2,13 +2,13 @@
 
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping
-from hashlib import sha256
 
 from p2ptrain.protocol.types import PeerId, Seconds
 from p2ptrain.strategies.federated.protocol import Config
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.deadlines import SLACK, AdaptiveDeadline
 from p2ptrain.strategy.finalisation import settle_s
+from p2ptrain.strategy.leader_election import seeded_rank
 from p2ptrain.strategy.progress import Progress
 
 DEADLINE_MIN_S, DEADLINE_MAX_S = 1.0, 600.0
@@ -29,11 +29,7 @@ def sample_peers(seed: int, number: int, steps: Mapping[PeerId, int], count: int
     Peers with fewer steps come first. Otherwise the last rounds would contain only the unlucky few, and their
     data alone would decide the result.
     """
-
-    def rank(peer: PeerId) -> tuple[int, bytes]:
-        return steps[peer], sha256(b"%d %d " % (seed, number) + peer).digest()
-
-    return sorted(sorted(steps, key=rank)[:count])
+    return sorted(sorted(steps, key=lambda peer: (steps[peer], seeded_rank(seed, number, peer)))[:count])
 
 
 class RoundTracker:

@@ -16,6 +16,7 @@ Sources: parallel layers, Zykina and Sharun 2025; local losses, Belilovsky 2020 
 """
 
 import math
+from functools import partial
 
 import msgspec
 from msgspec import Struct
@@ -30,12 +31,13 @@ from p2ptrain.strategies.layerwise.coordinator import BlockCoordinator
 from p2ptrain.strategies.layerwise.protocol import LEFT_MAX, Assign, Config, Here, Lead, Result
 from p2ptrain.strategies.layerwise.worker import PHASES, BlockJob, BlockWorker, Phase
 from p2ptrain.strategy import progress
+from p2ptrain.strategy.bookkeeping import deliver_own
 from p2ptrain.strategy.catch_up import RoundWeights
 from p2ptrain.strategy.contract import Context, Event, Told
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
-from p2ptrain.strategy.finalisation import Finalisation
+from p2ptrain.strategy.finalisation import RESULT_CHOSEN, STEPS_DONE, Finalisation
 from p2ptrain.strategy.layer_blocks import is_block
-from p2ptrain.strategy.leader_election import LeaderElection, within_reach
+from p2ptrain.strategy.leader_election import within_reach
 from p2ptrain.strategy.progress import Progress
 
 ALONE_STEPS = 50
@@ -47,7 +49,6 @@ BACKOFF_MAX = 8
 """An idle worker's polling interval grows to this multiple of `ask_again_s` (guess)."""
 
 __all__ = ["MESSAGES", "PHASES", "Config", "Phase", "Strategy"]
-
 
 MESSAGES: tuple[type[Message], ...] = (Lead, Here, Assign, Result)
 
@@ -68,7 +69,6 @@ class Strategy:
         self._config = config
         self._own = Progress()
         self._finalisation = Finalisation(config.settle_s, config.tolerance)
-        self._election = LeaderElection()
         self._latest = (0, 0)
         self._waits = AdaptiveDeadline(config.ask_again_s, config.deadline_s)
         self._waiting_since = self._ask_at = self._hold_until = self._peers_seen = 0.0
@@ -81,6 +81,7 @@ class Strategy:
         self._worker = BlockWorker(self._config, self._layers, self._own)
         self._newest = self._worker.newest
         self._coordinator = BlockCoordinator(self._config, self._layers, parts, self._own, self._newest)
+        self._election = self._coordinator.election
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         self._own.take(ready)
@@ -144,23 +145,16 @@ class Strategy:
         worker, coordinator = self._worker, self._coordinator
         if ctx.paused:
             return effects
-        if peers := self._active_peers(ctx):
+        if ctx.active_partners():
             self._peers_seen = ctx.now
             patience_s = self._timeout_s() if worker.phase is Phase.WAIT else math.inf
-            if not self._election.watch(ctx, patience_s, lambda peer: self._is_fit(ctx, peer)):
-                coordinator.close()
+            if self._election.watch(ctx, patience_s, partial(self._election.is_eligible, ctx)):
+                effects += coordinator.open(ctx)
             else:
-                effects += coordinator.open(ctx, peers)
-        effects += [Send(peer, Lead(self._election.term)) for peer in coordinator.asked]
+                coordinator.close()
+        effects += coordinator.ask_newest()
         effects += self._coordinated(ctx, coordinator.tick(ctx))
         return [*effects, *(self._find_work(ctx) if worker.phase is Phase.WAIT else [])]
-
-    def _is_fit(self, ctx: Context, peer: PeerId) -> bool:
-        """Return whether a peer can coordinate."""
-        return not self._coordinator.cannot_write if peer == ctx.me else ctx.can_take_part(peer)
-
-    def _active_peers(self, ctx: Context) -> list[PeerId]:
-        return list(filter(ctx.can_take_part, ctx.partners()))
 
     def _timeout_s(self) -> Seconds:
         usual = self._waits.usual_s
@@ -185,16 +179,13 @@ class Strategy:
 
     def _is_asked(self, ctx: Context, term: int) -> bool:
         """Return whether this node coordinates, taking over if the sender has moved to a later term."""
-        if self._is_fit(ctx, ctx.me):
+        if self._election.is_fit:
             self._election.nominate_self(ctx, term)
         return self._election.holder == ctx.me
 
     def _on_asked(self, ctx: Context, sender: PeerId, message: Here | Result) -> list[Effect]:
         coordinator = self._coordinator
-        effects: list[Effect] = []
-        if not coordinator.is_active:
-            effects += coordinator.open(ctx, self._active_peers(ctx))
-            effects += [Send(peer, Lead(self._election.term)) for peer in coordinator.asked]
+        effects = [] if coordinator.is_active else [*coordinator.open(ctx), *coordinator.ask_newest()]
         if isinstance(message, Here):
             newest = RoundWeights(message.round, message.newest) if message.newest else None
             effects += coordinator.hear(ctx, sender, message.left, newest)
@@ -203,13 +194,8 @@ class Strategy:
         return self._coordinated(ctx, effects)
 
     def _coordinated(self, ctx: Context, effects: list[Effect]) -> list[Effect]:
-        """Append the coordinator's pending assignments, including this node's own."""
-        effects, term = [*effects], self._election.term
-        for to, newest, block, steps in self._coordinator.take_orders():
-            offer = newest.offer
-            assign = Assign(term, newest.number, offer.blob, offer.size_bytes, offer.loss, *block, steps)
-            effects += self._on_assign(ctx, to, assign) if to == ctx.me else [Send(to, assign)]
-        return effects
+        """Follow the assignment that the local coordinator gives to this node, if any."""
+        return deliver_own(ctx.me, effects, partial(self._on_assign, ctx, ctx.me))
 
     def _on_assign(self, ctx: Context, author: PeerId, assign: Assign) -> list[Effect]:
         worker = self._worker
@@ -259,22 +245,21 @@ class Strategy:
         return worker.result
 
     def _here(self, ctx: Context) -> Here:
-        return Here(
-            self._election.term, self._newest.round, self._own.steps_left(ctx, LEFT_MAX), self._newest.weights
-        )
+        left = self._own.steps_left(ctx, LEFT_MAX)
+        return Here(self._election.term, self._newest.round, left, self._newest.weights)
 
     def _find_work(self, ctx: Context) -> list[Effect]:
         """Start the next assignment, or else finish, train alone or poll the coordinator."""
-        worker, peers = self._worker, self._active_peers(ctx)
+        worker, peers = self._worker, ctx.active_partners()
         if ctx.now < self._hold_until:
             return []
         if worker.next is not None:
             return worker.start_job(ctx, worker.next)
-        if self._own.steps_left(ctx, LEFT_MAX) == 0:
+        if self._own.is_done(ctx):
             submitted = worker.result is not None and peers
             if submitted and ctx.now - self._waiting_since <= self._timeout_s():
                 return self._ask(ctx)
-            worker.advance("local steps done")
+            worker.advance(STEPS_DONE)
             return self._own.look("last")
         if not peers:
             waits = ctx.expects_others() and ctx.now - self._peers_seen < self._config.wait_s
@@ -302,6 +287,6 @@ class Strategy:
     def _settle(self, ctx: Context, event: Event) -> list[Effect]:
         effects = self._finalisation.settle(ctx, event, self._own)
         if self._finalisation.is_over:
-            self._worker.advance("best result chosen")
+            self._worker.advance(RESULT_CHOSEN)
             self._coordinator.close()
         return effects

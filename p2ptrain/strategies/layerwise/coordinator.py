@@ -2,17 +2,17 @@
 
 import math
 
-from p2ptrain.protocol.effects import Effect, Evaluate, Publish
+from p2ptrain.protocol.effects import Effect, Evaluate, Publish, Send
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published
 from p2ptrain.protocol.types import OWN, PeerId, Seconds
-from p2ptrain.strategies.layerwise.protocol import LEFT_MAX, STEPS_MAX, Config, Result
-from p2ptrain.strategies.layerwise.rounds import BlockOrder, BlockRounds, BlockScheduler, RoundStage
+from p2ptrain.strategies.layerwise.protocol import LEFT_MAX, STEPS_MAX, Config, Lead, Result
+from p2ptrain.strategies.layerwise.rounds import BlockRounds, BlockScheduler, RoundStage
 from p2ptrain.strategy.bookkeeping import describe_claim, offer_of
 from p2ptrain.strategy.catch_up import NewestWeights, RoundWeights
 from p2ptrain.strategy.contract import Context, Event
 from p2ptrain.strategy.finalisation import is_acceptable
 from p2ptrain.strategy.layer_blocks import BlockUpdate
-from p2ptrain.strategy.leader_election import within_reach
+from p2ptrain.strategy.leader_election import LeaderElection, within_reach
 from p2ptrain.strategy.progress import Progress
 
 TRIES = 3
@@ -31,6 +31,7 @@ class Failover:
         asked, until: the peers that should reply, and their deadline.
 
     Attributes:
+        missing: the peers that have yet to report their newest weights.
         found: the weights to resume from.
         has_failed: none were found, and the local ones are unusable or cannot be published.
     """
@@ -43,25 +44,21 @@ class Failover:
         self.is_asking = True
         self._config, self._tag, self._until = config, tag, until
         self._known, self._number = known.snapshot(), known.round
-        self._missing = dict.fromkeys(asked)
+        self.missing = dict.fromkeys(asked)
         self._candidates: list[tuple[PeerId, RoundWeights]] = []
         self._candidate: tuple[PeerId, RoundWeights] | None = None
         self._tries = 0
         self._loss = math.nan
 
-    @property
-    def missing(self) -> list[PeerId]:
-        return list(self._missing)
-
     def hear(self, peer: PeerId, newest: RoundWeights | None) -> None:
-        if peer in self._missing:
-            del self._missing[peer]
+        if peer in self.missing:
+            del self.missing[peer]
             if newest is not None:
                 self._candidates.append((peer, newest))
 
     def go_on(self, ctx: Context) -> list[Effect]:
         """Start evaluating the candidates once all peers have replied or timed out."""
-        missing = [peer for peer in self._missing if ctx.is_trusted_partner(peer)]
+        missing = [peer for peer in self.missing if ctx.is_trusted_partner(peer)]
         if not self.is_asking or (missing and ctx.now < self._until):
             return []
         self.is_asking = False
@@ -83,12 +80,9 @@ class Failover:
                 self.has_failed = not math.isfinite(self._loss)
                 return [] if self.has_failed else [Publish(self._tag)]
             case Published() if event.tag == self._tag and self.found is None:
-                offer = offer_of(event, self._loss)
-                self.found = RoundWeights(self._number, offer)
+                self.found = RoundWeights(self._number, offer_of(event, self._loss))
             case LearnFailed() if event.tag == self._tag:
                 self.has_failed = True
-            case _:
-                pass
         return []
 
     def _candidate_tag(self) -> str:
@@ -115,26 +109,24 @@ class Failover:
         loss, error, claimed = event.losses[0], event.errors[0], newest.offer.loss
         known = self._known.offer.loss if self._known else math.inf
         if is_acceptable(loss, error, claimed, known, self._config.tolerance):
-            offer = offer_of(newest.offer, loss)
-            self._candidate, self.found = None, RoundWeights(newest.number, offer)
+            self._candidate, self.found = None, RoundWeights(newest.number, offer_of(newest.offer, loss))
             return []
         return [*ctx.blame(author, describe_claim(claimed, loss), loss), *self._next(ctx)]
 
 
 class BlockCoordinator:
-    """Produces assignments for the strategy to send. The data are split into `parts`.
+    """A member's coordinator role. It also sends assignments to its own node.
 
-    rounds: None unless this node coordinates and has found its starting weights.
-    cannot_write: publishing failed, so this node can never coordinate.
+    The data are split into `parts`. `own` and `newest` are shared with the worker.
     """
 
     def __init__(
         self, config: Config, layers: tuple[Layer, ...], parts: int, own: Progress, newest: NewestWeights
     ) -> None:
-        self.rounds: BlockRounds | None = None
-        self.cannot_write = False
+        self.election = LeaderElection()
         self._config, self._layers, self._own, self._newest = config, layers, own, newest
         self._scheduler = BlockScheduler(config, layers, parts)
+        self._rounds: BlockRounds | None = None
         self._failover: Failover | None = None
         self._terms = 0
         self._left: dict[PeerId, int] = {}
@@ -142,16 +134,20 @@ class BlockCoordinator:
 
     @property
     def is_active(self) -> bool:
-        return self.rounds is not None or self._failover is not None
+        return self._rounds is not None or self._failover is not None
 
-    @property
-    def asked(self) -> list[PeerId]:
-        """The peers that have yet to report their newest weights."""
-        return self._failover.missing if self._failover else []
+    def ask_newest(self) -> list[Effect]:
+        """Ask the peers that have yet to report their newest weights."""
+        return (
+            [Send(peer, Lead(self.election.term)) for peer in self._failover.missing]
+            if self._failover
+            else []
+        )
 
-    def open(self, ctx: Context, others: list[PeerId]) -> list[Effect]:
+    def open(self, ctx: Context) -> list[Effect]:
         """Start a term if there are peers to work with."""
-        if self.is_active or self.cannot_write or not others or not self._workers(ctx):
+        others = ctx.active_partners()
+        if self.is_active or not self.election.is_fit or not others or not self._workers(ctx):
             return []
         self._terms += 1
         self._finished = {}
@@ -160,14 +156,7 @@ class BlockCoordinator:
         return self._failover.go_on(ctx)
 
     def close(self) -> None:
-        self.rounds = self._failover = None
-
-    def take_orders(self) -> list[BlockOrder]:
-        """Remove and return the assignments to send."""
-        if self.rounds is None:
-            return []
-        orders, self.rounds.orders = self.rounds.orders, []
-        return orders
+        self._rounds = self._failover = None
 
     # -- events ------------------------------------------------------------------------------------
 
@@ -177,15 +166,14 @@ class BlockCoordinator:
         if self._failover is not None:
             self._failover.hear(peer, newest)
             return self._proceed(ctx, self._failover.go_on(ctx))
-        if self.rounds is not None and left == 0:
-            self.rounds.tell(peer)
-        elif self.rounds is not None:
-            self.rounds.assign(ctx, peer, left)
-        return self._proceed(ctx, [])
+        rounds = self._rounds
+        if rounds is None:
+            return []
+        return self._proceed(ctx, rounds.assign(ctx, peer, left) if left else [rounds.order(peer)])
 
     def take(self, ctx: Context, peer: PeerId, result: Result) -> list[Effect]:
         """Handle a worker's result. It counts for at most one full round, whatever it claims."""
-        rounds, steps = self.rounds, min(result.steps, self._config.round_steps or STEPS_MAX)
+        rounds, steps = self._rounds, min(result.steps, self._config.round_steps or STEPS_MAX)
         self._left[peer] = result.left
         if result.left == 0:
             self._finished[peer] = None
@@ -195,50 +183,38 @@ class BlockCoordinator:
             self._scheduler.record_pace(peer, steps, result.seconds)
             if result.round >= rounds.newest.number - 1:
                 self._scheduler.forgive(peer)
-            rounds.assign(ctx, peer, result.left)
-            return []
+            return rounds.assign(ctx, peer, result.left)
         part = BlockUpdate(peer, (result.begin, result.end), offer_of(result, result.loss), steps)
         if self._scheduler.has(peer):
-            rounds.orders.append(BlockOrder(peer, rounds.newest, part.block, steps))
-            return []
+            return [rounds.order(peer, part.block, steps)]
         return self._proceed(ctx, rounds.take(ctx, part, result.seconds))
 
     def tick(self, ctx: Context) -> list[Effect]:
         effects = self._failover.go_on(ctx) if self._failover else []
-        return self._proceed(ctx, [*effects, *(self.rounds.tick(ctx) if self.rounds else [])])
+        return self._proceed(ctx, [*effects, *(self._rounds.tick(ctx) if self._rounds else [])])
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
         effects = self._failover.handle(ctx, event) if self._failover else []
-        return self._proceed(ctx, [*effects, *(self.rounds.handle(ctx, event) if self.rounds else [])])
-
-    # -- transitions -------------------------------------------------------------------------------
+        return self._proceed(ctx, [*effects, *(self._rounds.handle(ctx, event) if self._rounds else [])])
 
     def _proceed(self, ctx: Context, effects: list[Effect]) -> list[Effect]:
-        effects = [*effects]
-        if self._failover is not None and self._failover.has_failed:
-            self.cannot_write = True
+        """Move from the failover to the rounds, and from each round to the next."""
+        failover = self._failover
+        if failover is not None and failover.has_failed:
+            self.election.is_fit = False
             self.close()
-        if self._failover is not None and self._failover.found is not None:
-            effects += self._begin_term(ctx, self._failover.found)
-        rounds = self.rounds
+        elif failover is not None and failover.found is not None:
+            tag, self._failover = f"round:{self._terms}", None
+            self._rounds = BlockRounds(
+                self._config, tag, self._layers, self._scheduler, self.election, failover.found
+            )
+        rounds = self._rounds
         if rounds is not None and rounds.is_lost:
-            self.cannot_write = rounds.cannot_write
             self.close()
         elif rounds is not None and rounds.stage is RoundStage.OVER:
-            effects += self._begin_round(ctx, rounds)
+            left, ended, self._finished = self._workers(ctx), self._finished, {}
+            return [*effects, *rounds.begin(ctx, left, ended)] if left or ended else effects
         return effects
-
-    def _begin_term(self, ctx: Context, newest: RoundWeights) -> list[Effect]:
-        self._failover = None
-        self.rounds = BlockRounds(self._config, f"round:{self._terms}", self._layers, self._scheduler, newest)
-        return self._begin_round(ctx, self.rounds)
-
-    def _begin_round(self, ctx: Context, rounds: BlockRounds) -> list[Effect]:
-        left, ended = self._workers(ctx), list(self._finished)
-        if not left and not ended:
-            return []
-        self._finished = {}
-        return rounds.begin(ctx, left, ended)
 
     def _workers(self, ctx: Context) -> dict[PeerId, int]:
         return {peer: left for peer in ctx.available_peers() if (left := self._steps_left(ctx, peer)) > 0}

@@ -9,18 +9,19 @@ from collections import deque
 from collections.abc import Iterable
 from enum import Enum, auto
 from statistics import median
-from typing import NamedTuple
 
-from p2ptrain.protocol.effects import Effect, Note, Publish
+from p2ptrain.protocol.effects import Effect, Note, Publish, Send
 from p2ptrain.protocol.inputs import Evaluated, Fetched, FetchFailed, Layer, LearnFailed, Published
+from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import PeerId, Seconds, short
-from p2ptrain.strategies.layerwise.protocol import STEPS_MAX, STEPS_MIN, Config, LossMode
+from p2ptrain.strategies.layerwise.protocol import STEPS_MAX, STEPS_MIN, Assign, Config, LossMode
 from p2ptrain.strategy.bookkeeping import offer_of, remember
 from p2ptrain.strategy.catch_up import RoundWeights
 from p2ptrain.strategy.contract import Context, Event
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
 from p2ptrain.strategy.download_queue import DownloadQueue
 from p2ptrain.strategy.layer_blocks import JOINT, Block, BlockMerge, BlockUpdate, MergeVerdict, balanced
+from p2ptrain.strategy.leader_election import LeaderElection
 
 TURNS, NEVER = 4, 2**31
 """The default rounds between rotations, with partitioned data (guess) and without."""
@@ -159,15 +160,6 @@ class BlockScheduler:
         return min(range(count), key=lambda block: (held[block], (block - shift) % count))
 
 
-class BlockOrder(NamedTuple):
-    """An assignment to send. With 0 steps it only announces the weights."""
-
-    to: PeerId
-    newest: RoundWeights
-    block: Block
-    steps: int
-
-
 class RoundStage(Enum):
     OVER = auto()
     WORK = auto()
@@ -183,8 +175,7 @@ class BlockRounds:
         newest: the starting weights, with their local loss.
 
     Attributes:
-        orders: assignments for the caller to remove and send.
-        is_lost: the term cannot continue, because weights are gone or this node `cannot_write`.
+        is_lost: the term cannot continue, because weights are gone or cannot be published.
     """
 
     def __init__(
@@ -193,44 +184,42 @@ class BlockRounds:
         tag: str,
         layers: tuple[Layer, ...],
         scheduler: BlockScheduler,
+        election: LeaderElection,
         newest: RoundWeights,
     ) -> None:
-        self.orders: list[BlockOrder] = []
         self.stage = RoundStage.OVER
         self.newest = newest
-        self.is_lost = self.cannot_write = False
+        self.is_lost = False
         self._config, self._tag, self._layers, self._scheduler = config, tag, layers, scheduler
-        self._begun = 0
+        self._election, self._begun = election, 0
         self._merge = self._new_merge()
         self._downloads: DownloadQueue[BlockUpdate] = DownloadQueue()
         self._backups: list[BlockUpdate] = []
         self._requested: list[BlockUpdate] = []
 
-    def begin(self, ctx: Context, left: dict[PeerId, int], ended: Iterable[PeerId] = ()) -> list[Effect]:
+    def begin(self, ctx: Context, left: dict[PeerId, int], ended: Iterable[PeerId]) -> list[Effect]:
         """Assign work to the peers with steps `left`, and send the weights to those that have `ended`."""
         self._begun += 1
         self._merge = self._new_merge()
         self._downloads.clear()
         self._backups, self._requested = [], []
-        effects = self._merge.begin()
         self._scheduler.begin(ctx.now, self.newest.number, list(left))
-        self.orders += [BlockOrder(peer, self.newest, (0, 0), 0) for peer in ended]
-        if not left:
-            return effects
-        self.stage = RoundStage.WORK
+        effects = [*self._merge.begin(), *map(self.order, ended)]
+        self.stage = RoundStage.WORK if left else RoundStage.OVER
         for peer in left:
-            self.assign(ctx, peer, left[peer])
+            effects += self.assign(ctx, peer, left[peer])
         return effects
 
-    def assign(self, ctx: Context, peer: PeerId, left: int) -> None:
+    def assign(self, ctx: Context, peer: PeerId, left: int) -> list[Effect]:
         """Send or resend a worker's assignment."""
-        if self.stage is RoundStage.WORK and left > 0 and not self._scheduler.has(peer):
-            block, steps = self._scheduler.assign(peer, ctx.now, left)
-            self.orders.append(BlockOrder(peer, self.newest, block, steps))
+        if self.stage is not RoundStage.WORK or left <= 0 or self._scheduler.has(peer):
+            return []
+        return [self.order(peer, *self._scheduler.assign(peer, ctx.now, left))]
 
-    def tell(self, peer: PeerId) -> None:
-        """Send a peer the weights without an assignment."""
-        self.orders.append(BlockOrder(peer, self.newest, (0, 0), 0))
+    def order(self, peer: PeerId, block: Block = (0, 0), steps: int = 0) -> Send:
+        """Send a peer an assignment, or by default only the weights."""
+        term, number, offer = self._election.term, self.newest.number, self.newest.offer
+        return Send(peer, Assign(term, number, offer.blob, offer.size_bytes, offer.loss, *block, steps))
 
     def take(self, ctx: Context, part: BlockUpdate, seconds: float) -> list[Effect]:
         """Handle a block that was trained from the current weights in `seconds`."""
@@ -250,24 +239,19 @@ class BlockRounds:
 
     def handle(self, ctx: Context, event: Event) -> list[Effect]:
         match event:
-            case Fetched(blob=blob):
-                download = self._downloads.take(blob)
-                if download is None:
-                    return []
+            case Fetched(blob=blob) if download := self._downloads.take(blob):
                 joined = self._merge.add(download.what) if self.stage is RoundStage.WORK else []
                 return [*joined, *self._downloads.go_on(ctx), *self._try_merge(ctx)]
-            case FetchFailed(blob=blob):
-                lost = self._downloads.fail(ctx, blob)
-                return [*self._use_backup(ctx, lost.what), *self._try_merge(ctx)] if lost else []
+            case FetchFailed(blob=blob) if lost := self._downloads.fail(ctx, blob):
+                return [*self._use_backup(ctx, lost.what), *self._try_merge(ctx)]
             case Evaluated() | LearnFailed() if event.tag.startswith(f"{self._name}:"):
                 return self._on_trainer_reply(ctx, event)
             case Published() if event.tag == self._name and self.stage is RoundStage.WRITE:
-                return self._on_written(event)
+                assert self._merge.verdict is not None
+                self._end(offer_of(event, self._merge.verdict.loss))
             case LearnFailed() if event.tag == self._name:
-                self.is_lost = self.cannot_write = True
-                return []
-            case _:
-                return []
+                self.is_lost, self._election.is_fit = True, False
+        return []
 
     @property
     def _name(self) -> str:
@@ -330,15 +314,10 @@ class BlockRounds:
         for false in verdict.false:
             effects += ctx.blame(*false)
         if verdict.share == 0:
-            self.stage = RoundStage.OVER
-            self.newest = RoundWeights(self.newest.number + 1, self.newest.offer)
+            self._end(self.newest.offer)
             return [*effects, Note("join_refused", {"blamed": [short(peer) for peer, *_ in verdict.false]})]
         self.stage = RoundStage.WRITE
         return [*effects, Publish(self._name, JOINT)]
 
-    def _on_written(self, event: Published) -> list[Effect]:
-        verdict = self._merge.verdict
-        assert verdict is not None
-        self.stage = RoundStage.OVER
-        self.newest = RoundWeights(self.newest.number + 1, offer_of(event, verdict.loss))
-        return []
+    def _end(self, weights: Offer) -> None:
+        self.stage, self.newest = RoundStage.OVER, RoundWeights(self.newest.number + 1, weights)

@@ -13,7 +13,7 @@ from p2ptrain.strategies.layerwise.protocol import LEFT_MAX, STEPS_MAX, Assign, 
 from p2ptrain.strategy.bookkeeping import RequestTags, describe_claim, offer_of
 from p2ptrain.strategy.catch_up import NewestWeights
 from p2ptrain.strategy.contract import Context, Event
-from p2ptrain.strategy.finalisation import is_acceptable
+from p2ptrain.strategy.finalisation import RESULT_CHOSEN, STEPS_DONE, is_acceptable
 from p2ptrain.strategy.layer_blocks import ranges_of
 from p2ptrain.strategy.progress import Progress
 
@@ -38,7 +38,7 @@ class Phase(StrEnum):
 PHASES = {
     (Phase.WAIT, "no peer available"): Phase.ALONE,
     (Phase.WAIT, "assignment received"): Phase.CHECK,
-    (Phase.WAIT, "local steps done"): Phase.SETTLE,
+    (Phase.WAIT, STEPS_DONE): Phase.SETTLE,
     (Phase.ALONE, "steps taken"): Phase.WAIT,
     (Phase.CHECK, "weights are good"): Phase.TRAIN,
     (Phase.CHECK, "weights bad or unavailable"): Phase.WAIT,
@@ -47,7 +47,7 @@ PHASES = {
     (Phase.TRAIN, "training failed"): Phase.WAIT,
     (Phase.PUBLISH, "layers published"): Phase.WAIT,
     (Phase.PUBLISH, "nothing to publish"): Phase.WAIT,
-    (Phase.SETTLE, "best result chosen"): Phase.DONE,
+    (Phase.SETTLE, RESULT_CHOSEN): Phase.DONE,
 }
 
 
@@ -213,20 +213,10 @@ class BlockWorker:
         return [Publish(self._tag("show"), OWN, ranges=ranges)]
 
     def _on_written(self, ctx: Context, work: BlockJob, event: Published) -> list[Effect]:
-        assign = work.assign
-        self.result = Result(
-            assign.term,
-            assign.round,
-            assign.blob,
-            assign.begin,
-            assign.end,
-            event.blob,
-            event.size_bytes,
-            work.loss,
-            self._own.step - work.begun,
-            work.seconds,
-            self._own.steps_left(ctx, LEFT_MAX),
-        )
+        assign, own = work.assign, self._own
+        task = assign.term, assign.round, assign.blob, assign.begin, assign.end
+        effort = own.step - work.begun, work.seconds, own.steps_left(ctx, LEFT_MAX)
+        self.result = Result(*task, event.blob, event.size_bytes, work.loss, *effort)
         return self._end("layers published")
 
     def _on_refused(self, event: LearnFailed) -> list[Effect]:

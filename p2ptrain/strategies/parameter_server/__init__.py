@@ -11,24 +11,18 @@ Source: Li 2014, adapted to untrusted servers.
 """
 
 from enum import StrEnum
-from typing import Annotated, Any, Literal
+from typing import Any
 
 import msgspec
-from msgspec import Meta, Struct
+from msgspec import Struct
 from msgspec.structs import replace
 
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.effects import Effect, Note, Send, SetTimer
-from p2ptrain.protocol.messages import Message, Natural, Offer
+from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import OWN, PeerId, Ranges, short
 from p2ptrain.strategies.parameter_server.protocol import Config, Grad, Params, Servers, ShardBlob, Silent
-from p2ptrain.strategies.parameter_server.server import (
-    TIMER,
-    ServerDownload,
-    ServerSettings,
-    ShardRequest,
-    ShardServer,
-)
+from p2ptrain.strategies.parameter_server.server import TIMER, ServerDownload, ShardRequest, ShardServer
 from p2ptrain.strategies.parameter_server.shard_assignment import ShardAssignment
 from p2ptrain.strategies.parameter_server.worker import (
     BASE,
@@ -42,16 +36,7 @@ from p2ptrain.strategy import progress
 from p2ptrain.strategy.bookkeeping import copy_to, offer_of
 from p2ptrain.strategy.contract import Context, Event, Learned, Told, fetch_s
 from p2ptrain.strategy.download_queue import DownloadQueue
-from p2ptrain.strategy.finalisation import (
-    RESULT_CHOSEN,
-    BaseStrategy,
-    NonNegative,
-    Positive,
-    PositiveInt,
-    PositiveShare,
-    Stragglers,
-    settle_s,
-)
+from p2ptrain.strategy.finalisation import RESULT_CHOSEN, STEPS_DONE, BaseStrategy, Stragglers, settle_s
 from p2ptrain.strategy.robust_mixing import RobustMixing
 from p2ptrain.swarm import report_gossip
 
@@ -73,9 +58,9 @@ class Phase(StrEnum):
 
 PHASES: dict[tuple[Phase, str], Phase] = {
     (Phase.TRAIN, "delta pushed"): Phase.WAIT,
-    (Phase.TRAIN, "local steps done"): Phase.SERVE,
+    (Phase.TRAIN, STEPS_DONE): Phase.SERVE,
     (Phase.WAIT, "new weights adopted"): Phase.TRAIN,
-    (Phase.WAIT, "local steps done"): Phase.SERVE,
+    (Phase.WAIT, STEPS_DONE): Phase.SERVE,
     (Phase.SERVE, "all peers done"): Phase.LAST,
     (Phase.LAST, "final weights pulled"): Phase.SETTLE,
     (Phase.SETTLE, RESULT_CHOSEN): Phase.DONE,
@@ -95,7 +80,6 @@ class Strategy(BaseStrategy[Phase]):
     def __init__(self, config: Config) -> None:
         super().__init__(PHASES, Phase.TRAIN, config.settle_s, config.tolerance)
         self._config = config
-        self._waits = config.mode == "sync"
         self._stragglers = Stragglers()
         self._downloads: DownloadQueue[Any] = DownloadQueue()
         self._build(((),), 0, 0)
@@ -105,17 +89,13 @@ class Strategy(BaseStrategy[Phase]):
 
     def _build(self, ranges: tuple[Ranges, ...], trained: int, shard_bytes: int) -> None:
         """Create the worker and server roles for these shards."""
-        config, may_take_s = self._config, fetch_s(shard_bytes)
+        config, downloads, may_take_s = self._config, self._downloads, fetch_s(shard_bytes)
         self._ranges = ranges
         self._assignment = ShardAssignment(len(ranges))
-        examples, downloads = config.examples, self._downloads
         self._worker = ShardWorker(
-            self._waits, ranges, trained, examples, may_take_s, downloads, self._send_request, self._on_pulled
+            config, ranges, trained, may_take_s, downloads, self._send_request, self._on_pulled
         )
-        server_settings = ServerSettings(
-            self._waits, config.quorum, config.staleness, config.momentum, examples, trained
-        )
-        self._server = ShardServer(server_settings, downloads, self._workers, self._send_reply, may_take_s)
+        self._server = ShardServer(config, trained, downloads, self._workers, self._send_reply, may_take_s)
 
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         ranges = shard_ranges(ready.numbers or ready.parameters, self._config.shards)
@@ -166,7 +146,7 @@ class Strategy(BaseStrategy[Phase]):
         if not self._own.is_done(ctx):
             self._round_began = ctx.now
             return [*self._between_rounds(ctx), self._train(ctx)]
-        self._advance("local steps done")
+        self._advance(STEPS_DONE)
         self._done = ctx.now
         return [*self._between_rounds(ctx), SetTimer("poll", 0.0)]
 
@@ -184,9 +164,7 @@ class Strategy(BaseStrategy[Phase]):
         to = report_gossip.expo(
             ctx.membership.trainers, ctx.me, self._turn, lambda peer: self._assignment.usable(ctx, peer)
         )
-        sent: list[Effect] = (
-            [Send(to, self._servers())] if to is not None and self._assignment.servers else []
-        )
+        sent = [Send(to, self._assignment.message())] if to is not None and self._assignment.servers else []
         return [*look, *sent, *self._coordinate(ctx)]
 
     def _on_trained(self, ctx: Context) -> list[Effect]:
@@ -195,7 +173,7 @@ class Strategy(BaseStrategy[Phase]):
             return []
         self._worker.round_s, self._round_began = ctx.now - self._round_began, ctx.now
         effects = [] if self._worker.pull is not None else self._ask(ctx)
-        if self._waits or self._own.is_done(ctx):
+        if self._config.is_sync or self._own.is_done(ctx):
             self._advance("delta pushed")
             return effects
         return [*effects, self._train(ctx)]
@@ -221,18 +199,10 @@ class Strategy(BaseStrategy[Phase]):
 
     # -- shard assignment --------------------------------------------------------------------------
 
-    def _servers(self) -> Servers:
-        assignment = self._assignment
-        return Servers(
-            assignment.election.term,
-            assignment.election.holder or PeerId(bytes(32)),
-            assignment.number,
-            assignment.servers,
-        )
-
     def _find_servers(self, ctx: Context) -> list[Effect]:
         """Poll the coordinator until the servers are known."""
-        request = [] if self._assignment.servers else self._assignment.election.send(ctx, self._servers())
+        assignment = self._assignment
+        request = [] if assignment.servers else assignment.election.send(ctx, assignment.message())
         return [*request, SetTimer("posts", self._worker.again_s)] if request else []
 
     def _coordinate(self, ctx: Context) -> list[Effect]:
@@ -243,7 +213,7 @@ class Strategy(BaseStrategy[Phase]):
         if election.holder != ctx.me or ctx.paused or self._phase is Phase.DONE or not assignment.assign(ctx):
             return []
         note = Note("named", {"term": election.term, "servers": [short(peer) for peer in assignment.servers]})
-        sent = [Send(peer, self._servers()) for peer in ctx.partners()]
+        sent = [Send(peer, assignment.message()) for peer in ctx.partners()]
         return [note, *sent, *self._apply_assignment(ctx)]
 
     def _apply_assignment(self, ctx: Context) -> list[Effect]:
@@ -256,7 +226,7 @@ class Strategy(BaseStrategy[Phase]):
                 version, piece = worker.versions[shard], worker.pieces[shard]
                 effects += self._server.begin(ctx, shard, ranges, BASE, version, piece)
             elif not is_mine:
-                self._server.end(shard)
+                self._server.shards.pop(shard, None)
         return [*effects, *worker.sync_server(list(self._server.shards)), *worker.ask(ctx)]
 
     def _report_missing(self, ctx: Context) -> list[Effect]:
@@ -303,18 +273,18 @@ class Strategy(BaseStrategy[Phase]):
             case Servers(term=term, number=number) if not is_done:
                 if assignment.hear(ctx, sender, message):
                     return self._apply_assignment(ctx)
-                return [Send(sender, self._servers())] if assignment.state > (term, number) else []
+                return [Send(sender, assignment.message())] if assignment.state > (term, number) else []
             case Silent(term=term, shards=shards) if not is_done:
                 assignment.election.nominate_self(ctx, term)
                 named = self._replace(ctx, sender, shards) if assignment.election.holder == ctx.me else []
-                return named or [Send(sender, self._servers())]
+                return named or [Send(sender, assignment.message())]
             case _:
                 return []
 
     def _compare(self, sender: PeerId, message: Grad | Params) -> list[Effect]:
         """Send the assignment to a peer that has a different one. It replies if its own is newer."""
         is_same = (message.term, message.number) == self._assignment.state or self._phase is Phase.DONE
-        return [] if is_same else [Send(sender, self._servers())]
+        return [] if is_same else [Send(sender, self._assignment.message())]
 
     def _send_request(self, ctx: Context, shard: int, change: ShardRequest) -> list[Effect]:
         server = self._assignment.of(shard)
@@ -324,9 +294,8 @@ class Strategy(BaseStrategy[Phase]):
         if server is None or not (self._assignment.is_served(ctx, shard) or final):
             return []
         pieces, samples = (ShardBlob.of(change.base), ShardBlob.of(change.offer)), int(change.weight)
-        return [
-            Send(server, Grad(*self._assignment.state, shard, change.turn, change.version, *pieces, samples))
-        ]
+        grad = Grad(*self._assignment.state, shard, change.turn, change.version, *pieces, samples)
+        return [Send(server, grad)]
 
     def _send_reply(
         self, ctx: Context, shard: int, change: ShardRequest, version: int, offer: Offer
@@ -367,7 +336,7 @@ class Strategy(BaseStrategy[Phase]):
 
     def _resign(self, ctx: Context) -> list[Effect]:
         """Hand the local shards over because the disk is full."""
-        self._assignment.unfit = True
+        self._assignment.election.is_fit = False
         resignation = Silent(*self._assignment.state, tuple(self._server.shards))
         return self._assignment.election.send(ctx, resignation) or self._coordinate(ctx)
 

@@ -43,6 +43,10 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     tolerance: NonNegative = 0.10
     scale_lr: bool = True
 
+    @property
+    def is_sync(self) -> bool:
+        return self.mode == "sync"
+
 
 class ShardBlob(Struct, frozen=True, array_like=True):
     """A shard's values, to be downloaded from the sender."""

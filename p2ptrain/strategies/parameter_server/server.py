@@ -14,6 +14,7 @@ from p2ptrain.protocol.effects import Combine, Drop, Effect, Evaluate, Note, Pub
 from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Ranges, Ref, Seconds, Slot, peer_text, short
+from p2ptrain.strategies.parameter_server.protocol import Config
 from p2ptrain.strategy.bookkeeping import RequestTags, copy_to, offer_of
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.deadlines import AdaptiveDeadline
@@ -124,21 +125,11 @@ SendReply = Callable[[Context, int, ShardRequest, int, Offer], list[Effect]]
 """Replies to a worker, given the shard, its request, the version and the blob."""
 
 
-class ServerSettings(Struct, frozen=True):
-    """The server's part of `Config`. The first `trained` values are parameters, the rest statistics."""
-
-    sync: bool
-    quorum: float
-    staleness: int
-    momentum: float
-    examples: int
-    trained: int
-
-
 class ShardServer:
     """Serves this node's shards.
 
     Args:
+        trained: the number of parameters; the values after them are statistics.
         workers: returns the current number of workers.
         fetch_s: the download timeout of a shard.
 
@@ -148,7 +139,8 @@ class ShardServer:
 
     def __init__(
         self,
-        settings: ServerSettings,
+        config: Config,
+        trained: int,
         downloads: DownloadQueue[Any],
         workers: Callable[[Context], int],
         send_reply: SendReply,
@@ -156,9 +148,9 @@ class ShardServer:
     ) -> None:
         self.mixing = RobustMixing()
         self.codec: str | None = None
-        self._outer = OuterStep(Outer.MOMENTUM, None, settings.momentum)
+        self._outer = OuterStep(Outer.MOMENTUM, None, config.momentum)
         self.shards: dict[int, ServedShard] = {}
-        self._settings, self._downloads = settings, downloads
+        self._config, self._trained, self._downloads = config, trained, downloads
         self._deadline = AdaptiveDeadline(VERSION_S[0], LONGEST_S, first_s=max(VERSION_S[1], fetch_s))
         self._workers, self._send_reply = workers, send_reply
         self._waiting: list[ServerDownload] = []
@@ -170,16 +162,13 @@ class ShardServer:
         self, ctx: Context, shard: int, ranges: Ranges, base: Slot, version: int, piece: Offer | None
     ) -> list[Effect]:
         """Take over a shard, starting from the local values until a worker shows newer ones."""
-        self.shards[shard] = ServedShard(ranges, version, ctx.held(piece) if piece else None)
+        self.shards[shard] = ServedShard(ranges, version, ctx.held(piece))
         return [Note("serves", {"shard": shard, "version": version}), *self._reset_to(ranges, base)]
 
     def _reset_to(self, ranges: Ranges, ref: Ref) -> list[Effect]:
         """Replace the served values and reset the momentum."""
         self._outer.forget(ranges)
         return [copy_to("serve", SERVED, ref, ranges)]
-
-    def end(self, shard: int) -> None:
-        self.shards.pop(shard, None)
 
     # -- requests ----------------------------------------------------------------------------------
 
@@ -197,10 +186,10 @@ class ShardServer:
             self._note_arrival(ctx, served, request)
             return self._reply(ctx, shard, served, request)
         served.asking[sender] = request
-        if self._settings.sync and (sender in served.heard or sender in served.pending):
+        if self._config.is_sync and (sender in served.heard or sender in served.pending):
             return []  # one delta per worker and version
         if served.taken.get(sender) == offer.blob:
-            asks_again = not self._settings.sync and sender not in served.pending
+            asks_again = not self._config.is_sync and sender not in served.pending
             return self._reply(ctx, shard, served, request) if asks_again else []
         served.taken[sender] = offer.blob
         served.pending[sender] = None
@@ -215,9 +204,9 @@ class ShardServer:
 
     def _is_late(self, ctx: Context, served: ServedShard, request: ShardRequest) -> bool:
         late = served.version - request.version
-        if self._settings.sync or late < 0:
+        if self._config.is_sync or late < 0:
             return late != 0
-        return late > (self._settings.staleness or 2 * self._workers(ctx))
+        return late > (self._config.staleness or 2 * self._workers(ctx))
 
     def _note_arrival(self, ctx: Context, served: ServedShard, request: ShardRequest) -> None:
         """Record how long after the first delta of its version this one arrived."""
@@ -246,21 +235,19 @@ class ShardServer:
         self._trial, self._waiting = self._waiting[: len(TRIALS)], self._waiting[len(TRIALS) :]
         if not self._trial:
             return []
-        effects: list[Effect] = []
+        tag, effects = self._tag("trial"), list[Effect]()
         for slot, incoming in zip(TRIALS, self._trial, strict=False):
             offer = incoming.request.base if incoming.newer else incoming.request.offer
             assert offer is not None
+            ranges = self.shards[incoming.shard].ranges
             if incoming.newer:
-                ranges = self.shards[incoming.shard].ranges
-                effects += [copy_to(self._tag("trial"), slot, SERVED)]
-                effects += [copy_to(self._tag("trial"), slot, offer.blob, ranges)]
+                effects += [copy_to(tag, slot, SERVED), copy_to(tag, slot, offer.blob, ranges)]
             else:
-                effects += [Combine(self._tag("trial"), slot, ((1.0, SERVED), (0.5, offer.blob)))]
-                if statistics := untrained(self.shards[incoming.shard].ranges, self._settings.trained):
-                    half = (0.5, SERVED), (0.5, offer.blob)
-                    effects += [Combine(self._tag("trial"), slot, half, ranges=statistics)]
+                effects += [Combine(tag, slot, ((1.0, SERVED), (0.5, offer.blob)))]
+                if statistics := untrained(ranges, self._trained):
+                    effects += [Combine(tag, slot, ((0.5, SERVED), (0.5, offer.blob)), ranges=statistics)]
         refs = (SERVED, *TRIALS[: len(self._trial)])
-        return [*effects, Evaluate(self._tag("trial"), refs, examples_max=self._settings.examples)]
+        return [*effects, Evaluate(tag, refs, examples_max=self._config.examples)]
 
     def on_measured(self, ctx: Context, event: Evaluated) -> list[Effect]:
         """Apply the downloads that do no harm."""
@@ -274,18 +261,18 @@ class ShardServer:
             offer = incoming.request.offer
             if offer is not None and not incoming.newer:
                 effects.append(Drop(offer.blob))
-        return [*effects, *self._evaluate(), *self._proceed(ctx)]
+        return [*effects, *self._proceed(ctx)]
 
     def on_failed(self, ctx: Context, tag: str) -> list[Effect]:
         if tag != self._tag("trial") or not self._trial:
             return []
         trial, self._trial = self._trial, []
         effects = [effect for incoming in trial for effect in self._refuse(ctx, incoming)]
-        return [*effects, *self._evaluate(), *self._proceed(ctx)]
+        return [*effects, *self._proceed(ctx)]
 
     def _proceed(self, ctx: Context) -> list[Effect]:
-        """Close the versions that are due, and publish those that workers are waiting for."""
-        return [*self.close(ctx), *self._write()]
+        """Start the next trial, close the versions that are due, and publish those that workers await."""
+        return [*self._evaluate(), *self.close(ctx), *self._write()]
 
     def _judge(self, ctx: Context, incoming: ServerDownload, event: Evaluated, index: int) -> list[Effect]:
         sender = incoming.request.sender
@@ -309,7 +296,7 @@ class ShardServer:
             served.refused = request.base.blob if request.base else None
             return self._retry_early(ctx, incoming.shard, served)
         served.pending.pop(request.sender, None)
-        if not self._settings.sync:
+        if not self._config.is_sync:
             return self._reply(ctx, incoming.shard, served, request)
         if request.version == served.version:
             served.heard[request.sender] = None
@@ -321,14 +308,9 @@ class ShardServer:
         base = request.base
         if base is None or request.version <= served.version:
             return self._retry_early(ctx, incoming.shard, served)
-        served.version, served.piece = request.version, base
-        served.weight = 0.0
-        served.heard.clear()
-        note = Note("renewed", {"shard": incoming.shard, "version": served.version})
-        asking, served.asking = served.asking, {}
+        note = Note("renewed", {"shard": incoming.shard, "version": request.version})
         effects = [note, *self._reset_to(served.ranges, base.blob)]
-        for late in asking.values():
-            effects += self._reply(ctx, incoming.shard, served, late)
+        effects += self._begin_version(ctx, incoming.shard, request.version, base)
         return [*effects, *self._retry_early(ctx, incoming.shard, served)]
 
     def _retry_early(self, ctx: Context, shard: int, served: ServedShard) -> list[Effect]:
@@ -341,12 +323,10 @@ class ShardServer:
         served, request = self.shards[incoming.shard], incoming.request
         served.pending.pop(request.sender, None)
         offer, late = request.offer, served.version - request.version
-        if offer is None or late < 0 or (self._settings.sync and late):
+        if offer is None or late < 0 or (self._config.is_sync and late):
             return self._reply(ctx, incoming.shard, served, request)
-        delta, received = rebase_delta(
-            "serve", offer.blob, SERVED, untrained(served.ranges, self._settings.trained)
-        )
-        if self._settings.sync:
+        delta, received = rebase_delta("serve", offer.blob, SERVED, untrained(served.ranges, self._trained))
+        if self._config.is_sync:
             served.heard[request.sender] = None
             before = ((1.0, SUM),) if served.weight else ()
             served.weight += request.weight
@@ -362,19 +342,16 @@ class ShardServer:
         moved, ranges = ((1.0, SERVED), (rate, ref)), served.ranges
         if self._outer.is_plain:
             return [Combine("serve", SERVED, moved, ranges=ranges)]
-        step = [
-            Combine("serve", SUM, moved, ranges=ranges),
-            *self._outer.step("serve", SERVED, None, SUM, ranges),
-        ]
-        return [*step, copy_to("serve", SERVED, SUM, ranges)]
+        step = self._outer.step("serve", SERVED, None, SUM, ranges)
+        return [Combine("serve", SUM, moved, ranges=ranges), *step, copy_to("serve", SERVED, SUM, ranges)]
 
     def close(self, ctx: Context) -> list[Effect]:
         """In sync mode, close a version with all deltas, a quorum at the deadline, or any at twice that."""
-        if not self._settings.sync:
+        if not self._config.is_sync:
             return []
         effects: list[Effect] = []
         workers = self._workers(ctx)
-        enough = math.ceil(self._settings.quorum * workers)
+        enough = math.ceil(self._config.quorum * workers)
         deadline_s = self._deadline.deadline_s
         wait_s = math.inf
         for shard, served in self.shards.items():
@@ -393,15 +370,15 @@ class ShardServer:
     def _end_version(self, ctx: Context, shard: int, served: ServedShard) -> list[Effect]:
         effects = self._apply(served, 1 / served.weight, SUM) if served.weight else []
         note = Note("applied", {"shard": shard, "version": served.version + 1, "changes": len(served.heard)})
-        served.version += 1
-        served.piece, served.weight = None, 0.0
-        served.heard.clear()
         served.pending.clear()
+        return [note, *effects, *self._begin_version(ctx, shard, served.version + 1, None)]
+
+    def _begin_version(self, ctx: Context, shard: int, version: int, piece: Offer | None) -> list[Effect]:
+        """Start an empty sum of deltas, and reply to the workers that were waiting for this version."""
+        served = self.shards[shard]
+        served.version, served.piece, served.weight, served.heard = version, piece, 0.0, {}
         asking, served.asking = served.asking, {}
-        effects = [note, *effects]
-        for request in asking.values():
-            effects += self._reply(ctx, shard, served, request)
-        return effects
+        return [effect for request in asking.values() for effect in self._reply(ctx, shard, served, request)]
 
     # -- replies -----------------------------------------------------------------------------------
 
@@ -415,7 +392,7 @@ class ShardServer:
 
     def _write(self) -> list[Effect]:
         """Publish one awaited shard at a time, unless more deltas are about to be applied to it."""
-        busy = [incoming.shard for incoming in (*self._trial, *self._waiting) if not self._settings.sync]
+        busy = [incoming.shard for incoming in (*self._trial, *self._waiting) if not self._config.is_sync]
         for shard, served in self.shards.items():
             if self._writing is None and served.due and shard not in busy:
                 self._writes += 1

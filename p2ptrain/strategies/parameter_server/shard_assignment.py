@@ -22,14 +22,12 @@ class ShardAssignment:
 
     number: counts assignments. A higher (term, number) is newer.
     servers: the server of each shard; empty until known.
-    unfit: this node cannot serve.
     """
 
     def __init__(self, count: int) -> None:
         self.election = LeaderElection()
         self.number = 0
         self.servers: tuple[PeerId, ...] = ()
-        self.unfit = False
         self._count = count
         self._passed_over: dict[PeerId, Seconds] = {}
         self._complaints: dict[tuple[int, PeerId], Seconds] = {}
@@ -38,15 +36,18 @@ class ShardAssignment:
     def state(self) -> tuple[int, int]:
         return self.election.term, self.number
 
+    def message(self) -> Servers:
+        return Servers(
+            self.election.term, self.election.holder or PeerId(bytes(32)), self.number, self.servers
+        )
+
     def of(self, shard: int) -> PeerId | None:
         """Return a shard's server, if known."""
         return self.servers[shard] if shard < len(self.servers) else None
 
     def usable(self, ctx: Context, peer: PeerId) -> bool:
         """Return whether a peer can serve now."""
-        if peer == ctx.me:
-            return not self.unfit and not ctx.paused
-        return ctx.can_take_part(peer)
+        return self.election.is_eligible(ctx, peer) and not (peer == ctx.me and ctx.paused)
 
     def is_served(self, ctx: Context, shard: int) -> bool:
         server = self.of(shard)

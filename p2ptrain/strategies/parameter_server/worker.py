@@ -5,7 +5,7 @@ shard is evaluated alone. A harmful shard is skipped, and its server is accused 
 """
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from msgspec import Struct
@@ -14,6 +14,7 @@ from p2ptrain.protocol.effects import Adopt, Combine, Drop, Effect, Evaluate, No
 from p2ptrain.protocol.inputs import Evaluated, Published
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, PeerId, Ranges, Ref, Seconds, Slot
+from p2ptrain.strategies.parameter_server.protocol import Config
 from p2ptrain.strategies.parameter_server.server import LIE, LONGEST_S, SERVED, TRIALS, ShardRequest, is_worse
 from p2ptrain.strategy.bookkeeping import RequestTags, copy_to, even_ranges, offer_of
 from p2ptrain.strategy.contract import Context
@@ -28,7 +29,6 @@ PUSHED = Slot(Ref("pushed"))
 WHOLE = Slot(Ref("whole"))
 """Holds the local delta before a push and the new weights after it."""
 
-
 ASK_AGAIN_S = 2.0
 """An unanswered request is repeated after this time, or a quarter of the usual wait (guess)."""
 
@@ -38,7 +38,6 @@ timeout (guess)."""
 
 GIVE_UP = 5
 """After this many timeouts a worker continues with the shards that it has (guess)."""
-
 
 SUSPICION_DECAY = 0.5
 """Decay of the suspicion against a server, since small harms may be bad luck (guess)."""
@@ -99,7 +98,6 @@ class ShardWorker:
     """Pushes deltas and pulls new weights.
 
     Args:
-        waits: training stops until the replies are in.
         ranges: the values of each shard.
         trained: the number of parameters; the values after them are statistics.
         fetch_s: the download timeout of a shard.
@@ -113,10 +111,9 @@ class ShardWorker:
 
     def __init__(
         self,
-        waits: bool,
+        config: Config,
         ranges: tuple[Ranges, ...],
         trained: int,
-        examples: int,
         fetch_s: Seconds,
         downloads: DownloadQueue[Any],
         send_request: SendRequest,
@@ -125,9 +122,9 @@ class ShardWorker:
         self.versions = [0] * len(ranges)
         self.pieces: list[Offer | None] = [None] * len(ranges)
         self.pull: Pull | None = None
-        self._waits, self._ranges, self._examples = waits, ranges, examples
+        self._waits, self._ranges, self._examples = config.is_sync, ranges, config.examples
         self._statistics = tuple(one for shard in ranges for one in untrained(shard, trained))
-        self._mine = OWN if waits else PUSHED
+        self._mine = OWN if config.is_sync else PUSHED
         self._downloads, self._send_request, self._on_pulled = downloads, send_request, on_pulled
         self._tag, self._diverged = RequestTags(), 0
         self._suspicion: dict[PeerId, float] = {}
@@ -330,23 +327,20 @@ class ShardWorker:
         shards = [shard for shard in pull.downloaded if shard not in pull.bad]
         if not shards:
             return self._end(ctx, [])
-        ranges = tuple(one for shard in sorted(shards) for one in self._ranges[shard])
-        back: list[Effect] = []
-        if pull.bad:
-            unused = tuple(one for shard in sorted(pull.bad) for one in self._ranges[shard])
-            back = [copy_to("whole", WHOLE, self._mine, unused)]
+        back = [copy_to("whole", WHOLE, self._mine, self._ranges_of(pull.bad))] if pull.bad else []
         if self._waits:
             move: Effect = Adopt("whole", WHOLE, OptimizerState.KEEP)
         else:
             move = Combine("whole", OWN, ((1.0, OWN), (1.0, WHOLE), (-1.0, PUSHED)))
-        base = copy_to("base", BASE, WHOLE, ranges)
-        return [*back, move, base, *self._end(ctx, shards)]
+        return [*back, move, copy_to("base", BASE, WHOLE, self._ranges_of(shards)), *self._end(ctx, shards)]
+
+    def _ranges_of(self, shards: Iterable[int]) -> Ranges:
+        return tuple(one for shard in sorted(shards) for one in self._ranges[shard])
 
     def sync_server(self, served: list[int]) -> list[Effect]:
         """Update the local server's copy of the shards that other peers serve."""
         others = [shard for shard in range(len(self._ranges)) if shard not in served]
-        ranges = tuple(one for shard in others for one in self._ranges[shard])
-        return [copy_to("serve", SERVED, BASE, ranges)] if served and others else []
+        return [copy_to("serve", SERVED, BASE, self._ranges_of(others))] if served and others else []
 
     def _end(self, ctx: Context, taken: list[int]) -> list[Effect]:
         """End the pull and drop the blobs that are no longer needed."""

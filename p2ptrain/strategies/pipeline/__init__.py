@@ -31,20 +31,13 @@ from p2ptrain.protocol.effects import (
 )
 from p2ptrain.protocol.messages import Message, Offer
 from p2ptrain.protocol.types import OWN, BlobId, Seconds
-from p2ptrain.strategies.pipeline.coordinator import (
-    BAD,
-    DEADLINE_S,
-    NEW,
-    CoordinatorLink,
-    PipelineCoordinator,
-    is_within,
-)
+from p2ptrain.strategies.pipeline.coordinator import BAD, DEADLINE_S, NEW, CoordinatorLink, is_within
 from p2ptrain.strategies.pipeline.protocol import Config, Elsewhere, Ready, Round, StageJob
 from p2ptrain.strategies.pipeline.stage_assignment import pace_of
 from p2ptrain.strategy import progress
 from p2ptrain.strategy.bookkeeping import RequestTags, offer_of
 from p2ptrain.strategy.contract import Context, Event, Told, fetch_s
-from p2ptrain.strategy.finalisation import RESULT_CHOSEN, BaseStrategy
+from p2ptrain.strategy.finalisation import RESULT_CHOSEN, STEPS_DONE, BaseStrategy
 from p2ptrain.strategy.layer_blocks import Block, is_block, ranges_of
 
 POLL_FACTOR = 5
@@ -78,7 +71,7 @@ PHASES: dict[tuple[Phase, str], Phase] = {
     (Phase.ASK, "stage assigned"): Phase.FETCH,
     (Phase.ASK, "alone and unable to publish"): Phase.STAGE,
     (Phase.ASK, "repeated bad weights"): Phase.STAGE,
-    (Phase.ASK, "local steps done"): Phase.LAST,
+    (Phase.ASK, STEPS_DONE): Phase.LAST,
     (Phase.FETCH, "good weights"): Phase.STAGE,
     (Phase.FETCH, "no weights, or bad ones"): Phase.ASK,
     (Phase.FETCH, "another round"): Phase.ASK,
@@ -97,7 +90,7 @@ class Strategy(BaseStrategy[Phase]):
         super().__init__(PHASES, Phase.ASK, config.settle_s, config.tolerance)
         self._config = config
         self._layers: tuple[inputs.Layer, ...] = ()
-        self._link = CoordinatorLink(lambda now, term: PipelineCoordinator(config, self._layers, now, term))
+        self._link = CoordinatorLink(config, self._layers)
         self._plan: Round | None = None
         self._planned = self._idle_since = 0.0
         self._ready = Ready(0)
@@ -115,6 +108,7 @@ class Strategy(BaseStrategy[Phase]):
     def start(self, ctx: Context, ready: inputs.TrainerReady) -> list[Effect]:
         self._own.resume(ctx, ready)
         self._layers = ready.layers or (inputs.Layer((), 1.0),)
+        self._link = CoordinatorLink(self._config, self._layers)
         self._ready = Ready(0, step=self._own.step)
         return [*self._become_idle(ctx), *self._follow_plans(ctx)]
 
@@ -169,7 +163,7 @@ class Strategy(BaseStrategy[Phase]):
         """Run the election, and keep reporting as idle until there is work."""
         wait_s, link = self._config.ask_again_s, self._link
         if ctx.paused:  # a paused node receives nothing, so the coordinator would seem silent
-            link.resign()
+            link.coordinator = None
             return [SetTimer("ask", wait_s)]
         effects = link.go_on(ctx)
         if self._failures:
@@ -187,7 +181,7 @@ class Strategy(BaseStrategy[Phase]):
         """Follow the newest plan."""
         if self._phase is Phase.ASK and self._refused >= REFUSALS_MAX:
             return self._train_alone(ctx, "repeated bad weights")
-        if self._phase is Phase.ASK and not self._link.can_write and ctx.is_alone():
+        if self._phase is Phase.ASK and not self._link.election.is_fit and ctx.is_alone():
             return self._train_alone(ctx, "alone and unable to publish")
         effects: list[Effect] = []
         while self._link.plan is not None and self._link.plan is not self._plan:
@@ -201,7 +195,7 @@ class Strategy(BaseStrategy[Phase]):
         if cause:
             self._advance(cause)
         if self._own.is_done(ctx):
-            self._advance("local steps done")
+            self._advance(STEPS_DONE)
         self._idle_since = ctx.now
         self._link.reset_timeout(ctx.now)
         plan = self._plan
@@ -237,43 +231,39 @@ class Strategy(BaseStrategy[Phase]):
         return not 0 < ctx.manifest.steps < self._own.step + part.steps
 
     def _take_part(self, ctx: Context, event: Event) -> list[Effect]:
-        incoming = self._incoming
-        match event:
-            case inputs.Fetched(blob=blob) if incoming is not None and incoming.blob == blob:
+        incoming, tag = self._incoming, self._tag
+        match event, self._phase:
+            case inputs.Fetched(blob=blob), _ if incoming is not None and incoming.blob == blob:
                 self._failures = 0
                 return self._compare(ctx, blob)
-            case inputs.FetchFailed(blob=blob) if incoming is not None and incoming.blob == blob:
+            case inputs.FetchFailed(blob=blob), _ if incoming is not None and incoming.blob == blob:
                 self._failures += 1
                 return [] if self._failures < FETCH_TRIES else self._skip_weights(ctx)
-            case inputs.Evaluated() if event.tag == self._tag("base") and incoming is not None:
+            case inputs.Evaluated(), _ if event.tag == tag("base") and incoming is not None:
                 return self._on_compared(ctx, incoming, event)
-            case inputs.LearnFailed() if event.tag == self._tag("base") and incoming is not None:
+            case inputs.LearnFailed(), _ if event.tag == tag("base") and incoming is not None:
                 return self._skip_weights(ctx)
-            case inputs.Staged() if event.tag == self._tag("stage") and self._phase is Phase.STAGE:
+            case inputs.Staged(), Phase.STAGE if event.tag == tag("stage"):
                 return self._on_staged(ctx, event)
-            case inputs.Trained() if self._phase is Phase.STAGE:
-                taken = event.step - self._own.step
-                tag, seconds = self._tag("stage"), event.seconds
-                staged = inputs.Staged(tag, event.step, event.samples, taken, event.loss, seconds)
-                return self._on_staged(ctx, staged)
-            case inputs.LearnFailed() if (
-                event.tag in (self._tag("stage"), "train") and self._phase is Phase.STAGE
-            ):
+            case inputs.Trained(step=step, samples=samples, loss=loss, seconds=seconds), Phase.STAGE:
+                taken = step - self._own.step
+                return self._on_staged(ctx, inputs.Staged(tag("stage"), step, samples, taken, loss, seconds))
+            case inputs.LearnFailed(), Phase.STAGE if event.tag in (tag("stage"), "train"):
                 return self._become_idle(ctx, "no steps taken")
-            case inputs.Evaluated() if event.tag == self._tag("piece") and self._phase is Phase.WRITE:
+            case inputs.Evaluated(), Phase.WRITE if event.tag == tag("piece"):
                 self._piece_loss = event.losses[0]
                 return self._submit(ctx)
-            case inputs.Published() if event.tag == self._tag("piece") and self._phase is Phase.WRITE:
+            case inputs.Published(), Phase.WRITE if event.tag == tag("piece"):
                 self._piece = offer_of(event)
                 return self._submit(ctx)
-            case inputs.LearnFailed() if event.tag == self._tag("piece") and self._phase is Phase.WRITE:
+            case inputs.LearnFailed(), Phase.WRITE if event.tag == tag("piece"):
                 return self._become_idle(ctx, "submitted")
         return []
 
     # -- the round's starting weights --------------------------------------------------------------
 
     def _fetch(self, ctx: Context) -> list[Effect]:
-        author = self._link.holder
+        author = self._link.election.holder
         if self._incoming is None:
             return []
         if author is None or not (author == ctx.me or ctx.trusts(author)):
@@ -345,8 +335,7 @@ class Strategy(BaseStrategy[Phase]):
         self._advance(cause)
         self._refused = 0
         self._tag.advance()
-        left = self._own.steps_left(ctx, self._config.round_steps)
-        name, steps = f"{ctx.rng.getrandbits(128):032x}", min(left, self._config.round_steps)
+        name, steps = f"{ctx.rng.getrandbits(128):032x}", self._own.train(ctx, self._config.round_steps).steps
         self._part = StageJob(name, steps, (0, len(self._layers)), None, None)
         return [self._stage(0.0)]
 

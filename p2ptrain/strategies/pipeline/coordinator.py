@@ -5,7 +5,6 @@ published as the start of the next round. One message describes a whole round, s
 """
 
 import math
-from collections.abc import Callable
 
 from msgspec.structs import replace
 
@@ -42,7 +41,6 @@ WAITS_MAX = 3
 """Retry intervals for which a new coordinator waits for unheard members (guess)."""
 
 BASE, FOUND, JOINED = "lead:base", "lead:found", "lead:joint"
-
 
 TIMEOUT_S = 15.0
 """The coordinator's timeout. It covers 15 requests, of which half may be lost (guess)."""
@@ -143,10 +141,7 @@ class PipelineCoordinator:
         """Return the compute time of the slowest pipeline if its stages do not overlap."""
         lines = self.plan.lines if self.plan else ()
         paces = {peer: ready.pace for peer, ready in self._ready.items()}
-        times = (
-            pipeline.steps * max(paces.get(place.peer, 0.0) for place in pipeline.places)
-            for pipeline in lines
-        )
+        times = (line.steps * max(paces.get(place.peer, 0.0) for place in line.places) for line in lines)
         return min(max(times, default=0.0), DEADLINE_S[1])
 
     def _delay(self, ctx: Context) -> None:
@@ -154,7 +149,7 @@ class PipelineCoordinator:
 
     def _prepare(self, ctx: Context) -> list[Effect]:
         """Start a round. Before the first, wait briefly for all members to report."""
-        unheard = any(peer not in self._ready and ctx.can_take_part(peer) for peer in ctx.partners())
+        unheard = any(peer not in self._ready for peer in ctx.active_partners())
         waits = WAITS_MAX if unheard else ctx.expects_others()
         if self.plan is None and ctx.now < self._since + waits * self._config.ask_again_s:
             return []
@@ -275,27 +270,16 @@ class PipelineCoordinator:
 class CoordinatorLink:
     """Connects a member to the coordinator, whether that is a peer or this node.
 
-    Args:
-        make: creates a coordinator from the time and the term.
-
-    Attributes:
-        plan: the newest known round.
-        coordinator: set while this node coordinates.
-        can_write: whether this node can publish weights, which coordinating requires.
-        answered: whether the coordinator has been heard since this member became idle.
+    plan: the newest known round.
+    coordinator: set while this node coordinates.
     """
 
-    def __init__(self, make: Callable[[Seconds, int], PipelineCoordinator]) -> None:
+    def __init__(self, config: Config, layers: tuple[Layer, ...]) -> None:
         self.plan: Round | None = None
         self.coordinator: PipelineCoordinator | None = None
-        self.can_write = True
-        self.answered = False
-        self._make = make
-        self._election = LeaderElection()
-
-    @property
-    def holder(self) -> PeerId | None:
-        return self._election.holder
+        self.election = LeaderElection()
+        self._config, self._layers = config, layers
+        self._answered = False  # since this member became idle
 
     @property
     def _round(self) -> int:
@@ -303,47 +287,41 @@ class CoordinatorLink:
 
     def is_responsive(self, now: Seconds, for_s: Seconds) -> bool:
         """Return whether the coordinator has replied within the last `for_s`."""
-        return self.answered and now - self._election.heard < for_s
+        return self._answered and now - self.election.heard < for_s
 
     def reset_timeout(self, now: Seconds) -> None:
-        self._election.reset_timeout(now)
-        self.answered = False
-
-    def resign(self) -> None:
-        """Stop coordinating while the node is paused."""
-        self.coordinator = None
+        self.election.reset_timeout(now)
+        self._answered = False
 
     # -- outgoing ----------------------------------------------------------------------------------
 
     def watch(self, ctx: Context, ready: Ready) -> list[Effect]:
         """Run the election, and start or stop coordinating."""
-        if not self._election.watch(ctx, TIMEOUT_S, lambda peer: peer != ctx.me or self.can_write):
+        election = self.election
+        if not election.watch(ctx, TIMEOUT_S, lambda peer: peer != ctx.me or election.is_fit):
             self.coordinator = None
         elif self.coordinator is None:
-            self.coordinator = self._make(ctx.now, self._election.term)
-            is_good = self.plan is not None and self.plan.base == ready.base  # already checked and adopted
-            plan = self.plan if is_good else None
-            effects = self.coordinator.resume(ctx, plan) if plan is not None else self._ask(ctx, ready)
-            return [*effects, *self._sync(self.coordinator.hear(ctx, ctx.me, ready))]
+            self.coordinator = PipelineCoordinator(self._config, self._layers, ctx.now, election.term)
+            if self.plan is not None and self.plan.base == ready.base:  # already checked and adopted
+                effects = self.coordinator.resume(ctx, self.plan)
+            else:  # any partner that knows a later term redirects this node
+                effects = [Send(peer, replace(ready, term=election.term)) for peer in ctx.trusted_partners()]
+            return [*effects, *self.report(ctx, ready)]
         return []
-
-    def _ask(self, ctx: Context, ready: Ready) -> list[Effect]:
-        """Report to all partners, so that any that know a later term redirect this node."""
-        return [Send(peer, replace(ready, term=self._election.term)) for peer in ctx.trusted_partners()]
 
     def report(self, ctx: Context, ready: Ready) -> list[Effect]:
         """Report to the coordinator as idle."""
         if self.coordinator is not None:
             return self._sync(self.coordinator.hear(ctx, ctx.me, ready))
-        return self._election.send(ctx, replace(ready, term=self._election.term))
+        return self.election.send(ctx, replace(ready, term=self.election.term))
 
     def refuse(self, ctx: Context, now: float, best: float, kept: Offer | None) -> list[Effect]:
         """Abandon a coordinator that sent bad weights. If it is this node, roll back to `kept`."""
         if self.coordinator is not None:
             self.coordinator.roll_back(ctx, kept)
             return []
-        self._election.heard = -math.inf
-        holder = self._election.holder
+        self.election.heard = -math.inf
+        holder = self.election.holder
         if holder is None or is_within(now, best, BROKEN):
             return []
         detail = f"announced weights with loss {now:.4g}; the best local loss is {best:.4g}"
@@ -358,32 +336,32 @@ class CoordinatorLink:
         return [] if self.coordinator is None else self._sync(self.coordinator.go_on(ctx))
 
     def on_round(self, ctx: Context, sender: PeerId, plan: Round) -> None:
-        if not self._election.accept(ctx, sender, plan.term):
+        if not self.election.accept(ctx, sender, plan.term):
             return
         plan = replace(plan, round=within_reach(plan.round, self._round))
-        self.coordinator, self.answered = None, True
+        self.coordinator, self._answered = None, True
         if self.plan is None or (plan.term, plan.round) > (self.plan.term, self.plan.round):
             self.plan = plan
 
     def on_ready(self, ctx: Context, sender: PeerId, ready: Ready, own: Ready) -> list[Effect]:
         """Handle a member that addresses this node as the coordinator."""
-        if not ctx.trusts(sender) or self._election.holder is None:
+        if not ctx.trusts(sender) or self.election.holder is None:
             return []
         ready = replace(ready, round=within_reach(ready.round, self._round))
-        if self._election.nominate_self(ctx, ready.term):
+        if self.election.nominate_self(ctx, ready.term):
             self.coordinator = None
         effects = self.watch(ctx, own)
         if self.coordinator is not None:
             return [*effects, *self._sync(self.coordinator.hear(ctx, sender, ready))]
-        holder = self._election.holder
-        if holder == sender or ready.term >= self._election.term:
+        holder = self.election.holder
+        if holder == sender or ready.term >= self.election.term:
             return effects
-        return [*effects, Send(sender, Elsewhere(self._election.term, holder))]
+        return [*effects, Send(sender, Elsewhere(self.election.term, holder))]
 
     def on_elsewhere(self, ctx: Context, sender: PeerId, elsewhere: Elsewhere) -> bool:
         """Follow a redirect, and return whether the coordinator changed."""
-        is_news = ctx.trusts(sender) and elsewhere.term > self._election.term
-        if not (is_news and self._election.redirect(ctx, elsewhere.holder, elsewhere.term)):
+        is_news = ctx.trusts(sender) and elsewhere.term > self.election.term
+        if not (is_news and self.election.redirect(ctx, elsewhere.holder, elsewhere.term)):
             return False
         self.coordinator = None
         return True
@@ -393,5 +371,5 @@ class CoordinatorLink:
         if self.coordinator is not None:
             self.plan = self.coordinator.plan or self.plan
             if self.coordinator.cannot_write:
-                self.coordinator, self.can_write = None, False
+                self.coordinator, self.election.is_fit = None, False
         return effects

@@ -133,7 +133,9 @@ class VerticalStrategy:
             case inputs.Fetched(blob=blob):
                 return [*self._on_fetched(blob), *self._downloads.go_on(ctx)]
             case inputs.FetchFailed(blob=blob):
-                return self._on_lost(ctx, blob)
+                lost = self._downloads.fail(ctx, blob)
+                if lost is not None and isinstance(lost.what, IdDownload) and not lost.what.is_ours:
+                    self._parties[lost.what.peer].asked = None  # so that they are requested again
             case inputs.PeerUp(peer=peer) if ctx.is_partner(peer):
                 return self._send_state(ctx, peer)
             case inputs.TimerFired(key="look"):
@@ -153,18 +155,13 @@ class VerticalStrategy:
                 return self._end(ctx, event)
             case inputs.Trained() if self._phase is Phase.TRAIN:
                 return self._on_trained(ctx, event)
-            case inputs.LearnFailed(tag="train" | "own" | "given") if self._phase in (
-                Phase.TRAIN,
-                Phase.PUBLISH,
-            ):
-                return self._wait(ctx)
+            case inputs.LearnFailed(tag="train" | "own" | "given"):
+                return self._wait(ctx) if self._phase in (Phase.TRAIN, Phase.PUBLISH) else []
             case inputs.LearnFailed(tag="last") if self._phase is Phase.LAST:
                 return self._end(ctx, None)
             case inputs.LearnFailed(tag=tag) if tag.startswith(BLIND_TAG):
                 self._rows.on_not_blinded(ctx, self._parties[peer_from_text(tag.removeprefix(BLIND_TAG))])
-                return []
-            case _:
-                return []
+        return []
 
     # -- messages ----------------------------------------------------------------------------------
 
@@ -221,21 +218,13 @@ class VerticalStrategy:
 
     def _on_fetched(self, blob: BlobId) -> list[Effect]:
         download = self._downloads.take(blob)
-        if download is None:
-            return []
-        match download.what:
+        match download.what if download else None:
             case IdDownload() as names:
                 return self._rows.on_fetched(names, self._parties[names.peer], blob)
             case TableId() as given if self._phase is not Phase.DONE:
                 return self._tables.on_fetched(given, blob)
             case _:
                 return []
-
-    def _on_lost(self, ctx: Context, blob: BlobId) -> list[Effect]:
-        download = self._downloads.fail(ctx, blob)
-        if download is not None and isinstance(download.what, IdDownload):
-            self._rows.on_lost(download.what, self._parties[download.what.peer])
-        return []
 
     def _on_published(self, ctx: Context, event: inputs.Published) -> list[Effect]:
         offer = offer_of(event)
@@ -256,10 +245,9 @@ class VerticalStrategy:
 
     def _on_table_evaluated(self, ctx: Context, event: inputs.Evaluated | inputs.LearnFailed) -> list[Effect]:
         given, effects = self._tables.on_measured(event if isinstance(event, inputs.Evaluated) else None)
-        if given is not None:
-            party = self._parties[given.peer]
-            party.taken, party.is_fresh, party.is_late = max(party.taken, given.round), True, False
-            self._labels.has_targets |= given.part == LABEL_PART and isinstance(event, inputs.Evaluated)
+        party = self._parties[given.peer]
+        party.taken, party.is_fresh, party.is_late = max(party.taken, given.round), True, False
+        self._labels.has_targets |= given.part == LABEL_PART and isinstance(event, inputs.Evaluated)
         return effects if self._phase is not Phase.DONE else []
 
     # -- local training ----------------------------------------------------------------------------
@@ -315,7 +303,5 @@ class VerticalStrategy:
             self._labels.measure(ctx, self._own, event)
         self._phase = Phase.DONE
         count = sum(party.taken > 0 for party in self._parties.values())
-        return [
-            *self._own.tell(),
-            Finish(f"all steps done; the result uses the columns of {count} other peers"),
-        ]
+        finish = Finish(f"all steps done; the result uses the columns of {count} other peers")
+        return [*self._own.tell(), finish]

@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from p2ptrain.protocol.effects import Drop, Effect, Evaluate, Note
 from p2ptrain.protocol.inputs import Evaluated
-from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ranges, Seconds, peer_text, short
 from p2ptrain.strategies.federated.vertical.row_matching import Party, RowMatcher
 from p2ptrain.strategy.bookkeeping import RequestTags, copy_to, offered
@@ -111,12 +110,11 @@ class TableValidator:
         state = party.state
         if state is None or state.round <= party.taken or not 0 <= state.part < len(self.ranges):
             return []
-        given = offered(state.given, state.given_bytes)
-        return [] if given is None else self._download(ctx, TableId(peer, state.part, state.round), given)
-
-    def _download(self, ctx: Context, given: TableId, offer: Offer) -> list[Effect]:
+        offer = offered(state.given, state.given_bytes)
         known = [blob for _, blob in (*self._waiting, *([self._current] if self._current else []))]
-        return [] if offer.blob in known else self._downloads.add(ctx, given.peer, offer, given)
+        if offer is None or offer.blob in known:
+            return []
+        return self._downloads.add(ctx, peer, offer, TableId(peer, state.part, state.round))
 
     def on_fetched(self, given: TableId, blob: BlobId) -> list[Effect]:
         self._waiting.append((given, blob))
@@ -134,10 +132,9 @@ class TableValidator:
     def awaits(self, tag: str) -> bool:
         return self._current is not None and tag == self._tag("trial")
 
-    def on_measured(self, event: Evaluated | None) -> tuple[TableId | None, list[Effect]]:
+    def on_measured(self, event: Evaluated | None) -> tuple[TableId, list[Effect]]:
         """Accept the table if it is harmless, and return its id. `event` is None if evaluation failed."""
-        if self._current is None:
-            return None, []
+        assert self._current is not None
         (given, blob), self._current = self._current, None
         effects: list[Effect] = []
         if event is not None:

@@ -123,11 +123,6 @@ class RowMatcher:
         party.ours = blob
         return self._match(download.peer, party)
 
-    def on_lost(self, download: IdDownload, party: Party) -> None:
-        """Let a failed download be requested again."""
-        if not download.is_ours:
-            party.asked = None
-
     def on_blinded(self, now: Seconds, both: Offer, peer: PeerId, party: Party) -> list[Effect]:
         """Continue now that a party's ids are blinded by both sides."""
         self.moved, party.both = now, both
