@@ -1,6 +1,6 @@
 """Tools for observing strategies from outside: through their messages, events and weights."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from random import Random
 from typing import Any, NamedTuple
 
@@ -8,8 +8,9 @@ from p2ptrain.protocol.effects import Send
 from p2ptrain.protocol.inputs import Evaluated
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds
-from p2ptrain.sim.conformance import SimSwarm
+from p2ptrain.sim.conformance import SimSwarm, ended
 from p2ptrain.sim.host import Host
+from p2ptrain.sim.scenario import Scenario
 from p2ptrain.strategy.contract import Context
 from p2ptrain.swarm.blob_index import BlobIndex
 from p2ptrain.swarm.membership import Members, Membership
@@ -65,6 +66,17 @@ class Observed(SimSwarm):
 
     def sent(self, *kinds: type) -> list[Sent]:
         return [one for one in self._sent if isinstance(one.message, kinds)]
+
+
+def deaths(described: Scenario, numbers: Iterable[int], every: int, late_s: Seconds) -> Iterator[SimSwarm]:
+    """Kill each of these peers after every n-th message. Yield the swarms, which must finish in time."""
+    usual = ended(SimSwarm(described))
+    for number in numbers:
+        for messages in range(1 + number, usual.hosts[number].messages_sent, every):
+            swarm, what = SimSwarm(described), f"peer {number} died after {messages} messages"
+            swarm.die(swarm.hosts[number], messages)
+            assert ended(swarm, what).world.now < usual.world.now + late_s, what
+            yield swarm
 
 
 def measured(tag: str, *losses: float) -> Evaluated:

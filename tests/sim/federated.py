@@ -1,10 +1,19 @@
 """Helpers for simulated `federated` swarms."""
 
 from collections.abc import Iterator
+from statistics import fmean
 from typing import Any
 
 from p2ptrain.protocol.effects import Combine, Send, Train
-from p2ptrain.sim.conformance import SimSwarm, StrategyVariant, scenario
+from p2ptrain.sim.conformance import (
+    ALL,
+    FAULT_PROFILES,
+    SimSwarm,
+    StrategyVariant,
+    ended,
+    scenario,
+    solo_loss,
+)
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.toy import Vector
@@ -23,6 +32,15 @@ def swarm(
         variant, peers=peers, steps=steps, seed=seed, faults=faults, step_s=STEP_S, introduce=introduce
     )
     return Observed(described)
+
+
+def survives_all_faults(variant: StrategyVariant) -> None:
+    """Like the conformance requirements with all faults at once, but on two seeds."""
+    seeds, faults = (0, 1), FAULT_PROFILES[ALL]
+    swarms = [ended(SimSwarm(scenario(variant, seed=seed, faults=faults))) for seed in seeds]
+    losses = [loss for them in swarms for loss in them.losses()]
+    assert fmean(losses) < fmean(solo_loss(variant, seed) for seed in seeds)
+    assert [max(host.learner.step for host in them.honest) for them in swarms] == [STEPS] * len(seeds)
 
 
 class Heard:

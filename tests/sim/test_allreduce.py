@@ -1,6 +1,7 @@
 """Ring all-reduce gives identical means, survives deaths and finds liars."""
 
 from collections import Counter
+from functools import cache
 from statistics import fmean
 
 import pytest
@@ -45,8 +46,10 @@ class Watched:
         return sum(host.note_counts.get(event, 0) for host in self.swarm.honest)
 
 
-def described(peers: int = 4, faults: Faults | None = None, seed: int = 1, **settings: object) -> Scenario:
-    manifest = Manifest(name="t", task="toy", strategy="allreduce", steps=STEPS, strategy_config=settings)
+def described(
+    peers: int = 4, faults: Faults | None = None, seed: int = 1, steps: int = STEPS, **settings: object
+) -> Scenario:
+    manifest = Manifest(name="t", task="toy", strategy="allreduce", steps=steps, strategy_config=settings)
     return Scenario(
         manifest=manifest, peers=peers, faults=faults or Faults(), seed=seed, for_s=0, alone=False
     )
@@ -145,10 +148,12 @@ def test_only_the_dead_members_contribution_is_lost() -> None:
 
 @pytest.mark.parametrize("of_coordinator", [True, False])
 def test_a_death_costs_at_most_two_rounds(of_coordinator: bool) -> None:
-    usual = SimSwarm(described(4))
+    rounds = 12
+    short_run = described(4, steps=rounds * USUAL_STEPS)
+    usual = SimSwarm(short_run)
     assert usual.finish()
     for messages in range(1, 40, 3):
-        watched = Watched(described(4))
+        watched = Watched(short_run)
         swarm = watched.swarm
         swarm.world.run(5.0)
         coordinator = swarm.sent(Ring)[-1].host.peer
@@ -157,7 +162,8 @@ def test_a_death_costs_at_most_two_rounds(of_coordinator: bool) -> None:
         what = f"{short(victim.peer)} after {messages} more messages"
         assert swarm.finish(), what
         assert swarm.world.now < usual.world.now + 60.0, what
-        assert min(len(watched.means[host.number]) for host in swarm.honest) >= ROUNDS - 2, what
+        assert min(len(watched.means[host.number]) for host in swarm.honest) >= rounds - 2, what
+        assert not victim.alive, what
 
 
 def test_a_silent_coordinator_is_replaced() -> None:
@@ -180,6 +186,7 @@ def test_a_silent_coordinator_is_replaced() -> None:
 # -- liars -----------------------------------------------------------------------------------------
 
 
+@cache
 def poisoned(attack: str, seed: int) -> Watched:
     watched = Watched(described(8, Faults(liars=0.25, attack=attack), seed))
     assert watched.swarm.finish()

@@ -162,8 +162,9 @@ class Watched:
         assert node.view(self.chaos.now).state == node.state
 
 
-@pytest.mark.parametrize("seed", first_of(SEEDS, 2))
+@pytest.mark.parametrize("seed", first_of(SEEDS, 1))
 @pytest.mark.parametrize("strategy", names())
 def test_no_input_breaks_a_node(strategy: str, seed: int) -> None:
-    Watched(strategy, seed, wild=False).run(INPUTS // 2)
-    Watched(strategy, seed, wild=True).run(INPUTS // 2)
+    own_seed = 100 * seed + names().index(strategy)  # so that the node's own code sees other inputs each time
+    Watched(strategy, own_seed, wild=False).run(INPUTS // 2)
+    Watched(strategy, own_seed, wild=True).run(INPUTS // 2)

@@ -6,7 +6,18 @@ from statistics import fmean
 import pytest
 
 from p2ptrain.protocol.types import Seconds, short
-from p2ptrain.sim.conformance import LATE_MAX_S, SimSwarm, StrategyVariant, gains, limits_messages, scenario
+from p2ptrain.sim.conformance import (
+    DEATH_STEPS,
+    GAIN,
+    LATE_MAX_S,
+    MESSAGES_PER_S_MAX,
+    SEEDS,
+    SimSwarm,
+    StrategyVariant,
+    ended,
+    scenario,
+    solo_loss,
+)
 from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.toy import Vector
@@ -15,7 +26,7 @@ from p2ptrain.strategies.parameter_server.protocol import Grad
 from p2ptrain.strategies.parameter_server.server import staleness_rate
 from p2ptrain.strategy.robust_mixing import RobustMixing
 from tests.helpers import first_of
-from tests.strategy_helpers import Observed, activity, event_count, events, vector
+from tests.strategy_helpers import Observed, activity, deaths, event_count, events, vector
 
 ASYNC = StrategyVariant("parameter_server", {"mode": "async"})
 SYNC = StrategyVariant("parameter_server", {"quorum": 1.0})
@@ -83,8 +94,10 @@ def test_a_lone_worker_keeps_its_weights() -> None:
     assert event_count(swarm, "applied") == 4 * 300 / 50
 
 
-def test_async_beats_training_alone() -> None:
-    gains(ASYNC)
+def test_async_beats_training_alone_and_accuses_nobody() -> None:
+    swarms = [ended(SimSwarm(scenario(ASYNC, seed=seed))) for seed in SEEDS]
+    assert fmean(swarm.loss() for swarm in swarms) < GAIN * fmean(solo_loss(ASYNC, seed) for seed in SEEDS)
+    assert not any(event_count(swarm, "peer_charged") for swarm in swarms)
 
 
 @pytest.mark.parametrize("workers", [1, 4, 16])
@@ -95,11 +108,12 @@ def test_deltas_pushed_in_turn_count_as_in_a_mean(workers: int) -> None:
     assert max(rates) <= 1
 
 
-def test_sixteen_async_workers_do_not_overshoot() -> None:
+def test_sixteen_async_workers_neither_overshoot_nor_exceed_the_message_budget() -> None:
     """With the bare (1 + staleness)^-0.5 the loss is 0.43 instead of 0.29 (simulated)."""
     swarm = SimSwarm(scenario(ASYNC, peers=16))
     assert swarm.finish()
     assert swarm.loss() < 0.33
+    assert max(host.messages_sent for host in swarm.hosts) <= MESSAGES_PER_S_MAX * swarm.world.now
 
 
 def test_momentum_speeds_up_early_progress() -> None:
@@ -138,30 +152,19 @@ def test_async_workers_never_wait() -> None:
     assert waited == []
 
 
-def test_async_stays_within_the_message_budget() -> None:
-    limits_messages(ASYNC)
-
-
 # -- deaths ----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("number", first_of(range(4), 2))
 def test_async_survives_any_death(number: int) -> None:
     """Conformance tries every message in `sync` mode; this tries every sixth."""
-    described = scenario(ASYNC, peers=4)
-    usual = SimSwarm(described)
-    assert usual.finish()
-    for messages in range(1 + number, usual.hosts[number].messages_sent, 6):
-        swarm = SimSwarm(described)
-        swarm.die(swarm.hosts[number], messages)
-        assert swarm.finish(), f"not all ended: peer {number} was gone after {messages} messages"
-        assert swarm.world.now < usual.world.now + LATE_MAX_S, f"peer {number} after {messages} messages"
+    assert list(deaths(scenario(ASYNC, peers=4, steps=DEATH_STEPS), [number], every=6, late_s=LATE_MAX_S))
 
 
 @MODES
 def test_applied_versions_survive_a_servers_death(mode: str) -> None:
     described = scenario(StrategyVariant("parameter_server", {"mode": mode}), peers=5)
-    deaths = 0
+    died = 0
     for messages in range(12, 60, 6):
         swarm = Observed(described)
         dying = swarm.hosts[1]
@@ -171,9 +174,9 @@ def test_applied_versions_survive_a_servers_death(mode: str) -> None:
         for at, host, _, grad in swarm.sent(Grad):
             assert grad.version >= newest.get((host, grad.shard), 0), f"peer {host.number} went back at {at}"
             newest[host, grad.shard] = grad.version
-        deaths += not dying.alive
+        died += not dying.alive
         assert dying.alive or dying.peer not in servers_of(swarm)
-    assert deaths >= 4
+    assert died >= 4
 
 
 def test_a_swarm_survives_losing_all_its_first_servers() -> None:
@@ -218,31 +221,25 @@ def test_a_server_that_is_a_little_wrong_is_not_followed(mode: str) -> None:
     assert swarm.loss() < 0.36
 
 
+@pytest.fixture(scope="module")
+def calm_loss() -> float:
+    return ended(SimSwarm(scenario("parameter_server"))).loss()
+
+
 @pytest.mark.byzantine
 @pytest.mark.parametrize("poison", [Poison.NAN, Poison.SCALE])
-def test_harmful_deltas_are_rejected(poison: Poison) -> None:
+def test_harmful_deltas_are_rejected(poison: Poison, calm_loss: float) -> None:
     """Flipped deltas do too little harm to be told from honest ones (simulated)."""
-    swarm, calm = SimSwarm(scenario("parameter_server")), SimSwarm(scenario("parameter_server"))
+    swarm = SimSwarm(scenario("parameter_server"))
     swarm.world.run(5.0)
     served = servers_of(swarm)
     liars = [host for host in swarm.hosts if host.peer not in served][:2]
     for host in liars:
         host.lies, host.learner.poison = True, poison
     assert swarm.finish()
-    assert calm.finish()
     assert event_count(swarm, "peer_charged") > 0
     honest = fmean(host.learner.score()[0] for host in swarm.honest)
-    assert honest < 1.1 * calm.loss()
-
-
-def test_an_honest_swarm_has_no_accusations() -> None:
-    for mode in ("sync", "async"):
-        for seed in range(3):
-            swarm = SimSwarm(
-                scenario(StrategyVariant("parameter_server", {"mode": mode}), peers=6, seed=seed)
-            )
-            assert swarm.finish()
-            assert event_count(swarm, "peer_charged") == 0, f"{mode}, seed {seed}"
+    assert honest < 1.1 * calm_loss
 
 
 # -- the end ---------------------------------------------------------------------------------------

@@ -19,7 +19,7 @@ from p2ptrain.sim.torch_learner import TorchLearner
 from p2ptrain.sim.toy import toy_loss
 from p2ptrain.strategies.pipeline.protocol import Round
 from p2ptrain.strategy.layer_blocks import ranges_of
-from tests.helpers import only, peer
+from tests.helpers import first_of, only, peer
 from tests.strategy_helpers import activity, vector
 
 STEPS = 100
@@ -80,7 +80,7 @@ def joined(pipeline: list[tuple[TorchLearner, Stage]]) -> torch.Tensor:
     return joint
 
 
-@pytest.mark.parametrize("cuts", [[0, 4], [0, 2, 4], [0, 1, 2, 4], [0, 1, 2, 3, 4]])
+@pytest.mark.parametrize("cuts", first_of([[0, 4], [0, 1, 2, 4], [0, 2, 4], [0, 1, 2, 3, 4]], 2))
 def test_a_pipeline_matches_single_peer_training(cuts: list[int]) -> None:
     plain, pipeline = learner(0), pipeline_of(cuts, "f32")
     plain.perform(Train(5))
@@ -90,15 +90,20 @@ def test_a_pipeline_matches_single_peer_training(cuts: list[int]) -> None:
     assert torch.allclose(joined(pipeline), weights(plain), rtol=0, atol=1e-5)
 
 
+@cache
+def after_five_steps(codec: str) -> tuple[torch.Tensor, int]:
+    """Return the weights of a pipeline, and the bytes of its last step."""
+    pipeline = pipeline_of([0, 2, 4], codec)
+    for _ in range(5):
+        pipeline[0][0].step_pipeline(pipeline)
+    return joined(pipeline), pipeline[0][0].pipeline_bytes
+
+
 @pytest.mark.parametrize(("codec", "most", "share"), [("bf16", 0.01, 0.6), ("int8", 0.02, 0.35)])
 def test_compressed_activations_change_little(codec: str, most: float, share: float) -> None:
-    exact, pipeline = pipeline_of([0, 2, 4], "f32"), pipeline_of([0, 2, 4], codec)
-    for _ in range(5):
-        exact[0][0].step_pipeline(exact)
-        pipeline[0][0].step_pipeline(pipeline)
-    away = (joined(pipeline) - joined(exact)).norm() / joined(exact).norm()
-    assert 0 < away < most
-    assert pipeline[0][0].pipeline_bytes < share * exact[0][0].pipeline_bytes
+    (exact, exact_bytes), (found, found_bytes) = after_five_steps("f32"), after_five_steps(codec)
+    assert 0 < (found - exact).norm() / exact.norm() < most
+    assert found_bytes < share * exact_bytes
 
 
 def test_a_stage_changes_only_its_layers() -> None:

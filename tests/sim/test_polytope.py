@@ -3,6 +3,8 @@
 import math
 from collections import Counter
 from collections.abc import Callable
+from statistics import fmean
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -10,13 +12,15 @@ from msgspec.structs import replace
 from p2ptrain.protocol.effects import Effect, Evaluate, Send
 from p2ptrain.protocol.inputs import Evaluated, Input
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.sim.conformance import SimSwarm, StrategyVariant, survives_deaths
+from p2ptrain.protocol.types import remember
+from p2ptrain.sim.conformance import DEATH_STEPS, LATE_MAX_S, SimSwarm, StrategyVariant, scenario
 from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.scenario import Scenario
+from p2ptrain.sim.scenario import Scenario, alone_score
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner
 from p2ptrain.strategies.polytope import MET_MAX, Chain, slot_at
-from tests.strategy_helpers import Observed, vector
+from tests.helpers import first_of
+from tests.strategy_helpers import Observed, deaths, vector
 
 PEERS = 8
 
@@ -110,6 +114,20 @@ def test_a_bounded_number_of_chains_run_at_once() -> None:
     assert met > 3 * sum(host.note_counts["chain_begun"] for host in them.hosts) / 2
 
 
+def test_a_peer_remembers_a_limited_number_of_chains(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The chains that it starts itself count too."""
+    sizes: list[int] = []
+
+    def remember_and_count(seen: dict, *rest: Any) -> None:
+        remember(seen, *rest)
+        sizes.append(len(seen))
+
+    monkeypatch.setattr("p2ptrain.strategies.polytope.SEEN_MAX", 2)
+    monkeypatch.setattr("p2ptrain.strategies.polytope.remember", remember_and_count)
+    swarm().world.run(38.0)
+    assert max(sizes) == 2
+
+
 class Unsure(ToyLearner):
     """A learner whose comparisons have a huge or unknown standard error."""
 
@@ -160,6 +178,10 @@ def test_a_poisoned_mean_is_recognised_and_its_sender_charged() -> None:
     assert max(poisoned.losses()) < 1.5 * max(honest.losses())
 
 
-def test_chains_survive_any_death() -> None:
+@pytest.mark.parametrize("every", first_of([3, 1], 1))
+def test_chains_survive_any_death(every: int) -> None:
     """With default settings the conformance run ends before any chain starts."""
-    survives_deaths(StrategyVariant("polytope", {"round_steps": 25}))
+    described = scenario(StrategyVariant("polytope", {"round_steps": 25}), peers=4, steps=DEATH_STEPS)
+    swarms = deaths(described, range(4), every, LATE_MAX_S)
+    survivors = fmean(host.learner.score()[0] for them in swarms for host in them.honest)
+    assert survivors < fmean(alone_score(described, host)[0] for host in SimSwarm(described).hosts)

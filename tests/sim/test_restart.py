@@ -26,14 +26,16 @@ from p2ptrain.strategies.restart import OTHER, POINT
 from tests.helpers import first_of
 from tests.sim.test_fuzz import Watched
 
-VARIANTS: list[dict[str, Any]] = [
-    {"compare": "always"},
-    {"compare": "end"},
-    {"again": "shrunken"},
-    {"again": "perturbed"},
-    {"again": "perturbed", "compare": "always", "lr_spread": 1.0},
-]
-ids = [" ".join(map(str, variant.values())) for variant in VARIANTS]
+VARIANTS: dict[str, dict[str, Any]] = {
+    "end": {"compare": "end"},
+    "shrunken": {"again": "shrunken"},
+    "perturbed always 1.0": {"again": "perturbed", "compare": "always", "lr_spread": 1.0},
+    "always": {"compare": "always"},
+    "perturbed": {"again": "perturbed"},
+}
+"""The third combines the last two."""
+
+every_variant = pytest.mark.parametrize("variant", first_of(VARIANTS, 3))
 
 
 def scenario(variant: dict[str, Any], faults: Faults | None = None, seed: int = 1) -> Scenario:
@@ -52,12 +54,12 @@ def notes(them: SimSwarm) -> Counter[str]:
     return total
 
 
-@pytest.mark.parametrize("variant", VARIANTS, ids=ids)
+@every_variant
 @pytest.mark.parametrize("profile", first_of([ALL, "calm"], 1))
-def test_every_variant_beats_training_alone(variant: dict[str, Any], profile: str) -> None:
+def test_every_variant_beats_training_alone(variant: str, profile: str) -> None:
     together, alone = [], []
     for seed in (1, 2, 3):
-        described = scenario(variant, FAULT_PROFILES[profile], seed)
+        described = scenario(VARIANTS[variant], FAULT_PROFILES[profile], seed)
         them = SimSwarm(described)
         assert them.finish(), f"seed {seed}"
         together += them.losses()
@@ -65,11 +67,11 @@ def test_every_variant_beats_training_alone(variant: dict[str, Any], profile: st
     assert fmean(together) < fmean(alone)
 
 
-@pytest.mark.parametrize("variant", VARIANTS, ids=ids)
+@every_variant
 @pytest.mark.parametrize("seed", first_of(range(3), 1))
-def test_variants_survive_fuzzing(variant: dict[str, Any], seed: int) -> None:
+def test_variants_survive_fuzzing(variant: str, seed: int) -> None:
     for wild in (False, True):
-        Watched("restart", seed, wild=wild, config=variant).run(1500)
+        Watched("restart", seed, wild=wild, config=VARIANTS[variant]).run(1500)
 
 
 def test_comparing_at_the_end_causes_no_restarts() -> None:

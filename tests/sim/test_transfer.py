@@ -5,9 +5,11 @@ import pytest
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import OWN
 from p2ptrain.sim import toy
-from p2ptrain.sim.conformance import REQUIREMENTS, Requirement, SimSwarm, StrategyVariant, scenario
+from p2ptrain.sim.conformance import REQUIREMENTS, SimSwarm, StrategyVariant, scenario
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario, SimSummary, run, toy_learner
+from tests.helpers import first_of
+from tests.sim.federated import survives_all_faults
 
 TRANSFER = StrategyVariant("federated", {"mode": "transfer"})
 HARD = ("survives liars", "survives all faults at once")
@@ -27,9 +29,13 @@ def test_heads_never_leave_a_peer(algorithm: str) -> None:
     assert len({learner.contribution(OWN, ((begin, end),)) for learner in learners}) == 4
 
 
-@pytest.mark.parametrize("requirement", [one for one in REQUIREMENTS if one.name in HARD], ids=HARD)
-def test_personal_heads_survive_faults(requirement: Requirement) -> None:
-    requirement.try_(TRANSFER)
+@pytest.mark.parametrize("name", first_of(HARD, 1))
+def test_personal_heads_survive_faults(name: str) -> None:
+    next(one for one in REQUIREMENTS if one.name == name).try_(TRANSFER)
+
+
+def test_personal_heads_survive_all_faults_at_once() -> None:
+    survives_all_faults(TRANSFER)
 
 
 def test_a_model_without_a_body_is_not_trained() -> None:

@@ -11,13 +11,10 @@ from msgspec.structs import replace
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.conformance import (
-    ALL,
     FAULT_PROFILES,
     REQUIREMENTS,
     Requirement,
-    SimSwarm,
     StrategyVariant,
-    ended,
     is_deterministic,
     limits_memory,
     survives_deaths,
@@ -28,23 +25,33 @@ from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import Scenario, build, run, torch_learners
 from p2ptrain.sim.world import World
 from tests.helpers import first_of
+from tests.sim.federated import survives_all_faults
+from tests.strategy_helpers import deaths
 
 VERTICAL = StrategyVariant("federated", {"mode": "vertical"})
-PEERS, STEPS = 4, 200
+PEERS, STEPS, ROUND_STEPS = 4, 100, 25
+QUICK = {"dropout": 0.0, "batch_size": 128}
+"""Task settings with which so few steps are enough."""
 
 SLOW = (limits_memory, survives_deaths, is_deterministic)
 """The first is tested in the other modes, and the rest in shorter form below."""
 
-SINGLE_FAULTS = [f"survives {name}" for name in FAULT_PROFILES if name not in (ALL, "30 % loss")]
+THOROUGH = [
+    *(f"survives {name}" for name in FAULT_PROFILES if name != "30 % loss"),
+    "takes exactly the planned steps",
+    "learns more together than alone",
+]
+"""The default run checks these with all faults at once, and on real data."""
 
 
-def scenario(loss: float = 0.0, seed: int = 1, answers: str = "one") -> Scenario:
-    settings = {**VERTICAL.settings, "answers": answers}
+def scenario(loss: float = 0.0, answers: str = "one", steps: int = STEPS) -> Scenario:
+    settings = {**VERTICAL.settings, "answers": answers, "round_steps": ROUND_STEPS}
     manifest = Manifest(
-        name="t", task="digits", parts=PEERS, steps=STEPS, strategy="federated", strategy_config=settings
+        name="t", task="digits", parts=PEERS, steps=steps, strategy="federated", strategy_config=settings
     )
+    manifest = replace(manifest, task_config=QUICK)
     faults = Faults(loss=loss, latency_s=0.05)
-    return Scenario(manifest=manifest, peers=PEERS, seed=seed, for_s=0, step_s=0.1, faults=faults)
+    return Scenario(manifest=manifest, peers=PEERS, seed=1, for_s=0, step_s=0.2, faults=faults)
 
 
 def survivors(
@@ -91,7 +98,7 @@ def without_one(answers: str) -> float:
 @pytest.mark.parametrize(
     "requirement",
     [
-        pytest.param(one, marks=pytest.mark.thorough if one.name in SINGLE_FAULTS else (), id=one.name)
+        pytest.param(one, marks=pytest.mark.thorough if one.name in THOROUGH else (), id=one.name)
         for one in REQUIREMENTS
         if one.try_ not in SLOW
     ],
@@ -100,15 +107,14 @@ def test_vertical_mode_conforms(requirement: Requirement) -> None:
     requirement.try_(VERTICAL)
 
 
-@pytest.mark.parametrize("number", range(4))
+def test_vertical_mode_survives_all_faults_at_once() -> None:
+    survives_all_faults(VERTICAL)
+
+
+@pytest.mark.parametrize("number", first_of(range(4), 2))
 def test_any_death_causes_only_a_short_delay(number: int) -> None:
-    described = short(VERTICAL, peers=4)
-    usual = ended(SimSwarm(described))
-    for messages in range(1 + number, usual.hosts[number].messages_sent, 7):
-        swarm = SimSwarm(described)
-        swarm.die(swarm.hosts[number], messages)
-        ended(swarm, f"peer {number} was gone after {messages} messages")
-        assert swarm.world.now < usual.world.now + 60.0, (number, messages)
+    """Peer 0 has the labels; the others are alike."""
+    assert list(deaths(short(VERTICAL, peers=4), [number], every=7, late_s=60.0))
 
 
 # -- on real data ----------------------------------------------------------------------------------
@@ -122,12 +128,16 @@ def test_together_they_beat_the_best_alone_despite_message_loss() -> None:
     assert summary.accuracy_worst > summary.alone_accuracy_best + 0.02
     assert summary.alone_accuracy < summary.alone_accuracy_best, "alone, each peer has only its own columns"
     assert summary.finished_share == 1
-    assert run(replace(described, alone=False)).trace_digest == summary.trace_digest
+
+
+def test_a_run_on_real_data_is_deterministic() -> None:
+    described = replace(scenario(loss=0.3, steps=ROUND_STEPS + 1), peers=2, checks=False, alone=False)
+    assert run(described).trace_digest == run(described).trace_digest
 
 
 @pytest.mark.parametrize("number", first_of(range(PEERS), 2))
 def test_a_dead_partys_last_table_stays_in_use(usual: float, number: int) -> None:
-    """Without that party altogether the accuracy would be 0.08 lower."""
+    """Without party 1 altogether the accuracy would be 0.05 lower."""
 
     def die(hosts: list[Host], world: World) -> None:
         world.run(12.0)
@@ -138,7 +148,7 @@ def test_a_dead_partys_last_table_stays_in_use(usual: float, number: int) -> Non
 
     left = survivors(die)
     assert len(left) == PEERS - 1
-    assert accuracy(left) > usual - 0.06, number
+    assert accuracy(left) > usual - 0.045, number
 
 
 LIES = [("one", Poison.FLIP), ("all", Poison.SCALE)]

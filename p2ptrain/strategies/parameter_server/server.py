@@ -162,7 +162,7 @@ class ShardServer:
         self, ctx: Context, shard: int, ranges: Ranges, base: Slot, version: int, piece: Offer | None
     ) -> list[Effect]:
         """Take over a shard, starting from the local values until a worker shows newer ones."""
-        self.shards[shard] = ServedShard(ranges, version, ctx.held(piece))
+        self.shards[shard] = ServedShard(ranges, version, ctx.held(piece) if piece else None)
         return [Note("serves", {"shard": shard, "version": version}), *self._reset_to(ranges, base)]
 
     def _reset_to(self, ranges: Ranges, ref: Ref) -> list[Effect]:
