@@ -13,7 +13,7 @@ from msgspec import Struct
 from p2ptrain.protocol.effects import Blind, Drop, Effect, Match
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, peer_text
-from p2ptrain.strategies.federated.messages import Columns, checksum
+from p2ptrain.strategies.federated.protocol import Columns, checksum
 from p2ptrain.strategy.bookkeeping import offered
 from p2ptrain.strategy.contract import Context
 from p2ptrain.strategy.download_queue import DownloadQueue
@@ -122,11 +122,6 @@ class RowMatcher:
             return [Blind(BLIND_TAG + peer_text(download.peer), blob)]
         party.ours = blob
         return self._match(download.peer, party)
-
-    def on_lost(self, download: IdDownload, party: Party) -> None:
-        """Let a failed download be requested again."""
-        if not download.is_ours:
-            party.asked = None
 
     def on_blinded(self, now: Seconds, both: Offer, peer: PeerId, party: Party) -> list[Effect]:
         """Continue now that a party's ids are blinded by both sides."""
