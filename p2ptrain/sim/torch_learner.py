@@ -4,17 +4,21 @@ import math
 import zlib
 from collections import deque
 from collections.abc import Sequence
+from functools import cached_property
 
 import torch
+from msgspec.structs import replace
 from torch import Tensor
 
 from p2ptrain.protocol.effects import Blind, Checkpoint, Drop, Effect, Evaluate, Halt, Publish, Split, Stage
 from p2ptrain.protocol.errors import WeightsError
-from p2ptrain.protocol.inputs import Evaluated, Input, Published, Trained, TrainerReady
+from p2ptrain.protocol.inputs import Evaluated, Input, Layer, Published, Trained, TrainerReady
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import OWN, BlobId, Ranges, Ref, Slot
 from p2ptrain.sim.faults import ALIE_DEVIATIONS, CHANGES, SEEN_MAX, Poison
 from p2ptrain.sim.trainer import Learner
+from p2ptrain.strategies import load, settings
+from p2ptrain.strategy.contract import weighs_layers
 from p2ptrain.trainer.data.row_names import are_names, pack, unpack
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process.messages import PipelineSide, Setup, TrainerEffect
@@ -54,6 +58,7 @@ def setup_of(manifest: Manifest, number: int) -> Setup:
         codec=manifest.codec,
         device="cpu",
         threads=1,
+        costs=weighs_layers(settings(load(manifest.strategy), manifest)),
     )
 
 
@@ -138,8 +143,7 @@ class TorchLearner:
         self._setup = setup_of(manifest, number)
         self._checkpoints = MemoryCheckpoints()
         self._engine = self._build()
-        ready = self._engine.ready()
-        self.blobs.trained, self.layers = ready.parameters, ready.layers
+        self.blobs.trained = self._engine.ready().parameters
         self._stage: Stage | None = None
         self.pipeline_bytes = 0
         self._tested: tuple[Split, Evaluated] | None = None
@@ -148,6 +152,12 @@ class TorchLearner:
         self._tested = None
         self._engine = self._build()
         return self._engine.ready()
+
+    @cached_property
+    def layers(self) -> tuple[Layer, ...]:
+        """The layers with their FLOPs. Counting those takes seconds, and few strategies need them."""
+        engine = self._engine if self._setup.costs else Engine(replace(self._setup, costs=True), self.blobs)
+        return engine.ready().layers
 
     @property
     def poison(self) -> Poison | None:

@@ -44,8 +44,10 @@ class Learner(Protocol):
     """
 
     poison: Poison | None
-    layers: tuple[Layer, ...]
     pipeline_bytes: int
+
+    @property
+    def layers(self) -> tuple[Layer, ...]: ...
 
     @property
     def step(self) -> int: ...
@@ -78,14 +80,14 @@ class Learner(Protocol):
         """Return the loss and, if the task has one, the accuracy of the local weights."""
 
 
-def share_of(guide: Guide | None, layers: tuple[Layer, ...]) -> float:
+def share_of(guide: Guide, layers: tuple[Layer, ...]) -> float:
     """Return the cost of a guided step as a fraction of a full step.
 
     A layer's forward pass, input gradient and weight gradient each cost a third. Layers before the trained
     ones need only the forward pass. Layers after them also need the input gradient, but are skipped if the
     loss is local. A local loss thus divides the work, while the global loss saves a third at most.
     """
-    if guide is None or guide.layers is None or not layers:
+    if guide.layers is None or not layers:
         return 1.0
     first, last = guide.layers
     before, trained, after = (
@@ -114,7 +116,6 @@ class SimTrainer:
         self, learner: Learner, ready: TrainerReady, step_s: Seconds, reply: Reply, wake: Wake
     ) -> None:
         self._learner = learner
-        self._layers = ready.layers
         self._whole_step_s = self._step_s = step_s
         self._busy_s: Seconds = 0.0
         self._reply = reply
@@ -134,7 +135,9 @@ class SimTrainer:
         if type(effect) is Train:
             self._since = self._since if self._todo else now
             self._todo, self._train = self._todo + effect.steps, effect
-            self._step_s = self._whole_step_s * share_of(effect.guide, self._layers)
+            guide = effect.guide
+            share = share_of(guide, self._learner.layers) if guide and guide.layers else 1.0
+            self._step_s = self._whole_step_s * share
             self._schedule(now)
         elif type(effect) is Halt:
             if self._todo:
