@@ -18,7 +18,7 @@ from p2ptrain.daemon.runtime import now
 from p2ptrain.net.blobs.fetch import fetch_from_any
 from p2ptrain.net.streams import Streams
 from p2ptrain.net.transport import Transport
-from p2ptrain.net.trust.blinding import Blinding
+from p2ptrain.net.trust.identity import Blinding
 from p2ptrain.protocol.effects import Blind, Reduce
 from p2ptrain.protocol.errors import Offence, P2PTrainError
 from p2ptrain.protocol.inputs import Input, LearnFailed, Published, Reduced, ReduceFailed

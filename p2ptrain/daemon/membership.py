@@ -15,16 +15,17 @@ from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.channel.server import JOIN_PATH
 from p2ptrain.net.channel.sockets import wait_for_event
 from p2ptrain.net.members.admission import (
+    RENEWAL_CHECK_S,
     Admission,
     AdmissionBook,
     JoinRefusedError,
     ProvedRequest,
     Refusal,
+    Renewer,
     check_request,
     is_public_request,
 )
 from p2ptrain.net.members.join import ISSUERS_MAX, WELCOME_BYTES_MAX, JoinServer, ask_issuer, forward_request
-from p2ptrain.net.members.renewal import RENEWAL_CHECK_S, Renewer
 from p2ptrain.net.members.state_gossip import StateGossip
 from p2ptrain.net.members.swarm_state import SwarmState, SwarmStateStore
 from p2ptrain.net.reach.client import TURNED_AWAY, ask

@@ -147,15 +147,12 @@ async def _rate(
 async def _take_time(
     requester: Requester, method: str, peer: PeerId, size: int, cap: BandwidthCap
 ) -> Seconds:
-    loop = asyncio.get_running_loop()
-    started = loop.time()
+    started = loop_time()
     await cap.pay(size)
-    if method == "GET":
-        reply = await ask(requester, "GET", peer, f"{SPEED_PATH}/{size}", bytes_max=size + REFUSAL_BYTES_MAX)
-    else:
-        reply = await ask(
-            requester, "PUT", peer, SPEED_PATH, data=os.urandom(size), bytes_max=REFUSAL_BYTES_MAX
-        )
-    if reply.status not in (200, 204) or len(reply.body) != (size if method == "GET" else 0):
+    path, data, expected = f"{SPEED_PATH}/{size}", None, size
+    if method == "PUT":
+        path, data, expected = SPEED_PATH, os.urandom(size), 0
+    reply = await ask(requester, method, peer, path, data=data, bytes_max=expected + REFUSAL_BYTES_MAX)
+    if reply.status not in (200, 204) or len(reply.body) != expected:
         raise UnreachableError("it does not accept a speed test now")
-    return loop.time() - started
+    return loop_time() - started

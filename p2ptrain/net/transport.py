@@ -78,7 +78,6 @@ NEW_ADDRESSES_PER_S = 20 / 3600
 NEW_ADDRESSES_BURST = 20
 """A peer that keeps announcing new addresses may be using this node to scan a network."""
 
-
 UNLIMITED = RelayLimits()
 
 

@@ -3,12 +3,16 @@
 A strategy's own messages are numbered from `STRATEGY_KIND_FIRST`.
 """
 
-from typing import Annotated
+from typing import Annotated, TypeVar
 
+import msgspec
 from msgspec import Meta, Struct
 
 from p2ptrain.protocol import limits
+from p2ptrain.protocol.errors import Offence, RemoteProtocolError
 from p2ptrain.protocol.types import BlobId, PeerId
+
+T = TypeVar("T")
 
 Natural = Annotated[int, Meta(ge=0, le=2**53)]
 Number = Annotated[float, Meta(ge=-limits.ABSOLUTE_NUMBER_MAX, le=limits.ABSOLUTE_NUMBER_MAX)]
@@ -16,6 +20,8 @@ Share = Annotated[float, Meta(ge=0.0, le=1.0)]
 Scale = Annotated[float, Meta(gt=0.0, le=1e6)]
 BlobName = Annotated[BlobId, Meta(pattern=r"^[0-9a-f]{64}\Z")]  # `$` would allow a trailing newline
 PeerName = Annotated[PeerId, Meta(min_length=32, max_length=32)]
+Key = Annotated[bytes, Meta(min_length=32, max_length=32)]
+Signature = Annotated[bytes, Meta(min_length=64, max_length=64)]
 BlobBytes = Annotated[int, Meta(ge=1, le=limits.BLOB_BYTES_MAX)]
 Address = Annotated[str, Meta(max_length=limits.ADDRESS_CHARS_MAX)]
 SignedBytes = Annotated[bytes, Meta(max_length=limits.FRAME_BYTES_MAX)]
@@ -32,6 +38,14 @@ BUCKETS_MAX = 256
 TagBytes = Annotated[bytes, Meta(max_length=limits.TAGS_MAX * TAG_BYTES)]
 
 STRATEGY_KIND_FIRST = 32
+
+
+def decode(data: bytes, kind: type[T], what: str = "its message") -> T:
+    """Decode a peer's msgpack that has no envelope. Raises RemoteProtocolError if it is malformed."""
+    try:
+        return msgspec.msgpack.decode(data, type=kind)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        raise RemoteProtocolError(Offence.MALFORMED, f"{what} cannot be read") from None
 
 
 class Message(Struct, frozen=True, array_like=True, gc=False):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from p2ptrain.net.trust.blinding import Blinding
+from p2ptrain.net.trust.identity import Blinding
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.trainer.data.row_names import hashed
 

@@ -7,14 +7,17 @@ from random import Random
 import pytest
 
 from p2ptrain.net.addresses import AddressBook, is_dialable
-from p2ptrain.net.members.admission import Admission, AdmissionBook, JoinRefusedError, Refusal
-from p2ptrain.net.members.join import JoinServer, ask_issuer
-from p2ptrain.net.members.renewal import (
+from p2ptrain.net.members.admission import (
     RENEWAL_CHECK_S,
     RETRY_FIRST_S,
     RETRY_MAX_S,
+    Admission,
+    AdmissionBook,
+    JoinRefusedError,
+    Refusal,
     Renewer,
 )
+from p2ptrain.net.members.join import JoinServer, ask_issuer
 from p2ptrain.net.reach.client import open_session
 from p2ptrain.net.reach.connector import PeerConnector
 from p2ptrain.net.trust import tls

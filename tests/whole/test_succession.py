@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from p2ptrain.daemon import owners
 from p2ptrain.daemon.invites import Invites
 from p2ptrain.daemon.weight_keeper import kept_copies
-from p2ptrain.net.members import renewal
 from p2ptrain.net.members.admission import Admission, JoinRefusedError, Refusal
 from p2ptrain.net.members.invite import EntryPoint
 from p2ptrain.net.members.join import NoIssuerError
@@ -95,7 +94,7 @@ def test_stewards_take_over_for_months_until_the_founder_returns() -> None:
         await asyncio.sleep(5)
         assert bootstrap.name not in swarm.connected(founder)
 
-    with patch.object(renewal, "RENEWAL_CHECK_S", 10.0):
+    with patch("p2ptrain.net.members.admission.RENEWAL_CHECK_S", 10.0):
         check(story, "the swarm revoked it")
 
 
@@ -143,7 +142,7 @@ def test_a_renewal_by_a_void_key_is_not_accepted() -> None:
         await asyncio.sleep(60)
         assert member.folder.membership().member.expires > before.member.expires
 
-    with patch.object(renewal, "RENEWAL_CHECK_S", 10.0):
+    with patch("p2ptrain.net.members.admission.RENEWAL_CHECK_S", 10.0):
         check(story)
 
 
@@ -186,7 +185,7 @@ def test_owners_behind_nat_renew_invite_and_revoke_and_the_founder_confirms() ->
         assert (state.peers, state.invites) == ((pest.peer,), (first.key,))
         assert (await swarm.enter(second)).folder.membership().member.issuer is None
 
-    with patch.object(renewal, "RENEWAL_CHECK_S", 10.0):
+    with patch("p2ptrain.net.members.admission.RENEWAL_CHECK_S", 10.0):
         check(story, "the swarm revoked it")
 
 

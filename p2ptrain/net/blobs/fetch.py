@@ -23,7 +23,7 @@ from p2ptrain.net.blobs.chunks import (
 )
 from p2ptrain.net.blobs.server import SIZE_HEADER
 from p2ptrain.net.channel.sockets import cancel_all, loop_time
-from p2ptrain.net.reach.client import explain
+from p2ptrain.net.reach.client import TURNED_AWAY, explain
 from p2ptrain.net.transport import Transport
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import (
@@ -57,6 +57,8 @@ NEXT_SOURCE_S: Seconds = 1.0
 
 TICK_S: Seconds = 0.1
 """How often an idle source checks for chunks to take over (guess)."""
+
+_REFUSALS = {404: "no longer has these weights", 503: "is busy", 401: TURNED_AWAY, 403: TURNED_AWAY}
 
 Lied = Callable[[PeerId, RemoteProtocolError], None]
 
@@ -288,16 +290,14 @@ class _BlobDownload:
 
     async def _download_range(self, assignment: ChunkAssignment) -> None:
         span = self._partial.span(range(assignment.next, assignment.stop))
-        response = self._unread.pop(assignment.source, None) or await self._request_range(
-            assignment.source, span
-        )
-        async with response:
+        source = assignment.source
+        async with self._unread.pop(source, None) or await self._request_range(source, span) as response:
             while assignment.next < assignment.stop:
                 chunk = await self._read_chunk(response, assignment)
                 await asyncio.to_thread(self._partial.write, assignment.next, chunk)
                 assignment.record_chunk()
-                self._delivered[assignment.source] += 1
-                self._delivered_since_failure[assignment.source] += 1
+                self._delivered[source] += 1
+                self._delivered_since_failure[source] += 1
 
     async def _read_chunk(self, response: aiohttp.ClientResponse, assignment: ChunkAssignment) -> bytearray:
         length = len(self._partial.span(range(assignment.next, assignment.next + 1)))
@@ -341,14 +341,10 @@ def _claimed_size(response: aiohttp.ClientResponse, offered: int) -> int:
 
 
 def _check_response(response: aiohttp.ClientResponse, status: int, length: int, source: PeerId) -> None:
-    why = {
-        404: "no longer has these weights",
-        503: "is busy",
-        401: "refused this computer",
-        403: "refused this computer",
-    }
     if response.status != status:
-        raise RefusedError(f"{short(source)} {why.get(response.status, 'does not serve these weights')}")
+        raise RefusedError(
+            f"{short(source)} {_REFUSALS.get(response.status, 'does not serve these weights')}"
+        )
     if response.content_length != length:
         raise RemoteProtocolError(Offence.WRONG_BYTES, "the blob's size differs from the announced size")
 

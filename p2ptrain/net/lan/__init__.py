@@ -43,6 +43,7 @@ from p2ptrain.net.channel.sockets import loop_time
 from p2ptrain.net.trust.certificates import Clock, wall_clock
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import UnreachableError
+from p2ptrain.protocol.messages import Key
 from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.types import PeerId, Seconds, SwarmId, clean, remember
 
@@ -181,7 +182,7 @@ def _read(info: ServiceInfo, interfaces: Sequence[Interface]) -> OpenSwarm | Non
 
 
 class _RecordContent(Struct, frozen=True, array_like=True):
-    peer: Annotated[bytes, Meta(min_length=32, max_length=32)]
+    peer: Key
     made: int
     port: Annotated[int, Meta(ge=1, le=65535)]
     hosts: Annotated[tuple[_Host, ...], Meta(max_length=limits.ADDRESSES_MAX)]

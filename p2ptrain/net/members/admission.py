@@ -1,8 +1,11 @@
-"""An issuer's decisions on join and renewal requests. This module does no I/O."""
+"""Decisions on certificates: whom an issuer admits and renews, and when a member asks for renewal.
+
+Renewal needs no invite, because mutual TLS has proved the membership. This module does no I/O.
+"""
 
 import itertools
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime
 from enum import StrEnum
 from typing import Annotated
@@ -15,23 +18,30 @@ from p2ptrain.net.members.invite import (
     JOIN_DOMAIN,
     NO_COUNT,
     OWNERS_VERSION,
+    ROLES,
     TERMS,
     VERSION,
     invite_digest,
 )
 from p2ptrain.net.members.swarm_state import STATE_BYTES_MAX
-from p2ptrain.net.trust.authority import LEAF_LIFE, Issuer
-from p2ptrain.net.trust.certificates import Clock, MemberCertificate, Membership, Role, wall_clock
+from p2ptrain.net.trust.authority import LEAF_LIFE, Issuer, renewal_due
+from p2ptrain.net.trust.certificates import (
+    Clock,
+    MemberCertificate,
+    Membership,
+    Role,
+    check_member,
+    wall_clock,
+)
 from p2ptrain.net.trust.identity import verify
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.errors import ConfigError, RefusedError
-from p2ptrain.protocol.rate_limit import TokenBucket
-from p2ptrain.protocol.types import PeerId, peer_text
+from p2ptrain.protocol.errors import ConfigError, Offence, P2PTrainError, RefusedError, RemoteProtocolError
+from p2ptrain.protocol.rate_limit import TokenBucket, backoff
+from p2ptrain.protocol.types import PeerId, Seconds, peer_text, short
 
 _REQUEST = struct.Struct(f">{TERMS.size}s32s64s32s64s")
 JOIN_REQUEST_BYTES = _REQUEST.size
 MANIFEST_BYTES_MAX = 64 * limits.KIB
-_ROLES = tuple(Role)
 
 PUBLIC_PER_S, PUBLIC_BURST = 1 / 6, 120
 """Newcomers that one issuer admits by invites without a count (guess)."""
@@ -41,6 +51,13 @@ PUBLIC_ENTRIES_MAX = 256
 
 COUNTS_MAX = 1024
 """Invites whose forgotten members are still counted: as many as the founder's list holds."""
+
+RENEWAL_CHECK_S: Seconds = 3600.0
+"""Computers sleep, so a timer of several days could fire days late (guess)."""
+
+RETRY_FIRST_S: Seconds = 30.0
+RETRY_MAX_S: Seconds = 3600.0
+"""Ten days remain after the first failure, so hourly retries are enough (guess)."""
 
 
 class Refusal(StrEnum):
@@ -164,9 +181,9 @@ def check_request(
     except struct.error:
         raise JoinRefusedError(Refusal.MALFORMED) from None
     version, flags, expires, uses, named_root = TERMS.unpack(terms)
-    if version not in (VERSION, OWNERS_VERSION) or flags >> 4 >= len(_ROLES):
+    if version not in (VERSION, OWNERS_VERSION) or flags >> 4 >= len(ROLES):
         raise JoinRefusedError(Refusal.MALFORMED)
-    role = _ROLES[flags >> 4]
+    role = ROLES[flags >> 4]
     if version == OWNERS_VERSION:
         is_genuine = role is Role.MEMBER and voted(invite_digest(terms, key))
     else:
@@ -223,11 +240,8 @@ class Admission:
             here: this node, or the member that forwarded it. A request signed for another is rejected.
             known: the sender's current certificate, if it is already a member.
         """
-        asked, now = (
-            check_request(request, self.issuer.root_key, here, self.voted),
-            self._clock().timestamp(),
-        )
-        peer, key = asked.peer, asked.key
+        asked = check_request(request, self.issuer.root_key, here, self.voted)
+        peer, key, now = asked.peer, asked.key, self._clock().timestamp()
         if key in self.book.revoked or self._withdrawn(key) or self._refused(peer):
             raise JoinRefusedError(Refusal.REVOKED)
         if self._entry(peer, asked.role, key) is None:
@@ -290,3 +304,70 @@ class Admission:
     def _free_slot(self) -> int:
         taken = {entry.slot for entry in self.book.members.values()} | set(self._taken())
         return next(slot for slot in itertools.count() if slot not in taken)
+
+
+class Renewer:
+    """Renews `membership` when a third of its life is left, backing off after failures.
+
+    Args:
+        issuers: returns the peers to ask, the most promising first.
+        ask: asks one of them; raises P2PTrainError.
+        keep: stores a new membership and starts presenting it.
+        notify: shows the user a message.
+    """
+
+    def __init__(
+        self,
+        membership: Membership,
+        issuers: Callable[[], Iterable[PeerId]],
+        ask: Callable[[PeerId], Awaitable[Membership]],
+        keep: Callable[[Membership], None],
+        notify: Callable[[str], None],
+        clock: Clock = wall_clock,
+    ) -> None:
+        self.membership = membership
+        self._issuers = issuers
+        self._ask = ask
+        self._keep = keep
+        self._notify = notify
+        self._clock = clock
+        self._failures = 0
+
+    async def step(self) -> Seconds:
+        """Renew if due, and return the delay until the next check."""
+        now = self._clock()
+        due = renewal_due(self.membership.leaf)
+        if now < due:
+            return min(RENEWAL_CHECK_S, max(1.0, (due - now).total_seconds()))
+        failures = []
+        for issuer in self._issuers():
+            try:
+                fresh = await self._ask(issuer)
+                self._check(fresh)
+            except P2PTrainError as error:
+                failures.append(f"{short(issuer)}: {error.message}")
+                continue
+            self._keep(fresh)
+            self.membership = fresh
+            self._failures = 0
+            self._notify(f"the certificate was renewed: it is valid until {fresh.member.expires:%Y-%m-%d}")
+            return RENEWAL_CHECK_S
+        self._failures += 1
+        self._notify(_failure_message(self.membership.member.expires, now, failures))
+        return backoff(self._failures - 1, RETRY_FIRST_S, RETRY_MAX_S)
+
+    def _check(self, fresh: Membership) -> None:
+        """Raise RemoteProtocolError unless swarm, peer and slot are unchanged and it expires later."""
+        old = self.membership.member
+        new = check_member(self.membership.root, fresh.chain, self._clock())
+        if fresh.root != self.membership.root or (new.peer, new.slot) != (old.peer, old.slot):
+            raise RemoteProtocolError(Offence.FOREIGN, "its certificate is for another peer")
+        if new.expires <= old.expires:
+            raise RemoteProtocolError(Offence.FOREIGN, "its certificate would not last longer")
+
+
+def _failure_message(expires: datetime, now: datetime, failures: list[str]) -> str:
+    why = "; ".join(failures) or "no issuer is known to be online"
+    if now >= expires:
+        return f"the certificate expired on {expires:%Y-%m-%d}: join again with an invite ({why})"
+    return f"the certificate expires on {expires:%Y-%m-%d %H:%M} UTC and could not be renewed yet ({why})"

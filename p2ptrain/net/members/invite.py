@@ -45,6 +45,7 @@ OWNERS_VERSION = 129
 NO_END, NO_COUNT = (1 << 32) - 1, (1 << 16) - 1
 """The largest expiry and uses. A public invite with these uses is limited only by rate."""
 
+ROLES = tuple(Role)
 SEED_BYTES = 16
 INVITE_CHARS_MAX = 4096
 """Eight addresses with the longest names take 1,400 characters, plus line breaks and spaces."""
@@ -56,7 +57,6 @@ _SIGNED = struct.Struct(f">{TERMS.size}s{SEED_BYTES}s64s")
 _CHECKSUM_BYTES = 4
 _NAME_KIND = 1
 _NAME = re.compile(r"[a-z0-9](?:[a-z0-9.-]*[a-z0-9])?")
-_ROLES = tuple(Role)
 
 
 class EntryPoint(Struct, frozen=True):
@@ -95,7 +95,7 @@ class Invite(Struct, frozen=True):
     @property
     def terms(self) -> bytes:
         """The signed fields, without the invite's key."""
-        flags = int(self.public) | _ROLES.index(self.role) << 4
+        flags = int(self.public) | ROLES.index(self.role) << 4
         return TERMS.pack(self.version, flags, self.expires, self.uses, self.root_key)
 
     @property
@@ -224,7 +224,7 @@ def _decode(data: bytes) -> Invite:
         entry_points.append(entry)
     if at != len(data) or len(entry_points) > limits.ADDRESSES_MAX:
         raise ValueError("wrong length")
-    role = _ROLES[flags >> 4]
+    role = ROLES[flags >> 4]
     return Invite(
         root_key, role, bool(flags & 1), expires, uses, seed, signature, tuple(entry_points), version
     )

@@ -18,7 +18,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Seq
 from contextlib import aclosing, suppress
 from functools import partial
 
-import msgspec
 from aiohttp import web
 
 from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, parse_address, plain_host
@@ -34,7 +33,15 @@ from p2ptrain.net.members.admission import (
 )
 from p2ptrain.net.members.invite import EntryPoint, Invite
 from p2ptrain.net.members.swarm_state import read_state
-from p2ptrain.net.reach.client import CONNECTION_ERRORS, Requester, ask, ask_once, decode, explain
+from p2ptrain.net.reach.client import (
+    CONNECTION_ERRORS,
+    Requester,
+    ask,
+    ask_once,
+    explain,
+    read_limited,
+    reply_with,
+)
 from p2ptrain.net.reach.connector import PeerConnector, connect, race
 from p2ptrain.net.trust import tls
 from p2ptrain.net.trust.certificates import (
@@ -54,6 +61,7 @@ from p2ptrain.protocol.errors import (
     RemoteProtocolError,
     UnreachableError,
 )
+from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds, SwarmId
 
@@ -190,7 +198,7 @@ class JoinServer:
 
 async def _reply(handler: Callable[[web.Request], Awaitable[object]], request: web.Request) -> web.Response:
     try:
-        return web.Response(body=msgspec.msgpack.encode(await handler(request)))
+        return reply_with(await handler(request))
     except JoinRefusedError as error:
         return web.Response(status=403, text=error.refusal)
 
@@ -201,15 +209,11 @@ def _limit(rates: Buckets, key: str | PeerId) -> None:
 
 
 async def _read_request(request: web.Request) -> bytes:
-    try:
+    with suppress(RemoteProtocolError, TimeoutError):
         async with asyncio.timeout(REQUEST_S):
-            data = await request.content.readexactly(JOIN_REQUEST_BYTES)
-            rest = await request.content.read(1)
-    except (asyncio.IncompleteReadError, TimeoutError):
-        raise JoinRefusedError(Refusal.MALFORMED) from None
-    if rest:
-        raise JoinRefusedError(Refusal.MALFORMED)
-    return data
+            if len(data := await read_limited(request.content, JOIN_REQUEST_BYTES)) == JOIN_REQUEST_BYTES:
+                return data
+    raise JoinRefusedError(Refusal.MALFORMED)
 
 
 async def ask_issuer(requester: Requester, issuer: PeerId, request: bytes | None = None) -> Membership:

@@ -12,6 +12,7 @@ import hashlib
 import hmac
 import os
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Annotated, cast
 
 import aiohttp
@@ -24,12 +25,19 @@ from p2ptrain.net.channel.server import JOIN_REQUEST_PATH
 from p2ptrain.net.channel.sockets import loop_time
 from p2ptrain.net.members.admission import Welcome
 from p2ptrain.net.members.join import WELCOME_BYTES_MAX, check_welcome
-from p2ptrain.net.reach.client import decode, explain, open_session, read_limited, read_message
+from p2ptrain.net.reach.client import (
+    HttpReply,
+    ask_once,
+    explain,
+    read_message,
+    reply_with,
+)
 from p2ptrain.net.reach.connector import PeerConnector
 from p2ptrain.net.trust import tls
-from p2ptrain.net.trust.certificates import host_name, wall_clock
+from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity, verify
 from p2ptrain.protocol.errors import RefusedError, UnreachableError
+from p2ptrain.protocol.messages import Key, Signature, decode
 from p2ptrain.protocol.rate_limit import Buckets, TokenBucket
 from p2ptrain.protocol.types import PeerId, Seconds, SwarmId
 
@@ -49,8 +57,6 @@ REQUEST_S: Seconds = 10.0
 REQUEST_BYTES_MAX = 512
 """A request takes 170 bytes."""
 
-_Bytes32 = Annotated[bytes, Meta(min_length=32, max_length=32)]
-
 APPLICANTS_MAX = 32
 """Enough for a classroom. Further applicants are told to retry."""
 
@@ -66,28 +72,29 @@ ADDRESSES_MAX = 1024
 """A computer asks once, and again if its user made a mistake (guess). This many addresses are tracked."""
 
 TICKET_BYTES = 16
+Ticket = Annotated[bytes, Meta(min_length=TICKET_BYTES, max_length=TICKET_BYTES)]
 
 
 class JoinHello(Struct, frozen=True, tag=0, array_like=True):
     """The applicant and the hash of its nonce."""
 
-    peer: _Bytes32
-    commitment: _Bytes32
+    peer: Key
+    commitment: Key
 
 
 class JoinChallenge(Struct, frozen=True, array_like=True):
     """The ticket that identifies this attempt, and the issuer's nonce."""
 
-    ticket: Annotated[bytes, Meta(min_length=16, max_length=16)]
-    nonce: _Bytes32
+    ticket: Ticket
+    nonce: Key
 
 
 class JoinPoll(Struct, frozen=True, tag=1, array_like=True):
     """The applicant's nonce and its proof of identity."""
 
-    ticket: Annotated[bytes, Meta(min_length=16, max_length=16)]
-    nonce: _Bytes32
-    signature: Annotated[bytes, Meta(min_length=64, max_length=64)]
+    ticket: Ticket
+    nonce: Key
+    signature: Signature
 
 
 JoinMessage = JoinHello | JoinPoll
@@ -126,34 +133,28 @@ async def request_to_join(
     """
     book = AddressBook(allow)
     book.learn(here, map(str, addresses))
-    nonce = os.urandom(NONCE_BYTES)
-    async with open_session(PeerConnector(book, tls.joining_context())) as session:
-        _, body = await _post(session, here, JoinHello(identity.peer, commit(identity.peer, nonce)))
-        challenge = decode(body, JoinChallenge)
-        transcript = statement(here, identity.peer, nonce, challenge.nonce)
-        show(code_of(transcript))
-        message = JoinPoll(challenge.ticket, nonce, identity.sign(transcript))
-        ends = loop_time() + WAIT_S
-        while loop_time() < ends:
-            status, body = await _post(session, here, message)
-            if status == 200:
-                return check_welcome(body, swarm, identity.peer, wall_clock)
-            await asyncio.sleep(POLL_S)
+    post, nonce = partial(_post, book, tls.joining_context(), here), os.urandom(NONCE_BYTES)
+    reply = await post(JoinHello(identity.peer, commit(identity.peer, nonce)))
+    challenge = decode(reply.body, JoinChallenge)
+    transcript = statement(here, identity.peer, nonce, challenge.nonce)
+    show(code_of(transcript))
+    poll, ends = JoinPoll(challenge.ticket, nonce, identity.sign(transcript)), loop_time() + WAIT_S
+    while loop_time() < ends:
+        reply = await post(poll)
+        if reply.status == 200:
+            return check_welcome(reply.body, swarm, identity.peer, wall_clock)
+        await asyncio.sleep(POLL_S)
     raise RefusedError(
         "the request was not approved in time", "ask again when someone is at the other computer"
     )
 
 
-async def _post(session: aiohttp.ClientSession, here: PeerId, message: JoinMessage) -> tuple[int, bytes]:
-    """Send one request. Any status but 200 and 202 raises."""
-    url, data = f"https://{host_name(here)}{JOIN_REQUEST_PATH}", msgspec.msgpack.encode(message)
-    once = {"Connection": "close"}  # a non-member's connection could be cut during the next request
+async def _post(book: AddressBook, context: tls.PeerContext, here: PeerId, message: JoinMessage) -> HttpReply:
+    """Send one request on a new connection, since a non-member's is soon cut. Only 200 and 202 return."""
+    connector, data = PeerConnector(book, context), msgspec.msgpack.encode(message)
     try:
-        async with (
-            asyncio.timeout(REQUEST_S),
-            session.post(url, data=data, headers=once, allow_redirects=False) as reply,
-        ):
-            body = await read_limited(reply.content, WELCOME_BYTES_MAX)
+        async with asyncio.timeout(REQUEST_S):
+            reply = await ask_once(connector, here, JOIN_REQUEST_PATH, WELCOME_BYTES_MAX, data)
     except (OSError, aiohttp.ClientError) as error:
         raise UnreachableError(f"that computer does not answer: {explain(error)}", "try again") from None
     if reply.status == 429:
@@ -163,7 +164,7 @@ async def _post(session: aiohttp.ClientSession, here: PeerId, message: JoinMessa
             "that computer refused: its swarm is no longer open, or the request has expired",
             "ask again, or ask its owner for an invite",
         )
-    return reply.status, body
+    return reply
 
 
 class Applicant(Struct):
@@ -241,7 +242,7 @@ class JoinRequestServer:
         self._applicants[challenge.ticket] = Applicant(
             peer, hello.commitment, challenge.nonce, address, now, now
         )
-        return web.Response(body=msgspec.msgpack.encode(challenge))
+        return reply_with(challenge)
 
     def _poll(self, poll: JoinPoll, now: Seconds) -> web.Response:
         applicant = self._applicants.get(poll.ticket)
@@ -259,7 +260,7 @@ class JoinRequestServer:
         if not applicant.admitted:
             return web.Response(status=202)
         try:
-            return web.Response(body=msgspec.msgpack.encode(self._welcome(applicant.peer)))
+            return reply_with(self._welcome(applicant.peer))
         except RefusedError:
             raise web.HTTPForbidden from None
 

@@ -31,7 +31,6 @@ EXCHANGES_PER_S = 0.5
 EXCHANGES_BURST = 16
 """One request per new connection and one per change (guess)."""
 
-
 Offended = Callable[[PeerId, Offence, str], None]
 
 

@@ -11,14 +11,13 @@ from enum import IntEnum
 from functools import lru_cache
 from typing import Annotated
 
-import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from p2ptrain.net.members.swarm_state import OWNER_INVITES_MAX, OWNERS_MAX, Key, SuccessionRules, SwarmState
+from p2ptrain.net.members.swarm_state import OWNER_INVITES_MAX, OWNERS_MAX, SuccessionRules, SwarmState
 from p2ptrain.net.trust.identity import Identity, verify
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError
-from p2ptrain.protocol.messages import Natural, Offer
+from p2ptrain.protocol.messages import Key, Natural, Offer, Signature, decode
 from p2ptrain.protocol.types import PeerId, Seconds, SwarmId, short
 
 BOOTSTRAP_STEWARDS = 2
@@ -26,7 +25,6 @@ BOOTSTRAP_STEWARDS = 2
 
 COPIES_MAX, COPIES_PER_NETWORK = 5, 2
 """It takes liars in three networks to displace every honest copy."""
-
 
 VOTE_DOMAIN = b"p2ptrain-vote-v1\0"
 
@@ -128,7 +126,10 @@ class OwnerVote(Struct, frozen=True, array_like=True, order=True):
     at: Natural
     voter: Key
     motion: Motion
-    signature: Annotated[bytes, Meta(min_length=64, max_length=64)]
+    signature: Signature
+
+
+_Votes = Annotated[list[OwnerVote], Meta(max_length=VOTES_MAX + 1)]
 
 
 def sign_vote(identity: Identity, swarm: SwarmId, motion: Motion, at: int) -> OwnerVote:
@@ -137,15 +138,7 @@ def sign_vote(identity: Identity, swarm: SwarmId, motion: Motion, at: int) -> Ow
 
 def decode_votes(data: bytes) -> list[OwnerVote]:
     """Decode votes without verifying them. Raises RemoteProtocolError if they are malformed."""
-    try:
-        return _DECODER.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        raise RemoteProtocolError(Offence.MALFORMED, "votes that cannot be read") from None
-
-
-_DECODER: msgspec.msgpack.Decoder[list[OwnerVote]] = msgspec.msgpack.Decoder(
-    Annotated[list[OwnerVote], Meta(max_length=VOTES_MAX + 1)]
-)
+    return decode(data, _Votes, "its votes")
 
 
 def _signed_bytes(swarm: SwarmId, motion: Motion, at: int) -> bytes:

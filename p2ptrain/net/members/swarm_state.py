@@ -11,6 +11,7 @@ from typing import Annotated
 
 import msgspec
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from p2ptrain.net.members.invite import decode_invite
 from p2ptrain.net.trust.authority import Root
@@ -18,7 +19,7 @@ from p2ptrain.net.trust.certificates import read_delegate
 from p2ptrain.net.trust.identity import verify
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, InviteError, Offence, RemoteProtocolError
-from p2ptrain.protocol.messages import Natural, Number
+from p2ptrain.protocol.messages import Key, Natural, Number, decode
 from p2ptrain.protocol.types import PeerId, short
 
 STATE_DOMAIN = b"p2ptrain-state-v1\0"
@@ -41,8 +42,6 @@ DELEGATE_BYTES_MAX = 640
 """A certificate that lets a member issue takes about 420 bytes."""
 
 _SIGNATURE_BYTES = 64
-
-Key = Annotated[bytes, Meta(min_length=32, max_length=32)]
 
 
 class Profile(Struct, frozen=True, array_like=True):
@@ -132,11 +131,11 @@ class SwarmState(Struct, frozen=True, array_like=True):
                 "create a new swarm and invite the remaining members",
             )
         issuers = tuple(one for one in self.issuers if read_delegate(one) != peer)
-        return msgspec.structs.replace(self, peers=_with(self.peers, peer), issuers=issuers)
+        return replace(self, peers=_with(self.peers, peer), issuers=issuers)
 
     def readmit(self, peer: PeerId) -> "SwarmState":
         """Undo a revocation."""
-        return msgspec.structs.replace(self, peers=tuple(one for one in self.peers if one != peer))
+        return replace(self, peers=tuple(one for one in self.peers if one != peer))
 
     @property
     def delegates(self) -> dict[PeerId, bytes]:
@@ -151,7 +150,7 @@ class SwarmState(Struct, frozen=True, array_like=True):
             raise ConfigError(f"{short(peer)} was revoked", "undo that first: `swarm revoke … --undo`")
         if len(others) >= DELEGATES_MAX:
             raise ConfigError(f"{DELEGATES_MAX} members may issue: no more fit", "revoke one of them first")
-        return msgspec.structs.replace(self, issuers=(*others, certificate))
+        return replace(self, issuers=(*others, certificate))
 
     def revoke_invite(self, key: bytes, lasting: Collection[bytes] = ()) -> "SwarmState":
         """Revoke an invite by its key, and take it out of the profile.
@@ -166,8 +165,8 @@ class SwarmState(Struct, frozen=True, array_like=True):
             keys.remove(expired)
         with suppress(InviteError):
             if profile is not None and decode_invite(profile.invite).key == key:
-                profile = msgspec.structs.replace(profile, invite="")
-        return msgspec.structs.replace(self, invites=tuple(keys), profile=profile)
+                profile = replace(profile, invite="")
+        return replace(self, invites=tuple(keys), profile=profile)
 
 
 def sign_state(root: Root, state: SwarmState, before: SwarmState, now: datetime) -> bytes:
@@ -177,7 +176,7 @@ def sign_state(root: Root, state: SwarmState, before: SwarmState, now: datetime)
         ConfigError: it is too large.
     """
     version = max(before.version + 1, int(now.timestamp()))
-    data = msgspec.msgpack.encode(msgspec.structs.replace(state, version=version))
+    data = msgspec.msgpack.encode(replace(state, version=version))
     raw = root.sign(STATE_DOMAIN + data) + data
     if len(raw) > STATE_BYTES_MAX:
         raise ConfigError(
@@ -200,13 +199,10 @@ def read_state(root_key: bytes, raw: bytes) -> SwarmState:
     signature, data = raw[:_SIGNATURE_BYTES], raw[_SIGNATURE_BYTES:]
     if not verify(root_key, signature, STATE_DOMAIN + data):
         raise RemoteProtocolError(Offence.FORGED, "a state that the root did not sign")
-    try:
-        state = msgspec.msgpack.decode(data, type=SwarmState)
-        for certificate in state.issuers:
-            read_delegate(certificate)
-        return state
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        raise RemoteProtocolError(Offence.MALFORMED, "a state that cannot be read") from None
+    state = decode(data, SwarmState, "the swarm's state")
+    for certificate in state.issuers:
+        read_delegate(certificate)
+    return state
 
 
 def is_newer(root_key: bytes, raw: bytes, than: bytes) -> bool:

@@ -20,6 +20,7 @@ from p2ptrain.net.reach.connector import LastPaths, PeerConnector
 from p2ptrain.net.trust.certificates import HOST_SUFFIX, host_name
 from p2ptrain.net.trust.tls import PeerContext
 from p2ptrain.protocol.errors import Offence, P2PTrainError, RemoteProtocolError, UnreachableError
+from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.types import PeerId, Seconds
 
 TURNED_AWAY = "refused this computer"
@@ -39,7 +40,6 @@ DIAL_S: Seconds = 45.0
 """Time for TCP, TLS and the first reply, each queued behind a saturated uplink."""
 
 GET_TIMEOUT = aiohttp.ClientTimeout(total=None, connect=DIAL_S, sock_read=60.0)
-
 
 CONNECTION_ERRORS = (OSError, aiohttp.ClientError, P2PTrainError)
 """What a request to a peer can raise. `explain` describes them."""
@@ -162,12 +162,8 @@ async def ask_once(
         return HttpReply(response.status, await read_limited(response.content, bytes_max))
 
 
-def decode(data: bytes, kind: type[T]) -> T:
-    """Decode a peer's msgpack. Raises RemoteProtocolError if it is malformed."""
-    try:
-        return msgspec.msgpack.decode(data, type=kind)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        raise RemoteProtocolError(Offence.MALFORMED, "its message cannot be read") from None
+def reply_with(message: object) -> web.Response:
+    return web.Response(body=msgspec.msgpack.encode(message))
 
 
 async def read_message(request: web.Request, kind: type[T], bytes_max: int) -> T:

@@ -107,12 +107,8 @@ class LastPaths:
     def remember(self, peer: PeerId, path: ConnectionPath) -> None:
         before = self.of(peer)
         is_still_relayed = before is not None and before.is_relayed and path.is_relayed
-        remember(
-            self._paths,
-            peer,
-            self._paths[peer] if is_still_relayed else (path, loop_time()),
-            limits.PEERS_MAX,
-        )
+        entry = self._paths[peer] if is_still_relayed else (path, loop_time())
+        remember(self._paths, peer, entry, limits.PEERS_MAX)
 
 
 class _Connection(NamedTuple):

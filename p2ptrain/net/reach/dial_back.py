@@ -30,11 +30,12 @@ from p2ptrain.net.addresses import (
 )
 from p2ptrain.net.channel.server import peer_of
 from p2ptrain.net.channel.sockets import cut, loop_time
-from p2ptrain.net.reach.client import Requester, ask, decode, read_body, read_message
+from p2ptrain.net.reach.client import Requester, ask, read_body, read_message, reply_with
 from p2ptrain.net.trust.certificates import Clock, host_name, wall_clock
 from p2ptrain.net.trust.tls import PeerContext
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import RemoteProtocolError, UnreachableError
+from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.rate_limit import Buckets, TokenBucket
 from p2ptrain.protocol.types import PeerId, Seconds
 
@@ -200,7 +201,7 @@ class DialBack:
             finally:
                 self._trying -= 1
         report = DialBackReply(outcome, str(address or ""), round(1000 * self._clock().timestamp()))
-        return web.Response(body=msgspec.msgpack.encode(report))
+        return reply_with(report)
 
     async def ask_some(
         self, requester: Requester, peers: Iterable[PeerId], port: int

@@ -21,7 +21,6 @@ from collections.abc import Awaitable, Callable, Collection, Iterable
 from functools import partial
 from typing import Annotated, NamedTuple
 
-import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
@@ -40,10 +39,11 @@ from p2ptrain.net.addresses import (
 )
 from p2ptrain.net.channel.server import throttle
 from p2ptrain.net.channel.sockets import CAN_SHARE, close_on_error, extra, loop_time, wait_for_event
-from p2ptrain.net.reach.client import CONNECTION_ERRORS, REQUEST_S, ask_once, decode
+from p2ptrain.net.reach.client import CONNECTION_ERRORS, REQUEST_S, ask_once, reply_with
 from p2ptrain.net.reach.connector import PeerConnector, connect, race
 from p2ptrain.net.trust.tls import PeerContext
 from p2ptrain.protocol import limits
+from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds
 
@@ -202,7 +202,7 @@ class AddressReflector:
         # The other end of a connection that this node opened may be a relay.
         if isinstance(name, tuple) and isinstance(own, tuple) and own[1] in self._ports():
             address = str(Address(plain_host(name[0]), name[1]))
-        return web.Response(body=msgspec.msgpack.encode(WhereReply(address, more[0] if more else 0)))
+        return reply_with(WhereReply(address, more[0] if more else 0))
 
 
 async def _dial_from(here: Address, there: Address) -> OpenSocket:

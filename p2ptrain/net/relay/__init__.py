@@ -19,15 +19,21 @@ from msgspec import Struct
 from p2ptrain.net.addresses import AddressBook, ConnectionPath
 from p2ptrain.net.channel.preamble import Arrivals
 from p2ptrain.net.channel.sockets import Background, loop_time, wait_for_event
-from p2ptrain.net.reach.client import CONNECTION_ERRORS, PeerClient, decode
+from p2ptrain.net.reach.client import CONNECTION_ERRORS, PeerClient
 from p2ptrain.net.relay.client import CallContext, Callee, Caller, Observed, Punch
-from p2ptrain.net.relay.protocol import CALL_BYTES_MAX, RELAY_PATH, CallReply, IncomingCall, Tunnels
+from p2ptrain.net.relay.protocol import (
+    CALL_BYTES_MAX,
+    HEARTBEAT_S,
+    RELAY_PATH,
+    RELAYS_MAX,
+    CallReply,
+    IncomingCall,
+    Tunnels,
+)
 from p2ptrain.net.relay.server import Relay, RelayLimits
+from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.rate_limit import TokenBucket, backoff
 from p2ptrain.protocol.types import PeerId, Seconds
-
-RELAYS_MAX = 2
-"""Two, because either may stop at any time."""
 
 POLL_S: Seconds = 5.0
 """How often to check for new relays and whether any is needed (guess)."""
@@ -39,9 +45,6 @@ RETRY_MAX_S: Seconds = 300.0
 SILENT_S: Seconds = 3600.0
 """A relay that forwards no call for this long is replaced if possible. It may be dropping calls, and two such
 relays would leave a node unreachable for ever (guess)."""
-
-HEARTBEAT_S: Seconds = 25.0
-"""The same as the relay's, so that each side detects a dead connection itself."""
 
 CALLS_PER_S = 8.0
 CALLS_BURST = 64

@@ -27,14 +27,15 @@ from p2ptrain.net.channel.preamble import (
     PreambleKind,
     make_token,
 )
-from p2ptrain.net.channel.sockets import Background, close_on_error, loop_time
-from p2ptrain.net.reach.client import Requester, ask, decode
+from p2ptrain.net.channel.sockets import Background, loop_time
+from p2ptrain.net.reach.client import Requester, ask
 from p2ptrain.net.reach.connector import race
 from p2ptrain.net.relay.protocol import (
     CALL_BYTES_MAX,
     PUNCH,
     RELAY,
     RELAY_PATH,
+    RELAYS_MAX,
     REVERSE,
     CallAccepted,
     CallReply,
@@ -44,10 +45,12 @@ from p2ptrain.net.relay.protocol import (
     confirm,
     dial,
     remote_address,
+    send_preamble,
     usable,
 )
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import RemoteProtocolError, UnreachableError
+from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import PeerId, Seconds, peer_text, short
 
@@ -83,8 +86,6 @@ CALL_S: Seconds = 5.0
 
 RELAY_STAGGER_S: Seconds = 1.0
 """Head start of one relay over the next, as each call counts against two rate limits (guess)."""
-
-RELAYS_MAX = 2
 
 _REFUSALS = {
     403: "it declined the call",
@@ -124,17 +125,11 @@ async def meet(arrival: Arrival, punch: Punch, targets: Sequence[Address]) -> so
 
 async def _outward(punch: Punch, targets: Sequence[Address], preamble: Preamble) -> socket.socket:
     connection, _ = await punch(targets)
-    return await confirm(await _send_preamble(connection, preamble), preamble)
+    return await confirm(await send_preamble(connection, preamble), preamble)
 
 
 async def _inward(arrival: Arrival, preamble: Preamble) -> socket.socket:
-    return await _send_preamble(await arrival.wait(), preamble)
-
-
-async def _send_preamble(connection: socket.socket, preamble: Preamble) -> socket.socket:
-    with close_on_error(connection):
-        await asyncio.get_running_loop().sock_sendall(connection, bytes(preamble))
-    return connection
+    return await send_preamble(await arrival.wait(), preamble)
 
 
 class Callee:
@@ -156,11 +151,8 @@ class Callee:
     async def answer(self, relay: PeerId, call: IncomingCall) -> CallReply:
         """Accept or decline a call. An accepted call connects in the background."""
         caller, declined = PeerId(call.caller), CallReply(call.number, agreed=False)
-        if (
-            LINE_END in call.ask.token
-            or self._refused(caller)
-            or self._active.count(relay) >= ACTIVE_CALLS_MAX
-        ):
+        is_full = self._active.count(relay) >= ACTIVE_CALLS_MAX
+        if is_full or LINE_END in call.ask.token or self._refused(caller):
             return declined
         # The relay could invent callers, so it may only exhaust its own buckets.
         if not self._rates.take((relay, caller), loop_time()):

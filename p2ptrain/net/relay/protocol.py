@@ -21,7 +21,14 @@ import aiohttp
 from aiohttp import WSMsgType
 from msgspec import Meta, Struct
 
-from p2ptrain.net.addresses import PORT_MIN, Address, AddressFilter, is_public, parse_address, plain_host
+from p2ptrain.net.addresses import (
+    PORT_MIN,
+    Address,
+    AddressFilter,
+    address_or_none,
+    is_public,
+    plain_host,
+)
 from p2ptrain.net.channel.link import WebSocket
 from p2ptrain.net.channel.preamble import TOKEN_BYTES, TOKEN_S, Preamble, PreambleKind, receive_preamble
 from p2ptrain.net.channel.sockets import Background, close_on_error, cut
@@ -29,6 +36,8 @@ from p2ptrain.net.reach.client import PeerClient, explain
 from p2ptrain.net.reach.connector import connect
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.protocol.messages import Address as AddressText
+from p2ptrain.protocol.messages import Key, Natural
 from p2ptrain.protocol.types import PeerId, Seconds
 
 RELAY_PATH = "/v1/relay"
@@ -38,6 +47,12 @@ PUNCH: Final = "punch"
 RELAY: Final = "relay"
 """The routes a caller can request."""
 
+RELAYS_MAX = 2
+"""A node holds reservations at two relays, because either may stop at any time."""
+
+HEARTBEAT_S: Seconds = 25.0
+"""Both ends of a reservation ping: some routers drop an idle NAT entry after a minute (guess)."""
+
 CALL_S: Seconds = 3.0
 """Timeout for the callee's reply, which it sends before dialling (guess)."""
 
@@ -46,11 +61,7 @@ CALL_BYTES_MAX = 1024
 
 Text = Annotated[str, Meta(max_length=limits.NAME_CHARS_MAX)]
 Token = Annotated[bytes, Meta(min_length=TOKEN_BYTES, max_length=TOKEN_BYTES)]
-Addresses = Annotated[
-    tuple[Annotated[str, Meta(max_length=limits.ADDRESS_CHARS_MAX)], ...],
-    Meta(max_length=limits.ADDRESSES_MAX),
-]
-
+Addresses = Annotated[tuple[AddressText, ...], Meta(max_length=limits.ADDRESSES_MAX)]
 
 SESSION_PATH = "/v1/relay/session/"
 
@@ -84,15 +95,15 @@ class CallRequest(Struct, frozen=True, array_like=True):
 class IncomingCall(Struct, frozen=True, array_like=True):
     """A forwarded request. `number` counts the calls of one reservation."""
 
-    number: Annotated[int, Meta(ge=0, le=1 << 53)]
-    caller: Annotated[bytes, Meta(min_length=32, max_length=32)]
+    number: Natural
+    caller: Key
     ask: CallRequest
 
 
 class CallReply(Struct, frozen=True, array_like=True):
     """The callee's reply, with its addresses for hole punching."""
 
-    number: Annotated[int, Meta(ge=0, le=1 << 53)]
+    number: Natural
     agreed: bool
     addresses: Addresses = ()
 
@@ -109,15 +120,12 @@ def usable(texts: Iterable[str], allow: AddressFilter) -> list[Address]:
     Private addresses are excluded: a local peer needs no call, and a remote one could reach this network's
     printers and cameras. Loopback addresses pass if `allow` permits them.
     """
-    found: dict[Address, None] = {}
-    for text in texts:
-        with contextlib.suppress(ValueError):
-            address = parse_address(text)
-            if address.port < PORT_MIN:
-                continue  # a call begins without TLS
-            if allow(address) and (is_public(address.host) or ipaddress.ip_address(address.host).is_loopback):
-                found[address] = None
-    return list(found)
+    return [
+        address
+        for address in dict.fromkeys(map(address_or_none, texts))
+        if address and address.port >= PORT_MIN and allow(address)  # a call begins without TLS
+        if is_public(address.host) or ipaddress.ip_address(address.host).is_loopback
+    ]
 
 
 class Tunnels:
@@ -167,10 +175,16 @@ async def dial(
     """Connect and send a preamble, or raise OSError. The caller sets the timeout."""
     sock = await connect(address)
     opened(sock)
-    with close_on_error(sock):
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        await asyncio.get_running_loop().sock_sendall(sock, bytes(preamble))
-    return sock
+    return await send_preamble(sock, preamble)
+
+
+async def send_preamble(connection: socket.socket, preamble: Preamble) -> socket.socket:
+    """Send a preamble without delay, or close the connection and raise OSError."""
+    with close_on_error(connection):
+        with contextlib.suppress(OSError):  # a WebSocket's socket pair is not TCP
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        await asyncio.get_running_loop().sock_sendall(connection, bytes(preamble))
+    return connection
 
 
 async def confirm(connection: socket.socket, preamble: Preamble) -> socket.socket:

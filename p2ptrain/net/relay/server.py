@@ -18,10 +18,11 @@ from p2ptrain.net.channel.preamble import TOKEN_S, Arrival, Arrivals, Preamble, 
 from p2ptrain.net.channel.server import accept_websocket, peer_of, throttle
 from p2ptrain.net.channel.sockets import Background, cut, loop_time
 from p2ptrain.net.channel.traffic import BandwidthCap
-from p2ptrain.net.reach.client import decode, read_message
+from p2ptrain.net.reach.client import read_message, reply_with
 from p2ptrain.net.relay.protocol import (
     CALL_BYTES_MAX,
     CALL_S,
+    HEARTBEAT_S,
     RELAY,
     RELAY_PATH,
     SESSION_PATH,
@@ -33,10 +34,12 @@ from p2ptrain.net.relay.protocol import (
     IncomingCall,
     pair,
     pump,
+    send_preamble,
     splice,
 )
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import RemoteProtocolError
+from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.rate_limit import Buckets, TokenBucket
 from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text
 
@@ -56,9 +59,6 @@ SESSIONS_PER_PAIR_MAX = 8
 
 IDLE_S: Seconds = 60.0
 """A live p2ptrain connection sends something every 5 s."""
-
-HEARTBEAT_S: Seconds = 25.0
-"""Keeps the NAT entry alive: some routers drop an idle one after a minute (guess)."""
 
 CALLS_PER_S = 0.5
 CALLS_BURST = 12
@@ -222,7 +222,7 @@ class Relay:
                 forwarding.cancel()
         if not agreed:
             raise web.HTTPForbidden
-        return web.Response(body=msgspec.msgpack.encode(CallAccepted(reply.addresses)))
+        return reply_with(CallAccepted(reply.addresses))
 
     def _open(self, caller: PeerId, callee: PeerId, token: bytes) -> _Session:
         pairs = [{one.caller, one.callee} for one in self._sessions]
@@ -311,8 +311,4 @@ async def _accept_end(arrival: Arrival, ends: contextlib.ExitStack) -> socket.so
     """Wait for one end of a session and confirm it by echoing the preamble."""
     connection = await arrival.wait()
     ends.callback(connection.close)
-    with contextlib.suppress(OSError):  # a WebSocket's socket pair is not TCP
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    answer = bytes(Preamble(PreambleKind.SPLICE, arrival.token))
-    await asyncio.get_running_loop().sock_sendall(connection, answer)
-    return connection
+    return await send_preamble(connection, Preamble(PreambleKind.SPLICE, arrival.token))

@@ -99,11 +99,11 @@ class NatPmp:
         await self._map(port, 0, 0)
 
     async def _external_address(self) -> str:
-        return await ask(self._gateway, PORT, bytes((NAT_PMP_VERSION, ADDRESS)), read_address)
+        return await ask(self._gateway, bytes((NAT_PMP_VERSION, ADDRESS)), read_address)
 
     async def _map(self, port: int, wanted: int, lease_s: int) -> tuple[int, int]:
         request = _NAT_PMP_REQUEST.pack(NAT_PMP_VERSION, MAP_TCP, 0, port, wanted, lease_s)
-        return await ask(self._gateway, PORT, request, lambda data: nat_pmp_read_map(data, port))
+        return await ask(self._gateway, request, lambda data: nat_pmp_read_map(data, port))
 
 
 def read_address(data: bytes) -> str | None:
@@ -148,7 +148,7 @@ class Pcp:
         self._nonce = hashlib.sha256(DOMAIN + secret).digest()[:NONCE_BYTES]
 
     async def probe(self) -> None:
-        await ask(self._gateway, PORT, self._head(ANNOUNCE, 0), read_announce)
+        await ask(self._gateway, self._head(ANNOUNCE, 0), read_announce)
 
     async def open(self, port: int, wanted: int) -> PortMapping:
         return await self._map(port, wanted, LEASE_S)
@@ -159,7 +159,7 @@ class Pcp:
     async def _map(self, port: int, wanted: int, lease_s: int) -> PortMapping:
         body = _MAP.pack(self._nonce, TCP, port, wanted, _packed(ANY_ADDRESS[self._gateway.version]))
         request = self._head(MAP, lease_s) + body
-        return await ask(self._gateway, PORT, request, lambda data: read_map(data, self._nonce, port))
+        return await ask(self._gateway, request, lambda data: read_map(data, self._nonce, port))
 
     def _head(self, opcode: int, lease_s: int) -> bytes:
         return _REQUEST.pack(VERSION, opcode, 0, lease_s, _packed(self._gateway.own))
@@ -229,7 +229,7 @@ class _ReplyListener(asyncio.DatagramProtocol):
             self.reply.set_exception(MappingError("refused"))
 
 
-async def ask(gateway: Gateway, port: int, request: bytes, read: Callable[[bytes], T | None]) -> T:
+async def ask(gateway: Gateway, request: bytes, read: Callable[[bytes], T | None]) -> T:
     """Send a UDP request to the gateway, with retries. The kernel drops datagrams from other hosts.
 
     `read` parses a reply, and returns None for a datagram that does not answer this request.
@@ -240,7 +240,7 @@ async def ask(gateway: Gateway, port: int, request: bytes, read: Callable[[bytes
     loop = asyncio.get_running_loop()
     try:
         transport, listener = await loop.create_datagram_endpoint(
-            lambda: _ReplyListener(read), local_addr=(gateway.own, 0), remote_addr=(gateway.host, port)
+            lambda: _ReplyListener(read), local_addr=(gateway.own, 0), remote_addr=(gateway.host, PORT)
         )
     except OSError as error:
         raise MappingError(f"not sent: {error.strerror or error}") from None

@@ -98,7 +98,7 @@ class _ControlPoint:
     async def _services(self, location: str) -> list[UpnpService]:
         """Return the matching services (at least one), newest version first."""
         async with _bounded():
-            status, body = await self._request("GET", location)
+            status, body = await upnp_transport.request(self._gateway, "GET", location, {}, b"")
             if status != 200:
                 raise MappingError(f"its description returned status {status}")
             top = read_xml(body)
@@ -118,7 +118,8 @@ class _ControlPoint:
         text = _ENVELOPE.format(action=action, service=service.kind, arguments=inside)
         headers = {"Content-Type": 'text/xml; charset="utf-8"', "SOAPAction": f'"{service.kind}#{action}"'}
         async with _bounded():
-            return read_reply(*await self._request("POST", service.url, headers, text.encode()))
+            reply = await upnp_transport.request(self._gateway, "POST", service.url, headers, text.encode())
+            return read_reply(*reply)
 
     async def _look_up(self, service: UpnpService, action: str, **arguments: object) -> Element:
         """Invoke an optional query. Return an empty element if it fails."""
@@ -126,11 +127,6 @@ class _ControlPoint:
             async with _bounded(LOOKUP_S):
                 return await self._invoke(service, action, **arguments)
         return Element("", "", [])
-
-    async def _request(
-        self, method: str, url: str, headers: dict[str, str] | None = None, data: bytes = b""
-    ) -> tuple[int, bytes]:
-        return await upnp_transport.request(self._gateway, method, url, headers or {}, data)
 
 
 class Upnp(_ControlPoint):

@@ -200,6 +200,8 @@ def _join_chunks(data: bytes) -> bytes:
 
 
 class _SsdpListener(asyncio.DatagramProtocol):
+    """Queues new locations. It ignores errors, because another target may still reply."""
+
     def __init__(self, gateway: Gateway) -> None:
         self.found: asyncio.Queue[str] = asyncio.Queue()
         self._gateway = plain_host(gateway.host)
@@ -211,9 +213,6 @@ class _SsdpListener(asyncio.DatagramProtocol):
         if location and location not in seen and len(seen) < LOCATIONS_MAX:
             seen.add(location)
             self.found.put_nowait(location)
-
-    def error_received(self, exc: Exception) -> None:
-        """Ignore the error: another target may still reply."""
 
 
 def read_location(data: bytes, *, from_gateway: bool) -> str:

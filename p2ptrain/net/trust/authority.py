@@ -58,7 +58,8 @@ class Root:
         """Found a swarm."""
         key = Ed25519PrivateKey.generate()
         name = _name("root", key.public_key())
-        return cls(key, _authority(name, key.public_key(), name, key, (now, now + ROOT_LIFE), path_length=1))
+        draft = _certificate(name, key.public_key(), name, key, (now, now + ROOT_LIFE))
+        return cls(key, _sign_authority(draft, key.public_key(), key, path_length=1))
 
     @property
     def public_key(self) -> bytes:
@@ -98,7 +99,8 @@ class Root:
     def _certify(self, name: x509.Name, key: Ed25519PublicKey, now: datetime, life: timedelta) -> bytes:
         root = x509.load_der_x509_certificate(self.certificate)
         ends = min(now + life, root.not_valid_after_utc)
-        return _authority(name, key, root.subject, self._key, (now, ends), path_length=0)
+        draft = _certificate(name, key, root.subject, self._key, (now, ends))
+        return _sign_authority(draft, key, self._key, path_length=0)
 
     def encode(self) -> bytes:
         """Return the content of the root file, which is secret."""
@@ -215,17 +217,11 @@ def _decode(data: bytes, kind: str) -> tuple[Ed25519PrivateKey, _Secret]:
     return key, secret
 
 
-def _authority(
-    name: x509.Name,
-    key: Ed25519PublicKey,
-    signer_name: x509.Name,
-    signer: Ed25519PrivateKey,
-    life: tuple[datetime, datetime],
-    path_length: int,
+def _sign_authority(
+    draft: x509.CertificateBuilder, key: Ed25519PublicKey, signer: Ed25519PrivateKey, path_length: int
 ) -> bytes:
-    builder = _certificate(name, key, signer_name, signer, life)
     return _der(
-        builder.add_extension(x509.BasicConstraints(ca=True, path_length=path_length), critical=True)
+        draft.add_extension(x509.BasicConstraints(ca=True, path_length=path_length), critical=True)
         .add_extension(_key_usage(authority=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
         .sign(signer, None)

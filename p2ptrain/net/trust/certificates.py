@@ -293,6 +293,7 @@ def delegate_name(peer: PeerId) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, DELEGATE_PREFIX + peer_text(peer))])
 
 
+@lru_cache(maxsize=64)
 def read_delegate(der: bytes) -> PeerId:
     """Return the member that a delegation certificate names. The signature is not verified.
 
@@ -328,7 +329,7 @@ def _foreign(detail: str) -> RemoteProtocolError:
 
 
 class SwarmVerifier:
-    """Verifies signatures and memberships for `protocol.envelope`.
+    """Verifies signatures and memberships for `protocol.signed_envelope`.
 
     Args:
         root: the trusted root certificate (DER).

@@ -92,9 +92,7 @@ def client_context(
     """Create the context for dialling members."""
     context = _context(ssl.PROTOCOL_TLS_CLIENT, refused, distrusted)
     context.verify_mode = ssl.CERT_REQUIRED
-    _trust(context, membership.root)
-    present(context, identity, membership)
-    return context
+    return _as_member(context, identity, membership)
 
 
 def server_context(
@@ -109,9 +107,7 @@ def server_context(
     context = _context(ssl.PROTOCOL_TLS_SERVER, refused, distrusted)
     allow_non_members(context, admits)
     context.num_tickets = 0
-    _trust(context, membership.root)
-    present(context, identity, membership)
-    return context
+    return _as_member(context, identity, membership)
 
 
 def joining_context() -> PeerContext:
@@ -154,9 +150,11 @@ def _context(protocol: int, refused: PeerTest, distrusted: PeerTest) -> PeerCont
     return context
 
 
-def _trust(context: PeerContext, root: bytes) -> None:
+def _as_member(context: PeerContext, identity: Identity, membership: Membership) -> PeerContext:
     context.verify_flags |= ssl.VerifyFlags.VERIFY_X509_STRICT
-    context.load_verify_locations(cadata=root)
+    context.load_verify_locations(cadata=membership.root)
+    present(context, identity, membership)
+    return context
 
 
 def _proved_peer(connection: PeerObject | PeerSocket) -> PeerId | None:
