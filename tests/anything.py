@@ -1,5 +1,6 @@
 """Hypothesis strategies derived from wire types, so that new messages are tested automatically."""
 
+import string
 from typing import Any
 
 import msgspec
@@ -7,6 +8,9 @@ from hypothesis import strategies as st
 from msgspec import inspect
 
 from p2ptrain.protocol.messages import Message
+
+ALPHABET = string.printable + "\0\x1bé€\u202e😀"
+"""Characters of one to four bytes. For all of Unicode, Hypothesis would take seconds to build its tables."""
 
 
 def any_of(type_: Any) -> st.SearchStrategy[Any]:
@@ -21,9 +25,9 @@ def any_of(type_: Any) -> st.SearchStrategy[Any]:
         case inspect.StrType(pattern=r"^[0-9a-f]{64}\Z"):  # drawing characters would dominate the time
             return st.binary(min_size=32, max_size=32).map(bytes.hex)
         case inspect.StrType(pattern=str()):
-            return st.from_regex(type_.pattern, fullmatch=True)
+            return st.from_regex(type_.pattern, fullmatch=True, alphabet=ALPHABET)
         case inspect.StrType():
-            return st.text(max_size=type_.max_length)
+            return st.text(ALPHABET, max_size=type_.max_length)
         case inspect.BytesType():
             return st.binary(min_size=type_.min_length or 0, max_size=min(type_.max_length, 200))
         case inspect.EnumType():

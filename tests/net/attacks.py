@@ -34,17 +34,22 @@ def careless(
 
 
 async def exchange(
-    port: int, context: ssl.SSLContext | None, peer: PeerId, request: bytes = REQUESTS
+    port: int,
+    context: ssl.SSLContext | None,
+    peer: PeerId,
+    request: bytes = REQUESTS,
+    enough: bytes = b"",
+    wait_s: float = 10.0,
 ) -> bytes:
-    """Send a raw request and return the raw reply."""
+    """Send a raw request. Return the raw reply once it ends or contains `enough`, or after `wait_s`."""
     name = host_name(peer) if context else None
     answer = bytearray()
     with contextlib.suppress(OSError, TimeoutError):
         reader, writer = await asyncio.open_connection("127.0.0.1", port, ssl=context, server_hostname=name)
         try:
             writer.write(request)
-            async with asyncio.timeout(0.3):
-                while piece := await reader.read(65536):
+            async with asyncio.timeout(wait_s):
+                while not (enough and enough in answer) and (piece := await reader.read(65536)):
                     answer += piece
         finally:
             writer.transport.abort()
@@ -95,12 +100,22 @@ class Wire:
         self.upstream = b""
         self.downstream = b""
         self.silent = False
+        self._flowing = asyncio.Event()
         self.stuck = False
         self.flip_after = -1
         self.cut_after = -1
         self._port = port
         self._writers: list[asyncio.StreamWriter] = []
         self._tasks: list[asyncio.Task[None]] = []
+
+    @property
+    def stuck(self) -> bool:
+        """Whether traffic is held back. All connections resume together, so a new one cannot overtake."""
+        return not self._flowing.is_set()
+
+    @stuck.setter
+    def stuck(self, is_stuck: bool) -> None:
+        (self._flowing.clear if is_stuck else self._flowing.set)()
 
     async def __aenter__(self) -> "Wire":
         self._server = await asyncio.start_server(self._join, "127.0.0.1", 0)
@@ -128,8 +143,7 @@ class Wire:
     async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, up: bool) -> None:
         with contextlib.suppress(OSError):
             while piece := await reader.read(65536):
-                while self.stuck:
-                    await asyncio.sleep(0.01)
+                await self._flowing.wait()
                 if self.silent:
                     continue
                 if up:

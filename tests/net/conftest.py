@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import gc
 import importlib
 import os
 import shutil
@@ -24,11 +25,15 @@ from p2ptrain.net.trust import tls
 from p2ptrain.net.trust.authority import Root
 from p2ptrain.net.trust.certificates import Membership, Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
+from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.types import PeerId
 from tests.net.namespaces import Computer, inside
 
 LOOPBACK = partial(is_dialable, loopback=True)
+
+CHUNK = 64 * limits.KIB
+"""The size of a chunk under `small_chunks`."""
 
 
 def pytest_asyncio_loop_factories(
@@ -144,6 +149,18 @@ async def other_swarm() -> AsyncIterator[Swarm]:
 
 
 @pytest.fixture
+def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shrink the chunks of blobs, because hashing takes most of a transfer's time."""
+    monkeypatch.setattr(limits, "BLOB_CHUNK_BYTES", CHUNK)
+
+
+@pytest.fixture
+def quick_collections() -> None:
+    """Let `gc.collect` skip the objects that earlier tests left."""
+    gc.freeze()
+
+
+@pytest.fixture
 def closed_port() -> Iterator[int]:
     """A loopback port that refuses connections. A fixed number could belong to a real service."""
     with socket.socket() as reserved:
@@ -167,7 +184,7 @@ async def private_network() -> AsyncIterator[None]:
 
 @pytest.fixture
 def until() -> Callable[..., Any]:
-    async def until(condition: Callable[[], object], timeout_s: float = 5.0) -> None:
+    async def until(condition: Callable[[], object], timeout_s: float = 20.0) -> None:
         async with asyncio.timeout(timeout_s):
             while not condition():
                 await asyncio.sleep(0.005)
@@ -185,7 +202,10 @@ class Reception:
         self.contacts: list[bytes] = []
         self.banned: set[PeerId] = set()
         self.saved: list[AdmissionBook] = []
-        self.admission = Admission(swarm.issuer, AdmissionBook(), self.saved.append, self.banned.__contains__)
+        now = wall_clock()  # the book is saved again whenever the clock reaches a new second
+        self.admission = Admission(
+            swarm.issuer, AdmissionBook(), self.saved.append, self.banned.__contains__, lambda: now
+        )
 
     async def start(self) -> Node:
         membership = self.admission.enroll(self.identity.peer, Role.ISSUER)

@@ -31,15 +31,14 @@ from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence, P2PTrainError
-from p2ptrain.protocol.types import BlobId, PeerId, Ref, hash_blob
+from p2ptrain.protocol.types import BlobId, PeerId, Ref, blob_id, chunk_count, chunk_digest
 
 BLOB_BYTES = 16 * limits.MIB
 
-FETCH_S = 5.0
+FETCH_S = 20.0
 
 SHORTER = (
     (server, "SLOW_S"),
-    (server, "HANDSHAKE_S"),
     (server, "STRANGER_S"),
     (server, "IDLE_S"),
     (server, "RESPONSE_S"),
@@ -59,16 +58,16 @@ class Victim:
         issuer = decode_issuer((folder / "issuer").read_bytes())
         membership = issuer.certify(self.identity.peer, Role.ISSUER, 0, wall_clock())
         self.folder = folder
-        blob = bytes(BLOB_BYTES)
-        self.blob = hash_blob(blob)
-        (folder / self.blob).write_bytes(blob)
+        self.blob = blob_id(BLOB_BYTES, [chunk_digest(bytes(limits.MIB))] * chunk_count(BLOB_BYTES))
+        with (folder / self.blob).open("wb") as zeros:
+            zeros.truncate(BLOB_BYTES)
         admission = Admission(issuer, AdmissionBook(), lambda _: None, lambda _: False)
         reception = JoinServer(admission, self.identity.peer, b"manifest", bytes(64), lambda: [])
         store = SwarmStateStore(issuer.root_key, b"", lambda _: None)
         gossip = StateGossip(store, self.offended)
         self.offences: list[str] = []
         self.ups = 0
-        self.base = self.first_base = 0
+        self.base = self.first_base = self.idle_sockets = 0
         self.transport = gossip.transport = Transport(
             self.identity,
             membership,
@@ -107,12 +106,11 @@ class Victim:
         """Return the peak memory above the baseline and the number of open connections."""
         found = re.search(r"VmHWM:\s+(\d+) kB", Path("/proc/self/status").read_text())
         assert found
-        standing = [one for one in psutil.Process().net_connections("tcp") if one.status != "LISTEN"]
         offences, self.offences = self.offences, []
         return {
             "rise": int(found[1]) * 1024 - self.base,
             "rise_of_all": int(found[1]) * 1024 - self.first_base,
-            "connections": len(standing),
+            "connections": count_sockets() - self.idle_sockets,
             "offences": offences,
         }
 
@@ -136,6 +134,11 @@ class Victim:
         return {"said": said}
 
 
+def count_sockets() -> int:
+    """psutil would parse every connection of the system, which takes longer than most attacks."""
+    return sum(path.is_socket() for path in Path("/proc/self/fd").iterdir())
+
+
 def tell(**what: object) -> None:
     sys.stdout.write(json.dumps(what) + "\n")
     sys.stdout.flush()
@@ -145,10 +148,13 @@ async def main() -> None:
     for module, name in SHORTER:
         assert getattr(module, name) >= TIMEOUT_S
         setattr(module, name, TIMEOUT_S)
+    server.HANDSHAKE_S = 3 * TIMEOUT_S  # honest members must meet this one too
     link.CLOSE_S = server.CLOSE_S = server.SHUTDOWN_S = 0.2
     loop = asyncio.get_running_loop()
     victim = Victim(Path(sys.argv[2]))
     await victim.transport.start("127.0.0.1")
+    victim.idle_sockets = count_sockets()
+    gc.freeze()
     tell(port=victim.transport.port, blob=victim.blob)
     while line := await loop.run_in_executor(None, sys.stdin.readline):
         request = json.loads(line)

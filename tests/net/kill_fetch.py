@@ -2,8 +2,8 @@
 
 The next process must finish the file without downloading much of it again.
 
-The full run takes minutes: python -m tests.net.kill_fetch --kills 100 --seed 1. A sample runs with the
-tests. Without a limit (`--mbit 0`), loopback buffers a few MB more than a home connection would.
+The full run takes minutes: python -m tests.net.kill_fetch --kills 100 --seed 1. A sample runs with
+`-m thorough`. Without a limit (`--mbit 0`), loopback buffers a few MB more than a home connection would.
 """
 
 import argparse
@@ -55,6 +55,16 @@ async def reader(issuer: Path, source: str, address: str, blob: str, size: int, 
     await node.close()
 
 
+async def start_reader(
+    issuer: Path, source: PeerId, address: str, blob: str, size: int, folder: Path
+) -> asyncio.subprocess.Process:
+    """Run `reader` in a new process."""
+    arguments = map(str, (issuer, source.hex(), address, blob, size, folder))
+    return await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "tests.net.kill_fetch", "--read", *arguments
+    )
+
+
 class BlobSource:
     """One source of weights, and readers of it that can be killed."""
 
@@ -97,11 +107,8 @@ class BlobSource:
         return (self.sent - before) / len(data)
 
     async def _read(self, blob: str, size: int) -> asyncio.subprocess.Process:
-        where = self._me.peer.hex(), f"127.0.0.1:{self.node.port}"
-        return await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "tests.net.kill_fetch", "--read"),
-            *(str(self._issuer), *where, blob, str(size), str(self._taken)),
-        )
+        address = f"127.0.0.1:{self.node.port}"
+        return await start_reader(self._issuer, self._me.peer, address, blob, size, self._taken)
 
 
 async def kill_many(folder: Path, kills: int, seed: int, size: int, mbit: float) -> list[float]:

@@ -113,7 +113,7 @@ class Computer:
                 for cancel in running:
                     with contextlib.suppress(RuntimeError):  # it has just ended
                         cancel()
-                await asyncio.wait([done])
+                await asyncio.gather(done, return_exceptions=True)
                 raise
 
     def socket(
@@ -146,7 +146,7 @@ class Computer:
     async def end(self) -> None:
         """Kill all processes and delete the namespace."""
         self.kill()
-        _remove(self.name)
+        _delete(self.name)
         for process in self._processes:
             await process.communicate()
 
@@ -159,16 +159,14 @@ def _kill_all(namespace: str) -> None:
                 os.kill(int(pid), 9)
 
 
-def _remove(namespace: str) -> None:
-    """End every process in one of our namespaces, and the namespace."""
-    _kill_all(namespace)
+def _delete(namespace: str) -> None:
     subprocess.run(["ip", "netns", "del", namespace], check=False, capture_output=True)
 
 
 def remove_left_behind(prefix: str) -> None:
     """Remove the namespaces of killed test processes. The process id follows the prefix."""
-    for line in _command("ip", "netns", "list").splitlines():
-        name = line.split()[0]
-        pid = name.removeprefix(f"{prefix}-").partition("-")[0]
-        if name.startswith(f"{prefix}-") and not Path(f"/proc/{pid}").exists():
-            _remove(name)
+    for path in Path("/run/netns").glob(f"{prefix}-*"):
+        pid = path.name.removeprefix(f"{prefix}-").partition("-")[0]
+        if not Path(f"/proc/{pid}").exists():
+            _kill_all(path.name)
+            _delete(path.name)

@@ -66,13 +66,11 @@ class Home(Computer):
         """Pull the cable."""
         self.ip("link set eth0 down")
 
-    def mend(self) -> None:
-        """Plug the cable in again."""
-        self.ip("link set eth0 up")
+    def mend(self, *first: str) -> None:
+        """Plug the cable in, after the `ip` commands in `first`."""
         where = self.router or Internet
-        self.ip(f"route replace default via {where.GATEWAY}")
-        if self.address6:
-            self.ip(f"route replace default via {where.GATEWAY6} dev eth0")
+        routes6 = [f"route replace default via {where.GATEWAY6} dev eth0"] if self.address6 else []
+        self.ip(*first, "link set eth0 up", f"route replace default via {where.GATEWAY}", *routes6)
 
 
 class Router(Computer):
@@ -109,11 +107,11 @@ class Router(Computer):
         self.ip(
             f"link add {port} type veth peer name eth0 netns {home.name}", f"link set {port} up master lan"
         )
-        home.ip(f"address add {home.address}/24 dev eth0")
+        addresses = [f"{home.address}/24"]
         if self.prefix6:
             home.address6 = f"{self.prefix6}::{self._count}"
-            home.ip(f"address add {home.address6}/64 dev eth0")
-        home.mend()
+            addresses.append(f"{home.address6}/64")
+        home.mend(*(f"address add {one} dev eth0" for one in addresses))
 
     def _rules(self) -> str:
         stranger = "tcp flags syn reject with tcp reset" if self.kind == "resets" else "drop"

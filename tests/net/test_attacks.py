@@ -40,7 +40,7 @@ async def victim(swarm):
 
 async def read_by(attacks, victim, identity=None, membership=None, context=None) -> bytes:
     context = context or attacks.careless(ssl.PROTOCOL_TLS_CLIENT, identity, membership)
-    return await attacks.exchange(victim.transport.port, context, victim.peer)
+    return await attacks.exchange(victim.transport.port, context, victim.peer, enough=MARKER)
 
 
 # -- who is served ---------------------------------------------------------------------------------
@@ -349,7 +349,7 @@ async def test_a_member_that_answers_nonsense(swarm, attacks, tmp_path, answer):
     async with attacks.Impostor(context, answer) as impostor:
         assert not await node.transport.dial(member.peer, [impostor.address])
         with pytest.raises((UnreachableError, RefusedError, RemoteProtocolError)):
-            await fetch(node.transport, member.peer, BlobId(Ref("0" * 64)), 2**21, tmp_path, 5.0)
+            await fetch(node.transport, member.peer, BlobId(Ref("0" * 64)), 2**21, tmp_path, 20.0)
     assert node.events.downs
     assert list(tmp_path.iterdir()) == []
     assert node.transport.traffic.total.blobs_down <= 64

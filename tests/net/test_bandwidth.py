@@ -79,10 +79,10 @@ def test_a_slow_link_gets_few_transfers(mbit, streams):
 # -- transfers -------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("down_mbit", [2.0, 40.0])
-def test_two_fetches_share_the_download_limit(tmp_path, down_mbit):
+@pytest.mark.parametrize(("down_mbit", "size"), [(2.0, 2 * MIB), (40.0, 4 * MIB)])
+def test_two_fetches_share_the_download_limit(tmp_path, down_mbit, size):
     """Fast sources stay within a tenth of the limit, and none is considered silent."""
-    blobs = [random.Random(seed).randbytes(9 * MIB) for seed in (1, 2)]
+    blobs = [bytes([number]) * size for number in (1, 2)]
 
     async def both() -> tuple[float, int]:
         loop = asyncio.get_running_loop()
@@ -101,7 +101,7 @@ def test_two_fetches_share_the_download_limit(tmp_path, down_mbit):
         return loop.time(), first.moved + second.moved
 
     took_s, moved = run(both())
-    assert moved == pytest.approx(18 * MIB, rel=0.01)
+    assert moved == pytest.approx(2 * size, rel=0.01)
     assert moved / took_s == pytest.approx(down_mbit * 125_000, rel=0.1)
 
 
@@ -126,11 +126,11 @@ def test_a_new_limit_drops_no_running_source(tmp_path):
 
 async def test_all_readers_share_the_upload_limit(swarm, tmp_path):
     """Uses real connections and a fake clock."""
-    data = random.Random(3).randbytes(12 * MIB)
+    data = random.Random(3).randbytes(3 * MIB)
     blob = hash_blob(data)
     (tmp_path / blob).write_bytes(data)
     clock, bandwidth = Clock(), Bandwidth()
-    bandwidth.up = BandwidthCap(10e6, clock.read, clock.sleep)
+    bandwidth.up = BandwidthCap(2.5e6, clock.read, clock.sleep)
     source = await swarm.node(blobs=tmp_path, bandwidth=bandwidth)
     work = []
     for name in ("first", "second"):
@@ -139,4 +139,4 @@ async def test_all_readers_share_the_upload_limit(swarm, tmp_path):
         (tmp_path / name).mkdir()
         work.append(fetch(reader.transport, source.peer, blob, len(data), tmp_path / name, 20.0))
     await asyncio.gather(*work)
-    assert source.transport.traffic.total.blobs_up / clock.now == pytest.approx(10e6, rel=0.1)
+    assert source.transport.traffic.total.blobs_up / clock.now == pytest.approx(2.5e6, rel=0.1)

@@ -1,19 +1,48 @@
 """Downloads resume cheaply after kill -9, and liars are not asked again."""
 
+import os
 import sys
 
 import pytest
 
-from p2ptrain.net.blobs.fetch import LIARS_MAX, Liars
+from p2ptrain.net.blobs.chunks import part_path
+from p2ptrain.net.blobs.fetch import LIARS_MAX, Liars, fetch
+from p2ptrain.net.channel.traffic import Bandwidth
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.types import BlobId, PeerId, Ref
-from tests.net.kill_fetch import TIMES_MAX, kill_many
+from p2ptrain.protocol.types import DIGEST_BYTES, BlobId, PeerId, Ref, hash_blob
+from tests.net.kill_fetch import TIMES_MAX, kill_many, start_reader
 
 BLOB = BlobId(Ref("0" * 64))
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="kill -9")
-@pytest.mark.parametrize("seed", [7, pytest.param(8, marks=pytest.mark.thorough)])
+async def test_a_killed_reader_loses_no_chunk_that_it_wrote(swarm, tmp_path, until):
+    given, taken, issuer = tmp_path / "given", tmp_path / "taken", tmp_path / "issuer"
+    given.mkdir()
+    taken.mkdir()
+    issuer.write_bytes(swarm.issuer.encode())
+    data = os.urandom(5 * limits.MIB + 5)
+    blob = hash_blob(data)
+    (given / blob).write_bytes(data)
+    source, second = await swarm.node(blobs=given, bandwidth=Bandwidth(up_mbit=8.0)), await swarm.node()
+    part = part_path(taken, blob)
+    first = await start_reader(issuer, source.peer, source.addresses[0], blob, len(data), taken)
+    try:
+        await until(lambda: part.exists() and part.stat().st_size >= limits.MIB, timeout_s=60.0)
+    finally:
+        first.kill()
+        await first.wait()
+    kept = part.stat().st_size // limits.MIB * limits.MIB
+    source.transport.bound(0.0, 0.0, is_blocked=False)
+    second.transport.learn(source.peer, source.addresses)
+    await fetch(second.transport, source.peer, blob, len(data), taken, 60.0)
+    assert [(path.name, path.read_bytes()) for path in taken.iterdir()] == [(blob, data)]
+    assert second.transport.traffic.total.blobs_down == len(data) - kept + 6 * DIGEST_BYTES
+
+
+@pytest.mark.thorough
+@pytest.mark.skipif(sys.platform == "win32", reason="kill -9")
+@pytest.mark.parametrize("seed", [7, 8])
 async def test_a_reader_killed_at_random_points(tmp_path, seed):
     """A sample of `python -m tests.net.kill_fetch` at 100 Mbit/s."""
     times = await kill_many(tmp_path, kills=1, seed=seed, size=36 * limits.MIB + 5, mbit=100.0)

@@ -9,19 +9,18 @@ from unittest.mock import patch
 import pytest
 
 from p2ptrain.net.blobs import chunks as blob_chunks
-from p2ptrain.net.blobs import server as blob_server
-from p2ptrain.net.blobs.fetch import SOURCES_AT_ONCE, fetch, fetch_from_any
+from p2ptrain.net.blobs.fetch import SOURCES_AT_ONCE, fetch_from_any
 from p2ptrain.net.channel.traffic import Bandwidth
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import LocalProtocolError, Offence, RemoteProtocolError, UnreachableError
 from p2ptrain.protocol.types import BlobId, PeerId, hash_blob
+from tests.net.conftest import CHUNK
 from tests.net.virtual import Source, Transport, run
 
 MIB = limits.MIB
-SCALE = 16
+SCALE = MIB // CHUNK
 """In virtual time, chunks and rates shrink by this factor. All durations stay the same."""
 
-CHUNK = MIB // SCALE
 PIECE = CHUNK // 16
 DATA = random.Random(7).randbytes(40 * CHUNK + 123)
 with patch.object(limits, "BLOB_CHUNK_BYTES", CHUNK):
@@ -31,10 +30,8 @@ A, B, C, D, E = (PeerId(bytes([number]) * 32) for number in range(1, 6))
 
 
 @pytest.fixture(autouse=True)
-def small_chunks(request, monkeypatch):
-    if "swarm" not in request.fixturenames:
-        monkeypatch.setattr(limits, "BLOB_CHUNK_BYTES", CHUNK)
-        monkeypatch.setattr("tests.net.virtual.PIECE_BYTES", PIECE)
+def small_pieces(small_chunks, monkeypatch):
+    monkeypatch.setattr("tests.net.virtual.PIECE_BYTES", PIECE)
 
 
 def scaled(peer: PeerId, data: bytes, rate: float = 1e7, **faults) -> Source:
@@ -135,8 +132,8 @@ def test_a_fast_link_requests_each_range_once(tmp_path):
 
 async def test_over_real_connections(swarm, attacks, tmp_path, monkeypatch):
     """Three sources contribute, and one is cut off early."""
-    monkeypatch.setattr(limits, "BLOB_CHUNK_BYTES", 64 * limits.KIB)
-    data = os.urandom(8 * MIB)
+    monkeypatch.setattr(blob_chunks, "GRACE_S", 20.0)  # a busy computer must not move ranges
+    data = os.urandom(4 * MIB)
     blob = hash_blob(data)
     given = tmp_path / "given"
     given.mkdir()
@@ -158,7 +155,7 @@ async def test_over_real_connections(swarm, attacks, tmp_path, monkeypatch):
 
 async def test_transfers_can_be_blocked_and_resumed(swarm, tmp_path):
     """For example on a metered network. No peer is blamed."""
-    data, given = DATA[:MIB], tmp_path / "given"
+    data, given = DATA[:CHUNK], tmp_path / "given"
     blob = hash_blob(data)
     given.mkdir()
     (given / blob).write_bytes(data)
@@ -186,6 +183,7 @@ async def test_transfers_can_be_blocked_and_resumed(swarm, tmp_path):
 
 async def test_a_slow_source_is_abandoned_midway(swarm, tmp_path, monkeypatch):
     """Alone, it would need 25 s."""
+    monkeypatch.setattr(limits, "BLOB_CHUNK_BYTES", MIB)
     monkeypatch.setattr(blob_chunks, "GRACE_S", 0.1)
     data = os.urandom(3 * MIB)
     blob = hash_blob(data)
@@ -203,7 +201,7 @@ async def test_a_slow_source_is_abandoned_midway(swarm, tmp_path, monkeypatch):
         blob,
         len(data),
         tmp_path,
-        10.0,
+        20.0,
         lambda *_: pytest.fail("an honest peer was blamed"),
     )
     assert source == fast.peer
@@ -341,14 +339,15 @@ def test_a_source_with_wrong_hashes_is_not_asked_for_chunks(tmp_path):
 # -- kills -----------------------------------------------------------------------------------------
 
 
-def test_a_hundred_kills_at_random_points(tmp_path, monkeypatch):
+@pytest.mark.parametrize("seeds", [range(25), pytest.param(range(25, 100), marks=pytest.mark.thorough)])
+def test_kills_at_random_points(tmp_path, monkeypatch, seeds):
     """Each download is killed once at a random point, and transfers at most 1.1 times the blob's size.
 
-    Measured with these seeds: 1.03 times on average, 1.06 at worst.
+    Measured with all these seeds: 1.03 times on average, 1.06 at worst.
     """
     monkeypatch.setattr(limits, "BLOB_CHUNK_BYTES", 4 * limits.KIB)
     monkeypatch.setattr("tests.net.virtual.PIECE_BYTES", limits.KIB)
-    for seed in range(100):
+    for seed in seeds:
         rng = random.Random(seed)
         size = rng.randrange(33 * 4 * limits.KIB, 80 * 4 * limits.KIB)
         data = DATA[seed : seed + size]
@@ -392,26 +391,3 @@ def test_a_blob_has_only_one_writer(tmp_path):
         await first
 
     run(twice())
-
-
-# -- bounds ----------------------------------------------------------------------------------------
-
-
-async def test_total_transfers_are_limited(swarm, tmp_path, monkeypatch):
-    """With one slot, the second reader is refused and the first continues."""
-    monkeypatch.setattr(blob_server, "TRANSFERS_MAX", 1)
-    data = bytes(16 * MIB)
-    blob = hash_blob(data)
-    (tmp_path / blob).write_bytes(data)
-    source, first, second = [await swarm.node(blobs=tmp_path) for _ in range(3)]
-    for node in (first, second):
-        node.transport.learn(source.peer, source.addresses)
-    async with first.transport.get(source.peer, f"/v1/blob/{blob}") as answer:
-        assert answer.status == 200
-        for path in (f"/v1/blob/{blob}", f"/v1/blob/{blob}/chunks"):
-            async with second.transport.get(source.peer, path) as refused:
-                assert refused.status == 503
-        assert len(await answer.read()) == len(data)
-    fetched = tmp_path / "fetched"
-    fetched.mkdir()
-    await fetch(second.transport, source.peer, blob, len(data), fetched, 20.0)

@@ -8,6 +8,7 @@ import ssl
 from types import SimpleNamespace
 from unittest.mock import Mock, patch
 
+import aiohttp
 import pytest
 
 from p2ptrain.net.blobs import chunks as blob_chunks
@@ -25,8 +26,11 @@ from p2ptrain.protocol.errors import (
     WeightsError,
 )
 from p2ptrain.protocol.types import BlobId, Ref, blob_id, chunk_count, chunk_digest, hash_blob
+from tests.net.conftest import CHUNK
 
 MIB = limits.MIB
+LARGE = 24 * MIB
+"""More than the buffers of a connection hold."""
 
 
 class Store:
@@ -51,6 +55,13 @@ class Store:
         (self.folder / blob).write_bytes(data)
         return blob, data
 
+    def put_large(self) -> BlobId:
+        """Offer `LARGE` zeros, without writing or hashing them all."""
+        blob = blob_id(LARGE, [chunk_digest(bytes(CHUNK))] * chunk_count(LARGE))
+        with (self.folder / blob).open("wb") as zeros:
+            zeros.truncate(LARGE)
+        return blob
+
     async def fetch(self, blob: BlobId, size: int, timeout_s: float = 20.0) -> None:
         await fetch(self.reader.transport, self.source.peer, blob, size, self.fetched, timeout_s)
 
@@ -60,7 +71,7 @@ class Store:
 
 
 @pytest.fixture
-async def store(swarm, tmp_path, monkeypatch):
+async def store(swarm, tmp_path, monkeypatch, small_chunks):
     monkeypatch.setattr("p2ptrain.net.channel.server.SHUTDOWN_S", 0.1)
     store = Store(swarm, tmp_path)
     await store.start()
@@ -81,20 +92,28 @@ def test_the_id_is_fixed():
 # -- the way through -------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("size", [1, MIB, 3 * MIB + MIB // 2, 17 * MIB + 5])
+@pytest.mark.parametrize("size", [1, CHUNK, 3 * CHUNK + CHUNK // 2, 17 * CHUNK + 5])
 async def test_round_trip(store, size):
     blob, data = store.put(size)
     await store.fetch(blob, size)
     assert (store.fetched / blob).read_bytes() == data
     assert [path.name for path in store.fetched.iterdir()] == [blob]
-    assert size <= store.moved <= size * 1.001 + 64
+    assert size <= store.moved <= size + 32 * chunk_count(size)
     assert store.source.transport.traffic.of(store.reader.peer).blobs_up == store.moved
     moved = store.moved
     await store.fetch(blob, size)
     assert store.moved == moved
 
 
-@pytest.mark.parametrize(("size", "requests"), [(1, 1), (MIB, 1), (MIB + 1, 2)])
+async def test_round_trip_with_chunks_of_the_real_size(store, monkeypatch):
+    monkeypatch.undo()
+    blob, data = store.put(2 * MIB + 5)
+    await store.fetch(blob, len(data))
+    assert (store.fetched / blob).read_bytes() == data
+    assert store.moved == len(data) + 3 * 32
+
+
+@pytest.mark.parametrize(("size", "requests"), [(1, 1), (CHUNK, 1), (CHUNK + 1, 2)])
 async def test_a_blob_of_one_chunk_takes_one_request(store, size, requests):
     blob, data = store.put(size)
     with patch.object(store.reader.transport, "get", wraps=store.reader.transport.get) as get:
@@ -139,7 +158,7 @@ def hashed(monkeypatch) -> list[int]:
     return sizes
 
 
-@pytest.mark.parametrize("size", [100, 2 * MIB + 1])
+@pytest.mark.parametrize("size", [100, 2 * CHUNK + 1])
 async def test_a_downloaded_blob_is_served_without_hashing_it_again(store, hashed, tmp_path, size):
     blob, _ = store.put(size)
     middle = await store.swarm.node(blobs=tmp_path)
@@ -159,11 +178,11 @@ async def test_hashes_from_the_writer_are_used_if_they_match(store, hashed, corr
 
 
 async def test_resume_after_cuts_at_random_points(store):
-    size = 24 * MIB + 77
+    size = 48 * CHUNK + 77
     blob, data = store.put(size)
     rng = random.Random(3)
     for _ in range(3):
-        stop_at = store.moved + rng.randrange(2 * MIB, 6 * MIB)
+        stop_at = store.moved + rng.randrange(2 * CHUNK, 6 * CHUNK)
         work = asyncio.create_task(store.fetch(blob, size))
         while store.moved < stop_at and not work.done():
             await asyncio.sleep(0)
@@ -173,32 +192,32 @@ async def test_resume_after_cuts_at_random_points(store):
         assert not (store.fetched / blob).exists()
     await store.fetch(blob, size)
     assert (store.fetched / blob).read_bytes() == data
-    assert store.moved <= 1.1 * size + blob_chunks.RANGE_CHUNKS * MIB / 2
+    assert store.moved <= 1.1 * size + blob_chunks.RANGE_CHUNKS * CHUNK / 2
 
 
 async def test_resume_after_the_source_died(store, attacks):
-    size = 6 * MIB
+    size = 32 * CHUNK
     blob, data = store.put(size)
     async with attacks.Wire(store.source.transport.port) as wire:
         store.reader.transport.learn(store.source.peer, [wire.address])
-        wire.cut_after = 3 * MIB
+        wire.cut_after = 16 * CHUNK
         with pytest.raises(UnreachableError, match="stopped sending"):
             await store.fetch(blob, size)
     store.reader.transport.learn(store.source.peer, store.source.addresses)
     await store.fetch(blob, size)
     assert (store.fetched / blob).read_bytes() == data
-    assert store.moved <= 1.1 * size + MIB
+    assert store.moved <= 1.1 * size + CHUNK
 
 
 async def test_a_damaged_part_is_mended(store):
-    size = 3 * MIB
+    size = 3 * CHUNK
     blob, data = store.put(size)
     part = bytearray(data)
-    part[MIB + 5] ^= 1
+    part[CHUNK + 5] ^= 1
     (store.fetched / f"{blob}.part").write_bytes(part + b"too long")
     await store.fetch(blob, size)
     assert (store.fetched / blob).read_bytes() == data
-    assert store.moved < 1.1 * MIB
+    assert store.moved < 1.1 * CHUNK
 
 
 async def test_forget(store):
@@ -215,34 +234,34 @@ async def test_forget(store):
 
 @pytest.mark.attack
 async def test_a_wrong_chunk_is_found(store):
-    size = 3 * MIB
+    size = 3 * CHUNK
     blob, data = store.put(size)
     await store.fetch(blob, size)
     forget(store.fetched, blob)
     wrong = bytearray(data)
-    wrong[2 * MIB + 9] ^= 1
+    wrong[2 * CHUNK + 9] ^= 1
     (store.folder / blob).write_bytes(wrong)
     with pytest.raises(RemoteProtocolError, match="chunk 2 does not match") as error:
         await store.fetch(blob, size)
     assert error.value.offence is Offence.WRONG_BYTES
     assert [path.name for path in store.fetched.iterdir()] == [f"{blob}.part"]
-    assert (store.fetched / f"{blob}.part").read_bytes() == data[: 2 * MIB]
+    assert (store.fetched / f"{blob}.part").read_bytes() == data[: 2 * CHUNK]
 
 
 @pytest.mark.attack
 async def test_a_wrong_list_is_found(store, monkeypatch):
-    blob, _ = store.put(2 * MIB)
-    monkeypatch.setattr(blob_server.ChunkLists, "of", lambda *_: asyncio.sleep(0, (2 * MIB, bytes(64))))
+    blob, _ = store.put(2 * CHUNK)
+    monkeypatch.setattr(blob_server.ChunkLists, "of", lambda *_: asyncio.sleep(0, (2 * CHUNK, bytes(64))))
     with pytest.raises(RemoteProtocolError, match="hashes"):
-        await store.fetch(blob, 2 * MIB)
+        await store.fetch(blob, 2 * CHUNK)
     assert list(store.fetched.iterdir()) == []
 
 
 @pytest.mark.attack
-@pytest.mark.parametrize("claimed", [MIB, 2 * MIB + 1, 2 * MIB - 1, 16 * limits.GIB])
+@pytest.mark.parametrize("claimed", [CHUNK, 2 * CHUNK + 1, 2 * CHUNK - 1, 16 * limits.GIB])
 async def test_a_wrong_size_is_noticed_early_and_not_blamed_on_the_source(store, claimed):
     """Any peer can offer another's weights with a wrong size. The honest source is not at fault."""
-    blob, _ = store.put(2 * MIB)
+    blob, _ = store.put(2 * CHUNK)
     with pytest.raises(WeightsError, match="size"):
         await store.fetch(blob, claimed)
     assert store.moved <= 64
@@ -258,14 +277,14 @@ async def test_an_impossible_size_is_our_own_fault(store, claimed):
 
 async def test_concurrent_requests_hash_a_blob_once(store, hashed):
     """This happens in every round, and one thread per reader would take cores from training."""
-    blob, _ = store.put(2 * MIB)
+    blob, _ = store.put(2 * CHUNK)
     readers = [store.reader, *[await store.swarm.node() for _ in range(3)]]
     for reader in readers:
         reader.transport.learn(store.source.peer, store.source.addresses)
     path = f"/v1/blob/{blob}/chunks"
     answers = [ask(reader.transport, "GET", store.source.peer, path, bytes_max=64) for reader in readers]
     assert {answer.status for answer in await asyncio.gather(*answers)} == {200}
-    assert sum(hashed) == 2 * MIB
+    assert sum(hashed) == 2 * CHUNK
 
 
 @pytest.mark.attack
@@ -278,7 +297,7 @@ async def test_a_damaged_file_is_not_served(store):
 
 async def test_the_next_source_resumes(store, tmp_path):
     """The first source is offline, the second lacks the blob, the third lies and the last completes it."""
-    size = 4 * MIB
+    size = 4 * CHUNK
     blob, data = store.put(size)
     lying = tmp_path / "lying"
     lying.mkdir()
@@ -287,7 +306,7 @@ async def test_the_next_source_resumes(store, tmp_path):
     store.reader.transport.learn(liar.peer, liar.addresses)
     async with store.reader.transport.get(liar.peer, f"/v1/blob/{blob}/chunks") as answer:
         assert answer.status == 200
-    (lying / blob).write_bytes(data[: 2 * MIB] + bytes(2 * MIB))
+    (lying / blob).write_bytes(data[: 2 * CHUNK] + bytes(2 * CHUNK))
     dead, empty = await store.swarm.node(), await store.swarm.node(blobs=store.fetched)
     store.reader.transport.learn(empty.peer, empty.addresses)
     lies = []
@@ -297,13 +316,13 @@ async def test_the_next_source_resumes(store, tmp_path):
         blob,
         size,
         store.fetched,
-        10.0,
+        20.0,
         lambda peer, error: lies.append((peer, error.offence)),
     )
     assert source == store.source.peer
     assert lies == [(liar.peer, Offence.WRONG_BYTES)]
     assert (store.fetched / blob).read_bytes() == data
-    assert store.reader.transport.traffic.of(source).blobs_down < 2.1 * MIB
+    assert store.reader.transport.traffic.of(source).blobs_down < 2.1 * CHUNK
 
 
 async def test_no_source_has_the_blob(store):
@@ -316,7 +335,7 @@ async def test_no_source_has_the_blob(store):
             BlobId(Ref("1" * 64)),
             5,
             store.fetched,
-            5.0,
+            20.0,
             lambda *_: pytest.fail("an honest peer was blamed"),
         )
 
@@ -325,41 +344,54 @@ async def test_no_source_has_the_blob(store):
 
 
 async def test_a_slow_source_times_out(store, monkeypatch):
-    blob, _ = store.put(2 * MIB)
+    blob, _ = store.put(2 * CHUNK)
 
     async def stall(*_):
         await asyncio.sleep(10)
 
     monkeypatch.setattr(blob_server.BlobServer, "_stream", stall)
     with pytest.raises(UnreachableError, match="in time"):
-        await store.fetch(blob, 2 * MIB, timeout_s=0.1)
+        await store.fetch(blob, 2 * CHUNK, timeout_s=0.1)
 
 
 async def test_a_stalled_reader_is_dropped(store, monkeypatch, until):
     monkeypatch.setattr(blob_server, "STALLED_S", 0.1)
-    size = 32 * MIB
-    blob, _ = store.put(size)
+    blob = store.put_large()
     async with store.reader.transport.get(store.source.peer, f"/v1/blob/{blob}") as answer:
         assert answer.status == 200
-        await asyncio.sleep(0.25)
+        await until(lambda: not store.source.transport.blobs._transfers)
         with pytest.raises(Exception, match=r"ayload|onnection"):
-            await answer.content.readexactly(size)
+            await answer.content.readexactly(LARGE)
 
 
 async def test_transfers_are_limited(store, monkeypatch):
     monkeypatch.setattr(blob_server, "TRANSFERS_PER_PEER_MAX", 1)
-    size = 16 * MIB
-    blob, _ = store.put(size)
+    blob = store.put_large()
     async with store.reader.transport.get(store.source.peer, f"/v1/blob/{blob}") as answer:
         assert answer.status == 200
         with pytest.raises(RefusedError, match="is busy"):
-            await store.fetch(blob, size)
+            await store.fetch(blob, LARGE)
+
+
+async def test_total_transfers_are_limited(store, monkeypatch, until):
+    """With one slot, the second reader is refused and the first continues."""
+    monkeypatch.setattr(blob_server, "TRANSFERS_MAX", 1)
+    blob, first = store.put_large(), await store.swarm.node()
+    first.transport.learn(store.source.peer, store.source.addresses)
+    async with first.transport.get(store.source.peer, f"/v1/blob/{blob}") as answer:
+        assert answer.status == 200
+        for path in (f"/v1/blob/{blob}", f"/v1/blob/{blob}/chunks"):
+            async with store.reader.transport.get(store.source.peer, path) as refused:
+                assert refused.status == 503
+        assert sum([len(piece) async for piece in answer.content.iter_any()]) == LARGE
+    await until(lambda: not store.source.transport.blobs._transfers)
+    await store.fetch(store.put(100)[0], 100)
 
 
 @pytest.mark.attack
 async def test_under_a_low_limit_one_member_cannot_take_all_slots(store):
     store.source.transport.bandwidth.up.bytes_per_s = 64.0 * limits.KIB
-    blob, _ = store.put(16 * MIB)
+    blob = store.put_large()
     other = await store.swarm.node()
     other.transport.learn(store.source.peer, store.source.addresses)
     async with contextlib.AsyncExitStack() as readers:
@@ -373,7 +405,7 @@ async def test_under_a_low_limit_no_reader_times_out(store, monkeypatch):
     monkeypatch.setattr(blob_server, "TRANSFERS_PER_PEER_MAX", 8)
     cap = store.source.transport.bandwidth.up
     cap.bytes_per_s = 32.0 * limits.KIB
-    blob, _ = store.put(16 * MIB)
+    blob = store.put_large()
     async with contextlib.AsyncExitStack() as readers:
         gets = [store.reader.transport.get(store.source.peer, f"/v1/blob/{blob}") for _ in range(8)]
         statuses = [(await readers.enter_async_context(get)).status for get in gets]
@@ -382,51 +414,18 @@ async def test_under_a_low_limit_no_reader_times_out(store, monkeypatch):
 
 
 @pytest.mark.attack
-async def test_a_peer_that_is_turned_away_gets_no_more(swarm, tmp_path):
-    banned = set()
-    store = Store(swarm, tmp_path)
-    size = 32 * MIB
-    blob, _ = store.put(size)
-    source = await swarm.node(blobs=store.folder, refused=banned.__contains__)
-    reader = await swarm.node()
-    reader.transport.learn(source.peer, source.addresses)
-    work = asyncio.create_task(fetch(reader.transport, source.peer, blob, size, store.fetched, 10.0))
-    while not reader.transport.traffic.total.blobs_down > MIB:
-        await asyncio.sleep(0)
-    banned.add(reader.peer)
-    with pytest.raises(UnreachableError):
-        await work
+async def test_a_peer_that_is_turned_away_gets_no_more(store):
+    blob = store.put_large()
+    async with store.reader.transport.get(store.source.peer, f"/v1/blob/{blob}") as answer:
+        await answer.content.readexactly(1000)
+        store.source.banned.add(store.reader.peer)
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await answer.read()
 
 
-@pytest.mark.parametrize(
-    "path",
-    [
-        "/v1/blob/",
-        "/v1/blob/../secret",
-        "/v1/blob/%2e%2e%2fsecret",
-        "/v1/blob/..%5csecret",
-        "/v1/blob/" + "A" * 64,
-        "/v1/blob/" + "0" * 63,
-        "/v1/blob/" + "0" * 65,
-        "/v1/blob/" + "0" * 64 + ".part",
-        "/v1/blob/" + "0" * 64 + "%00",
-        "/v1/blob/" + "0" * 64 + "%0a",
-        "/v1/blob/" + "0" * 64 + "/../../secret",
-    ],
-)
-async def test_invalid_blob_ids_are_refused(store, attacks, path):
-    (store.folder.parent / "secret").write_bytes(b"SECRET")
-    (store.folder / ("0" * 64 + ".part")).write_bytes(b"SECRET")
-    context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, store.reader.identity, store.reader.membership)
-    request = f"GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode()
-    answer = await attacks.exchange(store.source.transport.port, context, store.source.peer, request)
-    assert answer.startswith(b"HTTP/1.1 4")
-    assert b"SECRET" not in answer
-
-
-@pytest.mark.parametrize(
-    ("asked", "status", "length"),
-    [
+async def test_ranges(store):
+    blob, data = store.put(100)
+    for asked, status, length in (
         ("bytes=0-9", 206, 10),
         ("bytes=90-", 206, 10),
         ("bytes=-5", 206, 5),
@@ -436,17 +435,14 @@ async def test_invalid_blob_ids_are_refused(store, attacks, path):
         ("bytes=0-1,5-6", 416, None),
         ("lines=0-1", 416, None),
         ("bytes=0-" + "9" * 5000, 416, None),
-    ],
-)
-async def test_ranges(store, asked, status, length):
-    blob, data = store.put(100)
-    get = store.reader.transport.get(store.source.peer, f"/v1/blob/{blob}", {"Range": asked})
-    async with get as answer:
-        assert answer.status == status
-        if length:
-            body = await answer.read()
-            assert len(body) == length
-            assert body in data
+    ):
+        get = store.reader.transport.get(store.source.peer, f"/v1/blob/{blob}", {"Range": asked})
+        async with get as answer:
+            assert answer.status == status, asked
+            if length:
+                body = await answer.read()
+                assert len(body) == length
+                assert body in data
 
 
 async def test_non_members_get_nothing(store, other_swarm, attacks):
@@ -459,10 +455,10 @@ async def test_non_members_get_nothing(store, other_swarm, attacks):
 
 
 async def test_lack_of_disk_space_is_reported_before_the_transfer(store, monkeypatch):
-    blob, _ = store.put(2 * MIB)
-    monkeypatch.setattr(blob_chunks.shutil, "disk_usage", lambda _: SimpleNamespace(free=MIB))
+    blob, _ = store.put(2 * CHUNK)
+    monkeypatch.setattr(blob_chunks.shutil, "disk_usage", lambda _: SimpleNamespace(free=CHUNK))
     with pytest.raises(P2PTrainError, match="No space left on device"):
-        await store.fetch(blob, 2 * MIB)
+        await store.fetch(blob, 2 * CHUNK)
     assert store.moved == 64
 
 

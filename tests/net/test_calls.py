@@ -11,7 +11,7 @@ import pytest
 
 from p2ptrain.net.addresses import Address, NoRouteError, RouteName, is_dialable, parse_address
 from p2ptrain.net.channel.preamble import EXPECTED_MAX, TLS_HANDSHAKE, Preamble, PreambleKind, make_token
-from p2ptrain.net.reach.client import ask, decode
+from p2ptrain.net.reach.client import ask
 from p2ptrain.net.reach.hole_punching import ObservedAddress
 from p2ptrain.net.relay import client as relay_client
 from p2ptrain.net.relay import protocol
@@ -27,6 +27,7 @@ from p2ptrain.net.relay.protocol import (
     IncomingCall,
     Tunnels,
 )
+from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.types import PeerId, peer_text
 from tests.net.conftest import LOOPBACK
 
@@ -47,6 +48,13 @@ def observe_own_port(node) -> None:
 
 def only(node, *names: RouteName) -> None:
     node.transport.client.fallbacks[:] = [route(node, name) for name in names]
+
+
+@pytest.fixture(autouse=True)
+def no_refill(monkeypatch):
+    """A busy computer must not earn more calls while it uses up a burst."""
+    for module in (relay, relay_client):
+        monkeypatch.setattr(module, "CALLS_PER_S", 0.001)
 
 
 @pytest.fixture
@@ -124,11 +132,12 @@ async def test_a_peer_without_a_reservation_cannot_be_called(three, swarm):
             await route(caller, name).open(other.peer)
 
 
-async def test_relay_cycles_do_not_recurse(three, swarm):
+async def test_relay_cycles_do_not_recurse(three, monkeypatch):
+    monkeypatch.setattr(relay_client, "CALL_S", 60.0)
     caller, middle, called = three
     caller.transport.learn(called.peer, via(middle))
     caller.transport.learn(middle.peer, via(called))
-    async with asyncio.timeout(3.0):
+    async with asyncio.timeout(9.0):  # just before the dial itself would time out
         assert not await caller.transport.dial(called.peer)
 
 
@@ -161,7 +170,7 @@ async def test_a_relay_cannot_aim_its_token_at_another_service(three):
         called.transport.learn(middle.peer, [f"127.0.0.1:{service.sockets[0].getsockname()[1]}"])
         call = IncomingCall(1, caller.peer, CallRequest(RELAY, b"words of its own"))
         assert (await called.transport.rendezvous._callee.answer(middle.peer, call)).agreed
-        async with asyncio.timeout(3.0):
+        async with asyncio.timeout(20.0):
             assert (await heard.get()).startswith(TLS_HANDSHAKE)
 
 
@@ -253,9 +262,9 @@ async def test_a_refused_peer_can_neither_call_nor_be_called(three):
 
 
 @pytest.mark.attack
-@pytest.mark.parametrize(
-    ("body", "status"),
-    [
+async def test_malformed_calls_are_refused(three):
+    caller, middle, called = three
+    for body, status in (
         (b"", 400),
         (b"\xc1", 400),
         (msgspec.msgpack.encode(["relay", bytes(15)]), 400),
@@ -264,11 +273,8 @@ async def test_a_refused_peer_can_neither_call_nor_be_called(three):
         (msgspec.msgpack.encode(["relay", bytes(16), ["\ud800".encode("utf-8", "surrogatepass")]]), 400),
         (bytes(protocol.CALL_BYTES_MAX + 1), 400),
         (msgspec.msgpack.encode(["a future route", bytes(16), [], "more"]), 403),
-    ],
-)
-async def test_malformed_calls_are_refused(three, body, status):
-    caller, middle, called = three
-    assert (await place_call(caller, middle, called.peer, body))[0] == status
+    ):
+        assert (await place_call(caller, middle, called.peer, body))[0] == status, body
 
 
 async def test_an_unknown_callee_is_not_found(three, swarm):
@@ -297,8 +303,8 @@ async def test_a_call_fails_at_once_when_the_callee_leaves(three, monkeypatch):
         await asyncio.sleep(60)
 
     monkeypatch.setattr(called.transport.rendezvous.reservations, "_answer", leave)
-    async with asyncio.timeout(1.0):
-        assert (await place_call(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 504
+    monkeypatch.setattr(relay, "CALL_S", 60.0)
+    assert (await place_call(caller, middle, called.peer, CallRequest(RELAY, TOKEN)))[0] == 504
 
 
 # -- sessions --------------------------------------------------------------------------------------
@@ -312,7 +318,7 @@ async def hang(*_: object) -> socket.socket:
 
 @pytest.mark.attack
 async def test_sessions_are_limited_and_unused_ones_expire(three, monkeypatch, until):
-    monkeypatch.setattr(relay, "TOKEN_S", 0.5)
+    monkeypatch.setattr(relay, "TOKEN_S", 3.0)
     monkeypatch.setattr(relay, "SESSIONS_PER_PEER_MAX", 4)
     caller, middle, called = three
     monkeypatch.setattr(Tunnels, "open", hang)
@@ -398,7 +404,7 @@ async def test_a_stolen_token_only_breaks_the_connection(three, until):
     writer.write(said)
     assert await reader.readexactly(len(said)) == said
     writer.write(b"GET / HTTP/1.1\r\n\r\n")
-    async with asyncio.timeout(3.0):
+    async with asyncio.timeout(20.0):
         assert b"HTTP" not in await reader.read()
     writer.transport.abort()
     assert called.events.ups == []

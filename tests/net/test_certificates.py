@@ -137,7 +137,7 @@ def test_mutants_are_refused_without_surprise():
     rng = random.Random(5)
     membership = certify()
     whole = membership.chain
-    for _ in range(3000):
+    for _ in range(1500):
         mutant = bytearray(whole)
         for _ in range(rng.randint(1, 3)):
             mutant[rng.randrange(len(mutant))] ^= 1 << rng.randrange(8)

@@ -96,7 +96,8 @@ class Dialler:
 
 
 @pytest.fixture
-async def dialler(swarm):
+async def dialler(swarm, until, monkeypatch):
+    monkeypatch.setattr(connector, "STAGGER_S", 9.0)  # a busy computer must not let a later route win
     made: list[Dialler] = []
 
     def make(*words, **options) -> Dialler:
@@ -106,8 +107,7 @@ async def dialler(swarm):
     yield make
     for one in made:
         await one.session.close()
-    await asyncio.sleep(0.02)
-    assert [one.open_now() for one in made] == [0] * len(made)
+    await until(lambda: not any(one.open_now() for one in made), timeout_s=5)
 
 
 class SilentServer:
@@ -177,13 +177,12 @@ async def test_a_route_to_another_peer_does_not_count(swarm, dialler):
     assert dial.open_now() == 1
 
 
-async def test_the_last_successful_route_comes_first(swarm, dialler, monkeypatch, closed_port):
+async def test_the_last_successful_route_comes_first(swarm, dialler, closed_port):
     one, two = await swarm.pair()
     last = LastPaths()
     punched = FakeRoute("punched", leads_to(two.addresses[0]))
     routes = [FakeRoute("reverse", fails(RouteError("no"))), punched]
     assert await dialler(one, (), routes, last=last).get(two.peer) == "punched"
-    monkeypatch.setattr(connector, "STAGGER_S", 9.0)
     again = dialler(one, [f"127.0.0.1:{closed_port}"], routes, last=last)
     assert await again.get(two.peer) == "punched"
     assert [route.tried for route in routes] == [1, 2]
@@ -248,25 +247,24 @@ FAILURES = [
 ]
 
 
-@pytest.mark.parametrize(("has_address", "errors", "reason"), FAILURES)
-async def test_the_most_relevant_failure_is_reported(
-    swarm, dialler, has_address, errors, reason, closed_port
-):
+async def test_the_most_relevant_failure_is_reported(swarm, dialler, closed_port):
     one, two = await swarm.pair()
-    names = ["punched", "relay"]
-    routes = [FakeRoute(name, fails(error)) for name, error in zip(names, errors, strict=False)]
-    addresses = [f"127.0.0.1:{closed_port}"] if has_address else []
-    assert reason in await dialler(one, addresses, routes).why(two.peer)
+    for has_address, errors, reason in FAILURES:
+        routes = list(map(FakeRoute, ("punched", "relay"), map(fails, errors)))
+        addresses = [f"127.0.0.1:{closed_port}"] if has_address else []
+        assert reason in await dialler(one, addresses, routes).why(two.peer), errors
 
 
 async def test_a_wrong_peer_is_more_relevant_than_a_timeout(swarm, dialler, monkeypatch):
-    monkeypatch.setattr(connector, "CONNECT_S", 0.3)
-    monkeypatch.setattr(connector, "HANDSHAKE_S", 0.3)
+    monkeypatch.setattr(connector, "CONNECT_S", 1.0)
+    monkeypatch.setattr(connector, "HANDSHAKE_S", 1.5)
+    monkeypatch.setattr(connector, "STAGGER_S", 0.02)
     one, two = await swarm.pair()
     third = await swarm.node()
     async with SilentServer() as silent:
         dial = dialler(one, [*third.addresses, silent.address], [FakeRoute("relay", never)])
         assert "not the expected peer" in await dial.why(two.peer)
+        monkeypatch.setattr(connector, "HANDSHAKE_S", 0.1)
         assert await dialler(one, [silent.address]).why(two.peer) == "no answer"
 
 
@@ -283,7 +281,7 @@ async def test_cancellation_leaves_nothing_open(swarm, dialler, until):
             task.cancel()
             await asyncio.wait([task])
             steps += 1
-        await until(lambda: dial.open_now() == 0, timeout_s=1)
+        await until(lambda: dial.open_now() == 0, timeout_s=10)
 
 
 async def test_the_client_drops_idle_connections_before_the_server(swarm, dialler):

@@ -36,8 +36,15 @@ IPV6 = Address("2001:db8::9", 5000)
 
 
 @pytest.fixture(autouse=True)
-def short_timeout(monkeypatch):
-    monkeypatch.setattr(module, "TRY_S", 0.5)
+def patient(monkeypatch):
+    """A busy computer must neither time out nor refill a rate limit."""
+    monkeypatch.setattr(module, "TRY_S", 9.0)
+    monkeypatch.setattr(module, "TRIES_PER_S", 0.001)
+
+
+@pytest.fixture
+def short_timeout(patient, monkeypatch):
+    monkeypatch.setattr(module, "TRY_S", 1.0)
 
 
 async def asked(node, other, port=None):
@@ -59,7 +66,7 @@ async def test_an_open_port_is_reached_and_proven(swarm):
     seen = await asked(one, other)
     assert (seen.outcome, seen.via) == (DialBackOutcome.REACHED, "127.0.0.1")
     assert seen.address == Address("127.0.0.1", one.transport.port)
-    assert abs(seen.offset_s) < 1
+    assert abs(seen.offset_s) < 10
 
 
 async def test_a_closed_port_is_refused(swarm, closed_port):
@@ -67,7 +74,7 @@ async def test_a_closed_port_is_refused(swarm, closed_port):
     assert (await asked(one, other, closed_port)).outcome is DialBackOutcome.REFUSED
 
 
-async def test_a_port_that_swallows_everything_is_silent(swarm):
+async def test_a_port_that_swallows_everything_is_silent(swarm, short_timeout):
     one, other = await swarm.pair()
     with socket.create_server(("127.0.0.1", 0), backlog=0) as full:
         port = full.getsockname()[1]
@@ -93,7 +100,7 @@ async def test_another_program_on_the_port_is_recognised(swarm):
         assert (await asked(one, other, port)).outcome is DialBackOutcome.NOT_TLS
 
 
-async def test_a_silent_port_times_out(swarm):
+async def test_a_silent_port_times_out(swarm, short_timeout):
     one, other = await swarm.pair()
     with socket.create_server(("127.0.0.1", 0)) as mute:
         assert (await asked(one, other, mute.getsockname()[1])).outcome is DialBackOutcome.NOT_TLS
@@ -130,7 +137,7 @@ async def test_clocks_are_compared(swarm, monkeypatch):
     ahead = partial(DialBack, clock=lambda: wall_clock() + timedelta(hours=1))
     monkeypatch.setattr("p2ptrain.net.transport.DialBack", ahead)
     other = await swarm.node()
-    assert abs((await asked(one, other)).offset_s - 3600) < 1
+    assert abs((await asked(one, other)).offset_s - 3600) < 10
 
 
 async def test_two_are_asked_and_no_more(swarm):
@@ -246,21 +253,17 @@ async def test_relays_are_not_dialled_back_and_tokens_must_arrive_directly(swarm
 
 
 @pytest.mark.attack
-@pytest.mark.parametrize("port", [0, 22, 1023, 65536, -1])
-async def test_system_ports_are_never_dialled(swarm, port):
+async def test_system_ports_are_never_dialled(swarm):
     one, other = await swarm.node(), await swarm.node(allow=lambda _: False)
-    body = msgspec.msgpack.encode((port, bytes(16)))
-    assert (await told(one, other, body)).status == 400
+    for port in (0, 22, 1023, 65536, -1):
+        assert (await told(one, other, msgspec.msgpack.encode((port, bytes(16))))).status == 400, port
 
 
 @pytest.mark.attack
-@pytest.mark.parametrize(
-    "body",
-    [b"", b"\xc1", bytes(1000), msgspec.msgpack.encode((5000, b"short")), msgspec.msgpack.encode({"a": 1})],
-)
-async def test_malformed_requests_are_refused(swarm, body):
+async def test_malformed_requests_are_refused(swarm):
     one, other = await swarm.pair()
-    assert (await told(one, other, body)).status == 400
+    for body in (b"", b"\xc1", bytes(1000), *map(msgspec.msgpack.encode, [(5000, b"short"), {"a": 1}])):
+        assert (await told(one, other, body)).status == 400, body
 
 
 @pytest.mark.attack
@@ -279,14 +282,15 @@ async def test_dial_backs_are_rate_limited(swarm, closed_port):
 
 
 @pytest.mark.attack
-async def test_concurrent_dial_backs_are_limited(swarm, monkeypatch):
+async def test_concurrent_dial_backs_are_limited(swarm, monkeypatch, until):
     monkeypatch.setattr(module, "TRIES_AT_ONCE", 2)
     other = await swarm.node()
     askers = [await swarm.node() for _ in range(4)]
     with socket.create_server(("127.0.0.1", 0)) as mute:
         port = mute.getsockname()[1]
-        seen = await asyncio.gather(*(asked(one, other, port) for one in askers))
-    outcomes = sorted(each.outcome for each in seen)
+        asking = [asyncio.create_task(asked(one, other, port)) for one in askers]
+        await until(lambda: sum(task.done() for task in asking) >= 2)
+    outcomes = sorted(each.outcome for each in await asyncio.gather(*asking))
     assert outcomes == [DialBackOutcome.BUSY] * 2 + [DialBackOutcome.NOT_TLS] * 2
 
 
@@ -296,7 +300,9 @@ async def test_a_stranger_is_not_answered(swarm, reception, attacks):
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT)
     body = msgspec.msgpack.encode(DialBackRequest(5000, bytes(16)))
     head = f"POST {DIAL_BACK_PATH} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n\r\n"
-    answer = await attacks.exchange(issuer.transport.port, context, issuer.peer, head.encode() + body)
+    answer = await attacks.exchange(
+        issuer.transport.port, context, issuer.peer, head.encode() + body, b"\r\n"
+    )
     assert answer.startswith(b"HTTP/1.1 401")
 
 
@@ -308,7 +314,7 @@ async def test_pending_requests_are_limited_and_released(swarm):
         assert results[-1].outcome is DialBackOutcome.BUSY
 
 
-async def test_no_socket_is_left(swarm, monkeypatch, closed_port):
+async def test_no_socket_is_left(swarm, monkeypatch, closed_port, short_timeout):
     one, other = await swarm.pair()
     made = []
     monkeypatch.setattr(module, "reach", lambda *args: reach(*args[:4], made.append))

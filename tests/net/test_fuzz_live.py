@@ -8,7 +8,7 @@ from tests.net.fuzz_live import Live
 
 
 @pytest.mark.attack
-async def test_a_live_member_survives_fuzzing(tmp_path):
+async def test_a_live_member_survives_fuzzing(tmp_path, small_chunks):
     live = Live(tmp_path, seed=5)
     await live.run(1000)
     assert live.wrong == [], "seed 5"

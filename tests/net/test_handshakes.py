@@ -33,12 +33,22 @@ def connect(connections: list[socket.socket], port: int, count: int, data: bytes
         connections.append(connection)
 
 
+def is_open(connection: socket.socket) -> bool:
+    connection.setblocking(False)
+    try:
+        return connection.recv(1) != b""
+    except BlockingIOError:
+        return True
+    except ConnectionError:
+        return False
+
+
 async def test_idle_connections_are_evicted_when_slots_run_out(swarm, until, idle, monkeypatch):
     monkeypatch.setattr(server, "CONNECTIONS_MAX", 8)
     host, member = await swarm.node(), await swarm.node()
     connect(idle, host.transport.port, 16)
     await asyncio.sleep(0.1)
-    async with asyncio.timeout(3):
+    async with asyncio.timeout(15):
         assert await member.dial(host)
     connect(idle, host.transport.port, 16)
     await asyncio.sleep(0.1)
@@ -54,17 +64,6 @@ async def test_an_ipv6_prefix_shares_one_quota(swarm, until, idle, monkeypatch):
     monkeypatch.setattr(server, "CONNECTIONS_PER_ADDRESS_MAX", 4)
     host = await swarm.node()
     connect(idle, host.transport.port, 12)
-    for connection in idle:
-        connection.setblocking(False)
-
-    def is_open(connection: socket.socket) -> bool:
-        try:
-            return connection.recv(1) != b""
-        except BlockingIOError:
-            return True
-        except ConnectionError:
-            return False
-
     await until(lambda: [is_open(connection) for connection in idle] == 4 * [True] + 8 * [False])
 
 
@@ -82,13 +81,13 @@ async def test_authenticated_connections_are_not_evicted(swarm, until, idle, mon
     assert host.events.downs == []
 
 
-async def test_slow_handshakes_are_evicted(swarm, idle, monkeypatch):
+async def test_slow_handshakes_are_evicted(swarm, until, idle, monkeypatch):
     monkeypatch.setattr(server, "HANDSHAKES_MAX", 2)
     monkeypatch.setattr(server, "SLOW_S", 0.1)
     host, member = await swarm.node(), await swarm.node()
     connect(idle, host.transport.port, 6, HELLO)
-    await asyncio.sleep(0.1)
-    async with asyncio.timeout(3):
+    await until(lambda: sum(map(is_open, idle)) <= 2)  # one that still waited could evict the member
+    async with asyncio.timeout(15):
         assert await member.dial(host)
 
 
@@ -102,8 +101,9 @@ async def test_surplus_handshakes_wait_for_a_slot(swarm, monkeypatch):
         most = max(most, len(self._handshaking))
 
     monkeypatch.setattr(server, "HANDSHAKES_MAX", 3)
+    monkeypatch.setattr(server, "SLOW_S", 20.0)
     monkeypatch.setattr(server.Handshakes, "acquire_slot", watched)
-    host, *members = [await swarm.node() for _ in range(13)]
+    host, *members = [await swarm.node() for _ in range(9)]
     assert all(await asyncio.gather(*(member.dial(host) for member in members)))
     assert most == 3
 

@@ -85,7 +85,7 @@ async def test_it_gives_up_and_leaves_nothing_open(here, monkeypatch, closed_por
     with socket.socket() as second:
         second.bind((HOST, 0))
         with pytest.raises(RouteError, match="hole punching"):
-            await punch(here, [Address(HOST, closed_port), where(second)], LOOPBACK, 0.2)
+            await punch(here, [Address(HOST, closed_port), where(second)], LOOPBACK, 1.0)
     assert len(made) > 2
     assert {one.fileno() for one in made} == {-1}
 

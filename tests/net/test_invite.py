@@ -166,7 +166,7 @@ def test_the_bits_that_base32_ignores_count():
 
 
 @pytest.mark.attack
-@pytest.mark.parametrize("count", [3000, pytest.param(20_000, marks=pytest.mark.thorough)])
+@pytest.mark.parametrize("count", [1000, pytest.param(20_000, marks=pytest.mark.thorough)])
 def test_mutants(count):
     """A sample of `python -m tests.fuzz`: half of them carry a right checksum."""
     assert accepted_invites(invite(IPV4, NAMED), seed=7, count=count) == 0

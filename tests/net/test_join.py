@@ -79,7 +79,7 @@ async def test_idle_non_members_do_not_block_joins(reception, attacks, monkeypat
     host = await reception.start()
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT)
     idle = [await asyncio.open_connection("127.0.0.1", host.transport.port, ssl=context) for _ in range(6)]
-    async with asyncio.timeout(3.0):
+    async with asyncio.timeout(15.0):
         await ask(reception.invite(entry_point(host)))
         for reader, _ in idle[:2]:
             assert await reader.read() == b""
@@ -148,7 +148,6 @@ async def test_a_silent_issuer_is_asked_last(reception, monkeypatch, closed_port
 
     monkeypatch.setattr(joining, "connect", connect)
     monkeypatch.setattr(Invite, "request", request)
-    monkeypatch.setattr(joining, "PROBE_S", 0.5)
     silent = EntryPoint("127.0.0.1", closed_port, Identity.create().peer)
     welcome = await ask(reception.invite(silent, entry_point(host)))
     assert welcome.membership.member.slot == 1
@@ -163,7 +162,7 @@ async def test_a_dns_timeout_does_not_block_ip_addresses(reception, monkeypatch)
         return answered.wait() and [] if host == "home.invalid" else look_up(host, *rest, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", wait_for_names)
-    monkeypatch.setattr(joining, "LOOKUP_S", 0.1)
+    monkeypatch.setattr(joining, "LOOKUP_S", 2.0)
     monkeypatch.setattr(joining, "PROBE_S", 0.2)
     host = await reception.start()
     try:
@@ -253,6 +252,7 @@ async def test_requests_are_bounded(reception, attacks, monkeypatch):
 @pytest.mark.attack
 async def test_joins_are_rate_limited(reception, monkeypatch):
     monkeypatch.setattr(joining, "JOINS_BURST", 2)
+    monkeypatch.setattr(joining, "JOINS_PER_S", 0.001)
     host = await reception.start()
     invite = reception.invite(entry_point(host), uses=9)
     await ask(invite)

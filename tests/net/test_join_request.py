@@ -243,7 +243,7 @@ def test_codes_depend_on_both_keys_and_both_numbers():
 HERE = (Interface("lo", ("127.0.0.1",), ("127.0.0.0/8",)),)
 
 
-async def test_only_swarms_that_are_shown_can_be_read(private_network):
+async def test_only_swarms_that_are_shown_can_be_read(private_network, until):
     from zeroconf import ServiceInfo
     from zeroconf.asyncio import AsyncZeroconf
 
@@ -269,12 +269,14 @@ async def test_only_swarms_that_are_shown_can_be_read(private_network):
                 parsed_addresses=["127.0.0.1"],
             )
             await stranger.async_register_service(info, cooperating_responders=True)
-        found = [one for one in await search(HERE, 0.8) if one.peer == peer]
+        async with asyncio.timeout(30):
+            while not (found := [one for one in await search(HERE, 0.8) if one.peer == peer]):
+                pass
     assert found == [
         OpenSwarm("Freunde ·[31m", "digits", SwarmId(swarm), peer, (Address("127.0.0.1", 5001),))
     ]
     shown[0] = None
-    await asyncio.sleep(0.6)
+    await until(lambda: lans[0].state == "announced on lo")
     assert [one for one in await search(HERE, 0.4) if one.peer == peer] == []
     for task in tasks:
         task.cancel()

@@ -22,7 +22,7 @@ async def test_connections_of_one_address_are_limited(swarm, monkeypatch):
     monkeypatch.setattr(server, "CONNECTIONS_PER_ADDRESS_MAX", 3)
     node = await swarm.node()
     clients = [await asyncio.open_connection("127.0.0.1", node.transport.port) for _ in range(6)]
-    await asyncio.wait_for(clients[-1][0].read(), 5)
+    await asyncio.wait_for(clients[-1][0].read(), 20)
     assert [reader.at_eof() for reader, _ in clients] == [False] * 3 + [True] * 3
     for _, writer in clients:
         writer.transport.abort()
@@ -51,7 +51,7 @@ async def test_silent_connections_are_dropped(swarm, monkeypatch, until):
     monkeypatch.setattr(server, "HANDSHAKE_S", 0.1)
     node = await swarm.node()
     reader, writer = await asyncio.open_connection("127.0.0.1", node.transport.port)
-    async with asyncio.timeout(1):
+    async with asyncio.timeout(10):
         assert await reader.read() == b""
     writer.transport.abort()
 
@@ -63,7 +63,7 @@ async def test_strangers_do_not_stay(reception, attacks, monkeypatch):
     context = attacks.careless(attacks.ssl.PROTOCOL_TLS_CLIENT)
     reader, writer = await asyncio.open_connection("127.0.0.1", host.transport.port, ssl=context)
     writer.write(b"POST /v1/join HTTP/1.1\r\n")
-    async with asyncio.timeout(1):
+    async with asyncio.timeout(10):
         with contextlib.suppress(ConnectionResetError):
             assert await reader.read() == b""
     writer.transport.abort()
@@ -86,7 +86,7 @@ async def test_ipv6(swarm, host, address):
     assert await one.transport.dial(two.peer, [f"{address}:{two.transport.port}"])
 
 
-async def test_a_connection_accepted_during_shutdown_is_closed(swarm, until):
+async def test_a_connection_accepted_during_shutdown_is_closed(swarm, until, quick_collections):
     """A socket that was just accepted is closed like any other, not found by the garbage collector."""
     for steps in range(12):
         node = await swarm.node()
@@ -95,7 +95,7 @@ async def test_a_connection_accepted_during_shutdown_is_closed(swarm, until):
             await asyncio.sleep(0)
         with client:
             await node.transport._listeners[0].close()
-            await until(lambda node=node: not node.transport._sockets._open(), timeout_s=0.5)
+            await until(lambda node=node: not node.transport._sockets._open())
     gc.collect()
 
 
@@ -113,14 +113,14 @@ async def test_an_early_disconnect_does_not_stop_the_listener(swarm):
             with socket.socket(socket.AF_UNIX) as caller:
                 caller.setblocking(False)
                 await loop.sock_connect(caller, name)
-                async with asyncio.timeout(5):
+                async with asyncio.timeout(20):
                     assert await loop.sock_recv(caller, 1) == b""
         accepting.cancel()
         await asyncio.wait([accepting])
 
 
 @pytest.mark.parametrize("stays", [True, False])
-async def test_a_disconnect_while_reading_is_paused_closes_the_socket(swarm, until, stays):
+async def test_a_disconnect_while_reading_is_paused_closes_the_socket(swarm, until, stays, quick_collections):
     one, two = await swarm.pair(heartbeat_s=0.05)
     assert await two.dial(one)
     (handler,) = one.transport._runner.server.connections

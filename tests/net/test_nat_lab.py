@@ -6,6 +6,7 @@ import os
 import socket
 import subprocess
 from collections.abc import AsyncIterator
+from functools import partial
 
 import pytest
 
@@ -16,6 +17,8 @@ pytestmark = [pytest.mark.nat, needs_lab]
 PORT = 4001
 SOON_S = 0.3
 """Longer than any answer takes here, shorter than TCP's second try."""
+
+thorough = partial(pytest.param, marks=pytest.mark.thorough)
 
 
 @pytest.fixture
@@ -105,7 +108,7 @@ async def test_an_outgoing_connection_does_not_open_the_port_to_others(lab):
         assert await dial(stranger, address, port, SOON_S) == "silence"
 
 
-@pytest.mark.parametrize("kind", ["port-preserving", "resets", "mapper"])
+@pytest.mark.parametrize("kind", ["port-preserving", thorough("resets"), thorough("mapper")])
 async def test_a_port_is_kept_for_all_destinations(lab, kind):
     home = lab.home("home", kind)
     seen = await seen_from(home, lab.home("x"), lab.home("y"))
@@ -124,8 +127,8 @@ async def test_a_symmetric_router_gives_another_port_for_each_destination(lab):
     [
         ("port-preserving", "port-preserving", "hello hello"),
         ("port-preserving", "symmetric", "failed failed"),
-        ("symmetric", "symmetric", "failed failed"),
-        ("resets", "resets", "failed failed"),
+        thorough("symmetric", "symmetric", "failed failed"),
+        thorough("resets", "resets", "failed failed"),
     ],
 )
 async def test_two_homes_dial_each_other_at_once(lab, kind, other, expected):
@@ -133,7 +136,7 @@ async def test_two_homes_dial_each_other_at_once(lab, kind, other, expected):
     assert await open_together(lab.home("a", kind), lab.home("b", other), tries=tries) == expected
 
 
-@pytest.mark.parametrize("kind", ["port-preserving", "symmetric"])
+@pytest.mark.parametrize("kind", [thorough("port-preserving"), "symmetric"])
 async def test_ipv6_has_a_firewall_but_no_translation(lab, kind):
     home, friend = lab.home("home", kind, ipv6=True), lab.home("friend", "resets", ipv6=True)
     stranger = lab.home("stranger", ipv6=True)

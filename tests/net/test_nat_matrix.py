@@ -1,6 +1,6 @@
 """Each kind of home calls every other: the expected route wins, a blob arrives, and relaying works too.
 
-All pairs run in one test, some at a time: they share one internet and one relay.
+The pairs run in one test, some at a time: they share one internet and one relay.
 """
 
 import asyncio
@@ -22,13 +22,13 @@ from p2ptrain.net.trust.certificates import host_name
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.types import PeerId, hash_blob, peer_text
-from tests.net.conftest import Node, Swarm
+from tests.net.conftest import CHUNK, Node, Swarm
 from tests.net.nat_lab import PROTOCOLS, Home, Lab, needs_lab
 
 pytestmark = [pytest.mark.nat, needs_lab]
 
 PORT = 4001
-BLOB = random.Random(5).randbytes(1_100_000)
+BLOB = random.Random(5).randbytes(CHUNK + 1000)
 AT_ONCE = 5
 TIMEOUT_S = 40.0
 
@@ -36,6 +36,20 @@ STAGGER_S = 1.0
 """A busy computer must not let a worse route win."""
 
 KINDS = ("open", "port-preserving", "symmetric", "resets")
+
+SAMPLE = [
+    ("resets", "open"),
+    ("open", "symmetric"),
+    ("port-preserving", "port-preserving"),
+    ("port-preserving", "symmetric"),
+    ("symmetric", "port-preserving"),
+    ("port-preserving", "resets"),
+    ("resets", "port-preserving"),
+    *(("port-preserving", one) for one in PROTOCOLS),
+]
+"""Every route, and every kind of home on either side. `-m thorough` runs the other pairs."""
+
+OTHERS = [pair for pair in itertools.product(KINDS, KINDS) if pair not in SAMPLE]
 
 
 def expected(caller: str, callee: str) -> set[str]:
@@ -55,7 +69,7 @@ def expected(caller: str, callee: str) -> set[str]:
 async def until(condition: Callable[[], object]) -> None:
     """Poll a condition that another thread will make true."""
     while not condition():
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(0.05)
 
 
 class World:
@@ -175,12 +189,12 @@ class Pair:
         return paths[0]
 
 
-async def test_each_kind_of_home_reaches_each_other(tmp_path, monkeypatch):
+@pytest.mark.parametrize("kinds", [SAMPLE, pytest.param(OTHERS, marks=pytest.mark.thorough)])
+async def test_each_kind_of_home_reaches_each_other(tmp_path, monkeypatch, small_chunks, kinds):
     monkeypatch.setattr(connector, "STAGGER_S", STAGGER_S)
     (tmp_path / hash_blob(BLOB)).write_bytes(BLOB)
     async with Lab() as lab:
         world = World(lab, tmp_path)
-        kinds = [*itertools.product(KINDS, KINDS), *(("port-preserving", one) for one in PROTOCOLS)]
         relay = asyncio.create_task(world.public.call(world.run_relay(), 120.0))
         turn = asyncio.Semaphore(AT_ONCE)
         failures = await asyncio.gather(*(Pair(world, *pair).run(turn) for pair in kinds))

@@ -11,6 +11,7 @@ from p2ptrain.net.reach import hole_punching
 from p2ptrain.net.reach.client import ask
 from p2ptrain.net.reach.hole_punching import WHERE_PATH, ObservedAddress, WhereReply
 from p2ptrain.protocol.errors import UnreachableError
+from p2ptrain.protocol.messages import decode
 from p2ptrain.protocol.types import peer_text
 
 pytestmark = pytest.mark.skipif(not hole_punching.CAN_SHARE, reason="this system has no SO_REUSEPORT")
@@ -118,6 +119,7 @@ async def test_malformed_replies_are_ignored(swarm, monkeypatch, answer):
 
 async def test_requests_are_rate_limited(swarm, monkeypatch):
     monkeypatch.setattr(hole_punching, "REQUESTS_BURST", 2)
+    monkeypatch.setattr(hole_punching, "REQUESTS_PER_S", 0.001)
     one, two = await swarm.pair()
     one.transport.learn(two.peer, two.addresses)
     statuses = [
@@ -139,7 +141,7 @@ async def test_a_relayed_peer_does_not_get_the_relays_address(swarm, until):
     await until(lambda: two.transport.rendezvous.reservations.relays)
     one.transport.learn(two.peer, [f"via:{peer_text(relay.peer)}"])
     answer = await ask(one.transport, "GET", two.peer, WHERE_PATH, bytes_max=128)
-    assert hole_punching.msgspec.msgpack.decode(answer.body, type=WhereReply) == WhereReply("")
+    assert decode(answer.body, WhereReply) == WhereReply("")
 
 
 async def test_a_stranger_is_not_answered(swarm, other_swarm):

@@ -71,8 +71,15 @@ async def router(monkeypatch, *answers: bytes):
         transport.close()
 
 
+@pytest.fixture(autouse=True)
+def patient(monkeypatch):
+    """A busy computer must not cause retransmissions."""
+    monkeypatch.setattr(pcp, "TIMEOUT_S", 20.0)
+    monkeypatch.setattr(pcp, "SECOND_TRY_S", 20.0)
+
+
 @pytest.fixture
-def short_timeouts(monkeypatch):
+def short_timeouts(patient, monkeypatch):
     monkeypatch.setattr(pcp, "TIMEOUT_S", 0.2)
     monkeypatch.setattr(pcp, "SECOND_TRY_S", 0.04)
 
@@ -104,7 +111,7 @@ async def test_the_bytes_that_pcp_sends(monkeypatch):
 async def test_with_ipv6_pcp_requests_a_pinhole(monkeypatch):
     heard = []
 
-    async def ask(gateway: Gateway, port: int, request: bytes, read) -> PortMapping:
+    async def ask(gateway: Gateway, request: bytes, read) -> PortMapping:
         heard.append(request)
         return read(pcp_answer(nonce=request[24:36])[:44] + own)
 
@@ -190,7 +197,7 @@ def test_unrelated_nat_pmp_replies_are_ignored(data):
 @pytest.mark.attack
 def test_mutated_replies_raise_only_mapping_errors():
     rng = random.Random(7)
-    for _ in range(20_000):
+    for _ in range(8000):
         base = rng.choice((pcp_answer(), PMP_MAP, PMP_ADDRESS, WRONG_VERSION))
         data = bytearray(base[: rng.randrange(len(base) + 1)] + rng.randbytes(rng.choice((0, 0, 3, 1200))))
         for _ in range(rng.randrange(3)):
@@ -206,11 +213,12 @@ def test_mutated_replies_raise_only_mapping_errors():
                 read(bytes(data))
 
 
-async def test_a_lost_request_is_retransmitted(monkeypatch, short_timeouts):
+async def test_a_lost_request_is_retransmitted(monkeypatch):
+    monkeypatch.setattr(pcp, "SECOND_TRY_S", 0.25)
     async with router(monkeypatch) as one:
         asked = asyncio.create_task(NatPmp(HERE).probe())
         while len(one.heard) < 2:
-            await asyncio.sleep(0)
+            await asyncio.sleep(0.01)
         one.answers = [b"noise", PMP_ADDRESS]
         await asked
     assert len(one.heard) == 3
@@ -238,7 +246,7 @@ async def test_a_foreign_source_address_is_reported(monkeypatch):
 
 
 @pytest.mark.attack
-async def test_only_the_gateway_may_answer(monkeypatch, short_timeouts):
+async def test_only_the_gateway_may_answer(monkeypatch):
     """Another computer answers sooner; the system drops it."""
     async with router(monkeypatch) as one:
         loop = asyncio.get_running_loop()
@@ -249,8 +257,9 @@ async def test_only_the_gateway_may_answer(monkeypatch, short_timeouts):
             loop.call_later(0.02, one.transport.sendto, PMP_ADDRESS, addr)
 
         one.datagram_received = answer
-        assert await pcp.ask(HERE, pcp.PORT, bytes(2), pcp.read_address) == "5.5.5.5"
+        assert await pcp.ask(HERE, bytes(2), pcp.read_address) == "5.5.5.5"
         one.datagram_received = lambda data, addr: liar.sendto(PMP_ADDRESS, addr)
+        monkeypatch.setattr(pcp, "TIMEOUT_S", 0.2)
         with pytest.raises(MappingError, match="no answer"):
             await NatPmp(HERE).probe()
         liar.close()

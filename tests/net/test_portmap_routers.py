@@ -53,10 +53,11 @@ async def keep_open(
     await home.call(inside())
 
 
-async def dial(home: Home, address: Address) -> str:
+async def dial(home: Home, address: Address, timeout_s: float = 10.0) -> str:
+    """Return the greeting. A new link may lose the first packet, so the default allows retries."""
     with home.socket(ipv6=":" in address.host) as one:
         try:
-            async with asyncio.timeout(0.5):
+            async with asyncio.timeout(timeout_s):
                 await asyncio.get_running_loop().sock_connect(one, address)
                 return (await asyncio.get_running_loop().sock_recv(one, 100)).decode()
         except TimeoutError:
@@ -89,7 +90,7 @@ async def test_a_port_is_opened_dialled_from_outside_and_closed(lab, protocol):
     outside = Address(home.outside, PORT)
     async with greeting(home, "welcome"):
         await keep_open(home, meanwhile)
-        assert await dial(stranger, outside) == "silence"
+        assert await dial(stranger, outside, 0.5) == "silence"
 
 
 @pytest.mark.parametrize("protocol", ["pcp", "upnp"])
@@ -103,7 +104,7 @@ async def test_a_firewall_of_ipv6_is_opened_and_closed(lab, protocol):
     outside = Address(home.address6, PORT)
     async with greeting(home, "welcome", ipv6=True):
         await keep_open(home, meanwhile, version=6)
-        assert await dial(stranger, outside) == "silence"
+        assert await dial(stranger, outside, 0.5) == "silence"
 
 
 async def test_all_three_together_open_one_port(lab):

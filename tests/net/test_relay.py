@@ -14,10 +14,13 @@ from p2ptrain.net.blobs.fetch import fetch
 from p2ptrain.net.channel import server
 from p2ptrain.net.reach import client
 from p2ptrain.net.relay import server as relay
+from p2ptrain.net.relay.protocol import SPLICE_PIECE_BYTES
 from p2ptrain.net.relay.server import RelayLimits
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.limits import MESH_PEERS_MAX
 from p2ptrain.protocol.types import hash_blob, peer_text, short
+
+pytestmark = pytest.mark.usefixtures("small_chunks")
 
 MARKER = b"the loss is 0.25, the secret marker"
 
@@ -110,10 +113,10 @@ async def test_messages_and_weights_travel_through_a_relay(three, until, tmp_pat
         assert one.transport.path(other.peer) == f"relay through {short(middle.peer)}"
         one.transport.send(other.peer, b"hello")
     await until(lambda: caller.events.frames and called.events.frames)
-    blob = blob_of(tmp_path, 3_000_000)
-    await fetch(caller.transport, called.peer, blob, 3_000_000, tmp_path, 20.0)
+    blob = blob_of(tmp_path, 600_000)
+    await fetch(caller.transport, called.peer, blob, 600_000, tmp_path, 20.0)
     assert MARKER in (tmp_path / blob).read_bytes()
-    assert middle.transport.rendezvous.relay.carried_bytes > 3_000_000
+    assert middle.transport.rendezvous.relay.carried_bytes > 600_000
     caller.transport.hangup(called.peer, "done")
     await until(lambda: called.events.downs)
 
@@ -126,8 +129,8 @@ async def test_a_relay_reaches_its_own_guests(three, until, tmp_path, forced):
     if forced:
         by_websocket(called)
     middle.transport.learn(called.peer, via(middle))
-    blob = blob_of(tmp_path, 3_000_000)
-    await fetch(middle.transport, called.peer, blob, 3_000_000, tmp_path, 20.0)
+    blob = blob_of(tmp_path, 600_000)
+    await fetch(middle.transport, called.peer, blob, 600_000, tmp_path, 20.0)
     assert await middle.transport.dial(called.peer)
     await until(lambda: called.events.ups == [middle.peer])
     for one, other in ((middle, called), (called, middle)):
@@ -164,19 +167,19 @@ async def test_a_relay_sees_nothing(three, until, tmp_path, monkeypatch):
     called_first = asyncio.create_task(until(lambda: called.events.frames))
     caller.transport.send(called.peer, MARKER)
     await called_first
-    blob = blob_of(tmp_path, 2_000_000)
-    await fetch(caller.transport, called.peer, blob, 2_000_000, tmp_path, 20.0)
-    assert len(tap.seen) > 2_000_000
+    blob = blob_of(tmp_path, 400_000)
+    await fetch(caller.transport, called.peer, blob, 400_000, tmp_path, 20.0)
+    assert len(tap.seen) > 400_000
     for secret in (MARKER, b"HTTP", b"blob", called.membership.leaf, caller.membership.leaf):
         assert secret not in tap.seen
 
 
 @pytest.mark.attack
-@pytest.mark.parametrize("at", [3, 600, 1_500_000], ids=["greeting", "certificates", "weights"])
+@pytest.mark.parametrize("at", [3, 600, 300_000], ids=["greeting", "certificates", "weights"])
 async def test_a_changed_bit_ends_the_connection(three, tmp_path, monkeypatch, at):
     caller, _, called = three
     monkeypatch.setattr(relay, "splice", Tap(flip_at=at).splice)
-    blob = blob_of(tmp_path, 3_000_000)
+    blob = blob_of(tmp_path, 600_000)
     with pytest.raises((aiohttp.ClientError, OSError)):
         async with caller.transport.get(called.peer, f"/v1/blob/{blob}") as answer:
             await answer.read()
@@ -198,20 +201,21 @@ async def test_a_relay_cannot_redirect_a_call_to_another_peer(three, swarm, unti
 
 
 async def test_a_transfer_resumes_through_another_relay(swarm, three, until, tmp_path, monkeypatch):
+    monkeypatch.setattr("p2ptrain.net.relay.client.RELAY_STAGGER_S", 20.0)
     caller, first, called = three
     second = await swarm.node()
     caller.transport.learn(second.peer, second.addresses)
     caller.transport.learn(called.peer, via(first, second))
     await wait_at(called, first, second, until=until)
-    monkeypatch.setattr(called.transport.bandwidth.up, "bytes_per_s", 10_000_000)
-    blob = blob_of(tmp_path, 6_000_000)
-    download = asyncio.create_task(fetch(caller.transport, called.peer, blob, 6_000_000, tmp_path, 20.0))
-    await until(lambda: first.transport.rendezvous.relay.carried_bytes > 1_000_000)
+    monkeypatch.setattr(called.transport.bandwidth.up, "bytes_per_s", 1_000_000)
+    blob = blob_of(tmp_path, 1_200_000)
+    download = asyncio.create_task(fetch(caller.transport, called.peer, blob, 1_200_000, tmp_path, 20.0))
+    await until(lambda: caller.transport.traffic.total.blobs_down > 200_000)
+    assert first.transport.rendezvous.relay.carried_bytes > 200_000
     await first.transport.close()
-    async with asyncio.timeout(15.0):
-        await download
-    assert second.transport.rendezvous.relay.carried_bytes > 1_000_000
-    assert caller.transport.traffic.total.blobs_down < 1.5 * 6_000_000
+    await download
+    assert second.transport.rendezvous.relay.carried_bytes > 200_000
+    assert caller.transport.traffic.total.blobs_down < 1.5 * 1_200_000
 
 
 @pytest.mark.parametrize("websockets", [False, True], ids=["spliced", "by WebSocket"])
@@ -221,27 +225,27 @@ async def test_a_silent_relay_times_out(swarm, three, tmp_path, monkeypatch, web
     if websockets:
         by_websocket(caller)
         by_websocket(called)
-    monkeypatch.setattr(relay, "splice", Tap(stop_at=1_000_000).splice)
+    monkeypatch.setattr(relay, "splice", Tap(stop_at=200_000).splice)
     monkeypatch.setattr(client, "GET_TIMEOUT", aiohttp.ClientTimeout(total=None, connect=8.0, sock_read=0.3))
-    blob = blob_of(tmp_path, 6_000_000)
+    blob = blob_of(tmp_path, 1_200_000)
     with pytest.raises(UnreachableError):
-        await fetch(caller.transport, called.peer, blob, 6_000_000, tmp_path, 3.0)
-    async with asyncio.timeout(8.0):
+        await fetch(caller.transport, called.peer, blob, 1_200_000, tmp_path, 1.5)
+    async with asyncio.timeout(20.0):
         await swarm.close()
 
 
 async def test_a_relay_keeps_to_its_limits(swarm, until, tmp_path):
     (tmp_path / "theirs").mkdir()
-    caller, middle = await swarm.node(), await swarm.node(relay=RelayLimits(bytes_a_day=1e6))
+    caller, middle = await swarm.node(), await swarm.node(relay=RelayLimits(bytes_a_day=2e5))
     called = await swarm.node(blobs=tmp_path / "theirs")
     await wait_at(called, middle, until=until)
     only(caller, "relay")
     caller.transport.learn(middle.peer, middle.addresses)
     caller.transport.learn(called.peer, via(middle))
-    blob = blob_of(tmp_path, 3_000_000)
+    blob = blob_of(tmp_path, 600_000)
     with pytest.raises((aiohttp.ClientError, OSError)):
         async with caller.transport.get(called.peer, f"/v1/blob/{blob}") as answer:
             await answer.read()
     assert not await caller.transport.dial(called.peer)
     assert re.search("full", caller.events.downs[-1][1])
-    assert 1_000_000 <= middle.transport.rendezvous.relay.carried_bytes < 1_600_000
+    assert 200_000 <= middle.transport.rendezvous.relay.carried_bytes < 200_000 + SPLICE_PIECE_BYTES

@@ -244,20 +244,16 @@ async def test_reservations_are_limited_and_a_new_one_replaces_the_old(swarm, un
     for one in (first, second):
         one.transport.learn(middle.peer, middle.addresses)
 
-    async def place(one, lasts_s: float):
-        async with one.transport.client.websocket(middle.peer, RELAY_PATH, CALL_BYTES_MAX) as websocket:
-            with contextlib.suppress(TimeoutError):
-                return (await websocket.receive(timeout=lasts_s)).type
-        return None
+    def reserve(one):
+        return one.transport.client.websocket(middle.peer, RELAY_PATH, CALL_BYTES_MAX)
 
-    old = asyncio.create_task(place(first, 5.0))
-    await until(lambda: serving.guests == [first.peer])
-    new = asyncio.create_task(place(first, 0.3))
-    assert await old == aiohttp.WSMsgType.CLOSE
-    assert serving.guests == [first.peer]
-    with pytest.raises(aiohttp.WSServerHandshakeError, match="503"):
-        await place(second, 0.1)
-    assert await new is None
+    async with reserve(first) as old, reserve(first) as new:
+        assert (await old.receive(timeout=20.0)).type == aiohttp.WSMsgType.CLOSE
+        assert serving.guests == [first.peer]
+        with pytest.raises(aiohttp.WSServerHandshakeError, match="503"):
+            await reserve(second).__aenter__()
+        with pytest.raises(TimeoutError):
+            await new.receive(timeout=0.1)
     await until(lambda: serving.guests == [])
 
 

@@ -38,13 +38,13 @@ pytestmark = [
 ]
 
 RISE_MAX = 20 * 10**6
-ANSWER_S = 3.0
+ANSWER_S = 15.0
 """For an honest member, on a computer that is busy with tests."""
 
 DRIP_S = 0.2
 
-GONE_S = 8.0
-"""Eight times the victim's timeout."""
+GONE_S = 20.0
+"""Many times the victim's timeouts."""
 
 Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -90,7 +90,7 @@ class Victim:
         assert self._process.stdin
         assert self._process.stdout
         self._process.stdin.close()
-        self._process.wait(10)
+        self._process.wait(30)
         self._process.stdout.close()
 
 

@@ -56,6 +56,12 @@ def test_a_state_holds_the_roots_decisions():
     assert read.version == int(NOW.timestamp())
 
 
+def test_a_signed_state_that_is_nested_too_deep_is_malformed():
+    data = b"\x99" + msgspec.msgpack.encode(SwarmState())[1:] + b"\x91" * 60_000
+    with pytest.raises(RemoteProtocolError, match="cannot be read"):
+        read_state(ROOT.public_key, ROOT.sign(STATE_DOMAIN + data) + data)
+
+
 @pytest.mark.parametrize("seed", [7])
 def test_only_newer_ones_are_taken_whatever_the_order(seed):
     rng = Random(seed)
@@ -292,12 +298,18 @@ async def test_a_stalled_connection_is_no_offence(parties, attacks, monkeypatch)
     one, other = parties[:2]
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, one.node.identity, one.node.membership)
     head = f"PUT {STATE_PATH} HTTP/1.1\r\nHost: x\r\nContent-Length: 500\r\n\r\n".encode()
-    answer = await attacks.exchange(other.transport.port, context, other.peer, head + bytes(100))
+    answer = await attacks.exchange(other.transport.port, context, other.peer, head + bytes(100), b"\r\n\r\n")
     assert answer.startswith(b"HTTP/1.1 408")
     assert other.offences == []
 
 
-async def test_floods_and_oversized_states_are_refused(swarm, parties):
+@pytest.fixture
+def no_refill(monkeypatch):
+    """A busy computer must not earn more requests while it uses up a burst."""
+    monkeypatch.setattr("p2ptrain.net.members.state_gossip.EXCHANGES_PER_S", 0.001)
+
+
+async def test_floods_and_oversized_states_are_refused(no_refill, parties):
     good, bad = parties[:2]
     await bad.dial(good)
     answer = await ask(

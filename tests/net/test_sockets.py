@@ -22,7 +22,7 @@ async def test_a_loops_socket_wrapper_can_be_cut():
             await asyncio.sleep(0)
         shown = served[0].get_extra_info("socket")
         cut(shown)
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(20):
             assert await reader.read() == b""
         for one in (writer, served[0]):
             one.close()

@@ -35,7 +35,8 @@ async def test_both_directions_and_the_round_trip_are_measured(swarm):
     assert await round_trip(one.transport, other.peer) < 1
 
 
-async def test_a_slow_link_is_measured_with_few_bytes(swarm):
+async def test_a_slow_link_is_measured_with_few_bytes(swarm, monkeypatch):
+    monkeypatch.setattr(module, "ENOUGH_TRIPS", 0)  # a busy computer has long round trips
     one, other = await pair(swarm, bandwidth=Bandwidth(1, 1))
     speed = await measure(one.transport, other.peer, one.transport.bandwidth)
     assert speed.moved == 2 * PIECES_BYTES[0]
@@ -94,7 +95,8 @@ async def test_speed_tests_do_not_starve_transfers(swarm):
 
 
 @pytest.mark.attack
-async def test_speed_tests_are_rate_limited(swarm):
+async def test_speed_tests_are_rate_limited(swarm, monkeypatch):
+    monkeypatch.setattr(module, "REQUESTS_PER_S", 0.001)
     one, other = await pair(swarm)
     other.transport.learn(one.peer, one.addresses)
     for _ in range(REQUESTS_BURST // ROUND_TRIPS):

@@ -9,6 +9,7 @@ import pytest
 from aiohttp import web
 
 from p2ptrain.net import streams, transport
+from p2ptrain.net.channel.sockets import cancel_all
 from p2ptrain.net.channel.traffic import Bandwidth
 from p2ptrain.net.streams import StreamAbortedError, StreamLostError
 from p2ptrain.protocol.errors import LocalProtocolError, RemoteProtocolError
@@ -17,7 +18,9 @@ from p2ptrain.protocol.types import PeerId
 from tests.net import virtual
 
 NAME = "0123456789abcdef" * 2
-SILENCE_S = 0.6
+SILENCE_S = 30.0
+SHORT_S = 0.4
+"""Only for waits that are meant to time out, since a busy computer can take longer to connect."""
 
 
 @pytest.fixture(autouse=True)
@@ -88,7 +91,7 @@ async def test_a_stream_ends_when_either_side_refuses_the_other(swarm, monkeypat
         assert await reader.read(5) == b"first"
         banned.add(other.peer)
         me.transport.hangup(other.peer, "banned")
-        async with asyncio.timeout(2.0):
+        async with asyncio.timeout(20.0):
             with pytest.raises(StreamLostError, match="disconnected"):
                 await reader.read(1)
 
@@ -115,14 +118,14 @@ async def test_a_reader_waits_for_an_offer_that_comes_late(pair):
 async def test_waiting_for_an_offline_peer_times_out(pair):
     await pair.there.transport.close()
     began = time.monotonic()
-    async with pair.read() as reader:
+    async with pair.read(silence_s=SHORT_S) as reader:
         with pytest.raises(StreamLostError, match="no stream"):
             await reader.open()
-    assert SILENCE_S <= time.monotonic() - began < SILENCE_S + 1
+    assert SHORT_S <= time.monotonic() - began < SILENCE_S
 
 
 async def test_an_offer_that_never_comes_ends_the_wait(pair):
-    async with pair.read() as reader:
+    async with pair.read(silence_s=SHORT_S) as reader:
         with pytest.raises(StreamLostError, match="does not offer it"):
             await reader.read(1)
 
@@ -152,12 +155,14 @@ async def test_a_quiet_writer_is_not_a_silent_one(pair, monkeypatch):
 
     async def slowly():
         await writer.write(b"a")
-        await asyncio.sleep(1.5 * SILENCE_S)
+        await asyncio.sleep(2.5)
         await say(writer, b"b")
 
     saying = asyncio.create_task(slowly())
     async with pair.read() as reader:
-        assert await reader.read(2) == b"ab"
+        assert await reader.read(1) == b"a"
+        reader.silence_s = 2.0
+        assert await reader.read(1) == b"b"
         await reader.expect_end()
     await saying
 
@@ -175,11 +180,11 @@ async def test_a_slow_reader_slows_the_writer_down(pair):
     pouring = asyncio.create_task(pour())
     async with pair.read() as reader:
         await reader.read(1)
-        await asyncio.sleep(0.3)
+        before = 0
+        while given > before:
+            before = given
+            await asyncio.sleep(0.2)
         assert streams.BUFFER_BYTES <= given < 16 * MIB
-        before = given
-        await asyncio.sleep(0.1)
-        assert given == before
     with pytest.raises(StreamLostError):
         await pouring
 
@@ -196,7 +201,7 @@ async def test_a_closed_reader_is_noticed_at_once(pair):
 
 
 async def test_a_stalled_reader_is_dropped(pair):
-    writer = pair.offer()
+    writer = pair.offer(silence_s=SHORT_S)
     with pytest.raises(StreamLostError, match="stalled"):
         await say(writer, bytes(2 * MIB))
     assert writer.is_over
@@ -204,14 +209,14 @@ async def test_a_stalled_reader_is_dropped(pair):
 
 async def test_an_abort_arrives_at_once_with_its_reason(pair):
     writer = pair.offer()
-    async with pair.read(silence_s=30.0) as reader:
+    async with pair.read() as reader:
         await writer.write(b"x")
         await reader.read(1)
         began = time.monotonic()
         writer.abort("the disk is \x1b[31mfull")
         with pytest.raises(StreamAbortedError) as caught:
             await reader.read(1)
-        assert time.monotonic() - began < 1
+        assert time.monotonic() - began < SILENCE_S / 3
     assert "the disk is" in str(caught.value)
     assert "\x1b" not in str(caught.value)
 
@@ -225,12 +230,12 @@ async def test_a_late_reader_gets_the_abort_too(pair):
 
 async def test_a_writer_that_dies_is_noticed_at_once(pair):
     writer = pair.offer()
-    async with pair.read(silence_s=30.0) as reader:
+    async with pair.read() as reader:
         await writer.write(b"x")
         await reader.read(1)
         closing = asyncio.create_task(pair.there.transport.close())
         with pytest.raises((StreamLostError, StreamAbortedError)):
-            await asyncio.wait_for(reader.read(1), 5)
+            await asyncio.wait_for(reader.read(1), 20)
         await closing
 
 
@@ -256,7 +261,7 @@ async def test_bandwidth_limits_apply_to_streams(swarm):
         await reader.read(MIB)
         await reader.expect_end()
     await saying
-    assert 0.8 < time.monotonic() - began < 3
+    assert 0.8 < time.monotonic() - began < 10
 
 
 async def test_a_name_is_offered_once_to_the_same_reader(pair):
@@ -268,11 +273,11 @@ async def test_a_name_is_offered_once_to_the_same_reader(pair):
 
 async def test_unread_offers_do_not_pile_up(pair, monkeypatch):
     monkeypatch.setattr(streams, "OFFERS_MAX", 2)
-    pair.offer(NAME).abort("over")
+    pair.offer(NAME, silence_s=1.0).abort("over")
     pair.offer(NAME[:-1] + "0")
     with pytest.raises(LocalProtocolError, match="2 already"):
         pair.offer(NAME[:-1] + "1")
-    await asyncio.sleep(SILENCE_S + 0.05)
+    await asyncio.sleep(1.05)
     pair.offer(NAME[:-1] + "1")
 
 
@@ -282,7 +287,7 @@ async def test_unread_offers_do_not_pile_up(pair, monkeypatch):
 @pytest.mark.attack
 async def test_another_member_that_knows_the_name_gets_nothing_and_takes_nothing_away(pair):
     thief = await pair.stranger()
-    async with pair.read(by=thief) as stolen:
+    async with pair.read(silence_s=SHORT_S, by=thief) as stolen:
         writer = pair.offer()
         await writer.write(b"secret")
         with pytest.raises(StreamLostError, match="does not offer it"):
@@ -297,7 +302,7 @@ async def test_another_member_that_knows_the_name_gets_nothing_and_takes_nothing
 @pytest.mark.attack
 async def test_a_stream_is_read_once(pair):
     writer = pair.offer()
-    async with pair.read() as reader, pair.read() as again:
+    async with pair.read() as reader, pair.read(silence_s=SHORT_S) as again:
         await writer.write(b"x")
         assert await reader.read(1) == b"x"
         with pytest.raises(StreamLostError):
@@ -312,9 +317,9 @@ async def test_invalid_names_are_not_found(pair, name):
 
 
 @pytest.mark.attack
-async def test_guessing_names_takes_few_slots(pair, monkeypatch):
+async def test_guessing_names_takes_few_slots(pair, monkeypatch, until):
     """A guesser's surplus requests are refused, and other readers are still served."""
-    monkeypatch.setattr(streams, "ABSENT_S", 1.5)
+    monkeypatch.setattr(streams, "ABSENT_S", SILENCE_S)
     monkeypatch.setattr(streams, "READERS_PER_PEER_MAX", 2)
     guesser = await pair.stranger()
     asked = []
@@ -324,13 +329,20 @@ async def test_guessing_names_takes_few_slots(pair, monkeypatch):
             asked.append(answer.status)
 
     guessing = [asyncio.create_task(guess(number)) for number in range(8)]
-    saying = asyncio.create_task(say(pair.offer(silence_s=10.0), b"x"))  # nine handshakes can be slow
-    async with pair.read(silence_s=10.0) as reader:
+    await until(lambda: len(asked) == 6)
+    saying = asyncio.create_task(say(pair.offer(), b"x"))
+    async with pair.read() as reader:
         assert await reader.read(1) == b"x"
         await reader.expect_end()
     await saying
-    await asyncio.gather(*guessing)
-    assert sorted(asked) == [404, 404, *6 * [503]]
+    assert asked == 6 * [503]
+    await cancel_all(guessing)
+
+
+async def test_a_request_for_an_unknown_name_is_not_held_for_ever(pair, monkeypatch):
+    monkeypatch.setattr(streams, "ABSENT_S", 0.1)
+    async with pair.here.transport.get(pair.there.peer, f"/v1/flow/{NAME}") as answer:
+        assert answer.status == 404
 
 
 def hostile(*said, beat_s=0.05, forever=b""):
@@ -386,8 +398,10 @@ async def test_endless_heartbeats_need_the_callers_timeout(swarm, monkeypatch):
     """Heartbeats keep a stream alive, so the reader needs its own deadline."""
     pair = await liar(swarm, monkeypatch, forever=bytes(4))
     async with pair.read() as reader:
+        await reader.open()
+        reader.silence_s = 2.0
         with pytest.raises(TimeoutError):
-            async with asyncio.timeout(1.3 * SILENCE_S):
+            async with asyncio.timeout(2.5):
                 await reader.read(1)
 
 
@@ -397,9 +411,9 @@ async def test_a_refused_reader_is_cut_off(swarm):
     pair = Pair(swarm)
     await pair.start(refused=banned.__contains__)
     writer = pair.offer()
-    async with pair.read(silence_s=30.0) as reader:
+    async with pair.read() as reader:
         await writer.write(b"x")
         await reader.read(1)
         banned.add(pair.here.peer)
         with pytest.raises(StreamLostError):
-            await asyncio.wait_for(reader.read(1), 5)
+            await asyncio.wait_for(reader.read(1), 20)

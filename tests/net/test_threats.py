@@ -126,10 +126,12 @@ async def test_a_handshake_does_not_amplify_traffic(swarm, attacks):
         hello.do_handshake()
     greeting = outgoing.read()
     requests = (b"", b"\x16", b"P2cn", b"P2cn" + bytes(17), attacks.REQUESTS, bytes(5000), greeting[:-1])
-    replies = [attacks.exchange(victim.transport.port, None, victim.peer, said) for said in requests]
+    replies = [
+        attacks.exchange(victim.transport.port, None, victim.peer, said, wait_s=0.3) for said in requests
+    ]
     for said, heard in zip(requests, await asyncio.gather(*replies), strict=True):
         assert len(heard) <= AMPLIFICATION_MAX * len(said)
-    heard = await attacks.exchange(victim.transport.port, None, victim.peer, greeting)
+    heard = await attacks.exchange(victim.transport.port, None, victim.peer, greeting, b"\x16")
     assert 0 < len(heard) <= AMPLIFICATION_MAX * len(greeting)
 
 
@@ -146,35 +148,41 @@ async def test_a_flood_is_cut_before_it_costs_signatures(swarm, attacks, until):
     assert len(victim.events.frames) <= link.FRAMES_BURST + link.FRAMES_PER_S * seconds + 1
 
 
-@pytest.mark.parametrize(
-    "path",
-    [
-        "/v1/blob/",
-        "/v1/blob",
-        "/v1/",
-        "/",
-        "/v1/blob/../identity.pem",
-        "/v1/blob/..%2fidentity.pem",
-        "/v1/blob/%2e%2e/identity.pem",
-        "/v1/blob//etc/passwd",
-        "/v1/blob/" + "0" * 64 + ".part",
-        "/v1/blob/" + "0" * 63 + "%00",
-        "/v1/blob/" + "A" * 64,
-        "/v1/blob/" + "0" * 64 + "/../../identity.pem",
-    ],
+BAD_PATHS = (
+    "/v1/blob/",
+    "/v1/blob",
+    "/v1/",
+    "/",
+    "/v1/blob/../identity.pem",
+    "/v1/blob/..%2fidentity.pem",
+    "/v1/blob/..%5cidentity.pem",
+    "/v1/blob/%2e%2e/identity.pem",
+    "/v1/blob/%2e%2e%2fidentity.pem",
+    "/v1/blob//etc/passwd",
+    "/v1/blob/" + "0" * 63,
+    "/v1/blob/" + "0" * 65,
+    "/v1/blob/" + "0" * 64 + ".part",
+    "/v1/blob/" + "0" * 63 + "%00",
+    "/v1/blob/" + "0" * 64 + "%00",
+    "/v1/blob/" + "0" * 64 + "%0a",
+    "/v1/blob/" + "A" * 64,
+    "/v1/blob/" + "0" * 64 + "/../../identity.pem",
 )
-async def test_no_path_leads_out_of_the_blobs_nor_lists_them(swarm, attacks, tmp_path, path):
+
+
+async def test_no_path_leads_out_of_the_blobs_nor_lists_them(swarm, attacks, tmp_path):
     folder = tmp_path / "blobs"
     folder.mkdir()
     for name in ("../identity.pem", "0" * 64 + ".part", "A" * 64):
         (folder / name).write_bytes(b"the secret")
     victim, identity = await swarm.node(blobs=folder), Identity.create()
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, identity, swarm.certify(identity))
-    request = f"GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode()
-    answer = await attacks.exchange(victim.transport.port, context, victim.peer, request)
-    assert answer.startswith(b"HTTP/1.1 404")
-    assert b"secret" not in answer
-    assert b"AAAA" not in answer
+    for path in BAD_PATHS:
+        request = f"GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode()
+        answer = await attacks.exchange(victim.transport.port, context, victim.peer, request)
+        assert answer.startswith(b"HTTP/1.1 404"), path
+        assert b"secret" not in answer, path
+        assert b"AAAA" not in answer, path
 
 
 async def test_garbage_in_a_header_leaves_no_traceback_in_the_log(swarm, attacks, caplog):
@@ -182,7 +190,7 @@ async def test_garbage_in_a_header_leaves_no_traceback_in_the_log(swarm, attacks
     victim, identity = await swarm.node(), Identity.create()
     context = attacks.careless(ssl.PROTOCOL_TLS_CLIENT, identity, swarm.certify(identity))
     request = b"GET /v1/ws HTTP/1.1\r\nHost: x\r\nExpect: \xff\xfe\r\n\r\n"
-    answer = await attacks.exchange(victim.transport.port, context, victim.peer, request)
+    answer = await attacks.exchange(victim.transport.port, context, victim.peer, request, b"\r\n\r\n")
     assert answer.startswith((b"HTTP/1.1 417", b"HTTP/1.1 500"))
     assert caplog.records == []
 
@@ -222,7 +230,10 @@ def test_no_bytes_become_code():
     """No module of the program can unpickle or run what it was sent."""
     sources = sorted(Path(p2ptrain.__file__).parent.rglob("*.py"))
     assert len(sources) > 100
-    suspect = re.compile(rf"\b({'|'.join(name.rpartition('.')[2].rstrip('()') for name in CODE)})\b")
+    modules = "|".join(name for name in CODE if name.isalpha())
+    builtins = "|".join(name.removesuffix("()") for name in CODE if name.endswith("()"))
+    loaders = r"(torch|jit|np|numpy)\.load\b|from (torch|torch\.jit|numpy) import (\(|.*\bload\b)"
+    suspect = re.compile(rf"\b({modules})\b|(?<![.\w])({builtins})\(|{loaders}")  # parsing is slow
     for path in sources:
         text = path.read_text(encoding="utf-8")
         found = CODE & set(names_in(ast.parse(text))) if suspect.search(text) else set()

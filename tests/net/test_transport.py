@@ -174,7 +174,7 @@ async def test_hangup_does_not_depend_on_the_other_side(swarm, attacks, until, m
             one.transport.send(two.peer, bytes(limits.FRAME_BYTES_MAX))
         await asyncio.sleep(0.1)
         one.transport.hangup(two.peer, "enough")
-        await until(lambda: one.events.downs, timeout_s=0.5)
+        await until(lambda: one.events.downs)
     assert one.events.downs == [(two.peer, "enough")]
 
 
@@ -219,7 +219,7 @@ async def test_a_killed_peer_is_noticed_at_once(swarm, attacks, until):
         assert await one.transport.dial(two.peer, [wire.address])
         await until(lambda: two.events.ups)
         wire.cut()
-        await until(lambda: one.events.downs and two.events.downs, timeout_s=0.5)
+        await until(lambda: one.events.downs and two.events.downs)
     assert one.events.downs == [(two.peer, "the connection was lost")]
 
 
@@ -345,6 +345,7 @@ async def test_the_outbox_is_bounded(swarm, until):
 
 async def test_connecting_again_and_again_is_limited(swarm, until, monkeypatch):
     monkeypatch.setattr(transport, "ACCEPTS_BURST", 3)
+    monkeypatch.setattr(transport, "ACCEPTS_PER_S", 0.001)
     one, two = await swarm.pair()
     outcomes = []
     for _ in range(4):

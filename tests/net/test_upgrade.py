@@ -43,7 +43,7 @@ def direct(node, other) -> bool:
 @pytest.mark.parametrize("by_caller", [True, False])
 async def test_a_direct_connection_replaces_a_relayed_one(swarm, until, monkeypatch, by_caller):
     """No frame is lost or duplicated, no disconnect is reported, and the relay is released."""
-    monkeypatch.setattr(link, "RETIRED_RELAY_S", 0.2)
+    monkeypatch.setattr(link, "RETIRED_RELAY_S", 1.5)
     one, two, relay = await relayed(swarm, until)
     first, second = (one, two) if by_caller else (two, one)
     first.transport.learn(second.peer, second.addresses)
@@ -62,14 +62,14 @@ async def test_a_direct_connection_replaces_a_relayed_one(swarm, until, monkeypa
 
 
 async def test_both_sides_upgrade_at_once(swarm, until, monkeypatch):
-    monkeypatch.setattr(link, "RETIRED_RELAY_S", 0.1)
-    monkeypatch.setattr(link, "RETIRED_S", 0.1)
+    monkeypatch.setattr(link, "RETIRED_RELAY_S", 0.5)
+    monkeypatch.setattr(link, "RETIRED_S", 0.5)
     one, two, _ = await relayed(swarm, until)
     for first, second in ((one, two), (two, one)):
         first.transport.learn(second.peer, second.addresses)
         first.transport.address_changed()
     await until(lambda: direct(one, two) and direct(two, one))
-    await asyncio.sleep(0.3)
+    await asyncio.sleep(0.8)
     for node, other in ((one, two), (two, one)):
         assert direct(node, other)
         assert (node.events.ups, node.events.downs) == ([other.peer], [])

@@ -27,11 +27,10 @@ class _Selector(selectors.DefaultSelector):
     now = 0.0
 
     def select(self, timeout: float | None = None) -> list[Any]:
-        if ready := super().select(0):
-            return ready
-        assert timeout is not None, "deadlock: no timer is pending"
-        self.now += timeout
-        return super().select(0)
+        if not (ready := super().select(0)):
+            assert timeout is not None, "deadlock: no timer is pending"
+            self.now += timeout
+        return ready
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):

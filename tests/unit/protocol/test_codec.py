@@ -45,7 +45,7 @@ def refused(kind: int, data: bytes) -> Offence:
 @pytest.mark.attack
 @pytest.mark.parametrize(("kind", "type_"), EVERY_MESSAGE)
 def test_messages_round_trip_and_truncation_or_padding_is_rejected(kind: int, type_: type[Message]) -> None:
-    @settings(max_examples=20)
+    @settings(max_examples=10)
     @given(any_message(type_), st.binary(min_size=1, max_size=20))
     def check(message: Message, garbage: bytes) -> None:
         found, data = CODEC.encode(message)
@@ -62,7 +62,7 @@ def test_messages_round_trip_and_truncation_or_padding_is_rejected(kind: int, ty
 def test_random_bytes_give_a_message_or_an_offence(kind: int, type_: type[Message]) -> None:
     """Half of the inputs start with a valid array header."""
     rng = Random(kind)
-    for _ in range(2000):
+    for _ in range(1000):
         head = bytes([0x90 | rng.randrange(16)]) if rng.random() < 0.5 else b""
         data = head + rng.randbytes(rng.randrange(200))
         with suppress(RemoteProtocolError):

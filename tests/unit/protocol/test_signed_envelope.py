@@ -287,10 +287,11 @@ def test_windows_and_opened_statements_are_bounded() -> None:
 # -- mutations -------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("count", [25_000, pytest.param(100_000, marks=pytest.mark.thorough)])
 @pytest.mark.parametrize("seed", [11])
-def test_mutated_envelopes_are_never_accepted(seed: int) -> None:
+def test_mutated_envelopes_are_never_accepted(seed: int, count: int) -> None:
     honest = honest_envelopes(Author(ANNA), Author(BERT))
-    assert accepted_forgeries(opener(), seed, 100_000, honest) == 0, seed
+    assert accepted_forgeries(opener(), seed, count, honest) == 0, seed
 
 
 @pytest.mark.parametrize("seed", [12])
@@ -308,23 +309,27 @@ def test_mutated_statements_in_an_attackers_own_message_are_never_accepted(seed:
             receiver.receive(cara.says(News((forged,))).raw, peer(CARA))
 
 
+@pytest.mark.parametrize("count", [5_000, pytest.param(20_000, marks=pytest.mark.thorough)])
 @pytest.mark.parametrize("seed", [13])
-def test_mutated_contents_that_a_member_signs_itself_give_only_messages_and_offences(seed: int) -> None:
+def test_mutated_contents_that_a_member_signs_itself_give_only_messages_and_offences(
+    seed: int, count: int
+) -> None:
     """A member can sign anything, so these reach the codec."""
     rng, receiver = Random(seed), opener()
     raws = [message.raw for message in honest_envelopes(Author(ANNA))]
-    for number in range(20_000):
+    for number in range(count):
         data = bytearray(resigned(ANNA, mutated(rng, rng.choice(raws), raws).ljust(MESSAGE_AT, b"\0")))
         data[BODY_AT:MESSAGE_AT] = struct.pack(">QQ", 1, number + 1)
         with suppress(RemoteProtocolError):
             receiver.receive(resigned(ANNA, bytes(data)), peer(ANNA))
 
 
+@pytest.mark.parametrize("count", [500, pytest.param(2_000, marks=pytest.mark.thorough)])
 @pytest.mark.parametrize("seed", [14])
-def test_mutated_envelopes_under_real_signatures_are_never_accepted(seed: int) -> None:
+def test_mutated_envelopes_under_real_signatures_are_never_accepted(seed: int, count: int) -> None:
     signer = RealSigner(1)
     sealer = Sealer(signer, SWARM, MessageCodec(), 1)
     honest = [sealer.seal(Leave("bye")), sealer.seal(News((sealer.seal(Report(0, 0, 0.5)).raw,)))]
     receiver = Opener(RealVerifier(), SWARM, MessageCodec())
     assert receiver.receive(sealer.seal(Leave("honest")).raw, signer.peer) is not None
-    assert accepted_forgeries(receiver, seed, 2_000, honest) == 0, seed
+    assert accepted_forgeries(receiver, seed, count, honest) == 0, seed

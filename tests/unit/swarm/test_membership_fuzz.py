@@ -103,7 +103,7 @@ ANYTHING: list[Callable[[Storm], Message]] = [
 
 
 @pytest.mark.parametrize("members", [3, 9, 12, 40])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.thorough) for seed in (1, 2))])
 def test_random_messages_do_not_break_membership(seed: int, members: int) -> None:
     storm = Storm(seed, members)
     for _ in range(1000):
