@@ -260,8 +260,10 @@ class Pacing:
         """The lag, in steps, from which weights hardly count."""
         if not self._scales or self._manifest.has_own_data:
             return math.inf  # members' data differ, so one member's steps cannot replace another's
-        apart = self.gauges.steps_apart  # until it is measured, any lag may be normal
-        return math.inf if apart is None else STALE * max(apart, STALE_INTERVAL_MIN)
+        apart = self.gauges.steps_apart
+        if apart is None and not self._first_step:
+            return math.inf  # any lag may be normal, unless this member is back from an absence
+        return STALE * max(apart or 0.0, STALE_INTERVAL_MIN)
 
     def weight_of(self, peer: PeerId) -> float:
         """Return a partner's mixing weight relative to this node. A much slower one would hold it back."""

@@ -6,12 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.node.lifecycle import State
-from p2ptrain.protocol.effects import Combine, Effect, Evaluate, Fetch, Publish, Send
+from p2ptrain.protocol.effects import Adopt, Combine, Effect, Evaluate, Fetch, Publish, Send
 from p2ptrain.protocol.inputs import Evaluated, Fetched, PeerDown, Published, TimerFired, Trained
 from p2ptrain.protocol.types import OWN
 from p2ptrain.strategies.gossip import MESSAGES, Answer, Busy, Give, Swap, Took
 from p2ptrain.strategies.gossip.push_sum import RESULT_NUMBERS
-from tests.helpers import READY, Author, Table, blob, only, peer
+from tests.helpers import READY, Author, Table, blob, offer, only, peer
 
 ANNA, BERT = 2, 3
 STEPS = 2000
@@ -69,6 +69,24 @@ def test_peers_of_very_different_age_are_weighted_by_steps(age: int, share: floa
     assert {ref: part for part, ref in move.terms} == pytest.approx(
         {OWN: 1.0, blob(2): share, blob(1): -share}
     )
+
+
+def test_an_exchange_from_before_catching_up_is_dropped() -> None:
+    """Its difference would be added to the adopted weights, which already contain it."""
+    node, anna = table(), Anna()
+    node.feed(anna.news(anna.reports(0.4, step=1000)), Trained(10, 1, 0.5, 1.0))
+    node.feed(Published("swap:1", blob(1), 64), anna.sends(Answer(1, blob(2), 64, 1000)))
+    assert only(Evaluate, node.feed(Fetched(blob(2), anna.peer)))
+    assert only(Adopt, node.feed(Fetched(offer(0.4).blob, anna.peer), measured("join", 0.6, 0.4)))
+    assert not only(Combine, node.feed(measured("mix:1", 0.6, 0.4)))
+
+
+def test_both_download_at_once_when_requests_cross() -> None:
+    for other in (0, ANNA):  # ids on either side of this node's
+        node, partner = table((other,)), Anna(other)
+        (swap,) = said(node.feed(Trained(10, 1, 0.5, 1.0), Published("swap:1", blob(1), 64)), Swap)
+        fetches = only(Fetch, node.feed(partner.sends(Swap(7, blob(2), 64, swap.turn, 10))))
+        assert [fetch.blob for fetch in fetches] == [blob(2)]
 
 
 def test_a_claimed_age_counts_only_if_it_lowers_the_loss() -> None:

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from p2ptrain.control import formatting
-from p2ptrain.protocol.effects import Publish, Train
+from p2ptrain.protocol.effects import Combine, Publish, Send, Train
 from p2ptrain.protocol.inputs import Budgeted, Trained
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.sim.conformance import ALL, FAULT_PROFILES, SimSwarm, StrategyVariant, scenario, solo_loss
@@ -15,7 +15,8 @@ from p2ptrain.sim.scenario import Scenario, own_seed
 from p2ptrain.sim.speedup import TimedRun, best_rate, run, shortest
 from p2ptrain.sim.toy import ToyLearner
 from p2ptrain.strategies import names
-from p2ptrain.strategies.gossip.averaging import Staleness
+from p2ptrain.strategies.gossip.averaging import MIX, Staleness
+from p2ptrain.strategies.gossip.exchange import Swap
 from tests.helpers import first_of
 
 averaging = pytest.mark.parametrize("strategy", ["gossip", "federated", "allreduce", "parameter_server"])
@@ -228,3 +229,22 @@ def test_members_agree_at_the_end_despite_an_absence():
     assert them.finish()
     losses = [host.learner.score()[0] for host in them.hosts]
     assert max(losses) == pytest.approx(min(losses), rel=0.01)
+
+
+def test_much_slower_members_hardly_hold_the_others_back():
+    them = swarm(peers=8)
+    for host in them.hosts[1], them.hosts[4]:
+        host.step_s *= 10
+    sent = effects(them, Send, 60)
+    ages = [one.message.age for one in sent if isinstance(one.message, Swap)]
+    assert ages[-1] > 0.92 * them.hosts[0].learner.step
+
+
+def test_a_returning_member_needs_one_exchange_to_catch_up():
+    them = swarm()
+    them.world.run(40)
+    them.hosts[0].crash()
+    them.world.run(55)
+    them.hosts[0].start()
+    mixture = next(one for one in effects(them, Combine, 60) if one.out == MIX)
+    assert max(share for share, _ in mixture.terms) > 0.95

@@ -137,7 +137,7 @@ class Strategy:
             if not isinstance(event, inputs.Evaluated):
                 return caught
             ctx.pacing.gauges.on_one_off(event.seconds)
-            return [*caught, *self._averaging.jump(self._own.step, self._catch_up.age)] if caught else []
+            return [*caught, *self._jump(ctx, self._catch_up.age)] if caught else []
         match event:
             case Told(sender=sender, message=message):
                 return self._on_message(ctx, sender, message)
@@ -228,8 +228,14 @@ class Strategy:
         """Roll back to the best checkpoint, or to the initial weights, after divergence."""
         if self._phase is Phase.DONE:
             return [self._own.diverge()]
-        back = self._own.recover(ctx, ctx.manifest.seed)
-        return [*back, *self._averaging.jump(self._own.step, None)]
+        return [*self._own.recover(ctx, ctx.manifest.seed), *self._jump(ctx, None)]
+
+    def _jump(self, ctx: Context, age: int | None) -> list[Effect]:
+        """Continue from replaced weights. An exchange in progress would move them a second time."""
+        effects = self._averaging.jump(self._own.step, age)
+        for exchange in (self._exchange, self._push_sum.incoming):
+            effects += self._fail(ctx, exchange, "weights were replaced")
+        return effects
 
     # -- pairing -----------------------------------------------------------------------------------
 

@@ -65,10 +65,16 @@ class Staleness:
         return bool(self._alike_from) and other - age > self.stale_steps
 
     def ratio(self, own: int, theirs: int) -> float:
-        """Return the partner's weight relative to this node's. Both sides agree on it."""
+        """Return the partner's weight relative to this node's.
+
+        A partner that is halfway to stale already counts little, or it would hold the swarm back. It still
+        meets this node in the middle, since a larger share must first prove itself.
+        """
         young, old = sorted((own, theirs))
         if self.is_stale(young, old):
             return STALE_RATIO if theirs > own else 1 / STALE_RATIO
+        if self.is_stale(2 * theirs, 2 * own):
+            return 1 / RATIO_MAX
         if old - young <= self._slack or young >= self._alike_from * old:
             return 1.0
         return min(max(theirs / max(own, 1), 1 / RATIO_MAX), RATIO_MAX)

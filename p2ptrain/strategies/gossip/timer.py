@@ -52,9 +52,11 @@ class ExchangeTimer:
     def on_met(self, ctx: Context, meeting: Meeting) -> None:
         """Record an exchange. Turns from the planned step count up are reserved for the final averaging."""
         self._began, self.turn = meeting.begun, (meeting.turn + 1) % (ctx.manifest.steps or TURNS_MAX)
+        if meeting.share < 0.5:  # it lags, so it has little to give; it can still ask
+            self.on_busy(ctx.now, meeting.partner, USUAL_STEPS * ctx.pacing.gauges.step_s)
 
     def on_busy(self, now: Seconds, peer: PeerId, wait_s: Seconds) -> None:
-        """Record a partner's request to wait."""
+        """Do not ask this partner for a while."""
         self._resting = {other: until for other, until in self._resting.items() if until > now}
         self._resting[peer] = now + wait_s
 
