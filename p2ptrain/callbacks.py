@@ -102,6 +102,10 @@ class SwarmCallback:
             logger.warning("p2ptrain: this run ends before the swarm does; it keeps its latest weights")
         self._close()
 
+    def _report_saved(self, where: object) -> None:
+        whose = "the agreed result" if self.agreed else "this member's result"
+        logger.warning("p2ptrain: saved %s in %s", whose, where)
+
     def _close(self) -> None:
         attached, self.attached = self.attached, None
         if attached is not None:

@@ -3,7 +3,7 @@
 import inspect
 from typing import Any
 
-from p2ptrain.callbacks import SwarmCallback, logger
+from p2ptrain.callbacks import SwarmCallback
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.trainer.libraries import require
 from p2ptrain.trainer.seeds import derive_seed
@@ -57,8 +57,7 @@ class Swarm(SwarmCallback, TrainerCallback):  # type: ignore[misc]  # the librar
         if self.attached is not None:
             self._finish()
             self._trainer.save_model(_internal_call=True)  # without it, `push_to_hub` would upload here
-            whose = "the agreed result" if self.agreed else "this member's result"
-            logger.warning("p2ptrain: saved %s in %s", whose, args.output_dir)
+            self._report_saved(args.output_dir)
 
 
 def _calling_trainer() -> Any:

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from p2ptrain.callbacks import SwarmCallback, logger
+from p2ptrain.callbacks import SwarmCallback
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.trainer.libraries import require
 
@@ -61,8 +61,7 @@ class Swarm(SwarmCallback, Callback):  # type: ignore[misc]  # the library is op
             self._finish()
             folder = getattr(trainer.checkpoint_callback, "dirpath", None) or trainer.default_root_dir
             trainer.save_checkpoint(file := Path(folder, "swarm.ckpt"))
-            whose = "the agreed result" if self.agreed else "this member's result"
-            logger.warning("p2ptrain: saved %s in %s", whose, file)
+            self._report_saved(file)
 
     def on_exception(self, *_: Any) -> None:
         self._close()

@@ -1,6 +1,6 @@
 """The control routes, shared by the client and the server.
 
-The last segment of a path is the name of its handler in `daemon/commands.py`.
+The last segment of a path is the name of its handler in `daemon/control_server.py`.
 """
 
 from typing import Any, Generic, Literal, TypeVar

@@ -9,6 +9,7 @@ import os
 import secrets
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from queue import SimpleQueue
 from threading import Thread
@@ -24,6 +25,7 @@ from p2ptrain.daemon.logs import close_log, open_log
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.daemon.trainer import QUIT_S, TrainerProcess
 from p2ptrain.net.addresses import is_dialable
+from p2ptrain.net.channel.sockets import wait_for_event
 from p2ptrain.net.members.invite_link import read_invitation
 from p2ptrain.net.members.join import join
 from p2ptrain.net.members.web import resolve
@@ -66,23 +68,19 @@ class LoopPipes:
         return stream
 
     def _read(self, loop: asyncio.AbstractEventLoop, stream: asyncio.StreamReader) -> None:
-        try:
+        with suppress(RuntimeError):  # the event loop has closed
             while data := os.read(self.reading.fileno(), READ_BYTES):
                 loop.call_soon_threadsafe(stream.feed_data, data)
             loop.call_soon_threadsafe(stream.feed_eof)
-        except RuntimeError:
-            return  # the event loop has closed
 
     def _write(self) -> None:
         while True:
             self._write_one(self._frames.get())
 
     def _write_one(self, frame: bytes) -> None:
-        try:
+        with suppress(OSError):  # the other end has closed; the reading thread will notice
             self._writing.write(frame)
             self._writing.flush()
-        except OSError:
-            pass  # the other end has closed; the reading thread will notice
 
 
 class LoopTrainer(TrainerProcess):
@@ -135,10 +133,7 @@ class LoopTrainer(TrainerProcess):
 
     async def quit(self) -> None:
         self.send(messages.Quit())
-        try:
-            async with asyncio.timeout(QUIT_S):
-                await self._ended.wait()
-        except TimeoutError:
+        if not await wait_for_event(self._ended, QUIT_S):
             self._log("the loop did not answer in time")
 
     def kill(self) -> None:
@@ -167,16 +162,16 @@ def main() -> int:
                 close_log()
     except AlreadyRunningError as error:
         hint = f"stop it with `p2ptrain stop --home {home.path}`, or pass another `home` to attach"
-        pipes.send_now(messages.Crashed(error.message, hint))
-        return 1
+        crashed = messages.Crashed(error.message, hint)
     except P2PTrainError as error:
-        pipes.send_now(messages.Crashed(error.message, error.hint))
-        return 1
+        crashed = messages.Crashed(error.message, error.hint)
     except OSError as error:
         hint = "free up disk space, or pass another `home` to attach"
-        pipes.send_now(messages.Crashed(f"the daemon cannot use its home: {error}", hint))
-        return 1
-    return 0
+        crashed = messages.Crashed(f"the daemon cannot use its home: {error}", hint)
+    else:
+        return 0
+    pipes.send_now(crashed)
+    return 1
 
 
 async def _run(home: Home, folder: SwarmFolder, config: Config, pipes: LoopPipes) -> None:

@@ -65,6 +65,10 @@ class NetworkSettings(Struct, frozen=True, forbid_unknown_fields=True):
         bool, Meta(description="relay encrypted traffic for members that cannot reach each other")
     ] = True
 
+    @property
+    def is_loopback(self) -> bool:
+        return bool(self.listen) and ipaddress.ip_address(self.listen).is_loopback
+
 
 class TrainingSettings(Struct, frozen=True, forbid_unknown_fields=True):
     """How the trainer computes. The swarm's manifest decides what it computes."""

@@ -1,4 +1,4 @@
-"""The control server: HTTP on loopback, for this computer's user only.
+"""The commands of a running daemon, and their server: HTTP on loopback, for this computer's user only.
 
 Host and Origin checks keep web pages out. A token in a private file keeps other users out.
 """
@@ -8,7 +8,8 @@ import contextlib
 import hmac
 import os
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from datetime import timedelta
 from functools import partial
 from inspect import isawaitable
 from pathlib import Path
@@ -18,12 +19,45 @@ import msgspec
 from aiohttp import web
 
 from p2ptrain import __version__
-from p2ptrain.control.api import TOKEN_BYTES, Endpoint, Refused
+from p2ptrain.control.api import (
+    INVITE_USES_MAX,
+    TOKEN_BYTES,
+    AdmitCommand,
+    Checkup,
+    Done,
+    Endpoint,
+    Frame,
+    InviteCommand,
+    Invited,
+    PauseCommand,
+    PeerCommand,
+    Refused,
+    Requests,
+    Sample,
+    SampleCommand,
+    SetCommand,
+    Settings,
+    Status,
+    StopCommand,
+)
+from p2ptrain.control.formatting import clock
 from p2ptrain.control.routes import METRICS, ROUTES, WATCH, Route
-from p2ptrain.daemon import status as metrics
+from p2ptrain.daemon.contacts import apply_peer_command
+from p2ptrain.daemon.invites import Invites
 from p2ptrain.daemon.logs import logger
+from p2ptrain.daemon.page import SwarmPage
+from p2ptrain.daemon.recorder import WatchFeed
+from p2ptrain.daemon.runtime import now
+from p2ptrain.daemon.settings import LiveSettings
+from p2ptrain.daemon.status import METRICS_TYPE, Components, StatusReporter, format_metrics
+from p2ptrain.net.members.invite_link import make_link, valid_pages
+from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import write_private
-from p2ptrain.protocol.errors import P2PTrainError
+from p2ptrain.node.lifecycle import State, Trigger, next_state
+from p2ptrain.protocol import inputs
+from p2ptrain.protocol.errors import ConfigError, P2PTrainError
+from p2ptrain.protocol.types import Seconds, clean, peer_from_text
+from p2ptrain.trainer.process.messages import SampleRequest
 
 BODY_BYTES_MAX = 64 * 1024
 BODY_S = 5.0
@@ -38,17 +72,116 @@ FILE_CHECK_EVERY_S = 60.0
 EVERY_MIN_S, EVERY_MAX_S = 0.1, 60.0
 """Bounds on the interval between watch frames."""
 
+SAMPLE_LINES_MAX, LINE_CHARS_MAX = 200, 2000
+
+
+class DaemonCommands:
+    """One method for each route in `control/routes.py`. Failures raise P2PTrainError."""
+
+    def __init__(
+        self,
+        parts: Components,
+        reporter: StatusReporter,
+        watch_feed: WatchFeed,
+        settings: LiveSettings,
+        stop: Callable[..., None],
+        page: SwarmPage,
+    ) -> None:
+        self._page = page
+        self._parts = parts
+        self._driver, self._network, self._enforcer = parts.driver, parts.network, parts.enforcer
+        self._reporter, self._watch_feed, self._settings, self._stop = reporter, watch_feed, settings, stop
+
+    def status(self) -> Status:
+        return self._reporter.status()
+
+    def watch(self, every_s: Seconds) -> AsyncGenerator[Frame, None]:
+        return self._watch_feed.frames(every_s)
+
+    def metrics(self) -> str:
+        return format_metrics(self.status(), self._watch_feed.last)
+
+    def stop(self, command: StopCommand) -> Done:
+        self._stop(now=command.now)
+        return Done("stopping")
+
+    def pause(self, command: PauseCommand) -> Done:
+        """Pause for the given time, or until `resume`."""
+        state = self._driver.node.state
+        if next_state(state, Trigger.PAUSE) is not State.PAUSED:
+            return Done(f"there is nothing to pause: {state}")
+        until = self._enforcer.pause(command)
+        when = f" until {clock(until, wall_clock().astimezone())}" if until else ""
+        return Done(f"paused{when}; run `p2ptrain resume` to continue")
+
+    def resume(self) -> Done:
+        """Lift the user's pause. Other resource rules may still prevent training."""
+        was_paused = self._enforcer.resume()
+        state = self._driver.node.state
+        if state is State.PAUSED:
+            return Done(f"still paused: {self._enforcer.manners.sentence}")
+        return Done("resumed" if was_paused else f"not paused: {state}")
+
+    def reload(self) -> Done:
+        """Apply changes that a command or the user made in the home folder."""
+        swarm = Done(self._network.manager.reload())
+        try:
+            changed = self._settings.reload()
+        except ConfigError as error:  # bad settings must not hold up the swarm's state
+            return Done(f"{swarm.message}; the settings are unchanged: {error.message}")
+        return Done(f"the settings changed: {changed}") if changed else swarm
+
+    def seen(self) -> Done:
+        self._parts.highlights.mark_seen()
+        return Done("the next summary starts now")
+
+    def settings(self) -> Settings:
+        return self._settings.show()
+
+    def set(self, command: SetCommand) -> Done:
+        return self._settings.set(command)
+
+    def page(self) -> Done:
+        return Done(self._page.preview())
+
+    def requests(self) -> Requests:
+        return self._network.join_requests.requests()
+
+    def admit(self, command: AdmitCommand) -> Done:
+        return self._network.join_requests.admit(command.code)
+
+    async def checkup(self) -> Checkup:
+        notes = self._parts.notes
+        return await self._network.checkup(notes.counts["identity_used_elsewhere"], notes.replaced)
+
+    def invite(self, command: InviteCommand) -> Invited:
+        parts, uses = self._parts, command.uses or INVITE_USES_MAX
+        view = self._driver.node.view(now())
+        away = [peer_from_text(one.peer) for one in view.peers if one.trouble and not one.connected]
+        lifetime = timedelta(seconds=command.expires_s)
+        invite = Invites(parts.folder).make(parts.here, self._network.addresses, away, lifetime, uses)
+        self._network.manager.reload()  # on an owner's computer, the invite is a vote
+        expires = f"{invite.expires_at:%Y-%m-%dT%H:%M:%SZ}"
+        profile = self._network.manager.state.profile
+        link = next((make_link(base, invite) for base in valid_pages(profile.pages if profile else ())), "")
+        return Invited(invite.encode(), parts.folder.manifest().name, expires, command.uses, link=link)
+
+    def peer(self, command: PeerCommand) -> Done:
+        peer, done = apply_peer_command(self._parts.folder, self._parts.book, self._parts.here, command)
+        if command.ban is not None:
+            self._driver.feed(inputs.Banned(peer, lifted=not command.ban))
+        return done
+
+    async def sample(self, command: SampleCommand) -> Sample:
+        reply = await self._parts.trainer.sample(SampleRequest(command.prompt))
+        lines = reply.text.splitlines()[:SAMPLE_LINES_MAX]
+        return Sample(reply.step, "\n".join(clean(line, LINE_CHARS_MAX) for line in lines))
+
 
 class ControlServer:
-    """Listens on a random port of 127.0.0.1 and writes `control.json`.
+    """Listens on a random port of 127.0.0.1 and writes `control.json` at `path`."""
 
-    Args:
-        commands: has a method for each route, see `commands.py`.
-        path: where to write `control.json`.
-        started_at, started_by: recorded in that file.
-    """
-
-    def __init__(self, commands: Any, path: Path, started_at: str, started_by: str) -> None:
+    def __init__(self, commands: DaemonCommands, path: Path, started_at: str, started_by: str) -> None:
         self._commands = commands
         self._path = path
         self._token, self._metrics_token = (secrets.token_urlsafe(TOKEN_BYTES) for _ in range(2))
@@ -141,7 +274,7 @@ class ControlServer:
             logger.error("%s failed", route.path, exc_info=error)
             return _refuse(500, f"`{route.name}` failed: {error}", "see `p2ptrain logs`")
         if isinstance(value, str):
-            return web.Response(text=value, headers={"Content-Type": metrics.CONTENT_TYPE})
+            return web.Response(text=value, headers={"Content-Type": METRICS_TYPE})
         return web.Response(body=msgspec.json.encode(value), content_type="application/json")
 
     async def _watch(self, request: web.Request) -> web.StreamResponse:

@@ -1,4 +1,4 @@
-"""Saves credit and carries it between members. Older members reply with 404, and are not witnesses.
+"""Saves credit and carries it between members. A member that replies with 404 is not a witness.
 
 POST /v1/credit/notice     whether the receiver's work was taken in -> nil
 POST /v1/credit/receipt    the sender's record -> `ReceiptReply`
@@ -66,9 +66,7 @@ SMALL_PEERS_MAX = 128
 SAVED_BYTES_PER_S = 20_000
 """Spaces out writes of the table: the largest is saved about hourly. Peers have what a crash loses."""
 
-
 FAILURES = (UnreachableError, RemoteProtocolError, TimeoutError)
-
 
 CHECKSUM_BYTES = 32
 """Lets a table of 10,000 load without verifying its signatures again."""
@@ -175,7 +173,7 @@ class CreditService:
         self._published_at, self._sent_bytes = -math.inf, 0
         self._saved_at, self._saved_cursor = now(), self._store.cursor
         self._table, self._table_until = CreditTable(""), -math.inf
-        driver.observe = self._collector.observe
+        driver.observers.append(self._collector.observe)
         network.transport.add_routes(
             [
                 self._route("notice", bool, lambda peer, it: self._collector.on_notice(now(), peer, it)),
@@ -206,10 +204,9 @@ class CreditService:
 
     # -- lifecycle -----------------------------------------------------------------------------------
 
-    async def run(self) -> None:
-        """Run until `close`."""
+    def start(self) -> None:
         self._background.start(self._pull_in_turn())
-        await asyncio.wait([self._background.start(self._tick())])
+        self._background.start(self._tick())
 
     async def close(self) -> None:
         """Collect the last receipts, and save."""

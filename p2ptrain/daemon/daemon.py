@@ -15,20 +15,18 @@ from msgspec.structs import replace
 from p2ptrain import __version__
 from p2ptrain.control.api import PauseCommand
 from p2ptrain.daemon import runtime
-from p2ptrain.daemon.commands import DaemonCommands
 from p2ptrain.daemon.config import Config, without_training_rules
 from p2ptrain.daemon.contacts import PeerBook
-from p2ptrain.daemon.control_server import ControlServer
+from p2ptrain.daemon.control_server import ControlServer, DaemonCommands
 from p2ptrain.daemon.credit import CreditService
 from p2ptrain.daemon.driver import Driver
-from p2ptrain.daemon.effect_handlers import SharedFileFetcher
 from p2ptrain.daemon.highlights import Highlights
-from p2ptrain.daemon.history import History, PresenceTracker
+from p2ptrain.daemon.history import History
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.journal import Header, Journal, setup_of
 from p2ptrain.daemon.logs import log_loop_error, logger, nickname
 from p2ptrain.daemon.network import SwarmNetwork
-from p2ptrain.daemon.page.service import SwarmPage
+from p2ptrain.daemon.page import SwarmPage
 from p2ptrain.daemon.reachability import given_addresses
 from p2ptrain.daemon.recorder import NoteLog, ProgressRecorder, TrainingMeter, WatchFeed
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Sensors
@@ -38,6 +36,7 @@ from p2ptrain.daemon.settings import LiveSettings
 from p2ptrain.daemon.status import Components, StatusReporter
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, oldest_first
 from p2ptrain.daemon.trainer import NoTrainer, TrainerProcess, trainer_setup
+from p2ptrain.daemon.weight_keeper import SharedFileFetcher
 from p2ptrain.net.blobs.chunks import clear_parts
 from p2ptrain.net.channel.sockets import Background
 from p2ptrain.net.channel.traffic import TransferRates
@@ -67,17 +66,13 @@ class AlreadyRunningError(ConfigError):
 @contextlib.contextmanager
 def lock_home(home: Home) -> Iterator[None]:
     """Lock the home against a second daemon, or raise AlreadyRunningError."""
-    lock = FileLock(home.lock)
     try:
-        lock.acquire(timeout=0)
+        lock = FileLock(home.lock).acquire(timeout=0)
     except Timeout:
-        raise AlreadyRunningError(
-            "p2ptrain is already running in this home", "run `p2ptrain stop` first"
-        ) from None
-    try:
+        hint = "run `p2ptrain stop` first"
+        raise AlreadyRunningError("p2ptrain is already running in this home", hint) from None
+    with lock:
         yield
-    finally:
-        lock.release()
 
 
 class StartMode(Enum):
@@ -150,7 +145,7 @@ class Daemon:
             self._background.start(self._trainer.run())
             self._network.start()
             self._recorder.start()
-            self._background.start(self._credit.run())
+            self._credit.start()
             self._background.start(self._highlights.run())
             self._background.start(self._page.run())
             self._background.start(self._stop_when_lost())
@@ -164,8 +159,10 @@ class Daemon:
             await self._shut_down(has_started)
 
     async def _restart_on_new_goal(self) -> None:
+        changed = self._network.manager.changed
         while self._folder.manifest() == self._manifest:
-            await self._network.state_changed()
+            await changed.wait()
+            changed.clear()
         logger.info("the swarm has a new goal: restarting")
         await asyncio.sleep(ANNOUNCE_S)
         if not self._stopping.is_set():
@@ -190,18 +187,17 @@ class Daemon:
         header = Header(membership.swarm, peer, record.manifest, seed, contact)
         caps, book = self._config.limits, self._book
         self._network = SwarmNetwork(network, caps, folder, self._identity, contact, codec, book)
-        self._page = SwarmPage(folder, self._identity, self._network)
         self._journal = Journal(folder.journal, header)
-        meter = TrainingMeter(record.boots, self._journal)
+        meter = TrainingMeter(record.boots)
         self._driver = Driver(
             Node(setup),
             Sealer(self._identity, membership.swarm, codec, record.boots),
             self._network.opener,
-            meter,
             folder.blobs,
             self._network.contacts.remember,
             self._notes.take,
         )
+        self._driver.observers += self._journal.record, meter.record
         options = trainer_setup(self._manifest, self._config, folder)
         options = replace(options, costs=weighs_layers(setup.settings))
         self._trainer = (self._make_trainer if trains else NoTrainer)(
@@ -225,7 +221,6 @@ class Daemon:
             self._reporter.node,
             self._network.transport,
             meter,
-            PresenceTracker(record.boots),
             self._rates,
             self._watch_feed,
             History(folder.path, logger.warning) if trains else None,
@@ -234,12 +229,12 @@ class Daemon:
 
     def _build_resources(self) -> None:
         folder = self._folder
-        self._shared_files = SharedFileFetcher(self._network.transport, folder.files, self._driver.offended)
+        self._shared_files = SharedFileFetcher(self._driver, folder.files)
         self._network.transport.blobs.lasting = folder.files
         self._network.transport.blobs.missed = self._trainer.on_missed
         self._trainer.fetch = lambda wanted: self._background.start(self._shared_files.fetch(wanted))
         self._trainer.on_hashed = self._network.transport.chunk_lists.remember
-        self._trainer.describe_data = self._network.describe_data
+        self._trainer.describe_data = lambda data: self._network.announce(data=data)
         self._rates = TransferRates(self._network.transport.traffic)
         self._enforcer = ResourceEnforcer(
             self._enforced_config(self._config),
@@ -287,7 +282,7 @@ class Daemon:
             roles=self._roles,
             highlights=self._highlights,
         )
-        self._page.attach(parts)
+        self._page = SwarmPage(parts, self._identity)
         self._page.configure(self._config)
         self._notes.name_of = self._network.name_of
         self._reporter = StatusReporter(parts)
@@ -297,7 +292,7 @@ class Daemon:
         self._control = ControlServer(commands, self._home.control, parts.started_at, self._started_by)
 
     def _apply_config(self, config: Config) -> None:
-        self._network.rename(config.name or nickname(self._identity.peer))
+        self._network.announce(name=config.name or nickname(self._identity.peer))
         self._credit.enabled = config.credit
         self._page.configure(config)
         self._enforcer.configure(self._enforced_config(config))

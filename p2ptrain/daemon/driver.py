@@ -5,15 +5,16 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 from p2ptrain.control.formatting import human_seconds
-from p2ptrain.daemon.effect_handlers import Blinder, delete_temporary_files, reduce
-from p2ptrain.daemon.pipeline_stage import StageReply, stage
+from p2ptrain.daemon.pipeline_stage import stage
 from p2ptrain.daemon.runtime import now
+from p2ptrain.daemon.trainer import TrainerProcess
 from p2ptrain.net.blobs.fetch import Liars, fetch_from_any
 from p2ptrain.net.channel.sockets import Background
 from p2ptrain.net.transport import Transport
+from p2ptrain.net.trust.blinding import Blinding
 from p2ptrain.node.node import Node
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import (
@@ -39,26 +40,47 @@ from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.signed_envelope import VERSION, Opener, Sealer, version_of
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, count, short
-from p2ptrain.trainer.process.messages import Command, ExportRowNames, ExportValues, ImportValues
+from p2ptrain.trainer.data.row_names import pack, unpack
+from p2ptrain.trainer.process.messages import ExportRowNames
+from p2ptrain.trainer.weights.blobs import FolderBlobs
 
 SILENT_S: Seconds = 300.0
 """A trainer that is silent this long has hung, or is slower than the user expects (guess)."""
 
 
-class TrainerPort(Protocol):
-    """The methods of `TrainerProcess` that the driver uses."""
+class Blinder:
+    """Blinds row names with this node's secret, one list at a time: two would share a core and a file."""
 
-    def send(self, command: Command) -> None: ...
+    def __init__(self, folder: Path) -> None:
+        self._folder, self._blobs = folder, FolderBlobs(folder)
+        self._secret, self._lock = Blinding(), asyncio.Lock()
 
-    async def accept(self, blob: Any) -> str: ...
+    async def blind(self, effect: Blind, trainer: TrainerProcess, feed: Callable[[Input], None]) -> None:
+        """Blind the trainer's or a peer's row names, and feed the result to the node."""
+        try:
+            async with self._lock:
+                names = await self._names(effect, trainer)
+                blob, size_bytes = await asyncio.to_thread(self._write, names)
+        except P2PTrainError as error:
+            feed(inputs.LearnFailed(effect.tag, error.message))
+        except OSError as error:
+            feed(inputs.LearnFailed(effect.tag, f"row names could not be written: {error.strerror}"))
+        else:
+            feed(inputs.Published(effect.tag, blob, size_bytes))
 
-    async def move(self, command: ExportValues | ImportValues | ExportRowNames) -> int: ...
+    async def _names(self, effect: Blind, trainer: TrainerProcess) -> list[bytes]:
+        if effect.names is not None:
+            with self._blobs.open(effect.names) as content:
+                return unpack(content)
+        file = self._folder / "own.names"
+        try:
+            await trainer.move(ExportRowNames(effect.tag, str(file)))
+            return unpack(file.read_bytes())
+        finally:
+            file.unlink(missing_ok=True)
 
-    def start_stage(self, effect: Stage, put: Callable[[StageReply | None], None]) -> bool: ...
-
-
-class InputRecorder(Protocol):
-    def record(self, at: Seconds, event: Input, effects: list[Effect]) -> None: ...
+    def _write(self, names: list[bytes]) -> tuple[BlobId, int]:
+        return self._blobs.put(pack(list(self._secret.blind(names))))
 
 
 class Driver:
@@ -71,7 +93,7 @@ class Driver:
     Attributes:
         on_connect: called when a peer connects.
         on_disconnect: called with the reason when a connection closes or a dial fails.
-        observe: called with each input and its effects.
+        observers: each is called with every input and its effects.
     """
 
     def __init__(
@@ -79,22 +101,21 @@ class Driver:
         node: Node,
         sealer: Sealer,
         opener: Opener,
-        journal: InputRecorder,
         blobs: Path,
         remember: Callable[[PeerId, bytes], None],
         note: Callable[[Note], None],
     ) -> None:
         self.node = node
         self.transport: Transport
-        self.trainer: TrainerPort
+        self.trainer: TrainerProcess
         self.on_connect: Callable[[PeerId], None] = lambda _: None
         self.on_disconnect: Callable[[PeerId, str], None] = lambda *_: None
-        self.observe: Callable[[Seconds, Input, list[Effect]], None] = lambda *_: None
+        self.observers: list[Callable[[Seconds, Input, list[Effect]], None]] = []
         self._sealer = sealer
         self._opener = opener
-        self._journal = journal
         self._blobs = blobs
-        delete_temporary_files(blobs)
+        for leftover in (*blobs.glob("*.names"), *blobs.glob("*.ring")):  # of `Blind` and `Reduce`
+            leftover.unlink(missing_ok=True)
         self._blinder = Blinder(blobs)
         self._remember = remember
         self._note = note
@@ -161,8 +182,8 @@ class Driver:
             self._error = None  # training continues despite the error
         at = now()
         effects = self.node.handle(at, event)
-        self._journal.record(at, event, effects)
-        self.observe(at, event, effects)
+        for observe in self.observers:
+            observe(at, event, effects)
         return effects
 
     def received(self, peer: PeerId, frame: bytes) -> None:
@@ -250,10 +271,7 @@ class Driver:
         self._inbox.append(inputs.Signed(self._sealer.seal(effect.statement)))
 
     def _dial(self, effect: Dial) -> None:
-        self._background.start(self._connect(effect))
-
-    async def _connect(self, effect: Dial) -> None:
-        await self.transport.dial(effect.peer, effect.addresses)
+        self._background.start(self.transport.dial(effect.peer, effect.addresses))
 
     def _hang_up(self, effect: Hangup) -> None:
         self.transport.hangup(effect.peer, effect.reason)
@@ -307,6 +325,8 @@ class Driver:
         self._background.start(self._blinder.blind(effect, self.trainer, self.feed))
 
     def _reduce(self, effect: Reduce) -> None:
+        from p2ptrain.daemon.ring_allreduce import reduce  # numpy would add a sixth to every daemon's start
+
         self._background.start(reduce(effect, self.transport.streams, self.trainer, self._blobs, self.feed))
 
     def _stage(self, effect: Stage) -> None:

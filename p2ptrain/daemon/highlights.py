@@ -1,7 +1,6 @@
 """What is worth telling the user: milestones, and a summary of what happened while they were away.
 
-Desktop notifications through each system's own tool. Text is passed as data, never as part of a script.
-
+Desktop notifications use each system's own tool, which gets the text as data and never as part of a script.
 The macOS and Windows commands are tested only against fakes.
 """
 
@@ -24,7 +23,7 @@ from p2ptrain.control.api import Milestone
 from p2ptrain.control.formatting import human_bytes, human_seconds, milestone, number
 from p2ptrain.control.milestones import SOLO_S, newly_reached, sentence_of
 from p2ptrain.daemon.logs import logger
-from p2ptrain.daemon.runtime import DaemonThreadExecutor, now
+from p2ptrain.daemon.runtime import in_daemon_thread, now
 from p2ptrain.daemon.trainer import TrainerProcess
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import write_private
@@ -35,6 +34,25 @@ from p2ptrain.protocol.messages import Natural
 from p2ptrain.protocol.types import Seconds, clean
 from p2ptrain.swarm.credit import Figures, OwnCredit
 from p2ptrain.trainer.process.messages import SampleRequest
+
+FILE = "highlights.json"
+
+EVERY_S: Seconds = 10.0
+SAVE_EVERY_S: Seconds = 600.0
+
+AWAY_S: Seconds = 1800.0
+"""A shorter absence needs no summary (guess)."""
+
+NOTIFY_EVERY_S: Seconds = 600.0
+"""Milestones come thick and fast at first, so they are collected for this long (guess)."""
+
+SOLO_MARGIN = 1.25
+"""The speedup is an estimate, and is divided by this before anything is claimed (guess)."""
+
+SAMPLING_SHARE = 0.01
+"""The share of time spent looking for a first sentence (guess)."""
+
+UnixTime = Annotated[float, Meta(ge=0, le=2**34)]
 
 CHARS_MAX = 400
 TIMEOUT_S = 15.0
@@ -90,26 +108,6 @@ def _command(title: str, body: str, system: str) -> list[str]:
     return ["notify-send", "--", title, body.replace("\\", "\\\\")]  # it expands escapes such as \074
 
 
-FILE = "highlights.json"
-
-EVERY_S: Seconds = 10.0
-SAVE_EVERY_S: Seconds = 600.0
-
-AWAY_S: Seconds = 1800.0
-"""A shorter absence needs no summary (guess)."""
-
-NOTIFY_EVERY_S: Seconds = 600.0
-"""Milestones come thick and fast at first, so they are collected for this long (guess)."""
-
-SOLO_MARGIN = 1.25
-"""The speedup is an estimate, and is divided by this before anything is claimed (guess)."""
-
-SAMPLING_SHARE = 0.01
-"""The share of time spent looking for a first sentence (guess)."""
-
-UnixTime = Annotated[float, Meta(ge=0, le=2**34)]
-
-
 class Tally(Struct, frozen=True):
     """This node's running totals at one time."""
 
@@ -139,12 +137,9 @@ class HighlightsRecord(Struct):
 def summarise(before: Tally, after: Tally, milestones: tuple[Milestone, ...]) -> str:
     """Describe the changes between two tallies; empty if there are none or little time has passed."""
     facts = ["the run finished"] if after.is_finished and not before.is_finished else []
-    if (
-        before.accuracy is not None
-        and after.accuracy is not None
-        and abs(after.accuracy - before.accuracy) > 1e-3
-    ):
-        facts.append(f"accuracy went from {100 * before.accuracy:.1f} % to {100 * after.accuracy:.1f} %")
+    old, new = before.accuracy, after.accuracy
+    if old is not None and new is not None and abs(new - old) > 1e-3:
+        facts.append(f"accuracy went from {100 * old:.1f} % to {100 * new:.1f} %")
     elif before.loss is not None and number(before.loss) != number(after.loss):
         facts.append(f"the loss went from {number(before.loss)} to {number(after.loss)}")
     if after.samples > before.samples:
@@ -155,11 +150,9 @@ def summarise(before: Tally, after: Tally, milestones: tuple[Milestone, ...]) ->
         facts.append(f"peers downloaded {human_bytes(served)} of weights from you")
     news = {one.key.partition(":")[0]: one.text for one in milestones if one.time > before.time}
     facts += [news[kind] for kind in ("sentence", "solo", "computers", "examples") if kind in news][:2]
-    if not facts or after.time - before.time < AWAY_S:
+    if not facts or (away_s := after.time - before.time) < AWAY_S:
         return ""
-    return (
-        f"While you were away ({human_seconds((after.time - before.time) // 60 * 60)}): {'; '.join(facts)}."
-    )
+    return f"While you were away ({human_seconds(away_s // 60 * 60)}): {'; '.join(facts)}."
 
 
 class Highlights:
@@ -265,7 +258,7 @@ class Highlights:
         if not self._trainer.writes_text or (began := now()) < self._sample_at:
             return
         try:
-            reply = await self._trainer.request_sample(SampleRequest("", wants_sentence=True))
+            reply = await self._trainer.sample(SampleRequest("", wants_sentence=True))
         except P2PTrainError as error:
             logger.debug("no longer looking for a first sentence: %s", error.message)
             self._trainer.writes_text = False  # until the next trainer starts
@@ -292,8 +285,7 @@ class Highlights:
             text = "; ".join(self._unsent[-3:])
         if text:
             self._unsent, self._notify_at = [], now() + NOTIFY_EVERY_S
-            loop = asyncio.get_running_loop()
-            error = await loop.run_in_executor(DaemonThreadExecutor(), show_notification, self._swarm, text)
+            error = await in_daemon_thread(show_notification, self._swarm, text)
             self.warning = error and f"desktop notifications do not work: {error}"
 
     def _save(self, data: bytes) -> None:

@@ -80,42 +80,33 @@ def turn_of(note: Note, time: float, boot: int, step: int) -> Turn:
     )
 
 
-class _LastSeen(Struct):
-    connected: bool
-    samples: int
-
-
 class PresenceTracker:
     """Detects members that connect, disconnect or make progress."""
 
     def __init__(self, boot: int) -> None:
         self._boot = boot
-        self._last: dict[str, _LastSeen] = {}
+        self._last: dict[str, Sighting] = {}
 
     def changes(self, peers: Sequence[PeerView], time: float) -> list[Sighting]:
         """Return the changes since the last call. `time` is a Unix timestamp."""
-        return [
-            Sighting(
+        changed = []
+        for one in filter(self._is_new, peers):
+            self._last[one.peer] = Sighting(
                 time=time,
                 boot=self._boot,
-                peer=peer.peer,
-                name=peer.name,
-                connected=peer.connected,
-                samples=peer.samples or 0,
+                peer=one.peer,
+                name=one.name,
+                connected=one.connected,
+                samples=one.samples or 0,
             )
-            for peer in peers
-            if self._is_new(peer)
-        ]
+            changed.append(self._last[one.peer])
+        return changed
 
     def _is_new(self, peer: PeerView) -> bool:
         samples, last = peer.samples or 0, self._last.get(peer.peer)
         if last is None:
-            if len(self._last) >= FOLLOWED_MAX or not (peer.connected or samples):
-                return False
-        elif last.connected == peer.connected and samples <= GROWTH * last.samples:
-            return False
-        self._last[peer.peer] = _LastSeen(peer.connected, samples)
-        return True
+            return len(self._last) < FOLLOWED_MAX and bool(peer.connected or samples)
+        return last.connected != peer.connected or samples > GROWTH * last.samples
 
 
 class StructTable(Generic[T]):
@@ -307,9 +298,8 @@ def _open(folder: Path) -> sqlite3.Connection:
         connection.execute("PRAGMA synchronous=NORMAL")
         if connection.execute("PRAGMA quick_check(1)").fetchone() != ("ok",):
             raise sqlite3.DatabaseError("it is damaged")
-        _POINTS.prepare(connection)
-        _TURNS.prepare(connection)
-        _SIGHTINGS.prepare(connection)
+        for table in (_POINTS, _TURNS, _SIGHTINGS):
+            table.prepare(connection)
     except sqlite3.Error:
         connection.close()
         raise

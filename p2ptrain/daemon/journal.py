@@ -8,6 +8,8 @@ import contextlib
 import hashlib
 import struct
 from collections.abc import Callable, Collection, Iterator
+from functools import reduce
+from operator import or_
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -59,33 +61,14 @@ class _Started(Struct, frozen=True, tag=True):
     held: tuple[BlobId, ...]
 
 
-_Plain = (
-    inputs.PeerUp
-    | inputs.PeerDown
-    | inputs.Offended
-    | inputs.Banned
-    | inputs.Fetched
-    | inputs.FetchFailed
-    | inputs.TrainerReady
-    | inputs.TrainerLost
-    | inputs.Trained
-    | inputs.Evaluated
-    | inputs.Combined
-    | inputs.Adopted
-    | inputs.Published
-    | inputs.Saved
-    | inputs.Reduced
-    | inputs.ReduceFailed
-    | inputs.Staged
-    | inputs.LearnFailed
-    | inputs.TimerFired
-    | inputs.Paused
-    | inputs.Resumed
-    | inputs.Budgeted
-    | inputs.Assigned
-    | inputs.Crowded
-    | inputs.Leaving
-)
+_PACKED: dict[type[Input], Callable[[Any], Struct]] = {
+    inputs.Received: lambda event: _Received(event.via, event.message.raw),
+    inputs.Signed: lambda event: _Signed(event.message.raw),
+    inputs.Started: lambda event: _Started(tuple(one.raw for one in event.contacts), event.held),
+}
+"""Inputs that hold verified messages are recorded as their bytes."""
+
+_Plain: Any = reduce(or_, (kind for kind in Input.__subclasses__() if kind not in _PACKED))
 
 
 class JournalEntry(Struct, frozen=True, array_like=True):
@@ -130,9 +113,9 @@ class Journal:
         self._write(header)
 
     def record(self, now: Seconds, event: Input, effects: list[Effect]) -> None:
-        if self._file is None:
-            return
-        self._write(JournalEntry(now, _pack(event), effects_digest(effects)))
+        if self._file is not None:
+            pack = _PACKED.get(type(event))
+            self._write(JournalEntry(now, pack(event) if pack else event, effects_digest(effects)))
 
     def close(self) -> None:
         file, self._file = self._file, None
@@ -206,18 +189,6 @@ class _TrustingVerifier:
 
     def vouch(self, peer: PeerId, certificate: bytes) -> bool:
         return True
-
-
-def _pack(event: Input) -> Any:
-    pack = _PACKED.get(type(event))
-    return pack(event) if pack else event
-
-
-_PACKED: dict[type[Input], Callable[[Any], Struct]] = {
-    inputs.Received: lambda event: _Received(event.via, event.message.raw),
-    inputs.Signed: lambda event: _Signed(event.message.raw),
-    inputs.Started: lambda event: _Started(tuple(one.raw for one in event.contacts), event.held),
-}
 
 
 def _unpack(event: Any, opener: Opener) -> Input:

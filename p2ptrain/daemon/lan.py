@@ -65,13 +65,8 @@ class JoinApproval:
         return Done(f"admitted {nickname(applicant.peer)}")
 
     def _log_request(self, applicant: Applicant) -> None:
-        logger.info(
-            "%s asks to join from %s with the code %s: `p2ptrain swarm admit %s`",
-            nickname(applicant.peer),
-            applicant.address,
-            applicant.code,
-            applicant.code,
-        )
+        who, where, code = nickname(applicant.peer), applicant.address, applicant.code
+        logger.info(f"{who} asks to join from {where} with the code {code}: `p2ptrain swarm admit {code}`")
 
     def _welcome(self, peer: PeerId) -> Welcome:
         admission = self._server.admission
@@ -108,7 +103,6 @@ class LanService:
         is_visible: Callable[[], bool],
     ) -> None:
         self._config = config
-        self._is_loopback = bool(config.listen) and ipaddress.ip_address(config.listen).is_loopback
         self._title = title
         self._is_visible = is_visible
         self._swarm = swarm
@@ -122,7 +116,7 @@ class LanService:
         """A description of the discovery state."""
         if not self._config.lan:
             return "not searched: `lan = false` under [network]"
-        if self._is_loopback:
+        if self._config.is_loopback:
             return "not searched: `listen` under [network] allows this computer only"
         if self._lan is None:
             return "not searched yet"
@@ -140,7 +134,7 @@ class LanService:
 
     def start(self) -> None:
         """Start discovery. The transport must already be listening."""
-        if not self._config.lan or self._is_loopback:
+        if not self._config.lan or self._config.is_loopback:
             return
         from p2ptrain.net.lan import LanDiscovery, SwarmListing  # zeroconf takes 4 MB
 

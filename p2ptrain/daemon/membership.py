@@ -38,10 +38,10 @@ from p2ptrain.protocol.types import PeerId, Seconds, peer_from_text, remember, s
 REVOKED = "the swarm revoked this membership"
 """The close reason sent to a revoked peer. Peers match on this text."""
 
-
 REMEMBERED_MAX = 64
 
 CONTACT_HINT = "contact the swarm's founder"
+WAS_REVOKED = f"this computer was revoked and members no longer accept it; {CONTACT_HINT}"
 BY_ROOT = f"revoked: members no longer accept this computer; {CONTACT_HINT}"
 BY_A_MEMBER = f"alone: a member says that {REVOKED}; {CONTACT_HINT}"
 
@@ -269,7 +269,7 @@ class MembershipManager:
     async def run(self) -> None:
         """Keep certificates and the swarm state up to date until cancelled."""
         if self.revokes(self._me):
-            logger.warning("this computer was revoked and members no longer accept it; %s", CONTACT_HINT)
+            logger.warning(WAS_REVOKED)
         await asyncio.gather(self._renew_periodically(), self._state_gossip.run(), self.stewardship.run())
 
     async def close(self) -> None:
@@ -334,7 +334,7 @@ class MembershipManager:
             self._transport.hangup(peer, REVOKED)
             self._on_revoked(peer)
         if self._me in revoked - self._known_revoked:
-            logger.warning("this computer was revoked and members no longer accept it; %s", CONTACT_HINT)
+            logger.warning(WAS_REVOKED)
         self._known_revoked = revoked
         self._update_admission()
         self._wake.set()
@@ -428,7 +428,7 @@ class MembershipManager:
         """Return the issuers that are not delegates. The founder, who holds the root key, is among them."""
         if self.state.succession is not None:
             return [PeerId(self.state.succession.founder)]
-        return [peer for peer in self._issuers() if peer not in self._state_store.state.delegates]
+        return [peer for peer in self._issuers() if peer not in self.state.delegates]
 
     async def _present_claim(self) -> None:
         """Present this node's issuer invite to the founder, if it was a delegate that admitted this node."""

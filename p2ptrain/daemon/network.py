@@ -2,8 +2,8 @@
 
 import asyncio
 from collections.abc import Callable
+from typing import Any
 
-from aiohttp import web
 from msgspec.structs import replace
 
 from p2ptrain.control.api import Checkup
@@ -62,7 +62,6 @@ class SwarmNetwork:
 
     Attributes:
         membership: this node's current certificates.
-        extra_routes: further routes for members; add them before `attach`.
         on_connect: each is called when a peer connects.
     """
 
@@ -106,7 +105,6 @@ class SwarmNetwork:
         self.keeper = WeightKeeper(folder, lambda: self.manager.state.succession, trains=contact.trains)
         self.manager.stewardship.online = self._online
         self._seen_online: dict[PeerId, OnlineMember] = {}
-        self.extra_routes: list[web.RouteDef] = []
         self.on_connect: list[Callable[[PeerId], None]] = []
         self._background = Background()
         self._driver: Driver
@@ -123,12 +121,7 @@ class SwarmNetwork:
             driver,
             blobs=self._folder.blobs,
             reception=self._join_server,
-            routes=[
-                *self.manager.routes(),
-                *self.join_requests.routes(),
-                *self.keeper.routes(),
-                *self.extra_routes,
-            ],
+            routes=[*self.manager.routes(), *self.join_requests.routes(), *self.keeper.routes()],
             refused=self.is_refused,
             distrusted=self.manager.revokes,
             allow=self._may_dial,
@@ -206,22 +199,16 @@ class SwarmNetwork:
     def name(self) -> str:
         return self._contact.name
 
-    def rename(self, name: str) -> None:
-        if name != self._contact.name:
-            self._announce(replace(self._contact, name=name))
-
     @property
     def data(self) -> str:
         """The description of this node's data that peers see."""
         return self._contact.data
 
-    def describe_data(self, data: str) -> None:
-        if data != self._contact.data:
-            self._announce(replace(self._contact, data=data))
-
-    def set_trains(self, trains: bool) -> None:
-        if trains != self._contact.trains:
-            self._announce(replace(self._contact, trains=trains))
+    def announce(self, **fields: Any) -> None:
+        """Change fields of this node's contact, and tell the members if it differs."""
+        if (contact := replace(self._contact, **fields)) != self._contact:
+            self._contact = contact
+            self._driver.introduce(contact)
 
     @property
     def can_relay(self) -> bool:
@@ -249,20 +236,14 @@ class SwarmNetwork:
     @property
     def refusal_warning(self) -> str:
         """Why members refuse this node, or an empty string if none is known to."""
-        return (
-            clock_warning(now) if (now := wall_clock()) < self._valid_from else self.manager.refusal_warning
-        )
+        now = wall_clock()
+        return clock_warning(now) if now < self._valid_from else self.manager.refusal_warning
 
     def entry_points(self) -> tuple[EntryPoint, ...]:
         """Return up to eight addresses at which a stranger can join now."""
         oldest = sorted(self._online(), key=lambda one: (one.trains, one.expires))[:CANDIDATES_MAX]
         others = ((one.peer, contact) for one in oldest if (contact := self.contacts.of(one.peer)))
         return choose_entry_points(self.manager.state, (self._identity.peer, self._contact), others)
-
-    async def state_changed(self) -> None:
-        """Wait until the swarm's signed state changes."""
-        await self.manager.changed.wait()
-        self.manager.changed.clear()
 
     async def checkup(self, signed: int, replaced: int) -> Checkup:
         """Ask members how they see this node. See `CloneEvidence` for the arguments."""
@@ -333,7 +314,7 @@ class SwarmNetwork:
 
     def _on_new_addresses(self, addresses: tuple[str, ...]) -> None:
         logger.info("advertising this computer at %s", ", ".join(addresses))
-        self._announce(replace(self._contact, addresses=addresses))
+        self.announce(addresses=addresses)
 
     def _on_revoked(self, peer: PeerId) -> None:
         """Discard what a revoked peer has reported. Its connection is already closed."""
@@ -343,11 +324,7 @@ class SwarmNetwork:
 
     def _renewed(self, membership: Membership) -> None:
         self.membership = membership
-        self._announce(replace(self._contact, certificate=membership.chain))
-
-    def _announce(self, contact: Contact) -> None:
-        self._contact = contact
-        self._driver.introduce(contact)
+        self.announce(certificate=membership.chain)
 
     def _has_finished(self) -> bool:
         """Return whether this node or a connected peer has finished, and none of them still trains."""

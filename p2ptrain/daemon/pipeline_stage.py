@@ -8,8 +8,9 @@ import asyncio
 import re
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
-from typing import Protocol
 
+from p2ptrain.daemon.trainer import StageReply, TrainerProcess
+from p2ptrain.net.channel.sockets import cancel_all
 from p2ptrain.net.streams import (
     StreamAbortedError,
     StreamReader,
@@ -32,21 +33,11 @@ DIRECTIONS = {PipelineSide.BEFORE: "back", PipelineSide.AFTER: "on"}
 STALLED_S: Seconds = 60.0
 """A pipeline fails after this long without progress, or ten silence timeouts if that is longer (guess)."""
 
-StageReply = StreamSend | Staged | LearnFailed
-
-
-class StageTrainer(Protocol):
-    """The methods of `TrainerProcess` that a stage uses."""
-
-    def start_stage(self, effect: Stage, put: Callable[[StageReply | None], None]) -> bool: ...
-
-    def send(self, command: StreamReceived | StreamClosed) -> None: ...
-
 
 async def stage(
     effect: Stage,
     streams: Streams,
-    trainer: StageTrainer,
+    trainer: TrainerProcess,
     feed: Callable[[Input], None],
     is_halted: Callable[[], bool] = lambda: False,
 ) -> None:
@@ -62,7 +53,7 @@ async def stage(
 
 class _StageRun:
     def __init__(
-        self, effect: Stage, streams: Streams, trainer: StageTrainer, feed: Callable[[Input], None]
+        self, effect: Stage, streams: Streams, trainer: TrainerProcess, feed: Callable[[Input], None]
     ) -> None:
         self._effect, self._streams, self._trainer, self._feed = effect, streams, trainer, feed
         peers = {PipelineSide.BEFORE: effect.before, PipelineSide.AFTER: effect.after}
@@ -86,9 +77,7 @@ class _StageRun:
             self._abort("the peer is stopping")
             raise
         finally:
-            for task in listening:
-                task.cancel()
-            await asyncio.gather(*listening, return_exceptions=True)
+            await cancel_all(listening)
         if reply is not None:
             self._feed(reply)
 

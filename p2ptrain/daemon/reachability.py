@@ -295,7 +295,7 @@ class NatTraversal:
         self._port = port
         self._transport = transport
         self._contacts = contacts
-        self._is_loopback = bool(config.listen) and ipaddress.ip_address(config.listen).is_loopback
+        self._is_loopback = config.is_loopback
         self._is_unverified = True
         secret = hashlib.sha256(identity.sign(SECRET_DOMAIN)).digest()
         asks_router = config.map_port and not self._is_loopback

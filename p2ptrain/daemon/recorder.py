@@ -1,27 +1,27 @@
 """Records training progress: turns the node's inputs and effects into curve points, watch frames and logs."""
 
 import asyncio
-import contextlib
 import math
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from p2ptrain.control.api import Frame, Point, Sighting, Status, Turn
-from p2ptrain.daemon.driver import InputRecorder
 from p2ptrain.daemon.history import LINEAGE_EVENTS, History, PresenceTracker, read, read_turns, turn_of
 from p2ptrain.daemon.logs import QUIET, RingBuffer, describe, events, logger, sentence
 from p2ptrain.daemon.runtime import now
 from p2ptrain.net.channel.link import REPLACED
-from p2ptrain.net.channel.traffic import TrafficMeter, TransferRates
+from p2ptrain.net.channel.sockets import wait_for_event
+from p2ptrain.net.channel.traffic import TransferRates
+from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.node.lifecycle import NodeView
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.effects import Effect, Note
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Input
-from p2ptrain.protocol.types import OWN, PeerId, Seconds
+from p2ptrain.protocol.types import OWN, Seconds
 
 _TRAINING = frozenset({effects.Train, effects.Stage})
 _EXCHANGE = frozenset(
@@ -56,15 +56,14 @@ T = TypeVar("T", Point, Turn)
 
 
 class TrainingMeter:
-    """Measures progress from the inputs and effects that it passes from the driver to the journal.
+    """Measures progress from the node's inputs and effects.
 
     It calls `on_change` when the next point may differ from the last.
     """
 
-    def __init__(self, boot: int, journal: InputRecorder) -> None:
+    def __init__(self, boot: int) -> None:
         self.on_change: Callable[[], None] = lambda: None
-        self._boot = boot
-        self._journal = journal
+        self.boot = boot
         self._losses: list[tuple[float, int]] = []
         self._step = self._samples = 0
         self._rounds = 0
@@ -73,7 +72,6 @@ class TrainingMeter:
         self._time = TimeSplit()
 
     def record(self, at: Seconds, event: Input, effects: list[Effect]) -> None:
-        self._journal.record(at, event, effects)
         kind = type(event)
         if kind in _ROUTINE_INPUTS and _ROUTINE_EFFECTS.issuperset(map(type, effects)):
             return
@@ -97,7 +95,7 @@ class TrainingMeter:
         """Return a new point, or None if nothing has changed."""
         point = Point(
             time=time,
-            boot=self._boot,
+            boot=self.boot,
             state=node.state,
             step=max(node.step, self._step),
             samples=max(node.samples, self._samples),
@@ -122,7 +120,7 @@ class TrainingMeter:
     def turns(self, time: float) -> list[Turn]:
         """Return the lineage changes since the last call."""
         notes, self._turns = self._turns, []
-        return [turn_of(note, time, self._boot, self._step) for note in notes]
+        return [turn_of(note, time, self.boot, self._step) for note in notes]
 
     def _train_loss(self) -> float | None:
         steps = sum(steps for _, steps in self._losses)
@@ -227,9 +225,7 @@ class WatchFeed:
             yield Frame(wall_clock().timestamp(), self._status(), new_events, points, turns)
             if closing:
                 return
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(every_s):
-                    await self._closing.wait()
+            await wait_for_event(self._closing, every_s)
             event_count, new_events = events.since(event_count)
             point_count, points = self._points.since(point_count)
             turn_count, turns = self._turns.since(turn_count)
@@ -256,33 +252,20 @@ def _downsampled(entries: Sequence[T]) -> tuple[T, ...]:
     return tuple(entries[round(at * (len(entries) - 1) / (PAST_MAX - 1))] for at in range(PAST_MAX))
 
 
-class NodeViewer(Protocol):
-    def __call__(self, *, with_peers: bool = True) -> NodeView: ...
-
-
-class TrafficSource(Protocol):
-    @property
-    def connected(self) -> Collection[PeerId]: ...
-
-    @property
-    def traffic(self) -> TrafficMeter: ...
-
-
 class ProgressRecorder:
     """Sends the meter's measurements to the watch feed and to the history, if there is one."""
 
     def __init__(
         self,
-        node: NodeViewer,
-        transport: TrafficSource,
+        node: Callable[..., NodeView],
+        transport: Transport,
         meter: TrainingMeter,
-        presence: PresenceTracker,
         rates: TransferRates,
         watch_feed: WatchFeed,
         history: History | None,
     ) -> None:
         self._node, self._transport = node, transport
-        self._meter, self._presence, self._rates = meter, presence, rates
+        self._meter, self._presence, self._rates = meter, PresenceTracker(meter.boot), rates
         self._watch_feed, self._history = watch_feed, history
         self._timer: asyncio.TimerHandle | None = None
         self._is_soon = False

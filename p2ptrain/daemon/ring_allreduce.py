@@ -1,4 +1,4 @@
-"""Ring all-reduce: each peer reads from its predecessor and writes to its successor.
+"""Executes `Reduce`, a ring all-reduce: each peer reads from its predecessor and writes to its successor.
 
 The values are split into one chunk per peer. Each chunk circles the ring once to be summed and once more to
 be distributed, so each peer sends 2 (n - 1) / n of the values, which is optimal (Patarasuk and Yuan 2009).
@@ -11,28 +11,38 @@ peer's id around the ring, so the others need not wait for their own timeouts.
 
 import asyncio
 import math
+import re
 import struct
 from collections.abc import Callable
 from contextlib import suppress
 from hashlib import sha256
 from itertools import pairwise
+from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from p2ptrain.daemon.runtime import now
+from p2ptrain.daemon.trainer import TrainerProcess
+from p2ptrain.net.channel.sockets import cancel_all
 from p2ptrain.net.streams import (
     PIECE_BYTES,
     StreamAbortedError,
-    StreamLostError,
     StreamReader,
     Streams,
     StreamWriter,
     TransfersBlockedError,
 )
+from p2ptrain.protocol.effects import Reduce
 from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError
+from p2ptrain.protocol.inputs import Input, Reduced, ReduceFailed
 from p2ptrain.protocol.types import PeerId, Ranges, Seconds, peer_from_text, peer_text, short
 from p2ptrain.strategy.robust_mixing import bounded
+from p2ptrain.trainer.process.messages import ExportValues, ImportValues
+
+RING_NAME = re.compile("[0-9a-f]{32}")
+"""A ring's name becomes part of file and stream names."""
 
 PIECE_VALUES = PIECE_BYTES // 4
 
@@ -74,6 +84,10 @@ class RingPosition(NamedTuple):
         """A hash that reveals disagreement about the group or ranges."""
         return sha256(b"".join(self.group) + repr(self.ranges).encode()).digest()[:16]
 
+    def offer(self, streams: Streams) -> StreamWriter:
+        """Open the stream to the successor, or raise P2PTrainError."""
+        return streams.offer(f"ring-{self.name}", self.after, self.silence_s)
+
 
 class RingError(P2PTrainError):
     """The all-reduce failed. `silent` is the peer that sent nothing, if known."""
@@ -81,6 +95,48 @@ class RingError(P2PTrainError):
     def __init__(self, message: str, silent: PeerId | None = None) -> None:
         super().__init__(message)
         self.silent = silent
+
+
+async def reduce(
+    effect: Reduce, streams: Streams, trainer: TrainerProcess, folder: Path, feed: Callable[[Input], None]
+) -> None:
+    """Export values from the trainer to a file, average it over a ring, and import the result."""
+    if not RING_NAME.fullmatch(effect.name):
+        return feed(ReduceFailed(effect.tag, "invalid ring name"))
+    started, file = now(), folder / f"{effect.name}.ring"
+    try:
+        await _reduce(effect, streams, trainer, file)
+    except RingError as error:
+        feed(ReduceFailed(effect.tag, error.message, error.silent))
+    except P2PTrainError as error:
+        feed(ReduceFailed(effect.tag, error.message))
+    except OSError as error:
+        feed(ReduceFailed(effect.tag, f"the values cannot be read: {error.strerror}"))
+    else:
+        feed(Reduced(effect.tag, now() - started))
+    finally:
+        with suppress(OSError):
+            file.unlink()
+
+
+async def _reduce(effect: Reduce, streams: Streams, trainer: TrainerProcess, file: Path) -> None:
+    group, me = effect.group, streams.me
+    distinct = len(dict.fromkeys(group)) == len(group)
+    if not distinct or len(group) < 2 or me not in group:
+        raise RingError("invalid ring for this peer")
+    position = RingPosition(group, group.index(me), effect.name, effect.silence_s, effect.ranges)
+    try:
+        await trainer.move(ExportValues(effect.tag, effect.ref, str(file), effect.ranges))
+    except P2PTrainError as error:
+        with suppress(P2PTrainError):  # tell the ring, so that the others do not wait for this node
+            position.offer(streams).abort(f"{UNABLE}{error.message}")
+        raise
+    await average(streams, position, _mapped(file), effect.weight)
+    await trainer.move(ImportValues(effect.tag, effect.out, str(file), effect.ranges))
+
+
+def _mapped(file: Path) -> Values:
+    return np.memmap(file, np.float32, "r+") if file.stat().st_size else np.zeros(0, np.float32)
 
 
 async def average(streams: Streams, position: RingPosition, values: Values, weight: float) -> None:
@@ -96,7 +152,7 @@ async def average(streams: Streams, position: RingPosition, values: Values, weig
         RingError: a peer failed or has another size, or the mean is not finite.
     """
     try:
-        writer = streams.offer(f"ring-{position.name}", position.after, position.silence_s)
+        writer = position.offer(streams)
     except P2PTrainError as error:
         raise RingError(error.message) from None
     ring = _Ring(position, values, weight, writer)
@@ -111,12 +167,6 @@ async def average(streams: Streams, position: RingPosition, values: Values, weig
         raise
 
 
-def refuse(streams: Streams, position: RingPosition, reason: str) -> None:
-    """Tell the ring that this node cannot contribute, so that the others do not wait for it."""
-    with suppress(P2PTrainError):
-        streams.offer(f"ring-{position.name}", position.after, position.silence_s).abort(f"{UNABLE}{reason}")
-
-
 class _Ring:
     def __init__(self, position: RingPosition, values: Values, weight: float, writer: StreamWriter) -> None:
         self._position = position
@@ -128,7 +178,7 @@ class _Ring:
         self._chunks = list(pairwise(bounds))
         self._headers: list[bytes] = []
         self._received = 0
-        self._progress = asyncio.Condition()
+        self._progress = asyncio.Event()
 
     async def run(self, reader: StreamReader) -> None:
         """Receive and send until both are done, or one fails."""
@@ -148,17 +198,13 @@ class _Ring:
                         raise RingError(f"{short(self._position.after)} is gone", self._position.after)
             self._check(receiving)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_all(tasks)
 
     def _check(self, receiving: "asyncio.Task[None]") -> None:
         """Convert a receive failure into a RingError that names the responsible peer."""
         before = self._position.before
         try:
             receiving.result()
-        except StreamLostError as error:
-            raise RingError(error.message, before) from None
         except StreamAbortedError as error:
             silent = self._blamed(error.message)
             reason = f"{short(silent)} is silent, according to {short(before)}" if silent else error.message
@@ -189,27 +235,24 @@ class _Ring:
 
     async def _receive(self, reader: StreamReader) -> None:
         count, rank = len(self._position.group), self._position.rank
+        stalled_s = STALLS * self._position.silence_s
         await reader.open()
         for _ in range(count - 1):
-            async with asyncio.timeout(STALLS * self._position.silence_s):
-                await self._store_header(await reader.read(HEAD.size))
-        await self._scale()
+            async with asyncio.timeout(stalled_s):
+                self._headers.append(await reader.read(HEAD.size))
+            self._progress.set()
+        self._scale()
         for turn in range(2 * (count - 1)):
             start, end = self._chunks[(rank - 1 - turn) % count]
             for at in range(start, end, PIECE_VALUES):
                 piece = np.empty(min(PIECE_VALUES, end - at), np.float32)
-                async with asyncio.timeout(STALLS * self._position.silence_s):
+                async with asyncio.timeout(stalled_s):
                     await reader.read_into(piece.data.cast("B"))
-                await self._take(at, piece, turn - (count - 2))
-        async with asyncio.timeout(STALLS * self._position.silence_s):
+                self._take(at, piece, turn - (count - 2))
+        async with asyncio.timeout(stalled_s):
             await reader.expect_end()
 
-    async def _store_header(self, header: bytes) -> None:
-        async with self._progress:
-            self._headers.append(header)
-            self._progress.notify_all()
-
-    async def _scale(self) -> None:
+    def _scale(self) -> None:
         """Validate all headers, and scale the local values by this node's share of the weight."""
         weights = [0.0] * len(self._position.group)
         weights[self._position.rank] = self._weight
@@ -229,11 +272,10 @@ class _Ring:
             self._values[:] = 0
         else:
             self._values *= np.float32(mine / total)
-        async with self._progress:
-            self._received = 1
-            self._progress.notify_all()
+        self._received = 1
+        self._progress.set()
 
-    async def _take(self, at: int, piece: Values, left: int) -> None:
+    def _take(self, at: int, piece: Values, left: int) -> None:
         """Add a piece (`left` <= 0) or store a finished one. `left` is 0 in the last summing step."""
         target = self._values[at : at + len(piece)]
         if left <= 0:
@@ -242,9 +284,8 @@ class _Ring:
             target[:] = piece
         if left >= 0 and not np.isfinite(target).all():
             raise RingError("the mean is not finite")
-        async with self._progress:
-            self._received += len(piece)
-            self._progress.notify_all()
+        self._received += len(piece)
+        self._progress.set()
 
     # -- sending -------------------------------------------------------------------------------------
 
@@ -252,7 +293,8 @@ class _Ring:
         count, rank, writer = len(self._position.group), self._position.rank, self._writer
         await writer.write(HEAD.pack(len(self._values), self._weight, self._position.digest))
         for turn in range(count - 2):
-            await self._until(lambda turn=turn: len(self._headers) > turn)  # type: ignore[misc]
+            while len(self._headers) <= turn:
+                await self._more()
             await writer.write(self._headers[turn])
         start, end = self._chunks[rank]
         sent = start - end + 1  # the local chunk only waits for scaling
@@ -261,10 +303,12 @@ class _Ring:
             for at in range(start, end, PIECE_VALUES):
                 to = min(at + PIECE_VALUES, end)
                 sent += to - at
-                await self._until(lambda sent=sent: self._received >= max(1, sent))  # type: ignore[misc]
+                while self._received < max(1, sent):
+                    await self._more()
                 await writer.write(self._values[at:to].data)
         await writer.end()
 
-    async def _until(self, condition: Callable[[], bool]) -> None:
-        async with self._progress:
-            await self._progress.wait_for(condition)
+    async def _more(self) -> None:
+        """Wait until something more has been received."""
+        self._progress.clear()
+        await self._progress.wait()

@@ -117,7 +117,7 @@ class RoleManager:
         if name != self._name:
             self._name = name
             # Peers prefer relays that do not train, and assume that those can be reached.
-            self._network.set_trains(name != "relay")
+            self._network.announce(trains=name != "relay")
             logger.info("this computer now %s", self.view.why, extra={"event": "role"})
 
     def _follow_receipts(self) -> None:
@@ -174,9 +174,6 @@ class RoleManager:
         if self._enforcer.decision.upload:
             return "a higher `limits.upload` may help"
         if self._name == "light":
-            return (
-                "a higher `limits.duty` may help"
-                if self._enforcer.decision.duty < 1
-                else "a faster device would help"
-            )
+            is_throttled = self._enforcer.decision.duty < 1
+            return "a higher `limits.duty` may help" if is_throttled else "a faster device would help"
         return "`p2ptrain doctor` may show why, or help with `p2ptrain config set role keeper`"

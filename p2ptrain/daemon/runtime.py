@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Executor, Future
 from pathlib import Path
 from threading import Thread
-from typing import Any
+from typing import Any, TypeVar
 
 import psutil
 
@@ -24,6 +24,8 @@ NICENESS = 5
 
 OOM_SCORE = 500
 """Makes Linux kill the trainer first when memory runs out. In thousandths of total memory."""
+
+T = TypeVar("T")
 
 
 def now() -> Seconds:
@@ -89,11 +91,15 @@ def be_nice(pid: int) -> None:
             psutil.Process(pid).nice(NICENESS)
 
 
-class DaemonThreadExecutor(Executor):
-    """Runs each call in its own daemon thread, so that a hung driver or disk cannot block exit."""
+def in_daemon_thread(work: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+    """Like `asyncio.to_thread`, but a hung driver or disk cannot block exit."""
+    return asyncio.get_running_loop().run_in_executor(_DaemonThreadExecutor(), work, *args)
 
+
+class _DaemonThreadExecutor(Executor):
     def submit(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         future: Future[Any] = Future()
+        future.set_running_or_notify_cancel()  # a cancelled future would refuse the late result
 
         def run() -> None:
             try:

@@ -20,6 +20,9 @@ data              the location of the user's data
 checkpoint/       where training resumes from
 journal           the last run's inputs, for `p2ptrain replay`
 history.sqlite    the training history, see `history.py`
+highlights.json   milestones, see `highlights.py`
+credit*           receipts and records, see `credit.py`
+summaries         what the public page shows, see `page/summary.py`
 """
 
 import contextlib
@@ -373,11 +376,9 @@ class Swarms:
         meant = f"did you mean `{near[0]}`? " if near and not found else ""
         raise ConfigError(f"{problem} `{name}`", f"{meant}known swarms: {', '.join(known)}")
 
-    def create(
-        self, manifest: Manifest, identity: Identity, seed: int, clock: Clock = wall_clock
-    ) -> SwarmFolder:
+    def create(self, manifest: Manifest, identity: Identity, seed: int) -> SwarmFolder:
         """Create a swarm with its root key, issuer and first membership."""
-        now = clock()
+        now = wall_clock()
         root = Root.create(now)
         issuer = root.appoint(now)
         encoded = manifest.encode()
@@ -387,13 +388,11 @@ class Swarms:
         admission = folder.admission()
         assert admission is not None
         folder.save_membership(admission.enroll(identity.peer, Role.ISSUER))
-        port = free_port()
-        folder.save_record(
-            SwarmRecord(encoded, root.sign_manifest(encoded), port, now.isoformat(), seed=seed)
-        )
+        signature = root.sign_manifest(encoded)
+        folder.save_record(SwarmRecord(encoded, signature, free_port(), now.isoformat(), seed=seed))
         return folder
 
-    def add(self, welcome: Welcome, seed: int, clock: Clock = wall_clock) -> SwarmFolder:
+    def add(self, welcome: Welcome, seed: int) -> SwarmFolder:
         """Save a joined swarm, replacing its record if that is damaged."""
         folder = self._make(welcome.membership.swarm)
         folder.save_membership(welcome.membership)
@@ -404,7 +403,7 @@ class Swarms:
             folder.record()
         except ConfigError:
             signed = welcome.manifest, welcome.manifest_signature
-            folder.save_record(SwarmRecord(*signed, free_port(), clock().isoformat(), seed=seed))
+            folder.save_record(SwarmRecord(*signed, free_port(), wall_clock().isoformat(), seed=seed))
         return folder
 
     def _make(self, swarm: SwarmId) -> SwarmFolder:

@@ -10,7 +10,6 @@ from typing import Any, TypeVar
 import msgspec
 
 from p2ptrain.daemon.config import Config
-from p2ptrain.daemon.pipeline_stage import StageReply
 from p2ptrain.daemon.runtime import be_nice, kill, now, start
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.protocol.effects import Stage
@@ -42,6 +41,7 @@ KILLED = -9
 """The exit code after SIGKILL, which is all that a process sees of the out-of-memory killer."""
 
 T = TypeVar("T")
+StageReply = messages.StreamSend | Staged | LearnFailed
 
 MALLOC_ENVIRONMENT = {"MALLOC_MMAP_THRESHOLD_": str(32 * MIB), "MALLOC_TRIM_THRESHOLD_": str(16 * GIB)}
 """Makes glibc keep freed tensor memory. Otherwise it is returned and zeroed again at every step, which costs
@@ -94,9 +94,8 @@ class TrainerProcess:
 
     @property
     def pid(self) -> int | None:
-        return (
-            (self._pid or self._process.pid) if self._process and self._process.returncode is None else None
-        )
+        process = self._process
+        return (self._pid or process.pid) if process and process.returncode is None else None
 
     def send(self, command: messages.Command) -> None:
         """Send a command. Without a process it is dropped, like all work in progress."""
@@ -134,13 +133,8 @@ class TrainerProcess:
             raise P2PTrainError(moved.reason)
         return moved.numbers
 
-    async def sample(self, prompt: str) -> tuple[int, str]:
-        """Return the current step and the model's output for a prompt, or raise P2PTrainError."""
-        shown = await self.request_sample(messages.SampleRequest(prompt))
-        return shown.step, shown.text
-
-    async def request_sample(self, request: messages.SampleRequest) -> messages.SampleReply:
-        """Return the trainer's whole reply, or raise P2PTrainError."""
+    async def sample(self, request: messages.SampleRequest) -> messages.SampleReply:
+        """Return the model's output for a prompt, or raise P2PTrainError."""
         if self.pid is None:
             raise P2PTrainError("no trainer is running", "see `p2ptrain status`")
         future: asyncio.Future[messages.SampleReply] = asyncio.get_running_loop().create_future()
@@ -354,7 +348,7 @@ class NoTrainer(TrainerProcess):
     async def run(self) -> None:
         pass
 
-    async def sample(self, prompt: str) -> tuple[int, str]:
+    async def sample(self, request: messages.SampleRequest) -> messages.SampleReply:
         raise P2PTrainError("this computer does not train")
 
 

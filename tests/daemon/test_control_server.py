@@ -20,8 +20,7 @@ from p2ptrain.control.api import Done, Endpoint, Frame, PauseCommand, Status, St
 from p2ptrain.control.client import Client
 from p2ptrain.control.routes import ROUTES, WATCH, Route
 from p2ptrain.daemon import control_server
-from p2ptrain.daemon.commands import DaemonCommands
-from p2ptrain.daemon.control_server import BODY_BYTES_MAX, UNAUTHENTICATED_MAX, ControlServer
+from p2ptrain.daemon.control_server import BODY_BYTES_MAX, UNAUTHENTICATED_MAX, ControlServer, DaemonCommands
 from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import ControlError
 

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 import click
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from p2ptrain.cli.doctor import GLYPHS, format_finding
 from p2ptrain.control.api import Endpoint, Finding
@@ -22,8 +23,10 @@ from p2ptrain.daemon.config import NetworkSettings
 from p2ptrain.daemon.doctor import computer, network, redact
 from p2ptrain.daemon.doctor import gpu as graphics
 from p2ptrain.daemon.doctor.gpu import GraphicsCards, TorchProbe
+from p2ptrain.daemon.owners import set_rules
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.addresses import Interface
+from p2ptrain.net.members.succession import Motion, VoteAction, sign_vote
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.limits import GIB, MIB
@@ -247,13 +250,14 @@ def test_a_missing_task_and_missing_data_are_failures(tmp_path: Path) -> None:
 
 
 def test_a_hung_probe_times_out_and_keeps_its_partial_result(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(graphics, "PROBE_TIMEOUT_S", 1.0)
+    monkeypatch.setattr(graphics, "PROBE_TIMEOUT_S", 4.0)  # Python must start in this time
     line = msgspec.json.encode(ProbeResult(ProbeStage.TASK, "2.13.0", chosen=CPU, task_version="1")).decode()
     hanging = f"import time; print({line!r}, flush=True); time.sleep(60)"
     found = TorchProbe(ProbeRequest(), (sys.executable, "-c", hanging)).finish()
     manifest = Manifest(name="x", task="x")
     assert computer.task(manifest, found).state == "ok"
     assert computer.data(found).state == "skipped"
+    monkeypatch.setattr(graphics, "PROBE_TIMEOUT_S", 0.1)
     silent = TorchProbe(ProbeRequest(), (sys.executable, "-c", "import time; time.sleep(60)")).finish()
     assert graphics.gpu(GraphicsCards(), silent).state == "skipped"
 
@@ -327,6 +331,15 @@ def test_a_revoked_or_foreign_certificate_is_a_failure(folder: SwarmFolder) -> N
     other = computer.certificate(folder, Identity.create().peer)
     assert_problem(other, "failure", "another identity", "join again")
     folder.decide(lambda state: state.revoke(here))
+    assert_problem(computer.certificate(folder, here), "failure", "was revoked", "founder")
+
+
+def test_a_revocation_by_the_owners_is_a_failure(folder: SwarmFolder) -> None:
+    here, owner = folder.membership().member.peer, Identity.create()
+    rules = set_rules(folder)
+    absent = replace(rules, founder=bytes(32), since=0, owners=(owner.peer,))
+    folder.decide(lambda state: replace(state, succession=absent))
+    folder.save_votes([sign_vote(owner, folder.swarm, Motion(VoteAction.REVOKE, here), rules.since)])
     assert_problem(computer.certificate(folder, here), "failure", "was revoked", "founder")
 
 
@@ -406,11 +419,11 @@ finally:
 """
 
 
+@pytest.mark.usefixtures("forked_trainers")
 def test_local_checks_run_without_a_daemon_and_without_importing_torch(home: Home) -> None:
     home.found("--name", "test", task="digits")
-    unforked = os.environ | {"TEST_FORK_SERVER": ""}
     command = [sys.executable, "-c", DOCTOR, "--home", home.home, "doctor"]
-    done = subprocess.run(command, capture_output=True, encoding="utf-8", env=unforked)
+    done = subprocess.run(command, capture_output=True, encoding="utf-8")
     assert done.returncode == 0, done.stdout + done.stderr
     lines_ = done.stdout.splitlines()
     assert all(line[0] in {*GLYPHS.values(), " "} for line in lines_[:-1])

@@ -97,12 +97,12 @@ class Harness:
             self.node,  # type: ignore[arg-type]
             Signer(),  # type: ignore[arg-type]
             Opener(SimVerifier(), SWARM, MessageCodec()),
-            self.journal,
             blobs,
             lambda peer, raw: None,
             lambda note: self.notes.append(note.event),
         )
         self.driver.trainer = self.trainer
+        self.driver.observers.append(self.journal.record)
         self.transport = Transport()
         self.driver.transport = self.transport  # type: ignore[assignment]
 
@@ -382,3 +382,10 @@ async def test_an_error_aborts_only_the_effect_that_raised_it(tmp_path: Path) ->
     assert "KeyError('loss')" in harness.driver.error_warning
     harness.driver.feed(inputs.Trained(50, 1600, 0.5, 1.0))
     assert harness.driver.error_warning == "", "training continued despite the error"
+
+
+async def test_leftover_files_are_deleted(tmp_path: Path) -> None:
+    for name in ("x.ring", "own.names", "y"):
+        (tmp_path / name).touch()
+    Harness(tmp_path, accept=None)
+    assert [path.name for path in tmp_path.iterdir()] == ["y"]

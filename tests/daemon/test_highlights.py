@@ -37,7 +37,7 @@ class Desk:
     def view(self, *_, **__):
         return self.shown
 
-    async def request_sample(self, _):
+    async def sample(self, _):
         return SampleReply(1, "I will not go\x1b there.")
 
     def spend(self, seconds, **changes):

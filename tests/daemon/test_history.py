@@ -183,14 +183,6 @@ def count(folder: Path) -> int:
         return 0
 
 
-class Journal:
-    def __init__(self) -> None:
-        self.count = 0
-
-    def record(self, at: float, event: object, effects: object) -> None:
-        self.count += 1
-
-
 def measure(meter: TrainingMeter) -> Point:
     """Return a point, even if little has changed since the last one."""
     view = next(frames()).status.node
@@ -198,19 +190,17 @@ def measure(meter: TrainingMeter) -> Point:
 
 
 def test_the_training_loss_is_the_mean_since_the_last_point() -> None:
-    journal = Journal()
-    meter = TrainingMeter(1, journal)
+    meter = TrainingMeter(1)
     meter.record(0.0, inputs.TrainerReady(10, 320, 8, 64), [])
     meter.record(1.0, inputs.Trained(20, 640, 1.0, 1.0), [])
     meter.record(2.0, inputs.Trained(50, 1600, 0.2, 1.0), [])
     meter.record(2.5, inputs.Trained(50, 1600, float("nan"), 0.0), [])  # halted at once
     assert measure(meter).train_loss == pytest.approx((10 * 1.0 + 30 * 0.2) / 40)
     assert math.isnan(measure(meter).train_loss)
-    assert journal.count == 4
 
 
 def test_merging_the_weights_of_peers_counts_as_a_round() -> None:
-    meter, slot = TrainingMeter(1, Journal()), Slot(Ref("a"))
+    meter, slot = TrainingMeter(1), Slot(Ref("a"))
     effects = [
         Combine("mixed", OWN, ((1.0, OWN),)),
         Combine("try", slot, ((1.0, OWN),)),
@@ -223,7 +213,7 @@ def test_merging_the_weights_of_peers_counts_as_a_round() -> None:
 
 
 def test_time_is_split_into_training_and_exchange() -> None:
-    meter, blob = TrainingMeter(1, Journal()), BlobId(Ref("a" * 64))
+    meter, blob = TrainingMeter(1), BlobId(Ref("a" * 64))
 
     def record(at: float, event: Input, *effects: Effect) -> tuple[float, float]:
         meter.record(at, event, list(effects))
@@ -244,7 +234,7 @@ def test_time_is_split_into_training_and_exchange() -> None:
 
 
 def test_lineage_notes_are_stored(tmp_path: Path) -> None:
-    meter = TrainingMeter(3, Journal())
+    meter = TrainingMeter(3)
     notes = [
         Note("restarted", {"step": 7, "loss": 0.5, "how": "fresh"}),
         Note("averaged", {"from": "abcd"}),

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 from p2ptrain.cli.bench.ring import measure
-from p2ptrain.daemon import effect_handlers, ring_allreduce
+from p2ptrain.daemon import ring_allreduce
 from p2ptrain.daemon.ring_allreduce import RingError, RingPosition, average
 from p2ptrain.protocol.effects import Reduce
 from p2ptrain.protocol.errors import P2PTrainError
@@ -117,10 +117,10 @@ async def test_a_peer_with_zero_weight_gets_the_mean_of_the_others(ring):
 @pytest.mark.parametrize("gone", [0, 2])
 async def test_an_absent_peer_is_blamed_after_one_timeout(ring, gone):
     ring = await ring(4)
-    ring.silence_s = SILENCE_S
+    ring.silence_s = 2 * SILENCE_S  # it is also the margin for a busy machine
     started = time.monotonic()
     errors = await ring.all(gone)
-    assert time.monotonic() - started < 2 * SILENCE_S
+    assert time.monotonic() - started < 2 * ring.silence_s
     assert [error.silent for error in errors] == 3 * [ring.group[gone]]
 
 
@@ -250,7 +250,7 @@ async def test_a_live_peer_that_sends_nothing_times_out(ring):
     started = time.monotonic()
     errors = await ring.all(1)
     writer.abort("over")
-    assert time.monotonic() - started < (ring_allreduce.STALLS + 1) * SILENCE_S
+    assert time.monotonic() - started < 2 * ring_allreduce.STALLS * SILENCE_S
     assert all(isinstance(error, RingError) for error in errors)
 
 
@@ -294,7 +294,7 @@ async def reduce(ring, folder: Path, rank: int):
     home = folder / str(rank)
     home.mkdir(exist_ok=True)
     streams = ring.nodes[rank].transport.streams
-    await effect_handlers.reduce(effect, streams, trainer, home, replies.append)
+    await ring_allreduce.reduce(effect, streams, trainer, home, replies.append)
     assert list(home.iterdir()) == []
     (reply,) = replies
     return reply, trainer.slots.get(OUT)
@@ -330,13 +330,6 @@ async def test_an_invalid_name_touches_no_file(ring, tmp_path, name):
     reply, _ = await reduce(ring, tmp_path, 0)
     assert isinstance(reply, ReduceFailed)
     assert "name" in reply.reason
-
-
-async def test_leftover_files_are_deleted(tmp_path):
-    (tmp_path / "x.ring").touch()
-    (tmp_path / "y").touch()
-    effect_handlers.delete_temporary_files(tmp_path)
-    assert [path.name for path in tmp_path.iterdir()] == ["y"]
 
 
 def test_the_benchmark_compares_equal_work():

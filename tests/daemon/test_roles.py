@@ -6,7 +6,7 @@ import pytest
 
 from p2ptrain.control.api import SetCommand
 from p2ptrain.daemon import daemon, roles
-from p2ptrain.daemon.commands import DaemonCommands
+from p2ptrain.daemon.control_server import DaemonCommands
 from p2ptrain.daemon.credit import CreditService
 from p2ptrain.daemon.owners import ensure_succession
 from p2ptrain.daemon.weight_keeper import kept_copies

@@ -1,11 +1,13 @@
 """The sensors, on this computer and against recorded replies from other systems."""
 
+import asyncio
 import ctypes
 import os
 import shutil
 import socket
 import struct
 import subprocess
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
@@ -25,6 +27,7 @@ from p2ptrain.daemon.resources.sensors import systems as module
 from p2ptrain.daemon.resources.sensors.idle_time import X11, Wayland
 from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
 from p2ptrain.daemon.resources.sensors.systems import Linux, MacOS, SleepInhibitor, Windows, run, this_system
+from p2ptrain.daemon.runtime import in_daemon_thread
 from p2ptrain.trainer.process.messages import DeviceInfo
 
 linux_only = pytest.mark.skipif(not Path("/proc").exists(), reason="this is not Linux")
@@ -83,10 +86,10 @@ def test_a_missing_or_failing_tool_gives_no_output() -> None:
 @linux_only
 def test_a_tool_keeps_the_computer_awake_until_it_is_released_or_this_process_ends() -> None:
     inhibitor = SleepInhibitor("sh", "-c", "cat; exit 1")
-    assert [inhibitor.hold(), inhibitor.hold()] == ["", ""]
+    assert [inhibitor.stay_awake(), inhibitor.stay_awake()] == ["", ""]
     held = [child for child in psutil.Process().children() if "cat; exit 1" in child.cmdline()]
     assert len(held) == 1
-    inhibitor.release()
+    inhibitor.may_sleep()
     assert not held[0].is_running()
 
 
@@ -99,10 +102,10 @@ def test_a_tool_keeps_the_computer_awake_until_it_is_released_or_this_process_en
 )
 def test_a_tool_that_cannot_keep_the_computer_awake_says_why(command: tuple[str, ...], why: str) -> None:
     inhibitor = SleepInhibitor(*command)
-    while not inhibitor.hold():  # the tool may be slow to exit
+    while not inhibitor.stay_awake():  # the tool may be slow to exit
         pass
-    assert inhibitor.hold().startswith(why)
-    inhibitor.release()
+    assert inhibitor.stay_awake().startswith(why)
+    inhibitor.may_sleep()
 
 
 # -- Linux -------------------------------------------------------------------------------------------
@@ -417,3 +420,14 @@ def test_doctor_reports_unavailable_sensors() -> None:
     ]
     assert computer.battery((True, 0.5)).seen == "50 %, in use"
     assert [computer.cost(metered).state for metered in (None, True, False)] == ["skipped", "ok", "ok"]
+
+
+async def test_a_reading_may_finish_after_its_caller_has_given_up() -> None:
+    """pytest fails a test whose thread raises an exception."""
+    before, answer = set(threading.enumerate()), threading.Event()
+    reading = in_daemon_thread(answer.wait)
+    (thread,) = set(threading.enumerate()) - before
+    reading.cancel()
+    await asyncio.sleep(0)
+    answer.set()
+    thread.join()

@@ -13,9 +13,9 @@ from typing import Any
 
 from PIL import Image
 
+from p2ptrain.daemon.page import NOT_FOUND
 from p2ptrain.daemon.page.content import PageFacts, render, security_headers
 from p2ptrain.daemon.page.server import PageServer, WebSite
-from p2ptrain.daemon.page.service import NOT_FOUND
 from p2ptrain.daemon.page.summary import AgreedProgress, CurvePoint, PublicSample
 from p2ptrain.swarm.credit import CreditRow, CreditTable
 from p2ptrain.trainer.process.messages import LabelledImage

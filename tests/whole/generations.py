@@ -173,7 +173,7 @@ def run(
 
     with (
         patch.object(reachability, "SLEPT_S", math.inf),  # a fast calendar looks like waking from sleep
-        patch.multiple(CreditService, run=lambda _: asyncio.sleep(0), close=lambda _: asyncio.sleep(0)),
+        patch.multiple(CreditService, start=lambda _: None, close=lambda _: asyncio.sleep(0)),
         patch.object(ProgressRecorder, "start", lambda _: None),
     ):
         return play(story, seed)

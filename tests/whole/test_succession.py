@@ -3,14 +3,16 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Any
 from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.daemon import owners
+from p2ptrain.daemon import owners, weight_keeper
 from p2ptrain.daemon.invites import Invites
 from p2ptrain.daemon.weight_keeper import kept_copies
+from p2ptrain.net.blobs.fetch import fetch_from_any
 from p2ptrain.net.members import renewal
 from p2ptrain.net.members.admission import Admission, JoinRefusedError, Refusal
 from p2ptrain.net.members.invite import EntryPoint
@@ -25,6 +27,7 @@ from tests.helpers import first_of
 from tests.whole import generations
 from tests.whole.computers import Computer
 from tests.whole.generations_model import LightSwarm
+from tests.whole.loop import HERE
 from tests.whole.public_swarm import DAY_S, PublicSwarm, kept_loss, play
 from tests.whole.worker import BLOB_BYTES, _Blobs
 
@@ -240,6 +243,25 @@ def test_a_newcomer_resumes_from_a_bootstrap_despite_a_liar(strategy: str) -> No
         assert kept_loss(newcomer) == 0.0
         assert newcomer.node.view(0).loss < 0.2 < (from_scratch or 1)
         assert SwarmFileStore(bootstrap.folder.files).path(tokeniser).read_bytes() == b"words"
+
+    check(story)
+
+
+def test_weights_that_arrive_while_the_trainer_restarts_are_still_evaluated() -> None:
+    async def story(swarm: PublicSwarm) -> None:
+        async def fetch_and_lose_the_trainer(*arguments: Any) -> None:
+            await fetch_from_any(*arguments)
+            if HERE.get().host is swarm.founder and not lost:
+                lost.append(swarm.founder.kill_trainer())
+                await asyncio.sleep(0.1)
+
+        lost: list[None] = []
+        invite = await swarm.found({})
+        await asyncio.sleep(5)
+        plant(await swarm.enter(invite, trains=False), 0.0, 0.0)
+        with patch.object(weight_keeper, "fetch_from_any", fetch_and_lose_the_trainer):
+            await asyncio.sleep(40)
+        assert (len(lost), kept_loss(swarm.founder)) == (1, 0.0)
 
     check(story)
 

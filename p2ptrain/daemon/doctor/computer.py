@@ -1,6 +1,7 @@
 """Local checks: versions, memory, disk, identity, settings, sensors, certificate, task and data."""
 
 import os
+import shutil
 import stat
 import sys
 import tempfile
@@ -9,7 +10,7 @@ from datetime import timedelta
 from importlib.metadata import PackageNotFoundError, version
 from math import isfinite
 from pathlib import Path
-from typing import Protocol
+from typing import Any
 
 import psutil
 
@@ -24,7 +25,6 @@ from p2ptrain.daemon.logs import nickname
 from p2ptrain.daemon.resources.sensors import read_battery
 from p2ptrain.daemon.resources.sensors.systems import OperatingSystem, this_system
 from p2ptrain.daemon.swarms import SwarmFolder
-from p2ptrain.net.members.swarm_state import read_state
 from p2ptrain.net.trust.certificates import Clock, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
@@ -48,11 +48,6 @@ EXPIRY_WARNING = timedelta(days=3)
 """Renewal starts ten days before expiry, so by now it has been failing for a week."""
 
 JOIN_AGAIN = "join again: ask for an invite, then `p2ptrain join INVITE`"
-
-
-class DiskUsage(Protocol):
-    @property
-    def free(self) -> int: ...
 
 
 def versions(python: tuple[int, ...] = sys.version_info[:3]) -> Finding:
@@ -81,9 +76,7 @@ def memory(available: int | None = None) -> Finding:
     return ok("memory", seen)
 
 
-def disk(
-    home: Path, usage: Callable[[Path], DiskUsage] = lambda path: psutil.disk_usage(str(path))
-) -> Finding:
+def disk(home: Path, usage: Callable[[Path], Any] = shutil.disk_usage) -> Finding:
     """Check that the home is writable and has space for checkpoints and weights."""
     existing = next((path for path in (home, *home.parents) if path.exists()), home)
     try:
@@ -188,7 +181,7 @@ def certificate(folder: SwarmFolder, here: PeerId | None, clock: Clock = wall_cl
     """Check this node's membership certificate against the local clock."""
     try:
         membership, title = folder.membership(), folder.title
-        revoked = read_state(membership.root_key, folder.state()).peers
+        revoked = {*folder.swarm_state().peers, *folder.tally().revoked}
         begins = membership.begins
     except P2PTrainError as error:
         return broken("swarm", error)

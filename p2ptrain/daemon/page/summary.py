@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from p2ptrain.control.milestones import sentence_of
 from p2ptrain.daemon.logs import logger
+from p2ptrain.net.reach.client import decode
 from p2ptrain.net.trust.certificates import MemberCertificate, Membership, check_member
 from p2ptrain.net.trust.identity import Identity, verify, write_private
 from p2ptrain.protocol import limits
@@ -53,7 +54,6 @@ SIGN_EVERY_S = (16, 512)
 
 SPREAD_S = 60
 """The time for a summary to cross the swarm (guess)."""
-
 
 DIGEST_BYTES = 8
 UnixTime = Annotated[int, Meta(ge=0, lt=1 << 34)]
@@ -175,9 +175,9 @@ class SummaryStore:
     def _open(self, raw: bytes, now: float) -> SignedSummary | None:
         signature, data = raw[:64], raw[64:]
         try:
-            summary = msgspec.msgpack.decode(data, type=TrainingSummary)
+            summary = decode(data, TrainingSummary)
             author = check_member(self._root, summary.chain, datetime.fromtimestamp(summary.time, UTC))
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError, RemoteProtocolError):
+        except RemoteProtocolError:
             return None
         times = [self.founded, *(point.time for point in summary.curve), summary.time, now + CLOCK_AHEAD_S]
         is_valid = len(raw) <= SUMMARY_BYTES_MAX and times == sorted(times) and self._trusts(author)

@@ -124,7 +124,7 @@ class SummaryWriter:
         if began >= self._sample_at and self._parts.driver.node.state in (State.TRAINING, State.FINISHED):
             with suppress(P2PTrainError, TimeoutError):
                 async with asyncio.timeout(SAMPLE_S):
-                    reply = await self._parts.trainer.request_sample(SampleRequest("", wants_images=True))
+                    reply = await self._parts.trainer.sample(SampleRequest("", wants_images=True))
                 self._sample = PublicSample(now, reply.text.strip()[:SAMPLE_CHARS_MAX], reply.images)
             self._sample_at = began + (runtime.now() - began) / SAMPLING_SHARE
         return self._sample
@@ -134,9 +134,8 @@ class SummaryWriter:
         if not devices or pid is None:
             return ""
         if (device := devices[0]).place != "cpu":
-            return device.name + (
-                f", {device.memory_total / limits.GIB:.0f} GB" if device.memory_total else ""
-            )
+            memory = device.memory_total
+            return f"{device.name}, {memory / limits.GIB:.0f} GB" if memory else device.name
         with suppress(psutil.Error):
             used = float(f"{psutil.Process(pid).memory_info().rss:.1g}")
             return f"a CPU alone, using about {human_bytes(used)} of memory"

@@ -21,8 +21,10 @@ from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.resources.policy import Pause, PolicyDecision, PolicyInput, evaluate_policy
 from p2ptrain.daemon.resources.readings import Readings, Trends
 from p2ptrain.daemon.resources.sensors import SensorQuery
-from p2ptrain.daemon.runtime import DaemonThreadExecutor, now
+from p2ptrain.daemon.runtime import in_daemon_thread, now
+from p2ptrain.daemon.trainer import TrainerProcess
 from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import write_private
 from p2ptrain.protocol import inputs
@@ -124,34 +126,6 @@ class Sensors(Protocol):
     def read(self, query: SensorQuery, now: Seconds) -> Readings: ...
 
 
-class ThrottledTrainer(Protocol):
-    """The parts of `TrainerProcess` that the enforcer uses."""
-
-    @property
-    def pid(self) -> int | None: ...
-
-    @property
-    def is_loading(self) -> bool: ...
-
-    @property
-    def devices(self) -> tuple[messages.DeviceInfo, ...]: ...
-
-    def send(self, command: messages.Command) -> None: ...
-
-    def unload(self) -> None: ...
-
-    def wake(self) -> None: ...
-
-
-class ThrottledTransport(Protocol):
-    """The parts of `Transport` that the enforcer uses."""
-
-    @property
-    def moved(self) -> tuple[int, int]: ...
-
-    def bound(self, up: float, down: float, *, is_blocked: bool) -> None: ...
-
-
 class ResourceEnforcer:
     """Applies the user's resource rules to the node, the trainer and the transport.
 
@@ -171,8 +145,8 @@ class ResourceEnforcer:
         file: Path,
         sensors: Sensors,
         feed: Callable[[Input], None],
-        trainer: ThrottledTrainer,
-        transport: ThrottledTransport,
+        trainer: TrainerProcess,
+        transport: Transport,
         is_done: Callable[[], bool],
         make_room: Callable[[], None],
     ) -> None:
@@ -233,9 +207,7 @@ class ResourceEnforcer:
             awake=self.keeps_awake,
             disk=self._trends.disk_is_full,
         )
-        return asyncio.get_running_loop().run_in_executor(
-            DaemonThreadExecutor(), self._sensors.read, query, now()
-        )
+        return in_daemon_thread(self._sensors.read, query, now())
 
     def _on_sensor_error(self, error: Exception) -> None:
         """Pause after repeated failures, until the sensors recover or the user resumes."""
@@ -256,9 +228,8 @@ class ResourceEnforcer:
             self._make_room()
         self._count(at)
         self.enforce()
-        may_stay = self.decision.may_train or (
-            self._state.pause is not None and self._state.pause.stays_loaded
-        )
+        pause = self._state.pause
+        may_stay = self.decision.may_train or (pause is not None and pause.stays_loaded)
         stays = may_stay and not self._is_done()
         self._used_at = at if stays or self._used_at is None else self._used_at
         if not stays and (self._trainer.is_loading or at - self._used_at >= UNLOAD_AFTER_S):

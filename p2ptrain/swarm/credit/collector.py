@@ -42,7 +42,6 @@ from p2ptrain.swarm.credit.witness import TRACKED_MAX, Debt, Witness, WorkMeter
 HELD_MAX = 16
 """Receipts kept. One that proves nothing yet may do so when two more agree."""
 
-
 WITNESSES_MAX = 8
 """As many as a node has overlay links."""
 

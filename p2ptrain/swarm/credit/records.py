@@ -39,7 +39,6 @@ ENTRY_BYTES = limits.KIB
 
 CHANGES_MAX = 512
 
-
 TOTAL = 0
 """The period that covers all time. The others are week numbers."""
 

@@ -1,6 +1,6 @@
 """Reads all sensors, each at its own interval. CPU, process and disk readings come from psutil.
 
-The battery sensor for `policy.battery_rule`. It ignores the batteries of mice, gamepads and pens.
+The battery sensor ignores the batteries of mice, gamepads and pens.
 """
 
 import os
@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 import psutil
 from msgspec import Struct
 
-from p2ptrain.daemon.resources.readings import CpuReading, GpuReading, Readings
+from p2ptrain.daemon.resources.readings import CpuReading, Readings
 from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
 from p2ptrain.daemon.resources.sensors.systems import OperatingSystem, this_system
 from p2ptrain.protocol.types import Seconds
@@ -23,6 +23,23 @@ SUPPLIES = Path("/sys/class/power_supply")
 
 PERIPHERALS = ("hid", "wacom", "ps-controller", "sony_controller", "nintendo", "gip", "xpad")
 """Name prefixes of peripherals, since not every driver sets `scope`."""
+
+CPU_SENSORS = ("coretemp", "k10temp", "zenpower", "cpu_thermal")
+"""Linux's names for Intel, AMD and ARM CPU sensors. Others measure the board, disk or network card."""
+
+UNREADABLE = (AttributeError, OSError, ValueError, NotImplementedError, psutil.Error)
+"""Errors from a system without such a sensor, or from the files of incomplete drivers."""
+
+NAME_LOOKUPS_MAX = 5
+
+T = TypeVar("T")
+
+SOON_S: Seconds = 1.0
+AWAY_S: Seconds = 60.0
+"""Poll often while the user is away, to notice their return at once, and less often otherwise."""
+
+DISK_S: Seconds = 5.0
+"""How often the home's size is measured while space is short. It is slow, so otherwise once a minute."""
 
 
 def read_battery() -> tuple[bool | None, float | None]:
@@ -34,7 +51,7 @@ def of_psutil() -> tuple[bool | None, float | None]:
     """Read the battery on macOS or Windows. On Linux, psutil would accept any supply named `battery`."""
     try:
         state = psutil.sensors_battery()
-    except (AttributeError, OSError, ValueError, NotImplementedError, psutil.Error):
+    except UNREADABLE:
         return None, None
     if state is None:
         return False, None
@@ -69,25 +86,6 @@ def _read(file: Path) -> str:
         return file.read_text("ascii", "replace").strip().lower()
     except OSError:
         return ""
-
-
-CPU_SENSORS = ("coretemp", "k10temp", "zenpower", "cpu_thermal")
-"""Linux's names for Intel, AMD and ARM CPU sensors. Others measure the board, disk or network card."""
-
-
-UNREADABLE = (OSError, ValueError, NotImplementedError, psutil.Error)
-"""Errors from reading the files of incomplete drivers."""
-
-NAME_LOOKUPS_MAX = 5
-
-T = TypeVar("T")
-
-SOON_S: Seconds = 1.0
-AWAY_S: Seconds = 60.0
-"""Poll often while the user is away, to notice their return at once, and less often otherwise."""
-
-DISK_S: Seconds = 5.0
-"""How often the home's size is measured while space is short. It is slow, so otherwise once a minute."""
 
 
 def cpu(own: float | None = None) -> CpuReading:
@@ -172,7 +170,7 @@ def _normalise(name: str) -> str:
 def _hottest() -> float | None:
     try:
         sensors = psutil.sensors_temperatures()
-    except (AttributeError, *UNREADABLE):
+    except UNREADABLE:
         return None
     return max((one.current for name in CPU_SENSORS for one in sensors.get(name, ())), default=None)
 
@@ -222,6 +220,7 @@ class SystemSensors:
             system.may_sleep()
         if not wanted.gpus:
             self._nvidia.release()
+        gpus = (self._nvidia.read(one, wanted.trainer, now) for one in wanted.gpus)
         on_battery, charge = every(1.0, "battery", read_battery)
         return Readings(
             screen_idle_s=every(screen_s, "screen", system.screen_idle_s),
@@ -230,14 +229,9 @@ class SystemSensors:
             charge=charge,
             metered=every(10.0, "metered", system.metered),
             running=every(1.0, f"{wanted.programs}", lambda: self._programs.running(wanted.programs)),
-            gpus=every(2.0, f"{wanted.gpus}", lambda: self._gpus(wanted.gpus, wanted.trainer, now)),
+            gpus=every(2.0, f"{wanted.gpus}", lambda: tuple(gpus)),
             cpu=every(2.0, "cpu", lambda: cpu(self._own.share(wanted.trainer))),
             asleep=system.stay_awake() if wanted.awake else None,
             disk_used=every(DISK_S if wanted.disk else 60.0, "used", lambda: used_bytes(home)),
             disk_free=every(10.0, "free", lambda: free_bytes(home)),
         )
-
-    def _gpus(
-        self, devices: Iterable[DeviceInfo], trainer: int | None, now: Seconds
-    ) -> tuple[GpuReading, ...]:
-        return tuple(self._nvidia.read(one, trainer, now) for one in devices)

@@ -3,6 +3,7 @@
 import contextlib
 import re
 from collections.abc import Callable
+from importlib import import_module
 from typing import Any
 
 import psutil
@@ -16,7 +17,6 @@ RETRY_S: Seconds = 300.0
 
 COMMAND_MARKER = "p2ptrain"
 """Identifies trainers by their command line, including those of other local daemons."""
-
 
 DESKTOP = re.compile(
     r"\\windows\\|^process "
@@ -42,11 +42,10 @@ class Nvidia:
     ) -> None:
         self._library = library
         self._describe = describe or _describe
-        self._is_ready: bool | None = None
+        self._is_ready = False
         self._tried_at = float("-inf")
         self._seen: dict[str, int] = {}
         self._pids_match = False
-
         self._harmless: set[str] = set()
         self._quiet: dict[str, Latch] = {}
 
@@ -80,25 +79,19 @@ class Nvidia:
     def release(self) -> None:
         """Let the driver put the GPU to sleep, until it is read again."""
         if self._is_ready:
-            self._is_ready, self._tried_at = None, float("-inf")
+            self._is_ready, self._tried_at = False, float("-inf")
             _query(self._library, self._library.nvmlShutdown)
 
     def _initialise(self, now: Seconds) -> bool:
         """Load the library when it is needed, and again later if the driver does not answer."""
         if not self._is_ready and now - self._tried_at >= RETRY_S:
             self._tried_at = now
-            try:
-                if self._library is None:
-                    import pynvml  # type: ignore[import-untyped]
-
-                    self._library = pynvml
-                self._library.nvmlInit()
-                self._is_ready = True
-            except ImportError:
-                self._is_ready = False
-            except self._library.NVMLError:
-                self._is_ready = False
-        return bool(self._is_ready)
+            with contextlib.suppress(ImportError):
+                self._library = self._library or import_module("pynvml")
+                with contextlib.suppress(self._library.NVMLError):
+                    self._library.nvmlInit()
+                    self._is_ready = True
+        return self._is_ready
 
     def _busiest_other(
         self, device: Any, uuid: str, trainer: int | None, busy: int | None, now: Seconds

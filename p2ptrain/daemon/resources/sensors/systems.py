@@ -31,7 +31,6 @@ INHIBIT = ("systemd-inhibit", "--what=idle:sleep", "--who=p2ptrain", "--why=trai
 LINUX_METERED = {1: True, 2: False, 3: True, 4: False}
 """NetworkManager's NMMetered: yes, no, guessed yes, guessed no. 0 is unknown."""
 
-
 TOOL_TIMEOUT_S: Seconds = 2.0
 """Timeout for a system tool, which normally takes a few milliseconds."""
 
@@ -94,7 +93,7 @@ class SleepInhibitor:
         self._process: subprocess.Popen[bytes] | None = None
         self._error = ""
 
-    def hold(self) -> str:
+    def stay_awake(self) -> str:
         """Make sure that the tool is running, and return an error message or an empty string."""
         if self._process is None and not self._error:
             try:
@@ -111,7 +110,7 @@ class SleepInhibitor:
             self._process, self._error = None, f"{self._command[0]}: {stderr or 'exited'}"
         return self._error
 
-    def release(self) -> None:
+    def may_sleep(self) -> None:
         if self._process is not None:
             self._process.communicate()
         self._process, self._error = None, ""
@@ -127,7 +126,7 @@ def newest_read_s(folder: Path, patterns: Sequence[str]) -> Seconds:
     return max(0.0, wall_clock().timestamp() - newest)
 
 
-class Linux:
+class Linux(SleepInhibitor):
     """Each desktop reports idle time differently. `devices` is the folder with the terminal devices."""
 
     def __init__(
@@ -142,7 +141,7 @@ class Linux:
         self._source: Callable[[], Seconds | None] | None = None
         self._searched: Seconds = -inf
         self._hinted = False
-        self._inhibitor = SleepInhibitor(*INHIBIT)
+        super().__init__(*INHIBIT)
 
     def screen_idle_s(self) -> Seconds | None:
         """Query the source that last worked, or periodically look for one."""
@@ -163,12 +162,6 @@ class Linux:
         name = "org.freedesktop.NetworkManager"
         reply = self._ask_bus("--system", "get-property", name, f"/{name.replace('.', '/')}", name, "Metered")
         return LINUX_METERED.get(reply) if isinstance(reply, int) else None
-
-    def stay_awake(self) -> str:
-        return self._inhibitor.hold()
-
-    def may_sleep(self) -> None:
-        self._inhibitor.release()
 
     # -- desktops ------------------------------------------------------------------------------------
 
@@ -205,10 +198,10 @@ class Linux:
             return None
 
 
-class MacOS:
+class MacOS(SleepInhibitor):
     def __init__(self, run: Run = run, devices: Path = Path("/dev")) -> None:
         self._run, self._devices = run, devices
-        self._inhibitor = SleepInhibitor("caffeinate", "-i", "cat")
+        super().__init__("caffeinate", "-i", "cat")  # the display may still turn off
 
     def screen_idle_s(self) -> Seconds | None:
         """Query the HID driver, which counts in nanoseconds."""
@@ -222,13 +215,6 @@ class MacOS:
     def metered(self) -> None:
         """Return None: macOS reveals this only through Apple's frameworks."""
         return
-
-    def stay_awake(self) -> str:
-        """Inhibit system sleep. The display may still turn off."""
-        return self._inhibitor.hold()
-
-    def may_sleep(self) -> None:
-        self._inhibitor.release()
 
 
 class LastInput(ctypes.Structure):
