@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.daemon.helpers import Home, fork_server
+from tests.daemon.helpers import TRAINER_MODULE, Home, fork_server
 
 MakeHome = Callable[..., Home]
 
@@ -33,17 +33,25 @@ def short_timers() -> Iterator[None]:
 
 
 @pytest.fixture(scope="module")
+def slow_steps() -> Iterator[None]:
+    """Save CPU time in modules whose daemons keep training `PACED` while the tests wait for other things."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("TEST_STEP_S", "0.025")
+        yield
+
+
+@pytest.fixture(scope="module")
 def forked_trainers() -> Iterator[None]:
     """Start trainers and torch probes quickly on Linux. `test_lifecycle.py` covers the usual start."""
     with pytest.MonkeyPatch.context() as patch:
         if sys.platform == "linux":
-            patch.setenv("TEST_FORK_SERVER", fork_server("p2ptrain.trainer.engine"))
+            patch.setenv("TEST_FORK_SERVER", fork_server(TRAINER_MODULE))
         yield
 
 
 @pytest.fixture(autouse=True, scope="module")
 def forked_daemons() -> Iterator[None]:
-    """Make `Home.start` quick on Linux. `start -d`, the demo and the NAT lab cover the usual start."""
+    """Make `Home.start` quick on Linux. `start -d` and the demo cover the usual start."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Home, "is_forked", sys.platform == "linux")
         yield

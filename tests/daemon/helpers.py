@@ -1,9 +1,7 @@
 """Real daemons for tests: homes, commands in them, and polling instead of sleeping."""
 
-import atexit
 import contextlib
 import os
-import shutil
 import signal
 import socket
 import subprocess
@@ -17,21 +15,28 @@ from functools import cache
 from io import StringIO
 from pathlib import Path
 from threading import Event, Thread
-from typing import Any, NamedTuple, TypeVar
+from typing import IO, TYPE_CHECKING, Any, NamedTuple, TypeVar
+from uuid import uuid4
+from zlib import crc32
 
 import msgspec
 import psutil
+from filelock import FileLock
 
-from p2ptrain.cli.local_swarm import LocalDaemon
+from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon
 from p2ptrain.cli.main import main
 from p2ptrain.cli.output import INTERNAL_ERROR
 from p2ptrain.control.api import Status
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms
 from p2ptrain.protocol.errors import ControlError, P2PTrainError
+from tests.net.namespaces import inside
+
+if TYPE_CHECKING:
+    from tests.daemon.startup.fork_server import ForkedDaemon
 
 PACED = "paced:task"
-"""A task that takes 200 steps a second and uses almost no CPU."""
+"""A task that takes up to 200 steps a second, or 40 with `slow_steps`."""
 
 PATIENCE_S = 60.0
 """Ten times longer than any wait takes on an idle computer."""
@@ -41,8 +46,15 @@ MARK = "P2PTRAIN_TEST_HOME"
 """An environment variable that marks every process a test starts, and their children."""
 
 DAEMON_MODULES = "p2ptrain.cli.main", "p2ptrain.cli.start", "p2ptrain.cli.foreground"
+TRAINER_MODULE = "p2ptrain.trainer.engine"
+
+ROOT = Path(__file__).parents[2]
+RUN = os.environ.get("PYTEST_XDIST_TESTRUNUID", uuid4().hex)[:16]
 
 T = TypeVar("T")
+
+_servers: list[subprocess.Popen[bytes]] = []
+"""They end by themselves after the run. Until then, collecting one would raise a warning."""
 
 
 def until(condition: Callable[[], T], what: str, patience_s: float = PATIENCE_S) -> T:
@@ -114,16 +126,42 @@ def end_all(mark: object) -> None:
 
 @cache
 def fork_server(*modules: str) -> str:
-    """Start a fork server that has imported the modules, and return its address."""
-    folder = tempfile.mkdtemp()
-    atexit.register(shutil.rmtree, folder)
-    with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
-        listener.bind(address := f"{folder}/socket")
-        listener.listen()
-        command = [sys.executable, "-m", "tests.daemon.startup.fork_server", *modules]
-        server = subprocess.Popen(command, stdin=listener, cwd=Path(__file__).parents[2])
-    atexit.register(lambda: (server.kill(), server.wait()))
-    return address
+    """Return the address of a fork server that has imported the modules. All test workers share it."""
+    folder = Path(tempfile.gettempdir(), f"p2ptrain-{RUN}-{crc32(str(modules).encode())}")
+    folder.mkdir(mode=0o700, exist_ok=True)
+    address, owner = folder / "socket", os.getppid() if "PYTEST_XDIST_WORKER" in os.environ else os.getpid()
+    with FileLock(folder / "lock"), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+        if not address.exists():
+            listener.bind(str(address))
+            listener.listen()
+            command = [sys.executable, "-m", "tests.daemon.startup.fork_server", str(owner), *modules]
+            unmarked = os.environ | {MARK: ""}
+            _servers.append(subprocess.Popen(command, stdin=listener, cwd=ROOT, env=unmarked))
+    return str(address)
+
+
+def fork(home: Path, *args: object, out: IO[Any], err: IO[Any], namespace: str = "") -> "ForkedDaemon":
+    """Start a command from the fork server, optionally in a network namespace. Linux only."""
+    from tests.daemon.startup.fork_server import ForkedDaemon
+
+    address = fork_server(*DAEMON_MODULES)
+    argv = [sys.executable, "-m", "p2ptrain", "--home", str(home), *map(str, args)]
+    with inside(namespace) if namespace else contextlib.nullcontext():
+        return ForkedDaemon(address, argv, out, err)
+
+
+def wait_for_link(namespace: str, interface: str = "eth0") -> None:
+    """The kernel takes up to a second to report a new link as running, and until then daemons ignore it."""
+    show = ["ip", "-n", namespace, "link", "show", interface]
+    until(lambda: b"state UP" in subprocess.check_output(show), f"{interface} does not come up")
+
+
+def run_inside(namespace: str, home: Path, *args: object) -> Outcome:
+    """Run a command to its end in a network namespace."""
+    with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as err:
+        code = fork(home, *args, out=out, err=err, namespace=namespace).wait(PATIENCE_S)
+        out.seek(0), err.seek(0)
+        return Outcome(code, out.read(), err.read())
 
 
 class Home(LocalDaemon):
@@ -132,8 +170,11 @@ class Home(LocalDaemon):
     is_forked = False
     """See `forked_daemons`. Clear it on a home whose daemon's memory or interpreter matters."""
 
-    def __init__(self, home: Path) -> None:
-        super().__init__(home)
+    namespace = ""
+    """The network namespace of a forked daemon."""
+
+    def __init__(self, home: Path, config: str = CONFIG) -> None:
+        super().__init__(home, config)
         self.control = home / "control.json"
 
     # -- commands ----------------------------------------------------------------------------------
@@ -170,12 +211,9 @@ class Home(LocalDaemon):
             super().start(*args)
 
     def _fork(self, *args: str) -> None:
-        from tests.daemon.startup.fork_server import ForkedDaemon
-
-        address, output = fork_server(*DAEMON_MODULES), self.home / "start.log"
-        argv = [sys.executable, "-m", "p2ptrain", "--home", str(self.home), *map(str, args)]
+        output = self.home / "start.log"
         with self._marked(), output.open("ab") as log:
-            self._process = daemon = ForkedDaemon(address, argv, log)
+            self._process = daemon = fork(self.home, *args, out=log, err=log, namespace=self.namespace)
 
         def responds() -> bool:
             if daemon.poll() is not None:

@@ -2,11 +2,10 @@
 
 import asyncio
 import contextlib
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from click.testing import CliRunner
 
@@ -14,6 +13,7 @@ from p2ptrain.cli.main import cli
 from p2ptrain.control.api import InviteCommand, Status
 from p2ptrain.control.client import Client
 from p2ptrain.protocol.errors import ControlError
+from tests.daemon.helpers import fork, run_inside, wait_for_link
 from tests.net.nat_lab import Home
 
 PATIENCE_S = 90.0
@@ -42,7 +42,8 @@ class Daemon:
         self.folder = folder / home.name
         self.folder.mkdir()
         (self.folder / "config.toml").write_text(CONFIG)
-        self._process: asyncio.subprocess.Process | None = None
+        self._process: Any = None
+        wait_for_link(home.name)
 
     def create_swarm(self) -> None:
         """Create a swarm in this process, which needs no network and saves an import of torch."""
@@ -55,24 +56,23 @@ class Daemon:
 
     async def command(self, *words: str) -> str:
         """Run a command that must succeed, and return its output."""
-        return await self.home.run(*self._argv(*words), timeout_s=PATIENCE_S)
+        outcome = await asyncio.to_thread(run_inside, self.home.name, self.folder, *words)
+        assert outcome.code == 0, outcome.err
+        return outcome.out
 
     async def start(self, *words: str) -> None:
-        """Start a long-running command, with its output in `log`."""
-        into_file = 'exec "$@" >>"$0" 2>&1'
-        output = str(self.folder / "start.log")
-        self._process = await self.home.start("sh", "-c", into_file, output, *self._argv(*words))
+        """Start a long-running command, with its output in `log`. It is killed when the lab closes."""
+        with (self.folder / "start.log").open("ab") as log:
+            self._process = fork(self.folder, *words, out=log, err=log, namespace=self.home.name)
 
     async def stop(self) -> None:
         """Stop the daemon cleanly."""
-        assert self._process is not None
         await self._request(Client.stop)
-        await self._process.wait()
+        await asyncio.to_thread(self._process.wait, PATIENCE_S)
 
     async def kill(self) -> None:
-        assert self._process is not None
         self._process.kill()
-        await self._process.wait()
+        self._process.wait(PATIENCE_S)
 
     async def status(self) -> Status | None:
         """Return the status, or None if the daemon does not reply."""
@@ -101,6 +101,3 @@ class Daemon:
             return send(Client(self.folder / "control.json"))
 
         return await self.home.call(inside())
-
-    def _argv(self, *words: str) -> tuple[str, ...]:
-        return (sys.executable, "-m", "p2ptrain", "--home", str(self.folder), *words)

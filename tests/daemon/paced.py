@@ -1,5 +1,6 @@
-"""A task that uses almost no CPU and runs at the same speed on every computer."""
+"""A task that uses little CPU and runs at the same speed on every computer."""
 
+import os
 import sys
 from dataclasses import dataclass
 from threading import Event
@@ -11,7 +12,7 @@ from torch.utils.data import TensorDataset
 from p2ptrain.trainer.losses import classification
 from p2ptrain.trainer.task import Task
 
-STEP_S = 0.005
+STEP_S = float(os.environ.get("TEST_STEP_S", "0.005"))
 IN_DAEMON = "p2ptrain.trainer.process.worker" in sys.orig_argv
 """Steps are not slowed down elsewhere, such as in the simulator."""
 

@@ -31,6 +31,8 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Pair]:
     with homes_in(tmp_path_factory.mktemp("owner")) as make:
         pair = Pair(make("first"), make("second"))
         pair.first.found(task="digits")
+        for home in pair:
+            assert home.call("config", "set", "limits.duty", "10%").code == 0
         pair.first.trains()
         invited = Client(pair.first.control).invite(InviteCommand(expires_s=3600.0, uses=None))
         assert (invited.swarm, invited.uses) == ("test", None)

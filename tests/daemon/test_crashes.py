@@ -13,18 +13,18 @@ import pytest
 from tests.daemon.conftest import MakeHome, homes_in
 from tests.daemon.helpers import Home, StallMonitor, until
 
-pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers")
+pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_steps")
 
 PAUSE_MAX_S = 2.0
 STOP_MAX_S = 20.0
-STEPS = 2000
-"""10 s of training, long enough to kill and restart a daemon."""
+STEPS = 700
+"""18 s of training, long enough to kill and restart a daemon."""
 
 
 def swarm(*homes: Home, steps: int) -> None:
     """Let homes train together until each has a checkpoint and all are connected."""
     first, *others = homes
-    first.found("--steps", str(steps), "--parts", str(len(homes)))
+    first.found("--steps", str(steps), "--parts", str(len(homes)), "--strategy-set", "exchange_steps=20")
     first.start()
     invite = first.invite()
     for home in others:
@@ -111,7 +111,10 @@ def test_sigterm_saves_notifies_peers_and_cleans_up(pair: tuple[Home, Home]) -> 
     assert resumed_at(leaver) >= step
 
 
-def test_ctrl_c_while_loading_does_not_wait_for_a_checkpoint(home: Home) -> None:
+def test_ctrl_c_while_loading_does_not_wait_for_a_checkpoint(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("TEST_FORK_SERVER", raising=False)  # a forked trainer could be ready too soon
     home.found()
     home.start()
     assert home.now().node.state == "starting"

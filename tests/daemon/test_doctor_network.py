@@ -3,7 +3,6 @@
 import asyncio
 import shutil
 import socket
-import sys
 import time
 from collections.abc import AsyncIterator
 from datetime import timedelta
@@ -16,7 +15,8 @@ import pytest
 from p2ptrain.cli.local_swarm import CONFIG
 from p2ptrain.control.api import Finding
 from p2ptrain.control.client import Client
-from p2ptrain.daemon.doctor import reachability
+from p2ptrain.daemon.config import NetworkSettings
+from p2ptrain.daemon.doctor import network, reachability
 from p2ptrain.daemon.doctor.findings import skipped
 from p2ptrain.daemon.doctor.network import CheckupContext, examine
 from p2ptrain.daemon.doctor.reachability import REPLACED_OFTEN, CloneEvidence, classify, subnet_test
@@ -27,10 +27,11 @@ from p2ptrain.net.speed_test import LinkSpeed
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.types import PeerId
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import free_port, until
+from tests.daemon.helpers import free_port, until, wait_for_link
 from tests.daemon.homes import PATIENCE_S, Daemon
 from tests.daemon.test_doctor import assert_problem, of
 from tests.net.conftest import Node, Swarm
+from tests.net.namespaces import inside
 from tests.net.nat_lab import Lab, needs_lab
 
 ANNA, BERT = PeerId(bytes(32)), PeerId(bytes([1]) * 32)
@@ -282,14 +283,6 @@ table inet wall {
 }"""
 
 
-CHECK_SCRIPT = """
-import msgspec
-from p2ptrain.daemon.config import NetworkSettings
-from p2ptrain.daemon.doctor.network import internet, networks
-print(msgspec.json.encode([internet(), networks(NetworkSettings())]).decode())
-"""
-
-
 @pytest.fixture
 async def lab() -> AsyncIterator[Lab]:
     async with Lab() as lab:
@@ -347,10 +340,12 @@ async def test_the_doctor_behind_routers_and_firewalls(lab: Lab, tmp_path: Path)
 async def test_an_outage_and_a_vpn_are_detected(lab: Lab) -> None:
     home = lab.home("a", "open")
 
-    async def check() -> list[Finding]:
-        return msgspec.json.decode(await home.run(sys.executable, "-c", CHECK_SCRIPT), type=list[Finding])
+    def check() -> tuple[Finding, Finding]:
+        with inside(home.name):
+            return network.internet(), network.networks(NetworkSettings())
 
-    assert [one.state for one in await check()] == ["ok", "ok"]
+    wait_for_link(home.name)
+    assert [one.state for one in check()] == ["ok", "ok"]
     home.ip(
         "link add wg0 type veth peer name other",
         "link set other up",
@@ -358,9 +353,10 @@ async def test_an_outage_and_a_vpn_are_detected(lab: Lab) -> None:
         "link set wg0 up",
         "route replace default dev wg0",
     )
-    assert_problem((await check())[1], "warning", "VPN wg0")
+    wait_for_link(home.name, "wg0")
+    assert_problem(check()[1], "warning", "VPN wg0")
     home.ip("link del wg0")
     home.cut()
-    internet, networks = await check()
+    internet, networks = check()
     assert_problem(internet, "warning", "no route")
     assert networks.seen == "no local network"

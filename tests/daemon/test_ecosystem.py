@@ -1,5 +1,6 @@
 """Integration with transformers, peft, datasets, timm and Lightning, on tiny generated models."""
 
+import gc
 import multiprocessing
 import os
 import re
@@ -16,6 +17,7 @@ from p2ptrain import attach
 from p2ptrain.daemon.config import Config
 from p2ptrain.daemon.trainer import trainer_setup
 from p2ptrain.protocol import effects
+from p2ptrain.tasks.models.gpt import SIZES
 from p2ptrain.tasks.own_files.corpus import END_TOKEN, read_corpus, train_tokenizer
 from p2ptrain.trainer import loop, swarm_files
 from p2ptrain.trainer import result as export_formats
@@ -88,7 +90,8 @@ def causal(folder):
     return require("transformers").AutoModelForCausalLM.from_pretrained(folder)
 
 
-def test_a_gpt_from_scratch_gives_the_same_scores_in_transformers(home, story):
+def test_a_gpt_from_scratch_gives_the_same_scores_in_transformers(home, story, monkeypatch):
+    monkeypatch.setitem(SIZES, "1m", SIZES["1m"]._replace(layers=2))
     net = trained(home, "text", story, "context=16", "batch_size=4")
     folder = exported(home, "transformers")
     assert torch.allclose(causal(folder)(TOKENS).logits, net(TOKENS), atol=1e-4)
@@ -145,6 +148,7 @@ def test_gpt2_attaches_with_a_dataset_and_no_loss(home, gpt2):
 
 def run(home, name, *words, invite=""):
     def main():
+        gc.freeze()  # the libraries collect garbage, which would copy all the inherited memory
         os.chdir(home.home)
         os.environ |= {"P2PTRAIN_HOME": str(home.home), "P2PTRAIN_INVITE": invite, MARK: str(home.home)}
         sys.argv = [name, *map(str, words)]
@@ -179,7 +183,7 @@ def start_of(home):
 
 @forks
 def test_the_trainer_example(homes, story, gpt2):
-    assert require("transformers").Trainer and require("peft")  # noqa: PT018 - imported before the fork
+    require("peft"), require("tensorboardX"), require("transformers").Trainer  # imported before the fork
     words = "trainer_lora.py", story, f"--model={gpt2}", "--steps=30", "--context=16"
     home = together(homes, *words, "--report-to=tensorboard")
     assert any(b"swarm/members" in one.read_bytes() for one in home.home.rglob("events.out.*"))

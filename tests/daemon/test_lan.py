@@ -5,15 +5,16 @@ import re
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.daemon.conftest import MakeHome
-from tests.daemon.helpers import PATIENCE_S, Outcome, p2ptrain, until
+from tests.daemon.helpers import Home, Outcome, p2ptrain, run_inside, until, wait_for_link
+from tests.net.namespaces import inside
 
 needs_root = pytest.mark.skipif(
     sys.platform != "linux" or os.geteuid() != 0 or shutil.which("ip") is None,
@@ -22,103 +23,82 @@ needs_root = pytest.mark.skipif(
 CONFIG = '[training]\ndevice = "cpu"\n[limits]\nthreads = 1\n[when]\non_battery = true\n'
 
 
-class Host:
-    """A network namespace with a home folder."""
+class Host(Home):
+    """A home in a network namespace of its own."""
 
-    def __init__(self, name: str, folder: Path) -> None:
-        self.name = name
-        self.home = folder
-        folder.mkdir()
-        (folder / "config.toml").write_text(CONFIG)
-        self.joining: subprocess.Popen[str] | None = None
+    def __init__(self, namespace: str, folder: Path) -> None:
+        super().__init__(folder, CONFIG)
+        self.namespace = namespace
 
-    def argv(self, *words: str) -> list[str]:
-        inside = ["ip", "netns", "exec", self.name]
-        return [*inside, sys.executable, "-m", "p2ptrain", "--home", str(self.home), *words]
+    def call(self, *args: object, stdin: str = "") -> Outcome:
+        return run_inside(self.namespace, self.home, *args)
 
-    def call(self, *words: str) -> Outcome:
-        done = subprocess.run(
-            self.argv(*words), capture_output=True, text=True, timeout=PATIENCE_S, check=False
-        )
-        return Outcome(done.returncode, done.stdout, done.stderr)
-
-    def status(self) -> Any:
-        return self._query("status")
+    def look(self) -> bool:
+        with inside(self.namespace):
+            return super().look()
 
     def requests(self) -> Any:
-        return self._query("swarm", "requests")["requests"]
+        with inside(self.namespace):
+            return super().call("swarm", "requests", "--json").json["requests"]
 
-    def _query(self, *words: str) -> Any:
-        time.sleep(0.5)  # each poll starts a process, which would keep a core busy
-        return self.call(*words, "--json").json
 
-    def join(self) -> subprocess.Popen[str]:
-        self.joining = subprocess.Popen(self.argv("join", "--yes"), stderr=subprocess.PIPE, text=True)
-        return self.joining
-
-    def end(self) -> None:
-        if self.joining is not None:
-            self.joining.kill()
-            self.joining.communicate()
-        self.call("stop", "--now")
-        subprocess.run(["ip", "netns", "del", self.name], check=False, capture_output=True)
+def ip(line: str) -> None:
+    subprocess.run(["ip", *line.split()], check=True, capture_output=True)
 
 
 @pytest.fixture
 def hosts(tmp_path: Path) -> Iterator[tuple[Host, Host]]:
-    first, second = (Host(f"p2pd-{os.getpid()}-{n}", tmp_path / f"house{n}") for n in (1, 2))
-
-    def ip(*words: str) -> None:
-        subprocess.run(["ip", *words], check=True, capture_output=True)
-
+    names = [f"p2pd-{os.getpid()}-{number}" for number in (1, 2)]
+    first, second = (Host(name, tmp_path / name) for name in names)
     try:
-        for host in (first, second):
-            ip("netns", "add", host.name)
-        ip(*f"-n {first.name} link add eth0 type veth peer name eth0 netns {second.name}".split())
-        for last, host in enumerate((first, second), 1):
-            ip("-n", host.name, "address", "add", f"10.77.0.{last}/24", "dev", "eth0")
+        for name in names:
+            ip(f"netns add {name}")
+        ip(f"-n {names[0]} link add eth0 type veth peer name eth0 netns {names[1]}")
+        for last, name in enumerate(names, 1):
+            ip(f"-n {name} address add 10.77.0.{last}/24 dev eth0")
             for link in ("lo", "eth0"):
-                ip("-n", host.name, "link", "set", link, "up")
+                ip(f"-n {name} link set {link} up")
+        for name in names:
+            wait_for_link(name)
         yield first, second
     finally:
         for host in (first, second):
             host.end()
+            subprocess.run(["ip", "netns", "del", host.namespace], check=False, capture_output=True)
 
 
 @needs_root
 def test_asking_to_join_and_finding_each_other_at_new_addresses(hosts: tuple[Host, Host]) -> None:
     founder, guest = hosts
     assert p2ptrain("--home", founder.home, "swarm", "create", "--task=digits", "--name=friends").code == 0
-    assert founder.call("start", "--detach", "--paused").code == 0
+    founder.start_paused()
     outcome = guest.call("join", "--yes")
     assert outcome.code == 6
     assert "swarm visible" in outcome.err
     assert "swarm visible" in founder.call("swarm", "requests").err
 
     assert founder.call("swarm", "visible").code == 0
-    until(lambda: "shown to everyone on eth0" in founder.status()["lan"], "it is not shown")
-    joining = guest.join()
-    requests = until(founder.requests, "no join request arrives")
-    code = requests[0]["code"]
-    assert founder.status()["asking"] == 1
-    assert requests[0]["address"] == "10.77.0.2"
-    assert "no join request" in founder.call("swarm", "admit", "not", "it").err
-    assert founder.call("swarm", "admit", *code.split()).code == 0
-    _, shown = joining.communicate(timeout=PATIENCE_S)
-    assert joining.returncode == 0, shown
-    assert re.search(r"your code is  (\d{3} \d{3})", shown)[1] == code  # type: ignore[index]
-    assert "joined `friends`" in shown
+    founder.until(lambda status: "shown to everyone on eth0" in status.lan, "it is not shown")
+    with ThreadPoolExecutor(1) as pool:
+        joining = pool.submit(guest.call, "join", "--yes")
+        requests = until(founder.requests, "no join request arrives")
+        code = requests[0]["code"]
+        assert founder.call("status", "--json").json["asking"] == 1
+        assert requests[0]["address"] == "10.77.0.2"
+        assert "no join request" in founder.call("swarm", "admit", "not", "it").err
+        assert founder.call("swarm", "admit", *code.split()).code == 0
+    joined = joining.result()
+    assert joined.code == 0, joined.err
+    assert re.search(r"your code is  (\d{3} \d{3})", joined.err)[1] == code  # type: ignore[index]
+    assert "joined `friends`" in joined.err
 
     assert founder.call("swarm", "visible", "--off").code == 0
     for last, host in enumerate(hosts, 1):
-        for words in (("flush", "dev", "eth0"), ("add", f"10.88.0.{last}/24", "dev", "eth0")):
-            subprocess.run(["ip", "-n", host.name, "address", *words], check=True)
-    assert guest.call("start", "--detach", "--paused").code == 0
-    until(
-        lambda: [peer["connected"] for peer in founder.status()["node"]["peers"]] == [True],
-        "they do not connect",
-    )
-    until(lambda: re.match(r"announced on eth0.*: 1$", founder.status()["lan"]), "no member is found")
+        ip(f"-n {host.namespace} address flush dev eth0")
+        ip(f"-n {host.namespace} address add 10.88.0.{last}/24 dev eth0")
+    guest.start_paused()
+    founder.until(lambda status: [one.connected for one in status.node.peers] == [True], "no connection")
+    founder.until(lambda status: re.match(r"announced on eth0.*: 1$", status.lan), "no member is found")
 
 
 def test_only_an_issuer_can_make_a_swarm_visible(homes: MakeHome) -> None:

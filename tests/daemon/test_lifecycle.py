@@ -16,6 +16,8 @@ from p2ptrain.protocol.types import PeerId
 from p2ptrain.trainer.weights import checkpoint
 from tests.daemon.helpers import PATIENCE_S, Home, free_port, until
 
+pytestmark = pytest.mark.usefixtures("forked_trainers")
+
 DAILY = ("stop", "pause", "resume", "status", "peers")
 
 
@@ -79,7 +81,8 @@ def test_a_background_start_that_fails_says_why(home: Home) -> None:
     assert "network.port" in outcome.err
 
 
-def test_a_daemon_started_paused_trains_after_resume(home: Home) -> None:
+def test_a_daemon_started_paused_trains_after_resume(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("TEST_FORK_SERVER", raising=False)  # the daemon and its trainer start as usual
     home.found()
     home.command("start", "-d", "--paused")
     ready = home.until(lambda status: status.node.state == "paused", "it is not paused")

@@ -206,7 +206,6 @@ def test_a_dead_daemon_is_restarted_until_the_user_stops_it(
         assert term in record.message
 
 
-@pytest.mark.usefixtures("usual_start")
 def test_a_failed_loop_cleans_up_and_resumes(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     trainers, children = spy(monkeypatch, "UserLoopTrainer"), spy(monkeypatch, "DaemonProcess")
     loop = Loop(folder / "a", swarm="t")
@@ -234,7 +233,6 @@ def test_a_failed_loop_cleans_up_and_resumes(folder: Path, monkeypatch: pytest.M
     swarm.close()
 
 
-@pytest.mark.usefixtures("usual_start")
 def test_data_loader_processes_do_not_delay_closing(folder: Path) -> None:
     rows = DataLoader(range(4), num_workers=1, persistent_workers=True)  # type: ignore[arg-type]
     with Loop(folder / "a", swarm="t").attach():
@@ -317,8 +315,8 @@ def test_a_custom_strategy_runs_only_if_the_loop_names_it(
 ) -> None:
     monkeypatch.syspath_prepend(str(EXAMPLES))
     own = "own_strategy:Strategy"
-    with Loop(folder / "a", swarm="t", strategy=own).attach() as swarm:
-        invite = swarm.invite()
+    with Loop(folder / "a", swarm="t", strategy=own).attach():
+        invite = command("--home", folder / "a", "invite", "--json").json["invite"]
         with pytest.raises(P2PTrainError, match=rf'`strategy="{own}"`'):
             Loop(folder / "b", invite=invite).attach()
         Loop(folder / "b", invite=invite, strategy=own).attach().close()

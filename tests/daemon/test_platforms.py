@@ -22,13 +22,14 @@ from p2ptrain.daemon.resources.sensors.idle_time import X11
 from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
 from p2ptrain.daemon.service import service_of
 from p2ptrain.protocol.errors import P2PTrainError
-from tests.daemon.helpers import PACED
+from tests.daemon.helpers import PACED, TRAINER_MODULE, fork_server
 from tests.daemon.test_sensors import CARD, PROGRAMS, Driver
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the stand-in reads /proc")
+@pytest.mark.usefixtures("short_timers", "slow_steps")
 def test_two_daemons_train_under_windows_restrictions(homes, tmp_path, monkeypatch):
-    launcher = tmp_path / "python"
+    trainers, launcher = fork_server(TRAINER_MODULE), tmp_path / "python"
     launcher.write_text(f'#!/bin/sh\nsetpriv --pdeathsig KILL "{sys.executable}" "$@"\nexit $?\n')
     launcher.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(launcher))
@@ -36,12 +37,14 @@ def test_two_daemons_train_under_windows_restrictions(homes, tmp_path, monkeypat
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).with_name("windows")), prepend=":")
     first, second = homes("first"), homes("second")
     first.is_forked = False
-    first.found("--strategy-set", "exchange_steps=50")
-    first.start()  # as `demo` does
+    first.found("--strategy-set", "exchange_steps=10")
+    with monkeypatch.context() as quick:  # only the second trainer is restricted, and imports torch itself
+        quick.setenv("TEST_FORK_SERVER", trainers)
+        first.start()  # as `demo` does
     second.command("join", first.invite(), "--yes", "--trust", PACED, "-d")
     for home in (first, second):
         status = home.until(lambda s: s.notes.get("averaged", 0) > 3 and s.node.saved_step, "no exchanges")
-        assert psutil.Process(status.trainer_pid).parent().ppid() == status.pid, "not the launcher's"
+    assert psutil.Process(status.trainer_pid).parent().ppid() == status.pid, "not the launcher's"
     for home in (first, second):
         assert home.call("stop").code == 0
         assert "internal error" not in home.log

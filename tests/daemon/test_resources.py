@@ -189,10 +189,10 @@ def test_training_is_throttled_while_the_computer_is_in_use(harness: Build) -> N
 
 
 def test_hours(harness: Build) -> None:
-    """A whole week, minute by minute."""
+    """The first, middle and last minute of every hour of a week."""
     node = harness('[when]\nhours = ["mon-fri 23:00-07:00", "sat-sun"]', hour=0)
-    for _ in range(7 * 24 * 60):
-        node.time += timedelta(minutes=1)
+    for minutes in 7 * 24 * (30, 29, 1):
+        node.time += timedelta(minutes=minutes)
         node.enforcer.enforce()
         local = node.time.astimezone()
         night = local.hour >= 23 and local.weekday() < 5

@@ -8,7 +8,7 @@ from p2ptrain.protocol.types import peer_from_text, peer_text
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import Home, until
 
-pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers")
+pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_steps")
 
 
 def state_of(home: Home) -> SwarmState:

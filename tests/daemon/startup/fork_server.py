@@ -1,13 +1,16 @@
 """Forks real trainers and daemons from a process that has already imported their modules.
 
-Run it with a listening socket as stdin and the modules to import as arguments.
+Run it with a listening socket as stdin. Its arguments are the id of the process that it ends with, and the
+modules to import.
 """
 
+import ctypes
 import gc
 import json
 import os
 import runpy
 import select
+import shutil
 import signal
 import socket
 import sys
@@ -18,14 +21,17 @@ from importlib import import_module
 from threading import Thread
 
 SIGNALS = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
+NETWORK = "/proc/thread-self/ns/net"
 
 
 def request(address, argv, pipes):
-    """Ask for `python -m MODULE ...` in this process's environment, and return the connection."""
+    """Ask for `python -m MODULE ...` in this thread's environment and network; return the connection."""
     server = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     server.connect(address)
     ignored = [number for number in SIGNALS if signal.getsignal(number) is signal.SIG_IGN]
-    socket.send_fds(server, [json.dumps((dict(os.environ), os.getcwd(), ignored, argv)).encode()], pipes)
+    context = json.dumps((dict(os.environ), os.getcwd(), ignored, argv)).encode()
+    with open(NETWORK) as network:
+        socket.send_fds(server, [context], [*pipes, network.fileno()])
     return server
 
 
@@ -42,10 +48,13 @@ def launch(address):
 class ForkedDaemon:
     """The part of `subprocess.Popen` that tests use, for a daemon in a session of its own."""
 
-    def __init__(self, address, argv, log):
+    def __init__(self, address, argv, log, errors=None):
         with open(os.devnull) as nothing:
-            self._server = request(address, argv, [nothing.fileno(), log.fileno(), log.fileno()])
+            self._server = request(address, argv, [one.fileno() for one in (nothing, log, errors or log)])
         self.pid, self.returncode = int(self._server.recv(16)), None
+
+    def __del__(self):
+        self._server.close()
 
     def poll(self, timeout=0):
         if self.returncode is None and select.select([self._server], [], [], timeout)[0]:
@@ -70,7 +79,14 @@ class ForkedDaemon:
         self.send_signal(signal.SIGKILL)
 
 
-def serve(listener, modules):
+def is_running(pid):
+    """A process that has exited does not count, even if its parent has not collected it."""
+    with suppress(OSError), open(f"/proc/{pid}/stat") as status:
+        return status.read().rpartition(") ")[2][0] != "Z"
+    return False
+
+
+def serve(listener, owner, modules):
     """Fork for each client. Only the children return, with their connection."""
     gc.disable()
     for module in modules:
@@ -78,19 +94,26 @@ def serve(listener, modules):
     gc.freeze()
     gc.enable()
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)
-    while True:
+    while is_running(owner):
+        if not select.select([listener], [], [], 1.0)[0]:
+            continue
         client = listener.accept()[0]
         if not os.fork():
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
             listener.detach()
             return client
         client.close()
+    shutil.rmtree(os.path.dirname(listener.getsockname()), ignore_errors=True)
+    os._exit(0)
 
 
 def impersonate(client):
-    """Take on the pipes, environment and arguments that the client asks for."""
+    """Take on the pipes, network, environment and arguments that the client asks for."""
     os.setsid()
-    context, pipes, *_ = socket.recv_fds(client, 1 << 18, 3)
+    context, (*pipes, network), *_ = socket.recv_fds(client, 1 << 18, 4)
+    if not os.path.samestat(os.fstat(network), os.stat(NETWORK)):
+        assert ctypes.CDLL(None).setns(network, 0) == 0, "the network namespace cannot be entered"
+    os.close(network)
     for number, pipe in enumerate(pipes):
         os.dup2(pipe, number)
         os.close(pipe)
@@ -118,7 +141,7 @@ def run_for_launcher(launcher):
 
 
 def main():
-    client = serve(socket.socket(fileno=0), sys.argv[1:])
+    client = serve(socket.socket(fileno=0), sys.argv[1], sys.argv[2:])
     impersonate(client)
     is_daemon = sys.argv[0] == "p2ptrain"
     if is_daemon and not (pid := os.fork()):

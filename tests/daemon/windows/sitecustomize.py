@@ -6,13 +6,13 @@ has no user timeout; ports cannot be shared; the event loop has no signal handle
 
 import asyncio
 import contextlib
-import gc
 import os
+import runpy
 import socket
 import sys
 from pathlib import Path
 
-gc.set_threshold(200_000)  # as in `startup/sitecustomize.py`, which this file hides
+runpy.run_path(str(Path(__file__).parents[1] / "startup" / "sitecustomize.py"))  # this file hides it
 
 FOLDER = Path(os.environ["WINDOWS_FOLDER"])
 sys.executable = str(FOLDER / "python")
