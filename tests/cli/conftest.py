@@ -1,4 +1,3 @@
 """Command-line tests use the same homes and tasks as the daemon's."""
 
-from tests.daemon.conftest import forked_daemons, forked_trainers, home, homes, own_tasks, short_timers  # noqa: F401
 from tests.net.web_site import site  # noqa: F401

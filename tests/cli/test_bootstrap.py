@@ -17,7 +17,7 @@ from p2ptrain.protocol.types import PeerId, peer_from_text
 from tests.daemon.conftest import MakeHome
 from tests.daemon.helpers import PACED, Home, free_port, until
 
-pytestmark = pytest.mark.usefixtures("forked_trainers")
+pytestmark = pytest.mark.usefixtures("forked_trainers", "slow_steps")
 
 MEMORY_BYTES_MAX = 100e6
 """A bootstrap node takes 59 MB (measured); torch alone takes more than 200."""

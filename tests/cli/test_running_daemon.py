@@ -16,7 +16,7 @@ from p2ptrain.node.lifecycle import NodeView
 from tests.daemon.conftest import homes_in
 from tests.daemon.helpers import Home
 
-pytestmark = pytest.mark.usefixtures("forked_trainers")
+pytestmark = pytest.mark.usefixtures("forked_trainers", "slow_steps")
 
 CONFIG = """\
 # mine

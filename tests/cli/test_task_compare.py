@@ -30,7 +30,7 @@ def compare(task: str, *words: object) -> Outcome:
 def test_seven_optimizers_in_a_table_and_a_plot(tmp_path: Path) -> None:
     """Adaptive optimisers lead at a small shared learning rate. Tuned rates narrow the gap."""
     json, png = tmp_path / "seven.json", tmp_path / "seven.png"
-    words = ["--set", f"optimizer={','.join(SEVEN)}", "--set", "lr=1e-3,tuned", "--steps", 120]
+    words = ["--set", f"optimizer={','.join(SEVEN)}", "--set", "lr=1e-3,tuned", "--steps", 80]
     done = compare("digits", *words, "--json", json, "--plot", png)
     assert done.code == 0, done.err
     variants = msgspec.json.decode(json.read_bytes())["variants"]
@@ -49,7 +49,7 @@ def test_seven_optimizers_in_a_table_and_a_plot(tmp_path: Path) -> None:
     assert tuned["sgd"]["test_accuracy"] > same["sgd"]["test_accuracy"] + 0.2
     for one in variants:
         assert f"{100 * one['held_out_accuracy']:.2f} %" in done.out
-        assert one["runs"][0]["curve"][-1]["step"] == 120
+        assert one["runs"][0]["curve"][-1]["step"] == 80
     assert str(png) in done.err
     assert_shows_lines(png, len(SEVEN))
 

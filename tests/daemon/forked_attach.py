@@ -9,7 +9,7 @@ from tests.daemon.helpers import DAEMON_MODULES, fork_server
 
 LAUNCHER = """
 import sys
-from tests.daemon.startup.fork_server import launch
+from fork_server import launch
 del sys.orig_argv[1:4]  # leaves `python -m MODULE`
 launch(sys.argv[1])
 """

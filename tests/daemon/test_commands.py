@@ -15,7 +15,7 @@ from p2ptrain.protocol.types import PeerId, peer_text
 from tests.daemon.conftest import homes_in
 from tests.daemon.helpers import Home
 
-pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers")
+pytestmark = pytest.mark.usefixtures("forked_trainers", "short_timers", "slow_steps")
 
 ANNA, BERT = PeerId(b"a" * 32), PeerId(b"b" * 32)
 

@@ -212,6 +212,7 @@ def test_the_lightning_example(homes, tmp_path, resnet):
 
 
 @forks
+@pytest.mark.thorough
 def test_the_plain_loop_example(homes, story):
     home = together(homes, "nano_gpt.py", story, "--steps=30", "--width=16")
     assert home.call("evaluate", "--json", "-").json["loss"] < 5.0

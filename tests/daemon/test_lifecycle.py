@@ -16,7 +16,7 @@ from p2ptrain.protocol.types import PeerId
 from p2ptrain.trainer.weights import checkpoint
 from tests.daemon.helpers import PATIENCE_S, Home, free_port, until
 
-pytestmark = pytest.mark.usefixtures("forked_trainers")
+pytestmark = pytest.mark.usefixtures("forked_trainers", "slow_steps")
 
 DAILY = ("stop", "pause", "resume", "status", "peers")
 

@@ -18,7 +18,7 @@ from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.validation import Rate
 from tests.daemon.helpers import PACED, p2ptrain
 
-pytestmark = pytest.mark.usefixtures("forked_trainers")
+pytestmark = pytest.mark.usefixtures("forked_trainers", "slow_steps")
 
 TASK = """
 import os, torch

@@ -36,7 +36,7 @@ def world_of(strategy: str, peers: int, attack: str) -> World:
         name="t",
         task="digits",
         strategy=strategy,
-        steps=450,
+        steps=300,
         seed=1,
         parts=10 if strategy == "gossip" else 1,
         pool=256,

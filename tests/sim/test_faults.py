@@ -15,7 +15,7 @@ from p2ptrain.strategies import names
 from tests.helpers import first_of
 
 SEEDS = 200
-CHUNK = 10
+CHUNK = 8
 
 STEPS, STEP_S = 200, 0.1
 """Four rounds of most strategies."""

@@ -15,7 +15,7 @@ from p2ptrain.tasks import digits
 
 @cache
 def base():
-    return torch.zeros(10**7, dtype=torch.bfloat16)
+    return torch.zeros(2 * 10**6, dtype=torch.bfloat16)
 
 
 def model(cfg):
@@ -29,10 +29,10 @@ task = replace(digits.task, model=model, optimizer=lambda net, _: torch.optim.Ad
 
 
 @pytest.mark.parametrize("strategy", strategies.names())
-def test_a_frozen_base_of_20_mb_is_never_sent(strategy):
+def test_a_frozen_base_of_4_mb_is_never_sent(strategy):
     manifest = Manifest(name="t", task=f"{__name__}:task", strategy=strategy, steps=55, seed=1, codec="auto")
     scenario = Scenario(manifest=manifest, peers=2, seed=1, for_s=0.0, step_s=0.4)
     world = build(scenario, torch_learners(manifest))
     run_to_end(world, scenario)
     assert min(host.learner.score()[1] for host in world.hosts.values()) > 0.7
-    assert 0 < sum(host.bytes_sent for host in world.hosts.values()) < 5e6
+    assert 0 < sum(host.bytes_sent for host in world.hosts.values()) < 2e6

@@ -136,7 +136,7 @@ def test_deltas_use_top_k_only_on_a_slow_link(strategy):
     them = swarm(strategy)
     assert {one.codec for one in effects(them, Publish, 20)} - {None} == {"int8"}
     them.hosts[0].feed(Budgeted(per_day=0, upload=1.5))
-    assert "topk10" in {one.codec for one in effects(them, Publish, 300)}
+    assert "topk10" in {one.codec for one in effects(them, Publish, 150)}
 
 
 @averaging
@@ -170,7 +170,7 @@ def test_four_peers_beat_one_with_twice_the_steps_on_a_real_task(strategy):
     settings = {"lr": 0.002}
     manifest = Manifest(name="t", task="digits", task_config=settings, strategy=strategy, codec="auto")
     four = Scenario(manifest=manifest, peers=4, faults=Faults(upload=2.5e6), step_s=0.1)
-    assert run(four, 1, 400, target=9).loss < run(replace(four, peers=1), 1, 700).loss
+    assert run(four, 1, 350, target=9).loss < run(replace(four, peers=1), 1, 700).loss
 
 
 @pytest.mark.parametrize("guess", [1, 90, 100, 5000])

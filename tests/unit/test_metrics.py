@@ -5,7 +5,7 @@ import re
 from msgspec.structs import replace
 
 from p2ptrain.control.api import DeviceView, DiskView, Manners
-from p2ptrain.daemon.status import write
+from p2ptrain.daemon.status import format_metrics
 from tests.tui.made import frames
 
 LABEL = r'[a-z_]+="(?:[^"\\\n]|\\\\|\\"|\\n)*"'
@@ -43,7 +43,7 @@ def test_every_line_is_valid() -> None:
     status = replace(
         frame.status, name=EVIL, devices=devices, disk=DiskView(1, 2), manners=Manners(reason="battery")
     )
-    found = families(write(status, frame.points[-1]))
+    found = families(format_metrics(status, frame.points[-1]))
     assert "p2ptrain_evil" not in found
     assert found["p2ptrain_held_back"] == ['{reason="battery"} 1']
     assert found["p2ptrain_device_busy_ratio"] == ['{device="cuda:0"} 0.5']
@@ -56,7 +56,7 @@ def test_every_line_is_valid() -> None:
 def test_unknown_values_are_omitted() -> None:
     status = next(frames(peers=0)).status
     status = replace(status, node=replace(status.node, loss=None, test_loss=None), devices=(), disk=None)
-    found = families(write(status, None))
+    found = families(format_metrics(status, None))
     assert "p2ptrain_loss" not in found
     assert not any("device" in name or "disk" in name or "seconds_total" in name for name in found)
     assert all(found.values())

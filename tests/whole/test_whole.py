@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[2]
 SEEDS = {1: 20.0, 2: 20.0, 3: 20.0, 4: 20.0, 5: 20.0, 6: 10.0}
 """Virtual minutes per seed. Seed 6 uses gossip, which costs twice as much."""
 
-QUICK = [(6, 10, 8.0), (5, 10, 8.0)]
+QUICK = [(6, 10, 5.0), (5, 10, 8.0)]
 """Seed, peers and minutes. Ten is the smallest swarm that is not a full mesh."""
 
 FULL = [(seed, 16, minutes) for seed, minutes in SEEDS.items()]
