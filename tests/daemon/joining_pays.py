@@ -67,13 +67,15 @@ def main():
 @main.command()
 @click.argument("strategies", nargs=-1)
 def alone(strategies):
-    """Each strategy for 14 s, in turns with `task run`, which counts the time in steps only."""
+    """Each strategy beside `task run`, which counts the time in steps only.
+
+    They run at once on a core each, because the speed of a shared machine changes from minute to minute.
+    """
     for strategy in strategies or names():
         with swarm(1, "--task", "digits", "--strategy", strategy) as (member,):
             wait([member], lambda one: one.status.node.parameters)
-            time.sleep(14)
+            plain = json.loads(member.command("task", "run", "digits", "--for", "12s", "--json", "-"))
             rate, busy = training(member)
-            plain = json.loads(member.command("task", "run", "digits", "--for", "4s", "--json", "-"))
         ratio = rate * plain["seconds"] / plain["steps"]
         click.echo(
             f"{strategy:17} {rate:5.0f} steps/s, {ratio:.2f} of `task run`, {busy:.3f} of the time in steps"
