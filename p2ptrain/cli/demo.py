@@ -1,13 +1,10 @@
 """`demo`: train with several local daemons, kill and restart one, and compare with training alone.
 
-Run as a module, this file trains baselines: it reads a list of `BaselineJob` and writes one of `Baseline`.
+Run as a module, this file trains baselines: it reads a list of `BaselineJob` and sends each `Baseline`.
 """
 
 import contextlib
-import math
 import shutil
-import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
@@ -17,11 +14,16 @@ from statistics import mean
 from typing import Any
 
 import click
-import msgspec
 from markupsafe import Markup
 from msgspec import Struct
 
-from p2ptrain.cli.local_swarm import AccuracyPoint, LocalDaemon, sigterm_as_interrupt
+from p2ptrain.cli.local_swarm import (
+    AccuracyPoint,
+    BaselinePipe,
+    LocalDaemon,
+    sigterm_as_interrupt,
+    start_swarm,
+)
 from p2ptrain.cli.options import (
     NATURAL,
     POSITIVE,
@@ -39,6 +41,7 @@ from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest, decode_manifest
 from p2ptrain.protocol.types import PeerId, peer_from_text
+from p2ptrain.trainer.process.messages import take_pipes
 
 STEPS = {"fashion": 3000, "digits": 20_000}
 DEFAULT_STEPS = 1000
@@ -161,27 +164,18 @@ def _homes(keep: bool) -> Iterator[Path]:
 
 
 def _start_swarm(folder: Path, stack: contextlib.ExitStack, options: dict[str, Any]) -> list[LocalDaemon]:
-    """Create a swarm on the first daemon, and have the others join by invite."""
-    task, strategy, count = options["task"], options["strategy"], options["peers"]
-    members = [LocalDaemon(folder / f"peer{number}") for number in range(count)]
-    for member in members:
-        stack.callback(member.stop)
-    args = ["--task", task, "--strategy", strategy, "--parts", str(count), "--seed", str(options["seed"])]
-    args += ["--steps", str(options["steps"] or STEPS.get(task, DEFAULT_STEPS)), "--name", "demo"]
-    args += [word for pair in options["task_set"] for word in ("--set", pair)]
-    args += ["--pool", str(options["pool"]), "--spread-set", "period_s=0.5"]
-    args += [word for pair in SETTINGS.get(strategy, ()) for word in ("--strategy-set", pair)]
-    first = members[0]
-    with waiting("starting a daemon"):
-        first.command("swarm", "create", *args)
-        first.start()
-        invite = first.invite()
-    say(f"{first.name} created a swarm that trains `{task}` with {strategy}")
-    for member in members[1:]:
-        with waiting("starting another daemon"):
-            member.command("join", invite, "--yes", "--trust", task, "--trust", strategy)
-            member.start()
-        say(f"{member.name} joined by invite {invite[:24]}…")
+    task, strategy = options["task"], options["strategy"]
+    members = [LocalDaemon(folder / f"peer{number}") for number in range(options["peers"])]
+    args = ["--name", "demo", "--seed", str(options["seed"]), "--pool", str(options["pool"])]
+    args += [
+        "--steps",
+        str(options["steps"] or STEPS.get(task, DEFAULT_STEPS)),
+        "--spread-set",
+        "period_s=0.5",
+    ]
+    args += [f"--set={pair}" for pair in options["task_set"]]
+    args += [f"--strategy-set={pair}" for pair in SETTINGS.get(strategy, ())]
+    start_swarm(stack, members, task, strategy, args)
     return members
 
 
@@ -252,39 +246,20 @@ def _train_alone(members: list[LocalDaemon]) -> tuple[Manifest, list[Baseline]]:
 
 def _run_baselines(jobs: list[BaselineJob]) -> list[Baseline]:
     """Share the jobs among a few subprocesses, which load torch once and never outlive this call."""
-    share, running = math.ceil(len(jobs) / PARALLEL_BASELINES), []
     with contextlib.ExitStack() as stack:
-        for first in range(0, len(jobs), share):
-            process = subprocess.Popen(
-                [sys.executable, *BASELINE_ARGUMENTS],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                start_new_session=True,  # the demo handles Ctrl+C and stops them
-            )
-            running.append(stack.enter_context(process))
-            stack.callback(process.kill)
-            assert process.stdin is not None
-            process.stdin.write(msgspec.msgpack.encode(jobs[first : first + share]))
-            process.stdin.close()
-        return [baseline for process in running for baseline in _read_baselines(process)]
-
-
-def _read_baselines(process: subprocess.Popen[bytes]) -> list[Baseline]:
-    assert process.stdout is not None
-    try:
-        return msgspec.msgpack.decode(process.stdout.read(), type=list[Baseline])
-    except msgspec.DecodeError:
-        raise P2PTrainError("training alone failed, so there is nothing to compare with") from None
+        pipes = [BaselinePipe.start(stack, BASELINE_ARGUMENTS) for _ in range(PARALLEL_BASELINES)]
+        for first, pipe in enumerate(pipes):
+            pipe.send(jobs[first :: len(pipes)])
+        return [pipes[number % len(pipes)].receive(Baseline) for number in range(len(jobs))]
 
 
 def _train_baseline(job: BaselineJob) -> Baseline:
     from p2ptrain.sim.host import Host
-    from p2ptrain.sim.scenario import make_setup, run_alone
-    from p2ptrain.sim.torch_learner import TorchLearner, use_one_thread
-    from p2ptrain.strategies import load
+    from p2ptrain.sim.scenario import run_alone
+    from p2ptrain.sim.torch_learner import TorchLearner
+    from p2ptrain.strategies import node_setup
     from p2ptrain.strategy.contract import tested_on
 
-    use_one_thread()
     manifest = decode_manifest(job.manifest).alone()
     curve: list[AccuracyPoint] = []
 
@@ -293,7 +268,7 @@ def _train_baseline(job: BaselineJob) -> Baseline:
         if view.accuracy is not None and (not curve or view.step > curve[-1].step):
             curve.append(AccuracyPoint(view.step, time.process_time() - started, view.accuracy))
 
-    setup = make_setup(manifest, load(manifest.strategy), job.peer, seed=0)
+    setup = node_setup(manifest, job.peer)
     learner = TorchLearner(manifest, job.slot)
     started = time.process_time()
     run_alone(setup, learner, manifest.steps, watch)
@@ -407,11 +382,11 @@ def _mean_percent(accuracies: list[float]) -> str:
 
 
 def main() -> None:
-    """Train the baselines that stdin asks for. It is empty if the demo has exited."""
-    if request := sys.stdin.buffer.read():
-        jobs = msgspec.msgpack.decode(request, type=list[BaselineJob])
-        sys.stdout.buffer.write(msgspec.msgpack.encode([_train_baseline(job) for job in jobs]))
-        sys.stdout.buffer.flush()
+    """Train the baselines that the demo asks for."""
+    pipe = BaselinePipe(*take_pipes())
+    for jobs in pipe.each(list[BaselineJob]):
+        for job in jobs:
+            pipe.send(_train_baseline(job))
 
 
 if __name__ == "__main__":

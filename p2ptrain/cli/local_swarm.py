@@ -1,4 +1,4 @@
-"""Real daemons on this computer, each with its own home, process and loopback socket."""
+"""Processes that `demo` and `bench` compare: real daemons on loopback sockets, and their baselines."""
 
 import contextlib
 import os
@@ -6,17 +6,23 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import BinaryIO, TypeVar, cast
 
+import msgspec
 import psutil
 from msgspec import Struct
 
-from p2ptrain.cli.progress import poll
+from p2ptrain.cli.output import say
+from p2ptrain.cli.progress import poll, waiting
 from p2ptrain.control.api import InviteCommand, Status
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.runtime import is_started_by
 from p2ptrain.protocol.errors import ControlError, P2PTrainError
+from p2ptrain.trainer.process import messages
+
+T = TypeVar("T")
 
 COMMAND_S = 120.0
 START_S = 120.0
@@ -162,6 +168,60 @@ class LocalDaemon:
         status = self.status
         sent, received = (status.bytes_sent, status.bytes_received) if status else (0, 0)
         return self.lost_bytes[0] + sent, self.lost_bytes[1] + received
+
+
+def start_swarm(
+    stack: contextlib.ExitStack, members: list[LocalDaemon], task: str, strategy: str, options: list[str]
+) -> None:
+    """Create a swarm with one part per member, and have the others join by invite. `stack` stops them."""
+    first, *others = members
+    for member in members:
+        stack.callback(member.stop)
+    with waiting("starting a daemon"):
+        what = "--task", task, "--strategy", strategy, "--parts", str(len(members))
+        first.command("swarm", "create", *what, *options)
+        first.start()
+        invite = first.invite()
+    say(f"{first.name} created a swarm that trains `{task}` with {strategy}")
+    for member in others:
+        with waiting("starting another daemon"):
+            member.command("join", invite, "--yes", "--trust", task, "--trust", strategy)
+            member.start()
+        say(f"{member.name} joined by invite {invite[:24]}…")
+
+
+class BaselinePipe:
+    """Either end of the connection to a process that trains a baseline."""
+
+    def __init__(self, reading: BinaryIO, writing: BinaryIO) -> None:
+        self._reading, self._writing = reading, writing
+
+    @classmethod
+    def start(cls, stack: contextlib.ExitStack, arguments: Sequence[str]) -> "BaselinePipe":
+        """Start Python with these arguments. It does not see Ctrl+C; `stack` kills it."""
+        process = subprocess.Popen(
+            [sys.executable, *arguments],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            start_new_session=True,
+        )
+        stack.callback(stack.enter_context(process).kill)
+        return cls(cast(BinaryIO, process.stdout), cast(BinaryIO, process.stdin))
+
+    def send(self, value: object) -> None:
+        self._writing.write(messages.frame(value))
+        self._writing.flush()
+
+    def each(self, kind: type[T]) -> Iterator[T]:
+        """Yield messages until the other end is gone."""
+        while (body := messages.read_body(self._reading)) is not None:
+            yield msgspec.msgpack.decode(body, type=kind)
+
+    def receive(self, kind: type[T]) -> T:
+        """Return the next message. Raise P2PTrainError if the other end is gone."""
+        if (message := next(self.each(kind), None)) is None:
+            raise P2PTrainError("training the baseline failed, so there is nothing to compare with")
+        return message
 
 
 @contextlib.contextmanager

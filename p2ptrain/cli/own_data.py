@@ -15,12 +15,12 @@ from p2ptrain.cli.options import with_steps
 from p2ptrain.cli.output import warn
 from p2ptrain.control.formatting import human_bytes
 from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.journal import setup_of
 from p2ptrain.daemon.swarms import OwnData, SwarmFolder, Swarms, new_seed
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import clean
+from p2ptrain.strategies import node_setup
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.task import find, is_file_task
@@ -105,7 +105,7 @@ def create_swarm(
             manifest = with_steps(_with_derived_settings(manifest, own), epochs)
         finally:
             swarm_files.use("")
-        setup_of(manifest, identity.peer, 0, None)
+        node_setup(manifest, identity.peer)
         folder = Swarms(home.swarms).create(manifest, identity, new_seed())
         if files.exists():
             files.replace(folder.files)

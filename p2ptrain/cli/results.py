@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 import click
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from p2ptrain.cli.context import (
     allow_local_import,
@@ -89,19 +89,8 @@ def evaluate(
         result = _load_model(home, swarm, task, task_set, weights, device)
         with waiting(f"evaluating on the {split} data"):
             measured = result.measure(split)
-    metrics = {
-        "task": result.setup.task,
-        "split": split,
-        "loss": measured.loss,
-        "error": measured.error,
-        "accuracy": measured.accuracy,
-        "accuracy_error": measured.accuracy_error,
-        "examples": measured.examples,
-        "parameters": result.parameters,
-        "seconds": measured.seconds,
-        "step": result.step,
-        "is_personal": measured.is_personal,
-    }
+    metrics = {"task": result.setup.task, "split": split, **asdict(measured)}
+    metrics |= {"parameters": result.parameters, "step": result.step}
     examples = f"{measured.examples:,} {split} examples".removeprefix("0 ")
     examples += personal_suffix(measured.is_personal)
     step = "" if result.step is None else f"step {result.step:,}: "

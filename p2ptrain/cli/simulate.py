@@ -30,7 +30,7 @@ from p2ptrain.cli.options import (
 from p2ptrain.cli.output import Exit, json_option, print_result, say
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import human_bytes, number, percent
-from p2ptrain.sim.faults import Faults
+from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.scenario import TOY, Scenario, SimSummary, describe_lineage, run
 
 TOY_DURATION_S = 60.0
@@ -39,7 +39,7 @@ TASK_STEP_S = 0.1
 """Virtual seconds per step, about the speed of an old laptop."""
 
 TASK_STEPS = 500
-ATTACKS = ["mixed", "flip", "claim", "nan", "scale", "shift", "zeros", "minus", "noise", "alie"]
+ATTACKS = ["mixed", *map(str, Poison)]
 CHECKED_PEERS = 200
 """Larger swarms are run for measurements, where invariant checks would take a tenth of the time."""
 

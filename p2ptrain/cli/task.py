@@ -129,14 +129,10 @@ class TaskSetting(Struct, frozen=True):
     meaning: str
 
 
-class TaskDetails(Struct, frozen=True):
+class TaskDetails(TaskListing, frozen=True):
     """The result of `task show`. `parameters` is for the default settings, or 0 if data-dependent."""
 
-    name: str
     version: str
-    title: str
-    source: str
-    needs: str
     package: TaskPackage
     functions: tuple[str, ...]
     parameters: int

@@ -20,7 +20,6 @@ import msgspec
 from p2ptrain.daemon.config import Config, load_config, without_training_rules
 from p2ptrain.daemon.daemon import AlreadyRunningError, Daemon, StartMode, lock_home
 from p2ptrain.daemon.home import Home, find_home, modules_of, untrusted_module_error
-from p2ptrain.daemon.journal import setup_of
 from p2ptrain.daemon.logs import close_log, open_log
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.daemon.trainer import QUIT_S, TrainerProcess
@@ -37,6 +36,7 @@ from p2ptrain.protocol.manifest import Manifest, decode_manifest
 from p2ptrain.protocol.signed_envelope import sender_of
 from p2ptrain.protocol.types import clean
 from p2ptrain.protocol.validation import explain
+from p2ptrain.strategies import node_setup
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.attach import TASK, AttachReply, AttachRequest, check_resettable, read_request
 from p2ptrain.trainer.process.messages import take_pipes
@@ -204,7 +204,7 @@ def _choose_swarm(home: Home, request: AttachRequest) -> SwarmFolder:
         raise ConfigError(f"invalid swarm options: {explain(error)}") from None
     manifest.check()
     _reject_vertical(manifest)
-    setup_of(manifest, identity.peer, 0, None)
+    node_setup(manifest, identity.peer)
     return swarms.create(manifest, identity, new_seed())
 
 
@@ -246,7 +246,7 @@ def _join(swarms: Swarms, identity: Identity, request: AttachRequest) -> SwarmFo
             raise untrusted_module_error(module, f'{name}="{clean(module)}"')
     folder = swarms.add(welcome, new_seed())
     folder.save_contacts({sender_of(raw): raw for raw in welcome.contacts})
-    setup_of(folder.manifest(), identity.peer, 0, None)
+    node_setup(folder.manifest(), identity.peer)
     return folder
 
 

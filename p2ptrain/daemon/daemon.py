@@ -23,7 +23,7 @@ from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.highlights import Highlights
 from p2ptrain.daemon.history import History
 from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.journal import Header, Journal, setup_of
+from p2ptrain.daemon.journal import Header, Journal
 from p2ptrain.daemon.logs import log_loop_error, logger, nickname
 from p2ptrain.daemon.network import SwarmNetwork
 from p2ptrain.daemon.page import SwarmPage
@@ -49,6 +49,7 @@ from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
 from p2ptrain.protocol.types import BlobId, Ref, Seconds
+from p2ptrain.strategies import node_setup
 from p2ptrain.strategy.contract import weighs_layers
 from p2ptrain.trainer.process.messages import Setup
 
@@ -182,7 +183,7 @@ class Daemon:
         name = self.name[: limits.NAME_CHARS_MAX]
         contact = Contact(membership.chain, addresses, name, __version__, trains)
         seed = secrets.randbits(62)
-        setup = setup_of(self._manifest, peer, seed, contact)
+        setup = node_setup(self._manifest, peer, seed, contact)
         codec = MessageCodec(setup.rules.messages)
         header = Header(membership.swarm, peer, record.manifest, seed, contact)
         caps, book = self._config.limits, self._book

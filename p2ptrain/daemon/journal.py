@@ -16,20 +16,18 @@ from typing import Any, BinaryIO
 import msgspec
 from msgspec import Struct
 
-from p2ptrain import strategies
 from p2ptrain.daemon.home import untrusted_module_error
 from p2ptrain.daemon.logs import logger
-from p2ptrain.node.node import Node, NodeSetup
+from p2ptrain.node.node import Node
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Effect, digest
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Input
-from p2ptrain.protocol.manifest import Manifest, decode_manifest, read_settings
+from p2ptrain.protocol.manifest import decode_manifest
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.signed_envelope import MessageCodec, Opener
 from p2ptrain.protocol.types import BlobId, PeerId, Seconds, SwarmId, clean
-from p2ptrain.strategies import is_import_path
-from p2ptrain.swarm.report_gossip import ReportGossipConfig
+from p2ptrain.strategies import is_import_path, node_setup
 
 _LENGTH = struct.Struct(">I")
 DIGEST_BYTES = 8
@@ -87,20 +85,6 @@ class Divergence(Struct, frozen=True):
     event: str
 
 
-def setup_of(manifest: Manifest, me: PeerId, seed: int, contact: Contact | None) -> NodeSetup:
-    """Build a node's setup. Raise ManifestError if the strategy or a setting is unknown."""
-    rules = strategies.load(manifest.strategy)
-    return NodeSetup(
-        me=me,
-        manifest=manifest,
-        rules=rules,
-        settings=strategies.settings(rules, manifest),
-        seed=seed,
-        contact=contact,
-        spread=read_settings(ReportGossipConfig, manifest.spread_config, "report gossip"),
-    )
-
-
 class Journal:
     """Records a run, up to `limits.JOURNAL_BYTES_MAX`."""
 
@@ -154,7 +138,7 @@ def replay(path: Path, trusted: Collection[str] = ()) -> tuple[int, list[Diverge
         manifest = decode_manifest(header.manifest)
         if is_import_path(manifest.strategy) and manifest.strategy not in trusted:
             raise untrusted_module_error(manifest.strategy, f"--trust {clean(manifest.strategy)}")
-        setup = setup_of(manifest, header.me, header.seed, header.contact)
+        setup = node_setup(manifest, header.me, header.seed, header.contact)
         node = Node(setup)
         opener = Opener(_TrustingVerifier(), header.swarm, MessageCodec(setup.rules.messages))
         count, divergences = 0, []

@@ -81,10 +81,8 @@ class TrainerProcess:
         self._feed = feed
         self._log = log
         self._process: asyncio.subprocess.Process | None = None
-        self._accepting: dict[BlobId, asyncio.Future[str]] = {}
-        self._moving: dict[str, asyncio.Future[messages.Transferred]] = {}
+        self._pending: list[tuple[tuple[type, str], asyncio.Future[Any]]] = []
         self._staging: dict[str, Callable[[StageReply | None], None]] = {}
-        self._sampling: deque[asyncio.Future[messages.SampleReply]] = deque()
         self._stderr_tail: deque[str] = deque(maxlen=STDERR_LINES)
         self._quitting = False
         self._is_ready = False
@@ -114,10 +112,7 @@ class TrainerProcess:
         """
         if self.pid is None:
             raise P2PTrainError("there is no trainer to check the weights")
-        future: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        self._accepting[blob] = future
-        self.send(messages.CheckBlob(blob))
-        return await future
+        return await self._ask(messages.CheckBlob(blob), str, blob)
 
     async def move(
         self, command: messages.ExportValues | messages.ImportValues | messages.ExportRowNames
@@ -125,10 +120,7 @@ class TrainerProcess:
         """Write values or row names to a file, or read values. Return the count, or raise P2PTrainError."""
         if self.pid is None:
             raise P2PTrainError("there is no trainer")
-        future: asyncio.Future[messages.Transferred] = asyncio.get_running_loop().create_future()
-        self._moving[command.tag] = future
-        self.send(command)
-        moved = await future
+        moved = await self._ask(command, messages.Transferred, command.tag)
         if moved.reason:
             raise P2PTrainError(moved.reason)
         return moved.numbers
@@ -137,13 +129,24 @@ class TrainerProcess:
         """Return the model's output for a prompt, or raise P2PTrainError."""
         if self.pid is None:
             raise P2PTrainError("no trainer is running", "see `p2ptrain status`")
-        future: asyncio.Future[messages.SampleReply] = asyncio.get_running_loop().create_future()
-        self._sampling.append(future)
-        self.send(request)
-        shown = await future
+        shown = await self._ask(request, messages.SampleReply)
         if shown.reason:
             raise P2PTrainError(shown.reason, shown.hint)
         return shown
+
+    async def _ask(self, command: messages.Command, kind: type[T], name: str = "") -> T:
+        """Send a command and wait for a reply of this kind about the blob or tag `name`."""
+        future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._pending.append(((kind, name), future))
+        self.send(command)
+        return await future
+
+    def _resolve(self, reply: object, name: str = "") -> None:
+        """Pass a reply to the oldest request for it, unless that was cancelled."""
+        for at, (key, future) in enumerate(self._pending):
+            if key == (type(reply), name):
+                del self._pending[at]
+                return None if future.done() else future.set_result(reply)
 
     def start_stage(self, effect: Stage, put: Callable[[StageReply | None], None]) -> bool:
         """Start a pipeline stage if a trainer is running. `put` gets its replies, or None if it dies."""
@@ -256,11 +259,11 @@ class TrainerProcess:
                 reply = messages.decode_reply(await stream.readexactly(size))
                 match reply:
                     case messages.BlobAccepted(blob=blob):
-                        _resolve(self._accepting.pop(blob, None), "")
+                        self._resolve("", blob)
                     case messages.BlobRefused(blob=blob, reason=reason):
-                        _resolve(self._accepting.pop(blob, None), reason)
+                        self._resolve(reason, blob)
                     case messages.Transferred():
-                        _resolve(self._moving.pop(reply.tag, None), reply)
+                        self._resolve(reply, reply.tag)
                     case messages.StreamSend(tag=tag) if tag in self._staging:
                         self._staging[tag](reply)
                     case Staged(tag=tag) | LearnFailed(tag=tag) if tag in self._staging:
@@ -269,7 +272,7 @@ class TrainerProcess:
                     case messages.StreamSend():
                         pass  # its stage has finished
                     case messages.SampleReply():
-                        _resolve(self._sampling.popleft(), reply)
+                        self._resolve(reply)
                     case messages.TrainerInfo():
                         self._on_devices(reply)
                     case messages.FileRequest():
@@ -313,16 +316,12 @@ class TrainerProcess:
         self.describe_data(report.data)
 
     def _fail_pending(self, reason: str) -> None:
-        waiting: list[asyncio.Future[Any]] = [*self._accepting.values(), *self._moving.values()]
-        waiting += self._sampling
-        for future in waiting:
+        for _, future in self._pending:
             if not future.done():
                 future.set_exception(P2PTrainError(reason))
         for put in self._staging.values():
             put(None)
-        self._sampling.clear()
-        self._accepting.clear()
-        self._moving.clear()
+        self._pending.clear()
         self._staging.clear()
 
     async def _log_stderr(self, stream: asyncio.StreamReader) -> None:
@@ -352,32 +351,11 @@ class NoTrainer(TrainerProcess):
         raise P2PTrainError("this computer does not train")
 
 
-def _resolve(future: asyncio.Future[T] | None, result: T) -> None:
-    if future is not None and not future.done():
-        future.set_result(result)
-
-
 def trainer_setup(manifest: Manifest, config: Config, folder: SwarmFolder) -> messages.Setup:
-    return messages.Setup(
-        task=manifest.task,
-        format=manifest.format,
-        task_config=manifest.task_config,
-        seed=manifest.seed,
+    return messages.Setup.of(
+        manifest,
         peer_seed=folder.record().seed,
         slot=folder.membership().member.slot,
-        parts=manifest.parts,
-        pool=manifest.pool,
-        skew=manifest.skew,
-        balance=manifest.balance,
-        classes=manifest.classes,
-        uneven=manifest.uneven,
-        formation=manifest.formation,
-        keep=manifest.keep,
-        disjoint=manifest.disjoint,
-        columns=manifest.by_columns,
-        answers=manifest.answers,
-        steps=manifest.steps,
-        codec=manifest.codec,
         device=config.training.device,
         precision=config.training.precision,
         compile=config.training.compile,

@@ -6,27 +6,27 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from statistics import fmean
 from typing import Any
 
-import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.node import NodeSetup
 from p2ptrain.protocol.effects import Note, Split
-from p2ptrain.protocol.manifest import Manifest, read_settings
+from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.messages import Contact
-from p2ptrain.protocol.types import PeerId, Seconds, short
+from p2ptrain.protocol.types import Seconds, short
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import CERTIFICATE, Host, Observer, peer_number
 from p2ptrain.sim.invariants import InvariantChecker
 from p2ptrain.sim.toy import ToyBlobs, ToyLearner
 from p2ptrain.sim.trainer import Learner
 from p2ptrain.sim.world import MakeLearner, World
-from p2ptrain.strategies import load, settings
+from p2ptrain.strategies import node_setup
 from p2ptrain.strategy.contract import Rules, tested_on
-from p2ptrain.swarm.report_gossip import ReportGossipConfig
 from p2ptrain.swarm.report_store import ReportStore, SignedReport, rank
 
 NEWS_AGE_S = 15.0
@@ -128,34 +128,23 @@ class SimSummary(Struct, frozen=True):
 
 
 def build(scenario: Scenario, learner: MakeLearner | None = None, rules: Rules | None = None) -> World:
-    """Build a scenario's world. Every task except the toy needs a `learner`."""
-    manifest = scenario.manifest
-    rules = rules or load(manifest.strategy)
-    peers = [peer_number(number) for number in range(scenario.peers)]
-    first = make_setup(manifest, rules, peers[0], own_seed(scenario, 0))
-    setups = [
-        msgspec.structs.replace(first, me=me, seed=own_seed(scenario, number))
-        for number, me in enumerate(peers)
-    ]
-    if scenario.introduce:
-        contact = Contact(CERTIFICATE, ("simulated",))
-        setups = [msgspec.structs.replace(setup, contact=contact) for setup in setups]
-    if learner is None:
-        blobs: ToyBlobs = {}
-
-        def learner(number: int) -> Learner:
-            return toy_learner(scenario, number, blobs)
-
+    """Build a scenario's world. `learner` and `rules` replace the manifest's task and strategy."""
+    contact = Contact(CERTIFICATE, ("simulated",)) if scenario.introduce else None
+    first = node_setup(scenario.manifest, peer_number(0), contact=contact, rules=rules)
+    setups = [replace(first, me=peer_number(n), seed=own_seed(scenario, n)) for n in range(scenario.peers)]
+    learner = learner or learners(scenario)
     return World(
         setups, scenario.faults, scenario.seed, learner, step_s=scenario.step_s, introduce=scenario.introduce
     )
 
 
-def make_setup(manifest: Manifest, rules: Rules, me: PeerId, seed: int) -> NodeSetup:
-    spread = read_settings(ReportGossipConfig, manifest.spread_config, "report gossip")
-    return NodeSetup(
-        me=me, manifest=manifest, rules=rules, settings=settings(rules, manifest), seed=seed, spread=spread
-    )
+def learners(scenario: Scenario) -> MakeLearner:
+    """Return a factory of learners for the scenario's task. Only a real task imports torch."""
+    if scenario.manifest.task == TOY:
+        return partial(toy_learner, scenario, blobs={})
+    from p2ptrain.sim.torch_learner import TorchLearner
+
+    return partial(TorchLearner, scenario.manifest)
 
 
 def own_seed(scenario: Scenario, number: int) -> int:
@@ -177,7 +166,7 @@ def run(scenario: Scenario, progress: OnProgress = silent) -> SimSummary:
     toy = scenario.manifest.task == TOY
     with gc_disabled() if toy else nullcontext():  # torch creates large cyclic garbage
         began = time.process_time()
-        world = build(scenario, None if toy else torch_learners(scenario.manifest))
+        world = build(scenario)
         if scenario.checks:
             InvariantChecker(world)
         informed = run_to_end(world, scenario, progress)
@@ -195,14 +184,6 @@ def gc_disabled() -> Iterator[None]:
     finally:
         if collecting:
             gc.enable()
-
-
-def torch_learners(manifest: Manifest) -> MakeLearner:
-    """Return a factory of learners for a real task. This is where torch is first imported."""
-    from p2ptrain.sim.torch_learner import TorchLearner, use_one_thread
-
-    use_one_thread()
-    return lambda number: TorchLearner(manifest, number)
 
 
 def run_to_end(world: World, scenario: Scenario, progress: OnProgress = silent) -> float:
@@ -315,17 +296,14 @@ def alone_score(scenario: Scenario, host: Host) -> tuple[float, float | None]:
     It takes as many steps as the host did, or the planned number if the host has not run yet.
     """
     manifest = scenario.manifest.alone()
-    if manifest.task == TOY:
-        learner: Learner = toy_learner(scenario, host.number, {})
-    else:
-        learner = torch_learners(manifest)(host.number)
+    learner = learners(replace(scenario, manifest=manifest))(host.number)
     steps = host.learner.step or manifest.steps or int(scenario.for_s / scenario.step_s)
     return run_alone(host.setup, learner, steps).learner.score(tested_on(host.setup.settings))
 
 
 def run_alone(setup: NodeSetup, learner: Learner, steps: int, watch: Observer | None = None) -> Host:
     """Run a single node until it has taken its steps."""
-    setup = msgspec.structs.replace(setup, manifest=msgspec.structs.replace(setup.manifest, steps=steps))
+    setup = replace(setup, manifest=replace(setup.manifest, steps=steps))
     world = World([setup], Faults(), 0, lambda _: learner, step_s=1.0)
     host = world.hosts[setup.me]
     if watch is not None:

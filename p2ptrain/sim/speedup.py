@@ -23,7 +23,7 @@ from p2ptrain.protocol.types import Seconds
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.host import Host
 from p2ptrain.sim.scenario import OnProgress, Scenario, build, silent, time_limit
-from p2ptrain.sim.torch_learner import SCORE, TorchLearner, use_one_thread
+from p2ptrain.sim.torch_learner import SCORE, TorchLearner
 from p2ptrain.trainer import recipe
 from p2ptrain.trainer.task import find
 
@@ -116,9 +116,8 @@ def run(scenario: Scenario, seed: int, steps: int, target: float = -math.inf) ->
     """Train for `steps`. The final averaging and its time count only if the target is not yet reached."""
     manifest = replace(scenario.manifest, seed=seed, steps=steps)
     scenario = replace(scenario, manifest=manifest, seed=seed)
-    use_one_thread()
     gc.collect()  # the last run's world is a cycle that holds every member's data
-    world = build(scenario, lambda number: _Learner(manifest, number))
+    world = build(scenario, partial(_Learner, manifest))
     hosts = [host for host in world.hosts.values() if not host.lies]
     world.run_until(lambda: max(map(_position, hosts)) >= steps, time_limit(scenario), scenario.step_s)
     first, wait_s = max(hosts, key=_position), POLL_STEPS * scenario.step_s

@@ -35,36 +35,9 @@ SCORE = "score"
 
 
 def setup_of(manifest: Manifest, number: int) -> Setup:
-    """Return the trainer setup for the n-th member."""
-    return Setup(
-        task=manifest.task,
-        format=manifest.format,
-        task_config=manifest.task_config,
-        seed=manifest.seed,
-        peer_seed=number,
-        slot=number,
-        parts=manifest.parts,
-        pool=manifest.pool,
-        skew=manifest.skew,
-        balance=manifest.balance,
-        classes=manifest.classes,
-        uneven=manifest.uneven,
-        formation=manifest.formation,
-        keep=manifest.keep,
-        disjoint=manifest.disjoint,
-        columns=manifest.by_columns,
-        answers=manifest.answers,
-        steps=manifest.steps,
-        codec=manifest.codec,
-        device="cpu",
-        threads=1,
-        costs=weighs_layers(settings(load(manifest.strategy), manifest)),
-    )
-
-
-def use_one_thread() -> None:
-    """Stop torch from parallelising work that is too small to benefit."""
-    torch.set_num_threads(1)
+    """Return the trainer setup for the n-th member. Its work is too small to gain from more threads."""
+    costs = weighs_layers(settings(load(manifest.strategy), manifest))
+    return Setup.of(manifest, peer_seed=number, slot=number, device="cpu", threads=1, costs=costs)
 
 
 class PoisonedBlobs(MemoryBlobs):

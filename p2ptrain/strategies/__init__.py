@@ -11,11 +11,14 @@ import sys
 from collections.abc import Iterator
 from types import ModuleType
 
+from p2ptrain.node.runner import NodeSetup
 from p2ptrain.protocol.effects import Split
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.manifest import Manifest, read_settings
-from p2ptrain.protocol.messages import Message
+from p2ptrain.protocol.messages import Contact, Message
+from p2ptrain.protocol.types import PeerId
 from p2ptrain.strategy.contract import Rules, tested_on
+from p2ptrain.swarm.report_gossip import ReportGossipConfig
 
 ENTRY_POINTS = "p2ptrain.strategies"
 METHODS = ("start", "handle", "memory", "activity")
@@ -79,6 +82,15 @@ def settings(rules: Rules, manifest: Manifest) -> object:
         ManifestError: a setting is unknown or invalid.
     """
     return read_settings(rules.config, manifest.strategy_config, f"the strategy `{rules.name}`")
+
+
+def node_setup(
+    manifest: Manifest, me: PeerId, seed: int = 0, contact: Contact | None = None, rules: Rules | None = None
+) -> NodeSetup:
+    """Build a node's setup. Raises ManifestError if the strategy or a setting is unknown."""
+    rules = rules or load(manifest.strategy)
+    spread = read_settings(ReportGossipConfig, manifest.spread_config, "report gossip")
+    return NodeSetup(me, manifest, rules, settings(rules, manifest), seed, contact, spread)
 
 
 def is_personal(manifest: Manifest) -> bool:

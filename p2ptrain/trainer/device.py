@@ -143,11 +143,11 @@ def set_fastest_threads(step: Callable[[], object], threads_max: int) -> None:
     torch.set_num_threads(best)
 
 
-def best_step_time(step: Callable[[], object]) -> float:
+def best_step_time(step: Callable[[], object], trial_s: float = TRIAL_S) -> float:
     """Return the shortest step time, since other programs can only slow a step down."""
     time_step(step)
     shortest = inf
-    end = time.perf_counter() + TRIAL_S
+    end = time.perf_counter() + trial_s
     while shortest == inf or time.perf_counter() < end:
         shortest = min(shortest, time_step(step))
     return shortest
@@ -161,6 +161,14 @@ def time_step(step: Callable[[], object]) -> float:
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         torch.cuda.synchronize()
     return time.perf_counter() - started
+
+
+def synchronise(device: torch.device) -> None:
+    """Wait until a device has finished its queued work."""
+    if device.type == "cuda":
+        torch.cuda.synchronize(device)
+    elif device.type == "mps":
+        torch.mps.synchronize()
 
 
 class SideStream:

@@ -187,13 +187,6 @@ class Engine:
         """A suffix such as ", in bf16" for the device's description."""
         return str(self._trainer.manner) if isinstance(self._trainer, Trainer) else ""
 
-    def wait(self) -> None:
-        """Wait for the device to finish its queued work."""
-        if self.device.type == "cuda":
-            torch.cuda.synchronize(self.device)
-        elif self.device.type == "mps":
-            torch.mps.synchronize()
-
     def _dry_run(self, act: Callable[[], None]) -> None:
         """Run trial steps, then restore the training state."""
         trainer = self._trainer

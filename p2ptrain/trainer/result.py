@@ -34,7 +34,7 @@ from p2ptrain.trainer.seeds import Randomness, derive_seed
 from p2ptrain.trainer.task import Task, find, user_code
 from p2ptrain.trainer.training.precision import compute_mode
 from p2ptrain.trainer.weights import importing
-from p2ptrain.trainer.weights.checkpoint import CheckpointState, fingerprint, peek
+from p2ptrain.trainer.weights.checkpoint import fingerprint, peek
 from p2ptrain.trainer.weights.evaluate import Evaluator, evaluating
 from p2ptrain.trainer.weights.vector import Vector
 
@@ -222,9 +222,7 @@ class TrainedModel:
     def load_checkpoint(self, folder: Path) -> None:
         """Load the latest checkpoint, even during training. Raises WeightsError if there is no usable one."""
         digest = fingerprint(self.task, self.cfg, self.setup.seed, self.vector.spec)
-        self.load_state(peek(folder, digest))
-
-    def load_state(self, state: CheckpointState) -> None:
+        state = peek(folder, digest)
         self.vector.restore(state.tensors)
         self.step = state.facts.step
 

@@ -14,7 +14,7 @@ import torch
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.protocol.effects import Checkpoint, Evaluate, Split, Train
+from p2ptrain.protocol.effects import Evaluate, Split, Train
 from p2ptrain.protocol.errors import WeightsError
 from p2ptrain.protocol.inputs import Evaluated, Trained
 from p2ptrain.protocol.manifest import Settings
@@ -33,7 +33,6 @@ from p2ptrain.trainer.training.micro_batches import free_bytes
 from p2ptrain.trainer.training.trainer import Trainer
 from p2ptrain.trainer.weights import packing
 from p2ptrain.trainer.weights.blobs import MemoryBlobs
-from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints, fingerprint
 
 SLICE_S = 0.25
 """Training time between progress reports."""
@@ -80,14 +79,14 @@ class SoloRun:
 
     def __init__(self, setup: Setup) -> None:
         self._setup = setup
-        self._checkpoints = MemoryCheckpoints()
         with user_code("the task cannot be trained"):
-            self._engine = Engine(setup, MemoryBlobs(), self._checkpoints)
-        if setup.threads == 0 and self._engine.device.type == "cpu":
+            self.parts = parts_of_task(setup)
+            self.engine = Engine(setup, MemoryBlobs(), build=lambda _: self.parts)
+        if setup.threads == 0 and self.engine.device.type == "cpu":
             with user_code("training fails"):
-                self._engine.choose_threads()
-        self.device = describe(self._engine.device)
-        self.notices = self._engine.notices
+                self.engine.choose_threads()
+        self.device = describe(self.engine.device)
+        self.notices = self.engine.notices
 
     def train(self, seconds: Seconds, enough: Callable[[], bool]) -> Iterator[SoloProgress]:
         """Train until `setup.steps` (if set), `seconds` or `enough()`. Raises WeightsError on divergence."""
@@ -109,17 +108,14 @@ class SoloRun:
 
     def result(self) -> TrainedModel:
         """Return the model with its current weights."""
-        self._engine.perform(Checkpoint(b""))
-        made = result.build(self._setup)
-        digest = fingerprint(made.task, made.cfg, self._setup.seed, made.vector.spec)
-        state, _ = self._checkpoints.load(digest)
-        assert state is not None
-        made.load_state(state)
+        made, trainer = result.build(self._setup), self.parts.trainer
+        made.vector.restore(trainer.vector.state())
+        made.step = trainer.step
         return made
 
     def _train(self, steps: int) -> Trained:
         with user_code("training fails"):
-            trained = self._engine.perform(Train(steps))
+            trained = self.engine.perform(Train(steps))
         assert isinstance(trained, Trained)
         if not math.isfinite(trained.loss):
             raise WeightsError(
@@ -131,7 +127,7 @@ class SoloRun:
     def _measure(self) -> tuple[tuple[float, float | None], Seconds]:
         started = time.perf_counter()
         with user_code("evaluation fails"):
-            loss, accuracy = _evaluate(self._engine, Split.VALIDATION, EVAL_EXAMPLES)
+            loss, accuracy = _evaluate(self.engine, Split.VALIDATION, EVAL_EXAMPLES)
         return (loss, None if math.isnan(accuracy) else accuracy), time.perf_counter() - started
 
 
@@ -164,7 +160,7 @@ def measure(setup: Setup, seconds: Seconds) -> TaskCost:
         step_s = last.seconds / last.step
     else:
         step_s = (last.seconds - warm.seconds) / (last.step - warm.step)
-    parts = parts_of_task(setup)
+    parts = run.parts
     assert isinstance(parts.trainer, Trainer)
     chain, spec = parts.trainer.chain, parts.trainer.vector.spec
     batch_size = last.samples // last.step
@@ -234,9 +230,7 @@ def train(setup: Setup, epochs: int) -> StudyResult:
     """Train for `setup.steps`, or for `epochs` if that is 0. See `Engine` for the errors."""
     if setup.steps == 0:
         setup = replace(setup, steps=epochs * steps_per_epoch(setup))
-    engine = Engine(setup, MemoryBlobs())
-    if setup.threads == 0 and engine.device.type == "cpu":
-        engine.choose_threads()
+    engine = SoloRun(setup).engine
     curve = [_point(engine, 0, nan)]
     seconds, samples = 0.0, 0
     for number in range(POINTS):

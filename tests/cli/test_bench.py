@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from p2ptrain.cli.bench import codecs, transfer
-from p2ptrain.cli.bench.plain_loop import LoopJob, LoopProfile, LoopTurn, PlainLoop
+from p2ptrain.cli.bench.plain_loop import LoopProfile, LoopTurn, PlainLoop
 from p2ptrain.cli.bench.training import MODELS, TASK, DaemonTurn, Workload, read_turns, summarise
 from p2ptrain.cli.local_swarm import LocalDaemon
 from p2ptrain.cli.options import parse_settings
@@ -17,6 +17,7 @@ from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.messages import Contact
+from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.weights.codecs import CODECS
 from tests.daemon.helpers import Home, p2ptrain
 
@@ -89,16 +90,7 @@ def test_the_ratio_is_the_median_of_turns_and_both_members_count() -> None:
 def test_the_plain_loop_trains_on_full_batches_of_its_part() -> None:
     settings = (*MODELS["cnn"], "batch_size=8", "examples=40")
     config = parse_settings(settings)
-    job = LoopJob(
-        task=TASK,
-        task_config=config,
-        device="cpu",
-        precision="f32",
-        threads=1,
-        niceness=0,
-        part=1,
-        parts=2,
-    )
+    job = Setup(task=TASK, task_config=config, device="cpu", threads=1, slot=1, parts=2)
     loop, batches = PlainLoop(job), []
     loop.net.register_forward_pre_hook(lambda _, args: batches.append(args[0]))
     before = [parameter.clone() for parameter in loop.net.parameters()]

@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -12,6 +13,8 @@ import msgspec
 import pytest
 
 from p2ptrain.cli.demo import DemoPeer, DemoResult, format_result
+from p2ptrain.cli.local_swarm import BaselinePipe
+from p2ptrain.protocol.errors import P2PTrainError
 from tests.daemon.forked_attach import LAUNCHER
 from tests.daemon.helpers import MARK, PACED, PATIENCE_S, end_all, processes, until
 
@@ -121,6 +124,19 @@ def test_a_killed_peer_returns_and_all_are_compared_with_training_alone(
     assert {"b", "b thin"} <= drawn <= {"a", "a thin", "b", "b thin"}, (
         "swarm curves may be missing under load"
     )
+
+
+def test_a_baseline_may_print_and_its_exit_is_reported() -> None:
+    program = (
+        "from p2ptrain.cli.demo import BaselinePipe, take_pipes; pipe = BaselinePipe(*take_pipes()); "
+        "print('a task that prints', flush=True); pipe.send(2 * pipe.receive(int))"
+    )
+    with ExitStack() as stack:
+        pipe = BaselinePipe.start(stack, ["-c", program])
+        pipe.send(21)
+        assert pipe.receive(int) == 42
+        with pytest.raises(P2PTrainError, match="nothing to compare with"):
+            pipe.receive(int)
 
 
 def test_a_demo_too_short_for_a_kill_does_not_claim_one() -> None:

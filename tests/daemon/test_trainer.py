@@ -100,6 +100,13 @@ async def test_fetched_weights_are_checked(harness: Callable[[str], Harness]) ->
     assert await asyncio.gather(fake.trainer.accept(GOOD), fake.trainer.accept(BAD)) == ["", "not finite"]
 
 
+async def test_two_checks_of_the_same_weights_are_both_answered(harness: Callable[[str], Harness]) -> None:
+    fake = harness("works")
+    await fake.start()
+    async with asyncio.timeout(SECONDS):
+        assert await asyncio.gather(fake.trainer.accept(GOOD), fake.trainer.accept(GOOD)) == ["", ""]
+
+
 async def test_a_death_during_validation_is_not_a_rejection(harness: Callable[[str], Harness]) -> None:
     """Otherwise a local crash would make the node distrust the sender for minutes."""
     fake = harness("dies")

@@ -7,7 +7,7 @@ import pytest
 from torch import nn
 
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.sim.scenario import Scenario, build, run_to_end, torch_learners
+from p2ptrain.sim.scenario import Scenario, build, run_to_end
 from p2ptrain.tasks import digits
 
 
@@ -28,7 +28,7 @@ def test_stale_batch_norm_statistics_cause_no_accusations(strategy: str, setting
         name="t", task=f"{__name__}:task", strategy=strategy, strategy_config=settings, steps=150, parts=4
     )
     scenario = Scenario(manifest=manifest, peers=4, seed=1, for_s=0.0, step_s=0.05)
-    world = build(scenario, torch_learners(manifest))
+    world = build(scenario)
     run_to_end(world, scenario)
     noted = [(note.event, note.fields) for host in world.hosts.values() for _, note in host.notes]
     assert [fields for event, fields in noted if event == "peer_charged"] == []

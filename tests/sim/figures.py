@@ -12,7 +12,7 @@ from typing import Any
 
 from p2ptrain.protocol.manifest import Manifest, Settings
 from p2ptrain.sim.faults import Faults
-from p2ptrain.sim.scenario import Scenario, SimSummary, alone_score, build, run, run_to_end, torch_learners
+from p2ptrain.sim.scenario import Scenario, SimSummary, alone_score, build, run, run_to_end
 from tests.sim import functions
 from tests.sim.spreading import PERIOD_S, PUSH_ONLY, Arrivals, messages_per_period, periods_until_all_know
 from tests.sim.test_target import STORM, Race
@@ -146,7 +146,7 @@ def b1(seeds: range) -> Iterator[Line]:
         scenario = described(
             "tests.sim.parity:task", "restart", seed, {}, parts=1, steps=1500, task_config={"lr": 0.05}
         )
-        world = build(scenario, torch_learners(scenario.manifest))
+        world = build(scenario)
         run_to_end(world, scenario)
         hosts = list(world.hosts.values())
         together += max(host.learner.score()[1] or 0.0 for host in hosts) == 1.0

@@ -10,7 +10,7 @@ from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import short
 from p2ptrain.sim.faults import Faults, Poison, poison_of
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.scenario import Scenario, build, run_to_end, torch_learners
+from p2ptrain.sim.scenario import Scenario, build, run_to_end
 from p2ptrain.sim.world import World
 from tests.helpers import first_of
 
@@ -44,7 +44,7 @@ def world_of(strategy: str, peers: int, attack: str) -> World:
     )
     faults = Faults(liars=0.0 if attack == "none" else 0.3)
     scenario = Scenario(manifest=manifest, peers=peers, faults=faults, seed=1, for_s=0.0, step_s=0.05)
-    world = build(scenario, torch_learners(manifest))
+    world = build(scenario)
     for number, liar in enumerate(host for host in world.hosts.values() if host.lies):
         liar.learner.poison = Poison(CRUDE[number]) if attack == "crude" else poison_of(attack, number)
     run_to_end(world, scenario)

@@ -9,7 +9,7 @@ from torch import nn
 
 from p2ptrain import strategies
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.sim.scenario import Scenario, build, run_to_end, torch_learners
+from p2ptrain.sim.scenario import Scenario, build, run_to_end
 from p2ptrain.tasks import digits
 
 
@@ -32,7 +32,7 @@ task = replace(digits.task, model=model, optimizer=lambda net, _: torch.optim.Ad
 def test_a_frozen_base_of_4_mb_is_never_sent(strategy):
     manifest = Manifest(name="t", task=f"{__name__}:task", strategy=strategy, steps=55, seed=1, codec="auto")
     scenario = Scenario(manifest=manifest, peers=2, seed=1, for_s=0.0, step_s=0.4)
-    world = build(scenario, torch_learners(manifest))
+    world = build(scenario)
     run_to_end(world, scenario)
     assert min(host.learner.score()[1] for host in world.hosts.values()) > 0.7
     assert 0 < sum(host.bytes_sent for host in world.hosts.values()) < 2e6

@@ -22,7 +22,7 @@ from p2ptrain.sim.conformance import (
 from p2ptrain.sim.conformance import scenario as short
 from p2ptrain.sim.faults import Faults, Poison
 from p2ptrain.sim.host import Host
-from p2ptrain.sim.scenario import Scenario, build, run, torch_learners
+from p2ptrain.sim.scenario import Scenario, build, run
 from p2ptrain.sim.world import World
 from tests.helpers import first_of
 from tests.sim.federated import survives_all_faults
@@ -59,7 +59,7 @@ def survivors(
 ) -> list[Host]:
     """Train under a disturbance, and return the honest survivors."""
     described = scenario(answers=answers)
-    world = build(described, torch_learners(described.manifest))
+    world = build(described)
     hosts = list(world.hosts.values())
     change(hosts, world)
 

@@ -19,11 +19,11 @@ from p2ptrain.trainer.data.partition import (
     PART_MIN,
     GroupedPartition,
     Partition,
-    PartitionPlan,
     balance_of,
     match_frequencies,
     turns,
 )
+from p2ptrain.trainer.process.messages import PartitionPlan
 from p2ptrain.trainer.weights.checkpoint import MemoryCheckpoints
 
 FORMATIONS = ("static", "dynamic", "stochastic", "hybrid")

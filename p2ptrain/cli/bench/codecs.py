@@ -10,7 +10,7 @@ from msgspec import Struct
 from torch import Tensor
 
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.trainer.device import describe
+from p2ptrain.trainer.device import describe, synchronise
 from p2ptrain.trainer.weights.codecs import CODECS, Codec
 
 
@@ -89,11 +89,3 @@ def _seconds(operation: Callable[[], Tensor], device: torch.device) -> Seconds:
     taken = time.perf_counter() - started
     del result  # freeing memory is not timed
     return taken
-
-
-def synchronise(device: torch.device) -> None:
-    """Wait until a device has finished its queued work."""
-    if device.type == "cuda":
-        torch.cuda.synchronize(device)
-    elif device.type == "mps":
-        torch.mps.synchronize()

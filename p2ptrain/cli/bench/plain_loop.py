@@ -1,24 +1,23 @@
 """A well-written plain PyTorch loop: the baseline for `bench train`.
 
-Run as a module, it reads a `LoopJob` and replies with a `LoopProfile`. It then trains for each duration in
-seconds that it reads, and replies with a `LoopTurn`. Every message is one line of JSON.
+Run as a module, it reads a `Setup` and replies with a `LoopProfile`. It then trains for each duration in
+seconds that it reads, and replies with a `LoopTurn`.
 """
 
-import sys
+import os
 import time
 from collections.abc import Iterator
 
-import msgspec
-import psutil
 import torch
 from msgspec import Struct
 from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
-from p2ptrain.cli.bench.codecs import synchronise
-from p2ptrain.protocol.manifest import Settings
+from p2ptrain.cli.local_swarm import BaselinePipe
+from p2ptrain.daemon.runtime import be_nice
 from p2ptrain.protocol.types import Seconds
-from p2ptrain.trainer import device
+from p2ptrain.trainer.device import best_step_time, choose, synchronise
+from p2ptrain.trainer.process.messages import Setup, take_pipes
 from p2ptrain.trainer.task import find
 
 LR, MOMENTUM = 0.01, 0.9
@@ -27,19 +26,6 @@ PEAK_SIZE = {"cpu": 1024, "cuda": 8192}
 """Multiplying square matrices of this size reaches a device's peak speed (measured)."""
 
 PEAK_S: Seconds = 1.0
-
-
-class LoopJob(Struct, frozen=True, kw_only=True):
-    """What to train: `part` of `parts` of the data, in the precision `f32` or `bf16`."""
-
-    task: str
-    task_config: Settings
-    device: str
-    precision: str
-    threads: int
-    niceness: int
-    part: int
-    parts: int
 
 
 class LoopProfile(Struct, frozen=True):
@@ -69,19 +55,19 @@ class LoopTurn(Struct, frozen=True):
 class PlainLoop:
     """Trains a model on data that is held on the device."""
 
-    def __init__(self, job: LoopJob) -> None:
-        torch.set_num_threads(job.threads)
+    def __init__(self, setup: Setup) -> None:
+        torch.set_num_threads(setup.threads)
         torch.backends.cudnn.benchmark = True
         torch.backends.cuda.matmul.allow_tf32 = torch.backends.cudnn.allow_tf32 = True
-        torch.manual_seed(job.part)
-        self._task = find(job.task)
-        self._cfg = self._task.configure(job.task_config)
-        self.device = device.choose(job.device)
+        torch.manual_seed(setup.slot)
+        self._task = find(setup.task)
+        self._cfg = self._task.configure(setup.task_config)
+        self.device = choose(setup.device)
         self.net: nn.Module = self._task.model(self._cfg).to(self.device)
         self._optimizer = torch.optim.SGD(self.net.parameters(), lr=LR, momentum=MOMENTUM)
-        self.dtype = torch.bfloat16 if job.precision == "bf16" else torch.float32
+        self.dtype = torch.bfloat16 if setup.precision == "bf16" else torch.float32
         tensors: list[Tensor] = list(self._task.data(self._cfg, "train").tensors)  # type: ignore[attr-defined]
-        self._tensors = [tensor[job.part :: job.parts].to(self.device) for tensor in tensors]
+        self._tensors = [tensor[setup.slot :: setup.parts].to(self.device) for tensor in tensors]
         self.batch_size: int = self._cfg.batch_size
         self._batches = self._order()
         self._format = torch.contiguous_format
@@ -145,31 +131,24 @@ class PlainLoop:
         """Measure the device's peak operations per second."""
         size = PEAK_SIZE.get(self.device.type, PEAK_SIZE["cpu"])
         matrix = torch.randn(size, size, device=self.device, dtype=self.dtype)
-        shortest, deadline = float("inf"), time.perf_counter() + PEAK_S
-        while time.perf_counter() < deadline:
-            started = time.perf_counter()
+
+        def multiply() -> None:
             matrix @ matrix
             synchronise(self.device)
-            shortest = min(shortest, time.perf_counter() - started)
-        return float(2 * size**3 / shortest)
+
+        return float(2 * size**3 / best_step_time(multiply, PEAK_S))
 
 
 def main() -> None:
-    """Serve requests until stdin closes."""
-    job = msgspec.json.decode(sys.stdin.buffer.readline(), type=LoopJob)
-    if sys.platform != "win32":
-        psutil.Process().nice(job.niceness)  # the same priority as a trainer
-    loop = PlainLoop(job)
+    """Serve requests until the benchmark is gone."""
+    be_nice(os.getpid())  # the same priority as a trainer
+    pipe = BaselinePipe(*take_pipes())
+    loop = PlainLoop(pipe.receive(Setup))
     step_s, layout = loop.choose_layout()
     count = sum(parameter.numel() for parameter in loop.net.parameters())
-    _reply(LoopProfile(str(loop.device), layout, count, loop.flops(), loop.peak(), step_s))
-    for line in sys.stdin.buffer:
-        _reply(loop.run(float(line)))
-
-
-def _reply(value: Struct) -> None:
-    sys.stdout.buffer.write(msgspec.json.encode(value) + b"\n")
-    sys.stdout.buffer.flush()
+    pipe.send(LoopProfile(str(loop.device), layout, count, loop.flops(), loop.peak(), step_s))
+    for seconds in pipe.each(float):
+        pipe.send(loop.run(seconds))
 
 
 if __name__ == "__main__":

@@ -6,30 +6,26 @@ exchanges, evaluations, checkpoints, and the time from `resume` to the trainer's
 
 import contextlib
 import os
-import subprocess
-import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from statistics import median
-from typing import TypeVar
+from typing import Literal
 
-import msgspec
 import psutil
 from msgspec import Struct
 from msgspec.structs import replace
 
-from p2ptrain.cli.bench.plain_loop import LoopJob, LoopProfile, LoopTurn
-from p2ptrain.cli.local_swarm import CONFIG, LocalDaemon, sigterm_as_interrupt
+from p2ptrain.cli.bench.plain_loop import LoopProfile, LoopTurn
+from p2ptrain.cli.local_swarm import CONFIG, BaselinePipe, LocalDaemon, sigterm_as_interrupt, start_swarm
 from p2ptrain.cli.options import parse_settings
 from p2ptrain.cli.progress import poll
 from p2ptrain.daemon.journal import events
-from p2ptrain.daemon.runtime import NICENESS
 from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.protocol import inputs
 from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer.device import choose
+from p2ptrain.trainer.process.messages import Setup
 
 MEMBERS = 2
 TIMEOUT_S: Seconds = 900.0
@@ -55,7 +51,7 @@ DEFAULT_MODELS = {False: ("cnn", "resnet20"), True: ("resnet50",)}
 BATCHES = {False: 128, True: 256}
 """Keyed by whether a GPU is used: the batch size of CIFAR papers on a CPU, and one that fills a GPU."""
 
-T = TypeVar("T")
+Precision = Literal["f32", "bf16"]
 
 
 class Workload(Struct, frozen=True, kw_only=True):
@@ -65,7 +61,7 @@ class Workload(Struct, frozen=True, kw_only=True):
     settings: tuple[str, ...]
     steps: int
     device: str
-    precision: str
+    precision: Precision
     seconds: Seconds
     rounds: int
 
@@ -126,7 +122,7 @@ class DaemonTurn(Struct):
 
 
 def workloads(
-    names: tuple[str, ...], seconds: Seconds, rounds: int, device: str, precision: str | None
+    names: tuple[str, ...], seconds: Seconds, rounds: int, device: str, precision: Precision | None
 ) -> list[Workload]:
     """Return the named workloads, or the device's defaults. Raise ConfigError if the device is missing."""
     chosen = choose(device)
@@ -150,12 +146,10 @@ def measure(folder: Path, workload: Workload) -> TrainingSpeed:
     threads = max(1, (os.cpu_count() or 1) // MEMBERS)
     with sigterm_as_interrupt(), contextlib.ExitStack() as stack:
         members = [LocalDaemon(folder / f"peer{slot}", _config(workload, threads)) for slot in range(MEMBERS)]
-        for member in members:
-            stack.callback(member.stop)
-        _start_swarm(members, workload)
+        _start_swarm(stack, members, workload)
         _pause(members)
-        loops = [stack.enter_context(_loop(workload, threads, part)) for part in range(MEMBERS)]
-        profiles = [_read(loop, LoopProfile) for loop in loops]
+        loops = [_start_loop(stack, workload, threads, part) for part in range(MEMBERS)]
+        profiles = [loop.receive(LoopProfile) for loop in loops]
         rounds_s = ROUNDS_MIN * workload.steps * max(item.step_s for item in profiles)
         turn_s = max(workload.seconds, min(TURN_MAX_S, rounds_s))
         before, plain, cpu = _counts(members), [], []
@@ -179,19 +173,12 @@ def _config(workload: Workload, threads: int) -> str:
     return f'{others}[training]\ndevice = "{workload.device}"\nprecision = "{workload.precision}"\n'
 
 
-def _start_swarm(members: list[LocalDaemon], workload: Workload) -> None:
+def _start_swarm(stack: contextlib.ExitStack, members: list[LocalDaemon], workload: Workload) -> None:
     """Create a swarm, and wait until every member has exchanged weights."""
-    args = ["--task", TASK, "--strategy", "gossip", "--parts", str(len(members)), "--seed", "1"]
-    args += [word for pair in workload.settings for word in ("--set", pair)]
-    args += ["--strategy-set", f"exchange_steps={workload.steps}", "--name", "bench"]
+    args = [f"--set={pair}" for pair in workload.settings]
+    args += ["--strategy-set", f"exchange_steps={workload.steps}", "--name", "bench", "--seed", "1"]
     args += ["--steps", str(2**40), "--codec", "f32"]  # or the flat loss would end training
-    first = members[0]
-    first.command("swarm", "create", *args)
-    first.start()
-    invite = first.invite()
-    for member in members[1:]:
-        member.command("join", invite, "--yes")
-        member.start()
+    start_swarm(stack, members, TASK, "gossip", args)
     if not poll(lambda: all(member.look() and _exchanges(member) for member in members), TIMEOUT_S):
         raise P2PTrainError("the daemons did not exchange weights in time")
 
@@ -265,47 +252,26 @@ def read_turns(member: LocalDaemon) -> list[DaemonTurn]:
     return turns
 
 
-@contextlib.contextmanager
-def _loop(workload: Workload, threads: int, part: int) -> "Iterator[subprocess.Popen[bytes]]":
-    """Start a plain loop in a subprocess."""
-    job = LoopJob(
+def _start_loop(stack: contextlib.ExitStack, workload: Workload, threads: int, part: int) -> BaselinePipe:
+    setup = Setup(
         task=TASK,
         task_config=parse_settings(workload.settings),
         device=workload.device,
         precision=workload.precision,
         threads=threads,
-        niceness=NICENESS,
-        part=part,
+        slot=part,
         parts=MEMBERS,
     )
-    argv = [sys.executable, "-m", "p2ptrain.cli.bench.plain_loop"]
-    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
-        try:
-            _write(process, msgspec.json.encode(job))
-            yield process
-        finally:
-            process.kill()
+    loop = BaselinePipe.start(stack, ("-m", "p2ptrain.cli.bench.plain_loop"))
+    loop.send(setup)
+    return loop
 
 
-def _write(process: "subprocess.Popen[bytes]", line: bytes) -> None:
-    assert process.stdin is not None
-    process.stdin.write(line + b"\n")
-    process.stdin.flush()
-
-
-def _read(process: "subprocess.Popen[bytes]", type_: type[T]) -> T:
-    assert process.stdout is not None
-    try:
-        return msgspec.json.decode(process.stdout.readline(), type=type_)
-    except msgspec.DecodeError:
-        raise P2PTrainError("a plain loop failed, so there is nothing to compare with") from None
-
-
-def _loops(loops: "list[subprocess.Popen[bytes]]", seconds: Seconds) -> list[LoopTurn]:
+def _loops(loops: list[BaselinePipe], seconds: Seconds) -> list[LoopTurn]:
     """Run the loops in parallel for one turn."""
     for loop in loops:
-        _write(loop, str(seconds).encode())
-    return [_read(loop, LoopTurn) for loop in loops]
+        loop.send(seconds)
+    return [loop.receive(LoopTurn) for loop in loops]
 
 
 def summarise(

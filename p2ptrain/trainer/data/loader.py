@@ -21,7 +21,7 @@ from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ManifestError
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.trainer.data import folders
-from p2ptrain.trainer.data.partition import GroupedPartition, Partition, PartitionPlan, match_frequencies
+from p2ptrain.trainer.data.partition import GroupedPartition, Partition, match_frequencies
 from p2ptrain.trainer.process.messages import Setup
 from p2ptrain.trainer.seeds import derive_seed, permutation
 from p2ptrain.trainer.task import Task, user_code
@@ -269,14 +269,12 @@ def split(task: Task, cfg: Any, device: torch.device, setup: Setup) -> Splits:
     """Return a peer's splits. Raises ManifestError if the data is too small or cannot be indexed."""
     train = BatchLoader(load(task, cfg, "train"), device, task.collate)
     test = BatchLoader(load(task, cfg, "test"), device, task.collate)
-    shared = {name: getattr(setup, name) for name in PartitionPlan.__struct_fields__ if name != "holds_out"}
-    plan = PartitionPlan(holds_out=task.validation is None, **shared)
-    labels = train.labels() if plan.by_class else None
-    groups = train.groups
+    labels = train.labels() if setup.by_class else None
+    groups, holds_out = train.groups, task.validation is None
     partition = (
-        Partition(len(train), plan, setup.slot, labels)
+        Partition(len(train), setup, setup.slot, labels, holds_out)
         if groups is None
-        else GroupedPartition(groups, plan, setup.slot, labels)
+        else GroupedPartition(groups, setup, setup.slot, labels, holds_out)
     )
     everything = alike = permutation(len(test), "test", setup.seed)
     if labels is not None:

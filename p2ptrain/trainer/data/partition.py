@@ -18,11 +18,11 @@ from functools import cached_property
 
 import numpy as np
 import torch
-from msgspec import Struct
 from msgspec.structs import replace
 from torch import Tensor
 
 from p2ptrain.protocol.errors import ManifestError
+from p2ptrain.trainer.process.messages import PartitionPlan
 from p2ptrain.trainer.seeds import normals, permutation, shares
 
 NEVER = 0
@@ -134,34 +134,11 @@ def _assign_pools(key: tuple[int, ...], universe: Tensor, kinds: Tensor, turns: 
     return pools
 
 
-class PartitionPlan(Struct, frozen=True, kw_only=True):
-    """The manifest's partition settings, which are documented there.
-
-    holds_out: whether to hold out some of each part. False if the task has its own validation data.
-    """
-
-    seed: int = 0
-    parts: int = 1
-    pool: int = 0
-    balance: float | None = None
-    classes: int = 2
-    skew: float = 0.0
-    uneven: float = 0.0
-    formation: str = "static"
-    keep: float = 0.5
-    disjoint: bool = False
-    holds_out: bool = True
-
-    @property
-    def by_class(self) -> bool:
-        """Whether the classes of the examples must be known."""
-        return self.skew > 0 or self.balance is not None
-
-
 class Partition:
     """One peer's share of `count` examples. Peers with equal `slot % parts` have the same static part.
 
-    `labels` (int64, shape (count,)) is required if `plan.by_class`.
+    `labels` (int64, shape (count,)) is required if `plan.by_class`. `holds_out` is false if the task has its
+    own validation data.
 
     Attributes:
         validation: int64 indices of the shared pool, or of the end of the peer's static part.
@@ -171,7 +148,9 @@ class Partition:
         ManifestError: there are too few examples for the number of parts.
     """
 
-    def __init__(self, count: int, plan: PartitionPlan, slot: int, labels: Tensor | None = None) -> None:
+    def __init__(
+        self, count: int, plan: PartitionPlan, slot: int, labels: Tensor | None = None, holds_out: bool = True
+    ) -> None:
         self._plan, self._slot = plan, slot
         order = permutation(count, "parts", plan.seed)
         pool, self._rest = order[: plan.pool], order[plan.pool :]
@@ -185,7 +164,7 @@ class Partition:
         self._part = initial_parts(labels, plan)
         sizes = self._part[self._part != UNASSIGNED].bincount(minlength=plan.parts)
         held_out = (VALIDATION_SHARE * sizes.double()).round().long().clamp(min=1)
-        self._trained = sizes if plan.pool or not plan.holds_out else sizes - held_out
+        self._trained = sizes if plan.pool or not holds_out else sizes - held_out
         self._is_free = (self._part == UNASSIGNED) | (ranks(self._part) < self._trained[self._part])
         self._is_own = self._part == slot % plan.parts
         self.validation = pool if plan.pool else self._rest[self._is_own & ~self._is_free]
@@ -340,7 +319,14 @@ class GroupedPartition:
     whole groups of average size.
     """
 
-    def __init__(self, groups: Tensor, plan: PartitionPlan, slot: int, labels: Tensor | None = None) -> None:
+    def __init__(
+        self,
+        groups: Tensor,
+        plan: PartitionPlan,
+        slot: int,
+        labels: Tensor | None = None,
+        holds_out: bool = True,
+    ) -> None:
         groups, self._seed = torch.unique(groups, return_inverse=True)[1], plan.seed
         self._order = groups.argsort(stable=True)
         self._sizes = groups.bincount()
@@ -348,7 +334,7 @@ class GroupedPartition:
         count = len(self._sizes)
         plan = replace(plan, pool=math.ceil(plan.pool * count / len(groups)))
         kinds = None if labels is None else labels[self._order[self._begins]]
-        self._partition = Partition(count, plan, slot, kinds)
+        self._partition = Partition(count, plan, slot, kinds, holds_out)
         self.balance = self._partition.balance
         self.validation = self._members(self._partition.validation)
         self._count = len(self._members(self._partition.training()))

@@ -9,7 +9,7 @@ import signal
 import struct
 from collections.abc import Callable
 from enum import StrEnum
-from typing import Annotated, BinaryIO, Literal
+from typing import Annotated, Any, BinaryIO, Literal
 
 import msgspec
 from msgspec import Meta, Struct
@@ -40,7 +40,7 @@ from p2ptrain.protocol.inputs import (
     Trained,
     TrainerReady,
 )
-from p2ptrain.protocol.manifest import Formation, Settings
+from p2ptrain.protocol.manifest import CLASSES, KEEP, Formation, Manifest, Settings
 from p2ptrain.protocol.messages import Natural
 from p2ptrain.protocol.types import BlobId, Ranges, Ref, Slot
 
@@ -65,11 +65,30 @@ Outcome = TrainerReady | Trained | Staged | Evaluated | Combined | Adopted | Pub
 _encoder = msgspec.msgpack.Encoder()
 
 
-class Setup(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class PartitionPlan(Struct, frozen=True, kw_only=True):
+    """The manifest's settings for dividing the data, which are documented there."""
+
+    seed: Natural = 0
+    parts: Annotated[int, Meta(ge=1)] = 1
+    pool: Natural = 0
+    skew: Annotated[float, Meta(ge=0)] = 0.0
+    balance: Annotated[float, Meta(ge=0, le=1)] | None = None
+    classes: Annotated[int, Meta(ge=1)] = CLASSES
+    uneven: Annotated[float, Meta(ge=0)] = 0.0
+    formation: Formation = "static"
+    keep: Annotated[float, Meta(ge=0, lt=1)] = KEEP
+    disjoint: bool = False
+
+    @property
+    def by_class(self) -> bool:
+        """Whether the classes of the examples must be known."""
+        return self.skew > 0 or self.balance is not None
+
+
+class Setup(PartitionPlan, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The trainer's startup parameters.
 
-    task, task_config, seed, steps, codec, format: as in the manifest.
-    parts, pool, skew, balance, classes, uneven, formation, keep, disjoint: as in the manifest.
+    task, task_config, steps, codec, format: as in the manifest.
     columns: partition the data by columns instead of rows.
     answers: with `columns`, whether `all` peers have the labels or only the first `one`.
     costs: report each layer's FLOPs, which takes seconds, instead of its size.
@@ -87,18 +106,8 @@ class Setup(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
 
     task: str
     task_config: Settings = {}
-    seed: Natural = 0
     peer_seed: Natural = 0
     slot: Natural = 0
-    parts: Annotated[int, Meta(ge=1)] = 1
-    pool: Natural = 0
-    skew: Annotated[float, Meta(ge=0)] = 0.0
-    balance: Annotated[float, Meta(ge=0, le=1)] | None = None
-    classes: Annotated[int, Meta(ge=1)] = 2
-    uneven: Annotated[float, Meta(ge=0)] = 0.0
-    formation: Formation = "static"
-    keep: Annotated[float, Meta(ge=0, lt=1)] = 0.5
-    disjoint: bool = False
     columns: bool = False
     answers: Literal["one", "all"] = "all"
     costs: bool = True
@@ -117,6 +126,13 @@ class Setup(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     checkpoint_folder: str = ""
     file_folder: str = ""
     own_data: str = ""
+
+    @classmethod
+    def of(cls, manifest: Manifest, **local: Any) -> "Setup":
+        """Return a member's setup: the manifest's fields of the same name, and the `local` ones."""
+        names = [name for name in cls.__struct_fields__ if name in Manifest.__struct_fields__]
+        shared = {name: getattr(manifest, name) for name in names}
+        return cls(columns=manifest.by_columns, answers=manifest.answers, **shared, **local)
 
 
 # -- commands --------------------------------------------------------------------------------------
@@ -335,7 +351,7 @@ decode_command: Callable[[bytes], Command] = msgspec.msgpack.Decoder(Command).de
 decode_reply: Callable[[bytes], TrainerReply] = msgspec.msgpack.Decoder(TrainerReply).decode
 
 
-def frame(value: Struct) -> bytes:
+def frame(value: object) -> bytes:
     """Encode a frame. Raises LocalProtocolError if it is too large."""
     body = _encoder.encode(value)
     if len(body) > FRAME_BYTES_MAX:

@@ -25,7 +25,7 @@ from p2ptrain.protocol.inputs import Staged
 from p2ptrain.protocol.types import BlobId, Seconds
 from p2ptrain.trainer import swarm_files
 from p2ptrain.trainer.data import folders
-from p2ptrain.trainer.device import choose_all, describe, identify, unused_gpu
+from p2ptrain.trainer.device import choose_all, describe, identify, synchronise, unused_gpu
 from p2ptrain.trainer.engine import Engine
 from p2ptrain.trainer.process import messages
 from p2ptrain.trainer.process.messages import ignore_signals, take_pipes
@@ -197,7 +197,7 @@ class TrainerWorker:
             return self._run_stage()
         trained = self._engine.advance(seconds=self._duty.slice_s)
         if self._duty.rests:
-            self._engine.wait()
+            synchronise(self._engine.device)
         self._send_notices()
         if trained is not None:
             self._send(trained)
