@@ -1,8 +1,5 @@
 """`config`: show and change settings, with or without a running daemon."""
 
-import tomllib
-from contextlib import suppress
-
 import click
 import msgspec
 
@@ -10,6 +7,7 @@ from p2ptrain.cli.context import connect, pass_home
 from p2ptrain.cli.output import json_option, print_result, say, table, warn
 from p2ptrain.cli.progress import status_line_hidden
 from p2ptrain.control.api import Setting, Settings
+from p2ptrain.control.formatting import setting_value
 from p2ptrain.daemon.config import find, load_config, read_config, read_file
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.settings import HEAD, in_toml, replace_file, show, write
@@ -36,7 +34,7 @@ def list_(home: Home, origin: bool, json_file: str | None) -> None:
     """List all settings with their values and descriptions."""
     found = _settings(home)
     rows = [
-        [entry.name, _display_value(entry), ORIGINS[entry.origin] if origin else entry.help]
+        [entry.name, setting_value(entry), ORIGINS[entry.origin] if origin else entry.help]
         for entry in found.settings
     ]
     print_result(found, table([["SETTING", "VALUE", "FROM" if origin else "DESCRIPTION"], *rows]), json_file)
@@ -47,7 +45,7 @@ def list_(home: Home, origin: bool, json_file: str | None) -> None:
 @pass_home
 def get(home: Home, setting: str) -> None:
     """Print the value of SETTING."""
-    click.echo(_display_value(_find_setting(_settings(home), setting)))
+    click.echo(setting_value(_find_setting(_settings(home), setting)))
 
 
 @config.command(
@@ -122,15 +120,6 @@ def path(home: Home, json_file: str | None) -> None:
     paths["data"] = cache()
     text = "\n".join(f"{name:<10}{entry}" for name, entry in paths.items())
     print_result({name: str(entry) for name, entry in paths.items()}, text, json_file)
-
-
-def _display_value(setting: Setting) -> str:
-    """Return a value without TOML's quotes and escapes, unless that would make it unprintable."""
-    with suppress(tomllib.TOMLDecodeError):
-        value = tomllib.loads(f"value = {setting.value}")["value"]
-        if isinstance(value, str) and value.isprintable():
-            return value
-    return setting.value
 
 
 def _settings(home: Home) -> Settings:

@@ -5,16 +5,15 @@ from pathlib import Path
 import click
 
 from p2ptrain.cli.context import find_swarm, node_identity, pass_home
-from p2ptrain.cli.output import confirm, json_option, say, table, warn, write_json, writing
+from p2ptrain.cli.output import confirm, json_option, say, table, warn, write_json
 from p2ptrain.control.formatting import human_bytes, human_seconds
 from p2ptrain.control.svg import badge
 from p2ptrain.daemon.config import load_config
 from p2ptrain.daemon.credit import CreditFiles, read_checked, write_checked
-from p2ptrain.daemon.daemon import lock_home
-from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.home import Home, lock_home
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.protocol.errors import ConfigError, RemoteProtocolError
+from p2ptrain.protocol.errors import ConfigError, RemoteProtocolError, writing
 from p2ptrain.protocol.types import peer_from_text
 from p2ptrain.swarm.credit import CARDS, CreditRow, CreditTable, Figures, OwnCredit
 from p2ptrain.swarm.credit.collector import CreditCollector, ReceiptBook, SavedCredit
@@ -174,8 +173,7 @@ def _read(home: Home, folder: SwarmFolder) -> tuple[OwnCredit, CreditTable]:
     collector = CreditCollector(files.book(), store, None, lambda: unix_s)
     collector.name, collector.enabled = node_identity(home)[0], load_config(home.config).credit
     collector.record()
-    revoked = {*folder.swarm_state().peers, *folder.tally().revoked}
-    return collector.view(0.0), store.table(unix_s, revoked.__contains__)
+    return collector.view(0.0), store.table(unix_s, folder.revoked().__contains__)
 
 
 def _show_own(own: OwnCredit) -> None:

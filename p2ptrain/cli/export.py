@@ -93,11 +93,8 @@ def _samples(folder: "SwarmFolder", step: int) -> int | None:
     """Return how many samples this node had trained on at a step, or None without a history."""
     from p2ptrain.daemon.history import read
 
-    try:
-        last = max(read(folder.path), key=lambda point: point.step)
-    except (ConfigError, ValueError):
-        return None
-    return round(last.samples * step / last.step) if last.step else None
+    last = max(read(folder.path, or_empty=True), key=lambda point: point.step, default=None)
+    return round(last.samples * step / last.step) if last and last.step else None
 
 
 def save_with_card(result: "TrainedModel", path: Path, measured: "Evaluation | None", **extra: Any) -> str:

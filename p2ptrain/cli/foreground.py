@@ -25,18 +25,11 @@ from p2ptrain.cli.own_data import require_data
 from p2ptrain.cli.progress import Activity, status_line_hidden, waiting
 from p2ptrain.control.api import Status
 from p2ptrain.control.formatting import number, percent
-from p2ptrain.daemon.config import (
-    Config,
-    check_limits,
-    check_network,
-    check_page,
-    checked_training,
-    load_config,
-)
-from p2ptrain.daemon.daemon import AlreadyRunningError, Daemon, StartMode, lock_home
+from p2ptrain.daemon.config import Config, checked, load_config
+from p2ptrain.daemon.daemon import Daemon, StartMode
 from p2ptrain.daemon.doctor.computer import certificate
-from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.logs import close_log, open_log
+from p2ptrain.daemon.home import AlreadyRunningError, Home, lock_home
+from p2ptrain.daemon.logs import logging_to
 from p2ptrain.daemon.settings import replace_file
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.net.trust.identity import Identity
@@ -105,18 +98,18 @@ def run_trainer_node(home: Home, swarm: str | None, options: StartOptions) -> No
 
 def _override(config: Config, options: StartOptions) -> Config:
     """Apply the command-line options to the config, and validate the result."""
-    if options.device is not None:
-        config = replace(config, training=replace(config.training, device=options.device))
+
+    def change(option: str, **table: Struct) -> Config:
+        try:
+            return checked(replace(config, **table))
+        except ValueError as error:
+            raise ConfigError(f"{option}: {error}") from None
+
     if options.upload is not None:
-        config = replace(config, limits=replace(config.limits, upload=Rate(options.upload)))
-    try:
-        check_limits(config.limits)
-    except ValueError as error:
-        raise ConfigError(f"--upload: {error}") from None
-    try:
-        return replace(config, training=checked_training(config.training))
-    except ValueError as error:
-        raise ConfigError(f"--device: {error}") from None
+        config = change("--upload", limits=replace(config.limits, upload=Rate(options.upload)))
+    if options.device is not None:
+        config = change("--device", training=replace(config.training, device=options.device))
+    return config
 
 
 def run_bootstrap_node(home: Home, options: BootstrapOptions, started_by: str = "") -> None:
@@ -125,8 +118,7 @@ def run_bootstrap_node(home: Home, options: BootstrapOptions, started_by: str = 
     try:
         network = msgspec.convert(asdict(config.network) | options.network, type(config.network))
         page = msgspec.convert(asdict(config.page) | options.page, type(config.page))
-        check_network(network)
-        check_page(page)
+        config = checked(replace(config, network=network, page=page))
     except ValueError as error:
         raise ConfigError(f"invalid setting: {error}", "see `p2ptrain bootstrap --help`") from None
 
@@ -135,7 +127,6 @@ def run_bootstrap_node(home: Home, options: BootstrapOptions, started_by: str = 
             replace_file(home.path / BOOTSTRAP_FILE, msgspec.json.encode(options))
         return Swarms(home.swarms).find(options.swarm)
 
-    config = replace(config, network=network, page=page)
     _run_locked(home, config, choose, StartMode.SERVE, StartOptions(started_by=started_by))
 
 
@@ -158,11 +149,8 @@ def _run_locked(
         with lock_home(home):
             folder = choose()
             allow_local_import(folder.manifest().strategy)
-            open_log(home.log, console=_console_level(options.verbose))
-            try:
+            with logging_to(home.log, console=_console_level(options.verbose)):
                 asyncio.run(_run(home, folder, config, mode, options))
-            finally:
-                close_log()
     except AlreadyRunningError:
         warn("already running; nothing to do")
 

@@ -7,7 +7,7 @@ import click
 from p2ptrain.cli.context import node_identity, pass_home
 from p2ptrain.cli.output import json_option, plural, print_result, say
 from p2ptrain.daemon import backup as backups
-from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.home import Home, lock_home
 from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.protocol.errors import ConfigError
 
@@ -52,8 +52,6 @@ def backup(home: Home, file: Path, yes: bool) -> None:
 @pass_home
 def restore(home: Home, file: Path) -> None:
     """Restore an identity and its swarms from FILE. Stop the daemon first."""
-    from p2ptrain.daemon.daemon import lock_home
-
     home.prepare()
     with lock_home(home):
         swarms = backups.restore(home, file)

@@ -24,7 +24,7 @@ from p2ptrain.daemon.reachability import given_addresses, is_only_here
 from p2ptrain.daemon.swarms import SwarmFolder, own_identity
 from p2ptrain.net.addresses import Address, is_public
 from p2ptrain.net.members.invite import Invite
-from p2ptrain.net.members.invite_link import make_link, read_invitation, valid_pages
+from p2ptrain.net.members.invite_link import link_of, read_invitation, valid_pages
 from p2ptrain.net.members.swarm_list import withdraw_listing
 from p2ptrain.net.members.swarm_state import Profile
 from p2ptrain.net.trust.certificates import Role, wall_clock
@@ -106,7 +106,7 @@ def make(
     if invites.notice or folder.state() != before:
         notify_daemon(home, folder)
     status = daemon_status(home, folder)
-    text, link = invite_message(folder, created, status), link_of(folder, created)
+    text, link = invite_message(folder, created, status), link_of(folder.swarm_state().profile, created)
     if json_file is not None:
         until = None if created.is_endless else f"{created.expires_at:%Y-%m-%dT%H:%M:%SZ}"
         result = {"invite": created.encode(), "expires": until, "uses": None if public else uses}
@@ -128,16 +128,10 @@ def make(
         say("others can join only while p2ptrain is running here: `p2ptrain start`")
 
 
-def link_of(folder: SwarmFolder, invite: Invite) -> str | None:
-    """Return an invite's link, if the swarm has a page. A page's scripts must not see an issuer invite."""
-    pages = valid_pages((folder.swarm_state().profile or Profile()).pages)
-    return make_link(pages[0], invite) if pages and invite.role is Role.MEMBER else None
-
-
 def invite_message(folder: SwarmFolder, invite: Invite, status: Status | None) -> str:
     """Write a message for someone who has never heard of p2ptrain. `join` accepts all of it."""
     manifest, profile = folder.manifest(), folder.swarm_state().profile or Profile()
-    link = link_of(folder, invite)
+    link = link_of(profile, invite)
     how, command = "Join. You will see what it takes before you agree.", join_command(link or invite.encode())
     if invite.role is Role.ISSUER:
         how = (

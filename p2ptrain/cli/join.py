@@ -39,7 +39,6 @@ from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError, InviteError, UnreachableError
 from p2ptrain.protocol.manifest import decode_manifest
-from p2ptrain.protocol.signed_envelope import sender_of
 from p2ptrain.protocol.types import clean
 from p2ptrain.trainer.task import check_known
 
@@ -401,7 +400,6 @@ def save_membership(
     folder = Swarms(home.swarms).add(welcome, new_seed())
     if invite is not None and invite.role is Role.ISSUER:
         folder.save_claim(invite)
-    folder.save_contacts({sender_of(raw): raw for raw in welcome.contacts})
     manifest = folder.manifest()
     say(f"joined `{manifest.name}`: task {manifest.task}, strategy {manifest.strategy}")
     return folder

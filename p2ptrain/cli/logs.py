@@ -17,7 +17,7 @@ from p2ptrain.cli.options import NATURAL
 from p2ptrain.cli.output import json_option, say, table, write_json
 from p2ptrain.cli.progress import POLL_INTERVAL_S, status_line_hidden
 from p2ptrain.control.api import SCHEMA, Point, Turn
-from p2ptrain.control.formatting import human_bytes, number, percent
+from p2ptrain.control.formatting import evenly_spaced, human_bytes, number, percent
 from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import P2PTrainError
 
@@ -117,13 +117,9 @@ def format_history(points: list[Point]) -> str:
 
     An evaluation is shown only once, because later rows have different weights.
     """
-    last = len(points) - 1
-    indices = (
-        sorted({round(last * at / max(1, HISTORY_ROWS - 1)) for at in range(HISTORY_ROWS)}) if points else []
-    )
     rows = [["TIME (UTC)", "STATE", "STEP", "TRAINING", "LOSS", "ACCURACY", "↑", "↓", "PEERS", "ROUNDS"]]
     previous: int | None = None
-    for point in (points[index] for index in indices):
+    for point in evenly_spaced(points, HISTORY_ROWS):
         is_new = point.measured_step is None or point.measured_step != previous
         previous = point.measured_step
         rows.append(

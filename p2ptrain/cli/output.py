@@ -9,8 +9,6 @@ import sys
 import tempfile
 import textwrap
 import traceback
-from collections.abc import Iterator
-from contextlib import contextmanager
 from enum import IntEnum
 from pathlib import Path
 from typing import Any
@@ -30,6 +28,7 @@ from p2ptrain.protocol.errors import (
     P2PTrainError,
     RefusedError,
     UnreachableError,
+    writing,
 )
 from p2ptrain.protocol.types import clean
 
@@ -96,17 +95,6 @@ def check_writable(file: Path) -> None:
         raise ConfigError(f"{file} cannot be written: its folder does not exist")
     if file.is_dir() or not os.access(file if file.exists() else file.parent, os.W_OK):
         raise ConfigError(f"{file} cannot be written here", "choose a file in a folder you can write to")
-
-
-@contextmanager
-def writing(path: Path | str) -> Iterator[None]:
-    """Turn a failure to write `path` into a ConfigError. A closed pipe is not a failure."""
-    try:
-        yield
-    except BrokenPipeError:
-        raise
-    except OSError as error:
-        raise ConfigError(f"{path} cannot be written: {error.strerror}") from None
 
 
 def _check_json_file(_: click.Context, __: click.Parameter, json_file: str | None) -> str | None:

@@ -6,7 +6,7 @@ from p2ptrain.cli.context import connect, find_swarm, pass_home
 from p2ptrain.cli.main import DefaultGroup
 from p2ptrain.cli.output import json_option, say, table, write_json
 from p2ptrain.control.api import PeerCommand
-from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent
+from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent, round_trip
 from p2ptrain.daemon.home import Home
 from p2ptrain.protocol.errors import NotRunningError
 
@@ -43,7 +43,7 @@ def list_(home: Home, json_file: str | None) -> None:
                 peer.short,
                 peer.name,
                 link.path or "—",
-                "—" if link.rtt_s is None else f"{1000 * link.rtt_s:.0f} ms",
+                round_trip(link.rtt_s),
                 "bootstrap" if not peer.trains else "—" if peer.step is None else str(peer.step),
                 number(peer.loss),
                 percent(peer.accuracy),

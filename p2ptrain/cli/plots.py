@@ -8,9 +8,8 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
-from p2ptrain.cli.output import writing
 from p2ptrain.control.svg import Chart, bounds, runs
-from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError, writing
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -7,17 +7,16 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from p2ptrain.cli.context import daemon_status, find_swarm, notify_daemon, pass_home
-from p2ptrain.cli.invite import invite_message, link_of, reachability
+from p2ptrain.cli.invite import invite_message, reachability
 from p2ptrain.cli.options import yes_option
 from p2ptrain.cli.output import LINE_CHARS_MAX, confirm, json_option, say, warn, write_json
-from p2ptrain.cli.swarm import FOUNDER_HINT
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.invites import Invites, entry_points
 from p2ptrain.daemon.owners import end_succession, ensure_succession
 from p2ptrain.daemon.page.summary_writer import PUBLIC_DATA_TASKS
 from p2ptrain.daemon.swarms import SwarmFolder, own_identity
 from p2ptrain.net.members.invite import Invite, decode_invite
-from p2ptrain.net.members.invite_link import check_base
+from p2ptrain.net.members.invite_link import check_base, link_of
 from p2ptrain.net.members.swarm_list import Listing, sign_listing, withdraw_listing
 from p2ptrain.net.members.swarm_state import Profile, SwarmState
 from p2ptrain.net.trust.certificates import wall_clock
@@ -54,7 +53,7 @@ def publish(
     This says what becomes public and asks first. `p2ptrain unpublish` undoes it.
     """
     folder = find_swarm(home, name)
-    folder.need_root(FOUNDER_HINT)
+    folder.need_root()
     before = folder.swarm_state().profile
     if is_open is None:
         is_open = before is None or bool(before.invite)
@@ -79,7 +78,7 @@ def publish(
     message = invite and invite_message(folder, invite, daemon_status(home, folder))
     if json_file is not None:
         write_json(
-            {**asdict(profile), "link": invite and link_of(folder, invite), "message": message}, json_file
+            {**asdict(profile), "link": invite and link_of(profile, invite), "message": message}, json_file
         )
     elif message:
         click.echo(f"\n{message}")
@@ -92,7 +91,7 @@ def publish(
 def unpublish(home: Home, name: str | None, yes: bool) -> None:
     """Withdraw a swarm's description, listing and public invites. Its members stay."""
     folder = find_swarm(home, name)
-    folder.need_root(FOUNDER_HINT)
+    folder.need_root()
     invites = Invites(folder)
     public = [one.id for one in invites.listed(wall_clock()) if one.uncounted and one.state == "open"]
     if folder.swarm_state().profile is None and not public:
@@ -167,7 +166,7 @@ def _public_invite(home: Home, folder: SwarmFolder, profile: Profile) -> Invite:
 
 def _set_profile(folder: SwarmFolder, profile: Profile | None) -> None:
     """Sign the profile and its listing together, and revoke a public invite that is no longer offered."""
-    root, manifest, now = folder.need_root(FOUNDER_HINT), folder.manifest(), wall_clock()
+    root, manifest, now = folder.need_root(), folder.manifest(), wall_clock()
     before = folder.swarm_state().profile
     if before and before.invite and not (profile and profile.invite):
         Invites(folder).revoke(before.invite)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from p2ptrain.cli.context import connect, pass_home
-from p2ptrain.cli.output import LINE_CHARS_MAX, Exit, json_option, paint, say, write_json, writing
+from p2ptrain.cli.output import LINE_CHARS_MAX, Exit, json_option, paint, say, write_json
 from p2ptrain.cli.progress import status_line_hidden, waiting
 from p2ptrain.control import formatting
 from p2ptrain.control.api import DeviceView, Status
@@ -20,7 +20,7 @@ from p2ptrain.control.client import Client
 from p2ptrain.control.formatting import clock, human_bytes, human_seconds, number, percent
 from p2ptrain.control.recording import read_recording
 from p2ptrain.daemon.home import Home
-from p2ptrain.protocol.errors import ConfigError, ControlError
+from p2ptrain.protocol.errors import ConfigError, ControlError, writing
 from p2ptrain.protocol.types import clean
 
 if TYPE_CHECKING:

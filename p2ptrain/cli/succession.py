@@ -66,7 +66,7 @@ def succession(
     if on is False and changes:
         raise click.UsageError("--off cannot be combined with rules.")
     if changes or revoke_key or on is not None:
-        folder.need_root(owners.FOUNDER_HINT)
+        folder.need_root()
         if revoke_key:
             confirm(REVOKE_QUESTION, yes)
             owners.revoke_standby(folder)
@@ -171,8 +171,8 @@ def owner(home: Home, peer: str, name: str | None, undo: bool) -> None:
         action = VoteAction.REMOVE_OWNER if undo else VoteAction.ADD_OWNER
         say(owners.cast_vote(folder, Motion(action, member)))
         return notify_daemon(home, folder)
-    folder.need_root(owners.FOUNDER_HINT)
-    if member in (folder.identity().peer, *folder.swarm_state().peers, *tally.revoked):
+    folder.need_root()
+    if member in (folder.identity().peer, *folder.revoked()):
         raise ConfigError("neither the founder nor a revoked member can be named as an owner")
     named = [one for one in tally.owners if one != member] if undo else [*tally.owners, member]
     owners.set_rules(folder, owners=tuple(named), stewards=tally.rules.stewards if tally.rules else 0)

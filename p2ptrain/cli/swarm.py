@@ -35,7 +35,7 @@ from p2ptrain.cli.options import (
 from p2ptrain.cli.output import LINE_CHARS_MAX, confirm, json_option, print_result, say, table, write_json
 from p2ptrain.cli.succession import owner, succession, vote
 from p2ptrain.control.formatting import human_seconds
-from p2ptrain.daemon.home import Home
+from p2ptrain.daemon.home import Home, lock_home
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.manifest import AUTO
 from p2ptrain.protocol.types import clean, peer_text, short
@@ -47,8 +47,6 @@ if TYPE_CHECKING:
 GOAL_FIELDS = {"steps", "target_loss"}
 CHANGEABLE = ("name", "steps", "target_loss", "codec")
 """Fields that can change without invalidating the weights."""
-
-FOUNDER_HINT = "run this on the computer that created the swarm"
 
 
 @click.group(commands=[succession, owner, vote])
@@ -152,8 +150,6 @@ def set_(home: Home, settings: tuple[str, ...], name: str | None) -> None:
 
     Until another computer has joined, you can also change `name` and `codec`.
     """
-    from p2ptrain.daemon.daemon import lock_home
-
     folder = find_swarm(home, name)
     changes = parse_settings(settings)
     fixed = next((key for key in changes if key not in CHANGEABLE), None)
@@ -178,8 +174,6 @@ def set_(home: Home, settings: tuple[str, ...], name: str | None) -> None:
 @pass_home
 def leave(home: Home, name: str, yes: bool) -> None:
     """Leave a swarm. This deletes its keys, weights and checkpoints from this computer."""
-    from p2ptrain.daemon.daemon import lock_home
-
     folder = find_swarm(home, name)
     title = folder.title
     with lock_home(home):
@@ -201,8 +195,6 @@ def leave(home: Home, name: str, yes: bool) -> None:
 @pass_home
 def forget(home: Home, name: str, yes: bool) -> None:
     """Discard local training progress, but remain a member."""
-    from p2ptrain.daemon.daemon import lock_home
-
     folder = find_swarm(home, name)
     with lock_home(home):
         confirm(f"Delete this computer's weights, checkpoints and history for `{folder.title}`?", yes)
@@ -220,6 +212,7 @@ def visible(home: Home, name: str | None, off: bool) -> None:
     This reveals the swarm's name and task. Otherwise only members can find each other.
     """
     from p2ptrain.daemon.config import load_config
+    from p2ptrain.daemon.swarms import FOUNDER_HINT
 
     folder = find_swarm(home, name)
     if folder.issuer() is None:
@@ -281,7 +274,7 @@ def revoke(home: Home, peer: str, name: str | None, undo: bool, yes: bool) -> No
         confirm(f"Vote to remove {peer_text(member)} from {folder.title}?", yes or undo)
         say(cast_vote(folder, Motion(VoteAction.READMIT if undo else VoteAction.REVOKE, member)))
         return notify_daemon(home, folder)
-    folder.need_root(FOUNDER_HINT)
+    folder.need_root()
     member = find_member(folder, peer)
     if member == folder.identity().peer:
         raise ConfigError("this computer created the swarm and cannot be revoked", "`p2ptrain swarm leave`")
@@ -306,7 +299,7 @@ def delegate(home: Home, peer: str, name: str | None) -> None:
     from p2ptrain.net.trust.certificates import wall_clock
 
     folder = find_swarm(home, name)
-    root = folder.need_root(FOUNDER_HINT)
+    root = folder.need_root()
     member = find_member(folder, peer)
     if member == folder.identity().peer:
         raise ConfigError("this computer created the swarm and can already admit members")

@@ -11,28 +11,18 @@ import click
 from p2ptrain.cli.context import daemon_status, pass_home
 from p2ptrain.cli.invite import reachability
 from p2ptrain.cli.list_sources import ListSources, locate
-from p2ptrain.cli.output import (
-    check_writable,
-    json_option,
-    plural,
-    say,
-    table,
-    warn,
-    wrap,
-    write_json,
-    writing,
-)
+from p2ptrain.cli.output import check_writable, json_option, plural, say, table, warn, wrap, write_json
 from p2ptrain.cli.progress import waiting
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.invites import entry_points
 from p2ptrain.daemon.swarms import Swarms, own_identity
 from p2ptrain.net.members.invite import decode_invite
-from p2ptrain.net.members.invite_link import ID_CHARS, make_link, valid_pages
+from p2ptrain.net.members.invite_link import ID_CHARS, link_of, valid_pages
 from p2ptrain.net.members.swarm_list import ENTRIES_MAX, STALE_AFTER, ListedSwarm, merge, sighting, write_list
 from p2ptrain.net.members.swarm_state import Profile
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import write_private
-from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError, writing
 
 NEVER = datetime.fromtimestamp(0, UTC)
 
@@ -128,7 +118,7 @@ def _details(swarm: ListedSwarm, profile: Profile, now: datetime) -> dict[str, A
         "licence": profile.licence,
         "pages": pages,
         "invite": invite.encode(),
-        "link": make_link(pages[0], invite) if pages else None,
+        "link": link_of(profile, invite),
         "online": swarm.entry.online,
         "seen": f"{datetime.fromtimestamp(swarm.seen, UTC):%Y-%m-%dT%H:%M:%SZ}",
         "stale": swarm.is_stale(now),

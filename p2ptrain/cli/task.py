@@ -26,13 +26,12 @@ from p2ptrain.cli.output import (
     table,
     wrap,
     write_json,
-    writing,
 )
 from p2ptrain.cli.progress import waiting
 from p2ptrain.cli.strategy import describe as parse_docstring
 from p2ptrain.cli.task_train import compare, run
 from p2ptrain.control.formatting import human_bytes
-from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError, writing
 from p2ptrain.trainer.task import ENTRY_POINTS, FILE_TASKS, TaskPackage, find, known, package_of
 
 if TYPE_CHECKING:

@@ -42,11 +42,6 @@ SAMPLE_S = 60.0
 
 NOT_RUNNING = "p2ptrain is not running"
 START_HINT = "start it with `p2ptrain start`"
-UNKNOWN_REPLY = (
-    "this version cannot read the daemon's reply",
-    "restart it: `p2ptrain stop`, then `p2ptrain start`",
-)
-
 T = TypeVar("T")
 
 
@@ -150,20 +145,31 @@ class Client:
     ) -> Iterator[http.client.HTTPResponse]:
         connection = http.client.HTTPConnection("127.0.0.1", self.endpoint.port, timeout=timeout_s)
         headers = {"Authorization": f"Bearer {self.endpoint.token}"}
-        try:
+        with control_errors(), contextlib.closing(connection):
             connection.request(
                 route.method, route.path + query, msgspec.json.encode(body) if body else None, headers
             )
             response = connection.getresponse()
             if response.status != 200:
-                refused = msgspec.json.decode(response.read(), type=Refused)
-                raise ControlError(refused.message, refused.hint)
+                raise refusal(response.read())
             yield response
-        except msgspec.DecodeError:
-            raise ControlError(*UNKNOWN_REPLY) from None
-        except ConnectionRefusedError:
-            raise NotRunningError(f"{NOT_RUNNING} (it was killed)", START_HINT) from None
-        except (OSError, http.client.HTTPException) as error:
-            raise NoAnswerError(f"the daemon is not responding: {error}", "see `p2ptrain logs`") from None
-        finally:
-            connection.close()
+
+
+def refusal(body: bytes) -> ControlError:
+    """Return the error that the daemon has replied with."""
+    refused = msgspec.json.decode(body, type=Refused)
+    return ControlError(refused.message, refused.hint)
+
+
+@contextlib.contextmanager
+def control_errors(*others: type[Exception]) -> Iterator[None]:
+    """Turn the failure of a request into a ControlError. `others` mean a broken connection too."""
+    try:
+        yield
+    except msgspec.DecodeError:
+        hint = "restart it: `p2ptrain stop`, then `p2ptrain start`"
+        raise ControlError("this version cannot read the daemon's reply", hint) from None
+    except ConnectionRefusedError:
+        raise NotRunningError(f"{NOT_RUNNING} (it was killed)", START_HINT) from None
+    except (OSError, http.client.HTTPException, *others) as error:  # TimeoutError is an OSError
+        raise NoAnswerError(f"the daemon is not responding: {error}", "see `p2ptrain logs`") from None

@@ -1,12 +1,26 @@
-"""Formatting of sizes, times and speed-ups, shared by all front ends."""
+"""Formatting of sizes, times, settings and speed-ups, shared by all front ends."""
 
+from collections.abc import Sequence
+from contextlib import suppress
 from datetime import datetime, timedelta
+from typing import TypeVar
 from unicodedata import east_asian_width
 
-from p2ptrain.control.api import Milestone, Status
+import msgspec
+
+from p2ptrain.control.api import Milestone, Setting, Status
 from p2ptrain.node.lifecycle import NodeView
 from p2ptrain.strategy.pacing import TogetherView
 from p2ptrain.swarm.credit import OwnCredit
+
+T = TypeVar("T")
+
+
+def evenly_spaced(rows: Sequence[T], count: int) -> tuple[T, ...]:
+    """Return the `count` rows to show if there are more, including the first and the last."""
+    if len(rows) <= count:
+        return tuple(rows)
+    return tuple(rows[round(at * (len(rows) - 1) / (count - 1))] for at in range(count))
 
 
 def display_width(text: str) -> int:
@@ -35,6 +49,10 @@ def lasting(seconds: float) -> str:
     return f"{seconds:.2g} s" if seconds < 10 else human_seconds(seconds)
 
 
+def round_trip(seconds: float | None, unknown: str = "—") -> str:
+    return unknown if seconds is None else f"{1000 * seconds:.0f} ms"
+
+
 def clock(at: datetime, now: datetime) -> str:
     """Format a local time, adding the day if it is 24 hours or more away."""
     if at - now < timedelta(days=1):
@@ -54,14 +72,23 @@ def seconds_until(text: str, now: datetime) -> float:
     return then.timestamp() - now.timestamp()  # timestamps account for daylight saving time
 
 
-def percent(share: float | None) -> str:
+def percent(share: float | None, digits: int = 2) -> str:
     """Format a fraction as a percentage; None and NaN become a dash."""
-    return "—" if share is None or share != share else f"{100 * share:.2f} %"
+    return "—" if share is None or share != share else f"{100 * share:.{digits}f} %"
 
 
 def number(value: float | None) -> str:
     """Format a number to four significant digits; None and NaN become a dash."""
     return "—" if value is None or value != value else f"{value:.4g}"
+
+
+def setting_value(setting: Setting) -> str:
+    """Return a value without TOML's quotes and escapes, unless that would make it unprintable."""
+    with suppress(msgspec.DecodeError):
+        value = msgspec.toml.decode(f"value = {setting.value}")["value"]
+        if isinstance(value, str) and value.isprintable():
+            return value
+    return setting.value
 
 
 def times_as_fast(computers: int, speedup: float) -> str:

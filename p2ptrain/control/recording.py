@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 
 from p2ptrain.control.api import Frame
-from p2ptrain.protocol.errors import ConfigError, ControlError
+from p2ptrain.protocol.errors import ControlError, reading
 
 
 def frames_of(lines: Iterable[bytes]) -> Iterator[Frame]:
@@ -32,8 +32,5 @@ def read_recording(path: Path) -> Iterator[Frame]:
         ConfigError: the file cannot be read.
         ControlError: a line is not a frame.
     """
-    try:
-        with path.open("rb") as file:
-            yield from frames_of(file)
-    except OSError as error:
-        raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
+    with reading(path), path.open("rb") as file:
+        yield from frames_of(file)

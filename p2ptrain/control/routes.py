@@ -50,22 +50,5 @@ PAGE = Route("POST", "/v1/page", None, api.Done, "Serves the swarm's page locall
 SEEN = Route("POST", "/v1/seen", None, api.Done, "Restarts the summary of what the user has missed.")
 METRICS = Route("GET", "/metrics", None, str, "Returns metrics in the Prometheus text format.")
 
-ROUTES: tuple[Route[Any], ...] = (
-    STATUS,
-    WATCH,
-    STOP,
-    PAUSE,
-    RESUME,
-    RELOAD,
-    REQUESTS,
-    ADMIT,
-    CHECKUP,
-    SETTINGS,
-    SET,
-    INVITE,
-    PEER,
-    SAMPLE,
-    PAGE,
-    SEEN,
-    METRICS,
-)
+ROUTES: tuple[Route[Any], ...] = tuple(one for one in globals().values() if isinstance(one, Route))
+"""All routes above, in that order."""

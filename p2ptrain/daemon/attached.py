@@ -18,10 +18,17 @@ from typing import BinaryIO
 import msgspec
 
 from p2ptrain.daemon.config import Config, load_config, without_training_rules
-from p2ptrain.daemon.daemon import AlreadyRunningError, Daemon, StartMode, lock_home
-from p2ptrain.daemon.home import Home, find_home, modules_of, untrusted_module_error
+from p2ptrain.daemon.daemon import Daemon, StartMode
+from p2ptrain.daemon.home import (
+    AlreadyRunningError,
+    Home,
+    find_home,
+    lock_home,
+    modules_of,
+    untrusted_module_error,
+)
 from p2ptrain.daemon.journal import setup_of
-from p2ptrain.daemon.logs import close_log, open_log
+from p2ptrain.daemon.logs import logging_to
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.daemon.trainer import QUIT_S, TrainerProcess
 from p2ptrain.net.addresses import is_dialable
@@ -34,7 +41,6 @@ from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.manifest import Manifest, decode_manifest
-from p2ptrain.protocol.signed_envelope import sender_of
 from p2ptrain.protocol.types import clean
 from p2ptrain.protocol.validation import explain
 from p2ptrain.trainer.process import messages
@@ -155,11 +161,8 @@ def main() -> int:
         with lock_home(home):
             config = load_config(home.config)
             folder = _choose_swarm(home, request)
-            open_log(home.log, console=None)
-            try:
+            with logging_to(home.log, console=None):
                 asyncio.run(_run(home, folder, config, pipes))
-            finally:
-                close_log()
     except AlreadyRunningError as error:
         hint = f"stop it with `p2ptrain stop --home {home.path}`, or pass another `home` to attach"
         crashed = messages.Crashed(error.message, hint)
@@ -245,7 +248,6 @@ def _join(swarms: Swarms, identity: Identity, request: AttachRequest) -> SwarmFo
         if request.founding.get(name) != module:
             raise untrusted_module_error(module, f'{name}="{clean(module)}"')
     folder = swarms.add(welcome, new_seed())
-    folder.save_contacts({sender_of(raw): raw for raw in welcome.contacts})
     setup_of(folder.manifest(), identity.peer, 0, None)
     return folder
 

@@ -9,6 +9,7 @@ import ipaddress
 import os
 from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from functools import cache, reduce
 from operator import getitem
 from pathlib import Path
@@ -16,12 +17,12 @@ from typing import Annotated, Any, Literal, cast
 
 import msgspec
 from msgspec import Meta, Struct
-from msgspec.structs import FieldInfo
+from msgspec.structs import FieldInfo, replace
 
 from p2ptrain.control.schedule import Hours
 from p2ptrain.net.addresses import PORT_MIN, Address, is_dialable, is_peer_port, parse_address, plain_host
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError, reading
 from p2ptrain.protocol.validation import Duration, Rate, Share, Size, explain
 from p2ptrain.strategy.pacing import PER_DAY
 from p2ptrain.trainer.process.hardware import CHOICES, torch_names
@@ -193,31 +194,32 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True):
 def without_training_rules(config: Config) -> Config:
     """Drop the conditions that do not concern the network, for a daemon that starts no trainer."""
     when = Conditions(on_battery=True, gpu_shared=True, on_metered=config.when.on_metered)
-    return msgspec.structs.replace(config, when=when)
+    return replace(config, when=when)
 
 
-def check_network(network: NetworkSettings) -> None:
-    """Raise a ValueError that names any invalid network setting."""
+def checked(config: Config) -> Config:
+    """Return the settings with torch's device names, or raise a ValueError that names an invalid one."""
+    _check_addresses(config.network, config.page)
+    _check_limits(config.limits)
+    return replace(config, training=_checked_training(config.training))
+
+
+def _check_addresses(network: NetworkSettings, page: PageSettings) -> None:
     if network.listen and not _is_address(network.listen):
         raise ValueError(f"network.listen: `{network.listen}` is not an IP address")
     if network.address and named_address(network.address, PORT_MIN) is None:
         raise ValueError(f"network.address: `{network.address}` is not an IP address that peers can dial")
     if network.port and not is_peer_port(network.port):
         raise ValueError(f"network.port: peers do not dial ports below {PORT_MIN}, except 80 and 443")
-
-
-def check_page(page: PageSettings) -> None:
-    """Raise a ValueError that names any invalid setting of the page."""
     if page.listen and not _is_address(page.listen):
         raise ValueError(f"page.listen: `{page.listen}` is not an IP address")
 
 
-def checked_training(training: TrainingSettings) -> TrainingSettings:
-    """Return the settings with torch's device names, or raise a ValueError that names the invalid one."""
+def _checked_training(training: TrainingSettings) -> TrainingSettings:
     if any(char < " " for char in training.data):
         raise ValueError(f"training.data: {training.data!r} contains a control character; {BACKSLASH_HINT}")
     try:
-        return msgspec.structs.replace(training, device=torch_names(training.device))
+        return replace(training, device=torch_names(training.device))
     except ValueError as error:
         raise ValueError(f"training.device: {error}; {CHOICES}") from None
 
@@ -234,8 +236,7 @@ def named_address(text: str, port: int) -> Address | None:
     return found if is_dialable(found, loopback=True) else None
 
 
-def check_limits(given: LimitSettings) -> None:
-    """Raise a ValueError that names any invalid limit."""
+def _check_limits(given: LimitSettings) -> None:
     for table, caps in (("limits", given), ("limits.in_use", given.in_use)):
         if caps.duty < DUTY_MIN:
             raise ValueError(f"{table}.duty: must be at least {DUTY_MIN}; to stop, use `p2ptrain pause`")
@@ -272,14 +273,11 @@ def load_config(path: Path, environment: Mapping[str, str] = os.environ) -> Conf
 
 def read_file(path: Path) -> bytes:
     """Return the file as UTF-8 (empty if it is missing), or raise ConfigError."""
-    try:
+    with reading(path), suppress(FileNotFoundError):
         data = path.read_bytes().removeprefix(BOM_UTF8)  # PowerShell writes a BOM, or UTF-16
         is_wide = data.startswith((BOM_UTF16_LE, BOM_UTF16_BE))
         return data.decode("utf-16", "replace").encode() if is_wide else data
-    except FileNotFoundError:
-        return b""
-    except OSError as error:
-        raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
+    return b""
 
 
 def read_config(data: bytes, source: str) -> Config:
@@ -302,14 +300,9 @@ def _toml_hint(data: bytes, error: Exception) -> str:
 
 def _read_tree(tree: dict[str, Any], what: str) -> Config:
     try:
-        config = msgspec.convert(tree, Config, dec_hook=_read_value)
-        check_network(config.network)
-        check_page(config.page)
-        check_limits(config.limits)
-        config = msgspec.structs.replace(config, training=checked_training(config.training))
+        return checked(msgspec.convert(tree, Config, dec_hook=_read_value))
     except ValueError as error:  # includes msgspec's errors
         raise ConfigError(f"{what} is invalid: {explain(error).removeprefix(f'{what}: ')}") from None
-    return config
 
 
 @cache

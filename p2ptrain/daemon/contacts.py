@@ -17,7 +17,7 @@ from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import Clock, SwarmVerifier, wall_clock
 from p2ptrain.net.trust.identity import read_private, write_private
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.errors import ConfigError, RemoteProtocolError
+from p2ptrain.protocol.errors import ConfigError, RemoteProtocolError, writing
 from p2ptrain.protocol.messages import Contact, Message
 from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Verified, sender_of
 from p2ptrain.protocol.types import PeerId, Seconds, clean, peer_from_text, peer_text, remember, short
@@ -222,10 +222,8 @@ class PeerBook:
         if len(entries) > limits.PEERS_MAX:
             raise ConfigError(f"{self._path} cannot hold more than {limits.PEERS_MAX} peers")
         data = msgspec.json.encode({peer_text(one): entry for one, entry in entries.items()})
-        try:
+        with writing(self._path):
             write_private(self._path, msgspec.json.format(data) + b"\n")
-        except OSError as error:
-            raise ConfigError(f"{self._path} cannot be written: {error.strerror}") from None
         self._entries = entries
 
 
@@ -233,8 +231,7 @@ def find_member(folder: SwarmFolder, text: str) -> PeerId:
     """Return the known peer with this id prefix. Raise ConfigError if there is no unique match."""
     known = set(folder.admitted().members)
     known |= {peer_text(sender_of(raw)) for raw in folder.contacts()}
-    tally = folder.tally()
-    known |= {peer_text(peer) for peer in (*folder.swarm_state().revoked, *tally.revoked, *tally.owners)}
+    known |= {peer_text(peer) for peer in (*folder.revoked(), *folder.tally().owners)}
     found = sorted(one for one in known if text and one.startswith(text.lower()))
     if len(found) == 1:
         return peer_from_text(found[0])

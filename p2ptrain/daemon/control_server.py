@@ -50,7 +50,7 @@ from p2ptrain.daemon.recorder import WatchFeed
 from p2ptrain.daemon.runtime import now
 from p2ptrain.daemon.settings import LiveSettings
 from p2ptrain.daemon.status import METRICS_TYPE, Components, StatusReporter, format_metrics
-from p2ptrain.net.members.invite_link import make_link, valid_pages
+from p2ptrain.net.members.invite_link import link_of
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import write_private
 from p2ptrain.node.lifecycle import State, Trigger, next_state
@@ -162,8 +162,7 @@ class DaemonCommands:
         invite = Invites(parts.folder).make(parts.here, self._network.addresses, away, lifetime, uses)
         self._network.manager.reload()  # on an owner's computer, the invite is a vote
         expires = f"{invite.expires_at:%Y-%m-%dT%H:%M:%SZ}"
-        profile = self._network.manager.state.profile
-        link = next((make_link(base, invite) for base in valid_pages(profile.pages if profile else ())), "")
+        link = link_of(self._network.manager.state.profile, invite) or ""
         return Invited(invite.encode(), parts.folder.manifest().name, expires, command.uses, link=link)
 
     def peer(self, command: PeerCommand) -> Done:
@@ -264,7 +263,14 @@ class ControlServer:
         return any(hmac.compare_digest(given, f"Bearer {token}".encode()) for token in tokens)
 
     async def _handle(self, route: Route[Any], request: web.Request) -> web.StreamResponse:
-        args = [] if route.takes is None else [await _read(request, route.takes)]
+        try:
+            async with asyncio.timeout(BODY_S):
+                body = await request.read() if route.takes else b""
+            args = [msgspec.json.decode(body or b"{}", type=route.takes)] if route.takes else []
+        except TimeoutError:
+            return _refuse(400, f"the command cannot be read: it did not arrive within {BODY_S:g} s")
+        except (msgspec.DecodeError, UnicodeDecodeError) as error:
+            return _refuse(400, f"the command cannot be read: {error}")
         try:
             result = getattr(self._commands, route.name)(*args)
             value = await result if isawaitable(result) else result
@@ -289,19 +295,6 @@ class ControlServer:
                 async for frame in frames:
                     await response.write(msgspec.json.encode(frame) + b"\n")
         return response
-
-
-async def _read(request: web.Request, type_: type[Any]) -> Any:
-    try:
-        async with asyncio.timeout(BODY_S):
-            data = await request.read()
-        return msgspec.json.decode(data or b"{}", type=type_)
-    except TimeoutError:
-        problem = f"it did not arrive within {BODY_S:g} s"
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        problem = str(error)
-    refused = Refused(f"the command cannot be read: {problem}")
-    raise web.HTTPBadRequest(text=msgspec.json.encode(refused).decode(), content_type="application/json")
 
 
 def _refuse(status: int, message: str, hint: str = "") -> web.Response:

@@ -5,11 +5,10 @@ import contextlib
 import os
 import secrets
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from enum import Enum, auto
 from functools import partial
 
-from filelock import FileLock, Timeout
 from msgspec.structs import replace
 
 from p2ptrain import __version__
@@ -44,7 +43,7 @@ from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.node.node import Node
 from p2ptrain.protocol import inputs, limits
-from p2ptrain.protocol.errors import ConfigError, P2PTrainError
+from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.signed_envelope import MessageCodec, Sealer
@@ -57,22 +56,6 @@ ANNOUNCE_S: Seconds = 1.0
 
 SAVE_S: Seconds = 10.0
 """Timeout for the final checkpoint."""
-
-
-class AlreadyRunningError(ConfigError):
-    """Another daemon is running in this home."""
-
-
-@contextlib.contextmanager
-def lock_home(home: Home) -> Iterator[None]:
-    """Lock the home against a second daemon, or raise AlreadyRunningError."""
-    try:
-        lock = FileLock(home.lock).acquire(timeout=0)
-    except Timeout:
-        hint = "run `p2ptrain stop` first"
-        raise AlreadyRunningError("p2ptrain is already running in this home", hint) from None
-    with lock:
-        yield
 
 
 class StartMode(Enum):

@@ -258,18 +258,18 @@ class History:
         )
 
 
-def read(folder: Path) -> list[Point]:
+def read(folder: Path, *, or_empty: bool = False) -> list[Point]:
     """Return the points, oldest first. This is safe while a daemon is writing.
 
     Raises:
-        ConfigError: the history is missing or damaged.
+        ConfigError: the history is missing or damaged, unless `or_empty` is set.
     """
-    return _read(folder, _POINTS)
+    return _read(folder, _POINTS, or_empty=or_empty)
 
 
-def read_turns(folder: Path) -> list[Turn]:
+def read_turns(folder: Path, *, or_empty: bool = False) -> list[Turn]:
     """Like `read`, for the lineage of the local weights."""
-    return _read(folder, _TURNS)
+    return _read(folder, _TURNS, or_empty=or_empty)
 
 
 def read_sightings(folder: Path) -> list[Sighting]:
@@ -277,16 +277,19 @@ def read_sightings(folder: Path) -> list[Sighting]:
     return _read(folder, _SIGHTINGS)
 
 
-def _read(folder: Path, table: StructTable[T]) -> list[T]:
+def _read(folder: Path, table: StructTable[T], *, or_empty: bool = False) -> list[T]:
     path = folder / FILE
     if not path.exists():
+        if or_empty:
+            return []
         raise ConfigError("there is no history yet", "`p2ptrain start` creates one")
     try:
         with contextlib.closing(sqlite3.connect(path, timeout=BUSY_S)) as connection:
             return table.read(connection)
     except sqlite3.Error as error:
-        if "no such table" in str(error) and table is not _POINTS:
-            return []  # an older daemon wrote it
+        is_older = "no such table" in str(error) and table is not _POINTS  # an older daemon wrote it
+        if is_older or or_empty:
+            return []
         hint = "`p2ptrain start` sets it aside and starts a new one" if _is_corrupt(error) else "try again"
         raise ConfigError(f"{path} cannot be read: {error}", hint) from None
 

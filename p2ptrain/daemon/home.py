@@ -12,6 +12,8 @@ swarms/<id>/      one folder per swarm, see `swarms.py`
 """
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import platformdirs
@@ -54,6 +56,24 @@ class Home:
                 f"the home folder {self.path} cannot be created: {error.strerror}",
                 "choose another with --home",
             ) from None
+
+
+class AlreadyRunningError(ConfigError):
+    """Another daemon is running in this home."""
+
+
+@contextmanager
+def lock_home(home: Home) -> Iterator[None]:
+    """Lock the home against a second daemon, or raise AlreadyRunningError."""
+    from filelock import FileLock, Timeout  # it imports asyncio, which `status` does without
+
+    try:
+        lock = FileLock(home.lock).acquire(timeout=0)
+    except Timeout:
+        hint = "run `p2ptrain stop` first"
+        raise AlreadyRunningError("p2ptrain is already running in this home", hint) from None
+    with lock:
+        yield
 
 
 def find_home(chosen: str | None) -> Home:

@@ -22,7 +22,7 @@ from p2ptrain.daemon.logs import logger
 from p2ptrain.node.node import Node, NodeSetup
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Effect, digest
-from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError, reading
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.manifest import Manifest, decode_manifest, read_settings
 from p2ptrain.protocol.messages import Contact
@@ -207,13 +207,10 @@ def _unpack(event: Any, opener: Opener) -> Input:
 
 
 def _frames(path: Path) -> Iterator[bytes]:
-    try:
-        with path.open("rb") as file:
-            while len(head := file.read(_LENGTH.size)) == _LENGTH.size:
-                size = _LENGTH.unpack(head)[0]
-                data = file.read(min(size, limits.JOURNAL_BYTES_MAX))
-                if len(data) < size:
-                    return  # the last frame of a run that was killed
-                yield data
-    except OSError as error:
-        raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
+    with reading(path), path.open("rb") as file:
+        while len(head := file.read(_LENGTH.size)) == _LENGTH.size:
+            size = _LENGTH.unpack(head)[0]
+            data = file.read(min(size, limits.JOURNAL_BYTES_MAX))
+            if len(data) < size:
+                return  # the last frame of a run that was killed
+            yield data

@@ -8,8 +8,8 @@ import asyncio
 import logging
 import sys
 from collections import deque
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from itertools import islice
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
@@ -145,7 +145,8 @@ class LogFileHandler(RotatingFileHandler):
             self.maxBytes += FILE_BYTES_MAX
 
 
-def open_log(path: Path, *, console: int | None) -> None:
+@contextmanager
+def logging_to(path: Path, *, console: int | None) -> Iterator[None]:
     """Log everything to the file, and from level `console` upwards to the terminal unless that is None."""
     logging.raiseExceptions = False  # a full disk must not fill the terminal
     file = LogFileHandler(path, "a", FILE_BYTES_MAX, FILES_KEPT, encoding="utf-8", delay=True)
@@ -159,13 +160,13 @@ def open_log(path: Path, *, console: int | None) -> None:
         terminal.setFormatter(ConsoleFormatter("%(asctime)s %(message)s", "%H:%M:%S"))
         terminal.setLevel(console)
         logger.addHandler(terminal)
-
-
-def close_log() -> None:
-    for handler in list(logger.handlers):
-        logger.removeHandler(handler)
-        with suppress(OSError):  # the disk is full
-            handler.close()
+    try:
+        yield
+    finally:
+        for handler in list(logger.handlers):
+            logger.removeHandler(handler)
+            with suppress(OSError):  # the disk is full
+                handler.close()
 
 
 SENTENCES: Mapping[str, tuple[str, ...]] = {

@@ -12,8 +12,6 @@ from p2ptrain.net.trust.certificates import public_key_of, wall_clock
 from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import PeerId, count, short
 
-FOUNDER_HINT = "run this on the computer that created the swarm"
-
 CONFIRMED_PEERS_MAX, CONFIRMED_INVITES_MAX = 896, 448
 """Owners' revocations fill the state's lists only this far, so that the founder can always still act."""
 
@@ -28,7 +26,7 @@ def ensure_succession(folder: SwarmFolder) -> str:
 
 def set_rules(folder: SwarmFolder, **changes: Any) -> SuccessionRules:
     """Turn succession on, or change fields of its rules. Raises ConfigError if they cannot work."""
-    root, now = folder.need_root(FOUNDER_HINT), wall_clock()
+    root, now = folder.need_root(), wall_clock()
     confirm_votes(folder)
     state, standby = folder.swarm_state(), folder.standby()
     if standby is None or public_key_of(standby.certificate) in state.peers:
@@ -50,7 +48,7 @@ def set_rules(folder: SwarmFolder, **changes: Any) -> SuccessionRules:
 
 def end_succession(folder: SwarmFolder) -> None:
     """Turn succession off. The members that stewards admitted stay."""
-    folder.need_root(FOUNDER_HINT)
+    folder.need_root()
     confirm_votes(folder)
     folder.decide(lambda state: replace(state, succession=None))
 

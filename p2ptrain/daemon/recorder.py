@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from p2ptrain.control.api import Frame, Point, Sighting, Status, Turn
+from p2ptrain.control.formatting import evenly_spaced
 from p2ptrain.daemon.history import LINEAGE_EVENTS, History, PresenceTracker, read, read_turns, turn_of
 from p2ptrain.daemon.logs import QUIET, RingBuffer, describe, events, logger, sentence
 from p2ptrain.daemon.runtime import now
@@ -19,7 +20,6 @@ from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.node.lifecycle import NodeView
 from p2ptrain.protocol import effects, inputs
 from p2ptrain.protocol.effects import Effect, Note
-from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.types import OWN, Seconds
 
@@ -216,10 +216,11 @@ class WatchFeed:
 
     async def frames(self, every_s: Seconds) -> AsyncGenerator[Frame, None]:
         """Yield the history and then updates, until the daemon stops."""
-        old_points, old_turns = await asyncio.to_thread(_read_history, self._folder)
+        old_points = await asyncio.to_thread(read, self._folder, or_empty=True)
+        old_turns = await asyncio.to_thread(read_turns, self._folder, or_empty=True)
         event_count, new_events = events.since(events.count - EVENTS_FIRST)
         (point_count, points), (turn_count, turns) = self._points.since(0), self._turns.since(0)
-        points, turns = _downsampled(_merged(old_points, points)), _downsampled(_merged(old_turns, turns))
+        points, turns = _past(old_points, points), _past(old_turns, turns)
         while True:
             closing = self._closing.is_set()
             yield Frame(wall_clock().timestamp(), self._status(), new_events, points, turns)
@@ -231,25 +232,10 @@ class WatchFeed:
             turn_count, turns = self._turns.since(turn_count)
 
 
-def _read_history(folder: Path) -> tuple[list[Point], list[Turn]]:
-    """Read the history, which a node that does not train lacks."""
-    try:
-        return read(folder), read_turns(folder)
-    except ConfigError:
-        return [], []
-
-
-def _merged(old: Sequence[T], new: Sequence[T]) -> Sequence[T]:
-    """Append new entries to the stored ones, without duplicates."""
+def _past(old: Sequence[T], new: Sequence[T]) -> tuple[T, ...]:
+    """Append new entries to the stored ones, without duplicates, and thin them out for a first frame."""
     keys = {(one.boot, one.time) for one in new}
-    return [one for one in old if (one.boot, one.time) not in keys] + list(new)
-
-
-def _downsampled(entries: Sequence[T]) -> tuple[T, ...]:
-    """Sample evenly, keeping the first and last entries."""
-    if len(entries) <= PAST_MAX:
-        return tuple(entries)
-    return tuple(entries[round(at * (len(entries) - 1) / (PAST_MAX - 1))] for at in range(PAST_MAX))
+    return evenly_spaced([*(one for one in old if (one.boot, one.time) not in keys), *new], PAST_MAX)
 
 
 class ProgressRecorder:

@@ -28,7 +28,7 @@ from p2ptrain.daemon.config import (
     variable,
 )
 from p2ptrain.net.trust.identity import write_private
-from p2ptrain.protocol.errors import ConfigError
+from p2ptrain.protocol.errors import ConfigError, writing
 from p2ptrain.protocol.validation import Size
 from p2ptrain.trainer.data import folders
 
@@ -120,11 +120,9 @@ def _edited(path: Path, name: str, value: Any) -> bytes:
 
 def replace_file(path: Path, data: bytes) -> None:
     """Replace the file atomically, following symlinks, or raise ConfigError."""
-    try:
+    with writing(path):
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_private(path.resolve(), data)
-    except OSError as error:
-        raise ConfigError(f"{path} cannot be written: {error.strerror}") from None
 
 
 def in_toml(value: Any) -> str:

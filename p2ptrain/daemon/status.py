@@ -8,7 +8,6 @@ import os
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
-from pathlib import Path
 
 from msgspec.structs import replace
 
@@ -30,7 +29,6 @@ from p2ptrain.daemon.trainer import TrainerProcess
 from p2ptrain.daemon.weight_keeper import SharedFileFetcher
 from p2ptrain.net.channel.traffic import TransferRates
 from p2ptrain.node.lifecycle import NodeView, PeerView, State
-from p2ptrain.protocol.errors import ConfigError
 from p2ptrain.protocol.types import PeerId, count, peer_text
 from p2ptrain.strategy.pacing import TogetherView
 
@@ -79,7 +77,7 @@ class StatusReporter:
         self._parts = parts
         self._started = now()
         self._manifest = parts.folder.manifest()
-        self._last_point = _read_last_point(parts.folder.path)
+        self._last_point = next(reversed(read(parts.folder.path, or_empty=True)), None)
 
     def status(self) -> Status:
         parts, network, total = self._parts, self._parts.network, self._parts.network.transport.traffic.total
@@ -208,14 +206,6 @@ def _with_saved_progress(node: NodeView, last: Point) -> NodeView:
     known = {"step": last.step, "saved_step": last.step, "samples": last.samples}
     measured = {"loss": last.loss, "accuracy": last.accuracy, "measured_step": last.measured_step}
     return replace(node, **known, **measured)
-
-
-def _read_last_point(folder: Path) -> Point | None:
-    try:
-        points = read(folder)
-    except ConfigError:
-        return None
-    return points[-1] if points else None
 
 
 # -- metrics -----------------------------------------------------------------------------------------

@@ -48,8 +48,9 @@ from p2ptrain.net.members.swarm_state import SwarmState, is_newer, read_state, s
 from p2ptrain.net.trust.authority import Issuer, Root, decode_issuer, decode_root, decode_standby
 from p2ptrain.net.trust.certificates import Clock, Membership, Role, decode_membership, wall_clock
 from p2ptrain.net.trust.identity import Identity, read_private, write_private
-from p2ptrain.protocol.errors import ConfigError, InviteError, P2PTrainError, RemoteProtocolError
+from p2ptrain.protocol.errors import ConfigError, InviteError, P2PTrainError, RemoteProtocolError, reading
 from p2ptrain.protocol.manifest import Manifest, decode_manifest
+from p2ptrain.protocol.signed_envelope import sender_of
 from p2ptrain.protocol.types import PeerId, SwarmId, clean
 
 T = TypeVar("T")
@@ -57,6 +58,7 @@ T = TypeVar("T")
 VOTES, OWN_VOTES = "votes", "own-votes"
 """The daemon writes the first file and commands the second, so that neither loses the other's votes."""
 
+FOUNDER_HINT = "run this on the computer that created the swarm"
 PORT_FIRST = 10_000
 """The first of 16384 ports. Systems use ports from 32768 for outgoing connections, which could collide."""
 
@@ -163,7 +165,7 @@ class SwarmFolder:
         path = self.path / "root"
         return _load(path, decode_root) if path.exists() else None
 
-    def need_root(self, hint: str) -> Root:
+    def need_root(self, hint: str = FOUNDER_HINT) -> Root:
         """Read the root key, or raise ConfigError with `hint` if another computer created the swarm."""
         root = self.root()
         if root is None:
@@ -220,6 +222,10 @@ class SwarmFolder:
         except RemoteProtocolError:
             names = " or ".join(map(str, paths))
             raise ConfigError(f"{names} is damaged", "delete it: other members will send it again") from None
+
+    def revoked(self) -> frozenset[PeerId]:
+        """Return the members that the founder or the owners have revoked."""
+        return self.swarm_state().revoked | self.tally().revoked
 
     def claim(self) -> Invite | None:
         """Read this node's issuer invite, if the founder has not confirmed it yet."""
@@ -393,7 +399,7 @@ class Swarms:
         return folder
 
     def add(self, welcome: Welcome, seed: int) -> SwarmFolder:
-        """Save a joined swarm, replacing its record if that is damaged."""
+        """Save a joined swarm and its contacts, replacing its record if that is damaged."""
         folder = self._make(welcome.membership.swarm)
         folder.save_membership(welcome.membership)
         if welcome.state:
@@ -404,6 +410,7 @@ class Swarms:
         except ConfigError:
             signed = welcome.manifest, welcome.manifest_signature
             folder.save_record(SwarmRecord(*signed, free_port(), wall_clock().isoformat(), seed=seed))
+        folder.save_contacts({sender_of(raw): raw for raw in welcome.contacts})
         return folder
 
     def _make(self, swarm: SwarmId) -> SwarmFolder:
@@ -429,10 +436,8 @@ def oldest_first(folder: Path) -> Sequence[Path]:
 
 
 def _read(path: Path) -> bytes:
-    try:
+    with reading(path, "join the swarm again"):
         return read_private(path)
-    except OSError as error:
-        raise ConfigError(f"{path} cannot be read: {error.strerror}", "join the swarm again") from None
 
 
 def _decode(path: Path, type_: type[T]) -> T:

@@ -1,5 +1,7 @@
 """The exception hierarchy, and the offences that a peer can commit."""
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import StrEnum
 
 
@@ -81,3 +83,23 @@ class NotRunningError(ControlError):
 
 class NoAnswerError(ControlError):
     """The daemon is running but does not respond."""
+
+
+@contextmanager
+def reading(path: object, hint: str = "") -> Iterator[None]:
+    """Turn a failure to read `path` into a ConfigError."""
+    try:
+        yield
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be read: {error.strerror}", hint) from None
+
+
+@contextmanager
+def writing(path: object) -> Iterator[None]:
+    """Turn a failure to write `path` into a ConfigError. A closed pipe is not a failure."""
+    try:
+        yield
+    except BrokenPipeError:
+        raise
+    except OSError as error:
+        raise ConfigError(f"{path} cannot be written: {error.strerror}") from None

@@ -10,8 +10,8 @@ import pytest
 
 from p2ptrain.cli import start
 from p2ptrain.daemon import history
-from p2ptrain.daemon.daemon import lock_home
 from p2ptrain.daemon.home import Home as HomeFolder
+from p2ptrain.daemon.home import lock_home
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.trainer.weights import checkpoint
 from tests.daemon.helpers import PATIENCE_S, Home, free_port, until

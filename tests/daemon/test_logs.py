@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from p2ptrain.daemon import logs
-from p2ptrain.daemon.logs import close_log, describe, escape_unprintable, logger, open_log
+from p2ptrain.daemon.logs import describe, escape_unprintable, logger, logging_to
 from p2ptrain.protocol.effects import Note
 
 HOSTILE = [
@@ -40,9 +40,8 @@ def terminal(monkeypatch: pytest.MonkeyPatch) -> io.StringIO:
 @pytest.fixture
 def log(tmp_path: Path, terminal: io.StringIO) -> Iterator[Path]:
     before = logger.level, logger.propagate
-    open_log(tmp_path / "daemon.log", console=logging.INFO)
-    yield tmp_path / "daemon.log"
-    close_log()
+    with logging_to(tmp_path / "daemon.log", console=logging.INFO):
+        yield tmp_path / "daemon.log"
     logger.setLevel(before[0])
     logger.propagate = before[1]
 
@@ -74,17 +73,16 @@ def test_a_traceback_cannot_look_like_an_event(text: str, log: Path) -> None:
 @pytest.mark.usefixtures("log")
 def test_closing_the_log_tolerates_a_full_disk() -> None:
     """A failure here would make the service restart a daemon that the user stopped."""
-    open_log(Path("/dev/full"), console=None)
-    logger.info("stopped")
-    close_log()
+    with logging_to(Path("/dev/full"), console=None):
+        logger.info("stopped")
 
 
 WRITES = """
 import sys
 from pathlib import Path
-from p2ptrain.daemon.logs import logger, open_log
-open_log(Path(sys.argv[1]), console=None)
-logger.info("a peer called %s came", "\\u540d\\u524d")
+from p2ptrain.daemon.logs import logger, logging_to
+with logging_to(Path(sys.argv[1]), console=None):
+    logger.info("a peer called %s came", "\\u540d\\u524d")
 """
 
 

@@ -20,7 +20,7 @@ from p2ptrain.control.recording import read_recording
 from p2ptrain.daemon import recorder
 from p2ptrain.daemon.control_server import ControlServer
 from p2ptrain.daemon.history import History
-from p2ptrain.daemon.logs import close_log, events, logger, open_log
+from p2ptrain.daemon.logs import events, logger, logging_to
 from p2ptrain.daemon.recorder import WatchFeed
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from tests.daemon.helpers import Home
@@ -65,9 +65,8 @@ async def watched(tmp_path: Path) -> AsyncIterator[Watched]:
 @pytest.fixture
 def log(tmp_path: Path) -> Iterator[None]:
     before = logger.level, logger.propagate
-    open_log(tmp_path / "daemon.log", console=False)
-    yield
-    close_log()
+    with logging_to(tmp_path / "daemon.log", console=False):
+        yield
     logger.setLevel(before[0])
     logger.propagate = before[1]
 

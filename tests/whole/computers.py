@@ -264,8 +264,7 @@ class World:
         expires = certificates.wall_clock() + timedelta(days=1)
         invite = create_invite(root, computer.rng.randbytes(16), expires, 1, entry_points=(entry_point,))
         welcome = await join(invite, computer.identity, partial(is_dialable, loopback=False))
-        joined = Swarms(computer.home.swarms).add(welcome, self._peer_seed(number))
-        joined.save_contacts({PeerId(raw): raw for raw in welcome.contacts})
+        Swarms(computer.home.swarms).add(welcome, self._peer_seed(number))
 
     def _peer_seed(self, number: int) -> int:
         return Random(f"{self.seed} peer {number}").getrandbits(48)

@@ -21,7 +21,7 @@ from p2ptrain.net.members.invite import Invite, decode_invite
 from p2ptrain.net.members.join import join
 from p2ptrain.protocol.errors import UnreachableError
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.protocol.types import Seconds
 from p2ptrain.sim.toy import toy_loss
 from tests.whole.computers import Computer, World, simulated
 from tests.whole.scenario import _memory
@@ -89,8 +89,7 @@ class PublicSwarm:
 
         async def redeem() -> None:
             welcome = await join(invite, computer.identity, partial(is_dialable, loopback=False))
-            folder = Swarms(computer.home.swarms).add(welcome, computer.rng.getrandbits(48))
-            folder.save_contacts({PeerId(raw): raw for raw in welcome.contacts})
+            Swarms(computer.home.swarms).add(welcome, computer.rng.getrandbits(48))
 
         await computer.do(redeem())
         computer.start()

@@ -9,7 +9,7 @@ from markupsafe import Markup
 from msgspec import Struct
 
 from p2ptrain.cli.report.data import PeerActivity, ReportPoint, TimeSpent, since_last_step
-from p2ptrain.control.formatting import lasting
+from p2ptrain.control.formatting import lasting, round_trip
 from p2ptrain.control.svg import (
     BYTES,
     PLAIN,
@@ -171,7 +171,7 @@ def topology(own: str, links: Sequence[ReportLink]) -> Markup:
         lines.append(tag("polyline", class_=style, points=points))
         labels.append(tag("circle", class_=style, cx=x, cy=y, r=6))
         side = {"x": x + 10, "text_anchor": "start"} if x >= middle else {"x": x - 10, "text_anchor": "end"}
-        rtt = f", {1000 * link.rtt_s:.0f} ms" if link.rtt_s is not None else ""
+        rtt = f", {round_trip(link.rtt_s)}" if link.rtt_s is not None else ""
         labels.append(tag("text", truncate(link.name, 12), class_="name", y=y - 2, **side))
         labels.append(tag("text", f"{link.way}{rtt}", y=y + 12, **side))
     labels.append(tag("circle", class_="c", cx=middle, cy=height / 2, r=9))

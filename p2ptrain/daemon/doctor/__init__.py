@@ -7,7 +7,7 @@ from pathlib import Path
 from msgspec import Struct
 
 from p2ptrain import __version__
-from p2ptrain.control.api import Finding, Status
+from p2ptrain.control.api import SCHEMA, Finding, Status
 from p2ptrain.control.client import Client
 from p2ptrain.daemon.config import Config
 from p2ptrain.daemon.doctor import computer, network
@@ -22,8 +22,6 @@ from p2ptrain.protocol.errors import ConfigError, ControlError, P2PTrainError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import PeerId
 from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult
-
-SCHEMA = 1
 
 _HOST = re.compile(
     r"(?<![\w.])\d{1,3}(?:\.\d{1,3}){3}(?!\w|\.\d)"

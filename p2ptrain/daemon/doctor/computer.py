@@ -22,13 +22,14 @@ from p2ptrain.daemon.doctor import network
 from p2ptrain.daemon.doctor.findings import broken, failure, ok, skipped, warning
 from p2ptrain.daemon.doctor.gpu import TorchProbe
 from p2ptrain.daemon.logs import nickname
+from p2ptrain.daemon.resources.readings import DISK_FREE_MIN
 from p2ptrain.daemon.resources.sensors import read_battery
 from p2ptrain.daemon.resources.sensors.systems import OperatingSystem, this_system
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import Clock, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
-from p2ptrain.protocol.limits import GIB, MIB
+from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import PeerId, Seconds, short
 from p2ptrain.trainer.data import folders
@@ -41,8 +42,7 @@ MEMORY_MIN = GIB
 """The daemon and a trainer with a small model use half of this (measured)."""
 
 DISK_MIN = 2 * GIB
-DISK_NEEDED = 200 * MIB
-"""Below DISK_MIN, space may run out; below DISK_NEEDED, even small checkpoints fail (guess)."""
+"""With less, space may run out (guess)."""
 
 EXPIRY_WARNING = timedelta(days=3)
 """Renewal starts ten days before expiry, so by now it has been failing for a week."""
@@ -90,7 +90,7 @@ def disk(home: Path, usage: Callable[[Path], Any] = shutil.disk_usage) -> Findin
             "disk", seen, "free up space, check who owns the folder, or choose another with --home"
         )
     seen = f"{_gb(free)} free for {home}"
-    if free < DISK_NEEDED:
+    if free < DISK_FREE_MIN:
         return failure("disk", seen, "free up space: checkpoints cannot be written")
     if free < DISK_MIN:
         return warning("disk", seen, "free up space: a dozen sets of weights and a checkpoint must fit")
@@ -180,8 +180,7 @@ def sleep(system: OperatingSystem) -> Finding:
 def certificate(folder: SwarmFolder, here: PeerId | None, clock: Clock = wall_clock) -> Finding:
     """Check this node's membership certificate against the local clock."""
     try:
-        membership, title = folder.membership(), folder.title
-        revoked = {*folder.swarm_state().peers, *folder.tally().revoked}
+        membership, title, revoked = folder.membership(), folder.title, folder.revoked()
         begins = membership.begins
     except P2PTrainError as error:
         return broken("swarm", error)

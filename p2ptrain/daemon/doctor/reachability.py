@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from p2ptrain.control.api import Finding
+from p2ptrain.control.formatting import round_trip
 from p2ptrain.daemon.doctor.findings import failure, ok, open_firewall, skipped, warning
 from p2ptrain.net.addresses import Address, is_public
 from p2ptrain.net.reach.dial_back import DialBackOutcome, DialBackResult, agreed, proven
@@ -191,7 +192,7 @@ def peers(trips: Sequence[tuple[str, str, Seconds | None]], connected: int, know
             return skipped("peers", "this node knows no other member yet")
         repair = "see `p2ptrain peers` for the reason; if this persists, ask for a new invite"
         return warning("peers", f"none of {known} is connected", repair)
-    text = [f"{name} {path or 'connecting'}, {_ms(trip)}" for name, path, trip in trips]
+    text = [f"{name} {path or 'connecting'}, {round_trip(trip, 'no answer')}" for name, path, trip in trips]
     seen = f"{connected} of {known} connected: {'; '.join(text)}"
     if any(trip is None for _, _, trip in trips):
         return warning("peers", seen, "if this persists, that member or its connection is overloaded")
@@ -238,10 +239,6 @@ def subnet_test(networks: Iterable[str]) -> IsLocal:
         return ip.is_loopback or any(ip in network for network in here)
 
     return near
-
-
-def _ms(trip: Seconds | None) -> str:
-    return "no answer" if trip is None else f"{1000 * trip:.0f} ms"
 
 
 def _mbit(rate: float) -> str:

@@ -5,7 +5,7 @@ import hashlib
 import math
 from collections.abc import Sequence
 from datetime import UTC, datetime
-from functools import cache
+from functools import cache, partial
 from importlib.resources import files
 from itertools import groupby
 
@@ -112,7 +112,7 @@ def _template() -> jinja2.Template:
         image_url=_image_url,
         milestone=sentence_of,
         date=lambda time: f"{datetime.fromtimestamp(time, UTC):%d %b %Y, %H:%M} UTC",
-        percent=lambda share: f"{100 * share:.1f} %",
+        percent=partial(formatting.percent, digits=1),
         number=formatting.number,
         size=formatting.human_bytes,
         duration=formatting.human_seconds,

@@ -28,7 +28,7 @@ from p2ptrain.daemon.status import Components
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import limits
-from p2ptrain.protocol.errors import ConfigError, P2PTrainError
+from p2ptrain.protocol.errors import P2PTrainError
 from p2ptrain.protocol.manifest import Manifest
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer.process.messages import SampleRequest
@@ -144,13 +144,9 @@ class SummaryWriter:
 
 def _measurements(folder: Path) -> list[CurvePoint]:
     """Return each evaluation in the history once, the oldest first."""
-    try:
-        points = history.read(folder)
-    except ConfigError:
-        return []
     first = {
         (one.measured_step, one.loss): CurvePoint(int(one.time), one.loss, one.accuracy)
-        for one in reversed(points)
+        for one in reversed(history.read(folder, or_empty=True))
         if one.loss is not None
     }
     return sorted(first.values(), key=lambda point: point.time)

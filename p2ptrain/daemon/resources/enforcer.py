@@ -13,7 +13,7 @@ from typing import Protocol
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from p2ptrain.control.api import DeviceView, DiskView, LineView, Manners, PauseCommand
 from p2ptrain.daemon.config import Config, LimitSettings
@@ -89,36 +89,14 @@ def devices(
     in_use: tuple[DeviceInfo, ...], readings: Readings, decision: PolicyDecision, limits: LimitSettings
 ) -> tuple[DeviceView, ...]:
     """Describe the devices that the trainer reports using."""
-    duty, cpu = float(decision.duty) if decision.may_train else 0.0, readings.cpu
-    gpus = tuple(
-        DeviceView(
-            name=gpu.name,
-            place=gpu.place,
-            busy=gpu.busy,
-            duty=duty,
-            memory_used=gpu.memory_used,
-            memory_total=gpu.memory_total,
-            memory_max=int(limits.gpu_memory) or None,
-            temperature_c=gpu.temperature_c,
-            power_w=gpu.power_w,
-        )
-        for gpu in readings.gpus
-    )
-    return gpus or tuple(
-        DeviceView(
-            name=device.name,
-            place=device.place,
-            busy=cpu.busy,
-            duty=duty,
-            memory_used=cpu.memory_used,
-            memory_total=cpu.memory_total,
-            memory_max=int(limits.memory) or None,
-            temperature_c=cpu.temperature_c,
-            own=cpu.own,
-        )
-        if not device.place.startswith("cuda")
-        else DeviceView(device.name, device.place, duty=duty)
-        for device in in_use
+    duty = float(decision.duty) if decision.may_train else 0.0
+    if readings.gpus:
+        gpus = msgspec.convert(readings.gpus, tuple[DeviceView, ...], from_attributes=True)
+        return tuple(replace(gpu, duty=duty, memory_max=int(limits.gpu_memory) or None) for gpu in gpus)
+    cpu = asdict(readings.cpu) | {"memory_max": int(limits.memory) or None}
+    return tuple(
+        DeviceView(one.name, one.place, duty=duty, **({} if one.place.startswith("cuda") else cpu))
+        for one in in_use
     )
 
 

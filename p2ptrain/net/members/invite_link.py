@@ -18,6 +18,8 @@ import msgspec
 from msgspec import Meta, Struct
 
 from p2ptrain.net.members.invite import INVITE_CHARS_MAX, PREFIX, EntryPoint, Invite, decode_invite
+from p2ptrain.net.members.swarm_state import Profile
+from p2ptrain.net.trust.certificates import Role
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, InviteError
 from p2ptrain.protocol.types import SwarmId, clean, peer_from_text, peer_text
@@ -91,6 +93,12 @@ def page_url(base: str, swarm: SwarmId) -> str:
 
 def make_link(base: str, invite: Invite) -> str:
     return f"{page_url(base, invite.swarm)}#{invite.encode()}"
+
+
+def link_of(profile: Profile | None, invite: Invite) -> str | None:
+    """Return an invite's link, if the swarm has a page. A page's scripts must not see an issuer invite."""
+    pages = valid_pages(profile.pages if profile else ())
+    return make_link(pages[0], invite) if pages and invite.role is Role.MEMBER else None
 
 
 def check_base(text: str) -> str:

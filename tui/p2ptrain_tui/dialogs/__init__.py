@@ -118,9 +118,6 @@ class InputDialog(Dialog):
         yield PasteInput(self._value, compact=True)
         yield Static(Text(self._hint, DIM), id="text")
 
-    def on_mount(self) -> None:
-        self.query_one(Input).focus()
-
     def on_input_submitted(self, event: Input.Submitted) -> None:
         result = self._make(event.value.strip())
         if isinstance(result, str):
@@ -141,9 +138,6 @@ class ChoiceDialog(Dialog):
     def body(self) -> ComposeResult:
         rows = [Text.assemble((f"{number} ", DIM), text) for number, (text, _) in enumerate(self._options, 1)]
         yield OptionList(*rows, compact=True)
-
-    def on_mount(self) -> None:
-        self.query_one(OptionList).focus()
 
     def on_option_list_option_selected(self, event: OptionList.OptionSelected) -> None:
         self._choose(event.option_index)

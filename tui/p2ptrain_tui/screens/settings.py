@@ -9,6 +9,7 @@ from textual.binding import Binding, BindingType
 from textual.widgets import DataTable
 
 from p2ptrain.control.api import Done, Setting, Settings
+from p2ptrain.control.formatting import setting_value
 from p2ptrain_tui.connection import DaemonCall, ViewModel
 from p2ptrain_tui.dialogs import ChoiceDialog, InputDialog
 from p2ptrain_tui.dialogs.schedule import ScheduleDialog
@@ -64,7 +65,7 @@ class SettingsScreen(BaseScreen):
         for setting in settings.settings:
             cells = (
                 safe_text(setting.name),
-                safe_text(_unquoted(setting.value), GOOD if setting.origin != "default" else ""),
+                safe_text(setting_value(setting), GOOD if setting.origin != "default" else ""),
                 safe_text(setting.origin, DIM),
             )
             if setting.name not in self._settings:
@@ -89,7 +90,7 @@ class SettingsScreen(BaseScreen):
             options = [(value, self._write(selected, value)) for value in selected.choices]
             self.app.push_screen(ChoiceDialog(selected.name, options))
         else:
-            value = _unquoted(selected.value)
+            value = setting_value(selected)
             self.app.push_screen(
                 InputDialog(selected.name, value, partial(self._write, selected), hint=selected.help)
             )
@@ -113,7 +114,3 @@ class SettingsScreen(BaseScreen):
         if self._selected_setting.choices:
             rows.append(safe_text(f"one of: {', '.join(self._selected_setting.choices)}", DIM))
         return lines(*rows[:height], width=width)
-
-
-def _unquoted(value: str) -> str:
-    return value[1:-1] if value.startswith('"') else value

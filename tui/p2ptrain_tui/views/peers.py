@@ -1,13 +1,14 @@
 """Views of peers: the leaderboard, the peer table and the route tree."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 from rich.cells import set_cell_size
 from rich.text import Text
 
 from p2ptrain.control.api import PeerTraffic
-from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent
+from p2ptrain.control.formatting import human_bytes, human_seconds, number, percent, round_trip
 from p2ptrain.node.lifecycle import PeerView
 from p2ptrain.protocol.types import clean
 from p2ptrain_tui.connection import ViewModel
@@ -94,10 +95,6 @@ def details(row: PeerRow, model: ViewModel) -> list[Text]:
     if row.error:
         found.append(labelled("error", safe_text(row.error, WARN)))
     return found
-
-
-def round_trip(seconds: float | None) -> str:
-    return "—" if seconds is None else f"{1000 * seconds:.0f} ms"
 
 
 def age(seconds: float | None) -> str:
@@ -190,24 +187,20 @@ def _path(row: PeerRow) -> tuple[str, str]:
     return (f"{route} {relay}", DIM) if route else (clean(row.error), WARN)
 
 
-def _numeric_cell(format: Callable[[PeerRow], str]) -> Callable[[PeerRow], tuple[str, str]]:
-    return lambda row: (label := format(row), DIM if label == "—" else "")
+def _numeric(
+    name: str, width: int, rank: int, field: str, format: Callable[[float], str], *, descending: bool = False
+) -> PeerColumn:
+    """Return the column for a numeric field of `PeerRow`. Unknown values are dimmed and come last."""
 
+    def cell(row: PeerRow) -> tuple[str, str]:
+        text = "—" if (value := getattr(row, field)) is None else format(value)
+        return text, DIM if text == "—" else ""
 
-def _ascending(value: float | None) -> tuple[bool, float]:
-    return value is None, value or 0.0
+    def order(row: PeerRow) -> tuple[bool, float]:
+        value = getattr(row, field)
+        return value is None, (value or 0.0) * (-1 if descending else 1)
 
-
-def _descending(value: float | None) -> tuple[bool, float]:
-    return value is None, -(value or 0.0)
-
-
-def _percent(row: PeerRow) -> str:
-    return "—" if row.accuracy is None else f"{100 * row.accuracy:.1f} %"
-
-
-def _step(row: PeerRow) -> str:
-    return "—" if row.step is None else count(row.step)
+    return PeerColumn(name, width, rank, cell, order)
 
 
 def _rate(value: float) -> str:
@@ -217,15 +210,13 @@ def _rate(value: float) -> str:
 COLUMNS = (
     PeerColumn("state", 10, 0, _state_cell, lambda row: row.order, right=False),
     PeerColumn("peer", 16, 0, _name_cell, lambda row: row.name.lower(), right=False),
-    PeerColumn("accuracy", 8, 0, _numeric_cell(_percent), lambda row: _descending(row.accuracy)),
-    PeerColumn("loss", 7, 3, _numeric_cell(lambda row: number(row.loss)), lambda row: _ascending(row.loss)),
-    PeerColumn("step", 8, 3, _numeric_cell(_step), lambda row: _descending(row.step)),
-    PeerColumn(
-        "RTT", 7, 1, _numeric_cell(lambda row: round_trip(row.rtt_s)), lambda row: _ascending(row.rtt_s)
-    ),
-    PeerColumn("↑ /s", 8, 4, _numeric_cell(lambda row: _rate(row.up)), lambda row: -row.up),
-    PeerColumn("↓ /s", 8, 4, _numeric_cell(lambda row: _rate(row.down)), lambda row: -row.down),
-    PeerColumn("heard", 6, 5, _numeric_cell(lambda row: age(row.age_s)), lambda row: _ascending(row.age_s)),
+    _numeric("accuracy", 8, 0, "accuracy", partial(percent, digits=1), descending=True),
+    _numeric("loss", 7, 3, "loss", number),
+    _numeric("step", 8, 3, "step", count, descending=True),
+    _numeric("RTT", 7, 1, "rtt_s", round_trip),
+    _numeric("↑ /s", 8, 4, "up", _rate, descending=True),
+    _numeric("↓ /s", 8, 4, "down", _rate, descending=True),
+    _numeric("heard", 6, 5, "age_s", age),
     PeerColumn("path", 12, 2, _path, lambda row: row.path, right=False),
 )
 

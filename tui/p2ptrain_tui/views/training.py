@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from rich.text import Text
 
 from p2ptrain.control.api import Event, Point, Turn
-from p2ptrain.control.formatting import human_seconds, milestone, number
+from p2ptrain.control.formatting import human_seconds, milestone, number, percent
 from p2ptrain_tui.connection import ViewModel
 from p2ptrain_tui.theme import ALONE, DIM, FAINT, GOOD, OTHER, SHADE, WARN
 from p2ptrain_tui.views import (
@@ -49,7 +49,7 @@ def run_details(model: ViewModel, width: int, height: int) -> Text:
         labelled("remaining", _remaining(model)),
     ]
     if node.test_loss is not None or node.test_accuracy is not None:
-        accuracy = f", {100 * node.test_accuracy:.2f} %" if node.test_accuracy is not None else ""
+        accuracy = f", {percent(node.test_accuracy)}" if node.test_accuracy is not None else ""
         rows.insert(0, labelled("test", Text(f"loss {number(node.test_loss)}{accuracy}", f"bold {GOOD}")))
     return lines(*rows[:height], width=width)
 
@@ -140,8 +140,8 @@ class ChartMetric(NamedTuple):
 
 
 ACCURACY = ChartMetric("accuracy", "accuracy", lambda y: f"{100 * y:.4g} %", higher_is_better=True)
-LOSS = ChartMetric("loss", "loss", lambda y: f"{y:.4g}")
-TRAINING = ChartMetric("train_loss", "training loss", lambda y: f"{y:.4g}")
+LOSS = ChartMetric("loss", "loss", number)
+TRAINING = ChartMetric("train_loss", "training loss", number)
 METRICS = (ACCURACY, LOSS, TRAINING)
 
 
@@ -210,7 +210,7 @@ def trend(model: ViewModel, width: int, metric: ChartMetric | None = None) -> Te
 
 
 def _exact(value: float, metric: ChartMetric) -> str:
-    return f"{100 * value:.1f} %" if metric is ACCURACY else number(value)
+    return percent(value, 1) if metric is ACCURACY else number(value)
 
 
 def _placeholder(model: ViewModel, width: int, height: int) -> Text:
