@@ -162,8 +162,8 @@ def refusal(body: bytes) -> ControlError:
 
 
 @contextlib.contextmanager
-def control_errors(*others: type[Exception]) -> Iterator[None]:
-    """Turn the failure of a request into a ControlError. `others` mean a broken connection too."""
+def control_errors() -> Iterator[None]:
+    """Turn the failure of a request into a ControlError."""
     try:
         yield
     except msgspec.DecodeError:
@@ -171,5 +171,5 @@ def control_errors(*others: type[Exception]) -> Iterator[None]:
         raise ControlError("this version cannot read the daemon's reply", hint) from None
     except ConnectionRefusedError:
         raise NotRunningError(f"{NOT_RUNNING} (it was killed)", START_HINT) from None
-    except (OSError, http.client.HTTPException, *others) as error:  # TimeoutError is an OSError
+    except (OSError, http.client.HTTPException, EOFError, ValueError) as error:  # TimeoutError is an OSError
         raise NoAnswerError(f"the daemon is not responding: {error}", "see `p2ptrain logs`") from None

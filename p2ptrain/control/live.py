@@ -26,7 +26,7 @@ async def watch(endpoint: Endpoint, every_s: float = 1.0) -> AsyncGenerator[Fram
     host, token = f"127.0.0.1:{endpoint.port}", endpoint.token
     head = f"GET /v1/watch?every={every_s} HTTP/1.0\r\nHost: {host}\r\nAuthorization: Bearer {token}\r\n\r\n"
     decoder = msgspec.json.Decoder(Frame)
-    with control_errors(EOFError, ValueError):
+    with control_errors():
         reader, writer = await asyncio.open_connection("127.0.0.1", endpoint.port, limit=LINE_BYTES_MAX)
         with closing(writer):
             writer.write(head.encode())  # HTTP/1.0 rules out chunked encoding

@@ -235,7 +235,7 @@ class WatchFeed:
 def _past(old: Sequence[T], new: Sequence[T]) -> tuple[T, ...]:
     """Append new entries to the stored ones, without duplicates, and thin them out for a first frame."""
     keys = {(one.boot, one.time) for one in new}
-    return evenly_spaced([*(one for one in old if (one.boot, one.time) not in keys), *new], PAST_MAX)
+    return evenly_spaced([one for one in old if (one.boot, one.time) not in keys] + list(new), PAST_MAX)
 
 
 class ProgressRecorder:

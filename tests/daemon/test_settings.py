@@ -4,10 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.control.api import SetCommand
+from p2ptrain.control.api import SetCommand, Setting
 from p2ptrain.control.client import Client
-from p2ptrain.daemon.config import Config, get, load_config, put, settings, variable
-from p2ptrain.daemon.settings import LiveSettings, show, write
+from p2ptrain.control.formatting import setting_value
+from p2ptrain.daemon.config import Config, get, load_config, parse, put, settings, variable
+from p2ptrain.daemon.settings import LiveSettings, in_toml, show, write
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from tests.daemon.helpers import Home
 
@@ -152,3 +153,9 @@ def test_commands_work_with_and_without_a_daemon(home: Home) -> None:
     assert str(home.home / "config.toml") in home.call("config", "path").out
     assert home.call("config", "unset", "name").code == 0
     assert "heron" not in (home.home / "config.toml").read_text()
+
+
+@pytest.mark.parametrize(("name", "value"), [("training.data", r"D:\photos"), ("name", 'the "old" laptop')])
+def test_a_value_that_is_entered_as_shown_stays_the_same(name: str, value: str) -> None:
+    """The settings screen offers the shown value for editing."""
+    assert parse(name, setting_value(Setting(name, in_toml(value), "file", "")), name) == value
