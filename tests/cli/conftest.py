@@ -7,5 +7,6 @@ from tests.daemon.conftest import (  # noqa: F401
     homes,
     own_tasks,
     short_timers,
+    slow_steps,
 )
 from tests.net.web_site import site  # noqa: F401
