@@ -73,8 +73,7 @@ def starter() -> str:
 def node_identity(home: Home) -> tuple[str, str]:
     """Read this node's name and id from disk."""
     from p2ptrain.daemon.config import load_config
-    from p2ptrain.daemon.logs import nickname
-    from p2ptrain.net.trust.identity import Identity
+    from p2ptrain.net.trust.identity import Identity, nickname
 
     peer = Identity.load(home.identity).peer
     return load_config(home.config).name or nickname(peer), peer_text(peer)

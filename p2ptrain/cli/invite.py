@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from p2ptrain.cli.context import daemon_status, find_swarm, notify_daemon, pass_home
 from p2ptrain.cli.main import DefaultGroup
 from p2ptrain.cli.options import DURATION, swarm_option
-from p2ptrain.cli.output import LINE_CHARS_MAX, is_quiet, json_option, plural, say, table, warn, write_json
+from p2ptrain.cli.output import LINE_CHARS_MAX, is_quiet, json_option, say, table, warn, write_json
 from p2ptrain.cli.progress import poll
 from p2ptrain.control.api import Status
 from p2ptrain.control.invites import draw_qr, install_command, install_note, join_command, width
@@ -30,7 +30,7 @@ from p2ptrain.net.members.swarm_state import Profile
 from p2ptrain.net.trust.certificates import Role, wall_clock
 from p2ptrain.protocol.errors import InviteError
 from p2ptrain.protocol.signed_envelope import sender_of
-from p2ptrain.protocol.types import PeerId, clean, peer_from_text, peer_text
+from p2ptrain.protocol.types import PeerId, clean, peer_from_text, peer_text, plural
 
 ID_CHARS_MAX = 52
 """Any longer text is taken for an invite."""

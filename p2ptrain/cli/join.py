@@ -26,7 +26,6 @@ from p2ptrain.cli.task import catalogue, data_label
 from p2ptrain.control.api import Status
 from p2ptrain.daemon.config import Config, load_config
 from p2ptrain.daemon.home import Home, modules_of, untrusted_module_error
-from p2ptrain.daemon.logs import nickname
 from p2ptrain.daemon.swarms import OwnData, SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.net.addresses import Address, is_dialable
 from p2ptrain.net.members.admission import Welcome
@@ -36,7 +35,7 @@ from p2ptrain.net.members.join import join as join_by_invite
 from p2ptrain.net.members.swarm_state import Profile, read_state
 from p2ptrain.net.members.web import resolve
 from p2ptrain.net.trust.certificates import Role, wall_clock
-from p2ptrain.net.trust.identity import Identity
+from p2ptrain.net.trust.identity import Identity, nickname
 from p2ptrain.protocol.errors import ConfigError, InviteError, UnreachableError
 from p2ptrain.protocol.manifest import decode_manifest
 from p2ptrain.protocol.types import clean

@@ -186,10 +186,6 @@ def wrap(text: str, prefix: str, width: int) -> list[str]:
     )
 
 
-def plural(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
-
-
 def table(rows: list[list[str]], right: str = "") -> str:
     """Format rows as a table. `right` has an `r` at the position of each right-aligned column."""
     rows = [[clean(cell, LINE_CHARS_MAX) for cell in row] for row in rows]

@@ -11,7 +11,7 @@ import click
 from p2ptrain.cli.context import daemon_status, pass_home
 from p2ptrain.cli.invite import reachability
 from p2ptrain.cli.list_sources import ListSources, locate
-from p2ptrain.cli.output import check_writable, json_option, plural, say, table, warn, wrap, write_json
+from p2ptrain.cli.output import check_writable, json_option, say, table, warn, wrap, write_json
 from p2ptrain.cli.progress import waiting
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.invites import entry_points
@@ -23,6 +23,7 @@ from p2ptrain.net.members.swarm_state import Profile
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import write_private
 from p2ptrain.protocol.errors import ConfigError, writing
+from p2ptrain.protocol.types import plural
 
 NEVER = datetime.fromtimestamp(0, UTC)
 

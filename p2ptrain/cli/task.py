@@ -16,22 +16,13 @@ from msgspec import Struct
 
 from p2ptrain.cli.context import allow_local_import, load_torch, use_data
 from p2ptrain.cli.options import data_option, device_option, parse_settings, set_option
-from p2ptrain.cli.output import (
-    WRAP_WIDTH_MAX,
-    Exit,
-    json_option,
-    plural,
-    print_result,
-    say,
-    table,
-    wrap,
-    write_json,
-)
+from p2ptrain.cli.output import WRAP_WIDTH_MAX, Exit, json_option, print_result, say, table, wrap, write_json
 from p2ptrain.cli.progress import waiting
 from p2ptrain.cli.strategy import describe as parse_docstring
 from p2ptrain.cli.task_train import compare, run
 from p2ptrain.control.formatting import human_bytes
 from p2ptrain.protocol.errors import ConfigError, writing
+from p2ptrain.protocol.types import plural
 from p2ptrain.trainer.task import ENTRY_POINTS, FILE_TASKS, TaskPackage, find, known, package_of
 
 if TYPE_CHECKING:

@@ -23,7 +23,7 @@ from p2ptrain.daemon.highlights import Highlights
 from p2ptrain.daemon.history import History
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.journal import Header, Journal
-from p2ptrain.daemon.logs import log_loop_error, logger, nickname
+from p2ptrain.daemon.logs import log_loop_error, logger
 from p2ptrain.daemon.network import SwarmNetwork
 from p2ptrain.daemon.page import SwarmPage
 from p2ptrain.daemon.reachability import given_addresses
@@ -32,15 +32,15 @@ from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Sensors
 from p2ptrain.daemon.resources.sensors import SystemSensors
 from p2ptrain.daemon.roles import RoleManager
 from p2ptrain.daemon.settings import LiveSettings
+from p2ptrain.daemon.shared_files import SharedFileFetcher
 from p2ptrain.daemon.status import Components, StatusReporter
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, oldest_first
 from p2ptrain.daemon.trainer import NoTrainer, TrainerProcess, trainer_setup
-from p2ptrain.daemon.weight_keeper import SharedFileFetcher
 from p2ptrain.net.blobs.chunks import clear_parts
 from p2ptrain.net.channel.sockets import Background
 from p2ptrain.net.channel.traffic import TransferRates
 from p2ptrain.net.trust.certificates import wall_clock
-from p2ptrain.net.trust.identity import Identity
+from p2ptrain.net.trust.identity import Identity, nickname
 from p2ptrain.node.node import Node
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.errors import P2PTrainError

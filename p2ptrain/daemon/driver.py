@@ -39,7 +39,7 @@ from p2ptrain.protocol.inputs import Input
 from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.signed_envelope import VERSION, Opener, Sealer, version_of
-from p2ptrain.protocol.types import BlobId, PeerId, Seconds, count, short
+from p2ptrain.protocol.types import BlobId, PeerId, Seconds, plural, short
 from p2ptrain.trainer.data.row_names import pack, unpack
 from p2ptrain.trainer.process.messages import ExportRowNames
 from p2ptrain.trainer.weights.blobs import FolderBlobs
@@ -212,9 +212,9 @@ class Driver:
         """A warning about connected peers with another protocol version, or an empty string."""
         newer = sum(version > VERSION for version in self._other_versions.values())
         if newer:
-            return f"{count(newer, 'peer')} with a newer, incompatible p2ptrain: please update"
+            return f"{plural(newer, 'peer')} with a newer, incompatible p2ptrain: please update"
         older = len(self._other_versions)
-        return f"{count(older, 'peer')} with an older, incompatible p2ptrain" if older else ""
+        return f"{plural(older, 'peer')} with an older, incompatible p2ptrain" if older else ""
 
     @property
     def error_warning(self) -> str:

@@ -12,7 +12,7 @@ from p2ptrain.control.api import Done, Finding, JoinRequest, Requests
 from p2ptrain.daemon.config import NetworkSettings
 from p2ptrain.daemon.doctor.findings import skipped
 from p2ptrain.daemon.doctor.reachability import lan
-from p2ptrain.daemon.logs import logger, nickname
+from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.addresses import Address, Interface, usable_interfaces
 from p2ptrain.net.channel.sockets import Background
@@ -21,6 +21,7 @@ from p2ptrain.net.members.join import JoinServer
 from p2ptrain.net.members.join_request import Applicant, JoinRequestServer
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import Role
+from p2ptrain.net.trust.identity import nickname
 from p2ptrain.protocol.errors import ControlError, P2PTrainError
 from p2ptrain.protocol.types import PeerId, SwarmId, peer_text
 

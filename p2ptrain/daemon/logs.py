@@ -1,4 +1,4 @@
-"""The log, its recent events for front ends, and readable forms of notes and peer ids.
+"""The log, its recent events for front ends, and readable forms of notes.
 
 The log has one line per event, in local time, in at most six files of 10 MB. Text from peers is escaped so
 that it cannot forge a line or control the terminal.
@@ -39,15 +39,6 @@ ACTIVITY = ("saved", "averaged", "peer_down", "checked")
 
 PEER_FIELDS = ("peer", "from", "silent")
 """Note fields that hold the prefix of a peer id."""
-
-ADJECTIVES = """
-amber azure birch brisk calm cedar clear coral crisp dawn dusk early ember fair fern fleet
-frost gold grand green hazel honey iron ivory jade keen light lilac lunar maple mint misty
-"""
-ANIMALS = """
-badger bear crane crow deer dove eagle egret falcon finch fox gull hare hawk heron ibex
-jay kite koala lark lynx mole moose newt otter owl panda quail raven robin seal swan
-"""
 
 
 class RingBuffer(Generic[T]):
@@ -244,9 +235,3 @@ def _plain(value: object) -> str:
         return short(PeerId(value))
     text = str(value)
     return repr(text) if " " in text else text
-
-
-def nickname(peer: PeerId) -> str:
-    """Derive a two-word name from a peer's key. Every computer derives the same one."""
-    first, second = ADJECTIVES.split(), ANIMALS.split()
-    return f"{first[peer[0] % len(first)]}-{second[peer[1] % len(second)]}"

@@ -10,7 +10,7 @@ from p2ptrain.net.members.succession import Motion, VoteAction, sign_vote
 from p2ptrain.net.members.swarm_state import OWNERS_MAX, SuccessionRules, SwarmState
 from p2ptrain.net.trust.certificates import public_key_of, wall_clock
 from p2ptrain.protocol.errors import ConfigError
-from p2ptrain.protocol.types import PeerId, count, short
+from p2ptrain.protocol.types import PeerId, plural, short
 
 CONFIRMED_PEERS_MAX, CONFIRMED_INVITES_MAX = 896, 448
 """Owners' revocations fill the state's lists only this far, so that the founder can always still act."""
@@ -38,7 +38,7 @@ def set_rules(folder: SwarmFolder, **changes: Any) -> SuccessionRules:
         raise ConfigError(f"a swarm has at most {OWNERS_MAX} owners", "remove one of them first")
     if rules.threshold > max(1, len(rules.owners)):
         raise ConfigError(
-            f"{count(len(rules.owners), 'owner')} cannot cast {rules.threshold} votes",
+            f"{plural(len(rules.owners), 'owner')} cannot cast {rules.threshold} votes",
             "name more with `p2ptrain swarm owner PEER`, or lower --threshold",
         )
     folder.save_standby(standby)

@@ -28,7 +28,7 @@ from p2ptrain.net.trust.certificates import Clock, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.messages import Contact
-from p2ptrain.protocol.types import PeerId, Seconds, count, peer_text
+from p2ptrain.protocol.types import PeerId, Seconds, peer_text, plural
 
 POLL_EVERY_S: Seconds = 30.0
 """Polling detects network changes portably; each system has its own notifications (guess)."""
@@ -163,7 +163,7 @@ class Reachability:
         if not self._asked:
             return "not yet known whether members can reach this node over the internet"
         route = (
-            f"through {count(len(self._relays), 'relay')}" if self._relays else "when this node dials them"
+            f"through {plural(len(self._relays), 'relay')}" if self._relays else "when this node dials them"
         )
         return f"members cannot reach this node over the internet, only {route}"
 

@@ -24,12 +24,12 @@ from p2ptrain.daemon.recorder import NoteLog
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer
 from p2ptrain.daemon.roles import RoleManager
 from p2ptrain.daemon.runtime import now
+from p2ptrain.daemon.shared_files import SharedFileFetcher
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.daemon.trainer import TrainerProcess
-from p2ptrain.daemon.weight_keeper import SharedFileFetcher
 from p2ptrain.net.channel.traffic import TransferRates
 from p2ptrain.node.lifecycle import NodeView, PeerView, State
-from p2ptrain.protocol.types import PeerId, count, peer_text
+from p2ptrain.protocol.types import PeerId, peer_text, plural
 from p2ptrain.strategy.pacing import TogetherView
 
 METRICS_TYPE = "text/plain; version=0.0.4; charset=utf-8"
@@ -136,7 +136,9 @@ class StatusReporter:
         if not others:
             return ""
         first, own = others[0], self._parts.network.data
-        return f"the data of {count(len(others), 'member')} differ: here {own}; {first.name} has {first.data}"
+        return (
+            f"the data of {plural(len(others), 'member')} differ: here {own}; {first.name} has {first.data}"
+        )
 
     def _swarm(self) -> SwarmView:
         manifest, membership = self._manifest, self._parts.network.membership

@@ -12,7 +12,6 @@ import asyncio
 import math
 import re
 import secrets
-import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -23,14 +22,12 @@ from aiohttp import web
 from msgspec import Meta
 from msgspec.structs import replace
 
-from p2ptrain.control.formatting import human_bytes
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.logs import logger
-from p2ptrain.daemon.resources.readings import DISK_FREE_MIN
 from p2ptrain.daemon.runtime import now
+from p2ptrain.daemon.shared_files import download
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.blobs.chunks import clear_parts
-from p2ptrain.net.blobs.fetch import fetch_from_any
 from p2ptrain.net.channel.server import throttle
 from p2ptrain.net.channel.sockets import Background
 from p2ptrain.net.members.join import network_of
@@ -43,14 +40,13 @@ from p2ptrain.node.lifecycle import State
 from p2ptrain.node.roles import has_one_model
 from p2ptrain.protocol import inputs, limits
 from p2ptrain.protocol.effects import Adopt, Drop, Evaluate, OptimizerState
-from p2ptrain.protocol.errors import P2PTrainError, RemoteProtocolError, WeightsError
+from p2ptrain.protocol.errors import P2PTrainError, WeightsError
 from p2ptrain.protocol.messages import Offer
-from p2ptrain.protocol.rate_limit import Buckets, backoff
+from p2ptrain.protocol.rate_limit import Buckets
 from p2ptrain.protocol.types import OWN, BlobId, PeerId, Ref, Seconds, remember
 from p2ptrain.strategy.bookkeeping import finite_or_inf
 from p2ptrain.swarm.blob_index import SIZE_RATIO_MAX
 from p2ptrain.trainer import swarm_files
-from p2ptrain.trainer.process.messages import FileRequest
 
 KEPT_PATH = "/v1/kept"
 TAG = "kept:"
@@ -77,12 +73,7 @@ MEET_S: Seconds = 10.0
 BEHIND = 0.1
 """A returning member gives up its checkpoint only for a loss that is lower by this share (guess)."""
 
-ATTEMPT_S: Seconds = 300.0
-"""After this, the download of a shared file resumes and includes members that have connected since."""
-
-RETRY_FIRST_S, RETRY_MAX_S = 0.25, 5.0
 REMEMBERED_MAX = 256
-DISK_FULL = "the disk is too full"
 
 _OFFERS = msgspec.msgpack.Decoder(Annotated[list[Offer], Meta(max_length=COPIES_MAX)])
 
@@ -242,7 +233,7 @@ class WeightKeeper:
         if (self._folder.blobs / blob).exists():
             return swarm_files.link(self._folder.blobs / blob, folder / blob)
         timeout_s = MEET_S + size_bytes / SLOWEST_BYTES_PER_S
-        await _download(self.driver, sources, blob, size_bytes, folder, timeout_s)
+        await download(self.driver, sources, blob, size_bytes, folder, timeout_s)
 
     def _store_best(self, offer: Offer, sponsor: bytes = b"") -> None:
         """Replace the evaluated copy. Those from a time without a trainer stay until they are evaluated."""
@@ -349,52 +340,6 @@ class WeightKeeper:
         if isinstance(reply, inputs.LearnFailed):
             raise WeightsError(reply.reason)
         return reply
-
-
-class SharedFileFetcher:
-    """Fetches shared files that the trainer lacks from connected members (`trainer/swarm_files.py`)."""
-
-    def __init__(self, driver: Driver, folder: Path) -> None:
-        self._driver, self._folder = driver, folder
-        self._waiting: dict[BlobId, str] = {}
-
-    @property
-    def waiting(self) -> str:
-        """A description of the file that training is waiting for, or an empty string."""
-        return next(iter(self._waiting.values()), "")
-
-    async def fetch(self, wanted: FileRequest) -> None:
-        """Retry until the file has arrived."""
-        if (blob := wanted.blob) in self._waiting:
-            return
-        what, retries = f"{wanted.what} ({human_bytes(wanted.size_bytes)})", 0
-        logger.info("fetching %s from members", what)
-        while not (self._folder / blob).exists():
-            self._waiting[blob] = f"fetching {what} from members"
-            sources = sorted(self._driver.transport.connected)
-            try:
-                await _download(self._driver, sources, blob, wanted.size_bytes, self._folder, ATTEMPT_S)
-            except P2PTrainError as error:
-                logger.debug("%s", error.message)
-                reason = DISK_FULL if error.message == DISK_FULL else "no online member has sent it"
-                self._waiting[blob] = f"waiting for {what}: {reason}"
-                await asyncio.sleep(backoff(retries, RETRY_FIRST_S, RETRY_MAX_S))
-                retries += 1
-        self._waiting.pop(blob, None)
-
-
-async def _download(
-    driver: Driver, sources: list[PeerId], blob: BlobId, size_bytes: int, folder: Path, timeout_s: Seconds
-) -> None:
-    """Fetch a file if there is room for it, or raise P2PTrainError."""
-
-    def lied(liar: PeerId, error: RemoteProtocolError) -> None:
-        driver.offended(liar, error.offence, error.detail)
-
-    await asyncio.to_thread(folder.mkdir, exist_ok=True)
-    if shutil.disk_usage(folder).free < size_bytes + DISK_FREE_MIN:
-        raise P2PTrainError(DISK_FULL)
-    await fetch_from_any(driver.transport, sources, blob, size_bytes, folder, timeout_s, lied)
 
 
 def kept_copies(folder: SwarmFolder) -> list[KeptCopy]:

@@ -7,7 +7,7 @@ from enum import StrEnum
 
 from msgspec import Struct
 
-from p2ptrain.protocol.types import Seconds, count
+from p2ptrain.protocol.types import Seconds, plural
 from p2ptrain.strategy.pacing import TogetherView
 
 TEST_TAG = "node:test"
@@ -83,9 +83,9 @@ def default_reason(state: State, others: int, partners: int) -> str:
     if state is State.STARTING:
         return "loading the task and the last checkpoint"
     if state is State.SERVING:
-        return f"introducing and relaying for {count(others, 'peer')}"
+        return f"introducing and relaying for {plural(others, 'peer')}"
     if partners:
-        return f"with {count(partners, 'other peer')}"
+        return f"with {plural(partners, 'other peer')}"
     alone = "no other peer is training" if others else "no other peer is connected"
     return f"alone: {alone}; add peers with `p2ptrain invite`"
 

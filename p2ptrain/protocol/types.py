@@ -107,6 +107,6 @@ def remember(recent: dict[K, V], key: K, value: V, limit: int) -> None:
         del recent[next(iter(recent))]
 
 
-def count(number: int, noun: str) -> str:
+def plural(number: int, noun: str) -> str:
     """Format a number with a singular or plural noun."""
-    return f"{number} {noun}{'' if number == 1 else 's'}"
+    return f"{number:,} {noun}{'' if number == 1 else 's'}"

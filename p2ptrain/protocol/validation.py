@@ -7,7 +7,7 @@ text or raises ValueError, and accepts anything that `str` produces.
 import re
 from typing import ClassVar, Self
 
-from p2ptrain.protocol.types import count
+from p2ptrain.protocol.types import plural
 
 TYPE_NAMES = {
     "int": "a whole number",
@@ -46,7 +46,7 @@ def _bound(message: str, kind: str) -> str:
     if found is None:
         return message and f" {message}"
     part = "element" if kind.startswith("array") else "character"
-    return f" {BOUNDS[found[2]]} {count(int(found[3]), part) if found[1] else found[3]}"
+    return f" {BOUNDS[found[2]]} {plural(int(found[3]), part) if found[1] else found[3]}"
 
 
 class Share(float):

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from p2ptrain.daemon import owners, weight_keeper
+from p2ptrain.daemon import owners, shared_files
 from p2ptrain.daemon.invites import Invites
 from p2ptrain.daemon.weight_keeper import kept_copies
 from p2ptrain.net.blobs.fetch import fetch_from_any
@@ -258,7 +258,7 @@ def test_weights_that_arrive_while_the_trainer_restarts_are_still_evaluated() ->
         invite = await swarm.found({})
         await asyncio.sleep(5)
         plant(await swarm.enter(invite, trains=False), 0.0, 0.0)
-        with patch.object(weight_keeper, "fetch_from_any", fetch_and_lose_the_trainer):
+        with patch.object(shared_files, "fetch_from_any", fetch_and_lose_the_trainer):
             await asyncio.sleep(40)
         assert (len(lost), kept_loss(swarm.founder)) == (1, 0.0)
 

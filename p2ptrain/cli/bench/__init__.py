@@ -21,10 +21,11 @@ from p2ptrain.cli.options import (
     strategy_option,
     strategy_set_option,
 )
-from p2ptrain.cli.output import json_option, plural, print_result, say, table
+from p2ptrain.cli.output import json_option, print_result, say, table
 from p2ptrain.cli.progress import waiting
 from p2ptrain.control.formatting import human_bytes, number, percent
 from p2ptrain.protocol.manifest import AUTO
+from p2ptrain.protocol.types import plural
 from p2ptrain.sim.faults import Faults
 from p2ptrain.sim.scenario import Scenario
 from p2ptrain.trainer.process.messages import Setup

@@ -18,7 +18,7 @@ from p2ptrain.cli.about import package_version
 from p2ptrain.cli.context import daemon_status, find_swarm, node_identity, pass_home
 from p2ptrain.cli.demo import DemoResult, comparison_chart
 from p2ptrain.cli.options import DURATION
-from p2ptrain.cli.output import json_option, plural, say, write_json
+from p2ptrain.cli.output import json_option, say, write_json
 from p2ptrain.cli.plots import draw_report
 from p2ptrain.cli.report import charts
 from p2ptrain.cli.report.charts import ReportLink, curves
@@ -33,6 +33,7 @@ from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol.errors import ConfigError, writing
 from p2ptrain.protocol.manifest import Manifest
+from p2ptrain.protocol.types import plural
 from p2ptrain.strategies import is_personal
 
 PARTITION_FIELDS = ("parts", "formation", "pool", "skew", "balance", "uneven")

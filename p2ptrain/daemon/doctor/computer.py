@@ -21,13 +21,12 @@ from p2ptrain.daemon.config import Conditions, Config, NetworkSettings, load_con
 from p2ptrain.daemon.doctor import network
 from p2ptrain.daemon.doctor.findings import broken, failure, ok, skipped, warning
 from p2ptrain.daemon.doctor.gpu import TorchProbe
-from p2ptrain.daemon.logs import nickname
 from p2ptrain.daemon.resources.readings import DISK_FREE_MIN
 from p2ptrain.daemon.resources.sensors import read_battery
 from p2ptrain.daemon.resources.sensors.systems import OperatingSystem, this_system
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.trust.certificates import Clock, wall_clock
-from p2ptrain.net.trust.identity import Identity
+from p2ptrain.net.trust.identity import Identity, nickname
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.manifest import Manifest

@@ -17,6 +17,21 @@ from p2ptrain.protocol.types import PeerId
 PRIVATE_BYTES_MAX = 1 << 24
 """An admission book of 10,000 members is about 1 MiB."""
 
+ADJECTIVES = """
+amber azure birch brisk calm cedar clear coral crisp dawn dusk early ember fair fern fleet
+frost gold grand green hazel honey iron ivory jade keen light lilac lunar maple mint misty
+"""
+ANIMALS = """
+badger bear crane crow deer dove eagle egret falcon finch fox gull hare hawk heron ibex
+jay kite koala lark lynx mole moose newt otter owl panda quail raven robin seal swan
+"""
+
+
+def nickname(peer: PeerId) -> str:
+    """Derive a two-word name from a peer's key. Every computer derives the same one."""
+    first, second = ADJECTIVES.split(), ANIMALS.split()
+    return f"{first[peer[0] % len(first)]}-{second[peer[1] % len(second)]}"
+
 
 def write_private(path: Path, data: bytes) -> None:
     """Write a file atomically, with mode 0600."""
