@@ -85,10 +85,12 @@ def alone(strategies):
 @main.command(context_settings=LOOSE)
 @click.argument("steps", type=int, nargs=2)
 @click.argument("words", nargs=-1)
-def pair(steps, words):
+@click.option("--beside", is_flag=True, help="Keep the second core busy too, if cores slow each other down.")
+def pair(steps, words, beside):
     """One daemon and two, each for its STEPS; WORDS are for `swarm create`."""
     for count, planned in enumerate(steps, 1):
-        with swarm(count, "--steps", str(planned), *words) as members:
+        load = swarm(1, *words) if beside and count == 1 else contextlib.nullcontext()
+        with load, swarm(count, "--steps", str(planned), *words) as members:
             wait(members, lambda one: one.finished)
             node = members[0].status.node
             ended = max(
