@@ -24,10 +24,15 @@ TARGET_S, TIMEOUT_S = 60.0, 150.0
 TERMINAL = "import os, pty, sys; sys.exit(os.waitstatus_to_exitcode(pty.spawn(sys.argv[1:])))"
 
 
-def new_user(lab: Lab, name: str, kind: str, folder: Path) -> Daemon:
-    daemon = Daemon(lab.home(name, kind), folder)
-    shutil.rmtree(daemon.folder)  # with the settings for tests
-    return daemon
+class User(Daemon):
+    """Has no home folder yet, and starts every command in a fresh interpreter."""
+
+    def __init__(self, lab: Lab, name: str, kind: str, folder: Path) -> None:
+        super().__init__(lab.home(name, kind), folder)
+        shutil.rmtree(self.folder)  # with the settings for tests
+
+    async def command(self, *words: str) -> str:
+        return await self.home.run(sys.executable, "-m", "p2ptrain", "--home", str(self.folder), *words)
 
 
 async def paste(user: Daemon, link: str) -> None:
@@ -64,7 +69,7 @@ async def time_newcomer(user: Daemon, member: str, link: str) -> dict[str, float
 async def measure(folder: Path, create: list[str], ages_s: list[float]) -> bool:
     """Let one newcomer join at each age of the swarm, and return whether all met the target."""
     async with Lab() as lab:
-        server, member = new_user(lab, "server", "open", folder), new_user(lab, "member", "symmetric", folder)
+        server, member = User(lab, "server", "open", folder), User(lab, "member", "symmetric", folder)
         await server.command("swarm", "create", *create)
         await server.command("bootstrap", "--page", "-d")
         page = f"http://{server.home.address}:8080"
@@ -74,7 +79,7 @@ async def measure(folder: Path, create: list[str], ages_s: list[float]) -> bool:
         began, passed = time.monotonic(), True
         for number, age_s in enumerate(ages_s):
             await asyncio.sleep(began + age_s - time.monotonic())
-            user = new_user(lab, f"new{number}", "symmetric", folder)
+            user = User(lab, f"new{number}", "symmetric", folder)
             there = await member.until(lambda _: True, "it has stopped")
             title = f"after {time.monotonic() - began:.0f} s, at step {there.node.step} ({there.node.state})"
             times = await time_newcomer(user, there.peer, link)
