@@ -14,7 +14,7 @@ def test_chains_find_the_lowest_of_many_minima() -> None:
 
 @pytest.mark.thorough
 def test_chains_follow_a_curved_valley() -> None:
-    """Measured on 20 seeds: .95 against .30."""
-    seeds = range(100, 106)
+    """Measured: .85 against .30."""
+    seeds = range(100, 120)
     assert share_found(ROSENBROCK, "polytope", seeds)[0] >= 0.6
     assert share_found(ROSENBROCK, "alone", seeds)[0] <= 0.5

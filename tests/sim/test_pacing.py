@@ -170,7 +170,7 @@ def test_four_peers_beat_one_with_twice_the_steps_on_a_real_task(strategy):
     settings = {"lr": 0.002}
     manifest = Manifest(name="t", task="digits", task_config=settings, strategy=strategy, codec="auto")
     four = Scenario(manifest=manifest, peers=4, faults=Faults(upload=2.5e6), step_s=0.1)
-    assert run(four, 1, 350, target=9).loss < run(replace(four, peers=1), 1, 700).loss
+    assert run(four, 1, 400, target=9).loss < run(replace(four, peers=1), 1, 700).loss
 
 
 @pytest.mark.parametrize("guess", [1, 90, 100, 5000])

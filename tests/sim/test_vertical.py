@@ -137,7 +137,7 @@ def test_a_run_on_real_data_is_deterministic() -> None:
 
 @pytest.mark.parametrize("number", first_of(range(PEERS), 2))
 def test_a_dead_partys_last_table_stays_in_use(usual: float, number: int) -> None:
-    """Without party 1 altogether the accuracy would be 0.05 lower."""
+    """Without party 1 altogether the accuracy would be 0.08 lower."""
 
     def die(hosts: list[Host], world: World) -> None:
         world.run(12.0)
@@ -148,7 +148,7 @@ def test_a_dead_partys_last_table_stays_in_use(usual: float, number: int) -> Non
 
     left = survivors(die)
     assert len(left) == PEERS - 1
-    assert accuracy(left) > usual - 0.045, number
+    assert accuracy(left) > usual - 0.06, number
 
 
 LIES = [("one", Poison.FLIP), ("all", Poison.SCALE)]

@@ -32,10 +32,10 @@ ROWS = 1437 + 360
 class Peer:
     """One holder of columns of `digits`, and the engine that trains on them."""
 
-    def __init__(self, slot: int, blobs: MemoryBlobs, answers: Answers = "all") -> None:
+    def __init__(self, slot: int, blobs: MemoryBlobs, answers: Answers = "all", seed: int = 0) -> None:
         self.blobs = blobs
         setup = Setup(task="digits", parts=PARTS, slot=slot, peer_seed=slot, columns=True, device="cpu")
-        self.engine = InspectedEngine(replace(setup, answers=answers), blobs)
+        self.engine = InspectedEngine(replace(setup, answers=answers, seed=seed), blobs)
         self.ready = self.engine.ready()
         self.own = self.ready.layers[slot].ranges
 
@@ -72,9 +72,9 @@ def peers() -> list[Peer]:
 
 
 @cache
-def trained(answers: Answers) -> list[Peer]:
+def trained(answers: Answers, seed: int = 0) -> list[Peer]:
     blobs = MemoryBlobs()
-    together = [Peer(slot, blobs, answers) for slot in range(PARTS)]
+    together = [Peer(slot, blobs, answers, seed) for slot in range(PARTS)]
     for peer in together:
         peer.find(together)
     for _ in range(6):
@@ -259,5 +259,5 @@ def mislabelled(*wanted: Any) -> TensorDataset:
 
 @pytest.mark.thorough
 def test_one_label_holder_is_nearly_as_good_as_all() -> None:
-    one, every = (trained(answers)[-1].accuracy() for answers in ("one", "all"))
-    assert one > every - 0.05
+    gaps = [trained("all", seed)[-1].accuracy() - trained("one", seed)[-1].accuracy() for seed in range(5)]
+    assert sum(gaps) / len(gaps) < 0.05
