@@ -1,5 +1,6 @@
 """A custom strategy: after each round, average with a random peer if that lowers the validation loss.
 
+Peers' weights are a round old, so it rarely averages while the loss falls fast. `gossip` swaps fresh ones.
 Simulate it with `cd examples; p2ptrain simulate toy --strategy own_strategy:Strategy --peers 16`.
 Test it under faults with `p2ptrain strategy check own_strategy:Strategy`.
 """
@@ -8,7 +9,7 @@ import math
 
 from msgspec import Struct
 
-from p2ptrain.protocol.effects import Adopt, Combine, Evaluate, Finish, Fresh, Note
+from p2ptrain.protocol.effects import Adopt, Combine, Evaluate, Finish, Note
 from p2ptrain.protocol.inputs import Adopted, Evaluated, Fetched, FetchFailed, LearnFailed, Published, Trained
 from p2ptrain.protocol.types import OWN, Slot
 from p2ptrain.strategy import progress
@@ -49,9 +50,7 @@ class Strategy:
             case Evaluated(tag="own") if self.own.measure(event):
                 return self.own.keep.propose(self.own.loss) or self.announce(ctx)
             case Evaluated(tag="own"):  # roll back to the last good weights
-                good = self.own.keep.offer
-                back = Adopt("back", good.blob) if good else Fresh(ctx.rng.getrandbits(32))
-                return [Note("diverged", {"step": self.own.step}), back]
+                return self.own.recover(ctx)
             case Published(tag=progress.TAG) | LearnFailed(tag=progress.TAG):  # fails on a full disk
                 self.own.keep.on_written(event)
                 return self.announce(ctx)

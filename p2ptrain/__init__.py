@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from p2ptrain.own_loop import Attached
     from p2ptrain.trainer.task import Task
 
-__version__ = "0.1.0"
+__version__ = "0.2.0.dev0"
 __all__ = ["Attached", "Task", "__version__", "attach"]
 
 compat.install()

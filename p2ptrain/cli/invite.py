@@ -66,7 +66,7 @@ def invite() -> None:
     show_default=True,
     help="Role of the new members. An issuer can also admit others.",
 )
-@click.option("--public", is_flag=True, help="For anyone: no expiry and no count, until you revoke it.")
+@click.option("--public", is_flag=True, help="For anyone, any number of times, until you revoke it.")
 @click.option("--message", is_flag=True, help="Print the whole message even into a pipe or a file.")
 @click.option("--qr", is_flag=True, help="Also show a QR code.")
 @json_option

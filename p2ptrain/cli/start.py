@@ -47,7 +47,7 @@ PAUSE_HINT = "try 15m, 3h, until 22:00 or until resumed"
 @click.option("-d", "--detach", is_flag=True, help="Run in the background.")
 @click.option("--top", is_flag=True, help="Run in the background and open `p2ptrain top`.")
 @click.option("--paused", is_flag=True, help="Start with training paused.")
-@click.option("--task", metavar="TASK", help="Task for the new swarm, if you have none yet.")
+@click.option("--task", metavar="TASK", help="Task to train; creates a swarm if none matches.")
 @remembered_data_option
 @set_option
 @click.option("--for", "for_s", type=DURATION, help="Save and stop after this time.")

@@ -158,7 +158,10 @@ def _format(details: dict[str, Any]) -> str:
 @click.option("--undo", is_flag=True, help="Make it an ordinary member again.")
 @pass_home
 def owner(home: Home, peer: str, name: str | None, undo: bool) -> None:
-    """Let PEER invite, revoke and name owners while the founder is away."""
+    """Let PEER act for the absent founder.
+
+    An owner can invite, revoke and name other owners.
+    """
     from p2ptrain.daemon import owners
     from p2ptrain.daemon.contacts import find_member
     from p2ptrain.net.members.succession import Motion, VoteAction

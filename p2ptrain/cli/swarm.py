@@ -69,7 +69,7 @@ def swarm() -> None:
 @codec_option
 @click.option("--seed", type=NATURAL, help="Seed for the initial weights.  [default: random]")
 @click.option("--visible", is_flag=True, help="Let anyone on the local network see it and ask to join.")
-@click.option("--compatible", is_flag=True, help="Let the first release join, by using its slower defaults.")
+@click.option("--compatible", is_flag=True, help="Let version 0.1.0 join, by using its slower defaults.")
 @pass_home
 def create(home: Home, /, task: str, strategy: str, name: str | None, **options: Any) -> None:
     """Create a swarm. This computer admits its members."""
@@ -95,7 +95,7 @@ def create(home: Home, /, task: str, strategy: str, name: str | None, **options:
     )
     if options["compatible"]:
         if is_file_task(task):
-            raise ConfigError(f"the first release has no task `{task}`", "leave out --compatible")
+            raise ConfigError(f"version 0.1.0 has no task `{task}`", "leave out --compatible")
         manifest = replace(manifest, format=1, codec="f32" if manifest.codec == AUTO else manifest.codec)
     own = OwnData(resolve_data_path(options["data"]), options["task_set"])
     folder = create_swarm(home, identity, manifest, own, options["epochs"])

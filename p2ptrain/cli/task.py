@@ -217,7 +217,7 @@ def new(path: str) -> None:
     click.echo(f"  p2ptrain task check {module}:task            # check it for problems")
     click.echo(f"  p2ptrain task run {module}:task --for 30s    # train it alone")
     click.echo(f"  p2ptrain start --task {module}:task          # train it in a swarm")
-    click.echo(f"  pip install -e .                             # use it anywhere as {project}")
+    click.echo(f"  {'pip install -e .':{len(module) + 37}}# use it anywhere as {project}")
 
 
 def package_names(folder: str) -> tuple[str, str]:

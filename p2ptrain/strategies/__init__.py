@@ -110,9 +110,8 @@ def _import(reference: str, path: str) -> ModuleType:
     try:
         found = pkgutil.resolve_name(path)
     except (ImportError, AttributeError, ValueError, SyntaxError) as error:
-        raise ManifestError(
-            f"the strategy `{reference}` cannot be loaded: {error}", "install the package that provides it"
-        ) from error
+        hint = "install the package that provides it; for my_own.py in this folder, write my_own:Strategy"
+        raise ManifestError(f"the strategy `{reference}` cannot be loaded: {error}", hint) from error
     # A class stands for its module, which also holds the settings and messages.
     module = found if isinstance(found, ModuleType) else sys.modules.get(getattr(found, "__module__", ""))
     if module is None:

@@ -153,7 +153,7 @@ def check_known(reference: str) -> None:
     """Raise ManifestError for an unknown task name. Import paths are not checked until they are loaded."""
     refuse_attached(reference)
     if ":" not in reference and reference not in _built_in() and reference not in _installed():
-        hint = suggest(reference, known(), "; or install a package that provides it")
+        hint = suggest(reference, known(), "; or name your own as MODULE:NAME, such as my_net:task")
         raise ManifestError(f"there is no task `{reference}` here", hint)
 
 
