@@ -18,7 +18,7 @@ from p2ptrain.cli.output import say
 from p2ptrain.cli.progress import poll, waiting
 from p2ptrain.control.api import InviteCommand, Status
 from p2ptrain.control.client import Client
-from p2ptrain.daemon.runtime import is_started_by
+from p2ptrain.daemon.processes import is_started_by
 from p2ptrain.protocol.errors import ControlError, P2PTrainError
 from p2ptrain.trainer.process import messages
 

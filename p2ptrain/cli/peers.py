@@ -93,7 +93,7 @@ def _apply(home: Home, command: PeerCommand) -> None:
     try:
         done = connect(home).peer(command)
     except NotRunningError:
-        from p2ptrain.daemon.contacts import PeerBook, apply_peer_command
+        from p2ptrain.daemon.peer_book import PeerBook, apply_peer_command
         from p2ptrain.net.trust.identity import Identity
 
         book, node = PeerBook(home.peers), Identity.load(home.identity).peer

@@ -160,7 +160,7 @@ def start_detached(home: Home, args: list[str]) -> None:
 
 def _first_answer(home: Home, process: "subprocess.Popen[bytes]") -> Status | None:
     """Wait for the daemon's first status. Return None if it exits or times out."""
-    from p2ptrain.daemon.runtime import is_started_by
+    from p2ptrain.daemon.processes import is_started_by
 
     deadline = time.monotonic() + START_TIMEOUT_S
     while process.poll() is None and time.monotonic() < deadline:

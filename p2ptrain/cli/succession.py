@@ -160,11 +160,10 @@ def _format(details: dict[str, Any]) -> str:
 def owner(home: Home, peer: str, name: str | None, undo: bool) -> None:
     """Let PEER invite, revoke and name owners while the founder is away."""
     from p2ptrain.daemon import owners
-    from p2ptrain.daemon.contacts import find_member
     from p2ptrain.net.members.succession import Motion, VoteAction
 
     folder = find_swarm(home, name)
-    member, tally = find_member(folder, peer), folder.tally()
+    member, tally = folder.find_member(peer), folder.tally()
     if (member in tally.owners) != undo:
         return say(f"{short(member)} is {'not' if undo else 'already'} an owner")
     if owners.is_owner(folder):

@@ -264,18 +264,17 @@ def revoke(home: Home, peer: str, name: str | None, undo: bool, yes: bool) -> No
 
     Members stop connecting to it, and its certificate is not renewed. On an owner's computer, this is a vote.
     """
-    from p2ptrain.daemon.contacts import find_member
     from p2ptrain.daemon.owners import cast_vote, confirm_votes, is_owner
     from p2ptrain.net.members.succession import Motion, VoteAction
 
     folder = find_swarm(home, name)
     if is_owner(folder):
-        member = find_member(folder, peer)
+        member = folder.find_member(peer)
         confirm(f"Vote to remove {peer_text(member)} from {folder.title}?", yes or undo)
         say(cast_vote(folder, Motion(VoteAction.READMIT if undo else VoteAction.REVOKE, member)))
         return notify_daemon(home, folder)
     folder.need_root()
-    member = find_member(folder, peer)
+    member = folder.find_member(peer)
     if member == folder.identity().peer:
         raise ConfigError("this computer created the swarm and cannot be revoked", "`p2ptrain swarm leave`")
     confirm(f"Remove {peer_text(member)} from {folder.title}?", yes or undo)
@@ -295,12 +294,11 @@ def delegate(home: Home, peer: str, name: str | None) -> None:
 
     It can do so for up to 90 days while this computer is off. `swarm revoke` ends the delegation.
     """
-    from p2ptrain.daemon.contacts import find_member
     from p2ptrain.net.trust.certificates import wall_clock
 
     folder = find_swarm(home, name)
     root = folder.need_root()
-    member = find_member(folder, peer)
+    member = folder.find_member(peer)
     if member == folder.identity().peer:
         raise ConfigError("this computer created the swarm and can already admit members")
     certificate = root.delegate(member, wall_clock())

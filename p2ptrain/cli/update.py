@@ -18,7 +18,7 @@ from p2ptrain.cli.options import yes_option
 from p2ptrain.cli.output import say
 from p2ptrain.cli.progress import status_line_hidden
 from p2ptrain.daemon.home import Home
-from p2ptrain.daemon.runtime import command_line
+from p2ptrain.daemon.processes import command_line
 from p2ptrain.protocol.errors import P2PTrainError
 
 NAME = "p2ptrain"

@@ -31,7 +31,7 @@ from p2ptrain.daemon.logs import logging_to
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, new_seed, own_identity
 from p2ptrain.daemon.trainer import QUIT_S, TrainerProcess
 from p2ptrain.net.addresses import is_dialable
-from p2ptrain.net.channel.sockets import wait_for_event
+from p2ptrain.net.event_loop import wait_for_event
 from p2ptrain.net.members.invite_link import read_invitation
 from p2ptrain.net.members.join import join
 from p2ptrain.net.members.web import resolve

@@ -42,14 +42,14 @@ from p2ptrain.control.api import (
 )
 from p2ptrain.control.formatting import clock
 from p2ptrain.control.routes import METRICS, ROUTES, WATCH, Route
-from p2ptrain.daemon.contacts import apply_peer_command
 from p2ptrain.daemon.invites import Invites
 from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.page import SwarmPage
+from p2ptrain.daemon.peer_book import apply_peer_command
 from p2ptrain.daemon.recorder import WatchFeed
-from p2ptrain.daemon.runtime import now
 from p2ptrain.daemon.settings import LiveSettings
 from p2ptrain.daemon.status import METRICS_TYPE, Components, StatusReporter, format_metrics
+from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.members.invite_link import link_of
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import write_private
@@ -156,7 +156,7 @@ class DaemonCommands:
 
     def invite(self, command: InviteCommand) -> Invited:
         parts, uses = self._parts, command.uses or INVITE_USES_MAX
-        view = self._driver.node.view(now())
+        view = self._driver.node.view(loop_time())
         away = [peer_from_text(one.peer) for one in view.peers if one.trouble and not one.connected]
         lifetime = timedelta(seconds=command.expires_s)
         invite = Invites(parts.folder).make(parts.here, self._network.addresses, away, lifetime, uses)

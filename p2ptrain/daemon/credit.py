@@ -23,10 +23,9 @@ from p2ptrain.control.api import DeviceView
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.network import SwarmNetwork
-from p2ptrain.daemon.runtime import now
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.channel.server import peer_of, throttle
-from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.reach.client import ask, read_body
 from p2ptrain.net.trust.certificates import SwarmVerifier, check_member, wall_clock
 from p2ptrain.net.trust.identity import Identity, write_private
@@ -171,12 +170,14 @@ class CreditService:
         self._uploads = TokenBucket(0.1 if trains else 2 * BATCH, 16 * BATCH)
         self._cursors: dict[PeerId, StoreChanges] = {}
         self._published_at, self._sent_bytes = -math.inf, 0
-        self._saved_at, self._saved_cursor = now(), self._store.cursor
+        self._saved_at, self._saved_cursor = loop_time(), self._store.cursor
         self._table, self._table_until = CreditTable(""), -math.inf
         driver.observers.append(self._collector.observe)
         network.transport.add_routes(
             [
-                self._route("notice", bool, lambda peer, it: self._collector.on_notice(now(), peer, it)),
+                self._route(
+                    "notice", bool, lambda peer, it: self._collector.on_notice(loop_time(), peer, it)
+                ),
                 self._route("receipt", bytes, self._serve_receipt),
                 self._route("changes", StoreChanges, lambda _, last: self._store.changes(last)),
                 self._route("records", list[PeerId], self._serve_records),
@@ -186,13 +187,13 @@ class CreditService:
     # -- views ---------------------------------------------------------------------------------------
 
     def own(self) -> OwnCredit:
-        return self._collector.view(now())
+        return self._collector.view(loop_time())
 
     def table(self) -> CreditTable:
         """Return all rows. The result is cached for a millisecond per row."""
-        if now() >= self._table_until:
+        if loop_time() >= self._table_until:
             self._table = self._store.table(_unix_s(), self._network.manager.revokes)
-            self._table_until = now() + len(self._table.rows) / 1000
+            self._table_until = loop_time() + len(self._table.rows) / 1000
         return self._table
 
     def row(self, credit_id: str) -> CreditRow | None:
@@ -225,11 +226,11 @@ class CreditService:
                 self._background.start(self._notify(*collector.notices.popitem()))
             if collecting is None or collecting.done():
                 has_changed = self._refresh()
-                if has_changed or collector.is_due(now(), self._network.transport.connected):
+                if has_changed or collector.is_due(loop_time(), self._network.transport.connected):
                     collecting = self._background.start(self._collect(is_full=has_changed))
-            may_save = now() - self._saved_at > max(5.0, store.size_bytes / SAVED_BYTES_PER_S)
+            may_save = loop_time() - self._saved_at > max(5.0, store.size_bytes / SAVED_BYTES_PER_S)
             if may_save and store.cursor != self._saved_cursor:
-                self._saved_at, self._saved_cursor = now(), store.cursor
+                self._saved_at, self._saved_cursor = loop_time(), store.cursor
                 self._save(self._files.save_records, store.records.values())
             await asyncio.sleep(TICK_S)
 
@@ -269,9 +270,9 @@ class CreditService:
         before, self._sent_bytes = self._sent_bytes, self._network.transport.traffic.total.blobs_up
         collector.book.count(_unix_s(), sent_bytes=self._sent_bytes - before)
         try:
-            for peer in collector.round(now(), self._network.transport.connected, is_full=is_full):
+            for peer in collector.round(loop_time(), self._network.transport.connected, is_full=is_full):
                 await self._present(peer)
-            if now() - self._published_at >= PUBLISH_S_PER_MEMBER * len(self._node.members):
+            if loop_time() - self._published_at >= PUBLISH_S_PER_MEMBER * len(self._node.members):
                 await self._publish()
         finally:
             collector.record()
@@ -291,7 +292,7 @@ class CreditService:
         """Give the record to one bootstrap, another each time. The rest fetch it from there."""
         for peer in self._bootstraps(self._collector.book.saved.serial):
             if await self._present(peer):
-                self._published_at = now()
+                self._published_at = loop_time()
                 return
 
     def _bootstraps(self, turn: int) -> list[PeerId]:
@@ -343,11 +344,13 @@ class CreditService:
         return web.post(PATH + name, serve)
 
     def _serve_receipt(self, peer: PeerId, raw: bytes) -> ReceiptReply:
-        return self._collector.reply(now(), peer, raw, is_connected=peer in self._network.transport.connected)
+        return self._collector.reply(
+            loop_time(), peer, raw, is_connected=peer in self._network.transport.connected
+        )
 
     def _serve_records(self, _: PeerId, authors: list[PeerId]) -> list[bytes]:
         found = [stored.raw for stored in map(self._store.records.get, authors[:BATCH]) if stored]
-        if self._network.transport.bandwidth.up.is_blocked or not self._uploads.take(now(), len(found)):
+        if self._network.transport.bandwidth.up.is_blocked or not self._uploads.take(loop_time(), len(found)):
             raise web.HTTPTooManyRequests
         return found
 

@@ -13,9 +13,7 @@ from msgspec.structs import replace
 
 from p2ptrain import __version__
 from p2ptrain.control.api import PauseCommand
-from p2ptrain.daemon import runtime
 from p2ptrain.daemon.config import Config, without_training_rules
-from p2ptrain.daemon.contacts import PeerBook
 from p2ptrain.daemon.control_server import ControlServer, DaemonCommands
 from p2ptrain.daemon.credit import CreditService
 from p2ptrain.daemon.driver import Driver
@@ -26,6 +24,7 @@ from p2ptrain.daemon.journal import Header, Journal
 from p2ptrain.daemon.logs import log_loop_error, logger
 from p2ptrain.daemon.network import SwarmNetwork
 from p2ptrain.daemon.page import SwarmPage
+from p2ptrain.daemon.peer_book import PeerBook
 from p2ptrain.daemon.reachability import given_addresses
 from p2ptrain.daemon.recorder import NoteLog, ProgressRecorder, TrainingMeter, WatchFeed
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer, Sensors
@@ -37,8 +36,8 @@ from p2ptrain.daemon.status import Components, StatusReporter
 from p2ptrain.daemon.swarms import SwarmFolder, Swarms, oldest_first
 from p2ptrain.daemon.trainer import NoTrainer, TrainerProcess, trainer_setup
 from p2ptrain.net.blobs.chunks import clear_parts
-from p2ptrain.net.channel.sockets import Background
 from p2ptrain.net.channel.traffic import TransferRates
+from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import Identity, nickname
 from p2ptrain.node.node import Node
@@ -227,7 +226,7 @@ class Daemon:
             self._driver.feed,
             self._trainer,
             self._network.transport,
-            lambda: self._roles.is_keeper or self._driver.node.trainer_lifetime.can_stop(runtime.now()),
+            lambda: self._roles.is_keeper or self._driver.node.trainer_lifetime.can_stop(loop_time()),
             self._make_room,
         )
 

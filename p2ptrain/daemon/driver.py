@@ -9,10 +9,9 @@ from typing import Any
 
 from p2ptrain.control.formatting import human_seconds
 from p2ptrain.daemon.pipeline_stage import stage
-from p2ptrain.daemon.runtime import now
 from p2ptrain.daemon.trainer import TrainerProcess
 from p2ptrain.net.blobs.fetch import Liars, fetch_from_any
-from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.identity import Blinding
 from p2ptrain.node.node import Node
@@ -180,7 +179,7 @@ class Driver:
             self._saving = None
         if isinstance(event, inputs.TrainerReady | inputs.Trained | inputs.Staged):
             self._error = None  # training continues despite the error
-        at = now()
+        at = loop_time()
         effects = self.node.handle(at, event)
         for observe in self.observers:
             observe(at, event, effects)
@@ -195,7 +194,7 @@ class Driver:
             self.feed(inputs.Offended(peer, error.offence, error.detail))
             return
         if message is not None:
-            if self._signature_budget.take(peer, now(), self._opener.checked - checked):
+            if self._signature_budget.take(peer, loop_time(), self._opener.checked - checked):
                 self.feed(inputs.Received(peer, message))
             else:
                 self.feed(inputs.Offended(peer, Offence.FLOODING, "too many signatures"))
@@ -229,7 +228,7 @@ class Driver:
     @property
     def hang_warning(self) -> str:
         """A warning if the trainer has not replied to the periodic checkpoint request; usually empty."""
-        waited_s = now() - self._saving_since if self._saving else 0.0
+        waited_s = loop_time() - self._saving_since if self._saving else 0.0
         if waited_s < SILENT_S:
             return ""
         return (
@@ -369,7 +368,7 @@ class Driver:
 
     def _to_trainer(self, effect: Any) -> None:
         if self._saving is None and isinstance(effect, Checkpoint):
-            self._saving, self._saving_since = asyncio.get_running_loop().create_future(), now()
+            self._saving, self._saving_since = asyncio.get_running_loop().create_future(), loop_time()
         self.trainer.send(effect)
 
 

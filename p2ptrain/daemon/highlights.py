@@ -23,8 +23,8 @@ from p2ptrain.control.api import Milestone
 from p2ptrain.control.formatting import human_bytes, human_seconds, milestone, number
 from p2ptrain.control.milestones import SOLO_S, newly_reached, sentence_of
 from p2ptrain.daemon.logs import logger
-from p2ptrain.daemon.runtime import in_daemon_thread, now
 from p2ptrain.daemon.trainer import TrainerProcess
+from p2ptrain.net.event_loop import in_daemon_thread, loop_time
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import write_private
 from p2ptrain.node.lifecycle import NodeView
@@ -209,8 +209,8 @@ class Highlights:
             while True:
                 await asyncio.sleep(EVERY_S)
                 await self._measure()
-                if now() >= self._save_at:
-                    self._save_at = now() + SAVE_EVERY_S
+                if loop_time() >= self._save_at:
+                    self._save_at = loop_time() + SAVE_EVERY_S
                     await asyncio.to_thread(self._save, msgspec.json.encode(self._record))
                 if self.notifies:
                     await self._notify()
@@ -221,7 +221,7 @@ class Highlights:
         return replace(self._record.latest, time=wall_clock().timestamp())
 
     async def _measure(self) -> None:
-        node, record, row = self._node.view(now(), with_peers=False), self._record, self._credit().row
+        node, record, row = self._node.view(loop_time(), with_peers=False), self._record, self._credit().row
         credit = replace(row.total, online_s=0) if row else record.latest.credit
         if node.loss is None:  # without a trainer, the earlier figures still hold
             record.latest = replace(record.latest, credit=credit)
@@ -255,7 +255,7 @@ class Highlights:
         )
 
     async def _look_for_sentence(self) -> None:
-        if not self._trainer.writes_text or (began := now()) < self._sample_at:
+        if not self._trainer.writes_text or (began := loop_time()) < self._sample_at:
             return
         try:
             reply = await self._trainer.sample(SampleRequest("", wants_sentence=True))
@@ -264,7 +264,7 @@ class Highlights:
             self._trainer.writes_text = False  # until the next trainer starts
             return
         # The first sample also reads the training text, so its duration says nothing about the next.
-        took_s = now() - began if math.isfinite(self._sample_at) else 0.0
+        took_s = loop_time() - began if math.isfinite(self._sample_at) else 0.0
         self._sample_at = began + min(AWAY_S, took_s / SAMPLING_SHARE)
         if reply.text:
             self._reach("sentence:1", clean(reply.text, 200))
@@ -281,10 +281,10 @@ class Highlights:
             return
         before, self._at_desk = self._at_desk, self._tally()
         text = summarise(before, self._at_desk, self.milestones) if before else ""
-        if not text and now() >= self._notify_at:
+        if not text and loop_time() >= self._notify_at:
             text = "; ".join(self._unsent[-3:])
         if text:
-            self._unsent, self._notify_at = [], now() + NOTIFY_EVERY_S
+            self._unsent, self._notify_at = [], loop_time() + NOTIFY_EVERY_S
             error = await in_daemon_thread(show_notification, self._swarm, text)
             self.warning = error and f"desktop notifications do not work: {error}"
 

@@ -15,7 +15,7 @@ from p2ptrain.daemon.doctor.reachability import lan
 from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.addresses import Address, Interface, usable_interfaces
-from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.event_loop import Background
 from p2ptrain.net.members.admission import JoinRefusedError, Refusal, Welcome
 from p2ptrain.net.members.join import JoinServer
 from p2ptrain.net.members.join_request import Applicant, JoinRequestServer

@@ -13,7 +13,7 @@ from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.stewardship import Stewardship
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.channel.server import JOIN_PATH
-from p2ptrain.net.channel.sockets import wait_for_event
+from p2ptrain.net.event_loop import wait_for_event
 from p2ptrain.net.members.admission import (
     RENEWAL_CHECK_S,
     Admission,

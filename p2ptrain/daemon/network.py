@@ -1,22 +1,15 @@
 """Assembles this node's networking, and decides which peers it refuses."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from datetime import datetime
 from typing import Any
 
 from msgspec.structs import replace
 
 from p2ptrain.control.api import Checkup
-from p2ptrain.daemon import runtime
 from p2ptrain.daemon.config import LimitSettings, NetworkSettings
-from p2ptrain.daemon.contacts import (
-    FORMER_MAX,
-    ContactBook,
-    PeerBook,
-    clock_warning,
-    connect_when_clock_is_set,
-    saved_contacts,
-)
+from p2ptrain.daemon.contacts import FORMER_MAX, ContactBook, saved_contacts
 from p2ptrain.daemon.doctor.network import CheckupContext, examine
 from p2ptrain.daemon.doctor.reachability import CloneEvidence
 from p2ptrain.daemon.driver import Driver
@@ -24,26 +17,30 @@ from p2ptrain.daemon.invites import choose_entry_points
 from p2ptrain.daemon.lan import JoinApproval, LanService
 from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.membership import MembershipManager
+from p2ptrain.daemon.peer_book import PeerBook
 from p2ptrain.daemon.reachability import NatTraversal, is_only_here, own_addresses
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.daemon.weight_keeper import WeightKeeper
 from p2ptrain.net.addresses import Address, is_dialable, is_link_local
-from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.members.invite import EntryPoint
 from p2ptrain.net.members.join import JoinServer
 from p2ptrain.net.members.succession import OnlineMember
 from p2ptrain.net.relay.server import RelayLimits
 from p2ptrain.net.transport import Transport
-from p2ptrain.net.trust.certificates import Membership, SwarmVerifier, read_chain, wall_clock
+from p2ptrain.net.trust.certificates import Clock, Membership, SwarmVerifier, read_chain, wall_clock
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.protocol.errors import Offence
 from p2ptrain.protocol.messages import Contact, Message
 from p2ptrain.protocol.rate_limit import backoff
 from p2ptrain.protocol.signed_envelope import MessageCodec, Opener, Verified
-from p2ptrain.protocol.types import PeerId, short
+from p2ptrain.protocol.types import PeerId, Seconds, short
 
 REDIAL_FIRST_S, REDIAL_MAX_S = 5.0, 600.0
 """Delays between attempts to find the swarm again after a long absence (guess)."""
+
+CLOCK_CHECK_EVERY_S: Seconds = 10.0
+"""How often to recheck a wrong clock, and then to retry known members (guess)."""
 
 CANDIDATES_MAX = 256
 """Members among which to look for eight that strangers can reach (guess)."""
@@ -149,7 +146,7 @@ class SwarmNetwork:
 
         The swarm may have revoked the peer, or the node may reject it for a ban or a bad reputation.
         """
-        return self.manager.revokes(peer) or not self._driver.node.admits(peer, runtime.now())
+        return self.manager.revokes(peer) or not self._driver.node.admits(peer, loop_time())
 
     # -- lifecycle -----------------------------------------------------------------------------------
 
@@ -296,7 +293,7 @@ class SwarmNetwork:
     def _online(self) -> list[OnlineMember]:
         """Return this node and the members that are not known to be unreachable."""
         me, before, self._seen_online = self._identity.peer, self._seen_online, {}
-        for peer in (me, *self._driver.node.reachable(runtime.now())):
+        for peer in (me, *self._driver.node.reachable(loop_time())):
             if peer in before:  # reading thousands of certificates again would take seconds
                 self._seen_online[peer] = before[peer]
             elif contact := (self._contact if peer == me else self.contacts.of(peer)):
@@ -328,7 +325,7 @@ class SwarmNetwork:
 
     def _has_finished(self) -> bool:
         """Return whether this node or a connected peer has finished, and none of them still trains."""
-        node = self._driver.node.view(runtime.now())
+        node = self._driver.node.view(loop_time())
         ended = [
             one.finished for one in node.peers if one.connected and one.step is not None and not one.paused
         ]
@@ -339,6 +336,31 @@ class SwarmNetwork:
         node = self._driver.node
         if self.manager.state.succession is None:
             return self.contacts.introductions(node.own_contact, node.members)
-        online = node.reachable(runtime.now())
+        online = node.reachable(loop_time())
         found = self.contacts.introductions(node.own_contact, online)
         return found[: max(INTRODUCTIONS_MIN, 1 + len(online))]
+
+
+async def connect_when_clock_is_set(
+    valid_from: datetime, connect: Callable[[], Awaitable[bool]], clock: Clock = wall_clock
+) -> None:
+    """If the clock is wrong, connect once it is corrected: until then every contact looks invalid.
+
+    A computer with a flat clock battery often gets the time from the internet after the daemon has started.
+
+    Args:
+        valid_from: the start of this node's certificate.
+        connect: dials known members and returns whether any is connected.
+        clock: the wall clock.
+    """
+    if clock() >= valid_from:
+        return
+    logger.warning("cannot connect to peers yet: %s", clock_warning(clock()))
+    while True:
+        await asyncio.sleep(CLOCK_CHECK_EVERY_S)
+        if clock() >= valid_from and await connect():
+            return
+
+
+def clock_warning(now: datetime) -> str:
+    return f"this computer's clock says {now:%Y-%m-%d}, which is before it joined; correct the clock"

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 
 from p2ptrain.daemon.trainer import StageReply, TrainerProcess
-from p2ptrain.net.channel.sockets import cancel_all
+from p2ptrain.net.event_loop import cancel_all
 from p2ptrain.net.streams import (
     StreamAbortedError,
     StreamReader,

@@ -20,7 +20,7 @@ from p2ptrain.net.addresses import (
     is_public,
     is_virtual,
 )
-from p2ptrain.net.channel.sockets import Background, wait_for_event
+from p2ptrain.net.event_loop import Background, wait_for_event
 from p2ptrain.net.reach.dial_back import DialBackOutcome, proven
 from p2ptrain.net.router.portmap import PortMapper, PortState
 from p2ptrain.net.transport import Transport

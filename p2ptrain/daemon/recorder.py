@@ -11,10 +11,9 @@ from p2ptrain.control.api import Frame, Point, Sighting, Status, Turn
 from p2ptrain.control.formatting import evenly_spaced
 from p2ptrain.daemon.history import LINEAGE_EVENTS, History, PresenceTracker, read, read_turns, turn_of
 from p2ptrain.daemon.logs import QUIET, RingBuffer, describe, events, logger, sentence
-from p2ptrain.daemon.runtime import now
 from p2ptrain.net.channel.link import REPLACED
-from p2ptrain.net.channel.sockets import wait_for_event
 from p2ptrain.net.channel.traffic import TransferRates
+from p2ptrain.net.event_loop import loop_time, wait_for_event
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.node.lifecycle import NodeView
@@ -280,7 +279,7 @@ class ProgressRecorder:
         self._timer = asyncio.get_running_loop().call_later(seconds, self._write)
 
     def _write(self) -> None:
-        at, time = now(), wall_clock().timestamp()
+        at, time = loop_time(), wall_clock().timestamp()
         self._is_soon = False
         self._wait(QUIET_S)
         self._rates.look(at)

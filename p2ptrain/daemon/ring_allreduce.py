@@ -23,9 +23,8 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from p2ptrain.daemon.runtime import now
 from p2ptrain.daemon.trainer import TrainerProcess
-from p2ptrain.net.channel.sockets import cancel_all
+from p2ptrain.net.event_loop import cancel_all, loop_time
 from p2ptrain.net.streams import (
     PIECE_BYTES,
     StreamAbortedError,
@@ -103,7 +102,7 @@ async def reduce(
     """Export values from the trainer to a file, average it over a ring, and import the result."""
     if not RING_NAME.fullmatch(effect.name):
         return feed(ReduceFailed(effect.tag, "invalid ring name"))
-    started, file = now(), folder / f"{effect.name}.ring"
+    started, file = loop_time(), folder / f"{effect.name}.ring"
     try:
         await _reduce(effect, streams, trainer, file)
     except RingError as error:
@@ -113,7 +112,7 @@ async def reduce(
     except OSError as error:
         feed(ReduceFailed(effect.tag, f"the values cannot be read: {error.strerror}"))
     else:
-        feed(Reduced(effect.tag, now() - started))
+        feed(Reduced(effect.tag, loop_time() - started))
     finally:
         with suppress(OSError):
             file.unlink()

@@ -10,8 +10,8 @@ from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.network import SwarmNetwork
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer
-from p2ptrain.daemon.runtime import now
 from p2ptrain.daemon.trainer import TrainerProcess
+from p2ptrain.net.event_loop import loop_time
 from p2ptrain.node.lifecycle import State
 from p2ptrain.node.roles import WAITING, Circumstances
 from p2ptrain.protocol.inputs import Assigned
@@ -102,7 +102,7 @@ class RoleManager:
             is_ignored=self._is_ignored(),
             data=self._network.data,
         )
-        self._chooser.update(now(), given)
+        self._chooser.update(loop_time(), given)
         self._assigned = self._chooser.assignment
         is_unannounced = self.is_keeper and self._node.ledger.of(self._network.membership.member.peer) is None
         if self._assigned != before or is_unannounced:
@@ -133,7 +133,7 @@ class RoleManager:
     def _is_ignored(self) -> bool:
         if self._ignored_s < IGNORED_S:
             return False
-        node, settings = self._node.view(now(), with_peers=False), self._manifest.strategy_config
+        node, settings = self._node.view(loop_time(), with_peers=False), self._manifest.strategy_config
         fixed_steps = int(settings.get("exchange_steps") or settings.get("round_steps") or 0)
         interval_s = max(DAY_S * 4 * node.parameters / PER_DAY, fixed_steps * self._chooser.step_s)
         return self._ignored_s * float(settings.get("participation") or 1) >= IGNORED_EXCHANGES * interval_s
@@ -169,7 +169,7 @@ class RoleManager:
     def _remedy(self) -> str:
         if self._chooser.has_other_data():
             return "it would help to use the same data as they do"
-        if self._node.view(now(), with_peers=False).together.is_rationed:
+        if self._node.view(loop_time(), with_peers=False).together.is_rationed:
             return "a higher `limits.budget` would help"
         if self._enforcer.decision.upload:
             return "a higher `limits.upload` may help"

@@ -13,21 +13,21 @@ from msgspec.structs import replace
 
 from p2ptrain import __version__
 from p2ptrain.control.api import SCHEMA, PeerTraffic, Point, Status, SwarmView
-from p2ptrain.daemon.contacts import PeerBook
 from p2ptrain.daemon.credit import CreditService
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.highlights import Highlights
 from p2ptrain.daemon.history import read
 from p2ptrain.daemon.home import Home
 from p2ptrain.daemon.network import SwarmNetwork
+from p2ptrain.daemon.peer_book import PeerBook
 from p2ptrain.daemon.recorder import NoteLog
 from p2ptrain.daemon.resources.enforcer import ResourceEnforcer
 from p2ptrain.daemon.roles import RoleManager
-from p2ptrain.daemon.runtime import now
 from p2ptrain.daemon.shared_files import SharedFileFetcher
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.daemon.trainer import TrainerProcess
 from p2ptrain.net.channel.traffic import TransferRates
+from p2ptrain.net.event_loop import loop_time
 from p2ptrain.node.lifecycle import NodeView, PeerView, State
 from p2ptrain.protocol.types import PeerId, peer_text, plural
 from p2ptrain.strategy.pacing import TogetherView
@@ -75,7 +75,7 @@ class StatusReporter:
 
     def __init__(self, parts: Components) -> None:
         self._parts = parts
-        self._started = now()
+        self._started = loop_time()
         self._manifest = parts.folder.manifest()
         self._last_point = next(reversed(read(parts.folder.path, or_empty=True)), None)
 
@@ -92,7 +92,7 @@ class StatusReporter:
             peer=peer_text(parts.here),
             name=network.name,
             started_at=parts.started_at,
-            uptime_s=now() - self._started,
+            uptime_s=loop_time() - self._started,
             addresses=network.addresses,
             swarm=self._swarm(),
             node=node,
@@ -157,7 +157,7 @@ class StatusReporter:
     def node(self, *, with_peers: bool = True) -> NodeView:
         """Return the node's view, with the daemon's problems and the user's aliases filled in."""
         driver = self._parts.driver
-        node = self._with_role(driver.node.view(now(), with_peers=with_peers))
+        node = self._with_role(driver.node.view(loop_time(), with_peers=with_peers))
         problem = (
             driver.error_warning
             or driver.hang_warning
@@ -194,7 +194,7 @@ class StatusReporter:
 
     def _traffic(self) -> tuple[PeerTraffic, ...]:
         parts, transport, shown = self._parts, self._parts.network.transport, []
-        parts.rates.look(now())
+        parts.rates.look(loop_time())
         for peer in parts.driver.node.members:
             if peer != parts.here:
                 traffic, (up, down) = transport.traffic.of(peer), parts.rates.of(peer)

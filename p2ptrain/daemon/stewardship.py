@@ -17,7 +17,7 @@ from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.owners import confirm_votes
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.channel.server import peer_of, throttle
-from p2ptrain.net.channel.sockets import Background, loop_time
+from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.members.state_gossip import (
     EXCHANGES_BURST,
     EXCHANGES_PER_S,

@@ -51,7 +51,7 @@ from p2ptrain.net.trust.identity import Identity, read_private, write_private
 from p2ptrain.protocol.errors import ConfigError, InviteError, P2PTrainError, RemoteProtocolError, reading
 from p2ptrain.protocol.manifest import Manifest, decode_manifest
 from p2ptrain.protocol.signed_envelope import sender_of
-from p2ptrain.protocol.types import PeerId, SwarmId, clean
+from p2ptrain.protocol.types import PeerId, SwarmId, clean, peer_from_text, peer_text, short
 
 T = TypeVar("T")
 
@@ -226,6 +226,25 @@ class SwarmFolder:
     def revoked(self) -> frozenset[PeerId]:
         """Return the members that the founder or the owners have revoked."""
         return self.swarm_state().revoked | self.tally().revoked
+
+    def find_member(self, text: str) -> PeerId:
+        """Return the known peer with this id prefix. Raise ConfigError if there is no unique match."""
+        known = set(self.admitted().members)
+        known |= {peer_text(sender_of(raw)) for raw in self.contacts()}
+        known |= {peer_text(peer) for peer in (*self.revoked(), *self.tally().owners)}
+        found = sorted(one for one in known if text and one.startswith(text.lower()))
+        if len(found) == 1:
+            return peer_from_text(found[0])
+        if found:
+            shown = ", ".join(one[:12] for one in found[:8])
+            raise ConfigError(
+                f"more than one member's id begins with `{text}`: {shown}", "use a longer prefix"
+            )
+        try:
+            return peer_from_text(text.lower())
+        except ValueError:
+            others = ", ".join(sorted(short(peer_from_text(one)) for one in known)[:16])
+            raise ConfigError(f"no member's id begins with `{text}`", f"known members: {others}") from None
 
     def claim(self) -> Invite | None:
         """Read this node's issuer invite, if the founder has not confirmed it yet."""

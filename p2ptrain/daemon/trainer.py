@@ -10,8 +10,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from p2ptrain.daemon.config import Config
-from p2ptrain.daemon.runtime import be_nice, kill, now, start
+from p2ptrain.daemon.processes import be_nice, kill, start
 from p2ptrain.daemon.swarms import SwarmFolder
+from p2ptrain.net.event_loop import loop_time
 from p2ptrain.protocol.effects import Stage
 from p2ptrain.protocol.errors import LocalProtocolError, P2PTrainError
 from p2ptrain.protocol.inputs import Input, LearnFailed, Staged, Trained, TrainerLost
@@ -161,7 +162,7 @@ class TrainerProcess:
         retries = 0
         while not self._quitting:
             await self._awake.wait()
-            started = now()
+            started = loop_time()
             reason = await self._run_once()
             if self._quitting:
                 return
@@ -170,7 +171,7 @@ class TrainerProcess:
                 self._unloading = False
                 self._feed(TrainerLost("unloaded to free its memory", 0.0))
                 continue
-            if now() - started > HEALTHY_S:
+            if loop_time() - started > HEALTHY_S:
                 retries = 0
             retry_s = backoff(retries, RETRY_FIRST_S, RETRY_MAX_S)
             self._feed(TrainerLost(reason, retry_s))

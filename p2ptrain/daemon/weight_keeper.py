@@ -24,12 +24,11 @@ from msgspec.structs import replace
 
 from p2ptrain.daemon.driver import Driver
 from p2ptrain.daemon.logs import logger
-from p2ptrain.daemon.runtime import now
 from p2ptrain.daemon.shared_files import download
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.net.blobs.chunks import clear_parts
 from p2ptrain.net.channel.server import throttle
-from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.members.join import network_of
 from p2ptrain.net.members.state_gossip import EXCHANGES_BURST, EXCHANGES_PER_S
 from p2ptrain.net.members.succession import COPIES_MAX, KeptCopy, with_copy
@@ -179,7 +178,7 @@ class WeightKeeper:
 
     def _next_peer(self) -> PeerId | None:
         """Return the due peer that has waited longest. Ranking by claims would let a liar take every turn."""
-        if now() < self._rest_until or len(self._fetching) >= DOWNLOADS_MAX:
+        if loop_time() < self._rest_until or len(self._fetching) >= DOWNLOADS_MAX:
             return None
         if self.trains and (self._ready is None or self.driver.node.state in (State.PAUSED, State.STARTING)):
             return None
@@ -187,13 +186,13 @@ class WeightKeeper:
         for peer in self.driver.transport.connected:
             (at, before), offer = self._asked.get(peer, (-math.inf, None)), self._reported(peer)
             has_news = offer is not None and offer != before and (not self.trains or offer.loss < self._loss)
-            if (has_news or now() - at >= ASK_AGAIN_S) and peer not in self._fetching.values():
+            if (has_news or loop_time() - at >= ASK_AGAIN_S) and peer not in self._fetching.values():
                 due.append((at, peer))
         return min(due)[1] if due else None
 
     async def _offers_of(self, peer: PeerId) -> list[Offer]:
         reported = self._reported(peer)
-        remember(self._asked, peer, (now(), reported), REMEMBERED_MAX)
+        remember(self._asked, peer, (loop_time(), reported), REMEMBERED_MAX)
         try:
             reply = await ask(self.driver.transport, "GET", peer, KEPT_PATH, bytes_max=OFFERS_BYTES_MAX)
             # Older versions keep nothing, but serve what they report.
@@ -215,7 +214,7 @@ class WeightKeeper:
         try:
             if not file.exists():
                 await self._fetch([peer], offer.blob, offer.size_bytes, self._folder.kept)
-                self._rest_until = now() + min(REST_MAX_S, offer.size_bytes / BYTES_PER_S)
+                self._rest_until = loop_time() + min(REST_MAX_S, offer.size_bytes / BYTES_PER_S)
             if file.stat().st_size != offer.size_bytes or _is_partial(file):
                 raise WeightsError("they are not the full weights that were offered")
             if not self.trains:
@@ -292,14 +291,14 @@ class WeightKeeper:
 
     async def _collect(self) -> None:
         """Try the offers of the first peers that connect, the lowest claim first."""
-        transport, deadline = self.driver.transport, now() + MEET_S
+        transport, deadline = self.driver.transport, loop_time() + MEET_S
         offers = [(self._me, one.offer) for one in self._unevaluated]
 
         async def add(peer: PeerId) -> None:
             offers.extend([(peer, offer) for offer in await self._offers_of(peer)])
 
         asking: dict[PeerId, asyncio.Task[None]] = {}
-        while now() < deadline:
+        while loop_time() < deadline:
             asking |= {
                 peer: self._background.start(add(peer)) for peer in transport.connected if peer not in asking
             }

@@ -12,4 +12,5 @@ reach        outgoing connections: racing routes, hole punching, dial-back
 channel      incoming and established connections, traffic limits
 trust        identity, certificates, mutual TLS
 addresses    peer addresses, and which of them may be dialled
+event_loop   the monotonic clock, background tasks and threads
 """

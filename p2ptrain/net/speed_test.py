@@ -13,8 +13,8 @@ from aiohttp import web
 from msgspec import Struct
 
 from p2ptrain.net.channel.server import peer_of
-from p2ptrain.net.channel.sockets import loop_time
 from p2ptrain.net.channel.traffic import Bandwidth, BandwidthCap, TrafficMeter
+from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.reach.client import REQUEST_S, Requester, ask
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import UnreachableError

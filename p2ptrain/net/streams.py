@@ -26,8 +26,8 @@ import aiohttp
 from aiohttp import web
 
 from p2ptrain.net.channel.server import peer_of, request_slot, write_within
-from p2ptrain.net.channel.sockets import loop_time, wait_for_event
 from p2ptrain.net.channel.traffic import Bandwidth, TrafficMeter
+from p2ptrain.net.event_loop import loop_time, wait_for_event
 from p2ptrain.net.reach.client import CONNECTION_ERRORS, Headers, PendingResponse, explain
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import (

@@ -36,8 +36,9 @@ from p2ptrain.net.channel.link import (
     WebSocket,
 )
 from p2ptrain.net.channel.server import Listener, accept_websocket, make_runner, peer_of, throttle
-from p2ptrain.net.channel.sockets import Background, Sockets, loop_time
+from p2ptrain.net.channel.sockets import Sockets
 from p2ptrain.net.channel.traffic import Bandwidth, TrafficMeter
+from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.members.join import JoinServer
 from p2ptrain.net.reach.client import CONNECTION_ERRORS, DIAL_S, Headers, PeerClient, PendingResponse, explain
 from p2ptrain.net.reach.dial_back import DialBack

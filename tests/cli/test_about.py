@@ -14,7 +14,7 @@ import pytest
 from p2ptrain.cli import update
 from p2ptrain.cli.main import COMMANDS, FIRST_COMMANDS
 from p2ptrain.cli.output import EXIT_CODES, INTERNAL_ERROR, Exit, report_error
-from p2ptrain.daemon.runtime import command_line
+from p2ptrain.daemon.processes import command_line
 from p2ptrain.protocol.errors import NoAnswerError, NotRunningError, P2PTrainError, UnreachableError
 from tests.daemon.helpers import Home, p2ptrain
 

@@ -8,7 +8,7 @@ import pytest
 
 from p2ptrain.control.api import InviteCommand, PeerCommand, Status
 from p2ptrain.control.client import Client
-from p2ptrain.daemon.contacts import PeerBook
+from p2ptrain.daemon.peer_book import PeerBook
 from p2ptrain.net.channel.traffic import TrafficMeter, TransferRates
 from p2ptrain.protocol.errors import ConfigError, ControlError
 from p2ptrain.protocol.types import PeerId, peer_text

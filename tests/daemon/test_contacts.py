@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from p2ptrain.daemon.contacts import SAVE_EVERY_S, ContactBook, connect_when_clock_is_set
+from p2ptrain.daemon.contacts import SAVE_EVERY_S, ContactBook
+from p2ptrain.daemon.network import connect_when_clock_is_set
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.signed_envelope import MessageCodec, Opener

@@ -235,7 +235,7 @@ async def test_a_peer_that_sent_wrong_bytes_is_not_asked_for_that_blob_again(
 async def test_a_hung_trainer_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A healthy trainer replies to periodic checkpoint requests even while it is busy."""
     harness, clock = Harness(tmp_path, approve), [0.0]
-    monkeypatch.setattr(drivers, "now", lambda: clock[0])
+    monkeypatch.setattr(drivers, "loop_time", lambda: clock[0])
     harness.node.effects[inputs.Resumed] = [Checkpoint(b"")]
     harness.driver.feed(inputs.Resumed())
     assert not harness.driver.hang_warning
@@ -294,7 +294,7 @@ async def test_an_offender_is_refused_until_its_penalty_expires_or_is_lifted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = 100.0
-    monkeypatch.setattr(drivers, "now", lambda: clock)
+    monkeypatch.setattr(drivers, "loop_time", lambda: clock)
     harness, offence = Harness(tmp_path, approve), inputs.Offended(SOURCE, Offence.FORGED, "")
     harness.driver.node = Table().node
     assert harness.driver.node.admits(SOURCE, clock)
@@ -324,7 +324,7 @@ async def test_another_protocol_version_is_reported_and_not_blamed(tmp_path: Pat
 def test_a_signature_flood_is_an_offence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A peer can do this while staying within the frame rate limit."""
     clock = 0.0
-    monkeypatch.setattr(drivers, "now", lambda: clock)
+    monkeypatch.setattr(drivers, "loop_time", lambda: clock)
     harness, mallory = Harness(tmp_path, approve), Author(2)
 
     def send_news(times: int, count: int = limits.REPORTS_PER_NEWS_MAX) -> None:

@@ -7,9 +7,9 @@ from unittest.mock import Mock, patch
 import pytest
 
 from p2ptrain.daemon.config import LimitSettings, NetworkSettings
-from p2ptrain.daemon.contacts import PeerBook
 from p2ptrain.daemon.lan import interfaces_of
 from p2ptrain.daemon.network import SwarmNetwork
+from p2ptrain.daemon.peer_book import PeerBook
 from p2ptrain.daemon.swarms import Swarms
 from p2ptrain.net.addresses import Address
 from p2ptrain.net.trust.identity import Identity

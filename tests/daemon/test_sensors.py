@@ -27,7 +27,7 @@ from p2ptrain.daemon.resources.sensors import systems as module
 from p2ptrain.daemon.resources.sensors.idle_time import X11, Wayland
 from p2ptrain.daemon.resources.sensors.nvidia import Nvidia
 from p2ptrain.daemon.resources.sensors.systems import Linux, MacOS, SleepInhibitor, Windows, run, this_system
-from p2ptrain.daemon.runtime import in_daemon_thread
+from p2ptrain.net.event_loop import in_daemon_thread
 from p2ptrain.trainer.process.messages import DeviceInfo
 
 linux_only = pytest.mark.skipif(not Path("/proc").exists(), reason="this is not Linux")

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from p2ptrain.net.addresses import Address
-from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.event_loop import Background
 from p2ptrain.net.lan import LanDiscovery
 from p2ptrain.protocol.types import PeerId, SwarmId
 from tests.net.namespaces import Computer, inside

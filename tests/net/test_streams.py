@@ -9,8 +9,8 @@ import pytest
 from aiohttp import web
 
 from p2ptrain.net import streams, transport
-from p2ptrain.net.channel.sockets import cancel_all
 from p2ptrain.net.channel.traffic import Bandwidth
+from p2ptrain.net.event_loop import cancel_all
 from p2ptrain.net.streams import StreamAbortedError, StreamLostError
 from p2ptrain.protocol.errors import LocalProtocolError, RemoteProtocolError
 from p2ptrain.protocol.limits import KIB, MIB

@@ -28,7 +28,7 @@ CATCHES_ALL: dict[str, int] = {
     "p2ptrain/trainer/loop/result.py": 1,  # other libraries' configs must not stop a script
     "p2ptrain/tasks/own_files/hub.py": 2,  # huggingface_hub passes on its HTTP client's errors
     "p2ptrain/tasks/own_files/corpus.py": 1,  # tokenizers raises plain Exception
-    "p2ptrain/daemon/runtime.py": 1,
+    "p2ptrain/net/event_loop.py": 1,
     "p2ptrain/daemon/trainer.py": 1,
 }
 """The number of catch-all handlers allowed in each file. Tasks, strategies and drivers can raise anything,

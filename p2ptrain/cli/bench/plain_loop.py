@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.utils.flop_counter import FlopCounterMode
 
 from p2ptrain.cli.local_swarm import BaselinePipe
-from p2ptrain.daemon.runtime import be_nice
+from p2ptrain.daemon.processes import be_nice
 from p2ptrain.protocol.types import Seconds
 from p2ptrain.trainer.device import best_step_time, choose, synchronise
 from p2ptrain.trainer.process.messages import Setup, take_pipes

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from p2ptrain.control.api import Finding
 from p2ptrain.daemon.doctor.findings import failure, ok, skipped, warning
-from p2ptrain.daemon.runtime import command_line
+from p2ptrain.daemon.processes import command_line
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.types import Seconds, clean
 from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult, ProbeStage

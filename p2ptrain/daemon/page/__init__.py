@@ -35,7 +35,7 @@ from p2ptrain.daemon.page.summary import (
 from p2ptrain.daemon.page.summary_writer import SummaryWriter
 from p2ptrain.daemon.status import Components
 from p2ptrain.net.channel.server import peer_of, throttle
-from p2ptrain.net.channel.sockets import loop_time
+from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.members.invite import decode_invite
 from p2ptrain.net.members.invite_link import ID_CHARS, encode_entry_points, page_url, valid_pages
 from p2ptrain.net.members.state_gossip import GossipTransport

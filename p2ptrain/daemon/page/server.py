@@ -16,7 +16,8 @@ from functools import cached_property
 from aiohttp import web
 
 from p2ptrain.net.channel.server import http_logger, listening_socket
-from p2ptrain.net.channel.sockets import Background, cut, loop_time
+from p2ptrain.net.channel.sockets import cut
+from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.protocol.types import Seconds
 
 VISITORS_MAX = 2048

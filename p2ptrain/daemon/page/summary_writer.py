@@ -7,7 +7,7 @@ from pathlib import Path
 import psutil
 
 from p2ptrain.control.formatting import human_bytes
-from p2ptrain.daemon import history, runtime
+from p2ptrain.daemon import history
 from p2ptrain.daemon.page.summary import (
     DEVICE_CHARS_MAX,
     MILESTONES_MAX,
@@ -25,6 +25,7 @@ from p2ptrain.daemon.page.summary import (
     sign_summary,
 )
 from p2ptrain.daemon.status import Components
+from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.trust.identity import Identity
 from p2ptrain.node.lifecycle import State
 from p2ptrain.protocol import limits
@@ -84,13 +85,13 @@ class SummaryWriter:
         wants_sample = self._may_sample() and not any(one.sample for one in seniors)
         # Witnesses sign at the same moments, so that summaries travel together. A paused one has no news.
         period = now // sign_every_s(age_s) if state in (State.TRAINING, State.FINISHED) else None
-        has_result = self._parts.driver.node.view(runtime.now(), with_peers=False).loss is not None
+        has_result = self._parts.driver.node.view(loop_time(), with_peers=False).loss is not None
         occasion = period, state, has_result, wants_sample, may_sign
         if occasion == self._occasion or len(seniors) >= WITNESSES_MAX:
             return
         self._occasion = occasion
         measured = await asyncio.to_thread(_measurements, self._parts.folder.path)
-        node = self._parts.driver.node.view(runtime.now(), with_peers=False)
+        node = self._parts.driver.node.view(loop_time(), with_peers=False)
         if node.loss is not None and (state is State.TRAINING or not measured):  # the history lags behind
             measured.append(CurvePoint(now, node.loss, node.accuracy))
         own = [point for point in measured if self._store.founded <= point.time <= now]
@@ -120,13 +121,13 @@ class SummaryWriter:
 
     async def _newest_sample(self, now: int) -> PublicSample | None:
         """Return a new sample, or the previous one if the trainer cannot make one now."""
-        began = runtime.now()
+        began = loop_time()
         if began >= self._sample_at and self._parts.driver.node.state in (State.TRAINING, State.FINISHED):
             with suppress(P2PTrainError, TimeoutError):
                 async with asyncio.timeout(SAMPLE_S):
                     reply = await self._parts.trainer.sample(SampleRequest("", wants_images=True))
                 self._sample = PublicSample(now, reply.text.strip()[:SAMPLE_CHARS_MAX], reply.images)
-            self._sample_at = began + (runtime.now() - began) / SAMPLING_SHARE
+            self._sample_at = began + (loop_time() - began) / SAMPLING_SHARE
         return self._sample
 
     def _device(self) -> str:

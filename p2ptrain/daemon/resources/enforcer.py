@@ -21,9 +21,8 @@ from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.resources.policy import Pause, PolicyDecision, PolicyInput, evaluate_policy
 from p2ptrain.daemon.resources.readings import Readings, Trends
 from p2ptrain.daemon.resources.sensors import SensorQuery
-from p2ptrain.daemon.runtime import in_daemon_thread, now
 from p2ptrain.daemon.trainer import TrainerProcess
-from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.event_loop import Background, in_daemon_thread, loop_time
 from p2ptrain.net.transport import Transport
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.net.trust.identity import write_private
@@ -160,20 +159,20 @@ class ResourceEnforcer:
         self._save()
 
     async def _poll(self) -> None:
-        saved_at, reading = now(), self._read()
+        saved_at, reading = loop_time(), self._read()
         while True:
             done, _ = await asyncio.wait([reading], timeout=LATE_S)
             try:
                 if not done:
                     raise TimeoutError("the sensors do not respond: a driver or the display server has hung")
-                self.update(reading.result(), now())
+                self.update(reading.result(), loop_time())
             except Exception as error:  # noqa: BLE001 - drivers can raise anything
                 self._on_sensor_error(error)
             else:
                 self._failures = 0
-            if now() - saved_at >= SAVE_EVERY_S:
+            if loop_time() - saved_at >= SAVE_EVERY_S:
                 await asyncio.to_thread(self._save)  # a disk can take seconds
-                saved_at = now()
+                saved_at = loop_time()
             await asyncio.sleep(POLL_EVERY_S)
             reading = self._read() if done else reading
 
@@ -185,7 +184,7 @@ class ResourceEnforcer:
             awake=self.keeps_awake,
             disk=self._trends.disk_is_full,
         )
-        return in_daemon_thread(self._sensors.read, query, now())
+        return in_daemon_thread(self._sensors.read, query, loop_time())
 
     def _on_sensor_error(self, error: Exception) -> None:
         """Pause after repeated failures, until the sensors recover or the user resumes."""

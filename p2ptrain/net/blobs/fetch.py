@@ -22,7 +22,7 @@ from p2ptrain.net.blobs.chunks import (
     reserved,
 )
 from p2ptrain.net.blobs.server import SIZE_HEADER
-from p2ptrain.net.channel.sockets import cancel_all, loop_time
+from p2ptrain.net.event_loop import cancel_all, loop_time
 from p2ptrain.net.reach.client import TURNED_AWAY, explain
 from p2ptrain.net.transport import Transport
 from p2ptrain.protocol import limits

@@ -12,8 +12,9 @@ import aiohttp
 from aiohttp import WSCloseCode, WSMsgType, web
 
 from p2ptrain.net.addresses import ConnectionPath
-from p2ptrain.net.channel.sockets import Background, cut, extra
+from p2ptrain.net.channel.sockets import cut, extra
 from p2ptrain.net.channel.traffic import TrafficMeter
+from p2ptrain.net.event_loop import Background
 from p2ptrain.net.trust.certificates import wall_clock
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import Offence, RemoteProtocolError

@@ -1,4 +1,4 @@
-"""Lifetimes of sockets and tasks: nothing is left open or running at shutdown."""
+"""Socket options and lifetimes: nothing is left open at shutdown."""
 
 import asyncio
 import contextlib
@@ -6,14 +6,13 @@ import os
 import socket
 import weakref
 from asyncio.trsock import TransportSocket
-from collections.abc import Collection, Coroutine, Iterator
-from typing import Any, Protocol, TypeVar
+from collections.abc import Iterator
+from typing import Any, Protocol
 
 from p2ptrain.net.addresses import Address, ConnectionPath, plain_host
+from p2ptrain.net.event_loop import loop_time
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.types import Seconds
-
-T = TypeVar("T")
 
 POLL_S: Seconds = 0.005
 
@@ -41,25 +40,6 @@ class HasExtraInfo(Protocol):
     def get_extra_info(self, name: str, /) -> Any: ...
 
 
-def loop_time() -> Seconds:
-    return asyncio.get_running_loop().time()
-
-
-async def wait_for_event(event: asyncio.Event, timeout_s: Seconds) -> bool:
-    """Wait for an event. Return False on timeout."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(timeout_s):
-            return await event.wait()
-    return False
-
-
-async def cancel_all(tasks: Collection[asyncio.Task[Any]]) -> None:
-    """Cancel tasks, wait for them and discard their errors."""
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
-
-
 @contextlib.contextmanager
 def close_on_error(connection: socket.socket) -> Iterator[socket.socket]:
     """Close a socket if the block fails or is cancelled."""
@@ -68,35 +48,6 @@ def close_on_error(connection: socket.socket) -> Iterator[socket.socket]:
     except BaseException:
         connection.close()
         raise
-
-
-class Background:
-    """Tasks that end with their owner. asyncio logs the exceptions that no caller retrieves."""
-
-    def __init__(self) -> None:
-        self._tasks: set[asyncio.Task[Any]] = set()
-
-    def start(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        task = asyncio.get_running_loop().create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return task
-
-    async def finish(self, timeout_s: float) -> None:
-        """Wait for all tasks, up to a timeout."""
-        if self._tasks:
-            await asyncio.wait(self._tasks, timeout=timeout_s)
-
-    def stop(self) -> None:
-        """Cancel all tasks without waiting."""
-        for task in self._tasks:
-            task.cancel()
-
-    async def cancel(self) -> None:
-        """Cancel all tasks and wait for them."""
-        self.stop()
-        if self._tasks:
-            await asyncio.wait(self._tasks)
 
 
 def share(listening: socket.socket) -> None:

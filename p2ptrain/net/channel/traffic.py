@@ -7,7 +7,7 @@ from typing import Literal
 
 from msgspec import Struct
 
-from p2ptrain.net.channel.sockets import loop_time
+from p2ptrain.net.event_loop import loop_time
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.rate_limit import TokenBucket
 from p2ptrain.protocol.types import PeerId, Seconds, remember

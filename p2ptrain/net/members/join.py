@@ -22,7 +22,7 @@ from aiohttp import web
 
 from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, parse_address, plain_host
 from p2ptrain.net.channel.server import JOIN_PATH, is_member, leaf_of, peer_of
-from p2ptrain.net.channel.sockets import loop_time
+from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.members.admission import (
     JOIN_REQUEST_BYTES,
     Admission,

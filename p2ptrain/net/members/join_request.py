@@ -22,7 +22,7 @@ from msgspec import Meta, Struct
 
 from p2ptrain.net.addresses import Address, AddressBook, AddressFilter, plain_host
 from p2ptrain.net.channel.server import JOIN_REQUEST_PATH
-from p2ptrain.net.channel.sockets import loop_time
+from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.members.admission import Welcome
 from p2ptrain.net.members.join import WELCOME_BYTES_MAX, check_welcome
 from p2ptrain.net.reach.client import (

@@ -14,7 +14,7 @@ from typing import Protocol
 from aiohttp import web
 
 from p2ptrain.net.channel.server import peer_of, throttle
-from p2ptrain.net.channel.sockets import Background
+from p2ptrain.net.event_loop import Background
 from p2ptrain.net.members.swarm_state import STATE_BYTES_MAX, SwarmStateStore
 from p2ptrain.net.reach.client import Requester, ask, read_body
 from p2ptrain.protocol import limits

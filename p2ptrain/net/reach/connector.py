@@ -22,7 +22,8 @@ from p2ptrain.net.addresses import (
     RouteError,
     family_of,
 )
-from p2ptrain.net.channel.sockets import close_on_error, cut, loop_time
+from p2ptrain.net.channel.sockets import close_on_error, cut
+from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.trust.certificates import HOST_SUFFIX, host_name
 from p2ptrain.net.trust.tls import OtherPeerError, PeerContext
 from p2ptrain.protocol import limits

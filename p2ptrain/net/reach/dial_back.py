@@ -29,7 +29,8 @@ from p2ptrain.net.addresses import (
     is_peer_port,
 )
 from p2ptrain.net.channel.server import peer_of
-from p2ptrain.net.channel.sockets import cut, loop_time
+from p2ptrain.net.channel.sockets import cut
+from p2ptrain.net.event_loop import loop_time
 from p2ptrain.net.reach.client import Requester, ask, read_body, read_message, reply_with
 from p2ptrain.net.trust.certificates import Clock, host_name, wall_clock
 from p2ptrain.net.trust.tls import PeerContext

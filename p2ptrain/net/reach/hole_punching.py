@@ -38,7 +38,8 @@ from p2ptrain.net.addresses import (
     plain_host,
 )
 from p2ptrain.net.channel.server import throttle
-from p2ptrain.net.channel.sockets import CAN_SHARE, close_on_error, extra, loop_time, wait_for_event
+from p2ptrain.net.channel.sockets import CAN_SHARE, close_on_error, extra
+from p2ptrain.net.event_loop import loop_time, wait_for_event
 from p2ptrain.net.reach.client import CONNECTION_ERRORS, REQUEST_S, ask_once, reply_with
 from p2ptrain.net.reach.connector import PeerConnector, connect, race
 from p2ptrain.net.trust.tls import PeerContext

@@ -18,7 +18,7 @@ from msgspec import Struct
 
 from p2ptrain.net.addresses import AddressBook, ConnectionPath
 from p2ptrain.net.channel.preamble import Arrivals
-from p2ptrain.net.channel.sockets import Background, loop_time, wait_for_event
+from p2ptrain.net.event_loop import Background, loop_time, wait_for_event
 from p2ptrain.net.reach.client import CONNECTION_ERRORS, PeerClient
 from p2ptrain.net.relay.client import CallContext, Callee, Caller, Observed, Punch
 from p2ptrain.net.relay.protocol import (

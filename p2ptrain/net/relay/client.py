@@ -27,7 +27,7 @@ from p2ptrain.net.channel.preamble import (
     PreambleKind,
     make_token,
 )
-from p2ptrain.net.channel.sockets import Background, loop_time
+from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.reach.client import Requester, ask
 from p2ptrain.net.reach.connector import race
 from p2ptrain.net.relay.protocol import (

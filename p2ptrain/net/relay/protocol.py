@@ -31,7 +31,8 @@ from p2ptrain.net.addresses import (
 )
 from p2ptrain.net.channel.link import WebSocket
 from p2ptrain.net.channel.preamble import TOKEN_BYTES, TOKEN_S, Preamble, PreambleKind, receive_preamble
-from p2ptrain.net.channel.sockets import Background, close_on_error, cut
+from p2ptrain.net.channel.sockets import close_on_error, cut
+from p2ptrain.net.event_loop import Background
 from p2ptrain.net.reach.client import PeerClient, explain
 from p2ptrain.net.reach.connector import connect
 from p2ptrain.protocol import limits

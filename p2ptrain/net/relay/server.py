@@ -16,8 +16,9 @@ from msgspec import Struct
 from p2ptrain.net.addresses import RouteError
 from p2ptrain.net.channel.preamble import TOKEN_S, Arrival, Arrivals, Preamble, PreambleKind
 from p2ptrain.net.channel.server import accept_websocket, peer_of, throttle
-from p2ptrain.net.channel.sockets import Background, cut, loop_time
+from p2ptrain.net.channel.sockets import cut
 from p2ptrain.net.channel.traffic import BandwidthCap
+from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.reach.client import read_message, reply_with
 from p2ptrain.net.relay.protocol import (
     CALL_BYTES_MAX,

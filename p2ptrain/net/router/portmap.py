@@ -9,7 +9,7 @@ from functools import partial
 from msgspec import Struct
 
 from p2ptrain.net.addresses import Address, is_public
-from p2ptrain.net.channel.sockets import Background, cancel_all, loop_time, wait_for_event
+from p2ptrain.net.event_loop import Background, cancel_all, loop_time, wait_for_event
 from p2ptrain.net.router.gateway import (
     LEASE_S,
     OFFLINE,

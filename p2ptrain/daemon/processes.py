@@ -1,15 +1,12 @@
-"""The daemon's monotonic clock, low-priority child processes, and threads for calls that may hang."""
+"""Child processes: starting them at low priority, recognising and killing them, and quoting commands."""
 
 import asyncio
 import contextlib
 import shlex
 import subprocess
 import sys
-from collections.abc import Callable, Mapping
-from concurrent.futures import Executor, Future
+from collections.abc import Mapping
 from pathlib import Path
-from threading import Thread
-from typing import Any, TypeVar
 
 import psutil
 
@@ -24,13 +21,6 @@ NICENESS = 5
 
 OOM_SCORE = 500
 """Makes Linux kill the trainer first when memory runs out. In thousandths of total memory."""
-
-T = TypeVar("T")
-
-
-def now() -> Seconds:
-    """Return the event loop's time. Nothing else in the daemon reads the monotonic clock for the node."""
-    return asyncio.get_running_loop().time()
 
 
 async def start(*command: str, environment: Mapping[str, str]) -> asyncio.subprocess.Process:
@@ -89,23 +79,3 @@ def be_nice(pid: int) -> None:
             psutil.Process(pid).nice(psutil.BELOW_NORMAL_PRIORITY_CLASS)
         else:
             psutil.Process(pid).nice(NICENESS)
-
-
-def in_daemon_thread(work: Callable[..., T], *args: Any) -> asyncio.Future[T]:
-    """Like `asyncio.to_thread`, but a hung driver or disk cannot block exit."""
-    return asyncio.get_running_loop().run_in_executor(_DaemonThreadExecutor(), work, *args)
-
-
-class _DaemonThreadExecutor(Executor):
-    def submit(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        future: Future[Any] = Future()
-        future.set_running_or_notify_cancel()  # a cancelled future would refuse the late result
-
-        def run() -> None:
-            try:
-                future.set_result(work(*args, **kwargs))
-            except Exception as error:  # noqa: BLE001 - passed on to the caller
-                future.set_exception(error)
-
-        Thread(target=run, daemon=True).start()
-        return future
