@@ -167,9 +167,15 @@ def describe(obj: Any) -> ParsedDocstring:
     return ParsedDocstring("\n".join(text).strip(), fields)
 
 
+def field_meanings(cls: type) -> dict[str, str]:
+    """Return the description of each field, including those that a base class documents."""
+    bases = [base for base in reversed(cls.__mro__) if base not in msgspec.Struct.__mro__]
+    return {name: text for base in bases for name, text in describe(base).fields.items()}
+
+
 def fields_of(struct: Any) -> list[FieldDoc]:
     """Describe the fields of a Struct, in order."""
-    meanings = describe(struct).fields
+    meanings = field_meanings(struct)
     described = msgspec.inspect.type_info(struct).fields  # type: ignore[attr-defined]
     return [
         FieldDoc(

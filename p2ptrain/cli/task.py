@@ -18,7 +18,7 @@ from p2ptrain.cli.context import allow_local_import, load_torch, use_data
 from p2ptrain.cli.options import data_option, device_option, parse_settings, set_option
 from p2ptrain.cli.output import WRAP_WIDTH_MAX, Exit, json_option, print_result, say, table, wrap, write_json
 from p2ptrain.cli.progress import waiting
-from p2ptrain.cli.strategy import describe as parse_docstring
+from p2ptrain.cli.strategy import BUILT_IN, field_meanings
 from p2ptrain.cli.task_train import compare, run
 from p2ptrain.control.formatting import human_bytes
 from p2ptrain.protocol.errors import ConfigError, writing
@@ -28,7 +28,6 @@ from p2ptrain.trainer.task import ENTRY_POINTS, FILE_TASKS, TaskPackage, find, k
 if TYPE_CHECKING:
     from p2ptrain.trainer.check import CheckReport, TaskFinding
 
-BUILT_IN = "built in"
 SHIPPED = "shipped"
 FROM_PACKAGE = "its own"
 SYNTHETIC = "none"
@@ -333,9 +332,7 @@ def _first_sentence(text: str) -> str:
 
 
 def _settings(config: type) -> tuple[TaskSetting, ...]:
-    meanings: dict[str, str] = {}
-    for base in reversed(config.__mro__):
-        meanings |= parse_docstring(base).fields
+    meanings = field_meanings(config)
     return tuple(
         TaskSetting(
             field.name,

@@ -9,6 +9,7 @@ move from the base towards the merged weights.
 import math
 from functools import lru_cache
 from itertools import accumulate, groupby
+from typing import ClassVar
 
 from msgspec import Struct
 
@@ -17,7 +18,7 @@ from p2ptrain.protocol.inputs import Evaluated, Layer, LearnFailed
 from p2ptrain.protocol.messages import Offer
 from p2ptrain.protocol.types import PeerId, Ranges, Ref, Slot
 from p2ptrain.strategy.bookkeeping import copy_to, describe_claim
-from p2ptrain.strategy.finalisation import claim_limit
+from p2ptrain.strategy.finalisation import NonNegative, Positive, PositiveInt, claim_limit
 
 Block = tuple[int, int]
 """A half-open range of layer indices."""
@@ -29,6 +30,23 @@ LINE = {1.0: JOINT, 0.5: Slot(Ref("half")), 0.25: Slot(Ref("quarter"))}
 
 ALONE = LINE[0.5]
 """The slot for evaluating single updates. The line search never runs at the same time."""
+
+
+class BlockConfig(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The settings of every strategy that trains in blocks of layers.
+
+    examples: validation examples for comparing weights (guess).
+    tolerance: the share by which a round's weights may be worse, or a claimed loss wrong.
+    ask_again_s: an unanswered request is repeated after this time (guess).
+    report_s, settle_s: as in `gossip` and `restart`.
+    """
+
+    weighs_layers: ClassVar[bool] = True
+    examples: PositiveInt = 256
+    tolerance: NonNegative = 0.10
+    ask_again_s: Positive = 1.0
+    report_s: Positive = 2.0
+    settle_s: NonNegative = 20.0
 
 
 @lru_cache(maxsize=64)

@@ -3,10 +3,11 @@
 from enum import StrEnum
 from typing import Annotated
 
-from msgspec import Meta, Struct
+from msgspec import Meta
 
 from p2ptrain.protocol.messages import BlobBytes, BlobName, Message, Natural, Number, Offer
 from p2ptrain.strategy.finalisation import NonNegative, Positive, PositiveInt, Share
+from p2ptrain.strategy.layer_blocks import BlockConfig
 
 STEPS_MIN, STEPS_MAX = 16, 64
 """The bounds of an automatic round length (measured)."""
@@ -22,7 +23,7 @@ class LossMode(StrEnum):
     GLOBAL = "global"
 
 
-class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class Config(BlockConfig, frozen=True, kw_only=True):
     """Settings shared by the whole swarm. Defaults were measured on small models unless noted.
 
     mode: `local`: each block minimises its own loss; `global`: it minimises the whole model's loss.
@@ -33,13 +34,9 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
         the data are partitioned, and otherwise never, because rotating then only hurts (measured).
     quorum: the share of layers that must be back at the deadline.
     replicas: results that are averaged per block; further ones are backups (guess).
-    examples: validation examples for comparing weights (guess).
-    tolerance: the share by which new global weights may be worse, or a claimed loss wrong.
     wait_s: how long a peer waits for others before it trains alone (guess).
     patience_s: a coordinator is replaced after this much silence, or twice the usual wait (guess).
     deadline_s: the deadline of a round until round times have been measured (guess).
-    ask_again_s: an unanswered request is repeated after this time (guess).
-    report_s, settle_s: as in `gossip` and `restart`.
     """
 
     mode: LossMode = LossMode.LOCAL
@@ -48,18 +45,9 @@ class Config(Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     turns: Annotated[int, Meta(ge=0)] = 0
     quorum: Share = 0.75
     replicas: PositiveInt = 4
-    examples: PositiveInt = 256
-    tolerance: NonNegative = 0.10
     wait_s: NonNegative = 5.0
     patience_s: Positive = 10.0
     deadline_s: Positive = 60.0
-    ask_again_s: Positive = 1.0
-    report_s: Positive = 2.0
-    settle_s: NonNegative = 20.0
-
-    @property
-    def weighs_layers(self) -> bool:
-        return True
 
 
 class Lead(Message, frozen=True):
