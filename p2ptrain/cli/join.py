@@ -27,7 +27,7 @@ from p2ptrain.control.api import Status
 from p2ptrain.daemon.config import Config, load_config
 from p2ptrain.daemon.home import Home, modules_of, untrusted_module_error
 from p2ptrain.daemon.swarms import OwnData, SwarmFolder, Swarms, new_seed, own_identity
-from p2ptrain.net.addresses import Address, is_dialable
+from p2ptrain.net.addresses import Address, is_dialable, usable_interfaces
 from p2ptrain.net.members.admission import Welcome
 from p2ptrain.net.members.invite import Invite
 from p2ptrain.net.members.invite_link import ID_CHARS, TEXT_CHARS_MAX, Invitation, read_invitation
@@ -410,11 +410,10 @@ def join_nearby(home: Home, identity: Identity, *, ask: bool) -> Welcome:
     Raises:
         P2PTrainError: no swarm was found, or the request was refused.
     """
-    from p2ptrain.daemon.lan import interfaces_of
     from p2ptrain.net.lan import search
     from p2ptrain.net.members.join_request import request_to_join
 
-    interfaces = interfaces_of(load_config(home.config).network)
+    interfaces = usable_interfaces(load_config(home.config).network.listen)
     if not interfaces:
         raise NothingNearbyError("this computer is not on a local network", INVITE_HINT)
     with waiting("looking for swarms on the local network"):

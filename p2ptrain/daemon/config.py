@@ -20,7 +20,15 @@ from msgspec import Meta, Struct
 from msgspec.structs import FieldInfo, replace
 
 from p2ptrain.control.schedule import Hours
-from p2ptrain.net.addresses import PORT_MIN, Address, is_dialable, is_peer_port, parse_address, plain_host
+from p2ptrain.net.addresses import (
+    PORT_MIN,
+    Address,
+    address_or_none,
+    ip_version,
+    is_dialable,
+    is_peer_port,
+    plain_host,
+)
 from p2ptrain.protocol import limits
 from p2ptrain.protocol.errors import ConfigError, reading
 from p2ptrain.protocol.validation import Duration, Rate, Share, Size, explain
@@ -205,13 +213,13 @@ def checked(config: Config) -> Config:
 
 
 def _check_addresses(network: NetworkSettings, page: PageSettings) -> None:
-    if network.listen and not _is_address(network.listen):
+    if network.listen and not ip_version(network.listen):
         raise ValueError(f"network.listen: `{network.listen}` is not an IP address")
     if network.address and named_address(network.address, PORT_MIN) is None:
         raise ValueError(f"network.address: `{network.address}` is not an IP address that peers can dial")
     if network.port and not is_peer_port(network.port):
         raise ValueError(f"network.port: peers do not dial ports below {PORT_MIN}, except 80 and 443")
-    if page.listen and not _is_address(page.listen):
+    if page.listen and not ip_version(page.listen):
         raise ValueError(f"page.listen: `{page.listen}` is not an IP address")
 
 
@@ -227,12 +235,9 @@ def _checked_training(training: TrainingSettings) -> TrainingSettings:
 def named_address(text: str, port: int) -> Address | None:
     """Parse an IP address with an optional port. Return None if no peer could have that address."""
     try:
-        found = parse_address(text)
+        found = address_or_none(text) or Address(plain_host(text), port)
     except ValueError:
-        try:
-            found = Address(plain_host(text), port)
-        except ValueError:
-            return None
+        return None
     return found if is_dialable(found, loopback=True) else None
 
 
@@ -248,14 +253,6 @@ def _check_limits(given: LimitSettings) -> None:
         if degrees and degrees not in TEMPERATURES:
             lowest, highest = TEMPERATURES[0], TEMPERATURES[-1]
             raise ValueError(f"limits.{name}: must be {lowest} to {highest} °C; 0 means no limit")
-
-
-def _is_address(text: str) -> bool:
-    try:
-        ipaddress.ip_address(text)
-    except ValueError:
-        return False
-    return True
 
 
 def load_config(path: Path, environment: Mapping[str, str] = os.environ) -> Config:

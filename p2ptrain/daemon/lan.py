@@ -1,7 +1,5 @@
 """Discovery of members on the local network, and requests to join without an invite."""
 
-import asyncio
-import ipaddress
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
@@ -14,8 +12,8 @@ from p2ptrain.daemon.doctor.findings import skipped
 from p2ptrain.daemon.doctor.reachability import lan
 from p2ptrain.daemon.logs import logger
 from p2ptrain.daemon.swarms import SwarmFolder
-from p2ptrain.net.addresses import Address, Interface, usable_interfaces
-from p2ptrain.net.event_loop import Background
+from p2ptrain.net.addresses import Address, usable_interfaces
+from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.members.admission import JoinRefusedError, Refusal, Welcome
 from p2ptrain.net.members.join import JoinServer
 from p2ptrain.net.members.join_request import Applicant, JoinRequestServer
@@ -48,7 +46,7 @@ class JoinApproval:
         return self._folder.visible and self._server.admission is not None
 
     def requests(self) -> Requests:
-        now = asyncio.get_running_loop().time()
+        now = loop_time()
         pending = tuple(
             JoinRequest(one.code, peer_text(one.peer), nickname(one.peer), one.address, now - one.since)
             for one in self._applicants.waiting
@@ -78,12 +76,6 @@ class JoinApproval:
         except P2PTrainError as error:
             logger.warning("%s could not be admitted: %s", nickname(peer), error.message)
             raise
-
-
-def interfaces_of(config: NetworkSettings) -> tuple[Interface, ...]:
-    """Return the interfaces that the settings allow for local discovery."""
-    ip = ipaddress.ip_address(config.listen or "::")
-    return usable_interfaces("" if ip.is_unspecified else str(ip))
 
 
 class LanService:
@@ -145,7 +137,7 @@ class LanService:
             self._transport.port,
             self._transport.meet,
             partial(logger.info, "local network: %s"),
-            interfaces=partial(interfaces_of, self._config),
+            interfaces=partial(usable_interfaces, self._config.listen),
             visible=lambda: SwarmListing(*self._title) if self._is_visible() else None,
         )
         self._background.start(self._lan.run())

@@ -21,7 +21,7 @@ from p2ptrain.daemon.peer_book import PeerBook
 from p2ptrain.daemon.reachability import NatTraversal, is_only_here, own_addresses
 from p2ptrain.daemon.swarms import SwarmFolder
 from p2ptrain.daemon.weight_keeper import WeightKeeper
-from p2ptrain.net.addresses import Address, is_dialable, is_link_local
+from p2ptrain.net.addresses import Address, is_dialable, is_link_local, is_wildcard
 from p2ptrain.net.event_loop import Background, loop_time
 from p2ptrain.net.members.invite import EntryPoint
 from p2ptrain.net.members.join import JoinServer
@@ -218,7 +218,7 @@ class SwarmNetwork:
         paths = filter(None, map(self.transport.path_to, self.transport.connected))
         if any(is_only_here((str(path.address),)) for path in paths):
             return False
-        return not self._config.listen and is_only_here(own_addresses("", self.transport.port))
+        return is_wildcard(self._config.listen) and is_only_here(own_addresses("", self.transport.port))
 
     @property
     def addresses(self) -> tuple[str, ...]:

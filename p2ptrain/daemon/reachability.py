@@ -2,8 +2,6 @@
 
 import asyncio
 import hashlib
-import ipaddress
-import socket
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 
@@ -12,6 +10,7 @@ import psutil
 from p2ptrain.daemon.config import NetworkSettings, named_address
 from p2ptrain.daemon.contacts import ContactBook
 from p2ptrain.net.addresses import (
+    IP_FAMILIES,
     VIA,
     Address,
     address_or_none,
@@ -19,8 +18,9 @@ from p2ptrain.net.addresses import (
     is_peer_host,
     is_public,
     is_virtual,
+    is_wildcard,
 )
-from p2ptrain.net.event_loop import Background, wait_for_event
+from p2ptrain.net.event_loop import Background, loop_time, wait_for_event
 from p2ptrain.net.reach.dial_back import DialBackOutcome, proven
 from p2ptrain.net.router.portmap import PortMapper, PortState
 from p2ptrain.net.transport import Transport
@@ -69,7 +69,7 @@ def own_addresses(listen: str, port: int) -> tuple[str, ...]:
 
     Container bridges, whose addresses are the same on every computer, and then loopback are last resorts.
     """
-    if listen and not ipaddress.ip_address(listen).is_unspecified:
+    if not is_wildcard(listen):
         return (str(Address(listen, port)),)
     names = [name for name, status in sorted(psutil.net_if_stats().items()) if status.isup]
     real = _hosts([name for name in names if not is_virtual(name)])
@@ -89,7 +89,7 @@ def _hosts(names: list[str]) -> list[str]:
     known = psutil.net_if_addrs()
     found = [
         address.address
-        for family in (socket.AF_INET, socket.AF_INET6)
+        for family in IP_FAMILIES
         for name in names
         for address in known.get(name, ())
         if address.family == family and is_peer_host(address.address.partition("%")[0])
@@ -227,7 +227,7 @@ class Reachability:
     def _has_slept(self) -> bool:
         """Return whether the computer slept since the last check, which loses mappings and connections."""
         before = self._checked_at
-        self._checked_at = self._clock().timestamp(), asyncio.get_running_loop().time()
+        self._checked_at = self._clock().timestamp(), loop_time()
         passed, ticked = self._checked_at[0] - before[0], self._checked_at[1] - before[1]
         # On Windows the loop's clock keeps running during sleep, so the check appears late instead.
         return passed - min(max(ticked, 0.0), POLL_EVERY_S) > SLEPT_S

@@ -22,6 +22,12 @@ WEB_PORTS = (80, 443)
 _CLOUD_SERVICES = tuple(ipaddress.ip_network(f"169.254.{third}.0/24") for third in (0, 169, 170, 255))
 """Link-local ranges that no PC uses: reserved by RFC 3927, or cloud metadata services."""
 
+CARRIER_NAT = ipaddress.ip_network("100.64.0.0/10")
+"""The addresses that a provider shares among its customers (RFC 6598)."""
+
+INTERNET_HOSTS = {4: "192.0.2.1", 6: "2001:db8::1"}
+"""Unassigned addresses (RFC 5737, RFC 3849) by IP version, for looking up the route to the internet."""
+
 VIA = "via:"
 """Prefix of a relay's id in an address list."""
 
@@ -40,7 +46,7 @@ _VIRTUAL = re.compile(r"(docker|podman|virbr|lxcbr|lxdbr|cni|vmnet|vboxnet|flann
 _NO_NEIGHBOURS = ("loopback", "pointopoint")
 """Flags of interfaces without neighbours: loopback, VPNs and modems."""
 
-_FAMILIES = (socket.AF_INET, socket.AF_INET6)
+IP_FAMILIES = (socket.AF_INET, socket.AF_INET6)
 _IpInterface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
 
@@ -89,6 +95,19 @@ def plain_host(host: str) -> str:
     ip = ipaddress.ip_address(host.partition("%")[0])
     mapped = ip.ipv4_mapped if isinstance(ip, ipaddress.IPv6Address) else None
     return str(mapped or ip)
+
+
+def ip_version(text: str) -> int:
+    """Return 4 or 6, or 0 if the text is not an IP address."""
+    try:
+        return ipaddress.ip_address(text).version
+    except ValueError:
+        return 0
+
+
+def is_wildcard(listen: str) -> bool:
+    """Return whether a host to listen on stands for all addresses: it is empty, `0.0.0.0` or `::`."""
+    return not listen or ipaddress.ip_address(listen).is_unspecified
 
 
 def is_peer_port(port: int) -> bool:
@@ -264,8 +283,16 @@ class Interface(Struct, frozen=True, order=True):
         return any(ip in ipaddress.ip_network(network) for network in self.networks)
 
 
-def usable_interfaces(only: str = "") -> tuple[Interface, ...]:
-    """Return the interfaces that may have neighbours, sorted by name, optionally for one IP address."""
+def source_host(destination: str) -> str:
+    """Return this computer's address on the route to a host, or raise OSError. Nothing is sent."""
+    with socket.socket(family_of(destination), socket.SOCK_DGRAM) as probe:
+        probe.connect((destination, 9))
+        return str(probe.getsockname()[0])
+
+
+def usable_interfaces(listen: str = "") -> tuple[Interface, ...]:
+    """Return the interfaces that may have neighbours and that `listen` covers, sorted by name."""
+    only = "" if is_wildcard(listen) else str(ipaddress.ip_address(listen))
     stats = psutil.net_if_stats()
     found = []
     for name, addresses in sorted(psutil.net_if_addrs().items()):
@@ -275,7 +302,7 @@ def usable_interfaces(only: str = "") -> tuple[Interface, ...]:
         assigned = [
             _with_netmask(one.address, one.netmask)
             for one in addresses
-            if one.netmask and one.family in _FAMILIES
+            if one.netmask and one.family in IP_FAMILIES
         ]
         good = sorted(
             {entry for entry in assigned if is_peer_host(str(entry.ip)) and only in ("", str(entry.ip))},

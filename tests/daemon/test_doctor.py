@@ -395,6 +395,28 @@ def test_only_a_full_tunnel_vpn_is_a_warning() -> None:
     assert network.networks(NetworkSettings(), (), (), out="").seen == "no local network"
 
 
+@pytest.mark.parametrize(
+    ("listen", "seen"),
+    [
+        ("", "eth0 10.0.0.2; eth1 10.0.1.2"),
+        ("0.0.0.0", "eth0 10.0.0.2; eth1 10.0.1.2"),
+        ("::", "eth0 10.0.0.2; eth1 10.0.1.2"),
+        ("10.0.1.2", "eth1 10.0.1.2"),
+    ],
+)
+def test_every_network_that_is_listened_on_is_searched(
+    listen: str, seen: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    addresses = {
+        name: [SimpleNamespace(family=socket.AF_INET, address=host, netmask="255.255.255.0")]
+        for name, host in (("eth0", "10.0.0.2"), ("eth1", "10.0.1.2"))
+    }
+    monkeypatch.setattr("psutil.net_if_addrs", lambda: addresses)
+    up = SimpleNamespace(isup=True, flags="up,multicast")
+    monkeypatch.setattr("psutil.net_if_stats", lambda: dict.fromkeys(addresses, up))
+    assert network.networks(NetworkSettings(listen), adapters=(), out="").seen == seen
+
+
 def test_cgnat_addresses_are_detected_except_on_a_vpn() -> None:
     assert network.carrier([network.Adapter("wwan0", ("fe80::1", "100.70.1.2"))]) == "100.70.1.2"
     assert (

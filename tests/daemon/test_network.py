@@ -2,12 +2,11 @@
 
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock, patch
+from unittest.mock import Mock
 
 import pytest
 
 from p2ptrain.daemon.config import LimitSettings, NetworkSettings
-from p2ptrain.daemon.lan import interfaces_of
 from p2ptrain.daemon.network import SwarmNetwork
 from p2ptrain.daemon.peer_book import PeerBook
 from p2ptrain.daemon.swarms import Swarms
@@ -18,6 +17,16 @@ from p2ptrain.protocol.messages import Contact
 from p2ptrain.protocol.signed_envelope import MessageCodec
 
 
+def attached(tmp_path: Path, settings: NetworkSettings) -> SwarmNetwork:
+    identity = Identity.create()
+    folder = Swarms(tmp_path).create(Manifest(name="n", task="t", strategy="gossip"), identity, 1)
+    contact = Contact(folder.membership().chain, ("127.0.0.1:4001",))
+    book = PeerBook(tmp_path / "peers.json")
+    network = SwarmNetwork(settings, LimitSettings(), folder, identity, contact, MessageCodec(), book)
+    network.attach(SimpleNamespace(introduce=lambda _: None))  # type: ignore[arg-type]
+    return network
+
+
 @pytest.mark.attack
 async def test_loopback_is_no_longer_dialled_once_there_is_a_network(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -26,24 +35,16 @@ async def test_loopback_is_no_longer_dialled_once_there_is_a_network(
     transport, nat = Mock(), Mock()
     monkeypatch.setattr("p2ptrain.daemon.network.Transport", transport)
     monkeypatch.setattr("p2ptrain.daemon.network.NatTraversal", nat)
-    identity = Identity.create()
-    folder = Swarms(tmp_path).create(Manifest(name="n", task="t", strategy="gossip"), identity, 1)
-    contact = Contact(folder.membership().chain, ("127.0.0.1:4001",))
-    book = PeerBook(tmp_path / "peers.json")
-    network = SwarmNetwork(
-        NetworkSettings(), LimitSettings(), folder, identity, contact, MessageCodec(), book
-    )
-    network.attach(SimpleNamespace(introduce=lambda _: None))  # type: ignore[arg-type]
+    attached(tmp_path, NetworkSettings())
     may_dial, addresses_changed = transport.call_args.kwargs["allow"], nat.call_args.args[-1]
     assert may_dial(Address("127.0.0.1", 5000))
     addresses_changed(("192.168.1.2:4001",))
     assert not may_dial(Address("127.0.0.1", 5000))
 
 
-@pytest.mark.parametrize(
-    ("listen", "only"), [("", ""), ("0.0.0.0", ""), ("::", ""), ("10.0.0.2", "10.0.0.2")]
-)
-def test_local_discovery_uses_every_interface_that_is_listened_on(listen: str, only: str) -> None:
-    with patch("p2ptrain.daemon.lan.usable_interfaces") as usable:
-        interfaces_of(NetworkSettings(listen=listen))
-    usable.assert_called_once_with(only)
+@pytest.mark.parametrize(("listen", "is_offline"), [("", True), ("0.0.0.0", True), ("127.0.0.1", False)])
+async def test_a_missing_network_is_noticed_unless_none_is_wanted(
+    listen: str, is_offline: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("psutil.net_if_stats", dict)
+    assert attached(tmp_path, NetworkSettings(listen)).is_offline == is_offline

@@ -30,7 +30,7 @@ from p2ptrain.net.trust.identity import Identity, nickname
 from p2ptrain.protocol.errors import ConfigError, P2PTrainError
 from p2ptrain.protocol.limits import GIB
 from p2ptrain.protocol.manifest import Manifest
-from p2ptrain.protocol.types import PeerId, Seconds, short
+from p2ptrain.protocol.types import PeerId, Seconds, plural, short
 from p2ptrain.trainer.data import folders
 from p2ptrain.trainer.process.hardware import ProbeRequest, ProbeResult, ProbeStage
 
@@ -227,7 +227,7 @@ def data(found: ProbeResult) -> Finding:
 
 def _duration(span: timedelta) -> str:
     hours = round(span.total_seconds() / 3600)
-    return f"{hours // 24} days" if hours >= 48 else f"{hours} hours"
+    return f"{hours // 24} days" if hours >= 48 else plural(hours, "hour")
 
 
 def try_settings(config: Config, only: str = "") -> list[str]:

@@ -17,21 +17,27 @@ from p2ptrain.daemon.config import NetworkSettings
 from p2ptrain.daemon.doctor import reachability
 from p2ptrain.daemon.doctor.findings import failure, ok, warning
 from p2ptrain.net import speed_test
-from p2ptrain.net.addresses import Address, Interface, parse_address, usable_interfaces
+from p2ptrain.net.addresses import (
+    CARRIER_NAT,
+    INTERNET_HOSTS,
+    IP_FAMILIES,
+    Address,
+    Interface,
+    family_of,
+    parse_address,
+    source_host,
+    usable_interfaces,
+)
 from p2ptrain.net.reach.dial_back import DialBackResult
 from p2ptrain.net.router.portmap import PortState
 from p2ptrain.net.transport import Transport
 from p2ptrain.protocol.errors import RemoteProtocolError, UnreachableError
 from p2ptrain.protocol.types import PeerId, Seconds
 
-ROUTE_PROBES = {socket.AF_INET: "192.0.2.1", socket.AF_INET6: "2001:db8::1"}
-"""Unassigned addresses (RFC 5737, RFC 3849), used only to look up a route. Nothing is sent."""
-
 CONNECT_S: Seconds = 1.0
 
 _LOCAL_V6 = ipaddress.ip_network("fc00::/7")
-_CARRIER = ipaddress.ip_network("100.64.0.0/10")
-"""Unique local addresses (RFC 4193) and carrier-grade NAT (RFC 6598)."""
+"""Unique local addresses (RFC 4193)."""
 
 _TUNNEL = re.compile(r"(tun|tap|utun|wg|ppp|ipsec|tailscale|zt|nordlynx|proton|mullvad|wireguard|vpn)", re.I)
 """Common names of VPN interfaces."""
@@ -59,7 +65,7 @@ def all_adapters() -> tuple[Adapter, ...]:
     stats = psutil.net_if_stats()
     found = []
     for name, addresses in sorted(psutil.net_if_addrs().items()):
-        hosts = tuple(one.address.partition("%")[0] for one in addresses if one.family in ROUTE_PROBES)
+        hosts = tuple(one.address.partition("%")[0] for one in addresses if one.family in IP_FAMILIES)
         if name in stats and stats[name].isup and hosts:
             found.append(Adapter(name, hosts))
     return tuple(found)
@@ -68,9 +74,7 @@ def all_adapters() -> tuple[Adapter, ...]:
 def outbound_host(family: socket.AddressFamily) -> str:
     """Return the source address for internet traffic, or an empty string if there is no route."""
     try:
-        with socket.socket(family, socket.SOCK_DGRAM) as probe:
-            probe.connect((ROUTE_PROBES[family], 9))
-            return str(probe.getsockname()[0])
+        return source_host(INTERNET_HOSTS[6 if family == socket.AF_INET6 else 4])
     except OSError:
         return ""
 
@@ -91,7 +95,7 @@ def port(network: NetworkSettings, saved: int, listens: str) -> Finding:
         return _check_listening(parse_address(listens))
     host, number = network.listen, network.port or saved
     try:
-        _bind(host, number)
+        socket.create_server((host, number), family=family_of(host)).close()
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
             repair = "close that program, or set another `port` under [network]"
@@ -141,12 +145,8 @@ def networks(
 
 def carrier(adapters: Iterable[Adapter]) -> str:
     """Return this computer's carrier-grade NAT address, or an empty string."""
-    for one in adapters:
-        for host in one.addresses:
-            ip = ipaddress.ip_address(host)
-            if ip.version == 4 and ip in _CARRIER and not is_tunnel(one.name):
-                return host
-    return ""
+    hosts = (host for one in adapters if not is_tunnel(one.name) for host in one.addresses)
+    return next((host for host in hosts if ipaddress.ip_address(host) in CARRIER_NAT), "")
 
 
 def _check_listening(address: Address) -> Finding:
@@ -157,11 +157,6 @@ def _check_listening(address: Address) -> Finding:
         seen = f"the daemon listens on TCP port {address.port}, but does not answer there: {why}"
         return failure("port", seen, "allow local connections in the firewall, then restart p2ptrain")
     return ok("port", f"TCP port {address.port}, the daemon answers")
-
-
-def _bind(host: str, number: int) -> None:
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    socket.create_server((host, number), family=family).close()
 
 
 class CheckupContext(NamedTuple):

@@ -11,7 +11,7 @@ from p2ptrain.net.addresses import Address, is_public
 from p2ptrain.net.reach.dial_back import DialBackOutcome, DialBackResult, agreed, proven
 from p2ptrain.net.router.portmap import DOUBLE_NAT_HINT, VIRTUAL_HINT, PortState
 from p2ptrain.net.speed_test import LinkSpeed
-from p2ptrain.protocol.types import PeerId, Seconds
+from p2ptrain.protocol.types import PeerId, Seconds, plural
 
 CLOCK_OFF_S: Seconds = 2.0
 """Longer than the slowest reply takes. Clocks that use NTP are accurate to 0.1 s."""
@@ -122,7 +122,9 @@ def outside(results: DialBackResults, port: int, host: str, router: PortState, r
     where = f"{first.address or f'port {port}'}: {_OUTCOMES[first.outcome]}"
     if first not in results.external:
         return warning("outside", f"a member on this network cannot dial {where}", open_firewall(port))
-    fallback = f"using {relays} relays, which is slower" if relays else "outgoing connections still work"
+    fallback = (
+        f"using {plural(relays, 'relay')}, which is slower" if relays else "outgoing connections still work"
+    )
     return warning(
         "outside",
         f"external peers cannot dial {where}; {fallback}",

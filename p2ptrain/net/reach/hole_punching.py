@@ -13,7 +13,6 @@ to detect a symmetric NAT, which uses another port for each destination and defe
 
 import asyncio
 import contextlib
-import ipaddress
 import random
 import socket
 import struct
@@ -35,6 +34,7 @@ from p2ptrain.net.addresses import (
     RouteError,
     address_or_none,
     family_of,
+    is_wildcard,
     plain_host,
 )
 from p2ptrain.net.channel.server import throttle
@@ -90,12 +90,11 @@ def bound(here: Address, there: Address) -> socket.socket:
     """Return a socket bound to the listening address `here`, for dialling `there`. May raise OSError."""
     if not CAN_SHARE:
         raise NoRouteError("this system cannot dial from the port that it listens on")
-    everywhere = not here.host or ipaddress.ip_address(here.host).is_unspecified
     with close_on_error(socket.socket(family_of(there.host), socket.SOCK_STREAM)) as sock:
         sock.setblocking(False)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-        sock.bind(("" if everywhere else here.host, here.port))
+        sock.bind(("" if is_wildcard(here.host) else here.host, here.port))
     return sock
 
 

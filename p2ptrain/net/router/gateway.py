@@ -13,7 +13,7 @@ from typing import Protocol
 import psutil
 from msgspec import Struct
 
-from p2ptrain.net.addresses import Address, family_of
+from p2ptrain.net.addresses import INTERNET_HOSTS, Address, ip_version, source_host
 from p2ptrain.protocol import limits
 
 ROUTE_BYTES_MAX = 256 * limits.KIB
@@ -24,8 +24,6 @@ COMMAND_S = 5.0
 
 _RTF_GATEWAY = 0x2
 
-_SOMEWHERE = "2001:db8::1"
-"""A documentation address. Nothing is sent to it; it only makes the system choose a source address."""
 
 LEASE_S = 7200
 """Requested lifetime of a mapping (RFC 6886 3.3)."""
@@ -57,7 +55,7 @@ def find_gateway(version: int = 4) -> Gateway | None:
         host = _ask_system(version)
         if not host:
             return None
-        own = _own_address(host if version == 4 else _SOMEWHERE)
+        own = source_host(host if version == 4 else INTERNET_HOSTS[6])
         masks = (one.netmask for many in psutil.net_if_addrs().values() for one in many if one.address == own)
         return Gateway(host, own, looks_virtual(host, next(masks, None), platform.release()))
     except (OSError, ValueError, subprocess.SubprocessError):
@@ -68,12 +66,6 @@ def looks_virtual(host: str, netmask: str | None, kernel: str) -> bool:
     """Return whether a gateway looks like a WSL2 or Hyper-V host: a /20, usually within 172.16/12."""
     is_usual = ipaddress.ip_address(host) in ipaddress.ip_network("172.16.0.0/12")
     return netmask == "255.255.240.0" and (is_usual or "microsoft" in kernel.lower())
-
-
-def _own_address(host: str) -> str:
-    with socket.socket(family_of(host), socket.SOCK_DGRAM) as one:
-        one.connect((host, 9))  # sends nothing
-        return str(one.getsockname()[0])
 
 
 def _ask_system(version: int) -> str:
@@ -130,7 +122,7 @@ def read_linux6(table: str) -> str:
 def read_macos(text: str, version: int = 4) -> str:
     """Return the gateway from `route -n get default`, or "" if there is none or it is a tunnel."""
     match = re.search(r"^\s*gateway: (\S+)$", text, re.MULTILINE)
-    return match[1] if match and _is_ip(match[1], version) else ""
+    return match[1] if match and ip_version(match[1]) == version else ""
 
 
 def read_windows(text: str, version: int = 4) -> str:
@@ -149,14 +141,7 @@ def read_windows(text: str, version: int = 4) -> str:
             (int(metric), f"{host}%{interface}" if host.lower().startswith("fe80:") else host)
             for interface, metric, host in line.findall(text)
         ]
-    return min((one for one in found if _is_ip(one[1], version)), default=(0, ""))[1]
-
-
-def _is_ip(text: str, version: int) -> bool:
-    try:
-        return ipaddress.ip_address(text).version == version
-    except ValueError:
-        return False
+    return min((one for one in found if ip_version(one[1]) == version), default=(0, ""))[1]
 
 
 class MappingError(Exception):

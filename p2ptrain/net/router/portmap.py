@@ -8,7 +8,7 @@ from functools import partial
 
 from msgspec import Struct
 
-from p2ptrain.net.addresses import Address, is_public
+from p2ptrain.net.addresses import CARRIER_NAT, Address, is_public, is_wildcard
 from p2ptrain.net.event_loop import Background, cancel_all, loop_time, wait_for_event
 from p2ptrain.net.router.gateway import (
     LEASE_S,
@@ -41,8 +41,6 @@ HEAD_START_S: Seconds = 0.5
 CLOSE_S: Seconds = 1.0
 """Timeout for deleting the mapping at shutdown. The lease expires anyway."""
 
-CARRIER = ipaddress.ip_network("100.64.0.0/10")
-"""The address range of carrier NAT (RFC 6598)."""
 
 DOUBLE_NAT_HINT = (
     "ask the provider for a public address, or put the outer router in bridge mode; "
@@ -122,7 +120,7 @@ class PortMapper:
         find: Callable[[], Gateway | None] | None = None,
         protocols: Protocols | None = None,
     ) -> None:
-        self._listen = "" if listen and ipaddress.ip_address(listen).is_unspecified else listen
+        self._listen = "" if is_wildcard(listen) else listen
         self._version = version
         self._changed = changed
         self._find = find or partial(find_gateway, version)
@@ -271,10 +269,9 @@ def _all_protocols(secret: bytes, gateway: Gateway) -> Sequence[MappingProtocol]
 
 async def _by_preference(probes: Iterable[asyncio.Task[None]]) -> AsyncIterator[asyncio.Task[None]]:
     """Yield finished probes in order of preference, and after `HEAD_START_S` as they finish."""
-    loop, left = asyncio.get_running_loop(), list(probes)
-    deadline = loop.time() + HEAD_START_S
+    left, deadline = list(probes), loop_time() + HEAD_START_S
     for probe in probes:
-        await asyncio.wait([probe], timeout=max(deadline - loop.time(), 0))
+        await asyncio.wait([probe], timeout=max(deadline - loop_time(), 0))
         if probe.done():
             left.remove(probe)
             yield probe
@@ -294,7 +291,7 @@ def _check(grant: PortMapping) -> None:
     ip = ipaddress.ip_address(grant.address.host)
     if ip.is_unspecified:
         raise MappingError(OFFLINE)
-    if ip.version == 4 and ip in CARRIER:
+    if ip in CARRIER_NAT:
         raise _DoubleNatError(
             f"it has only the address {ip}, which the provider shares among customers (carrier NAT)"
         )
